@@ -163,6 +163,12 @@ impl BatchHeader {
         self.attributes & CONTROL_BIT != 0
     }
 
+    /// Returns whether the batch holds records of a transaction, as opposed to its marker.
+    #[inline]
+    pub(crate) fn is_transactional_data(&self) -> bool {
+        self.is_transactional() && !self.is_control()
+    }
+
     /// Returns whether the batch belongs to a transaction, that is, holds transactional records or a commit or abort
     /// marker.
     #[inline]

@@ -3,6 +3,7 @@
 pub mod inspect;
 mod recovery_check;
 pub(crate) mod producer;
+pub(crate) mod reader;
 pub(crate) mod consumer;
 pub(crate) mod typed;
 pub(crate) mod queue;

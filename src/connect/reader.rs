@@ -6,7 +6,7 @@ use std::time::Duration;
 use crate::broker::Broker;
 use crate::broker::topic::handle::Topic;
 use crate::clients::consumer::fetcher::{Fetcher, RunView};
-use crate::clients::consumer::locate::Limits;
+use crate::clients::reader::Limits;
 use crate::common::config::Visibility;
 use crate::common::error::{Error, Result};
 use crate::common::record::RecordView;

@@ -6,7 +6,7 @@ use serde::Serialize;
 
 use crate::broker::Broker;
 use crate::clients::consumer::fetcher::Fetcher;
-use crate::clients::consumer::locate::Limits;
+use crate::clients::reader::Limits;
 use crate::common::config::Visibility;
 use crate::common::error::{Error, Result};
 use crate::common::record::RecordView;

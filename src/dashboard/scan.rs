@@ -13,7 +13,7 @@ use crate::broker::auth::quota::QuotaType;
 use crate::broker::partition::Partition;
 use crate::broker::topic::handle::Topic;
 use crate::clients::consumer::fetcher::Fetcher;
-use crate::clients::consumer::locate::Limits;
+use crate::clients::reader::Limits;
 use crate::common::config::{OnThrottle, Visibility};
 use crate::common::error::{Corruption, Error, Result};
 use crate::common::record::RecordView;

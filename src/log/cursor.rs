@@ -6,10 +6,11 @@ use std::path::Path;
 use std::sync::{Arc, Weak};
 
 use crate::batch::header::BatchHeader;
-use crate::batch::{BatchError, BatchView, Compression, compression};
+use crate::batch::{BatchError, BatchView, Compression};
 use crate::common::error::{Corruption, Error, Result};
 use crate::common::types::Offset;
 use crate::log::Log;
+use crate::log::batch_cursor::{self, BatchBody, BatchCursor, FollowingBatches};
 use crate::log::proxy::{ProxyLog, Reader, Received};
 use crate::log::read_ahead::ReadAhead;
 use crate::log::repair_queue::RepairCandidate;
@@ -40,84 +41,37 @@ pub(crate) struct Cursor {
     read_ahead: ReadAhead,
 }
 
-/// A verified batch. It keeps the segment mapping or buffer that holds its bytes alive.
-#[derive(Clone, Debug)]
-pub(crate) struct Fetched {
-    body: Body,
-    offsets: Range<Offset>,
-    is_compressed: bool,
-    /// The decompressed batch, once `inflate` has been called.
-    plain: Option<Arc<Vec<u8>>>,
-}
+/// A verified batch of an open log.
+pub(crate) type Fetched = batch_cursor::Fetched<Body>;
 
-/// The storage that holds a batch's bytes.
+/// The storage that holds the bytes of a batch of an open log.
 #[derive(Clone, Debug)]
-enum Body {
+pub(crate) enum Body {
     /// A byte range of a segment, which stays mapped.
     Mapped(Arc<Segment>, Range<u64>),
     /// A buffer received from another node.
     Received(Arc<Vec<u8>>),
 }
 
-impl Fetched {
-    /// Returns the batch's bytes as stored in the log, or decompressed after [`inflate`](Self::inflate).
-    pub(crate) fn bytes(&self) -> &[u8] {
-        match &self.plain {
-            None => match &self.body {
-                Body::Mapped(segment, bytes) => segment.bytes(bytes.clone()),
-                Body::Received(bytes) => bytes,
-            },
-            Some(plain) => plain,
-        }
-    }
-
-    /// Returns the batch's [`bytes`](Self::bytes), followed by the rest of its segment if they are in one. The batches
-    /// that [`Cursor::following`] returns are in this buffer.
-    pub(crate) fn buffer(&self) -> &[u8] {
-        match (&self.plain, &self.body) {
-            (None, Body::Mapped(segment, bytes)) => segment.bytes(bytes.start..segment.committed()),
-            _ => self.bytes(),
-        }
-    }
-
-    /// Decompresses the batch if it is compressed, so that its records can be read. Later clones of this value share
-    /// the decompressed buffer.
-    ///
-    /// # Errors
-    /// The errors of [`compression::inflate`].
+impl BatchBody for Body {
     #[inline]
-    pub(crate) fn inflate(&mut self) -> Result<(), BatchError> {
-        if self.is_compressed && self.plain.is_none() {
-            self.plain = Some(Arc::new(compression::inflate(&BatchView::parse(self.bytes())?)?));
+    fn bytes(&self) -> &[u8] {
+        match self {
+            Self::Mapped(segment, bytes) => segment.bytes(bytes.clone()),
+            Self::Received(bytes) => bytes,
         }
-        Ok(())
     }
 
-    /// Returns a parsed view of the batch.
-    ///
-    /// # Errors
-    /// Fails if the batch cannot be parsed. That should not happen, because it was parsed when it was fetched and
-    /// appended bytes never change.
-    pub(crate) fn batch(&self) -> Result<BatchView<'_>> {
-        BatchView::parse(self.bytes())
-            .map_err(|error| Error::Unsupported { what: format!("{}: {error}", self.path().display()) })
+    #[inline]
+    fn buffer(&self) -> &[u8] {
+        match self {
+            Self::Mapped(segment, bytes) => segment.bytes(bytes.start..segment.committed()),
+            Self::Received(bytes) => bytes,
+        }
     }
+}
 
-    /// Returns the first offset of the batch.
-    pub(crate) fn base_offset(&self) -> Offset {
-        self.offsets.start
-    }
-
-    /// Returns the offset after the batch.
-    pub(crate) fn end_offset(&self) -> Offset {
-        self.offsets.end
-    }
-
-    /// Returns the length of [`bytes`](Self::bytes).
-    pub(crate) fn len(&self) -> usize {
-        self.bytes().len()
-    }
-
+impl Fetched {
     /// Returns a shared handle to all bytes appended to this batch's segment so far, so that the batch can be sent
     /// without copying. If the batch came from another node, the handle covers only the batch.
     pub(crate) fn committed(&self) -> Committed {
@@ -161,19 +115,12 @@ pub(crate) struct Committed(Body);
 
 impl AsRef<[u8]> for Committed {
     fn as_ref(&self) -> &[u8] {
-        match &self.0 {
-            Body::Mapped(segment, committed) => segment.bytes(committed.clone()),
-            Body::Received(bytes) => bytes,
-        }
+        self.0.bytes()
     }
 }
 
-/// The batches that directly follow a [`Fetched`] in its segment, for a reader that holds on to that one.
-///
-/// This is the fast path for small batches: it updates no reference count and takes no lock. It ends before anything that
-/// needs a decision, such as a gap, a compressed batch, a corrupt frame or the end of the segment, and leaves that to
-/// [`Cursor::next`].
-pub(crate) struct Following<'a> {
+/// The batches that directly follow a [`Fetched`] in its segment.
+struct Following<'a> {
     /// The first batch's [`buffer`](Fetched::buffer), and the position in the segment at which it starts.
     buffer: &'a [u8],
     buffer_at: u64,
@@ -185,11 +132,9 @@ pub(crate) struct Following<'a> {
     position: &'a mut u64,
 }
 
-impl<'a> Following<'a> {
-    /// Verifies the next batch and moves the cursor past it, if `is_wanted` accepts its header. Returns the batch and its
-    /// position in the first batch's buffer.
+impl<'a> FollowingBatches<'a> for Following<'a> {
     #[inline(always)]
-    pub(crate) fn next_if(&mut self, is_wanted: impl FnOnce(&BatchHeader) -> bool) -> Option<(BatchView<'a>, usize)> {
+    fn next_if(&mut self, is_wanted: impl FnOnce(&BatchHeader) -> bool) -> Option<(BatchView<'a>, usize)> {
         let (at, position) = ((*self.position - self.buffer_at) as usize, *self.position);
         let rest = self.buffer.get(at..).filter(|_| *self.next < self.end)?;
         // The header is not verified yet, so it can only decline the batch.
@@ -259,6 +204,11 @@ impl Cursor {
         }
     }
 
+    /// Returns the log from which the next read takes its batch.
+    pub(crate) fn log(&self) -> &Arc<Log> {
+        self.log.current()
+    }
+
     /// Returns whether the cursor keeps a segment mapped.
     pub(crate) fn holds_segment(&self) -> bool {
         self.place.is_some()
@@ -307,23 +257,6 @@ impl Cursor {
         self.next(visible.min(self.log.end()))
     }
 
-    /// Returns a reader of the batches below `visible` that follow `last`, the batch that this cursor returned last.
-    /// Returns `None` if the next batch cannot be in the [`buffer`](Fetched::buffer) of `last`.
-    pub(crate) fn following<'a>(&'a mut self, last: &'a Fetched, visible: Offset) -> Option<Following<'a>> {
-        let (Body::Mapped(segment, bytes), Some((current, position))) = (&last.body, &mut self.place) else {
-            return None;
-        };
-        let is_next = Arc::ptr_eq(segment, current) && !last.is_compressed && self.next == last.offsets.end;
-        (is_next && self.next >= self.log.start() && !self.log.is_superseded()).then(|| Following {
-            end: visible.min(segment.end_offset()),
-            buffer: last.buffer(),
-            buffer_at: bytes.start,
-            generation: segment.generation(),
-            next: &mut self.next,
-            position,
-        })
-    }
-
     fn read(&mut self, visible: Offset) -> Result<Option<Fetched>> {
         if let Some(remote) = self.log.remote() {
             return receive(remote, &mut self.reader, &mut self.next);
@@ -367,12 +300,7 @@ impl Cursor {
                     }
                     self.next = offsets.end;
                     let is_compressed = header.compression() != Compression::None;
-                    return Ok(Some(Fetched {
-                        body: Body::Mapped(segment, bytes),
-                        offsets,
-                        is_compressed,
-                        plain: None,
-                    }));
+                    return Ok(Some(Fetched::new(Body::Mapped(segment, bytes), offsets, is_compressed)));
                 }
                 FrameRead::End => self.leave(&segment)?,
                 // The corrupt range precedes the position, so it does not affect this reader.
@@ -504,6 +432,43 @@ impl Cursor {
     }
 }
 
+impl BatchCursor for Cursor {
+    type Body = Body;
+
+    fn position(&self) -> Offset {
+        self.next
+    }
+
+    fn rewind(&mut self, offset: Offset) {
+        self.seek(offset);
+    }
+
+    #[inline]
+    fn next_batch(&mut self, visible: Offset) -> Result<Option<Fetched>> {
+        self.next_when_repaired(visible)
+    }
+
+    #[inline]
+    fn following<'a>(&'a mut self, last: &'a Fetched, visible: Offset) -> Option<impl FollowingBatches<'a>> {
+        let (Body::Mapped(segment, bytes), Some((current, position))) = (&last.body, &mut self.place) else {
+            return None;
+        };
+        let is_next = Arc::ptr_eq(segment, current) && !last.is_compressed && self.next == last.offsets.end;
+        (is_next && self.next >= self.log.start() && !self.log.is_superseded()).then(|| Following {
+            end: visible.min(segment.end_offset()),
+            buffer: last.buffer(),
+            buffer_at: bytes.start,
+            generation: segment.generation(),
+            next: &mut self.next,
+            position,
+        })
+    }
+
+    fn unreadable(&self, fetched: &Fetched, error: BatchError) -> Error {
+        self.log.unreadable(fetched, error)
+    }
+}
+
 /// Returns the next batch of a log that is stored on other nodes, if it has arrived, and advances the offset `next`.
 /// Starts prefetching if `reader` is `None`.
 fn receive(remote: &Arc<ProxyLog>, reader: &mut Option<Reader>, next: &mut Offset) -> Result<Option<Fetched>> {
@@ -513,7 +478,7 @@ fn receive(remote: &Arc<ProxyLog>, reader: &mut Option<Reader>, next: &mut Offse
     Ok(match taken {
         Ok(Received { bytes, offsets, is_compressed }) => {
             *next = offsets.end;
-            Some(Fetched { body: Body::Received(bytes), offsets, is_compressed, plain: None })
+            Some(Fetched::new(Body::Received(bytes), offsets, is_compressed))
         }
         // Compaction may have removed all records before that offset.
         Err(awaited) => {

@@ -24,6 +24,7 @@ mod write_pattern;
 pub(crate) mod writer;
 pub(crate) mod proxy;
 pub(crate) mod read_ahead;
+pub(crate) mod batch_cursor;
 pub(crate) mod cursor;
 mod epochs;
 pub(crate) mod retention;

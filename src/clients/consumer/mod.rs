@@ -3,7 +3,6 @@
 
 pub(crate) mod commit;
 pub(crate) mod subscription;
-pub(crate) mod locate;
 pub(crate) mod fetcher;
 pub(crate) mod batch;
 #[cfg(feature = "network")]

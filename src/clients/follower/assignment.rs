@@ -8,8 +8,8 @@ use crate::clients::follower::catalog::Topics;
 use crate::clients::follower::cursor::bookmark::Mark;
 use crate::clients::follower::fetcher::Fetcher;
 use crate::clients::follower::handle::{Follower, check_listed};
-use crate::clients::follower::isolation::ReadCommitted;
-use crate::clients::follower::partition::{Origin, PartitionReader};
+use crate::clients::follower::isolation::FileMarkers;
+use crate::clients::follower::partition::{FileReader, Origin};
 use crate::clients::follower::subscription::Subscription;
 use crate::common::config::Start;
 use crate::common::error::{Error, Result};
@@ -148,8 +148,8 @@ impl Assignment {
                 (None, _) => Origin::Start(start),
             };
             let is_filtered = self.isolation_level == IsolationLevel::ReadCommitted;
-            let filter = is_filtered.then(|| ReadCommitted::new(self.follower.catalog(), &files));
-            let mut reader = PartitionReader::new(files, origin, filter);
+            let markers = is_filtered.then(|| FileMarkers::new(self.follower.catalog(), &files));
+            let mut reader = FileReader::new(files, origin, markers);
             match (&unavailable, origin) {
                 (Some(error), _) if is_named => self.losses.push_back(error.clone()),
                 (None, Origin::Start(_)) => {

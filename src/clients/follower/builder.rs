@@ -2,12 +2,12 @@
 
 use std::sync::Arc;
 
-use crate::clients::consumer::locate::Limits;
 use crate::clients::consumer::subscription::glob_matches;
 use crate::clients::follower::bookmark::Bookmark;
 use crate::clients::follower::consumer::{FollowerConsumer, Settings};
 use crate::clients::follower::handle::Follower;
 use crate::clients::follower::subscription::Subscription;
+use crate::clients::reader::Limits;
 use crate::common::config::{Start, WaitStrategy};
 use crate::common::error::{Error, Result};
 use crate::common::types::{PartitionId, TopicName};

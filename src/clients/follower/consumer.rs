@@ -6,7 +6,6 @@ use std::sync::Arc;
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
-use crate::clients::consumer::locate::Limits;
 use crate::clients::follower::assignment::Assignment;
 use crate::clients::follower::batch::FollowerBatch;
 use crate::clients::follower::bookmark::Bookmark;
@@ -14,6 +13,7 @@ use crate::clients::follower::fetcher::{Assigned, Fetcher};
 use crate::clients::follower::handle::Follower;
 use crate::clients::follower::subscription::Subscription;
 use crate::clients::follower::watch::Watch;
+use crate::clients::reader::Limits;
 use crate::common::config::{Start, WaitStrategy};
 use crate::common::error::{Error, Result};
 use crate::common::types::{Offset, Timestamp, TopicPartition};

@@ -2,14 +2,13 @@
 
 use std::collections::{BTreeMap, VecDeque};
 
-use crate::batch::locate::RecordLocation;
 use crate::clients::consumer::batch::{CurrentRun, Runs};
-use crate::clients::consumer::fetcher::{MAPPED_MAX, READ_AHEAD_MAX};
-use crate::clients::consumer::locate::Limits;
 use crate::clients::follower::bookmark::Bookmark;
-use crate::clients::follower::cursor::fetched::Fetched;
 use crate::clients::follower::handle::explain_permissions;
-use crate::clients::follower::partition::PartitionReader;
+use crate::clients::follower::isolation::FileMarkers;
+use crate::clients::follower::partition::FileReader;
+use crate::clients::reader::Limits;
+use crate::clients::reader::runs::{MAPPED_MAX, READ_AHEAD_MAX, Run, RunBuffer};
 use crate::common::error::{Error, Result};
 use crate::common::types::TopicPartition;
 
@@ -23,17 +22,12 @@ pub(super) struct Fetcher {
     queue: VecDeque<usize>,
     /// The partitions that keep their segment mapped between reads, at most [`MAPPED_MAX`], oldest first.
     mapped: VecDeque<usize>,
-    limits: Limits,
-    runs: Vec<Run>,
-    /// The records of the last fetch, each located in the buffer of its run.
-    records: Vec<RecordLocation>,
-    /// The total size of the batches in the last fetch.
-    bytes: usize,
+    fetched: RunBuffer<FileMarkers>,
 }
 
 /// A partition of the consumer.
 pub(super) struct Assigned {
-    pub(super) reader: PartitionReader,
+    pub(super) reader: FileReader,
     pub(super) is_paused: bool,
     /// The reason why the directory does not hold the partition at present.
     pub(super) unavailable: Option<Error>,
@@ -41,24 +35,14 @@ pub(super) struct Assigned {
     keeps_map: bool,
 }
 
-/// Consecutive record batches in one buffer, kept alive because the records of the current poll point into it.
-struct Run {
-    /// The first batch. The others follow it in its buffer.
-    first: Fetched,
-    /// The index of the run's partition.
-    from: usize,
-    /// The index in `records` after the run's last record. A run has at least one record.
-    end: usize,
-}
-
 impl Fetcher {
     pub(super) fn new(limits: Limits) -> Self {
-        let (assigned, indexes, queue, mapped, runs, records) = Default::default();
-        Self { assigned, indexes, queue, mapped, limits, runs, records, bytes: 0 }
+        let (assigned, indexes, queue, mapped) = Default::default();
+        Self { assigned, indexes, queue, mapped, fetched: RunBuffer::new(limits) }
     }
 
     /// Adds a partition after the others.
-    pub(super) fn assign(&mut self, reader: PartitionReader, unavailable: Option<Error>) {
+    pub(super) fn assign(&mut self, reader: FileReader, unavailable: Option<Error>) {
         self.indexes.insert(reader.name().clone(), self.assigned.len());
         self.assigned.push(Assigned { reader, is_paused: false, unavailable, is_queued: false, keeps_map: false });
         self.enqueue(self.assigned.len() - 1);
@@ -111,9 +95,7 @@ impl Fetcher {
 
     /// Drops the records of the last fetch, so that the cursors can reuse their buffers.
     pub(super) fn release_fetched(&mut self) {
-        self.runs.clear();
-        self.records.clear();
-        self.bytes = 0;
+        self.fetched.clear();
     }
 
     /// Reads the next records of the queued partitions, up to the poll limits, and advances their positions. Returns
@@ -123,24 +105,27 @@ impl Fetcher {
         // Each partition with records keeps a map or a copy alive until the next fetch.
         let mut partitions_left = MAPPED_MAX;
         while partitions_left > 0
-            && !self.is_full()
+            && !self.fetched.is_full()
             && let Some(at) = self.queue.pop_front()
         {
-            let (before, assigned) = (self.records.len(), &mut self.assigned[at]);
+            let (before, assigned) = (self.fetched.records.len(), &mut self.assigned[at]);
             if assigned.is_paused || assigned.unavailable.is_some() {
                 assigned.is_queued = false;
                 assigned.reader.park();
                 continue;
             }
-            let fetched = self.fetch_from(at);
-            let has_records = self.records.len() > before;
+            if self.queue.len() < READ_AHEAD_MAX {
+                assigned.reader.read_ahead();
+            }
+            let fetched = assigned.reader.read(&mut self.fetched, at);
+            let has_records = self.fetched.records.len() > before;
             partitions_left -= usize::from(has_records);
             self.keep_or_release_map(at, has_records);
             match fetched {
-                Ok(()) if self.is_full() => self.queue.push_back(at),
+                Ok(()) if self.fetched.is_full() => self.queue.push_back(at),
                 Ok(()) => self.assigned[at].is_queued = false,
                 // The other partitions are read before this one is tried again.
-                Err(error) if self.records.is_empty() => {
+                Err(error) if self.fetched.records.is_empty() => {
                     self.queue.push_back(at);
                     return Err(explain_permissions(error));
                 }
@@ -151,26 +136,7 @@ impl Fetcher {
                 }
             }
         }
-        Ok(!self.records.is_empty())
-    }
-
-    fn is_full(&self) -> bool {
-        self.records.len() >= self.limits.records || self.bytes >= self.limits.bytes
-    }
-
-    /// Reads one partition until it has no more records or the fetch is full.
-    fn fetch_from(&mut self, at: usize) -> Result<()> {
-        if self.queue.len() < READ_AHEAD_MAX {
-            self.assigned[at].reader.read_ahead();
-        }
-        while !self.is_full() {
-            let room =
-                Limits { records: self.limits.records - self.records.len(), bytes: self.limits.bytes - self.bytes };
-            let Some((first, bytes)) = self.assigned[at].reader.read(room, &mut self.records)? else { break };
-            self.bytes += bytes;
-            self.runs.push(Run { first, from: at, end: self.records.len() });
-        }
-        Ok(())
+        Ok(!self.fetched.records.is_empty())
     }
 
     /// Lets the partition at `at` keep its segment mapped if the budget allows. If the budget is used up, a partition that
@@ -202,24 +168,14 @@ impl Fetcher {
     /// Returns the number of records in the last fetch.
     #[inline]
     pub(super) fn len(&self) -> usize {
-        self.records.len()
-    }
-
-    fn run_start(&self, index: usize) -> usize {
-        index.checked_sub(1).map_or(0, |previous| self.runs[previous].end)
+        self.fetched.records.len()
     }
 
     /// Moves the positions back, so that later fetches return the last `count` records of the last fetch again.
     pub(super) fn rewind_last(&mut self, count: usize) {
-        let (kept, mut rewound) = (self.records.len() - count, None);
-        for index in 0..self.runs.len() {
-            let Run { from, end, .. } = self.runs[index];
-            // The runs of a partition are consecutive, and its first one with such a record has the position.
-            if end > kept && rewound.replace(from) != Some(from) {
-                let first = self.records[self.run_start(index).max(kept)];
-                self.assigned[from].reader.rewind(first.offset);
-                self.enqueue(from);
-            }
+        for (at, offset) in self.fetched.starts_of_last(count) {
+            self.assigned[at].reader.rewind(offset);
+            self.enqueue(at);
         }
     }
 
@@ -234,9 +190,8 @@ impl Fetcher {
 
 impl Runs for Fetcher {
     fn run_at(&self, index: usize) -> Option<CurrentRun<'_>> {
-        let Run { first, from, end } = self.runs.get(index)?;
+        let (Run { first, from, .. }, records) = self.fetched.run(index)?;
         let TopicPartition { topic, partition } = self.assigned[*from].reader.name();
-        let records = self.records[self.run_start(index)..*end].iter();
-        Some(CurrentRun { records, buffer: first.buffer(), topic, partition: *partition })
+        Some(CurrentRun { records: records.iter(), buffer: first.buffer(), topic, partition: *partition })
     }
 }

@@ -1,8 +1,4 @@
-//! `read_committed` for a follower of one partition.
-//!
-//! The rules are those of the in-process [filter](crate::log::isolation::filter). A batch outside a transaction passes
-//! after a look at its header. At a transactional batch a second cursor scans ahead for the marker, and the filter then
-//! delivers the batch, drops it, or leaves the reader's cursor in front of it.
+//! The source of transaction outcomes for a follower's `read_committed` [filter](crate::log::isolation::filter).
 //!
 //! A follower has no coordinator to ask which transactions are open. It starts from the partition's newest producer
 //! snapshot (F-45) and scans the batches after it. Only a broker can end a transaction, so without one the reader waits.
@@ -19,12 +15,14 @@ use crate::broker::partition::producer_state::state::ProducerStates;
 use crate::broker::topic::data_dir;
 use crate::clients::follower::catalog::Catalog;
 use crate::clients::follower::cursor::FileCursor;
-use crate::clients::follower::cursor::fetched::Fetched;
 use crate::clients::follower::cursor::files::PartitionFiles;
 use crate::common::error::{Error, Result};
 use crate::common::types::Offset;
+use crate::log::batch_cursor::BatchCursor;
 use crate::log::isolation::TRANSACTION_TOPIC;
+use crate::log::isolation::filter::{MarkerSource, Scanned};
 use crate::log::isolation::outcomes::Outcomes;
+use crate::platform::sync::plain::Mutex;
 use crate::storage::control_file::Owner;
 use crate::storage::file_name::FileName;
 
@@ -32,69 +30,47 @@ use crate::storage::file_name::FileName;
 /// for the markers of these, and get a scan of their own later.
 const SCAN_BATCHES_MAX: usize = 64 << 10;
 
-/// A `read_committed` filter over a follower's cursor. It drops the batches of aborted transactions and stops at those
-/// of open ones.
+/// The transaction markers in a partition's files, as far as one reader needs them.
 #[derive(Debug)]
-pub(super) struct ReadCommitted {
+pub(super) struct FileMarkers {
     catalog: Arc<Catalog>,
     files: Arc<PartitionFiles>,
-    /// The cursor's offset after the filter's last read. If the cursor is elsewhere now, the reader has done a seek.
-    position: Option<Offset>,
-    /// Whether the transactions that began before the reader's start or last seek are known to have ended.
+    /// Whether the transactions that began before the reader's start or last seek are known to have ended. Until then,
+    /// the reader waits for `stable`, and afterwards for `ahead`.
     has_started: bool,
     /// The scan that finds the outcomes of the batches at and after the reader's position.
     ahead: Option<Box<MarkerScan>>,
-    /// The scan that finds the oldest open transaction of the partition.
-    stable: Option<Box<MarkerScan>>,
-    /// The offset that the reader waits to become stable: in `ahead` if it has started, and otherwise in `stable`.
-    blocked: Option<Offset>,
+    /// The scan that finds the oldest open transaction of the partition. Queries such as the lag advance it too.
+    stable: Mutex<Option<Box<MarkerScan>>>,
 }
 
-impl ReadCommitted {
+impl FileMarkers {
     pub(super) fn new(catalog: &Arc<Catalog>, files: &Arc<PartitionFiles>) -> Self {
         let (catalog, files) = (Arc::clone(catalog), Arc::clone(files));
-        Self { catalog, files, position: None, has_started: false, ahead: None, stable: None, blocked: None }
+        Self { catalog, files, has_started: false, ahead: None, stable: Mutex::default() }
     }
 
-    /// Returns the next batch that a `read_committed` reader may see, or `None` if there is none yet. The cursor moves
-    /// past aborted batches even if the result is `None` or an error.
-    ///
-    /// # Errors
-    /// The cursor's errors. [`Error::Damaged`] for a batch whose marker may be among corrupt batches.
-    pub(super) fn next(&mut self, cursor: &mut FileCursor) -> Result<Option<Fetched>> {
-        if self.position != Some(cursor.position()) {
-            (self.has_started, self.ahead, self.blocked) = (false, None, None);
-        }
-        let next = self.next_committed(cursor);
-        self.position = Some(cursor.position());
-        if matches!(next, Err(Error::Diverged { .. })) {
-            // The scans may have seen markers that were taken back too.
-            (self.has_started, self.ahead, self.stable) = (false, None, None);
-        }
-        next
+    /// Drops the scans after records were taken back, because they may have seen markers that were taken back too.
+    pub(super) fn reset(&mut self) {
+        *self = Self::new(&self.catalog, &self.files);
     }
 
-    /// Returns whether every batch outside a transaction would be delivered now. The reader may then take such batches
-    /// from the cursor itself, and must call [`passed_to`](Self::passed_to) afterwards.
-    pub(super) fn is_clear(&self) -> bool {
-        self.has_started && self.blocked.is_none()
-    }
-
-    /// Notes that the reader has moved the cursor to `position` by reading, not by a seek.
-    pub(super) fn passed_to(&mut self, position: Offset) {
-        self.position = Some(position);
-    }
-
-    /// Makes the next read look at the partition's directory again, as [`FileCursor::refresh`] does. That read also
-    /// uses the reader's cursor while it is blocked, so that the cursor can report lost records.
+    /// Makes the next scan look at the partition's directory again, as [`FileCursor::refresh`] does.
     pub(super) fn refresh(&mut self) {
-        self.blocked = None;
         self.scans().for_each(|scan| scan.cursor.refresh());
     }
 
-    /// Releases the memory maps that the filter holds.
+    /// Releases the memory maps that the scans hold.
     pub(super) fn park(&mut self) {
         self.scans().for_each(MarkerScan::park);
+    }
+
+    /// Returns the [last stable offset](Self::last_stable_offset) for a query. It keeps no memory map, because the budget
+    /// of maps counts only what reads keep.
+    pub(super) fn query_stable_offset(&self, end: Offset) -> Result<Offset> {
+        let stable = self.last_stable_offset(end);
+        self.stable.lock().iter_mut().for_each(|scan| scan.park());
+        stable
     }
 
     /// Returns the offset at which the oldest open transaction begins, or `end` if that is lower. `end` must be within
@@ -102,18 +78,19 @@ impl ReadCommitted {
     ///
     /// # Errors
     /// The errors of [`Catalog::refresh`] and [`FileCursor::next`], except for corruption.
-    pub(super) fn last_stable_offset(&mut self, end: Offset) -> Result<Offset> {
-        let known = self.stable.as_ref().map_or(0, |scan| scan.outcomes.stable_end());
+    fn last_stable_offset(&self, end: Offset) -> Result<Offset> {
+        let mut stable = self.stable.lock();
+        let known = stable.as_ref().map_or(0, |scan| scan.outcomes.stable_end());
         if known >= end {
             return Ok(end);
         }
         let Some(from) = self.stable_in_snapshot(known)?.map(|from| from.min(end)) else { return Ok(end) };
-        let mut kept = self.stable.take().filter(|_| known >= from);
+        let mut kept = stable.take().filter(|_| known >= from);
         kept.iter_mut().for_each(|scan| scan.cursor.refresh());
         // A kept scan fails if records were taken back or deleted since. A new one reports any lasting error.
         kept.take_if(|scan| scan.scan_to(end).is_err());
         let scan = kept.map_or_else(|| self.scan_between(from, end), Ok)?;
-        let scan = self.stable.insert(scan);
+        let scan = stable.insert(scan);
         let first_open = scan.outcomes.first_open().filter(|first| *first < end);
         match first_open {
             Some(first) => Ok(first.max(self.files.offsets()?.start).min(end)),
@@ -125,71 +102,27 @@ impl ReadCommitted {
     }
 
     fn scans(&mut self) -> impl Iterator<Item = &mut MarkerScan> {
-        self.ahead.as_deref_mut().into_iter().chain(self.stable.as_deref_mut())
+        self.ahead.as_deref_mut().into_iter().chain(self.stable.get_mut().as_deref_mut())
     }
 
-    fn next_committed(&mut self, cursor: &mut FileCursor) -> Result<Option<Fetched>> {
-        if let Some(end) = self.blocked {
-            let scan = if self.has_started { &mut self.ahead } else { &mut self.stable };
-            match scan.as_mut().map(|scan| scan.scan_to(end)) {
-                Some(Ok(false)) => return Ok(None),
-                Some(Ok(true)) | None => {}
-                // The reader's cursor or a new scan reports the error if it lasts.
-                Some(Err(_)) => *scan = None,
-            }
-            self.blocked = None;
-        }
-        loop {
-            let position = cursor.position();
-            self.ahead.take_if(|scan| scan.outcomes.next <= position);
-            let Some(fetched) = cursor.next()? else { return Ok(None) };
-            let position = position.max(fetched.base_offset());
-            match self.classify(cursor, &fetched, position) {
-                Ok(Verdict::Deliver) => return Ok(Some(fetched)),
-                Ok(Verdict::Drop) => {}
-                Ok(Verdict::WaitFor(end)) => {
-                    self.blocked = Some(end);
-                    cursor.rewind(position);
-                    return Ok(None);
-                }
-                Err(mut error) => {
-                    // If retention has overtaken a scan, it has overtaken the reader too.
-                    if let Error::OffsetOutOfRange { offset, .. } = &mut error {
-                        *offset = position;
-                    }
-                    cursor.rewind(position);
-                    return Err(error);
-                }
-            }
-        }
-    }
-
-    /// Decides whether to deliver `fetched`, drop it, or wait for a marker. `cursor` has just returned the batch, and
-    /// `position` is the first of its offsets that the reader wants.
-    fn classify(&mut self, cursor: &FileCursor, fetched: &Fetched, position: Offset) -> Result<Verdict> {
+    /// Does the work of [`MarkerSource::scan`].
+    fn scan_ahead(&mut self, cursor: &FileCursor, batch: &BatchView<'_>, position: Offset) -> Result<Scanned<'_>> {
         if !self.has_started && self.last_stable_offset(position)? < position {
-            return Ok(Verdict::WaitFor(position));
+            return Ok(Scanned::WaitFor(position));
         }
         self.has_started = true;
-        let (batch, end) = (fetched.batch()?, fetched.end_offset());
-        if !is_transactional_data(batch.header()) {
-            return Ok(Verdict::Deliver);
+        let (header, end) = (batch.header(), batch.header().end_offset());
+        if !header.is_transactional_data() {
+            return Ok(Scanned::NoOutcome);
         }
         // The scan is of no use if it saw another batch here, before compaction or recovery changed the files.
-        self.ahead.take_if(|scan| !scan.has_seen(batch.header()) || scan.scan_to(end).is_err());
+        self.ahead.take_if(|scan| !scan.has_seen(header) || scan.scan_to(end).is_err());
         let scan = self.ahead.get_or_insert_with(|| {
             let mut scan = MarkerScan::new(position, cursor.fork());
-            scan.add(&batch, position);
+            scan.add(batch, position);
             scan
         });
-        if !scan.scan_to(end)? {
-            return Ok(Verdict::WaitFor(end));
-        }
-        if let Some((damage, _)) = scan.outcomes.doubt(position..end) {
-            return Err(Error::Damaged(Arc::new(damage)));
-        }
-        let is_hidden = scan.outcomes.hidden_end(position).is_some() || scan.is_compacted_away(&batch, position)?;
-        Ok(if is_hidden { Verdict::Drop } else { Verdict::Deliver })
+        Ok(if scan.scan_to(end)? { Scanned::Known(&scan.outcomes) } else { Scanned::WaitFor(end) })
     }
 
     /// Starts a scan at `from`, or at the log start if that is later, and runs it until `end` is stable or the log ends.
@@ -244,11 +177,49 @@ impl ReadCommitted {
     }
 }
 
-enum Verdict {
-    Deliver,
-    Drop,
-    /// The reader has to wait until every transaction that began before this offset has ended.
-    WaitFor(Offset),
+impl MarkerSource for FileMarkers {
+    type Cursor = FileCursor;
+
+    fn restart(&mut self, _cursor: &FileCursor) {
+        (self.has_started, self.ahead) = (false, None);
+    }
+
+    fn is_clear(&self) -> bool {
+        self.has_started
+    }
+
+    #[inline]
+    fn may_read(&mut self, cursor: &FileCursor, blocked: Option<Offset>) -> Result<bool> {
+        if let Some(end) = blocked {
+            let scan = if self.has_started { &mut self.ahead } else { self.stable.get_mut() };
+            match scan.as_mut().map(|scan| scan.scan_to(end)) {
+                Some(Ok(false)) => return Ok(false),
+                Some(Ok(true)) | None => {}
+                // The reader's cursor or a new scan reports the error if it lasts.
+                Some(Err(_)) => *scan = None,
+            }
+        }
+        self.ahead.take_if(|scan| scan.outcomes.next <= cursor.position());
+        Ok(true)
+    }
+
+    fn scan(&mut self, cursor: &FileCursor, batch: &BatchView<'_>, position: Offset) -> Result<Scanned<'_>> {
+        self.scan_ahead(cursor, batch, position).map_err(|error| overtaken_at(position, error))
+    }
+
+    fn is_compacted_away(&mut self, _cursor: &FileCursor, header: &BatchHeader, position: Offset) -> Result<bool> {
+        let Some(current) = self.ahead.as_mut().and_then(|scan| scan.after_gap.as_mut()) else { return Ok(false) };
+        let is_left = has_batch(current, header.producer_id, &(position..header.end_offset()));
+        Ok(!is_left.map_err(|error| overtaken_at(position, error))?)
+    }
+}
+
+/// Makes a scan's error name the reader's `position`. If retention has overtaken a scan, it has overtaken the reader too.
+fn overtaken_at(position: Offset, mut error: Error) -> Error {
+    if let Error::OffsetOutOfRange { offset, .. } = &mut error {
+        *offset = position;
+    }
+    error
 }
 
 /// A forward scan of a partition's files for transaction markers.
@@ -336,7 +307,7 @@ impl MarkerScan {
         }
         self.outcomes.add(batch);
         self.batches += 1;
-        if is_transactional_data(header) {
+        if header.is_transactional_data() {
             self.seen.push((header.base_offset, header.crc));
         }
     }
@@ -347,16 +318,6 @@ impl MarkerScan {
             self.has_new_gap = true;
         }
     }
-
-    /// Returns whether compaction has removed `batch`, so that the marker which the scan found may not be its own.
-    fn is_compacted_away(&mut self, batch: &BatchView<'_>, position: Offset) -> Result<bool> {
-        let Some(current) = &mut self.after_gap else { return Ok(false) };
-        Ok(!has_batch(current, batch.header().producer_id, &(position..batch.header().end_offset()))?)
-    }
-}
-
-fn is_transactional_data(header: &BatchHeader) -> bool {
-    header.is_transactional() && !header.is_control()
 }
 
 /// Returns whether the partition has a transactional batch of this producer in `offsets`.
@@ -370,7 +331,7 @@ fn has_batch(cursor: &mut FileCursor, producer_id: i64, offsets: &Range<Offset>)
         && let Some(fetched) = cursor.next()?.filter(|fetched| fetched.base_offset() < offsets.end)
     {
         let header = *fetched.batch()?.header();
-        if fetched.end_offset() > offsets.start && is_transactional_data(&header) && header.producer_id == producer_id {
+        if fetched.end_offset() > offsets.start && header.is_transactional_data() && header.producer_id == producer_id {
             return Ok(true);
         }
     }

@@ -3,28 +3,27 @@
 use std::ops::Range;
 use std::sync::Arc;
 
-use crate::batch::decode::{Progress, Wanted};
+use crate::batch::locate::RecordLocation;
 use crate::broker::partition::Partition;
 use crate::broker::topic::context::BrokerContext;
 use crate::clients::queue::job_record::{JobRecord, is_transactional};
+use crate::clients::reader::PartitionReader;
 use crate::common::error::{Error, Result};
 use crate::common::types::Offset;
-use crate::log::isolation::filter::ReadCommittedFilter;
-use crate::log::{Cursor, Fetched, Log};
+use crate::log::isolation::log_markers::LogMarkers;
+use crate::log::{Cursor, Log};
 
 /// A read position in a partition's log.
 pub(crate) struct Reader {
     partition: Arc<Partition>,
-    cursor: Cursor,
-    /// The filter for `read_committed` isolation, which is the default. Only a share group can read without it.
-    filter: Option<ReadCommittedFilter>,
+    /// It is `read_committed` by default. Only a share group can read without the filter.
+    reader: PartitionReader<LogMarkers>,
     /// The total size of the batches that were read, after decompression.
     bytes_read: usize,
     /// The offset ranges skipped since the last call to [`take_skipped`](Self::take_skipped), each with the reason.
     skipped: Vec<(Range<Offset>, &'static str)>,
-    position: Offset,
-    /// A fetched batch that still has unread records, and where they start.
-    rest: Option<(Arc<Fetched>, Progress)>,
+    /// A buffer for the locations of one read.
+    found: Vec<RecordLocation>,
 }
 
 /// The alert reason for jobs that are skipped because they are before the log start.
@@ -41,14 +40,14 @@ impl Reader {
     pub(crate) fn new(context: &BrokerContext, partition: Arc<Partition>, position: Offset) -> Self {
         let mut cursor = Cursor::new(Arc::clone(partition.log()), position);
         cursor.resume();
-        let filter = Some(ReadCommittedFilter::new(context.transaction_coordinator()));
-        Self { partition, cursor, filter, bytes_read: 0, skipped: Vec::new(), position, rest: None }
+        let reader = PartitionReader::new(cursor, Some(LogMarkers::filter(context.transaction_coordinator())));
+        Self { partition, reader, bytes_read: 0, skipped: Vec::new(), found: Vec::new() }
     }
 
     /// Selects `read_committed` or `read_uncommitted` for the batches that are fetched from now on.
     pub(crate) fn set_read_committed(&mut self, context: &BrokerContext, is_on: bool) {
-        if is_on != self.filter.is_some() {
-            self.filter = is_on.then(|| ReadCommittedFilter::new(context.transaction_coordinator()));
+        if is_on != self.reader.filter.is_some() {
+            self.reader.filter = is_on.then(|| LogMarkers::filter(context.transaction_coordinator()));
         }
     }
 
@@ -59,35 +58,33 @@ impl Reader {
 
     /// Returns whether the last read stopped before the end of a batch.
     pub(crate) fn is_inside_batch(&self) -> bool {
-        self.rest.is_some()
+        self.reader.rest().is_some()
     }
 
     /// Returns whether the last read stopped before the end of a transactional batch.
     pub(crate) fn is_inside_transactional_batch(&self) -> bool {
-        self.rest.as_ref().is_some_and(|(rest, _)| is_transactional(rest))
+        self.reader.rest().is_some_and(is_transactional)
     }
 
     /// Returns the next offset to read.
     pub(crate) fn position(&self) -> Offset {
-        self.position
+        self.reader.position()
     }
 
     /// Moves the reader to `offset`, unless it is there.
     #[allow(dead_code, reason = "for the readers of parked jobs")]
     pub(crate) fn seek(&mut self, offset: Offset) {
-        if offset != self.position {
-            (self.position, self.rest) = (offset, None);
-            self.cursor.seek(offset);
-            self.cursor.resume();
+        if offset != self.position() {
+            self.reader.seek(offset);
+            self.reader.cursor.resume();
         }
     }
 
     /// Returns whether the next records are still being fetched from another node, or are blocked by an open
     /// transaction.
     pub(crate) fn is_waiting(&self) -> bool {
-        let log = self.partition.log();
-        let has_news = self.filter.as_ref().and_then(|filter| filter.can_unblock(log, &self.cursor));
-        self.rest.is_none() && !has_news.unwrap_or_else(|| log.remote().is_none() || self.cursor.has_received())
+        let has_arrived = || self.partition.log().remote().is_none() || self.reader.cursor.has_received();
+        !self.is_inside_batch() && !self.reader.can_unblock().unwrap_or_else(has_arrived)
     }
 
     /// Returns the offsets that reads have skipped since the last call, each range with the reason.
@@ -100,84 +97,42 @@ impl Reader {
     /// Skips records that retention has deleted, and corrupt ranges if the broker is configured to skip them.
     ///
     /// # Errors
-    /// As [`Cursor::next`]. The position is unchanged after an error.
+    /// As [`Cursor::next`]. The position is then at the first unread record.
     pub(crate) fn read(&mut self, max: usize) -> Result<Read> {
-        let records = match self.rest.take() {
-            Some((rest, progress)) => self.read_batch(rest, Some(progress), max)?,
-            None => self.fetch_plain()?.map_or(Ok(Vec::new()), |fetched| self.read_batch(fetched, None, max))?,
-        };
-        Ok(Read { records, position: self.position })
-    }
-
-    /// Fetches the next batch and decompresses it.
-    fn fetch_plain(&mut self) -> Result<Option<Arc<Fetched>>> {
-        let Some(mut fetched) = self.fetch()? else { return Ok(None) };
-        if let Err(error) = fetched.inflate() {
-            self.cursor.seek(self.position);
-            return Err(self.partition.log().unreadable(&fetched, error));
+        let (log, is_new_batch) = (self.partition.log(), !self.is_inside_batch());
+        let (position, start) = (self.position(), log.start());
+        if is_new_batch && position < start {
+            self.skipped.push((self.partition.transactions().skip_released(position)..start, DELETED));
+            self.reader.seek(start);
         }
-        self.bytes_read = self.bytes_read.wrapping_add(fetched.len());
-        Ok(Some(Arc::new(fetched)))
-    }
-
-    fn fetch(&mut self) -> Result<Option<Fetched>> {
-        let log = self.partition.log();
-        let start = log.start();
-        if self.position < start {
-            let from = self.position.max(self.cursor.position().min(start));
-            self.skipped.push((self.partition.transactions().skip_released(from)..start, DELETED));
-            self.position = start;
-            self.cursor.seek(self.position);
-        }
-        let (fetched, in_doubt) = match &mut self.filter {
-            Some(filter) => (filter.next(log, &mut self.cursor, log.durable_end()), filter.take_skipped()),
-            None => (self.cursor.next_when_repaired(log.durable_end()), Vec::new()),
-        };
-        for damage in self.cursor.take_skipped().into_iter().chain(in_doubt) {
-            self.skipped.push((damage.from..damage.to, "the log is corrupt at these offsets"));
-            self.partition.count_skipped(damage.to - damage.from);
-            self.position = self.position.max(damage.to);
-        }
-        match fetched {
+        self.found.clear();
+        let fetched = self.reader.read_batch(log.durable_end(), max, &mut self.found);
+        let corrupt = self.reader.take_skipped(&self.partition).into_iter();
+        self.skipped.extend(corrupt.map(|damage| (damage.from..damage.to, "the log is corrupt at these offsets")));
+        let stored_bytes = self.reader.take_bytes_read();
+        let records = match fetched {
             // Retention deleted the records during the fetch.
-            Err(Error::OffsetOutOfRange { .. }) if self.position < log.start() => self.fetch(),
+            Err(Error::OffsetOutOfRange { .. }) if self.position() < log.start() => return self.read(max),
             // Retention deleted them on another node. The next call starts at the new log start.
-            Err(Error::OffsetOutOfRange { first, .. }) if self.position < first => Ok(None),
-            Ok(None) => {
-                // Also skip the offsets that compaction removed at the end of a segment.
-                self.position = self.position.max(self.cursor.position());
-                Ok(None)
-            }
+            Err(Error::OffsetOutOfRange { first, .. }) if self.position() < first => Vec::new(),
+            Err(error) => return Err(error),
+            Ok(None) => Vec::new(),
             Ok(Some(fetched)) => {
-                self.partition.count_read(fetched.len());
-                Ok(Some(fetched))
+                if is_new_batch {
+                    self.partition.count_read(stored_bytes);
+                    self.bytes_read = self.bytes_read.wrapping_add(fetched.len());
+                }
+                let fetched = Arc::new(fetched);
+                self.found.iter().map(|location| JobRecord::new(&fetched, *location)).collect()
             }
-            Err(error) => Err(error),
-        }
-    }
-
-    /// Reads up to `max` records of `fetched`. `progress` is where an earlier read stopped in this batch.
-    fn read_batch(&mut self, fetched: Arc<Fetched>, progress: Option<Progress>, max: usize) -> Result<Vec<JobRecord>> {
-        let (batch, mut found) = (fetched.batch()?, Vec::new());
-        let wanted = Wanted { from: self.position, max, shift: 0 };
-        let progress =
-            batch.locate(progress.unwrap_or(batch.start()), wanted, &mut found, |_| ()).map_err(|error| {
-                self.cursor.seek(self.position);
-                self.partition.log().unreadable(&fetched, error)
-            })?;
-        let records = found.iter().map(|it| JobRecord::new(&fetched, *it)).collect();
-        match found.last().filter(|_| !progress.is_done()) {
-            Some(last) => (self.position, self.rest) = (last.offset + 1, Some((fetched, progress))),
-            // After compaction, the batch's end offset can be past its last record.
-            None => self.position = fetched.end_offset(),
-        }
-        Ok(records)
+        };
+        Ok(Read { records, position: self.position() })
     }
 
     /// Returns whether the log must be fsynced before this reader can continue: it has read all durable records, and
     /// more have been appended.
     pub(crate) fn wants_sync(&self) -> bool {
-        wants_sync(self.partition.log(), self.position)
+        wants_sync(self.partition.log(), self.position())
     }
 }
 

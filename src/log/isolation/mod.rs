@@ -7,6 +7,7 @@
 pub(crate) mod outcomes;
 pub(crate) mod scan;
 pub(crate) mod filter;
+pub(crate) mod log_markers;
 pub(crate) mod index;
 
 use crate::common::error::Result;

@@ -155,7 +155,12 @@ impl PartitionFiles {
             BatchError::Compressed(_) => {
                 Error::Unsupported { what: format!("offsets {start} to {end} of {}: {error}", self.name) }
             }
-            _ => self.corrupt(&self.segment_path(fetched.segment), fetched.bytes.start, start..end, error.reason()),
+            _ => self.corrupt(
+                &self.segment_path(fetched.body.segment),
+                fetched.body.bytes.start,
+                start..end,
+                error.reason(),
+            ),
         }
     }
 

@@ -21,16 +21,17 @@ use std::ops::Range;
 use std::path::PathBuf;
 use std::sync::Arc;
 
+use crate::batch::BatchError;
 use crate::batch::header::BatchHeader;
 use crate::clients::follower::cursor::bookmark::{Fingerprint, Mark};
-use crate::clients::follower::cursor::fetched::Fetched;
+use crate::clients::follower::cursor::fetched::{Fetched, SegmentRange};
 use crate::clients::follower::cursor::files::{Anchor, PartitionFiles, SegmentKey};
-use crate::clients::follower::cursor::place::{Following, Place, Seen, Step};
+use crate::clients::follower::cursor::place::{Place, Seen, Step};
 use crate::clients::follower::cursor::scan::{Scan, Stop};
 use crate::clients::follower::cursor::segment::OpenSegment;
 use crate::common::error::{Error, Result};
 use crate::common::types::Offset;
-
+use crate::log::batch_cursor::{BatchCursor, FollowingBatches};
 use crate::log::read_ahead::ReadAhead;
 use crate::platform::fs::Region;
 use crate::storage::control_file::Control;
@@ -95,29 +96,10 @@ impl FileCursor {
         &self.files
     }
 
-    /// Returns the next offset to read. This can be past the end of the last batch if compaction has left a gap.
-    pub(crate) fn position(&self) -> Offset {
-        self.next
-    }
-
     /// Moves the cursor to `offset`, and forgets what it has read. The next read checks whether the offset is in range.
     pub(crate) fn seek(&mut self, offset: Offset) {
         (self.next, self.awaited, self.remembered, self.control) = (offset, None, None, None);
         (self.place, self.is_stale) = (None, true);
-    }
-
-    /// Moves the cursor back to an offset that it has read. Unlike after a [`seek`](Self::seek), it still notices if the
-    /// batches that it has read are taken back. Within the mapped segment this needs no scan.
-    pub(crate) fn rewind(&mut self, offset: Offset) {
-        if offset == self.next {
-            return;
-        }
-        let place = self.place.as_mut().filter(|place| offset < self.next && place.is_intact());
-        match place.and_then(|place| Some((place.anchor_before(offset)?, place))) {
-            Some((anchor, place)) => place.position = anchor.position,
-            None => self.park(),
-        }
-        (self.next, self.awaited) = (offset, None);
     }
 
     /// Makes the next read look at the control file and the directory. Only then does the cursor notice retention,
@@ -162,13 +144,6 @@ impl FileCursor {
             }
         }
         self.next_by_scan()
-    }
-
-    /// Returns a reader of the batches that follow `last`, the batch that this cursor returned last. Returns `None` if the
-    /// next batch cannot be in the [`buffer`](Fetched::buffer) of `last`.
-    #[inline]
-    pub(crate) fn following<'a>(&'a mut self, last: &'a Fetched) -> Option<Following<'a>> {
-        self.place.as_mut()?.following(last, &mut self.next)
     }
 
     /// Returns the mark for resuming at `position`, an offset that this cursor has reached. It reads the files only if the
@@ -408,6 +383,51 @@ impl FileCursor {
             Some(_) if !self.files.data.is_node() => self.diverged(),
             _ => self.files.out_of_range(self.next, scan.control.log_start..end),
         }
+    }
+}
+
+/// A follower may see every batch in the files, so `visible` is ignored.
+impl BatchCursor for FileCursor {
+    type Body = SegmentRange;
+
+    fn position(&self) -> Offset {
+        self.next
+    }
+
+    /// Moves the cursor back to an offset that it has read. Unlike after a [`seek`](Self::seek), it still notices if the
+    /// batches that it has read are taken back. Within the mapped segment this needs no scan.
+    fn rewind(&mut self, offset: Offset) {
+        if offset == self.next {
+            return;
+        }
+        let place = self.place.as_mut().filter(|place| offset < self.next && place.is_intact());
+        match place.and_then(|place| Some((place.anchor_before(offset)?, place))) {
+            Some((anchor, place)) => place.position = anchor.position,
+            None => self.park(),
+        }
+        (self.next, self.awaited) = (offset, None);
+    }
+
+    #[inline]
+    fn next_batch(&mut self, _visible: Offset) -> Result<Option<Fetched>> {
+        self.next()
+    }
+
+    #[inline]
+    fn following<'a>(&'a mut self, last: &'a Fetched, _visible: Offset) -> Option<impl FollowingBatches<'a>> {
+        self.place.as_mut()?.following(last, &mut self.next)
+    }
+
+    fn unreadable(&self, fetched: &Fetched, error: BatchError) -> Error {
+        self.files.unreadable(fetched, error)
+    }
+
+    #[inline]
+    fn check_not_deleted(&self, header: &BatchHeader, position: Offset) -> Result<()> {
+        if !header.is_deletion_filler() {
+            return Ok(());
+        }
+        Err(self.files.out_of_range(position, header.end_offset()..self.files.offsets()?.end))
     }
 }
 

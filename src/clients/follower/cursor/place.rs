@@ -6,11 +6,12 @@ use std::sync::Arc;
 use crate::batch::header::BatchHeader;
 use crate::batch::{BatchView, Compression};
 use crate::clients::follower::cursor::bookmark::{Fingerprint, is_original};
-use crate::clients::follower::cursor::fetched::{Buffer, Fetched};
+use crate::clients::follower::cursor::fetched::{Buffer, Fetched, SegmentRange};
 use crate::clients::follower::cursor::files::{Anchor, SegmentKey};
 use crate::clients::follower::cursor::segment::OpenSegment;
 use crate::common::error::Result;
 use crate::common::types::Offset;
+use crate::log::batch_cursor::FollowingBatches;
 use crate::log::read_ahead::{ReadAhead, ReadAheadJob};
 use crate::storage::frame::{self, ALIGN, Frame, FrameLocation, HEAD_LEN, Head, Kind};
 use crate::storage::mmap::Map;
@@ -130,14 +131,13 @@ impl Place {
             (self.position, self.last) = (end, Some(Seen::new(&header, position)));
             if header.end_offset() > next {
                 let start = position + HEAD_LEN;
-                return Step::Batch(Fetched {
+                let body = SegmentRange {
                     buffer,
                     segment: self.key.base_offset,
                     bytes: start..start + header.batch_len as u64,
-                    offsets: header.base_offset..header.end_offset(),
-                    is_compressed: header.compression() != Compression::None,
-                    plain: None,
-                });
+                };
+                let is_compressed = header.compression() != Compression::None;
+                return Step::Batch(Fetched::new(body, header.base_offset..header.end_offset(), is_compressed));
             }
         }
     }
@@ -242,12 +242,12 @@ impl Place {
     /// Returns a reader of the batches after `last`, if this place has just returned that one.
     #[inline]
     pub(super) fn following<'a>(&'a mut self, last: &'a Fetched, next: &'a mut Offset) -> Option<Following<'a>> {
-        let is_next = last.segment == self.key.base_offset
-            && self.position == last.bytes.end.next_multiple_of(ALIGN)
+        let is_next = last.body.segment == self.key.base_offset
+            && self.position == last.body.bytes.end.next_multiple_of(ALIGN)
             && *next == last.offsets.end;
         (is_next && !last.is_compressed).then(|| Following {
             buffer: last.buffer(),
-            buffer_at: last.bytes.start,
+            buffer_at: last.body.bytes.start,
             next,
             passed: None,
             place: self,
@@ -268,10 +268,7 @@ fn unshared(copy: &mut Option<Arc<Vec<usize>>>) -> &mut Vec<usize> {
     Arc::make_mut(copy.get_or_insert_default())
 }
 
-/// The batches that directly follow a [`Fetched`] in its buffer, for a reader that holds on to that one.
-///
-/// This is the fast path for small batches, which updates no reference count. It ends before anything that needs a
-/// decision, such as a gap, a compressed batch or an invalid frame.
+/// The batches that directly follow a [`Fetched`] in its buffer.
 pub(crate) struct Following<'a> {
     /// The first batch's [`buffer`](Fetched::buffer), and the position in the segment at which it starts.
     buffer: &'a [u8],
@@ -282,11 +279,9 @@ pub(crate) struct Following<'a> {
     place: &'a mut Place,
 }
 
-impl<'a> Following<'a> {
-    /// Verifies the next batch and moves the cursor past it, if `is_wanted` accepts its header. Returns the batch and its
-    /// position in the first batch's buffer.
+impl<'a> FollowingBatches<'a> for Following<'a> {
     #[inline(always)]
-    pub(crate) fn next_if(&mut self, is_wanted: impl FnOnce(&BatchHeader) -> bool) -> Option<(BatchView<'a>, usize)> {
+    fn next_if(&mut self, is_wanted: impl FnOnce(&BatchHeader) -> bool) -> Option<(BatchView<'a>, usize)> {
         let position = self.place.position;
         let at = (position - self.buffer_at) as usize;
         // A pad may be followed by a hole, and reading that on a full tmpfs raises SIGBUS.

@@ -1,0 +1,94 @@
+//! The records of one poll, and the batches that hold them.
+
+use crate::batch::locate::RecordLocation;
+use crate::clients::reader::{Limits, PartitionReader};
+use crate::common::error::Result;
+use crate::common::types::Offset;
+use crate::log::batch_cursor::Fetched;
+use crate::log::isolation::filter::{BodyOf, MarkerSource};
+
+/// The maximum number of partitions that one poll returns records from, and that keep their segment mapped between polls.
+/// Linux allows a process about 65,000 memory maps.
+pub(crate) const MAPPED_MAX: usize = 4096;
+/// The number of partitions with a backlog up to which a consumer reads ahead. With more, the pages that are read ahead
+/// could leave the page cache before their turn.
+pub(crate) const READ_AHEAD_MAX: usize = 64;
+
+/// The result of a fetch from several partitions. It is reused, so that a poll allocates nothing.
+pub(crate) struct RunBuffer<S: MarkerSource> {
+    pub(crate) limits: Limits,
+    pub(crate) runs: Vec<Run<S>>,
+    /// The records, each located in the buffer of its run.
+    pub(crate) records: Vec<RecordLocation>,
+    /// The total size of the batches.
+    pub(crate) bytes: usize,
+}
+
+/// Consecutive record batches in one buffer, kept alive because the records of the current poll point into it.
+pub(crate) struct Run<S: MarkerSource> {
+    /// The first batch. The others follow it in its [`buffer`](Fetched::buffer).
+    pub(crate) first: Fetched<BodyOf<S>>,
+    /// The fetcher's index of the run's partition.
+    pub(crate) from: usize,
+    /// The index in `records` after the run's last record. A run has at least one record.
+    pub(crate) end: usize,
+}
+
+impl<S: MarkerSource> RunBuffer<S> {
+    pub(crate) fn new(limits: Limits) -> Self {
+        Self { limits, runs: Vec::new(), records: Vec::new(), bytes: 0 }
+    }
+
+    pub(crate) fn clear(&mut self) {
+        self.runs.clear();
+        self.records.clear();
+        self.bytes = 0;
+    }
+
+    pub(crate) fn is_full(&self) -> bool {
+        self.records.len() >= self.limits.records || self.bytes >= self.limits.bytes
+    }
+
+    /// Reads the partition with index `from` until it has no more batches below `visible` or the buffer is full.
+    ///
+    /// # Errors
+    /// The errors of [`PartitionReader::read_batch`]. The records before the error stay in the buffer.
+    pub(crate) fn fill(&mut self, reader: &mut PartitionReader<S>, from: usize, visible: Offset) -> Result<()> {
+        while !self.is_full() {
+            let before = self.records.len();
+            let Some(first) = reader.read_batch(visible, self.limits.records - before, &mut self.records)? else {
+                break;
+            };
+            // A batch without records does not count towards the limits.
+            if self.records.len() > before {
+                self.bytes += first.len();
+                let records = self.limits.records - self.records.len();
+                let room = Limits { records, bytes: self.limits.bytes.saturating_sub(self.bytes) };
+                self.bytes += reader.read_following(&first, visible, room, &mut self.records);
+                self.runs.push(Run { first, from, end: self.records.len() });
+            }
+        }
+        Ok(())
+    }
+
+    /// Returns the run at `index` and its records.
+    #[inline]
+    pub(crate) fn run(&self, index: usize) -> Option<(&Run<S>, &[RecordLocation])> {
+        let run = self.runs.get(index)?;
+        let start = index.checked_sub(1).map_or(0, |previous| self.runs[previous].end);
+        Some((run, &self.records[start..run.end]))
+    }
+
+    /// Returns the index of each partition that has any of the last `count` records, and the offset of the first of them.
+    pub(crate) fn starts_of_last(&self, count: usize) -> Vec<(usize, Offset)> {
+        let (mut next, mut starts) = (self.records.len() - count, Vec::new());
+        // The runs of a partition are consecutive.
+        for runs in self.runs.chunk_by(|one, other| one.from == other.from) {
+            if let Some(last) = runs.last().filter(|last| last.end > next) {
+                starts.push((last.from, self.records[next].offset));
+                next = last.end;
+            }
+        }
+        starts
+    }
+}

@@ -1,0 +1,128 @@
+//! What the cursor of an open log and the cursor of a follower have in common, so that one reader and one `read_committed`
+//! filter serve both.
+
+use std::ops::Range;
+use std::sync::Arc;
+
+use crate::batch::header::BatchHeader;
+use crate::batch::{BatchError, BatchView, compression};
+use crate::common::error::{Error, Result};
+use crate::common::types::Offset;
+
+/// A read position in a partition, which yields verified batches in order.
+pub(crate) trait BatchCursor {
+    type Body: BatchBody;
+
+    /// Returns the next offset to read. This can be past the end of the last batch if compaction has left a gap.
+    fn position(&self) -> Offset;
+
+    /// Moves the cursor to `offset`, typically one that it has read. The next read checks whether it is in range.
+    fn rewind(&mut self, offset: Offset);
+
+    /// Returns the next batch that ends after the position, or `None` if there is none yet. A cursor that can see more than
+    /// its reader may returns only batches that start below `visible`.
+    fn next_batch(&mut self, visible: Offset) -> Result<Option<Fetched<Self::Body>>>;
+
+    /// Returns a reader of the batches below `visible` that follow `last`, the batch that this cursor returned last.
+    /// Returns `None` if the next batch cannot be in the [`buffer`](Fetched::buffer) of `last`.
+    fn following<'a>(&'a mut self, last: &'a Fetched<Self::Body>, visible: Offset)
+    -> Option<impl FollowingBatches<'a>>;
+
+    /// Returns the error for an intact batch whose records cannot be decoded.
+    fn unreadable(&self, fetched: &Fetched<Self::Body>, error: BatchError) -> Error;
+
+    /// Fails if the batch with `header` stands for deleted records, of which a reader at `position` must learn.
+    fn check_not_deleted(&self, _header: &BatchHeader, _position: Offset) -> Result<()> {
+        Ok(())
+    }
+}
+
+/// The batches that directly follow a [`Fetched`] in its buffer, for a reader that holds on to that one.
+///
+/// This is the fast path for small batches: it updates no reference count and takes no lock. It ends before anything that
+/// needs a decision, such as a gap, a compressed batch, an invalid frame or the end of the segment, and leaves that to
+/// [`BatchCursor::next_batch`].
+pub(crate) trait FollowingBatches<'a> {
+    /// Verifies the next batch and moves the cursor past it, if `is_wanted` accepts its header. Returns the batch and its
+    /// position in the first batch's buffer.
+    fn next_if(&mut self, is_wanted: impl FnOnce(&BatchHeader) -> bool) -> Option<(BatchView<'a>, usize)>;
+}
+
+/// The storage that holds a batch's bytes.
+pub(crate) trait BatchBody: Clone {
+    /// Returns the batch as it is stored.
+    fn bytes(&self) -> &[u8];
+
+    /// Returns the batch as it is stored, and whatever follows it in the same storage.
+    fn buffer(&self) -> &[u8];
+}
+
+/// A verified batch. It keeps the segment mapping or buffer that holds its bytes alive.
+#[derive(Clone, Debug)]
+pub(crate) struct Fetched<B> {
+    pub(crate) body: B,
+    pub(crate) offsets: Range<Offset>,
+    pub(crate) is_compressed: bool,
+    /// The decompressed batch, once `inflate` has been called.
+    plain: Option<Arc<Vec<u8>>>,
+}
+
+impl<B: BatchBody> Fetched<B> {
+    #[inline]
+    pub(crate) fn new(body: B, offsets: Range<Offset>, is_compressed: bool) -> Self {
+        Self { body, offsets, is_compressed, plain: None }
+    }
+
+    /// Returns the batch's bytes as stored in the log, or decompressed after [`inflate`](Self::inflate).
+    #[inline]
+    pub(crate) fn bytes(&self) -> &[u8] {
+        self.plain.as_ref().map_or_else(|| self.body.bytes(), |plain| plain)
+    }
+
+    /// Returns the batch's [`bytes`](Self::bytes), followed by those of the batches that [`BatchCursor::following`]
+    /// returns.
+    #[inline]
+    pub(crate) fn buffer(&self) -> &[u8] {
+        self.plain.as_ref().map_or_else(|| self.body.buffer(), |plain| plain)
+    }
+
+    /// Decompresses the batch if it is compressed, so that its records can be read. Later clones of this value share
+    /// the decompressed buffer.
+    ///
+    /// # Errors
+    /// The errors of [`compression::inflate`].
+    #[inline]
+    pub(crate) fn inflate(&mut self) -> Result<(), BatchError> {
+        if self.is_compressed && self.plain.is_none() {
+            self.plain = Some(Arc::new(compression::inflate(&BatchView::parse(self.bytes())?)?));
+        }
+        Ok(())
+    }
+
+    /// Returns a parsed view of the batch.
+    ///
+    /// # Errors
+    /// Fails only if another program has overwritten the segment since the batch was fetched.
+    #[inline]
+    pub(crate) fn batch(&self) -> Result<BatchView<'_>> {
+        BatchView::parse(self.bytes()).map_err(|error| Error::Unsupported {
+            what: format!("the batch at offset {} changed while it was read: {error}", self.offsets.start),
+        })
+    }
+
+    /// Returns the first offset of the batch.
+    pub(crate) fn base_offset(&self) -> Offset {
+        self.offsets.start
+    }
+
+    /// Returns the offset after the batch.
+    pub(crate) fn end_offset(&self) -> Offset {
+        self.offsets.end
+    }
+
+    /// Returns the length of [`bytes`](Self::bytes).
+    #[inline]
+    pub(crate) fn len(&self) -> usize {
+        self.bytes().len()
+    }
+}

@@ -1,0 +1,122 @@
+//! The source of transaction outcomes for a reader of an open log. It asks the coordinator which transactions are open
+//! where the reader starts, and scans the log for their markers.
+
+use std::sync::Arc;
+
+use crate::batch::BatchView;
+use crate::batch::header::BatchHeader;
+use crate::common::error::{Error, Result};
+use crate::common::types::Offset;
+use crate::log::Log;
+use crate::log::cursor::Cursor;
+use crate::log::isolation::TransactionCoordinator;
+use crate::log::isolation::filter::{MarkerSource, ReadCommittedFilter, Scanned};
+use crate::log::isolation::scan::TransactionScan;
+
+/// The number of bytes that one step of the scan for transaction markers reads. One step resolves many short
+/// transactions, which saves a seek for each of them.
+const SCAN_BYTES: usize = 256 << 10;
+
+/// The transaction markers of an open log, as far as one reader needs them.
+pub(crate) struct LogMarkers {
+    /// The transaction coordinator. `None` in a build without the feature `network`, and after the broker was dropped.
+    coordinator: Option<Arc<dyn TransactionCoordinator>>,
+    /// The offset at which the reader started or to which it last did a seek. A transaction that is open at this offset
+    /// also blocks the reader.
+    start: Offset,
+    scan: Option<TransactionScan>,
+}
+
+impl LogMarkers {
+    /// Returns a filter for a reader of an open log.
+    pub(crate) fn filter(coordinator: Option<Arc<dyn TransactionCoordinator>>) -> Box<ReadCommittedFilter<Self>> {
+        ReadCommittedFilter::new(Self { coordinator, start: 0, scan: None })
+    }
+
+    /// Returns whether the log has new batches to scan for a marker, or `None` if no scan is in progress.
+    pub(crate) fn can_advance(&self, log: &Log) -> Option<bool> {
+        self.scan.as_ref().map(|scan| scan.can_advance(log))
+    }
+
+    /// Scans until the outcome of every transaction before `end` is known. Returns `false` if a marker is not in the
+    /// log yet, so that the reader has to wait.
+    ///
+    /// # Errors
+    /// The scan's errors. [`Error::Unsupported`] at an open transaction that no coordinator is going to end.
+    fn scan_to(&mut self, log: &Arc<Log>, end: Offset) -> Result<bool> {
+        let Some(scan) = &mut self.scan else { return Ok(true) };
+        while scan.outcomes.stable_end() < end && scan.advance(log, SCAN_BYTES)? {}
+        if scan.outcomes.stable_end() >= end {
+            return Ok(true);
+        }
+        if self.coordinator.is_none() && !log.is_replica() {
+            let remedy = match cfg!(feature = "network") {
+                true => "keep the `Broker` until the consumer is built",
+                false => "enable the feature `network`, or run `headwater serve` on the directory until it times out",
+            };
+            let (partition, offset) = (log.partition(), scan.outcomes.stable_end());
+            let what =
+                format!("{partition} has an open transaction at offset {offset} that no coordinator can end; {remedy}");
+            return Err(Error::Unsupported { what });
+        }
+        Ok(false)
+    }
+}
+
+impl MarkerSource for LogMarkers {
+    type Cursor = Cursor;
+
+    fn restart(&mut self, cursor: &Cursor) {
+        let (log, position) = (cursor.log(), cursor.position());
+        // If the coordinator does not respond, the reader may pass a transaction that began before `position`. It still
+        // gets none of that transaction's records before the marker.
+        let stable = self.coordinator.as_ref().and_then(|it| it.last_stable_offset(log.partition_key(), position).ok());
+        let stable = stable.map(|stable| stable.max(log.start())).filter(|stable| *stable < position);
+        (self.start, self.scan) = (position, stable.map(TransactionScan::new));
+    }
+
+    fn is_clear(&self) -> bool {
+        self.scan.is_none()
+    }
+
+    #[inline]
+    fn may_read(&mut self, cursor: &Cursor, blocked: Option<Offset>) -> Result<bool> {
+        // If retention has overtaken the reader, its cursor reports that.
+        let blocked = blocked.filter(|_| cursor.position() >= cursor.log().start());
+        blocked.map_or(Ok(true), |end| self.scan_to(cursor.log(), end))
+    }
+
+    fn scan(&mut self, cursor: &Cursor, batch: &BatchView<'_>, position: Offset) -> Result<Scanned<'_>> {
+        let (has_outcome, end) = (batch.header().is_transactional_data(), batch.header().end_offset());
+        let is_passed = |scan: &mut TransactionScan| {
+            let is_behind = scan.outcomes.next < position || scan.outcomes.next == position && !has_outcome;
+            is_behind && scan.outcomes.next >= self.start && scan.outcomes.first_open().is_none()
+        };
+        self.scan.take_if(is_passed);
+        if self.scan.is_none() && !has_outcome {
+            return Ok(Scanned::NoOutcome);
+        }
+        let log = cursor.log();
+        self.scan.get_or_insert_with(|| TransactionScan::new(position)).outcomes.forget_before(position);
+        if !self.scan_to(log, end)? {
+            return Ok(Scanned::WaitFor(end));
+        }
+        let Some(scan) = self.scan.as_ref().filter(|_| has_outcome) else { return Ok(Scanned::NoOutcome) };
+        if position < scan.outcomes.from.max(log.start()) {
+            // Retention overtook the reader, and may have deleted the marker before the scan got there.
+            let (partition, first, end) = (log.partition().clone(), log.start(), log.end());
+            return Err(Error::OffsetOutOfRange { partition, offset: position, first, end });
+        }
+        Ok(Scanned::Known(&scan.outcomes))
+    }
+
+    fn is_compacted_away(&mut self, cursor: &Cursor, header: &BatchHeader, position: Offset) -> Result<bool> {
+        let log = cursor.log();
+        if !log.settings().compacts() || log.remote().is_some() {
+            return Ok(false);
+        }
+        let current = Cursor::new(Arc::clone(log), position).next(log.end())?;
+        let current = current.filter(|current| current.base_offset() < header.end_offset());
+        current.map_or(Ok(true), |current| Ok(!current.batch()?.header().is_transactional_data()))
+    }
+}
