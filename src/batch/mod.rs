@@ -28,6 +28,7 @@ pub(crate) mod compression;
 pub(crate) mod validate;
 pub(crate) mod rewrite;
 pub(crate) mod txn_marker;
+pub(crate) mod outcomes;
 pub(crate) mod numbering;
 
 pub(crate) use decode::BatchView;

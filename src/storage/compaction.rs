@@ -16,9 +16,8 @@
 //! end of that range. F-22 specifies the format.
 
 use std::borrow::Cow;
-use std::collections::{BTreeMap, HashMap, HashSet};
+use std::collections::{HashMap, HashSet};
 use std::io;
-use std::ops::Range;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
@@ -27,6 +26,7 @@ use crate::batch::header::{
     RECORDS_COUNT_AT, TRANSACTIONAL_BIT, TimestampType, put_field, reseal,
 };
 use crate::batch::numbering::{LAST_NUMBER_BIT, numbers};
+use crate::batch::outcomes::Outcomes;
 use crate::batch::varint::{self, Reader};
 use crate::batch::{BatchView, Compression, HEADER_LEN, ProducerStamp, compression};
 use crate::common::record::RecordView;
@@ -56,45 +56,17 @@ pub(crate) fn decompressed<'a>(batch: &BatchView<'a>) -> Result<Cow<'a, [u8]>, U
     compression::inflate(batch).map(Cow::Owned).map_err(|_| Unreadable)
 }
 
-/// The transactions that were aborted, or that have ended with an unknown outcome.
-#[derive(Debug, Default)]
-pub(crate) struct Uncommitted {
-    /// Maps a producer ID and a transaction's first offset to the transaction's end offset and outcome.
-    ends: BTreeMap<(i64, Offset), (Offset, Ending)>,
-}
-
-/// How an [`Uncommitted`] transaction ended.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) enum Ending {
-    Aborted,
-    /// The outcome is unknown, because the marker may be in a corrupt part of the log.
-    Unknown,
-}
-
-impl Uncommitted {
-    pub(crate) fn insert(&mut self, producer_id: i64, offsets: Range<Offset>, ending: Ending) {
-        self.ends.insert((producer_id, offsets.start), (offsets.end, ending));
-    }
-
-    /// Forgets the transactions that end at or before `offset`.
-    pub(crate) fn forget_before(&mut self, offset: Offset) {
-        self.ends.retain(|_, (end, _)| *end > offset);
-    }
-
-    /// Returns whether the batch holds records of an aborted transaction.
-    ///
-    /// # Errors
-    /// [`Unreadable`] if the outcome of its transaction is unknown.
-    pub(crate) fn is_aborted(&self, header: &BatchHeader) -> Result<bool, Unreadable> {
-        if !header.is_transactional() || header.is_control() {
-            return Ok(false);
-        }
-        let (id, offset) = (header.producer_id, header.base_offset);
-        match self.ends.range((id, 0)..=(id, offset)).next_back() {
-            Some((_, (end, Ending::Aborted))) if offset < *end => Ok(true),
-            Some((_, (end, Ending::Unknown))) if offset < *end => Err(Unreadable),
-            _ => Ok(false),
-        }
+/// Returns whether the batch holds records of a transaction that `outcomes` knows to be aborted.
+///
+/// # Errors
+/// [`Unreadable`] if corruption has made the outcome of its transaction unknown.
+pub(crate) fn is_aborted(outcomes: &Outcomes, header: &BatchHeader) -> Result<bool, Unreadable> {
+    // The log, and so the outcomes, can start within a batch.
+    let last = header.end_offset() - 1;
+    match header.is_transactional_data() {
+        true if outcomes.doubt(last..header.end_offset()).is_some() => Err(Unreadable),
+        true => Ok(outcomes.aborted.end_of(last).is_some() && !seeded_bug!("compaction_takes_aborted_for_committed")),
+        false => Ok(false),
     }
 }
 
@@ -110,7 +82,7 @@ pub(crate) struct RecordFilter<'a> {
     pub(crate) producers: &'a HashMap<i64, Offset>,
     /// The transactions that were aborted or whose outcome is unknown. All other transactions with records before
     /// `scanned_to` have committed.
-    pub(crate) uncommitted: &'a Uncommitted,
+    pub(crate) uncommitted: &'a Outcomes,
     pub(crate) now: Timestamp,
     /// The delete horizon (the time from which removal is allowed) to assign to tombstones and transaction markers that
     /// have none. `None` if an earlier segment could not be compacted, because an older record of the same key or
@@ -170,7 +142,7 @@ impl RecordFilter<'_> {
             self.judge_marker(batch, scratch)
         } else if header.records_count == 0 {
             Ok(if self.keeps_header(header) { BatchRetention::Same } else { BatchRetention::Gone { removed: 0 } })
-        } else if self.uncommitted.is_aborted(header)? {
+        } else if is_aborted(self.uncommitted, header)? {
             Ok(self.remove_all(batch, &mut scratch.out))
         } else {
             self.judge_records(batch, scratch)
@@ -557,14 +529,14 @@ mod tests {
     struct Case {
         last: OffsetMap,
         producers: HashMap<i64, Offset>,
-        uncommitted: Uncommitted,
+        uncommitted: Outcomes,
     }
 
     impl Case {
         fn new(superseded: &[u8], producers: &[(i64, Offset)]) -> Self {
             let mut last = OffsetMap::new(256, usize::MAX, [1, 2]);
             superseded.iter().for_each(|key| assert!(last.insert(last.hash(&[*key]), BASE + 5_000)));
-            Self { last, producers: producers.iter().copied().collect(), uncommitted: Uncommitted::default() }
+            Self { last, producers: producers.iter().copied().collect(), uncommitted: Outcomes::default() }
         }
 
         fn judge(&self, date: Option<Timestamp>) -> RecordFilter<'_> {

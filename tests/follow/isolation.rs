@@ -84,6 +84,75 @@ fn files(dir: &Path, topic: &Topic, extension: &str) -> Vec<PathBuf> {
     paths.filter(|path| path.extension().is_some_and(|found| found == extension)).collect()
 }
 
+/// Histories of one partition. `a1` is the record 1 in a transaction of the producer `a`, and `p1` is one outside any
+/// transaction. `a+` commits and `a-` aborts. The first list is what `read_committed` delivers at the end of the history,
+/// and the second is what follows once the open transactions have committed.
+const HISTORIES: &[(&str, &[u32], &[u32])] = &[
+    ("a1 a2 a+", &[1, 2], &[]),
+    ("a1 a2 a-", &[], &[]),
+    ("p1 a2 p3 a- p4", &[1, 3, 4], &[]),
+    ("a1 a- a2 a+ a3 a-", &[2], &[]),
+    ("a1 b2 a3 b4 a+ b-", &[1, 3], &[]),
+    ("a1 b2 b+ p3 a4 a-", &[2, 3], &[]),
+    ("p1 a2 p3", &[1], &[2, 3]),
+    ("a1 b2 b- b3 b+", &[], &[1, 3]),
+    ("a1 b2 a3 a+", &[1], &[2, 3]),
+    ("a1 b2 a- a3 b- b4", &[], &[3, 4]),
+];
+
+#[test]
+fn consumer_queue_follower_and_compaction_agree_on_each_history() {
+    for (history, stable, blocked) in HISTORIES {
+        eprintln!("history {history}");
+        let (dir, clock) = (directory(), Clock::manual(Timestamp(1_000_000)));
+        let broker = Broker::builder().data_dir(dir.path()).clock(clock.clone()).open().unwrap();
+        let (topic, port, first) = set_up(&broker);
+        let mut producers = [first, TransactionalProducer::new(&[port.addr()], "second")];
+        for step in history.split(' ') {
+            let (name, action) = step.split_at(1);
+            let producer = &mut producers[usize::from(name == "b")];
+            match action.parse() {
+                Ok(number) if name == "p" => send_plain(&topic, [number]),
+                Ok(number) => producer.send(number),
+                Err(_) if action == "+" => producer.commit(),
+                Err(_) => producer.abort(),
+            }
+        }
+        let open = |level| topic.consumer(Start::Earliest).isolation_level(level).build().unwrap();
+        let (mut consumer, mut follower) =
+            (open(IsolationLevel::ReadCommitted), follow_committed(dir.path(), Start::Earliest));
+        let queue = broker.queue("q").topic("t").build().unwrap();
+        let mut check_readers = |expected: &[u32]| {
+            expect(&mut follower, expected);
+            assert_eq!(drain(&mut consumer), expected, "the consumer");
+            let mut jobs = Vec::new();
+            // A queue waits for an fsync before it delivers a record.
+            while let Some(job) = queue.take(if jobs.len() < expected.len() { MINUTE } else { Duration::ZERO }).unwrap()
+            {
+                jobs.push(u32::from_be_bytes(job.record().key().unwrap().try_into().unwrap()));
+                job.ack().unwrap();
+            }
+            assert_eq!(jobs, expected, "the queue");
+        };
+        let compact = || {
+            let settings = |config: &mut TopicConfig| {
+                (config.cleanup_policy, config.min_dirty_percent, config.segment_age) =
+                    (CleanupPolicy::Compact, 0, MINUTE);
+            };
+            topic.alter(settings).unwrap();
+            clock.advance(2 * MINUTE);
+            broker.housekeep().unwrap();
+        };
+        check_readers(stable);
+        compact();
+        producers.iter_mut().filter(|producer| producer.is_open).for_each(TransactionalProducer::commit);
+        check_readers(blocked);
+        compact();
+        // The keys differ, so compaction removes exactly the aborted records.
+        assert_eq!(drain(&mut open(IsolationLevel::ReadUncommitted)), [*stable, *blocked].concat(), "compaction");
+    }
+}
+
 #[test]
 fn follower_agrees_with_in_process_consumer_on_random_transactions() {
     for seed in 0..4 {

@@ -27,6 +27,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use crate::batch::BatchView;
+use crate::batch::outcomes::Outcomes;
 use crate::common::config::TopicConfig;
 use crate::common::error::{Error, Result};
 use crate::common::types::{Offset, Timestamp};
@@ -35,9 +36,7 @@ use crate::log::segments::SegmentEntry;
 use crate::log::{Log, LogSpec};
 use crate::platform::sync::plain::Mutex;
 use crate::platform::sync::{AtomicBool, Ordering, yield_now};
-use crate::storage::compaction::{
-    BatchRetention, Output, RecordFilter, Scratch, Uncommitted, Unreadable, decompressed,
-};
+use crate::storage::compaction::{BatchRetention, Output, RecordFilter, Scratch, Unreadable, decompressed, is_aborted};
 use crate::storage::file_name::FileName;
 use crate::storage::frame::HEAD_LEN;
 use crate::storage::offset_map::OffsetMap;
@@ -494,7 +493,7 @@ impl<'a> Run<'a> {
         for source in dirty.iter().filter(|source| !source.known.is_skipped) {
             let walked = self.scan_batches(source, |batch, _| {
                 note_producer(&mut producers, batch);
-                if self.memory.transactions.uncommitted.is_aborted(batch.header())? {
+                if is_aborted(&self.memory.transactions.outcomes, batch.header())? {
                     return Ok(());
                 }
                 let bytes = decompressed(batch)?;
@@ -597,7 +596,7 @@ impl<'a> Run<'a> {
     fn rewrite(&mut self, sources: &[InputSegment], lesson: &KeyScan) -> Result<()> {
         let producers = self.memory.producers.take().unwrap_or_default();
         let transactions = std::mem::take(&mut self.memory.transactions);
-        let rewritten = self.rewrite_with(sources, lesson, &producers, &transactions.uncommitted);
+        let rewritten = self.rewrite_with(sources, lesson, &producers, &transactions.outcomes);
         (self.memory.producers, self.memory.transactions) = (Some(producers), transactions);
         rewritten
     }
@@ -607,7 +606,7 @@ impl<'a> Run<'a> {
         sources: &[InputSegment],
         lesson: &KeyScan,
         producers: &HashMap<i64, Offset>,
-        uncommitted: &Uncommitted,
+        uncommitted: &Outcomes,
     ) -> Result<()> {
         let retention = i64::try_from(self.policy.delete_retention.as_millis()).unwrap_or(i64::MAX);
         let mut judge = RecordFilter {

@@ -3,28 +3,20 @@
 //! The coordinator is not asked, so every replica and every build comes to the same result. A transaction ends with the
 //! next marker of its producer id. Only the dirty part is scanned: the clean part holds no aborted records.
 
-use std::collections::HashMap;
 use std::ops::Range;
 use std::sync::Arc;
 
-use crate::batch::BatchView;
-use crate::batch::txn_marker::{Outcome, outcome_of};
+use crate::batch::outcomes::Outcomes;
 use crate::common::error::{Error, Result};
 use crate::common::types::Offset;
 use crate::log::Log;
 use crate::log::cursor::Cursor;
-use crate::storage::compaction::{Ending, Uncommitted};
 
 /// A scan of a log for transactions. It is kept between compactions, so that a long transaction does not cause the same
 /// batches to be read again.
 #[derive(Debug, Default)]
 pub(super) struct TransactionScan {
-    /// The next offset to read.
-    position: Offset,
-    /// The transactions whose marker has not been found yet. Maps a producer ID to the offsets of the transaction's
-    /// first batch.
-    open: HashMap<i64, Range<Offset>>,
-    pub(super) uncommitted: Uncommitted,
+    pub(super) outcomes: Outcomes,
 }
 
 impl TransactionScan {
@@ -34,62 +26,35 @@ impl TransactionScan {
     /// # Errors
     /// [`Error::Io`]; [`Error::Closed`] if the compaction was stopped.
     pub(super) fn stable_end(&mut self, log: &Arc<Log>, dirty: Range<Offset>) -> Result<Offset> {
-        let from = dirty.start.max(log.start());
-        if self.position < from || self.open.values().any(|first| first.end <= from) {
-            *self = Self { position: from, ..Self::default() };
+        let (outcomes, from) = (&mut self.outcomes, dirty.start.max(log.start()));
+        if outcomes.stable_end() < from {
+            *outcomes = Outcomes::new(from);
         }
-        self.uncommitted.forget_before(from);
+        outcomes.forget_before(from);
         let end = log.durable_end();
-        let mut cursor = Cursor::new(Arc::clone(log), self.position);
-        while self.position < dirty.end || self.open.values().any(|first| first.start < dirty.end) {
+        let mut cursor = Cursor::new(Arc::clone(log), outcomes.next);
+        while outcomes.next < dirty.end || outcomes.stable_end() < dirty.end {
             log.compactor.check()?;
             let fetched = cursor.next(end);
-            if !cursor.take_skipped().is_empty() {
-                self.lose_markers();
-            }
+            cursor.take_skipped().into_iter().for_each(|damage| outcomes.doubt_open(&Arc::new(damage), false));
             match fetched {
-                Ok(Some(fetched)) => self.note(&fetched.batch()?),
+                Ok(Some(fetched)) => outcomes.add(&fetched.batch()?),
                 Ok(None) => {
-                    self.position = cursor.position();
+                    outcomes.next = cursor.position();
                     break;
                 }
                 Err(Error::Damaged(damage)) => {
-                    self.lose_markers();
+                    outcomes.doubt_open(&damage, false);
                     cursor.seek(damage.to.max(cursor.position() + 1).min(end));
+                    outcomes.next = cursor.position();
                 }
                 // Retention has overtaken the scan. The next one begins at the new log start.
                 Err(Error::OffsetOutOfRange { .. }) => return Ok(dirty.start),
                 Err(error) => return Err(error),
             }
-            self.position = cursor.position();
+            // Compaction does not need the offsets of markers, which would take memory for each committed transaction.
+            outcomes.empty = Default::default();
         }
-        Ok(self.open.values().map(|first| first.start).fold(self.position.min(dirty.end), Offset::min))
-    }
-
-    fn note(&mut self, batch: &BatchView<'_>) {
-        let header = batch.header();
-        let id = header.producer_id;
-        if !header.is_control() {
-            if header.is_transactional() && header.records_count > 0 {
-                self.open.entry(id).or_insert(header.base_offset..header.end_offset());
-            }
-            return;
-        }
-        let Some(first) = self.open.remove(&id) else { return };
-        let ending = match outcome_of(batch) {
-            Some(Outcome::Committed) => return,
-            Some(Outcome::Aborted) if seeded_bug!("compaction_takes_aborted_for_committed") => return,
-            Some(Outcome::Aborted) => Ending::Aborted,
-            None => Ending::Unknown,
-        };
-        self.uncommitted.insert(id, first.start..header.base_offset, ending);
-    }
-
-    /// Marks the outcome of all open transactions as unknown when the scan reaches a corrupt range. Their markers may
-    /// be in that range, and the next marker of the same producer would then belong to another transaction.
-    fn lose_markers(&mut self) {
-        for (id, first) in self.open.drain() {
-            self.uncommitted.insert(id, first.start..self.position, Ending::Unknown);
-        }
+        Ok(outcomes.stable_end().min(dirty.end))
     }
 }

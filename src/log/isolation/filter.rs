@@ -7,10 +7,10 @@ use std::sync::Arc;
 
 use crate::batch::BatchView;
 use crate::batch::header::BatchHeader;
+use crate::batch::outcomes::Outcomes;
 use crate::common::error::{Corruption, Error, Result};
 use crate::common::types::Offset;
 use crate::log::batch_cursor::{BatchCursor, Fetched};
-use crate::log::isolation::outcomes::Outcomes;
 
 /// The part of `read_committed` that differs between an open log and a follower: where the last stable offset comes from,
 /// and how to scan for markers while the partition changes.

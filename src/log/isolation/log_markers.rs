@@ -11,7 +11,7 @@ use crate::log::Log;
 use crate::log::cursor::Cursor;
 use crate::log::isolation::TransactionCoordinator;
 use crate::log::isolation::filter::{MarkerSource, ReadCommittedFilter, Scanned};
-use crate::log::isolation::scan::TransactionScan;
+use crate::log::isolation::scan::{TransactionScan, has_batch};
 
 /// The number of bytes that one step of the scan for transaction markers reads. One step resolves many short
 /// transactions, which saves a seek for each of them.
@@ -112,11 +112,7 @@ impl MarkerSource for LogMarkers {
 
     fn is_compacted_away(&mut self, cursor: &Cursor, header: &BatchHeader, position: Offset) -> Result<bool> {
         let log = cursor.log();
-        if !log.settings().compacts() || log.remote().is_some() {
-            return Ok(false);
-        }
-        let current = Cursor::new(Arc::clone(log), position).next(log.end())?;
-        let current = current.filter(|current| current.base_offset() < header.end_offset());
-        current.map_or(Ok(true), |current| Ok(!current.batch()?.header().is_transactional_data()))
+        let may_be_compacted = log.settings().compacts() && log.remote().is_none();
+        Ok(may_be_compacted && !has_batch(log, header.producer_id, &(position..header.end_offset()))?)
     }
 }

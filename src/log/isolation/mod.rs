@@ -4,7 +4,6 @@
 //! works wherever a log can be read: on any node, in a broker that is only connected to a cluster, and in a build without
 //! the feature `network`. It relies on one invariant: while a batch of a transaction is in the log, so is its marker.
 
-pub(crate) mod outcomes;
 pub(crate) mod scan;
 pub(crate) mod filter;
 pub(crate) mod log_markers;

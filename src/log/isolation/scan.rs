@@ -3,12 +3,12 @@
 use std::ops::Range;
 use std::sync::Arc;
 
+use crate::batch::outcomes::Outcomes;
 use crate::common::config::Visibility;
 use crate::common::error::{Corruption, Error, Result};
 use crate::common::types::Offset;
 use crate::log::Log;
 use crate::log::cursor::Cursor;
-use crate::log::isolation::outcomes::Outcomes;
 
 /// A scan for transaction outcomes, with those that it has found.
 #[derive(Debug)]
@@ -81,7 +81,7 @@ impl TransactionScan {
 }
 
 /// Returns whether the log has a transactional batch of this producer in `offsets`.
-fn has_batch(log: &Arc<Log>, producer_id: i64, offsets: &Range<Offset>) -> Result<bool> {
+pub(super) fn has_batch(log: &Arc<Log>, producer_id: i64, offsets: &Range<Offset>) -> Result<bool> {
     let mut cursor = Cursor::new(Arc::clone(log), offsets.start);
     while let Some(fetched) = cursor.next(offsets.end)? {
         let header = *fetched.batch()?.header();

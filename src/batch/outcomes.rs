@@ -1,8 +1,8 @@
 //! The outcomes of transactions, collected from the batches of a partition in offset order.
 //!
 //! The batches may begin anywhere, even inside a transaction. A producer's next marker gives the outcome of all batches
-//! that the producer has written since its previous marker. Nothing here reads a log, so that consumers and followers
-//! share it.
+//! that the producer has written since its previous marker. Nothing here reads a log, so that consumers, followers
+//! and compaction share it.
 
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -15,7 +15,7 @@ use crate::common::types::Offset;
 
 /// A set of disjoint offset ranges, stored as a map from start to end.
 #[derive(Debug, Default)]
-pub(super) struct OffsetRanges(BTreeMap<Offset, Offset>);
+pub(crate) struct OffsetRanges(BTreeMap<Offset, Offset>);
 
 impl OffsetRanges {
     fn insert(&mut self, range: Range<Offset>) {
@@ -27,12 +27,12 @@ impl OffsetRanges {
     }
 
     /// Returns the end of the range that contains `offset`.
-    pub(super) fn end_of(&self, offset: Offset) -> Option<Offset> {
+    pub(crate) fn end_of(&self, offset: Offset) -> Option<Offset> {
         self.0.range(..=offset).next_back().map(|(_, end)| *end).filter(|end| *end > offset)
     }
 
     /// Counts the offsets of this set that lie in `within`.
-    pub(super) fn count(&self, within: &Range<Offset>) -> u64 {
+    pub(crate) fn count(&self, within: &Range<Offset>) -> u64 {
         let overlapping = self.0.range(..within.end).rev().take_while(|(_, end)| **end > within.start);
         overlapping.map(|(start, end)| within.end.min(*end).saturating_sub(within.start.max(*start))).sum()
     }
@@ -55,22 +55,21 @@ struct InDoubt {
 }
 
 /// The transaction outcomes that are known for the offsets `from..next` of a partition.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(crate) struct Outcomes {
     pub(crate) from: Offset,
     pub(crate) next: Offset,
     /// The offsets of transactional batches whose commit or abort marker has not been found yet, by producer ID.
     open: BTreeMap<i64, Vec<Range<Offset>>>,
-    pub(super) aborted: OffsetRanges,
+    pub(crate) aborted: OffsetRanges,
     /// Offsets without a record: markers, and whole batches that compaction removed.
-    pub(super) empty: OffsetRanges,
+    pub(crate) empty: OffsetRanges,
     in_doubt: Vec<InDoubt>,
 }
 
 impl Outcomes {
     pub(crate) fn new(from: Offset) -> Self {
-        let (open, aborted, empty, in_doubt) = Default::default();
-        Self { from, next: from, open, aborted, empty, in_doubt }
+        Self { from, next: from, ..Self::default() }
     }
 
     /// Returns the first offset of the oldest transaction whose commit or abort marker has not been found yet.
@@ -84,12 +83,12 @@ impl Outcomes {
     }
 
     /// Returns how many offset ranges of aborted records and markers are held in memory.
-    pub(super) fn len(&self) -> usize {
+    pub(crate) fn len(&self) -> usize {
         self.aborted.0.len() + self.empty.0.len()
     }
 
     /// Discards the outcomes of the transactions that ended before `offset`.
-    pub(super) fn forget_before(&mut self, offset: Offset) {
+    pub(crate) fn forget_before(&mut self, offset: Offset) {
         self.from = self.from.max(offset.min(self.next));
         self.aborted.remove_before(offset);
         self.empty.remove_before(offset);
