@@ -183,7 +183,7 @@ fn follow_and_group_lag_cover_partitions_that_are_added_to_a_running_broker() {
     assert_eq!(on_dir(dir, "topics create t").0, 0);
     assert_eq!(on_dir(dir, "produce t first").0, 0);
     assert_eq!(on_dir(dir, "consume t --group away"), success("first\n"));
-    assert_eq!(on_dir(dir, "groups reset running --topic t --to earliest --yes").0, 0);
+    assert_eq!(on_dir(dir, "groups reset running --topic t --to earliest").0, 0);
     let (_daemon, address) = serve(dir);
     let follow = |options: &str| Process::on_broker(&address, &format!("consume t --follow {options}"));
     let (mut alone, mut member) = (follow("--last 1"), follow("--group running --from latest"));
