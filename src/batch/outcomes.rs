@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 use std::ops::Range;
 use std::sync::Arc;
 
-use crate::batch::BatchView;
+use crate::batch::decode::BatchView;
 use crate::batch::txn_marker::{Outcome, outcome_of};
 use crate::common::error::Corruption;
 use crate::common::types::Offset;
