@@ -9,8 +9,6 @@ use crate::common::error::Result;
 use crate::common::types::Offset;
 use crate::log::Log;
 use crate::log::sync_many::request_sync;
-use crate::platform::blocking::unblock;
-use crate::platform::cooperative::has_waker;
 use crate::ring::{Notify, Waiting};
 
 /// A task's wait for an offset to reach the disk.
@@ -71,10 +69,11 @@ pub(crate) async fn until_durable(log: &Arc<Log>, end: Offset) -> Result<()> {
 pub(crate) async fn until_marked_open(log: &Arc<Log>, is_done: &Arc<OnceLock<()>>) {
     if is_done.get().is_none() && log.spec.fs.allows_threads() && !log.is_replica() {
         let (log, is_done) = (Arc::clone(log), Arc::clone(is_done));
-        unblock(has_waker().await, move || {
+        let threads = log.spec.fs.threads().if_task_has_waker().await;
+        let mark_open = move || {
             let _ = log.flush().mark_open(&log);
             is_done.get_or_init(|| ());
-        })
-        .await;
+        };
+        threads.unblock(mark_open).await;
     }
 }

@@ -16,6 +16,7 @@ use crate::common::types::TopicName;
 use crate::platform::sync::plain::Mutex;
 use crate::platform::sync::{AtomicU64, Ordering};
 use crate::platform::time::{Clock, ClockObserver, Deadline};
+use crate::platform::timer::Timed;
 use crate::ring::Notify;
 
 /// Per-second rate limits. `None` means unlimited, and a limit of 0 rejects everything.
@@ -168,6 +169,14 @@ impl QuotaManager {
     /// a client use a full second's quota at once right after startup.
     fn now(&self) -> Duration {
         self.clock.uptime().saturating_add(BURST)
+    }
+}
+
+/// Wakes all throttled tasks when the earliest delay ends. A task that is still throttled must set the timer again.
+impl Timed for QuotaManager {
+    fn fire(self: Arc<Self>) -> Option<Duration> {
+        self.wakeup.notify_all();
+        None
     }
 }
 

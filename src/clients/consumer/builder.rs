@@ -84,7 +84,8 @@ impl Broker {
     }
 
     /// Returns a builder for a consumer without a group, which can read several topics. The consumer begins at `start`
-    /// and cannot commit, so the application must store positions itself if it needs them.
+    /// and cannot commit, so the application must store positions itself if it needs them. Stored positions are valid
+    /// after a power loss only with [`Visibility::Durable`].
     ///
     /// See [`Topic::consumer`] to read a single topic.
     pub fn reader(&self, start: Start) -> ConsumerBuilder {
@@ -94,14 +95,15 @@ impl Broker {
 
 impl Topic {
     /// Returns a builder for a consumer of this topic without a group. The consumer begins at `start` and cannot
-    /// commit, so the application must store positions itself if it needs them.
+    /// commit, so the application must store positions itself if it needs them. Stored positions are valid
+    /// after a power loss only with [`Visibility::Durable`].
     ///
     /// ```
     /// use headwater::{Broker, Record, Start};
     /// # use std::time::Duration;
     /// # fn main() -> headwater::Result<()> {
     /// let ticks = Broker::in_memory()?.topic("ticks").open_or_create()?;
-    /// ticks.producer()?.send(Record::new(b"101.5"))?;
+    /// ticks.producer()?.produce(Record::new(b"101.5"))?;
     /// let mut reader = ticks.consumer(Start::Offset(0)).build()?;
     /// let batch = reader.poll(Duration::ZERO)?.expect("one record was sent");
     /// assert_eq!(batch.len(), 1);
@@ -185,7 +187,7 @@ impl ConsumerBuilder {
     /// let mut reader = broker.reader(Start::Earliest).topics_matching("orders.*").build()?;
     /// assert!(reader.positions().is_empty());
     ///
-    /// broker.topic("orders.eu").create()?.producer()?.send(Record::new(b"paid"))?;
+    /// broker.topic("orders.eu").create()?.producer()?.produce(Record::new(b"paid"))?;
     /// broker.topic("invoices.eu").create()?;
     /// assert_eq!(reader.poll(Duration::ZERO)?.expect("one record").len(), 1);
     /// assert_eq!(reader.positions().len(), 1);
@@ -214,6 +216,9 @@ impl ConsumerBuilder {
     }
 
     /// Sets how durable a record must be before the consumer can read it. Default: [`Visibility::APPENDED`].
+    ///
+    /// Use [`Visibility::Durable`] if you store offsets outside the broker or use them as sequence numbers. Otherwise a
+    /// power loss can give an offset that you have read to a new record.
     pub fn visibility(mut self, visibility: Visibility) -> Self {
         self.visibility = visibility;
         self
@@ -232,7 +237,7 @@ impl ConsumerBuilder {
     /// # use std::time::Duration;
     /// # fn main() -> headwater::Result<()> {
     /// let broker = Broker::in_memory()?;
-    /// broker.topic("orders").create()?.producer()?.send(Record::new(b"paid 19.90"))?;
+    /// broker.topic("orders").create()?.producer()?.produce(Record::new(b"paid 19.90"))?;
     /// let billing = broker.consumer("billing", Start::Earliest).topics(["orders"]);
     /// let mut billing = billing.isolation_level(IsolationLevel::ReadCommitted).build()?;
     /// assert!(billing.poll(Duration::ZERO)?.is_some()); // a record outside a transaction is committed

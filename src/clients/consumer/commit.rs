@@ -12,7 +12,7 @@ use crate::common::error::{Error, Result};
 use crate::common::types::{Offset, TopicId};
 use crate::log::sync_many::{request_sync, sync_all};
 use crate::log::until_durable::{until_durable, until_marked_open};
-use crate::platform::cooperative::cooperate_if;
+use crate::platform::blocking::Threads;
 
 /// An offset to commit for one partition.
 #[derive(Clone, Debug)]
@@ -37,14 +37,14 @@ pub(crate) struct Committer {
     pub(crate) acks: Acks,
     /// Cached authorization to consume in the group.
     pub(crate) permit: CachedAuthorization,
-    allows_threads: bool,
+    threads: Threads,
     /// Set once an async commit has prepared the offsets topic for appends.
     is_prepared: Arc<OnceLock<()>>,
 }
 
 impl Committer {
-    pub(crate) fn new(member: Arc<Membership>, acks: Acks, permit: CachedAuthorization, allows_threads: bool) -> Self {
-        Self { member, acks, permit, allows_threads, is_prepared: Arc::default() }
+    pub(crate) fn new(member: Arc<Membership>, acks: Acks, permit: CachedAuthorization, threads: Threads) -> Self {
+        Self { member, acks, permit, threads, is_prepared: Arc::default() }
     }
 
     /// Commits the offsets and blocks until the commit is as durable as `acks` requires.
@@ -71,7 +71,7 @@ impl Committer {
 
     /// Commits the offsets asynchronously; see [`commit`](Self::commit).
     pub(crate) async fn commit_async(&self, done: &[PartitionOffset]) -> Result<()> {
-        cooperate_if(self.allows_threads, self.sync_and_commit(done)).await
+        self.threads.cooperate(self.sync_and_commit(done)).await
     }
 
     async fn sync_and_commit(&self, done: &[PartitionOffset]) -> Result<()> {

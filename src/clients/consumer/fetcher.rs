@@ -1,7 +1,7 @@
 //! The fetcher: reads record batches at a consumer's positions and indexes the records in them.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::{Arc, Weak};
+use std::sync::Arc;
 use std::time::Duration;
 
 use crate::batch::locate::RecordLocation;
@@ -21,7 +21,6 @@ use crate::log::isolation::TransactionCoordinator;
 use crate::log::isolation::index::{Counted, LAG_SCAN_BYTES};
 use crate::log::isolation::log_markers::LogMarkers;
 use crate::log::{Cursor, Fetched};
-use crate::platform::time::Deadline;
 use crate::ring::Notify;
 
 /// One consumer's assigned partitions, and the result of its last fetch.
@@ -246,11 +245,8 @@ impl Fetcher {
     /// `left`, has passed. Without the timer, nothing would wake a throttled async consumer.
     pub(crate) fn wake_after(&self, left: Duration, limiter: &Arc<QuotaManager>) {
         let Some(context) = self.assigned.first().map(|assigned| assigned.topic.context()) else { return };
-        let limiter: Weak<QuotaManager> = Arc::downgrade(limiter);
-        if context.fs.allows_threads() {
-            // If the timer thread cannot start, the next notification wakes the task instead.
-            let _ = context.linger_timer.submit_at(Deadline::after(left), limiter);
-        }
+        // Without a timer, the next notification wakes the task instead.
+        context.wake_timer.after(left, limiter);
     }
 
     /// Finds the unpaused partition whose throttling ends first, and returns its quota manager and remaining throttle

@@ -46,7 +46,7 @@ use crate::common::config::Start;
 use crate::common::error::{Error, Result};
 use crate::common::types::{Offset, Timestamp, TopicName, TopicPartition};
 use crate::log::isolation::IsolationLevel;
-use crate::platform::blocking::BlockingTask;
+use crate::platform::blocking::{BlockingTask, Threads};
 use crate::platform::time::Deadline;
 use crate::ring::{Notify, wait_any};
 
@@ -73,7 +73,7 @@ use crate::ring::{Notify, wait_any};
 /// # fn main() -> headwater::Result<()> {
 /// let broker = Broker::in_memory()?;
 /// let orders = broker.topic("orders").open_or_create()?;
-/// orders.producer()?.send(Record::new(b"paid 19.90"))?;
+/// orders.producer()?.produce(Record::new(b"paid 19.90"))?;
 ///
 /// let mut billing = broker.consumer("billing", Start::Earliest).topics(["orders"]).build()?;
 /// while let Some(batch) = billing.poll(Duration::ZERO)? {
@@ -104,7 +104,7 @@ pub struct Consumer {
     changes: VecDeque<Change>,
     /// The blocking step of an assignment update that an async poll has started. It outlives a cancelled poll.
     preparing: Option<BlockingTask<Prepared>>,
-    allows_threads: bool,
+    threads: Threads,
 }
 
 /// A consumer's group membership and the state that goes with it.
@@ -136,7 +136,7 @@ impl JoinedGroup {
 
 impl Consumer {
     fn new(builder: ConsumerBuilder) -> Result<Self> {
-        let allows_threads = builder.allows_threads();
+        let threads = builder.threads();
         let ConsumerBuilder {
             broker,
             group,
@@ -163,7 +163,7 @@ impl Consumer {
             (Some(broker), Some(spec)) => {
                 let groups = Arc::clone(broker.all_groups());
                 let member = groups.join(&spec.name, spec.join(subscription.ids()))?;
-                let committer = Committer::new(member, commit_acks, permit.clone(), allows_threads);
+                let committer = Committer::new(member, commit_acks, permit.clone(), threads);
                 Some(JoinedGroup { groups, spec, committer, generation: 0, seen: 0 })
             }
             _ => None,
@@ -184,7 +184,7 @@ impl Consumer {
             granted: Vec::new(),
             changes: VecDeque::new(),
             preparing: None,
-            allows_threads,
+            threads,
         };
         if consumer.joined.is_none() {
             consumer.assign_all_partitions();

@@ -11,8 +11,8 @@ use crate::clients::consumer::event::Event;
 use crate::clients::consumer::subscription::{Named, Subscription};
 use crate::common::error::Result;
 use crate::common::types::Offset;
-use crate::platform::blocking::{BlockingTask, finish, unblock};
-use crate::platform::cooperative::{cooperate_if, has_waker, track};
+use crate::platform::blocking::{Threads, finish};
+use crate::platform::cooperative::track;
 use crate::ring::{Waiting, arm_all};
 
 /// The result of a blocking step of an assignment update.
@@ -30,14 +30,14 @@ impl ConsumerBuilder {
     /// # Errors
     /// Returns the same errors as [`build`](Self::build).
     pub async fn build_async(self) -> Result<Consumer> {
-        unblock(self.allows_threads(), move || self.build()).await
+        self.threads().unblock(move || self.build()).await
     }
 
-    pub(super) fn allows_threads(&self) -> bool {
+    pub(super) fn threads(&self) -> Threads {
         match (&self.broker, self.subscription.named.first()) {
-            (Some(broker), _) => broker.registry().context().fs.allows_threads(),
-            (None, Some(Named::Open(topic))) => topic.context().fs.allows_threads(),
-            (None, _) => true,
+            (Some(broker), _) => broker.registry().context().fs.threads(),
+            (None, Some(Named::Open(topic))) => topic.context().fs.threads(),
+            (None, _) => Threads::ALLOWED,
         }
     }
 }
@@ -52,7 +52,7 @@ impl Consumer {
     /// # Errors
     /// Returns the same errors as [`poll`](Self::poll).
     pub async fn poll_async(&mut self) -> Result<Batch<'_>> {
-        cooperate_if(self.allows_threads, ready(())).await;
+        self.threads.cooperate(ready(())).await;
         loop {
             self.update_assignment_async().await?;
             if !self.changes.is_empty() {
@@ -77,7 +77,7 @@ impl Consumer {
     /// # Errors
     /// Returns the same errors as [`poll`](Self::poll).
     pub async fn poll_event_async(&mut self) -> Result<Event<'_>> {
-        cooperate_if(self.allows_threads, ready(())).await;
+        self.threads.cooperate(ready(())).await;
         loop {
             let updated = self.update_assignment_async().await;
             if let Some(change) = self.pop_change(updated)? {
@@ -119,7 +119,7 @@ impl Consumer {
 
     /// Runs a blocking step and applies its result.
     async fn prepare(&mut self, step: impl FnOnce() -> Prepared + Send + 'static) -> Result<()> {
-        self.preparing = Some(BlockingTask::spawn(self.allows_threads && has_waker().await, step));
+        self.preparing = Some(self.threads.if_task_has_waker().await.spawn(step));
         self.finish_preparing().await
     }
 
@@ -147,16 +147,17 @@ impl Consumer {
         if let Some(joined) = &self.joined {
             joined.member().set_timer();
         }
-        if let Some((limiter, left)) = self.fetcher.throttled() {
-            self.fetcher.wake_after(left, limiter);
-        }
         let mut waiting: Vec<_> = self.notifiers(true).map(Waiting::new).collect();
         poll_fn(|cx| {
             arm_all(&mut waiting, cx.waker());
+            // The timer may have fired for another task, whose delay was shorter.
+            if let Some((limiter, left)) = self.fetcher.throttled() {
+                self.fetcher.wake_after(left, limiter);
+            }
             if self.fetcher.is_ready() || self.has_changes() { Poll::Ready(()) } else { track(Poll::Pending) }
         })
         .await;
         // The wait may have ended at once, and the fetch may still find nothing.
-        cooperate_if(self.allows_threads, ready(())).await;
+        self.threads.cooperate(ready(())).await;
     }
 }

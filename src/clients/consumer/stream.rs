@@ -14,6 +14,7 @@ use crate::clients::consumer::event::Event;
 use crate::clients::consumer::owned_record::OwnedConsumerRecord;
 use crate::common::error::{Error, Result};
 use crate::common::types::TopicPartition;
+use crate::platform::blocking::Threads;
 use crate::platform::cooperative::poll_proceed;
 use crate::platform::sync::plain::Mutex;
 
@@ -60,7 +61,7 @@ pub struct ConsumerStream {
     next_poll: Option<Mutex<NextPoll>>,
     progress: Arc<Mutex<Progress>>,
     has_group: bool,
-    allows_threads: bool,
+    threads: Threads,
 }
 
 type NextPoll = Pin<Box<dyn Future<Output = (Consumer, Result<Vec<OwnedConsumerRecord>>)> + Send>>;
@@ -79,10 +80,10 @@ impl Consumer {
     /// [`ConsumerStream`]. Requires the `stream` feature.
     pub fn into_stream(self) -> ConsumerStream {
         let committer = self.joined.as_ref().map(|joined| joined.committer.clone());
-        let (has_group, allows_threads) = (committer.is_some(), self.allows_threads);
+        let (has_group, threads) = (committer.is_some(), self.threads);
         let progress = Arc::new(Mutex::new(Progress { committer, ..Progress::default() }));
         let next_poll = Some(next_poll(self, Arc::clone(&progress)));
-        ConsumerStream { buffered: Vec::new().into_iter(), next_poll, progress, has_group, allows_threads }
+        ConsumerStream { buffered: Vec::new().into_iter(), next_poll, progress, has_group, threads }
     }
 }
 
@@ -153,7 +154,7 @@ impl Stream for ConsumerStream {
 
     fn poll_next(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Self::Item>> {
         let this = self.get_mut();
-        if this.allows_threads && this.buffered.len() > 0 {
+        if this.threads.are_allowed() && this.buffered.len() > 0 {
             ready!(poll_proceed(cx));
         }
         loop {

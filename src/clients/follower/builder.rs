@@ -12,7 +12,7 @@ use crate::common::config::{Start, WaitStrategy};
 use crate::common::error::{Error, Result};
 use crate::common::types::{PartitionId, TopicName};
 use crate::log::isolation::IsolationLevel;
-use crate::platform::blocking::unblock;
+use crate::platform::blocking::Threads;
 
 /// A builder for a [`FollowerConsumer`], created by [`Follower::consumer`].
 #[derive(Clone, Debug)]
@@ -64,7 +64,7 @@ impl FollowerConsumerBuilder {
     /// let mut orders = Follower::open(dir.path())?.consumer(Start::Latest).topics_matching("orders.*").build()?;
     ///
     /// let broker = Broker::open(dir.path())?;
-    /// broker.topic("orders.eu").create()?.producer()?.send(Record::new("paid"))?;
+    /// broker.topic("orders.eu").create()?.producer()?.produce(Record::new("paid"))?;
     /// assert_eq!(orders.poll(Duration::from_secs(60))?.expect("one record").len(), 1);
     /// # Ok(())
     /// # }
@@ -165,6 +165,6 @@ impl FollowerConsumerBuilder {
     /// # Errors
     /// Returns the same errors as [`build`](Self::build).
     pub async fn build_async(self) -> Result<FollowerConsumer> {
-        unblock(true, move || self.build()).await
+        Threads::ALLOWED.unblock(move || self.build()).await
     }
 }

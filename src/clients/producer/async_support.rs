@@ -1,17 +1,16 @@
 //! The steps that the async sends of all producers share: waiting for the quota, and copying records for another thread.
 
 use std::future::poll_fn;
-use std::sync::{Arc, Weak};
+use std::sync::Arc;
 use std::task::Poll;
 
-use crate::broker::auth::quota::{Meter, QuotaManager};
+use crate::broker::auth::quota::Meter;
 use crate::broker::topic::handle::Topic;
 use crate::common::config::OnThrottle;
 use crate::common::error::Result;
 use crate::common::record::{OwnedRecord, Record};
 use crate::common::types::{PartitionId, Timestamp};
 use crate::platform::cooperative::track;
-use crate::platform::time::Deadline;
 use crate::ring::Waiting;
 
 /// Waits until the quota of a producer to `topic` admits more records. Does not wait if `on_throttle` is `Refuse`.
@@ -24,8 +23,6 @@ pub(super) async fn until_unthrottled(topic: &Topic, meter: &mut Meter, on_throt
     }
     let limiter = Arc::clone(meter.limiter());
     let mut waiting = Waiting::new(limiter.wakeup());
-    // The time at which the timer was last set to wake this task.
-    let mut wake_at: Option<Deadline> = None;
     poll_fn(|cx| {
         waiting.arm(cx.waker());
         let left = meter.throttle_time()?;
@@ -33,14 +30,8 @@ pub(super) async fn until_unthrottled(topic: &Topic, meter: &mut Meter, on_throt
             return Poll::Ready(Ok(()));
         }
         topic.check_open()?;
-        let due = Deadline::after(left);
-        // A changed quota can end the wait earlier than the timer is set for.
-        let is_set = wake_at.and_then(Deadline::left).is_some_and(|timer| timer <= left.saturating_add(left / 8));
-        if !is_set && topic.context().fs.allows_threads() {
-            let limiter: Weak<QuotaManager> = Arc::downgrade(&limiter);
-            // If the timer thread cannot start, the next notification wakes the task instead.
-            wake_at = topic.context().linger_timer.submit_at(due, limiter).is_ok().then_some(due);
-        }
+        // Without a timer, the next notification wakes the task instead.
+        topic.context().wake_timer.after(left, &limiter);
         track(Poll::Pending)
     })
     .await

@@ -103,16 +103,15 @@ impl Producer {
     /// # Errors
     /// Returns the same errors as [`flush`](Self::flush).
     pub async fn flush_async(&mut self) -> Result<()> {
-        self.collecting
-            .threads
-            .cooperate(async {
-                finish(&mut self.in_flight).await;
-                if let Some(accumulator) = &self.accumulator {
-                    accumulator.until_flushed().await;
-                }
-                self.flush()
-            })
-            .await
+        let threads = self.collecting.threads;
+        let flush = async {
+            finish(&mut self.in_flight).await;
+            if let Some(accumulator) = &self.accumulator {
+                accumulator.until_flushed().await;
+            }
+            self.flush()
+        };
+        threads.cooperate(flush).await
     }
 
     /// Flushes asynchronously and closes the producer. It has no timeout, so use your runtime's. If the future is

@@ -8,7 +8,6 @@ use std::sync::Arc;
 use crate::broker::auth::caller::Caller;
 use crate::broker::auth::quota::{Quota, QuotaEntity, QuotaManager};
 use crate::broker::auth::resource::{Operation, Resource};
-use crate::broker::partition::linger::PendingBatch;
 use crate::broker::state_store::changelog::{Change, RecordDecodeError};
 use crate::broker::state_store::quotas::record::Entry;
 use crate::broker::state_store::table::{StateStore, Table};
@@ -127,15 +126,6 @@ impl Table for QuotaTable {
 
     fn len(&self) -> usize {
         self.0.with_quotas(std::collections::BTreeMap::len)
-    }
-}
-
-/// Lets the timer thread that flushes lingering producer batches also wake throttled tasks once their delay has passed.
-impl PendingBatch for QuotaManager {
-    fn submit_now(&self) {}
-
-    fn submit_due(self: Arc<Self>) {
-        self.wakeup().notify_all();
     }
 }
 
