@@ -398,7 +398,7 @@
 //! | [`Revoked`] | `commit_async`, `commit_positions_async` |
 //! | [`Queue`] | `take_async`, `take_batch_async`, `ack_all_async`, `redrive_async`, `stream` (feature `stream`) |
 //! | [`Delivery`] | `ack_async`, `retry_async`, `retry_after_async`, `reject_async` |
-//! | `AtomicBatch` (feature `network`) | `send_async`, `Batch::commit_with_async` |
+//! | [`AtomicBatch`] | `send_async`, `Batch::commit_with_async` |
 //! | [`memory::Producer`] | `send_async`, `send_batch_async`, `send_slice_async`, `reserve_async` |
 //! | [`memory::Consumer`] | `recv_async`, `recv_batch_async`, `poll_async`, `poll_recv` |
 //! | [`memory::QueueConsumer`] | `take_async`, `take_batch_async`, `poll_take` |
@@ -586,6 +586,7 @@ pub use broker::partition::producer_state::state::SEQUENCE_HEADER;
 pub use broker::state_store::quotas::Quotas;
 pub use broker::topic::builder::TopicBuilder;
 pub use broker::topic::handle::Topic;
+pub use clients::producer::atomic::{AtomicBatch, AtomicBatchError};
 pub use clients::producer::{
     IdempotentProducer, KeyPartitioner, Partitioner, Producer, ProducerBuilder, RecordMetadata, SendBatchError,
     SendFuture, SendOutcome,
@@ -609,7 +610,6 @@ pub use storage::truncation::QuarantinedTail;
 
 #[cfg(feature = "network")]
 pub use {
-    clients::producer::atomic::{AtomicBatch, AtomicBatchError},
     cluster::{
         ClusterClientBuilder, ClusterConfig, ClusterHandle, ClusterStatus, MemberStatus, NodeBuilder, ShardStatus,
     },

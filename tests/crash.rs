@@ -18,6 +18,8 @@
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
+#[path = "crash/atomic.rs"]
+mod atomic;
 #[path = "crash/compaction.rs"]
 mod compaction;
 #[path = "crash/damage.rs"]

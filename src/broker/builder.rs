@@ -5,6 +5,7 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, OnceLock, Weak};
 use std::time::Duration;
 
+use crate::broker::atomic::redo_log::RedoLog;
 use crate::broker::auth::authorizer::{AccessControl, AccessControlConfig, Authorizer, Strictness};
 use crate::broker::auth::caller::Caller;
 use crate::broker::auth::principal::Principal;
@@ -12,6 +13,7 @@ use crate::broker::auth::quota::QuotaManager;
 use crate::broker::backup::{Backup, BackupReport};
 use crate::broker::group::GroupCoordinator;
 use crate::broker::handle::Broker;
+use crate::broker::loader::RedoService;
 use crate::broker::partition;
 use crate::broker::partition::producer_state::ids::ProducerIds;
 use crate::broker::state_store::acls::AclTable;
@@ -334,7 +336,7 @@ impl BrokerBuilder {
         let Self { data_dir, fs, backup_fs, on_damage, min_free, .. } = self;
         let source = absolute_dir(&*fs, data_dir)?;
         let min_free = min_free.unwrap_or_else(|| default_min_free(backup_fs.total_space(target.as_ref())));
-        Backup { from: &fs, to: &backup_fs, on_damage, min_free }.run(&source, target.as_ref())
+        Backup { from: &fs, to: &backup_fs, on_damage, min_free, redo: None }.run(&source, target.as_ref())
     }
 
     /// Opens the broker.
@@ -439,6 +441,7 @@ impl BrokerBuilder {
         // An earlier process may have died before it fsynced a partition directory that it had created or removed.
         context.sync_topics_dir()?;
         let registry = Arc::new(Registry::new(context, policy));
+        let redo = (!is_node).then(|| RedoLog::open(&registry)).transpose()?;
         let rulebook = AclTable(Arc::clone(&registry.context().guard));
         let acls = Arc::new(StateStore::open(Arc::clone(&registry), rulebook)?);
         let tariff = QuotaTable(Arc::clone(&registry.context().limiter));
@@ -463,6 +466,9 @@ impl BrokerBuilder {
         };
         #[cfg(feature = "network")]
         broker.start_transaction_coordinator(is_node);
+        if let Some(redo) = redo {
+            broker.service(|| RedoService(redo));
+        }
         broker.resume_housekeeping(is_node);
         Ok(broker)
     }

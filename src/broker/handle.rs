@@ -7,6 +7,7 @@ use std::path::Path;
 use std::sync::{Arc, OnceLock, Weak};
 use std::time::Duration;
 
+use crate::broker::atomic::redo_log::RedoLog;
 use crate::broker::auth::caller::Caller;
 use crate::broker::auth::principal::Principal;
 use crate::broker::auth::resource::{Operation, Resource};
@@ -358,7 +359,7 @@ impl Broker {
     /// - [`Error::Damaged`] if a record is corrupt, unless the broker [skips
     ///   corruption](crate::BrokerBuilder::on_corruption).
     /// - [`Error::Unsupported`] in a cluster: one node does not hold a consistent state.
-    /// - [`Error::Timeout`] if the transaction log changed too often, for a whole minute, to get a consistent copy.
+    /// - [`Error::Timeout`] if transactions or atomic batches came too often, for a whole minute, to get a consistent copy.
     /// - [`Error::Denied`] without `Alter` on the cluster; [`Error::Closed`]; [`Error::Io`].
     pub fn backup(&self, target: impl AsRef<Path>) -> Result<BackupReport> {
         self.caller.check(Operation::Alter, &Resource::CLUSTER)?;
@@ -367,8 +368,13 @@ impl Broker {
         if context.is_node()? {
             return Err(backup::unsupported_in_cluster());
         }
-        let backup =
-            Backup { from: &context.fs, to: &self.backup_fs, on_damage: context.on_damage, min_free: context.min_free };
+        let backup = Backup {
+            from: &context.fs,
+            to: &self.backup_fs,
+            on_damage: context.on_damage,
+            min_free: context.min_free,
+            redo: RedoLog::of(context),
+        };
         backup.run(&context.dir, target.as_ref())
     }
 

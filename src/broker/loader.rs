@@ -6,6 +6,7 @@
 
 use std::sync::{Arc, Weak};
 
+use crate::broker::atomic::redo_log::RedoLog;
 use crate::broker::extensions::BrokerService;
 use crate::broker::group::GroupCoordinator;
 use crate::broker::group::offsets::OFFSETS_TOPIC;
@@ -42,6 +43,17 @@ impl Broker {
             let loader: Weak<BrokerLoader> = Arc::downgrade(&loader);
             context.maintenance.load_soon(loader);
         }
+    }
+}
+
+/// A service that keeps the redo log of atomic batches open until the last `Broker` handle is dropped.
+pub(super) struct RedoService(pub(super) Arc<RedoLog>);
+
+impl BrokerService for RedoService {
+    fn end(&self) {}
+
+    fn wait_ended(&self) {
+        self.0.stop_retrying();
     }
 }
 

@@ -3,6 +3,7 @@
 pub(crate) mod auth;
 pub(crate) mod partition;
 pub(crate) mod topic;
+pub(crate) mod atomic;
 pub(crate) mod backup;
 pub(crate) mod state_store;
 pub(crate) mod group;

@@ -72,6 +72,8 @@ pub mod performance {}
 #[doc = ""]
 #[doc = include_str!("format_kafka.md")]
 #[doc = ""]
+#[doc = include_str!("format_atomic.md")]
+#[doc = ""]
 #[doc = include_str!("format_followers.md")]
 #[doc = ""]
 #[doc = include_str!("format_versions.md")]

@@ -188,6 +188,13 @@ pub enum Alert {
         /// Why the record is bad.
         reason: String,
     },
+    /// A standalone broker cannot append the records of a committed [atomic batch](crate::AtomicBatch) to all their
+    /// partitions. None is lost: the broker tries again at the next atomic batch, in housekeeping, and when it is
+    /// reopened. Until that succeeds, new atomic batches fail with the same cause.
+    AtomicBatchStalled {
+        /// The error of the failed append or fsync.
+        reason: String,
+    },
     /// Another system keeps more data for a source than the pipeline's threshold, and may run out of space. For
     /// PostgreSQL this is the WAL of the replication slot.
     SourceRetainsData {
@@ -212,6 +219,9 @@ impl fmt::Display for Alert {
             }
             Self::GroupBehind { group, lag, oldest_unread_age: None } => {
                 write!(f, "group {group:?} is {lag} records behind")
+            }
+            Self::AtomicBatchStalled { reason } => {
+                write!(f, "an atomic batch cannot be completed, and new ones are rejected until it is: {reason}")
             }
             Self::GroupCaughtUp { group } => write!(f, "group {group:?} has caught up"),
             Self::RecordsSkipped { group, partition, offsets: Range { start, end }, count, reason } => {

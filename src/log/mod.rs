@@ -12,6 +12,7 @@ pub(crate) mod config;
 pub(crate) mod disk_budget;
 pub(crate) mod failure;
 pub(crate) mod repair_queue;
+pub(crate) mod holds;
 pub(crate) mod append_times;
 pub(crate) mod segments;
 pub(crate) mod sync_retry;
@@ -50,6 +51,7 @@ use crate::log::config::Settings;
 use crate::log::disk_budget::Budget;
 use crate::log::failure::LogFailure;
 use crate::log::flush::{Flush, FlushReason, InitialState};
+use crate::log::holds::Holds;
 use crate::log::proxy::ProxyLog;
 use crate::log::read_ahead::ReadAheadJob;
 use crate::log::repair_queue::{RepairCandidate, RepairQueue, RepairStatus};
@@ -129,6 +131,8 @@ pub(crate) struct Workers {
     pub(crate) checkpoint: Arc<Worker<Weak<Log>>>,
     /// The segments that a cluster node's repair task has to check.
     pub(crate) repair_queue: Arc<RepairQueue>,
+    /// The batches that retention and compaction must keep for now.
+    pub(crate) holds: Arc<Holds>,
     /// The limits on open files and memory maps, for a file system that does not share those of the process.
     pools: Arc<Pools>,
     /// The file through which followers in other processes learn of changes, if the broker has one.
@@ -151,6 +155,7 @@ impl Workers {
             wal: None,
             commits_to_wal: false,
             repair_queue: Arc::new(RepairQueue::new()),
+            holds: Arc::default(),
             pools: Pools::new(),
             activity: None,
         }

@@ -158,13 +158,13 @@ impl Log {
             .then_some(end)
     }
 
-    /// Deletes the fsynced segments that end at or before `offset`.
+    /// Deletes the fsynced segments that end at or before `offset`, unless they are [held](crate::log::holds).
     ///
     /// # Errors
     /// [`Error::Io`] if the new log start offset could not be persisted. Nothing is deleted in that case.
     pub(crate) fn trim_to(&self, offset: Offset) -> Result<Freed> {
-        let start = |log: &Self| log.segments.base_of(offset.min(log.flush.flushed()));
-        self.move_start(start)
+        let start = self.segments.base_of(offset.min(self.flush.flushed()));
+        self.move_start(|log| log.segments.base_of(log.spec.workers.holds.limit(log, start?)))
     }
 
     /// Deletes the sealed segments that lie entirely before the log start offset.
@@ -201,6 +201,7 @@ impl Log {
         self.check_end(offset)?;
         // The log start offset must not exceed the flushed offset.
         self.sync_local(offset)?;
+        self.spec.workers.holds.clear(self, offset)?;
         self.move_start(|_| Some(offset))?;
         Ok(self.start())
     }

@@ -97,11 +97,7 @@ impl LogWriter {
     /// [`Error::Fenced`]: this or an earlier write failed, and no later one will succeed.
     pub(crate) fn append(&mut self, appending: EncodedBatch<'_>) -> Result<Offset> {
         let EncodedBatch { bytes, count, max_timestamp } = appending;
-        if let Some(fence) = self.log.failure() {
-            return Err(fence.error(self.log.partition()));
-        }
-        self.mark_open()?;
-        self.log.flush.resume_after_full_disk(&self.log)?;
+        self.check_writable()?;
         let now = self.log.spec.clock.now();
         if self.is_old(now) {
             self.roll_for_age(bytes.len())?;
@@ -116,9 +112,7 @@ impl LogWriter {
         // No producer waits for the fsync of a replica.
         let awaited = if self.log.is_replica() { 0 } else { self.log.flush.syncs_awaited() };
         let pace = self.workload.record(bytes.len() as u64, awaited, now);
-        if let Err(error) = self.make_room(bytes.len()) {
-            Arc::clone(&self.log.spec.budget).retry_with_space(error, || self.make_room(bytes.len()))?;
-        }
+        self.make_room_or_free_space(bytes.len())?;
         let Self { log, current, .. } = self;
         let current = current.as_mut().expect("`make_room` provides an active segment");
         self.records_times = self.records_times || needs_append_time(&log.spec, bytes, max_timestamp, now);
@@ -141,6 +135,32 @@ impl LogWriter {
         self.log.publish(self.end, now);
         self.ask_for_flush(bytes.len() as u64, count);
         Ok(base_offset)
+    }
+
+    /// Allocates the space for a batch of `len` bytes. Another batch may take it first.
+    ///
+    /// # Errors
+    /// The errors of [`append`](Self::append).
+    pub(crate) fn reserve(&mut self, len: usize) -> Result<()> {
+        self.check_writable()?;
+        self.make_room_or_free_space(len)
+    }
+
+    #[inline(always)]
+    fn check_writable(&mut self) -> Result<()> {
+        if let Some(fence) = self.log.failure() {
+            return Err(fence.error(self.log.partition()));
+        }
+        self.mark_open()?;
+        self.log.flush.resume_after_full_disk(&self.log)
+    }
+
+    #[inline(always)]
+    fn make_room_or_free_space(&mut self, len: usize) -> Result<()> {
+        if let Err(error) = self.make_room(len) {
+            Arc::clone(&self.log.spec.budget).retry_with_space(error, || self.make_room(len))?;
+        }
+        Ok(())
     }
 
     /// Durably marks the log as open before the first write, so that recovery detects a crash.

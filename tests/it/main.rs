@@ -5,6 +5,7 @@ mod support;
 
 mod added_partitions;
 mod assignment;
+mod atomic_batch;
 mod backup;
 mod broker;
 mod closing;

@@ -9,7 +9,9 @@
 //! 3. Transaction state may be neither older nor newer than the records: an unknown transaction would be read as
 //!    committed, and a committed one would lack records. So the internal topics and the partitions with recent
 //!    transactions are cut while `__transaction_state` does not grow. If it does, this short step is repeated.
-//! 4. `producers` comes last, so that it covers every producer id in the logs.
+//! 4. Atomic batches must be whole too. So steps 2 and 3 are repeated until their redo log has not grown meanwhile. Every
+//!    batch is then either finished in the copy, or is finished or given up when the copy is opened.
+//! 5. `producers` comes last, so that it covers every producer id in the logs.
 
 mod files;
 mod segment;
@@ -21,6 +23,7 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
+use crate::broker::atomic::redo_log::{REDO_TOPIC, RedoLog};
 use crate::broker::backup::files::{Files, read_optional};
 use crate::broker::backup::partition::PartitionCopy;
 use crate::broker::partition::producer_state::ids::{NEXT_ID_MARKER, PRODUCERS};
@@ -30,7 +33,7 @@ use crate::broker::topic::leader_epoch::EPOCH_MARKER;
 use crate::broker::topic::metadata::{INITIALIZED, META, MetadataStore};
 use crate::common::config::OnCorruption;
 use crate::common::error::{Corruption, Error, Result};
-use crate::common::types::TopicPartition;
+use crate::common::types::{TopicName, TopicPartition};
 use crate::platform::fs::Fs;
 use crate::platform::time::Deadline;
 use crate::storage::control_file::Owner;
@@ -65,6 +68,8 @@ pub(crate) struct Backup<'a> {
     pub(crate) on_damage: OnCorruption,
     /// Bytes that must stay free on the file system to which the backup is written.
     pub(crate) min_free: u64,
+    /// The redo log of the broker that has the directory open, if that broker is in this process.
+    pub(crate) redo: Option<Arc<RedoLog>>,
 }
 
 /// Returns the error that rejects an attempt to back up a cluster node.
@@ -96,7 +101,7 @@ impl Backup<'_> {
         self.check_empty(target, BACKUP_UNFINISHED).inspect_err(|_| _ = self.to.remove(&marker))?;
 
         let copy = DirectoryCopy { from: self.from, files, source, target, meta, partitions: Vec::new() };
-        let copied = data_dir::sync_names(files.to, target).and_then(|()| copy.run());
+        let copied = data_dir::sync_names(files.to, target).and_then(|()| copy.run(self.redo.as_deref()));
         let report = copied.inspect_err(|_| _ = self.discard(target))?;
         self.to.remove(&marker).map_err(|e| Error::io("remove", &marker, e))?;
         files.sync_dir(target)?;
@@ -157,12 +162,22 @@ struct DirectoryCopy<'a> {
     partitions: Vec<PartitionCopy<'a>>,
 }
 
+fn check_in_time(deadline: Deadline) -> Result<()> {
+    let way_out = "transactions, atomic batches or new topics kept changing the data; try again under less load";
+    let late = Error::Timeout { what: "the last step of the backup", after: CUT_TIMEOUT, way_out };
+    deadline.left().map(drop).ok_or(late)
+}
+
 fn is_transaction_log(copy: &PartitionCopy<'_>) -> bool {
     copy.name().topic.as_str() == TRANSACTION_LOG
 }
 
+fn is_redo_log(copy: &PartitionCopy<'_>) -> bool {
+    copy.name().topic.as_str() == REDO_TOPIC
+}
+
 fn is_state(copy: &PartitionCopy<'_>) -> bool {
-    copy.name().topic.is_internal() && !is_transaction_log(copy)
+    copy.name().topic.is_internal() && !is_transaction_log(copy) && !is_redo_log(copy)
 }
 
 fn is_transactional(copy: &PartitionCopy<'_>) -> bool {
@@ -174,14 +189,15 @@ fn is_plain(copy: &PartitionCopy<'_>) -> bool {
 }
 
 impl<'a> DirectoryCopy<'a> {
-    fn run(mut self) -> Result<BackupReport> {
+    fn run(mut self, redo: Option<&RedoLog>) -> Result<BackupReport> {
         self.files.create_dir(&self.target.join(TOPICS))?;
         self.add_new_partitions()?;
-        let (mut deadline, mut overtaken) = (None, 0);
+        let (mut deadline, mut overtaken, mut pause) = (None, 0, None);
         loop {
             self.for_each(|_| true, PartitionCopy::catch_up)?;
             let deadline = *deadline.get_or_insert_with(|| Deadline::after(CUT_TIMEOUT));
             let resyncs_before = self.resyncs();
+            let redo_end = self.follow_log(is_redo_log, PartitionCopy::catch_up)?;
             self.cut_state(deadline)?;
             let mut has_new_transactions = false;
             let is_cut_last =
@@ -191,12 +207,28 @@ impl<'a> DirectoryCopy<'a> {
                 has_new_transactions |= copy.has_recent_transactions();
                 Ok(())
             })?;
+            if self.has_redo_log_grown(redo_end)? && !seeded_bug!("backup_splits_atomic_batch") {
+                check_in_time(deadline)?;
+                // With their batches paused, the senders soon all wait.
+                pause = pause.or_else(|| redo.map(RedoLog::pause));
+                continue;
+            }
             let is_overtaken = self.resyncs() > resyncs_before;
             overtaken += u32::from(is_overtaken);
             if !has_new_transactions && (!is_overtaken || overtaken > RESYNC_ROUNDS_MAX || deadline.left().is_none()) {
+                drop(pause);
                 return self.finish();
             }
         }
+    }
+
+    /// Returns whether the redo log of atomic batches has grown beyond `end`, or has been created.
+    fn has_redo_log_grown(&mut self, end: Option<u64>) -> Result<bool> {
+        let name = TopicName::new(REDO_TOPIC)?;
+        Ok(match end {
+            Some(_) => self.follow_log(is_redo_log, PartitionCopy::follow)? != end,
+            None => MetadataStore::open(Arc::clone(self.from), self.source.into())?.find(&name).is_some(),
+        })
     }
 
     /// Returns how often the backup had to resynchronize a partition with its source, because retention or compaction
@@ -210,10 +242,10 @@ impl<'a> DirectoryCopy<'a> {
     /// reflect the same transaction state.
     fn cut_state(&mut self, deadline: Deadline) -> Result<()> {
         loop {
-            let before = self.follow_transaction_log(PartitionCopy::catch_up)?;
+            let before = self.follow_log(is_transaction_log, PartitionCopy::catch_up)?;
             self.for_each(is_state, PartitionCopy::catch_up)?;
             self.for_each(is_transactional, PartitionCopy::follow)?;
-            if self.follow_transaction_log(PartitionCopy::follow)? == before {
+            if self.follow_log(is_transaction_log, PartitionCopy::follow)? == before {
                 // The transaction log forgets an aborted transaction once retention or compaction has removed it. A copy
                 // that still had its records would show them as committed.
                 let mut is_outdated = false;
@@ -227,18 +259,19 @@ impl<'a> DirectoryCopy<'a> {
                     return Ok(());
                 }
             }
-            if deadline.left().is_none() {
-                let way_out = "transactions or new topics kept changing the data; try again under less load";
-                return Err(Error::Timeout { what: "the last step of the backup", after: CUT_TIMEOUT, way_out });
-            }
+            check_in_time(deadline)?;
         }
     }
 
-    /// Runs `step` on the backup of the `__transaction_state` topic, and returns that backup's end offset. Returns
+    /// Runs `step` on the backup of the internal topic that `is_it` selects, and returns that backup's end offset. Returns
     /// `None` if the topic does not exist.
-    fn follow_transaction_log(&mut self, step: fn(&mut PartitionCopy<'a>) -> Result<()>) -> Result<Option<u64>> {
-        self.for_each(is_transaction_log, step)?;
-        Ok(self.partitions.iter().find(|copy| is_transaction_log(copy)).map(PartitionCopy::end))
+    fn follow_log(
+        &mut self,
+        is_it: fn(&PartitionCopy<'_>) -> bool,
+        step: fn(&mut PartitionCopy<'a>) -> Result<()>,
+    ) -> Result<Option<u64>> {
+        self.for_each(is_it, step)?;
+        Ok(self.partitions.iter().find(|copy| is_it(copy)).map(PartitionCopy::end))
     }
 
     /// Runs `step` on the backup of each partition for which `is_selected` is true. If `step` fails for a topic that

@@ -8,6 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
+use crate::broker::atomic::write::AtomicWrite;
 use crate::broker::group::member::{JoinSpec, MemberId};
 use crate::broker::group::membership_record::{Owner, Ownership};
 use crate::broker::group::offsets::{Commit, OffsetAndMetadata, Offsets};
@@ -577,6 +578,18 @@ impl LocalMember {
         })
     }
 
+    /// Commits offsets together with `write` on a standalone broker. The member must own every partition in `commits`.
+    /// Returns the offset to pass to [`Changelog::finish`](crate::broker::state_store::changelog::Changelog::finish).
+    ///
+    /// # Errors
+    /// [`Error::Evicted`], [`Error::Revoked`] or an append error. The member stays in the group, because it can rewind.
+    pub(crate) fn commit_prepared(&self, commits: &[Commit], write: &AtomicWrite) -> Result<Offset> {
+        self.group.with(|state, _| {
+            commits.iter().try_for_each(|it| state.coordinator.may_commit(self.id, (it.topic, it.partition)))?;
+            self.group.offsets.commit_with(&self.group.name, commits, write)
+        })
+    }
+
     /// Appends a Kafka client's offset commits, skipping the partitions that a Headwater `Consumer` owns. Returns the
     /// offset in the offsets topic that must be durable before the client gets its response, and whether each commit
     /// was accepted.
@@ -629,7 +642,7 @@ impl LocalMember {
     }
 
     /// Returns the table of committed offsets. Callers use its changelog to wait until a commit is durable.
-    pub(crate) fn offsets(&self) -> &Offsets {
+    pub(crate) fn offsets(&self) -> &Arc<Offsets> {
         &self.group.offsets
     }
 

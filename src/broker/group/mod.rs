@@ -510,10 +510,9 @@ impl MaintenanceTask for OffsetExpiry {
         for ((place, _), begun) in uncommitted {
             passed.entry(place).and_modify(|least| *least = begun.min(*least));
         }
-        // The table may hold commits that Raft has not committed. Wait for them, so that retention cannot delete the
-        // input of an atomic batch before its output is durable.
-        let changelog = self.offsets.changelog();
-        if changelog.log().is_replica() && changelog.sync_to(changelog.end()).is_err() {
+        // The table may hold commits that are not durable. Wait for them, so that retention cannot delete the input of an
+        // atomic batch before its output is durable.
+        if self.offsets.changelog().sync_atomic_batches().is_err() {
             return BTreeMap::new();
         }
         passed

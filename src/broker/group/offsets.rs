@@ -14,11 +14,11 @@ use std::ops::{Bound, ControlFlow};
 use std::sync::Arc;
 use std::time::Duration;
 
+use crate::broker::atomic::write::Outputs;
 use crate::broker::group::offset_record::{Entry, Key, Resume, TransactionKey, is_reserved_name};
 use crate::broker::group::resume::{RESUME_POINTS_MAX, ResumePoints};
 use crate::broker::group::topic_metadata::TopicIdPartition;
 use crate::broker::partition::Partition;
-use crate::broker::partition::atomic_batch::PartitionBatch;
 use crate::broker::state_store::changelog::{Changelog, RecordDecodeError};
 use crate::broker::topic::maintenance::Maintenance;
 use crate::broker::topic::registry::Registry;
@@ -405,12 +405,17 @@ impl Offsets {
         let _ = self.apply(&mut table, entries);
     }
 
-    /// Commits offsets and appends the given record batches atomically, in one Raft entry. Returns the offset in the
+    /// Commits offsets and appends the given record batches atomically. Returns the offset in the
     /// offsets topic that must be durable before the commit is acknowledged.
     ///
     /// # Errors
     /// The errors of [`Changelog::append_with`].
-    pub(crate) fn commit_with(&self, group: &str, commits: &[Commit], batches: &[PartitionBatch]) -> Result<Offset> {
+    pub(crate) fn commit_with(
+        &self,
+        group: &str,
+        commits: &[Commit],
+        batches: &(impl Outputs + ?Sized),
+    ) -> Result<Offset> {
         let group: Arc<str> = group.into();
         let mut table = self.table.lock();
         let committed_at = self.clock.now().max(table.latest);

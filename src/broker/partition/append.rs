@@ -6,7 +6,7 @@ use crate::batch::BatchBuilder;
 use crate::broker::partition::Partition;
 use crate::broker::partition::append_request::{AppendRequest, Completion};
 use crate::broker::partition::appender::Appender;
-use crate::common::error::Result;
+use crate::common::error::{Error, Result};
 use crate::common::types::Offset;
 use crate::log::writer::EncodedBatch;
 use crate::platform::time::Deadline;
@@ -87,7 +87,7 @@ impl Partition {
     ///
     /// # Errors
     /// The errors of [`LogWriter::append`](crate::log::writer::LogWriter::append),
-    /// [`Error::UnexpectedOffset`](crate::Error::UnexpectedOffset) or [`Error::Closed`](crate::Error::Closed).
+    /// [`Error::UnexpectedOffset`] or [`Error::Closed`].
     #[inline]
     pub(crate) fn start_append(&self, batch: impl Appendable, expected: Option<Offset>) -> Result<Append> {
         let started = self.start_silently(batch, expected);
@@ -104,6 +104,17 @@ impl Partition {
     /// Appends a batch like [`append`](Self::append), but only if the log end offset is `expected`.
     pub(crate) fn append_at(&self, expected: Offset, batch: EncodedBatch<'_>) -> Result<Offset> {
         self.start_silently(batch, Some(expected))?.wait(self)
+    }
+
+    /// Allocates the space for a batch of `len` bytes in the local log. Another batch may take it first.
+    ///
+    /// # Errors
+    /// The errors of [`start_append`](Self::start_append).
+    pub(crate) fn reserve(&self, len: usize) -> Result<()> {
+        self.with_appender(|appender| match appender.is_closed {
+            true => Err(Error::Closed { what: "the broker" }),
+            false => appender.writer.reserve(len),
+        })
     }
 
     #[inline]

@@ -1,4 +1,5 @@
-//! Atomic batches: record batches for several partitions that are committed in one Raft entry.
+//! Atomic batches: record batches for several partitions that are committed in one Raft entry. A standalone broker
+//! uses a [redo log](crate::broker::atomic) instead.
 //!
 //! - ATOMIC-1: all partition batches are for partitions of the metadata shard, so one entry of its Raft log carries
 //!   them.
@@ -54,7 +55,7 @@ impl PartitionBatch {
 
     /// Returns whether the batch is valid, matches `count` and `max_timestamp`, and has no producer ID. A batch with a
     /// producer ID could fail its sequence check after the atomic batch has been committed.
-    fn is_plain(&self) -> bool {
+    pub(crate) fn is_plain(&self) -> bool {
         let mut bytes = self.batch.to_vec();
         // Allow no decompression, because this crate's producers do not compress.
         let Ok(its) = validate::check(&mut bytes, &mut 0) else { return false };

@@ -26,7 +26,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use crate::batch::{self, BatchBuilder};
+use crate::broker::atomic::redo_log::RedoLog;
+use crate::broker::atomic::write::{AtomicWrite, Outputs};
 use crate::broker::partition::Partition;
+use crate::broker::partition::append::Appendable;
 use crate::broker::partition::atomic_batch::{ATOMIC_COMMIT_BYTES_MAX, PartitionBatch};
 use crate::broker::state_store::writer_fence;
 use crate::broker::state_store::writer_fence::WriterFence;
@@ -63,6 +66,8 @@ pub(crate) struct Changelog {
     _topic: Topic,
     partition: Arc<Partition>,
     role: Role,
+    /// The redo log of a standalone broker.
+    redo: Option<Arc<RedoLog>>,
     clock: Clock,
     /// A reusable buffer for encoding batches, locked during an append. Lock order: the lock of the in-memory table
     /// that this changelog persists, this lock, then the partition's append lock.
@@ -219,7 +224,7 @@ impl Changelog {
         };
         let count = Mutex::new(Count { records, slack: REWRITE_SLACK_RECORDS, is_rewriting: false, retry_at: 0 });
         let (clock, builder) = (registry.context().clock.clone(), Mutex::new(BatchBuilder::new()));
-        Ok(Self { _topic: topic, partition, role, clock, builder, count })
+        Ok(Self { _topic: topic, partition, role, redo: RedoLog::of(registry.context()), clock, builder, count })
     }
 
     /// Calls `each` for the changelog records that this follower has not read yet. The caller must hold the lock of the
@@ -289,6 +294,44 @@ impl Changelog {
         self.append_where(Some(at), changes)
     }
 
+    /// Makes `batches` ready for [`append_with`](Self::append_with). On a standalone broker this blocks for an fsync, so
+    /// the caller must hold no lock.
+    ///
+    /// # Errors
+    /// The errors of [`RedoLog::prepare`].
+    pub(crate) fn prepare(&self, batches: Vec<PartitionBatch>) -> Result<AtomicWrite> {
+        match self.redo.as_ref().filter(|_| !batches.is_empty()) {
+            Some(redo) => redo.prepare(&self.partition, batches).map(AtomicWrite::Prepared),
+            None => Ok(AtomicWrite::Direct(batches)),
+        }
+    }
+
+    /// Blocks until the atomic batch that [`append_with`](Self::append_with) has appended before `end` is durable. The
+    /// caller must hold no lock.
+    ///
+    /// # Errors
+    /// The errors of [`sync_to`](Self::sync_to). The batch may still take effect.
+    pub(crate) fn finish(&self, write: AtomicWrite, end: Offset) -> Result<()> {
+        match write {
+            AtomicWrite::Prepared(prepared) => prepared.finish(),
+            AtomicWrite::Direct(_) => self.sync_to(end),
+        }
+    }
+
+    /// Blocks until the appended changes are durable, if some may belong to an atomic batch. Call this between reading the
+    /// table and acting on it in another log. Otherwise that act could survive a crash that loses the batch's outputs.
+    ///
+    /// # Errors
+    /// The errors of [`sync_to`](Self::sync_to).
+    pub(crate) fn sync_atomic_batches(&self) -> Result<()> {
+        let is_held = |redo: &Arc<RedoLog>| redo.holds().lowest(self.log()) < Offset::MAX;
+        if self.log().is_replica() || self.redo.as_ref().is_some_and(is_held) {
+            self.sync_to(self.end())
+        } else {
+            Ok(())
+        }
+    }
+
     /// Appends the changes as one batch, atomically with batches for other partitions. See [`append`](Self::append).
     ///
     /// # Errors
@@ -297,10 +340,8 @@ impl Changelog {
     pub(crate) fn append_with(
         &self,
         changes: impl IntoIterator<Item = Change>,
-        batches: &[PartitionBatch],
+        outputs: &(impl Outputs + ?Sized),
     ) -> Result<Offset> {
-        let claim =
-            self.fence().ok_or_else(|| Error::NotCoordinator { what: self.partition.name().topic.to_string() })?;
         let (mut builder, now) = (BatchBuilder::new(), self.clock.now());
         let all_fit = changes
             .into_iter()
@@ -311,7 +352,14 @@ impl Changelog {
             });
         }
         let count = builder.count();
-        let end = claim.append_with(PartitionBatch::new(self.log().partition_key(), &mut builder), batches)?;
+        let end = match (&self.role, outputs.prepared(), outputs.batches()) {
+            (Role::Writer(claim), _, batches) => {
+                claim.append_with(PartitionBatch::new(self.log().partition_key(), &mut builder), batches)?
+            }
+            (Role::Standalone, Some(prepared), _) => prepared.commit(&self.partition, (&mut builder).encoded())?,
+            (Role::Standalone, None, []) => return self.append_batch(None, &mut builder),
+            _ => return Err(Error::NotCoordinator { what: self.partition.name().topic.to_string() }),
+        };
         self.count.lock().records += u64::from(count);
         Ok(end)
     }

@@ -5,7 +5,6 @@ pub(crate) mod commit;
 pub(crate) mod subscription;
 pub(crate) mod fetcher;
 pub(crate) mod batch;
-#[cfg(feature = "network")]
 pub(crate) mod atomic;
 pub(crate) mod event;
 pub(crate) mod builder;

@@ -6,6 +6,7 @@ use std::fmt;
 use std::sync::Arc;
 
 use crate::batch::{BatchBuilder, BatchView, HEADER_LEN, encoded_len};
+use crate::broker::atomic::redo_log::RedoLog;
 use crate::broker::partition::append_request::Completion;
 use crate::broker::partition::atomic_batch::{ATOMIC_BYTES_MAX, PartitionBatch};
 use crate::broker::partition::replication::PartitionKey;
@@ -17,25 +18,29 @@ use crate::common::record::{OwnedRecord, Record, SendError};
 use crate::common::types::{PartitionId, TopicId, TopicPartition};
 use crate::platform::time::Deadline;
 
-/// A set of records for several partitions and topics of a cluster that is stored all or nothing, even if a node
-/// crashes.
+/// A set of records for several partitions and topics that is stored all or nothing, even after a crash or a power cut.
 ///
-/// [Send](Self::send) it on its own, or [together with a consumer's commit](crate::Batch::commit_with). Its topics must
-/// have been created with [`atomic_batches`](crate::TopicBuilder::atomic_batches). A batch holds up to 4 MiB, and
-/// dropping it sends nothing. The [cluster guide](crate::docs::cluster#atomic-batches) describes what consumers see.
+/// [Send](Self::send) it on its own, or [together with a consumer's commit](crate::Batch::commit_with). A batch holds up
+/// to 4 MiB, and dropping it sends nothing. Consumers never see a record of a batch that does not take effect, but they
+/// may see its partitions a moment apart.
+///
+/// - In a [cluster](crate::docs::cluster#atomic-batches), its topics must have been created with
+///   [`atomic_batches`](crate::TopicBuilder::atomic_batches).
+/// - A standalone broker accepts any topic. It writes the records to a redo log first, so a batch takes two fsyncs, and
+///   three with a commit. Concurrent batches share them. If a partition fails or fills up after the batch has taken
+///   effect, the call still succeeds and raises [`Alert::AtomicBatchStalled`](crate::Alert::AtomicBatchStalled).
 ///
 /// ```
-/// use headwater::{AtomicBatch, Broker, ClusterConfig, Error, Record};
+/// use headwater::{AtomicBatch, Broker, Record};
 /// # fn main() -> headwater::Result<()> {
-/// let broker = Broker::builder().in_memory().cluster(ClusterConfig::new("a", "127.0.0.1:0").insecure()).open()?;
-/// let mut accounts = broker.topic("accounts").partitions(4).atomic_batches().create()?.producer()?;
-/// let mut clicks = broker.topic("clicks").create()?.producer()?;
+/// let broker = Broker::in_memory()?;
+/// let mut accounts = broker.topic("accounts").partitions(4).create()?.producer()?;
+/// let mut audit = broker.topic("audit").create()?.producer()?;
 ///
 /// let mut transfer = AtomicBatch::new();
 /// transfer.push(&mut accounts, Record::new("-50").key("ada"))?;
 /// transfer.push(&mut accounts, Record::new("+50").key("bob"))?;
-/// let refused = transfer.push(&mut clicks, Record::new("pay")).unwrap_err();
-/// assert!(matches!(*refused.error, Error::NotAtomic { .. }));
+/// transfer.push(&mut audit, Record::new("ada pays bob"))?;
 /// transfer.send()?;
 /// # Ok(())
 /// # }
@@ -54,9 +59,14 @@ pub struct AtomicBatch {
     bytes: usize,
 }
 
-/// The error for an atomic batch on a standalone broker.
-pub(crate) const NO_CLUSTER: Error =
-    Error::NoCluster { what: "an atomic batch", way_out: "a single-node cluster is enough" };
+/// What is left to do for a batch that is being sent.
+enum Submitted {
+    Nothing,
+    /// The batches have to go through the redo log of a standalone broker.
+    Local(Arc<RedoLog>, Vec<PartitionBatch>),
+    /// The cluster has to commit the proposal.
+    Proposed(Arc<Completion>),
+}
 
 impl AtomicBatch {
     /// Creates an empty atomic batch.
@@ -74,8 +84,7 @@ impl AtomicBatch {
     /// # Errors
     /// [`SendError`] contains the record and the cause. Records pushed earlier stay in the batch.
     ///
-    /// - [`Error::NoCluster`] on a standalone broker.
-    /// - [`Error::NotAtomic`] if the topic was not created with atomic batches enabled.
+    /// - [`Error::NotAtomic`] in a cluster, if the topic was not created with atomic batches enabled.
     /// - [`Error::InvalidRecord`] if the batch is full, or already has records for another broker.
     /// - The errors of [`Producer::send_nowait`].
     pub fn push<'a>(&mut self, producer: &mut Producer, record: Record<'a>) -> Result<PartitionId, SendError<'a>> {
@@ -89,9 +98,8 @@ impl AtomicBatch {
             producer.advance_sticky_partition();
         }
         let topic = &producer.topic;
-        topic.context().replication.get().ok_or(NO_CLUSTER)?;
         self.check_same_broker(topic.context())?;
-        if !id.is_in_first_shard() {
+        if topic.context().role().is_clustered() && !id.is_in_first_shard() {
             return Err(Error::NotAtomic { topic: topic.name().to_string() });
         }
         let partition = producer.choose_partition(record)?;
@@ -120,18 +128,24 @@ impl AtomicBatch {
         Ok(partition)
     }
 
-    /// Sends all records atomically and blocks until a quorum of nodes has them on disk. Does nothing if the batch is
-    /// empty.
+    /// Sends all records atomically and blocks until they are on disk, in a cluster on a quorum of nodes. Does nothing if
+    /// the batch is empty.
     ///
     /// # Errors
     /// [`AtomicBatchError`] contains the records and the cause. After [`Error::TopicDeleted`], no record was stored.
-    /// After [`Error::Timeout`] or a broker shutdown, the outcome is unknown: either all records are stored or none.
-    /// Check the log before you resend them.
+    /// After [`Error::Timeout`], a failed write or fsync, or a broker shutdown, the outcome is unknown: either all records
+    /// are stored or none. Check the log before you resend them. A standalone broker whose last [`Broker`](crate::Broker)
+    /// handle has been dropped returns [`Error::Closed`].
     pub fn send(mut self) -> Result<(), AtomicBatchError> {
-        let Some(sent) = self.submit().map_err(|error| self.fail_with(error))? else { return Ok(()) };
-        let end =
-            sent.done().wait(Deadline::never(), || sent.end()).expect("a wait without a deadline cannot time out");
-        end.map(drop).map_err(|error| self.fail_with(error))
+        let sent = self.submit().and_then(|submitted| match submitted {
+            Submitted::Nothing => Ok(()),
+            Submitted::Local(redo, batches) => redo.send(batches),
+            Submitted::Proposed(sent) => {
+                let end = sent.done().wait(Deadline::never(), || sent.end());
+                end.expect("a wait without a deadline cannot time out").map(drop)
+            }
+        });
+        sent.map_err(|error| self.fail_with(error))
     }
 
     /// Sends the batch asynchronously; see [`send`](Self::send). If the future is cancelled, either all records are
@@ -140,21 +154,26 @@ impl AtomicBatch {
     /// # Errors
     /// Returns the same errors as [`send`](Self::send).
     pub async fn send_async(mut self) -> Result<(), AtomicBatchError> {
-        let Some(sent) = self.submit().map_err(|error| self.fail_with(error))? else { return Ok(()) };
-        sent.done().until(|| sent.end()).await.map(drop).map_err(|error| self.fail_with(error))
+        let sent = match self.submit() {
+            Ok(Submitted::Nothing) => Ok(()),
+            Ok(Submitted::Local(redo, batches)) => redo.threads().unblock(move || redo.send(batches)).await,
+            Ok(Submitted::Proposed(sent)) => sent.done().until(|| sent.end()).await.map(drop),
+            Err(error) => Err(error),
+        };
+        sent.map_err(|error| self.fail_with(error))
     }
 
-    fn submit(&mut self) -> Result<Option<Arc<Completion>>> {
+    fn submit(&mut self) -> Result<Submitted> {
         let Some(context) = self.topics.values().next().map(|topic| Arc::clone(topic.context())) else {
-            return Ok(None);
+            return Ok(Submitted::Nothing);
+        };
+        let batches = self.partition_batches(&context)?;
+        let Some(cluster) = context.replication.get() else {
+            return Ok(Submitted::Local(RedoLog::of(&context).ok_or(Error::Closed { what: "the broker" })?, batches));
         };
         let completion = Arc::new(Completion::new());
-        context.replication.get().ok_or(NO_CLUSTER)?.submit_atomic(
-            None,
-            self.partition_batches(&context)?,
-            Arc::clone(&completion),
-        );
-        Ok(Some(completion))
+        cluster.submit_atomic(None, batches, Arc::clone(&completion));
+        Ok(Submitted::Proposed(completion))
     }
 
     /// Finishes encoding the record batch of each partition, and returns the batches for sending through the broker

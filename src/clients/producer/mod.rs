@@ -7,7 +7,6 @@ pub(crate) mod send_future;
 pub(crate) mod async_support;
 pub(crate) mod idempotent;
 mod send_async;
-#[cfg(feature = "network")]
 pub(crate) mod atomic;
 
 use std::fmt;

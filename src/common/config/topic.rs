@@ -77,7 +77,8 @@ pub struct TopicConfig {
     /// changed after creation. Default: `false`.
     ///
     /// A cluster places all partitions of such a topic in the metadata shard, the Raft group that also stores committed
-    /// offsets. The partitions are therefore replicated to every node and share one leader.
+    /// offsets. The partitions are therefore replicated to every node and share one leader. A standalone broker
+    /// accepts atomic batches for every topic.
     #[doc(alias = "atomic.batches")]
     pub atomic_batches: bool,
     /// Whether records keep the producer's timestamp or get the time of their append. Default:

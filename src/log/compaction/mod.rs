@@ -273,6 +273,7 @@ impl Log {
         // After a crash the recovery point would otherwise wait for the next append, which may never come.
         self.flush.checkpoint_past_sealed(self)?;
         let Some(limit) = self.flush.recovery_segment() else { return Ok(None) };
+        let limit = self.spec.workers.holds.limit(self, limit);
         let mut run = Run::new(self, policy, now, limit, &mut memory);
         let sources = run.due_sources()?;
         if sources.is_empty() {

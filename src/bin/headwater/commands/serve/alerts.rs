@@ -64,6 +64,7 @@ impl From<Alert> for AlertJson {
         let message = alert.to_string();
         let told = match alert {
             Alert::PartitionFenced { partition, .. } => Self::of_partition("partition_fenced", &partition),
+            Alert::AtomicBatchStalled { .. } => Self::new("atomic_batch_stalled"),
             Alert::SegmentRepaired { damage } => Self::of_partition("segment_repaired", &damage.partition),
             Alert::RepairOverdue { damage, .. } => Self::of_partition("repair_overdue", &damage.partition),
             Alert::LogTruncated { partition, .. } => Self::of_partition("log_truncated", &partition),
@@ -131,6 +132,7 @@ fn print_alerts(mut alerts: Consumer<Alert>) {
 fn priority_of(alert: &Alert) -> Priority {
     match alert {
         Alert::PartitionFenced { .. }
+        | Alert::AtomicBatchStalled { .. }
         | Alert::CorruptionFound { .. }
         | Alert::RepairOverdue { .. }
         | Alert::WalCorrupt { .. }
