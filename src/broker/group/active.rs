@@ -5,7 +5,7 @@
 //! need the timer thread.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::{Arc, Weak};
+use std::sync::Arc;
 use std::time::Duration;
 
 use crate::broker::atomic::write::AtomicWrite;
@@ -25,7 +25,7 @@ use crate::log::alert::Alert;
 use crate::platform::sync::plain::Mutex;
 use crate::platform::sync::{AtomicU64, Ordering};
 use crate::platform::time::Deadline;
-use crate::platform::worker::Worker;
+use crate::platform::timer::{Timed, Timer};
 use crate::ring::Notify;
 
 /// A read-only snapshot of a consumer group that has members.
@@ -33,14 +33,6 @@ pub(crate) struct GroupView {
     pub(crate) group: GroupDescription,
     /// The offset at which the group started consuming each partition that had no committed offset.
     pub(crate) start_offsets: BTreeMap<TopicIdPartition, Offset>,
-}
-
-/// The thread that checks the timeouts of groups whose members wait asynchronously.
-pub(crate) type Timer = Worker<Weak<ActiveGroup>>;
-
-/// Creates the timer that checks the timeouts of consumer groups. Its thread starts on first use.
-pub(crate) fn timer() -> Timer {
-    Worker::new("headwater-group", |group: Weak<ActiveGroup>| group.upgrade().iter().for_each(|group| group.on_timer()))
 }
 
 /// A consumer group that is in memory because it has members.
@@ -73,8 +65,6 @@ struct State {
     start_offsets: BTreeMap<TopicIdPartition, Offset>,
     topics: Topics,
     topics_version: Option<u64>,
-    /// The broker uptime at which the timer thread will next check this group's timeouts, if a check is scheduled.
-    timer_due: Option<Duration>,
     /// Evictions for which no alert has been raised yet.
     evicted: Vec<Evicted>,
     /// The ID of the session with the coordinator, for each member that is a Headwater `Consumer` in a cluster. Kafka
@@ -106,7 +96,6 @@ impl ActiveGroup {
             start_offsets: BTreeMap::new(),
             topics: Topics::default(),
             topics_version: None,
-            timer_due: None,
             evicted: Vec::new(),
             session_ids: BTreeMap::new(),
             saved: None,
@@ -362,31 +351,22 @@ impl ActiveGroup {
         self.with(|_, _| ());
     }
 
-    /// Runs when the group's timer fires: evicts timed-out members and schedules the next timeout check.
-    fn on_timer(self: &Arc<Self>) {
-        self.with(|state, _| state.timer_due = None);
-        self.set_timer();
-    }
-
-    /// Schedules the timer thread to check the group when the next member could time out. Does nothing unless a member
-    /// is waiting for records.
-    fn set_timer(self: &Arc<Self>) {
-        if !self.registry.context().fs.allows_threads() {
-            return;
-        }
-        let mut state = self.state.lock();
-        let Some(due) = state.coordinator.next_deadline().filter(|_| !state.waiting.is_empty()) else { return };
-        if state.timer_due.is_some_and(|set| set <= due) {
-            return;
-        }
-        let left = due.saturating_sub(self.now()).max(TICK);
-        if self.timer.submit_at(Deadline::after(left), Arc::downgrade(self)).is_ok() {
-            state.timer_due = Some(due);
-        }
+    /// Returns the uptime at which the next member could time out, or `None` if no member is waiting for records.
+    fn next_check(&self) -> Option<Duration> {
+        let state = self.state.lock();
+        let due = state.coordinator.next_deadline().filter(|_| !state.waiting.is_empty())?;
+        Some(due.max(self.now().saturating_add(TICK)))
     }
 
     fn now(&self) -> Duration {
         self.registry.context().clock.uptime()
+    }
+}
+
+impl Timed for ActiveGroup {
+    fn fire(self: Arc<Self>) -> Option<Duration> {
+        self.evict_expired();
+        self.next_check()
     }
 }
 
@@ -662,7 +642,9 @@ impl LocalMember {
 
     /// Schedules the timer thread to check the group's timeouts, on behalf of a member that waits asynchronously.
     pub(crate) fn set_timer(&self) {
-        self.group.set_timer();
+        if let Some(due) = self.group.next_check() {
+            self.group.timer.at(due, &self.group);
+        }
     }
 }
 

@@ -31,7 +31,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, OnceLock, Weak};
 use std::time::Duration;
 
-use crate::broker::group::active::{ActiveGroup, GroupView, LocalMember, Timer};
+use crate::broker::group::active::{ActiveGroup, GroupView, LocalMember};
 use crate::broker::group::exclusive::{ExclusiveGroup, GroupReservation};
 use crate::broker::group::member::JoinSpec;
 use crate::broker::group::membership::Membership;
@@ -50,6 +50,7 @@ use crate::broker::topic::registry::Registry;
 use crate::common::error::{Error, Result};
 use crate::common::types::{Offset, check_name};
 use crate::platform::sync::plain::Mutex;
+use crate::platform::timer::Timer;
 
 /// The start of the name of a pipeline's group. Its offsets never expire, so a stopped sink keeps its hold on retention.
 pub(crate) const PIPELINE_GROUP_PREFIX: &str = "__pipeline.";
@@ -116,7 +117,7 @@ struct State {
 
 impl GroupCoordinator {
     pub(crate) fn new(registry: Arc<Registry>, retention: Duration) -> Self {
-        let timer = Arc::new(active::timer());
+        let timer = Arc::new(Timer::new("headwater-group", &registry.context().clock, registry.context().fs.threads()));
         let (caretaker, opening, carrier, state) = Default::default();
         let share_groups = Arc::new(ShareGroupNames::new(Arc::clone(&registry)));
         Self { registry, timer, retention, loaded_state: caretaker, opening, transport: carrier, state, share_groups }
