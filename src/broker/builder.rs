@@ -192,7 +192,7 @@ impl BrokerBuilder {
     /// assert!(refused.error.is_full() && refused.to_string().contains("disk budget of 1048576 bytes"));
     ///
     /// assert!(broker.housekeep()?.segments_deleted > 0);
-    /// producer.send(Record::new(&value))?;
+    /// producer.produce(Record::new(&value))?;
     /// # Ok(())
     /// # }
     /// ```

@@ -53,7 +53,7 @@ type OpenListener = (SocketAddr, Weak<dyn ListenerStats>);
 /// # let dir = dir.path();
 /// let broker = Broker::open(dir)?;
 /// let orders = broker.topic("orders").partitions(4).open_or_create()?;
-/// orders.producer()?.send(Record::new(b"paid 19.90").key(b"customer-9"))?;
+/// orders.producer()?.produce(Record::new(b"paid 19.90").key(b"customer-9"))?;
 ///
 /// let mut billing = broker.consumer("billing", Start::Earliest).topics(["orders"]).build()?;
 /// let batch = billing.poll(Duration::from_secs(5))?.expect("one record was sent");
@@ -129,7 +129,7 @@ impl Broker {
     /// use headwater::{Broker, Error, Principal, Record, Start};
     /// # fn main() -> headwater::Result<()> {
     /// let broker = Broker::builder().in_memory().deny_by_default().open()?;
-    /// broker.topic("orders").create()?.producer()?.send(Record::new("paid 19.90"))?; // the application has full access
+    /// broker.topic("orders").create()?.producer()?.produce(Record::new("paid 19.90"))?; // the application has full access
     ///
     /// let plugin = broker.as_principal(Principal::user("charts"))?;
     /// let refused = plugin.consumer("charts", Start::Earliest).topics(["orders"]).build().unwrap_err();
@@ -185,7 +185,7 @@ impl Broker {
     ///
     /// let theirs = broker.as_principal(shop)?;
     /// let mut producer = theirs.topic("orders").open()?.producer()?;
-    /// producer.send(Record::new("paid 19.90"))?;
+    /// producer.produce(Record::new("paid 19.90"))?;
     /// assert!(matches!(theirs.delete_topic("orders"), Err(Error::Denied { .. })));
     ///
     /// broker.acls().remove(|acl| acl.principal.name() == "shop")?;
@@ -210,7 +210,7 @@ impl Broker {
     ///
     /// let mut producer = logs.producer_builder().on_throttle(OnThrottle::Refuse).build()?;
     /// let large = vec![0; 100_000];
-    /// producer.send(Record::new(&large))?; // exceeds the quota, so later sends are throttled
+    /// producer.produce(Record::new(&large))?; // exceeds the quota, so later sends are throttled
     /// let refused = producer.send(Record::new(&large)).unwrap_err();
     /// assert!(matches!(*refused.error, Error::Throttled { .. }));
     /// # Ok(())
@@ -342,7 +342,7 @@ impl Broker {
     /// # let dir = tempfile::tempdir().expect("a directory");
     /// # let (data, copy) = (dir.path().join("data"), dir.path().join("copy"));
     /// let broker = Broker::open(data)?;
-    /// broker.topic("orders").create()?.producer()?.send(Record::new(b"paid 19.90"))?;
+    /// broker.topic("orders").create()?.producer()?.produce(Record::new(b"paid 19.90"))?;
     /// broker.backup(&copy)?;
     ///
     /// let restored = Broker::open(&copy)?;

@@ -40,13 +40,13 @@ impl Batch<'_> {
     /// # fn main() -> headwater::Result<()> {
     /// # let broker = Broker::in_memory()?;
     /// # let orders = broker.topic("orders").create()?;
-    /// # orders.producer()?.send(Record::new("paid 19.90"))?;
+    /// # orders.producer()?.produce(Record::new("paid 19.90"))?;
     /// let mut invoices = broker.topic("invoices").create()?.producer()?;
     /// let mut billing = broker.consumer("billing", Start::Earliest).topics(["orders"]).build()?;
     /// while let Some(batch) = billing.poll(Duration::from_millis(500))? {
     ///     let mut output = AtomicBatch::new();
     ///     for order in &batch {
-    ///         output.push(&mut invoices, Record::new(&order.value().to_ascii_uppercase()))?;
+    ///         output.produce(&mut invoices, Record::new(&order.value().to_ascii_uppercase()))?;
     ///     }
     ///     match batch.commit_with(output) {
     ///         Err(failed) if failed.error.is_retriable() => {} // the consumer was rewound; poll again

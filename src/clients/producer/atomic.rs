@@ -38,9 +38,9 @@ use crate::platform::time::Deadline;
 /// let mut audit = broker.topic("audit").create()?.producer()?;
 ///
 /// let mut transfer = AtomicBatch::new();
-/// transfer.push(&mut accounts, Record::new("-50").key("ada"))?;
-/// transfer.push(&mut accounts, Record::new("+50").key("bob"))?;
-/// transfer.push(&mut audit, Record::new("ada pays bob"))?;
+/// transfer.produce(&mut accounts, Record::new("-50").key("ada"))?;
+/// transfer.produce(&mut accounts, Record::new("+50").key("bob"))?;
+/// transfer.produce(&mut audit, Record::new("ada pays bob"))?;
 /// transfer.send()?;
 /// # Ok(())
 /// # }
@@ -81,6 +81,9 @@ impl AtomicBatch {
     /// within each partition, but are not ordered relative to records in flight from
     /// [`send_nowait`](Producer::send_nowait).
     ///
+    /// The error borrows the record. To use `?` in a function that returns `Box<dyn Error>` or `anyhow::Result`, call
+    /// [`produce`](Self::produce) instead.
+    ///
     /// # Errors
     /// [`SendError`] contains the record and the cause. Records pushed earlier stay in the batch.
     ///
@@ -89,6 +92,15 @@ impl AtomicBatch {
     /// - The errors of [`Producer::send_nowait`].
     pub fn push<'a>(&mut self, producer: &mut Producer, record: Record<'a>) -> Result<PartitionId, SendError<'a>> {
         self.try_push(producer, &record).map_err(|error| SendError::new(record, error))
+    }
+
+    /// Copies a record into the batch like [`push`](Self::push), but returns a plain [`Error`] that does not borrow the
+    /// record. `?` converts it into `Box<dyn Error>` or `anyhow::Error`. Nothing is stored until the batch is sent.
+    ///
+    /// # Errors
+    /// The causes that [`push`](Self::push) lists.
+    pub fn produce(&mut self, producer: &mut Producer, record: Record<'_>) -> Result<PartitionId> {
+        self.try_push(producer, &record)
     }
 
     fn try_push(&mut self, producer: &mut Producer, record: &Record<'_>) -> Result<PartitionId> {
