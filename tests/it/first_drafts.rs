@@ -4,8 +4,8 @@
 use std::time::Duration;
 
 use headwater::{
-    Alert, Broker, CleanupPolicy, Error, IdempotentProducer, PartitionId, Partitioner, Record, Retention, Topic,
-    TopicName,
+    Alert, AtomicBatch, Broker, CleanupPolicy, Error, IdempotentProducer, PartitionId, Partitioner, Record, Retention,
+    Topic, TopicName,
 };
 
 use crate::support::{SMALL, block_on, open_on, simulated_fs, values};
@@ -22,7 +22,8 @@ fn retention_limits_chain_in_any_order() {
 
 #[test]
 fn every_kind_of_send_takes_borrowed_data_in_a_function_that_returns_anyhow() -> anyhow::Result<()> {
-    let topic = Broker::in_memory()?.topic("t").atomic_batches().create()?;
+    let broker = Broker::in_memory()?;
+    let topic = broker.topic("t").atomic_batches().create()?;
     let (mut producer, line) = (topic.producer()?, String::from("borrowed"));
     producer.produce(Record::new(&line))?;
     producer.produce_nowait(Record::new(&line))?.wait()?;
@@ -30,7 +31,10 @@ fn every_kind_of_send_takes_borrowed_data_in_a_function_that_returns_anyhow() ->
     producer.send_batch_if_next_offset(0, 3, &[Record::new(&line)])?;
     block_on(producer.send_async(Record::new(&line)))?;
     topic.producer_builder().build_idempotent("loader")?.produce(1, Record::new(&line))?;
-    assert_eq!(values(&topic), ["borrowed"; 6]);
+    let mut batch = AtomicBatch::new();
+    batch.produce(&mut producer, Record::new(&line))?;
+    batch.send()?;
+    assert_eq!(values(&topic), ["borrowed"; 7]);
     Ok(())
 }
 
