@@ -53,9 +53,8 @@ pub(crate) struct Proposals {
     ended: Mutex<Option<Error>>,
     routes: Arc<Router>,
     open: Arc<PendingCount>,
-    /// True if any cluster member runs Headwater's first release, which lacks some topic settings. Members report their
-    /// feature level in the periodic in-sync replica check.
-    has_older_member: AtomicBool,
+    /// The lowest feature level that a member has reported in the periodic in-sync replica check.
+    lowest_level: AtomicU64,
     /// True once every member has reported a feature level. Until then, a silent one may run the first release.
     knows_feature_levels: AtomicBool,
     feature_levels_known: Notify,
@@ -234,18 +233,17 @@ impl Proposals {
             ended: Mutex::new(None),
             routes,
             open: Arc::new(PendingCount { count: AtomicUsize::new(0), none: Notify::new() }),
-            has_older_member: AtomicBool::new(false),
+            lowest_level: AtomicU64::new(u32::MAX.into()),
             knows_feature_levels: AtomicBool::new(false),
             feature_levels_known: Notify::new(),
             feature_levels_due: OnceLock::new(),
         }
     }
 
-    /// Records whether any member runs Headwater's first release. Such a member would reject newer topic settings that
-    /// the other members apply.
-    pub(crate) fn set_has_older_member(&self, has_one: bool) {
-        // Relaxed: the flag orders nothing else, and is set again every second.
-        self.has_older_member.store(has_one, Ordering::Relaxed);
+    /// Records the lowest feature level of any member. Such a member would reject what only later levels have.
+    pub(crate) fn set_lowest_level(&self, level: u32) {
+        // Relaxed: the level orders nothing else, and is set again every second.
+        self.lowest_level.store(level.into(), Ordering::Relaxed);
     }
 
     /// Records that this is a node that has just started, and that it will ask the members for their feature levels.
@@ -254,9 +252,9 @@ impl Proposals {
     }
 
     /// Records that every member has reported its feature level. Call
-    /// [`set_has_older_member`](Self::set_has_older_member) first.
+    /// [`set_lowest_level`](Self::set_lowest_level) first.
     pub(crate) fn set_feature_levels_known(&self) {
-        // Release: pairs with the load in `wait_for_feature_levels`, and publishes `has_older_member`.
+        // Release: pairs with the load in `wait_for_feature_levels`, and publishes `lowest_level`.
         self.knows_feature_levels.store(true, Ordering::Release);
         self.feature_levels_known.notify_all();
     }
@@ -536,8 +534,17 @@ impl Replication for Proposals {
     }
 
     fn has_older_member(&self) -> bool {
-        // Relaxed: the flag orders nothing else, and is refreshed every second.
-        self.has_older_member.load(Ordering::Relaxed)
+        // Relaxed: the level orders nothing else, and is refreshed every second.
+        self.lowest_level.load(Ordering::Relaxed) == 0
+    }
+
+    fn feature_level(&self) -> Option<u32> {
+        // Acquire: pairs with the store in `set_feature_levels_known`.
+        let are_known = self.knows_feature_levels.load(Ordering::Acquire);
+        // A member that stays down must not hold back the others for good.
+        let is_overdue = || self.feature_levels_due.get().is_some_and(|due| due.left().is_none());
+        // Relaxed: ordered by the load above.
+        (are_known || is_overdue()).then(|| self.lowest_level.load(Ordering::Relaxed) as u32)
     }
 
     fn replica_counts(&self, shard: u32) -> ReplicaCounts {

@@ -22,6 +22,9 @@ use crate::platform::time::Clock;
 /// A partition's topic ID and partition number, which identify it independently of the topic name.
 pub(crate) type PartitionKey = (TopicId, PartitionId);
 
+/// The feature level from which nodes can read the state of parked jobs (F-51).
+pub(crate) const PARKING_LEVEL: u32 = 2;
+
 /// The cluster as the broker sees it: replicates writes to partitions and changes to the topic list.
 pub(crate) trait Replication: Send + Sync + fmt::Debug {
     /// Proposes a batch for the partition `place` to the Raft group `shard`. If `expected` is given, the batch is
@@ -73,6 +76,12 @@ pub(crate) trait Replication: Send + Sync + fmt::Debug {
     /// Returns whether a member runs Headwater's first release, which does not know the newer messages and Raft items.
     fn has_older_member(&self) -> bool {
         false
+    }
+
+    /// Returns the lowest feature level that a member is known to have, or `None` while a node that has just started
+    /// waits for the members to report theirs.
+    fn feature_level(&self) -> Option<u32> {
+        Some(u32::MAX)
     }
 
     /// Returns whether this node can reach a quorum. Without one, its proposals cannot be committed.

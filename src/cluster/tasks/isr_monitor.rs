@@ -31,7 +31,7 @@ pub(crate) async fn run(node: Arc<Node>) {
         let members = node.members();
         levels.extend(answers.iter().map(|(id, _, level)| (*id, *level)));
         levels.retain(|id, _| members.contains_key(id));
-        node.proposals().set_has_older_member(levels.values().any(|level| *level < FEATURE_LEVEL));
+        node.proposals().set_lowest_level(levels.values().copied().min().unwrap_or(FEATURE_LEVEL));
         if levels.len() == members.len().max(1) {
             node.proposals().set_feature_levels_known();
         }
