@@ -506,8 +506,10 @@ impl GroupHandle {
     pub(crate) fn rewind_to_ends(&self) -> Result<()> {
         let offsets = self.offsets()?;
         if let Some(queues) = table_if_any(&self.broker, &self.name)? {
-            let places: Vec<_> = offsets.iter().map(|at| self.partition_key(&at.partition)).collect::<Result<_>>()?;
-            queues.changelog().sync_to(queues.reset_partitions(&self.name, &places)?)?;
+            // Parked jobs before the commit are not read again, so they stay.
+            let places = offsets.iter().map(|at| Ok((self.partition_key(&at.partition)?, at.offset.min(at.log.end))));
+            let places: Vec<_> = places.collect::<Result<_>>()?;
+            queues.changelog().sync_to(queues.rewind_partitions(&self.name, places)?)?;
         }
         for at in offsets.into_iter().filter(|at| at.offset > at.log.end) {
             // Skip the group name check, because Kafka clients may use any name.

@@ -57,6 +57,9 @@ impl TopicName {
     }
 }
 
+/// The internal topic with the copies of parked jobs. In a cluster, a dot and the queue's name follow.
+pub(crate) const JOB_STORE_TOPIC: &str = "__headwater_jobs"; // F-52
+
 /// Returns whether `topic` is reserved for an internal topic. A new internal topic takes the prefix `__headwater`.
 pub(crate) fn is_internal(topic: &str) -> bool {
     const NAMES: [&str; 11] = [

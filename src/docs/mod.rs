@@ -2,7 +2,8 @@
 //!
 //! | Page | Contents |
 //! |---|---|
-//! | [`consuming`] | Groups, offsets, retention, compaction, work queues, exactly once |
+//! | [`consuming`] | Groups, offsets, retention, compaction, exactly once |
+//! | [`queues`] | Jobs, workers, due times, priorities, deduplication, dead letters |
 //! | [`followers`] | Reading a live directory from other processes |
 //! | [`connectors`] | Pipelines from and to databases, files, HTTP and Kafka |
 //! | [`guarantees`] | Durability, ordering and delivery, with their conditions and tests |
@@ -27,6 +28,9 @@ pub mod life_of_a_record {}
 
 #[doc = include_str!("consuming.md")]
 pub mod consuming {}
+
+#[doc = include_str!("queues.md")]
+pub mod queues {}
 
 #[doc = include_str!("followers.md")]
 pub mod followers {}
@@ -73,6 +77,8 @@ pub mod performance {}
 #[doc = include_str!("format_kafka.md")]
 #[doc = ""]
 #[doc = include_str!("format_atomic.md")]
+#[doc = ""]
+#[doc = include_str!("format_queues.md")]
 #[doc = ""]
 #[doc = include_str!("format_followers.md")]
 #[doc = ""]

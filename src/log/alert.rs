@@ -85,6 +85,15 @@ pub enum Alert {
         /// The sequence number of the discarded record.
         sequence: u64,
     },
+    /// A [queue](crate::Queue) needs attention, although it has lost no job. It cannot move waiting jobs out of their
+    /// topic, a [worker](crate::Worker) cannot take or settle jobs, or a job runs without its invalid options. An outage
+    /// raises this once.
+    QueueProblem {
+        /// The queue's name.
+        queue: String,
+        /// What has failed, and why.
+        problem: String,
+    },
     /// The committed offsets of a group have [expired](crate::BrokerBuilder::offsets_retention). A Kafka client that
     /// returns to the group starts at its `auto.offset.reset`, and retention no longer waits for the group.
     OffsetsExpired {
@@ -232,6 +241,7 @@ impl fmt::Display for Alert {
                 "producer {producer:?} sent sequence number {sequence} to {partition} after an equal or higher one, with \
                  a record that was never stored; use one producer name per source, and increasing numbers"
             ),
+            Self::QueueProblem { queue, problem } => write!(f, "queue {queue:?}: {problem}"),
             Self::OffsetsExpired { group, partitions } => {
                 write!(f, "the committed offsets of group {group:?} in {partitions} partitions have expired")
             }

@@ -72,6 +72,11 @@ impl BatchBody for Body {
 }
 
 impl Fetched {
+    /// Wraps an uncompressed batch with these `offsets` that has been verified.
+    pub(crate) fn in_memory(bytes: Vec<u8>, offsets: Range<Offset>) -> Self {
+        Self::new(Body::Received(Arc::new(bytes)), offsets, false)
+    }
+
     /// Returns a shared handle to all bytes appended to this batch's segment so far, so that the batch can be sent
     /// without copying. If the batch came from another node, the handle covers only the batch.
     pub(crate) fn committed(&self) -> Committed {

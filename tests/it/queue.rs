@@ -1,6 +1,11 @@
 //! Durable topics as work queues: the effect of acking, retrying and rejecting a job, immediately, later, and after a
 //! restart.
 
+mod giving_up;
+mod options;
+mod waiting;
+mod worker;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::future::Future;
 use std::panic::{AssertUnwindSafe, catch_unwind};
@@ -14,8 +19,8 @@ use std::time::Duration;
 use headwater::fs::Simulated;
 use headwater::time::Clock;
 use headwater::{
-    Acks, Backoff, Broker, Delivery, Error, OwnedRecord, Queue, QueueBuilder, Record, Retention, Start, Timestamp,
-    Topic,
+    Acks, Alert, Backoff, Broker, Delivery, Error, JobOptions, OwnedRecord, Queue, QueueBuilder, Record, Retention,
+    Start, Timestamp, Topic,
 };
 
 use crate::support::{
@@ -554,9 +559,10 @@ fn ack_all_acks_valid_jobs_and_reports_expired_one() {
         job.extend(10 * MINUTE).expect("in time");
     }
     clock.advance(MINUTE);
+    let again = take(&queue);
     let late = queue.ack_all(jobs).expect_err("one is late");
     assert!(matches!(late, Error::DeliveryExpired { offset: 0, .. }), "{late}");
-    assert_eq!(take_all(&queue), [(0, 2)]);
+    assert_eq!((again.offset(), again.delivery_count(), queue.metrics().unfinished()), (0, 2, 1));
     queue.ack_all([]).expect("an empty list is valid");
 
     let other = broker.queue("others").topic("orders").build().expect("the queue opens");

@@ -33,7 +33,7 @@ use crate::broker::topic::leader_epoch::EPOCH_MARKER;
 use crate::broker::topic::metadata::{INITIALIZED, META, MetadataStore};
 use crate::common::config::OnCorruption;
 use crate::common::error::{Corruption, Error, Result};
-use crate::common::types::{TopicName, TopicPartition};
+use crate::common::types::{JOB_STORE_TOPIC, TopicName, TopicPartition};
 use crate::platform::fs::Fs;
 use crate::platform::time::Deadline;
 use crate::storage::control_file::Owner;
@@ -176,8 +176,13 @@ fn is_redo_log(copy: &PartitionCopy<'_>) -> bool {
     copy.name().topic.as_str() == REDO_TOPIC
 }
 
+/// Returns whether `copy` holds records that the state refers to, so that it must be cut after the state.
+fn holds_records(copy: &PartitionCopy<'_>) -> bool {
+    !copy.name().topic.is_internal() || copy.name().topic.as_str() == JOB_STORE_TOPIC
+}
+
 fn is_state(copy: &PartitionCopy<'_>) -> bool {
-    copy.name().topic.is_internal() && !is_transaction_log(copy) && !is_redo_log(copy)
+    !holds_records(copy) && !is_transaction_log(copy) && !is_redo_log(copy)
 }
 
 fn is_transactional(copy: &PartitionCopy<'_>) -> bool {
@@ -185,7 +190,7 @@ fn is_transactional(copy: &PartitionCopy<'_>) -> bool {
 }
 
 fn is_plain(copy: &PartitionCopy<'_>) -> bool {
-    !copy.name().topic.is_internal() && !copy.has_recent_transactions()
+    holds_records(copy) && !copy.has_recent_transactions()
 }
 
 impl<'a> DirectoryCopy<'a> {

@@ -7,6 +7,7 @@ use std::time::Duration;
 use crate::broker::Broker;
 use crate::broker::auth::caller::Caller;
 use crate::broker::auth::resource::{Operation, Resource};
+use crate::broker::extensions::BrokerService;
 use crate::broker::group::restored::MEMBER_SESSION_TIMEOUT;
 use crate::broker::topic::handle::Topic;
 use crate::clients::queue::backoff::Backoff;
@@ -17,7 +18,7 @@ use crate::clients::queue::partition::Rules;
 use crate::clients::queue::shared::{Settings, Shared};
 use crate::clients::queue::state_store::Table;
 use crate::common::config::OpenMode;
-use crate::common::config::{Acks, Start, TopicConfig};
+use crate::common::config::{Acks, TopicConfig};
 use crate::common::error::{Error, Result};
 use crate::common::types::{TopicName, check_name};
 use crate::platform::sync::plain::Mutex;
@@ -89,6 +90,36 @@ struct Entry {
     gauge: Gauge,
 }
 
+/// The service that takes back the running deliveries of all queues when the broker is closed, so that they do not count.
+struct ReleaseOnClose {
+    queues: Weak<QueueRegistry>,
+    /// The queues whose releases have yet to reach the other nodes.
+    released: Mutex<Vec<Arc<Table>>>,
+}
+
+impl BrokerService for ReleaseOnClose {
+    fn end(&self) {
+        let Some(registry) = self.queues.upgrade() else { return };
+        let queues = Vec::from_iter(registry.queues.lock().values().map(|entry| entry.queue.clone()));
+        // A queue outlives a broker that is only dropped.
+        for queue in queues.iter().filter_map(Weak::upgrade).filter(|queue| queue.context.check_open().is_err()) {
+            if queue.partitions().iter().filter(|line| line.release_taken()).count() > 0 {
+                self.released.lock().push(Arc::clone(&queue.table));
+            }
+        }
+    }
+
+    fn settle(&self) {
+        let tables = std::mem::take(&mut *self.released.lock());
+        // Without a quorum the deliveries count, as after a crash.
+        tables.iter().for_each(|table| drop(table.changelog().sync_to(table.changelog().end())));
+    }
+
+    fn wait_ended(&self) {
+        self.released.lock().clear();
+    }
+}
+
 impl QueueRegistry {
     /// Returns the store for the acks and delivery counts of `queue`, opening it on first use. A standalone broker has
     /// one store for all queues; a cluster has one per queue.
@@ -142,6 +173,8 @@ impl QueueRegistry {
         // Reserve the group before opening the state store, which another node may still be writing.
         let membership = broker.all_groups().take_any_name(name)?;
         let queue = Arc::new(OpenQueue::new(broker, membership, Self::table(opened, broker, name)?));
+        let registry = Arc::downgrade(&broker.extension(Self::default));
+        broker.service(|| ReleaseOnClose { queues: registry, released: Mutex::default() });
         let mut queues = self.queues.lock();
         queues.retain(|_, entry| entry.gauge.is_open());
         queues.insert(name.into(), Entry { queue: Arc::downgrade(&queue), workers: Weak::new(), gauge: queue.gauge() });
@@ -195,7 +228,8 @@ impl QueueBuilder {
     /// A new queue starts at the earliest record, and one that share consumers have used continues where they are. If a
     /// consumer group has used the queue's name, or the group was
     /// [reset](crate::GroupHandle::reset), the queue starts at the group's committed offsets and forgets any later
-    /// acks. Partitions added to a topic later are read after the queue is reopened.
+    /// acks. A reset to the earliest record keeps the waiting jobs whose records retention has deleted. Partitions that
+    /// are added to a topic are read from their first record, also while the queue is open.
     pub fn topic(mut self, name: &str) -> Self {
         self.topics.push(name.into());
         self
@@ -203,7 +237,8 @@ impl QueueBuilder {
 
     /// Sets the dead-letter topic, which receives the jobs that are rejected or reach `max_deliveries`. Headers give
     /// each job's origin and the reason: `headwater.dead.queue`, `.topic`, `.partition`, `.offset`, `.timestamp`,
-    /// `.deliveries` and `.reason`. The topic is created with one partition if it does not exist or is deleted later.
+    /// `.deliveries`, `.reason` and, if a worker gave one, `.error`. The topic is created with one partition if it does not
+    /// exist or is deleted later. Its `max.message.bytes` is raised if a dead letter needs more.
     pub fn dead_letter(mut self, topic: &str) -> Self {
         self.dead_letter = Some(topic.into());
         self
@@ -213,7 +248,12 @@ impl QueueBuilder {
     /// [`dead_letter`](Self::dead_letter) topic. Default: 5 with a dead-letter topic, otherwise unlimited.
     ///
     /// A delivery is counted before the worker receives the job, so a job that crashes the process also reaches the
-    /// limit.
+    /// limit. The jobs that ran beside it do not: jobs are taken in ever smaller batches once they have used half of
+    /// their deliveries, and a last delivery after a crash runs alone. Other jobs wait for it for at most one visibility
+    /// timeout before it starts, and one after. A limit of 1 leaves no delivery for that.
+    ///
+    /// A delivery does not count if the worker [releases](crate::Delivery::release) the job, or the broker is
+    /// [closed](Broker::close) during it.
     pub fn max_deliveries(mut self, deliveries: u32) -> Self {
         self.max_deliveries = Some(deliveries);
         self
@@ -248,10 +288,11 @@ impl QueueBuilder {
         self.ack_durability(acks)
     }
 
-    /// Sets the maximum number of unfinished jobs per partition: jobs that are held by workers, delayed or prefetched.
-    /// This bounds memory use and the size of the queue's stored state. At the limit the queue stops reading the
-    /// partition until a job finishes, and [`take`](crate::Queue::take) waits. Finished jobs never count, even if an
-    /// older job is unfinished. Range: 1 to 1,000,000. Default: 10,000.
+    /// Sets the maximum number of jobs per partition that are held by workers, prefetched, or waiting for a retry within
+    /// 1 s. At the limit the queue stops reading the partition until a job finishes, and [`take`](crate::Queue::take)
+    /// waits. Jobs that wait longer do not count, and neither do finished ones. Range: 1 to 1,000,000. Default: 10,000.
+    ///
+    /// With a limit of 1, a retried job keeps its place however long it waits, so each partition is processed in order.
     pub fn max_in_flight(mut self, jobs: usize) -> Self {
         self.max_in_flight = jobs;
         self
@@ -354,8 +395,7 @@ impl QueueBuilder {
         let dead = settings.dead_letter.as_ref().map(open_letters).transpose()?.map(Arc::new);
         let dead_letters = settings.max_deliveries.zip(dead.clone());
         let rules = Rules::Workers { max_in_flight: settings.max_in_flight, dead_letters };
-        let partitions = queue.open_topics(&sources, &rules, Start::Earliest)?;
-        let workers = Arc::new(Shared::new(settings.clone(), queue, partitions, dead));
+        let workers = Arc::new(Shared::open(settings.clone(), queue, sources, rules)?);
         if let Some(entry) = directory.queues.lock().get_mut(&self.name) {
             entry.workers = Arc::downgrade(&workers);
         }

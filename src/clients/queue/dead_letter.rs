@@ -2,14 +2,16 @@
 
 use std::sync::Arc;
 
+use crate::batch::encoded_len;
 use crate::broker::topic::handle::Topic;
 use crate::broker::topic::registry::Registry;
 use crate::clients::producer::Producer;
+use crate::clients::queue::job_options::{JobHeaders, PREFIX as JOB_PREFIX, PRIORITY};
 use crate::clients::queue::job_record::JobRecord;
 use crate::clients::queue::reader::{Read, Reader};
 use crate::clients::queue::state_machine::Reason;
 use crate::clients::queue::state_record::{Key, StateUpdate};
-use crate::clients::queue::state_store::{RowId, Table};
+use crate::clients::queue::state_store::Table;
 use crate::common::config::{Acks, OpenMode, SEGMENT_BYTES_MAX, TopicConfig};
 use crate::common::error::{Error, Result};
 use crate::common::record::{Header, Record, RecordView};
@@ -25,6 +27,7 @@ const OFFSET: &str = "headwater.dead.offset";
 const TIMESTAMP: &str = "headwater.dead.timestamp";
 const DELIVERIES: &str = "headwater.dead.deliveries";
 const REASON: &str = "headwater.dead.reason";
+const ERROR: &str = "headwater.dead.error";
 /// Common prefix of all dead-letter headers.
 const PREFIX: &str = "headwater.dead.";
 
@@ -32,6 +35,8 @@ const PREFIX: &str = "headwater.dead.";
 /// append.
 const REDRIVE_BATCH_MAX: usize = 256;
 
+/// The maximum length of the error text in a dead letter, in bytes.
+const ERROR_BYTES_MAX: usize = 1024;
 /// Size allowance for the headers that a dead letter adds to a record, in bytes.
 const DEAD_LETTER_HEADER_BYTES: u32 = 2 << 10;
 
@@ -55,17 +60,15 @@ pub(crate) struct DeadLetters {
 struct Opened {
     topic: Topic,
     producer: Producer,
-    /// For each partition of the dead-letter topic, the state store row that records which dead letters have been sent
-    /// back to their source topics.
-    redriven: Vec<RowId>,
 }
 
 /// A failed job to be written to the dead-letter topic.
 pub(crate) struct DeadLetter<'a> {
     pub(crate) from: &'a TopicPartition,
-    pub(crate) record: &'a JobRecord,
+    pub(crate) record: JobRecord,
     pub(crate) deliveries: u32,
     pub(crate) reason: Reason,
+    pub(crate) error: Option<String>,
 }
 
 impl DeadLetters {
@@ -81,7 +84,7 @@ impl DeadLetters {
         sources: Vec<Topic>,
         table: Arc<Table>,
     ) -> Result<Self> {
-        let opened = Mutex::new(Arc::new(Opened::new(registry, &name, queue, &sources, &table)?));
+        let opened = Mutex::new(Arc::new(Opened::new(registry, &name, &sources)?));
         let (registry, queue, redriving) = (Arc::clone(registry), queue.into(), Mutex::new(()));
         Ok(Self { registry, name, queue, sources, table, opened, redriving })
     }
@@ -94,7 +97,7 @@ impl DeadLetters {
     fn opened(&self) -> Result<Arc<Opened>> {
         let mut opened = self.opened.lock();
         if matches!(opened.topic.check_open(), Err(Error::TopicDeleted { .. })) {
-            *opened = Arc::new(Opened::new(&self.registry, &self.name, &self.queue, &self.sources, &self.table)?);
+            *opened = Arc::new(Opened::new(&self.registry, &self.name, &self.sources)?);
         }
         Ok(Arc::clone(&opened))
     }
@@ -102,7 +105,7 @@ impl DeadLetters {
     /// Copies a job to the dead-letter topic and waits until the copy is on disk. The copy gets the current time as its
     /// timestamp, so it is kept for the topic's full retention period.
     pub(crate) fn send(&self, letter: &DeadLetter<'_>) -> Result<()> {
-        let DeadLetter { from, record, deliveries, reason } = letter;
+        let DeadLetter { from, record, deliveries, reason, error } = letter;
         let opened = self.opened()?;
         let view = record.view();
         let texts = [
@@ -116,6 +119,9 @@ impl DeadLetters {
         copy.headers.push(Header { name: QUEUE, value: Some(self.queue.as_bytes()) });
         copy.headers.extend(texts.iter().map(|(name, text)| Header { name, value: Some(text.as_bytes()) }));
         copy.headers.push(Header { name: REASON, value: Some(reason.as_str().as_bytes()) });
+        let error = error.as_deref().map(|text| &text.as_bytes()[..text.floor_char_boundary(ERROR_BYTES_MAX)]);
+        copy.headers.extend(error.map(|text| Header { name: ERROR, value: Some(text) }));
+        opened.make_room(encoded_len(&copy))?;
         copy.partition = Some(from.partition % opened.topic.partition_count());
         opened.producer.clone().send(copy).map_err(Error::from)?;
         Ok(())
@@ -128,14 +134,20 @@ impl DeadLetters {
     pub(crate) fn redrive(&self, max: u64) -> Result<u64> {
         let _one_at_a_time = self.redriving.lock();
         let (opened, table) = (self.opened()?, &self.table);
-        let partitions = (0..).zip(&opened.redriven).map(|(partition, _)| opened.topic.partition(partition));
+        let partitions = (0..opened.topic.partition_count()).map(|partition| opened.topic.partition(partition));
         let partitions = partitions.collect::<Result<Vec<_>>>()?;
         // Sync first: only durable dead letters may be redriven.
         let ends: Vec<_> = partitions.iter().map(|partition| (partition.log(), partition.log().end())).collect();
         let mut sent = 0;
-        for ((partition, row), synced) in partitions.into_iter().zip(&opened.redriven).zip(sync_all(&ends)) {
+        for (partition, synced) in partitions.into_iter().zip(sync_all(&ends)) {
             synced?;
-            let mut reader = Reader::new(self.registry.context(), Arc::clone(partition), table.saved(*row).base());
+            // This row records which dead letters have been sent back.
+            let row = table.row(&Key {
+                queue: self.queue.clone(),
+                topic: opened.topic.id(),
+                partition: partition.name().partition,
+            });
+            let mut reader = Reader::new(self.registry.context(), Arc::clone(partition), table.saved(row).base());
             while sent < max {
                 let most = usize::try_from(max - sent).unwrap_or(usize::MAX).min(REDRIVE_BATCH_MAX);
                 let before = reader.position();
@@ -145,7 +157,7 @@ impl DeadLetters {
                 }
                 let ours = records.iter().map(JobRecord::view).filter(|letter| is_from(letter, &self.queue));
                 sent += send_back(&self.sources, &ours.collect::<Vec<_>>())?;
-                let end = table.append(*row, &[StateUpdate::Base(position)])?;
+                let end = table.append(row, &[StateUpdate::Base(position)])?;
                 table.changelog().sync_to(end)?;
             }
         }
@@ -155,15 +167,11 @@ impl DeadLetters {
 
 impl Opened {
     /// Opens the dead-letter topic, or creates it with room for the largest source record plus the dead-letter headers.
-    fn new(registry: &Registry, name: &TopicName, queue: &str, sources: &[Topic], table: &Table) -> Result<Self> {
+    fn new(registry: &Registry, name: &TopicName, sources: &[Topic]) -> Result<Self> {
         let largest = sources.iter().map(|source| source.config().max_message_bytes).max().unwrap_or(0);
-        let mut segment_bytes = sources.iter().map(|source| source.config().segment_bytes).max().unwrap_or(0);
-        let wanted = largest.saturating_add(DEAD_LETTER_HEADER_BYTES);
-        while TopicConfig::batch_bytes_limit(segment_bytes) < wanted && segment_bytes < SEGMENT_BYTES_MAX {
-            segment_bytes = (segment_bytes * 2).min(SEGMENT_BYTES_MAX);
-        }
-        let max_message_bytes = wanted.min(TopicConfig::batch_bytes_limit(segment_bytes));
-        let config = TopicConfig { segment_bytes, max_message_bytes, ..TopicConfig::default() };
+        let segment_bytes = sources.iter().map(|source| source.config().segment_bytes).max().unwrap_or(0);
+        let mut config = TopicConfig { segment_bytes, ..TopicConfig::default() };
+        allow_size(&mut config, largest.saturating_add(DEAD_LETTER_HEADER_BYTES));
         let topic = registry.topic(name, OpenMode::OpenOrCreate, &config)?;
         let takes = topic.config().max_message_bytes;
         if takes < largest {
@@ -172,10 +180,26 @@ impl Opened {
             return Err(Error::InvalidConfig { setting: "dead_letter", value: name.to_string(), limit });
         }
         let producer = topic.producer_builder().acks(Acks::Synced).build()?;
-        let key = |partition| Key { queue: queue.into(), topic: topic.id(), partition };
-        let redriven = (0..topic.partition_count()).map(|partition| table.row(&key(partition))).collect();
-        Ok(Self { topic, producer, redriven })
+        Ok(Self { topic, producer })
     }
+
+    /// Raises the topic's size limit if a dead letter of `size` bytes exceeds it. The limit of a source topic can grow
+    /// while the queue is open, and a compressed record can be larger than any limit.
+    fn make_room(&self, size: usize) -> Result<()> {
+        let size = u32::try_from(size).unwrap_or(u32::MAX);
+        if size <= self.topic.config().max_message_bytes {
+            return Ok(());
+        }
+        self.topic.alter(|config| allow_size(config, size.max(config.max_message_bytes)))
+    }
+}
+
+/// Sets `max.message.bytes` to `size`, as far as possible, and enlarges the segments to match.
+fn allow_size(config: &mut TopicConfig, size: u32) {
+    while TopicConfig::batch_bytes_limit(config.segment_bytes) < size && config.segment_bytes < SEGMENT_BYTES_MAX {
+        config.segment_bytes = (config.segment_bytes * 2).min(SEGMENT_BYTES_MAX);
+    }
+    config.max_message_bytes = size.min(TopicConfig::batch_bytes_limit(config.segment_bytes));
 }
 
 fn is_from(letter: &RecordView<'_>, queue: &str) -> bool {
@@ -194,7 +218,10 @@ fn send_back(sources: &[Topic], letters: &[RecordView<'_>]) -> Result<u64> {
             .filter(|letter| source_of(letter) == at)
             .map(|letter| {
                 let mut record = copy_of(letter);
-                record.headers.retain(|header| !header.name.starts_with(PREFIX));
+                // With its ID the job would be a duplicate of itself, and with its delay it would wait again.
+                let keeps_priority = JobHeaders::parse(letter).is_ok();
+                let is_dropped = |name: &str| name.starts_with(JOB_PREFIX) && !(name == PRIORITY && keeps_priority);
+                record.headers.retain(|header| !header.name.starts_with(PREFIX) && !is_dropped(header.name));
                 let partition = header(letter, PARTITION).and_then(|text| text.parse().ok());
                 record.partition = partition.filter(|partition: &PartitionId| *partition < source.partition_count());
                 record

@@ -6,21 +6,20 @@ use std::time::Duration;
 
 use crate::clients::consumer::batch::ConsumerRecord;
 use crate::clients::consumer::owned_record::OwnedConsumerRecord;
-use crate::clients::queue::partition::{DeliveryId, Taken};
-use crate::clients::queue::shared::{DeliveryRef, Job, Shared};
+use crate::clients::queue::partition::{QueuePartition, Taken};
+use crate::clients::queue::shared::{Job, Shared};
+use crate::clients::queue::state_machine::Reason;
 use crate::common::error::Result;
 use crate::common::record::RecordView;
 use crate::common::types::{Offset, PartitionId, TopicName};
-use crate::platform::blocking::unblock;
-use crate::platform::cooperative::cooperate_if;
 
 /// A job from a [`Queue`](crate::Queue): a record that one worker holds until the visibility timeout.
 ///
-/// Finish it with [`ack`](Self::ack), [`retry`](Self::retry), [`retry_after`](Self::retry_after) or
-/// [`reject`](Self::reject). If it is dropped, including by a panic, the job is redelivered after the queue's backoff.
-/// If it is held past the visibility timeout, the job is redelivered and those methods fail with
-/// [`Error::DeliveryExpired`](crate::Error::DeliveryExpired). A delivery can move to another thread and can outlive its
-/// `Queue`.
+/// Finish it with [`ack`](Self::ack), [`retry`](Self::retry), [`retry_after`](Self::retry_after),
+/// [`release`](Self::release) or [`reject`](Self::reject). If it is dropped, including by a panic, the job is
+/// redelivered after the queue's backoff. If it is held past the visibility timeout, the job is redelivered and those
+/// methods fail with [`Error::DeliveryExpired`](crate::Error::DeliveryExpired), except for an ack while no other worker
+/// has the job. A delivery can move to another thread and can outlive its `Queue`.
 ///
 /// ```
 /// use headwater::{Broker, Record};
@@ -43,15 +42,16 @@ use crate::platform::cooperative::cooperate_if;
 /// ```
 #[must_use = "a dropped job is redelivered"]
 pub struct Delivery {
-    shared: Arc<Shared>,
-    partition_index: usize,
-    taken: Taken,
+    pub(super) shared: Arc<Shared>,
+    pub(super) line: Arc<QueuePartition>,
+    pub(super) taken: Taken,
+    error: Option<String>,
     is_settled: bool,
 }
 
 impl Delivery {
     pub(crate) fn new(shared: &Arc<Shared>, job: Job) -> Self {
-        Self { shared: Arc::clone(shared), partition_index: job.partition_index, taken: job.taken, is_settled: false }
+        Self { shared: Arc::clone(shared), line: job.line, taken: job.taken, error: None, is_settled: false }
     }
 
     /// Returns the job's record, borrowed from the log.
@@ -66,12 +66,12 @@ impl Delivery {
 
     /// Returns the topic of the job's record.
     pub fn topic(&self) -> &TopicName {
-        self.shared.partitions[self.partition_index].topic().name()
+        self.line.topic().name()
     }
 
     /// Returns the partition of the job's record.
     pub fn partition(&self) -> PartitionId {
-        self.shared.partitions[self.partition_index].partition().name().partition
+        self.line.partition().name().partition
     }
 
     /// Returns the offset of the job's record.
@@ -80,7 +80,7 @@ impl Delivery {
     }
 
     /// Returns how many times the job has been delivered, including this delivery, so the first is 1. After a crash the
-    /// count can miss deliveries that had not reached the disk, but it is never too high.
+    /// count can miss deliveries that had not reached the disk, but it is never too high. Released deliveries do not count.
     #[doc(alias = "deliveries")]
     pub fn delivery_count(&self) -> u32 {
         self.taken.delivery
@@ -96,8 +96,10 @@ impl Delivery {
     /// [`ack_durability`](crate::QueueBuilder::ack_durability) requires. Concurrent acks share one fsync.
     ///
     /// # Errors
-    /// [`Error::DeliveryExpired`](crate::Error::DeliveryExpired) if the visibility timeout has passed; the ack is not
-    /// recorded. [`Error::StorageFull`](crate::Error::StorageFull) or another write error if the ack cannot be written;
+    /// [`Error::DeliveryExpired`](crate::Error::DeliveryExpired) if the visibility timeout has passed and another
+    /// worker holds or has finished the job, or it is a dead letter; the ack is not recorded. A worker that holds the job
+    /// then gets at least twice the time that this delivery took.
+    /// [`Error::StorageFull`](crate::Error::StorageFull) or another write error if the ack cannot be written;
     /// the job is redelivered. If only the fsync fails, the job may or may not be redelivered.
     pub fn ack(mut self) -> Result<()> {
         let end = self.append_ack()?;
@@ -114,7 +116,7 @@ impl Delivery {
     }
 
     fn append_ack(&mut self) -> Result<Offset> {
-        let end = self.shared.ack(self.place())?;
+        let end = self.shared.ack(&self.line, self.taken.id())?;
         self.is_settled = true;
         Ok(end)
     }
@@ -127,7 +129,7 @@ impl Delivery {
     /// retry or the dead letter cannot be written; the job is then redelivered after the backoff, or dead-lettered
     /// later.
     pub fn retry(mut self) -> Result<()> {
-        self.shared.retry(self.place(), None)?;
+        self.shared.retry(&self.line, self.taken.id(), None, self.error.as_deref())?;
         self.is_settled = true;
         Ok(())
     }
@@ -139,9 +141,42 @@ impl Delivery {
     /// # Errors
     /// As [`retry`](Self::retry).
     pub fn retry_after(mut self, delay: Duration) -> Result<()> {
-        self.shared.retry(self.place(), Some(delay))?;
+        self.shared.retry(&self.line, self.taken.id(), Some(delay), self.error.as_deref())?;
         self.is_settled = true;
         Ok(())
+    }
+
+    /// Returns the job to the queue for redelivery after `delay`, without counting this delivery. Use it for a job that
+    /// has not failed: it is deferred, or the worker is shutting down. Does not wait for the disk.
+    ///
+    /// ```
+    /// # use headwater::{Broker, Record};
+    /// # use std::time::Duration;
+    /// # fn main() -> headwater::Result<()> {
+    /// # let broker = Broker::in_memory()?;
+    /// # broker.topic("exports").create()?.producer()?.produce(Record::new("all orders"))?;
+    /// let queue = broker.queue("exporters").topic("exports").build()?;
+    /// queue.take(Duration::ZERO)?.expect("a job").release(Duration::ZERO)?;
+    /// assert_eq!(queue.take(Duration::ZERO)?.expect("the same job").delivery_count(), 1);
+    /// # Ok(())
+    /// # }
+    /// ```
+    ///
+    /// # Errors
+    /// [`Error::DeliveryExpired`](crate::Error::DeliveryExpired) if the job has already timed out. A write error if the
+    /// release cannot be written; the delivery then counts, and the job is redelivered after the backoff.
+    #[doc(alias = "snooze", alias = "defer")]
+    pub fn release(mut self, delay: Duration) -> Result<()> {
+        self.shared.release(&self.line, self.taken.id(), delay)?;
+        self.is_settled = true;
+        Ok(())
+    }
+
+    /// Sets the text that says why the job has failed. If the job is now rejected, or retried after its last delivery,
+    /// the first 1,024 bytes become the header `headwater.dead.error` of its dead letter.
+    pub fn with_error(mut self, error: impl fmt::Display) -> Self {
+        self.error = Some(format!("{error:#}"));
+        self
     }
 
     /// Rejects the job permanently. The job is written to the dead-letter topic before the call returns.
@@ -150,8 +185,12 @@ impl Delivery {
     /// [`Error::InvalidConfig`](crate::Error::InvalidConfig) if the queue has no dead-letter topic; the job is
     /// redelivered. [`Error::DeliveryExpired`](crate::Error::DeliveryExpired) if the job has timed out. A write error
     /// if the dead letter cannot be written; the job is not redelivered, and later `take` calls retry the write.
-    pub fn reject(mut self) -> Result<()> {
-        self.shared.reject(self.place())?;
+    pub fn reject(self) -> Result<()> {
+        self.reject_for(Reason::Rejected)
+    }
+
+    pub(super) fn reject_for(mut self, reason: Reason) -> Result<()> {
+        self.shared.reject(&self.line, self.taken.id(), reason, self.error.as_deref())?;
         self.is_settled = true;
         Ok(())
     }
@@ -176,11 +215,11 @@ impl Delivery {
 
     /// Calls `retry`, on the blocking pool if it is going to write a dead letter.
     async fn retry_without_blocking(self, retry: impl FnOnce(Self) -> Result<()> + Send + 'static) -> Result<()> {
-        let allows_threads = self.shared.allows_threads();
+        let threads = self.shared.threads();
         if self.shared.is_last(self.delivery_count()) {
-            return unblock(allows_threads, move || retry(self)).await;
+            return threads.unblock(move || retry(self)).await;
         }
-        cooperate_if(allows_threads, std::future::ready(retry(self))).await
+        threads.cooperate(std::future::ready(retry(self))).await
     }
 
     /// Async version of [`reject`](Self::reject). The job is rejected even if the future is cancelled after its first
@@ -189,7 +228,7 @@ impl Delivery {
     /// # Errors
     /// As [`reject`](Self::reject).
     pub async fn reject_async(self) -> Result<()> {
-        unblock(self.shared.allows_threads(), move || self.reject()).await
+        self.shared.threads().unblock(move || self.reject()).await
     }
 
     /// Resets the job's visibility timeout to `by` from now, whatever time was left. The extension is not persisted,
@@ -198,14 +237,7 @@ impl Delivery {
     /// # Errors
     /// [`Error::DeliveryExpired`](crate::Error::DeliveryExpired) if the job has already timed out. Stop working on it.
     pub fn extend(&mut self, by: Duration) -> Result<()> {
-        self.shared.extend(self.place(), by)
-    }
-
-    pub(crate) fn place(&self) -> DeliveryRef {
-        DeliveryRef {
-            partition_index: self.partition_index,
-            delivery_id: DeliveryId { offset: self.offset(), delivery: self.taken.delivery },
-        }
+        self.shared.extend(&self.line, self.taken.id(), by)
     }
 
     /// Records that `Queue::ack_all` has handled this delivery, so that dropping the delivery does not retry the job.
@@ -221,7 +253,7 @@ impl Delivery {
 impl Drop for Delivery {
     fn drop(&mut self) {
         if !self.is_settled {
-            self.shared.drop_job(self.place());
+            self.shared.drop_job(&self.line, self.taken.id(), self.error.as_deref());
         }
     }
 }
@@ -229,7 +261,7 @@ impl Drop for Delivery {
 impl fmt::Debug for Delivery {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Delivery")
-            .field("partition", self.shared.partitions[self.partition_index].partition().name())
+            .field("partition", self.line.partition().name())
             .field("offset", &self.offset())
             .field("deliveries", &self.delivery_count())
             .finish_non_exhaustive()

@@ -3,6 +3,8 @@
 use std::ops::Range;
 use std::sync::Arc;
 
+use crate::batch::BatchView;
+use crate::batch::decode::Wanted;
 use crate::batch::locate::RecordLocation;
 use crate::common::record::RecordView;
 use crate::common::types::{Offset, Timestamp};
@@ -23,6 +25,14 @@ impl JobRecord {
         Self { fetched: Arc::clone(fetched), location }
     }
 
+    /// Creates a handle to the first record of the uncompressed batch in `bytes`, or returns `None` if that is invalid.
+    pub(crate) fn of_single_batch(bytes: Vec<u8>) -> Option<Self> {
+        let (batch, mut found) = (BatchView::parse(&bytes).ok()?, Vec::new());
+        batch.locate(batch.start(), Wanted { from: 0, max: 1, shift: 0 }, &mut found, |_| ()).ok()?;
+        let offsets = batch.header().base_offset..batch.header().end_offset();
+        Some(Self { fetched: Arc::new(Fetched::in_memory(bytes, offsets)), location: found.pop()? })
+    }
+
     /// Returns the record, borrowed from its batch.
     pub(crate) fn view(&self) -> RecordView<'_> {
         self.location.view(self.fetched.bytes())
@@ -39,6 +49,12 @@ impl JobRecord {
     /// Returns the first offset of the record's batch.
     pub(crate) fn batch_offset(&self) -> Offset {
         self.fetched.base_offset()
+    }
+
+    /// Returns whether the batches of two records differ, but have offsets in common.
+    pub(crate) fn overlaps(&self, other: &Self) -> bool {
+        let (ours, theirs) = (&self.fetched.offsets, &other.fetched.offsets);
+        ours != theirs && ours.start < theirs.end && theirs.start < ours.end
     }
 
     /// Returns a buffer and the range in it that holds the record's batch as it is stored, so possibly compressed.

@@ -7,19 +7,18 @@ use std::time::Duration;
 #[cfg_attr(feature = "json", derive(serde::Serialize))]
 #[non_exhaustive]
 pub struct QueueMetrics {
-    /// The number of jobs that can be taken now, including records that the queue has not read from the log yet. It can
-    /// be too high after a restart: a job that was finished earlier counts until the queue reads its record again.
+    /// The number of jobs that can be taken now, including records that the queue has not read from the log yet.
     /// Transaction markers, aborted records and records at or after the last stable offset do not count.
     pub ready: u64,
     /// Jobs that workers currently hold.
     pub in_flight: u64,
-    /// Jobs that are waiting for their retry delay to pass.
+    /// Jobs that are waiting for their due time or for a retry.
     pub delayed: u64,
     /// Failed jobs that are waiting to be written to the dead-letter topic.
     pub dead_waiting: u64,
     /// Finished jobs whose offset is after the oldest unfinished job of their partition.
     pub done_beyond_prefix: u64,
-    /// Age of the oldest unfinished job, by its record timestamp. `None` if all jobs are finished.
+    /// Age of the oldest unfinished job, by its record timestamp or, if it was scheduled, its due time. `None` if all jobs are finished.
     #[cfg_attr(feature = "json", serde(serialize_with = "crate::common::metrics::seconds"))]
     pub oldest_age: Option<Duration>,
     /// Partitions that have reached `max_in_flight`. They are not read further until a job finishes.
@@ -42,4 +41,14 @@ pub struct QueueMetrics {
     /// consumers rejected them or used up their deliveries. The latter also raises an
     /// [`Alert::RecordsSkipped`](crate::Alert::RecordsSkipped).
     pub archived: u64,
+    /// Records that were skipped since the queue was opened, because another job has their [ID](crate::JobOptions::id).
+    pub duplicates: u64,
+}
+
+impl QueueMetrics {
+    /// Returns the number of unfinished jobs, which is the queue's lag.
+    #[doc(alias = "lag")]
+    pub fn unfinished(&self) -> u64 {
+        self.ready + self.in_flight + self.delayed + self.dead_waiting
+    }
 }

@@ -1,31 +1,49 @@
 //! Work queues on durable topics: each record is a job that is acked, retried or rejected individually.
 //!
-//! The queue does not copy the records. It stores only which jobs are finished, and the delivery count and retry time
-//! of the others. This state is written to the changelog `__queue_state` (F-21) and replayed when the queue opens. The
-//! consumer group with the queue's name commits the offset of the oldest unfinished job, which lag metrics and
-//! retention use.
+//! The queue stores which jobs are finished, and the delivery count and retry time of the others, in the changelog
+//! `__queue_state` (F-21). It reads each partition in order into a bounded *window*. A job that waits or has a priority is
+//! *parked* instead: it becomes a small entry of that state, and its record is copied to the job store if it would keep
+//! finished jobs on disk. The consumer group with the queue's name commits the first offset that the queue still needs,
+//! which retention uses.
 //!
-//! - `state_record`: the persisted state of one partition and its encoding. `state_store`: that state for all queues.
-//! - `state_machine`: the life cycle of a job, without clock or disk. `reader`: reads jobs from the log. `partition`:
-//!   combines both.
-//! - `dead_letter`: the dead-letter topic. `acquire`: delivers a partition's jobs to Kafka's share consumers.
-//! - `open_queue`: the state that all consumers of a queue share. `shared`: the state behind its in-process handles.
-//!   `delivery`, `builder`: public types.
+//! - Stored state: `state_record` (encoding), `parked`, `job_ids`, `stored_state` (all rows), `job_store`, `state_store`.
+//! - One partition: `state_machine` (the window, without clock or disk), `schedule` and `parking` (parked jobs), `reader`
+//!   and `loader` (records). `partition` combines them, and `settle`, `intake`, `take`, `acquire` (share consumers),
+//!   `census` and `mover` are its operations.
+//! - The whole queue: `dead_letter`, `open_queue` (shared by all consumers), `suspects` and `shared` (in-process handles).
+//! - Public types: `job_options`, `delivery`, `builder`, `worker`.
 
+pub(crate) mod ranges;
+pub(crate) mod paged_set;
+pub(crate) mod job_options;
+pub(crate) mod job_ids;
+pub(crate) mod parked;
 pub(crate) mod state_record;
-pub(crate) mod state_machine;
-pub(crate) mod state_store;
+pub(crate) mod stored_state;
 pub(crate) mod job_record;
+pub(crate) mod job_store;
+pub(crate) mod state_store;
+pub(crate) mod schedule;
+pub(crate) mod state_machine;
+pub(crate) mod parking;
 pub(crate) mod reader;
+pub(crate) mod loader;
 pub(crate) mod dead_letter;
 pub(crate) mod partition;
+pub(crate) mod settle;
+pub(crate) mod intake;
+pub(crate) mod take;
 pub(crate) mod acquire;
+pub(crate) mod census;
+pub(crate) mod mover;
 pub(crate) mod backoff;
 pub(crate) mod metrics;
 pub(crate) mod open_queue;
+pub(crate) mod suspects;
 pub(crate) mod shared;
 pub(crate) mod delivery;
 pub(crate) mod builder;
+pub(crate) mod worker;
 #[cfg(feature = "stream")]
 pub(crate) mod stream;
 #[cfg(test)]
@@ -41,40 +59,44 @@ use std::time::Duration;
 pub use backoff::Backoff;
 pub use builder::QueueBuilder;
 pub use delivery::Delivery;
+pub use job_options::JobOptions;
 pub use metrics::QueueMetrics;
+pub use worker::Worker;
+pub use worker::job::{Job, JobError};
 
 use crate::broker::Broker;
 use crate::broker::auth::caller::{CachedAuthorization, Caller};
 use crate::broker::auth::resource::{Operation, Resource};
+use crate::clients::consumer::keyed::stop::StopHandle;
 use crate::clients::queue::partition::DeliveryId;
-use crate::clients::queue::shared::Shared;
+use crate::clients::queue::shared::{Shared, to_be_synced};
 use crate::common::error::{Error, Result};
 use crate::common::types::Offset;
 use crate::log::sync_many::request_sync;
 use crate::log::until_durable::until_durable;
-use crate::platform::blocking::unblock;
-use crate::platform::cooperative::{cooperate_if, track};
+use crate::platform::cooperative::track;
 use crate::platform::time::Deadline;
-use crate::ring::{Waiting, wait_any};
+use crate::ring::{Waiting, arm_all, wait_any};
 
 /// A work queue whose jobs are the records of durable topics.
 ///
-/// Workers [`take`](Self::take) jobs and [`ack`](Delivery::ack), [`retry`](Delivery::retry) or
+/// The simplest way to process them is a typed [`worker`](Self::worker). For full control,
+/// workers [`take`](Self::take) jobs and [`ack`](Delivery::ack), [`retry`](Delivery::retry) or
 /// [`reject`](Delivery::reject) each one individually. A clone is another handle to the same queue; workers can share a
 /// handle or have one each. Other groups and queues read the same records independently.
 ///
 /// Delivery is at least once. An acked job is never redelivered, even after a crash. Any other job is redelivered until
 /// it is acked or moves to the [dead-letter topic](QueueBuilder::dead_letter). A record is on disk before it is
-/// delivered. Partitions are read round-robin and oldest first, but a retried job returns when its delay ends, so jobs
-/// have no guaranteed order.
+/// delivered. [`JobOptions`] give a job a due time, a priority or an ID. Among equal priorities, partitions are read
+/// round-robin and oldest first, but a job that waits returns when it is due, so jobs have no guaranteed order.
 ///
 /// Kafka's share consumers take jobs from the same queue if their group has its name. The queue's `max_deliveries`,
 /// `dead_letter` and `max_in_flight` then apply to them too, even while no worker has the queue open, until workers
 /// open it with other settings or its group is deleted. A job that share consumers reject is dropped and
 /// [counted](QueueMetrics::archived) if the queue has no dead-letter topic.
 ///
-/// Timeouts and retry delays are processed by the next `take`. A queue starts a timer thread only to dead-letter jobs
-/// whose last delivery fails while no worker calls `take`.
+/// Timeouts and retry delays are processed by the next `take`. A queue starts a timer thread only to write dead letters
+/// and move waiting jobs while no worker calls `take`.
 ///
 /// ```
 /// use headwater::{Broker, Record};
@@ -133,7 +155,7 @@ impl QueueBuilder {
     /// # Errors
     /// As [`build`](Self::build).
     pub async fn build_async(self) -> Result<Queue> {
-        unblock(self.broker.registry().context().fs.allows_threads(), move || self.build()).await
+        self.broker.registry().context().fs.threads().unblock(move || self.build()).await
     }
 }
 
@@ -164,26 +186,40 @@ impl Queue {
     /// # Errors
     /// As [`take`](Self::take).
     pub fn take_batch(&self, max: usize, timeout: Duration) -> Result<Vec<Delivery>> {
-        let deadline = Deadline::after(timeout);
-        let shared = &self.shared;
-        loop {
+        self.take_until(max, self.shared.settings.visibility_timeout, Deadline::after(timeout), &[])
+    }
+
+    /// Takes up to `max` jobs for the time `lock`. Blocks until there is one, `deadline` passes, or one of `stops` is used.
+    fn take_until(
+        &self,
+        max: usize,
+        lock: Duration,
+        deadline: Deadline,
+        stops: &[&StopHandle],
+    ) -> Result<Vec<Delivery>> {
+        let (shared, is_stopped) = (&self.shared, || stops.iter().any(|stop| stop.is_stopped()));
+        while !is_stopped() {
             self.permit.check()?;
-            let jobs = shared.take_now(max)?;
+            let jobs = shared.take_now(max, lock)?;
             if !jobs.is_empty() || max == 0 || deadline.left().is_none() {
                 return Ok(jobs.into_iter().map(|job| Delivery::new(shared, job)).collect());
             }
-            let tick = shared.next_tick();
-            let until_tick = shared.until_next_tick().map_or(Deadline::never(), Deadline::after);
+            let lines = shared.lines();
+            let tick = shared.next_tick(&lines);
+            let until_tick = tick.map_or(Deadline::never(), |tick| Deadline::after(shared.time_until(tick)));
             // Another worker may retry a job with an earlier deadline than `tick`.
-            let is_earlier = || shared.next_tick().is_some_and(|next| tick.is_none_or(|tick| next < tick));
-            let has_news = || (shared.has_work() || is_earlier()).then_some(());
-            wait_any(&shared.notifications(), deadline.earlier(until_tick), has_news);
+            let is_earlier = || shared.next_tick(&lines).is_some_and(|next| tick.is_none_or(|tick| next < tick));
+            let has_news = || (shared.has_work(&lines) || is_earlier() || is_stopped()).then_some(());
+            let mut notifications = shared.notifications(&lines);
+            notifications.extend(stops.iter().map(|stop| stop.notifier()));
+            wait_any(&notifications, deadline.earlier(until_tick), has_news);
         }
+        Ok(Vec::new())
     }
 
     /// Async version of [`take`](Self::take), without a timeout. It works with any runtime.
     ///
-    /// Cancel-safe: a job is taken only when the future returns it. The thread `headwater-linger` wakes the task when a
+    /// Cancel-safe: a job is taken only when the future returns it. The thread `headwater-wake` wakes the task when a
     /// delayed job becomes due.
     ///
     /// # Errors
@@ -198,30 +234,30 @@ impl Queue {
     /// # Errors
     /// As [`take`](Self::take).
     pub async fn take_batch_async(&self, max: usize) -> Result<Vec<Delivery>> {
+        self.take_locked_async(max, self.shared.settings.visibility_timeout).await
+    }
+
+    /// Takes up to `max` jobs for the time `lock`, and waits for at least one.
+    async fn take_locked_async(&self, max: usize, lock: Duration) -> Result<Vec<Delivery>> {
         let shared = &self.shared;
         loop {
             self.permit.check()?;
-            cooperate_if(shared.allows_threads(), self.until_durable()).await?;
-            let jobs = shared.take_now_async(max).await?;
+            shared.threads().cooperate(self.until_durable()).await?;
+            let jobs = shared.take_now_async(max, lock).await?;
             if !jobs.is_empty() || max == 0 {
                 return Ok(jobs.into_iter().map(|job| Delivery::new(shared, job)).collect());
             }
-            let partitions = shared.partitions();
-            let mut appended: Vec<_> = partitions
-                .iter()
-                .map(|partition| Waiting::new(partition.visibility_notify(Default::default())))
-                .collect();
-            let mut changed = Waiting::new(shared.changed());
+            let lines = shared.lines();
+            let mut waiting = Vec::from_iter(shared.notifications(&lines).into_iter().map(Waiting::new));
             let mut is_first = true;
             poll_fn(|cx| {
                 if !std::mem::take(&mut is_first) {
                     // Check again after any wake-up; that is cheap.
                     return Poll::Ready(());
                 }
-                appended.iter_mut().for_each(|waiting| waiting.arm(cx.waker()));
-                changed.arm(cx.waker());
-                shared.wake_at_next_tick();
-                if shared.has_work() { Poll::Ready(()) } else { track(Poll::Pending) }
+                arm_all(&mut waiting, cx.waker());
+                shared.wake_at_next_tick(&lines);
+                if shared.has_work(&lines) { Poll::Ready(()) } else { track(Poll::Pending) }
             })
             .await;
         }
@@ -230,7 +266,8 @@ impl Queue {
     /// Waits asynchronously until the records that the queue will deliver next are on disk, so that taking a job
     /// afterwards does not block on an fsync.
     async fn until_durable(&self) -> Result<()> {
-        let ends = self.shared.to_be_synced();
+        let lines = self.shared.lines();
+        let ends = to_be_synced(&lines);
         request_sync(ends.iter().map(|(log, _)| *log));
         for (log, end) in ends {
             until_durable(log, end).await?;
@@ -242,7 +279,7 @@ impl Queue {
     /// [`ack_durability`](QueueBuilder::ack_durability) requires.
     ///
     /// # Errors
-    /// [`Error::DeliveryExpired`] for the first job that has timed out; the other jobs are still acked. Write errors as
+    /// [`Error::DeliveryExpired`] for the first job that has timed out and gone to another worker; the other jobs are still acked. Write errors as
     /// for [`Delivery::ack`]; jobs whose ack was not written are redelivered. [`Error::InvalidConfig`] if any job
     /// belongs to another queue; then no job is acked.
     pub fn ack_all(&self, jobs: impl IntoIterator<Item = Delivery>) -> Result<()> {
@@ -270,17 +307,16 @@ impl Queue {
             let limit = format!("every job must come from this queue, {:?}", self.name());
             return Err(Error::InvalidConfig { setting: "jobs", value: "a job from another queue".into(), limit });
         }
-        let mut by_line: BTreeMap<usize, Vec<Delivery>> = BTreeMap::new();
+        let mut by_line: BTreeMap<_, Vec<Delivery>> = BTreeMap::new();
         for job in jobs {
-            by_line.entry(job.place().partition_index).or_default().push(job);
+            by_line.entry(job.line.row).or_default().push(job);
         }
         let (mut noted_to, mut problem) = (0, None);
-        for (line, mut jobs) in by_line {
-            let answers: Vec<DeliveryId> = jobs.iter().map(|job| job.place().delivery_id).collect();
-            match self.shared.ack_partition(line, &answers) {
+        for mut jobs in by_line.into_values() {
+            let (line, answers) = (Arc::clone(&jobs[0].line), jobs.iter().map(|job| job.taken.id()));
+            match self.shared.ack_partition(&line, &answers.collect::<Vec<DeliveryId>>()) {
                 Ok((end, expired)) => {
-                    let late =
-                        expired.first().map(|late| self.shared.partitions[line].expired(self.name(), late.offset));
+                    let late = expired.first().map(|late| line.expired(late.offset));
                     problem = problem.or(late);
                     noted_to = end.max(noted_to);
                     jobs.iter_mut().for_each(Delivery::set_settled);
@@ -292,8 +328,8 @@ impl Queue {
     }
 
     /// Sends up to `max` of this queue's dead letters back to their source topics, oldest first, and returns the count.
-    /// They become new records with the current timestamp and without the dead-letter headers. Other groups see them
-    /// too, and their delivery count starts again.
+    /// They become new records with the current timestamp and without the dead-letter headers. Of their
+    /// [options](JobOptions), only the priority stays. Other groups see them too, and their delivery count starts again.
     ///
     /// The queue remembers which dead letters it has redriven. They stay in the dead-letter topic until its retention
     /// deletes them. A crash during the call can send some twice, but loses none.
@@ -315,11 +351,14 @@ impl Queue {
     /// As [`redrive`](Self::redrive).
     pub async fn redrive_async(&self, max: u64) -> Result<u64> {
         let queue = self.clone();
-        unblock(self.shared.allows_threads(), move || queue.redrive(max)).await
+        self.shared.threads().unblock(move || queue.redrive(max)).await
     }
 
-    /// Returns the queue's current metrics. Takes time proportional to the number of unfinished jobs.
+    /// Returns the queue's current metrics. Takes time proportional to the number of jobs in its windows, and to the
+    /// number of records that were sent since the last take.
     pub fn metrics(&self) -> QueueMetrics {
+        // `take` reports a partition that cannot be opened.
+        let _ = self.shared.open_added_partitions();
         self.shared.queue.gauge().read().expect("this handle keeps the queue open")
     }
 }

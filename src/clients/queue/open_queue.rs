@@ -17,18 +17,19 @@ use crate::broker::state_store::changelog::REPAIR_WAIT;
 use crate::broker::topic::context::BrokerContext;
 use crate::broker::topic::handle::Topic;
 use crate::broker::topic::registry::Registry;
-use crate::clients::queue::dead_letter::{DeadLetter, DeadLetters};
+use crate::clients::queue::dead_letter::DeadLetters;
 use crate::clients::queue::metrics::QueueMetrics;
-use crate::clients::queue::partition::{
-    BY_QUEUE, CommitPolicy, PendingDeadLetter, QueuePartition, QueuePartitionSpec, Rules,
-};
-use crate::clients::queue::state_record::{Key, PersistedState, StateUpdate};
+use crate::clients::queue::mover::copy_jobs;
+use crate::clients::queue::partition::{BY_QUEUE, Blocking, CommitPolicy, QueuePartition, QueuePartitionSpec, Rules};
+use crate::clients::queue::state_record::{Key, PersistedState};
 use crate::clients::queue::state_store::{Table, WorkerSettings};
 use crate::common::config::{Start, Visibility};
 use crate::common::error::{Error, Result};
-use crate::common::types::Offset;
+use crate::common::types::{Offset, Timestamp};
+use crate::log::alert::Alert;
 use crate::platform::counter::Counter;
 use crate::platform::sync::plain::Mutex;
+use crate::platform::sync::{AtomicBool, AtomicUsize, Ordering};
 use crate::platform::time::Clock;
 use crate::ring::Notify;
 
@@ -51,8 +52,28 @@ pub(crate) struct OpenQueue {
     pub(crate) table: Arc<Table>,
     /// Notifier that wakes waiting consumers when a job is put back for redelivery, or a partition drops below
     /// `max_in_flight`.
-    pub(crate) changed: Notify,
+    pub(crate) changed: Arc<Notify>,
     pub(crate) counters: Arc<Counters>,
+    /// The typed workers that have been started. No other lock is taken while this one is held.
+    workers: Mutex<Vec<Weak<WorkerStatus>>>,
+    /// Whether the last attempt to write to the job store has failed.
+    is_store_failing: AtomicBool,
+}
+
+/// A typed worker that is running.
+#[derive(Debug)]
+pub(crate) struct WorkerStatus {
+    pub(crate) name: String,
+    pub(crate) concurrency: usize,
+    pub(super) running: AtomicUsize,
+}
+
+impl WorkerStatus {
+    /// Returns the number of jobs whose handlers are running.
+    pub(crate) fn running(&self) -> usize {
+        // Relaxed: a statistic.
+        self.running.load(Ordering::Relaxed)
+    }
 }
 
 pub(crate) struct Counters {
@@ -74,7 +95,9 @@ impl OpenQueue {
             registry: Arc::clone(broker.registry()),
             context: Arc::clone(broker.registry().context()),
             table,
-            changed: Notify::new(),
+            changed: Arc::new(Notify::new()),
+            workers: Mutex::default(),
+            is_store_failing: AtomicBool::new(false),
             counters: Arc::new(Counters {
                 delivered: Counter::new(),
                 acked: Counter::new(),
@@ -167,7 +190,9 @@ impl OpenQueue {
                     None => None,
                 };
                 if let Some(offset) = reset {
-                    table.append(row, &[StateUpdate::Begin(offset)])?;
+                    // A reset to the earliest record skips nothing, so it keeps the jobs that have left the topic.
+                    let first = topic.partition(partition)?.log().start();
+                    table.restart(row, offset, if offset <= first { first } else { 0 })?;
                     taken_over.push(Commit { topic: topic.id(), partition, offset });
                 }
                 let spec = QueuePartitionSpec {
@@ -179,6 +204,7 @@ impl OpenQueue {
                     committed: reset.or(found.map(|(offset, _)| *offset)),
                     expired: if let Some(Start::Offset(offset)) = resume_point { Some(offset) } else { None },
                     rules: rules.clone(),
+                    changed: Arc::clone(&self.changed),
                 };
                 lines.push((place, Arc::new(QueuePartition::open(spec)?)));
             }
@@ -239,10 +265,8 @@ impl OpenQueue {
     /// copy is on disk. Picks the job at offset `wanted`, or the oldest if that is `None`. Returns the offset up to
     /// which to fsync the queue's state topic, or `None` if no such job is due.
     pub(crate) fn write_dead_letter(&self, line: &QueuePartition, wanted: Option<Offset>) -> Result<Option<Offset>> {
-        let Some(pending) = line.begin_dead_letter(wanted) else { return Ok(None) };
-        let PendingDeadLetter { topic, record, deliveries, reason } = pending;
-        let copied = topic.send(&DeadLetter { from: line.partition().name(), record: &record, deliveries, reason });
-        let ended = line.end_dead_letter(record.offset(), copied, DEAD_LETTER_RETRY);
+        let Some((topic, letter)) = line.begin_dead_letter(wanted) else { return Ok(None) };
+        let ended = line.end_dead_letter(letter.record.offset(), topic.send(&letter), DEAD_LETTER_RETRY);
         match &ended {
             Ok(_) => self.counters.dead_lettered.add(1),
             Err(_) => self.counters.dead_letters_refused.add(1),
@@ -268,6 +292,68 @@ impl OpenQueue {
         }
         line.commit(&self.membership, CommitPolicy::AfterEnoughProgress);
         Ok(end)
+    }
+
+    /// Returns the uptime at which [`maintain`](Self::maintain) has to copy records or free space, if it has to.
+    pub(crate) fn next_maintenance(&self, lines: &[Arc<QueuePartition>]) -> Option<Duration> {
+        let collection = self.table.needs_collection(self.context.clock.uptime()).then_some(Duration::ZERO);
+        lines.iter().filter_map(|line| line.next_copy()).chain(collection).min()
+    }
+
+    /// Does a bounded amount of the work that keeps the queue's files and memory small, as far as it is due. Blocks, so
+    /// call it without a lock. A failure loses nothing; it raises an alert, and a later call tries again.
+    pub(crate) fn maintain(&self, lines: &[Arc<QueuePartition>]) {
+        let clock = &self.context.clock;
+        if self.next_maintenance(lines).is_some_and(|at| at <= clock.uptime()) {
+            let is_due = lines.iter().any(|line| line.next_copy().is_some_and(|at| at <= clock.uptime()));
+            let copied = if is_due { copy_jobs(&self.table, &self.registry, lines) } else { Ok(()) };
+            lines.iter().for_each(|line| line.commit(&self.membership, CommitPolicy::Now));
+            let problem =
+                copied.and(self.table.collect(clock.uptime(), clock.now())).err().filter(|it| !it.is_closed());
+            // Relaxed: the flag only limits the alerts to one per outage.
+            let was_failing = self.is_store_failing.swap(problem.is_some(), Ordering::Relaxed);
+            if let Some(error) = problem.filter(|_| !was_failing) {
+                self.report_problem(format!("cannot move waiting jobs, so they keep finished ones on disk: {error}"));
+            }
+        }
+        self.table.compact_if_needed();
+    }
+
+    /// Forgets the job IDs whose windows have ended, if enough have accumulated.
+    pub(crate) fn sweep_ids(&self, lines: &[Arc<QueuePartition>]) {
+        for line in lines.iter().filter(|line| line.partition().name().partition == 0) {
+            self.table.sweep_ids(line.row, || {
+                let read_to = |other: &Arc<QueuePartition>| {
+                    let jobs = other.jobs.lock();
+                    if jobs.scanned >= other.partition().log().end() {
+                        self.context.clock.now()
+                    } else {
+                        jobs.scanned_at
+                    }
+                };
+                let same_topic = lines.iter().filter(|other| other.topic().id() == line.topic().id());
+                same_topic.map(read_to).min().unwrap_or(Timestamp(i64::MIN))
+            });
+        }
+    }
+
+    /// Raises [`Alert::QueueProblem`].
+    pub(crate) fn report_problem(&self, problem: String) {
+        self.context.alerts.raise(Alert::QueueProblem { queue: self.membership.group().into(), problem });
+    }
+
+    /// Lists a typed worker for as long as the result lives.
+    pub(crate) fn add_worker(&self, name: String, concurrency: usize) -> Arc<WorkerStatus> {
+        let status = Arc::new(WorkerStatus { name, concurrency, running: AtomicUsize::new(0) });
+        let mut workers = self.workers.lock();
+        workers.retain(|worker| worker.strong_count() > 0);
+        workers.push(Arc::downgrade(&status));
+        status
+    }
+
+    /// Returns the typed workers that are running.
+    pub(crate) fn workers(&self) -> Vec<Arc<WorkerStatus>> {
+        self.workers.lock().iter().filter_map(Weak::upgrade).collect()
     }
 
     /// Returns a handle that reads the queue's metrics without keeping the queue open.
@@ -318,7 +404,10 @@ impl Gauge {
         let mut oldest = None;
         let lines = self.partitions.upgrade()?.lock().clone();
         for line in lines.values() {
+            // Until their options are applied, waiting jobs and duplicates would count as ready.
+            line.scan(if line.partition().log().remote().is_some() { Blocking::Forbidden } else { Blocking::Allowed });
             let (count, unread) = line.count();
+            metrics.duplicates += line.duplicates.value();
             metrics.ready += count.ready + unread;
             metrics.in_flight += count.taken;
             metrics.delayed += count.delayed;

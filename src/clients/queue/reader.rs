@@ -24,6 +24,8 @@ pub(crate) struct Reader {
     skipped: Vec<(Range<Offset>, &'static str)>,
     /// A buffer for the locations of one read.
     found: Vec<RecordLocation>,
+    /// Whether the partition's metrics count what this reader reads and skips.
+    is_counted: bool,
 }
 
 /// The alert reason for jobs that are skipped because they are before the log start.
@@ -41,7 +43,12 @@ impl Reader {
         let mut cursor = Cursor::new(Arc::clone(partition.log()), position);
         cursor.resume();
         let reader = PartitionReader::new(cursor, Some(LogMarkers::filter(context.transaction_coordinator())));
-        Self { partition, reader, bytes_read: 0, skipped: Vec::new(), found: Vec::new() }
+        Self { partition, reader, bytes_read: 0, skipped: Vec::new(), found: Vec::new(), is_counted: true }
+    }
+
+    /// Keeps the reader out of the partition's metrics, because another one reads the same records.
+    pub(crate) fn uncounted(self) -> Self {
+        Self { is_counted: false, ..self }
     }
 
     /// Selects `read_committed` or `read_uncommitted` for the batches that are fetched from now on.
@@ -72,7 +79,6 @@ impl Reader {
     }
 
     /// Moves the reader to `offset`, unless it is there.
-    #[allow(dead_code, reason = "for the readers of parked jobs")]
     pub(crate) fn seek(&mut self, offset: Offset) {
         if offset != self.position() {
             self.reader.seek(offset);
@@ -107,8 +113,10 @@ impl Reader {
         }
         self.found.clear();
         let fetched = self.reader.read_batch(log.durable_end(), max, &mut self.found);
-        let corrupt = self.reader.take_skipped(&self.partition).into_iter();
-        self.skipped.extend(corrupt.map(|damage| (damage.from..damage.to, "the log is corrupt at these offsets")));
+        let corrupt =
+            if self.is_counted { self.reader.take_skipped(&self.partition) } else { self.reader.take_corrupt() };
+        self.skipped
+            .extend(corrupt.iter().map(|damage| (damage.from..damage.to, "the log is corrupt at these offsets")));
         let stored_bytes = self.reader.take_bytes_read();
         let records = match fetched {
             // Retention deleted the records during the fetch.
@@ -119,7 +127,7 @@ impl Reader {
             Ok(None) => Vec::new(),
             Ok(Some(fetched)) => {
                 if is_new_batch {
-                    self.partition.count_read(stored_bytes);
+                    self.partition.count_read(if self.is_counted { stored_bytes } else { 0 });
                     self.bytes_read = self.bytes_read.wrapping_add(fetched.len());
                 }
                 let fetched = Arc::new(fetched);

@@ -1,27 +1,28 @@
 //! The state behind all in-process handles of one queue. Its work runs on the threads of the workers that call it.
 
-use std::sync::{Arc, OnceLock, Weak};
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
-use crate::broker::partition::Partition;
-use crate::broker::partition::linger::PendingBatch;
+use crate::broker::topic::handle::Topic;
 use crate::clients::queue::backoff::Backoff;
-use crate::clients::queue::dead_letter::DeadLetters;
+use crate::clients::queue::intake::READ_WITHOUT_BLOCKING;
 use crate::clients::queue::open_queue::OpenQueue;
-use crate::clients::queue::partition::{Acked, Blocking, CommitPolicy, DeliveryId, QueuePartition, Taken};
+use crate::clients::queue::partition::{Blocking, CommitPolicy, DeliveryId, QueuePartition, Rules, Taken};
+use crate::clients::queue::settle::Acked;
 use crate::clients::queue::state_machine::{Reason, RetryOutcome};
-use crate::common::config::Acks;
+use crate::clients::queue::suspects::{Isolation, Turn};
+use crate::clients::queue::take::{Budget, by_priority};
+use crate::common::config::{Acks, Start};
 use crate::common::error::{Error, Result};
 use crate::common::types::{Offset, TopicName};
 use crate::log::Log;
 use crate::log::sync_many::sync_all;
 use crate::log::until_durable::until_marked_open;
-use crate::platform::blocking::unblock;
-use crate::platform::cooperative::{cooperate_if, has_waker};
+use crate::platform::blocking::Threads;
 use crate::platform::sync::plain::Mutex;
 use crate::platform::sync::{AtomicUsize, Ordering};
-use crate::platform::time::{Clock, Deadline};
-use crate::platform::worker::Worker;
+use crate::platform::time::Clock;
+use crate::platform::timer::{Timed, Timer};
 use crate::ring::Notify;
 
 /// Extra time that the queue's background timer waits before it moves a failed job to the dead-letter topic. It gives a
@@ -47,54 +48,84 @@ pub(crate) struct Settings {
 pub(crate) struct Shared {
     pub(crate) settings: Settings,
     pub(crate) queue: Arc<OpenQueue>,
-    /// The partitions that the workers read. Share consumers may have opened more.
-    pub(crate) partitions: Vec<Arc<QueuePartition>>,
-    dead: Option<Arc<DeadLetters>>,
+    topics: Vec<Topic>,
+    rules: Rules,
+    /// The partitions that the workers read. Share consumers may have opened more. No other lock is taken while this
+    /// one is held.
+    lines: Mutex<Lines>,
     /// Round-robin counter that selects the partition to read first.
     next_partition: AtomicUsize,
-    /// The earliest time at which a timer is scheduled to wake tasks waiting in `take_async`. No other lock is taken
-    /// while this one is held.
-    wake_at: Mutex<Option<Duration>>,
-    /// The background timer that writes dead letters while no worker calls `take`. Its thread is started only once a
-    /// job has reached its last allowed delivery or is waiting to be dead-lettered.
-    timer: Worker<Weak<Shared>>,
-    /// The time at which `timer` fires next, as broker uptime. No other lock is taken while this one is held.
-    timer_at: Mutex<Option<Duration>>,
+    isolation: Isolation,
+    /// The background timer that writes dead letters and moves waiting jobs while no worker calls `take`. Its thread is
+    /// started only once there is such work.
+    timer: Timer,
+    background: Arc<Background>,
+    waker: Arc<WakeTasks>,
     /// Set once a take has prepared the queue's state topic for appends.
     is_prepared: Arc<OnceLock<()>>,
 }
 
-/// A delivered job, with the index of its queue partition.
+/// The open partitions of a queue's workers. The list is replaced when a topic gains partitions.
+pub(crate) type Lines = Arc<[Arc<QueuePartition>]>;
+
+/// A delivered job, with its partition.
 pub(crate) struct Job {
-    pub(crate) partition_index: usize,
+    pub(crate) line: Arc<QueuePartition>,
     pub(crate) taken: Taken,
 }
 
-/// Identifies one delivery within a queue: the partition's index and the delivery ID.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) struct DeliveryRef {
-    pub(crate) partition_index: usize,
-    pub(crate) delivery_id: DeliveryId,
+/// The timer target that wakes the tasks in `take_async`, which have no timers of their own.
+struct WakeTasks(Arc<Notify>);
+
+impl Timed for WakeTasks {
+    fn fire(self: Arc<Self>) -> Option<Duration> {
+        self.0.notify_all();
+        None
+    }
+}
+
+/// The timer target that writes dead letters and moves waiting jobs. It holds its lock while it works, and loses the
+/// queue when the last handle is dropped. So it cannot keep a queue, or the broker's directory, open behind the user's back.
+struct Background(Mutex<Option<Arc<OpenQueue>>>);
+
+impl Timed for Background {
+    fn fire(self: Arc<Self>) -> Option<Duration> {
+        let queue = self.0.lock();
+        let queue = queue.as_ref().filter(|queue| queue.context.check_open().is_ok())?;
+        let lines = queue.partitions();
+        // A failure is counted, and retried later.
+        let _ = write_due_dead_letters(queue, &lines);
+        queue.maintain(&lines);
+        next_timer(queue, &lines)
+    }
+}
+
+impl Drop for Shared {
+    fn drop(&mut self) {
+        self.timer.stop();
+        self.background.0.lock().take();
+    }
 }
 
 impl Shared {
-    pub(crate) fn new(
-        settings: Settings,
-        queue: Arc<OpenQueue>,
-        partitions: Vec<Arc<QueuePartition>>,
-        dead: Option<Arc<DeadLetters>>,
-    ) -> Self {
-        Self {
+    /// Opens the partitions of `topics` for workers with these `rules`.
+    ///
+    /// # Errors
+    /// As [`OpenQueue::open_topics`].
+    pub(crate) fn open(settings: Settings, queue: Arc<OpenQueue>, topics: Vec<Topic>, rules: Rules) -> Result<Self> {
+        Ok(Self {
+            lines: Mutex::new(queue.open_topics(&topics, &rules, Start::Earliest)?.into()),
+            next_partition: AtomicUsize::new(0),
+            isolation: Isolation::new(settings.visibility_timeout),
+            timer: Timer::new("headwater-queue", &queue.context.clock, queue.context.fs.threads()),
+            background: Arc::new(Background(Mutex::new(Some(Arc::clone(&queue))))),
+            waker: Arc::new(WakeTasks(Arc::clone(&queue.changed))),
+            is_prepared: Arc::default(),
             settings,
             queue,
-            partitions,
-            dead,
-            next_partition: AtomicUsize::new(0),
-            wake_at: Mutex::new(None),
-            timer: Worker::new("headwater-queue", |this: Weak<Self>| this.upgrade().iter().for_each(Self::on_timer)),
-            timer_at: Mutex::new(None),
-            is_prepared: Arc::default(),
-        }
+            topics,
+            rules,
+        })
     }
 
     pub(crate) fn name(&self) -> &str {
@@ -105,70 +136,116 @@ impl Shared {
         &self.queue.context.clock
     }
 
-    /// Delivers up to `max` jobs that are ready now, after writing any failed jobs to the dead-letter topic. An error
-    /// from reading one partition, or from that write, is returned only if no job can be delivered.
-    pub(crate) fn take_now(self: &Arc<Self>, max: usize) -> Result<Vec<Job>> {
+    pub(crate) fn threads(&self) -> Threads {
+        self.queue.context.fs.threads()
+    }
+
+    pub(crate) fn lines(&self) -> Lines {
+        Arc::clone(&self.lines.lock())
+    }
+
+    /// Returns whether a topic has partitions that are not in `lines`.
+    fn has_grown(&self, lines: &Lines) -> bool {
+        let count = |topic: &Topic| topic.partition_count() as usize;
+        self.topics.iter().map(count).sum::<usize>() > lines.len() && self.added_topics(lines).next().is_some()
+    }
+
+    /// Returns the topics that still exist, and have partitions that are not in `lines`.
+    fn added_topics(&self, lines: &Lines) -> impl Iterator<Item = &Topic> {
+        let open = |topic: &Topic| lines.iter().filter(|line| line.topic().id() == topic.id()).count();
+        self.topics
+            .iter()
+            .filter(move |topic| topic.partition_count() as usize > open(topic) && topic.check_open().is_ok())
+    }
+
+    /// Opens the partitions that were added to the queue's topics, if there are any. Blocks.
+    ///
+    /// # Errors
+    /// As [`OpenQueue::open_topics`].
+    pub(crate) fn open_added_partitions(&self) -> Result<()> {
+        let lines = self.lines();
+        if self.has_grown(&lines) {
+            let grown = Vec::from_iter(self.added_topics(&lines).cloned());
+            let opened = self.queue.open_topics(&grown, &self.rules, Start::Earliest)?;
+            let mut lines = self.lines.lock();
+            let added = opened.into_iter().filter(|line| !lines.iter().any(|old| Arc::ptr_eq(old, line)));
+            *lines = lines.iter().cloned().chain(added).collect();
+            drop(lines);
+            self.queue.changed.notify_all();
+        }
+        Ok(())
+    }
+
+    /// Does the steps before a take that may wait for the disk. Returns the first error, which the take reports if it
+    /// finds no job.
+    fn prepare(&self) -> Option<Error> {
+        let opened = self.open_added_partitions();
+        let lines = self.lines();
+        lines.iter().for_each(|line| line.scan(Blocking::Allowed));
+        let written = write_due_dead_letters(&self.queue, &lines);
+        // Maintaining here also covers acks and retries, because a take follows them.
+        self.queue.maintain(&lines);
+        opened.and(written).err()
+    }
+
+    /// Delivers up to `max` jobs that are ready now, each for the time `lock`. An error from reading one partition, or
+    /// from writing a dead letter, is returned only if no job can be delivered.
+    pub(crate) fn take_now(&self, max: usize, lock: Duration) -> Result<Vec<Job>> {
         self.queue.context.check_open()?;
-        let jobs = self.deliver(max, self.write_due_dead_letters().err(), Blocking::Allowed);
+        let jobs = self.deliver(max, lock, self.prepare(), Blocking::Allowed);
         if jobs.as_ref().is_ok_and(|jobs| !jobs.is_empty()) {
             self.is_prepared.get_or_init(|| ());
         }
-        // Compacting here also covers acks and retries, because each one follows a take.
-        self.queue.table.compact_if_needed();
         jobs
     }
 
     /// Delivers jobs like [`take_now`](Self::take_now), but leaves the steps that wait for an fsync to the blocking pool.
     /// It takes the jobs after its last await, so it is cancel-safe.
-    pub(crate) async fn take_now_async(self: &Arc<Self>, max: usize) -> Result<Vec<Job>> {
+    pub(crate) async fn take_now_async(self: &Arc<Self>, max: usize, lock: Duration) -> Result<Vec<Job>> {
         self.queue.context.check_open()?;
         until_marked_open(self.queue.table.changelog().log(), &self.is_prepared).await;
-        let now = self.clock().uptime();
-        let has_dead_letters = self.partitions.iter().any(|line| line.next_dead_letter().is_some_and(|at| at <= now));
+        let (lines, now) = (self.lines(), self.clock().uptime());
+        let is_due = |at: Option<Duration>| at.is_some_and(|at| at <= now);
+        let may_block = self.has_grown(&lines)
+            || lines.iter().any(|line| is_due(line.next_dead_letter()) || line.unscanned() > READ_WITHOUT_BLOCKING)
+            || is_due(self.queue.next_maintenance(&lines))
+            || self.queue.table.needs_compaction();
         let mut problem = None;
-        if has_dead_letters || self.queue.table.needs_compaction() {
+        if may_block {
             let this = Arc::clone(self);
-            let maintain = move || {
-                this.queue.table.compact_if_needed();
-                this.write_due_dead_letters().err()
-            };
-            problem = unblock(self.allows_threads() && has_waker().await, maintain).await;
+            problem = self.threads().if_task_has_waker().await.unblock(move || this.prepare()).await;
         }
-        self.deliver(max, problem, Blocking::Forbidden)
-    }
-
-    pub(crate) fn allows_threads(&self) -> bool {
-        self.queue.context.fs.allows_threads()
+        lines.iter().for_each(|line| line.scan(Blocking::Forbidden));
+        self.deliver(max, lock, problem, Blocking::Forbidden)
     }
 
     /// Delivers up to `max` ready jobs. If there are none, returns `problem` or else the first error.
-    fn deliver(self: &Arc<Self>, max: usize, mut problem: Option<Error>, blocking: Blocking) -> Result<Vec<Job>> {
-        let mut jobs = Vec::new();
-        // Relaxed: the counter only affects fairness.
-        let turn = self.next_partition.fetch_add(1, Ordering::Relaxed);
-        let mut may_share_sync = self.partitions.len() > 1 && blocking == Blocking::Allowed;
-        for at in 0..self.partitions.len() {
-            let line = (turn.wrapping_add(at)) % self.partitions.len();
-            if may_share_sync && self.partitions[line].to_be_synced().is_some() {
-                // This call has to wait for an fsync, so it makes that one serve all partitions. `take` reports a
-                // partition that has failed.
-                may_share_sync = false;
-                sync_all(&self.to_be_synced());
+    fn deliver(&self, max: usize, lock: Duration, mut problem: Option<Error>, blocking: Blocking) -> Result<Vec<Job>> {
+        let (lines, mut jobs) = (self.lines(), Vec::new());
+        // Reading can turn up suspects, so they get a second look if there is no other job.
+        for is_first in [true, false].into_iter().filter(|_| max > 0) {
+            match self.isolation.take(&lines, self.clock().uptime(), lock)? {
+                Turn::Others if is_first => jobs = self.take_in_order(&lines, max, lock, &mut problem, blocking),
+                Turn::Others | Turn::Wait(_) => break,
+                Turn::Suspect((line, taken)) => jobs.push(Job { line, taken }),
             }
-            match self.partitions[line].take(max - jobs.len(), self.settings.visibility_timeout, blocking) {
-                Ok(taken) => jobs.extend(taken.into_iter().map(|taken| Job { partition_index: line, taken })),
-                Err(error) => problem = problem.or(Some(error)),
-            }
-            if jobs.len() >= max {
+            if !jobs.is_empty() {
                 break;
             }
         }
-        if jobs.is_empty() && blocking == Blocking::Allowed {
-            // Also write the dead letters that became due during this call.
-            problem = problem.or(self.write_due_dead_letters().err());
+        if jobs.is_empty() {
+            if blocking == Blocking::Allowed {
+                // Also write the dead letters that became due during this call.
+                problem = problem.or(write_due_dead_letters(&self.queue, &lines).err());
+            }
+            // The window may have passed records without delivering any.
+            lines.iter().for_each(|line| line.commit(&self.queue.membership, CommitPolicy::AfterEnoughProgress));
         }
+        self.queue.sweep_ids(&lines);
         if problem.is_some() || jobs.iter().any(|job| self.is_last(job.taken.delivery)) {
             self.set_timer();
+        } else if let Some(at) = self.queue.next_maintenance(&lines) {
+            self.set_timer_at(at);
         }
         self.queue.counters.delivered.add(jobs.len() as u64);
         match problem {
@@ -177,9 +254,35 @@ impl Shared {
         }
     }
 
-    /// Returns the logs that must be fsynced before their next jobs can be delivered, each with its end offset.
-    pub(crate) fn to_be_synced(&self) -> Vec<(&Arc<Log>, Offset)> {
-        self.partitions.iter().filter_map(|line| line.to_be_synced()).collect()
+    /// Takes up to `max` jobs by priority, and round-robin among partitions. Puts the first error into `problem`.
+    fn take_in_order(
+        &self,
+        lines: &Lines,
+        max: usize,
+        lock: Duration,
+        problem: &mut Option<Error>,
+        blocking: Blocking,
+    ) -> Vec<Job> {
+        // Relaxed: the counter only affects fairness.
+        let turn = self.next_partition.fetch_add(1, Ordering::Relaxed) % lines.len();
+        let rotated = Vec::from_iter(lines[turn..].iter().chain(&lines[..turn]));
+        let (mut jobs, mut budget) = (Vec::new(), Budget::of_records(max));
+        let mut may_share_sync = lines.len() > 1 && blocking == Blocking::Allowed;
+        by_priority(&rotated, |at, floor| {
+            let line = rotated[at];
+            if may_share_sync && floor <= 0 && line.to_be_synced().is_some() {
+                // This call has to wait for an fsync, so it makes that one serve all partitions. `take` reports a
+                // partition that has failed.
+                may_share_sync = false;
+                sync_all(&to_be_synced(lines));
+            }
+            match line.take(&mut budget, floor, lock, blocking) {
+                Ok(taken) => jobs.extend(taken.into_iter().map(|taken| Job { line: Arc::clone(line), taken })),
+                Err(error) => drop(problem.get_or_insert(error)),
+            }
+            !budget.is_spent()
+        });
+        jobs
     }
 
     /// Returns whether a job is dead-lettered if its delivery with this number fails.
@@ -187,82 +290,61 @@ impl Shared {
         self.settings.max_deliveries.is_some_and(|max| delivery >= max)
     }
 
-    /// Sets the background timer for the earliest time at which a job may have to be dead-lettered, for example because
-    /// its last allowed delivery times out. The dead letter is then written even if no worker calls `take`.
-    fn set_timer(self: &Arc<Self>) {
-        if self.dead.is_none() || !self.queue.context.fs.allows_threads() || self.clock().is_manual() {
-            return;
-        }
-        let Some(next) = self.partitions.iter().filter_map(|line| line.next_dead_letter()).min() else { return };
-        let now = self.clock().uptime();
-        let next = next.max(now).saturating_add(TIMER_DELAY);
-        let (mut timer_at, due) = (self.timer_at.lock(), Deadline::after(next - now));
-        // If no thread can be started, the next `take` writes the dead letter.
-        if timer_at.is_none_or(|at| next < at) && self.timer.submit_at(due, Arc::downgrade(self)).is_ok() {
-            *timer_at = Some(next);
+    /// Sets the background timer, so that its work is done even if no worker calls `take`.
+    fn set_timer(&self) {
+        next_timer(&self.queue, &self.lines()).into_iter().for_each(|at| self.set_timer_at(at));
+    }
+
+    fn set_timer_at(&self, at: Duration) {
+        // With a manual clock, or if no thread can be started, the next `take` does the work.
+        if !self.clock().is_manual() {
+            self.timer.at(at, &self.background);
         }
     }
 
-    fn on_timer(self: &Arc<Self>) {
-        // Otherwise an earlier deadline has replaced this one.
-        let is_due = self.timer_at.lock().take_if(|at| *at <= self.clock().uptime()).is_some();
-        if is_due && self.queue.context.check_open().is_ok() {
-            // A failure is counted, and retried later.
-            let _ = self.write_due_dead_letters();
-            self.set_timer();
+    /// Returns whether [`take_now`](Self::take_now) has work to do, or would fail because the broker is closed. A caller
+    /// that waits on the notifiers of `lines` must also start again if partitions have been added since.
+    pub(crate) fn has_work(&self, lines: &Lines) -> bool {
+        if self.queue.context.check_open().is_err() || self.has_grown(lines) {
+            return true;
+        }
+        match self.isolation.turn(lines, self.clock().uptime()) {
+            Turn::Others => lines.iter().any(|line| line.has_work()),
+            Turn::Wait(_) => false,
+            Turn::Suspect(_) => true,
         }
     }
 
-    /// Returns whether [`take_now`](Self::take_now) has work to do, or would fail because the broker is closed.
-    pub(crate) fn has_work(&self) -> bool {
-        self.queue.context.check_open().is_err() || self.partitions.iter().any(|line| line.has_work())
+    /// Returns the broker uptime at which the next visibility timeout or wait ends in any partition of the queue.
+    pub(crate) fn next_tick(&self, lines: &Lines) -> Option<Duration> {
+        let isolated = match self.isolation.turn(lines, self.clock().uptime()) {
+            Turn::Wait(until) => Some(until),
+            Turn::Others | Turn::Suspect(_) => None,
+        };
+        lines.iter().filter_map(|line| line.next_tick()).chain(isolated).min().filter(|at| *at < Duration::MAX)
     }
 
-    /// Returns the broker uptime at which the next visibility timeout or retry delay ends in any partition of the
-    /// queue.
-    pub(crate) fn next_tick(&self) -> Option<Duration> {
-        self.partitions.iter().filter_map(|line| line.next_tick()).min()
+    /// Returns the time from now until the uptime `tick`.
+    pub(crate) fn time_until(&self, tick: Duration) -> Duration {
+        tick.saturating_sub(self.clock().uptime())
     }
 
-    /// Returns the time until the next visibility timeout or retry delay of any job in the queue ends.
-    pub(crate) fn until_next_tick(&self) -> Option<Duration> {
-        Some(self.next_tick()?.saturating_sub(self.clock().uptime()))
+    /// Returns the notifiers on which a worker waits for a job: one per partition for new records, one for retried jobs
+    /// and freed `max_in_flight` capacity, and one for added partitions.
+    pub(crate) fn notifications<'a>(&'a self, lines: &'a Lines) -> Vec<&'a Notify> {
+        let appended = lines.iter().map(|line| line.partition().visibility_notify(Default::default()));
+        appended.chain([&*self.queue.changed, self.queue.context.meta.changed()]).collect()
     }
 
-    /// Returns the notifiers on which a worker waits for a job: one per partition for new records, and one for retried
-    /// jobs and freed `max_in_flight` capacity.
-    pub(crate) fn notifications(&self) -> Vec<&Notify> {
-        let appended = self.partitions.iter().map(|line| line.partition().visibility_notify(Default::default()));
-        appended.chain([&self.queue.changed]).collect()
-    }
-
-    pub(crate) fn partitions(&self) -> Vec<Arc<Partition>> {
-        self.partitions.iter().map(|line| Arc::clone(line.partition())).collect()
-    }
-
-    /// Returns the notifier that is signalled when a job is put back for redelivery, or a partition drops below
-    /// `max_in_flight`.
-    pub(crate) fn changed(&self) -> &Notify {
-        &self.queue.changed
-    }
-
-    /// Schedules a timer that wakes the tasks waiting in `take_async` when the next visibility timeout or retry delay
-    /// ends. Those tasks have no timer of their own.
-    pub(crate) fn wake_at_next_tick(self: &Arc<Self>) {
-        let Some(next) = self.next_tick() else { return };
-        if !self.queue.context.fs.allows_threads() {
-            return;
-        }
-        let mut wake_at = self.wake_at.lock();
-        if wake_at.is_some_and(|at| at <= next) {
-            return;
-        }
-        let due = Deadline::after(next.saturating_sub(self.clock().uptime()));
-        let holder: Weak<dyn PendingBatch> = Arc::downgrade(&(Arc::clone(self) as Arc<dyn PendingBatch>));
+    /// Schedules a timer that wakes the tasks waiting in `take_async` when the next visibility timeout or wait ends.
+    pub(crate) fn wake_at_next_tick(&self, lines: &Lines) {
         // If no thread can be started, the next notification wakes the task.
-        if self.queue.context.linger_timer.submit_at(due, holder).is_ok() {
-            *wake_at = Some(next);
-        }
+        self.next_tick(lines).into_iter().for_each(|next| _ = self.queue.context.wake_timer.at(next, &self.waker));
+    }
+
+    /// Schedules a timer that wakes the waiting tasks after `delay`.
+    pub(crate) fn wake_after(&self, delay: Duration) {
+        self.queue.context.wake_timer.after(delay, &self.waker);
     }
 
     /// Writes one job's ack to the queue's changelog (its internal state topic) without an fsync. Returns the offset up
@@ -270,27 +352,24 @@ impl Shared {
     ///
     /// # Errors
     /// [`Error::DeliveryExpired`], or any error from the changelog append.
-    pub(crate) fn ack(
-        &self,
-        DeliveryRef { partition_index: line, delivery_id: answered }: DeliveryRef,
-    ) -> Result<Offset> {
+    pub(crate) fn ack(&self, line: &QueuePartition, answered: DeliveryId) -> Result<Offset> {
         let (end, expired) = self.ack_partition(line, &[answered])?;
-        if !expired.is_empty() {
-            return Err(self.partitions[line].expired(self.name(), answered.offset));
-        }
-        Ok(end)
+        if expired.is_empty() { Ok(end) } else { Err(line.expired(answered.offset)) }
     }
 
-    /// Acks the deliveries in `answers`, which belong to the queue partition at index `line`, without an fsync. Returns
-    /// the offset up to which the queue's state topic must be fsynced, and the deliveries that had timed out.
-    pub(crate) fn ack_partition(&self, line: usize, answers: &[DeliveryId]) -> Result<(Offset, Vec<DeliveryId>)> {
-        let line = &self.partitions[line];
+    /// Acks the deliveries in `answers`, which belong to the partition `line`, without an fsync. Returns the offset up
+    /// to which the queue's state topic must be fsynced, and the deliveries that had timed out.
+    pub(crate) fn ack_partition(
+        &self,
+        line: &QueuePartition,
+        answers: &[DeliveryId],
+    ) -> Result<(Offset, Vec<DeliveryId>)> {
         let Acked { end, expired, has_made_room, wants_commit } = line.ack(answers)?;
         self.queue.counters.acked.add((answers.len() - expired.len()) as u64);
         if wants_commit {
             line.commit(&self.queue.membership, CommitPolicy::AfterEnoughProgress);
         }
-        if has_made_room {
+        if has_made_room || self.isolation.is_active() {
             self.queue.changed.notify_all();
         }
         Ok((end, expired))
@@ -305,11 +384,12 @@ impl Shared {
     /// Waits asynchronously until the acks before offset `end` of the queue's state topic are as durable as
     /// `ack_durability` requires. This is the async form of [`wait_for`](Self::wait_for).
     pub(crate) async fn wait_for_async(&self, end: Offset) -> Result<()> {
-        cooperate_if(self.allows_threads(), async {
-            let Some(end) = self.required_sync_offset(end) else { return Ok(()) };
-            self.queue.table.changelog().until_synced(end).await
-        })
-        .await
+        self.threads()
+            .cooperate(async {
+                let Some(end) = self.required_sync_offset(end) else { return Ok(()) };
+                self.queue.table.changelog().until_synced(end).await
+            })
+            .await
     }
 
     /// Returns the offset up to which the queue's internal state topic must be fsynced before an ack call may return,
@@ -328,34 +408,47 @@ impl Shared {
     /// [`Error::DeliveryExpired`], or any error from appending to the changelog or the dead-letter topic.
     pub(crate) fn retry(
         &self,
-        DeliveryRef { partition_index: line, delivery_id: answered }: DeliveryRef,
+        line: &QueuePartition,
+        answered: DeliveryId,
         delay: Option<Duration>,
+        error: Option<&str>,
     ) -> Result<()> {
         let delay = delay.unwrap_or_else(|| self.backoff(answered.delivery));
-        let fate = self.partitions[line].schedule_retry(answered, delay, Reason::Retried)?;
-        self.queue.changed.notify_all();
+        let fate = line.schedule_retry(answered, delay, Reason::Retried, error)?;
+        self.announce_return(line);
         match fate {
-            None => Err(self.partitions[line].expired(self.name(), answered.offset)),
+            None => Err(line.expired(answered.offset)),
             Some(RetryOutcome::Again) => Ok(()),
-            Some(RetryOutcome::Exhausted) => {
-                self.queue.write_dead_letter(&self.partitions[line], Some(answered.offset)).map(drop)
-            }
+            Some(RetryOutcome::Exhausted) => self.queue.write_dead_letter(line, Some(answered.offset)).map(drop),
         }
     }
 
-    /// Schedules the retry of a job whose `Delivery` was dropped without an ack, retry or reject. Writes nothing to
-    /// disk, because the delivery count was stored when the job was taken.
-    pub(crate) fn drop_job(
-        self: &Arc<Self>,
-        DeliveryRef { partition_index: line, delivery_id: answered }: DeliveryRef,
-    ) {
+    /// Returns a job to the queue without counting its delivery.
+    ///
+    /// # Errors
+    /// [`Error::DeliveryExpired`], or any error from appending to the changelog.
+    pub(crate) fn release(&self, line: &QueuePartition, answered: DeliveryId, delay: Duration) -> Result<()> {
+        let is_held = line.release(answered, delay)?;
+        self.announce_return(line);
+        if is_held { Ok(()) } else { Err(line.expired(answered.offset)) }
+    }
+
+    /// Tells the waiting workers and the timer that a job has been given back to `line`.
+    fn announce_return(&self, line: &QueuePartition) {
+        line.next_copy().into_iter().for_each(|at| self.set_timer_at(at));
+        self.queue.changed.notify_all();
+    }
+
+    /// Schedules the retry of a job whose `Delivery` was dropped without an ack, retry or reject. The delivery count was
+    /// stored when the job was taken.
+    pub(crate) fn drop_job(&self, line: &QueuePartition, answered: DeliveryId, error: Option<&str>) {
         // Apply the backoff, so that a job that makes workers panic does not keep them busy.
-        let rested = self.partitions[line].schedule_retry(answered, self.backoff(answered.delivery), Reason::Dropped);
-        debug_assert!(rested.is_ok(), "nothing is written when a job is dropped: {rested:?}");
+        let rested = line.schedule_retry(answered, self.backoff(answered.delivery), Reason::Dropped, error);
+        debug_assert!(rested.is_ok(), "a dropped job stays in memory if it cannot be parked: {rested:?}");
         if self.is_last(answered.delivery) {
             self.set_timer();
         }
-        self.queue.changed.notify_all();
+        self.announce_return(line);
     }
 
     fn backoff(&self, delivery: u32) -> Duration {
@@ -370,29 +463,26 @@ impl Shared {
     /// the changelog or the dead-letter topic.
     pub(crate) fn reject(
         &self,
-        DeliveryRef { partition_index: line, delivery_id: answered }: DeliveryRef,
+        line: &QueuePartition,
+        answered: DeliveryId,
+        reason: Reason,
+        error: Option<&str>,
     ) -> Result<()> {
-        if self.dead.is_none() {
+        if self.rules.dead_letters().is_none() {
             let limit =
                 "`reject` needs a dead-letter topic, so the job will be redelivered; set one on the queue".into();
             return Err(Error::InvalidConfig { setting: "dead_letter", value: "nothing".into(), limit });
         }
-        let line = &self.partitions[line];
-        if !line.reject(answered) {
-            return Err(line.expired(self.name(), answered.offset));
+        if !line.reject(answered, reason, error) {
+            return Err(line.expired(answered.offset));
         }
         // `None` means that another worker is already writing this dead letter.
         self.queue.write_dead_letter(line, Some(answered.offset))?.map_or(Ok(()), |end| self.wait_for(end))
     }
 
-    pub(crate) fn extend(
-        self: &Arc<Self>,
-        DeliveryRef { partition_index: line, delivery_id: answered }: DeliveryRef,
-        by: Duration,
-    ) -> Result<()> {
-        let line = &self.partitions[line];
+    pub(crate) fn extend(&self, line: &QueuePartition, answered: DeliveryId, by: Duration) -> Result<()> {
         if !line.extend(answered, by) {
-            return Err(line.expired(self.name(), answered.offset));
+            return Err(line.expired(answered.offset));
         }
         if self.is_last(answered.delivery) {
             self.set_timer();
@@ -402,26 +492,10 @@ impl Shared {
         Ok(())
     }
 
-    /// Writes failed jobs to the dead-letter topic, at most `DEAD_LETTERS_PER_PASS` per partition. Continues after a
-    /// failed write, and returns the first error.
-    fn write_due_dead_letters(&self) -> Result<()> {
-        let mut problem = None;
-        for line in &self.partitions {
-            for _ in 0..DEAD_LETTERS_PER_PASS {
-                match self.queue.write_dead_letter(line, None) {
-                    Ok(Some(_)) => {}
-                    Ok(None) => break,
-                    Err(error) => problem = problem.or(Some(error)),
-                }
-            }
-        }
-        problem.map_or(Ok(()), Err)
-    }
-
     /// Sends up to `max` dead letters back to their source topics.
     pub(crate) fn redrive(&self, max: u64) -> Result<u64> {
         self.queue.context.check_open()?;
-        let Some(dead) = &self.dead else {
+        let Some(dead) = self.rules.dead_letters() else {
             let limit = "`redrive` needs a dead-letter topic; set one on the queue".into();
             return Err(Error::InvalidConfig { setting: "dead_letter", value: "nothing".into(), limit });
         };
@@ -431,13 +505,31 @@ impl Shared {
     }
 }
 
-/// Lets the queue wake tasks waiting in `take_async` with the timer that producers use for `linger.ms`. That timer
-/// calls back only through `PendingBatch`, so the queue implements the trait although it has no batch to send.
-impl PendingBatch for Shared {
-    fn submit_now(&self) {}
+/// Returns the logs that must be fsynced before their next jobs can be delivered, each with its end offset.
+pub(crate) fn to_be_synced(lines: &Lines) -> Vec<(&Arc<Log>, Offset)> {
+    lines.iter().filter_map(|line| line.to_be_synced()).collect()
+}
 
-    fn submit_due(self: Arc<Self>) {
-        *self.wake_at.lock() = None;
-        self.queue.changed.notify_all();
+/// Writes failed jobs to the dead-letter topic, at most `DEAD_LETTERS_PER_PASS` per partition. Continues after a
+/// failed write, and returns the first error.
+fn write_due_dead_letters(queue: &OpenQueue, lines: &[Arc<QueuePartition>]) -> Result<()> {
+    let mut problem = None;
+    for line in lines {
+        for _ in 0..DEAD_LETTERS_PER_PASS {
+            match queue.write_dead_letter(line, None) {
+                Ok(Some(_)) => {}
+                Ok(None) => break,
+                Err(error) => problem = problem.or(Some(error)),
+            }
+        }
     }
+    problem.map_or(Ok(()), Err)
+}
+
+/// Returns the uptime at which the background timer has work: a job may have to be dead-lettered, for example because
+/// its last allowed delivery times out, or waiting jobs have to be moved.
+fn next_timer(queue: &OpenQueue, lines: &[Arc<QueuePartition>]) -> Option<Duration> {
+    let failure = lines.iter().filter_map(|line| line.next_dead_letter()).min();
+    let dead_letter = failure.and_then(|at| at.max(queue.context.clock.uptime()).checked_add(TIMER_DELAY));
+    dead_letter.into_iter().chain(queue.next_maintenance(lines)).min()
 }

@@ -10,9 +10,12 @@
 //!                                                                  ▲           │ postpone
 //!                                                                  └── due ────┘
 //! ```
-//! - QUEUE-1: an offset below `next` that is not in `jobs` is finished or has no record, so only unfinished jobs are kept.
+//! These jobs are the *window*. A job that waits long leaves it to be parked, and is loaded again when it is due.
+//!
+//! - QUEUE-1: an offset below `next` that is not in `jobs` is finished, parked or has no record.
 //! - QUEUE-2: a job's phase determines whether it is in `ready`, `timers` or `failed`. It is in at most one of them.
-//! - QUEUE-3: a job's delivery count only increases. The count identifies each delivery, so a late ack is detected.
+//! - QUEUE-3: a job's delivery count decreases only when its holder gives it up. The count therefore tells the current
+//!   delivery from those that have timed out.
 //!
 //! The caller passes in the time, which must come from a monotonic clock.
 
@@ -20,6 +23,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 use std::time::Duration;
 
+use crate::clients::queue::parked::ParkedJob;
+use crate::clients::queue::schedule::Rank;
 use crate::clients::queue::state_record::{Attempts, PersistedState, StateUpdate};
 use crate::common::types::{Offset, Timestamp};
 
@@ -36,7 +41,10 @@ pub(crate) struct State<R> {
     /// The acks and delivery counts that were on disk when the queue was opened. They are applied to each record as it
     /// is read from the log, so they matter only for offsets from `next` on.
     saved: PersistedState,
+    /// The jobs that were read in the order of the log.
     jobs: BTreeMap<Offset, Job<R>>,
+    /// The parked jobs that are loaded for delivery. They keep their entries in the queue's state.
+    loaded: BTreeMap<Offset, Job<R>>,
     phase_index: PhaseIndex,
     expired: u64,
 }
@@ -45,7 +53,9 @@ pub(crate) struct State<R> {
 /// dead-letter topic. The sets make the next due job quick to find. Each job is in at most one set (invariant QUEUE-2).
 #[derive(Debug, Default)]
 struct PhaseIndex {
-    ready: BTreeSet<Offset>,
+    ready: BTreeSet<Rank>,
+    /// The ready jobs whose next delivery is their last, and follows one that a crash has interrupted.
+    suspects: BTreeSet<Offset>,
     timers: BTreeSet<(Duration, Offset)>,
     failed: BTreeSet<Offset>,
 }
@@ -58,6 +68,11 @@ struct Job<R> {
     phase: Phase,
     /// The share group member that got the latest delivery, or `None` for an in-process worker.
     holder: Option<Holder>,
+    priority: i8,
+    /// Whether the latest delivery was made before the queue was opened, and has no outcome.
+    is_interrupted: bool,
+    /// The text for the job's dead letter.
+    error: Option<Box<str>>,
 }
 
 /// Identifies a share group member, which names its jobs by offset alone.
@@ -99,6 +114,10 @@ pub(crate) enum Reason {
     Dropped,
     /// The process crashed or exited while a worker held the job's last allowed delivery.
     Interrupted,
+    /// The codec of a typed worker refused the record's value.
+    Undecodable,
+    /// A header with a job option has an invalid value.
+    InvalidHeader,
 }
 
 impl Reason {
@@ -110,6 +129,8 @@ impl Reason {
             Self::TimedOut => "timed-out",
             Self::Dropped => "dropped",
             Self::Interrupted => "interrupted",
+            Self::Undecodable => "undecodable",
+            Self::InvalidHeader => "invalid-header",
         }
     }
 }
@@ -145,6 +166,7 @@ impl<R> State<R> {
             next: saved.base(),
             saved,
             jobs: BTreeMap::new(),
+            loaded: BTreeMap::new(),
             phase_index: PhaseIndex::default(),
             expired: 0,
         }
@@ -155,9 +177,16 @@ impl<R> State<R> {
         self.next
     }
 
-    /// Returns the first unread offset whose job was not already finished before the queue was opened.
-    pub(crate) fn next_undone(&self) -> Offset {
-        (self.next..).find(|offset| !self.saved.is_done(*offset)).unwrap_or(self.next)
+    /// Returns whether the job at an unread offset is finished.
+    pub(crate) fn is_done(&self, offset: Offset) -> bool {
+        self.saved.is_done(offset)
+    }
+
+    /// Notes that the job at `offset` was finished outside the window, so that it is not admitted if it is still unread.
+    pub(crate) fn mark_done(&mut self, offset: Offset) {
+        if offset >= self.next {
+            self.saved.add(&StateUpdate::Done(offset..offset + 1));
+        }
     }
 
     /// Counts the offsets in `offsets` whose jobs were unfinished when the queue was opened. The range must not have
@@ -166,15 +195,15 @@ impl<R> State<R> {
         self.saved.undone_in(offsets)
     }
 
-    /// Returns the offset of the oldest unfinished job, or the next offset to read from the log if there is no such
-    /// job. All earlier offsets are finished.
+    /// Returns the offset of the oldest unfinished job that is not parked, or the next offset to read from the log if
+    /// there is no such job. All earlier offsets are finished or parked.
     pub(crate) fn first_unfinished(&self) -> Offset {
         self.jobs.first_key_value().map_or(self.next, |(offset, _)| *offset)
     }
 
-    /// Returns the number of unfinished jobs.
+    /// Returns the number of jobs in the window.
     pub(crate) fn len(&self) -> usize {
-        self.jobs.len()
+        self.jobs.len() + self.loaded.len()
     }
 
     /// Adds a record from the log as a job, unless the job was finished before the queue was opened. `now` (broker
@@ -185,18 +214,36 @@ impl<R> State<R> {
         if self.saved.is_done(offset) {
             return;
         }
-        let Attempts { deliveries, retry_delay: rest } =
+        let Attempts { deliveries, retry_delay } =
             self.saved.attempts(offset).unwrap_or(Attempts { deliveries: 0, retry_delay: None });
-        let left = rest.map_or(Duration::ZERO, |rest| rest.left(wall));
-        let phase = if deliveries >= self.deliveries_max && !self.is_lenient {
-            Phase::Failed { reason: Reason::Interrupted, due: None }
-        } else if left.is_zero() {
-            Phase::Ready
-        } else {
-            Phase::Delayed { due: now.saturating_add(left) }
-        };
-        self.jobs.insert(offset, Job { record, deliveries, phase, holder: None });
-        self.phase_index.enter(offset, phase);
+        let left = retry_delay.map_or(Duration::ZERO, |delay| delay.left(wall));
+        let is_interrupted = deliveries > 0 && retry_delay.is_none();
+        let phase = if left.is_zero() { Phase::Ready } else { Phase::Delayed { due: now.saturating_add(left) } };
+        let job = self
+            .index(offset, Job { record, deliveries, phase, holder: None, priority: 0, is_interrupted, error: None });
+        self.jobs.insert(offset, job);
+    }
+
+    /// Adds a parked job that is due, with its record.
+    pub(crate) fn load(&mut self, parked: &ParkedJob, record: R) {
+        let ParkedJob { offset, deliveries, priority, is_delivered: is_interrupted, .. } = *parked;
+        let job = Job { record, deliveries, phase: Phase::Ready, holder: None, priority, is_interrupted, error: None };
+        let job = self.index(offset, job);
+        self.loaded.insert(offset, job);
+    }
+
+    /// Enters a new job into the phase index, as failed if its stored count has reached the delivery limit.
+    fn index(&mut self, offset: Offset, mut job: Job<R>) -> Job<R> {
+        if job.deliveries >= self.deliveries_max && !self.is_lenient {
+            job.phase = Phase::Failed { reason: Reason::Interrupted, due: None };
+        }
+        self.phase_index.enter(offset, &job, self.deliveries_max);
+        job
+    }
+
+    /// Returns whether the job at `offset` was read in the order of the log, and so is not parked.
+    pub(crate) fn is_in_order(&self, offset: Offset) -> bool {
+        self.jobs.contains_key(&offset)
     }
 
     /// Advances the next offset to read from the log to `offset`. The log must have no unread records before `offset`.
@@ -236,10 +283,24 @@ impl<R> State<R> {
         self.phase_index.failed.first().map(|_| Duration::ZERO).or_else(timer)
     }
 
-    /// Returns the offsets of up to `max` jobs that are ready for delivery, oldest first, each with the delivery count
-    /// that its next delivery will have.
-    pub(crate) fn ready(&self, max: usize) -> impl Iterator<Item = (Offset, u32)> {
-        self.phase_index.ready.iter().take(max).map(|offset| (*offset, self.jobs[offset].deliveries.saturating_add(1)))
+    /// Returns the ready jobs in the order of delivery, each with the delivery count that its next delivery will have.
+    pub(crate) fn ready(&self) -> impl Iterator<Item = (Rank, u32)> {
+        let next =
+            |rank: &Rank| self.get(rank.offset).unwrap_or_else(|| no_job(rank.offset)).deliveries.saturating_add(1);
+        self.phase_index.ready.iter().map(move |rank| (*rank, next(rank)))
+    }
+
+    /// Returns the ready jobs that may have crashed the process, and have one delivery left.
+    pub(crate) fn suspects(&self) -> &BTreeSet<Offset> {
+        &self.phase_index.suspects
+    }
+
+    /// Returns whether at least `wanted` ready jobs come before every unread record without a priority. Suspects do not
+    /// count, because they may have to wait.
+    pub(crate) fn has_ready(&self, wanted: usize) -> bool {
+        let PhaseIndex { ready, suspects, .. } = &self.phase_index;
+        let low = if self.loaded.is_empty() { 0 } else { ready.range(Rank::new(-1, 0)..).count() };
+        ready.len().saturating_sub(suspects.len() + low) >= wanted
     }
 
     /// Returns the number of ready jobs.
@@ -247,17 +308,12 @@ impl<R> State<R> {
         self.phase_index.ready.len()
     }
 
-    /// Returns whether a job is ready for delivery, or a failed job is due to be written to the dead-letter topic.
-    pub(crate) fn has_work(&self) -> bool {
-        !self.phase_index.ready.is_empty() || !self.phase_index.failed.is_empty()
-    }
-
     /// Marks a ready job as held by a worker until `until`, and returns its record.
     pub(crate) fn take(&mut self, offset: Offset, until: Duration) -> &R {
         debug_assert_eq!(self.phase(offset), Phase::Ready, "offset {offset} must be ready to be taken");
         self.delivered_end = self.delivered_end.max(offset + 1);
         let job = self.enter(offset, Phase::Taken { until });
-        job.holder = None;
+        (job.holder, job.is_interrupted, job.error) = (None, false, None);
         job.deliveries = job.deliveries.saturating_add(1);
         &job.record
     }
@@ -265,9 +321,26 @@ impl<R> State<R> {
     /// Returns whether a worker still holds the job at `offset`: `delivery` equals the job's current delivery count,
     /// and its visibility timeout has not ended by `now`.
     pub(crate) fn is_held(&self, offset: Offset, delivery: u32, now: Duration) -> bool {
-        self.jobs
-            .get(&offset)
+        self.get(offset)
             .is_some_and(|job| job.deliveries == delivery && matches!(job.phase, Phase::Taken { until } if until > now))
+    }
+
+    /// Returns whether an ack of the delivery with the number `delivery` finishes the job at `offset`, or `None` if the
+    /// job is not in the window. A late ack does, unless another worker holds or has rejected the job, or its dead
+    /// letter is being written. Call [`tick`](Self::tick) first.
+    pub(crate) fn accepts_ack(&self, offset: Offset, delivery: u32) -> Option<bool> {
+        self.get(offset).map(|job| match job.phase {
+            Phase::Taken { .. } => job.deliveries == delivery,
+            Phase::Failed { reason: Reason::Rejected | Reason::Undecodable, .. } | Phase::DeadLettering { .. } => false,
+            Phase::Ready | Phase::Delayed { .. } | Phase::Failed { .. } => true,
+        })
+    }
+
+    /// Makes the visibility timeout of the job at `offset` last at least until `until`, if a worker holds the job.
+    pub(crate) fn prolong(&mut self, offset: Offset, until: Duration) {
+        if self.get(offset).is_some_and(|job| matches!(job.phase, Phase::Taken { until: end } if end < until)) {
+            self.extend(offset, until);
+        }
     }
 
     /// Makes the visibility timeout of the job at `offset`, which a worker must hold, end at `until`.
@@ -279,10 +352,24 @@ impl<R> State<R> {
         self.enter(offset, Phase::Taken { until });
     }
 
-    /// Removes a finished job.
+    /// Removes a job that is finished or parked.
     pub(crate) fn finish(&mut self, offset: Offset) {
-        let job = self.jobs.remove(&offset).unwrap_or_else(|| no_job(offset));
-        self.phase_index.leave(offset, job.phase);
+        let job = self.jobs.remove(&offset).or_else(|| self.loaded.remove(&offset)).unwrap_or_else(|| no_job(offset));
+        self.phase_index.leave(offset, &job);
+    }
+
+    /// Takes back the delivery of a held job without counting it, and schedules the next one at `due`.
+    pub(crate) fn give_back(&mut self, offset: Offset, due: Duration) {
+        self.enter(offset, Phase::Delayed { due }).deliveries -= 1;
+    }
+
+    /// Sets the text for the dead letter of the job at `offset`.
+    pub(crate) fn set_error(&mut self, offset: Offset, error: Option<&str>) {
+        self.get_mut(offset).error = error.map(Into::into);
+    }
+
+    pub(crate) fn error(&self, offset: Offset) -> Option<&str> {
+        self.get(offset)?.error.as_deref()
     }
 
     /// Schedules a job for redelivery at `due`, or for the dead-letter topic if it has reached the delivery limit.
@@ -321,12 +408,29 @@ impl<R> State<R> {
 
     /// Returns a job's record and delivery count.
     pub(crate) fn job(&self, offset: Offset) -> Option<(&R, u32)> {
-        self.jobs.get(&offset).map(|job| (&job.record, job.deliveries))
+        self.get(offset).map(|job| (&job.record, job.deliveries))
     }
 
-    /// Returns the record of the oldest unfinished job.
+    /// Returns the record of the oldest unfinished job that is not parked.
     pub(crate) fn oldest(&self) -> Option<&R> {
         self.jobs.values().next().map(|job| &job.record)
+    }
+
+    /// Returns the number of jobs that are held, or wait for a retry or another attempt at their dead letter.
+    pub(crate) fn timer_count(&self) -> usize {
+        self.phase_index.timers.len()
+    }
+
+    /// Returns the jobs that wait for a retry, each with the time at which it is due.
+    pub(crate) fn delayed(&self) -> impl Iterator<Item = (Offset, Duration)> {
+        let timers = self.phase_index.timers.iter().map(|(due, offset)| (*offset, *due));
+        timers.filter(|(offset, _)| matches!(self.phase(*offset), Phase::Delayed { .. }))
+    }
+
+    /// Returns the jobs that workers or share group members hold, each with the member.
+    pub(crate) fn taken(&self) -> impl Iterator<Item = (Offset, Option<Holder>)> {
+        let jobs = self.phase_index.timers.iter().filter_map(|(_, offset)| Some((*offset, self.get(*offset)?)));
+        jobs.filter(|(_, job)| matches!(job.phase, Phase::Taken { .. })).map(|(offset, job)| (offset, job.holder))
     }
 
     /// Counts the jobs that are ready, held by a worker, delayed or failed. Takes time linear in the number of jobs.
@@ -335,7 +439,7 @@ impl<R> State<R> {
         let done = self.next - self.first_unfinished() - jobs;
         let done_beyond = done + self.saved.done_beyond();
         let mut count = Count { done_beyond, expired: self.expired, ..Count::default() };
-        for job in self.jobs.values() {
+        for job in self.jobs.values().chain(self.loaded.values()) {
             match job.phase {
                 Phase::Ready => count.ready += 1,
                 Phase::Taken { .. } => count.taken += 1,
@@ -350,11 +454,13 @@ impl<R> State<R> {
     /// reopened. `None` means that there is no limit and no dead-letter topic, so failed jobs become ready again.
     pub(crate) fn set_worker_limit(&mut self, limit: Option<u32>) {
         (self.deliveries_max, self.is_lenient) = (limit.unwrap_or(u32::MAX), false);
-        let changed = self.jobs.iter().filter_map(|(offset, job)| match job.phase {
+        let changed = self.jobs.iter().chain(&self.loaded).filter_map(|(offset, job)| match job.phase {
             Phase::Failed { .. } if limit.is_none() => Some((*offset, Phase::Ready)),
             Phase::Ready if job.deliveries >= self.deliveries_max => {
                 Some((*offset, Phase::Failed { reason: Reason::Interrupted, due: None }))
             }
+            // Whether the job is a suspect depends on the limit.
+            Phase::Ready => Some((*offset, Phase::Ready)),
             _ => None,
         });
         for (offset, phase) in changed.collect::<Vec<_>>() {
@@ -366,6 +472,11 @@ impl<R> State<R> {
     /// count, which may come from workers that had a higher limit.
     pub(crate) fn set_share_limit(&mut self, limit: u32) {
         (self.deliveries_max, self.is_lenient) = (limit, true);
+    }
+
+    /// Returns whether the delivery limit is that of a share group.
+    pub(crate) fn is_lenient(&self) -> bool {
+        self.is_lenient
     }
 
     pub(crate) fn deliveries_max(&self) -> u32 {
@@ -389,38 +500,62 @@ impl<R> State<R> {
 
     /// Records that the job at `offset`, which was just taken, went to a share group member.
     pub(crate) fn set_holder(&mut self, offset: Offset, holder: Holder) {
-        self.jobs.get_mut(&offset).unwrap_or_else(|| no_job(offset)).holder = Some(holder);
+        self.get_mut(offset).holder = Some(holder);
     }
 
     /// Returns the share group member that holds the job at `offset`. Call [`tick`](Self::tick) first.
     pub(crate) fn holder(&self, offset: Offset) -> Option<Holder> {
-        self.jobs.get(&offset).filter(|job| matches!(job.phase, Phase::Taken { .. }))?.holder
+        self.get(offset).filter(|job| matches!(job.phase, Phase::Taken { .. }))?.holder
+    }
+
+    /// Returns the share group member whose lock on the job at `offset` has timed out, if the job has not been delivered
+    /// since. Call [`tick`](Self::tick) first.
+    pub(crate) fn late_holder(&self, offset: Offset) -> Option<Holder> {
+        let is_late =
+            |job: &&Job<R>| matches!(job.phase, Phase::Ready | Phase::Failed { reason: Reason::TimedOut, .. });
+        self.get(offset).filter(is_late)?.holder
+    }
+
+    /// Returns the offsets of the loaded parked jobs in `offsets`.
+    pub(crate) fn loaded_in(&self, offsets: Range<Offset>) -> impl Iterator<Item = Offset> {
+        self.loaded.range(offsets.start..offsets.end.max(offsets.start)).map(|(offset, _)| *offset)
     }
 
     /// Returns the jobs that share group members hold.
     pub(crate) fn acquired(&self) -> impl Iterator<Item = (Offset, Holder)> {
-        self.phase_index.timers.iter().filter_map(|(_, offset)| Some((*offset, self.holder(*offset)?)))
+        self.taken().filter_map(|(offset, holder)| Some((offset, holder?)))
     }
 
     /// Makes a job ready again without a delay, or fails it if it has reached the delivery limit.
     pub(crate) fn release(&mut self, offset: Offset, reason: Reason) {
-        self.enter(offset, if self.is_used_up(offset) { Phase::Failed { reason, due: None } } else { Phase::Ready });
+        let phase = if self.is_used_up(offset) { Phase::Failed { reason, due: None } } else { Phase::Ready };
+        self.enter(offset, phase).holder = None;
     }
 
-    fn is_used_up(&self, offset: Offset) -> bool {
-        self.jobs.get(&offset).is_some_and(|job| job.deliveries >= self.deliveries_max)
+    /// Returns whether the job at `offset` has reached the delivery limit.
+    pub(crate) fn is_used_up(&self, offset: Offset) -> bool {
+        self.get(offset).is_some_and(|job| job.deliveries >= self.deliveries_max)
+    }
+
+    fn get(&self, offset: Offset) -> Option<&Job<R>> {
+        self.jobs.get(&offset).or_else(|| self.loaded.get(&offset))
+    }
+
+    fn get_mut(&mut self, offset: Offset) -> &mut Job<R> {
+        self.jobs.get_mut(&offset).or_else(|| self.loaded.get_mut(&offset)).unwrap_or_else(|| no_job(offset))
     }
 
     fn phase(&self, offset: Offset) -> Phase {
-        self.jobs.get(&offset).unwrap_or_else(|| no_job(offset)).phase
+        self.get(offset).unwrap_or_else(|| no_job(offset)).phase
     }
 
     /// Sets the phase (ready, taken, delayed and so on) of the job at `offset`, and updates `phase_index` to match
     /// (invariant QUEUE-2).
     fn enter(&mut self, offset: Offset, phase: Phase) -> &mut Job<R> {
-        let job = self.jobs.get_mut(&offset).unwrap_or_else(|| no_job(offset));
-        self.phase_index.leave(offset, std::mem::replace(&mut job.phase, phase));
-        self.phase_index.enter(offset, phase);
+        let job = self.jobs.get_mut(&offset).or_else(|| self.loaded.get_mut(&offset)).unwrap_or_else(|| no_job(offset));
+        self.phase_index.leave(offset, job);
+        job.phase = phase;
+        self.phase_index.enter(offset, job, self.deliveries_max);
         job
     }
 }
@@ -430,10 +565,13 @@ fn no_job<T>(offset: Offset) -> T {
 }
 
 impl PhaseIndex {
-    fn enter(&mut self, offset: Offset, phase: Phase) {
-        match phase {
+    fn enter<R>(&mut self, offset: Offset, job: &Job<R>, deliveries_max: u32) {
+        match job.phase {
             Phase::Ready => {
-                self.ready.insert(offset);
+                self.ready.insert(Rank::new(job.priority, offset));
+                if job.is_interrupted && job.deliveries.saturating_add(1) >= deliveries_max {
+                    self.suspects.insert(offset);
+                }
             }
             Phase::Taken { until: time } | Phase::Delayed { due: time } | Phase::Failed { due: Some(time), .. } => {
                 self.timers.insert((time, offset));
@@ -445,10 +583,11 @@ impl PhaseIndex {
         }
     }
 
-    fn leave(&mut self, offset: Offset, phase: Phase) {
-        match phase {
+    fn leave<R>(&mut self, offset: Offset, job: &Job<R>) {
+        match job.phase {
             Phase::Ready => {
-                self.ready.remove(&offset);
+                self.ready.remove(&Rank::new(job.priority, offset));
+                self.suspects.remove(&offset);
             }
             Phase::Taken { until: time } | Phase::Delayed { due: time } | Phase::Failed { due: Some(time), .. } => {
                 self.timers.remove(&(time, offset));
@@ -466,10 +605,10 @@ impl<R> State<R> {
     /// Asserts that every job's offset is below the next offset to read (invariant QUEUE-1), and that `phase_index`
     /// lists every job under its current phase and nowhere else (invariant QUEUE-2).
     pub(crate) fn check(&self) {
-        let PhaseIndex { ready, timers, failed: doomed } = &self.phase_index;
+        let PhaseIndex { ready, timers, failed: doomed, .. } = &self.phase_index;
         for (offset, job) in &self.jobs {
             let timed = timers.iter().filter(|(_, timed)| timed == offset).count();
-            let places = (ready.contains(offset), timed, doomed.contains(offset));
+            let places = (ready.contains(&Rank::new(job.priority, *offset)), timed, doomed.contains(offset));
             let expected = match job.phase {
                 Phase::Ready => (true, 0, false),
                 Phase::Taken { .. } | Phase::Delayed { .. } | Phase::Failed { due: Some(_), .. } => (false, 1, false),

@@ -1,38 +1,36 @@
-//! The persisted delivery state of one queue partition, and its encoding (F-21).
+//! The persisted delivery state of one queue partition, and its encoding (F-21, F-51).
 //!
-//! Each changelog record holds updates that are merged into the state. The merge does not depend on their order, except
-//! for a reset (kind 0). A full copy of the state can therefore appear anywhere among the updates that it summarizes.
-//!
-//! ```text
-//! key    0  2  version = 1              value  0  2  version = 1
-//!        2 16  topic id                        2     updates, back to back:
-//!       18  4  partition                          kind  then
-//!       22     queue, UTF-8, to the end            0    8 offset          reset: discard all earlier state
-//!                                                  1    8 offset          all before it is done
-//!                                                  2    8 from, 8 to      done, `to` exclusive
-//!                                                  3    8 offset, 4 deliveries
-//!                                                  4    8 offset, 4 deliveries, 8 not before, 8 delay (both ms)
-//! ```
+//! Each changelog record holds updates that are applied to the state in order. A full copy of the state can appear
+//! anywhere after the updates that it summarizes. `format.md` gives the bytes.
 
 use std::collections::BTreeMap;
 use std::ops::Range;
-use std::time::Duration;
 
 use crate::broker::state_store::changelog::{RecordDecodeError, after_version};
+use crate::clients::queue::job_ids::JobId;
+use crate::clients::queue::parked::{ParkedJob, RetryDelay, StoredCopy};
+use crate::clients::queue::ranges::Ranges;
 use crate::common::byte_reader::ByteReader;
 use crate::common::types::{Offset, PartitionId, Timestamp, TopicId};
 
 const KEY_VERSION: u16 = 1; // F-21
 const VALUE_VERSION: u16 = 1; // F-21
+/// The version of a value that has an update of kind 5 or higher.
+const VALUE_VERSION_PARKING: u16 = 2; // F-51
 
 const KIND_BEGIN: u8 = 0; // F-21
 const KIND_BASE: u8 = 1; // F-21
 const KIND_DONE: u8 = 2; // F-21
 const KIND_TAKEN: u8 = 3; // F-21
 const KIND_DELAYED: u8 = 4; // F-21
+const KIND_PARKED: u8 = 5; // F-51
+const KIND_UNPARKED: u8 = 6; // F-51
+const KIND_SCANNED: u8 = 7; // F-51
+const KIND_CLAIMED: u8 = 8; // F-51
+const KIND_REWIND: u8 = 9; // F-51
 
-/// Size in bytes of the largest encoded `StateUpdate`: a delivery count with a retry delay.
-const UPDATE_LEN_MAX: usize = 29;
+/// Size in bytes of the largest encoded `StateUpdate`: a parked job.
+const UPDATE_LEN_MAX: usize = 41;
 
 const MALFORMED: RecordDecodeError = RecordDecodeError::Malformed("it is not a valid queue state record");
 
@@ -58,6 +56,22 @@ pub(crate) enum StateUpdate {
     Done(Range<Offset>),
     /// The job at this offset was delivered, with this delivery count and retry delay.
     Tried(Offset, Attempts),
+    /// The job is parked with this entry, which replaces any earlier one.
+    Parked(ParkedJob),
+    /// The parked job at this offset is finished.
+    Unparked(Offset),
+    /// The job options of all records before this offset have been applied.
+    Scanned(Offset),
+    /// A job of this partition has this ID.
+    Claimed(JobId),
+    /// Discards the partition's state like `Begin(0)`, but keeps the parked jobs before this offset that have a copy.
+    Rewind(Offset),
+}
+
+impl StateUpdate {
+    fn is_in_version_1(&self) -> bool {
+        matches!(self, Self::Begin(_) | Self::Base(_) | Self::Done(_) | Self::Tried(..))
+    }
 }
 
 /// A job's delivery count and its pending retry delay.
@@ -67,33 +81,11 @@ pub(crate) struct Attempts {
     pub(crate) retry_delay: Option<RetryDelay>,
 }
 
-/// A retry deadline in wall-clock time. The delay's length is stored too, so that a clock change cannot lengthen the
-/// wait.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
-pub(crate) struct RetryDelay {
-    pub(crate) not_before: Timestamp,
-    pub(crate) delay_ms: u64,
-}
-
-impl RetryDelay {
-    pub(crate) fn new(now: Timestamp, delay: Duration) -> Self {
-        let delay_ms = u64::try_from(delay.as_millis()).unwrap_or(u64::MAX);
-        let not_before = now.0.saturating_add(i64::try_from(delay_ms).unwrap_or(i64::MAX));
-        Self { not_before: Timestamp(not_before), delay_ms }
-    }
-
-    /// Returns how much of the retry delay remains at `now`: zero after the deadline, and never more than the original
-    /// delay.
-    pub(crate) fn left(self, now: Timestamp) -> Duration {
-        let left = self.not_before.0.saturating_sub(now.0).max(0).unsigned_abs();
-        Duration::from_millis(left.min(self.delay_ms))
-    }
-}
-
 /// The stored acks and delivery counts of one queue partition: the result of merging all its `StateUpdate`s.
+/// It does not know the parked jobs, which may also be before `base`.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub(crate) struct PersistedState {
-    /// All jobs before this offset are finished.
+    /// All jobs before this offset are finished or parked.
     base: Offset,
     /// The offsets of jobs that finished out of order, while an earlier job is still unfinished.
     done: Ranges,
@@ -132,11 +124,14 @@ impl PersistedState {
     pub(crate) fn add(&mut self, note: &StateUpdate) {
         match note {
             StateUpdate::Begin(offset) => *self = Self { base: *offset, ..Self::default() },
-            StateUpdate::Base(offset) => self.base = self.base.max(*offset),
-            StateUpdate::Done(range) => self.done.insert(range.clone()),
-            StateUpdate::Tried(offset, tries) => self.add_tries(*offset, *tries),
+            StateUpdate::Rewind(_) => *self = Self::default(),
+            StateUpdate::Base(offset) => self.advance_base(*offset),
+            StateUpdate::Done(range) => self.add_done(range.clone()),
+            StateUpdate::Unparked(offset) => self.add_done(*offset..offset.saturating_add(1)),
+            StateUpdate::Tried(offset, tries) if !self.is_done(*offset) => self.add_tries(*offset, *tries),
+            StateUpdate::Parked(job) => drop(self.attempts.remove(&job.offset)),
+            StateUpdate::Tried(..) | StateUpdate::Scanned(_) | StateUpdate::Claimed(_) => {}
         }
-        self.forget_done(note);
     }
 
     fn add_tries(&mut self, offset: Offset, tries: Attempts) {
@@ -149,25 +144,16 @@ impl PersistedState {
         };
     }
 
-    /// Drops the delivery counts of the jobs that are finished after the update `note`, and advances `base` to the
-    /// first unfinished offset.
-    fn forget_done(&mut self, note: &StateUpdate) {
-        match note {
-            StateUpdate::Tried(offset, _) => {
-                if self.is_done(*offset) {
-                    self.attempts.remove(offset);
-                }
-                return;
-            }
-            StateUpdate::Done(range) => {
-                let tried: Vec<_> = self.attempts.range(range.clone()).map(|(offset, _)| *offset).collect();
-                for offset in tried {
-                    self.attempts.remove(&offset);
-                }
-            }
-            StateUpdate::Begin(_) | StateUpdate::Base(_) => {}
-        }
-        let base = self.done.end_of(self.base).unwrap_or(self.base);
+    fn add_done(&mut self, range: Range<Offset>) {
+        self.attempts.extract_if(range.clone(), |_, _| true).for_each(drop);
+        self.done.insert(range);
+        self.advance_base(self.base);
+    }
+
+    /// Advances `base` to the first unfinished offset from `offset` on, and drops what is stored about earlier jobs.
+    fn advance_base(&mut self, offset: Offset) {
+        let base = self.base.max(offset);
+        let base = self.done.end_of(base).unwrap_or(base);
         self.base = base;
         self.done.remove_below(base);
         while let Some(first) = self.attempts.first_entry().filter(|first| *first.key() < base) {
@@ -187,58 +173,6 @@ impl PersistedState {
     }
 }
 
-/// A set of offsets, stored as ranges.
-#[derive(Clone, PartialEq, Eq, Debug, Default)]
-struct Ranges {
-    /// Maps each range's start to its exclusive end. Ranges are non-empty and never touch.
-    by_start: BTreeMap<Offset, Offset>,
-}
-
-impl Ranges {
-    fn insert(&mut self, range: Range<Offset>) {
-        let Range { mut start, mut end } = range;
-        if start >= end {
-            return;
-        }
-        if let Some((before, before_end)) = self.by_start.range(..=start).next_back()
-            && *before_end >= start
-        {
-            (start, end) = (*before, end.max(*before_end));
-        }
-        while let Some((next, next_end)) = self.by_start.range(start..=end).next().map(|(s, e)| (*s, *e)) {
-            self.by_start.remove(&next);
-            end = end.max(next_end);
-        }
-        self.by_start.insert(start, end);
-    }
-
-    fn contains(&self, offset: Offset) -> bool {
-        self.end_of(offset).is_some()
-    }
-
-    /// Returns the exclusive end of the stored range that contains `offset`, or `None` if `offset` is not in this set.
-    fn end_of(&self, offset: Offset) -> Option<Offset> {
-        self.by_start.range(..=offset).next_back().map(|(_, end)| *end).filter(|end| *end > offset)
-    }
-
-    fn remove_below(&mut self, offset: Offset) {
-        while let Some(first) = self.by_start.first_entry().filter(|first| *first.key() < offset) {
-            let end = first.remove();
-            if end > offset {
-                self.by_start.insert(offset, end);
-            }
-        }
-    }
-
-    fn iter(&self) -> impl Iterator<Item = Range<Offset>> {
-        self.by_start.iter().map(|(start, end)| *start..*end)
-    }
-
-    fn len(&self) -> u64 {
-        self.iter().map(|range| range.end - range.start).sum()
-    }
-}
-
 pub(crate) fn encode_key(key: &Key) -> Vec<u8> {
     let mut bytes = Vec::with_capacity(22 + key.queue.len());
     bytes.extend_from_slice(&KEY_VERSION.to_le_bytes());
@@ -253,36 +187,49 @@ pub(crate) fn encode_key(key: &Key) -> Vec<u8> {
 pub(crate) fn encode_values(notes: &[StateUpdate]) -> impl Iterator<Item = Vec<u8>> {
     notes.chunks(UPDATES_PER_RECORD).map(|notes| {
         let mut bytes = Vec::with_capacity(2 + UPDATE_LEN_MAX * notes.len());
-        bytes.extend_from_slice(&VALUE_VERSION.to_le_bytes());
+        let version =
+            if notes.iter().all(StateUpdate::is_in_version_1) { VALUE_VERSION } else { VALUE_VERSION_PARKING };
+        bytes.extend_from_slice(&version.to_le_bytes());
         notes.iter().for_each(|note| encode_note(note, &mut bytes));
         bytes
     })
 }
 
 fn encode_note(note: &StateUpdate, bytes: &mut Vec<u8>) {
+    let mut put = |kind: u8, first: u64, rest: &[&[u8]]| {
+        bytes.push(kind);
+        bytes.extend_from_slice(&first.to_le_bytes());
+        rest.iter().for_each(|field| bytes.extend_from_slice(field));
+    };
     match note {
-        StateUpdate::Begin(offset) => {
-            bytes.push(KIND_BEGIN);
-            bytes.extend_from_slice(&offset.to_le_bytes());
+        StateUpdate::Begin(offset) => put(KIND_BEGIN, *offset, &[]),
+        StateUpdate::Base(offset) => put(KIND_BASE, *offset, &[]),
+        StateUpdate::Done(range) => put(KIND_DONE, range.start, &[&range.end.to_le_bytes()]),
+        StateUpdate::Tried(offset, Attempts { deliveries, retry_delay: None }) => {
+            put(KIND_TAKEN, *offset, &[&deliveries.to_le_bytes()]);
         }
-        StateUpdate::Base(offset) => {
-            bytes.push(KIND_BASE);
-            bytes.extend_from_slice(&offset.to_le_bytes());
+        StateUpdate::Tried(offset, Attempts { deliveries, retry_delay: Some(RetryDelay { not_before, delay_ms }) }) => {
+            let rest: [&[u8]; _] = [&deliveries.to_le_bytes(), &not_before.0.to_le_bytes(), &delay_ms.to_le_bytes()];
+            put(KIND_DELAYED, *offset, &rest);
         }
-        StateUpdate::Done(range) => {
-            bytes.push(KIND_DONE);
-            bytes.extend_from_slice(&range.start.to_le_bytes());
-            bytes.extend_from_slice(&range.end.to_le_bytes());
+        StateUpdate::Parked(job) => {
+            let (position, chunks) = job.copy().map_or((0, 0), |copy| (copy.position, copy.chunks));
+            let rest: [&[u8]; _] = [
+                &job.deliveries.to_le_bytes(),
+                &job.wait.not_before.0.to_le_bytes(),
+                &job.wait.delay_ms.to_le_bytes(),
+                &[job.priority.cast_unsigned(), u8::from(job.is_delivered)],
+                &position.to_le_bytes(),
+                &chunks.to_le_bytes(),
+            ];
+            put(KIND_PARKED, job.offset, &rest);
         }
-        StateUpdate::Tried(offset, Attempts { deliveries, retry_delay: rest }) => {
-            bytes.push(if rest.is_some() { KIND_DELAYED } else { KIND_TAKEN });
-            bytes.extend_from_slice(&offset.to_le_bytes());
-            bytes.extend_from_slice(&deliveries.to_le_bytes());
-            if let Some(RetryDelay { not_before, delay_ms }) = rest {
-                bytes.extend_from_slice(&not_before.0.to_le_bytes());
-                bytes.extend_from_slice(&delay_ms.to_le_bytes());
-            }
+        StateUpdate::Unparked(offset) => put(KIND_UNPARKED, *offset, &[]),
+        StateUpdate::Scanned(offset) => put(KIND_SCANNED, *offset, &[]),
+        StateUpdate::Claimed(JobId { hash, sent, until }) => {
+            put(KIND_CLAIMED, hash.0, &[&hash.1.to_le_bytes(), &sent.0.to_le_bytes(), &until.0.to_le_bytes()]);
         }
+        StateUpdate::Rewind(offset) => put(KIND_REWIND, *offset, &[]),
     }
 }
 
@@ -293,7 +240,8 @@ pub(crate) fn decode_key(bytes: &[u8]) -> Result<Key, RecordDecodeError> {
 }
 
 pub(crate) fn decode_value(bytes: &[u8]) -> Result<Vec<StateUpdate>, RecordDecodeError> {
-    let mut reader = after_version(bytes, VALUE_VERSION, MALFORMED)?;
+    let mut reader = after_version(bytes, VALUE_VERSION, MALFORMED)
+        .or_else(|_| after_version(bytes, VALUE_VERSION_PARKING, MALFORMED))?;
     let mut notes = Vec::new();
     while !reader.is_empty() {
         notes.push(decode_note(&mut reader).ok_or(MALFORMED)?);
@@ -312,6 +260,19 @@ fn decode_note(reader: &mut ByteReader<'_>) -> Option<StateUpdate> {
             let (deliveries, not_before, delay_ms) = (reader.u32()?, Timestamp(reader.i64()?), reader.u64()?);
             StateUpdate::Tried(offset, Attempts { deliveries, retry_delay: Some(RetryDelay { not_before, delay_ms }) })
         }
+        KIND_PARKED => {
+            let (deliveries, not_before, delay_ms) = (reader.u32()?, Timestamp(reader.i64()?), reader.u64()?);
+            let mut job = ParkedJob::new(offset, reader.u8()?.cast_signed(), RetryDelay { not_before, delay_ms });
+            (job.deliveries, job.is_delivered) = (deliveries, reader.u8()? != 0);
+            StateUpdate::Parked(job.with_copy(StoredCopy { position: reader.u64()?, chunks: reader.u16()? }))
+        }
+        KIND_UNPARKED => StateUpdate::Unparked(offset),
+        KIND_SCANNED => StateUpdate::Scanned(offset),
+        KIND_CLAIMED => {
+            let hash = (offset, reader.u32()?);
+            StateUpdate::Claimed(JobId { hash, sent: Timestamp(reader.i64()?), until: Timestamp(reader.i64()?) })
+        }
+        KIND_REWIND => StateUpdate::Rewind(offset),
         _ => return None,
     })
 }
@@ -322,6 +283,7 @@ mod tests {
     use proptest::collection::vec;
     use proptest::prelude::*;
     use std::collections::BTreeSet;
+    use std::time::Duration;
 
     /// Reference model of `PersistedState` that stores each offset separately.
     #[derive(Default)]
@@ -344,6 +306,7 @@ mod tests {
                         let known = naive.tries.entry(*offset).or_insert(*tries);
                         *known = if rank(known) < rank(tries) { *tries } else { *known };
                     }
+                    other => unreachable!("{other:?} is not generated"),
                 }
             }
             naive
@@ -461,8 +424,29 @@ mod tests {
         .concat();
         let written: Vec<Vec<u8>> = encode_values(&notes).collect();
         assert_eq!(written, [expected]);
-        assert_eq!(decode_value(&[2, 0]), Err(RecordDecodeError::Version { found: 2, supported: 1 }));
-        assert_eq!(decode_value(&[1, 0, 9, 0, 0, 0, 0, 0, 0, 0, 0]), Err(MALFORMED));
+        assert_eq!(decode_value(&[3, 0]), Err(RecordDecodeError::Version { found: 3, supported: 2 }));
+        assert_eq!(decode_value(&[1, 0, 10, 0, 0, 0, 0, 0, 0, 0, 0]), Err(MALFORMED));
+    }
+
+    #[test]
+    fn parking_updates_match_documented_format() {
+        // F-51
+        let mut job = ParkedJob::new(1, -2, RetryDelay { not_before: Timestamp(3), delay_ms: 4 });
+        (job.deliveries, job.is_delivered) = (5, true);
+        let notes = [
+            StateUpdate::Parked(job.with_copy(StoredCopy { position: 6, chunks: 7 })),
+            StateUpdate::Unparked(8),
+            StateUpdate::Scanned(9),
+            StateUpdate::Claimed(JobId { hash: (10, 11), sent: Timestamp(12), until: Timestamp(13) }),
+            StateUpdate::Rewind(14),
+        ];
+        let number = |n: u64| n.to_le_bytes();
+        let parked = [&[5][..], &number(1), &[5, 0, 0, 0], &number(3), &number(4), &[0xfe, 1], &number(6), &[7, 0]];
+        let claimed = [&[8][..], &number(10), &[11, 0, 0, 0], &number(12), &number(13)];
+        let expected =
+            [&[2, 0][..], &parked.concat(), &[6], &number(8), &[7], &number(9), &claimed.concat(), &[9], &number(14)];
+        assert_eq!(Vec::from_iter(encode_values(&notes)), [expected.concat()]);
+        assert_eq!(decode_value(&expected.concat()), Ok(notes.to_vec()));
     }
 
     #[test]

@@ -11,26 +11,29 @@
 //! base   bits 0-31  max_in_flight         bits 32-63  max_deliveries, or 0         A base of 0 withdraws the row.
 //! ```
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::ops::ControlFlow;
+use std::sync::OnceLock;
 use std::time::Duration;
 
 use crate::broker::group::topic_metadata::TopicIdPartition;
 use crate::broker::state_store::changelog::{Change, Changelog, RecordDecodeError};
 use crate::broker::topic::registry::Registry;
-use crate::clients::queue::state_record::{
-    Key, PersistedState, StateUpdate, decode_key, decode_value, encode_key, encode_values,
-};
+use crate::clients::queue::job_ids::JobIds;
+use crate::clients::queue::job_store::JobStore;
+use crate::clients::queue::state_record::{Key, PersistedState, StateUpdate, encode_values};
+use crate::clients::queue::stored_state::{CopyCursor, RowId, StoredState};
 use crate::common::error::Result;
-use crate::common::types::{Offset, PartitionId, TopicId, TopicName};
+use crate::common::types::{JOB_STORE_TOPIC, Offset, PartitionId, Timestamp, TopicId, TopicName};
 use crate::platform::sync::plain::Mutex;
 
 /// Name of the internal topic (the changelog) that stores the work queues' acks and delivery counts. In a cluster each
 /// queue has its own topic, `__queue_state.<queue>`, because queues can be open on different nodes.
-const QUEUE_TOPIC: &str = "__queue_state";
-/// Number of queue partitions whose state is copied in one step of compaction, which rewrites the current state to the
-/// internal topic that stores it.
-const ROWS_AT_ONCE: usize = 16;
+pub(crate) const QUEUE_TOPIC: &str = "__queue_state";
+/// The number of updates that the changelog may hold beyond three per parked job or job ID. One record can have a
+/// thousand updates, so a count of records alone would not bound the time of a replay.
+const UPDATES_SLACK: usize = 512 << 10;
+/// The number of updates after which a rewrite releases the table's lock.
+const UPDATES_AT_ONCE: usize = 256;
 /// The partition in the key of a row that holds [`WorkerSettings`].
 const SETTINGS_PARTITION: PartitionId = PartitionId::MAX; // F-21
 
@@ -48,56 +51,38 @@ pub(crate) struct WorkerSettings {
 pub(crate) struct Table {
     changelog: Changelog,
     rows: Mutex<Rows>,
+    job_store_name: String,
+    /// Set once the store's topic exists, unless this table only follows the changelog.
+    job_store: OnceLock<JobStore>,
+    /// Held while the job store is written. Lock order: before any lock of a queue's partition.
+    pub(super) collector: Mutex<Collector>,
 }
 
 #[derive(Debug, Default)]
 struct Rows {
-    by_key: BTreeMap<Key, RowId>,
-    rows: Vec<Row>,
+    state: StoredState,
+    /// The number of updates that were appended since the last rewrite began.
+    updates: usize,
 }
 
-#[derive(Debug)]
-struct Row {
-    key: Vec<u8>,
-    saved: PersistedState,
+/// The progress of freeing the space of finished jobs in the job store.
+#[derive(Debug, Default)]
+pub(super) struct Collector {
+    /// The number of the store's offsets that were unused after the last collection.
+    pub(super) unused: u64,
+    /// During a collection: the position before which all copies are moved, and the next job to look at.
+    pub(super) running: Option<(Offset, (RowId, Offset))>,
+    /// The uptime before which a failed collection is not retried.
+    pub(super) retry_at: Duration,
 }
-
-/// Index of one queue partition's row (its acks and delivery counts) in the state store. It is valid while the store is
-/// open.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) struct RowId(usize);
 
 impl Rows {
-    fn id(&mut self, key: &Key) -> RowId {
-        if let Some(id) = self.by_key.get(key) {
-            return *id;
-        }
-        let id = RowId(self.rows.len());
-        self.rows.push(Row { key: encode_key(key), saved: PersistedState::default() });
-        self.by_key.insert(key.clone(), id);
-        id
-    }
-
     /// Returns the rows that hold settings of the workers of `queue`, each with its key and base.
     fn settings(&self, queue: &str) -> Vec<(Key, RowId, Offset)> {
         let prefix = format!("{queue}/");
-        let first = Key { queue: prefix.clone(), topic: TopicId(0), partition: 0 };
-        let rows = self.by_key.range(first..).take_while(|(key, _)| key.queue.starts_with(&prefix));
-        let rows = rows.map(|(key, row)| (key.clone(), *row, self.rows[row.0].saved.base()));
+        let rows = self.state.rows_from(&prefix).take_while(|(_, row)| row.key.queue.starts_with(&prefix));
+        let rows = rows.map(|(id, row)| (row.key.clone(), id, row.saved.base()));
         rows.filter(|(key, _, base)| key.partition == SETTINGS_PARTITION && *base > 0).collect()
-    }
-
-    /// Keeps only the queue state of partitions in `topics`, and so discards the state for deleted topics. This is safe
-    /// because topic IDs are never reused. The discarded state stays on disk until the next compaction.
-    fn of_topics(self, topics: &BTreeSet<TopicId>) -> Self {
-        let Self { by_key, rows } = self;
-        let mut rows: Vec<Option<Row>> = rows.into_iter().map(Some).collect();
-        let mut kept = Self::default();
-        for (key, RowId(row)) in by_key.into_iter().filter(|(key, _)| topics.contains(&key.topic)) {
-            kept.by_key.insert(key, RowId(kept.rows.len()));
-            kept.rows.extend(rows[row].take());
-        }
-        kept
     }
 }
 
@@ -107,7 +92,13 @@ impl Table {
     /// # Errors
     /// As [`Changelog::open`].
     pub(crate) fn open(registry: &Registry, queue: &str) -> Result<Self> {
-        Self::replay(registry, |each| Changelog::open(registry, &topic_of(registry, queue), each))
+        let table = Self::replay(registry, queue, |name, each| Changelog::open(registry, name, each))?;
+        if Changelog::exists(registry, &table.job_store_name) {
+            table.collector.lock().unused = table.open_job_store(registry)?.log().start();
+            // After a process crash, references to copies may not be on disk yet (JOBS-2).
+            table.changelog.sync_to(table.changelog.end())?;
+        }
+        Ok(table)
     }
 
     /// Loads a read-only copy of this node's replica of the state of `queue`. It does not fence the node that writes it.
@@ -115,50 +106,94 @@ impl Table {
     /// # Errors
     /// As [`Changelog::follow`].
     pub(crate) fn follow(registry: &Registry, queue: &str) -> Result<Self> {
-        Self::replay(registry, |each| Changelog::follow(registry, &topic_of(registry, queue), Duration::ZERO, each))
+        Self::replay(registry, queue, |name, each| Changelog::follow(registry, name, Duration::ZERO, each))
     }
 
     fn replay(
         registry: &Registry,
-        open: impl FnOnce(&mut dyn FnMut(&[u8], Option<&[u8]>) -> Result<(), RecordDecodeError>) -> Result<Changelog>,
+        queue: &str,
+        open: impl FnOnce(&str, &mut dyn FnMut(&[u8], Option<&[u8]>) -> Result<(), RecordDecodeError>) -> Result<Changelog>,
     ) -> Result<Self> {
         let mut rows = Rows::default();
-        let changelog = open(&mut |key, value| {
-            let RowId(row) = rows.id(&decode_key(key)?);
-            // Tombstones are never written to this changelog. Ignore any that appear.
-            let notes = value.map_or(Ok(Vec::new()), decode_value)?;
-            notes.iter().for_each(|note| rows.rows[row].saved.add(note));
-            Ok(())
+        let changelog = open(&topic_of(registry, QUEUE_TOPIC, queue), &mut |key, value| {
+            rows.state.apply(key, value).map(|updates| rows.updates += updates)
         })?;
-        Ok(Self { changelog, rows: Mutex::new(rows.of_topics(&registry.ids())) })
+        rows.state.retain_topics(&registry.ids());
+        let (job_store_name, (job_store, collector)) = (topic_of(registry, JOB_STORE_TOPIC, queue), Default::default());
+        Ok(Self { changelog, rows: Mutex::new(rows), job_store_name, job_store, collector })
+    }
+
+    /// Returns the job store, if any job has ever been copied to it.
+    pub(crate) fn job_store(&self) -> Option<&JobStore> {
+        self.job_store.get()
+    }
+
+    /// Returns the job store, and creates it if needed.
+    ///
+    /// # Errors
+    /// As [`JobStore::open`].
+    pub(super) fn open_job_store(&self, registry: &Registry) -> Result<&JobStore> {
+        self.job_store().map(Ok).unwrap_or_else(|| {
+            let store = JobStore::open(registry, &self.job_store_name)?;
+            Ok(self.job_store.get_or_init(|| store))
+        })
     }
 
     /// Returns whether the internal topic that stores the state of `queue` exists. [`open`](Self::open) creates it
     /// otherwise.
     pub(crate) fn exists(registry: &Registry, queue: &str) -> bool {
-        Changelog::exists(registry, &topic_of(registry, queue))
+        Changelog::exists(registry, &topic_of(registry, QUEUE_TOPIC, queue))
     }
 
-    /// Discards the acks and delivery counts that `queue` has for the partitions in `places`. Returns the offset up to
-    /// which the caller must fsync the [changelog](Self::changelog) to make that durable.
+    /// Discards the state that `queue` has for the partitions in `places`. Returns the offset up to which the caller
+    /// must fsync the [changelog](Self::changelog) to make that durable.
     ///
     /// # Errors
     /// As [`append`](Self::append). Some partitions may have been reset.
     pub(crate) fn reset_partitions(&self, queue: &str, places: &[TopicIdPartition]) -> Result<Offset> {
+        self.rewind_partitions(queue, places.iter().map(|place| (*place, 0)))
+    }
+
+    /// Discards state like [`reset_partitions`](Self::reset_partitions), but keeps the parked jobs before each
+    /// partition's offset that have a copy. The topic may no longer have their records.
+    pub(crate) fn rewind_partitions(
+        &self,
+        queue: &str,
+        places: impl IntoIterator<Item = (TopicIdPartition, Offset)>,
+    ) -> Result<Offset> {
         let mut end = 0;
-        for &(topic, partition) in places {
-            let known = self.rows.lock().by_key.get(&Key { queue: queue.into(), topic, partition }).copied();
-            if let Some(row) = known {
-                end = self.append(row, &[StateUpdate::Begin(0)])?;
+        for ((topic, partition), kept_before) in places {
+            let key = Key { queue: queue.into(), topic, partition };
+            if self.read(|state| state.row(&key).is_some()) {
+                end = self.restart(self.row(&key), 0, kept_before)?;
             }
         }
         Ok(end)
     }
 
+    /// Discards a row's state, except for the copied jobs before `kept_before`, and restarts delivery at `offset`.
+    ///
+    /// # Errors
+    /// As [`append`](Self::append).
+    pub(crate) fn restart(&self, row: RowId, offset: Offset, kept_before: Offset) -> Result<Offset> {
+        let restart = |state: &StoredState| match state.at(row).parked.count_in(&(0..kept_before)) {
+            0 => vec![StateUpdate::Begin(offset)],
+            _ => vec![StateUpdate::Rewind(kept_before), StateUpdate::Base(offset)],
+        };
+        self.update(row, restart).map(|(end, _)| end)
+    }
+
     /// Returns the partitions for which `queue` has a row.
     pub(crate) fn partitions_of(&self, queue: &str) -> Vec<TopicIdPartition> {
-        let rows = self.rows.lock();
-        rows.by_key.keys().filter(|key| key.queue == queue).map(|key| (key.topic, key.partition)).collect()
+        self.read(|state| {
+            let keys = state.rows_from(queue).map(|(_, row)| &row.key);
+            keys.take_while(|key| key.queue == queue).map(|key| (key.topic, key.partition)).collect()
+        })
+    }
+
+    /// Calls `read` with the state of all rows, which stays locked meanwhile.
+    pub(crate) fn read<R>(&self, read: impl FnOnce(&StoredState) -> R) -> R {
+        read(&self.rows.lock().state)
     }
 
     /// Returns the settings with which workers of `queue` last opened `topic`.
@@ -204,12 +239,12 @@ impl Table {
 
     /// Returns the ID of the row that holds the state of the queue partition `key`. Creates an empty row if needed.
     pub(crate) fn row(&self, key: &Key) -> RowId {
-        self.rows.lock().id(key)
+        self.rows.lock().state.row_id(key)
     }
 
     /// Returns a copy of the acks and delivery counts of the queue partition that `row` identifies.
     pub(crate) fn saved(&self, row: RowId) -> PersistedState {
-        self.rows.lock().rows[row.0].saved.clone()
+        self.read(|state| state.at(row).saved.clone())
     }
 
     /// Appends the updates in `notes` to the [changelog](Self::changelog) without an fsync, and applies them to the
@@ -218,18 +253,44 @@ impl Table {
     /// # Errors
     /// Any error from the append. The state in memory is unchanged then.
     pub(crate) fn append(&self, row: RowId, notes: &[StateUpdate]) -> Result<Offset> {
+        self.append_locked(&mut self.rows.lock(), row, notes)
+    }
+
+    /// Appends the updates that `decide` derives from the current state, which cannot change in between. Returns the
+    /// offset up to which to fsync the changelog, and the updates.
+    ///
+    /// # Errors
+    /// As [`append`](Self::append).
+    pub(crate) fn update(
+        &self,
+        row: RowId,
+        decide: impl FnOnce(&StoredState) -> Vec<StateUpdate>,
+    ) -> Result<(Offset, Vec<StateUpdate>)> {
         let mut rows = self.rows.lock();
-        let Row { key, saved } = &mut rows.rows[row.0];
-        let changes = encode_values(notes).map(|value| Change { key: key.clone(), value: Some(value) });
-        let end = self.changelog.append(changes)?;
-        notes.iter().for_each(|note| saved.add(note));
+        let updates = decide(&rows.state);
+        Ok((self.append_locked(&mut rows, row, &updates)?, updates))
+    }
+
+    fn append_locked(&self, rows: &mut Rows, row: RowId, updates: &[StateUpdate]) -> Result<Offset> {
+        let end = self.changelog.append(changes(&rows.state, row, updates))?;
+        updates.iter().for_each(|update| rows.state.update(row, update));
+        rows.updates += updates.len();
         Ok(end)
+    }
+
+    /// Forgets the expired job IDs of the row's topic, if enough have accumulated. `read_to` returns the time before
+    /// which the queue has read all records of that topic.
+    pub(crate) fn sweep_ids(&self, row: RowId, read_to: impl FnOnce() -> Timestamp) {
+        if self.read(|state| JobIds::needs_sweep(state.ids(row))) {
+            let read_to = read_to();
+            self.rows.lock().state.change_ids(row, |ids| ids.sweep(read_to));
+        }
     }
 
     /// Drops a queue partition's acks and delivery counts before `offset` from memory. The committed offset of the
     /// queue's consumer group already records those jobs as finished.
     pub(crate) fn advance_to(&self, row: RowId, offset: Offset) {
-        self.rows.lock().rows[row.0].saved.add(&StateUpdate::Base(offset));
+        self.rows.lock().state.update(row, &StateUpdate::Base(offset));
     }
 
     /// Compacts the internal topic that stores the queue state, if most of its records are obsolete. Compaction waits
@@ -242,24 +303,31 @@ impl Table {
     }
 
     pub(crate) fn needs_compaction(&self) -> bool {
-        let live = self.rows.lock().rows.len();
-        self.changelog.needs_rewrite(live)
+        let ((rows, entries), updates) = {
+            let rows = self.rows.lock();
+            (rows.state.size(), rows.updates)
+        };
+        // An entry takes a fraction of the space and replay time of a record.
+        updates > 3 * (rows + entries) + UPDATES_SLACK || self.changelog.needs_rewrite(rows + entries / 16)
     }
 
     fn rewrite(&self) -> Result<()> {
-        let mut next = 0;
+        self.rows.lock().updates = 0;
+        let mut cursor = CopyCursor::Row(0);
         self.changelog.rewrite(|| {
-            let rows = self.rows.lock();
-            let some = rows.rows.iter().skip(next).take(ROWS_AT_ONCE);
-            let changes: Vec<Change> = some
-                .flat_map(|Row { key, saved }| {
-                    let values: Vec<_> = encode_values(&saved.to_updates()).collect();
-                    values.into_iter().map(|value| Change { key: key.clone(), value: Some(value) })
-                })
-                .collect();
-            self.changelog.append(changes)?;
-            next += ROWS_AT_ONCE;
-            Ok(if next < rows.rows.len() { ControlFlow::Continue(()) } else { ControlFlow::Break(()) })
+            let (rows, mut copied, mut count) = (self.rows.lock(), Vec::new(), 0);
+            let mut next = Some(cursor);
+            while let Some(at) = next.filter(|_| count < UPDATES_AT_ONCE) {
+                let updates;
+                (updates, next) = rows.state.copy(at);
+                count += updates.values().map(Vec::len).sum::<usize>();
+                copied.extend(updates.iter().flat_map(|(row, updates)| changes(&rows.state, *row, updates)));
+            }
+            self.changelog.append(copied)?;
+            Ok(next.map_or(ControlFlow::Break(()), |next| {
+                cursor = next;
+                ControlFlow::Continue(())
+            }))
         })
     }
 
@@ -269,24 +337,31 @@ impl Table {
     }
 }
 
-fn topic_of(registry: &Registry, queue: &str) -> String {
+/// Encodes updates of a row as records of the changelog.
+pub(super) fn changes(state: &StoredState, row: RowId, updates: &[StateUpdate]) -> impl Iterator<Item = Change> {
+    let key = &state.at(row).encoded_key;
+    encode_values(updates).map(|value| Change { key: key.clone(), value: Some(value) })
+}
+
+/// Returns the name of the internal topic `base` for `queue`.
+pub(crate) fn topic_of(registry: &Registry, base: &str, queue: &str) -> String {
     match registry.context().replication.get() {
-        None => QUEUE_TOPIC.into(),
-        Some(_) => replicated_topic_of(queue),
+        None => base.into(),
+        Some(_) => replicated_topic_of(base, queue),
     }
 }
 
-/// Returns the name of the topic that stores the state of `queue` in a cluster. A share group can have any name, so a
+/// Returns the name of the internal topic `base` for `queue` in a cluster. A share group can have any name, so a
 /// name that does not fit into a topic name is replaced by its 128-bit FNV-1a hash (F-42).
-fn replicated_topic_of(queue: &str) -> String {
+pub(crate) fn replicated_topic_of(base: &str, queue: &str) -> String {
     const BASIS: u128 = 0x6c62_272e_07bb_0142_62b8_2175_6295_c58d;
     const PRIME: u128 = (1 << 88) + 0x13b;
-    let plain = format!("{QUEUE_TOPIC}.{queue}");
+    let plain = format!("{base}.{queue}");
     if TopicName::new(&plain).is_ok() {
         return plain;
     }
     let hash = queue.bytes().fold(BASIS, |hash, byte| (hash ^ u128::from(byte)).wrapping_mul(PRIME));
-    format!("{QUEUE_TOPIC}.{hash:032x}")
+    format!("{base}.{hash:032x}")
 }
 
 #[cfg(test)]
@@ -298,8 +373,8 @@ mod tests {
     #[test]
     fn name_that_is_no_topic_name_is_hashed() {
         // F-42
-        assert_eq!(replicated_topic_of("mailers"), "__queue_state.mailers");
-        assert_eq!(replicated_topic_of("my group"), "__queue_state.0886d54feb659b11008972c765cec4b0");
+        assert_eq!(replicated_topic_of(QUEUE_TOPIC, "mailers"), "__queue_state.mailers");
+        assert_eq!(replicated_topic_of(QUEUE_TOPIC, "my group"), "__queue_state.0886d54feb659b11008972c765cec4b0");
     }
 
     #[test]
@@ -320,7 +395,7 @@ mod tests {
         broker.delete_topic("a").expect("deleted");
         drop(broker);
         let table = Table::open(open().registry(), "q").expect("the changelog exists");
-        assert_eq!(table.rows.lock().rows.len(), 2, "the partition of b, and the settings for b");
+        assert_eq!(table.read(StoredState::size).0, 2, "the partition of b, and the settings for b");
     }
 
     #[test]

@@ -5,8 +5,9 @@ use std::time::Duration;
 use proptest::collection::vec;
 use proptest::prelude::*;
 
+use crate::clients::queue::parked::RetryDelay;
 use crate::clients::queue::state_machine::{Reason, RetryOutcome, State};
-use crate::clients::queue::state_record::{Attempts, PersistedState, RetryDelay, StateUpdate};
+use crate::clients::queue::state_record::{Attempts, PersistedState, StateUpdate};
 use crate::common::types::{Offset, Timestamp};
 
 const DELIVERIES_MAX: u32 = 3;
@@ -208,7 +209,7 @@ impl Harness {
 
     fn take(&mut self, max: usize) {
         self.tick();
-        let taken: Vec<(Offset, u32)> = self.state.ready(max).collect();
+        let taken: Vec<(Offset, u32)> = self.state.ready().take(max).map(|(rank, next)| (rank.offset, next)).collect();
         let oldest = self.jobs.iter().filter(|job| job.wait == Wait::Taker).take(max);
         let expected: Vec<(Offset, u32)> = oldest.map(|job| (job.offset, job.deliveries + 1)).collect();
         assert_eq!(taken, expected, "the oldest jobs that are ready");

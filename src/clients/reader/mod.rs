@@ -180,9 +180,15 @@ impl PartitionReader<LogMarkers> {
 
     /// Returns the corrupt ranges that reads have skipped since the last call, and adds them to the metrics of `partition`.
     pub(crate) fn take_skipped(&mut self, partition: &Partition) -> Vec<Corruption> {
+        let skipped = self.take_corrupt();
+        skipped.iter().for_each(|damage| partition.count_skipped(damage.to - damage.from));
+        skipped
+    }
+
+    /// Returns the corrupt ranges that reads have skipped since the last call, without counting them.
+    pub(crate) fn take_corrupt(&mut self) -> Vec<Corruption> {
         let mut skipped = self.cursor.take_skipped();
         self.filter.iter_mut().for_each(|filter| skipped.append(&mut filter.skipped));
-        skipped.iter().for_each(|damage| partition.count_skipped(damage.to - damage.from));
         skipped
     }
 }

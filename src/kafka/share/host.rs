@@ -11,11 +11,14 @@ use std::time::Duration;
 
 use crate::broker::Broker;
 use crate::broker::group::topic_metadata::TopicIdPartition;
-use crate::clients::queue::acquire::{Acknowledged, Acknowledgement, Budget, Verdict};
+use crate::clients::queue::acquire::{Acknowledged, Acknowledgement, Verdict};
 use crate::clients::queue::builder::QueueRegistry;
+use crate::clients::queue::job_record::JobRecord;
+use crate::clients::queue::job_store::encode_copy;
 use crate::clients::queue::open_queue::OpenQueue;
-use crate::clients::queue::partition::{QueuePartition, Rules, Taken};
+use crate::clients::queue::partition::{Blocking, QueuePartition, Rules, Taken};
 use crate::clients::queue::state_machine::Holder;
+use crate::clients::queue::take::{Budget, by_priority};
 use crate::common::config::group::{GroupConfig, ShareOffsetReset};
 use crate::common::config::{Start, Visibility};
 use crate::common::error::{Error, Result};
@@ -217,7 +220,10 @@ impl QueueHost {
                 continue;
             }
             // The next sweep retries after a failure.
-            queue.partitions().iter().for_each(|line| drop(queue.remove_failed(line)));
+            let lines = queue.partitions();
+            lines.iter().for_each(|line| drop(queue.remove_failed(line)));
+            queue.maintain(&lines);
+            queue.sweep_ids(&lines);
             self.close_if_unused(&queue);
         }
     }
@@ -253,7 +259,7 @@ impl QueueHost {
         let tick = next_tick();
         let timeout = timeout.min(tick.saturating_sub(queue.context.clock.uptime()));
         let appended = lines.iter().map(|line| line.partition().visibility_notify(Visibility::APPENDED));
-        let mut waiting: Vec<_> = appended.chain([&queue.changed]).map(Waiting::new).collect();
+        let mut waiting: Vec<_> = appended.chain([&*queue.changed]).map(Waiting::new).collect();
         let news = poll_fn(|cx| {
             arm_all(&mut waiting, cx.waker());
             let is_closing = !self.hosted.lock().contains_key(queue.membership.group());
@@ -264,7 +270,7 @@ impl QueueHost {
     }
 }
 
-/// Acquires jobs from `partitions` in their order until `budget` is spent. Blocks.
+/// Acquires jobs from `partitions`, by priority and then in their order, until `budget` is spent. Blocks.
 fn acquire(
     broker: &Broker,
     queue: &OpenQueue,
@@ -297,25 +303,37 @@ fn acquire(
         // One fsync can serve all partitions. `acquire` reports a partition that has failed.
         sync_all(&unsynced);
     }
-    for (place, line) in &lines {
-        if budget.records == 0 || budget.bytes == 0 {
-            break;
-        }
+    let (places, lines): (Vec<_>, Vec<_>) = lines.into_iter().unzip();
+    for line in &lines {
         line.set_rules(&rules);
+        line.scan(Blocking::Allowed);
+    }
+    queue.maintain(&lines);
+    let mut acquired: Vec<Result<Vec<Taken>>> = lines.iter().map(|_| Ok(Vec::new())).collect();
+    by_priority(&Vec::from_iter(&lines), |at, floor| {
+        if budget.is_spent() {
+            return false;
+        }
+        let line = &lines[at];
         // Failed jobs count against the partition's limit. They are retried after an error, and delay no others.
         let _ = queue.remove_failed(line);
-        match line.acquire(holder, &mut budget, config.share_record_lock_duration) {
-            Ok(taken) if taken.is_empty() => drop(queue.remove_failed(line)),
-            Ok(taken) => {
-                queue.counters.delivered.add(taken.len() as u64);
-                results.push((*place, Ok(lend(&taken, if budget.is_exact { u64::MAX } else { batch_size }))));
-            }
+        match (line.acquire(holder, &mut budget, floor, config.share_record_lock_duration), &mut acquired[at]) {
+            (Ok(taken), _) if taken.is_empty() => drop(queue.remove_failed(line)),
+            (Ok(taken), Ok(earlier)) => earlier.extend(taken),
+            (Ok(taken), failed) => *failed = Ok(taken),
             // The start offset was set beyond the end of the log, which has yet to reach it.
-            Err(Error::OffsetOutOfRange { .. }) => {}
-            Err(error) => results.push((*place, Err(Refusal::in_partition(&error)))),
+            (Err(Error::OffsetOutOfRange { .. }), _) => {}
+            (Err(_), Ok(earlier)) if !earlier.is_empty() => {}
+            (Err(error), result) => *result = Err(error),
         }
+        true
+    });
+    for (place, taken) in places.into_iter().zip(acquired).filter(|(_, taken)| !taken.as_ref().is_ok_and(Vec::is_empty))
+    {
+        queue.counters.delivered.add(taken.as_ref().map_or(0, Vec::len) as u64);
+        let lent = taken.and_then(|taken| lend(taken, if budget.is_exact { u64::MAX } else { batch_size }));
+        results.push((place, lent.map_err(|error| Refusal::in_partition(&error))));
     }
-    queue.table.compact_if_needed();
     results
 }
 
@@ -336,10 +354,22 @@ fn open_topic(broker: &Broker, queue: &OpenQueue, id: TopicId, rules: &Rules, co
     queue.open_topics(&[topic], rules, start).map(drop)
 }
 
-/// Collects the stored batches of `jobs` without copying them, and the ranges of their offsets.
-fn lend(jobs: &[Taken], batch_size: u64) -> Acquired {
+/// Collects the stored batches of `jobs` without copying them, and the ranges of their offsets. Clients expect both in
+/// the order of their offsets, and no offset in two batches.
+///
+/// # Errors
+/// [`Error::InvalidRecord`] if a record is too large for a batch of its own.
+fn lend(mut jobs: Vec<Taken>, batch_size: u64) -> Result<Acquired> {
+    jobs.sort_unstable_by_key(|job| job.record.offset());
+    // The copy of a parked job is a batch of its own, and its original batch may hold other jobs.
+    if jobs.array_windows().any(|[one, next]| one.record.overlaps(&next.record)) {
+        for job in &mut jobs {
+            job.record =
+                JobRecord::of_single_batch(encode_copy(&job.record.view())?).expect("the batch was just encoded");
+        }
+    }
     let (mut acquired, mut batch) = (Acquired::default(), None);
-    for Taken { record, delivery } in jobs {
+    for Taken { record, delivery, .. } in &jobs {
         let is_new_batch = batch.replace(record.batch_offset()) != Some(record.batch_offset());
         if is_new_batch {
             let (buffer, range) = record.stored_batch();
@@ -355,7 +385,7 @@ fn lend(jobs: &[Taken], batch_size: u64) -> Acquired {
             None => acquired.ranges.push(AcquiredRange { first: offset, last: offset, delivery: *delivery }),
         }
     }
-    acquired
+    Ok(acquired)
 }
 
 /// Applies a member's acknowledgements, waits until they are durable, and returns the partitions where that failed.

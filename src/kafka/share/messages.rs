@@ -6,7 +6,8 @@ use std::time::Duration;
 use serde::{Deserialize, Serialize};
 
 use crate::broker::group::topic_metadata::TopicIdPartition;
-use crate::clients::queue::acquire::{Acknowledgement, Budget};
+use crate::clients::queue::acquire::Acknowledgement;
+use crate::clients::queue::take::Budget;
 use crate::common::error::Error;
 use crate::common::types::Offset;
 use crate::kafka::protocol::error_code;

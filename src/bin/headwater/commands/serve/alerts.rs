@@ -80,6 +80,7 @@ impl From<Alert> for AlertJson {
                 Self { group: Some(group), ..Self::of_partition("records_skipped", &partition) }
             }
             Alert::OffsetsExpired { group, .. } => Self { group: Some(group), ..Self::new("offsets_expired") },
+            Alert::QueueProblem { queue, .. } => Self { group: Some(queue), ..Self::new("queue_problem") },
             Alert::WalCorrupt { .. } => Self::new("wal_corrupt"),
             Alert::DiskBudgetShort { .. } => Self::new("disk_budget_short"),
             Alert::PipelineFailed { pipeline, .. } => Self::of_pipeline("pipeline_failed", pipeline),

@@ -1,0 +1,168 @@
+//! The options of a job: its due time, priority and ID. They travel as record headers (F-53), so every way to send a
+//! record can carry them, and so can a Kafka producer.
+
+use std::time::Duration;
+
+use crate::clients::typed::producer::TypedRecord;
+use crate::common::record::{Record, RecordView};
+use crate::common::types::Timestamp;
+
+/// The common prefix of the headers.
+pub(crate) const PREFIX: &str = "headwater.job.";
+const AT: &str = "headwater.job.at"; // F-53
+const DELAY: &str = "headwater.job.delay"; // F-53
+pub(crate) const PRIORITY: &str = "headwater.job.priority"; // F-53
+const ID: &str = "headwater.job.id"; // F-53
+const UNIQUE_FOR: &str = "headwater.job.unique_for"; // F-53
+
+/// How long an ID drops duplicates after its job is due, unless the job says otherwise.
+const UNIQUE_FOR_DEFAULT_MS: i64 = 3_600_000;
+
+/// The due time, priority and ID of a job. Attach them with [`Record::job`] or [`TypedRecord::job`], and send the record
+/// as usual.
+///
+/// Every [`Queue`](crate::Queue) and share group that reads the topic obeys them. Other consumers see an ordinary record
+/// with these headers, which a Kafka producer can also set. Each value is text, and numbers are decimal:
+///
+/// | Header | Value |
+/// |---|---|
+/// | `headwater.job.at` | The [due time](Self::at), in milliseconds since the Unix epoch |
+/// | `headwater.job.delay` | The [delay](Self::delay), in milliseconds |
+/// | `headwater.job.priority` | The [priority](Self::priority), from -128 to 127 |
+/// | `headwater.job.id` | The [ID](Self::id): any bytes, but not none |
+/// | `headwater.job.unique_for` | The ID's [window](Self::unique_for), in milliseconds |
+///
+/// If a header is repeated, the last one applies. A job with an invalid value becomes a dead letter without running. A
+/// queue without a dead-letter topic delivers it as if it had no options, and raises
+/// [`Alert::QueueProblem`](crate::Alert::QueueProblem).
+///
+/// ```
+/// use headwater::{Broker, JobOptions, Record};
+/// use std::time::Duration;
+/// # fn main() -> headwater::Result<()> {
+/// # let broker = Broker::in_memory()?;
+/// let mut mails = broker.topic("mails").create()?.producer()?;
+/// mails.produce(Record::new("reminder").job(&JobOptions::new().delay(Duration::from_secs(86_400))))?;
+/// mails.produce(Record::new("welcome").job(&JobOptions::new().id("welcome-7")))?;
+/// mails.produce(Record::new("welcome").job(&JobOptions::new().id("welcome-7")))?; // a duplicate
+/// mails.produce(Record::new("password").job(&JobOptions::new().priority(10)))?;
+///
+/// let mailers = broker.queue("mailers").topic("mails").build()?;
+/// let jobs = mailers.take_batch(10, Duration::ZERO)?;
+/// assert_eq!(Vec::from_iter(jobs.iter().map(|job| job.record().value())), [&b"password"[..], b"welcome"]);
+/// assert_eq!((mailers.metrics().delayed, mailers.metrics().duplicates), (1, 1));
+/// # Ok(())
+/// # }
+/// ```
+#[derive(Clone, PartialEq, Eq, Debug, Default)]
+#[must_use = "options do nothing until they are attached to a record"]
+pub struct JobOptions {
+    headers: Vec<(&'static str, Vec<u8>)>,
+}
+
+impl JobOptions {
+    /// Creates the options of an ordinary job: due at once, with priority 0 and no ID.
+    pub fn new() -> Self {
+        Self::default()
+    }
+
+    /// Delivers the job no earlier than `time`, by the broker's wall clock. A time in the past means at once. With a
+    /// [`delay`](Self::delay) too, the later of the two applies.
+    #[doc(alias = "schedule", alias = "run_at")]
+    pub fn at(self, time: impl Into<Timestamp>) -> Self {
+        self.set(AT, time.into().0.to_string())
+    }
+
+    /// Delivers the job no earlier than `delay` after its record's timestamp.
+    pub fn delay(self, delay: Duration) -> Self {
+        self.set(DELAY, delay.as_nanos().div_ceil(1_000_000).to_string())
+    }
+
+    /// Delivers the job before all due jobs with a lower priority, however long the backlog and in whichever partition
+    /// they are. The default is 0. Priorities are strict: a job waits for as long as higher ones are due.
+    pub fn priority(self, priority: i8) -> Self {
+        self.set(PRIORITY, priority.to_string())
+    }
+
+    /// Drops every other job with this ID that is sent to the same topic, in any partition, from this job's timestamp
+    /// until [`unique_for`](Self::unique_for) after it is due. That holds whether this job is waiting, finished or dead.
+    ///
+    /// The ID is part of the record, so no crash can store one without the other, and a failed send can be repeated
+    /// safely. The send of a duplicate succeeds; the queue skips the record and
+    /// [counts](crate::QueueMetrics::duplicates) it. An empty ID is invalid.
+    #[doc(alias = "unique", alias = "deduplicate")]
+    pub fn id(self, id: impl AsRef<[u8]>) -> Self {
+        self.set(ID, id.as_ref())
+    }
+
+    /// Sets how long after the job's due time its [`id`](Self::id) still drops duplicates. Default: 1 hour. Each ID
+    /// takes about 40 bytes of memory for that long.
+    pub fn unique_for(self, window: Duration) -> Self {
+        self.set(UNIQUE_FOR, window.as_millis().to_string())
+    }
+
+    fn set(mut self, name: &'static str, value: impl Into<Vec<u8>>) -> Self {
+        self.headers.retain(|(other, _)| *other != name);
+        self.headers.push((name, value.into()));
+        self
+    }
+}
+
+impl<'a> Record<'a> {
+    /// Adds the headers that give the record a due time, priority or ID as a job; see [`JobOptions`].
+    pub fn job(self, options: &'a JobOptions) -> Self {
+        options.headers.iter().fold(self, |record, (name, value)| record.header(name, value))
+    }
+}
+
+impl<'a, T> TypedRecord<'a, T> {
+    /// Adds the headers that give the record a due time, priority or ID as a job; see [`JobOptions`].
+    pub fn job(self, options: &'a JobOptions) -> Self {
+        options.headers.iter().fold(self, |record, (name, value)| record.header(name, value))
+    }
+}
+
+/// The job options that a record's headers give.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+pub(crate) struct JobHeaders<'a> {
+    pub(crate) due: Option<Timestamp>,
+    pub(crate) priority: i8,
+    /// The job's ID, and the time until which it drops duplicates.
+    pub(crate) id: Option<(&'a [u8], Timestamp)>,
+}
+
+impl<'a> JobHeaders<'a> {
+    /// Reads the options of `record`. Unknown headers are ignored.
+    ///
+    /// # Errors
+    /// A message that names the header with an invalid value.
+    pub(crate) fn parse(record: &RecordView<'a>) -> Result<Self, String> {
+        let (mut at, mut delay, mut priority, mut id, mut unique_for) = (None, None, 0, None, UNIQUE_FOR_DEFAULT_MS);
+        for header in record.headers() {
+            let value = header.value.unwrap_or_default();
+            let invalid = |expected: &str| {
+                let shown = value[..value.len().min(64)].escape_ascii();
+                format!("the header {} is \"{shown}\", but must be {expected}", header.name)
+            };
+            let number = || std::str::from_utf8(value).ok()?.trim().parse::<i128>().ok();
+            let clamped = |number: i128| number.clamp(i64::MIN.into(), i64::MAX.into()) as i64;
+            let millis = || number().map(clamped).ok_or_else(|| invalid("a whole number of milliseconds"));
+            match header.name {
+                AT => at = Some(millis()?),
+                DELAY => delay = Some(millis()?),
+                UNIQUE_FOR => unique_for = millis()?,
+                PRIORITY => {
+                    let valid = number().and_then(|number| i8::try_from(number).ok());
+                    priority = valid.ok_or_else(|| invalid("a whole number from -128 to 127"))?;
+                }
+                ID if value.is_empty() => return Err(invalid("at least one byte")),
+                ID => id = Some(value),
+                _ => {}
+            }
+        }
+        let sent = record.timestamp().0;
+        let due = at.max(delay.map(|delay| sent.saturating_add(delay)));
+        let until = Timestamp(due.unwrap_or(sent).max(sent).saturating_add(unique_for.max(0)));
+        Ok(Self { due: due.map(Timestamp), priority, id: id.map(|id| (id, until)) })
+    }
+}

@@ -1,0 +1,356 @@
+//! The typed worker: runs a handler for each job of a queue, on threads or as futures.
+
+pub(crate) mod job;
+
+use std::any::Any;
+use std::fmt;
+use std::future::poll_fn;
+use std::marker::PhantomData;
+use std::panic::{AssertUnwindSafe, catch_unwind};
+use std::pin::{Pin, pin};
+use std::sync::Arc;
+use std::task::Poll;
+use std::thread;
+use std::time::Duration;
+
+use futures_util::stream::FuturesUnordered;
+use futures_util::{FutureExt, StreamExt};
+
+use crate::clients::consumer::keyed::stop::StopHandle;
+use crate::clients::queue::Queue;
+use crate::clients::queue::delivery::Delivery;
+use crate::clients::queue::open_queue::WorkerStatus;
+use crate::clients::queue::state_machine::Reason;
+use crate::clients::queue::worker::job::{Failure, Job, JobError};
+use crate::common::codec::Codec;
+use crate::common::error::{Error, Result};
+use crate::platform::sync::plain::Mutex;
+use crate::platform::sync::{AtomicBool, Ordering};
+use crate::platform::time::Deadline;
+use crate::ring::Waiting;
+
+/// The most jobs that one worker runs at a time, as threads and as futures.
+const THREADS_MAX: usize = 4096;
+const FUTURES_MAX: usize = 1_000_000;
+/// The time for which a worker locks a job. The lock ends with the delivery, which cannot outlive the process.
+const WHILE_HELD: Duration = Duration::MAX;
+/// The pause after a take has failed for a reason that may pass, such as a full disk.
+const PAUSE: Duration = Duration::from_secs(1);
+
+/// A pool that runs a handler for each job of a queue. Create it with [`Queue::worker`].
+///
+/// The worker decodes a job, keeps it locked for as long as the handler runs, and then settles it:
+///
+/// | The handler | The job |
+/// |---|---|
+/// | Returns `Ok` | Is acked |
+/// | Returns an error, or panics | Is retried after the queue's [backoff](crate::QueueBuilder::backoff). After its [last delivery](crate::QueueBuilder::max_deliveries) it becomes a dead letter with the error's text |
+/// | Returns [`JobError::reject`] | Becomes a dead letter at once |
+/// | Returns [`JobError::defer`] | Runs again later, and this delivery does not count |
+/// | Is not called, because the codec refuses the value | Becomes a dead letter with the codec's error |
+///
+/// Delivery is at least once: a job runs again if the process crashes before its ack is on disk. A handler that never
+/// returns keeps its job, so give its I/O a timeout. Several workers and share consumers can serve one queue.
+///
+/// ```
+/// use headwater::{Broker, Job, Record, StopHandle, codec::Utf8};
+/// # fn main() -> anyhow::Result<()> {
+/// # let broker = Broker::in_memory()?;
+/// broker.topic("numbers").create()?.producer()?.produce(Record::new("42"))?;
+/// let queue = broker.queue("adders").topic("numbers").dead_letter("numbers.dead").build()?;
+/// let stop = StopHandle::new();
+/// queue.worker(Utf8).concurrency(1).until(&stop).run(|job: Job<String>| {
+///     assert_eq!(job.parse::<u32>()?, 42);
+///     stop.stop(); // usually a signal handler does this
+///     Ok(())
+/// })?;
+/// assert_eq!(queue.metrics().unfinished(), 0);
+/// # Ok(())
+/// # }
+/// ```
+#[must_use = "a worker does nothing until `run` or `run_async`"]
+pub struct Worker<T, C> {
+    queue: Queue,
+    codec: C,
+    name: String,
+    concurrency: usize,
+    stop: StopHandle,
+    values: PhantomData<fn() -> T>,
+}
+
+impl Queue {
+    /// Returns a [`Worker`] that decodes this queue's jobs with `codec`. The queue needs a
+    /// [dead-letter topic](crate::QueueBuilder::dead_letter).
+    pub fn worker<T, C: Codec<T>>(&self, codec: C) -> Worker<T, C> {
+        let (name, stop) = (format!("pid {}", std::process::id()), StopHandle::new());
+        Worker { queue: self.clone(), codec, name, concurrency: 1, stop, values: PhantomData }
+    }
+}
+
+impl<T, C: Codec<T>> Worker<T, C> {
+    /// Sets how many handlers run at a time: up to 4,096 threads for [`run`](Self::run), or 1,000,000 futures for
+    /// [`run_async`](Self::run_async). The queue's [`max_in_flight`](crate::QueueBuilder::max_in_flight) also applies.
+    /// Default: 1.
+    pub fn concurrency(mut self, jobs: usize) -> Self {
+        self.concurrency = jobs;
+        self
+    }
+
+    /// Sets the name under which the command line and the web page list this worker. Default: the process ID.
+    pub fn name(mut self, name: &str) -> Self {
+        self.name = name.into();
+        self
+    }
+
+    /// Stops the worker gracefully when `stop` is used: it takes no more jobs, and returns once the running handlers
+    /// have ended and their jobs are settled.
+    pub fn until(mut self, stop: &StopHandle) -> Self {
+        self.stop = stop.clone();
+        self
+    }
+
+    /// Runs `handler` for each job, on this thread and as many more as the concurrency needs. Blocks until the worker is
+    /// [stopped](Self::until) or the broker is closed, and then returns `Ok`.
+    ///
+    /// After a failure that may pass, such as a full disk, the worker raises
+    /// [`Alert::QueueProblem`](crate::Alert::QueueProblem) and keeps trying.
+    ///
+    /// # Errors
+    /// - [`Error::InvalidConfig`] for an invalid concurrency, or if the queue has no dead-letter topic.
+    /// - Any other error of [`Queue::take`], after the running handlers have ended. No job is lost. In a cluster, that
+    ///   includes the loss of the queue after a time without a quorum; drop its handles and open it again.
+    pub fn run(self, handler: impl Fn(Job<T>) -> Result<(), JobError> + Sync) -> Result<()> {
+        let run = self.start(THREADS_MAX)?;
+        let work = || {
+            while !run.ended.is_stopped() && !self.stop.is_stopped() {
+                match self.queue.take_until(1, WHILE_HELD, Deadline::never(), &[&self.stop, &run.ended]) {
+                    Ok(jobs) => {
+                        for delivery in jobs {
+                            let _running = run.begin_job();
+                            let job = self.decode(&delivery);
+                            let outcome = job.and_then(|job| outcome(catch_unwind(AssertUnwindSafe(|| handler(job)))));
+                            run.note(settle(delivery, outcome));
+                        }
+                    }
+                    Err(error) => {
+                        run.note(Err(error));
+                        let is_over = || (run.ended.is_stopped() || self.stop.is_stopped()).then_some(());
+                        self.stop.notifier().wait_without_spinning(Deadline::after(PAUSE), is_over);
+                    }
+                }
+            }
+        };
+        thread::scope(|scope| {
+            for _ in 1..self.concurrency {
+                if let Err(error) = thread::Builder::new().name("headwater-job".into()).spawn_scoped(scope, work) {
+                    let (value, limit) =
+                        (self.concurrency.to_string(), format!("cannot start that many threads: {error}"));
+                    run.note(Err(Error::InvalidConfig { setting: "concurrency", value, limit }));
+                    break;
+                }
+            }
+            work();
+        });
+        run.finish()
+    }
+
+    /// Async version of [`run`](Self::run), for any runtime. The handlers' futures run concurrently within this future,
+    /// so they must not block. To use several cores, a handler can spawn a task and await it.
+    ///
+    /// Dropping the future drops the running handlers, and their deliveries count as failed. Prefer
+    /// [`until`](Self::until).
+    ///
+    /// # Errors
+    /// As [`run`](Self::run).
+    pub async fn run_async<F>(self, handler: impl Fn(Job<T>) -> F) -> Result<()>
+    where
+        F: Future<Output = Result<(), JobError>>,
+    {
+        let (run, this) = (&self.start(FUTURES_MAX)?, &self);
+        let start = |delivery: Delivery| {
+            let running = run.begin_job();
+            let started = this.decode(&delivery).map(|job| catch_unwind(AssertUnwindSafe(|| handler(job))));
+            async move {
+                let outcome = match started {
+                    Ok(Ok(future)) => outcome(AssertUnwindSafe(future).catch_unwind().await),
+                    Ok(Err(panic)) => outcome(Err(panic)),
+                    Err(unfinished) => Err(unfinished),
+                };
+                run.note(settle_async(delivery, outcome).await);
+                drop(running);
+            }
+        };
+        let take_or_pause = || async {
+            let taken = this.queue.take_locked_async(1, WHILE_HELD).await;
+            let jobs = taken.map_err(|error| run.note(Err(error)));
+            if jobs.is_err() && !run.ended.is_stopped() {
+                this.pause_async().await;
+            }
+            jobs.unwrap_or_default()
+        };
+        let (mut running, mut stopped) = (FuturesUnordered::new(), Waiting::new(self.stop.notifier()));
+        let mut taking = pin!(None);
+        poll_fn(|cx| {
+            loop {
+                while running.poll_next_unpin(cx) == Poll::Ready(Some(())) {}
+                if run.ended.is_stopped() || stopped.poll_ready(cx, || this.stop.is_stopped().then_some(())).is_ready()
+                {
+                    return if running.is_empty() { Poll::Ready(()) } else { Poll::Pending };
+                }
+                if running.len() >= this.concurrency {
+                    return Poll::Pending;
+                }
+                if taking.is_none() {
+                    taking.set(Some(take_or_pause()));
+                }
+                let Some(Poll::Ready(jobs)) = Pin::as_mut(&mut taking).as_pin_mut().map(|take| take.poll(cx)) else {
+                    return Poll::Pending;
+                };
+                taking.set(None);
+                running.extend(jobs.into_iter().map(start));
+            }
+        })
+        .await;
+        run.finish()
+    }
+
+    fn start(&self, concurrency_max: usize) -> Result<Run<'_>> {
+        if !(1..=concurrency_max).contains(&self.concurrency) {
+            let (value, limit) = (self.concurrency.to_string(), format!("must be from 1 to {concurrency_max}"));
+            return Err(Error::InvalidConfig { setting: "concurrency", value, limit });
+        }
+        if self.queue.shared.settings.dead_letter.is_none() {
+            let limit =
+                "a worker needs a topic for the jobs that keep failing; call `dead_letter` on the queue's builder";
+            return Err(Error::InvalidConfig { setting: "dead_letter", value: "nothing".into(), limit: limit.into() });
+        }
+        Ok(Run {
+            queue: &self.queue,
+            status: self.queue.shared.queue.add_worker(self.name.clone(), self.concurrency),
+            ended: StopHandle::new(),
+            error: Mutex::new(None),
+            is_failing: AtomicBool::new(false),
+        })
+    }
+
+    fn decode(&self, delivery: &Delivery) -> Result<Job<T>, Unfinished> {
+        let decoded = catch_unwind(AssertUnwindSafe(|| self.codec.decode(delivery.record().value())));
+        let decoded = decoded
+            .map_err(|panic| panic_text("the codec", &*panic))
+            .and_then(|decoded| decoded.map_err(|error| error.to_string()));
+        Ok(Job {
+            value: decoded.map_err(Unfinished::Undecodable)?,
+            record: delivery.taken.record.clone(),
+            delivery_count: delivery.delivery_count(),
+            stop: self.stop.clone(),
+        })
+    }
+
+    /// Waits until the queue changes, or for the pause.
+    async fn pause_async(&self) {
+        let shared = &self.queue.shared;
+        let (mut changed, mut is_first) = (Waiting::new(&*shared.queue.changed), true);
+        poll_fn(|cx| {
+            if !std::mem::take(&mut is_first) {
+                return Poll::Ready(());
+            }
+            changed.arm(cx.waker());
+            shared.wake_after(PAUSE);
+            Poll::Pending
+        })
+        .await;
+    }
+}
+
+impl<T, C> fmt::Debug for Worker<T, C> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let mut worker = f.debug_struct("Worker");
+        worker.field("queue", &self.queue.name()).field("concurrency", &self.concurrency).finish_non_exhaustive()
+    }
+}
+
+/// The state that the threads or futures of a running worker share.
+struct Run<'a> {
+    queue: &'a Queue,
+    status: Arc<WorkerStatus>,
+    /// Used when the broker is closed, or an error ends the worker. The caller's handle may also stop other workers.
+    ended: StopHandle,
+    error: Mutex<Option<Error>>,
+    is_failing: AtomicBool,
+}
+
+/// Counts a job as running until it is dropped.
+struct Running<'a>(&'a WorkerStatus);
+
+impl Drop for Running<'_> {
+    fn drop(&mut self) {
+        // Relaxed: a statistic.
+        self.0.running.fetch_sub(1, Ordering::Relaxed);
+    }
+}
+
+impl Run<'_> {
+    fn begin_job(&self) -> Running<'_> {
+        // Relaxed: a statistic.
+        self.status.running.fetch_add(1, Ordering::Relaxed);
+        Running(&self.status)
+    }
+
+    /// Handles the result of taking or settling a job. A job that could not be settled is delivered again.
+    fn note(&self, result: Result<()>) {
+        let queue = &self.queue.shared.queue;
+        match result {
+            // Relaxed: the flag only limits the alerts to one per outage.
+            Ok(()) => self.is_failing.store(false, Ordering::Relaxed),
+            Err(_) if queue.context.check_open().is_err() => self.ended.stop(),
+            Err(error) if (error.is_full() || error.is_retriable()) && !queue.is_lost() => {
+                // Relaxed: as above.
+                if !self.is_failing.swap(true, Ordering::Relaxed) {
+                    queue.report_problem(format!("a worker cannot take or settle jobs, and keeps trying: {error}"));
+                }
+            }
+            Err(error) => {
+                self.error.lock().get_or_insert(error);
+                self.ended.stop();
+            }
+        }
+    }
+
+    fn finish(&self) -> Result<()> {
+        self.error.lock().take().map_or(Ok(()), Err)
+    }
+}
+
+/// The reason why a job is not acked.
+enum Unfinished {
+    Failed(Failure),
+    Undecodable(String),
+}
+
+fn outcome(handled: thread::Result<Result<(), JobError>>) -> Result<(), Unfinished> {
+    let handled = handled.unwrap_or_else(|panic| Err(panic_text("the handler", &*panic).into()));
+    handled.map_err(|JobError(failure)| Unfinished::Failed(failure))
+}
+
+fn panic_text(what: &str, panic: &(dyn Any + Send)) -> String {
+    let text = panic.downcast_ref::<&str>().copied().or(panic.downcast_ref::<String>().map(String::as_str));
+    format!("{what} panicked: {}", text.unwrap_or("the panic has no message"))
+}
+
+fn settle(delivery: Delivery, outcome: Result<(), Unfinished>) -> Result<()> {
+    match outcome {
+        Ok(()) => delivery.ack(),
+        Err(Unfinished::Failed(Failure::Retry(error))) => delivery.with_error(error).retry(),
+        Err(Unfinished::Failed(Failure::Reject(error))) => delivery.with_error(error).reject(),
+        Err(Unfinished::Failed(Failure::Defer(delay))) => delivery.release(delay),
+        Err(Unfinished::Undecodable(error)) => delivery.with_error(error).reject_for(Reason::Undecodable),
+    }
+}
+
+async fn settle_async(delivery: Delivery, outcome: Result<(), Unfinished>) -> Result<()> {
+    match outcome {
+        Ok(()) => delivery.ack_async().await,
+        // These may write a dead letter.
+        Err(_) => delivery.shared.threads().unblock(move || settle(delivery, outcome)).await,
+    }
+}

@@ -1,0 +1,199 @@
+//! Jobs that wait long: they block no other job, and keep no finished one on disk.
+
+use super::options::{enqueue, run_all};
+use super::*;
+
+const WEEK: Duration = Duration::from_secs(7 * 86_400);
+
+/// Creates the topic `orders`, whose segments are deleted as soon as the queue has passed them.
+fn consumed_topic(broker: &Broker) -> Topic {
+    broker.topic("orders").segment_bytes(SMALL).retention(Retention::UNTIL_CONSUMED).create().expect("a topic")
+}
+
+/// Passes 200 kB of jobs through the queue, applies retention, and returns the start of the log.
+fn pass_jobs(broker: &Broker, queue: &Queue, clock: &Clock) -> u64 {
+    let orders = broker.topic("orders").open().expect("opened");
+    for _ in 0..100 {
+        send(&orders, &["x".repeat(2000)]);
+        take(queue).ack().expect("an ack");
+    }
+    clock.advance(SECOND);
+    take_none(queue);
+    broker.housekeep().expect("retention");
+    orders.offsets(0).expect("offsets").start
+}
+
+/// Returns the size of all topics' data, without the shared write-ahead log.
+fn stored_bytes(fs: &Simulated) -> usize {
+    let used = |path| fs.read_file(path).map_or(0, |bytes| bytes.iter().filter(|byte| **byte != 0).count());
+    fs.files().iter().filter(|path| path.starts_with(format!("{DATA}/topics"))).map(used).sum()
+}
+
+#[test]
+fn waiting_jobs_leave_the_window_however_they_were_returned() {
+    let (fs, clock) = (simulated_fs(), Clock::manual(NOW));
+    let broker = open(&fs, &clock);
+    send(&small_topic(&broker, "orders"), &numbered(0..31));
+    let queue = mailers(&broker).max_in_flight(2).build().expect("the queue opens");
+    for _ in 0..10 {
+        take(&queue).retry().expect("retried");
+        take(&queue).release(WEEK).expect("released");
+        drop(take(&queue));
+    }
+    assert_eq!(run_all(&queue), ["v30"]);
+    assert_eq!((queue.metrics().delayed, queue.metrics().unfinished(), queue.metrics().partitions_full), (30, 30, 0));
+    clock.advance(WEEK);
+    assert_eq!(queue.take_batch(30, Duration::ZERO).expect("a take").len(), 2, "the limit holds for due jobs too");
+}
+
+#[test]
+fn window_of_one_job_keeps_the_order_through_retries() {
+    let (fs, clock) = (simulated_fs(), Clock::manual(NOW));
+    let broker = open(&fs, &clock);
+    send(&small_topic(&broker, "orders"), &numbered(0..2));
+    let queue = mailers(&broker).max_in_flight(1).build().expect("the queue opens");
+    take(&queue).retry_after(WEEK).expect("retried");
+    take_none(&queue);
+    clock.advance(WEEK);
+    assert_eq!(run_all(&queue), ["v0", "v1"]);
+}
+
+#[test]
+fn waiting_job_outlives_its_record_with_all_its_fields() {
+    // F-52
+    let (fs, clock) = (simulated_fs(), Clock::manual(NOW));
+    let broker = open(&fs, &clock);
+    let large = "large".repeat(8000);
+    let record = Record::new(&large).key("key").header("trace", "4bf9").timestamp(Timestamp(7));
+    consumed_topic(&broker).producer().expect("a producer").produce(record).expect("sent");
+    let queue = mailers(&broker).build().expect("the queue opens");
+    let job = take(&queue);
+    let original = job.record().to_owned_record();
+    job.retry_after(WEEK).expect("retried");
+    assert!(pass_jobs(&broker, &queue, &clock) > 0, "the waiting job holds back retention");
+
+    let broker = open(&fs.crash(3), &clock);
+    let queue = mailers(&broker).build().expect("the queue opens");
+    take_none(&queue);
+    assert_eq!((queue.metrics().unfinished(), queue.metrics().skipped), (1, 0));
+    clock.advance(WEEK);
+    let job = take(&queue);
+    assert_eq!((job.record().to_owned_record(), job.offset(), job.delivery_count()), (original, 0, 2));
+}
+
+#[test]
+fn starving_job_does_not_hold_back_retention() {
+    let (fs, clock) = (simulated_fs(), Clock::manual(NOW));
+    let broker = open(&fs, &clock);
+    let orders = consumed_topic(&broker);
+    enqueue(&orders, "low", JobOptions::new().priority(-1));
+    let queue = mailers(&broker).build().expect("the queue opens");
+    for _ in 0..100 {
+        send(&orders, &["x".repeat(2000)]);
+        take(&queue).ack().expect("an ack");
+    }
+    broker.housekeep().expect("retention");
+    assert!(orders.offsets(0).expect("offsets").start > 0);
+    assert_eq!(run_all(&queue), ["low"]);
+}
+
+#[test]
+fn idle_queue_moves_a_waiting_job_in_the_background() {
+    let dir = directory();
+    let broker = open_dir(dir.path());
+    let queue = with_jobs(&broker, 1);
+    take(&queue).retry_after(WEEK).expect("retried");
+    wait_until("the commit passes the job", || broker.group("mailers").offsets().expect("offsets")[0].offset == 1);
+}
+
+#[test]
+fn copies_of_finished_jobs_are_freed_while_an_older_job_waits() {
+    let (fs, clock) = (Simulated::memory(), Clock::manual(NOW));
+    let broker = open(&fs, &clock);
+    let orders = consumed_topic(&broker);
+    enqueue(&orders, "next year", JobOptions::new().delay(52 * WEEK));
+    let queue = mailers(&broker).build().expect("the queue opens");
+    for _ in 0..30 {
+        (0..20).for_each(|_| enqueue(&orders, &"x".repeat(30_000), JobOptions::new().delay(WEEK)));
+        take_none(&queue);
+        clock.advance(WEEK);
+        assert_eq!(run_all(&queue).len(), 20);
+        broker.housekeep().expect("retention");
+    }
+    assert!(stored_bytes(&fs) < 5 << 20, "{} of 18 MB are still stored", stored_bytes(&fs));
+    clock.advance(52 * WEEK);
+    assert_eq!(run_all(&mailers(&open(&fs.kill(), &clock)).build().expect("the queue opens")), ["next year"]);
+}
+
+#[test]
+fn waiting_jobs_survive_a_rewrite_of_the_state() {
+    let (fs, clock) = (Simulated::memory(), Clock::manual(NOW));
+    let broker = open(&fs, &clock);
+    let (orders, options) = (broker.topic("orders").create().expect("a topic"), JobOptions::new().delay(WEEK));
+    orders.producer().expect("a producer").send_batch(&vec![Record::new("waits").job(&options); 5000]).expect("sent");
+    send(&orders, &numbered(0..12_000));
+    assert_eq!(run_all(&mailers(&broker).build().expect("the queue opens")).len(), 12_000);
+    let queue = mailers(&open(&fs.kill(), &clock)).build().expect("the queue opens");
+    clock.advance(WEEK);
+    assert_eq!(take_all(&queue), Vec::from_iter((0..5000).map(|offset| (offset, 1))));
+}
+
+#[test]
+fn reset_to_earliest_keeps_moved_jobs_and_reset_to_latest_drops_them() {
+    for (start, expected) in [(Start::Earliest, 1), (Start::Latest, 0)] {
+        let (fs, clock) = (simulated_fs(), Clock::manual(NOW));
+        let broker = open(&fs, &clock);
+        enqueue(&consumed_topic(&broker), "waits", JobOptions::new().delay(WEEK));
+        pass_jobs(&broker, &mailers(&broker).build().expect("the queue opens"), &clock);
+        send(&broker.topic("orders").open().expect("opened"), &numbered(0..1));
+        broker.group("mailers").reset(start, ["orders"]).expect("reset");
+        clock.advance(WEEK);
+        let done = run_all(&mailers(&broker).build().expect("the queue opens"));
+        assert_eq!(done.iter().filter(|value| *value == "waits").count(), expected, "{start:?}");
+    }
+}
+
+#[test]
+fn parked_job_whose_record_is_deleted_before_its_copy_is_reported() {
+    let (fs, clock) = (simulated_fs(), Clock::manual(NOW));
+    let broker = open(&fs, &clock);
+    let queue = with_jobs(&broker, 2);
+    take(&queue).retry().expect("retried");
+    take(&queue).ack().expect("an ack");
+    small_topic(&broker, "orders").delete_records_before(0, 2).expect("deleted");
+    clock.advance(MINUTE);
+    take_none(&queue);
+    assert_eq!((queue.metrics().skipped, queue.metrics().unfinished()), (1, 0));
+}
+
+#[test]
+fn full_disk_keeps_a_waiting_job_in_its_topic_and_raises_an_alert() {
+    let (fs, clock) = (simulated_fs(), Clock::manual(NOW));
+    let broker = open(&fs, &clock);
+    let (queue, mut alerts) = (with_jobs(&broker, 1), broker.alerts().expect("the alerts"));
+    take(&queue).retry_after(WEEK).expect("retried");
+    let committed = || broker.group("mailers").offsets().expect("offsets")[0].offset;
+    fs.set_capacity(0);
+    take_none(&queue);
+    assert!(
+        std::iter::from_fn(|| alerts.try_recv().expect("no lag"))
+            .any(|alert| matches!(alert, Alert::QueueProblem { .. }))
+    );
+    assert_eq!(committed(), 0);
+    fs.set_capacity(u64::MAX);
+    clock.advance(SECOND);
+    take_none(&queue);
+    assert_eq!(committed(), 1);
+}
+
+#[test]
+fn backup_holds_the_jobs_that_have_left_their_topic() {
+    let (fs, clock) = (simulated_fs(), Clock::manual(NOW));
+    let broker = open(&fs, &clock);
+    enqueue(&consumed_topic(&broker), "waits", JobOptions::new().delay(WEEK));
+    assert!(pass_jobs(&broker, &mailers(&broker).build().expect("the queue opens"), &clock) > 0);
+    broker.backup("/copy").expect("a backup");
+    clock.advance(WEEK);
+    let copy = builder_on(&fs).data_dir("/copy").clock(clock).open().expect("the copy opens");
+    assert_eq!(run_all(&mailers(&copy).build().expect("the queue opens")), ["waits"]);
+}

@@ -1,0 +1,123 @@
+//! The typed worker, blocking and async.
+
+use std::sync::atomic::{AtomicUsize, Ordering};
+
+use headwater::codec::Utf8;
+use headwater::{Job, JobError, StopHandle};
+
+use super::*;
+
+type Handler<'a> = &'a (dyn Fn(Job<String>) -> Result<(), JobError> + Sync);
+
+/// Runs `test` with each of the two ways to run a worker.
+fn both_ways(test: impl Fn(&dyn Fn(&Queue, &StopHandle, Handler<'_>) -> headwater::Result<()>)) {
+    test(&|queue, stop, handler| queue.worker(Utf8).concurrency(3).until(stop).run(handler));
+    test(&|queue, stop, handler| {
+        block_on(queue.worker(Utf8).concurrency(3).until(stop).run_async(|job| async { handler(job) }))
+    });
+}
+
+#[test]
+fn worker_settles_each_job_by_its_handlers_result() {
+    both_ways(|run| {
+        let dir = directory();
+        let broker = open_dir(dir.path());
+        let jobs: [&[u8]; _] = [b"good", b"flaky", b"fails", b"panics", b"hopeless", b"deferred", b"\xff"];
+        small_topic(&broker, "orders")
+            .producer()
+            .expect("a producer")
+            .send_batch(&jobs.map(Record::new))
+            .expect("sent");
+        let queue =
+            mailers(&broker).backoff(Backoff::fixed(Duration::ZERO)).max_deliveries(2).build().expect("a queue");
+        let (stop, deferrals) = (StopHandle::new(), AtomicUsize::new(0));
+        let handler = |job: Job<String>| match job.as_str() {
+            "flaky" if job.delivery_count() == 1 => Err("once".into()),
+            "fails" => Err(anyhow::anyhow!("refused").context("cannot connect").into()),
+            "panics" => panic!("at {}", job.record().offset()),
+            "hopeless" => Err(JobError::reject("é".repeat(600))),
+            "deferred" if deferrals.fetch_add(1, Ordering::Relaxed) < 5 => Err(JobError::defer(Duration::ZERO)),
+            _ => Ok(()),
+        };
+        thread::scope(|scope| {
+            scope.spawn(|| {
+                let _ = catch_unwind(AssertUnwindSafe(|| {
+                    wait_until("all are finished", || queue.metrics().unfinished() == 0)
+                }));
+                stop.stop();
+            });
+            run(&queue, &stop, &handler).expect("a graceful stop");
+        });
+        assert_eq!((queue.metrics().acked, deferrals.into_inner()), (3, 6));
+        let letters = records(&broker.topic("dead").open().expect("opened"));
+        let letters = letters.iter().map(headers).map(|it| (it["offset"], it["reason"], it["deliveries"], it["error"]));
+        let cut = "é".repeat(512);
+        let expected = [
+            ("2", "retried", "2", "cannot connect: refused"),
+            ("3", "retried", "2", "the handler panicked: at 3"),
+            ("4", "rejected", "1", &cut),
+            ("6", "undecodable", "1", "invalid utf-8 sequence of 1 bytes from index 0"),
+        ];
+        assert_eq!(BTreeSet::from_iter(letters), expected.into());
+    });
+}
+
+#[test]
+fn worker_keeps_a_slow_job_locked_and_finishes_it_before_it_stops() {
+    both_ways(|run| {
+        let (dir, clock) = (directory(), Clock::manual(NOW));
+        let broker = Broker::builder().data_dir(dir.path()).clock(clock.clone()).open().expect("the broker opens");
+        let (queue, stop) = (with_jobs(&broker, 1), StopHandle::new());
+        let handler = |job: Job<String>| {
+            clock.advance(100 * MINUTE);
+            let stolen = queue.take(Duration::ZERO)?;
+            stop.stop();
+            if stolen.is_none() && job.is_stopping() { Ok(()) } else { Err("the lock has ended".into()) }
+        };
+        run(&queue, &stop, &handler).expect("a graceful stop");
+        assert_eq!((queue.metrics().delivered, queue.metrics().acked), (1, 1));
+    });
+}
+
+#[test]
+fn async_worker_runs_as_many_handlers_as_its_concurrency() {
+    let dir = directory();
+    let broker = open_dir(dir.path());
+    let (queue, stop, gate) = (with_jobs(&broker, 10), StopHandle::new(), Arc::new(tokio::sync::Semaphore::new(0)));
+    let worker = queue.worker(Utf8).concurrency(4).until(&stop);
+    let runtime = tokio::runtime::Builder::new_multi_thread().build().expect("a runtime");
+    let theirs = Arc::clone(&gate);
+    let task = runtime.spawn(worker.run_async(move |_: Job<String>| {
+        let gate = Arc::clone(&theirs);
+        async move { Ok(gate.acquire().await.map(drop)?) }
+    }));
+    wait_until("four handlers run", || queue.metrics().in_flight == 4);
+    stop.stop();
+    gate.add_permits(1);
+    runtime.block_on(task).expect("no panic").expect("a graceful stop");
+    assert_eq!((queue.metrics().acked, queue.metrics().ready), (4, 6));
+}
+
+#[test]
+fn worker_ends_with_its_broker_and_fails_with_its_topic() {
+    both_ways(|run| {
+        let (dir, never) = (directory(), StopHandle::new());
+        let broker = open_dir(dir.path());
+        let delete = |_| Ok(broker.delete_topic("orders")?);
+        assert_eq!(run(&with_jobs(&broker, 1), &never, &delete).expect_err("no topic").kind(), "topic_deleted");
+        let shut_down = |_| Ok(broker.clone().close(TEST_TIMEOUT)?);
+        run(&with_jobs(&broker, 1), &never, &shut_down).expect("closing the broker is a way to stop");
+    });
+}
+
+#[test]
+fn worker_refuses_invalid_settings() {
+    let broker = open_on(&simulated_fs());
+    let queue = with_jobs(&broker, 1);
+    for concurrency in [0, usize::MAX] {
+        let error = queue.worker(Utf8).concurrency(concurrency).run(|_| Ok(())).expect_err("out of range");
+        assert!(error.to_string().contains("from 1 to 4096"), "{error}");
+    }
+    let bare = broker.queue("bare").topic("orders").build().expect("the queue opens");
+    assert!(bare.worker(Utf8).run(|_| Ok(())).expect_err("no dead letters").to_string().contains("dead_letter"));
+}
