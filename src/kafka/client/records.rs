@@ -80,6 +80,9 @@ impl Client {
         if !sending.is_queued {
             // Records of an earlier send that failed must not be stored now.
             producer.discard(None, |_| ());
+            if self.topic_metadata(topic)?.expires.left().is_none() {
+                self.refresh_metadata(Some(&[topic]))?;
+            }
             let partitions = self.topic_metadata(topic)?.leaders.len().max(1) as PartitionId;
             let (sticky, now, mut queues) = (self.sent % partitions, Clock::system().now(), BTreeMap::new());
             self.sent = self.sent.wrapping_add(1);

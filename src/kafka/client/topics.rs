@@ -1,6 +1,7 @@
 //! Client calls that create, alter and delete topics, and look up their metadata and offsets.
 
 use std::collections::BTreeMap;
+use std::time::Duration;
 
 use super::Client;
 use super::connection::RawResponse;
@@ -18,6 +19,7 @@ use crate::kafka::protocol::messages::topics::{
     CreateTopicsRequest, CreateTopicsResponse, DeleteTopicsRequest, DeleteTopicsResponse,
 };
 use crate::kafka::protocol::wire::Message;
+use crate::platform::time::Deadline;
 
 /// The first version of CreateTopics in which -1 selects the broker's default partition count and replication factor.
 const CREATE_DEFAULTS_FROM: i16 = 4;
@@ -35,6 +37,9 @@ pub struct Replicas {
     pub in_sync: Vec<i32>,
 }
 
+/// The time after which a send asks for a topic's partitions again, like Kafka's `metadata.max.age.ms`.
+const METADATA_AGE_MAX: Duration = Duration::from_secs(30);
+
 /// The cached metadata of a topic.
 #[derive(Clone, Debug)]
 pub(crate) struct CachedTopic {
@@ -46,6 +51,8 @@ pub(crate) struct CachedTopic {
     pub(super) replicas: Vec<Replicas>,
     /// The topic's `max.message.bytes` when it was last looked up, or 0.
     pub(super) batch_bytes: usize,
+    /// The time from which a send no longer trusts the partition count.
+    pub(crate) expires: Deadline,
 }
 
 impl Client {
@@ -314,7 +321,8 @@ impl Client {
             }
             let leaders = replicas.iter().map(|replicas| replicas.leader.unwrap_or(-1)).collect();
             let id = TopicId(u128::from_be_bytes(topic.topic_id));
-            self.topics.insert(name, CachedTopic { id, leaders, replicas, batch_bytes: 0 });
+            let expires = Deadline::after(METADATA_AGE_MAX);
+            self.topics.insert(name, CachedTopic { id, leaders, replicas, batch_bytes: 0, expires });
         }
         Ok(())
     }

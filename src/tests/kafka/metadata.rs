@@ -1,6 +1,8 @@
 //! Tests of what Kafka clients learn about nodes, leaders and leader epochs, across failures and restarts.
 
 use std::collections::BTreeSet;
+use std::net::TcpStream;
+use std::time::Duration;
 
 use super::support::{Cluster, Connection, TIMEOUT, until};
 use crate::batch::BatchView;
@@ -8,6 +10,7 @@ use crate::broker::Broker;
 use crate::common::config::Acks;
 use crate::common::record::Record;
 use crate::common::types::Timestamp;
+use crate::kafka::client::{Client, Dial, Sending, Stream};
 use crate::kafka::protocol::messages::fetch::{FetchPartition, FetchRequest, FetchResponse, FetchTopic};
 use crate::kafka::protocol::messages::metadata::{
     DescribeClusterRequest, DescribeClusterResponse, MetadataRequest, MetadataResponse, MetadataResponsePartition,
@@ -23,7 +26,7 @@ use crate::kafka::protocol::messages::replicas::{
     ElectLeadersRequest, ElectLeadersRequestTopicPartitions, ElectLeadersResponse,
 };
 use crate::platform::fs::Simulated;
-use crate::platform::time::Clock;
+use crate::platform::time::{Clock, Deadline};
 
 /// Returns the metadata of all topics, after checking that it names no leader or controller that it does not list.
 fn metadata(connection: &mut Connection) -> MetadataResponse<'static> {
@@ -258,4 +261,19 @@ fn batch_has_no_epoch_if_its_proposer_has_not_heard_from_every_member() {
     cluster.start_node(1);
     let offset = until("a batch", || send(cluster.broker(1), 1));
     assert_eq!(ask_any(&cluster, "the batch", |connection| batch_epoch(connection, offset)), -1);
+}
+
+#[test]
+fn client_sends_to_added_partition_once_its_metadata_has_expired() {
+    let broker = Broker::in_memory().expect("a broker");
+    let (topic, port) = (broker.topic("t").create().expect("a topic"), broker.listen("127.0.0.1:0").expect("a port"));
+    let dial: Dial = Box::new(|address, _| TcpStream::connect(address).map(|it| Box::new(it) as Box<dyn Stream>));
+    let mut client = Client::connect(vec![port.addr().to_string()], dial, None).expect("connected");
+    client.topic_metadata(topic.name()).expect("the topic exists").expires = Deadline::after(Duration::ZERO);
+    topic.alter(|config| config.partitions = 2).expect("altered");
+    let records = [Record::new("v")];
+    for _ in 0..2 {
+        client.send(&mut Sending::new(topic.name(), Acks::Synced, &records)).expect("sent");
+    }
+    assert_eq!([0, 1].map(|partition| topic.offsets(partition).expect("the partition exists").end), [1, 1]);
 }
