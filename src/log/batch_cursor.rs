@@ -76,14 +76,14 @@ impl<B: BatchBody> Fetched<B> {
     /// Returns the batch's bytes as stored in the log, or decompressed after [`inflate`](Self::inflate).
     #[inline]
     pub(crate) fn bytes(&self) -> &[u8] {
-        self.plain.as_ref().map_or_else(|| self.body.bytes(), |plain| plain)
+        self.plain.as_ref().map_or_else(|| self.body.bytes(), |plain| plain.as_slice())
     }
 
     /// Returns the batch's [`bytes`](Self::bytes), followed by those of the batches that [`BatchCursor::following`]
     /// returns.
     #[inline]
     pub(crate) fn buffer(&self) -> &[u8] {
-        self.plain.as_ref().map_or_else(|| self.body.buffer(), |plain| plain)
+        self.plain.as_ref().map_or_else(|| self.body.buffer(), |plain| plain.as_slice())
     }
 
     /// Decompresses the batch if it is compressed, so that its records can be read. Later clones of this value share
