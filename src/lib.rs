@@ -128,9 +128,10 @@
 //!
 //! ## Producing
 //!
-//! [`send`](Producer::send) blocks until one record is acknowledged, and [`send_batch`](Producer::send_batch) does so for
-//! many. [`send_nowait`](Producer::send_nowait) batches records for a few milliseconds. It returns a [`SendFuture`] that
-//! you can block on, await or drop. A producer preserves its order across all three methods. If a record is rejected, the
+//! [`produce`](Producer::produce) blocks until one record is acknowledged, and [`send_batch`](Producer::send_batch) does so
+//! for many. [`produce_nowait`](Producer::produce_nowait) batches records for a few milliseconds. It returns a
+//! [`SendFuture`] that you can block on, await or drop. A producer preserves its order across all methods.
+//! [`send`](Producer::send) and [`send_nowait`](Producer::send_nowait) do the same, but if a record is rejected, their
 //! error returns it:
 //!
 //! ```
@@ -139,9 +140,9 @@
 //! # let broker = Broker::in_memory()?;
 //! let orders = broker.topic("orders").max_message_bytes(2048).open_or_create()?;
 //! let mut producer = orders.producer()?;
-//! assert_eq!(producer.send(Record::new(b"a"))?.offset, 0);
+//! assert_eq!(producer.produce(Record::new(b"a"))?.offset, 0);
 //! assert_eq!(producer.send_batch(&[Record::new(b"b"), Record::new(b"c")])?[1].offset, 2);
-//! let pending = producer.send_nowait(Record::new(b"d"))?;
+//! let pending = producer.produce_nowait(Record::new(b"d"))?;
 //! assert_eq!(pending.wait()?, 3);
 //!
 //! let large = vec![0; 4096];
@@ -184,7 +185,7 @@
 //! # use headwater::{Acks, Broker, Record};
 //! # let ticks = Broker::in_memory()?.topic("ticks").open_or_create()?;
 //! let mut producer = ticks.producer_builder().acks(Acks::Appended).build()?;
-//! producer.send(Record::new(b"101.5"))?;
+//! producer.produce(Record::new(b"101.5"))?;
 //! assert_eq!(ticks.metrics()[0].log_end, 1);
 //! # Ok::<(), headwater::Error>(())
 //! ```
@@ -192,7 +193,8 @@
 //! ## Consuming without a group
 //!
 //! A consumer without a group starts where you tell it to and commits nothing. You can store its positions in your own
-//! database, in the same transaction as your results. A slow consumer of a durable topic does not block producers.
+//! database, in the same transaction as your results. Then read with [`Visibility::Durable`], or a power loss can make
+//! you [skip records](docs::consuming#exactly-once). A slow consumer of a durable topic does not block producers.
 //!
 //! ```
 //! # use headwater::{Broker, Error, Record, Start};
@@ -243,7 +245,7 @@
 //! # use headwater::{Batch, Broker, Error, Record, Start};
 //! # use std::time::Duration;
 //! # let broker = Broker::in_memory()?;
-//! # broker.topic("orders").create()?.producer()?.send(Record::new(b"a"))?;
+//! # broker.topic("orders").create()?.producer()?.produce(Record::new(b"a"))?;
 //! # let mut billing = broker.consumer("billing", Start::Earliest).topics(["orders"]).build()?;
 //! # let mut attempts = 0;
 //! # let mut write_invoices = |_: &Batch<'_>| { attempts += 1; if attempts < 3 { Err(()) } else { Ok(()) } };
@@ -273,7 +275,7 @@
 //! # let dir = tempfile::tempdir().expect("a directory");
 //! # let dir = dir.path();
 //! # let broker = Broker::open(dir)?;
-//! # broker.topic("orders").create()?.producer()?.send(Record::new(b"paid"))?;
+//! # broker.topic("orders").create()?.producer()?.produce(Record::new(b"paid"))?;
 //! let mut orders = Follower::open(dir)?.consumer(Start::Earliest).topics(["orders"]).build()?;
 //! if let Some(batch) = orders.poll(Duration::from_secs(1))? {
 //!     for record in &batch {
@@ -308,8 +310,9 @@
 //! ## Idempotent and conditional sends
 //!
 //! An [`IdempotentProducer`] has a stable name, and you give each record an increasing sequence number. The log discards
-//! duplicates, so it is safe to resend after a crash. [`send_if_next_offset`](Producer::send_if_next_offset) appends only
-//! if the log still ends at the offset that you expect.
+//! duplicates, so it is safe to resend after a crash. Each source of numbers needs
+//! [its own name](docs::consuming#copying-from-another-topic). [`send_if_next_offset`](Producer::send_if_next_offset)
+//! appends only if the log still ends at the offset that you expect.
 //!
 //! ```
 //! # use headwater::{Broker, Error, Record};
@@ -319,7 +322,7 @@
 //! for _run in 0..2 {
 //!     let mut import = orders.producer_builder().build_idempotent("import")?;
 //!     for (line, text) in (1..).zip(["paid 19.90", "paid 4.50"]) {
-//!         import.send(line, Record::new(text))?;
+//!         import.produce(line, Record::new(text))?;
 //!     }
 //! }
 //! assert_eq!(orders.offsets(0)?, 0..2);
@@ -448,7 +451,7 @@
 //! # let open = |machine: &Simulated| Broker::builder().fs(machine.clone()).data_dir("/data").open();
 //! let broker = open(&machine)?;
 //! let orders = broker.topic("orders").open_or_create()?;
-//! orders.producer()?.send(Record::new(b"synced"))?;
+//! orders.producer()?.produce(Record::new(b"synced"))?;
 //!
 //! let orders = open(&machine.crash(7))?.topic("orders").open()?; // simulated power loss
 //! let report = orders.recovery().next().expect("one partition");

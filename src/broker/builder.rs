@@ -14,7 +14,6 @@ use crate::broker::backup::{Backup, BackupReport};
 use crate::broker::group::GroupCoordinator;
 use crate::broker::handle::Broker;
 use crate::broker::loader::RedoService;
-use crate::broker::partition;
 use crate::broker::partition::producer_state::ids::ProducerIds;
 use crate::broker::state_store::acls::AclTable;
 use crate::broker::state_store::config_table::ConfigTable;
@@ -421,7 +420,7 @@ impl BrokerBuilder {
             transaction_coordinator: OnceLock::new(),
             parallel: Arc::new(Parallel::new(&*fs)),
             dirs: Mutex::default(),
-            batch_timer: Arc::new(Timer::new("headwater-linger", &Clock::system(), fs.threads())),
+            linger_timer: Arc::new(Timer::new("headwater-linger", &Clock::system(), fs.threads())),
             wake_timer: Timer::new("headwater-wake", &clock, fs.threads()),
             fs,
             dir,
@@ -432,7 +431,6 @@ impl BrokerBuilder {
             guard: Arc::new(AccessControl::new(guard)),
             limiter,
             workers: Workers::with_wal(wal, !is_node && !is_in_memory, activity),
-            linger_timer: Arc::new(partition::linger::linger_timer()),
             closer: Worker::new("headwater-close", |close: Box<dyn FnOnce() + Send>| close()),
             opener: Worker::new("headwater-open", |open: Box<dyn FnOnce() + Send>| open()),
             is_closed: AtomicBool::new(false),

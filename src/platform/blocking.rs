@@ -6,13 +6,13 @@
 use std::cell::Cell;
 use std::collections::VecDeque;
 use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
-use std::pin::Pin;
+use std::pin::{Pin, pin};
 use std::sync::Arc;
 use std::task::{Context, Poll, Waker};
 use std::thread;
 use std::time::Duration;
 
-use crate::platform::cooperative::{cooperate, cooperate_if, has_waker, track};
+use crate::platform::cooperative::{cooperate, has_waker, track};
 use crate::platform::fs::Fs;
 use crate::platform::fs::fork::Process;
 use crate::platform::sync::plain::{Condvar, Mutex};
@@ -52,24 +52,33 @@ impl Threads {
 
     /// Starts `work` on the pool, or runs it on this thread if threads are forbidden.
     pub(crate) fn spawn<R: Send + 'static>(self, work: impl FnOnce() -> R + Send + 'static) -> BlockingTask<R> {
-        BlockingTask::spawn(self.are_allowed, work)
+        BlockingTask::spawn(self, work)
     }
 
     /// Runs `work` like [`spawn`](Self::spawn) and waits for its result. The work starts at the first poll, and
     /// continues if the future is dropped.
     pub(crate) async fn unblock<R: Send + 'static>(self, work: impl FnOnce() -> R + Send + 'static) -> R {
-        unblock(self.are_allowed, work).await
+        let task = self.spawn(work);
+        self.cooperate(task).await
     }
 
     /// Runs `future` like [`cooperate`], but never yields if threads are forbidden.
     #[inline]
-    pub(crate) fn cooperate<F: Future>(self, future: F) -> impl Future<Output = F::Output> {
-        cooperate_if(self.are_allowed, future)
+    pub(crate) async fn cooperate<F: Future>(self, future: F) -> F::Output {
+        let future = pin!(future);
+        if self.are_allowed { cooperate(future).await } else { future.await }
     }
 
     /// Runs `work` for an async call. Follow-up work that [`run_or_defer`] starts within it goes to the pool.
     pub(crate) fn on_executor<R>(self, work: impl FnOnce() -> R) -> R {
-        on_executor(self.are_allowed, work)
+        struct Restore(bool);
+        impl Drop for Restore {
+            fn drop(&mut self) {
+                IS_ON_EXECUTOR.set(self.0);
+            }
+        }
+        let _restore = Restore(IS_ON_EXECUTOR.replace(self.are_allowed));
+        work()
     }
 }
 
@@ -149,9 +158,7 @@ struct Outcome<R> {
 }
 
 impl<R: Send + 'static> BlockingTask<R> {
-    /// Starts `work` on the pool. Unless `allows_threads` is set, runs it on this thread instead, which keeps a
-    /// simulation deterministic.
-    pub(crate) fn spawn(allows_threads: bool, work: impl FnOnce() -> R + Send + 'static) -> Self {
+    fn spawn(threads: Threads, work: impl FnOnce() -> R + Send + 'static) -> Self {
         let outcome = Arc::new(Outcome { state: Mutex::new((None, None)), finished: Condvar::new() });
         let task = Self(Arc::clone(&outcome));
         let job = move || {
@@ -160,7 +167,7 @@ impl<R: Send + 'static> BlockingTask<R> {
             outcome.finished.notify_one();
             waker.into_iter().for_each(Waker::wake);
         };
-        if allows_threads {
+        if threads.are_allowed {
             Pool::current().submit(Box::new(job));
         } else {
             job();
@@ -206,30 +213,12 @@ impl<R> Future for BlockingTask<R> {
     }
 }
 
-/// Runs `work` on the pool and waits for its result; see [`BlockingTask::spawn`]. The work starts at the first poll, and
-/// continues if the future is dropped.
-pub(crate) async fn unblock<R: Send + 'static>(allows_threads: bool, work: impl FnOnce() -> R + Send + 'static) -> R {
-    let task = BlockingTask::spawn(allows_threads, work);
-    if allows_threads { cooperate(task).await } else { task.await }
-}
-
 thread_local! {
     static IS_ON_EXECUTOR: Cell<bool> = const { Cell::new(false) };
 }
 
-/// Runs `work` for an async call. Follow-up work that [`run_or_defer`] starts within it goes to the pool.
-pub(crate) fn on_executor<R>(allows_threads: bool, work: impl FnOnce() -> R) -> R {
-    struct Restore(bool);
-    impl Drop for Restore {
-        fn drop(&mut self) {
-            IS_ON_EXECUTOR.set(self.0);
-        }
-    }
-    let _restore = Restore(IS_ON_EXECUTOR.replace(allows_threads));
-    work()
-}
-
-/// Runs blocking `work` whose result the caller does not need: on the pool within [`on_executor`], and otherwise at once.
+/// Runs blocking `work` whose result the caller does not need: on the pool within [`Threads::on_executor`], and otherwise
+/// at once.
 #[cold]
 pub(crate) fn run_or_defer(work: impl FnOnce() + Send + 'static) {
     if IS_ON_EXECUTOR.get() {

@@ -7,7 +7,7 @@
 
 use std::cell::Cell;
 use std::future::poll_fn;
-use std::pin::{Pin, pin};
+use std::pin::Pin;
 use std::task::{Context, Poll, Waker, ready};
 
 use crate::platform::time::Stopwatch;
@@ -129,12 +129,4 @@ pub(crate) fn cooperate<F: Future + Unpin>(mut future: F) -> impl Future<Output 
         }
         track(Pin::new(&mut future).poll(cx))
     })
-}
-
-/// Runs `future` like [`cooperate`], but never yields unless `may_yield` is set. A deterministic simulation must not
-/// depend on real time.
-#[inline]
-pub(crate) async fn cooperate_if<F: Future>(may_yield: bool, future: F) -> F::Output {
-    let future = pin!(future);
-    if may_yield { cooperate(future).await } else { future.await }
 }

@@ -8,7 +8,7 @@ pub(crate) mod producer_state;
 pub(crate) mod append_request;
 pub(crate) mod atomic_batch;
 pub(crate) mod replication;
-pub(crate) mod linger;
+pub(crate) mod pending_batch;
 mod appender;
 pub(crate) mod append;
 mod replica;
@@ -20,7 +20,7 @@ use std::time::Duration;
 
 use crate::broker::partition::append_request::{AppendRequest, Completion};
 use crate::broker::partition::appender::{Appender, Producers, Shared};
-use crate::broker::partition::linger::PendingBatch;
+use crate::broker::partition::pending_batch::PendingBatch;
 use crate::broker::partition::producer_state::ids::ProducerIdAndEpoch;
 use crate::broker::partition::producer_state::snapshot::Snapshots;
 use crate::broker::partition::producer_state::state::{ProducerEntry, ProducerStates};

@@ -7,7 +7,6 @@ use std::sync::{Arc, OnceLock, Weak};
 
 use crate::broker::auth::authorizer::AccessControl;
 use crate::broker::auth::quota::QuotaManager;
-use crate::broker::partition::linger::LingerTimer;
 use crate::broker::partition::producer_state::ids::ProducerIds;
 use crate::broker::partition::replication::Replication;
 use crate::broker::topic::maintenance::Maintenance;
@@ -66,9 +65,8 @@ pub(crate) struct BrokerContext {
     pub(crate) maintenance: Arc<Maintenance>,
     pub(crate) alerts: Arc<Alerts>,
     pub(crate) workers: Workers,
-    pub(crate) linger_timer: Arc<LingerTimer>,
     /// Sends producers' batches when their linger time ends, in real time.
-    pub(crate) batch_timer: Arc<Timer>,
+    pub(crate) linger_timer: Arc<Timer>,
     /// Wakes async tasks that wait for a time on the broker's clock. Its targets do no I/O.
     pub(crate) wake_timer: Timer,
     pub(crate) producer_ids: ProducerIds,

@@ -13,7 +13,7 @@ use std::time::Duration;
 
 use crate::common::config::WaitStrategy;
 use crate::common::types::{PartitionId, Timestamp};
-use crate::platform::blocking::BlockingTask;
+use crate::platform::blocking::{BlockingTask, Threads};
 use crate::platform::fs::Fs;
 use crate::platform::sync::{spin, thread, yield_now};
 use crate::platform::time::{Clock, Deadline, Stopwatch};
@@ -282,7 +282,7 @@ impl Watch {
                 }
                 snapshot.sleep(end, is_pause)
             };
-            (BlockingTask::spawn(true, sleep), end)
+            (Threads::ALLOWED.spawn(sleep), end)
         });
         let wakeup = ready!(Pin::new(task).poll(context));
         self.sleeping = None;

@@ -14,7 +14,7 @@ use crate::batch::{BatchBuilder, HEADER_LEN, encoded_len};
 use crate::broker::partition::Partition;
 use crate::broker::partition::append::Submissions;
 use crate::broker::partition::append_request::{AppendRequest, BufferPool, Completion};
-use crate::broker::partition::linger::PendingBatch;
+use crate::broker::partition::pending_batch::PendingBatch;
 use crate::clients::producer::append::{batch_bytes_max, check_size, invalid, wait_for_all};
 use crate::common::config::Acks;
 use crate::common::error::{Error, Result};

@@ -204,7 +204,7 @@ impl ProducerBuilder {
             linger: self.linger,
             batch_bytes: self.batch_bytes as usize,
             clock: context.clock.clone(),
-            timer: Arc::clone(&context.batch_timer),
+            timer: Arc::clone(&context.linger_timer),
             threads: context.fs.threads(),
         };
         let partitions = self.topic.partition_count();
