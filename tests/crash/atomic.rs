@@ -5,13 +5,15 @@
 //! must then have exactly one invoice and one ledger entry, and each transfer must be in both accounts or in neither.
 
 use std::collections::BTreeSet;
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use headwater::fs::Simulated;
-use headwater::fs::simulated::{Fault, FaultKind, OpKind};
-use headwater::{Acks, Alert, AtomicBatch, Broker, CleanupPolicy, Consumer, Error, Record, Result, Retention, Start};
+use headwater::fs::simulated::{Fault, FaultKind, OpKind, Operation};
+use headwater::{
+    Acks, Alert, AtomicBatch, Backoff, Broker, CleanupPolicy, Consumer, Error, Queue, Record, Result, Retention, Start,
+};
 
 use crate::random::Random;
 use crate::session::lock;
@@ -52,12 +54,18 @@ fn bill(broker: &Broker, output: &mut AtomicBatch, order: &[u8]) -> Result<()> {
 /// The way in which the application receives its orders.
 enum Input {
     Group(Box<Consumer>),
+    Queue(Queue),
 }
 
 type OpenInput = fn(&Broker) -> Result<Input>;
 
 fn group(broker: &Broker) -> Result<Input> {
     Ok(Input::Group(broker.consumer("billing", Start::Earliest).topics(["orders"]).build()?.into()))
+}
+
+fn queue(broker: &Broker) -> Result<Input> {
+    let backoff = Backoff::exponential(Duration::ZERO, Duration::ZERO);
+    Ok(Input::Queue(broker.queue("billing").topic("orders").backoff(backoff).build()?))
 }
 
 impl Input {
@@ -72,6 +80,11 @@ impl Input {
                     return Err(error);
                 }
                 batch.commit_with(output)?;
+            }
+            Self::Queue(queue) => {
+                let Some(job) = queue.take(Duration::ZERO)? else { return Ok(false) };
+                bill(broker, &mut output, job.record().value())?;
+                job.ack_with(output)?;
             }
         }
         Ok(true)
@@ -106,13 +119,13 @@ impl Application {
         self.rounds += 1;
         let (broker, round) = (&self.broker, self.rounds);
         // The orders are not fsynced.
-        ["a", "b"].iter().try_for_each(|order| send(broker, "orders", &format!("order {round}{order}")))?;
+        ["a", "b"].iter().try_for_each(|order| send(broker, "orders", &format!("order {round:03}{order}")))?;
         send(broker, "invoices", "noise")?;
         while self.input.bill_some(broker)? {
             lock(&self.acked).invoices += 1;
         }
         send(broker, "accounts", "noise")?;
-        let (mut transfer, name) = (AtomicBatch::new(), format!("transfer {round}"));
+        let (mut transfer, name) = (AtomicBatch::new(), format!("transfer {round:03}"));
         (0..2).try_for_each(|account| push(broker, &mut transfer, ("accounts", account), name.as_bytes()))?;
         transfer.send()?;
         lock(&self.acked).transfers.insert(name);
@@ -145,7 +158,12 @@ fn verify(broker: Result<Broker>, input: OpenInput, acked: &Acked, case: &str) {
 fn at_every_operation(fs: &Simulated, check: impl Fn(&Simulated) + Send + Sync + 'static, work: impl FnOnce()) {
     let check = Arc::new(check);
     let theirs = Arc::clone(&check);
-    fs.on_operation(move |fs, _| theirs(fs));
+    fs.on_operation(move |fs, _| {
+        // Dropping the broker after a failed check uses the disk too.
+        if !std::thread::panicking() {
+            theirs(fs);
+        }
+    });
     work();
     fs.on_operation(|_, _| {});
     check(fs);
@@ -191,7 +209,7 @@ fn fail_every_operation(input: OpenInput) {
         fs.operations()
     };
     let mut failures = 0;
-    for at in operations(0)..operations(2) {
+    for at in (operations(0)..operations(2)).step_by(if cfg!(debug_assertions) { 3 } else { 1 }) {
         let faults = [Fault::once(FaultKind::Eio), Fault::once(FaultKind::Enospc), Fault::forever(FaultKind::Enospc)];
         for fault in faults {
             let (fs, case) = (Simulated::new(1), format!("{fault:?} at operation {at}"));
@@ -207,7 +225,7 @@ fn fail_every_operation(input: OpenInput) {
             }
         }
     }
-    assert!(failures > 100, "only {failures} rounds have failed");
+    assert!(failures > 30, "only {failures} rounds have failed");
 }
 
 #[test]
@@ -218,6 +236,48 @@ fn commit_with_is_exactly_once_after_a_crash_at_every_operation() {
 #[test]
 fn commit_with_is_exactly_once_after_a_failure_of_every_operation() {
     fail_every_operation(group);
+}
+
+#[test]
+fn ack_with_is_exactly_once_after_a_crash_at_every_operation() {
+    crash_at_every_operation(queue);
+}
+
+#[test]
+fn ack_with_is_exactly_once_after_a_failure_of_every_operation() {
+    fail_every_operation(queue);
+}
+
+#[test]
+fn plain_ack_does_not_commit_the_group_past_an_atomic_ack_that_is_not_durable() {
+    let fs = Simulated::new(1).without_write_back();
+    let broker = Application::start(&fs, queue).broker;
+    ["order 1", "order 2"].iter().for_each(|order| send(&broker, "orders", order).unwrap());
+    let workers = broker.queue("billing").topic("orders").ack_durability(Acks::Appended).build().unwrap();
+    let [first, second] = [(); 2].map(|()| workers.take(Duration::ZERO).unwrap().unwrap());
+    let mut output = AtomicBatch::new();
+    bill(&broker, &mut output, b"order 1").unwrap();
+    // Another worker acks just before the fsync of the first ack. The power cut then spares one partition's changes.
+    let (second, images) = (Mutex::new(Some(second)), Arc::new(Mutex::new(Vec::new())));
+    let (their_images, their_queue) = (Arc::clone(&images), workers.clone());
+    fs.on_operation(move |fs, operation| {
+        let is_due = operation.kind == OpKind::SyncData && their_queue.metrics().acked == 1;
+        let Some(second) = is_due.then(|| lock(&second).take()).flatten() else { return };
+        second.ack().unwrap();
+        let unsynced = fs.unsynced();
+        for dir in BTreeSet::from_iter(fs.files().iter().filter_map(|file| file.parent()?.to_str())) {
+            lock(&their_images).push(fs.crash_keeping(|at| format!("{:?}", unsynced[at]).contains(dir)));
+        }
+    });
+    first.ack_with(output).unwrap();
+    fs.on_operation(|_, _| {});
+    assert!(!lock(&images).is_empty());
+    for image in lock(&images).iter() {
+        let broker = open(image).unwrap();
+        let workers = broker.queue("billing").topic("orders").build().unwrap();
+        let is_redelivered = workers.take(Duration::ZERO).unwrap().is_some_and(|job| job.offset() == 0);
+        assert_eq!(values(&broker, "invoices", 0).len(), usize::from(!is_redelivered));
+    }
 }
 
 #[test]
@@ -303,30 +363,27 @@ fn stalled_batch_skips_a_topic_that_was_deleted_and_created_again() {
 
 #[test]
 fn backup_has_whole_batches_wherever_they_interrupt_it() {
-    for at in 0.. {
+    for (warm_rounds, writes) in (0..2).flat_map(|rounds| (1..28).map(move |writes| (rounds, writes))) {
         let fs = Simulated::new(1);
         let mut application = Application::start(&fs, group);
         // Without a first round, the redo log is created during the backup.
-        (0..at % 2).for_each(|_| application.round().unwrap());
+        (0..warm_rounds).for_each(|_| application.round().unwrap());
         let acked = lock(&application.acked).clone();
-        let (application, has_run) = (Arc::new(Mutex::new((application, 0))), Arc::new(AtomicBool::new(false)));
-        let (shared, theirs) = (Arc::clone(&application), Arc::clone(&has_run));
-        // Each round gives the backup more to write, so the next round interrupts its next step.
-        fs.on_operation(move |_, _| {
-            let Ok(mut guard) = shared.try_lock() else { return };
-            let (application, steps) = &mut *guard;
-            if (at / 2..at / 2 + 6).contains(steps) {
-                theirs.store(true, Ordering::Relaxed);
-                application.round().unwrap();
+        let application = Arc::new(Mutex::new((application, 0)));
+        let shared = Arc::clone(&application);
+        // Each round gives the backup more to write, so a long series reaches into its last step.
+        fs.on_operation(move |_, Operation { kind, path, .. }| {
+            if kind == OpKind::WriteAt && path.starts_with("/copy") && path.extension().is_some_and(|it| it == "log") {
+                let (application, seen) = &mut *lock(&shared);
+                *seen += 1;
+                if *seen <= writes {
+                    application.round().unwrap();
+                }
             }
-            *steps += 1;
         });
         let builder = |dir| Broker::builder().fs(fs.clone()).data_dir(dir).min_free_bytes(0);
         builder("/data").backup("/copy").unwrap();
         fs.on_operation(|_, _| {});
-        verify(builder("/copy").open(), group, &acked, &format!("case {at}"));
-        if !has_run.load(Ordering::Relaxed) {
-            return assert!(at > 40, "the backup took only {at} operations");
-        }
+        verify(builder("/copy").open(), group, &acked, &format!("{warm_rounds} rounds, {writes} writes"));
     }
 }

@@ -103,6 +103,27 @@ fn evicted_member_stores_nothing() {
 }
 
 #[test]
+fn expired_delivery_that_another_worker_holds_stores_nothing() {
+    let clock = headwater::time::Clock::manual(headwater::Timestamp(1));
+    let broker = Broker::builder().in_memory().clock(clock.clone()).open().unwrap();
+    fill(&broker, 1);
+    let pairs = broker.topic("pairs").partitions(2).create().unwrap();
+    let queue = broker.queue("billing").topic("orders").build().unwrap();
+    let late = queue.take(Duration::ZERO).unwrap().unwrap();
+    let next = (0..3).find_map(|_| {
+        clock.advance(Duration::from_secs(600));
+        queue.take(Duration::ZERO).unwrap()
+    });
+    let rejected = late.ack_with(pair(&pairs, &[1, 0, 0, 0])).unwrap_err();
+    assert!(matches!(*rejected.error, Error::DeliveryExpired { .. }), "{rejected}");
+    let runtime = tokio::runtime::Builder::new_current_thread().build().unwrap();
+    runtime.block_on(next.unwrap().ack_with_async(pair(&pairs, &[2, 0, 0, 0]))).unwrap();
+    assert_eq!((values(&pairs), queue.metrics().acked), (vec![2, 2], 1));
+    clock.advance(Duration::from_secs(600));
+    assert!(queue.take(Duration::ZERO).unwrap().is_none());
+}
+
+#[test]
 fn disk_budget_rejects_a_whole_batch() {
     let broker = Broker::builder().in_memory().disk_budget(4 << 20).open().unwrap();
     let topic = broker.topic("pairs").partitions(2).create().unwrap();

@@ -20,15 +20,15 @@ use crate::platform::time::Deadline;
 
 /// A set of records for several partitions and topics that is stored all or nothing, even after a crash or a power cut.
 ///
-/// [Send](Self::send) it on its own, or [together with a consumer's commit](crate::Batch::commit_with). A batch holds up
-/// to 4 MiB, and dropping it sends nothing. Consumers never see a record of a batch that does not take effect, but they
-/// may see its partitions a moment apart.
+/// [Send](Self::send) it on its own, or together with [a consumer's commit](crate::Batch::commit_with) or
+/// [a job's ack](crate::Delivery::ack_with). A batch holds up to 4 MiB, and dropping it sends nothing. Consumers never
+/// see a record of a batch that does not take effect, but they may see its partitions a moment apart.
 ///
 /// - In a [cluster](crate::docs::cluster#atomic-batches), its topics must have been created with
 ///   [`atomic_batches`](crate::TopicBuilder::atomic_batches).
 /// - A standalone broker accepts any topic. It writes the records to a redo log first, so a batch takes two fsyncs, and
-///   three with a commit. Concurrent batches share them. If a partition fails or fills up after the batch has taken
-///   effect, the call still succeeds and raises [`Alert::AtomicBatchStalled`](crate::Alert::AtomicBatchStalled).
+///   three with a commit or an ack. Concurrent batches share them. If a partition fails or fills up after the batch has
+///   taken effect, the call still succeeds and raises [`Alert::AtomicBatchStalled`](crate::Alert::AtomicBatchStalled).
 ///
 /// ```
 /// use headwater::{AtomicBatch, Broker, Record};
@@ -58,6 +58,9 @@ pub struct AtomicBatch {
     /// The total encoded size of all batches.
     bytes: usize,
 }
+
+/// The error for a batch whose topics have outlived their standalone broker, which owns the redo log.
+const DROPPED: Error = Error::Closed { what: "the broker (an atomic batch needs a `Broker` handle to stay alive)" };
 
 /// What is left to do for a batch that is being sent.
 enum Submitted {
@@ -181,7 +184,7 @@ impl AtomicBatch {
         };
         let batches = self.partition_batches(&context)?;
         let Some(cluster) = context.replication.get() else {
-            return Ok(Submitted::Local(RedoLog::of(&context).ok_or(Error::Closed { what: "the broker" })?, batches));
+            return Ok(Submitted::Local(RedoLog::of(&context).ok_or(DROPPED)?, batches));
         };
         let completion = Arc::new(Completion::new());
         cluster.submit_atomic(None, batches, Arc::clone(&completion));

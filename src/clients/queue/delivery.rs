@@ -15,7 +15,7 @@ use crate::common::types::{Offset, PartitionId, TopicName};
 
 /// A job from a [`Queue`](crate::Queue): a record that one worker holds until the visibility timeout.
 ///
-/// Finish it with [`ack`](Self::ack), [`retry`](Self::retry), [`retry_after`](Self::retry_after),
+/// Finish it with [`ack`](Self::ack), [`ack_with`](Self::ack_with), [`retry`](Self::retry), [`retry_after`](Self::retry_after),
 /// [`release`](Self::release) or [`reject`](Self::reject). If it is dropped, including by a panic, the job is
 /// redelivered after the queue's backoff. If it is held past the visibility timeout, the job is redelivered and those
 /// methods fail with [`Error::DeliveryExpired`](crate::Error::DeliveryExpired), except for an ack while no other worker
@@ -46,7 +46,7 @@ pub struct Delivery {
     pub(super) line: Arc<QueuePartition>,
     pub(super) taken: Taken,
     error: Option<String>,
-    is_settled: bool,
+    pub(super) is_settled: bool,
 }
 
 impl Delivery {

@@ -42,6 +42,7 @@ pub(crate) mod open_queue;
 pub(crate) mod suspects;
 pub(crate) mod shared;
 pub(crate) mod delivery;
+mod atomic;
 pub(crate) mod builder;
 pub(crate) mod worker;
 #[cfg(feature = "stream")]

@@ -103,6 +103,8 @@ pub(super) struct Jobs {
     pub(super) scanned: Offset,
     /// The last time at which `scanned` was at the end of the log.
     pub(super) scanned_at: Timestamp,
+    /// The jobs whose [atomic acks](super::atomic) may not be durable yet, each with its ack's end in the state topic.
+    pub(super) unsynced_acks: Vec<(Offset, Offset)>,
 }
 
 /// Parameters for opening one partition of a queue.
@@ -170,7 +172,15 @@ impl QueuePartition {
             reader: Mutex::new(reader),
             scanner: Mutex::new((Reader::new(topic.context(), Arc::clone(&partition), scanned).uncounted(), None)),
             loader: Mutex::new(Loader::new(topic.context(), &partition)),
-            jobs: Mutex::new(Jobs { state, rules, committed, parking, scanned, scanned_at: Timestamp(i64::MIN) }),
+            jobs: Mutex::new(Jobs {
+                state,
+                rules,
+                committed,
+                parking,
+                scanned,
+                scanned_at: Timestamp(i64::MIN),
+                unsynced_acks: Vec::new(),
+            }),
             committing: Mutex::new(()),
             skipped: Counter::new(),
             duplicates: Counter::new(),
@@ -393,7 +403,8 @@ impl Jobs {
     /// Returns the first offset whose record the queue still needs: all earlier jobs are finished or have a durable copy.
     fn first_needed(&self) -> Offset {
         let uncopied = self.parking.first_uncopied().filter(|_| !seeded_bug!("queue_commits_past_uncopied_job"));
-        self.state.first_unfinished().min(uncopied.unwrap_or(Offset::MAX))
+        let unsynced = self.unsynced_acks.iter().map(|(job, _)| *job);
+        unsynced.chain(uncopied).fold(self.state.first_unfinished(), Offset::min)
     }
 
     /// Returns the first offset that is still needed if the queue should now commit it for its consumer group, or

@@ -15,6 +15,7 @@ use std::ops::ControlFlow;
 use std::sync::OnceLock;
 use std::time::Duration;
 
+use crate::broker::atomic::write::AtomicWrite;
 use crate::broker::group::topic_metadata::TopicIdPartition;
 use crate::broker::state_store::changelog::{Change, Changelog, RecordDecodeError};
 use crate::broker::topic::registry::Registry;
@@ -77,6 +78,12 @@ pub(super) struct Collector {
 }
 
 impl Rows {
+    /// Applies updates that have been appended to the changelog.
+    fn apply(&mut self, row: RowId, updates: &[StateUpdate]) {
+        updates.iter().for_each(|update| self.state.update(row, update));
+        self.updates += updates.len();
+    }
+
     /// Returns the rows that hold settings of the workers of `queue`, each with its key and base.
     fn settings(&self, queue: &str) -> Vec<(Key, RowId, Offset)> {
         let prefix = format!("{queue}/");
@@ -93,6 +100,7 @@ impl Table {
     /// As [`Changelog::open`].
     pub(crate) fn open(registry: &Registry, queue: &str) -> Result<Self> {
         let table = Self::replay(registry, queue, |name, each| Changelog::open(registry, name, each))?;
+        table.changelog.sync_atomic_batches()?;
         if Changelog::exists(registry, &table.job_store_name) {
             table.collector.lock().unused = table.open_job_store(registry)?.log().start();
             // After a process crash, references to copies may not be on disk yet (JOBS-2).
@@ -256,6 +264,17 @@ impl Table {
         self.append_locked(&mut self.rows.lock(), row, notes)
     }
 
+    /// Appends updates like [`append`](Self::append), as the commit of `write`.
+    ///
+    /// # Errors
+    /// As [`Changelog::append_with`].
+    pub(crate) fn append_with(&self, row: RowId, updates: &[StateUpdate], write: &AtomicWrite) -> Result<Offset> {
+        let mut rows = self.rows.lock();
+        let end = self.changelog.append_with(changes(&rows.state, row, updates), write)?;
+        rows.apply(row, updates);
+        Ok(end)
+    }
+
     /// Appends the updates that `decide` derives from the current state, which cannot change in between. Returns the
     /// offset up to which to fsync the changelog, and the updates.
     ///
@@ -273,8 +292,7 @@ impl Table {
 
     fn append_locked(&self, rows: &mut Rows, row: RowId, updates: &[StateUpdate]) -> Result<Offset> {
         let end = self.changelog.append(changes(&rows.state, row, updates))?;
-        updates.iter().for_each(|update| rows.state.update(row, update));
-        rows.updates += updates.len();
+        rows.apply(row, updates);
         Ok(end)
     }
 
