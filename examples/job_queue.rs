@@ -1,5 +1,5 @@
 //! Job queue: processes 20,013 flights as jobs, with retries, dead letters and failing workers. One worker panics and
-//! another hangs, yet every flight is processed exactly once.
+//! another hangs, yet every flight is paid exactly once.
 //!
 //! ```text
 //! cargo run --release --example job_queue
@@ -7,24 +7,27 @@
 //! Each job pays the passenger compensation for one flight, and most succeed on the first delivery. A flight delayed by
 //! more than an hour needs a reply from the airline, which arrives on the second or third attempt. A cancelled flight
 //! has no delay (`NA` in the file), so its job always fails and goes to the dead-letter topic for manual review.
-//! Payments are counted per flight, to detect a double payment.
+//!
+//! A payment is a record in the topic `payments`, which `ack_with` stores atomically with the job's ack. Paying after
+//! the ack would lose the payment in a crash between the two, and paying before it would pay twice. To pay through
+//! another system, pay first, with the flight as the idempotency key.
 #![allow(clippy::print_stdout, clippy::print_stderr, reason = "examples print their results")]
 
 use std::collections::BTreeMap;
 use std::error::Error;
 use std::process::ExitCode;
-use std::sync::Mutex;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::thread;
 use std::time::{Duration, Instant};
 
-use headwater::{Backoff, Broker, Delivery, Queue, Record, Start};
+use headwater::{AtomicBatch, Backoff, Broker, Delivery, Producer, Queue, Record, Start, Topic};
 
 const FLIGHTS: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/examples/data/flights.csv");
 const PARTITIONS: u32 = 4;
-const WORKERS: usize = 4;
+/// Concurrent workers share their fsyncs.
+const WORKERS: usize = 32;
 /// Maximum number of jobs that a worker takes at once.
-const BATCH: usize = 64;
+const BATCH: usize = 4;
 /// Visibility timeout: a job that is not acked within this time is redelivered.
 const VISIBILITY: Duration = Duration::from_secs(1);
 const DELIVERIES_MAX: u32 = 4;
@@ -59,7 +62,7 @@ fn run_in(dir: &std::path::Path) -> Result<(), Box<dyn Error>> {
     println!("{} flights in {PARTITIONS} partitions, {cancelled} of them cancelled", lines.len());
 
     let queue = open_queue(&broker)?;
-    let office = Processor::new(lines.len() - cancelled);
+    let office = Processor::new(broker.topic("payments").create()?, lines.len() as u64);
     work(&office, &queue)?;
     let metrics = queue.metrics();
     println!(
@@ -70,12 +73,12 @@ fn run_in(dir: &std::path::Path) -> Result<(), Box<dyn Error>> {
         metrics.dead_lettered,
         metrics.expired
     );
-    check(&office, lines.len() - cancelled)?;
+    check(&office.payments, lines.len() - cancelled)?;
     expect("dead letters", metrics.dead_lettered, cancelled as u64)?;
     expect("acks", metrics.acked, (lines.len() - cancelled) as u64)?;
 
     // Simulate a restart: close the broker and open it again.
-    drop(queue);
+    drop((queue, office));
     broker.close(Duration::from_secs(10))?;
     let broker = Broker::open(dir)?;
     let queue = open_queue(&broker)?;
@@ -89,15 +92,14 @@ fn run_in(dir: &std::path::Path) -> Result<(), Box<dyn Error>> {
     let again = queue.redrive(u64::MAX)?;
     expect("redriven dead letters", again, cancelled as u64)?;
     let start = Instant::now();
+    let payments = broker.topic("payments").open()?;
+    let mut producer = payments.producer()?;
     while let Some(job) = queue.take(Duration::ZERO)? {
-        let mut jobs = vec![job];
-        jobs.extend(queue.take_batch(BATCH, Duration::ZERO)?);
-        jobs.iter().for_each(|job| office.book(job));
-        queue.ack_all(jobs)?;
+        pay(job, &mut producer)?;
     }
     println!("redrove and processed {again} dead letters in {:.0} ms", start.elapsed().as_secs_f64() * 1e3);
-    check(&office, lines.len())?;
-    println!("every flight was processed exactly once");
+    check(&payments, lines.len())?;
+    println!("every flight was paid exactly once");
     broker.close(Duration::from_secs(10))?;
     Ok(())
 }
@@ -113,7 +115,7 @@ fn open_queue(broker: &Broker) -> headwater::Result<Queue> {
         .build()
 }
 
-/// Runs four workers until every job is acked or dead-lettered. One worker panics and another hangs, each while holding
+/// Runs the workers until every job is acked or dead-lettered. One worker panics and another hangs, each while holding
 /// jobs.
 fn work(office: &Processor, queue: &Queue) -> Result<(), Box<dyn Error>> {
     let start = Instant::now();
@@ -136,23 +138,16 @@ fn work(office: &Processor, queue: &Queue) -> Result<(), Box<dyn Error>> {
 
 /// State shared by the workers.
 struct Processor {
-    /// Number of payments made for each flight.
-    payments: Mutex<BTreeMap<String, u32>>,
-    expected_payments: usize,
+    payments: Topic,
+    jobs: u64,
     retries: AtomicU64,
     panics: AtomicU64,
     has_hung: AtomicBool,
 }
 
 impl Processor {
-    fn new(to_be_booked: usize) -> Self {
-        Self {
-            payments: Mutex::default(),
-            expected_payments: to_be_booked,
-            retries: AtomicU64::new(0),
-            panics: AtomicU64::new(0),
-            has_hung: AtomicBool::new(false),
-        }
+    fn new(payments: Topic, jobs: u64) -> Self {
+        Self { payments, jobs, retries: AtomicU64::new(0), panics: AtomicU64::new(0), has_hung: AtomicBool::new(false) }
     }
 
     /// Runs one worker, and restarts it if it panics.
@@ -168,6 +163,7 @@ impl Processor {
     }
 
     fn serve(&self, number: usize, queue: &Queue) -> headwater::Result<()> {
+        let mut producer = self.payments.producer()?;
         while !self.is_done(queue) {
             let jobs = queue.take_batch(BATCH, Duration::from_millis(20))?;
             if number == 1 && !jobs.is_empty() && self.panics.load(Ordering::Relaxed) == 0 {
@@ -175,51 +171,45 @@ impl Processor {
             }
             if number == 2 && !jobs.is_empty() && !self.has_hung.swap(true, Ordering::Relaxed) {
                 thread::sleep(VISIBILITY * 2);
-                // The visibility timeout has expired, so the queue rejects this late ack.
-                let refusal = queue.ack_all(jobs).expect_err("the queue accepted an ack after the visibility timeout");
-                println!("  the late ack of the hung worker was rejected: {refusal}");
+                // Other workers have taken these jobs meanwhile, so their payments are rejected.
+                let refusals = jobs.into_iter().filter_map(|job| pay(job, &mut producer).err());
+                println!("  {} late payments of the hung worker were rejected", refusals.count());
                 continue;
             }
-            self.process(queue, jobs)?;
-        }
-        Ok(())
-    }
-
-    fn process(&self, queue: &Queue, jobs: Vec<Delivery>) -> headwater::Result<()> {
-        let mut paid = Vec::new();
-        for job in jobs {
-            let late = delay(std::str::from_utf8(job.record().value()).unwrap_or_default());
-            match late {
-                // Cancelled flight: retry with backoff. After `DELIVERIES_MAX` deliveries the job is dead-lettered.
-                None => job.retry()?,
-                Some(minutes) if minutes > 60 && job.delivery_count() < 2 + u32::from(minutes > 120) => {
-                    self.retries.fetch_add(1, Ordering::Relaxed);
-                    job.retry_after(Duration::from_millis(50))?;
+            for job in jobs {
+                match self.process(job, &mut producer) {
+                    // The disk was slow, and another worker has the job now.
+                    Err(headwater::Error::DeliveryExpired { .. }) => {}
+                    processed => processed?,
                 }
-                Some(_) => paid.push(job),
             }
         }
-        // `ack_all` needs one fsync for the whole batch. Record the payments only once the acks are durable.
-        let booked: Vec<String> = paid.iter().map(flight).collect();
-        queue.ack_all(paid)?;
-        booked.into_iter().for_each(|flight| self.pay(flight));
         Ok(())
     }
 
-    fn book(&self, job: &Delivery) {
-        self.pay(flight(job));
-    }
-
-    fn pay(&self, flight: String) {
-        *self.payments.lock().expect("the payments lock is poisoned").entry(flight).or_default() += 1;
+    fn process(&self, job: Delivery, payments: &mut Producer) -> headwater::Result<()> {
+        match delay(std::str::from_utf8(job.record().value()).unwrap_or_default()) {
+            // Cancelled flight: retry with backoff. After `DELIVERIES_MAX` deliveries the job is dead-lettered.
+            None => job.retry(),
+            Some(minutes) if minutes > 60 && job.delivery_count() < 2 + u32::from(minutes > 120) => {
+                self.retries.fetch_add(1, Ordering::Relaxed);
+                job.retry_after(Duration::from_millis(50))
+            }
+            Some(_) => pay(job, payments),
+        }
     }
 
     fn is_done(&self, queue: &Queue) -> bool {
-        let booked = self.payments.lock().expect("the payments lock is poisoned").len();
         let metrics = queue.metrics();
-        booked == self.expected_payments
-            && metrics.ready + metrics.in_flight + metrics.delayed + metrics.dead_waiting == 0
+        metrics.acked + metrics.dead_lettered == self.jobs
     }
+}
+
+/// Stores the payment for a flight and the ack of its job, both or neither.
+fn pay(job: Delivery, payments: &mut Producer) -> headwater::Result<()> {
+    let mut output = AtomicBatch::new();
+    output.push(payments, Record::new(&flight_of(job.record().value())))?;
+    Ok(job.ack_with(output)?)
 }
 
 /// Prints the first dead letters, with the headers that the queue added to them.
@@ -241,8 +231,12 @@ fn print_dead_letters(broker: &Broker) -> Result<(), Box<dyn Error>> {
     Ok(())
 }
 
-fn check(office: &Processor, expected: usize) -> Result<(), Box<dyn Error>> {
-    let books = office.payments.lock().expect("the payments lock is poisoned");
+/// Counts the payments of each flight, to detect a lost or double payment.
+fn check(payments: &Topic, expected: usize) -> Result<(), Box<dyn Error>> {
+    let (mut reader, mut books) = (payments.consumer(Start::Earliest).build()?, BTreeMap::<_, u32>::new());
+    while let Some(batch) = reader.poll(Duration::ZERO)? {
+        batch.iter().for_each(|payment| *books.entry(payment.value().to_vec()).or_default() += 1);
+    }
     expect("flights paid", books.len() as u64, expected as u64)?;
     expect("most payments for one flight", books.values().max().copied().unwrap_or(0).into(), 1)
 }
@@ -252,10 +246,6 @@ fn expect(what: &str, found: u64, expected: u64) -> Result<(), Box<dyn Error>> {
         return Err(format!("{what}: found {found}, expected {expected}").into());
     }
     Ok(())
-}
-
-fn flight(job: &Delivery) -> String {
-    flight_of(job.record().value())
 }
 
 /// Returns a unique ID for a flight, made of its carrier, number, origin, destination and scheduled time.
