@@ -401,7 +401,7 @@
 //! | [`Revoked`] | `commit_async`, `commit_positions_async` |
 //! | [`Queue`] | `take_async`, `take_batch_async`, `ack_all_async`, `redrive_async`, `stream` (feature `stream`) |
 //! | [`Delivery`] | `ack_async`, `retry_async`, `retry_after_async`, `reject_async` |
-//! | [`AtomicBatch`] | `send_async`, `Batch::commit_with_async` |
+//! | [`AtomicBatch`] | `send_async`, `Batch::commit_with_async`, `Delivery::ack_with_async` |
 //! | [`memory::Producer`] | `send_async`, `send_batch_async`, `send_slice_async`, `reserve_async` |
 //! | [`memory::Consumer`] | `recv_async`, `recv_batch_async`, `poll_async`, `poll_recv` |
 //! | [`memory::QueueConsumer`] | `take_async`, `take_batch_async`, `poll_take` |
