@@ -208,7 +208,7 @@ impl Processor {
 /// Stores the payment for a flight and the ack of its job, both or neither.
 fn pay(job: Delivery, payments: &mut Producer) -> headwater::Result<()> {
     let mut output = AtomicBatch::new();
-    output.push(payments, Record::new(&flight_of(job.record().value())))?;
+    output.produce(payments, Record::new(&flight_of(job.record().value())))?;
     Ok(job.ack_with(output)?)
 }
 

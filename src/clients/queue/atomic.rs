@@ -28,7 +28,7 @@ impl Delivery {
     /// let claims = broker.queue("payers").topic("claims").build()?;
     /// while let Some(job) = claims.take(Duration::ZERO)? {
     ///     let mut output = AtomicBatch::new();
-    ///     output.push(&mut producer, Record::new(job.record().value()))?;
+    ///     output.produce(&mut producer, Record::new(job.record().value()))?;
     ///     job.ack_with(output)?;
     /// }
     /// assert_eq!(payments.offsets(0)?, 0..1);

@@ -27,7 +27,7 @@ use crate::common::types::{Offset, PartitionId, TopicName};
 /// # fn main() -> headwater::Result<()> {
 /// # let broker = Broker::in_memory()?;
 /// # let orders = broker.topic("orders").open_or_create()?;
-/// # orders.producer()?.send(Record::new(b"paid 19.90").key(b"customer-9"))?;
+/// # orders.producer()?.produce(Record::new(b"paid 19.90").key(b"customer-9"))?;
 /// let mailers = broker.queue("mailers").topic("orders").build()?;
 /// let job = mailers.take(Duration::ZERO)?.expect("a job is ready");
 /// assert_eq!((job.record().value(), job.delivery_count()), (&b"paid 19.90"[..], 1));
