@@ -92,7 +92,11 @@ fn atomic_batch_rejects_invalid_records_and_stores_the_rest() {
         let mut producer = broker.topic(topic).open().unwrap().producer().unwrap();
         batch.push(&mut producer, record).expect_err("refused").error.kind()
     };
-    assert_eq!(refusal(&alone, "audit", Record::new("v")), "no_cluster");
+    assert_eq!(
+        refusal(&alone, "audit", Record::new("v")),
+        "invalid_record",
+        "the producer is from a standalone broker"
+    );
     assert_eq!(refusal(&node, "audit", Record::new("v")), "invalid_record", "the producer is from another broker");
     assert_eq!(refusal(&remote, "orders", Record::new("v")), "not_atomic");
     assert_eq!(refusal(&remote, "audit", Record::new("v").partition(9)), "unknown_partition");
@@ -276,4 +280,38 @@ fn async_send_and_commit_match_blocking_calls() {
     });
     assert_each_once(&node, 6);
     assert_eq!(node.group("billing").offsets().expect("queried").iter().map(|at| at.offset).sum::<u64>(), 3);
+}
+
+#[test]
+fn job_and_its_output_are_stored_once_on_any_node_and_after_a_power_cut() {
+    let (seeds, disks) = (&addresses(3), [1, 2, 3].map(Simulated::new));
+    let open_all = |disks: &[Simulated; 3]| {
+        std::thread::scope(|scope| {
+            [0, 1, 2]
+                .map(|at| scope.spawn(move || open(at, seeds, &disks[at])))
+                .map(|node| node.join().expect("opened"))
+        })
+    };
+    let work = |node: &Broker, jobs: u32| {
+        let mut queue = None;
+        until("the queue", || {
+            queue = node.queue("billing").topic("orders").build().ok();
+            queue.is_some()
+        });
+        let (queue, mut producers) = (queue.expect("built"), producers(node).expect("producers"));
+        for _ in 0..jobs {
+            let (job, mut output) = (queue.take(TIMEOUT).expect("taken").expect("a job"), AtomicBatch::new());
+            producers.iter_mut().for_each(|to| _ = output.push(to, Record::new(job.record().value())).expect("pushed"));
+            job.ack_with(output).expect("acked");
+        }
+        queue
+    };
+    let nodes = open_all(&disks);
+    send_numbers(&topics(&nodes[0]), 0..20);
+    nodes.iter().for_each(|node| drop(work(node, 4)));
+    let disks = disks.map(|disk| disk.crash(1));
+    nodes.into_iter().for_each(|node| drop(node.close(TIMEOUT)));
+    let nodes = open_all(&disks);
+    assert!(work(&nodes[0], 8).take(Duration::ZERO).expect("taken").is_none(), "an acked job was redelivered");
+    assert_each_once(&nodes[0], 20);
 }
