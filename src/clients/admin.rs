@@ -8,12 +8,14 @@ use std::time::Duration;
 
 use crate::broker::Broker;
 use crate::broker::auth::resource::{Operation, Resource};
-use crate::broker::group::offsets::{Commit, Committed, OffsetAndMetadata};
+use crate::broker::group::offsets::{Commit, Committed, OffsetAndMetadata, Offsets};
 use crate::broker::group::remote::admin_messages::{GroupAdminRequest, GroupAdminResponse};
 use crate::broker::group::state_machine::{self, GroupState};
 use crate::broker::group::topic_metadata::TopicIdPartition;
 use crate::broker::topic::handle::Topic;
 use crate::clients::queue::builder::table_if_any;
+use crate::clients::queue_admin::backlog::{Commits, StoredQueue, is_by_queue};
+use crate::clients::queue_admin::lag::PartitionLag;
 use crate::common::config::OpenMode;
 use crate::common::config::{Assignor, Start, TopicConfig, Visibility};
 use crate::common::error::{Error, Result};
@@ -60,6 +62,7 @@ pub struct GroupDescription {
 impl GroupDescription {
     /// Returns the group's total lag: the number of records between its committed offsets and the ends of the logs.
     /// It includes the unread records in those partitions of the same topics that have no commit, such as added ones.
+    /// For a work queue or share group, it is the number of unfinished jobs.
     pub fn lag(&self) -> u64 {
         self.offsets.iter().map(GroupOffset::lag).sum::<u64>() + self.uncommitted_lag
     }
@@ -100,15 +103,14 @@ pub struct GroupOffset {
     /// The offset range of the partition's log. If retention has deleted records that the group had not read, the range
     /// starts after the committed `offset`.
     pub log: Range<Offset>,
-    /// The number of transaction markers and aborted records at or after `offset`.
-    unreadable: u64,
+    lag: u64,
 }
 
 impl GroupOffset {
     /// Returns the number of records between the committed offset and the end of the log, excluding transaction markers
-    /// and aborted records.
+    /// and aborted records. For a work queue or share group, returns the number of unfinished jobs.
     pub fn lag(&self) -> u64 {
-        self.log.end.saturating_sub(self.offset).saturating_sub(self.unreadable)
+        self.lag
     }
 }
 
@@ -349,7 +351,7 @@ impl GroupHandle {
         let Some(offsets) = groups.read_only_offsets()? else { return Ok(0) };
         let begun = groups.live(&self.name).map(|live| live.view().start_offsets).unwrap_or_default();
         let partition_counts = self.broker.registry().context().meta.partition_counts();
-        let mut lag = 0;
+        let (queue, mut lag) = (self.as_queue(&offsets)?, 0);
         for (_, place, offset) in offsets.uncommitted(&partition_counts, |group| group == self.name) {
             let Some(topic) = self.open(place.0, names)? else { continue };
             // A partition that is being added is listed shortly before its topic has it.
@@ -357,7 +359,10 @@ impl GroupHandle {
                 let partition = topic.partition(place.1)?;
                 let (log, from) = (partition.log(), begun.get(&place).copied().unwrap_or(offset));
                 let unread = from.max(log.start())..log.visible_end(Visibility::APPENDED);
-                lag += partition.transactions().lag(log, unread, Counted::NotAborted);
+                lag += match queue.as_ref().filter(|queue| queue.owns(place)) {
+                    Some(queue) => PartitionLag::new(queue, partition).lag()?,
+                    None => partition.transactions().lag(log, unread, Counted::NotAborted),
+                };
             }
         }
         Ok(lag)
@@ -374,18 +379,25 @@ impl GroupHandle {
         let Some(offsets) = self.broker.all_groups().read_only_offsets()? else { return Ok(Vec::new()) };
         let names = self.topic_names();
         let mut open: BTreeMap<TopicId, Option<Topic>> = BTreeMap::new();
-        let mut found = Vec::new();
+        let (queue, mut found) = (self.as_queue(&offsets)?, Vec::new());
         for (id, partition, committed) in offsets.of_group(&self.name) {
             let topic = match open.get(&id) {
                 Some(topic) => topic,
                 None => open.entry(id).or_insert(self.open(id, &names)?),
             };
             if let Some(topic) = topic {
-                found.push(GroupOffset::new(topic, partition, committed)?);
+                found.push(GroupOffset::new(topic, partition, committed, queue.as_ref())?);
             }
         }
         found.sort_by(|a, b| a.partition.cmp(&b.partition));
         Ok(found)
+    }
+
+    /// Returns the stored state of the group if it is a work queue or share group.
+    fn as_queue(&self, offsets: &Offsets) -> Result<Option<StoredQueue>> {
+        let commits: Commits = offsets.of_group(&self.name).into_iter().map(|(id, at, it)| ((id, at), it)).collect();
+        let is_queue = commits.values().any(is_by_queue);
+        is_queue.then(|| StoredQueue::with_commits(&self.broker, &self.name, commits)).transpose()
     }
 
     /// Deletes the group and its committed offsets, and blocks until the deletion is on disk.
@@ -620,13 +632,16 @@ impl Target {
 }
 
 impl GroupOffset {
-    fn new(topic: &Topic, partition: PartitionId, committed: Committed) -> Result<Self> {
+    fn new(topic: &Topic, partition: PartitionId, committed: Committed, queue: Option<&StoredQueue>) -> Result<Self> {
         let partition = topic.partition(partition)?;
         let log = partition.log();
         let start = log.start();
         let Committed { offset, leader_epoch, metadata, committed_at, .. } = committed;
         let end = log.visible_end(Visibility::APPENDED).max(start);
-        let lag = partition.transactions().lag(log, offset..end, Counted::NotAborted);
+        let lag = match queue.filter(|queue| queue.owns(log.partition_key())) {
+            Some(queue) => PartitionLag::new(queue, partition).lag()?,
+            None => partition.transactions().lag(log, offset..end, Counted::NotAborted),
+        };
         Ok(Self {
             partition: partition.name().clone(),
             offset,
@@ -634,7 +649,7 @@ impl GroupOffset {
             metadata,
             committed_at,
             log: start..end,
-            unreadable: end.saturating_sub(offset) - lag,
+            lag,
         })
     }
 }

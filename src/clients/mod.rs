@@ -7,5 +7,6 @@ pub(crate) mod reader;
 pub(crate) mod consumer;
 pub(crate) mod typed;
 pub(crate) mod queue;
-pub(crate) mod admin;
 pub(crate) mod follower;
+pub(crate) mod queue_admin;
+pub(crate) mod admin;

@@ -54,11 +54,13 @@ use crate::broker::extensions::BrokerService;
 use crate::broker::group::remote::admin_messages::{GroupAdminRequest, GroupAdminResponse};
 use crate::broker::group::remote::client::{GroupTransport, Mailbox};
 use crate::broker::{Broker, BrokerBuilder};
+use crate::clients::queue_admin::local::AuthorizedCommand;
+use crate::clients::queue_admin::messages::QueueReply;
 use crate::cluster::client::ClusterClient;
 use crate::cluster::client::connection::ClusterConnection;
 use crate::cluster::node::Node;
 use crate::cluster::node::producer_ids::ClusterProducerIds;
-use crate::cluster::queue_forwarder::{QueueHosts, request_handover};
+use crate::cluster::queue_forwarder::{QueueHosts, administer, request_handover};
 use crate::cluster::raft::NodeId;
 use crate::cluster::raft::command::Item;
 use crate::cluster::rpc::transport::{BoxFuture, Net, Sockets};
@@ -324,6 +326,14 @@ impl QueueTransport for RunningNode {
         // The caller need not wait for the response.
         self.tasks.spawn(async move { _ = sender.send(hosts.forward(&node, request).await) });
         Box::pin(async { receiver.await.unwrap_or(QueueResponse::NotOpen) })
+    }
+
+    fn administer(&self, queue: &str, command: &AuthorizedCommand) -> Option<Result<QueueReply, String>> {
+        let (node, queue, command) = (Arc::clone(&self.node), queue.to_owned(), command.clone());
+        let (sender, receiver) = channel::bounded(1);
+        // The send cannot fail, because this thread is blocked on the receiver.
+        self.tasks.spawn(async move { _ = sender.send(administer(&node, queue, command).await) });
+        receiver.recv().ok()?
     }
 }
 

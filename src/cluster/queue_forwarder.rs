@@ -11,6 +11,8 @@ use std::time::Duration;
 use tokio::task::JoinSet;
 use tokio::time::timeout;
 
+use crate::clients::queue_admin::local::AuthorizedCommand;
+use crate::clients::queue_admin::messages::QueueReply;
 use crate::cluster::node::Node;
 use crate::cluster::protocol::node::{ATTEMPT_TIMEOUT, BULK_TIMEOUT, Fault, Request};
 use crate::cluster::rpc::Lane;
@@ -21,6 +23,8 @@ use crate::platform::sync::plain::Mutex;
 
 /// The maximum size of the batches in a forwarded fetch, so that the response fits into an RPC frame.
 const FETCH_BYTES_MAX: usize = 4 << 20;
+/// How long a node waits for an operator's command to run elsewhere. It ends before the timeout of the command-line client.
+const ADMIN_TIMEOUT: Duration = Duration::from_secs(30);
 /// The maximum number of queues whose node is remembered.
 const HOSTS_MAX: usize = 10_000;
 
@@ -68,6 +72,19 @@ async fn locate(node: &Arc<Node>, group: &str) -> Option<String> {
     None
 }
 
+/// Runs an operator's command on the other node that has `queue` open. It is sent only once, because a lost response does
+/// not tell whether it has run.
+pub(crate) async fn administer(
+    node: &Arc<Node>,
+    queue: String,
+    command: AuthorizedCommand,
+) -> Option<Result<QueueReply, String>> {
+    let address = locate(node, &queue).await?;
+    let response: Result<_, Fault> =
+        node.ask(&address, Lane::Bulk, &Request::QueueAdmin { queue, command }, ADMIN_TIMEOUT).await?;
+    response.ok()
+}
+
 /// Asks all nodes to close the queue of the share group `group`. Returns `false` if there is no such share group, or a
 /// node keeps the queue open for its in-process workers.
 pub(crate) async fn request_handover(node: &Arc<Node>, group: &str) -> bool {
@@ -97,6 +114,17 @@ async fn ask(node: &Node, address: &str, lane: Lane, request: &Request, timeout:
 }
 
 impl Node {
+    /// Runs an operator's command that another node has authorized.
+    pub(crate) async fn serve_queue_admin(
+        &self,
+        queue: &str,
+        command: &AuthorizedCommand,
+    ) -> Result<QueueReply, String> {
+        let members = ShareService::of(self.broker()).host.members(queue);
+        let reply = self.run_blocking(|| command.run(self.broker(), queue, &members, false)).await;
+        reply.map_err(|error| error.to_string())
+    }
+
     /// Runs an operation of a share consumer if its queue is open on this node.
     pub(crate) async fn serve_queue(&self, request: &QueueRequest) -> QueueResponse {
         let service = ShareService::of(self.broker());

@@ -120,7 +120,11 @@ pub(super) const FAMILIES: &[MetricFamily] = &[
         "Committed offset of the group, or its start offset before the first commit",
         InPartition(|it| Some(float(it.offset))),
     ),
-    gauge("kafka_consumergroup_lag", "Records after the committed offset", InPartition(|it| it.lag.map(float))),
+    gauge(
+        "kafka_consumergroup_lag",
+        "Records after the committed offset, or unfinished jobs of a queue",
+        InPartition(|it| it.lag.map(float)),
+    ),
     gauge(
         "headwater_consumergroup_oldest_unread_seconds",
         "Age of the oldest record that the group has not committed, or 0 without lag",
@@ -128,7 +132,7 @@ pub(super) const FAMILIES: &[MetricFamily] = &[
     ),
     gauge("headwater_queue_ready", "Jobs ready for delivery", Queue(|it| Some(float(it.ready)))),
     gauge("headwater_queue_in_flight", "Jobs held by workers", Queue(|it| Some(float(it.in_flight)))),
-    gauge("headwater_queue_delayed", "Jobs waiting for redelivery", Queue(|it| Some(float(it.delayed)))),
+    gauge("headwater_queue_delayed", "Jobs waiting for their due time or a retry", Queue(|it| Some(float(it.delayed)))),
     gauge("headwater_queue_dead_waiting", "Jobs waiting to be dead-lettered", Queue(|it| Some(float(it.dead_waiting)))),
     gauge(
         "headwater_queue_partitions_full",
@@ -144,6 +148,11 @@ pub(super) const FAMILIES: &[MetricFamily] = &[
         "headwater_queue_delivered_total",
         "Job deliveries, including retries",
         Queue(|it| Some(float(it.delivered))),
+    ),
+    counter(
+        "headwater_queue_duplicates_total",
+        "Jobs dropped because an earlier job has their ID",
+        Queue(|it| Some(float(it.duplicates))),
     ),
     counter("headwater_queue_acked_total", "Jobs acked", Queue(|it| Some(float(it.acked)))),
     counter("headwater_queue_expired_total", "Deliveries that timed out", Queue(|it| Some(float(it.expired)))),

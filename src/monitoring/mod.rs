@@ -28,6 +28,8 @@ use crate::broker::topic::metadata::Entry;
 use crate::clients::admin::GroupMember;
 use crate::clients::queue::builder;
 use crate::clients::queue::metrics::QueueMetrics;
+use crate::clients::queue_admin::backlog::{StoredQueue, commits_of_queues};
+use crate::clients::queue_admin::lag::PartitionLag;
 use crate::common::config::{TopicConfig, Visibility};
 use crate::common::error::Result;
 use crate::common::metrics::{ListenerMetrics, PartitionMetrics};
@@ -168,8 +170,8 @@ pub struct GroupSnapshot {
 }
 
 impl GroupSnapshot {
-    /// Returns the group's total lag in records. Topics that have not been opened since the broker started are not
-    /// counted.
+    /// Returns the group's total lag in records, or the number of unfinished jobs of a work queue or share group. Topics
+    /// that have not been opened since the broker started are not counted.
     pub fn lag(&self) -> u64 {
         self.partitions.iter().filter_map(|partition| partition.lag).sum()
     }
@@ -190,11 +192,13 @@ pub struct GroupPartition {
     /// The group's committed offset. If the group has not committed yet, the offset at which it started consuming, or
     /// else the log start offset.
     pub offset: Offset,
-    /// Number of records between `offset` and the log end, excluding transaction markers and aborted records. `None` if
-    /// the topic has not been opened.
+    /// Number of records between `offset` and the log end, excluding transaction markers and aborted records. For a work
+    /// queue or share group, the number of unfinished jobs: ready, running or waiting. `None` if the topic has not been
+    /// opened, or the queue's state cannot be read.
     pub lag: Option<u64>,
     /// Age of the oldest record that the group has not committed, by the record's timestamp and the broker's clock.
-    /// `None` if there is no such record or it cannot be read.
+    /// `None` if there is no such record or it cannot be read. For a work queue or share group, a job that waits for
+    /// its time or for a retry does not count, and afterwards its age starts at its due time.
     #[cfg_attr(feature = "json", serde(serialize_with = "crate::common::metrics::seconds"))]
     pub oldest_unread_age: Option<Duration>,
 }
@@ -244,8 +248,9 @@ impl Broker {
     ///
     /// The call opens no topic, and holds each lock only long enough to copy the data. It costs about a microsecond per
     /// partition, committed offset and connection, and reads one batch per partition in which a group lags. In a
-    /// partition with transactions it also reads up to 16 MiB of backlog that no earlier call has scanned. The snapshot
-    /// is not atomic: its parts are read one after another.
+    /// partition with transactions or scheduled jobs it also reads up to 16 MiB of backlog that no earlier call has
+    /// scanned. The first call loads the state of the work queues, and each call passes over their waiting jobs in memory.
+    /// The snapshot is not atomic: its parts are read one after another.
     ///
     /// ```
     /// use headwater::{Broker, Record, Start};
@@ -376,8 +381,15 @@ impl Broker {
             offsets.entry(group.to_string()).or_default().insert(place, offset);
         }
         let now = self.registry().context().clock.uptime();
-        let partition = |(place, offset)| self.group_partition(place, offset, names, open.get(&place));
+        let mut queues = groups.offsets_if_open().map(|it| commits_of_queues(&it)).unwrap_or_default();
         let snapshot = |(group, offsets): (String, BTreeMap<_, _>)| {
+            let queue = queues.remove(group.as_str()).map(|commits| StoredQueue::with_commits(self, &group, commits));
+            let partition = |(place, offset)| match (&queue, open.get(&place)) {
+                (Some(Ok(queue)), Some(open)) if queue.owns(place) => Some(self.queue_partition(queue, offset, open)),
+                // Workers receive the error.
+                (Some(Err(_)), _) => self.group_partition(place, offset, names, None),
+                (_, open) => self.group_partition(place, offset, names, open),
+            };
             let mut partitions: Vec<_> = offsets.into_iter().filter_map(partition).collect();
             partitions.sort_by(|a, b| a.partition.cmp(&b.partition));
             let (state, generation, members) = match live.get(&group) {
@@ -414,6 +426,13 @@ impl Broker {
             lag: open.map(|(log, index, end)| index.lag(log, offset..end, Counted::NotAborted)),
             oldest_unread_age: next.map(|time| self.registry().context().clock.since(time)),
         })
+    }
+
+    /// Returns the number of a queue's unfinished jobs in one partition, and the age of the oldest that is due.
+    fn queue_partition(&self, queue: &StoredQueue, offset: Offset, open: &Arc<Partition>) -> GroupPartition {
+        let (jobs, clock) = (PartitionLag::new(queue, open), &self.registry().context().clock);
+        let oldest_unread_age = jobs.due_since(self, clock.now()).map(|time| clock.since(time));
+        GroupPartition { partition: open.name().clone(), offset, lag: jobs.lag().ok(), oldest_unread_age }
     }
 
     fn memory_metrics(&self) -> Vec<MemoryTopicSnapshot> {

@@ -105,7 +105,7 @@ fn fill(broker: &Broker) {
 }
 
 /// Returns the contents of all files under `dir`.
-fn files(dir: &Path) -> BTreeMap<PathBuf, Vec<u8>> {
+pub(crate) fn files(dir: &Path) -> BTreeMap<PathBuf, Vec<u8>> {
     let mut all = BTreeMap::new();
     for path in fs::read_dir(dir).expect("list the directory").map(|entry| entry.expect("an entry").path()) {
         if path.is_dir() {

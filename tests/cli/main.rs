@@ -8,3 +8,4 @@ mod follow;
 mod forms;
 mod import;
 mod parity;
+mod queues;

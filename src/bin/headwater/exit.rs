@@ -18,7 +18,8 @@ Exit codes:
   0  success, or the output pipe was closed by its reader
   1  any other failure, or a confirmation prompt was declined
   2  invalid arguments, or an invalid pipeline file
-  3  a topic, group, partition, transactional ID, ACL, user, quota, pipeline, node, file or directory was not found
+  3  a topic, group, queue, partition, transactional ID, ACL, user, quota, pipeline, node, file or directory was not
+     found
   4  conflict: the directory is in use, the topic exists, the group has members, the pipeline is running, or no
      transaction is open
   5  corrupt data was found
@@ -32,8 +33,8 @@ pub(crate) const NO_TLS: &str = "this build of headwater has no TLS support; reb
                                  `cargo install --path . --features cli,tls`, which needs a C compiler";
 
 /// The commands that need no broker of their own for a data directory.
-const READING_COMMANDS: &str =
-    "`consume` without `--group`, `export`, `topics list`, `topics describe`, `dump` and `verify`";
+const READING_COMMANDS: &str = "`consume` without `--group`, `export`, `topics list`, `topics describe`, `groups describe`, \
+                                `queues list`, `queues describe`, `queues peek`, `dump` and `verify`";
 
 /// The process exit code of a failed command.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -124,6 +125,11 @@ pub(crate) fn print_stderr(words: impl Display) {
         Some(hook) => hook(&words.to_string()),
         None => _ = writeln!(stderr(), "{words}"),
     }
+}
+
+/// Prints a warning to stderr.
+pub(crate) fn warn(words: &str) {
+    print_stderr(format_args!("warning: {}", escape_control_chars(words)));
 }
 
 #[derive(Serialize)]

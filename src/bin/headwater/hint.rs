@@ -7,9 +7,11 @@ use clap::error::{ContextKind, ContextValue};
 use clap::parser::ValueSource;
 
 /// The subcommands and aliases that discard records, offsets, permissions or nodes.
-const DESTRUCTIVE: [&str; 9] = ["delete", "remove", "rm", "drop", "abort", "leave", "reset", "reset-offsets", "seek"];
+const DESTRUCTIVE: [&str; 10] =
+    ["delete", "purge", "remove", "rm", "drop", "abort", "leave", "reset", "reset-offsets", "seek"];
 /// The commands that accept both `--dir` and `--broker`.
-const ON_EITHER_TARGET: [&str; 7] = ["topics", "produce", "groups", "transactions", "acls", "users", "quotas"];
+const ON_EITHER_TARGET: [&str; 8] =
+    ["topics", "produce", "groups", "queues", "transactions", "acls", "users", "quotas"];
 
 /// The `--dir` or `--broker` option of this process.
 struct GivenTarget {

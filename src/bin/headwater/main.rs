@@ -34,6 +34,7 @@ use crate::commands::man;
 use crate::commands::perf;
 use crate::commands::pipelines;
 use crate::commands::produce;
+use crate::commands::queues;
 use crate::commands::quotas;
 use crate::commands::serve;
 use crate::commands::topics;
@@ -73,6 +74,8 @@ enum Command {
     Consume(consume::Consume),
     /// List, describe, reset and delete consumer groups
     Groups(WithTarget<groups::Command>),
+    /// List and describe work queues, and peek at, redrive or purge their jobs
+    Queues(WithTarget<queues::Command>),
     /// List, describe and abort the transactions of Kafka producers
     Transactions(WithTarget<transactions::Command>),
     /// List, add and remove access control lists (ACLs)
@@ -141,6 +144,7 @@ fn run(command: &Command, output: &mut Output) -> Result<(), Failure> {
         Command::Produce(options) => produce::produce(options, output),
         Command::Consume(options) => consume::consume(options, output),
         Command::Groups(options) => groups::groups(options, output),
+        Command::Queues(options) => queues::queues(options, output),
         Command::Transactions(options) => transactions::transactions(options, output),
         Command::Acls(options) => acls::acls(options, output),
         Command::Users(options) => users::users(options, output),

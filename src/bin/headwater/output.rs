@@ -11,6 +11,9 @@ use crate::exit::{Failure, escape_control_chars};
 /// The help heading for options that commands share, which separates them from a command's own options.
 pub(crate) const COMMON_HEADING: &str = "Common options";
 
+/// The table cell for a value that cannot be found out. A dash means that there is none.
+pub(crate) const UNKNOWN: &str = "?";
+
 /// Buffered stdout, in text or JSON mode.
 pub(crate) struct Output {
     out: BufWriter<Stdout>,
@@ -100,8 +103,8 @@ impl Column {
         let cells = || rows.iter().map(|row| &row[at]);
         let width = cells().map(|cell| cell.chars().count()).chain([name.len()]).max().unwrap_or(0);
         let is_number = |cell: &String| cell.bytes().all(|byte| byte.is_ascii_digit());
-        // A dash marks a missing value and does not affect the alignment.
-        let mut known = cells().filter(|cell| *cell != "-").peekable();
+        // A missing or unknown value does not affect the alignment.
+        let mut known = cells().filter(|cell| *cell != "-" && *cell != UNKNOWN).peekable();
         Self { width, is_numeric: known.peek().is_some() && known.all(is_number) }
     }
 

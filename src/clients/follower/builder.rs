@@ -42,6 +42,13 @@ impl Follower {
 }
 
 impl FollowerConsumerBuilder {
+    /// Adds one partition, which may belong to an internal topic.
+    #[cfg(feature = "kafka")]
+    pub(crate) fn assign_any(mut self, partition: &crate::common::types::TopicPartition) -> Self {
+        self.settings.subscription.allows_internal = true;
+        self.assign(partition.topic.as_str(), [partition.partition])
+    }
+
     /// Subscribes to topics by name, including partitions that are added later. The topics must exist.
     ///
     /// A name stands for the topic that has it when the consumer is built. If that topic is deleted, the consumer does

@@ -169,6 +169,18 @@ impl Follower {
         self.query(topic, partition, |files| files.offset_of(start))
     }
 
+    /// Returns all topics, including the internal ones, sorted by name.
+    #[cfg(feature = "kafka")]
+    pub(crate) fn all_topics(&self) -> Result<Vec<(TopicName, Entry)>> {
+        Ok(self.read_topics()?.iter().map(|(name, entry)| (name.clone(), entry.clone())).collect())
+    }
+
+    /// Returns the [`offsets`](Self::offsets) of a partition, which may belong to an internal topic.
+    #[cfg(feature = "kafka")]
+    pub(crate) fn offsets_of(&self, partition: &TopicPartition) -> Result<Range<Offset>> {
+        self.query_any(partition, |files| files.offsets())
+    }
+
     fn entry(&self, topic: &str) -> Result<Entry> {
         let name = TopicName::new_for_users(topic)?;
         Ok(self.read_topics()?.get(name.as_str())?.1.clone())
@@ -180,9 +192,12 @@ impl Follower {
         partition: PartitionId,
         query: impl FnOnce(&Arc<PartitionFiles>) -> Result<T>,
     ) -> Result<T> {
-        let name = TopicPartition { topic: TopicName::new_for_users(topic)?, partition };
+        self.query_any(&TopicPartition { topic: TopicName::new_for_users(topic)?, partition }, query)
+    }
+
+    fn query_any<T>(&self, name: &TopicPartition, query: impl FnOnce(&Arc<PartitionFiles>) -> Result<T>) -> Result<T> {
         let topics = self.read_topics()?;
-        let files = self.partition_files(&topics, &name, topics.owner(&name)?.topic);
+        let files = self.partition_files(&topics, name, topics.owner(name)?.topic);
         self.confirm(&files, query(&files))
     }
 

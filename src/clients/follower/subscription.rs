@@ -17,6 +17,8 @@ pub(super) struct Subscription {
     /// Single partitions.
     pub(super) partitions: Vec<(String, PartitionId)>,
     pub(super) rules: Vec<Rule>,
+    /// Whether a name may be that of an internal topic.
+    pub(super) allows_internal: bool,
     /// The IDs that the named topics had when the consumer was built. A name does not select a later topic.
     ids: BTreeMap<String, TopicId>,
 }
@@ -32,7 +34,9 @@ impl Subscription {
     /// Fails if a named topic is internal or missing, or if one of the named partitions is not in this directory.
     pub(super) fn bind(&mut self, topics: &Topics) -> Result<()> {
         for name in self.topics.iter().chain(self.partitions.iter().map(|(name, _)| name)) {
-            TopicName::new_for_users(name)?;
+            if !self.allows_internal {
+                TopicName::new_for_users(name)?;
+            }
             self.ids.insert(name.clone(), topics.get(name)?.1.id);
         }
         self.named(topics).try_for_each(|(partition, _)| topics.owner(&partition).map(drop))

@@ -10,6 +10,7 @@ use crate::clients::queue::partition::{Blocking, QueuePartition, Rules, Taken};
 use crate::clients::queue::reader::DELETED;
 use crate::clients::queue::state_machine::{Holder, Reason};
 use crate::clients::queue::take::{Budget, select};
+use crate::common::config::group::GroupConfig;
 use crate::common::error::Result;
 use crate::common::types::Offset;
 
@@ -46,6 +47,16 @@ pub(crate) enum Acknowledged {
     NotHeld(Offset),
     /// None was applied, because this offset is after all jobs that were delivered.
     NeverDelivered(Offset),
+}
+
+impl Rules {
+    pub(crate) fn of_share_group(config: &GroupConfig) -> Self {
+        Self::Share {
+            max_in_flight: config.share_partition_max_record_locks as usize,
+            delivery_limit: config.share_delivery_count_limit,
+            is_read_committed: config.share_read_committed,
+        }
+    }
 }
 
 impl QueuePartition {

@@ -86,6 +86,7 @@ pub(crate) struct QueueRegistry {
 #[derive(Clone)]
 struct Entry {
     queue: Weak<OpenQueue>,
+    table: Weak<Table>,
     workers: Weak<Shared>,
     gauge: Gauge,
 }
@@ -144,6 +145,12 @@ impl QueueRegistry {
         self.entry(name)?.queue.upgrade().filter(|queue| !queue.is_lost())
     }
 
+    /// Returns the store of a queue that is open in this broker. Never blocks, and does not keep the queue open.
+    pub(crate) fn open_table(&self, name: &str) -> Option<Arc<Table>> {
+        let entry = self.entry(name).filter(|entry| entry.gauge.is_open())?;
+        entry.table.upgrade().filter(|table| !table.changelog().is_lost())
+    }
+
     /// Returns whether in-process workers of this broker have the queue open.
     pub(crate) fn has_workers(&self, name: &str) -> bool {
         self.entry(name).is_some_and(|entry| entry.workers.strong_count() > 0) && self.find(name).is_some()
@@ -177,7 +184,15 @@ impl QueueRegistry {
         broker.service(|| ReleaseOnClose { queues: registry, released: Mutex::default() });
         let mut queues = self.queues.lock();
         queues.retain(|_, entry| entry.gauge.is_open());
-        queues.insert(name.into(), Entry { queue: Arc::downgrade(&queue), workers: Weak::new(), gauge: queue.gauge() });
+        queues.insert(
+            name.into(),
+            Entry {
+                queue: Arc::downgrade(&queue),
+                table: Arc::downgrade(&queue.table),
+                workers: Weak::new(),
+                gauge: queue.gauge(),
+            },
+        );
         Ok(queue)
     }
 }

@@ -1,9 +1,16 @@
 //! Counts and purges the jobs of one partition.
 
+use std::ops::Range;
+use std::sync::Arc;
+
+use crate::clients::queue::job_record::JobRecord;
 use crate::clients::queue::loader::Loaded;
 use crate::clients::queue::partition::{Blocking, QueuePartition};
+use crate::clients::queue::reader::{Read, Reader};
 use crate::clients::queue::state_machine::{Count, Holder};
+use crate::clients::queue::state_record::StateUpdate;
 use crate::clients::queue::stored_state::Row;
+use crate::common::config::{Start, Visibility};
 use crate::common::error::Result;
 use crate::common::types::{Offset, Timestamp};
 use crate::log::isolation::index::{Counted, LAG_SCAN_BYTES};
@@ -11,11 +18,10 @@ use crate::log::isolation::index::{Counted, LAG_SCAN_BYTES};
 /// The number of jobs that a purge finishes in one append.
 const PURGE_AT_ONCE: usize = 64 << 10;
 
-/// The state of an unfinished job.
+/// The state of a job that can be purged.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum JobState {
     Ready,
-    Running,
     /// The job waits for its due time or for a retry.
     Waiting,
 }
@@ -40,6 +46,18 @@ impl QueuePartition {
     /// Returns the offsets of the jobs that are held, each with the share group member that holds it.
     pub(crate) fn running(&self) -> Vec<(Offset, Option<Holder>)> {
         self.lock_and_tick().0.state.taken().collect()
+    }
+
+    /// Returns the offsets of the jobs that wait although their stored state does not say so: those that a worker has
+    /// dropped, for example.
+    pub(crate) fn backing_off(&self) -> Vec<Offset> {
+        let ((jobs, _), now) = (self.lock_and_tick(), self.clock.now());
+        let mut offsets = Vec::from_iter(jobs.state.delayed().map(|(offset, _)| offset));
+        self.read_row(|row| {
+            let is_stored = |offset: &Offset| row.parked.get(*offset).is_some_and(|job| job.is_waiting(now));
+            offsets.extend(jobs.parking.schedule.retries().filter(|offset| !is_stored(offset)));
+        });
+        offsets
     }
 
     /// Counts the records from `offset` on that a `read_committed` reader would see. This may read the log, so do not
@@ -96,12 +114,13 @@ impl QueuePartition {
     /// Any error from reading the log or appending to the state topic. Some jobs may have been purged.
     pub(crate) fn purge(&self, state: JobState) -> Result<(u64, Offset)> {
         let log = self.partition().log();
-        let end = log.end();
+        let end = log.offset_of(Start::Latest, Visibility::APPENDED)?;
         log.sync_to(end)?;
         loop {
             let before = self.jobs.lock().scanned;
             self.scan(Blocking::Allowed);
-            if before >= end || self.jobs.lock().scanned == before {
+            let is_stuck = before < end && self.jobs.lock().scanned == before;
+            if before >= end || (is_stuck && !self.wait_for_scanner(end)?) {
                 break;
             }
         }
@@ -114,7 +133,6 @@ impl QueuePartition {
                 JobState::Waiting => {
                     Vec::from_iter(window.delayed().map(|(offset, _)| offset).chain(schedule.waiting()))
                 }
-                JobState::Running => Vec::new(),
             };
             offsets.retain(|offset| *offset < end);
             offsets.sort_unstable();
@@ -122,11 +140,49 @@ impl QueuePartition {
                 synced = self.finish(&mut jobs, offsets)?;
                 count += offsets.len() as u64;
             }
-            let has_unread = state == JobState::Ready && jobs.state.next() < end && jobs.room() > 0;
+            let (next, is_full) = (jobs.state.next(), jobs.room() == 0);
             drop(jobs);
-            if !has_unread || !self.read_more(usize::MAX, Blocking::Allowed)? {
+            if state != JobState::Ready || next >= end {
+                return Ok((count, synced));
+            }
+            if is_full {
+                let (unread, unread_synced) = self.purge_unread(next..end)?;
+                return Ok((count + unread, synced.max(unread_synced)));
+            }
+            if !self.read_more(usize::MAX, Blocking::Allowed)? && !self.reader.lock().wait_for_remote(end)? {
                 return Ok((count, synced));
             }
         }
+    }
+
+    /// Waits until another node has sent the scanner's next batch. Returns `false` if there is nothing to wait for.
+    fn wait_for_scanner(&self, end: Offset) -> Result<bool> {
+        let (scanned, scanner) = (self.jobs.lock().scanned, self.scanner.lock());
+        Ok(scanner.1 != Some(scanned) && scanner.0.wait_for_remote(end)?)
+    }
+
+    /// Finishes the ready jobs in `offsets` that do not fit into the window, because running jobs fill it.
+    fn purge_unread(&self, offsets: Range<Offset>) -> Result<(u64, Offset)> {
+        let mut reader = Reader::new(self.topic().context(), Arc::clone(self.partition()), offsets.start).uncounted();
+        let (mut count, mut synced) = (0, 0);
+        while reader.position() < offsets.end {
+            let before = reader.position();
+            let Read { records, position } = reader.read(PURGE_AT_ONCE)?;
+            if position == before && !reader.wait_for_remote(offsets.end)? {
+                break;
+            }
+            let mut jobs = self.jobs.lock();
+            let unread = jobs.state.next()..offsets.end.min(jobs.scanned);
+            let mut ready = Vec::from_iter(records.iter().map(JobRecord::offset).filter(|at| unread.contains(at)));
+            self.read_row(|row| ready.retain(|at| !jobs.state.is_done(*at) && row.parked.get(*at).is_none()));
+            if !ready.is_empty() {
+                let runs = ready.chunk_by(|one, next| one + 1 == *next);
+                let done = Vec::from_iter(runs.map(|run| StateUpdate::Done(run[0]..run[0] + run.len() as u64)));
+                synced = self.table.append(self.row, &done)?;
+                ready.iter().for_each(|offset| jobs.state.mark_done(*offset));
+                count += ready.len() as u64;
+            }
+        }
+        Ok((count, synced))
     }
 }

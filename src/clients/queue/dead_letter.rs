@@ -12,10 +12,11 @@ use crate::clients::queue::reader::{Read, Reader};
 use crate::clients::queue::state_machine::Reason;
 use crate::clients::queue::state_record::{Key, StateUpdate};
 use crate::clients::queue::state_store::Table;
-use crate::common::config::{Acks, OpenMode, SEGMENT_BYTES_MAX, TopicConfig};
+use crate::common::config::{Acks, OpenMode, SEGMENT_BYTES_MAX, Start, TopicConfig, Visibility};
 use crate::common::error::{Error, Result};
 use crate::common::record::{Header, Record, RecordView};
 use crate::common::types::{PartitionId, TopicName, TopicPartition};
+use crate::log::Log;
 use crate::log::sync_many::sync_all;
 use crate::platform::sync::plain::Mutex;
 
@@ -25,9 +26,9 @@ const TOPIC: &str = "headwater.dead.topic";
 const PARTITION: &str = "headwater.dead.partition";
 const OFFSET: &str = "headwater.dead.offset";
 const TIMESTAMP: &str = "headwater.dead.timestamp";
-const DELIVERIES: &str = "headwater.dead.deliveries";
-const REASON: &str = "headwater.dead.reason";
-const ERROR: &str = "headwater.dead.error";
+pub(crate) const DELIVERIES: &str = "headwater.dead.deliveries";
+pub(crate) const REASON: &str = "headwater.dead.reason";
+pub(crate) const ERROR: &str = "headwater.dead.error";
 /// Common prefix of all dead-letter headers.
 const PREFIX: &str = "headwater.dead.";
 
@@ -51,9 +52,6 @@ pub(crate) struct DeadLetters {
     table: Arc<Table>,
     /// The open dead-letter topic. The lock is also held while the topic is reopened.
     opened: Mutex<Arc<Opened>>,
-    /// Lock that lets only one thread at a time send dead letters back to their source topics. Lock order: take this
-    /// lock before the queue state store's lock and any partition's append lock.
-    redriving: Mutex<()>,
 }
 
 /// The open dead-letter topic and its producer. Replaced if the topic is deleted.
@@ -85,8 +83,8 @@ impl DeadLetters {
         table: Arc<Table>,
     ) -> Result<Self> {
         let opened = Mutex::new(Arc::new(Opened::new(registry, &name, &sources)?));
-        let (registry, queue, redriving) = (Arc::clone(registry), queue.into(), Mutex::new(()));
-        Ok(Self { registry, name, queue, sources, table, opened, redriving })
+        let (registry, queue) = (Arc::clone(registry), queue.into());
+        Ok(Self { registry, name, queue, sources, table, opened })
     }
 
     pub(crate) fn name(&self) -> &TopicName {
@@ -132,14 +130,26 @@ impl DeadLetters {
     /// The copies are fsynced in the source topic before the queue stores how far it has read the dead-letter topic.
     /// After a crash in between, the next call sends them again.
     pub(crate) fn redrive(&self, max: u64) -> Result<u64> {
-        let _one_at_a_time = self.redriving.lock();
+        self.remove(max, |letters| send_back(&self.sources, letters))
+    }
+
+    /// Passes over this queue's dead letters, so that no redrive sends them, and returns their number.
+    pub(crate) fn purge(&self) -> Result<u64> {
+        self.remove(u64::MAX, |letters| Ok(letters.len() as u64))
+    }
+
+    /// Calls `handle` with up to `max` of this queue's dead letters, and stores that they are dealt with.
+    fn remove(&self, max: u64, handle: impl Fn(&[RecordView<'_>]) -> Result<u64>) -> Result<u64> {
+        let _one_at_a_time = self.table.redriving.lock();
         let (opened, table) = (self.opened()?, &self.table);
         let partitions = (0..opened.topic.partition_count()).map(|partition| opened.topic.partition(partition));
         let partitions = partitions.collect::<Result<Vec<_>>>()?;
         // Sync first: only durable dead letters may be redriven.
-        let ends: Vec<_> = partitions.iter().map(|partition| (partition.log(), partition.log().end())).collect();
+        let end_of = |log: &Arc<Log>| log.offset_of(Start::Latest, Visibility::APPENDED);
+        let ends = partitions.iter().map(|partition| Ok((partition.log(), end_of(partition.log())?)));
+        let ends = ends.collect::<Result<Vec<_>>>()?;
         let mut sent = 0;
-        for (partition, synced) in partitions.into_iter().zip(sync_all(&ends)) {
+        for ((partition, (_, until)), synced) in partitions.into_iter().zip(&ends).zip(sync_all(&ends)) {
             synced?;
             // This row records which dead letters have been sent back.
             let row = table.row(&Key {
@@ -148,15 +158,18 @@ impl DeadLetters {
                 partition: partition.name().partition,
             });
             let mut reader = Reader::new(self.registry.context(), Arc::clone(partition), table.saved(row).base());
-            while sent < max {
+            while sent < max && reader.position() < *until {
                 let most = usize::try_from(max - sent).unwrap_or(usize::MAX).min(REDRIVE_BATCH_MAX);
                 let before = reader.position();
                 let Read { records, position } = reader.read(most)?;
                 if position == before {
+                    if reader.wait_for_remote(*until)? {
+                        continue;
+                    }
                     break;
                 }
                 let ours = records.iter().map(JobRecord::view).filter(|letter| is_from(letter, &self.queue));
-                sent += send_back(&self.sources, &ours.collect::<Vec<_>>())?;
+                sent += handle(&ours.collect::<Vec<_>>())?;
                 let end = table.append(row, &[StateUpdate::Base(position)])?;
                 table.changelog().sync_to(end)?;
             }
@@ -202,7 +215,8 @@ fn allow_size(config: &mut TopicConfig, size: u32) {
     config.max_message_bytes = size.min(TopicConfig::batch_bytes_limit(config.segment_bytes));
 }
 
-fn is_from(letter: &RecordView<'_>, queue: &str) -> bool {
+/// Returns whether `queue` wrote a dead letter.
+pub(crate) fn is_from(letter: &RecordView<'_>, queue: &str) -> bool {
     header(letter, QUEUE) == Some(queue)
 }
 
@@ -235,7 +249,7 @@ fn send_back(sources: &[Topic], letters: &[RecordView<'_>]) -> Result<u64> {
 }
 
 /// Returns the last header called `name`. A job that was dead-lettered twice has several, and the last is the newest.
-fn header<'a>(letter: &RecordView<'a>, name: &str) -> Option<&'a str> {
+pub(crate) fn header<'a>(letter: &RecordView<'a>, name: &str) -> Option<&'a str> {
     let value = letter.headers().filter(|header| header.name == name).last()?.value?;
     std::str::from_utf8(value).ok()
 }

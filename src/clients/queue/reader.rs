@@ -2,6 +2,7 @@
 
 use std::ops::Range;
 use std::sync::Arc;
+use std::time::Duration;
 
 use crate::batch::locate::RecordLocation;
 use crate::broker::partition::Partition;
@@ -12,6 +13,7 @@ use crate::common::error::{Error, Result};
 use crate::common::types::Offset;
 use crate::log::isolation::log_markers::LogMarkers;
 use crate::log::{Cursor, Log};
+use crate::platform::time::Deadline;
 
 /// A read position in a partition's log.
 pub(crate) struct Reader {
@@ -28,6 +30,8 @@ pub(crate) struct Reader {
     is_counted: bool,
 }
 
+/// How long an operation waits for a batch from another node.
+pub(crate) const REMOTE_TIMEOUT: Duration = Duration::from_secs(10);
 /// The alert reason for jobs that are skipped because they are before the log start.
 pub(crate) const DELETED: &str = "they were deleted before the queue delivered them";
 
@@ -91,6 +95,22 @@ impl Reader {
     pub(crate) fn is_waiting(&self) -> bool {
         let has_arrived = || self.partition.log().remote().is_none() || self.reader.cursor.has_received();
         !self.is_inside_batch() && !self.reader.can_unblock().unwrap_or_else(has_arrived)
+    }
+
+    /// Blocks until another node has sent the next batch, after a read that has found nothing. Returns `false` at once if
+    /// the log is on this node, or has no more to read before `end`.
+    ///
+    /// # Errors
+    /// [`Error::Timeout`].
+    pub(crate) fn wait_for_remote(&self, end: Offset) -> Result<bool> {
+        if self.partition.log().remote().is_none() || self.position() >= end {
+            return Ok(false);
+        }
+        let (arrived, after) = (self.partition.visibility_notify(Default::default()), REMOTE_TIMEOUT);
+        let way_out =
+            "check that the partition's nodes are running and that no transaction is open in it, and try again";
+        let ready = arrived.wait_without_spinning(Deadline::after(after), || (!self.is_waiting()).then_some(true));
+        ready.ok_or(Error::Timeout { what: "reading jobs from another node", after, way_out })
     }
 
     /// Returns the offsets that reads have skipped since the last call, each range with the reason.

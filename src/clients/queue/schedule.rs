@@ -133,6 +133,11 @@ impl Schedule {
         self.ready.iter().map(|rank| rank.0.offset)
     }
 
+    /// Returns the jobs that wait for a retry.
+    pub(crate) fn retries(&self) -> impl Iterator<Item = Offset> {
+        self.by_uptime.0.iter().map(|Reverse((_, offset))| *offset)
+    }
+
     pub(crate) fn waiting(&self) -> impl Iterator<Item = Offset> {
         self.by_uptime.0.iter().chain(&self.by_wall_clock.0).map(|Reverse((_, offset))| *offset)
     }

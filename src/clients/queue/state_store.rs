@@ -57,6 +57,9 @@ pub(crate) struct Table {
     job_store: OnceLock<JobStore>,
     /// Held while the job store is written. Lock order: before any lock of a queue's partition.
     pub(super) collector: Mutex<Collector>,
+    /// Held while dead letters are redriven or purged, so that none is sent twice. Lock order: before the rows and any
+    /// partition's append lock.
+    pub(super) redriving: Mutex<()>,
 }
 
 #[derive(Debug, Default)]
@@ -93,6 +96,24 @@ impl Rows {
     }
 }
 
+/// Returns the stored settings of the workers of `queue`, or of all queues, each with its queue and topic.
+pub(crate) fn worker_settings<'a>(
+    state: &'a StoredState,
+    queue: Option<&str>,
+) -> impl Iterator<Item = (&'a str, TopicId, WorkerSettings)> {
+    let prefix = queue.map(|queue| format!("{queue}/")).unwrap_or_default();
+    let rows = state.rows_from(&prefix);
+    let rows = rows.take_while(move |(_, row)| row.key.queue.starts_with(&prefix));
+    rows.filter(|(_, row)| row.key.partition == SETTINGS_PARTITION && row.saved.base() > 0).filter_map(|(_, row)| {
+        let ((queue, dead_letter), base) = (row.key.queue.rsplit_once('/')?, row.saved.base());
+        let settings = WorkerSettings {
+            max_in_flight: usize::try_from(base & u64::from(u32::MAX)).ok()?,
+            dead_letter: u32::try_from(base >> 32).ok().zip(TopicName::new(dead_letter).ok()),
+        };
+        Some((queue, row.key.topic, settings))
+    })
+}
+
 impl Table {
     /// Opens the internal topic (changelog) that stores the state of `queue`, and replays it into memory.
     ///
@@ -109,14 +130,6 @@ impl Table {
         Ok(table)
     }
 
-    /// Loads a read-only copy of this node's replica of the state of `queue`. It does not fence the node that writes it.
-    ///
-    /// # Errors
-    /// As [`Changelog::follow`].
-    pub(crate) fn follow(registry: &Registry, queue: &str) -> Result<Self> {
-        Self::replay(registry, queue, |name, each| Changelog::follow(registry, name, Duration::ZERO, each))
-    }
-
     fn replay(
         registry: &Registry,
         queue: &str,
@@ -128,7 +141,7 @@ impl Table {
         })?;
         rows.state.retain_topics(&registry.ids());
         let (job_store_name, (job_store, collector)) = (topic_of(registry, JOB_STORE_TOPIC, queue), Default::default());
-        Ok(Self { changelog, rows: Mutex::new(rows), job_store_name, job_store, collector })
+        Ok(Self { changelog, rows: Mutex::new(rows), job_store_name, job_store, collector, redriving: Mutex::new(()) })
     }
 
     /// Returns the job store, if any job has ever been copied to it.
@@ -206,13 +219,7 @@ impl Table {
 
     /// Returns the settings with which workers of `queue` last opened `topic`.
     pub(crate) fn worker_settings(&self, queue: &str, topic: TopicId) -> Option<WorkerSettings> {
-        let stored = self.rows.lock().settings(queue);
-        let (key, _, base) = stored.into_iter().find(|(key, _, _)| key.topic == topic)?;
-        let dead_letter = key.queue.rsplit_once('/').and_then(|(_, name)| TopicName::new(name).ok());
-        Some(WorkerSettings {
-            max_in_flight: usize::try_from(base & u64::from(u32::MAX)).ok()?,
-            dead_letter: u32::try_from(base >> 32).ok().zip(dead_letter),
-        })
+        self.read(|state| worker_settings(state, Some(queue)).find(|it| it.1 == topic).map(|(.., settings)| settings))
     }
 
     /// Stores the settings with which workers of `queue` open `topic`, without an fsync, unless they are unchanged.

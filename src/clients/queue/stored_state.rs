@@ -130,7 +130,7 @@ impl StoredState {
     }
 
     /// Returns the rows whose queue name is at least `queue`, in the order of their keys.
-    pub(crate) fn rows_from(&self, queue: &str) -> impl Iterator<Item = (RowId, &Row)> {
+    pub(crate) fn rows_from<'a>(&'a self, queue: &str) -> impl Iterator<Item = (RowId, &'a Row)> + use<'a> {
         let first = Key { queue: queue.into(), topic: TopicId(0), partition: 0 };
         self.by_key.range(first..).map(|(_, id)| (*id, self.at(*id)))
     }

@@ -109,6 +109,9 @@ impl Node {
                 &self.run_blocking(|| self.broker().handle_group_admin(&inquiry).map_err(CoordinatorError::from)).await,
             ),
             Request::Queue(request) => encode(&Ok::<_, Fault>(Box::pin(self.serve_queue(&request)).await)),
+            Request::QueueAdmin { queue, command } => {
+                encode(&Ok::<_, Fault>(Box::pin(self.serve_queue_admin(&queue, &command)).await))
+            }
             Request::ReadIndex(shard) => encode(&self.read_index(shard).await),
             Request::DescribeShard(replica) => encode(&blocking(|| self.describe(replica))),
             Request::Applied { node, name, from } => {

@@ -13,6 +13,7 @@ use serde::{Deserialize, Serialize};
 use crate::broker::group::member::JoinSpec;
 use crate::broker::group::remote::admin_messages::GroupAdminRequest;
 use crate::broker::group::remote::member_messages::{HeartbeatRequest, JoinKind};
+use crate::clients::queue_admin::local::AuthorizedCommand;
 use crate::cluster::protocol::client::ClientRequest;
 use crate::cluster::protocol::snapshot_chunk::SnapshotChunk;
 use crate::cluster::raft::command::{ApplyResult, Command, Item, RawPartitionKey};
@@ -148,6 +149,12 @@ pub(crate) enum Request {
     /// Runs an operation of a share consumer on the node that has its queue open. Response:
     /// `Result<QueueResponse, Fault>`. Older releases refuse the request.
     Queue(QueueRequest),
+    /// Runs an operator's command on the node that has the queue open. Response:
+    /// `Result<Result<QueueReply, String>, Fault>`. Older releases refuse the request.
+    QueueAdmin {
+        queue: String,
+        command: AuthorizedCommand,
+    },
 }
 
 impl Request {

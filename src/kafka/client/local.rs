@@ -69,7 +69,7 @@ impl ShareOffset {
         if !ShareGroups::of(broker).contains(group)? {
             return Ok(None);
         }
-        let (positions, mut all) = (Positions::load(broker, group, false)?, Vec::new());
+        let (positions, mut all) = (Positions::read(broker, group)?, Vec::new());
         for (id, partition) in positions.partitions() {
             let Some(topic) = broker.registry().context().meta.name_of(id) else { continue };
             if let Some((start, lag)) = positions.in_topic(&broker.topic(topic.as_str()).open()?, partition)? {

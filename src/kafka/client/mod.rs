@@ -24,6 +24,7 @@ mod classic_member;
 mod member;
 mod cluster;
 mod security_admin;
+mod queue_admin;
 mod local;
 
 use std::collections::BTreeMap;
@@ -31,6 +32,10 @@ use std::collections::btree_map::Entry;
 use std::io;
 use std::time::Duration;
 
+pub use crate::clients::queue_admin::directory::{StoredGroups, StoredPosition};
+pub use crate::clients::queue_admin::messages::{
+    JobCounts, JobStatus, PeekedJob, QueueCommand, QueueDescription, QueueReply, QueueRequest, WorkerDescription,
+};
 pub use crate::kafka::txn::admin::TransactionDescription;
 pub use cluster::{ClusterListing, ClusterNode};
 pub use connection::Stream;
@@ -49,6 +54,7 @@ use crate::common::types::TopicName;
 use crate::kafka::client::connection::{BrokerConnection, RawResponse};
 use crate::kafka::client::producer::Producer;
 use crate::kafka::client::topics::CachedTopic;
+use crate::kafka::protocol::messages::queue_admin::CLI_CLIENT_ID;
 use crate::kafka::protocol::wire::Message;
 use crate::log::isolation::IsolationLevel;
 
@@ -61,7 +67,7 @@ const RESPONSE_TIMEOUT: Duration = Duration::from_secs(40);
 /// The timeout for probing whether a broker is reachable.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(5);
 /// The `client.id` that the client sends by default.
-pub(crate) const CLIENT_ID: &str = "headwater";
+pub(crate) const CLIENT_ID: &str = CLI_CLIENT_ID;
 /// The most requests in flight on a connection. A broker remembers this many batches of a producer to detect duplicates.
 const IN_FLIGHT_MAX: usize = 5;
 

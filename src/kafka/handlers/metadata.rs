@@ -26,6 +26,7 @@ use crate::kafka::protocol::messages::metadata::{
     MetadataRequest, MetadataRequestTopic, MetadataResponse, MetadataResponseBroker, MetadataResponsePartition,
     MetadataResponseTopic,
 };
+use crate::kafka::protocol::messages::queue_admin::{CLI_CLIENT_ID, QUEUE_ADMIN};
 use crate::kafka::protocol::wire::Pieces;
 
 /// Maximum number of partitions in a DescribeTopicPartitions response. Kafka's `max.request.partition.size.limit`.
@@ -48,7 +49,7 @@ pub(super) const FEATURES: [(&str, i16); 7] = [
 
 /// Handles ApiVersions, listing the supported APIs and features.
 pub(crate) async fn api_versions(
-    _: &RequestContext,
+    session: &RequestContext,
     request: ApiVersionsRequest<'_>,
     version: i16,
 ) -> Option<ApiVersionsResponse<'static>> {
@@ -71,8 +72,9 @@ pub(crate) async fn api_versions(
         min_version_level: level,
         ..Default::default()
     });
+    let own = (session.client_id() == CLI_CLIENT_ID).then(|| ApiVersion { api_key: QUEUE_ADMIN, ..Default::default() });
     Some(ApiVersionsResponse {
-        api_keys: api_keys(),
+        api_keys: api_keys().into_iter().chain(own).collect(),
         supported_features: supported.collect(),
         finalized_features_epoch: 0,
         finalized_features: finalized.collect(),

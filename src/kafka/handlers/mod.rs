@@ -30,6 +30,7 @@ pub(super) mod offset_commit;
 pub(super) mod share_group;
 pub(super) mod share_fetch;
 pub(super) mod share_offsets;
+pub(super) mod queue_admin;
 pub(super) mod group_admin;
 pub(super) mod consumer_group;
 pub(super) mod init_producer_id;
@@ -46,6 +47,7 @@ use std::future::Future;
 
 use crate::kafka::context::RequestContext;
 use crate::kafka::protocol::messages::header::{RequestHeader, read_request, response_frame};
+use crate::kafka::protocol::messages::queue_admin::QUEUE_ADMIN;
 use crate::kafka::protocol::wire::{Message, Pieces, Reader, WireError};
 
 /// A supported API and the version range that ApiVersions advertises for it.
@@ -84,6 +86,8 @@ macro_rules! apis {
                 $(($key, $first..=$last) => {
                     call::<$key, _, _, _>(session, header, body, $family::$handler).await
                 })*
+                // Headwater's own API is not in the table, because other clients are not told of it.
+                (QUEUE_ADMIN, 0) => call::<QUEUE_ADMIN, _, _, _>(session, header, body, queue_admin::queue_admin).await,
                 (API_VERSIONS, _) => Ok(Some(metadata::unknown_api_versions(header.correlation_id))),
                 (_, version) => Err(WireError::Version { version }),
             }

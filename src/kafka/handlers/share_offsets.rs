@@ -47,7 +47,7 @@ fn describe(
     let group = &*request.group_id;
     authorize(session, Operation::Describe, &Resource::group(group))?;
     let positions = match ShareGroups::of(session.broker()).use_of(session, group)? {
-        NameUse::ShareGroup | NameUse::Queue => Positions::read(session, group)?,
+        NameUse::ShareGroup | NameUse::Queue => Positions::read(session.broker(), group)?,
         NameUse::Unused | NameUse::Other => Positions::default(),
     };
     let may_describe = |name: &str| authorize(session, Operation::Describe, &Resource::topic(name));
@@ -179,7 +179,9 @@ fn delete(
     ShareGroups::of(session.broker()).check_exists(session, group)?;
     offsets::check_empty(session, group)?;
     let mut known: BTreeMap<TopicId, Vec<TopicIdPartition>> = BTreeMap::new();
-    Positions::read(session, group)?.partitions().for_each(|place| known.entry(place.0).or_default().push(place));
+    Positions::read(session.broker(), group)?
+        .partitions()
+        .for_each(|place| known.entry(place.0).or_default().push(place));
     let (mut places, mut responses) = (Vec::new(), Vec::new());
     for asked in &request.topics {
         let found = readable_topic(session, &asked.topic_name).and_then(|topic| {

@@ -73,8 +73,8 @@ pub(crate) struct QueueHost {
 
 struct Hosted {
     queue: Arc<OpenQueue>,
-    /// The members that fetch, each with the time at which it counts as gone.
-    members: BTreeMap<Holder, Deadline>,
+    /// The members that fetch, each with its ID and the time at which it counts as gone.
+    members: BTreeMap<Holder, (String, Deadline)>,
 }
 
 impl QueueHost {
@@ -100,8 +100,7 @@ impl QueueHost {
             (_, None) => QueueResponse::NotOpen,
             (QueueOperation::Locate, Some(_)) => QueueResponse::Done,
             (QueueOperation::Acquire { member, partitions, budget, batch_size }, Some(queue)) => {
-                let holder = self.holder(member);
-                self.keep_open(&queue, holder);
+                let holder = self.keep_open(&queue, member);
                 let acquire = || acquire(broker, &queue, holder, partitions, *budget, *batch_size);
                 QueueResponse::Acquired(task.block_on_work(acquire).await)
             }
@@ -137,7 +136,7 @@ impl QueueHost {
             self.close(group);
         }
         let queue = broker.extension(QueueRegistry::default).find_or_open(broker, group)?;
-        self.keep_open(&queue, self.holder(member));
+        self.keep_open(&queue, member);
         Ok(())
     }
 
@@ -153,14 +152,22 @@ impl QueueHost {
         self.paused.lock().get(group).is_some_and(|until| until.left().is_some())
     }
 
-    fn keep_open(&self, queue: &Arc<OpenQueue>, holder: Holder) {
-        let mut hosted = self.hosted.lock();
+    /// Returns the IDs of the members that fetch from the queue of `group` on this node.
+    pub(crate) fn members(&self, group: &str) -> BTreeMap<Holder, String> {
+        let hosted = self.hosted.lock();
+        let members = hosted.get(group).into_iter().flat_map(|hosted| &hosted.members);
+        members.map(|(holder, (member, _))| (*holder, member.clone())).collect()
+    }
+
+    fn keep_open(&self, queue: &Arc<OpenQueue>, member: &str) -> Holder {
+        let (holder, mut hosted) = (self.holder(member), self.hosted.lock());
         let new = || Hosted { queue: Arc::clone(queue), members: BTreeMap::new() };
         let entry = hosted.entry(queue.membership.group().into()).or_insert_with(new);
-        entry.members.insert(holder, Deadline::after(IDLE_MAX));
+        entry.members.insert(holder, (member.into(), Deadline::after(IDLE_MAX)));
         let replaced = std::mem::replace(&mut entry.queue, Arc::clone(queue));
         drop(hosted);
         drop(replaced);
+        holder
     }
 
     /// Stops keeping a queue open. Unless it has in-process workers, it closes when the running operations have ended,
@@ -179,7 +186,9 @@ impl QueueHost {
         if broker.extension(QueueRegistry::default).has_workers(group) {
             return QueueResponse::HasWorkers;
         }
-        if self.queue(group).is_none() && !ShareGroups::of(broker).contains(group).unwrap_or(false) {
+        // An operator's command also opens a queue for a moment.
+        let is_open = self.queue(group).is_some() || broker.extension(QueueRegistry::default).find(group).is_some();
+        if !is_open && !ShareGroups::of(broker).contains(group).unwrap_or(false) {
             return QueueResponse::NotOpen;
         }
         {
@@ -231,7 +240,7 @@ impl QueueHost {
     fn close_if_unused(&self, queue: &OpenQueue) {
         let group = queue.membership.group();
         let has_members = |hosted: &mut Hosted| {
-            hosted.members.retain(|_, until| until.left().is_some());
+            hosted.members.retain(|_, (_, until)| until.left().is_some());
             !hosted.members.is_empty()
         };
         let is_fetched = self.hosted.lock().get_mut(group).is_some_and(has_members);
@@ -280,11 +289,7 @@ fn acquire(
     batch_size: u64,
 ) -> Vec<(TopicIdPartition, Result<Acquired, Refusal>)> {
     let config = broker.group_config(queue.membership.group());
-    let rules = Rules::Share {
-        max_in_flight: config.share_partition_max_record_locks as usize,
-        delivery_limit: config.share_delivery_count_limit,
-        is_read_committed: config.share_read_committed,
-    };
+    let rules = Rules::of_share_group(&config);
     let (mut results, mut lines) = (Vec::new(), Vec::new());
     let mut opened: BTreeMap<TopicId, Result<()>> = BTreeMap::new();
     for &(topic, partition) in partitions {

@@ -7,7 +7,7 @@
 //! - The `host` is the one node that has the queue open, and so knows who holds each job. That is the node with
 //!   in-process workers, or else the first one that got a fetch. Other nodes send it `messages`.
 //!
-//! `service` joins the sessions with the host, and runs their timer.
+//! `service` joins the sessions with the host, and runs their timer. `admin` sends an operator's commands to the host.
 
 pub(crate) mod messages;
 pub(crate) mod members;
@@ -16,5 +16,6 @@ pub(crate) mod sessions;
 pub(crate) mod host;
 pub(crate) mod service;
 pub(crate) mod offsets;
+mod admin;
 #[cfg(test)]
 pub(crate) mod testing;

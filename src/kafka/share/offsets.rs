@@ -3,18 +3,15 @@
 //! A position is the group's committed offset together with the stored state of its queue. Reading it needs no other
 //! node. Changing it works as for a consumer group, once the queue is closed.
 
-use std::collections::BTreeMap;
-use std::sync::Arc;
 use std::time::Duration;
 
 use crate::broker::Broker;
 use crate::broker::group::remote::admin_messages::GroupAdminRequest;
 use crate::broker::group::topic_metadata::TopicIdPartition;
 use crate::broker::topic::handle::Topic;
-use crate::clients::queue::builder::{QueueRegistry, pause, table_if_any};
-use crate::clients::queue::partition::BY_QUEUE;
-use crate::clients::queue::state_record::{Key, PersistedState, StateUpdate};
-use crate::clients::queue::state_store::Table;
+use crate::clients::queue::builder::{QueueRegistry, pause};
+use crate::clients::queue_admin::backlog::StoredQueue;
+use crate::clients::queue_admin::lag::PartitionLag;
 use crate::common::config::{Start, Visibility};
 use crate::common::error::{Error, Result};
 use crate::common::types::{Offset, PartitionId};
@@ -23,7 +20,6 @@ use crate::kafka::protocol::error_code;
 use crate::kafka::share::groups::ShareGroups;
 use crate::kafka::share::messages::Refusal;
 use crate::kafka::share::service::ShareService;
-use crate::log::isolation::index::Counted;
 use crate::platform::time::Deadline;
 
 /// How long a change waits for the group's queue to close. It covers the session timeout of a node that has died.
@@ -31,42 +27,27 @@ const CLOSE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The finished jobs of a share group, in each partition that it has a position in.
 #[derive(Default)]
-pub(crate) struct Positions(BTreeMap<TopicIdPartition, PersistedState>);
+pub(crate) struct Positions(Option<StoredQueue>);
 
 impl Positions {
     /// Reads the positions of `group`. Blocks.
     ///
     /// # Errors
     /// [`Error::NotCoordinator`], or any error from reading the committed offsets or the queue's state.
-    pub(crate) fn read(session: &RequestContext, group: &str) -> Result<Self> {
-        Self::load(session.broker(), group, session.cluster().is_some())
-    }
-
-    /// Reads the positions of `group` like [`read`](Self::read), outside a request.
-    pub(crate) fn load(broker: &Broker, group: &str, is_cluster_node: bool) -> Result<Self> {
+    pub(crate) fn read(broker: &Broker, group: &str) -> Result<Self> {
         broker.all_groups().check_coordinates()?;
-        let commits = broker.all_groups().offsets_if_any()?.map(|offsets| offsets.of_group(group)).unwrap_or_default();
-        let table = match is_cluster_node {
-            _ if commits.is_empty() || !Table::exists(broker.registry(), group) => None,
-            true => Some(Arc::new(Table::follow(broker.registry(), group)?)),
-            false => table_if_any(broker, group)?,
-        };
-        let positions = commits.into_iter().map(|(topic, partition, committed)| {
-            // Any other commit is a reset, which discards the queue's state.
-            let table = table.as_ref().filter(|_| committed.metadata == BY_QUEUE);
-            let key = Key { queue: group.into(), topic, partition };
-            let mut saved = table.map(|table| table.saved(table.row(&key))).unwrap_or_default();
-            saved.add(&StateUpdate::Base(committed.offset));
-            ((topic, partition), saved)
-        });
-        Ok(Self(positions.collect()))
+        Ok(Self(Some(StoredQueue::read(broker, group)?)))
     }
 
     pub(crate) fn partitions(&self) -> impl Iterator<Item = TopicIdPartition> {
-        self.0.keys().copied()
+        self.0.iter().flat_map(|queue| queue.commits.keys().copied())
     }
 
-    /// Returns the offset of the oldest unfinished job in a partition and the number of unfinished jobs, or `None` if
+    fn queue_in(&self, place: TopicIdPartition) -> Option<&StoredQueue> {
+        self.0.as_ref().filter(|queue| queue.commits.contains_key(&place))
+    }
+
+    /// Returns the offset from which the group still needs a partition, and the number of unfinished jobs, or `None` if
     /// the group has no position there. Blocks.
     ///
     /// # Errors
@@ -76,18 +57,17 @@ impl Positions {
         session: &RequestContext,
         place: TopicIdPartition,
     ) -> Result<Option<(Offset, u64)>> {
-        if self.0.contains_key(&place) { self.in_topic(&session.topic_by_id(place.0)?, place.1) } else { Ok(None) }
+        if self.queue_in(place).is_some() { self.in_topic(&session.topic_by_id(place.0)?, place.1) } else { Ok(None) }
     }
 
     /// Returns the same as [`start_and_lag`](Self::start_and_lag), for a topic that is open.
     pub(crate) fn in_topic(&self, topic: &Topic, partition: PartitionId) -> Result<Option<(Offset, u64)>> {
-        let Some(saved) = self.0.get(&(topic.id(), partition)) else { return Ok(None) };
+        let Some(queue) = self.queue_in((topic.id(), partition)) else { return Ok(None) };
         let partition = topic.partition(partition)?;
-        let log = partition.log();
-        let end = log.offset_of(Start::Latest, Visibility::APPENDED)?;
-        let open = saved.base().max(log.start()).min(end)..end;
-        let finished = (open.end - open.start) - saved.undone_in(&open);
-        Ok(Some((saved.base(), partition.transactions().lag(log, open, Counted::NotAborted).saturating_sub(finished))))
+        // This brings the offsets of a log on another node up to date.
+        partition.log().offset_of(Start::Latest, Visibility::APPENDED)?;
+        let jobs = PartitionLag::new(queue, partition);
+        Ok(Some((jobs.start(), jobs.lag()?)))
     }
 }
 

@@ -6,6 +6,8 @@ use std::sync::{Arc, OnceLock, Weak};
 use std::time::Duration;
 
 use crate::broker::Broker;
+use crate::clients::queue_admin::local::AuthorizedCommand;
+use crate::clients::queue_admin::messages::QueueReply;
 use crate::common::error::Result;
 use crate::kafka::context::RequestContext;
 use crate::kafka::share::host::QueueHost;
@@ -26,6 +28,10 @@ pub(crate) trait QueueTransport: Send + Sync {
     /// Sends `request` to the node that has its queue open, even if the result is dropped. The response is
     /// [`QueueResponse::NotOpen`] if no such node responds.
     fn send(&self, request: QueueRequest) -> Pin<Box<dyn Future<Output = QueueResponse> + Send>>;
+
+    /// Runs an operator's command on the node that has `queue` open, and blocks for its reply or the message of its
+    /// error. Returns `None` if no such node responds.
+    fn administer(&self, queue: &str, command: &AuthorizedCommand) -> Option<Result<QueueReply, String>>;
 }
 
 pub(crate) struct ShareService {

@@ -1,7 +1,7 @@
 //! Commands give the same results on a directory, on a broker and on an older Kafka, and need no more permissions than
 //! Kafka's own tools.
 
-mod relay;
+pub(crate) mod relay;
 
 use std::collections::BTreeSet;
 use std::fs;

@@ -8,14 +8,14 @@ const API_VERSIONS: i16 = 18;
 
 /// The key and the highest version of the APIs of Kafka 2.1 that the client may use.
 #[rustfmt::skip]
-pub(super) const KAFKA_2_1: &[(i16, i16)] = &[
+pub(crate) const KAFKA_2_1: &[(i16, i16)] = &[
     (0, 7), (1, 10), (2, 4), (3, 7), (8, 6), (9, 5), (10, 2), (11, 3), (12, 2), (13, 2), (14, 2), (15, 2), (16, 2), (18, 2),
     (19, 3), (20, 3), (22, 1), (29, 1), (30, 1), (31, 1), (32, 2), (33, 1), (37, 1), (42, 1),
 ];
 
 /// Starts a relay to `broker` that offers only the APIs in `highest`, up to those versions, and closes the connection
 /// on any other request. `canned` has the bytes after the correlation ID for the APIs that the relay answers itself.
-pub(super) fn relay(broker: SocketAddr, highest: &[(i16, i16)], canned: &[(i16, Vec<u8>)]) -> SocketAddr {
+pub(crate) fn relay(broker: SocketAddr, highest: &[(i16, i16)], canned: &[(i16, Vec<u8>)]) -> SocketAddr {
     let listener = TcpListener::bind("127.0.0.1:0").expect("a free port");
     let address = listener.local_addr().expect("an address");
     let ranges = highest.iter().map(|(key, highest)| [*key, 0, *highest].map(i16::to_be_bytes).concat());

@@ -8,9 +8,10 @@ use std::ffi::OsString;
 use clap::{Arg, Command};
 
 /// Other names of subcommands, at any level.
-const ALIASES: [(&str, &[&str]); 13] = [
+const ALIASES: [(&str, &[&str]); 14] = [
     ("topics", &["topic"]),
     ("groups", &["group"]),
+    ("queues", &["queue"]),
     ("transactions", &["transaction", "txn"]),
     ("acls", &["acl"]),
     ("users", &["user"]),

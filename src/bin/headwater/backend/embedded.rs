@@ -3,7 +3,9 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use headwater::client::{GroupSummary, Positions, Replicas, ShareOffset, TopicSetting, TransactionDescription};
+use headwater::client::{
+    GroupSummary, Positions, QueueReply, QueueRequest, Replicas, ShareOffset, TopicSetting, TransactionDescription,
+};
 use headwater::memory;
 use headwater::{
     Acks, Acl, Alert, Broker, BrokerBuilder, Consumer, Error, GroupMember, IsolationLevel, Offset, PartitionId,
@@ -234,7 +236,10 @@ impl Backend for Embedded {
 
     fn count_unreadable(&mut self, group: &str) -> Result<BTreeMap<TopicPartition, u64>, Failure> {
         let committed = self.broker.group(group).offsets()?;
-        Ok(committed.iter().map(|it| (it.partition.clone(), it.log.end.saturating_sub(it.offset) - it.lag())).collect())
+        Ok(committed
+            .iter()
+            .map(|it| (it.partition.clone(), it.log.end.saturating_sub(it.offset).saturating_sub(it.lag())))
+            .collect())
     }
 
     fn share_offsets(&mut self, group: &str) -> Result<Option<Vec<ShareOffset>>, Failure> {
@@ -252,6 +257,10 @@ impl Backend for Embedded {
             Err(Error::UnknownGroup { .. }) if is_listed => Ok(()),
             deleted => Ok(deleted?),
         }
+    }
+
+    fn queue_admin(&mut self, request: &QueueRequest) -> Result<QueueReply, Failure> {
+        Ok(request.run(&self.broker)?)
     }
 
     fn transactions(&mut self) -> Result<Vec<TransactionDescription>, Failure> {

@@ -12,7 +12,9 @@ use std::collections::BTreeMap;
 use std::ops::Range;
 use std::time::Duration;
 
-use headwater::client::{GroupSummary, Positions, Replicas, ShareOffset, TopicSetting, TransactionDescription};
+use headwater::client::{
+    GroupSummary, Positions, QueueReply, QueueRequest, Replicas, ShareOffset, TopicSetting, TransactionDescription,
+};
 use headwater::{
     Acks, Acl, GroupMember, IsolationLevel, Offset, PartitionId, Quota, QuotaEntity, Record, RecordMetadata,
     RecordView, Start, TopicConfig, TopicName, TopicPartition, User,
@@ -146,6 +148,8 @@ pub(crate) trait Backend: ReadBackend {
     fn share_offsets(&mut self, group: &str) -> Result<Option<Vec<ShareOffset>>, Failure>;
     fn set_offsets(&mut self, group: &str, places: &[(TopicPartition, Offset)]) -> Result<(), Failure>;
     fn delete_group(&mut self, group: &str) -> Result<(), Failure>;
+    /// Shows or changes work queues, which only Headwater supports.
+    fn queue_admin(&mut self, request: &QueueRequest) -> Result<QueueReply, Failure>;
 
     /// Describes all transactional IDs, sorted.
     fn transactions(&mut self) -> Result<Vec<TransactionDescription>, Failure>;

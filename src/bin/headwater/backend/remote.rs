@@ -6,7 +6,8 @@
 use std::collections::BTreeMap;
 
 use headwater::client::{
-    Client, ClientError, GroupSummary, Positions, Replicas, Sending, ShareOffset, TopicSetting, TransactionDescription,
+    Client, ClientError, GroupSummary, Positions, QueueCommand, QueueReply, QueueRequest, Replicas, Sending,
+    ShareOffset, TopicSetting, TransactionDescription,
 };
 use headwater::fault::ErrorCode;
 use headwater::{
@@ -237,6 +238,16 @@ impl Backend for Remote {
                 Err(Error::UnknownGroup { group: group.into() }.into())
             }
             deleted => deleted,
+        }
+    }
+
+    fn queue_admin(&mut self, request: &QueueRequest) -> Result<QueueReply, Failure> {
+        match request {
+            // A repeated change would also affect jobs that the first attempt has left alone.
+            QueueRequest::Queue(_, QueueCommand::Redrive(_) | QueueCommand::Purge(_)) => {
+                Ok(self.0.queue_admin(request)?)
+            }
+            _ => retrying(&mut self.0, |client| client.queue_admin(request)),
         }
     }
 

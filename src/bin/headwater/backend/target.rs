@@ -5,6 +5,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use clap::{Args, Subcommand};
+use headwater::client::{QueueReply, QueueRequest, StoredGroups};
 use headwater::inspect::Directory;
 use headwater::{BrokerBuilder, Error, Follower, OnCorruption, TopicName};
 
@@ -25,8 +26,8 @@ const NEVER: Duration = Duration::from_secs(365 * 86_400);
 
 #[derive(Args)]
 pub(crate) struct Target {
-    /// Data directory to open. While a broker is using it, only `consume` without --group, `export`, `topics list` and
-    /// `topics describe` can open it [default: data]
+    /// Data directory to open. While a broker is using it, only `consume` without --group, `export`, `topics list`,
+    /// `topics describe`, `groups describe` and `queues list`, `describe` and `peek` can open it [default: data]
     #[arg(long, alias = "data-dir", value_name = "DIR", global = true, conflicts_with = "broker", help_heading = COMMON_HEADING)]
     dir: Option<PathBuf>,
     /// Connect to a running broker: `headwater serve` or another Kafka-compatible broker. For a cluster, list several
@@ -47,6 +48,26 @@ pub(crate) struct WithTarget<C: Subcommand> {
     pub(crate) command: C,
     #[command(flatten)]
     pub(crate) target: Target,
+}
+
+/// A target whose groups and queues can be read.
+pub(crate) enum Opened {
+    Broker(Box<dyn Backend>),
+    /// A directory on which no broker can be opened, for example because it is in use.
+    Files(StoredGroups),
+}
+
+impl Opened {
+    pub(crate) fn queue_admin(&mut self, request: &QueueRequest) -> Result<QueueReply, Failure> {
+        match self {
+            Self::Broker(broker) => broker.queue_admin(request),
+            Self::Files(files) => Ok(files.run(request)?),
+        }
+    }
+
+    pub(crate) fn close(self) -> Result<(), Failure> {
+        if let Self::Broker(broker) = self { broker.close() } else { Ok(()) }
+    }
 }
 
 /// The policy for a data directory that does not exist.
@@ -110,6 +131,18 @@ impl Target {
         unrecovered.iter().try_for_each(|topic| broker.ranges(topic).map(drop))?;
         broker.close()?;
         self.open_to_follow()
+    }
+
+    /// Opens the target, or only reads the files of a directory that is in use, is a cluster node's, or is read-only.
+    pub(crate) fn open_or_read_files(&self) -> Result<Opened, Failure> {
+        if self.broker.is_some() {
+            return self.open(IfMissing::Fail).map(Opened::Broker);
+        }
+        let dir = self.directory(IfMissing::Fail)?;
+        Ok(match self.open_if_available(&dir)? {
+            Some(broker) => Opened::Broker(broker),
+            None => Opened::Files(StoredGroups::read(Follower::open(dir)?)?),
+        })
     }
 
     /// Opens the target to wait for new records. This never locks a directory.

@@ -4,17 +4,19 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 
 use clap::{Args, Subcommand};
-use headwater::client::{GroupSummary, Positions, ShareOffset};
+use headwater::client::{
+    GroupSummary, Positions, QueueCommand, QueueReply, QueueRequest, ShareOffset, StoredGroups, StoredPosition,
+};
 use headwater::{Error, GroupState, Offset, PartitionId, Start, Timestamp, TopicName, TopicPartition};
 use serde::Serialize;
 
 use crate::args::position::parse_position;
 use crate::args::topic::parse_topic;
-use crate::backend::target::{IfMissing, WithTarget};
+use crate::backend::target::{IfMissing, Opened, WithTarget};
 use crate::backend::{Backend, if_permitted};
 use crate::confirm::Confirmation;
-use crate::exit::{Exit, Failure, escape_control_chars, print_stderr};
-use crate::output::{Output, Row};
+use crate::exit::{Exit, Failure, warn};
+use crate::output::{Output, Row, UNKNOWN};
 
 #[derive(Subcommand)]
 pub(crate) enum Command {
@@ -161,15 +163,19 @@ struct Progress {
     partition: PartitionId,
     /// The committed offset, or `None` if the group has not committed in this partition.
     committed: Option<Offset>,
-    end: Offset,
-    /// The number of unread records, excluding transaction markers and aborted records. For a share group, the number
-    /// of unfinished jobs.
-    lag: u64,
+    /// The log end offset. Like the lag, it is unknown in the directory of a cluster node without a replica.
+    end: Option<Offset>,
+    /// The number of unread records, excluding transaction markers and aborted records. For a queue or share group, the
+    /// number of unfinished jobs.
+    lag: Option<u64>,
     /// The ID of the member that the partition is assigned to.
     member: Option<String>,
     /// The IDs of all members that a share group has assigned the partition to. `member` is the first of them.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     members: Vec<String>,
+    /// Whether the row comes from the files of a directory, which do not show who is a member now.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    members_unknown: bool,
 }
 
 impl Row for Progress {
@@ -182,9 +188,10 @@ impl Row for Progress {
             self.topic.clone(),
             self.partition.to_string(),
             committed,
-            self.end.to_string(),
-            self.lag.to_string(),
+            self.end.map_or_else(|| UNKNOWN.into(), |end| end.to_string()),
+            self.lag.map_or_else(|| UNKNOWN.into(), |lag| lag.to_string()),
             match self.members.is_empty() {
+                true if self.members_unknown => UNKNOWN.into(),
                 true => self.member.clone().unwrap_or_else(|| "-".into()),
                 false => self.members.join(","),
             },
@@ -193,7 +200,15 @@ impl Row for Progress {
 }
 
 pub(crate) fn groups(options: &WithTarget<Command>, output: &mut Output) -> Result<(), Failure> {
-    let mut store = options.target.open(IfMissing::Fail)?;
+    let mut store = match &options.command {
+        Command::Describe { groups, group, .. } => match options.target.open_or_read_files()? {
+            Opened::Broker(store) => store,
+            Opened::Files(mut files) => {
+                return output.table(&describe_files(&mut files, &Vec::from_iter(groups.iter().chain(group)))?);
+            }
+        },
+        _ => options.target.open(IfMissing::Fail)?,
+    };
     match &options.command {
         Command::List => {
             let listed: Vec<GroupRow> = store.groups()?.into_iter().map(GroupRow::from).collect();
@@ -241,8 +256,43 @@ impl From<GroupSummary> for GroupRow {
     }
 }
 
-fn warn(words: &str) {
-    print_stderr(format_args!("warning: {}", escape_control_chars(words)));
+/// Describes the `named` groups, or all groups, from the files of a directory that is in use.
+fn describe_files(files: &mut StoredGroups, named: &[&String]) -> Result<Vec<Progress>, Failure> {
+    let (all, mut progress) = (files.names(), Vec::new());
+    for group in if named.is_empty() { all.iter().collect() } else { named.to_vec() } {
+        if !all.contains(group) {
+            let words = format!(
+                "group {group:?} has no committed offsets in this directory; if it has members, pass --broker HOST:PORT"
+            );
+            return Err(Failure::new(Exit::NotFound, "unknown_group", words));
+        }
+        for StoredPosition { partition, committed, end_and_lag } in files.positions(group)? {
+            progress.push(Progress {
+                group: group.clone(),
+                topic: partition.topic.to_string(),
+                partition: partition.partition,
+                committed,
+                end: end_and_lag.map(|(end, _)| end),
+                lag: end_and_lag.map(|(_, lag)| lag),
+                member: None,
+                members: Vec::new(),
+                members_unknown: true,
+            });
+        }
+    }
+    Ok(progress)
+}
+
+/// Returns the number of unfinished jobs in each partition, which is empty unless `group` is a queue on Headwater.
+fn unfinished_jobs(store: &mut dyn Backend, group: &str) -> Result<BTreeMap<TopicPartition, u64>, Failure> {
+    let lags = match store.queue_admin(&QueueRequest::Queue(group.into(), QueueCommand::Lag)) {
+        Ok(QueueReply::Lag(lags)) => lags,
+        Ok(_) | Err(Failure::Error { kind: "unknown_group" | "unsupported", .. }) => Vec::new(),
+        Err(failure) => return Err(failure),
+    };
+    let named =
+        |(topic, partition, lag): (String, _, _)| Ok((TopicPartition { topic: parse_topic(&topic)?, partition }, lag));
+    lags.into_iter().map(named).collect()
 }
 
 /// Describes the groups that the user may describe, and warns of the others.
@@ -281,8 +331,10 @@ fn describe(store: &mut dyn Backend, group: &str) -> Result<Vec<Progress>, Failu
     });
     let read = members.iter().flat_map(|member| &member.partitions);
     let partitions: BTreeSet<TopicPartition> = committed.keys().chain(read).cloned().collect();
-    let unreadable = if shared.is_some() { BTreeMap::new() } else { store.count_unreadable(group)? };
-    let unfinished: BTreeMap<_, _> = shared.iter().flatten().filter_map(|it| Some((&it.partition, it.lag?))).collect();
+    let mut unfinished = unfinished_jobs(store, group)?;
+    unfinished.extend(shared.iter().flatten().filter_map(|it| Some((it.partition.clone(), it.lag?))));
+    let is_counted = shared.is_some() || committed.keys().all(|place| unfinished.contains_key(place));
+    let unreadable = if is_counted { BTreeMap::new() } else { store.count_unreadable(group)? };
     let mut progress = Vec::new();
     let mut ranges = Vec::new();
     for topic in partitions.iter().map(|place| &place.topic).collect::<BTreeSet<_>>() {
@@ -305,10 +357,11 @@ fn describe(store: &mut dyn Backend, group: &str) -> Result<Vec<Progress>, Failu
             topic: place.topic.to_string(),
             partition: place.partition,
             committed: offset,
-            end,
-            lag: unfinished.get(&place).copied().unwrap_or(unread),
+            end: Some(end),
+            lag: Some(unfinished.get(&place).copied().unwrap_or(unread)),
             member: owners.first().cloned(),
             members: if shared.is_some() { owners } else { Vec::new() },
+            members_unknown: false,
         });
     }
     Ok(progress)

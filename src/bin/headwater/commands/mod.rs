@@ -5,6 +5,7 @@ pub(crate) mod produce;
 pub(crate) mod topics;
 pub(crate) mod consume;
 pub(crate) mod groups;
+pub(crate) mod queues;
 pub(crate) mod transactions;
 pub(crate) mod acls;
 pub(crate) mod users;

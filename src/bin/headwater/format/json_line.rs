@@ -43,7 +43,7 @@ impl Serialize for Line<'_> {
 }
 
 /// A record header, which serializes as an object with a name and a value.
-pub(super) struct Header<'a>(&'a str, Option<&'a [u8]>);
+pub(crate) struct Header<'a>(pub(crate) &'a str, pub(crate) Option<&'a [u8]>);
 
 pub(super) fn headers<'a>(record: &RecordView<'a>) -> Vec<Header<'a>> {
     record.headers().map(|header| Header(header.name, header.value)).collect()
@@ -58,7 +58,8 @@ impl Serialize for Header<'_> {
     }
 }
 
-fn entry<M: SerializeMap>(map: &mut M, name: &str, bytes: Option<&[u8]>) -> Result<(), M::Error> {
+/// Writes `bytes` as the string `name`, or as `name_base64` if they are not UTF-8.
+pub(crate) fn entry<M: SerializeMap>(map: &mut M, name: &str, bytes: Option<&[u8]>) -> Result<(), M::Error> {
     match bytes.map(|bytes| (bytes, str::from_utf8(bytes))) {
         None => map.serialize_entry(name, &()),
         Some((_, Ok(text))) => map.serialize_entry(name, text),

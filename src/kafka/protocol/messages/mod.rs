@@ -36,6 +36,7 @@ pub(crate) mod txn_markers;
 pub(crate) mod share_groups;
 pub(crate) mod share_group_admin;
 pub(crate) mod share_fetch;
+pub(crate) mod queue_admin;
 #[cfg(feature = "kafka")]
 pub(crate) mod streams_groups;
 pub(crate) mod header;

@@ -1,0 +1,369 @@
+//! `headwater queues`: shows the jobs and workers of work queues, and redrives or purges their jobs.
+
+use std::io::Write;
+
+use clap::builder::{PossibleValuesParser, TypedValueParser};
+use clap::{Subcommand, value_parser};
+use headwater::client::{
+    JobCounts, JobStatus, PeekedJob, QueueCommand, QueueDescription, QueueReply, QueueRequest, WorkerDescription,
+};
+use headwater::{PartitionId, Timestamp};
+use serde::Serialize;
+use serde::ser::{SerializeMap, Serializer};
+
+use crate::args::position::format_time;
+use crate::backend::target::{IfMissing, Opened, WithTarget};
+use crate::confirm::Confirmation;
+use crate::exit::{Exit, Failure, escape_control_chars, warn};
+use crate::format::json_line::{Header, entry, json};
+use crate::output::{Output, Row, UNKNOWN};
+
+/// The number of dead letters that one request redrives, so that it ends well within the request timeout.
+const REDRIVE_CHUNK: u64 = 4096;
+/// The number of characters of a job's value or error that a table shows.
+const CELL_CHARS_MAX: usize = 100;
+
+#[derive(Subcommand)]
+pub(crate) enum Command {
+    /// List the queues and share groups, with their numbers of jobs and workers
+    List,
+    /// Show the jobs in each partition of a queue, and its workers
+    Describe {
+        /// Queues to describe [default: all]
+        queues: Vec<String>,
+    },
+    /// Print jobs without taking them or counting a delivery
+    ///
+    /// The table shows the start of each value, and --json the key, value and headers.
+    Peek {
+        /// Queue name
+        queue: String,
+        /// States of the jobs to print; can be repeated [default: all]
+        #[arg(long = "state", value_name = "STATE", value_delimiter = ',', value_parser = states(&JobStatus::ALL))]
+        states: Vec<JobStatus>,
+        /// Print at most this many jobs in each state, up to 1000
+        #[arg(long, short = 'n', value_name = "N", default_value_t = 10, value_parser = value_parser!(u32).range(1..=1000))]
+        limit: u32,
+    },
+    /// Send the dead letters of a queue back to their topics, oldest first
+    ///
+    /// They become new records, which other groups of those topics read too.
+    Redrive {
+        /// Queue name
+        queue: String,
+        /// Send at most this many [default: all]
+        #[arg(long, short = 'n', value_name = "N", value_parser = value_parser!(u64).range(1..))]
+        limit: Option<u64>,
+    },
+    /// Drop the jobs of a queue that are in the given states
+    ///
+    /// Running jobs are never dropped. The records stay in their topics for other groups.
+    Purge {
+        /// Queue name
+        queue: String,
+        /// States of the jobs to drop; can be repeated
+        #[arg(long = "state", value_name = "STATE", value_delimiter = ',', required = true)]
+        #[arg(value_parser = states(&[JobStatus::Ready, JobStatus::Waiting, JobStatus::Dead]))]
+        states: Vec<JobStatus>,
+        #[command(flatten)]
+        consent: Confirmation,
+    },
+}
+
+fn states(allowed: &'static [JobStatus]) -> impl TypedValueParser<Value = JobStatus> {
+    let named = |name: String| JobStatus::ALL.into_iter().find(|status| status.as_str() == name).ok_or("unknown state");
+    PossibleValuesParser::new(allowed.iter().map(|status| status.as_str())).try_map(named)
+}
+
+pub(crate) fn queues(options: &WithTarget<Command>, output: &mut Output) -> Result<(), Failure> {
+    let mut store = match options.command {
+        Command::Redrive { .. } | Command::Purge { .. } => Opened::Broker(options.target.open(IfMissing::Fail)?),
+        _ => options.target.open_or_read_files()?,
+    };
+    match &options.command {
+        Command::List => {
+            let rows: Vec<_> = describe_all(&mut store, &[])?.iter().map(QueueRow::from).collect();
+            output.table(&rows)?;
+        }
+        Command::Describe { queues } => {
+            for (index, queue) in describe_all(&mut store, queues)?.iter().enumerate() {
+                print_description(queue, index == 0, output)?;
+            }
+        }
+        Command::Peek { queue, states, limit } => {
+            let mut rows = Vec::new();
+            for status in JobStatus::ALL.into_iter().filter(|status| states.is_empty() || states.contains(status)) {
+                let QueueReply::Jobs(jobs, warnings) = run(&mut store, queue, QueueCommand::Peek(status, *limit))?
+                else {
+                    return Err(unexpected_reply());
+                };
+                warnings.iter().for_each(|warning| warn(warning));
+                rows.extend(jobs.into_iter().map(JobRow));
+            }
+            output.table(&rows)?;
+        }
+        Command::Redrive { queue, limit } => {
+            let jobs = redrive(&mut store, queue, *limit)?;
+            let words = format!("dead letters of queue {} redriven: {jobs}", escape_control_chars(queue));
+            output.print(&Changed { queue, done: "redriven", state: JobStatus::Dead, jobs }, words)?;
+        }
+        Command::Purge { queue, states, consent } => {
+            // Waiting jobs go first, so that none escapes by becoming ready between two requests.
+            let order = [JobStatus::Waiting, JobStatus::Ready, JobStatus::Dead];
+            let states: Vec<_> = order.into_iter().filter(|status| states.contains(status)).collect();
+            let names: Vec<_> = states.iter().map(|status| status.as_str()).collect();
+            let shown = escape_control_chars(queue);
+            consent.ask(&format!("drop all {} jobs of queue {shown}", names.join(" and ")))?;
+            for state in states {
+                let jobs = change(&mut store, queue, QueueCommand::Purge(state))?;
+                let words = format!("{} jobs of queue {shown} purged: {jobs}", state.as_str());
+                output.print(&Changed { queue, done: "purged", state, jobs }, words)?;
+            }
+        }
+    }
+    store.close()
+}
+
+fn run(store: &mut Opened, queue: &str, command: QueueCommand) -> Result<QueueReply, Failure> {
+    store.queue_admin(&QueueRequest::Queue(queue.into(), command)).map_err(|failure| match failure {
+        Failure::Error { kind: "unknown_group", .. } => {
+            let words = format!("queue {queue:?} does not exist; see `headwater queues list`");
+            Failure::new(Exit::NotFound, "unknown_queue", words)
+        }
+        Failure::Error { kind: "group_in_use" | "inconsistent_group", .. } => {
+            let words = format!(
+                "queue {queue:?} cannot be opened, because consumers use its name, or the node that has it open does \
+                 not respond or runs an earlier release; see `headwater groups describe`"
+            );
+            Failure::new(Exit::Conflict, "group_in_use", words)
+        }
+        failure => failure,
+    })
+}
+
+fn unexpected_reply() -> Failure {
+    Failure::new(Exit::Unreachable, "unreachable", "the broker's reply does not match the request")
+}
+
+fn describe(store: &mut Opened, queue: &str) -> Result<QueueDescription, Failure> {
+    match run(store, queue, QueueCommand::Describe)? {
+        QueueReply::Description(description) => Ok(description),
+        _ => Err(unexpected_reply()),
+    }
+}
+
+/// Describes the `named` queues, or if there are none, all that the user may describe. Prints their warnings.
+fn describe_all(store: &mut Opened, named: &[String]) -> Result<Vec<QueueDescription>, Failure> {
+    let mut all = named.iter().map(|queue| describe(store, queue)).collect::<Result<Vec<_>, _>>()?;
+    if named.is_empty() {
+        let QueueReply::Names(names) = store.queue_admin(&QueueRequest::List)? else { return Err(unexpected_reply()) };
+        for queue in names {
+            match describe(store, &queue) {
+                // The queue was deleted after it was listed.
+                Err(Failure::Error { kind: "unknown_queue", .. }) => {}
+                Err(Failure::Error { kind: "denied", message, .. }) => warn(&format!("skipped {message}")),
+                described => all.push(described?),
+            }
+        }
+    }
+    for QueueDescription { queue, warnings, .. } in &all {
+        warnings.iter().for_each(|warning| warn(&format!("queue {queue:?}: {warning}")));
+    }
+    if matches!(store, Opened::Files(_)) && !all.is_empty() {
+        warn("the files do not show running jobs or workers; to see them, pass --broker HOST:PORT");
+    }
+    Ok(all)
+}
+
+fn change(store: &mut Opened, queue: &str, command: QueueCommand) -> Result<u64, Failure> {
+    match run(store, queue, command) {
+        Ok(QueueReply::Changed(jobs)) => Ok(jobs),
+        Ok(_) => Err(unexpected_reply()),
+        Err(failure @ Failure::Error { kind: "unreachable" | "io", .. }) => {
+            Err(failure.with_detail("some jobs may have been changed; see `headwater queues list`"))
+        }
+        Err(failure) => Err(failure),
+    }
+}
+
+/// Redrives no more dead letters than there are now, so that the command ends even if the jobs fail again at once.
+fn redrive(store: &mut Opened, queue: &str, limit: Option<u64>) -> Result<u64, Failure> {
+    let dead = describe(store, queue)?.dead.unwrap_or(u64::MAX);
+    let (wanted, mut sent) = (limit.map_or(dead, |limit| limit.min(dead)), 0);
+    loop {
+        let chunk = (wanted - sent).min(REDRIVE_CHUNK);
+        let jobs = change(store, queue, QueueCommand::Redrive(chunk)).map_err(|failure| match sent {
+            0 => failure,
+            _ => failure.with_detail(format_args!("at least {sent} were redriven")),
+        })?;
+        sent += jobs.min(chunk);
+        if jobs < chunk || sent == wanted {
+            return Ok(sent);
+        }
+    }
+}
+
+fn print_description(queue: &QueueDescription, is_first: bool, output: &mut Output) -> Result<(), Failure> {
+    let partitions = queue.partitions.iter();
+    let partitions = partitions.map(|(topic, partition, jobs)| PartitionRow { topic, partition: *partition, jobs });
+    let described = Described {
+        queue: &queue.queue,
+        jobs: queue.jobs,
+        dead: queue.dead,
+        topics: &queue.topics,
+        dead_letter_topics: &queue.dead_letter_topics,
+        partitions: partitions.collect(),
+        workers: queue.workers.as_deref(),
+        warnings: &queue.warnings,
+    };
+    if output.is_json() {
+        return output.print(&described, "");
+    }
+    if !is_first {
+        writeln!(output)?;
+    }
+    output.table(&[QueueRow::from(queue)])?;
+    writeln!(output, "\ndead-letter topic: {}\n", escape_control_chars(&list(&queue.dead_letter_topics)))?;
+    output.table(&described.partitions)?;
+    let Some(workers) = described.workers.filter(|workers| !workers.is_empty()) else { return Ok(()) };
+    writeln!(output)?;
+    output.table(workers)
+}
+
+fn list(names: &[String]) -> String {
+    if names.is_empty() { "-".into() } else { names.join(",") }
+}
+
+fn number(count: Option<u64>) -> String {
+    count.map_or_else(|| UNKNOWN.into(), |count| count.to_string())
+}
+
+fn count_cells(jobs: &JobCounts) -> [String; 4] {
+    [jobs.lag, jobs.ready, jobs.running, jobs.waiting].map(number)
+}
+
+#[derive(Serialize)]
+struct Changed<'a> {
+    queue: &'a str,
+    done: &'static str,
+    state: JobStatus,
+    jobs: u64,
+}
+
+#[derive(Serialize)]
+struct Described<'a> {
+    queue: &'a str,
+    #[serde(flatten)]
+    jobs: JobCounts,
+    dead: Option<u64>,
+    topics: &'a [String],
+    dead_letter_topics: &'a [String],
+    partitions: Vec<PartitionRow<'a>>,
+    workers: Option<&'a [WorkerDescription]>,
+    warnings: &'a [String],
+}
+
+#[derive(Serialize)]
+struct QueueRow {
+    queue: String,
+    #[serde(flatten)]
+    jobs: JobCounts,
+    dead: Option<u64>,
+    workers: Option<u64>,
+    topics: Vec<String>,
+}
+
+impl From<&QueueDescription> for QueueRow {
+    fn from(it: &QueueDescription) -> Self {
+        let workers = it.workers.as_ref().map(|workers| workers.len() as u64);
+        Self { queue: it.queue.clone(), jobs: it.jobs, dead: it.dead, workers, topics: it.topics.clone() }
+    }
+}
+
+impl Row for QueueRow {
+    const HEAD: &'static [&'static str] = &["QUEUE", "LAG", "READY", "RUNNING", "WAITING", "DEAD", "WORKERS", "TOPICS"];
+
+    fn cells(&self) -> Vec<String> {
+        let rest = [number(self.dead), number(self.workers), list(&self.topics)];
+        [self.queue.clone()].into_iter().chain(count_cells(&self.jobs)).chain(rest).collect()
+    }
+}
+
+#[derive(Serialize)]
+struct PartitionRow<'a> {
+    topic: &'a str,
+    partition: PartitionId,
+    #[serde(flatten)]
+    jobs: &'a JobCounts,
+}
+
+impl Row for PartitionRow<'_> {
+    const HEAD: &'static [&'static str] = &["TOPIC", "PARTITION", "LAG", "READY", "RUNNING", "WAITING"];
+
+    fn cells(&self) -> Vec<String> {
+        [self.topic.into(), self.partition.to_string()].into_iter().chain(count_cells(self.jobs)).collect()
+    }
+}
+
+impl Row for WorkerDescription {
+    const HEAD: &'static [&'static str] = &["WORKER", "TYPE", "RUNNING", "CONCURRENCY"];
+
+    fn cells(&self) -> Vec<String> {
+        let concurrency = self.concurrency.map_or_else(|| "-".into(), |jobs| jobs.to_string());
+        vec![self.name.clone(), self.kind.clone(), self.running.to_string(), concurrency]
+    }
+}
+
+struct JobRow(PeekedJob);
+
+/// Writes the record as `consume --json` does, with the job's state.
+impl Serialize for JobRow {
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        let (job, time) = (&self.0, |millis| format_time(Timestamp(millis)));
+        let mut map = serializer.serialize_map(None)?;
+        map.serialize_entry("state", &job.status)?;
+        map.serialize_entry("topic", &job.topic)?;
+        map.serialize_entry("partition", &job.partition)?;
+        map.serialize_entry("offset", &job.offset)?;
+        map.serialize_entry("time", &time(job.timestamp))?;
+        map.serialize_entry("deliveries", &job.deliveries)?;
+        map.serialize_entry("priority", &job.priority)?;
+        map.serialize_entry("due", &job.due.map(time))?;
+        map.serialize_entry("reason", &job.reason)?;
+        map.serialize_entry("error", &job.error)?;
+        entry(&mut map, "key", job.key.as_deref())?;
+        match job.value.as_deref().and_then(json) {
+            Some(json) => map.serialize_entry("value", json)?,
+            None => entry(&mut map, "value", job.value.as_deref())?,
+        }
+        let headers: Vec<_> = job.headers.iter().map(|(name, value)| Header(name, value.as_deref())).collect();
+        map.serialize_entry("headers", &headers)?;
+        map.serialize_entry("truncated", &job.is_truncated)?;
+        map.end()
+    }
+}
+
+impl Row for JobRow {
+    const HEAD: &'static [&'static str] =
+        &["STATE", "TOPIC", "PARTITION", "OFFSET", "DELIVERIES", "PRIORITY", "DUE", "REASON", "ERROR", "VALUE"];
+
+    fn cells(&self) -> Vec<String> {
+        let job = &self.0;
+        let start = |text: Option<&str>| {
+            let text = text.unwrap_or("-");
+            text.char_indices().nth(CELL_CHARS_MAX).map_or_else(|| text.into(), |(end, _)| format!("{}…", &text[..end]))
+        };
+        vec![
+            job.status.map_or(UNKNOWN, JobStatus::as_str).into(),
+            job.topic.clone(),
+            job.partition.to_string(),
+            job.offset.to_string(),
+            job.deliveries.to_string(),
+            job.priority.to_string(),
+            job.due.map_or_else(|| "-".into(), |due| format_time(Timestamp(due))),
+            start(job.reason.as_deref()),
+            start(job.error.as_deref()),
+            start(job.value.as_deref().map(String::from_utf8_lossy).as_deref()),
+        ]
+    }
+}

@@ -1,0 +1,286 @@
+//! Reads the queues and groups of a data directory from its files, while a broker may be writing them.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::ops::{ControlFlow, Range};
+use std::sync::Arc;
+use std::time::Duration;
+
+use crate::broker::group::offset_record::Entry as OffsetEntry;
+use crate::broker::group::offsets::OFFSETS_TOPIC;
+use crate::broker::state_store::changelog::RecordDecodeError;
+use crate::broker::state_store::share_groups::Names;
+use crate::broker::state_store::table::Table as _;
+use crate::broker::topic::metadata::Entry;
+use crate::clients::follower::handle::Follower;
+use crate::clients::queue::state_store::{QUEUE_TOPIC, replicated_topic_of, worker_settings};
+use crate::clients::queue::stored_state::StoredState;
+use crate::clients::queue_admin::backlog::{Commits, StoredQueue, is_by_queue};
+use crate::clients::queue_admin::job_log::{JobLog, ScanBudget, Visit, next_in, offsets_in, ranges_from};
+use crate::clients::queue_admin::messages::{QueueCommand, QueueReply, QueueRequest};
+use crate::clients::queue_admin::state::StateHandle;
+use crate::clients::queue_admin::view::{JobSource, QueueTopics, QueueView, partitions_of};
+use crate::common::config::Start;
+use crate::common::error::{Error, Result};
+use crate::common::types::{Offset, Timestamp, TopicName, TopicPartition};
+use crate::log::isolation::IsolationLevel;
+use crate::log::isolation::index::LAG_SCAN_BYTES;
+use crate::platform::sync::plain::Mutex;
+use crate::platform::time::Clock;
+
+/// How often a changelog is read again because the broker has compacted it meanwhile.
+const REPLAY_ATTEMPTS: usize = 16;
+
+/// The groups and queues in the files of a data directory. It takes no lock and writes nothing.
+pub struct StoredGroups {
+    follower: Follower,
+    /// All topics, including the internal ones.
+    topics: Vec<(TopicName, Entry)>,
+    commits: BTreeMap<String, Commits>,
+    share_groups: BTreeSet<String>,
+    /// The changelog of queue state that was replayed last, with its name.
+    state: Option<(String, StateHandle)>,
+}
+
+/// The position of a group in one partition.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct StoredPosition {
+    /// The partition.
+    pub partition: TopicPartition,
+    /// The committed offset, if there is one.
+    pub committed: Option<Offset>,
+    /// The log end offset and the lag, or `None` if the directory is that of a cluster node without a replica.
+    pub end_and_lag: Option<(Offset, u64)>,
+}
+
+impl StoredGroups {
+    /// Reads the topics and the committed offsets of the directory that `follower` has open.
+    ///
+    /// # Errors
+    /// Any error from reading the files.
+    pub fn read(follower: Follower) -> Result<Self> {
+        let topics = follower.all_topics()?;
+        let mut groups =
+            Self { follower, topics, commits: BTreeMap::new(), share_groups: BTreeSet::new(), state: None };
+        let now = groups.now();
+        groups.commits = groups.replay(OFFSETS_TOPIC, |all: &mut BTreeMap<String, Commits>, key, value| {
+            if let OffsetEntry::Commit { key, committed } = OffsetEntry::decode(key, value, now)? {
+                let (commits, place) = (all.entry(key.group.to_string()).or_default(), (key.topic, key.partition));
+                _ = match committed {
+                    Some(committed) => commits.insert(place, committed),
+                    None => commits.remove(&place),
+                };
+            }
+            Ok(())
+        })?;
+        let ids: BTreeSet<_> = groups.topics.iter().map(|(_, entry)| entry.id).collect();
+        groups.commits.retain(|_, commits| commits.keys().any(|(topic, _)| ids.contains(topic)));
+        let names = groups.replay(Names::TOPIC, |names: &mut Names, key, value| {
+            Names::decode(key, value).map(|entry| names.apply(vec![entry]))
+        })?;
+        groups.share_groups = names.entries().into_iter().map(|(name, _)| name).collect();
+        Ok(groups)
+    }
+
+    /// Returns the names of the share groups and of the groups that have a committed offset, sorted.
+    pub fn names(&self) -> Vec<String> {
+        self.commits.keys().chain(&self.share_groups).cloned().collect::<BTreeSet<_>>().into_iter().collect()
+    }
+
+    /// Returns the positions of a group or queue in the partitions of its topics that have a commit or records.
+    ///
+    /// # Errors
+    /// Any error from reading the files.
+    pub fn positions(&mut self, group: &str) -> Result<Vec<StoredPosition>> {
+        let has_queue_commit = self.commits.get(group).is_some_and(|commits| commits.values().any(is_by_queue));
+        let state = if has_queue_commit { self.state(group)? } else { StateHandle::Copy(Arc::default()) };
+        let queue = self.queue(group, state);
+        let mut positions = Vec::new();
+        for (partition, place) in partitions_of(&QueueTopics::new(&queue, &self.topics).sources) {
+            let (mut committed, mut end_and_lag) = (queue.commits.get(&place).map(|it| it.offset), None);
+            match self.log(&partition, queue.owns(place) && queue.is_read_committed(place.0)) {
+                Err(Error::NotOnThisNode { .. }) => {}
+                Err(error) => return Err(error),
+                Ok(log) if committed.is_none() && log.offsets().is_empty() => continue,
+                // A consumer's commit is like a reset: every record after it counts.
+                Ok(log) => {
+                    let backlog = queue.backlog(place, log.offsets());
+                    end_and_lag = Some((log.offsets().end, backlog.lag(&*log)?));
+                    committed =
+                        committed.map(|it| if self.share_groups.contains(group) { backlog.start() } else { it });
+                }
+            }
+            positions.push(StoredPosition { partition, committed, end_and_lag });
+        }
+        Ok(positions)
+    }
+
+    /// Runs a request that changes nothing. Running jobs and workers are unknown.
+    ///
+    /// # Errors
+    /// [`Error::UnknownGroup`] if there is no such queue, [`Error::Unsupported`] for a change, and any error from reading
+    /// the files.
+    pub fn run(&mut self, request: &QueueRequest) -> Result<QueueReply> {
+        let QueueRequest::Queue(name, command) = request else { return self.queues().map(QueueReply::Names) };
+        let state = self.state(name)?;
+        let queue = self.queue(name, state);
+        if !queue.is_queue() && !self.share_groups.contains(name) {
+            return Err(Error::UnknownGroup { group: name.clone() });
+        }
+        let topics = QueueTopics::new(&queue, &self.topics);
+        let view = QueueView::new(self, &queue, &topics, None);
+        match *command {
+            QueueCommand::Lag => view.lag(),
+            QueueCommand::Describe => Ok(QueueReply::Description(view.describe())),
+            QueueCommand::Peek(status, max) => view.peek(status, max),
+            QueueCommand::Redrive(_) | QueueCommand::Purge(_) => {
+                Err(Error::Unsupported { what: "changing a queue needs a broker; send the request to one".into() })
+            }
+        }
+    }
+
+    fn queues(&mut self) -> Result<Vec<String>> {
+        let committed = self.commits.iter().filter(|(_, commits)| commits.values().any(is_by_queue));
+        let mut names: BTreeSet<String> = committed.map(|(name, _)| name).chain(&self.share_groups).cloned().collect();
+        // A queue whose offsets were reset or have expired still has the settings of its workers.
+        for (topic, _) in self.topics.clone() {
+            let Some(suffix) = topic.as_str().strip_prefix(QUEUE_TOPIC) else { continue };
+            let queue = suffix.strip_prefix('.').unwrap_or(suffix);
+            if !names.contains(queue) {
+                let state = self.state(queue)?;
+                state.read(|state| names.extend(worker_settings(state, None).map(|(queue, ..)| queue.to_owned())));
+            }
+        }
+        Ok(names.into_iter().collect())
+    }
+
+    fn queue(&self, name: &str, state: StateHandle) -> StoredQueue {
+        StoredQueue::new(name, self.commits.get(name).cloned().unwrap_or_default(), state, false)
+    }
+
+    fn state(&mut self, queue: &str) -> Result<StateHandle> {
+        let topic = self.internal_topic(QUEUE_TOPIC, queue);
+        if let Some((_, state)) = self.state.take_if(|(replayed, _)| *replayed == topic) {
+            return Ok(self.state.insert((topic, state)).1.clone());
+        }
+        let apply = |state: &mut StoredState, key: &[u8], value: Option<&[u8]>| state.apply(key, value).map(drop);
+        self.state = None;
+        let state = StateHandle::Copy(Arc::new(Mutex::new(self.replay(&topic, apply)?)));
+        Ok(self.state.insert((topic, state)).1.clone())
+    }
+
+    /// Replays a changelog into a new table, which stays empty if there is no such topic.
+    fn replay<T: Default>(
+        &self,
+        topic: &str,
+        mut apply: impl FnMut(&mut T, &[u8], Option<&[u8]>) -> Result<(), RecordDecodeError>,
+    ) -> Result<T> {
+        let Some((topic, _)) = self.topics.iter().find(|(name, _)| name.as_str() == topic) else {
+            return Ok(T::default());
+        };
+        let (partition, mut attempts) = (TopicPartition { topic: topic.clone(), partition: 0 }, 1..REPLAY_ATTEMPTS);
+        loop {
+            let (mut table, mut applied) = (T::default(), Ok(()));
+            let log = FileLog::new(&self.follower, &partition, false)?;
+            let read = log.read(&[log.offsets()], IsolationLevel::ReadUncommitted, &mut |record| {
+                applied = apply(&mut table, record.key().unwrap_or_default(), record.value);
+                if applied.is_ok() { ControlFlow::Continue(()) } else { ControlFlow::Break(()) }
+            });
+            if matches!(read, Err(Error::OffsetOutOfRange { .. })) && attempts.next().is_some() {
+                continue;
+            }
+            read?;
+            let reason = match applied {
+                Ok(()) => return Ok(table),
+                Err(RecordDecodeError::Malformed(reason)) => format!("{reason}; run `headwater verify`"),
+                Err(RecordDecodeError::Version { found, .. }) => format!("it has version {found}; use a later release"),
+            };
+            return Err(Error::Unsupported { what: format!("cannot decode a record of {topic}: {reason}") });
+        }
+    }
+}
+
+impl JobSource for StoredGroups {
+    fn now(&self) -> Timestamp {
+        Clock::system().now()
+    }
+
+    fn internal_topic(&self, base: &str, queue: &str) -> String {
+        if self.follower.is_cluster_node() { replicated_topic_of(base, queue) } else { base.into() }
+    }
+
+    fn log(&self, partition: &TopicPartition, is_read_committed: bool) -> Result<Box<dyn JobLog + '_>> {
+        Ok(Box::new(FileLog::new(&self.follower, partition, is_read_committed)?))
+    }
+}
+
+/// A partition in the files of a data directory.
+struct FileLog<'a> {
+    follower: &'a Follower,
+    partition: TopicPartition,
+    offsets: Range<Offset>,
+    /// Whether the records from the first open transaction on are left out.
+    is_read_committed: bool,
+}
+
+impl<'a> FileLog<'a> {
+    fn new(follower: &'a Follower, partition: &TopicPartition, is_read_committed: bool) -> Result<Self> {
+        Ok(Self { follower, partition: partition.clone(), offsets: follower.offsets_of(partition)?, is_read_committed })
+    }
+
+    /// Visits the records in `ranges`. Returns the offset at which reading has stopped.
+    fn read(&self, mut ranges: &[Range<Offset>], isolation: IsolationLevel, visit: &mut Visit<'_>) -> Result<Offset> {
+        let Some(start) = next_in(&mut ranges, 0) else { return Ok(self.offsets.end) };
+        let builder = self.follower.consumer(Start::Offset(start)).isolation_level(isolation);
+        let mut consumer = builder.assign_any(&self.partition).build()?;
+        loop {
+            let position = consumer.position(&self.partition).unwrap_or(start);
+            let Some(next) = next_in(&mut ranges, position) else { return Ok(position) };
+            // A seek costs more than reading a few records.
+            if next - position > 1024 {
+                consumer.seek(&self.partition, next)?;
+            }
+            let Some(batch) = consumer.poll(Duration::ZERO)? else {
+                return Ok(consumer.position(&self.partition).unwrap_or(position));
+            };
+            for record in &batch {
+                if next_in(&mut ranges, record.offset()) == Some(record.offset()) && visit(&record).is_break() {
+                    return Ok(record.offset());
+                }
+            }
+        }
+    }
+
+    /// Visits the committed records in `ranges` that retention has left, and returns the offset at which that has stopped.
+    fn read_retained(&self, ranges: &[Range<Offset>], visit: &mut Visit<'_>) -> Result<Offset> {
+        let mut ranges = ranges.to_vec();
+        loop {
+            match self.read(&ranges, IsolationLevel::ReadCommitted, visit) {
+                Err(Error::OffsetOutOfRange { offset, first, .. }) if offset < first => {
+                    ranges = ranges_from(&ranges, first)
+                }
+                read => return read,
+            }
+        }
+    }
+}
+
+impl JobLog for FileLog<'_> {
+    fn offsets(&self) -> Range<Offset> {
+        self.offsets.clone()
+    }
+
+    fn count(&self, ranges: &[Range<Offset>]) -> Result<u64> {
+        let (mut records, mut budget, mut is_cut_short) = (0, ScanBudget(LAG_SCAN_BYTES), false);
+        let stopped = self.read_retained(ranges, &mut |record| {
+            let spent = budget.spend(record);
+            (records, is_cut_short) = (records + u64::from(spent.is_continue()), spent.is_break());
+            spent
+        })?;
+        Ok(records
+            + if is_cut_short || !self.is_read_committed { offsets_in(&ranges_from(ranges, stopped)) } else { 0 })
+    }
+
+    fn scan(&self, ranges: &[Range<Offset>], visit: &mut Visit<'_>) -> Result<()> {
+        self.read_retained(ranges, visit).map(drop)
+    }
+}

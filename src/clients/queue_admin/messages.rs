@@ -1,0 +1,160 @@
+//! An operator's commands for work queues, and their replies.
+//!
+//! They are encoded with postcard, between the CLI and a broker and between nodes. Variants may therefore only be added
+//! at the end, and a struct cannot change. The field names of the descriptions are keys of the JSON output.
+
+use serde::{Deserialize, Serialize};
+
+use crate::common::types::{Offset, PartitionId};
+
+/// The maximum number of jobs that one [`QueueCommand::Peek`] returns.
+pub(crate) const PEEK_JOBS_MAX: usize = 1000;
+
+/// A command for one queue.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub enum QueueCommand {
+    /// Counts the unfinished jobs in each partition. Reply: `Lag`.
+    Lag,
+    /// Counts the jobs in each state, and lists the workers. Reply: `Description`.
+    Describe,
+    /// Reads up to this many jobs in a state, without delivering them. Reply: `Jobs`.
+    Peek(JobStatus, u32),
+    /// Sends up to this many dead letters back to their topics. Reply: `Changed`.
+    Redrive(u64),
+    /// Drops the jobs in a state, which cannot be `Running`. Reply: `Changed`.
+    Purge(JobStatus),
+}
+
+/// A request to a broker or a data directory.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub enum QueueRequest {
+    /// Lists the queues and share groups. Reply: `Names`.
+    List,
+    /// Runs a command for the queue with this name.
+    Queue(String, QueueCommand),
+}
+
+/// The reply to a [`QueueRequest`].
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub enum QueueReply {
+    /// The names of the queues, sorted.
+    Names(Vec<String>),
+    /// Each topic and partition, with its number of unfinished jobs.
+    Lag(Vec<(String, PartitionId, u64)>),
+    /// The queue's figures.
+    Description(QueueDescription),
+    /// Jobs, and sentences that say why some may be missing.
+    Jobs(Vec<PeekedJob>, Vec<String>),
+    /// The number of jobs that were redriven or purged.
+    Changed(u64),
+}
+
+/// The state of a job, as an operator sees it.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum JobStatus {
+    /// The job can be delivered now.
+    Ready,
+    /// A worker holds the job.
+    Running,
+    /// The job is scheduled for later, or waits for a retry.
+    Waiting,
+    /// The job is a dead letter that has been neither redriven nor purged.
+    Dead,
+}
+
+impl JobStatus {
+    /// All states.
+    pub const ALL: [Self; 4] = [Self::Ready, Self::Running, Self::Waiting, Self::Dead];
+
+    /// Returns the state's name in commands and output.
+    pub fn as_str(self) -> &'static str {
+        match self {
+            Self::Ready => "ready",
+            Self::Running => "running",
+            Self::Waiting => "waiting",
+            Self::Dead => "dead",
+        }
+    }
+}
+
+/// The numbers of unfinished jobs. `None` means that a number is unknown.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+pub struct JobCounts {
+    /// All unfinished jobs.
+    pub lag: Option<u64>,
+    /// The jobs that can be delivered now.
+    pub ready: Option<u64>,
+    /// The jobs that workers hold.
+    pub running: Option<u64>,
+    /// The jobs that are scheduled for later, or wait for a retry.
+    pub waiting: Option<u64>,
+}
+
+/// The figures of a queue.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct QueueDescription {
+    /// The queue's name.
+    pub queue: String,
+    /// The topics that the queue reads, sorted.
+    pub topics: Vec<String>,
+    /// The topics that receive the queue's dead letters.
+    pub dead_letter_topics: Vec<String>,
+    /// The unfinished jobs in all partitions.
+    pub jobs: JobCounts,
+    /// The dead letters that have been neither redriven nor purged, or `None` if that is unknown.
+    pub dead: Option<u64>,
+    /// Each topic and partition, with its unfinished jobs.
+    pub partitions: Vec<(String, PartitionId, JobCounts)>,
+    /// The workers, or `None` if they are unknown.
+    pub workers: Option<Vec<WorkerDescription>>,
+    /// Sentences that say why a figure is unknown or inexact.
+    pub warnings: Vec<String>,
+}
+
+/// A worker of a queue.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct WorkerDescription {
+    /// The name of a typed worker, or the member ID of a share consumer.
+    pub name: String,
+    /// `typed`, `share`, or `take` for all the application's own calls of `Queue::take`.
+    #[serde(rename = "type")]
+    pub kind: String,
+    /// The number of jobs that a typed worker runs at a time.
+    pub concurrency: Option<u64>,
+    /// The number of jobs that the worker holds.
+    pub running: u64,
+}
+
+/// A copy of a job or a dead letter.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct PeekedJob {
+    /// The job's state, or `None` if it was delivered and it is unknown whether a worker still holds it.
+    pub status: Option<JobStatus>,
+    /// The topic of the record. For a dead letter, this is the dead-letter topic.
+    pub topic: String,
+    /// The record's partition.
+    pub partition: PartitionId,
+    /// The record's offset.
+    pub offset: Offset,
+    /// The record's timestamp, in Unix milliseconds.
+    pub timestamp: i64,
+    /// The number of deliveries so far.
+    pub deliveries: u32,
+    /// The job's priority.
+    pub priority: i8,
+    /// The time at which a waiting job becomes ready, in Unix milliseconds, if that is known.
+    pub due: Option<i64>,
+    /// The reason why a job became a dead letter.
+    pub reason: Option<String>,
+    /// The text of the error with which a dead letter's last delivery failed.
+    pub error: Option<String>,
+    /// The record's key.
+    pub key: Option<Vec<u8>>,
+    /// The record's value.
+    pub value: Option<Vec<u8>>,
+    /// The names and values of the record's headers.
+    pub headers: Vec<(String, Option<Vec<u8>>)>,
+    /// Whether the record was too large to be copied whole.
+    pub is_truncated: bool,
+}

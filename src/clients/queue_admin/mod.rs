@@ -1,0 +1,24 @@
+//! The operator's view of work queues: their lag, their jobs and their workers.
+//!
+//! The figures come from a queue's stored state and its topics, so they are the same whether the queue is open, closed or
+//! open on another node. Only the running jobs and the workers need the open queue.
+//!
+//! - `job_log`: counts and scans the records of a partition. `state`: finds a queue's stored state.
+//! - `backlog`: the topics of a queue, and its unfinished jobs in each partition. `lag` reports their number and age.
+//! - `messages`: the operator's commands and their replies. `view` describes a queue, and lists its jobs in a `sample`.
+//! - `local` runs commands on a broker, and `directory` on the files of a data directory.
+
+pub(crate) mod job_log;
+pub(crate) mod state;
+pub(crate) mod backlog;
+pub(crate) mod lag;
+#[cfg(feature = "network")]
+pub(crate) mod messages;
+#[cfg(feature = "network")]
+mod sample;
+#[cfg(feature = "network")]
+mod view;
+#[cfg(feature = "network")]
+pub(crate) mod local;
+#[cfg(feature = "kafka")]
+pub(crate) mod directory;

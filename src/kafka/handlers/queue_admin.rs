@@ -1,0 +1,32 @@
+//! Handler for QueueAdmin, Headwater's own API for the `headwater queues` commands.
+
+use super::api_error::{ApiError, outcome};
+use crate::broker::auth::quota::QuotaType;
+use crate::clients::queue_admin::messages::{QueueReply, QueueRequest};
+use crate::kafka::context::RequestContext;
+use crate::kafka::protocol::error_code;
+use crate::kafka::protocol::messages::queue_admin::{QueueAdminRequest, QueueAdminResponse};
+
+/// Handles QueueAdmin on any node. [`QueueRequest::run`] authorizes the request.
+pub(crate) async fn queue_admin(
+    session: &RequestContext,
+    request: QueueAdminRequest<'_>,
+    _version: i16,
+) -> Option<QueueAdminResponse<'static>> {
+    let reply = session.blocking(|| reply(session, &request.request)).await;
+    let mut response = QueueAdminResponse::default();
+    (response.error_code, response.error_message) = outcome(reply.map(|reply| response.reply = reply.into()));
+    Some(response)
+}
+
+fn reply(session: &RequestContext, request: &[u8]) -> Result<Vec<u8>, ApiError> {
+    let request: QueueRequest = postcard::from_bytes(request).map_err(|_| {
+        ApiError::new(error_code::INVALID_REQUEST, "cannot decode the request; use the command of the broker's release")
+    })?;
+    let reply = request.run(&session.broker().for_caller(session.caller().clone()))?;
+    let bytes = postcard::to_stdvec(&reply).expect("a reply has only strings, numbers and lists");
+    if matches!(reply, QueueReply::Jobs(..)) {
+        session.charge(&mut session.meter(QuotaType::Fetch, None), bytes.len());
+    }
+    Ok(bytes)
+}

@@ -1,0 +1,32 @@
+//! Routes an operator's request to the node that has its queue open.
+
+use std::sync::Weak;
+
+use crate::broker::Broker;
+use crate::clients::queue::builder::QueueRegistry;
+use crate::clients::queue_admin::local::{self, AuthorizedCommand};
+use crate::clients::queue_admin::messages::{QueueCommand, QueueReply, QueueRequest};
+use crate::common::error::{Error, Result};
+use crate::kafka::share::service::ShareService;
+
+impl QueueRequest {
+    /// Runs the request with the permissions of `broker`'s caller. Blocks.
+    ///
+    /// # Errors
+    /// [`Error::UnknownGroup`] if there is no such queue, [`Error::Denied`], [`Error::GroupInUse`] if a change finds the
+    /// queue open on a node that does not respond, and any error from reading or changing the queue.
+    pub fn run(&self, broker: &Broker) -> Result<QueueReply> {
+        let Self::Queue(queue, command) = self else { return local::list(broker).map(QueueReply::Names) };
+        let authorized = AuthorizedCommand::new(broker, queue, *command)?;
+        let (broker, service) = (&broker.detached(), ShareService::of(broker));
+        let transport = service.transport.get().and_then(Weak::upgrade);
+        let is_elsewhere = *command != QueueCommand::Lag
+            && transport.is_some()
+            && broker.extension(QueueRegistry::default).find(queue).is_none()
+            && local::may_be_open(broker, queue);
+        match transport.filter(|_| is_elsewhere).and_then(|transport| transport.administer(queue, &authorized)) {
+            Some(reply) => reply.map_err(|what| Error::Unsupported { what }),
+            None => authorized.run(broker, queue, &service.host.members(queue), is_elsewhere),
+        }
+    }
+}

@@ -1,0 +1,329 @@
+//! `headwater queues` shows the same jobs on a broker, in a free directory and in one that is in use.
+
+use std::path::Path;
+use std::time::Duration;
+
+use headwater::codec::Utf8;
+use headwater::{
+    Acl, Backoff, Broker, Delivery, Job, JobOptions, Operation, Principal, Queue, Record, Resource, Start, StopHandle,
+};
+use serde_json::{Value, json};
+
+use crate::follow::files;
+use crate::parity::relay::{KAFKA_2_1, relay};
+use crate::support::{directory, run};
+
+const TIMEOUT: Duration = Duration::from_secs(120);
+const HOUR: Duration = Duration::from_secs(3600);
+
+/// The option that selects a command's target, and its value.
+struct Target(&'static str, String);
+
+impl Target {
+    fn dir(path: &Path) -> Self {
+        Self("--dir", path.to_str().expect("the path is UTF-8").into())
+    }
+
+    fn run(&self, line: &str) -> (i32, String, String) {
+        run(&line.split(' ').chain([self.0, &self.1]).collect::<Vec<_>>())
+    }
+
+    #[track_caller]
+    fn rows(&self, line: &str) -> Vec<Value> {
+        let (code, out, errors) = self.run(&format!("{line} --json"));
+        assert_eq!(code, 0, "{line}: {errors}");
+        out.lines().map(|line| serde_json::from_str(line).expect("a JSON object")).collect()
+    }
+
+    /// Returns the lag of the queue `q`, and its ready, running, waiting and dead jobs.
+    #[track_caller]
+    fn counts(&self) -> Value {
+        let queue = &self.rows("queues describe q")[0];
+        ["lag", "ready", "running", "waiting", "dead"].iter().map(|name| queue[name].clone()).collect()
+    }
+
+    /// Returns the state and the value of each job that `peek` prints.
+    #[track_caller]
+    fn peek(&self, options: &str) -> Value {
+        self.rows(&format!("queues peek q{options}")).iter().map(|job| json!([job["state"], job["value"]])).collect()
+    }
+}
+
+fn take(queue: &Queue) -> Delivery {
+    queue.take(TIMEOUT).expect("the queue is open").expect("a job")
+}
+
+fn open_queue(broker: &Broker, name: &str) -> Queue {
+    broker.queue(name).topic("jobs").dead_letter("dead").visibility_timeout(HOUR).build().expect("a queue")
+}
+
+/// Gives the queue `q` jobs in every state, and returns it with its running job. The queue `other` shares its topics.
+fn fill(broker: &Broker) -> (Queue, Delivery) {
+    let mut jobs = broker.topic("jobs").create().expect("a topic").producer().expect("a producer");
+    jobs.send_batch(&["held", "done", "bad", "retried", "done", "next"].map(Record::new)).expect("sent");
+    take(&open_queue(broker, "other")).reject().expect("rejected");
+    let queue = open_queue(broker, "q");
+    let held = take(&queue);
+    take(&queue).ack().expect("acked");
+    take(&queue).reject().expect("rejected");
+    take(&queue).retry_after(HOUR).expect("retried");
+    take(&queue).ack().expect("acked");
+    // The queue has not looked at these yet.
+    let later = Record::new("later").header("headwater.job.delay", "7200000");
+    jobs.send_batch(&[later, Record::new("last")]).expect("sent");
+    (queue, held)
+}
+
+#[test]
+fn broker_and_directories_show_the_same_jobs() {
+    let dir = directory();
+    let broker = Broker::open(dir.path()).unwrap();
+    let (queue, held) = fill(&broker);
+    let port = broker.listen("127.0.0.1:0").unwrap();
+    let (remote, local) = (Target("--broker", port.addr().to_string()), Target::dir(dir.path()));
+    let jobs = |held: Value| {
+        json!([
+            ["ready", "next"],
+            ["ready", "last"],
+            [held, "held"],
+            ["waiting", "retried"],
+            ["waiting", "later"],
+            ["dead", "bad"]
+        ])
+    };
+
+    let table = "\
+QUEUE  LAG  READY  RUNNING  WAITING  DEAD  WORKERS  TOPICS
+other    7      6        0        1     1        0  jobs
+q        5      2        1        2     1        1  jobs
+";
+    assert_eq!(remote.run("queues list"), (0, table.into(), String::new()));
+    assert_eq!(remote.peek(""), jobs(json!("running")));
+    assert_eq!(remote.peek(" --state ready,waiting -n 1"), json!([["ready", "next"], ["waiting", "retried"]]));
+    let dead = &remote.rows("queues peek q --state dead")[0];
+    assert_eq!((&dead["topic"], &dead["reason"], &dead["deliveries"]), (&json!("dead"), &json!("rejected"), &json!(1)));
+    assert_eq!(remote.rows("groups describe q")[0]["lag"], 5);
+
+    // The files cannot tell whether the job that was delivered is still running.
+    assert_eq!((local.counts(), local.peek("")), (json!([5, 2, null, 2, 1]), jobs(Value::Null)));
+    let (code, out, errors) = local.run("queues list");
+    assert!(code == 0 && out.contains("q        5      2  ?              2     1  ?"), "{out}");
+    assert!(errors.contains("do not show running jobs"), "{errors}");
+    let group = &local.rows("groups describe q")[0];
+    assert_eq!((&group["lag"], &group["members_unknown"]), (&json!(5), &json!(true)));
+    for line in ["queues redrive q", "queues purge q --state ready"] {
+        let (code, _, errors) = local.run(line);
+        assert!(code == 4 && errors.contains("connect to it with `--broker"), "{line}: {errors}");
+    }
+
+    // Peeking has counted no delivery.
+    let next = take(&queue);
+    assert_eq!((next.record().value(), next.deliveries()), (&b"next"[..], 1));
+    next.ack().unwrap();
+    held.ack().unwrap();
+    drop(queue);
+    assert_eq!(remote.counts(), json!([3, 1, 0, 2, 1]));
+    port.close(TIMEOUT).unwrap();
+    broker.close(TIMEOUT).unwrap();
+    assert_eq!(local.counts(), json!([3, 1, 0, 2, 1]));
+    assert_eq!(local.rows("groups describe q")[0]["lag"], 3);
+}
+
+#[test]
+fn reading_a_directory_in_use_writes_nothing() {
+    let dir = directory();
+    let broker = Broker::open(dir.path()).unwrap();
+    drop(fill(&broker));
+    broker.group("billing").reset(Start::Offset(6), ["jobs"]).unwrap();
+    broker.close(TIMEOUT).unwrap();
+    // A broker that has opened no topic holds the lock, and writes nothing itself.
+    let _idle = Broker::open(dir.path()).unwrap();
+    let (before, local) = (files(dir.path()), Target::dir(dir.path()));
+    assert_eq!(local.rows("queues list").len(), 2);
+    assert_eq!(local.peek(" --state dead"), json!([["dead", "bad"]]));
+    let lags: Value = local.rows("groups describe").iter().map(|row| json!([row["group"], row["lag"]])).collect();
+    assert_eq!(lags, json!([["billing", 2], ["other", 7], ["q", 5]]));
+    assert_eq!([local.run("groups describe nobody").0, local.run("queues peek billing").0], [3, 3]);
+    assert!(files(dir.path()) == before, "a command has changed the directory");
+}
+
+#[test]
+fn purge_drops_only_the_given_states_and_spares_running_jobs() {
+    let broker = Broker::in_memory().unwrap();
+    let (queue, held) = fill(&broker);
+    let port = broker.listen("127.0.0.1:0").unwrap();
+    let remote = Target("--broker", port.addr().to_string());
+    assert_eq!([remote.run("queues purge q").0, remote.run("queues purge q --state running").0], [2, 2]);
+    let purged = json!({"queue": "q", "done": "purged", "state": "ready", "jobs": 2});
+    assert_eq!(remote.rows("queues purge q --state ready"), [purged]);
+    assert_eq!(remote.counts(), json!([3, 0, 1, 2, 1]));
+    let jobs: Value = remote.rows("queues purge q --state dead,waiting").iter().map(|it| it["jobs"].clone()).collect();
+    assert_eq!((jobs, remote.counts()), (json!([2, 1]), json!([1, 0, 1, 0, 0])));
+    held.ack().unwrap();
+    assert!(queue.take(Duration::ZERO).unwrap().is_none());
+    assert_eq!(queue.redrive(u64::MAX).unwrap(), 0);
+    let other = &remote.rows("queues describe other")[0];
+    assert_eq!((&other["lag"], &other["dead"]), (&json!(7), &json!(1)));
+}
+
+#[test]
+fn closed_queue_is_redriven_and_purged_in_a_free_directory() {
+    let dir = directory();
+    let broker = Broker::open(dir.path()).unwrap();
+    let (queue, held) = fill(&broker);
+    held.reject().unwrap();
+    drop(queue);
+    broker.close(TIMEOUT).unwrap();
+    let local = Target::dir(dir.path());
+    assert_eq!(local.run("queues purge q --state ready").1, "ready jobs of queue q purged: 2\n");
+    assert_eq!(local.run("queues redrive q -n 1").1, "dead letters of queue q redriven: 1\n");
+    assert_eq!(local.peek(" --state ready,dead"), json!([["ready", "bad"], ["dead", "held"]]));
+    assert_eq!([(); 2].map(|()| local.rows("queues redrive q")[0]["jobs"].clone()), [1, 0]);
+    assert_eq!(local.counts(), json!([4, 2, 0, 2, 0]));
+
+    let broker = Broker::open(dir.path()).unwrap();
+    let jobs = open_queue(&broker, "q").take_batch(10, TIMEOUT).unwrap();
+    assert_eq!(Vec::from_iter(jobs.iter().map(|job| job.record().value())), [&b"bad"[..], b"held"]);
+}
+
+#[test]
+fn purge_reaches_the_jobs_behind_a_full_window() {
+    let broker = Broker::in_memory().unwrap();
+    let mut jobs = broker.topic("jobs").create().unwrap().producer().unwrap();
+    jobs.send_batch(&["held", "dropped", "a", "b"].map(Record::new)).unwrap();
+    let queue = broker.queue("q").topic("jobs").max_in_flight(2).visibility_timeout(HOUR);
+    let queue = queue.backoff(Backoff::exponential(HOUR, HOUR)).build().unwrap();
+    let held = take(&queue);
+    let port = broker.listen("127.0.0.1:0").unwrap();
+    let remote = Target("--broker", port.addr().to_string());
+    // The backoff of a dropped job is not stored.
+    drop(take(&queue));
+    assert_eq!(remote.counts(), json!([4, 2, 1, 1, 0]));
+    let also_held = take(&queue);
+    assert_eq!(remote.rows("queues purge q --state ready")[0]["jobs"], 1);
+    queue.ack_all([held, also_held]).unwrap();
+    assert!(queue.take(Duration::ZERO).unwrap().is_none());
+    assert_eq!(remote.peek(""), json!([["waiting", "dropped"]]));
+}
+
+#[test]
+fn typed_worker_is_listed_and_its_error_is_shown() {
+    let broker = Broker::in_memory().unwrap();
+    let mut jobs = broker.topic("jobs").create().unwrap().producer().unwrap();
+    jobs.send_batch(&["bad", "look"].map(Record::new)).unwrap();
+    let port = broker.listen("127.0.0.1:0").unwrap();
+    let remote = Target("--broker", port.addr().to_string());
+    let queue = broker.queue("q").topic("jobs").dead_letter("dead").max_deliveries(1).build().unwrap();
+    let (stop, seen) = (StopHandle::new(), std::sync::OnceLock::new());
+    let handle = |job: Job<String>| {
+        if *job == "bad" {
+            return Err("no such mailbox".into());
+        }
+        stop.stop();
+        seen.get_or_init(|| remote.rows("queues describe q")[0]["workers"].clone());
+        Ok(())
+    };
+    queue.worker(Utf8).name("mailer").concurrency(1).until(&stop).run(handle).unwrap();
+    assert_eq!(seen.get(), Some(&json!([{"name": "mailer", "type": "typed", "concurrency": 1, "running": 1}])));
+    assert_eq!(remote.rows("queues peek q")[0]["error"], "no such mailbox");
+    assert!(remote.run("queues peek q").1.contains("no such mailbox  bad"));
+}
+
+#[test]
+fn parked_jobs_are_shown_in_their_order_after_they_have_left_the_topic() {
+    let dir = directory();
+    let broker = Broker::open(dir.path()).unwrap();
+    let mut jobs = broker.topic("jobs").create().unwrap().producer().unwrap();
+    let [late, soon] = [3, 2].map(|hours| JobOptions::new().delay(hours * HOUR));
+    let (urgent, large) = (JobOptions::new().priority(5), "x".repeat(3000));
+    let mut records = vec![Record::new("late").job(&late); 20_000];
+    records.extend([Record::new(&large).job(&soon), Record::new("plain"), Record::new("urgent").job(&urgent)]);
+    records.push(Record::new("urgent").job(&urgent));
+    jobs.send_batch(&records).unwrap();
+    let queue = open_queue(&broker, "q");
+    take(&queue).ack().unwrap();
+    let deadline = std::time::Instant::now() + TIMEOUT;
+    // The committed offset passes a job once its record is copied.
+    while broker.group("q").offsets().unwrap()[0].offset <= 20_000 {
+        assert!(std::time::Instant::now() < deadline, "the jobs were not copied");
+        queue.take_batch(2, Duration::ZERO).unwrap().into_iter().for_each(|job| job.release(Duration::ZERO).unwrap());
+    }
+    let port = broker.listen("127.0.0.1:0").unwrap();
+    for target in [Target("--broker", port.addr().to_string()), Target::dir(dir.path())] {
+        assert_eq!(
+            target.peek(" -n 2"),
+            json!([["ready", "urgent"], ["ready", "plain"], ["waiting", large], ["waiting", "late"]])
+        );
+        let counts = target.counts();
+        assert_eq!([&counts[0], &counts[1], &counts[3]], [20_003, 2, 20_001]);
+    }
+    // A reset to the end discards the waiting jobs.
+    drop(queue);
+    broker.group("q").reset(Start::Latest, ["jobs"]).unwrap();
+    assert_eq!(Target::dir(dir.path()).counts(), json!([0, 0, null, 0, 0]));
+}
+
+#[test]
+fn each_command_needs_its_permissions() {
+    use Operation::{Delete, Describe, Read, Write};
+    let broker = Broker::builder().in_memory().deny_by_default().open().unwrap();
+    let _open = fill(&broker);
+    let port = broker.listen("127.0.0.1:0").unwrap();
+    let remote = Target("--broker", port.addr().to_string());
+    let (q, jobs, dead) = (Resource::group("q"), Resource::topic("jobs"), Resource::topic("dead"));
+    let cases: [(&str, &[(Operation, &Resource<'_>)]); 6] = [
+        ("describe q", &[(Describe, &q), (Describe, &jobs)]),
+        ("peek q --state ready", &[(Describe, &q), (Read, &jobs)]),
+        ("peek q --state dead", &[(Describe, &q), (Describe, &jobs), (Read, &dead)]),
+        ("redrive q", &[(Read, &q), (Write, &jobs), (Read, &dead)]),
+        ("purge q --state ready", &[(Delete, &q), (Read, &jobs)]),
+        ("purge q --state dead", &[(Delete, &q), (Describe, &jobs), (Read, &dead)]),
+    ];
+    for (line, grants) in cases {
+        // Each grant is lowered in turn, and the last round has them all.
+        for lowered in 0..=grants.len() {
+            broker.acls().remove(|_| true).unwrap();
+            let acls = grants.iter().enumerate().filter_map(|(at, (operation, resource))| {
+                let operation = if at == lowered { (*operation != Describe).then_some(Describe)? } else { *operation };
+                Some(Acl::allow(Principal::anonymous(), operation, (*resource).clone()))
+            });
+            broker.acls().add(acls).unwrap();
+            let (code, _, errors) = remote.run(&format!("queues {line}"));
+            assert_eq!(code, if lowered == grants.len() { 0 } else { 7 }, "{line}, without grant {lowered}: {errors}");
+        }
+    }
+    assert_eq!(Vec::from_iter(remote.rows("queues list").iter().map(|row| row["queue"].clone())), ["q"]);
+}
+
+#[test]
+fn unknown_queue_and_foreign_broker_are_explained() {
+    let broker = Broker::in_memory().unwrap();
+    broker.topic("jobs").create().unwrap();
+    broker.group("billing").reset(Start::Earliest, ["jobs"]).unwrap();
+    let port = broker.listen("127.0.0.1:0").unwrap();
+    for line in ["describe billing", "peek nobody", "redrive nobody", "purge billing --state ready"] {
+        let (code, _, errors) = Target("--broker", port.addr().to_string()).run(&format!("queues {line} --json"));
+        assert!(code == 3 && errors.contains("unknown_queue"), "{line}: {errors}");
+    }
+    let kafka = Target("--broker", relay(port.addr(), KAFKA_2_1, &[]).to_string());
+    let (code, _, errors) = kafka.run("queues list");
+    assert!(code == 1 && errors.contains("the broker is not Headwater"), "{errors}");
+}
+
+#[test]
+fn peek_prints_jobs_as_text_and_cuts_large_ones() {
+    let broker = Broker::in_memory().unwrap();
+    let topic = broker.topic("jobs").create().unwrap();
+    topic.alter(|config| config.max_message_bytes = 4 << 20).unwrap();
+    let mut jobs = topic.producer().unwrap();
+    jobs.send(Record::new("\u{1b}[2J\nx")).unwrap();
+    (0..5).for_each(|_| _ = jobs.send(Record::new(&"é".repeat(1 << 20))).unwrap());
+    let _queue = open_queue(&broker, "q");
+    let port = broker.listen("127.0.0.1:0").unwrap();
+    let remote = Target("--broker", port.addr().to_string());
+    let (code, out, errors) = remote.run("queues peek q");
+    assert!(code == 0 && out.contains("\\u{1b}[2J\\nx") && out.len() < 2000, "{out}{errors}");
+    assert!(errors.contains("the list of ready jobs ends at 4 MiB"), "{errors}");
+    let truncated = Vec::from_iter(remote.rows("queues peek q").iter().map(|job| job["truncated"].clone()));
+    assert_eq!(truncated, [false, true, true, true]);
+}
