@@ -4,7 +4,7 @@
 //! - `origin_check` rejects cross-site requests, and `query` parses query strings.
 //! - `sampler` collects alerts and caches metrics for all requests, and `history` keeps recent rates.
 //! - `scan` reads one partition in either direction, and keeps the records that match a `search` as `record_json`.
-//! - `topics`, `groups`, `browse`, `records` and `overview` implement the endpoints.
+//! - `topics`, `groups`, `browse`, `records`, `queues` and `overview` implement the endpoints.
 
 mod origin_check;
 mod query;
@@ -17,6 +17,7 @@ mod search;
 mod scan;
 mod browse;
 mod records;
+mod queues;
 mod overview;
 
 use std::net::ToSocketAddrs;
@@ -32,6 +33,7 @@ use crate::cluster::node::Node;
 use crate::common::error::{Error, Result};
 use crate::dashboard::origin_check::OriginCheck;
 use crate::dashboard::query::Query;
+use crate::dashboard::queues::QueueCache;
 use crate::dashboard::sampler::Sampler;
 use crate::net::http::endpoints::HttpHandler;
 use crate::net::http::{Request, Response};
@@ -63,7 +65,7 @@ const SCRIPT: &str = "text/javascript; charset=utf-8";
 
 impl Broker {
     /// Starts the web UI on `address`. The read-only page shows topics and their records, consumer groups and their
-    /// lag, rates, pipelines, alerts and the cluster, and refreshes itself. Requires the `dashboard` feature; see
+    /// lag, queues, rates, pipelines, alerts and the cluster, and refreshes itself. Requires the `dashboard` feature; see
     /// [`docs::operations`](crate::docs::operations).
     ///
     /// Because the page shows records, this method rejects non-loopback addresses. To serve other machines, configure
@@ -107,6 +109,7 @@ impl ListenerBuilder {
             // A weak reference, so that the web UI does not keep the broker alive.
             node: self.broker.cluster().ok().and_then(|cluster| cluster.downgrade()),
             sampler: Sampler::new(&self.broker)?,
+            queue_cache: QueueCache::default(),
         };
         self.serve_http(Arc::new(pages), address)
     }
@@ -119,6 +122,7 @@ struct Dashboard {
     /// The cluster node that this broker runs as, or `None` for a standalone broker.
     node: Option<Weak<Node>>,
     sampler: Sampler,
+    queue_cache: QueueCache,
 }
 
 impl HttpHandler for Dashboard {
@@ -152,6 +156,9 @@ impl Dashboard {
             "/api/topic" => self.topic(broker, &query).map(|it| json(&it)),
             "/api/groups" => self.groups(broker, &query).map(|it| json(&it)),
             "/api/group" => self.group(broker, &query).map(|it| json(&it)),
+            "/api/queues" => self.queues(broker, &query).map(|it| json(&it)),
+            "/api/queue" => self.queue(broker, &query).map(|it| json(&it)),
+            "/api/jobs" => self.jobs(broker, &query).map(|it| json(&it)),
             "/api/browse" => browse::browse(broker, &query).map(|it| json(&it)),
             "/api/records" => records::list(broker, &query).map(|it| json(&it)),
             "/api/record" => records::one(broker, &query).map(|it| json(&it)),

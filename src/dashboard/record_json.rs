@@ -17,7 +17,7 @@ pub(super) const WHOLE: Truncation = Truncation { bytes: 1 << 20, headers: 1000 
 #[derive(Clone, Copy)]
 pub(super) struct Truncation {
     /// The maximum number of bytes of the key, the value, and each header name and value.
-    bytes: usize,
+    pub(super) bytes: usize,
     headers: usize,
 }
 
@@ -40,13 +40,13 @@ struct Header {
 
 /// A byte string in base64, possibly truncated. `len` is its full length.
 #[derive(Serialize)]
-struct Bytes {
+pub(super) struct Bytes {
     len: usize,
     base64: String,
 }
 
 impl Bytes {
-    fn new(bytes: &[u8], max: usize) -> Self {
+    pub(super) fn new(bytes: &[u8], max: usize) -> Self {
         Self { len: bytes.len(), base64: STANDARD.encode(&bytes[..bytes.len().min(max)]) }
     }
 }

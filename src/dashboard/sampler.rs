@@ -20,7 +20,7 @@ use crate::platform::sync::plain::Mutex;
 const ALERTS_MAX: usize = 100;
 /// How long a metrics snapshot is cached, as a multiple of the time that collecting it took. This bounds the share of
 /// CPU time spent on snapshots, which are expensive with ten thousand groups.
-const CACHE_TIME_FACTOR: u32 = 10;
+pub(super) const CACHE_TIME_FACTOR: u32 = 10;
 
 #[derive(Debug)]
 pub(super) struct Sampler {

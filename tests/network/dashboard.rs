@@ -37,14 +37,14 @@ fn get(address: SocketAddr, path: &str) -> String {
 }
 
 /// Requests `/api/{path}` and returns the status code and the body.
-fn api_response(address: SocketAddr, path: &str) -> (u16, Value) {
+pub(crate) fn api_response(address: SocketAddr, path: &str) -> (u16, Value) {
     let answer = get(address, &format!("/api/{path}"));
     let (head, body) = answer.split_once("\r\n\r\n").expect("an answer");
     let status = head.split(' ').nth(1).and_then(|status| status.parse().ok()).expect("a status");
     (status, serde_json::from_str(body).unwrap_or_else(|_| body.into()))
 }
 
-fn api_ok(address: SocketAddr, path: &str) -> Value {
+pub(crate) fn api_ok(address: SocketAddr, path: &str) -> Value {
     let (status, answer) = api_response(address, path);
     assert_eq!(status, 200, "{path}: {answer}");
     answer

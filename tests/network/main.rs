@@ -44,6 +44,8 @@ mod pipelines;
 mod pipelining;
 mod port;
 #[cfg(feature = "cli")]
+mod queues;
+#[cfg(feature = "cli")]
 mod share_groups;
 mod siege;
 #[cfg(feature = "tls")]

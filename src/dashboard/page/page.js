@@ -88,7 +88,7 @@ function draw(path, title, parts) {
   }
   shown = here || "/";
 }
-const PARTS = { topic: "topics", records: "topics", record: "topics", group: "groups" };
+const PARTS = { topic: "topics", records: "topics", record: "topics", group: "groups", queue: "queues" };
 
 function say(words, name) {
   if (state.textContent !== words) state.textContent = words;

@@ -90,12 +90,12 @@ function pipelineLag({ name, kind, lag }) {
 
 const queueTable = (queues) =>
   table("Queues", [
-    { head: "Queue", is: "name", cell: ({ queue }) => groupLink(queue) },
+    { head: "Queue", is: "name", cell: ({ queue }) => queueLink(queue) },
     { head: "Ready", is: "number", cell: ({ metrics }) => count(metrics.ready) },
-    { head: "In flight", is: "number", cell: ({ metrics }) => count(metrics.in_flight) },
-    { head: "Delayed", is: "number", cell: ({ metrics }) => count(metrics.delayed) },
+    { head: "Running", is: "number", cell: ({ metrics }) => count(metrics.in_flight) },
+    { head: "Waiting", is: "number", cell: ({ metrics }) => count(metrics.delayed) },
     { head: "Acked", is: "number minor", cell: ({ metrics }) => count(metrics.acked) },
-    { head: "Dead letters", is: "number minor", cell: ({ metrics }) => count(metrics.dead_lettered) },
+    { head: "Dead letters written", is: "number minor", cell: ({ metrics }) => count(metrics.dead_lettered) },
     { head: "Oldest job", is: "number", cell: ({ metrics }) => age(metrics.oldest_age) },
   ], queues, "");
 
@@ -408,3 +408,82 @@ export const group = {
       rest(it.member_count, it.members)),
   ],
 };
+
+// ── Queues ──
+
+const queueLink = (name) => link(to(["queue", name]), name);
+/** A number of jobs or workers, which the broker may not know. */
+const known = (number) => (number === null ? "unknown" : count(number));
+const JOB_STATES = { ready: "Ready", running: "Running", waiting: "Waiting", dead: "Dead" };
+const jobColumns = (...states) => states.map((state) => ({ head: JOB_STATES[state], is: "number", cell: (row) => known(row[state]) }));
+const topicLinks = (names) => names.map((name, at) => [at > 0 && ", ", topicLink(name)]);
+const warnings = (sentences) => sentences.map((words) => h("p", { class: "notice" }, words));
+
+export const queues = {
+  title: () => "Queues",
+  asks: (_path, question) => [`queues?${new URLSearchParams(question)}`],
+  show: (path, question, [found]) => [
+    h("h1", { tabindex: "-1" }, "Queues"),
+    filter("Name contains", question),
+    warnings(found.queues.flatMap((it) => it.warnings.map((words) => `${it.name}: ${words}`))),
+    table("Queues", [
+      { head: "Queue", is: "name", cell: ({ name }) => queueLink(name) },
+      ...jobColumns("ready", "running", "waiting", "dead"),
+      { head: "Workers", is: "number minor", cell: ({ worker_count }) => known(worker_count) },
+      { head: "Topics", is: "minor", cell: (it) => topicLinks(it.topics) },
+    ], found.queues, question.filter ? "No queue matches this filter." : "There are no queues yet."),
+    pager(path, question, found.matching, found.queues.length),
+  ],
+};
+
+export const queue = {
+  title: ([, name]) => name,
+  // A user who may not read the jobs still sees the figures.
+  load: ([, name], question, ask) => {
+    const query = new URLSearchParams({ ...question, name });
+    return Promise.all([ask(`queue?${query}`), ask(`jobs?${query}`).catch((error) => ({ error: error.message }))]);
+  },
+  show: (path, question, [it, sample]) => {
+    const state = question.state ?? "ready";
+    return [
+      crumbs(link("#/queues", "Queues")),
+      h("h1", { tabindex: "-1" }, it.name),
+      warnings(it.warnings),
+      figures(["Lag", known(it.lag), "unfinished jobs"], ...Object.entries(JOB_STATES).map(([name, title]) => [title, known(it[name])])),
+      h("p", { class: "aside" }, it.dead_letter_topics.length ? ["Dead letters go to ", topicLinks(it.dead_letter_topics), "."] : "This queue has no dead-letter topic."),
+      section("Workers",
+        table("Workers", [
+          { head: "Worker", is: "name id", cell: ({ name }) => name },
+          { head: "Type", cell: ({ type }) => type },
+          ...jobColumns("running"),
+          { head: "Concurrency", is: "number", cell: ({ concurrency }) => (concurrency === null ? "" : count(concurrency)) },
+        ], it.workers, it.worker_count === null ? "The workers are unknown." : "This queue has no workers."),
+        rest(it.worker_count, it.workers)),
+      section("Jobs",
+        h("nav", { class: "forms", "aria-label": "State of the jobs" }, Object.entries(JOB_STATES).map(([name, title]) =>
+          h("a", { href: to(path, { ...question, state: name }), "aria-current": name === state ? "true" : null }, title))),
+        sample.error
+          ? h("p", { class: "notice bad" }, sample.error)
+          : [warnings(sample.warnings), jobTable(sample.jobs, state), rest(it[state], sample.jobs)]),
+      section("Partitions",
+        table("Jobs by partition", [
+          { head: "Partition", is: "name", cell: ({ topic, partition }) => link(to(["topic", topic]), `${topic}-${partition}`) },
+          ...jobColumns("ready", "running", "waiting"),
+        ], it.partitions, "This queue has not read a topic yet."),
+        pager(path, question, it.partition_count, it.partitions.length)),
+    ];
+  },
+};
+
+const jobTable = (jobs, state) =>
+  table("Jobs", [
+    { head: "Record", is: "name", cell: ({ topic, partition, offset }) => link(to(["record", topic, partition, offset]), `${topic}-${partition} at ${count(offset)}`) },
+    state === "waiting"
+      ? { head: "Due", cell: ({ due }) => (due === null ? "unknown" : when(due)) }
+      : { head: "Timestamp", is: "minor", cell: ({ timestamp }) => when(timestamp) },
+    { head: "Deliveries", is: "number minor", cell: ({ deliveries }) => count(deliveries) },
+    state === "dead"
+      ? { head: "Reason", cell: ({ reason, error }) => [reason, error !== null && h("small", { class: "detail error" }, error.slice(0, 300))] }
+      : { head: "Priority", is: "number minor", cell: ({ priority }) => count(priority) },
+    { head: "Value", is: "wide", cell: ({ value }) => cut(value, "tombstone") },
+  ], jobs, `There are no ${state} jobs.`);

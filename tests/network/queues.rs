@@ -1,0 +1,278 @@
+//! The lag of a queue is the number of its unfinished jobs, in the API, the metrics, the commands and the web UI.
+
+use std::net::SocketAddr;
+use std::time::Duration;
+
+use headwater::time::Clock;
+use headwater::{
+    Acl, Alert, Broker, ClusterConfig, Delivery, LagThreshold, Operation, Principal, Queue, Record, Resource,
+    Timestamp, Topic,
+};
+use serde_json::{Value, json};
+
+use crate::cli::run;
+use crate::client::Client;
+use crate::dashboard::{api_ok, api_response};
+use crate::observe::ask;
+use crate::ports::addresses;
+use crate::support::{TEST_TIMEOUT, close, directory, wait_until};
+use crate::transactions::TransactionalProducer;
+
+const HOUR: Duration = Duration::from_secs(3600);
+
+fn open_queue(broker: &Broker) -> Queue {
+    broker.queue("q").topic("jobs").dead_letter("dead").visibility_timeout(9 * HOUR).build().expect("a queue")
+}
+
+fn take(queue: &Queue) -> Delivery {
+    queue.take(TEST_TIMEOUT).expect("the queue is open").expect("a job")
+}
+
+fn send(topic: &Topic, records: &[Record<'_>]) {
+    topic.producer().expect("a producer").send_batch(records).expect("sent");
+}
+
+/// Runs a command with `--json`, and returns its rows. `target` is `--dir DIR` or `--broker ADDRESS`.
+#[track_caller]
+fn rows(target: &str, line: &str) -> Vec<Value> {
+    let (code, out, errors) = run(&format!("{line} --json {target}").split(' ').collect::<Vec<_>>());
+    assert_eq!(code, 0, "{line}: {errors}");
+    out.lines().map(|line| serde_json::from_str(line).expect("a JSON object")).collect()
+}
+
+fn at(address: SocketAddr) -> String {
+    format!("--broker {address}")
+}
+
+fn sum_of_lags(rows: &[Value]) -> u64 {
+    rows.iter().map(|row| row["lag"].as_u64().expect("a lag")).sum()
+}
+
+/// Returns the lag of a queue's description, and its ready, running, waiting and dead jobs.
+fn counts(queue: &Value) -> Value {
+    ["lag", "ready", "running", "waiting", "dead"].iter().map(|name| queue[name].clone()).collect()
+}
+
+fn snapshot_lag(broker: &Broker) -> u64 {
+    broker.snapshot().expect("a snapshot").groups.iter().map(|group| group.lag()).sum()
+}
+
+/// Asserts that every place that shows the lag of the queue `q` shows `expected`.
+#[track_caller]
+fn assert_lag(broker: &Broker, dir: &std::path::Path, expected: u64) {
+    let (kafka, page) =
+        (broker.listen("127.0.0.1:0").expect("a port"), broker.dashboard("127.0.0.1:0").expect("a port"));
+    let metrics = broker.serve_metrics("127.0.0.1:0").expect("a port");
+    let targets = [at(kafka.addr()), format!("--dir {}", dir.display())];
+    let described = broker.group("q").describe().expect("a group").lag();
+    let scraped = ask(metrics.addr(), b"GET /metrics HTTP/1.1\r\nHost: localhost\r\n\r\n");
+    let samples = scraped.lines().filter(|line| line.starts_with("kafka_consumergroup_lag{"));
+    let scraped = samples.filter_map(|line| line.rsplit(' ').next()?.parse::<u64>().ok()).sum();
+    let pages = ["group?name=q", "queue?name=q"].map(|path| sum_of_lags(&[api_ok(page.addr(), path)]));
+    let commands = targets.map(|it| ["groups describe q", "queues list"].map(|line| sum_of_lags(&rows(&it, line))));
+    assert_eq!(
+        (described, snapshot_lag(broker), scraped, pages, commands),
+        (expected, expected, expected, [expected; 2], [[expected; 2]; 2])
+    );
+}
+
+#[test]
+fn lag_is_the_number_of_unfinished_jobs_everywhere() {
+    let dir = directory();
+    let broker = Broker::open(dir.path()).unwrap();
+    let topic = broker.topic("jobs").create().unwrap();
+    send(&topic, &vec![Record::new("job"); 1000]);
+    let queue = open_queue(&broker);
+    let running = take(&queue);
+    take(&queue).retry_after(HOUR).unwrap();
+    queue.ack_all((0..997).map(|_| take(&queue)).collect::<Vec<_>>()).unwrap();
+    assert_lag(&broker, dir.path(), 3);
+    assert_eq!(queue.metrics().unfinished(), 3);
+
+    // Markers, aborted records and those of an open transaction are not jobs.
+    let port = broker.listen("127.0.0.1:0").unwrap();
+    let mut producer = TransactionalProducer::new(&[port.addr()], "t", TEST_TIMEOUT);
+    for outcome in [Some(true), Some(false), Some(true), None] {
+        assert_eq!((producer.add("jobs"), producer.send("jobs", 1)), (0, 0));
+        assert_eq!(outcome.map_or(0, |is_committed| producer.end(is_committed)), 0);
+    }
+    let held = [take(&queue), take(&queue)];
+    take(&queue).ack().unwrap();
+    assert_lag(&broker, dir.path(), 4);
+    assert_eq!(producer.end(false), 0);
+    port.close(TEST_TIMEOUT).unwrap();
+
+    // The queue is closed when it gets a new partition.
+    drop((running, held, queue));
+    topic.alter(|config| config.partitions = 2).unwrap();
+    send(&topic, &[Record::new("job").partition(1)]);
+    assert_lag(&broker, dir.path(), 5);
+    drop(topic);
+    close(broker);
+    assert_lag(&Broker::open(dir.path()).unwrap(), dir.path(), 5);
+}
+
+#[test]
+fn age_alert_ignores_a_job_until_it_is_due() {
+    let clock = Clock::manual(Timestamp(1_000_000));
+    let broker = Broker::builder().in_memory().clock(clock.clone()).open().unwrap();
+    let topic = broker.topic("jobs").create().unwrap();
+    let mut alerts = broker.alerts().unwrap();
+    broker.alert_on_lag(LagThreshold::none().age(HOUR)).unwrap();
+    let scheduled = |millis| Record::new("later").header("headwater.job.delay", millis);
+    send(&topic, &[Record::new("retried"), scheduled("18000000")]);
+    let queue = open_queue(&broker);
+    take(&queue).retry_after(5 * HOUR).unwrap();
+    drop(queue);
+    // The closed queue never looks at this one.
+    send(&topic, &[scheduled("10800000")]);
+    let mut after = |time| {
+        clock.advance(time);
+        broker.housekeep().unwrap();
+        (broker.snapshot().unwrap().groups[0].oldest_unread_age(), alerts.try_recv().unwrap())
+    };
+    assert_eq!(after(2 * HOUR), (None, None));
+    assert_eq!(after(3 * HOUR / 2), (Some(HOUR / 2), None));
+    let (age, alert) = after(HOUR);
+    assert!(age == Some(3 * HOUR / 2) && matches!(alert, Some(Alert::GroupBehind { lag: 3, .. })), "{age:?} {alert:?}");
+}
+
+#[test]
+fn due_job_is_found_behind_more_scheduled_jobs_than_one_snapshot_reads() {
+    let clock = Clock::manual(Timestamp(1_000_000));
+    let broker = Broker::builder().in_memory().clock(clock.clone()).open().unwrap();
+    let topic = broker.topic("jobs").create().unwrap();
+    drop(open_queue(&broker));
+    let value = [b'x'; 4096];
+    send(&topic, &vec![Record::new(&value).header("headwater.job.delay", "18000000"); 5000]);
+    send(&topic, &[Record::new("due")]);
+    clock.advance(HOUR);
+    let age = || broker.snapshot().unwrap().groups[0].oldest_unread_age();
+    assert_eq!([age(), age(), age()][1..], [Some(HOUR); 2]);
+}
+
+/// Joins the share group `q` as the member `m`, and acquires the jobs in partition 0 of `topic`.
+fn share_fetch(client: &mut Client, topic: &Topic) {
+    client.send(76, 1, 1, b"\0\x02q\x02m\0\0\0\0\0\x02\x05jobs\0");
+    assert_eq!(client.receive().1[5..7], [0, 0], "the heartbeat has failed");
+    // The session epoch, the wait, the byte limits, the record limit and the batch size.
+    let numbers = [0, 0, 0, i32::MAX, 100, 100].map(i32::to_be_bytes).concat();
+    let partitions = [&[2][..], &topic.id().0.to_be_bytes(), &[2, 0, 0, 0, 0, 1, 0, 0]].concat();
+    client.send(78, 1, 2, &[b"\0\x02q\x02m", &numbers[..], &partitions, &[1, 0]].concat());
+    assert_eq!(client.receive().1[5..7], [0, 0], "the fetch has failed");
+}
+
+#[test]
+fn share_consumer_is_listed_with_its_jobs() {
+    let broker = Broker::in_memory().unwrap();
+    let topic = broker.topic("jobs").create().unwrap();
+    drop(open_queue(&broker));
+    send(&topic, &["a", "b"].map(Record::new));
+    let port = broker.listen("127.0.0.1:0").unwrap();
+    let mut client = Client::connect(port.addr());
+    share_fetch(&mut client, &topic);
+    send(&topic, &[Record::new("c")]);
+    let queue = &rows(&at(port.addr()), "queues describe q")[0];
+    assert_eq!(counts(queue), json!([3, 1, 2, 0, 0]));
+    assert_eq!(queue["workers"], json!([{"name": "m", "type": "share", "concurrency": null, "running": 2}]));
+    assert_eq!(sum_of_lags(&rows(&at(port.addr()), "groups describe q")), 3);
+}
+
+#[test]
+fn malformed_request_is_refused_and_other_clients_are_not_told_of_the_api() {
+    let broker = Broker::in_memory().unwrap();
+    let port = broker.listen("127.0.0.1:0").unwrap();
+    let mut client = Client::connect(port.addr());
+    client.send(0x4857, 0, 1, &[0, 0, 0, 2, 0xff, 0xff]);
+    assert_eq!(client.receive().1[4..6], [0, 42], "INVALID_REQUEST");
+    client.send(18, 0, 2, &[]);
+    assert!(client.receive().1[6..].chunks(6).all(|api| api[0] == 0));
+}
+
+#[test]
+fn page_shows_figures_and_jobs_to_those_who_may_see_them() {
+    let broker = Broker::builder().in_memory().deny_by_default().open().unwrap();
+    send(&broker.topic("jobs").create().unwrap(), &["<b>", "held", "next"].map(Record::new));
+    let queue = open_queue(&broker);
+    take(&queue).reject().unwrap();
+    let _held = take(&queue);
+    let page = broker.dashboard("127.0.0.1:0").unwrap();
+    let allow =
+        |operation, resource| broker.acls().add([Acl::allow(Principal::anonymous(), operation, resource)]).unwrap();
+    assert_eq!(api_ok(page.addr(), "queues")["queues"], json!([]));
+    assert_eq!(api_response(page.addr(), "queue?name=q").0, 403);
+    allow(Operation::Describe, Resource::group("q"));
+    allow(Operation::Describe, Resource::topic("jobs"));
+    assert_eq!(counts(&api_ok(page.addr(), "queues")["queues"][0]), json!([2, 1, 1, 0, 1]));
+    assert_eq!(api_ok(page.addr(), "queue?name=q")["workers"][0]["running"], 1);
+    assert_eq!(api_response(page.addr(), "jobs?name=q&state=dead").0, 403);
+    allow(Operation::Read, Resource::topic("dead"));
+    let dead = &api_ok(page.addr(), "jobs?name=q&state=dead")["jobs"][0];
+    assert_eq!((&dead["reason"], &dead["value"]["base64"]), (&json!("rejected"), &json!("PGI+")));
+    assert_eq!(api_response(page.addr(), "jobs?name=q&state=lost").0, 400);
+    // The last reply may still be cached.
+    broker.acls().remove(|acl| acl.operation == Operation::Read).unwrap();
+    assert_eq!(api_response(page.addr(), "jobs?name=q&state=dead").0, 403);
+}
+
+#[test]
+fn every_node_shows_and_changes_a_queue_wherever_it_is_open() {
+    const NAMES: [&str; 4] = ["a", "b", "c", "d"];
+    let (seeds, dir) = (addresses(4), directory());
+    let open = |(name, address): (&str, &String)| {
+        // With four nodes and three replicas, a node lacks some partitions.
+        let cluster =
+            ClusterConfig::new(name, address).seeds(&seeds).bootstrap_expect(4).shards(8).replication_factor(3);
+        let broker =
+            Broker::builder().data_dir(dir.path().join(name)).cluster(cluster.insecure()).open().expect("a node");
+        (broker.listen("127.0.0.1:0").expect("a port"), broker)
+    };
+    let nodes: Vec<_> = NAMES.into_iter().zip(&seeds).map(open).collect();
+    let topic = nodes[0].1.topic("jobs").partitions(8).create().unwrap();
+    nodes[0].1.topic("dead").partitions(8).create().unwrap();
+    wait_until("the shards to be spread", || {
+        let is_spread = |broker: &Broker| broker.cluster().unwrap().status().shards.iter().any(|shard| !shard.is_local);
+        nodes.iter().all(|(_, broker)| is_spread(broker) && broker.topic("dead").open().is_ok())
+    });
+    send(&topic, &Vec::from_iter((0..24).map(|number| Record::new("job").partition(number % 8))));
+    let queue = open_queue(&nodes[1].1);
+    let held = take(&queue);
+    take(&queue).retry_after(HOUR).unwrap();
+    // Each partition gets a dead letter.
+    let mut rest = Vec::from_iter((0..22).map(|_| take(&queue)));
+    for partition in 0..8 {
+        rest.remove(rest.iter().position(|job| job.partition() == partition).unwrap()).reject().unwrap();
+    }
+    queue.ack_all(rest).unwrap();
+    send(&topic, &Vec::from_iter((0..8).map(|partition| Record::new("job").partition(partition))));
+
+    let targets = Vec::from_iter(nodes.iter().map(|(port, _)| at(port.addr())));
+    let until_all_show = |expected: Value| {
+        for ((_, broker), target) in nodes.iter().zip(&targets) {
+            wait_until("the figures", || rows(target, "queues list").first().map(counts).as_ref() == Some(&expected));
+            wait_until("the group's lag", || expected[0] == sum_of_lags(&rows(target, "groups describe q")));
+            wait_until("the API's lag", || broker.group("q").describe().is_ok_and(|it| expected[0] == it.lag()));
+        }
+        // Only the coordinator reports groups.
+        wait_until("the metric", || expected[0] == nodes.iter().map(|(_, broker)| snapshot_lag(broker)).sum::<u64>());
+    };
+    until_all_show(json!([10, 8, 1, 1, 8]));
+    for target in &targets {
+        let states = Vec::from_iter(rows(target, "queues peek q").iter().map(|job| job["state"].clone()));
+        assert_eq!(states, [&["ready"; 8][..], &["running", "waiting"], &["dead"; 8]].concat());
+    }
+    // A node's files lack the partitions of other nodes.
+    let files = format!("--dir {}", dir.path().join("c").display());
+    assert_eq!(rows(&files, "queues list")[0]["lag"], Value::Null);
+    assert!(rows(&files, "groups describe q").iter().any(|row| row["lag"].is_null()));
+
+    assert_eq!(rows(&targets[0], "queues purge q --state ready")[0]["jobs"], 8);
+    assert_eq!(rows(&targets[2], "queues redrive q")[0]["jobs"], 8);
+    until_all_show(json!([10, 8, 1, 1, 0]));
+    held.ack().unwrap();
+    drop(queue);
+    until_all_show(json!([9, 8, 0, 1, 0]));
+    assert_eq!(rows(&targets[2], "queues purge q --state waiting")[0]["jobs"], 1);
+    assert_eq!(rows(&targets[3], "queues purge q --state ready")[0]["jobs"], 8);
+    until_all_show(json!([0, 0, 0, 0, 0]));
+}
