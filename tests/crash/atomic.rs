@@ -3,6 +3,7 @@
 //! An application turns each order into an invoice and a ledger entry, and sends transfers between two accounts. Another
 //! producer writes to the same partitions. The oracle reopens the directory and lets the application finish. Each order
 //! must then have exactly one invoice and one ledger entry, and each transfer must be in both accounts or in neither.
+#![allow(clippy::unwrap_used, reason = "a helper's panic fails the test that calls it")]
 
 use std::collections::BTreeSet;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -198,7 +199,7 @@ fn crash_at_every_operation(input: OpenInput) {
         };
         at_every_operation(&fs, check, || (0..2).for_each(|_| application.round().unwrap()));
     }
-    println!("{states:?} crash states");
+    assert!(states.load(Ordering::Relaxed) > 100, "only {states:?} crash states");
 }
 
 fn fail_every_operation(input: OpenInput) {

@@ -1,5 +1,6 @@
 //! The manual's recipes under power cuts and killed processes. The exactly-once recipes also run in their obvious but
 //! wrong forms, which must lose records: that shows that the crashes reach the faults which the recipes avoid.
+#![allow(clippy::unwrap_used, reason = "a helper that fails should fail its test")]
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, Ordering};

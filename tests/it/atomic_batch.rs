@@ -1,5 +1,6 @@
 //! Atomic batches on a standalone broker: threads, cancellation, fencing and disk space. `tests/crash/atomic.rs` has the
 //! crashes.
+#![allow(clippy::unwrap_used, reason = "a helper's panic fails the test that calls it")]
 
 use std::pin::pin;
 use std::task::{Context, Waker};
