@@ -254,7 +254,10 @@ impl QueuePartition {
                 let Some(job) = self.read_row(|row| row.parked.get(rank.offset).copied()) else { continue };
                 let failed = match loaded {
                     Ok(Loaded::Record(record)) => {
+                        let deliverable = |jobs: &Jobs| jobs.state.ready_len() - jobs.state.suspects().len();
+                        let before = deliverable(&jobs);
                         jobs.state.load(&job, record);
+                        has_failed |= deliverable(&jobs) == before;
                         continue;
                     }
                     Ok(Loaded::Pending) => {
@@ -278,7 +281,7 @@ impl QueuePartition {
                 }
                 problem = problem.or(failed);
             }
-            // Jobs that could not be loaded have left room for others.
+            // Jobs that could not be loaded, have no delivery left or are suspects have left room for others.
             if is_pending || !has_failed || problem.is_some() {
                 break;
             }

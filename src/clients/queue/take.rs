@@ -59,11 +59,14 @@ pub(crate) fn by_priority(lines: &[&Arc<QueuePartition>], mut visit: impl FnMut(
 }
 
 impl QueuePartition {
-    /// Returns the highest priority of a job that is known to be ready.
+    /// Returns the highest priority of a job that is known to be ready. Workers pass over suspects, so those count only
+    /// if there is no other job.
     fn top_priority(&self) -> Option<i8> {
         let (jobs, _) = self.lock_and_tick();
-        let loaded = jobs.state.ready().next().map(|(rank, _)| rank);
-        loaded.into_iter().chain(jobs.parking.schedule.first_ready()).map(|rank| rank.priority()).max()
+        let ready = || jobs.state.ready().map(|(rank, _)| rank);
+        let loaded = ready().find(|rank| !jobs.state.suspects().contains(&rank.offset));
+        let first = loaded.into_iter().chain(jobs.parking.schedule.first_ready()).min();
+        first.or_else(|| ready().next()).map(|rank| rank.priority())
     }
 
     /// Delivers ready jobs of at least the priority `floor` to an in-process worker for the time `lock`, and subtracts
@@ -172,14 +175,21 @@ pub(super) fn select(
     for (rank, delivery) in ready.filter(|(rank, _)| is_eligible(rank.offset)).take(jobs.deliverable()) {
         let (record, _) = state.job(rank.offset).expect("a ready job exists");
         let is_new_batch = batch != Some(record.batch_offset());
-        if count_max.is_some_and(|max| chosen.len() >= max)
-            || (budget.records == 0 && (is_new_batch || budget.is_exact))
-        {
+        // Only as many parked jobs were loaded as the budget asked for, and the rest of a batch must not overtake the others.
+        let is_outranked = || jobs.parking.schedule.first_ready().is_some_and(|it| it.priority() > rank.priority());
+        if budget.records == 0 && (is_new_batch || budget.is_exact || is_outranked()) {
             break;
         }
         let is_last = delivery >= limit && limit > 1 + u32::from(is_kafka);
         let starts_shrinking = delivery > shrink_after && count_max.is_none();
-        if (is_last || starts_shrinking) && (!chosen.is_empty() || (is_last && !is_kafka && !budget.is_untouched)) {
+        if count_max.is_some_and(|max| chosen.len() >= max)
+            || ((is_last || starts_shrinking) && !chosen.is_empty())
+            || (is_last && !is_kafka && !budget.is_untouched)
+        {
+            // Other partitions must not fill the take with jobs that come after this one.
+            if !is_kafka || rank.priority() > floor {
+                budget.records = 0;
+            }
             break;
         }
         if is_last {

@@ -199,3 +199,19 @@ fn invalid_option_makes_a_dead_letter_or_an_alert() {
     let alert = alerts.try_recv().expect("no lag").expect("an alert");
     assert!(matches!(&alert, Alert::QueueProblem { queue, .. } if queue == "lenient"), "{alert}");
 }
+
+#[test]
+fn shrinking_batch_is_not_filled_with_lower_priorities() {
+    let broker = open_on(&simulated_fs());
+    let orders = broker.topic("orders").partitions(2).create().expect("a topic");
+    let (mut producer, urgent) = (orders.producer().expect("a producer"), JobOptions::new().priority(1));
+    producer.send_batch(&vec![Record::new("urgent").partition(0).job(&urgent); 4]).expect("sent");
+    let queue = mailers(&broker).max_deliveries(4).build().expect("the queue opens");
+    for _ in 0..2 {
+        let jobs = queue.take_batch(4, Duration::ZERO).expect("a take");
+        jobs.into_iter().for_each(|job| job.retry_after(Duration::ZERO).expect("retried"));
+    }
+    producer.produce(Record::new("plain").partition(1)).expect("sent");
+    let jobs = queue.take_batch(4, Duration::ZERO).expect("a take");
+    assert_eq!(Vec::from_iter(jobs.iter().map(value)), ["urgent", "urgent"]);
+}
