@@ -516,6 +516,11 @@ impl MaintenanceTask for OffsetExpiry {
         if self.offsets.changelog().sync_atomic_batches().is_err() {
             return BTreeMap::new();
         }
+        // Other commits are synced too, or a power failure could leave a group before the log start, as if it had missed
+        // records. A failure must not stop retention, which may be what frees the disk.
+        if !self.registry.context().role().is_clustered() {
+            let _ = self.offsets.changelog().sync_to(self.offsets.changelog().end());
+        }
         passed
     }
 

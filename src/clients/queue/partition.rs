@@ -153,6 +153,15 @@ impl QueuePartition {
     pub(crate) fn open(spec: QueuePartitionSpec) -> Result<Self> {
         let QueuePartitionSpec { queue, topic, partition, table, row, committed, expired, rules, changed } = spec;
         let partition = Arc::clone(topic.partition(partition)?);
+        // The commit passes a job without a copy only when it is finished, so a power failure has lost these acks. The jobs
+        // must not run again, because retention no longer keeps their records. If this fails, `give_up` finds them later.
+        let finished = table.read(|state| {
+            let passed = state.at(row).parked.iter().take_while(|job| job.offset < committed.unwrap_or(0));
+            Vec::from_iter(passed.filter(|job| job.copy().is_none()).map(|job| StateUpdate::Unparked(job.offset)))
+        });
+        if !finished.is_empty() {
+            let _ = table.append(row, &finished);
+        }
         let mut saved = table.saved(row);
         let start = partition.log().start();
         // A new queue has missed nothing.

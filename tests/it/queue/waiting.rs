@@ -197,3 +197,30 @@ fn backup_holds_the_jobs_that_have_left_their_topic() {
     let copy = builder_on(&fs).data_dir("/copy").clock(clock).open().expect("the copy opens");
     assert_eq!(run_all(&mailers(&copy).build().expect("the queue opens")), ["waits"]);
 }
+
+#[test]
+fn power_cut_after_retention_reports_no_acked_job_as_skipped() {
+    let (fs, clock) = (simulated_fs(), Clock::manual(NOW));
+    let broker = open(&fs, &clock);
+    consumed_topic(&broker);
+    let queue = mailers(&broker).ack_durability(Acks::Appended).build().expect("the queue opens");
+    assert!(pass_jobs(&broker, &queue, &clock) > 0);
+    let queue = mailers(&open(&fs.crash(0), &clock)).build().expect("the queue opens");
+    assert_eq!(queue.metrics().skipped, 0);
+}
+
+#[test]
+fn parked_job_stays_finished_if_a_power_cut_loses_its_ack_but_not_the_commit() {
+    let (fs, clock) = (simulated_fs(), Clock::manual(NOW));
+    let broker = open(&fs, &clock);
+    enqueue(&consumed_topic(&broker), "urgent", JobOptions::new().priority(1));
+    let open_queue = |broker: &Broker| mailers(broker).ack_durability(Acks::Appended).build().expect("the queue opens");
+    take(&open_queue(&broker)).release(Duration::ZERO).expect("released");
+    close(broker);
+    let broker = open(&fs, &clock);
+    let queue = open_queue(&broker);
+    assert_eq!(run_all(&queue), ["urgent"]);
+    broker.housekeep().expect("retention");
+    // Retention no longer keeps the job's record, so a second run could end with its silent loss.
+    take_none(&open_queue(&open(&fs.crash(0), &clock)));
+}
