@@ -135,6 +135,14 @@ impl QueuePartition {
             if start < delivered_end && last >= delivered_end {
                 return Ok(Acknowledged::NeverDelivered(last));
             }
+            // A parked job can wait before the window. Its answer must not be ignored as if it were finished.
+            let waiting = self.read_row(|row| {
+                let mut parked = row.parked.iter_from(first).map(|job| job.offset).take_while(|offset| *offset <= last);
+                parked.find(|offset| jobs.state.job(*offset).is_none())
+            });
+            if let Some(offset) = waiting {
+                return Ok(Acknowledged::NotHeld(offset));
+            }
             // The loop ends at the first offset that is not a job, however wide the range is.
             for offset in jobs.state.loaded_in(first..start.min(last.saturating_add(1))).chain(first.max(start)..=last)
             {
