@@ -6,6 +6,11 @@
 mod random;
 #[path = "../crash/report.rs"]
 mod report;
+#[path = "../network/job_client.rs"]
+#[allow(dead_code, reason = "shared with the `network` tests, and only partly used here")]
+mod job_client;
+#[path = "../network/wire.rs"]
+mod wire;
 mod links;
 mod ports;
 mod simulation;
@@ -14,6 +19,7 @@ mod acks;
 mod atomic;
 mod full_disk;
 mod groups;
+mod jobs;
 mod operations;
 mod placement;
 mod repair;

@@ -8,13 +8,13 @@ use std::time::{Duration, Instant};
 
 use headwater::fs::simulated::{Fault, FaultKind, OpKind};
 use headwater::fs::{Fs, Simulated};
-use headwater::{Broker, ClusterConfig, ClusterStatus, NotReadyReason, Record, Start, Topic};
+use headwater::{Broker, BrokerBuilder, ClusterConfig, ClusterStatus, NotReadyReason, Record, Start, Topic};
 
 use crate::{addresses, until};
 
 /// Number of shards, and also of partitions per topic, so that each shard has one partition.
-const SHARDS: u32 = 6;
-const TIMEOUT: Duration = Duration::from_secs(60);
+pub(crate) const SHARDS: u32 = 6;
+pub(crate) const TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Returns whether, in one node's view, every shard is on its preferred nodes and in sync, and the node stores only the
 /// metadata shard and the shards in which it votes.
@@ -32,17 +32,17 @@ pub(crate) fn status(node: &Broker) -> ClusterStatus {
 }
 
 /// Addresses and disks for five nodes. The first node bootstraps the cluster.
-struct Machines {
+pub(crate) struct Machines {
     addresses: Vec<String>,
-    disks: Vec<Simulated>,
+    pub(crate) disks: Vec<Simulated>,
 }
 
 impl Machines {
-    fn new() -> Self {
+    pub(crate) fn new() -> Self {
         Self { addresses: addresses(5), disks: (0..5).map(|_| Simulated::memory()).collect() }
     }
 
-    fn cluster(&self, at: usize) -> ClusterConfig {
+    pub(crate) fn cluster(&self, at: usize) -> ClusterConfig {
         let cluster = ClusterConfig::new(format!("n{at}"), &self.addresses[at]).seeds(&self.addresses[..1]);
         cluster.shards(SHARDS).replication_factor(3).log_segment_bytes(64 << 10).insecure()
     }
@@ -56,7 +56,11 @@ impl Machines {
     }
 
     fn try_open(&self, at: usize, cluster: ClusterConfig) -> headwater::Result<Broker> {
-        Broker::builder().fs(self.disks[at].clone()).data_dir("/data").min_free_bytes(0).cluster(cluster).open()
+        self.builder(at).cluster(cluster).open()
+    }
+
+    pub(crate) fn builder(&self, at: usize) -> BrokerBuilder {
+        Broker::builder().fs(self.disks[at].clone()).data_dir("/data").min_free_bytes(0)
     }
 
     /// Opens `count` nodes and waits until the shards are spread over them.
@@ -87,12 +91,12 @@ impl Machines {
     }
 
     /// Returns a partition of which node `at` stores no records.
-    fn remote(&self, at: usize, topic: &Topic) -> u32 {
+    pub(crate) fn remote(&self, at: usize, topic: &Topic) -> u32 {
         (0..SHARDS).find(|partition| !self.has_records(at, topic, *partition)).expect("the node lacks a partition")
     }
 }
 
-fn until_spread(nodes: &[Broker]) {
+pub(crate) fn until_spread(nodes: &[Broker]) {
     let is_spread = |status: ClusterStatus| {
         let voters: BTreeSet<_> = status.shards.iter().flat_map(|shard| &shard.voters).collect();
         let is_led = status.shards.iter().all(|shard| shard.leader == shard.preferred.first().copied());

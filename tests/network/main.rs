@@ -36,6 +36,8 @@ mod group_clients;
 mod group_restart;
 mod hostile;
 mod isolation;
+mod job_client;
+mod job_model;
 mod login;
 mod model;
 mod observe;
@@ -47,7 +49,9 @@ mod port;
 mod queues;
 #[cfg(feature = "cli")]
 mod share_groups;
+mod share_jobs;
 mod siege;
 #[cfg(feature = "tls")]
 mod tls;
 mod transactions;
+mod wire;
