@@ -166,7 +166,10 @@ impl<'a> QueueView<'a> {
             }
             ControlFlow::Continue(())
         })?;
-        let ready = lag.saturating_sub(running + waiting);
+        // The queue keeps working meanwhile, so a job may have been seen twice, or be newer than the lag.
+        let running = running.min(lag);
+        let waiting = waiting.min(lag - running);
+        let ready = lag - running - waiting;
         let running = self.activity.as_ref().map(|_| running);
         Ok(JobCounts { lag: Some(lag), ready: Some(ready), running, waiting: Some(waiting) })
     }
