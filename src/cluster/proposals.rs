@@ -15,6 +15,7 @@ use crate::batch::HEADER_LEN;
 use crate::broker::partition::append_request::{AppendRequest, Completion, FailureLatch};
 use crate::broker::partition::atomic_batch::PartitionBatch;
 use crate::broker::partition::replication::{ControlCommand, PartitionKey, Replica, ReplicaCounts, Replication};
+use crate::cluster::protocol::node::FEATURE_LEVEL;
 use crate::cluster::protocol::node::Request;
 use crate::cluster::raft::ShardId;
 use crate::cluster::raft::command::{ApplyResult, Item};
@@ -544,7 +545,8 @@ impl Replication for Proposals {
         // A member that stays down must not hold back the others for good.
         let is_overdue = || self.feature_levels_due.get().is_some_and(|due| due.left().is_none());
         // Relaxed: ordered by the load above.
-        (are_known || is_overdue()).then(|| self.lowest_level.load(Ordering::Relaxed) as u32)
+        let lowest = self.lowest_level.load(Ordering::Relaxed) as u32;
+        (are_known || lowest < FEATURE_LEVEL || is_overdue()).then_some(lowest)
     }
 
     fn replica_counts(&self, shard: u32) -> ReplicaCounts {
@@ -585,6 +587,19 @@ mod tests {
         assert_eq!(stored(Some(&wanted)), wanted.stored());
         proposals.set_feature_levels_known();
         assert_eq!(stored(None), wanted.stored());
+    }
+
+    #[test]
+    fn older_member_counts_while_another_is_silent() {
+        let proposals = Proposals::new(Router::nowhere());
+        proposals.expect_feature_levels();
+        proposals.set_lowest_level(1);
+        assert_eq!((proposals.feature_level(), proposals.has_older_member()), (Some(1), false));
+        let proposals = Proposals::new(Router::nowhere());
+        proposals.set_lowest_level(FEATURE_LEVEL);
+        assert_eq!(proposals.feature_level(), None);
+        proposals.set_feature_levels_known();
+        assert_eq!(proposals.feature_level(), Some(FEATURE_LEVEL));
     }
 
     #[test]

@@ -7,6 +7,7 @@ use headwater::{Broker, JobOptions, Listener, Queue, Record, Retention, Timestam
 
 use crate::job_client::{Acquired, INVALID_RECORD_STATE, JobClient, Verdict};
 use crate::support::{SMALL, builder_on, simulated_fs};
+use crate::transactions::TransactionalProducer;
 
 const NOW: i64 = 1_700_000_000_000;
 const SECOND: Duration = Duration::from_secs(1);
@@ -16,7 +17,7 @@ const HOUR: Duration = Duration::from_secs(3600);
 /// A broker with a topic of two partitions, and a member of the share group `g` that has fetched once.
 struct Fixture {
     member: JobClient,
-    _listener: Listener,
+    listener: Listener,
     topic: Topic,
     broker: Broker,
     clock: Clock,
@@ -31,7 +32,7 @@ impl Fixture {
         let mut member = JobClient::connect(listener.addr(), &topic, "g", "member");
         member.join().expect("joined");
         assert_eq!(member.fetch(&[0, 1], 1, true), Ok(Vec::new()));
-        Self { member, _listener: listener, topic, broker, clock }
+        Self { member, listener, topic, broker, clock }
     }
 
     fn workers(&self) -> Queue {
@@ -163,4 +164,18 @@ fn late_accept_is_refused_once_a_worker_has_taken_the_job() {
     taken.retry_after(HOUR).expect("retried");
     assert_eq!(it.member.acknowledge(&job, Verdict::Accept), Err(INVALID_RECORD_STATE));
     assert_eq!(workers.metrics().unfinished(), 1);
+}
+
+#[test]
+fn options_in_an_aborted_transaction_have_no_effect_on_a_group_that_reads_uncommitted() {
+    let mut it = Fixture::new();
+    let mut producer = TransactionalProducer::new(&[it.listener.addr()], "producer", MINUTE);
+    assert_eq!(producer.add("jobs"), 0);
+    assert_eq!(producer.send_with_header("jobs", 1, "headwater.job.delay", "1000"), 0);
+    assert_eq!(producer.send_with_header("jobs", 2, "headwater.job.id", "a"), 0);
+    assert_eq!(it.run_all(9), [""; 0], "the transaction is open");
+    assert_eq!(producer.end(false), 0);
+    it.produce(0, "sent again", &[("id", "a")]);
+    it.clock.advance(SECOND);
+    assert_eq!(it.run_all(9), ["sent again"]);
 }

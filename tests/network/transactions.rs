@@ -7,6 +7,7 @@ use std::time::Duration;
 use crate::client::{FETCH, PRODUCE, crc, fetch_v4, produce_v3};
 use crate::cluster::{FIND_COORDINATOR, INIT_PRODUCER_ID, Metadata, Response, ask, batch, open};
 use crate::support::wait_until;
+use crate::wire::put_bytes;
 
 const ADD_PARTITIONS_TO_TXN: i16 = 24;
 const ADD_OFFSETS_TO_TXN: i16 = 25;
@@ -115,8 +116,23 @@ impl TransactionalProducer {
     /// Sends `number` to the partition's leader, and retries with the same sequence number. Returns the final error
     /// code.
     pub(crate) fn send(&mut self, topic: &str, number: u32) -> i64 {
-        let sent = self.sent.entry(topic.into()).or_default();
+        self.send_batch(topic, batch(self.id, number))
+    }
+
+    /// Sends `number` like [`send`](Self::send), with one short header.
+    pub(crate) fn send_with_header(&mut self, topic: &str, number: u32, name: &str, value: &str) -> i64 {
+        const RECORD_AT: usize = 61;
         let mut batch = batch(self.id, number);
+        *batch.last_mut().expect("the number of headers") = 2; // 1, as a zigzag varint
+        [name, value].iter().for_each(|text| put_bytes(&mut batch, Some(text.as_bytes())));
+        let length = batch.len();
+        batch[RECORD_AT] = 2 * (length - RECORD_AT - 1) as u8;
+        batch[8..12].copy_from_slice(&(length as u32 - 12).to_be_bytes());
+        self.send_batch(topic, batch)
+    }
+
+    fn send_batch(&mut self, topic: &str, mut batch: Vec<u8>) -> i64 {
+        let sent = self.sent.entry(topic.into()).or_default();
         batch[ATTRIBUTES_AT + 1] |= IN_TRANSACTION;
         batch[PRODUCER_AT + 8..][..2].copy_from_slice(&self.epoch.to_be_bytes());
         batch[PRODUCER_AT + 10..][..4].copy_from_slice(&sent.to_be_bytes());

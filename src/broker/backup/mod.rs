@@ -237,9 +237,9 @@ impl<'a> DirectoryCopy<'a> {
     }
 
     /// Returns how often the backup had to resynchronize a partition with its source, because retention or compaction
-    /// removed records that were not copied yet. Internal topics do not count.
+    /// removed records that were not copied yet. Topics with state do not count.
     fn resyncs(&self) -> u64 {
-        self.partitions.iter().filter(|copy| !copy.name().topic.is_internal()).map(PartitionCopy::resync_count).sum()
+        self.partitions.iter().filter(|copy| holds_records(copy)).map(PartitionCopy::resync_count).sum()
     }
 
     /// Chooses the offsets at which the backup of the internal topics and of the partitions with recent transactions

@@ -243,7 +243,7 @@ impl QueueBuilder {
     /// A new queue starts at the earliest record, and one that share consumers have used continues where they are. If a
     /// consumer group has used the queue's name, or the group was
     /// [reset](crate::GroupHandle::reset), the queue starts at the group's committed offsets and forgets any later
-    /// acks. A reset to the earliest record keeps the waiting jobs whose records retention has deleted. Partitions that
+    /// acks. Earlier jobs that wait and were moved out of the topic stay, unless the reset is to the log end. Partitions that
     /// are added to a topic are read from their first record, also while the queue is open.
     pub fn topic(mut self, name: &str) -> Self {
         self.topics.push(name.into());

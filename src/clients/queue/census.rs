@@ -92,10 +92,11 @@ impl QueuePartition {
         for job in parked {
             // Metrics must not wait for another node.
             let loader = self.loader.try_lock().filter(|_| log.remote().is_none() || job.copy().is_some());
-            let sent = match loader.map(|mut loader| self.read_parked(&mut loader, job.offset)).transpose()? {
-                Some(Loaded::Record(record)) => record.timestamp(),
-                _ => job.wait.not_before,
-            };
+            let sent =
+                match loader.map(|mut loader| self.read_parked(&mut loader, job.offset, job.copy())).transpose()? {
+                    Some(Loaded::Record(record)) => record.timestamp(),
+                    _ => job.wait.not_before,
+                };
             times.push(if job.wait.follows_wall_clock() { job.wait.not_before.max(sent) } else { sent });
         }
         if let Some(next) =
@@ -157,8 +158,8 @@ impl QueuePartition {
 
     /// Waits until another node has sent the scanner's next batch. Returns `false` if there is nothing to wait for.
     fn wait_for_scanner(&self, end: Offset) -> Result<bool> {
-        let (scanned, scanner) = (self.jobs.lock().scanned, self.scanner.lock());
-        Ok(scanner.1 != Some(scanned) && scanner.0.wait_for_remote(end)?)
+        let scanner = self.scanner.lock();
+        Ok(scanner.1 <= self.clock.uptime() && scanner.0.wait_for_remote(end)?)
     }
 
     /// Finishes the ready jobs in `offsets` that do not fit into the window, because running jobs fill it.

@@ -11,9 +11,9 @@ use crate::clients::queue::job_options::JobHeaders;
 use crate::clients::queue::job_record::JobRecord;
 use crate::clients::queue::job_store::assemble;
 use crate::clients::queue::loader::{Loaded, Loader};
-use crate::clients::queue::parked::{ParkedJob, RetryDelay};
+use crate::clients::queue::parked::{ParkedJob, RetryDelay, StoredCopy};
 use crate::clients::queue::partition::{Blocking, Jobs, QueuePartition};
-use crate::clients::queue::reader::Read;
+use crate::clients::queue::reader::{DELETED, Read};
 use crate::clients::queue::schedule::{Due, Rank};
 use crate::clients::queue::state_machine::Reason;
 use crate::clients::queue::state_record::StateUpdate;
@@ -30,7 +30,7 @@ pub(super) const READ_WITHOUT_BLOCKING: u64 = 4096;
 const SCAN_BYTES_MAX: usize = 256 << 20;
 /// The distance at which the scanner's position is stored although it has found nothing.
 const SCAN_CHECKPOINT: u64 = 1 << 16;
-/// The delay before the record of a parked job is read again after an error.
+/// The delay before a record is read again after an error.
 const LOAD_RETRY: Duration = Duration::from_secs(1);
 /// The alert reason for parked jobs whose copies cannot be read.
 const COPY_LOST: &str = "their copies in the queue's job store are corrupt or missing";
@@ -68,9 +68,21 @@ impl QueuePartition {
         }
         let Read { records, position } = read?;
         let mut jobs = self.jobs.lock();
-        if let Err(error) = self.apply_options(&mut jobs, &records, position) {
+        // Options are stored for good, so those of a transaction must wait for its outcome, also for a share group that
+        // reads uncommitted records.
+        let has_options = |record: &JobRecord| JobHeaders::parse(&record.view()) != Ok(JobHeaders::default());
+        if !reader.is_read_committed()
+            && records.first().is_some_and(JobRecord::is_transactional)
+            && records.iter().any(has_options)
+        {
+            reader.set_read_committed(self.topic().context(), true);
             reader.seek(jobs.state.next());
-            return Err(error);
+            return Ok(true);
+        }
+        let applied = self.apply_options(&mut jobs, &records, position);
+        if !matches!(applied, Ok(true)) {
+            reader.seek(jobs.state.next());
+            return applied;
         }
         let invalid = self.admit(&mut jobs, records);
         jobs.state.advance_to(position);
@@ -112,8 +124,8 @@ impl QueuePartition {
         self.partition().log().durable_end().saturating_sub(self.jobs.lock().scanned)
     }
 
-    /// Applies the options of the durable records beyond the window. It stops at an error, which the window's reader
-    /// reports when it gets there.
+    /// Applies the options of the durable records beyond the window. It pauses after an error, which the window's
+    /// reader reports when it gets there.
     pub(crate) fn scan(&self, blocking: Blocking) {
         let end = self.partition().log().durable_end();
         if self.jobs.lock().scanned >= end {
@@ -124,35 +136,35 @@ impl QueuePartition {
             Blocking::Forbidden => (self.scanner.try_lock(), READ_WITHOUT_BLOCKING),
         };
         let Some(mut scanner) = scanner else { return };
-        let (reader, failed_at) = &mut *scanner;
+        let (reader, paused_until) = &mut *scanner;
+        if self.clock.uptime() < *paused_until {
+            return;
+        }
         let (mut scanned, bytes_before) = (self.jobs.lock().scanned, reader.bytes_read());
         let end = end.min(scanned.saturating_add(most));
-        while scanned < end
-            && *failed_at != Some(scanned)
-            && reader.bytes_read().wrapping_sub(bytes_before) < SCAN_BYTES_MAX
-        {
+        while scanned < end && reader.bytes_read().wrapping_sub(bytes_before) < SCAN_BYTES_MAX {
             reader.seek(scanned);
             let applied = reader.read(READ_MAX).and_then(|Read { records, position }| {
                 let mut jobs = self.jobs.lock();
-                self.apply_options(&mut jobs, &records, position).map(|()| jobs.scanned)
+                self.apply_options(&mut jobs, &records, position).map(|_| jobs.scanned)
             });
             reader.take_skipped();
             match applied {
                 Ok(next) if next > scanned => scanned = next,
                 Ok(_) => return,
-                Err(_) => *failed_at = Some(scanned),
+                Err(_) => return *paused_until = self.clock.uptime().saturating_add(LOAD_RETRY),
             }
         }
     }
 
     /// Drops the duplicates among `records`, and parks those that wait or have a priority. The records are the next ones
-    /// of the log, and end before `position`.
+    /// of the log, and end before `position`. Returns `false` if that has to wait until this node knows the others' releases.
     ///
     /// # Errors
     /// Any error from appending to the state topic. [`Error::Unsupported`] while a node is too old to obey the options.
-    fn apply_options(&self, jobs: &mut Jobs, records: &[JobRecord], position: Offset) -> Result<()> {
-        if position <= jobs.scanned {
-            return Ok(());
+    fn apply_options(&self, jobs: &mut Jobs, records: &[JobRecord], position: Offset) -> Result<bool> {
+        if position <= jobs.scanned || jobs.is_closed {
+            return Ok(!jobs.is_closed);
         }
         let new = records.iter().filter(|record| record.offset() >= jobs.scanned);
         let options = new.filter_map(|record| Some((record, JobHeaders::parse(&record.view()).ok()?)));
@@ -164,7 +176,10 @@ impl QueuePartition {
             && self.may_park();
         let wall = self.clock.now();
         if !options.is_empty() || is_checkpoint {
-            self.check_nodes_obey_options()?;
+            if !self.nodes_obey_options()? {
+                jobs.parking.pause_loading(self.clock.uptime());
+                return Ok(false);
+            }
             let (_, updates) = self.table.update(self.row, |state| self.decide(state, &options, position, wall))?;
             let now = self.clock.uptime();
             for update in updates {
@@ -182,7 +197,7 @@ impl QueuePartition {
         if position >= self.partition().log().end() {
             jobs.scanned_at = wall;
         }
-        Ok(())
+        Ok(true)
     }
 
     /// Returns the updates that apply the `options` of records before `position`, at the time `now`.
@@ -221,10 +236,12 @@ impl QueuePartition {
         updates
     }
 
-    fn check_nodes_obey_options(&self) -> Result<()> {
-        let level = self.topic().context().replication.get().and_then(|cluster| cluster.feature_level());
+    /// Returns whether all nodes are known to obey job options, and fails if one is known not to.
+    fn nodes_obey_options(&self) -> Result<bool> {
+        let level =
+            self.topic().context().replication.get().map_or(Some(PARKING_LEVEL), |cluster| cluster.feature_level());
         if level.is_none_or(|level| level >= PARKING_LEVEL) {
-            return Ok(());
+            return Ok(level.is_some());
         }
         let what = format!(
             "{} has a job with a due time, priority or ID, but a node of the cluster is too old to obey it; \
@@ -243,46 +260,53 @@ impl QueuePartition {
         if self.jobs.lock().parking.schedule.ready_len() == 0 {
             return Ok(());
         }
-        let (mut loader, mut problem) = (self.loader.lock(), None);
+        let mut loader = self.loader.lock();
+        let (mut problem, mut has_picked) = (self.give_up_deleted().err(), false);
         loop {
             let picked = self.jobs.lock().pick_parked(wanted, floor);
-            let (mut is_pending, mut has_failed) = (false, false);
+            has_picked |= !picked.is_empty();
+            let (mut is_pending, mut has_room) = (false, false);
             for rank in picked {
-                let loaded = if is_pending { Ok(Loaded::Pending) } else { self.read_parked(&mut loader, rank.offset) };
+                let copy = self.copy_of(rank.offset);
+                let loaded =
+                    if is_pending { Ok(Loaded::Pending) } else { self.read_parked(&mut loader, rank.offset, copy) };
                 let (mut jobs, now) = self.lock_and_tick();
                 // A late ack or a purge may have finished the job meanwhile.
                 let Some(job) = self.read_row(|row| row.parked.get(rank.offset).copied()) else { continue };
-                let failed = match loaded {
-                    Ok(Loaded::Record(record)) => {
-                        let deliverable = |jobs: &Jobs| jobs.state.ready_len() - jobs.state.suspects().len();
-                        let before = deliverable(&jobs);
-                        jobs.state.load(&job, record);
-                        has_failed |= deliverable(&jobs) == before;
-                        continue;
+                let deliverable = |jobs: &Jobs| jobs.state.ready_len() - jobs.state.suspects().len();
+                let before = deliverable(&jobs);
+                let handled = loaded.and_then(|loaded| {
+                    match loaded {
+                        Loaded::Record(record) => jobs.state.load(&job, record),
+                        Loaded::Pending => {
+                            is_pending = true;
+                            jobs.parking.unload(&job);
+                            jobs.parking.pause_loading(now);
+                        }
+                        // The record has moved, and was deleted at its old place during the read.
+                        Loaded::Gone(_) if job.copy() != copy => jobs.parking.unload(&job),
+                        Loaded::Gone(reason) => {
+                            self.table.append(self.row, &[StateUpdate::Unparked(job.offset)])?;
+                            jobs.forget(job.offset);
+                            return Ok(reason);
+                        }
                     }
-                    Ok(Loaded::Pending) => {
-                        is_pending = true;
-                        jobs.parking.unload(&job);
-                        jobs.parking.pause_loading(now);
-                        continue;
-                    }
-                    Ok(Loaded::Gone(reason)) => {
-                        drop(jobs);
-                        self.give_up(&[rank.offset], reason).err()
-                    }
-                    Err(error) => {
-                        drop(jobs);
-                        Some(error)
-                    }
-                };
-                has_failed = true;
-                if failed.is_some() {
-                    self.jobs.lock().parking.schedule.add(rank, Due::Uptime(now.saturating_add(LOAD_RETRY)));
+                    Ok(None)
+                });
+                has_room |= deliverable(&jobs) == before;
+                if handled.is_err() {
+                    jobs.parking.schedule.add(rank, Due::Uptime(now.saturating_add(LOAD_RETRY)));
                 }
-                problem = problem.or(failed);
+                drop(jobs);
+                match handled {
+                    Ok(lost) => {
+                        lost.into_iter().for_each(|reason| self.report_skip(job.offset..job.offset + 1, 1, reason))
+                    }
+                    Err(error) => problem = problem.or(Some(error)),
+                }
             }
             // Jobs that could not be loaded, have no delivery left or are suspects have left room for others.
-            if is_pending || !has_failed || problem.is_some() {
+            if is_pending || !has_room || problem.is_some() {
                 break;
             }
         }
@@ -290,41 +314,40 @@ impl QueuePartition {
             loader.clear();
         }
         drop(loader);
-        // Another consumer may have found nothing while the jobs were neither scheduled nor loaded.
-        self.changed.notify_all();
+        if has_picked {
+            // Another consumer may have found nothing while the jobs were neither scheduled nor loaded.
+            self.changed.notify_all();
+        }
         problem.map_or(Ok(()), Err)
     }
 
-    /// Reads the record of the parked job at `offset`, from its copy if it has one.
-    pub(super) fn read_parked(&self, loader: &mut Loader, offset: Offset) -> Result<Loaded> {
-        let copy = || self.read_row(|row| row.parked.get(offset).and_then(ParkedJob::copy));
-        loop {
-            let tried = copy();
-            let loaded = match tried {
-                None => loader.read(offset)?,
-                Some(copy) => {
-                    let bytes = self.table.job_store().map_or(Ok(None), |store| store.read(copy.position))?;
-                    bytes
-                        .and_then(|bytes| assemble(bytes, offset))
-                        .map_or(Loaded::Gone(Some(COPY_LOST)), Loaded::Record)
-                }
-            };
-            // The record may have moved, and been deleted at its old place, during the read.
-            if !matches!(loaded, Loaded::Gone(_)) || copy() == tried {
-                return Ok(loaded);
-            }
-        }
+    fn copy_of(&self, offset: Offset) -> Option<StoredCopy> {
+        self.read_row(|row| row.parked.get(offset).and_then(ParkedJob::copy))
+    }
+
+    /// Reads the record of the parked job at `offset`, from its `copy` if it has one.
+    pub(super) fn read_parked(&self, loader: &mut Loader, offset: Offset, copy: Option<StoredCopy>) -> Result<Loaded> {
+        let Some(copy) = copy else { return loader.read(offset) };
+        let bytes = self.table.job_store().map_or(Ok(None), |store| store.read(copy.position))?;
+        Ok(bytes.and_then(|bytes| assemble(bytes, offset)).map_or(Loaded::Gone(Some(COPY_LOST)), Loaded::Record))
+    }
+
+    /// Gives up the parked jobs whose records were deleted before they were copied, all at once.
+    pub(super) fn give_up_deleted(&self) -> Result<()> {
+        let deleted = self.jobs.lock().parking.uncopied_before(self.partition().log().start());
+        if deleted.is_empty() { Ok(()) } else { self.give_up(&deleted, Some(DELETED)) }
     }
 
     /// Finishes the parked jobs at `offsets`, which are sorted, because their records are gone. Raises an alert if there
-    /// is a `reason`. Jobs that are loaded have their records, and stay.
+    /// is a `reason`. Jobs that are loaded or have a copy stay.
     pub(super) fn give_up(&self, offsets: &[Offset], reason: Option<&'static str>) -> Result<()> {
         let mut jobs = self.jobs.lock();
         let (gone, lost) = self.read_row(|row| {
             let gone = offsets.iter().filter(|offset| jobs.state.job(**offset).is_none());
-            let gone = Vec::from_iter(gone.filter_map(|offset| row.parked.get(*offset)));
+            let gone =
+                Vec::from_iter(gone.filter_map(|offset| row.parked.get(*offset).filter(|job| job.copy().is_none())));
             // The commit passes a job without a copy only when it is finished. A power failure has then lost the ack.
-            let is_lost = |job: &&&ParkedJob| job.copy().is_some() || jobs.committed.is_none_or(|at| job.offset >= at);
+            let is_lost = |job: &&&ParkedJob| jobs.committed.is_none_or(|at| job.offset >= at);
             (Vec::from_iter(gone.iter().map(|job| job.offset)), gone.iter().filter(is_lost).count())
         });
         self.finish(&mut jobs, &gone)?;

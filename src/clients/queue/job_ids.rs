@@ -7,6 +7,8 @@ use crate::common::types::{PartitionId, Timestamp, TopicId};
 
 /// The number of IDs below which expired ones are not worth removing.
 const SWEEP_MIN: usize = 1024;
+/// The time after which IDs are swept although they have not grown, in milliseconds.
+const SWEEP_INTERVAL_MS: u64 = 600_000;
 
 /// A job's ID, and the time during which it drops duplicates.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -63,8 +65,11 @@ impl Paged for Entry {
 #[derive(Debug, Default)]
 pub(crate) struct JobIds {
     entries: PagedSet<Entry>,
-    /// The number of entries that the last sweep kept.
+    /// The number of entries that the last sweep kept, and its time.
     kept: usize,
+    swept_at: i64,
+    /// The newest timestamp of a record with an ID, and the time of the sweep that first saw it.
+    newest: Option<(Timestamp, Timestamp)>,
 }
 
 impl JobIds {
@@ -91,18 +96,48 @@ impl JobIds {
         self.entries.retain(|entry| entry.partition != partition);
     }
 
-    /// Returns whether the set has grown enough for a [`sweep`](Self::sweep) to be cheap per ID.
-    pub(crate) fn needs_sweep(&self) -> bool {
-        self.len() >= SWEEP_MIN + self.kept + self.kept / 4
+    /// Returns whether a [`sweep`](Self::sweep) is due at the time `now`.
+    pub(crate) fn needs_sweep(&self, now: Timestamp) -> bool {
+        let has_grown = self.len() >= SWEEP_MIN + self.kept + self.kept / 4;
+        has_grown || (self.len() >= SWEEP_MIN && now.0.abs_diff(self.swept_at) >= SWEEP_INTERVAL_MS)
     }
 
     /// Forgets the IDs that no later record can conflict with. The queue must have read all records that were sent before
-    /// `read_to`. Time counts only up to the newest record with an ID, so producers whose timestamps lag behind the
-    /// broker's clock keep their windows.
-    pub(crate) fn sweep(&mut self, read_to: Timestamp) {
-        let newest = self.entries.iter().map(|entry| entry.sent).max();
-        let expired = newest.map_or(read_to, |newest| newest.min(read_to));
+    /// `read_to`. Time counts from the newest record with an ID, so producers whose timestamps lag behind the broker's
+    /// clock keep their windows.
+    pub(crate) fn sweep(&mut self, read_to: Timestamp, now: Timestamp) {
+        let newest = self.entries.iter().map(|entry| entry.sent).max().unwrap_or(now);
+        let (newest, seen_at) =
+            *self.newest.insert(self.newest.filter(|(seen, _)| *seen >= newest).unwrap_or((newest, now)));
+        let expired = read_to.min(Timestamp(newest.0.saturating_add(now.0.saturating_sub(seen_at.0))));
         self.entries.retain(|entry| entry.until > expired);
-        self.kept = self.len();
+        (self.kept, self.swept_at) = (self.len(), now.0);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn burst_of_ids_is_freed_after_its_window_even_if_its_timestamps_lag() {
+        let (mut ids, now) = (JobIds::default(), Timestamp(1_000_000_000));
+        let id = |number: usize| JobId::new(TopicId(1), &number.to_le_bytes(), Timestamp(0), Timestamp(3_600_000));
+        (0..2000).for_each(|number| ids.insert(0, id(number)));
+        for (minutes, left) in [(0, 2000), (50, 2000), (60, 0)] {
+            let now = Timestamp(now.0 + minutes * 60_000);
+            assert!(ids.needs_sweep(now), "after {minutes} minutes");
+            ids.sweep(now, now);
+            assert_eq!((ids.len(), ids.needs_sweep(now)), (left, false), "after {minutes} minutes");
+        }
+    }
+
+    #[test]
+    fn hash_is_siphash_2_4_keyed_with_the_topic_id() {
+        // F-51. The first 128-bit test vector of the reference implementation: key 00 to 0f, and an empty message.
+        let topic = TopicId(u128::from_le_bytes(std::array::from_fn(|at| at as u8)));
+        let (high, low) = JobId::new(topic, b"", Timestamp(0), Timestamp(0)).hash;
+        let expected = [0xa3, 0x81, 0x7f, 0x04, 0xba, 0x25, 0xa8, 0xe6, 0x6d, 0xf6, 0x72, 0x14];
+        assert_eq!([&high.to_le_bytes()[..], &low.to_le_bytes()].concat(), expected);
     }
 }

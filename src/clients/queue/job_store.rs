@@ -7,10 +7,11 @@
 //! - JOBS-2: that reference is durable before the queue's committed offset passes the job, or an older copy is deleted.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use crate::batch::{BatchBuilder, BatchView};
 use crate::broker::partition::Partition;
-use crate::broker::state_store::changelog::{Changelog, REPAIR_WAIT};
+use crate::broker::state_store::changelog::Changelog;
 use crate::broker::topic::handle::Topic;
 use crate::broker::topic::registry::Registry;
 use crate::clients::queue::job_record::JobRecord;
@@ -21,7 +22,6 @@ use crate::common::types::{Offset, Timestamp};
 use crate::log::writer::EncodedBatch;
 use crate::log::{Cursor, Fetched, Log};
 use crate::platform::sync::plain::Mutex;
-use crate::platform::time::Deadline;
 
 /// The size of every chunk of a copy but the last.
 const CHUNK_BYTES: usize = 1024; // F-52
@@ -118,7 +118,7 @@ impl JobStore {
     /// Reads the copy at `position`. Returns `None` if it has been deleted, or is corrupt and the broker skips corruption.
     ///
     /// # Errors
-    /// As [`Cursor::next`].
+    /// As [`Cursor::next`]. [`Error::Timeout`] while the copy is being repaired, because this never waits.
     pub(crate) fn read(&self, position: Offset) -> Result<Option<Vec<u8>>> {
         let (mut bytes, mut next) = (Vec::new(), position);
         while !is_whole(&bytes) {
@@ -141,7 +141,16 @@ impl JobStore {
             return Ok(Some(fetched.clone()));
         }
         let log = self.log();
-        let fetched = match Cursor::new(Arc::clone(log), offset).next_by(log.end(), Deadline::after(REPAIR_WAIT)) {
+        let mut cursor = Cursor::new(Arc::clone(log), offset);
+        let fetched = match cursor.next_when_repaired(log.end()) {
+            Ok(None) if cursor.awaits_repair() => {
+                let way_out = "the job is delivered once another node has supplied the data";
+                return Err(Error::Timeout {
+                    what: "repairing the copy of a waiting job",
+                    after: Duration::ZERO,
+                    way_out,
+                });
+            }
             Err(Error::OffsetOutOfRange { .. }) => None,
             fetched => fetched?.filter(holds),
         };

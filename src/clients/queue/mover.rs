@@ -113,6 +113,7 @@ impl QueuePartition {
 
     /// Adds the records that are worth copying to `round`, until that is full.
     fn gather(&self, round: &mut Round) -> Result<()> {
+        self.give_up_deleted()?;
         let room = if round.is_full() { 0 } else { ROUND_JOBS - round.jobs.len() };
         let offsets = Vec::from_iter(self.jobs.lock().parking.to_copy().iter().flatten().take(room));
         let mut loader = Loader::new(self.topic().context(), self.partition());

@@ -23,9 +23,10 @@ use crate::clients::queue::mover::copy_jobs;
 use crate::clients::queue::partition::{BY_QUEUE, Blocking, CommitPolicy, QueuePartition, QueuePartitionSpec, Rules};
 use crate::clients::queue::state_record::{Key, PersistedState};
 use crate::clients::queue::state_store::{Table, WorkerSettings};
+use crate::clients::queue::stored_state::RowId;
 use crate::common::config::{Start, Visibility};
 use crate::common::error::{Error, Result};
-use crate::common::types::{Offset, Timestamp};
+use crate::common::types::{Offset, PartitionId};
 use crate::log::alert::Alert;
 use crate::platform::counter::Counter;
 use crate::platform::sync::plain::Mutex;
@@ -190,9 +191,7 @@ impl OpenQueue {
                     None => None,
                 };
                 if let Some(offset) = reset {
-                    // A reset to the earliest record skips nothing, so it keeps the jobs that have left the topic.
-                    let first = topic.partition(partition)?.log().start();
-                    table.restart(row, offset, if offset <= first { first } else { 0 })?;
+                    self.restart(topic, partition, row, offset)?;
                     taken_over.push(Commit { topic: topic.id(), partition, offset });
                 }
                 let spec = QueuePartitionSpec {
@@ -232,6 +231,28 @@ impl OpenQueue {
         self.partitions.lock().extend(lines.iter().cloned());
         self.changed.notify_all();
         Ok(lines.into_iter().map(|(_, line)| line).collect())
+    }
+
+    /// Discards the state of a partition whose group was reset to `offset`.
+    ///
+    /// The jobs before `offset` that have left the topic would be lost for good, so they stay. Only a reset that skips
+    /// to the end of the log drops them, with an alert.
+    fn restart(&self, topic: &Topic, partition: PartitionId, row: RowId, offset: Offset) -> Result<()> {
+        let (partition, count) = (topic.partition(partition)?, self.table.read(|state| state.at(row).parked.len()));
+        let (start, end) = (partition.log().start(), partition.log().end());
+        self.table.restart(row, offset, if offset > start && offset >= end { 0 } else { offset.max(start) })?;
+        if offset > start && offset >= end && count > 0 {
+            let (group, partition) = (self.membership.group().into(), partition.name().clone());
+            let reason = "they were waiting when the queue was reset to the end of the log";
+            self.context.alerts.raise(Alert::RecordsSkipped {
+                group,
+                partition,
+                offsets: 0..offset,
+                count: count as u64,
+                reason,
+            });
+        }
+        Ok(())
     }
 
     /// Stores `rules` for `topics` if they are those of workers, and waits until a change is durable.
@@ -302,7 +323,9 @@ impl OpenQueue {
 
     /// Does a bounded amount of the work that keeps the queue's files and memory small, as far as it is due. Blocks, so
     /// call it without a lock. A failure loses nothing; it raises an alert, and a later call tries again.
-    pub(crate) fn maintain(&self, lines: &[Arc<QueuePartition>]) {
+    ///
+    /// A large state is compacted only if the caller `has_time`, as a background thread has.
+    pub(crate) fn maintain(&self, lines: &[Arc<QueuePartition>], has_time: bool) {
         let clock = &self.context.clock;
         if self.next_maintenance(lines).is_some_and(|at| at <= clock.uptime()) {
             let is_due = lines.iter().any(|line| line.next_copy().is_some_and(|at| at <= clock.uptime()));
@@ -316,24 +339,36 @@ impl OpenQueue {
                 self.report_problem(format!("cannot move waiting jobs, so they keep finished ones on disk: {error}"));
             }
         }
-        self.table.compact_if_needed();
+        self.sweep_ids(lines);
+        if self.table.needs_compaction() && (has_time || !self.table.is_large()) {
+            self.table.compact_if_needed();
+        }
     }
 
-    /// Forgets the job IDs whose windows have ended, if enough have accumulated.
-    pub(crate) fn sweep_ids(&self, lines: &[Arc<QueuePartition>]) {
-        for line in lines.iter().filter(|line| line.partition().name().partition == 0) {
-            self.table.sweep_ids(line.row, || {
-                let read_to = |other: &Arc<QueuePartition>| {
-                    let jobs = other.jobs.lock();
-                    if jobs.scanned >= other.partition().log().end() {
-                        self.context.clock.now()
-                    } else {
-                        jobs.scanned_at
-                    }
-                };
-                let same_topic = lines.iter().filter(|other| other.topic().id() == line.topic().id());
-                same_topic.map(read_to).min().unwrap_or(Timestamp(i64::MIN))
-            });
+    /// Returns whether [`maintain`](Self::maintain) has work now.
+    pub(crate) fn needs_maintenance(&self, lines: &[Arc<QueuePartition>]) -> bool {
+        self.next_maintenance(lines).is_some_and(|at| at <= self.context.clock.uptime())
+            || self.table.needs_compaction()
+            || self.to_be_swept(lines).next().is_some()
+    }
+
+    /// Returns the first partition of each topic whose job IDs are due for a sweep.
+    fn to_be_swept<'a>(&'a self, lines: &'a [Arc<QueuePartition>]) -> impl Iterator<Item = &'a Arc<QueuePartition>> {
+        let firsts = lines.iter().filter(|line| line.partition().name().partition == 0);
+        firsts.filter(|line| self.table.needs_sweep(line.row, self.context.clock.now()))
+    }
+
+    /// Forgets the job IDs whose windows have ended, if that is due.
+    fn sweep_ids(&self, lines: &[Arc<QueuePartition>]) {
+        for line in self.to_be_swept(lines) {
+            let now = self.context.clock.now();
+            let read_to = |other: &Arc<QueuePartition>| {
+                let jobs = other.jobs.lock();
+                if jobs.scanned >= other.partition().log().end() { now } else { jobs.scanned_at }
+            };
+            // `lines` may be only those of one fetch.
+            let same_topic = self.partitions().into_iter().filter(|other| other.topic().id() == line.topic().id());
+            self.table.sweep_ids(line.row, same_topic.map(|other| read_to(&other)).min().unwrap_or(now), now);
         }
     }
 
@@ -371,6 +406,7 @@ impl Drop for OpenQueue {
     /// are stored separately, so recovery does not depend on this commit.
     fn drop(&mut self) {
         for line in self.partitions() {
+            line.jobs.lock().is_closed = true;
             line.commit(&self.membership, CommitPolicy::Now);
         }
     }

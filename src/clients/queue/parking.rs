@@ -82,6 +82,11 @@ impl Parking {
         self.uncopied.first()
     }
 
+    /// Returns the jobs before `end` that have no durable copy.
+    pub(super) fn uncopied_before(&self, end: Offset) -> Vec<Offset> {
+        self.uncopied.iter().flatten().take_while(|offset| *offset < end).collect()
+    }
+
     pub(super) fn count_delivery(&mut self, offset: Offset, bytes: usize) {
         self.delivered_end = self.delivered_end.max(offset + 1);
         self.delivered_bytes = self.delivered_bytes.saturating_add(bytes);
@@ -119,9 +124,14 @@ impl Parking {
         self.load_at = Some(now.saturating_add(LOAD_PAUSE));
     }
 
+    /// Returns whether the last attempt to read has to be repeated later.
+    pub(super) fn is_paused(&self) -> bool {
+        self.load_at.is_some()
+    }
+
     /// Returns whether a job is ready, and its record is not known to be pending.
     pub(super) fn can_load(&self) -> bool {
-        self.schedule.ready_len() > 0 && self.load_at.is_none()
+        self.schedule.ready_len() > 0 && !self.is_paused()
     }
 
     pub(super) fn tick(&mut self, now: Duration, clock: &Clock) {

@@ -53,8 +53,8 @@ pub(crate) struct QueuePartition {
     committing: Mutex<()>,
     /// The reader that fills the window.
     pub(super) reader: Mutex<Reader>,
-    /// The reader that runs ahead of the window to find job options, and the offset at which it last failed.
-    pub(super) scanner: Mutex<(Reader, Option<Offset>)>,
+    /// The reader that runs ahead of the window to find job options, and the uptime until which it pauses after an error.
+    pub(super) scanner: Mutex<(Reader, Duration)>,
     /// The reader for the records of parked jobs.
     pub(super) loader: Mutex<Loader>,
     pub(super) jobs: Mutex<Jobs>,
@@ -103,6 +103,8 @@ pub(super) struct Jobs {
     pub(super) scanned: Offset,
     /// The last time at which `scanned` was at the end of the log.
     pub(super) scanned_at: Timestamp,
+    /// Whether the queue has closed. A reader of its metrics may still have this partition, and must change nothing.
+    pub(super) is_closed: bool,
     /// The jobs whose [atomic acks](super::atomic) may not be durable yet, each with its ack's end in the state topic.
     pub(super) unsynced_acks: Vec<(Offset, Offset)>,
 }
@@ -179,7 +181,10 @@ impl QueuePartition {
         });
         let line = Self {
             reader: Mutex::new(reader),
-            scanner: Mutex::new((Reader::new(topic.context(), Arc::clone(&partition), scanned).uncounted(), None)),
+            scanner: Mutex::new((
+                Reader::new(topic.context(), Arc::clone(&partition), scanned).uncounted(),
+                Duration::ZERO,
+            )),
             loader: Mutex::new(Loader::new(topic.context(), &partition)),
             jobs: Mutex::new(Jobs {
                 state,
@@ -188,6 +193,7 @@ impl QueuePartition {
                 parking,
                 scanned,
                 scanned_at: Timestamp(i64::MIN),
+                is_closed: false,
                 unsynced_acks: Vec::new(),
             }),
             committing: Mutex::new(()),
@@ -311,8 +317,12 @@ impl QueuePartition {
         let is_due = jobs.next_tick(now, &self.clock).is_some_and(|due| due <= now);
         let is_gone = self.topic.check_open().is_err();
         let can_deliver = (has_ready || jobs.parking.can_load()) && jobs.deliverable() > 0;
-        let can_read =
-            || !is_waiting && self.unread(jobs) > 0 && !self.partition.log().awaits_repair(jobs.state.next());
+        let can_read = || {
+            !is_waiting
+                && !jobs.parking.is_paused()
+                && self.unread(jobs) > 0
+                && !self.partition.log().awaits_repair(jobs.state.next())
+        };
         is_gone || is_due || can_deliver || jobs.state.failed().next().is_some() || (jobs.room() > 0 && can_read())
     }
 
@@ -397,12 +407,17 @@ impl Jobs {
 
     /// Returns how many more jobs may be read from the log before `max_in_flight` is reached.
     pub(super) fn room(&self) -> usize {
-        self.max_in_flight().saturating_sub(self.state.len())
+        self.max_in_flight().saturating_sub(self.state.len() + self.blocking_retries())
     }
 
     /// Returns how many more jobs may be delivered. Ready jobs do not count, so a parked job can overtake a full window.
     pub(super) fn deliverable(&self) -> usize {
-        self.max_in_flight().saturating_sub(self.state.len() - self.state.ready_len())
+        self.max_in_flight().saturating_sub(self.state.len() - self.state.ready_len() + self.blocking_retries())
+    }
+
+    /// Returns 1 if a parked retry takes up a window of one job, which keeps the partition's order.
+    fn blocking_retries(&self) -> usize {
+        usize::from(self.max_in_flight() == 1 && self.parking.schedule.first_retry().is_some())
     }
 
     fn next_tick(&self, now: Duration, clock: &Clock) -> Option<Duration> {

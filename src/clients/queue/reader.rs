@@ -62,6 +62,10 @@ impl Reader {
         }
     }
 
+    pub(crate) fn is_read_committed(&self) -> bool {
+        self.reader.filter.is_some()
+    }
+
     /// Returns a wrapping counter of the bytes that were read, after decompression.
     pub(crate) fn bytes_read(&self) -> usize {
         self.bytes_read

@@ -106,7 +106,7 @@ impl QueuePartition {
         if jobs.state.is_used_up(offset) {
             jobs.state.set_error(offset, error);
         } else {
-            let is_long = jobs.is_long(delay);
+            let is_long = delay > PARK_AFTER;
             if !jobs.state.is_in_order(offset) || (is_long && self.may_park()) {
                 match self.park(&mut jobs, &[Wait { offset, delay, is_stored, is_counted: true }], now) {
                     Ok(()) => return Ok(Some(RetryOutcome::Again)),
@@ -153,7 +153,7 @@ impl QueuePartition {
         }
         // The state format of older nodes cannot lower a count, so this lasts only while the queue stays open.
         offsets.iter().for_each(|offset| jobs.state.give_back(*offset, now.saturating_add(delay)));
-        jobs.parking.has_stragglers |= jobs.is_long(delay);
+        jobs.parking.has_stragglers |= delay > PARK_AFTER;
         Ok(())
     }
 
@@ -167,7 +167,7 @@ impl QueuePartition {
     pub(super) fn park_stragglers(&self, jobs: &mut Jobs, now: Duration) {
         if jobs.parking.has_stragglers && self.may_park() {
             let waits = jobs.state.delayed().map(|(offset, due)| (offset, due.saturating_sub(now)));
-            let waits = waits.filter(|(_, delay)| jobs.is_long(*delay));
+            let waits = waits.filter(|(_, delay)| *delay > PARK_AFTER);
             let waits =
                 Vec::from_iter(waits.map(|(offset, delay)| Wait { offset, delay, is_stored: true, is_counted: true }));
             jobs.parking.has_stragglers = self.park(jobs, &waits, now).is_err();
@@ -250,11 +250,6 @@ impl QueuePartition {
 }
 
 impl Jobs {
-    /// Returns whether a retry with this delay should leave the window. A window of one job keeps the partition's order.
-    pub(super) fn is_long(&self, delay: Duration) -> bool {
-        delay > PARK_AFTER && self.max_in_flight() > 1
-    }
-
     /// Returns the updates that finish the jobs at `offsets`.
     pub(super) fn finishing(&self, offsets: &[Offset]) -> Vec<StateUpdate> {
         let mut updates = Vec::new();
@@ -270,17 +265,22 @@ impl Jobs {
 
     /// Removes the jobs at `offsets` from memory, once the updates that [finish](Self::finishing) them are stored.
     pub(super) fn remove_finished(&mut self, offsets: &[Offset]) {
-        let mut scheduled = Vec::new();
-        for &offset in offsets {
-            if !self.state.is_in_order(offset) {
-                self.parking.release_record(offset);
-                self.state.mark_done(offset);
-            }
-            if self.state.job(offset).is_some() { self.state.finish(offset) } else { scheduled.push(offset) }
-        }
+        let mut scheduled = Vec::from_iter(offsets.iter().copied().filter(|offset| self.state.job(*offset).is_none()));
+        offsets.iter().for_each(|offset| self.forget(*offset));
         if !scheduled.is_empty() {
             scheduled.sort_unstable();
             self.parking.schedule.remove(&scheduled);
+        }
+    }
+
+    /// Removes a finished job that is not in the schedule from memory.
+    pub(super) fn forget(&mut self, offset: Offset) {
+        if !self.state.is_in_order(offset) {
+            self.parking.release_record(offset);
+            self.state.mark_done(offset);
+        }
+        if self.state.job(offset).is_some() {
+            self.state.finish(offset);
         }
     }
 }

@@ -95,7 +95,7 @@ impl Timed for Background {
         let lines = queue.partitions();
         // A failure is counted, and retried later.
         let _ = write_due_dead_letters(queue, &lines);
-        queue.maintain(&lines);
+        queue.maintain(&lines, true);
         next_timer(queue, &lines)
     }
 }
@@ -184,7 +184,7 @@ impl Shared {
         lines.iter().for_each(|line| line.scan(Blocking::Allowed));
         let written = write_due_dead_letters(&self.queue, &lines);
         // Maintaining here also covers acks and retries, because a take follows them.
-        self.queue.maintain(&lines);
+        self.queue.maintain(&lines, self.clock().is_manual() || !self.threads().are_allowed());
         opened.and(written).err()
     }
 
@@ -204,12 +204,11 @@ impl Shared {
     pub(crate) async fn take_now_async(self: &Arc<Self>, max: usize, lock: Duration) -> Result<Vec<Job>> {
         self.queue.context.check_open()?;
         until_marked_open(self.queue.table.changelog().log(), &self.is_prepared).await;
-        let (lines, now) = (self.lines(), self.clock().uptime());
-        let is_due = |at: Option<Duration>| at.is_some_and(|at| at <= now);
+        let lines = self.lines();
+        let has_dead_letter = |line: &QueuePartition| line.lock_and_tick().0.state.failed().next().is_some();
         let may_block = self.has_grown(&lines)
-            || lines.iter().any(|line| is_due(line.next_dead_letter()) || line.unscanned() > READ_WITHOUT_BLOCKING)
-            || is_due(self.queue.next_maintenance(&lines))
-            || self.queue.table.needs_compaction();
+            || lines.iter().any(|line| has_dead_letter(line) || line.unscanned() > READ_WITHOUT_BLOCKING)
+            || self.queue.needs_maintenance(&lines);
         let mut problem = None;
         if may_block {
             let this = Arc::clone(self);
@@ -241,10 +240,11 @@ impl Shared {
             // The window may have passed records without delivering any.
             lines.iter().for_each(|line| line.commit(&self.queue.membership, CommitPolicy::AfterEnoughProgress));
         }
-        self.queue.sweep_ids(&lines);
         if problem.is_some() || jobs.iter().any(|job| self.is_last(job.taken.delivery)) {
             self.set_timer();
-        } else if let Some(at) = self.queue.next_maintenance(&lines) {
+        }
+        let compaction = (self.queue.table.needs_compaction() && self.queue.table.is_large()).then_some(Duration::ZERO);
+        if let Some(at) = compaction.or_else(|| self.queue.next_maintenance(&lines)) {
             self.set_timer_at(at);
         }
         self.queue.counters.delivered.add(jobs.len() as u64);

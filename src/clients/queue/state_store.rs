@@ -12,19 +12,19 @@
 //! ```
 
 use std::ops::ControlFlow;
-use std::sync::OnceLock;
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use crate::broker::atomic::write::AtomicWrite;
 use crate::broker::group::topic_metadata::TopicIdPartition;
 use crate::broker::state_store::changelog::{Change, Changelog, RecordDecodeError};
 use crate::broker::topic::registry::Registry;
-use crate::clients::queue::job_ids::JobIds;
 use crate::clients::queue::job_store::JobStore;
 use crate::clients::queue::state_record::{Key, PersistedState, StateUpdate, encode_values};
 use crate::clients::queue::stored_state::{CopyCursor, RowId, StoredState};
 use crate::common::error::Result;
 use crate::common::types::{JOB_STORE_TOPIC, Offset, PartitionId, Timestamp, TopicId, TopicName};
+use crate::log::disk_budget::Budget;
 use crate::platform::sync::plain::Mutex;
 
 /// Name of the internal topic (the changelog) that stores the work queues' acks and delivery counts. In a cluster each
@@ -35,6 +35,8 @@ pub(crate) const QUEUE_TOPIC: &str = "__queue_state";
 const UPDATES_SLACK: usize = 512 << 10;
 /// The number of updates after which a rewrite releases the table's lock.
 const UPDATES_AT_ONCE: usize = 256;
+/// The number of parked jobs and job IDs that a rewrite copies within a few milliseconds.
+const ENTRIES_QUICK: usize = 16 << 10;
 /// The partition in the key of a row that holds [`WorkerSettings`].
 const SETTINGS_PARTITION: PartitionId = PartitionId::MAX; // F-21
 
@@ -52,6 +54,7 @@ pub(crate) struct WorkerSettings {
 pub(crate) struct Table {
     changelog: Changelog,
     rows: Mutex<Rows>,
+    budget: Arc<Budget>,
     job_store_name: String,
     /// Set once the store's topic exists, unless this table only follows the changelog.
     job_store: OnceLock<JobStore>,
@@ -141,7 +144,16 @@ impl Table {
         })?;
         rows.state.retain_topics(&registry.ids());
         let (job_store_name, (job_store, collector)) = (topic_of(registry, JOB_STORE_TOPIC, queue), Default::default());
-        Ok(Self { changelog, rows: Mutex::new(rows), job_store_name, job_store, collector, redriving: Mutex::new(()) })
+        let budget = Arc::clone(registry.context().maintenance.budget());
+        Ok(Self {
+            changelog,
+            rows: Mutex::new(rows),
+            budget,
+            job_store_name,
+            job_store,
+            collector,
+            redriving: Mutex::new(()),
+        })
     }
 
     /// Returns the job store, if any job has ever been copied to it.
@@ -303,13 +315,14 @@ impl Table {
         Ok(end)
     }
 
-    /// Forgets the expired job IDs of the row's topic, if enough have accumulated. `read_to` returns the time before
-    /// which the queue has read all records of that topic.
-    pub(crate) fn sweep_ids(&self, row: RowId, read_to: impl FnOnce() -> Timestamp) {
-        if self.read(|state| JobIds::needs_sweep(state.ids(row))) {
-            let read_to = read_to();
-            self.rows.lock().state.change_ids(row, |ids| ids.sweep(read_to));
-        }
+    /// Returns whether the job IDs of the row's topic are due for [`sweep_ids`](Self::sweep_ids).
+    pub(crate) fn needs_sweep(&self, row: RowId, now: Timestamp) -> bool {
+        self.read(|state| state.ids(row).needs_sweep(now))
+    }
+
+    /// Forgets the expired job IDs of the row's topic. The queue must have read all of its records before `read_to`.
+    pub(crate) fn sweep_ids(&self, row: RowId, read_to: Timestamp, now: Timestamp) {
+        self.rows.lock().state.change_ids(row, |ids| ids.sweep(read_to, now));
     }
 
     /// Drops a queue partition's acks and delivery counts before `offset` from memory. The committed offset of the
@@ -327,13 +340,19 @@ impl Table {
         }
     }
 
+    /// Returns whether the state is so large that a compaction would hold up a worker noticeably.
+    pub(crate) fn is_large(&self) -> bool {
+        self.read(StoredState::size).1 > ENTRIES_QUICK
+    }
+
     pub(crate) fn needs_compaction(&self) -> bool {
         let ((rows, entries), updates) = {
             let rows = self.rows.lock();
             (rows.state.size(), rows.updates)
         };
-        // An entry takes a fraction of the space and replay time of a record.
-        updates > 3 * (rows + entries) + UPDATES_SLACK || self.changelog.needs_rewrite(rows + entries / 16)
+        // Rewriting many entries must be rare beside the acks that cause it, unless that lets the log fill the budget.
+        let weight = if entries > ENTRIES_QUICK && self.budget.is_below_mark(0) { entries / 2 } else { entries / 16 };
+        updates > 3 * (rows + entries) + UPDATES_SLACK || self.changelog.needs_rewrite(rows + weight)
     }
 
     fn rewrite(&self) -> Result<()> {

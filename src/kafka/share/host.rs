@@ -231,8 +231,7 @@ impl QueueHost {
             // The next sweep retries after a failure.
             let lines = queue.partitions();
             lines.iter().for_each(|line| drop(queue.remove_failed(line)));
-            queue.maintain(&lines);
-            queue.sweep_ids(&lines);
+            queue.maintain(&lines, true);
             self.close_if_unused(&queue);
         }
     }
@@ -313,7 +312,7 @@ fn acquire(
         line.set_rules(&rules);
         line.scan(Blocking::Allowed);
     }
-    queue.maintain(&lines);
+    queue.maintain(&lines, false);
     let mut acquired: Vec<Result<Vec<Taken>>> = lines.iter().map(|_| Ok(Vec::new())).collect();
     by_priority(&Vec::from_iter(&lines), |at, floor| {
         if budget.is_spent() {

@@ -55,6 +55,10 @@ fn window_of_one_job_keeps_the_order_through_retries() {
     take(&queue).retry_after(WEEK).expect("retried");
     take_none(&queue);
     clock.advance(WEEK);
+    take(&queue).release(WEEK).expect("released");
+    let queue = mailers(&open(&fs.kill(), &clock)).max_in_flight(1).build().expect("the queue opens");
+    take_none(&queue);
+    clock.advance(WEEK);
     assert_eq!(run_all(&queue), ["v0", "v1"]);
 }
 
@@ -139,8 +143,8 @@ fn waiting_jobs_survive_a_rewrite_of_the_state() {
 }
 
 #[test]
-fn reset_to_earliest_keeps_moved_jobs_and_reset_to_latest_drops_them() {
-    for (start, expected) in [(Start::Earliest, 1), (Start::Latest, 0)] {
+fn only_a_reset_to_the_log_end_drops_moved_jobs() {
+    for (start, expected) in [(Start::Earliest, 1), (Start::Offset(100), 1), (Start::Latest, 0)] {
         let (fs, clock) = (simulated_fs(), Clock::manual(NOW));
         let broker = open(&fs, &clock);
         enqueue(&consumed_topic(&broker), "waits", JobOptions::new().delay(WEEK));
@@ -223,4 +227,29 @@ fn parked_job_stays_finished_if_a_power_cut_loses_its_ack_but_not_the_commit() {
     broker.housekeep().expect("retention");
     // Retention no longer keeps the job's record, so a second run could end with its silent loss.
     take_none(&open_queue(&open(&fs.crash(0), &clock)));
+}
+
+#[test]
+fn deleted_backlog_of_priority_jobs_raises_one_alert() {
+    let broker = open_on(&Simulated::memory());
+    let (orders, options) = (broker.topic("orders").create().expect("a topic"), JobOptions::new().priority(1));
+    orders.producer().expect("a producer").send_batch(&vec![Record::new("").job(&options); 3000]).expect("sent");
+    let (queue, mut alerts) =
+        (mailers(&broker).build().expect("the queue opens"), broker.alerts().expect("the alerts"));
+    assert_eq!(queue.metrics().ready, 3000);
+    orders.delete_records_before(0, 2999).expect("deleted");
+    assert_eq!((take(&queue).offset(), queue.metrics().skipped), (2999, 2999));
+    assert_eq!(std::iter::from_fn(|| alerts.try_recv().expect("no lag")).count(), 1);
+}
+
+#[test]
+fn async_takes_do_not_wake_each_other_while_the_window_is_full() {
+    let broker = open_on(&simulated_fs());
+    (0..3).for_each(|_| enqueue(&small_topic(&broker, "orders"), "", JobOptions::new().priority(1)));
+    let queue = mailers(&broker).max_in_flight(2).build().expect("the queue opens");
+    let (_held, woken) = ((take(&queue), take(&queue)), Arc::new(CountingWaker::default()));
+    let mut waiting = pin!(queue.take_async());
+    assert!(waiting.as_mut().poll(&mut Context::from_waker(&Waker::from(Arc::clone(&woken)))).is_pending());
+    take_none(&queue);
+    assert_eq!(woken.times(), 0);
 }

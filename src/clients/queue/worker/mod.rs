@@ -303,7 +303,7 @@ impl Run<'_> {
             // Relaxed: the flag only limits the alerts to one per outage.
             Ok(()) => self.is_failing.store(false, Ordering::Relaxed),
             Err(_) if queue.context.check_open().is_err() => self.ended.stop(),
-            Err(error) if (error.is_full() || error.is_retriable()) && !queue.is_lost() => {
+            Err(error) if may_pass(&error) && !queue.is_lost() => {
                 // Relaxed: as above.
                 if !self.is_failing.swap(true, Ordering::Relaxed) {
                     queue.report_problem(format!("a worker cannot take or settle jobs, and keeps trying: {error}"));
@@ -319,6 +319,12 @@ impl Run<'_> {
     fn finish(&self) -> Result<()> {
         self.error.lock().take().map_or(Ok(()), Err)
     }
+}
+
+/// Returns whether the cause of `error` can go away while the worker runs. An upgrade of the other nodes ends
+/// [`Error::Unsupported`].
+fn may_pass(error: &Error) -> bool {
+    error.is_full() || error.is_retriable() || matches!(error, Error::Unsupported { .. })
 }
 
 /// The reason why a job is not acked.
