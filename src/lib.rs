@@ -287,7 +287,7 @@
 //!
 //! ## Work queues
 //!
-//! A [`Queue`] reads a topic as jobs, without copying the records. Workers ack, retry or reject each job individually, so a
+//! A [`Queue`] reads a topic as jobs, which can have [`JobOptions`] and a typed [`Worker`]. Workers ack, retry or reject each job individually, so a
 //! failing job does not block the others. Jobs that are rejected or run out of deliveries go to a dead-letter topic.
 //!
 //! ```
