@@ -5,7 +5,6 @@
 
 use std::time::Duration;
 
-use crate::broker::partition::replication::PARKING_LEVEL;
 use crate::clients::queue::job_ids::JobId;
 use crate::clients::queue::job_options::JobHeaders;
 use crate::clients::queue::job_record::JobRecord;
@@ -20,6 +19,7 @@ use crate::clients::queue::state_record::StateUpdate;
 use crate::clients::queue::stored_state::StoredState;
 use crate::common::error::{Error, Result};
 use crate::common::types::{Offset, Timestamp};
+use crate::log::alert::Alert;
 
 /// Maximum number of records in one read. Their updates fit into one record of the changelog, which a crash keeps or
 /// loses as a whole.
@@ -87,7 +87,9 @@ impl QueuePartition {
         let invalid = self.admit(&mut jobs, records);
         jobs.state.advance_to(position);
         drop((jobs, reader));
-        invalid.into_iter().for_each(|problem| self.report_problem(problem));
+        if let Some(problem) = invalid {
+            self.topic().context().alerts.raise(Alert::QueueProblem { queue: self.queue.clone(), problem });
+        }
         Ok(position > before)
     }
 
@@ -238,10 +240,9 @@ impl QueuePartition {
 
     /// Returns whether all nodes are known to obey job options, and fails if one is known not to.
     fn nodes_obey_options(&self) -> Result<bool> {
-        let level =
-            self.topic().context().replication.get().map_or(Some(PARKING_LEVEL), |cluster| cluster.feature_level());
-        if level.is_none_or(|level| level >= PARKING_LEVEL) {
-            return Ok(level.is_some());
+        let can_park = self.all_nodes_can_park();
+        if can_park != Some(false) {
+            return Ok(can_park.is_some());
         }
         let what = format!(
             "{} has a job with a due time, priority or ID, but a node of the cluster is too old to obey it; \
@@ -288,7 +289,7 @@ impl QueuePartition {
                         Loaded::Gone(reason) => {
                             self.table.append(self.row, &[StateUpdate::Unparked(job.offset)])?;
                             jobs.forget(job.offset);
-                            return Ok(reason);
+                            return Ok(reason.filter(|_| !job.has_lost_its_ack(jobs.committed)));
                         }
                     }
                     Ok(None)
@@ -346,9 +347,8 @@ impl QueuePartition {
             let gone = offsets.iter().filter(|offset| jobs.state.job(**offset).is_none());
             let gone =
                 Vec::from_iter(gone.filter_map(|offset| row.parked.get(*offset).filter(|job| job.copy().is_none())));
-            // The commit passes a job without a copy only when it is finished. A power failure has then lost the ack.
-            let is_lost = |job: &&&ParkedJob| jobs.committed.is_none_or(|at| job.offset >= at);
-            (Vec::from_iter(gone.iter().map(|job| job.offset)), gone.iter().filter(is_lost).count())
+            let lost = gone.iter().filter(|job| !job.has_lost_its_ack(jobs.committed)).count();
+            (Vec::from_iter(gone.iter().map(|job| job.offset)), lost)
         });
         self.finish(&mut jobs, &gone)?;
         drop(jobs);

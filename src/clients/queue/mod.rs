@@ -9,7 +9,7 @@
 //! - Stored state: `state_record` (encoding), `parked`, `job_ids`, `stored_state` (all rows), `job_store`, `state_store`.
 //! - One partition: `state_machine` (the window, without clock or disk), `schedule` and `parking` (parked jobs), `reader`
 //!   and `loader` (records). `partition` combines them, and `settle`, `intake`, `take`, `acquire` (share consumers),
-//!   `census` and `mover` are its operations.
+//!   `census`, `purge` and `mover` are its operations.
 //! - The whole queue: `dead_letter`, `open_queue` (shared by all consumers), `suspects` and `shared` (in-process handles).
 //! - Public types: `job_options`, `delivery`, `builder`, `worker`.
 
@@ -35,6 +35,7 @@ pub(crate) mod intake;
 pub(crate) mod take;
 pub(crate) mod acquire;
 pub(crate) mod census;
+pub(crate) mod purge;
 pub(crate) mod mover;
 pub(crate) mod backoff;
 pub(crate) mod metrics;

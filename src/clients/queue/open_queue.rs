@@ -240,8 +240,9 @@ impl OpenQueue {
     fn restart(&self, topic: &Topic, partition: PartitionId, row: RowId, offset: Offset) -> Result<()> {
         let (partition, count) = (topic.partition(partition)?, self.table.read(|state| state.at(row).parked.len()));
         let (start, end) = (partition.log().start(), partition.log().end());
-        self.table.restart(row, offset, if offset > start && offset >= end { 0 } else { offset.max(start) })?;
-        if offset > start && offset >= end && count > 0 {
+        let skips_all = offset > start && offset >= end;
+        self.table.restart(row, offset, if skips_all { 0 } else { offset.max(start) })?;
+        if skips_all && count > 0 {
             let (group, partition) = (self.membership.group().into(), partition.name().clone());
             let reason = "they were waiting when the queue was reset to the end of the log";
             self.context.alerts.raise(Alert::RecordsSkipped {
@@ -340,15 +341,19 @@ impl OpenQueue {
             }
         }
         self.sweep_ids(lines);
-        if self.table.needs_compaction() && (has_time || !self.table.is_large()) {
+        if self.should_compact(has_time) {
             self.table.compact_if_needed();
         }
     }
 
+    fn should_compact(&self, has_time: bool) -> bool {
+        self.table.needs_compaction() && (has_time || !self.table.is_large())
+    }
+
     /// Returns whether [`maintain`](Self::maintain) has work now.
-    pub(crate) fn needs_maintenance(&self, lines: &[Arc<QueuePartition>]) -> bool {
+    pub(crate) fn needs_maintenance(&self, lines: &[Arc<QueuePartition>], has_time: bool) -> bool {
         self.next_maintenance(lines).is_some_and(|at| at <= self.context.clock.uptime())
-            || self.table.needs_compaction()
+            || self.should_compact(has_time)
             || self.to_be_swept(lines).next().is_some()
     }
 

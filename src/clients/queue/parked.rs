@@ -83,6 +83,12 @@ impl ParkedJob {
         Self { deliveries, is_delivered: true, ..self }
     }
 
+    /// Returns whether the job is finished although it has this entry, because a power failure has lost its ack. The
+    /// queue's `committed` offset passes a job without a copy only when it is finished.
+    pub(crate) fn has_lost_its_ack(&self, committed: Option<Offset>) -> bool {
+        self.copy().is_none() && committed.is_some_and(|committed| self.offset < committed)
+    }
+
     pub(crate) fn is_waiting(&self, now: Timestamp) -> bool {
         !self.left(now).is_zero()
     }

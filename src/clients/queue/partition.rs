@@ -40,7 +40,7 @@ pub(crate) const BY_QUEUE: &str = "headwater.queue";
 
 /// The jobs of one partition of a queue.
 pub(crate) struct QueuePartition {
-    queue: String,
+    pub(super) queue: String,
     topic: Topic,
     partition: Arc<Partition>,
     pub(super) table: Arc<Table>,
@@ -155,11 +155,13 @@ impl QueuePartition {
     pub(crate) fn open(spec: QueuePartitionSpec) -> Result<Self> {
         let QueuePartitionSpec { queue, topic, partition, table, row, committed, expired, rules, changed } = spec;
         let partition = Arc::clone(topic.partition(partition)?);
-        // The commit passes a job without a copy only when it is finished, so a power failure has lost these acks. The jobs
-        // must not run again, because retention no longer keeps their records. If this fails, `give_up` finds them later.
+        // These jobs must not run again, because retention no longer keeps their records. If the append fails, they are
+        // given up later, without an alert.
         let finished = table.read(|state| {
             let passed = state.at(row).parked.iter().take_while(|job| job.offset < committed.unwrap_or(0));
-            Vec::from_iter(passed.filter(|job| job.copy().is_none()).map(|job| StateUpdate::Unparked(job.offset)))
+            Vec::from_iter(
+                passed.filter(|job| job.has_lost_its_ack(committed)).map(|job| StateUpdate::Unparked(job.offset)),
+            )
         });
         if !finished.is_empty() {
             let _ = table.append(row, &finished);
@@ -268,11 +270,6 @@ impl QueuePartition {
     pub(super) fn alert(&self, offsets: Range<Offset>, count: u64, reason: &'static str) {
         let (group, partition) = (self.queue.clone(), self.partition.name().clone());
         self.topic.context().alerts.raise(Alert::RecordsSkipped { group, partition, offsets, count, reason });
-    }
-
-    /// Raises [`Alert::QueueProblem`].
-    pub(super) fn report_problem(&self, problem: String) {
-        self.topic.context().alerts.raise(Alert::QueueProblem { queue: self.queue.clone(), problem });
     }
 
     /// Calls `read` with the partition's stored state.

@@ -157,10 +157,15 @@ impl QueuePartition {
         Ok(())
     }
 
-    /// Returns whether every node that may open the queue next can read the entries of parked jobs.
+    /// Returns whether every node that may open the queue next can read the entries of parked jobs, or `None` while that
+    /// is unknown.
+    pub(super) fn all_nodes_can_park(&self) -> Option<bool> {
+        let Some(cluster) = self.topic().context().replication.get() else { return Some(true) };
+        cluster.feature_level().map(|level| level >= PARKING_LEVEL)
+    }
+
     pub(super) fn may_park(&self) -> bool {
-        let replication = self.topic().context().replication.get();
-        replication.is_none_or(|cluster| cluster.feature_level().is_some_and(|level| level >= PARKING_LEVEL))
+        self.all_nodes_can_park() == Some(true)
     }
 
     /// Parks the jobs that wait long in the window, because they could not be parked when they were retried.

@@ -184,8 +184,13 @@ impl Shared {
         lines.iter().for_each(|line| line.scan(Blocking::Allowed));
         let written = write_due_dead_letters(&self.queue, &lines);
         // Maintaining here also covers acks and retries, because a take follows them.
-        self.queue.maintain(&lines, self.clock().is_manual() || !self.threads().are_allowed());
+        self.queue.maintain(&lines, self.lacks_timer());
         opened.and(written).err()
+    }
+
+    /// Returns whether the background timer never fires, so that takes have to do all its work.
+    fn lacks_timer(&self) -> bool {
+        self.clock().is_manual() || !self.threads().are_allowed()
     }
 
     /// Delivers up to `max` jobs that are ready now, each for the time `lock`. An error from reading one partition, or
@@ -208,7 +213,7 @@ impl Shared {
         let has_dead_letter = |line: &QueuePartition| line.lock_and_tick().0.state.failed().next().is_some();
         let may_block = self.has_grown(&lines)
             || lines.iter().any(|line| has_dead_letter(line) || line.unscanned() > READ_WITHOUT_BLOCKING)
-            || self.queue.needs_maintenance(&lines);
+            || self.queue.needs_maintenance(&lines, self.lacks_timer());
         let mut problem = None;
         if may_block {
             let this = Arc::clone(self);
