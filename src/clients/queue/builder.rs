@@ -263,9 +263,9 @@ impl QueueBuilder {
     /// [`dead_letter`](Self::dead_letter) topic. Default: 5 with a dead-letter topic, otherwise unlimited.
     ///
     /// A delivery is counted before the worker receives the job, so a job that crashes the process also reaches the
-    /// limit. The jobs that ran beside it do not: jobs are taken in ever smaller batches once they have used half of
-    /// their deliveries, and a last delivery after a crash runs alone. Other jobs wait for it for at most one visibility
-    /// timeout before it starts, and one after. A limit of 1 leaves no delivery for that.
+    /// limit. The jobs that ran beside it do not. Once a job has used half of its deliveries, it is taken in ever smaller
+    /// batches, and after a crash it runs alone. Other jobs wait for it for at most one visibility timeout before it
+    /// starts, and one after. A limit of 1 leaves no delivery for that.
     ///
     /// A delivery does not count if the worker [releases](crate::Delivery::release) the job, or the broker is
     /// [closed](Broker::close) during it.

@@ -54,7 +54,7 @@ pub(crate) struct State<R> {
 #[derive(Debug, Default)]
 struct PhaseIndex {
     ready: BTreeSet<Rank>,
-    /// The ready jobs whose next delivery is their last, and follows one that a crash has interrupted.
+    /// The ready jobs that have used half of their deliveries, and whose latest one a crash has interrupted.
     suspects: BTreeSet<Offset>,
     timers: BTreeSet<(Duration, Offset)>,
     failed: BTreeSet<Offset>,
@@ -290,7 +290,7 @@ impl<R> State<R> {
         self.phase_index.ready.iter().map(move |rank| (*rank, next(rank)))
     }
 
-    /// Returns the ready jobs that may have crashed the process, and have one delivery left.
+    /// Returns the ready jobs that may have crashed the process, and have used half of their deliveries.
     pub(crate) fn suspects(&self) -> &BTreeSet<Offset> {
         &self.phase_index.suspects
     }
@@ -569,7 +569,9 @@ impl PhaseIndex {
         match job.phase {
             Phase::Ready => {
                 self.ready.insert(Rank::new(job.priority, offset));
-                if job.is_interrupted && job.deliveries.saturating_add(1) >= deliveries_max {
+                // One crash alone makes no suspects, unless it leaves only one delivery.
+                let tolerated = (deliveries_max / 2).max(2).min(deliveries_max.saturating_sub(1));
+                if job.is_interrupted && job.deliveries >= tolerated {
                     self.suspects.insert(offset);
                 }
             }

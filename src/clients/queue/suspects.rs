@@ -1,9 +1,9 @@
 //! Finds the job that crashes the process, so that it alone becomes a dead letter.
 //!
 //! A crash interrupts every job that in-process workers hold, and each of those deliveries counts. A *suspect* is a job
-//! that has one delivery left after an interrupted one. It gets that delivery while no other job runs. So that a long job
-//! cannot stall the queue, other jobs wait for at most one visibility timeout before a suspect starts, and one after.
-//! Two suspects never run together.
+//! that has used half of its deliveries, and whose latest one was interrupted. It gets the next one while no other job
+//! runs, so a healthy job keeps the other half for its own errors. So that a long job cannot stall the queue, other jobs
+//! wait for at most one visibility timeout before a suspect starts, and one after. Two suspects never run together.
 
 use std::sync::Arc;
 use std::time::Duration;

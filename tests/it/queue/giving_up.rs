@@ -86,6 +86,29 @@ fn only_the_jobs_that_crash_the_process_become_dead_letters() {
 }
 
 #[test]
+fn healthy_jobs_beside_a_crashing_one_keep_deliveries_for_their_own_errors() {
+    let (mut fs, clock) = (simulated_fs(), Clock::manual(NOW));
+    send(&small_topic(&open(&fs, &clock), "orders"), &numbered(0..4));
+    for _ in 0..5 {
+        let broker = open(&fs, &clock);
+        let queue = mailers(&broker).max_deliveries(5).build().expect("the queue opens");
+        let held = Vec::from_iter((0..4).map_while(|_| queue.take(Duration::ZERO).expect("a take")));
+        assert_eq!(held[0].offset(), 0);
+        fs = fs.kill();
+    }
+    let broker = open(&fs, &clock);
+    let queue = mailers(&broker).max_deliveries(5).build().expect("the queue opens");
+    for offset in 1..4 {
+        let job = take(&queue);
+        assert_eq!((job.offset(), job.delivery_count()), (offset, 3));
+        job.retry().expect("a retry");
+    }
+    clock.advance(10 * MINUTE);
+    assert_eq!(run_all(&queue).len(), 3);
+    assert_eq!(values(&broker.topic("dead").open().expect("opened")), ["v0"]);
+}
+
+#[test]
 fn long_last_delivery_holds_back_other_jobs_for_one_visibility_timeout() {
     let (fs, clock) = (simulated_fs(), Clock::manual(NOW));
     let broker = open(&fs, &clock);

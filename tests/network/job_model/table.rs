@@ -81,7 +81,7 @@ pub(super) struct Job {
     ticket: u64,
     locked_until: i64,
     is_rejected: bool,
-    /// Whether a restart may have interrupted the last delivery but one. The last one then runs alone, out of order.
+    /// Whether a restart may have interrupted the job after half of its deliveries. It then runs alone, out of order.
     is_suspect: bool,
 }
 
@@ -356,7 +356,8 @@ impl Table {
             if how == Restart::PowerCut {
                 (job.deliveries, job.chosen) = ((0, job.peak), None);
             }
-            job.is_suspect |= job.deliveries.1 + 1 >= self.rules.max_deliveries;
+            let limit = self.rules.max_deliveries;
+            job.is_suspect |= job.deliveries.1 >= max(limit / 2, 2) || job.deliveries.1 + 1 >= limit;
             job.fate = match (job.fate, how) {
                 (Fate::Finished { is_durable: false }, Restart::PowerCut) => Fate::InDoubt,
                 (Fate::Finished { .. }, Restart::Close) => Fate::Finished { is_durable: true },
