@@ -151,6 +151,38 @@ fn due_job_is_found_behind_more_scheduled_jobs_than_one_snapshot_reads() {
     assert_eq!([age(), age(), age()][1..], [Some(HOUR); 2]);
 }
 
+#[test]
+fn purged_job_frees_its_id_also_after_a_restart() {
+    let dir = directory();
+    let broker = Broker::open(dir.path()).unwrap();
+    let topic = broker.topic("jobs").create().unwrap();
+    let send_all = |topic: &Topic| {
+        let job = |id| Record::new(id).header("headwater.job.id", id);
+        let later = job("later").header("headwater.job.delay", "3600000");
+        send(
+            topic,
+            &[job("running"), job("ready"), job("unread"), job("urgent").header("headwater.job.priority", "-1"), later],
+        );
+    };
+    let open_queue = |broker: &Broker| broker.queue("q").topic("jobs").max_in_flight(2).build().unwrap();
+    let queue = open_queue(&broker);
+    send_all(&topic);
+    let (running, ready) = (take(&queue), take(&queue));
+    let port = broker.listen("127.0.0.1:0").unwrap();
+    let purge = |state: &str| rows(&at(port.addr()), &format!("queues purge q --state {state}"))[0]["jobs"].clone();
+    assert_eq!([purge("ready"), purge("waiting")], [2, 1]);
+    ready.release(Duration::ZERO).unwrap();
+    assert_eq!(purge("ready"), 1);
+    running.ack().unwrap();
+    drop((queue, topic, port));
+    close(broker);
+
+    let broker = Broker::open(dir.path()).unwrap();
+    send_all(&broker.topic("jobs").open().unwrap());
+    let metrics = open_queue(&broker).metrics();
+    assert_eq!((metrics.duplicates, metrics.ready, metrics.delayed), (1, 3, 1));
+}
+
 /// Joins the share group `q` as the member `m`, and acquires the jobs in partition 0 of `topic`.
 fn share_fetch(client: &mut Client, topic: &Topic) {
     client.send(76, 1, 1, b"\0\x02q\x02m\0\0\0\0\0\x02\x05jobs\0");

@@ -322,7 +322,7 @@ impl QueuePartition {
         problem.map_or(Ok(()), Err)
     }
 
-    fn copy_of(&self, offset: Offset) -> Option<StoredCopy> {
+    pub(super) fn copy_of(&self, offset: Offset) -> Option<StoredCopy> {
         self.read_row(|row| row.parked.get(offset).and_then(ParkedJob::copy))
     }
 

@@ -86,6 +86,10 @@ impl JobIds {
         self.entries.insert(Entry { high, low, partition, sent, until });
     }
 
+    pub(crate) fn remove(&mut self, id: &JobId) {
+        self.entries.remove((id.hash, id.sent));
+    }
+
     /// Returns the IDs whose hash is at least `hash`, in the order of their hashes, each with its partition.
     pub(crate) fn iter_from(&self, hash: (u64, u32)) -> impl Iterator<Item = (PartitionId, JobId)> {
         self.entries.iter_from((hash, Timestamp(i64::MIN))).map(|entry| (entry.partition, entry.id()))

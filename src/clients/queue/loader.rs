@@ -54,6 +54,15 @@ impl Loader {
         })
     }
 
+    /// Blocks until the [pending](Loaded::Pending) record at `offset` may have arrived from another node. Returns `false`
+    /// at once if the log is on this node.
+    ///
+    /// # Errors
+    /// As [`Reader::wait_for_remote`].
+    pub(crate) fn wait_for_remote(&self, offset: Offset) -> Result<bool> {
+        self.reader.wait_for_remote(offset + 1)
+    }
+
     /// Returns whether a [pending](Loaded::Pending) record has yet to arrive.
     pub(crate) fn is_waiting(&self) -> bool {
         self.reader.is_waiting()

@@ -28,6 +28,7 @@ const KIND_UNPARKED: u8 = 6; // F-51
 const KIND_SCANNED: u8 = 7; // F-51
 const KIND_CLAIMED: u8 = 8; // F-51
 const KIND_REWIND: u8 = 9; // F-51
+const KIND_UNCLAIMED: u8 = 10; // F-51
 
 /// Size in bytes of the largest encoded `StateUpdate`: a parked job.
 const UPDATE_LEN_MAX: usize = 41;
@@ -35,7 +36,7 @@ const UPDATE_LEN_MAX: usize = 41;
 const MALFORMED: RecordDecodeError = RecordDecodeError::Malformed("it is not a valid queue state record");
 
 /// Maximum number of `StateUpdate`s in one stored record, which keeps the record far below the message size limit.
-const UPDATES_PER_RECORD: usize = 1024;
+pub(super) const UPDATES_PER_RECORD: usize = 1024;
 
 /// The record key in the internal topic that stores queue state. It identifies one partition of one queue.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
@@ -64,6 +65,8 @@ pub(crate) enum StateUpdate {
     Scanned(Offset),
     /// A job of this partition has this ID.
     Claimed(JobId),
+    /// The job with this ID was purged, so the ID is free again.
+    Unclaimed(JobId),
     /// Discards the partition's state like `Begin(0)`, but keeps the parked jobs before this offset that have a copy.
     Rewind(Offset),
 }
@@ -130,7 +133,7 @@ impl PersistedState {
             StateUpdate::Unparked(offset) => self.add_done(*offset..offset.saturating_add(1)),
             StateUpdate::Tried(offset, tries) if !self.is_done(*offset) => self.add_tries(*offset, *tries),
             StateUpdate::Parked(job) => drop(self.attempts.remove(&job.offset)),
-            StateUpdate::Tried(..) | StateUpdate::Scanned(_) | StateUpdate::Claimed(_) => {}
+            StateUpdate::Tried(..) | StateUpdate::Scanned(_) | StateUpdate::Claimed(_) | StateUpdate::Unclaimed(_) => {}
         }
     }
 
@@ -226,8 +229,9 @@ fn encode_note(note: &StateUpdate, bytes: &mut Vec<u8>) {
         }
         StateUpdate::Unparked(offset) => put(KIND_UNPARKED, *offset, &[]),
         StateUpdate::Scanned(offset) => put(KIND_SCANNED, *offset, &[]),
-        StateUpdate::Claimed(JobId { hash, sent, until }) => {
-            put(KIND_CLAIMED, hash.0, &[&hash.1.to_le_bytes(), &sent.0.to_le_bytes(), &until.0.to_le_bytes()]);
+        StateUpdate::Claimed(JobId { hash, sent, until }) | StateUpdate::Unclaimed(JobId { hash, sent, until }) => {
+            let kind = if matches!(note, StateUpdate::Claimed(_)) { KIND_CLAIMED } else { KIND_UNCLAIMED };
+            put(kind, hash.0, &[&hash.1.to_le_bytes(), &sent.0.to_le_bytes(), &until.0.to_le_bytes()]);
         }
         StateUpdate::Rewind(offset) => put(KIND_REWIND, *offset, &[]),
     }
@@ -268,9 +272,10 @@ fn decode_note(reader: &mut ByteReader<'_>) -> Option<StateUpdate> {
         }
         KIND_UNPARKED => StateUpdate::Unparked(offset),
         KIND_SCANNED => StateUpdate::Scanned(offset),
-        KIND_CLAIMED => {
+        KIND_CLAIMED | KIND_UNCLAIMED => {
             let hash = (offset, reader.u32()?);
-            StateUpdate::Claimed(JobId { hash, sent: Timestamp(reader.i64()?), until: Timestamp(reader.i64()?) })
+            let id = JobId { hash, sent: Timestamp(reader.i64()?), until: Timestamp(reader.i64()?) };
+            if kind == KIND_CLAIMED { StateUpdate::Claimed(id) } else { StateUpdate::Unclaimed(id) }
         }
         KIND_REWIND => StateUpdate::Rewind(offset),
         _ => return None,
@@ -425,7 +430,7 @@ mod tests {
         let written: Vec<Vec<u8>> = encode_values(&notes).collect();
         assert_eq!(written, [expected]);
         assert_eq!(decode_value(&[3, 0]), Err(RecordDecodeError::Version { found: 3, supported: 2 }));
-        assert_eq!(decode_value(&[1, 0, 10, 0, 0, 0, 0, 0, 0, 0, 0]), Err(MALFORMED));
+        assert_eq!(decode_value(&[1, 0, 11, 0, 0, 0, 0, 0, 0, 0, 0]), Err(MALFORMED));
     }
 
     #[test]
@@ -439,12 +444,25 @@ mod tests {
             StateUpdate::Scanned(9),
             StateUpdate::Claimed(JobId { hash: (10, 11), sent: Timestamp(12), until: Timestamp(13) }),
             StateUpdate::Rewind(14),
+            StateUpdate::Unclaimed(JobId { hash: (10, 11), sent: Timestamp(12), until: Timestamp(13) }),
         ];
         let number = |n: u64| n.to_le_bytes();
         let parked = [&[5][..], &number(1), &[5, 0, 0, 0], &number(3), &number(4), &[0xfe, 1], &number(6), &[7, 0]];
-        let claimed = [&[8][..], &number(10), &[11, 0, 0, 0], &number(12), &number(13)];
-        let expected =
-            [&[2, 0][..], &parked.concat(), &[6], &number(8), &[7], &number(9), &claimed.concat(), &[9], &number(14)];
+        let id = [&number(10)[..], &[11, 0, 0, 0], &number(12), &number(13)].concat();
+        let expected = [
+            &[2, 0][..],
+            &parked.concat(),
+            &[6],
+            &number(8),
+            &[7],
+            &number(9),
+            &[8],
+            &id,
+            &[9],
+            &number(14),
+            &[10],
+            &id,
+        ];
         assert_eq!(Vec::from_iter(encode_values(&notes)), [expected.concat()]);
         assert_eq!(decode_value(&expected.concat()), Ok(notes.to_vec()));
     }

@@ -91,6 +91,7 @@ impl StoredState {
             StateUpdate::Unparked(offset) => self.chunks -= chunks_of(row.parked.remove(offset).as_ref()),
             StateUpdate::Scanned(offset) => row.scanned = row.scanned.max(offset),
             StateUpdate::Claimed(id) => ids.insert(row.key.partition, id),
+            StateUpdate::Unclaimed(id) => ids.remove(&id),
             StateUpdate::Begin(_) | StateUpdate::Rewind(_) => {
                 let kept_before = if let StateUpdate::Rewind(offset) = *update { offset } else { 0 };
                 row.parked.retain(|job| {
