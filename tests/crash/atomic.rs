@@ -311,6 +311,26 @@ fn output_that_was_deleted_or_compacted_does_not_return() {
     }
 }
 
+#[test]
+fn record_of_a_batch_for_one_partition_survives_a_power_cut_once_it_is_visible() {
+    let fs = Simulated::new(1);
+    let broker = open(&fs).unwrap();
+    let small = broker.topic("small").create().unwrap();
+    let image = Arc::new(Mutex::new(None));
+    let first_image = Arc::clone(&image);
+    fs.on_operation(move |fs, _| {
+        if small.offsets(0).is_ok_and(|offsets| offsets.end == 1) {
+            lock(&first_image).get_or_insert_with(|| fs.crash_keeping(|_| false));
+        }
+    });
+    let mut batch = AtomicBatch::new();
+    push(&broker, &mut batch, ("small", 0), b"s").unwrap();
+    batch.send().unwrap();
+    fs.on_operation(|_, _| {});
+    let image = lock(&image).take().unwrap();
+    assert_eq!(values(&open(&image).unwrap(), "small", 0), ["s"]);
+}
+
 /// Returns a broker with a committed batch of which `small` has its record, and `large` only the first of its three.
 fn stall_on_full_disk(fs: &Simulated) -> Broker {
     let broker = open(fs).unwrap();

@@ -8,7 +8,7 @@ use crate::broker::atomic::redo_log::{Entry, RedoLog};
 use crate::broker::partition::Partition;
 use crate::broker::partition::atomic_batch::PartitionBatch;
 use crate::common::error::Result;
-use crate::common::types::{Offset, Timestamp};
+use crate::common::types::Offset;
 use crate::log::Log;
 use crate::log::writer::EncodedBatch;
 use crate::platform::sync::Ordering;
@@ -28,14 +28,6 @@ impl RedoLog {
     /// # Errors
     /// The errors of [`prepare`](Self::prepare) and of [`PreparedBatch::finish`].
     pub(crate) fn send(self: &Arc<Self>, batches: Vec<PartitionBatch>) -> Result<()> {
-        // One record batch is atomic by itself.
-        if let [PartitionBatch { place, count, max_timestamp, batch }] = &batches[..] {
-            self.check_not_stalled()?;
-            let (partition, bytes) = (self.registry.partition(*place)?, &mut batch.to_vec()[..]);
-            let batch = EncodedBatch { bytes, count: *count, max_timestamp: Timestamp(*max_timestamp) };
-            let base = partition.start_append(batch, None)?.wait(&partition)?;
-            return partition.log().sync_to(base + u64::from(*count));
-        }
         let prepared = self.append_plan(None, batches)?;
         prepared.queue(self.open_partition()?.log(), prepared.entry.id + 1);
         prepared.finish()
