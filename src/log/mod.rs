@@ -61,7 +61,7 @@ use crate::log::writer::LogWriter;
 use crate::platform::fs::Fs;
 use crate::platform::fs::cache::{FileCache, Pools};
 use crate::platform::sync::plain::Mutex;
-use crate::platform::sync::{AtomicU64, Ordering};
+use crate::platform::sync::{AtomicBool, AtomicU64, Ordering};
 use crate::platform::time::{Clock, ClockObserver, Deadline};
 use crate::platform::worker::Worker;
 use crate::storage::activity::writer::{ActivityWriter, AppendSignal};
@@ -189,6 +189,8 @@ pub(crate) struct Log {
     segments: Segments,
     /// The log end offset: the offset after the last appended record.
     end: AtomicU64,
+    /// Whether the writer is allocating space for an output of a committed atomic batch, beyond the disk budget.
+    is_overdrawing: AtomicBool,
     /// The signal of appends to followers, or `None` if the broker has no `activity` file.
     signal: Option<AppendSignal>,
     flush: Flush,
@@ -248,6 +250,7 @@ impl Log {
             this: Weak::clone(this),
             segments: Segments::new(recovered.log_start, &recovered.bases),
             end: AtomicU64::new(recovered.end_offset),
+            is_overdrawing: AtomicBool::new(false),
             signal: spec.workers.activity.as_ref().map(|file| AppendSignal::new(file, &spec.partition, &spec.clock)),
             flush: Flush::new(checkpoint, recovered.durable, found),
             compactor: Compactor::default(),

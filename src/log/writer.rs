@@ -15,6 +15,7 @@ use crate::log::disk_budget::{BudgetExceeded, Reservation};
 use crate::log::write_pattern::Workload;
 use crate::log::{Log, LogSpec};
 use crate::platform::fs::File;
+use crate::platform::sync::Ordering;
 use crate::storage::activity::writer::AppendSignal;
 use crate::storage::frame;
 use crate::storage::scanner::FrameScanner;
@@ -144,6 +145,20 @@ impl LogWriter {
     pub(crate) fn reserve(&mut self, len: usize) -> Result<()> {
         self.check_writable()?;
         self.make_room_or_free_space(len)
+    }
+
+    /// Allocates space like [`reserve`](Self::reserve), but exceeds the disk budget if no space can be freed.
+    pub(crate) fn reserve_beyond_budget(&mut self, len: usize) -> Result<()> {
+        match self.reserve(len) {
+            Err(Error::StorageFull { budget: Some(_), .. }) => {
+                // Relaxed (both): this thread reads the flag itself, and it orders no other memory.
+                self.log.is_overdrawing.store(true, Ordering::Relaxed);
+                let made = self.make_room(len);
+                self.log.is_overdrawing.store(false, Ordering::Relaxed);
+                made
+            }
+            reserved => reserved,
+        }
     }
 
     #[inline(always)]
@@ -424,6 +439,23 @@ impl Log {
     /// Reserves `needed` bytes, or fails if that would violate the minimum free space or the broker's disk budget. The
     /// caller must hold the reservation until the bytes are allocated.
     pub(crate) fn check_space(&self, needed: u64) -> Result<Reservation<'_>> {
+        self.check_min_free(needed)?;
+        self.spec.budget.take(needed, self.overdraft()).map_err(|exceeded| self.budget_error(needed, exceeded))
+    }
+
+    /// Checks that `needed` bytes fit within the space limits, and frees space if they do not. Reserves nothing.
+    ///
+    /// # Errors
+    /// [`Error::StorageFull`] or [`Error::Io`].
+    pub(crate) fn admit(&self, needed: u64) -> Result<()> {
+        let check = || {
+            self.check_min_free(needed)?;
+            self.spec.budget.admit(needed).map_err(|exceeded| self.budget_error(needed, exceeded))
+        };
+        check().or_else(|error| self.spec.budget.retry_with_space(error, check))
+    }
+
+    fn check_min_free(&self, needed: u64) -> Result<()> {
         let LogSpec { fs, dir, min_free, budget, .. } = &self.spec;
         if *min_free > 0 {
             let free = fs.free_space(dir).map_err(|e| Error::io("query the free space of", dir, e))?;
@@ -433,10 +465,12 @@ impl Log {
                 return Err(Error::StorageFull { path, free, needed, min_free, budget: None });
             }
         }
-        budget.take(needed, self.overdraft()).map_err(|BudgetExceeded { limit, left }| {
-            let (path, min_free) = (dir.clone(), *min_free);
-            Error::StorageFull { path, free: left, needed, min_free, budget: Some(limit) }
-        })
+        Ok(())
+    }
+
+    fn budget_error(&self, needed: u64, BudgetExceeded { limit, left }: BudgetExceeded) -> Error {
+        let (path, min_free) = (self.spec.dir.clone(), self.spec.min_free);
+        Error::StorageFull { path, free: left, needed, min_free, budget: Some(limit) }
     }
 
     /// Returns the number of bytes by which this log may exceed the disk budget. Some writes must succeed on an
@@ -445,6 +479,11 @@ impl Log {
         if self.partition().topic.is_internal() {
             // Offset commits and queue acks must succeed, because they free consumed records. Internal topics limit
             // their own size.
+            u64::MAX
+        // Relaxed: see `reserve_beyond_budget`.
+        } else if self.is_overdrawing.load(Ordering::Relaxed) {
+            // An atomic batch is committed, and holds its partitions against deletion until all its outputs are stored.
+            // Its size was checked before the commit.
             u64::MAX
         } else if self.is_replica() && self.settings().config().retention.until_consumed {
             // The batch is committed, and the deletion that would make room can only be applied after it. Producers are

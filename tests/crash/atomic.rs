@@ -311,6 +311,32 @@ fn output_that_was_deleted_or_compacted_does_not_return() {
     }
 }
 
+/// Returns the path and the bytes of the segment with the first atomic batch. No other segment has 1 MiB.
+fn redo_segment(fs: &Simulated) -> (std::path::PathBuf, Vec<u8>) {
+    let segments = fs.files().into_iter().filter(|path| path.starts_with("/data/topics"));
+    let segments = segments.filter(|path| path.extension().is_some_and(|it| it == "log"));
+    segments.map(|path| (path.clone(), fs.read_file(path).unwrap())).find(|(_, bytes)| bytes.len() == 1 << 20).unwrap()
+}
+
+#[test]
+fn committed_batch_overdraws_the_budget_and_a_larger_one_is_rejected_before_its_commit() {
+    let fs = Simulated::new(1);
+    let broker = Broker::builder().fs(fs.clone()).data_dir("/data").min_free_bytes(0).disk_budget(2 << 20);
+    let broker = broker.open().unwrap();
+    broker.topic("large").segment_bytes(SEGMENT_BYTES).max_message_bytes(50_000).create().unwrap();
+    let value = [&b"l"[..], &[b' '; 40_000]].concat();
+    let send_atomic = |records: usize| {
+        let mut batch = AtomicBatch::new();
+        (0..records).for_each(|_| push(&broker, &mut batch, ("large", 0), &value).unwrap());
+        batch.send()
+    };
+    assert!(send_atomic(80).unwrap_err().error.is_full());
+    assert_eq!(values(&broker, "large", 0).len(), 0);
+    // These fit until their copy in the redo log has taken the space.
+    send_atomic(35).unwrap();
+    assert_eq!(values(&broker, "large", 0).len(), 35);
+}
+
 #[test]
 fn record_of_a_batch_for_one_partition_survives_a_power_cut_once_it_is_visible() {
     let fs = Simulated::new(1);
@@ -334,7 +360,7 @@ fn record_of_a_batch_for_one_partition_survives_a_power_cut_once_it_is_visible()
 /// Returns a broker with a committed batch of which `small` has its record, and `large` only the first of its three.
 fn stall_on_full_disk(fs: &Simulated) -> Broker {
     let broker = open(fs).unwrap();
-    broker.topic("small").create().unwrap();
+    broker.topic("small").segment_bytes(SEGMENT_BYTES).max_message_bytes(50_000).create().unwrap();
     broker.topic("large").segment_bytes(SEGMENT_BYTES).max_message_bytes(50_000).create().unwrap();
     let mut alerts = broker.alerts().unwrap();
     let batch = |large: usize| {
@@ -353,7 +379,9 @@ fn stall_on_full_disk(fs: &Simulated) -> Broker {
     batch(3).send().expect("the batch has taken effect");
     fs.on_operation(|_, _| {});
     assert!(matches!(alerts.try_recv(), Ok(Some(Alert::AtomicBatchStalled { .. }))));
+    let stored = redo_segment(fs).1;
     assert!(matches!(*batch(0).send().unwrap_err().error, Error::StorageFull { .. }));
+    assert!(redo_segment(fs).1 == stored, "a rejected call has written to the redo log");
     assert_eq!(values(&broker, "large", 0), ["l"]);
     fs.heal();
     broker

@@ -102,13 +102,13 @@ impl RedoLog {
         if !seeded_bug!("atomic_output_before_commit") {
             sync(commits.values())?; // REDO-1
         }
-        self.append(&RedoRecord::Applying)?;
-        let mut written = BTreeMap::new();
+        let (mut written, mut is_announced) = (BTreeMap::new(), false);
         for (entry, is_unknown) in committed {
             for (target, batches) in &entry.plan.outputs {
                 let partition = self.registry.partition(target.partition);
-                let appended = partition
-                    .and_then(|it| self.append_output(entry.id, *target, &it, batches, is_unknown).map(|()| it));
+                let appended = partition.and_then(|it| {
+                    self.append_output(entry.id, *target, &it, batches, is_unknown, &mut is_announced).map(|()| it)
+                });
                 written.extend(unless_deleted(appended)?.map(|partition| (target.partition, partition)));
             }
         }
@@ -120,7 +120,8 @@ impl RedoLog {
         Ok(())
     }
 
-    /// Appends those of `batches` that the partition does not have yet (REDO-2).
+    /// Appends those of `batches` that the partition does not have yet (REDO-2). `is_announced` says whether this
+    /// attempt has appended its `Applying` record.
     fn append_output(
         &self,
         id: Offset,
@@ -128,6 +129,7 @@ impl RedoLog {
         partition: &Partition,
         batches: &[PartitionBatch],
         is_unknown: bool,
+        is_announced: &mut bool,
     ) -> Result<()> {
         let log = partition.log();
         let must_search = is_unknown && !seeded_bug!("atomic_output_redone_blindly");
@@ -140,13 +142,25 @@ impl RedoLog {
             let bytes = &mut batch.to_vec()[..];
             tag(bytes, id);
             let batch = EncodedBatch { bytes, count: *count, max_timestamp: Timestamp(*max_timestamp) };
-            if let Err(error) = partition.start_append(batch, None) {
+            let announced = self.announce(partition, batch.bytes.len(), is_announced);
+            if let Err(error) = announced.and_then(|()| partition.append_committed(batch)) {
                 // The hold could keep retention from freeing the space that the batch lacks.
                 if at == 0 && log.failure().is_none() {
                     self.holds().cancel(id, target.partition);
                 }
                 return Err(error);
             }
+        }
+        Ok(())
+    }
+
+    /// Appends the `Applying` record that must precede the first output of an attempt, which has `len` bytes. Its space is
+    /// reserved first, so that attempts that fail for lack of space do not lengthen the redo log.
+    fn announce(&self, partition: &Partition, len: usize, is_announced: &mut bool) -> Result<()> {
+        if !*is_announced {
+            partition.reserve_committed(len)?;
+            self.append(&RedoRecord::Applying)?;
+            *is_announced = true;
         }
         Ok(())
     }

@@ -55,11 +55,16 @@ impl RedoLog {
         self.check_not_stalled()?;
         let mut by_partition = BTreeMap::<_, Vec<_>>::new();
         batches.into_iter().for_each(|batch| by_partition.entry(batch.place).or_default().push(batch));
-        let mut outputs = Vec::new();
+        let (mut outputs, mut unreserved) = (Vec::new(), 0);
         for (key, batches) in by_partition {
             // A full or failed partition should reject the batch now, while it still can.
             let partition = self.registry.partition(key)?;
             partition.reserve(batches[0].batch.len())?;
+            // The later batches may overdraw the budget once they are committed, so they must all fit into it now.
+            if batches.len() > 1 {
+                unreserved += batches[1..].iter().map(|it| it.batch.len() as u64).sum::<u64>();
+                partition.log().admit(unreserved)?;
+            }
             outputs.push((target_of(&partition), batches));
         }
         let plan = Plan { changelog, outputs };

@@ -117,6 +117,26 @@ impl Partition {
         })
     }
 
+    /// Allocates space like [`reserve`](Self::reserve), but exceeds the disk budget if no space can be freed.
+    pub(crate) fn reserve_committed(&self, len: usize) -> Result<()> {
+        self.with_appender(|appender| reserve_committed(appender, len))
+    }
+
+    /// Appends an output of a committed atomic batch on a standalone broker, and wakes the readers. It exceeds the disk
+    /// budget if no space can be freed, because other producers could otherwise take the freed space for ever.
+    ///
+    /// # Errors
+    /// The errors of [`start_append`](Self::start_append).
+    pub(crate) fn append_committed(&self, batch: EncodedBatch<'_>) -> Result<()> {
+        let mut compressed = self.compress(batch.bytes);
+        let batch = EncodedBatch { bytes: compressed.as_deref_mut().unwrap_or(batch.bytes), ..batch };
+        self.log().wake_followers_early();
+        self.with_appender(|appender| {
+            reserve_committed(appender, batch.bytes.len())?;
+            appender.append(batch).map(drop)
+        })
+    }
+
     #[inline]
     fn start_silently(&self, mut batch: impl Appendable, expected: Option<Offset>) -> Result<Append> {
         if self.is_replicated() {
@@ -138,6 +158,13 @@ impl Partition {
         // With a boxed error, the result fits into registers on its way out of the combiner.
         let append = |appender: &mut Appender| appender.append_at(expected, batch).map_err(Box::new);
         self.appender.with(append).map_err(|error| *error)
+    }
+}
+
+fn reserve_committed(appender: &mut Appender, len: usize) -> Result<()> {
+    match appender.is_closed {
+        true => Err(Error::Closed { what: "the broker" }),
+        false => appender.writer.reserve_beyond_budget(len),
     }
 }
 
