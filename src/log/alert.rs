@@ -199,9 +199,10 @@ pub enum Alert {
     },
     /// A standalone broker cannot append the records of a committed [atomic batch](crate::AtomicBatch) to all their
     /// partitions. None is lost: the broker tries again at the next atomic batch, in housekeeping, and when it is
-    /// reopened. Until that succeeds, new atomic batches fail with the same cause.
+    /// reopened. Until that succeeds, new atomic batches fail with the same cause. If the cause is a corrupt redo log,
+    /// the broker does not try again; see [`OnCorruption::Skip`](crate::OnCorruption::Skip).
     AtomicBatchStalled {
-        /// The error of the failed append or fsync.
+        /// The error of the failed append or fsync, or the corruption.
         reason: String,
     },
     /// Another system keeps more data for a source than the pipeline's threshold, and may run out of space. For

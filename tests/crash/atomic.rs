@@ -13,7 +13,8 @@ use std::time::Duration;
 use headwater::fs::Simulated;
 use headwater::fs::simulated::{Fault, FaultKind, OpKind, Operation};
 use headwater::{
-    Acks, Alert, AtomicBatch, Backoff, Broker, CleanupPolicy, Consumer, Error, Queue, Record, Result, Retention, Start,
+    Acks, Alert, AtomicBatch, Backoff, Broker, CleanupPolicy, Consumer, Error, OnCorruption, Queue, Record, Result,
+    Retention, Start,
 };
 
 use crate::random::Random;
@@ -316,6 +317,41 @@ fn redo_segment(fs: &Simulated) -> (std::path::PathBuf, Vec<u8>) {
     let segments = fs.files().into_iter().filter(|path| path.starts_with("/data/topics"));
     let segments = segments.filter(|path| path.extension().is_some_and(|it| it == "log"));
     segments.map(|path| (path.clone(), fs.read_file(path).unwrap())).find(|(_, bytes)| bytes.len() == 1 << 20).unwrap()
+}
+
+#[test]
+fn corrupt_redo_log_stalls_atomic_batches_unless_it_is_the_plan_of_a_finished_one() {
+    let send_atomic = |broker: &Broker, value: &str| {
+        let mut batch = AtomicBatch::new();
+        push(broker, &mut batch, ("small", 0), value.as_bytes()).unwrap();
+        push(broker, &mut batch, ("small", 1), b"other").unwrap();
+        batch.send()
+    };
+    // The second is the key of a "finished" record, after its length.
+    for (pattern, is_stalled) in [(&b"first"[..], false), (&[6, 1, 0, 2, 16], true)] {
+        let fs = Simulated::new(1);
+        let broker = open(&fs).unwrap();
+        broker.topic("small").partitions(2).segment_bytes(SEGMENT_BYTES).max_message_bytes(50_000).create().unwrap();
+        ["first", "second"].iter().for_each(|value| send_atomic(&broker, value).unwrap());
+        broker.close(Duration::from_secs(60)).unwrap();
+        let (path, bytes) = redo_segment(&fs);
+        let at = bytes.windows(pattern.len()).position(|window| window == pattern).unwrap();
+        fs.corrupt(path, |bytes| bytes[at + 1] ^= 0x40).unwrap();
+
+        let broker = open(&fs).unwrap();
+        let mut alerts = broker.alerts().unwrap();
+        let mut alerts = std::iter::from_fn(|| alerts.try_recv().unwrap());
+        assert_eq!(alerts.any(|alert| matches!(alert, Alert::AtomicBatchStalled { .. })), is_stalled);
+        send(&broker, "small", "noise").unwrap();
+        assert_eq!(send_atomic(&broker, "third").err().map(|it| it.error.is_corrupt()), is_stalled.then_some(true));
+        assert_eq!(values(&broker, "small", 0), ["first", "second", "third"][..3 - usize::from(is_stalled)]);
+
+        broker.close(Duration::from_secs(60)).unwrap();
+        let skipping = Broker::builder().fs(fs.clone()).data_dir("/data").on_corruption(OnCorruption::Skip);
+        let broker = skipping.min_free_bytes(0).open().unwrap();
+        send_atomic(&broker, "fourth").unwrap();
+        assert_eq!(values(&broker, "small", 0).last().unwrap(), "fourth");
+    }
 }
 
 #[test]

@@ -21,10 +21,11 @@ use crate::platform::sync::{AtomicBool, Ordering};
 
 impl RedoLog {
     /// Opens the redo log of a standalone broker, and finishes the batches that were interrupted. If that fails, as on a
-    /// full disk, the broker still opens and tries again later.
+    /// full disk, the broker still opens and tries again later. It also opens if the redo log is corrupt, but then stays
+    /// stalled.
     ///
     /// # Errors
-    /// The errors of reading the redo log.
+    /// Any other error from reading the redo log.
     pub(crate) fn open(registry: &Arc<Registry>) -> Result<Arc<Self>> {
         let this = Arc::new(Self {
             registry: Arc::clone(registry),
@@ -33,11 +34,19 @@ impl RedoLog {
             committed: Mutex::default(),
             interrupted: Mutex::new(0),
             is_stalled: AtomicBool::new(false),
+            corruption: OnceLock::new(),
         });
         this.holds().owner.get_or_init(|| Arc::<Self>::downgrade(&this));
         if registry.context().meta.find(&TopicName::new(REDO_TOPIC)?).is_some() {
-            this.replay()?;
-            this.finish_or_retry(None).ok();
+            match this.replay() {
+                Ok(()) => _ = this.finish_or_retry(None),
+                Err(error) if error.is_corrupt() => {
+                    let alert = Alert::AtomicBatchStalled { reason: error.to_string() };
+                    this.corruption.get_or_init(|| error);
+                    registry.context().alerts.raise_and_retain(alert);
+                }
+                Err(error) => return Err(error),
+            }
         }
         Ok(this)
     }
@@ -56,7 +65,12 @@ impl RedoLog {
         }
     }
 
+    pub(super) fn check_not_corrupt(&self) -> Result<()> {
+        self.corruption.get().cloned().map_or(Ok(()), Err)
+    }
+
     fn finish(&self, own: Option<Offset>) -> Result<()> {
+        self.check_not_corrupt()?;
         let mut interrupted = self.interrupted.lock();
         let entries = Vec::from_iter(self.committed.lock().iter().cloned());
         if !entries.iter().any(|entry| own.is_none_or(|own| own == entry.id)) {

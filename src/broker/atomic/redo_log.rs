@@ -12,7 +12,7 @@ use crate::broker::topic::context::BrokerContext;
 use crate::broker::topic::registry::Registry;
 use crate::common::byte_reader::ByteReader;
 use crate::common::config::{OpenMode, TopicConfig};
-use crate::common::error::{Error, Result};
+use crate::common::error::{Corruption, Error, Result};
 use crate::common::record::Record;
 use crate::common::types::{Offset, TopicName};
 use crate::log::Cursor;
@@ -47,6 +47,9 @@ pub(crate) struct RedoLog {
     pub(super) interrupted: Mutex<usize>,
     /// Whether the last attempt to finish the batches failed.
     pub(super) is_stalled: AtomicBool,
+    /// The corruption that has kept the replay from telling which batches are finished. No batch is finished or accepted
+    /// then, and the holds stay.
+    pub(super) corruption: OnceLock<Error>,
 }
 
 impl RedoLog {
@@ -93,11 +96,28 @@ impl RedoLog {
     /// Reads the stored redo log, restores its holds, and queues the unfinished batches.
     ///
     /// # Errors
-    /// The errors of opening a topic, [`Error::Damaged`] or [`Error::UnsupportedVersion`].
+    /// The errors of opening a topic, [`Error::UnsupportedVersion`], or [`Error::Damaged`] unless the corrupt records are
+    /// the plans of finished batches.
     pub(super) fn replay(&self) -> Result<()> {
         let log = self.open_partition()?.log();
         let (mut cursor, mut plans) = (Cursor::new(Arc::clone(log), log.start()), BTreeMap::new());
-        while let Some(fetched) = cursor.next(log.end())? {
+        // The corrupt ranges, each with the number of its offsets that no `Finished` record has named.
+        let mut corrupt: Vec<(Arc<Corruption>, u64)> = Vec::new();
+        loop {
+            let fetched = match cursor.next(log.end()) {
+                Ok(Some(fetched)) => fetched,
+                Ok(None) => break,
+                Err(Error::Damaged(damage)) => {
+                    let after = corrupt.last().map_or(0, |(last, _)| last.to).max(damage.from);
+                    if damage.to <= after || damage.to >= log.end() {
+                        return Err(Error::Damaged(damage));
+                    }
+                    cursor.seek(damage.to);
+                    corrupt.push((Arc::clone(&damage), damage.to - damage.from));
+                    continue;
+                }
+                Err(error) => return Err(error),
+            };
             for record in fetched.batch()?.records() {
                 let record = record.map_err(|error| log.unreadable(&fetched, error))?;
                 let mut key = ByteReader::new(record.key().unwrap_or_default());
@@ -115,11 +135,19 @@ impl RedoLog {
                     RedoRecord::Applying => {}
                     RedoRecord::Finished(ids) => {
                         ids.iter().for_each(|id| drop(plans.remove(id)));
+                        for (damage, unnamed) in &mut corrupt {
+                            let named = ids.iter().filter(|id| (damage.from..damage.to).contains(*id)).count();
+                            *unnamed = unnamed.saturating_sub(named as u64);
+                        }
                         // After a process crash, this record may be in the page cache only.
                         self.holds().release(&ids, record.offset() + 1);
                     }
                 }
             }
+        }
+        // A lost `Finished` record would make a batch store its outputs again, and a lost plan would lose them.
+        if let Some((damage, _)) = corrupt.into_iter().find(|(_, unnamed)| *unnamed > 0) {
+            return Err(Error::Damaged(damage));
         }
         *self.interrupted.lock() = plans.len();
         self.unfinished.lock().extend(plans.keys());

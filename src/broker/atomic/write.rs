@@ -77,6 +77,7 @@ impl RedoLog {
 
     /// Enforces REDO-4.
     fn check_not_stalled(self: &Arc<Self>) -> Result<()> {
+        self.check_not_corrupt()?;
         // Relaxed: see `finish`.
         if self.is_stalled.load(Ordering::Relaxed) { self.finish_or_retry(None) } else { Ok(()) }
     }
