@@ -355,6 +355,18 @@ fn corrupt_redo_log_stalls_atomic_batches_unless_it_is_the_plan_of_a_finished_on
 }
 
 #[test]
+fn batch_is_sent_after_the_last_broker_handle_is_dropped() {
+    let fs = Simulated::new(1);
+    let topic = open(&fs).unwrap().topic("small").create().unwrap();
+    let mut batch = AtomicBatch::new();
+    batch.produce(&mut topic.producer().unwrap(), Record::new("s")).unwrap();
+    drop(topic);
+    batch.send().unwrap();
+    // The last handle has released the directory.
+    assert_eq!(values(&open(&fs).unwrap(), "small", 0), ["s"]);
+}
+
+#[test]
 fn committed_batch_overdraws_the_budget_and_a_larger_one_is_rejected_before_its_commit() {
     let fs = Simulated::new(1);
     let broker = Broker::builder().fs(fs.clone()).data_dir("/data").min_free_bytes(0).disk_budget(2 << 20);

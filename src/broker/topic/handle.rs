@@ -1,7 +1,7 @@
 //! The public `Topic` handle: a named set of partitions in one broker.
 
 use std::fmt;
-use std::sync::Arc;
+use std::sync::{Arc, Weak};
 
 use crate::batch::encoded_len;
 use crate::broker::auth::caller::Caller;
@@ -20,6 +20,7 @@ use crate::common::record::Record;
 use crate::common::types::{Offset, PartitionId, TopicId, TopicName};
 use crate::log::config::Settings;
 use crate::log::disk_budget::BudgetExceeded;
+use crate::log::holds::HoldOwner;
 use crate::platform::sync::plain::Mutex;
 use crate::platform::sync::{AtomicBool, Ordering};
 use crate::storage::recovery::RecoveryReport;
@@ -36,6 +37,9 @@ const RECOVERED_AT_ONCE: PartitionId = 1024;
 pub struct Topic {
     inner: Arc<Inner>,
     caller: Caller,
+    /// Keeps the redo log of atomic batches open after the last `Broker` is dropped. The registry's own handles have none,
+    /// because the redo log owns the registry.
+    _redo_log: Option<Arc<dyn HoldOwner>>,
 }
 
 struct Inner {
@@ -90,7 +94,7 @@ impl Topic {
         let partitions = Arc::new(Partitions::new(context, name.clone(), id, Arc::clone(&settings), stored));
         let (altering, is_deleted, context) = (Mutex::new(()), AtomicBool::new(false), Arc::clone(context));
         let inner = Arc::new(Inner { name, id, settings, altering, is_deleted, partitions, context });
-        Self { inner, caller: Caller::default() }
+        Self { inner, caller: Caller::default(), _redo_log: None }
     }
 
     /// Returns whether `partition` has yet to be recovered, so that [`partition`](Self::partition) would block.
@@ -130,7 +134,8 @@ impl Topic {
 
     /// Returns a handle to this topic whose operations are checked against the permissions of `caller`.
     pub(crate) fn for_caller(&self, caller: &Caller) -> Self {
-        Self { inner: Arc::clone(&self.inner), caller: caller.clone() }
+        let redo_log = self.context().workers.holds.owner.get().and_then(Weak::upgrade);
+        Self { inner: Arc::clone(&self.inner), caller: caller.clone(), _redo_log: redo_log }
     }
 
     /// Returns the identity whose permissions are checked for operations on this `Topic`.

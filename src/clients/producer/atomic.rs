@@ -59,9 +59,6 @@ pub struct AtomicBatch {
     bytes: usize,
 }
 
-/// The error for a batch whose topics have outlived their standalone broker, which owns the redo log.
-const DROPPED: Error = Error::Closed { what: "the broker (an atomic batch needs a `Broker` handle to stay alive)" };
-
 /// What is left to do for a batch that is being sent.
 enum Submitted {
     Nothing,
@@ -149,8 +146,7 @@ impl AtomicBatch {
     /// # Errors
     /// [`AtomicBatchError`] contains the records and the cause. After [`Error::TopicDeleted`], no record was stored.
     /// After [`Error::Timeout`], a failed write or fsync, or a broker shutdown, the outcome is unknown: either all records
-    /// are stored or none. Check the log before you resend them. A standalone broker whose last [`Broker`](crate::Broker)
-    /// handle has been dropped returns [`Error::Closed`].
+    /// are stored or none. Check the log before you resend them.
     pub fn send(mut self) -> Result<(), AtomicBatchError> {
         let sent = self.submit().and_then(|submitted| match submitted {
             Submitted::Nothing => Ok(()),
@@ -184,7 +180,8 @@ impl AtomicBatch {
         };
         let batches = self.partition_batches(&context)?;
         let Some(cluster) = context.replication.get() else {
-            return Ok(Submitted::Local(RedoLog::of(&context).ok_or(DROPPED)?, batches));
+            let redo = RedoLog::of(&context).ok_or(Error::Closed { what: "the broker" })?;
+            return Ok(Submitted::Local(redo, batches));
         };
         let completion = Arc::new(Completion::new());
         cluster.submit_atomic(None, batches, Arc::clone(&completion));
