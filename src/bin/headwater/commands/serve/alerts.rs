@@ -80,6 +80,7 @@ impl From<Alert> for AlertJson {
                 Self { group: Some(group), ..Self::of_partition("records_skipped", &partition) }
             }
             Alert::OffsetsExpired { group, .. } => Self { group: Some(group), ..Self::new("offsets_expired") },
+            Alert::FalseDuplicate { partition, .. } => Self::of_partition("false_duplicate", &partition),
             Alert::QueueProblem { queue, .. } => Self { group: Some(queue), ..Self::new("queue_problem") },
             Alert::WalCorrupt { .. } => Self::new("wal_corrupt"),
             Alert::DiskBudgetShort { .. } => Self::new("disk_budget_short"),
@@ -140,5 +141,17 @@ fn priority_of(alert: &Alert) -> Priority {
         | Alert::PipelineFailed { .. } => Priority::Error,
         Alert::GroupCaughtUp { .. } | Alert::PipelineRecovered { .. } => Priority::Info,
         _ => Priority::Warning,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn false_duplicate_has_its_own_kind() {
+        let partition = TopicPartition { topic: headwater::TopicName::new("orders").unwrap(), partition: 3 };
+        let told = AlertJson::from(Alert::FalseDuplicate { producer: "p".into(), partition, sequence: 7 });
+        assert_eq!((told.alert, told.topic.as_deref(), told.partition), ("false_duplicate", Some("orders"), Some(3)));
     }
 }
