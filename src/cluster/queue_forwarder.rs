@@ -16,6 +16,7 @@ use crate::clients::queue_admin::messages::QueueReply;
 use crate::cluster::node::Node;
 use crate::cluster::protocol::node::{ATTEMPT_TIMEOUT, BULK_TIMEOUT, Fault, Request};
 use crate::cluster::rpc::Lane;
+use crate::common::error::Error;
 use crate::kafka::share::host::TaskContext;
 use crate::kafka::share::messages::{QueueOperation, QueueRequest, QueueResponse};
 use crate::kafka::share::service::ShareService;
@@ -73,16 +74,23 @@ async fn locate(node: &Arc<Node>, group: &str) -> Option<String> {
 }
 
 /// Runs an operator's command on the other node that has `queue` open. It is sent only once, because a lost response does
-/// not tell whether it has run.
+/// not tell whether it has run. Returns `None` if the command has changed nothing and has no reply.
 pub(crate) async fn administer(
     node: &Arc<Node>,
     queue: String,
     command: AuthorizedCommand,
-) -> Option<Result<QueueReply, String>> {
-    let address = locate(node, &queue).await?;
-    let response: Result<_, Fault> =
-        node.ask(&address, Lane::Bulk, &Request::QueueAdmin { queue, command }, ADMIN_TIMEOUT).await?;
-    response.ok()
+) -> Option<Result<QueueReply, Error>> {
+    let (address, is_change) = (locate(node, &queue).await?, command.is_change());
+    let response: Option<Result<Result<QueueReply, String>, Fault>> =
+        node.ask(&address, Lane::Bulk, &Request::QueueAdmin { queue, command }, ADMIN_TIMEOUT).await;
+    match response {
+        Some(response) => Some(response.ok()?.map_err(|what| Error::Unsupported { what })),
+        None => is_change.then_some(Err(Error::Timeout {
+            what: "the request to the node that has the queue open",
+            after: ADMIN_TIMEOUT,
+            way_out: "its outcome is unknown, so check the queue with `headwater queues describe` before you repeat it",
+        })),
+    }
 }
 
 /// Asks all nodes to close the queue of the share group `group`. Returns `false` if there is no such share group, or a

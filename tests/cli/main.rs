@@ -8,4 +8,7 @@ mod follow;
 mod forms;
 mod import;
 mod parity;
+#[path = "../cluster/ports.rs"]
+mod ports;
+mod queue_cluster;
 mod queues;

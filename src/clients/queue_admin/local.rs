@@ -69,6 +69,10 @@ pub(crate) fn may_be_open(broker: &Broker, queue: &str) -> bool {
     !matches!(described, Ok(GroupAdminResponse::Described { is_reserved: false, .. }))
 }
 
+fn is_change(command: QueueCommand) -> bool {
+    matches!(command, QueueCommand::Redrive(_) | QueueCommand::Purge(_))
+}
+
 /// A command that its sender may run. It travels between nodes.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(crate) struct AuthorizedCommand {
@@ -109,6 +113,11 @@ impl AuthorizedCommand {
         // Like any description of a group, the lag omits the topics that the caller may not see.
         topics.sources.retain(|(topic, _)| on_sources.is_some() || check(Some(Describe), topic).is_ok());
         Ok(Self { command, topics: topics.sources.iter().chain(&topics.dead_letters).map(|(_, it)| it.id).collect() })
+    }
+
+    /// Returns whether the command changes the queue, so that it must not be repeated.
+    pub(crate) fn is_change(&self) -> bool {
+        is_change(self.command)
     }
 
     /// Runs the command on this node. `share_members` names the share consumers that fetch from the queue here.

@@ -6,15 +6,17 @@ use crate::broker::Broker;
 use crate::clients::queue::builder::QueueRegistry;
 use crate::clients::queue_admin::local::{self, AuthorizedCommand};
 use crate::clients::queue_admin::messages::{QueueCommand, QueueReply, QueueRequest};
-use crate::common::error::{Error, Result};
+use crate::common::error::Result;
 use crate::kafka::share::service::ShareService;
 
 impl QueueRequest {
     /// Runs the request with the permissions of `broker`'s caller. Blocks.
     ///
     /// # Errors
-    /// [`Error::UnknownGroup`] if there is no such queue, [`Error::Denied`], [`Error::GroupInUse`] if a change finds the
-    /// queue open on a node that does not respond, and any error from reading or changing the queue.
+    /// [`UnknownGroup`](crate::Error::UnknownGroup) if there is no such queue, [`Denied`](crate::Error::Denied), and any
+    /// error from reading or changing the queue. A change fails with [`GroupInUse`](crate::Error::GroupInUse) if the
+    /// queue is open on a node that does not respond, and with [`Timeout`](crate::Error::Timeout) if that node's reply
+    /// is lost. Its outcome is then unknown.
     pub fn run(&self, broker: &Broker) -> Result<QueueReply> {
         let Self::Queue(queue, command) = self else { return local::list(broker).map(QueueReply::Names) };
         let authorized = AuthorizedCommand::new(broker, queue, *command)?;
@@ -25,7 +27,7 @@ impl QueueRequest {
             && broker.extension(QueueRegistry::default).find(queue).is_none()
             && local::may_be_open(broker, queue);
         match transport.filter(|_| is_elsewhere).and_then(|transport| transport.administer(queue, &authorized)) {
-            Some(reply) => reply.map_err(|what| Error::Unsupported { what }),
+            Some(reply) => reply,
             None => authorized.run(broker, queue, &service.host.members(queue), is_elsewhere),
         }
     }

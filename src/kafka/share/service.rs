@@ -29,9 +29,9 @@ pub(crate) trait QueueTransport: Send + Sync {
     /// [`QueueResponse::NotOpen`] if no such node responds.
     fn send(&self, request: QueueRequest) -> Pin<Box<dyn Future<Output = QueueResponse> + Send>>;
 
-    /// Runs an operator's command on the node that has `queue` open, and blocks for its reply or the message of its
-    /// error. Returns `None` if no such node responds.
-    fn administer(&self, queue: &str, command: &AuthorizedCommand) -> Option<Result<QueueReply, String>>;
+    /// Runs an operator's command on the node that has `queue` open, and blocks for its reply. Returns `None` if
+    /// no such node responds, unless a change may have reached it.
+    fn administer(&self, queue: &str, command: &AuthorizedCommand) -> Option<Result<QueueReply>>;
 }
 
 pub(crate) struct ShareService {
