@@ -187,6 +187,26 @@ fn closed_queue_is_redriven_and_purged_in_a_free_directory() {
 }
 
 #[test]
+fn changes_leave_out_the_topics_that_the_queue_does_not_read_now() {
+    let broker = Broker::in_memory().unwrap();
+    for topic in ["former", "events"] {
+        broker.topic(topic).create().unwrap().producer().unwrap().produce(Record::new(topic)).unwrap();
+    }
+    broker.topic("jobs").create().unwrap();
+    take(&broker.queue("q").topic("former").dead_letter("dead").build().unwrap()).reject().unwrap();
+    broker.group("q").reset(Start::Earliest, ["events"]).unwrap();
+    let port = broker.listen("127.0.0.1:0").unwrap();
+    let remote = Target("--broker", port.addr().to_string());
+    assert_eq!(remote.rows("queues purge q --state ready")[0]["jobs"], 0);
+
+    let queue = open_queue(&broker, "q");
+    broker.topic("former").open().unwrap().producer().unwrap().produce(Record::new("for others")).unwrap();
+    assert_eq!(remote.rows("queues purge q --state ready")[0]["jobs"], 0);
+    assert_eq!(remote.rows("queues redrive q")[0]["jobs"], 1);
+    assert_eq!(queue.take(Duration::ZERO).unwrap().expect("the job is in `jobs`").record().value(), b"former");
+}
+
+#[test]
 fn purge_reaches_the_jobs_behind_a_full_window() {
     let broker = Broker::in_memory().unwrap();
     let mut jobs = broker.topic("jobs").create().unwrap().producer().unwrap();

@@ -74,6 +74,12 @@ impl StoredQueue {
         self.worker_topics.contains_key(&topic) || first.is_some_and(|((found, _), _)| *found == topic)
     }
 
+    /// Returns whether a topic has the settings of workers or a commit of the queue, and not only those of a consumer.
+    pub(crate) fn has_jobs_in(&self, topic: TopicId) -> bool {
+        let mut commits = self.commits.range((topic, 0)..).take_while(|((found, _), _)| *found == topic);
+        self.worker_topics.contains_key(&topic) || commits.any(|(_, committed)| is_by_queue(committed))
+    }
+
     /// Returns whether the lag in a partition is that of the queue, and not that of a consumer that has its name now.
     pub(crate) fn owns(&self, place: TopicIdPartition) -> bool {
         let first = || self.commits.range((place.0, 0)..).next().filter(|((topic, _), _)| *topic == place.0);

@@ -101,10 +101,15 @@ impl AuthorizedCommand {
         caller.check(on_group, &Resource::group(name))?;
         context.check_open()?;
         let queue = StoredQueue::read(broker, name)?;
-        if !queue.is_queue() && !broker.all_groups().share_groups.contains(name)? {
+        let is_share_group = broker.all_groups().share_groups.contains(name)?;
+        if !queue.is_queue() && !is_share_group {
             return Err(Error::UnknownGroup { group: name.into() });
         }
         let mut topics = QueueTopics::new(&queue, &context.meta.topics());
+        if is_change(command) && !is_share_group {
+            // The name may now belong to a consumer group, whose topics and offsets a change must leave alone.
+            topics.sources.retain(|(_, entry)| queue.has_jobs_in(entry.id));
+        }
         let check = |operation: Option<Operation>, topic: &TopicName| {
             operation.map_or(Ok(()), |operation| caller.check(operation, &Resource::topic(topic.as_str())))
         };
@@ -160,8 +165,13 @@ impl AuthorizedCommand {
 /// Redrives or purges jobs, and returns their number once the change is durable. A closed queue is open meanwhile.
 fn change(broker: &Broker, name: &str, topics: &QueueTopics, command: QueueCommand) -> Result<u64> {
     let sources = topics.sources.iter().map(|(topic, _)| broker.topic(topic.as_str()).open());
-    let sources = sources.collect::<Result<Vec<_>>>()?;
-    let (queue, mut jobs) = (broker.extension(QueueRegistry::default).find_or_open(broker, name)?, 0);
+    let (mut sources, registry) = (sources.collect::<Result<Vec<_>>>()?, broker.extension(QueueRegistry::default));
+    let (queue, mut jobs) = (registry.find_or_open(broker, name)?, 0);
+    if registry.has_workers(name) {
+        // A topic that the queue has read only in the past has no workers, and a purge would open it again.
+        let open: BTreeSet<_> = queue.partitions().iter().map(|partition| partition.topic().id()).collect();
+        sources.retain(|source| open.contains(&source.id()));
+    }
     let state = match command {
         QueueCommand::Purge(JobStatus::Ready) => Some(JobState::Ready),
         QueueCommand::Purge(JobStatus::Waiting) => Some(JobState::Waiting),
@@ -182,7 +192,7 @@ fn change(broker: &Broker, name: &str, topics: &QueueTopics, command: QueueComma
             partition.commit(&queue.membership, CommitPolicy::Now);
             jobs += count;
         }
-    } else {
+    } else if !sources.is_empty() {
         for (topic, _) in &topics.dead_letters {
             let (sources, table) = (sources.clone(), Arc::clone(&queue.table));
             let letters = DeadLetters::open(broker.registry(), topic.clone(), name, sources, table)?;
