@@ -207,6 +207,33 @@ fn changes_leave_out_the_topics_that_the_queue_does_not_read_now() {
 }
 
 #[test]
+fn duplicates_that_the_queue_has_not_read_are_no_lag() {
+    let dir = directory();
+    let broker = Broker::open(dir.path()).unwrap();
+    let mut jobs = broker.topic("jobs").partitions(2).create().unwrap().producer().unwrap();
+    let job = |id, partition| Record::new("job").header("headwater.job.id", id).partition(partition);
+    jobs.produce(job("done", 0)).unwrap();
+    take(&open_queue(&broker, "q")).ack().unwrap();
+    jobs.send_batch(&[job("done", 1), job("a", 0), job("a", 0), job("b", 0), job("b", 1), job("c", 1)]).unwrap();
+    jobs.produce(job("c", 1).header("headwater.job.delay", "3600000")).unwrap();
+    let port = broker.listen("127.0.0.1:0").unwrap();
+    let assert_three_jobs = || {
+        let (described, snapshot) = (broker.group("q").describe().unwrap(), broker.snapshot().unwrap());
+        assert_eq!([described.lag(), snapshot.groups[0].lag()], [3, 3]);
+        for target in [Target("--broker", port.addr().to_string()), Target::dir(dir.path())] {
+            let (counts, partitions) = (target.counts(), target.rows("groups describe q"));
+            assert_eq!([&counts[0], &counts[1], &counts[3]], [3, 3, 0]);
+            assert_eq!(partitions.iter().map(|row| row["lag"].as_u64().unwrap()).sum::<u64>(), 3);
+            assert_eq!(target.rows("queues peek q").len(), 3);
+        }
+    };
+    assert_three_jobs();
+    let queue = open_queue(&broker, "q");
+    assert_eq!(queue.metrics().unfinished(), 3);
+    assert_three_jobs();
+}
+
+#[test]
 fn purge_reaches_the_jobs_behind_a_full_window() {
     let broker = Broker::in_memory().unwrap();
     let mut jobs = broker.topic("jobs").create().unwrap().producer().unwrap();

@@ -12,11 +12,13 @@ use crate::clients::queue::parked::ParkedJob;
 use crate::clients::queue::partition::BY_QUEUE;
 use crate::clients::queue::state_record::{Attempts, Key, PersistedState, StateUpdate};
 use crate::clients::queue::state_store::worker_settings;
+use crate::clients::queue_admin::duplicates::Duplicates;
 use crate::clients::queue_admin::job_log::{JobLog, ranges_from};
 use crate::clients::queue_admin::state::StateHandle;
 use crate::common::error::Result;
 use crate::common::record::RecordView;
 use crate::common::types::{Offset, Timestamp, TopicId, TopicName};
+use crate::platform::sync::plain::Mutex;
 
 /// The number of parked jobs that are visited under one hold of the lock of the state.
 const PARKED_AT_ONCE: usize = 16 << 10;
@@ -33,6 +35,7 @@ pub(crate) struct StoredQueue {
     pub(crate) worker_topics: BTreeMap<TopicId, Option<TopicName>>,
     /// Whether the share group of this name reads with `read_committed`, as workers always do.
     is_share_read_committed: bool,
+    duplicates: Mutex<Duplicates>,
 }
 
 impl StoredQueue {
@@ -42,7 +45,8 @@ impl StoredQueue {
             let settings = worker_settings(state, Some(name));
             settings.map(|(_, topic, settings)| (topic, settings.dead_letter.map(|(_, name)| name))).collect()
         });
-        Self { name: name.into(), commits, state, worker_topics, is_share_read_committed }
+        let duplicates = Mutex::new(Duplicates::new());
+        Self { name: name.into(), commits, state, worker_topics, is_share_read_committed, duplicates }
     }
 
     /// Finds the state that belongs to the group `name`, whose committed offsets are `commits`.
@@ -97,8 +101,18 @@ impl StoredQueue {
         Key { queue: self.name.clone(), topic, partition }
     }
 
-    /// Returns the unfinished jobs of a partition whose log has the offsets `log`.
-    pub(crate) fn backlog(&self, place: TopicIdPartition, log: Range<Offset>) -> Backlog {
+    /// Returns the unfinished jobs of a partition. Reads a bounded part of `log`, to leave out the unread duplicates.
+    pub(crate) fn backlog(&self, place: TopicIdPartition, log: &dyn JobLog) -> Backlog {
+        let mut backlog = self.stored_backlog(place, log.offsets());
+        if self.owns(place) {
+            let (unread, mut duplicates) = (backlog.unparked(backlog.scanned), self.duplicates.lock());
+            backlog.remove(duplicates.find(&backlog.key, &self.state, log, &unread));
+        }
+        backlog
+    }
+
+    /// Returns the unfinished jobs of a partition whose log has the offsets `log`, including the unread duplicates.
+    pub(crate) fn stored_backlog(&self, place: TopicIdPartition, log: Range<Offset>) -> Backlog {
         let (committed, key) = (self.commits.get(&place), self.key(place));
         // Any other commit is a reset, which discards the state when the queue is next opened.
         let reset = committed.filter(|committed| !is_by_queue(committed));
@@ -193,6 +207,18 @@ impl Backlog {
     /// Returns the offset before which every job is finished or parked.
     pub(crate) fn start(&self) -> Offset {
         self.saved.base()
+    }
+
+    /// Removes `offsets`, which are sorted and not parked.
+    fn remove(&mut self, offsets: &[Offset]) {
+        let mut offsets = offsets.iter().copied().peekable();
+        for mut range in std::mem::take(&mut self.ranges) {
+            while let Some(offset) = offsets.next_if(|offset| *offset < range.end) {
+                self.ranges.extend((range.start < offset).then_some(range.start..offset));
+                range.start = range.start.max(offset + 1);
+            }
+            self.ranges.extend((!range.is_empty()).then_some(range));
+        }
     }
 
     /// Returns the lag: the number of unfinished jobs. It does not visit the parked jobs, except after a reset.

@@ -103,7 +103,7 @@ impl StoredGroups {
                 Ok(log) if committed.is_none() && log.offsets().is_empty() => continue,
                 // A consumer's commit is like a reset: every record after it counts.
                 Ok(log) => {
-                    let backlog = queue.backlog(place, log.offsets());
+                    let backlog = queue.backlog(place, &*log);
                     end_and_lag = Some((log.offsets().end, backlog.lag(&*log)?));
                     committed =
                         committed.map(|it| if self.share_groups.contains(group) { backlog.start() } else { it });

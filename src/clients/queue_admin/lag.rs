@@ -38,7 +38,9 @@ impl PartitionLag {
     pub(crate) fn new(queue: &StoredQueue, partition: &Arc<Partition>) -> Self {
         let place = partition.log().partition_key();
         let log = PartitionLog::cached(partition, queue.is_read_committed(place.0));
-        Self { backlog: queue.backlog(place, log.offsets()), log }
+        let backlog =
+            if log.is_remote() { queue.stored_backlog(place, log.offsets()) } else { queue.backlog(place, &log) };
+        Self { backlog, log }
     }
 
     /// Returns the offset before which every job is finished or parked.

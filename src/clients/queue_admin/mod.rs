@@ -5,11 +5,13 @@
 //!
 //! - `job_log`: counts and scans the records of a partition. `state`: finds a queue's stored state.
 //! - `backlog`: the topics of a queue, and its unfinished jobs in each partition. `lag` reports their number and age.
+//!   `duplicates` finds the unread records that are not jobs, because another job has their ID.
 //! - `messages`: the operator's commands and their replies. `view` describes a queue, and lists its jobs in a `sample`.
 //! - `local` runs commands on a broker, and `directory` on the files of a data directory.
 
 pub(crate) mod job_log;
 pub(crate) mod state;
+mod duplicates;
 pub(crate) mod backlog;
 pub(crate) mod lag;
 #[cfg(feature = "network")]

@@ -110,7 +110,7 @@ impl<'a> QueueView<'a> {
         let mut lags = Vec::new();
         for (name, place) in partitions_of(&self.topics.sources).filter(|(_, place)| self.queue.owns(*place)) {
             let log = self.source.log(&name, self.queue.is_read_committed(place.0))?;
-            lags.push((name.topic.to_string(), name.partition, self.queue.backlog(place, log.offsets()).lag(&*log)?));
+            lags.push((name.topic.to_string(), name.partition, self.queue.backlog(place, &*log).lag(&*log)?));
         }
         Ok(QueueReply::Lag(lags))
     }
@@ -150,7 +150,7 @@ impl<'a> QueueView<'a> {
 
     fn count(&mut self, name: &TopicPartition, place: TopicIdPartition) -> Result<JobCounts> {
         let log = self.source.log(name, self.queue.is_read_committed(place.0))?;
-        let backlog = self.queue.backlog(place, log.offsets());
+        let backlog = self.queue.backlog(place, &*log);
         let lag = backlog.lag(&*log)?;
         let (mut running, mut waiting) = (0, 0);
         let mut add = |status: Option<JobStatus>| {
@@ -282,7 +282,7 @@ impl<'a> QueueView<'a> {
 
     fn peek_unfinished(&mut self, name: &TopicPartition, place: TopicIdPartition, sample: &mut Sample) -> Result<()> {
         let log = self.source.log(name, self.queue.is_read_committed(place.0))?;
-        let backlog = self.queue.backlog(place, log.offsets());
+        let backlog = self.queue.backlog(place, &*log);
         self.peek_parked(name, &*log, &backlog, sample)?;
         let wanted = sample.status;
         let is_wanted = |status: Option<JobStatus>| status.unwrap_or(JobStatus::Running) == wanted;
