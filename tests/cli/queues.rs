@@ -206,6 +206,33 @@ fn changes_leave_out_the_topics_that_the_queue_does_not_read_now() {
     assert_eq!(queue.take(Duration::ZERO).unwrap().expect("the job is in `jobs`").record().value(), b"former");
 }
 
+/// Returns a broker's listener, and the queue `q`, whose only job is a dead letter with these `headers`.
+fn with_dead_letter(broker: &Broker, headers: &[(&str, &str)]) -> (headwater::Listener, Queue) {
+    let job = headers.iter().fold(Record::new("job"), |job, (name, value)| job.header(name, value));
+    broker.topic("jobs").create().expect("a topic").producer().expect("a producer").produce(job).expect("sent");
+    let queue = broker.queue("q").topic("jobs").dead_letter("dead").max_deliveries(1).build().expect("a queue");
+    run_until_dead(&queue, 1);
+    (broker.listen("127.0.0.1:0").expect("a port"), queue)
+}
+
+/// Fails every delivery until the queue has written `letters` dead letters.
+fn run_until_dead(queue: &Queue, letters: u64) {
+    let deadline = std::time::Instant::now() + TIMEOUT;
+    while queue.metrics().dead_lettered < letters {
+        assert!(std::time::Instant::now() < deadline, "there is no dead letter");
+        if let Some(job) = queue.take(Duration::from_millis(10)).expect("the queue is open") {
+            job.retry_after(Duration::ZERO).expect("retried");
+        }
+    }
+}
+
+#[test]
+fn dead_job_is_shown_with_its_priority() {
+    let broker = Broker::in_memory().unwrap();
+    let (port, _queue) = with_dead_letter(&broker, &[("headwater.job.priority", "-7"), ("headwater.job.at", "soon")]);
+    assert_eq!(Target("--broker", port.addr().to_string()).rows("queues peek q")[0]["priority"], -7);
+}
+
 #[test]
 fn duplicates_that_the_queue_has_not_read_are_no_lag() {
     let dir = directory();

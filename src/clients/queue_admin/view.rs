@@ -6,6 +6,7 @@ use std::ops::{ControlFlow, Range};
 use crate::broker::group::topic_metadata::TopicIdPartition;
 use crate::broker::topic::metadata::Entry;
 use crate::clients::queue::dead_letter::{DELIVERIES, header, is_from};
+use crate::clients::queue::job_options::PRIORITY;
 use crate::clients::queue::job_store::{assemble, is_whole};
 use crate::clients::queue::parked::ParkedJob;
 use crate::clients::queue_admin::backlog::{Backlog, JobFacts, StoredQueue};
@@ -356,7 +357,8 @@ impl<'a> QueueView<'a> {
         let mut left = sample.max;
         let scanned = self.scan_dead(name, place, &mut |letter| {
             let deliveries = header(letter, DELIVERIES).and_then(|text| text.parse().ok()).unwrap_or(0);
-            let facts = JobFacts { deliveries, ..JobFacts::default() };
+            let priority = header(letter, PRIORITY).and_then(|text| text.trim().parse().ok()).unwrap_or(0);
+            let facts = JobFacts { deliveries, priority, ..JobFacts::default() };
             sample.offer(name, letter, facts, Some(JobStatus::Dead));
             left = left.saturating_sub(1);
             if left == 0 { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
