@@ -234,6 +234,18 @@ fn dead_job_is_shown_with_its_priority() {
 }
 
 #[test]
+fn redriven_job_with_an_invalid_option_does_not_run() {
+    let broker = Broker::in_memory().unwrap();
+    let (port, queue) = with_dead_letter(&broker, &[("headwater.job.delay", "2h")]);
+    let remote = Target("--broker", port.addr().to_string());
+    let (code, _, errors) = remote.run("queues redrive q");
+    run_until_dead(&queue, 2);
+    assert_eq!((code, queue.metrics().delivered), (0, 0));
+    assert!(errors.contains("become dead letters again"), "{errors}");
+    assert_eq!(remote.rows("queues peek q")[0]["reason"], "invalid-header");
+}
+
+#[test]
 fn duplicates_that_the_queue_has_not_read_are_no_lag() {
     let dir = directory();
     let broker = Broker::open(dir.path()).unwrap();

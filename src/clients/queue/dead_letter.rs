@@ -233,8 +233,9 @@ fn send_back(sources: &[Topic], letters: &[RecordView<'_>]) -> Result<u64> {
             .map(|letter| {
                 let mut record = copy_of(letter);
                 // With its ID the job would be a duplicate of itself, and with its delay it would wait again.
-                let keeps_priority = JobHeaders::parse(letter).is_ok();
-                let is_dropped = |name: &str| name.starts_with(JOB_PREFIX) && !(name == PRIORITY && keeps_priority);
+                // Invalid options all stay: the job has never waited, and would run too early without them.
+                let is_valid = JobHeaders::parse(letter).is_ok();
+                let is_dropped = |name: &str| is_valid && name.starts_with(JOB_PREFIX) && name != PRIORITY;
                 record.headers.retain(|header| !header.name.starts_with(PREFIX) && !is_dropped(header.name));
                 let partition = header(letter, PARTITION).and_then(|text| text.parse().ok());
                 record.partition = partition.filter(|partition: &PartitionId| *partition < source.partition_count());

@@ -47,7 +47,8 @@ pub(crate) enum Command {
     },
     /// Send the dead letters of a queue back to their topics, oldest first
     ///
-    /// They become new records, which other groups of those topics read too.
+    /// They become new records, which other groups of those topics read too. They are due at once, except that a job
+    /// with an invalid option keeps it, and becomes a dead letter again.
     Redrive {
         /// Queue name
         queue: String,
@@ -190,6 +191,7 @@ fn change(store: &mut Opened, queue: &str, command: QueueCommand) -> Result<u64,
 fn redrive(store: &mut Opened, queue: &str, limit: Option<u64>) -> Result<u64, Failure> {
     let dead = describe(store, queue)?.dead.unwrap_or(u64::MAX);
     let (wanted, mut sent) = (limit.map_or(dead, |limit| limit.min(dead)), 0);
+    warn_of_invalid_options(store, queue, wanted);
     loop {
         let chunk = (wanted - sent).min(REDRIVE_CHUNK);
         let jobs = change(store, queue, QueueCommand::Redrive(chunk)).map_err(|failure| match sent {
@@ -200,6 +202,19 @@ fn redrive(store: &mut Opened, queue: &str, limit: Option<u64>) -> Result<u64, F
         if jobs < chunk || sent == wanted {
             return Ok(sent);
         }
+    }
+}
+
+/// Warns if some of the first `wanted` dead letters cannot run. It sees only as many as one peek returns.
+fn warn_of_invalid_options(store: &mut Opened, queue: &str, wanted: u64) {
+    let peek = QueueCommand::Peek(JobStatus::Dead, wanted.try_into().unwrap_or(u32::MAX));
+    // The redrive reports any error.
+    let Ok(QueueReply::Jobs(jobs, _)) = run(store, queue, peek) else { return };
+    if let Some(job) = jobs.iter().find(|job| job.reason.as_deref() == Some("invalid-header")) {
+        warn(&format!(
+            "jobs with an invalid option do not run, and become dead letters again ({}); send corrected jobs instead",
+            job.error.as_deref().unwrap_or("see `headwater queues peek`")
+        ));
     }
 }
 
