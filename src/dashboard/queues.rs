@@ -127,6 +127,7 @@ struct Job {
     priority: i8,
     due: Option<i64>,
     reason: Option<String>,
+    reason_text: Option<String>,
     error: Option<String>,
     value: Option<Bytes>,
 }
@@ -136,7 +137,21 @@ impl Job {
         let PeekedJob { status: state, partition, offset, timestamp, deliveries, priority, due, .. } = *job;
         let (topic, reason, error) = (job.topic.clone(), job.reason.clone(), job.error.clone());
         let value = job.value.as_ref().map(|value| Bytes::new(value, PREVIEW.bytes));
-        Self { state, topic, partition, offset, timestamp, deliveries, priority, due, reason, error, value }
+        let reason_text = job.reason_text().map(Into::into);
+        Self {
+            state,
+            topic,
+            partition,
+            offset,
+            timestamp,
+            deliveries,
+            priority,
+            due,
+            reason,
+            reason_text,
+            error,
+            value,
+        }
     }
 }
 

@@ -234,6 +234,16 @@ fn dead_job_is_shown_with_its_priority() {
 }
 
 #[test]
+fn table_explains_the_reason_and_json_has_the_value_of_the_header() {
+    let broker = Broker::in_memory().unwrap();
+    let (port, _queue) = with_dead_letter(&broker, &[]);
+    let remote = Target("--broker", port.addr().to_string());
+    assert_eq!(remote.rows("queues peek q")[0]["reason"], "retried");
+    let table = remote.run("queues peek q").1;
+    assert!(table.contains("no deliveries left (failed)"), "{table}");
+}
+
+#[test]
 fn redriven_job_with_an_invalid_option_does_not_run() {
     let broker = Broker::in_memory().unwrap();
     let (port, queue) = with_dead_letter(&broker, &[("headwater.job.delay", "2h")]);

@@ -241,6 +241,7 @@ fn page_shows_figures_and_jobs_to_those_who_may_see_them() {
     allow(Operation::Read, Resource::topic("dead"));
     let dead = &api_ok(page.addr(), "jobs?name=q&state=dead")["jobs"][0];
     assert_eq!((&dead["reason"], &dead["value"]["base64"]), (&json!("rejected"), &json!("PGI+")));
+    assert_eq!(dead["reason_text"], "rejected by a worker");
     assert_eq!(api_response(page.addr(), "jobs?name=q&state=lost").0, 400);
     // The last reply may still be cached.
     broker.acls().remove(|acl| acl.operation == Operation::Read).unwrap();

@@ -145,7 +145,7 @@ pub struct PeekedJob {
     pub priority: i8,
     /// The time at which a waiting job becomes ready, in Unix milliseconds, if that is known.
     pub due: Option<i64>,
-    /// The reason why a job became a dead letter.
+    /// The reason why a job became a dead letter, as in its header.
     pub reason: Option<String>,
     /// The text of the error with which a dead letter's last delivery failed.
     pub error: Option<String>,
@@ -157,4 +157,20 @@ pub struct PeekedJob {
     pub headers: Vec<(String, Option<Vec<u8>>)>,
     /// Whether the record was too large to be copied whole.
     pub is_truncated: bool,
+}
+
+impl PeekedJob {
+    /// Returns the [`reason`](Self::reason) in words for a table or a page. An unknown reason is returned as it is.
+    pub fn reason_text(&self) -> Option<&str> {
+        Some(match self.reason.as_deref()? {
+            "rejected" => "rejected by a worker",
+            "retried" => "no deliveries left (failed)",
+            "timed-out" => "no deliveries left (timed out)",
+            "dropped" => "no deliveries left (dropped or panicked)",
+            "interrupted" => "no deliveries left (the process ended)",
+            "undecodable" => "cannot be decoded",
+            "invalid-header" => "invalid job option",
+            other => other,
+        })
+    }
 }

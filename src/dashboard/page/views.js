@@ -483,7 +483,7 @@ const jobTable = (jobs, state) =>
       : { head: "Timestamp", is: "minor", cell: ({ timestamp }) => when(timestamp) },
     { head: "Deliveries", is: "number minor", cell: ({ deliveries }) => count(deliveries) },
     state === "dead"
-      ? { head: "Reason", cell: ({ reason, error }) => [reason, error !== null && h("small", { class: "detail error" }, error.slice(0, 300))] }
+      ? { head: "Reason", cell: ({ reason_text, error }) => [reason_text, error !== null && h("small", { class: "detail error" }, error.slice(0, 300))] }
       : { head: "Priority", is: "number minor", cell: ({ priority }) => count(priority) },
     { head: "Value", is: "wide", cell: ({ value }) => cut(value, "tombstone") },
   ], jobs, `There are no ${state} jobs.`);

@@ -376,7 +376,7 @@ impl Row for JobRow {
             job.deliveries.to_string(),
             job.priority.to_string(),
             job.due.map_or_else(|| "-".into(), |due| format_time(Timestamp(due))),
-            start(job.reason.as_deref()),
+            start(job.reason_text()),
             start(job.error.as_deref()),
             start(job.value.as_deref().map(String::from_utf8_lossy).as_deref()),
         ]
