@@ -334,7 +334,7 @@ impl GroupHandle {
             return Err(self.unknown());
         }
         let (group, names) = (self.name.clone(), self.topic_names());
-        let uncommitted_lag = self.uncommitted_lag(&names)?;
+        let uncommitted_lag = self.uncommitted_lags(false)?.iter().map(|(_, lag)| lag).sum();
         let Some(live) = live else {
             let state = if is_taken { GroupState::Stable } else { GroupState::Empty };
             let (generation, assignor, members) = (0, None, Vec::new());
@@ -345,27 +345,41 @@ impl GroupHandle {
         Ok(GroupDescription { group, state, generation, assignor, members, offsets, uncommitted_lag })
     }
 
-    /// Counts the unread records in the partitions without a commit, in those topics of `names` in which the group has one.
-    fn uncommitted_lag(&self, names: &BTreeMap<TopicId, TopicName>) -> Result<u64> {
-        let groups = self.broker.all_groups();
-        let Some(offsets) = groups.read_only_offsets()? else { return Ok(0) };
+    /// Counts the unread records in each partition without a commit, in the visible topics in which the group has one.
+    /// With `include_started`, also in other topics that its in-process members have started to read.
+    ///
+    /// # Errors
+    /// As [`offsets`](Self::offsets).
+    pub(crate) fn uncommitted_lags(&self, include_started: bool) -> Result<Vec<(TopicPartition, u64)>> {
+        self.check(Operation::Describe)?;
+        let (groups, names) = (self.broker.all_groups(), &self.topic_names());
+        let Some(offsets) = groups.read_only_offsets()? else { return Ok(Vec::new()) };
         let begun = groups.live(&self.name).map(|live| live.view().start_offsets).unwrap_or_default();
         let partition_counts = self.broker.registry().context().meta.partition_counts();
-        let (queue, mut lag) = (self.as_queue(&offsets)?, 0);
-        for (_, place, offset) in offsets.uncommitted(&partition_counts, |group| group == self.name) {
+        let (queue, mut lags) = (self.as_queue(&offsets)?, Vec::new());
+        let uncommitted = offsets.uncommitted(&partition_counts, |group| group == self.name);
+        let mut starts = BTreeMap::from_iter(uncommitted.into_iter().map(|(_, place, offset)| (place, offset)));
+        for (place, offset) in begun {
+            let has_no_commit = || offsets.committed_with_metadata(&self.name, place).is_none();
+            if starts.contains_key(&place) || (include_started && has_no_commit()) {
+                starts.insert(place, offset);
+            }
+        }
+        for (place, from) in starts {
             let Some(topic) = self.open(place.0, names)? else { continue };
             // A partition that is being added is listed shortly before its topic has it.
             if place.1 < topic.partition_count() {
                 let partition = topic.partition(place.1)?;
-                let (log, from) = (partition.log(), begun.get(&place).copied().unwrap_or(offset));
+                let log = partition.log();
                 let unread = from.max(log.start())..log.visible_end(Visibility::APPENDED);
-                lag += match queue.as_ref().filter(|queue| queue.owns(place)) {
+                let lag = match queue.as_ref().filter(|queue| queue.owns(place)) {
                     Some(queue) => PartitionLag::new(queue, partition).lag()?,
                     None => partition.transactions().lag(log, unread, Counted::NotAborted),
                 };
+                lags.push((partition.name().clone(), lag));
             }
         }
-        Ok(lag)
+        Ok(lags)
     }
 
     /// Returns the group's committed offsets, sorted by topic and partition. The list is empty for an unknown group.

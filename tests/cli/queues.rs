@@ -206,6 +206,34 @@ fn changes_leave_out_the_topics_that_the_queue_does_not_read_now() {
     assert_eq!(queue.take(Duration::ZERO).unwrap().expect("the job is in `jobs`").record().value(), b"former");
 }
 
+#[test]
+fn lag_without_a_commit_counts_from_where_the_group_would_continue() {
+    let dir = directory();
+    let broker = Broker::open(dir.path()).unwrap();
+    let mut events = broker.topic("events").partitions(2).create().unwrap().producer().unwrap();
+    let mut send = |partition| _ = events.produce(Record::new("event").partition(partition)).unwrap();
+    [1, 1, 1].into_iter().for_each(&mut send);
+    let mut consumer = broker.consumer("g", Start::Latest).topics(["events"]).build().unwrap();
+    assert!(consumer.poll(Duration::ZERO).unwrap().is_none());
+    let port = broker.listen("127.0.0.1:0").unwrap();
+    assert_eq!(Target("--broker", port.addr().to_string()).rows("groups describe g")[1]["lag"], 0);
+    send(0);
+    consumer.poll(TIMEOUT).unwrap().unwrap().commit().unwrap();
+    drop(consumer);
+    send(1);
+    let lag = |target: &Target| {
+        let row = &target.rows("groups describe g")[1];
+        json!([row["committed"], row["lag"]])
+    };
+    let local = Target::dir(dir.path());
+    assert_eq!(lag(&Target("--broker", port.addr().to_string())), json!([null, 1]));
+    assert_eq!(lag(&Target("--broker", relay(port.addr(), KAFKA_2_1, &[]).to_string())), json!([null, null]));
+    assert_eq!(lag(&local), json!([null, 1]));
+    port.close(TIMEOUT).unwrap();
+    broker.close(TIMEOUT).unwrap();
+    assert_eq!(lag(&local), json!([null, 1]));
+}
+
 /// Returns a broker's listener, and the queue `q`, whose only job is a dead letter with these `headers`.
 fn with_dead_letter(broker: &Broker, headers: &[(&str, &str)]) -> (headwater::Listener, Queue) {
     let job = headers.iter().fold(Record::new("job"), |job, (name, value)| job.header(name, value));

@@ -5,7 +5,7 @@ use std::ops::{ControlFlow, Range};
 use std::sync::Arc;
 use std::time::Duration;
 
-use crate::broker::group::offset_record::Entry as OffsetEntry;
+use crate::broker::group::offset_record::{Entry as OffsetEntry, Key as OffsetKey};
 use crate::broker::group::offsets::OFFSETS_TOPIC;
 use crate::broker::state_store::changelog::RecordDecodeError;
 use crate::broker::state_store::share_groups::Names;
@@ -36,6 +36,8 @@ pub struct StoredGroups {
     /// All topics, including the internal ones.
     topics: Vec<(TopicName, Entry)>,
     commits: BTreeMap<String, Commits>,
+    /// The offsets at which groups continue in partitions without a commit.
+    resume_points: BTreeMap<OffsetKey, Offset>,
     share_groups: BTreeSet<String>,
     /// The changelog of queue state that was replayed last, with its name.
     state: Option<(String, StateHandle)>,
@@ -59,19 +61,27 @@ impl StoredGroups {
     /// Any error from reading the files.
     pub fn read(follower: Follower) -> Result<Self> {
         let topics = follower.all_topics()?;
-        let mut groups =
-            Self { follower, topics, commits: BTreeMap::new(), share_groups: BTreeSet::new(), state: None };
+        let (commits, resume_points) = Default::default();
+        let mut groups = Self { follower, topics, commits, resume_points, share_groups: BTreeSet::new(), state: None };
         let now = groups.now();
-        groups.commits = groups.replay(OFFSETS_TOPIC, |all: &mut BTreeMap<String, Commits>, key, value| {
-            if let OffsetEntry::Commit { key, committed } = OffsetEntry::decode(key, value, now)? {
-                let (commits, place) = (all.entry(key.group.to_string()).or_default(), (key.topic, key.partition));
-                _ = match committed {
-                    Some(committed) => commits.insert(place, committed),
-                    None => commits.remove(&place),
-                };
-            }
-            Ok(())
-        })?;
+        type Tables = (BTreeMap<String, Commits>, BTreeMap<OffsetKey, Offset>);
+        (groups.commits, groups.resume_points) =
+            groups.replay(OFFSETS_TOPIC, |(all, points): &mut Tables, key, value| {
+                match OffsetEntry::decode(key, value, now)? {
+                    OffsetEntry::Commit { key, committed } => {
+                        let (commits, place) =
+                            (all.entry(key.group.to_string()).or_default(), (key.topic, key.partition));
+                        _ = match committed {
+                            Some(committed) => commits.insert(place, committed),
+                            None => commits.remove(&place),
+                        };
+                    }
+                    OffsetEntry::Resume { key, resume: Some(resume) } => _ = points.insert(key, resume.offset),
+                    OffsetEntry::Resume { key, resume: None } => _ = points.remove(&key),
+                    _ => {}
+                }
+                Ok(())
+            })?;
         let ids: BTreeSet<_> = groups.topics.iter().map(|(_, entry)| entry.id).collect();
         groups.commits.retain(|_, commits| commits.keys().any(|(topic, _)| ids.contains(topic)));
         let names = groups.replay(Names::TOPIC, |names: &mut Names, key, value| {
@@ -101,6 +111,11 @@ impl StoredGroups {
                 Err(Error::NotOnThisNode { .. }) => {}
                 Err(error) => return Err(error),
                 Ok(log) if committed.is_none() && log.offsets().is_empty() => continue,
+                Ok(log) if committed.is_none() && !queue.owns(place) => {
+                    let resume_point = self.resume_points.get(&OffsetKey::new(place.0, place.1, group));
+                    let unread = ranges_from(&[log.offsets()], resume_point.copied().unwrap_or(0));
+                    end_and_lag = Some((log.offsets().end, log.count(&unread)?));
+                }
                 // A consumer's commit is like a reset: every record after it counts.
                 Ok(log) => {
                     let backlog = queue.backlog(place, &*log);
@@ -120,7 +135,14 @@ impl StoredGroups {
     /// [`Error::UnknownGroup`] if there is no such queue, [`Error::Unsupported`] for a change, and any error from reading
     /// the files.
     pub fn run(&mut self, request: &QueueRequest) -> Result<QueueReply> {
-        let QueueRequest::Queue(name, command) = request else { return self.queues().map(QueueReply::Names) };
+        let (name, command) = match request {
+            QueueRequest::List => return self.queues().map(QueueReply::Names),
+            QueueRequest::UncommittedLag(group) => {
+                let uncommitted = self.positions(group)?.into_iter().filter(|it| it.committed.is_none());
+                return Ok(QueueReply::of_lags(uncommitted.filter_map(|it| Some((it.partition, it.end_and_lag?.1)))));
+            }
+            QueueRequest::Queue(name, command) => (name, command),
+        };
         let state = self.state(name)?;
         let queue = self.queue(name, state);
         if !queue.is_queue() && !self.share_groups.contains(name) {

@@ -5,7 +5,7 @@
 
 use serde::{Deserialize, Serialize};
 
-use crate::common::types::{Offset, PartitionId};
+use crate::common::types::{Offset, PartitionId, TopicPartition};
 
 /// The maximum number of jobs that one [`QueueCommand::Peek`] returns.
 pub(crate) const PEEK_JOBS_MAX: usize = 1000;
@@ -32,6 +32,9 @@ pub enum QueueRequest {
     List,
     /// Runs a command for the queue with this name.
     Queue(String, QueueCommand),
+    /// Counts the lag of any group in its partitions without a commit. Kafka's protocol does not tell where the group
+    /// would continue in them. Reply: `Lag`.
+    UncommittedLag(String),
 }
 
 /// The reply to a [`QueueRequest`].
@@ -47,6 +50,14 @@ pub enum QueueReply {
     Jobs(Vec<PeekedJob>, Vec<String>),
     /// The number of jobs that were redriven or purged.
     Changed(u64),
+    /// The workers, or `None` if they are unknown.
+    Workers(Option<Vec<WorkerDescription>>),
+}
+
+impl QueueReply {
+    pub(crate) fn of_lags(lags: impl IntoIterator<Item = (TopicPartition, u64)>) -> Self {
+        Self::Lag(lags.into_iter().map(|(place, lag)| (place.topic.to_string(), place.partition, lag)).collect())
+    }
 }
 
 /// The state of a job, as an operator sees it.

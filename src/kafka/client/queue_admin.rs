@@ -25,6 +25,7 @@ impl Client {
         let response: QueueAdminResponse<'_> = answer.read()?;
         ClientError::check(response.error_code, response.error_message.as_deref(), || match request {
             QueueRequest::List => "listing queues".into(),
+            QueueRequest::UncommittedLag(group) => format!("group {group}"),
             QueueRequest::Queue(queue, _) => format!("queue {queue}"),
         })?;
         postcard::from_bytes(&response.reply).map_err(|error| answer.unexpected(format!("{error} in a queue's reply")))

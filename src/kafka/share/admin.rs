@@ -18,7 +18,11 @@ impl QueueRequest {
     /// queue is open on a node that does not respond, and with [`Timeout`](crate::Error::Timeout) if that node's reply
     /// is lost. Its outcome is then unknown.
     pub fn run(&self, broker: &Broker) -> Result<QueueReply> {
-        let Self::Queue(queue, command) = self else { return local::list(broker).map(QueueReply::Names) };
+        let (queue, command) = match self {
+            Self::List => return local::list(broker).map(QueueReply::Names),
+            Self::UncommittedLag(group) => return broker.group(group).uncommitted_lags(true).map(QueueReply::of_lags),
+            Self::Queue(queue, command) => (queue, command),
+        };
         let authorized = AuthorizedCommand::new(broker, queue, *command)?;
         let (broker, service) = (&broker.detached(), ShareService::of(broker));
         let transport = service.transport.get().and_then(Weak::upgrade);

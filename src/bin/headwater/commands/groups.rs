@@ -166,7 +166,7 @@ struct Progress {
     /// The log end offset. Like the lag, it is unknown in the directory of a cluster node without a replica.
     end: Option<Offset>,
     /// The number of unread records, excluding transaction markers and aborted records. For a queue or share group, the
-    /// number of unfinished jobs.
+    /// number of unfinished jobs. Without a commit or a member, only Headwater can tell it.
     lag: Option<u64>,
     /// The ID of the member that the partition is assigned to.
     member: Option<String>,
@@ -283,9 +283,9 @@ fn describe_files(files: &mut StoredGroups, named: &[&String]) -> Result<Vec<Pro
     Ok(progress)
 }
 
-/// Returns the number of unfinished jobs in each partition, which is empty unless `group` is a queue on Headwater.
-fn unfinished_jobs(store: &mut dyn Backend, group: &str) -> Result<BTreeMap<TopicPartition, u64>, Failure> {
-    let lags = match store.queue_admin(&QueueRequest::Queue(group.into(), QueueCommand::Lag)) {
+/// Returns the lag in each partition that `request` counts. There is none unless the broker is Headwater and has the group.
+fn lags(store: &mut dyn Backend, request: &QueueRequest) -> Result<BTreeMap<TopicPartition, u64>, Failure> {
+    let lags = match store.queue_admin(request) {
         Ok(QueueReply::Lag(lags)) => lags,
         Ok(_) | Err(Failure::Error { kind: "unknown_group" | "unsupported", .. }) => Vec::new(),
         Err(failure) => return Err(failure),
@@ -331,7 +331,7 @@ fn describe(store: &mut dyn Backend, group: &str) -> Result<Vec<Progress>, Failu
     });
     let read = members.iter().flat_map(|member| &member.partitions);
     let partitions: BTreeSet<TopicPartition> = committed.keys().chain(read).cloned().collect();
-    let mut unfinished = unfinished_jobs(store, group)?;
+    let mut unfinished = lags(store, &QueueRequest::Queue(group.into(), QueueCommand::Lag))?;
     unfinished.extend(shared.iter().flatten().filter_map(|it| Some((it.partition.clone(), it.lag?))));
     let is_counted = shared.is_some() || committed.keys().all(|place| unfinished.contains_key(place));
     let unreadable = if is_counted { BTreeMap::new() } else { store.count_unreadable(group)? };
@@ -347,18 +347,29 @@ fn describe(store: &mut dyn Backend, group: &str) -> Result<Vec<Progress>, Failu
         }
     }
     ranges.retain(|(place, range)| partitions.contains(place) || !range.is_empty());
+    let uncommitted = match ranges.iter().all(|(place, _)| committed.contains_key(place)) {
+        true => BTreeMap::new(),
+        false => lags(store, &QueueRequest::UncommittedLag(group.into()))?,
+    };
     for (place, Range { start, end }) in ranges {
         let offset = committed.get(&place).copied();
         let owners = members.iter().filter(|member| member.partitions.contains(&place));
         let owners: Vec<String> = owners.map(|member| member.id.clone()).collect();
-        let unread = end.saturating_sub(offset.unwrap_or(start)).saturating_sub(*unreadable.get(&place).unwrap_or(&0));
+        let unread = match offset {
+            Some(offset) => Some(end.saturating_sub(offset).saturating_sub(*unreadable.get(&place).unwrap_or(&0))),
+            // Unless the broker knows better, a member is taken to read its partition from the start.
+            None => uncommitted
+                .get(&place)
+                .copied()
+                .or((start == end || !owners.is_empty()).then(|| end.saturating_sub(start))),
+        };
         progress.push(Progress {
             group: group.into(),
             topic: place.topic.to_string(),
             partition: place.partition,
             committed: offset,
             end: Some(end),
-            lag: Some(unfinished.get(&place).copied().unwrap_or(unread)),
+            lag: unfinished.get(&place).copied().or(unread),
             member: owners.first().cloned(),
             members: if shared.is_some() { owners } else { Vec::new() },
             members_unknown: false,
