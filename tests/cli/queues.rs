@@ -284,6 +284,17 @@ fn redriven_job_with_an_invalid_option_does_not_run() {
 }
 
 #[test]
+fn list_of_groups_counts_the_workers_of_a_queue() {
+    let broker = Broker::in_memory().unwrap();
+    broker.topic("jobs").create().unwrap();
+    let (queue, port) = (open_queue(&broker, "q"), broker.listen("127.0.0.1:0").unwrap());
+    let members = || Target("--broker", port.addr().to_string()).rows("groups list")[0]["members"].clone();
+    assert_eq!(members(), 1);
+    drop(queue);
+    assert_eq!(members(), 0);
+}
+
+#[test]
 fn duplicates_that_the_queue_has_not_read_are_no_lag() {
     let dir = directory();
     let broker = Broker::open(dir.path()).unwrap();

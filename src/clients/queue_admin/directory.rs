@@ -153,6 +153,7 @@ impl StoredGroups {
         match *command {
             QueueCommand::Lag => view.lag(),
             QueueCommand::Describe => Ok(QueueReply::Description(view.describe())),
+            QueueCommand::Workers => Ok(QueueReply::Workers(None)),
             QueueCommand::Peek(status, max) => view.peek(status, max),
             QueueCommand::Redrive(_) | QueueCommand::Purge(_) => {
                 Err(Error::Unsupported { what: "changing a queue needs a broker; send the request to one".into() })

@@ -89,7 +89,7 @@ impl AuthorizedCommand {
     pub(crate) fn new(broker: &Broker, name: &str, command: QueueCommand) -> Result<Self> {
         use Operation::{Delete, Describe, Read, Write};
         let (on_group, on_sources, on_dead_letters) = match command {
-            QueueCommand::Lag => (Describe, None, None),
+            QueueCommand::Lag | QueueCommand::Workers => (Describe, None, None),
             QueueCommand::Describe => (Describe, Some(Describe), None),
             QueueCommand::Peek(JobStatus::Dead, _) => (Describe, Some(Describe), Some(Read)),
             QueueCommand::Peek(..) => (Describe, Some(Read), None),
@@ -153,6 +153,9 @@ impl AuthorizedCommand {
                     description.warnings.push(warning.into());
                 }
                 Ok(QueueReply::Description(description))
+            }
+            QueueCommand::Workers => {
+                Ok(QueueReply::Workers((!is_elsewhere).then(|| activity(broker, name, share_members).workers)))
             }
             QueueCommand::Peek(status, max) => view().peek(status, max),
             QueueCommand::Redrive(_) | QueueCommand::Purge(_) => {

@@ -23,6 +23,8 @@ pub enum QueueCommand {
     Redrive(u64),
     /// Drops the jobs in a state, which cannot be `Running`. Reply: `Changed`.
     Purge(JobStatus),
+    /// Lists the workers, without reading any job. Reply: `Workers`.
+    Workers,
 }
 
 /// A request to a broker or a data directory.

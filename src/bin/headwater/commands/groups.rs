@@ -140,7 +140,7 @@ fn parse_seek_position(text: &str) -> Result<Start, &'static str> {
 struct GroupRow {
     group: String,
     state: &'static str,
-    /// The number of members, or `None` if the user may not describe the group.
+    /// The number of members and in-process workers, or `None` if it is unknown or the user may not describe the group.
     members: Option<usize>,
     #[serde(rename = "type")]
     kind: String,
@@ -211,7 +211,8 @@ pub(crate) fn groups(options: &WithTarget<Command>, output: &mut Output) -> Resu
     };
     match &options.command {
         Command::List => {
-            let listed: Vec<GroupRow> = store.groups()?.into_iter().map(GroupRow::from).collect();
+            let mut listed: Vec<GroupRow> = store.groups()?.into_iter().map(GroupRow::from).collect();
+            listed.iter_mut().try_for_each(|row| add_workers(&mut *store, row))?;
             output.table(&listed)?;
         }
         Command::Describe { groups, group, all_groups } if *all_groups || groups.is_empty() && group.is_empty() => {
@@ -254,6 +255,25 @@ impl From<GroupSummary> for GroupRow {
         };
         Self { group, state, members, kind }
     }
+}
+
+/// Counts the in-process workers of a queue as members. Kafka's protocol does not list them.
+fn add_workers(store: &mut dyn Backend, row: &mut GroupRow) -> Result<(), Failure> {
+    // An open queue keeps its group stable without a member.
+    let Some(members) = row.members.filter(|members| row.kind == "share" || (row.state, *members) == ("stable", 0))
+    else {
+        return Ok(());
+    };
+    row.members = match store.queue_admin(&QueueRequest::Queue(row.group.clone(), QueueCommand::Workers)) {
+        Ok(QueueReply::Workers(all)) => all.map(|all| members + all.iter().filter(|it| it.kind != "share").count()),
+        Ok(_) | Err(Failure::Error { kind: "unknown_group" | "unsupported", .. }) => Some(members),
+        Err(Failure::Error { kind: "denied", .. }) => None,
+        Err(failure) => return Err(failure),
+    };
+    if row.state == "empty" && row.members > Some(0) {
+        row.state = "stable";
+    }
+    Ok(())
 }
 
 /// Describes the `named` groups, or all groups, from the files of a directory that is in use.
