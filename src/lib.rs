@@ -594,6 +594,7 @@ pub use clients::producer::{
     IdempotentProducer, KeyPartitioner, Partitioner, Producer, ProducerBuilder, RecordMetadata, SendBatchError,
     SendFuture, SendOutcome,
 };
+pub use clients::queue::worker::job::JobResult;
 pub use clients::queue::{Backoff, Delivery, Job, JobError, JobOptions, Queue, QueueBuilder, QueueMetrics, Worker};
 pub use clients::typed::{
     DecodeError, TypedBatch, TypedConsumer, TypedConsumerRecord, TypedEvent, TypedProducer, TypedRecord, TypedRecords,

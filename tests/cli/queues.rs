@@ -350,7 +350,7 @@ fn typed_worker_is_listed_and_its_error_is_shown() {
     let remote = Target("--broker", port.addr().to_string());
     let queue = broker.queue("q").topic("jobs").dead_letter("dead").max_deliveries(1).build().unwrap();
     let (stop, seen) = (StopHandle::new(), std::sync::OnceLock::new());
-    let handle = |job: Job<String>| {
+    let handle = |job: Job<String>| -> headwater::JobResult {
         if *job == "bad" {
             return Err("no such mailbox".into());
         }

@@ -58,7 +58,7 @@ impl Delivery {
         self.shared.threads().unblock(move || self.ack_with(output)).await
     }
 
-    fn ack_with_batches(mut self, batches: Vec<PartitionBatch>) -> Result<()> {
+    pub(super) fn ack_with_batches(mut self, batches: Vec<PartitionBatch>) -> Result<()> {
         let (queue, line) = (&self.shared.queue, &self.line);
         let write = line.table.changelog().prepare(batches)?;
         let end = line.append_ack_with(self.taken.id(), &write)?;

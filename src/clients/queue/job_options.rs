@@ -32,6 +32,8 @@ const UNIQUE_FOR_DEFAULT_MS: i64 = 3_600_000;
 /// | `headwater.job.id` | The [ID](Self::id): any bytes, but not none |
 /// | `headwater.job.unique_for` | The ID's [window](Self::unique_for), in milliseconds |
 ///
+/// A record borrows its options, as it does its key and value. To keep a record in a variable, keep its options in one too.
+///
 /// If a header is repeated, the last one applies. A job with an invalid value becomes a dead letter without running. A
 /// queue without a dead-letter topic delivers it as if it had no options, and raises
 /// [`Alert::QueueProblem`](crate::Alert::QueueProblem).

@@ -2,8 +2,9 @@
 
 use std::sync::atomic::{AtomicUsize, Ordering};
 
+use anyhow::{Context as _, bail};
 use headwater::codec::Utf8;
-use headwater::{Job, JobError, StopHandle};
+use headwater::{AtomicBatch, Job, JobError, JobResult, StopHandle};
 
 use super::*;
 
@@ -89,7 +90,7 @@ fn async_worker_runs_as_many_handlers_as_its_concurrency() {
     let theirs = Arc::clone(&gate);
     let task = runtime.spawn(worker.run_async(move |_: Job<String>| {
         let gate = Arc::clone(&theirs);
-        async move { Ok(gate.acquire().await.map(drop)?) }
+        async move { gate.acquire().await.map(drop) }
     }));
     wait_until("four handlers run", || queue.metrics().in_flight == 4);
     stop.stop();
@@ -115,9 +116,85 @@ fn worker_refuses_invalid_settings() {
     let broker = open_on(&simulated_fs());
     let queue = with_jobs(&broker, 1);
     for concurrency in [0, usize::MAX] {
-        let error = queue.worker(Utf8).concurrency(concurrency).run(|_| Ok(())).expect_err("out of range");
+        let error = queue.worker(Utf8).concurrency(concurrency).run(|_| JobResult::Ok(())).expect_err("out of range");
         assert!(error.to_string().contains("from 1 to 4096"), "{error}");
     }
     let bare = broker.queue("bare").topic("orders").build().expect("the queue opens");
-    assert!(bare.worker(Utf8).run(|_| Ok(())).expect_err("no dead letters").to_string().contains("dead_letter"));
+    assert!(
+        bare.worker(Utf8).run(|_| JobResult::Ok(())).expect_err("no dead letters").to_string().contains("dead_letter")
+    );
+}
+
+/// Runs `handler` on the jobs "0" to "3" until all are finished, blocking and async, and passes the broker to `check`.
+fn finish_four_jobs<O: Into<AtomicBatch>, E: Into<JobError>>(
+    handler: impl Fn(&Broker, Job<String>) -> Result<O, E> + Sync,
+    check: impl Fn(&Broker, Vec<String>),
+) {
+    for is_async in [false, true] {
+        let (broker, stop) = (open_on(&simulated_fs()), StopHandle::new());
+        send(&small_topic(&broker, "orders"), &["0", "1", "2", "3"].map(String::from));
+        let queue =
+            mailers(&broker).backoff(Backoff::fixed(Duration::ZERO)).max_deliveries(2).build().expect("a queue");
+        thread::scope(|scope| {
+            scope.spawn(|| {
+                let is_finished = || queue.metrics().unfinished() == 0;
+                let _ = catch_unwind(AssertUnwindSafe(|| wait_until("all are finished", is_finished)));
+                stop.stop();
+            });
+            let worker = queue.worker(Utf8).until(&stop);
+            let ended = match is_async {
+                true => block_on(worker.run_async(|job| async { handler(&broker, job) })),
+                false => worker.run(|job| handler(&broker, job)),
+            };
+            ended.expect("a graceful stop");
+        });
+        let letters = records(&broker.topic("dead").open().expect("opened"));
+        let letters = letters.iter().map(headers);
+        let letters =
+            letters.map(|it| format!("{} {} {}: {}", it["offset"], it["reason"], it["deliveries"], it["error"]));
+        check(&broker, Vec::from_iter(BTreeSet::from_iter(letters)));
+    }
+}
+
+#[test]
+fn job_errors_keep_their_effect_inside_other_errors() {
+    let deferrals = AtomicUsize::new(0);
+    let fail = |job: Job<String>| match job.as_str() {
+        "0" => JobError::from("busy"),
+        "1" => JobError::reject("hopeless"),
+        _ if deferrals.fetch_add(1, Ordering::Relaxed) % 4 < 3 => JobError::defer(Duration::ZERO),
+        _ => JobError::reject("late"),
+    };
+    let expect = |prefix: &'static str| {
+        move |_: &Broker, letters: Vec<String>| {
+            let expected = ["0 retried 2: busy", "1 rejected 1: hopeless", "2 rejected 1: late", "3 rejected 1: late"];
+            assert_eq!(letters, expected.map(|letter| letter.replace(": ", &format!(": {prefix}"))));
+        }
+    };
+    finish_four_jobs(|_, job| -> anyhow::Result<()> { bail!(fail(job)) }, expect(""));
+    finish_four_jobs(|_, job| Err::<(), _>(fail(job)).context("inner").context("outer"), expect("outer: inner: "));
+    finish_four_jobs(|_, job| Err::<(), Box<dyn std::error::Error + Send + Sync>>(fail(job).into()), expect(""));
+    finish_four_jobs(|_, job| Err::<(), _>(std::io::Error::other(fail(job))), expect(""));
+}
+
+#[test]
+fn handlers_output_is_stored_with_its_ack_and_only_then() {
+    let handler = |broker: &Broker, job: Job<String>| {
+        let name = if *job == "3" { "deleted" } else { "results" };
+        let mut output = AtomicBatch::new();
+        output.produce(&mut broker.topic(name).atomic_batches().open_or_create()?.producer()?, Record::new(&*job))?;
+        match job.as_str() {
+            "1" if job.delivery_count() == 1 => bail!("once"),
+            "2" => bail!("always"),
+            "3" => broker.delete_topic(name)?,
+            _ => {}
+        }
+        Ok(output)
+    };
+    finish_four_jobs(handler, |broker, letters| {
+        let results = records(&broker.topic("results").open().expect("opened"));
+        assert_eq!(Vec::from_iter(results.into_iter().filter_map(|record| record.value)), [b"0", b"1"]);
+        assert!(letters.len() == 2 && letters[0] == "2 retried 2: always", "{letters:?}");
+        assert!(letters[1].starts_with("3 retried 2: ") && letters[1].contains("deleted"), "{letters:?}");
+    });
 }

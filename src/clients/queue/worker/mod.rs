@@ -16,12 +16,14 @@ use std::time::Duration;
 use futures_util::stream::FuturesUnordered;
 use futures_util::{FutureExt, StreamExt};
 
+use crate::broker::partition::atomic_batch::PartitionBatch;
 use crate::clients::consumer::keyed::stop::StopHandle;
+use crate::clients::producer::atomic::AtomicBatch;
 use crate::clients::queue::Queue;
 use crate::clients::queue::delivery::Delivery;
 use crate::clients::queue::open_queue::WorkerStatus;
 use crate::clients::queue::state_machine::Reason;
-use crate::clients::queue::worker::job::{Failure, Job, JobError};
+use crate::clients::queue::worker::job::{Job, JobError, Verdict};
 use crate::common::codec::Codec;
 use crate::common::error::{Error, Result};
 use crate::platform::sync::plain::Mutex;
@@ -43,11 +45,16 @@ const PAUSE: Duration = Duration::from_secs(1);
 ///
 /// | The handler | The job |
 /// |---|---|
-/// | Returns `Ok` | Is acked |
+/// | Returns `Ok(())` | Is acked |
+/// | Returns `Ok` with an [`AtomicBatch`] | Is acked, and the batch is stored, [both or neither](Delivery::ack_with) |
 /// | Returns an error, or panics | Is retried after the queue's [backoff](crate::QueueBuilder::backoff). After its [last delivery](crate::QueueBuilder::max_deliveries) it becomes a dead letter with the error's text |
 /// | Returns [`JobError::reject`] | Becomes a dead letter at once |
 /// | Returns [`JobError::defer`] | Runs again later, and this delivery does not count |
 /// | Is not called, because the codec refuses the value | Becomes a dead letter with the codec's error |
+///
+/// The handler's error can be of any type that converts into a [`JobError`], such as `anyhow::Error`, `std::io::Error` or
+/// `Box<dyn Error + Send + Sync>`. A closure names the type by ending in `anyhow::Ok(())` or
+/// [`JobResult::Ok(())`](crate::JobResult).
 ///
 /// Delivery is at least once: a job runs again if the process crashes before its ack is on disk. A handler that never
 /// returns keeps its job, so give its I/O a timeout. Several workers and share consumers can serve one queue.
@@ -62,7 +69,7 @@ const PAUSE: Duration = Duration::from_secs(1);
 /// queue.worker(Utf8).concurrency(1).until(&stop).run(|job: Job<String>| {
 ///     assert_eq!(job.parse::<u32>()?, 42);
 ///     stop.stop(); // usually a signal handler does this
-///     Ok(())
+///     anyhow::Ok(())
 /// })?;
 /// assert_eq!(queue.metrics().unfinished(), 0);
 /// # Ok(())
@@ -119,7 +126,11 @@ impl<T, C: Codec<T>> Worker<T, C> {
     /// - [`Error::InvalidConfig`] for an invalid concurrency, or if the queue has no dead-letter topic.
     /// - Any other error of [`Queue::take`], after the running handlers have ended. No job is lost. In a cluster, that
     ///   includes the loss of the queue after a time without a quorum; drop its handles and open it again.
-    pub fn run(self, handler: impl Fn(Job<T>) -> Result<(), JobError> + Sync) -> Result<()> {
+    pub fn run<O, E>(self, handler: impl Fn(Job<T>) -> Result<O, E> + Sync) -> Result<()>
+    where
+        O: Into<AtomicBatch>,
+        E: Into<JobError>,
+    {
         let run = self.start(THREADS_MAX)?;
         let work = || {
             while !run.ended.is_stopped() && !self.stop.is_stopped() {
@@ -128,7 +139,8 @@ impl<T, C: Codec<T>> Worker<T, C> {
                         for delivery in jobs {
                             let _running = run.begin_job();
                             let job = self.decode(&delivery);
-                            let outcome = job.and_then(|job| outcome(catch_unwind(AssertUnwindSafe(|| handler(job)))));
+                            let handle = |job| catch_unwind(AssertUnwindSafe(|| convert(handler(job))));
+                            let outcome = job.and_then(|job| outcome(&delivery, handle(job)));
                             run.note(settle(delivery, outcome));
                         }
                     }
@@ -162,9 +174,11 @@ impl<T, C: Codec<T>> Worker<T, C> {
     ///
     /// # Errors
     /// As [`run`](Self::run).
-    pub async fn run_async<F>(self, handler: impl Fn(Job<T>) -> F) -> Result<()>
+    pub async fn run_async<F, O, E>(self, handler: impl Fn(Job<T>) -> F) -> Result<()>
     where
-        F: Future<Output = Result<(), JobError>>,
+        F: Future<Output = Result<O, E>>,
+        O: Into<AtomicBatch>,
+        E: Into<JobError>,
     {
         let (run, this) = (&self.start(FUTURES_MAX)?, &self);
         let start = |delivery: Delivery| {
@@ -172,8 +186,11 @@ impl<T, C: Codec<T>> Worker<T, C> {
             let started = this.decode(&delivery).map(|job| catch_unwind(AssertUnwindSafe(|| handler(job))));
             async move {
                 let outcome = match started {
-                    Ok(Ok(future)) => outcome(AssertUnwindSafe(future).catch_unwind().await),
-                    Ok(Err(panic)) => outcome(Err(panic)),
+                    Ok(Ok(future)) => {
+                        let handled = AssertUnwindSafe(future.map(convert)).catch_unwind().await;
+                        outcome(&delivery, handled)
+                    }
+                    Ok(Err(panic)) => outcome(&delivery, Err(panic)),
                     Err(unfinished) => Err(unfinished),
                 };
                 run.note(settle_async(delivery, outcome).await);
@@ -329,13 +346,23 @@ fn may_pass(error: &Error) -> bool {
 
 /// The reason why a job is not acked.
 enum Unfinished {
-    Failed(Failure),
+    Failed(JobError),
     Undecodable(String),
 }
 
-fn outcome(handled: thread::Result<Result<(), JobError>>) -> Result<(), Unfinished> {
+/// The records to store with a job's ack, or the reason not to ack it.
+type Outcome = Result<Vec<PartitionBatch>, Unfinished>;
+
+/// Converts a handler's result. That runs the application's code, which may panic.
+fn convert(handled: Result<impl Into<AtomicBatch>, impl Into<JobError>>) -> Result<AtomicBatch, JobError> {
+    handled.map(Into::into).map_err(Into::into)
+}
+
+fn outcome(delivery: &Delivery, handled: thread::Result<Result<AtomicBatch, JobError>>) -> Outcome {
     let handled = handled.unwrap_or_else(|panic| Err(panic_text("the handler", &*panic).into()));
-    handled.map_err(|JobError(failure)| Unfinished::Failed(failure))
+    // Output for a deleted topic or another broker is a failure of the job, and must not end the worker.
+    let output = handled.and_then(|mut output| Ok(output.partition_batches(delivery.line.topic().context())?));
+    output.map_err(Unfinished::Failed)
 }
 
 fn panic_text(what: &str, panic: &(dyn Any + Send)) -> String {
@@ -343,20 +370,27 @@ fn panic_text(what: &str, panic: &(dyn Any + Send)) -> String {
     format!("{what} panicked: {}", text.unwrap_or("the panic has no message"))
 }
 
-fn settle(delivery: Delivery, outcome: Result<(), Unfinished>) -> Result<()> {
+fn settle(delivery: Delivery, outcome: Outcome) -> Result<()> {
     match outcome {
-        Ok(()) => delivery.ack(),
-        Err(Unfinished::Failed(Failure::Retry(error))) => delivery.with_error(error).retry(),
-        Err(Unfinished::Failed(Failure::Reject(error))) => delivery.with_error(error).reject(),
-        Err(Unfinished::Failed(Failure::Defer(delay))) => delivery.release(delay),
+        Ok(output) if output.is_empty() => delivery.ack(),
+        Ok(output) => match delivery.ack_with_batches(output) {
+            // The job is delivered again. If the deleted topic is its own, the next take reports that.
+            Err(Error::TopicDeleted { .. }) => Ok(()),
+            acked => acked,
+        },
+        Err(Unfinished::Failed(JobError { text, verdict })) => match verdict {
+            Verdict::Retry => delivery.with_error(text).retry(),
+            Verdict::Reject => delivery.with_error(text).reject(),
+            Verdict::Defer(delay) => delivery.release(delay),
+        },
         Err(Unfinished::Undecodable(error)) => delivery.with_error(error).reject_for(Reason::Undecodable),
     }
 }
 
-async fn settle_async(delivery: Delivery, outcome: Result<(), Unfinished>) -> Result<()> {
+async fn settle_async(delivery: Delivery, outcome: Outcome) -> Result<()> {
     match outcome {
-        Ok(()) => delivery.ack_async().await,
-        // These may write a dead letter.
-        Err(_) => delivery.shared.threads().unblock(move || settle(delivery, outcome)).await,
+        Ok(output) if output.is_empty() => delivery.ack_async().await,
+        // These wait for the output, or may write a dead letter.
+        _ => delivery.shared.threads().unblock(move || settle(delivery, outcome)).await,
     }
 }
