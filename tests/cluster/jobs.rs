@@ -175,3 +175,25 @@ fn waiting_jobs_outlive_their_records_and_the_node_of_their_queue() {
     drop(queue);
     it.nodes.into_iter().for_each(|node| drop(node.close(TIMEOUT)));
 }
+
+/// The alert monitor is a housekeeping task. To compute the lag of a closed queue, it registers another one.
+#[test]
+fn housekeeping_with_alerts_passes_a_closed_queue() {
+    let it = Fixture::new();
+    it.send("done", JobOptions::new());
+    it.send("scheduled", JobOptions::new().delay(HOUR));
+    assert_eq!(run(&open_queue(&it.nodes[0]).expect("the queue opens"), &it.clock, 1), ["done"]);
+    let passes = Vec::from_iter(it.nodes.iter().cloned().map(|node| {
+        std::thread::spawn(move || {
+            let _alerts = node.alerts().expect("alerts");
+            node.housekeep()
+        })
+    }));
+    let has_ended = std::panic::AssertUnwindSafe(|| until("the passes", || passes.iter().all(|it| it.is_finished())));
+    if let Err(panic) = std::panic::catch_unwind(has_ended) {
+        // Dropping a node would wait for its pass.
+        std::mem::forget(it);
+        std::panic::resume_unwind(panic);
+    }
+    passes.into_iter().for_each(|pass| _ = pass.join().expect("no panic").expect("a pass"));
+}

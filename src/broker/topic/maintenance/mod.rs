@@ -79,9 +79,11 @@ pub(crate) struct Maintenance {
     loader: Mutex<Option<Weak<dyn Loader>>>,
     /// The broker's open partitions, plus expired weak references to closed ones. The mutex protects only this field.
     partitions: Mutex<PartitionIndex>,
-    /// Additional tasks, such as the expiry of committed offsets, to run in each maintenance pass. Locked while they
-    /// run, so a pass holds no reference to a task after [`remove_task`](Self::remove_task) returns.
+    /// Additional tasks, such as the expiry of committed offsets, to run in each maintenance pass. The mutex protects
+    /// only this field, so a running task can add another.
     tasks: Mutex<Vec<Weak<dyn MaintenanceTask>>>,
+    /// Held while tasks run, so a pass holds no reference to a task after [`remove_task`](Self::remove_task) returns.
+    task_run_lock: Mutex<()>,
     /// Makes sure that only one maintenance pass at a time applies retention and the disk budget. No other code takes
     /// this lock.
     pass_lock: Mutex<()>,
@@ -170,6 +172,7 @@ impl Maintenance {
                 loader: Mutex::default(),
                 partitions: Mutex::default(),
                 tasks: Mutex::default(),
+                task_run_lock: Mutex::default(),
                 pass_lock: Mutex::new(()),
                 space_lock: Mutex::new(()),
                 futile_until: Mutex::default(),
@@ -244,6 +247,7 @@ impl Maintenance {
     /// Stops running `task` in maintenance passes. If a pass is running its tasks right now, blocks until they have
     /// finished.
     pub(crate) fn remove_task(&self, task: &dyn MaintenanceTask) {
+        let _running = self.task_run_lock.lock();
         self.tasks.lock().retain(|known| !std::ptr::addr_eq(known.as_ptr(), task));
     }
 
@@ -501,7 +505,8 @@ impl Maintenance {
     }
 
     fn run_tasks(&self, kept: &mut HousekeepingReport) -> Result<()> {
-        let chores = self.tasks.lock();
+        let _running = self.task_run_lock.lock();
+        let chores = self.tasks.lock().clone();
         let seen_to: Vec<_> = chores.iter().filter_map(Weak::upgrade).map(|task| task.run_maintenance(kept)).collect();
         seen_to.into_iter().collect()
     }
@@ -514,7 +519,8 @@ impl Maintenance {
         if !open.any(|partition| is_asked(partition.log().settings().config())) {
             return BTreeMap::new();
         }
-        let chores = self.tasks.lock();
+        let _running = self.task_run_lock.lock();
+        let chores = self.tasks.lock().clone();
         chores.iter().filter_map(Weak::upgrade).flat_map(|task| task.consumed_offsets()).collect()
     }
 }
