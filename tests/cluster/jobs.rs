@@ -1,9 +1,13 @@
 //! Due times, priorities and IDs of jobs in a cluster: on a node without a replica, and after the queue's node has died.
 
+use std::sync::{Arc, Mutex, mpsc};
 use std::time::Duration;
 
+use headwater::codec::Utf8;
 use headwater::time::Clock;
-use headwater::{Broker, Delivery, Error, JobOptions, Queue, Record, Retention, Timestamp, Topic};
+use headwater::{
+    Alert, Broker, Delivery, Error, Job, JobOptions, Queue, Record, Retention, StopHandle, Timestamp, Topic,
+};
 
 use crate::job_client::{JobClient, Verdict};
 use crate::placement::{Machines, SHARDS, TIMEOUT, until_spread};
@@ -174,6 +178,66 @@ fn waiting_jobs_outlive_their_records_and_the_node_of_their_queue() {
     assert_eq!((queue.metrics().unfinished(), queue.metrics().skipped), (0, 0));
     drop(queue);
     it.nodes.into_iter().for_each(|node| drop(node.close(TIMEOUT)));
+}
+
+#[test]
+fn blocking_worker_reopens_its_lost_queue() {
+    worker_reopens_its_lost_queue(false);
+}
+
+#[test]
+fn async_worker_reopens_its_lost_queue() {
+    worker_reopens_its_lost_queue(true);
+}
+
+/// Takes the quorum away while a job runs, so that its ack fails, and then brings it back.
+fn worker_reopens_its_lost_queue(is_async: bool) {
+    let machines = Machines::new();
+    let cluster = |at| machines.cluster(at).request_timeout(Duration::from_secs(3));
+    let open = |at| machines.builder(at).cluster(cluster(at)).open().expect("a node");
+    let mut nodes = Vec::from_iter((0..3).map(open));
+    until_spread(&nodes);
+    let topic = nodes[0].topic("jobs").create().expect("created");
+    let send = |value| until("a send", || topic.producer().and_then(|mut it| it.produce(Record::new(value))).is_ok());
+    send("before");
+    send("during");
+    // This handle outlives the loss, as an application's would.
+    let (queue, mut alerts) = (open_queue(&nodes[0]).expect("the queue opens"), nodes[0].alerts().expect("alerts"));
+    let (stop, gate, (started, jobs)) = (StopHandle::new(), Arc::new(Mutex::new(())), mpsc::channel());
+    let closed_gate = gate.lock().expect("not poisoned");
+    let (worker, gate) = (queue.worker(Utf8).until(&stop), Arc::clone(&gate));
+    let handler = move |job: Job<String>| {
+        started.send(job.clone())?;
+        if *job == "during" {
+            drop(gate.lock());
+        }
+        anyhow::Ok(())
+    };
+    let worker = std::thread::spawn(move || {
+        if !is_async {
+            return worker.run(handler);
+        }
+        let runtime = tokio::runtime::Builder::new_current_thread().build().expect("a runtime");
+        runtime.block_on(worker.run_async(|job| async { handler(job) }))
+    });
+    let next = || jobs.recv_timeout(TIMEOUT).expect("the worker runs a job");
+    assert_eq!([next(), next()], ["before", "during"]);
+
+    nodes.drain(1..).for_each(|node| drop(node.close(TIMEOUT)));
+    drop(closed_gate);
+    until("an alert", || {
+        assert!(!worker.is_finished(), "the worker has ended");
+        matches!(alerts.try_recv(), Ok(Some(Alert::QueueProblem { problem, .. })) if problem.contains("cannot open the queue"))
+    });
+    nodes.extend((1..3).map(open));
+    send("after");
+    // The ack that timed out may still have been committed.
+    assert_eq!(std::iter::repeat_with(next).find(|job| job != "during").as_deref(), Some("after"));
+    let reopened = open_queue(&nodes[0]).expect("the worker's queue");
+    until("all acks", || reopened.metrics().unfinished() == 0);
+    stop.stop();
+    worker.join().expect("no panic").expect("a graceful stop");
+    nodes.into_iter().for_each(|node| drop(node.close(TIMEOUT)));
 }
 
 /// The alert monitor is a housekeeping task. To compute the lag of a closed queue, it registers another one.

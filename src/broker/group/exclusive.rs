@@ -43,6 +43,13 @@ impl ExclusiveGroup {
         }
     }
 
+    /// Ends the reservation in a cluster before this value is dropped. Does not wait for the coordinator.
+    pub(crate) fn release(&self) {
+        if let Self::Remote(away) = self {
+            away.leave();
+        }
+    }
+
     /// Returns all committed offsets of the group. In a cluster they come from a local cache, which was filled when the
     /// group was reserved.
     pub(crate) fn committed(&self) -> Vec<CommittedPosition> {

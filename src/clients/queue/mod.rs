@@ -128,6 +128,8 @@ pub struct Queue {
     permit: CachedAuthorization,
     /// The identity whose write permission [`Queue::redrive`] checks.
     redriving: Caller,
+    /// In a cluster, the builder with which a worker opens the queue again after this node has lost it.
+    reopener: Option<Arc<QueueBuilder>>,
 }
 
 impl Broker {
@@ -149,7 +151,13 @@ impl QueueBuilder {
     pub fn build(self) -> Result<Queue> {
         let redriving = self.caller().clone();
         let permit = redriving.permit(self.required_permissions())?;
-        Ok(Queue { shared: self.find_or_open()?, permit, redriving })
+        let reopener = self.broker.registry().context().role().is_clustered().then(|| {
+            let mut builder = self.clone();
+            // A queue does not keep its node running.
+            builder.broker = self.broker.detached().for_caller(redriving.clone());
+            Arc::new(builder)
+        });
+        Ok(Queue { shared: self.find_or_open()?, permit, redriving, reopener })
     }
 
     /// Async version of [`build`](Self::build). If the future is cancelled, the queue may be opened and closed again.

@@ -91,7 +91,8 @@ struct Background(Mutex<Option<Arc<OpenQueue>>>);
 impl Timed for Background {
     fn fire(self: Arc<Self>) -> Option<Duration> {
         let queue = self.0.lock();
-        let queue = queue.as_ref().filter(|queue| queue.context.check_open().is_ok())?;
+        // A lost queue cannot record that it has written a dead letter, and would write it again and again.
+        let queue = queue.as_ref().filter(|queue| queue.context.check_open().is_ok() && !queue.is_lost())?;
         let lines = queue.partitions();
         // A failure is counted, and retried later.
         let _ = write_due_dead_letters(queue, &lines);

@@ -170,6 +170,11 @@ impl RemoteMember {
         self.0.changed.wait(Deadline::never(), joined).expect("there is no deadline")
     }
 
+    /// Leaves the group, as dropping the member does.
+    pub(crate) fn leave(&self) {
+        self.0.leave();
+    }
+
     /// Returns the group's name.
     pub(crate) fn group(&self) -> &str {
         &self.0.group

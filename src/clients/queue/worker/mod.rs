@@ -1,10 +1,11 @@
 //! The typed worker: runs a handler for each job of a queue, on threads or as futures.
 
 pub(crate) mod job;
+mod run;
 
 use std::any::Any;
 use std::fmt;
-use std::future::poll_fn;
+use std::future::{pending, poll_fn};
 use std::marker::PhantomData;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::pin::{Pin, pin};
@@ -13,6 +14,7 @@ use std::task::Poll;
 use std::thread;
 use std::time::Duration;
 
+use futures_util::future::{Either, select};
 use futures_util::stream::FuturesUnordered;
 use futures_util::{FutureExt, StreamExt};
 
@@ -21,13 +23,11 @@ use crate::clients::consumer::keyed::stop::StopHandle;
 use crate::clients::producer::atomic::AtomicBatch;
 use crate::clients::queue::Queue;
 use crate::clients::queue::delivery::Delivery;
-use crate::clients::queue::open_queue::WorkerStatus;
 use crate::clients::queue::state_machine::Reason;
 use crate::clients::queue::worker::job::{Job, JobError, Verdict};
+use crate::clients::queue::worker::run::{Run, Running, Served};
 use crate::common::codec::Codec;
 use crate::common::error::{Error, Result};
-use crate::platform::sync::plain::Mutex;
-use crate::platform::sync::{AtomicBool, Ordering};
 use crate::platform::time::Deadline;
 use crate::ring::Waiting;
 
@@ -36,7 +36,8 @@ const THREADS_MAX: usize = 4096;
 const FUTURES_MAX: usize = 1_000_000;
 /// The time for which a worker locks a job. The lock ends with the delivery, which cannot outlive the process.
 const WHILE_HELD: Duration = Duration::MAX;
-/// The pause after a take has failed for a reason that may pass, such as a full disk.
+/// The pause after a take has failed for a reason that may pass, such as a full disk. In a cluster, it is also the
+/// interval at which an idle worker checks that its node still has the queue.
 const PAUSE: Duration = Duration::from_secs(1);
 
 /// A pool that runs a handler for each job of a queue. Create it with [`Queue::worker`].
@@ -122,32 +123,47 @@ impl<T, C: Codec<T>> Worker<T, C> {
     /// After a failure that may pass, such as a full disk, the worker raises
     /// [`Alert::QueueProblem`](crate::Alert::QueueProblem) and keeps trying.
     ///
+    /// In a cluster, a node can lose the queue, for example after a time without a quorum. The worker then raises that
+    /// alert and opens the queue again, as soon as there is a quorum and no other node has workers for it. The jobs that
+    /// were running are delivered again. Your own handles still refer to the lost queue; build a new one for `take` or
+    /// `metrics`.
+    ///
     /// # Errors
     /// - [`Error::InvalidConfig`] for an invalid concurrency, or if the queue has no dead-letter topic.
-    /// - Any other error of [`Queue::take`], after the running handlers have ended. No job is lost. In a cluster, that
-    ///   includes the loss of the queue after a time without a quorum; drop its handles and open it again.
+    /// - Any other error of [`Queue::take`], after the running handlers have ended. No job is lost.
+    /// - Any other error of [`QueueBuilder::build`](crate::QueueBuilder::build), when the queue is opened again.
     pub fn run<O, E>(self, handler: impl Fn(Job<T>) -> Result<O, E> + Sync) -> Result<()>
     where
         O: Into<AtomicBatch>,
         E: Into<JobError>,
     {
         let run = self.start(THREADS_MAX)?;
+        let is_over = || run.ended.is_stopped() || self.stop.is_stopped();
+        let pause = || self.stop.notifier().wait_without_spinning(Deadline::after(PAUSE), || is_over().then_some(()));
         let work = || {
-            while !run.ended.is_stopped() && !self.stop.is_stopped() {
-                match self.queue.take_until(1, WHILE_HELD, Deadline::never(), &[&self.stop, &run.ended]) {
+            while !is_over() {
+                let served = run.served();
+                if served.is_lost() {
+                    if !run.reopen() {
+                        pause();
+                    }
+                    continue;
+                }
+                let deadline = if served.can_be_lost() { Deadline::after(PAUSE) } else { Deadline::never() };
+                match served.queue.take_until(1, WHILE_HELD, deadline, &[&self.stop, &run.ended]) {
+                    // The jobs of a lost queue may have been finished elsewhere.
+                    Ok(_) if served.is_lost() => {}
                     Ok(jobs) => {
                         for delivery in jobs {
-                            let _running = run.begin_job();
-                            let job = self.decode(&delivery);
+                            let _running = served.begin_job();
                             let handle = |job| catch_unwind(AssertUnwindSafe(|| convert(handler(job))));
-                            let outcome = job.and_then(|job| outcome(&delivery, handle(job)));
-                            run.note(settle(delivery, outcome));
+                            let outcome = self.decode(&delivery).and_then(|job| outcome(&delivery, handle(job)));
+                            run.note(&served, settle(delivery, outcome));
                         }
                     }
                     Err(error) => {
-                        run.note(Err(error));
-                        let is_over = || (run.ended.is_stopped() || self.stop.is_stopped()).then_some(());
-                        self.stop.notifier().wait_without_spinning(Deadline::after(PAUSE), is_over);
+                        run.note(&served, Err(error));
+                        pause();
                     }
                 }
             }
@@ -157,7 +173,7 @@ impl<T, C: Codec<T>> Worker<T, C> {
                 if let Err(error) = thread::Builder::new().name("headwater-job".into()).spawn_scoped(scope, work) {
                     let (value, limit) =
                         (self.concurrency.to_string(), format!("cannot start that many threads: {error}"));
-                    run.note(Err(Error::InvalidConfig { setting: "concurrency", value, limit }));
+                    run.fail(Error::InvalidConfig { setting: "concurrency", value, limit });
                     break;
                 }
             }
@@ -180,9 +196,8 @@ impl<T, C: Codec<T>> Worker<T, C> {
         O: Into<AtomicBatch>,
         E: Into<JobError>,
     {
-        let (run, this) = (&self.start(FUTURES_MAX)?, &self);
-        let start = |delivery: Delivery| {
-            let running = run.begin_job();
+        let (run, this) = (&Arc::new(self.start(FUTURES_MAX)?), &self);
+        let start = |(delivery, running): (Delivery, Running)| {
             let started = this.decode(&delivery).map(|job| catch_unwind(AssertUnwindSafe(|| handler(job))));
             async move {
                 let outcome = match started {
@@ -193,17 +208,9 @@ impl<T, C: Codec<T>> Worker<T, C> {
                     Ok(Err(panic)) => outcome(&delivery, Err(panic)),
                     Err(unfinished) => Err(unfinished),
                 };
-                run.note(settle_async(delivery, outcome).await);
+                run.note(&running.0, settle_async(delivery, outcome).await);
                 drop(running);
             }
-        };
-        let take_or_pause = || async {
-            let taken = this.queue.take_locked_async(1, WHILE_HELD).await;
-            let jobs = taken.map_err(|error| run.note(Err(error)));
-            if jobs.is_err() && !run.ended.is_stopped() {
-                this.pause_async().await;
-            }
-            jobs.unwrap_or_default()
         };
         let (mut running, mut stopped) = (FuturesUnordered::new(), Waiting::new(self.stop.notifier()));
         let mut taking = pin!(None);
@@ -218,7 +225,7 @@ impl<T, C: Codec<T>> Worker<T, C> {
                     return Poll::Pending;
                 }
                 if taking.is_none() {
-                    taking.set(Some(take_or_pause()));
+                    taking.set(Some(take_or_pause(run)));
                 }
                 let Some(Poll::Ready(jobs)) = Pin::as_mut(&mut taking).as_pin_mut().map(|take| take.poll(cx)) else {
                     return Poll::Pending;
@@ -231,7 +238,7 @@ impl<T, C: Codec<T>> Worker<T, C> {
         run.finish()
     }
 
-    fn start(&self, concurrency_max: usize) -> Result<Run<'_>> {
+    fn start(&self, concurrency_max: usize) -> Result<Run> {
         if !(1..=concurrency_max).contains(&self.concurrency) {
             let (value, limit) = (self.concurrency.to_string(), format!("must be from 1 to {concurrency_max}"));
             return Err(Error::InvalidConfig { setting: "concurrency", value, limit });
@@ -241,13 +248,7 @@ impl<T, C: Codec<T>> Worker<T, C> {
                 "a worker needs a topic for the jobs that keep failing; call `dead_letter` on the queue's builder";
             return Err(Error::InvalidConfig { setting: "dead_letter", value: "nothing".into(), limit: limit.into() });
         }
-        Ok(Run {
-            queue: &self.queue,
-            status: self.queue.shared.queue.add_worker(self.name.clone(), self.concurrency),
-            ended: StopHandle::new(),
-            error: Mutex::new(None),
-            is_failing: AtomicBool::new(false),
-        })
+        Ok(Run::new(self.queue.clone(), &self.name, self.concurrency))
     }
 
     fn decode(&self, delivery: &Delivery) -> Result<Job<T>, Unfinished> {
@@ -262,21 +263,6 @@ impl<T, C: Codec<T>> Worker<T, C> {
             stop: self.stop.clone(),
         })
     }
-
-    /// Waits until the queue changes, or for the pause.
-    async fn pause_async(&self) {
-        let shared = &self.queue.shared;
-        let (mut changed, mut is_first) = (Waiting::new(&*shared.queue.changed), true);
-        poll_fn(|cx| {
-            if !std::mem::take(&mut is_first) {
-                return Poll::Ready(());
-            }
-            changed.arm(cx.waker());
-            shared.wake_after(PAUSE);
-            Poll::Pending
-        })
-        .await;
-    }
 }
 
 impl<T, C> fmt::Debug for Worker<T, C> {
@@ -286,62 +272,54 @@ impl<T, C> fmt::Debug for Worker<T, C> {
     }
 }
 
-/// The state that the threads or futures of a running worker share.
-struct Run<'a> {
-    queue: &'a Queue,
-    status: Arc<WorkerStatus>,
-    /// Used when the broker is closed, or an error ends the worker. The caller's handle may also stop other workers.
-    ended: StopHandle,
-    error: Mutex<Option<Error>>,
-    is_failing: AtomicBool,
-}
-
-/// Counts a job as running until it is dropped.
-struct Running<'a>(&'a WorkerStatus);
-
-impl Drop for Running<'_> {
-    fn drop(&mut self) {
-        // Relaxed: a statistic.
-        self.0.running.fetch_sub(1, Ordering::Relaxed);
-    }
-}
-
-impl Run<'_> {
-    fn begin_job(&self) -> Running<'_> {
-        // Relaxed: a statistic.
-        self.status.running.fetch_add(1, Ordering::Relaxed);
-        Running(&self.status)
-    }
-
-    /// Handles the result of taking or settling a job. A job that could not be settled is delivered again.
-    fn note(&self, result: Result<()>) {
-        let queue = &self.queue.shared.queue;
-        match result {
-            // Relaxed: the flag only limits the alerts to one per outage.
-            Ok(()) => self.is_failing.store(false, Ordering::Relaxed),
-            Err(_) if queue.context.check_open().is_err() => self.ended.stop(),
-            Err(error) if may_pass(&error) && !queue.is_lost() => {
-                // Relaxed: as above.
-                if !self.is_failing.swap(true, Ordering::Relaxed) {
-                    queue.report_problem(format!("a worker cannot take or settle jobs, and keeps trying: {error}"));
-                }
+/// Waits for the next job. Returns none after an error, or an attempt to reopen the queue. Cancel-safe.
+async fn take_or_pause(run: &Arc<Run>) -> Vec<(Delivery, Running)> {
+    let served = run.served();
+    let must_pause = if served.is_lost() {
+        let run = Arc::clone(run);
+        !served.queue.shared.threads().unblock(move || run.reopen()).await
+    } else {
+        let (take, lost) = (pin!(served.queue.take_locked_async(1, WHILE_HELD)), pin!(until_lost(&served)));
+        match select(take, lost).await {
+            // The jobs of a lost queue may have been finished elsewhere.
+            Either::Left((Ok(jobs), _)) if !served.is_lost() => {
+                return jobs.into_iter().map(|job| (job, served.begin_job())).collect();
             }
-            Err(error) => {
-                self.error.lock().get_or_insert(error);
-                self.ended.stop();
+            Either::Left((Err(error), _)) => {
+                run.note(&served, Err(error));
+                true
             }
+            _ => false,
         }
+    };
+    if must_pause && !run.ended.is_stopped() {
+        pause_async(&served).await;
     }
+    Vec::new()
+}
 
-    fn finish(&self) -> Result<()> {
-        self.error.lock().take().map_or(Ok(()), Err)
+async fn until_lost(served: &Served) {
+    if !served.can_be_lost() {
+        return pending().await;
+    }
+    while !served.is_lost() {
+        pause_async(served).await;
     }
 }
 
-/// Returns whether the cause of `error` can go away while the worker runs. An upgrade of the other nodes ends
-/// [`Error::Unsupported`].
-fn may_pass(error: &Error) -> bool {
-    error.is_full() || error.is_retriable() || matches!(error, Error::Unsupported { .. })
+/// Waits until the queue changes, or for the pause.
+async fn pause_async(served: &Served) {
+    let shared = &served.queue.shared;
+    let (mut changed, mut is_first) = (Waiting::new(&*shared.queue.changed), true);
+    poll_fn(|cx| {
+        if !std::mem::take(&mut is_first) {
+            return Poll::Ready(());
+        }
+        changed.arm(cx.waker());
+        shared.wake_after(PAUSE);
+        Poll::Pending
+    })
+    .await;
 }
 
 /// The reason why a job is not acked.
