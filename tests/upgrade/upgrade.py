@@ -1,4 +1,7 @@
-"""Writes with the first release and reads with this tree, alone and in a rolling upgrade: upgrade.py RELEASED CURRENT"""
+"""Writes with a release and reads with this tree, alone and in a rolling upgrade.
+
+upgrade.py COMMIT DIRECTORY_OF_ITS_PROGRAMS CURRENT_PROGRAM
+"""
 
 import contextlib
 import json
@@ -6,12 +9,25 @@ import socket
 import subprocess
 import sys
 import tempfile
+import threading
 import time
+from concurrent.futures import ThreadPoolExecutor
 
-from confluent_kafka import OFFSET_BEGINNING, Consumer, KafkaError, Producer, TopicPartition
-from confluent_kafka.admin import AdminClient, NewTopic
+from confluent_kafka import (
+    OFFSET_BEGINNING,
+    AcknowledgeType,
+    Consumer,
+    KafkaError,
+    Producer,
+    ShareConsumer,
+    TopicPartition,
+)
+from confluent_kafka.admin import AdminClient, AlterConfigOpType, ConfigEntry, ConfigResource, NewTopic, ResourceType
 
-RELEASED, CURRENT = sys.argv[1:]
+RELEASE, PROGRAMS, CURRENT = sys.argv[1:]
+RELEASED = f"{PROGRAMS}/headwater"
+# The first release has no share groups, and lacks some topic settings.
+IS_FIRST = RELEASE.startswith("3560436")
 TOPICS = {
     "plain": {"segment.bytes": "65536"},
     "compacted": {"cleanup.policy": "compact", "segment.bytes": "65536"},
@@ -102,13 +118,140 @@ class Workload:
             assert records == expected, f"{topic} has {len(records)} records, and {len(expected)} were acked"
 
 
+def queues(address, *command):
+    command = [CURRENT, "queues", *command, "--broker", address, "--json"]
+    return list(map(json.loads, subprocess.run(command, stdout=subprocess.PIPE, check=True).stdout.splitlines()))
+
+
+def figures(address, queue):
+    [row] = [row for row in queues(address, "list") if row["queue"] == queue]
+    return row["ready"], row["running"], row["waiting"]
+
+
+def share_consumer(settings, group, topic):
+    consumer = ShareConsumer({**settings, "group.id": group, "share.acknowledgement.mode": "explicit"})
+    consumer.subscribe([topic])
+    return consumer
+
+
+def finish_jobs(settings, group, topic, count):
+    """Accepts at least `count` jobs, and returns the offset and the delivery count of each."""
+    found = []
+    with share_consumer(settings, group, topic) as consumer:
+
+        def has_all():
+            for job in consumer.poll(0.5):
+                found.append((job.offset(), job.delivery_count()))
+                consumer.acknowledge(job)
+            assert not any(consumer.commit_sync(PATIENCE).values())
+            return len(found) >= count
+
+        until(f"{count} jobs of {group}", has_all)
+    return sorted(found)
+
+
+def check_half_worked_queue(settings, address):
+    """Checks and finishes what half_worked.rs has left, except for the jobs that wait."""
+    assert figures(address, "mailers") == (11, 0, 3), figures(address, "mailers")
+    assert [job["offset"] for job in queues(address, "peek", "mailers", "--state", "waiting")] == [2, 6, 10]
+    dead = queues(address, "peek", "mailers", "--state", "dead")
+    assert [job["value"] for job in dead] == ["3", "7", "11"], dead
+    queues(address, "redrive", "mailers")
+    found = finish_jobs(settings, "mailers", "mails", 14)
+    assert found == [(1, 2), (5, 2), (9, 2)] + [(offset, 1) for offset in range(12, 23)], found
+
+
+class ShareGroup:
+    """A share group with its own topic, whose clients remember what was acked."""
+
+    def __init__(self, settings):
+        self.settings, self.producer = settings, Producer({**settings, "enable.idempotence": True})
+        # Whether an accept has taken effect is unknown unless it is confirmed.
+        self.sent, self.accepted, self.confirmed = 0, set(), set()
+        admin = AdminClient(settings)
+        admin.create_topics([NewTopic("shared", 1)])["shared"].result(PATIENCE)
+        start = ConfigEntry("share.auto.offset.reset", "earliest", incremental_operation=AlterConfigOpType.SET)
+        group = ConfigResource(ResourceType.GROUP, "sharers", incremental_configs=[start])
+        admin.incremental_alter_configs([group])[group].result(PATIENCE)
+
+    def send(self, count, headers=None):
+        errors = []
+        for _ in range(count):
+            self.producer.produce("shared", b"job", headers=headers, on_delivery=lambda error, _: errors.append(error))
+        assert self.producer.flush(PATIENCE) == 0 and not any(errors), errors
+        self.sent += count
+
+    def work(self, consumer):
+        """Polls once. Releases each third job at its first delivery, and accepts the others."""
+        accepted = set()
+        for job in consumer.poll(0.2):
+            assert not job.error(), job.error()
+            assert job.offset() not in self.confirmed, f"job {job.offset()} was delivered after its accept"
+            releases = job.offset() % 3 == 0 and job.delivery_count() == 1
+            consumer.acknowledge(job, AcknowledgeType.RELEASE if releases else AcknowledgeType.ACCEPT)
+            accepted |= set() if releases else {job.offset()}
+        if not any(consumer.commit_sync(PATIENCE).values()):
+            self.confirmed |= accepted
+        self.accepted |= accepted
+
+    def leave_half_worked(self):
+        self.send(9)
+        with share_consumer(self.settings, "sharers", "shared") as consumer:
+            until("the first jobs", lambda: self.work(consumer) or self.confirmed)
+        self.send(3)
+
+    def check_half_worked(self):
+        left = sorted(set(range(self.sent)) - self.confirmed)
+        found = finish_jobs(self.settings, "sharers", "shared", len(left))
+        assert [offset for offset, _ in found] == left, (found, left)
+        assert found[0][1] > 1, "the released job has lost its delivery count"
+
+    @contextlib.contextmanager
+    def in_use(self):
+        """Sends and works on another thread. Yields a function that waits until one more job, and all before, are done."""
+        ends = threading.Event()
+
+        def run():
+            with share_consumer(self.settings, "sharers", "shared") as consumer:
+                while not ends.is_set():
+                    self.send(3)
+                    self.work(consumer)
+
+        def has_done(count):
+            return running.result() if running.done() else self.accepted >= set(range(count))
+
+        def catch_up():
+            count = self.sent + 1
+            until("the share consumer", lambda: has_done(count))
+
+        with ThreadPoolExecutor() as pool:
+            running = pool.submit(run)
+            try:
+                yield catch_up
+            finally:
+                ends.set()
+            running.result()
+
+    def check_job_options(self, address):
+        """Checks that the upgraded cluster finishes the remaining jobs, and parks a delayed one."""
+        self.send(1, {"headwater.job.delay": "3600000"})
+        self.send(1, {"headwater.job.priority": "1"})
+        with share_consumer(self.settings, "sharers", "shared") as consumer:
+            until("the last jobs", lambda: self.work(consumer) or figures(address, "sharers") == (0, 0, 1))
+        assert set(range(self.sent)) - self.accepted == {self.sent - 2}
+
+
 def upgrade_directory(kills):
     with contextlib.ExitStack() as stack:
         directory, [address] = stack.enter_context(tempfile.TemporaryDirectory()), free_addresses(1)
+        subprocess.run([f"{PROGRAMS}/half_worked", directory, "exit" if kills else "close"], check=True)
         broker = serve(stack, RELEASED, directory, address)
         workload = Workload([address])
         for _ in range(4):
             workload.write()
+        if not IS_FIRST:
+            sharers = ShareGroup(workload.settings)
+            sharers.leave_half_worked()
         if kills:
             broker.kill()
             broker.wait()
@@ -119,6 +262,12 @@ def upgrade_directory(kills):
         workload.check()
         workload.write()
         workload.check()
+        if not IS_FIRST:
+            sharers.check_half_worked()
+            check_half_worked_queue(workload.settings, address)
+            stop(broker)
+            broker = serve(stack, CURRENT, directory, address)
+            assert (figures(address, "mailers"), figures(address, "sharers")) == ((0, 0, 3), (0, 0, 0))
         stop(broker)
         verify(directory)
 
@@ -128,6 +277,13 @@ def is_in_sync(address):
     rows = map(json.loads, subprocess.run(command, capture_output=True, text=True, check=False).stdout.splitlines())
     nodes = [row for row in rows if "state" in row]
     return len(nodes) == 3 and all(node["state"] == "up" and node["in_sync"] == node["replicas"] for node in nodes)
+
+
+def check_new_setting(address, is_upgraded):
+    # A node of the first release would reject this setting while the new ones apply it.
+    command = ["topics", "create", "limited", "--set", "max.compaction.lag.ms=60000", "--broker", address]
+    created = subprocess.run([CURRENT, *command], capture_output=True, text=True, check=False)
+    assert created.returncode == 0 if is_upgraded else "upgrade all nodes" in created.stderr, created
 
 
 def upgrade_cluster():
@@ -146,26 +302,30 @@ def upgrade_cluster():
         settle()
         workload = Workload(clients)
         workload.write()
-        for at in range(3):
-            stop(nodes[at])
-            nodes[at] = start(CURRENT, at)
-            settle()
-            workload.write()
-            workload.check()
-            settle()
-            # An old node would reject this setting while the new ones apply it.
-            command = ["topics", "create", "limited", "--set", "max.compaction.lag.ms=60000", "--broker", clients[at]]
-            created = subprocess.run([CURRENT, *command], capture_output=True, text=True, check=False)
-            assert created.returncode == 0 if at == 2 else "upgrade all nodes" in created.stderr, created
+        sharers = None if IS_FIRST else ShareGroup(workload.settings)
+        with sharers.in_use() if sharers else contextlib.nullcontext(lambda: None) as catch_up:
+            catch_up()
+            for at in range(3):
+                stop(nodes[at])
+                nodes[at] = start(CURRENT, at)
+                settle()
+                workload.write()
+                workload.check()
+                catch_up()
+                settle()
+                if IS_FIRST:
+                    check_new_setting(clients[at], is_upgraded=at == 2)
+        if sharers:
+            sharers.check_job_options(clients[0])
         for at, node in enumerate(nodes):
             stop(node)
             verify(f"{root}/{at}")
 
 
 upgrade_directory(kills=False)
-print("a directory that was closed opens whole")
+print(f"{RELEASE}: a directory that was closed opens whole")
 upgrade_directory(kills=True)
-print("a directory whose broker was killed opens whole")
+print(f"{RELEASE}: a directory whose broker was killed opens whole")
 upgrade_cluster()
-print("a cluster is upgraded node by node")
+print(f"{RELEASE}: a cluster is upgraded node by node")
 print("3 passed, 0 failed")
