@@ -528,19 +528,25 @@ fn drain_and_verify(fork: &Simulated, model: &Model) -> Result<(), String> {
             }
             queue.redrive(u64::MAX).map_err(text)?;
         }
-        let jobs = queue.take_batch(usize::MAX, Duration::ZERO).map_err(text)?;
-        for job in &jobs {
-            let number = number_of(job.record().value());
-            let known = model.jobs.get(number).ok_or_else(|| format!("job {number} was never sent"))?;
-            if round >= 3 {
-                // This job comes from the redrive above, so its earlier state does not apply.
-                back.insert(number);
-                continue;
+        // A job that has used half of its deliveries comes in a smaller batch, or alone.
+        loop {
+            let jobs = queue.take_batch(usize::MAX, Duration::ZERO).map_err(text)?;
+            if jobs.is_empty() {
+                break;
             }
-            known.check_delivery(number, job.delivery_count(), wall)?;
-            *came.entry(number).or_default() += 1;
+            for job in &jobs {
+                let number = number_of(job.record().value());
+                let known = model.jobs.get(number).ok_or_else(|| format!("job {number} was never sent"))?;
+                if round >= 3 {
+                    // This job comes from the redrive above, so its earlier state does not apply.
+                    back.insert(number);
+                    continue;
+                }
+                known.check_delivery(number, job.delivery_count(), wall)?;
+                *came.entry(number).or_default() += 1;
+            }
+            queue.ack_all(jobs).map_err(text)?;
         }
-        queue.ack_all(jobs).map_err(text)?;
         clock.advance(HOUR);
         wall += HOUR.as_millis() as i64;
     }
