@@ -100,10 +100,10 @@ impl JobIds {
         self.entries.retain(|entry| entry.partition != partition);
     }
 
-    /// Returns whether a [`sweep`](Self::sweep) is due at the time `now`.
-    pub(crate) fn needs_sweep(&self, now: Timestamp) -> bool {
+    /// Returns whether a [`sweep`](Self::sweep) is due. Calls `now` only if there are many IDs.
+    pub(crate) fn needs_sweep(&self, now: impl FnOnce() -> Timestamp) -> bool {
         let has_grown = self.len() >= SWEEP_MIN + self.kept + self.kept / 4;
-        has_grown || (self.len() >= SWEEP_MIN && now.0.abs_diff(self.swept_at) >= SWEEP_INTERVAL_MS)
+        has_grown || (self.len() >= SWEEP_MIN && now().0.abs_diff(self.swept_at) >= SWEEP_INTERVAL_MS)
     }
 
     /// Forgets the IDs that no later record can conflict with. The queue must have read all records that were sent before
@@ -130,9 +130,9 @@ mod tests {
         (0..2000).for_each(|number| ids.insert(0, id(number)));
         for (minutes, left) in [(0, 2000), (50, 2000), (60, 0)] {
             let now = Timestamp(now.0 + minutes * 60_000);
-            assert!(ids.needs_sweep(now), "after {minutes} minutes");
+            assert!(ids.needs_sweep(|| now), "after {minutes} minutes");
             ids.sweep(now, now);
-            assert_eq!((ids.len(), ids.needs_sweep(now)), (left, false), "after {minutes} minutes");
+            assert_eq!((ids.len(), ids.needs_sweep(|| now)), (left, false), "after {minutes} minutes");
         }
     }
 

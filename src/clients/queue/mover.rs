@@ -17,7 +17,7 @@ use crate::clients::queue::stored_state::RowId;
 use crate::common::config::Visibility;
 use crate::common::error::Result;
 use crate::common::types::{Offset, Timestamp};
-use crate::platform::time::Deadline;
+use crate::platform::time::{Clock, Deadline};
 
 /// The most jobs and bytes that one round copies.
 const ROUND_JOBS: usize = 16 << 10;
@@ -145,10 +145,10 @@ impl QueuePartition {
 }
 
 impl Table {
-    /// Returns whether [`collect`](Self::collect) has work at the uptime `now`.
-    pub(crate) fn needs_collection(&self, now: Duration) -> bool {
+    /// Returns whether [`collect`](Self::collect) has work now.
+    pub(crate) fn needs_collection(&self, clock: &Clock) -> bool {
         let Some(store) = self.job_store() else { return false };
-        self.collector.try_lock().is_some_and(|collector| self.is_due(&collector, store, now))
+        self.collector.try_lock().is_some_and(|collector| self.is_due(&collector, store, clock.uptime()))
     }
 
     fn is_due(&self, collector: &Collector, store: &JobStore, now: Duration) -> bool {

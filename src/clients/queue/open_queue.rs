@@ -318,7 +318,7 @@ impl OpenQueue {
 
     /// Returns the uptime at which [`maintain`](Self::maintain) has to copy records or free space, if it has to.
     pub(crate) fn next_maintenance(&self, lines: &[Arc<QueuePartition>]) -> Option<Duration> {
-        let collection = self.table.needs_collection(self.context.clock.uptime()).then_some(Duration::ZERO);
+        let collection = self.table.needs_collection(&self.context.clock).then_some(Duration::ZERO);
         lines.iter().filter_map(|line| line.next_copy()).chain(collection).min()
     }
 
@@ -360,7 +360,7 @@ impl OpenQueue {
     /// Returns the first partition of each topic whose job IDs are due for a sweep.
     fn to_be_swept<'a>(&'a self, lines: &'a [Arc<QueuePartition>]) -> impl Iterator<Item = &'a Arc<QueuePartition>> {
         let firsts = lines.iter().filter(|line| line.partition().name().partition == 0);
-        firsts.filter(|line| self.table.needs_sweep(line.row, self.context.clock.now()))
+        firsts.filter(|line| self.table.needs_sweep(line.row, || self.context.clock.now()))
     }
 
     /// Forgets the job IDs whose windows have ended, if that is due.

@@ -229,7 +229,7 @@ impl Shared {
         let (lines, mut jobs) = (self.lines(), Vec::new());
         // Reading can turn up suspects, so they get a second look if there is no other job.
         for is_first in [true, false].into_iter().filter(|_| max > 0) {
-            match self.isolation.take(&lines, self.clock().uptime(), lock)? {
+            match self.isolation.take(&lines, self.clock(), lock)? {
                 Turn::Others if is_first => jobs = self.take_in_order(&lines, max, lock, &mut problem, blocking),
                 Turn::Others | Turn::Wait(_) => break,
                 Turn::Suspect((line, taken)) => jobs.push(Job { line, taken }),
@@ -314,7 +314,7 @@ impl Shared {
         if self.queue.context.check_open().is_err() || self.has_grown(lines) {
             return true;
         }
-        match self.isolation.turn(lines, self.clock().uptime()) {
+        match self.isolation.turn(lines, self.clock()) {
             Turn::Others => lines.iter().any(|line| line.has_work()),
             Turn::Wait(_) => false,
             Turn::Suspect(_) => true,
@@ -323,7 +323,7 @@ impl Shared {
 
     /// Returns the broker uptime at which the next visibility timeout or wait ends in any partition of the queue.
     pub(crate) fn next_tick(&self, lines: &Lines) -> Option<Duration> {
-        let isolated = match self.isolation.turn(lines, self.clock().uptime()) {
+        let isolated = match self.isolation.turn(lines, self.clock()) {
             Turn::Wait(until) => Some(until),
             Turn::Others | Turn::Suspect(_) => None,
         };

@@ -316,7 +316,7 @@ impl Table {
     }
 
     /// Returns whether the job IDs of the row's topic are due for [`sweep_ids`](Self::sweep_ids).
-    pub(crate) fn needs_sweep(&self, row: RowId, now: Timestamp) -> bool {
+    pub(crate) fn needs_sweep(&self, row: RowId, now: impl FnOnce() -> Timestamp) -> bool {
         self.read(|state| state.ids(row).needs_sweep(now))
     }
 

@@ -12,6 +12,7 @@ use crate::clients::queue::partition::{DeliveryId, QueuePartition, Taken};
 use crate::common::error::Result;
 use crate::platform::sync::plain::Mutex;
 use crate::platform::sync::{AtomicBool, Ordering};
+use crate::platform::time::Clock;
 
 /// The suspects' turn among the in-process workers of one queue.
 pub(super) struct Isolation {
@@ -52,9 +53,9 @@ impl Isolation {
         self.is_active() || lines.iter().any(|line| line.has_suspect())
     }
 
-    /// Returns the turn at the uptime `now`.
-    pub(super) fn turn(&self, lines: &[Arc<QueuePartition>], now: Duration) -> Turn<Arc<QueuePartition>> {
-        if self.is_needed(lines) { self.decide(&mut self.state.lock(), lines, now) } else { Turn::Others }
+    /// Returns whose turn it is.
+    pub(super) fn turn(&self, lines: &[Arc<QueuePartition>], clock: &Clock) -> Turn<Arc<QueuePartition>> {
+        if self.is_needed(lines) { self.decide(&mut self.state.lock(), lines, clock.uptime()) } else { Turn::Others }
     }
 
     /// Delivers a suspect for the time `lock` if it is its turn.
@@ -64,14 +65,14 @@ impl Isolation {
     pub(super) fn take(
         &self,
         lines: &[Arc<QueuePartition>],
-        now: Duration,
+        clock: &Clock,
         lock: Duration,
     ) -> Result<Turn<(Arc<QueuePartition>, Taken)>> {
         if !self.is_needed(lines) {
             return Ok(Turn::Others);
         }
         let mut state = self.state.lock();
-        Ok(match self.decide(&mut state, lines, now) {
+        Ok(match self.decide(&mut state, lines, clock.uptime()) {
             Turn::Others => Turn::Others,
             Turn::Wait(until) => Turn::Wait(until),
             // A share consumer may have taken the job.

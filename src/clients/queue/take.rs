@@ -84,26 +84,29 @@ impl QueuePartition {
     ) -> Result<Vec<Taken>> {
         self.topic().check_open()?;
         let (mut problem, mut floor, mut start) = (None, floor, None);
-        loop {
+        let locked = loop {
             let (mut jobs, now) = self.lock_and_tick();
             self.park_stragglers(&mut jobs, now);
             if jobs.state.has_ready(budget.records) || jobs.room() == 0 {
-                break;
+                // Without a parked job to load, the usual take needs no second lock.
+                break (jobs.parking.schedule.ready_len() == 0).then_some((jobs, now));
             }
             let next = jobs.state.next();
             if blocking == Blocking::Forbidden && next > *start.get_or_insert(next) + READ_WITHOUT_BLOCKING {
                 // The unread records come before jobs with a negative priority.
                 floor = floor.max(0);
-                break;
+                break None;
             }
             drop(jobs);
             // The jobs that are already loaded are delivered before an error is reported.
             if !self.read_more(budget.records, blocking).unwrap_or_else(|error| problem.replace(error).is_some()) {
-                break;
+                break None;
             }
-        }
-        let problem = problem.or(self.load_parked(budget.records, floor).err());
-        let (mut jobs, now) = self.lock_and_tick();
+        };
+        let (mut jobs, now) = locked.unwrap_or_else(|| {
+            problem = problem.take().or(self.load_parked(budget.records, floor).err());
+            self.lock_and_tick()
+        });
         let mut left = *budget;
         let chosen = select(&jobs, &mut left, floor, |offset| !jobs.state.suspects().contains(&offset));
         let taken = self.deliver(&mut jobs, chosen, now, lock, problem)?;
