@@ -168,7 +168,7 @@ impl Fetcher {
         let cursor = Cursor::new(Arc::clone(partition.log()), position);
         let (topic, meter) = (topic.clone(), topic.meter(QuotaType::Fetch));
         let is_filtered = self.isolation_level == IsolationLevel::ReadCommitted;
-        let reader = PartitionReader::new(cursor, is_filtered.then(|| LogMarkers::filter(self.coordinator.clone())));
+        let reader = PartitionReader::new(cursor, is_filtered.then(|| LogMarkers::filter(self.coordinator.as_ref())));
         self.indexes.entry(partition.name().clone()).or_insert(self.assigned.len());
         self.assigned.push(Assigned { topic, meter, partition, reader, keeps_map: false, is_paused: false });
         Ok(())

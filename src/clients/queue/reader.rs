@@ -46,7 +46,7 @@ impl Reader {
     pub(crate) fn new(context: &BrokerContext, partition: Arc<Partition>, position: Offset) -> Self {
         let mut cursor = Cursor::new(Arc::clone(partition.log()), position);
         cursor.resume();
-        let reader = PartitionReader::new(cursor, Some(LogMarkers::filter(context.transaction_coordinator())));
+        let reader = PartitionReader::new(cursor, Some(LogMarkers::filter(context.transaction_coordinator().as_ref())));
         Self { partition, reader, bytes_read: 0, skipped: Vec::new(), found: Vec::new(), is_counted: true }
     }
 
@@ -58,7 +58,7 @@ impl Reader {
     /// Selects `read_committed` or `read_uncommitted` for the batches that are fetched from now on.
     pub(crate) fn set_read_committed(&mut self, context: &BrokerContext, is_on: bool) {
         if is_on != self.reader.filter.is_some() {
-            self.reader.filter = is_on.then(|| LogMarkers::filter(context.transaction_coordinator()));
+            self.reader.filter = is_on.then(|| LogMarkers::filter(context.transaction_coordinator().as_ref()));
         }
     }
 

@@ -16,6 +16,7 @@ use crate::common::config::{Acks, Start};
 use crate::common::error::{Error, Result};
 use crate::common::types::{Offset, TopicName};
 use crate::log::Log;
+use crate::log::isolation::TransactionCoordinator;
 use crate::log::sync_many::sync_all;
 use crate::log::until_durable::until_marked_open;
 use crate::platform::blocking::Threads;
@@ -63,6 +64,8 @@ pub(crate) struct Shared {
     waker: Arc<WakeTasks>,
     /// Set once a take has prepared the queue's state topic for appends.
     is_prepared: Arc<OnceLock<()>>,
+    /// Keeps transactions timing out after the broker is dropped, so that an open one cannot block the workers for ever.
+    _transaction_coordinator: Option<Arc<dyn TransactionCoordinator>>,
 }
 
 /// The open partitions of a queue's workers. The list is replaced when a topic gains partitions.
@@ -122,6 +125,7 @@ impl Shared {
             background: Arc::new(Background(Mutex::new(Some(Arc::clone(&queue))))),
             waker: Arc::new(WakeTasks(Arc::clone(&queue.changed))),
             is_prepared: Arc::default(),
+            _transaction_coordinator: queue.context.transaction_coordinator(),
             settings,
             queue,
             topics,

@@ -1,7 +1,7 @@
 //! The source of transaction outcomes for a reader of an open log. It asks the coordinator which transactions are open
 //! where the reader starts, and scans the log for their markers.
 
-use std::sync::Arc;
+use std::sync::{Arc, Weak};
 
 use crate::batch::BatchView;
 use crate::batch::header::BatchHeader;
@@ -20,7 +20,8 @@ const SCAN_BYTES: usize = 256 << 10;
 /// The transaction markers of an open log, as far as one reader needs them.
 pub(crate) struct LogMarkers {
     /// The transaction coordinator. `None` in a build without the feature `network`, and after the broker was dropped.
-    coordinator: Option<Arc<dyn TransactionCoordinator>>,
+    /// It is weak, because the coordinator holds the broker, which owns the readers of share groups.
+    coordinator: Option<Weak<dyn TransactionCoordinator>>,
     /// The offset at which the reader started or to which it last did a seek. A transaction that is open at this offset
     /// also blocks the reader.
     start: Offset,
@@ -28,9 +29,13 @@ pub(crate) struct LogMarkers {
 }
 
 impl LogMarkers {
-    /// Returns a filter for a reader of an open log.
-    pub(crate) fn filter(coordinator: Option<Arc<dyn TransactionCoordinator>>) -> Box<ReadCommittedFilter<Self>> {
-        ReadCommittedFilter::new(Self { coordinator, start: 0, scan: None })
+    /// Returns a filter for a reader of an open log. A reader that may outlive the broker must keep `coordinator`.
+    pub(crate) fn filter(coordinator: Option<&Arc<dyn TransactionCoordinator>>) -> Box<ReadCommittedFilter<Self>> {
+        ReadCommittedFilter::new(Self { coordinator: coordinator.map(Arc::downgrade), start: 0, scan: None })
+    }
+
+    fn coordinator(&self) -> Option<Arc<dyn TransactionCoordinator>> {
+        self.coordinator.as_ref()?.upgrade()
     }
 
     /// Returns whether the log has new batches to scan for a marker, or `None` if no scan is in progress.
@@ -49,7 +54,7 @@ impl LogMarkers {
         if scan.outcomes.stable_end() >= end {
             return Ok(true);
         }
-        if self.coordinator.is_none() && !log.is_replica() {
+        if self.coordinator.as_ref().is_none_or(|it| it.strong_count() == 0) && !log.is_replica() {
             let remedy = match cfg!(feature = "network") {
                 true => "keep the `Broker` until the consumer is built",
                 false => "enable the feature `network`, or run `headwater serve` on the directory until it times out",
@@ -70,7 +75,7 @@ impl MarkerSource for LogMarkers {
         let (log, position) = (cursor.log(), cursor.position());
         // If the coordinator does not respond, the reader may pass a transaction that began before `position`. It still
         // gets none of that transaction's records before the marker.
-        let stable = self.coordinator.as_ref().and_then(|it| it.last_stable_offset(log.partition_key(), position).ok());
+        let stable = self.coordinator().and_then(|it| it.last_stable_offset(log.partition_key(), position).ok());
         let stable = stable.map(|stable| stable.max(log.start())).filter(|stable| *stable < position);
         (self.start, self.scan) = (position, stable.map(TransactionScan::new));
     }
