@@ -136,6 +136,13 @@ impl QueueRegistry {
         }
     }
 
+    /// Makes closing `broker` take back the running deliveries. This has no effect on a detached handle, whose services
+    /// are its own.
+    pub(crate) fn release_on_close(broker: &Broker) {
+        let queues = Arc::downgrade(&broker.extension(Self::default));
+        broker.service(|| ReleaseOnClose { queues, released: Mutex::default() });
+    }
+
     fn entry(&self, name: &str) -> Option<Entry> {
         self.queues.lock().get(name).cloned()
     }
@@ -180,8 +187,7 @@ impl QueueRegistry {
         // Reserve the group before opening the state store, which another node may still be writing.
         let membership = broker.all_groups().take_any_name(name)?;
         let queue = Arc::new(OpenQueue::new(broker, membership, Self::table(opened, broker, name)?));
-        let registry = Arc::downgrade(&broker.extension(Self::default));
-        broker.service(|| ReleaseOnClose { queues: registry, released: Mutex::default() });
+        Self::release_on_close(broker);
         let mut queues = self.queues.lock();
         queues.retain(|_, entry| entry.gauge.is_open());
         queues.insert(

@@ -9,6 +9,7 @@ use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 
 use crate::broker::Broker;
 use crate::broker::extensions::Extensions;
+use crate::clients::queue::builder::QueueRegistry;
 use crate::kafka::cluster_view::{ClusterView, Membership};
 use crate::kafka::context::executor::Executor;
 use crate::kafka::leader_view::Leaders;
@@ -43,6 +44,7 @@ impl ServerState {
     /// listeners still stop when the application drops its last handle.
     pub(crate) fn new(broker: &Broker, host: Box<dyn Executor>) -> Self {
         let nodes = broker.service_if_started::<Membership>().map(|membership| Arc::clone(&membership.0));
+        QueueRegistry::release_on_close(broker);
         let broker = broker.detached();
         let context = broker.registry().context();
         // If the data directory is not writable, use a random cluster ID for this run.

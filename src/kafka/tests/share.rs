@@ -357,6 +357,17 @@ fn last_delivery_that_a_restart_interrupts_is_repeated() {
 }
 
 #[test]
+fn closing_the_broker_uses_up_no_delivery() {
+    let setup = Setup::new();
+    setup.send(1);
+    let mut a = setup.join("a");
+    assert_eq!(a.fetch(), [(0, 0, 1)]);
+    setup.broker.close(Duration::MAX).unwrap();
+    drop(a);
+    assert_eq!(Setup::open(setup.fs).join("a").fetch(), [(0, 0, 1)]);
+}
+
+#[test]
 fn deleted_group_forgets_its_jobs_after_its_offsets_have_expired() {
     let setup = Setup::new();
     setup.send(2);
