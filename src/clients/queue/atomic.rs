@@ -44,7 +44,7 @@ impl Delivery {
     ///   [`Error::TopicDeleted`](crate::Error::TopicDeleted) or [`Error::InvalidRecord`](crate::Error::InvalidRecord),
     ///   neither has. `InvalidRecord` means that `output` belongs to another broker.
     /// - After a failed write or fsync, a timeout, a change of coordinator or a shutdown, both may have.
-    pub fn ack_with(self, mut output: AtomicBatch) -> Result<(), AtomicBatchError> {
+    pub fn ack_with(mut self, mut output: AtomicBatch) -> Result<(), AtomicBatchError> {
         let batches = output.partition_batches(self.line.topic().context());
         batches.and_then(|batches| self.ack_with_batches(batches)).map_err(|error| output.fail_with(error))
     }
@@ -58,7 +58,7 @@ impl Delivery {
         self.shared.threads().unblock(move || self.ack_with(output)).await
     }
 
-    pub(super) fn ack_with_batches(mut self, batches: Vec<PartitionBatch>) -> Result<()> {
+    pub(super) fn ack_with_batches(&mut self, batches: Vec<PartitionBatch>) -> Result<()> {
         let (queue, line) = (&self.shared.queue, &self.line);
         let write = line.table.changelog().prepare(batches)?;
         let end = line.append_ack_with(self.taken.id(), &write)?;

@@ -198,3 +198,34 @@ fn handlers_output_is_stored_with_its_ack_and_only_then() {
         assert!(letters[1].starts_with("3 retried 2: ") && letters[1].contains("deleted"), "{letters:?}");
     });
 }
+
+#[test]
+fn output_that_finds_no_space_uses_up_no_delivery() {
+    let dir = directory();
+    let broker = Broker::builder().data_dir(dir.path()).disk_budget(16 << 20).open().expect("a broker");
+    send(&small_topic(&broker, "orders"), &numbered(0..1));
+    let results = broker.topic("results").segment_bytes(1 << 20).max_message_bytes(200_000).atomic_batches();
+    let results = results.create().expect("a topic");
+    let queue = mailers(&broker).max_deliveries(1).build().expect("the queue opens");
+    let (stop, runs, value) = (StopHandle::new(), AtomicUsize::new(0), vec![0; 100_000]);
+    let handler = |job: Job<String>| {
+        assert_eq!(job.delivery_count(), 1);
+        let (mut output, mut producer) = (AtomicBatch::new(), results.producer()?);
+        if runs.fetch_add(1, Ordering::Relaxed) == 0 {
+            while producer.produce(Record::new(&value)).is_ok() {}
+        } else {
+            results.delete_records_before(0, results.offsets(0)?.end)?;
+            stop.stop();
+        }
+        (0..20).try_for_each(|_| output.produce(&mut producer, Record::new(&value)).map(drop))?;
+        anyhow::Ok(output)
+    };
+    thread::scope(|scope| {
+        scope.spawn(|| {
+            let _ = catch_unwind(AssertUnwindSafe(|| wait_until("the job", || queue.metrics().unfinished() == 0)));
+            stop.stop();
+        });
+        queue.worker(Utf8).until(&stop).run(handler).expect("the worker outlasts the full disk");
+    });
+    assert_eq!((runs.into_inner(), queue.metrics().acked, queue.metrics().dead_lettered), (2, 1, 0));
+}

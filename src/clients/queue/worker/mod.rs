@@ -25,7 +25,7 @@ use crate::clients::queue::Queue;
 use crate::clients::queue::delivery::Delivery;
 use crate::clients::queue::state_machine::Reason;
 use crate::clients::queue::worker::job::{Job, JobError, Verdict};
-use crate::clients::queue::worker::run::{Run, Running, Served};
+use crate::clients::queue::worker::run::{Run, Running, Served, may_pass};
 use crate::common::codec::Codec;
 use crate::common::error::{Error, Result};
 use crate::platform::time::Deadline;
@@ -47,7 +47,7 @@ const PAUSE: Duration = Duration::from_secs(1);
 /// | The handler | The job |
 /// |---|---|
 /// | Returns `Ok(())` | Is acked |
-/// | Returns `Ok` with an [`AtomicBatch`] | Is acked, and the batch is stored, [both or neither](Delivery::ack_with) |
+/// | Returns `Ok` with an [`AtomicBatch`] | Is acked, and the batch is stored, [both or neither](Delivery::ack_with). If the batch cannot be stored, the job fails with that error. A cause that may pass, such as a full disk, uses up no delivery |
 /// | Returns an error, or panics | Is retried after the queue's [backoff](crate::QueueBuilder::backoff). After its [last delivery](crate::QueueBuilder::max_deliveries) it becomes a dead letter with the error's text |
 /// | Returns [`JobError::reject`] | Becomes a dead letter at once |
 /// | Returns [`JobError::defer`] | Runs again later, and this delivery does not count |
@@ -158,7 +158,12 @@ impl<T, C: Codec<T>> Worker<T, C> {
                             let _running = served.begin_job();
                             let handle = |job| catch_unwind(AssertUnwindSafe(|| convert(handler(job))));
                             let outcome = self.decode(&delivery).and_then(|job| outcome(&delivery, handle(job)));
-                            run.note(&served, settle(delivery, outcome));
+                            let settled = settle(delivery, outcome);
+                            let must_pause = settled.is_err();
+                            run.note(&served, settled);
+                            if must_pause {
+                                pause();
+                            }
                         }
                     }
                     Err(error) => {
@@ -348,12 +353,17 @@ fn panic_text(what: &str, panic: &(dyn Any + Send)) -> String {
     format!("{what} panicked: {}", text.unwrap_or("the panic has no message"))
 }
 
-fn settle(delivery: Delivery, outcome: Outcome) -> Result<()> {
+fn settle(mut delivery: Delivery, outcome: Outcome) -> Result<()> {
     match outcome {
         Ok(output) if output.is_empty() => delivery.ack(),
         Ok(output) => match delivery.ack_with_batches(output) {
-            // The job is delivered again. If the deleted topic is its own, the next take reports that.
-            Err(Error::TopicDeleted { .. }) => Ok(()),
+            Err(error) if !delivery.is_settled && may_pass(&error) => {
+                // The job is not at fault, so an outage must not use up its deliveries.
+                let _ = delivery.release(PAUSE);
+                Err(error)
+            }
+            // If the cause is in the queue's own topic or state, the next take reports it.
+            Err(error) if !delivery.is_settled => delivery.with_error(error).retry(),
             acked => acked,
         },
         Err(Unfinished::Failed(JobError { text, verdict })) => match verdict {

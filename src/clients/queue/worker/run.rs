@@ -136,6 +136,6 @@ impl Run {
 
 /// Returns whether the cause of `error` can go away while the worker runs. An upgrade of the other nodes ends
 /// [`Error::Unsupported`].
-fn may_pass(error: &Error) -> bool {
+pub(super) fn may_pass(error: &Error) -> bool {
     error.is_full() || error.is_retriable() || matches!(error, Error::Unsupported { .. })
 }
