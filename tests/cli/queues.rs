@@ -227,7 +227,8 @@ fn lag_without_a_commit_counts_from_where_the_group_would_continue() {
     };
     let local = Target::dir(dir.path());
     assert_eq!(lag(&Target("--broker", port.addr().to_string())), json!([null, 1]));
-    assert_eq!(lag(&Target("--broker", relay(port.addr(), KAFKA_2_1, &[]).to_string())), json!([null, null]));
+    let kafka = Target("--broker", relay(port.addr(), KAFKA_2_1, &[]).to_string());
+    assert_eq!(kafka.rows("groups describe g").len(), 1, "a partition whose lag is unknown is left out");
     assert_eq!(lag(&local), json!([null, 1]));
     port.close(TIMEOUT).unwrap();
     broker.close(TIMEOUT).unwrap();

@@ -268,6 +268,10 @@ fn add_workers(store: &mut dyn Backend, row: &mut GroupRow) -> Result<(), Failur
         Ok(QueueReply::Workers(all)) => all.map(|all| members + all.iter().filter(|it| it.kind != "share").count()),
         Ok(_) | Err(Failure::Error { kind: "unknown_group" | "unsupported", .. }) => Some(members),
         Err(Failure::Error { kind: "denied", .. }) => None,
+        Err(Failure::Error { message, .. }) => {
+            warn(&format!("cannot count the workers of queue {:?}: {message}", row.group));
+            None
+        }
         Err(failure) => return Err(failure),
     };
     if row.state == "empty" && row.members > Some(0) {
@@ -371,17 +375,17 @@ fn describe(store: &mut dyn Backend, group: &str) -> Result<Vec<Progress>, Failu
         true => BTreeMap::new(),
         false => lags(store, &QueueRequest::UncommittedLag(group.into()))?,
     };
+    ranges.retain(|(place, _)| {
+        partitions.contains(place) || uncommitted.contains_key(place) || unfinished.contains_key(place)
+    });
     for (place, Range { start, end }) in ranges {
         let offset = committed.get(&place).copied();
         let owners = members.iter().filter(|member| member.partitions.contains(&place));
         let owners: Vec<String> = owners.map(|member| member.id.clone()).collect();
         let unread = match offset {
-            Some(offset) => Some(end.saturating_sub(offset).saturating_sub(*unreadable.get(&place).unwrap_or(&0))),
+            Some(offset) => end.saturating_sub(offset).saturating_sub(*unreadable.get(&place).unwrap_or(&0)),
             // Unless the broker knows better, a member is taken to read its partition from the start.
-            None => uncommitted
-                .get(&place)
-                .copied()
-                .or((start == end || !owners.is_empty()).then(|| end.saturating_sub(start))),
+            None => uncommitted.get(&place).copied().unwrap_or(end.saturating_sub(start)),
         };
         progress.push(Progress {
             group: group.into(),
@@ -389,7 +393,7 @@ fn describe(store: &mut dyn Backend, group: &str) -> Result<Vec<Progress>, Failu
             partition: place.partition,
             committed: offset,
             end: Some(end),
-            lag: unfinished.get(&place).copied().or(unread),
+            lag: Some(unfinished.get(&place).copied().unwrap_or(unread)),
             member: owners.first().cloned(),
             members: if shared.is_some() { owners } else { Vec::new() },
             members_unknown: false,
