@@ -94,10 +94,11 @@ fn run(queue: &Queue, clock: &Clock, count: usize) -> Vec<String> {
 fn workers_obey_job_options_on_a_node_without_a_replica() {
     let it = Fixture::new();
     it.send_jobs();
-    // A node learns of a remote partition's new records a moment after their send has returned.
-    let topic = it.nodes[3].topic("jobs").open().expect("exists");
-    until("the last record", || topic.offsets(it.partition).expect("offsets").end == BACKLOG as u64 + 4);
     let queue = open_queue(&it.nodes[3]).expect("the queue opens");
+    // A priority applies once the node has fetched the job.
+    until("the queue to see all jobs", || {
+        queue.metrics().duplicates == 1 && queue.metrics().ready == BACKLOG as u64 + 2
+    });
     assert_eq!(run(&queue, &it.clock, BACKLOG + 2), ["urgent", "plain", "low"]);
     assert!(queue.take(Duration::ZERO).expect("a take").is_none());
     assert_eq!((queue.metrics().unfinished(), queue.metrics().duplicates), (1, 1));

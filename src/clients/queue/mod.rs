@@ -340,6 +340,8 @@ impl Queue {
     /// Sends up to `max` of this queue's dead letters back to their source topics, oldest first, and returns the count.
     /// They become new records with the current timestamp and without the dead-letter headers. Of their
     /// [options](JobOptions), only the priority stays. Other groups see them too, and their delivery count starts again.
+    /// A job with an invalid option keeps all its options, so it does not run and becomes a dead letter again. A job from
+    /// a topic that the queue no longer reads goes to the queue's first topic.
     ///
     /// The queue remembers which dead letters it has redriven. They stay in the dead-letter topic until its retention
     /// deletes them. A crash during the call can send some twice, but loses none.

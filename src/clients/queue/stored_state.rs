@@ -143,12 +143,12 @@ impl StoredState {
         })
     }
 
-    /// Returns the job IDs of the row's queue and topic.
     /// Returns the job IDs of the queue and topic of `key`, which need not have a row.
     pub(crate) fn ids_of(&self, key: &Key) -> Option<&JobIds> {
         self.ids_by_topic.get(&(key.queue.clone(), key.topic)).map(|at| &self.ids[*at])
     }
 
+    /// Returns the job IDs of the row's queue and topic.
     pub(super) fn ids(&self, row: RowId) -> &JobIds {
         &self.ids[self.at(row).ids]
     }
