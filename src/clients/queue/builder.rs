@@ -17,6 +17,7 @@ use crate::clients::queue::open_queue::{Gauge, OpenQueue};
 use crate::clients::queue::partition::Rules;
 use crate::clients::queue::shared::{Settings, Shared};
 use crate::clients::queue::state_store::Table;
+use crate::clients::queue::suspects::Isolation;
 use crate::common::config::OpenMode;
 use crate::common::config::{Acks, TopicConfig};
 use crate::common::error::{Error, Result};
@@ -81,6 +82,7 @@ pub(crate) struct QueueRegistry {
     /// The queues by name; entries of closed queues may remain. They have their own lock, so that a lookup never waits
     /// for a queue to open. No other lock is taken while this one is held.
     queues: Mutex<BTreeMap<String, Entry>>,
+    isolation: Arc<Isolation>,
 }
 
 #[derive(Clone)]
@@ -270,8 +272,8 @@ impl QueueBuilder {
     ///
     /// A delivery is counted before the worker receives the job, so a job that crashes the process also reaches the
     /// limit. The jobs that ran beside it do not. Once a job has used half of its deliveries, it is taken in ever smaller
-    /// batches, and after a crash it runs alone. Other jobs wait for it for at most one visibility timeout before it
-    /// starts, and one after. A limit of 1 leaves no delivery for that.
+    /// batches, and after a crash it runs alone. The other jobs of all the broker's queues wait for it for at most one
+    /// visibility timeout before it starts, and one after. A limit of 1 leaves no delivery for that.
     ///
     /// A delivery does not count if the worker [releases](crate::Delivery::release) the job, or the broker is
     /// [closed](Broker::close) during it.
@@ -416,7 +418,8 @@ impl QueueBuilder {
         let dead = settings.dead_letter.as_ref().map(open_letters).transpose()?.map(Arc::new);
         let dead_letters = settings.max_deliveries.zip(dead.clone());
         let rules = Rules::Workers { max_in_flight: settings.max_in_flight, dead_letters };
-        let workers = Arc::new(Shared::open(settings.clone(), queue, sources, rules)?);
+        let workers =
+            Arc::new(Shared::open(settings.clone(), queue, sources, rules, Arc::clone(&directory.isolation))?);
         if let Some(entry) = directory.queues.lock().get_mut(&self.name) {
             entry.workers = Arc::downgrade(&workers);
         }

@@ -255,6 +255,7 @@ impl Drop for Delivery {
         if !self.is_settled {
             self.shared.drop_job(&self.line, self.taken.id(), self.error.as_deref());
         }
+        self.shared.isolation.note_delivery_end();
     }
 }
 

@@ -56,7 +56,7 @@ pub(crate) struct Shared {
     lines: Mutex<Lines>,
     /// Round-robin counter that selects the partition to read first.
     next_partition: AtomicUsize,
-    isolation: Isolation,
+    pub(super) isolation: Arc<Isolation>,
     /// The background timer that writes dead letters and moves waiting jobs while no worker calls `take`. Its thread is
     /// started only once there is such work.
     timer: Timer,
@@ -116,11 +116,19 @@ impl Shared {
     ///
     /// # Errors
     /// As [`OpenQueue::open_topics`].
-    pub(crate) fn open(settings: Settings, queue: Arc<OpenQueue>, topics: Vec<Topic>, rules: Rules) -> Result<Self> {
+    pub(crate) fn open(
+        settings: Settings,
+        queue: Arc<OpenQueue>,
+        topics: Vec<Topic>,
+        rules: Rules,
+        isolation: Arc<Isolation>,
+    ) -> Result<Self> {
+        let lines = queue.open_topics(&topics, &rules, Start::Earliest)?;
+        isolation.watch(&lines);
         Ok(Self {
-            lines: Mutex::new(queue.open_topics(&topics, &rules, Start::Earliest)?.into()),
+            lines: Mutex::new(lines.into()),
             next_partition: AtomicUsize::new(0),
-            isolation: Isolation::new(settings.visibility_timeout),
+            isolation,
             timer: Timer::new("headwater-queue", &queue.context.clock, queue.context.fs.threads()),
             background: Arc::new(Background(Mutex::new(Some(Arc::clone(&queue))))),
             waker: Arc::new(WakeTasks(Arc::clone(&queue.changed))),
@@ -172,6 +180,7 @@ impl Shared {
         if self.has_grown(&lines) {
             let grown = Vec::from_iter(self.added_topics(&lines).cloned());
             let opened = self.queue.open_topics(&grown, &self.rules, Start::Earliest)?;
+            self.isolation.watch(&opened);
             let mut lines = self.lines.lock();
             let added = opened.into_iter().filter(|line| !lines.iter().any(|old| Arc::ptr_eq(old, line)));
             *lines = lines.iter().cloned().chain(added).collect();
@@ -233,7 +242,7 @@ impl Shared {
         let (lines, mut jobs) = (self.lines(), Vec::new());
         // Reading can turn up suspects, so they get a second look if there is no other job.
         for is_first in [true, false].into_iter().filter(|_| max > 0) {
-            match self.isolation.take(&lines, self.clock(), lock)? {
+            match self.isolation.take(&lines, self.clock(), self.settings.visibility_timeout, lock)? {
                 Turn::Others if is_first => jobs = self.take_in_order(&lines, max, lock, &mut problem, blocking),
                 Turn::Others | Turn::Wait(_) => break,
                 Turn::Suspect((line, taken)) => jobs.push(Job { line, taken }),
@@ -318,7 +327,7 @@ impl Shared {
         if self.queue.context.check_open().is_err() || self.has_grown(lines) {
             return true;
         }
-        match self.isolation.turn(lines, self.clock()) {
+        match self.isolation.turn(lines, self.clock(), self.settings.visibility_timeout) {
             Turn::Others => lines.iter().any(|line| line.has_work()),
             Turn::Wait(_) => false,
             Turn::Suspect(_) => true,
@@ -327,7 +336,7 @@ impl Shared {
 
     /// Returns the broker uptime at which the next visibility timeout or wait ends in any partition of the queue.
     pub(crate) fn next_tick(&self, lines: &Lines) -> Option<Duration> {
-        let isolated = match self.isolation.turn(lines, self.clock()) {
+        let isolated = match self.isolation.turn(lines, self.clock(), self.settings.visibility_timeout) {
             Turn::Wait(until) => Some(until),
             Turn::Others | Turn::Suspect(_) => None,
         };
@@ -340,10 +349,10 @@ impl Shared {
     }
 
     /// Returns the notifiers on which a worker waits for a job: one per partition for new records, one for retried jobs
-    /// and freed `max_in_flight` capacity, and one for added partitions.
+    /// and freed `max_in_flight` capacity, one for added partitions, and one for the turn of suspects.
     pub(crate) fn notifications<'a>(&'a self, lines: &'a Lines) -> Vec<&'a Notify> {
         let appended = lines.iter().map(|line| line.partition().visibility_notify(Default::default()));
-        appended.chain([&*self.queue.changed, self.queue.context.meta.changed()]).collect()
+        appended.chain([&*self.queue.changed, self.queue.context.meta.changed(), &self.isolation.changed]).collect()
     }
 
     /// Schedules a timer that wakes the tasks waiting in `take_async` when the next visibility timeout or wait ends.
@@ -379,7 +388,7 @@ impl Shared {
         if wants_commit {
             line.commit(&self.queue.membership, CommitPolicy::AfterEnoughProgress);
         }
-        if has_made_room || self.isolation.is_active() {
+        if has_made_room {
             self.queue.changed.notify_all();
         }
         Ok((end, expired))

@@ -2,10 +2,11 @@
 //!
 //! A crash interrupts every job that in-process workers hold, and each of those deliveries counts. A *suspect* is a job
 //! that has used half of its deliveries, and whose latest one was interrupted. It gets the next one while no other job
-//! runs, so a healthy job keeps the other half for its own errors. So that a long job cannot stall the queue, other jobs
-//! wait for at most one visibility timeout before a suspect starts, and one after. Two suspects never run together.
+//! of the broker's queues runs, so a healthy job keeps the other half for its own errors. So that a long job cannot stall
+//! the queues, other jobs wait for at most one of the suspect's visibility timeouts before it starts, and one after. Two
+//! suspects never run together.
 
-use std::sync::Arc;
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use crate::clients::queue::partition::{DeliveryId, QueuePartition, Taken};
@@ -13,21 +14,26 @@ use crate::common::error::Result;
 use crate::platform::sync::plain::Mutex;
 use crate::platform::sync::{AtomicBool, Ordering};
 use crate::platform::time::Clock;
+use crate::ring::Notify;
 
-/// The suspects' turn among the in-process workers of one queue.
-pub(super) struct Isolation {
+/// The suspects' turn among the in-process workers of a broker.
+pub(crate) struct Isolation {
     /// Lock order: before any lock of a partition.
     state: Mutex<State>,
     /// Whether a suspect waits or runs. It changes only under the lock.
     is_active: AtomicBool,
-    patience: Duration,
+    /// Wakes the workers of all queues when a delivery ends while a suspect waits or runs.
+    pub(super) changed: Notify,
 }
 
 #[derive(Default)]
 struct State {
-    running: Option<(Arc<QueuePartition>, DeliveryId)>,
-    /// The uptime since which a suspect has waited for the running jobs to finish.
-    draining_since: Option<Duration>,
+    /// The partitions that workers read, in all queues.
+    watched: Vec<Weak<QueuePartition>>,
+    /// The suspect that runs, and the uptime until which other jobs wait for it.
+    running: Option<(Weak<QueuePartition>, DeliveryId, Duration)>,
+    /// The partition of the suspect that waits for the running jobs to finish, and the uptime until which it does.
+    draining: Option<(Weak<QueuePartition>, Duration)>,
 }
 
 /// What a worker may take.
@@ -38,13 +44,28 @@ pub(super) enum Turn<T> {
     Suspect(T),
 }
 
+impl Default for Isolation {
+    fn default() -> Self {
+        Self { state: Mutex::default(), is_active: AtomicBool::new(false), changed: Notify::new() }
+    }
+}
+
 impl Isolation {
-    pub(super) fn new(patience: Duration) -> Self {
-        Self { state: Mutex::default(), is_active: AtomicBool::new(false), patience }
+    /// Adds partitions whose running jobs a suspect has to wait for.
+    pub(super) fn watch(&self, lines: &[Arc<QueuePartition>]) {
+        let watched = &mut self.state.lock().watched;
+        watched.retain(|old| old.strong_count() > 0 && !lines.iter().any(|line| old.as_ptr() == Arc::as_ptr(line)));
+        watched.extend(lines.iter().map(Arc::downgrade));
     }
 
-    /// Returns whether the end of any delivery can change the turn.
-    pub(super) fn is_active(&self) -> bool {
+    /// Wakes the workers if the end of a delivery can change the turn.
+    pub(super) fn note_delivery_end(&self) {
+        if self.is_active() {
+            self.changed.notify_all();
+        }
+    }
+
+    fn is_active(&self) -> bool {
         // Relaxed: it is set before the running jobs are counted, and their partitions' locks order the rest.
         self.is_active.load(Ordering::Relaxed)
     }
@@ -53,9 +74,18 @@ impl Isolation {
         self.is_active() || lines.iter().any(|line| line.has_suspect())
     }
 
-    /// Returns whose turn it is.
-    pub(super) fn turn(&self, lines: &[Arc<QueuePartition>], clock: &Clock) -> Turn<Arc<QueuePartition>> {
-        if self.is_needed(lines) { self.decide(&mut self.state.lock(), lines, clock.uptime()) } else { Turn::Others }
+    /// Returns whose turn it is, for the queue with the partitions `lines` and the visibility timeout `patience`.
+    pub(super) fn turn(
+        &self,
+        lines: &[Arc<QueuePartition>],
+        clock: &Clock,
+        patience: Duration,
+    ) -> Turn<Arc<QueuePartition>> {
+        if self.is_needed(lines) {
+            self.decide(&mut self.state.lock(), lines, clock.uptime(), patience)
+        } else {
+            Turn::Others
+        }
     }
 
     /// Delivers a suspect for the time `lock` if it is its turn.
@@ -66,45 +96,59 @@ impl Isolation {
         &self,
         lines: &[Arc<QueuePartition>],
         clock: &Clock,
+        patience: Duration,
         lock: Duration,
     ) -> Result<Turn<(Arc<QueuePartition>, Taken)>> {
         if !self.is_needed(lines) {
             return Ok(Turn::Others);
         }
         let mut state = self.state.lock();
-        Ok(match self.decide(&mut state, lines, clock.uptime()) {
+        Ok(match self.decide(&mut state, lines, clock.uptime(), patience) {
             Turn::Others => Turn::Others,
             Turn::Wait(until) => Turn::Wait(until),
             // A share consumer may have taken the job.
             Turn::Suspect(line) => line.take_suspect(lock)?.map_or(Turn::Others, |taken| {
-                *state = State { running: Some((Arc::clone(&line), taken.id())), draining_since: None };
+                let until = taken.since.saturating_add(patience);
+                (state.running, state.draining) = (Some((Arc::downgrade(&line), taken.id(), until)), None);
                 Turn::Suspect((line, taken))
             }),
         })
     }
 
-    fn decide(&self, state: &mut State, lines: &[Arc<QueuePartition>], now: Duration) -> Turn<Arc<QueuePartition>> {
-        state.running.take_if(|(line, id)| !line.lock_and_tick().0.state.is_held(id.offset, id.delivery, now));
-        if let Some((_, id)) = &state.running {
-            let until = id.since.saturating_add(self.patience);
-            return if now < until { Turn::Wait(until) } else { Turn::Others };
+    fn decide(
+        &self,
+        state: &mut State,
+        lines: &[Arc<QueuePartition>],
+        now: Duration,
+        patience: Duration,
+    ) -> Turn<Arc<QueuePartition>> {
+        let wait_until = |until| if now < until { Turn::Wait(until) } else { Turn::Others };
+        state.running.take_if(|(line, id, _)| {
+            line.upgrade().is_none_or(|line| !line.lock_and_tick().0.state.is_held(id.offset, id.delivery, now))
+        });
+        if let Some((.., until)) = state.running {
+            return wait_until(until);
         }
-        let suspect = lines.iter().find(|line| line.has_suspect() && line.topic().check_open().is_ok());
+        state.draining.take_if(|(line, _)| line.upgrade().is_none_or(|line| !line.has_suspect()));
+        let suspect = lines.iter().find(|line| line.has_suspect());
         // Relaxed: see `is_active`.
-        self.is_active.store(suspect.is_some(), Ordering::Relaxed);
+        self.is_active.store(suspect.is_some() || state.draining.is_some(), Ordering::Relaxed);
         let Some(line) = suspect else {
-            state.draining_since = None;
-            return Turn::Others;
+            return state.draining.as_ref().map_or(Turn::Others, |(_, until)| wait_until(*until));
         };
-        let until = state.draining_since.get_or_insert(now).saturating_add(self.patience);
+        let until = state.draining.get_or_insert_with(|| (Arc::downgrade(line), now.saturating_add(patience))).1;
         let is_running =
-            |line: &Arc<QueuePartition>| line.lock_and_tick().0.state.taken().any(|(_, member)| member.is_none());
-        if now < until && lines.iter().any(is_running) { Turn::Wait(until) } else { Turn::Suspect(Arc::clone(line)) }
+            |line: Arc<QueuePartition>| line.lock_and_tick().0.state.taken().any(|(_, member)| member.is_none());
+        if now < until && state.watched.iter().filter_map(Weak::upgrade).any(is_running) {
+            return Turn::Wait(until);
+        }
+        Turn::Suspect(Arc::clone(line))
     }
 }
 
 impl QueuePartition {
     fn has_suspect(&self) -> bool {
-        !self.jobs.lock().state.suspects().is_empty()
+        let has_suspect = !self.jobs.lock().state.suspects().is_empty();
+        has_suspect && self.topic().check_open().is_ok()
     }
 }

@@ -109,6 +109,34 @@ fn healthy_jobs_beside_a_crashing_one_keep_deliveries_for_their_own_errors() {
 }
 
 #[test]
+fn crashing_job_makes_no_dead_letter_in_another_queue() {
+    let (mut fs, clock) = (simulated_fs(), Clock::manual(NOW));
+    send(&small_topic(&open(&fs, &clock), "orders"), &numbered(0..1));
+    for _ in 0..8 {
+        let broker = open(&fs, &clock);
+        let build = |name| broker.queue(name).topic("orders").dead_letter(name).build().expect("the queue opens");
+        let (healthy, crashing) = (build("healthy"), build("crashing"));
+        let take = |queue: &Queue| queue.take(Duration::ZERO).expect("a take");
+        match (take(&healthy), take(&crashing)) {
+            (_slow, Some(_crashes)) => fs = fs.kill(),
+            (Some(job), None) => {
+                let woken = Arc::new(CountingWaker::default());
+                let mut waiting = pin!(crashing.take_async());
+                assert!(waiting.as_mut().poll(&mut Context::from_waker(&Waker::from(Arc::clone(&woken)))).is_pending());
+                job.ack().expect("an ack");
+                assert!(woken.times() > 0, "the other queue's turn has come");
+                fs = fs.kill();
+            }
+            (None, None) => {
+                let dead = |name| values(&broker.topic(name).open().expect("opened")).len();
+                return assert_eq!((dead("healthy"), dead("crashing")), (0, 1));
+            }
+        }
+    }
+    panic!("the process keeps crashing");
+}
+
+#[test]
 fn long_last_delivery_holds_back_other_jobs_for_one_visibility_timeout() {
     let (fs, clock) = (simulated_fs(), Clock::manual(NOW));
     let broker = open(&fs, &clock);
