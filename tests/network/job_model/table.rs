@@ -183,12 +183,13 @@ impl Table {
     }
 
     /// Returns the rows of the due jobs that `max_in_flight` does not hold back. Failed jobs count against that limit
-    /// until their dead letters are written.
+    /// until their dead letters are written, and so do suspects that wait for their turn.
     fn available(&self, has_failed_jobs: bool) -> Vec<usize> {
         let mut in_flight = vec![0; self.partitions as usize];
         for job in self.jobs.iter().filter(|job| !job.is_finished() && job.peak > 0) {
             let retries_soon = (1..=SECOND).contains(&(job.wait.1 - self.now));
-            if self.is_locked(job) || retries_soon || (has_failed_jobs && self.may_have_failed(job)) {
+            if self.is_locked(job) || retries_soon || (has_failed_jobs && (self.may_have_failed(job) || job.is_suspect))
+            {
                 job.records.iter().for_each(|sent| in_flight[sent.place.0 as usize] += 1);
             }
         }
