@@ -2,6 +2,7 @@
 //!
 //! They are encoded with postcard, between the CLI and a broker and between nodes. Variants may therefore only be added
 //! at the end, and a struct cannot change. The field names of the descriptions are keys of the JSON output.
+#![cfg_attr(not(feature = "kafka"), allow(dead_code, unreachable_pub, reason = "only the Kafka client exports these"))]
 
 use serde::{Deserialize, Serialize};
 

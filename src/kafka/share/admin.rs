@@ -17,6 +17,7 @@ impl QueueRequest {
     /// error from reading or changing the queue. A change fails with [`GroupInUse`](crate::Error::GroupInUse) if the
     /// queue is open on a node that does not respond, and with [`Timeout`](crate::Error::Timeout) if that node's reply
     /// is lost. Its outcome is then unknown.
+    #[cfg_attr(not(feature = "kafka"), allow(unreachable_pub, reason = "only the Kafka client exports the type"))]
     pub fn run(&self, broker: &Broker) -> Result<QueueReply> {
         let (queue, command) = match self {
             Self::List => return local::list(broker).map(QueueReply::Names),
