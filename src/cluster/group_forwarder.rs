@@ -9,7 +9,7 @@ use tokio::time::{Instant, sleep, timeout};
 
 use crate::broker::group::member::MemberId;
 use crate::broker::group::remote::admin_messages::{GroupAdminRequest, GroupAdminResponse};
-use crate::broker::group::remote::client::Mailbox;
+use crate::broker::group::remote::client::{Mailbox, coordinator_timeout};
 use crate::broker::group::remote::member_messages::{CoordinatorError, HeartbeatResponse, JoinKind};
 use crate::broker::group::restored::MEMBER_SESSION_TIMEOUT;
 use crate::cluster::node::Node;
@@ -43,6 +43,10 @@ pub(crate) trait CoordinatorClient: Send + Sync + 'static {
         patience: Duration,
     ) -> impl Future<Output = Option<Vec<u8>>> + Send;
 
+    /// Asks for a new lookup of the coordinator, because the known one does not serve requests. A node needs none,
+    /// because Raft tells it the leader.
+    fn refresh_coordinator(&self) {}
+
     /// Returns a new, unique ID for a consumer's session with the group coordinator.
     fn new_session_id(&self) -> u64;
 
@@ -56,6 +60,27 @@ async fn ask<T: DeserializeOwned>(
     timeout: Duration,
 ) -> Option<T> {
     decode(&courier.ask(coordinator, request, timeout).await?)
+}
+
+/// Sends a request that the coordinator may take long to answer. Returns `None` as soon as another node is known to be
+/// the coordinator, so that a hung node does not use up the caller's timeout.
+async fn ask_until_replaced<T: DeserializeOwned>(
+    courier: &Arc<impl CoordinatorClient>,
+    coordinator: NodeId,
+    request: &Request,
+) -> Option<T> {
+    let until_replaced = async {
+        while courier.coordinator().is_none_or(|known| known == coordinator) {
+            sleep(PAUSE).await;
+        }
+    };
+    unless(until_replaced, ask(courier, coordinator, request, BEGIN_MAX)).await.flatten()
+}
+
+/// Waits before the next attempt to reach the coordinator.
+async fn back_off(courier: &Arc<impl CoordinatorClient>) {
+    courier.refresh_coordinator();
+    sleep(PAUSE).await;
 }
 
 /// A guard for a consumer's mailbox (its queue of messages to and from the group coordinator). Dropping the guard
@@ -110,7 +135,7 @@ pub(crate) async fn send_admin_request(
     let request = Request::GroupAdmin(inquiry);
     loop {
         let found: Option<Result<GroupAdminResponse, CoordinatorError>> = match courier.coordinator() {
-            Some(coordinator) => ask(courier, coordinator, &request, BEGIN_MAX).await,
+            Some(coordinator) => ask_until_replaced(courier, coordinator, &request).await,
             None => None,
         };
         match found {
@@ -119,7 +144,7 @@ pub(crate) async fn send_admin_request(
             _ if since.elapsed() > courier.proposals().request_timeout() => {
                 return Err(courier.proposals().timeout_error());
             }
-            _ => sleep(PAUSE).await,
+            _ => back_off(courier).await,
         }
     }
 }
@@ -142,7 +167,7 @@ async fn open_session(
     while !mailbox.has_left() {
         let coordinator = courier.coordinator();
         let seated: Option<Result<u64, CoordinatorError>> = match coordinator {
-            Some(coordinator) => ask(courier, coordinator, &request, BEGIN_MAX).await,
+            Some(coordinator) => ask_until_replaced(courier, coordinator, &request).await,
             None => None,
         };
         match (coordinator, seated) {
@@ -151,11 +176,11 @@ async fn open_session(
                 mailbox.end(refused.into_error(&mailbox.group));
                 return None;
             }
-            _ if mailbox.join_kind != JoinKind::Rejoin && since.elapsed() > courier.proposals().request_timeout() => {
-                mailbox.end(courier.proposals().timeout_error());
+            _ if since.elapsed() > courier.proposals().request_timeout() => {
+                mailbox.end(coordinator_timeout(courier.proposals().request_timeout()));
                 return None;
             }
-            _ => sleep(PAUSE).await,
+            _ => back_off(courier).await,
         }
     }
     None
@@ -205,7 +230,7 @@ async fn run_heartbeats(
         match courier.coordinator().filter(|next| *next != coordinator) {
             Some(next) if is_member => (coordinator, refused_since) = (next, None),
             Some(_) => return Err(CoordinatorError::NotCoordinator),
-            None => sleep(PAUSE).await,
+            None => back_off(courier).await,
         }
         let is_refused = refused_since.is_some_and(|since| since.elapsed() > REFUSAL_MAX);
         if heard.elapsed() > MEMBER_SESSION_TIMEOUT || (is_refused && courier.coordinator() == Some(coordinator)) {

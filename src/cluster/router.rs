@@ -51,8 +51,8 @@ pub(crate) struct Router {
     tasks: Tasks,
     /// The cached members and leaders. The lock guards only this field.
     known: Mutex<Topology>,
-    /// Notified when an RPC fails, as a hint that the cached metadata should be refreshed from another node.
-    rpc_failed: tokio::sync::Notify,
+    /// Notified as a hint that the cached metadata should be refreshed from another node, as when an RPC fails.
+    stale: tokio::sync::Notify,
     catch_up_permits: Semaphore,
 }
 
@@ -76,7 +76,7 @@ impl Router {
             ahead,
             tasks: Tasks::new(),
             known,
-            rpc_failed: doubt,
+            stale: doubt,
             catch_up_permits: Semaphore::new(CATCH_UP_FETCHES_MAX),
         })
     }
@@ -102,9 +102,14 @@ impl Router {
         Arc::new(RemotePartition { routes: Arc::clone(self), partition: partition.clone(), place: raw(place), shard })
     }
 
-    /// Waits until an RPC sent with `try_at` fails.
-    pub(crate) async fn until_rpc_failure(&self) {
-        self.rpc_failed.notified().await;
+    /// Signals that the cached metadata may be stale.
+    pub(crate) fn report_stale(&self) {
+        self.stale.notify_one();
+    }
+
+    /// Waits until [`report_stale`](Self::report_stale) is called.
+    pub(crate) async fn until_stale(&self) {
+        self.stale.notified().await;
     }
 
     pub(crate) fn known(&self) -> Topology {
@@ -163,7 +168,7 @@ impl Router {
     ) -> Option<Vec<u8>> {
         let answer = self.call(address, lane, request, timeout).await;
         if answer.is_err() {
-            self.rpc_failed.notify_one();
+            self.report_stale();
         }
         answer.ok()
     }
@@ -285,8 +290,8 @@ impl RemotePartition {
             let asking = async {
                 let is_behind = feed.is_behind();
                 let _turn = if is_behind { routes.catch_up_permits.acquire().await.ok() } else { None };
-                let (bytes, hold) =
-                    if is_behind { (feed.ahead() as u32, Duration::ZERO) } else { (WAITED_BYTES, HOLD) };
+                let bytes = if is_behind { feed.ahead() as u32 } else { WAITED_BYTES };
+                let hold = if is_behind || !feed.has_response() { Duration::ZERO } else { HOLD };
                 let read = ClientRequest::Read { place: self.place, from, bytes, hold_ms: hold.as_millis() as u32 };
                 let lane = if is_behind { Lane::Bulk } else { Lane::LongPoll };
                 // After a failure allow more time: the next batch may be much larger than the requested size.
@@ -317,6 +322,7 @@ impl RemotePartition {
                 return feed.fail(routes.unreachable_error());
             }
             if next % nodes.len() == 0 {
+                feed.report_unreachable();
                 sleep(PAUSE).await;
             }
         }

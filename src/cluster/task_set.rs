@@ -1,13 +1,14 @@
 //! The runtime and background tasks of a node or cluster client, and their shutdown.
 
 use std::future::Future;
-use std::sync::{Arc, OnceLock, Weak};
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use tokio::runtime::{Builder, Handle, Runtime};
 
 use crate::broker::group::remote::admin_messages::{GroupAdminRequest, GroupAdminResponse};
 use crate::broker::group::remote::client::Mailbox;
+use crate::broker::group::remote::mailboxes::Mailboxes;
 use crate::cluster::group_forwarder::{CoordinatorClient, ForwardedMailbox, forward_mailbox, send_admin_request};
 use crate::cluster::router::Router;
 use crate::common::error::{Error, Result};
@@ -23,7 +24,7 @@ pub(crate) struct TaskSet {
     /// The runtime, if this set owns it. `None` if the tasks run on the caller's runtime.
     runtime: Mutex<Option<Runtime>>,
     /// The mailboxes through which this broker's consumers exchange messages with the group coordinator.
-    mailboxes: Mutex<Vec<Weak<Mailbox>>>,
+    mailboxes: Mailboxes,
 }
 
 /// A write-once cell for the response to a consumer group admin request, and the notification that wakes the waiting
@@ -91,7 +92,7 @@ fn runtime(address: &str) -> Result<Runtime> {
 impl TaskSet {
     /// Creates an empty task set on the current runtime.
     pub(crate) fn new() -> Self {
-        Self { tasks: Tasks::new(), runtime: Mutex::default(), mailboxes: Mutex::default() }
+        Self { tasks: Tasks::new(), runtime: Mutex::default(), mailboxes: Mailboxes::default() }
     }
 
     /// Takes ownership of the runtime, so that it is shut down together with the tasks.
@@ -106,11 +107,7 @@ impl TaskSet {
     /// Spawns a task that relays messages between a local consumer, which queues them in `mailbox`, and the group
     /// coordinator.
     pub(crate) fn spawn_forwarder(&self, coordinator: &Arc<impl CoordinatorClient>, mailbox: Arc<Mailbox>) {
-        {
-            let mut posts = self.mailboxes.lock();
-            posts.retain(|mailbox| mailbox.strong_count() > 0);
-            posts.push(Arc::downgrade(&mailbox));
-        }
+        self.mailboxes.add(&mailbox);
         self.spawn(forward_mailbox(Arc::clone(coordinator), ForwardedMailbox(mailbox)));
     }
 
@@ -132,15 +129,23 @@ impl TaskSet {
     /// Makes all local consumers leave their groups, so that the groups rebalance without waiting for a session
     /// timeout.
     pub(crate) fn leave_groups(&self) {
-        self.mailboxes.lock().iter().filter_map(Weak::upgrade).for_each(|mailbox| mailbox.leave());
+        self.mailboxes.leave_all();
     }
 
-    /// Calls `before` and then stops all tasks. `before` receives the runtime if this set owns one. Returns `false`
-    /// without doing anything if the tasks were already stopped.
+    /// Blocks like [`Mailboxes::wait_for_leaving`]. Does nothing on the caller's runtime, which may need this thread.
+    pub(crate) fn wait_for_leaving(&self) {
+        if self.runtime.lock().is_some() {
+            self.mailboxes.wait_for_leaving();
+        }
+    }
+
+    /// Lets the consumers leave their groups, calls `before`, and then stops all tasks. `before` receives the runtime if
+    /// this set owns one. Returns `false` without doing anything if the tasks were already stopped.
     pub(crate) fn end(&self, routes: &Router, timeout: Duration, before: impl FnOnce(Option<&Runtime>)) -> bool {
         if self.tasks.is_empty() {
             return false;
         }
+        self.wait_for_leaving();
         let runtime = self.runtime.lock().take();
         before(runtime.as_ref());
         self.tasks.abort();

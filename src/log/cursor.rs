@@ -231,6 +231,11 @@ impl Cursor {
         self.log.is_superseded() || self.reader.as_ref().is_none_or(Reader::is_ready)
     }
 
+    /// Returns whether the log is on other nodes, and the cursor is not known to be at its end.
+    pub(crate) fn expects_more(&self) -> bool {
+        self.log.remote().is_some() && self.reader.as_ref().is_none_or(Reader::expects_more)
+    }
+
     /// Returns the corrupt ranges that were skipped since the last call.
     pub(crate) fn take_skipped(&mut self) -> Vec<Corruption> {
         std::mem::take(&mut self.skipped)

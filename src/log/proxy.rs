@@ -14,7 +14,7 @@ use crate::common::config::Start;
 use crate::common::error::{Error, Result};
 use crate::common::types::{Offset, Timestamp};
 use crate::platform::sync::plain::Mutex;
-use crate::platform::sync::{AtomicU64, Ordering};
+use crate::platform::sync::{AtomicBool, AtomicU64, Ordering};
 use crate::ring::Notify;
 
 /// The interface for reading a log from the nodes that store it.
@@ -55,6 +55,8 @@ pub(crate) struct ProxyLog {
     /// The last known log start offset. Neither `start` nor `end` ever decreases.
     start: AtomicU64,
     end: AtomicU64,
+    /// Whether the last attempt to fetch has reached no replica, so that `end` may be outdated.
+    is_unreachable: AtomicBool,
     /// Wakes readers when batches or an error have arrived.
     data_arrived: Arc<Notify>,
 }
@@ -66,6 +68,7 @@ impl ProxyLog {
             source,
             start: AtomicU64::new(0),
             end: AtomicU64::new(0),
+            is_unreachable: AtomicBool::new(false),
             data_arrived: news,
         }
     }
@@ -80,6 +83,17 @@ impl ProxyLog {
     pub(crate) fn end(&self) -> Offset {
         // Relaxed: the offset publishes no local data.
         self.end.load(Ordering::Relaxed)
+    }
+
+    /// Returns whether the last attempt to fetch has reached no replica.
+    pub(crate) fn is_unreachable(&self) -> bool {
+        // Relaxed: the flag publishes no local data.
+        self.is_unreachable.load(Ordering::Relaxed)
+    }
+
+    fn set_unreachable(&self, is_unreachable: bool) {
+        // Relaxed: the flag publishes no local data.
+        self.is_unreachable.store(is_unreachable, Ordering::Relaxed);
     }
 
     /// Advances the cached start and end offsets to at least those of `log`.
@@ -112,7 +126,7 @@ impl ProxyLog {
 
     /// Starts prefetching at offset `next` and returns the reader of the fetched batches.
     pub(crate) fn read_from(self: &Arc<Self>, next: Offset) -> Reader {
-        let state = State { next, ready: VecDeque::new(), bytes: 0, failure: None, has_left: false };
+        let state = State { next, ready: VecDeque::new(), bytes: 0, exhausted: None, failure: None, has_left: false };
         let feed = Arc::new(PrefetchBuffer {
             remote: Arc::clone(self),
             state: Mutex::new(state),
@@ -161,6 +175,9 @@ struct State {
     next: Offset,
     ready: VecDeque<Received>,
     bytes: usize,
+    /// The highest log end offset that came with a response without progress: nothing more can be fetched below it. It
+    /// is 0 if every response has made progress, and `None` before the first response.
+    exhausted: Option<Offset>,
     /// The error that ended the prefetching. The reader gets it after the buffered batches.
     failure: Option<Error>,
     has_left: bool,
@@ -175,6 +192,13 @@ impl Reader {
     pub(crate) fn is_ready(&self) -> bool {
         let state = self.0.state.lock();
         !state.ready.is_empty() || state.failure.is_some()
+    }
+
+    /// Returns whether a batch or an error is ready or on its way, so that the reader is not known to be at the end.
+    pub(crate) fn expects_more(&self) -> bool {
+        let state = self.0.state.lock();
+        let is_behind = state.exhausted.is_none_or(|exhausted| state.next.max(exhausted) < self.0.remote.end());
+        is_behind || !state.ready.is_empty() || state.failure.is_some()
     }
 
     /// Takes the next buffered batch. If the buffer is empty, returns `Ok(Err(offset))` with the offset that is being
@@ -233,12 +257,25 @@ impl PrefetchBuffer {
         self.state.lock().next < self.remote.end()
     }
 
+    /// Returns whether a replica has responded yet. Until then a poll waits, so the fetch must not be a long poll.
+    pub(crate) fn has_response(&self) -> bool {
+        self.state.lock().exhausted.is_some()
+    }
+
+    /// Records that no replica responds, while the fetch task keeps trying.
+    pub(crate) fn report_unreachable(&self) {
+        self.remote.set_unreachable(true);
+    }
+
     /// Adds fetched batches to the buffer and wakes the reader. `log` is the replica's offset range, and `next` is the
     /// next offset to fetch.
     pub(crate) fn put(&self, log: Range<Offset>, next: Offset, batches: Vec<Received>) {
+        let end = log.end;
         self.remote.advance_offsets(log);
+        self.remote.set_unreachable(false);
         {
             let mut state = self.state.lock();
+            state.exhausted = state.exhausted.max(Some(if next > state.next { 0 } else { end }));
             state.next = next.max(state.next);
             state.bytes += batches.iter().map(|batch| batch.bytes.len()).sum::<usize>();
             state.ready.extend(batches);
@@ -248,6 +285,9 @@ impl PrefetchBuffer {
 
     /// Ends the prefetching with `error` and wakes the reader. An earlier error takes precedence.
     pub(crate) fn fail(&self, error: Error) {
+        if matches!(error, Error::Timeout { .. }) {
+            self.report_unreachable();
+        }
         self.state.lock().failure.get_or_insert(error);
         self.remote.data_arrived.notify_all();
     }

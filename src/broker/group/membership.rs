@@ -57,6 +57,14 @@ impl Membership {
         }
     }
 
+    /// Returns the time until which the consumer should wait for its first assignment, or `None` if it is not joining.
+    pub(crate) fn join_deadline(&self) -> Option<Deadline> {
+        match self {
+            Self::Local(_) => None,
+            Self::Remote(away) => away.join_deadline(),
+        }
+    }
+
     /// Records a heartbeat and returns the assignment changes since the last one. Never blocks on another node.
     ///
     /// # Errors

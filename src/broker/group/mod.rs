@@ -262,6 +262,7 @@ impl GroupCoordinator {
             return self.admit(group, spec, JoinKind::First).map(|member| Arc::new(Membership::Local(member)));
         };
         spec.check()?;
+        transport.upgrade().inspect(|transport| transport.wait_for_leaving());
         let away = self.join_remote(transport, group, spec, JoinKind::First)?;
         away.wait_joined()?;
         Ok(Arc::new(Membership::Remote(away)))

@@ -241,6 +241,24 @@ impl Fetcher {
         })
     }
 
+    /// Returns whether records of a readable partition on another node may be on their way.
+    pub(crate) fn expects_more(&self) -> bool {
+        let expects_more = |Assigned { reader, .. }: &Assigned| match &reader.filter {
+            Some(filter) if reader.can_unblock().is_some() => filter.source.expects_more(),
+            _ => reader.cursor.expects_more(),
+        };
+        let remote = self.assigned.iter().filter(|assigned| assigned.partition.log().remote().is_some());
+        remote.filter(|it| !it.is_paused && it.meter.cached_throttle_time().is_zero()).any(expects_more)
+    }
+
+    /// Looks up the end offsets of the partitions on other nodes for which `is_meant` returns `true`, so that their lag
+    /// is known before the first fetch. Stops at the first failure, which a fetch then reports.
+    pub(crate) fn look_up_ends(&self, is_meant: impl Fn(&TopicPartition) -> bool) {
+        let partitions = self.assigned.iter().map(|assigned| &assigned.partition);
+        let mut remote = partitions.filter(|it| is_meant(it.name())).filter_map(|it| it.log().remote());
+        let _ = remote.try_for_each(|remote| remote.offset_of(Start::Latest).map(drop));
+    }
+
     /// Schedules a timer that wakes the tasks waiting on the quota manager `limiter` when the remaining throttle time,
     /// `left`, has passed. Without the timer, nothing would wake a throttled async consumer.
     pub(crate) fn wake_after(&self, left: Duration, limiter: &Arc<QuotaManager>) {
@@ -462,6 +480,11 @@ impl Fetcher {
     }
 
     fn lag_of(&self, assigned: &Assigned) -> u64 {
+        let is_unknown = assigned.partition.log().remote().is_some_and(|remote| remote.is_unreachable());
+        self.known_lag(assigned).max(is_unknown.into())
+    }
+
+    fn known_lag(&self, assigned: &Assigned) -> u64 {
         if assigned.reader.can_unblock() == Some(false) {
             return 0;
         }

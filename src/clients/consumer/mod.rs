@@ -35,6 +35,7 @@ use crate::broker::group::state_machine::Heartbeat;
 use crate::broker::group::topic_metadata::TopicIdPartition;
 use crate::broker::topic::handle::Topic;
 use crate::broker::topic::registry::Registry;
+use crate::broker::topic::role::Role;
 use crate::clients::consumer::builder::GroupSpec;
 use crate::clients::consumer::commit::{Committer, PartitionOffset};
 use crate::clients::consumer::fetcher::Fetcher;
@@ -117,6 +118,8 @@ struct JoinedGroup {
     /// The value of the group's change counter when this consumer last synchronized with the group. A different value
     /// means that the assignment may have changed.
     seen: u64,
+    /// Whether the consumer has no session with its coordinator, as of that synchronization.
+    is_joining: bool,
 }
 
 /// A pending event: an assignment change, or a topic that cannot be opened.
@@ -163,7 +166,7 @@ impl Consumer {
                 let groups = Arc::clone(broker.all_groups());
                 let member = groups.join(&spec.name, spec.join(subscription.ids()))?;
                 let committer = Committer::new(member, commit_acks, permit.clone(), threads);
-                Some(JoinedGroup { groups, spec, committer, generation: 0, seen: 0 })
+                Some(JoinedGroup { groups, spec, committer, generation: 0, seen: 0, is_joining: false })
             }
             _ => None,
         };
@@ -189,6 +192,10 @@ impl Consumer {
             consumer.assign_all_partitions();
         }
         consumer.update_assignment()?;
+        if consumer.registry.as_ref().is_some_and(|it| it.context().role() == Role::ClusterClient) {
+            // In the other partitions, resolving `start` has found the end.
+            consumer.fetcher.look_up_ends(|partition| consumer.committed(partition).is_some());
+        }
         if matches!(start, Start::Offset(_)) {
             // Where the group has committed, `start` does not count.
             consumer.fetcher.check_positions(|partition| consumer.committed(partition).is_none())?;
@@ -205,6 +212,10 @@ impl Consumer {
     ///
     /// While the consumer is throttled by a quota, it receives no records and no error.
     ///
+    /// With [`Broker::connect`](crate::Broker::connect), `None` also means that the consumer has reached the last known
+    /// end of its partitions. The call waits beyond `timeout` for records that are still on their way, and while it
+    /// rejoins its group. If the broker does not respond, that wait ends with an error after the request timeout.
+    ///
     /// # Errors
     /// - [`Error::Damaged`] if the log is corrupt at the position. The position does not move; [`seek`](Self::seek) to
     ///   [`Corruption::to`](crate::Corruption::to) to skip the corrupt range.
@@ -213,6 +224,8 @@ impl Consumer {
     /// - [`Error::Denied`] for as long as the caller lacks permission to read.
     /// - [`Error::NoQuota`] if the read quota is zero.
     /// - [`Error::Evicted`] if another consumer joined the group with this consumer's group instance ID.
+    /// - [`Error::Timeout`] if a partition on another host, or the group's coordinator, has not responded within the
+    ///   request timeout. The next poll tries again.
     /// - [`Error::Closed`] if the broker is closed before or during the call.
     /// - [`Error::Io`] if reading the log fails.
     /// - [`Error::Unsupported`] if an [`IsolationLevel::ReadCommitted`] consumer reaches an open transaction that no
@@ -224,7 +237,7 @@ impl Consumer {
             if self.fetch()? {
                 break;
             }
-            if !self.wait(deadline) {
+            if !self.wait(deadline) && !self.wait_for_remote() {
                 return Ok(None);
             }
         }
@@ -248,7 +261,7 @@ impl Consumer {
             if self.fetch()? {
                 break;
             }
-            if !self.wait(deadline) {
+            if !self.wait(deadline) && !self.wait_for_remote() {
                 return Ok(None);
             }
         }
@@ -377,10 +390,14 @@ impl Consumer {
     fn sync_with_group(&mut self) -> Result<()> {
         let Some(joined) = &mut self.joined else { return Ok(()) };
         let seen = joined.member().version();
+        joined.is_joining = joined.member().join_deadline().is_some();
         let Heartbeat { generation, assigned, revoke } = match joined.member().sync() {
             Ok(heartbeat) => heartbeat,
             Err(Error::Evicted { may_rejoin: true, .. }) => return self.rejoin(),
-            Err(error) => return Err(error),
+            Err(error) => {
+                joined.is_joining = matches!(**joined.member(), Membership::Remote(_));
+                return Err(error);
+            }
         };
         (joined.generation, joined.seen) = (generation, seen);
         self.granted.extend(assigned);
@@ -474,6 +491,17 @@ impl Consumer {
     /// `deadline` passed without either.
     fn wait(&self, deadline: Deadline) -> bool {
         self.wait_or(deadline, true, &[], || false)
+    }
+
+    /// Blocks while records or a cluster client's assignment are on their way from another host, so that the delay does
+    /// not look like the end of the log. Returns `false` if nothing is expected. The background tasks limit the wait,
+    /// because they fail after the request timeout.
+    fn wait_for_remote(&self) -> bool {
+        let is_client = || self.registry.as_ref().is_some_and(|it| it.context().role() == Role::ClusterClient);
+        if let Some(joined) = self.joined.as_ref().filter(|joined| joined.is_joining && is_client()) {
+            return joined.member().join_deadline().is_none_or(|deadline| self.wait(deadline));
+        }
+        self.fetcher.expects_more() && self.wait_or(Deadline::never(), true, &[], || !self.fetcher.expects_more())
     }
 
     /// Blocks like [`wait`](Self::wait), but also until `is_done` returns `true`, which the notifiers `others` signal. New
@@ -628,8 +656,12 @@ impl Consumer {
     /// Transaction markers do not count. With [`IsolationLevel::ReadCommitted`], aborted records and records at or
     /// after the last stable offset do not count either. To find them, each call scans up to 16 MiB more of every
     /// partition that has transactions.
+    ///
+    /// The lag is unknown while a partition on another host is unreachable, or the consumer is waiting to rejoin its
+    /// group. It is then at least 1, so that a stalled consumer does not appear to have caught up.
     pub fn lag(&self) -> u64 {
-        self.fetcher.lag()
+        let is_unknown = !self.granted.is_empty() || self.joined.as_ref().is_some_and(|joined| joined.is_joining);
+        self.fetcher.lag().max(is_unknown.into())
     }
 
     /// Returns the [lag](Self::lag) in one partition, or `None` if the partition is not assigned to this consumer.

@@ -135,6 +135,9 @@ impl JoinedGroup {
             Some(Start::Offset(was)) => was,
             Some(since) => topic.partition(place.1)?.log().offset_of(since, Default::default())?,
         });
+        if let Membership::Remote(member) = &**self.member() {
+            member.start_at_latest();
+        }
         // In a cluster, the coordinator records the start offset when the member reports it. As with a commit, the
         // records before that offset must be fsynced first.
         if let Membership::Local(member) = &**self.member()

@@ -103,6 +103,10 @@ impl CoordinatorClient for ClusterConnection {
         self.routes.try_at(&address, Lane::LongPoll, request, timeout).await
     }
 
+    fn refresh_coordinator(&self) {
+        self.routes.report_stale();
+    }
+
     fn new_session_id(&self) -> u64 {
         self.fs.random()
     }

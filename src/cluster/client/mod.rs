@@ -192,8 +192,11 @@ impl ClusterClient {
     }
 
     fn stop(&self, timeout: Duration) {
-        self.tasks.end(&self.connection.routes, END_WAIT, |_| {
-            self.connection.proposals().wait_answered(Deadline::after(timeout));
+        self.tasks.end(&self.connection.routes, END_WAIT, |runtime| {
+            // Block only if the client owns its runtime. Otherwise this thread may be needed to send the requests.
+            if runtime.is_some() {
+                self.connection.proposals().wait_answered(Deadline::after(timeout));
+            }
             self.connection.proposals().end(&Error::Closed { what: "the broker" });
         });
     }
@@ -202,6 +205,10 @@ impl ClusterClient {
 impl GroupTransport for ClusterClient {
     fn start_session(&self, mailbox: Arc<Mailbox>) {
         self.tasks.spawn_forwarder(&self.connection, mailbox);
+    }
+
+    fn wait_for_leaving(&self) {
+        self.tasks.wait_for_leaving();
     }
 
     /// Always fails, because group admin requests are only available on nodes.
@@ -346,27 +353,35 @@ impl MetadataCache {
         true
     }
 
-    /// Keeps the cached cluster metadata current while the broker is open. Long-polls one node until it fails, then
-    /// moves to the next. `seen` is the version of the topic list that is already cached.
+    /// Keeps the cached cluster metadata current while the broker is open. Long-polls one node at a time. `seen` is the
+    /// version of the topic list that is already cached.
     async fn follow(self: Arc<Self>, mut seen: Option<TopicListVersion>) {
-        let mut wanted = self.wanted.subscribe();
-        for turn in 0.. {
-            let nodes = self.connection.routes.nodes(0);
-            let address = &nodes[turn % nodes.len()];
-            loop {
-                let after = *wanted.borrow_and_update();
-                let hold = if *self.applied.borrow() < after { Duration::ZERO } else { HOLD };
-                let goes_on = tokio::select! {
-                    biased;
-                    looked = self.fetch_metadata(address, &mut seen, after, hold, 2 * ATTEMPT_TIMEOUT) => matches!(looked, Ok(Some(_))),
-                    _ = wanted.changed() => true,
-                    () = self.connection.routes.until_rpc_failure() => false,
-                };
-                if !goes_on {
-                    break;
-                }
+        loop {
+            for address in self.connection.routes.nodes(0) {
+                self.follow_node(&address, &mut seen).await;
+                sleep(PAUSE).await;
             }
-            sleep(PAUSE).await;
+        }
+    }
+
+    /// Refreshes the metadata from one node, until that node fails or a request suggests that the metadata is stale.
+    async fn follow_node(&self, address: &str, seen: &mut Option<TopicListVersion>) {
+        let (mut wanted, mut is_first) = (self.wanted.subscribe(), true);
+        loop {
+            let after = *wanted.borrow_and_update();
+            let is_urgent = std::mem::take(&mut is_first) || *self.applied.borrow() < after;
+            let hold = if is_urgent { Duration::ZERO } else { HOLD };
+            // Only a long poll is cancelled. Requests keep failing until the metadata names a new leader, so a refresh
+            // that each failure cancelled would never finish.
+            let goes_on = tokio::select! {
+                biased;
+                looked = self.fetch_metadata(address, seen, after, hold, 2 * ATTEMPT_TIMEOUT) => matches!(looked, Ok(Some(_))),
+                _ = wanted.changed(), if !is_urgent => true,
+                () = self.connection.routes.until_stale(), if !is_urgent => false,
+            };
+            if !goes_on {
+                return;
+            }
         }
     }
 

@@ -43,6 +43,11 @@ impl LogMarkers {
         self.scan.as_ref().map(|scan| scan.can_advance(log))
     }
 
+    /// Returns whether batches to scan for a marker are on their way from another node.
+    pub(crate) fn expects_more(&self) -> bool {
+        self.scan.as_ref().is_some_and(TransactionScan::expects_more)
+    }
+
     /// Scans until the outcome of every transaction before `end` is known. Returns `false` if a marker is not in the
     /// log yet, so that the reader has to wait.
     ///

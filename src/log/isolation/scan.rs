@@ -33,6 +33,11 @@ impl TransactionScan {
         }
     }
 
+    /// Returns whether batches to scan are on their way from another node.
+    pub(super) fn expects_more(&self) -> bool {
+        self.cursor.as_ref().is_some_and(Cursor::expects_more)
+    }
+
     /// Scans about `bytes` more of the log without blocking. Returns `false` if no more batches were available before
     /// that.
     ///

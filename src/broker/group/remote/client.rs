@@ -7,6 +7,7 @@
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::fmt;
 use std::sync::{Arc, OnceLock};
+use std::time::Duration;
 
 use crate::broker::group::member::{JoinSpec, MemberId};
 use crate::broker::group::offsets::Commit;
@@ -22,6 +23,15 @@ use crate::platform::sync::{AtomicU64, Ordering};
 use crate::platform::time::Deadline;
 use crate::ring::Notify;
 
+/// The reason why a consumer is not a member after its poll has reported an error of the membership.
+const FAILED: &str = "its session with the coordinator has failed";
+
+/// Returns the error of a member that has not reached its coordinator for the time `after`.
+pub(crate) fn coordinator_timeout(after: Duration) -> Error {
+    let way_out = "try again, and check that a majority of the cluster's nodes is running and reachable";
+    Error::Timeout { what: "waiting for the group coordinator", after, way_out }
+}
+
 /// Forwards member operations and admin requests to the node that is the group coordinator.
 pub(crate) trait GroupTransport: Send + Sync + fmt::Debug {
     /// Starts a background task that sends the mailbox's queued operations to the coordinator in heartbeats, and
@@ -33,6 +43,10 @@ pub(crate) trait GroupTransport: Send + Sync + fmt::Debug {
     /// # Errors
     /// The coordinator's error, or an error if no coordinator is reachable.
     fn ask(&self, inquiry: GroupAdminRequest) -> Result<GroupAdminResponse>;
+
+    /// Blocks briefly until the coordinator knows about the members that have been dropped, so that the caller's next
+    /// request does not find them in their groups.
+    fn wait_for_leaving(&self) {}
 
     /// Asks the nodes to close the queue `group` if they keep it open only for Kafka's share consumers, and blocks for
     /// their responses. Returns whether the group's reservation is about to end, so that the caller should try again.
@@ -82,6 +96,10 @@ struct State {
     /// Whether the last heartbeat reported that the consumer is not polling.
     is_silent: bool,
     has_left: bool,
+    /// The time until which the consumer waits for its first assignment.
+    join_deadline: Deadline,
+    /// Whether the consumer has started at the end of a partition, where a later owner would find another offset.
+    starts_at_latest: bool,
 }
 
 #[derive(Debug)]
@@ -141,6 +159,8 @@ impl RemoteMember {
             waits: 0,
             is_silent: false,
             has_left: false,
+            join_deadline: Deadline::never(),
+            starts_at_latest: false,
         };
         let (version, news, calls) = (AtomicU64::new(0), Notify::new(), Notify::new());
         let mailbox = Mailbox {
@@ -157,17 +177,30 @@ impl RemoteMember {
         this
     }
 
-    /// Blocks until the coordinator has accepted the join and sent its first response.
+    /// Blocks until the coordinator has accepted the join and sent its first response, or until the
+    /// [join deadline](Mailbox::set_join_deadline).
     ///
     /// # Errors
     /// The reason why the join failed.
     pub(crate) fn wait_joined(&self) -> Result<()> {
-        let joined = || match &self.0.state.lock().status {
-            MemberStatus::Joining => None,
-            MemberStatus::Member(_) => Some(Ok(())),
-            MemberStatus::Ended(error) => Some(Err(error.clone())),
-        };
-        self.0.changed.wait(Deadline::never(), joined).expect("there is no deadline")
+        while let Some(deadline) = self.join_deadline().filter(|deadline| deadline.left().is_some()) {
+            self.0.changed.wait(deadline, || (self.join_deadline() != Some(deadline)).then_some(()));
+        }
+        match &self.0.state.lock().status {
+            MemberStatus::Joining | MemberStatus::Member(_) => Ok(()),
+            MemberStatus::Ended(error) => Err(error.clone()),
+        }
+    }
+
+    /// Returns the time until which the consumer should wait for its first assignment, or `None` if it is not joining.
+    pub(crate) fn join_deadline(&self) -> Option<Deadline> {
+        let state = self.0.state.lock();
+        matches!(state.status, MemberStatus::Joining).then_some(state.join_deadline)
+    }
+
+    /// Tells the transport that the consumer starts at the end of partitions that have no committed offset.
+    pub(crate) fn start_at_latest(&self) {
+        self.0.state.lock().starts_at_latest = true;
     }
 
     /// Leaves the group, as dropping the member does.
@@ -202,11 +235,18 @@ impl RemoteMember {
     /// Records a poll and returns the assignment changes received since the last one.
     ///
     /// # Errors
-    /// [`Error::Evicted`], or the reason why the join failed.
+    /// [`Error::Evicted`], or the reason why the membership failed. Such a failure is returned once. The member then
+    /// counts as evicted, so that the consumer's next poll joins again.
     pub(crate) fn sync(&self) -> Result<Heartbeat> {
         let mut state = self.0.state.lock();
         if let MemberStatus::Ended(error) = &state.status {
-            return Err(error.clone());
+            let error = error.clone();
+            if self.0.join_kind != JoinKind::Exclusive && !error.is_closed() && !matches!(error, Error::Evicted { .. })
+            {
+                let group = self.0.group.clone();
+                state.status = MemberStatus::Ended(Error::Evicted { group, reason: FAILED, may_rejoin: true });
+            }
+            return Err(error);
         }
         state.has_polled = true;
         let was_silent = std::mem::take(&mut state.is_silent);
@@ -340,6 +380,11 @@ impl Mailbox {
         self.state.lock().has_left = true;
         self.request_due.notify_all();
     }
+
+    /// Blocks until the membership has ended, or until `deadline`.
+    pub(crate) fn wait_ended(&self, deadline: Deadline) {
+        self.changed.wait(deadline, || matches!(self.state.lock().status, MemberStatus::Ended(_)).then_some(()));
+    }
 }
 
 /// The methods for the background task that exchanges heartbeats with the coordinator.
@@ -366,12 +411,36 @@ impl Mailbox {
     /// Waits until there is a reason to contact the coordinator before the next regular heartbeat: an operation is
     /// queued, the consumer has resumed polling, or the consumer has left the group.
     pub(crate) async fn until_request_due(&self) {
-        let has_news = || {
-            let state = self.state.lock();
-            let is_back = state.is_silent && (state.has_polled || state.waits > 0);
-            (!state.operations.is_empty() || is_back || state.has_left).then_some(())
-        };
-        self.request_due.until(has_news).await;
+        self.request_due.until(|| self.state.lock().is_request_due().then_some(())).await;
+    }
+
+    /// Blocking variant of [`until_request_due`](Self::until_request_due), which also ends at `deadline`.
+    #[allow(dead_code, reason = "for the transport over the Kafka protocol")]
+    pub(crate) fn wait_request_due(&self, deadline: Deadline) {
+        self.request_due.wait(deadline, || self.state.lock().is_request_due().then_some(()));
+    }
+
+    /// Limits the consumer's wait for its first assignment. A join that waits for other members needs this, because
+    /// they may be polled by the thread that is waiting.
+    #[allow(dead_code, reason = "for the transport over the Kafka protocol")]
+    pub(crate) fn set_join_deadline(&self, deadline: Deadline) {
+        let mut state = self.state.lock();
+        state.join_deadline = state.join_deadline.earlier(deadline);
+        drop(state);
+        self.notify_consumer();
+    }
+
+    /// Returns whether the start offsets that the consumer reports depend on the time at which it has started.
+    #[allow(dead_code, reason = "for the transport over the Kafka protocol")]
+    pub(crate) fn starts_at_latest(&self) -> bool {
+        self.state.lock().starts_at_latest
+    }
+
+    /// Fails the commit with the sequence number `number`. The membership continues.
+    #[allow(dead_code, reason = "for the transport over the Kafka protocol")]
+    pub(crate) fn fail_commit(&self, number: u64, error: Error) {
+        let outcome = self.state.lock().commits.remove(&number);
+        outcome.inspect(|outcome| outcome.complete(Err(error)));
     }
 
     /// Applies a heartbeat response and completes the commits that it reports. Stale responses are ignored.
@@ -439,6 +508,11 @@ impl Mailbox {
 }
 
 impl State {
+    fn is_request_due(&self) -> bool {
+        let is_back = self.is_silent && (self.has_polled || self.waits > 0);
+        !self.operations.is_empty() || is_back || self.has_left
+    }
+
     /// Returns the partitions that are released by queued operations with a sequence number of at least `number`.
     fn released_from(&self, number: u64) -> BTreeSet<TopicIdPartition> {
         let pending = (self.first..).zip(&self.operations).filter(|(at, _)| *at >= number);

@@ -12,3 +12,4 @@ macro_rules! rpc_messages {
 pub(crate) mod member_messages;
 pub(crate) mod admin_messages;
 pub(crate) mod client;
+pub(crate) mod mailboxes;
