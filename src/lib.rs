@@ -519,6 +519,8 @@ pub(crate) mod log;
 pub(crate) mod broker;
 pub(crate) mod clients;
 pub(crate) mod monitoring;
+#[cfg(any(feature = "network", feature = "postgres", feature = "http"))]
+pub(crate) mod outbound;
 #[cfg(feature = "network")]
 pub(crate) mod net;
 #[cfg(feature = "network")]

@@ -27,7 +27,7 @@ mod pipeline;
 mod admin;
 mod builder;
 #[cfg(any(feature = "postgres", feature = "http", feature = "kafka"))]
-mod tls;
+mod dial;
 #[cfg(any(feature = "http", feature = "files"))]
 mod json_record;
 #[cfg(any(feature = "postgres", feature = "sqlite"))]
@@ -45,6 +45,8 @@ pub mod tail;
 #[cfg(feature = "files")]
 pub mod files;
 
+#[cfg(any(feature = "postgres", feature = "http", feature = "kafka"))]
+pub use crate::outbound::config::TlsConfig;
 pub use builder::{SinkBuilder, SourceBuilder};
 pub use context::Context;
 pub use dead_letter::OnBadRecord;
@@ -57,8 +59,6 @@ pub use position::{CONTINUES_HEADER, Checkpoint, SinkOffset, SourcePosition};
 pub use secret::Secret;
 pub use sink::{Sink, SinkRecord, Uncommitted};
 pub use source::Source;
-#[cfg(any(feature = "postgres", feature = "http", feature = "kafka"))]
-pub use tls::TlsConfig;
 pub use transform::TransformError;
 
 pub use crate::broker::pipeline_status::{PipelineKind, PipelineState, PipelineStatus, SnapshotProgress};

@@ -12,7 +12,7 @@ use crate::connect::files::state::PlannedFile;
 use crate::connect::files::target::Target;
 use crate::connect::http::client::HttpClient;
 use crate::connect::secret::Secret;
-use crate::connect::tls::TlsConfig;
+use crate::outbound::config::TlsConfig;
 
 /// How long a request's signature is valid. S3 allows the same difference between its clock and the client's.
 const SIGNATURE_LIFETIME: Duration = Duration::from_secs(15 * 60);

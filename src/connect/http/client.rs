@@ -12,14 +12,14 @@ use ureq::unversioned::transport::{Buffers, ConnectionDetails, Connector, LazyBu
 use ureq::{Agent, Error};
 
 use crate::connect::context::Context;
+use crate::connect::dial::{self, TlsClient};
 use crate::connect::error::ConnectorError;
-use crate::connect::tls::{self, Stream, TlsClient, TlsConfig, Verify};
+use crate::outbound::config::{TlsConfig, Verify};
+use crate::outbound::connection::{Connection as Socket, Stream};
 use crate::platform::time::Deadline;
 
 /// The longest wait for a TCP connection, and for each step of the TLS handshake.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
-/// How long a socket must be silent before a stopping pipeline gives its request up.
-const STOP_INTERVAL: Duration = Duration::from_secs(2);
 /// How much of a response's body is read.
 const RESPONSE_BYTES_MAX: u64 = 1 << 20;
 
@@ -42,7 +42,7 @@ impl HttpClient {
             // `ureq` adds the timeout to an `Instant`, which must not overflow.
             .timeout_global(Some(timeout.min(Duration::from_secs(u32::MAX.into()))))
             .build();
-        let tls = tls.map(|tls| tls.client(Verify::Full)).transpose()?;
+        let tls = tls.map(|tls| dial::tls_client(tls, Verify::Full)).transpose()?;
         Ok(Self(Agent::with_parts(config, Dialer { tls, context: context.cloned() }, DefaultResolver::default())))
     }
 
@@ -84,62 +84,42 @@ impl Connector for Dialer {
         let timeout = CONNECT_TIMEOUT.min(*details.timeout.after);
         let mut tcp = Err(ConnectorError::retry("the host has no address"));
         for address in &details.addrs {
-            tcp = tcp.or_else(|_| tls::connect(&address.ip().to_string(), address.port(), timeout));
+            tcp = tcp.or_else(|_| dial::connect(&address.ip().to_string(), address.port(), timeout));
         }
         let stream = match self.tls.as_ref().filter(|_| details.needs_tls()) {
-            Some(tls) => tcp.and_then(|tcp| tls.wrap(details.uri.host().unwrap_or_default(), tcp)),
+            Some(tls) => tcp.and_then(|tcp| dial::secure(tls, details.uri.host().unwrap_or_default(), tcp)),
             None => tcp.map(Stream::Plain),
         };
+        let stream = stream.map_err(|error| Error::Other(error.into()))?;
         Ok(Some(Connection {
-            socket: Socket {
-                stream: stream.map_err(|error| Error::Other(error.into()))?,
-                context: self.context.clone(),
-            },
+            socket: dial::until_stopped(stream, Duration::MAX, self.context.clone()),
             buffers: LazyBuffers::new(details.config.input_buffer_size(), details.config.output_buffer_size()),
             is_closed_by_server: false,
         }))
     }
 }
 
-#[derive(Debug)]
-struct Socket {
-    stream: Stream,
-    context: Option<Context>,
+/// Repeats `step` until it makes progress, the time is up or the pipeline stops.
+fn wait_for<T>(
+    socket: &mut Socket,
+    deadline: Deadline,
+    step: impl FnMut(&mut Stream) -> io::Result<T>,
+) -> Result<T, Error> {
+    socket.wait_for(deadline, step).map_err(|error| match (error.kind(), deadline.left()) {
+        (ErrorKind::WouldBlock, Some(_)) => Error::Other("the pipeline is stopping".into()),
+        (ErrorKind::WouldBlock, None) => Error::Timeout(ureq::Timeout::Global),
+        _ => error.into(),
+    })
 }
 
-impl Socket {
-    /// Repeats `operation` until it makes progress, the time is up or the pipeline stops.
-    fn wait_for<T>(
-        &mut self,
-        deadline: Deadline,
-        mut operation: impl FnMut(&mut Stream) -> io::Result<T>,
-    ) -> Result<T, Error> {
-        while let Some(left) = deadline.left() {
-            // macOS refuses to set options on a socket that was reset. The operation then reports the reset.
-            let _ = self.stream.tcp().set_read_timeout(Some(left.min(STOP_INTERVAL)));
-            let _ = self.stream.tcp().set_write_timeout(Some(left.min(STOP_INTERVAL)));
-            match operation(&mut self.stream) {
-                Err(error) if error.kind() == ErrorKind::Interrupted => {}
-                Err(error) if matches!(error.kind(), ErrorKind::WouldBlock | ErrorKind::TimedOut) => {
-                    if self.context.as_ref().is_some_and(Context::is_stopping) {
-                        return Err(Error::Other("the pipeline is stopping".into()));
-                    }
-                }
-                result => return Ok(result?),
-            }
+fn send(socket: &mut Socket, mut bytes: &[u8], deadline: Deadline) -> Result<(), Error> {
+    while !bytes.is_empty() {
+        match wait_for(socket, deadline, |stream| stream.write(bytes))? {
+            0 => return Err(Error::Io(ErrorKind::WriteZero.into())),
+            count => bytes = &bytes[count..],
         }
-        Err(Error::Timeout(ureq::Timeout::Global))
     }
-
-    fn send(&mut self, mut bytes: &[u8], deadline: Deadline) -> Result<(), Error> {
-        while !bytes.is_empty() {
-            match self.wait_for(deadline, |stream| stream.write(bytes))? {
-                0 => return Err(Error::Io(ErrorKind::WriteZero.into())),
-                count => bytes = &bytes[count..],
-            }
-        }
-        self.wait_for(deadline, Stream::flush)
-    }
+    wait_for(socket, deadline, Stream::flush)
 }
 
 #[derive(Debug)]
@@ -158,7 +138,7 @@ impl Transport for Connection {
 
     fn transmit_output(&mut self, amount: usize, timeout: NextTimeout) -> Result<(), Error> {
         if !self.is_closed_by_server {
-            match self.socket.send(&self.buffers.output()[..amount], Deadline::after(*timeout.after)) {
+            match send(&mut self.socket, &self.buffers.output()[..amount], Deadline::after(*timeout.after)) {
                 Err(Error::Io(_)) => {
                     self.socket.stream.discard_output();
                     self.is_closed_by_server = true;
@@ -171,7 +151,7 @@ impl Transport for Connection {
 
     fn await_input(&mut self, timeout: NextTimeout) -> Result<bool, Error> {
         let input = self.buffers.input_append_buf();
-        let count = self.socket.wait_for(Deadline::after(*timeout.after), |stream| stream.read(input))?;
+        let count = wait_for(&mut self.socket, Deadline::after(*timeout.after), |stream| stream.read(input))?;
         self.buffers.input_appended(count);
         Ok(count > 0)
     }

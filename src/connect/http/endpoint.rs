@@ -10,7 +10,7 @@ use ureq::http::{HeaderMap, HeaderValue, Response, Uri};
 
 use crate::connect::error::ConnectorError;
 use crate::connect::http::options::{Authorization, Options, header_name, header_value};
-use crate::connect::tls::TlsConfig;
+use crate::outbound::config::TlsConfig;
 
 /// How many characters of a response's body a message quotes.
 const EXCERPT_CHARS: usize = 300;

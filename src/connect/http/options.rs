@@ -7,7 +7,7 @@ use ureq::http::{HeaderName, HeaderValue};
 use crate::connect::error::ConnectorError;
 use crate::connect::json_record::JsonFormat;
 use crate::connect::secret::Secret;
-use crate::connect::tls::TlsConfig;
+use crate::outbound::config::TlsConfig;
 
 /// How an [`HttpSink`](crate::connect::http::HttpSink) puts records into the body of a request.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]

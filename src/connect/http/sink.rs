@@ -4,6 +4,7 @@ use std::fmt;
 use std::time::Duration;
 
 use crate::connect::context::Context;
+use crate::connect::dial;
 use crate::connect::error::ConnectorError;
 use crate::connect::http::delivery::Delivery;
 use crate::connect::http::endpoint::{Endpoint, Url};
@@ -12,7 +13,7 @@ use crate::connect::json_record::JsonFormat;
 use crate::connect::position::SinkOffset;
 use crate::connect::secret::Secret;
 use crate::connect::sink::{Sink, SinkRecord};
-use crate::connect::tls::{self, TlsConfig, Verify};
+use crate::outbound::config::{TlsConfig, Verify};
 
 /// A sink that posts records to a URL, at least once and in order, one request at a time.
 ///
@@ -180,11 +181,11 @@ impl Sink for HttpSink {
     /// whether the server accepts the path and the credentials.
     fn check(&mut self, _: &str) -> Result<(), ConnectorError> {
         let Endpoint { url, tls, .. } = Endpoint::new(&self.options)?;
-        let client = tls.map(|tls| tls.client(Verify::Full)).transpose()?;
+        let client = tls.map(|tls| dial::tls_client(&tls, Verify::Full)).transpose()?;
         let address = format!("{}:{}", url.host, url.port);
-        let tcp = tls::connect(&url.host, url.port, self.options.timeout)
+        let tcp = dial::connect(&url.host, url.port, self.options.timeout)
             .map_err(|error| ConnectorError::retry(error.to_string().replace(&address, &url.origin())))?;
-        client.map_or(Ok(()), |client| client.wrap(&url.host, tcp).map(drop))
+        client.map_or(Ok(()), |client| dial::secure(&client, &url.host, tcp).map(drop))
     }
 }
 

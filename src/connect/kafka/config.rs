@@ -5,9 +5,9 @@ use std::time::Duration;
 use crate::common::types::TopicName;
 use crate::connect::error::ConnectorError;
 use crate::connect::secret::Secret;
-use crate::connect::tls::TlsConfig;
 use crate::kafka::client::CLIENT_ID;
 use crate::net::security::sasl::SaslMechanism;
+use crate::outbound::config::TlsConfig;
 
 /// The default of Kafka's `request.timeout.ms`.
 const TIMEOUT: Duration = Duration::from_secs(30);

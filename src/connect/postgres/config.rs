@@ -6,7 +6,7 @@ use crate::connect::error::ConnectorError;
 use crate::connect::postgres::url::{SslMode, Url};
 use crate::connect::secret::Secret;
 #[cfg(feature = "client-tls")]
-use crate::connect::tls::TlsConfig;
+use crate::outbound::config::TlsConfig;
 
 /// The address and credentials of a PostgreSQL database. Neither `Debug` nor `Display` shows the password.
 ///

@@ -6,13 +6,14 @@ use rustls::pki_types::ServerName;
 use rustls::server::ParsedCertificate;
 use sha2::{Digest, Sha256, Sha384, Sha512};
 
+use crate::connect::dial::tls_client;
 use crate::connect::error::ConnectorError;
 use crate::connect::postgres::config::PostgresConfig;
 use crate::connect::postgres::error::PostgresError;
 use crate::connect::postgres::socket::TICK;
 use crate::connect::postgres::url::SslMode;
 use crate::connect::postgres::wire::Wire;
-use crate::connect::tls::Verify;
+use crate::outbound::config::Verify;
 
 /// Starts TLS if the server supports it. Returns the hash of the server's certificate, if there is one for channel binding.
 pub(super) fn negotiate(
@@ -55,7 +56,8 @@ pub(super) fn negotiate(
         _ => Verify::None,
     };
     let name = ServerName::try_from(url.host.clone()).map_err(|error| failed(&error))?;
-    wire.socket.tls = Some(ClientConnection::new(tls.client(verify)?.config(), name).map_err(|error| failed(&error))?);
+    wire.socket.tls =
+        Some(ClientConnection::new(tls_client(&tls, verify)?.config(), name).map_err(|error| failed(&error))?);
     let mut refusal = None;
     let result = wire.repeat(|wire| {
         let note = |error: &std::io::Error| {

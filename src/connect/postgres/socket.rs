@@ -8,6 +8,7 @@ use std::time::Duration;
 use socket2::{SockAddr, TcpKeepalive, Type};
 
 use crate::connect::postgres::url::Url;
+use crate::outbound::tcp::is_timeout;
 
 /// The longest time for which a call blocks before its caller can check for a stop request.
 pub(super) const TICK: Duration = Duration::from_millis(50);
@@ -139,10 +140,4 @@ impl Socket {
             _ => Ok(!tls.is_handshaking()),
         }
     }
-}
-
-fn is_timeout(error: &io::Error) -> bool {
-    // On Unix, `TimedOut` means that the peer is dead.
-    matches!(error.kind(), ErrorKind::WouldBlock | ErrorKind::Interrupted)
-        || (cfg!(windows) && error.kind() == ErrorKind::TimedOut)
 }

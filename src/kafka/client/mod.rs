@@ -37,6 +37,7 @@ pub use crate::clients::queue_admin::messages::{
     JobCounts, JobStatus, PeekedJob, QueueCommand, QueueDescription, QueueReply, QueueRequest, WorkerDescription,
 };
 pub use crate::kafka::txn::admin::TransactionDescription;
+pub use crate::outbound::tcp::connect as connect_tcp;
 pub use cluster::{ClusterListing, ClusterNode};
 pub use connection::Stream;
 pub use error::{ClientError, Mismatch};

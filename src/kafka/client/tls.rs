@@ -2,56 +2,58 @@
 
 use std::io::{self, Read, Write};
 use std::path::Path;
-use std::sync::Arc;
 
-use tokio_rustls::rustls::pki_types::ServerName;
-use tokio_rustls::rustls::{
-    CertificateError, ClientConfig, ClientConnection, Error as TlsError, OtherError, StreamOwned,
-};
+use rustls::{ClientConnection, StreamOwned};
 
 use super::connection::Stream;
 use super::error::Mismatch;
 use crate::common::error::Result;
-use crate::net::security::tls::{Tls, anonymous_client_config};
+use crate::outbound::config::{TlsConfig, Verify};
+use crate::outbound::tls::{Refusal, TlsClient, refusal};
 
 /// The TLS configuration of a client. Needs the feature `tls`.
 #[derive(Clone, Debug)]
-pub struct ClientTls(Arc<ClientConfig>);
+pub struct ClientTls(TlsClient);
 
 impl ClientTls {
+    /// Reads the files of `config`.
+    ///
+    /// # Errors
+    /// [`Error::Io`](crate::Error::Io) if a file cannot be read, and [`Error::InvalidConfig`](crate::Error::InvalidConfig)
+    /// if it cannot be used.
+    pub fn load(config: &TlsConfig) -> Result<Self> {
+        Ok(Self(TlsClient::new(config, Verify::Full)?))
+    }
+
     /// Creates a configuration that trusts the CAs in a PEM file and presents no client certificate.
     ///
     /// # Errors
-    /// As [`Tls::pem`].
+    /// As [`load`](Self::load).
     pub fn new(authorities: &Path) -> Result<Self> {
-        Ok(Self(anonymous_client_config(authorities)?))
+        Self::load(&TlsConfig::new().ca_file(authorities))
     }
 
     /// Creates a configuration that trusts the CAs in a PEM file and presents a client certificate.
     ///
     /// # Errors
-    /// As [`Tls::pem`].
+    /// As [`load`](Self::load).
     pub fn with_certificate(certificate: &Path, key: &Path, authorities: &Path) -> Result<Self> {
-        Ok(Self(Tls::pem(certificate, key, authorities)?.client_config()))
+        Self::load(&TlsConfig::new().ca_file(authorities).client_certificate(certificate, key))
     }
 
     /// Performs the TLS handshake on `stream`, and verifies that the broker's certificate names `host`.
     ///
     /// # Errors
     /// An I/O error from the stream, or an [`io::Error`] that wraps a [`Mismatch`].
-    pub fn wrap(&self, host: &str, mut stream: impl Stream + 'static) -> io::Result<Box<dyn Stream>> {
-        let name = ServerName::try_from(host.to_owned()).map_err(io::Error::other)?;
-        let mut connection = ClientConnection::new(Arc::clone(&self.0), name).map_err(io::Error::other)?;
-        while connection.is_handshaking() {
-            connection.complete_io(&mut stream).map_err(|error| match error.kind() {
-                // A plaintext broker closes the connection when it receives a ClientHello.
-                io::ErrorKind::UnexpectedEof | io::ErrorKind::ConnectionReset | io::ErrorKind::BrokenPipe => {
-                    io::Error::other(Mismatch::SpeaksNoTls)
-                }
-                _ => explained(error),
-            })?;
-        }
-        Ok(Box::new(Secured { stream: StreamOwned::new(connection, stream), has_received: false }))
+    pub fn wrap(&self, host: &str, stream: impl Stream + 'static) -> io::Result<Box<dyn Stream>> {
+        let stream = self.0.handshake(host, stream).map_err(|error| match error.kind() {
+            // A plaintext broker closes the connection when it receives a ClientHello.
+            io::ErrorKind::UnexpectedEof | io::ErrorKind::ConnectionReset | io::ErrorKind::BrokenPipe => {
+                io::Error::other(Mismatch::SpeaksNoTls)
+            }
+            _ => explained(error),
+        })?;
+        Ok(Box::new(Secured { stream, has_received: false }))
     }
 }
 
@@ -103,24 +105,10 @@ impl<S: Stream> Write for Secured<S> {
 
 /// Converts a rustls error into a [`Mismatch`] if one explains it. Other errors are unchanged.
 fn explained(error: io::Error) -> io::Error {
-    let mismatch = match error.get_ref().and_then(|inner| inner.downcast_ref::<TlsError>()) {
-        Some(TlsError::InvalidCertificate(why)) => Mismatch::Certificate { why: describe_certificate_error(why) },
-        Some(TlsError::InvalidMessage(_)) => Mismatch::SpeaksNoTls,
-        Some(TlsError::AlertReceived(_)) => Mismatch::WantsCertificate,
-        _ => return error,
-    };
-    io::Error::other(mismatch)
-}
-
-fn describe_certificate_error(why: &CertificateError) -> String {
-    match why {
-        CertificateError::UnknownIssuer => "it is not signed by a trusted CA".into(),
-        CertificateError::Expired | CertificateError::ExpiredContext { .. } => "it has expired".into(),
-        CertificateError::Other(OtherError(other))
-            if other.downcast_ref() == Some(&webpki::Error::CaUsedAsEndEntity) =>
-        {
-            "it is a CA certificate, not a host certificate; with openssl, set basicConstraints=CA:FALSE".into()
-        }
-        why => why.to_string(),
-    }
+    io::Error::other(match refusal(&error) {
+        Some(Refusal::Certificate { why, .. }) => Mismatch::Certificate { why },
+        Some(Refusal::NoTls) => Mismatch::SpeaksNoTls,
+        Some(Refusal::Alert) => Mismatch::WantsCertificate,
+        None => return error,
+    })
 }

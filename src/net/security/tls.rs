@@ -179,18 +179,6 @@ impl Identity {
     }
 }
 
-/// Builds the configuration for a client that trusts the CAs in a PEM file and presents no certificate.
-///
-/// # Errors
-/// As [`Tls::pem`].
-#[cfg(feature = "kafka")]
-pub(crate) fn anonymous_client_config(authorities: &Path) -> Result<Arc<ClientConfig>> {
-    let builder = ClientConfig::builder_with_provider(provider()).with_safe_default_protocol_versions();
-    let builder = builder.expect("ring supports the default TLS versions");
-    let roots = roots(&Pem::File(authorities.into()))?;
-    Ok(Arc::new(builder.with_root_certificates(roots).with_no_client_auth()))
-}
-
 fn roots(authorities: &Pem) -> Result<Arc<RootCertStore>> {
     let mut roots = RootCertStore::empty();
     for root in certificates(AUTHORITIES, authorities)? {

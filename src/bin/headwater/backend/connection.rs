@@ -10,7 +10,7 @@ use std::time::Duration;
 use clap::{Args, ValueEnum};
 use console::Term;
 use headwater::SaslMechanism;
-use headwater::client::{Client, Dial, Login, Stream};
+use headwater::client::{Client, Dial, Login, Stream, connect_tcp};
 
 use crate::exit::Failure;
 
@@ -22,14 +22,6 @@ const DEFAULT_PORT: u16 = 9092;
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 /// The environment variable that holds the password when `--password-file` is not given.
 const PASSWORD_ENV_VAR: &str = "HEADWATER_PASSWORD";
-/// The usual paths of the system's CA bundle. `SSL_CERT_FILE` takes precedence.
-#[cfg(feature = "tls")]
-const SYSTEM_AUTHORITIES: [&str; 4] = [
-    "/etc/ssl/certs/ca-certificates.crt",
-    "/etc/pki/tls/certs/ca-bundle.crt",
-    "/etc/ssl/ca-bundle.pem",
-    "/etc/ssl/cert.pem",
-];
 
 /// The TLS and SASL options for connecting to a broker.
 #[derive(Args)]
@@ -106,18 +98,14 @@ impl SecurityOptions {
         if !self.uses_tls() {
             return Ok(Box::new(|_, socket| Ok(Box::new(socket))));
         }
-        let system = || {
-            let named = std::env::var_os("SSL_CERT_FILE").map(PathBuf::from);
-            named.or_else(|| SYSTEM_AUTHORITIES.iter().map(PathBuf::from).find(|file| file.is_file()))
-        };
-        let authorities = self.tls_ca.clone().or_else(system);
-        let authorities = authorities.ok_or_else(|| {
-            Failure::usage("cannot find the system's CA bundle; pass the broker's CA certificate with --tls-ca FILE")
-        })?;
-        let tls = match (&self.tls_cert, &self.tls_key) {
-            (Some(certificate), Some(key)) => ClientTls::with_certificate(certificate, key, &authorities)?,
-            _ => ClientTls::new(&authorities)?,
-        };
+        let mut config = headwater::connect::TlsConfig::new();
+        if let Some(authorities) = &self.tls_ca {
+            config = config.ca_file(authorities);
+        }
+        if let (Some(certificate), Some(key)) = (&self.tls_cert, &self.tls_key) {
+            config = config.client_certificate(certificate, key);
+        }
+        let tls = ClientTls::load(&config)?;
         Ok(Box::new(move |host, socket| tls.wrap(host, socket)))
     }
 
@@ -179,19 +167,10 @@ pub(crate) fn parse_brokers(list: &str) -> Result<String, String> {
 }
 
 fn dial(address: &str, timeout: Duration) -> io::Result<TcpStream> {
-    let mut failed = io::Error::new(io::ErrorKind::NotFound, "the host name does not resolve to any address");
-    for address in address.to_socket_addrs()? {
-        match TcpStream::connect_timeout(&address, CONNECT_TIMEOUT.min(timeout)) {
-            Ok(stream) => {
-                stream.set_nodelay(true)?;
-                stream.set_read_timeout(Some(timeout))?;
-                stream.set_write_timeout(Some(timeout))?;
-                return Ok(stream);
-            }
-            Err(error) => failed = error,
-        }
-    }
-    Err(failed)
+    let stream = connect_tcp(address, CONNECT_TIMEOUT.min(timeout))?;
+    stream.set_read_timeout(Some(timeout))?;
+    stream.set_write_timeout(Some(timeout))?;
+    Ok(stream)
 }
 
 /// Reads a password from the first line of `file`.

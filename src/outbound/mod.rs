@@ -1,0 +1,15 @@
+//! Outgoing TCP connections, for the Kafka client and the connectors. Every call blocks, and needs no async runtime.
+//!
+//! `tcp` connects, `config` and `tls` add TLS, and `connection` has the reads and writes that end when the caller stops.
+
+#![expect(clippy::disallowed_types, reason = "these sockets go to other systems, which tests run for real")]
+#![cfg_attr(
+    not(all(feature = "postgres", feature = "http", feature = "kafka", feature = "tls")),
+    allow(dead_code, unused_imports, unreachable_pub, reason = "each feature uses another part")
+)]
+
+pub(crate) mod tcp;
+pub(crate) mod config;
+#[cfg(feature = "client-tls")]
+pub(crate) mod tls;
+pub(crate) mod connection;
