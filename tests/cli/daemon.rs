@@ -153,6 +153,28 @@ fn reload_takes_a_renewed_certificate_and_survives_a_mismatched_key() {
     assert_eq!(list_trusting("new.pem"), 0);
 }
 
+/// `openssl req -x509` makes such a certificate by default.
+#[cfg(feature = "tls")]
+#[test]
+fn self_signed_certificate_of_an_authority_is_accepted_only_if_it_is_trusted() {
+    let dir = directory();
+    let path = |name: &str| dir.path().join(name).display().to_string();
+    for name in ["own", "other"] {
+        let mut params = rcgen::CertificateParams::new(["127.0.0.1".to_owned()]).unwrap();
+        params.is_ca = rcgen::IsCa::Ca(rcgen::BasicConstraints::Unconstrained);
+        let key = rcgen::KeyPair::generate().unwrap();
+        std::fs::write(path(&format!("{name}.pem")), params.self_signed(&key).unwrap().pem()).unwrap();
+        std::fs::write(path(&format!("{name}.key")), key.serialize_pem()).unwrap();
+    }
+    let options = format!("--tls-cert '{}' --tls-key '{}'", path("own.pem"), path("own.key"));
+    let mut service = Service::start("unset NOTIFY_SOCKET", &options);
+    let address = service.address();
+    let list_trusting = |name| run(&["topics", "list", "--broker", &address, "--tls-ca", &path(name)]);
+    let (trusted, untrusted) = (list_trusting("own.pem"), list_trusting("other.pem"));
+    assert_eq!(trusted.0, 0, "{}", trusted.2);
+    assert!(untrusted.0 != 0 && untrusted.2.contains("put this certificate in the CA file"), "{}", untrusted.2);
+}
+
 #[test]
 fn manager_is_told_of_start_reload_and_stop() {
     let mut service = Service::start("", "--stop-within 100 --reload-on-sighup");
