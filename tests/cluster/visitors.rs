@@ -182,3 +182,82 @@ fn handles_of_cluster_client_work_after_its_broker_is_dropped() {
     remote.close(Duration::from_secs(30)).expect("closed");
     assert!(producer.send(Record::new("late")).expect_err("closed").error.is_closed());
 }
+
+/// Polls with a zero timeout until the consumer reports the end, as the manual does. Returns the numbers.
+fn read_to_end(consumer: &mut headwater::Consumer) -> Vec<u32> {
+    let mut numbers = Vec::new();
+    while let Some(batch) = consumer.poll(Duration::ZERO).expect("polled") {
+        numbers.extend(batch.iter().map(|record| number(&record)));
+        if let Err(error) = batch.commit() {
+            assert!(matches!(error, Error::NoGroup), "{error}");
+        }
+    }
+    numbers
+}
+
+#[test]
+fn cluster_client_reads_to_the_end_and_leaves_its_group_on_close() {
+    let seeds = addresses(1);
+    let node = open("a", &seeds[0], &seeds);
+    let orders = node.topic("orders").create().expect("created");
+    for run in 0..6 {
+        let sent = run * 100..run * 100 + 100;
+        send_numbers(&orders, sent.clone());
+        let remote = Broker::connect(&seeds).insecure().read_ahead(500).open().expect("connected");
+        let mut reader = remote.reader(Start::Earliest).topics(["orders"]).build().expect("a reader");
+        assert_eq!(read_to_end(&mut reader), Vec::from_iter(0..sent.end));
+        let mut billing = remote.consumer("billing", Start::Earliest).topics(["orders"]).build().expect("a member");
+        assert_eq!(billing.lag(), 100);
+        assert_eq!(read_to_end(&mut billing), Vec::from_iter(sent));
+        assert_eq!(billing.lag(), 0);
+        // The consumer is still open in every other run.
+        let _billing = (run % 2 == 0).then_some(billing);
+        remote.close(Duration::from_secs(30)).expect("closed");
+        assert_eq!(node.group("billing").describe().expect("described").members, []);
+    }
+}
+
+#[test]
+fn member_without_coordinator_reports_it_and_continues_when_the_cluster_is_back() {
+    let seeds = addresses(1);
+    let dir = tempfile::tempdir().expect("a directory");
+    let start = || {
+        let cluster = headwater::ClusterConfig::new("a", &seeds[0]).insecure();
+        Broker::builder().data_dir(dir.path()).min_free_bytes(0).cluster(cluster).open().expect("a node")
+    };
+    let node = start();
+    send_numbers(&node.topic("orders").create().expect("created"), 0..10);
+    // The timeout is longer than a session, so the consumer loses its partitions before a fetch fails.
+    let remote = Broker::connect(&seeds).insecure().request_timeout(Duration::from_secs(8)).open().expect("connected");
+    let mut billing = remote.consumer("billing", Start::Earliest).topics(["orders"]).build().expect("a member");
+    assert_eq!(read_to_end(&mut billing).len(), 10);
+    node.close(Duration::from_secs(30)).expect("closed");
+    until("an error without partitions", || {
+        matches!(billing.poll(Duration::from_millis(100)), Err(Error::Timeout { .. })) && billing.positions().is_empty()
+    });
+    assert_ne!(billing.lag(), 0);
+
+    let node = start();
+    send_numbers(&node.topic("orders").open().expect("exists"), 10..11);
+    until("the next record", || match billing.poll(Duration::from_millis(100)) {
+        Ok(Some(batch)) => batch.iter().map(|record| number(&record)).eq([10]),
+        _ => false,
+    });
+}
+
+#[test]
+fn member_continues_after_its_coordinator_is_gone_for_good() {
+    let seeds = addresses(3);
+    let mut nodes: Vec<_> =
+        ["a", "b", "c"].iter().zip(&seeds).map(|(name, address)| open(name, address, &seeds)).collect();
+    let remote = Broker::connect(&seeds).insecure().open().expect("connected");
+    let orders = remote.topic("orders").create().expect("created");
+    let mut billing = remote.consumer("billing", Start::Earliest).topics(["orders"]).build().expect("a member");
+    let status = remote.cluster().expect("a cluster").status();
+    let leader = status.members.iter().find(|member| Some(member.id) == status.shards[0].leader).expect("a leader");
+    drop(nodes.remove(seeds.iter().position(|seed| *seed == leader.address).expect("a seed")));
+    send_numbers(&orders, 0..1);
+    until("a commit", || {
+        matches!(billing.poll(Duration::from_secs(1)).map(|it| it.map(|it| it.commit())), Ok(Some(Ok(()))))
+    });
+}
