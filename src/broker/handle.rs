@@ -253,8 +253,9 @@ impl Broker {
     }
 
     /// Returns the sorted names of the topics that the caller may describe. Names of internal topics start with two
-    /// underscores.
+    /// underscores. If a remote broker does not respond within the request timeout, these are the last known names.
     pub fn topics(&self) -> Vec<TopicName> {
+        let _ = self.registry.refresh(None);
         self.describable(self.registry.names())
     }
 

@@ -2,7 +2,7 @@
 
 use crate::broker::Broker;
 use crate::cluster::NodeBuilder;
-use crate::cluster::client::ClusterClientBuilder;
+use crate::cluster::client::builder::ClusterClientBuilder;
 use crate::common::error::Result;
 use crate::platform::blocking::Threads;
 

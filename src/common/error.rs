@@ -534,6 +534,22 @@ pub enum Error {
         /// A description of the code that panicked during the send, such as the partitioner.
         what: &'static str,
     },
+    /// A remote broker needs other TLS or SASL settings than those of [`Broker::connect`](crate::Broker), or has rejected
+    /// the password.
+    #[error("{what}; check the TLS settings, the user and the password")]
+    Authentication {
+        /// The broker's address, and what it requires or has rejected.
+        what: String,
+    },
+    /// A remote broker has rejected a request for a reason that no other variant describes, or its response cannot be
+    /// decoded.
+    #[error("{what}")]
+    Rejected {
+        /// The Kafka error code, or -1 if there is none.
+        code: i16,
+        /// The request and the broker's reason.
+        what: String,
+    },
 }
 
 /// A corrupt range of a partition's log: stored bytes that fail their checksum or format check.
@@ -699,6 +715,8 @@ impl Error {
             Self::NotAtomic { .. } => "not_atomic",
             Self::Timeout { .. } => "timeout",
             Self::Panicked { .. } => "panicked",
+            Self::Authentication { .. } => "authentication",
+            Self::Rejected { .. } => "rejected",
         }
     }
 }

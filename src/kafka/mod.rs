@@ -4,6 +4,7 @@
 //! offsets and groups. [`docs::kafka`](crate::docs::kafka) describes the Kafka listener for users.
 
 pub(crate) mod protocol;
+pub(crate) mod native;
 pub(crate) mod cluster_view;
 pub(crate) mod leader_view;
 pub(crate) mod context;
@@ -18,5 +19,9 @@ pub mod fault;
 #[cfg(test)]
 mod tests;
 pub(crate) mod framing;
-#[cfg(feature = "kafka")]
+#[cfg_attr(
+    not(feature = "kafka"),
+    allow(dead_code, unreachable_pub, unused_imports, reason = "only the feature `kafka` exports the client")
+)]
 pub mod client;
+pub(crate) mod remote;

@@ -97,6 +97,15 @@ pub(crate) trait Replication: Send + Sync + fmt::Debug {
     fn is_cluster_client(&self) -> bool {
         false
     }
+
+    /// Blocks until the topic `only`, or the whole topic list, shows every change that preceded the call. Only the client
+    /// of a remote broker does this.
+    ///
+    /// # Errors
+    /// [`Error::Denied`](crate::Error::Denied), or a timeout if the broker does not respond.
+    fn refresh_topics(&self, _only: Option<&TopicName>) -> Result<()> {
+        Ok(())
+    }
 }
 
 /// The number of voters of a Raft group, and how many of them are in sync.

@@ -263,6 +263,7 @@ impl TopicBuilder {
 
     fn get(&self, want: OpenMode) -> Result<Topic> {
         let name = TopicName::new_for_users(&self.name)?;
+        self.registry.refresh(Some(&name))?;
         self.registry.topic_for(&self.caller, &name, want, &self.config)
     }
 }

@@ -157,6 +157,14 @@ impl Registry {
         (!topics.open.contains_key(name) || topics.claimed.contains_key(name)) && self.context.meta.find(name).is_some()
     }
 
+    /// Updates the topic `only`, or the whole list, if it is the copy of a remote broker's.
+    ///
+    /// # Errors
+    /// The errors of [`Replication::refresh_topics`](crate::broker::partition::replication::Replication::refresh_topics).
+    pub(crate) fn refresh(&self, only: Option<&TopicName>) -> Result<()> {
+        self.context.replication.get().map_or(Ok(()), |remote| remote.refresh_topics(only))
+    }
+
     /// Opens or creates a topic.
     pub(crate) fn topic(&self, name: &TopicName, want: OpenMode, config: &TopicConfig) -> Result<Topic> {
         let mut topics = self.topics.lock();
@@ -410,6 +418,9 @@ impl Registry {
     /// [`topic_for`](Self::topic_for).
     pub(crate) fn topic_on_demand(&self, caller: &Caller, name: &str) -> Result<Topic> {
         let name = TopicName::new_for_users(name)?;
+        if self.context.meta.find(&name).is_none() {
+            self.refresh(Some(&name))?;
+        }
         match &self.policy.on_demand {
             Some(config) => self.topic_for(caller, &name, OpenMode::OpenOrCreate, config),
             None => self.topic_for(caller, &name, OpenMode::Open, &TopicConfig::default()),
@@ -428,6 +439,7 @@ impl Registry {
     /// normally unchanged. If the state on disk is unknown, the topic behaves as deleted until the next open of the
     /// directory settles the outcome.
     pub(crate) fn delete(&self, name: &TopicName) -> Result<()> {
+        self.refresh(Some(name))?;
         match (self.context.replication.get(), self.context.meta.find(name)) {
             (Some(replication), Some(Entry { id, .. })) => {
                 replication.change(0, ControlCommand::Delete { name: name.clone(), id }).map(drop)

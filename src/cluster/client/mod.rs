@@ -1,14 +1,17 @@
 //! The cluster client: a [`Broker`] without local data, which uses a cluster's topics without being a member.
 //!
-//! This file has the builder and the metadata cache. `connection` sends the client's proposals and group RPCs.
+//! This file has the metadata cache. `connection` sends the client's proposals and group RPCs.
 
 pub(crate) mod connection;
+pub(crate) mod builder;
 
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, timeout_at};
+
+pub use builder::ClusterClientBuilder;
 
 use crate::broker::Broker;
 use crate::broker::extensions::BrokerService;
@@ -27,143 +30,17 @@ use crate::cluster::raft::command::{ApplyResult, Item, config};
 use crate::cluster::raft::runtime::blocking;
 use crate::cluster::raft::snapshot::{ShardSnapshot, TopicEntry};
 use crate::cluster::raft::state_machine::ResumePoints;
-use crate::cluster::router::{HOLD, READ_AHEAD_DEFAULT, Router, Topology};
-use crate::cluster::rpc::transport::Sockets;
-use crate::cluster::rpc::{Failure, Hello, Lane, PeerSecurity, RpcClient};
-use crate::cluster::task_set::{self, TaskSet};
+use crate::cluster::router::{HOLD, Topology};
+use crate::cluster::rpc::{Failure, Lane};
+use crate::cluster::task_set::TaskSet;
 use crate::common::error::{Error, Result};
 use crate::common::types::{TopicId, TopicName};
-#[cfg(feature = "tls")]
-use crate::net::security::tls::Tls;
 use crate::platform::time::Deadline;
 
 /// The delay before a cluster client retries a failed metadata request on the next node.
 const PAUSE: Duration = Duration::from_millis(100);
 /// How long a closing broker waits for its threads.
 const END_WAIT: Duration = Duration::from_secs(1);
-const READ_AHEAD_MAX: u32 = 64 << 20;
-
-impl Broker {
-    /// Returns a builder for a cluster client, which uses a cluster without being a member. The client has no data
-    /// directory and no vote, and the cluster never waits for it. `seeds` are the node-to-node addresses of some nodes;
-    /// one reachable seed is enough to discover the rest.
-    ///
-    /// The result is an ordinary [`Broker`] with the cluster's topics and groups. Producers send records to the shard
-    /// leaders and retry if a response is lost, without creating duplicates. Consumers prefetch records and fail over
-    /// to another node when one stops. [`docs::cluster`](crate::docs::cluster) lists the differences from a node.
-    ///
-    /// The connection lasts until the broker is closed, or until it and all its topics, producers and consumers are
-    /// dropped.
-    ///
-    /// ```
-    /// use headwater::{Broker, ClusterConfig, Error, Record, Start};
-    /// use std::time::Duration;
-    /// # fn main() -> headwater::Result<()> {
-    /// let node = Broker::builder().in_memory().cluster(ClusterConfig::new("a", "127.0.0.1:0").insecure()).open()?;
-    /// node.topic("orders").create()?.producer()?.produce(Record::new("paid 19.90"))?;
-    /// # let members = || node.cluster().map(|cluster| cluster.status().members);
-    /// # while members()?.is_empty() { std::thread::yield_now() } // wait for bootstrap
-    /// let address = node.cluster()?.status().members[0].address.clone();
-    ///
-    /// let remote = Broker::connect([address]).insecure().open()?;
-    /// let mut billing = remote.consumer("billing", Start::Earliest).topics(["orders"]).build()?;
-    /// let batch = billing.poll(Duration::from_secs(30))?.expect("one record is there");
-    /// assert_eq!(batch.iter().next().map(|record| record.value()), Some(&b"paid 19.90"[..]));
-    /// batch.commit()?;
-    ///
-    /// let refused = remote.cluster()?.remove("a").unwrap_err(); // only nodes can remove members
-    /// assert!(matches!(refused, Error::Unsupported { .. }));
-    /// # Ok(())
-    /// # }
-    /// ```
-    pub fn connect(seeds: impl IntoIterator<Item = impl Into<String>>) -> ClusterClientBuilder {
-        ClusterClientBuilder {
-            seeds: seeds.into_iter().map(Into::into).collect(),
-            security: None,
-            request_timeout: Duration::from_secs(30),
-            read_ahead: READ_AHEAD_DEFAULT,
-        }
-    }
-}
-
-/// A builder for a broker that uses a cluster without being a member. Created by [`Broker::connect`].
-#[derive(Clone, Debug)]
-#[must_use = "a builder does nothing until `open`"]
-#[doc(alias = "VisitorBuilder")]
-pub struct ClusterClientBuilder {
-    seeds: Vec<String>,
-    security: Option<PeerSecurity>,
-    request_timeout: Duration,
-    read_ahead: u32,
-}
-
-impl ClusterClientBuilder {
-    /// Connects with mutual TLS, as the nodes do among themselves: the client presents a certificate and verifies the
-    /// node's.
-    #[cfg(feature = "tls")]
-    pub fn tls(mut self, tls: Tls) -> Self {
-        self.security = Some(PeerSecurity::Tls(tls));
-        self
-    }
-
-    /// Connects without encryption or authentication. Use this for clusters whose nodes are configured as insecure.
-    pub fn insecure(mut self) -> Self {
-        self.security = Some(PeerSecurity::Insecure);
-        self
-    }
-
-    /// Sets how long an operation waits for the cluster before it times out. Applies to opening, sends, administrative
-    /// changes, and consumers whose partition is unavailable on every node. Default: 30 seconds.
-    #[doc(alias = "delivery.timeout.ms")]
-    pub fn request_timeout(mut self, timeout: Duration) -> Self {
-        self.request_timeout = timeout;
-        self
-    }
-
-    /// Sets how many bytes are prefetched per partition for a consumer. The same amount may also be in flight, and a
-    /// larger batch is always fetched whole. Default: 1 MiB; maximum: 64 MiB.
-    #[doc(alias = "max.partition.fetch.bytes")]
-    pub fn read_ahead(mut self, bytes: u32) -> Self {
-        self.read_ahead = bytes;
-        self
-    }
-
-    /// Connects to the cluster and loads its topic list.
-    ///
-    /// # Errors
-    /// [`Error::Timeout`] if no node responds. [`Error::Unsupported`], with the node's reason, if a node rejects the
-    /// connection. [`Error::InvalidConfig`] if there are no seeds, no security is chosen, or `read_ahead` is out of
-    /// range.
-    pub fn open(self) -> Result<Broker> {
-        let Self { seeds, security, request_timeout: timeout, read_ahead } = self;
-        let refuse = |setting, value: String, limit: &str| Error::InvalidConfig { setting, value, limit: limit.into() };
-        let Some(first) = seeds.first().cloned() else {
-            return Err(refuse("seeds", "none".into(), "give the address of at least one node"));
-        };
-        let security = security.ok_or_else(|| {
-            let limit = "no security is configured for the connection; call `tls`, or `insecure` on a trusted network";
-            refuse("cluster", first.clone(), limit)
-        })?;
-        if !(1..=READ_AHEAD_MAX).contains(&read_ahead) {
-            return Err(refuse("read_ahead", read_ahead.to_string(), "must be from 1 byte to 64 MiB"));
-        }
-        let mut broker = Broker::builder().in_memory().max_topics(usize::MAX).open()?;
-        let (client, runtime) = task_set::start(&first, async {
-            let peers = RpcClient::new(Arc::new(Sockets), Hello { cluster: 0, node: Hello::CLIENT }, security);
-            let fs = Arc::clone(&broker.registry().context().fs);
-            ClusterClient::start(
-                &broker,
-                ClusterConnection::new(fs, Router::new(peers, seeds, timeout, read_ahead as usize)),
-            )
-            .await
-        })?;
-        client.tasks.own(runtime);
-        let client = broker.attach_connection(client);
-        let transport: Weak<ClusterClient> = Arc::downgrade(&client);
-        broker.cluster_hooks().set_group_transport(transport);
-        Ok(broker)
-    }
-}
 
 /// The connection and background tasks of a broker that was opened with [`Broker::connect`].
 #[derive(Debug)]
@@ -439,6 +316,9 @@ mod tests {
     use crate::cluster::protocol::node::{Replica, encode};
     use crate::cluster::raft::Vote;
     use crate::cluster::raft::command::ApplyError;
+    use crate::cluster::router::Router;
+    use crate::cluster::rpc::transport::Sockets;
+    use crate::cluster::rpc::{Hello, PeerSecurity, RpcClient};
     use crate::common::config::Start;
     use crate::common::node_identity::shard_of;
     use crate::common::record::Record;

@@ -165,6 +165,14 @@ impl TopicConfig {
         settings.filter_map(|setting| Some((setting.name, setting.override_in(self)?))).collect()
     }
 
+    /// Takes from `after` every setting in which it differs from `before`. The partition count never decreases.
+    pub(crate) fn apply_difference(&mut self, before: &Self, after: &Self) {
+        let partitions = self.partitions.max(after.partitions);
+        let changed = SETTINGS.iter().filter(|setting| setting.override_in(before) != setting.override_in(after));
+        changed.for_each(|setting| setting.copy(after, self));
+        self.partitions = partitions;
+    }
+
     /// Returns the first setting that differs between the two configurations, with its values in `self` and in `other`.
     pub(crate) fn first_difference(&self, other: &Self) -> Option<(&'static str, String, String)> {
         let setting = SETTINGS.iter().find(|setting| setting.field_text(self) != setting.field_text(other))?;

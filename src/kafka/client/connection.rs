@@ -3,12 +3,16 @@
 use std::collections::{BTreeMap, VecDeque};
 use std::io::{self, Read, Write};
 use std::ops::RangeInclusive;
+use std::sync::Arc;
+use std::time::Duration;
 
 use super::error::{ClientError, Mismatch};
 use crate::kafka::protocol::error_code;
 use crate::kafka::protocol::messages::api_versions::{ApiVersionsRequest, ApiVersionsResponse};
 use crate::kafka::protocol::messages::header::{read_response, request_frame};
+use crate::kafka::protocol::messages::queue_admin::CLI_CLIENT_ID;
 use crate::kafka::protocol::wire::{Message, Reader};
+use crate::platform::sync::plain::Mutex;
 use crate::platform::time::Deadline;
 
 /// The most memory that is reserved for a response before its bytes have arrived.
@@ -37,7 +41,12 @@ pub(super) struct BrokerConnection {
     /// The version range that the broker supports for each API key.
     versions: BTreeMap<i16, RangeInclusive<i16>>,
     pub(super) access: Access,
+    throttle: Throttle,
 }
+
+/// The time until which the broker reads no requests from a connection, because the client has exceeded a quota. The
+/// connection's responses set it when they are decoded. The lock guards only this value.
+type Throttle = Arc<Mutex<Option<Deadline>>>;
 
 /// The authentication state of a connection, as the client sees it.
 #[derive(Clone, Copy)]
@@ -58,19 +67,27 @@ impl BrokerConnection {
         let mut link = Self {
             address: address.into(),
             stream,
-            client_id: client_id.into(),
+            // Headwater lists its own APIs only to this client ID.
+            client_id: CLI_CLIENT_ID.into(),
             last: 0,
             awaited: VecDeque::new(),
             arrived: BTreeMap::new(),
             versions: BTreeMap::new(),
             access: Access::Untried,
+            throttle: Arc::default(),
         };
         let answer = link.write(&ApiVersionsRequest::default(), 0).and_then(|id| link.response_to(id));
         let answer = answer.map_err(|error| error.or_mismatch(Mismatch::WantsTls))?;
         let response: ApiVersionsResponse<'_> = answer.read()?;
         ClientError::check(response.error_code, None, || format!("requesting API versions from {address}"))?;
         link.versions = response.api_keys.iter().map(|api| (api.api_key, api.min_version..=api.max_version)).collect();
+        link.client_id = client_id.into();
         Ok(link)
+    }
+
+    /// Returns the rest of the throttle time that the broker has reported, and forgets it.
+    pub(super) fn take_throttle_time(&self) -> Option<Duration> {
+        self.throttle.lock().take()?.left()
     }
 
     /// Returns the newest version of the API `Q` up to `highest` that the broker supports.
@@ -135,7 +152,8 @@ impl BrokerConnection {
         while let Some(&(to, version)) = self.awaited.front().filter(|_| self.awaited.len() > left) {
             let bytes = self.receive().map_err(|e| ClientError::io(&self.address, e))?;
             self.awaited.pop_front();
-            self.arrived.insert(to, RawResponse { address: self.address.clone(), to, version, bytes });
+            let (address, throttle) = (self.address.clone(), Arc::clone(&self.throttle));
+            self.arrived.insert(to, RawResponse { address, to, version, bytes, throttle });
         }
         Ok(())
     }
@@ -178,13 +196,14 @@ fn api_name(key: i16) -> (String, &'static str) {
 }
 
 /// A response that has been received but not decoded.
-pub(super) struct RawResponse {
+pub(crate) struct RawResponse {
     address: String,
     /// The correlation ID of the request that this response must answer.
     to: i32,
     /// The API version of the request and the response.
-    pub(super) version: i16,
+    pub(crate) version: i16,
     bytes: Vec<u8>,
+    throttle: Throttle,
 }
 
 impl RawResponse {
@@ -192,9 +211,12 @@ impl RawResponse {
     ///
     /// # Errors
     /// [`ClientError::Strange`].
-    pub(super) fn read<'a, A: Message<'a>>(&'a self) -> Result<A, ClientError> {
-        let (to, answer) = read_response(&mut Reader::new(&self.bytes), self.version)
+    pub(crate) fn read<'a, A: Message<'a>>(&'a self) -> Result<A, ClientError> {
+        let (to, answer) = read_response::<A>(&mut Reader::new(&self.bytes), self.version)
             .map_err(|e| self.unexpected(format!("{e} in version {} of API {}", self.version, A::KEY)))?;
+        if let Ok(ms @ 1..) = u64::try_from(answer.throttled_ms()) {
+            *self.throttle.lock() = Some(Deadline::after(Duration::from_millis(ms)));
+        }
         if to == self.to {
             Ok(answer)
         } else {
@@ -208,7 +230,7 @@ impl RawResponse {
     }
 
     /// Creates an error that describes a problem with this response.
-    pub(super) fn unexpected(&self, what: String) -> ClientError {
+    pub(crate) fn unexpected(&self, what: String) -> ClientError {
         ClientError::Strange { address: self.address.clone(), what }
     }
 }

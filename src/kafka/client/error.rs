@@ -91,6 +91,9 @@ pub enum Mismatch {
         /// The mechanisms that the broker supports, by their Kafka names.
         known: String,
     },
+    /// The client would have to send its password unencrypted over the network.
+    #[error("would get the password unencrypted with SASL PLAIN; use TLS or SCRAM")]
+    PlainPassword,
 }
 
 impl ClientError {
@@ -116,7 +119,7 @@ impl ClientError {
     }
 
     /// Returns whether the broker lacks the API or the feature that was asked for.
-    pub(super) fn is_unsupported(&self) -> bool {
+    pub(crate) fn is_unsupported(&self) -> bool {
         self.code() == Some(error_code::UNSUPPORTED_VERSION)
     }
 
@@ -135,7 +138,7 @@ impl ClientError {
     }
 
     /// Returns a copy, for an error that concerns several partitions or records.
-    pub(super) fn duplicate(&self) -> Self {
+    pub(crate) fn duplicate(&self) -> Self {
         match self {
             Self::Io { address, source } => {
                 Self::Io { address: address.clone(), source: io::Error::new(source.kind(), source.to_string()) }
@@ -150,7 +153,7 @@ impl ClientError {
         }
     }
 
-    pub(super) fn io(address: &str, source: io::Error) -> Self {
+    pub(crate) fn io(address: &str, source: io::Error) -> Self {
         let address = address.into();
         match source.downcast() {
             Ok(mismatch) => Self::Mismatch { address, mismatch },
@@ -178,12 +181,12 @@ impl ClientError {
     }
 
     /// Converts a Kafka error code into a result. `what` describes the operation or resource for the error message.
-    pub(super) fn check(code: i16, reason: Option<&str>, what: impl FnOnce() -> String) -> Result<(), Self> {
+    pub(crate) fn check(code: i16, reason: Option<&str>, what: impl FnOnce() -> String) -> Result<(), Self> {
         if code == error_code::NONE { Ok(()) } else { Err(Self::refused(code, reason, what())) }
     }
 
     /// Creates the error for a Kafka error code other than `NONE`.
-    pub(super) fn refused(code: i16, reason: Option<&str>, what: String) -> Self {
+    pub(crate) fn refused(code: i16, reason: Option<&str>, what: String) -> Self {
         let code = ErrorCode(code);
         let reason = match (reason.filter(|reason| !reason.is_empty()), default_message(code.0)) {
             (Some(reason), _) => reason.into(),

@@ -1,4 +1,4 @@
-//! A blocking Kafka protocol client for the `headwater` CLI and the Kafka connectors. It works with Kafka 2.1 and later.
+//! A blocking Kafka protocol client for `Broker::connect`, the CLI and the connectors. It works with Kafka 2.1 and later.
 //!
 //! It keeps one connection per node, with up to five requests in flight. It opens no sockets itself: the caller supplies
 //! a function that connects and adds TLS if needed. The client has no stability guarantee.
@@ -7,7 +7,7 @@ pub(crate) mod error;
 pub(crate) mod connection;
 pub(crate) mod sasl;
 #[cfg(feature = "tls")]
-mod tls;
+pub(crate) mod tls;
 mod isolation;
 pub(crate) mod topics;
 mod topic_settings;
@@ -25,6 +25,7 @@ mod member;
 mod cluster;
 mod security_admin;
 mod queue_admin;
+mod native;
 mod local;
 
 use std::collections::BTreeMap;
@@ -70,11 +71,11 @@ const PROBE_TIMEOUT: Duration = Duration::from_secs(5);
 /// The `client.id` that the client sends by default.
 pub(crate) const CLIENT_ID: &str = CLI_CLIENT_ID;
 /// The most requests in flight on a connection. A broker remembers this many batches of a producer to detect duplicates.
-const IN_FLIGHT_MAX: usize = 5;
+pub(crate) const IN_FLIGHT_MAX: usize = 5;
 
 /// A request whose response has not been collected.
 #[derive(Debug)]
-struct Ticket {
+pub(crate) struct Ticket {
     address: String,
     /// The number of the connection that the request was sent on.
     link: u64,
@@ -109,6 +110,8 @@ pub struct Client {
     /// Whether the broker is known to be a node of a cluster.
     is_cluster: bool,
     isolation_level: IsolationLevel,
+    /// Waits while the broker throttles a connection. Without it, that time counts towards the response timeout.
+    pause: Option<Box<dyn Fn(Duration) + Send>>,
 }
 
 impl Client {
@@ -149,9 +152,37 @@ impl Client {
             producer: None,
             is_cluster: false,
             isolation_level: IsolationLevel::default(),
+            pause: None,
         };
         client.find(&client.seeds.clone())?;
         Ok(client)
+    }
+
+    /// Makes the client call `pause` with the rest of a throttle time, before it uses that connection again.
+    pub(crate) fn obey_throttling(&mut self, pause: impl Fn(Duration) + Send + 'static) {
+        self.pause = Some(Box::new(pause));
+    }
+
+    fn wait_while_throttled(&self, link: &BrokerConnection) {
+        if let Some((pause, time)) = self.pause.as_ref().zip(link.take_throttle_time()) {
+            pause(time);
+        }
+    }
+
+    /// Returns the ID of the controller. In a Headwater cluster, it is also the coordinator.
+    pub(crate) fn controller(&self) -> Option<i32> {
+        self.controller
+    }
+
+    /// Returns the address of the bootstrap node, followed by those of the other nodes of its cluster.
+    pub(crate) fn addresses(&self) -> Vec<String> {
+        let others = self.nodes.values().filter(|address| self.nodes.len() > 1 && **address != self.seed);
+        [&self.seed].into_iter().chain(others).cloned().collect()
+    }
+
+    /// Replaces the bootstrap addresses that [`look_elsewhere`](Self::look_elsewhere) tries.
+    pub(crate) fn set_seeds(&mut self, seeds: Vec<String>) {
+        self.seeds = seeds;
     }
 
     /// Clears the cached partition leaders.
@@ -200,12 +231,12 @@ impl Client {
     }
 
     /// Returns the timeout for a broker's own waits, in milliseconds. It ends before the client's.
-    fn broker_timeout_ms(&self) -> i32 {
+    pub(crate) fn broker_timeout_ms(&self) -> i32 {
         i32::try_from(self.timeout.as_millis() * 3 / 4).unwrap_or(i32::MAX)
     }
 
     /// Returns the address of `node`, or of the bootstrap node if it is `None` or unknown.
-    fn address_of(&self, node: Option<i32>) -> &str {
+    pub(crate) fn address_of(&self, node: Option<i32>) -> &str {
         node.filter(|_| self.nodes.len() > 1).and_then(|node| self.nodes.get(&node)).unwrap_or(&self.seed)
     }
 
@@ -223,6 +254,7 @@ impl Client {
                 (self.links_opened, self.open_link(&address, self.timeout)?)
             }
         };
+        self.wait_while_throttled(&link);
         link.authenticate(self.login.as_ref())?;
         let result = exchange(&mut link);
         // After these errors, the next request reconnects.
@@ -234,7 +266,7 @@ impl Client {
 
     /// Sends a request to `node`, or to the bootstrap node if it is `None`. `highest` is the API version that the
     /// request was written for. An older broker gets the highest version that it supports.
-    fn request<'a, Q: Message<'a>>(
+    pub(crate) fn request<'a, Q: Message<'a>>(
         &mut self,
         node: Option<i32>,
         request: &Q,
@@ -248,7 +280,12 @@ impl Client {
 
     /// Sends a request like [`request`](Self::request), but does not wait for its response. If the connection has
     /// [`IN_FLIGHT_MAX`] requests in flight, this first waits for the oldest response.
-    fn submit<'a, Q: Message<'a>>(&mut self, node: i32, request: &Q, highest: i16) -> Result<Ticket, ClientError> {
+    pub(crate) fn submit<'a, Q: Message<'a>>(
+        &mut self,
+        node: i32,
+        request: &Q,
+        highest: i16,
+    ) -> Result<Ticket, ClientError> {
         let correlation_id = self.with_link(Some(node), |link| {
             link.read_awaited(IN_FLIGHT_MAX - 1)?;
             link.write(request, link.version::<Q>(highest)?)
@@ -258,7 +295,11 @@ impl Client {
     }
 
     /// Waits for the response to a submitted request.
-    fn collect(&mut self, Ticket { address, link, correlation_id }: Ticket) -> Result<RawResponse, ClientError> {
+    pub(crate) fn collect(
+        &mut self,
+        Ticket { address, link, correlation_id }: Ticket,
+    ) -> Result<RawResponse, ClientError> {
+        self.links.get(&address).inspect(|(_, link)| self.wait_while_throttled(link));
         match self.links.entry(address) {
             Entry::Occupied(mut open) if open.get().0 == link => {
                 open.get_mut().1.response_to(correlation_id).inspect_err(|_| drop(open.remove()))

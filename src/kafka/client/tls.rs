@@ -41,6 +41,10 @@ impl ClientTls {
         Self::load(&TlsConfig::new().ca_file(authorities).client_certificate(certificate, key))
     }
 
+    pub(crate) fn from_config(config: std::sync::Arc<rustls::ClientConfig>) -> Self {
+        Self(config.into())
+    }
+
     /// Performs the TLS handshake on `stream`, and verifies that the broker's certificate names `host`.
     ///
     /// # Errors

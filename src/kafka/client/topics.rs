@@ -279,7 +279,7 @@ impl Client {
     }
 
     /// Returns the node ID of a partition's leader, or -1 if it has none or does not exist.
-    pub(super) fn leader(&mut self, place: &TopicPartition) -> Result<i32, ClientError> {
+    pub(crate) fn leader(&mut self, place: &TopicPartition) -> Result<i32, ClientError> {
         Ok(self.topic_metadata(&place.topic)?.leaders.get(place.partition as usize).copied().unwrap_or(-1))
     }
 

@@ -22,15 +22,15 @@ const VERSION: i16 = 3;
 /// A producer ID and its epoch.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct ProducerId {
-    pub(super) id: i64,
-    pub(super) epoch: i16,
+    pub(crate) id: i64,
+    pub(crate) epoch: i16,
 }
 
 impl ProducerId {
     /// What a producer without idempotence writes into its batches.
-    pub(super) const NONE: Self = Self { id: -1, epoch: -1 };
+    pub(crate) const NONE: Self = Self { id: -1, epoch: -1 };
 
-    pub(super) fn is_none(self) -> bool {
+    pub(crate) fn is_none(self) -> bool {
         self.id < 0
     }
 }

@@ -120,7 +120,6 @@ pub(crate) fn read(creation: &AclCreation<'_>) -> Result<Acl, ApiError> {
 }
 
 /// Converts an ACL to its wire form.
-#[cfg(feature = "kafka")]
 pub(crate) fn creation(acl: &Acl) -> AclCreation<'static> {
     let AclDescription { principal, host, operation, permission_type, .. } = described(acl);
     AclCreation {

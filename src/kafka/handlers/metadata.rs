@@ -26,6 +26,7 @@ use crate::kafka::protocol::messages::metadata::{
     MetadataRequest, MetadataRequestTopic, MetadataResponse, MetadataResponseBroker, MetadataResponsePartition,
     MetadataResponseTopic,
 };
+use crate::kafka::protocol::messages::native::NATIVE;
 use crate::kafka::protocol::messages::queue_admin::{CLI_CLIENT_ID, QUEUE_ADMIN};
 use crate::kafka::protocol::wire::Pieces;
 
@@ -72,7 +73,8 @@ pub(crate) async fn api_versions(
         min_version_level: level,
         ..Default::default()
     });
-    let own = (session.client_id() == CLI_CLIENT_ID).then(|| ApiVersion { api_key: QUEUE_ADMIN, ..Default::default() });
+    let own = [QUEUE_ADMIN, NATIVE].into_iter().filter(|_| session.client_id() == CLI_CLIENT_ID);
+    let own = own.map(|api_key| ApiVersion { api_key, ..Default::default() });
     Some(ApiVersionsResponse {
         api_keys: api_keys().into_iter().chain(own).collect(),
         supported_features: supported.collect(),

@@ -40,6 +40,7 @@ pub(crate) mod sasl;
 pub(super) mod scram_credentials;
 pub(crate) mod acls;
 pub(crate) mod quotas;
+pub(super) mod native;
 pub(super) mod error_response;
 pub(super) mod not_coordinator;
 
@@ -47,6 +48,7 @@ use std::future::Future;
 
 use crate::kafka::context::RequestContext;
 use crate::kafka::protocol::messages::header::{RequestHeader, read_request, response_frame};
+use crate::kafka::protocol::messages::native::NATIVE;
 use crate::kafka::protocol::messages::queue_admin::QUEUE_ADMIN;
 use crate::kafka::protocol::wire::{Message, Pieces, Reader, WireError};
 
@@ -86,8 +88,9 @@ macro_rules! apis {
                 $(($key, $first..=$last) => {
                     call::<$key, _, _, _>(session, header, body, $family::$handler).await
                 })*
-                // Headwater's own API is not in the table, because other clients are not told of it.
+                // Headwater's own APIs are not in the table, because other clients are not told of them.
                 (QUEUE_ADMIN, 0) => call::<QUEUE_ADMIN, _, _, _>(session, header, body, queue_admin::queue_admin).await,
+                (NATIVE, 0) => call::<NATIVE, _, _, _>(session, header, body, native::native).await,
                 (API_VERSIONS, _) => Ok(Some(metadata::unknown_api_versions(header.correlation_id))),
                 (_, version) => Err(WireError::Version { version }),
             }

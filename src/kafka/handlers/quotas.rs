@@ -120,7 +120,6 @@ fn entity_data(parts: Parts<'static>) -> Vec<EntityData<'static>> {
 }
 
 /// Converts a quota entity to its wire form.
-#[cfg(feature = "kafka")]
 pub(crate) fn data_of(entity: &QuotaEntity) -> Vec<EntityData<'static>> {
     entity_data(parts_of(entity))
 }
@@ -131,7 +130,6 @@ pub(crate) fn limits(quota: &Quota) -> [(&'static str, Option<u64>); 3] {
 }
 
 /// Builds a quota from the values in a response, ignoring unknown keys.
-#[cfg(feature = "kafka")]
 pub(crate) fn quota(values: &[ValueData<'_>]) -> Quota {
     let limit = |key: &str| {
         let value = values.iter().find(|value| value.key == key)?;

@@ -424,6 +424,11 @@ pub(crate) trait Field<'a>: Default {
     /// Sets the `throttle_time_ms` field of a response. Does nothing if the type has no such field.
     fn throttle(&mut self, _ms: i32) {}
 
+    /// Returns the field `throttle_time_ms`, or 0 if there is none.
+    fn throttled_ms(&self) -> i32 {
+        0
+    }
+
     /// Reads a nullable value. A nullable struct starts with a byte that says whether it is null. Strings, bytes and
     /// arrays encode null as a special length.
     fn read_nullable(reader: &mut Reader<'a>, version: i16) -> Result<Option<Self>, WireError> {

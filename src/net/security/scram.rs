@@ -212,7 +212,6 @@ impl Exchange {
 }
 
 /// The client side of SCRAM: it computes the client's proof and the signature to expect from the server.
-#[cfg(any(test, feature = "kafka"))]
 pub(crate) mod client {
     use super::*;
 

@@ -77,6 +77,10 @@ macro_rules! messages {
             fn throttle(&mut self, _ms: i32) {
                 $(messages!(@throttle self _ms $field);)*
             }
+
+            fn throttled_ms(&self) -> i32 {
+                0 $(| messages!(@throttled self $field))*
+            }
         }
 
         #[cfg(any(test, fuzzing))]
@@ -106,6 +110,8 @@ macro_rules! messages {
     (@default $default:expr) => { $default };
     (@throttle $this:ident $ms:ident throttle_time_ms) => { $this.throttle_time_ms = $ms };
     (@throttle $this:ident $ms:ident $other:ident) => {};
+    (@throttled $this:ident throttle_time_ms) => { $this.throttle_time_ms };
+    (@throttled $this:ident $other:ident) => { 0 };
     (@flexible) => { i16::MAX };
     (@flexible $from:literal) => { $from };
     (@read_tagged $this:ident $reader:ident $version:ident) => { $reader.skip_tagged()? };

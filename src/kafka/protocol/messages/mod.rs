@@ -37,7 +37,7 @@ pub(crate) mod share_groups;
 pub(crate) mod share_group_admin;
 pub(crate) mod share_fetch;
 pub(crate) mod queue_admin;
-#[cfg(feature = "kafka")]
+pub(crate) mod native;
 pub(crate) mod streams_groups;
 pub(crate) mod header;
 #[cfg(fuzzing)]

@@ -1,0 +1,42 @@
+//! Handler for Native, Headwater's own API for `Broker::connect`. Each kind of request authorizes itself.
+
+mod topics;
+
+use crate::common::error::Result;
+use crate::kafka::context::RequestContext;
+use crate::kafka::native::error::RemoteError;
+use crate::kafka::native::{NativeRequest, encode};
+use crate::kafka::protocol::error_code;
+use crate::kafka::protocol::messages::native::{NativeApiRequest, NativeApiResponse};
+
+/// Handles Native on any node.
+pub(crate) async fn native(
+    session: &RequestContext,
+    request: NativeApiRequest<'_>,
+    _version: i16,
+) -> Option<NativeApiResponse<'static>> {
+    let refusal = |error_code, message: String, reply: Vec<u8>| NativeApiResponse {
+        error_code,
+        error_message: Some(message.into()),
+        reply: reply.into(),
+        ..Default::default()
+    };
+    let Ok(request) = postcard::from_bytes(&request.request) else {
+        let message = "the broker does not know this request; upgrade it to the client's release";
+        return Some(refusal(error_code::UNSUPPORTED_VERSION, message.into(), Vec::new()));
+    };
+    Some(match dispatch(session, request).await {
+        Ok(reply) => NativeApiResponse { reply: reply.into(), ..Default::default() },
+        Err(error) => {
+            let reply = RemoteError::of(&error).as_ref().map(encode).unwrap_or_default();
+            refusal(error_code::code(&error), error.to_string(), reply)
+        }
+    })
+}
+
+/// Runs a request and returns its encoded reply.
+async fn dispatch(session: &RequestContext, request: NativeRequest) -> Result<Vec<u8>> {
+    match request {
+        NativeRequest::Topic(request) => topics::run(session, request).await,
+    }
+}

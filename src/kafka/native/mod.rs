@@ -1,0 +1,21 @@
+//! The requests of Native, the API through which `Broker::connect` does what the Kafka protocol has no form for.
+//!
+//! Requests and replies are encoded with postcard. Variants may therefore only be added at the end, and a struct cannot
+//! change. A broker answers a variant that it does not know with `UNSUPPORTED_VERSION`.
+
+pub(crate) mod intern;
+pub(crate) mod error;
+pub(crate) mod topics;
+
+use serde::{Deserialize, Serialize};
+
+/// A request to a Headwater broker. Each variant's documentation names the type of its reply.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub(crate) enum NativeRequest {
+    Topic(topics::TopicRequest),
+}
+
+/// Encodes a request or a reply.
+pub(crate) fn encode(message: &impl Serialize) -> Vec<u8> {
+    postcard::to_stdvec(message).expect("a message has only strings, numbers and lists")
+}

@@ -1,0 +1,26 @@
+//! A [`Broker`](crate::Broker) without data of its own, which uses another broker over the Kafka protocol.
+//!
+//! It is a broker in memory whose topic list mirrors that of the other broker. The hooks through which a cluster takes
+//! over appends, reads and groups (see [`cluster_hooks`](crate::broker::cluster_hooks)) send Kafka requests instead, so
+//! producers and consumers work unchanged. What Kafka has no form for goes through [Native](crate::kafka::native).
+//!
+//! Everything here blocks, on the caller's thread or on threads that end when the [`Connector`](connector::Connector)
+//! closes.
+
+pub(crate) mod dial;
+#[allow(dead_code, reason = "groups and queues use other parts than topics")]
+pub(crate) mod connector;
+mod listing;
+#[allow(dead_code, reason = "groups and queues use other parts than topics")]
+pub(crate) mod topics;
+mod topic_changes;
+mod replication;
+pub(crate) mod open;
+
+use crate::common::error::{Error, Result};
+
+/// Starts a thread of a remote broker. Nothing waits for it, so it must end by itself once the connector is closed.
+fn spawn(name: &str, work: impl FnOnce() + Send + 'static) -> Result<()> {
+    let started = std::thread::Builder::new().name(name.into()).spawn(work);
+    started.map(drop).map_err(|error| Error::io("start the thread", name, error))
+}

@@ -1,0 +1,62 @@
+//! Opens a remote broker: assembles its parts, and stops them with the last handle.
+
+use std::sync::Arc;
+
+use super::connector::Connector;
+use super::replication::RemoteBroker;
+use super::topics::TopicMirror;
+use crate::broker::Broker;
+use crate::broker::extensions::BrokerService;
+use crate::common::error::Result;
+use crate::platform::time::Deadline;
+
+/// Returns a broker whose topics are those of the broker that `connector` reaches.
+///
+/// # Errors
+/// The errors of [`Connector::call`].
+pub(crate) fn open(connector: Connector) -> Result<Broker> {
+    let mut broker = Broker::builder().in_memory().max_topics(usize::MAX).open()?;
+    connector.attach_to(&broker);
+    let mirror = TopicMirror::new(&connector, broker.registry());
+    // From here on, an error closes the connector, and so ends the threads that have started.
+    let mut connection = Connection { connector: connector.clone(), parts: Vec::new() };
+    let parts = &mut connection.parts;
+    let remote = RemoteBroker::install(&broker, &mirror)?;
+    mirror.refresh()?;
+    // The sender comes last, because the other parts may still send while they stop.
+    parts.push(remote);
+    super::spawn("headwater-topics", move || mirror.follow())?;
+    broker.attach_connection(connection);
+    Ok(broker)
+}
+
+/// The service that keeps the parts of a remote broker alive.
+struct Connection {
+    connector: Connector,
+    parts: Vec<Arc<dyn BrokerService>>,
+}
+
+impl BrokerService for Connection {
+    fn drain(&self, deadline: Deadline) {
+        self.parts.iter().for_each(|part| part.drain(deadline));
+    }
+
+    fn end(&self) {
+        self.parts.iter().for_each(|part| part.end());
+    }
+
+    fn settle(&self) {
+        self.parts.iter().for_each(|part| part.settle());
+    }
+
+    fn wait_ended(&self) {
+        self.parts.iter().for_each(|part| part.wait_ended());
+        self.connector.close();
+    }
+}
+
+impl Drop for Connection {
+    fn drop(&mut self) {
+        self.connector.close();
+    }
+}
