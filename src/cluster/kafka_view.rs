@@ -33,7 +33,10 @@ impl Node {
 impl ClusterView for Node {
     fn identity(&self) -> Option<NodeIdentity> {
         let identity = self.identity()?;
-        Some(NodeIdentity { cluster: identity.cluster, node: wire_id(identity.node) })
+        Some(NodeIdentity {
+            cluster: identity.public_cluster_id(self.registry().context()),
+            node: wire_id(identity.node),
+        })
     }
 
     fn all(&self) -> Vec<cluster_view::Node> {

@@ -124,7 +124,9 @@ impl ClusterStatus {
         let identity = node.identity();
         let failure = node.failure().or_else(|| node.replica_failure()).map(|error| error.to_string());
         Self {
-            cluster: identity.as_ref().map(|identity| format!("{:032x}", identity.cluster)),
+            cluster: identity
+                .as_ref()
+                .map(|identity| format!("{:032x}", identity.public_cluster_id(node.registry().context()))),
             node: identity.map(|identity| identity.node),
             members: members.into_iter().map(member).collect(),
             shards: shards.collect(),

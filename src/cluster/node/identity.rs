@@ -12,10 +12,28 @@ use crate::broker::topic::context::{BrokerContext, CLUSTER, IDENTITY};
 use crate::cluster::protocol::node::BootstrapConfig;
 use crate::common::error::{Error, Result};
 use crate::common::node_identity::{Identity, print};
+use crate::common::types::{TopicId, TopicName};
 use crate::platform::fs::Fs;
 use crate::platform::fs::replace::replace_file;
 
+/// The name prefix of the empty internal topic in which a converted cluster keeps the cluster ID of the standalone broker.
+/// That ID follows in hexadecimal, and the topic's own ID is the cluster's.
+pub(crate) const PUBLIC_ID_TOPIC: &str = "__headwater_cluster_id."; // F-55
+
+/// Returns the ID that users see for `cluster`. `topic` is the name of the topic whose ID equals `cluster`, if any.
+pub(crate) fn public_cluster_id(cluster: u128, topic: Option<&str>) -> u128 {
+    let inherited = topic.and_then(|topic| u128::from_str_radix(topic.strip_prefix(PUBLIC_ID_TOPIC)?, 16).ok());
+    inherited.unwrap_or(cluster)
+}
+
 impl Identity {
+    /// Returns the cluster ID that Kafka clients and operators see. It differs from `cluster`, which nodes check among
+    /// themselves, if the cluster began as a standalone broker and no unsafe recovery has replaced its ID since.
+    pub(crate) fn public_cluster_id(&self, context: &BrokerContext) -> u128 {
+        let topic = context.meta.name_of(TopicId(self.cluster));
+        public_cluster_id(self.cluster, topic.as_ref().map(TopicName::as_str))
+    }
+
     /// Creates the identity of a node that has just been assigned its cluster and node ID.
     pub(crate) fn new(BootstrapConfig { cluster, shards, node }: BootstrapConfig) -> Self {
         Self {

@@ -47,7 +47,7 @@ pub(crate) fn recover(context: &BrokerContext, known: Option<Identity>, lost: &s
     let Some(known) = known else {
         return refuse("this directory belongs to no cluster, so `force_new_cluster` has nothing to recover".into());
     };
-    let current = format!("{:032x}", known.cluster);
+    let current = format!("{:032x}", known.public_cluster_id(context));
     if current != lost {
         return refuse(format!(
             "this node belongs to cluster {current}; if it has already recovered, open it without `force_new_cluster`"
