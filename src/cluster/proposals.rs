@@ -35,7 +35,7 @@ use crate::ring::Notify;
 const REQUEST_BYTES: usize = 1 << 20;
 /// The size of the largest record batch that a cluster accepts. An RPC frame holds 8 MiB, and may carry 1 MiB of other
 /// data besides the batch.
-const BATCH_BYTES_MAX: usize = 6 << 20;
+pub(crate) const BATCH_BYTES_MAX: usize = 6 << 20;
 /// The number of partitions from which the nodes create a new topic's files before the topic is proposed. A smaller topic
 /// takes a few milliseconds, and its creation should not wait for a node that is down.
 const PREPARED_PARTITIONS_MIN: u32 = 32;

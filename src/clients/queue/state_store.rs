@@ -38,7 +38,7 @@ const UPDATES_AT_ONCE: usize = 256;
 /// The number of parked jobs and job IDs that a rewrite copies within a few milliseconds.
 const ENTRIES_QUICK: usize = 16 << 10;
 /// The partition in the key of a row that holds [`WorkerSettings`].
-const SETTINGS_PARTITION: PartitionId = PartitionId::MAX; // F-21
+pub(crate) const SETTINGS_PARTITION: PartitionId = PartitionId::MAX; // F-21
 
 /// The settings of in-process workers that also apply to share consumers.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -382,7 +382,7 @@ impl Table {
 }
 
 /// Encodes updates of a row as records of the changelog.
-pub(super) fn changes(state: &StoredState, row: RowId, updates: &[StateUpdate]) -> impl Iterator<Item = Change> {
+pub(crate) fn changes(state: &StoredState, row: RowId, updates: &[StateUpdate]) -> impl Iterator<Item = Change> {
     let key = &state.at(row).encoded_key;
     encode_values(updates).map(|value| Change { key: key.clone(), value: Some(value) })
 }

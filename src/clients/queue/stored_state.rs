@@ -47,7 +47,7 @@ pub(crate) struct RowId(usize);
 
 /// The part of the state that a rewrite copies next.
 #[derive(Clone, Copy, Debug)]
-pub(super) enum CopyCursor {
+pub(crate) enum CopyCursor {
     Row(usize),
     Parked(usize, Offset),
     Ids(usize, (u64, u32)),
@@ -172,13 +172,13 @@ impl StoredState {
 
     /// Discards the state for all topics but `topics`. This is safe for deleted topics, because topic IDs are never
     /// reused. The discarded state stays on disk until the next rewrite.
-    pub(super) fn retain_topics(&mut self, topics: &BTreeSet<TopicId>) {
+    pub(crate) fn retain_topics(&mut self, topics: &BTreeSet<TopicId>) {
         let deleted = Vec::from_iter(self.by_key.extract_if(.., |key, _| !topics.contains(&key.topic)));
         deleted.into_iter().for_each(|(_, row)| self.update(row, &StateUpdate::Begin(0)));
     }
 
     /// Returns the updates that rebuild the part of the state at `cursor`, by row, and the cursor of the next part.
-    pub(super) fn copy(&self, cursor: CopyCursor) -> (BTreeMap<RowId, Vec<StateUpdate>>, Option<CopyCursor>) {
+    pub(crate) fn copy(&self, cursor: CopyCursor) -> (BTreeMap<RowId, Vec<StateUpdate>>, Option<CopyCursor>) {
         let mut updates: BTreeMap<RowId, Vec<StateUpdate>> = BTreeMap::new();
         let next = match cursor {
             CopyCursor::Row(at) if at >= self.rows.len() => Some(CopyCursor::Ids(0, (0, 0))),
