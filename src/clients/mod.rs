@@ -7,6 +7,7 @@ pub(crate) mod reader;
 pub(crate) mod consumer;
 pub(crate) mod typed;
 pub(crate) mod queue;
+pub(crate) mod queue_layout;
 pub(crate) mod follower;
 pub(crate) mod queue_admin;
 pub(crate) mod admin;

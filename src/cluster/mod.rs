@@ -11,6 +11,7 @@
 //! - `group_forwarder` forwards consumer group RPCs to the coordinator, and `queue_forwarder` the operations of share
 //!   consumers to the node that has their queue open.
 //! - `kafka_view`: the cluster metadata reported to Kafka clients.
+//! - `conversion`: turns the directory of a standalone broker into the first node of a cluster.
 //! - `finish_recovery`: the last step of an unsafe recovery.
 //! - `client`: a broker that uses a cluster without being a member.
 //! - `simulation`: entry points for tests that run nodes on a simulated network.
@@ -22,6 +23,7 @@ pub(crate) mod protocol;
 pub(crate) mod router;
 pub(crate) mod proposals;
 pub(crate) mod node;
+pub(crate) mod conversion;
 pub(crate) mod status;
 pub(crate) mod queue_forwarder;
 pub(crate) mod handlers;
@@ -99,6 +101,9 @@ impl NodeBuilder {
     /// wait for it themselves. This call does wait for an [unsafe recovery](ClusterConfig::force_new_cluster) to
     /// finish, including one that was interrupted earlier.
     ///
+    /// The directory of a standalone broker [becomes the first node](crate::docs::cluster#converting-a-standalone-broker) of
+    /// a new cluster and keeps its data. That cannot be undone, and is refused if the seeds name another node.
+    ///
     /// Keep the `Broker`: the node stops when its last clone is dropped, and its topics then fail with
     /// [`Error::Closed`].
     ///
@@ -107,7 +112,7 @@ impl NodeBuilder {
     /// recovery does not finish in time.
     pub fn open(self) -> Result<Broker> {
         self.cluster.check()?;
-        let broker = self.broker.for_node().open()?;
+        let broker = conversion::open(self.broker, &self.cluster)?;
         let (running, runtime) =
             task_set::start(&self.cluster.address, RunningNode::start(&broker, &self.cluster, Arc::new(Sockets)))?;
         running.tasks.own(runtime);
@@ -274,6 +279,7 @@ impl RunningNode {
         let failed = |source| Error::Listen { address: cluster.address.clone(), source: Arc::new(source) };
         let acceptor = listened.map_err(failed)?;
         let cluster = cluster.clone().listening_on(acceptor.address().port());
+        conversion::finish(broker.registry(), &cluster)?;
         let node = Node::open(broker, cluster, peers)?;
         let producers = Arc::new(ClusterProducerIds::new(broker.registry()));
         let store: Weak<ClusterProducerIds> = Arc::downgrade(&producers);

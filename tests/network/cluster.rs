@@ -44,7 +44,7 @@ pub(crate) fn open() -> Vec<(Listener, Broker)> {
 /// A node's Metadata response: the brokers, the cluster ID, and the leader of partition 0 of one topic.
 pub(crate) struct Metadata {
     nodes: Vec<SocketAddr>,
-    cluster: String,
+    pub(crate) cluster: String,
     pub(crate) leader: Option<SocketAddr>,
 }
 

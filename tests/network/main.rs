@@ -29,6 +29,7 @@ mod daemon;
 mod secured;
 
 mod cluster;
+mod conversion;
 #[cfg(feature = "dashboard")]
 mod dashboard;
 mod faults;

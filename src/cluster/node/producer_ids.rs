@@ -5,12 +5,12 @@ use std::ops::ControlFlow;
 use std::sync::Arc;
 
 use crate::broker::partition::producer_state::ids::{
-    ProducerIdAndEpoch, ProducerIdStore, Table, parse_producer, print_producer,
+    ProducerIdAndEpoch, ProducerIdStore, Table, parse_producer, print_producer, read_file,
 };
 use crate::broker::state_store::changelog::{Change, Changelog, RecordDecodeError};
 use crate::broker::topic::registry::Registry;
 use crate::common::error::{Error, Result};
-use crate::common::types::TopicId;
+use crate::common::types::{TopicId, TopicName};
 use crate::platform::sync::plain::Mutex;
 
 /// The internal topic that stores the table of named producers. Each record value is a line of text (format rule F-19).
@@ -92,6 +92,21 @@ impl ProducerIdStore for ClusterProducerIds {
             }
         }
     }
+}
+
+/// Writes the `producers` file of a standalone broker to the topic that a cluster uses, without an fsync. Replaces the
+/// topic of an earlier call. Does nothing if there is no such file.
+///
+/// # Errors
+/// Any error from reading the file, or from creating or writing the topic.
+pub(crate) fn copy_file_to_topic(registry: &Registry) -> Result<()> {
+    let context = registry.context();
+    let Some(table) = read_file(&*context.fs, &context.dir)? else { return Ok(()) };
+    if Changelog::exists(registry, TOPIC) {
+        registry.delete(&TopicName::new(TOPIC)?)?;
+    }
+    let names = table.names.iter().map(|((topic, name), identity)| (*topic, name.as_str(), identity));
+    Changelog::open(registry, TOPIC, |_, _| Ok(()))?.append(changelog_records(table.next, names)).map(drop)
 }
 
 fn changelog_records<'a>(

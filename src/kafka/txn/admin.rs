@@ -108,6 +108,13 @@ pub(crate) fn describe(broker: &Broker, only: Option<&[&str]>) -> Result<Vec<Tra
 }
 
 impl TransactionCoordinator {
+    /// Returns each partition of an open transaction, with the ID and epoch of the producer that may write to it.
+    pub(crate) fn open_partitions(&self) -> Vec<(TopicIdPartition, i64, i16)> {
+        let table = self.table.read();
+        let open = table.producers.values().filter(|producer| producer.stage == TransactionState::Open);
+        open.flat_map(|producer| producer.partitions.keys().map(|key| (*key, producer.id, producer.epoch))).collect()
+    }
+
     /// Aborts the transaction that the producer `id` has open in the partition `place`, and fences the producer.
     ///
     /// Kafka writes a marker to that partition only, to end a transaction that its coordinator has lost track of. Here
