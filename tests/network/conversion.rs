@@ -212,6 +212,7 @@ fn conversion_leaves_the_segments_of_user_topics_alone() {
 fn power_cut_at_any_operation_of_a_conversion_loses_nothing() {
     let disk = simulated_fs();
     let clock = filled(&disk);
+    let small_log = || alone().log_segment_bytes(64 << 10);
     let (images, hasher) = (Arc::new(Mutex::new((Vec::new(), BTreeSet::new()))), RandomState::new());
     let theirs = Arc::clone(&images);
     disk.on_operation(move |disk, operation| {
@@ -225,7 +226,7 @@ fn power_cut_at_any_operation_of_a_conversion_loses_nothing() {
             }
         }
     });
-    let node = builder(&disk, &clock).cluster(alone()).open().expect("converted");
+    let node = builder(&disk, &clock).cluster(small_log()).open().expect("converted");
     wait_until("the first election", || status(&node).shards.iter().any(|shard| shard.leader.is_some()));
     disk.on_operation(|_, _| {});
     let (images, mut standalone) = (std::mem::take(&mut images.lock().expect("no panic").0), 0);
@@ -236,7 +237,7 @@ fn power_cut_at_any_operation_of_a_conversion_loses_nothing() {
             Ok(broker) => (_, standalone) = (check(&broker, &before), standalone + 1),
             Err(error) => assert!(matches!(error, Error::MemberDirectory { .. }), "{error}"),
         }
-        check(&builder(image, &after).cluster(alone()).open().expect("the conversion finishes"), &after);
+        check(&builder(image, &after).cluster(small_log()).open().expect("the conversion finishes"), &after);
         assert!(image.read_file("/data/cluster/conversion").is_err() && image.read_file("/data/producers").is_err());
     }
     assert!(0 < standalone && standalone < images.len(), "{standalone} of {} images were standalone", images.len());
@@ -252,7 +253,7 @@ fn state_that_changes_after_a_failed_conversion_is_converted() {
     close(broker);
     disk.on_operation(|disk, operation| {
         if operation.path.ends_with("identity.new") {
-            disk.fail(Fault::always(FaultKind::Eio));
+            disk.fail(Fault::forever(FaultKind::Eio));
         }
     });
     assert_eq!(builder(&disk, &clock).cluster(alone()).open().expect_err("the commit fails").kind(), "io");
@@ -276,7 +277,9 @@ fn interrupted_atomic_batch_is_whole_after_conversion() {
     let create = |name| broker.topic(name).segment_bytes(64 << 10).create().expect("created");
     let (topics, mut batch) = (["debits", "credits"].map(create), AtomicBatch::new());
     for topic in &topics {
-        batch.produce(&mut topic.producer().expect("built"), Record::new(&7_u32.to_be_bytes())).expect("added");
+        let mut producer = topic.producer().expect("built");
+        producer.produce(Record::new(&1_u32.to_be_bytes())).expect("sent");
+        batch.produce(&mut producer, Record::new(&7_u32.to_be_bytes())).expect("added");
     }
     // Cut the power when the batch is in the redo log, and before it reaches a topic.
     let ids = topics.each_ref().map(|topic| topic.id().to_string());
@@ -287,7 +290,7 @@ fn interrupted_atomic_batch_is_whole_after_conversion() {
     });
     batch.send().expect("the batch has taken effect");
     let node = builder_on(&disk.crash(0)).cluster(alone()).open().expect("converted");
-    assert_eq!([numbers(&node, "debits", 1), numbers(&node, "credits", 1)], [[7], [7]]);
+    assert_eq!([numbers(&node, "debits", 2), numbers(&node, "credits", 2)], [[1, 7], [1, 7]]);
 }
 
 #[test]
@@ -407,7 +410,8 @@ fn batch_that_cannot_be_replicated_stops_the_conversion() {
 fn directory_of_format_version_1_is_converted() {
     let contents = |broker: &Broker| {
         let mut all = Vec::new();
-        for topic in broker.topics().iter().map(|name| broker.topic(name.as_str()).open().expect("exists")) {
+        for name in broker.topics().iter().filter(|name| !name.is_internal()) {
+            let topic = broker.topic(name.as_str()).open().expect("exists");
             let mut reader = topic.consumer(Start::Earliest).build().expect("a reader");
             while let Some(batch) = reader.poll(Duration::ZERO).expect("polled") {
                 all.extend(batch.iter().map(|it| (topic.id(), it.offset(), it.value().to_vec())));
