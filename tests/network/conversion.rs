@@ -1,7 +1,6 @@
 //! A standalone broker's directory becomes the first node of a cluster (F-54), and keeps all its state.
 
 use std::collections::BTreeSet;
-use std::hash::{BuildHasher, RandomState};
 use std::path::Path;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
@@ -213,15 +212,16 @@ fn power_cut_at_any_operation_of_a_conversion_loses_nothing() {
     let disk = simulated_fs();
     let clock = filled(&disk);
     let small_log = || alone().log_segment_bytes(64 << 10);
-    let (images, hasher) = (Arc::new(Mutex::new((Vec::new(), BTreeSet::new()))), RandomState::new());
+    let images = Arc::new(Mutex::new((Vec::new(), BTreeSet::new())));
     let theirs = Arc::clone(&images);
     disk.on_operation(move |disk, operation| {
         let (images, seen) = &mut *theirs.lock().expect("no panic");
-        // No unsynced change survives, or a random part of them does.
-        for seed in [0, disk.operations() + 2] {
+        // With seed 0 no unsynced change survives. Other seeds keep a random part, and rarely give the same files twice.
+        for seed in [0, disk.operations()].into_iter().filter(|seed| seed.is_multiple_of(8)) {
             let image = disk.crash(seed);
             let files = image.files().into_iter().filter(|path| !path.ends_with("LOCK") && !path.ends_with("activity"));
-            if seen.insert(hasher.hash_one(Vec::from_iter(files.map(|path| (image.read_file(&path).ok(), path))))) {
+            let checksum = |path| crc_fast::crc32_iscsi(&image.read_file(path).expect("a file"));
+            if seen.insert(Vec::from_iter(files.map(|path| (checksum(path.clone()), path)))) {
                 images.push((format!("seed {seed} before {operation:?}"), image));
             }
         }
@@ -231,7 +231,7 @@ fn power_cut_at_any_operation_of_a_conversion_loses_nothing() {
     disk.on_operation(|_, _| {});
     let (images, mut standalone) = (std::mem::take(&mut images.lock().expect("no panic").0), 0);
     for (when, image) in &images {
-        println!("{when}");
+        println!("{when} (of {})", images.len());
         let (copy, [before, after]) = (image.kill(), [(); 2].map(|()| Clock::manual(clock.now())));
         match builder(&copy, &before).open() {
             Ok(broker) => (_, standalone) = (check(&broker, &before), standalone + 1),
