@@ -242,6 +242,27 @@ impl PrefetchBuffer {
         self.wake_fetcher.until(wanted).await
     }
 
+    /// Returns the next offset to fetch.
+    pub(crate) fn next(&self) -> Offset {
+        self.state.lock().next
+    }
+
+    /// Returns the next offset to fetch, if the buffer has capacity and a reader.
+    pub(crate) fn wanted(&self) -> Option<Offset> {
+        let state = self.state.lock();
+        (state.bytes < self.remote.ahead && !state.has_left).then_some(state.next)
+    }
+
+    /// Returns whether the reader is dropped.
+    pub(crate) fn is_abandoned(&self) -> bool {
+        self.state.lock().has_left
+    }
+
+    /// Returns the notifier that fires when the buffer has capacity again or the reader is dropped.
+    pub(crate) fn room_changed(&self) -> &Notify {
+        &self.wake_fetcher
+    }
+
     /// Waits until the reader is dropped.
     pub(crate) async fn until_reader_dropped(&self) {
         self.wake_fetcher.until(|| self.state.lock().has_left.then_some(())).await;

@@ -13,7 +13,7 @@ use std::sync::Arc;
 use crate::broker::partition::append_request::{AppendRequest, Completion};
 use crate::broker::partition::atomic_batch::PartitionBatch;
 use crate::broker::partition::producer_state::state::ProducerEntry;
-use crate::common::config::TopicConfig;
+use crate::common::config::{Acks, TopicConfig};
 use crate::common::error::Result;
 use crate::common::types::{Offset, PartitionId, TopicId, TopicName, TopicPartition};
 use crate::log::proxy::RemoteFetcher;
@@ -105,6 +105,27 @@ pub(crate) trait Replication: Send + Sync + fmt::Debug {
     /// [`Error::Denied`](crate::Error::Denied), or a timeout if the broker does not respond.
     fn refresh_topics(&self, _only: Option<&TopicName>) -> Result<()> {
         Ok(())
+    }
+
+    /// Returns whether records are replicated. They are not if this is the client of a standalone broker.
+    fn has_replicas(&self) -> bool {
+        true
+    }
+
+    /// Notes that a producer of `topic` waits for `acks`. A batch that Raft has committed meets every level.
+    fn expect_acks(&self, _topic: TopicId, _acks: Acks) {}
+
+    /// Returns the default size of a producer's batches, if it differs from that of a local broker.
+    fn batch_bytes(&self) -> Option<u32> {
+        None
+    }
+
+    /// Returns whether an atomic batch may have records for `topic`.
+    ///
+    /// # Errors
+    /// [`Error::Unsupported`](crate::Error::Unsupported) if the broker has no atomic batches.
+    fn accepts_atomic_batches(&self, topic: TopicId) -> Result<bool> {
+        Ok(topic.is_in_first_shard())
     }
 }
 

@@ -126,12 +126,22 @@ impl BrokerContext {
         Err(Error::Unsupported { what: what.into() })
     }
 
+    /// Checks the `acks` of a new producer of `topic`, and tells a remote broker's sender about them.
+    ///
+    /// # Errors
+    /// The errors of [`check_acks`](Self::check_acks).
+    pub(crate) fn admit_producer(&self, topic: TopicId, acks: Acks) -> Result<()> {
+        self.check_acks(acks)?;
+        self.replication.get().inspect(|others| others.expect_acks(topic, acks));
+        Ok(())
+    }
+
     /// Rejects `Acks::Replicated` on a standalone broker, which cannot provide that guarantee.
     ///
     /// # Errors
     /// [`Error::NoCluster`].
     pub(crate) fn check_acks(&self, acks: Acks) -> Result<()> {
-        if acks != Acks::Replicated || self.replication.get().is_some() {
+        if acks != Acks::Replicated || self.replication.get().is_some_and(|others| others.has_replicas()) {
             return Ok(());
         }
         Err(Error::NoCluster {

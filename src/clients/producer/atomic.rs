@@ -111,7 +111,7 @@ impl AtomicBatch {
         }
         let topic = &producer.topic;
         self.check_same_broker(topic.context())?;
-        if topic.context().role().is_clustered() && !id.is_in_first_shard() {
+        if !topic.context().replication.get().map_or(Ok(true), |others| others.accepts_atomic_batches(id))? {
             return Err(Error::NotAtomic { topic: topic.name().to_string() });
         }
         let partition = producer.choose_partition(record)?;

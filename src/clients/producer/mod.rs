@@ -106,7 +106,7 @@ impl Topic {
             topic: self.clone(),
             acks: Acks::default(),
             linger: Duration::from_millis(5),
-            batch_bytes: 64 << 10,
+            batch_bytes: self.context().replication.get().and_then(|remote| remote.batch_bytes()).unwrap_or(64 << 10),
             partitioner: None,
             on_throttle: OnThrottle::default(),
             verifies_duplicates: false,
@@ -158,7 +158,7 @@ impl ProducerBuilder {
     }
 
     /// Sets the size in bytes at which a batch is sent without waiting for the linger time. Must be at least 512, and
-    /// is capped at the topic's `max_message_bytes`. Default: 64 KiB.
+    /// is capped at the topic's `max_message_bytes`. Default: 64 KiB, or 512 KiB for a remote broker's listener.
     #[doc(alias = "batch.size")]
     pub fn batch_bytes(mut self, bytes: u32) -> Self {
         self.batch_bytes = bytes;
@@ -196,7 +196,7 @@ impl ProducerBuilder {
             });
         }
         let context = self.topic.context();
-        context.check_acks(self.acks)?;
+        context.admit_producer(self.topic.id(), self.acks)?;
         let permit = self.topic.caller().permit([(Operation::Write, self.topic.resource())])?;
         self.topic.check_open()?;
         let collecting = BatchingConfig {

@@ -55,14 +55,14 @@ impl Broker {
     /// dropped.
     ///
     /// ```
-    /// use headwater::Broker;
+    /// use headwater::{Broker, Record};
     /// # fn main() -> headwater::Result<()> {
     /// let server = Broker::in_memory()?;
     /// let listener = server.listen("127.0.0.1:0")?;
     ///
     /// let remote = Broker::connect([listener.addr().to_string()]).insecure().open()?;
-    /// let orders = remote.topic("orders").create()?;
-    /// assert_eq!(server.topic("orders").open()?.id(), orders.id());
+    /// remote.topic("orders").create()?.producer()?.produce(Record::new("paid 19.90"))?;
+    /// assert_eq!(server.topic("orders").open()?.offsets(0)?, 0..1);
     /// # Ok(())
     /// # }
     /// ```

@@ -6,6 +6,7 @@
 pub(crate) mod intern;
 pub(crate) mod error;
 pub(crate) mod topics;
+pub(crate) mod producers;
 
 use serde::{Deserialize, Serialize};
 
@@ -13,6 +14,7 @@ use serde::{Deserialize, Serialize};
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(crate) enum NativeRequest {
     Topic(topics::TopicRequest),
+    Producer(producers::ProducerRequest),
 }
 
 /// Encodes a request or a reply.

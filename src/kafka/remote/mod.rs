@@ -11,9 +11,15 @@ pub(crate) mod dial;
 #[allow(dead_code, reason = "groups and queues use other parts than topics")]
 pub(crate) mod connector;
 mod listing;
-#[allow(dead_code, reason = "groups and queues use other parts than topics")]
 pub(crate) mod topics;
 mod topic_changes;
+mod leaders;
+mod send_queue;
+mod produce;
+mod sender;
+mod fetch;
+mod fetcher;
+mod partition;
 mod replication;
 pub(crate) mod open;
 

@@ -10,11 +10,12 @@ use std::time::Duration;
 use super::connector::{Connector, Target, ask, backoff};
 use super::listing::{self, Listing};
 use crate::broker::auth::resource::{Operation, Resource};
+use crate::broker::partition::replication::PartitionKey;
 use crate::broker::topic::metadata::Entry;
 use crate::broker::topic::registry::Registry;
 use crate::common::config::topic::PARTITIONS_MAX;
 use crate::common::error::{Error, Result};
-use crate::common::types::{TopicId, TopicName};
+use crate::common::types::{Offset, TopicId, TopicName};
 use crate::kafka::client::Client;
 use crate::kafka::client::error::ClientError;
 use crate::kafka::native::NativeRequest;
@@ -82,6 +83,13 @@ impl TopicMirror {
     /// [`Error::Denied`], or the errors of [`Connector::call`].
     pub(crate) fn refresh_topic(&self, name: &TopicName) -> Result<()> {
         self.connector.call("looking up the topic", |client| self.reload(client, Some(name)))?
+    }
+
+    /// Tells the local readers of a partition that its log reaches at least to `end`.
+    pub(super) fn advance_end(&self, partition: PartitionKey, end: Offset) {
+        if let Ok(partition) = self.registry().and_then(|registry| registry.partition(partition)) {
+            partition.log().remote().inspect(|proxy| proxy.advance_offsets(0..end));
+        }
     }
 
     /// Removes a topic that this client has deleted.

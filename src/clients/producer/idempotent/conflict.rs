@@ -4,17 +4,23 @@
 //! number, therefore loses records. The log has each record's number in a header, so it can show the difference.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use crate::batch::numbering::number_of;
 use crate::broker::partition::Partition;
-
+use crate::common::config::Visibility;
 use crate::common::error::{Error, Result};
 use crate::common::record::Record;
 use crate::common::types::Offset;
+use crate::log::cursor::Fetched;
 use crate::log::{Cursor, Log};
+use crate::platform::time::Deadline;
+use crate::ring::Notify;
 
 /// The number of batches that a spot check may read. It bounds the time that the check adds to a send.
 const SPOT_CHECK_BATCHES: usize = 256;
+/// The longest wait for a batch of a log that is stored elsewhere.
+const READ_WAIT: Duration = Duration::from_secs(30);
 
 /// A producer's choice of which duplicates to compare with the log.
 #[derive(Clone, Copy, Debug)]
@@ -45,6 +51,8 @@ impl DuplicateCheck {
 /// A search among the records that one producer name has stored in a partition. Their numbers increase with the offset.
 pub(super) struct StoredRecords<'a> {
     log: &'a Arc<Log>,
+    /// Fires when batches have arrived from the broker or node that stores the log.
+    arrived: &'a Notify,
     /// All producer IDs that the name has had.
     ids: &'a [i64],
     /// The offset after the name's last record.
@@ -63,7 +71,8 @@ struct StoredBatch {
 
 impl<'a> StoredRecords<'a> {
     pub(super) fn new(partition: &'a Partition, ids: &'a [i64], end: Offset, compacts: bool, budget: usize) -> Self {
-        Self { log: partition.log(), ids, end, batches_left: budget, has_gaps: compacts }
+        let arrived = partition.visibility_notify(Visibility::APPENDED);
+        Self { log: partition.log(), arrived, ids, end, batches_left: budget, has_gaps: compacts }
     }
 
     /// Returns the number of the first of `duplicates` that was never stored, or was stored with another key or value.
@@ -118,6 +127,19 @@ impl<'a> StoredRecords<'a> {
         Ok(low)
     }
 
+    /// Returns the next batch that starts below `end`, and waits for it if the log is stored elsewhere.
+    fn read(&self, cursor: &mut Cursor, end: Offset) -> Result<Option<Fetched>> {
+        loop {
+            let fetched = cursor.next(end)?;
+            if fetched.is_some() || self.log.remote().is_none() || cursor.position() >= end {
+                return Ok(fetched.filter(|fetched| fetched.base_offset() < end));
+            }
+            let way_out = "the partition's broker sends no records; try again";
+            let late = || Error::Timeout { what: "comparing a duplicate with the log", after: READ_WAIT, way_out };
+            self.arrived.wait(Deadline::after(READ_WAIT), || cursor.has_received().then_some(())).ok_or_else(late)?;
+        }
+    }
+
     /// Reads the producer's next batch that starts below `end`, and passes each number with its key and value to `visit`.
     fn next_batch(
         &mut self,
@@ -127,7 +149,7 @@ impl<'a> StoredRecords<'a> {
     ) -> Result<Option<StoredBatch>> {
         while self.batches_left > 0 {
             self.batches_left -= 1;
-            let fetched = cursor.next(end)?;
+            let fetched = self.read(cursor, end)?;
             self.has_gaps |= !cursor.take_skipped().is_empty();
             let Some(mut fetched) = fetched else { return Ok(None) };
             if !self.ids.contains(&fetched.batch()?.header().producer_id) {

@@ -189,7 +189,7 @@ impl ProducerBuilder {
     pub fn build_idempotent(self, name: &str) -> Result<IdempotentProducer> {
         let Self { topic, acks, partitioner, on_throttle, verifies_duplicates, .. } = self;
         let context = topic.context();
-        context.check_acks(acks)?;
+        context.admit_producer(topic.id(), acks)?;
         let permit = topic.caller().permit([(Operation::Write, topic.resource())])?;
         context.check_open()?;
         let identity = context.producer_ids.open(topic.id(), name)?;

@@ -1,6 +1,7 @@
 //! Handler for Native, Headwater's own API for `Broker::connect`. Each kind of request authorizes itself.
 
 mod topics;
+mod producers;
 
 use crate::common::error::Result;
 use crate::kafka::context::RequestContext;
@@ -38,5 +39,6 @@ pub(crate) async fn native(
 async fn dispatch(session: &RequestContext, request: NativeRequest) -> Result<Vec<u8>> {
     match request {
         NativeRequest::Topic(request) => topics::run(session, request).await,
+        NativeRequest::Producer(request) => session.blocking(|| producers::run(session, request)).await,
     }
 }

@@ -1,0 +1,26 @@
+//! Native requests for the sends that Kafka does not have: named producers, expected offsets and atomic batches.
+
+use serde::{Deserialize, Serialize};
+
+use crate::broker::partition::atomic_batch::PartitionBatch;
+use crate::broker::partition::replication::PartitionKey;
+use crate::common::types::{Offset, TopicId};
+
+/// A request of a producer. Each needs `Write` on its topics. A node that is not the one that the request needs answers
+/// `NotCoordinator`.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub(crate) enum ProducerRequest {
+    /// Opens a producer name at the coordinator, and fences its earlier instances. The reply has the name's producer IDs
+    /// and its new epoch: `(Vec<i64>, i16)`. The producer then sends with Produce.
+    Open { topic: TopicId, name: String },
+    /// Checks at the coordinator that a name has not been opened again. The reply is `()`.
+    Check { topic: TopicId, name: String, ids: Vec<i64>, epoch: i16 },
+    /// Asks a partition's leader where a named producer resumes. The reply is a `Result<ProducerEntry, i16>`, whose error
+    /// is a newer epoch. With `is_durable`, it comes when the producer's records are durable.
+    Entry { place: PartitionKey, ids: Vec<i64>, epoch: i16, is_durable: bool },
+    /// Appends a batch at the partition's leader, if the log ends at `expected`. The batch has the ID and sequence of an
+    /// idempotent producer, so a repeated request succeeds again. The reply is `()`.
+    AppendAt { batch: PartitionBatch, expected: Offset, is_durable: bool },
+    /// Stores batches all or nothing, at the coordinator. The reply is `()`.
+    Atomic { batches: Vec<PartitionBatch> },
+}

@@ -1,0 +1,151 @@
+//! Fetch and ListOffsets requests, and the checks of what they return.
+
+use std::collections::BTreeMap;
+use std::ops::Range;
+use std::time::Duration;
+
+use super::leaders::Place;
+use crate::batch::header::{MAGIC, MAGIC_AT, reseal};
+use crate::batch::{BatchError, BatchView};
+use crate::common::types::Offset;
+use crate::kafka::client::Client;
+use crate::kafka::client::error::ClientError;
+use crate::kafka::protocol::error_code;
+use crate::kafka::protocol::messages::fetch::{FetchPartition, FetchRequest, FetchResponse, FetchTopic, PartitionData};
+use crate::kafka::protocol::messages::offsets::{
+    ListOffsetsPartition, ListOffsetsRequest, ListOffsetsResponse, ListOffsetsTopic,
+};
+use crate::log::proxy::Received;
+
+/// The size limit of a response. A broker exceeds it for a first batch that is larger.
+const RESPONSE_BYTES: i32 = 8 << 20;
+/// The first version of Fetch that names topics by ID.
+const TOPIC_IDS_FROM: i16 = 13;
+/// The timestamps with which ListOffsets asks for the log start offset and the log end offset.
+const EARLIEST: i64 = -2;
+const LATEST: i64 = -1;
+
+/// What a broker has returned for one partition.
+#[derive(Clone)]
+pub(super) struct Fetched {
+    pub(super) log: Range<Offset>,
+    /// The offset after the last batch, or the requested offset if there is none.
+    pub(super) next: Offset,
+    pub(super) batches: Vec<Received>,
+}
+
+/// The result for one partition. It is `None` if the broker has left the partition out, because it throttles the client.
+pub(super) type Outcome = Option<Result<Fetched, ClientError>>;
+
+/// Fetches up to `bytes` from each of `wanted`, which are different partitions of the leader `node`. The leader waits up
+/// to `wait` if it has no records.
+///
+/// The records of open and aborted transactions are included, because the reader's own filter needs their markers.
+pub(super) fn fetch(
+    client: &mut Client,
+    node: Option<i32>,
+    wanted: &[(&Place, Offset)],
+    bytes: usize,
+    wait: Duration,
+) -> Result<Vec<Outcome>, ClientError> {
+    let partition = |(place, offset): &(&Place, Offset)| FetchPartition {
+        partition: place.name.partition.cast_signed(),
+        fetch_offset: offset.cast_signed(),
+        partition_max_bytes: bytes.try_into().unwrap_or(i32::MAX),
+        ..Default::default()
+    };
+    let topics = wanted.chunk_by(|one, next| one.0.topic_id == next.0.topic_id).map(|wanted| {
+        let (topic, topic_id) = (wanted[0].0.name.topic.as_str().into(), wanted[0].0.topic_id.0.to_be_bytes());
+        FetchTopic { topic, topic_id, partitions: wanted.iter().map(partition).collect(), ..Default::default() }
+    });
+    let request = FetchRequest {
+        max_wait_ms: i32::try_from(wait.as_millis()).unwrap_or(i32::MAX).min(client.broker_timeout_ms() / 2),
+        min_bytes: 1,
+        max_bytes: RESPONSE_BYTES.max(bytes.try_into().unwrap_or(i32::MAX)),
+        topics: topics.collect(),
+        ..Default::default()
+    };
+    let has_ids = wanted.iter().all(|(place, _)| place.has_id());
+    let answer = client.request(node, &request, if has_ids { TOPIC_IDS_FROM } else { TOPIC_IDS_FROM - 1 })?;
+    let response: FetchResponse<'_> = answer.read()?;
+    ClientError::check(response.error_code, None, || "reading".into())?;
+    let (has_ids, mut returned) = (answer.version >= TOPIC_IDS_FROM, BTreeMap::new());
+    for topic in &response.responses {
+        let key = if has_ids { &topic.topic_id } else { topic.topic.as_bytes() };
+        returned.extend(topic.partitions.iter().map(|data| ((key, data.partition_index.cast_unsigned()), data)));
+    }
+    let outcome = |(place, offset): &(&Place, Offset)| {
+        let id = place.topic_id.0.to_be_bytes();
+        let key = if has_ids { &id } else { place.name.topic.as_str().as_bytes() };
+        returned.get(&(key, place.name.partition)).map(|data| split(place, *offset, data))
+    };
+    Ok(wanted.iter().map(outcome).collect())
+}
+
+/// Splits the records of one partition into batches, and verifies their checksums. The batches before a corrupt one are
+/// returned, so the error comes when the reader has reached it.
+fn split(place: &Place, from: Offset, data: &PartitionData<'_>) -> Result<Fetched, ClientError> {
+    ClientError::check(data.error_code, None, || place.name.to_string())?;
+    let log = data.log_start_offset.try_into().unwrap_or(0)..data.high_watermark.try_into().unwrap_or(0);
+    let mut fetched = Fetched { log, next: from, batches: Vec::new() };
+    // The decoder puts all batches of a partition into one piece.
+    let mut rest = data.records.iter().next().unwrap_or_default();
+    while !rest.is_empty() {
+        match first_batch(rest) {
+            Ok(batch) => {
+                rest = &rest[batch.bytes.len()..];
+                if batch.offsets.end > fetched.next {
+                    fetched.next = batch.offsets.end;
+                    fetched.batches.push(batch);
+                }
+            }
+            // The last batch may be truncated. The next fetch returns it again.
+            Err(BatchError::Truncated { .. }) => break,
+            Err(_) if !fetched.batches.is_empty() => break,
+            Err(error) => {
+                let what = format!("cannot read {} from offset {from}", place.name);
+                return Err(ClientError::refused(error_code::CORRUPT_MESSAGE, Some(&error.to_string()), what));
+            }
+        }
+    }
+    fetched.log.end = fetched.log.end.max(fetched.batches.last().map_or(0, |last| last.offsets.end));
+    Ok(fetched)
+}
+
+fn first_batch(bytes: &[u8]) -> Result<Received, BatchError> {
+    // A message in the format of Kafka 0.10 can be shorter than a batch header.
+    if let Some(magic) = bytes.get(MAGIC_AT).map(|magic| magic.cast_signed()).filter(|magic| *magic != MAGIC) {
+        return Err(BatchError::UnknownMagic(magic));
+    }
+    let batch = BatchView::parse(bytes)?;
+    let mut bytes = batch.bytes().to_vec();
+    // librdkafka's mock cluster writes transaction markers without a checksum.
+    if batch.header().is_control() && batch.header().crc == 0 {
+        reseal(&mut bytes);
+    }
+    Received::check(bytes)
+}
+
+/// Returns the range from the log start offset to the log end offset of a partition of the leader `node`.
+pub(super) fn log_range(client: &mut Client, node: Option<i32>, place: &Place) -> Result<Range<Offset>, ClientError> {
+    let start = list_offset(client, node, place, EARLIEST)?.unwrap_or(0);
+    Ok(start..list_offset(client, node, place, LATEST)?.unwrap_or(0).max(start))
+}
+
+/// Returns the offset of the first record whose timestamp is at least `timestamp`, if there is one.
+pub(super) fn list_offset(
+    client: &mut Client,
+    node: Option<i32>,
+    place: &Place,
+    timestamp: i64,
+) -> Result<Option<Offset>, ClientError> {
+    let partition_index = place.name.partition.cast_signed();
+    let partitions = vec![ListOffsetsPartition { partition_index, timestamp, ..Default::default() }];
+    let topics = vec![ListOffsetsTopic { name: place.name.topic.as_str().into(), partitions, ..Default::default() }];
+    let answer = client.request(node, &ListOffsetsRequest { replica_id: -1, topics, ..Default::default() }, 8)?;
+    let response: ListOffsetsResponse<'_> = answer.read()?;
+    let found = response.topics.iter().flat_map(|topic| &topic.partitions).next();
+    let found = found.ok_or_else(|| answer.unexpected(format!("no offset for {}", place.name)))?;
+    ClientError::check(found.error_code, None, || place.name.to_string())?;
+    Ok(found.offset.try_into().ok())
+}

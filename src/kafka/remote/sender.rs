@@ -1,0 +1,387 @@
+//! Sends the batches of all producers of a remote broker, with one thread and one connection per leader.
+//!
+//! Each partition has a [`SendQueue`]. The thread of its leader takes the ready batches of all its queues into one
+//! request, and keeps up to five requests in flight. A queue whose request fails goes to the routing thread, which finds
+//! its leader again, gets producer IDs, and ends the retries at the request timeout.
+
+use std::cell::Cell;
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::io;
+use std::sync::Arc;
+
+use super::connector::Connector;
+use super::leaders::{IDLE_MAX, Place, Route};
+use super::produce::Outgoing;
+use super::send_queue::{Batch, Finished, SendQueue, Verdict};
+use super::topics::TopicMirror;
+use crate::broker::auth::resource::{Operation, Resource};
+use crate::broker::partition::append_request::AppendRequest;
+use crate::broker::partition::replication::PartitionKey;
+use crate::common::error::{Error, Result};
+use crate::common::types::{Offset, TopicId, TopicPartition};
+use crate::kafka::client::error::ClientError;
+use crate::kafka::client::transaction::ProducerId;
+use crate::kafka::client::{Client, IN_FLIGHT_MAX, Ticket};
+use crate::kafka::protocol::error_code;
+use crate::platform::sync::plain::Mutex;
+use crate::platform::time::Deadline;
+use crate::ring::Notify;
+
+/// The size beyond which a request takes no further batches.
+const REQUEST_BYTES: usize = 1 << 20;
+/// The size of the unacknowledged batches from which a send waits (backpressure), like Kafka's `buffer.memory`.
+const BUFFER_BYTES: usize = 32 << 20;
+
+thread_local! {
+    /// Whether this is one of the sender's threads. A waker that sends on it must not wait for that very thread.
+    static IS_SENDING: Cell<bool> = const { Cell::new(false) };
+}
+
+#[derive(Debug)]
+pub(super) struct Sender {
+    mirror: Arc<TopicMirror>,
+    /// No other lock is taken while this one is held, and no batch is finished.
+    state: Mutex<State>,
+    /// Wakes the threads when a queue may have work for them.
+    work: Notify,
+    /// Wakes the producers that wait for room, and a close, when batches have finished.
+    drained: Notify,
+}
+
+#[derive(Debug, Default)]
+struct State {
+    queues: BTreeMap<PartitionKey, SendQueue>,
+    /// The queues that have batches.
+    active: BTreeSet<PartitionKey>,
+    /// The topics that have had a producer that waits for durability.
+    durable: BTreeSet<TopicId>,
+    /// The addresses that have a thread.
+    leaders: BTreeSet<String>,
+    has_router: bool,
+    /// The size of the batches that have not finished.
+    bytes: usize,
+    is_closed: bool,
+}
+
+impl Sender {
+    pub(super) fn new(mirror: &Arc<TopicMirror>) -> Arc<Self> {
+        let (work, drained) = (Notify::symmetric(), Notify::symmetric());
+        Arc::new(Self { mirror: Arc::clone(mirror), state: Mutex::default(), work, drained })
+    }
+
+    fn connector(&self) -> &Connector {
+        &self.mirror.connector
+    }
+
+    /// Makes all later sends to a topic wait until the broker has made them durable.
+    pub(super) fn require_durability(&self, topic: TopicId) {
+        self.state.lock().durable.insert(topic);
+    }
+
+    pub(super) fn is_durable(&self, topic: TopicId) -> bool {
+        self.state.lock().durable.contains(&topic)
+    }
+
+    /// Queues a batch. Blocks, for at most the request timeout, while the buffer is full.
+    pub(super) fn submit(self: &Arc<Self>, key: PartitionKey, expected: Option<Offset>, request: AppendRequest) {
+        let timeout = self.connector().request_timeout();
+        let has_room = || (self.state.lock().bytes < BUFFER_BYTES || IS_SENDING.get()).then_some(());
+        let room = self.drained.wait_without_spinning(Deadline::after(timeout), has_room);
+        let (len, batch) = (request.bytes.len(), Batch::new(request, expected, Deadline::after(timeout)));
+        if room.is_none() {
+            let way_out = "the broker takes records more slowly than they are sent; the record was not sent";
+            return batch.finish(Err(Error::Timeout {
+                what: "waiting for room in the send buffer",
+                after: timeout,
+                way_out,
+            }));
+        }
+        let Some(topic) = self.mirror.name_of(key.0) else {
+            return batch.finish(Err(Error::TopicDeleted { topic: key.0.to_string() }));
+        };
+        let mut state = self.state.lock();
+        if state.is_closed {
+            drop(state);
+            return batch.finish(Err(Error::Closed { what: "the broker" }));
+        }
+        if !state.has_router {
+            let this = Arc::clone(self);
+            if let Err(error) = super::spawn("headwater-route", move || this.route()) {
+                drop(state);
+                return batch.finish(Err(error));
+            }
+            state.has_router = true;
+        }
+        let place = || Place { topic_id: key.0, name: TopicPartition { topic, partition: key.1 } };
+        state.queues.entry(key).or_insert_with(|| SendQueue::new(place())).push(batch);
+        state.active.insert(key);
+        state.bytes += len;
+        drop(state);
+        self.work.notify_all();
+    }
+
+    /// Waits until every batch has finished or `deadline` has passed.
+    pub(super) fn wait_until_idle(&self, deadline: Deadline) {
+        if !IS_SENDING.get() {
+            self.drained.wait_without_spinning(deadline, || self.state.lock().active.is_empty().then_some(()));
+        }
+    }
+
+    /// Fails the batches that are not in flight, and ends the threads.
+    pub(super) fn close(&self) {
+        self.update(|state, _| state.is_closed = true);
+    }
+
+    /// Changes the state, and then finishes the batches that have ended and wakes the threads.
+    fn update<R>(&self, change: impl FnOnce(&mut State, &mut Finished) -> R) -> R {
+        let (mut finished, mut state) = (Vec::new(), self.state.lock());
+        let result = change(&mut state, &mut finished);
+        let State { queues, active, bytes, is_closed, .. } = &mut *state;
+        if *is_closed {
+            let closed = Error::Closed { what: "the broker" };
+            queues.values_mut().for_each(|queue| queue.fail_waiting(&closed, &mut finished));
+        }
+        *bytes -= finished.iter().map(|(batch, _)| batch.request.bytes.len()).sum::<usize>();
+        active.retain(|key| queues.get(key).is_some_and(|queue| !queue.is_empty()));
+        drop(state);
+        finished.into_iter().for_each(|(batch, result)| batch.finish(result));
+        self.drained.notify_all();
+        self.work.notify_all();
+        result
+    }
+
+    /// Runs the routing thread.
+    fn route(self: Arc<Self>) {
+        IS_SENDING.set(true);
+        let timeout = self.connector().request_timeout();
+        while let Some(places) = self.wait_for_unrouted() {
+            let routes = self.mirror.find_leaders(&places);
+            let lacks_producer = |place: &Place| self.state.lock().queues[&key_of(place)].producer.is_none();
+            let mut routed = places.iter().zip(&routes).filter(|(_, route)| matches!(route, Route::Leader(_)));
+            // One new ID serves all queues, because none of them has used it.
+            let producer = routed.any(|(place, _)| lacks_producer(place));
+            let producer = producer.then(|| self.connector().attempt(Client::new_producer_id));
+            self.update(|state, finished| {
+                for (place, route) in places.iter().zip(routes) {
+                    let queue = state.queues.get_mut(&key_of(place)).expect("only this thread removes queues");
+                    match self.assign(queue, route, producer.as_ref(), &mut state.leaders) {
+                        Ok(()) => queue.expire(timeout, finished),
+                        Err(error) => queue.fail_waiting(&error, finished),
+                    }
+                }
+            });
+        }
+    }
+
+    /// Waits until queues need a route, and returns their partitions. Returns `None` once the sender is closed.
+    fn wait_for_unrouted(&self) -> Option<Vec<Place>> {
+        loop {
+            let next_retry = |state: &State| state.unrouted().map(|queue| queue.retry_at).min();
+            let due = next_retry(&self.state.lock());
+            let ready = || {
+                let state = self.state.lock();
+                (state.is_closed || next_retry(&state) != due).then_some(())
+            };
+            let is_idle = self.work.wait_without_spinning(due.unwrap_or(Deadline::after(IDLE_MAX)), ready).is_none();
+            if is_idle && due.is_none() {
+                self.forget_deleted();
+            }
+            let state = self.state.lock();
+            let due = state.unrouted().filter(|queue| queue.retry_at.left().is_none());
+            let places: Vec<_> = due.map(|queue| queue.place.clone()).collect();
+            if state.is_closed || !places.is_empty() {
+                return (!state.is_closed).then_some(places);
+            }
+        }
+    }
+
+    /// Removes the empty queues of deleted topics.
+    fn forget_deleted(&self) {
+        let mut deleted: BTreeSet<_> = self.state.lock().queues.keys().map(|key| key.0).collect();
+        deleted.retain(|id| self.mirror.name_of(*id).is_none());
+        let mut state = self.state.lock();
+        state.queues.retain(|key, queue| !queue.is_empty() || !deleted.contains(&key.0));
+        state.durable.retain(|id| !deleted.contains(id));
+    }
+
+    /// Gives a queue its leader and a producer ID, and starts the leader's thread.
+    fn assign(
+        self: &Arc<Self>,
+        queue: &mut SendQueue,
+        route: Route,
+        producer: Option<&Result<ProducerId, ClientError>>,
+        leaders: &mut BTreeSet<String>,
+    ) -> Result<()> {
+        match (route, producer.filter(|_| queue.producer.is_none())) {
+            (Route::Failed(error), _) => return Err(error),
+            (Route::Unknown(cause), _) => queue.fail_over(cause),
+            (Route::Leader(_), Some(Err(cause))) if cause.may_pass() => queue.fail_over(cause.duplicate()),
+            // Permission to write to any topic is enough for an ID.
+            (Route::Leader(_), Some(Err(error))) if error.code() == Some(error_code::CLUSTER_AUTHORIZATION_FAILED) => {
+                let topic = Resource::topic(queue.place.name.topic.as_str());
+                return Err(self.connector().denied(Operation::Write, &topic));
+            }
+            (Route::Leader(_), Some(Err(error))) => return Err(self.connector().error(error.duplicate())),
+            (Route::Leader(address), producer) => {
+                if !leaders.contains(&address) {
+                    let (this, leader) = (Arc::clone(self), address.clone());
+                    super::spawn("headwater-send", move || this.send_to(&leader))?;
+                    leaders.insert(address.clone());
+                }
+                queue.producer = queue.producer.or(producer.and_then(|producer| producer.as_ref().ok().copied()));
+                queue.leader = queue.producer.map(|_| address);
+            }
+        }
+        Ok(())
+    }
+
+    /// Runs the thread of the leader at `address`, until it is idle or the sender is closed.
+    fn send_to(&self, address: &str) {
+        IS_SENDING.set(true);
+        let mut link = Link { sender: self, address, client: None, in_flight: VecDeque::new(), turn: None };
+        loop {
+            if link.in_flight.is_empty() {
+                let has_work = || self.state.lock().has_work_for(address).then_some(());
+                self.work.wait_without_spinning(Deadline::after(IDLE_MAX), has_work);
+                let mut state = self.state.lock();
+                if state.is_closed || !state.has_work_for(address) {
+                    state.leaders.remove(address);
+                    state.led_by(address).for_each(|queue| queue.leader = None);
+                    return;
+                }
+            }
+            if let Err(error) = link.step() {
+                link.fail(&error);
+            }
+        }
+    }
+}
+
+fn key_of(place: &Place) -> PartitionKey {
+    (place.topic_id, place.name.partition)
+}
+
+impl State {
+    fn unrouted(&self) -> impl Iterator<Item = &SendQueue> {
+        self.active.iter().map(|key| &self.queues[key]).filter(|queue| queue.needs_route())
+    }
+
+    fn led_by(&mut self, address: &str) -> impl Iterator<Item = &mut SendQueue> {
+        self.queues.values_mut().filter(move |queue| queue.leader.as_deref() == Some(address))
+    }
+
+    fn ready_for(&self, address: &str, key: &PartitionKey) -> Option<&Batch> {
+        Some(&self.queues[key]).filter(|queue| queue.leader.as_deref() == Some(address))?.ready()
+    }
+
+    fn has_work_for(&self, address: &str) -> bool {
+        self.is_closed || self.active.iter().any(|key| self.ready_for(address, key).is_some())
+    }
+}
+
+/// The connection to one leader, with its requests in flight.
+struct Link<'a> {
+    sender: &'a Sender,
+    address: &'a str,
+    client: Option<Client>,
+    /// The requests, oldest first. Only the newest can lack a ticket, if writing it has failed.
+    in_flight: VecDeque<(Option<Ticket>, Outgoing)>,
+    /// The partition with which the next request starts, so that each gets its turn.
+    turn: Option<PartitionKey>,
+}
+
+impl Link<'_> {
+    /// Sends one request if there are ready batches, and otherwise waits for the oldest response.
+    fn step(&mut self) -> Result<(), ClientError> {
+        let connector = self.sender.connector();
+        let mut client = match self.client.take() {
+            Some(client) => client,
+            None => connector.try_client_at(self.address, connector.attempt_timeout())?,
+        };
+        let outgoing = if self.in_flight.len() < IN_FLIGHT_MAX { self.take_ready() } else { Outgoing::default() };
+        if let Some((_, first)) = outgoing.batches.first() {
+            let expected = first.expected;
+            let (ticket, outgoing) = self.in_flight.push_back_mut((None, outgoing));
+            match expected {
+                None => *ticket = Some(outgoing.submit(connector, &mut client)?),
+                Some(expected) => {
+                    let verdict = outgoing.append_at(&mut client, expected)?;
+                    let (_, outgoing) = self.in_flight.pop_back().expect("it was just added");
+                    self.settle(outgoing, vec![verdict]);
+                }
+            }
+        } else if let Some((ticket, outgoing)) = self.in_flight.front_mut() {
+            let unsent = || ClientError::io(self.address, io::ErrorKind::NotConnected.into());
+            let verdicts = outgoing.verdicts(connector, &client.collect(ticket.take().ok_or_else(unsent)?)?)?;
+            let (_, outgoing) = self.in_flight.pop_front().expect("it was just read");
+            self.settle(outgoing, verdicts);
+        }
+        self.client = Some(client);
+        Ok(())
+    }
+
+    /// Takes the batches of the next request. A batch with an expected offset gets a request of its own.
+    fn take_ready(&mut self) -> Outgoing {
+        let (mut taken, mut bytes, mut is_durable) = (Vec::new(), 0, !self.sender.connector().is_headwater());
+        let mut state = self.sender.state.lock();
+        let turn = self.turn.take().unwrap_or((TopicId(0), 0));
+        let keys = state.active.range(turn..).chain(state.active.range(..turn));
+        let keys: Vec<_> = keys.filter(|key| state.ready_for(self.address, key).is_some()).copied().collect();
+        for key in keys {
+            let Some(batch) = state.ready_for(self.address, &key) else { continue };
+            let (len, is_conditional) = (batch.request.bytes.len(), batch.expected.is_some());
+            if bytes > 0 && (bytes + len > REQUEST_BYTES || is_conditional) {
+                self.turn = Some(key);
+                break;
+            }
+            bytes += if is_conditional { REQUEST_BYTES } else { len };
+            is_durable |= state.durable.contains(&key.0);
+            let queue = state.queues.get_mut(&key).expect("an active queue exists");
+            taken.extend(queue.take().map(|(batch, producer)| (queue.place.clone(), batch, producer)));
+        }
+        drop(state);
+        let stamp = |(place, mut batch, producer): (Place, Batch, ProducerId)| {
+            batch.stamp(producer);
+            (place, batch)
+        };
+        let mut batches: Vec<_> = taken.into_iter().map(stamp).collect();
+        batches.sort_by_key(|(place, _)| key_of(place));
+        Outgoing { batches, is_durable }
+    }
+
+    fn settle(&self, outgoing: Outgoing, verdicts: Vec<Verdict>) {
+        let timeout = self.sender.connector().request_timeout();
+        for ((place, batch), verdict) in outgoing.batches.iter().zip(&verdicts) {
+            if let Verdict::Stored(base) = verdict {
+                self.sender.mirror.advance_end(key_of(place), base.saturating_add(batch.request.count.into()));
+            }
+        }
+        self.sender.update(|state, finished| {
+            for ((place, batch), verdict) in outgoing.batches.into_iter().zip(verdicts) {
+                let queue = state.queues.get_mut(&key_of(&place)).expect("a queue with a batch in flight exists");
+                queue.settle(batch, verdict, timeout, finished);
+            }
+        });
+    }
+
+    /// Gives up the connection, and hands all queues of its leader to the routing thread.
+    fn fail(&mut self, error: &ClientError) {
+        let is_final = !error.may_pass() && !error.is_retriable();
+        let verdict = || match is_final {
+            true => Verdict::Refused(self.sender.connector().error(error.duplicate())),
+            false => Verdict::Failed(error.duplicate()),
+        };
+        for (_, mut outgoing) in std::mem::take(&mut self.in_flight) {
+            outgoing.batches.iter_mut().for_each(|(_, batch)| batch.is_in_doubt = true);
+            let verdicts = outgoing.batches.iter().map(|_| verdict()).collect();
+            self.settle(outgoing, verdicts);
+        }
+        let failure = is_final.then(|| self.sender.connector().error(error.duplicate()));
+        self.sender.update(|state, finished| {
+            state.led_by(self.address).for_each(|queue| match &failure {
+                Some(failure) => queue.fail_waiting(failure, finished),
+                None => queue.fail_over(error.duplicate()),
+            });
+        });
+    }
+}
