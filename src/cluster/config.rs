@@ -76,8 +76,10 @@ impl ClusterConfig {
         self
     }
 
-    /// Sets the addresses of nodes to contact when this node is not yet a member of a cluster. The seeds need not be
-    /// running yet, and may include this node. Default: none, so the node bootstraps a cluster of its own.
+    /// Sets the addresses of nodes to contact when this node is not yet a member of a cluster, or when it cannot find
+    /// a member at its last known address. The seeds need not be running yet, and may include this node.
+    ///
+    /// Default: none, so the node bootstraps a cluster of its own.
     pub fn seeds(mut self, addresses: impl IntoIterator<Item = impl Into<String>>) -> Self {
         self.seeds = addresses.into_iter().map(Into::into).collect();
         self
@@ -133,7 +135,8 @@ impl ClusterConfig {
     }
 
     /// Sets the segment size of the node's Raft log, in bytes. The log keeps entries until they are applied and their
-    /// effects are on disk, and normally has four or five segments. Default: 64 MiB.
+    /// effects are on disk, and normally has four or five segments. Default: 64 MiB, or at most a sixteenth of a
+    /// small disk or [disk budget](crate::BrokerBuilder::disk_budget).
     #[doc(alias = "metadata.log.segment.bytes")]
     pub fn log_segment_bytes(mut self, bytes: u64) -> Self {
         self.log_segment_bytes = bytes;

@@ -1,9 +1,12 @@
-//! A whole cluster loses power and restarts on full disks.
+//! Nodes with full disks: they restart, free space, and send clients to healthy nodes.
+
+use std::time::Duration;
 
 use headwater::fs::simulated::Allocation;
 use headwater::fs::{Fs, Simulated};
-use headwater::{Broker, ClusterConfig};
+use headwater::{Broker, ClusterConfig, Record, Retention, Topic};
 
+use crate::placement::{is_placed, status};
 use crate::ports::addresses;
 use crate::{read_numbers, send_numbers, until};
 
@@ -32,5 +35,170 @@ fn cluster_restarts_readable_on_full_disks_after_power_cut() {
         assert_eq!(read_numbers(node, "orders", 20), (0..20).collect::<Vec<_>>());
         let orders = node.topic("orders").open().expect("exists");
         until("a leader", || node.cluster().expect("a node").status().leader_of(&orders, 0).is_some());
+    }
+}
+
+const SMALL_DISK: u64 = 8 << 20;
+const LARGE_DISK: u64 = 64 << 20;
+
+/// Three nodes with the topics `logs`, which the tests fill, and `orders`.
+struct Cluster {
+    seeds: Vec<String>,
+    disks: Vec<Simulated>,
+    nodes: Vec<Broker>,
+}
+
+impl Cluster {
+    fn new(capacities: [u64; 3]) -> Self {
+        let disk = |capacity| {
+            let disk = Simulated::memory().with_allocation(Allocation::Sparse);
+            disk.set_capacity(capacity);
+            disk
+        };
+        let mut this = Self { seeds: addresses(3), disks: capacities.map(disk).into(), nodes: Vec::new() };
+        this.nodes = (0..3).map(|at| this.open(at)).collect();
+        for name in ["logs", "orders"] {
+            this.nodes[0].topic(name).partitions(2).create().expect("created");
+        }
+        this.until_healthy();
+        this
+    }
+
+    fn open(&self, at: usize) -> Broker {
+        let cluster = ClusterConfig::new(["a", "b", "c"][at], &self.seeds[at]).seeds(&self.seeds).bootstrap_expect(3);
+        let broker = Broker::builder().fs(self.disks[at].clone()).data_dir("/data");
+        broker.cluster(cluster.shards(2).insecure()).open().expect("a node")
+    }
+
+    fn logs(&self) -> Topic {
+        self.nodes[0].topic("logs").open().expect("exists")
+    }
+
+    /// Sends about `bytes` bytes to `logs`, and stops at the first error.
+    fn send(&self, bytes: u64) -> headwater::Result<()> {
+        let mut producer = self.logs().producer().expect("a producer");
+        let record = |number| Record::new(&[7; 50_000]).partition(number as u32 % 2);
+        (0..bytes / 50_000).try_for_each(|number| producer.produce(record(number)).map(drop))
+    }
+
+    /// Sends until the cluster rejects records as a standalone broker does.
+    fn fill(&self) {
+        until("a rejected send", || self.send(2 * SMALL_DISK).is_err_and(|error| error.is_full()));
+    }
+
+    /// Lets another program take the rest of each disk.
+    fn take_all_space(&self) {
+        for disk in &self.disks {
+            disk.set_capacity(SMALL_DISK - disk.free_space("/data".as_ref()).expect("the free space"));
+        }
+    }
+
+    fn until_healthy(&self) {
+        until("all nodes to be in sync", || self.nodes.iter().map(status).all(|it| is_placed(&it)));
+    }
+
+    fn assert_recovers(&self) {
+        self.until_healthy();
+        send_numbers(&self.nodes[0].topic("orders").open().expect("exists"), 0..20);
+        self.nodes.iter().for_each(|node| assert_eq!(read_numbers(node, "orders", 20).len(), 20));
+    }
+}
+
+#[test]
+fn full_cluster_deletes_a_topic_again_and_again() {
+    let cluster = Cluster::new([SMALL_DISK; 3]);
+    for _ in 0..3 {
+        cluster.fill();
+        assert!(status(&cluster.nodes[0]).shards.iter().any(|shard| shard.leader.is_some()));
+        cluster.nodes[0].delete_topic("logs").expect("deleted");
+        cluster.nodes[0].topic("logs").partitions(2).create().expect("created");
+        cluster.until_healthy();
+        cluster.send(SMALL_DISK / 3).expect("the Raft log has not kept the space");
+    }
+    cluster.assert_recovers();
+}
+
+/// The disks fill up at once, so entries that no node can store or apply are in front of the deletion.
+fn free_space_without_a_reserve(free: impl FnOnce(&Cluster)) {
+    let cluster = Cluster::new([SMALL_DISK; 3]);
+    cluster.send(SMALL_DISK / 2).expect("sent");
+    let audit = cluster.nodes[0].topic("audit").partitions(2).create().expect("created");
+    until("the topic", || cluster.nodes.iter().all(|node| node.topic("audit").open().is_ok()));
+    // Each disk is full from the moment that the node touches the files of `audit`, to apply an append.
+    for disk in &cluster.disks {
+        let dir = audit.id().to_string();
+        disk.on_operation(move |disk, operation| {
+            let is_first = disk.total_space("/data".as_ref()) == Some(SMALL_DISK);
+            if is_first && operation.path.to_string_lossy().contains(&dir) {
+                disk.set_capacity(SMALL_DISK - disk.free_space("/data".as_ref()).expect("the free space"));
+            }
+        });
+    }
+    let records = [0, 1].map(|partition| Record::new(&[0; 100_000]).partition(partition));
+    audit.producer().expect("a producer").send_batch(&records).expect_err("no node can apply the records");
+    let error = audit.producer().expect("a producer").produce(Record::new("x")).expect_err("the disks are full");
+    assert!(error.is_full(), "{error}");
+    free(&cluster);
+    cluster.assert_recovers();
+}
+
+#[test]
+fn topic_is_deleted_behind_unapplied_appends() {
+    free_space_without_a_reserve(|cluster| cluster.nodes[1].delete_topic("logs").expect("deleted"));
+}
+
+#[test]
+fn records_are_deleted_behind_unapplied_appends() {
+    free_space_without_a_reserve(|cluster| {
+        let logs = cluster.logs();
+        let [end, untouched] = [0, 1].map(|at| logs.offsets(at).expect("exists").end);
+        assert_eq!(logs.delete_records_before(0, end - 1).expect("deleted"), end - 1);
+        assert_eq!(count_logs(&cluster.nodes[2]), 1 + untouched);
+    });
+}
+
+/// Counts the records in `logs` on `node`, after a deletion in its first partition.
+fn count_logs(node: &Broker) -> u64 {
+    let logs = node.topic("logs").open().expect("exists");
+    until("the deletion", || logs.offsets(0).is_ok_and(|offsets| offsets.start > 0));
+    let mut reader = logs.consumer(headwater::Start::Earliest).build().expect("a reader");
+    let mut count = 0;
+    while let Some(batch) = reader.poll(Duration::ZERO).expect("polled") {
+        count += batch.len() as u64;
+    }
+    count
+}
+
+#[test]
+fn shorter_retention_takes_effect_behind_unapplied_appends() {
+    free_space_without_a_reserve(|cluster| {
+        cluster.logs().alter(|config| config.retention = Retention::bytes(300_000)).expect("altered");
+    });
+}
+
+#[test]
+fn topic_is_deleted_after_restart_on_full_disks() {
+    let mut cluster = Cluster::new([SMALL_DISK; 3]);
+    cluster.fill();
+    cluster.nodes.clear();
+    cluster.take_all_space();
+    cluster.nodes = (0..3).map(|at| cluster.open(at)).collect();
+    cluster.nodes[0].delete_topic("logs").expect("deleted");
+    cluster.assert_recovers();
+}
+
+#[test]
+fn lagging_full_node_catches_up_after_a_deletion_that_it_missed() {
+    for is_topic_deleted in [true, false] {
+        let mut cluster = Cluster::new([LARGE_DISK, LARGE_DISK, SMALL_DISK]);
+        cluster.send(SMALL_DISK + (1 << 20)).expect("two nodes have space");
+        until("a full disk", || status(&cluster.nodes[2]).is_short_of_space);
+        cluster.nodes.pop();
+        let logs = cluster.logs();
+        let trim = |at| logs.delete_records_before(at, logs.offsets(at)?.end).map(drop);
+        if is_topic_deleted { cluster.nodes[0].delete_topic("logs") } else { (0..2).try_for_each(trim) }
+            .expect("deleted");
+        cluster.nodes.push(cluster.open(2));
+        cluster.assert_recovers();
     }
 }

@@ -20,6 +20,7 @@ mod atomic;
 mod full_disk;
 mod groups;
 mod jobs;
+mod moved_nodes;
 mod operations;
 mod placement;
 mod repair;

@@ -218,7 +218,12 @@ impl Partitions {
             clock: context.clock.clone(),
             // A replica that skipped corrupt data would diverge and could replicate the gap to other nodes.
             on_damage: if replication.is_some() { OnCorruption::Refuse } else { context.on_damage },
-            min_free: context.min_free,
+            // Offset commits can free space, and an entry that waits for space holds up its whole shard.
+            min_free: if replication.is_some() && self.name.is_internal() {
+                context.min_free / 2
+            } else {
+                context.min_free
+            },
             budget: Arc::clone(context.maintenance.budget()),
             alerts: Arc::clone(&context.alerts),
             workers: context.workers.clone(),

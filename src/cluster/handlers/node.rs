@@ -13,9 +13,10 @@ use crate::broker::partition::Partition;
 use crate::broker::partition::replication::{ControlCommand, PartitionKey};
 use crate::broker::topic::metadata::Entry;
 use crate::cluster::node::Node;
+use crate::cluster::node::disk_space::DiskSpace;
 use crate::cluster::protocol::node::{
-    ATTEMPT_TIMEOUT, BULK_TIMEOUT, Batch, BootstrapConfig, FEATURE_LEVEL, Fault, Installed, NodeInfo, Replica, Request,
-    ShardInfo, decode, encode,
+    ATTEMPT_TIMEOUT, BULK_TIMEOUT, Batch, BootstrapConfig, Deletions, FEATURE_LEVEL, Fault, Installed, NodeInfo,
+    PeerReport, Replica, Request, ShardInfo, decode, encode,
 };
 use crate::cluster::protocol::snapshot_chunk::SnapshotChunk;
 use crate::cluster::raft::command::{Item, RawPartitionKey, place, raw};
@@ -74,7 +75,16 @@ impl Node {
                 let _ = self.run_blocking(|| self.prepare_topic(&item)).await;
                 encode(&())
             }
-            Request::Probe(_) => encode(&self.greeting()),
+            Request::Probe(caller) => {
+                self.peer_table.record_caller(caller);
+                let (condition, addresses) = (DiskSpace(&self).condition(), self.peer_table.reachable());
+                encode(&(self.greeting(), PeerReport { condition, addresses }))
+            }
+            Request::Deletions { after } => {
+                let metadata = self.metadata_state().filter(|state| state.applied().index() >= after);
+                let topics = metadata.map(|state| state.catalog().ids().iter().map(|id| id.0).collect());
+                encode(&Ok::<_, Fault>(Deletions { pending: self.deletions.list(), topics }))
+            }
             Request::Bootstrap { charter, initial_members } => encode(&self.accept_bootstrap(charter, initial_members)),
             Request::Join { name, address, attempt } => encode(&self.admit_node(name, address, attempt).await),
             Request::CommitMetadata(item) => {
@@ -138,7 +148,12 @@ impl Node {
     ) -> Option<Vec<u8>> {
         let raft = self.replica(replica)?;
         if !request.entries.is_empty() {
-            timeout(BACKLOG_WAIT, self.until_backlog_is_short(raft, replica.shard)).await.ok()?;
+            // The leader sends heartbeats while this request waits.
+            let ready = async {
+                self.until_backlog_is_short(raft, replica.shard).await;
+                DiskSpace(self).until_room(&request.entries).await;
+            };
+            timeout(BACKLOG_WAIT, ready).await.ok()?;
         }
         let last = request.entries.last().map(|last| last.log_id).or(request.prev_log_id);
         let response = raft.append_entries(request).await;
@@ -325,14 +340,19 @@ impl Node {
             let batches = fetched.transpose().map_err(|fault| Error::Unsupported { what: fault.to_string() })?;
             let batches =
                 batches.filter(|batches| !batches.is_empty()).ok_or_else(|| self.proposals().timeout_error())?;
-            self.throttle(batches.iter().map(|batch| batch.bytes.len()).sum()).await;
-            blocking(|| {
+            let size = batches.iter().map(|batch| batch.bytes.len()).sum();
+            self.throttle(size).await;
+            let copied = blocking(|| {
                 batches.into_iter().try_for_each(|Batch { base, end, max_timestamp, bytes }| {
                     let (mut bytes, count) = (Vec::from(bytes), (end - base) as u32);
                     let max_timestamp = Timestamp(max_timestamp);
                     partition.copy(base..end, EncodedBatch { bytes: &mut bytes, count, max_timestamp })
                 })
-            })?;
+            });
+            if copied.as_ref().is_err_and(Error::is_full) {
+                DiskSpace(self).record_failed_copy(size);
+            }
+            copied?;
         }
         Ok(())
     }

@@ -4,12 +4,15 @@
 //! - `shard` and `shard_info`: per-shard state, and each shard's leader and replicas.
 //! - `propose`, `raft_network` and `leader_transfer`: committing commands, Raft RPCs and leadership transfer.
 //! - `election`: the election timer and the pre-vote.
-//! - `liveness`: which members are down.
+//! - `liveness` and `peer_table`: which members are down, where they are now, and whether they can store data.
+//! - `disk_space` and `pending_deletions`: which entries a node with little disk space accepts, and what will free some.
 //! - `member_sessions`, `producer_ids` and `access_cache`: group sessions, named producers, and ACLs, quotas and users.
 //! - `unsafe_recovery`: forcing a new cluster from one surviving node.
 
 pub(crate) mod identity;
 pub(crate) mod files;
+pub(crate) mod peer_table;
+pub(crate) mod pending_deletions;
 pub(crate) mod raft_network;
 pub(crate) mod producer_ids;
 pub(crate) mod member_sessions;
@@ -19,6 +22,7 @@ pub(crate) mod liveness;
 pub(crate) mod shard;
 pub(crate) mod start_reserve;
 pub(crate) mod shard_info;
+pub(crate) mod disk_space;
 pub(crate) mod propose;
 pub(crate) mod leader_transfer;
 pub(crate) mod election;
@@ -41,9 +45,12 @@ use crate::broker::topic::context::BrokerContext;
 use crate::broker::topic::registry::Registry;
 use crate::cluster::config::ClusterConfig;
 use crate::cluster::node::access_cache::AccessCache;
+use crate::cluster::node::disk_space::Shortfall;
 use crate::cluster::node::files::check_snapshot;
 use crate::cluster::node::liveness::Liveness;
 use crate::cluster::node::member_sessions::MemberSessions;
+use crate::cluster::node::peer_table::PeerTable;
+use crate::cluster::node::pending_deletions::PendingDeletions;
 use crate::cluster::node::raft_network::NetworkFactory;
 use crate::cluster::node::shard::Shard;
 use crate::cluster::node::unsafe_recovery::{force_single_member, recover};
@@ -78,6 +85,9 @@ pub(crate) struct Node {
     settings: ClusterConfig,
     peers: RpcClient,
     routes: Arc<Router>,
+    pub(crate) peer_table: Arc<PeerTable>,
+    shortfall: Shortfall,
+    pub(crate) deletions: PendingDeletions,
     /// A lock that a shard holds while it sleeps to enforce `catch_up_rate`. Shards therefore sleep in turn, and share
     /// one rate limit.
     throttle: tokio::sync::Mutex<()>,
@@ -170,6 +180,9 @@ impl Node {
             settings,
             peers,
             routes,
+            peer_table: Arc::default(),
+            shortfall: Shortfall::default(),
+            deletions: PendingDeletions::default(),
             identity_write_lock: Mutex::default(),
             throttle: tokio::sync::Mutex::default(),
             waiters: tokio::sync::Semaphore::new(WAITERS),
@@ -267,6 +280,7 @@ impl Node {
                 peers,
                 here,
                 members,
+                peer_table: Arc::clone(&self.peer_table),
                 wal: Arc::clone(wal),
                 proposals: Arc::clone(&self.proposals),
                 answered_at: Arc::clone(answered_at),
@@ -424,7 +438,7 @@ impl Node {
         let is_short = |taken_up: &OpenShards| {
             taken_up.wal.space().is_short() || taken_up.shards.iter().any(|shard| shard.state.space().is_short())
         };
-        self.open_shards.get().is_some_and(is_short)
+        self.shortfall.exists() || self.open_shards.get().is_some_and(is_short)
     }
 
     /// Returns whether this node can be a leader: it has not failed, is not leaving, and has free disk space.
@@ -438,9 +452,15 @@ impl Node {
         members.into_iter().any(|(id, member)| self.is(id) && member.is_leaving)
     }
 
-    /// Returns the cluster's members, as last applied on this node.
+    /// Returns the cluster's members, as last applied on this node. One that has moved has its new address.
     pub(crate) fn members(&self) -> BTreeMap<NodeId, Member> {
-        self.metadata_state().map(|ledger| ledger.members().all).unwrap_or_default()
+        let mut members = self.metadata_state().map(|ledger| ledger.members().all).unwrap_or_default();
+        for (id, member) in &mut members {
+            if let Some(address) = self.peer_table.address_of(*id) {
+                member.address = address;
+            }
+        }
+        members
     }
 
     /// Returns whether `id` is this node's ID.
@@ -580,7 +600,8 @@ impl Node {
     }
 
     pub(crate) fn address_of(&self, shard: ShardId, node: NodeId) -> Option<String> {
-        self.metadata_state()?.address_of(node).or_else(|| {
+        let recorded = self.metadata_state()?;
+        self.peer_table.address_of(node).or_else(|| recorded.address_of(node)).or_else(|| {
             let metrics = self.rafts()[shard as usize].metrics();
             let membership = Arc::clone(&metrics.borrow().membership_config);
             membership.membership().get_node(&node).map(|node| node.addr.clone())

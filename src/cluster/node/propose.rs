@@ -9,18 +9,23 @@ use tokio::time::{Instant, sleep, timeout, timeout_at};
 
 use crate::batch::rewrite::{Compressor, stamp_append_time};
 use crate::cluster::node::Node;
+use crate::cluster::node::disk_space::DiskSpace;
 use crate::cluster::protocol::node::{ATTEMPT_TIMEOUT, Fault, Proposed, Request, attempt_timeout};
 use crate::cluster::raft::command::{ApplyResult, Command, Item};
 use crate::cluster::raft::runtime::blocking;
 use crate::cluster::raft::{LogId, NodeId, ShardId, Vote};
 use crate::cluster::rpc::Lane;
 use crate::common::config::{TimestampType, TopicConfig};
-use crate::common::error::Result;
+use crate::common::error::{Error, Result};
 use crate::common::types::{Timestamp, TopicId};
 use crate::net::task::unless;
 
 /// The delay before a Raft proposal is retried, for example while its shard has no leader.
 const PAUSE: Duration = Duration::from_millis(20);
+/// How long a leader holds a command for which there is no disk space, so that its sender does not repeat it at once.
+const FULL_PAUSE: Duration = Duration::from_millis(100);
+/// How long records are retried in a shard whose disks are full. The sender's other commands wait behind them.
+const FULL_RETRY_MAX: Duration = Duration::from_secs(3);
 
 impl Node {
     /// Proposes the operation `item` to the Raft group `shard`, waits until it is committed and applied, and returns
@@ -41,6 +46,8 @@ impl Node {
         late: Instant,
     ) -> Result<(LogId, ApplyResult)> {
         self.apply_topic_settings(&mut command);
+        let _pending: Vec<_> = command.items.iter().filter_map(|it| self.deletions.register(it)).collect();
+        let (since, disk) = (Instant::now(), DiskSpace(self));
         while Instant::now() < late {
             let proposed = match self.leader_of(shard) {
                 None => None,
@@ -56,6 +63,13 @@ impl Node {
                 Some(Ok((entry, decided))) => {
                     self.learn_committed(shard, entry).await;
                     return Ok((entry, decided));
+                }
+                _ if since.elapsed() > FULL_RETRY_MAX
+                    && disk.is_shard_full(shard)
+                    && command.items.iter().all(|item| disk.has_user_records(item)) =>
+                {
+                    let way_out = "the nodes' disks are full; the records may still be stored once you free space";
+                    return Err(Error::Timeout { what: "replicating the records", after: since.elapsed(), way_out });
                 }
                 Some(Err(_)) | None => sleep(PAUSE).await,
             }
@@ -126,6 +140,10 @@ impl Node {
     /// Appends `command` to the shard's Raft log and waits until it is applied. Fails if this node is not the leader.
     pub(crate) async fn propose_here(&self, shard: ShardId, command: Command) -> Proposed {
         let raft = self.rafts().get(shard as usize).ok_or(Fault::NotReady)?;
+        if self.leads(shard) && !DiskSpace(self).admits(shard, &command.items) {
+            sleep(FULL_PAUSE).await;
+            return Err(Fault::NotReady);
+        }
         let patience = attempt_timeout(command.weight());
         let written = async {
             let written = {

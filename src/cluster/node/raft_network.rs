@@ -14,6 +14,7 @@ use serde::de::DeserializeOwned;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep};
 
+use crate::cluster::node::peer_table::PeerTable;
 use crate::cluster::proposals::Proposals;
 use crate::cluster::protocol::node::{BULK_TIMEOUT, Installed, Replica, Request, decode, encode};
 use crate::cluster::protocol::snapshot_chunk::chunks;
@@ -44,8 +45,9 @@ pub(crate) struct NetworkFactory {
     pub(crate) peers: RpcClient,
     /// This node's address, from which a follower fetches records when it installs a snapshot.
     pub(crate) here: String,
-    /// The metadata shard's state, which has the current address of every member.
+    /// The metadata shard's state, which has the committed address of every member.
     pub(crate) members: Arc<ShardState>,
+    pub(crate) peer_table: Arc<PeerTable>,
     pub(crate) wal: Arc<Wal>,
     pub(crate) proposals: Arc<Proposals>,
     pub(crate) answered_at: Arc<Mutex<BTreeMap<NodeId, Instant>>>,
@@ -147,7 +149,9 @@ fn map_remote_error<T>(replica: Replica, answer: Result<T, RaftError<NodeId>>) -
 
 impl ReplicaConnection {
     fn address(&self) -> String {
-        self.links.members.address_of(self.target).unwrap_or_else(|| self.address.clone())
+        let NetworkFactory { peer_table, members, .. } = &*self.links;
+        let known = peer_table.address_of(self.target).or_else(|| members.address_of(self.target));
+        known.unwrap_or_else(|| self.address.clone())
     }
 
     fn replica(&self) -> Replica {

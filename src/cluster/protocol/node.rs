@@ -66,7 +66,7 @@ pub(crate) enum Request {
         after: u64,
     },
     /// Asks a node for its name, cluster ID and state, and carries the same information about the sender. Response:
-    /// `NodeInfo`.
+    /// `NodeInfo`, followed by a [`PeerReport`], which older releases neither send nor read.
     Probe(NodeInfo),
     /// Assigns a cluster ID and node ID to one of a new cluster's initial members, and lists the names and addresses of
     /// all of them. Response: `Result<(), Fault>`.
@@ -155,6 +155,12 @@ pub(crate) enum Request {
         queue: String,
         command: AuthorizedCommand,
     },
+    /// Asks for the deletions that a node with a full disk can carry out early. `after` is an index in the metadata Raft
+    /// log by which the sender's topics had been created. Response: `Result<Deletions, Fault>`. Older releases refuse the
+    /// request.
+    Deletions {
+        after: u64,
+    },
 }
 
 impl Request {
@@ -235,6 +241,33 @@ pub(crate) struct NodeInfo {
     pub(crate) can_lead: bool,
     /// True if the node has cast a vote or learned of an elected leader.
     pub(crate) has_voted: bool,
+}
+
+/// What a node adds to its response to `Request::Probe`.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub(crate) struct PeerReport {
+    pub(crate) condition: Condition,
+    /// The other nodes that it reaches, with their addresses.
+    pub(crate) addresses: Vec<(NodeId, String)>,
+}
+
+/// Whether a running node can store what the cluster commits.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub(crate) enum Condition {
+    Healthy,
+    /// The node's disk is full.
+    Full,
+    /// The node has failed or left, or lacks file descriptors or address space.
+    Stalled,
+}
+
+/// A node's response to `Request::Deletions`.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub(crate) struct Deletions {
+    /// The items that may free space, and for whose result the node is waiting.
+    pub(crate) pending: Vec<Item>,
+    /// The IDs of all topics, or `None` if the node has not applied the requested index.
+    pub(crate) topics: Option<Vec<u128>>,
 }
 
 /// The cluster ID, shard count and node ID that a node receives when it bootstraps or joins.

@@ -93,6 +93,10 @@ impl Catalog {
         self.topics.lock().iter().find(|(_, entry)| entry.id == id).map(|(name, _)| name.clone())
     }
 
+    pub(crate) fn ids(&self) -> Vec<TopicId> {
+        self.topics.lock().values().map(|entry| entry.id).collect()
+    }
+
     fn find(&self, name: &TopicName, id: TopicId) -> Option<Arc<TopicConfig>> {
         self.topics.lock().get(name).filter(|entry| entry.id == id).map(|entry| Arc::clone(&entry.config))
     }

@@ -251,6 +251,11 @@ impl Item {
         matches!(self, Self::Append { batch, .. } if batch.len() <= 64 << 10)
     }
 
+    /// Returns whether this operation deletes records, or changes settings such as retention that can cause a deletion.
+    pub(crate) fn may_free_space(&self) -> bool {
+        matches!(self, Self::Delete { .. } | Self::Trim { .. } | Self::Alter { .. })
+    }
+
     /// Returns the partitions that this operation modifies. A replica must have all their earlier records before it
     /// applies the operation.
     pub(crate) fn needs(&self) -> Vec<PartitionKey> {

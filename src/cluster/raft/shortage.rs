@@ -20,6 +20,8 @@ pub(crate) fn is_shortage(error: &Error) -> bool {
 pub(crate) struct ShortageRetry {
     /// A reference count of the callers that are waiting. Each of them holds a clone of this `Arc`.
     waiting: Arc<()>,
+    /// The same for those of them that lack disk space.
+    waiting_for_disk: Arc<()>,
 }
 
 impl ShortageRetry {
@@ -37,18 +39,22 @@ impl ShortageRetry {
     /// # Errors
     /// As [`retry`](Self::retry).
     pub(crate) async fn retry_inline<R>(&self, work: impl Fn() -> Result<R>) -> Result<R> {
-        let first = work();
-        if !first.as_ref().is_err_and(is_shortage) {
-            return first;
-        }
-        let _waits = Arc::clone(&self.waiting);
+        let mut _waits = None;
         loop {
-            tokio::time::sleep(PAUSE).await;
             match work() {
-                Err(error) if is_shortage(&error) => {}
+                Err(error) if is_shortage(&error) => {
+                    let for_disk = error.is_full().then(|| Arc::clone(&self.waiting_for_disk));
+                    _waits = Some((Arc::clone(&self.waiting), for_disk));
+                }
                 done => return done,
             }
+            tokio::time::sleep(PAUSE).await;
         }
+    }
+
+    /// Returns whether any operation is waiting for disk space.
+    pub(crate) fn is_full(&self) -> bool {
+        Arc::strong_count(&self.waiting_for_disk) > 1
     }
 
     /// Returns whether any operation is waiting for a shortage to end.

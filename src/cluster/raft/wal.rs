@@ -17,6 +17,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::batch::BatchBuilder;
 use crate::broker::topic::context::BrokerContext;
+use crate::cluster::raft::command::Item;
 use crate::cluster::raft::runtime::{blocking, simulated_sync_time};
 use crate::cluster::raft::shared_bytes::encode_into;
 use crate::cluster::raft::shortage::ShortageRetry;
@@ -56,10 +57,17 @@ pub(crate) enum WalRecord {
 }
 
 impl WalRecord {
-    /// Returns whether this record is a vote, a new leader's first entry or a log truncation. A Raft election needs
-    /// these records, so they may exceed the configured disk limits.
-    fn is_for_election(&self) -> bool {
-        matches!(self, Self::Vote(_) | Self::Cut(_) | Self::Entry(Entry { payload: openraft::EntryPayload::Blank, .. }))
+    /// Returns whether an election or a deletion needs this record, so that it may exceed the configured disk limits.
+    fn may_exceed_limits(&self) -> bool {
+        match self {
+            Self::Vote(_) | Self::Cut(_) | Self::Purged(_) => true,
+            Self::Entry(entry) => match &entry.payload {
+                openraft::EntryPayload::Blank => true,
+                openraft::EntryPayload::Normal(command) => command.items.iter().all(Item::may_free_space),
+                openraft::EntryPayload::Membership(_) => false,
+            },
+            Self::Moved(_) => false,
+        }
     }
 }
 
@@ -142,10 +150,10 @@ impl Wal {
             partition,
             owner: Owner { topic: TopicId(0), partition: 0 },
             on_damage: crate::common::config::OnCorruption::Refuse,
-            min_free: context.min_free,
+            min_free: context.min_free / 2, // SPACE-3
             budget: Arc::clone(context.maintenance.budget()),
             alerts: Arc::clone(&context.alerts),
-            settings: Arc::new(Settings::new(Arc::new(config))),
+            settings: Arc::new(Settings::new(Arc::new(config)).sized_by(context.maintenance.budget().sizer())),
             clock: context.clock.clone(),
             workers: context.workers.clone(),
             is_new,
@@ -169,6 +177,12 @@ impl Wal {
     /// Returns the helper that retries the WAL's operations during a shortage.
     pub(crate) fn space(&self) -> &ShortageRetry {
         &self.space
+    }
+
+    /// Allocates the space for `bytes` bytes of entries, and returns `false` if the disk is too full. Another shard may
+    /// take the space first.
+    pub(crate) fn has_room(&self, bytes: usize) -> bool {
+        !self.state.lock().writer.reserve(bytes).is_err_and(|error| error.is_full())
     }
 
     /// Appends entries to a shard's log and fsyncs them.
@@ -418,8 +432,7 @@ impl State {
         let (count, max_timestamp) = (self.batch.count(), self.batch.max_timestamp());
         let bytes = self.batch.seal();
         let mut appended = self.writer.append(EncodedBatch { bytes, count, max_timestamp });
-        // Let election records exceed the disk limits: without a leader, nothing can be read or deleted to free space.
-        if appended.as_ref().is_err_and(Error::is_full) && waiting.iter().all(|(_, note)| note.is_for_election()) {
+        if appended.as_ref().is_err_and(Error::is_full) && waiting.iter().all(|(_, note)| note.may_exceed_limits()) {
             self.writer.allocate_beyond_limits();
             appended = self.writer.append(EncodedBatch { bytes, count, max_timestamp });
         }

@@ -2,6 +2,8 @@
 //!
 //! - `bootstrap`: bootstraps or joins a cluster.
 //! - `reassignment` moves replicas and leaders, and `replica_lifecycle` fetches or deletes the local data to match.
+//! - `discovery`: finds members that have moved to another address.
+//! - `reclaim`: frees space on a full disk.
 //! - `isr_monitor`: tracks the in-sync replicas.
 //! - `access_refresh`: keeps the cached ACLs, quotas and users current.
 //! - `txn_timeout`: aborts timed-out transactions.
@@ -9,6 +11,8 @@
 
 pub(crate) mod reassignment;
 pub(crate) mod replica_lifecycle;
+pub(crate) mod discovery;
+pub(crate) mod reclaim;
 pub(crate) mod isr_monitor;
 pub(crate) mod bootstrap;
 pub(crate) mod access_refresh;
@@ -27,6 +31,7 @@ use tokio::time::{sleep, timeout_at};
 
 use crate::batch::header::LEADER_EPOCH_AT;
 use crate::cluster::node::Node;
+use crate::cluster::node::disk_space::DiskSpace;
 use crate::cluster::proposals::{Proposal, complete_all};
 use crate::cluster::protocol::node::Replica;
 use crate::cluster::raft::command::{Command, Item, RequestId};
@@ -78,6 +83,8 @@ pub(crate) async fn run(node: &Arc<Node>) -> Result<Infallible> {
         });
     }
     tasks.spawn(reconcile(Arc::clone(node), identity.node));
+    tasks.spawn(discovery::run(Arc::clone(node), identity.node));
+    tasks.spawn(reclaim::run(Arc::clone(node)));
     tasks.spawn(isr_monitor::run(Arc::clone(node)));
     tasks.spawn(access_refresh::apply_updates(Arc::clone(node)));
     tasks.spawn(access_refresh::confirm(Arc::clone(node)));
@@ -195,7 +202,11 @@ async fn keep_log_short(node: &Node) {
 async fn reconcile(node: Arc<Node>, id: NodeId) {
     loop {
         let (address, clients) = (node.config().address.clone(), node.clients());
-        if node.members().get(&id).is_some_and(|member| (&member.address, &member.clients) != (&address, &clients)) {
+        let recorded = node.shard(0).state.members().all.remove(&id);
+        if recorded.is_some_and(|member| match member.address == address {
+            true => member.clients != clients,
+            false => node.peer_table.address_of(id).is_some(), // ADDRESS-2
+        }) {
             // A failure is retried in the next round.
             let _ = node.commit_item(0, Item::Announce { node: id, address, clients }).await;
         }
@@ -228,7 +239,16 @@ async fn propose(node: Arc<Node>, shard: ShardId) {
     let clock = node.registry().context().clock.clone();
     let line = node.proposals().queue(shard);
     for number in 1.. {
-        let mut asked = line.take().await;
+        let (mut asked, disk) = (line.take().await, DiskSpace(&node));
+        if disk.is_shard_full(shard) {
+            for rejected in asked.extract_if(.., |asked| disk.has_user_records(&asked.item)) {
+                let error = disk.rejection(shard, rejected.item.weight());
+                rejected.complete(Err(error));
+            }
+            if asked.is_empty() {
+                continue;
+            }
+        }
         if node.liveness().has_batch_epochs {
             asked.iter_mut().for_each(|asked| request_leader_epoch(&mut asked.item));
         }

@@ -17,11 +17,14 @@ pub(crate) struct NodeOptions {
     /// Run as a cluster node with this name, which must be unique in the cluster
     #[arg(long, value_name = "NAME", requires = "cluster")]
     node: Option<String>,
-    /// Address for traffic between nodes. Clients connect to --listen instead
+    /// Address at which the other nodes reach this node. Clients connect to --listen instead
     #[arg(long, value_name = "ADDR", requires = "node")]
     cluster: Option<String>,
+    /// Address to bind for traffic between nodes, such as 0.0.0.0:7400 behind port forwarding [default: --cluster]
+    #[arg(long, value_name = "ADDR", requires = "node")]
+    cluster_listen: Option<String>,
     /// Comma-separated --cluster addresses of other nodes; may include this node. The node joins their cluster, or
-    /// bootstraps a new one with them
+    /// bootstraps a new one with them. A member uses them to find nodes that have moved
     #[arg(long, value_name = "ADDR,…", value_delimiter = ',', requires = "node")]
     seeds: Vec<String>,
     /// Bootstrap a new cluster from the first NODES seeds [default: all seeds]
@@ -69,6 +72,9 @@ impl NodeOptions {
         let initial_nodes = self.bootstrap_expect.unwrap_or(self.seeds.len().max(1) as u32);
         let cluster = ClusterConfig::new(name, address).seeds(&self.seeds).bootstrap_expect(initial_nodes);
         let mut cluster = self.apply_security(cluster)?;
+        if let Some(address) = &self.cluster_listen {
+            cluster = cluster.listen(address);
+        }
         if let Some(shards) = self.shards {
             cluster = cluster.shards(shards);
         }

@@ -1,0 +1,168 @@
+//! Keeps entries out of the Raft log of a node that has no disk space for them.
+//!
+//! While an append to the Raft log waits for space, openraft does nothing else in that shard: no heartbeats and no votes.
+//! If that happened on a majority, there would be no leader to serve consumers or to commit a deletion. So entries are
+//! checked before openraft sees them, and `min_free_bytes` is the reserve that keeps the cluster manageable:
+//!
+//! - SPACE-1: a leader accepts users' records only above `min_free_bytes`, and only if a majority can store them.
+//! - SPACE-2: a follower accepts them down to three quarters of it, so that it can usually follow its leader.
+//! - SPACE-3: other entries, such as offset commits, may use half of it. Deletions and elections may use all of it.
+
+use std::time::Duration;
+
+use openraft::EntryPayload;
+use tokio::time::sleep;
+
+use crate::cluster::node::Node;
+use crate::cluster::protocol::node::Condition;
+use crate::cluster::raft::command::Item;
+use crate::cluster::raft::{Entry, NodeId, ShardId};
+use crate::common::error::Error;
+use crate::common::types::TopicId;
+use crate::platform::sync::{AtomicU64, Ordering};
+
+/// The space that an entry may need besides its own bytes, for rounding to pages and for a segment's header.
+const OVERHEAD_BYTES: u64 = 16 << 10;
+/// The interval at which a follower checks whether entries fit by now.
+const RETRY_PAUSE: Duration = Duration::from_millis(100);
+
+/// The free space that the last rejected write needed, in bytes, or 0 once there is that much.
+#[derive(Debug, Default)]
+pub(crate) struct Shortfall(AtomicU64);
+
+impl Shortfall {
+    pub(crate) fn exists(&self) -> bool {
+        self.needed() > 0
+    }
+
+    fn needed(&self) -> u64 {
+        // Relaxed: the value is checked again twice per second, and publishes no other memory.
+        self.0.load(Ordering::Relaxed)
+    }
+
+    fn set(&self, needed: u64) {
+        // Relaxed: see `needed`.
+        self.0.store(needed, Ordering::Relaxed);
+    }
+}
+
+/// A node's view of its own disk space and of that of the other nodes.
+#[derive(Clone, Copy)]
+pub(crate) struct DiskSpace<'a>(pub(crate) &'a Node);
+
+impl DiskSpace<'_> {
+    fn min_free(self) -> u64 {
+        self.0.registry().context().min_free
+    }
+
+    /// Returns the free bytes. If they are unknown, the write itself has to find out.
+    fn free(self) -> u64 {
+        let context = self.0.registry().context();
+        context.fs.free_space(&context.dir).unwrap_or(u64::MAX)
+    }
+
+    /// Returns whether this node has rejected or is delaying a write for lack of disk space.
+    pub(crate) fn is_full(self) -> bool {
+        let Some(open) = self.0.open_shards.get() else { return false };
+        self.0.shortfall.exists()
+            || open.wal.space().is_full()
+            || open.shards.iter().any(|shard| shard.state.space().is_full())
+    }
+
+    /// Returns the condition that this node reports to the others.
+    pub(crate) fn condition(self) -> Condition {
+        match () {
+            () if self.0.failure().is_some() => Condition::Stalled,
+            () if self.is_full() => Condition::Full,
+            () if self.0.is_short_of_space() => Condition::Stalled,
+            () => Condition::Healthy,
+        }
+    }
+
+    /// Marks the disk as full because `bytes` bytes of records could not be copied from another node.
+    pub(crate) fn record_failed_copy(self, bytes: usize) {
+        self.0.shortfall.set(self.min_free().saturating_add(bytes as u64 + OVERHEAD_BYTES));
+    }
+
+    /// Ends the shortfall if the last rejected write would fit now.
+    pub(crate) fn recheck(self) {
+        if self.0.shortfall.exists() && self.free() >= self.0.shortfall.needed() {
+            self.0.shortfall.set(0);
+        }
+    }
+
+    /// Returns whether `item` appends to a topic that is not internal.
+    pub(crate) fn has_user_records(self, item: &Item) -> bool {
+        let is_users = |topic| !self.0.registry().context().meta.is_internal(topic);
+        match item {
+            Item::Append { place, .. } => is_users(TopicId(place.0)),
+            Item::Atomic { batches, .. } => batches.iter().any(|batch| is_users(batch.place.0)),
+            _ => false,
+        }
+    }
+
+    /// Returns whether the disk has space for `items`. Users' records must leave `floor` bytes free.
+    fn has_room<'i>(self, mut items: impl Iterator<Item = &'i Item> + Clone, floor: u64) -> bool {
+        if items.clone().all(Item::may_free_space) {
+            return true;
+        }
+        // Records are stored twice: in the Raft log, and in their partition.
+        let bytes = items.clone().map(Item::weight).sum::<usize>();
+        let needed = floor.saturating_add(2 * bytes as u64 + OVERHEAD_BYTES);
+        let fits = self.free() >= needed
+            || !items.any(|item| self.has_user_records(item)) && self.0.open_shards().wal.has_room(bytes);
+        if !fits {
+            self.0.shortfall.set(needed);
+        }
+        fits
+    }
+
+    /// Returns whether this node, as the leader of `shard`, may append a command with `items` (SPACE-1). Entries that no
+    /// majority can store would pile up with each retry, in front of the deletion that frees space.
+    pub(crate) fn admits(self, shard: ShardId, items: &[Item]) -> bool {
+        let is_blocked = || self.count_voters(shard).is_some_and(|it| 2 * it.healthy <= it.all);
+        self.has_room(items.iter(), self.min_free())
+            && !(is_blocked() && items.iter().any(|item| self.has_user_records(item)))
+    }
+
+    /// Waits until this node, as a follower, has space for `entries` (SPACE-2).
+    pub(crate) async fn until_room(self, entries: &[Entry]) {
+        fn items_of(entry: &Entry) -> &[Item] {
+            if let EntryPayload::Normal(command) = &entry.payload { &command.items } else { &[] }
+        }
+        while !self.has_room(entries.iter().flat_map(items_of), self.min_free() / 4 * 3) {
+            sleep(RETRY_PAUSE).await;
+        }
+    }
+
+    /// Returns whether so many voters of `shard` have a full disk that the others are no majority.
+    pub(crate) fn is_shard_full(self, shard: ShardId) -> bool {
+        self.count_voters(shard).is_some_and(|it| 2 * it.full >= it.all)
+    }
+
+    /// Counts the voters of `shard` by condition. Returns `None` if none has a full disk.
+    fn count_voters(self, shard: ShardId) -> Option<VoterCounts> {
+        (self.is_full() || self.0.peer_table.has_any(Condition::Full)).then_some(())?;
+        let (others, voters) = (self.0.peer_table.conditions(), self.0.shard_info(shard).voters);
+        let of = |id: &NodeId| if self.0.is(*id) { Some(self.condition()) } else { others.get(id).copied() };
+        let count = |condition| voters.iter().filter(|id| of(id) == Some(condition)).count();
+        let (full, healthy) = (count(Condition::Full), count(Condition::Healthy));
+        (full > 0).then_some(VoterCounts { all: voters.len(), full, healthy })
+    }
+
+    /// Returns the error for a send to a [full shard](Self::is_shard_full).
+    pub(crate) fn rejection(self, shard: ShardId, bytes: usize) -> Error {
+        let (free, min_free) = (self.free(), self.min_free());
+        let (path, needed) = match self.0.shortfall.exists() {
+            true => (self.0.registry().context().topics_dir(), self.0.shortfall.needed().saturating_sub(min_free)),
+            false => (format!("{bytes} bytes on the replicas of shard {shard}").into(), 0),
+        };
+        Error::StorageFull { path, free, needed, min_free, budget: None }
+    }
+}
+
+struct VoterCounts {
+    all: usize,
+    full: usize,
+    healthy: usize,
+}

@@ -1,0 +1,71 @@
+//! What a node has learned about the other nodes by probing them: where they are now, and whether they can store data.
+//!
+//! The member list has each node's address, but a node that has moved needs a quorum to change it, and the quorum may
+//! need that node. The addresses in this table therefore take precedence. They are not persisted.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use crate::cluster::protocol::node::{Condition, NodeInfo};
+use crate::cluster::raft::NodeId;
+use crate::platform::sync::plain::Mutex;
+
+/// The most nodes whose incoming probes are remembered between two rounds.
+const CALLERS_MAX: usize = 1024;
+
+/// The results of [discovery](crate::cluster::tasks::discovery). No other lock is taken while its lock is held.
+#[derive(Debug, Default)]
+pub(crate) struct PeerTable(Mutex<State>);
+
+#[derive(Debug, Default)]
+struct State {
+    /// The address at which each node last responded under its ID.
+    addresses: BTreeMap<NodeId, String>,
+    /// The condition of each other node that responded in the last round.
+    conditions: BTreeMap<NodeId, Condition>,
+    /// The nodes that have probed this one since the last round, with the addresses that they claim.
+    callers: BTreeSet<(NodeId, String)>,
+}
+
+impl PeerTable {
+    /// Returns the address at which `node` last responded, if it has since this node started.
+    pub(crate) fn address_of(&self, node: NodeId) -> Option<String> {
+        self.0.lock().addresses.get(&node).cloned()
+    }
+
+    pub(crate) fn set_address(&self, node: NodeId, address: String) {
+        self.0.lock().addresses.insert(node, address);
+    }
+
+    /// Returns the addresses of the other nodes that responded in the last round.
+    pub(crate) fn reachable(&self) -> Vec<(NodeId, String)> {
+        let state = self.0.lock();
+        state.conditions.keys().filter_map(|id| Some((*id, state.addresses.get(id)?.clone()))).collect()
+    }
+
+    /// Returns the condition of each other node that responded in the last round.
+    pub(crate) fn conditions(&self) -> BTreeMap<NodeId, Condition> {
+        self.0.lock().conditions.clone()
+    }
+
+    /// Returns whether any other node reported `condition` in the last round.
+    pub(crate) fn has_any(&self, condition: Condition) -> bool {
+        self.0.lock().conditions.values().any(|reported| *reported == condition)
+    }
+
+    pub(crate) fn set_conditions(&self, conditions: BTreeMap<NodeId, Condition>) {
+        self.0.lock().conditions = conditions;
+    }
+
+    /// Remembers the sender of a probe.
+    pub(crate) fn record_caller(&self, caller: NodeInfo) {
+        let callers = &mut self.0.lock().callers;
+        if caller.node != 0 && callers.len() < CALLERS_MAX {
+            callers.insert((caller.node, caller.address));
+        }
+    }
+
+    /// Returns the senders of the probes since the last call, with the addresses that they claim.
+    pub(crate) fn take_callers(&self) -> BTreeSet<(NodeId, String)> {
+        std::mem::take(&mut self.0.lock().callers)
+    }
+}

@@ -1,0 +1,151 @@
+//! Finds the members that have moved to another address, and reports why a node that has started cannot rejoin.
+//!
+//! Once per second, a node probes every member. While one does not respond, it also probes its seeds, and the addresses
+//! that this member has claimed or that other nodes report for it. One working address is thus enough to find all nodes.
+//!
+//! - ADDRESS-1: a node uses a new address of a member only after the member has responded there under its ID, and no
+//!   longer responds at the old one. A copy of a running node's directory therefore cannot take that node's place.
+//! - ADDRESS-2: a node commits its own new address only after it has found no copy of itself at the old one.
+//!
+//! A wrong address costs only availability, because each Raft request names its replica, and the handshake its cluster.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::time::Duration;
+
+use tokio::task::JoinSet;
+use tokio::time::sleep;
+
+use crate::cluster::node::Node;
+use crate::cluster::protocol::node::{Condition, NodeInfo, PeerReport, Request, decode};
+use crate::cluster::raft::NodeId;
+use crate::cluster::rpc::Lane;
+
+/// The pause between two rounds of probes, and the timeout of each probe.
+const INTERVAL: Duration = Duration::from_secs(1);
+/// The number of rounds after its start for which a node keeps quiet about not having rejoined.
+const QUIET_ROUNDS: u32 = 5;
+
+/// The response from each probed address, or the reason why there was none.
+type Responses = BTreeMap<String, Result<(NodeInfo, PeerReport), String>>;
+
+/// Probes the other nodes for as long as the node `own` runs.
+pub(crate) async fn run(node: Arc<Node>, own: NodeId) {
+    let (table, here) = (&node.peer_table, &node.config().address);
+    let (mut hints, mut missing) = (BTreeSet::<(NodeId, String)>::new(), BTreeSet::new());
+    let (mut round, mut has_rejoined, mut last_called) = (0_u32, false, None);
+    loop {
+        let recorded = recorded_addresses(&node);
+        let current = |(id, address): (&NodeId, &String)| (*id, table.address_of(*id).unwrap_or(address.clone()));
+        let peers: BTreeMap<_, _> = recorded.iter().filter(|(id, _)| **id != own).map(current).collect();
+        let old_self = recorded.get(&own).filter(|address| *address != here);
+
+        let mut addresses: BTreeSet<String> = peers.values().chain(old_self).cloned().collect();
+        let is_wanted = |id: &NodeId| peers.contains_key(id) && (round == 0 || missing.contains(id));
+        addresses.extend(hints.into_iter().chain(recorded.clone()).filter(|(id, _)| is_wanted(id)).map(|it| it.1));
+        if !has_rejoined || !missing.is_empty() {
+            addresses.extend(node.seeds());
+        }
+        addresses.remove(here);
+        let responses = probe_all(&node, addresses).await;
+
+        let mut conditions = BTreeMap::new();
+        for (id, known) in &peers {
+            // ADDRESS-1: the known address comes first. It may also be an alias that still leads to the node.
+            let confirmed = [known].into_iter().chain(responses.keys()).find(|at| is_at(&responses, *id, at));
+            let alias = Some(known).filter(|at| responder(&responses, at).is_some_and(|(info, _)| info.node == *id));
+            if let Some(address) = confirmed.or(alias) {
+                table.set_address(*id, address.clone());
+                conditions.extend(responder(&responses, address).map(|(_, report)| (*id, report.condition)));
+            }
+        }
+        missing =
+            peers.keys().copied().filter(|id| !peers.get(id).is_some_and(|at| is_at(&responses, *id, at))).collect();
+        table.set_conditions(conditions);
+
+        let twin = old_self.filter(|address| is_at(&responses, own, address));
+        if twin.is_none() {
+            table.set_address(own, here.clone()); // ADDRESS-2
+        }
+        if !has_rejoined {
+            has_rejoined = twin.is_none() && node.has_quorum(0);
+            let is_called = last_called.is_some_and(|called| round - called < QUIET_ROUNDS);
+            let reason = match twin {
+                Some(address) => Some(format!(
+                    "a node with a copy of this data directory is running at {address}; stop one of the two"
+                )),
+                None if has_rejoined || round < QUIET_ROUNDS => None,
+                None => explain_isolation(&node, &responses, is_called),
+            };
+            node.set_refusal(reason);
+        }
+
+        sleep(INTERVAL).await;
+        hints = table.take_callers();
+        last_called = if hints.is_empty() { last_called } else { Some(round) };
+        for (info, report) in responses.into_values().flatten() {
+            hints.extend(report.addresses.into_iter().chain([(info.node, info.address)]));
+        }
+        round = round.saturating_add(1);
+    }
+}
+
+/// Returns the committed address of each member. Right after a start, the member list may be older than the membership
+/// of the metadata shard.
+fn recorded_addresses(node: &Node) -> BTreeMap<NodeId, String> {
+    let membership = Arc::clone(&node.rafts()[0].metrics().borrow().membership_config);
+    let replicas = membership.membership().nodes().map(|(id, replica)| (*id, replica.addr.clone()));
+    replicas.chain(node.shard(0).state.members().all.into_iter().map(|(id, member)| (id, member.address))).collect()
+}
+
+async fn probe_all(node: &Arc<Node>, addresses: BTreeSet<String>) -> Responses {
+    let (mut probes, request) = (JoinSet::new(), Request::Probe(node.greeting()));
+    for address in addresses {
+        let (node, request) = (Arc::clone(node), request.clone());
+        probes.spawn(async move {
+            let response = node.router().call(&address, Lane::Control, &request, INTERVAL).await;
+            let response = response.map_err(|error| error.source.to_string()).and_then(|bytes| {
+                // Older releases send no report.
+                let report = PeerReport { condition: Condition::Healthy, addresses: Vec::new() };
+                let decoded = decode(&bytes).or_else(|| Some((decode(&bytes)?, report)));
+                decoded.ok_or_else(|| "its response cannot be decoded".into())
+            });
+            (address, response)
+        });
+    }
+    probes.join_all().await.into_iter().collect()
+}
+
+fn responder<'a>(responses: &'a Responses, address: &str) -> Option<&'a (NodeInfo, PeerReport)> {
+    responses.get(address)?.as_ref().ok()
+}
+
+/// Returns whether the node `id` has responded at `address`, and advertises that address.
+fn is_at(responses: &Responses, id: NodeId, address: &str) -> bool {
+    responder(responses, address).is_some_and(|(info, _)| info.node == id && info.address == address)
+}
+
+/// Describes the network problem that keeps this node from rejoining, if there is one. `is_called` says whether another
+/// node has probed this one recently.
+fn explain_isolation(node: &Node, responses: &Responses, is_called: bool) -> Option<String> {
+    if responses.values().flatten().any(|(info, _)| info.node != 0) {
+        return (!is_called).then(|| {
+            format!(
+                "this node reaches other nodes, but none of them reaches it at {}; advertise an address that they can \
+                 connect to, and check the firewall",
+                node.config().address
+            )
+        });
+    }
+    let describe = |(address, response): (&String, &Result<_, String>)| match response {
+        Ok(_) => format!("{address}: the node there is not a member"),
+        Err(reason) => format!("{address}: {reason}"),
+    };
+    let causes: Vec<String> = responses.iter().map(describe).collect();
+    (!causes.is_empty()).then(|| {
+        format!(
+            "this node cannot reach any other node ({}); start them, or give their new addresses as seeds",
+            causes.join("; ")
+        )
+    })
+}
