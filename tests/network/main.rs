@@ -16,6 +16,7 @@ mod random;
 mod support;
 
 mod access;
+mod anywhere;
 #[cfg(all(feature = "cli", unix))]
 mod all_or_nothing;
 #[cfg(all(feature = "cli", unix))]

@@ -1,0 +1,111 @@
+//! Creating, altering and deleting topics, and the changes that others make.
+
+use std::time::Duration;
+
+use anyhow::Result;
+use headwater::{Error, IsolationLevel, Record, Retention, Start, Timestamp, TopicName};
+
+use super::{Site, read};
+use crate::support::{TEST_TIMEOUT, drain, numbered, reader, values, wait_until};
+use crate::transactions::TransactionalProducer;
+
+anywhere! {
+    topic_keeps_its_settings_and_name,
+    changes_of_another_handle_are_seen_at_once,
+    open_handles_follow_new_partitions_and_new_topics,
+    recreated_topic_gets_nothing_from_old_handles,
+    deleted_records_are_out_of_range,
+    consumer_starts_at_a_timestamp,
+    read_committed_hides_aborted_and_open_transactions,
+}
+
+fn topic_keeps_its_settings_and_name(site: &Site) -> Result<()> {
+    let builder = || site.broker.topic("t").partitions(2).retention(Retention::bytes(1 << 30)).disk_priority(7);
+    assert_eq!(builder().open().unwrap_err().kind(), "unknown_topic");
+    let topic = builder().create()?;
+    assert_eq!(builder().create().unwrap_err().kind(), "topic_exists");
+    assert_eq!(builder().open_or_create_strict()?.id(), topic.id());
+    topic.alter(|config| (config.partitions, config.max_message_bytes) = (3, 2000))?;
+    let config = site.connect().topic("t").open()?.config();
+    assert_eq!((config.partitions, config.max_message_bytes, config.disk_priority), (3, 2000, 7));
+    assert_eq!(config, topic.config());
+    assert_eq!(topic.alter(|config| config.partitions = 1).unwrap_err().kind(), "invalid_config");
+    assert_eq!(topic.producer()?.produce(Record::new(&[0; 2000])).unwrap_err().kind(), "record_too_large");
+    site.broker.delete_topic("t")?;
+    assert_eq!(site.broker.delete_topic("t").unwrap_err().kind(), "unknown_topic");
+    Ok(())
+}
+
+fn changes_of_another_handle_are_seen_at_once(site: &Site) -> Result<()> {
+    let (other, name) = (site.connect(), TopicName::new("t")?);
+    for _ in 0..5 {
+        let id = other.topic("t").create()?.id();
+        assert_eq!(site.broker.topic("t").open()?.id(), id);
+        other.delete_topic("t")?;
+        assert!(!site.broker.topics().contains(&name));
+    }
+    Ok(())
+}
+
+fn open_handles_follow_new_partitions_and_new_topics(site: &Site) -> Result<()> {
+    let other = site.connect();
+    let grown = other.topic("log.a").create()?;
+    let mut consumer = site.broker.reader(Start::Earliest).topics_matching("log.*").build()?;
+    grown.alter(|config| config.partitions = 2)?;
+    grown.producer()?.produce(Record::new("grown").partition(1))?;
+    assert_eq!(read(&mut consumer, 1), ["grown"]);
+    other.topic("log.b").create()?.producer()?.produce(Record::new("new"))?;
+    assert_eq!(read(&mut consumer, 1), ["new"]);
+    Ok(())
+}
+
+fn recreated_topic_gets_nothing_from_old_handles(site: &Site) -> Result<()> {
+    let (old, other) = (site.broker.topic("t").create()?, site.connect());
+    let (mut producer, mut consumer) = (old.producer()?, reader(&old));
+    producer.produce(Record::new("old"))?;
+    assert_eq!(read(&mut consumer, 1), ["old"]);
+    other.delete_topic("t")?;
+    let new = other.topic("t").create()?;
+    // A node of a cluster may take the record before it learns of the deletion, but only into the old topic.
+    wait_until("the deletion", || matches!(producer.produce(Record::new("late")), Err(Error::TopicDeleted { .. })));
+    assert_eq!((old.offsets(0).unwrap_err().kind(), new.offsets(0)?), ("topic_deleted", 0..0));
+    Ok(())
+}
+
+fn deleted_records_are_out_of_range(site: &Site) -> Result<()> {
+    let topic = site.broker.topic("t").create()?;
+    numbered(0..5).iter().try_for_each(|value| topic.producer()?.produce(Record::new(value)).map(drop))?;
+    assert_eq!((topic.delete_records_before(0, 3)?, topic.offsets(0)?), (3, 3..5));
+    assert_eq!(topic.delete_records_before(0, 9).unwrap_err().kind(), "offset_out_of_range");
+    assert_eq!(values(&site.connect().topic("t").open()?), numbered(3..5));
+    Ok(())
+}
+
+fn consumer_starts_at_a_timestamp(site: &Site) -> Result<()> {
+    let topic = site.broker.topic("t").create()?;
+    for (time, value) in (1..).zip(numbered(0..3)) {
+        topic.producer()?.produce(Record::new(&value).timestamp(Timestamp(time * 1000)))?;
+    }
+    assert_eq!(read(&mut topic.consumer(Start::Timestamp(Timestamp(1500))).build()?, 2), numbered(1..3));
+    assert_eq!(drain(&mut topic.consumer(Start::Timestamp(Timestamp(3001))).build()?), []);
+    Ok(())
+}
+
+fn read_committed_hides_aborted_and_open_transactions(site: &Site) -> Result<()> {
+    let topic = site.broker.topic("t").create()?;
+    let own = if site.is_remote() { None } else { Some(site.server.listen("127.0.0.1:0")?) };
+    let ports: Vec<_> = site.nodes.iter().map(|(port, _)| port).chain(&own).map(|port| port.addr()).collect();
+    wait_until("the topic", || site.nodes.iter().all(|(_, node)| node.topic("t").open().is_ok()));
+    let mut loader = TransactionalProducer::new(&ports, "loader", TEST_TIMEOUT);
+    for (letter, is_committed) in [(b'a', Some(false)), (b'b', Some(true)), (b'c', None)] {
+        assert_eq!((loader.add("t"), loader.send("t", u32::from_be_bytes([letter; 4]))), (0, 0));
+        assert_eq!(is_committed.map_or(0, |is_committed| loader.end(is_committed)), 0);
+    }
+    topic.producer()?.produce(Record::new("plain"))?;
+    let mut consumer = topic.consumer(Start::Earliest).isolation_level(IsolationLevel::ReadCommitted).build()?;
+    assert_eq!(read(&mut consumer, 1), ["bbbb"]);
+    assert!(consumer.poll(Duration::ZERO)?.is_none());
+    assert_eq!(loader.end(false), 0);
+    assert_eq!(read(&mut consumer, 1), ["plain"]);
+    Ok(())
+}
