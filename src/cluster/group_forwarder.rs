@@ -1,6 +1,6 @@
 //! Forwards the group RPCs of local consumers to the group coordinator. Used by nodes and by cluster clients.
 
-use std::future::Future;
+use std::future::{Future, pending};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -17,8 +17,9 @@ use crate::cluster::proposals::Proposals;
 use crate::cluster::protocol::node::{ATTEMPT_TIMEOUT, Request, decode, encode};
 use crate::cluster::raft::NodeId;
 use crate::cluster::rpc::Lane;
+use crate::cluster::tasks::session_guard;
 use crate::common::error::{Error, Result};
-use crate::net::task::unless;
+use crate::net::task::{first, unless};
 
 /// The longest time the coordinator may hold a heartbeat (long poll) when it has nothing to report.
 const HOLD_MAX: Duration = Duration::from_secs(1);
@@ -46,6 +47,11 @@ pub(crate) trait CoordinatorClient: Send + Sync + 'static {
     /// Asks for a new lookup of the coordinator, because the known one does not serve requests. A node needs none,
     /// because Raft tells it the leader.
     fn refresh_coordinator(&self) {}
+
+    /// Waits until this broker must give up the session of `mailbox`, and returns the reason.
+    fn until_unfit(&self, _mailbox: &Mailbox) -> impl Future<Output = Error> + Send {
+        pending()
+    }
 
     /// Returns a new, unique ID for a consumer's session with the group coordinator.
     fn new_session_id(&self) -> u64;
@@ -98,6 +104,16 @@ impl Drop for ForwardedMailbox {
 /// membership fails.
 pub(crate) async fn forward_mailbox(courier: Arc<impl CoordinatorClient>, carried: ForwardedMailbox) {
     let mailbox = &*carried.0;
+    let guard = async {
+        // The reader stops before the coordinator gives its partitions to another.
+        mailbox.end(courier.until_unfit(mailbox).await);
+        mailbox.leave();
+        pending::<()>().await;
+    };
+    first(guard, run_sessions(Arc::clone(&courier), mailbox)).await;
+}
+
+async fn run_sessions(courier: Arc<impl CoordinatorClient>, mailbox: &Mailbox) {
     loop {
         let session = courier.new_session_id();
         let Some((coordinator, member)) = open_session(&courier, mailbox, session).await else { return };
@@ -251,6 +267,10 @@ impl CoordinatorClient for Node {
         }
         let address = self.address_of(0, coordinator)?;
         self.router().call(&address, Lane::LongPoll, request, patience).await.ok()
+    }
+
+    async fn until_unfit(&self, mailbox: &Mailbox) -> Error {
+        session_guard::until_unfit(self, mailbox).await
     }
 
     fn new_session_id(&self) -> u64 {

@@ -10,9 +10,9 @@ use std::time::{Duration, Instant};
 use headwater::fs::Simulated;
 use headwater::fs::simulated::{Fault, FaultKind, OpKind};
 use headwater::inspect::Directory;
-use headwater::{Broker, ClusterConfig, ClusterStatus, Error, NotReadyReason, Record};
+use headwater::{Broker, ClusterConfig, ClusterStatus, Error, NotReadyReason, Record, Start};
 
-use crate::placement::status;
+use crate::placement::{Machines, status, until_spread};
 use crate::{addresses, open, read_numbers, send_numbers, until};
 
 const NAMES: [&str; 3] = ["a", "b", "c"];
@@ -368,4 +368,48 @@ fn topics_can_be_deleted_during_sends() {
         });
         nodes.iter().for_each(|node| assert_eq!(status(node).failure, None));
     }
+}
+
+fn start_with_orders(machines: &Machines) -> Vec<Broker> {
+    let open = |at| machines.builder(at).cluster(machines.cluster(at)).open().expect("a node");
+    let nodes: Vec<_> = (0..3).map(open).collect();
+    until_spread(&nodes);
+    nodes[2].topic("orders").segment_bytes(64 << 10).create().expect("created");
+    until("the topic", || nodes[0].topic("orders").open().is_ok());
+    nodes
+}
+
+fn until_queue_opens(node: &Broker) {
+    until("the queue to be free", || match node.queue("workers").topic("orders").build() {
+        Err(Error::GroupInUse { .. }) => false,
+        opened => opened.map(|_| true).expect("opened"),
+    });
+}
+
+#[test]
+fn node_that_has_left_gives_up_its_queue_and_partitions() {
+    let nodes = start_with_orders(&Machines::new());
+    let member = |node: &Broker| node.consumer("billing", Start::Earliest).topics(["orders"]).build().expect("joined");
+    let (mut old, _queue) = (member(&nodes[2]), nodes[2].queue("workers").topic("orders").build().expect("opened"));
+    until("the assignment", || old.poll(Duration::from_millis(20)).is_ok() && old.positions().len() == 1);
+    nodes[0].cluster().expect("a cluster").remove("n2").expect("committed");
+
+    let mut new = member(&nodes[0]);
+    until("the old member's end", || matches!(old.poll(Duration::from_millis(20)), Err(Error::NotAMember)));
+    send_numbers(&nodes[0].topic("orders").open().expect("exists"), 0..1);
+    assert_eq!(new.poll(Duration::from_secs(60)).expect("polled").expect("the record").len(), 1);
+    until_queue_opens(&nodes[0]);
+}
+
+#[test]
+fn node_with_full_disk_gives_up_its_queue() {
+    let machines = Machines::new();
+    let nodes = start_with_orders(&machines);
+    let queue = nodes[2].queue("workers").topic("orders").build().expect("opened");
+    machines.disks[2].set_capacity(0);
+    send_numbers(&nodes[0].topic("orders").open().expect("exists"), 0..1);
+    until_queue_opens(&nodes[0]);
+    drop(queue);
+    let error = nodes[2].queue("workers").topic("orders").build().expect_err("the disk is full");
+    assert!(error.is_retriable() && error.to_string().contains("disk space"), "{error}");
 }

@@ -14,6 +14,7 @@ use openraft::EntryPayload;
 use tokio::time::sleep;
 
 use crate::cluster::node::Node;
+use crate::cluster::proposals::Proposal;
 use crate::cluster::protocol::node::Condition;
 use crate::cluster::raft::command::Item;
 use crate::cluster::raft::{Entry, NodeId, ShardId};
@@ -25,6 +26,8 @@ use crate::platform::sync::{AtomicU64, Ordering};
 const OVERHEAD_BYTES: u64 = 16 << 10;
 /// The interval at which a follower checks whether entries fit by now.
 const RETRY_PAUSE: Duration = Duration::from_millis(100);
+/// The time within which a node learns that another has space again.
+const REPORT_DELAY: Duration = Duration::from_secs(3);
 
 /// The free space that the last rejected write needed, in bytes, or 0 once there is that much.
 #[derive(Debug, Default)]
@@ -138,6 +141,19 @@ impl DiskSpace<'_> {
     /// Returns whether so many voters of `shard` have a full disk that the others are no majority.
     pub(crate) fn is_shard_full(self, shard: ShardId) -> bool {
         self.count_voters(shard).is_some_and(|it| 2 * it.full >= it.all)
+    }
+
+    /// Returns whether `proposals` have users' records and `shard` [is full](Self::is_shard_full). If this node has space,
+    /// the others may just have freed theirs too, so this waits for their next reports.
+    pub(crate) async fn stays_full(self, shard: ShardId, proposals: &[Proposal]) -> bool {
+        while self.is_shard_full(shard) && proposals.iter().any(|it| self.has_user_records(&it.item)) {
+            self.recheck();
+            if self.is_full() || proposals[0].since.elapsed() > REPORT_DELAY {
+                return true;
+            }
+            sleep(RETRY_PAUSE).await;
+        }
+        false
     }
 
     /// Counts the voters of `shard` by condition. Returns `None` if none has a full disk.

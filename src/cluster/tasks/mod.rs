@@ -4,6 +4,7 @@
 //! - `reassignment` moves replicas and leaders, and `replica_lifecycle` fetches or deletes the local data to match.
 //! - `discovery`: finds members that have moved to another address.
 //! - `reclaim`: frees space on a full disk.
+//! - `session_guard`: ends the group sessions of a node that has left or cannot keep up.
 //! - `isr_monitor`: tracks the in-sync replicas.
 //! - `access_refresh`: keeps the cached ACLs, quotas and users current.
 //! - `txn_timeout`: aborts timed-out transactions.
@@ -13,6 +14,7 @@ pub(crate) mod reassignment;
 pub(crate) mod replica_lifecycle;
 pub(crate) mod discovery;
 pub(crate) mod reclaim;
+pub(crate) mod session_guard;
 pub(crate) mod isr_monitor;
 pub(crate) mod bootstrap;
 pub(crate) mod access_refresh;
@@ -240,7 +242,7 @@ async fn propose(node: Arc<Node>, shard: ShardId) {
     let line = node.proposals().queue(shard);
     for number in 1.. {
         let (mut asked, disk) = (line.take().await, DiskSpace(&node));
-        if disk.is_shard_full(shard) {
+        if disk.stays_full(shard, &asked).await {
             for rejected in asked.extract_if(.., |asked| disk.has_user_records(&asked.item)) {
                 let error = disk.rejection(shard, rejected.item.weight());
                 rejected.complete(Err(error));

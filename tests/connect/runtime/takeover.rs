@@ -44,6 +44,28 @@ fn another_node_takes_over_without_loss_or_duplicates() {
     assert_eq!(nodes[1].stored_pipelines().expect("listed").len(), 1);
 }
 
+#[test]
+fn another_node_takes_over_from_one_that_has_left_and_keeps_running() {
+    let seeds = ports::addresses(2);
+    let open = |(at, address): (usize, &String)| {
+        let cluster = ClusterConfig::new(format!("n{at}"), address).seeds(&seeds).bootstrap_expect(2).shards(1);
+        Broker::builder().in_memory().cluster(cluster.insecure()).open().expect("a node")
+    };
+    let nodes: Vec<_> = seeds.iter().enumerate().map(open).collect();
+    let (source, sink) = (FakeSource::of(0..10), FakeSink::default());
+    let start = |node: &Broker| {
+        let writing = node.sink("out", Start::Earliest, sink.clone()).topics(["in"]).start().expect("started");
+        [node.source("in", source.clone()).start().expect("started"), writing]
+    };
+    let _leaving = start(&nodes[1]);
+    until("the first records", || sink.values().len() >= 10);
+    let _staying = start(&nodes[0]);
+    nodes[1].cluster().expect("a cluster").leave(LONG).expect("left");
+    source.upstream().streams[0].extend((10..20).map(record));
+    until("the takeover", || sink.values().last().is_some_and(|last| last == "19"));
+    assert_eq!(sink.values(), (0..20).map(|number| number.to_string()).collect::<Vec<_>>());
+}
+
 /// A node checks its disk budget at another point than a standalone broker does.
 #[test]
 fn full_budget_of_a_node_blocks_the_source_and_keeps_it_alive() {
