@@ -6,6 +6,8 @@ use openraft::ServerState;
 
 use crate::broker::partition::replication::PartitionKey;
 use crate::cluster::node::Node;
+use crate::cluster::node::disk_space::DiskSpace;
+use crate::cluster::protocol::node::Condition;
 use crate::cluster::raft::NodeId;
 use crate::cluster::raft::command::Item;
 use crate::cluster::raft::snapshot::Member;
@@ -124,6 +126,18 @@ impl ClusterView for Node {
         let has_begun = metrics.last_applied.is_some_and(|applied| applied.leader_id == metrics.vote.leader_id);
         (metrics.state == ServerState::Leader && has_begun && self.is_complete(shard))
             .then(|| epoch(metrics.current_term))
+    }
+
+    fn avoided(&self) -> Vec<i32> {
+        let mut conditions = self.peer_table.conditions();
+        conditions.extend(Self::identity(self).map(|identity| (identity.node, DiskSpace(self).condition())));
+        let has_healthy = conditions.values().any(|condition| *condition == Condition::Healthy);
+        conditions.retain(|_, condition| has_healthy && *condition != Condition::Healthy);
+        conditions.into_keys().map(wire_id).collect()
+    }
+
+    fn leads_on_full_disk(&self, shard: u32) -> bool {
+        Self::leads(self, shard) && DiskSpace(self).is_full()
     }
 
     fn announce(&self, host: Option<String>, port: u16) {

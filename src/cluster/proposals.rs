@@ -33,6 +33,8 @@ use crate::ring::Notify;
 /// The size limit, in bytes, of the proposals that are sent to a Raft leader in one request. A single larger proposal
 /// is sent alone.
 const REQUEST_BYTES: usize = 1 << 20;
+/// The largest difference in age between the proposals of one request. They all time out with the oldest.
+const REQUEST_AGE_SPAN: Duration = Duration::from_secs(1);
 /// The size of the largest record batch that a cluster accepts. An RPC frame holds 8 MiB, and may carry 1 MiB of other
 /// data besides the batch.
 pub(crate) const BATCH_BYTES_MAX: usize = 6 << 20;
@@ -440,6 +442,11 @@ impl ProposalQueue {
         *self.replica_counts.lock() = ReplicaCounts { in_sync, voters };
     }
 
+    /// Returns the queued items that [may free space](Item::may_free_space).
+    pub(crate) fn deletions(&self) -> Vec<Item> {
+        self.waiting.lock().iter().map(|asked| &asked.item).filter(|item| item.may_free_space()).cloned().collect()
+    }
+
     /// Waits until this queue is not empty, then removes and returns as many proposals as fit in one request to the
     /// Raft leader (about 1 MiB, and at least one proposal).
     pub(crate) async fn take(&self) -> Vec<Proposal> {
@@ -461,7 +468,7 @@ impl ProposalQueue {
         let mut bytes = 0;
         let mut fits = |asked: &Proposal| {
             bytes += asked.item.weight();
-            bytes <= REQUEST_BYTES
+            bytes <= REQUEST_BYTES && asked.since.duration_since(waiting[0].since) <= REQUEST_AGE_SPAN
         };
         let count = waiting.iter().map_while(|asked| fits(asked).then_some(())).count().max(1).min(waiting.len());
         waiting.drain(..count).collect()

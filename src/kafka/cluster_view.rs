@@ -45,6 +45,12 @@ pub(crate) trait ClusterView: Send + Sync + fmt::Debug {
     /// A leader is ready once it has applied every entry that earlier leaders committed. A client that comes from the
     /// previous leader therefore never sees an older state.
     fn leads(&self, shard: u32) -> Option<i32>;
+    /// Returns the nodes that are up but cannot store data, such as those with a full disk. Clients should not choose
+    /// them for a request. The list is empty unless there is a healthy node to go to.
+    fn avoided(&self) -> Vec<i32>;
+    /// Returns whether this node leads the Raft group `shard` and has a full disk. It may then be unable to become
+    /// [ready](Self::leads) until records are deleted.
+    fn leads_on_full_disk(&self, shard: u32) -> bool;
     /// Publishes this node's advertised Kafka address to the cluster. If `host` is `None`, the host of the node's peer
     /// address is used.
     fn announce(&self, host: Option<String>, port: u16);

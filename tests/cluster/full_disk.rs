@@ -1,5 +1,9 @@
 //! Nodes with full disks: they restart, free space, and send clients to healthy nodes.
 
+use std::io::{Read, Write};
+use std::net::{SocketAddr, TcpStream};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use headwater::fs::simulated::Allocation;
@@ -8,6 +12,7 @@ use headwater::{Broker, ClusterConfig, Record, Retention, Topic};
 
 use crate::placement::{is_placed, status};
 use crate::ports::addresses;
+use crate::wire::{string, take, take_number};
 use crate::{read_numbers, send_numbers, until};
 
 #[test]
@@ -40,6 +45,12 @@ fn cluster_restarts_readable_on_full_disks_after_power_cut() {
 
 const SMALL_DISK: u64 = 8 << 20;
 const LARGE_DISK: u64 = 64 << 20;
+
+/// Lets another program take the rest of the disk.
+fn take_all_space(disk: &Simulated) {
+    let size = disk.total_space("/data".as_ref()).expect("the disk has a capacity");
+    disk.set_capacity(size - disk.free_space("/data".as_ref()).expect("the free space"));
+}
 
 /// Three nodes with the topics `logs`, which the tests fill, and `orders`.
 struct Cluster {
@@ -86,13 +97,6 @@ impl Cluster {
         until("a rejected send", || self.send(2 * SMALL_DISK).is_err_and(|error| error.is_full()));
     }
 
-    /// Lets another program take the rest of each disk.
-    fn take_all_space(&self) {
-        for disk in &self.disks {
-            disk.set_capacity(SMALL_DISK - disk.free_space("/data".as_ref()).expect("the free space"));
-        }
-    }
-
     fn until_healthy(&self) {
         until("all nodes to be in sync", || self.nodes.iter().map(status).all(|it| is_placed(&it)));
     }
@@ -124,13 +128,13 @@ fn free_space_without_a_reserve(free: impl FnOnce(&Cluster)) {
     cluster.send(SMALL_DISK / 2).expect("sent");
     let audit = cluster.nodes[0].topic("audit").partitions(2).create().expect("created");
     until("the topic", || cluster.nodes.iter().all(|node| node.topic("audit").open().is_ok()));
-    // Each disk is full from the moment that the node touches the files of `audit`, to apply an append.
+    // Each disk is full whenever the node touches the files of `audit`, to apply an append.
+    let is_filling = Arc::new(AtomicBool::new(true));
     for disk in &cluster.disks {
-        let dir = audit.id().to_string();
+        let (dir, is_filling) = (audit.id().to_string(), Arc::clone(&is_filling));
         disk.on_operation(move |disk, operation| {
-            let is_first = disk.total_space("/data".as_ref()) == Some(SMALL_DISK);
-            if is_first && operation.path.to_string_lossy().contains(&dir) {
-                disk.set_capacity(SMALL_DISK - disk.free_space("/data".as_ref()).expect("the free space"));
+            if is_filling.load(Ordering::Relaxed) && operation.path.to_string_lossy().contains(&dir) {
+                take_all_space(disk);
             }
         });
     }
@@ -138,6 +142,7 @@ fn free_space_without_a_reserve(free: impl FnOnce(&Cluster)) {
     audit.producer().expect("a producer").send_batch(&records).expect_err("no node can apply the records");
     let error = audit.producer().expect("a producer").produce(Record::new("x")).expect_err("the disks are full");
     assert!(error.is_full(), "{error}");
+    is_filling.store(false, Ordering::Relaxed);
     free(&cluster);
     cluster.assert_recovers();
 }
@@ -153,7 +158,7 @@ fn records_are_deleted_behind_unapplied_appends() {
         let logs = cluster.logs();
         let [end, untouched] = [0, 1].map(|at| logs.offsets(at).expect("exists").end);
         assert_eq!(logs.delete_records_before(0, end - 1).expect("deleted"), end - 1);
-        assert_eq!(count_logs(&cluster.nodes[2]), 1 + untouched);
+        until("the remaining records", || count_logs(&cluster.nodes[2]) == 1 + untouched);
     });
 }
 
@@ -181,7 +186,7 @@ fn topic_is_deleted_after_restart_on_full_disks() {
     let mut cluster = Cluster::new([SMALL_DISK; 3]);
     cluster.fill();
     cluster.nodes.clear();
-    cluster.take_all_space();
+    cluster.disks.iter().for_each(take_all_space);
     cluster.nodes = (0..3).map(|at| cluster.open(at)).collect();
     cluster.nodes[0].delete_topic("logs").expect("deleted");
     cluster.assert_recovers();
@@ -201,4 +206,38 @@ fn lagging_full_node_catches_up_after_a_deletion_that_it_missed() {
         cluster.nodes.push(cluster.open(2));
         cluster.assert_recovers();
     }
+}
+
+/// Sends a Kafka request without flexible fields. Returns the connection and the fields of the response.
+fn call(address: SocketAddr, (key, version): (i16, i16), fields: &[u8]) -> (TcpStream, Vec<u8>) {
+    let mut stream = TcpStream::connect(address).expect("connected");
+    stream.set_read_timeout(Some(Duration::from_secs(20))).expect("the timeout is not zero");
+    let frame = [&key.to_be_bytes()[..], &version.to_be_bytes(), &[0; 4], &string(None), fields].concat();
+    stream.write_all(&[&(frame.len() as u32).to_be_bytes()[..], &frame].concat()).expect("sent");
+    let mut length = [0; 4];
+    stream.read_exact(&mut length).expect("a response");
+    let mut response = vec![0; u32::from_be_bytes(length) as usize];
+    stream.read_exact(&mut response).expect("the whole response");
+    (stream, response.split_off(4))
+}
+
+#[test]
+fn full_node_sends_kafka_clients_to_healthy_nodes() {
+    const COORDINATOR_LOAD_IN_PROGRESS: i64 = 14;
+    let cluster = Cluster::new([LARGE_DISK, LARGE_DISK, SMALL_DISK]);
+    let ports: Vec<_> = cluster.nodes.iter().map(|node| node.listen("127.0.0.1:0").expect("a listener")).collect();
+    let brokers = |at: usize| take_number(&mut &call(ports[at].addr(), (3, 1), &[0xff; 4]).1[..], 4);
+    until("three listed brokers", || (0..3).all(|at| brokers(at) == 3));
+    cluster.disks[2].set_capacity(0);
+    cluster.send(100_000).expect("two nodes have space");
+    until("the full node to be left out", || (0..3).all(|at| brokers(at) == 2));
+
+    let (mut stream, response) = call(ports[2].addr(), (22, 0), &[0xff; 6]); // InitProducerId
+    let mut response = &response[..];
+    take(&mut response, 4); // the throttle time
+    assert_eq!(take_number(&mut response, 2), COORDINATOR_LOAD_IN_PROGRESS);
+    assert_eq!(stream.read(&mut [0]).expect("the node closes the connection"), 0);
+
+    cluster.disks[2].set_capacity(SMALL_DISK);
+    until("the node to be listed again", || brokers(0) == 3);
 }

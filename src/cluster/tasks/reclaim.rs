@@ -43,8 +43,12 @@ const SEARCH_BYTES: usize = 16 << 20;
 /// Frees space whenever the disk is full, for as long as the node runs.
 pub(crate) async fn run(node: Arc<Node>) {
     let (disk, context, mut full_rounds) = (DiskSpace(&node), node.registry().context(), 0);
+    let mut _queued = Vec::new();
     loop {
         sleep(ROUND).await;
+        // A deletion may be queued behind appends that wait for the space that it frees.
+        let queued = node.shard_ids().flat_map(|shard| node.proposals().queue(shard).deletions());
+        _queued = queued.filter_map(|item| node.deletions.register(&item)).collect();
         disk.recheck();
         if !disk.is_full() {
             if std::mem::take(&mut full_rounds) > 0 {

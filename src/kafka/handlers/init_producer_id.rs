@@ -54,6 +54,11 @@ pub(crate) async fn init_producer_id(
     if session.node_id() < 0 {
         return refused(error_code::COORDINATOR_LOAD_IN_PROGRESS);
     }
+    // Reserving IDs needs this node to apply an entry. Clients choose any connection for the retry, so end this one.
+    if session.cluster().is_some_and(|cluster| cluster.avoided().contains(&session.node_id())) {
+        session.hang_up();
+        return refused(error_code::COORDINATOR_LOAD_IN_PROGRESS);
+    }
     let ids = &session.registry().context().producer_ids;
     match session.blocking(|| ids.unnamed()).await {
         Ok(producer_id) => Some(InitProducerIdResponse { producer_id, producer_epoch: 0, ..Default::default() }),

@@ -226,7 +226,10 @@ pub(crate) async fn delete_records(
 fn delete(session: &RequestContext, topic: &Topic, asked: &DeleteRecordsPartition<'_>) -> Result<Offset, i16> {
     let code = |error| error_code::code(&error);
     let partition = topic.partition(asked.partition_index.cast_unsigned()).map_err(code)?;
-    check_leader(session, topic, asked.partition_index, -1)?;
+    let key = partition.log().partition_key();
+    if !session.cluster().is_some_and(|cluster| cluster.leads_on_full_disk(cluster.shard_of(key))) {
+        check_leader(session, topic, asked.partition_index, -1)?;
+    }
     let policy = topic.config().cleanup_policy;
     if policy.compacts() && !policy.deletes() {
         return Err(error_code::POLICY_VIOLATION);

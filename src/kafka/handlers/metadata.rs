@@ -148,7 +148,10 @@ pub(crate) async fn metadata(
         ..topic
     });
     let controller_id = controller(session, &nodes);
-    let brokers = nodes.into_iter().filter(|node| !node.is_fenced).map(|node| MetadataResponseBroker {
+    let topics: Vec<_> = topics.collect();
+    let avoided = avoid_unhealthy(session, controller_id, &topics);
+    let nodes = nodes.into_iter().filter(|node| !node.is_fenced && !avoided.contains(&node.id));
+    let brokers = nodes.map(|node| MetadataResponseBroker {
         node_id: node.id,
         host: Cow::Owned(node.host),
         port: i32::from(node.port),
@@ -158,7 +161,7 @@ pub(crate) async fn metadata(
         brokers: brokers.collect(),
         cluster_id: Some(Cow::Owned(session.cluster_id().into_owned())),
         controller_id,
-        topics: topics.collect(),
+        topics,
         cluster_authorized_operations: operations(
             session,
             request.include_cluster_authorized_operations,
@@ -166,6 +169,21 @@ pub(crate) async fn metadata(
         ),
         ..Default::default()
     })
+}
+
+/// Returns the nodes to leave out of a Metadata response: those that cannot store data and that the response does not
+/// refer to. If this node is such a node, its metadata may be stale for long. It then closes the connection after a
+/// response with an error, so that the client asks another node.
+fn avoid_unhealthy(session: &RequestContext, controller: i32, topics: &[MetadataResponseTopic<'_>]) -> Vec<i32> {
+    let mut avoided = session.cluster().map(|cluster| cluster.avoided()).unwrap_or_default();
+    let leaders = || topics.iter().flat_map(|topic| &topic.partitions).map(|partition| partition.leader_id);
+    if avoided.contains(&session.node_id())
+        && (topics.iter().any(|topic| topic.error_code != 0) || leaders().any(|leader| leader < 0))
+    {
+        session.hang_up();
+    }
+    avoided.retain(|id| *id != controller && leaders().all(|leader| leader != *id));
+    avoided
 }
 
 fn is_online(nodes: &[Node], id: i32) -> bool {
