@@ -17,9 +17,10 @@ use crate::cluster::node::Node;
 use crate::cluster::protocol::node::{ATTEMPT_TIMEOUT, BULK_TIMEOUT, Fault, Request};
 use crate::cluster::rpc::Lane;
 use crate::common::error::Error;
-use crate::kafka::share::host::TaskContext;
+use crate::kafka::native::queue::WorkerOperation;
 use crate::kafka::share::messages::{QueueOperation, QueueRequest, QueueResponse};
 use crate::kafka::share::service::ShareService;
+use crate::kafka::share::task::TaskContext;
 use crate::platform::sync::plain::Mutex;
 
 /// The maximum size of the batches in a forwarded fetch, so that the response fits into an RPC frame.
@@ -39,6 +40,9 @@ impl QueueHosts {
         let lane = match &mut request.operation {
             QueueOperation::Acquire { budget, .. } => {
                 budget.bytes = budget.bytes.min(FETCH_BYTES_MAX);
+                Lane::Bulk
+            }
+            QueueOperation::Worker { request, .. } if matches!(request.operation, WorkerOperation::Calls { .. }) => {
                 Lane::Bulk
             }
             _ => Lane::LongPoll,

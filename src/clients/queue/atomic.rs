@@ -7,8 +7,9 @@
 use crate::broker::atomic::write::AtomicWrite;
 use crate::broker::partition::atomic_batch::PartitionBatch;
 use crate::clients::producer::atomic::{AtomicBatch, AtomicBatchError};
-use crate::clients::queue::delivery::Delivery;
+use crate::clients::queue::delivery::{Delivery, Origin};
 use crate::clients::queue::partition::{CommitPolicy, DeliveryId, QueuePartition};
+use crate::clients::queue::remote_call::Settlement;
 use crate::common::error::Result;
 use crate::common::types::Offset;
 
@@ -45,7 +46,7 @@ impl Delivery {
     ///   neither has. `InvalidRecord` means that `output` belongs to another broker.
     /// - After a failed write or fsync, a timeout, a change of coordinator or a shutdown, both may have.
     pub fn ack_with(mut self, mut output: AtomicBatch) -> Result<(), AtomicBatchError> {
-        let batches = output.partition_batches(self.line.topic().context());
+        let batches = output.partition_batches(self.context());
         batches.and_then(|batches| self.ack_with_batches(batches)).map_err(|error| output.fail_with(error))
     }
 
@@ -55,11 +56,16 @@ impl Delivery {
     /// # Errors
     /// As [`ack_with`](Self::ack_with).
     pub async fn ack_with_async(self, output: AtomicBatch) -> Result<(), AtomicBatchError> {
-        self.shared.threads().unblock(move || self.ack_with(output)).await
+        self.threads().unblock(move || self.ack_with(output)).await
     }
 
-    pub(super) fn ack_with_batches(&mut self, batches: Vec<PartitionBatch>) -> Result<()> {
-        let (queue, line) = (&self.shared.queue, &self.line);
+    pub(crate) fn ack_with_batches(&mut self, batches: Vec<PartitionBatch>) -> Result<()> {
+        let (queue, line) = match &self.origin {
+            Origin::Local { shared, line } => (&shared.queue, line),
+            Origin::Remote(remote) => {
+                return remote.settle(Settlement::AckWith(batches)).map(|()| self.is_settled = true);
+            }
+        };
         let write = line.table.changelog().prepare(batches)?;
         let end = line.append_ack_with(self.taken.id(), &write)?;
         self.is_settled = true;

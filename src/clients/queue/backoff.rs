@@ -40,6 +40,11 @@ impl Backoff {
         Self { jitter_percent: if percent > 100 { 100 } else { percent }, ..self }
     }
 
+    /// Returns the first delay, the longest delay and the jitter.
+    pub(crate) fn parts(&self) -> (Duration, Duration, u8) {
+        (self.first, self.max, self.jitter_percent)
+    }
+
     /// Returns how long a job waits for redelivery after its delivery number `delivery`, counted from 1, has failed.
     /// `random` is a random number that determines the jitter.
     pub(crate) fn delay(&self, delivery: u32, random: u64) -> Duration {

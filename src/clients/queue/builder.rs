@@ -1,7 +1,7 @@
 //! The queue builder, and the registry of a broker's open queues.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Weak};
+use std::sync::{Arc, OnceLock, Weak};
 use std::time::Duration;
 
 use crate::broker::Broker;
@@ -15,6 +15,8 @@ use crate::clients::queue::dead_letter::DeadLetters;
 use crate::clients::queue::metrics::QueueMetrics;
 use crate::clients::queue::open_queue::{Gauge, OpenQueue};
 use crate::clients::queue::partition::Rules;
+use crate::clients::queue::remote_call::QueueConnector;
+use crate::clients::queue::remote_queue::RemoteQueue;
 use crate::clients::queue::shared::{Settings, Shared};
 use crate::clients::queue::state_store::Table;
 use crate::clients::queue::suspects::Isolation;
@@ -33,6 +35,8 @@ const HANDOVER_TIMEOUT: Duration = MEMBER_SESSION_TIMEOUT.saturating_mul(3);
 const RETRY_DELAY: Duration = Duration::from_millis(20);
 /// Upper limit for `max_in_flight`.
 const IN_FLIGHT_MAX: usize = 1_000_000;
+pub(crate) const IN_FLIGHT_DEFAULT: usize = 10_000;
+pub(crate) const VISIBILITY_TIMEOUT_DEFAULT: Duration = Duration::from_secs(30);
 /// Default `max_deliveries` of a queue that has a dead-letter topic.
 const DELIVERIES_DEFAULT: u32 = 5;
 
@@ -83,6 +87,8 @@ pub(crate) struct QueueRegistry {
     /// for a queue to open. No other lock is taken while this one is held.
     queues: Mutex<BTreeMap<String, Entry>>,
     isolation: Arc<Isolation>,
+    /// Set if the broker's queues are those of another process.
+    pub(crate) connector: OnceLock<Arc<dyn QueueConnector>>,
 }
 
 #[derive(Clone)]
@@ -160,7 +166,12 @@ impl QueueRegistry {
         entry.table.upgrade().filter(|table| !table.changelog().is_lost())
     }
 
-    /// Returns whether in-process workers of this broker have the queue open.
+    /// Returns whether the application in this process has a handle to the queue.
+    pub(crate) fn has_handles(&self, name: &str) -> bool {
+        self.entry(name).and_then(|entry| entry.workers.upgrade()).is_some_and(|workers| workers.has_handles())
+    }
+
+    /// Returns whether workers have the queue open in this broker, in this process or through a session.
     pub(crate) fn has_workers(&self, name: &str) -> bool {
         self.entry(name).is_some_and(|entry| entry.workers.strong_count() > 0) && self.find(name).is_some()
     }
@@ -238,10 +249,10 @@ impl QueueBuilder {
             topics: Vec::new(),
             dead_letter: None,
             max_deliveries: None,
-            visibility_timeout: Duration::from_secs(30),
+            visibility_timeout: VISIBILITY_TIMEOUT_DEFAULT,
             backoff: Backoff::default(),
             ack_acks: Acks::default(),
-            max_in_flight: 10_000,
+            max_in_flight: IN_FLIGHT_DEFAULT,
         }
     }
 
@@ -321,6 +332,18 @@ impl QueueBuilder {
         self
     }
 
+    /// Opens the queue in another process, or returns `None` if the broker has queues of its own.
+    pub(super) fn open_remote(&self) -> Result<Option<RemoteQueue>> {
+        let Some(connector) = self.broker.extension(QueueRegistry::default).connector.get().cloned() else {
+            return Ok(None);
+        };
+        let (settings, context) = (self.settings()?, self.broker.registry().context());
+        check_name("group name", &self.name)?;
+        context.check_open()?;
+        let link = connector.open(context, &self.name, &settings)?;
+        Ok(Some(RemoteQueue::new(self.name.clone(), settings, Arc::clone(context), link, self.caller().clone())))
+    }
+
     /// Returns the queue if it is already open in this broker, and otherwise opens it.
     pub(crate) fn find_or_open(self) -> Result<Arc<Shared>> {
         let settings = self.settings()?;
@@ -337,6 +360,15 @@ impl QueueBuilder {
                 attached => return attached,
             }
         }
+    }
+
+    /// Opens the queue for a handle in another process. Unlike [`find_or_open`](Self::find_or_open), this asks no other
+    /// node to hand the queue over, because that node can serve the handle too.
+    pub(crate) fn open_for_session(self) -> Result<Arc<Shared>> {
+        let settings = self.settings()?;
+        self.broker.registry().context().check_acks(self.ack_acks)?;
+        self.broker.registry().context().check_open()?;
+        self.attach(&settings)
     }
 
     /// Returns the identity against which access to the queue's topics and group is authorized.
@@ -407,7 +439,11 @@ impl QueueBuilder {
             self.check_same(&workers.settings, settings)?;
             return Ok(workers);
         }
-        registry.context().check_not_cluster_client()?;
+        registry.context().check_not_cluster_client().map_err(|_| Error::Unsupported {
+            what: "a cluster client on a cluster port has no queues; pass the address of a node's Kafka listener to \
+                   `Broker::connect`, or open the queue on a node"
+                .into(),
+        })?;
         let open = |name: &TopicName| registry.topic(name, OpenMode::Open, &TopicConfig::default());
         let sources = settings.topics.iter().map(open).collect::<Result<Vec<Topic>>>()?;
         check_name("group name", &self.name)?;

@@ -4,14 +4,21 @@ use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
 
+use crate::broker::topic::context::BrokerContext;
 use crate::clients::consumer::batch::ConsumerRecord;
 use crate::clients::consumer::owned_record::OwnedConsumerRecord;
 use crate::clients::queue::partition::{QueuePartition, Taken};
+use crate::clients::queue::remote_call::{Answer, Call, DeliveryKey, Pending, RemoteJob, Settlement};
+use crate::clients::queue::remote_queue::RemoteQueue;
 use crate::clients::queue::shared::{Job, Shared};
 use crate::clients::queue::state_machine::Reason;
-use crate::common::error::Result;
+use crate::common::error::{Error, Result};
 use crate::common::record::RecordView;
-use crate::common::types::{Offset, PartitionId, TopicName};
+use crate::common::types::{Offset, PartitionId, TopicName, TopicPartition};
+use crate::platform::blocking::Threads;
+
+/// The most bytes of an error's text that are sent to another process. A dead letter keeps no more.
+const ERROR_BYTES_SENT: usize = 1024;
 
 /// A job from a [`Queue`](crate::Queue): a record that one worker holds until the visibility timeout.
 ///
@@ -42,16 +49,74 @@ use crate::common::types::{Offset, PartitionId, TopicName};
 /// ```
 #[must_use = "a dropped job is redelivered"]
 pub struct Delivery {
-    pub(super) shared: Arc<Shared>,
-    pub(super) line: Arc<QueuePartition>,
+    pub(super) origin: Origin,
     pub(super) taken: Taken,
     error: Option<String>,
     pub(super) is_settled: bool,
 }
 
+/// The queue that has made a delivery.
+pub(super) enum Origin {
+    Local { shared: Arc<Shared>, line: Arc<QueuePartition> },
+    Remote(Box<RemoteOrigin>),
+}
+
+pub(super) struct RemoteOrigin {
+    pub(super) queue: Arc<RemoteQueue>,
+    pub(super) key: DeliveryKey,
+    partition: TopicPartition,
+    offset: Offset,
+}
+
+impl RemoteOrigin {
+    fn start(&self, settlement: Settlement) -> Arc<Pending> {
+        self.queue.start(Call::Settle(self.key, settlement))
+    }
+
+    /// Converts the broker's answer to a settlement of this delivery.
+    pub(super) fn outcome(&self, answer: Result<Answer>) -> Result<()> {
+        let Answer::Expired = answer? else { return Ok(()) };
+        let (queue, partition) = (self.queue.name.clone(), self.partition.clone());
+        Err(Error::DeliveryExpired { queue, partition, offset: self.offset })
+    }
+
+    pub(super) fn settle(&self, settlement: Settlement) -> Result<()> {
+        self.outcome(self.start(settlement).wait())
+    }
+}
+
 impl Delivery {
-    pub(crate) fn new(shared: &Arc<Shared>, job: Job) -> Self {
-        Self { shared: Arc::clone(shared), line: job.line, taken: job.taken, error: None, is_settled: false }
+    pub(crate) fn new(shared: &Arc<Shared>, Job { line, taken }: Job) -> Self {
+        Self { origin: Origin::Local { shared: Arc::clone(shared), line }, taken, error: None, is_settled: false }
+    }
+
+    pub(super) fn remote(queue: &Arc<RemoteQueue>, RemoteJob { key, partition, record, delivery }: RemoteJob) -> Self {
+        let origin = RemoteOrigin { queue: Arc::clone(queue), key, partition, offset: record.offset() };
+        let taken = Taken { record, delivery, since: Duration::ZERO };
+        Self { origin: Origin::Remote(Box::new(origin)), taken, error: None, is_settled: false }
+    }
+
+    pub(super) fn context(&self) -> &Arc<BrokerContext> {
+        match &self.origin {
+            Origin::Local { shared, .. } => &shared.queue.context,
+            Origin::Remote(remote) => &remote.queue.context,
+        }
+    }
+
+    pub(super) fn threads(&self) -> Threads {
+        self.context().fs.threads()
+    }
+
+    fn topic_partition(&self) -> &TopicPartition {
+        match &self.origin {
+            Origin::Local { line, .. } => line.partition().name(),
+            Origin::Remote(remote) => &remote.partition,
+        }
+    }
+
+    /// Returns the error's text for a broker in another process.
+    fn error_to_send(&self) -> Option<String> {
+        self.error.as_ref().map(|error| error[..error.floor_char_boundary(ERROR_BYTES_SENT)].into())
     }
 
     /// Returns the job's record, borrowed from the log.
@@ -66,12 +131,12 @@ impl Delivery {
 
     /// Returns the topic of the job's record.
     pub fn topic(&self) -> &TopicName {
-        self.line.topic().name()
+        &self.topic_partition().topic
     }
 
     /// Returns the partition of the job's record.
     pub fn partition(&self) -> PartitionId {
-        self.line.partition().name().partition
+        self.topic_partition().partition
     }
 
     /// Returns the offset of the job's record.
@@ -102,8 +167,14 @@ impl Delivery {
     /// [`Error::StorageFull`](crate::Error::StorageFull) or another write error if the ack cannot be written;
     /// the job is redelivered. If only the fsync fails, the job may or may not be redelivered.
     pub fn ack(mut self) -> Result<()> {
-        let end = self.append_ack()?;
-        self.shared.wait_for(end)
+        match &self.origin {
+            Origin::Local { shared, line } => {
+                let end = shared.ack(line, self.taken.id())?;
+                self.is_settled = true;
+                shared.wait_for(end)
+            }
+            Origin::Remote(remote) => remote.settle(Settlement::Ack).map(|()| self.is_settled = true),
+        }
     }
 
     /// Async version of [`ack`](Self::ack). If the future is cancelled, the ack may or may not be recorded.
@@ -111,14 +182,19 @@ impl Delivery {
     /// # Errors
     /// As [`ack`](Self::ack).
     pub async fn ack_async(mut self) -> Result<()> {
-        let end = self.append_ack()?;
-        self.shared.wait_for_async(end).await
-    }
-
-    fn append_ack(&mut self) -> Result<Offset> {
-        let end = self.shared.ack(&self.line, self.taken.id())?;
-        self.is_settled = true;
-        Ok(end)
+        match &self.origin {
+            Origin::Local { shared, line } => {
+                let end = shared.ack(line, self.taken.id())?;
+                self.is_settled = true;
+                shared.wait_for_async(end).await
+            }
+            Origin::Remote(remote) => {
+                // If this future is cancelled, the drop must not overtake the ack.
+                self.is_settled = true;
+                let answer = remote.start(Settlement::Ack).until_answered().await;
+                remote.outcome(answer)
+            }
+        }
     }
 
     /// Returns the job to the queue, for redelivery after the queue's [`backoff`](crate::QueueBuilder::backoff). If
@@ -128,8 +204,15 @@ impl Delivery {
     /// [`Error::DeliveryExpired`](crate::Error::DeliveryExpired) if the job has already timed out. A write error if the
     /// retry or the dead letter cannot be written; the job is then redelivered after the backoff, or dead-lettered
     /// later.
-    pub fn retry(mut self) -> Result<()> {
-        self.shared.retry(&self.line, self.taken.id(), None, self.error.as_deref())?;
+    pub fn retry(self) -> Result<()> {
+        self.retry_with(None)
+    }
+
+    fn retry_with(mut self, delay: Option<Duration>) -> Result<()> {
+        match &self.origin {
+            Origin::Local { shared, line } => shared.retry(line, self.taken.id(), delay, self.error.as_deref()),
+            Origin::Remote(remote) => remote.settle(Settlement::Retry { delay, error: self.error_to_send() }),
+        }?;
         self.is_settled = true;
         Ok(())
     }
@@ -140,10 +223,8 @@ impl Delivery {
     ///
     /// # Errors
     /// As [`retry`](Self::retry).
-    pub fn retry_after(mut self, delay: Duration) -> Result<()> {
-        self.shared.retry(&self.line, self.taken.id(), Some(delay), self.error.as_deref())?;
-        self.is_settled = true;
-        Ok(())
+    pub fn retry_after(self, delay: Duration) -> Result<()> {
+        self.retry_with(Some(delay))
     }
 
     /// Returns the job to the queue for redelivery after `delay`, without counting this delivery. Use it for a job that
@@ -167,7 +248,10 @@ impl Delivery {
     /// release cannot be written; the delivery then counts, and the job is redelivered after the backoff.
     #[doc(alias = "snooze", alias = "defer")]
     pub fn release(mut self, delay: Duration) -> Result<()> {
-        self.shared.release(&self.line, self.taken.id(), delay)?;
+        match &self.origin {
+            Origin::Local { shared, line } => shared.release(line, self.taken.id(), delay),
+            Origin::Remote(remote) => remote.settle(Settlement::Release(delay)),
+        }?;
         self.is_settled = true;
         Ok(())
     }
@@ -189,8 +273,14 @@ impl Delivery {
         self.reject_for(Reason::Rejected)
     }
 
-    pub(super) fn reject_for(mut self, reason: Reason) -> Result<()> {
-        self.shared.reject(&self.line, self.taken.id(), reason, self.error.as_deref())?;
+    pub(crate) fn reject_for(mut self, reason: Reason) -> Result<()> {
+        match &self.origin {
+            Origin::Local { shared, line } => shared.reject(line, self.taken.id(), reason, self.error.as_deref()),
+            Origin::Remote(remote) => {
+                let is_undecodable = reason == Reason::Undecodable;
+                remote.settle(Settlement::Reject { is_undecodable, error: self.error_to_send() })
+            }
+        }?;
         self.is_settled = true;
         Ok(())
     }
@@ -213,10 +303,10 @@ impl Delivery {
         self.retry_without_blocking(move |job| job.retry_after(delay)).await
     }
 
-    /// Calls `retry`, on the blocking pool if it is going to write a dead letter.
+    /// Calls `retry`, on the blocking pool if it is going to write a dead letter or to wait for another process.
     async fn retry_without_blocking(self, retry: impl FnOnce(Self) -> Result<()> + Send + 'static) -> Result<()> {
-        let threads = self.shared.threads();
-        if self.shared.is_last(self.delivery_count()) {
+        let threads = self.threads();
+        if !matches!(&self.origin, Origin::Local { shared, .. } if !shared.is_last(self.delivery_count())) {
             return threads.unblock(move || retry(self)).await;
         }
         threads.cooperate(std::future::ready(retry(self))).await
@@ -228,7 +318,7 @@ impl Delivery {
     /// # Errors
     /// As [`reject`](Self::reject).
     pub async fn reject_async(self) -> Result<()> {
-        self.shared.threads().unblock(move || self.reject()).await
+        self.threads().unblock(move || self.reject()).await
     }
 
     /// Resets the job's visibility timeout to `by` from now, whatever time was left. The extension is not persisted,
@@ -237,32 +327,49 @@ impl Delivery {
     /// # Errors
     /// [`Error::DeliveryExpired`](crate::Error::DeliveryExpired) if the job has already timed out. Stop working on it.
     pub fn extend(&mut self, by: Duration) -> Result<()> {
-        self.shared.extend(&self.line, self.taken.id(), by)
+        match &self.origin {
+            Origin::Local { shared, line } => shared.extend(line, self.taken.id(), by),
+            Origin::Remote(remote) => remote.settle(Settlement::Extend(by)),
+        }
+    }
+
+    /// Ends the delivery like a crash of the process does. It stands for one in another process, which has died.
+    pub(crate) fn interrupt(mut self) {
+        if let Origin::Local { shared, line } = &self.origin {
+            shared.interrupt(line, self.taken.id());
+            self.is_settled = true;
+        }
+    }
+
+    pub(crate) fn is_settled(&self) -> bool {
+        self.is_settled
     }
 
     /// Records that `Queue::ack_all` has handled this delivery, so that dropping the delivery does not retry the job.
     pub(crate) fn set_settled(&mut self) {
         self.is_settled = true;
     }
-
-    pub(crate) fn is_of(&self, shared: &Arc<Shared>) -> bool {
-        Arc::ptr_eq(&self.shared, shared)
-    }
 }
 
 impl Drop for Delivery {
     fn drop(&mut self) {
-        if !self.is_settled {
-            self.shared.drop_job(&self.line, self.taken.id(), self.error.as_deref());
+        match &self.origin {
+            Origin::Local { shared, line } => {
+                if !self.is_settled {
+                    shared.drop_job(line, self.taken.id(), self.error.as_deref());
+                }
+                shared.isolation.note_delivery_end();
+            }
+            Origin::Remote(_) if self.is_settled => {}
+            Origin::Remote(remote) => drop(remote.start(Settlement::Drop { error: self.error_to_send() })),
         }
-        self.shared.isolation.note_delivery_end();
     }
 }
 
 impl fmt::Debug for Delivery {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Delivery")
-            .field("partition", self.line.partition().name())
+            .field("partition", self.topic_partition())
             .field("offset", &self.offset())
             .field("deliveries", &self.delivery_count())
             .finish_non_exhaustive()

@@ -11,6 +11,7 @@
 //!   and `loader` (records). `partition` combines them, and `settle`, `intake`, `take`, `acquire` (share consumers),
 //!   `census`, `purge` and `mover` are its operations.
 //! - The whole queue: `dead_letter`, `open_queue` (shared by all consumers), `suspects` and `shared` (in-process handles).
+//! - A queue in another process: `remote_call` (the interface of its connection) and `remote_queue` (its handles).
 //! - Public types: `job_options`, `delivery`, `builder`, `worker`.
 
 pub(crate) mod ranges;
@@ -42,6 +43,8 @@ pub(crate) mod metrics;
 pub(crate) mod open_queue;
 pub(crate) mod suspects;
 pub(crate) mod shared;
+pub(crate) mod remote_call;
+pub(crate) mod remote_queue;
 pub(crate) mod delivery;
 mod atomic;
 pub(crate) mod builder;
@@ -69,11 +72,16 @@ pub use worker::job::{Job, JobError};
 use crate::broker::Broker;
 use crate::broker::auth::caller::{CachedAuthorization, Caller};
 use crate::broker::auth::resource::{Operation, Resource};
+use crate::broker::topic::context::BrokerContext;
 use crate::clients::consumer::keyed::stop::StopHandle;
+use crate::clients::queue::delivery::Origin;
 use crate::clients::queue::partition::DeliveryId;
-use crate::clients::queue::shared::{Shared, to_be_synced};
+use crate::clients::queue::remote_call::{Call, Pending, Settlement};
+use crate::clients::queue::remote_queue::RemoteQueue;
+use crate::clients::queue::shared::{Settings, Shared, to_be_synced};
 use crate::common::error::{Error, Result};
 use crate::common::types::Offset;
+use crate::log::isolation::TransactionCoordinator;
 use crate::log::sync_many::request_sync;
 use crate::log::until_durable::until_durable;
 use crate::platform::cooperative::track;
@@ -96,6 +104,9 @@ use crate::ring::{Waiting, arm_all, wait_any};
 /// `dead_letter` and `max_in_flight` then apply to them too, even while no worker has the queue open, until workers
 /// open it with other settings or its group is deleted. A job that share consumers reject is dropped and
 /// [counted](QueueMetrics::archived) if the queue has no dead-letter topic.
+///
+/// On a broker from [`Broker::connect`], the queue is open on the other side; see
+/// [the manual](crate::docs::queues#workers-on-other-hosts).
 ///
 /// Timeouts and retry delays are processed by the next `take`. A queue starts a timer thread only to write dead letters
 /// and move waiting jobs while no worker calls `take`.
@@ -123,13 +134,31 @@ use crate::ring::{Waiting, arm_all, wait_any};
 /// ```
 #[derive(Clone)]
 pub struct Queue {
-    shared: Arc<Shared>,
+    backend: Backend,
+    _local: Option<LocalHandle>,
     /// Cached authorization to take jobs.
     permit: CachedAuthorization,
     /// The identity whose write permission [`Queue::redrive`] checks.
     redriving: Caller,
     /// In a cluster, the builder with which a worker opens the queue again after this node has lost it.
     reopener: Option<Arc<QueueBuilder>>,
+}
+
+/// What a handle in the broker's process holds, and the session of a remote handle does not.
+#[derive(Clone)]
+struct LocalHandle {
+    /// Counts the handle in [`Shared::has_handles`].
+    _count: Arc<()>,
+    /// Keeps transactions timing out after the broker is dropped, so that an open one cannot block the workers for ever.
+    /// The coordinator holds the broker's extensions, and those hold the sessions.
+    _transaction_coordinator: Option<Arc<dyn TransactionCoordinator>>,
+}
+
+/// The place where a queue is open.
+#[derive(Clone)]
+enum Backend {
+    Local(Arc<Shared>),
+    Remote(Arc<RemoteQueue>),
 }
 
 impl Broker {
@@ -151,13 +180,27 @@ impl QueueBuilder {
     pub fn build(self) -> Result<Queue> {
         let redriving = self.caller().clone();
         let permit = redriving.permit(self.required_permissions())?;
+        if let Some(remote) = self.open_remote()? {
+            return Ok(Queue {
+                backend: Backend::Remote(Arc::new(remote)),
+                _local: None,
+                permit,
+                redriving,
+                reopener: None,
+            });
+        }
         let reopener = self.broker.registry().context().role().is_clustered().then(|| {
             let mut builder = self.clone();
             // A queue does not keep its node running.
             builder.broker = self.broker.detached().for_caller(redriving.clone());
             Arc::new(builder)
         });
-        Ok(Queue { shared: self.find_or_open()?, permit, redriving, reopener })
+        let shared = self.find_or_open()?;
+        let local = LocalHandle {
+            _count: Arc::clone(&shared.handles),
+            _transaction_coordinator: shared.queue.context.transaction_coordinator(),
+        };
+        Ok(Queue { _local: Some(local), backend: Backend::Local(shared), permit, redriving, reopener })
     }
 
     /// Async version of [`build`](Self::build). If the future is cancelled, the queue may be opened and closed again.
@@ -172,7 +215,24 @@ impl QueueBuilder {
 impl Queue {
     /// Returns the queue's name.
     pub fn name(&self) -> &str {
-        self.shared.name()
+        match &self.backend {
+            Backend::Local(shared) => shared.name(),
+            Backend::Remote(remote) => &remote.name,
+        }
+    }
+
+    fn settings(&self) -> &Settings {
+        match &self.backend {
+            Backend::Local(shared) => &shared.settings,
+            Backend::Remote(remote) => &remote.settings,
+        }
+    }
+
+    fn context(&self) -> &BrokerContext {
+        match &self.backend {
+            Backend::Local(shared) => &shared.queue.context,
+            Backend::Remote(remote) => &remote.context,
+        }
     }
 
     /// Takes the next job, blocking for up to `timeout` if none is ready. Returns `None` on timeout.
@@ -186,6 +246,8 @@ impl Queue {
     /// - [`Error::Damaged`] and other read errors; [`Error::Fenced`]; [`Error::Io`].
     /// - [`Error::StorageFull`] if a delivery or a dead letter cannot be written. It is returned only when no other job
     ///   can be delivered, and no job is lost.
+    /// - [`Error::Timeout`] if a remote broker does not respond within its request timeout. The call waits for that even
+    ///   if `timeout` is shorter.
     pub fn take(&self, timeout: Duration) -> Result<Option<Delivery>> {
         Ok(self.take_batch(1, timeout)?.pop())
     }
@@ -196,7 +258,7 @@ impl Queue {
     /// # Errors
     /// As [`take`](Self::take).
     pub fn take_batch(&self, max: usize, timeout: Duration) -> Result<Vec<Delivery>> {
-        self.take_until(max, self.shared.settings.visibility_timeout, Deadline::after(timeout), &[])
+        self.take_until(max, self.settings().visibility_timeout, Deadline::after(timeout), &[])
     }
 
     /// Takes up to `max` jobs for the time `lock`. Blocks until there is one, `deadline` passes, or one of `stops` is used.
@@ -207,7 +269,15 @@ impl Queue {
         deadline: Deadline,
         stops: &[&StopHandle],
     ) -> Result<Vec<Delivery>> {
-        let (shared, is_stopped) = (&self.shared, || stops.iter().any(|stop| stop.is_stopped()));
+        let shared = match &self.backend {
+            Backend::Local(shared) => shared,
+            Backend::Remote(remote) => {
+                self.permit.check()?;
+                let jobs = remote.take_until(max, lock, deadline, stops)?;
+                return Ok(jobs.into_iter().map(|job| Delivery::remote(remote, job)).collect());
+            }
+        };
+        let is_stopped = || stops.iter().any(|stop| stop.is_stopped());
         while !is_stopped() {
             self.permit.check()?;
             let jobs = shared.take_now(max, lock)?;
@@ -244,15 +314,22 @@ impl Queue {
     /// # Errors
     /// As [`take`](Self::take).
     pub async fn take_batch_async(&self, max: usize) -> Result<Vec<Delivery>> {
-        self.take_locked_async(max, self.shared.settings.visibility_timeout).await
+        self.take_locked_async(max, self.settings().visibility_timeout).await
     }
 
     /// Takes up to `max` jobs for the time `lock`, and waits for at least one.
     async fn take_locked_async(&self, max: usize, lock: Duration) -> Result<Vec<Delivery>> {
-        let shared = &self.shared;
+        let shared = match &self.backend {
+            Backend::Local(shared) => shared,
+            Backend::Remote(remote) => {
+                self.permit.check()?;
+                let jobs = remote.take_async(max, lock).await?;
+                return Ok(jobs.into_iter().map(|job| Delivery::remote(remote, job)).collect());
+            }
+        };
         loop {
             self.permit.check()?;
-            shared.threads().cooperate(self.until_durable()).await?;
+            shared.threads().cooperate(Self::until_durable(shared)).await?;
             let jobs = shared.take_now_async(max, lock).await?;
             if !jobs.is_empty() || max == 0 {
                 return Ok(jobs.into_iter().map(|job| Delivery::new(shared, job)).collect());
@@ -275,8 +352,8 @@ impl Queue {
 
     /// Waits asynchronously until the records that the queue will deliver next are on disk, so that taking a job
     /// afterwards does not block on an fsync.
-    async fn until_durable(&self) -> Result<()> {
-        let lines = self.shared.lines();
+    async fn until_durable(shared: &Shared) -> Result<()> {
+        let lines = shared.lines();
         let ends = to_be_synced(&lines);
         request_sync(ends.iter().map(|(log, _)| *log));
         for (log, end) in ends {
@@ -293,8 +370,19 @@ impl Queue {
     /// for [`Delivery::ack`]; jobs whose ack was not written are redelivered. [`Error::InvalidConfig`] if any job
     /// belongs to another queue; then no job is acked.
     pub fn ack_all(&self, jobs: impl IntoIterator<Item = Delivery>) -> Result<()> {
-        let (noted_to, problem) = self.append_acks(jobs)?;
-        self.shared.wait_for(noted_to)?;
+        let (mut jobs, mut problem) = (self.own_jobs(jobs)?, None);
+        match &self.backend {
+            Backend::Local(shared) => {
+                shared.wait_for(append_acks(shared, jobs, |_, error| _ = problem.get_or_insert(error)))?;
+            }
+            Backend::Remote(remote) => {
+                let answers = start_acks(remote, &mut jobs);
+                for (job, answer) in jobs.iter().zip(answers) {
+                    let Origin::Remote(origin) = &job.origin else { continue };
+                    problem = problem.or(origin.outcome(answer.wait()).err());
+                }
+            }
+        }
         problem.map_or(Ok(()), Err)
     }
 
@@ -303,38 +391,37 @@ impl Queue {
     /// # Errors
     /// As [`ack_all`](Self::ack_all).
     pub async fn ack_all_async(&self, jobs: impl IntoIterator<Item = Delivery>) -> Result<()> {
-        let (noted_to, problem) = self.append_acks(jobs)?;
-        self.shared.wait_for_async(noted_to).await?;
+        let (mut jobs, mut problem) = (self.own_jobs(jobs)?, None);
+        match &self.backend {
+            Backend::Local(shared) => {
+                let end = append_acks(shared, jobs, |_, error| _ = problem.get_or_insert(error));
+                shared.wait_for_async(end).await?;
+            }
+            Backend::Remote(remote) => {
+                let answers = start_acks(remote, &mut jobs);
+                for (job, answer) in jobs.iter().zip(answers) {
+                    let Origin::Remote(origin) = &job.origin else { continue };
+                    let answer = answer.until_answered().await;
+                    problem = problem.or(origin.outcome(answer).err());
+                }
+            }
+        }
         problem.map_or(Ok(()), Err)
     }
 
-    /// Writes the acks of `jobs` to the queue's internal state topic without an fsync. Returns the offset up to which
-    /// the caller must fsync that topic, and the first error that affected only some of the jobs, such as an expired
-    /// delivery.
-    fn append_acks(&self, jobs: impl IntoIterator<Item = Delivery>) -> Result<(Offset, Option<Error>)> {
-        let jobs: Vec<Delivery> = jobs.into_iter().collect();
-        if jobs.iter().any(|job| !job.is_of(&self.shared)) {
-            let limit = format!("every job must come from this queue, {:?}", self.name());
-            return Err(Error::InvalidConfig { setting: "jobs", value: "a job from another queue".into(), limit });
+    /// Collects `jobs`, and checks that they all come from this queue.
+    fn own_jobs(&self, jobs: impl IntoIterator<Item = Delivery>) -> Result<Vec<Delivery>> {
+        let is_own = |job: &Delivery| match (&self.backend, &job.origin) {
+            (Backend::Local(own), Origin::Local { shared, .. }) => Arc::ptr_eq(own, shared),
+            (Backend::Remote(own), Origin::Remote(origin)) => Arc::ptr_eq(own, &origin.queue),
+            _ => false,
+        };
+        let jobs = Vec::from_iter(jobs);
+        if jobs.iter().all(is_own) {
+            return Ok(jobs);
         }
-        let mut by_line: BTreeMap<_, Vec<Delivery>> = BTreeMap::new();
-        for job in jobs {
-            by_line.entry(job.line.row).or_default().push(job);
-        }
-        let (mut noted_to, mut problem) = (0, None);
-        for mut jobs in by_line.into_values() {
-            let (line, answers) = (Arc::clone(&jobs[0].line), jobs.iter().map(|job| job.taken.id()));
-            match self.shared.ack_partition(&line, &answers.collect::<Vec<DeliveryId>>()) {
-                Ok((end, expired)) => {
-                    let late = expired.first().map(|late| line.expired(late.offset));
-                    problem = problem.or(late);
-                    noted_to = end.max(noted_to);
-                    jobs.iter_mut().for_each(Delivery::set_settled);
-                }
-                Err(error) => problem = problem.or(Some(error)),
-            }
-        }
-        Ok((noted_to, problem))
+        let limit = format!("every job must come from this queue, {:?}", self.name());
+        Err(Error::InvalidConfig { setting: "jobs", value: "a job from another queue".into(), limit })
     }
 
     /// Sends up to `max` of this queue's dead letters back to their source topics, oldest first, and returns the count.
@@ -350,11 +437,14 @@ impl Queue {
     /// [`Error::InvalidConfig`] if the queue has no dead-letter topic. Any error from reading or sending the records.
     pub fn redrive(&self, max: u64) -> Result<u64> {
         self.permit.check()?;
-        let topics = self.shared.settings.topics.iter();
+        let topics = self.settings().topics.iter();
         topics
             .map(|name| Resource::topic(name.as_str()))
             .try_for_each(|to| self.redriving.check(Operation::Write, &to))?;
-        self.shared.redrive(max)
+        match &self.backend {
+            Backend::Local(shared) => shared.redrive(max),
+            Backend::Remote(remote) => remote.redrive(max),
+        }
     }
 
     /// Async version of [`redrive`](Self::redrive). If the future is cancelled, the redrive continues in the background.
@@ -363,20 +453,62 @@ impl Queue {
     /// As [`redrive`](Self::redrive).
     pub async fn redrive_async(&self, max: u64) -> Result<u64> {
         let queue = self.clone();
-        self.shared.threads().unblock(move || queue.redrive(max)).await
+        self.context().fs.threads().unblock(move || queue.redrive(max)).await
     }
 
     /// Returns the queue's current metrics. Takes time proportional to the number of jobs in its windows, and to the
     /// number of records that were sent since the last take.
+    ///
+    /// A remote handle asks its broker, and blocks. If that fails, it raises
+    /// [`Alert::QueueProblem`](crate::Alert::QueueProblem) and returns the previous metrics, or zeros.
     pub fn metrics(&self) -> QueueMetrics {
-        // `take` reports a partition that cannot be opened.
-        let _ = self.shared.open_added_partitions();
-        self.shared.queue.gauge().read().expect("this handle keeps the queue open")
+        match &self.backend {
+            Backend::Local(shared) => shared.metrics(),
+            Backend::Remote(remote) => remote.metrics(),
+        }
     }
+}
+
+/// Writes the acks of `jobs`, which come from `shared`, to the queue's internal state topic without an fsync. Returns the
+/// offset up to which the caller must fsync that topic. `fail` gets the index and the error of each job that is not acked.
+pub(crate) fn append_acks(shared: &Shared, jobs: Vec<Delivery>, mut fail: impl FnMut(usize, Error)) -> Offset {
+    let mut by_line = BTreeMap::new();
+    for (index, job) in jobs.into_iter().enumerate() {
+        let Origin::Local { line, .. } = &job.origin else { continue };
+        by_line.entry(line.row).or_insert_with(|| (Arc::clone(line), Vec::new())).1.push((index, job));
+    }
+    let mut noted_to = 0;
+    for (line, jobs) in by_line.into_values() {
+        let answers: Vec<DeliveryId> = jobs.iter().map(|(_, job)| job.taken.id()).collect();
+        match shared.ack_partition(&line, &answers) {
+            Ok((end, expired)) => {
+                noted_to = end.max(noted_to);
+                // The expired deliveries are in the order of `answers`.
+                let mut expired = expired.into_iter().peekable();
+                for (index, mut job) in jobs {
+                    job.set_settled();
+                    if expired.next_if_eq(&job.taken.id()).is_some() {
+                        fail(index, line.expired(job.offset()));
+                    }
+                }
+            }
+            Err(error) => jobs.into_iter().for_each(|(index, _)| fail(index, error.clone())),
+        }
+    }
+    noted_to
+}
+
+/// Sends the acks of `jobs`, which come from `remote`, and returns their pending answers.
+fn start_acks(remote: &RemoteQueue, jobs: &mut [Delivery]) -> Vec<Arc<Pending>> {
+    jobs.iter_mut().for_each(Delivery::set_settled);
+    remote.start_all(jobs.iter().filter_map(|job| match &job.origin {
+        Origin::Remote(origin) => Some(Call::Settle(origin.key, Settlement::Ack)),
+        Origin::Local { .. } => None,
+    }))
 }
 
 impl fmt::Debug for Queue {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Queue").field("name", &self.name()).field("settings", &self.shared.settings).finish()
+        f.debug_struct("Queue").field("name", &self.name()).field("settings", self.settings()).finish()
     }
 }

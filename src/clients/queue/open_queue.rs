@@ -70,6 +70,15 @@ pub(crate) struct WorkerStatus {
 }
 
 impl WorkerStatus {
+    pub(crate) fn new(name: String, concurrency: usize) -> Self {
+        Self { name, concurrency, running: AtomicUsize::new(0) }
+    }
+
+    /// Creates the status that a worker in another process has reported.
+    pub(crate) fn remote(name: &str, concurrency: usize, running: usize) -> Self {
+        Self { name: name.into(), concurrency, running: AtomicUsize::new(running) }
+    }
+
     /// Returns the number of jobs whose handlers are running.
     pub(crate) fn running(&self) -> usize {
         // Relaxed: a statistic.
@@ -384,11 +393,23 @@ impl OpenQueue {
 
     /// Lists a typed worker for as long as the result lives.
     pub(crate) fn add_worker(&self, name: String, concurrency: usize) -> Arc<WorkerStatus> {
-        let status = Arc::new(WorkerStatus { name, concurrency, running: AtomicUsize::new(0) });
+        let status = Arc::new(WorkerStatus::new(name, concurrency));
         let mut workers = self.workers.lock();
         workers.retain(|worker| worker.strong_count() > 0);
         workers.push(Arc::downgrade(&status));
         status
+    }
+
+    /// Lists the workers `new` in place of `old`, for as long as they live.
+    pub(crate) fn replace_workers(&self, old: &[Arc<WorkerStatus>], new: &[Arc<WorkerStatus>]) {
+        if old.is_empty() && new.is_empty() {
+            return;
+        }
+        let is_old = |worker: &Weak<WorkerStatus>| old.iter().any(|it| Arc::as_ptr(it) == worker.as_ptr());
+        let mut workers = self.workers.lock();
+        let at = workers.iter().position(is_old).unwrap_or(workers.len());
+        workers.splice(at..at, new.iter().map(Arc::downgrade));
+        workers.retain(|worker| worker.strong_count() > 0 && !is_old(worker));
     }
 
     /// Returns the typed workers that are running.

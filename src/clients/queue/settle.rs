@@ -213,6 +213,14 @@ impl QueuePartition {
         is_held
     }
 
+    /// Ends a delivery whose worker has died, unless it has timed out. The job is ready again at once.
+    pub(crate) fn interrupt(&self, answered: DeliveryId) {
+        let (mut jobs, now) = self.lock_and_tick();
+        if jobs.state.is_held(answered.offset, answered.delivery, now) {
+            jobs.state.interrupt(answered.offset);
+        }
+    }
+
     /// Resets a delivery's visibility timeout to `by` from now. Returns `false` if the delivery has timed out.
     pub(crate) fn extend(&self, answered: DeliveryId, by: Duration) -> bool {
         let (mut jobs, now) = self.lock_and_tick();

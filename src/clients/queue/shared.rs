@@ -6,6 +6,7 @@ use std::time::Duration;
 use crate::broker::topic::handle::Topic;
 use crate::clients::queue::backoff::Backoff;
 use crate::clients::queue::intake::READ_WITHOUT_BLOCKING;
+use crate::clients::queue::metrics::QueueMetrics;
 use crate::clients::queue::open_queue::OpenQueue;
 use crate::clients::queue::partition::{Blocking, CommitPolicy, DeliveryId, QueuePartition, Rules, Taken};
 use crate::clients::queue::settle::Acked;
@@ -16,7 +17,6 @@ use crate::common::config::{Acks, Start};
 use crate::common::error::{Error, Result};
 use crate::common::types::{Offset, TopicName};
 use crate::log::Log;
-use crate::log::isolation::TransactionCoordinator;
 use crate::log::sync_many::sync_all;
 use crate::log::until_durable::until_marked_open;
 use crate::platform::blocking::Threads;
@@ -62,10 +62,10 @@ pub(crate) struct Shared {
     timer: Timer,
     background: Arc<Background>,
     waker: Arc<WakeTasks>,
+    /// Each handle in this process has a clone. The sessions of remote handles have none.
+    pub(super) handles: Arc<()>,
     /// Set once a take has prepared the queue's state topic for appends.
     is_prepared: Arc<OnceLock<()>>,
-    /// Keeps transactions timing out after the broker is dropped, so that an open one cannot block the workers for ever.
-    _transaction_coordinator: Option<Arc<dyn TransactionCoordinator>>,
 }
 
 /// The open partitions of a queue's workers. The list is replaced when a topic gains partitions.
@@ -132,8 +132,8 @@ impl Shared {
             timer: Timer::new("headwater-queue", &queue.context.clock, queue.context.fs.threads()),
             background: Arc::new(Background(Mutex::new(Some(Arc::clone(&queue))))),
             waker: Arc::new(WakeTasks(Arc::clone(&queue.changed))),
+            handles: Arc::default(),
             is_prepared: Arc::default(),
-            _transaction_coordinator: queue.context.transaction_coordinator(),
             settings,
             queue,
             topics,
@@ -143,6 +143,11 @@ impl Shared {
 
     pub(crate) fn name(&self) -> &str {
         self.queue.membership.group()
+    }
+
+    /// Returns whether the application in this process has a handle to the queue.
+    pub(crate) fn has_handles(&self) -> bool {
+        Arc::strong_count(&self.handles) > 1
     }
 
     fn clock(&self) -> &Clock {
@@ -470,6 +475,15 @@ impl Shared {
         self.announce_return(line);
     }
 
+    /// Ends a delivery whose worker, in another process, has died.
+    pub(crate) fn interrupt(&self, line: &QueuePartition, answered: DeliveryId) {
+        line.interrupt(answered);
+        if self.is_last(answered.delivery) {
+            self.set_timer();
+        }
+        self.announce_return(line);
+    }
+
     fn backoff(&self, delivery: u32) -> Duration {
         self.settings.backoff.delay(delivery, self.queue.context.fs.random())
     }
@@ -509,6 +523,12 @@ impl Shared {
         // Waiters may be sleeping until a later deadline.
         self.queue.changed.notify_all();
         Ok(())
+    }
+
+    pub(crate) fn metrics(&self) -> QueueMetrics {
+        // `take` reports a partition that cannot be opened.
+        let _ = self.open_added_partitions();
+        self.queue.gauge().read().expect("this handle keeps the queue open")
     }
 
     /// Sends up to `max` dead letters back to their source topics.

@@ -532,6 +532,12 @@ impl<R> State<R> {
         self.enter(offset, phase).holder = None;
     }
 
+    /// Ends a delivery like a crash of the process does, so that the job can become a suspect.
+    pub(crate) fn interrupt(&mut self, offset: Offset) {
+        self.get_mut(offset).is_interrupted = true;
+        self.release(offset, Reason::Interrupted);
+    }
+
     /// Returns whether the job at `offset` has reached the delivery limit.
     pub(crate) fn is_used_up(&self, offset: Offset) -> bool {
         self.get(offset).is_some_and(|job| job.deliveries >= self.deliveries_max)

@@ -25,6 +25,7 @@ mod member;
 mod cluster;
 mod security_admin;
 mod queue_admin;
+pub(crate) mod share;
 mod native;
 mod local;
 

@@ -7,6 +7,7 @@ pub(crate) mod intern;
 pub(crate) mod error;
 pub(crate) mod topics;
 pub(crate) mod producers;
+pub(crate) mod queue;
 
 use serde::{Deserialize, Serialize};
 
@@ -15,6 +16,8 @@ use serde::{Deserialize, Serialize};
 pub(crate) enum NativeRequest {
     Topic(topics::TopicRequest),
     Producer(producers::ProducerRequest),
+    /// Reply: [`WorkerReply`](queue::WorkerReply).
+    Queue(queue::WorkerRequest),
 }
 
 /// Encodes a request or a reply.

@@ -21,6 +21,7 @@ mod fetch;
 mod fetcher;
 mod partition;
 mod replication;
+mod queues;
 pub(crate) mod open;
 
 use crate::common::error::{Error, Result};

@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use super::connector::Connector;
+use super::queues;
 use super::replication::RemoteBroker;
 use super::topics::TopicMirror;
 use crate::broker::Broker;
@@ -23,6 +24,7 @@ pub(crate) fn open(connector: Connector) -> Result<Broker> {
     let parts = &mut connection.parts;
     let remote = RemoteBroker::install(&broker, &mirror)?;
     mirror.refresh()?;
+    parts.push(queues::install(&broker, &connector));
     // The sender comes last, because the other parts may still send while they stop.
     parts.push(remote);
     super::spawn("headwater-topics", move || mirror.follow())?;

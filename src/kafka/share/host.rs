@@ -3,7 +3,7 @@
 //! A queue stays open for share consumers until none of them has a session or holds a job.
 
 use std::collections::BTreeMap;
-use std::future::{Future, poll_fn};
+use std::future::poll_fn;
 use std::hash::{BuildHasher, RandomState};
 use std::sync::Arc;
 use std::task::Poll;
@@ -23,10 +23,11 @@ use crate::common::config::group::{GroupConfig, ShareOffsetReset};
 use crate::common::config::{Start, Visibility};
 use crate::common::error::{Error, Result};
 use crate::common::types::{Offset, Timestamp, TopicId};
-use crate::kafka::context::RequestContext;
 use crate::kafka::protocol::error_code;
 use crate::kafka::share::groups::ShareGroups;
 use crate::kafka::share::messages::{Acquired, AcquiredRange, QueueOperation, QueueRequest, QueueResponse, Refusal};
+use crate::kafka::share::task::TaskContext;
+use crate::kafka::share::worker_host::WorkerHost;
 use crate::log::sync_many::sync_all;
 use crate::platform::sync::plain::Mutex;
 use crate::platform::time::Deadline;
@@ -37,29 +38,6 @@ const IDLE_MAX: Duration = Duration::from_secs(60);
 /// How long a node leaves a queue closed after another node has asked for it.
 const HANDOVER_PAUSE: Duration = Duration::from_secs(2);
 
-/// The threads and timers of the task that runs an operation: a Kafka request, or an RPC from another node.
-pub(crate) trait TaskContext: Sync {
-    /// Runs `work`, which may block, without delaying other tasks.
-    fn block_on_work<R: Send>(&self, work: impl FnOnce() -> R + Send) -> impl Future<Output = R> + Send;
-
-    /// Awaits `future` for at most `timeout`, and returns whether it has completed.
-    fn completes(
-        &self,
-        timeout: Duration,
-        future: impl Future<Output = ()> + Send,
-    ) -> impl Future<Output = bool> + Send;
-}
-
-impl TaskContext for RequestContext {
-    async fn block_on_work<R: Send>(&self, work: impl FnOnce() -> R + Send) -> R {
-        self.blocking(work).await
-    }
-
-    async fn completes(&self, timeout: Duration, future: impl Future<Output = ()> + Send) -> bool {
-        self.timeout(timeout, future).await.is_some()
-    }
-}
-
 /// The queues that this node keeps open for share consumers.
 #[derive(Default)]
 pub(crate) struct QueueHost {
@@ -69,6 +47,7 @@ pub(crate) struct QueueHost {
     paused: Mutex<BTreeMap<String, Deadline>>,
     /// Turns a member ID into a [`Holder`]. Its key is random, so a client cannot choose an ID that collides.
     hasher: RandomState,
+    pub(super) workers: WorkerHost,
 }
 
 struct Hosted {
@@ -79,7 +58,7 @@ struct Hosted {
 
 impl QueueHost {
     pub(crate) fn is_empty(&self) -> bool {
-        self.hosted.lock().is_empty()
+        self.hosted.lock().is_empty() && self.workers.is_empty()
     }
 
     /// Runs an operation if the queue is open on this node.
@@ -91,13 +70,17 @@ impl QueueHost {
     ) -> QueueResponse {
         let QueueRequest { group, operation } = request;
         let registry = broker.extension(QueueRegistry::default);
-        let is_served = |_: &Arc<OpenQueue>| !self.is_paused(group) || registry.has_workers(group);
+        let is_served = |_: &Arc<OpenQueue>| !self.is_paused(group) || registry.has_handles(group);
         match (operation, registry.find(group).filter(is_served)) {
             (QueueOperation::HandOver, queue) => {
                 drop(queue);
                 task.block_on_work(|| self.hand_over(broker, group)).await
             }
             (_, None) => QueueResponse::NotOpen,
+            (QueueOperation::Worker { principal, request }, Some(queue)) => {
+                drop(queue);
+                QueueResponse::Worker(Box::pin(self.workers.serve(broker, task, principal, request)).await)
+            }
             (QueueOperation::Locate, Some(_)) => QueueResponse::Done,
             (QueueOperation::Acquire { member, partitions, budget, batch_size }, Some(queue)) => {
                 let holder = self.keep_open(&queue, member);
@@ -148,7 +131,12 @@ impl QueueHost {
         self.hosted.lock().get(group).map(|hosted| Arc::clone(&hosted.queue))
     }
 
-    fn is_paused(&self, group: &str) -> bool {
+    /// Returns whether the application in this process has the queue open. Remote workers can follow it to any node.
+    fn has_own_workers(&self, registry: &QueueRegistry, group: &str) -> bool {
+        registry.has_workers(group) && (registry.has_handles(group) || !self.workers.serves(group))
+    }
+
+    pub(super) fn is_paused(&self, group: &str) -> bool {
         self.paused.lock().get(group).is_some_and(|until| until.left().is_some())
     }
 
@@ -180,14 +168,18 @@ impl QueueHost {
     pub(crate) fn close_all(&self) {
         let all = std::mem::take(&mut *self.hosted.lock());
         drop(all);
+        self.workers.close(None);
     }
 
     fn hand_over(&self, broker: &Broker, group: &str) -> QueueResponse {
-        if broker.extension(QueueRegistry::default).has_workers(group) {
+        let registry = broker.extension(QueueRegistry::default);
+        // The requests of sessions that have just been ended may still hold the queue.
+        let is_leaving = self.is_paused(group) && !registry.has_handles(group);
+        if !is_leaving && self.has_own_workers(&registry, group) {
             return QueueResponse::HasWorkers;
         }
         // An operator's command also opens a queue for a moment.
-        let is_open = self.queue(group).is_some() || broker.extension(QueueRegistry::default).find(group).is_some();
+        let is_open = is_leaving || self.queue(group).is_some() || registry.find(group).is_some();
         if !is_open && !ShareGroups::of(broker).contains(group).unwrap_or(false) {
             return QueueResponse::NotOpen;
         }
@@ -197,6 +189,7 @@ impl QueueHost {
             paused.insert(group.into(), Deadline::after(HANDOVER_PAUSE));
         }
         self.close(group);
+        self.workers.close(Some(group));
         QueueResponse::Done
     }
 
@@ -222,6 +215,7 @@ impl QueueHost {
 
     /// Removes the jobs whose last lock has timed out, and closes the queues that are no longer used. Blocks.
     pub(crate) fn sweep(&self) {
+        self.workers.sweep();
         let queues: Vec<_> = self.hosted.lock().values().map(|hosted| Arc::clone(&hosted.queue)).collect();
         for queue in queues {
             if queue.is_lost() || queue.membership.check().is_err() || queue.context.check_open().is_err() {

@@ -10,6 +10,7 @@ use crate::clients::queue::acquire::Acknowledgement;
 use crate::clients::queue::take::Budget;
 use crate::common::error::Error;
 use crate::common::types::Offset;
+use crate::kafka::native::queue::{WorkerReply, WorkerRequest};
 use crate::kafka::protocol::error_code;
 use crate::kafka::protocol::wire::Records;
 
@@ -41,6 +42,8 @@ pub(crate) enum QueueOperation {
     /// Closes the queue unless it has in-process workers, and keeps it closed for a moment, so that workers on another
     /// node can open it. Response: `HasWorkers`, else `Done` for a share group and `NotOpen` for any other name.
     HandOver,
+    /// Runs the request of a remote handle whose user is `principal`. Response: `Worker`.
+    Worker { principal: String, request: Box<WorkerRequest> },
 }
 
 #[derive(Debug, Serialize, Deserialize)]
@@ -55,6 +58,7 @@ pub(crate) enum QueueResponse {
     Waited(Duration),
     /// The partitions whose acknowledgements have failed.
     Acknowledged(Vec<(TopicIdPartition, Refusal)>),
+    Worker(WorkerReply),
 }
 
 /// The jobs that a member has acquired in one partition.

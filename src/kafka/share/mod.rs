@@ -7,12 +7,17 @@
 //! - The `host` is the one node that has the queue open, and so knows who holds each job. That is the node with
 //!   in-process workers, or else the first one that got a fetch. Other nodes send it `messages`.
 //!
+//! The host also serves the handles of `Broker::connect`, each of which has a `worker_session` in its `worker_host`.
+//!
 //! `service` joins the sessions with the host, and runs their timer. `admin` sends an operator's commands to the host.
 
 pub(crate) mod messages;
 pub(crate) mod members;
 pub(crate) mod groups;
 pub(crate) mod sessions;
+pub(crate) mod task;
+mod worker_session;
+mod worker_host;
 pub(crate) mod host;
 pub(crate) mod service;
 pub(crate) mod offsets;

@@ -1,21 +1,24 @@
 //! The share sessions and hosted queues of a node, their timer, and the route to the node that has a queue open.
 
+use std::collections::BTreeMap;
 use std::future::Future;
 use std::pin::Pin;
 use std::sync::{Arc, OnceLock, Weak};
 use std::time::Duration;
 
 use crate::broker::Broker;
-use crate::clients::queue_admin::local::AuthorizedCommand;
+use crate::clients::queue_admin::local::{AuthorizedCommand, may_be_open};
 use crate::clients::queue_admin::messages::QueueReply;
 use crate::common::error::Result;
 use crate::kafka::context::RequestContext;
+use crate::kafka::context::connection_state::ConnectionState;
+use crate::kafka::native::queue::{SESSION_TIMEOUT, SessionId, WorkerOperation, WorkerReply, WorkerRequest};
 use crate::kafka::share::host::QueueHost;
 use crate::kafka::share::messages::{QueueOperation, QueueRequest, QueueResponse};
 use crate::kafka::share::sessions::Sessions;
 use crate::platform::sync::plain::Mutex;
 use crate::platform::sync::{AtomicU64, Ordering};
-use crate::platform::time::Clock;
+use crate::platform::time::{Clock, Deadline};
 use crate::platform::timer::{Timed, Timer};
 
 /// The interval at which the timer looks for closed connections.
@@ -38,6 +41,8 @@ pub(crate) struct ShareService {
     pub(crate) host: QueueHost,
     /// No other lock is taken while this one is held.
     pub(crate) sessions: Mutex<Sessions>,
+    /// The worker sessions whose heartbeats arrive at this node. No other lock is taken while this one is held.
+    workers: Mutex<BTreeMap<SessionId, WorkerConnection>>,
     /// Set only on a cluster node.
     pub(crate) transport: OnceLock<Weak<dyn QueueTransport>>,
     /// Runs in real time while there are sessions or hosted queues.
@@ -45,6 +50,15 @@ pub(crate) struct ShareService {
     ticks: AtomicU64,
     /// Held during a tick, which keeps queues open.
     ticking: Mutex<()>,
+}
+
+/// The connection with which a worker session ends.
+struct WorkerConnection {
+    connection: Weak<ConnectionState>,
+    /// The request that ends the session.
+    end: QueueRequest,
+    /// The time after which the session has timed out, or has moved to another node's connection.
+    expires: Deadline,
 }
 
 /// The broker's reference to its service. The timer may outlive the broker, but must not keep its directory locked.
@@ -62,6 +76,7 @@ impl ShareService {
         let new = || Self {
             host: QueueHost::default(),
             sessions: Mutex::default(),
+            workers: Mutex::default(),
             transport: OnceLock::new(),
             timer: Timer::new("headwater-share", &Clock::system(), broker.registry().context().fs.threads()),
             ticks: AtomicU64::new(0),
@@ -89,6 +104,64 @@ impl ShareService {
         Ok(response)
     }
 
+    /// Runs an authorized request of a worker session on the node that has its queue open. If there is none, an `Open`
+    /// opens the queue here.
+    pub(crate) async fn call_worker(self: &Arc<Self>, session: &RequestContext, request: WorkerRequest) -> WorkerReply {
+        let (broker, group) = (session.broker(), request.queue.clone());
+        let principal = session.caller().principal().map(ToString::to_string).unwrap_or_default();
+        let wrap = |request| {
+            let operation = QueueOperation::Worker { principal: principal.clone(), request: Box::new(request) };
+            QueueRequest { group: group.clone(), operation }
+        };
+        let (settings, is_open) = (request.settings.clone(), matches!(request.operation, WorkerOperation::Open));
+        let with = |operation| WorkerRequest { queue: group.clone(), settings: settings.clone(), operation };
+        let beating =
+            if let WorkerOperation::Heartbeat { session, .. } = request.operation { Some(session) } else { None };
+        let request = wrap(request);
+        let (mut response, mut is_forwarded) = (self.host.serve(broker, session, &request).await, false);
+        if matches!(response, QueueResponse::NotOpen)
+            && let Some(sending) = self.send(&request)
+        {
+            (response, is_forwarded) = (sending.await, true);
+        }
+        let reply = match response {
+            // A forwarded request is sent again if its response is lost.
+            QueueResponse::Worker(WorkerReply::Lost { .. }) if is_forwarded => WorkerReply::Lost { is_certain: false },
+            QueueResponse::Worker(reply) => reply,
+            _ if is_open && self.host.is_paused(&group) => WorkerReply::Unavailable("the queue is moving".into()),
+            _ if is_open => self.host.workers.serve(broker, session, &principal, &with(WorkerOperation::Open)).await,
+            _ if is_forwarded && session.blocking(|| may_be_open(broker, &group)).await => {
+                WorkerReply::Unavailable("the node that has the queue open does not respond".into())
+            }
+            _ => WorkerReply::Lost { is_certain: !is_forwarded },
+        };
+        let alive = match reply {
+            WorkerReply::Opened(id) => Some(id),
+            WorkerReply::Alive { .. } => beating,
+            _ => None,
+        };
+        if let Some(id) = alive {
+            let end = wrap(with(WorkerOperation::End { session: id, is_orderly: false }));
+            let (connection, expires) = (session.connection(), Deadline::after(SESSION_TIMEOUT));
+            self.workers.lock().insert(id, WorkerConnection { connection, end, expires });
+            self.start_timer();
+        }
+        reply
+    }
+
+    /// Ends the worker sessions whose connection has closed.
+    fn end_disconnected_workers(&self) {
+        let is_closed = |it: &WorkerConnection| it.connection.strong_count() == 0;
+        let gone =
+            Vec::from_iter(self.workers.lock().extract_if(.., |_, it| is_closed(it) || it.expires.left().is_none()));
+        for (id, worker) in gone {
+            if is_closed(&worker) && !self.host.workers.end(id, false) {
+                // If the request is lost, the session times out.
+                drop(self.send(&worker.end));
+            }
+        }
+    }
+
     fn send(&self, request: &QueueRequest) -> Option<Pin<Box<dyn Future<Output = QueueResponse> + Send>>> {
         Some(self.transport.get()?.upgrade()?.send(request.clone()))
     }
@@ -106,6 +179,7 @@ impl ShareService {
             // If the request is lost, the locks time out.
             drop(self.send(release));
         }
+        self.end_disconnected_workers();
         if sweeps {
             self.host.sweep();
         }
@@ -117,7 +191,8 @@ impl Timed for ShareService {
         // Relaxed: only the timer's thread counts.
         let number = self.ticks.fetch_add(1, Ordering::Relaxed) + 1;
         self.tick(number.is_multiple_of(TICKS_PER_SWEEP));
-        let has_sessions = !self.sessions.lock().is_empty();
+        let has_workers = !self.workers.lock().is_empty();
+        let has_sessions = has_workers || !self.sessions.lock().is_empty();
         (has_sessions || !self.host.is_empty()).then(|| self.timer.due_in(TICK))
     }
 }

@@ -37,6 +37,8 @@ mod basic;
 mod failures;
 mod mock;
 mod producers;
+mod queue_failures;
+mod queues;
 mod security;
 mod topics;
 

@@ -21,11 +21,11 @@ use futures_util::{FutureExt, StreamExt};
 use crate::broker::partition::atomic_batch::PartitionBatch;
 use crate::clients::consumer::keyed::stop::StopHandle;
 use crate::clients::producer::atomic::AtomicBatch;
-use crate::clients::queue::Queue;
 use crate::clients::queue::delivery::Delivery;
 use crate::clients::queue::state_machine::Reason;
 use crate::clients::queue::worker::job::{Job, JobError, Verdict};
 use crate::clients::queue::worker::run::{Run, Running, Served, may_pass};
+use crate::clients::queue::{Backend, Queue};
 use crate::common::codec::Codec;
 use crate::common::error::{Error, Result};
 use crate::platform::time::Deadline;
@@ -34,7 +34,8 @@ use crate::ring::Waiting;
 /// The most jobs that one worker runs at a time, as threads and as futures.
 const THREADS_MAX: usize = 4096;
 const FUTURES_MAX: usize = 1_000_000;
-/// The time for which a worker locks a job. The lock ends with the delivery, which cannot outlive the process.
+/// The time for which a worker locks a job. The lock ends with the delivery, which cannot outlive the process. A remote
+/// worker's lock also ends with its session.
 const WHILE_HELD: Duration = Duration::MAX;
 /// The pause after a take has failed for a reason that may pass, such as a full disk. In a cluster, it is also the
 /// interval at which an idle worker checks that its node still has the queue.
@@ -248,7 +249,7 @@ impl<T, C: Codec<T>> Worker<T, C> {
             let (value, limit) = (self.concurrency.to_string(), format!("must be from 1 to {concurrency_max}"));
             return Err(Error::InvalidConfig { setting: "concurrency", value, limit });
         }
-        if self.queue.shared.settings.dead_letter.is_none() {
+        if self.queue.settings().dead_letter.is_none() {
             let limit =
                 "a worker needs a topic for the jobs that keep failing; call `dead_letter` on the queue's builder";
             return Err(Error::InvalidConfig { setting: "dead_letter", value: "nothing".into(), limit: limit.into() });
@@ -282,7 +283,7 @@ async fn take_or_pause(run: &Arc<Run>) -> Vec<(Delivery, Running)> {
     let served = run.served();
     let must_pause = if served.is_lost() {
         let run = Arc::clone(run);
-        !served.queue.shared.threads().unblock(move || run.reopen()).await
+        !served.queue.context().fs.threads().unblock(move || run.reopen()).await
     } else {
         let (take, lost) = (pin!(served.queue.take_locked_async(1, WHILE_HELD)), pin!(until_lost(&served)));
         match select(take, lost).await {
@@ -314,7 +315,10 @@ async fn until_lost(served: &Served) {
 
 /// Waits until the queue changes, or for the pause.
 async fn pause_async(served: &Served) {
-    let shared = &served.queue.shared;
+    let shared = match &served.queue.backend {
+        Backend::Local(shared) => shared,
+        Backend::Remote(remote) => return remote.pause(PAUSE).await,
+    };
     let (mut changed, mut is_first) = (Waiting::new(&*shared.queue.changed), true);
     poll_fn(|cx| {
         if !std::mem::take(&mut is_first) {
@@ -344,7 +348,7 @@ fn convert(handled: Result<impl Into<AtomicBatch>, impl Into<JobError>>) -> Resu
 fn outcome(delivery: &Delivery, handled: thread::Result<Result<AtomicBatch, JobError>>) -> Outcome {
     let handled = handled.unwrap_or_else(|panic| Err(panic_text("the handler", &*panic).into()));
     // Output for a deleted topic or another broker is a failure of the job, and must not end the worker.
-    let output = handled.and_then(|mut output| Ok(output.partition_batches(delivery.line.topic().context())?));
+    let output = handled.and_then(|mut output| Ok(output.partition_batches(delivery.context())?));
     output.map_err(Unfinished::Failed)
 }
 
@@ -379,6 +383,6 @@ async fn settle_async(delivery: Delivery, outcome: Outcome) -> Result<()> {
     match outcome {
         Ok(output) if output.is_empty() => delivery.ack_async().await,
         // These wait for the output, or may write a dead letter.
-        _ => delivery.shared.threads().unblock(move || settle(delivery, outcome)).await,
+        _ => delivery.threads().unblock(move || settle(delivery, outcome)).await,
     }
 }

@@ -6,9 +6,10 @@
 use std::sync::Arc;
 
 use crate::clients::consumer::keyed::stop::StopHandle;
-use crate::clients::queue::Queue;
 use crate::clients::queue::open_queue::WorkerStatus;
+use crate::clients::queue::{Backend, Queue};
 use crate::common::error::{Error, Result};
+use crate::log::alert::Alert;
 use crate::platform::sync::plain::Mutex;
 use crate::platform::sync::{AtomicBool, Ordering};
 
@@ -32,11 +33,24 @@ pub(super) struct Served {
 
 impl Served {
     fn new(queue: Queue, name: &str, concurrency: usize) -> Arc<Self> {
-        Arc::new(Self { status: queue.shared.queue.add_worker(name.into(), concurrency), queue })
+        let status = match &queue.backend {
+            Backend::Local(shared) => shared.queue.add_worker(name.into(), concurrency),
+            Backend::Remote(remote) => remote.add_worker(name.into(), concurrency),
+        };
+        Arc::new(Self { queue, status })
     }
 
     pub(super) fn is_lost(&self) -> bool {
-        self.queue.shared.queue.is_lost()
+        // A remote queue reconnects by itself.
+        matches!(&self.queue.backend, Backend::Local(shared) if shared.queue.is_lost())
+    }
+
+    fn is_closed(&self) -> bool {
+        self.queue.context().check_open().is_err()
+    }
+
+    fn report_problem(&self, problem: String) {
+        self.queue.context().alerts.raise(Alert::QueueProblem { queue: self.queue.name().into(), problem });
     }
 
     pub(super) fn can_be_lost(&self) -> bool {
@@ -77,17 +91,18 @@ impl Run {
 
     /// Handles the result of taking or settling a job of `served`. A job that could not be settled is delivered again.
     pub(super) fn note(&self, served: &Served, result: Result<()>) {
-        let queue = &served.queue.shared.queue;
         match result {
             // Relaxed: the flag only limits the alerts to one per outage.
             Ok(()) => self.is_failing.store(false, Ordering::Relaxed),
-            Err(_) if queue.context.check_open().is_err() => self.ended.stop(),
+            Err(_) if served.is_closed() => self.ended.stop(),
             // `reopen` reports the loss.
             Err(_) if served.is_lost() => {}
+            // A worker's lock has no timeout, so it has ended with the connection to the broker, which reports that.
+            Err(Error::DeliveryExpired { .. }) => {}
             Err(error) if may_pass(&error) => {
                 // Relaxed: as above.
                 if !self.is_failing.swap(true, Ordering::Relaxed) {
-                    queue.report_problem(format!("a worker cannot take or settle jobs, and keeps trying: {error}"));
+                    served.report_problem(format!("a worker cannot take or settle jobs, and keeps trying: {error}"));
                 }
             }
             Err(error) => self.fail(error),
@@ -100,7 +115,8 @@ impl Run {
         let Some(mut reported) = self.reopening.try_lock() else { return false };
         let served = self.served();
         let Some(builder) = served.queue.reopener.as_deref().filter(|_| served.is_lost()) else { return true };
-        let lost = &served.queue.shared.queue;
+        let Backend::Local(shared) = &served.queue.backend else { return true };
+        let lost = &shared.queue;
         if lost.context.check_open().is_ok() && reported.is_none() {
             *reported = Some("");
             lost.report_problem("this node has lost the queue, and a worker is opening it again".into());

@@ -2,6 +2,7 @@
 
 mod topics;
 mod producers;
+mod queue;
 
 use crate::common::error::Result;
 use crate::kafka::context::RequestContext;
@@ -40,5 +41,6 @@ async fn dispatch(session: &RequestContext, request: NativeRequest) -> Result<Ve
     match request {
         NativeRequest::Topic(request) => topics::run(session, request).await,
         NativeRequest::Producer(request) => session.blocking(|| producers::run(session, request)).await,
+        NativeRequest::Queue(request) => Box::pin(queue::serve(session, request)).await.map(|reply| encode(&reply)),
     }
 }

@@ -146,12 +146,25 @@ fn append_at(session: &RequestContext, batch: &PartitionBatch, expected: Offset,
 /// # Errors
 /// The errors that [`AtomicBatch::push`](crate::AtomicBatch::push) has for a local producer.
 pub(super) fn admit_atomic(session: &RequestContext, batches: &[PartitionBatch]) -> Result<()> {
+    admit_parts(session, batches, coordinated)
+}
+
+/// Checks the output of a job like [`admit_atomic`], on any node.
+pub(super) fn admit_output(session: &RequestContext, batches: &[PartitionBatch]) -> Result<()> {
+    admit_parts(session, batches, writable)
+}
+
+fn admit_parts(
+    session: &RequestContext,
+    batches: &[PartitionBatch],
+    open: fn(&RequestContext, TopicId) -> Result<Topic>,
+) -> Result<()> {
     let bytes: usize = batches.iter().map(|batch| batch.batch.len()).sum();
     if bytes > ATOMIC_BYTES_MAX {
         return Err(invalid(&format!("an atomic batch has at most {ATOMIC_BYTES_MAX} bytes, not {bytes}")));
     }
     batches.iter().try_for_each(|batch| {
-        let topic = coordinated(session, batch.place.0)?;
+        let topic = open(session, batch.place.0)?;
         if session.cluster().is_some() && !topic.id().is_in_first_shard() {
             return Err(Error::NotAtomic { topic: topic.name().to_string() });
         }

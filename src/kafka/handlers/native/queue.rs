@@ -1,0 +1,96 @@
+//! Authorizes the requests of [worker sessions](crate::kafka::native::queue), and charges their quotas.
+
+use std::time::Duration;
+
+use super::producers::admit_output;
+use crate::broker::auth::quota::QuotaType;
+use crate::broker::auth::resource::{Operation, Resource};
+use crate::broker::partition::atomic_batch::PartitionBatch;
+use crate::clients::queue::remote_call::Settlement;
+use crate::common::error::{Error, Result};
+use crate::common::types::TopicName;
+use crate::kafka::context::RequestContext;
+use crate::kafka::native::queue::{
+    CALLS_MAX, CallError, WorkerAnswer, WorkerCall, WorkerOperation, WorkerReply, WorkerRequest,
+};
+use crate::kafka::share::service::ShareService;
+
+/// How long a node waits for a topic that the client names. Another node may just have created it.
+const NEW_TOPIC_WAIT: Duration = Duration::from_secs(2);
+
+/// Runs a request on the node that has its queue open.
+///
+/// A client that loses its permissions keeps its session, so that it can finish the jobs that it holds.
+pub(super) async fn serve(session: &RequestContext, mut request: WorkerRequest) -> Result<WorkerReply> {
+    let builder = request.settings.builder(session.broker(), &request.queue);
+    let may_take = session.caller().permit(builder.required_permissions()).map(drop);
+    let topics = request.settings.topics.iter().map(|topic| TopicName::new_for_users(topic));
+    let topics = topics.collect::<Result<Vec<_>, _>>()?;
+    let (meta, mut is_denied) = (&session.registry().context().meta, false);
+    let topic_wait = if session.cluster().is_some() { NEW_TOPIC_WAIT } else { Duration::ZERO };
+    match &mut request.operation {
+        WorkerOperation::Open => {
+            may_take?;
+            session.poll_until(topic_wait, || topics.iter().all(|topic| meta.find(topic).is_some())).await;
+        }
+        WorkerOperation::Heartbeat { waits, .. } => is_denied = may_take.is_err() && std::mem::take(waits),
+        WorkerOperation::Calls { calls, .. } if calls.len() > CALLS_MAX => {
+            let limit = format!("a request has at most {CALLS_MAX}");
+            return Err(Error::InvalidConfig { setting: "calls", value: calls.len().to_string(), limit });
+        }
+        WorkerOperation::Calls { calls, .. } => {
+            let output_topics = Vec::from_iter(calls.iter().flat_map(output_of).map(|batch| batch.place.0));
+            if output_topics.is_empty() {
+                authorize(session, &topics, &may_take, calls);
+            } else {
+                session.poll_until(topic_wait, || output_topics.iter().all(|id| meta.name_of(*id).is_some())).await;
+                session.blocking(|| authorize(session, &topics, &may_take, calls)).await;
+            }
+        }
+        WorkerOperation::End { .. } => {}
+    }
+    Ok(match ShareService::of(session.broker()).call_worker(session, request).await {
+        // The client's next take gets the error.
+        WorkerReply::Alive { .. } if is_denied => WorkerReply::Alive { has_work: true },
+        WorkerReply::Answers(answers) => {
+            charge_fetches(session, &topics, &answers);
+            WorkerReply::Answers(answers)
+        }
+        reply => reply,
+    })
+}
+
+fn output_of(call: &WorkerCall) -> &[PartitionBatch] {
+    if let WorkerCall::Settle(_, Settlement::AckWith(batches)) = call { batches } else { &[] }
+}
+
+/// Replaces the calls that the client may not make with their errors.
+fn authorize(session: &RequestContext, topics: &[TopicName], may_take: &Result<()>, calls: &mut [WorkerCall]) {
+    let has_quota = |topic| session.meter(QuotaType::Fetch, Some(topic)).throttle_time().map(drop);
+    let may_write = |topic: &TopicName| session.caller().check(Operation::Write, &Resource::topic(topic.as_str()));
+    let has_take = calls.iter().any(|call| matches!(call, WorkerCall::Take { .. }));
+    let may_fetch = may_take.clone().and_then(|()| topics.iter().filter(|_| has_take).try_for_each(has_quota));
+    for call in calls {
+        let allowed = match call {
+            WorkerCall::Take { .. } => may_fetch.clone(),
+            WorkerCall::Metrics => may_take.clone(),
+            WorkerCall::Redrive(_) => may_take.clone().and_then(|()| topics.iter().try_for_each(may_write)),
+            WorkerCall::Settle(_, Settlement::AckWith(batches)) => admit_output(session, batches),
+            WorkerCall::Settle(..) | WorkerCall::Refused(_) => Ok(()),
+        };
+        if let Err(error) = allowed {
+            *call = WorkerCall::Refused(CallError::from(error));
+        }
+    }
+}
+
+fn charge_fetches(session: &RequestContext, topics: &[TopicName], answers: &[WorkerAnswer]) {
+    let mut bytes = vec![0; topics.len()];
+    for answer in answers {
+        let WorkerAnswer::Jobs(jobs) = answer else { continue };
+        jobs.iter().for_each(|job| bytes.get_mut(job.topic).into_iter().for_each(|sum| *sum += job.batch.len()));
+    }
+    for (topic, bytes) in topics.iter().zip(bytes).filter(|(_, bytes)| *bytes > 0) {
+        session.charge(&mut session.meter(QuotaType::Fetch, Some(topic)), bytes);
+    }
+}

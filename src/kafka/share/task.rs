@@ -1,0 +1,29 @@
+//! What an operation on a queue needs from the task that runs it.
+
+use std::future::Future;
+use std::time::Duration;
+
+use crate::kafka::context::RequestContext;
+
+/// The threads and timers of the task that runs an operation: a Kafka request, or an RPC from another node.
+pub(crate) trait TaskContext: Sync {
+    /// Runs `work`, which may block, without delaying other tasks.
+    fn block_on_work<R: Send>(&self, work: impl FnOnce() -> R + Send) -> impl Future<Output = R> + Send;
+
+    /// Awaits `future` for at most `timeout`, and returns whether it has completed.
+    fn completes(
+        &self,
+        timeout: Duration,
+        future: impl Future<Output = ()> + Send,
+    ) -> impl Future<Output = bool> + Send;
+}
+
+impl TaskContext for RequestContext {
+    async fn block_on_work<R: Send>(&self, work: impl FnOnce() -> R + Send) -> R {
+        self.blocking(work).await
+    }
+
+    async fn completes(&self, timeout: Duration, future: impl Future<Output = ()> + Send) -> bool {
+        self.timeout(timeout, future).await.is_some()
+    }
+}

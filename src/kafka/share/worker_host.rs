@@ -1,0 +1,153 @@
+//! The [worker sessions](crate::kafka::native::queue) on this node. They keep their queues open.
+
+use std::collections::BTreeMap;
+use std::future::pending;
+use std::sync::Arc;
+use std::time::Duration;
+
+use crate::broker::Broker;
+use crate::clients::queue_admin::local::may_be_open;
+use crate::common::error::{Error, Result};
+use crate::kafka::native::queue::{CallError, SessionId, WorkerOperation, WorkerReply, WorkerRequest};
+use crate::kafka::share::task::TaskContext;
+use crate::kafka::share::worker_session::WorkerSession;
+use crate::platform::sync::plain::Mutex;
+use crate::platform::time::Deadline;
+
+/// The most sessions on a node.
+const SESSIONS_MAX: usize = 10_000;
+/// How long the reply to `End` waits for the session's other requests, and how often it checks for them.
+const END_WAIT: Duration = Duration::from_secs(2);
+const END_POLL: Duration = Duration::from_millis(1);
+
+#[derive(Default)]
+pub(crate) struct WorkerHost {
+    /// No session is dropped while this lock is held.
+    sessions: Mutex<BTreeMap<SessionId, Arc<WorkerSession>>>,
+}
+
+impl WorkerHost {
+    pub(super) fn is_empty(&self) -> bool {
+        self.sessions.lock().is_empty()
+    }
+
+    /// Returns whether `queue` has a session here.
+    pub(super) fn serves(&self, queue: &str) -> bool {
+        self.sessions.lock().values().any(|session| session.shared.name() == queue)
+    }
+
+    /// Runs a request that `principal` may make. An `Open` opens the queue on this node.
+    pub(super) async fn serve(
+        &self,
+        broker: &Broker,
+        task: &impl TaskContext,
+        principal: &str,
+        request: &WorkerRequest,
+    ) -> WorkerReply {
+        let id = match &request.operation {
+            WorkerOperation::Open => return task.block_on_work(|| self.open(broker, principal, request)).await,
+            WorkerOperation::Heartbeat { session, .. }
+            | WorkerOperation::Calls { session, .. }
+            | WorkerOperation::End { session, .. } => *session,
+        };
+        // The request was authorized for its own queue and topics, so it must not reach a session with others.
+        let is_own = |session: &Arc<WorkerSession>| {
+            session.principal == principal
+                && session.shared.name() == request.queue
+                && session.settings == request.settings
+        };
+        let found = self.sessions.lock().get(&id).cloned();
+        let Some(session) = found.filter(|session| is_own(session) && !session.shared.queue.is_lost()) else {
+            return WorkerReply::Lost { is_certain: true };
+        };
+        let reply = match &request.operation {
+            WorkerOperation::Heartbeat { waits, workers, received, .. } => {
+                session.heartbeat(task, *waits, workers, received).await
+            }
+            WorkerOperation::Calls { lane, sequence, calls, .. } => {
+                session.run(task, usize::from(*lane), *sequence, calls).await
+            }
+            WorkerOperation::End { is_orderly, .. } => {
+                self.end(id, *is_orderly);
+                // The client may open the queue with other settings next, so it has to be closed before the reply.
+                let deadline = Deadline::after(END_WAIT);
+                while Arc::strong_count(&session) > 1 && deadline.left().is_some() {
+                    task.completes(END_POLL, pending()).await;
+                }
+                task.block_on_work(|| drop(session)).await;
+                return WorkerReply::Ended;
+            }
+            WorkerOperation::Open => unreachable!("handled above"),
+        };
+        // The errors of a broker that is closing would tell the client that its own broker is closed.
+        if broker.registry().context().check_open().is_ok() { reply } else { WorkerReply::Lost { is_certain: false } }
+    }
+
+    /// Opens the queue and starts a session. Blocks.
+    fn open(&self, broker: &Broker, principal: &str, request: &WorkerRequest) -> WorkerReply {
+        let is_clustered = broker.registry().context().role().is_clustered();
+        match self.try_open(broker, principal, request) {
+            Ok(id) => WorkerReply::Opened(id),
+            Err(Error::GroupInUse { .. }) if is_clustered && may_be_open(broker, &request.queue) => {
+                WorkerReply::Unavailable("the queue is open on a node that does not respond, or is moving".into())
+            }
+            Err(error @ Error::GroupInUse { .. }) => WorkerReply::Failed(CallError::from(error)),
+            Err(error)
+                if error.is_closed()
+                    || matches!(error, Error::NotAMember | Error::Evicted { .. })
+                    || (error.is_retriable() && !error.is_full()) =>
+            {
+                WorkerReply::Unavailable(error.to_string())
+            }
+            Err(error) => WorkerReply::Failed(CallError::from(error)),
+        }
+    }
+
+    fn try_open(&self, broker: &Broker, principal: &str, request: &WorkerRequest) -> Result<SessionId> {
+        // A queue that has lost its state store still reserves the group.
+        self.sweep();
+        let count = self.sessions.lock().len();
+        if count >= SESSIONS_MAX {
+            let limit = format!("a node serves at most {SESSIONS_MAX}; clone handles instead of building new ones");
+            return Err(Error::InvalidConfig { setting: "remote queue handles", value: count.to_string(), limit });
+        }
+        let shared = request.settings.builder(broker, &request.queue).open_for_session()?;
+        let session = Arc::new(WorkerSession::new(shared, principal, request.settings.clone()));
+        let fs = &broker.registry().context().fs;
+        let id = SessionId::from(fs.random()) << 64 | SessionId::from(fs.random());
+        let replaced = self.sessions.lock().insert(id, session);
+        drop(replaced);
+        Ok(id)
+    }
+
+    /// Ends a session, and returns whether it was on this node. Its jobs are `released`, or count as interrupted.
+    pub(super) fn end(&self, id: SessionId, is_released: bool) -> bool {
+        let session = self.sessions.lock().remove(&id);
+        session.inspect(|session| session.end(is_released)).is_some()
+    }
+
+    /// Ends the sessions of `queue`, or of all queues, and releases their jobs.
+    pub(super) fn close(&self, queue: Option<&str>) {
+        let is_meant = |session: &WorkerSession| queue.is_none_or(|queue| session.shared.name() == queue);
+        let closed = Vec::from_iter(self.sessions.lock().extract_if(.., |_, session| is_meant(session)));
+        closed.into_iter().for_each(|(_, session)| session.end(true));
+    }
+
+    /// Ends the sessions that have timed out, or whose queue this node can no longer serve. Blocks.
+    pub(super) fn sweep(&self) {
+        let sessions = self.sessions.lock().clone();
+        for (id, session) in sessions {
+            let queue = &session.shared.queue;
+            if queue.is_lost() {
+                // The application's handles would keep the queue's name reserved.
+                queue.membership.release();
+            }
+            let is_evicted = || !session.shared.has_handles() && queue.membership.check().is_err();
+            if queue.is_lost() || queue.context.check_open().is_err() || is_evicted() {
+                self.end(id, true);
+            } else if session.has_expired() {
+                self.end(id, false);
+            }
+        }
+    }
+}

@@ -1,0 +1,306 @@
+//! One [worker session](crate::kafka::native::queue), on the node that has its queue open.
+//!
+//! The session holds an ordinary [`Delivery`] for each job of its client, so a remote call does what a local one does.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::task::{Wake, Waker};
+use std::time::Duration;
+
+use crate::clients::consumer::keyed::stop::StopHandle;
+use crate::clients::queue::append_acks;
+use crate::clients::queue::delivery::Delivery;
+use crate::clients::queue::job_store::encode_copy;
+use crate::clients::queue::open_queue::WorkerStatus;
+use crate::clients::queue::remote_call::Settlement;
+use crate::clients::queue::shared::Shared;
+use crate::clients::queue::state_machine::Reason;
+use crate::common::error::{Error, Result};
+use crate::common::types::Offset;
+use crate::kafka::native::queue::{
+    CallError, DeliveredJob, HEARTBEAT_INTERVAL, LANES, MetricValues, RunningWorker, SESSION_TIMEOUT, WorkerAnswer,
+    WorkerCall, WorkerReply, WorkerSettings,
+};
+use crate::kafka::share::task::TaskContext;
+use crate::platform::sync::plain::Mutex;
+use crate::platform::time::Deadline;
+use crate::ring::{Waiting, arm_all};
+
+/// The size of the jobs in one reply, so that it fits into an RPC frame. A larger job comes alone.
+const REPLY_BYTES_MAX: usize = 4 << 20;
+/// The most deliveries that a session holds, including those that have timed out.
+const HELD_MAX: usize = 2_000_000;
+/// The most typed workers that a session lists, and the most bytes of each name.
+const WORKERS_MAX: usize = 256;
+const NAME_BYTES_MAX: usize = 256;
+
+pub(super) struct WorkerSession {
+    pub(super) shared: Arc<Shared>,
+    pub(super) principal: String,
+    pub(super) settings: WorkerSettings,
+    /// No delivery is settled or dropped while this lock is held.
+    state: Mutex<State>,
+    ended: StopHandle,
+}
+
+struct State {
+    /// The deliveries by number.
+    held: BTreeMap<u64, Delivery>,
+    next_number: u64,
+    /// The size of the last job that was taken, from which the next take estimates how many fit into a reply.
+    job_bytes: usize,
+    lanes: [Lane; LANES],
+    workers: Vec<Arc<WorkerStatus>>,
+    expires: Deadline,
+    /// Whether the session has ended for a reason that is no fault of its jobs.
+    is_released: bool,
+}
+
+#[derive(Default)]
+struct Lane {
+    sequence: u64,
+    /// The answers to that request, from its end until the client has received them.
+    answers: Option<Vec<WorkerAnswer>>,
+}
+
+/// A waker that only records that it was woken.
+struct Woken(StopHandle);
+
+impl Wake for Woken {
+    fn wake(self: Arc<Self>) {
+        self.0.stop();
+    }
+}
+
+impl Drop for WorkerSession {
+    /// Gives back the jobs. That waits for the drop, because a request that is still running may take more.
+    fn drop(&mut self) {
+        let state = self.state.get_mut();
+        let is_released = state.is_released || self.shared.queue.context.check_open().is_err();
+        for job in std::mem::take(&mut state.held).into_values() {
+            // A job that cannot be released has timed out, or is dropped.
+            if is_released { drop(job.release(Duration::ZERO)) } else { job.interrupt() }
+        }
+    }
+}
+
+impl WorkerSession {
+    pub(super) fn new(shared: Arc<Shared>, principal: &str, settings: WorkerSettings) -> Self {
+        let state = State {
+            held: BTreeMap::new(),
+            next_number: 0,
+            job_bytes: 1,
+            lanes: Default::default(),
+            workers: Vec::new(),
+            expires: Deadline::after(SESSION_TIMEOUT),
+            is_released: false,
+        };
+        Self { shared, principal: principal.into(), settings, state: Mutex::new(state), ended: StopHandle::new() }
+    }
+
+    pub(super) fn has_expired(&self) -> bool {
+        self.state.lock().expires.left().is_none()
+    }
+
+    /// Ends a waiting heartbeat. Unless the jobs are `released`, their deliveries count like those of a crashed process.
+    pub(super) fn end(&self, is_released: bool) {
+        self.state.lock().is_released = is_released;
+        self.ended.stop();
+    }
+
+    pub(super) async fn heartbeat(
+        &self,
+        task: &impl TaskContext,
+        waits: bool,
+        workers: &[RunningWorker],
+        received: &[u64; LANES],
+    ) -> WorkerReply {
+        let list = |RunningWorker { name, concurrency, running }: &RunningWorker| {
+            Arc::new(WorkerStatus::remote(&name[..name.floor_char_boundary(NAME_BYTES_MAX)], *concurrency, *running))
+        };
+        let workers = Vec::from_iter(workers.iter().take(WORKERS_MAX).map(list));
+        {
+            let mut state = self.state.lock();
+            state.expires = Deadline::after(SESSION_TIMEOUT);
+            self.shared.queue.replace_workers(&state.workers, &workers);
+            state.workers = workers;
+            let delivered = state.lanes.iter_mut().zip(received).filter(|(lane, seen)| lane.sequence <= **seen);
+            delivered.for_each(|(lane, _)| lane.answers = None);
+        }
+        let has_work = waits && self.until_work(task).await;
+        if self.ended.is_stopped() { WorkerReply::Lost { is_certain: true } } else { WorkerReply::Alive { has_work } }
+    }
+
+    /// Waits for at most one heartbeat interval, and returns whether a take may find a job or an error.
+    async fn until_work(&self, task: &impl TaskContext) -> bool {
+        let (shared, deadline) = (&self.shared, Deadline::after(HEARTBEAT_INTERVAL));
+        while let Some(left) = deadline.left() {
+            let (lines, woken) = (shared.lines(), Arc::new(Woken(StopHandle::new())));
+            let notifiers = shared.notifications(&lines).into_iter().chain([self.ended.notifier()]);
+            let mut waiting = Vec::from_iter(notifiers.map(Waiting::new));
+            arm_all(&mut waiting, &Waker::from(Arc::clone(&woken)));
+            // These take locks whose holders may be waiting for an RPC that needs this thread.
+            let (has_work, tick) = task.block_on_work(|| (shared.has_work(&lines), shared.next_tick(&lines))).await;
+            if has_work || self.ended.is_stopped() {
+                return has_work;
+            }
+            let timeout = tick.map_or(left, |tick| left.min(shared.time_until(tick)));
+            task.completes(timeout, woken.0.notifier().until(|| woken.0.is_stopped().then_some(()))).await;
+        }
+        false
+    }
+
+    /// Runs the calls of a request, unless they have run before.
+    pub(super) async fn run(
+        &self,
+        task: &impl TaskContext,
+        lane: usize,
+        sequence: u64,
+        calls: &[WorkerCall],
+    ) -> WorkerReply {
+        match self.state.lock().lanes.get_mut(lane) {
+            Some(lane) if lane.sequence < sequence => *lane = Lane { sequence, answers: None },
+            Some(Lane { sequence: last, answers: Some(answers) }) if *last == sequence => {
+                return WorkerReply::Answers(answers.clone());
+            }
+            Some(_) => return WorkerReply::Unavailable("an earlier copy of the request is still running".into()),
+            None => {
+                let limit = format!("a session has {LANES} lanes");
+                let error = Error::InvalidConfig { setting: "lane", value: lane.to_string(), limit };
+                return WorkerReply::Failed(CallError::from(error));
+            }
+        }
+        let (mut answers, acks, end) = task.block_on_work(|| self.apply(calls)).await;
+        if !acks.is_empty()
+            && let Err(error) = self.shared.wait_for_async(end).await
+        {
+            acks.into_iter().for_each(|index| answers[index] = failure(error.clone()));
+        }
+        if self.shared.queue.is_lost() {
+            // The jobs may have been finished elsewhere, and the errors are those of this node, not of the queue.
+            let is_kept = |answer: &WorkerAnswer| !matches!(answer, WorkerAnswer::Jobs(_) | WorkerAnswer::Failed(_));
+            if !answers.iter().all(is_kept) {
+                self.state.lock().expires = Deadline::after(Duration::ZERO);
+                return WorkerReply::Lost { is_certain: false };
+            }
+        }
+        let lane = &mut self.state.lock().lanes[lane];
+        if lane.sequence == sequence {
+            lane.answers = Some(answers.clone());
+        }
+        WorkerReply::Answers(answers)
+    }
+
+    /// Runs `calls`, and returns their answers, the indexes of the acks that have been written, and the offset up to
+    /// which those need an fsync. Blocks.
+    fn apply(&self, calls: &[WorkerCall]) -> (Vec<WorkerAnswer>, Vec<usize>, Offset) {
+        let (mut answers, mut acked, mut acks, mut bytes) = (Vec::new(), Vec::new(), Vec::new(), 0);
+        for call in calls {
+            let answer = match call {
+                WorkerCall::Take { .. } if bytes >= REPLY_BYTES_MAX => Ok(WorkerAnswer::Postponed),
+                WorkerCall::Take { max, lock } => self.take(*max, *lock, &mut bytes),
+                WorkerCall::Settle(number, settlement) => match (self.remove(*number), settlement) {
+                    (None, _) => Ok(WorkerAnswer::Expired),
+                    (Some(job), Settlement::Ack) => {
+                        acked.push(job);
+                        acks.push(answers.len());
+                        Ok(WorkerAnswer::Done)
+                    }
+                    (Some(job), settlement) => self.settle(*number, job, settlement).map(|()| WorkerAnswer::Done),
+                },
+                WorkerCall::Redrive(max) => self.shared.redrive(*max).map(WorkerAnswer::Redriven),
+                WorkerCall::Metrics => Ok(WorkerAnswer::Metrics(Box::new(MetricValues::new(&self.shared.metrics())))),
+                WorkerCall::Refused(error) => Ok(WorkerAnswer::Failed(error.clone())),
+            };
+            answers.push(answer.unwrap_or_else(failure));
+        }
+        let end = append_acks(&self.shared, acked, |index, error| answers[acks[index]] = failure(error));
+        acks.retain(|index| matches!(answers[*index], WorkerAnswer::Done));
+        (answers, acks, end)
+    }
+
+    fn remove(&self, number: u64) -> Option<Delivery> {
+        self.state.lock().held.remove(&number)
+    }
+
+    /// Takes the ready jobs that fit into the reply, and adds their size to `bytes`.
+    fn take(&self, max: u64, lock: Duration, bytes: &mut usize) -> Result<WorkerAnswer> {
+        let (held, job_bytes) = {
+            let state = self.state.lock();
+            (state.held.len(), state.job_bytes)
+        };
+        if held >= HELD_MAX {
+            let limit = format!("a remote handle can hold {HELD_MAX} jobs; finish or drop some");
+            return Err(Error::InvalidConfig { setting: "held jobs", value: held.to_string(), limit });
+        }
+        let fitting = ((REPLY_BYTES_MAX - *bytes) / job_bytes).clamp(1, HELD_MAX - held);
+        let taken = self.shared.take_now(usize::try_from(max).unwrap_or(usize::MAX).min(fitting), lock)?;
+        let (mut jobs, mut problem, was_empty) = (Vec::new(), None, taken.is_empty());
+        for job in taken.into_iter().map(|job| Delivery::new(&self.shared, job)) {
+            let copy = (*bytes < REPLY_BYTES_MAX).then(|| encode_copy(&job.record())).transpose();
+            let batch = match copy {
+                Ok(Some(batch)) if *bytes == 0 || *bytes + batch.len() <= REPLY_BYTES_MAX => batch,
+                Ok(batch) => {
+                    batch.into_iter().for_each(|batch| self.state.lock().job_bytes = batch.len());
+                    *bytes = REPLY_BYTES_MAX;
+                    // If this fails, the job is delivered again after the backoff.
+                    let _ = job.release(Duration::ZERO);
+                    continue;
+                }
+                Err(error) => {
+                    drop(job.with_error(&error));
+                    problem = Some(error);
+                    continue;
+                }
+            };
+            *bytes += batch.len();
+            let topic = self.settings.topics.iter().position(|topic| topic == job.topic().as_str());
+            let topic = topic.expect("the queue was opened with the topics of this session");
+            let (partition, delivery, mut state) = (job.partition(), job.delivery_count(), self.state.lock());
+            let number = state.next_number;
+            (state.next_number, state.job_bytes) = (number + 1, batch.len());
+            state.held.insert(number, job);
+            jobs.push(DeliveredJob { number, topic, partition, delivery, batch: batch.into() });
+        }
+        if !was_empty && lock < HEARTBEAT_INTERVAL {
+            // The heartbeats that wait do not know of this timeout.
+            self.shared.queue.changed.notify_all();
+        }
+        match problem {
+            Some(error) if jobs.is_empty() => Err(error),
+            _ if jobs.is_empty() && !was_empty => Ok(WorkerAnswer::Postponed),
+            _ => Ok(WorkerAnswer::Jobs(jobs)),
+        }
+    }
+
+    fn settle(&self, number: u64, mut job: Delivery, settlement: &Settlement) -> Result<()> {
+        let with = |job: Delivery, error: &Option<String>| error.iter().fold(job, Delivery::with_error);
+        let result = match settlement {
+            Settlement::Ack => return job.ack(),
+            Settlement::Retry { delay: None, error } => return with(job, error).retry(),
+            Settlement::Retry { delay: Some(delay), error } => return with(job, error).retry_after(*delay),
+            Settlement::Release(delay) => return job.release(*delay),
+            Settlement::Reject { is_undecodable, error } => {
+                let reason = if *is_undecodable { Reason::Undecodable } else { Reason::Rejected };
+                return with(job, error).reject_for(reason);
+            }
+            Settlement::Drop { error } => {
+                drop(with(job, error));
+                return Ok(());
+            }
+            Settlement::AckWith(batches) => job.ack_with_batches(batches.clone()),
+            Settlement::Extend(by) => job.extend(*by),
+        };
+        if !job.is_settled() {
+            self.state.lock().held.insert(number, job);
+        }
+        result
+    }
+}
+
+fn failure(error: Error) -> WorkerAnswer {
+    match error {
+        Error::DeliveryExpired { .. } => WorkerAnswer::Expired,
+        error => WorkerAnswer::Failed(CallError::from(error)),
+    }
+}

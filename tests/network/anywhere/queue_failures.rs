@@ -1,0 +1,381 @@
+//! What only a remote queue meets: broken connections, restarts, lost nodes, ACLs, and brokers other than Headwater.
+
+use std::collections::BTreeSet;
+use std::io::{Read, Write};
+use std::net::{Shutdown, SocketAddr, TcpListener, TcpStream};
+use std::sync::{Arc, Mutex};
+use std::thread;
+use std::time::Duration;
+
+use anyhow::{Context, Result};
+use headwater::codec::Utf8;
+use headwater::{
+    Acl, Alert, AtomicBatch, Backoff, Broker, ClusterConfig, Delivery, Job, Operation, Principal, Queue, QueueBuilder,
+    Record, Resource, StopHandle,
+};
+
+use super::queues::StopOnDrop;
+use crate::ports::addresses;
+use crate::support::{TEST_TIMEOUT, wait_until};
+
+fn connect(address: impl ToString) -> Result<Broker> {
+    Ok(Broker::connect([address.to_string()]).insecure().open()?)
+}
+
+fn send(broker: &Broker, value: &str) -> Result<()> {
+    broker.topic("jobs").open_or_create()?.producer()?.produce(Record::new(value))?;
+    Ok(())
+}
+
+fn builder(broker: &Broker) -> QueueBuilder {
+    let builder = broker.queue("mailers").topic("jobs").dead_letter("jobs.dead");
+    builder.backoff(Backoff::fixed(Duration::ZERO)).visibility_timeout(Duration::from_secs(3600))
+}
+
+fn take(queue: &Queue) -> Result<Delivery> {
+    queue.take(TEST_TIMEOUT)?.context("no job has arrived")
+}
+
+fn kind<T>(result: headwater::Result<T>) -> &'static str {
+    result.map_or_else(|error| error.kind(), |_| "ok")
+}
+
+/// A proxy in front of a listener, through which a test breaks connections.
+struct Proxy {
+    address: SocketAddr,
+    state: Arc<Mutex<ProxyState>>,
+}
+
+#[derive(Default)]
+struct ProxyState {
+    clients: Vec<TcpStream>,
+    is_down: bool,
+    /// Whether requests vanish, and the broker does not learn of closed connections, as after the loss of a host.
+    is_frozen: bool,
+    /// The connections to the broker that stay open for that.
+    frozen: Vec<TcpStream>,
+    /// Whether the broker appears to lack Headwater's own API.
+    hides_native_api: bool,
+    /// The next response that contains these bytes is lost with its connection.
+    loses: Option<&'static [u8]>,
+}
+
+impl Proxy {
+    fn start(target: SocketAddr) -> Result<Self> {
+        let (listener, state) = (TcpListener::bind("127.0.0.1:0")?, Arc::new(Mutex::new(ProxyState::default())));
+        let proxy = Self { address: listener.local_addr()?, state: Arc::clone(&state) };
+        thread::spawn(move || {
+            for client in listener.incoming().flatten() {
+                let mut locked = state.lock().expect("not poisoned");
+                let Some(server) = TcpStream::connect(target).ok().filter(|_| !locked.is_down) else { return };
+                let copy = |stream: &TcpStream| stream.try_clone().expect("a descriptor");
+                locked.clients.push(copy(&client));
+                let (from, to, for_requests, state) =
+                    (copy(&client), copy(&server), Arc::clone(&state), Arc::clone(&state));
+                thread::spawn(move || Self::request(&for_requests, &from, to));
+                thread::spawn(move || (Self::respond(&state, &server, &client), client.shutdown(Shutdown::Both)));
+            }
+        });
+        Ok(proxy)
+    }
+
+    fn request(state: &Mutex<ProxyState>, mut client: &TcpStream, mut server: TcpStream) {
+        let mut buffer = [0; 4096];
+        loop {
+            let count = client.read(&mut buffer).unwrap_or(0);
+            let mut state = state.lock().expect("not poisoned");
+            if state.is_frozen {
+                return state.frozen.push(server);
+            }
+            drop(state);
+            if count == 0 || server.write_all(&buffer[..count]).is_err() {
+                return drop(server.shutdown(Shutdown::Both));
+            }
+        }
+    }
+
+    fn respond(state: &Mutex<ProxyState>, mut server: &TcpStream, mut client: &TcpStream) -> std::io::Result<()> {
+        /// The entry of API 0x4858, with versions 0 to 0, in the first response of a connection.
+        const NATIVE_API: &[u8] = b"HX\0\0\0\0";
+        let mut is_first = true;
+        loop {
+            let mut length = [0; 4];
+            server.read_exact(&mut length)?;
+            let mut frame = vec![0; u32::from_be_bytes(length) as usize];
+            server.read_exact(&mut frame)?;
+            let find = |frame: &[u8], part: &[u8]| frame.windows(part.len()).position(|window| window == part);
+            let mut state = state.lock().expect("not poisoned");
+            if state.loses.take_if(|part| find(&frame, part).is_some()).is_some() {
+                return Ok(());
+            }
+            if let Some(at) = find(&frame, NATIVE_API).filter(|_| state.hides_native_api && is_first) {
+                frame[at] = b'Z';
+            }
+            drop(state);
+            is_first = false;
+            client.write_all(&[&length[..], &frame].concat())?;
+        }
+    }
+
+    fn set(&self, change: impl FnOnce(&mut ProxyState)) {
+        change(&mut self.state.lock().expect("not poisoned"));
+    }
+
+    /// Closes all connections, and accepts no more.
+    fn cut(&self) {
+        self.set(|state| {
+            state.is_down = true;
+            state.clients.iter().for_each(|client| drop(client.shutdown(Shutdown::Both)));
+        });
+    }
+}
+
+#[test]
+fn jobs_of_a_dead_connection_return_and_its_client_says_so() -> Result<()> {
+    let server = Broker::in_memory()?;
+    send(&server, "a")?;
+    let listener = server.listen("127.0.0.1:0")?;
+    let proxy = Proxy::start(listener.addr())?;
+    let client =
+        Broker::connect([proxy.address.to_string()]).insecure().request_timeout(Duration::from_secs(3)).open()?;
+    let (remote, local, mut alerts) = (builder(&client).build()?, builder(&server).build()?, client.alerts()?);
+    let held = take(&remote)?;
+    assert!(local.take(Duration::ZERO)?.is_none());
+
+    proxy.cut();
+    let again = take(&local)?;
+    assert_eq!(again.delivery_count(), 2);
+    assert_eq!((kind(held.ack()), kind(remote.take(Duration::MAX))), ("timeout", "timeout"));
+    wait_until("an alert", || {
+        let alert = alerts.recv_timeout(Duration::ZERO).ok().flatten();
+        matches!(alert, Some(Alert::QueueProblem { queue, .. }) if queue == "mailers")
+    });
+    Ok(again.ack()?)
+}
+
+#[test]
+fn take_whose_response_is_lost_gets_its_job() -> Result<()> {
+    let server = Broker::in_memory()?;
+    send(&server, "the only job")?;
+    let listener = server.listen("127.0.0.1:0")?;
+    let proxy = Proxy::start(listener.addr())?;
+    let queue = builder(&connect(proxy.address)?).build()?;
+    proxy.set(|state| state.loses = Some(b"the only job"));
+    let job = take(&queue)?;
+    proxy.set(|state| assert!(state.loses.is_none(), "no response was lost"));
+    assert_eq!((job.delivery_count(), queue.metrics().delivered), (1, 1));
+    Ok(job.ack()?)
+}
+
+#[test]
+fn closing_the_client_releases_its_jobs_and_ends_its_worker() -> Result<()> {
+    let server = Broker::in_memory()?;
+    send(&server, "a")?;
+    let listener = server.listen("127.0.0.1:0")?;
+    let client = connect(listener.addr())?;
+    let queue = builder(&client).build()?;
+    let (held, worker) = (take(&queue)?, queue.worker(Utf8));
+    let working = thread::spawn(move || worker.run(|_: Job<String>| anyhow::Ok(())));
+    client.close(TEST_TIMEOUT)?;
+    working.join().expect("no panic")?;
+    assert_eq!((kind(held.ack()), kind(queue.take(Duration::ZERO))), ("closed", "closed"));
+    assert_eq!(take(&builder(&server).build()?)?.delivery_count(), 1);
+    Ok(())
+}
+
+/// Runs a worker on `queue` during `test`, which gets a function that waits until a job with some value has run.
+fn with_worker(queue: &Queue, test: impl FnOnce(&dyn Fn(&str)) -> Result<()>) -> Result<()> {
+    let (stop, done) = (StopHandle::new(), Mutex::new(BTreeSet::new()));
+    thread::scope(|scope| {
+        let worker = scope.spawn(|| {
+            queue.worker(Utf8).concurrency(2).until(&stop).run(|job: Job<String>| {
+                done.lock().expect("not poisoned").insert(job.into_value());
+                anyhow::Ok(())
+            })
+        });
+        let stopping = StopOnDrop(&stop);
+        test(&|value| {
+            wait_until(value, || worker.is_finished() || done.lock().expect("not poisoned").contains(value))
+        })?;
+        let has_ended = worker.is_finished();
+        drop(stopping);
+        worker.join().expect("no panic")?;
+        assert!(!has_ended, "the worker has ended by itself");
+        Ok(())
+    })
+}
+
+#[test]
+fn worker_and_acks_survive_a_restart_of_the_broker() -> Result<()> {
+    let (directory, address) = (tempfile::tempdir()?, addresses(1).remove(0));
+    let server = Broker::open(directory.path())?;
+    ["acked", "held"].iter().try_for_each(|value| send(&server, value))?;
+    let listener = server.listen(address.as_str())?;
+    let queue = builder(&connect(&address)?).build()?;
+    take(&queue)?.ack()?;
+    let held = take(&queue)?;
+    with_worker(&queue, |until_run| {
+        server.close(TEST_TIMEOUT)?;
+        drop(listener);
+        let server = Broker::open(directory.path())?;
+        let _listener = server.listen(address.as_str())?;
+        send(&server, "after the restart")?;
+        until_run("held");
+        until_run("after the restart");
+        assert_eq!(kind(held.ack()), "delivery_expired");
+        wait_until("both acks", || queue.metrics().acked == 2);
+        assert_eq!((queue.metrics().delivered, queue.metrics().unfinished()), (2, 0));
+        Ok(())
+    })
+}
+
+#[test]
+fn worker_continues_when_its_broker_becomes_a_cluster() -> Result<()> {
+    let (directory, addresses) = (tempfile::tempdir()?, addresses(2));
+    let server = Broker::open(directory.path())?;
+    send(&server, "before")?;
+    let listener = server.listen(addresses[0].as_str())?;
+    let queue = builder(&connect(&addresses[0])?).build()?;
+    with_worker(&queue, |until_run| {
+        until_run("before");
+        server.close(TEST_TIMEOUT)?;
+        drop(listener);
+        let cluster = ClusterConfig::new("a", &addresses[1]).insecure();
+        let node = Broker::builder().data_dir(directory.path()).cluster(cluster).open()?;
+        let _listener = node.listen(addresses[0].as_str())?;
+        send(&node, "after")?;
+        until_run("after");
+        wait_until("all acks", || queue.metrics().unfinished() == 0);
+        Ok(())
+    })
+}
+
+#[test]
+fn silent_client_loses_its_jobs_and_a_live_one_keeps_them() -> Result<()> {
+    let server = Broker::in_memory()?;
+    ["kept", "lost"].iter().try_for_each(|value| send(&server, value))?;
+    let listener = server.listen("127.0.0.1:0")?;
+    let proxy = Proxy::start(listener.addr())?;
+    let live = take(&builder(&connect(listener.addr())?).build()?)?;
+    let _silent = take(&builder(&connect(proxy.address)?).build()?)?;
+    proxy.set(|state| state.is_frozen = true);
+    let again = take(&builder(&server).build()?)?;
+    assert_eq!((again.record().value(), again.delivery_count()), (&b"lost"[..], 2));
+    Ok(live.ack()?)
+}
+
+#[test]
+fn dropped_broker_frees_its_directory_despite_a_remote_queue() -> Result<()> {
+    let directory = tempfile::tempdir()?;
+    let server = Broker::open(directory.path())?;
+    send(&server, "a")?;
+    let listener = server.listen("127.0.0.1:0")?;
+    let queue = builder(&connect(listener.addr())?).build()?;
+    let _held = take(&queue)?;
+    drop((server, listener));
+    wait_until("the directory to be free", || Broker::open(directory.path()).is_ok());
+    Ok(())
+}
+
+#[test]
+fn worker_follows_its_queue_to_the_application_and_outlives_that_node() -> Result<()> {
+    let mut nodes = crate::cluster::open();
+    send(&nodes[0].1, "first")?;
+    let queue = builder(&connect(nodes[0].0.addr())?).build()?;
+    with_worker(&queue, |until_run| {
+        until_run("first");
+        // Only one node has the queue open, so at least one of these takes it over.
+        drop(builder(&nodes[1].1).build()?);
+        let mut local = None;
+        wait_until("the queue to move", || local.insert(builder(&nodes[0].1).build()).is_ok());
+        send(&nodes[2].1, "second")?;
+        until_run("second");
+
+        let (listener, node) = nodes.remove(0);
+        drop((local, listener, node));
+        wait_until("a send without the first node", || send(&nodes[0].1, "third").is_ok());
+        until_run("third");
+        wait_until("all acks", || queue.metrics().unfinished() == 0);
+        Ok(())
+    })
+}
+
+#[test]
+fn any_node_serves_a_queue_that_is_open_on_another() -> Result<()> {
+    let mut nodes = crate::cluster::open();
+    send(&nodes[2].1, "a")?;
+    // The node of the application has no listener.
+    let (listener, node) = nodes.remove(2);
+    drop(listener);
+    let (local, client) = (builder(&node).build()?, connect(nodes[0].0.addr())?);
+    let remote = builder(&client).build()?;
+    take(&remote)?.retry()?;
+    let held = take(&remote)?;
+    assert_eq!((held.delivery_count(), local.metrics().in_flight), (2, 1));
+    client.close(TEST_TIMEOUT)?;
+    assert_eq!(take(&local)?.delivery_count(), 2);
+    Ok(())
+}
+
+#[test]
+fn calls_are_authorized_like_local_ones() -> Result<()> {
+    let server = Broker::builder().in_memory().deny_by_default().open()?;
+    ["a", "b"].iter().try_for_each(|value| send(&server, value))?;
+    server.topic("payments").create()?;
+    let listener = server.listen("127.0.0.1:0")?;
+    let allow = |operation, resource| server.acls().add([Acl::allow(Principal::anonymous(), operation, resource)]);
+    allow(Operation::Describe, Resource::topic("payments"))?;
+    let client = connect(listener.addr())?;
+    let needed = [
+        (Operation::Read, Resource::topic("jobs")),
+        (Operation::Write, Resource::topic("jobs.dead")),
+        (Operation::Read, Resource::group("mailers")),
+    ];
+    for (operation, resource) in needed {
+        assert_eq!(kind(builder(&client).build()), "denied");
+        allow(operation, resource)?;
+    }
+    let queue = builder(&client).build()?;
+    assert_eq!(kind(queue.redrive(1)), "denied");
+
+    allow(Operation::Write, Resource::topic("payments"))?;
+    let (jobs, mut output) = ([take(&queue)?, take(&queue)?], AtomicBatch::new());
+    output.produce(&mut client.topic("payments").open()?.producer()?, Record::new("250 EUR"))?;
+    let [first, second] = jobs;
+    server.acls().remove(|acl| acl.operation == Operation::Write)?;
+    assert_eq!(kind(first.ack_with(output).map_err(Into::into)), "denied");
+    assert_eq!(server.topic("payments").open()?.offsets(0)?, 0..0);
+    assert_eq!(kind(queue.take(TEST_TIMEOUT)), "denied");
+    Ok(second.ack()?)
+}
+
+#[test]
+fn queue_on_another_kind_of_broker_is_a_share_group() -> Result<()> {
+    let server = Broker::in_memory()?;
+    ["ack", "retry", "reject", "later"].iter().try_for_each(|value| send(&server, value))?;
+    let listener = server.listen("127.0.0.1:0")?;
+    let proxy = Proxy::start(listener.addr())?;
+    proxy.set(|state| state.hides_native_api = true);
+    let client = connect(proxy.address)?;
+    assert_eq!(kind(builder(&client).build()), "unsupported");
+    assert_eq!(kind(client.queue("mailers").topic("missing").build()), "unknown_topic");
+
+    let queue = client.queue("mailers").topic("jobs").build()?;
+    let [mut ack, retry, reject, later] = [take(&queue)?, take(&queue)?, take(&queue)?, take(&queue)?];
+    assert_eq!((ack.record().value(), later.offset(), later.delivery_count()), (&b"ack"[..], 3, 1));
+    ack.extend(Duration::from_secs(1))?;
+    ack.ack()?;
+    retry.retry()?;
+    reject.reject()?;
+    assert_eq!((kind(later.retry_after(TEST_TIMEOUT)), kind(queue.redrive(1))), ("unsupported", "unsupported"));
+    let again = [take(&queue)?, take(&queue)?];
+    assert_eq!(again.each_ref().map(|job| (job.offset(), job.delivery_count())), [(1, 2), (3, 2)]);
+    queue.ack_all(again)?;
+    assert!(queue.take(Duration::from_millis(10))?.is_none());
+
+    send(&server, "new")?;
+    take(&queue)?.ack()?;
+    drop(queue);
+    assert_eq!(server.queue("mailers").topic("jobs").build()?.metrics().unfinished(), 0);
+    Ok(())
+}
