@@ -577,7 +577,10 @@ pub use common::metrics::{ListenerMetrics, PartitionMetrics};
 pub use log::alert::{Alert, LagThreshold};
 pub use log::isolation::IsolationLevel;
 #[cfg(feature = "tls")]
-pub use net::security::tls::{ClientAuth, Tls};
+pub use {
+    cluster::client::builder::TlsSettings,
+    net::security::tls::{ClientAuth, Tls},
+};
 // Used by the CLI. Not a stable API.
 pub use clients::inspect;
 pub use common::{codec, config};

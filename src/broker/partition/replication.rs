@@ -242,6 +242,14 @@ pub(crate) trait ReplicaFetcher: RemoteFetcher {
     /// # Errors
     /// [`Error::Timeout`](crate::common::error::Error::Timeout) if no replica responds.
     fn producer_entry(&self, ids: &[i64], epoch: i16) -> Result<Result<ProducerEntry, i16>>;
+
+    /// Blocks while too many batches wait to be sent to the partition's broker. The caller must hold no lock.
+    ///
+    /// # Errors
+    /// [`Error::Timeout`](crate::common::error::Error::Timeout).
+    fn wait_for_room(&self) -> Result<()> {
+        Ok(())
+    }
 }
 
 /// A partition's offsets and producer state as of one applied Raft entry.

@@ -324,6 +324,9 @@ impl Producer {
         self.charge_quota(std::slice::from_ref(record))?;
         let partition = self.topic.partition(id)?;
         partition.check_in_sync(self.collecting.acks)?;
+        if let Some(replicated) = partition.replicated() {
+            replicated.others.wait_for_room()?;
+        }
         let accumulator = self.accumulator.get_or_insert_with(|| Accumulator::new(self.collecting.clone()));
         let Collected { receipt, index, has_sent } = accumulator.collect(id, partition, record)?;
         if has_sent && record.key.is_none() {

@@ -5,6 +5,7 @@ use crate::broker::auth::quota::QuotaType;
 use crate::clients::queue_admin::messages::{QueueReply, QueueRequest};
 use crate::kafka::context::RequestContext;
 use crate::kafka::protocol::error_code;
+use crate::kafka::protocol::messages::native::decode_payload;
 use crate::kafka::protocol::messages::queue_admin::{QueueAdminRequest, QueueAdminResponse};
 
 /// Handles QueueAdmin on any node. [`QueueRequest::run`] authorizes the request.
@@ -20,7 +21,7 @@ pub(crate) async fn queue_admin(
 }
 
 fn reply(session: &RequestContext, request: &[u8]) -> Result<Vec<u8>, ApiError> {
-    let request: QueueRequest = postcard::from_bytes(request).map_err(|_| {
+    let request: QueueRequest = decode_payload(request).map_err(|_| {
         ApiError::new(error_code::INVALID_REQUEST, "cannot decode the request; use the command of the broker's release")
     })?;
     let reply = request.run(&session.broker().for_caller(session.caller().clone()))?;

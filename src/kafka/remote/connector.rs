@@ -14,7 +14,7 @@ use crate::common::error::{Error, Result};
 use crate::kafka::client::error::ClientError;
 use crate::kafka::client::{Client, Dial};
 use crate::kafka::native::NativeRequest;
-use crate::kafka::native::intern::intern;
+use crate::kafka::native::intern::TextPool;
 use crate::kafka::protocol::error_code;
 use crate::platform::sync::plain::Mutex;
 use crate::platform::sync::{AtomicBool, Ordering};
@@ -357,7 +357,9 @@ impl Connector {
 
 /// Returns the error for an operation whose retries have failed for the time `after`, the last one with `cause`.
 pub(crate) fn timed_out(what: &'static str, after: Duration, cause: &ClientError) -> Error {
-    let way_out = intern(&format!("the last attempt failed: {cause}"));
+    // Causes name addresses and partitions, so they can fill a pool. The errors of a broker must not share it.
+    static CAUSES: TextPool = TextPool::new();
+    let way_out = CAUSES.intern(&format!("the last attempt failed: {cause}"));
     Error::Timeout { what, after, way_out: way_out.unwrap_or("check that the broker is running and can be reached") }
 }
 

@@ -113,6 +113,10 @@ fn first_time(batch: &Received, from: Offset) -> Option<Timestamp> {
 }
 
 impl ReplicaFetcher for RemotePartition {
+    fn wait_for_room(&self) -> Result<()> {
+        self.sender.wait_for_room()
+    }
+
     fn producer_entry(&self, ids: &[i64], epoch: i16) -> Result<Result<ProducerEntry, i16>> {
         let (place, is_durable) =
             ((self.place.topic_id, self.place.name.partition), self.sender.is_durable(self.place.topic_id));

@@ -138,6 +138,11 @@ impl SendQueue {
         self.waiting.is_empty() && self.in_flight == 0
     }
 
+    /// Returns whether an attempt has failed since the last acknowledgement.
+    pub(super) fn is_failing(&self) -> bool {
+        self.failures > 0
+    }
+
     /// Returns whether the queue waits for a leader or a producer ID.
     pub(super) fn needs_route(&self) -> bool {
         self.leader.is_none() && self.in_flight == 0 && !self.waiting.is_empty()
@@ -179,9 +184,11 @@ impl SendQueue {
             }
             Verdict::Refused(error) if is_first_failure => {
                 let is_last_numbered = self.in_flight == 0 && self.waiting.iter().all(|it| it.sequence.is_none());
+                // Other errors do not prove that nothing was appended, and a reused sequence would then hide a batch.
+                let is_conflict = matches!(error, Error::UnexpectedOffset { .. }) && !batch.is_in_doubt;
                 match batch.sequence {
                     // The next batch takes its numbers, which saves a producer ID for each conflict of a conditional send.
-                    Some(sequence) if is_last_numbered && !batch.is_in_doubt => self.next_sequence = sequence,
+                    Some(sequence) if is_last_numbered && is_conflict => self.next_sequence = sequence,
                     Some(_) => self.refusal = Some(error.clone()),
                     None => {}
                 }

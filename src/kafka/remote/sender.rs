@@ -24,6 +24,7 @@ use crate::kafka::client::transaction::ProducerId;
 use crate::kafka::client::{Client, IN_FLIGHT_MAX, Ticket};
 use crate::kafka::protocol::error_code;
 use crate::platform::sync::plain::Mutex;
+use crate::platform::sync::{AtomicBool, Ordering};
 use crate::platform::time::Deadline;
 use crate::ring::Notify;
 
@@ -46,6 +47,8 @@ pub(super) struct Sender {
     work: Notify,
     /// Wakes the producers that wait for room, and a close, when batches have finished.
     drained: Notify,
+    /// Whether the buffer is full, for a look without the lock.
+    is_full: AtomicBool,
 }
 
 #[derive(Debug, Default)]
@@ -66,7 +69,13 @@ struct State {
 impl Sender {
     pub(super) fn new(mirror: &Arc<TopicMirror>) -> Arc<Self> {
         let (work, drained) = (Notify::symmetric(), Notify::symmetric());
-        Arc::new(Self { mirror: Arc::clone(mirror), state: Mutex::default(), work, drained })
+        Arc::new(Self {
+            mirror: Arc::clone(mirror),
+            state: Mutex::default(),
+            work,
+            drained,
+            is_full: AtomicBool::new(false),
+        })
     }
 
     fn connector(&self) -> &Connector {
@@ -82,20 +91,35 @@ impl Sender {
         self.state.lock().durable.contains(&topic)
     }
 
-    /// Queues a batch. Blocks, for at most the request timeout, while the buffer is full.
-    pub(super) fn submit(self: &Arc<Self>, key: PartitionKey, expected: Option<Offset>, request: AppendRequest) {
-        let timeout = self.connector().request_timeout();
-        let has_room = || (self.state.lock().bytes < BUFFER_BYTES || IS_SENDING.get()).then_some(());
-        let room = self.drained.wait_without_spinning(Deadline::after(timeout), has_room);
-        let (len, batch) = (request.bytes.len(), Batch::new(request, expected, Deadline::after(timeout)));
-        if room.is_none() {
-            let way_out = "the broker takes records more slowly than they are sent; the record was not sent";
-            return batch.finish(Err(Error::Timeout {
-                what: "waiting for room in the send buffer",
-                after: timeout,
-                way_out,
-            }));
+    /// Blocks while the buffer is full. The caller must hold no lock.
+    ///
+    /// # Errors
+    /// [`Error::Timeout`] after the request timeout.
+    #[inline]
+    pub(super) fn wait_for_room(&self) -> Result<()> {
+        // Relaxed: the flag is only a hint, and the wait looks at the state.
+        if !self.is_full.load(Ordering::Relaxed) || IS_SENDING.get() {
+            return Ok(());
         }
+        let (what, after) = ("waiting for room in the send buffer", self.connector().request_timeout());
+        let has_room = || (self.state.lock().bytes < BUFFER_BYTES).then_some(());
+        let way_out = "the broker takes records more slowly than they are sent; the record was not sent";
+        self.drained.wait_without_spinning(Deadline::after(after), has_room).ok_or(Error::Timeout {
+            what,
+            after,
+            way_out,
+        })
+    }
+
+    fn note_size(&self, bytes: usize) {
+        // Relaxed: the state's lock orders the stores.
+        self.is_full.store(bytes >= BUFFER_BYTES, Ordering::Relaxed);
+    }
+
+    /// Queues a batch. Does not block.
+    pub(super) fn submit(self: &Arc<Self>, key: PartitionKey, expected: Option<Offset>, request: AppendRequest) {
+        let deadline = Deadline::after(self.connector().request_timeout());
+        let (len, batch) = (request.bytes.len(), Batch::new(request, expected, deadline));
         let Some(topic) = self.mirror.name_of(key.0) else {
             return batch.finish(Err(Error::TopicDeleted { topic: key.0.to_string() }));
         };
@@ -116,14 +140,18 @@ impl Sender {
         state.queues.entry(key).or_insert_with(|| SendQueue::new(place())).push(batch);
         state.active.insert(key);
         state.bytes += len;
+        self.note_size(state.bytes);
         drop(state);
         self.work.notify_all();
     }
 
-    /// Waits until every batch has finished or `deadline` has passed.
+    /// Waits until every batch has finished. After `deadline`, it waits only for the partitions whose sends succeed,
+    /// however slowly.
     pub(super) fn wait_until_idle(&self, deadline: Deadline) {
         if !IS_SENDING.get() {
             self.drained.wait_without_spinning(deadline, || self.state.lock().active.is_empty().then_some(()));
+            let are_failing = |state: &State| state.active.iter().all(|key| state.queues[key].is_failing());
+            self.drained.wait_without_spinning(Deadline::never(), || are_failing(&self.state.lock()).then_some(()));
         }
     }
 
@@ -142,6 +170,7 @@ impl Sender {
             queues.values_mut().for_each(|queue| queue.fail_waiting(&closed, &mut finished));
         }
         *bytes -= finished.iter().map(|(batch, _)| batch.request.bytes.len()).sum::<usize>();
+        self.note_size(*bytes);
         active.retain(|key| queues.get(key).is_some_and(|queue| !queue.is_empty()));
         drop(state);
         finished.into_iter().for_each(|(batch, result)| batch.finish(result));

@@ -53,6 +53,20 @@ fn refused_batch_fails_alone() -> Result<()> {
 }
 
 #[test]
+fn dropping_the_last_handle_waits_for_a_slow_broker() -> Result<()> {
+    let site = Site::single();
+    let stored = site.server.topic("t").create()?;
+    site.nodes[0].0.inject_fault(Fault::delay(Api::Produce, 2 * SHORT))?;
+    let mut producer = site.connect().topic("t").open()?.producer_builder().linger(Duration::ZERO).build()?;
+    for value in numbered(0..2) {
+        drop(producer.produce_nowait(Record::new(&value))?);
+    }
+    drop(producer);
+    assert_eq!(values(&stored), numbered(0..2));
+    Ok(())
+}
+
+#[test]
 fn synced_send_survives_a_power_cut() -> Result<()> {
     let fs = simulated_fs();
     let server = open_on(&fs);
