@@ -208,6 +208,19 @@ fn lagging_full_node_catches_up_after_a_deletion_that_it_missed() {
     }
 }
 
+#[test]
+fn deletion_without_a_quorum_removes_nothing_from_a_full_node() {
+    let mut cluster = Cluster::new([LARGE_DISK, LARGE_DISK, SMALL_DISK]);
+    cluster.send(SMALL_DISK + (1 << 20)).expect("two nodes have space");
+    until("a full disk", || status(&cluster.nodes[2]).is_short_of_space);
+    let alone = cluster.nodes.pop().expect("the full node");
+    cluster.nodes.clear();
+    until("the others to be missed", || status(&alone).shards.iter().all(|shard| shard.in_sync.is_empty()));
+    assert_eq!(alone.delete_topic("logs").expect_err("there is no quorum").kind(), "timeout");
+    let offsets = alone.topic("logs").open().expect("exists").offsets(0).expect("exists");
+    assert!(offsets.start == 0 && offsets.end > 0, "{offsets:?}");
+}
+
 /// Sends a Kafka request without flexible fields. Returns the connection and the fields of the response.
 fn call(address: SocketAddr, (key, version): (i16, i16), fields: &[u8]) -> (TcpStream, Vec<u8>) {
     let mut stream = TcpStream::connect(address).expect("connected");

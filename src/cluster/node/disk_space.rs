@@ -156,6 +156,11 @@ impl DiskSpace<'_> {
         false
     }
 
+    /// Returns whether `shard` can commit records again only once its full voters have freed space.
+    pub(crate) fn needs_space(self, shard: ShardId) -> bool {
+        self.count_voters(shard).is_some_and(|it| 2 * it.healthy <= it.all && 2 * (it.healthy + it.full) > it.all)
+    }
+
     /// Counts the voters of `shard` by condition. Returns `None` if none has a full disk.
     fn count_voters(self, shard: ShardId) -> Option<VoterCounts> {
         (self.is_full() || self.0.peer_table.has_any(Condition::Full)).then_some(())?;

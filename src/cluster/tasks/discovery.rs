@@ -4,10 +4,11 @@
 //! that this member has claimed or that other nodes report for it. One working address is thus enough to find all nodes.
 //!
 //! - ADDRESS-1: a node uses a new address of a member only after the member has responded there under its ID, and no
-//!   longer responds at the old one. A copy of a running node's directory therefore cannot take that node's place.
+//!   longer responds at the old one. A copy of a node's directory therefore does not replace a node that responds.
 //! - ADDRESS-2: a node commits its own new address only after it has found no copy of itself at the old one.
 //!
-//! A wrong address costs only availability, because each Raft request names its replica, and the handshake its cluster.
+//! The address of another node does no harm, because each Raft request names its replica, and the handshake its cluster.
+//! A copy does: it has the same ID and an older log and vote. These rules catch that mistake, but cannot exclude it.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -25,6 +26,8 @@ use crate::cluster::rpc::Lane;
 const INTERVAL: Duration = Duration::from_secs(1);
 /// The number of rounds after its start for which a node keeps quiet about not having rejoined.
 const QUIET_ROUNDS: u32 = 5;
+/// The number of rounds for which a copy of this node counts as running after its last response.
+const TWIN_ROUNDS: u32 = 10;
 
 /// The response from each probed address, or the reason why there was none.
 type Responses = BTreeMap<String, Result<(NodeInfo, PeerReport), String>>;
@@ -34,6 +37,7 @@ pub(crate) async fn run(node: Arc<Node>, own: NodeId) {
     let (table, here) = (&node.peer_table, &node.config().address);
     let (mut hints, mut missing) = (BTreeSet::<(NodeId, String)>::new(), BTreeSet::new());
     let (mut round, mut has_rejoined, mut last_called) = (0_u32, false, None);
+    let mut twin_seen = None;
     loop {
         let recorded = recorded_addresses(&node);
         let current = |(id, address): (&NodeId, &String)| (*id, table.address_of(*id).unwrap_or(address.clone()));
@@ -63,7 +67,10 @@ pub(crate) async fn run(node: Arc<Node>, own: NodeId) {
             peers.keys().copied().filter(|id| !peers.get(id).is_some_and(|at| is_at(&responses, *id, at))).collect();
         table.set_conditions(conditions);
 
-        let twin = old_self.filter(|address| is_at(&responses, own, address));
+        if old_self.is_some_and(|address| is_at(&responses, own, address)) {
+            twin_seen = Some(round);
+        }
+        let twin = old_self.filter(|_| twin_seen.is_some_and(|seen| round - seen < TWIN_ROUNDS));
         if twin.is_none() {
             table.set_address(own, here.clone()); // ADDRESS-2
         }

@@ -5,8 +5,9 @@
 //! the records that they cover. The entries are applied in their turn, and then find less to delete.
 //!
 //! - RECLAIM-1: only the log start offset of a partition moves early. No entry's result depends on it.
-//! - RECLAIM-2: the records are covered by a deletion that is committed, or for which a caller is still waiting. A node
-//!   never decides by its own retention settings, which may be outdated.
+//! - RECLAIM-2: the records are covered by a deletion that is committed. One for which a caller is still waiting counts
+//!   only while full disks alone keep a shard from committing. Of a change of retention, only the changed limits count,
+//!   because the others may be outdated.
 //! - RECLAIM-3: a topic counts as deleted only if this node has applied its creation, and a node that is further ahead
 //!   does not have it.
 //! - RECLAIM-4: internal topics are left alone. Their old records may go only after their replacement has been applied.
@@ -115,10 +116,24 @@ impl Plan<'_> {
             Ok(Some(ControlCommand::Trim { place, before })) => self.add(place, before),
             Ok(Some(ControlCommand::Alter { name, id, before, after }))
                 if after.has_retention()
-                    && after.retention != before.retention
+                    && before.cleanup_policy.deletes()
+                    && self
+                        .node
+                        .registry()
+                        .context()
+                        .meta
+                        .find(&name)
+                        .is_some_and(|it| it.config.cleanup_policy.deletes())
                     && after.check().and_then(|()| after.check_after(&before, &name)).is_ok() =>
             {
-                self.add_expired(id, after.retention);
+                let (old, new) = (before.retention, after.retention);
+                let changed = Retention {
+                    bytes: new.bytes.filter(|_| new.bytes != old.bytes),
+                    age: new.age.filter(|_| new.age != old.age),
+                    records: new.records.filter(|_| new.records != old.records),
+                    until_consumed: false,
+                };
+                self.add_expired(id, changed);
             }
             _ => {}
         }
@@ -127,8 +142,9 @@ impl Plan<'_> {
     /// Adds the deletions that any member is waiting for, and the topics that a member has deleted already.
     async fn ask_members(&mut self) {
         let metadata = &self.node.shard(0).state;
-        // RECLAIM-3. The entry that is being applied may have created a topic.
-        let (known, after) = (metadata.catalog().ids(), metadata.applied().index() + 1);
+        // RECLAIM-3. The entry that is being applied, or the snapshot that is being installed, may have created a topic.
+        let known = metadata.catalog().ids();
+        let after = (metadata.applied().index() + 1).max(metadata.catalog().horizon().unwrap_or(0));
         let mut asking = JoinSet::new();
         for (_, member) in self.node.members().into_iter().filter(|(id, _)| !self.node.is(*id)) {
             let node = Arc::clone(self.node);
@@ -145,7 +161,9 @@ impl Plan<'_> {
             }
         }
         pending.extend(self.node.deletions.list());
-        blocking(|| pending.iter().for_each(|item| self.add_item(item)));
+        if self.node.shard_ids().any(|shard| DiskSpace(self.node).needs_space(shard)) {
+            blocking(|| pending.iter().for_each(|item| self.add_item(item))); // RECLAIM-2
+        }
     }
 
     /// Adds the records that the leader of `shard` has deleted already.
