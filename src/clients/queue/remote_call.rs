@@ -78,7 +78,7 @@ pub(crate) enum Call {
 pub(crate) enum Settlement {
     Ack,
     /// The worker still holds the job if this fails before the ack is written.
-    AckWith(Vec<PartitionBatch>),
+    AckWith(#[cfg_attr(feature = "network", serde(deserialize_with = "bounded::batches"))] Vec<PartitionBatch>),
     /// Without a `delay`, the queue's backoff applies.
     Retry {
         delay: Option<Duration>,
@@ -139,5 +139,57 @@ impl Pending {
 
     pub(super) async fn until_answered(&self) -> Result<Answer> {
         self.arrived.until(|| self.take()).await
+    }
+}
+
+/// Decodes the lists of a request with a limit, because an element can take much more memory than bytes on the wire.
+#[cfg(feature = "network")]
+pub(crate) mod bounded {
+    use std::fmt;
+
+    use serde::de::{Deserialize, Deserializer, Error, SeqAccess, Visitor};
+
+    use crate::batch::HEADER_LEN;
+    use crate::broker::partition::atomic_batch::{ATOMIC_BYTES_MAX, PartitionBatch};
+
+    /// The most record batches that fit into an atomic batch.
+    pub(crate) const BATCHES_MAX: usize = ATOMIC_BYTES_MAX / HEADER_LEN;
+
+    struct List<T> {
+        max: usize,
+        weight: fn(&T) -> usize,
+    }
+
+    impl<'de, T: Deserialize<'de>> Visitor<'de> for List<T> {
+        type Value = Vec<T>;
+
+        fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+            write!(f, "a list of at most {} elements", self.max)
+        }
+
+        fn visit_seq<A: SeqAccess<'de>>(self, mut elements: A) -> Result<Vec<T>, A::Error> {
+            let (mut list, mut total) = (Vec::new(), 0);
+            while let Some(element) = elements.next_element()? {
+                total += (self.weight)(&element);
+                if total > self.max {
+                    return Err(A::Error::invalid_length(total, &self));
+                }
+                list.push(element);
+            }
+            Ok(list)
+        }
+    }
+
+    /// Decodes a list, and fails as soon as the weights of its elements exceed `max`.
+    pub(crate) fn list<'de, D: Deserializer<'de>, T: Deserialize<'de>>(
+        from: D,
+        max: usize,
+        weight: fn(&T) -> usize,
+    ) -> Result<Vec<T>, D::Error> {
+        from.deserialize_seq(List { max, weight })
+    }
+
+    pub(super) fn batches<'de, D: Deserializer<'de>>(from: D) -> Result<Vec<PartitionBatch>, D::Error> {
+        list(from, BATCHES_MAX, |_| 1)
     }
 }

@@ -9,13 +9,13 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use serde::{Deserialize, Serialize};
+use serde::{Deserialize, Deserializer, Serialize};
 
 use crate::broker::Broker;
 use crate::clients::queue::backoff::Backoff;
 use crate::clients::queue::builder::QueueBuilder;
 use crate::clients::queue::metrics::QueueMetrics;
-use crate::clients::queue::remote_call::Settlement;
+use crate::clients::queue::remote_call::{Settlement, bounded};
 use crate::clients::queue::shared::Settings;
 use crate::common::config::Acks;
 use crate::common::error::Error;
@@ -28,6 +28,10 @@ use crate::kafka::protocol::error_code;
 pub(crate) const LANES: usize = 6;
 /// The most calls in one request.
 pub(crate) const CALLS_MAX: usize = 4096;
+/// The most typed workers that a session lists.
+pub(crate) const WORKERS_MAX: usize = 256;
+/// The most topics of a queue.
+const TOPICS_MAX: usize = 100_000;
 /// How long a session lasts without a heartbeat.
 pub(crate) const SESSION_TIMEOUT: Duration = Duration::from_secs(15);
 /// The interval between heartbeats, and the longest time for which one waits for a job.
@@ -53,12 +57,19 @@ pub(crate) enum WorkerOperation {
         session: SessionId,
         /// Whether to delay the reply until a take may find a job.
         waits: bool,
+        #[serde(deserialize_with = "workers")]
         workers: Vec<RunningWorker>,
         /// The last sequence number in each lane whose answers have arrived.
         received: [u64; LANES],
     },
     /// Runs calls in their order, unless the lane has seen this sequence number. Reply: `Answers`.
-    Calls { session: SessionId, lane: u8, sequence: u64, calls: Vec<WorkerCall> },
+    Calls {
+        session: SessionId,
+        lane: u8,
+        sequence: u64,
+        #[serde(deserialize_with = "calls")]
+        calls: Vec<WorkerCall>,
+    },
     /// Ends a session. The deliveries that it holds count unless the end `is_orderly`. Reply: `Ended`.
     End { session: SessionId, is_orderly: bool },
 }
@@ -163,6 +174,7 @@ pub(crate) struct RunningWorker {
 /// The arguments of a [`QueueBuilder`]. The broker validates them like those of its own application.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub(crate) struct WorkerSettings {
+    #[serde(deserialize_with = "topics")]
     pub(crate) topics: Vec<String>,
     dead_letter: Option<String>,
     max_deliveries: Option<u32>,
@@ -213,6 +225,21 @@ impl WorkerSettings {
         let builder = self.dead_letter.iter().fold(builder, |builder, topic| builder.dead_letter(topic));
         self.max_deliveries.into_iter().fold(builder, QueueBuilder::max_deliveries)
     }
+}
+
+fn topics<'de, D: Deserializer<'de>>(from: D) -> Result<Vec<String>, D::Error> {
+    bounded::list(from, TOPICS_MAX, |_| 1)
+}
+
+fn workers<'de, D: Deserializer<'de>>(from: D) -> Result<Vec<RunningWorker>, D::Error> {
+    bounded::list(from, WORKERS_MAX, |_| 1)
+}
+
+fn calls<'de, D: Deserializer<'de>>(from: D) -> Result<Vec<WorkerCall>, D::Error> {
+    bounded::list(from, CALLS_MAX + bounded::BATCHES_MAX, |call| match call {
+        WorkerCall::Settle(_, Settlement::AckWith(batches)) => 1 + batches.len(),
+        _ => 1,
+    })
 }
 
 /// Defines [`MetricValues`] with the given fields of [`QueueMetrics`], and the conversions between the two.

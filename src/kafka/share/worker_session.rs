@@ -30,8 +30,7 @@ use crate::ring::{Waiting, arm_all};
 const REPLY_BYTES_MAX: usize = 4 << 20;
 /// The most deliveries that a session holds, including those that have timed out.
 const HELD_MAX: usize = 2_000_000;
-/// The most typed workers that a session lists, and the most bytes of each name.
-const WORKERS_MAX: usize = 256;
+/// The most bytes of a worker's name that are kept.
 const NAME_BYTES_MAX: usize = 256;
 
 pub(super) struct WorkerSession {
@@ -118,7 +117,7 @@ impl WorkerSession {
         let list = |RunningWorker { name, concurrency, running }: &RunningWorker| {
             Arc::new(WorkerStatus::remote(&name[..name.floor_char_boundary(NAME_BYTES_MAX)], *concurrency, *running))
         };
-        let workers = Vec::from_iter(workers.iter().take(WORKERS_MAX).map(list));
+        let workers = Vec::from_iter(workers.iter().map(list));
         {
             let mut state = self.state.lock();
             state.expires = Deadline::after(SESSION_TIMEOUT);

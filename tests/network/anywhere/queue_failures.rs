@@ -11,7 +11,7 @@ use anyhow::{Context, Result};
 use headwater::codec::Utf8;
 use headwater::{
     Acl, Alert, AtomicBatch, Backoff, Broker, ClusterConfig, Delivery, Job, Operation, Principal, Queue, QueueBuilder,
-    Record, Resource, StopHandle,
+    Record, Resource, Sasl, StopHandle,
 };
 
 use super::queues::StopOnDrop;
@@ -347,6 +347,39 @@ fn calls_are_authorized_like_local_ones() -> Result<()> {
     assert_eq!(server.topic("payments").open()?.offsets(0)?, 0..0);
     assert_eq!(kind(queue.take(TEST_TIMEOUT)), "denied");
     Ok(second.ack()?)
+}
+
+#[test]
+fn rejected_login_ends_a_take() -> Result<()> {
+    let server = Broker::in_memory()?;
+    send(&server, "a")?;
+    server.users().add("shop", "open sesame")?;
+    let listener = server.port().sasl(Sasl::scram()).allow_insecure().listen("127.0.0.1:0")?;
+    let client = Broker::connect([listener.addr().to_string()]).insecure().user("shop", "open sesame").open()?;
+    let queue = builder(&client).build()?;
+    // The first take opens a connection.
+    server.users().remove("shop")?;
+    assert_eq!(kind(queue.take(TEST_TIMEOUT)), "authentication");
+    Ok(())
+}
+
+#[test]
+fn overlong_list_of_calls_is_not_decoded() -> Result<()> {
+    const NATIVE: i16 = 0x4858;
+    const UNSUPPORTED_VERSION: i64 = 35;
+    let server = Broker::in_memory()?;
+    let listener = server.listen("127.0.0.1:0")?;
+    let error_code = |count: &[u8], calls: usize| {
+        // `Queue`, the name "q", empty settings, and `Calls` of session 0 in lane 0 with sequence 1. Each call is `Metrics`.
+        let request = [&[2, 1, b'q'][..], &[0; 12], &[2, 0, 0, 1], count, &vec![3; calls]].concat();
+        let body = [&(request.len() as u32).to_be_bytes()[..], &request].concat();
+        let mut response = crate::cluster::ask(listener.addr(), NATIVE, 0, &body)?;
+        let _throttle_time = response.number::<4>();
+        anyhow::Ok(response.number::<2>())
+    };
+    assert_eq!(error_code(&[1], 1)?, 0);
+    assert_eq!(error_code(&[0x80, 0x80, 0x40], 1 << 20)?, UNSUPPORTED_VERSION);
+    Ok(())
 }
 
 #[test]

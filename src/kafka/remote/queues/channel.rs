@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use crate::common::error::{Error, Result};
 use crate::kafka::client::Client;
+use crate::kafka::client::error::ClientError;
 use crate::kafka::native::NativeRequest;
 use crate::kafka::native::queue::WorkerReply;
 use crate::kafka::remote::connector::Connector;
@@ -25,6 +26,16 @@ pub(super) enum Failure {
     Final(Error),
 }
 
+impl Failure {
+    fn of(connector: &Connector, error: ClientError, may_have_arrived: bool) -> Self {
+        if error.may_pass() {
+            Self::Passing { cause: error.to_string(), may_have_arrived }
+        } else {
+            Self::Final(connector.error(error))
+        }
+    }
+}
+
 /// A connection that is opened on demand, and moves to another node after a failure.
 pub(super) struct Channel {
     client: Option<Client>,
@@ -44,11 +55,9 @@ impl Channel {
         }
         let client = match &mut self.client {
             Some(client) => client,
-            none => none.insert(
-                connector
-                    .try_client(self.timeout)
-                    .map_err(|error| Failure::Passing { cause: error.to_string(), may_have_arrived: false })?,
-            ),
+            none => {
+                none.insert(connector.try_client(self.timeout).map_err(|error| Failure::of(connector, error, false))?)
+            }
         };
         let cause = match client.native(None, request) {
             Ok(Ok(WorkerReply::Unavailable(cause))) => cause,
@@ -58,10 +67,7 @@ impl Channel {
             Ok(Err(error)) => return Err(Failure::Final(error)),
             Err(error) => {
                 self.client = None;
-                return Err(match error.may_pass() {
-                    true => Failure::Passing { cause: error.to_string(), may_have_arrived: true },
-                    false => Failure::Final(connector.error(error)),
-                });
+                return Err(Failure::of(connector, error, true));
             }
         };
         connector.redirect(client);

@@ -9,7 +9,7 @@ use crate::clients::queue::open_queue::WorkerStatus;
 use crate::clients::queue::remote_call::Answer;
 use crate::common::error::Error;
 use crate::kafka::native::queue::{
-    HEARTBEAT_INTERVAL, RunningWorker, SESSION_TIMEOUT, SessionId, WorkerOperation, WorkerReply,
+    HEARTBEAT_INTERVAL, RunningWorker, SESSION_TIMEOUT, SessionId, WORKERS_MAX, WorkerOperation, WorkerReply,
 };
 use crate::kafka::remote::queues::channel::{Channel, Failure, RETRY_DELAY};
 use crate::kafka::remote::queues::session::{Session, Stage, State};
@@ -97,7 +97,7 @@ fn beat(session: &Session, channel: &mut Channel, id: SessionId) -> Result<bool,
     let mut state = session.state.lock();
     state.has_new_worker = false;
     state.workers.retain(|worker| worker.strong_count() > 0);
-    let workers = state.workers.iter().filter_map(describe).collect();
+    let workers = state.workers.iter().filter_map(describe).take(WORKERS_MAX).collect();
     let (waits, received) = (!state.watches.is_empty() && !state.is_failing, state.received);
     drop(state);
     let request = session.request(WorkerOperation::Heartbeat { session: id, waits, workers, received });
