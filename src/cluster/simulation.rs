@@ -4,20 +4,34 @@
 //! This module is only for those tests. A simulated task must not block, so the module provides async variants of the
 //! blocking calls in the public API.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
+use tokio::time::sleep;
+
+use crate::batch::filler;
+use crate::broker::group::offsets::OFFSETS_TOPIC;
+use crate::broker::group::store::MEMBERS_TOPIC;
+use crate::broker::partition::append_request::{AppendRequest, Completion};
 use crate::broker::partition::replication::ControlCommand;
+use crate::broker::state_store::changelog::Changelog;
+use crate::broker::state_store::prepared_gaps;
+use crate::broker::state_store::writer_fence::GAP;
 use crate::broker::topic::handle::Topic;
 use crate::broker::{Broker, BrokerBuilder};
+use crate::cluster::client::ClusterClient;
+use crate::cluster::client::connection::ClusterConnection;
 use crate::cluster::config::ClusterConfig;
 use crate::cluster::raft::command::Item;
 use crate::cluster::raft::runtime;
+use crate::cluster::router::{READ_AHEAD_DEFAULT, Router};
 pub use crate::cluster::rpc::transport::{Acceptor, BoxFuture, Net, Stream};
+use crate::cluster::rpc::{Hello, PeerSecurity, RpcClient};
 use crate::cluster::{ClusterHandle, RunningNode};
-use crate::common::config::TopicConfig;
+use crate::common::config::{OpenMode, TopicConfig};
 use crate::common::error::Result;
-use crate::common::types::TopicName;
+use crate::common::types::{Offset, Timestamp, TopicName};
 
 /// Seeds this thread's RNG, which determines the Raft election timeouts.
 pub fn load_dice(seed: u64) {
@@ -39,6 +53,58 @@ pub async fn start(broker: &Broker, cluster: &ClusterConfig, net: Arc<dyn Net>) 
     let running = RunningNode::start(broker, cluster, net).await?;
     broker.service(|| running);
     Ok(())
+}
+
+/// Makes `broker` a client of a cluster, on the current runtime. The async variant of [`Broker::connect`] for a cluster
+/// port. Its consumers join their groups in the background, and must start at an explicit offset.
+///
+/// # Errors
+/// As [`ClusterClientBuilder::open`](crate::ClusterClientBuilder::open).
+pub async fn connect(mut broker: Broker, seeds: Vec<String>, timeout: Duration, net: Arc<dyn Net>) -> Result<Broker> {
+    let peers = RpcClient::new(net, Hello { cluster: 0, node: Hello::CLIENT }, PeerSecurity::Insecure);
+    let routes = Router::new(peers, seeds, timeout, READ_AHEAD_DEFAULT as usize);
+    let connection = ClusterConnection::new(Arc::clone(&broker.registry().context().fs), routes);
+    ClusterClient::start(&broker, connection).await?.attach_to(&mut broker);
+    Ok(broker)
+}
+
+/// Loads the groups whenever the node becomes their coordinator, which it otherwise does in a blocking step of the
+/// first request. Must be spawned for each node before a consumer joins a group. Never returns.
+pub async fn coordinate_groups(broker: Broker) {
+    prepared_gaps::set(BTreeMap::new());
+    let groups = broker.all_groups();
+    loop {
+        if groups.check_coordinates().is_ok()
+            && groups.cached_offsets().is_err()
+            && let Ok(offsets) = commit_gap(&broker, OFFSETS_TOPIC).await
+            && let Ok(members) = commit_gap(&broker, MEMBERS_TOPIC).await
+        {
+            prepared_gaps::set([(OFFSETS_TOPIC, offsets), (MEMBERS_TOPIC, members)].into());
+            // After a failure, the next round tries again.
+            let _ = groups.offsets();
+            prepared_gaps::set(BTreeMap::new());
+        }
+        sleep(Duration::from_millis(20)).await;
+    }
+}
+
+/// Commits a new writer's gap to a changelog, which is created if needed. Returns the gap's end once this node has it.
+async fn commit_gap(broker: &Broker, changelog: &str) -> Result<Offset> {
+    let config = Changelog::topic_config();
+    if !Changelog::exists(broker.registry(), changelog) {
+        create_topic(broker, changelog, config.clone()).await?;
+    }
+    let topic = broker.registry().topic(&TopicName::new(changelog)?, OpenMode::Open, &config)?;
+    let (partition, completion) = (topic.partition(0)?, Arc::new(Completion::new()));
+    let (bytes, start) = (filler(GAP).to_vec(), partition.log().end());
+    let gap = AppendRequest { bytes, count: GAP, max_timestamp: Timestamp(0), completion: Arc::clone(&completion) };
+    partition.submit_at(start, gap);
+    completion.done().until(|| completion.end()).await?;
+    let end = start + u64::from(GAP);
+    while partition.log().end() < end {
+        sleep(Duration::from_millis(5)).await;
+    }
+    Ok(end)
 }
 
 /// Creates a topic. The async variant of [`TopicBuilder::create`](crate::TopicBuilder::create).

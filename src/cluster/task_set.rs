@@ -108,6 +108,10 @@ impl TaskSet {
     /// coordinator.
     pub(crate) fn spawn_forwarder(&self, coordinator: &Arc<impl CoordinatorClient>, mailbox: Arc<Mailbox>) {
         self.mailboxes.add(&mailbox);
+        if self.runtime.lock().is_none() {
+            // The caller's runtime may need this thread for the join.
+            mailbox.set_join_deadline(Deadline::after(Duration::ZERO));
+        }
         self.spawn(forward_mailbox(Arc::clone(coordinator), ForwardedMailbox(mailbox)));
     }
 

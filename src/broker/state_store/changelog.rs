@@ -31,6 +31,7 @@ use crate::broker::atomic::write::{AtomicWrite, Outputs};
 use crate::broker::partition::Partition;
 use crate::broker::partition::append::Appendable;
 use crate::broker::partition::atomic_batch::{ATOMIC_COMMIT_BYTES_MAX, PartitionBatch};
+use crate::broker::state_store::prepared_gaps;
 use crate::broker::state_store::writer_fence;
 use crate::broker::state_store::writer_fence::WriterFence;
 use crate::broker::topic::handle::Topic;
@@ -168,6 +169,8 @@ impl Changelog {
         name: &str,
         each: impl FnMut(&[u8], Option<&[u8]>) -> Result<(), RecordDecodeError>,
     ) -> Result<Self> {
+        // Creating the topic can block too.
+        prepared_gaps::get(name)?;
         Self::load(registry, Self::ensure_topic(registry, name)?, true, REPAIR_WAIT, each)
     }
 
@@ -176,13 +179,17 @@ impl Changelog {
     /// # Errors
     /// Any error from opening or creating the topic.
     pub(crate) fn ensure_topic(registry: &Registry, name: &str) -> Result<Topic> {
-        let config = TopicConfig {
+        registry.context().check_not_cluster_client()?;
+        registry.topic(&TopicName::new(name)?, OpenMode::OpenOrCreate, &Self::topic_config())
+    }
+
+    /// Returns the settings of a changelog topic.
+    pub(crate) fn topic_config() -> TopicConfig {
+        TopicConfig {
             segment_bytes: SEGMENT_BYTES,
             max_message_bytes: TopicConfig::batch_bytes_limit(SEGMENT_BYTES),
             ..TopicConfig::default()
-        };
-        registry.context().check_not_cluster_client()?;
-        registry.topic(&TopicName::new(name)?, OpenMode::OpenOrCreate, &config)
+        }
     }
 
     /// Opens the changelog as a follower and replays the records that this node has. A follower can write only with

@@ -16,6 +16,7 @@ use crate::batch::filler;
 use crate::broker::partition::Partition;
 use crate::broker::partition::append_request::{AppendRequest, Completion};
 use crate::broker::partition::atomic_batch::PartitionBatch;
+use crate::broker::state_store::prepared_gaps;
 use crate::common::error::{Error, Result};
 use crate::common::types::{Offset, Timestamp};
 use crate::log::writer::EncodedBatch;
@@ -67,7 +68,10 @@ impl WriterFence {
     /// [`Error::Timeout`] without a quorum, or if this node lags too far behind.
     pub(crate) fn new(partition: &Arc<Partition>) -> Result<Self> {
         let (bytes, max_timestamp) = (&mut filler(GAP)[..], Timestamp(0));
-        let end = partition.append(EncodedBatch { bytes, count: GAP, max_timestamp })? + u64::from(GAP);
+        let end = match prepared_gaps::get(partition.name().topic.as_str())? {
+            Some(end) => end,
+            None => partition.append(EncodedBatch { bytes, count: GAP, max_timestamp })? + u64::from(GAP),
+        };
         let state = State { end, committed: end, in_flight: VecDeque::new(), held: VecDeque::new(), lost: None };
         Ok(Self { partition: Arc::clone(partition), state: Mutex::new(state) })
     }

@@ -53,7 +53,8 @@ pub(crate) struct ClusterClient {
 }
 
 impl ClusterClient {
-    async fn start(broker: &Broker, guide: Arc<ClusterConnection>) -> Result<Self> {
+    /// Loads the topic list through `guide`, and starts the client's tasks on the current runtime.
+    pub(super) async fn start(broker: &Broker, guide: Arc<ClusterConnection>) -> Result<Self> {
         broker.cluster_hooks().set_replication(Arc::clone(&guide) as _);
         let nobody = Arc::new(NoProducerIds);
         let store: Weak<NoProducerIds> = Arc::downgrade(&nobody);
@@ -66,6 +67,12 @@ impl ClusterClient {
         crew.spawn(Arc::clone(&mirror).follow(seen));
         (0..shards).for_each(|shard| crew.spawn(Arc::clone(&mirror).propose(shard)));
         Ok(Self { connection: guide, tasks: crew, _producer_ids: nobody })
+    }
+
+    /// Ties the client's life to `broker` and its handles, and makes it serve their consumers.
+    pub(super) fn attach_to(self, broker: &mut Broker) {
+        let transport: Weak<Self> = Arc::downgrade(&broker.attach_connection(self));
+        broker.cluster_hooks().set_group_transport(transport);
     }
 
     fn stop(&self, timeout: Duration) {

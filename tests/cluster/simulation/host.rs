@@ -8,19 +8,22 @@ use std::time::Duration;
 
 use headwater::fs::Simulated;
 use headwater::simulation::{
-    alter_topic, create_topic, delay_syncs, delete_records_before, delete_topic, open, remove, start,
+    alter_topic, coordinate_groups, create_topic, delay_syncs, delete_records_before, delete_topic, open, remove, start,
 };
 use headwater::time::Clock;
 use headwater::{Broker, ClusterConfig, ClusterHandle, Error, Record, Start, Topic, TopicConfig, TopicId};
 use tokio::task::spawn_local;
 use tokio::time::sleep;
 
+use super::client::Group;
 use super::history::{Client, Event, PartitionOffset, Value};
 use super::turmoil::TurmoilNet;
 use crate::placement::is_placed;
 use crate::random::Random;
 
-const TOPIC: &str = "orders";
+/// The first of the seeds whose runs have cluster clients, and a node that stays down.
+pub(crate) const FIRST_CLIENT_SEED: u64 = 1_000_000;
+pub(crate) const TOPIC: &str = "orders";
 /// A topic that all hosts repeatedly create, send to, alter and delete.
 const SCRATCH: &str = "scratch";
 const PARTITIONS: u32 = 3;
@@ -42,12 +45,19 @@ pub(crate) struct World {
     /// Failures that are not part of the history, such as errors, panics and hangs.
     pub(crate) failures: RefCell<Vec<String>>,
     pub(crate) is_writing: Cell<bool>,
+    /// The host that stays down for good, although it remains a member.
+    pub(crate) dead: Cell<Option<usize>>,
+    pub(crate) group: RefCell<Group>,
 }
 
 impl World {
     /// Returns whether this run has fewer replicas than hosts once more nodes join, so that shards move.
     pub(crate) fn shards_move(&self) -> bool {
         !self.seed.is_multiple_of(2)
+    }
+
+    pub(crate) fn has_clients(&self) -> bool {
+        self.seed >= FIRST_CLIENT_SEED
     }
 
     pub(crate) fn record(&self, event: Event) {
@@ -130,6 +140,9 @@ impl Host {
         let broker = open(broker)?;
         start(&broker, &self.settings(), Arc::new(TurmoilNet)).await?;
         *self.broker.borrow_mut() = Some(broker.clone());
+        if self.world.has_clients() {
+            spawn_local(coordinate_groups(broker.clone()));
+        }
         let host = Rc::clone(&self);
         let dismissing = broker.clone();
         spawn_local(async move {
@@ -172,11 +185,11 @@ impl Host {
             .insecure()
     }
 
-    fn client(&self, number: u8) -> Client {
+    pub(crate) fn client(&self, number: u8) -> Client {
         Client { host: self.number, start: self.starts.get(), number }
     }
 
-    fn random(&self, Client { host, start, number }: Client) -> Random {
+    pub(crate) fn random(&self, Client { host, start, number }: Client) -> Random {
         Random::new(self.world.seed << 32 ^ u64::from(start) << 16 ^ u64::from(host) << 8 ^ u64::from(number))
     }
 
@@ -214,7 +227,7 @@ impl Host {
         self.broker.borrow().as_ref()?.cluster().ok()
     }
 
-    async fn write(&self, topic: &Topic, client: Client) -> headwater::Result<()> {
+    pub(crate) async fn write(&self, topic: &Topic, client: Client) -> headwater::Result<()> {
         let mut random = self.random(client);
         let mut producer = topic.producer_builder().linger(Duration::ZERO).build()?;
         let mut count = 0;
@@ -285,7 +298,7 @@ impl Host {
             || self.writers.get() == 0
                 && self.reader.get().is_some()
                 && *self.seen.borrow() == *self.world.ends.borrow()
-                && self.cluster().is_some_and(|cluster| is_placed(&cluster.status()))
+                && self.cluster().is_some_and(|cluster| self.world.dead.get().is_some() || is_placed(&cluster.status()))
     }
 
     /// Delays each fsync of the host by `by`, until the host restarts.
@@ -333,7 +346,7 @@ fn encode(Value { by: Client { host, start, number }, count }: Value, fill: usiz
     bytes
 }
 
-fn decode(bytes: &[u8]) -> Option<Value> {
+pub(crate) fn decode(bytes: &[u8]) -> Option<Value> {
     let ([host, number, start @ ..], rest) = bytes.split_first_chunk::<4>()?;
     let (count, fill) = rest.split_first_chunk()?;
     let (start, count) = (u16::from_le_bytes(*start), u32::from_le_bytes(*count));

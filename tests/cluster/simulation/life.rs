@@ -13,6 +13,7 @@ use headwater::simulation::load_dice;
 use headwater::time::Clock;
 use turmoil::Sim;
 
+use super::client::CLIENT_NAMES;
 use super::history::{Event, violations};
 use super::host::{Host, INITIAL_MEMBERS, NAMES, World};
 use crate::random::Random;
@@ -53,10 +54,15 @@ pub(crate) enum Fault {
     Brownout,
     /// One host cannot open any file.
     NoDescriptors,
+    /// The host of the group coordinator stays down for good.
+    Death,
+    ClientKill,
+    /// A client cannot reach some or all of the nodes.
+    ClientIsolation,
 }
 
 impl Fault {
-    const ALL: [(Self, &str); 18] = [
+    const ALL: [(Self, &str); 21] = [
         (Self::PowerCut, "power cuts"),
         (Self::PowerCutOfAll, "power cuts of all hosts"),
         (Self::Kill, "kills"),
@@ -75,6 +81,9 @@ impl Fault {
         (Self::SlowDisk, "slow disks"),
         (Self::Brownout, "brownouts"),
         (Self::NoDescriptors, "periods without file descriptors"),
+        (Self::Death, "coordinators that stay down"),
+        (Self::ClientKill, "killed clients"),
+        (Self::ClientIsolation, "isolated clients"),
     ];
 
     pub(crate) fn name(self) -> &'static str {
@@ -115,6 +124,8 @@ struct Simulation {
     random: Random,
     world: Rc<World>,
     hosts: Vec<Rc<Host>>,
+    /// The hosts of the cluster clients.
+    clients: Vec<Rc<Host>>,
     /// Scheduled steps, keyed by simulated time.
     agenda: BTreeMap<Duration, Vec<Step>>,
     faults: Vec<(Duration, Fault)>,
@@ -137,6 +148,11 @@ pub(crate) fn run_seed(seed: u64) -> Report {
     let mut some: Vec<Fault> = drawn.filter(|_| life.random.one_in(2)).collect();
     some.extend([Fault::NoDescriptors; 3].into_iter().filter(|_| seed % 4 == 1));
     some.extend(life.world.shards_move().then_some(Fault::Join));
+    if life.world.has_clients() {
+        // A coordinator blocks while it waits for the repair of its changelogs.
+        some.retain(|fault| *fault != Fault::Corruption);
+        some.extend([Fault::Death, Fault::Death, Fault::ClientKill, Fault::ClientIsolation]);
+    }
     let mut next = Duration::from_secs(if life.random.one_in(4) { 0 } else { 4 });
     while life.sim.elapsed() < FAULT_PHASE && life.problems().is_empty() {
         if life.sim.elapsed() >= next {
@@ -176,17 +192,25 @@ impl Simulation {
             ends: RefCell::default(),
             failures: RefCell::default(),
             is_writing: Cell::new(true),
+            dead: Cell::new(None),
+            group: RefCell::default(),
         });
-        let host = |(at, name): (usize, &&'static str)| {
+        let mut host = |(at, name): (usize, &&'static str)| {
             let machine = Simulated::new(random.next());
             let clock = Clock::manual(Timestamp(1_000_000_000_000 + random.below(10_000) as i64));
             Rc::new(Host::new(at as u8, name, Rc::clone(&world), machine, clock))
         };
-        let hosts: Vec<Rc<Host>> = NAMES.iter().enumerate().map(host).collect();
+        let hosts: Vec<Rc<Host>> = NAMES.iter().enumerate().map(&mut host).collect();
+        let clients = (NAMES.len()..).zip(&CLIENT_NAMES).filter(|_| world.has_clients());
+        let clients: Vec<Rc<Host>> = clients.map(host).collect();
         for (at, host) in hosts.iter().enumerate() {
             host.is_on.set(at < INITIAL_MEMBERS);
             let theirs = Rc::clone(host);
             sim.host(host.name, move || Rc::clone(&theirs).run());
+        }
+        for client in &clients {
+            let theirs = Rc::clone(client);
+            sim.host(client.name, move || Rc::clone(&theirs).run_client());
         }
         let (agenda, faults) = Default::default();
         Self {
@@ -194,6 +218,7 @@ impl Simulation {
             random,
             world,
             hosts,
+            clients,
             agenda,
             faults,
             has_link_fault: false,
@@ -216,7 +241,7 @@ impl Simulation {
         if let Err(error) = self.sim.step() {
             self.world.fail(format!("a host failed: {error}"));
         }
-        self.hosts.iter().for_each(|host| host.clock.advance(TICK));
+        self.hosts.iter().chain(&self.clients).for_each(|host| host.clock.advance(TICK));
         PANICS.with_borrow_mut(|panics| panics.drain(..).for_each(|panic| self.world.fail(panic)));
     }
 
@@ -236,7 +261,7 @@ impl Simulation {
     }
 
     fn start(&mut self, at: usize) {
-        if !self.hosts[at].is_on.replace(true) {
+        if self.world.dead.get() != Some(at) && !self.hosts[at].is_on.replace(true) {
             self.hosts[at].reader.set(None);
             self.take(Step::FreeDescriptors(at));
             self.sim.bounce(NAMES[at]);
@@ -339,12 +364,27 @@ impl Simulation {
                 }
                 self.later(SOON, Step::Renew(one));
             }
+            Fault::Death => {
+                let Some(coordinator) = self.coordinator().filter(|_| !self.has_lost_a_member) else { return };
+                self.has_lost_a_member = true;
+                self.world.dead.set(Some(coordinator));
+                self.cut_power(coordinator);
+            }
+            Fault::ClientKill => self.sim.bounce(self.random.pick(&CLIENT_NAMES)),
             Fault::Corruption => {
                 if !self.corrupt(one) {
                     return;
                 }
             }
             _ if self.has_link_fault => return,
+            Fault::ClientIsolation => {
+                let (client, is_total) = (self.random.pick(&CLIENT_NAMES), self.random.one_in(2));
+                for name in NAMES.into_iter().filter(|_| is_total || self.random.one_in(2)) {
+                    self.sim.partition(client, name);
+                }
+                self.has_link_fault = true;
+                self.later(4 * SOON, Step::HealLinks);
+            }
             _ => {
                 self.inject_link_fault(fault, one, &others);
                 self.has_link_fault = true;
@@ -352,6 +392,16 @@ impl Simulation {
             }
         }
         self.faults.push((self.sim.elapsed(), fault));
+    }
+
+    /// Returns the host that coordinates the groups, if every shard has enough voters to continue without it.
+    fn coordinator(&self) -> Option<usize> {
+        self.hosts.iter().position(|host| {
+            host.cluster().map(|cluster| cluster.status()).is_some_and(|status| {
+                status.shards.first().is_some_and(|shard| shard.leader.is_some() && shard.leader == status.node)
+                    && status.shards.iter().all(|shard| shard.voters.len() >= INITIAL_MEMBERS)
+            })
+        })
     }
 
     /// Corrupts a random segment on host `at`. Returns false if the host has no suitable segment.
@@ -420,6 +470,7 @@ impl Simulation {
                 self.sim.set_link_max_message_latency(*one, *other, LATENCY_MAX);
                 self.sim.release(*one, *other);
             }
+            self.clients.iter().for_each(|client| self.sim.release(*one, client.name));
         }
         self.has_link_fault = false;
     }
@@ -436,9 +487,16 @@ impl Simulation {
                 self.world.is_writing.set(false);
             }
             let is_through = !self.world.is_writing.get() && self.hosts.iter().all(|host| host.is_settled());
+            let is_through =
+                is_through && self.world.is_group_done() && self.clients.iter().all(|client| client.writers.get() == 0);
             still = if is_through { still + TICK } else { Duration::ZERO };
             if self.sim.elapsed() > since + RECOVERY_MAX {
                 self.hosts.iter().filter(|host| !host.is_settled()).for_each(|host| host.report_hang());
+                if self.problems().is_empty() && !is_through {
+                    let (group, ends) = (self.world.group.borrow(), self.world.ends.borrow());
+                    self.world
+                        .fail(format!("a client hangs: its group has committed {:?} of {ends:?}", group.committed));
+                }
                 break;
             }
             self.tick();
@@ -453,6 +511,7 @@ impl Simulation {
         if scratch.windows(2).any(|pair| pair[0] != pair[1]) {
             self.world.fail(format!("the hosts have different topics under one name: {scratch:?}"));
         }
+        self.world.check_group();
         let found = violations(&self.world.history.borrow());
         found.iter().take(10).for_each(|violation| self.world.fail(format!("{violation:?}")));
     }

@@ -7,9 +7,12 @@
 //! - `HEADWATER_SEED`: run only this seed, and print its faults and counts.
 //! - `HEADWATER_SEEDS`: the number of seeds to run in addition to the regression seeds (default: 300 in release builds,
 //!   0 in debug builds).
+//! - `HEADWATER_CLIENT_SEEDS`: the number of seeds with cluster clients (default: 100 in release builds, 2 in debug
+//!   builds).
 
 pub(crate) mod history;
 mod host;
+mod client;
 mod life;
 mod failover;
 mod slow_link;
@@ -71,12 +74,35 @@ fn simulated_faults_lose_and_duplicate_no_record() {
     row.end(0);
 }
 
+#[test]
+fn simulated_clients_finish_their_group_although_nodes_stay_down() {
+    let row = Row::begin(11, "cluster clients in a group, with nodes that stay down", "seeds");
+    let wanted = setting("HEADWATER_CLIENT_SEEDS").unwrap_or(if cfg!(debug_assertions) { 2 } else { 100 });
+    let name = |number| {
+        let seed = host::FIRST_CLIENT_SEED + number;
+        format!("HEADWATER_SEED={seed} cargo test --release --features network --test cluster simulated_faults")
+    };
+    row.run(
+        |number| number < wanted,
+        name,
+        |number| {
+            let tallies = run_in_child_process(host::FIRST_CLIENT_SEED + number)?;
+            row.count(1);
+            tallies.iter().filter(|(_, what)| what != EVENTS).for_each(|(count, what)| row.detail(what, *count));
+            Ok(())
+        },
+    );
+    row.end(0);
+}
+
 /// A failure can only be debugged if its seed reproduces it.
 #[test]
 fn same_seed_produces_the_same_run() {
-    let [one, other] = [run_in_child_process(1), run_in_child_process(1)].map(|run| run.expect("seed 1 passes"));
-    assert!(one.iter().any(|(_, what)| what == EVENTS), "{one:?}");
-    assert_eq!(one, other);
+    for seed in [1, host::FIRST_CLIENT_SEED] {
+        let [one, other] = [seed; 2].map(|seed| run_in_child_process(seed).expect("the seed passes"));
+        assert!(one.iter().any(|(_, what)| what == EVENTS), "{one:?}");
+        assert_eq!(one, other);
+    }
 }
 
 /// Runs one seed in a child process. Returns the counts that the child reported, or its output if it failed.
