@@ -194,7 +194,7 @@ impl Broker {
     /// # }
     /// ```
     pub fn acls(&self) -> Acls {
-        Acls::new(&self.acls, &self.caller)
+        Acls::new(&self.acls, &self.caller, self.remote_admin())
     }
 
     /// Returns a handle for listing and changing the quotas at run time. A quota is a per-second limit for a principal,
@@ -217,7 +217,7 @@ impl Broker {
     /// # }
     /// ```
     pub fn quotas(&self) -> Quotas {
-        Quotas::new(&self.quotas, &self.caller)
+        Quotas::new(&self.quotas, &self.caller, self.remote_admin())
     }
 
     /// Returns a builder that opens or creates the topic `name`.
@@ -474,6 +474,16 @@ impl Broker {
         let (service, guard) = self.services.insert_guarded(service);
         self.caller.hold_connection(guard);
         service
+    }
+
+    /// Makes `admin` serve the admin calls of its trait `T`, because their state is on another host.
+    pub(crate) fn set_remote_admin<T: ?Sized + Send + Sync + 'static>(&self, admin: Arc<T>) {
+        self.services.get_or_insert(|| admin);
+    }
+
+    /// Returns the implementation of the trait `T` that [`set_remote_admin`](Self::set_remote_admin) has set.
+    pub(crate) fn remote_admin<T: ?Sized + Send + Sync + 'static>(&self) -> Option<Arc<T>> {
+        self.services.get::<Arc<T>>().as_deref().cloned()
     }
 
     /// Returns this broker's service of type `T`, if it has been started.

@@ -56,7 +56,7 @@ pub struct GroupDescription {
     /// The committed offsets, sorted by topic and partition.
     pub offsets: Vec<GroupOffset>,
     /// The lag in the partitions of the same topics that have no committed offset.
-    uncommitted_lag: u64,
+    pub(crate) uncommitted_lag: u64,
 }
 
 impl GroupDescription {
@@ -98,12 +98,13 @@ pub struct GroupOffset {
     pub leader_epoch: Option<LeaderEpoch>,
     /// The metadata string stored with the commit. Usually empty.
     pub metadata: String,
-    /// The time of the commit. Commit times never decrease, even if the system clock is set back.
+    /// The time of the commit. Commit times never decrease, even if the system clock is set back. It is 0 on a broker that is
+    /// connected to a Kafka listener, because the protocol does not report it.
     pub committed_at: Timestamp,
     /// The offset range of the partition's log. If retention has deleted records that the group had not read, the range
     /// starts after the committed `offset`.
     pub log: Range<Offset>,
-    lag: u64,
+    pub(crate) lag: u64,
 }
 
 impl GroupOffset {
@@ -119,6 +120,17 @@ impl GroupOffset {
 pub struct GroupHandle {
     broker: Broker,
     name: String,
+}
+
+/// The groups of a broker on another host. The methods are those of [`GroupHandle`], after its checks.
+pub(crate) trait RemoteGroups: Send + Sync {
+    fn list(&self) -> Result<Vec<GroupListing>>;
+    /// Describes a group. An unknown group is empty and has no offsets.
+    fn describe(&self, group: &str) -> Result<GroupDescription>;
+    fn offsets(&self, group: &str) -> Result<Vec<GroupOffset>>;
+    fn set_offsets(&self, group: &str, offsets: &[(TopicPartition, Offset)], metadata: &str) -> Result<()>;
+    fn delete(&self, group: &str) -> Result<()>;
+    fn delete_offsets(&self, group: &str, partitions: &[TopicPartition]) -> Result<usize>;
 }
 
 impl Broker {
@@ -149,6 +161,9 @@ impl Broker {
     #[doc(alias = "listGroups")]
     pub fn groups(&self) -> Result<Vec<GroupListing>> {
         self.registry().context().check_open()?;
+        if let Some(remote) = self.remote_admin::<dyn RemoteGroups>() {
+            return remote.list();
+        }
         let GroupAdminResponse::Listed(mut listed) = self.send_group_admin(GroupAdminRequest::List)? else {
             return Err(unexpected_response());
         };
@@ -325,6 +340,11 @@ impl GroupHandle {
     /// - [`Error::Timeout`] in a cluster, if the group coordinator does not respond.
     /// - Any error from reading the offsets or opening the topics.
     pub fn describe(&self) -> Result<GroupDescription> {
+        if let Some(remote) = self.remote(Operation::Describe)? {
+            let found = remote.describe(&self.name)?;
+            let is_known = found.state != GroupState::Empty || !found.offsets.is_empty();
+            return if is_known { Ok(found) } else { Err(self.unknown()) };
+        }
         let offsets = self.offsets()?;
         let found = self.broker.send_group_admin(GroupAdminRequest::Describe(self.name.clone()))?;
         let GroupAdminResponse::Described { live, now, is_reserved: is_taken } = found else {
@@ -389,7 +409,9 @@ impl GroupHandle {
     /// Returns [`Error::Denied`], [`Error::Closed`], or any error from reading the offsets or opening the topics.
     #[doc(alias = "listConsumerGroupOffsets")]
     pub fn offsets(&self) -> Result<Vec<GroupOffset>> {
-        self.check(Operation::Describe)?;
+        if let Some(remote) = self.remote(Operation::Describe)? {
+            return remote.offsets(&self.name);
+        }
         let Some(offsets) = self.broker.all_groups().read_only_offsets()? else { return Ok(Vec::new()) };
         let names = self.topic_names();
         let mut open: BTreeMap<TopicId, Option<Topic>> = BTreeMap::new();
@@ -425,6 +447,9 @@ impl GroupHandle {
     /// - [`Error::Denied`], [`Error::Closed`], or any error from storing the deletion. The group is then unchanged.
     #[doc(alias = "deleteConsumerGroups")]
     pub fn delete(&self) -> Result<()> {
+        if let Some(remote) = self.remote(Operation::Delete)? {
+            return remote.delete(&self.name);
+        }
         let removed = self.remove(None)?;
         if removed > 0 { Ok(()) } else { Err(self.unknown()) }
     }
@@ -454,7 +479,10 @@ impl GroupHandle {
         self.check(Operation::Delete)?;
         let places: Vec<TopicIdPartition> =
             partitions.iter().map(|place| self.partition_key(place)).collect::<Result<_>>()?;
-        self.remove(Some(&places))
+        match self.remote(Operation::Delete)? {
+            Some(remote) => remote.delete_offsets(&self.name, partitions),
+            None => self.remove(Some(&places)),
+        }
     }
 
     /// Resets the group's committed offsets to `to` in every partition of `topics`, and blocks until they are on disk.
@@ -552,6 +580,10 @@ impl GroupHandle {
 
     fn set(&self, targets: &[Target], metadata: &str) -> Result<()> {
         check_name("group name", &self.name)?;
+        if let Some(remote) = self.remote(Operation::Read)? {
+            let offsets = targets.iter().map(|target| (target.partition.clone(), target.commit.offset));
+            return remote.set_offsets(&self.name, &offsets.collect::<Vec<_>>(), metadata);
+        }
         // Fsync the records first: a committed offset must never be more durable than the records before it.
         for target in targets {
             target.log.sync_to(target.commit.offset)?;
@@ -580,6 +612,11 @@ impl GroupHandle {
     fn check(&self, operation: Operation) -> Result<()> {
         self.broker.caller().check(operation, &Resource::group(self.name.as_str()))?;
         self.broker.registry().context().check_open()
+    }
+
+    /// Checks like [`check`](Self::check), and returns the remote broker's groups if the broker is connected to one.
+    fn remote(&self, operation: Operation) -> Result<Option<Arc<dyn RemoteGroups>>> {
+        self.check(operation).map(|()| self.broker.remote_admin())
     }
 
     /// Returns whether a Kafka client has committed a negative offset, which [`offsets`](Self::offsets) omits.
@@ -637,7 +674,9 @@ impl Target {
     fn new(topic: &Topic, partition: PartitionId, offset: Offset) -> Result<Self> {
         let open = topic.partition(partition)?;
         let (name, log) = (open.name().clone(), Arc::clone(open.log()));
-        let (first, end) = (log.start(), log.offset_of(Start::Latest, Visibility::APPENDED)?);
+        // For a log on another host, this also updates the start.
+        let end = log.offset_of(Start::Latest, Visibility::APPENDED)?;
+        let first = log.start();
         if !(first..=end.max(first)).contains(&offset) {
             return Err(Error::OffsetOutOfRange { partition: name, offset, first, end });
         }

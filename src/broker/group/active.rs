@@ -558,7 +558,7 @@ impl LocalMember {
         })
     }
 
-    /// Commits offsets together with `write` on a standalone broker. The member must own every partition in `commits`.
+    /// Commits offsets together with `write`. The member must own every partition in `commits`.
     /// Returns the offset to pass to [`Changelog::finish`](crate::broker::state_store::changelog::Changelog::finish).
     ///
     /// # Errors

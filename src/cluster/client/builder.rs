@@ -1,7 +1,7 @@
 //! [`Broker::connect`]: the builder, and the detection of the protocol that a seed speaks.
 
 use std::io::{Read, Write};
-use std::sync::{Arc, Weak};
+use std::sync::Arc;
 use std::time::Duration;
 
 use super::ClusterClient;
@@ -258,9 +258,7 @@ impl ClusterClientBuilder {
             .await
         })?;
         client.tasks.own(runtime);
-        let client = broker.attach_connection(client);
-        let transport: Weak<ClusterClient> = Arc::downgrade(&client);
-        broker.cluster_hooks().set_group_transport(transport);
+        client.attach_to(&mut broker);
         Ok(broker)
     }
 }

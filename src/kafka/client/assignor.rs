@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 /// The assignors that the client offers, best first. A group uses one that all its members offer.
 pub(super) const ASSIGNORS: [&str; 3] = ["range", ROUND_ROBIN, COOPERATIVE];
-const ROUND_ROBIN: &str = "roundrobin";
+pub(super) const ROUND_ROBIN: &str = "roundrobin";
 const COOPERATIVE: &str = "cooperative-sticky";
 
 /// Partition numbers by topic.

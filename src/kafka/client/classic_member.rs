@@ -5,9 +5,11 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use super::Client;
-use super::assignor::{ASSIGNORS, Partitions, Subscription, assign};
+use super::assignor::{ASSIGNORS, Partitions, ROUND_ROBIN, Subscription, assign};
 use super::error::ClientError;
 use super::groups::{CONSUMER, assigned_partitions, read_payload};
+use crate::broker::group::remote::kafka_member::{Beat, MemberSettings};
+use crate::common::config::Assignor;
 use crate::common::types::{TopicName, TopicPartition};
 use crate::kafka::protocol::error_code;
 use crate::kafka::protocol::messages::consumer_protocol::{
@@ -26,6 +28,14 @@ const TIMEOUT_MS: i32 = 30_000;
 /// Kafka's default `heartbeat.interval.ms`.
 pub(super) const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(3);
 
+/// The range of session timeouts that Kafka accepts by default.
+const SESSION_TIMEOUTS: (Duration, Duration) = (Duration::from_secs(6), Duration::from_mins(30));
+
+/// Converts a timeout to the milliseconds of a request.
+pub(super) fn millis(timeout: Duration) -> i32 {
+    i32::try_from(timeout.as_millis()).unwrap_or(i32::MAX)
+}
+
 /// The state of a member of a classic group.
 #[derive(Clone, Debug, Default)]
 pub(super) struct ClassicMember {
@@ -33,31 +43,46 @@ pub(super) struct ClassicMember {
     pub(super) id: String,
     /// The generation in which the member has got its assignment, or `None` if it must join.
     pub(super) generation: Option<i32>,
+    /// Whether a rebalance is due. The member can commit in its generation until it joins again.
+    pub(super) must_rejoin: bool,
     /// If this member is the leader: the partition counts of the group's topics when it assigned them.
     assigned_counts: BTreeMap<String, usize>,
 }
 
 impl Client {
-    /// Sends a heartbeat, or joins the group and blocks until the rebalance is over. Returns the member's partitions if
-    /// they may have changed. A member that has to join again has none until the next call.
+    /// Sends a heartbeat, or joins the group and blocks until the rebalance is over. A member that has to join again
+    /// loses all its partitions, and joins in the first later call with `may_join`.
     pub(super) fn classic_beat(
         &mut self,
         group: &str,
         topics: &[TopicName],
+        settings: Option<&MemberSettings>,
+        may_join: bool,
         member: &mut ClassicMember,
-    ) -> Result<Option<Vec<TopicPartition>>, ClientError> {
+    ) -> Result<Beat, ClientError> {
         use error_code::{ILLEGAL_GENERATION, MEMBER_ID_REQUIRED, REBALANCE_IN_PROGRESS, UNKNOWN_MEMBER_ID};
         let node = self.coordinator(group)?;
-        let outcome = match member.generation {
-            Some(generation) => self.classic_heartbeat(node, group, generation, member).map(|()| None),
-            None => self.join(node, group, topics, member).map(Some),
+        if member.must_rejoin && may_join {
+            (member.generation, member.must_rejoin) = (None, false);
+        }
+        let instance = settings.and_then(|settings| settings.instance.as_deref());
+        let (outcome, if_removed) = match member.generation {
+            Some(generation) => (
+                self.classic_heartbeat(node, group, generation, instance, member).map(|()| Beat::Unchanged),
+                Beat::Lost,
+            ),
+            None => (self.join(node, group, topics, settings, member).map(Beat::Assigned), Beat::Joining),
         };
         match outcome.as_ref().err().and_then(ClientError::code) {
+            Some(REBALANCE_IN_PROGRESS) if member.generation.is_some() => {
+                member.must_rejoin = true;
+                return Ok(Beat::Assigned(Vec::new()));
+            }
             Some(UNKNOWN_MEMBER_ID) => *member = ClassicMember::default(),
             Some(REBALANCE_IN_PROGRESS | ILLEGAL_GENERATION | MEMBER_ID_REQUIRED) => member.generation = None,
-            _ => return outcome,
+            _ => return outcome.map(|beat| if member.must_rejoin { Beat::Assigned(Vec::new()) } else { beat }),
         }
-        Ok(Some(Vec::new()))
+        Ok(if_removed)
     }
 
     fn classic_heartbeat(
@@ -65,10 +90,12 @@ impl Client {
         node: i32,
         group: &str,
         generation_id: i32,
+        instance: Option<&str>,
         member: &ClassicMember,
     ) -> Result<(), ClientError> {
         let (group_id, member_id) = (group.into(), member.id.as_str().into());
-        let request = HeartbeatRequest { group_id, generation_id, member_id, ..Default::default() };
+        let group_instance_id = instance.map(Into::into);
+        let request = HeartbeatRequest { group_id, generation_id, member_id, group_instance_id, ..Default::default() };
         let answer = self.request(Some(node), &request, 3)?;
         let mut code = answer.read::<HeartbeatResponse<'_>>()?.error_code;
         // The coordinator does not watch the topics of a classic group, so the leader must notice new partitions.
@@ -83,6 +110,7 @@ impl Client {
         node: i32,
         group: &str,
         topics: &[TopicName],
+        settings: Option<&MemberSettings>,
         member: &mut ClassicMember,
     ) -> Result<Vec<TopicPartition>, ClientError> {
         let topics = topics.iter().map(|topic| topic.as_str().into()).collect();
@@ -92,13 +120,20 @@ impl Client {
             metadata: subscription.clone().into(),
             ..Default::default()
         };
+        let mut assignors = ASSIGNORS;
+        if settings.is_some_and(|settings| settings.assignor != Assignor::Range) {
+            assignors.sort_by_key(|name| *name != ROUND_ROBIN);
+        }
+        let instance = settings.and_then(|settings| settings.instance.as_deref());
+        let session_timeout = settings.map(|it| it.session_timeout.clamp(SESSION_TIMEOUTS.0, SESSION_TIMEOUTS.1));
         let request = JoinGroupRequest {
             group_id: group.into(),
-            session_timeout_ms: TIMEOUT_MS,
-            rebalance_timeout_ms: TIMEOUT_MS,
+            session_timeout_ms: session_timeout.map_or(TIMEOUT_MS, millis),
+            rebalance_timeout_ms: settings.map_or(TIMEOUT_MS, |settings| millis(settings.rebalance_timeout)),
+            group_instance_id: instance.map(Into::into),
             member_id: member.id.clone().into(),
             protocol_type: CONSUMER.into(),
-            protocols: ASSIGNORS.map(protocol).into(),
+            protocols: assignors.map(protocol).into(),
             ..Default::default()
         };
         let answer = self.request(Some(node), &request, 5)?;
@@ -121,6 +156,7 @@ impl Client {
             group_id: group.into(),
             generation_id: joined.generation_id,
             member_id: member.id.as_str().into(),
+            group_instance_id: instance.map(Into::into),
             assignments: assigned.map(|(member, partitions)| assignment_of(&member.member_id, partitions)).collect(),
             ..Default::default()
         };

@@ -11,7 +11,7 @@ const RETRIABLE: [i16; 32] = [
 ];
 
 /// The codes with which a coordinator refuses a request from someone who is not a current member of the group.
-pub(super) const MEMBERSHIP_ERRORS: [i16; 5] = [
+pub(crate) const MEMBERSHIP_ERRORS: [i16; 5] = [
     error_code::ILLEGAL_GENERATION,
     error_code::UNKNOWN_MEMBER_ID,
     error_code::REBALANCE_IN_PROGRESS,

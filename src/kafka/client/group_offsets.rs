@@ -6,6 +6,7 @@ use crate::common::types::{Offset, TopicName, TopicPartition};
 use crate::kafka::protocol::error_code;
 use crate::kafka::protocol::messages::group_offsets::{
     OffsetCommitRequest, OffsetCommitRequestPartition, OffsetCommitRequestTopic, OffsetCommitResponse,
+    OffsetDeleteRequest, OffsetDeleteRequestPartition, OffsetDeleteRequestTopic, OffsetDeleteResponse,
     OffsetFetchRequest, OffsetFetchRequestTopic, OffsetFetchResponse,
 };
 use crate::kafka::protocol::messages::share_groups::{
@@ -163,7 +164,17 @@ impl Client {
     /// # Errors
     /// [`ClientError`].
     pub fn set_offsets(&mut self, group: &str, places: &[(TopicPartition, Offset)]) -> Result<(), ClientError> {
-        self.commit_as(group, ("", -1), places).map_err(|error| match error {
+        self.set_offsets_with_metadata(group, places, "")
+    }
+
+    /// Sets offsets like [`set_offsets`](Self::set_offsets), and stores `metadata` with each.
+    pub(crate) fn set_offsets_with_metadata(
+        &mut self,
+        group: &str,
+        places: &[(TopicPartition, Offset)],
+        metadata: &str,
+    ) -> Result<(), ClientError> {
+        self.commit_as(group, ("", -1), places, metadata).map_err(|error| match error {
             // The coordinator refuses a commit from outside with one of these codes while the group has members.
             ClientError::Refused { code, .. } if MEMBERSHIP_ERRORS.contains(&code.0) => {
                 ClientError::refused(error_code::NON_EMPTY_GROUP, None, format!("group {group}"))
@@ -179,11 +190,13 @@ impl Client {
         group: &str,
         (member, epoch): (&str, i32),
         places: &[(TopicPartition, Offset)],
+        metadata: &str,
     ) -> Result<(), ClientError> {
         let node = self.coordinator(group)?;
         let partition = |(place, offset): &(TopicPartition, Offset)| OffsetCommitRequestPartition {
             partition_index: place.partition.cast_signed(),
             committed_offset: offset.cast_signed(),
+            committed_metadata: Some(metadata.into()),
             ..Default::default()
         };
         let topic = |places: &[(TopicPartition, Offset)]| OffsetCommitRequestTopic {
@@ -200,12 +213,34 @@ impl Client {
         };
         let answer = self.request(Some(node), &request, 9)?;
         let response: OffsetCommitResponse<'_> = answer.read()?;
-        for topic in response.topics {
-            for partition in topic.partitions {
-                let place = || format!("group {group} at {}-{}", topic.name, partition.partition_index);
-                ClientError::check(partition.error_code, None, place)?;
-            }
-        }
-        Ok(())
+        let results = response.topics.iter().flat_map(|topic| topic.partitions.iter().map(move |it| (topic, it)));
+        let mut results: Vec<_> = results.collect();
+        // A deleted topic must not hide the error of another one.
+        results.sort_by_key(|(_, partition)| partition.error_code == error_code::UNKNOWN_TOPIC_OR_PARTITION);
+        results.iter().try_for_each(|(topic, partition)| {
+            let place = || format!("group {group} at {}-{}", topic.name, partition.partition_index);
+            ClientError::check(partition.error_code, None, place)
+        })
+    }
+
+    /// Deletes a group's committed offsets in `places`.
+    pub(crate) fn delete_offsets(&mut self, group: &str, places: &[TopicPartition]) -> Result<(), ClientError> {
+        let node = self.coordinator(group)?;
+        let partition = |place: &TopicPartition| OffsetDeleteRequestPartition {
+            partition_index: place.partition.cast_signed(),
+            ..Default::default()
+        };
+        let topic = |places: &[TopicPartition]| OffsetDeleteRequestTopic {
+            name: places[0].topic.to_string().into(),
+            partitions: places.iter().map(partition).collect(),
+            ..Default::default()
+        };
+        let topics = places.chunk_by(|one, next| one.topic == next.topic).map(topic).collect();
+        let answer =
+            self.request(Some(node), &OffsetDeleteRequest { group_id: group.into(), topics, ..Default::default() }, 0)?;
+        let response: OffsetDeleteResponse<'_> = answer.read()?;
+        let codes = response.topics.iter().flat_map(|topic| &topic.partitions).map(|partition| partition.error_code);
+        let mut codes = [response.error_code].into_iter().chain(codes);
+        codes.try_for_each(|code| ClientError::check(code, None, || format!("group {group}")))
     }
 }

@@ -5,6 +5,7 @@ use super::connection::RawResponse;
 use super::error::ClientError;
 use crate::broker::group::state_machine::GroupState;
 use crate::clients::admin::{GroupListing, GroupMember};
+use crate::common::config::Assignor;
 use crate::common::types::{TopicName, TopicPartition};
 use crate::kafka::protocol::error_code;
 use crate::kafka::protocol::messages::consumer_groups::{
@@ -40,6 +41,17 @@ pub struct GroupSummary {
     pub state: Option<GroupState>,
     /// The number of members, or `None` if the broker does not tell it to this client.
     pub members: Option<usize>,
+}
+
+/// The state and members of a group, as far as Kafka's APIs report them.
+#[derive(Debug)]
+pub(crate) struct GroupStatus {
+    pub(crate) state: GroupState,
+    /// The epoch of a KIP-848 group that has members, or else 0.
+    pub(crate) generation: u32,
+    /// The assignor of a KIP-848 group that has members.
+    pub(crate) assignor: Option<Assignor>,
+    pub(crate) members: Vec<GroupMember>,
 }
 
 /// The members of a group, or `None` if the broker has no group of the requested type by that name.
@@ -126,6 +138,22 @@ impl Client {
         Ok(members.unwrap_or_default())
     }
 
+    /// Returns the state and members of a group of any type. An unknown group is empty.
+    pub(crate) fn group_status(&mut self, group: &str) -> Result<GroupStatus, ClientError> {
+        let node = self.coordinator(group)?;
+        if let Some(status) = self.consumer_group(node, group)?.filter(|status| !status.members.is_empty()) {
+            return Ok(status);
+        }
+        let (state, members) = match self.classic_group(node, group)? {
+            Some(found) => found,
+            None => {
+                let members = self.members(group)?;
+                (if members.is_empty() { GroupState::Empty } else { GroupState::Stable }, members)
+            }
+        };
+        Ok(GroupStatus { state, generation: 0, assignor: None, members })
+    }
+
     /// Returns the state and members of a classic group, or `None` if there is no such classic group.
     pub(super) fn classic_group(
         &mut self,
@@ -153,12 +181,21 @@ impl Client {
     }
 
     fn consumer_group_members(&mut self, node: i32, group: &str) -> Result<Members, ClientError> {
+        Ok(self.consumer_group(node, group)?.map(|status| status.members))
+    }
+
+    fn consumer_group(&mut self, node: i32, group: &str) -> Result<Option<GroupStatus>, ClientError> {
         let request = ConsumerGroupDescribeRequest { group_ids: vec![group.into()], ..Default::default() };
         let Some(answer) = self.request_if_supported(node, &request, 0)? else { return Ok(None) };
         let response: ConsumerGroupDescribeResponse<'_> = answer.read()?;
         let Some(it) = response.groups.first() else { return Ok(None) };
         let exists = exists(group, it.error_code, it.error_message.as_deref())?;
-        Ok(exists.then(|| it.members.iter().map(consumer_group_member).collect()))
+        Ok(exists.then(|| GroupStatus {
+            state: group_state(&it.group_state),
+            generation: it.group_epoch.unsigned_abs(),
+            assignor: Some(if it.assignor_name == "range" { Assignor::Range } else { Assignor::CooperativeSticky }),
+            members: it.members.iter().map(consumer_group_member).collect(),
+        }))
     }
 
     fn streams_group_members(&mut self, node: i32, group: &str) -> Result<Members, ClientError> {

@@ -129,7 +129,7 @@ impl Client {
     ///
     /// # Errors
     /// [`ClientError`].
-    pub fn set_password(&mut self, user: &str, password: &str) -> Result<(), ClientError> {
+    pub fn set_password(&mut self, user: &str, password: impl AsRef<[u8]>) -> Result<(), ClientError> {
         let mut upsertions = Vec::new();
         for hash in ScramHash::ALL {
             let salt =
@@ -138,7 +138,7 @@ impl Client {
                 name: user.into(),
                 mechanism: hash.number().cast_signed(),
                 iterations: ITERATIONS_MIN.cast_signed(),
-                salted_password: hash.salted(password.as_bytes(), &salt, ITERATIONS_MIN).into(),
+                salted_password: hash.salted(password.as_ref(), &salt, ITERATIONS_MIN).into(),
                 salt: salt.to_vec().into(),
                 ..Default::default()
             });

@@ -282,12 +282,17 @@ impl ClassicAdapter {
         member: &str,
         notes: &[OffsetAndMetadata<'_>],
     ) -> Result<(Offset, Vec<bool>)> {
-        let number = classic.members().find(|(id, _)| *id == member).map(|(_, member)| member.number);
-        match number.and_then(|number| self.members.get(&number)) {
-            Some(adapted) => adapted.membership.commit_for_kafka_client(notes),
+        match self.membership(classic, member) {
+            Some(membership) => membership.commit_for_kafka_client(notes),
             // The member owns no partitions yet.
             None => Ok((0, vec![false; notes.len()])),
         }
+    }
+
+    /// Returns the partition ownership of the member with this ID, once it has taken part in an assignment.
+    pub(crate) fn membership(&self, classic: &Classic, member: &str) -> Option<&Arc<LocalMember>> {
+        let (_, member) = classic.members().find(|(id, _)| *id == member)?;
+        self.members.get(&member.number).map(|adapted| &adapted.membership)
     }
 
     /// Drops the partition ownership of the members that have left `classic` or were evicted from it.

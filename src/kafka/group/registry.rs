@@ -17,11 +17,12 @@ use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use crate::broker::Broker;
+use crate::broker::atomic::write::AtomicWrite;
 use crate::broker::group::GroupCoordinator;
 use crate::broker::group::exclusive::GroupReservation;
 use crate::broker::group::member::MemberId;
 use crate::broker::group::membership_record::{CONSUMER_GROUP, Clients};
-use crate::broker::group::offsets::OffsetAndMetadata;
+use crate::broker::group::offsets::{Commit, OffsetAndMetadata};
 use crate::broker::group::restored::RestoredClients;
 use crate::broker::group::store::{MEMBERS_TOPIC, MembershipStore, not_coordinator};
 use crate::broker::group::topic_metadata::TopicIdPartition;
@@ -408,6 +409,30 @@ impl ClientGroup {
                 Ok(()) => Ok(codes(state.commit_offsets(caller.member, notes)?, error_code::REBALANCE_IN_PROGRESS)),
                 Err(refusal) => Ok(Err(refusal.code())),
             },
+        })?
+    }
+
+    /// Commits a member's offsets together with `write`. Returns the offset to pass to [`Changelog::finish`], or `None`
+    /// if `caller` is not a current member to which the broker assigns partitions.
+    ///
+    /// # Errors
+    /// [`Error::Revoked`] if the member does not own one of the partitions, or the errors of [`request`](Self::request).
+    pub(crate) fn commit_prepared(
+        &self,
+        caller: Caller<'_>,
+        commits: &[Commit],
+        write: &AtomicWrite,
+    ) -> Result<Option<Offset>> {
+        self.request(|state, now| {
+            let places = commits.iter().map(|commit| (commit.topic, commit.partition));
+            let member = match (state.consumer_protocol.get(caller.member), &state.backing) {
+                (Some(member), _) => member.may_commit(caller.generation, places).then_some(&member.membership),
+                (None, Backing::BrokerAssigned(adapter)) if state.classic.may_commit(now, caller).is_ok() => {
+                    adapter.membership(&state.classic, caller.member)
+                }
+                (None, _) => None,
+            };
+            member.map(|member| member.commit_prepared(commits, write)).transpose()
         })?
     }
 

@@ -2,6 +2,7 @@
 
 use serde::{Deserialize, Serialize};
 
+use crate::broker::group::offsets::Commit;
 use crate::broker::partition::atomic_batch::PartitionBatch;
 use crate::broker::partition::replication::PartitionKey;
 use crate::common::types::{Offset, TopicId};
@@ -23,4 +24,19 @@ pub(crate) enum ProducerRequest {
     AppendAt { batch: PartitionBatch, expected: Offset, is_durable: bool },
     /// Stores batches all or nothing, at the coordinator. The reply is `()`.
     Atomic { batches: Vec<PartitionBatch> },
+    /// Stores batches like `Atomic`, together with a commit. The reply is `()`.
+    AtomicCommit(AtomicCommit),
+}
+
+/// A group member's offsets and its output, which the coordinator stores atomically.
+///
+/// The request is not idempotent. A member that gets no reply must join again, and continue at the committed offsets.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub(crate) struct AtomicCommit {
+    pub(crate) group: String,
+    pub(crate) member: String,
+    /// The member's epoch, or its generation in a classic group.
+    pub(crate) epoch: i32,
+    pub(crate) commits: Vec<Commit>,
+    pub(crate) batches: Vec<PartitionBatch>,
 }

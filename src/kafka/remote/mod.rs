@@ -22,6 +22,8 @@ mod fetcher;
 mod partition;
 mod replication;
 mod queues;
+mod groups;
+mod access;
 pub(crate) mod open;
 
 use crate::common::error::{Error, Result};

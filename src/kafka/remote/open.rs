@@ -6,6 +6,7 @@ use super::connector::Connector;
 use super::queues;
 use super::replication::RemoteBroker;
 use super::topics::TopicMirror;
+use super::{access, groups};
 use crate::broker::Broker;
 use crate::broker::extensions::BrokerService;
 use crate::common::error::Result;
@@ -25,6 +26,8 @@ pub(crate) fn open(connector: Connector) -> Result<Broker> {
     let remote = RemoteBroker::install(&broker, &mirror)?;
     mirror.refresh()?;
     parts.push(queues::install(&broker, &connector));
+    access::install(&broker, &connector);
+    parts.push(groups::install(&broker, &connector, &mirror));
     // The sender comes last, because the other parts may still send while they stop.
     parts.push(remote);
     super::spawn("headwater-topics", move || mirror.follow())?;

@@ -67,6 +67,13 @@ pub struct User {
     pub mechanisms: Vec<SaslMechanism>,
 }
 
+/// The users of a broker on another host.
+pub(crate) trait RemoteUsers: Send + Sync {
+    fn list(&self) -> Result<Vec<User>>;
+    fn add(&self, name: &str, password: &[u8]) -> Result<()>;
+    fn remove(&self, name: &str) -> Result<bool>;
+}
+
 impl Users {
     /// Adds a user, or changes the password of an existing user. The change is on disk when the call returns.
     ///
@@ -90,6 +97,9 @@ impl Users {
             return refuse("password", "nothing".into(), "must not be empty");
         }
         self.broker.caller().check_alter_user(name)?;
+        if let Some(remote) = self.broker.remote_admin::<dyn RemoteUsers>() {
+            return remote.add(name, password);
+        }
         let credential = |hash| Ok(Credential::new(hash, password, random::<SALT_LEN>()?.to_vec(), ITERATIONS_MIN));
         let credentials = ScramHash::ALL.map(credential).into_iter().collect::<Result<Vec<_>>>()?;
         alter(&self.broker, name, &[], credentials).map(drop)
@@ -101,6 +111,9 @@ impl Users {
     /// As [`add`](Self::add).
     pub fn remove(&self, name: &str) -> Result<bool> {
         self.broker.caller().check_alter_user(name)?;
+        if let Some(remote) = self.broker.remote_admin::<dyn RemoteUsers>() {
+            return remote.remove(name);
+        }
         alter(&self.broker, name, &ScramHash::ALL, Vec::new())
     }
 
@@ -111,6 +124,9 @@ impl Users {
     /// stored users.
     pub fn list(&self) -> Result<Vec<User>> {
         self.broker.caller().check(Operation::Describe, &Resource::CLUSTER)?;
+        if let Some(remote) = self.broker.remote_admin::<dyn RemoteUsers>() {
+            return remote.list();
+        }
         let user = |(name, credentials): (String, Vec<Credential>)| User {
             name,
             mechanisms: credentials.iter().map(|credential| credential.hash.into()).collect(),

@@ -33,8 +33,10 @@ macro_rules! anywhere {
     )*};
 }
 
+mod admin;
 mod basic;
 mod failures;
+mod groups;
 mod mock;
 mod producers;
 mod queue_failures;

@@ -415,14 +415,12 @@ impl Mailbox {
     }
 
     /// Blocking variant of [`until_request_due`](Self::until_request_due), which also ends at `deadline`.
-    #[allow(dead_code, reason = "for the transport over the Kafka protocol")]
     pub(crate) fn wait_request_due(&self, deadline: Deadline) {
         self.request_due.wait(deadline, || self.state.lock().is_request_due().then_some(()));
     }
 
     /// Limits the consumer's wait for its first assignment. A join that waits for other members needs this, because
     /// they may be polled by the thread that is waiting.
-    #[allow(dead_code, reason = "for the transport over the Kafka protocol")]
     pub(crate) fn set_join_deadline(&self, deadline: Deadline) {
         let mut state = self.state.lock();
         state.join_deadline = state.join_deadline.earlier(deadline);
@@ -431,13 +429,11 @@ impl Mailbox {
     }
 
     /// Returns whether the start offsets that the consumer reports depend on the time at which it has started.
-    #[allow(dead_code, reason = "for the transport over the Kafka protocol")]
     pub(crate) fn starts_at_latest(&self) -> bool {
         self.state.lock().starts_at_latest
     }
 
     /// Fails the commit with the sequence number `number`. The membership continues.
-    #[allow(dead_code, reason = "for the transport over the Kafka protocol")]
     pub(crate) fn fail_commit(&self, number: u64, error: Error) {
         let outcome = self.state.lock().commits.remove(&number);
         outcome.inspect(|outcome| outcome.complete(Err(error)));

@@ -13,3 +13,4 @@ pub(crate) mod member_messages;
 pub(crate) mod admin_messages;
 pub(crate) mod client;
 pub(crate) mod mailboxes;
+pub(crate) mod kafka_member;

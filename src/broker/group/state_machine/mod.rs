@@ -120,13 +120,14 @@ const GONE_MAX: usize = 1024;
 
 // Eviction reasons. These texts are part of the protocol between nodes: the coordinator sends them, and `reason`
 // compares them as strings. Do not reword them, or nodes of different releases will not recognize each other's reasons.
-const STALLED: &str = "it had not polled for longer than max.poll.interval.ms";
-const HELD_ON: &str = "it had not given up its revoked partitions within the rebalance timeout";
-const REPLACED: &str = "another consumer took its static name";
-const REFUSED: &str = "its atomic batch was refused, as for a partition that it has lost; its next poll joins anew";
+pub(crate) const STALLED: &str = "it had not polled for longer than max.poll.interval.ms";
+pub(crate) const HELD_ON: &str = "it had not given up its revoked partitions within the rebalance timeout";
+pub(crate) const REPLACED: &str = "another consumer took its static name";
+pub(crate) const REFUSED: &str =
+    "its atomic batch was refused, as for a partition that it has lost; its next poll joins anew";
 const NOT_RESUMED: &str = "it did not return in time after a restart or a change of coordinator";
 const LEFT: &str = "it left";
-const UNKNOWN: &str = "it is not known here";
+pub(crate) const UNKNOWN: &str = "it is not known here";
 /// Eviction reason for the members of a group whose coordinator has moved.
 pub(crate) const MOVED: &str = "another node of the cluster coordinates the group now";
 

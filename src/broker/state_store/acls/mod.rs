@@ -20,6 +20,14 @@ use crate::common::error::{Error, Result};
 pub struct Acls {
     store: Arc<StateStore<AclTable>>,
     caller: Caller,
+    remote: Option<Arc<dyn RemoteAcls>>,
+}
+
+/// The ACLs of a broker on another host.
+pub(crate) trait RemoteAcls: Send + Sync {
+    fn list(&self) -> Result<Vec<Acl>>;
+    fn add(&self, acls: &[Acl]) -> Result<()>;
+    fn remove(&self, acls: &[Acl]) -> Result<()>;
 }
 
 /// Adapter that lets a `StateStore` persist the authorizer's in-memory ACLs in a changelog topic.
@@ -27,8 +35,12 @@ pub struct Acls {
 pub(crate) struct AclTable(pub(crate) Arc<AccessControl>);
 
 impl Acls {
-    pub(crate) fn new(ledger: &Arc<StateStore<AclTable>>, caller: &Caller) -> Self {
-        Self { store: Arc::clone(ledger), caller: caller.clone() }
+    pub(crate) fn new(
+        ledger: &Arc<StateStore<AclTable>>,
+        caller: &Caller,
+        remote: Option<Arc<dyn RemoteAcls>>,
+    ) -> Self {
+        Self { store: Arc::clone(ledger), caller: caller.clone(), remote }
     }
 
     /// Returns all ACLs, ordered by resource.
@@ -38,7 +50,14 @@ impl Acls {
     #[doc(alias = "describeAcls")]
     pub fn list(&self) -> Result<Vec<Acl>> {
         self.caller.check(Operation::Describe, &Resource::CLUSTER)?;
-        Ok(self.guard().with_rules(|rules| rules.iter().cloned().collect()))
+        self.all()
+    }
+
+    fn all(&self) -> Result<Vec<Acl>> {
+        match &self.remote {
+            Some(remote) => remote.list(),
+            None => Ok(self.guard().with_rules(|rules| rules.iter().cloned().collect())),
+        }
     }
 
     /// Adds ACLs and blocks until they are durable. They take effect immediately, including for open handles.
@@ -57,6 +76,9 @@ impl Acls {
         self.check_may_change()?;
         let acls: Vec<Acl> = acls.into_iter().collect();
         acls.iter().try_for_each(Acl::check)?;
+        if let Some(remote) = &self.remote {
+            return remote.add(&acls);
+        }
         self.store.change(|_| Ok(acls.iter().cloned().map(Entry::Added).collect()))
     }
 
@@ -71,8 +93,11 @@ impl Acls {
     pub fn remove(&self, which: impl Fn(&Acl) -> bool) -> Result<Vec<Acl>> {
         self.check_may_change()?;
         // `which` is user code, so run it on a copy with no lock held.
-        let mut meant = self.guard().with_rules(|rules| rules.iter().cloned().collect::<Vec<_>>());
+        let mut meant = self.all()?;
         meant.retain(|acl| which(acl));
+        if let Some(remote) = &self.remote {
+            return remote.remove(&meant).map(|()| meant);
+        }
         let mut gone = Vec::new();
         self.store.change(|table| {
             gone = table.0.with_rules(|rules| meant.iter().filter(|acl| rules.contains(acl)).cloned().collect());

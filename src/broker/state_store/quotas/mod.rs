@@ -18,6 +18,13 @@ use crate::common::error::{Error, Result};
 pub struct Quotas {
     store: Arc<StateStore<QuotaTable>>,
     caller: Caller,
+    remote: Option<Arc<dyn RemoteQuotas>>,
+}
+
+/// The quotas of a broker on another host.
+pub(crate) trait RemoteQuotas: Send + Sync {
+    fn list(&self) -> Result<Vec<(QuotaEntity, Quota)>>;
+    fn set(&self, entity: &QuotaEntity, quota: Quota) -> Result<()>;
 }
 
 /// Adapter that lets a `StateStore` persist the in-memory quotas in a changelog topic.
@@ -25,8 +32,12 @@ pub struct Quotas {
 pub(crate) struct QuotaTable(pub(crate) Arc<QuotaManager>);
 
 impl Quotas {
-    pub(crate) fn new(ledger: &Arc<StateStore<QuotaTable>>, caller: &Caller) -> Self {
-        Self { store: Arc::clone(ledger), caller: caller.clone() }
+    pub(crate) fn new(
+        ledger: &Arc<StateStore<QuotaTable>>,
+        caller: &Caller,
+        remote: Option<Arc<dyn RemoteQuotas>>,
+    ) -> Self {
+        Self { store: Arc::clone(ledger), caller: caller.clone(), remote }
     }
 
     /// Returns all configured quotas.
@@ -36,6 +47,9 @@ impl Quotas {
     #[doc(alias = "describeClientQuotas")]
     pub fn list(&self) -> Result<Vec<(QuotaEntity, Quota)>> {
         self.caller.check(Operation::DescribeConfigs, &Resource::CLUSTER)?;
+        if let Some(remote) = &self.remote {
+            return remote.list();
+        }
         let all = |quotas: &std::collections::BTreeMap<QuotaEntity, Quota>| quotas.clone().into_iter().collect();
         Ok(self.store.table().0.with_quotas(all))
     }
@@ -55,6 +69,10 @@ impl Quotas {
     /// - [`Error::Timeout`] if the cluster has no quorum. The quota may still take effect.
     #[doc(alias = "alterClientQuotas")]
     pub fn set(&self, entity: QuotaEntity, quota: Quota) -> Result<()> {
+        if let Some(remote) = &self.remote {
+            self.caller.check(Operation::AlterConfigs, &Resource::CLUSTER)?;
+            return check(&entity, &quota).and_then(|()| remote.set(&entity, quota));
+        }
         self.alter([(entity, |old: &mut Quota| *old = quota)])
     }
 

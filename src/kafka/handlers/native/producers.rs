@@ -6,10 +6,11 @@ use crate::batch::header::BatchHeader;
 use crate::batch::{BatchView, validate};
 use crate::broker::atomic::redo_log::RedoLog;
 use crate::broker::auth::quota::QuotaType;
-use crate::broker::auth::resource::Operation;
+use crate::broker::auth::resource::{Operation, Resource};
+use crate::broker::group::state_machine::UNKNOWN;
 use crate::broker::partition::Partition;
 use crate::broker::partition::append_request::Completion;
-use crate::broker::partition::atomic_batch::{ATOMIC_BYTES_MAX, PartitionBatch};
+use crate::broker::partition::atomic_batch::{ATOMIC_BYTES_MAX, ATOMIC_COMMITS_MAX, PartitionBatch};
 use crate::broker::partition::producer_state::ids::ProducerIdAndEpoch;
 use crate::broker::partition::replication::PartitionKey;
 use crate::broker::topic::handle::Topic;
@@ -18,9 +19,12 @@ use crate::common::error::{Error, Result};
 use crate::common::record::Record;
 use crate::common::types::{Offset, Timestamp, TopicId};
 use crate::kafka::context::RequestContext;
+use crate::kafka::group::classic::Caller;
+use crate::kafka::group::registry::ClientGroups;
 use crate::kafka::native::encode;
-use crate::kafka::native::producers::ProducerRequest;
+use crate::kafka::native::producers::{AtomicCommit, ProducerRequest};
 use crate::kafka::resolve::check_leader;
+use crate::log::sync_many::sync_all;
 use crate::log::writer::EncodedBatch;
 use crate::platform::time::Deadline;
 
@@ -51,6 +55,7 @@ pub(super) fn run(session: &RequestContext, request: ProducerRequest) -> Result<
         ProducerRequest::AppendAt { batch, expected, is_durable } => {
             append_at(session, &batch, expected, acks(is_durable)).map(|()| encode(&()))
         }
+        ProducerRequest::AtomicCommit(request) => commit_atomic(session, &request).map(|()| encode(&())),
         ProducerRequest::Atomic { batches } => send_atomic(session, batches).map(|()| encode(&())),
     }
 }
@@ -186,4 +191,38 @@ fn send_atomic(session: &RequestContext, batches: Vec<PartitionBatch>) -> Result
             end.expect("a wait without a deadline cannot time out").map(drop)
         }
     }
+}
+
+/// Commits a member's offsets together with its output, and blocks until both are durable.
+fn commit_atomic(session: &RequestContext, request: &AtomicCommit) -> Result<()> {
+    let AtomicCommit { group, member, epoch, commits, batches } = request;
+    session.caller().check(Operation::Read, &Resource::group(group.as_str()))?;
+    if commits.len() > ATOMIC_COMMITS_MAX {
+        let what = format!("an atomic batch can commit at most {ATOMIC_COMMITS_MAX} partitions");
+        return Err(Error::InvalidRecord { what });
+    }
+    let mut inputs = Vec::new();
+    for commit in commits {
+        let topic = session.topic_by_id(commit.topic).map_err(|error| match error {
+            Error::UnknownTopic { topic } => Error::TopicDeleted { topic },
+            error => error,
+        })?;
+        session.caller().check(Operation::Read, &topic.resource())?;
+        inputs.push((Arc::clone(topic.partition(commit.partition)?), commit.offset));
+    }
+    admit_atomic(session, batches)?;
+    let offsets = session.groups().offsets()?;
+    let evicted = || Error::Evicted { group: group.clone(), reason: UNKNOWN, may_rejoin: true };
+    let clients = ClientGroups::of(session).find(group).ok_or_else(evicted)?;
+    if !session.registry().context().role().is_clustered() {
+        // The commit must not survive a crash that loses its input, because other records would reuse those offsets.
+        let ends = Vec::from_iter(inputs.iter().map(|(input, offset)| (input.log(), input.log().end().min(*offset))));
+        sync_all(&ends).into_iter().collect::<Result<()>>()?;
+    }
+    let write = offsets.changelog().prepare(batches.clone())?;
+    let caller = Caller { member, instance: None, generation: *epoch };
+    let end = clients.commit_prepared(caller, commits, &write)?.ok_or_else(evicted)?;
+    offsets.changelog().finish(write, end)?;
+    offsets.schedule_rewrite_if_due();
+    Ok(())
 }

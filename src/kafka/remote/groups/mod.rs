@@ -1,0 +1,71 @@
+//! Consumer groups over the Kafka protocol: a session thread for each member, and group administration.
+
+mod session;
+mod admin;
+
+use std::sync::{Arc, Weak};
+
+use crate::broker::Broker;
+use crate::broker::extensions::BrokerService;
+use crate::broker::group::remote::admin_messages::{GroupAdminRequest, GroupAdminResponse};
+use crate::broker::group::remote::client::{GroupTransport, Mailbox};
+use crate::broker::group::remote::mailboxes::Mailboxes;
+use crate::clients::admin::RemoteGroups;
+use crate::common::error::{Error, Result};
+use crate::kafka::remote::connector::Connector;
+use crate::kafka::remote::groups::admin::GroupAdmin;
+use crate::kafka::remote::groups::session::SessionContext;
+use crate::kafka::remote::topics::TopicMirror;
+
+/// The transport that connects a remote broker's consumers to their coordinators.
+struct KafkaGroups {
+    context: Arc<SessionContext>,
+    mailboxes: Arc<Mailboxes>,
+}
+
+/// Makes the consumers and group handles of `broker` use the Kafka protocol.
+pub(super) fn install(broker: &Broker, connector: &Connector, mirror: &Arc<TopicMirror>) -> Arc<dyn BrokerService> {
+    let context = Arc::new(SessionContext::new(connector, mirror, broker.registry()));
+    let groups = Arc::new(KafkaGroups { context, mailboxes: Arc::default() });
+    let transport: Weak<KafkaGroups> = Arc::downgrade(&groups);
+    broker.cluster_hooks().set_group_transport(transport);
+    let admin = GroupAdmin { connector: connector.clone(), mailboxes: Arc::clone(&groups.mailboxes) };
+    broker.set_remote_admin::<dyn RemoteGroups>(Arc::new(admin));
+    groups
+}
+
+impl GroupTransport for KafkaGroups {
+    fn start_session(&self, mailbox: Arc<Mailbox>) {
+        self.mailboxes.add(&mailbox);
+        session::spawn(Arc::clone(&self.context), &mailbox);
+    }
+
+    /// Always fails, because group handles use [`RemoteGroups`] instead.
+    fn ask(&self, _: GroupAdminRequest) -> Result<GroupAdminResponse> {
+        Err(Error::NotCoordinator { what: "the groups".into() })
+    }
+
+    fn wait_for_leaving(&self) {
+        self.mailboxes.wait_for_leaving();
+    }
+}
+
+impl BrokerService for KafkaGroups {
+    fn end(&self) {
+        self.mailboxes.leave_all();
+    }
+
+    fn settle(&self) {
+        self.mailboxes.wait_for_leaving();
+    }
+
+    fn wait_ended(&self) {
+        self.mailboxes.wait_for_leaving();
+    }
+}
+
+impl std::fmt::Debug for KafkaGroups {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("KafkaGroups").field("mailboxes", &self.mailboxes).finish_non_exhaustive()
+    }
+}

@@ -1,0 +1,284 @@
+//! Consumer groups: commits, rebalances, evictions, static members and exactly-once processing.
+
+use std::time::{Duration, Instant};
+
+use anyhow::{Result, ensure};
+use headwater::{Assignor, AtomicBatch, Broker, Consumer, ConsumerBuilder, Error, Event, Record, Start, Topic};
+
+use super::Site;
+
+anywhere! {
+    group_reads_to_the_end_and_resumes_at_its_commit,
+    closing_leaves_the_group,
+    revoked_partition_moves_only_after_its_commit,
+    classic_member_commits_before_its_partition_moves,
+    latest_start_survives_a_rebalance,
+    member_that_stops_polling_is_evicted_and_fenced,
+    static_member_replaces_its_predecessor,
+    group_follows_new_partitions_and_topics,
+    commit_with_stores_the_output_once,
+}
+
+const SHORT: Duration = Duration::from_millis(20);
+
+/// Repeats `is_so` until it returns `true`.
+pub(super) fn until(what: &str, mut is_so: impl FnMut() -> Result<bool>) -> Result<()> {
+    let since = Instant::now();
+    while !is_so()? {
+        ensure!(since.elapsed() < Duration::from_secs(90), "timed out waiting for {what}");
+        std::thread::sleep(Duration::from_millis(5));
+    }
+    Ok(())
+}
+
+/// Sends each number to the partition that its remainder selects.
+pub(super) fn send(topic: &Topic, numbers: std::ops::Range<u8>) -> Result<()> {
+    let (mut producer, partitions) = (topic.producer()?, topic.config().partitions);
+    for number in numbers {
+        producer.produce(Record::new(&[number]).partition(u32::from(number) % partitions))?;
+    }
+    Ok(())
+}
+
+pub(super) fn billing(broker: &Broker, start: Start) -> ConsumerBuilder {
+    broker.consumer("billing", start).topics(["orders"])
+}
+
+/// Reads and commits in the manual's way, and returns the sorted numbers.
+pub(super) fn read_to_end(consumer: &mut Consumer) -> Result<Vec<u8>> {
+    let mut numbers = Vec::new();
+    while let Some(batch) = consumer.poll(Duration::ZERO)? {
+        numbers.extend(batch.iter().map(|record| record.value()[0]));
+        batch.commit()?;
+    }
+    numbers.sort_unstable();
+    Ok(numbers)
+}
+
+/// Polls once without a commit.
+fn poll(consumer: &mut Consumer) -> Result<Vec<u8>> {
+    Ok(consumer.poll(SHORT)?.map(|batch| batch.iter().map(|record| record.value()[0]).collect()).unwrap_or_default())
+}
+
+/// Polls without a commit until `count` records have arrived, and returns the sorted numbers.
+fn receive(consumer: &mut Consumer, count: usize) -> Result<Vec<u8>> {
+    let mut numbers = Vec::new();
+    until("the records", || {
+        numbers.extend(poll(consumer)?);
+        Ok(numbers.len() >= count)
+    })?;
+    numbers.sort_unstable();
+    Ok(numbers)
+}
+
+fn group_reads_to_the_end_and_resumes_at_its_commit(site: &Site) -> Result<()> {
+    let orders = site.broker.topic("orders").partitions(3).create()?;
+    for sent in [0..30, 30..40, 40..40, 40..41] {
+        send(&orders, sent.clone())?;
+        let mut consumer = billing(&site.broker, Start::Earliest).max_poll_records(7).build()?;
+        assert_eq!(consumer.lag(), sent.len() as u64);
+        assert_eq!(read_to_end(&mut consumer)?, Vec::from_iter(sent));
+        assert_eq!(consumer.lag(), 0);
+    }
+    Ok(())
+}
+
+fn closing_leaves_the_group(site: &Site) -> Result<()> {
+    site.broker.topic("orders").create()?;
+    let other = site.connect();
+    let mut consumer = billing(&other, Start::Earliest).build()?;
+    site.broker.group("billing").reset(Start::Earliest, ["orders"]).expect_err("the group has a member");
+    other.close(Duration::from_secs(30))?;
+    assert!(consumer.poll(SHORT).expect_err("the broker is closed").is_closed());
+    if site.is_remote() {
+        site.broker.group("billing").reset(Start::Earliest, ["orders"])?;
+    }
+    Ok(())
+}
+
+fn hand_over(site: &Site, assignor: Assignor) -> Result<()> {
+    let orders = site.broker.topic("orders").partitions(2).create()?;
+    send(&orders, 0..10)?;
+    let mut first = billing(&site.broker, Start::Earliest).assignor(assignor).build()?;
+    assert_eq!(receive(&mut first, 10)?, Vec::from_iter(0..10));
+    let mut second = billing(&site.connect(), Start::Earliest).assignor(assignor).build()?;
+    let mut revoked = None;
+    until("the revocation", || {
+        if let Some(Event::Revoked(partitions)) = first.poll_event(SHORT)? {
+            revoked = Some(partitions);
+        }
+        Ok(revoked.is_some())
+    })?;
+    // This spans several heartbeats of both members.
+    assert!(second.poll(Duration::from_millis(1500))?.is_none() && second.positions().is_empty());
+    revoked.expect("just checked").commit_positions()?;
+    until("one partition each", || {
+        assert_eq!((poll(&mut first)?, poll(&mut second)?), (vec![], vec![]), "committed records came again");
+        Ok((first.positions().len(), second.positions().len()) == (1, 1))
+    })?;
+    assert_eq!(second.positions()[0].1, 5);
+    send(&orders, 10..12)?;
+    assert_eq!(receive(&mut first, 1)?[0] + receive(&mut second, 1)?[0], 10 + 11);
+    Ok(())
+}
+
+fn revoked_partition_moves_only_after_its_commit(site: &Site) -> Result<()> {
+    hand_over(site, Assignor::CooperativeSticky)
+}
+
+/// A remote member with this assignor uses the classic protocol.
+fn classic_member_commits_before_its_partition_moves(site: &Site) -> Result<()> {
+    hand_over(site, Assignor::RoundRobin)
+}
+
+fn latest_start_survives_a_rebalance(site: &Site) -> Result<()> {
+    let orders = site.broker.topic("orders").partitions(2).create()?;
+    send(&orders, 0..4)?;
+    let first = billing(&site.broker, Start::Latest).build()?;
+    send(&orders, 4..8)?;
+    let mut second = billing(&site.connect(), Start::Latest).build()?;
+    drop(first);
+    assert_eq!(receive(&mut second, 4)?, [4, 5, 6, 7]);
+    Ok(())
+}
+
+fn member_that_stops_polling_is_evicted_and_fenced(site: &Site) -> Result<()> {
+    send(&site.broker.topic("orders").create()?, 0..3)?;
+    let mut slow = billing(&site.broker, Start::Earliest).max_poll_interval(Duration::from_secs(1)).build()?;
+    let held = slow.poll(Duration::from_secs(60))?.expect("records");
+    let mut other = billing(&site.connect(), Start::Earliest).build()?;
+    assert_eq!(receive(&mut other, 3)?, [0, 1, 2]);
+    let refused = held.commit().expect_err("another member has the partition");
+    assert!(matches!(refused, Error::Evicted { may_rejoin: true, .. }), "{refused}");
+    drop(other);
+    assert_eq!(receive(&mut slow, 3)?, [0, 1, 2], "the fenced commit has no effect");
+    Ok(())
+}
+
+fn static_member_replaces_its_predecessor(site: &Site) -> Result<()> {
+    let orders = site.broker.topic("orders").create()?;
+    send(&orders, 0..3)?;
+    let join = || billing(&site.connect(), Start::Earliest).group_instance_id("host-1").build();
+    let mut old = join()?;
+    assert_eq!(read_to_end(&mut old)?, [0, 1, 2]);
+    let mut new = join()?;
+    until("the fencing", || Ok(matches!(old.poll(SHORT), Err(Error::Evicted { may_rejoin: false, .. }))))?;
+    send(&orders, 3..4)?;
+    assert_eq!(receive(&mut new, 1)?, [3]);
+    drop((old, new));
+    if site.is_remote() {
+        let members = site.broker.group("billing").describe()?.members;
+        assert_eq!(Vec::from_iter(members.iter().map(|member| member.instance.as_deref())), [Some("host-1")]);
+    }
+    assert_eq!(read_to_end(&mut join()?)?, [3]);
+    Ok(())
+}
+
+fn group_follows_new_partitions_and_topics(site: &Site) -> Result<()> {
+    let other = site.connect();
+    let orders = other.topic("orders").create()?;
+    let mut consumer = site.broker.consumer("billing", Start::Earliest).topics_matching("orders*").build()?;
+    orders.alter(|config| config.partitions = 2)?;
+    send(&orders, 0..2)?;
+    send(&other.topic("orders.eu").create()?, 2..3)?;
+    assert_eq!(receive(&mut consumer, 3)?, [0, 1, 2]);
+    other.delete_topic("orders.eu")?;
+    send(&other.topic("orders.eu").create()?, 3..4)?;
+    assert_eq!(receive(&mut consumer, 1)?, [3]);
+    Ok(())
+}
+
+fn commit_with_stores_the_output_once(site: &Site) -> Result<()> {
+    send(&site.broker.topic("orders").create()?, 0..6)?;
+    let invoices = site.broker.topic("invoices").atomic_batches().create()?;
+    let mut producer = invoices.producer()?;
+    let mut output_of = |batch: &headwater::Batch<'_>| {
+        let mut output = AtomicBatch::new();
+        batch.iter().try_for_each(|order| output.produce(&mut producer, Record::new(order.value())).map(drop))?;
+        Ok::<_, Error>(output)
+    };
+    let join = || billing(&site.broker, Start::Earliest).max_poll_records(1);
+    for builder in [join(), join().assignor(Assignor::RoundRobin)] {
+        let mut consumer = builder.build()?;
+        let batch = consumer.poll(Duration::from_secs(60))?.expect("a record");
+        let output = output_of(&batch)?;
+        batch.commit_with(output)?;
+    }
+    let mut old = join().group_instance_id("host-1").build()?;
+    let held = old.poll(Duration::from_secs(60))?.expect("a record");
+    let late = output_of(&held)?;
+    let mut new = join().group_instance_id("host-1").build()?;
+    let refused = held.commit_with(late).expect_err("the member has been replaced");
+    assert!(matches!(*refused.error, Error::Evicted { .. }), "{refused}");
+    while let Some(batch) = new.poll(Duration::ZERO)? {
+        let output = output_of(&batch)?;
+        batch.commit_with(output)?;
+    }
+    assert_eq!(receive(&mut invoices.consumer(Start::Earliest).build()?, 6)?, [0, 1, 2, 3, 4, 5]);
+    assert_eq!(site.broker.group("billing").offsets()?[0].offset, 6);
+    Ok(())
+}
+
+#[test]
+fn member_continues_after_its_coordinator_is_gone() -> Result<()> {
+    let mut site = Site::cluster();
+    let orders = site.broker.topic("orders").create()?;
+    send(&orders, 0..3)?;
+    let mut consumer = billing(&site.broker, Start::Earliest).build()?;
+    assert_eq!(read_to_end(&mut consumer)?, [0, 1, 2]);
+    let coordinates =
+        |node: &Broker| node.cluster().map(|it| it.status()).is_ok_and(|it| it.shards[0].leader == it.node);
+    let coordinator = site.nodes.iter().position(|(_, node)| coordinates(node)).expect("a coordinator");
+    site.nodes.remove(coordinator).1.close(Duration::from_secs(30))?;
+    send(&orders, 3..4)?;
+    assert_eq!(read_to_end(&mut consumer)?, [3]);
+    assert_eq!(site.broker.group("billing").offsets()?[0].offset, 4);
+    Ok(())
+}
+
+#[test]
+fn member_without_broker_reports_it_and_continues_when_the_broker_is_back() -> Result<()> {
+    let server = Broker::in_memory()?;
+    let (orders, address) = (server.topic("orders").create()?, crate::ports::addresses(1).remove(0));
+    let listener = server.listen(&*address)?;
+    let remote = super::connect_within(&listener, Duration::from_secs(3));
+    let mut consumer = billing(&remote, Start::Earliest).build()?;
+    drop(listener);
+    until("an error without partitions", || {
+        Ok(matches!(consumer.poll(SHORT), Err(Error::Timeout { .. })) && consumer.positions().is_empty())
+    })?;
+    assert_ne!(consumer.lag(), 0);
+
+    let _listener = server.listen(&*address)?;
+    send(&orders, 0..1)?;
+    // The first poll without an error has the record, so the old member has not kept the partition.
+    until("the record", || match consumer.poll(Duration::ZERO) {
+        Err(Error::Timeout { .. }) => Ok(false),
+        polled => Ok(polled?.expect("a record").len() == 1),
+    })
+}
+
+#[test]
+#[ignore = "needs confluent-kafka; run tests/connect/run"]
+fn groups_work_on_old_and_new_brokers() -> Result<()> {
+    for is_kafka_2_1 in [false, true] {
+        let mut mock = super::mock::Mock::start();
+        if is_kafka_2_1 {
+            mock.run("kafka_2_1");
+        }
+        let broker = mock.connect();
+        let orders = mock.topic(&broker, "orders");
+        // The mock delays a classic rebalance until the session timeout is nearly over.
+        let join = || billing(&broker, Start::Earliest).session_timeout(Duration::from_secs(6)).build();
+        for sent in [0..9, 9..12] {
+            send(&orders, sent.clone())?;
+            assert_eq!(read_to_end(&mut join()?)?, Vec::from_iter(sent));
+        }
+        send(&orders, 12..13)?;
+        let mut consumer = join()?;
+        let batch = consumer.poll(Duration::from_secs(60))?.expect("a record");
+        let refused = batch.commit_with(AtomicBatch::new()).expect_err("the broker is not Headwater");
+        assert!(refused.to_string().contains("needs a Headwater broker"), "{refused}");
+    }
+    Ok(())
+}
