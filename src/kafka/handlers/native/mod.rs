@@ -9,7 +9,7 @@ use crate::kafka::context::RequestContext;
 use crate::kafka::native::error::RemoteError;
 use crate::kafka::native::{NativeRequest, encode};
 use crate::kafka::protocol::error_code;
-use crate::kafka::protocol::messages::native::{NativeApiRequest, NativeApiResponse};
+use crate::kafka::protocol::messages::native::{NativeApiRequest, NativeApiResponse, decode_payload};
 
 /// Handles Native on any node.
 pub(crate) async fn native(
@@ -23,8 +23,9 @@ pub(crate) async fn native(
         reply: reply.into(),
         ..Default::default()
     };
-    let Ok(request) = postcard::from_bytes(&request.request) else {
-        let message = "the broker does not know this request; upgrade it to the client's release";
+    let Ok(request) = decode_payload(&request.request) else {
+        let message =
+            "the request is too large, or the broker does not know it; upgrade the broker to the client's release";
         return Some(refusal(error_code::UNSUPPORTED_VERSION, message.into(), Vec::new()));
     };
     Some(match dispatch(session, request).await {

@@ -95,11 +95,20 @@ struct RecentCreations(Mutex<VecDeque<(u128, TopicId)>>);
 fn alter(session: &RequestContext, id: TopicId, before: &StoredConfig, after: &StoredConfig) -> Result<()> {
     let (before, after) = (before.load()?, after.load()?);
     let topic = session.topic_by_id(id)?.for_caller(session.caller());
+    session.caller().check(Operation::Describe, &topic.resource())?;
+    // A change that has no effect needs no further permission, so it must not write anything.
+    let (current, mut wanted) = (topic.config(), TopicConfig::clone(&topic.config()));
+    wanted.apply_difference(&before, &after);
+    if wanted.is_identical(&current) {
+        return Ok(());
+    }
     topic.alter(|config| config.apply_difference(&before, &after))
 }
 
 fn delete(session: &RequestContext, name: &str, id: TopicId) -> Result<()> {
-    session.caller().check(Operation::Delete, &Resource::topic(name))?;
+    if !session.caller().may(Operation::Delete, &Resource::CLUSTER) {
+        session.caller().check(Operation::Delete, &Resource::topic(name))?;
+    }
     let name = TopicName::new_for_users(name)?;
     match session.registry().context().meta.find(&name) {
         Some(entry) if entry.id == id => session.registry().delete(&name),
