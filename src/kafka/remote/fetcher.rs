@@ -9,6 +9,7 @@
 //! request timeout.
 
 use std::collections::BTreeMap;
+use std::collections::btree_map::Entry;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -179,11 +180,10 @@ impl Fetcher {
     fn assign(self: &Arc<Self>, id: u64, address: String) -> Result<()> {
         let mut state = self.state.lock();
         for index in 0..WAITS.len() {
-            let thread = (address.clone(), index);
-            if !state.threads.contains_key(&thread) {
-                let (this, theirs) = (Arc::clone(self), thread.clone());
+            if let Entry::Vacant(thread) = state.threads.entry((address.clone(), index)) {
+                let (this, theirs) = (Arc::clone(self), thread.key().clone());
                 super::spawn("headwater-fetch", move || this.fetch_from(&theirs))?;
-                state.threads.insert(thread, false);
+                thread.insert(false);
             }
         }
         if let Some(feed) = state.feeds.get_mut(&id) {

@@ -79,7 +79,7 @@ fn positions(topic: &Topic) -> Result<()> {
     consumer.seek(&first, 2)?;
     assert!(consumer.oldest_unread_age(&first)?.is_some());
     assert_eq!(read(&mut consumer, 2), numbered(2..4));
-    assert_eq!(consumer.seek_to(&first, Start::Offset(5)).unwrap_err().kind(), "offset_out_of_range");
+    assert_eq!(consumer.seek_to(&first, Start::Offset(5)).expect_err("refused").kind(), "offset_out_of_range");
     Ok(())
 }
 

@@ -33,7 +33,7 @@ fn named_producer_finds_a_false_duplicate(site: &Site) -> Result<()> {
     let mut producer = topic.producer_builder().verify_duplicates().build_idempotent("loader")?;
     (0..4).try_for_each(|number| producer.produce(number, Record::new("first")).map(drop))?;
     assert!(!producer.produce(2, Record::new("first"))?.is_new());
-    assert_eq!(producer.produce(2, Record::new("other")).unwrap_err().kind(), "invalid_record");
+    assert_eq!(producer.produce(2, Record::new("other")).expect_err("refused").kind(), "invalid_record");
     Ok(())
 }
 
@@ -76,7 +76,7 @@ fn async_send_and_close_deliver_pending_records(site: &Site) -> Result<()> {
     let pending = producer.produce_nowait(Record::new("v1"))?;
     other.close(crate::support::TEST_TIMEOUT)?;
     assert_eq!(pending.wait()?, 1);
-    assert_eq!(producer.produce(Record::new("late")).unwrap_err().kind(), "closed");
+    assert_eq!(producer.produce(Record::new("late")).expect_err("refused").kind(), "closed");
     if site.is_remote() {
         assert_eq!(values(&topic), numbered(0..2));
     }

@@ -21,18 +21,18 @@ anywhere! {
 
 fn topic_keeps_its_settings_and_name(site: &Site) -> Result<()> {
     let builder = || site.broker.topic("t").partitions(2).retention(Retention::bytes(1 << 30)).disk_priority(7);
-    assert_eq!(builder().open().unwrap_err().kind(), "unknown_topic");
+    assert_eq!(builder().open().expect_err("refused").kind(), "unknown_topic");
     let topic = builder().create()?;
-    assert_eq!(builder().create().unwrap_err().kind(), "topic_exists");
+    assert_eq!(builder().create().expect_err("refused").kind(), "topic_exists");
     assert_eq!(builder().open_or_create_strict()?.id(), topic.id());
     topic.alter(|config| (config.partitions, config.max_message_bytes) = (3, 2000))?;
     let config = site.connect().topic("t").open()?.config();
     assert_eq!((config.partitions, config.max_message_bytes, config.disk_priority), (3, 2000, 7));
     assert_eq!(config, topic.config());
-    assert_eq!(topic.alter(|config| config.partitions = 1).unwrap_err().kind(), "invalid_config");
-    assert_eq!(topic.producer()?.produce(Record::new(&[0; 2000])).unwrap_err().kind(), "record_too_large");
+    assert_eq!(topic.alter(|config| config.partitions = 1).expect_err("refused").kind(), "invalid_config");
+    assert_eq!(topic.producer()?.produce(Record::new(&[0; 2000])).expect_err("refused").kind(), "record_too_large");
     site.broker.delete_topic("t")?;
-    assert_eq!(site.broker.delete_topic("t").unwrap_err().kind(), "unknown_topic");
+    assert_eq!(site.broker.delete_topic("t").expect_err("refused").kind(), "unknown_topic");
     Ok(())
 }
 
@@ -68,7 +68,7 @@ fn recreated_topic_gets_nothing_from_old_handles(site: &Site) -> Result<()> {
     let new = other.topic("t").create()?;
     // A node of a cluster may take the record before it learns of the deletion, but only into the old topic.
     wait_until("the deletion", || matches!(producer.produce(Record::new("late")), Err(Error::TopicDeleted { .. })));
-    assert_eq!((old.offsets(0).unwrap_err().kind(), new.offsets(0)?), ("topic_deleted", 0..0));
+    assert_eq!((old.offsets(0).expect_err("refused").kind(), new.offsets(0)?), ("topic_deleted", 0..0));
     Ok(())
 }
 
@@ -76,7 +76,7 @@ fn deleted_records_are_out_of_range(site: &Site) -> Result<()> {
     let topic = site.broker.topic("t").create()?;
     numbered(0..5).iter().try_for_each(|value| topic.producer()?.produce(Record::new(value)).map(drop))?;
     assert_eq!((topic.delete_records_before(0, 3)?, topic.offsets(0)?), (3, 3..5));
-    assert_eq!(topic.delete_records_before(0, 9).unwrap_err().kind(), "offset_out_of_range");
+    assert_eq!(topic.delete_records_before(0, 9).expect_err("refused").kind(), "offset_out_of_range");
     assert_eq!(values(&site.connect().topic("t").open()?), numbered(3..5));
     Ok(())
 }
