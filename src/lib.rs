@@ -610,6 +610,7 @@ pub use clients::typed::{
 pub use cluster::simulation;
 pub use common::record::{DeliveryError, Header, OwnedRecord, Record, RecordView, SendError};
 pub use common::types::{InvalidName, LeaderEpoch, Offset, PartitionId, Timestamp, TopicId, TopicName, TopicPartition};
+pub use monitoring::cluster::{ClusterHealth, ClusterSnapshot, MemberSnapshot, ShardSnapshot};
 pub use monitoring::{
     DiskSnapshot, GroupPartition, GroupSnapshot, ListenerSnapshot, MemoryTopicSnapshot, MetricsSnapshot,
     NotReadyReason, PartitionSnapshot, QueueSnapshot, TopicSnapshot,
@@ -620,7 +621,8 @@ pub use storage::truncation::QuarantinedTail;
 #[cfg(feature = "network")]
 pub use {
     cluster::{
-        ClusterClientBuilder, ClusterConfig, ClusterHandle, ClusterStatus, MemberStatus, NodeBuilder, ShardStatus,
+        ClusterClientBuilder, ClusterConfig, ClusterHandle, ClusterStatus, MemberStatus, NodeBuilder, RecoveryPlan,
+        ShardRecovery, ShardStatus,
     },
     kafka::fault,
     net::security::sasl::{Sasl, SaslMechanism},

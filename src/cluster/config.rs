@@ -3,10 +3,11 @@
 use std::num::NonZeroU64;
 use std::time::Duration;
 
+use crate::cluster::raft::LogId;
 use crate::cluster::rpc::PeerSecurity;
 use crate::common::config::{SEGMENT_BYTES_DEFAULT, TopicConfig};
 use crate::common::error::{Error, Result};
-use crate::common::types::check_name;
+use crate::common::types::{TopicPartition, check_name};
 #[cfg(feature = "tls")]
 use crate::net::security::tls::Tls;
 
@@ -40,6 +41,10 @@ pub struct ClusterConfig {
     pub(crate) scrub_interval: Option<Duration>,
     /// The ID of the cluster that has lost its quorum, if this node is to force a new cluster.
     pub(crate) lost: Option<String>,
+    /// The sorted partitions that a planned recovery may lose.
+    pub(crate) accepted_losses: Option<Vec<TopicPartition>>,
+    /// The last log entry of each shard that a planned recovery must keep.
+    pub(crate) planned_logs: Vec<Option<LogId>>,
     security: Option<PeerSecurity>,
 }
 
@@ -64,6 +69,8 @@ impl ClusterConfig {
             rules_max_age: Duration::from_secs(30),
             scrub_interval: Some(Duration::from_secs(3600)),
             lost: None,
+            accepted_losses: None,
+            planned_logs: Vec::new(),
             security: None,
         }
     }
@@ -178,16 +185,20 @@ impl ClusterConfig {
         self
     }
 
-    /// Forces a new single-node cluster from this node's data. **This is a last resort that can lose acknowledged
-    /// records**: use it only when a majority of the nodes is permanently lost. Anything that was committed but had not
-    /// reached this node is lost.
+    /// Forces a new single-node cluster after a quorum is permanently lost. **This is a last resort that can lose
+    /// acknowledged records**: those that had reached no survivor.
+    ///
+    /// The node stops the other survivors that are running, and takes each shard from the most advanced. If none has
+    /// a shard, it waits 15 seconds (at most [`request_timeout`](Self::request_timeout)) for more to start, and then
+    /// continues without those records. [`Alert::ClusterRecovered`](crate::Alert::ClusterRecovered) names their
+    /// partitions. To see them beforehand, use [`plan_recovery`](crate::NodeBuilder::plan_recovery).
     ///
     /// `lost` is the ID of the old cluster, as reported by [`ClusterStatus::cluster`](crate::ClusterStatus::cluster).
     /// The new cluster gets a new ID, so it rejects other nodes of the old cluster; they can join with empty data
     /// directories.
     ///
     /// Opening fails if the node does not belong to cluster `lost`. That includes the next start after a recovery, so
-    /// remove this call afterwards. The [`cluster`](mod@crate::docs::cluster) guide explains how to choose the node.
+    /// remove this call afterwards. The [`cluster`](mod@crate::docs::cluster) guide has the steps.
     #[doc(alias = "unclean.leader.election.enable")]
     #[doc(alias = "recover_alone")]
     pub fn force_new_cluster(mut self, lost: impl Into<String>) -> Self {

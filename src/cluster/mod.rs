@@ -10,9 +10,11 @@
 //! - `proposals` queues writes for the shard leaders. `router` caches the leaders and routes reads to other nodes.
 //! - `group_forwarder` forwards consumer group RPCs to the coordinator, and `queue_forwarder` the operations of share
 //!   consumers to the node that has their queue open.
+//! - `health`: the metrics and alerts about the cluster.
 //! - `kafka_view`: the cluster metadata reported to Kafka clients.
 //! - `conversion`: turns the directory of a standalone broker into the first node of a cluster.
-//! - `finish_recovery`: the last step of an unsafe recovery.
+//! - `recovery` takes each shard from its best survivor after a lost quorum, and `finish_recovery` is the last step of
+//!   that. `planned_recovery` has the public calls.
 //! - `client`: a broker that uses a cluster without being a member.
 //! - `simulation`: entry points for tests that run nodes on a simulated network.
 
@@ -25,6 +27,8 @@ pub(crate) mod proposals;
 pub(crate) mod node;
 pub(crate) mod conversion;
 pub(crate) mod status;
+pub(crate) mod health;
+pub(crate) mod recovery;
 pub(crate) mod queue_forwarder;
 pub(crate) mod handlers;
 pub(crate) mod tasks;
@@ -34,6 +38,7 @@ pub(crate) mod kafka_view;
 pub(crate) mod finish_recovery;
 pub(crate) mod client;
 mod open_async;
+mod planned_recovery;
 pub mod simulation;
 #[cfg(test)]
 mod tests;
@@ -49,6 +54,7 @@ use tokio::time::timeout;
 
 pub use client::ClusterClientBuilder;
 pub use config::ClusterConfig;
+pub use recovery::plan::{RecoveryPlan, ShardRecovery};
 pub use status::{ClusterStatus, MemberStatus, ShardStatus};
 
 use crate::broker::auth::caller::Caller as BrokerCaller;
@@ -60,11 +66,13 @@ use crate::clients::queue_admin::local::AuthorizedCommand;
 use crate::clients::queue_admin::messages::QueueReply;
 use crate::cluster::client::ClusterClient;
 use crate::cluster::client::connection::ClusterConnection;
+use crate::cluster::health::HealthMonitor;
 use crate::cluster::node::Node;
 use crate::cluster::node::producer_ids::ClusterProducerIds;
 use crate::cluster::queue_forwarder::{QueueHosts, administer, request_handover};
 use crate::cluster::raft::NodeId;
 use crate::cluster::raft::command::Item;
+use crate::cluster::recovery::Recovery;
 use crate::cluster::rpc::transport::{BoxFuture, Net, Sockets};
 use crate::cluster::rpc::{Caller, HandshakeError, Hello, Limits, RpcClient, Service, serve};
 use crate::cluster::task_set::TaskSet;
@@ -280,7 +288,11 @@ impl RunningNode {
         let acceptor = listened.map_err(failed)?;
         let cluster = cluster.clone().listening_on(acceptor.address().port());
         conversion::finish(broker.registry(), &cluster)?;
+        let recovery = Recovery::begin(broker.registry().context(), &cluster, net).await?;
         let node = Node::open(broker, cluster, peers)?;
+        if let Some(recovery) = recovery {
+            recovery.complete(&node).await?;
+        }
         let producers = Arc::new(ClusterProducerIds::new(broker.registry()));
         let store: Weak<ClusterProducerIds> = Arc::downgrade(&producers);
         broker.cluster_hooks().set_producer_ids(store);
@@ -290,6 +302,7 @@ impl RunningNode {
         // Repair is independent of the main loop, because consumers wait for it even after the node has failed.
         crew.spawn(repair::run(Arc::clone(&node)));
         crew.spawn(repair::scrub(Arc::clone(&node)));
+        crew.spawn(HealthMonitor::new(&node).run());
         let running = Arc::clone(&node);
         crew.spawn(async move {
             let Err(error) = tasks::run(&running).await;

@@ -77,7 +77,15 @@ impl Sampler {
         let Alerts { receiver: news, recent: told } = &mut *self.alerts.lock();
         // Ignore lag errors: the receiver lags only after more alerts than the UI keeps.
         for alert in news.try_iter().flatten() {
-            let is_good = matches!(alert, Alert::GroupCaughtUp { .. } | Alert::PipelineRecovered { .. });
+            let is_good = matches!(
+                alert,
+                Alert::GroupCaughtUp { .. }
+                    | Alert::PipelineRecovered { .. }
+                    | Alert::NodeJoined { .. }
+                    | Alert::NodeUp { .. }
+                    | Alert::QuorumRestored
+                    | Alert::ReplicasInSync
+            );
             told.push_front(AlertEntry { at: now, is_good, text: alert.to_string() });
         }
         told.truncate(ALERTS_MAX);

@@ -4,6 +4,7 @@
 //! is notified of how many. Recovery usually runs before the application can subscribe, so its alerts are replayed to
 //! every new subscriber.
 
+use std::collections::BTreeMap;
 use std::fmt;
 use std::ops::Range;
 use std::path::PathBuf;
@@ -213,6 +214,94 @@ pub enum Alert {
         /// The amount of data, in bytes.
         bytes: u64,
     },
+    /// A node has become a member of the cluster.
+    NodeJoined {
+        /// The node's ID.
+        node: u64,
+        /// The node's name.
+        name: String,
+    },
+    /// A node has left the cluster, or was removed from it.
+    NodeLeft {
+        /// The node's ID.
+        node: u64,
+        /// The node's name.
+        name: String,
+    },
+    /// A member of the cluster has not responded to this node for three to six seconds.
+    NodeDown {
+        /// The node's ID.
+        node: u64,
+        /// The node's name.
+        name: String,
+    },
+    /// A member that was down responds again.
+    NodeUp {
+        /// The node's ID.
+        node: u64,
+        /// The node's name.
+        name: String,
+    },
+    /// This node no longer takes part in its cluster, because it has failed or is no longer a member.
+    NodeStopped {
+        /// What has happened, and what to do.
+        reason: String,
+    },
+    /// This node has been without a leader in some shards for three seconds, so sends to them wait. The alert is raised
+    /// again when the list changes.
+    QuorumLost {
+        /// All shards that have no leader.
+        shards: Vec<u32>,
+    },
+    /// Every shard has a leader again.
+    QuorumRestored,
+    /// Shards have new leaders. One alert covers all changes since the last one, which is at least ten seconds old.
+    LeadersChanged {
+        /// Each shard whose leader has changed, with the name of the new leader.
+        leaders: Vec<(u32, String)>,
+    },
+    /// Voters have been out of sync for three seconds. The alert is raised again when the list changes.
+    ReplicasOutOfSync {
+        /// All shards that have such a voter.
+        shards: Vec<u32>,
+    },
+    /// All voters of all shards are in sync again.
+    ReplicasInSync,
+    /// This node has formed a new cluster after a [lost quorum](crate::docs::cluster#recovering-from-permanent-quorum-loss).
+    /// The alert is retained for later subscribers.
+    ClusterRecovered {
+        /// The partitions that have lost records, because no survivor had them.
+        lost: Vec<TopicPartition>,
+        /// The partitions in which the missing nodes may have acknowledged records that no survivor had received.
+        uncertain: Vec<TopicPartition>,
+    },
+}
+
+/// Displays sorted numbers after a noun, as in `shard 3` or `shards 0-2, 5`.
+pub(crate) struct Numbers<'a>(pub(crate) &'a str, pub(crate) &'a [u32]);
+
+impl fmt::Display for Numbers<'_> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let Self(noun, numbers) = self;
+        let runs = numbers.chunk_by(|one, next| one.checked_add(1) == Some(*next)).map(|run| match run {
+            [first, .., last] => format!("{first}-{last}"),
+            _ => run[0].to_string(),
+        });
+        write!(f, "{noun}{} {}", if numbers.len() == 1 { "" } else { "s" }, Vec::from_iter(runs).join(", "))
+    }
+}
+
+/// Displays sorted partitions by topic, as in `jobs (partition 1), orders (partitions 0-2, 5)`.
+pub(crate) struct Partitions<'a>(pub(crate) &'a [TopicPartition]);
+
+impl fmt::Display for Partitions<'_> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let topics = self.0.chunk_by(|one, next| one.topic == next.topic).map(|run| {
+            let numbers = Vec::from_iter(run.iter().map(|it| it.partition));
+            format!("{} ({})", run[0].topic, Numbers("partition", &numbers))
+        });
+        f.write_str(&Vec::from_iter(topics).join(", "))
+    }
 }
 
 impl fmt::Display for Alert {
@@ -295,6 +384,35 @@ impl fmt::Display for Alert {
             }
             Self::SourceRetainsData { pipeline, bytes } => {
                 write!(f, "the source of pipeline {pipeline:?} keeps {bytes} bytes for it, and may run out of space")
+            }
+            Self::NodeJoined { node, name } => write!(f, "node {name} (ID {node}) has joined the cluster"),
+            Self::NodeLeft { node, name } => write!(f, "node {name} (ID {node}) has left the cluster"),
+            Self::NodeDown { node, name } => write!(f, "node {name} (ID {node}) is down or unreachable"),
+            Self::NodeUp { node, name } => write!(f, "node {name} (ID {node}) is up again"),
+            Self::NodeStopped { reason } => write!(f, "this node has stopped replicating: {reason}"),
+            Self::QuorumLost { shards } => {
+                let remedy = "start the missing nodes or fix the network";
+                write!(f, "this node reaches no quorum in {}, so sends wait; {remedy}", Numbers("shard", shards))
+            }
+            Self::QuorumRestored => f.write_str("every shard has a quorum again"),
+            Self::LeadersChanged { leaders } => {
+                let mut by_name: BTreeMap<&str, Vec<u32>> = BTreeMap::new();
+                leaders.iter().for_each(|(shard, name)| by_name.entry(name).or_default().push(*shard));
+                let parts =
+                    by_name.iter().map(|(name, shards)| format!("node {name} now leads {}", Numbers("shard", shards)));
+                f.write_str(&Vec::from_iter(parts).join("; "))
+            }
+            Self::ReplicasOutOfSync { shards } => write!(f, "replicas are out of sync in {}", Numbers("shard", shards)),
+            Self::ReplicasInSync => f.write_str("all replicas are in sync again"),
+            Self::ClusterRecovered { lost, uncertain } => {
+                f.write_str("this node has formed a new cluster")?;
+                if !lost.is_empty() {
+                    write!(f, "; records are lost in {}", Partitions(lost))?;
+                }
+                if !uncertain.is_empty() {
+                    write!(f, "; the last acknowledged records may be missing in {}", Partitions(uncertain))?;
+                }
+                Ok(())
             }
         }
     }

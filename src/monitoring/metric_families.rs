@@ -8,6 +8,7 @@ use crate::broker::pipeline_status::{PipelineKind, PipelineState, PipelineStatus
 use crate::clients::queue::metrics::QueueMetrics;
 use crate::common::metrics::{ListenerMetrics, PartitionMetrics};
 use crate::memory;
+use crate::monitoring::cluster::{ClusterSnapshot, MemberSnapshot, ShardSnapshot};
 use crate::monitoring::{GroupPartition, GroupSnapshot, MetricsSnapshot, PartitionSnapshot};
 
 /// A Prometheus metric family: all samples that share a metric name.
@@ -30,6 +31,10 @@ pub(super) enum Kind {
 /// The kind of object that a metric describes, with the function that reads its value.
 enum Sample {
     Broker(fn(&MetricsSnapshot) -> Option<f64>),
+    /// A metric that only a cluster node has.
+    Cluster(fn(&ClusterSnapshot) -> u64),
+    Member(fn(&MemberSnapshot) -> u64),
+    Shard(fn(&ShardSnapshot) -> u64),
     /// A per-topic metric: the sum over the topic's partitions.
     Topic(fn(&PartitionMetrics) -> u64),
     Partition(fn(&PartitionSnapshot) -> u64),
@@ -57,8 +62,8 @@ const PIPELINE_STATES: [PipelineState; 6] = [
 ];
 
 use Sample::{
-    Broker, Group, GroupPartition as InPartition, MemoryGroup, MemoryTopic, Partition, Pipeline, PipelineStates, Port,
-    Queue, Topic,
+    Broker, Cluster, Group, GroupPartition as InPartition, Member, MemoryGroup, MemoryTopic, Partition, Pipeline,
+    PipelineStates, Port, Queue, Shard, Topic,
 };
 
 pub(super) const FAMILIES: &[MetricFamily] = &[
@@ -79,6 +84,102 @@ pub(super) const FAMILIES: &[MetricFamily] = &[
         "headwater_records_skipped_total",
         "Records that groups and queues skipped without reading them",
         Broker(|it| Some(float(it.records_skipped))),
+    ),
+    gauge(
+        "headwater_cluster_health",
+        "0 if the cluster is healthy, 1 if it is degraded, 2 if it is unavailable",
+        Cluster(|it| it.health() as u64),
+    ),
+    gauge(
+        "kafka_server_replicamanager_leadercount",
+        "Partitions that this node leads",
+        Cluster(|it| it.sum_led(|shard| shard.partitions)),
+    ),
+    gauge(
+        "kafka_server_replicamanager_partitioncount",
+        "Partitions of which this node is a voting replica",
+        Cluster(|it| it.partitions_where(|shard| it.node.is_some_and(|node| shard.voters.contains(&node)))),
+    ),
+    gauge(
+        "kafka_server_replicamanager_underreplicatedpartitions",
+        "Partitions led by this node that have a replica out of sync",
+        Cluster(|it| it.partitions_where(|shard| it.leads(shard) && shard.is_under_replicated())),
+    ),
+    gauge(
+        "kafka_server_replicamanager_underminisrpartitioncount",
+        "Partitions led by this node with fewer in-sync replicas than min.insync.replicas",
+        Cluster(|it| it.sum_led(|shard| shard.under_min_isr)),
+    ),
+    gauge(
+        "kafka_server_replicamanager_atminisrpartitioncount",
+        "Partitions led by this node with exactly min.insync.replicas in-sync replicas",
+        Cluster(|it| it.sum_led(|shard| shard.at_min_isr)),
+    ),
+    gauge(
+        "kafka_server_replicamanager_reassigningpartitions",
+        "Partitions led by this node whose replicas are moving",
+        Cluster(|it| it.partitions_where(|shard| it.leads(shard) && shard.is_moving())),
+    ),
+    counter(
+        "kafka_server_replicamanager_isrshrinks_total",
+        "Replicas that dropped out of the ISR of a partition led by this node",
+        Cluster(|it| it.isr_shrinks),
+    ),
+    counter(
+        "kafka_server_replicamanager_isrexpands_total",
+        "Replicas that returned to the ISR of a partition led by this node",
+        Cluster(|it| it.isr_expands),
+    ),
+    gauge(
+        "kafka_controller_kafkacontroller_activecontrollercount",
+        "1 if this node leads the metadata shard, otherwise 0",
+        Cluster(|it| u64::from(it.shards.first().is_some_and(|metadata| it.leads(metadata)))),
+    ),
+    gauge(
+        "kafka_controller_kafkacontroller_activebrokercount",
+        "Members that are up",
+        Cluster(|it| it.members.iter().filter(|member| member.is_up).count() as u64),
+    ),
+    gauge(
+        "kafka_controller_kafkacontroller_fencedbrokercount",
+        "Members that are down",
+        Cluster(|it| it.members.iter().filter(|member| !member.is_up).count() as u64),
+    ),
+    gauge(
+        "kafka_controller_kafkacontroller_globalpartitioncount",
+        "Partitions in the cluster",
+        Cluster(|it| it.partitions_where(|_| true)),
+    ),
+    gauge(
+        "kafka_controller_kafkacontroller_offlinepartitionscount",
+        "Partitions without a leader",
+        Cluster(|it| it.partitions_where(|shard| shard.leader.is_none())),
+    ),
+    gauge(
+        "kafka_controller_kafkacontroller_preferredreplicaimbalancecount",
+        "Partitions that are not led by their preferred leader",
+        Cluster(|it| it.partitions_where(|shard| shard.preferred.first().is_some_and(|id| shard.leader != Some(*id)))),
+    ),
+    counter(
+        "headwater_cluster_leader_elections_total",
+        "New shard leaders that this node has seen",
+        Cluster(|it| it.leader_elections),
+    ),
+    gauge(
+        "headwater_cluster_node_up",
+        "1 if the member responds to this node, otherwise 0",
+        Member(|it| u64::from(it.is_up)),
+    ),
+    gauge(
+        "headwater_shard_has_leader",
+        "1 if the shard has a leader with a quorum, otherwise 0",
+        Shard(|it| u64::from(it.leader.is_some())),
+    ),
+    gauge("headwater_shard_replicas", "Voting replicas of the shard", Shard(|it| it.voters.len() as u64)),
+    gauge(
+        "headwater_shard_in_sync_replicas",
+        "Voting replicas of the shard that are in sync",
+        Shard(|it| it.in_sync.len() as u64),
     ),
     counter("kafka_server_brokertopicmetrics_messagesin_total", "Records appended", Topic(|it| it.records_appended)),
     counter(
@@ -267,6 +368,17 @@ impl MetricFamily {
     pub(super) fn each(&self, snapshot: &MetricsSnapshot, mut tell: impl FnMut(Labels<'_>, f64)) {
         match self.sample {
             Broker(figure) => figure(snapshot).into_iter().for_each(|value| tell(&[], value)),
+            Cluster(figure) => snapshot.cluster.iter().for_each(|cluster| tell(&[], float(figure(cluster)))),
+            Member(figure) => {
+                for it in snapshot.cluster.iter().flat_map(|cluster| &cluster.members) {
+                    tell(&[("node", &it.id.to_string()), ("name", &it.name)], float(figure(it)));
+                }
+            }
+            Shard(figure) => {
+                for (number, it) in snapshot.cluster.iter().flat_map(|cluster| &cluster.shards).enumerate() {
+                    tell(&[("shard", &number.to_string())], float(figure(it)));
+                }
+            }
             Topic(figure) => {
                 for topic in snapshot.topics.iter().filter(|topic| !topic.partitions.is_empty()) {
                     let sum = topic.partitions.iter().map(|partition| figure(&partition.metrics)).sum();
@@ -355,9 +467,9 @@ mod tests {
     fn docs_list_every_metric_and_dashboard_uses_known_ones() {
         let known: BTreeSet<&str> = FAMILIES.iter().map(|family| family.name).collect();
         assert_eq!(known.len(), FAMILIES.len(), "duplicate metric name");
-        let documented = names(include_str!("../docs/operations.md"));
+        let documented = names(concat!(include_str!("../docs/operations.md"), include_str!("../docs/cluster.md")));
         let missing: Vec<_> = known.difference(&documented).collect();
-        assert!(missing.is_empty(), "operations.md lacks {missing:?}");
+        assert!(missing.is_empty(), "the manual lacks {missing:?}");
         let dashboard = names(include_str!("../docs/dashboard.json"));
         assert!(dashboard.len() > 10, "the dashboard asks for {dashboard:?}");
         let unknown: Vec<_> = dashboard.difference(&known).collect();

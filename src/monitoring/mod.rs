@@ -1,8 +1,10 @@
 //! Metrics, readiness and alerts of a broker.
 //!
+//! - `cluster`: the state and health of a cluster.
 //! - `metric_families`: the exported metric names. `prometheus` and `recorder` export them.
 //! - `alerting`: the lag and disk budget checks that run in each housekeeping pass.
 
+pub(crate) mod cluster;
 mod metric_families;
 mod prometheus;
 #[cfg(feature = "metrics")]
@@ -37,6 +39,7 @@ use crate::common::types::{Offset, PartitionId, Timestamp, TopicId, TopicName, T
 use crate::log::failure::LogFailure;
 use crate::log::isolation::index::{Counted, LAG_SCAN_BYTES};
 use crate::memory;
+use crate::monitoring::cluster::ClusterSnapshot;
 
 /// The metrics of a broker at one moment: see [`Broker::snapshot`]. With the feature `json` it implements `Serialize`,
 /// with durations in seconds.
@@ -70,6 +73,9 @@ pub struct MetricsSnapshot {
     /// Number of records that consumer groups and work queues have [skipped](crate::Alert::RecordsSkipped) without
     /// reading them since the broker was opened.
     pub records_skipped: u64,
+    /// The members and shards of the cluster. `None` unless the broker is a cluster node.
+    #[cfg_attr(feature = "json", serde(skip_serializing_if = "Option::is_none"))]
+    pub cluster: Option<ClusterSnapshot>,
 }
 
 /// A reason why a broker cannot serve all requests. `Display` describes the reason in one sentence.
@@ -333,6 +339,7 @@ impl Broker {
             ports: self.ports().into_iter().filter_map(ListenerSnapshot::new).collect(),
             members_evicted: context.alerts.evicted(),
             records_skipped: context.alerts.skipped(),
+            cluster: self.cluster_snapshot(),
         }
     }
 

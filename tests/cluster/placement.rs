@@ -47,11 +47,11 @@ impl Machines {
         cluster.shards(SHARDS).replication_factor(3).log_segment_bytes(64 << 10).insecure()
     }
 
-    fn open(&self, at: usize) -> Broker {
+    pub(crate) fn open(&self, at: usize) -> Broker {
         self.open_as(at, self.cluster(at))
     }
 
-    fn open_as(&self, at: usize, cluster: ClusterConfig) -> Broker {
+    pub(crate) fn open_as(&self, at: usize, cluster: ClusterConfig) -> Broker {
         self.try_open(at, cluster).expect("a node")
     }
 
@@ -64,7 +64,7 @@ impl Machines {
     }
 
     /// Opens `count` nodes and waits until the shards are spread over them.
-    fn open_all(&self, count: usize) -> Vec<Broker> {
+    pub(crate) fn open_all(&self, count: usize) -> Vec<Broker> {
         let nodes: Vec<_> = (0..count).map(|at| self.open(at)).collect();
         until_spread(&nodes);
         nodes
@@ -105,12 +105,12 @@ pub(crate) fn until_spread(nodes: &[Broker]) {
     until("the shards to be spread", || nodes.iter().map(status).all(is_spread));
 }
 
-fn orders(node: &Broker) -> Topic {
+pub(crate) fn orders(node: &Broker) -> Topic {
     node.topic("orders").partitions(SHARDS).segment_bytes(64 << 10).open_or_create().expect("exists")
 }
 
 /// Sends each number in `numbers` to every partition.
-fn send(topic: &Topic, numbers: std::ops::Range<u64>) {
+pub(crate) fn send(topic: &Topic, numbers: std::ops::Range<u64>) {
     let mut producer = topic.producer().expect("a producer");
     for (number, partition) in numbers.flat_map(|number| (0..SHARDS).map(move |partition| (number, partition))) {
         let at = producer.send(Record::new(&value(number)).partition(partition)).expect("sent");
@@ -118,19 +118,19 @@ fn send(topic: &Topic, numbers: std::ops::Range<u64>) {
     }
 }
 
-fn value(number: u64) -> Vec<u8> {
+pub(crate) fn value(number: u64) -> Vec<u8> {
     number.to_be_bytes().repeat(250)
 }
 
 /// A consumer, with the next expected offset in each partition.
-struct Reader(headwater::Consumer, [u64; SHARDS as usize]);
+pub(crate) struct Reader(headwater::Consumer, [u64; SHARDS as usize]);
 
 impl Reader {
-    fn new(node: &Broker) -> Self {
+    pub(crate) fn new(node: &Broker) -> Self {
         Self(orders(node).consumer(Start::Earliest).build().expect("a reader"), Default::default())
     }
 
-    fn read_to(&mut self, end: u64) {
+    pub(crate) fn read_to(&mut self, end: u64) {
         while self.1.iter().any(|next| *next < end) {
             for record in &self.0.poll(TIMEOUT).expect("polled").expect("more records") {
                 let next = &mut self.1[record.partition() as usize];

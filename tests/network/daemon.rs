@@ -221,6 +221,86 @@ fn cluster_remove_and_recover_alone_handle_lost_nodes() {
     assert_ne!(three.nodes(0)[0]["cluster"], *lost);
 }
 
+#[test]
+#[cfg(unix)]
+fn dry_run_lists_survivors_and_recovery_takes_their_records() {
+    let mut three = ThreeNodes::start();
+    assert_eq!(three.run_at(1, "topics create orders").0, 0);
+    let lost = three.nodes(1)[0]["cluster"].as_str().expect("an id").to_owned();
+    drop(three.daemons.remove(0));
+    wait_until("b and c store a record", || three.run_at(0, "produce orders paid").0 == 0);
+    wait_until("b has it", || three.run_at(0, "cluster health").1 == "degraded\n  node a is down\n");
+    three.daemons.truncate(1);
+    wait_until("b has no quorum", || three.run_at(0, "cluster health").1.contains("no leader in shards 0-2"));
+
+    let dir = three.dir.path().join("a");
+    let mut words = vec!["serve", "--dir", dir.to_str().unwrap(), "--node", "a", "--cluster", &three.peers[0]];
+    words.extend(["--cluster-insecure", "--recover-alone", &lost, "--dry-run"]);
+    let (code, text, errors) = run(&words);
+    assert!(
+        code == 0 && text.contains("recovered from a, b\n") && text.contains("every acknowledged"),
+        "{text}{errors}"
+    );
+    let plan: serde_json::Value = serde_json::from_str(&run(&[&words[..], &["--json"]].concat()).1).unwrap();
+    assert_eq!(
+        (plan["shards"][0]["source"].as_str(), &plan["unreachable"][0]),
+        (Some("b"), &three.peers[2].as_str().into())
+    );
+
+    let recovered = three.serve(0, &["--recover-alone", &lost]);
+    three.daemons.insert(0, recovered);
+    wait_until("a has the record", || three.run_at(0, "consume orders").1.starts_with("paid\n"));
+    assert!(three.run_at(1, "cluster status").2.contains("node a is forming a new cluster"));
+}
+
+#[test]
+#[cfg(unix)]
+fn cluster_health_exits_by_state_and_status_marks_a_stale_view() {
+    let mut three = ThreeNodes::start();
+    assert_eq!(three.run_at(0, "topics create orders --partitions 3").0, 0);
+    wait_until("the cluster is healthy", || {
+        three.run_at(0, "cluster health") == (0, "healthy\n".into(), String::new())
+    });
+    let (_, text, _) = three.run_at(0, "cluster status");
+    assert!(text.contains("SHARD  LEADER") && text.contains("a,b,c"), "{text}");
+    assert!(three.nodes(0).len() == 3 && three.nodes(0).iter().all(|node| node.get("stale").is_none()));
+    assert_eq!(three.run_at(0, "cluster shards --json").1.matches(r#""voters":["a","b","c"]"#).count(), 3);
+
+    three.daemons.truncate(2);
+    wait_until("the cluster is degraded", || {
+        let (code, json, _) = three.run_at(0, "cluster health --json");
+        code == 8 && json.starts_with(r#"{"health":"degraded""#) && json.contains(r#""problems":["node c is down"]"#)
+    });
+    three.daemons[0].1.wait_for_line("alert node c (ID 3) is down");
+
+    three.daemons.truncate(1);
+    wait_until("no shard has a leader", || {
+        let (code, text, _) = three.run_at(0, "cluster health");
+        code == 9 && text.contains("no leader in shards 0-2")
+    });
+    let (code, _, warning) = three.run_at(0, "cluster status");
+    assert!(code == 0 && warning.contains("stale"), "{code}: {warning}");
+    for node in three.nodes(0) {
+        let is_unknown = node["leads"] == 0 && node["in_sync"] == 0 && node["coordinator"] == false;
+        assert!(node["stale"].is_string() && is_unknown, "{node}");
+    }
+}
+
+#[test]
+#[cfg(unix)]
+fn node_that_has_left_reports_no_current_state_of_its_own() {
+    let three = ThreeNodes::start();
+    assert_eq!(three.run_at(0, "cluster leave c").0, 0);
+    wait_until("the node knows that it has left", || {
+        three.run_at(2, "cluster status").2.contains("no longer a member")
+    });
+    assert!(three.nodes(2).iter().all(|node| node["stale"].is_string()));
+    wait_until("another node answers for it", || {
+        let (code, _, warning) = three.run_at(2, "cluster health");
+        code == 0 && warning.contains("another node")
+    });
+}
+
 /// A shell pipeline that produces or consumes must keep running while nodes restart.
 #[test]
 #[cfg(unix)]

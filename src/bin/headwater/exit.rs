@@ -25,6 +25,8 @@ Exit codes:
   5  corrupt data was found
   6  the broker or a pipeline's other system is unreachable, or sent an invalid response
   7  authentication failed, or the broker denied permission
+  8  `cluster health`: the cluster is degraded
+  9  `cluster health`: the cluster is unavailable
   130  interrupted by Ctrl-C or another termination signal";
 
 /// The error message for TLS options in a build without the `tls` feature.
@@ -46,6 +48,8 @@ pub(crate) enum Exit {
     Corrupt = 5,
     Unreachable = 6,
     Denied = 7,
+    Degraded = 8,
+    Unavailable = 9,
     /// The code that shells report for a process killed by SIGINT (128 + 2).
     Interrupted = 130,
 }

@@ -26,6 +26,7 @@ use crate::cluster::raft::shared_bytes::decode_shared;
 use crate::cluster::raft::snapshot::ShardSnapshot;
 use crate::cluster::raft::state_machine::{RecordFetcher, snapshot};
 use crate::cluster::raft::{Raft, ShardId, Types, Vote};
+use crate::cluster::recovery::survey;
 use crate::cluster::rpc::Lane;
 use crate::cluster::rpc::transport::BoxFuture;
 use crate::common::error::{Error, Result};
@@ -122,6 +123,7 @@ impl Node {
             Request::QueueAdmin { queue, command } => {
                 encode(&Ok::<_, Fault>(Box::pin(self.serve_queue_admin(&queue, &command)).await))
             }
+            Request::Recovery(request) => Box::pin(survey::serve(&self, request)).await,
             Request::ReadIndex(shard) => encode(&self.read_index(shard).await),
             Request::DescribeShard(replica) => encode(&blocking(|| self.describe(replica))),
             Request::Applied { node, name, from } => {

@@ -1,6 +1,6 @@
 //! What a node knows about the other members from its periodic checks: who is down, and how far each has come.
 //!
-//! The result only shapes what Kafka clients are told. Acks and elections do not depend on it.
+//! The result only shapes what Kafka clients and operators are told. Acks and elections do not depend on it.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -30,6 +30,13 @@ pub(crate) struct MemberProgress {
     pub(crate) in_sync_at: Option<Timestamp>,
 }
 
+impl MemberProgress {
+    /// Returns whether the member does not respond to this node, which may itself be the one that is cut off.
+    pub(crate) fn is_down(&self) -> bool {
+        self.missed_checks >= MISSED_CHECKS_MAX
+    }
+}
+
 /// The result of one check of one member.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct Check {
@@ -53,7 +60,7 @@ impl Liveness {
                 in_sync_at: check.is_in_sync.then_some(now).or(member.in_sync_at),
             };
         }
-        let down = self.members.iter().filter(|(_, member)| member.missed_checks >= MISSED_CHECKS_MAX);
+        let down = self.members.iter().filter(|(_, member)| member.is_down());
         self.fenced = down.map(|(id, _)| *id).collect();
         // A node that reaches no majority may be the one that is cut off. Its clients must not forget the other nodes.
         if 2 * self.fenced.len() >= self.members.len() {

@@ -53,7 +53,7 @@ use crate::cluster::node::peer_table::PeerTable;
 use crate::cluster::node::pending_deletions::PendingDeletions;
 use crate::cluster::node::raft_network::NetworkFactory;
 use crate::cluster::node::shard::Shard;
-use crate::cluster::node::unsafe_recovery::{force_single_member, recover};
+use crate::cluster::node::unsafe_recovery::force_single_member;
 use crate::cluster::proposals::{Locality, Proposals};
 use crate::cluster::protocol::node::Replica;
 use crate::cluster::protocol::node::{NodeInfo, Request, decode};
@@ -159,10 +159,7 @@ impl Node {
         let routes = Router::new(peers.clone(), seeds, settings.request_timeout, READ_AHEAD_DEFAULT as usize);
         let proposals = Arc::new(Proposals::new(Arc::clone(&routes)));
         proposals.expect_feature_levels();
-        let mut known = Identity::read(context)?;
-        if let Some(lost) = &settings.lost {
-            known = Some(recover(context, known, lost, random_id(context))?);
-        }
+        let known = Identity::read(context)?;
         if known.is_none() && !registry.names().is_empty() {
             return Err(Error::InvalidConfig {
                 setting: "data_dir",
@@ -634,6 +631,6 @@ fn first_entry(initial_members: &[(String, String)]) -> Entry {
 }
 
 /// Returns a random 128-bit ID.
-fn random_id(BrokerContext { fs, .. }: &BrokerContext) -> u128 {
+pub(crate) fn random_id(BrokerContext { fs, .. }: &BrokerContext) -> u128 {
     (u128::from(fs.random()) << 64) | u128::from(fs.random())
 }

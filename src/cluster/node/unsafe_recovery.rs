@@ -1,6 +1,7 @@
 //! Unsafe recovery: after a majority of the nodes is permanently lost, one survivor forms a new cluster on its own.
+//! Before that, [`recovery`](crate::cluster::recovery) copies what the other survivors have.
 //!
-//! Committed entries that had not reached the survivor are lost, and there is no way to tell which they were. The
+//! Committed entries that had reached no survivor are lost, and there is no way to tell which they were. The
 //! operator must therefore name the lost cluster explicitly. The new cluster has a different ID, so it rejects other
 //! survivors of the old one.
 //!
@@ -9,7 +10,7 @@
 //! - RECOVERY-2: every entry in the node's log is kept, committed or not.
 //! - RECOVERY-3: if another shard depends on metadata entries that this node lacks, blank entries take their place.
 //!   Otherwise the dependent entries would wait forever.
-//! - RECOVERY-4: if the node has no replica of a shard, the shard's records are lost and its partitions continue empty.
+//! - RECOVERY-4: if no survivor has a replica of a shard, the shard's records are lost and its partitions continue empty.
 //!   If the tail of a partition is lost, those offsets remain a gap.
 //! - RECOVERY-5: before any producer can send, group offsets past the end of a log are reset to that end.
 //! - RECOVERY-6: the topic list is the one stored on this node, which the Raft log need not match. The old metadata
@@ -36,26 +37,28 @@ use crate::storage::quarantine::Quarantine;
 /// An upper bound on the number of elections that a node can miss while it is disconnected.
 const MISSED_TERMS_MAX: u64 = 1_000_000;
 
-/// Starts an unsafe recovery (`force_new_cluster`): persists and returns the node's identity `known` with its cluster
-/// ID replaced by the new ID `cluster`.
+/// Returns the node's identity `known` and the cluster ID that operators see, if the node may recover from the cluster
+/// `lost`. `None` stands for whichever cluster it belongs to.
 ///
 /// # Errors
-/// [`Error::InvalidConfig`] if the node does not belong to cluster `lost`, and any error from writing the identity
-/// file.
-pub(crate) fn recover(context: &BrokerContext, known: Option<Identity>, lost: &str, cluster: u128) -> Result<Identity> {
-    let refuse = |limit| Err(Error::InvalidConfig { setting: "recover_alone", value: lost.into(), limit });
+/// [`Error::InvalidConfig`] if the node does not belong to that cluster.
+pub(crate) fn check_member_of(
+    context: &BrokerContext,
+    known: Option<Identity>,
+    lost: Option<&str>,
+) -> Result<(Identity, String)> {
+    let value = lost.unwrap_or("nothing").into();
+    let refuse = |limit| Err(Error::InvalidConfig { setting: "recover_alone", value, limit });
     let Some(known) = known else {
         return refuse("this directory belongs to no cluster, so `force_new_cluster` has nothing to recover".into());
     };
     let current = format!("{:032x}", known.public_cluster_id(context));
-    if current != lost {
+    if lost.is_some_and(|lost| lost != current) {
         return refuse(format!(
             "this node belongs to cluster {current}; if it has already recovered, open it without `force_new_cluster`"
         ));
     }
-    let alone = Identity { cluster, is_recovering: true, initial_members: Vec::new(), ..known };
-    alone.write(context)?; // RECOVERY-1
-    Ok(alone)
+    Ok((known, current))
 }
 
 /// Appends Raft entries that make this node the only voter of every shard and the only member of the cluster.
@@ -99,13 +102,19 @@ pub(crate) fn force_single_member(
 /// RECOVERY-4). Their files are moved to the `quarantine` directory. No local Raft entry describes the partial copy, so
 /// leaving it in place would confuse its records with new ones.
 fn discard_shard(context: &BrokerContext, shard: ShardId, shards: ShardId) -> Result<()> {
+    quarantine_shard(context, shard, shards)?;
+    let mut checkpoint = ShardSnapshot::read(context, shard)?;
+    checkpoint.partitions.iter_mut().for_each(|point| point.start = point.end);
+    checkpoint.write(context, shard)
+}
+
+/// Moves the files of a shard's partitions to the `quarantine` directory.
+pub(crate) fn quarantine_shard(context: &BrokerContext, shard: ShardId, shards: ShardId) -> Result<()> {
     for (name, (topic, partition)) in partitions_in(&context.meta, shard, shards as usize) {
         let quarantine = Quarantine::new(context.dir.join("quarantine"), TopicPartition { topic: name, partition });
         quarantine.move_files(&*context.fs, &partition_dir(&context.topics_dir(), topic, partition), |_| true)?;
     }
-    let mut checkpoint = ShardSnapshot::read(context, shard)?;
-    checkpoint.partitions.iter_mut().for_each(|point| point.start = point.end);
-    checkpoint.write(context, shard)
+    Ok(())
 }
 
 /// Returns the highest index in the Raft log of the metadata shard (shard 0) that an entry or snapshot of another shard
@@ -130,7 +139,7 @@ fn required_metadata_index(context: &BrokerContext, wal: &Wal, shards: ShardId) 
 }
 
 /// Returns the last log ID of a shard. If an installed snapshot is ahead of the log, first purges the log up to it.
-fn last_of(context: &BrokerContext, wal: &Wal, shard: ShardId) -> Result<Option<LogId>> {
+pub(crate) fn last_of(context: &BrokerContext, wal: &Wal, shard: ShardId) -> Result<Option<LogId>> {
     let (last, noted) = (wal.extent(shard).last, ShardSnapshot::read(context, shard)?.applied);
     if let Some(noted) = noted.filter(|noted| last.is_none_or(|last| last.index < noted.index)) {
         wal.purge(shard, noted)?;

@@ -3,4 +3,5 @@
 
 pub(crate) mod client;
 pub(crate) mod snapshot_chunk;
+pub(crate) mod recovery;
 pub(crate) mod node;

@@ -15,6 +15,7 @@ use crate::broker::group::remote::admin_messages::GroupAdminRequest;
 use crate::broker::group::remote::member_messages::{HeartbeatRequest, JoinKind};
 use crate::clients::queue_admin::local::AuthorizedCommand;
 use crate::cluster::protocol::client::ClientRequest;
+use crate::cluster::protocol::recovery::RecoveryRequest;
 use crate::cluster::protocol::snapshot_chunk::SnapshotChunk;
 use crate::cluster::raft::command::{ApplyResult, Command, Item, RawPartitionKey};
 use crate::cluster::raft::shared_bytes::encode_into;
@@ -161,6 +162,8 @@ pub(crate) enum Request {
     Deletions {
         after: u64,
     },
+    /// A request of a node that recovers from a lost quorum. Older releases refuse it.
+    Recovery(RecoveryRequest),
 }
 
 impl Request {

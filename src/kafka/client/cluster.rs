@@ -12,6 +12,8 @@ use crate::kafka::protocol::error_code;
 use crate::kafka::protocol::messages::metadata::{
     DescribeClusterRequest, DescribeClusterResponse, UnregisterBrokerRequest, UnregisterBrokerResponse,
 };
+use crate::kafka::protocol::messages::quorum::{DescribeQuorumRequest, DescribeQuorumResponse};
+use crate::monitoring::cluster::ClusterSnapshot;
 
 /// The ID, address and rack of a node.
 type Node = (i32, String, Option<String>);
@@ -76,6 +78,41 @@ impl Client {
         }
         nodes.sort_by_key(|node| node.id);
         Ok(ClusterListing { id: in_hex(&cluster_id), nodes })
+    }
+
+    /// Returns the cluster as `node` or the bootstrap node sees it, or `None` for a standalone broker. Also returns that
+    /// broker's own problems, such as a full disk.
+    ///
+    /// # Errors
+    /// [`ClientError`], with the code `UNSUPPORTED_VERSION` if the broker is Apache Kafka or an earlier Headwater.
+    pub fn health(&mut self, node: Option<i32>) -> Result<(Option<ClusterSnapshot>, Vec<String>), ClientError> {
+        let request = DescribeQuorumRequest { wants_health: true, ..Default::default() };
+        match self.request(node, &request, 0) {
+            Ok(answer) => {
+                let response: DescribeQuorumResponse<'_> = answer.read()?;
+                if response.error_code == error_code::CLUSTER_AUTHORIZATION_FAILED {
+                    ClientError::check(response.error_code, None, || "describing the shards".into())?;
+                }
+                if !response.health.is_empty() {
+                    let health = postcard::from_bytes(&response.health);
+                    return health.map_err(|error| answer.unexpected(format!("{error} in the state of the cluster")));
+                }
+            }
+            Err(error) if error.is_unsupported() => {}
+            Err(error) => return Err(error),
+        }
+        let reason = "the broker is not Headwater, or is an earlier release, and reports neither shards nor health; \
+                      `headwater cluster status` shows its nodes";
+        Err(ClientError::refused(error_code::UNSUPPORTED_VERSION, Some(reason), self.address_of(node).into()))
+    }
+
+    /// Returns the [`health`](Self::health) from a node of the cluster `id` whose view is not stale, if one can be reached.
+    pub fn current_health(&mut self, id: &str) -> Option<(Option<ClusterSnapshot>, Vec<String>)> {
+        let is_current = |view: &ClusterSnapshot| view.stale.is_none() && view.cluster.as_deref() == Some(id);
+        self.nodes.clone().into_keys().find_map(|node| {
+            let health = self.is_reachable(node).then(|| self.health(Some(node)).ok())?;
+            health.filter(|(view, _)| view.as_ref().is_some_and(is_current))
+        })
     }
 
     /// Returns the cluster's ID, its controller, and all its nodes, including those that are down. Before Kafka 2.8,

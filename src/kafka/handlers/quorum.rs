@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use super::api_error::{ApiError, denied, outcome};
 use super::metadata::FEATURES;
+use crate::broker::Broker;
 use crate::broker::auth::resource::{Operation, Resource};
 use crate::kafka::authorize::check;
 use crate::kafka::cluster_view::{FIRST_SHARD, Leadership, NODE_ID, QuorumMember};
@@ -16,6 +17,7 @@ use crate::kafka::protocol::messages::quorum::{
     UpdateFeaturesRequest, UpdateFeaturesRequestFeatureUpdateKey, UpdateFeaturesResponse,
     UpdateFeaturesResponseUpdatableFeatureResult,
 };
+use crate::monitoring::NotReadyReason;
 
 /// The name under which clients ask for the metadata log.
 const METADATA_TOPIC: &str = "__cluster_metadata";
@@ -32,6 +34,9 @@ pub(crate) async fn describe_quorum(
     if let Err(code) = check(session, Operation::Describe, &Resource::CLUSTER) {
         let (error_code, error_message) = outcome(Err(denied(code)));
         return Some(DescribeQuorumResponse { error_code, error_message, ..Default::default() });
+    }
+    if request.wants_health {
+        return Some(session.blocking(|| describe_health(session.broker())).await);
     }
     let is_metadata_log = matches!(&request.topics[..], [topic] if topic.topic_name == METADATA_TOPIC
         && matches!(&topic.partitions[..], [partition] if partition.partition_index == 0));
@@ -76,6 +81,22 @@ pub(crate) async fn describe_quorum(
     let topics =
         vec![DescribeQuorumResponseTopicData { topic_name, partitions: vec![partition], ..Default::default() }];
     Some(DescribeQuorumResponse { error_message: None, topics, nodes: nodes.collect(), ..Default::default() })
+}
+
+/// Describes all shards for `headwater cluster`. The caller is already authorized.
+fn describe_health(broker: &Broker) -> DescribeQuorumResponse<'static> {
+    let problems = match broker.detached().readiness_problems() {
+        Ok(problems) => {
+            // The first passes by itself, and the snapshot covers the second.
+            let lasting =
+                problems.iter().filter(|it| !matches!(it, NotReadyReason::Opening(_) | NotReadyReason::NoMajority));
+            lasting.map(ToString::to_string).collect()
+        }
+        Err(error) => vec![error.to_string()],
+    };
+    let health =
+        postcard::to_stdvec(&(broker.cluster_snapshot(), problems)).expect("it has only strings, numbers and lists");
+    DescribeQuorumResponse { error_message: None, health: health.into(), ..Default::default() }
 }
 
 fn standalone_voter(session: &RequestContext) -> QuorumMember {

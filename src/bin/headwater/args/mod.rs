@@ -5,5 +5,6 @@ pub(crate) mod position;
 pub(crate) mod offset;
 pub(crate) mod topic;
 pub(crate) mod storage;
+pub(crate) mod recovery;
 pub(crate) mod node;
 pub(crate) mod rewrite;

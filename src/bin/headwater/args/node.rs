@@ -3,12 +3,14 @@
 use std::num::NonZeroU64;
 #[cfg(feature = "tls")]
 use std::path::PathBuf;
+use std::time::Duration;
 
 use clap::Args;
 #[cfg(feature = "tls")]
 use headwater::Tls;
-use headwater::{Broker, BrokerBuilder, ClusterConfig, Error};
+use headwater::{Broker, BrokerBuilder, ClusterConfig, Error, RecoveryPlan};
 
+use crate::args::recovery;
 use crate::exit::{Failure, print_stderr};
 
 #[derive(Args)]
@@ -40,8 +42,9 @@ pub(crate) struct NodeOptions {
     /// Limit the rate at which this node fetches missing records, in bytes per second [default: no limit]
     #[arg(long, value_name = "BYTES", requires = "node")]
     catch_up_rate: Option<NonZeroU64>,
-    /// Force a new cluster from this node after a quorum is permanently lost. Acknowledged records that had not reached
-    /// this node are lost. Use this once, as a last resort. ID is the old cluster's ID, from `headwater cluster status`
+    /// Force a new cluster from this node after a quorum is permanently lost. It stops the other running survivors and
+    /// copies their shards, and first prints the partitions that lose records. Use this once, as a last resort. ID is
+    /// the old cluster's ID, from `headwater cluster status`
     #[arg(long, value_name = "ID", requires = "node")]
     recover_alone: Option<String>,
     /// Allow traffic between nodes without TLS and authentication. Use this only on a trusted network
@@ -68,7 +71,38 @@ pub(crate) struct NodeOptions {
 impl NodeOptions {
     /// Opens the broker: as a cluster node if `--node` was given, and standalone otherwise.
     pub(crate) fn open(&self, builder: BrokerBuilder) -> Result<Broker, Failure> {
-        let (Some(name), Some(address)) = (&self.node, &self.cluster) else { return Ok(builder.open()?) };
+        self.open_interruptibly(builder, || false)
+    }
+
+    /// Opens the broker for a command that handles signals. A recovery does not begin once `is_stopped` returns true.
+    pub(crate) fn open_interruptibly(
+        &self,
+        builder: BrokerBuilder,
+        is_stopped: fn() -> bool,
+    ) -> Result<Broker, Failure> {
+        let (Some(cluster), Some(name), Some(address)) = (self.config()?, &self.node, &self.cluster) else {
+            return Ok(builder.open()?);
+        };
+        if self.recover_alone.is_none() {
+            return builder.cluster(cluster).open().map_err(explain);
+        }
+        let broker = recovery::recover(builder.cluster(cluster), explain, is_stopped)?;
+        print_stderr(format_args!(
+            "node {name} has formed a new cluster; omit --recover-alone from now on, and start the other nodes with \
+             empty data directories and `--seeds {address}`"
+        ));
+        Ok(broker)
+    }
+
+    /// Returns what `--recover-alone` would keep and lose, and changes nothing.
+    pub(crate) fn plan_recovery(&self, builder: BrokerBuilder) -> Result<RecoveryPlan, Failure> {
+        let cluster = self.config()?.ok_or_else(|| Failure::usage("a recovery needs --node and --cluster"))?;
+        builder.cluster(cluster).plan_recovery(Duration::ZERO).map_err(explain)
+    }
+
+    /// Returns the node's configuration, or `None` without `--node`.
+    fn config(&self) -> Result<Option<ClusterConfig>, Failure> {
+        let (Some(name), Some(address)) = (&self.node, &self.cluster) else { return Ok(None) };
         let initial_nodes = self.bootstrap_expect.unwrap_or(self.seeds.len().max(1) as u32);
         let cluster = ClusterConfig::new(name, address).seeds(&self.seeds).bootstrap_expect(initial_nodes);
         let mut cluster = self.apply_security(cluster)?;
@@ -87,20 +121,7 @@ impl NodeOptions {
         if let Some(lost) = &self.recover_alone {
             cluster = cluster.force_new_cluster(lost);
         }
-        let broker = builder.cluster(cluster).open().map_err(|error| match error {
-            Error::InvalidConfig { setting: "cluster", .. } => Failure::usage(
-                "traffic between nodes is not secured; pass --cluster-cert, --cluster-key and --cluster-ca (in a build \
-                 with the `tls` feature), or --cluster-insecure on a trusted network",
-            ),
-            error => error.into(),
-        })?;
-        if self.recover_alone.is_some() {
-            print_stderr(format_args!(
-                "node {name} has formed a new cluster; omit --recover-alone from now on, and start the other nodes \
-                 with empty data directories and `--seeds {address}`"
-            ));
-        }
-        Ok(broker)
+        Ok(Some(cluster))
     }
 
     /// Reads the certificate for traffic between nodes again, if there is one.
@@ -119,5 +140,16 @@ impl NodeOptions {
             return Ok(cluster.tls(self.loaded_tls.get_or_init(|| tls).clone()));
         }
         Ok(if self.cluster_insecure { cluster.insecure() } else { cluster })
+    }
+}
+
+/// Converts an error from opening a node.
+fn explain(error: Error) -> Failure {
+    match error {
+        Error::InvalidConfig { setting: "cluster", .. } => Failure::usage(
+            "traffic between nodes is not secured; pass --cluster-cert, --cluster-key and --cluster-ca (in a build with \
+             the `tls` feature), or --cluster-insecure on a trusted network",
+        ),
+        error => error.into(),
     }
 }

@@ -8,6 +8,9 @@ messages! {
     /// A DescribeQuorum request, which describes the Raft group that stores the metadata.
     struct DescribeQuorumRequest: 55, 0..=2, flexible 0 {
         topics: Vec<DescribeQuorumRequestTopicData<'a>>,
+    } tagged {
+        /// Asks for the state of all shards instead of `topics`. Only Headwater has this field; the tag is "HW" in ASCII.
+        0x4857 => wants_health: bool [0..],
     }
 
     /// An element of `topics` in [`DescribeQuorumRequest`].
@@ -27,6 +30,10 @@ messages! {
         error_message: Option<Cow<'a, str>> [2..],
         topics: Vec<DescribeQuorumResponseTopicData<'a>>,
         nodes: Vec<DescribeQuorumResponseNode<'a>> [2..],
+    } tagged {
+        /// The reply to `wants_health`, in postcard: the broker's `Option<ClusterSnapshot>`, and its own problems as a
+        /// list of sentences.
+        0x4857 => health: Cow<'a, [u8]> [0..],
     }
 
     /// An element of `topics` in [`DescribeQuorumResponse`].

@@ -43,6 +43,12 @@ struct AlertJson {
     pipeline: Option<String>,
     #[serde(skip_serializing_if = "Option::is_none")]
     bytes: Option<u64>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    node: Option<u64>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    name: Option<String>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    shards: Option<Vec<u32>>,
 }
 
 impl AlertJson {
@@ -52,6 +58,14 @@ impl AlertJson {
 
     fn of_partition(alert: &'static str, TopicPartition { topic, partition }: &TopicPartition) -> Self {
         Self { topic: Some(topic.to_string()), partition: Some(*partition), ..Self::new(alert) }
+    }
+
+    fn of_node(alert: &'static str, node: u64, name: String) -> Self {
+        Self { node: Some(node), name: Some(name), ..Self::new(alert) }
+    }
+
+    fn of_shards(alert: &'static str, shards: Vec<u32>) -> Self {
+        Self { shards: Some(shards), ..Self::new(alert) }
     }
 
     fn of_pipeline(alert: &'static str, pipeline: String) -> Self {
@@ -91,6 +105,19 @@ impl From<Alert> for AlertJson {
             Alert::SourceRetainsData { pipeline, bytes } => {
                 Self { bytes: Some(bytes), ..Self::of_pipeline("source_retains_data", pipeline) }
             }
+            Alert::NodeJoined { node, name } => Self::of_node("node_joined", node, name),
+            Alert::NodeLeft { node, name } => Self::of_node("node_left", node, name),
+            Alert::NodeDown { node, name } => Self::of_node("node_down", node, name),
+            Alert::NodeUp { node, name } => Self::of_node("node_up", node, name),
+            Alert::NodeStopped { .. } => Self::new("node_stopped"),
+            Alert::QuorumLost { shards } => Self::of_shards("quorum_lost", shards),
+            Alert::QuorumRestored => Self::new("quorum_restored"),
+            Alert::LeadersChanged { leaders } => {
+                Self::of_shards("leaders_changed", leaders.into_iter().map(|(shard, _)| shard).collect())
+            }
+            Alert::ReplicasOutOfSync { shards } => Self::of_shards("replicas_out_of_sync", shards),
+            Alert::ReplicasInSync => Self::new("replicas_in_sync"),
+            Alert::ClusterRecovered { .. } => Self::new("cluster_recovered"),
             _ => Self::new("other"),
         };
         Self { message, ..told }
@@ -138,8 +165,17 @@ fn priority_of(alert: &Alert) -> Priority {
         | Alert::CorruptionFound { .. }
         | Alert::RepairOverdue { .. }
         | Alert::WalCorrupt { .. }
+        | Alert::NodeStopped { .. }
+        | Alert::QuorumLost { .. }
         | Alert::PipelineFailed { .. } => Priority::Error,
-        Alert::GroupCaughtUp { .. } | Alert::PipelineRecovered { .. } => Priority::Info,
+        Alert::GroupCaughtUp { .. }
+        | Alert::PipelineRecovered { .. }
+        | Alert::NodeJoined { .. }
+        | Alert::NodeLeft { .. }
+        | Alert::NodeUp { .. }
+        | Alert::QuorumRestored
+        | Alert::LeadersChanged { .. }
+        | Alert::ReplicasInSync => Priority::Info,
         _ => Priority::Warning,
     }
 }

@@ -17,6 +17,7 @@ use headwater::{Broker, BrokerBuilder, MetricsListener, Principal, TopicConfig};
 use serde::Serialize;
 
 use crate::args::node::NodeOptions;
+use crate::args::recovery;
 use crate::args::storage::Storage;
 use crate::args::units::parse_size;
 use crate::commands::acls::principal;
@@ -29,7 +30,7 @@ use crate::commands::serve::systemd::ServiceManager;
 use crate::exit::{Failure, print_stderr};
 use crate::output::Output;
 use crate::pipeline_file;
-use crate::signal::{OnHangUp, StopSignal};
+use crate::signal::{OnHangUp, StopSignal, is_stop_requested};
 use crate::status_file;
 
 /// The interval between reloads of the TLS certificates.
@@ -105,6 +106,9 @@ pub(crate) struct Serve {
     listeners: Listeners,
     #[command(flatten)]
     node: NodeOptions,
+    /// With --recover-alone: print what the recovery would keep and lose, and exit without changing anything
+    #[arg(long, requires = "recover_alone", help_heading = "Cluster options")]
+    dry_run: bool,
 }
 
 /// The output line printed once a Kafka listener accepts connections.
@@ -140,6 +144,10 @@ struct Reloaded {
 
 /// Runs the broker until a termination signal arrives, then shuts it down gracefully.
 pub(crate) fn serve(options: &Serve, output: &mut Output) -> Result<(), Failure> {
+    if options.dry_run {
+        let plan = options.node.plan_recovery(builder(options))?;
+        return output.print(&plan, recovery::describe(&plan));
+    }
     log::start(output.is_json())?;
     let manager = ServiceManager::from_environment();
     let result = run(options, &manager, output.is_json());
@@ -274,7 +282,7 @@ fn shut_down(broker: Broker, ports: Ports, pipelines: Option<Pipelines>, within:
 fn open(options: &Serve, stop: &mut StopSignal) -> Result<Broker, Failure> {
     let since = Instant::now();
     loop {
-        match options.node.open(builder(options)) {
+        match options.node.open_interruptibly(builder(options), is_stop_requested) {
             Err(Failure::Error { kind: "locked", .. })
                 if options.pipelines.is_some() && since.elapsed() < LOCK_WAIT && !stop.wait(LOCK_INTERVAL) => {}
             opened => return opened,

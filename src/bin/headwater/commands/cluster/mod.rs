@@ -1,17 +1,22 @@
-//! `headwater cluster`: shows a cluster's status as one node reports it, and removes nodes.
+//! `headwater cluster`: shows a cluster's status as one node reports it, checks its health, and removes nodes.
+
+mod shards;
+mod health;
 
 use std::io::Write;
 use std::thread::sleep;
 use std::time::{Duration, Instant};
 
 use clap::{Args, Subcommand};
+use headwater::ClusterSnapshot;
 use headwater::client::{Client, ClusterListing, ClusterNode};
 use serde::Serialize;
 
 use crate::backend::connection::{BROKER_ALIASES, SecurityOptions, parse_brokers};
+use crate::commands::cluster::shards::ShardRow;
 use crate::confirm::Confirmation;
-use crate::exit::{Exit, Failure};
-use crate::output::{COMMON_HEADING, Output, Row};
+use crate::exit::{Exit, Failure, warn};
+use crate::output::{COMMON_HEADING, Output, Row, UNKNOWN};
 
 /// The time to wait for a node's removal before reporting a timeout.
 const REMOVAL_TIMEOUT: Duration = Duration::from_secs(120);
@@ -33,7 +38,16 @@ pub(crate) struct ClusterCommand {
 enum Command {
     /// List the nodes, whether each is up, how many partitions it leads, and how many of its replicas are in sync (the
     /// default subcommand)
+    ///
+    /// The shards follow, except with --json. If the node that answers has no quorum or has left the cluster, its view is
+    /// marked as stale.
     Status,
+    /// List the shards with their leaders, voters, in-sync replicas and moves
+    Shards,
+    /// Check the cluster, and exit with 0 if it is healthy, 8 if it is degraded, and 9 if it is unavailable
+    ///
+    /// Degraded: a node is down or a replica is out of sync. Unavailable: a shard has no leader, so sends to it wait.
+    Health,
     /// Permanently remove a running node, and wait until the other nodes have taken over its replicas
     ///
     /// Stop the node afterwards. Its data directory cannot be reused; it can rejoin with an empty one.
@@ -84,6 +98,9 @@ struct NodeRow {
     in_sync: usize,
     /// Whether the node is the group and transaction coordinator.
     coordinator: bool,
+    /// The reason why the row may be outdated.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    stale: Option<String>,
 }
 
 impl Row for NodeRow {
@@ -93,6 +110,7 @@ impl Row for NodeRow {
         let coordinator = if self.coordinator { "yes" } else { "" };
         let (name, leads) = (self.name.clone().unwrap_or_else(|| "-".into()), self.leads.to_string());
         let in_sync = format!("{} of {}", self.in_sync, self.replicas);
+        let [leads, in_sync] = [leads, in_sync].map(|cell| if self.stale.is_some() { UNKNOWN.into() } else { cell });
         vec![self.node.to_string(), name, self.address.clone(), self.state.into(), leads, in_sync, coordinator.into()]
     }
 }
@@ -111,7 +129,21 @@ impl NodeRow {
             replicas,
             in_sync,
             coordinator: is_coordinator,
+            stale: None,
         }
+    }
+
+    /// Takes back what Kafka's metadata only remembers, according to `view`.
+    fn checked(mut self, view: Option<&ClusterSnapshot>) -> Self {
+        let (Some(view), Ok(id)) = (view, u64::try_from(self.node)) else { return self };
+        let Some(reason) = &view.stale else { return self };
+        if !view.shards.iter().any(|shard| shard.leader == Some(id)) {
+            self.leads = 0;
+        }
+        if !view.shards.iter().any(|shard| shard.in_sync.contains(&id)) {
+            self.in_sync = 0;
+        }
+        Self { coordinator: false, stale: Some(reason.clone()), ..self }
     }
 }
 
@@ -124,17 +156,19 @@ struct Changed<'a> {
 
 pub(crate) fn cluster(options: &ClusterCommand, output: &mut Output) -> Result<(), Failure> {
     let mut client = options.secured.connect(&options.broker)?;
-    let ClusterListing { id, nodes } = client.cluster()?;
     match &options.command {
-        Command::Status => {
-            if !output.is_json() {
-                writeln!(output, "cluster {id}\n")?;
-            }
-            output.table(&nodes.into_iter().map(|node| NodeRow::new(&id, node)).collect::<Vec<_>>())
+        Command::Status => status(&mut client, output),
+        Command::Shards => {
+            let view = client.health(None)?.0.ok_or_else(|| {
+                Failure::new(Exit::Failed, "no_cluster", "the broker is not a cluster node, so it has no shards")
+            })?;
+            warn_if_stale(&view);
+            output.table(&ShardRow::all(&view))
         }
+        Command::Health => health::health(&mut client, output),
         Command::Leave { node, consent } => {
             let name = node.name();
-            let node = find(nodes, name)?;
+            let node = find(client.cluster()?.nodes, name)?;
             if !node.is_up {
                 let words =
                     format!("node {name} is down; if it is permanently lost, run `headwater cluster remove {name}`");
@@ -148,7 +182,7 @@ pub(crate) fn cluster(options: &ClusterCommand, output: &mut Output) -> Result<(
         }
         Command::Remove { node, consent } => {
             let name = node.name();
-            let node = find(nodes, name)?;
+            let node = find(client.cluster()?.nodes, name)?;
             consent.ask(&format!("permanently remove node {name} at {} from the cluster", node.address))?;
             remove_node(&mut client, node.id)?;
             output.print(
@@ -156,6 +190,39 @@ pub(crate) fn cluster(options: &ClusterCommand, output: &mut Output) -> Result<(
                 format_args!("{name} was removed from the cluster"),
             )
         }
+    }
+}
+
+fn status(client: &mut Client, output: &mut Output) -> Result<(), Failure> {
+    let ClusterListing { id, nodes } = client.cluster()?;
+    let view = match client.health(None) {
+        Ok((view, _)) => view,
+        Err(error) => match Failure::from(error) {
+            // Kafka's metadata alone needs neither Headwater nor a permission.
+            Failure::Error { kind: "unsupported", .. } | Failure::Error { exit: Exit::Denied, .. } => None,
+            // Other brokers may close the connection instead of refusing the request.
+            Failure::Error { message, .. } => {
+                warn(&format!("cannot check whether this view is current: {message}"));
+                None
+            }
+            failure @ Failure::BrokenPipe => return Err(failure),
+        },
+    };
+    view.iter().for_each(warn_if_stale);
+    let rows: Vec<_> = nodes.into_iter().map(|node| NodeRow::new(&id, node).checked(view.as_ref())).collect();
+    if output.is_json() {
+        return output.table(&rows);
+    }
+    writeln!(output, "cluster {id}\n")?;
+    output.table(&rows)?;
+    let Some(view) = view.filter(|view| !view.shards.is_empty()) else { return Ok(()) };
+    writeln!(output)?;
+    output.table(&ShardRow::all(&view))
+}
+
+fn warn_if_stale(view: &ClusterSnapshot) {
+    if let Some(reason) = &view.stale {
+        warn(&format!("this view is stale: {reason}"));
     }
 }
 

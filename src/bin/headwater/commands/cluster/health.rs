@@ -1,0 +1,51 @@
+//! `headwater cluster health`: one verdict on the cluster, also as the exit code.
+
+use headwater::client::Client;
+use headwater::{ClusterHealth, ClusterSnapshot};
+use serde::Serialize;
+
+use crate::exit::{Exit, Failure, escape_control_chars, warn};
+use crate::output::Output;
+
+#[derive(Serialize)]
+struct Verdict {
+    health: ClusterHealth,
+    /// The cluster ID. `None` for a standalone broker.
+    cluster: Option<String>,
+    problems: Vec<String>,
+    /// The number of shards whose replicas are moving.
+    moving: usize,
+}
+
+pub(super) fn health(client: &mut Client, output: &mut Output) -> Result<(), Failure> {
+    let (cluster, own_problems) = current_report(client)?;
+    let least = if own_problems.is_empty() { ClusterHealth::Healthy } else { ClusterHealth::Degraded };
+    let verdict = Verdict {
+        health: cluster.as_ref().map_or(least, |cluster| cluster.health().max(least)),
+        problems: cluster.iter().flat_map(|cluster| cluster.problems()).chain(own_problems).collect(),
+        moving: cluster.iter().flat_map(|cluster| &cluster.shards).filter(|shard| shard.is_moving()).count(),
+        cluster: cluster.and_then(|cluster| cluster.cluster),
+    };
+    let mut lines = vec![verdict.health.to_string()];
+    lines.extend(verdict.problems.iter().map(|problem| format!("  {}", escape_control_chars(problem))));
+    lines.extend((verdict.moving > 0).then(|| format!("  replicas are moving in {} shard(s)", verdict.moving)));
+    output.print(&verdict, lines.join("\n"))?;
+    match verdict.health {
+        ClusterHealth::Healthy => Ok(()),
+        ClusterHealth::Degraded => Err(Failure::new(Exit::Degraded, "degraded", "the cluster is degraded")),
+        ClusterHealth::Unavailable => Err(Failure::new(Exit::Unavailable, "unavailable", "the cluster is unavailable")),
+    }
+}
+
+/// Returns the broker's report. If the broker is cut off or has left, prefers that of a node that is not.
+fn current_report(client: &mut Client) -> Result<(Option<ClusterSnapshot>, Vec<String>), Failure> {
+    let report = client.health(None)?;
+    let stale = report.0.as_ref().and_then(|it| it.cluster.as_ref().zip(it.stale.as_ref()));
+    if let Some((id, reason)) = stale
+        && let Some(current) = client.current_health(id)
+    {
+        warn(&format!("{reason}; showing the view of another node"));
+        return Ok(current);
+    }
+    Ok(report)
+}

@@ -1,0 +1,66 @@
+//! The public calls that list what a recovery from a lost quorum would lose, and then carry it out.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use crate::broker::Broker;
+use crate::cluster::recovery::Planner;
+use crate::cluster::recovery::plan::RecoveryPlan;
+use crate::cluster::rpc::transport::Sockets;
+use crate::cluster::{NodeBuilder, task_set};
+use crate::common::error::Result;
+
+/// How long a dry run waits for the directory to close.
+const CLOSE_TIMEOUT: Duration = Duration::from_secs(60);
+
+impl NodeBuilder {
+    /// Returns what a [recovery](crate::docs::cluster#recovering-from-permanent-quorum-loss) on this node would keep
+    /// and lose. This is a dry run: it reads this node's directory, asks the other survivors, which must be running,
+    /// and changes no node.
+    ///
+    /// While the plan would lose a partition, the call waits up to `wait` for more survivors to start. It reads no
+    /// records, so only the recovery itself finds files that are missing on all survivors.
+    ///
+    /// ```
+    /// use headwater::{Broker, ClusterConfig, Record};
+    /// use std::time::Duration;
+    /// # let dir = tempfile::tempdir().expect("a directory");
+    /// let node = Broker::builder().data_dir(dir.path()).cluster(ClusterConfig::new("a", "127.0.0.1:0").insecure());
+    /// # let old = node.clone().open()?;
+    /// # old.topic("orders").create()?.producer()?.produce(Record::new("paid 19.90"))?;
+    /// # old.close(Duration::from_secs(30))?;
+    /// let plan = node.plan_recovery(Duration::ZERO)?;
+    /// assert!(plan.lost().is_empty(), "{plan}");
+    /// let broker = node.recover(&plan)?;
+    /// assert_eq!(broker.topic("orders").open()?.offsets(0)?, 0..1);
+    /// # Ok::<(), headwater::Error>(())
+    /// ```
+    ///
+    /// # Errors
+    /// The errors of [`BrokerBuilder::open`](crate::BrokerBuilder::open), such as
+    /// [`Error::Locked`](crate::Error::Locked) while the node is running. [`Error::InvalidConfig`](crate::Error::InvalidConfig)
+    /// if the directory belongs to no cluster, or to another than [`force_new_cluster`](crate::ClusterConfig::force_new_cluster) names.
+    pub fn plan_recovery(&self, wait: Duration) -> Result<RecoveryPlan> {
+        self.cluster.check()?;
+        let broker = self.broker.clone().for_node().open()?;
+        let context = broker.registry().context();
+        let planning = async { Planner::open(context, &self.cluster, Arc::new(Sockets))?.dry_run(wait).await };
+        let (plan, runtime) = task_set::start(&self.cluster.address, planning)?;
+        runtime.shutdown_background();
+        broker.close(CLOSE_TIMEOUT).map(|()| plan)
+    }
+
+    /// Opens the node like [`open`](Self::open) with [`force_new_cluster`](crate::ClusterConfig::force_new_cluster), but
+    /// gives up only the partitions that `plan` lists as [lost](RecoveryPlan::lost). The example of
+    /// [`plan_recovery`](Self::plan_recovery) shows both calls.
+    ///
+    /// # Errors
+    /// As [`open`](Self::open). [`Error::InvalidConfig`](crate::Error::InvalidConfig) if more would be lost, because a
+    /// survivor has stopped since the plan was made.
+    pub fn recover(mut self, plan: &RecoveryPlan) -> Result<Broker> {
+        self.cluster = self.cluster.force_new_cluster(&plan.cluster);
+        self.cluster.accepted_losses = Some(plan.lost());
+        self.cluster.planned_logs = plan.logs();
+        self.open()
+    }
+}
