@@ -74,6 +74,8 @@ pub mod performance {}
 
 #[doc = include_str!("format.md")]
 #[doc = ""]
+#[doc = include_str!("format_cluster.md")]
+#[doc = ""]
 #[doc = include_str!("format_kafka.md")]
 #[doc = ""]
 #[doc = include_str!("format_atomic.md")]
