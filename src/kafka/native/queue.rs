@@ -21,7 +21,7 @@ use crate::common::config::Acks;
 use crate::common::error::Error;
 use crate::common::types::PartitionId;
 use crate::kafka::native::error::RemoteError;
-use crate::kafka::native::intern::intern;
+use crate::kafka::native::intern::TextPool;
 use crate::kafka::protocol::error_code;
 
 /// The number of lanes in a session.
@@ -157,7 +157,8 @@ impl CallError {
             if !self.may_pass {
                 return Error::Rejected { code: self.code, what: self.message };
             }
-            let way_out = intern(&format!("the broker has reported: {}", self.message)).unwrap_or("try again");
+            static CAUSES: TextPool = TextPool::new();
+            let way_out = CAUSES.intern(&format!("the broker has reported: {}", self.message)).unwrap_or("try again");
             Error::Timeout { what: "a call to a remote queue", after: Duration::ZERO, way_out }
         })
     }
