@@ -621,8 +621,8 @@ pub use storage::truncation::QuarantinedTail;
 #[cfg(feature = "network")]
 pub use {
     cluster::{
-        ClusterClientBuilder, ClusterConfig, ClusterHandle, ClusterStatus, MemberStatus, NodeBuilder, RecoveryPlan,
-        ShardRecovery, ShardStatus,
+        ClusterBackup, ClusterClientBuilder, ClusterConfig, ClusterHandle, ClusterStatus, MemberStatus, NodeBuilder,
+        RecoveryPlan, ShardRecovery, ShardStatus,
     },
     kafka::fault,
     net::security::sasl::{Sasl, SaslMechanism},

@@ -22,6 +22,7 @@ use crate::broker::state_store::table::StateStore;
 use crate::broker::topic::context::{BrokerContext, is_node_dir};
 use crate::broker::topic::data_dir::{self, LOCK, TOPICS};
 use crate::broker::topic::maintenance::Maintenance;
+use crate::broker::topic::metadata::MetadataStore;
 use crate::broker::topic::parallel::Parallel;
 use crate::broker::topic::registry::{Policy, Registry};
 use crate::common::config::{COMPACTION_MEMORY_DEFAULT, OnCorruption, TopicConfig};
@@ -72,6 +73,7 @@ impl Broker {
             guard: AccessControlConfig::default(),
             is_node: false,
             is_in_memory: false,
+            is_backup: false,
         }
     }
 }
@@ -99,6 +101,8 @@ pub struct BrokerBuilder {
     /// Whether the broker will run as a cluster node.
     is_node: bool,
     is_in_memory: bool,
+    /// Whether the directory is the empty target of a backup, which is marked as unfinished.
+    is_backup: bool,
 }
 
 impl BrokerBuilder {
@@ -313,6 +317,11 @@ impl BrokerBuilder {
         self
     }
 
+    /// Sets up the broker that writes a cluster's backup into an empty directory on `fs`.
+    pub(crate) fn for_backup(self, fs: Arc<dyn Fs>, min_free: Option<u64>) -> Self {
+        Self { fs, min_free, is_backup: true, ..self }
+    }
+
     /// Backs up the data directory like [`Broker::backup`], but without opening it. The directory is only read, so a
     /// broker in another process may be using it. [`on_corruption`](Self::on_corruption) and
     /// [`min_free_bytes`](Self::min_free_bytes) apply.
@@ -359,6 +368,7 @@ impl BrokerBuilder {
             guard,
             is_node,
             is_in_memory,
+            is_backup,
         } = self;
         let dir = absolute_dir(&*fs, data_dir)?;
         if offsets_retention < 16 * housekeeping_interval {
@@ -384,7 +394,8 @@ impl BrokerBuilder {
         fs.create_dir(&dir).map_err(|e| Error::io("create", &dir, e))?;
         crate::storage::mmap::watch_forks();
         let lock = lock(&*fs, &dir)?;
-        let meta = data_dir::check(&fs, &dir)?;
+        let meta =
+            if is_backup { MetadataStore::open(Arc::clone(&fs), dir.clone()) } else { data_dir::check(&fs, &dir) }?;
         let topics = dir.join(TOPICS);
         fs.create_subdir(&topics).map_err(|e| Error::io("create", &topics, e))?;
         if !is_node {
@@ -430,7 +441,7 @@ impl BrokerBuilder {
             request_memory,
             guard: Arc::new(AccessControl::new(guard)),
             limiter,
-            workers: Workers::with_wal(wal, !is_node && !is_in_memory, activity),
+            workers: Workers::with_wal(wal, !is_node && !is_in_memory && !is_backup, activity),
             closer: Worker::new("headwater-close", |close: Box<dyn FnOnce() + Send>| close()),
             opener: Worker::new("headwater-open", |open: Box<dyn FnOnce() + Send>| open()),
             is_closed: AtomicBool::new(false),

@@ -11,6 +11,7 @@ use crate::broker::atomic::redo_log::RedoLog;
 use crate::broker::auth::caller::Caller;
 use crate::broker::auth::principal::Principal;
 use crate::broker::auth::resource::{Operation, Resource};
+use crate::broker::backup::target::Target;
 use crate::broker::backup::{self, Backup, BackupReport};
 use crate::broker::cluster_hooks::ClusterHooks;
 use crate::broker::extensions::{BrokerService, Extensions};
@@ -334,6 +335,8 @@ impl Broker {
     /// transaction is either complete or not committed. [Backup and restore](crate::docs::operations#backup-and-restore)
     /// has the details.
     ///
+    /// On a cluster node, this [backs up the whole cluster](crate::docs::operations#backing-up-a-cluster).
+    ///
     /// `target` must be empty or not exist, and must be outside the data directory. A backup that fails removes what it
     /// wrote. One that a crash interrupts cannot be opened. A broker [in memory](Self::in_memory) writes to the disk.
     ///
@@ -359,15 +362,19 @@ impl Broker {
     ///   there.
     /// - [`Error::Damaged`] if a record is corrupt, unless the broker [skips
     ///   corruption](crate::BrokerBuilder::on_corruption).
-    /// - [`Error::Unsupported`] in a cluster: one node does not hold a consistent state.
-    /// - [`Error::Timeout`] if transactions or atomic batches came too often, for a whole minute, to get a consistent copy.
+    /// - [`Error::Unsupported`] on a [connected](crate::docs::cluster#cluster-clients) broker.
+    /// - [`Error::Timeout`] if transactions or atomic batches came too often, for a whole minute, to get a consistent copy,
+    ///   or if a shard of the cluster has no quorum.
     /// - [`Error::Denied`] without `Alter` on the cluster; [`Error::Closed`]; [`Error::Io`].
     pub fn backup(&self, target: impl AsRef<Path>) -> Result<BackupReport> {
         self.caller.check(Operation::Alter, &Resource::CLUSTER)?;
         let context = self.registry.context();
         context.check_open()?;
         if context.is_node()? {
-            return Err(backup::unsupported_in_cluster());
+            let hook = self.extension(backup::BackupHook::default);
+            let back_up_cluster = hook.0.get().ok_or_else(backup::unsupported_in_cluster)?;
+            Target::resolve(&*self.backup_fs, target.as_ref())?.check_outside(&*context.fs, &context.dir)?;
+            return back_up_cluster(&self.backup_fs, target.as_ref());
         }
         let backup = Backup {
             from: &context.fs,

@@ -33,7 +33,7 @@ pub(crate) fn is_shared(topic: &TopicName) -> bool {
 }
 
 /// Returns whether `topic` is the changelog or the job store of one queue in a cluster.
-fn is_per_queue(topic: &TopicName) -> bool {
+pub(crate) fn is_per_queue(topic: &TopicName) -> bool {
     let has_suffix = |base: &&str| topic.as_str().strip_prefix(base).is_some_and(|rest| rest.starts_with('.'));
     [QUEUE_TOPIC, JOB_STORE_TOPIC].iter().any(has_suffix)
 }
@@ -48,6 +48,19 @@ pub(crate) fn split(registry: &Registry) -> Result<()> {
     }
     delete_per_queue(registry)?;
     copy_state(registry, QUEUE_TOPIC, shared_topic_of, replicated_topic_of)
+}
+
+/// Moves the state of all queues into one changelog and one job store, which must not exist yet.
+///
+/// # Errors
+/// Any error from reading, creating, writing or deleting these topics.
+pub(crate) fn merge(registry: &Registry) -> Result<()> {
+    for topic in registry.names().iter().filter(|topic| is_per_queue(topic)) {
+        if topic.as_str().starts_with(QUEUE_TOPIC) {
+            copy_state(registry, topic.as_str(), replicated_topic_of, shared_topic_of)?;
+        }
+    }
+    delete_per_queue(registry)
 }
 
 fn delete_per_queue(registry: &Registry) -> Result<()> {

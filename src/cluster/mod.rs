@@ -15,6 +15,7 @@
 //! - `conversion`: turns the directory of a standalone broker into the first node of a cluster.
 //! - `recovery` takes each shard from its best survivor after a lost quorum, and `finish_recovery` is the last step of
 //!   that. `planned_recovery` has the public calls.
+//! - `backup`: copies a running cluster into the directory of a standalone broker.
 //! - `client`: a broker that uses a cluster without being a member.
 //! - `simulation`: entry points for tests that run nodes on a simulated network.
 
@@ -36,6 +37,7 @@ pub(crate) mod group_forwarder;
 pub(crate) mod task_set;
 pub(crate) mod kafka_view;
 pub(crate) mod finish_recovery;
+pub(crate) mod backup;
 pub(crate) mod client;
 mod open_async;
 mod planned_recovery;
@@ -52,6 +54,7 @@ use tokio::runtime::Runtime;
 use tokio::sync::oneshot;
 use tokio::time::timeout;
 
+pub use backup::ClusterBackup;
 pub use client::ClusterClientBuilder;
 pub use config::ClusterConfig;
 pub use recovery::plan::{RecoveryPlan, ShardRecovery};
@@ -314,6 +317,7 @@ impl RunningNode {
     /// Attaches the node to the broker: the node stops when the broker closes, and the broker sends its consumer group
     /// and share group RPCs through the node.
     pub(crate) fn attach(self, broker: &Broker) {
+        backup::install(broker, &self.node);
         let transport: Weak<Self> = Arc::downgrade(&broker.service(|| self));
         ShareService::of(broker).transport.get_or_init(|| transport.clone() as _);
         broker.cluster_hooks().set_group_transport(transport);

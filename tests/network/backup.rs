@@ -209,7 +209,7 @@ fn transaction_is_atomic_in_a_backup() {
 }
 
 #[test]
-fn cluster_node_rejects_backup_and_agrees_with_verify() {
+fn directory_of_a_node_is_not_backed_up_and_agrees_with_verify() {
     let dir = directory();
     let (data, copy) = (dir.path().join("data"), dir.path().join("copy"));
     let open = || {
@@ -218,7 +218,6 @@ fn cluster_node_rejects_backup_and_agrees_with_verify() {
     };
     let node = open().expect("a node");
     small_topic(&node, "t").producer().expect("built").send(Record::new("v0")).expect("sent");
-    assert_eq!(node.backup(&copy).expect_err("a cluster node cannot be backed up").kind(), "unsupported");
     node.close(Duration::from_secs(30)).expect("closed");
     let (code, _, told) = run(&["backup", "--dir", text(&data), text(&copy)]);
     assert!(code == 1 && told.contains("cannot back up a cluster") && !copy.exists(), "{code}: {told}");

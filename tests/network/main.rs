@@ -30,6 +30,7 @@ mod daemon;
 mod secured;
 
 mod cluster;
+mod cluster_backup;
 mod conversion;
 #[cfg(feature = "dashboard")]
 mod dashboard;

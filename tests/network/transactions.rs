@@ -21,6 +21,8 @@ const RETRIABLE_CODES: [i64; 8] = [3, 5, 6, 7, 14, 15, 16, 51];
 /// Byte positions of fields in a record batch.
 const ATTRIBUTES_AT: usize = 21;
 const PRODUCER_AT: usize = 43;
+/// The length of a batch without records, which only takes up offsets.
+const BATCH_HEADER_LEN: usize = 61;
 const IN_TRANSACTION: u8 = 1 << 4;
 const CONTROL: u8 = 1 << 5;
 
@@ -201,7 +203,7 @@ impl Reader {
                 // The marker's type is the last byte of its key, which precedes a six-byte value. Type 0 is an abort.
                 true if bytes[batch_end - 9] == 0 => _ = hidden.remove(&producer),
                 true => {}
-                false if hidden.contains(&producer) => {}
+                false if hidden.contains(&producer) || batch_end - at == BATCH_HEADER_LEN => {}
                 false => {
                     let value = bytes[batch_end - 5..][..4].try_into().expect("four bytes");
                     self.numbers.push(u32::from_be_bytes(value));

@@ -95,7 +95,7 @@ enum Command {
     Dump(dump_verify::Dump),
     /// Check a data directory for corruption without a broker
     Verify(dump_verify::InspectOptions),
-    /// Write a consistent copy of a data directory, even while a broker is using it
+    /// Write a consistent copy of a data directory, even while a broker is using it, or of a running cluster
     Backup(backup::Backup),
     /// Measure the throughput and latency of this machine or of a broker
     Perf(perf::Perf),

@@ -13,22 +13,23 @@
 //!    batch is then either finished in the copy, or is finished or given up when the copy is opened.
 //! 5. `producers` comes last, so that it covers every producer id in the logs.
 
+pub(crate) mod target;
 mod files;
 mod segment;
 mod partition;
 
 use std::collections::BTreeSet;
-use std::io;
 use std::path::Path;
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use crate::broker::atomic::redo_log::{REDO_TOPIC, RedoLog};
 use crate::broker::backup::files::{Files, read_optional};
 use crate::broker::backup::partition::PartitionCopy;
+use crate::broker::backup::target::Target;
 use crate::broker::partition::producer_state::ids::{NEXT_ID_MARKER, PRODUCERS};
 use crate::broker::topic::context::is_node_dir;
-use crate::broker::topic::data_dir::{self, BACKUP_UNFINISHED, LOCK, TOPICS};
+use crate::broker::topic::data_dir::{self, LOCK, TOPICS};
 use crate::broker::topic::leader_epoch::EPOCH_MARKER;
 use crate::broker::topic::metadata::{INITIALIZED, META, MetadataStore};
 use crate::common::config::OnCorruption;
@@ -72,10 +73,17 @@ pub(crate) struct Backup<'a> {
     pub(crate) redo: Option<Arc<RedoLog>>,
 }
 
-/// Returns the error that rejects an attempt to back up a cluster node.
+/// A function that backs up a whole cluster, given the target's file system and directory.
+type BackUpCluster = Box<dyn Fn(&Arc<dyn Fs>, &Path) -> Result<BackupReport> + Send + Sync>;
+
+/// The broker extension through which a node takes over [`Broker::backup`](crate::Broker::backup).
+#[derive(Default)]
+pub(crate) struct BackupHook(pub(crate) OnceLock<BackUpCluster>);
+
+/// Returns the error for a backup of a cluster from one node's files, or through a client.
 pub(crate) fn unsupported_in_cluster() -> Error {
-    let what = "cannot back up a cluster through one broker: a node may lack some partitions or lag on others; \
-                stop a node and copy its directory, or export the topics";
+    let what = "cannot back up a cluster from one node's directory or through a client: a node may lack some partitions \
+                or lag on others; use `headwater backup --cluster ADDR`, `ClusterBackup`, or `backup` on a running node";
     Error::Unsupported { what: what.into() }
 }
 
@@ -91,62 +99,11 @@ impl Backup<'_> {
         let files =
             Files { from: &**self.from, wal, to: &**self.to, on_damage: self.on_damage, min_free: self.min_free };
         let skipped = wal.corruption().iter().map(|damage| files.skip(damage.clone())).collect::<Result<Vec<_>>>()?;
-        let target = &self.to.resolve(target).map_err(|e| Error::io("resolve", target, e))?;
-        let marker = target.join(BACKUP_UNFINISHED);
-        self.check_outside(source, target)?;
-        self.check_empty(target, "")?;
-        self.to.create_dir(target).map_err(|e| Error::io("create", target, e))?;
-        // Of two backups into one directory, only one can create the marker.
-        self.to.create(&marker).map_err(|e| Error::io("create", &marker, e))?;
-        self.check_empty(target, BACKUP_UNFINISHED).inspect_err(|_| _ = self.to.remove(&marker))?;
-
-        let copy = DirectoryCopy { from: self.from, files, source, target, meta, partitions: Vec::new() };
-        let copied = data_dir::sync_names(files.to, target).and_then(|()| copy.run(self.redo.as_deref()));
-        let report = copied.inspect_err(|_| _ = self.discard(target))?;
-        self.to.remove(&marker).map_err(|e| Error::io("remove", &marker, e))?;
-        files.sync_dir(target)?;
+        let target = Target::resolve(&**self.to, target)?;
+        target.check_outside(&**self.from, source)?;
+        let copy = DirectoryCopy { from: self.from, files, source, target: &target.dir, meta, partitions: Vec::new() };
+        let report = target.fill(|| copy.run(self.redo.as_deref()))?;
         Ok(BackupReport { skipped: [skipped, report.skipped].concat(), ..report })
-    }
-
-    fn check_outside(&self, source: &Path, target: &Path) -> Result<()> {
-        let source = self.from.resolve(source).map_err(|e| Error::io("resolve", source, e))?;
-        if !target.starts_with(&source) {
-            return Ok(());
-        }
-        Err(Error::InvalidConfig {
-            setting: "backup directory",
-            value: target.display().to_string(),
-            limit: format!("it must be outside the data directory {}", source.display()),
-        })
-    }
-
-    fn check_empty(&self, target: &Path, except: &str) -> Result<()> {
-        let names = match self.to.list(target) {
-            Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),
-            listed => listed.map_err(|e| Error::io("back up into", target, e))?,
-        };
-        let Some(name) = names.iter().find(|name| *name != except && !data_dir::is_system_name(name)) else {
-            return Ok(());
-        };
-        let reason = format!("it is not empty (it contains {name:?}); choose a new or empty directory");
-        Err(Error::io("back up into", target, io::Error::new(io::ErrorKind::DirectoryNotEmpty, reason)))
-    }
-
-    /// Removes the files of a failed backup from `target`. The `backup-unfinished` marker file is removed last, so it
-    /// remains if the cleanup fails.
-    fn discard(&self, target: &Path) -> io::Result<()> {
-        for name in self.to.list(target)? {
-            match &*name {
-                TOPICS => self.to.remove_dir(&target.join(name))?,
-                LOCK | META | INITIALIZED | PRODUCERS => self.to.remove(&target.join(name))?,
-                _ if name.starts_with(NEXT_ID_MARKER) || name.starts_with(EPOCH_MARKER) => {
-                    self.to.remove(&target.join(name))?
-                }
-                _ => {}
-            }
-        }
-        self.to.sync_dir(target)?;
-        self.to.remove(&target.join(BACKUP_UNFINISHED))
     }
 }
 
@@ -366,7 +323,6 @@ impl<'a> DirectoryCopy<'a> {
         files.write(&target.join(META), self.meta.print_only(|topic| topics.contains(&topic)).as_bytes())?;
         files.write(&target.join(INITIALIZED), &[])?;
         files.write(&target.join(LOCK), &[])?;
-        files.sync_dir(target)?;
         Ok(report)
     }
 }

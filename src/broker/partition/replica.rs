@@ -1,11 +1,13 @@
 //! Operations of a cluster node on its replica of a partition: applying committed entries, copying missing batches, and
 //! removing the replica.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use crate::batch::header::{FILLER_OFFSETS_MAX, deletion_fillers};
 use crate::batch::{BatchView, filler};
 use crate::broker::partition::Partition;
+use crate::broker::partition::producer_state::transactions::OpenTransactions;
 use crate::broker::partition::replication::ReplicaPoint;
 use crate::common::error::{Error, Result};
 use crate::common::types::{Offset, Timestamp};
@@ -116,6 +118,27 @@ impl Partition {
             let producers = if states.is_empty() { Vec::new() } else { self.snapshots.serialize(states, end) };
             ReplicaPoint { start: appender.log.start(), end, producers }
         })
+    }
+
+    /// Makes a standalone partition, to which a replica's batches were [copied](Self::copy), ready for appends. It gets the
+    /// log start offset of `point`, and its producer state except for the producers in `forgotten`. Closing the partition
+    /// persists that state.
+    ///
+    /// # Errors
+    /// The errors of [`rewind_to`](Self::rewind_to), or a failure to write the first producer snapshot.
+    pub(crate) fn make_standalone(&self, point: &ReplicaPoint, forgotten: &BTreeSet<i64>) -> Result<()> {
+        self.rewind_to(point)?;
+        self.with_appender(|appender| {
+            appender.replay_offset = None;
+            appender.producers.states.transactions = OpenTransactions::default();
+            appender.producers.states.entries.retain(|id, _| !forgotten.contains(id));
+        });
+        if !point.producers.is_empty() {
+            // Only a partition that has a snapshot writes another when it closes.
+            self.snapshots.write_first(|| 0)?;
+            self.log().flush().note_producers();
+        }
+        Ok(())
     }
 
     /// Applies a committed Raft entry that allows a producer to write transactional batches to this partition until its

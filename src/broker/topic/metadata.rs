@@ -284,6 +284,14 @@ impl MetadataStore {
         Ok(id)
     }
 
+    /// Durably sets the cluster ID of a new directory, which continues the data of another.
+    ///
+    /// # Errors
+    /// [`Error::Io`] or [`Error::StorageFull`].
+    pub(crate) fn set_cluster_id(&self, id: u128) -> Result<()> {
+        self.commit(&mut self.files.lock(), Change::Cluster(id)).map_err(|unwritten| unwritten.error)
+    }
+
     /// Durably replaces a topic's configuration.
     ///
     /// # Errors

@@ -14,6 +14,7 @@ use crate::broker::partition::Partition;
 use crate::broker::partition::atomic_batch::check_partition_batches;
 use crate::broker::partition::producer_state::state::ProducerEntry;
 use crate::broker::topic::metadata::Entry;
+use crate::cluster::handlers::backup::current_snapshot;
 use crate::cluster::node::Node;
 use crate::cluster::protocol::client::{ClientRequest, ClusterMetadata, FetchResponse, ITEMS_MAX, TopicListVersion};
 use crate::cluster::protocol::node::{ATTEMPT_TIMEOUT, Fault, Proposed, attempt_timeout, encode};
@@ -88,6 +89,7 @@ impl Node {
             ClientRequest::TimeOfNext(at, from) => encode(&blocking(|| {
                 self.query_log(at, |log| log.time_of_next(from, log.visible_end(Visibility::APPENDED)))
             })),
+            ClientRequest::CurrentSnapshot { shard, from } => encode(&current_snapshot(self, shard, from).await),
             ClientRequest::Status => encode(&ClusterStatus::of(self)),
         }
     }

@@ -14,7 +14,7 @@ use crate::common::types::{TopicId, TopicName};
 use crate::platform::sync::plain::Mutex;
 
 /// The internal topic that stores the table of named producers. Each record value is a line of text (format rule F-19).
-const TOPIC: &str = "__producers";
+pub(crate) const PRODUCERS_TOPIC: &str = "__producers";
 /// The key of the record in the `__producers` topic that holds the next unused producer ID. The other records are keyed
 /// by topic ID and producer name.
 const NEXT: &str = "next";
@@ -41,7 +41,7 @@ impl ClusterProducerIds {
 
     fn read(&self) -> Result<CachedTable> {
         let mut table = Table::new(self.registry.context().fs.random());
-        let changelog = Changelog::open(&self.registry, TOPIC, |_, value| {
+        let changelog = Changelog::open(&self.registry, PRODUCERS_TOPIC, |_, value| {
             let line = value.and_then(|value| std::str::from_utf8(value).ok());
             let read = line.and_then(|line| match line.strip_prefix("next ") {
                 Some(next) => next.parse().ok().map(|next| table.next = next),
@@ -102,11 +102,24 @@ impl ProducerIdStore for ClusterProducerIds {
 pub(crate) fn copy_file_to_topic(registry: &Registry) -> Result<()> {
     let context = registry.context();
     let Some(table) = read_file(&*context.fs, &context.dir)? else { return Ok(()) };
-    if Changelog::exists(registry, TOPIC) {
-        registry.delete(&TopicName::new(TOPIC)?)?;
+    if Changelog::exists(registry, PRODUCERS_TOPIC) {
+        registry.delete(&TopicName::new(PRODUCERS_TOPIC)?)?;
     }
     let names = table.names.iter().map(|((topic, name), identity)| (*topic, name.as_str(), identity));
-    Changelog::open(registry, TOPIC, |_, _| Ok(()))?.append(changelog_records(table.next, names)).map(drop)
+    Changelog::open(registry, PRODUCERS_TOPIC, |_, _| Ok(()))?.append(changelog_records(table.next, names)).map(drop)
+}
+
+/// Moves the table from the topic that a cluster uses to the `producers` file of a standalone broker, if there is such a
+/// topic.
+///
+/// # Errors
+/// Any error from reading or deleting the topic, or from writing the file.
+pub(crate) fn move_topic_to_file(registry: &Arc<Registry>) -> Result<()> {
+    if !Changelog::exists(registry, PRODUCERS_TOPIC) {
+        return Ok(());
+    }
+    registry.context().producer_ids.replace(&ClusterProducerIds::new(registry).read()?.table)?;
+    registry.delete(&TopicName::new(PRODUCERS_TOPIC)?)
 }
 
 fn changelog_records<'a>(

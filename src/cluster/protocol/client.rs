@@ -43,6 +43,18 @@ pub(crate) enum ClientRequest {
     TimeOfNext(RawPartitionKey, Offset),
     /// Fetches the status of the cluster. Response: `ClusterStatus`.
     Status,
+    /// Asks a shard's leader for the page at byte `from` of a snapshot with all committed entries, for a backup. A snapshot
+    /// has no records. Response: `Result<SnapshotPage, Fault>`. Older releases refuse the request.
+    CurrentSnapshot { shard: ShardId, from: u64 },
+}
+
+/// A part of an encoded shard snapshot.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub(crate) struct SnapshotPage {
+    /// The CRC-32 of the whole snapshot, which shows whether two pages belong together.
+    pub(crate) checksum: u32,
+    pub(crate) is_last: bool,
+    pub(crate) bytes: Bytes,
 }
 
 /// A version of the topic list. Two versions can be compared only if they come from the same node, with no restart in

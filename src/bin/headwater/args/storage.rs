@@ -50,6 +50,10 @@ impl Storage {
         }
     }
 
+    pub(crate) fn min_free_bytes(&self) -> Option<u64> {
+        self.min_free_bytes
+    }
+
     pub(crate) fn is_given(&self) -> bool {
         self.on_damage.is_some() || self.min_free_bytes.is_some()
     }

@@ -133,6 +133,17 @@ impl ProducerIds {
         Ok(unnamed.next().expect("a block of IDs is reserved"))
     }
 
+    /// Replaces the table of a new directory, which continues the data of another.
+    ///
+    /// # Errors
+    /// Fails if the table cannot be read or persisted.
+    pub(crate) fn replace(&self, with: &Table) -> Result<()> {
+        self.change(|table| {
+            table.clone_from(with);
+            Ok(())
+        })
+    }
+
     /// Applies `change` to the table of producer IDs and epochs, and persists the result in the `producers` file or, in
     /// a cluster, in the replicated store.
     fn change<R>(&self, change: impl Fn(&mut Table) -> Result<R>) -> Result<R> {

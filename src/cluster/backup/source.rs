@@ -1,0 +1,153 @@
+//! The reading side of a cluster's backup: RPCs that fetch shard snapshots and record batches.
+
+use std::ops::Range;
+use std::sync::Arc;
+use std::time::Duration;
+
+use tokio::runtime::Runtime;
+use tokio::task::JoinSet;
+use tokio::time::Instant;
+
+use crate::batch::BatchView;
+use crate::broker::partition::replication::PartitionKey;
+use crate::cluster::protocol::client::{ClientRequest, ClusterMetadata, SnapshotPage};
+use crate::cluster::protocol::node::{ATTEMPT_TIMEOUT, BULK_TIMEOUT, Batch, Fault, Request, decode};
+use crate::cluster::raft::ShardId;
+use crate::cluster::raft::command::raw;
+use crate::cluster::raft::snapshot::ShardSnapshot;
+use crate::cluster::router::{READ_AHEAD_DEFAULT, Router, Topology};
+use crate::cluster::rpc::transport::Sockets;
+use crate::cluster::rpc::{Hello, PeerSecurity, RpcClient};
+use crate::cluster::task_set;
+use crate::common::error::{Error, Result};
+use crate::common::types::Offset;
+
+/// A connection to the running cluster. It introduces itself as a node that is not a member yet, because a cluster client
+/// may not read internal topics. All methods block, and each RPC is retried on other nodes until the request timeout.
+pub(super) struct Source {
+    routes: Arc<Router>,
+    /// Always set, except in `drop`.
+    runtime: Option<Runtime>,
+}
+
+impl Drop for Source {
+    fn drop(&mut self) {
+        self.routes.disconnect();
+        // Unlike a plain drop, this is allowed inside the application's runtime.
+        self.runtime.take().into_iter().for_each(Runtime::shutdown_background);
+    }
+}
+
+fn deadline(routes: &Router) -> Instant {
+    Instant::now() + routes.request_timeout()
+}
+
+/// Replaces the text of a timeout, and passes other errors on.
+fn explain(error: Error, what: &'static str, way_out: &'static str) -> Error {
+    if let Error::Timeout { after, .. } = error { Error::Timeout { what, after, way_out } } else { error }
+}
+
+impl Source {
+    /// Connects to any of `seeds`, of which there must be one. Nodes of another cluster than that seed's reject the
+    /// connection from then on.
+    pub(super) fn connect(seeds: &[String], security: PeerSecurity, timeout: Duration) -> Result<Self> {
+        let peers = RpcClient::new(Arc::new(Sockets), Hello { cluster: 0, node: 0 }, security);
+        let router = async { Ok(Router::new(peers.clone(), seeds.into(), timeout, READ_AHEAD_DEFAULT as usize)) };
+        let (routes, runtime) = task_set::start(&seeds[0], router)?;
+        let this = Self { routes, runtime: Some(runtime) };
+        peers.set_hello(Hello { cluster: this.refresh()?.cluster, node: 0 });
+        Ok(this)
+    }
+
+    /// Looks up the members and the leader of each shard again.
+    pub(super) fn refresh(&self) -> Result<Topology> {
+        let routes = Arc::clone(&self.routes);
+        let found: ClusterMetadata = self.routes.wait_blocking(async move {
+            let request = Request::Client(ClientRequest::Metadata { seen: None, after: 0, hold_ms: 0 });
+            routes.call_any(0, &request, 2 * ATTEMPT_TIMEOUT, deadline(&routes), |found| found).await
+        })?;
+        let members = found.members.into_iter().collect();
+        self.routes.set_topology(Topology { cluster: found.cluster, members, leaders: found.leaders });
+        Ok(self.routes.known())
+    }
+
+    /// Returns a snapshot of each of `shards`, in order. Each includes every entry that was committed before the call.
+    pub(super) fn snapshots(&self, shards: Range<ShardId>) -> Result<Vec<ShardSnapshot>> {
+        let routes = Arc::clone(&self.routes);
+        self.routes.wait_blocking(async move {
+            let mut calls = JoinSet::new();
+            for shard in shards {
+                let routes = Arc::clone(&routes);
+                calls.spawn(async move { (shard, fetch_snapshot(&routes, shard).await) });
+            }
+            let mut snapshots = calls.join_all().await;
+            snapshots.sort_unstable_by_key(|(shard, _)| *shard);
+            snapshots.into_iter().map(|(_, snapshot)| snapshot).collect()
+        })
+    }
+
+    /// Calls `each` with the verified batches in `offsets` of a partition in `shard`, in order. The topic existed at the
+    /// metadata index `listed_at`. The batches leave a gap where records have been deleted or compacted.
+    pub(super) fn read(
+        &self,
+        (shard, key): (ShardId, PartitionKey),
+        mut offsets: Range<Offset>,
+        listed_at: u64,
+        mut each: impl FnMut(Batch) -> Result<()>,
+    ) -> Result<()> {
+        while !offsets.is_empty() {
+            let (routes, from) = (Arc::clone(&self.routes), offsets.start);
+            let request = Request::Fetch { place: raw(key), from, until: offsets.end, after: listed_at };
+            // A node without a replica, or with a corrupt or lagging one, gives nothing. The next node is asked then.
+            let accept = move |fetched: Result<Vec<Batch>, Fault>| {
+                fetched.ok().filter(|all| all.last().is_some_and(|last| last.end > from) && all.iter().all(is_intact))
+            };
+            let fetching =
+                async move { routes.call_any(shard, &request, BULK_TIMEOUT, deadline(&routes), accept).await };
+            let way_out = "no reachable node has an intact copy; check the cluster's status and try again";
+            let batches = self.routes.wait_blocking(fetching);
+            for batch in batches.map_err(|error| explain(error, "fetching records for the backup", way_out))? {
+                offsets.start = batch.end;
+                each(batch)?;
+            }
+        }
+        Ok(())
+    }
+}
+
+/// Returns whether a batch has a valid checksum and spans its offsets, or is [empty](Batch::none_before).
+fn is_intact(batch: &Batch) -> bool {
+    let is_valid = |view: BatchView<'_>| {
+        let span = view.header().end_offset() - view.header().base_offset;
+        view.verify().is_ok() && batch.end.checked_sub(batch.base) == Some(span)
+    };
+    batch.base == batch.end || BatchView::parse(&batch.bytes).is_ok_and(is_valid)
+}
+
+/// Fetches a current snapshot from the leader of `shard`, page by page. Starts again if the snapshot changes in between.
+async fn fetch_snapshot(routes: &Router, shard: ShardId) -> Result<ShardSnapshot> {
+    let (mut bytes, mut checksum, late) = (Vec::new(), 0, deadline(routes));
+    let unsupported = |reason: &str| Error::Unsupported {
+        what: format!("cannot back up shard {shard}: {reason}; all nodes must run a release with cluster backups"),
+    };
+    loop {
+        let request = Request::Client(ClientRequest::CurrentSnapshot { shard, from: bytes.len() as u64 });
+        let accept = |page: Result<SnapshotPage, Fault>| match page {
+            Ok(page) => Some(Ok(page)),
+            Err(Fault::Refused(reason)) => Some(Err(unsupported(&reason))),
+            Err(Fault::NotLeader(_) | Fault::NotReady) => None,
+        };
+        let way_out = "every shard needs a quorum, and its leader some free disk space; check the cluster's status";
+        let page = routes.call_any(shard, &request, BULK_TIMEOUT, late, accept).await;
+        let page = page.map_err(|error| explain(error, "asking a shard's leader for the backup", way_out))??;
+        if !bytes.is_empty() && page.checksum != checksum {
+            bytes.clear();
+            continue;
+        }
+        checksum = page.checksum;
+        bytes.extend_from_slice(&page.bytes);
+        if page.is_last {
+            return decode(&bytes).ok_or_else(|| unsupported("its snapshot cannot be decoded"));
+        }
+    }
+}
