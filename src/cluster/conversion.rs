@@ -22,7 +22,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::broker::atomic::redo_log::RedoLog;
 use crate::broker::partition::Partition;
-use crate::broker::partition::producer_state::ids::{NEXT_ID_MARKER, PRODUCERS};
+use crate::broker::partition::producer_state::ids::{NEXT_ID_MARKER, PRODUCERS, read_file};
 use crate::broker::state_store::changelog::Changelog;
 use crate::broker::topic::context::{BrokerContext, CLUSTER};
 use crate::broker::topic::data_dir;
@@ -31,7 +31,7 @@ use crate::broker::{Broker, BrokerBuilder};
 use crate::clients::queue_layout;
 use crate::cluster::config::ClusterConfig;
 use crate::cluster::node::identity::PUBLIC_ID_TOPIC;
-use crate::cluster::node::producer_ids;
+use crate::cluster::node::producer_ids::{self, PRODUCERS_TOPIC};
 use crate::cluster::proposals::BATCH_BYTES_MAX;
 use crate::cluster::protocol::node::{BootstrapConfig, decode, encode};
 use crate::cluster::raft::catalog::listed;
@@ -72,12 +72,29 @@ pub(crate) fn open(builder: BrokerBuilder, cluster: &ClusterConfig) -> Result<Br
     if cluster.lost.is_some() || context.is_node()? || broker.registry().names().is_empty() {
         return Ok(broker);
     }
-    let checked = check_alone(context, cluster);
+    let checked = check_never_a_node(broker.registry()).and_then(|()| check_alone(context, cluster));
     broker.close(Duration::MAX)?;
     checked?;
     // A replica skips no corrupt data, so a partition that opens only by skipping must fail before the commit.
     convert(builder.clone().on_corruption(OnCorruption::Refuse).open()?, cluster.shards_for(1))?;
     builder.for_node().open()
+}
+
+/// Fails if the directory shows that it belongs to a node whose `cluster/` is missing: it has state in a cluster's form,
+/// but not the standalone state from which an interrupted conversion would have made that.
+fn check_never_a_node(registry: &Registry) -> Result<()> {
+    let (context, names) = (registry.context(), registry.names());
+    let has_queues = names.iter().any(queue_layout::is_per_queue) && !names.iter().any(queue_layout::is_shared);
+    let has_producers =
+        Changelog::exists(registry, PRODUCERS_TOPIC) && read_file(&*context.fs, &context.dir)?.is_none();
+    if !has_queues && !has_producers {
+        return Ok(());
+    }
+    let reason = format!(
+        "it belongs to a cluster node, but `{CLUSTER}/` is missing; restore it, or start the node with an empty directory, \
+         and it copies the data from the other nodes"
+    );
+    Err(Error::NotADataDirectory { path: context.dir.clone(), reason })
 }
 
 /// Fails if the node is configured to join other nodes or to bootstrap with them (CONVERT-3).

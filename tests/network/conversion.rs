@@ -352,6 +352,23 @@ fn directory_with_data_never_joins_other_nodes() {
     check(&builder(&disk, &clock).open().expect("still standalone"), &clock);
 }
 
+#[test]
+fn node_without_its_raft_state_is_not_converted() {
+    for has_queue in [false, true] {
+        let disk = Simulated::memory();
+        let node = builder_on(&disk).cluster(alone()).open().expect("a node");
+        let topic = node.topic("jobs").create().expect("created");
+        match has_queue {
+            true => drop(node.queue("workers").topic("jobs").build().expect("a queue")),
+            false => drop(topic.producer_builder().build_idempotent("loader").expect("a producer")),
+        }
+        close(node);
+        disk.remove_dir(Path::new("/data/cluster")).expect("removed");
+        let refusal = builder_on(&disk).cluster(alone()).open().expect_err("it was a node").to_string();
+        assert!(refusal.contains("`cluster/` is missing"), "{refusal}");
+    }
+}
+
 /// The copy has the address, the node ID and the visible cluster ID of the member that the other nodes are missing.
 #[test]
 fn copy_of_a_converted_directory_does_not_mix_with_its_cluster() {
