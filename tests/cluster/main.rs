@@ -32,6 +32,7 @@ mod rules;
 mod processes;
 mod transport;
 mod visitors;
+mod whole_path;
 mod wide;
 
 use std::time::{Duration, Instant};
