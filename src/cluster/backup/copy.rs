@@ -148,7 +148,8 @@ impl ClusterCopy<'_> {
     /// # Errors
     /// [`Error::Timeout`] if the cluster does not respond or gives no consistent state, and any error of the target.
     pub(super) fn run(&mut self) -> Result<()> {
-        let (since, registry) = (std::time::Instant::now(), self.target.registry());
+        let registry = self.target.registry();
+        let (clock, since) = (&registry.context().clock, registry.context().clock.uptime());
         for round in 1..=ROUNDS_MAX {
             let cut = Cut::take(self.source)?;
             Catalog::open(registry, &ShardSnapshot::default())?.list_ahead(&cut.moment)?;
@@ -160,7 +161,11 @@ impl ClusterCopy<'_> {
             }
         }
         let way_out = "the internal topics were rewritten faster than they were copied; try again under less load";
-        Err(Error::Timeout { what: "the last step of the backup", after: since.elapsed(), way_out })
+        Err(Error::Timeout {
+            what: "the last step of the backup",
+            after: clock.uptime().saturating_sub(since),
+            way_out,
+        })
     }
 
     /// Copies the internal topics up to the moment, and finds the transactions that were undecided then. Returns `None` if
