@@ -48,7 +48,9 @@ pub(crate) fn until_placed(nodes: &[Broker], voters: usize) {
                     && shard.voters.iter().all(|id| shard.in_sync.contains(id) && shard.preferred.contains(id))
             })
     };
-    wait_until("the replicas to be placed", || nodes.iter().map(status).all(is_placed));
+    let wait = || wait_until("the replicas to be placed", || nodes.iter().map(status).all(is_placed));
+    let waited = std::panic::catch_unwind(std::panic::AssertUnwindSafe(wait));
+    assert!(waited.is_ok(), "{voters} voters were expected: {:?}", Vec::from_iter(nodes.iter().map(status)));
 }
 
 /// Reads `count` records of a topic whose values are numbers, and returns them sorted.
