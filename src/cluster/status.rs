@@ -106,7 +106,14 @@ impl ClusterStatus {
         let member = |(id, Member { name, address, is_leaving, .. })| MemberStatus { id, name, address, is_leaving };
         let shards = (0..).zip(node.rafts()).map(|(shard, raft)| {
             let metrics = raft.metrics().borrow().clone();
-            let ShardInfo { leader, term, voters, learners, .. } = node.shard_info(shard);
+            let ShardInfo { node: reporter, leader, term, mut voters, mut learners, .. } = node.shard_info(shard);
+            // During a joint configuration the shard still needs a majority of the old voters, so the move is not complete.
+            if let [old, _] = &metrics.membership_config.membership().get_joint_config()[..]
+                && reporter == metrics.id
+            {
+                learners.extend(voters.extract_if(.., |id| !old.contains(id)));
+                learners.sort_unstable();
+            }
             let reached = metrics.replication.clone().unwrap_or_default().into_iter();
             ShardStatus {
                 leader,

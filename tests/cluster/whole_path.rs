@@ -111,10 +111,11 @@ fn every_acked_record_and_job_arrives_from_an_embedded_broker_to_a_cluster_witho
         let others = [1, 2].map(|at| node(dirs[at].path(), ["a", "b", "c"][at], &peers[at], &peers[..1]));
         let _listeners = [1, 2].map(|at| others[at - 1].listen(listeners[at].as_str()).expect("a listener"));
         send(&orders, "growing", &mut acked);
-        until("three replicas in sync", || {
-            let shards = first.cluster().expect("a cluster").status().shards;
+        let has_three_replicas = |node: &Broker| {
+            let shards = node.cluster().expect("a cluster").status().shards;
             !shards.is_empty() && shards.iter().all(|shard| shard.voters.len() == 3 && shard.in_sync.len() == 3)
-        });
+        };
+        until("three replicas in sync", || others.iter().chain([&first]).all(has_three_replicas));
         send(&orders, "three nodes", &mut acked);
         until_mailed(&acked);
         send(&orders, "before the loss", &mut acked);
