@@ -111,7 +111,7 @@ impl<'a> Planner<'a> {
             }
             let plan = RecoveryPlan::new(&self.own, &others, is_cluster_alive, &self.journal);
             // While survivors are still starting, the next one may have a better replica.
-            let is_settled = !has_waited || plan.uncertain().is_empty();
+            let is_settled = (!has_waited && others.found.is_empty()) || plan.uncertain().is_empty();
             let can_improve = !others.silent.is_empty() && !is_cluster_alive;
             if !can_improve || is_settled && plan.lost().is_empty() || since.elapsed() >= wait {
                 return (plan, others);

@@ -64,7 +64,8 @@ fn of_running(node: &Node) -> Result<Survey> {
         name: node.config().name.clone(),
         addresses: node.members().into_values().map(|member| member.address).collect(),
         is_running: node.failure().is_none(),
-        sees_all_leaders: cluster.shards.iter().all(|shard| shard.leader.is_some()),
+        // A node that is still starting lists no shards.
+        sees_all_leaders: !cluster.shards.is_empty() && cluster.shards.iter().all(|shard| shard.leader.is_some()),
         topics: topics(context),
         replicas: replicas.collect::<Result<_>>()?,
     })
