@@ -25,7 +25,7 @@ const ERROR_BYTES_SENT: usize = 1024;
 /// Finish it with [`ack`](Self::ack), [`ack_with`](Self::ack_with), [`retry`](Self::retry), [`retry_after`](Self::retry_after),
 /// [`release`](Self::release) or [`reject`](Self::reject). If it is dropped, including by a panic, the job is
 /// redelivered after the queue's backoff. If it is held past the visibility timeout, the job is redelivered and those
-/// methods fail with [`Error::DeliveryExpired`](crate::Error::DeliveryExpired), except for an ack while no other worker
+/// methods fail with [`Error::DeliveryExpired`], except for an ack while no other worker
 /// has the job. A delivery can move to another thread and can outlive its `Queue`.
 ///
 /// ```
@@ -161,10 +161,10 @@ impl Delivery {
     /// [`ack_durability`](crate::QueueBuilder::ack_durability) requires. Concurrent acks share one fsync.
     ///
     /// # Errors
-    /// [`Error::DeliveryExpired`](crate::Error::DeliveryExpired) if the visibility timeout has passed and another
+    /// [`Error::DeliveryExpired`] if the visibility timeout has passed and another
     /// worker holds or has finished the job, or it is a dead letter; the ack is not recorded. A worker that holds the job
     /// then gets at least twice the time that this delivery took.
-    /// [`Error::StorageFull`](crate::Error::StorageFull) or another write error if the ack cannot be written;
+    /// [`Error::StorageFull`] or another write error if the ack cannot be written;
     /// the job is redelivered. If only the fsync fails, the job may or may not be redelivered.
     pub fn ack(mut self) -> Result<()> {
         match &self.origin {
@@ -201,7 +201,7 @@ impl Delivery {
     /// this was the last allowed delivery, the job is written to the dead-letter topic before the call returns.
     ///
     /// # Errors
-    /// [`Error::DeliveryExpired`](crate::Error::DeliveryExpired) if the job has already timed out. A write error if the
+    /// [`Error::DeliveryExpired`] if the job has already timed out. A write error if the
     /// retry or the dead letter cannot be written; the job is then redelivered after the backoff, or dead-lettered
     /// later.
     pub fn retry(self) -> Result<()> {
@@ -244,7 +244,7 @@ impl Delivery {
     /// ```
     ///
     /// # Errors
-    /// [`Error::DeliveryExpired`](crate::Error::DeliveryExpired) if the job has already timed out. A write error if the
+    /// [`Error::DeliveryExpired`] if the job has already timed out. A write error if the
     /// release cannot be written; the delivery then counts, and the job is redelivered after the backoff.
     #[doc(alias = "snooze", alias = "defer")]
     pub fn release(mut self, delay: Duration) -> Result<()> {
@@ -266,8 +266,8 @@ impl Delivery {
     /// Rejects the job permanently. The job is written to the dead-letter topic before the call returns.
     ///
     /// # Errors
-    /// [`Error::InvalidConfig`](crate::Error::InvalidConfig) if the queue has no dead-letter topic; the job is
-    /// redelivered. [`Error::DeliveryExpired`](crate::Error::DeliveryExpired) if the job has timed out. A write error
+    /// [`Error::InvalidConfig`] if the queue has no dead-letter topic; the job is
+    /// redelivered. [`Error::DeliveryExpired`] if the job has timed out. A write error
     /// if the dead letter cannot be written; the job is not redelivered, and later `take` calls retry the write.
     pub fn reject(self) -> Result<()> {
         self.reject_for(Reason::Rejected)
@@ -325,7 +325,7 @@ impl Delivery {
     /// because no worker survives a crash.
     ///
     /// # Errors
-    /// [`Error::DeliveryExpired`](crate::Error::DeliveryExpired) if the job has already timed out. Stop working on it.
+    /// [`Error::DeliveryExpired`] if the job has already timed out. Stop working on it.
     pub fn extend(&mut self, by: Duration) -> Result<()> {
         match &self.origin {
             Origin::Local { shared, line } => shared.extend(line, self.taken.id(), by),
