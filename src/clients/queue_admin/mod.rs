@@ -22,5 +22,5 @@ mod sample;
 mod view;
 #[cfg(feature = "network")]
 pub(crate) mod local;
-#[cfg(feature = "network")]
+#[cfg(feature = "kafka")]
 pub(crate) mod directory;

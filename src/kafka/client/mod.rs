@@ -34,6 +34,7 @@ use std::collections::btree_map::Entry;
 use std::io;
 use std::time::Duration;
 
+#[cfg(feature = "kafka")]
 pub use crate::clients::queue_admin::directory::{StoredGroups, StoredPosition};
 pub use crate::clients::queue_admin::messages::{
     JobCounts, JobStatus, PeekedJob, QueueCommand, QueueDescription, QueueReply, QueueRequest, WorkerDescription,
