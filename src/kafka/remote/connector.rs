@@ -2,13 +2,12 @@
 
 use std::fmt;
 use std::io;
-use std::sync::{Arc, OnceLock};
+use std::sync::Arc;
 use std::time::Duration;
 
 use serde::de::DeserializeOwned;
 
 use super::dial::Security;
-use crate::broker::Broker;
 use crate::broker::auth::resource::{Operation, Resource};
 use crate::common::error::{Error, Result};
 use crate::kafka::client::error::ClientError;
@@ -78,7 +77,7 @@ pub(crate) enum Target {
     Node(i32),
 }
 
-/// A cloneable source of clients of one remote broker or cluster. It holds no [`Broker`].
+/// A cloneable source of clients of one remote broker or cluster. It holds no [`Broker`](crate::Broker).
 #[derive(Clone)]
 pub(crate) struct Connector(Arc<Inner>);
 
@@ -109,10 +108,6 @@ impl Closing {
     }
 }
 
-/// The broker's extension through which [`Connector::of`] finds the connector.
-#[derive(Default)]
-struct Attached(OnceLock<Connector>);
-
 /// Returns the pause before the next attempt, after `failures` consecutive ones have failed.
 pub(crate) fn backoff(failures: u32) -> Duration {
     BACKOFF_MAX.min(BACKOFF_MIN * (1 << failures.saturating_sub(1).min(8)))
@@ -136,15 +131,6 @@ impl Connector {
         let this = Self(Arc::new(inner));
         this.learn_addresses(&client);
         Ok(this)
-    }
-
-    /// Returns the connector of a broker that was opened over the Kafka protocol.
-    pub(crate) fn of(broker: &Broker) -> Option<Self> {
-        broker.extension(Attached::default).0.get().cloned()
-    }
-
-    pub(super) fn attach_to(&self, broker: &Broker) {
-        broker.extension(Attached::default).0.get_or_init(|| self.clone());
     }
 
     pub(crate) fn settings(&self) -> &Settings {

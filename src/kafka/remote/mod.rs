@@ -8,7 +8,6 @@
 //! closes.
 
 pub(crate) mod dial;
-#[allow(dead_code, reason = "groups and queues use other parts than topics")]
 pub(crate) mod connector;
 mod listing;
 pub(crate) mod topics;

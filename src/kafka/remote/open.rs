@@ -18,7 +18,6 @@ use crate::platform::time::Deadline;
 /// The errors of [`Connector::call`].
 pub(crate) fn open(connector: Connector) -> Result<Broker> {
     let mut broker = Broker::builder().in_memory().max_topics(usize::MAX).open()?;
-    connector.attach_to(&broker);
     let mirror = TopicMirror::new(&connector, broker.registry());
     // From here on, an error closes the connector, and so ends the threads that have started.
     let mut connection = Connection { connector: connector.clone(), parts: Vec::new() };
