@@ -83,7 +83,9 @@ pub(crate) struct Connector(Arc<Inner>);
 
 struct Inner {
     settings: Settings,
-    is_headwater: bool,
+    /// Whether the node that got the newest connection has the Native API. An upgrade or a replacement of the broker
+    /// breaks the connections, so the next one renews this.
+    is_headwater: AtomicBool,
     closing: Arc<Closing>,
     /// The addresses at which a new client looks for a broker, the most promising first. No other lock is taken while
     /// this one or the next is held.
@@ -119,17 +121,14 @@ impl Connector {
     /// # Errors
     /// The reason why `seed` is not a Kafka listener that accepts this client.
     pub(crate) fn probe(settings: &Settings, seed: &str, timeout: Duration) -> Result<Self, ClientError> {
-        let mut inner = Inner {
+        let this = Self(Arc::new(Inner {
             settings: settings.clone(),
-            is_headwater: false,
+            is_headwater: AtomicBool::new(false),
             closing: Arc::new(Closing { is_closed: AtomicBool::new(false), closed: Notify::symmetric() }),
-            addresses: Mutex::default(),
             pool: Mutex::default(),
-        };
-        let mut client = inner.connect(vec![seed.into()], timeout)?;
-        inner.is_headwater = client.is_headwater()?;
-        let this = Self(Arc::new(inner));
-        this.learn_addresses(&client);
+            addresses: Mutex::new(vec![seed.into()]),
+        }));
+        this.try_client(timeout)?;
         Ok(this)
     }
 
@@ -148,7 +147,8 @@ impl Connector {
 
     /// Returns whether the broker has the Native API.
     pub(crate) fn is_headwater(&self) -> bool {
-        self.0.is_headwater
+        // Relaxed: the flag publishes no other memory.
+        self.0.is_headwater.load(Ordering::Relaxed)
     }
 
     /// Fails with [`Error::Unsupported`] unless the broker is Headwater.
@@ -191,7 +191,9 @@ impl Connector {
     /// Tries once to connect a new client to any node. The client waits `timeout` for each response.
     pub(crate) fn try_client(&self, timeout: Duration) -> Result<Client, ClientError> {
         let addresses = self.0.addresses.lock().clone();
-        let client = self.0.connect(addresses, timeout)?;
+        let mut client = self.0.connect(addresses, timeout)?;
+        // Relaxed: the flag publishes no other memory.
+        self.0.is_headwater.store(client.is_headwater()?, Ordering::Relaxed);
         self.learn_addresses(&client);
         Ok(client)
     }
