@@ -177,7 +177,7 @@ pub(crate) struct RunningWorker {
 pub(crate) struct WorkerSettings {
     #[serde(deserialize_with = "topics")]
     pub(crate) topics: Vec<String>,
-    dead_letter: Option<String>,
+    pub(crate) dead_letter: Option<String>,
     max_deliveries: Option<u32>,
     visibility_timeout: Duration,
     /// The first delay, the longest delay and the jitter.

@@ -330,11 +330,15 @@ fn calls_are_authorized_like_local_ones() -> Result<()> {
         (Operation::Read, Resource::topic("jobs")),
         (Operation::Write, Resource::topic("jobs.dead")),
         (Operation::Read, Resource::group("mailers")),
+        (Operation::Create, Resource::topic("jobs.dead")),
     ];
     for (operation, resource) in needed {
         assert_eq!(kind(builder(&client).build()), "denied");
         allow(operation, resource)?;
     }
+    drop(builder(&client).build()?);
+    // The topic exists now.
+    server.acls().remove(|acl| acl.operation == Operation::Create)?;
     let queue = builder(&client).build()?;
     assert_eq!(kind(queue.redrive(1)), "denied");
 
@@ -379,6 +383,26 @@ fn overlong_list_of_calls_is_not_decoded() -> Result<()> {
     };
     assert_eq!(error_code(&[1], 1)?, 0);
     assert_eq!(error_code(&[0x80, 0x80, 0x40], 1 << 20)?, UNSUPPORTED_VERSION);
+    Ok(())
+}
+
+#[test]
+fn open_handle_notices_a_replaced_broker() -> Result<()> {
+    let server = Broker::in_memory()?;
+    let listener = server.listen("127.0.0.1:0")?;
+    server.topic("jobs").create()?;
+    let proxy = Proxy::start(listener.addr())?;
+    let topic = connect(proxy.address)?.topic("jobs").open()?;
+    for (hides_native_api, expected) in [(true, "needs a Headwater broker"), (false, "built")] {
+        proxy.set(|state| {
+            state.hides_native_api = hides_native_api;
+            state.clients.iter().for_each(|client| drop(client.shutdown(Shutdown::Both)));
+        });
+        wait_until(expected, || {
+            let built = topic.producer_builder().build_idempotent("loader");
+            built.map_or_else(|error| error.to_string(), |_| "built".into()).contains(expected)
+        });
+    }
     Ok(())
 }
 

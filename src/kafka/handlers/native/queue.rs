@@ -31,6 +31,17 @@ pub(super) async fn serve(session: &RequestContext, mut request: WorkerRequest) 
     match &mut request.operation {
         WorkerOperation::Open => {
             may_take?;
+            if let Some(name) = &request.settings.dead_letter {
+                let (name, caller) = (TopicName::new_for_users(name)?, session.caller());
+                // Opening the queue creates a missing dead-letter topic.
+                if meta.find(&name).is_none()
+                    && !caller.may(Operation::Create, &Resource::CLUSTER)
+                    && let Err(denied) = caller.check(Operation::Create, &Resource::topic(name.as_str()))
+                {
+                    session.poll_until(topic_wait, || meta.find(&name).is_some()).await;
+                    meta.find(&name).ok_or(denied)?;
+                }
+            }
             session.poll_until(topic_wait, || topics.iter().all(|topic| meta.find(topic).is_some())).await;
         }
         WorkerOperation::Heartbeat { waits, .. } => is_denied = may_take.is_err() && std::mem::take(waits),
