@@ -24,6 +24,8 @@ use crate::kafka::protocol::messages::produce::{
 const TOPIC_IDS_FROM: i16 = 13;
 /// The version for brokers other than Headwater.
 const KAFKA_VERSION: i16 = 9;
+/// The start of the message of [`Error::StorageFull`], which a Headwater broker puts into its response.
+const STORAGE_FULL: &str = "no space left for ";
 
 /// The batches of one request, at most one per partition.
 #[derive(Default)]
@@ -101,8 +103,8 @@ impl Outgoing {
 fn verdict(connector: &Connector, place: &Place, batch: &Batch, result: &PartitionProduceResponse<'_>) -> Verdict {
     use error_code::{
         CORRUPT_MESSAGE, DUPLICATE_SEQUENCE_NUMBER, INVALID_PRODUCER_EPOCH, INVALID_RECORD, INVALID_TIMESTAMP,
-        MESSAGE_TOO_LARGE, NONE, OUT_OF_ORDER_SEQUENCE_NUMBER, RECORD_LIST_TOO_LARGE, TOPIC_AUTHORIZATION_FAILED,
-        UNKNOWN_PRODUCER_ID,
+        KAFKA_STORAGE_ERROR, MESSAGE_TOO_LARGE, NONE, OUT_OF_ORDER_SEQUENCE_NUMBER, RECORD_LIST_TOO_LARGE,
+        TOPIC_AUTHORIZATION_FAILED, UNKNOWN_PRODUCER_ID,
     };
     let (code, reason) = (result.error_code, result.error_message.as_deref());
     if matches!(code, NONE | DUPLICATE_SEQUENCE_NUMBER) {
@@ -123,6 +125,10 @@ fn verdict(connector: &Connector, place: &Place, batch: &Batch, result: &Partiti
         TOPIC_AUTHORIZATION_FAILED => connector.denied(Operation::Write, &Resource::topic(place.name.topic.as_str())),
         CORRUPT_MESSAGE | INVALID_RECORD | INVALID_TIMESTAMP | MESSAGE_TOO_LARGE | RECORD_LIST_TOO_LARGE => {
             Error::InvalidRecord { what: error.to_string() }
+        }
+        // The protocol has one code for a full disk and a failed one, and no room for the sizes.
+        KAFKA_STORAGE_ERROR if reason.is_some_and(|reason| reason.starts_with(STORAGE_FULL)) => {
+            Error::io("append", format!("{} on the broker", place.name), std::io::ErrorKind::StorageFull.into())
         }
         _ if error.is_retriable() => return Verdict::Failed(error),
         _ => connector.error(error),
