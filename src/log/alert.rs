@@ -275,6 +275,12 @@ pub enum Alert {
         /// The partitions in which the missing nodes may have acknowledged records that no survivor had received.
         uncertain: Vec<TopicPartition>,
     },
+    /// The last handle of a remote broker was dropped before the broker had acknowledged all records. They may be lost.
+    /// To learn the outcome of each send, [flush](crate::Producer::flush) the producers first.
+    SendsAbandoned {
+        /// The number of records that were not acknowledged.
+        records: u64,
+    },
 }
 
 /// Displays sorted numbers after a noun, as in `shard 3` or `shards 0-2, 5`.
@@ -393,6 +399,9 @@ impl fmt::Display for Alert {
             Self::QuorumLost { shards } => {
                 let remedy = "start the missing nodes or fix the network";
                 write!(f, "this node reaches no quorum in {}, so sends wait; {remedy}", Numbers("shard", shards))
+            }
+            Self::SendsAbandoned { records } => {
+                write!(f, "the connection has closed with {records} records unacknowledged, which may be lost")
             }
             Self::QuorumRestored => f.write_str("every shard has a quorum again"),
             Self::LeadersChanged { leaders } => {

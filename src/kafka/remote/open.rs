@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use super::connector::Connector;
 use super::queues;
-use super::replication::RemoteBroker;
+use super::replication::{RemoteBroker, RemoteShutdown};
 use super::topics::TopicMirror;
 use super::{access, groups};
 use crate::broker::Broker;
@@ -28,7 +28,7 @@ pub(crate) fn open(connector: Connector) -> Result<Broker> {
     access::install(&broker, &connector);
     parts.push(groups::install(&broker, &connector, &mirror));
     // The sender comes last, because the other parts may still send while they stop.
-    parts.push(remote);
+    parts.push(Arc::new(RemoteShutdown { remote, context: Arc::clone(broker.registry().context()) }));
     super::spawn("headwater-topics", move || mirror.follow())?;
     broker.attach_connection(connection);
     Ok(broker)

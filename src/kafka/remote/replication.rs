@@ -15,6 +15,7 @@ use crate::broker::partition::append_request::{AppendRequest, Completion};
 use crate::broker::partition::atomic_batch::PartitionBatch;
 use crate::broker::partition::producer_state::ids::{ProducerIdAndEpoch, ProducerIdStore, Table};
 use crate::broker::partition::replication::{ControlCommand, PartitionKey, Replica, ReplicaPoint, Replication};
+use crate::broker::topic::context::BrokerContext;
 use crate::common::config::Acks;
 use crate::common::error::{Error, Result};
 use crate::common::types::{Offset, TopicId, TopicName, TopicPartition};
@@ -22,6 +23,7 @@ use crate::kafka::native::NativeRequest;
 use crate::kafka::native::producers::ProducerRequest;
 use crate::kafka::protocol::error_code;
 use crate::kafka::protocol::messages::api_versions::ApiVersionsRequest;
+use crate::log::alert::Alert;
 use crate::platform::blocking::Threads;
 use crate::platform::time::{Clock, Deadline};
 
@@ -175,16 +177,26 @@ impl ProducerIdStore for RemoteBroker {
     }
 }
 
-impl BrokerService for RemoteBroker {
+/// The service that ends the sends and reads of a [`RemoteBroker`]. It is a type of its own, because the context owns
+/// the hooks, and the alerts must outlive the topics.
+pub(super) struct RemoteShutdown {
+    pub(super) remote: Arc<RemoteBroker>,
+    pub(super) context: Arc<BrokerContext>,
+}
+
+impl BrokerService for RemoteShutdown {
     fn end(&self) {}
 
     fn settle(&self) {
-        self.sender.wait_until_idle(Deadline::after(self.connector().request_timeout()));
+        self.remote.sender.wait_until_idle(Deadline::after(self.remote.connector().request_timeout()));
     }
 
     fn wait_ended(&self) {
-        self.sender.wait_until_idle(Deadline::after(DROP_WAIT));
-        self.sender.close();
-        self.fetcher.close();
+        self.remote.sender.wait_until_idle(Deadline::after(DROP_WAIT));
+        let records = self.remote.sender.close();
+        self.remote.fetcher.close();
+        if records > 0 {
+            self.context.alerts.raise(Alert::SendsAbandoned { records });
+        }
     }
 }

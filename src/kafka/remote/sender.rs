@@ -63,6 +63,10 @@ struct State {
     has_router: bool,
     /// The size of the batches that have not finished.
     bytes: usize,
+    /// The number of records in those batches.
+    records: u64,
+    /// The number of records that have failed since the close began, or `None` before that.
+    abandoned: Option<u64>,
     is_closed: bool,
 }
 
@@ -137,6 +141,7 @@ impl Sender {
             state.has_router = true;
         }
         let place = || Place { topic_id: key.0, name: TopicPartition { topic, partition: key.1 } };
+        state.records += u64::from(batch.request.count);
         state.queues.entry(key).or_insert_with(|| SendQueue::new(place())).push(batch);
         state.active.insert(key);
         state.bytes += len;
@@ -145,9 +150,10 @@ impl Sender {
         self.work.notify_all();
     }
 
-    /// Waits until every batch has finished. After `deadline`, it waits only for the partitions whose sends succeed,
+    /// Begins the close: waits until every batch has finished. After `deadline`, it waits only for the partitions whose sends succeed,
     /// however slowly.
     pub(super) fn wait_until_idle(&self, deadline: Deadline) {
+        self.state.lock().abandoned.get_or_insert(0);
         if !IS_SENDING.get() {
             self.drained.wait_without_spinning(deadline, || self.state.lock().active.is_empty().then_some(()));
             let are_failing = |state: &State| state.active.iter().all(|key| state.queues[key].is_failing());
@@ -155,21 +161,31 @@ impl Sender {
         }
     }
 
-    /// Fails the batches that are not in flight, and ends the threads.
-    pub(super) fn close(&self) {
-        self.update(|state, _| state.is_closed = true);
+    /// Fails the batches that are not in flight, and ends the threads. The first call returns the number of records
+    /// that have failed since the close began or are still unacknowledged, and later calls return 0.
+    pub(super) fn close(&self) -> u64 {
+        self.update(|state, _| match std::mem::replace(&mut state.is_closed, true) {
+            true => 0,
+            false => state.abandoned.unwrap_or(0) + state.records,
+        })
     }
 
     /// Changes the state, and then finishes the batches that have ended and wakes the threads.
     fn update<R>(&self, change: impl FnOnce(&mut State, &mut Finished) -> R) -> R {
         let (mut finished, mut state) = (Vec::new(), self.state.lock());
         let result = change(&mut state, &mut finished);
-        let State { queues, active, bytes, is_closed, .. } = &mut *state;
+        let State { queues, active, bytes, records, abandoned, is_closed, .. } = &mut *state;
         if *is_closed {
             let closed = Error::Closed { what: "the broker" };
             queues.values_mut().for_each(|queue| queue.fail_waiting(&closed, &mut finished));
         }
         *bytes -= finished.iter().map(|(batch, _)| batch.request.bytes.len()).sum::<usize>();
+        for (batch, result) in &finished {
+            *records -= u64::from(batch.request.count);
+            if let (Some(abandoned), Err(_)) = (abandoned.as_mut(), result) {
+                *abandoned += u64::from(batch.request.count);
+            }
+        }
         self.note_size(*bytes);
         active.retain(|key| queues.get(key).is_some_and(|queue| !queue.is_empty()));
         drop(state);

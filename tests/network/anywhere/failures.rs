@@ -67,6 +67,42 @@ fn dropping_the_last_handle_waits_for_a_slow_broker() -> Result<()> {
 }
 
 #[test]
+fn dropping_the_last_handle_in_an_outage_raises_an_alert() -> Result<()> {
+    let Site { broker, server, mut nodes } = Site::single();
+    server.topic("t").create()?;
+    let (mut alerts, mut producer) = (broker.alerts()?, broker.topic("t").open()?.producer()?);
+    producer.produce(Record::new("stored"))?;
+    nodes.remove(0).0.close(TEST_TIMEOUT)?;
+    for value in numbered(0..3) {
+        drop(producer.produce_nowait(Record::new(&value))?);
+    }
+    drop((broker, producer));
+    let mut alert = None;
+    wait_until("an alert", || {
+        alert = alerts.try_recv().expect("the alert precedes the end of the channel");
+        alert.is_some()
+    });
+    assert!(alert.as_ref().is_some_and(|it| it.to_string().contains("3 records")), "{alert:?}");
+    Ok(())
+}
+
+#[test]
+fn full_disk_fails_a_send_as_it_does_locally() -> Result<()> {
+    let fs = simulated_fs();
+    fs.set_capacity(400 << 10);
+    let server = open_on(&fs);
+    let listener = server.listen("127.0.0.1:0")?;
+    let mut producer = connect(&listener).topic("t").segment_bytes(128 << 10).create()?.producer()?;
+    producer.produce(Record::new("first"))?;
+    let value = vec![7; 8 << 10];
+    let error = (0..100).find_map(|_| producer.produce(Record::new(&value)).err()).expect("the disk is full");
+    assert!(error.is_full() && error.to_string().contains("t-0"), "{error}");
+    fs.set_capacity(1 << 40);
+    wait_until("a send", || producer.produce(Record::new("later")).is_ok());
+    Ok(())
+}
+
+#[test]
 fn synced_send_survives_a_power_cut() -> Result<()> {
     let fs = simulated_fs();
     let server = open_on(&fs);
