@@ -80,6 +80,7 @@ struct Machine {
     random: AtomicU64,
     writes_back: AtomicBool,
     has_unified_cache: AtomicBool,
+    allows_threads: AtomicBool,
     /// The total number of bytes that all files may use.
     capacity: AtomicU64,
     allocation: OnceLock<Allocation>,
@@ -129,6 +130,7 @@ impl Simulated {
             random: AtomicU64::new(random),
             writes_back: AtomicBool::new(true),
             has_unified_cache: AtomicBool::new(true),
+            allows_threads: AtomicBool::new(!has_crash_model),
             capacity: AtomicU64::new(u64::MAX),
             allocation: OnceLock::new(),
             descriptors: AtomicU64::new(0),
@@ -155,6 +157,14 @@ impl Simulated {
     #[must_use]
     pub fn without_write_back(self) -> Self {
         self.0.writes_back.store(false, RELAXED);
+        self
+    }
+
+    /// Lets a broker on this machine start its background threads and timers, as on a real disk. The seed then no
+    /// longer determines the run. Call this before opening the broker; the setting survives a crash.
+    #[must_use]
+    pub fn with_threads(self) -> Self {
+        self.0.allows_threads.store(true, RELAXED);
         self
     }
 
@@ -389,6 +399,7 @@ impl Simulated {
         let fork = Self::with(tree, boot_id, mix(self.0.random.load(RELAXED) ^ mix(seed)));
         fork.0.writes_back.store(self.0.writes_back.load(RELAXED), RELAXED);
         fork.0.has_unified_cache.store(self.0.has_unified_cache.load(RELAXED), RELAXED);
+        fork.0.allows_threads.store(self.0.allows_threads.load(RELAXED), RELAXED);
         fork.0.capacity.store(self.0.capacity.load(RELAXED), RELAXED);
         fork.0.descriptor_limit.store(self.0.descriptor_limit.load(RELAXED), RELAXED);
         fork.with_allocation(self.allocation())
@@ -618,7 +629,7 @@ impl Fs for Simulated {
     }
 
     fn allows_threads(&self) -> bool {
-        !self.0.has_crash_model
+        self.0.allows_threads.load(RELAXED)
     }
 }
 
