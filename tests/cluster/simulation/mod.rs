@@ -9,6 +9,9 @@
 //!   0 in debug builds).
 //! - `HEADWATER_CLIENT_SEEDS`: the number of seeds with cluster clients (default: 100 in release builds, 2 in debug
 //!   builds).
+//!
+//! The cluster clients here use a cluster port, and have no queues. `remote` tests the clients of Kafka listeners, with
+//! queues. Its faults also come from a seed, but it is not deterministic.
 
 pub(crate) mod history;
 mod host;
@@ -16,6 +19,7 @@ mod client;
 mod life;
 mod failover;
 mod slow_link;
+mod remote;
 #[path = "../../../src/cluster/rpc/turmoil.rs"]
 mod turmoil;
 
