@@ -175,6 +175,9 @@ impl WorkerSession {
         {
             acks.into_iter().for_each(|index| answers[index] = failure(error.clone()));
         }
+        if answers.iter().any(|answer| matches!(answer, WorkerAnswer::Jobs(jobs) if !jobs.is_empty())) {
+            self.confirm_deliveries().await;
+        }
         if self.shared.queue.is_lost() {
             // The jobs may have been finished elsewhere, and the errors are those of this node, not of the queue.
             let is_kept = |answer: &WorkerAnswer| !matches!(answer, WorkerAnswer::Jobs(_) | WorkerAnswer::Failed(_));
@@ -188,6 +191,19 @@ impl WorkerSession {
             lane.answers = Some(answers.clone());
         }
         WorkerReply::Answers(answers)
+    }
+
+    /// Waits in a cluster until a quorum has the delivery counts of the jobs that were taken, or the queue is lost.
+    ///
+    /// A node that is cut off does not know that another has taken over its queue, and may take jobs that were acked
+    /// there. Its counts are then never committed (CHANGELOG-4).
+    async fn confirm_deliveries(&self) {
+        let queue = &self.shared.queue;
+        if queue.context.role().is_clustered() {
+            let changelog = queue.table.changelog();
+            // After an error, the queue is lost.
+            let _ = changelog.until_synced(changelog.end()).await;
+        }
     }
 
     /// Runs `calls`, and returns their answers, the indexes of the acks that have been written, and the offset up to

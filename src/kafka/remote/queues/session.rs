@@ -16,10 +16,10 @@ use crate::log::alert::Alert;
 use crate::platform::sync::plain::{Condvar, Mutex, MutexGuard};
 use crate::platform::time::Deadline;
 
-/// The kinds of calls. Each kind has lanes of its own, so a take never waits for an fsync.
+/// The kinds of calls. Each kind has lanes of its own, so a take is not queued behind an ack.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum Kind {
-    /// Calls that usually need no fsync. They have one lane, so they keep their order.
+    /// Calls that usually need no fsync, except for a take in a cluster. They have one lane, so they keep their order.
     Quick,
     /// Acks. They have one lane, so those that arrive during an fsync share the next one.
     Ack,

@@ -28,7 +28,7 @@ use std::sync::{Arc, Mutex, MutexGuard};
 use std::thread::{self, JoinHandle};
 use std::time::{Duration, Instant};
 
-use headwater::{Broker, Error, Start};
+use headwater::{Broker, Error, Record, Start};
 
 use self::client::{Client, ORDERS, PARTITIONS, RECEIPTS, connect, open_queue};
 use self::history::{History, Position, Value, decode};
@@ -96,6 +96,11 @@ impl Drop for Run {
 }
 
 impl Run {
+    fn new(random: Random) -> Self {
+        let (history, clients, threads, nodes) = Default::default();
+        Self { random, history, clients, threads, nodes, network: Network::new() }
+    }
+
     fn history(&self) -> MutexGuard<'_, History> {
         lock(&self.history)
     }
@@ -141,8 +146,8 @@ impl Run {
         client
     }
 
-    /// Starts the cluster and the clients, and waits until jobs are being finished.
-    fn start(&mut self, size: usize) {
+    /// Starts the nodes and creates the topics.
+    fn start_cluster(&mut self, size: usize) {
         self.nodes = (0..size).map(|at| Node::new(at, self.random.next(), &self.network)).collect();
         self.start_nodes(&Vec::from_iter(0..size));
         self.until("the cluster to form", || {
@@ -160,6 +165,10 @@ impl Run {
             let topic = || node.broker().expect("running").topic(name).partitions(PARTITIONS).segment_bytes(64 << 10);
             self.until("a topic", || topic().atomic_batches().open_or_create().is_ok());
         }
+    }
+
+    /// Starts the clients, and waits until jobs are being finished.
+    fn start_clients(&mut self) {
         self.clients = (0..CLIENTS).map(|slot| self.start_client(slot)).collect();
         self.until("the first ack of a job", || !self.history().finished.is_empty());
     }
@@ -281,12 +290,12 @@ fn run_seed(seed: u64, count: usize, longest: Duration) -> Result<String, String
     let (mut random, since) = (Random::new(seed), Instant::now());
     let mut faults = Vec::from_iter((1..count).map(|_| random.pick(&Fault::PASSING)));
     faults.insert(random.index(count), Fault::Death);
-    let (history, clients, threads, nodes) = Default::default();
-    let mut run = Run { random, history, clients, threads, nodes, network: Network::new() };
+    let mut run = Run::new(random);
     // With four nodes, one has no replica of each shard.
     let size = 3 + seed as usize % 2;
     let outcome = catch_unwind(AssertUnwindSafe(|| {
-        run.start(size);
+        run.start_cluster(size);
+        run.start_clients();
         for fault in &faults {
             run.inject(*fault, longest);
             // Half of the faults hit a queue that works, and the others one that is still recovering.
@@ -327,4 +336,44 @@ fn simulated_disks_and_link_faults_lose_no_record_or_job_of_remote_clients() {
     thread::scope(|scope| (0..RUNS_AT_ONCE).for_each(|_| _ = scope.spawn(work)));
     let failed = lock(&failed);
     assert!(failed.is_empty(), "seeds {failed:?} have failed; repeat one with HEADWATER_REMOTE_SEED");
+}
+
+/// The isolated node still has the queue open, and does not know that the job is finished.
+#[test]
+fn isolated_node_delivers_no_job_that_was_acked_on_another() {
+    let mut run = Run::new(Random::new(0));
+    run.start_cluster(3);
+    let [isolated, other] = [0, 1].map(|at| run.nodes[at].broker().expect("running"));
+    let (mut local, mut remote) = (None, None);
+    // With a handle of its own, the node keeps the queue.
+    run.until("the queue", || open_queue(isolated).map(|queue| local = Some(queue)).is_ok());
+    let open_remote = || open_queue(&connect(&run.kafka_addresses()[..1], 0)?);
+    run.until("a session", || open_remote().map(|queue| remote = Some(queue)).is_ok());
+    let (local, remote) = local.zip(remote).expect("the waits have ended");
+    run.until("a send", || {
+        isolated.topic(ORDERS).open().and_then(|it| it.producer()?.produce(Record::new("job"))).is_ok()
+    });
+    run.until("the job", || local.metrics().ready > 0);
+
+    let cut = [1, 2].map(Party::Node).into_iter().flat_map(|it| [(Party::Node(0), it), (it, Party::Node(0))]);
+    run.network.change(|links| links.held.extend(cut));
+    let mut acked = None;
+    let finish = || {
+        let Some(job) = open_queue(other)?.take(Duration::from_secs(1))? else { return Ok(None) };
+        let at = (job.partition(), job.offset());
+        job.ack().map(|()| Some(at))
+    };
+    // After an ack that has failed but taken effect, no job is left, and there is nothing to check.
+    let is_empty = || open_queue(other).is_ok_and(|queue| queue.metrics().unfinished() == 0);
+    let mut has_failed = false;
+    run.until("an ack on another node", || {
+        acked = finish()
+            .inspect_err(|error: &Error| has_failed |= !matches!(error, Error::GroupInUse { .. }))
+            .ok()
+            .flatten();
+        acked.is_some() || has_failed && is_empty()
+    });
+    for job in remote.take_batch(10, Duration::ZERO).unwrap_or_default() {
+        assert_ne!(Some((job.partition(), job.offset())), acked, "an acked job was delivered again");
+    }
 }
