@@ -85,6 +85,12 @@ impl History {
         [unpolled.copied().collect(), unhandled.map(|(_, at)| *at).collect()]
     }
 
+    /// Returns whether the two topics have a record at every position that a client has seen, and every acked receipt.
+    pub(super) fn is_within(&self, orders: &BTreeMap<Position, Value>, receipts: &BTreeMap<Position, Value>) -> bool {
+        let mut seen = self.acked.values().chain(self.polled.keys()).chain(self.handled.keys());
+        seen.all(|at| orders.contains_key(at)) && self.receipts.is_subset(&receipts.values().copied().collect())
+    }
+
     /// Compares the history with the final content of the two topics.
     pub(super) fn check(&mut self, orders: &BTreeMap<Position, Value>, receipts: &BTreeMap<Position, Value>) {
         let mut found = Vec::new();
@@ -104,8 +110,6 @@ impl History {
             let repeated = log.values().filter(|value| !distinct.insert(**value));
             found.extend(repeated.map(|value| format!("the {what} {value:?} is stored twice")));
         }
-        let stored = BTreeSet::from_iter(receipts.values().copied());
-        found.extend(self.receipts.difference(&stored).map(|value| format!("the receipt {value:?} is lost")));
         found.into_iter().for_each(|problem| self.fail(problem));
     }
 }

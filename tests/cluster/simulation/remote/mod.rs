@@ -249,8 +249,10 @@ impl Run {
         self.until("the clients to end", || self.threads.iter().all(JoinHandle::is_finished));
         self.threads.drain(..).for_each(|thread| thread.join().expect("no client panics"));
         let (mut orders, mut receipts) = (BTreeMap::new(), BTreeMap::new());
-        self.until("the logs", || {
+        // A node that has just lost its leadership may report an old log end.
+        self.until("the logs to have every acked record and receipt", || {
             read(&broker, ORDERS, &mut orders).and_then(|()| read(&broker, RECEIPTS, &mut receipts)).is_ok()
+                && self.history().is_within(&orders, &receipts)
         });
         self.history().check(&orders, &receipts);
         for failure in self.nodes.iter().filter_map(|node| node.status().failure) {
