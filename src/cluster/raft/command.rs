@@ -42,6 +42,11 @@ pub(crate) struct RequestId {
 impl RequestId {
     pub(crate) const CLIENT_BIT: NodeId = 1 << 63;
 
+    /// Returns the command's position among those of its sender.
+    pub(crate) fn sequence(self) -> (u64, u64) {
+        (self.incarnation, self.number)
+    }
+
     /// Returns whether the command came from a cluster client.
     pub(crate) fn is_client(self) -> bool {
         self.node & Self::CLIENT_BIT != 0

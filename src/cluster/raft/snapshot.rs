@@ -14,7 +14,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::broker::partition::replication::ReplicaPoint;
 use crate::broker::topic::context::BrokerContext;
-use crate::cluster::raft::command::{ApplyResult, RawPartitionKey, Settings};
+use crate::cluster::raft::command::{ApplyResult, RawPartitionKey, RequestId, Settings};
 use crate::cluster::raft::placement::Placement;
 use crate::cluster::raft::{LogId, Membership, NodeId, ShardId};
 use crate::common::error::{Error, Result};
@@ -83,6 +83,34 @@ pub(crate) struct LastCommand {
     pub(crate) incarnation: u64,
     pub(crate) number: u64,
     pub(crate) decided: ApplyResult,
+}
+
+impl LastCommand {
+    /// Returns the command's position among those of its sender, like [`RequestId::sequence`].
+    pub(crate) fn sequence(&self) -> (u64, u64) {
+        (self.incarnation, self.number)
+    }
+}
+
+/// Predicts which commands the state machine will apply, for code that reads the Raft log ahead of it. A committed
+/// command has no effect if it repeats an earlier one, or if a later one of its sender has overtaken it (SM-2).
+pub(crate) struct CommandFilter(BTreeMap<NodeId, (u64, u64)>);
+
+impl CommandFilter {
+    /// Starts from the deduplication tables of a state machine or a snapshot.
+    pub(crate) fn new(nodes: &BTreeMap<NodeId, LastCommand>, clients: &ClientCommands) -> Self {
+        let senders = nodes.iter().chain(clients.0.iter().map(|(id, last)| (id, last)));
+        Self(senders.map(|(id, last)| (*id, last.sequence())).collect())
+    }
+
+    /// Returns whether the next command in the log, which has the ID `origin`, will be applied.
+    pub(crate) fn admits(&mut self, origin: RequestId) -> bool {
+        let is_new = self.0.get(&origin.node).is_none_or(|last| *last < origin.sequence());
+        if is_new {
+            self.0.insert(origin.node, origin.sequence());
+        }
+        is_new
+    }
 }
 
 /// A partition's offset range and encoded producer state in a snapshot.

@@ -29,7 +29,9 @@ use crate::cluster::raft::command::{ApplyError, ApplyResult, Command, Item, Requ
 use crate::cluster::raft::placement::Placement;
 use crate::cluster::raft::runtime::blocking;
 use crate::cluster::raft::shortage::{ShortageRetry, is_shortage};
-use crate::cluster::raft::snapshot::{ClientCommands, LastCommand, Member, Members, PartitionSnapshot, ShardSnapshot};
+use crate::cluster::raft::snapshot::{
+    ClientCommands, CommandFilter, LastCommand, Member, Members, PartitionSnapshot, ShardSnapshot,
+};
 use crate::cluster::raft::{Entry, LogId, Membership, NodeId, ShardId, StorageError, Types};
 use crate::cluster::rpc::transport::BoxFuture;
 use crate::common::error::{Error, Result};
@@ -524,6 +526,12 @@ impl ShardState {
         assert!(is_first, "the shard's record fetcher was set twice");
     }
 
+    /// Returns the filter for the commands that follow the applied ones.
+    pub(crate) fn command_filter(&self) -> CommandFilter {
+        let state = self.state.lock();
+        CommandFilter::new(&state.last_commands, &state.client_commands)
+    }
+
     /// Checks whether the command with request ID `origin`, which has `items` operations, was already applied
     /// (invariant SM-2). Returns `None` for a new command, and the saved result for a retry of the sender's last
     /// command. For an even older command, returns an `Overtaken` error for each operation.
@@ -534,7 +542,7 @@ impl ShardState {
             false => state.last_commands.get(&origin.node),
         };
         let last = last.filter(|_| !seeded_bug!("cluster_no_dedup"))?;
-        match (last.incarnation, last.number).cmp(&(origin.incarnation, origin.number)) {
+        match last.sequence().cmp(&origin.sequence()) {
             Ordering::Less => None,
             Ordering::Equal => Some(last.decided.clone()),
             Ordering::Greater => Some(ApplyResult((0..items).map(|_| Err(ApplyError::Overtaken)).collect())),

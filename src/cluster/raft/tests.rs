@@ -77,6 +77,32 @@ fn shard_resumes_only_after_metadata_reaches_snapshot_dependency() {
     assert!(applying.poll(&mut context).is_ready());
 }
 
+/// A full node acts on deletions before it applies them. One that the state machine skips would empty a live topic.
+#[test]
+fn command_filter_predicts_which_commands_are_applied() {
+    const CLIENT: u64 = RequestId::CLIENT_BIT | 1;
+    let broker = broker(&Simulated::memory());
+    let state = ShardState::open(broker.registry(), 0, None).expect("the state opens");
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_time().build().expect("a runtime");
+    let (mut machine, mut index) = (StateMachine(state.clone()), 0);
+    let mut is_applied = |origin| {
+        index += 1;
+        let (name, before) = (index.to_string(), state.members().last_id);
+        let items = vec![Item::RegisterNode { address: name.clone(), name, attempt: index }];
+        let payload = EntryPayload::Normal(Command { origin, at: 0, after: 0, items });
+        runtime.block_on(machine.apply([Entry { log_id: log_id(1, 1, index), payload }])).expect("applied");
+        state.members().last_id > before
+    };
+    let id = |(node, incarnation, number)| RequestId { node, incarnation, number };
+    assert_eq!([(1, 1, 5), (CLIENT, 1, 5)].map(id).map(&mut is_applied), [true; 2]);
+
+    let mut filter = state.command_filter();
+    let ahead = [(1, 1, 5), (CLIENT, 1, 4), (1, 1, 7), (1, 1, 6), (2, 1, 1), (1, 2, 1), (1, 1, 8)].map(id);
+    let expected = [false, false, true, false, true, true, false];
+    assert_eq!(ahead.map(|origin| filter.admits(origin)), expected);
+    assert_eq!(ahead.map(is_applied), expected);
+}
+
 // ── Model test of the WAL ──
 
 #[derive(Clone, Debug)]

@@ -2,7 +2,7 @@
 //!
 //! The result is the state in which the source would restart. The entries after the snapshot are applied as usual.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 
 use openraft::EntryPayload;
 
@@ -14,7 +14,7 @@ use crate::cluster::protocol::node::{Batch, Request, decode};
 use crate::cluster::protocol::recovery::{RecoveryRequest, SnapshotPart};
 use crate::cluster::raft::catalog::Catalog;
 use crate::cluster::raft::command::{ApplyError, Item, RawPartitionKey, place};
-use crate::cluster::raft::snapshot::{PartitionSnapshot, ShardSnapshot};
+use crate::cluster::raft::snapshot::{CommandFilter, PartitionSnapshot, ShardSnapshot};
 use crate::cluster::raft::wal::Wal;
 use crate::cluster::raft::{Entry, ShardId};
 use crate::cluster::recovery::journal::Journal;
@@ -84,19 +84,12 @@ pub(super) fn update_topics(node: &Node, journal: &Journal) -> Result<()> {
     if journal.metadata_snapshot == Some(snapshot.index()) {
         catalog.list_ahead(&snapshot)?;
     }
-    let mut newest = BTreeMap::new();
+    let mut commands = CommandFilter::new(&snapshot.last_commands, &snapshot.client_commands);
     for_each_entry(&node.open_shards().wal, 0, &snapshot, |entry| {
         let EntryPayload::Normal(command) = entry.payload else { return Ok(()) };
-        // Like the state machine, skip a command that is repeated or overtaken (SM-2).
-        let (sender, id) = (command.origin.node, Some((command.origin.incarnation, command.origin.number)));
-        let last = newest.entry(sender).or_insert_with(|| {
-            let last = snapshot.last_commands.get(&sender).or_else(|| snapshot.client_commands.find(sender));
-            last.map(|last| (last.incarnation, last.number))
-        });
-        if id <= *last {
+        if !commands.admits(command.origin) {
             return Ok(());
         }
-        *last = id;
         let is_about_topic =
             |item: &&Item| matches!(item, Item::Create { .. } | Item::Alter { .. } | Item::Delete { .. });
         for item in command.items.iter().filter(is_about_topic) {

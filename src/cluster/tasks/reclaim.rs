@@ -5,9 +5,9 @@
 //! the records that they cover. The entries are applied in their turn, and then find less to delete.
 //!
 //! - RECLAIM-1: only the log start offset of a partition moves early. No entry's result depends on it.
-//! - RECLAIM-2: the records are covered by a deletion that is committed. One for which a caller is still waiting counts
-//!   only while full disks alone keep a shard from committing. Of a change of retention, only the changed limits count,
-//!   because the others may be outdated.
+//! - RECLAIM-2: the records are covered by a deletion that is committed and not overtaken. One for which a caller is
+//!   still waiting counts only while full disks alone keep a shard from committing. Of a change of retention, only the
+//!   changed limits count, because the others may be outdated.
 //! - RECLAIM-3: a topic counts as deleted only if this node has applied its creation, and a node that is further ahead
 //!   does not have it.
 //! - RECLAIM-4: internal topics are left alone. Their old records may go only after their replacement has been applied.
@@ -177,9 +177,14 @@ impl Plan<'_> {
     async fn search_log(&mut self, shard: ShardId) {
         let asking = self.node.rafts()[shard as usize].with_raft_state(|state| state.committed);
         let Ok(Ok(Some(committed))) = timeout(STATUS_TIMEOUT, asking).await else { return };
-        let unapplied = self.node.shard(shard).state.applied().index() + 1..committed.index + 1;
+        let state = &self.node.shard(shard).state;
+        let unapplied = state.applied().index() + 1..committed.index + 1;
+        let mut commands = blocking(|| state.command_filter());
         for entry in self.node.open_shards().wal.read(shard, unapplied, SEARCH_BYTES).unwrap_or_default() {
             let EntryPayload::Normal(command) = entry.payload else { continue };
+            if !commands.admits(command.origin) {
+                continue;
+            }
             // A later entry may have undone a change of retention.
             let deletions = command.items.iter().filter(|item| matches!(item, Item::Delete { .. } | Item::Trim { .. }));
             deletions.for_each(|item| self.add_item(item));
