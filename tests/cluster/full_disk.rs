@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use headwater::fs::simulated::Allocation;
 use headwater::fs::{Fs, Simulated};
-use headwater::{Broker, ClusterConfig, Record, Retention, Topic};
+use headwater::{Broker, ClusterConfig, ClusterStatus, Record, Retention, Topic};
 
 use crate::placement::{is_placed, status};
 use crate::ports::addresses;
@@ -98,7 +98,8 @@ impl Cluster {
     }
 
     fn until_healthy(&self) {
-        until("all nodes to be in sync", || self.nodes.iter().map(status).all(|it| is_placed(&it)));
+        let is_healthy = |it: ClusterStatus| is_placed(&it) && !it.is_short_of_space;
+        until("all nodes to be in sync and to have space", || self.nodes.iter().map(status).all(is_healthy));
     }
 
     fn assert_recovers(&self) {
@@ -122,9 +123,25 @@ fn full_cluster_deletes_a_topic_again_and_again() {
     cluster.assert_recovers();
 }
 
+/// The records fit, but not together with their copies in the Raft log, which is purged in the background.
+#[test]
+fn burst_waits_for_the_raft_log_to_be_purged() {
+    let cluster = Cluster::new([SMALL_DISK; 3]);
+    for disk in &cluster.disks {
+        disk.on_operation(|_, operation| {
+            // A purge needs a snapshot, so slow snapshots let the sends get ahead.
+            if operation.path.to_string_lossy().contains("shard-") {
+                std::thread::sleep(Duration::from_millis(250));
+            }
+        });
+    }
+    cluster.send(SMALL_DISK / 2).expect("sent");
+}
+
 /// The disks fill up at once, so entries that no node can store or apply are in front of the deletion.
 fn free_space_without_a_reserve(free: impl FnOnce(&Cluster)) {
-    let cluster = Cluster::new([SMALL_DISK; 3]);
+    // These disks hold the records and their copies in the Raft log, so no node is short of space before the fault.
+    let cluster = Cluster::new([SMALL_DISK / 2 * 3; 3]);
     cluster.send(SMALL_DISK / 2).expect("sent");
     let audit = cluster.nodes[0].topic("audit").partitions(2).create().expect("created");
     until("the topic", || cluster.nodes.iter().all(|node| node.topic("audit").open().is_ok()));
@@ -140,8 +157,10 @@ fn free_space_without_a_reserve(free: impl FnOnce(&Cluster)) {
     }
     let records = [0, 1].map(|partition| Record::new(&[0; 100_000]).partition(partition));
     audit.producer().expect("a producer").send_batch(&records).expect_err("no node can apply the records");
-    let error = audit.producer().expect("a producer").produce(Record::new("x")).expect_err("the disks are full");
-    assert!(error.is_full(), "{error}");
+    // Until the nodes have heard from each other, a send times out instead, because it may still be stored.
+    until("a rejected send", || {
+        audit.producer().expect("a producer").produce(Record::new("x")).expect_err("the disks are full").is_full()
+    });
     is_filling.store(false, Ordering::Relaxed);
     free(&cluster);
     cluster.assert_recovers();

@@ -11,7 +11,7 @@
 use std::time::Duration;
 
 use openraft::EntryPayload;
-use tokio::time::sleep;
+use tokio::time::{Instant, sleep};
 
 use crate::cluster::node::Node;
 use crate::cluster::proposals::Proposal;
@@ -20,6 +20,7 @@ use crate::cluster::raft::command::Item;
 use crate::cluster::raft::{Entry, NodeId, ShardId};
 use crate::common::error::Error;
 use crate::common::types::TopicId;
+use crate::platform::sync::plain::Mutex;
 use crate::platform::sync::{AtomicU64, Ordering};
 
 /// The space that an entry may need besides its own bytes, for rounding to pages and for a segment's header.
@@ -28,10 +29,17 @@ const OVERHEAD_BYTES: u64 = 16 << 10;
 const RETRY_PAUSE: Duration = Duration::from_millis(100);
 /// The time within which a node learns that another has space again.
 const REPORT_DELAY: Duration = Duration::from_secs(3);
+/// How long sends wait for a purge of the Raft log. A leader cannot purge entries that it is sending to a full follower.
+const PURGE_WAIT: Duration = Duration::from_secs(10);
 
-/// The free space that the last rejected write needed, in bytes, or 0 once there is that much.
+/// A lack of disk space for a write.
 #[derive(Debug, Default)]
-pub(crate) struct Shortfall(AtomicU64);
+pub(crate) struct Shortfall {
+    /// The free space that the last rejected write needed, in bytes, or 0 once there is that much.
+    needed: AtomicU64,
+    /// When the shortfall began.
+    since: Mutex<Option<Instant>>,
+}
 
 impl Shortfall {
     pub(crate) fn exists(&self) -> bool {
@@ -40,12 +48,14 @@ impl Shortfall {
 
     fn needed(&self) -> u64 {
         // Relaxed: the value is checked again twice per second, and publishes no other memory.
-        self.0.load(Ordering::Relaxed)
+        self.needed.load(Ordering::Relaxed)
     }
 
     fn set(&self, needed: u64) {
+        let mut since = self.since.lock();
+        *since = (needed > 0).then(|| since.unwrap_or_else(Instant::now));
         // Relaxed: see `needed`.
-        self.0.store(needed, Ordering::Relaxed);
+        self.needed.store(needed, Ordering::Relaxed);
     }
 }
 
@@ -72,11 +82,25 @@ impl DiskSpace<'_> {
             || open.shards.iter().any(|shard| shard.state.space().is_full())
     }
 
+    /// Returns whether the node is about to free space by purging its Raft log. A burst of sends can outrun the purge,
+    /// and should then wait for it. The purge needs the entries to be applied, and space for a snapshot.
+    fn is_purging(self) -> bool {
+        let Some(open) = self.0.open_shards.get() else { return false };
+        let is_recent = self.0.shortfall.since.lock().is_some_and(|since| since.elapsed() < PURGE_WAIT);
+        is_recent
+            && open.wal.is_long()
+            && !open.shards.iter().any(|shard| shard.state.space().is_full())
+            && self.free() >= (self.min_free() / 4).max(OVERHEAD_BYTES)
+    }
+
     /// Returns the condition that this node reports to the others.
     pub(crate) fn condition(self) -> Condition {
+        // In this order, a purge that ends meanwhile does not leave an outdated shortfall.
+        let is_purging = self.0.shortfall.exists() && self.is_purging();
+        self.recheck();
         match () {
             () if self.0.failure().is_some() => Condition::Stalled,
-            () if self.is_full() => Condition::Full,
+            () if self.is_full() && !is_purging => Condition::Full,
             () if self.0.is_short_of_space() => Condition::Stalled,
             () => Condition::Healthy,
         }
@@ -147,8 +171,7 @@ impl DiskSpace<'_> {
     /// the others may just have freed theirs too, so this waits for their next reports.
     pub(crate) async fn stays_full(self, shard: ShardId, proposals: &[Proposal]) -> bool {
         while self.is_shard_full(shard) && proposals.iter().any(|it| self.has_user_records(&it.item)) {
-            self.recheck();
-            if self.is_full() || proposals[0].since.elapsed() > REPORT_DELAY {
+            if self.condition() == Condition::Full || proposals[0].since.elapsed() > REPORT_DELAY {
                 return true;
             }
             sleep(RETRY_PAUSE).await;

@@ -356,9 +356,7 @@ impl Wal {
     /// Returns the shards whose unpurged Raft entries keep the WAL's oldest segment from being deleted. Returns none
     /// while the WAL has at most four segments.
     pub(crate) fn laggards(&self) -> Vec<ShardId> {
-        const SEGMENTS: u64 = 4;
-        let (segments, _) = self.log.size();
-        if segments <= SEGMENTS {
+        if !self.is_long() {
             return Vec::new();
         }
         let state = self.state.lock();
@@ -366,6 +364,12 @@ impl Wal {
             shard.oldest().is_some_and(|oldest| !self.log.has_segment_between(self.log.start(), oldest))
         };
         state.shards.iter().filter(|(_, shard)| keeps(shard)).map(|(id, _)| *id).collect()
+    }
+
+    /// Returns whether the log has more segments than the node keeps.
+    pub(crate) fn is_long(&self) -> bool {
+        const SEGMENTS: u64 = 4;
+        self.log.size().0 > SEGMENTS
     }
 
     /// Returns whether [`delete_old_segments`](Self::delete_old_segments) may find something to delete.
