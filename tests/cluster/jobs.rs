@@ -55,8 +55,11 @@ impl Fixture {
     }
 
     /// Applies retention until it has deleted the records of the first two jobs.
-    fn until_first_records_are_deleted(&self) {
+    fn until_first_records_are_deleted(&self, queue: &Queue) {
         until("retention", || {
+            // If the copy of a waiting job was postponed, it is due a second later by this clock.
+            self.clock.advance(Duration::from_millis(100));
+            assert!(queue.take(Duration::ZERO).expect("a take").is_none());
             self.nodes.iter().for_each(|node| drop(node.housekeep()));
             self.topic().offsets(self.partition).expect("offsets").start > 2
         });
@@ -102,7 +105,7 @@ fn workers_obey_job_options_on_a_node_without_a_replica() {
     assert_eq!(run(&queue, &it.clock, BACKLOG + 2), ["urgent", "plain", "low"]);
     assert!(queue.take(Duration::ZERO).expect("a take").is_none());
     assert_eq!((queue.metrics().unfinished(), queue.metrics().duplicates), (1, 1));
-    it.until_first_records_are_deleted();
+    it.until_first_records_are_deleted(&queue);
     it.clock.advance(HOUR);
     assert_eq!(run(&queue, &it.clock, 1), ["scheduled"]);
 }
@@ -137,7 +140,7 @@ fn share_consumer_obeys_job_options_when_the_queue_is_on_another_node() {
     };
     assert_eq!(run(BACKLOG + 2), ["urgent", "plain", "low"]);
     assert_eq!(queue.metrics().unfinished(), 1);
-    it.until_first_records_are_deleted();
+    it.until_first_records_are_deleted(&queue);
     it.clock.advance(HOUR);
     assert_eq!(run(1), ["scheduled"]);
 }
@@ -154,7 +157,7 @@ fn waiting_jobs_outlive_their_records_and_the_node_of_their_queue() {
     }
     it.clock.advance(Duration::from_secs(1));
     assert!(queue.take(Duration::ZERO).expect("a take").is_none());
-    it.until_first_records_are_deleted();
+    it.until_first_records_are_deleted(&queue);
 
     it.machines.disks[3].cut_power();
     drop((queue, it.nodes.pop()));
@@ -194,7 +197,7 @@ fn async_worker_reopens_its_lost_queue() {
 /// Takes the quorum away while a job runs, so that its ack fails, and then brings it back.
 fn worker_reopens_its_lost_queue(is_async: bool) {
     let machines = Machines::new();
-    let cluster = |at| machines.cluster(at).request_timeout(Duration::from_secs(3));
+    let cluster = |at| machines.cluster(at).request_timeout(Duration::from_secs(6));
     let open = |at| machines.builder(at).cluster(cluster(at)).open().expect("a node");
     let mut nodes = Vec::from_iter((0..3).map(open));
     until_spread(&nodes);

@@ -143,8 +143,7 @@ impl ThreeNodes {
     const NAMES: [&str; 3] = ["a", "b", "c"];
 
     fn start() -> Self {
-        let listeners = [(); 3].map(|()| TcpListener::bind("127.0.0.1:0").expect("a port"));
-        let peers = listeners.map(|listener| listener.local_addr().expect("the listener is bound").to_string());
+        let peers = crate::ports::addresses(3).try_into().expect("three addresses");
         let mut three = Self { dir: directory(), peers, daemons: Vec::new() };
         three.daemons = (0..3).map(|at| three.serve(at, &[])).collect();
         wait_until("all are up", || three.states(0) == ["up"; 3]);
