@@ -296,6 +296,10 @@ impl RunningNode {
         if let Some(recovery) = recovery {
             recovery.complete(&node).await?;
         }
+        let is_retired = node.identity().is_some_and(|identity| identity.is_retired);
+        if is_retired {
+            node.fail(recovery::survey::retired_error()).await; // GATHER-1
+        }
         let producers = Arc::new(ClusterProducerIds::new(broker.registry()));
         let store: Weak<ClusterProducerIds> = Arc::downgrade(&producers);
         broker.cluster_hooks().set_producer_ids(store);
@@ -307,10 +311,12 @@ impl RunningNode {
         crew.spawn(repair::scrub(Arc::clone(&node)));
         crew.spawn(HealthMonitor::new(&node).run());
         let running = Arc::clone(&node);
-        crew.spawn(async move {
-            let Err(error) = tasks::run(&running).await;
-            running.fail(error).await;
-        });
+        if !is_retired {
+            crew.spawn(async move {
+                let Err(error) = tasks::run(&running).await;
+                running.fail(error).await;
+            });
+        }
         Ok(Self { node, tasks: crew, queue_hosts: Arc::default(), _producers: producers })
     }
 

@@ -51,7 +51,8 @@ pub struct MemberStatus {
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[non_exhaustive]
 pub struct ShardStatus {
-    /// The node ID of the shard's leader, or `None` if the reporting node knows of no leader.
+    /// The node ID of the shard's leader, or `None` if the reporting node has failed or is not in contact with a
+    /// leader that has a quorum.
     pub leader: Option<u64>,
     /// The current Raft term, which increases with each election.
     pub term: u64,
@@ -74,7 +75,7 @@ pub struct ShardStatus {
     /// applied everything that was committed a second before the check. The check runs once per second.
     ///
     /// A voter that is missing here is down, unreachable or catching up, has a full disk, or has a corrupt segment that
-    /// it could not repair.
+    /// it could not repair. The list is empty without a `leader`.
     pub in_sync: Vec<u64>,
 }
 
@@ -95,6 +96,12 @@ impl ClusterStatus {
         }
     }
 
+    /// Returns whether the reporting node has failed or cannot reach a quorum of the metadata shard. The members and
+    /// replicas are then the last ones that it knew, and may have changed.
+    pub fn is_stale(&self) -> bool {
+        self.failure.is_some() || self.shards.first().is_none_or(|metadata| metadata.leader.is_none())
+    }
+
     /// Returns the node ID of a partition's leader, or `None` if the reporting node knows of no leader.
     pub fn leader_of(&self, topic: &Topic, partition: PartitionId) -> Option<u64> {
         let shard = shard_of(topic.name().as_str(), (topic.id(), partition), self.shards.len());
@@ -103,6 +110,7 @@ impl ClusterStatus {
 
     pub(crate) fn of(node: &Node) -> Self {
         let members = node.members();
+        let failure = node.failure().or_else(|| node.replica_failure()).map(|error| error.to_string());
         let member = |(id, Member { name, address, is_leaving, .. })| MemberStatus { id, name, address, is_leaving };
         let shards = (0..).zip(node.rafts()).map(|(shard, raft)| {
             let metrics = raft.metrics().borrow().clone();
@@ -114,14 +122,16 @@ impl ClusterStatus {
                 learners.extend(voters.extract_if(.., |id| !old.contains(id)));
                 learners.sort_unstable();
             }
-            let reached = metrics.replication.clone().unwrap_or_default().into_iter();
+            // Another node reports a leader only if it has a quorum. The local replica remembers its last leader forever.
+            let leader = leader.filter(|_| failure.is_none() && (reporter != metrics.id || node.has_quorum(shard)));
+            let reached = leader.and_then(|_| metrics.replication.clone()).unwrap_or_default().into_iter();
             ShardStatus {
                 leader,
                 term,
                 voters,
                 learners,
                 preferred: node.shard(0).state.voters_for(shard),
-                in_sync: node.in_sync(shard),
+                in_sync: leader.map(|_| node.in_sync(shard)).unwrap_or_default(),
                 is_local: node.is_complete(shard),
                 last: metrics.last_log_index.unwrap_or(0),
                 applied: metrics.last_applied.map_or(0, |applied| applied.index),
@@ -129,7 +139,6 @@ impl ClusterStatus {
             }
         });
         let identity = node.identity();
-        let failure = node.failure().or_else(|| node.replica_failure()).map(|error| error.to_string());
         Self {
             cluster: identity
                 .as_ref()

@@ -10,7 +10,7 @@ use crate::common::error::{Error, Result};
 use crate::common::types::{PartitionId, TopicId};
 
 const FIRST_LINE: &str = "headwater cluster "; // F-27: followed by the version
-const VERSION: u32 = 2; // F-18
+const VERSION: u32 = 3; // F-18
 
 /// The persistent identity of a node, as stored in `cluster/identity`.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -24,6 +24,8 @@ pub(crate) struct Identity {
     /// True while an unsafe recovery (`force_new_cluster`), which makes this node the only member of a new cluster, is
     /// in progress.
     pub(crate) is_recovering: bool,
+    /// True once another node has begun to form a new cluster from this one's data. This node then never votes again.
+    pub(crate) is_retired: bool,
     /// The shards that the node reads from other nodes, because its own copy of their records is partial or absent.
     pub(crate) remote: BTreeSet<u32>,
     /// The names and addresses of the initial members, in node ID order. Empty once bootstrap is complete.
@@ -64,17 +66,21 @@ pub(crate) fn shard_of(topic: &str, (id, partition): (TopicId, PartitionId), sha
 /// Encodes the contents of the identity file.
 #[cfg(any(test, feature = "network"))]
 pub(crate) fn print(identity: &Identity) -> String {
-    let Identity { cluster, node, shards, incarnation, is_recovering: is_alone, remote, initial_members: founders } =
-        identity;
+    let Identity { cluster, node, shards, incarnation, is_recovering, is_retired, remote, initial_members } = identity;
+    // F-58: earlier releases read the versions up to 2, and must not start a retired node.
+    let version = if *is_retired { VERSION } else { 2 };
     let mut text =
-        format!("{FIRST_LINE}{VERSION}\ncluster {cluster:032x}\nnode {node}\nshards {shards}\nstart {incarnation}\n");
-    if *is_alone {
+        format!("{FIRST_LINE}{version}\ncluster {cluster:032x}\nnode {node}\nshards {shards}\nstart {incarnation}\n");
+    if *is_recovering {
         text += "alone\n";
+    }
+    if *is_retired {
+        text += "retired\n";
     }
     for shard in remote {
         text += &format!("remote {shard}\n");
     }
-    for (name, address) in founders {
+    for (name, address) in initial_members {
         text += &format!("founder {name} {address}\n");
     }
     let crc = crc32fast::hash(text.as_bytes());
@@ -91,7 +97,8 @@ fn parse(text: &str) -> Option<Identity> {
     let cluster = u128::from_str_radix(next("cluster")?, 16).ok()?;
     let (node, shards, incarnation) =
         (next("node")?.parse().ok()?, next("shards")?.parse().ok()?, next("start")?.parse().ok()?);
-    let is_alone = lines.next_if_eq(&"alone").is_some();
+    let is_recovering = lines.next_if_eq(&"alone").is_some();
+    let is_retired = lines.next_if_eq(&"retired").is_some();
     let remote = std::iter::from_fn(|| lines.next_if(|line| line.starts_with("remote ")));
     let remote = remote.map(|line| line.split_once(' ')?.1.parse().ok()).collect::<Option<_>>()?;
     let founder = |line: &str| {
@@ -99,7 +106,7 @@ fn parse(text: &str) -> Option<Identity> {
         Some((name.to_string(), address.to_string()))
     };
     let founders = lines.map(founder).collect::<Option<_>>()?;
-    Some(Identity { cluster, node, shards, incarnation, is_recovering: is_alone, remote, initial_members: founders })
+    Some(Identity { cluster, node, shards, incarnation, is_recovering, is_retired, remote, initial_members: founders })
 }
 
 #[cfg(test)]
@@ -115,6 +122,7 @@ mod tests {
             shards: 6,
             incarnation: 41,
             is_recovering: true,
+            is_retired: false,
             remote: [4].into(),
             initial_members: founders,
         };

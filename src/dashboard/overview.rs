@@ -68,6 +68,7 @@ struct ClusterOverview {
     node: Option<u64>,
     is_short_of_space: bool,
     failure: Option<String>,
+    is_stale: bool,
     members: Vec<Member>,
     shards: Vec<Shard>,
 }
@@ -147,6 +148,7 @@ impl From<ClusterStatus> for ClusterOverview {
             Shard { leader, term, voters, learners, behind }
         };
         Self {
+            is_stale: status.is_stale(),
             id: status.cluster,
             node: status.node,
             is_short_of_space: status.is_short_of_space,

@@ -3,7 +3,7 @@
 
 use headwater::{Alert, Broker, ClusterHealth, ClusterSnapshot, TopicConfig, memory};
 
-use crate::placement::{Machines, SHARDS, TIMEOUT, until_spread};
+use crate::placement::{Machines, SHARDS, TIMEOUT, status, until_spread};
 use crate::until;
 
 fn cluster(node: &Broker) -> ClusterSnapshot {
@@ -30,6 +30,15 @@ fn controller(nodes: &[Broker], name: &str) -> Vec<u64> {
 
 fn until_health(nodes: &[Broker], health: ClusterHealth) {
     until(&format!("the cluster to be {health}"), || nodes.iter().all(|node| cluster(node).health() == health));
+}
+
+fn assert_no_leaders(node: &Broker) {
+    assert!(status(node).is_stale());
+    let shards = status(node).shards;
+    assert!(
+        shards.iter().all(|it| it.leader.is_none() && it.in_sync.is_empty() && it.reached.is_empty()),
+        "{shards:?}"
+    );
 }
 
 /// A subscription, and all alerts that it has received.
@@ -82,6 +91,7 @@ fn dead_node_and_lost_quorum_show_in_metrics_and_alerts() {
     drop(nodes.pop());
     alerts.until("the lost quorum", |alert| *alert == Alert::QuorumLost { shards: (0..SHARDS).collect() });
     assert!(cluster(&nodes[0]).stale.is_some_and(|reason| reason.contains("quorum")));
+    assert_no_leaders(&nodes[0]);
     assert_eq!(controller(&nodes, "offlinepartitionscount"), [all]);
     assert_eq!(controller(&nodes, "activecontrollercount"), [0]);
     until("both nodes to count as down", || controller(&nodes, "fencedbrokercount") == [2]);
@@ -116,5 +126,6 @@ fn membership_changes_raise_alerts_and_node_that_left_is_stale() {
     let view = cluster(&nodes[2]);
     assert!(view.stale.is_some_and(|reason| reason.contains("no longer a member")));
     assert!(view.shards.iter().all(|shard| shard.leader.is_none() && shard.in_sync.is_empty()));
+    assert_no_leaders(&nodes[2]);
     until_health(&nodes[..2], ClusterHealth::Healthy);
 }

@@ -80,7 +80,8 @@ impl Disaster {
 
     fn start_others(&mut self) {
         self.running = self.others.iter().map(|at| self.machines.open(*at)).collect();
-        until("the replicas to start", || self.running.iter().all(|node| !status(node).shards.is_empty()));
+        let has_started = |node| !status(node).shards.is_empty() || status(node).failure.is_some();
+        until("the nodes to start", || self.running.iter().all(has_started));
     }
 
     /// Interrupts a recovery when it begins to copy records, and stops the other survivors.
@@ -135,6 +136,16 @@ fn each_shard_comes_from_its_best_survivor() {
 
     let mut machines = disaster.machines;
     drop(disaster.running);
+    let restarted = Vec::from_iter(disaster.others.iter().map(|at| machines.open(*at)));
+    for (survivor, at) in restarted.iter().zip(&disaster.others) {
+        assert!(status(survivor).failure.is_some_and(|it| it.contains("is retired")), "{:?}", status(survivor));
+        let refusal = survivor.topic("new").create().expect_err("the node is no member").to_string();
+        assert!(refusal.contains("empty data directory"), "{refusal}");
+        let identity = machines.disks[*at].read_file("/data/cluster/identity").expect("it exists");
+        let identity = String::from_utf8(identity).expect("text");
+        assert!(identity.starts_with("headwater cluster 3\n") && identity.contains("\nretired\n"), "{identity}"); // F-58
+    }
+    drop(restarted);
     machines.disks[1] = Simulated::memory();
     let joined = machines.open(1);
     until("the new node to store all shards", || {
@@ -172,6 +183,19 @@ fn forced_open_waits_for_survivors_that_start_later() {
     until("the node to open its directory", || disk.open_descriptors() > 1);
     disaster.start_others();
     check_everything_survived(&opening.join().expect("no panic").expect("recovered"));
+}
+
+#[test]
+fn directory_without_its_raft_state_is_refused() {
+    let machines = Machines::new();
+    let nodes = machines.open_all(2);
+    send(&orders(&nodes[0]), 0..1);
+    nodes.into_iter().for_each(|node| node.close(TIMEOUT).expect("closed"));
+    machines.disks[0].remove_dir("/data/cluster".as_ref()).expect("removed");
+    for opened in [machines.builder(0).cluster(machines.cluster(0)).open(), machines.builder(0).open()] {
+        let refusal = opened.expect_err("it was a node").to_string();
+        assert!(refusal.contains("`cluster/` is missing"), "{refusal}");
+    }
 }
 
 /// The directory may be a backup that is opened while the cluster is in use.

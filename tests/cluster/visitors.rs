@@ -253,7 +253,11 @@ fn member_continues_after_its_coordinator_is_gone_for_good() {
     let remote = Broker::connect(&seeds).insecure().open().expect("connected");
     let orders = remote.topic("orders").create().expect("created");
     let mut billing = remote.consumer("billing", Start::Earliest).topics(["orders"]).build().expect("a member");
-    let status = remote.cluster().expect("a cluster").status();
+    let mut status = headwater::ClusterStatus::default();
+    until("a known leader", || {
+        status = remote.cluster().expect("a cluster").status();
+        !status.is_stale()
+    });
     let leader = status.members.iter().find(|member| Some(member.id) == status.shards[0].leader).expect("a leader");
     drop(nodes.remove(seeds.iter().position(|seed| *seed == leader.address).expect("a seed")));
     send_numbers(&orders, 0..1);

@@ -27,6 +27,8 @@ pub(crate) const LOCK: &str = "LOCK";
 pub(crate) const TOPICS: &str = "topics";
 /// The name of the marker file of an incomplete backup. It is removed once all other files of the backup are durable.
 pub(crate) const BACKUP_UNFINISHED: &str = "backup-unfinished";
+/// The name of the empty file that shows that the directory has had a `cluster/identity` (format rule F-56).
+pub(crate) const NODE_MARKER: &str = "cluster-node";
 
 /// Names that file systems, operating systems and version control put into a directory that its user considers empty.
 const SYSTEM_NAMES: [&str; 18] = [
@@ -121,6 +123,14 @@ pub(crate) fn check(fs: &Arc<dyn Fs>, dir: &Path) -> Result<MetadataStore> {
         return Ok(meta);
     }
     let is_node = check_identity(&**fs, dir)?;
+    if !is_node && names.iter().any(|name| name == NODE_MARKER) {
+        let reason = format!(
+            "it belongs to a cluster node, but `{CLUSTER}/` is missing; restore it, or start the node with an empty \
+             directory, and it copies the data from the other nodes; if no other node is left, delete `{NODE_MARKER}` \
+             to open this node's part of the records as a standalone broker"
+        );
+        return Err(invalid_directory(dir, reason));
+    }
     let unlisted = unlisted(fs, dir, Some(&meta), partitions.as_deref().unwrap_or_default(), is_node)?;
     let salvage = "`headwater dump` can still read the records";
     if !meta.has_file() && (!unlisted.is_empty() || names.iter().any(|name| proves_meta_existed(name))) {

@@ -9,6 +9,7 @@ use std::io;
 use std::path::Path;
 
 use crate::broker::topic::context::{BrokerContext, CLUSTER, IDENTITY};
+use crate::broker::topic::data_dir::NODE_MARKER;
 use crate::cluster::protocol::node::BootstrapConfig;
 use crate::common::error::{Error, Result};
 use crate::common::node_identity::{Identity, print};
@@ -42,6 +43,7 @@ impl Identity {
             shards,
             incarnation: 0,
             is_recovering: false,
+            is_retired: false,
             remote: BTreeSet::new(),
             initial_members: Vec::new(),
         }
@@ -72,6 +74,9 @@ impl Identity {
     pub(crate) fn write(&self, context: &BrokerContext) -> Result<()> {
         let dir = context.dir.join(CLUSTER);
         context.make_dir(&dir)?;
-        replace_file(&*context.fs, &dir, "identity.new", &dir.join(IDENTITY), print(self).as_bytes())
+        replace_file(&*context.fs, &dir, "identity.new", &dir.join(IDENTITY), print(self).as_bytes())?;
+        // F-56. This fails if the marker exists. A node must also start on a full disk, and tries again at the next write.
+        let _ = context.fs.create(&context.dir.join(NODE_MARKER)).and_then(|_| context.fs.sync_dir(&context.dir));
+        Ok(())
     }
 }

@@ -599,7 +599,7 @@ impl Node {
     pub(crate) fn address_of(&self, shard: ShardId, node: NodeId) -> Option<String> {
         let recorded = self.metadata_state()?;
         self.peer_table.address_of(node).or_else(|| recorded.address_of(node)).or_else(|| {
-            let metrics = self.rafts()[shard as usize].metrics();
+            let metrics = self.rafts().get(shard as usize)?.metrics();
             let membership = Arc::clone(&metrics.borrow().membership_config);
             membership.membership().get_node(&node).map(|node| node.addr.clone())
         })

@@ -17,6 +17,8 @@ pub(crate) enum RecoveryRequest {
     Snapshot { shard: ShardId, position: u64 },
     /// Asks a frozen node for some entries of a shard's Raft log, from index `from` on. Response: `Vec<Entry>`.
     Entries { shard: ShardId, from: u64 },
+    /// Makes a node's freeze permanent, before the sender leaves the old cluster. Response: `()`, after the fsync.
+    Retire,
 }
 
 /// What one node has of its cluster.

@@ -8,7 +8,8 @@
 //! All this runs before the node's tasks start, on the thread that opens the node, so it may block.
 //!
 //! - GATHER-1: the survivors stop their replicas before anything is copied, because some shards may still have a quorum
-//!   and acknowledge records. Their files do not change, so a restart undoes this.
+//!   and acknowledge records. A restart undoes this until the plan is final. Then each survivor persists that it is retired,
+//!   before this node leaves the old cluster. A retired node starts without replicas, and only serves recoveries.
 //! - GATHER-2: a cluster that works without this directory is left alone. The directory may be a backup.
 //! - GATHER-3: the journal and then the new identity are persisted before any other file changes. Every later step can
 //!   be repeated, and is until the journal says that the copy is complete.
@@ -33,7 +34,7 @@ use crate::cluster::config::ClusterConfig;
 use crate::cluster::node::files::check_snapshot;
 use crate::cluster::node::unsafe_recovery::{check_member_of, quarantine_shard};
 use crate::cluster::node::{Node, random_id, start_reserve};
-use crate::cluster::protocol::recovery::Survey;
+use crate::cluster::protocol::recovery::{RecoveryRequest, Survey};
 use crate::cluster::raft::command::{RawPartitionKey, raw};
 use crate::cluster::raft::placement::partitions_in;
 use crate::cluster::raft::wal::Wal;
@@ -152,6 +153,9 @@ impl<'a> Planner<'a> {
     /// Leaves the old cluster, and copies the Raft logs.
     async fn begin(mut self) -> Result<Recovery> {
         let (plan, others) = self.decide().await?;
+        for survivor in &others.found {
+            survivor.ask::<()>(RecoveryRequest::Retire).await?; // GATHER-1
+        }
         let (context, here) = (self.context, Some(self.identity.node));
         self.journal.copied.extend(plan.shards_where(|shard| shard.source_id.is_some() && shard.source_id != here));
         self.journal.lost.extend(plan.shards_where(|shard| shard.source.is_none()));
@@ -162,6 +166,7 @@ impl<'a> Planner<'a> {
         let mut identity = Identity {
             cluster: self.journal.cluster,
             is_recovering: true,
+            is_retired: false,
             initial_members: Vec::new(),
             ..self.identity
         };

@@ -7,7 +7,7 @@ use openraft::EntryPayload;
 use crate::broker::topic::context::BrokerContext;
 use crate::cluster::config::ClusterConfig;
 use crate::cluster::health::view;
-use crate::cluster::node::Node;
+use crate::cluster::node::{Node, start_reserve};
 use crate::cluster::protocol::node::{Fault, encode};
 use crate::cluster::protocol::recovery::{RecoveryRequest, ReplicaSurvey, SnapshotPart, Survey};
 use crate::cluster::raft::command::Item;
@@ -19,10 +19,19 @@ use crate::cluster::raft::{Entry, ShardId};
 use crate::common::error::{Error, Result};
 use crate::common::node_identity::Identity;
 
+/// Returns the error with which a retired node fails (F-58).
+pub(crate) fn retired_error() -> Error {
+    let what = "this node is retired, because a forced recovery has formed a new cluster from its data; leave it running \
+                until that recovery has finished, then start it with an empty data directory";
+    Error::Unsupported { what: what.into() }
+}
+
 /// Handles a request of a recovering node, and returns the encoded response.
 pub(crate) async fn serve(node: &Node, request: RecoveryRequest) -> Vec<u8> {
     let not_ready = || encode(&Err::<(), _>(Fault::NotReady));
-    let Some(identity) = node.identity().filter(|_| !node.rafts().is_empty()) else { return not_ready() };
+    let Some(identity) = node.identity().filter(|it| it.is_retired || !node.rafts().is_empty()) else {
+        return not_ready();
+    };
     let is_frozen = |shard| node.failure().is_some() && shard < identity.shards;
     let refuse = |error: Error| Fault::Refused(error.to_string());
     match request {
@@ -35,6 +44,10 @@ pub(crate) async fn serve(node: &Node, request: RecoveryRequest) -> Vec<u8> {
             node.fail(Error::Unsupported { what }).await;
             encode(&blocking(|| of_running(node)).map_err(refuse))
         }
+        RecoveryRequest::Retire if is_frozen(0) => {
+            blocking(|| start_reserve::adjust(node.registry().context()));
+            encode(&node.update_identity(|identity| identity.is_retired = true).await.map_err(refuse))
+        }
         RecoveryRequest::Snapshot { shard, position } if is_frozen(shard) => {
             let part = blocking(|| ShardSnapshot::read(node.registry().context(), shard)).map(|snapshot| {
                 let whole = encode(&snapshot);
@@ -46,14 +59,17 @@ pub(crate) async fn serve(node: &Node, request: RecoveryRequest) -> Vec<u8> {
         RecoveryRequest::Entries { shard, from } if is_frozen(shard) => {
             encode(&node.open_shards().wal.read(shard, from..u64::MAX, REQUEST_BYTES).map_err(refuse))
         }
-        RecoveryRequest::Snapshot { .. } | RecoveryRequest::Entries { .. } => not_ready(),
+        RecoveryRequest::Snapshot { .. } | RecoveryRequest::Entries { .. } | RecoveryRequest::Retire => not_ready(),
     }
 }
 
-/// Describes a node whose replicas have started.
+/// Describes a node whose replicas have started, or never will because it is retired.
 fn of_running(node: &Node) -> Result<Survey> {
     let (context, cluster) = (node.registry().context(), view::without_partitions(node));
     let identity = node.identity().expect("a node with replicas has an identity");
+    if node.rafts().is_empty() {
+        return of_files(context, &node.open_shards().wal, &identity, node.config());
+    }
     let replicas = node.shard_ids().zip(node.rafts()).map(|(shard, raft)| {
         let quorums = raft.metrics().borrow().membership_config.membership().get_joint_config().clone();
         let last = node.open_shards().wal.extent(shard).last.max(ShardSnapshot::read(context, shard)?.applied);

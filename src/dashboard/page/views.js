@@ -127,7 +127,7 @@ const clientTable = (clients) =>
 /** How many there are beyond those that are shown. */
 const rest = (all, shown) => all > shown.length && h("p", { class: "aside" }, `and ${count(all - shown.length)} more`);
 
-function clusterMap({ node, failure, is_short_of_space, members, shards }) {
+function clusterMap({ node, failure, is_stale, is_short_of_space, members, shards }) {
   const name = (id) => members.find((member) => member.id === id)?.name ?? `node ${id}`;
   const role = (shard, id) => {
     const behind = shard.behind[id] > 0 && h("small", { class: shard.behind[id] > MUCH ? "bad" : null }, ` lag ${count(shard.behind[id])}`);
@@ -137,6 +137,7 @@ function clusterMap({ node, failure, is_short_of_space, members, shards }) {
   };
   return section("Cluster",
     failure && h("p", { class: "notice bad", role: "alert" }, `This node is not participating in the cluster: ${failure}`),
+    is_stale && !failure && members.length > 0 && h("p", { class: "notice bad", role: "alert" }, "This node cannot reach a quorum. The members and replicas below may be outdated."),
     is_short_of_space && h("p", { class: "notice bad", role: "alert" }, "This node's disk is full. Its replicas are out of sync until space is freed."),
     members.length === 0 && h("p", { class: "empty" }, "This node is waiting to join the cluster."),
     table("Members", [
