@@ -26,6 +26,7 @@ use crate::broker::partition::producer_state::ids::{NEXT_ID_MARKER, PRODUCERS, r
 use crate::broker::state_store::changelog::Changelog;
 use crate::broker::topic::context::{BrokerContext, CLUSTER};
 use crate::broker::topic::data_dir;
+use crate::broker::topic::leader_epoch::EPOCH_MARKER;
 use crate::broker::topic::registry::Registry;
 use crate::broker::{Broker, BrokerBuilder};
 use crate::clients::queue_layout;
@@ -72,22 +73,28 @@ pub(crate) fn open(builder: BrokerBuilder, cluster: &ClusterConfig) -> Result<Br
     if cluster.lost.is_some() || context.is_node()? || broker.registry().names().is_empty() {
         return Ok(broker);
     }
-    let checked = check_never_a_node(broker.registry()).and_then(|()| check_alone(context, cluster));
+    let is_alone = check_alone(context, cluster);
+    broker.close(Duration::MAX)?;
+    // A replica skips no corrupt data, so a partition that opens only by skipping must fail before the commit.
+    let strict = builder.clone().on_corruption(OnCorruption::Refuse);
+    // Opening it as a standalone broker would begin a leader epoch, and hide that the directory was a node's.
+    let broker = strict.clone().for_node().open()?;
+    let checked = check_never_a_node(broker.registry()).and(is_alone);
     broker.close(Duration::MAX)?;
     checked?;
-    // A replica skips no corrupt data, so a partition that opens only by skipping must fail before the commit.
-    convert(builder.clone().on_corruption(OnCorruption::Refuse).open()?, cluster.shards_for(1))?;
+    convert(strict.open()?, cluster.shards_for(1))?;
     builder.for_node().open()
 }
 
 /// Fails if the directory shows that it belongs to a node whose `cluster/` is missing: it has state in a cluster's form,
-/// but not the standalone state from which an interrupted conversion would have made that.
+/// but not the standalone state from which an interrupted conversion would have made that. Only nodes of earlier
+/// releases get this far, because they have no marker file (F-56).
 fn check_never_a_node(registry: &Registry) -> Result<()> {
     let (context, names) = (registry.context(), registry.names());
     let has_queues = names.iter().any(queue_layout::is_per_queue) && !names.iter().any(queue_layout::is_shared);
     let has_producers =
         Changelog::exists(registry, PRODUCERS_TOPIC) && read_file(&*context.fs, &context.dir)?.is_none();
-    if !has_queues && !has_producers {
+    if !has_queues && !has_producers && !has_raft_terms(registry)? {
         return Ok(());
     }
     let reason = format!(
@@ -95,6 +102,23 @@ fn check_never_a_node(registry: &Registry) -> Result<()> {
          and it copies the data from the other nodes"
     );
     Err(Error::NotADataDirectory { path: context.dir.clone(), reason })
+}
+
+/// Returns whether a partition ends with a batch that only a node can have written. A standalone broker without an epoch
+/// marker has only used the leader epoch 0, and nodes never have since the second release (F-41).
+fn has_raft_terms(registry: &Registry) -> Result<bool> {
+    let context = registry.context();
+    if data_dir::list(&*context.fs, &context.dir)?.iter().flatten().any(|name| name.starts_with(EPOCH_MARKER)) {
+        return Ok(false);
+    }
+    for partition in open_partitions(registry)? {
+        let log = partition.log();
+        let last = log.start().max(log.end().saturating_sub(1))..log.end();
+        if !last.is_empty() && log.first_epoch(last)?.is_some_and(|epoch| epoch != 0) {
+            return Ok(true);
+        }
+    }
+    Ok(false)
 }
 
 /// Fails if the node is configured to join other nodes or to bootstrap with them (CONVERT-3).

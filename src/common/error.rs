@@ -512,7 +512,7 @@ pub enum Error {
     /// `atomic.batches`.
     #[doc(alias = "AtomicBatchesDisabled")]
     #[error(
-        "topic {topic} does not accept atomic batches because its partitions are spread over shards; create a topic with `atomic_batches()` (atomic.batches=true)"
+        "topic {topic} does not accept atomic batches because its partitions are spread over shards, which cannot be changed, also not for a topic from before the conversion to a cluster; create a topic with `atomic_batches()` (atomic.batches=true) and write to that one"
     )]
     NotAtomic {
         /// The topic.

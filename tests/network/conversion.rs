@@ -10,7 +10,7 @@ use headwater::fs::{Fs, Simulated};
 use headwater::time::Clock;
 use headwater::{
     Acl, AtomicBatch, Broker, BrokerBuilder, ClusterConfig, ClusterStatus, Delivery, Error, JobOptions, Operation,
-    Principal, Queue, Quota, QuotaEntity, Record, Resource, Retention, Start, Timestamp,
+    Principal, Queue, Quota, QuotaEntity, Record, Resource, Retention, Start, Timestamp, TopicConfig,
 };
 
 use crate::cluster::Metadata;
@@ -366,6 +366,8 @@ fn node_without_its_raft_state_is_not_converted() {
         }
         close(node);
         disk.remove_dir(Path::new("/data/cluster")).expect("removed");
+        // Earlier releases wrote no marker (F-56).
+        disk.remove(Path::new("/data/cluster-node")).expect("removed");
         let refusal = builder_on(&disk).cluster(alone()).open().expect_err("it was a node").to_string();
         assert!(refusal.contains("`cluster/` is missing"), "{refusal}");
     }
@@ -426,7 +428,37 @@ fn batch_that_cannot_be_replicated_stops_the_conversion() {
 }
 
 #[test]
-fn directory_of_format_version_1_is_converted() {
+fn topic_settings_reach_the_other_nodes() {
+    let (disk, clock) = (Simulated::memory(), new_clock());
+    let broker = builder(&disk, &clock).open().expect("a broker");
+    let mut config = TopicConfig::default();
+    (config.partitions, config.min_insync_replicas, config.max_message_bytes) = (2, 2, 5000);
+    let topic = |name| broker.topic(name).config(config.clone());
+    let topics =
+        [topic("plain").retention(Retention::UNTIL_CONSUMED).flush_interval(HOUR), topic("ledger").atomic_batches()];
+    let expected = topics.map(|topic| topic.create().expect("created").config());
+    close(broker);
+    let nodes = outlive_first_node(&disk, &clock);
+    let [plain, ledger] = ["plain", "ledger"].map(|name| nodes[0].topic(name).open().expect("exists"));
+    assert_eq!([plain.config(), ledger.config()], expected);
+    let (mut batch, record) = (AtomicBatch::new(), || Record::new(&[0, 0, 0, 7]));
+    let refusal = AtomicBatch::new().produce(&mut plain.producer().expect("built"), record()).expect_err("not atomic");
+    assert!(refusal.to_string().contains("before the conversion"), "{refusal}");
+    batch.produce(&mut ledger.producer().expect("built"), record()).expect("added");
+    batch.send().expect("sent");
+    assert_eq!(numbers(&nodes[1], "ledger", 1), [7]);
+}
+
+#[test]
+fn golden_directories_of_earlier_releases_are_converted() {
+    std::thread::scope(|scope| {
+        for name in ["v1", "compacted-v2-stubs", "wal-v1"] {
+            scope.spawn(move || convert_golden_directory(name));
+        }
+    });
+}
+
+fn convert_golden_directory(name: &str) {
     let contents = |broker: &Broker| {
         let mut all = Vec::new();
         for name in broker.topics().iter().filter(|name| !name.is_internal()) {
@@ -440,7 +472,7 @@ fn directory_of_format_version_1_is_converted() {
         all
     };
     let (disks, clock) = ([(); 2].map(|()| Simulated::memory()), Clock::manual(Timestamp(1_700_000_000_000)));
-    let golden = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/data/v1");
+    let golden = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/data").join(name);
     for line in std::fs::read_to_string(golden.join("sizes")).expect("the list of files").lines() {
         let (size, name) = line.split_once(' ').expect("a size and a name");
         let (mut bytes, path) = (std::fs::read(golden.join(name)).expect("a file"), Path::new("/data").join(name));
@@ -452,5 +484,5 @@ fn directory_of_format_version_1_is_converted() {
     }
     let expected = contents(&builder(&disks[0], &clock).open().expect("a broker"));
     assert!(!expected.is_empty());
-    assert_eq!(contents(&outlive_first_node(&disks[1], &clock)[0]), expected);
+    assert_eq!(contents(&outlive_first_node(&disks[1], &clock)[0]), expected, "{name}");
 }

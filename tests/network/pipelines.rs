@@ -143,6 +143,20 @@ impl Drop for Serve {
     }
 }
 
+#[test]
+fn pipelines_continue_after_a_conversion_to_a_node_that_binds_another_address() {
+    let (site, at) = (Site::new(LOG_TO_FILES), crate::ports::addresses(2));
+    site.log(0..3);
+    site.serve_until_archived(&[0, 1, 2]);
+    site.log(3..5);
+    let node =
+        site.serve("data", &format!("--node a --cluster {} --cluster-listen {} --cluster-insecure", at[0], at[1]));
+    wait_until("the new lines are archived", || site.archived().contains(&4));
+    assert_eq!([0, 1].map(|which| std::net::TcpStream::connect(&at[which]).is_ok()), [false, true]);
+    node.stop();
+    assert_eq!(site.archived(), [0, 1, 2, 3, 4]);
+}
+
 /// Checks that `serve` refuses `file` with `line` and `cause`, repeats no password, and creates nothing.
 fn check_refused(file: impl AsRef<[u8]>, line: usize, cause: &str) {
     let site = Site::new(&file);
