@@ -39,7 +39,8 @@ fn ignore_corruption<T: Default>(result: Result<T>) -> Result<T> {
 
 fn wait_for(node: &Node, step: impl Future<Output = Result<()>> + Send + 'static) -> Result<()> {
     let after = node.config().request_timeout;
-    let way_out = "to finish, reopen the node without `force_new_cluster`, with a longer `request_timeout` if needed";
+    let way_out = "to finish, check that the disk has space for all shards, and reopen the node without \
+                   `force_new_cluster`, with a longer `request_timeout` if needed";
     let late = Error::Timeout { what: "forcing a new cluster", after, way_out };
     node.router().wait_blocking(async move { timeout(after, step).await.unwrap_or(Err(late)) })
 }

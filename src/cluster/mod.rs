@@ -291,11 +291,16 @@ impl RunningNode {
         let acceptor = listened.map_err(failed)?;
         let cluster = cluster.clone().listening_on(acceptor.address().port());
         conversion::finish(broker.registry(), &cluster)?;
-        let recovery = Recovery::begin(broker.registry().context(), &cluster, net).await?;
-        let node = Node::open(broker, cluster, peers)?;
-        if let Some(recovery) = recovery {
-            recovery.complete(&node).await?;
-        }
+        let context = broker.registry().context();
+        let explain = |error| recovery::explain_full_disk(context, error);
+        let node = match Recovery::begin(context, &cluster, net).await.map_err(explain)? {
+            None => Node::open(broker, cluster, peers)?,
+            Some(recovery) => {
+                let node = Node::open(broker, cluster, peers).map_err(explain)?;
+                recovery.complete(&node).await.map_err(explain)?;
+                node
+            }
+        };
         let is_retired = node.identity().is_some_and(|identity| identity.is_retired);
         if is_retired {
             node.fail(recovery::survey::retired_error()).await; // GATHER-1

@@ -56,7 +56,10 @@ impl Alerts {
 #[test]
 fn dead_node_and_lost_quorum_show_in_metrics_and_alerts() {
     let machines = Machines::new();
-    let mut nodes = machines.open_all(3);
+    let mut nodes = vec![machines.open(0)];
+    let mut alerts = Alerts(nodes[0].alerts().expect("alerts"), Vec::new());
+    nodes.extend([1, 2].map(|at| machines.open(at)));
+    until_spread(&nodes);
     let mut config = TopicConfig::default();
     (config.partitions, config.min_insync_replicas) = (SHARDS, 3);
     nodes[0].topic("orders").config(config).create().expect("created");
@@ -69,7 +72,12 @@ fn dead_node_and_lost_quorum_show_in_metrics_and_alerts() {
             && controller(&nodes, "activecontrollercount").iter().sum::<u64>() == 1
             && controller(&nodes, "activebrokercount") == [3; 3]
     });
-    let mut alerts = Alerts(nodes[0].alerts().expect("alerts"), Vec::new());
+    // An alert compares with the last reported leaders, so those must include the node that is about to stop.
+    alerts.until(
+        "n2 to lead",
+        |alert| matches!(alert, Alert::LeadersChanged { leaders } if leaders.iter().any(|(_, name)| name == "n2")),
+    );
+    alerts.1.clear();
 
     let id = cluster(&nodes[2]).node.expect("an ID");
     nodes.pop().expect("the last").close(TIMEOUT).expect("closed");

@@ -1,15 +1,18 @@
 //! Recovery from a lost quorum takes each shard from its best survivor, names what it loses, and survives crashes.
 
 use std::collections::BTreeSet;
+use std::io::{Read, Write};
+use std::net::{Shutdown, TcpListener, TcpStream};
 use std::ops::Range;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use headwater::fs::{Fs, Simulated};
-use headwater::{Alert, Broker, NodeBuilder, Record, Start, Topic, TopicPartition};
+use headwater::{Alert, Broker, ClusterConfig, NodeBuilder, Record, Start, Topic, TopicPartition};
 
 use crate::placement::{Machines, Reader, SHARDS, TIMEOUT, orders, status, value};
-use crate::until;
+use crate::{addresses, until};
 
 /// The number of records in each partition of `orders`.
 const RECORDS: u64 = 80;
@@ -78,6 +81,11 @@ impl Disaster {
         self.machines.builder(0).cluster(self.machines.cluster(0).force_new_cluster(&self.lost)).open()
     }
 
+    /// Recovers with a plan, which does not wait for the lost nodes.
+    fn recover(&self) -> headwater::Result<Broker> {
+        self.node().recover(&self.node().plan_recovery(Duration::ZERO)?)
+    }
+
     fn start_others(&mut self) {
         self.running = self.others.iter().map(|at| self.machines.open(*at)).collect();
         let has_started = |node| !status(node).shards.is_empty() || status(node).failure.is_some();
@@ -97,7 +105,7 @@ impl Disaster {
                 taken.lock().expect("not poisoned").get_or_insert_with(|| disk.kill());
             }
         });
-        drop(self.force().expect("recovered"));
+        drop(self.recover().expect("recovered"));
         self.machines.disks[0] = image.lock().expect("not poisoned").take().expect("records were copied");
         self.running.clear();
     }
@@ -192,10 +200,105 @@ fn directory_without_its_raft_state_is_refused() {
     send(&orders(&nodes[0]), 0..1);
     nodes.into_iter().for_each(|node| node.close(TIMEOUT).expect("closed"));
     machines.disks[0].remove_dir("/data/cluster".as_ref()).expect("removed");
-    for opened in [machines.builder(0).cluster(machines.cluster(0)).open(), machines.builder(0).open()] {
+    let check = |opened: headwater::Result<Broker>| {
         let refusal = opened.expect_err("it was a node").to_string();
         assert!(refusal.contains("`cluster/` is missing"), "{refusal}");
+    };
+    check(machines.builder(0).cluster(machines.cluster(0)).open());
+    check(machines.builder(0).open());
+    // The second release wrote no marker (F-56), but the same leader epochs.
+    machines.disks[0].remove("/data/cluster-node".as_ref()).expect("removed");
+    (0..2).for_each(|_| check(machines.builder(0).cluster(machines.cluster(0)).open()));
+}
+
+#[test]
+fn recovery_continues_after_a_full_disk() {
+    let disaster = Disaster::new(Simulated::memory());
+    let disk = &disaster.machines.disks[0];
+    disk.on_operation(|disk, operation| {
+        let is_copying =
+            || String::from_utf8_lossy(&disk.read_file("/data/cluster/identity").expect("a file")).contains("alone");
+        if operation.path.starts_with("/data/topics") && is_copying() {
+            disk.set_capacity(0);
+        }
+    });
+    let error = disaster.recover().expect_err("the disk is full").to_string();
+    assert!(error.contains("disk space for all shards"), "{error}");
+    disk.on_operation(|_, _| {});
+    disk.set_capacity(1 << 40);
+    let node = disaster.node().open().expect("there is space now");
+    assert_eq!(reported_loss(&node), []);
+    check_everything_survived(&node);
+}
+
+/// Forwards connections from `address` to the node at `to`. While `is_old` is set, that node cannot decode the requests
+/// of a recovery, like one that runs an earlier release.
+fn relay_as_old_release(address: &str, to: String, is_old: Arc<AtomicBool>) {
+    /// The variant index of `Request::Recovery`.
+    const RECOVERY: u8 = 27;
+    fn forward(mut from: &TcpStream, mut to: &TcpStream, is_old: &AtomicBool) -> std::io::Result<()> {
+        std::io::copy(&mut from.take(32), &mut to)?; // the handshake
+        loop {
+            let mut frame = vec![0; 17];
+            from.read_exact(&mut frame)?;
+            frame.resize(17 + u32::from_le_bytes(*frame.first_chunk().expect("a length")) as usize, 0);
+            from.read_exact(&mut frame[17..])?;
+            if frame.get(17) == Some(&RECOVERY) && is_old.load(Ordering::Relaxed) {
+                frame[17] = 127;
+                frame[4..8].fill(0);
+                let crc = crc_fast::crc32_iscsi(&frame);
+                frame[4..8].copy_from_slice(&crc.to_le_bytes());
+            }
+            to.write_all(&frame)?;
+        }
     }
+    let listener = TcpListener::bind(address).expect("the port is free");
+    std::thread::spawn(move || {
+        for caller in listener.incoming().map_while(Result::ok) {
+            let Ok(called) = TcpStream::connect(&to) else { continue };
+            let (ends, is_old) = (Arc::new((caller, called)), Arc::clone(&is_old));
+            let _ = (ends.0.set_nodelay(true), ends.1.set_nodelay(true));
+            let back = Arc::clone(&ends);
+            std::thread::spawn(move || (forward(&ends.0, &ends.1, &is_old), ends.1.shutdown(Shutdown::Both)));
+            std::thread::spawn(move || (std::io::copy(&mut &back.1, &mut &back.0), back.0.shutdown(Shutdown::Both)));
+        }
+    });
+}
+
+#[test]
+fn survivor_with_an_earlier_release_stops_the_recovery_until_it_is_upgraded() {
+    let (machines, at, is_old) = (Machines::new(), addresses(6), Arc::new(AtomicBool::new(true)));
+    let (advertised, bound) = at.split_at(3);
+    let builder = |at: usize| {
+        let cluster = ClusterConfig::new(format!("n{at}"), &advertised[at]).listen(&bound[at]).seeds(advertised);
+        machines.builder(at).cluster(cluster.bootstrap_expect(3).shards(1).insecure())
+    };
+    (0..3).for_each(|at| relay_as_old_release(&advertised[at], bound[at].clone(), Arc::clone(&is_old)));
+    let mut nodes = Vec::from_iter((0..3).map(|at| builder(at).open().expect("a node")));
+    send(&orders(&nodes[0]), 0..1);
+    nodes.iter().for_each(|node| Reader::new(node).read_to(1));
+    nodes.remove(0).close(TIMEOUT).expect("closed");
+    send(&orders(&nodes[0]), 1..2);
+    Reader::new(&nodes[0]).read_to(2);
+    let mut plan = builder(0).plan_recovery(Duration::ZERO).expect("a plan");
+    let mut replan = |what, is_alive| {
+        until(what, || {
+            plan = builder(0).plan_recovery(Duration::ZERO).expect("a plan");
+            plan.is_cluster_alive == is_alive && (is_alive || plan.unreachable.len() == 1)
+        });
+        plan.clone()
+    };
+    let alive = replan("the working cluster to be recognized", true).to_string();
+    assert!(!alive.contains("upgrade"), "{alive}");
+
+    drop(nodes.pop());
+    let plan = replan("the lost quorum", false);
+    let refusal = builder(0).recover(&plan).expect_err("n1 has more records").to_string();
+    for text in [plan.to_string(), refusal] {
+        assert!(text.contains("node n1 at ") && text.contains("upgrade it"), "{text}");
+    }
+    is_old.store(false, Ordering::Relaxed);
+    Reader::new(&builder(0).recover(&replan("the upgraded survivor", false)).expect("recovered")).read_to(2);
 }
 
 /// The directory may be a backup that is opened while the cluster is in use.
@@ -248,8 +351,9 @@ fn power_loss_during_recovery_loses_nothing() {
     let points = std::env::var("RECOVERY_CRASHES").map_or(12, |count| count.parse().expect("a number"));
     let mut disaster = Disaster::new(Simulated::new(1));
     let start = disaster.machines.disks[0].kill();
+    let plan = disaster.node().plan_recovery(Duration::ZERO).expect("a plan");
     let before = disaster.machines.disks[0].operations();
-    drop(disaster.force().expect("recovered"));
+    drop(disaster.node().recover(&plan).expect("recovered"));
     let operations = disaster.machines.disks[0].operations() - before;
 
     let (images, step) = (Arc::new(Mutex::new(Vec::new())), (operations / points).max(1));
@@ -260,7 +364,7 @@ fn power_loss_during_recovery_loses_nothing() {
         }
     });
     disaster.machines.disks[0] = start;
-    drop(disaster.force().expect("recovered"));
+    drop(disaster.node().recover(&plan).expect("recovered"));
     let images = std::mem::take(&mut *images.lock().expect("not poisoned"));
     assert!(images.len() as u64 >= points.min(operations) / 2, "{} images", images.len());
     for (number, image) in images {
@@ -268,7 +372,7 @@ fn power_loss_during_recovery_loses_nothing() {
         let identity = String::from_utf8(image.read("/data/cluster/identity".as_ref()).expect("read")).expect("text");
         disaster.machines.disks[0] = image;
         // As the manual says, the option is repeated only if the node still has the old ID.
-        let node = if identity.contains(&disaster.lost) { disaster.force() } else { disaster.node().open() };
+        let node = if identity.contains(&disaster.lost) { disaster.recover() } else { disaster.node().open() };
         let node = node.expect("recovered");
         check_everything_survived(&node);
         Reader::new(&node).read_to(RECORDS + 1);

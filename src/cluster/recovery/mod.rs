@@ -109,11 +109,12 @@ impl<'a> Planner<'a> {
             let is_cluster_alive = others.is_cluster_alive(&self.own);
             if is_cluster_alive {
                 others.found.clear(); // GATHER-2
+                others.unusable.clear();
             }
             let plan = RecoveryPlan::new(&self.own, &others, is_cluster_alive, &self.journal);
             // While survivors are still starting, the next one may have a better replica.
             let is_settled = (!has_waited && others.found.is_empty()) || plan.uncertain().is_empty();
-            let can_improve = !others.silent.is_empty() && !is_cluster_alive;
+            let can_improve = !others.silent.is_empty() && !is_cluster_alive && plan.blockers.is_empty();
             if !can_improve || is_settled && plan.lost().is_empty() || since.elapsed() >= wait {
                 return (plan, others);
             }
@@ -138,9 +139,13 @@ impl<'a> Planner<'a> {
         self.check_losses(&plan, &accepted, &first.logs()).map(|()| (plan, others))
     }
 
-    /// Fails if `plan` loses a partition that neither the sorted `accepted` nor the journal gives up, or if a
-    /// shard may lose acknowledged records because its log is shorter than `promised` (GATHER-5).
+    /// Fails if `plan` has blockers, if it loses a partition that neither the sorted `accepted` nor the journal gives up,
+    /// or if a shard may lose acknowledged records because its log is shorter than `promised` (GATHER-5).
     fn check_losses(&self, plan: &RecoveryPlan, accepted: &[TopicPartition], promised: &[Option<LogId>]) -> Result<()> {
+        if !plan.blockers.is_empty() {
+            let (value, limit) = (self.journal.old_name.clone(), plan.blockers.join("; "));
+            return Err(Error::InvalidConfig { setting: "recover_alone", value, limit });
+        }
         let shards = (0..).zip(&plan.shards).filter(|(at, it)| it.source.is_none() && !self.journal.lost.contains(at));
         let lost = shards.flat_map(|(_, shard)| &shard.partitions).filter(|it| accepted.binary_search(it).is_err());
         let shorter =
@@ -257,6 +262,19 @@ fn partitions_where(node: &Node, is_selected: impl Fn(ShardId, RawPartitionKey) 
     }
     selected.sort();
     selected
+}
+
+/// Adds the remedy to `error` if it says that the disk has filled up during a recovery.
+pub(crate) fn explain_full_disk(context: &BrokerContext, error: Error) -> Error {
+    if !error.is_full() {
+        return error;
+    }
+    let limit = format!(
+        "the recovery has stopped without losing anything, because this node needs disk space for all shards; free \
+         space or move the directory to a larger disk, keep the other survivors running, and start this node again, with \
+         `force_new_cluster` only if it still has the old cluster ID (the cause: {error})"
+    );
+    Error::InvalidConfig { setting: "data_dir", value: context.dir.display().to_string(), limit }
 }
 
 fn unexpected_loss(journal: &Journal, partitions: &[TopicPartition]) -> Error {

@@ -23,6 +23,9 @@ pub struct RecoveryPlan {
     pub survivors: Vec<String>,
     /// The addresses at which no node of the old cluster has responded.
     pub unreachable: Vec<String>,
+    /// A message for each running node whose data cannot be used, usually because it runs an earlier release. The
+    /// recovery fails until these nodes are upgraded or stopped.
+    pub blockers: Vec<String>,
     /// True if the old cluster works without this directory. The recovery then leaves the other nodes alone, and uses
     /// none of their data.
     pub is_cluster_alive: bool,
@@ -98,6 +101,7 @@ impl RecoveryPlan {
             cluster: journal.old_name.clone(),
             survivors: [own.name.clone()].into_iter().chain(others_names).collect(),
             unreachable: others.silent.iter().cloned().collect(),
+            blockers: others.unusable.values().map(|node| node.problem.clone()).collect(),
             is_cluster_alive,
             shards,
         }
@@ -129,12 +133,9 @@ impl fmt::Display for RecoveryPlan {
             f.write_str("\nthe cluster works without this directory, so its other nodes are not used")?;
         }
         if !self.unreachable.is_empty() {
-            write!(
-                f,
-                "\nno response from {} (a survivor must be running, with this release)",
-                self.unreachable.join(", ")
-            )?;
+            write!(f, "\nno response from {} (a survivor must be running)", self.unreachable.join(", "))?;
         }
+        self.blockers.iter().try_for_each(|problem| write!(f, "\nCANNOT RECOVER YET: {problem}"))?;
         let (lost, uncertain) = (self.lost(), self.uncertain());
         if !uncertain.is_empty() {
             write!(f, "\nthe last acknowledged records may be missing in {}", Partitions(&uncertain))?;

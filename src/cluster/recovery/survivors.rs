@@ -1,15 +1,17 @@
 //! The recovering node's connections to the other survivors of the old cluster.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use serde::de::DeserializeOwned;
 use tokio::task::JoinSet;
 
-use crate::cluster::protocol::node::{BULK_TIMEOUT, Fault, Request, decode, encode};
+use crate::cluster::protocol::client::ClientRequest;
+use crate::cluster::protocol::node::{BULK_TIMEOUT, Fault, Replica, Request, ShardInfo, decode, encode};
 use crate::cluster::protocol::recovery::{RecoveryRequest, Survey};
-use crate::cluster::raft::NodeId;
+use crate::cluster::raft::{NodeId, ShardId};
 use crate::cluster::rpc::{Lane, RpcClient};
+use crate::cluster::status::ClusterStatus;
 use crate::common::error::{Error, Result};
 
 /// How long a member has to respond before it counts as missing.
@@ -54,6 +56,37 @@ pub(super) struct Survivors {
     pub(super) found: Vec<Survivor>,
     /// The addresses at which no node of the old cluster has responded.
     pub(super) silent: BTreeSet<String>,
+    /// The nodes that are running but have refused the request, as earlier releases do, by address.
+    pub(super) unusable: BTreeMap<String, Unusable>,
+}
+
+/// A running node of the old cluster that can be neither read nor stopped.
+#[derive(Debug)]
+pub(super) struct Unusable {
+    /// Names the node, the cause and the remedy.
+    pub(super) problem: String,
+    /// The shards in which the node is in contact with a quorum.
+    led: BTreeSet<ShardId>,
+}
+
+impl Unusable {
+    /// Describes the node at `address`, with requests that every release knows.
+    async fn describe(peers: &RpcClient, address: &str, refusal: &str, shards: usize) -> Self {
+        let ask = |request: Request| peers.call(address, Lane::Control, encode(&request), SURVEY_TIMEOUT);
+        let status = ask(Request::Client(ClientRequest::Status)).await.ok();
+        let status: ClusterStatus = status.and_then(|response| decode(&response)).unwrap_or_default();
+        let (node, mut led) = (status.node.unwrap_or(0), BTreeSet::new());
+        for shard in 0..shards as ShardId {
+            let Ok(response) = ask(Request::DescribeShard(Replica { shard, node })).await else { break };
+            led.extend(decode::<Option<ShardInfo>>(&response).flatten().and_then(|info| info.leader).map(|_| shard));
+        }
+        let name = status.members.iter().find(|member| member.id == node).map_or("?", |member| member.name.as_str());
+        let problem = format!(
+            "node {name} at {address} is running, but cannot take part ({refusal}); upgrade it to this release first, or \
+             stop it for good to recover without its records"
+        );
+        Self { problem, led }
+    }
 }
 
 impl Survivors {
@@ -96,6 +129,10 @@ impl Survivors {
                 Some(Ok(survey)) if survey.replicas.len() == shards => {
                     self.found.push(Survivor { address, survey, peers: peers.clone() });
                 }
+                Some(Err(Fault::Refused(refusal))) => {
+                    let node = Unusable::describe(peers, &address, &refusal, shards).await;
+                    self.unusable.insert(address, node);
+                }
                 _ => _ = self.silent.insert(address),
             }
         }
@@ -112,6 +149,7 @@ impl Survivors {
             let best = surveys().map(|survey| &survey.replicas[shard]).max_by_key(|replica| replica.last);
             let has_majority = |voters: &BTreeSet<NodeId>| voters.iter().filter(is_running).count() > voters.len() / 2;
             best.is_some_and(|best| !best.quorums.is_empty() && best.quorums.iter().all(has_majority))
+                || self.unusable.values().any(|node| node.led.contains(&(shard as ShardId)))
         };
         surveys().any(|survey| survey.node == own.node || survey.sees_all_leaders)
             || (0..own.replicas.len()).all(has_quorum)
