@@ -103,9 +103,10 @@ impl<'a> Planner<'a> {
     }
 
     async fn search(&self, wait: Duration) -> (RecoveryPlan, Survivors) {
-        let (since, mut has_waited) = (Instant::now(), false);
+        let (since, mut has_waited, mut earlier) = (Instant::now(), false, Vec::new());
         loop {
             let mut others = Survivors::find(&self.peers, &self.own, &self.config.address).await;
+            others.keep(earlier);
             let is_cluster_alive = others.is_cluster_alive(&self.own);
             if is_cluster_alive {
                 others.found.clear(); // GATHER-2
@@ -118,7 +119,7 @@ impl<'a> Planner<'a> {
             if !can_improve || is_settled && plan.lost().is_empty() || since.elapsed() >= wait {
                 return (plan, others);
             }
-            has_waited = true;
+            (has_waited, earlier) = (true, others.found);
             sleep(SEARCH_PAUSE).await;
         }
     }

@@ -104,6 +104,23 @@ impl Survivors {
         }
     }
 
+    /// Adds the nodes that an earlier search has found and this one has missed. One late response must not make a survivor
+    /// count as lost. If it has really stopped, [`freeze`](Self::freeze) notices.
+    pub(super) fn keep(&mut self, earlier: Vec<Survivor>) {
+        for mut survivor in earlier.into_iter().filter(|survivor| self.silent.remove(&survivor.address)) {
+            // What it said about the state of the cluster may no longer be true.
+            (survivor.survey.is_running, survivor.survey.sees_all_leaders) = (false, false);
+            self.found.push(survivor);
+        }
+        self.sort();
+    }
+
+    fn sort(&mut self) {
+        // A node may be known under several addresses.
+        self.found.sort_by_key(|survivor| survivor.survey.node);
+        self.found.dedup_by_key(|survivor| survivor.survey.node);
+    }
+
     /// Stops the replicas of all survivors, and replaces their surveys with the final ones.
     pub(super) async fn freeze(&mut self, peers: &RpcClient, own: &Survey) {
         let addresses = self.found.drain(..).map(|survivor| survivor.address).collect();
@@ -136,9 +153,7 @@ impl Survivors {
                 _ => _ = self.silent.insert(address),
             }
         }
-        // A node may be known under several addresses.
-        self.found.sort_by_key(|survivor| survivor.survey.node);
-        self.found.dedup_by_key(|survivor| survivor.survey.node);
+        self.sort();
     }
 
     /// Returns whether the old cluster works without the directory that `own` describes, which may be a backup.
