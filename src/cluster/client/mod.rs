@@ -107,7 +107,9 @@ impl BrokerService for ClusterClient {
     }
 
     fn settle(&self) {
-        self.stop(self.connection.proposals().request_timeout());
+        let timeout = self.connection.proposals().request_timeout();
+        self.tasks.wait_for_leaving_within(timeout);
+        self.stop(timeout);
     }
 
     fn wait_ended(&self) {

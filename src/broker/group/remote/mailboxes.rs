@@ -7,7 +7,7 @@ use crate::broker::group::remote::client::Mailbox;
 use crate::platform::sync::plain::Mutex;
 use crate::platform::time::Deadline;
 
-/// The longest wait for members to leave. If the coordinator is not reached, it removes them after a session timeout.
+/// The wait for members to leave, except in a close. If the coordinator is not reached, it removes them after a session timeout.
 const LEAVE_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The mailboxes of the members that one transport serves.
@@ -28,7 +28,11 @@ impl Mailboxes {
 
     /// Blocks until the members that are leaving have told their coordinator, but at most for [`LEAVE_TIMEOUT`].
     pub(crate) fn wait_for_leaving(&self) {
-        let deadline = Deadline::after(LEAVE_TIMEOUT);
+        self.wait_for_leaving_until(Deadline::after(LEAVE_TIMEOUT));
+    }
+
+    /// Blocks until the members that are leaving have told their coordinator or have given up, or until `deadline`.
+    pub(crate) fn wait_for_leaving_until(&self, deadline: Deadline) {
         self.all().iter().filter(|mailbox| mailbox.has_left()).for_each(|mailbox| mailbox.wait_ended(deadline));
     }
 

@@ -16,6 +16,7 @@ use crate::kafka::remote::connector::Connector;
 use crate::kafka::remote::groups::admin::GroupAdmin;
 use crate::kafka::remote::groups::session::SessionContext;
 use crate::kafka::remote::topics::TopicMirror;
+use crate::platform::time::Deadline;
 
 /// The transport that connects a remote broker's consumers to their coordinators.
 struct KafkaGroups {
@@ -56,7 +57,9 @@ impl BrokerService for KafkaGroups {
     }
 
     fn settle(&self) {
-        self.mailboxes.wait_for_leaving();
+        // A member finishes its current request, and then sends the one with which it leaves.
+        let timeout = self.context.connector.request_timeout().saturating_mul(2);
+        self.mailboxes.wait_for_leaving_until(Deadline::after(timeout));
     }
 
     fn wait_ended(&self) {

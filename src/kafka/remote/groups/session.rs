@@ -50,7 +50,7 @@ const COMMIT_ATTEMPTS: usize = 3;
 
 /// What the sessions of one broker share.
 pub(super) struct SessionContext {
-    connector: Connector,
+    pub(super) connector: Connector,
     mirror: Arc<TopicMirror>,
     registry: Weak<Registry>,
     /// Members that could not leave, by group. They would keep their partitions for a session timeout, so the next
