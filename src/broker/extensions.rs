@@ -3,6 +3,7 @@
 use std::any::Any;
 use std::sync::Arc;
 
+use crate::common::error::Result;
 use crate::platform::sync::plain::Mutex;
 use crate::platform::time::Deadline;
 
@@ -17,8 +18,12 @@ pub(crate) trait BrokerService: Any + Send + Sync {
     /// Waits until the service has finished writing to partitions. Called when a cluster node closes, after producers
     /// have submitted their pending batches and before any partition is closed.
     fn settle(&self) {}
-    /// Waits briefly until the service has stopped. This is the last call, after the broker has closed or was dropped.
+    /// Waits briefly until the service has stopped. Called after the broker has closed or was dropped.
     fn wait_ended(&self);
+    /// Returns an error if the service has given up writes since [`end`](Self::end). A close calls this last.
+    fn outcome(&self) -> Result<()> {
+        Ok(())
+    }
 }
 
 /// A map with at most one value of each type. Values that are services are stopped when the map is dropped.

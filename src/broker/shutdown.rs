@@ -26,6 +26,8 @@ impl Broker {
     /// # Errors
     /// - [`Error::Timeout`] if closing takes longer than `timeout`. It continues in the background.
     /// - [`Error::Fenced`] or [`Error::Io`] if a write failed.
+    /// - With a remote broker's listener, the error of the first pending send that the broker has refused or has not
+    ///   acknowledged within the request timeout. The handle is closed all the same.
     /// - [`Error::Denied`] if this handle's principal lacks `Alter` on the cluster. The broker then stays open.
     pub fn close(self, timeout: Duration) -> Result<()> {
         self.caller.check(Operation::Alter, &Resource::CLUSTER)?;
@@ -72,6 +74,7 @@ impl Broker {
                 }
                 let closed = registry.close();
                 services.services().iter().for_each(|service| service.wait_ended());
+                let closed = closed.and_then(|()| services.services().iter().try_for_each(|service| service.outcome()));
                 registry.context().workers.wal.iter().for_each(|wal| wal.close());
                 registry.context().workers.close_activity();
                 registry.context().lock.lock().take();

@@ -185,7 +185,9 @@ pub(super) struct RemoteShutdown {
 }
 
 impl BrokerService for RemoteShutdown {
-    fn end(&self) {}
+    fn end(&self) {
+        self.remote.sender.begin_close();
+    }
 
     fn settle(&self) {
         self.remote.sender.wait_until_idle(Deadline::after(self.remote.connector().request_timeout()));
@@ -198,5 +200,9 @@ impl BrokerService for RemoteShutdown {
         if records > 0 {
             self.context.alerts.raise(Alert::SendsAbandoned { records });
         }
+    }
+
+    fn outcome(&self) -> Result<()> {
+        self.remote.sender.close_error().map_or(Ok(()), Err)
     }
 }

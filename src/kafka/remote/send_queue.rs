@@ -143,6 +143,11 @@ impl SendQueue {
         self.failures > 0
     }
 
+    /// Returns the reason why the last attempt has failed, unless an acknowledgement has followed.
+    pub(super) fn cause(&self) -> Option<&ClientError> {
+        self.cause.as_ref().filter(|_| self.is_failing())
+    }
+
     /// Returns whether the queue waits for a leader or a producer ID.
     pub(super) fn needs_route(&self) -> bool {
         self.leader.is_none() && self.in_flight == 0 && !self.waiting.is_empty()

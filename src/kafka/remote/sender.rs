@@ -9,7 +9,7 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::io;
 use std::sync::Arc;
 
-use super::connector::Connector;
+use super::connector::{Connector, timed_out};
 use super::leaders::{IDLE_MAX, Place, Route};
 use super::produce::Outgoing;
 use super::send_queue::{Batch, Finished, SendQueue, Verdict};
@@ -67,6 +67,8 @@ struct State {
     records: u64,
     /// The number of records that have failed since the close began, or `None` before that.
     abandoned: Option<u64>,
+    /// The error of the first of those records.
+    close_error: Option<Error>,
     is_closed: bool,
 }
 
@@ -150,10 +152,19 @@ impl Sender {
         self.work.notify_all();
     }
 
-    /// Begins the close: waits until every batch has finished. After `deadline`, it waits only for the partitions whose sends succeed,
+    /// Starts to count the records that fail. Does not block.
+    pub(super) fn begin_close(&self) {
+        self.state.lock().abandoned.get_or_insert(0);
+    }
+
+    /// Returns the error of the first record that has failed since the close began, or that the close has given up.
+    pub(super) fn close_error(&self) -> Option<Error> {
+        self.state.lock().close_error.clone()
+    }
+
+    /// Waits until every batch has finished. After `deadline`, it waits only for the partitions whose sends succeed,
     /// however slowly.
     pub(super) fn wait_until_idle(&self, deadline: Deadline) {
-        self.state.lock().abandoned.get_or_insert(0);
         if !IS_SENDING.get() {
             self.drained.wait_without_spinning(deadline, || self.state.lock().active.is_empty().then_some(()));
             let are_failing = |state: &State| state.active.iter().all(|key| state.queues[key].is_failing());
@@ -164,9 +175,17 @@ impl Sender {
     /// Fails the batches that are not in flight, and ends the threads. The first call returns the number of records
     /// that have failed since the close began or are still unacknowledged, and later calls return 0.
     pub(super) fn close(&self) -> u64 {
-        self.update(|state, _| match std::mem::replace(&mut state.is_closed, true) {
-            true => 0,
-            false => state.abandoned.unwrap_or(0) + state.records,
+        let (what, after) = ("sending the pending records, which may be lost,", self.connector().request_timeout());
+        self.update(|state, _| {
+            if std::mem::replace(&mut state.is_closed, true) {
+                return 0;
+            }
+            if state.records > 0 && state.close_error.is_none() {
+                let unexplained = Error::Timeout { what, after, way_out: "flush the producers before the close" };
+                let cause = state.active.iter().find_map(|key| state.queues[key].cause());
+                state.close_error = Some(cause.map_or(unexplained, |cause| timed_out(what, after, cause)));
+            }
+            state.abandoned.unwrap_or(0) + state.records
         })
     }
 
@@ -174,7 +193,7 @@ impl Sender {
     fn update<R>(&self, change: impl FnOnce(&mut State, &mut Finished) -> R) -> R {
         let (mut finished, mut state) = (Vec::new(), self.state.lock());
         let result = change(&mut state, &mut finished);
-        let State { queues, active, bytes, records, abandoned, is_closed, .. } = &mut *state;
+        let State { queues, active, bytes, records, abandoned, close_error, is_closed, .. } = &mut *state;
         if *is_closed {
             let closed = Error::Closed { what: "the broker" };
             queues.values_mut().for_each(|queue| queue.fail_waiting(&closed, &mut finished));
@@ -182,7 +201,8 @@ impl Sender {
         *bytes -= finished.iter().map(|(batch, _)| batch.request.bytes.len()).sum::<usize>();
         for (batch, result) in &finished {
             *records -= u64::from(batch.request.count);
-            if let (Some(abandoned), Err(_)) = (abandoned.as_mut(), result) {
+            if let (Some(abandoned), Err(error)) = (abandoned.as_mut(), result) {
+                close_error.get_or_insert_with(|| error.clone());
                 *abandoned += u64::from(batch.request.count);
             }
         }
