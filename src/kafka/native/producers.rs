@@ -26,6 +26,9 @@ pub(crate) enum ProducerRequest {
     Atomic { batches: Vec<PartitionBatch> },
     /// Stores batches like `Atomic`, together with a commit. The reply is `()`.
     AtomicCommit(AtomicCommit),
+    /// Allocates a producer ID like InitProducerId, whose error code does not tell a full disk from a passing problem.
+    /// `Write` on any topic is enough. The reply is an `i64`.
+    NewId,
 }
 
 /// A group member's offsets and its output, which the coordinator stores atomically.

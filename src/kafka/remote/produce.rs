@@ -12,6 +12,7 @@ use crate::common::error::Error;
 use crate::common::types::Offset;
 use crate::kafka::client::connection::RawResponse;
 use crate::kafka::client::error::ClientError;
+use crate::kafka::client::transaction::ProducerId;
 use crate::kafka::client::{Client, Ticket};
 use crate::kafka::native::NativeRequest;
 use crate::kafka::native::producers::ProducerRequest;
@@ -100,17 +101,47 @@ impl Outgoing {
     }
 }
 
+/// Requests a producer ID.
+///
+/// A broker that cannot store its next block of IDs tells Kafka's clients to retry. In a cluster, another node may
+/// succeed. A standalone Headwater broker is asked again through Native, which returns the reason.
+pub(super) fn new_producer_id(client: &mut Client, is_standalone: bool) -> Result<ProducerId, ClientError> {
+    let refusal = match client.new_producer_id() {
+        Err(error) if is_standalone && error.code() == Some(error_code::COORDINATOR_LOAD_IN_PROGRESS) => error,
+        outcome => return outcome,
+    };
+    match client.native(None, &NativeRequest::Producer(ProducerRequest::NewId))? {
+        Ok(id) => Ok(ProducerId { id, epoch: 0 }),
+        Err(error) if error.is_full() => {
+            let (reason, what) = (error.to_string(), "requesting a producer ID".into());
+            Err(ClientError::refused(error_code::KAFKA_STORAGE_ERROR, Some(&reason), what))
+        }
+        Err(_) => Err(refusal),
+    }
+}
+
+/// Returns the error for a send to `place`, if `refusal` says that the broker's disk is full. The protocol has one code
+/// for a full disk and a failed one, and no room for the sizes.
+pub(super) fn full_disk(place: &Place, refusal: &ClientError) -> Option<Error> {
+    let ClientError::Refused { code, reason, .. } = refusal else { return None };
+    (code.0 == error_code::KAFKA_STORAGE_ERROR && reason.starts_with(STORAGE_FULL))
+        .then(|| Error::io("append", format!("{} on the broker", place.name), std::io::ErrorKind::StorageFull.into()))
+}
+
 fn verdict(connector: &Connector, place: &Place, batch: &Batch, result: &PartitionProduceResponse<'_>) -> Verdict {
     use error_code::{
         CORRUPT_MESSAGE, DUPLICATE_SEQUENCE_NUMBER, INVALID_PRODUCER_EPOCH, INVALID_RECORD, INVALID_TIMESTAMP,
-        KAFKA_STORAGE_ERROR, MESSAGE_TOO_LARGE, NONE, OUT_OF_ORDER_SEQUENCE_NUMBER, RECORD_LIST_TOO_LARGE,
-        TOPIC_AUTHORIZATION_FAILED, UNKNOWN_PRODUCER_ID,
+        MESSAGE_TOO_LARGE, NONE, OUT_OF_ORDER_SEQUENCE_NUMBER, RECORD_LIST_TOO_LARGE, TOPIC_AUTHORIZATION_FAILED,
+        UNKNOWN_PRODUCER_ID,
     };
     let (code, reason) = (result.error_code, result.error_message.as_deref());
     if matches!(code, NONE | DUPLICATE_SEQUENCE_NUMBER) {
         return Verdict::Stored(result.base_offset.try_into().unwrap_or(0));
     }
     let error = ClientError::refused(code, reason, format!("records for {} were rejected", place.name));
+    if let Some(full) = full_disk(place, &error) {
+        return Verdict::Refused(full);
+    }
     Verdict::Refused(match code {
         INVALID_PRODUCER_EPOCH
             if let (true, Ok(header)) = (batch.is_named, BatchHeader::parse(&batch.request.bytes)) =>
@@ -125,10 +156,6 @@ fn verdict(connector: &Connector, place: &Place, batch: &Batch, result: &Partiti
         TOPIC_AUTHORIZATION_FAILED => connector.denied(Operation::Write, &Resource::topic(place.name.topic.as_str())),
         CORRUPT_MESSAGE | INVALID_RECORD | INVALID_TIMESTAMP | MESSAGE_TOO_LARGE | RECORD_LIST_TOO_LARGE => {
             Error::InvalidRecord { what: error.to_string() }
-        }
-        // The protocol has one code for a full disk and a failed one, and no room for the sizes.
-        KAFKA_STORAGE_ERROR if reason.is_some_and(|reason| reason.starts_with(STORAGE_FULL)) => {
-            Error::io("append", format!("{} on the broker", place.name), std::io::ErrorKind::StorageFull.into())
         }
         _ if error.is_retriable() => return Verdict::Failed(error),
         _ => connector.error(error),

@@ -11,7 +11,7 @@ use std::sync::Arc;
 
 use super::connector::{Connector, timed_out};
 use super::leaders::{IDLE_MAX, Place, Route};
-use super::produce::Outgoing;
+use super::produce::{Outgoing, full_disk, new_producer_id};
 use super::send_queue::{Batch, Finished, SendQueue, Verdict};
 use super::topics::TopicMirror;
 use crate::broker::auth::resource::{Operation, Resource};
@@ -225,7 +225,8 @@ impl Sender {
             let mut routed = places.iter().zip(&routes).filter(|(_, route)| matches!(route, Route::Leader(_)));
             // One new ID serves all queues, because none of them has used it.
             let producer = routed.any(|(place, _)| lacks_producer(place));
-            let producer = producer.then(|| self.connector().attempt(Client::new_producer_id));
+            let producer = producer
+                .then(|| self.connector().attempt(|client| new_producer_id(client, self.mirror.is_standalone())));
             self.update(|state, finished| {
                 for (place, route) in places.iter().zip(routes) {
                     let queue = state.queues.get_mut(&key_of(place)).expect("only this thread removes queues");
@@ -286,7 +287,9 @@ impl Sender {
                 let topic = Resource::topic(queue.place.name.topic.as_str());
                 return Err(self.connector().denied(Operation::Write, &topic));
             }
-            (Route::Leader(_), Some(Err(error))) => return Err(self.connector().error(error.duplicate())),
+            (Route::Leader(_), Some(Err(error))) => {
+                return Err(full_disk(&queue.place, error).unwrap_or_else(|| self.connector().error(error.duplicate())));
+            }
             (Route::Leader(address), producer) => {
                 if !leaders.contains(&address) {
                     let (this, leader) = (Arc::clone(self), address.clone());

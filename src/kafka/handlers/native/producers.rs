@@ -6,7 +6,7 @@ use crate::batch::header::BatchHeader;
 use crate::batch::{BatchView, validate};
 use crate::broker::atomic::redo_log::RedoLog;
 use crate::broker::auth::quota::QuotaType;
-use crate::broker::auth::resource::{Operation, Resource};
+use crate::broker::auth::resource::{Operation, Resource, ResourceKind};
 use crate::broker::group::state_machine::UNKNOWN;
 use crate::broker::partition::Partition;
 use crate::broker::partition::append_request::Completion;
@@ -57,6 +57,15 @@ pub(super) fn run(session: &RequestContext, request: ProducerRequest) -> Result<
         }
         ProducerRequest::AtomicCommit(request) => commit_atomic(session, &request).map(|()| encode(&())),
         ProducerRequest::Atomic { batches } => send_atomic(session, batches).map(|()| encode(&())),
+        ProducerRequest::NewId => {
+            if !session.caller().may_with_any(Operation::Write, ResourceKind::Topic) {
+                session.caller().check(Operation::IdempotentWrite, &Resource::CLUSTER)?;
+            }
+            if session.cluster().is_some() {
+                return Err(Error::Unsupported { what: "a cluster allocates producer IDs with InitProducerId".into() });
+            }
+            ids.unnamed().map(|id| encode(&id))
+        }
     }
 }
 
