@@ -10,6 +10,7 @@ use super::error::{ClientError, Mismatch};
 use crate::kafka::protocol::error_code;
 use crate::kafka::protocol::messages::api_versions::{ApiVersionsRequest, ApiVersionsResponse};
 use crate::kafka::protocol::messages::header::{read_response, request_frame};
+use crate::kafka::protocol::messages::metadata::{MetadataRequest, MetadataResponse};
 use crate::kafka::protocol::messages::queue_admin::CLI_CLIENT_ID;
 use crate::kafka::protocol::wire::{Message, Reader};
 use crate::platform::sync::plain::Mutex;
@@ -41,6 +42,8 @@ pub(super) struct BrokerConnection {
     /// The version range that the broker supports for each API key.
     versions: BTreeMap<i16, RangeInclusive<i16>>,
     pub(super) access: Access,
+    /// The cluster ID that the broker has reported on this connection, if it was asked.
+    cluster_id: Option<String>,
     throttle: Throttle,
 }
 
@@ -74,6 +77,7 @@ impl BrokerConnection {
             arrived: BTreeMap::new(),
             versions: BTreeMap::new(),
             access: Access::Untried,
+            cluster_id: None,
             throttle: Arc::default(),
         };
         let answer = link.write(&ApiVersionsRequest::default(), 0).and_then(|id| link.response_to(id));
@@ -83,6 +87,28 @@ impl BrokerConnection {
         link.versions = response.api_keys.iter().map(|api| (api.api_key, api.min_version..=api.max_version)).collect();
         link.client_id = client_id.into();
         Ok(link)
+    }
+
+    /// Returns the broker's cluster ID, which is empty if it has none. Only the first call sends a request.
+    pub(super) fn cluster_id(&mut self) -> Result<&str, ClientError> {
+        if self.cluster_id.is_none() {
+            let request =
+                MetadataRequest { topics: Some(Vec::new()), allow_auto_topic_creation: false, ..Default::default() };
+            let answer = self.request(&request, 12);
+            let answer = self.explain_first(answer)?;
+            self.cluster_id = Some(answer.read::<MetadataResponse<'_>>()?.cluster_id.unwrap_or_default().into_owned());
+        }
+        Ok(self.cluster_id.as_deref().unwrap_or_default())
+    }
+
+    /// Fails with [`Mismatch::Cluster`] if the broker has another cluster ID than `expected`.
+    pub(super) fn check_cluster(&mut self, expected: &str) -> Result<(), ClientError> {
+        let found = self.cluster_id()?;
+        if found == expected {
+            return Ok(());
+        }
+        let mismatch = Mismatch::Cluster { expected: expected.into(), found: found.into() };
+        Err(ClientError::Mismatch { address: self.address.clone(), mismatch })
     }
 
     /// Returns the rest of the throttle time that the broker has reported, and forgets it.

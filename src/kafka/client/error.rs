@@ -39,7 +39,7 @@ pub enum ClientError {
         /// The problem with the response.
         what: String,
     },
-    /// The client's TLS or SASL settings do not match the broker's.
+    /// The client's TLS or SASL settings do not match the broker's, or the broker is in another cluster.
     #[error("{address} {mismatch}")]
     Mismatch {
         /// The broker's address.
@@ -59,8 +59,8 @@ pub enum ClientError {
     },
 }
 
-/// A mismatch between the security settings of client and broker. A [`Dial`](super::Dial) function reports one by
-/// wrapping it in an [`io::Error`].
+/// A mismatch between the security settings or clusters of client and broker. A [`Dial`](super::Dial) function reports
+/// one by wrapping it in an [`io::Error`].
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum Mismatch {
@@ -94,6 +94,14 @@ pub enum Mismatch {
     /// The client would have to send its password unencrypted over the network.
     #[error("would get the password unencrypted with SASL PLAIN; use TLS or SCRAM")]
     PlainPassword,
+    /// The broker is not in the cluster to which the client has first connected.
+    #[error("belongs to the cluster {found}, not to {expected}; connect again if the cluster has been replaced")]
+    Cluster {
+        /// The cluster ID at the first connection.
+        expected: String,
+        /// The broker's cluster ID.
+        found: String,
+    },
 }
 
 impl ClientError {

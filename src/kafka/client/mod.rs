@@ -32,6 +32,7 @@ mod local;
 use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
 use std::io;
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 #[cfg(feature = "kafka")]
@@ -75,6 +76,9 @@ pub(crate) const CLIENT_ID: &str = CLI_CLIENT_ID;
 /// The most requests in flight on a connection. A broker remembers this many batches of a producer to detect duplicates.
 pub(crate) const IN_FLIGHT_MAX: usize = 5;
 
+/// The cluster ID that every broker must have, from the time at which it is set. Several clients can share it.
+pub(crate) type ExpectedCluster = Arc<OnceLock<String>>;
+
 /// A request whose response has not been collected.
 #[derive(Debug)]
 pub(crate) struct Ticket {
@@ -100,6 +104,7 @@ pub struct Client {
     nodes: BTreeMap<i32, String>,
     controller: Option<i32>,
     cluster_id: String,
+    expected_cluster: ExpectedCluster,
     /// The open connections by address, each with a number that no other connection of this client has.
     links: BTreeMap<String, (u64, BrokerConnection)>,
     links_opened: u64,
@@ -137,6 +142,19 @@ impl Client {
         dial: Dial,
         login: Option<Login>,
     ) -> Result<Self, ClientError> {
+        Self::connect_to(ExpectedCluster::default(), client_id, timeout, addresses, dial, login)
+    }
+
+    /// Connects like [`connect_as`](Self::connect_as). The client checks the cluster ID once on each connection, before
+    /// any other request, because an address can pass to a broker of another cluster.
+    pub(crate) fn connect_to(
+        expected_cluster: ExpectedCluster,
+        client_id: &str,
+        timeout: Duration,
+        addresses: Vec<String>,
+        dial: Dial,
+        login: Option<Login>,
+    ) -> Result<Self, ClientError> {
         let mut client = Self {
             dial,
             login,
@@ -147,6 +165,7 @@ impl Client {
             nodes: BTreeMap::new(),
             controller: None,
             cluster_id: String::new(),
+            expected_cluster,
             links: BTreeMap::new(),
             links_opened: 0,
             topics: BTreeMap::new(),
@@ -158,6 +177,15 @@ impl Client {
         };
         client.find(&client.seeds.clone())?;
         Ok(client)
+    }
+
+    /// Makes the cluster of `node`, or of the bootstrap node, the [expected one](ExpectedCluster), if it has an ID.
+    pub(crate) fn expect_cluster_of(&mut self, node: Option<i32>) -> Result<(), ClientError> {
+        let id = self.with_link(node, |link| link.cluster_id().map(str::to_owned))?;
+        if !id.is_empty() {
+            self.expected_cluster.get_or_init(|| id);
+        }
+        Ok(())
     }
 
     /// Makes the client call `pause` with the rest of a throttle time, before it uses that connection again.
@@ -258,6 +286,7 @@ impl Client {
         };
         self.wait_while_throttled(&link);
         link.authenticate(self.login.as_ref())?;
+        self.expected_cluster.get().map_or(Ok(()), |expected| link.check_cluster(expected))?;
         let result = exchange(&mut link);
         // After these errors, the next request reconnects.
         if !matches!(result, Err(ClientError::Io { .. } | ClientError::Mismatch { .. })) {

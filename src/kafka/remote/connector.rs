@@ -10,8 +10,8 @@ use serde::de::DeserializeOwned;
 use super::dial::Security;
 use crate::broker::auth::resource::{Operation, Resource};
 use crate::common::error::{Error, Result};
-use crate::kafka::client::error::ClientError;
-use crate::kafka::client::{Client, Dial};
+use crate::kafka::client::error::{ClientError, Mismatch};
+use crate::kafka::client::{Client, Dial, ExpectedCluster};
 use crate::kafka::native::NativeRequest;
 use crate::kafka::native::intern::TextPool;
 use crate::kafka::protocol::error_code;
@@ -49,6 +49,10 @@ impl Settings {
         let denied = |resource| Error::Denied { principal: self.principal(), operation: "this operation", resource };
         let text = error.to_string();
         match (error.code(), error) {
+            // A node that is joining its cluster has another ID at first, so this is retried like an outage.
+            (_, error @ ClientError::Mismatch { mismatch: Mismatch::Cluster { .. }, .. }) => {
+                timed_out("a request to the broker", self.request_timeout, &error)
+            }
             (Some(SASL_AUTHENTICATION_FAILED), _) | (_, ClientError::Mismatch { .. }) => {
                 Error::Authentication { what: text }
             }
@@ -86,6 +90,7 @@ struct Inner {
     /// Whether the node that got the newest connection has the Native API. An upgrade or a replacement of the broker
     /// breaks the connections, so the next one renews this.
     is_headwater: AtomicBool,
+    cluster: ExpectedCluster,
     closing: Arc<Closing>,
     /// The addresses at which a new client looks for a broker, the most promising first. No other lock is taken while
     /// this one or the next is held.
@@ -124,6 +129,7 @@ impl Connector {
         let this = Self(Arc::new(Inner {
             settings: settings.clone(),
             is_headwater: AtomicBool::new(false),
+            cluster: ExpectedCluster::default(),
             closing: Arc::new(Closing { is_closed: AtomicBool::new(false), closed: Notify::symmetric() }),
             pool: Mutex::default(),
             addresses: Mutex::new(vec![seed.into()]),
@@ -379,7 +385,8 @@ impl Inner {
             let closing = Arc::clone(&closing);
             dialer.dial(address, timeout, move || closing.is_closed())
         });
-        let mut client = Client::connect_as(client_id, timeout, addresses, dial, security.login.clone())?;
+        let mut client =
+            Client::connect_to(Arc::clone(&self.cluster), client_id, timeout, addresses, dial, security.login.clone())?;
         let closing = Arc::clone(&self.closing);
         client.obey_throttling(move |time| _ = closing.pause(time));
         Ok(client)

@@ -23,7 +23,7 @@ pub(crate) fn open(connector: Connector) -> Result<Broker> {
     let mut connection = Connection { connector: connector.clone(), parts: Vec::new() };
     let parts = &mut connection.parts;
     let remote = RemoteBroker::install(&broker, &mirror)?;
-    mirror.refresh()?;
+    mirror.load()?;
     parts.push(queues::install(&broker, &connector));
     access::install(&broker, &connector);
     parts.push(groups::install(&broker, &connector, &mirror));

@@ -69,6 +69,19 @@ impl TopicMirror {
         self.is_standalone.load(Ordering::Relaxed)
     }
 
+    /// Loads the first list, and binds the connector to the cluster that it comes from. A Headwater node that has not
+    /// joined its cluster yet reports another ID, so the ID is that of the coordinator, which has served the list.
+    ///
+    /// # Errors
+    /// The errors of [`Connector::call`].
+    pub(super) fn load(&self) -> Result<()> {
+        self.connector.call("listing the topics", |client| {
+            let loaded = self.reload(client, None)?;
+            client.expect_cluster_of(client.controller().filter(|_| self.connector.is_headwater()))?;
+            Ok(loaded)
+        })?
+    }
+
     /// Reloads the whole list.
     ///
     /// # Errors
