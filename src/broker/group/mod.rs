@@ -235,6 +235,9 @@ impl GroupCoordinator {
     /// # Errors
     /// The error from reading the offsets topic. A caller that ignored it would take a returning group for a new one.
     pub(crate) fn resume_points(&self, group: &str, repair_timeout: Duration) -> Result<ResumePoints> {
+        if let Some(points) = self.transport.get().and_then(|transport| transport.upgrade()?.resume_points(group)) {
+            return points;
+        }
         match self.read_only_offsets_within(repair_timeout) {
             Ok(Some(offsets)) => Ok(offsets.resume_points(group)),
             // There is no offsets topic yet, or this is a cluster client, which has no copy of it.

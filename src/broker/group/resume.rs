@@ -15,8 +15,13 @@ use crate::common::types::{Offset, Timestamp, TopicId};
 /// Without a limit, groups that are used only once would leave their resume points behind forever.
 pub(crate) const RESUME_POINTS_MAX: usize = 100_000;
 
+/// The metadata of a commit that only stores where a remote consumer with `Start::Latest` has started. Such a commit
+/// does not make its group a returning one, because other members of a new group may not have started yet.
+pub(crate) const START_METADATA: &str = "headwater: start offset";
+
 /// The positions at which one group continues in partitions where it has no committed offset.
 #[derive(Debug, Default)]
+#[cfg_attr(feature = "network", derive(serde::Serialize, serde::Deserialize))]
 pub(crate) struct ResumePoints {
     offsets: BTreeMap<TopicIdPartition, Offset>,
     /// For each topic that the group has consumed, the start position in partitions that have no saved offset, such as
@@ -33,7 +38,8 @@ impl ResumePoints {
             return Self::default();
         }
         let mut oldest_commits: BTreeMap<TopicId, Timestamp> = BTreeMap::new();
-        for (key, committed) in commits.iter().filter(|(key, it)| &*key.group == group && it.negative.is_none()) {
+        let is_progress = |commit: &Committed| commit.negative.is_none() && commit.metadata != START_METADATA;
+        for (key, committed) in commits.iter().filter(|(key, it)| &*key.group == group && is_progress(it)) {
             let oldest = oldest_commits.entry(key.topic).or_insert(committed.committed_at);
             *oldest = committed.committed_at.min(*oldest);
         }
@@ -49,6 +55,12 @@ impl ResumePoints {
             points.topics.extend(since.or(resume.is_expired.then_some(Start::Earliest)).map(|it| (key.topic, it)));
         }
         points
+    }
+
+    /// Removes the positions in the topics for which `is_kept` returns `false`.
+    pub(crate) fn retain_topics(&mut self, is_kept: impl Fn(TopicId) -> bool) {
+        self.offsets.retain(|(topic, _), _| is_kept(*topic));
+        self.topics.retain(|topic, _| is_kept(*topic));
     }
 
     /// Returns the position at which the group resumes in a partition, or `None` if it has no history in that topic.

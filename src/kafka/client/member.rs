@@ -242,7 +242,17 @@ impl Client {
     /// # Errors
     /// [`ClientError`].
     pub fn commit(&mut self, member: &Member, places: &[(TopicPartition, Offset)]) -> Result<(), ClientError> {
-        self.commit_as(&member.group, member.identity(), places, "")
+        self.commit_with_metadata(member, places, "")
+    }
+
+    /// Commits offsets like [`commit`](Self::commit), each with the text `metadata`.
+    pub(crate) fn commit_with_metadata(
+        &mut self,
+        member: &Member,
+        places: &[(TopicPartition, Offset)],
+        metadata: &str,
+    ) -> Result<(), ClientError> {
+        self.commit_as(&member.group, member.identity(), places, metadata)
     }
 
     /// Leaves the group, so that the member's partitions are reassigned immediately.

@@ -8,6 +8,7 @@ pub(crate) mod error;
 pub(crate) mod topics;
 pub(crate) mod producers;
 pub(crate) mod queue;
+pub(crate) mod groups;
 
 use serde::{Deserialize, Serialize};
 
@@ -18,6 +19,7 @@ pub(crate) enum NativeRequest {
     Producer(producers::ProducerRequest),
     /// Reply: [`WorkerReply`](queue::WorkerReply).
     Queue(queue::WorkerRequest),
+    Group(groups::GroupRequest),
 }
 
 /// Encodes a request or a reply.

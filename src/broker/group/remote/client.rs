@@ -14,6 +14,7 @@ use crate::broker::group::offsets::Commit;
 use crate::broker::group::remote::admin_messages::{GroupAdminRequest, GroupAdminResponse};
 use crate::broker::group::remote::member_messages::{Granted, JoinKind, MemberOp};
 use crate::broker::group::remote::member_messages::{HeartbeatRequest, HeartbeatResponse};
+use crate::broker::group::resume::ResumePoints;
 use crate::broker::group::state_machine::Heartbeat;
 use crate::broker::group::topic_metadata::TopicIdPartition;
 use crate::common::error::{Error, Result};
@@ -47,6 +48,12 @@ pub(crate) trait GroupTransport: Send + Sync + fmt::Debug {
     /// Blocks briefly until the coordinator knows about the members that have been dropped, so that the caller's next
     /// request does not find them in their groups.
     fn wait_for_leaving(&self) {}
+
+    /// Asks the coordinator for a group's resume points, and blocks for the response. Returns `None` if the transport
+    /// has no request for them.
+    fn resume_points(&self, _group: &str) -> Option<Result<ResumePoints>> {
+        None
+    }
 
     /// Asks the nodes to close the queue `group` if they keep it open only for Kafka's share consumers, and blocks for
     /// their responses. Returns whether the group's reservation is about to end, so that the caller should try again.

@@ -3,6 +3,7 @@
 mod topics;
 mod producers;
 mod queue;
+mod groups;
 
 use crate::common::error::Result;
 use crate::kafka::context::RequestContext;
@@ -42,6 +43,7 @@ async fn dispatch(session: &RequestContext, request: NativeRequest) -> Result<Ve
     match request {
         NativeRequest::Topic(request) => topics::run(session, request).await,
         NativeRequest::Producer(request) => session.blocking(|| producers::run(session, request)).await,
+        NativeRequest::Group(request) => session.blocking(|| groups::run(session, request)).await,
         NativeRequest::Queue(request) => Box::pin(queue::serve(session, request)).await.map(|reply| encode(&reply)),
     }
 }

@@ -10,9 +10,12 @@ use crate::broker::extensions::BrokerService;
 use crate::broker::group::remote::admin_messages::{GroupAdminRequest, GroupAdminResponse};
 use crate::broker::group::remote::client::{GroupTransport, Mailbox};
 use crate::broker::group::remote::mailboxes::Mailboxes;
+use crate::broker::group::resume::ResumePoints;
 use crate::clients::admin::RemoteGroups;
 use crate::common::error::{Error, Result};
-use crate::kafka::remote::connector::Connector;
+use crate::kafka::native::NativeRequest;
+use crate::kafka::native::groups::GroupRequest;
+use crate::kafka::remote::connector::{Connector, Target};
 use crate::kafka::remote::groups::admin::GroupAdmin;
 use crate::kafka::remote::groups::session::SessionContext;
 use crate::kafka::remote::topics::TopicMirror;
@@ -44,6 +47,14 @@ impl GroupTransport for KafkaGroups {
     /// Always fails, because group handles use [`RemoteGroups`] instead.
     fn ask(&self, _: GroupAdminRequest) -> Result<GroupAdminResponse> {
         Err(Error::NotCoordinator { what: "the groups".into() })
+    }
+
+    fn resume_points(&self, group: &str) -> Option<Result<ResumePoints>> {
+        let connector = &self.context.connector;
+        let request = NativeRequest::Group(GroupRequest::ResumePoints { group: group.into() });
+        connector
+            .is_headwater()
+            .then(|| connector.native("looking up the group's position", Target::Coordinator, &request))
     }
 
     fn wait_for_leaving(&self) {

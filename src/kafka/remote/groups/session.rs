@@ -14,6 +14,7 @@ use crate::broker::group::offsets::Commit;
 use crate::broker::group::remote::client::Mailbox;
 use crate::broker::group::remote::kafka_member::{Beat, MemberSettings};
 use crate::broker::group::remote::member_messages::{Granted, HeartbeatResponse, MemberOp};
+use crate::broker::group::resume::START_METADATA;
 use crate::broker::group::state_machine::{HELD_ON, REFUSED, REPLACED, STALLED, UNKNOWN};
 use crate::broker::group::topic_metadata::TopicIdPartition;
 use crate::broker::partition::atomic_batch::PartitionBatch;
@@ -23,9 +24,10 @@ use crate::common::types::{Offset, TopicId, TopicName, TopicPartition};
 use crate::kafka::client::error::MEMBERSHIP_ERRORS;
 use crate::kafka::client::{Client, ClientError, Member};
 use crate::kafka::native::NativeRequest;
+use crate::kafka::native::groups::GroupRequest;
 use crate::kafka::native::producers::{AtomicCommit, ProducerRequest};
 use crate::kafka::protocol::error_code;
-use crate::kafka::remote::connector::Connector;
+use crate::kafka::remote::connector::{Connector, Target};
 use crate::kafka::remote::topics::TopicMirror;
 use crate::platform::sync::plain::Mutex;
 use crate::platform::time::Deadline;
@@ -361,7 +363,7 @@ impl<'a> Session<'a> {
                     None
                 }
                 MemberOp::Begin(..) => self.store_starts(run).map(|()| None)?,
-                MemberOp::Commit(commits, _) => Some(self.commit(commits)?),
+                MemberOp::Commit(commits, _) => Some(self.commit(commits, "")?),
                 MemberOp::CommitWith(commits, batches) => Some(Ok(self.commit_with(commits, batches)?)),
             };
             let mut commits = Vec::new();
@@ -385,14 +387,20 @@ impl<'a> Session<'a> {
     }
 
     /// Commits the offsets at which a consumer with `Start::Latest` has started. Kafka has no other place for them, and
-    /// the next owner would otherwise skip the records that have arrived since.
+    /// the next owner would otherwise skip the records that have arrived since. Headwater also gets them as resume
+    /// points, by which it later tells the partitions that were added.
     fn store_starts(&mut self, begins: &[MemberOp]) -> Result<()> {
         let start = |operation: &MemberOp| match *operation {
             MemberOp::Begin((topic, partition), offset) => Some(Commit { topic, partition, offset }),
             _ => None,
         };
         let starts = begins.iter().filter(|_| self.mailbox.starts_at_latest()).filter_map(start);
-        match self.commit(&starts.collect::<Vec<_>>())? {
+        let (starts, connector) = (Vec::from_iter(starts), &self.context.connector);
+        if connector.is_headwater() && !starts.is_empty() {
+            let request = GroupRequest::RecordStarts { group: self.mailbox.group.clone(), starts: starts.clone() };
+            connector.native::<()>(WAITING, Target::Coordinator, &NativeRequest::Group(request))?;
+        }
+        match self.commit(&starts, START_METADATA)? {
             Ok(()) | Err(Error::Revoked { .. }) => Ok(()),
             Err(error) => Err(error),
         }
@@ -400,7 +408,7 @@ impl<'a> Session<'a> {
 
     /// Commits the offsets of the partitions that the member owns. The outer error ends the membership, and the inner
     /// one fails only this commit.
-    fn commit(&mut self, commits: &[Commit]) -> Result<Result<()>> {
+    fn commit(&mut self, commits: &[Commit], metadata: &str) -> Result<Result<()>> {
         let named = |commit: &Commit| Some((self.owned.get(&(commit.topic, commit.partition))?.clone(), commit.offset));
         let offsets: Vec<(TopicPartition, Offset)> = commits.iter().filter_map(named).collect();
         let rejection = commits.iter().filter(|commit| named(commit).is_none()).find_map(|it| self.revoked(it));
@@ -408,7 +416,7 @@ impl<'a> Session<'a> {
             return Ok(rejection.map_or(Ok(()), Err));
         }
         for _ in 0..COMMIT_ATTEMPTS {
-            match self.request(|client, member| client.commit(member, &offsets))? {
+            match self.request(|client, member| client.commit_with_metadata(member, &offsets, metadata))? {
                 // A heartbeat either brings the current epoch, or shows that the membership has ended.
                 Err(error) if is_about_membership(&error) => self.heartbeat()?,
                 // A deleted topic needs no commit, and the other offsets have been stored.
