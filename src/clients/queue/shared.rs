@@ -56,7 +56,8 @@ pub(crate) struct Shared {
     lines: Mutex<Lines>,
     /// Round-robin counter that selects the partition to read first.
     next_partition: AtomicUsize,
-    pub(super) isolation: Arc<Isolation>,
+    /// The turn of suspects in this process.
+    pub(crate) isolation: Arc<Isolation>,
     /// The background timer that writes dead letters and moves waiting jobs while no worker calls `take`. Its thread is
     /// started only once there is such work.
     timer: Timer,
@@ -215,8 +216,23 @@ impl Shared {
     /// Delivers up to `max` jobs that are ready now, each for the time `lock`. An error from reading one partition, or
     /// from writing a dead letter, is returned only if no job can be delivered.
     pub(crate) fn take_now(&self, max: usize, lock: Duration) -> Result<Vec<Job>> {
+        self.take_in_turn(&self.isolation, max, lock)
+    }
+
+    /// Delivers jobs like [`take_now`](Self::take_now), to the remote client that has the turn `client`.
+    pub(crate) fn take_for(&self, client: &Isolation, max: usize, lock: Duration) -> Result<Vec<Job>> {
+        let jobs = self.take_in_turn(client, max, lock)?;
+        if !jobs.is_empty() {
+            jobs.iter().for_each(|job| client.adopt(&job.line, &job.taken));
+            // A suspect in this process may have begun to wait for these jobs.
+            self.isolation.note_delivery_end();
+        }
+        Ok(jobs)
+    }
+
+    fn take_in_turn(&self, isolation: &Isolation, max: usize, lock: Duration) -> Result<Vec<Job>> {
         self.queue.context.check_open()?;
-        let jobs = self.deliver(max, lock, self.prepare(), Blocking::Allowed);
+        let jobs = self.deliver(isolation, max, lock, self.prepare(), Blocking::Allowed);
         if jobs.as_ref().is_ok_and(|jobs| !jobs.is_empty()) {
             self.is_prepared.get_or_init(|| ());
         }
@@ -239,18 +255,29 @@ impl Shared {
             problem = self.threads().if_task_has_waker().await.unblock(move || this.prepare()).await;
         }
         lines.iter().for_each(|line| line.scan(Blocking::Forbidden));
-        self.deliver(max, lock, problem, Blocking::Forbidden)
+        self.deliver(&self.isolation, max, lock, problem, Blocking::Forbidden)
     }
 
     /// Delivers up to `max` ready jobs. If there are none, returns `problem` or else the first error.
-    fn deliver(&self, max: usize, lock: Duration, mut problem: Option<Error>, blocking: Blocking) -> Result<Vec<Job>> {
+    fn deliver(
+        &self,
+        isolation: &Isolation,
+        max: usize,
+        lock: Duration,
+        mut problem: Option<Error>,
+        blocking: Blocking,
+    ) -> Result<Vec<Job>> {
         let (lines, mut jobs) = (self.lines(), Vec::new());
         // Reading can turn up suspects, so they get a second look if there is no other job.
         for is_first in [true, false].into_iter().filter(|_| max > 0) {
-            match self.isolation.take(&lines, self.clock(), self.settings.visibility_timeout, lock)? {
+            match isolation.take(&lines, self.clock(), self.settings.visibility_timeout, lock)? {
                 Turn::Others if is_first => jobs = self.take_in_order(&lines, max, lock, &mut problem, blocking),
                 Turn::Others | Turn::Wait(_) => break,
-                Turn::Suspect((line, taken)) => jobs.push(Job { line, taken }),
+                Turn::Suspect((line, taken)) => {
+                    jobs.push(Job { line, taken });
+                    // Other processes may be holding back their jobs for this suspect.
+                    isolation.changed().notify_all();
+                }
             }
             if !jobs.is_empty() {
                 break;
@@ -329,10 +356,15 @@ impl Shared {
     /// Returns whether [`take_now`](Self::take_now) has work to do, or would fail because the broker is closed. A caller
     /// that waits on the notifiers of `lines` must also start again if partitions have been added since.
     pub(crate) fn has_work(&self, lines: &Lines) -> bool {
+        self.has_work_for(&self.isolation, lines)
+    }
+
+    /// Returns [`has_work`](Self::has_work) for the process that has the turn `isolation`.
+    pub(crate) fn has_work_for(&self, isolation: &Isolation, lines: &Lines) -> bool {
         if self.queue.context.check_open().is_err() || self.has_grown(lines) {
             return true;
         }
-        match self.isolation.turn(lines, self.clock(), self.settings.visibility_timeout) {
+        match isolation.turn(lines, self.clock(), self.settings.visibility_timeout) {
             Turn::Others => lines.iter().any(|line| line.has_work()),
             Turn::Wait(_) => false,
             Turn::Suspect(_) => true,
@@ -341,7 +373,12 @@ impl Shared {
 
     /// Returns the broker uptime at which the next visibility timeout or wait ends in any partition of the queue.
     pub(crate) fn next_tick(&self, lines: &Lines) -> Option<Duration> {
-        let isolated = match self.isolation.turn(lines, self.clock(), self.settings.visibility_timeout) {
+        self.next_tick_for(&self.isolation, lines)
+    }
+
+    /// Returns [`next_tick`](Self::next_tick) for the process that has the turn `isolation`.
+    pub(crate) fn next_tick_for(&self, isolation: &Isolation, lines: &Lines) -> Option<Duration> {
+        let isolated = match isolation.turn(lines, self.clock(), self.settings.visibility_timeout) {
             Turn::Wait(until) => Some(until),
             Turn::Others | Turn::Suspect(_) => None,
         };
@@ -357,7 +394,7 @@ impl Shared {
     /// and freed `max_in_flight` capacity, one for added partitions, and one for the turn of suspects.
     pub(crate) fn notifications<'a>(&'a self, lines: &'a Lines) -> Vec<&'a Notify> {
         let appended = lines.iter().map(|line| line.partition().visibility_notify(Default::default()));
-        appended.chain([&*self.queue.changed, self.queue.context.meta.changed(), &self.isolation.changed]).collect()
+        appended.chain([&*self.queue.changed, self.queue.context.meta.changed(), self.isolation.changed()]).collect()
     }
 
     /// Schedules a timer that wakes the tasks waiting in `take_async` when the next visibility timeout or wait ends.

@@ -68,6 +68,8 @@ struct Job<R> {
     phase: Phase,
     /// The share group member that got the latest delivery, or `None` for an in-process worker.
     holder: Option<Holder>,
+    /// The process of the worker that got the latest delivery.
+    process: Process,
     priority: i8,
     /// Whether the latest delivery was made before the queue was opened, and has no outcome.
     is_interrupted: bool,
@@ -78,6 +80,14 @@ struct Job<R> {
 /// Identifies a share group member, which names its jobs by offset alone.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub(crate) struct Holder(pub(crate) u64);
+
+/// Identifies a process with workers: the broker's own, or a remote client.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) struct Process(pub(crate) u32);
+
+impl Process {
+    pub(crate) const BROKER: Self = Self(0);
+}
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum Phase {
@@ -219,15 +229,35 @@ impl<R> State<R> {
         let left = retry_delay.map_or(Duration::ZERO, |delay| delay.left(wall));
         let is_interrupted = deliveries > 0 && retry_delay.is_none();
         let phase = if left.is_zero() { Phase::Ready } else { Phase::Delayed { due: now.saturating_add(left) } };
-        let job = self
-            .index(offset, Job { record, deliveries, phase, holder: None, priority: 0, is_interrupted, error: None });
+        let job = self.index(
+            offset,
+            Job {
+                record,
+                deliveries,
+                phase,
+                holder: None,
+                process: Process::BROKER,
+                priority: 0,
+                is_interrupted,
+                error: None,
+            },
+        );
         self.jobs.insert(offset, job);
     }
 
     /// Adds a parked job that is due, with its record.
     pub(crate) fn load(&mut self, parked: &ParkedJob, record: R) {
         let ParkedJob { offset, deliveries, priority, is_delivered: is_interrupted, .. } = *parked;
-        let job = Job { record, deliveries, phase: Phase::Ready, holder: None, priority, is_interrupted, error: None };
+        let job = Job {
+            record,
+            deliveries,
+            phase: Phase::Ready,
+            holder: None,
+            process: Process::BROKER,
+            priority,
+            is_interrupted,
+            error: None,
+        };
         let job = self.index(offset, job);
         self.loaded.insert(offset, job);
     }
@@ -313,7 +343,7 @@ impl<R> State<R> {
         debug_assert_eq!(self.phase(offset), Phase::Ready, "offset {offset} must be ready to be taken");
         self.delivered_end = self.delivered_end.max(offset + 1);
         let job = self.enter(offset, Phase::Taken { until });
-        (job.holder, job.is_interrupted, job.error) = (None, false, None);
+        (job.holder, job.process, job.is_interrupted, job.error) = (None, Process::BROKER, false, None);
         job.deliveries = job.deliveries.saturating_add(1);
         &job.record
     }
@@ -431,6 +461,17 @@ impl<R> State<R> {
     pub(crate) fn taken(&self) -> impl Iterator<Item = (Offset, Option<Holder>)> {
         let jobs = self.phase_index.timers.iter().filter_map(|(_, offset)| Some((*offset, self.get(*offset)?)));
         jobs.filter(|(_, job)| matches!(job.phase, Phase::Taken { .. })).map(|(offset, job)| (offset, job.holder))
+    }
+
+    /// Returns whether a worker of `process` holds a job.
+    pub(crate) fn runs_in(&self, process: Process) -> bool {
+        self.taken()
+            .any(|(offset, member)| member.is_none() && self.get(offset).is_some_and(|job| job.process == process))
+    }
+
+    /// Records the process of the worker that has taken the job at `offset`.
+    pub(crate) fn set_process(&mut self, offset: Offset, process: Process) {
+        self.get_mut(offset).process = process;
     }
 
     /// Counts the jobs that are ready, held by a worker, delayed or failed. Takes time linear in the number of jobs.

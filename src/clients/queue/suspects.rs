@@ -5,31 +5,44 @@
 //! of the broker's queues runs, so a healthy job keeps the other half for its own errors. So that a long job cannot stall
 //! the queues, other jobs wait for at most one of the suspect's visibility timeouts before it starts, and one after. Two
 //! suspects never run together.
+//!
+//! A job can crash only the process that runs it. So each remote client takes its own turns, among the jobs of all its
+//! handles, and waits neither for the broker's workers nor for other clients.
 
+use std::collections::BTreeMap;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use crate::clients::queue::partition::{DeliveryId, QueuePartition, Taken};
+use crate::clients::queue::state_machine::Process;
 use crate::common::error::Result;
 use crate::platform::sync::plain::Mutex;
 use crate::platform::sync::{AtomicBool, Ordering};
 use crate::platform::time::Clock;
 use crate::ring::Notify;
 
-/// The suspects' turn among the in-process workers of a broker.
+/// The suspects' turn among the workers of one process: the broker's own, or a remote client.
 pub(crate) struct Isolation {
-    /// Lock order: before any lock of a partition.
+    process: Process,
+    /// Lock order: before `watched`, and before any lock of a partition.
     state: Mutex<State>,
     /// Whether a suspect waits or runs. It changes only under the lock.
     is_active: AtomicBool,
-    /// Wakes the workers of all queues when a delivery ends while a suspect waits or runs.
-    pub(super) changed: Notify,
+    common: Arc<Common>,
+}
+
+/// What the processes of one broker share.
+struct Common {
+    /// The partitions that workers read, in all queues. Lock order: before any lock of a partition.
+    watched: Mutex<Vec<Weak<QueuePartition>>>,
+    /// The remote clients by their IDs, and the number of the newest one. No other lock is taken while this one is held.
+    clients: Mutex<(BTreeMap<u64, Weak<Isolation>>, u32)>,
+    /// Wakes the workers of all queues when a suspect starts, or a delivery ends while a suspect waits or runs.
+    changed: Notify,
 }
 
 #[derive(Default)]
 struct State {
-    /// The partitions that workers read, in all queues.
-    watched: Vec<Weak<QueuePartition>>,
     /// The suspect that runs, and the uptime until which other jobs wait for it.
     running: Option<(Weak<QueuePartition>, DeliveryId, Duration)>,
     /// The partition of the suspect that waits for the running jobs to finish, and the uptime until which it does.
@@ -44,24 +57,59 @@ pub(super) enum Turn<T> {
     Suspect(T),
 }
 
+impl Default for Common {
+    fn default() -> Self {
+        Self { watched: Mutex::default(), clients: Mutex::default(), changed: Notify::new() }
+    }
+}
+
 impl Default for Isolation {
     fn default() -> Self {
-        Self { state: Mutex::default(), is_active: AtomicBool::new(false), changed: Notify::new() }
+        Self::new(Process::BROKER, Arc::default())
     }
 }
 
 impl Isolation {
+    fn new(process: Process, common: Arc<Common>) -> Self {
+        Self { process, state: Mutex::default(), is_active: AtomicBool::new(false), common }
+    }
+
+    /// Returns the turn of the remote client with the ID `client`, which all its sessions share.
+    pub(crate) fn of_client(&self, client: u64) -> Arc<Self> {
+        let (clients, newest) = &mut *self.common.clients.lock();
+        clients.get(&client).and_then(Weak::upgrade).unwrap_or_else(|| {
+            *newest = newest.checked_add(1).unwrap_or(1);
+            let isolation = Arc::new(Self::new(Process(*newest), Arc::clone(&self.common)));
+            clients.retain(|_, isolation| isolation.strong_count() > 0);
+            clients.insert(client, Arc::downgrade(&isolation));
+            isolation
+        })
+    }
+
+    pub(super) fn changed(&self) -> &Notify {
+        &self.common.changed
+    }
+
+    /// Notes that this process runs a job that has just been taken. Until then, the job counts as the broker's.
+    pub(super) fn adopt(&self, line: &QueuePartition, taken: &Taken) {
+        let DeliveryId { offset, delivery, since } = taken.id();
+        let state = &mut line.jobs.lock().state;
+        if state.is_held(offset, delivery, since) {
+            state.set_process(offset, self.process);
+        }
+    }
+
     /// Adds partitions whose running jobs a suspect has to wait for.
     pub(super) fn watch(&self, lines: &[Arc<QueuePartition>]) {
-        let watched = &mut self.state.lock().watched;
+        let watched = &mut *self.common.watched.lock();
         watched.retain(|old| old.strong_count() > 0 && !lines.iter().any(|line| old.as_ptr() == Arc::as_ptr(line)));
         watched.extend(lines.iter().map(Arc::downgrade));
     }
 
     /// Wakes the workers if the end of a delivery can change the turn.
-    pub(super) fn note_delivery_end(&self) {
+    pub(crate) fn note_delivery_end(&self) {
         if self.is_active() {
-            self.changed.notify_all();
+            self.changed().notify_all();
         }
     }
 
@@ -137,9 +185,8 @@ impl Isolation {
             return state.draining.as_ref().map_or(Turn::Others, |(_, until)| wait_until(*until));
         };
         let until = state.draining.get_or_insert_with(|| (Arc::downgrade(line), now.saturating_add(patience))).1;
-        let is_running =
-            |line: Arc<QueuePartition>| line.lock_and_tick().0.state.taken().any(|(_, member)| member.is_none());
-        if now < until && state.watched.iter().filter_map(Weak::upgrade).any(is_running) {
+        let is_running = |line: Arc<QueuePartition>| line.lock_and_tick().0.state.runs_in(self.process);
+        if now < until && self.common.watched.lock().iter().filter_map(Weak::upgrade).any(is_running) {
             return Turn::Wait(until);
         }
         Turn::Suspect(Arc::clone(line))

@@ -51,7 +51,10 @@ pub(crate) struct WorkerRequest {
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(crate) enum WorkerOperation {
     /// Opens the queue if needed, and starts a session that ends with this connection. Reply: `Opened`.
-    Open,
+    Open {
+        /// A random number that the sessions of one `Broker::connect` share. Suspects run alone among their jobs.
+        client: u64,
+    },
     /// Keeps a session alive, and moves it to this connection. Reply: `Alive`.
     Heartbeat {
         session: SessionId,

@@ -113,7 +113,8 @@ impl ShareService {
             let operation = QueueOperation::Worker { principal: principal.clone(), request: Box::new(request) };
             QueueRequest { group: group.clone(), operation }
         };
-        let (settings, is_open) = (request.settings.clone(), matches!(request.operation, WorkerOperation::Open));
+        let settings = request.settings.clone();
+        let opening = matches!(request.operation, WorkerOperation::Open { .. }).then(|| request.operation.clone());
         let with = |operation| WorkerRequest { queue: group.clone(), settings: settings.clone(), operation };
         let beating =
             if let WorkerOperation::Heartbeat { session, .. } = request.operation { Some(session) } else { None };
@@ -128,8 +129,12 @@ impl ShareService {
             // A forwarded request is sent again if its response is lost.
             QueueResponse::Worker(WorkerReply::Lost { .. }) if is_forwarded => WorkerReply::Lost { is_certain: false },
             QueueResponse::Worker(reply) => reply,
-            _ if is_open && self.host.is_paused(&group) => WorkerReply::Unavailable("the queue is moving".into()),
-            _ if is_open => self.host.workers.serve(broker, session, &principal, &with(WorkerOperation::Open)).await,
+            _ if opening.is_some() && self.host.is_paused(&group) => {
+                WorkerReply::Unavailable("the queue is moving".into())
+            }
+            _ if let Some(open) = opening.clone() => {
+                self.host.workers.serve(broker, session, &principal, &with(open)).await
+            }
             _ if is_forwarded && session.blocking(|| may_be_open(broker, &group)).await => {
                 WorkerReply::Unavailable("the node that has the queue open does not respond".into())
             }

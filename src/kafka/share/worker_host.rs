@@ -45,7 +45,9 @@ impl WorkerHost {
         request: &WorkerRequest,
     ) -> WorkerReply {
         let id = match &request.operation {
-            WorkerOperation::Open => return task.block_on_work(|| self.open(broker, principal, request)).await,
+            WorkerOperation::Open { client } => {
+                return task.block_on_work(|| self.open(broker, principal, *client, request)).await;
+            }
             WorkerOperation::Heartbeat { session, .. }
             | WorkerOperation::Calls { session, .. }
             | WorkerOperation::End { session, .. } => *session,
@@ -77,16 +79,16 @@ impl WorkerHost {
                 task.block_on_work(|| drop(session)).await;
                 return WorkerReply::Ended;
             }
-            WorkerOperation::Open => unreachable!("handled above"),
+            WorkerOperation::Open { .. } => unreachable!("handled above"),
         };
         // The errors of a broker that is closing would tell the client that its own broker is closed.
         if broker.registry().context().check_open().is_ok() { reply } else { WorkerReply::Lost { is_certain: false } }
     }
 
     /// Opens the queue and starts a session. Blocks.
-    fn open(&self, broker: &Broker, principal: &str, request: &WorkerRequest) -> WorkerReply {
+    fn open(&self, broker: &Broker, principal: &str, client: u64, request: &WorkerRequest) -> WorkerReply {
         let is_clustered = broker.registry().context().role().is_clustered();
-        match self.try_open(broker, principal, request) {
+        match self.try_open(broker, principal, client, request) {
             Ok(id) => WorkerReply::Opened(id),
             Err(Error::GroupInUse { .. }) if is_clustered && may_be_open(broker, &request.queue) => {
                 WorkerReply::Unavailable("the queue is open on a node that does not respond, or is moving".into())
@@ -103,7 +105,7 @@ impl WorkerHost {
         }
     }
 
-    fn try_open(&self, broker: &Broker, principal: &str, request: &WorkerRequest) -> Result<SessionId> {
+    fn try_open(&self, broker: &Broker, principal: &str, client: u64, request: &WorkerRequest) -> Result<SessionId> {
         // A queue that has lost its state store still reserves the group.
         self.sweep();
         let count = self.sessions.lock().len();
@@ -112,7 +114,7 @@ impl WorkerHost {
             return Err(Error::InvalidConfig { setting: "remote queue handles", value: count.to_string(), limit });
         }
         let shared = request.settings.builder(broker, &request.queue).open_for_session()?;
-        let session = Arc::new(WorkerSession::new(shared, principal, request.settings.clone()));
+        let session = Arc::new(WorkerSession::new(shared, principal, client, request.settings.clone()));
         let fs = &broker.registry().context().fs;
         let id = SessionId::from(fs.random()) << 64 | SessionId::from(fs.random());
         let replaced = self.sessions.lock().insert(id, session);

@@ -15,6 +15,7 @@ use crate::clients::queue::open_queue::WorkerStatus;
 use crate::clients::queue::remote_call::Settlement;
 use crate::clients::queue::shared::Shared;
 use crate::clients::queue::state_machine::Reason;
+use crate::clients::queue::suspects::Isolation;
 use crate::common::error::{Error, Result};
 use crate::common::types::Offset;
 use crate::kafka::native::queue::{
@@ -37,6 +38,8 @@ pub(super) struct WorkerSession {
     pub(super) shared: Arc<Shared>,
     pub(super) principal: String,
     pub(super) settings: WorkerSettings,
+    /// The turn of suspects in the client's process.
+    isolation: Arc<Isolation>,
     /// No delivery is settled or dropped while this lock is held.
     state: Mutex<State>,
     ended: StopHandle,
@@ -84,7 +87,7 @@ impl Drop for WorkerSession {
 }
 
 impl WorkerSession {
-    pub(super) fn new(shared: Arc<Shared>, principal: &str, settings: WorkerSettings) -> Self {
+    pub(super) fn new(shared: Arc<Shared>, principal: &str, client: u64, settings: WorkerSettings) -> Self {
         let state = State {
             held: BTreeMap::new(),
             next_number: 0,
@@ -94,7 +97,15 @@ impl WorkerSession {
             expires: Deadline::after(SESSION_TIMEOUT),
             is_released: false,
         };
-        Self { shared, principal: principal.into(), settings, state: Mutex::new(state), ended: StopHandle::new() }
+        let isolation = shared.isolation.of_client(client);
+        Self {
+            shared,
+            principal: principal.into(),
+            settings,
+            isolation,
+            state: Mutex::new(state),
+            ended: StopHandle::new(),
+        }
     }
 
     pub(super) fn has_expired(&self) -> bool {
@@ -139,7 +150,8 @@ impl WorkerSession {
             let mut waiting = Vec::from_iter(notifiers.map(Waiting::new));
             arm_all(&mut waiting, &Waker::from(Arc::clone(&woken)));
             // These take locks whose holders may be waiting for an RPC that needs this thread.
-            let (has_work, tick) = task.block_on_work(|| (shared.has_work(&lines), shared.next_tick(&lines))).await;
+            let look = || (shared.has_work_for(&self.isolation, &lines), shared.next_tick_for(&self.isolation, &lines));
+            let (has_work, tick) = task.block_on_work(look).await;
             if has_work || self.ended.is_stopped() {
                 return has_work;
             }
@@ -231,6 +243,9 @@ impl WorkerSession {
         }
         let end = append_acks(&self.shared, acked, |index, error| answers[acks[index]] = failure(error));
         acks.retain(|index| matches!(answers[*index], WorkerAnswer::Done));
+        if calls.iter().any(|call| matches!(call, WorkerCall::Settle(..))) {
+            self.isolation.note_delivery_end();
+        }
         (answers, acks, end)
     }
 
@@ -249,7 +264,8 @@ impl WorkerSession {
             return Err(Error::InvalidConfig { setting: "held jobs", value: held.to_string(), limit });
         }
         let fitting = ((REPLY_BYTES_MAX - *bytes) / job_bytes).clamp(1, HELD_MAX - held);
-        let taken = self.shared.take_now(usize::try_from(max).unwrap_or(usize::MAX).min(fitting), lock)?;
+        let taken =
+            self.shared.take_for(&self.isolation, usize::try_from(max).unwrap_or(usize::MAX).min(fitting), lock)?;
         let (mut jobs, mut problem, was_empty) = (Vec::new(), None, taken.is_empty());
         for job in taken.into_iter().map(|job| Delivery::new(&self.shared, job)) {
             let copy = (*bytes < REPLY_BYTES_MAX).then(|| encode_copy(&job.record())).transpose();

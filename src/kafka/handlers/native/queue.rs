@@ -29,7 +29,7 @@ pub(super) async fn serve(session: &RequestContext, mut request: WorkerRequest) 
     let (meta, mut is_denied) = (&session.registry().context().meta, false);
     let topic_wait = if session.cluster().is_some() { NEW_TOPIC_WAIT } else { Duration::ZERO };
     match &mut request.operation {
-        WorkerOperation::Open => {
+        WorkerOperation::Open { .. } => {
             may_take?;
             if let Some(name) = &request.settings.dead_letter {
                 let (name, caller) = (TopicName::new_for_users(name)?, session.caller());

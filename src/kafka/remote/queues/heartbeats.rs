@@ -28,7 +28,7 @@ pub(super) fn channel_for_heartbeats() -> Channel {
 
 /// Asks the broker for a new session, once.
 pub(super) fn open(session: &Session, channel: &mut Channel) -> Result<SessionId, Failure> {
-    match channel.send(&session.connector, &session.request(WorkerOperation::Open))? {
+    match channel.send(&session.connector, &session.request(WorkerOperation::Open { client: session.client }))? {
         WorkerReply::Opened(id) => Ok(id),
         _ => Err(Failure::Passing { cause: "the broker is closing".into(), may_have_arrived: true }),
     }

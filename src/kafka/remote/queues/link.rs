@@ -25,12 +25,14 @@ impl SessionLink {
     pub(super) fn open(
         connector: &Connector,
         context: &Arc<BrokerContext>,
+        client: u64,
         queue: &str,
         settings: &Settings,
     ) -> Result<Self> {
         let session = Arc::new(Session {
             connector: connector.clone(),
             context: Arc::clone(context),
+            client,
             queue: queue.into(),
             topics: settings.topics.clone(),
             settings: WorkerSettings::new(settings),

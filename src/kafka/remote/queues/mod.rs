@@ -28,13 +28,16 @@ use crate::platform::sync::plain::Mutex;
 
 struct RemoteQueues {
     connector: Connector,
+    /// A random number by which the broker knows the sessions that a crash would end together.
+    client: u64,
     /// No other lock is taken while this one is held.
     links: Mutex<Vec<Weak<dyn QueueLink>>>,
 }
 
 /// Makes `broker` open its queues through `connector`, and returns the service that closes them with the broker.
 pub(super) fn install(broker: &Broker, connector: &Connector) -> Arc<dyn BrokerService> {
-    let queues = Arc::new(RemoteQueues { connector: connector.clone(), links: Mutex::default() });
+    let client = broker.registry().context().fs.random();
+    let queues = Arc::new(RemoteQueues { connector: connector.clone(), client, links: Mutex::default() });
     broker.extension(QueueRegistry::default).connector.get_or_init(|| Arc::clone(&queues) as _);
     queues
 }
@@ -42,7 +45,7 @@ pub(super) fn install(broker: &Broker, connector: &Connector) -> Arc<dyn BrokerS
 impl QueueConnector for RemoteQueues {
     fn open(&self, context: &Arc<BrokerContext>, name: &str, settings: &Settings) -> Result<Arc<dyn QueueLink>> {
         let link: Arc<dyn QueueLink> = if self.connector.is_headwater() {
-            Arc::new(SessionLink::open(&self.connector, context, name, settings)?)
+            Arc::new(SessionLink::open(&self.connector, context, self.client, name, settings)?)
         } else {
             Arc::new(ShareLink::open(&self.connector, context, name, settings)?)
         };

@@ -94,6 +94,8 @@ pub(super) struct State {
 pub(super) struct Session {
     pub(super) connector: Connector,
     pub(super) context: Arc<BrokerContext>,
+    /// The random number that identifies the remote broker handle to which the session belongs.
+    pub(super) client: u64,
     pub(super) queue: String,
     pub(super) topics: Vec<TopicName>,
     pub(super) settings: WorkerSettings,
