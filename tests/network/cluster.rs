@@ -29,7 +29,8 @@ pub(crate) fn open() -> Vec<(Listener, Broker)> {
     let open = |(name, address): (&str, &String)| {
         let cluster = ClusterConfig::new(name, address).seeds(&seeds).bootstrap_expect(3).insecure();
         let broker = Broker::builder().in_memory().cluster(cluster).open().expect("a node");
-        (broker.listen("127.0.0.1:0").expect("a port"), broker)
+        // Clients keep dialling a node that has stopped, so no other test may get its port.
+        (broker.listen(addresses(1).remove(0)).expect("a port"), broker)
     };
     let nodes: Vec<_> = ["a", "b", "c"].into_iter().zip(&seeds).map(open).collect();
     nodes[0].1.topic("orders").create().expect("created");

@@ -37,6 +37,7 @@ fn group_is_described_reset_and_deleted(site: &Site) -> Result<()> {
     }
 
     drop(consumer);
+    until("the member to leave", || Ok(group.describe()?.members.is_empty()))?;
     assert_eq!(Vec::from_iter(group.reset(Start::Latest, ["orders"])?.iter().map(|it| it.1)), [4, 3]);
     let [first, second] = [0, 1].map(|at| described.offsets[at].partition.clone());
     let beyond = group.set_offsets(&[(first.clone(), 5)], "");
@@ -48,6 +49,7 @@ fn group_is_described_reset_and_deleted(site: &Site) -> Result<()> {
     assert_eq!(described.state, GroupState::Empty);
     assert_eq!(read_to_end(&mut billing(&site.broker, Start::Earliest).build()?)?, [1, 3, 5, 6]);
 
+    until("the member to leave", || Ok(group.describe()?.members.is_empty()))?;
     group.delete()?;
     assert!(site.broker.groups()?.is_empty() && group.offsets()?.is_empty());
     Ok(())

@@ -5,13 +5,24 @@ use std::time::Duration;
 
 use anyhow::Result;
 use headwater::fault::{Api, ErrorCode, Fault};
-use headwater::{Acks, Broker, Error, Record};
+use headwater::{Acks, Broker, Error, Record, Start};
 
-use super::{Site, connect, connect_within, read};
+use super::{Site, connect, read};
 use crate::ports::addresses;
-use crate::support::{TEST_TIMEOUT, numbered, open_on, reader, simulated_fs, values, wait_until};
+use crate::support::{FOREVER, TEST_TIMEOUT, numbered, open_on, reader, simulated_fs, values, wait_until};
 
 const SHORT: Duration = Duration::from_secs(2);
+
+/// Connects with a short request timeout and calls `open`. A stall can exceed that timeout, so this tries again.
+fn open_impatiently<T>(address: &str, open: impl Fn(&Broker) -> headwater::Result<T>) -> (Broker, T) {
+    let mut opened = None;
+    wait_until("the handles", || {
+        let remote = Broker::connect([address]).insecure().request_timeout(SHORT).open();
+        opened = remote.and_then(|remote| open(&remote).map(|handles| (remote, handles))).ok();
+        opened.is_some()
+    });
+    opened.expect("the wait has ended")
+}
 
 #[test]
 fn retries_neither_lose_nor_repeat_nor_reorder_records() -> Result<()> {
@@ -87,6 +98,56 @@ fn dropping_the_last_handle_in_an_outage_raises_an_alert() -> Result<()> {
 }
 
 #[test]
+fn close_in_an_outage_fails_if_it_gives_up_records() -> Result<()> {
+    let (server, address) = (Broker::in_memory()?, addresses(1).remove(0));
+    let listener = server.listen(&address)?;
+    server.topic("t").create()?;
+    let (remote, mut producer) =
+        open_impatiently(&address, |remote| remote.topic("t").open()?.producer_builder().linger(FOREVER).build());
+    let (idle, ()) = open_impatiently(&address, |_| Ok(()));
+    listener.close(TEST_TIMEOUT)?;
+    drop(producer.produce_nowait(Record::new("lost"))?);
+    let closed = remote.close(TEST_TIMEOUT);
+    assert!(
+        matches!(&closed, Err(error @ Error::Timeout { .. }) if error.to_string().contains(&address)),
+        "{closed:?}"
+    );
+    Ok(idle.close(TEST_TIMEOUT)?)
+}
+
+#[test]
+fn close_returns_the_refusal_of_a_pending_batch() -> Result<()> {
+    let site = Site::single();
+    let stored = site.server.topic("t").create()?;
+    for (is_refused, expected) in [(true, Err("invalid_record")), (false, Ok(()))] {
+        let remote = site.connect();
+        let mut producer = remote.topic("t").open()?.producer_builder().linger(FOREVER).build()?;
+        if is_refused {
+            site.nodes[0].0.inject_fault(Fault::error(Api::Produce, ErrorCode::INVALID_RECORD))?;
+        }
+        drop(producer.produce_nowait(Record::new("pending"))?);
+        assert_eq!(remote.close(TEST_TIMEOUT).map_err(|error| error.kind()), expected);
+    }
+    assert_eq!(values(&stored), ["pending"]);
+    Ok(())
+}
+
+/// The broker has to store a block of producer IDs before it can take the first record.
+#[test]
+fn full_disk_fails_the_first_send_of_a_broker() -> Result<()> {
+    let fs = simulated_fs();
+    let server = open_on(&fs);
+    let listener = server.listen("127.0.0.1:0")?;
+    let mut producer = connect(&listener).topic("t").create()?.producer()?;
+    fs.set_capacity(0);
+    let error = producer.produce(Record::new("first")).expect_err("the disk is full");
+    assert!(error.is_full(), "{error}");
+    fs.set_capacity(1 << 40);
+    wait_until("a send", || producer.produce(Record::new("later")).is_ok());
+    Ok(())
+}
+
+#[test]
 fn full_disk_fails_a_send_as_it_does_locally() -> Result<()> {
     let fs = simulated_fs();
     fs.set_capacity(400 << 10);
@@ -118,8 +179,10 @@ fn outage_is_reported_with_its_cause_and_handles_recover() -> Result<()> {
     let (server, address) = (Broker::in_memory()?, addresses(1).remove(0));
     let listener = server.listen(&address)?;
     server.topic("t").create()?;
-    let topic = connect_within(&listener, SHORT).topic("t").open()?;
-    let (mut producer, mut consumer) = (topic.producer()?, reader(&topic));
+    let (_remote, (mut producer, mut consumer, topic)) = open_impatiently(&address, |remote| {
+        let topic = remote.topic("t").open()?;
+        Ok((topic.producer()?, topic.consumer(Start::Earliest).build()?, topic))
+    });
     listener.close(TEST_TIMEOUT)?;
     let errors =
         [producer.produce(Record::new("lost")).err(), consumer.poll(TEST_TIMEOUT).err(), topic.offsets(0).err()];
@@ -131,7 +194,32 @@ fn outage_is_reported_with_its_cause_and_handles_recover() -> Result<()> {
     }
     let _listener = server.listen(&address)?;
     wait_until("a send", || producer.produce(Record::new("found")).is_ok());
-    assert_eq!(read(&mut consumer, 1), ["found"]);
+    // A send that has timed out may be stored too. "lost" would come first.
+    wait_until("the record", || match consumer.poll(SHORT) {
+        Ok(None) | Err(Error::Timeout { .. }) => false,
+        polled => {
+            assert!(polled.expect("a poll").expect("a batch").iter().all(|record| record.value() == b"found"));
+            true
+        }
+    });
+    Ok(())
+}
+
+#[test]
+fn handle_does_not_follow_its_address_into_another_cluster() -> Result<()> {
+    let (own, other, address) = (Broker::in_memory()?, Broker::in_memory()?, addresses(1).remove(0));
+    let listener = own.listen(&address)?;
+    let (remote, ()) = open_impatiently(&address, |_| Ok(()));
+    listener.close(TEST_TIMEOUT)?;
+    let listener = other.listen(&address)?;
+    wait_until("an error that names the cause", || {
+        let error = remote.topic("t").create().expect_err("the broker is another one");
+        error.to_string().contains("belongs to the cluster")
+    });
+    assert!(other.topics().is_empty());
+    listener.close(TEST_TIMEOUT)?;
+    let _listener = own.listen(&address)?;
+    wait_until("the first broker", || remote.topic("t").open_or_create().is_ok());
     Ok(())
 }
 

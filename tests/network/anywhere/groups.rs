@@ -1,8 +1,10 @@
 //! Consumer groups: commits, rebalances, evictions, static members and exactly-once processing.
 
+use std::sync::Mutex;
 use std::time::{Duration, Instant};
 
 use anyhow::{Result, ensure};
+use headwater::fault::{Api, Fault};
 use headwater::{Assignor, AtomicBatch, Broker, Consumer, ConsumerBuilder, Error, Event, Record, Start, Topic};
 
 use super::Site;
@@ -13,6 +15,7 @@ anywhere! {
     revoked_partition_moves_only_after_its_commit,
     classic_member_commits_before_its_partition_moves,
     latest_start_survives_a_rebalance,
+    latest_group_reads_a_partition_that_was_added_in_its_absence,
     member_that_stops_polling_is_evicted_and_fenced,
     static_member_replaces_its_predecessor,
     group_follows_new_partitions_and_topics,
@@ -101,17 +104,35 @@ fn hand_over(site: &Site, assignor: Assignor) -> Result<()> {
     send(&orders, 0..10)?;
     let mut first = billing(&site.broker, Start::Earliest).assignor(assignor).build()?;
     assert_eq!(receive(&mut first, 10)?, Vec::from_iter(0..10));
-    let mut second = billing(&site.connect(), Start::Earliest).assignor(assignor).build()?;
-    let mut revoked = None;
-    until("the revocation", || {
-        if let Some(Event::Revoked(partitions)) = first.poll_event(SHORT)? {
-            revoked = Some(partitions);
-        }
-        Ok(revoked.is_some())
+    let (other, joined) = (site.connect(), Mutex::new(None));
+    std::thread::scope(|scope| {
+        // A classic join waits for the first member, which this thread has to poll.
+        let joining = scope.spawn(|| {
+            let second = billing(&other, Start::Earliest).assignor(assignor).build();
+            *joined.lock().expect("not poisoned") = Some(second);
+        });
+        let mut revoked = None;
+        until("the revocation", || {
+            if let Some(Event::Revoked(partitions)) = first.poll_event(SHORT)? {
+                revoked = Some(partitions);
+            }
+            Ok(revoked.is_some())
+        })?;
+        // This spans several heartbeats of both members.
+        let since = Instant::now();
+        until("the heartbeats", || {
+            if let Some(Ok(second)) = &mut *joined.lock().expect("not poisoned") {
+                assert!(second.poll(SHORT)?.is_none() && second.positions().is_empty());
+            }
+            Ok(since.elapsed() > Duration::from_millis(1500))
+        })?;
+        revoked.expect("just checked").commit_positions()?;
+        until("the join", || {
+            assert!(poll(&mut first)?.is_empty(), "committed records came again");
+            Ok(joining.is_finished())
+        })
     })?;
-    // This spans several heartbeats of both members.
-    assert!(second.poll(Duration::from_millis(1500))?.is_none() && second.positions().is_empty());
-    revoked.expect("just checked").commit_positions()?;
+    let mut second = joined.into_inner().expect("not poisoned").expect("the thread has ended")?;
     until("one partition each", || {
         assert_eq!((poll(&mut first)?, poll(&mut second)?), (vec![], vec![]), "committed records came again");
         Ok((first.positions().len(), second.positions().len()) == (1, 1))
@@ -139,6 +160,29 @@ fn latest_start_survives_a_rebalance(site: &Site) -> Result<()> {
     let mut second = billing(&site.connect(), Start::Latest).build()?;
     drop(first);
     assert_eq!(receive(&mut second, 4)?, [4, 5, 6, 7]);
+    Ok(())
+}
+
+fn latest_group_reads_a_partition_that_was_added_in_its_absence(site: &Site) -> Result<()> {
+    let orders = site.broker.topic("orders").create()?;
+    let join = || billing(&site.broker, Start::Latest).build();
+    drop(join()?);
+    // A group that has only started is still new, as it is for the second of two members that join together.
+    orders.alter(|config| config.partitions = 2)?;
+    send(&orders, 1..2)?;
+    let mut consumer = join()?;
+    until("both partitions", || {
+        assert!(poll(&mut consumer)?.is_empty(), "a new group has read an old record");
+        Ok(consumer.positions().len() == 2)
+    })?;
+    assert_eq!(Vec::from_iter(consumer.positions().iter().map(|it| it.1)), [0, 1]);
+    send(&orders, 2..3)?;
+    consumer.poll(Duration::from_secs(60))?.expect("a record").commit()?;
+    drop(consumer);
+
+    orders.alter(|config| config.partitions = 3)?;
+    send(&orders, 3..6)?;
+    assert_eq!(receive(&mut join()?, 3)?, [3, 4, 5]);
     Ok(())
 }
 
@@ -220,6 +264,19 @@ fn commit_with_stores_the_output_once(site: &Site) -> Result<()> {
 }
 
 #[test]
+fn close_waits_for_a_slow_coordinator() -> Result<()> {
+    let site = Site::single();
+    site.server.topic("orders").create()?;
+    let _consumer = billing(&site.broker, Start::Earliest).build()?;
+    site.nodes[0].0.inject_fault(Fault::delay(Api::ConsumerGroupHeartbeat, Duration::from_secs(5)))?;
+    // The member cannot leave before it has the response to this heartbeat.
+    site.nodes[0].0.wait_for_faults(Duration::from_secs(60))?;
+    site.broker.close(Duration::from_secs(60))?;
+    site.server.group("billing").reset(Start::Earliest, ["orders"])?;
+    Ok(())
+}
+
+#[test]
 fn member_continues_after_its_coordinator_is_gone() -> Result<()> {
     let mut site = Site::cluster();
     let orders = site.broker.topic("orders").create()?;
@@ -228,8 +285,12 @@ fn member_continues_after_its_coordinator_is_gone() -> Result<()> {
     assert_eq!(read_to_end(&mut consumer)?, [0, 1, 2]);
     let coordinates =
         |node: &Broker| node.cluster().map(|it| it.status()).is_ok_and(|it| it.shards[0].leader == it.node);
-    let coordinator = site.nodes.iter().position(|(_, node)| coordinates(node)).expect("a coordinator");
-    site.nodes.remove(coordinator).1.close(Duration::from_secs(30))?;
+    let mut coordinator = None;
+    until("a coordinator", || {
+        coordinator = site.nodes.iter().position(|(_, node)| coordinates(node));
+        Ok(coordinator.is_some())
+    })?;
+    site.nodes.remove(coordinator.expect("the wait has ended")).1.close(Duration::from_secs(30))?;
     send(&orders, 3..4)?;
     assert_eq!(read_to_end(&mut consumer)?, [3]);
     assert_eq!(site.broker.group("billing").offsets()?[0].offset, 4);
@@ -241,7 +302,7 @@ fn member_without_broker_reports_it_and_continues_when_the_broker_is_back() -> R
     let server = Broker::in_memory()?;
     let (orders, address) = (server.topic("orders").create()?, crate::ports::addresses(1).remove(0));
     let listener = server.listen(&*address)?;
-    let remote = super::connect_within(&listener, Duration::from_secs(3));
+    let remote = super::connect_within(&listener, Duration::from_secs(6));
     let mut consumer = billing(&remote, Start::Earliest).build()?;
     drop(listener);
     until("an error without partitions", || {

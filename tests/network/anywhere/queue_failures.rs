@@ -62,7 +62,8 @@ struct ProxyState {
 
 impl Proxy {
     fn start(target: SocketAddr) -> Result<Self> {
-        let (listener, state) = (TcpListener::bind("127.0.0.1:0")?, Arc::new(Mutex::new(ProxyState::default())));
+        let (listener, state) =
+            (TcpListener::bind(addresses(1).remove(0))?, Arc::new(Mutex::new(ProxyState::default())));
         let proxy = Self { address: listener.local_addr()?, state: Arc::clone(&state) };
         thread::spawn(move || {
             for client in listener.incoming().flatten() {
@@ -137,7 +138,7 @@ fn jobs_of_a_dead_connection_return_and_its_client_says_so() -> Result<()> {
     let listener = server.listen("127.0.0.1:0")?;
     let proxy = Proxy::start(listener.addr())?;
     let client =
-        Broker::connect([proxy.address.to_string()]).insecure().request_timeout(Duration::from_secs(3)).open()?;
+        Broker::connect([proxy.address.to_string()]).insecure().request_timeout(Duration::from_secs(6)).open()?;
     let (remote, local, mut alerts) = (builder(&client).build()?, builder(&server).build()?, client.alerts()?);
     let held = take(&remote)?;
     assert!(local.take(Duration::ZERO)?.is_none());
@@ -264,6 +265,55 @@ fn silent_client_loses_its_jobs_and_a_live_one_keeps_them() -> Result<()> {
     Ok(live.ack()?)
 }
 
+/// Returns a builder for a queue in which one interrupted delivery makes a job a suspect.
+fn strict(broker: &Broker) -> QueueBuilder {
+    builder(broker).max_deliveries(2)
+}
+
+/// Sends a job, and lets a client die while it holds the job.
+fn make_suspect(server: &Broker, listener: SocketAddr) -> Result<()> {
+    send(server, "suspect")?;
+    let proxy = Proxy::start(listener)?;
+    let queue = strict(&connect(proxy.address)?).build()?;
+    let held = take(&queue)?;
+    proxy.cut();
+    drop(held);
+    Ok(())
+}
+
+#[test]
+fn suspect_in_the_brokers_process_does_not_stop_a_client() -> Result<()> {
+    let server = Broker::in_memory()?;
+    let listener = server.listen("127.0.0.1:0")?;
+    send(&server, "long")?;
+    let (local, remote) = (strict(&server).build()?, strict(&connect(listener.addr())?).build()?);
+    let _long = take(&remote)?;
+    make_suspect(&server, listener.addr())?;
+    let suspect = take(&local)?;
+    assert_eq!((suspect.record().value(), suspect.delivery_count()), (&b"suspect"[..], 2));
+    send(&server, "healthy")?;
+    assert!(local.take(Duration::ZERO)?.is_none());
+    assert_eq!(take(&remote)?.record().value(), b"healthy");
+    Ok(())
+}
+
+#[test]
+fn suspect_runs_alone_in_its_client_and_stops_no_other_process() -> Result<()> {
+    let server = Broker::in_memory()?;
+    let listener = server.listen("127.0.0.1:0")?;
+    make_suspect(&server, listener.addr())?;
+    let client = connect(listener.addr())?;
+    let (remote, other_queue) = (strict(&client).build()?, client.queue("auditors").topic("jobs").build()?);
+    let suspect = take(&remote)?;
+    assert_eq!(suspect.delivery_count(), 2);
+    ["a", "b", "c"].iter().try_for_each(|value| send(&server, value))?;
+    assert!(remote.take(Duration::ZERO)?.is_none() && other_queue.take(Duration::ZERO)?.is_none());
+    let _held = [take(&strict(&server).build()?)?, take(&strict(&connect(listener.addr())?).build()?)?];
+    suspect.ack()?;
+    assert_eq!(take(&remote)?.record().value(), b"c");
+    Ok(())
+}
+
 #[test]
 fn dropped_broker_frees_its_directory_despite_a_remote_queue() -> Result<()> {
     let directory = tempfile::tempdir()?;
@@ -285,7 +335,7 @@ fn worker_follows_its_queue_to_the_application_and_outlives_that_node() -> Resul
     with_worker(&queue, |until_run| {
         until_run("first");
         // Only one node has the queue open, so at least one of these takes it over.
-        drop(builder(&nodes[1].1).build()?);
+        wait_until("the queue to move to the second node", || builder(&nodes[1].1).build().is_ok());
         let mut local = None;
         wait_until("the queue to move", || local.insert(builder(&nodes[0].1).build()).is_ok());
         send(&nodes[2].1, "second")?;

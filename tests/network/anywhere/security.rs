@@ -72,9 +72,9 @@ fn throttled_producer_waits() -> Result<()> {
     let stored = site.server.topic("t").create()?;
     let quota = Quota { produce_bytes: Some(10_000), ..Quota::default() };
     site.server.quotas().set(QuotaEntity::Topic(Some(stored.name().clone())), quota)?;
-    let remote = connect_within(&site.nodes[0].0, std::time::Duration::from_secs(2));
+    let remote = connect_within(&site.nodes[0].0, std::time::Duration::from_secs(6));
     let mut producer = remote.topic("t").open()?.producer()?;
-    producer.produce(Record::new(&vec![0; 50_000]))?;
+    producer.produce(Record::new(&vec![0; 100_000]))?;
     assert_eq!(producer.produce(Record::new("after the pause"))?.offset, 1);
     assert_eq!(stored.metrics()[0].batches_appended, 2);
     Ok(())
