@@ -109,6 +109,8 @@ impl ClusterStatus {
     }
 
     pub(crate) fn of(node: &Node) -> Self {
+        // `has_quorum` reads the current runtime's clock, and in a simulation the caller has another than the node.
+        let _clock = node.runtime.enter();
         let members = node.members();
         let failure = node.failure().or_else(|| node.replica_failure()).map(|error| error.to_string());
         let member = |(id, Member { name, address, is_leaving, .. })| MemberStatus { id, name, address, is_leaving };

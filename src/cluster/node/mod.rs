@@ -86,6 +86,8 @@ pub(crate) struct Node {
     peers: RpcClient,
     routes: Arc<Router>,
     pub(crate) peer_table: Arc<PeerTable>,
+    /// The runtime of the node's tasks, whose clock has taken all the node's timestamps.
+    pub(crate) runtime: tokio::runtime::Handle,
     shortfall: Shortfall,
     pub(crate) deletions: PendingDeletions,
     /// A lock that a shard holds while it sleeps to enforce `catch_up_rate`. Shards therefore sleep in turn, and share
@@ -178,6 +180,7 @@ impl Node {
             peers,
             routes,
             peer_table: Arc::default(),
+            runtime: tokio::runtime::Handle::current(),
             shortfall: Shortfall::default(),
             deletions: PendingDeletions::default(),
             identity_write_lock: Mutex::default(),
