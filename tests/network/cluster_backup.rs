@@ -1,6 +1,8 @@
 //! Backups of a running cluster, which are the directories of standalone brokers.
 
 use std::collections::BTreeSet;
+use std::io::Read;
+use std::net::TcpListener;
 use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
@@ -30,6 +32,22 @@ fn open_cluster(count: usize, clock: &Clock) -> (Vec<Broker>, Simulated) {
     wait_until("the bootstrap", || nodes.iter().all(|node| !status(node).shards.is_empty()));
     until_placed(&nodes, count.min(3));
     (nodes, disks[count - 1].clone())
+}
+
+/// Waits until one of `nodes` names itself as the leader of the metadata shard, and returns its index.
+fn coordinator(nodes: &[Broker]) -> usize {
+    let mut found = None;
+    wait_until("a coordinator", || {
+        found = nodes.iter().map(status).position(|status| status.shards[0].leader == status.node);
+        found.is_some()
+    });
+    found.expect("the wait has ended")
+}
+
+/// Prepares a backup of the cluster of `node` to a disk that no node uses.
+fn backup_to(target: &Simulated, node: &Broker) -> ClusterBackup {
+    let seeds = status(node).members.into_iter().map(|member| member.address);
+    ClusterBackup::new(seeds).insecure().min_free_bytes(0).fs(target.clone())
 }
 
 fn small(node: &Broker, name: &str) -> headwater::TopicBuilder {
@@ -63,8 +81,7 @@ fn committed_numbers(broker: &Broker, topic: &str) -> Vec<u32> {
 fn backup_is_a_standalone_broker_and_becomes_a_cluster_again() {
     let clock = new_clock();
     let (nodes, disk) = open_cluster(5, &clock);
-    let coordinator = nodes.iter().find(|node| status(node).shards[0].leader == status(node).node);
-    fill(coordinator.expect("a leader"), &clock);
+    fill(&nodes[coordinator(&nodes)], &clock);
     assert!(status(&nodes[4]).shards.iter().any(|shard| !shard.is_local), "the node must lack a shard");
     let id = status(&nodes[4]).cluster;
     for target in ["/standalone", "/cluster"] {
@@ -191,10 +208,62 @@ fn records_that_vanish_during_a_backup_cause_a_later_one() {
         orders.delete_records_before(0, 15).expect("deleted");
         node.delete_topic("gone").expect("deleted");
     });
-    assert_eq!(nodes[0].backup("/copy").expect("backed up").topics, 1);
+    let report = nodes[0].backup("/copy").expect("backed up");
+    assert_eq!((report.topics, report.incomplete), (1, Vec::new()));
     let copy = builder_on(&disk).data_dir("/copy").open().expect("restored");
     assert_eq!(copy.group("billing").offsets().expect("known")[0].offset, 15);
     assert_eq!(numbers(&copy, "orders", 5), [15, 16, 17, 18, 19]);
+}
+
+#[test]
+fn backup_reports_a_partition_whose_records_keep_vanishing() {
+    let ((nodes, _), target) = (open_cluster(1, &Clock::system()), Simulated::memory());
+    let [orders, calm] = ["orders", "calm"].map(|name| small(&nodes[0], name).create().expect("created"));
+    [&orders, &calm].iter().for_each(|topic| send(topic, 0));
+    // In each round, the backup moves the start of its copy after it has taken its snapshots and before it fetches.
+    let (thread, dir) = (std::thread::current().id(), orders.id().to_string());
+    target.on_operation(move |_, operation| {
+        if std::thread::current().id() == thread && operation.path.to_string_lossy().contains(&dir) {
+            (0..2).for_each(|number| send(&orders, number));
+            orders.delete_records_before(0, orders.offsets(0).expect("offsets").end - 1).expect("deleted");
+        }
+    });
+    let report = backup_to(&target, &nodes[0]).run("/copy").expect("backed up");
+    assert_eq!(report.incomplete, [partition_of("orders", 0)]);
+}
+
+#[test]
+fn backup_stops_asking_a_leader_that_hangs() {
+    const PARTITIONS: u32 = 10 * SHARDS;
+    let ((mut nodes, _), target) = (open_cluster(3, &Clock::system()), Simulated::memory());
+    let orders = small(&nodes[0], "orders").partitions(PARTITIONS).create().expect("created");
+    let records = Vec::from_iter((0..PARTITIONS).map(|partition| Record::new(&[0; 4]).partition(partition)));
+    orders.producer().expect("built").send_batch(&records).expect("sent");
+    for node in &nodes {
+        wait_until("the topic", || node.topic("orders").open().is_ok());
+        assert_eq!(numbers(node, "orders", records.len()).len(), records.len());
+    }
+    let (leader, (bound, listener)) = (nodes.remove(coordinator(&nodes)), std::sync::mpsc::channel());
+    let own = status(&leader);
+    let address = own.members.into_iter().find(|member| Some(member.id) == own.node).expect("a member").address;
+    during_backup(&target, move || {
+        close(leader);
+        let mut hung = None;
+        wait_until("the port", || hung.insert(TcpListener::bind(&address)).is_ok());
+        bound.send(hung.expect("tried").expect("bound")).expect("the test runs");
+    });
+    backup_to(&target, &nodes[0]).run("/copy").expect("backed up");
+    drop(nodes);
+
+    // A handshake ends with the caller's node ID, which is 0 for a backup.
+    let listener: TcpListener = listener.try_recv().expect("the leader was closed");
+    listener.set_nonblocking(true).expect("set");
+    let handshakes = listener.incoming().map_while(Result::ok).filter_map(|mut caller| {
+        let mut handshake = [0; 32];
+        caller.read_exact(&mut handshake).ok().map(|()| handshake)
+    });
+    let attempts = handshakes.filter(|handshake| handshake.ends_with(&[0; 8])).count();
+    assert!(attempts < 8, "{attempts} attempts; each shard that the node led needs ten fetches");
 }
 
 #[test]
@@ -234,13 +303,15 @@ fn interrupted_backup_does_not_open_and_finished_one_is_durable() {
         assert!(is_empty || open(image).expect_err("unfinished").to_string().contains("not finished"));
     }
 
-    disk.on_operation(|disk, operation| {
-        if operation.path.starts_with("/failed") && operation.path.ends_with("meta.new") {
+    // On the node's disk, a write of the node could take the fault.
+    let target = simulated_fs();
+    target.on_operation(|disk, operation| {
+        if operation.path.ends_with("meta.new") {
             disk.fail(Fault::once(FaultKind::Eio));
         }
     });
-    assert_eq!(node.backup("/failed").expect_err("a write fails").kind(), "io");
-    assert_eq!(disk.list("/failed".as_ref()).expect("listed"), [""; 0]);
+    assert_eq!(backup_to(&target, &node).run("/failed").expect_err("a write fails").kind(), "io");
+    assert_eq!(target.list("/failed".as_ref()).expect("listed"), [""; 0]);
     assert_eq!(node.backup("/data/copy").expect_err("inside the data directory").kind(), "invalid_config");
 }
 
@@ -260,6 +331,18 @@ fn backup_needs_a_quorum_but_not_every_node() {
     nodes.truncate(1);
     let failed = backup.insecure().request_timeout(Duration::from_secs(1)).run(dir.path().join("late"));
     assert_eq!(failed.expect_err("there is no quorum").kind(), "timeout");
+}
+
+#[test]
+fn backup_names_a_seed_that_is_no_cluster_port() {
+    let broker = Broker::in_memory().expect("a broker");
+    let port = broker.listen("127.0.0.1:0").expect("a port");
+    let backup = ClusterBackup::new([port.addr().to_string()]).insecure().request_timeout(Duration::from_millis(200));
+    // On a busy machine, an attempt can time out before the port has rejected it.
+    wait_until("the cause", || {
+        let error = backup.clone().fs(Simulated::memory()).run("/copy").expect_err("it is a Kafka port").to_string();
+        error.contains("cannot connect") && error.contains(&port.addr().to_string())
+    });
 }
 
 #[cfg(all(feature = "cli", unix))]

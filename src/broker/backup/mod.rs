@@ -18,7 +18,7 @@ mod files;
 mod segment;
 mod partition;
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
@@ -35,12 +35,12 @@ use crate::broker::topic::metadata::{INITIALIZED, META, MetadataStore};
 use crate::common::config::OnCorruption;
 use crate::common::error::{Corruption, Error, Result};
 use crate::common::types::{JOB_STORE_TOPIC, TopicName, TopicPartition};
+use crate::log::isolation::TRANSACTION_TOPIC;
 use crate::platform::fs::Fs;
 use crate::platform::time::Deadline;
 use crate::storage::control_file::Owner;
 use crate::storage::wal::view::WalView;
 
-const TRANSACTION_LOG: &str = "__transaction_state"; // F-23
 /// Time limit for the last phase of a backup, which retries until it finds consistent end offsets for all partitions.
 const CUT_TIMEOUT: Duration = Duration::from_secs(60);
 /// Maximum number of times that the last phase of a backup is repeated because retention or compaction removed records
@@ -54,12 +54,17 @@ const RESYNC_ROUNDS_MAX: u32 = 8;
 pub struct BackupReport {
     /// The number of topics in the copy, without internal topics.
     pub topics: usize,
-    /// The total size of all segments in the copy, in bytes.
+    /// The total size of all segments in the copy, in bytes. For a cluster it is the size of the fetched batches, which
+    /// includes records that were deleted while the backup ran.
     pub bytes: u64,
     /// Corrupt ranges that were left out under [`OnCorruption::Skip`] or [`OnCorruption::Quarantine`]. A broker that
     /// opens the copy reports the same offsets as corrupt. That does not apply to [corruption of the shared write-ahead
     /// log](crate::inspect::Directory::wal_corruption), which has no offsets and is listed first.
     pub skipped: Vec<Corruption>,
+    /// The partitions from which retention or compaction still removed records during the backup's last attempt. The copy
+    /// may lack records that its groups have not consumed. In the copy of a cluster, a key of a compacted topic may also
+    /// have no value. Take another backup under less load.
+    pub incomplete: Vec<TopicPartition>,
 }
 
 /// The settings of one backup.
@@ -126,7 +131,7 @@ fn check_in_time(deadline: Deadline) -> Result<()> {
 }
 
 fn is_transaction_log(copy: &PartitionCopy<'_>) -> bool {
-    copy.name().topic.as_str() == TRANSACTION_LOG
+    copy.name().topic.as_str() == TRANSACTION_TOPIC
 }
 
 fn is_redo_log(copy: &PartitionCopy<'_>) -> bool {
@@ -175,11 +180,13 @@ impl<'a> DirectoryCopy<'a> {
                 pause = pause.or_else(|| redo.map(RedoLog::pause));
                 continue;
             }
-            let is_overtaken = self.resyncs() > resyncs_before;
+            let mut resyncs = self.resyncs();
+            resyncs.retain(|name, count| *count > resyncs_before.get(name).copied().unwrap_or(0));
+            let is_overtaken = !resyncs.is_empty();
             overtaken += u32::from(is_overtaken);
             if !has_new_transactions && (!is_overtaken || overtaken > RESYNC_ROUNDS_MAX || deadline.left().is_none()) {
                 drop(pause);
-                return self.finish();
+                return Ok(BackupReport { incomplete: resyncs.into_keys().collect(), ..self.finish()? });
             }
         }
     }
@@ -193,10 +200,11 @@ impl<'a> DirectoryCopy<'a> {
         })
     }
 
-    /// Returns how often the backup had to resynchronize a partition with its source, because retention or compaction
+    /// Returns how often the backup had to resynchronize each partition with its source, because retention or compaction
     /// removed records that were not copied yet. Topics with state do not count.
-    fn resyncs(&self) -> u64 {
-        self.partitions.iter().filter(|copy| holds_records(copy)).map(PartitionCopy::resync_count).sum()
+    fn resyncs(&self) -> BTreeMap<TopicPartition, u64> {
+        let resynced = self.partitions.iter().filter(|copy| holds_records(copy) && copy.resync_count() > 0);
+        resynced.map(|copy| (copy.name().clone(), copy.resync_count())).collect()
     }
 
     /// Chooses the offsets at which the backup of the internal topics and of the partitions with recent transactions

@@ -6,7 +6,7 @@
 //! - BACKUP-1: records are copied up to the later snapshots, so no committed offset or queue state is ahead of them. They
 //!   start where the earlier snapshots do, so retention has removed nothing that a group in the backup still needs.
 //! - BACKUP-2: if records are deleted or compacted before they are copied, another round follows at a later moment. It
-//!   copies only what is new, and is therefore shorter.
+//!   copies only what is new, and is therefore shorter. If that keeps happening, the report lists the partitions.
 //! - BACKUP-3: between the two snapshots, the batches of transactions that were undecided at the moment are left out, and
 //!   those that were open are aborted. That part is written only in the last round, because a later moment needs it whole.
 //! - BACKUP-4: the producer IDs are read last, so that they cover every producer and epoch in the records.
@@ -35,11 +35,11 @@ use crate::cluster::raft::command::place;
 use crate::cluster::raft::snapshot::{ShardSnapshot, TopicEntry};
 use crate::common::error::{Error, Result};
 use crate::common::node_identity::shard_of;
-use crate::common::types::{LeaderEpoch, Offset, Timestamp, TopicId};
+use crate::common::types::{LeaderEpoch, Offset, Timestamp, TopicId, TopicPartition};
 use crate::log::isolation::TRANSACTION_TOPIC;
 use crate::log::writer::EncodedBatch;
 
-/// The round from which a backup goes without the records that retention or compaction removed meanwhile.
+/// The pass over the records from which a backup goes without the records that retention or compaction removed meanwhile.
 const ROUNDS_FOR_RECORDS: u32 = 8;
 /// The number of rounds after which a backup gives up, because an internal topic was rewritten in each of them.
 const ROUNDS_MAX: u32 = 32;
@@ -143,21 +143,24 @@ pub(super) struct ClusterCopy<'a> {
 }
 
 impl ClusterCopy<'_> {
-    /// Copies the cluster. The caller must close the target afterwards.
+    /// Copies the cluster, and returns the partitions that lack records (BACKUP-2). The caller must close the target
+    /// afterwards.
     ///
     /// # Errors
     /// [`Error::Timeout`] if the cluster does not respond or gives no consistent state, and any error of the target.
-    pub(super) fn run(&mut self) -> Result<()> {
+    pub(super) fn run(&mut self) -> Result<Vec<TopicPartition>> {
         let registry = self.target.registry();
         let (clock, since) = (&registry.context().clock, registry.context().clock.uptime());
-        for round in 1..=ROUNDS_MAX {
+        let mut passes = 0;
+        for _ in 0..ROUNDS_MAX {
             let cut = Cut::take(self.source)?;
             Catalog::open(registry, &ShardSnapshot::default())?.list_ahead(&cut.moment)?;
             let Some(undecided) = self.copy_state(&cut)? else { continue };
-            let (tails, is_whole) = self.copy_records(&cut)?;
-            if is_whole || round >= ROUNDS_FOR_RECORDS {
+            let (tails, incomplete) = self.copy_records(&cut)?;
+            passes += 1;
+            if incomplete.is_empty() || passes >= ROUNDS_FOR_RECORDS {
                 tails.into_iter().try_for_each(|tail| self.finish_partition(&cut, &undecided, tail))?;
-                return self.make_standalone(&cut);
+                return self.make_standalone(&cut).map(|()| incomplete);
             }
         }
         let way_out = "the internal topics were rewritten faster than they were copied; try again under less load";
@@ -185,9 +188,9 @@ impl ClusterCopy<'_> {
     }
 
     /// Copies the users' topics up to the earlier snapshots, and fetches the batches up to the later ones. Also returns
-    /// whether no record was removed meanwhile (BACKUP-2).
-    fn copy_records(&mut self, cut: &Cut) -> Result<(Vec<Tail>, bool)> {
-        let (mut tails, mut is_whole) = (Vec::new(), true);
+    /// the partitions from which records were removed meanwhile (BACKUP-2).
+    fn copy_records(&mut self, cut: &Cut) -> Result<(Vec<Tail>, Vec<TopicPartition>)> {
+        let (mut tails, mut incomplete) = (Vec::new(), Vec::new());
         for partition in partitions(self.target.registry(), false)? {
             let (key, mut batches) = (partition.log().partition_key(), Vec::new());
             let earlier = self.copy_earlier_part(cut, &partition)?;
@@ -201,12 +204,14 @@ impl ClusterCopy<'_> {
             // them would show them as committed.
             let may_be_forgotten =
                 cut.later_transactions.is_some() && cut.after.offsets(key).start > cut.before.offsets(key).start;
-            is_whole &= earlier.max(later) == Removed::Nothing && !may_be_forgotten;
+            if earlier.max(later) != Removed::Nothing || may_be_forgotten {
+                incomplete.push(partition.name().clone());
+            }
             tails.push(Tail { partition, batches });
         }
         let internal = partitions(self.target.registry(), true)?;
         tails.extend(internal.into_iter().map(|partition| Tail { partition, batches: Vec::new() }));
-        Ok((tails, is_whole))
+        Ok((tails, incomplete))
     }
 
     /// Brings a partition up to the earlier snapshot of its shard, at its start and at its end.

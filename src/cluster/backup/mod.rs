@@ -85,13 +85,19 @@ impl ClusterBackup {
         Self { min_free: Some(bytes), ..self }
     }
 
+    /// Writes the backup to another file system than the real disk, such as a simulated one.
+    pub fn fs(self, fs: impl Fs) -> Self {
+        Self { fs: Arc::new(fs), ..self }
+    }
+
     /// Writes the backup to `target`, which must be empty or not exist, and blocks until it is fsynced. A backup that fails
     /// removes what it wrote, and one that a crash interrupts cannot be opened.
     ///
     /// # Errors
     /// - [`Error::Timeout`] if a shard has no quorum, or no reachable node has an intact copy of some records.
     /// - [`Error::Unsupported`] if a shard's leader runs a release without cluster backups.
-    /// - [`Error::InvalidConfig`] if there are no seeds or no security is chosen.
+    /// - [`Error::InvalidConfig`] if there are no seeds or no security is chosen, or if no seed responds and one of
+    ///   them rejects the connection, for example because of its TLS settings.
     /// - [`Error::StorageFull`], or [`Error::Io`], whose kind is `DirectoryNotEmpty` if `target` is not empty.
     pub fn run(self, target: impl AsRef<Path>) -> Result<BackupReport> {
         let refuse = |setting, limit: &str| Error::InvalidConfig { setting, value: "none".into(), limit: limit.into() };
@@ -108,14 +114,15 @@ impl ClusterBackup {
             let builder = Broker::builder().data_dir(&target.dir).for_backup(Arc::clone(&self.fs), self.min_free);
             let broker = builder.housekeeping_interval(NEVER).offsets_retention(16 * NEVER).open()?;
             let mut copy = ClusterCopy { source: &source, target: &broker, bytes: 0 };
-            let copied = copy.run();
-            let report = BackupReport {
+            let report = copy.run().map(|incomplete| BackupReport {
                 topics: broker.registry().context().meta.count(),
                 bytes: copy.bytes,
                 skipped: Vec::new(),
-            };
+                incomplete,
+            });
             // Close after a failure too, so that nothing writes while the files are removed.
-            copied.and(broker.close(Duration::MAX)).map(|()| report)
+            let closed = broker.close(Duration::MAX);
+            report.and_then(|report| closed.map(|()| report))
         })
     }
 }

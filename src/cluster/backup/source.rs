@@ -1,12 +1,15 @@
 //! The reading side of a cluster's backup: RPCs that fetch shard snapshots and record batches.
 
+use std::collections::BTreeMap;
+use std::io::ErrorKind;
 use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
 
+use serde::de::DeserializeOwned;
 use tokio::runtime::Runtime;
 use tokio::task::JoinSet;
-use tokio::time::Instant;
+use tokio::time::{Instant, sleep};
 
 use crate::batch::BatchView;
 use crate::broker::partition::replication::PartitionKey;
@@ -17,29 +20,92 @@ use crate::cluster::raft::command::raw;
 use crate::cluster::raft::snapshot::ShardSnapshot;
 use crate::cluster::router::{READ_AHEAD_DEFAULT, Router, Topology};
 use crate::cluster::rpc::transport::Sockets;
-use crate::cluster::rpc::{Hello, PeerSecurity, RpcClient};
+use crate::cluster::rpc::{Failure, Hello, Lane, PeerSecurity, RpcClient};
 use crate::cluster::task_set;
 use crate::common::error::{Error, Result};
 use crate::common::types::Offset;
+use crate::platform::sync::plain::Mutex;
+
+/// The delay before the nodes are tried again after none of them has given a usable response.
+const PAUSE: Duration = Duration::from_millis(50);
+
+/// The nodes of the cluster, and which of them do not respond.
+struct Nodes {
+    router: Arc<Router>,
+    /// The reason why the last call to an address failed, if it did. The lock guards only this field.
+    failures: Mutex<BTreeMap<String, Failure>>,
+}
+
+impl Nodes {
+    fn deadline(&self) -> Instant {
+        Instant::now() + self.router.request_timeout()
+    }
+
+    /// Works like [`Router::call_any`], but tries a node last if its previous call failed. Otherwise a leader whose host
+    /// has died would cost a timeout in each of the backup's many fetches.
+    async fn call_any<T: DeserializeOwned, R>(
+        &self,
+        shard: ShardId,
+        request: &Request,
+        timeout: Duration,
+        late: Instant,
+        accept: impl Fn(T) -> Option<R>,
+    ) -> Result<R> {
+        loop {
+            let mut addresses = self.router.nodes(shard);
+            addresses.sort_by_cached_key(|address| self.failures.lock().contains_key(address));
+            for address in addresses {
+                let left = late.saturating_duration_since(Instant::now());
+                if left.is_zero() {
+                    return Err(self.router.unreachable_error());
+                }
+                match self.router.call(&address, Lane::Bulk, request, timeout.min(left)).await {
+                    Ok(response) => {
+                        self.failures.lock().remove(&address);
+                        if let Some(accepted) = decode(&response).and_then(&accept) {
+                            return Ok(accepted);
+                        }
+                    }
+                    // The deadline may have cut this call short, so an earlier cause says more.
+                    Err(error) if Instant::now() >= late => {
+                        _ = self.failures.lock().entry(address).or_insert(error.source)
+                    }
+                    Err(error) => _ = self.failures.lock().insert(address, error.source),
+                }
+            }
+            sleep(PAUSE).await;
+        }
+    }
+
+    /// Returns an error that names a seed which has failed for another reason than being down, if there is one.
+    fn misconfigured_seed(&self) -> Option<Error> {
+        use ErrorKind::{ConnectionRefused, HostUnreachable, NetworkUnreachable, TimedOut};
+        let is_down = |failure: &Failure| match failure {
+            Failure::Broken(error) => {
+                matches!(error.kind(), ConnectionRefused | HostUnreachable | NetworkUnreachable | TimedOut)
+            }
+            other => matches!(other, Failure::Timeout(_)),
+        };
+        let (value, cause) = self.failures.lock().clone().into_iter().find(|(_, failure)| !is_down(failure))?;
+        let limit = format!("cannot connect ({cause}); check that this is a cluster port, and the TLS settings");
+        Some(Error::InvalidConfig { setting: "seeds", value, limit })
+    }
+}
 
 /// A connection to the running cluster. It introduces itself as a node that is not a member yet, because a cluster client
 /// may not read internal topics. All methods block, and each RPC is retried on other nodes until the request timeout.
 pub(super) struct Source {
-    routes: Arc<Router>,
+    nodes: Arc<Nodes>,
     /// Always set, except in `drop`.
     runtime: Option<Runtime>,
 }
 
 impl Drop for Source {
     fn drop(&mut self) {
-        self.routes.disconnect();
+        self.nodes.router.disconnect();
         // Unlike a plain drop, this is allowed inside the application's runtime.
         self.runtime.take().into_iter().for_each(Runtime::shutdown_background);
     }
-}
-
-fn deadline(routes: &Router) -> Instant {
-    Instant::now() + routes.request_timeout()
 }
 
 /// Replaces the text of a timeout, and passes other errors on.
@@ -53,32 +119,35 @@ impl Source {
     pub(super) fn connect(seeds: &[String], security: PeerSecurity, timeout: Duration) -> Result<Self> {
         let peers = RpcClient::new(Arc::new(Sockets), Hello { cluster: 0, node: 0 }, security);
         let router = async { Ok(Router::new(peers.clone(), seeds.into(), timeout, READ_AHEAD_DEFAULT as usize)) };
-        let (routes, runtime) = task_set::start(&seeds[0], router)?;
-        let this = Self { routes, runtime: Some(runtime) };
-        peers.set_hello(Hello { cluster: this.refresh()?.cluster, node: 0 });
+        let (router, runtime) = task_set::start(&seeds[0], router)?;
+        let this = Self { nodes: Arc::new(Nodes { router, failures: Mutex::default() }), runtime: Some(runtime) };
+        let topology = this.refresh().map_err(|error| this.nodes.misconfigured_seed().unwrap_or(error))?;
+        peers.set_hello(Hello { cluster: topology.cluster, node: 0 });
         Ok(this)
     }
 
     /// Looks up the members and the leader of each shard again.
     pub(super) fn refresh(&self) -> Result<Topology> {
-        let routes = Arc::clone(&self.routes);
-        let found: ClusterMetadata = self.routes.wait_blocking(async move {
+        let (nodes, router) = (Arc::clone(&self.nodes), &self.nodes.router);
+        let found = router.wait_blocking(async move {
             let request = Request::Client(ClientRequest::Metadata { seen: None, after: 0, hold_ms: 0 });
-            routes.call_any(0, &request, 2 * ATTEMPT_TIMEOUT, deadline(&routes), |found| found).await
+            // A starting node of an earlier release lists no shards, which would make their partitions look empty.
+            let accept = |found: Option<ClusterMetadata>| found.filter(|found| !found.leaders.is_empty());
+            nodes.call_any(0, &request, 2 * ATTEMPT_TIMEOUT, nodes.deadline(), accept).await
         })?;
         let members = found.members.into_iter().collect();
-        self.routes.set_topology(Topology { cluster: found.cluster, members, leaders: found.leaders });
-        Ok(self.routes.known())
+        router.set_topology(Topology { cluster: found.cluster, members, leaders: found.leaders });
+        Ok(router.known())
     }
 
     /// Returns a snapshot of each of `shards`, in order. Each includes every entry that was committed before the call.
     pub(super) fn snapshots(&self, shards: Range<ShardId>) -> Result<Vec<ShardSnapshot>> {
-        let routes = Arc::clone(&self.routes);
-        self.routes.wait_blocking(async move {
+        let nodes = Arc::clone(&self.nodes);
+        self.nodes.router.wait_blocking(async move {
             let mut calls = JoinSet::new();
             for shard in shards {
-                let routes = Arc::clone(&routes);
-                calls.spawn(async move { (shard, fetch_snapshot(&routes, shard).await) });
+                let nodes = Arc::clone(&nodes);
+                calls.spawn(async move { (shard, fetch_snapshot(&nodes, shard).await) });
             }
             let mut snapshots = calls.join_all().await;
             snapshots.sort_unstable_by_key(|(shard, _)| *shard);
@@ -96,16 +165,15 @@ impl Source {
         mut each: impl FnMut(Batch) -> Result<()>,
     ) -> Result<()> {
         while !offsets.is_empty() {
-            let (routes, from) = (Arc::clone(&self.routes), offsets.start);
+            let (nodes, from) = (Arc::clone(&self.nodes), offsets.start);
             let request = Request::Fetch { place: raw(key), from, until: offsets.end, after: listed_at };
             // A node without a replica, or with a corrupt or lagging one, gives nothing. The next node is asked then.
             let accept = move |fetched: Result<Vec<Batch>, Fault>| {
                 fetched.ok().filter(|all| all.last().is_some_and(|last| last.end > from) && all.iter().all(is_intact))
             };
-            let fetching =
-                async move { routes.call_any(shard, &request, BULK_TIMEOUT, deadline(&routes), accept).await };
+            let fetching = async move { nodes.call_any(shard, &request, BULK_TIMEOUT, nodes.deadline(), accept).await };
             let way_out = "no reachable node has an intact copy; check the cluster's status and try again";
-            let batches = self.routes.wait_blocking(fetching);
+            let batches = self.nodes.router.wait_blocking(fetching);
             for batch in batches.map_err(|error| explain(error, "fetching records for the backup", way_out))? {
                 offsets.start = batch.end;
                 each(batch)?;
@@ -125,8 +193,8 @@ fn is_intact(batch: &Batch) -> bool {
 }
 
 /// Fetches a current snapshot from the leader of `shard`, page by page. Starts again if the snapshot changes in between.
-async fn fetch_snapshot(routes: &Router, shard: ShardId) -> Result<ShardSnapshot> {
-    let (mut bytes, mut checksum, late) = (Vec::new(), 0, deadline(routes));
+async fn fetch_snapshot(nodes: &Nodes, shard: ShardId) -> Result<ShardSnapshot> {
+    let (mut bytes, mut checksum, late) = (Vec::new(), 0, nodes.deadline());
     let unsupported = |reason: &str| Error::Unsupported {
         what: format!("cannot back up shard {shard}: {reason}; all nodes must run a release with cluster backups"),
     };
@@ -138,7 +206,7 @@ async fn fetch_snapshot(routes: &Router, shard: ShardId) -> Result<ShardSnapshot
             Err(Fault::NotLeader(_) | Fault::NotReady) => None,
         };
         let way_out = "every shard needs a quorum, and its leader some free disk space; check the cluster's status";
-        let page = routes.call_any(shard, &request, BULK_TIMEOUT, late, accept).await;
+        let page = nodes.call_any(shard, &request, BULK_TIMEOUT, late, accept).await;
         let page = page.map_err(|error| explain(error, "asking a shard's leader for the backup", way_out))??;
         if !bytes.is_empty() && page.checksum != checksum {
             bytes.clear();

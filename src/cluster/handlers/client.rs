@@ -95,7 +95,8 @@ impl Node {
     }
 
     async fn metadata(&self, seen: Option<TopicListVersion>, after: u64, hold: Duration) -> Option<ClusterMetadata> {
-        let identity = self.identity()?;
+        // The caller takes the number of shards from `leaders`, which is empty until the replicas have started.
+        let identity = self.identity().filter(|_| !self.rafts().is_empty())?;
         let ledger = self.metadata_state().filter(|ledger| ledger.members().last_id > 0)?;
         timeout(ATTEMPT_TIMEOUT, ledger.applied().until(after)).await.ok()?;
         let now = |version| TopicListVersion { node: identity.node, incarnation: identity.incarnation, version };

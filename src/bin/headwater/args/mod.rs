@@ -6,5 +6,6 @@ pub(crate) mod offset;
 pub(crate) mod topic;
 pub(crate) mod storage;
 pub(crate) mod recovery;
+pub(crate) mod cluster_security;
 pub(crate) mod node;
 pub(crate) mod rewrite;

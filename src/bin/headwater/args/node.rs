@@ -1,8 +1,6 @@
 //! The options that run `headwater serve` as a cluster node.
 
 use std::num::NonZeroU64;
-#[cfg(feature = "tls")]
-use std::path::PathBuf;
 use std::time::Duration;
 
 use clap::Args;
@@ -10,6 +8,7 @@ use clap::Args;
 use headwater::Tls;
 use headwater::{Broker, BrokerBuilder, ClusterConfig, Error, RecoveryPlan};
 
+use crate::args::cluster_security::{ClusterSecurity, not_secured};
 use crate::args::recovery;
 use crate::exit::{Failure, print_stderr};
 
@@ -47,21 +46,8 @@ pub(crate) struct NodeOptions {
     /// the old cluster's ID, from `headwater cluster status`
     #[arg(long, value_name = "ID", requires = "node")]
     recover_alone: Option<String>,
-    /// Allow traffic between nodes without TLS and authentication. Use this only on a trusted network
-    #[arg(long, requires = "node")]
-    cluster_insecure: bool,
-    /// This node's TLS certificate for traffic between nodes (PEM)
-    #[cfg(feature = "tls")]
-    #[arg(long, value_name = "FILE", requires_all = ["node", "cluster_key", "cluster_ca"], conflicts_with = "cluster_insecure")]
-    cluster_cert: Option<PathBuf>,
-    /// Private key for --cluster-cert (PEM)
-    #[cfg(feature = "tls")]
-    #[arg(long, value_name = "FILE", requires = "cluster_cert")]
-    cluster_key: Option<PathBuf>,
-    /// CA certificate that signs the certificates of all nodes (PEM)
-    #[cfg(feature = "tls")]
-    #[arg(long, value_name = "FILE", requires = "cluster_cert")]
-    cluster_ca: Option<PathBuf>,
+    #[command(flatten)]
+    security: ClusterSecurity,
     /// The loaded certificate, which is kept for reloading.
     #[cfg(feature = "tls")]
     #[arg(skip)]
@@ -135,21 +121,17 @@ impl NodeOptions {
 
     fn apply_security(&self, cluster: ClusterConfig) -> Result<ClusterConfig, Failure> {
         #[cfg(feature = "tls")]
-        if let (Some(cert), Some(key), Some(ca)) = (&self.cluster_cert, &self.cluster_key, &self.cluster_ca) {
-            let tls = Tls::pem(cert, key, ca)?;
+        if let Some(tls) = self.security.tls()? {
             return Ok(cluster.tls(self.loaded_tls.get_or_init(|| tls).clone()));
         }
-        Ok(if self.cluster_insecure { cluster.insecure() } else { cluster })
+        Ok(if self.security.cluster_insecure { cluster.insecure() } else { cluster })
     }
 }
 
 /// Converts an error from opening a node.
 fn explain(error: Error) -> Failure {
     match error {
-        Error::InvalidConfig { setting: "cluster", .. } => Failure::usage(
-            "traffic between nodes is not secured; pass --cluster-cert, --cluster-key and --cluster-ca (in a build with \
-             the `tls` feature), or --cluster-insecure on a trusted network",
-        ),
+        Error::InvalidConfig { setting: "cluster", .. } => not_secured(),
         error => error.into(),
     }
 }

@@ -7,11 +7,10 @@ use std::io::ErrorKind;
 use std::path::PathBuf;
 
 use clap::Args;
-#[cfg(feature = "tls")]
-use headwater::Tls;
 use headwater::{ClusterBackup, Error};
 use serde::Serialize;
 
+use crate::args::cluster_security::{ClusterSecurity, not_secured};
 use crate::args::storage::Storage;
 use crate::backend::target::DEFAULT_DIR;
 use crate::commands::dump_verify::CorruptionReport;
@@ -46,21 +45,8 @@ struct ClusterSource {
     /// by commas. The copy is the directory of a standalone broker
     #[arg(long, alias = "seeds", value_name = "ADDR,…", value_delimiter = ',', conflicts_with_all = ["dir", "on_damage"])]
     cluster: Vec<String>,
-    /// Connect without TLS and authentication, to nodes that run with --cluster-insecure
-    #[arg(long, requires = "cluster")]
-    cluster_insecure: bool,
-    /// A TLS certificate that the nodes accept from each other (PEM)
-    #[cfg(feature = "tls")]
-    #[arg(long, value_name = "FILE", requires_all = ["cluster", "cluster_key", "cluster_ca"], conflicts_with = "cluster_insecure")]
-    cluster_cert: Option<PathBuf>,
-    /// Private key for --cluster-cert (PEM)
-    #[cfg(feature = "tls")]
-    #[arg(long, value_name = "FILE", requires = "cluster_cert")]
-    cluster_key: Option<PathBuf>,
-    /// CA certificate that signs the certificates of all nodes (PEM)
-    #[cfg(feature = "tls")]
-    #[arg(long, value_name = "FILE", requires = "cluster_cert")]
-    cluster_ca: Option<PathBuf>,
+    #[command(flatten)]
+    security: ClusterSecurity,
 }
 
 impl ClusterSource {
@@ -70,12 +56,10 @@ impl ClusterSource {
             backup = backup.min_free_bytes(bytes);
         }
         #[cfg(feature = "tls")]
-        if let (Some(cert), Some(key), Some(ca)) = (&self.cluster_cert, &self.cluster_key, &self.cluster_ca) {
-            return Ok(backup.tls(Tls::pem(cert, key, ca)?));
+        if let Some(tls) = self.security.tls()? {
+            return Ok(backup.tls(tls));
         }
-        let words = "the connection to the cluster is not secured; pass --cluster-cert, --cluster-key and --cluster-ca (in \
-                     a build with the `tls` feature), or --cluster-insecure on a trusted network";
-        if self.cluster_insecure { Ok(backup.insecure()) } else { Err(Failure::usage(words)) }
+        if self.security.cluster_insecure { Ok(backup.insecure()) } else { Err(not_secured()) }
     }
 }
 
@@ -85,6 +69,8 @@ struct BackupSummary {
     topics: usize,
     bytes: u64,
     damage: Vec<CorruptionReport>,
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    incomplete: Vec<String>,
 }
 
 pub(crate) fn backup(options: &Backup, output: &mut Output) -> Result<(), Failure> {
@@ -100,7 +86,14 @@ pub(crate) fn backup(options: &Backup, output: &mut Output) -> Result<(), Failur
     })?;
     let damage: Vec<CorruptionReport> = report.skipped.iter().map(CorruptionReport::from).collect();
     damage.iter().for_each(|damaged| print_stderr(format_args!("skipped {}", damaged.message())));
+    let incomplete: Vec<String> = report.incomplete.iter().map(ToString::to_string).collect();
+    for partition in &incomplete {
+        print_stderr(format_args!(
+            "the copy of {partition} may lack records, because retention or compaction removed them faster than they \
+             were copied; take another backup under less load"
+        ));
+    }
     let (backup, topics, bytes) = (options.target.display().to_string(), report.topics, report.bytes);
     let words = format!("backed up {topics} topic(s), {bytes} bytes, to {backup}");
-    output.print(&BackupSummary { backup, topics, bytes, damage }, words)
+    output.print(&BackupSummary { backup, topics, bytes, damage, incomplete }, words)
 }
