@@ -90,7 +90,15 @@ fn copy_of_a_running_node_does_not_take_its_place() {
     nodes.push(open(&original, config(2, &seeds[2], &seeds)));
     until_in_sync(&nodes, &seeds);
     let twin = open(&copy, config(2, &addresses(1)[0], &seeds));
-    until("the copy to be noticed", || status(&twin).failure.is_some_and(|failure| failure.contains(&seeds[2])));
+    let is_noticed = |failure: String| failure.contains("a copy of") && failure.contains(&seeds[2]);
+    until("the copy to be noticed", || status(&twin).failure.is_some_and(is_noticed));
+
+    // The copy does not take over while the original restarts either.
+    nodes.pop().expect("the last").close(Duration::from_secs(30)).expect("closed");
+    let members = || nodes[0].snapshot().expect("a snapshot").cluster.expect("a node").members;
+    until("the original to count as down", || !members()[2].is_up);
+    assert_eq!(status(&nodes[0]).members[2].address, seeds[2]);
+    nodes.push(open(&original, config(2, &seeds[2], &seeds)));
     assert_replicates(&nodes);
     until_in_sync(&nodes, &seeds);
 }

@@ -76,6 +76,7 @@ impl Node {
                 let _ = self.run_blocking(|| self.prepare_topic(&item)).await;
                 encode(&())
             }
+            Request::Probe(_) if self.peer_table.is_duplicate() => Vec::new(), // ADDRESS-2
             Request::Probe(caller) => {
                 self.peer_table.record_caller(caller);
                 let (condition, addresses) = (DiskSpace(&self).condition(), self.peer_table.reachable());
@@ -127,7 +128,9 @@ impl Node {
             Request::ReadIndex(shard) => encode(&self.read_index(shard).await),
             Request::DescribeShard(replica) => encode(&blocking(|| self.describe(replica))),
             Request::Applied { node, name, from } => {
-                if !self.is(node) && name == self.config().name {
+                if self.is(node) {
+                    self.peer_table.record_call();
+                } else if name == self.config().name {
                     self.set_rejoin_address(from);
                 }
                 encode(&(self.applied(node), FEATURE_LEVEL))

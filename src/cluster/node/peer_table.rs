@@ -24,6 +24,10 @@ struct State {
     conditions: BTreeMap<NodeId, Condition>,
     /// The nodes that have probed this one since the last round, with the addresses that they claim.
     callers: BTreeSet<(NodeId, String)>,
+    /// Whether a member has called this node since the last round.
+    is_called: bool,
+    /// Whether this node has found another node with its own ID.
+    is_duplicate: bool,
 }
 
 impl PeerTable {
@@ -58,10 +62,30 @@ impl PeerTable {
 
     /// Remembers the sender of a probe.
     pub(crate) fn record_caller(&self, caller: NodeInfo) {
-        let callers = &mut self.0.lock().callers;
-        if caller.node != 0 && callers.len() < CALLERS_MAX {
-            callers.insert((caller.node, caller.address));
+        let mut state = self.0.lock();
+        if caller.node != 0 && state.callers.len() < CALLERS_MAX {
+            state.callers.insert((caller.node, caller.address));
+            state.is_called = true;
         }
+    }
+
+    /// Notes a call from a member that is not a probe. Earlier releases send no regular probes.
+    pub(crate) fn record_call(&self) {
+        self.0.lock().is_called = true;
+    }
+
+    /// Returns whether a member has called this node since the last use of this method.
+    pub(crate) fn take_is_called(&self) -> bool {
+        std::mem::take(&mut self.0.lock().is_called)
+    }
+
+    /// Records that another node runs with this node's ID (ADDRESS-2).
+    pub(crate) fn set_duplicate(&self) {
+        self.0.lock().is_duplicate = true;
+    }
+
+    pub(crate) fn is_duplicate(&self) -> bool {
+        self.0.lock().is_duplicate
     }
 
     /// Returns the senders of the probes since the last call, with the addresses that they claim.

@@ -5,7 +5,8 @@
 //!
 //! - ADDRESS-1: a node uses a new address of a member only after the member has responded there under its ID, and no
 //!   longer responds at the old one. A copy of a node's directory therefore does not replace a node that responds.
-//! - ADDRESS-2: a node commits its own new address only after it has found no copy of itself at the old one.
+//! - ADDRESS-2: a node commits its own new address only after it has found no copy of itself at the old one. If it finds
+//!   one, it fails and answers no more probes, so that it cannot take over when the other one pauses.
 //!
 //! The address of another node does no harm, because each Raft request names its replica, and the handshake its cluster.
 //! A copy does: it has the same ID and an older log and vote. These rules catch that mistake, but cannot exclude it.
@@ -21,13 +22,12 @@ use crate::cluster::node::Node;
 use crate::cluster::protocol::node::{Condition, NodeInfo, PeerReport, Request, decode};
 use crate::cluster::raft::NodeId;
 use crate::cluster::rpc::Lane;
+use crate::common::error::Error;
 
 /// The pause between two rounds of probes, and the timeout of each probe.
 const INTERVAL: Duration = Duration::from_secs(1);
 /// The number of rounds after its start for which a node keeps quiet about not having rejoined.
 const QUIET_ROUNDS: u32 = 5;
-/// The number of rounds for which a copy of this node counts as running after its last response.
-const TWIN_ROUNDS: u32 = 10;
 
 /// The response from each probed address, or the reason why there was none.
 type Responses = BTreeMap<String, Result<(NodeInfo, PeerReport), String>>;
@@ -37,7 +37,6 @@ pub(crate) async fn run(node: Arc<Node>, own: NodeId) {
     let (table, here) = (&node.peer_table, &node.config().address);
     let (mut hints, mut missing) = (BTreeSet::<(NodeId, String)>::new(), BTreeSet::new());
     let (mut round, mut has_rejoined, mut last_called) = (0_u32, false, None);
-    let mut twin_seen = None;
     loop {
         let recorded = recorded_addresses(&node);
         let current = |(id, address): (&NodeId, &String)| (*id, table.address_of(*id).unwrap_or(address.clone()));
@@ -67,29 +66,27 @@ pub(crate) async fn run(node: Arc<Node>, own: NodeId) {
             peers.keys().copied().filter(|id| !peers.get(id).is_some_and(|at| is_at(&responses, *id, at))).collect();
         table.set_conditions(conditions);
 
-        if old_self.is_some_and(|address| is_at(&responses, own, address)) {
-            twin_seen = Some(round);
+        // ADDRESS-2
+        if let Some(address) = old_self.filter(|address| is_at(&responses, own, address)) {
+            table.set_duplicate();
+            let value = node.registry().context().dir.display().to_string();
+            let limit = format!(
+                "a node with a copy of this data directory is running at {address}; stop this node, or stop that one \
+                 and restart this one"
+            );
+            return node.fail(Error::InvalidConfig { setting: "data_dir", value, limit }).await;
         }
-        let twin = old_self.filter(|_| twin_seen.is_some_and(|seen| round - seen < TWIN_ROUNDS));
-        if twin.is_none() {
-            table.set_address(own, here.clone()); // ADDRESS-2
-        }
+        table.set_address(own, here.clone());
         if !has_rejoined {
-            has_rejoined = twin.is_none() && node.has_quorum(0);
+            has_rejoined = node.has_quorum(0);
             let is_called = last_called.is_some_and(|called| round - called < QUIET_ROUNDS);
-            let reason = match twin {
-                Some(address) => Some(format!(
-                    "a node with a copy of this data directory is running at {address}; stop one of the two"
-                )),
-                None if has_rejoined || round < QUIET_ROUNDS => None,
-                None => explain_isolation(&node, &responses, is_called),
-            };
-            node.set_refusal(reason);
+            let is_late = !has_rejoined && round >= QUIET_ROUNDS;
+            node.set_refusal(is_late.then(|| explain_isolation(&node, &responses, is_called)).flatten());
         }
 
         sleep(INTERVAL).await;
         hints = table.take_callers();
-        last_called = if hints.is_empty() { last_called } else { Some(round) };
+        last_called = if table.take_is_called() { Some(round) } else { last_called };
         for (info, report) in responses.into_values().flatten() {
             hints.extend(report.addresses.into_iter().chain([(info.node, info.address)]));
         }
@@ -133,7 +130,7 @@ fn is_at(responses: &Responses, id: NodeId, address: &str) -> bool {
 }
 
 /// Describes the network problem that keeps this node from rejoining, if there is one. `is_called` says whether another
-/// node has probed this one recently.
+/// node has called this one recently.
 fn explain_isolation(node: &Node, responses: &Responses, is_called: bool) -> Option<String> {
     if responses.values().flatten().any(|(info, _)| info.node != 0) {
         return (!is_called).then(|| {
