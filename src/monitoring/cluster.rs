@@ -19,6 +19,8 @@ use crate::log::alert::Numbers;
 /// # }
 /// # Ok::<(), headwater::Error>(())
 /// ```
+// `cluster health` receives this type and its parts as postcard. A new field would break that between releases, so it
+// has to travel after the snapshot.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 #[cfg_attr(any(feature = "json", feature = "network"), derive(serde::Serialize, serde::Deserialize))]
 #[non_exhaustive]
@@ -54,6 +56,8 @@ pub struct MemberSnapshot {
     pub is_up: bool,
     /// True while the node is being removed.
     pub is_leaving: bool,
+    /// True if the node responds but cannot store records: it has failed, or lacks disk space or file descriptors.
+    pub is_stalled: bool,
 }
 
 /// A shard of a cluster in a metrics snapshot. All its partitions have the same leader and replicas.
@@ -83,9 +87,9 @@ pub struct ShardSnapshot {
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 #[cfg_attr(feature = "json", derive(serde::Serialize), serde(rename_all = "lowercase"))]
 pub enum ClusterHealth {
-    /// Every member is up, and every shard has a leader and all its voters in sync. Replicas may be moving.
+    /// Every member is up and can store records, and every shard has a leader and all its voters in sync. Replicas may be moving.
     Healthy,
-    /// Every shard has a leader, but a member is down or a voter is out of sync.
+    /// Every shard has a leader, but a member is down or stalled, or a voter is out of sync.
     Degraded,
     /// A shard has no leader, or the reporting node cannot tell.
     Unavailable,
@@ -151,6 +155,11 @@ impl ClusterSnapshot {
                 |it: &ShardSnapshot| it.leader.is_some() && it.voters.contains(id) && !it.in_sync.contains(id);
             add(&format!("node {name} is out of sync"), &is_behind);
         }
+        problems.extend(self.members.iter().filter(|member| member.is_stalled).map(
+            |MemberSnapshot { name, .. }| {
+                format!("node {name} cannot store records: it has failed, or lacks disk space or file descriptors")
+            },
+        ));
         let down = self.members.iter().filter(|member| !member.is_up);
         problems.extend(down.map(|member| format!("node {} is down", member.name)));
         problems

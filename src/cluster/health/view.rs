@@ -1,7 +1,7 @@
 //! Describes the cluster as one node sees it, without presenting what the node merely remembers as current.
 
 use crate::cluster::node::Node;
-use crate::cluster::protocol::node::ShardInfo;
+use crate::cluster::protocol::node::{Condition, ShardInfo};
 use crate::cluster::raft::ShardId;
 use crate::common::node_identity::shard_of;
 use crate::monitoring::cluster::{ClusterSnapshot, MemberSnapshot, ShardSnapshot};
@@ -9,9 +9,14 @@ use crate::monitoring::cluster::{ClusterSnapshot, MemberSnapshot, ShardSnapshot}
 /// Describes the members and shards. All partition counts and counters are 0.
 pub(crate) fn without_partitions(node: &Node) -> ClusterSnapshot {
     let failure = node.failure().or_else(|| node.replica_failure());
+    let conditions = node.peer_table.conditions();
     let members = node.members().into_iter().map(|(id, member)| {
         let is_up = !node.liveness().progress(id).is_down();
-        MemberSnapshot { id, name: member.name, is_up, is_leaving: member.is_leaving }
+        let is_stalled = match node.is(id) {
+            true => failure.is_some() || node.is_short_of_space(),
+            false => conditions.get(&id).is_some_and(|condition| *condition != Condition::Healthy),
+        };
+        MemberSnapshot { id, name: member.name, is_up, is_leaving: member.is_leaving, is_stalled }
     });
     let identity = node.identity();
     let mut cluster = ClusterSnapshot {
