@@ -198,9 +198,9 @@ fn status(client: &mut Client, output: &mut Output) -> Result<(), Failure> {
     let view = match client.health(None) {
         Ok((view, _)) => view,
         Err(error) => match Failure::from(error) {
-            // Kafka's metadata alone needs neither Headwater nor a permission.
-            Failure::Error { kind: "unsupported", .. } | Failure::Error { exit: Exit::Denied, .. } => None,
-            // Other brokers may close the connection instead of refusing the request.
+            // Kafka's metadata alone does not need Headwater.
+            Failure::Error { kind: "unsupported", .. } => None,
+            // The user may lack the permission, and other brokers may close the connection instead of refusing the request.
             Failure::Error { message, .. } => {
                 warn(&format!("cannot check whether this view is current: {message}"));
                 None
