@@ -30,6 +30,8 @@ const PAUSE: Duration = Duration::from_millis(50);
 const REFUSAL_MAX: Duration = Duration::from_secs(1);
 /// The time allowed for a new coordinator to load the committed offsets.
 const BEGIN_MAX: Duration = Duration::from_secs(30);
+/// How long a node keeps a session whose heartbeats the coordinator answers, while the node receives no records.
+const CUT_OFF_MAX: Duration = Duration::from_secs(5);
 
 /// A client that can send RPCs to the group coordinator: a node or a cluster connection.
 pub(crate) trait CoordinatorClient: Send + Sync + 'static {
@@ -51,6 +53,12 @@ pub(crate) trait CoordinatorClient: Send + Sync + 'static {
     /// Waits until this broker must give up the session of `mailbox`, and returns the reason.
     fn until_unfit(&self, _mailbox: &Mailbox) -> impl Future<Output = Error> + Send {
         pending()
+    }
+
+    /// Returns whether this broker is a node to which the leader does not replicate, for example because a firewall blocks
+    /// its cluster port. Its heartbeats may still reach the coordinator, but its logs do not grow.
+    fn is_cut_off(&self) -> bool {
+        false
     }
 
     /// Returns a new, unique ID for a consumer's session with the group coordinator.
@@ -113,7 +121,20 @@ pub(crate) async fn forward_mailbox(courier: Arc<impl CoordinatorClient>, carrie
     first(guard, run_sessions(Arc::clone(&courier), mailbox)).await;
 }
 
+fn cut_off_error(after: Duration) -> Error {
+    let way_out = "check that a majority of the cluster's nodes is running, and that they can connect to this node";
+    Error::Timeout { what: "waiting for the cluster's leader to contact this node", after, way_out }
+}
+
 async fn run_sessions(courier: Arc<impl CoordinatorClient>, mailbox: &Mailbox) {
+    // A node that is cut off must not take back what it has given up.
+    let (since, request_timeout) = (Instant::now(), courier.proposals().request_timeout());
+    while courier.is_cut_off() && !mailbox.has_left() {
+        if since.elapsed() > request_timeout {
+            return mailbox.end(cut_off_error(request_timeout));
+        }
+        sleep(PAUSE).await;
+    }
     loop {
         let session = courier.new_session_id();
         let Some((coordinator, member)) = open_session(&courier, mailbox, session).await else { return };
@@ -217,6 +238,7 @@ async fn run_heartbeats(
     let hold = HOLD_MAX.min(mailbox.spec.poll_timeout / 3);
     let hold_ms = u32::try_from(hold.as_millis()).expect("the hold time is at most one second");
     let (mut heard, mut refused_since) = (Instant::now(), None);
+    let mut cut_off_since = None;
     while !mailbox.has_left() {
         let call = mailbox.next_request();
         let has_time = call.operations.is_empty();
@@ -228,6 +250,12 @@ async fn run_heartbeats(
             false => Some(asking.await),
         };
         let is_member = mailbox.join_kind != JoinKind::Exclusive;
+        // A lost quorum or an election does not count, because no coordinator responds then.
+        cut_off_since = match answer {
+            Some(Some(Ok(_))) if courier.is_cut_off() => cut_off_since.or_else(|| Some(Instant::now())),
+            Some(_) => None,
+            None => cut_off_since,
+        };
         match answer {
             Some(Some(Err(CoordinatorError::NotCoordinator))) if is_member => {
                 // The next heartbeat asks the coordinator to resume the session.
@@ -237,6 +265,13 @@ async fn run_heartbeats(
             Some(Some(answer)) => {
                 mailbox.apply_response(member, answer?);
                 (heard, refused_since) = (Instant::now(), None);
+                if cut_off_since.is_some_and(|since| since.elapsed() > CUT_OFF_MAX) {
+                    let (group, reason) = (mailbox.group.clone(), "the cluster's leader cannot reach this node");
+                    // A consumer would handle an eviction silently, by joining again.
+                    let evicted = Error::Evicted { group, reason, may_rejoin: true };
+                    mailbox.end(if is_member { cut_off_error(CUT_OFF_MAX) } else { evicted });
+                    mailbox.leave();
+                }
                 continue;
             }
             Some(None) => refused_since = None,
@@ -271,6 +306,11 @@ impl CoordinatorClient for Node {
 
     async fn until_unfit(&self, mailbox: &Mailbox) -> Error {
         session_guard::until_unfit(self, mailbox).await
+    }
+
+    fn is_cut_off(&self) -> bool {
+        // A replica that waits for disk space hears no leader either. The session guard handles that case.
+        !self.has_quorum(0) && !self.is_short_of_space()
     }
 
     fn new_session_id(&self) -> u64 {

@@ -28,6 +28,7 @@ mod recovery;
 mod repair;
 mod retention;
 mod rules;
+mod sick_nodes;
 #[cfg(unix)]
 mod processes;
 mod transport;

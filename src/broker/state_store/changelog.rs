@@ -481,6 +481,13 @@ impl Changelog {
         self.fence().is_some_and(WriterFence::is_lost)
     }
 
+    /// Makes a replicated changelog [lost](Self::is_lost). Later appends fail with `error`.
+    pub(crate) fn give_up(&self, error: Error) {
+        if let Some(fence) = self.fence() {
+            fence.give_up(error);
+        }
+    }
+
     /// Confirms with a quorum that this node is still the changelog's writer, and thus that its in-memory table is
     /// current.
     ///

@@ -88,6 +88,14 @@ impl WriterFence {
         self.settled(|state| state.lost.is_some() || self.partition.log().end() > state.submitted())
     }
 
+    /// Stops writing the changelog, so that all later appends fail with `error`. Batches in flight may still be committed.
+    pub(crate) fn give_up(&self, error: Error) {
+        self.settled(|state| {
+            state.lost.get_or_insert(error);
+            state.held.clear();
+        });
+    }
+
     /// Confirms with a quorum that no other node has taken over as the changelog's writer.
     ///
     /// # Errors
