@@ -79,9 +79,9 @@ impl PeerTable {
         std::mem::take(&mut self.0.lock().is_called)
     }
 
-    /// Records that another node runs with this node's ID (ADDRESS-2).
-    pub(crate) fn set_duplicate(&self) {
-        self.0.lock().is_duplicate = true;
+    /// Records whether another node runs with this node's ID (ADDRESS-2).
+    pub(crate) fn set_duplicate(&self, is_duplicate: bool) {
+        self.0.lock().is_duplicate = is_duplicate;
     }
 
     pub(crate) fn is_duplicate(&self) -> bool {

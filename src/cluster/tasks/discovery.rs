@@ -67,17 +67,24 @@ pub(crate) async fn run(node: Arc<Node>, own: NodeId) {
         table.set_conditions(conditions);
 
         // ADDRESS-2
-        if let Some(address) = old_self.filter(|address| is_at(&responses, own, address)) {
-            table.set_duplicate();
-            let value = node.registry().context().dir.display().to_string();
+        let twin = old_self.filter(|address| is_at(&responses, own, address));
+        table.set_duplicate(twin.is_some());
+        if let Some(address) = twin {
             let limit = format!(
                 "a node with a copy of this data directory is running at {address}; stop this node, or stop that one \
                  and restart this one"
             );
-            return node.fail(Error::InvalidConfig { setting: "data_dir", value, limit }).await;
+            // The only member of a cluster shares no Raft group with its copy, so both can go on.
+            if !peers.is_empty() {
+                let value = node.registry().context().dir.display().to_string();
+                return node.fail(Error::InvalidConfig { setting: "data_dir", value, limit }).await;
+            }
+            has_rejoined = false;
+            node.set_refusal(Some(limit));
+        } else {
+            table.set_address(own, here.clone());
         }
-        table.set_address(own, here.clone());
-        if !has_rejoined {
+        if !has_rejoined && twin.is_none() {
             has_rejoined = node.has_quorum(0);
             let is_called = last_called.is_some_and(|called| round - called < QUIET_ROUNDS);
             let is_late = !has_rejoined && round >= QUIET_ROUNDS;
