@@ -286,8 +286,9 @@ impl RunningNode {
     pub(crate) async fn start(broker: &Broker, cluster: &ClusterConfig, net: Arc<dyn Net>) -> Result<Self> {
         let security = cluster.security()?;
         let peers = RpcClient::new(Arc::clone(&net), Hello { cluster: 0, node: 0 }, security.clone());
-        let listened = net.listen(cluster.listens.as_ref().unwrap_or(&cluster.address)).await;
-        let failed = |source| Error::Listen { address: cluster.address.clone(), source: Arc::new(source) };
+        let address = cluster.listens.as_ref().unwrap_or(&cluster.address);
+        let listened = net.listen(address).await;
+        let failed = |source| Error::Listen { address: address.clone(), source: Arc::new(source) };
         let acceptor = listened.map_err(failed)?;
         let cluster = cluster.clone().listening_on(acceptor.address().port());
         conversion::finish(broker.registry(), &cluster)?;

@@ -119,7 +119,7 @@ pub(crate) struct Node {
     failure: Mutex<Option<Error>>,
     /// Notified when `failure` is set.
     failed: Notify,
-    /// The reason why this node's attempt to bootstrap or join was rejected. The lock guards only this field.
+    /// The reason why this node cannot bootstrap, join or rejoin. The lock guards only this field.
     refusal: Mutex<Option<String>>,
     /// The address of a member whose cluster still lists a node with this node's name, typically because this node lost
     /// its disk. This node can rejoin through that address. The lock guards only this field.
@@ -418,12 +418,12 @@ impl Node {
         self.failure.lock().clone()
     }
 
-    /// Returns the reason why this node's last attempt to bootstrap or join was rejected, if any.
+    /// Returns the reason why this node cannot bootstrap, join or rejoin, if any.
     pub(crate) fn refusal(&self) -> Option<String> {
         self.refusal.lock().clone()
     }
 
-    /// Records or clears the reason why this node cannot bootstrap or join.
+    /// Records or clears the reason why this node cannot bootstrap, join or rejoin.
     pub(crate) fn set_refusal(&self, reason: Option<String>) {
         *self.refusal.lock() = reason;
     }
