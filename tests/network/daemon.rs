@@ -240,6 +240,7 @@ fn dry_run_lists_survivors_and_recovery_takes_their_records() {
         code == 0 && text.contains("recovered from a, b\n") && text.contains("every acknowledged"),
         "{text}{errors}"
     );
+    assert!(text.contains("nothing has changed"), "{text}");
     let plan: serde_json::Value = serde_json::from_str(&run(&[&words[..], &["--json"]].concat()).1).unwrap();
     assert_eq!(
         (plan["shards"][0]["source"].as_str(), &plan["unreachable"][0]),

@@ -128,7 +128,7 @@ fn plan_shard(shard: ShardId, all: &[&Survey], journal: &Journal) -> ShardRecove
 
 impl fmt::Display for RecoveryPlan {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "cluster {} is recovered from {}", self.cluster, self.survivors.join(", "))?;
+        write!(f, "cluster {} is to be recovered from {}", self.cluster, self.survivors.join(", "))?;
         if self.is_cluster_alive {
             f.write_str("\nthe cluster works without this directory, so its other nodes are not used")?;
         }
@@ -136,6 +136,7 @@ impl fmt::Display for RecoveryPlan {
             write!(f, "\nno response from {} (a survivor must be running)", self.unreachable.join(", "))?;
         }
         self.blockers.iter().try_for_each(|problem| write!(f, "\nCANNOT RECOVER YET: {problem}"))?;
+        f.write_str("\njobs that were acked after the oldest unfinished job of their partition will run again")?;
         let (lost, uncertain) = (self.lost(), self.uncertain());
         if !uncertain.is_empty() {
             write!(f, "\nthe last acknowledged records may be missing in {}", Partitions(&uncertain))?;

@@ -146,7 +146,7 @@ struct Reloaded {
 pub(crate) fn serve(options: &Serve, output: &mut Output) -> Result<(), Failure> {
     if options.dry_run {
         let plan = options.node.plan_recovery(builder(options))?;
-        return output.print(&plan, recovery::describe(&plan));
+        return output.print(&plan, format!("{}\nthis was a dry run; nothing has changed", recovery::describe(&plan)));
     }
     log::start(output.is_json())?;
     let manager = ServiceManager::from_environment();
