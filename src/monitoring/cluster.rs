@@ -87,9 +87,11 @@ pub struct ShardSnapshot {
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 #[cfg_attr(feature = "json", derive(serde::Serialize), serde(rename_all = "lowercase"))]
 pub enum ClusterHealth {
-    /// Every member is up and can store records, and every shard has a leader and all its voters in sync. Replicas may be moving.
+    /// Every member is up and can store records, and every shard has a leader and all its voters in sync. A replica may be
+    /// moving to another node.
     Healthy,
-    /// Every shard has a leader, but a member is down or stalled, or a voter is out of sync.
+    /// Every shard has a leader, but a member is down or stalled, a voter is out of sync, or a shard is still getting its
+    /// replicas.
     Degraded,
     /// A shard has no leader, or the reporting node cannot tell.
     Unavailable,
@@ -150,6 +152,7 @@ impl ClusterSnapshot {
         };
         add("there is no leader", &|shard| shard.leader.is_none());
         add("fewer replicas than min.insync.replicas are in sync", &|shard| shard.under_min_isr > 0);
+        add("the records are still being copied to new replicas", &|shard| shard.voters.len() < shard.preferred.len());
         for MemberSnapshot { id, name, .. } in self.members.iter().filter(|member| member.is_up) {
             let is_behind =
                 |it: &ShardSnapshot| it.leader.is_some() && it.voters.contains(id) && !it.in_sync.contains(id);

@@ -307,6 +307,11 @@ fn node_and_slow_joiner(machines: &Machines) -> [Broker; 2] {
     machines.until_raft_log_truncated(0, &first);
     let second = machines.open_as(1, machines.cluster(1).catch_up_rate(150_000.try_into().expect("not 0")));
     until("the second node to join", || status(&second).members.len() == 2);
+    // The first node has the only copy, so the cluster is not healthy yet.
+    until("a health problem", || {
+        let problems = first.snapshot().expect("a snapshot").cluster.expect("a node").problems();
+        problems.iter().any(|problem| problem.contains("still being copied"))
+    });
     [first, second]
 }
 
