@@ -26,7 +26,7 @@ impl Broker {
     /// # Errors
     /// - [`Error::Timeout`] if closing takes longer than `timeout`. It continues in the background.
     /// - [`Error::Fenced`] or [`Error::Io`] if a write failed.
-    /// - With a remote broker's listener, the error of the first pending send that the broker has refused or has not
+    /// - With a remote broker, the error of the first pending send that the broker has refused or has not
     ///   acknowledged within the request timeout. The handle is closed all the same.
     /// - [`Error::Denied`] if this handle's principal lacks `Alter` on the cluster. The broker then stays open.
     pub fn close(self, timeout: Duration) -> Result<()> {

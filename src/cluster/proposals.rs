@@ -70,6 +70,8 @@ pub(crate) struct Proposals {
 struct PendingCount {
     count: AtomicUsize,
     none: Notify,
+    /// The first failure of a batch since the close began, or `None` before the close. The lock guards only this field.
+    close_outcome: Mutex<Option<Result<()>>>,
 }
 
 /// A guard that counts one proposal as pending until it is dropped.
@@ -133,7 +135,7 @@ pub(crate) struct Proposal {
     /// The handle through which the proposal's caller gets the result. `None` once the result has been delivered.
     responder: Option<Responder>,
     /// The guard that makes shutdown wait for this proposal. `None` if shutdown need not wait.
-    _open: Option<PendingGuard>,
+    open: Option<PendingGuard>,
 }
 
 #[derive(Debug)]
@@ -194,6 +196,11 @@ impl Proposal {
         match self.responder.take() {
             None => {}
             Some(Responder::Batch { completion, count }) => {
+                if let (Err(error), Some(open)) = (&result, &self.open)
+                    && let Some(outcome @ Ok(())) = &mut *open.0.close_outcome.lock()
+                {
+                    *outcome = Err(error.clone());
+                }
                 let outcome = result.map(|base| base..base + u64::from(count));
                 completion.complete(outcome.map_err(|error| (error, batch_of(&mut self.item))));
                 completion.done().notify_all();
@@ -235,7 +242,11 @@ impl Proposals {
             opened: Notify::new(),
             ended: Mutex::new(None),
             routes,
-            open: Arc::new(PendingCount { count: AtomicUsize::new(0), none: Notify::new() }),
+            open: Arc::new(PendingCount {
+                count: AtomicUsize::new(0),
+                none: Notify::new(),
+                close_outcome: Mutex::default(),
+            }),
             lowest_level: AtomicU64::new(u32::MAX.into()),
             knows_feature_levels: AtomicBool::new(false),
             feature_levels_known: Notify::new(),
@@ -345,7 +356,7 @@ impl Proposals {
         // node of a cluster to shut down would wait for it in vain.
         let is_claim = matches!(&item, Item::Append { batch, .. } if batch.len() == HEADER_LEN);
         let open = (!is_claim).then(|| PendingGuard::new(&self.open));
-        let asked = Proposal { item, since: Instant::now(), responder: Some(asker), _open: open };
+        let asked = Proposal { item, since: Instant::now(), responder: Some(asker), open };
         // Hold the lock until the proposal is queued, so that a concurrent `end` finds it there.
         let ended = self.ended.lock();
         let rejection = match (self.queues.get().and_then(|lines| lines.get(shard as usize)), &*ended) {
@@ -359,6 +370,16 @@ impl Proposals {
         };
         drop(ended);
         asked.complete(Err(rejection));
+    }
+
+    /// Starts to watch for batches that fail, for [`close_outcome`](Self::close_outcome).
+    pub(crate) fn begin_close(&self) {
+        self.open.close_outcome.lock().get_or_insert(Ok(()));
+    }
+
+    /// Returns the error of the first batch that has failed since the close began.
+    pub(crate) fn close_outcome(&self) -> Result<()> {
+        self.open.close_outcome.lock().clone().unwrap_or(Ok(()))
     }
 
     /// Closes the queues. Queued and future proposals fail with `reason`.

@@ -153,8 +153,12 @@ fn cluster_client_times_out_on_node_without_quorum() {
     let orders = remote.topic("orders").open().expect("exists");
     let mut reader = orders.consumer(Start::Latest).build().expect("a reader");
     assert!(reader.poll(Duration::ZERO).expect("polled").is_none());
+    let mut producer = orders.producer().expect("a producer");
     drop(nodes.drain(..2));
     until("the poll to time out", || matches!(reader.poll(Duration::from_secs(1)), Err(Error::Timeout { .. })));
+    drop(producer.produce_nowait(Record::new("never stored")).expect("queued"));
+    let error = remote.close(Duration::from_secs(60)).expect_err("the close gives up a record");
+    assert!(!error.to_string().contains("closing the broker"), "{error}");
 }
 
 #[test]

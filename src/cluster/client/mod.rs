@@ -103,6 +103,7 @@ impl GroupTransport for ClusterClient {
 
 impl BrokerService for ClusterClient {
     fn end(&self) {
+        self.connection.proposals().begin_close();
         self.tasks.leave_groups();
     }
 
@@ -114,6 +115,10 @@ impl BrokerService for ClusterClient {
 
     fn wait_ended(&self) {
         self.stop(END_WAIT);
+    }
+
+    fn outcome(&self) -> Result<()> {
+        self.connection.proposals().close_outcome()
     }
 }
 
