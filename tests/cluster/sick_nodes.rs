@@ -74,6 +74,24 @@ fn node_that_nobody_can_reach_gives_up_its_queue_and_partitions() {
     links.heal();
 }
 
+/// A queue without its reservation commits no offsets, so it must not go on as if nothing had happened.
+#[test]
+fn idle_queue_that_lost_its_reservation_in_an_outage_is_opened_again() {
+    let (seeds, disks) = (addresses(2), [(); 2].map(|()| disk(2 * RESERVE)));
+    let start = |at: usize| open(&disks[at], config(at, &seeds[at], &seeds).request_timeout(Duration::from_secs(10)));
+    let mut nodes = vec![start(0), start(1)];
+    let topic = create_topic(&nodes);
+    let old = until_queue_opens(&nodes[0], &topic);
+    nodes.pop();
+    // Without a quorum, the queue cannot be opened again. Until it is lost, this returns another handle to it.
+    let builder = nodes[0].queue("workers").topic(topic.name().as_str()).dead_letter("dead");
+    until("the reservation to end", || builder.clone().build().is_err());
+    nodes.push(start(1));
+    let queue = until_queue_opens(&nodes[0], &topic);
+    queue.take(Duration::from_secs(30)).expect("a take").expect("the job").ack().expect("acked");
+    drop(old);
+}
+
 #[test]
 fn full_node_takes_back_a_queue_that_no_other_node_wants() {
     let (seeds, disks) = (addresses(3), [(); 3].map(|()| disk(2 * RESERVE)));

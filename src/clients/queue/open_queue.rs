@@ -120,9 +120,9 @@ impl OpenQueue {
 
     /// Returns whether this node can no longer store the queue's state, for example because another has opened it.
     pub(crate) fn is_lost(&self) -> bool {
-        // An evicted queue commits no offsets, which would block retention even if no other node takes it over. It gives
-        // up its store, so that it can be opened again while its old handles exist.
-        if let Err(error @ Error::Evicted { .. }) = self.membership.check() {
+        // A queue that has lost its reservation commits no offsets, which would block retention even if no other node
+        // takes it over. It gives up its store, so that it can be opened again while its old handles exist.
+        if let Err(error @ (Error::Evicted { .. } | Error::Timeout { .. })) = self.membership.check() {
             self.table.changelog().give_up(error);
         }
         self.table.changelog().is_lost()
