@@ -39,6 +39,8 @@ pub(super) struct BrokerConnection {
     awaited: VecDeque<(i32, i16)>,
     /// The responses that were read before their senders asked for them, by correlation ID.
     arrived: BTreeMap<i32, RawResponse>,
+    /// The buffer of an earlier response, for the next one.
+    spare: Vec<u8>,
     /// The version range that the broker supports for each API key.
     versions: BTreeMap<i16, RangeInclusive<i16>>,
     pub(super) access: Access,
@@ -75,6 +77,7 @@ impl BrokerConnection {
             last: 0,
             awaited: VecDeque::new(),
             arrived: BTreeMap::new(),
+            spare: Vec::new(),
             versions: BTreeMap::new(),
             access: Access::Untried,
             cluster_id: None,
@@ -190,11 +193,21 @@ impl BrokerConnection {
         if matches!(length, [TLS_ALERT | TLS_HANDSHAKE, 3, ..]) {
             return Err(io::Error::other(Mismatch::WantsTls));
         }
-        let length = u64::from(u32::from_be_bytes(length));
+        let length = u32::from_be_bytes(length) as usize;
         // Beyond this size, the buffer grows as data arrives, instead of trusting the length prefix.
-        let mut bytes = Vec::with_capacity(RESERVED_BYTES_MAX.min(length as usize));
-        let come = Read::by_ref(&mut self.stream).take(length).read_to_end(&mut bytes)?;
-        if come as u64 == length { Ok(bytes) } else { Err(io::ErrorKind::UnexpectedEof.into()) }
+        let mut bytes = std::mem::take(&mut self.spare);
+        bytes.resize(RESERVED_BYTES_MAX.min(length), 0);
+        self.stream.read_exact(&mut bytes)?;
+        Read::by_ref(&mut self.stream).take((length - bytes.len()) as u64).read_to_end(&mut bytes)?;
+        if bytes.len() == length { Ok(bytes) } else { Err(io::ErrorKind::UnexpectedEof.into()) }
+    }
+
+    /// Keeps the buffer of `response` for the next response. For large responses, the page faults of a new buffer cost more
+    /// than reading them.
+    pub(super) fn recycle(&mut self, response: RawResponse) {
+        if response.bytes.capacity() <= RESERVED_BYTES_MAX {
+            self.spare = response.bytes;
+        }
     }
 }
 

@@ -309,6 +309,14 @@ impl Client {
         })
     }
 
+    /// Lets the connection to `node` reuse the memory of a response that has been read.
+    pub(crate) fn recycle(&mut self, node: Option<i32>, response: RawResponse) {
+        let address = self.address_of(node).to_owned();
+        if let Some((_, link)) = self.links.get_mut(&address) {
+            link.recycle(response);
+        }
+    }
+
     /// Sends a request like [`request`](Self::request), but does not wait for its response. If the connection has
     /// [`IN_FLIGHT_MAX`] requests in flight, this first waits for the oldest response.
     pub(crate) fn submit<'a, Q: Message<'a>>(

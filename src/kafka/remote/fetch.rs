@@ -79,7 +79,10 @@ pub(super) fn fetch(
         let key = if has_ids { &id } else { place.name.topic.as_str().as_bytes() };
         returned.get(&(key, place.name.partition)).map(|data| split(place, *offset, data))
     };
-    Ok(wanted.iter().map(outcome).collect())
+    let outcomes = wanted.iter().map(outcome).collect();
+    drop(response);
+    client.recycle(node, answer);
+    Ok(outcomes)
 }
 
 /// Splits the records of one partition into batches, and verifies their checksums. The batches before a corrupt one are
