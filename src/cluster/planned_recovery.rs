@@ -56,8 +56,9 @@ impl NodeBuilder {
     ///
     /// # Errors
     /// As [`open`](Self::open). [`Error::InvalidConfig`](crate::Error::InvalidConfig) if more would be lost, because a
-    /// survivor has stopped since the plan was made.
+    /// survivor has stopped since the plan was made, or if the plan has [blockers](RecoveryPlan::blockers).
     pub fn recover(mut self, plan: &RecoveryPlan) -> Result<Broker> {
+        plan.check_blockers()?;
         self.cluster = self.cluster.force_new_cluster(&plan.cluster);
         self.cluster.accepted_losses = Some(plan.lost());
         self.cluster.planned_logs = plan.logs();

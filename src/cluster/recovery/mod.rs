@@ -143,10 +143,7 @@ impl<'a> Planner<'a> {
     /// Fails if `plan` has blockers, if it loses a partition that neither the sorted `accepted` nor the journal gives up,
     /// or if a shard may lose acknowledged records because its log is shorter than `promised` (GATHER-5).
     fn check_losses(&self, plan: &RecoveryPlan, accepted: &[TopicPartition], promised: &[Option<LogId>]) -> Result<()> {
-        if !plan.blockers.is_empty() {
-            let (value, limit) = (self.journal.old_name.clone(), plan.blockers.join("; "));
-            return Err(Error::InvalidConfig { setting: "recover_alone", value, limit });
-        }
+        plan.check_blockers()?;
         let shards = (0..).zip(&plan.shards).filter(|(at, it)| it.source.is_none() && !self.journal.lost.contains(at));
         let lost = shards.flat_map(|(_, shard)| &shard.partitions).filter(|it| accepted.binary_search(it).is_err());
         let shorter =

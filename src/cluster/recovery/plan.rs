@@ -7,6 +7,7 @@ use crate::cluster::protocol::recovery::Survey;
 use crate::cluster::raft::{LogId, NodeId, ShardId};
 use crate::cluster::recovery::journal::Journal;
 use crate::cluster::recovery::survivors::Survivors;
+use crate::common::error::{Error, Result};
 use crate::common::node_identity::shard_of;
 use crate::common::types::{TopicId, TopicName, TopicPartition};
 use crate::log::alert::Partitions;
@@ -55,6 +56,12 @@ impl RecoveryPlan {
     /// Returns the partitions that lose all their records, sorted.
     pub fn lost(&self) -> Vec<TopicPartition> {
         self.partitions_where(|shard| shard.source.is_none())
+    }
+
+    /// Fails if the plan has [blockers](Self::blockers).
+    pub(crate) fn check_blockers(&self) -> Result<()> {
+        let (value, limit) = (self.cluster.clone(), self.blockers.join("; "));
+        if limit.is_empty() { Ok(()) } else { Err(Error::InvalidConfig { setting: "recover_alone", value, limit }) }
     }
 
     /// Returns the partitions that may lose their last acknowledged records, sorted. There is no way to tell.
