@@ -139,7 +139,8 @@ fn verdict(connector: &Connector, place: &Place, batch: &Batch, result: &Partiti
         return Verdict::Stored(result.base_offset.try_into().unwrap_or(0));
     }
     let error = ClientError::refused(code, reason, format!("records for {} were rejected", place.name));
-    if let Some(full) = full_disk(place, &error) {
+    // A full cluster may still apply an earlier attempt, so that batch is retried, and can only time out.
+    if let Some(full) = full_disk(place, &error).filter(|_| !batch.is_in_doubt) {
         return Verdict::Refused(full);
     }
     Verdict::Refused(match code {
