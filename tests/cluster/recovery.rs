@@ -9,7 +9,7 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use headwater::fs::{Fs, Simulated};
-use headwater::{Alert, Broker, ClusterConfig, NodeBuilder, Record, Start, Topic, TopicPartition};
+use headwater::{Alert, Broker, ClusterConfig, NodeBuilder, Record, RecoveryPlan, Start, Topic, TopicPartition};
 
 use crate::placement::{Machines, Reader, SHARDS, TIMEOUT, orders, status, value};
 use crate::{addresses, until};
@@ -83,7 +83,17 @@ impl Disaster {
 
     /// Recovers with a plan, which does not wait for the lost nodes.
     fn recover(&self) -> headwater::Result<Broker> {
-        self.node().recover(&self.node().plan_recovery(Duration::ZERO)?)
+        self.node().recover(&self.plan())
+    }
+
+    /// Returns a plan that lists every running survivor, as the manual tells the operator to check.
+    fn plan(&self) -> RecoveryPlan {
+        let mut plan = None;
+        until("all survivors to respond", || {
+            let found = plan.insert(self.node().plan_recovery(Duration::ZERO).expect("a plan"));
+            found.survivors.len() > self.running.len()
+        });
+        plan.expect("the wait has ended")
     }
 
     fn start_others(&mut self) {
@@ -130,7 +140,7 @@ fn check_everything_survived(node: &Broker) {
 #[test]
 fn each_shard_comes_from_its_best_survivor() {
     let disaster = Disaster::new(Simulated::memory());
-    let plan = disaster.node().plan_recovery(Duration::ZERO).expect("a plan");
+    let plan = disaster.plan();
     assert_eq!((&plan.cluster, plan.survivors.len(), plan.lost()), (&disaster.lost, 3, Vec::new()), "{plan}");
     assert!(plan.shards.iter().all(|shard| shard.source.as_ref().is_some_and(|source| source != "n0")), "{plan:?}");
     assert!(plan.shards.iter().any(|shard| shard.is_complete) && !plan.uncertain().is_empty(), "{plan:?}");
@@ -166,7 +176,7 @@ fn each_shard_comes_from_its_best_survivor() {
 #[test]
 fn recovery_loses_only_what_its_plan_lists_and_names_it() {
     let mut disaster = Disaster::new(Simulated::memory());
-    let complete = disaster.node().plan_recovery(Duration::ZERO).expect("a plan");
+    let complete = disaster.plan();
     disaster.running.clear();
     let error = disaster.node().recover(&complete).expect_err("the survivors have stopped");
     assert!(error.to_string().contains("orders (partitions "), "{error}");
@@ -351,7 +361,7 @@ fn power_loss_during_recovery_loses_nothing() {
     let points = std::env::var("RECOVERY_CRASHES").map_or(12, |count| count.parse().expect("a number"));
     let mut disaster = Disaster::new(Simulated::new(1));
     let start = disaster.machines.disks[0].kill();
-    let plan = disaster.node().plan_recovery(Duration::ZERO).expect("a plan");
+    let plan = disaster.plan();
     let before = disaster.machines.disks[0].operations();
     drop(disaster.node().recover(&plan).expect("recovered"));
     let operations = disaster.machines.disks[0].operations() - before;

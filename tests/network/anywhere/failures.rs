@@ -79,11 +79,13 @@ fn dropping_the_last_handle_waits_for_a_slow_broker() -> Result<()> {
 
 #[test]
 fn dropping_the_last_handle_in_an_outage_raises_an_alert() -> Result<()> {
-    let Site { broker, server, mut nodes } = Site::single();
+    let server = Broker::in_memory()?;
+    let listener = server.listen(addresses(1).remove(0).as_str())?;
     server.topic("t").create()?;
+    let broker = connect(&listener);
     let (mut alerts, mut producer) = (broker.alerts()?, broker.topic("t").open()?.producer()?);
     producer.produce(Record::new("stored"))?;
-    nodes.remove(0).0.close(TEST_TIMEOUT)?;
+    listener.close(TEST_TIMEOUT)?;
     for value in numbered(0..3) {
         drop(producer.produce_nowait(Record::new(&value))?);
     }

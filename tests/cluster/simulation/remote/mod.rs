@@ -255,9 +255,8 @@ impl Run {
                 && self.history().is_within(&orders, &receipts)
         });
         self.history().check(&orders, &receipts);
-        for failure in self.nodes.iter().filter_map(|node| node.status().failure) {
-            self.history().fail(format!("a node has failed: {failure}"));
-        }
+        // A node that was cut off after its start reports that until it has rejoined.
+        self.until("no node to have failed", || self.nodes.iter().all(|node| node.status().failure.is_none()));
         assert!(self.history().problems.is_empty(), "a check has failed");
     }
 
