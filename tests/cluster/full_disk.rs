@@ -211,6 +211,28 @@ fn topic_is_deleted_after_restart_on_full_disks() {
     cluster.assert_recovers();
 }
 
+/// A new leader finds each follower's position by sending it entries, most of which it has.
+#[test]
+fn new_leader_is_accepted_by_nodes_with_little_space() {
+    const FREE: u64 = 900 << 10;
+    let mut cluster = Cluster::new([SMALL_DISK; 3]);
+    let mut producer = cluster.logs().producer().expect("a producer");
+    for _ in 0..3 {
+        producer.produce(Record::new(&[7; 400_000]).partition(0)).expect("sent");
+    }
+    drop(producer);
+    let has_all = |node: &Broker| node.topic("logs").open().and_then(|it| it.offsets(0)).is_ok_and(|it| it.end == 3);
+    until("the records on all nodes", || cluster.nodes.iter().all(has_all));
+    cluster.disks = cluster.disks.iter().map(Simulated::kill).collect();
+    cluster.nodes.clear();
+    for disk in &cluster.disks {
+        take_all_space(disk);
+        disk.set_capacity(disk.total_space("/data".as_ref()).expect("the disk has a capacity") + FREE);
+    }
+    cluster.nodes = (0..3).map(|at| cluster.open(at)).collect();
+    cluster.logs().producer().expect("a producer").produce(Record::new("small").partition(0)).expect("sent");
+}
+
 #[test]
 fn lagging_full_node_catches_up_after_a_deletion_that_it_missed() {
     for is_topic_deleted in [true, false] {

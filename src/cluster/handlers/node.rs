@@ -156,7 +156,7 @@ impl Node {
             // The leader sends heartbeats while this request waits.
             let ready = async {
                 self.until_backlog_is_short(raft, replica.shard).await;
-                DiskSpace(self).until_room(&request.entries).await;
+                DiskSpace(self).until_room(replica.shard, &request.entries).await;
             };
             timeout(BACKLOG_WAIT, ready).await.ok()?;
         }

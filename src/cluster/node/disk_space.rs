@@ -152,11 +152,13 @@ impl DiskSpace<'_> {
             && !(is_blocked() && items.iter().any(|item| self.has_user_records(item)))
     }
 
-    /// Waits until this node, as a follower, has space for `entries` (SPACE-2).
-    pub(crate) async fn until_room(self, entries: &[Entry]) {
+    /// Waits until this node, as a follower, has space for the `entries` that it lacks (SPACE-2). A new leader sends many
+    /// that it has, to find its position, and commits nothing until a majority has accepted them.
+    pub(crate) async fn until_room(self, shard: ShardId, entries: &[Entry]) {
         fn items_of(entry: &Entry) -> &[Item] {
             if let EntryPayload::Normal(command) = &entry.payload { &command.items } else { &[] }
         }
+        let entries = &entries[self.0.open_shards().wal.count_known(shard, entries)..];
         while !self.has_room(entries.iter().flat_map(items_of), self.min_free() / 4 * 3) {
             sleep(RETRY_PAUSE).await;
         }

@@ -285,6 +285,17 @@ impl Wal {
         Extent { purged: *purged, last: entries.back().map(|kept| kept.id).or(*purged) }
     }
 
+    /// Returns how many of the consecutive `entries`, from the first on, a shard's log has or has purged.
+    pub(crate) fn count_known(&self, shard: ShardId, entries: &[Entry]) -> usize {
+        let state = self.state.lock();
+        let Some(Shard { purged, entries: kept, .. }) = state.shards.get(&shard) else { return 0 };
+        let is_known = |id: LogId| {
+            let found = kept.binary_search_by_key(&id.index, |kept| kept.id.index);
+            found.is_ok_and(|at| kept[at].id == id) || purged.is_some_and(|purged| id.index <= purged.index)
+        };
+        entries.iter().take_while(|entry| is_known(entry.log_id)).count()
+    }
+
     /// Returns the index of a shard's last entry that is no longer cached in memory, or 0 if all are cached.
     pub(crate) fn last_uncached(&self, shard: ShardId) -> u64 {
         let state = self.state.lock();
