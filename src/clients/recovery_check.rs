@@ -12,7 +12,8 @@ use crate::common::types::TopicName;
 use crate::platform::fs::{Disk, Fs};
 use crate::storage::control_file::{Control, Owner, ShutdownState};
 use crate::storage::file_name::{FileName, partition_dir};
-use crate::storage::recovery::{OFFSETS_MAX, count_restored};
+use crate::storage::losses::Losses;
+use crate::storage::recovery::count_restored;
 use crate::storage::segment::header::Header;
 
 impl Directory {
@@ -59,7 +60,8 @@ fn is_complete(fs: &dyn Fs, dir: &Path, owner: Owner, boot_id: u128) -> Result<b
         matches!(Header::read(&*file, point.segment, owner), Ok(Ok(_)))
             && (is_empty || file.len().is_ok_and(|len| len >= point.position))
     });
-    let has_restored = control.log_start == OFFSETS_MAX
-        && count_restored(&control, &Vec::from_iter(segments(fs, dir, owner)?.into_keys())) > 0;
+    let losses = Losses::read(fs, dir, owner)?;
+    let has_restored = losses.is_released_mark(control.log_start)
+        && count_restored(&control, &losses, &Vec::from_iter(segments(fs, dir, owner)?.into_keys())) > 0;
     Ok(is_current && is_intact && !has_restored)
 }

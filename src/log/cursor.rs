@@ -370,6 +370,7 @@ impl Cursor {
             }
             // Retention deleted the segment after the range check. This is not corruption.
             Err(_) if self.next < self.log.start() => Err(self.out_of_range()),
+            Err(Error::Damaged(damage)) if self.pass_recorded_loss(damage.to)? => Ok(None),
             Err(Error::Damaged(damage)) => {
                 self.log.alert_corruption(&damage);
                 if !self.skips_corruption() {
@@ -404,9 +405,30 @@ impl Cursor {
         self.log.skips_corruption()
     }
 
+    /// Skips the offsets from the position up to at most `to` if recovery has recorded their loss, and returns whether it
+    /// has. The recovery that recorded the loss has raised the alert.
+    ///
+    /// # Errors
+    /// [`Error::Damaged`] if the policy is to refuse corruption, because such a reader may not look at the skipped ranges.
+    /// There are two exceptions, since the operator has accepted the loss: a reader at the log start offset has no
+    /// earlier records to continue, and the broker must be able to load its own state.
+    fn pass_recorded_loss(&mut self, to: Offset) -> Result<bool> {
+        let log = &self.log;
+        let Some(loss) = log.losses.explain(log.partition(), log.dir(), self.next..to) else { return Ok(false) };
+        if !self.skips_corruption() && self.next > log.start() && !log.partition().topic.is_internal() {
+            return Err(Error::Damaged(Arc::new(loss)));
+        }
+        self.next = loss.to;
+        self.skipped.push(loss);
+        Ok(true)
+    }
+
     /// Handles corrupt offsets from the cursor's next offset up to `to`: skips them or returns an error, as the
     /// broker's corruption policy says. `position` is the byte position of the corruption in the file `path`.
     fn handle_corruption(&mut self, path: &Path, position: u64, to: Offset, reason: &'static str) -> Result<()> {
+        if self.pass_recorded_loss(to)? && self.next == to {
+            return Ok(());
+        }
         let damage = Corruption {
             partition: self.log.partition().clone(),
             path: path.to_path_buf(),

@@ -66,6 +66,7 @@ use crate::platform::time::{Clock, ClockObserver, Deadline};
 use crate::platform::worker::Worker;
 use crate::storage::activity::writer::{ActivityWriter, AppendSignal};
 use crate::storage::control_file::Owner;
+use crate::storage::losses::Losses;
 use crate::storage::quarantine::Quarantine;
 use crate::storage::recovery::{self, RecoveryContext, RecoveryReport, ShutdownKind};
 use crate::storage::segment::FIRST_FRAME;
@@ -196,6 +197,8 @@ pub(crate) struct Log {
     flush: Flush,
     compactor: Compactor,
     report: RecoveryReport,
+    /// The offsets that recovery has skipped at the end of the log, at this or an earlier open.
+    losses: Losses,
     /// The end offsets of the corrupt ranges for which an alert was raised. No other lock is taken while this one is
     /// held.
     alerted: Mutex<BTreeSet<Offset>>,
@@ -234,6 +237,7 @@ impl Log {
             min_free: spec.min_free,
             is_new: spec.is_new,
             wal_entries: wal_entries.as_deref().unwrap_or_default(),
+            lost_tail: None,
         };
         let recovered = recovery::recover(site)?;
         alert(&spec, &recovered.report);
@@ -258,6 +262,7 @@ impl Log {
                 recovered.report.skipped.iter().chain(&recovered.report.corrupt).map(|d| d.to).collect(),
             ),
             report: recovered.report,
+            losses: recovered.losses,
             truncation_listener: OnceLock::new(),
             successor: OnceLock::new(),
             predecessor: OnceLock::new(),

@@ -98,7 +98,8 @@ impl Log {
     /// Counts the records of a segment, excluding transaction markers and offsets that compaction has emptied.
     fn stored_records(&self, segment: &Segment) -> u64 {
         if segment.compacted().is_none() && !self.has_append_time(segment.file()) {
-            return segment.end_offset() - segment.base_offset();
+            let offsets = segment.base_offset()..segment.end_offset();
+            return offsets.end - offsets.start - self.losses.count_within(offsets);
         }
         let (mut position, mut records) = (FIRST_FRAME, 0);
         loop {
@@ -231,11 +232,9 @@ impl Log {
             if start <= self.start() {
                 return Ok(Freed::default());
             }
-            // A replica's first segment may be missing. Its repair then starts at the log start offset of the other
+            // The first segment may be missing. On a replica, its repair then starts at the log start offset of the other
             // replicas.
-            let Some(first) = self.segments.base_of(start).or(self.is_replica().then_some(start)) else {
-                return Ok(Freed::default());
-            };
+            let first = self.segments.base_of(start).unwrap_or(start);
             if seeded_bug!("retention_files_before_start") {
                 self.segments.remove_files(self, &self.segments.before(first));
             }

@@ -10,6 +10,7 @@ pub(crate) mod activity;
 pub(crate) mod index;
 pub(crate) mod control_file;
 pub(crate) mod segment;
+pub(crate) mod losses;
 pub(crate) mod scanner;
 pub(crate) mod quarantine;
 pub(crate) mod truncation;

@@ -9,13 +9,17 @@
 //!   [truncated](crate::storage::truncation) before any append or read. Otherwise a new frame could make an old one
 //!   reachable again, or a later power failure could lose records that were already read.
 //! - *Entries of the shared write-ahead log* that lie after the recovery point are written back before the scan. After a
-//!   process crash that is skipped if the segments turn out to have all of them.
+//!   process crash that is skipped if the segments turn out to have all of them. An entry also proves that the records
+//!   before it were durable, so invalid data there is corruption.
+//! - *If the end of the log is lost*, and the corruption policy allows it, the log continues at an offset that cannot
+//!   have been used. The gap is [recorded](crate::storage::losses).
 //! - *An unchanged boot ID* suggests that only the process crashed, but does not prove it: a detached volume or a
 //!   restored snapshot also loses the page cache. Recovery therefore runs the same scan, and assumes a power failure if
 //!   it finds signs of a lost write. With an unchanged boot ID, an invalid frame that does not look like a lost write
 //!   counts as corruption.
 
 use std::io;
+use std::ops::Range;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
@@ -26,6 +30,7 @@ use crate::platform::fs::{File, Fs};
 use crate::storage::control_file::{Control, ControlFile, Owner, RecoveryPoint, ShutdownState};
 use crate::storage::file_name::{CONTROL, FileName};
 use crate::storage::frame::HEAD_LEN;
+use crate::storage::losses::{Losses, LostTail};
 use crate::storage::quarantine::Quarantine;
 use crate::storage::scanner::{FrameScanner, has_bytes};
 use crate::storage::segment::FIRST_FRAME;
@@ -52,6 +57,9 @@ pub(crate) struct RecoveryContext<'a> {
     pub(crate) is_new: bool,
     /// The partition's entries in the shared write-ahead log, oldest first.
     pub(crate) wal_entries: &'a [Entry],
+    /// Evidence that acked records may be missing after the last one that recovery finds. It counts only after a shutdown
+    /// that may have lost the page cache.
+    pub(crate) lost_tail: Option<&'a LostTail>,
 }
 
 /// Report of how a partition was last shut down and what recovery did when opening it.
@@ -132,6 +140,8 @@ pub(crate) struct Recovered {
     pub(crate) is_marked_open: bool,
     /// The sequence numbers of the existing preallocated segment files.
     pub(crate) preallocated: Vec<u64>,
+    /// The offsets that this and earlier recoveries have skipped at the end of the log.
+    pub(crate) losses: Losses,
     pub(crate) report: RecoveryReport,
 }
 
@@ -146,8 +156,9 @@ pub(crate) fn recover(site: RecoveryContext<'_>) -> Result<Recovered> {
     let is_rebuilt = control.is_none() && !bases.is_empty();
     let ended = ended(control.as_ref(), bases.is_empty(), boot_id);
     let mut control = control.unwrap_or_else(|| rebuilt(&bases, boot_id));
-    let ignored =
-        bases.drain(..count_restored(&control, &bases)).map(|base| FileName::Segment(base).path(dir)).collect();
+    let losses = Losses::read(fs, dir, site.owner)?;
+    let restored = count_restored(&control, &losses, &bases);
+    let ignored = bases.drain(..restored).map(|base| FileName::Segment(base).path(dir)).collect();
     if is_before_start(&control, &bases) {
         // Make the log start offset durable first. It may be only in the page cache, and after a power failure the log
         // would then start in segments that were deleted.
@@ -162,7 +173,7 @@ pub(crate) fn recover(site: RecoveryContext<'_>) -> Result<Recovered> {
             }
         }
     }
-    control.recovery_point = past_dropped(&control, &bases, ended);
+    control.recovery_point = losses.advance(past_dropped(&control, &bases, ended));
     let is_replayed = ended != ShutdownKind::New && !seeded_bug!("wal_not_replayed");
     let redo = Redo::after(if is_replayed { site.wal_entries } else { &[] }, control.recovery_point);
     // Entries after the recorded end of a closed log show that the control file is an outdated version.
@@ -170,23 +181,24 @@ pub(crate) fn recover(site: RecoveryContext<'_>) -> Result<Recovered> {
     if ended != ShutdownKind::ProcessDied {
         redo.apply(fs, dir, &mut bases)?;
     }
-    let mut walk = LogScan::through(site, ended, &bases, control.recovery_point, is_rebuilt)?;
+    let (point, acked_end) =
+        (control.recovery_point, if seeded_bug!("wal_gap_reused") { 0 } else { redo.end_offset() });
+    // Until the entries are replayed, a gap before them is no sign of corruption.
+    let known_end = if ended == ShutdownKind::ProcessDied { 0 } else { acked_end };
+    let mut walk = LogScan::through(site, ended, &bases, point, known_end, is_rebuilt)?;
     if ended == ShutdownKind::ProcessDied && walk.is_corrupt_before(redo.end_offset()) {
         redo.apply(fs, dir, &mut bases)?;
-        walk = LogScan::through(site, ended, &bases, control.recovery_point, is_rebuilt)?;
+        walk = LogScan::through(site, ended, &bases, point, known_end, is_rebuilt)?;
     }
     if walk.ended == ShutdownKind::ProcessDied && (walk.end.offset < redo.end_offset() || walk.has_lost_writes()?) {
         // No boot has the ID 0. If this recovery is interrupted, the next one must not trust the page cache either.
         control.boot_id = 0;
         unless_full(checkpoint.write(&control)).map_err(|e| Error::io("write the control file of", dir, e))?;
         redo.apply(fs, dir, &mut bases)?;
-        walk = LogScan::through(site, ShutdownKind::MachineDied, &bases, control.recovery_point, is_rebuilt)?;
+        walk = LogScan::through(site, ShutdownKind::MachineDied, &bases, point, acked_end, is_rebuilt)?;
     }
-    let LogScan { ended, end, mut tail, keep, reason, skipped, corrupt, .. } = walk;
-    if let Some(tail) = tail.as_mut().filter(|_| end.offset < redo.end_offset() && !seeded_bug!("wal_gap_reused")) {
-        // The log ends before entries that the shared log still has. Another replay would write those over new frames.
-        tail.is_frozen = true;
-    }
+    walk.check_end()?;
+    let LogScan { ended, end, tail, keep, reason, skipped, corrupt, lost_end, .. } = walk;
     let report = RecoveryReport {
         partition: site.partition.clone(),
         ended,
@@ -201,19 +213,27 @@ pub(crate) fn recover(site: RecoveryContext<'_>) -> Result<Recovered> {
     let mut recovered = Recovered {
         bases,
         tail,
-        log_start: if ended == ShutdownKind::New { end.offset } else { control.log_start },
+        log_start: control.log_start,
         end_offset: end.offset,
         durable: control.recovery_point,
         end,
         checkpoint,
         is_marked_open: false,
         preallocated: spares,
+        losses,
         report,
     };
     if recovered.checkpoint.has_producers && !has_snapshot {
         recovered.replace_snapshots(site)?;
     }
     recovered.checkpoint.has_producers |= has_snapshot;
+    if let Some(lost) = lost_end {
+        recovered.remove_preallocated(site)?;
+        recovered.truncate(site, keep, reason)?;
+        recovered.skip(site, lost, control)?;
+        recovered.settle(site, control, boot_id)?;
+        return Ok(recovered);
+    }
     match ended {
         // After a clean shutdown there is nothing to truncate, except possibly a segment that was created but never
         // written.
@@ -357,10 +377,10 @@ impl Listing {
     }
 }
 
-/// Returns how many of the segments at `bases` were restored after the loss of all the partition's files had been
-/// skipped. They precede the log start offset, but must not be removed, because they may be the only copy.
-pub(crate) fn count_restored(control: &Control, bases: &[Offset]) -> usize {
-    let is_after_loss = control.log_start == OFFSETS_MAX;
+/// Returns how many of the segments at `bases` were restored after an earlier release had skipped the loss of all the
+/// partition's files. They precede the log start offset, but must not be removed, because they may be the only copy.
+pub(crate) fn count_restored(control: &Control, losses: &Losses, bases: &[Offset]) -> usize {
+    let is_after_loss = losses.is_released_mark(control.log_start);
     let mut count = 0;
     while is_after_loss && is_before_start(control, &bases[count..]) {
         count += 1;
@@ -462,14 +482,36 @@ impl Recovered {
         Ok(())
     }
 
+    /// Moves the end of the log past the `lost` offsets, and records them. `before` is the control file's state from before
+    /// recovery.
+    ///
+    /// A full disk is no error. Readers find the gap without the record, and the first append writes the control file.
+    fn skip(&mut self, site: RecoveryContext<'_>, lost: Range<Offset>, before: Control) -> Result<()> {
+        if let Some(tail) = &self.tail {
+            let path = FileName::Segment(tail.header.base_offset).path(site.dir);
+            unless_full(Truncation::seal(tail)).map_err(|e| Error::io("seal", path, e))?;
+        }
+        // The record moves the recovery point, so the log must be durable first.
+        self.sync_or_fail(site, before)?;
+        self.losses.add(lost);
+        let written = self.losses.write(site.fs, site.dir, site.owner);
+        unless_full(written).map_err(|e| Error::io("record the skipped offsets in", site.dir, e))?;
+        self.tail = None;
+        self.end = RecoveryPoint { offset: self.end_offset, segment: self.end_offset, position: FIRST_FRAME };
+        Ok(())
+    }
+
+    /// Fsyncs the log from the recovery point in `before` on. After an error, marks the log as failed, so that the next open
+    /// does not trust the page cache.
+    fn sync_or_fail(&mut self, site: RecoveryContext<'_>, before: Control) -> Result<()> {
+        let synced = self.sync(site, before.recovery_point.segment);
+        synced.inspect_err(|_| _ = self.checkpoint.write(&Control { left: ShutdownState::Fenced, ..before }))
+    }
+
     /// Fsyncs the recovered log and advances the recovery point in the control file, before any record is read.
     /// `before` is the control file's state from before recovery.
     fn settle(&mut self, site: RecoveryContext<'_>, before: Control, boot_id: u128) -> Result<()> {
-        if let Err(error) = self.sync(site, before.recovery_point.segment) {
-            // Mark the log as failed, so that the next open does not trust the page cache.
-            let _ = self.checkpoint.write(&Control { left: ShutdownState::Fenced, ..before });
-            return Err(error);
-        }
+        self.sync_or_fail(site, before)?;
         self.durable = self.end;
         let control =
             Control { log_start: self.log_start, recovery_point: self.durable, boot_id, left: ShutdownState::Open };
@@ -539,7 +581,11 @@ struct LogScan<'a> {
     /// Whether the control file was unusable, so that the synced length of the last segment is unknown.
     is_rebuilt: bool,
     bases: &'a [Offset],
+    /// The offset up to which entries of the shared write-ahead log prove that the log was durable.
+    acked_end: Offset,
     end: RecoveryPoint,
+    /// The offsets that were skipped at the end of the log.
+    lost_end: Option<Range<Offset>>,
     tail: Option<Tail>,
     /// The number of segments, counted from the oldest, that recovery keeps. Later ones are removed.
     keep: usize,
@@ -572,6 +618,7 @@ impl<'a> LogScan<'a> {
         ended: ShutdownKind,
         bases: &'a [Offset],
         start: RecoveryPoint,
+        acked_end: Offset,
         is_rebuilt: bool,
     ) -> Result<Self> {
         // Drop the page cache, because pages whose fsync failed look valid but will never reach the disk. After a
@@ -590,7 +637,9 @@ impl<'a> LogScan<'a> {
             is_clean: ended == ShutdownKind::Closed,
             is_rebuilt,
             bases,
+            acked_end,
             end: start,
+            lost_end: None,
             tail: None,
             keep: bases.len(),
             reason: None,
@@ -601,6 +650,32 @@ impl<'a> LogScan<'a> {
             walk.without_files()?;
         }
         walk.run().map(|()| walk)
+    }
+
+    /// Handles acked records that are known or feared to be missing after the end of the finished scan.
+    fn check_end(&mut self) -> Result<()> {
+        let is_cache_lost = matches!(self.ended, ShutdownKind::MachineDied | ShutdownKind::Fenced);
+        let RecoveryPoint { offset: from, position, .. } = self.end;
+        // If the last segment is lost, the log has already skipped all the offsets that it can have had.
+        match self.site.lost_tail.filter(|_| is_cache_lost && self.lost_end.is_none()) {
+            Some(LostTail { offsets_max, path, reason }) => {
+                let (partition, to) = (self.site.partition.clone(), from.max(self.acked_end) + offsets_max);
+                self.apply_policy(Corruption { partition, path: path.clone(), position: 0, from, to, reason })?;
+                self.lost_end = Some(from..to);
+                Ok(())
+            }
+            None if from < self.acked_end => {
+                self.lose_end(from, position, self.acked_end, "the log ends before records of the write-ahead log")
+            }
+            None => Ok(()),
+        }
+    }
+
+    /// Handles the loss of the offsets `from..to` at the end of the log, like [`damage`](Self::damage).
+    fn lose_end(&mut self, from: Offset, position: u64, to: Offset, reason: &'static str) -> Result<()> {
+        self.damage_from(from, position, to, reason)?;
+        self.lost_end = Some(self.lost_end.as_ref().map_or(from, |lost| lost.start)..self.end.offset);
+        Ok(())
     }
 
     /// Returns whether the scan has passed corrupt records below `offset`.
@@ -655,6 +730,10 @@ impl<'a> LogScan<'a> {
             match self.segment(&*file, &header)? {
                 ScanStop::Sealed if is_last => return Ok(()),
                 ScanStop::Sealed if self.bases[at + 1] == self.end.offset => at += 1,
+                ScanStop::Sealed if self.end.offset < self.acked_end.min(self.bases[at + 1]) => {
+                    self.leave_corrupt(self.bases[at + 1], "offsets are missing between two segments")?;
+                    at += 1;
+                }
                 ScanStop::Sealed => {
                     return self.stop_at(at, file, header, "the next segment does not start at the expected offset");
                 }
@@ -700,7 +779,7 @@ impl<'a> LogScan<'a> {
     /// Returns whether the invalid frame at the end of the scan is corrupt, as opposed to the result of a lost write.
     fn is_corrupt(&self, file: &dyn File, header: &Header) -> Result<bool> {
         if self.ended != ShutdownKind::ProcessDied {
-            return Ok(false);
+            return Ok(self.end.offset < self.acked_end);
         }
         let is_unwritten = FrameScanner::new(file, header).is_unwritten(self.end.position);
         Ok(!is_unwritten.map_err(|e| self.unreadable(header, e))?)
@@ -737,8 +816,8 @@ impl<'a> LogScan<'a> {
 
     /// Handles an existing partition that has neither a control file nor a segment.
     fn without_files(&mut self) -> Result<()> {
-        self.damage(0, OFFSETS_MAX, "the partition's files are missing")?;
-        self.end = RecoveryPoint { offset: OFFSETS_MAX, segment: OFFSETS_MAX, position: FIRST_FRAME };
+        self.lose_end(0, 0, self.end.offset + OFFSETS_MAX, "the partition's files are missing")?;
+        self.end.segment = self.end.offset;
         Ok(())
     }
 
@@ -750,43 +829,41 @@ impl<'a> LogScan<'a> {
         if offset == segment && position == FIRST_FRAME && next.is_none() {
             return Ok(());
         }
-        if position == FIRST_FRAME && offset == segment && self.ended != ShutdownKind::Closed {
+        if position == FIRST_FRAME
+            && offset == segment
+            && self.ended != ShutdownKind::Closed
+            && offset >= self.acked_end
+        {
             self.keep = self.bases.partition_point(|base| *base < segment);
             return Ok(());
         }
-        let end = if self.is_clean { offset } else { segment + OFFSETS_MAX };
-        self.damage_from(segment, 0, next.unwrap_or(end), "the file is missing")?;
-        match next {
-            Some(next) => {
-                self.end = RecoveryPoint { offset: next, segment: next, position: FIRST_FRAME };
-                self.run()
-            }
-            None => Ok(()),
-        }
+        self.lose_segment(segment, next, "the file is missing")
+    }
+
+    /// Handles the loss of the whole segment at `base`, and continues the scan with the segment at `next`.
+    fn lose_segment(&mut self, base: Offset, next: Option<Offset>, reason: &'static str) -> Result<()> {
+        let Some(next) = next else {
+            let is_end_known = self.ended == ShutdownKind::Closed;
+            return self.lose_end(base, 0, if is_end_known { self.end.offset } else { base + OFFSETS_MAX }, reason);
+        };
+        self.damage_from(base, 0, next, reason)?;
+        self.end = RecoveryPoint { offset: next, segment: next, position: FIRST_FRAME };
+        self.run()
     }
 
     /// Handles an invalid header in the segment with base offset `self.bases[at]`. After a power failure, this is
     /// normal for a segment that was never fsynced.
     fn without_header(&mut self, at: usize, reason: &'static str) -> Result<()> {
         let base = self.bases[at];
-        let was_durable = self.is_rebuilt || self.end.segment == base && self.end.position > FIRST_FRAME;
+        let was_durable =
+            self.is_rebuilt || base < self.acked_end || self.end.segment == base && self.end.position > FIRST_FRAME;
         let held_nothing = self.is_clean && at + 1 == self.bases.len() && self.end.offset == base;
         if held_nothing || !was_durable && self.ended != ShutdownKind::Closed {
             self.keep = at;
             self.reason = Some(reason);
             return Ok(());
         }
-        let next = self.bases.get(at + 1).copied();
-        // The whole segment is unreadable, including data that was known to be durable.
-        let end = if self.is_clean { self.end.offset } else { base + OFFSETS_MAX };
-        self.damage_from(base, 0, next.unwrap_or(end), reason)?;
-        match next {
-            Some(next) => {
-                self.end = RecoveryPoint { offset: next, segment: next, position: FIRST_FRAME };
-                self.run()
-            }
-            None => Ok(()),
-        }
+        self.lose_segment(base, self.bases.get(at + 1).copied(), reason)
     }
 
     /// Accepts the recovery point from the control file as the end of a cleanly closed log, without scanning further.
@@ -849,14 +926,17 @@ impl<'a> LogScan<'a> {
     }
 
     fn damage_from(&mut self, from: Offset, position: u64, to: Offset, reason: &'static str) -> Result<()> {
-        let damage = Corruption {
+        self.apply_policy(Corruption {
             partition: self.site.partition.clone(),
             path: FileName::Segment(self.end.segment).path(self.site.dir),
             position,
             from,
             to: to.max(self.end.offset),
             reason,
-        };
+        })
+    }
+
+    fn apply_policy(&mut self, damage: Corruption) -> Result<()> {
         match self.site.on_damage {
             OnCorruption::Refuse => Err(Error::Damaged(Arc::new(damage))),
             on_damage => {

@@ -15,6 +15,7 @@ use crate::common::types::Offset;
 use crate::platform::fs::{File, Fs};
 use crate::storage::control_file::Owner;
 use crate::storage::file_name::FileName;
+use crate::storage::frame::{FrameLocation, HEAD_LEN, Head, Kind};
 use crate::storage::quarantine::Quarantine;
 use crate::storage::scanner::{FrameScanner, data_ranges, has_bytes};
 use crate::storage::segment::FIRST_FRAME;
@@ -105,6 +106,16 @@ impl Truncation<'_> {
             }
         }
         Ok(true)
+    }
+
+    /// Seals the last segment of a log at its end, so that readers do not search the rest of the file for batches. The
+    /// caller must fsync the file.
+    pub(crate) fn seal(tail: &Tail) -> io::Result<()> {
+        let place = FrameLocation { generation: tail.header.generation, position: tail.position };
+        let rest = tail.header.bytes.checked_sub(tail.position + HEAD_LEN).and_then(|rest| u32::try_from(rest).ok());
+        rest.map_or(Ok(()), |len| {
+            tail.file.write_at(&Head::new(place, Kind::Pad, len, &[]).encode(place), tail.position)
+        })
     }
 
     /// Copies a segment file from byte `position` on to the quarantine directory, and records that the copy holds

@@ -255,7 +255,9 @@ fn invalid_entry_before_the_last_commit_is_reported_and_its_file_is_kept() {
     assert_eq!(recovered(&open(&backup)), expected);
 
     let broker = open(&directory);
-    assert_eq!((recovered(&broker), wal_alerts(&broker)), (expected, vec![(path.clone(), position)]), "F-37");
+    let lost = read(&broker).expect_err("one batch is lost");
+    assert!(matches!(&lost, Error::Damaged(lost) if (lost.from, lost.to) == (2, 3)), "{lost}");
+    assert_eq!(wal_alerts(&broker), [(path.clone(), position)], "F-37");
     broker.close(Duration::from_secs(60)).expect("closed");
     assert!(name(&wal_file(&directory)).starts_with(&format!("{}.corrupt.", name(&path))), "F-37");
     assert!(fs::read(wal_file(&directory)).expect("a file") == bytes);

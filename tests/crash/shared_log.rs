@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use headwater::fs::simulated::{Allocation, Fault, FaultKind, OpKind, Unsynced};
 use headwater::fs::{Fs, Simulated};
-use headwater::{Alert, Broker, Error, Record, Start, Topic};
+use headwater::{Alert, Broker, Error, OnCorruption, Record, Start, Topic};
 
 use crate::image::{self, is_shared_file};
 use crate::random::Random;
@@ -74,14 +74,21 @@ pub(crate) fn case(seed: u64, row: &Row) -> Result<(), String> {
     // The header and each commit take one page.
     let commit = at / 4096;
 
-    let mut after = Wide::open(&fs, PARTITIONS).map_err(text)?;
+    let skipping = |fs: &Simulated| {
+        let builder = Broker::builder().fs(fs.clone()).data_dir(image::DIR).min_free_bytes(0);
+        builder.on_corruption(OnCorruption::Skip).open().and_then(|broker| Wide::of(broker, PARTITIONS)).map_err(text)
+    };
+    let mut after = skipping(&fs)?;
     let mut alerts = after.broker.alerts().map_err(text)?;
     let mut alerts = std::iter::from_fn(|| alerts.try_recv().ok().flatten());
     let is_reported = alerts.any(|alert| matches!(alert, Alert::WalCorrupt { path: named, .. } if named == path));
     if is_reported != (1..commits).contains(&commit) {
         return Err(format!("byte {at} is in commit {commit} of {commits}, but the alert was raised: {is_reported}"));
     }
-    let is_intact = |(found, sent): (&Vec<_>, &Vec<_>)| sent.starts_with(found) && found.len() + 1 >= commit;
+    let is_intact = |(found, sent): (&Vec<_>, &Vec<_>)| {
+        let others = sent.iter().zip(1..).filter(|(_, number)| *number != commit).map(|(value, _)| value);
+        found == sent || found.iter().eq(others)
+    };
     let shortened = after.values.iter().filter(|values| values.len() < commits).count();
     if !after.values.iter().zip(&before.values).all(is_intact) || shortened > commit.min(1) {
         return Err(format!("byte {at} is in commit {commit}, but other records are missing or wrong"));
@@ -98,7 +105,7 @@ pub(crate) fn case(seed: u64, row: &Row) -> Result<(), String> {
         let restore = || fs.create(&path)?.write_at(&corrupt, 0);
         restore().map_err(|error| error.to_string())?;
     }
-    match Wide::open(&fs, PARTITIONS).map_err(text)?.values == after.values {
+    match skipping(&fs)?.values == after.values {
         true => Ok(()),
         false => Err(format!("byte {at} is in commit {commit}, and a second replay has changed the log")),
     }

@@ -23,6 +23,7 @@ mod group_admin;
 mod host;
 mod idempotence;
 mod keyed;
+mod losses;
 mod memory;
 mod memory_close;
 mod memory_drop;

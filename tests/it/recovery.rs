@@ -234,8 +234,8 @@ fn gap_before_entries_of_the_shared_log_is_reported_despite_a_clean_control_file
 
     let topic = open_on(&after).topic("t").open().expect("the topic");
     let report = topic.recovery().next().expect("a partition");
-    let saved: Vec<_> = report.quarantined.iter().map(|tail| tail.offsets.clone()).collect();
-    assert_eq!((report.end_offset, saved), (1, vec![Some(2..3)]));
+    let corrupt: Vec<_> = report.corrupt.iter().map(|damage| (damage.from, damage.to)).collect();
+    assert_eq!((report.end_offset, corrupt, report.quarantined.len()), (3, vec![(1, 2)], 0));
 }
 
 /// Exchanges the content of two files.
@@ -287,7 +287,7 @@ fn partition_with_missing_records_fails_to_open() {
 }
 
 #[test]
-fn segment_restored_after_a_skipped_loss_is_kept_with_alert() {
+fn segment_restored_after_a_loss_that_an_earlier_release_skipped_is_kept_with_alert() {
     for new in [numbered(0..0), numbered(3..5)] {
         let fs = simulated_fs();
         let broker = open_on(&fs);
@@ -300,8 +300,11 @@ fn segment_restored_after_a_skipped_loss_is_kept_with_alert() {
         fs.remove(&control).expect("removed");
         let skipping = || builder_on(&fs).on_corruption(OnCorruption::Skip).open().expect("a broker");
         let broker = skipping();
+        // Earlier releases moved the log start offset to 2^30, and wrote no `losses` file.
+        small_topic(&broker, "t").delete_records_before(0, 1 << 30).expect("deleted");
         send_synced(&small_topic(&broker, "t"), new.clone());
         close(broker);
+        fs.remove(&segment.with_file_name("losses")).expect("removed");
 
         fs.rename(&saved, &segment).expect("moved back");
         let broker = open_on(&fs);

@@ -20,6 +20,7 @@ use crate::platform::fs::File;
 use crate::platform::time::Deadline;
 use crate::storage::control_file::{Control, ControlFile, Owner, RecoveryPoint, ShutdownState};
 use crate::storage::file_name::{CONTROL, FileName, partition_dir};
+use crate::storage::losses::Losses;
 use crate::storage::recovery::{OFFSETS_MAX, count_restored};
 use crate::storage::scanner::FrameScanner;
 use crate::storage::segment::FIRST_FRAME;
@@ -49,6 +50,8 @@ pub(super) struct PartitionCopy<'a> {
     snapshots: BTreeMap<Offset, Vec<u8>>,
     /// Offset ranges that the backup lacks because their segments in the source partition are missing or unreadable.
     gaps: Vec<Corruption>,
+    /// The losses that recovery has recorded in the source partition. The backup keeps them under every policy.
+    losses: Losses,
     seen: BatchKinds,
     /// Whether the first full copy of the partition, made by `begin`, contained transactional batches.
     had_transactions: bool,
@@ -76,6 +79,7 @@ impl<'a> PartitionCopy<'a> {
         let [source, target] =
             [source, target].map(|dir| partition_dir(&dir.join(TOPICS), owner.topic, owner.partition));
         files.create_dir(&target)?;
+        let losses = Losses::read(files.from, &source, owner)?;
         let (segments, snapshots, gaps, seen) = Default::default();
         Ok(Self {
             files,
@@ -88,6 +92,7 @@ impl<'a> PartitionCopy<'a> {
             segments,
             snapshots,
             gaps,
+            losses,
             seen,
             had_transactions: false,
             resync_count: 0,
@@ -236,7 +241,7 @@ impl<'a> PartitionCopy<'a> {
         let start = control.map(|control| control.log_start).or(listed.first().map(|first| first.base));
         let deleted = listed.partition_point(|segment| Some(segment.base) <= start).saturating_sub(1);
         let bases = Vec::from_iter(listed.iter().map(|segment| segment.base));
-        listed.drain(..deleted.max(control.map_or(0, |control| count_restored(&control, &bases))));
+        listed.drain(..deleted.max(control.map_or(0, |control| count_restored(&control, &self.losses, &bases))));
 
         let is_listed = |copy: &SegmentCopy| {
             let at = listed.binary_search_by_key(&copy.header.base_offset, |segment| segment.base);
@@ -355,7 +360,8 @@ impl<'a> PartitionCopy<'a> {
             let from = copy.end.max(self.start);
             if to > from {
                 let damage = Corruption { partition: self.name.clone(), path: path.into(), position, from, to, reason };
-                copy.skipped.push(self.files.skip(damage)?);
+                let recorded = self.losses.explain(&self.name, &self.source, from..to).filter(|loss| loss.to == to);
+                copy.skipped.push(recorded.map_or_else(|| self.files.skip(damage), Ok)?);
             }
             copy.end = to;
             let Some(resume) = resume else {
@@ -373,7 +379,8 @@ impl<'a> PartitionCopy<'a> {
         if to > self.end {
             let damage =
                 Corruption { partition: self.name.clone(), path: path.into(), position: 0, from: self.end, to, reason };
-            self.gaps.push(self.files.skip(damage)?);
+            let recorded = self.losses.explain(&self.name, &self.source, self.end..to).filter(|loss| loss.to == to);
+            self.gaps.push(recorded.map_or_else(|| self.files.skip(damage), Ok)?);
             self.end = to;
         }
         Ok(())
@@ -465,6 +472,8 @@ impl<'a> PartitionCopy<'a> {
         if let Some(times) = read_optional(files.from, &self.source.join(APPEND_TIMES))? {
             files.write(&self.target.join(APPEND_TIMES), &times)?;
         }
+        let written = self.losses.write(files.to, &self.target, self.owner);
+        written.map_err(|e| Error::io("record the skipped offsets in", &self.target, e))?;
         let path = self.target.join(CONTROL);
         let (mut checkpoint, _) = ControlFile::open(files.to, &self.target, self.owner)?;
         let boot_id = files.to.boot_id().map_err(|e| Error::io("read the boot id for", &path, e))?;
