@@ -20,16 +20,17 @@ use crate::common::types::{Offset, Timestamp};
 use crate::platform::fs::cache::{CachedFile, Descriptor, FileCache};
 use crate::platform::fs::fork::Process;
 use crate::platform::fs::pool::{Evict, Usage};
-use crate::platform::fs::{File, Fs, Region, is_zeros};
+use crate::platform::fs::{File, Fs, Region};
 use crate::platform::sync::plain::{Mutex, RwLock};
 use crate::platform::sync::{AtomicBool, AtomicU64, Ordering};
 use crate::storage::file_name::FileName;
 use crate::storage::frame::HEAD_LEN;
 use crate::storage::index::Index;
 use crate::storage::mmap::{Map, MapWriter};
+use crate::storage::scanner::{FrameScanner, has_bytes};
 use crate::storage::segment::header::Header;
 use crate::storage::segment::preallocated::parent;
-use crate::storage::segment::{FIRST_FRAME, FrameRead, PAGE, Segment};
+use crate::storage::segment::{FIRST_FRAME, PAGE, Segment};
 
 /// The lengths of the maps of a young segment, in bytes. A segment that needs more is mapped whole, unless the
 /// address space is limited: then its maps double.
@@ -347,25 +348,25 @@ impl SegmentFile {
         file.write_again(0..synced.rewrite_end)?;
         if since > synced.end {
             file.write_again(synced.end.max(synced.rewrite_end)..since)?;
-            self.verify(synced.end..since)?;
+            self.verify(&*file, synced.end..since)?;
         }
         synced.rewrite_end = 0;
         file.sync_data()
     }
 
     /// Checks that the file still holds what was written to a byte range that starts at 0 or at a frame.
-    fn verify(self: &Arc<Self>, range: Range<u64>) -> io::Result<()> {
+    /// It does not use the map, because the disk may be failing.
+    fn verify(&self, file: &dyn File, range: Range<u64>) -> io::Result<()> {
         let lost = || Err(io::Error::other("the kernel dropped records that it could not write"));
-        let segment = self.map()?;
-        if range.start == 0 && is_zeros(segment.bytes(0..HEAD_LEN.min(segment.committed()))) {
+        if range.start == 0 && !has_bytes(file, 0, HEAD_LEN)? {
             return lost();
         }
-        let mut position = range.start.max(FIRST_FRAME);
-        while position < range.end {
-            match segment.at(position) {
-                FrameRead::Batch { end, .. } => position = end,
-                FrameRead::End => break,
-                FrameRead::Hole(_) => return lost(),
+        let (mut frames, mut position) = (FrameScanner::new(file, &self.header), range.start.max(FIRST_FRAME));
+        while position < range.end && position + HEAD_LEN <= self.len {
+            match frames.span(position)? {
+                Ok(Some((_, end))) => position = end,
+                Ok(None) => break,
+                Err(_) => return lost(),
             }
         }
         Ok(())
