@@ -57,7 +57,7 @@ pub struct HousekeepingReport {
 /// Schedules and runs the maintenance passes of one broker.
 pub(crate) struct Maintenance {
     fs: Arc<dyn Fs>,
-    topics_dir: PathBuf,
+    dir: PathBuf,
     clock: Clock,
     interval: Duration,
     budget: Arc<Budget>,
@@ -147,7 +147,6 @@ impl Maintenance {
         disk_space: Option<u64>,
         compaction_memory: usize,
     ) -> Arc<Self> {
-        let topics_dir = dir.join("topics");
         let this = Arc::new_cyclic(|this: &Weak<Self>| {
             let reclaimer: Weak<dyn Reclaimer> = Weak::<Self>::clone(this);
             let (this, compacting) = (Weak::clone(this), Weak::clone(this));
@@ -157,7 +156,7 @@ impl Maintenance {
             let compactor = fs.allows_threads().then(|| Worker::new("headwater-compact", compact));
             Self {
                 fs,
-                topics_dir,
+                dir: dir.into(),
                 started: clock.now(),
                 clock,
                 interval,

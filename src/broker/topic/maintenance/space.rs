@@ -124,7 +124,7 @@ impl Maintenance {
         self.budget.record_cleanup(self.budget.limit().is_some_and(is_spent));
     }
 
-    /// Measures the disk space of all topics, open or not, records it as the disk budget's current usage, and returns
+    /// Measures the disk space of all the broker's files, records it as the disk budget's current usage, and returns
     /// it in bytes. Returns 0 if the broker has no disk budget.
     pub(crate) fn measure(&self) -> u64 {
         let _space = self.budget.limit().map(|_| self.space_lock.lock());
@@ -132,7 +132,7 @@ impl Maintenance {
     }
 
     fn measure_locked(&self) -> u64 {
-        let measure = |_| self.budget.remeasure(|| size_of(&*self.fs, &self.topics_dir).unwrap_or(0));
+        let measure = |_| self.budget.remeasure(|| size_of(&*self.fs, &self.dir).unwrap_or(0));
         self.budget.limit().map_or(0, measure)
     }
 
@@ -221,14 +221,18 @@ fn yields_to_budget(config: &TopicConfig) -> bool {
     config.has_retention() && (!config.retention.until_consumed || seeded_bug!("retention_budget_deletes_unconsumed"))
 }
 
-/// Returns the disk space allocated to all partition files. A file that disappears during the scan counts as zero.
-fn size_of(fs: &dyn Fs, topics: &Path) -> io::Result<u64> {
-    let mut bytes = 0;
-    for partition in fs.list(topics)? {
-        let dir = topics.join(partition);
-        for file in fs.list(&dir).unwrap_or_default() {
-            bytes += fs.allocated(&dir.join(file)).unwrap_or(0);
-        }
+/// Returns the disk space allocated to the broker's files in the data directory `dir`. Other programs' files do not
+/// count, and neither does a file that disappears during the scan.
+fn size_of(fs: &dyn Fs, dir: &Path) -> io::Result<u64> {
+    const NAMES: [&str; 7] = ["LOCK", "activity", "cluster", "meta", "producers", "quarantine", "topics"];
+    let own = fs.list(dir)?.into_iter().filter(|name| NAMES.contains(&name.as_str()) || name.starts_with("wal-"));
+    Ok(own.map(|name| size_of_tree(fs, &dir.join(name), 2)).sum())
+}
+
+/// Returns the disk space allocated to a file, or to the files at most `depth` levels below a directory.
+fn size_of_tree(fs: &dyn Fs, path: &Path, depth: u32) -> u64 {
+    match (depth > 0).then(|| fs.list(path).ok()).flatten() {
+        Some(names) => names.iter().map(|name| size_of_tree(fs, &path.join(name), depth - 1)).sum(),
+        None => fs.allocated(path).unwrap_or(0),
     }
-    Ok(bytes)
 }
