@@ -776,12 +776,13 @@ fn control_file_of_later_version_is_rejected_unmodified() {
         let directory = Directory::golden();
         change(&directory.partition("events", 0).join("control"), |file| {
             let at = Control::read(file).remove(0).sequence as usize % 2 * bytes::SLOT;
-            (file[at + 8], file[at + 12]) = (2, left);
+            (file[at + 8], file[at + 12]) = (3, left);
             write_checksum(&mut file[at..at + bytes::SLOT], 92);
         });
         let before = directory.snapshot();
         let refusal = open(&directory).topic("events").open().expect_err("F-18");
-        expect_version_2(&refusal, "control");
+        let Error::UnsupportedVersion { path, found: 3, supported: 2 } = &refusal else { panic!("F-18: {refusal}") };
+        assert_eq!(name(path), "control");
         assert!(directory.snapshot() == before, "F-18: something was changed");
     }
 }
@@ -803,11 +804,6 @@ fn segment_of_later_version_is_rejected_unmodified() {
         assert!(name(path).ends_with(".log"), "{}", path.display());
         assert!(directory.snapshot() == before, "F-18: something was changed");
     }
-}
-
-fn expect_version_2(refusal: &Error, file: &str) {
-    let Error::UnsupportedVersion { path, found: 2, supported: 1 } = refusal else { panic!("F-18: {refusal}") };
-    assert!(name(path).ends_with(file), "{}", path.display());
 }
 
 /// Changes the first frame of partition 0 and recomputes its checksum. Returns the resulting read error's message, and

@@ -176,10 +176,11 @@ impl BrokerBuilder {
     /// In a cluster, the node that receives a send enforces the budget. Replicas of a topic that is retained until
     /// consumed may exceed their budget for batches that are already committed. Give all nodes the same budget.
     ///
-    /// The budget counts allocated blocks, not file lengths. That includes preallocated segments, up to two for a
-    /// partition that fills segments quickly. The shared write-ahead log comes on top, and takes at most a sixteenth of
-    /// the budget. To measure usage, the broker stats every file when it opens and in each housekeeping pass, which
-    /// takes a few microseconds per file.
+    /// The budget covers all files of the broker, and counts allocated blocks, not file lengths. That includes preallocated
+    /// segments (up to two for a partition that fills segments quickly), the shared write-ahead log (at most a sixteenth of
+    /// the budget), a node's Raft log, and the copies in `quarantine/`, which are made even if they exceed it. To measure
+    /// usage, the broker stats every file when it opens and in each housekeeping pass, which takes a few microseconds per
+    /// file. Small files, such as indexes, count only from then on.
     ///
     /// ```
     /// use headwater::{Broker, Record, Retention, fs::Simulated};
@@ -418,9 +419,9 @@ impl BrokerBuilder {
         let watcher: Weak<QuotaManager> = Arc::downgrade(&limiter);
         clock.watch(watcher);
         let (alerts, partitions) = (Arc::new(Alerts::new()), meta.partition_counts());
-        let exists = |(topic, partition)| partitions.get(&topic).is_some_and(|count| partition < *count);
-        let wal = WalSpec { fs: Arc::clone(&fs), dir: dir.clone(), min_free, budget: disk_budget };
-        let wal = Wal::open(wal, &clock, &alerts, exists)?;
+        let budget = Arc::clone(maintenance.budget());
+        let wal = WalSpec { fs: Arc::clone(&fs), dir: dir.clone(), min_free, budget, clock: clock.clone() };
+        let wal = Wal::open(wal, &alerts, &partitions)?;
         let activity = ActivityWriter::open(&fs, &dir, min_free);
         let context = Arc::new(BrokerContext {
             meta,

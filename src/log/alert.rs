@@ -162,8 +162,9 @@ pub enum Alert {
         /// The segment files, in offset order.
         paths: Vec<PathBuf>,
     },
-    /// A file of the shared write-ahead log is corrupt. Its valid entries are still used. If the machine lost power,
-    /// acknowledged records that only the corrupt part held are lost, and their offsets may be reused.
+    /// A file of the shared write-ahead log is corrupt, too short or missing. Its valid entries are still used. If the
+    /// machine lost power, each partition that may have lost records follows the
+    /// [corruption policy](crate::BrokerBuilder::on_corruption).
     WalCorrupt {
         /// The corrupt file.
         path: PathBuf,
@@ -380,7 +381,7 @@ impl fmt::Display for Alert {
             }
             Self::WalCorrupt { path, position } => {
                 let risk = "acknowledged records may be lost if the machine lost power";
-                write!(f, "the write-ahead log {} is corrupt at byte {position}; {risk}", path.display())
+                write!(f, "the write-ahead log {} is corrupt or missing from byte {position}; {risk}", path.display())
             }
             Self::PipelineFailed { pipeline, reason } => write!(f, "pipeline {pipeline:?} has failed: {reason}"),
             Self::PipelineRetrying { pipeline, reason } => write!(f, "pipeline {pipeline:?} is retrying: {reason}"),

@@ -54,6 +54,8 @@ pub(crate) struct Flush {
     control_sync_failed: Mutex<bool>,
     /// Whether the broker has given up its data directory. Another broker may own it by now, so no new fsync may start.
     is_abandoned: AtomicBool,
+    /// Whether the control file durably names this run of the shared log.
+    is_in_shared_log: AtomicBool,
     /// The number of times that a thread has blocked to wait for an fsync of this log, not counting background flushes.
     awaited: AtomicU64,
     /// Whether a background flush is scheduled for the end of the flush interval.
@@ -127,6 +129,8 @@ struct ControlFileState {
     /// The base offset of the segment whose torn tail recovery could not clear, if there is one; see
     /// [`Tail::is_frozen`](crate::storage::segment::writer::Tail::is_frozen).
     frozen: Option<Offset>,
+    /// The run of the broker whose shared log may have acked records that the segments lack on disk.
+    shared_log_run: Option<u64>,
     /// Whether the control file durably marks the log as open. This must be true before the first append.
     is_marked_open: bool,
     /// Whether the control file marks the log as cleanly closed.
@@ -156,6 +160,7 @@ impl Flush {
                 sync_due: None,
                 boot_id: None,
                 frozen: None,
+                shared_log_run: None,
                 is_marked_open: found == InitialState::Open,
                 is_clean: found == InitialState::Clean,
                 is_failed: false,
@@ -163,6 +168,7 @@ impl Flush {
             }),
             control_sync_failed: Mutex::new(false),
             is_abandoned: AtomicBool::new(false),
+            is_in_shared_log: AtomicBool::new(false),
             awaited: AtomicU64::new(0),
             is_scheduled: AtomicBool::new(false),
             schedule_barrier: Barrier::new(),
@@ -209,6 +215,23 @@ impl Flush {
             _ => return None,
         };
         Some(Unsynced { segment, from })
+    }
+
+    /// Records durably that the shared log of this `run` may have the only copy of acked records (F-60). The leader of a
+    /// shared commit calls this before it takes any frame.
+    pub(super) fn join_shared_log(&self, log: &Log, run: u64) -> io::Result<()> {
+        // Relaxed, here and below: the leaders of the shared log are ordered by its lock.
+        if self.is_in_shared_log.load(Ordering::Relaxed) {
+            return Ok(());
+        }
+        let mut file_state = self.control.lock();
+        file_state.shared_log_run = Some(run);
+        let recovery_point = file_state.recovery_point;
+        file_state.write(log, recovery_point, ShutdownState::Open)?;
+        drop(file_state);
+        self.sync_control_file()?;
+        self.is_in_shared_log.store(true, Ordering::Relaxed); // Relaxed: as above.
+        Ok(())
     }
 
     /// Returns the reason why the log rejects appends, if it has failed or was deleted.
@@ -412,6 +435,10 @@ impl Flush {
         let mut state = self.state.lock();
         state.unsynced.iter().for_each(|segment| segment.rewrite_on_next_sync());
         state.is_unsettled = true;
+        drop(state);
+        // Until then, the crashed process's shared log may still have the only durable copy.
+        let mut file_state = self.control.lock();
+        file_state.shared_log_run = file_state.checkpoint.shared_log_run();
     }
 
     fn settle(&self, log: &Log, end: Offset, segments: &[Arc<SegmentFile>]) -> io::Result<()> {
@@ -423,7 +450,11 @@ impl Flush {
         // segment.
         let next = RecoveryPoint { offset: end, segment: end, position: FIRST_FRAME };
         let recovery_point = point_at(end, segments)?.unwrap_or(next);
-        self.control.lock().write(log, recovery_point, ShutdownState::Open)?;
+        let mut file_state = self.control.lock();
+        // The segments have just been fsynced.
+        file_state.shared_log_run = None;
+        file_state.write(log, recovery_point, ShutdownState::Open)?;
+        drop(file_state);
         self.sync_control_file()?;
         self.control.lock().is_marked_open = true;
         self.state.lock().is_unsettled = false;
@@ -726,7 +757,8 @@ impl ControlFileState {
         let recovery_point = if recovery_point.segment < self.first_segment { first } else { recovery_point };
         let boot_id = self.boot_id.map_or_else(|| log.spec.fs.boot_id(), Ok)?;
         self.boot_id = Some(boot_id);
-        let control = Control { log_start, recovery_point, boot_id, left };
+        let shared_log_run = self.shared_log_run.filter(|_| left != ShutdownState::Clean);
+        let control = Control { log_start, recovery_point, boot_id, left, shared_log_run };
         self.checkpoint.write(&control)?;
         self.is_clean = left == ShutdownState::Clean;
         (self.log_start, self.recovery_point) = (log_start, recovery_point);

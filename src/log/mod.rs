@@ -226,7 +226,7 @@ impl Log {
     /// [`Error::Damaged`] for corruption that the policy does not skip, [`Error::UnsupportedVersion`], or
     /// [`Error::Io`].
     pub(crate) fn open(spec: LogSpec) -> Result<(Arc<Self>, LogWriter)> {
-        let wal_entries = spec.workers.wal.as_ref().map(|wal| wal.inherited((spec.owner.topic, spec.owner.partition)));
+        let wal = spec.workers.wal.as_ref().map(|wal| wal.inherited((spec.owner.topic, spec.owner.partition)));
         let site = RecoveryContext {
             fs: &*spec.fs,
             dir: &spec.dir,
@@ -236,8 +236,7 @@ impl Log {
             quarantine: &spec.quarantine,
             min_free: spec.min_free,
             is_new: spec.is_new,
-            wal_entries: wal_entries.as_deref().unwrap_or_default(),
-            lost_tail: None,
+            wal: &wal.unwrap_or_default(),
         };
         let recovered = recovery::recover(site)?;
         alert(&spec, &recovered.report);

@@ -19,11 +19,15 @@ use crate::storage::file_name::CONTROL;
 
 const MAGIC: &[u8; 8] = b"HWCNTRL\0"; // F-5
 const VERSION: u32 = 1; // F-18
+/// The version of a slot that names a run of the shared log (F-60). A release that cannot find that run's files rejects it.
+const VERSION_WITH_RUN: u32 = 2;
 const SLOT_LEN: u64 = 4096;
 const FLAGS_AT: usize = 13; // F-5
 const HAS_PRODUCERS: u8 = 1;
 const CRC_AT: usize = 92;
-const SLOT_USED: usize = CRC_AT + 4; // F-5: well within one sector
+const RUN_AT: usize = CRC_AT + 4;
+const RUN_CRC_AT: usize = RUN_AT + 8;
+const SLOT_USED: usize = RUN_CRC_AT + 4; // F-5: well within one sector
 
 /// The partition that a file belongs to. It is stored in the file to detect files in the wrong directory.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -68,6 +72,8 @@ pub(crate) struct Control {
     pub(crate) boot_id: u128,
     /// Whether the log was open, cleanly closed or failed when the control file was written.
     pub(crate) left: ShutdownState,
+    /// The run of the broker whose shared log may have acked records after the recovery point.
+    pub(crate) shared_log_run: Option<u64>,
 }
 
 impl Control {
@@ -90,7 +96,8 @@ impl Control {
     fn encode(&self, sequence: u64, owner: Owner, has_producers: bool) -> [u8; SLOT_USED] {
         let mut bytes = [0; SLOT_USED];
         bytes[..8].copy_from_slice(MAGIC);
-        bytes[8..12].copy_from_slice(&VERSION.to_le_bytes());
+        let version = if self.shared_log_run.is_some() { VERSION_WITH_RUN } else { VERSION };
+        bytes[8..12].copy_from_slice(&version.to_le_bytes());
         bytes[12] = match self.left {
             ShutdownState::Open => 0,
             ShutdownState::Clean => 1,
@@ -106,16 +113,20 @@ impl Control {
         bytes[72..88].copy_from_slice(&owner.topic.0.to_le_bytes());
         bytes[88..92].copy_from_slice(&owner.partition.to_le_bytes());
         let crc = crc32fast::hash(&bytes[..CRC_AT]);
-        bytes[CRC_AT..].copy_from_slice(&crc.to_le_bytes());
+        bytes[CRC_AT..RUN_AT].copy_from_slice(&crc.to_le_bytes());
+        if let Some(run) = self.shared_log_run {
+            bytes[RUN_AT..RUN_CRC_AT].copy_from_slice(&run.to_le_bytes());
+            let crc = crc32fast::hash(&bytes[..RUN_CRC_AT]);
+            bytes[RUN_CRC_AT..].copy_from_slice(&crc.to_le_bytes());
+        }
         bytes
     }
 
     /// Decodes one slot: one of the two alternately written copies of the state in a control file. A slot that belongs
     /// to a partition other than `owner` is treated as empty.
-    fn decode(bytes: &[u8], owner: Owner) -> Slot {
-        let Some(bytes) = bytes.get(..SLOT_USED) else { return Slot::Nothing };
-        let crc = u32::from_le_bytes(bytes[CRC_AT..].try_into().expect("4 bytes"));
-        if &bytes[..8] != MAGIC || crc != crc32fast::hash(&bytes[..CRC_AT]) {
+    fn decode(bytes: &[u8; SLOT_USED], owner: Owner) -> Slot {
+        let has_crc_at = |at: usize| bytes[at..at + 4] == crc32fast::hash(&bytes[..at]).to_le_bytes();
+        if &bytes[..8] != MAGIC || !has_crc_at(CRC_AT) {
             return Slot::Nothing;
         }
         let number = |at: usize| u64::from_le_bytes(bytes[at..at + 8].try_into().expect("8 bytes"));
@@ -126,9 +137,12 @@ impl Control {
             2 => ShutdownState::Fenced,
             _ => return Slot::Unknown(version),
         };
-        if version != VERSION {
-            return Slot::Unknown(version);
-        }
+        let shared_log_run = match version {
+            VERSION => None,
+            VERSION_WITH_RUN if has_crc_at(RUN_CRC_AT) => Some(number(RUN_AT)),
+            VERSION_WITH_RUN => return Slot::Nothing,
+            _ => return Slot::Unknown(version),
+        };
         let topic = TopicId(u128::from_le_bytes(bytes[72..88].try_into().expect("16 bytes")));
         let partition = u32::from_le_bytes(bytes[88..92].try_into().expect("4 bytes"));
         if (Owner { topic, partition }) != owner {
@@ -139,6 +153,7 @@ impl Control {
             recovery_point: RecoveryPoint { offset: number(48), segment: number(56), position: number(64) },
             boot_id: u128::from_le_bytes(bytes[24..40].try_into().expect("16 bytes")),
             left,
+            shared_log_run,
         };
         Slot::Known(Written { sequence: number(16), control, has_producers: bytes[FLAGS_AT] & HAS_PRODUCERS != 0 })
     }
@@ -150,14 +165,14 @@ impl Control {
 /// # Errors
 /// [`Error::UnsupportedVersion`], [`Error::Io`].
 fn newest(file: &dyn File, path: &Path, owner: Owner) -> Result<Option<Written>> {
-    let mut bytes = [0; SLOT_USED];
     let mut newest: Option<Written> = None;
     for at in [0, SLOT_LEN] {
-        let read = file.read_at(&mut bytes, at).map_err(|e| Error::io("read", path, e))?;
-        match Control::decode(&bytes[..read], owner) {
+        let mut bytes = [0; SLOT_USED];
+        file.read_at(&mut bytes, at).map_err(|e| Error::io("read", path, e))?;
+        match Control::decode(&bytes, owner) {
             Slot::Nothing => {}
             Slot::Unknown(found) => {
-                return Err(Error::UnsupportedVersion { path: path.into(), found, supported: VERSION });
+                return Err(Error::UnsupportedVersion { path: path.into(), found, supported: VERSION_WITH_RUN });
             }
             Slot::Known(slot) if newest.is_none_or(|newest| slot.sequence > newest.sequence) => newest = Some(slot),
             Slot::Known(_) => {}
@@ -243,6 +258,19 @@ impl ControlFile {
     /// Writes `control` over the older of the two copies of the state in the control file. The write is guaranteed to
     /// be durable only after [`sync`](Self::sync), but may reach the disk earlier.
     pub(crate) fn write(&mut self, control: &Control) -> io::Result<()> {
+        // Leave no slot of version 2 behind, so that earlier releases can open the partition again.
+        if self.shared_log_run().is_some() && control.shared_log_run.is_none() {
+            self.write_slot(control)?;
+        }
+        self.write_slot(control)
+    }
+
+    /// Returns the run of the shared log that the latest state names.
+    pub(crate) fn shared_log_run(&self) -> Option<u64> {
+        self.newest?.control.shared_log_run
+    }
+
+    fn write_slot(&mut self, control: &Control) -> io::Result<()> {
         let (sequence, has_producers) = (self.sequence() + 1, self.has_producers);
         let slot = control.encode(sequence, self.owner, has_producers);
         self.descriptor()?.file.write_at(&slot, (sequence % 2) * SLOT_LEN)?;
@@ -300,7 +328,7 @@ mod tests {
 
     fn control(offset: Offset) -> Control {
         let recovery_point = RecoveryPoint { offset, segment: 3, position: 4096 };
-        Control { log_start: 3, recovery_point, boot_id: 9, left: ShutdownState::Open }
+        Control { log_start: 3, recovery_point, boot_id: 9, left: ShutdownState::Open, shared_log_run: None }
     }
 
     #[test]
@@ -328,12 +356,12 @@ mod tests {
         ControlFile::open(&disk, dir, OWNER).expect("created").0.write(&control(1)).expect("written");
         disk.corrupt(dir.join(CONTROL), |bytes| {
             let slot = &mut bytes[4096..4096 + SLOT_USED];
-            slot[8] = 2;
+            slot[8] = 3;
             let crc = crc32fast::hash(&slot[..CRC_AT]);
-            slot[CRC_AT..].copy_from_slice(&crc.to_le_bytes());
+            slot[CRC_AT..RUN_AT].copy_from_slice(&crc.to_le_bytes());
         })
         .expect("there");
-        let rejection = ControlFile::open(&disk, dir, OWNER).expect_err("version 2");
-        assert!(matches!(rejection, Error::UnsupportedVersion { found: 2, supported: 1, .. }), "{rejection}");
+        let rejection = ControlFile::open(&disk, dir, OWNER).expect_err("version 3");
+        assert!(matches!(rejection, Error::UnsupportedVersion { found: 3, supported: 2, .. }), "{rejection}");
     }
 }

@@ -37,7 +37,7 @@ use crate::storage::segment::FIRST_FRAME;
 use crate::storage::segment::header::{Header, HeaderError, VERSION_SUPPORTED};
 use crate::storage::segment::writer::Tail;
 use crate::storage::truncation::{QuarantinedTail, Truncation};
-use crate::storage::wal::reader::Entry;
+use crate::storage::wal::reader::PartitionEntries;
 use crate::storage::wal::redo::Redo;
 
 /// The partition directory and settings that recovery works with.
@@ -55,11 +55,8 @@ pub(crate) struct RecoveryContext<'a> {
     pub(crate) min_free: u64,
     /// Whether the partition is being created, so that an empty directory is expected.
     pub(crate) is_new: bool,
-    /// The partition's entries in the shared write-ahead log, oldest first.
-    pub(crate) wal_entries: &'a [Entry],
-    /// Evidence that acked records may be missing after the last one that recovery finds. It counts only after a shutdown
-    /// that may have lost the page cache.
-    pub(crate) lost_tail: Option<&'a LostTail>,
+    /// What the shared write-ahead log has, and may have lost, of the partition.
+    pub(crate) wal: &'a PartitionEntries,
 }
 
 /// Report of how a partition was last shut down and what recovery did when opening it.
@@ -175,7 +172,7 @@ pub(crate) fn recover(site: RecoveryContext<'_>) -> Result<Recovered> {
     }
     control.recovery_point = losses.advance(past_dropped(&control, &bases, ended));
     let is_replayed = ended != ShutdownKind::New && !seeded_bug!("wal_not_replayed");
-    let redo = Redo::after(if is_replayed { site.wal_entries } else { &[] }, control.recovery_point);
+    let redo = Redo::after(if is_replayed { &site.wal.entries } else { &[] }, control.recovery_point);
     // Entries after the recorded end of a closed log show that the control file is an outdated version.
     let ended = if ended == ShutdownKind::Closed && redo.end_offset() > 0 { ShutdownKind::MachineDied } else { ended };
     if ended != ShutdownKind::ProcessDied {
@@ -197,7 +194,7 @@ pub(crate) fn recover(site: RecoveryContext<'_>) -> Result<Recovered> {
         redo.apply(fs, dir, &mut bases)?;
         walk = LogScan::through(site, ShutdownKind::MachineDied, &bases, point, acked_end, is_rebuilt)?;
     }
-    walk.check_end()?;
+    walk.check_end(site.wal.lost_tail(&control))?;
     let LogScan { ended, end, tail, keep, reason, skipped, corrupt, lost_end, .. } = walk;
     let report = RecoveryReport {
         partition: site.partition.clone(),
@@ -288,6 +285,7 @@ pub(crate) fn rebuilt(bases: &[Offset], boot_id: u128) -> Control {
         recovery_point: RecoveryPoint { offset: last, segment: last, position: FIRST_FRAME },
         boot_id,
         left: ShutdownState::Open,
+        shared_log_run: None,
     }
 }
 
@@ -513,8 +511,13 @@ impl Recovered {
     fn settle(&mut self, site: RecoveryContext<'_>, before: Control, boot_id: u128) -> Result<()> {
         self.sync_or_fail(site, before)?;
         self.durable = self.end;
-        let control =
-            Control { log_start: self.log_start, recovery_point: self.durable, boot_id, left: ShutdownState::Open };
+        let control = Control {
+            log_start: self.log_start,
+            recovery_point: self.durable,
+            boot_id,
+            left: ShutdownState::Open,
+            shared_log_run: None,
+        };
         let noted = self.checkpoint.write(&control).and_then(|()| self.checkpoint.sync());
         // An old control file will do until the first append, but a new partition must have one.
         let noted = if self.report.ended == ShutdownKind::New { noted.map(|()| true) } else { unless_full(noted) };
@@ -653,14 +656,14 @@ impl<'a> LogScan<'a> {
     }
 
     /// Handles acked records that are known or feared to be missing after the end of the finished scan.
-    fn check_end(&mut self) -> Result<()> {
+    fn check_end(&mut self, lost_tail: Option<LostTail>) -> Result<()> {
         let is_cache_lost = matches!(self.ended, ShutdownKind::MachineDied | ShutdownKind::Fenced);
         let RecoveryPoint { offset: from, position, .. } = self.end;
         // If the last segment is lost, the log has already skipped all the offsets that it can have had.
-        match self.site.lost_tail.filter(|_| is_cache_lost && self.lost_end.is_none()) {
+        match lost_tail.filter(|_| is_cache_lost && self.lost_end.is_none()) {
             Some(LostTail { offsets_max, path, reason }) => {
                 let (partition, to) = (self.site.partition.clone(), from.max(self.acked_end) + offsets_max);
-                self.apply_policy(Corruption { partition, path: path.clone(), position: 0, from, to, reason })?;
+                self.apply_policy(Corruption { partition, path, position: 0, from, to, reason })?;
                 self.lost_end = Some(from..to);
                 Ok(())
             }

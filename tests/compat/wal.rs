@@ -1,4 +1,4 @@
-//! The shared write-ahead log (F-36 to F-38), in a directory that a power cut has left.
+//! The shared write-ahead log (F-36 to F-38, F-59 and F-60), in a directory that a power cut has left.
 //!
 //! Each of the topic's three partitions has three acked records that are only in the shared log. Partitions 0 and 1 have
 //! an earlier record in their segment, and partition 2 has no segment at all.
@@ -19,6 +19,8 @@ use crate::golden::{Directory, NOW, SEGMENT_BYTES, change, name};
 use crate::{open, read};
 
 const GOLDEN: &str = "wal-v1";
+/// The same records, with `wal-list`.
+const LISTED: &str = "wal-list-v1";
 const PAGE: usize = 4096;
 const COMMITS: usize = 3;
 
@@ -54,17 +56,17 @@ fn fresh() -> Directory {
     Directory::of_simulated(&disk.crash(0), Path::new("/data"))
 }
 
-fn both() -> [Directory; 2] {
-    [Directory::restore(GOLDEN), fresh()]
+fn all() -> [Directory; 3] {
+    [Directory::restore(GOLDEN), Directory::restore(LISTED), fresh()]
 }
 
-/// Generates `tests/data/wal-v1` from the output of the current release.
+/// Generates `tests/data/wal-list-v1` from the output of the current release.
 pub(crate) fn bless() {
-    fresh().save(GOLDEN);
+    fresh().save(LISTED);
 }
 
 fn wal_files(directory: &Directory) -> Vec<PathBuf> {
-    directory.snapshot().into_keys().filter(|path| name(path).starts_with("wal-")).collect()
+    directory.snapshot().into_keys().filter(|path| name(path).starts_with("wal-") && name(path) != "wal-list").collect()
 }
 
 fn wal_file(directory: &Directory) -> PathBuf {
@@ -173,7 +175,7 @@ fn corrupt_entry(directory: &Directory, commit: usize) -> (PathBuf, u64) {
 
 #[test]
 fn records_that_only_the_shared_log_has_are_recovered() {
-    for directory in both() {
+    for directory in all() {
         let broker = open(&directory);
         assert_eq!(recovered(&broker), values(COMMITS), "{}", directory.what);
         for report in broker.topic("events").open().expect("opens").recovery() {
@@ -184,15 +186,45 @@ fn records_that_only_the_shared_log_has_are_recovered() {
         assert_eq!(wal_files(&directory), [] as [PathBuf; 0], "F-36: a clean close of {}", directory.what);
         assert_eq!(recovered(&open(&directory)), values(COMMITS), "{}", directory.what);
     }
-    for directory in both() {
-        fs::remove_file(wal_file(&directory)).expect("removed");
-        assert_eq!(recovered(&open(&directory)), early(), "the segments of {} have more", directory.what);
+    // Without the list, nothing shows that a file is missing.
+    let directory = Directory::restore(GOLDEN);
+    fs::remove_file(wal_file(&directory)).expect("removed");
+    assert_eq!(recovered(&open(&directory)), early(), "the segments have more");
+}
+
+/// Returns the two slots of each partition's control file, the newer one first.
+fn control_slots(directory: &Directory) -> Vec<[Vec<u8>; 2]> {
+    let controls = directory.snapshot().into_iter().filter(|(path, _)| name(path) == "control");
+    let slots = controls.map(|(_, bytes)| [0, PAGE].map(|at| bytes[at..at + 108].to_vec()));
+    slots.map(|[a, b]| if le64(&a, 16) > le64(&b, 16) { [a, b] } else { [b, a] }).collect()
+}
+
+#[test]
+fn list_names_the_shared_file_and_control_files_name_the_run() {
+    for directory in [Directory::restore(LISTED), fresh()] {
+        let list = fs::read(directory.path().join("wal-list")).expect("a list");
+        let (path, file) = (wal_file(&directory), fs::read(wal_file(&directory)).expect("a file"));
+        assert_eq!((&list[..8], le32(&list, 8), le32(&list, 12)), (&b"HWWALST\0"[..], 1, 1), "F-59: one file");
+        assert_eq!((le32(&list, 508), &list[PAGE..]), (crc32(&list[..508]), &list[..512]), "F-59: two copies");
+        assert_eq!(name(&path), format!("wal-{}.redo", le64(&list, 40)), "F-36");
+        let run = le64(&list, 48);
+        assert_eq!((le64(&list, 24), le64(&list, 32)), (run - 1, run + 1), "F-59: two runs have used the list");
+        assert_eq!((&list[56..72], le32(&list, 72) as usize), (&file[12..28], file.len()), "F-59: header and length");
+        assert!(le32(&list, 76) as usize <= (1 + COMMITS) * PAGE, "F-59: fsynced position");
+        assert_eq!(control_slots(&directory).len(), 3);
+        for [slot, _] in control_slots(&directory) {
+            assert_eq!((le32(&slot, 8), le64(&slot, 96), le32(&slot, 104)), (2, run, crc32(&slot[..104])), "F-60");
+        }
+        let broker = open(&directory);
+        recovered(&broker);
+        broker.close(Duration::from_secs(60)).expect("closed");
+        assert!(control_slots(&directory).iter().flatten().all(|slot| le32(slot, 8) == 1), "F-60: a clean close");
     }
 }
 
 #[test]
 fn entries_are_copies_of_frames_that_replay_writes_back() {
-    for directory in both() {
+    for directory in all() {
         let commits = commits(&fs::read(wal_file(&directory)).expect("a file"));
         assert_eq!(commits.iter().map(Vec::len).collect::<Vec<_>>(), [3; COMMITS], "{}", directory.what);
         assert!(directory.segments("events", 2).is_empty(), "{}", directory.what);
@@ -214,7 +246,7 @@ fn entries_are_copies_of_frames_that_replay_writes_back() {
 
 #[test]
 fn inspection_and_backup_replay_the_shared_log_and_change_no_file() {
-    for directory in both() {
+    for directory in all() {
         let before = directory.snapshot();
         assert_eq!(inspected(&directory), (values(COMMITS), 0), "F-38: {}", directory.what);
         assert_eq!(corruption(&directory), []);

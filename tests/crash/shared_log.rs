@@ -1,16 +1,17 @@
-//! Row 18, flipped bits in the shared write-ahead log, and tests of what that log costs.
+//! Row 18, flipped bits in the shared write-ahead log, and tests of its loss and of what it costs.
 //!
 //! After a power cut and a flipped bit, no record may be wrong. An acked record may be missing only if the broker raises
 //! an alert, or if the bit was in the last commit of a file, which cannot be told from a torn write. The partitions must
 //! accept new records, and no later replay may touch them.
 
 use std::collections::BTreeSet;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use headwater::fs::simulated::{Allocation, Fault, FaultKind, OpKind, Unsynced};
 use headwater::fs::{Fs, Simulated};
-use headwater::{Alert, Broker, Error, OnCorruption, Record, Start, Topic};
+use headwater::time::Clock;
+use headwater::{Alert, Broker, BrokerBuilder, Error, OnCorruption, Record, Start, Timestamp, Topic};
 
 use crate::image::{self, is_shared_file};
 use crate::random::Random;
@@ -29,6 +30,10 @@ struct Wide {
 impl Wide {
     fn open(fs: &Simulated, partitions: u32) -> Result<Self, Error> {
         Self::of(image::open(fs)?, partitions)
+    }
+
+    fn skipping(fs: &Simulated, partitions: u32) -> Result<Self, Error> {
+        Self::of(builder(fs, &clock()).on_corruption(OnCorruption::Skip).open()?, partitions)
     }
 
     fn of(broker: Broker, partitions: u32) -> Result<Self, Error> {
@@ -51,8 +56,18 @@ impl Wide {
     }
 }
 
+const LIST: &str = "/data/wal-list";
+
+fn clock() -> Clock {
+    Clock::manual(Timestamp(1_700_000_000_000))
+}
+
+fn builder(fs: &Simulated, clock: &Clock) -> BrokerBuilder {
+    Broker::builder().fs(fs.clone()).data_dir(image::DIR).clock(clock.clone()).min_free_bytes(0)
+}
+
 fn shared_files(fs: &Simulated) -> Vec<PathBuf> {
-    fs.files().into_iter().filter(|path| is_shared_file(path)).collect()
+    fs.files().into_iter().filter(|path| is_shared_file(path) && path != Path::new(LIST)).collect()
 }
 
 /// Flips one bit in the shared log after a power cut, and checks recovery.
@@ -74,20 +89,15 @@ pub(crate) fn case(seed: u64, row: &Row) -> Result<(), String> {
     // The header and each commit take one page.
     let commit = at / 4096;
 
-    let skipping = |fs: &Simulated| {
-        let builder = Broker::builder().fs(fs.clone()).data_dir(image::DIR).min_free_bytes(0);
-        builder.on_corruption(OnCorruption::Skip).open().and_then(|broker| Wide::of(broker, PARTITIONS)).map_err(text)
-    };
-    let mut after = skipping(&fs)?;
+    let mut after = Wide::skipping(&fs, PARTITIONS).map_err(text)?;
     let mut alerts = after.broker.alerts().map_err(text)?;
     let mut alerts = std::iter::from_fn(|| alerts.try_recv().ok().flatten());
     let is_reported = alerts.any(|alert| matches!(alert, Alert::WalCorrupt { path: named, .. } if named == path));
     if is_reported != (1..commits).contains(&commit) {
         return Err(format!("byte {at} is in commit {commit} of {commits}, but the alert was raised: {is_reported}"));
     }
-    let is_intact = |(found, sent): (&Vec<_>, &Vec<_>)| {
-        let others = sent.iter().zip(1..).filter(|(_, number)| *number != commit).map(|(value, _)| value);
-        found == sent || found.iter().eq(others)
+    let is_intact = |(found, sent): (&Vec<Vec<u8>>, &Vec<Vec<u8>>)| {
+        found == sent || found.iter().eq(sent.iter().filter(|value| usize::from(value[0]) != commit))
     };
     let shortened = after.values.iter().filter(|values| values.len() < commits).count();
     if !after.values.iter().zip(&before.values).all(is_intact) || shortened > commit.min(1) {
@@ -105,7 +115,7 @@ pub(crate) fn case(seed: u64, row: &Row) -> Result<(), String> {
         let restore = || fs.create(&path)?.write_at(&corrupt, 0);
         restore().map_err(|error| error.to_string())?;
     }
-    match skipping(&fs)?.values == after.values {
+    match Wide::skipping(&fs, PARTITIONS).map_err(text)?.values == after.values {
         true => Ok(()),
         false => Err(format!("byte {at} is in commit {commit}, and a second replay has changed the log")),
     }
@@ -116,6 +126,8 @@ fn synced_batch_over_many_partitions_costs_one_fsync() {
     let fs = Simulated::new(1).without_write_back();
     let mut wide = Wide::open(&fs, 16).expect("a topic");
     wide.send(b"creates the files").expect("sent");
+    // The fourth commit lengthens the file, which the list must record.
+    (0..4).try_for_each(|number| wide.send(&[number; 100])).expect("sent");
     let syncs = || (fs.operations_of(OpKind::SyncData), fs.operations_of(OpKind::SyncDir));
     let before = syncs();
     (0..5).try_for_each(|number| wide.send(&[number; 100])).expect("sent");
@@ -219,7 +231,8 @@ fn replay_needs_no_space_if_the_segments_have_the_records_and_else_waits_for_it(
         assert!(error.is_full() && error.is_retriable(), "{allocation:?}: {error}");
         let deleting = after.kill();
         image::open(&deleting).and_then(|broker| broker.delete_topic("wide")).expect("deletion needs no space");
-        assert_eq!(shared_files(&deleting), [] as [PathBuf; 0], "{allocation:?}");
+        // A full copy-on-write disk cannot take the file off the list.
+        assert_eq!(shared_files(&deleting).is_empty(), allocation != Allocation::CopyOnWrite, "{allocation:?}");
         let closed = after.kill();
         image::open(&closed).and_then(|broker| broker.close(Duration::from_secs(60))).expect("closed");
         for fs in [&after, &closed] {
@@ -228,4 +241,147 @@ fn replay_needs_no_space_if_the_segments_have_the_records_and_else_waits_for_it(
         assert!(Wide::open(&closed.crash(0), 2).expect("recovered").values == wide.values, "{allocation:?}");
         assert!(Wide::of(broker, 2).expect("the same broker retries").values == wide.values, "{allocation:?}");
     }
+}
+
+/// Returns a running machine with three partitions. Their first record is in the segments, and six more acked ones are
+/// durable only in the shared log, one commit to a page.
+fn with_six_commits() -> (Simulated, Clock, Wide) {
+    let (fs, clock) = (Simulated::new(1).without_write_back(), clock());
+    let open = || Wide::of(builder(&fs, &clock).open().expect("a broker"), 3).expect("a topic");
+    let mut wide = open();
+    wide.send(&[0]).expect("sent");
+    wide.broker.close(Duration::from_secs(60)).expect("closed");
+    let mut wide = open();
+    (1..=6).try_for_each(|number| wide.send(&[number; 100])).expect("sent");
+    (fs, clock, wide)
+}
+
+#[test]
+fn lost_shared_log_follows_the_corruption_policy() {
+    type Harm = fn(&Simulated, &Path) -> std::io::Result<()>;
+    // Whether the harm is certain to be noticed only a second after the commits.
+    let harms: [(&str, bool, Harm); 8] = [
+        ("deleted", false, |fs, file| fs.remove(file)),
+        ("emptied", false, |fs, file| fs.corrupt(file, Vec::clear)),
+        ("cut at a commit", false, |fs, file| fs.corrupt(file, |bytes| bytes.truncate(4 * 4096))),
+        ("zeroed", false, |fs, file| fs.corrupt(file, |bytes| bytes.fill(0))),
+        ("deleted with the list", false, |fs, file| fs.remove(file).and_then(|()| fs.remove(Path::new(LIST)))),
+        ("deleted, list zeroed", false, |fs, file| fs.remove(file).and_then(|()| fs.corrupt(LIST, |it| it.fill(0)))),
+        ("last commits zeroed", true, |fs, file| fs.corrupt(file, |bytes| bytes[4 * 4096..].fill(0))),
+        ("last commit zeroed", true, |fs, file| fs.corrupt(file, |bytes| bytes[6 * 4096..].fill(0))),
+    ];
+    for (name, needs_a_second, harm) in harms {
+        let (running, clock, wide) = with_six_commits();
+        if needs_a_second {
+            clock.advance(Duration::from_secs(1));
+        }
+        let (fs, killed, file) = (running.crash(0), running.kill(), shared_files(&running).remove(0));
+        [&fs, &killed].into_iter().try_for_each(|fs| harm(fs, &file)).expect("harmed");
+
+        // F-59, F-60: the refusal changes nothing, so it holds until the files are back.
+        for _ in 0..2 {
+            let broker = image::open(&fs).expect("a broker");
+            let error = Wide::of(broker.clone(), 3).err().unwrap_or_else(|| panic!("{name}: the loss is silent"));
+            assert!(matches!(&error, Error::Damaged(found) if is_shared_file(&found.path)), "{name}: {error}");
+            broker.close(Duration::from_secs(60)).expect("closed");
+        }
+        let restored = fs.crash(0);
+        for path in [&file, Path::new(LIST)] {
+            let (_, bytes) = (restored.remove(path), running.read_file(path).expect("a file"));
+            restored.create(path).and_then(|file| file.write_at(&bytes, 0)).expect("restored");
+        }
+        assert!(Wide::open(&restored, 3).expect("recovered").values == wide.values, "{name}");
+
+        let mut skipped = Wide::skipping(&fs, 3).expect("recovered");
+        for partition in 0..3 {
+            let end = skipped.topic.offsets(partition).expect("offsets").end;
+            assert!(end >= 7, "{name}: partition {partition} would use the acked offset {end} again");
+        }
+        skipped.send(b"after the loss").expect("sent");
+        let ends = |wide: &Wide| Vec::from_iter((0..3).map(|at| wide.topic.offsets(at).expect("offsets").end));
+        let again = Wide::skipping(&fs.crash(0), 3).expect("recovered");
+        assert!((ends(&again), &again.values) == (ends(&skipped), &skipped.values), "{name}: it was skipped twice");
+
+        // The page cache of a killed process has every record, and the first fsync ends the dependence.
+        let survivor = Wide::open(&killed, 3).unwrap_or_else(|error| panic!("{name}: {error}"));
+        assert!(survivor.values == wide.values, "{name}");
+        assert!(Wide::open(&killed.crash(0), 3).expect("recovered").values == wide.values, "{name}");
+    }
+}
+
+#[test]
+fn partition_that_did_not_use_the_lost_shared_log_opens() {
+    let (running, _, wide) = with_six_commits();
+    let large = wide.broker.topic("large").create().expect("a topic");
+    large.producer().expect("a producer").send(Record::new(&vec![1; 300 << 10])).expect("sent");
+    let fs = running.crash(0);
+    fs.remove(&shared_files(&fs)[0]).expect("removed");
+    let broker = image::open(&fs).expect("a broker");
+    assert_eq!(broker.topic("large").open().expect("opens").offsets(0).expect("offsets"), 0..1);
+}
+
+#[test]
+fn bad_page_of_the_shared_log_costs_only_its_own_entries() {
+    let (running, _, wide) = with_six_commits();
+    let file = shared_files(&running).remove(0);
+    let list = Path::new(LIST);
+    for (path, page, lost) in
+        [(&*file, 0, None), (&file, 1, Some(1)), (&file, 4, Some(4)), (list, 0, None), (list, 1, None)]
+    {
+        let fs = running.crash(0);
+        fs.corrupt(path, |bytes| bytes.chunks_mut(4096).nth(page).expect("a page").fill(0)).expect("harmed");
+        let mut expected = wide.values.clone();
+        expected.iter_mut().for_each(|values| values.retain(|value| Some(value[0]) != lost));
+        assert_eq!(Wide::open(&fs.crash(1), 3).is_ok(), lost.is_none(), "page {page} of {path:?}");
+        let found = Wide::skipping(&fs, 3).expect("recovered");
+        assert!(found.values == expected, "page {page} of {path:?}");
+        assert_eq!(found.topic.offsets(0).expect("offsets"), 0..7, "page {page} of {path:?}");
+    }
+}
+
+#[test]
+fn running_broker_notices_that_its_shared_file_was_deleted() {
+    let (fs, clock, mut wide) = with_six_commits();
+    fs.files().iter().filter(|path| is_shared_file(path)).try_for_each(|path| fs.remove(path)).expect("removed");
+    fs.sync_dir(Path::new(image::DIR)).expect("synced");
+    clock.advance(Duration::from_secs(1));
+    wide.send(b"goes to a new file").expect("sent");
+    assert!(Wide::open(&fs.crash(0), 3).expect("recovered").values == wide.values);
+}
+
+#[test]
+fn copies_leave_the_shared_log_within_a_minute() {
+    const SECRET: &[u8] = b"a value that is erased";
+    // Without traffic, with little, and with enough to fill and reuse files.
+    for (seconds_per_send, sends) in [(60, 0), (5, 1), (1, 3)] {
+        let (fs, clock) = (Simulated::new(1).without_write_back(), clock());
+        let mut wide =
+            Wide::of(builder(&fs, &clock).disk_budget(4 << 20).open().expect("a broker"), 2).expect("a topic");
+        // Late in the file, where the next use may not overwrite it.
+        (0..12).try_for_each(|_| wide.send(b"earlier")).and_then(|()| wide.send(SECRET)).expect("sent");
+        let has_secret =
+            |path: &PathBuf| fs.read_file(path).expect("a file").windows(SECRET.len()).any(|it| it == SECRET);
+        assert!(shared_files(&fs).iter().any(has_secret));
+        for second in 1..=60 {
+            clock.advance(Duration::from_secs(1));
+            (0..sends).filter(|_| second % seconds_per_send == 0).try_for_each(|_| wide.send(b"later")).expect("sent");
+        }
+        assert!(!shared_files(&fs).iter().any(has_secret), "{sends} sends every {seconds_per_send} s");
+    }
+}
+
+#[test]
+fn disk_budget_covers_the_shared_log_and_the_quarantine() {
+    const BUDGET: u64 = 2 << 20;
+    let fs = Simulated::new(1).without_write_back().with_allocation(Allocation::Sparse);
+    image::open(&fs).and_then(|broker| broker.close(Duration::from_secs(60))).expect("a directory");
+    let copy = || fs.create(Path::new("/data/quarantine/old-0.log"))?.write_at(&vec![1; 1 << 20], 0);
+    fs.create_dir(Path::new("/data/quarantine")).and_then(|()| copy()).expect("written");
+    let mut wide = Wide::of(builder(&fs, &clock()).disk_budget(BUDGET).open().expect("a broker"), 2).expect("a topic");
+    let mut send = || wide.broker.housekeep().and_then(|_| wide.send(&[7; 3000]));
+    let error = std::iter::repeat_with(&mut send).find_map(Result::err).expect("an error");
+    assert!(error.is_full(), "{error}");
+    let used: u64 = fs.files().iter().map(|path| fs.allocated(path).expect("a size")).sum();
+    // A new index counts only from the next measurement on.
+    assert!((BUDGET * 7 / 8..=BUDGET + 2 * 4096).contains(&used), "{used} bytes are used");
 }

@@ -112,7 +112,7 @@ fn commands_read_the_shared_log_and_report_its_corruption() {
         fs::write(copy, crashed.read_file(path).expect("a file")).expect("written");
     }
     let [data, copy, partial] = ["data", "copy", "partial"].map(|name| dir.path().join(name));
-    let (wal, data, copy) = (data.join("wal-1.log"), text(&data), text(&copy));
+    let (wal, data, copy) = (data.join("wal-1.redo"), text(&data), text(&copy));
     let (code, table, _) = run(&["verify", data]);
     assert!(code == 0 && table.matches("whole").count() == 2, "{code}: {table}");
     assert_eq!(run(&["dump", data]).1.lines().count(), 4);
@@ -124,7 +124,7 @@ fn commands_read_the_shared_log_and_report_its_corruption() {
     fs::write(&wal, bytes).expect("written");
     for command in [&["verify", data][..], &["dump", data], &["backup", "--dir", data, text(&partial)]] {
         let (code, _, told) = run(command);
-        assert!(code == 5 && told.contains("wal-1.log") && told.contains("byte 4096"), "{command:?}: {code}: {told}");
+        assert!(code == 5 && told.contains("wal-1.redo") && told.contains("byte 4096"), "{command:?}: {code}: {told}");
     }
     assert!(run(&["verify", data, "--json"]).1.contains(r#""topic":"__wal""#));
     assert_eq!(run(&["backup", "--dir", data, text(&partial), "--on-damage", "skip"]).0, 0);

@@ -477,7 +477,13 @@ impl<'a> PartitionCopy<'a> {
         let path = self.target.join(CONTROL);
         let (mut checkpoint, _) = ControlFile::open(files.to, &self.target, self.owner)?;
         let boot_id = files.to.boot_id().map_err(|e| Error::io("read the boot id for", &path, e))?;
-        let control = Control { log_start: self.start, recovery_point, boot_id, left: ShutdownState::Clean };
+        let control = Control {
+            log_start: self.start,
+            recovery_point,
+            boot_id,
+            left: ShutdownState::Clean,
+            shared_log_run: None,
+        };
         checkpoint.write(&control).and_then(|()| checkpoint.sync()).map_err(|e| Error::io("write", &path, e))?;
         files.sync_dir(&self.target)
     }

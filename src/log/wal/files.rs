@@ -2,27 +2,35 @@
 //!
 //! A file is *pinned* by each partition that has an entry in it. A checkpoint fsyncs those partitions' own files and
 //! removes their pins. Only a file without pins is reused or removed. A partition that has failed or cannot be opened
-//! keeps its pins, so that the next recovery finds its entries.
+//! keeps its pins, so that the next recovery finds its entries. A damaged file is pinned by every partition, so that it
+//! stays in `wal-list` until each has been recovered.
+//!
+//! A file is durably listed before its first commit, and durably taken off the list before it is reused or removed.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::path::PathBuf;
 use std::sync::{Arc, Weak};
+use std::time::Duration;
 
 use crate::common::types::{Offset, PartitionId, TopicId};
 use crate::log::Log;
+use crate::log::disk_budget::Budget;
 use crate::log::failure::LogFailure;
 use crate::platform::fs::Fs;
 use crate::platform::sync::plain::{Mutex, RwLock};
-use crate::storage::wal::format::{self, COMMIT_MAX, FILE_MAX, FileHeader, PAGE};
-use crate::storage::wal::reader::{Entry, ScannedFile};
+use crate::platform::time::Clock;
+use crate::storage::wal::format::{COMMIT_MAX, FILE_MAX, FILE_MIN, FileHeader, Name, PAGE};
+use crate::storage::wal::list::{self, FileList, LISTED_MAX, Listed};
+use crate::storage::wal::reader::{Entry, PartitionEntries, Scan, ScannedFile, Witness};
 use crate::storage::wal::writer::{Commit, WalFile};
 
+/// The age from which a file is removed instead of reused. Reuse leaves old entries in the file, and they may be copies
+/// of records that have been erased.
+const REUSE_AGE_MAX: Duration = Duration::from_secs(25);
 /// The maximum number of files that one run of the broker has at a time. While all of them are full, each partition is
 /// fsynced directly.
 const FILES_MAX: usize = 4;
-/// The smallest useful file. If the disk or the disk budget allows less, the shared log is not used.
-const FILE_MIN: u64 = 32 << 10;
 
 pub(super) type PartitionKey = (TopicId, PartitionId);
 
@@ -34,8 +42,8 @@ pub(crate) struct WalSpec {
     pub(crate) dir: PathBuf,
     /// The number of bytes that must remain free on the file system.
     pub(crate) min_free: u64,
-    /// The broker's disk budget in bytes.
-    pub(crate) budget: Option<u64>,
+    pub(crate) budget: Arc<Budget>,
+    pub(crate) clock: Clock,
 }
 
 /// All files of the shared log.
@@ -49,12 +57,26 @@ pub(super) struct Files {
     is_owned: RwLock<bool>,
     /// Held while files are reset or removed, so that closing waits for a checkpoint that is doing so.
     reclaiming: Mutex<()>,
+    /// Held while the list is written and fsynced. Lock order: `reclaiming`, this lock, then `state`.
+    list: Mutex<ListState>,
+    witness: Arc<Witness>,
+}
+
+#[derive(Debug, Default)]
+struct ListState {
+    /// The list as it was last read or written, or `None` if the directory has none.
+    content: Option<FileList>,
+    /// Whether the content is known to be durable, and whether the file's name is.
+    is_synced: bool,
+    is_name_synced: bool,
+    /// The number of this run, once it has needed one.
+    run: Option<u64>,
 }
 
 #[derive(Debug, Default)]
 struct State {
-    /// The files that have entries, by the number in their name.
-    used: BTreeMap<u64, UsedFile>,
+    /// The files that have entries.
+    used: BTreeMap<Name, UsedFile>,
     /// The files that are ready for reuse.
     free: Vec<WalFile>,
     /// The number of files that this run has created and not removed.
@@ -66,6 +88,8 @@ struct State {
 #[derive(Debug, Default)]
 struct UsedFile {
     pins: BTreeMap<PartitionKey, Pin>,
+    /// The file's record in the list. A file of an earlier run may have none.
+    listed: Option<Listed>,
     is_active: bool,
     /// Whether an earlier run of the broker has left the file.
     is_inherited: bool,
@@ -89,8 +113,10 @@ struct Pin {
 #[derive(Debug)]
 pub(super) struct ActiveFile {
     file: WalFile,
-    /// The size in bytes to which the file may grow.
+    /// The byte position up to which the file may be written.
     capacity: u64,
+    /// The number by which control files name this run.
+    pub(super) run: u64,
 }
 
 impl ActiveFile {
@@ -101,28 +127,42 @@ impl ActiveFile {
 }
 
 impl Files {
-    /// Takes over the files that an earlier run has left. Entries of partitions for which `exists` is false are ignored.
-    pub(super) fn new(spec: WalSpec, inherited: Vec<ScannedFile>, exists: impl Fn(PartitionKey) -> bool) -> Self {
+    /// Takes over the files that an earlier run has left. `partitions` has the partition count of each topic, and the
+    /// entries of other partitions are ignored.
+    pub(super) fn new(spec: WalSpec, inherited: Scan, partitions: &BTreeMap<TopicId, PartitionId>) -> Self {
         let mut state = State { next_number: 1, ..State::default() };
-        for ScannedFile { number, sequence, entries, corrupt_at, .. } in inherited {
-            state.next_number = state.next_number.max(number.max(sequence).saturating_add(1));
+        for ScannedFile { name, sequence, listed, entries, damage } in inherited.files {
+            state.next_number = state.next_number.max(name.number.max(sequence).saturating_add(1));
             let mut pins = BTreeMap::<PartitionKey, Pin>::new();
+            if listed.is_some() && damage.is_some() {
+                let all = partitions.iter().flat_map(|(topic, count)| (0..*count).map(|number| (*topic, number)));
+                pins.extend(all.map(|partition| (partition, Pin::default())));
+            }
             for entry in entries {
                 let owner = entry.target.segment.owner;
                 pins.entry((owner.topic, owner.partition)).or_default().entries.push(entry);
             }
-            pins.retain(|partition, _| exists(*partition));
-            let is_corrupt = corrupt_at.is_some();
-            state.used.insert(number, UsedFile { pins, is_inherited: true, is_corrupt, ..UsedFile::default() });
+            pins.retain(|(topic, number), _| partitions.get(topic).is_some_and(|count| number < count));
+            let is_corrupt = damage.is_some();
+            state.used.insert(name, UsedFile { pins, listed, is_inherited: true, is_corrupt, ..UsedFile::default() });
         }
-        Self { spec, state: Mutex::new(state), is_owned: RwLock::new(true), reclaiming: Mutex::new(()) }
+        Self {
+            spec,
+            state: Mutex::new(state),
+            is_owned: RwLock::new(true),
+            reclaiming: Mutex::new(()),
+            list: Mutex::new(ListState { content: inherited.list, ..ListState::default() }),
+            witness: inherited.witness,
+        }
     }
 
-    /// Returns the entries that earlier runs have left for `partition`. Those of an earlier run come first, because each
-    /// run numbers its files after all that it finds.
-    pub(super) fn inherited(&self, partition: PartitionKey) -> Vec<Entry> {
+    /// Returns the entries that earlier runs have left for `partition`.
+    pub(super) fn inherited(&self, partition: PartitionKey) -> PartitionEntries {
         let state = self.state.lock();
-        state.used.values().filter_map(|used| used.pins.get(&partition)).flat_map(|pin| pin.entries.clone()).collect()
+        let pins = state.used.values().filter_map(|used| used.pins.get(&partition));
+        let mut entries: Vec<_> = pins.flat_map(|pin| pin.entries.clone()).collect();
+        entries.sort_by_key(Entry::place);
+        PartitionEntries { entries, witness: Arc::clone(&self.witness) }
     }
 
     /// Returns the topics for which earlier runs have left entries that are still needed.
@@ -145,29 +185,103 @@ impl Files {
         if capacity < FILE_MIN {
             return Ok(None);
         }
-        let reused = self.state.lock().free.pop();
+        let reused = {
+            let mut state = self.state.lock();
+            let inherited = state.used.values().filter(|used| used.is_inherited && used.listed.is_some()).count();
+            if inherited + FILES_MAX > LISTED_MAX {
+                return Ok(None);
+            }
+            state.free.pop_if(|file| self.is_young(file))
+        };
         let Some(file) = reused.map_or_else(|| self.create(), |file| Ok(Some(file)))? else { return Ok(None) };
-        self.state.lock().used.insert(file.number(), UsedFile { is_active: true, ..UsedFile::default() });
-        Ok(Some(ActiveFile { file, capacity }))
+        let run = self.run();
+        let listed = Some(Listed { number: file.name.number, run, header: file.header(), size: file.size, synced: 0 });
+        self.state.lock().used.insert(file.name, UsedFile { listed, is_active: true, ..UsedFile::default() });
+        let active = ActiveFile { file, capacity, run };
+        match self.write_list() {
+            Ok(()) => Ok(Some(active)),
+            Err(error) => {
+                self.deactivate(active, true);
+                Err(error)
+            }
+        }
     }
 
-    /// Returns the size to which a file may grow. All files together take at most an eighth of the free space and a
+    fn is_young(&self, file: &WalFile) -> bool {
+        self.spec.clock.uptime().saturating_sub(file.created_at) < REUSE_AGE_MAX
+    }
+
+    /// Returns the number of this run. The next write of the list covers it.
+    fn run(&self) -> u64 {
+        let ListState { content, is_synced, run, .. } = &mut *self.list.lock();
+        *run.get_or_insert_with(|| {
+            let empty = || {
+                let first = self.spec.fs.random() >> 2;
+                FileList { revision: 0, runs: first..first, files: Vec::new() }
+            };
+            let runs = &mut content.get_or_insert_with(empty).runs;
+            (*is_synced, runs.end) = (false, runs.end.wrapping_add(1));
+            runs.end.wrapping_sub(1)
+        })
+    }
+
+    /// Makes the list on disk equal to the files in use, with the positions up to which they are fsynced.
+    pub(super) fn write_list(&self) -> io::Result<()> {
+        let WalSpec { fs, dir, .. } = &self.spec;
+        let ListState { content: Some(content), is_synced, is_name_synced, .. } = &mut *self.list.lock() else {
+            return Ok(());
+        };
+        let files: Vec<_> = self.state.lock().used.values().filter_map(|used| used.listed).collect();
+        if *is_synced && files == content.files {
+            return Ok(());
+        }
+        (*is_synced, content.revision, content.files) = (false, content.revision.wrapping_add(1), files);
+        // Open it by name each time, so that a list that was deleted comes back.
+        let file = self.change(|| {
+            let file = match fs.open(&list::path(dir)) {
+                Err(error) if error.kind() == io::ErrorKind::NotFound => {
+                    *is_name_synced = false;
+                    fs.create(&list::path(dir))
+                }
+                opened => opened,
+            }?;
+            content.write(&*file).map(|()| file)
+        })?;
+        file.sync_data()?;
+        if !*is_name_synced && !seeded_bug!("wal_name_not_synced") {
+            fs.sync_dir(dir)?;
+        }
+        (*is_synced, *is_name_synced) = (true, true);
+        Ok(())
+    }
+
+    /// Returns whether the active file still has its name and its length. Commits to a deleted file would not be durable.
+    pub(super) fn is_in_place(&self, ActiveFile { file, .. }: &ActiveFile) -> bool {
+        match self.spec.fs.open_read(&file.name.path(&self.spec.dir)).and_then(|found| found.len()) {
+            Ok(len) => len >= file.size,
+            Err(error) => error.kind() != io::ErrorKind::NotFound,
+        }
+    }
+
+    /// Returns the number of bytes that a file may take. All files together take at most an eighth of the free space and a
     /// sixteenth of the disk budget.
     fn capacity(&self) -> io::Result<u64> {
-        let WalSpec { fs, dir, min_free, budget } = &self.spec;
-        let share = (fs.free_space(dir)?.saturating_sub(*min_free) / 8).min(budget.unwrap_or(u64::MAX) / 16);
-        Ok((share / FILES_MAX as u64).min(FILE_MAX) / PAGE * PAGE)
+        let WalSpec { fs, dir, min_free, budget, .. } = &self.spec;
+        let of_budget = budget.limit().map_or(u64::MAX, |limit| (limit / 16).min(limit.saturating_sub(budget.used())));
+        let share = (fs.free_space(dir)?.saturating_sub(*min_free) / 8).min(of_budget);
+        Ok((share / FILES_MAX as u64).min(FILE_MAX).min(fs.file_size_limit().unwrap_or(u64::MAX)) / PAGE * PAGE)
     }
 
     fn create(&self) -> io::Result<Option<WalFile>> {
-        let WalSpec { fs, dir, .. } = &self.spec;
+        let WalSpec { fs, dir, clock, .. } = &self.spec;
         if self.state.lock().created >= FILES_MAX {
             return Ok(None);
         }
-        let mut file = self.change(|| WalFile::create(&**fs, dir, self.next_number()))?;
+        let name = Name::new(self.next_number());
+        let mut file = self.change(|| WalFile::create(&**fs, dir, name, clock.uptime()))?;
         self.state.lock().created += 1;
         let sync_name = || if seeded_bug!("wal_name_not_synced") { Ok(()) } else { fs.sync_dir(dir) };
-        self.reset(&mut file).and_then(|()| sync_name()).inspect_err(|_| self.remove(file.number(), false))?;
+        self.reset(&mut file).and_then(|()| sync_name()).inspect_err(|_| self.remove(name, false))?;
         Ok(Some(file))
     }
 
@@ -184,46 +298,62 @@ impl Files {
         if seeded_bug!("wal_reset_not_synced") { Ok(()) } else { file.file().sync_data() }
     }
 
-    /// Returns whether `commit` fits into the active file, without using up the free space that must remain.
-    pub(super) fn has_room(&self, ActiveFile { file, capacity }: &ActiveFile, commit: &Commit) -> bool {
-        let WalSpec { fs, dir, min_free, .. } = &self.spec;
-        let end = file.position() + commit.len();
-        let may_grow = || fs.free_space(dir).is_ok_and(|free| free >= min_free.saturating_add(capacity - file.len()));
-        end <= *capacity && (end <= file.len() || may_grow())
+    /// Returns whether `commit` fits into the active file, without using up the free space that must remain or the disk
+    /// budget.
+    pub(super) fn has_room(&self, ActiveFile { file, capacity, .. }: &ActiveFile, commit: &Commit) -> bool {
+        let WalSpec { fs, dir, min_free, budget, .. } = &self.spec;
+        if file.position() + commit.len() > *capacity {
+            return false;
+        }
+        let growth = file.written_after(commit, *capacity) - file.written();
+        let is_in_budget = || budget.limit().is_none_or(|limit| budget.used().saturating_add(growth) <= limit);
+        let has_space = |free| free >= min_free.saturating_add(capacity - file.written());
+        growth == 0 || is_in_budget() && fs.free_space(dir).is_ok_and(has_space)
     }
 
     /// Writes `commit` to the active file and fsyncs it. `logs` has the log and the end offset of each entry.
     pub(super) fn write<'a>(
         &self,
-        ActiveFile { file, capacity }: &mut ActiveFile,
+        ActiveFile { file, capacity, .. }: &mut ActiveFile,
         commit: &mut Commit,
         logs: impl Iterator<Item = (&'a Arc<Log>, Offset)>,
     ) -> io::Result<()> {
-        if let Some(used) = self.state.lock().used.get_mut(&file.number()) {
+        if let Some(used) = self.state.lock().used.get_mut(&file.name) {
             // A deleted topic's pins may have been removed already, and nothing would remove a new one.
             for (log, end) in logs.filter(|(log, _)| !matches!(log.failure(), Some(LogFailure::Deleted))) {
                 let pin = used.pins.entry(log.partition_key()).or_default();
                 (pin.log, pin.end) = (Arc::downgrade(log), end);
             }
         }
+        let growth = file.written_after(commit, *capacity) - file.written();
+        let take = || self.spec.budget.take(growth, 0).map_err(|_| io::Error::other("the disk budget is used up"));
+        let _reservation = (growth > 0).then(take).transpose()?;
         self.change(|| file.write(commit, *capacity))?;
-        if seeded_bug!("wal_not_synced") { Ok(()) } else { file.file().sync_data() }
+        if !seeded_bug!("wal_not_synced") {
+            file.file().sync_data()?;
+        }
+        let mut state = self.state.lock();
+        let Some(listed) = state.used.get_mut(&file.name).and_then(|used| used.listed.as_mut()) else { return Ok(()) };
+        let has_grown = listed.size < file.size;
+        (listed.size, listed.synced) = (file.size, file.position());
+        drop(state);
+        if has_grown { self.write_list() } else { Ok(()) }
     }
 
     /// Ends the commits to a file, so that a checkpoint covers it. A file whose write or fsync has failed is not reused.
     pub(super) fn deactivate(&self, ActiveFile { file, .. }: ActiveFile, has_failed: bool) {
-        if let Some(used) = self.state.lock().used.get_mut(&file.number()) {
+        if let Some(used) = self.state.lock().used.get_mut(&file.name) {
             (used.is_active, used.reusable) = (false, (!has_failed).then_some(file));
         }
     }
 
     /// Fsyncs the open partitions that pin a file other than the active one, and then reuses or removes the files that
-    /// are no longer pinned. Returns `false` if an fsync has failed and may succeed later.
+    /// are no longer pinned. Returns `false` if a write or fsync has failed and may succeed later.
     pub(super) fn checkpoint(&self) -> bool {
         let mut is_complete = true;
-        let numbers: Vec<u64> = self.state.lock().used.keys().copied().collect();
-        for number in numbers {
-            let pins: Vec<_> = match self.state.lock().used.get(&number).filter(|used| !used.is_active) {
+        let names: Vec<Name> = self.state.lock().used.keys().copied().collect();
+        for name in names {
+            let pins: Vec<_> = match self.state.lock().used.get(&name).filter(|used| !used.is_active) {
                 Some(used) => used.pins.values().map(|pin| (Weak::clone(&pin.log), pin.end)).collect(),
                 None => continue,
             };
@@ -233,7 +363,7 @@ impl Files {
                     false => is_complete &= log.failure().is_some() || !log.flush.retry().is_failing(),
                 }
             }
-            self.reclaim(true);
+            is_complete &= self.reclaim(true);
         }
         is_complete
     }
@@ -254,42 +384,49 @@ impl Files {
         }
     }
 
-    /// Frees the files that are neither active nor pinned. If `may_reuse` is set, keeps those for reuse that are not
-    /// too large for the free space that is left.
-    pub(super) fn reclaim(&self, may_reuse: bool) {
+    /// Frees the files that are neither active nor pinned. If `may_reuse` is set, keeps those for reuse that are young and
+    /// suit the free space that is left. Returns `false` if the files must stay because the list cannot be written.
+    pub(super) fn reclaim(&self, may_reuse: bool) -> bool {
         let _reclaiming = self.reclaiming.lock();
-        let is_obsolete = |_: &u64, used: &mut UsedFile| !used.is_active && used.pins.is_empty();
+        self.remove_free(|file| !self.is_young(file));
+        let is_obsolete = |_: &Name, used: &mut UsedFile| !used.is_active && used.pins.is_empty();
         let obsolete: Vec<_> = self.state.lock().used.extract_if(.., is_obsolete).collect();
-        for (number, UsedFile { reusable, is_inherited, is_corrupt, .. }) in obsolete {
-            let is_small = |file: &WalFile| self.capacity().is_ok_and(|capacity| file.len() <= 2 * capacity);
-            let reusable = reusable.filter(|file| may_reuse && is_small(file));
+        // Also for a file that looks unlisted: a killed process may have left that version of the list in the page cache.
+        if !obsolete.is_empty() && !seeded_bug!("wal_reused_while_listed") && self.write_list().is_err() {
+            self.state.lock().used.extend(obsolete);
+            return !*self.is_owned.read();
+        }
+        for (name, UsedFile { reusable, is_inherited, is_corrupt, .. }) in obsolete {
+            let suits = |file: &WalFile| self.capacity().is_ok_and(|now| file.size <= 2 * now);
+            let reusable = reusable.filter(|file| may_reuse && self.is_young(file) && suits(file));
             match reusable.and_then(|mut file| self.reset(&mut file).ok().map(|()| file)) {
                 Some(file) => self.state.lock().free.push(file),
-                None if is_corrupt => self.set_aside(number),
-                None => self.remove(number, is_inherited),
+                None if is_corrupt => self.set_aside(name),
+                None => self.remove(name, is_inherited),
             }
         }
+        true
     }
 
-    /// Removes the files that are ready for reuse.
-    pub(super) fn remove_free(&self) {
-        let free = std::mem::take(&mut self.state.lock().free);
-        for number in free.into_iter().map(|file| file.number()) {
-            self.remove(number, false);
+    /// Removes those of the files that are ready for reuse for which `is_meant` returns true.
+    pub(super) fn remove_free(&self, is_meant: impl Fn(&WalFile) -> bool) {
+        let free: Vec<_> = self.state.lock().free.extract_if(.., |file| is_meant(file)).collect();
+        for name in free.into_iter().map(|file| file.name) {
+            self.remove(name, false);
         }
     }
 
     /// Removes a file. If that fails, or a power loss undoes it, the next run finds only entries that it does not need.
-    fn remove(&self, number: u64, is_inherited: bool) {
-        let _ = self.change(|| self.spec.fs.remove(&format::path(&self.spec.dir, number)));
+    fn remove(&self, name: Name, is_inherited: bool) {
+        let _ = self.change(|| self.spec.fs.remove(&name.path(&self.spec.dir)));
         self.state.lock().created -= usize::from(!is_inherited);
     }
 
     /// Renames a corrupt file, so that no later run reads it (F-37). The random suffix is needed because numbers recur.
-    fn set_aside(&self, number: u64) {
+    fn set_aside(&self, name: Name) {
         let WalSpec { fs, dir, .. } = &self.spec;
-        let path = format::path(dir, number);
-        let _ = self.change(|| fs.rename(&path, &path.with_extension(format!("log.corrupt.{:x}", fs.random()))));
+        let path = name.path(dir);
+        let _ = self.change(|| fs.rename(&path, &path.with_added_extension(format!("corrupt.{:x}", fs.random()))));
     }
 
     /// Runs `change` unless the broker has given up its data directory.
@@ -301,7 +438,7 @@ impl Files {
     /// Removes all files that are neither active nor pinned, and stops all changes to the others.
     pub(super) fn close(&self) {
         self.reclaim(false);
-        self.remove_free();
+        self.remove_free(|_| true);
         self.abandon();
     }
 

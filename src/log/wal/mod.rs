@@ -10,12 +10,12 @@
 
 pub(crate) mod files;
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use crate::common::error::Result;
-use crate::common::types::{Offset, TopicId};
+use crate::common::types::{Offset, PartitionId, TopicId};
 use crate::log::Log;
 use crate::log::alert::{Alert, Alerts};
 use crate::log::flush::Unsynced;
@@ -25,9 +25,9 @@ use crate::platform::sync::plain::Mutex;
 use crate::platform::time::{Clock, ClockObserver, Deadline};
 use crate::platform::worker::Worker;
 use crate::storage::control_file::RecoveryPoint;
-use crate::storage::segment::FrameRead;
+use crate::storage::frame::{self, Frame, FrameLocation};
 use crate::storage::wal::format::Target;
-use crate::storage::wal::reader::{self, Entry};
+use crate::storage::wal::reader::{self, Damage, PartitionEntries};
 use crate::storage::wal::writer::Commit;
 
 /// The number of unsynced bytes from which a partition is fsynced directly. Writing them twice would cost more than the
@@ -40,6 +40,9 @@ const PAUSE_COMMITS: u32 = 16;
 /// The time after its first commit at which a file is checkpointed even if it is not full. This bounds the work of
 /// recovery.
 const CHECKPOINT_AGE: Duration = Duration::from_secs(30);
+/// The time after a commit at which the list records that it is fsynced. Until then, corruption of the last commits would
+/// be taken for a torn write.
+const LIST_INTERVAL: Duration = Duration::from_secs(1);
 /// The delay before a checkpoint is retried after an fsync failed for lack of disk space or file descriptors.
 const CHECKPOINT_RETRY: Duration = Duration::from_secs(1);
 
@@ -81,7 +84,11 @@ struct Writer {
     active: Option<ActiveFile>,
     /// The uptime at which the active file is due for a checkpoint, or the free files for removal.
     due: Option<Duration>,
+    /// The uptime at which the list is due for an update.
+    list_due: Option<Duration>,
     commit: Commit,
+    /// The buffer into which a partition's frames are read.
+    frames: Vec<u8>,
     /// The number of commits that are still to be skipped.
     pause: u32,
 }
@@ -90,6 +97,7 @@ struct Writer {
 enum CheckpointReason {
     Requested,
     Age,
+    List,
 }
 
 /// The number of the commit that serves a request.
@@ -101,22 +109,19 @@ pub(super) struct CommitNumber(u64);
 type Served = (Arc<Log>, Option<RecoveryPoint>);
 
 impl Wal {
-    /// Reads the files that an earlier run has left in the data directory, and raises an alert for each corrupt one.
-    /// `exists` says whether a partition is still listed.
+    /// Reads the files that an earlier run has left in the data directory, and raises an alert for each damaged one.
+    /// `partitions` has the partition count of each topic.
     ///
     /// # Errors
     /// Fails if a file cannot be read or has an unsupported version.
     pub(crate) fn open(
         spec: WalSpec,
-        clock: &Clock,
         alerts: &Alerts,
-        exists: impl Fn(PartitionKey) -> bool,
+        partitions: &BTreeMap<TopicId, PartitionId>,
     ) -> Result<Arc<Self>> {
-        let inherited = reader::scan(&*spec.fs, &spec.dir)?;
-        for file in &inherited {
-            if let Some(position) = file.corrupt_at {
-                alerts.raise_and_retain(Alert::WalCorrupt { path: file.path.clone(), position });
-            }
+        let (inherited, clock) = (reader::scan(&*spec.fs, &spec.dir)?, spec.clock.clone());
+        for Damage { path, position, .. } in inherited.files.iter().filter_map(|file| file.damage.clone()) {
+            alerts.raise_and_retain(Alert::WalCorrupt { path, position });
         }
         let commit = |wal: Weak<Self>| wal.upgrade().iter().for_each(|wal| wal.commit_in_background());
         let checkpoint = |(wal, why): (Weak<Self>, _)| wal.upgrade().iter().for_each(|wal| wal.checkpoint(why));
@@ -124,7 +129,7 @@ impl Wal {
             this: Weak::clone(this),
             clock: clock.clone(),
             allows_threads: spec.fs.allows_threads(),
-            files: Files::new(spec, inherited, exists),
+            files: Files::new(spec, inherited, partitions),
             queue: Mutex::default(),
             group: GroupCommit::default(),
             writer: Mutex::default(),
@@ -134,12 +139,14 @@ impl Wal {
         if !wal.allows_threads {
             clock.watch(Arc::<Self>::downgrade(&wal));
         }
-        wal.files.reclaim(false);
+        if !wal.files.reclaim(false) {
+            wal.checkpoint_after(CHECKPOINT_RETRY, CheckpointReason::Requested);
+        }
         Ok(wal)
     }
 
     /// Returns the entries that earlier runs have left for a partition, for its recovery.
-    pub(super) fn inherited(&self, partition: PartitionKey) -> Vec<Entry> {
+    pub(super) fn inherited(&self, partition: PartitionKey) -> PartitionEntries {
         self.files.inherited(partition)
     }
 
@@ -163,7 +170,9 @@ impl Wal {
     /// Drops the entries of a topic that has been durably deleted.
     pub(crate) fn release_topic(&self, topic: TopicId) {
         self.files.release_topic(topic);
-        self.files.reclaim(true);
+        if !self.files.reclaim(true) {
+            self.checkpoint_after(CHECKPOINT_RETRY, CheckpointReason::Requested);
+        }
     }
 
     /// Adds those of `logs` to the next commit that gain from it. Returns that commit, if there are any, and the logs
@@ -254,7 +263,7 @@ impl Wal {
         let Some(mut active) = writer.active.take().or_else(|| self.activate(writer)) else { return (false, false) };
         writer.commit.clear();
         for (log, covered) in logs.iter_mut() {
-            *covered = copy_unsynced(log, &mut writer.commit, active.commit_limit());
+            *covered = copy_unsynced(log, &active, &mut writer.frames, &mut writer.commit);
         }
         let is_full = !self.files.has_room(&active, &writer.commit);
         if is_full {
@@ -268,7 +277,13 @@ impl Wal {
         }
         let ends = logs.iter().filter_map(|(log, covered)| Some((log, covered.as_ref()?.offset)));
         match self.files.write(&mut active, &mut writer.commit, ends) {
-            Ok(()) => writer.active = Some(active),
+            Ok(()) => {
+                writer.active = Some(active);
+                if writer.list_due.is_none() {
+                    writer.list_due = Some(self.clock.uptime() + LIST_INTERVAL);
+                    self.checkpoint_after(LIST_INTERVAL, CheckpointReason::List);
+                }
+            }
             // The frames are still in the segments, so a direct fsync makes them durable. This file may have lost pages,
             // and takes no further commit.
             Err(error) => {
@@ -287,9 +302,12 @@ impl Wal {
             writer.pause -= 1;
             return None;
         }
-        let active = self.files.activate().inspect_err(|_| writer.pause = PAUSE_COMMITS).ok()??;
-        self.schedule_age_check(writer);
-        Some(active)
+        let activated = self.files.activate().inspect_err(|_| writer.pause = PAUSE_COMMITS);
+        // A failure can leave a file that must be removed.
+        if !matches!(activated, Ok(None)) {
+            self.schedule_age_check(writer);
+        }
+        activated.ok()?
     }
 
     fn schedule_age_check(&self, writer: &mut Writer) {
@@ -320,15 +338,30 @@ impl Wal {
         match why {
             CheckpointReason::Requested => self.queue.lock().is_checkpoint_requested = false,
             CheckpointReason::Age if self.end_old_file() => {}
-            CheckpointReason::Age => return,
+            CheckpointReason::List if self.update_list() => {}
+            CheckpointReason::Age | CheckpointReason::List => return,
         }
         if !self.files.checkpoint() {
             self.checkpoint_after(CHECKPOINT_RETRY, CheckpointReason::Requested);
         }
     }
 
-    /// Ends the commits to the active file if it is old, and returns whether it did. If there has been no commit for as
-    /// long again, gives back the disk space and the memory of the shared log.
+    /// Records in the list how far the files are fsynced. Also ends the commits to the active file if another program has
+    /// deleted or shortened it, and returns whether it did.
+    fn update_list(&self) -> bool {
+        let mut writer = self.writer.lock();
+        if writer.list_due.take_if(|due| self.allows_threads || *due <= self.clock.uptime()).is_none() {
+            return false;
+        }
+        let lost = writer.active.take_if(|active| !self.files.is_in_place(active));
+        drop(writer);
+        // An older position is still true.
+        let _ = self.files.write_list();
+        lost.map(|active| self.files.deactivate(active, true)).is_some()
+    }
+
+    /// Ends the commits to the active file if it is old, and returns whether a checkpoint is due. If there has been no
+    /// commit for as long again, gives back the disk space and the memory of the shared log.
     fn end_old_file(&self) -> bool {
         let writer = &mut *self.writer.lock();
         let Some(due) = writer.due else { return false };
@@ -338,9 +371,9 @@ impl Wal {
         }
         writer.due = None;
         let Some(active) = writer.active.take() else {
-            writer.commit = Commit::default();
-            self.files.remove_free();
-            return false;
+            (writer.commit, writer.frames) = Default::default();
+            self.files.remove_free(|_| true);
+            return true;
         };
         self.files.deactivate(active, false);
         self.schedule_age_check(writer);
@@ -367,27 +400,37 @@ impl Wal {
 /// threads.
 impl ClockObserver for Wal {
     fn on_advance(&self) {
+        self.checkpoint(CheckpointReason::List);
         self.checkpoint(CheckpointReason::Age);
     }
 }
 
-/// Adds the frames of `log` that are not durable yet to `commit`, unless the commit would exceed `limit` bytes. Returns
-/// the position after the copied frames.
-fn copy_unsynced(log: &Log, commit: &mut Commit, limit: u64) -> Option<RecoveryPoint> {
+/// Adds the frames of `log` that are not durable yet to `commit`, unless the commit would become too large for the `active`
+/// file. Returns the position after the copied frames.
+fn copy_unsynced(log: &Log, active: &ActiveFile, frames: &mut Vec<u8>, commit: &mut Commit) -> Option<RecoveryPoint> {
     let end: Offset = log.end();
-    let Unsynced { segment, from } = log.flush.unsynced()?;
-    let segment = segment.map().ok()?;
-    let mut to = from;
+    let unsynced = log.flush.unsynced()?;
+    let len = Some(unsynced.bytes()).filter(|len| *len <= active.commit_limit())? as usize;
+    let Unsynced { segment, from } = unsynced;
+    if frames.len() < len {
+        *frames = vec![0; len.next_power_of_two()];
+    }
+    // Not through the map, where a page that the disk cannot deliver would raise SIGBUS.
+    let read = segment.descriptor().ok()?.file.read_at(&mut frames[..len], from.position).ok()?;
+    let (header, mut to) = (*segment.header(), from);
     // Check each frame. If its write-back has failed, the kernel may have dropped the page, and only an fsync of the
     // segment would report that.
     while to.offset < end {
-        match segment.at(to.position) {
-            FrameRead::Batch { batch, end } if batch.header().base_offset == to.offset => {
+        let place = FrameLocation { generation: header.generation, position: to.position };
+        match frame::decode(place, frames[..read].get((to.position - from.position) as usize..)?) {
+            Ok(Frame::Batch { batch, end }) if batch.header().base_offset == to.offset => {
                 (to.offset, to.position) = (batch.header().end_offset(), end);
             }
             _ => return None,
         }
     }
-    let target = Target { segment: *segment.header(), position: from.position, end_offset: to.offset };
-    (to != from && commit.push(target, segment.bytes(from.position..to.position), limit)).then_some(to)
+    let target = Target { segment: header, position: from.position, end_offset: to.offset };
+    let frames = frames.get(..(to.position - from.position) as usize).filter(|frames| !frames.is_empty())?;
+    log.flush.join_shared_log(log, active.run).ok()?;
+    commit.push(target, frames, active.commit_limit()).then_some(to)
 }

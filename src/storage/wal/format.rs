@@ -11,6 +11,8 @@ use crate::storage::segment::header::Header;
 pub(crate) const PAGE: u64 = 4096;
 /// The maximum size of one commit in bytes. It bounds the search for valid entries after an invalid one.
 pub(crate) const COMMIT_MAX: u64 = 8 << 20;
+/// The size of a new file in bytes. If the disk or the disk budget allows less, the shared log is not used.
+pub(crate) const FILE_MIN: u64 = 32 << 10;
 /// The maximum size of a file in bytes.
 pub(crate) const FILE_MAX: u64 = 32 << 20;
 /// The size of an entry's head in bytes.
@@ -26,15 +28,30 @@ const HEADER_LEN: usize = HEADER_CRC_AT + 4;
 const ENTRY_COVERED_FROM: usize = 12;
 const LAST_OF_COMMIT: u16 = 1;
 
-/// Returns the path of the file with this `number` in the data directory `dir`.
-pub(crate) fn path(dir: &Path, number: u64) -> PathBuf {
-    dir.join(format!("wal-{number}.log"))
+/// The name of a file of the shared log.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
+pub(crate) struct Name {
+    pub(crate) number: u64,
+    /// Whether a release without `wal-list` wrote the file. Its name ends in `.log`, which log cleaners look for.
+    pub(super) predates_list: bool,
 }
 
-/// Returns the number in the name of a file of the shared log, or `None` for any other name.
-pub(crate) fn parse_name(name: &str) -> Option<u64> {
-    let digits = name.strip_prefix("wal-")?.strip_suffix(".log")?;
-    digits.parse().ok().filter(|number: &u64| number.to_string() == digits)
+impl Name {
+    pub(crate) fn new(number: u64) -> Self {
+        Self { number, predates_list: false }
+    }
+
+    /// Returns `None` unless `name` is that of a file of the shared log.
+    pub(super) fn parse(name: &str) -> Option<Self> {
+        let (digits, extension) = name.strip_prefix("wal-")?.split_once('.')?;
+        let parsed = Self { number: digits.parse().ok()?, predates_list: extension == "log" };
+        (parsed.path(Path::new("")).as_os_str() == name).then_some(parsed)
+    }
+
+    /// Returns the path of the file in the data directory `dir`.
+    pub(crate) fn path(self, dir: &Path) -> PathBuf {
+        dir.join(format!("wal-{}.{}", self.number, if self.predates_list { "log" } else { "redo" }))
+    }
 }
 
 /// The header of a file of the shared log. It is written again each time that the file is reused.

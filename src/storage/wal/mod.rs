@@ -8,6 +8,7 @@
 //! write touches a page with acked data, and it has one entry per partition.
 
 pub(crate) mod format;
+pub(crate) mod list;
 pub(crate) mod writer;
 pub(crate) mod reader;
 pub(crate) mod redo;

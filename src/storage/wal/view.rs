@@ -17,7 +17,7 @@ use crate::storage::control_file::{Control, Owner, RecoveryPoint};
 use crate::storage::file_name::FileName;
 use crate::storage::segment::FIRST_FRAME;
 use crate::storage::segment::header::Header;
-use crate::storage::wal::reader::{self, Entry, ScannedFile};
+use crate::storage::wal::reader::{self, Damage, Entry, PartitionEntries, Scan, ScannedFile, Witness};
 use crate::storage::wal::redo::Redo;
 
 /// The topic name under which corruption of the shared log is reported, because it belongs to no partition.
@@ -29,6 +29,7 @@ pub(crate) struct WalView {
     /// The entries of each partition, oldest first.
     entries: BTreeMap<(TopicId, PartitionId), Vec<Entry>>,
     corruption: Vec<Corruption>,
+    witness: Arc<Witness>,
 }
 
 impl WalView {
@@ -37,18 +38,17 @@ impl WalView {
     /// # Errors
     /// [`Error::UnsupportedVersion`], [`Error::Io`].
     pub(crate) fn open(fs: &dyn Fs, dir: &Path) -> Result<Self> {
-        let files = reader::scan(fs, dir)?;
-        let finding = |file: &ScannedFile| Some((file.path.clone(), file.sequence, file.corrupt_at?));
+        let Scan { files, witness, .. } = reader::scan(fs, dir)?;
+        let finding = |file: &ScannedFile| Some((file.sequence, file.damage.clone()?));
         let mut findings: Vec<_> = files.iter().filter_map(finding).collect();
         if !findings.is_empty() {
             // A scan sees a gap if a running broker overtakes it or reuses the file. Only corruption stays in place.
-            let again: Vec<_> = reader::scan(fs, dir)?.iter().filter_map(finding).collect();
+            let again: Vec<_> = reader::scan(fs, dir)?.files.iter().filter_map(finding).collect();
             findings.retain(|found| again.contains(found));
         }
-        let mut view = Self::default();
-        for (path, _, position) in findings {
+        let mut view = Self { witness, ..Self::default() };
+        for (_, Damage { path, position, reason, .. }) in findings {
             let partition = TopicPartition { topic: TopicName::new(NAME)?, partition: 0 };
-            let reason = "the shared write-ahead log is invalid here, so any partition may lack acknowledged records";
             view.corruption.push(Corruption { partition, path, position, from: 0, to: 0, reason });
         }
         for entry in files.into_iter().flat_map(|file| file.entries) {
@@ -61,6 +61,12 @@ impl WalView {
     /// Returns the first corrupt place of each corrupt file.
     pub(crate) fn corruption(&self) -> &[Corruption] {
         &self.corruption
+    }
+
+    /// Returns what the shared log has, and may have lost, of a partition.
+    pub(crate) fn partition(&self, owner: Owner) -> PartitionEntries {
+        let entries = self.entries.get(&(owner.topic, owner.partition)).cloned().unwrap_or_default();
+        PartitionEntries { entries, witness: Arc::clone(&self.witness) }
     }
 
     /// Returns whether the shared log has records of this partition.

@@ -3,9 +3,10 @@
 use std::io;
 use std::path::Path;
 use std::sync::Arc;
+use std::time::Duration;
 
 use crate::platform::fs::{File, Fs};
-use crate::storage::wal::format::{self, ENTRY_HEAD_LEN, EntryHead, FileHeader, PAGE, Target};
+use crate::storage::wal::format::{ENTRY_HEAD_LEN, EntryHead, FILE_MIN, FileHeader, Name, PAGE, Target};
 
 /// The entries that one fsync makes durable.
 #[derive(Debug, Default)]
@@ -56,32 +57,48 @@ impl Commit {
 /// A file of the shared log that this broker has created. No method fsyncs it.
 #[derive(Debug)]
 pub(crate) struct WalFile {
-    number: u64,
+    pub(crate) name: Name,
+    /// The file's length in bytes. It grows in a few large steps, because the list must record each one.
+    pub(crate) size: u64,
+    /// The uptime of the broker's clock when the file was created.
+    pub(crate) created_at: Duration,
     file: Arc<dyn File>,
-    generation: u64,
+    header: FileHeader,
     /// The byte position of the next commit.
     position: u64,
-    /// The file's length. Every byte below it has been written at least once.
-    len: u64,
+    /// The end of the bytes that have been written at least once. The rest of the file is a hole.
+    written: u64,
 }
 
 impl WalFile {
     /// Creates an empty file in the data directory `dir`. It must be [reset](Self::reset) before use.
-    pub(crate) fn create(fs: &dyn Fs, dir: &Path, number: u64) -> io::Result<Self> {
-        Ok(Self { number, file: fs.create(&format::path(dir, number))?, generation: 0, position: PAGE, len: 0 })
+    pub(crate) fn create(fs: &dyn Fs, dir: &Path, name: Name, created_at: Duration) -> io::Result<Self> {
+        let (file, header) = (fs.create(&name.path(dir))?, FileHeader { generation: 0, sequence: 0 });
+        Ok(Self { name, size: 0, created_at, file, header, position: PAGE, written: 0 })
     }
 
     /// Writes a new header, which invalidates all entries. The file must be fsynced before the next commit. Otherwise a
     /// power loss could leave the old header and half-overwritten old commits, which would look like corruption.
     pub(crate) fn reset(&mut self, header: FileHeader) -> io::Result<()> {
+        self.grow(FILE_MIN, FILE_MIN)?;
         self.file.write_at(&header.encode(), 0)?;
-        (self.generation, self.position, self.len) = (header.generation, PAGE, self.len.max(PAGE));
+        (self.header, self.position, self.written) = (header, PAGE, self.written.max(PAGE));
         Ok(())
     }
 
-    /// Returns the number in the file's name.
-    pub(crate) fn number(&self) -> u64 {
-        self.number
+    /// Makes the file at least `needed` bytes long, and at most `capacity`.
+    fn grow(&mut self, needed: u64, capacity: u64) -> io::Result<()> {
+        if needed > self.size {
+            let size = needed.max(capacity.min(4 * self.size));
+            self.file.set_len(size)?;
+            self.size = size;
+        }
+        Ok(())
+    }
+
+    /// Returns the header that the last reset wrote.
+    pub(crate) fn header(&self) -> FileHeader {
+        self.header
     }
 
     /// Returns the open file, so that the caller can fsync it.
@@ -94,30 +111,34 @@ impl WalFile {
         self.position
     }
 
-    /// Returns the file's length in bytes.
-    pub(crate) fn len(&self) -> u64 {
-        self.len
+    /// Returns the number of bytes that have disk blocks.
+    pub(crate) fn written(&self) -> u64 {
+        self.written
     }
 
-    /// Writes `commit` after the previous one. The file does not grow beyond `capacity` bytes, and the commit must fit.
+    /// Returns what [`written`](Self::written) would be after `commit`, if it may not exceed `capacity`.
     ///
-    /// An fsync takes about twice as long if the file has grown, because the file system must commit its journal. A small
-    /// commit that extends the file therefore also writes zeros ahead for the next ones.
-    pub(crate) fn write(&mut self, commit: &mut Commit, capacity: u64) -> io::Result<()> {
+    /// An fsync takes about twice as long if the file has new blocks, because the file system must commit its journal. A
+    /// small commit that needs new blocks therefore also writes zeros ahead for the next ones.
+    pub(crate) fn written_after(&self, commit: &Commit, capacity: u64) -> u64 {
         const SMALL_COMMIT: u64 = 64 << 10;
         const AHEAD_MAX: u64 = 1 << 20;
         let end = self.position + commit.len();
+        let ahead = if commit.len() < SMALL_COMMIT { end.min(AHEAD_MAX) } else { 0 };
+        if end > self.written { capacity.min(end + ahead) } else { self.written }
+    }
+
+    /// Writes `commit` after the previous one. It must end within `capacity` bytes.
+    pub(crate) fn write(&mut self, commit: &mut Commit, capacity: u64) -> io::Result<()> {
+        let (end, written) = (self.position + commit.len(), self.written_after(commit, capacity));
         assert!(end <= capacity, "a commit ends at byte {end} of a file that may have {capacity}");
-        self.file.write_at(commit.encode(self.generation, self.position), self.position)?;
-        self.position = end;
-        if end > self.len {
-            let ahead = if commit.len() < SMALL_COMMIT { end.min(AHEAD_MAX) } else { 0 };
-            self.len = end;
-            // One page at a time: a large write creates a large folio, which each later commit would dirty as a whole.
-            while self.len + PAGE <= capacity.min(end + ahead) {
-                self.file.write_at(&[0; PAGE as usize], self.len)?;
-                self.len += PAGE;
-            }
+        self.grow(written, capacity)?;
+        self.file.write_at(commit.encode(self.header.generation, self.position), self.position)?;
+        (self.position, self.written) = (end, self.written.max(end));
+        // One page at a time: a large write creates a large folio, which each later commit would dirty as a whole.
+        while self.written < written {
+            self.file.write_at(&[0; PAGE as usize], self.written)?;
+            self.written += PAGE;
         }
         Ok(())
     }
