@@ -20,14 +20,13 @@ use crate::common::types::{Offset, Timestamp};
 use crate::platform::fs::cache::{CachedFile, Descriptor, FileCache};
 use crate::platform::fs::fork::Process;
 use crate::platform::fs::pool::{Evict, Usage};
-use crate::platform::fs::{File, Fs, Region};
+use crate::platform::fs::{File, Fs, Region, is_zeros};
 use crate::platform::sync::plain::{Mutex, RwLock};
 use crate::platform::sync::{AtomicBool, AtomicU64, Ordering};
 use crate::storage::file_name::FileName;
-use crate::storage::frame::HEAD_LEN;
+use crate::storage::frame::{self, Frame, FrameLocation, HEAD_LEN, Head, Kind};
 use crate::storage::index::Index;
 use crate::storage::mmap::{Map, MapWriter};
-use crate::storage::scanner::{FrameScanner, has_bytes};
 use crate::storage::segment::header::Header;
 use crate::storage::segment::preallocated::parent;
 use crate::storage::segment::{FIRST_FRAME, PAGE, Segment};
@@ -358,14 +357,20 @@ impl SegmentFile {
     /// It does not use the map, because the disk may be failing.
     fn verify(&self, file: &dyn File, range: Range<u64>) -> io::Result<()> {
         let lost = || Err(io::Error::other("the kernel dropped records that it could not write"));
-        if range.start == 0 && !has_bytes(file, 0, HEAD_LEN)? {
+        let mut head = [0; HEAD_LEN as usize];
+        if range.start == 0 && file.read_at(&mut head, 0).map(|_| is_zeros(&head))? {
             return lost();
         }
-        let (mut frames, mut position) = (FrameScanner::new(file, &self.header), range.start.max(FIRST_FRAME));
+        let mut position = range.start.max(FIRST_FRAME);
         while position < range.end && position + HEAD_LEN <= self.len {
-            match frames.span(position)? {
-                Ok(Some((_, end))) => position = end,
-                Ok(None) => break,
+            let place = FrameLocation { generation: self.header.generation, position };
+            file.read_at(&mut head, position)?;
+            let batch = Head::read(place, head).filter(|head| head.kind == Kind::Batch);
+            let mut bytes = vec![0; HEAD_LEN as usize + batch.map_or(0, |head| head.len as usize)];
+            file.read_at(&mut bytes, position)?;
+            match frame::decode(place, &bytes) {
+                Ok(Frame::Batch { end, .. }) => position = end,
+                Ok(Frame::Pad) => break,
                 Err(_) => return lost(),
             }
         }
