@@ -422,7 +422,7 @@ impl BrokerBuilder {
         let budget = Arc::clone(maintenance.budget());
         let wal = WalSpec { fs: Arc::clone(&fs), dir: dir.clone(), min_free, budget, clock: clock.clone() };
         let wal = Wal::open(wal, &alerts, &partitions)?;
-        let activity = ActivityWriter::open(&fs, &dir, min_free);
+        let activity = ActivityWriter::open(&fs, &dir, min_free, disk_budget);
         let context = Arc::new(BrokerContext {
             meta,
             maintenance,

@@ -18,7 +18,7 @@ const TIMEOUT: Duration = Duration::from_secs(60);
 /// Returns a new directory, both sides of its `activity` file, and the channel of the topic "orders".
 fn open() -> (TempDir, Arc<ActivityWriter>, Arc<ActivityReader>, Channels) {
     let dir = tempfile::tempdir().expect("a directory");
-    let writer = ActivityWriter::open(&(Arc::new(Disk) as Arc<dyn Fs>), dir.path(), 0).expect("a writer");
+    let writer = ActivityWriter::open(&(Arc::new(Disk) as Arc<dyn Fs>), dir.path(), 0, None).expect("a writer");
     let reader = ActivityReader::open(&Disk, dir.path(), None).expect("a reader");
     let mut channels = Channels::default();
     channels.add("orders");

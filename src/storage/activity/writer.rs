@@ -74,8 +74,8 @@ pub(crate) struct ActivityWriter {
 
 impl ActivityWriter {
     /// Creates or reuses the file in `dir`, which the caller has locked. Returns `None` if the platform or the file system
-    /// has no use for it, or if anything fails.
-    pub(crate) fn open(fs: &Arc<dyn Fs>, dir: &Path, min_free: u64) -> Option<Arc<Self>> {
+    /// has no use for it, if it would take more than a sixteenth of the disk `budget`, or if anything fails.
+    pub(crate) fn open(fs: &Arc<dyn Fs>, dir: &Path, min_free: u64, budget: Option<u64>) -> Option<Arc<Self>> {
         if !HAS_FUTEX || !fs.is_native() {
             return None;
         }
@@ -85,7 +85,8 @@ impl ActivityWriter {
             Err(error) if error.kind() == io::ErrorKind::NotFound && has_space => fs.create(&path).ok()?,
             opened => opened.ok().filter(|file| is_reusable(&**file))?,
         };
-        let writer = Self::take_over(fs, &path, file, has_space);
+        let is_affordable = budget.is_none_or(|budget| FILE_LEN as u64 <= budget / 16);
+        let writer = is_affordable.then(|| Self::take_over(fs, &path, file, has_space)).flatten();
         if writer.is_none() {
             // Followers must not rely on the header that a crashed broker has left.
             let _ = fs.remove(&path);
