@@ -283,10 +283,12 @@ fn disk_error_leaves_group_offsets_unchanged() {
     assert_eq!(group.describe().expect_err("cannot commit").kind(), "unknown_group");
     group.reset(Start::Offset(3), ["t"]).expect("space is free again");
     assert_eq!(offsets(&broker, "g"), [(0, 3), (1, 3)]);
-    // After a failed fsync, the deletion must not be reported as successful.
+    assert_eq!(offsets(&open_on(&fs.crash(0)), "g"), [(0, 3), (1, 3)]);
+    // After a failed fsync, the deletion must not be reported as successful. It may have reached the disk, but only whole.
     fs.fail(Fault::forever(FaultKind::Eio).only(OpKind::SyncData));
     assert_eq!(group.delete().expect_err("not on the disk").kind(), "fenced");
-    assert_eq!(offsets(&open_on(&fs.crash(0)), "g"), [(0, 3), (1, 3)]);
+    let found = offsets(&open_on(&fs.crash(0)), "g");
+    assert!(found.is_empty() || found == [(0, 3), (1, 3)], "{found:?}");
 }
 
 #[test]

@@ -210,6 +210,6 @@ fn topics_are_deleted_on_a_disk_that_stays_full() {
         assert_eq!(broker.topics().iter().map(|name| name.as_str()).collect::<Vec<_>>(), ["kept"]);
         let mut names = fs.list(DATA.as_ref()).expect("listed");
         names.sort();
-        assert_eq!(names, ["LOCK", "initialized", "meta", "topics"], "the tombstones are gone");
+        assert_eq!(names, ["LOCK", "initialized", "meta", "topics", "wal-list"], "the tombstones are gone");
     }
 }
