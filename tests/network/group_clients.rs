@@ -69,7 +69,7 @@ pub(crate) fn describe(at: SocketAddr) -> (String, i64) {
 /// A member of the classic protocol.
 #[derive(Clone, Debug)]
 pub(crate) struct Classic {
-    /// The assignment protocol. `sessioned` is Kafka Connect's, in which the group leader computes the assignment.
+    /// The assignment protocol. `sessioned` is Kafka Connect's, whose assignments are opaque to the broker.
     protocol: &'static str,
     pub(crate) instance: Option<&'static str>,
     pub(crate) id: String,
@@ -82,8 +82,7 @@ impl Classic {
         Self { protocol, instance: None, id: String::new(), generation: -1, assignment: Vec::new() }
     }
 
-    /// Joins two members and returns them once the group is stable. With client-side assignment, each member's
-    /// assignment is its own ID.
+    /// Joins two members and returns them once the group is stable.
     pub(crate) fn pair(at: SocketAddr, mut first: Self, mut second: Self) -> [Self; 2] {
         assert_eq!((first.join(at), first.sync(at, &[])), (0, 0));
         thread::scope(|scope| {
@@ -114,10 +113,15 @@ impl Classic {
         error
     }
 
-    /// Sends SyncGroup, stores the assignment and returns the error code. As the leader, assigns each of `members` its
-    /// own ID.
+    /// Sends SyncGroup, stores the assignment and returns the error code. As the leader, deals out four partitions to
+    /// `members`, or with Kafka Connect's protocol assigns each its own ID.
     pub(crate) fn sync(&mut self, at: SocketAddr, members: &[String]) -> i64 {
-        let assignments = members.iter().flat_map(|id| [text(id), bytes(id.as_bytes())].concat()).collect();
+        let assignment = |(first, id): (i32, &String)| {
+            let share = Vec::from_iter((first..4).step_by(members.len()).map(int));
+            let share = [vec![0, 0], int(1), text("orders"), int(share.len() as i32), share.concat(), int(-1)].concat();
+            [text(id), bytes(if self.protocol == "sessioned" { id.as_bytes() } else { &share })].concat()
+        };
+        let assignments = (0..).zip(members).flat_map(assignment).collect();
         let mut answer = request(at, SYNC_GROUP, 3, &[self.identity(), int(members.len() as i32), assignments]);
         let (error, len) = (answer.number::<2>(), answer.number::<4>());
         self.assignment = answer.bytes(len as usize);

@@ -20,7 +20,7 @@ use crate::group_clients::{
 use crate::support::{builder_on, close, simulated_fs, wait_until};
 use crate::transactions::coordinator;
 
-/// Two protocols for which the broker computes the assignment, and one for which the group leader does.
+/// Two protocols whose assignments the broker tracks, and one whose assignments are opaque.
 const PROTOCOLS: [&str; 3] = ["range", "cooperative-sticky", "sessioned"];
 
 /// A broker with a manual clock, and topic `orders` with four partitions.

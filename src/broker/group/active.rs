@@ -12,6 +12,7 @@ use crate::broker::atomic::write::AtomicWrite;
 use crate::broker::group::member::{JoinSpec, MemberId};
 use crate::broker::group::membership_record::{Owner, Ownership};
 use crate::broker::group::offsets::{Commit, OffsetAndMetadata, Offsets};
+use crate::broker::group::state_machine::client_led::LeaderAssignment;
 use crate::broker::group::state_machine::{Evicted, GroupDescription, GroupStateMachine, Heartbeat};
 use crate::broker::group::store::MembershipStore;
 use crate::broker::group::topic_metadata::{TopicIdPartition, TopicShape, Topics};
@@ -73,7 +74,7 @@ struct State {
     /// The state machine's change counter at the time when the group's members were last persisted. `None` forces the
     /// next save to write.
     saved: Option<u64>,
-    /// Whether a leader client has taken over the group's assignment, so that no member can join.
+    /// Whether the group has been reserved for its Kafka clients, so that no member can join.
     is_retired: bool,
 }
 
@@ -146,13 +147,15 @@ impl ActiveGroup {
     }
 
     /// Puts the members that were persisted before a restart or a change of coordinator back into the group. For each
-    /// member, `lease` returns how long the member has to reconnect, or `None` to drop the member.
+    /// member, `lease` returns how long the member has to reconnect, or `None` to drop the member. `has_leader` says
+    /// whether a leader client computed the assignment.
     ///
     /// Returns the handle of each restored member, with its session ID if it has one. A static Headwater consumer that
     /// has left gets no handle.
     pub(crate) fn restore(
         self: &Arc<Self>,
         stored: Ownership,
+        has_leader: bool,
         mut lease: impl FnMut(MemberId, &Owner) -> Option<Duration>,
     ) -> Vec<(Option<u64>, Arc<LocalMember>)> {
         let (mut members, mut handles) = (Vec::new(), Vec::new());
@@ -170,7 +173,7 @@ impl ActiveGroup {
                 state.start_offsets.extend(self.offsets.starts_of(&self.name));
             }
             self.refresh_topics(state, now);
-            state.coordinator.restore(now, stored.generation, members, &state.topics);
+            state.coordinator.restore(now, stored.generation, has_leader, members, &state.topics);
         });
         handles
     }
@@ -217,6 +220,29 @@ impl ActiveGroup {
     /// Returns whether any member is a Headwater `Consumer`.
     pub(crate) fn has_native_members(&self) -> bool {
         self.state.lock().coordinator.has_native_members()
+    }
+
+    /// Returns whether all members are classic Kafka clients.
+    pub(crate) fn has_only_classic_clients(&self) -> bool {
+        self.state.lock().coordinator.has_only_classic_clients()
+    }
+
+    /// Returns whether a leader client computes the assignment. That ends when another kind of member joins.
+    pub(crate) fn is_client_led(&self) -> bool {
+        self.state.lock().coordinator.is_client_led()
+    }
+
+    /// Leaves the next assignment to a leader client. See [`GroupStateMachine::await_leader`].
+    pub(crate) fn await_leader(&self) -> bool {
+        self.with(|state, _| state.coordinator.await_leader())
+    }
+
+    /// Records a leader client's assignment. See [`GroupStateMachine::follow_leader`].
+    pub(crate) fn follow_leader(&self, assignments: &[LeaderAssignment]) -> Option<Vec<Heartbeat>> {
+        self.with(|state, now| {
+            self.refresh_topics(state, now);
+            state.coordinator.follow_leader(now, assignments)
+        })
     }
 
     /// Refuses all further joins, unless a member is a Headwater `Consumer`. Returns whether it did.

@@ -68,6 +68,11 @@ impl JoinSpec {
         }
     }
 
+    /// Returns whether the member is a Kafka client that uses the classic group protocol.
+    pub(crate) fn is_classic_client(&self) -> bool {
+        self.is_kafka_client && self.session_timeout.is_zero()
+    }
+
     pub(crate) fn check(&self) -> Result<()> {
         // Kafka's protocols have their own, laxer rules.
         if self.is_kafka_client {
@@ -251,6 +256,11 @@ impl Member {
     /// Releases `partition` if it was revoked. Returns `true` if the partition was released.
     pub(crate) fn release(&mut self, partition: TopicIdPartition) -> bool {
         self.revoked.remove(&partition).is_some() && self.owned.remove(&partition)
+    }
+
+    /// Forgets the member's target assignment, its partitions and their revocations.
+    pub(crate) fn clear_partitions(&mut self) {
+        (self.target, self.owned, self.revoked) = Default::default();
     }
 
     /// Marks a static member as having left, keeping its target assignment until `until`. Returns the partitions that

@@ -41,8 +41,8 @@ pub(crate) struct Restored {
 #[derive(Debug)]
 pub(crate) struct RestoredClients {
     pub(crate) members: BTreeMap<MemberId, Arc<LocalMember>>,
-    /// Whether the group's leader client computes the assignments, instead of the broker. Such a group is reserved for
-    /// Kafka clients.
+    /// Whether the group's leader client computes assignments that the broker does not interpret. Such a group is
+    /// reserved for Kafka clients.
     pub(crate) is_client_led: bool,
     /// The broker uptime by which the client with the longest session timeout must reconnect. The clients are evicted
     /// then.
@@ -50,8 +50,8 @@ pub(crate) struct RestoredClients {
 }
 
 impl Restored {
-    /// Restores the persisted members of the group `name`. If the broker, and not a Kafka client, assigns the group's
-    /// partitions, calls `make_live` to create the in-memory group.
+    /// Restores the persisted members of the group `name`. Unless the group is reserved for its Kafka clients,
+    /// calls `make_live` to create the in-memory group.
     pub(crate) fn add(
         &mut self,
         now: Duration,
@@ -66,10 +66,12 @@ impl Restored {
             .filter_map(|member| Some((member.adapted.as_ref()?.owner, member.session_timeout)))
             .collect();
         let mut longest = classic.map(|member| member.session_timeout).max().unwrap_or_default();
-        let is_client_led = clients.classic.leader.is_some() && !clients.classic_members.is_empty();
+        let has_leader = clients.classic.leader.is_some() && !clients.classic_members.is_empty();
+        // F-69: the members of a reserved group have no owner entries.
+        let is_client_led = has_leader && sessions.is_empty();
         let mut members = BTreeMap::new();
         if !is_client_led {
-            let restored = make_live().restore(ownership, |id, owner| {
+            let restored = make_live().restore(ownership, has_leader, |id, owner| {
                 if owner.session_id.is_some() {
                     return Some(MEMBER_SESSION_TIMEOUT);
                 }

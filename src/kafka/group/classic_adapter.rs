@@ -1,8 +1,12 @@
 //! Lets classic-protocol Kafka clients share a group with in-process consumers.
 //!
-//! In Kafka's classic protocol, one client computes the assignment. Here the broker does, and each client is a
-//! [`LocalMember`] like an in-process consumer. A group can therefore mix member types, with one source of truth for
-//! partition ownership. The adapter bridges these differences:
+//! Each client is a [`LocalMember`] like an in-process consumer, so there is one source of truth for partition ownership.
+//!
+//! While the group has only classic clients, their leader computes the assignment, as in Kafka, and the adapter records
+//! it. The broker takes over as soon as another kind of member joins. When the last such member has left, the group
+//! rebalances, and the next generation has a leader again.
+//!
+//! While the broker assigns, the adapter bridges these differences:
 //!
 //! - A client learns its assignment only after all clients have rejoined. A rebalance is needed whenever a client's
 //!   target assignment differs from the one it was sent: see [`ClassicAdapter::needs_rebalance`].
@@ -16,27 +20,28 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use crate::broker::group::GroupCoordinator;
-use crate::broker::group::active::LocalMember;
+use crate::broker::group::active::{ActiveGroup, LocalMember};
 use crate::broker::group::exclusive::GroupReservation;
 use crate::broker::group::member::{JoinSpec, MemberId};
 use crate::broker::group::membership_record::{ClassicMember, StoredAdaptedMember};
 use crate::broker::group::offsets::OffsetAndMetadata;
 use crate::broker::group::remote::member_messages::JoinKind;
 use crate::broker::group::state_machine::Heartbeat;
+use crate::broker::group::state_machine::client_led::LeaderAssignment;
 use crate::broker::group::topic_metadata::TopicIdPartition;
 use crate::broker::topic::registry::Registry;
 use crate::common::config::Assignor;
 use crate::common::error::Result;
 use crate::common::types::{Offset, PartitionId, TopicId};
 
-use super::classic::{Classic, Member};
+use super::classic::{Classic, Leader, Member, Phase};
 use crate::kafka::protocol::messages::consumer_protocol::{
     ConsumerProtocolAssignment, ConsumerProtocolSubscription, TopicPartition as OfTopic,
 };
 use crate::kafka::protocol::wire::{Field, Reader, WireError, Writer};
 
-/// Adapter that registers the classic-protocol clients of one group with the [`GroupCoordinator`], which then assigns
-/// partitions to these clients and to in-process consumers alike.
+/// Adapter that registers the classic-protocol clients of one group with the [`GroupCoordinator`], which tracks the
+/// partitions of these clients and of in-process consumers alike.
 #[derive(Debug)]
 pub(crate) struct ClassicAdapter {
     groups: Arc<GroupCoordinator>,
@@ -53,6 +58,9 @@ pub(crate) struct ClassicAdapter {
     seen: Option<(u64, u64)>,
     /// The time at which the group rebalances because a client was assigned a topic that has been deleted.
     deletion_deadline: Option<Duration>,
+    /// Whether the broker assigns because the group has had other kinds of member in this generation. The broker may
+    /// also assign in a restored generation, which is no reason for a rebalance.
+    was_mixed: bool,
     /// The partition ownership of each classic-protocol member, by its [`Member::number`].
     members: BTreeMap<u64, AdaptedMember>,
 }
@@ -100,7 +108,7 @@ pub(crate) fn broker_can_assign(classic: &Classic) -> bool {
     assignor(classic.protocol()).is_some() && has_consumer_subscriptions(classic)
 }
 
-/// Returns whether a group that a leader client assigns can become a KIP-848 group. It cannot if the assignments have
+/// Returns whether a group that is reserved for its clients can become a KIP-848 group. It cannot if the assignments have
 /// user data, which the broker's assignments would lack.
 pub(crate) fn can_upgrade(classic: &Classic) -> bool {
     let is_plain = |assignment: ConsumerProtocolAssignment<'_>| assignment.user_data.is_none_or(|data| data.is_empty());
@@ -125,11 +133,12 @@ impl ClassicAdapter {
             release_deadline: Duration::ZERO,
             seen: None,
             deletion_deadline: None,
+            was_mixed: false,
             members: BTreeMap::new(),
         }
     }
 
-    /// Takes over the assignment of a group from its leader client. Each member owns the partitions that it may be
+    /// Registers the members of a group that was reserved for them. Each member owns the partitions that it may be
     /// processing before the caller drops the `reservation`, so no other member can get them early.
     ///
     /// # Errors
@@ -138,8 +147,7 @@ impl ClassicAdapter {
         let (group, ids) = (self.groups.reserved_group(reservation)?, self.ids());
         let assignor = assignor(classic.protocol()).unwrap_or_default();
         for (_, member) in classic.members() {
-            let assigned = read_assignment(&member.assignment).map(|assignment| assignment.assigned_partitions);
-            let sent = by_id(places(assigned.unwrap_or_default()), &ids);
+            let sent = assigned_partitions(&member.assignment, &ids);
             let in_use = &sent | &owned_partitions(member, classic.protocol(), assignor, &ids);
             let membership = group.join(join_spec(member, assignor, &ids))?;
             let share = membership.claim(&in_use)?;
@@ -204,17 +212,95 @@ impl ClassicAdapter {
         Some(StoredAdaptedMember { owner: membership.id(), assigned: told.clone(), in_use: in_hand.clone() })
     }
 
-    /// Returns the encoded assignments of the current generation by member ID, or `None` while waiting for in-process
-    /// consumers to release partitions.
+    /// Brings `classic` and the partition ownership into step. Decides who assigns, completes a rebalance that waits
+    /// for the broker's assignment, and starts one if the broker must change a client's partitions.
     ///
     /// # Errors
-    /// Fails if a queue has exclusive use of the group, or the committed offsets cannot be read.
-    pub(crate) fn assign(&mut self, now: Duration, classic: &Classic) -> Result<Option<BTreeMap<String, Vec<u8>>>> {
-        if self.generation != classic.generation() {
+    /// Fails if a member was replaced, a queue has exclusive use of the group, or the committed offsets cannot be read.
+    pub(crate) fn reconcile(&mut self, now: Duration, classic: &mut Classic) -> Result<()> {
+        if classic.phase() == Phase::CompletingRebalance && self.generation != classic.generation() {
             self.sync_members(classic)?;
             self.generation = classic.generation();
             self.release_deadline = now.saturating_add(RELEASE_TIMEOUT);
+            self.was_mixed = !self.active_group().is_some_and(ActiveGroup::await_leader);
+            classic.set_leader_kind(if self.was_mixed { Leader::Server } else { Leader::Member });
         }
+        if classic.members().len() < self.members.len() {
+            self.remove_departed(classic);
+        }
+        if classic.leader_kind() == Leader::Member {
+            if self.active_group().is_some_and(ActiveGroup::is_client_led) {
+                return self.follow_topics(classic);
+            }
+            self.replace_leader(classic);
+        }
+        if classic.awaits_server() {
+            self.assign(now, classic)?.into_iter().for_each(|shares| classic.set_assignments(now, shares));
+        } else if self.needs_rebalance(now)? && classic.phase() == Phase::Stable {
+            classic.rebalance(now);
+        }
+        Ok(())
+    }
+
+    /// Records the assignments that the leader has sent, before any member learns of them. If another kind of member has
+    /// joined in the meantime, the broker becomes the leader instead, and `classic` ignores them.
+    pub(crate) fn follow_leader(&mut self, classic: &mut Classic, shares: &BTreeMap<String, Vec<u8>>) {
+        if !self.record(classic, |id, _| shares.get(id).map_or(&[], Vec::as_slice)) {
+            self.replace_leader(classic);
+        }
+    }
+
+    /// Makes each member the owner of the partitions in its encoded assignment. Returns `false`, and changes nothing,
+    /// if the group is not client-led.
+    fn record<'a>(&mut self, classic: &'a Classic, assignment_of: impl Fn(&str, &'a Member) -> &'a [u8]) -> bool {
+        let (ids, mut numbers, mut assignments) = (self.ids(), Vec::new(), Vec::new());
+        for (id, member) in classic.members() {
+            let Some(AdaptedMember { membership, in_use, .. }) = self.members.get(&member.number) else { continue };
+            let assigned = assigned_partitions(assignment_of(id, member), &ids);
+            assignments.push(LeaderAssignment { member: membership.id(), assigned, in_use: in_use.clone() });
+            numbers.push(member.number);
+        }
+        let Some(owned) = self.active_group().and_then(|group| group.follow_leader(&assignments)) else { return false };
+        for ((number, assignment), owned) in numbers.iter().zip(assignments).zip(owned) {
+            let adapted = self.members.get_mut(number).expect("the member was just looked up");
+            adapted.leaving = owned.revoke.into_iter().collect();
+            adapted.share = owned.assigned.into_iter().filter(|place| !adapted.leaving.contains(place)).collect();
+            adapted.in_use.extend(&adapted.share);
+            adapted.sent = assignment.assigned;
+        }
+        true
+    }
+
+    /// Resolves the topic names of a client-led group again if the topics have changed, because clients go on reading a
+    /// topic that was recreated. Starting a rebalance is up to the clients, as in Kafka.
+    fn follow_topics(&mut self, classic: &Classic) -> Result<()> {
+        let topics = self.registry.version();
+        if classic.phase() == Phase::Stable && self.seen.is_none_or(|(_, seen)| seen != topics) {
+            self.resubscribe()?;
+            self.record(classic, |_, member| &member.assignment);
+            self.seen = Some((0, topics));
+        }
+        Ok(())
+    }
+
+    fn replace_leader(&mut self, classic: &mut Classic) {
+        classic.set_leader_kind(Leader::Server);
+        (self.was_mixed, self.seen) = (true, None);
+    }
+
+    fn active_group(&self) -> Option<&ActiveGroup> {
+        self.members.values().next().map(|adapted| &**adapted.membership.active_group())
+    }
+
+    /// Resolves the members' topic names again.
+    fn resubscribe(&self) -> Result<()> {
+        let ids = self.ids();
+        self.members.values().try_for_each(|it| it.membership.subscribe_with_assignor(it.wanted(&ids), it.assignor))
+    }
+
+    /// Returns the encoded assignments of the current generation by member ID, or `None` while waiting for in-process
+    /// consumers to release partitions.
+    fn assign(&mut self, now: Duration, classic: &Classic) -> Result<Option<BTreeMap<String, Vec<u8>>>> {
         while self.poll_assignments()? {}
         let waits = |adapted: &AdaptedMember| adapted.membership.waits_for_native_members();
         if now < self.release_deadline && self.members.values().any(waits) {
@@ -235,27 +321,23 @@ impl ClassicAdapter {
     }
 
     /// Returns whether the group must rebalance, because some client should own other partitions than it was last
-    /// assigned.
-    ///
-    /// # Errors
-    /// As [`assign`](Self::assign).
-    pub(crate) fn needs_rebalance(&mut self, now: Duration, classic: &Classic) -> Result<bool> {
-        if classic.members().len() < self.members.len() {
-            self.remove_departed(classic);
-        }
+    /// assigned, or because a client can lead again.
+    fn needs_rebalance(&mut self, now: Duration) -> Result<bool> {
         let Some(adapted) = self.members.values().next() else { return Ok(false) };
         let seen = (adapted.membership.version(), self.registry.version());
         if self.seen == Some(seen) {
             return Ok(self.deletion_deadline.is_some_and(|deadline| now >= deadline));
         }
         if self.seen.is_none_or(|(_, topics)| topics != seen.1) {
-            let ids = self.ids();
-            for adapted in self.members.values() {
-                adapted.membership.subscribe_with_assignor(adapted.wanted(&ids), adapted.assignor)?;
-            }
+            self.resubscribe()?;
         }
         while self.poll_assignments()? {}
         self.seen = Some(seen);
+        let is_mixed = !self.active_group().is_some_and(ActiveGroup::has_only_classic_clients);
+        self.was_mixed |= is_mixed;
+        if self.was_mixed && !is_mixed {
+            return Ok(true);
+        }
         let changes = self.members.values().flat_map(|adapted| adapted.share.symmetric_difference(&adapted.sent));
         let changed: BTreeSet<TopicId> = changes.map(|(topic, _)| *topic).collect();
         if changed.is_empty() {
@@ -407,6 +489,11 @@ fn owned_partitions(
         return BTreeSet::new();
     }
     by_id(Subscription::read(member.metadata(protocol)).unwrap_or_default().owned, ids)
+}
+
+/// Returns the partitions in an encoded assignment. A malformed assignment has none.
+fn assigned_partitions(assignment: &[u8], ids: &BTreeMap<String, TopicId>) -> BTreeSet<TopicIdPartition> {
+    by_id(places(read_assignment(assignment).map(|it| it.assigned_partitions).unwrap_or_default()), ids)
 }
 
 fn by_id(places: Vec<(String, PartitionId)>, ids: &BTreeMap<String, TopicId>) -> BTreeSet<TopicIdPartition> {

@@ -3,11 +3,13 @@
 //! Each group has two layers. This module holds the Kafka protocol state. The broker's [`GroupCoordinator`] holds the
 //! partition ownership, which also covers in-process consumers.
 //!
-//! If the broker implements a group's assignors, the [adapter](super::classic_adapter) registers the clients with the
-//! `GroupCoordinator`, and in-process consumers can join the same group. Other clients (Kafka Connect, Streams, custom
-//! assignors) compute assignments themselves. The broker treats those assignments as opaque bytes and reserves the
-//! group for these clients. Each generation decides anew, so a rolling change of the assignor moves a group from one
-//! kind to the other. A group with in-process consumers or KIP-848 members is always assigned by the broker.
+//! A classic group's leader computes the assignment, as in Kafka. The broker does so only while the group also has
+//! in-process consumers or KIP-848 members.
+//!
+//! If the broker implements a group's assignor, the [adapter](super::classic_adapter) registers the clients with the
+//! `GroupCoordinator`, so that those other members can join at any time. For other protocols (Kafka Connect, Streams,
+//! custom assignors) the broker treats the assignments as opaque bytes, and reserves the group for the clients. Each
+//! generation decides anew, so a rolling change of the assignor moves a group from one kind to the other.
 //!
 //! A generation, epoch or assignment is sent to a client only after it is durable in the
 //! [store](crate::broker::group::store). Each coordinator term starts from the stored state.
@@ -275,16 +277,15 @@ pub(crate) struct State {
     is_unsaved: bool,
 }
 
-/// The way in which a group's classic-protocol members get their assignments.
+/// How the [`GroupCoordinator`] knows of a group's classic-protocol members.
 #[derive(Debug)]
 enum Backing {
     /// The group has no classic-protocol members.
     Unused,
-    /// The broker computes the partition assignments, so Kafka clients can share the group with in-process consumers.
-    BrokerAssigned(ClassicAdapter),
-    /// The group's leader member computes the partition assignments. The reservation keeps in-process consumers out of
-    /// the group.
-    ClientAssigned(GroupReservation),
+    /// It tracks each member's partitions, so Kafka clients can share the group with in-process consumers.
+    Adapted(ClassicAdapter),
+    /// The assignments are opaque. The reservation keeps in-process consumers out of the group.
+    Reserved(GroupReservation),
 }
 
 impl ClientGroup {
@@ -375,9 +376,11 @@ impl ClientGroup {
     /// The outer error is that of [`persist`](Self::persist). The inner error rejects only this member.
     pub(crate) async fn sync(
         &self,
-        ask: impl FnOnce(&mut Classic, Duration) -> Result<Ticket, GroupError>,
+        caller: Caller<'_>,
+        protocol: Option<(&str, &str)>,
+        shares: BTreeMap<String, Vec<u8>>,
     ) -> Result<Result<Vec<u8>, GroupError>> {
-        let ticket = self.request(|state, now| ask(&mut state.classic, now))?;
+        let ticket = self.request(|state, now| state.sync(now, caller, protocol, shares))?;
         self.await_response(ticket, Classic::synced).await
     }
 
@@ -413,7 +416,7 @@ impl ClientGroup {
     }
 
     /// Commits a member's offsets together with `write`. Returns the offset to pass to [`Changelog::finish`], or `None`
-    /// if `caller` is not a current member to which the broker assigns partitions.
+    /// if `caller` is not a current member whose partitions the broker tracks.
     ///
     /// # Errors
     /// [`Error::Revoked`] if the member does not own one of the partitions, or the errors of [`request`](Self::request).
@@ -427,7 +430,7 @@ impl ClientGroup {
             let places = commits.iter().map(|commit| (commit.topic, commit.partition));
             let member = match (state.consumer_protocol.get(caller.member), &state.backing) {
                 (Some(member), _) => member.may_commit(caller.generation, places).then_some(&member.membership),
-                (None, Backing::BrokerAssigned(adapter)) if state.classic.may_commit(now, caller).is_ok() => {
+                (None, Backing::Adapted(adapter)) if state.classic.may_commit(now, caller).is_ok() => {
                     adapter.membership(&state.classic, caller.member)
                 }
                 (None, _) => None,
@@ -535,13 +538,13 @@ impl State {
         let mut owners = restored.members;
         self.classic = Classic::restore(now, &stored.classic, &stored.classic_members);
         self.consumer_protocol = ConsumerProtocolGroup::restore(stored.consumer_members, &mut owners);
-        self.backing = reserved.map_or(Backing::Unused, Backing::ClientAssigned);
+        self.backing = reserved.map_or(Backing::Unused, Backing::Reserved);
         if !restored.is_client_led && !self.classic.is_empty() {
             let mut adapter = self.new_adapter();
             for evicted in adapter.restore(&self.classic, &stored.classic_members, &mut owners) {
                 self.classic.leave(now, &evicted, None).expect("the member was just restored");
             }
-            self.backing = Backing::BrokerAssigned(adapter);
+            self.backing = Backing::Adapted(adapter);
         }
     }
 
@@ -555,8 +558,8 @@ impl State {
         self.groups.save(&self.store, &self.name)?;
         if self.is_unsaved {
             let (classic, classic_members) = self.classic.snapshot(|member| match &self.backing {
-                Backing::BrokerAssigned(adapter) => adapter.snapshot(member),
-                Backing::ClientAssigned(_) | Backing::Unused => None,
+                Backing::Adapted(adapter) => adapter.snapshot(member),
+                Backing::Reserved(_) | Backing::Unused => None,
             });
             let mut clients = Clients { classic, classic_members, consumer_members: self.consumer_protocol.snapshot() };
             self.store.update(&self.name, |stored| {
@@ -585,12 +588,12 @@ impl State {
         self.classic.is_empty() && self.consumer_protocol.is_empty()
     }
 
-    /// Returns the ID that a classic member has in the [`GroupCoordinator`], if the broker has assigned it partitions.
+    /// Returns the ID that a classic member has in the [`GroupCoordinator`], if the broker tracks its partitions.
     pub(crate) fn owner(&self, member: &Member) -> Option<MemberId> {
-        if let Backing::BrokerAssigned(adapter) = &self.backing { adapter.owner(member) } else { None }
+        if let Backing::Adapted(adapter) = &self.backing { adapter.owner(member) } else { None }
     }
 
-    /// Prepares the group for a JoinGroup request. A first member that needs a leader client reserves the group.
+    /// Prepares the group for a JoinGroup request. A first member with an opaque protocol reserves the group.
     ///
     /// # Errors
     /// Fails if the group is in use in a way that excludes this client.
@@ -608,24 +611,43 @@ impl State {
         self.backing = Backing::Unused;
         let suits_broker = has_kip_848_members || self.classic.is_compatible(joining, is_implemented);
         if joining.protocol_type != CONSUMER_TYPE || !suits_broker {
-            self.set_backing(Backing::ClientAssigned(self.groups.reserve(&self.name)?));
+            self.set_backing(Backing::Reserved(self.groups.reserve(&self.name)?));
         } else if self.groups.reserved_groups().contains(&self.name) {
             return Err(Error::GroupInUse { group: self.name.clone() });
         } else {
-            self.set_backing(Backing::BrokerAssigned(self.new_adapter()));
+            self.set_backing(Backing::Adapted(self.new_adapter()));
         }
         Ok(())
     }
 
-    /// Decides whether the broker or the leader assigns the partitions of a generation that has just formed. If
-    /// in-process consumers rule out a leader, the members vote again among the protocols that the broker implements.
+    /// Handles SyncGroup. See [`Classic::sync`].
+    ///
+    /// # Errors
+    /// As [`Classic::sync`].
+    pub(crate) fn sync(
+        &mut self,
+        now: Duration,
+        caller: Caller<'_>,
+        protocol: Option<(&str, &str)>,
+        shares: BTreeMap<String, Vec<u8>>,
+    ) -> Result<Ticket, GroupError> {
+        if let Backing::Adapted(adapter) = &mut self.backing
+            && self.classic.takes_assignments(caller, protocol)
+        {
+            adapter.follow_leader(&mut self.classic, &shares);
+        }
+        self.classic.sync(now, caller, protocol, shares)
+    }
+
+    /// Decides whether the broker tracks the partitions of a generation that has just formed, or reserves the group. If
+    /// in-process consumers rule out a reservation, the members vote again among the protocols that the broker implements.
     fn choose_backing(&mut self) -> Result<()> {
         if !self.consumer_protocol.is_empty() || broker_can_assign(&self.classic) {
             return self.take_over_assignment();
         }
-        if matches!(self.backing, Backing::BrokerAssigned(_)) {
+        if matches!(self.backing, Backing::Adapted(_)) {
             match self.groups.reserve_for_clients(&self.name) {
-                Ok(reservation) => self.set_backing(Backing::ClientAssigned(reservation)),
+                Ok(reservation) => self.set_backing(Backing::Reserved(reservation)),
                 Err(_) if self.classic.select_among(is_implemented) => {}
                 Err(error) => return Err(error),
             }
@@ -633,18 +655,19 @@ impl State {
         Ok(())
     }
 
-    /// Makes the broker assign the classic members' partitions, if their leader has done so far.
+    /// Makes the broker track the classic members' partitions, if the group was reserved for them so far.
     fn take_over_assignment(&mut self) -> Result<()> {
-        let Backing::ClientAssigned(reservation) = &self.backing else { return Ok(()) };
+        let Backing::Reserved(reservation) = &self.backing else { return Ok(()) };
         let mut adapter = self.new_adapter();
         adapter.take_over(&self.classic, reservation)?;
-        self.set_backing(Backing::BrokerAssigned(adapter));
+        self.set_backing(Backing::Adapted(adapter));
         Ok(())
     }
 
     fn set_backing(&mut self, backing: Backing) {
-        let is_client_assigned = matches!(backing, Backing::ClientAssigned(_));
-        self.classic.set_leader_kind(if is_client_assigned { Leader::Member } else { Leader::Server });
+        // The adapter chooses a leader when the generation forms.
+        let is_reserved = matches!(backing, Backing::Reserved(_));
+        self.classic.set_leader_kind(if is_reserved { Leader::Member } else { Leader::Server });
         self.backing = backing;
     }
 
@@ -654,7 +677,7 @@ impl State {
 
     /// Handles a KIP-848 heartbeat. The first member upgrades a classic group, which the broker then assigns.
     fn heartbeat(&mut self, beat: MemberHeartbeat) -> Result<Result<HeartbeatResult, MemberError>> {
-        if beat.epoch == 0 && matches!(self.backing, Backing::ClientAssigned(_)) {
+        if beat.epoch == 0 && matches!(self.backing, Backing::Reserved(_)) {
             if self.classic.members().len() > 0 && !can_upgrade(&self.classic) {
                 return Ok(Err(MemberError::NotConsumerGroup));
             }
@@ -674,7 +697,7 @@ impl State {
             self.registry.context().alerts.raise(Alert::MemberEvicted { group, member, reason });
         }
         self.consumer_protocol.tick();
-        if let Backing::BrokerAssigned(adapter) = &self.backing {
+        if let Backing::Adapted(adapter) = &self.backing {
             adapter.tick();
         }
     }
@@ -684,8 +707,7 @@ impl State {
         self.name.len() + ENTRY_BYTES + self.classic.bytes() + self.consumer_protocol.bytes()
     }
 
-    /// Advances a group whose partitions the broker assigns. Completes a rebalance that is waiting for its assignment,
-    /// or starts one if a member's partitions must change.
+    /// Chooses the backing of a new generation, and lets the adapter advance the group.
     fn reconcile(&mut self, now: Duration) {
         if self.store.check_open().is_err() {
             self.classic.dismiss_all();
@@ -703,26 +725,20 @@ impl State {
                 self.backing = Backing::Unused;
             }
         }
-        let Backing::BrokerAssigned(adapter) = &mut self.backing else { return };
-        let moved = if self.classic.awaits_server() {
-            adapter.assign(now, &self.classic).map(|shares| {
+        let Backing::Adapted(adapter) = &mut self.backing else { return };
+        let is_forming = self.classic.phase() == Phase::CompletingRebalance;
+        if adapter.reconcile(now, &mut self.classic).is_ok() {
+            if is_forming {
                 // A static member may have replaced a KIP-848 member, which would otherwise fence its heartbeats.
                 self.consumer_protocol.tick();
-                shares.into_iter().for_each(|shares| self.classic.set_assignments(now, shares));
-            })
-        } else {
-            adapter.needs_rebalance(now, &self.classic).map(|is_news| {
-                if is_news && self.classic.phase() == Phase::Stable {
-                    self.classic.rebalance(now);
-                }
-            })
-        };
-        if moved.is_ok() {
+            }
             return;
         }
         if let Some(replaced) = adapter.remove_replaced(&self.classic) {
             // A member that timed out in an earlier call is gone already.
             replaced.iter().for_each(|member| _ = self.classic.leave(now, member, None));
+            // That may have formed a generation, whose leader must be chosen before a response is read.
+            self.reconcile(now);
         } else {
             // A queue holds the group, or its offsets are unreadable. The clients get that error when they rejoin.
             self.classic.dismiss_all();
@@ -732,8 +748,8 @@ impl State {
 
     fn commit_offsets(&self, member: &str, notes: &[OffsetAndMetadata<'_>]) -> Result<(Offset, Vec<bool>)> {
         match &self.backing {
-            Backing::BrokerAssigned(adapter) => adapter.commit_offsets(&self.classic, member, notes),
-            Backing::ClientAssigned(_) | Backing::Unused => {
+            Backing::Adapted(adapter) => adapter.commit_offsets(&self.classic, member, notes),
+            Backing::Reserved(_) | Backing::Unused => {
                 Ok((self.groups.cached_offsets()?.commit_with_metadata(&self.name, notes)?, vec![true; notes.len()]))
             }
         }

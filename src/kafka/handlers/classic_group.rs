@@ -164,7 +164,7 @@ pub(crate) async fn sync_group(
         if !request.assignments.is_empty() {
             ClientGroups::of(session).check_room().map_err(|rejection| rejection.code())?;
         }
-        outcome(group.sync(|classic, now| classic.sync(now, caller, kind.zip(name), shares.collect())).await)
+        outcome(group.sync(caller, kind.zip(name), shares.collect()).await)
     };
     let assignment = match synced.await {
         Ok(share) => share,

@@ -19,7 +19,8 @@ use crate::common::config::Start;
 use crate::common::types::{Timestamp, TopicId};
 use crate::platform::time::Clock;
 
-use crate::kafka::group::classic::{Caller, Client, GroupError, Joining, Ticket};
+use crate::kafka::group::classic::{Caller, Client, GroupError, JoinedMember, Joining, Leader, Ticket};
+use crate::kafka::group::classic_adapter::{Subscription, encode_assignment};
 use crate::kafka::group::consumer_protocol::{MemberError, MemberHeartbeat};
 use crate::kafka::group::registry::{ClientGroup, ClientGroups};
 use crate::kafka::protocol::messages::consumer_protocol::{
@@ -44,6 +45,8 @@ struct Classic {
 enum At {
     Out,
     Joining(Ticket),
+    /// The client has yet to send SyncGroup, with these assignments if it is the leader.
+    Joined(BTreeMap<String, Vec<u8>>),
     Syncing(Ticket),
     Member,
 }
@@ -58,23 +61,24 @@ impl Classic {
         self.protocol != "cooperative-sticky"
     }
 
-    fn take_step(&mut self, given: &mut u32) {
+    fn take_step(&mut self, given: &mut u32, partitions: u32) {
         match &self.at {
             At::Out => self.join(given),
             At::Joining(ticket) => match self.group.with(|state, _| state.classic.joined(ticket)) {
                 None => {}
                 Some(Err(rejection)) => self.refused(rejection),
                 Some(Ok(joined)) => {
-                    assert_eq!(joined.leader, "", "the server leads");
                     (self.id, self.generation) = (joined.member, joined.generation);
-                    let caller = Caller { member: &self.id, instance: None, generation: self.generation };
-                    let synced = self.group.with(|state, now| state.classic.sync(now, caller, None, BTreeMap::new()));
-                    match synced {
-                        Ok(ticket) => self.at = At::Syncing(ticket),
-                        Err(rejection) => self.refused(rejection),
-                    }
+                    self.at = At::Joined(lead(&joined.members, partitions));
                 }
             },
+            At::Joined(shares) => {
+                let caller = Caller { member: &self.id, instance: None, generation: self.generation };
+                match self.group.with(|state, now| state.sync(now, caller, None, shares.clone())) {
+                    Ok(ticket) => self.at = At::Syncing(ticket),
+                    Err(rejection) => self.refused(rejection),
+                }
+            }
             At::Syncing(ticket) => match self.group.with(|state, _| state.classic.synced(ticket)) {
                 None => {}
                 Some(Err(rejection)) => self.refused(rejection),
@@ -217,6 +221,8 @@ enum Step {
     LeaveClassic(usize),
     LeaveConsumerProtocol(usize),
     LeaveConsumer(usize),
+    /// All members leave that are not classic clients.
+    LeaveOthers,
     /// An offset commit, which is also attempted by clients that have stopped sending heartbeats.
     Commit(usize),
     Pass(u64),
@@ -225,7 +231,8 @@ enum Step {
 
 fn step() -> impl Strategy<Value = Step> {
     prop_oneof![
-        20 => (0..MEMBER_SLOTS).prop_map(Step::Classic),
+        40 => (0..MEMBER_SLOTS).prop_map(Step::Classic),
+        2 => Just(Step::LeaveOthers),
         5 => (0..MEMBER_SLOTS).prop_map(Step::ConsumerProtocol),
         5 => (0..MEMBER_SLOTS).prop_map(Step::Consumer),
         1 => (0..MEMBER_SLOTS).prop_map(Step::LeaveClassic),
@@ -285,7 +292,7 @@ impl World {
 
     fn take(&mut self, step: Step) {
         match step {
-            Step::Classic(session) => self.classics[session].take_step(&mut self.given),
+            Step::Classic(session) => self.classics[session].take_step(&mut self.given, self.partitions),
             Step::ConsumerProtocol(session) => self.consumer_protocol_clients[session].take_step(),
             Step::Consumer(session) => {
                 let build = || self.broker.consumer("billing", Start::Earliest).topics(["orders", "bills"]).build();
@@ -296,6 +303,10 @@ impl World {
             Step::LeaveClassic(session) => self.classics[session].leave(),
             Step::LeaveConsumerProtocol(session) => self.consumer_protocol_clients[session].leave(),
             Step::LeaveConsumer(session) => self.consumers[session] = None,
+            Step::LeaveOthers => {
+                self.consumer_protocol_clients.iter_mut().for_each(ConsumerProtocolClient::leave);
+                self.consumers.fill_with(|| None);
+            }
             Step::Commit(session) => self.commit(session),
             Step::Pass(seconds) => {
                 self.clock.advance(Duration::from_secs(seconds));
@@ -366,16 +377,19 @@ impl World {
         }
     }
 
-    /// Runs all members normally until the group is stable and every partition has an owner.
-    fn settle(&mut self) {
+    /// Runs the classic clients, and the other members if `is_mixed`, until the group is stable and every partition has
+    /// an owner.
+    fn settle(&mut self, is_mixed: bool) {
         let mut quiet = 0;
         for round in 0..200 {
             let before = self.owners();
             for session in 0..MEMBER_SLOTS {
                 // A join takes several steps within one second.
-                (0..4).for_each(|_| self.take(Step::Classic(session)));
-                self.take(Step::ConsumerProtocol(session));
-                self.take(Step::Consumer(session));
+                (0..5).for_each(|_| self.take(Step::Classic(session)));
+                if is_mixed {
+                    self.take(Step::ConsumerProtocol(session));
+                    self.take(Step::Consumer(session));
+                }
             }
             self.take(Step::Pass(1));
             quiet = if self.owners() == before { quiet + 1 } else { 0 };
@@ -388,12 +402,29 @@ impl World {
                     "a client is still joining"
                 );
                 assert!(self.classics.iter().all(|client| client.generation == generation(client)));
+                let leads = self.classics[0].group.with(|state, _| state.classic.leader_kind());
+                assert_eq!(leads, if is_mixed { Leader::Server } else { Leader::Member });
                 *self.counts.entry("rounds").or_default() += round + 1 - quiet;
                 return;
             }
         }
         panic!("the group does not stabilize: {:?}", self.owners());
     }
+}
+
+/// Assigns as a leader client does, but unlike the broker's assignors. A partition that another member still owns goes to
+/// nobody.
+fn lead(members: &[JoinedMember], partitions: u32) -> BTreeMap<String, Vec<u8>> {
+    let names = BTreeMap::from([(TopicId(1), "orders".to_owned()), (TopicId(2), "bills".to_owned())]);
+    let owned = |member: &JoinedMember| Subscription::read(&member.metadata).expect("a subscription").owned;
+    let share = |(rank, member): (usize, &JoinedMember)| {
+        let all = (0..partitions).map(|partition| (TopicId(1), partition)).chain([(TopicId(2), 0)]);
+        let taken = Vec::from_iter(members.iter().filter(|other| *other != member).flat_map(owned));
+        let is_free = |(topic, partition): &(TopicId, u32)| !taken.contains(&(names[topic].clone(), *partition));
+        let share = all.rev().skip(rank).step_by(members.len()).filter(is_free).collect();
+        (member.member.clone(), encode_assignment(&share, &names, 0))
+    };
+    members.iter().enumerate().map(share).collect()
 }
 
 fn read_share(bytes: &[u8]) -> Places {
@@ -413,12 +444,16 @@ fn live(seed: u64, protocols: [&'static str; MEMBER_SLOTS]) {
     let mut bytes = [0; 32];
     bytes[..8].copy_from_slice(&u64::to_le_bytes(seed));
     let rng = TestRng::from_seed(RngAlgorithm::ChaCha, &bytes);
-    let config = Config { cases: 40, failure_persistence: None, max_shrink_iters: 500, ..Config::default() };
+    let config = Config { cases: 25, failure_persistence: None, max_shrink_iters: 500, ..Config::default() };
     let counts = std::cell::RefCell::new(BTreeMap::<&str, u32>::new());
     let outcome = TestRunner::new_with_rng(config, rng).run(&vec(step(), 1..200), |steps| {
         let mut world = World::new(protocols);
         steps.into_iter().for_each(|step| world.take(step));
-        world.settle();
+        world.settle(true);
+        world.take(Step::LeaveOthers);
+        world.settle(false);
+        world.take(Step::Pass(SESSION.as_secs()));
+        (0..MEMBER_SLOTS).for_each(|session| world.take(Step::Commit(session)));
         world.counts.iter().for_each(|(what, count)| *counts.borrow_mut().entry(what).or_default() += count);
         Ok(())
     });

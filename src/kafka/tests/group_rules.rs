@@ -10,7 +10,9 @@ use crate::broker::auth::acl::Acl;
 use crate::broker::auth::principal::Principal;
 use crate::broker::auth::resource::{Operation, Resource};
 use crate::broker::group::offsets::{Commit, OffsetAndMetadata};
-use crate::common::config::Start;
+use crate::broker::group::state_machine::GroupState;
+use crate::clients::consumer::Consumer;
+use crate::common::config::{Assignor, Start};
 use crate::common::types::Timestamp;
 use crate::kafka::context::RequestContext;
 use crate::kafka::group::classic::Caller;
@@ -174,6 +176,20 @@ fn sync(session: &RequestContext, member: &Joined, shares: &[(&Joined, &[u32])])
     assert_eq!(response.error_code, 0);
     let assignment = ConsumerProtocolAssignment::read_field(&mut Reader::new(&response.assignment[2..]), 0);
     assignment.expect("an assignment").assigned_partitions.into_iter().flat_map(|topic| topic.partitions).collect()
+}
+
+/// Returns the partitions of each member as the broker's own API describes them, sorted.
+fn owned(broker: &Broker) -> Vec<Vec<u32>> {
+    let members = broker.all_groups().live("billing").expect("the group has members").describe().members;
+    let mut owned = Vec::from_iter(members.iter().map(|it| Vec::from_iter(it.owned.iter().map(|place| place.1))));
+    owned.sort();
+    owned
+}
+
+/// Polls, and returns the consumer's partitions.
+fn polled(consumer: &mut Consumer) -> Vec<u32> {
+    consumer.poll(Duration::ZERO).expect("a member");
+    consumer.positions().into_iter().map(|(place, _)| place.partition).collect()
 }
 
 fn open(fs: &Simulated, clock: &Clock) -> Broker {
@@ -397,26 +413,101 @@ fn rebalance_timeout_starts_when_the_client_is_told() {
     assert_eq!(b.beat(&session), [0, 1]);
 }
 
+/// Adds an in-process member that reads another topic, so that the broker assigns.
+fn bystander(broker: &Broker) -> Consumer {
+    broker.topic("other").create().expect("a topic");
+    let consumer = broker.consumer("billing", Start::Earliest).topics(["other"]);
+    consumer.assignor(Assignor::CooperativeSticky).build().expect("a member")
+}
+
+#[test]
+fn leader_assigns_while_the_group_has_only_classic_clients() {
+    let (broker, _) = broker();
+    let session = RequestContext::for_test(&broker);
+    let offer = |member: &str, owned: &[i32]| offering(member, &["cooperative-sticky"], owned);
+    let a = join(&session, offer("", &[]));
+    assert_eq!((&a.leader, &a.members[0].metadata), (&a.member_id, &offer("", &[]).protocols[0].metadata));
+    assert_eq!(broker.group("billing").describe().unwrap().state, GroupState::Rebalancing);
+    // The broker would assign both partitions, and has no partition 7.
+    assert_eq!((sync(&session, &a, &[(&a, &[1, 7])]), beat(&session, &a)), (vec![1, 7], 0));
+    assert_eq!(
+        (owned(&broker), broker.group("billing").describe().unwrap().state),
+        (vec![vec![1]], GroupState::Stable)
+    );
+
+    // This member takes no partition from the client, so only its departure makes the client rejoin.
+    let a = join(&session, offer(&a.member_id, &[1]));
+    sync(&session, &a, &[(&a, &[0, 1])]);
+    let bystander = bystander(&broker);
+    assert_eq!(beat(&session, &a), 0);
+    drop(bystander);
+    assert_eq!(beat(&session, &a), code::REBALANCE_IN_PROGRESS);
+    assert_eq!(join(&session, offer(&a.member_id, &[0, 1])).leader, a.member_id);
+}
+
+#[test]
+fn assignment_of_a_leader_is_ignored_once_a_consumer_has_joined() {
+    let (broker, _) = broker();
+    let session = RequestContext::for_test(&broker);
+    let a = join(&session, joining("", "range"));
+    let group = ClientGroups::of(&session).find("billing").unwrap();
+    let shares = syncing(&a).assignments.into_iter().map(|it| (it.member_id.into(), it.assignment.into())).collect();
+    // The consumer joins at the last moment, when the request already has the group's lock.
+    let mut here = group.with(|state, now| {
+        let here = consumer(&broker);
+        let caller = Caller { member: &a.member_id, instance: None, generation: a.generation_id };
+        state.sync(now, caller, None, shares).unwrap();
+        here
+    });
+    assert_eq!((sync(&session, &a, &[]), polled(&mut here)), (vec![0], vec![1]));
+}
+
+/// F-69.
+#[test]
+fn assignment_of_a_leader_is_kept_across_a_restart_and_a_recreated_topic() {
+    let (fs, clock) = (Simulated::memory(), Clock::manual(Timestamp(0)));
+    let broker = open(&fs, &clock);
+    let session = RequestContext::for_test(&broker);
+    let a = join(&session, joining("", "range"));
+    sync(&session, &a, &[(&a, &[1])]);
+    drop(session);
+    broker.close(Duration::from_secs(60)).unwrap();
+
+    let broker = open(&fs, &clock);
+    let session = RequestContext::for_test(&broker);
+    assert_eq!((beat(&session, &a), owned(&broker)), (0, vec![vec![1]]));
+    broker.delete_topic("orders").unwrap();
+    broker.topic("orders").partitions(2).create().unwrap();
+    assert_eq!(beat(&session, &a), 0);
+    let mut here = broker.consumer("billing", Start::Earliest).topics(["orders"]).assignor(Assignor::Range).build();
+    let here = here.as_mut().unwrap();
+    assert_eq!((polled(here), beat(&session, &a)), (vec![], code::REBALANCE_IN_PROGRESS));
+    let a = join(&session, joining(&a.member_id, "range"));
+    assert_eq!((&*a.leader, sync(&session, &a, &[]), polled(here)), ("", vec![0], vec![1]));
+}
+
 #[test]
 fn assignor_changes_to_custom_and_back() {
     let (broker, _) = broker();
     let session = RequestContext::for_test(&broker);
     let (old, new) = (["cooperative-sticky", "mine"], ["mine", "cooperative-sticky"]);
     let a = join(&session, offering("", &old[..1], &[]));
-    sync(&session, &a, &[]);
+    sync(&session, &a, &[(&a, &[0, 1])]);
     let [b, a] = join_both(&session, [offering("", &new, &[]), offering(&a.member_id, &new, &[0, 1])]);
     assert_eq!((a.protocol_name.as_deref(), &a.leader, a.members.len()), (Some("mine"), &a.member_id, 2));
     assert_eq!((sync(&session, &a, &[(&a, &[]), (&b, &[0, 1])]), sync(&session, &b, &[])), (vec![], vec![0, 1]));
     assert!(broker.consumer("billing", Start::Earliest).topics(["orders"]).build().is_err());
 
-    // The broker takes over, and moves a partition only after its owner has released it.
+    // The leader goes on assigning, but the broker tracks the partitions again.
     let [a, b] = join_both(&session, [offering(&a.member_id, &old, &[]), offering(&b.member_id, &old, &[0, 1])]);
     assert_eq!(a.protocol_name.as_deref(), Some("cooperative-sticky"));
-    assert_eq!((sync(&session, &a, &[]), sync(&session, &b, &[])), (vec![], vec![0]));
+    assert_eq!((sync(&session, &a, &[(&a, &[]), (&b, &[0])]), sync(&session, &b, &[])), (vec![], vec![0]));
+    assert_eq!(owned(&broker), [vec![], vec![0, 1]], "partition 1 has not been released");
     let [b, a] = join_both(&session, [offering(&b.member_id, &old, &[0]), offering(&a.member_id, &old, &[])]);
-    assert_eq!((sync(&session, &a, &[]), sync(&session, &b, &[])), (vec![1], vec![0]));
+    assert_eq!((sync(&session, &a, &[(&a, &[1]), (&b, &[0])]), sync(&session, &b, &[])), (vec![1], vec![0]));
+    assert_eq!(owned(&broker), [[0], [1]]);
 
-    // With an in-process consumer the broker must go on assigning.
+    // With an in-process consumer the broker must assign.
     let _here = consumer(&broker);
     assert_eq!(join(&session, offering("", &["mine"], &[])).error_code, code::INCONSISTENT_GROUP_PROTOCOL);
     let [a, _] = join_both(&session, [offering(&a.member_id, &new, &[1]), offering(&b.member_id, &new, &[0])]);
@@ -459,7 +550,7 @@ fn static_member_changes_its_protocol() {
         run(ask(&session, JoinGroupRequest { group_instance_id: Some("till".into()), ..joining("", "range") }, 5))
     };
     let a = classic();
-    sync(&session, &a, &[]);
+    sync(&session, &a, &[(&a, &[0, 1])]);
     let b = Client::join(&session, "b", |request| named("till", request));
     assert_eq!((b.partitions(), described(&session).members.len()), (vec![0, 1], 1));
     let (member_id, group_instance_id) = (a.member_id, Some("till".into()));
@@ -467,7 +558,7 @@ fn static_member_changes_its_protocol() {
     assert_eq!(run(ask::<_, HeartbeatResponse<'_>>(&session, request, 3)).error_code, code::FENCED_INSTANCE_ID);
 
     let c = classic();
-    assert_eq!(sync(&session, &c, &[]), [0, 1]);
+    assert_eq!(sync(&session, &c, &[(&c, &[0, 1])]), [0, 1]);
     let request = HeartbeatRequest {
         group_id: "billing".into(),
         generation_id: c.generation_id,
@@ -497,6 +588,7 @@ fn returning_static_leader_skips_assignment() {
 #[test]
 fn oldest_member_can_force_a_rebalance() {
     let (broker, _) = broker();
+    let _bystander = bystander(&broker);
     let session = RequestContext::for_test(&broker);
     let a = join(&session, joining("", "range"));
     assert_eq!(join(&session, joining(&a.member_id, "range")).generation_id, 1, "it has missed the response");
@@ -567,6 +659,7 @@ fn late_sync_still_gets_the_assignment_of_its_generation() {
     let (broker, _) = broker();
     let session = RequestContext::for_test(&broker);
     let protocol = ["cooperative-sticky"];
+    let _bystander = bystander(&broker);
     let a = join(&session, offering("", &protocol, &[]));
     sync(&session, &a, &[]);
     let [b, a] = join_both(&session, [offering("", &protocol, &[]), offering(&a.member_id, &protocol, &[0, 1])]);
@@ -579,6 +672,7 @@ fn late_sync_still_gets_the_assignment_of_its_generation() {
 #[test]
 fn clients_get_time_to_notice_a_deleted_topic() {
     let (broker, clock) = broker();
+    let _bystander = bystander(&broker);
     let session = RequestContext::for_test(&broker);
     let a = join(&session, joining("", "range"));
     sync(&session, &a, &[]);

@@ -13,13 +13,13 @@ use crate::broker::Broker;
 use crate::clients::consumer::Consumer;
 use crate::common::config::Start;
 use crate::common::record::Record;
-use crate::common::types::{Timestamp, TopicPartition};
+use crate::common::types::{Timestamp, TopicId, TopicPartition};
 use crate::platform::fs::Simulated;
 use crate::platform::time::Clock;
 
 use crate::kafka::context::RequestContext;
 use crate::kafka::group::classic::MEMBERS_MAX;
-use crate::kafka::group::classic_adapter::encode_topics;
+use crate::kafka::group::classic_adapter::{encode_assignment, encode_topics};
 use crate::kafka::group::registry::ClientGroups;
 use crate::kafka::handlers::answer;
 use crate::kafka::protocol::error_code as code;
@@ -98,9 +98,16 @@ pub(super) fn joining(member: &str, protocol: &'static str) -> JoinGroupRequest<
     }
 }
 
+/// Builds a SyncGroup request. A leader deals out the two partitions of `orders` in turn.
 pub(super) fn syncing(joined: &JoinGroupResponse<'static>) -> SyncGroupRequest<'static> {
     let (generation_id, member_id) = (joined.generation_id, joined.member_id.clone());
-    SyncGroupRequest { group_id: "billing".into(), generation_id, member_id, ..Default::default() }
+    let assignment = |(first, member): (u32, &JoinGroupResponseMember<'static>)| {
+        let share = (first..2).step_by(joined.members.len()).map(|partition| (TopicId(1), partition)).collect();
+        let assignment = encode_assignment(&share, &[(TopicId(1), "orders".into())].into(), 0).into();
+        SyncGroupRequestAssignment { member_id: member.member_id.clone(), assignment, ..Default::default() }
+    };
+    let assignments = (0..).zip(&joined.members).map(assignment).collect();
+    SyncGroupRequest { group_id: "billing".into(), generation_id, member_id, assignments, ..Default::default() }
 }
 
 pub(super) fn beat(session: &RequestContext, joined: &JoinGroupResponse<'static>) -> i16 {
@@ -220,7 +227,7 @@ fn only_dynamic_members_need_member_id_first() {
     let named: JoinGroupResponse<'_> = run(ask(&session, joining("", "range"), 4));
     assert_eq!((named.error_code, named.member_id.starts_with("test-")), (code::MEMBER_ID_REQUIRED, true));
     let first: JoinGroupResponse<'_> = run(ask(&session, joining(&named.member_id, "range"), 4));
-    assert_eq!((first.error_code, first.generation_id, &*first.leader), (0, 1, ""), "at once");
+    assert_eq!((first.error_code, first.generation_id, &*first.leader), (0, 1, &*named.member_id), "at once");
     let share: SyncGroupResponse<'_> = run(ask(&session, syncing(&first), 3));
     assert!(share.error_code == 0 && share.assignment.windows(6).any(|part| part == b"orders"));
 
@@ -297,17 +304,16 @@ fn assignment_waits_for_local_consumer_to_release() {
 #[test]
 fn local_consumer_does_not_wait_for_slow_rejoins() {
     let (broker, _) = broker();
-    broker.topic("orders").open().and_then(|orders| orders.alter(|config| config.partitions = 3)).expect("one more");
     let session = RequestContext::for_test(&broker);
     let first: JoinGroupResponse<'_> = run(ask(&session, joining("", "range"), 3));
     let mut second = Box::pin(ask::<_, JoinGroupResponse<'_>>(&session, joining("", "range"), 3));
     assert_eq!(poll(&mut second), None);
     let first: JoinGroupResponse<'_> = run(ask(&session, joining(&first.member_id, "range"), 3));
     let second = run(second);
-    let mut here = consumer(&broker);
     for client in [&first, &second] {
         run(ask::<_, SyncGroupResponse<'_>>(&session, syncing(client), 3));
     }
+    let mut here = consumer(&broker);
     here.poll(Duration::ZERO).expect("a member");
     let had = here.positions().len();
     let member_id = first.member_id.clone();
@@ -366,7 +372,7 @@ fn pending_member_does_not_determine_assignment_mode() {
     let (broker, _) = broker();
     let session = RequestContext::for_test(&broker);
     let connect = |member: &str| JoinGroupRequest { protocol_type: "connect".into(), ..joining(member, "sessioned") };
-    for (asked, joined, leads) in
+    for (asked, joined, is_reserved) in
         [(connect(""), joining("", "range"), false), (joining("", "range"), connect(""), true)]
     {
         let named: JoinGroupResponse<'_> = run(ask(&session, asked, 4));
@@ -379,7 +385,7 @@ fn pending_member_does_not_determine_assignment_mode() {
             run(ask::<_, LeaveGroupResponse<'_>>(&session, leaving, 1));
             run(waiting)
         };
-        assert_eq!((joined.error_code, joined.leader == joined.member_id), (0, leads));
+        assert_eq!((joined.error_code, session.groups().reserved_groups().contains("billing")), (0, is_reserved));
         let leaving =
             LeaveGroupRequest { group_id: "billing".into(), member_id: joined.member_id, ..Default::default() };
         run(ask::<_, LeaveGroupResponse<'_>>(&session, leaving, 1));

@@ -16,6 +16,10 @@
 //!
 //! A member that does not poll or release in time is evicted. Its partitions are free at once, and its later calls,
 //! including commits, are rejected.
+//!
+//! A group that has only classic Kafka clients is [`client_led`] instead.
+
+pub(crate) mod client_led;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -53,6 +57,8 @@ pub(crate) struct GroupStateMachine {
     gone: BTreeMap<MemberId, &'static str>,
     /// The broker uptime before which no member can time out, so that timeout checks can be skipped until then.
     tick_at: Duration,
+    /// Whether a leader client computes the assignment. If so, all members are classic Kafka clients, and none polls.
+    is_client_led: bool,
 }
 
 /// The result of a member's poll: its generation and the changes to its assignment.
@@ -153,6 +159,7 @@ impl GroupStateMachine {
             next_id: 1,
             gone: BTreeMap::new(),
             tick_at: Duration::MAX,
+            is_client_led: false,
         }
     }
 
@@ -165,10 +172,12 @@ impl GroupStateMachine {
     /// member comes with the time that it has to reconnect before it is evicted.
     ///
     /// The stored generation is kept, unless the assignment has to change because members or topics are gone.
+    /// `has_leader` says whether a leader client computed the assignment.
     pub(crate) fn restore(
         &mut self,
         now: Duration,
         generation: u32,
+        has_leader: bool,
         members: Vec<(MemberId, MemberSnapshot, Duration)>,
         topics: &Topics,
     ) {
@@ -182,6 +191,7 @@ impl GroupStateMachine {
             self.members.insert(id, Member::restore(now, snapshot, lease));
             self.next_id = self.next_id.max(id.0.saturating_add(1));
         }
+        self.is_client_led = has_leader && self.has_only_classic_clients();
         self.topics.clone_from(topics);
         self.rebalance(now);
     }
@@ -232,6 +242,7 @@ impl GroupStateMachine {
         if !spec.is_kafka_client {
             self.check_assignor(spec.assignor, predecessor)?;
         }
+        self.is_client_led &= spec.is_classic_client();
         let target = match predecessor {
             Some(id) => {
                 // The partitions change owner, so this is a new generation even though no other member's target
@@ -424,6 +435,7 @@ impl GroupStateMachine {
     pub(crate) fn dismiss(&mut self, now: Duration, id: MemberId) {
         if self.members.contains_key(&id) {
             self.remove(id, LEFT);
+            self.mark_unassigned();
             self.rebalance(now);
         }
     }
@@ -682,10 +694,10 @@ impl GroupStateMachine {
     }
 
     /// Recomputes the target assignment. If any member's target changes, starts a new generation and revokes
-    /// partitions.
+    /// partitions. In a client-led group the targets stay as they are.
     fn rebalance(&mut self, now: Duration) {
         self.version += 1;
-        if let Some(assignor) = self.assignor() {
+        if let Some(assignor) = self.assignor().filter(|_| !self.is_client_led) {
             let shares = assign(assignor, &self.subscriptions(), &self.topics);
             if !self.members.values().map(|member| &member.target).eq(&shares) {
                 self.next_generation();

@@ -7,8 +7,8 @@
 //!    partitions and rejoin. JoinGroup responses are held until all have joined or the longest rebalance timeout
 //!    expires.
 //! 2. Sync. The leader computes the assignments, and each member receives its own. The leader is either a member that
-//!    the broker has chosen ([`Leader::Member`]), whose assignments are opaque to the broker, or the broker itself
-//!    ([`Leader::Server`]), in which case no member is told that it leads.
+//!    the broker has chosen ([`Leader::Member`]), or the broker itself ([`Leader::Server`]), in which case no member is
+//!    told that it leads.
 
 mod initial_delay;
 mod snapshot;
@@ -79,7 +79,7 @@ pub(crate) struct Joining {
     pub(crate) protocol_type: String,
     /// Assignment protocols that the member supports, in order of preference, each with its subscription metadata.
     pub(crate) protocols: Vec<(String, Vec<u8>)>,
-    /// The subscribed topics. Used when the broker computes the assignments.
+    /// The subscribed topics, if the member is a consumer.
     pub(crate) topics: BTreeSet<String>,
 }
 
@@ -281,7 +281,7 @@ impl Classic {
         shares: BTreeMap<String, Vec<u8>>,
     ) -> Result<Ticket, GroupError> {
         self.check_generation(caller)?;
-        if protocol.is_some_and(|(kind, name)| (kind, name) != (&*self.protocol_type, &*self.protocol)) {
+        if !self.has_protocol(protocol) {
             return Err(GroupError::InconsistentProtocol);
         }
         // The broker assigns so quickly that one member can start the next rebalance before another has sent SyncGroup.
@@ -304,6 +304,19 @@ impl Classic {
         }
         let (member, instance) = (caller.member.into(), caller.instance.map(Into::into));
         Ok(Ticket { member, instance, number, generation: caller.generation, replaced: None })
+    }
+
+    /// Returns whether [`sync`](Self::sync) would take the generation's assignments from this request.
+    pub(crate) fn takes_assignments(&self, caller: Caller<'_>, protocol: Option<(&str, &str)>) -> bool {
+        self.phase == Phase::CompletingRebalance
+            && self.leader() == Some(caller.member)
+            && self.check_generation(caller).is_ok()
+            && self.has_protocol(protocol)
+    }
+
+    /// Returns whether the protocol type and name of a SyncGroup request, if it has them, are those of the group.
+    fn has_protocol(&self, protocol: Option<(&str, &str)>) -> bool {
+        protocol.is_none_or(|protocol| protocol == (&*self.protocol_type, &*self.protocol))
     }
 
     /// Returns the member's assignment for `ticket`, or `None` while the group waits for the leader.
@@ -407,6 +420,11 @@ impl Classic {
     /// assign the partitions.
     pub(crate) fn awaits_server(&self) -> bool {
         self.leads == Leader::Server && self.phase == Phase::CompletingRebalance
+    }
+
+    /// Returns whether the broker or a leader member computes the group's partition assignments.
+    pub(crate) fn leader_kind(&self) -> Leader {
+        self.leads
     }
 
     /// Sets whether the broker or a leader member computes the group's partition assignments. A member can take over
