@@ -51,7 +51,8 @@ pub use self::InjectedFault as Scripted;
 /// once, unless [`times`](Self::times) or [`always`](Self::always) is set.
 ///
 /// If several faults match a request, only the one that was injected first fires. Two matching faults therefore fail
-/// two consecutive attempts.
+/// two consecutive attempts. While a fault for [`Api::Fetch`] can fire, the listener ends and refuses fetch sessions, so
+/// that every request names its topics.
 ///
 /// ```
 /// use headwater::fault::{Api, ErrorCode, Fault};
@@ -303,6 +304,12 @@ impl FaultInjector {
         self.is_active.store(lines.iter().any(is_open), Ordering::Relaxed);
     }
 
+    /// Returns whether a fault for `api` can still fire.
+    fn has_pending(&self, api: Api) -> bool {
+        let is_for_it = |line: &FaultEntry| matches!(line.fault.kind, Kind::Request(at, _) if at == api);
+        self.lines.lock().iter().any(|line| is_for_it(line) && line.left() != Some(0))
+    }
+
     /// Returns the first injected fault that matches `request` and can still fire, if any, and increments the number of
     /// times that it has fired.
     fn strike<'a>(&self, api: Api, session: &RequestContext, request: &impl Refuse<'a>) -> Option<Fault> {
@@ -454,9 +461,13 @@ where
     let version = header.api_version;
     let mut request: Request = read_request(body, version)?;
     request.spell_out(session);
+    let is_pending = script.has_pending(api);
+    if is_pending && let Some(response) = request.leave_session() {
+        return Ok(Some(framed(session, header, response)));
+    }
     // Read the clock first: a test may advance it as soon as it sees that the fault has fired.
     let since = session.clock().uptime();
-    let fault = script.strike(api, session, &request);
+    let fault = is_pending.then(|| script.strike(api, session, &request)).flatten();
     let effect = match &fault {
         Some(Fault { kind: Kind::Request(_, effect), .. }) => *effect,
         _ => Effect::Served,

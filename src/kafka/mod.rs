@@ -12,6 +12,7 @@ pub(crate) mod pattern;
 pub(crate) mod group;
 pub(crate) mod authorize;
 pub(crate) mod resolve;
+pub(crate) mod fetch_session;
 pub(crate) mod txn;
 pub(crate) mod share;
 pub(crate) mod handlers;

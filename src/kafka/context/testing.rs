@@ -33,6 +33,12 @@ impl RequestContext {
         Self::with_limits(broker, Limits::default())
     }
 
+    /// Creates a context for another connection to the same listener.
+    pub(crate) fn other_connection(&self, principal: Principal) -> Self {
+        let peer = ConnectionState::new(self.peer(), self.peer(), AuthState::known(principal));
+        Self::new(Arc::clone(&self.served), Arc::clone(&self.port), Arc::new(peer), "test".into())
+    }
+
     /// Returns the value cached for the next request, if it has type `T`.
     pub(crate) fn kept<T: Any + Clone>(&self) -> Option<T> {
         self.peer.kept.lock().as_ref()?.downcast_ref().cloned()

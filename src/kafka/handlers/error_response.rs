@@ -9,6 +9,8 @@ use crate::common::types::{TopicId, TopicName};
 
 use super::metadata;
 use crate::kafka::context::RequestContext;
+use crate::kafka::fetch_session::{FINAL_EPOCH, is_full};
+use crate::kafka::protocol::error_code::FETCH_SESSION_ID_NOT_FOUND;
 use crate::kafka::protocol::messages::api_versions::{ApiVersionsRequest, ApiVersionsResponse};
 use crate::kafka::protocol::messages::consumer_groups::{
     ConsumerGroupDescribeRequest, ConsumerGroupDescribeResponse, DescribedGroup as DescribedConsumerGroup,
@@ -89,6 +91,12 @@ pub(crate) trait Refuse<'a>: Message<'a> {
     /// Replaces an implicit "all topics" in the request with the list of topics, so that each topic can get its own
     /// error.
     fn spell_out(&mut self, _: &RequestContext) {}
+
+    /// Takes the request out of any session, in which it would not name all its topics. Returns a response if the client
+    /// must send the request again in full.
+    fn leave_session(&mut self) -> Option<Self::Response> {
+        None
+    }
 
     /// Returns the topics in the request, each by name or by ID.
     fn topics(&self) -> Vec<(&str, [u8; 16])> {
@@ -182,6 +190,12 @@ impl<'a> Refuse<'a> for ProduceRequest<'a> {
 impl<'a> Refuse<'a> for FetchRequest<'a> {
     type Response = FetchResponse<'static>;
     const NAMES_TOPICS: bool = true;
+
+    fn leave_session(&mut self) -> Option<Self::Response> {
+        let was_full = is_full(self);
+        self.session_epoch = FINAL_EPOCH;
+        (!was_full).then(|| FetchResponse { error_code: FETCH_SESSION_ID_NOT_FOUND, ..Default::default() })
+    }
 
     fn topics(&self) -> Vec<(&str, [u8; 16])> {
         self.topics.iter().map(|topic| (&*topic.topic, topic.topic_id)).collect()

@@ -7,7 +7,7 @@
 //! The partitions of a waiting request are watched in groups, and an append makes it read only that partition's group
 //! again. A wake-up therefore costs the same for a request of any width.
 //!
-//! Fetch sessions are not supported. The response has session ID 0, so clients send all partitions in every request.
+//! A request in a [fetch session](crate::kafka::fetch_session) is served as the full request that it stands for.
 
 use std::borrow::Cow;
 use std::collections::{BTreeSet, HashMap, HashSet};
@@ -24,6 +24,7 @@ use crate::common::error::{Error, Result};
 use crate::common::types::{Offset, PartitionId, TopicId};
 use crate::kafka::authorize::check;
 use crate::kafka::context::RequestContext;
+use crate::kafka::fetch_session::FetchContext;
 use crate::kafka::protocol::error_code;
 use crate::kafka::protocol::messages::fetch::{
     AbortedTransaction, EpochEndOffset, FetchPartition, FetchRequest, FetchResponse, FetchTopic,
@@ -50,21 +51,22 @@ pub(crate) async fn fetch(
     mut request: FetchRequest<'_>,
     version: i16,
 ) -> Option<FetchResponse<'static>> {
-    // The epochs 0 and -1 mark a full request, whatever its session ID. Any other continues a session.
-    if !matches!(request.session_epoch, 0 | -1) {
-        return Some(FetchResponse { error_code: error_code::FETCH_SESSION_ID_NOT_FOUND, ..Default::default() });
-    }
+    remove_duplicates(&mut request.topics);
+    let context = match FetchContext::open(session, &mut request, version) {
+        Ok(context) => context,
+        Err(error_code) => return Some(FetchResponse { error_code, ..Default::default() }),
+    };
     // Only follower brokers send a replica ID, and replication does not use Fetch here (CVE-2018-1288).
     let follower_error = (request.replica_id.max(request.replica_state.replica_id) >= 0).then(|| {
         let allowed = check(session, Operation::ClusterAction, &Resource::CLUSTER);
         allowed.map_or(error_code::TOPIC_AUTHORIZATION_FAILED, |()| error_code::NOT_LEADER_OR_FOLLOWER)
     });
-    remove_duplicates(&mut request.topics);
     let mut room = ResponseBudget {
         bytes: 0,
         batches: 0,
         unfilled: 0,
-        has_error: false,
+        withheld: 0,
+        is_urgent: false,
         bytes_max: usize::try_from(request.max_bytes).unwrap_or(0).min(session.limits().fetch_bytes),
         bytes_min: usize::try_from(request.min_bytes).unwrap_or(0),
     };
@@ -95,7 +97,7 @@ pub(crate) async fn fetch(
     if topics.iter().any(|topic| !topic.meter.cached_throttle_time().is_zero()) {
         // As in Kafka, a throttled fetch gets an empty response with the throttle time.
         topics.iter().for_each(|topic| session.throttle(topic.meter.cached_throttle_time()));
-        return Some(FetchResponse::default());
+        return Some(context.throttled());
     }
     if rejection.is_none() {
         let wait = Duration::from_millis(request.max_wait_ms.try_into().unwrap_or(0)).min(session.limits().wait);
@@ -145,7 +147,9 @@ pub(crate) async fn fetch(
         }
     });
     let responses = responses.collect();
-    Some(FetchResponse { error_code: rejection.unwrap_or(0), responses, node_endpoints, ..Default::default() })
+    let response =
+        FetchResponse { error_code: rejection.unwrap_or(0), responses, node_endpoints, ..Default::default() };
+    Some(context.finish(session, response))
 }
 
 /// Keeps only the last entry of each partition, as Kafka does. A small request can then not cause much work.
@@ -185,7 +189,7 @@ async fn read(session: &RequestContext, topics: &mut [RequestedTopic], room: &mu
     for place in topics.iter_mut().flat_map(|topic| &mut topic.places) {
         match place {
             RequestedPartition::Open(place) => open.push(&mut **place),
-            RequestedPartition::Refused { .. } => room.has_error = true,
+            RequestedPartition::Refused { .. } => room.is_urgent = true,
         }
     }
     room.unfilled = open.len();
@@ -219,7 +223,8 @@ fn read_on(partitions: &mut [&mut Open], room: &mut ResponseBudget) {
     for open in partitions {
         let was_full = open.is_full;
         open.read_on(room);
-        room.has_error |= open.error.is_some() || open.diverging_epoch.is_some();
+        room.is_urgent |= open.error.is_some() || open.diverging_epoch.is_some();
+        room.is_urgent = room.is_urgent || (!room.is_ready() && open.is_on_older_segment());
         room.unfilled -= usize::from(open.is_full && !was_full);
     }
 }
@@ -256,15 +261,19 @@ struct ResponseBudget {
     bytes_min: usize,
     /// The number of partitions that can still add batches to the response.
     unfilled: usize,
-    has_error: bool,
+    /// The bytes that count towards `bytes_min` although they are not in the response. Kafka counts what a partition has
+    /// available up to its size limit, and whole batches seldom fill that limit exactly.
+    withheld: usize,
+    /// Whether a partition has an error or a backlog of whole segments, so that the response must not wait.
+    is_urgent: bool,
 }
 
 impl ResponseBudget {
     /// Returns whether the response should be sent now.
     fn is_ready(&self) -> bool {
-        self.has_error
+        self.is_urgent
             || self.unfilled == 0
-            || self.bytes >= self.bytes_min.min(self.bytes_max)
+            || self.bytes + self.withheld >= self.bytes_min.min(self.bytes_max)
             || self.batches >= BATCHES_MAX
     }
 }
@@ -288,6 +297,7 @@ struct Open {
     index: i32,
     topic: Topic,
     partition: Arc<Partition>,
+    fetch_offset: Offset,
     cursor: Cursor,
     records: Records,
     /// The log segment that holds the batches most recently added to the response.
@@ -376,6 +386,7 @@ impl Open {
             index: asked.partition,
             topic: topic.clone(),
             partition: Arc::clone(partition),
+            fetch_offset: offset,
             cursor: Cursor::new(Arc::clone(partition.log()), offset),
             records: Records::default(),
             lender: None,
@@ -404,7 +415,7 @@ impl Open {
             Ok(book) => book,
             Err(error) => {
                 self.error = self.records.is_empty().then(|| error_code::code(&error));
-                self.is_full = true;
+                (self.is_full, room.is_urgent) = (true, true);
                 return;
             }
         };
@@ -422,6 +433,12 @@ impl Open {
                 .filter(|(its, id)| lent.range((*id, its.start)..(*id, its.end.max(its.start))).next().is_some());
             self.aborted.extend(with_data.map(|(its, id)| (its.start, id)));
         }
+    }
+
+    /// Returns whether the client may read records in a later segment than the one in which its fetch starts.
+    fn is_on_older_segment(&self) -> bool {
+        self.fetch_offset < self.stable_end
+            && self.partition.log().has_segment_between(self.fetch_offset, self.stable_end)
     }
 
     fn lend_all(&mut self, room: &mut ResponseBudget) {
@@ -444,11 +461,13 @@ impl Open {
                     if fits || room.bytes == 0 {
                         (room.bytes, room.batches) = (room.bytes + len, room.batches + 1);
                         self.lend(&fetched);
+                    } else {
+                        room.withheld += len.min(self.bytes_max.saturating_sub(self.records.len()));
                     }
                 }
                 Ok(None) => return,
                 // Return the records read so far. The next request will hit the error again.
-                Err(_) if !self.records.is_empty() => self.is_full = true,
+                Err(_) if !self.records.is_empty() => (self.is_full, room.is_urgent) = (true, true),
                 Err(error) => {
                     self.error = Some(error);
                     return;
@@ -484,11 +503,13 @@ impl Open {
             first_offset: first.cast_signed(),
             ..Default::default()
         });
+        // The first records of an open transaction may have been deleted, and so may all records since they were read.
+        let start = self.partition.log().start();
         PartitionData {
             partition_index: self.index,
-            high_watermark: self.high_watermark.cast_signed(),
-            last_stable_offset: self.stable_end.cast_signed(),
-            log_start_offset: self.partition.log().start().cast_signed(),
+            high_watermark: self.high_watermark.max(start).cast_signed(),
+            last_stable_offset: self.stable_end.max(start).cast_signed(),
+            log_start_offset: start.cast_signed(),
             aborted_transactions: is_committed.then(|| aborted.collect()),
             records: self.records,
             diverging_epoch: self.diverging_epoch.map(diverging).unwrap_or_default(),

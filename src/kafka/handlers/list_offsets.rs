@@ -119,7 +119,7 @@ fn find(
     let current = session.leaders().offset_epoch(current);
     let visible = log.visible_end(VISIBILITY);
     let book = transactions.map_or(Ok(None), Transactions::coordinator).map_err(code)?;
-    let visible = book.map_or(visible, |book| book.stable_end(log.partition_key(), visible));
+    let visible = book.map_or(visible, |book| book.stable_end(log.partition_key(), visible).max(log.start()));
     let found = match asked.timestamp {
         LATEST => Some((visible, Timestamp(-1))),
         EARLIEST | EARLIEST_LOCAL => Some((log.start(), Timestamp(-1))),

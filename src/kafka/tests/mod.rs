@@ -28,3 +28,5 @@ pub(crate) mod txn_admin;
 pub(crate) mod cluster_admin;
 #[cfg(test)]
 pub(crate) mod share;
+#[cfg(test)]
+pub(crate) mod fetch_sessions;

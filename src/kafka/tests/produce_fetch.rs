@@ -479,14 +479,9 @@ fn empty_records_are_never_encoded_as_null() {
 }
 
 #[test]
-fn fetch_sessions_and_follower_fetches_are_unsupported() {
+fn follower_fetches_are_unsupported() {
     let broker = broker();
     let session = RequestContext::for_test(&broker);
-    let asked = |session_id, session_epoch| FetchRequest { session_id, session_epoch, ..fetch_from("t", &[(0, 0)]) };
-    let first = run(fetch(&session, asked(0, 0), 12)).expect("an answer");
-    assert_eq!((first.session_id, first.error_code, first.responses.len()), (0, 0, 1));
-    let later = run(fetch(&session, asked(7, 1), 12)).expect("an answer");
-    assert_eq!((later.session_id, later.error_code), (0, error_code::FETCH_SESSION_ID_NOT_FOUND));
     let replica = FetchRequest { replica_id: 1, ..fetch_from("t", &[(0, 0)]) };
     let newer = ReplicaState { replica_id: 1, ..Default::default() };
     let newer = FetchRequest { replica_state: newer, ..fetch_from("t", &[(0, 0)]) };
@@ -593,6 +588,31 @@ fn fetch_waits_for_min_bytes_without_duplicates() {
     let answer = waiting(&broker, some, &[&|| send(0, "b"), &|| send(1, "c"), &|| send(0, "d")]);
     let batches: Vec<_> = answer.responses[0].partitions.iter().map(|one| one.records.iter().count()).collect();
     assert_eq!(batches, [2, 1]);
+}
+
+/// The expected values are those of Kafka's `DelayedFetch`.
+#[test]
+fn min_bytes_counts_what_is_available_up_to_the_partition_limit() {
+    let broker = Broker::in_memory().expect("opens");
+    let topic = broker.topic("t").partitions(2).create().expect("created");
+    let small = TopicConfig { segment_bytes: 1 << 20, ..TopicConfig::default() };
+    let rolled = broker.topic("rolled").config(small).partitions(2).create().expect("created");
+    for (topic, bytes) in [(&topic, 1000), (&rolled, 400_000)] {
+        let (mut producer, value) = (topic.producer().expect("a producer"), vec![0; bytes]);
+        (0..4).for_each(|_| _ = producer.send(Record::new(&value[..]).partition(0)).expect("sent"));
+    }
+    // Partition 1 is idle.
+    let is_answered = |name, partition_max_bytes, min_bytes, max_bytes| {
+        let mut request = FetchRequest { min_bytes, max_bytes, ..fetch_from(name, &[(0, 0), (1, 0)]) };
+        request.topics[0].partitions[0].partition_max_bytes = partition_max_bytes;
+        let session = patient(&broker);
+        pin!(fetch(&session, request, 12)).poll(&mut Context::from_waker(Waker::noop())).is_ready()
+    };
+    assert!(is_answered("t", 2500, 2500, i32::MAX), "whole batches do not fill the partition's limit");
+    assert!(is_answered("t", 9000, 9000, 2500), "whole batches do not fill the response");
+    assert!(!is_answered("t", 2500, 2501, i32::MAX));
+    assert!(!is_answered("t", 9000, 9000, i32::MAX));
+    assert!(is_answered("rolled", 500_000, 9_000_000, i32::MAX), "the fetch is on an older segment");
 }
 
 #[test]

@@ -248,6 +248,26 @@ fn latest(session: &RequestContext, isolation_level: i8) -> i64 {
     run(list_offsets(session, request, 7)).expect("an answer").topics[0].partitions[0].offset
 }
 
+/// Kafka's `UnifiedLog` raises the first unstable offset to the log start.
+#[test]
+fn last_stable_offset_is_not_below_the_log_start() {
+    let broker = broker();
+    let session = RequestContext::for_test(&broker);
+    let mut loader = Loader::begin(&session);
+    assert_eq!((loader.add(&session), loader.send(&session, &["a"]), loader.send(&session, &["b", "c"])), (0, 0, 0));
+    let topic = broker.topic("t").open().unwrap();
+    topic.delete_records_before(0, 1).unwrap();
+    let request = FetchRequest { isolation_level: COMMITTED, ..fetch_from("t", &[(0, 1)]) };
+    let data = run(fetch(&session, request, 12)).unwrap().responses.remove(0).partitions.remove(0);
+    assert_eq!((data.log_start_offset, data.last_stable_offset, data.high_watermark, data.records.len()), (1, 1, 3, 0));
+    assert_eq!(latest(&session, COMMITTED), 1);
+
+    let mut consumer = topic.consumer(Start::Latest).isolation_level(IsolationLevel::ReadCommitted).build().unwrap();
+    assert!(consumer.poll(Duration::ZERO).unwrap().is_none());
+    assert_eq!((consumer.positions()[0].1, loader.end(&session, true)), (1, 0));
+    assert_eq!(consumer.poll(Duration::ZERO).unwrap().map(|batch| batch.len()), Some(2));
+}
+
 #[test]
 fn transactional_write_outside_transaction_is_rejected() {
     let broker = broker();
