@@ -8,8 +8,9 @@ use headwater::fault::{Api, ErrorCode, Fault};
 use headwater::fs::Simulated;
 use headwater::fs::simulated::{self, FaultKind, OpKind};
 use headwater::time::Clock;
-use headwater::{Broker, ClusterConfig, Error, Listener, Timestamp};
+use headwater::{Broker, ClusterConfig, Error, Listener, Record, Start, Timestamp};
 
+use crate::anywhere::{connect, read};
 use crate::client::{Client, METADATA, RECORD, batch};
 use crate::ports::addresses;
 use crate::support::{TEST_TIMEOUT, builder_on, wait_until};
@@ -139,6 +140,23 @@ fn drop_response_fires_only_after_successful_request() {
     client.send(PRODUCE, 3, 0, &produce(&["orders"]));
     assert!(client.until_closed().is_empty());
     assert_eq!((port.faults()[0].left, records(&broker, "orders")), (Some(0), 1));
+}
+
+#[test]
+fn fault_for_a_topic_reaches_a_consumer_with_a_fetch_session() {
+    let (broker, port) = with_topics(&[]);
+    let mut producer = broker.topic("wide").partitions(16).create().unwrap().producer().unwrap();
+    let remote = connect(&port);
+    let mut consumer = remote.topic("wide").open().unwrap().consumer(Start::Earliest).build().unwrap();
+    let mut round_trip = |partition: u32| {
+        producer.send(Record::new(&partition.to_string()).partition(partition)).unwrap();
+        assert_eq!(read(&mut consumer, 1), [partition.to_string()]);
+    };
+    (0..16).for_each(&mut round_trip);
+    // The requests of an idle session name no topic.
+    port.inject_fault(Fault::error(Api::Fetch, ErrorCode::NOT_LEADER_OR_FOLLOWER).topic("wide")).unwrap();
+    port.wait_for_faults(TEST_TIMEOUT).unwrap();
+    (0..16).for_each(round_trip);
 }
 
 #[test]

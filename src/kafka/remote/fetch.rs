@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::ops::Range;
 use std::time::Duration;
 
+use super::fetch_session::{Changes, FetchSession};
 use super::leaders::Place;
 use crate::batch::header::{MAGIC, MAGIC_AT, reseal};
 use crate::batch::{BatchError, BatchView};
@@ -11,7 +12,9 @@ use crate::common::types::Offset;
 use crate::kafka::client::Client;
 use crate::kafka::client::error::ClientError;
 use crate::kafka::protocol::error_code;
-use crate::kafka::protocol::messages::fetch::{FetchPartition, FetchRequest, FetchResponse, FetchTopic, PartitionData};
+use crate::kafka::protocol::messages::fetch::{
+    FetchPartition, FetchRequest, FetchResponse, FetchTopic, ForgottenTopic, PartitionData,
+};
 use crate::kafka::protocol::messages::offsets::{
     ListOffsetsPartition, ListOffsetsRequest, ListOffsetsResponse, ListOffsetsTopic,
 };
@@ -43,29 +46,58 @@ pub(super) type Outcome = Option<Result<Fetched, ClientError>>;
 /// The records of open and aborted transactions are included, because the reader's own filter needs their markers.
 pub(super) fn fetch(
     client: &mut Client,
+    session: &mut FetchSession,
     node: Option<i32>,
     wanted: &[(&Place, Offset)],
     bytes: usize,
     wait: Duration,
 ) -> Result<Vec<Outcome>, ClientError> {
+    use error_code::{FETCH_SESSION_ID_NOT_FOUND, FETCH_SESSION_TOPIC_ID_ERROR, INVALID_FETCH_SESSION_EPOCH};
+    const SESSION_ERRORS: [i16; 3] =
+        [FETCH_SESSION_ID_NOT_FOUND, INVALID_FETCH_SESSION_EPOCH, FETCH_SESSION_TOPIC_ID_ERROR];
+    let mut attempt = || fetch_once(client, session, node, wanted, bytes, wait).inspect_err(|_| session.restart());
+    match attempt() {
+        Err(error) if error.code().is_some_and(|code| SESSION_ERRORS.contains(&code)) => attempt(),
+        outcomes => outcomes,
+    }
+}
+
+fn fetch_once(
+    client: &mut Client,
+    session: &mut FetchSession,
+    node: Option<i32>,
+    wanted: &[(&Place, Offset)],
+    bytes: usize,
+    wait: Duration,
+) -> Result<Vec<Outcome>, ClientError> {
+    let has_ids = wanted.iter().all(|(place, _)| place.has_id());
+    let Changes { id, epoch, changed, forgotten } = session.change_to(wanted, has_ids);
     let partition = |(place, offset): &(&Place, Offset)| FetchPartition {
         partition: place.name.partition.cast_signed(),
         fetch_offset: offset.cast_signed(),
         partition_max_bytes: bytes.try_into().unwrap_or(i32::MAX),
         ..Default::default()
     };
-    let topics = wanted.chunk_by(|one, next| one.0.topic_id == next.0.topic_id).map(|wanted| {
+    let topics = changed.chunk_by(|one, next| one.0.topic_id == next.0.topic_id).map(|wanted| {
         let (topic, topic_id) = (wanted[0].0.name.topic.as_str().into(), wanted[0].0.topic_id.0.to_be_bytes());
         FetchTopic { topic, topic_id, partitions: wanted.iter().map(partition).collect(), ..Default::default() }
     });
+    let forgotten = forgotten.chunk_by(|one, next| one.topic_id == next.topic_id).map(|places| ForgottenTopic {
+        topic: places[0].name.topic.as_str().into(),
+        topic_id: places[0].topic_id.0.to_be_bytes(),
+        partitions: places.iter().map(|place| place.name.partition.cast_signed()).collect(),
+        ..Default::default()
+    });
     let request = FetchRequest {
+        session_id: id,
+        session_epoch: epoch,
+        forgotten_topics_data: forgotten.collect(),
         max_wait_ms: i32::try_from(wait.as_millis()).unwrap_or(i32::MAX).min(client.broker_timeout_ms() / 2),
         min_bytes: 1,
         max_bytes: RESPONSE_BYTES.max(bytes.try_into().unwrap_or(i32::MAX)),
         topics: topics.collect(),
         ..Default::default()
     };
-    let has_ids = wanted.iter().all(|(place, _)| place.has_id());
     let answer = client.request(node, &request, if has_ids { TOPIC_IDS_FROM } else { TOPIC_IDS_FROM - 1 })?;
     let response: FetchResponse<'_> = answer.read()?;
     ClientError::check(response.error_code, None, || "reading".into())?;
@@ -74,12 +106,25 @@ pub(super) fn fetch(
         let key = if has_ids { &topic.topic_id } else { topic.topic.as_bytes() };
         returned.extend(topic.partitions.iter().map(|data| ((key, data.partition_index.cast_unsigned()), data)));
     }
+    let is_throttled = response.throttle_time_ms > 0 && returned.is_empty();
     let outcome = |(place, offset): &(&Place, Offset)| {
         let id = place.topic_id.0.to_be_bytes();
         let key = if has_ids { &id } else { place.name.topic.as_str().as_bytes() };
-        returned.get(&(key, place.name.partition)).map(|data| split(place, *offset, data))
+        let Some(data) = returned.get(&(key, place.name.partition)) else {
+            // A session leaves out the partitions in which nothing has changed.
+            let log = session.log(place).filter(|_| !is_throttled)?;
+            return Some(Ok(Fetched { log, next: *offset, batches: Vec::new() }));
+        };
+        let fetched = split(place, *offset, data);
+        session.set_log(place, fetched.as_ref().ok().map(|fetched| fetched.log.clone()));
+        Some(fetched)
     };
-    let outcomes = wanted.iter().map(outcome).collect();
+    let outcomes: Vec<_> = wanted.iter().map(outcome).collect();
+    session.advance(response.session_id);
+    if !is_throttled && outcomes.iter().any(Option::is_none) {
+        // The broker has left out a partition of which it has never told this session.
+        session.restart();
+    }
     drop(response);
     client.recycle(node, answer);
     Ok(outcomes)

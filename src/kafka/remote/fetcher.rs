@@ -15,6 +15,7 @@ use std::time::Duration;
 
 use super::connector::{Connector, backoff};
 use super::fetch::{Fetched, Outcome, fetch, log_range};
+use super::fetch_session::FetchSession;
 use super::leaders::{IDLE_MAX, Place, Route};
 use super::topics::TopicMirror;
 use crate::broker::auth::resource::{Operation, Resource};
@@ -194,12 +195,12 @@ impl Fetcher {
 
     /// Runs one of a leader's threads, until the leader has had no feeds for a while or the fetcher is closed.
     fn fetch_from(&self, thread: &(String, usize)) {
-        let (connector, mut client) = (self.connector(), None);
+        let (connector, mut client, mut session) = (self.connector(), None, FetchSession::default());
         while let Some((wanted, wait)) = self.wait_for_room(thread) {
             let progress =
                 client.take().map_or_else(|| connector.try_client_at(&thread.0, connector.attempt_timeout()), Ok);
             let progress = progress.and_then(|mut connected| {
-                let progress = self.request(&mut connected, &wanted, wait)?;
+                let progress = self.request(&mut connected, &mut session, &wanted, wait)?;
                 client = Some(connected);
                 Ok(progress)
             });
@@ -248,13 +249,14 @@ impl Fetcher {
     fn request(
         &self,
         client: &mut Client,
+        session: &mut FetchSession,
         wanted: &[Wanted],
         wait: Duration,
     ) -> Result<Vec<(u64, Progress)>, ClientError> {
         // Readers at the same offset of a partition share a response.
         let readers: Vec<_> = wanted.chunk_by(|one, next| one.target.place == next.target.place).collect();
         let from: Vec<_> = readers.iter().map(|readers| (&readers[0].target.place, readers[0].offset)).collect();
-        let outcomes = fetch(client, None, &from, self.connector().settings().read_ahead, wait)?;
+        let outcomes = fetch(client, session, None, &from, self.connector().settings().read_ahead, wait)?;
         let has_records = |outcome: &Outcome| matches!(outcome, Some(Ok(fetched)) if !fetched.batches.is_empty());
         let (is_empty, mut progress) = (!outcomes.iter().any(has_records), Vec::new());
         for (readers, outcome) in readers.into_iter().zip(outcomes) {

@@ -16,6 +16,7 @@ mod leaders;
 mod send_queue;
 mod produce;
 mod sender;
+mod fetch_session;
 mod fetch;
 mod fetcher;
 mod partition;

@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use super::connector::{Target, ask};
 use super::fetch::{fetch, list_offset, log_range};
+use super::fetch_session::FetchSession;
 use super::fetcher::Fetcher;
 use super::leaders::{Place, leader_of};
 use super::sender::Sender;
@@ -95,7 +96,8 @@ impl RemoteFetcher for RemotePartition {
         let (mut next, mut answer) = (from, None);
         while answer.is_none() && next < log.end {
             let fetched = self.ask_leader("reading a timestamp", Operation::Read, |client, leader| {
-                fetch(client, Some(leader), &[(&self.place, next)], PEEK_BYTES, Duration::ZERO)?.remove(0).transpose()
+                let (session, wanted) = (&mut FetchSession::default(), [(&self.place, next)]);
+                fetch(client, session, Some(leader), &wanted, PEEK_BYTES, Duration::ZERO)?.remove(0).transpose()
             })?;
             let Some(fetched) = fetched.filter(|fetched| fetched.next > next) else { break };
             (answer, next) = (fetched.batches.iter().find_map(|batch| first_time(batch, from)), fetched.next);
