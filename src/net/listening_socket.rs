@@ -31,12 +31,19 @@ impl Deref for ListeningSocket {
     }
 }
 
-impl Drop for ListeningSocket {
-    fn drop(&mut self) {
+impl ListeningSocket {
+    /// Frees the address at once, on Linux. Every later `accept` fails.
+    pub(crate) fn stop(&self) {
         // A forked child that drops its copy must not stop its parent's listener.
         if self.process.is_current() {
             stop_listening(&self.listener);
         }
+    }
+}
+
+impl Drop for ListeningSocket {
+    fn drop(&mut self) {
+        self.stop();
     }
 }
 

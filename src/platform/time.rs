@@ -7,6 +7,7 @@ use std::sync::atomic::{AtomicI64, AtomicU64, Ordering};
 use std::sync::{Arc, LazyLock, Weak};
 use std::time::{Duration, Instant};
 
+use crate::common::error::{Error, Result};
 use crate::common::types::Timestamp;
 use crate::platform::sync::plain::Mutex;
 
@@ -63,14 +64,17 @@ impl Clock {
         })))
     }
 
-    /// Moves a manual clock and all its clones forward. Does nothing to the system clock.
+    /// Moves a manual clock and all its clones forward, at most to the largest timestamp. Does nothing to the system
+    /// clock.
     ///
     /// Kafka clients whose group sessions expire as a result have been removed from their groups when this returns.
     pub fn advance(&self, by: Duration) {
         if let Source::Manual(clock) = &self.0 {
+            let by = u64::try_from(by.as_millis()).unwrap_or(u64::MAX);
+            let later = |now: i64| Some(now.saturating_add_unsigned(by));
             // Relaxed (both): the time does not synchronize any other data.
-            clock.now.fetch_add(i64::try_from(by.as_millis()).unwrap_or(i64::MAX), Ordering::Relaxed);
-            clock.uptime.fetch_add(u64::try_from(by.as_millis()).unwrap_or(u64::MAX), Ordering::Relaxed);
+            let _ = clock.now.fetch_update(Ordering::Relaxed, Ordering::Relaxed, later);
+            let _ = clock.uptime.fetch_update(Ordering::Relaxed, Ordering::Relaxed, |it| Some(it.saturating_add(by)));
             let watchers: Vec<_> = {
                 let mut watchers = clock.watchers.lock();
                 watchers.retain(|watcher| watcher.strong_count() > 0);
@@ -139,9 +143,38 @@ fn system_now() -> Timestamp {
     std::time::SystemTime::now().into()
 }
 
+/// The longest timeout that is added to an instant without a check: 100 years.
+pub(crate) const TIMEOUT_MAX: Duration = Duration::from_secs(100 * 365 * 86_400);
+
+/// Returns a timeout that the user has set, in a form that can be added to any instant: at least 1 ms, and capped at 100
+/// years. Code that cannot use a [`Deadline`], because it runs on tokio's clock, gets its timeouts through this function.
+///
+/// # Errors
+/// [`Error::InvalidConfig`] for a shorter timeout, within which nothing could succeed.
+pub(crate) fn usable_timeout(setting: &'static str, timeout: Duration) -> Result<Duration> {
+    if timeout < Duration::from_millis(1) {
+        let limit = "it must be at least 1 ms; use `Duration::MAX` for no limit".into();
+        return Err(Error::InvalidConfig { setting, value: format!("{timeout:?}"), limit });
+    }
+    Ok(timeout.min(TIMEOUT_MAX))
+}
+
 /// The instant at which a wait times out. It uses real time, even if the broker has a manual clock.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) struct Deadline(Option<Instant>);
+
+/// A deadline that never expires is later than all others.
+impl Ord for Deadline {
+    fn cmp(&self, other: &Self) -> std::cmp::Ordering {
+        (self.0.is_none(), self.0).cmp(&(other.0.is_none(), other.0))
+    }
+}
+
+impl PartialOrd for Deadline {
+    fn partial_cmp(&self, other: &Self) -> Option<std::cmp::Ordering> {
+        Some(self.cmp(other))
+    }
+}
 
 impl Deadline {
     /// Returns the deadline `timeout` from now. If that overflows `Instant`, the deadline never expires.
@@ -156,10 +189,7 @@ impl Deadline {
 
     /// Returns the earlier of two deadlines.
     pub(crate) fn earlier(self, other: Self) -> Self {
-        match (self.0, other.0) {
-            (Some(one), Some(two)) => Self(Some(one.min(two))),
-            (one, two) => Self(one.or(two)),
-        }
+        self.min(other)
     }
 
     #[cfg(feature = "dashboard")]

@@ -25,7 +25,7 @@ const ACCEPT_PAUSE: Duration = Duration::from_millis(20);
 /// A listening socket, and the permit that counts its accept loop as a running task. The socket is dropped before the
 /// permit, so the address is free once `Listener::close` has waited for all tasks.
 pub(super) struct Listening {
-    pub(super) listener: ListeningSocket,
+    pub(super) listener: Arc<ListeningSocket>,
     pub(super) permit: ConnectionPermit,
 }
 
@@ -35,8 +35,11 @@ pub(super) async fn accept(listening: Listening) {
     let mut shut = door.is_shut.subscribe();
     while let Some(accepted) = unless(shutdown_signal(&mut shut), listener.accept()).await {
         let Ok((stream, address)) = accepted else {
-            sleep(ACCEPT_PAUSE).await;
-            continue;
+            // Every `accept` fails at once on a socket that was stopped.
+            match unless(shutdown_signal(&mut shut), sleep(ACCEPT_PAUSE)).await {
+                Some(()) => continue,
+                None => break,
+            }
         };
         // Canonicalize, so that an IPv4 client has the same address on an IPv6 listener.
         let Some(theirs) = door.enter(Some(address.ip().to_canonical())) else {

@@ -15,6 +15,7 @@ use crate::kafka::context::connection_state::ConnectionState;
 use crate::kafka::context::server_state::ServerState;
 use crate::kafka::context::settings::ListenerSettings;
 use crate::kafka::fault::FaultInjector;
+use crate::net::listening_socket::ListeningSocket;
 use crate::net::stream::Encryption;
 use crate::platform::sync::plain::Mutex;
 use crate::platform::sync::{AtomicU64, Ordering};
@@ -66,6 +67,8 @@ pub(crate) struct ListenerState {
     /// Permits that limit how many HTTP responses are generated concurrently.
     pub(super) http_permits: Semaphore,
     pub(super) is_shut: watch::Sender<bool>,
+    /// The socket, which the accept loop owns. The lock is held while the socket is used through this reference.
+    pub(super) socket: Mutex<Weak<ListeningSocket>>,
     /// The listener's tasks and connection counts. Leaf lock: no other lock is taken while it is held.
     pub(super) connections: Mutex<Connections>,
     /// Notified when one of the listener's tasks ends: a connection, the accept loop or the metrics sampler.
@@ -116,8 +119,11 @@ pub(super) fn count(counter: &AtomicU64) {
 }
 
 impl ListenerState {
-    /// Starts a graceful shutdown: stops accepting, and closes each connection after its in-flight requests.
+    /// Starts a graceful shutdown: stops accepting, and closes each connection after its in-flight requests. The address
+    /// is freed by this call and not by the accept loop, whose thread may not run for a long time on a busy machine.
     pub(crate) fn shut(&self) {
+        // The socket is stopped first: once the accept loop has seen the signal, it may be in the middle of dropping it.
+        self.socket.lock().upgrade().iter().for_each(|socket| socket.stop());
         self.is_shut.send_replace(true);
     }
 

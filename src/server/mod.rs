@@ -33,7 +33,7 @@ use crate::net::security::tls::{ClientAuth, Tls};
 use crate::net::security::users;
 use crate::net::stream::Encryption;
 use crate::platform::sync::plain::Mutex;
-use crate::platform::time::Deadline;
+use crate::platform::time::{Deadline, usable_timeout};
 use crate::server::listener_state::{ConnectionLimits, ListenerState};
 use crate::server::runtime::Transport;
 
@@ -124,7 +124,7 @@ impl Broker {
 /// An open Kafka listener. It closes when it is dropped, or when its broker is closed or dropped.
 ///
 /// Dropping it does not block. The listener stops accepting connections, finishes the requests in flight, and then
-/// closes its connections.
+/// closes its connections. On Linux, its address is free when the drop returns.
 #[must_use = "a listener is closed when it is dropped"]
 #[doc(alias = "Port")]
 pub struct Listener {
@@ -322,16 +322,16 @@ impl ListenerBuilder {
         self
     }
 
-    /// Sets the maximum request size in bytes. A connection that announces a larger request is closed. Default: 100
-    /// MiB. The broker's [request memory](crate::BrokerBuilder::request_memory) also limits the size.
+    /// Sets the maximum request size in bytes. A connection that announces a larger request is closed. Range: 1 KiB to
+    /// `i32::MAX`. Default: 100 MiB. The broker's [request memory](crate::BrokerBuilder::request_memory) also limits the size.
     #[doc(alias = "socket.request.max.bytes")]
     pub fn max_request_bytes(mut self, bytes: usize) -> Self {
         self.settings.limits.request_bytes = bytes;
         self
     }
 
-    /// Sets how long a client may send no request, or leave a response unread, before it is disconnected. Default: 10
-    /// minutes.
+    /// Sets how long a client may send no request, or leave a response unread, before it is disconnected. Minimum:
+    /// 1 ms. Default: 10 minutes.
     #[doc(alias = "connections.max.idle.ms")]
     pub fn idle_timeout(mut self, timeout: Duration) -> Self {
         self.limits.idle_timeout = timeout;
@@ -339,7 +339,7 @@ impl ListenerBuilder {
     }
 
     /// Sets how long a request may take to arrive after its first byte; each 64 KiB adds one second. A new connection
-    /// must also start its first request within this time. Default: 30 seconds.
+    /// must also start its first request within this time. Minimum: 1 ms. Default: 30 seconds.
     pub fn frame_timeout(mut self, timeout: Duration) -> Self {
         self.limits.frame_timeout = timeout;
         self
@@ -385,8 +385,10 @@ impl ListenerBuilder {
     ///
     /// # Errors
     /// As [`Broker::listen`].
-    pub fn listen(self, address: impl ToSocketAddrs) -> Result<Listener> {
+    pub fn listen(mut self, address: impl ToSocketAddrs) -> Result<Listener> {
         self.check()?;
+        self.limits.idle_timeout = usable_timeout("connections.max.idle.ms", self.limits.idle_timeout)?;
+        self.limits.frame_timeout = usable_timeout("frame_timeout", self.limits.frame_timeout)?;
         // Clients act as their own principals and not as this handle's, so opening a listener needs cluster permission.
         self.broker.caller().check(Operation::Alter, &Resource::CLUSTER)?;
         self.broker.registry().context().check_not_cluster_client()?;
@@ -467,6 +469,9 @@ impl ListenerBuilder {
         if !(REQUEST_BYTES_MIN..=i32::MAX as usize).contains(&request_bytes) {
             let limit = format!("must be from {REQUEST_BYTES_MIN} to {}", i32::MAX);
             return refuse("socket.request.max.bytes", request_bytes, limit);
+        }
+        if let Some(lifetime) = self.settings.sasl.as_ref().and_then(|sasl| sasl.session_lifetime) {
+            usable_timeout("connections.max.reauth.ms", lifetime)?;
         }
         let says_passwords = |sasl: &Sasl| sasl.mechanisms.contains(&SaslMechanism::Plain);
         let is_readable = !self.encryption.is_on() && self.settings.sasl.as_ref().is_some_and(says_passwords);
@@ -561,6 +566,7 @@ impl BrokerService for Listeners {
         match std::mem::take(&mut *state) {
             State::Unused => *state = State::Ended { listeners: Vec::new() },
             State::Running { transport, server: served, listeners: doors } => {
+                doors.iter().filter_map(Weak::upgrade).for_each(|listener| listener.shut());
                 *state = State::Ended { listeners: doors };
                 // Dropping the last reference to `served` can drop the broker, which must not happen under the lock.
                 drop(state);

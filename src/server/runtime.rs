@@ -18,6 +18,7 @@ use crate::kafka::context::executor::{Executor, Task};
 use crate::kafka::context::server_state::ServerState;
 use crate::kafka::context::settings::ListenerSettings;
 use crate::kafka::fault::FaultInjector;
+use crate::net::listening_socket::ListeningSocket;
 use crate::net::stream::Encryption;
 use crate::platform::sync::plain::Mutex;
 use crate::ring::Notify;
@@ -79,6 +80,7 @@ impl Transport {
             http_permits: Semaphore::new(HTTP_RESPONSES_MAX),
             limits: caps,
             is_shut: watch::Sender::new(false),
+            socket: Mutex::default(),
             connections: Mutex::default(),
             task_ended: Notify::new(),
             counts: Counts::default(),
@@ -107,7 +109,9 @@ impl Transport {
         let listener = socket.listen(BACKLOG)?;
         let address = listener.local_addr()?;
         let place = door.enter(None).expect("the accept task is exempt from connection limits");
-        self.runtime.spawn(accept(Listening { listener: listener.into(), permit: place }));
+        let listener = Arc::new(ListeningSocket::from(listener));
+        *door.socket.lock() = Arc::downgrade(&listener);
+        self.runtime.spawn(accept(Listening { listener, permit: place }));
         if let Some(pages) = &door.settings.pages
             && let Some(interval) = pages.interval()
         {
