@@ -10,6 +10,7 @@ use crate::common::error::{Error, Result};
 use crate::common::types::{TopicPartition, check_name};
 #[cfg(feature = "tls")]
 use crate::net::security::tls::Tls;
+use crate::platform::time::{TIMEOUT_MAX, usable_timeout};
 
 /// The configuration of one cluster node, passed to [`BrokerBuilder::cluster`](crate::BrokerBuilder::cluster).
 #[derive(Clone, Debug)]
@@ -106,8 +107,8 @@ impl ClusterConfig {
     /// Sets the number of shards. A shard is a Raft group that replicates a subset of the partitions. Each shard has
     /// its own leader, which spreads the leaders' work over the nodes.
     ///
-    /// The number is fixed at bootstrap. Default: one per initial member, at least 2 and at most 64. Fewer shards need
-    /// fewer fsyncs, because concurrent sends to one shard share an fsync.
+    /// The number is fixed at bootstrap. Range: 1 to 1,024. Default: one per initial member, at least 2 and at most 64.
+    /// Fewer shards need fewer fsyncs, because concurrent sends to one shard share an fsync.
     pub fn shards(mut self, shards: u32) -> Self {
         self.shards = Some(shards);
         self
@@ -134,16 +135,17 @@ impl ClusterConfig {
         self
     }
 
-    /// Sets how long a send or an administrative change waits for a quorum before it times out. Default: 30 seconds.
+    /// Sets how long a send or an administrative change waits for a quorum before it times out. Minimum: 1 ms.
+    /// Default: 30 seconds.
     #[doc(alias = "delivery.timeout.ms")]
     pub fn request_timeout(mut self, timeout: Duration) -> Self {
-        self.request_timeout = timeout;
+        self.request_timeout = timeout.min(TIMEOUT_MAX);
         self
     }
 
     /// Sets the segment size of the node's Raft log, in bytes. The log keeps entries until they are applied and their
-    /// effects are on disk, and normally has four or five segments. Default: 64 MiB, or at most a sixteenth of a
-    /// small disk or [disk budget](crate::BrokerBuilder::disk_budget).
+    /// effects are on disk, and normally has four or five segments. Range: 64 KiB to 1 GiB. Default: 64 MiB, or at
+    /// most a sixteenth of a small disk or [disk budget](crate::BrokerBuilder::disk_budget).
     #[doc(alias = "metadata.log.segment.bytes")]
     pub fn log_segment_bytes(mut self, bytes: u64) -> Self {
         self.log_segment_bytes = bytes;
@@ -239,7 +241,13 @@ impl ClusterConfig {
         self.security()?;
         // The Raft log has the same limits as a topic's log, except that an oversized entry gets its own segment.
         let log = TopicConfig { segment_bytes: self.log_segment_bytes, max_message_bytes: 1024, ..Default::default() };
-        log.check()?;
+        log.check().map_err(|error| match error {
+            Error::InvalidConfig { value, limit, .. } => {
+                Error::InvalidConfig { setting: "log_segment_bytes", value, limit }
+            }
+            other => other,
+        })?;
+        usable_timeout("request_timeout", self.request_timeout)?;
         let refuse =
             |setting, value: u32, limit: String| Err(Error::InvalidConfig { setting, value: value.to_string(), limit });
         const RULES_AGE_MIN: Duration = Duration::from_secs(2);

@@ -374,6 +374,7 @@ impl QueueTransport for RunningNode {
 
 impl BrokerService for RunningNode {
     fn end(&self) {
+        self.node.proposals().close_failures().begin();
         self.tasks.leave_groups();
     }
 
@@ -383,6 +384,10 @@ impl BrokerService for RunningNode {
 
     fn wait_ended(&self) {
         self.stop(END_WAIT);
+    }
+
+    fn outcome(&self) -> Result<()> {
+        self.node.proposals().close_failures().outcome()
     }
 }
 

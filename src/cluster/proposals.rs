@@ -14,6 +14,7 @@ use tokio::time::Instant;
 use crate::batch::HEADER_LEN;
 use crate::broker::partition::append_request::{AppendRequest, Completion, FailureLatch};
 use crate::broker::partition::atomic_batch::PartitionBatch;
+use crate::broker::partition::close_failures::CloseFailures;
 use crate::broker::partition::replication::{ControlCommand, PartitionKey, Replica, ReplicaCounts, Replication};
 use crate::cluster::protocol::node::FEATURE_LEVEL;
 use crate::cluster::protocol::node::Request;
@@ -70,8 +71,7 @@ pub(crate) struct Proposals {
 struct PendingCount {
     count: AtomicUsize,
     none: Notify,
-    /// The first failure of a batch since the close began, or `None` before the close. The lock guards only this field.
-    close_outcome: Mutex<Option<Result<()>>>,
+    close_failures: CloseFailures,
 }
 
 /// A guard that counts one proposal as pending until it is dropped.
@@ -196,10 +196,9 @@ impl Proposal {
         match self.responder.take() {
             None => {}
             Some(Responder::Batch { completion, count }) => {
-                if let (Err(error), Some(open)) = (&result, &self.open)
-                    && let Some(outcome @ Ok(())) = &mut *open.0.close_outcome.lock()
-                {
-                    *outcome = Err(error.clone());
+                // Any other batch has a caller that waits for it, such as a Kafka client or the broker itself.
+                if let (Err(error), Some(open), true) = (&result, &self.open, completion.is_buffered()) {
+                    open.0.close_failures.add(count.into(), error);
                 }
                 let outcome = result.map(|base| base..base + u64::from(count));
                 completion.complete(outcome.map_err(|error| (error, batch_of(&mut self.item))));
@@ -245,7 +244,7 @@ impl Proposals {
             open: Arc::new(PendingCount {
                 count: AtomicUsize::new(0),
                 none: Notify::new(),
-                close_outcome: Mutex::default(),
+                close_failures: CloseFailures::default(),
             }),
             lowest_level: AtomicU64::new(u32::MAX.into()),
             knows_feature_levels: AtomicBool::new(false),
@@ -372,14 +371,8 @@ impl Proposals {
         asked.complete(Err(rejection));
     }
 
-    /// Starts to watch for batches that fail, for [`close_outcome`](Self::close_outcome).
-    pub(crate) fn begin_close(&self) {
-        self.open.close_outcome.lock().get_or_insert(Ok(()));
-    }
-
-    /// Returns the error of the first batch that has failed since the close began.
-    pub(crate) fn close_outcome(&self) -> Result<()> {
-        self.open.close_outcome.lock().clone().unwrap_or(Ok(()))
+    pub(crate) fn close_failures(&self) -> &CloseFailures {
+        &self.open.close_failures
     }
 
     /// Closes the queues. Queued and future proposals fail with `reason`.

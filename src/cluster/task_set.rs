@@ -9,6 +9,7 @@ use tokio::runtime::{Builder, Handle, Runtime};
 use crate::broker::group::remote::admin_messages::{GroupAdminRequest, GroupAdminResponse};
 use crate::broker::group::remote::client::Mailbox;
 use crate::broker::group::remote::mailboxes::Mailboxes;
+use crate::broker::group::remote::member_messages::JoinKind;
 use crate::cluster::group_forwarder::{CoordinatorClient, ForwardedMailbox, forward_mailbox, send_admin_request};
 use crate::cluster::router::Router;
 use crate::common::error::{Error, Result};
@@ -111,6 +112,9 @@ impl TaskSet {
         if self.runtime.lock().is_none() {
             // The caller's runtime may need this thread for the join.
             mailbox.set_join_deadline(Deadline::after(Duration::ZERO));
+        } else if mailbox.join_kind == JoinKind::Exclusive {
+            // A queue that was just dropped holds its group until the coordinator has heard of that.
+            self.mailboxes.wait_for_leaving_of(&mailbox.group);
         }
         self.spawn(forward_mailbox(Arc::clone(coordinator), ForwardedMailbox(mailbox)));
     }

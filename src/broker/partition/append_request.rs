@@ -104,6 +104,11 @@ impl Completion {
         self.latch.as_ref()
     }
 
+    /// Returns whether the batch comes from a producer's buffer, so that its senders may never look at the outcome.
+    pub(crate) fn is_buffered(&self) -> bool {
+        !self.pool.ptr_eq(&Weak::new())
+    }
+
     /// Creates the completion of a batch whose buffer goes back to `pool` after the append.
     pub(crate) fn recycling(pool: &Arc<BufferPool>) -> Self {
         Self { pool: Arc::downgrade(pool), ..Self::new() }

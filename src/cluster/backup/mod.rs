@@ -21,6 +21,7 @@ use crate::common::error::{Error, Result};
 #[cfg(feature = "tls")]
 use crate::net::security::tls::Tls;
 use crate::platform::fs::{Disk, Fs};
+use crate::platform::time::usable_timeout;
 
 /// A housekeeping interval that is longer than any backup, so that the copy applies no retention or compaction of its own.
 const NEVER: Duration = Duration::from_secs(365 * 86_400);
@@ -75,6 +76,8 @@ impl ClusterBackup {
     }
 
     /// Sets how long each step waits for a response from the cluster. Default: 30 seconds.
+    ///
+    /// The minimum is 1 ms.
     pub fn request_timeout(self, request_timeout: Duration) -> Self {
         Self { request_timeout, ..self }
     }
@@ -108,9 +111,10 @@ impl ClusterBackup {
                 "no security is configured for the backup; call `tls`, or `insecure` on a trusted network",
             )
         })?;
+        let request_timeout = usable_timeout("request_timeout", self.request_timeout)?;
         let target = Target::resolve(&*self.fs, target.as_ref())?;
         target.fill(|| {
-            let source = Source::connect(&self.seeds, security, self.request_timeout)?;
+            let source = Source::connect(&self.seeds, security, request_timeout)?;
             let builder = Broker::builder().data_dir(&target.dir).for_backup(Arc::clone(&self.fs), self.min_free);
             let broker = builder.housekeeping_interval(NEVER).offsets_retention(16 * NEVER).open()?;
             let mut copy = ClusterCopy { source: &source, target: &broker, bytes: 0 };

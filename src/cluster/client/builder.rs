@@ -24,7 +24,7 @@ use crate::net::security::sasl::SaslMechanism;
 use crate::net::security::tls::Tls;
 #[cfg(feature = "tls")]
 use crate::outbound::config::TlsConfig;
-use crate::platform::time::Deadline;
+use crate::platform::time::{Deadline, usable_timeout};
 use crate::ring::Notify;
 
 const READ_AHEAD_MAX: u32 = 64 << 20;
@@ -161,6 +161,8 @@ impl ClusterClientBuilder {
 
     /// Sets how long an operation is retried before it times out. Applies to opening, sends, administrative changes, and
     /// consumers whose partition is unavailable. Default: 30 seconds.
+    ///
+    /// The minimum is 1 ms.
     #[doc(alias = "delivery.timeout.ms")]
     pub fn request_timeout(mut self, timeout: Duration) -> Self {
         self.request_timeout = timeout;
@@ -183,7 +185,8 @@ impl ClusterClientBuilder {
     /// - [`Error::Unsupported`], with the node's reason, if a cluster port rejects the connection.
     /// - [`Error::InvalidConfig`] if there are no seeds, neither `tls` nor `insecure` was called, or a setting is out of
     ///   range. [`Error::Io`] if a certificate cannot be read.
-    pub fn open(self) -> Result<Broker> {
+    pub fn open(mut self) -> Result<Broker> {
+        self.request_timeout = usable_timeout("request_timeout", self.request_timeout)?;
         let settings = self.settings()?;
         match detect(&settings)? {
             Some(connector) => open(connector),

@@ -103,7 +103,7 @@ impl GroupTransport for ClusterClient {
 
 impl BrokerService for ClusterClient {
     fn end(&self) {
-        self.connection.proposals().begin_close();
+        self.connection.proposals().close_failures().begin();
         self.tasks.leave_groups();
     }
 
@@ -118,7 +118,7 @@ impl BrokerService for ClusterClient {
     }
 
     fn outcome(&self) -> Result<()> {
-        self.connection.proposals().close_outcome()
+        self.connection.proposals().close_failures().outcome()
     }
 }
 

@@ -415,6 +415,9 @@ impl Wal {
     /// Stops accepting writes and records a clean shutdown.
     pub(crate) fn close(&self) -> Result<()> {
         let _state = self.state.lock();
+        if let Syncer::Thread(worker) = &self.syncer {
+            worker.stop();
+        }
         self.log.close()
     }
 }

@@ -186,7 +186,7 @@ pub(super) struct RemoteShutdown {
 
 impl BrokerService for RemoteShutdown {
     fn end(&self) {
-        self.remote.sender.begin_close();
+        self.remote.sender.close_failures.begin();
     }
 
     fn settle(&self) {
@@ -203,6 +203,6 @@ impl BrokerService for RemoteShutdown {
     }
 
     fn outcome(&self) -> Result<()> {
-        self.remote.sender.close_error().map_or(Ok(()), Err)
+        self.remote.sender.close_failures.outcome()
     }
 }

@@ -16,6 +16,7 @@ use super::send_queue::{Batch, Finished, SendQueue, Verdict};
 use super::topics::TopicMirror;
 use crate::broker::auth::resource::{Operation, Resource};
 use crate::broker::partition::append_request::AppendRequest;
+use crate::broker::partition::close_failures::CloseFailures;
 use crate::broker::partition::replication::PartitionKey;
 use crate::common::error::{Error, Result};
 use crate::common::types::{Offset, TopicId, TopicPartition};
@@ -49,6 +50,7 @@ pub(super) struct Sender {
     drained: Notify,
     /// Whether the buffer is full, for a look without the lock.
     is_full: AtomicBool,
+    pub(super) close_failures: CloseFailures,
 }
 
 #[derive(Debug, Default)]
@@ -65,10 +67,6 @@ struct State {
     bytes: usize,
     /// The number of records in those batches.
     records: u64,
-    /// The number of records that have failed since the close began, or `None` before that.
-    abandoned: Option<u64>,
-    /// The error of the first of those records.
-    close_error: Option<Error>,
     is_closed: bool,
 }
 
@@ -81,6 +79,7 @@ impl Sender {
             work,
             drained,
             is_full: AtomicBool::new(false),
+            close_failures: CloseFailures::default(),
         })
     }
 
@@ -152,16 +151,6 @@ impl Sender {
         self.work.notify_all();
     }
 
-    /// Starts to count the records that fail. Does not block.
-    pub(super) fn begin_close(&self) {
-        self.state.lock().abandoned.get_or_insert(0);
-    }
-
-    /// Returns the error of the first record that has failed since the close began, or that the close has given up.
-    pub(super) fn close_error(&self) -> Option<Error> {
-        self.state.lock().close_error.clone()
-    }
-
     /// Waits until every batch has finished. After `deadline`, it waits only for the partitions whose sends succeed,
     /// however slowly.
     pub(super) fn wait_until_idle(&self, deadline: Deadline) {
@@ -180,12 +169,13 @@ impl Sender {
             if std::mem::replace(&mut state.is_closed, true) {
                 return 0;
             }
-            if state.records > 0 && state.close_error.is_none() {
+            if state.records > 0 {
                 let unexplained = Error::Timeout { what, after, way_out: "flush the producers before the close" };
                 let cause = state.active.iter().find_map(|key| state.queues[key].cause());
-                state.close_error = Some(cause.map_or(unexplained, |cause| timed_out(what, after, cause)));
+                self.close_failures
+                    .add(state.records, &cause.map_or(unexplained, |cause| timed_out(what, after, cause)));
             }
-            state.abandoned.unwrap_or(0) + state.records
+            self.close_failures.records()
         })
     }
 
@@ -193,7 +183,7 @@ impl Sender {
     fn update<R>(&self, change: impl FnOnce(&mut State, &mut Finished) -> R) -> R {
         let (mut finished, mut state) = (Vec::new(), self.state.lock());
         let result = change(&mut state, &mut finished);
-        let State { queues, active, bytes, records, abandoned, close_error, is_closed, .. } = &mut *state;
+        let State { queues, active, bytes, records, is_closed, .. } = &mut *state;
         if *is_closed {
             let closed = Error::Closed { what: "the broker" };
             queues.values_mut().for_each(|queue| queue.fail_waiting(&closed, &mut finished));
@@ -201,9 +191,9 @@ impl Sender {
         *bytes -= finished.iter().map(|(batch, _)| batch.request.bytes.len()).sum::<usize>();
         for (batch, result) in &finished {
             *records -= u64::from(batch.request.count);
-            if let (Some(abandoned), Err(error)) = (abandoned.as_mut(), result) {
-                close_error.get_or_insert_with(|| error.clone());
-                *abandoned += u64::from(batch.request.count);
+            // `close` has counted the records that were pending then.
+            if let (false, Err(error)) = (*is_closed, result) {
+                self.close_failures.add(batch.request.count.into(), error);
             }
         }
         self.note_size(*bytes);

@@ -36,6 +36,12 @@ impl Mailboxes {
         self.all().iter().filter(|mailbox| mailbox.has_left()).for_each(|mailbox| mailbox.wait_ended(deadline));
     }
 
+    /// Blocks like [`wait_for_leaving`](Self::wait_for_leaving), but only for the members of `group`.
+    pub(crate) fn wait_for_leaving_of(&self, group: &str) {
+        let (deadline, all) = (Deadline::after(LEAVE_TIMEOUT), self.all());
+        all.iter().filter(|it| it.group == group && it.has_left()).for_each(|mailbox| mailbox.wait_ended(deadline));
+    }
+
     fn all(&self) -> Vec<Arc<Mailbox>> {
         self.0.lock().iter().filter_map(Weak::upgrade).collect()
     }
