@@ -427,7 +427,7 @@ impl Maintenance {
         if config.has_retention()
             && partition.decides_on_retention()
             && let Some(end) =
-                log.deletable_end(&RetentionCheck { retention: config.retention, now, min_committed: passed })
+                space::expired_end(log, &RetentionCheck { retention: config.retention, now, min_committed: passed })
         {
             kept.count(self.trim(partition, end)?);
         }

@@ -16,6 +16,7 @@ use crate::broker::topic::maintenance::{HousekeepingReport, Maintenance};
 use crate::common::config::TopicConfig;
 use crate::common::error::Result;
 use crate::common::types::{Offset, Timestamp};
+use crate::log::Log;
 use crate::log::disk_budget::{Budget, Reclaimer};
 use crate::log::retention::RetentionCheck;
 use crate::log::segments::Freed;
@@ -49,7 +50,7 @@ impl Maintenance {
                 continue;
             };
             let (log, check) = (partition.log(), retention_check(&partition, self.clock.now()));
-            if let Some(end) = log.deletable_end(&check) {
+            if let Some(end) = expired_end(log, &check) {
                 self.unreported_add(self.trim(&partition, end).unwrap_or_default());
             }
             // Only fsynced segments are deleted. The next roll finds these.
@@ -158,7 +159,7 @@ impl Maintenance {
             if log.has_unflushed_deletable(&check) || !self.budget.is_below_mark(needed) {
                 let _ = log.flush().sync_sealed(log);
             }
-            kept.count(log.deletable_end(&check).and_then(|end| trim(partition, end).ok()).unwrap_or_default());
+            kept.count(expired_end(log, &check).and_then(|end| trim(partition, end).ok()).unwrap_or_default());
         }
         let partitions: Vec<_> = open.iter().map(Arc::downgrade).collect();
         let had_preallocated = kept.segments_deleted == 0 && delete_preallocated(&partitions);
@@ -200,6 +201,17 @@ impl Reclaimer for Maintenance {
             self.request_pass();
         }
     }
+}
+
+/// Returns the offset before which retention may delete the segments of `log`.
+///
+/// A size or record limit also counts the newest records, so they are fsynced first. Otherwise a power cut could take them
+/// after the deletion, and leave less than the limit. On a full disk that fsync may need the space, and is not waited for.
+pub(super) fn expired_end(log: &Log, check: &RetentionCheck) -> Option<Offset> {
+    let end = log.deletable_end(check)?;
+    let (has_limit, counted) = (check.retention.bytes.max(check.retention.records) > Some(0), log.end());
+    let is_safe = !has_limit || log.durable_end() >= counted;
+    (is_safe || log.sync_local(counted).err().is_none_or(|error| error.is_full())).then_some(end)
 }
 
 /// Returns the limits of a partition that can be applied without the committed offsets.
