@@ -19,8 +19,11 @@ use crate::clients::consumer::keyed::dispatcher::Dispatcher;
 use crate::clients::consumer::keyed::pool::{Failure, Pool, Reason, ShutdownGuard, earliest_failure};
 use crate::common::error::{Corruption, Error, Result};
 
+/// The most worker threads. Each needs several memory maps, and a thread that cannot get one aborts the process.
+const THREADS_MAX: usize = 4096;
+
 impl Consumer {
-    /// Returns a builder that processes this consumer's records on `threads` worker threads.
+    /// Returns a builder that processes this consumer's records on `threads` worker threads, from 1 to 4,096.
     ///
     /// Records with the same key in a partition are processed one at a time, in order. Records with different keys run
     /// in parallel, and records without a key have no ordering.
@@ -198,6 +201,11 @@ impl Settings {
             |setting| Err(Error::InvalidConfig { setting, value: "0".into(), limit: "it must be at least 1".into() });
         match self {
             Self { threads: 0, .. } => refuse("number of threads"),
+            Self { threads, .. } if *threads > THREADS_MAX => Err(Error::InvalidConfig {
+                setting: "number of threads",
+                value: threads.to_string(),
+                limit: format!("it must be at most {THREADS_MAX}"),
+            }),
             Self { in_flight_max: 0, .. } => refuse("max_in_flight"),
             _ => Ok(()),
         }

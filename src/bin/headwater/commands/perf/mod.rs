@@ -59,8 +59,8 @@ struct Load {
     /// Size of each record value, in bytes; accepts K or M
     #[arg(long, alias = "record-size", value_name = "BYTES", default_value_t = 100, value_parser = parse_record_size)]
     size: usize,
-    /// Number of records per send call
-    #[arg(long, value_name = "RECORDS", default_value_t = 100, value_parser = clap::value_parser!(u64).range(1..))]
+    /// Number of records per send call, at most 1000000
+    #[arg(long, value_name = "RECORDS", default_value_t = 100, value_parser = clap::value_parser!(u64).range(1..=1_000_000))]
     batch: u64,
     /// Number of partitions of the temporary topic
     #[arg(long, short, value_name = "NUMBER", default_value_t = 1)]

@@ -14,6 +14,7 @@ use crate::output::Output;
 /// The sampling interval for latency, in values. The benchmark sends integers: one in this many holds its send time,
 /// from which the consumer computes the latency, and the others are 0.
 const SAMPLE_EVERY: u64 = 64;
+const THREADS_MAX: u64 = 256;
 
 #[derive(Args)]
 pub(crate) struct Ring {
@@ -23,11 +24,11 @@ pub(crate) struct Ring {
     /// Number of slots in the ring. At full speed, latency includes waiting behind this many values
     #[arg(long, default_value_t = 1024)]
     capacity: usize,
-    /// Number of producer threads
-    #[arg(long, default_value_t = 1, value_parser = clap::value_parser!(u64).range(1..))]
+    /// Number of producer threads, at most 256
+    #[arg(long, default_value_t = 1, value_parser = clap::value_parser!(u64).range(1..=THREADS_MAX))]
     producers: u64,
-    /// Number of consumer threads. Each receives every value
-    #[arg(long, default_value_t = 1, value_parser = clap::value_parser!(u64).range(1..))]
+    /// Number of consumer threads, at most 256. Each receives every value
+    #[arg(long, default_value_t = 1, value_parser = clap::value_parser!(u64).range(1..=THREADS_MAX))]
     consumers: u64,
     #[command(flatten)]
     plot: Plot,
@@ -38,7 +39,7 @@ impl Ring {
         let topic = Broker::in_memory()?.memory_topic::<u64>("ring").capacity(self.capacity).create()?;
         let consumers: Vec<_> = (0..self.consumers).map(|_| topic.consumer()).collect();
         let producers = (0..self.producers).map(|_| topic.producer()).collect::<Result<Vec<_>, _>>()?;
-        let (started, count) = (Instant::now(), self.records * self.producers);
+        let (started, count) = (Instant::now(), self.records.saturating_mul(self.producers));
         let meter = thread::scope(|scope| {
             let receiving =
                 consumers.into_iter().map(|consumer| scope.spawn(move || receive(consumer, started, count)));
