@@ -193,7 +193,7 @@ impl<H: Handle> Builder<H> {
         let name = TopicName::new_for_users(&self.name)?;
         let policy = self.ring_config()?;
         let make = |name| {
-            Channel::new(name, policy, self.wait)
+            Channel::new(name, policy, self.wait, Arc::<MemoryRegistry>::downgrade(&self.registry))
                 .ok_or_else(|| self.invalid_capacity("there is no memory for this many values; use a smaller capacity"))
         };
         self.registry.open::<H>(name, mode, make)

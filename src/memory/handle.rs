@@ -35,6 +35,7 @@ macro_rules! impl_handle {
             /// producers and consumers wake up, and the name can be reused.
             pub fn close(&self) {
                 self.0.ring.close();
+                self.0.unlist_if_closed();
             }
 
             /// Returns whether the topic or queue is closed.

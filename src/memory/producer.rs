@@ -41,7 +41,16 @@ pub struct Producer<T> {
     writer: Writer<T>,
     on_full: OnFull,
     /// The topic's shared state. Holding it also keeps the topic from closing when its other handles are dropped.
-    channel: Channel<T>,
+    channel: ProducerChannel<T>,
+}
+
+/// A producer's share of the channel. It is dropped after the writer, whose drop may close the channel.
+struct ProducerChannel<T>(Channel<T>);
+
+impl<T> Drop for ProducerChannel<T> {
+    fn drop(&mut self) {
+        self.0.unlist_if_closed();
+    }
 }
 
 impl<T> Topic<T> {
@@ -75,7 +84,7 @@ impl<T> Producer<T> {
             PushError::Full => Error::ProducerInUse { topic: topic() },
             PushError::Closed => Error::TopicClosed { topic: topic() },
         })?;
-        Ok(Self { writer, on_full: channel.ring.on_full(), channel: channel.clone() })
+        Ok(Self { writer, on_full: channel.ring.on_full(), channel: ProducerChannel(channel.clone()) })
     }
 
     /// Creates another producer for the same topic or queue.
@@ -83,17 +92,17 @@ impl<T> Producer<T> {
     /// # Errors
     /// [`Error::ProducerInUse`] if the topic allows only a single producer, or [`Error::TopicClosed`] if it is closed.
     pub fn try_clone(&self) -> Result<Self> {
-        Self::new(&self.channel)
+        Self::new(&self.channel.0)
     }
 
     /// Returns the name of the topic or queue.
     pub fn topic(&self) -> &TopicName {
-        &self.channel.name
+        &self.channel.0.name
     }
 
     /// Returns whether the topic or queue is closed, in which case every send fails.
     pub fn is_closed(&self) -> bool {
-        self.channel.ring.is_closed()
+        self.channel.0.ring.is_closed()
     }
 
     /// Sends a value without blocking.
@@ -293,7 +302,7 @@ impl<T> Producer<T> {
 
     #[cold]
     fn error_kind(&self, rejection: PushError) -> SendErrorKind {
-        SendErrorKind::new(rejection, &self.channel.name)
+        SendErrorKind::new(rejection, &self.channel.0.name)
     }
 }
 

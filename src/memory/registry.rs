@@ -7,7 +7,7 @@ use std::fmt;
 use crate::common::config::OpenMode;
 use crate::common::error::{Error, Result};
 use crate::common::types::TopicName;
-use crate::memory::channel::Channel;
+use crate::memory::channel::{Channel, ChannelList};
 use crate::memory::handle::Handle;
 use crate::memory::metrics::Metrics;
 use crate::platform::sync::plain::Mutex;
@@ -137,6 +137,13 @@ impl<T: Send + 'static> AnyChannel for Channel<T> {
 /// Describes a handle type for error messages, such as "memory queue of u32".
 fn describe<H: Handle>() -> String {
     format!("memory {} of {}", if H::TAKES { "queue" } else { "topic" }, type_name::<H::Value>())
+}
+
+impl ChannelList for MemoryRegistry {
+    fn remove_closed(&self, name: &TopicName) {
+        // The entry is dropped after the lock is released, because that can run the destructors of values.
+        let _closed = self.state.lock().topics.extract_if(name..=name, |_, listed| listed.is_closed()).next();
+    }
 }
 
 impl fmt::Debug for MemoryRegistry {
