@@ -35,7 +35,7 @@ use crate::platform::fs::{Disk, Fs, Simulated};
 use crate::platform::sync::AtomicBool;
 use crate::platform::sync::plain::Mutex;
 use crate::platform::time::Clock;
-use crate::platform::timer::Timer;
+use crate::platform::timer::Timers;
 use crate::platform::worker::Worker;
 use crate::storage::activity::writer::ActivityWriter;
 
@@ -372,7 +372,7 @@ impl BrokerBuilder {
             is_backup,
         } = self;
         let dir = absolute_dir(&*fs, data_dir)?;
-        if offsets_retention < 16 * housekeeping_interval {
+        if offsets_retention < housekeeping_interval.saturating_mul(16) {
             return Err(Error::InvalidConfig {
                 setting: "offsets.retention.minutes",
                 value: format!("{offsets_retention:?}"),
@@ -423,6 +423,7 @@ impl BrokerBuilder {
         let wal = WalSpec { fs: Arc::clone(&fs), dir: dir.clone(), min_free, budget, clock: clock.clone() };
         let wal = Wal::open(wal, &alerts, &partitions)?;
         let activity = ActivityWriter::open(&fs, &dir, min_free, disk_budget);
+        let timers = Timers::new(fs.threads());
         let context = Arc::new(BrokerContext {
             meta,
             maintenance,
@@ -432,8 +433,9 @@ impl BrokerBuilder {
             transaction_coordinator: OnceLock::new(),
             parallel: Arc::new(Parallel::new(&*fs)),
             dirs: Mutex::default(),
-            linger_timer: Arc::new(Timer::new("headwater-linger", &Clock::system(), fs.threads())),
-            wake_timer: Timer::new("headwater-wake", &clock, fs.threads()),
+            linger_timer: Arc::new(timers.create("headwater-linger", &Clock::system())),
+            wake_timer: timers.create("headwater-wake", &clock),
+            timers,
             fs,
             dir,
             clock,

@@ -20,13 +20,16 @@ impl Broker {
     ///
     /// [Pipelines](crate::connect) first get half of `timeout`, and at most 10 s, to commit and stop.
     ///
+    /// The directory and the listeners' addresses are free when this returns `Ok`. The broker's threads end and its files
+    /// are closed even if other handles still exist; see [what a close releases](crate::docs::timers#what-a-close-releases).
+    ///
     /// As soon as closing starts, every send and poll fails with [`Error::Closed`]. A timeout or disk failure loses no
     /// acknowledged record: the effect is that of the process exiting at that point.
     ///
     /// # Errors
     /// - [`Error::Timeout`] if closing takes longer than `timeout`. It continues in the background.
     /// - [`Error::Fenced`] or [`Error::Io`] if a write failed.
-    /// - With a remote broker, the error of the first pending send that the broker has refused or has not
+    /// - With a remote broker or a cluster node, the error of the first pending send that was refused or was not
     ///   acknowledged within the request timeout. The handle is closed all the same.
     /// - [`Error::Denied`] if this handle's principal lacks `Alter` on the cluster. The broker then stays open.
     pub fn close(self, timeout: Duration) -> Result<()> {
@@ -78,6 +81,7 @@ impl Broker {
                 registry.context().workers.wal.iter().for_each(|wal| wal.close());
                 registry.context().workers.close_activity();
                 registry.context().lock.lock().take();
+                registry.context().end_threads();
                 let is_first = theirs.outcome.set(closed).is_ok();
                 debug_assert!(is_first, "a broker was closed twice");
                 theirs.done.notify_all();

@@ -177,6 +177,14 @@ impl Workers {
         self.activity.iter().for_each(|activity| activity.close());
     }
 
+    /// Lets the threads exit after the jobs that are due.
+    pub(crate) fn stop(&self) {
+        self.prepare.stop();
+        self.read_ahead.stop();
+        self.checkpoint.stop();
+        self.sync.iter().chain([&*self.flush]).for_each(|worker| worker.stop());
+    }
+
     fn wal_for_commits(&self) -> Option<&Wal> {
         self.wal.as_deref().filter(|_| self.commits_to_wal)
     }
@@ -705,6 +713,9 @@ impl Log {
         self.spec.workers.wal.iter().filter(|_| closed.is_ok()).for_each(|wal| wal.release(self));
         self.save_append_times();
         self.abandon();
+        // Handles may keep this `Log` alive for long. Batches that readers still hold stay readable.
+        self.segments.close_files();
+        self.flush.release_segments();
         closed
     }
 

@@ -22,13 +22,53 @@ use crate::platform::time::{Clock, ClockObserver};
 pub(crate) trait Timed: Send + Sync {
     /// Does the work that is due, and returns the uptime at which to be called again, if any.
     ///
-    /// The timer holds no lock during the call. With a manual clock, the call may come before the deadline, and on
-    /// several threads at once.
+    /// The timer holds no lock during the call. The call may come before the deadline if the broker closes or the clock is
+    /// manual. With a manual clock, it may also come on several threads at once.
     fn fire(self: Arc<Self>) -> Option<Duration>;
 }
 
 /// A set of deadlines, at most one per target. It keeps no target alive, and its thread exits when it is dropped.
 pub(crate) struct Timer(Arc<Shared>);
+
+/// The timers of one broker.
+#[derive(Debug)]
+pub(crate) struct Timers {
+    threads: Threads,
+    /// The timers, or `None` after the close.
+    open: Mutex<Option<Vec<Weak<Shared>>>>,
+}
+
+impl Timers {
+    pub(crate) fn new(threads: Threads) -> Self {
+        Self { threads, open: Mutex::new(Some(Vec::new())) }
+    }
+
+    /// Creates a timer like [`Timer::new`].
+    pub(crate) fn create(&self, name: &'static str, clock: &Clock) -> Timer {
+        let timer = Timer::new(name, clock, self.threads);
+        match &mut *self.open.lock() {
+            Some(timers) => {
+                timers.retain(|timer| timer.strong_count() > 0);
+                timers.push(Arc::downgrade(&timer.0));
+            }
+            None => timer.0.schedule.lock().is_closed = true,
+        }
+        timer
+    }
+
+    /// Fires every scheduled target one last time, without waiting for it, so that no task is left asleep. From then on,
+    /// a timer has a thread only while it has a deadline, and ignores the deadlines that its targets return.
+    pub(crate) fn close(&self) {
+        let timers = self.open.lock().take();
+        for timer in timers.iter().flatten().filter_map(Weak::upgrade) {
+            let mut schedule = timer.schedule.lock();
+            schedule.is_closed = true;
+            let targets = Vec::from_iter(schedule.targets.values().cloned());
+            targets.into_iter().for_each(|target| _ = schedule.insert(Duration::ZERO, target));
+            schedule.thread.iter().for_each(|(_, thread)| thread.unpark());
+        }
+    }
+}
 
 struct Shared {
     name: &'static str,
@@ -49,6 +89,8 @@ struct Schedule {
     serial: u64,
     /// The timer's thread and the process that started it. A forked child must start its own.
     thread: Option<(Process, Thread)>,
+    /// Set by [`Timers::close`].
+    is_closed: bool,
 }
 
 impl Timer {
@@ -127,6 +169,10 @@ impl Shared {
             if schedule.thread.as_ref().is_none_or(|(_, thread)| thread.id() != id) {
                 return;
             }
+            if schedule.is_closed && schedule.targets.is_empty() {
+                schedule.thread = None;
+                return;
+            }
             let left = schedule.targets.keys().next().map(|(due, _)| due.saturating_sub(self.clock.uptime()));
             let target = if left == Some(Duration::ZERO) { schedule.pop() } else { None };
             drop(schedule);
@@ -142,7 +188,7 @@ impl Shared {
     fn fire(self: &Arc<Self>, target: Weak<dyn Timed>) {
         // This reference keeps the target, and so a timer that it owns, alive until the new deadline is set.
         let Some(alive) = target.upgrade() else { return };
-        if let Some(due) = Arc::clone(&alive).fire() {
+        if let Some(due) = Arc::clone(&alive).fire().filter(|_| !self.schedule.lock().is_closed) {
             self.set(due, target);
         }
     }

@@ -22,7 +22,7 @@ use crate::platform::fs::Fs;
 use crate::platform::sync::plain::Mutex;
 use crate::platform::sync::{AtomicBool, Ordering};
 use crate::platform::time::Clock;
-use crate::platform::timer::Timer;
+use crate::platform::timer::{Timer, Timers};
 use crate::platform::worker::Worker;
 use crate::storage::control_file::Owner;
 use crate::storage::file_name::partition_dir;
@@ -69,6 +69,8 @@ pub(crate) struct BrokerContext {
     pub(crate) linger_timer: Arc<Timer>,
     /// Wakes async tasks that wait for a time on the broker's clock. Its targets do no I/O.
     pub(crate) wake_timer: Timer,
+    /// The source of the broker's timers, whose threads end when it closes.
+    pub(crate) timers: Timers,
     pub(crate) producer_ids: ProducerIds,
     /// Interface to the cluster; unset on a standalone broker. Set before any topic is opened.
     pub(crate) replication: OnceLock<Arc<dyn Replication>>,
@@ -107,6 +109,14 @@ pub(crate) struct PartitionDirs {
 }
 
 impl BrokerContext {
+    /// Lets the threads of a closed broker exit, although some of its handles may still exist.
+    pub(crate) fn end_threads(&self) {
+        self.timers.close();
+        self.workers.stop();
+        self.opener.stop();
+        self.closer.stop();
+    }
+
     /// Returns [`Error::Closed`] if the broker has been closed.
     pub(crate) fn check_open(&self) -> Result<()> {
         // Acquire: pairs with the Release in `Broker::close`.

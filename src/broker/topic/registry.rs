@@ -4,7 +4,7 @@
 //! [claims](Claim) the topic's name instead, and only callers that need the same name wait for it.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::Arc;
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use crate::broker::auth::caller::Caller;
@@ -33,6 +33,14 @@ pub(crate) struct Registry {
     released: Condvar,
     /// The uptimes that [`wake_after`](Self::wake_after) was asked for. No other lock is taken while this one is held.
     wake_times: Mutex<BTreeSet<Duration>>,
+    /// No observer is called and no other lock is taken while this lock is held.
+    observers: Mutex<Vec<Weak<dyn TopicObserver>>>,
+}
+
+/// A client that holds a topic's records between calls, and must release them when nothing can read them any more.
+pub(crate) trait TopicObserver: Send + Sync {
+    /// Handles the deletion of a topic, or the close of the broker. It must not block.
+    fn on_topic_ended(&self, id: TopicId);
 }
 
 /// Limits and defaults for topic creation.
@@ -89,7 +97,20 @@ impl Registry {
         context.notify_topics_changed();
         // Ignore errors: leftover files only waste space.
         let _ = context.remove_deleted(context.meta.deleted());
-        Self { context, policy, topics: Mutex::default(), released: Condvar::new(), wake_times: Mutex::default() }
+        let (topics, wake_times, observers) = Default::default();
+        Self { context, policy, topics, released: Condvar::new(), wake_times, observers }
+    }
+
+    /// Registers `observer` until it is dropped.
+    pub(crate) fn observe(&self, observer: Weak<dyn TopicObserver>) {
+        let mut observers = self.observers.lock();
+        observers.retain(|observer| observer.strong_count() > 0);
+        observers.push(observer);
+    }
+
+    fn notify_ended(&self, topic: &Topic) {
+        let observers = self.observers.lock().clone();
+        observers.iter().filter_map(Weak::upgrade).for_each(|observer| observer.on_topic_ended(topic.id()));
     }
 
     /// Locks the registry at a moment when no thread has claimed `name`.
@@ -394,6 +415,7 @@ impl Registry {
         for topic in gone {
             topic.delete_with(|| Ok(()))?;
             topic.end_deleted();
+            self.notify_ended(&topic);
             self.context.remove_deleted([topic.id()])?;
         }
         Ok(())
@@ -470,6 +492,7 @@ impl Registry {
         self.context.notify_topics_changed();
         if let Some(topic) = &topic {
             topic.end_deleted();
+            self.notify_ended(topic);
         }
         let ids = leftovers.into_iter().chain([id]);
         match deletion {
@@ -503,6 +526,7 @@ impl Registry {
         let partitions: Vec<_> = open.values().flat_map(Topic::begin_close).collect();
         let closed = self.context.parallel.for_each(&partitions, |partition| partition.close());
         self.context.meta.close();
+        open.values().for_each(|topic| self.notify_ended(topic));
         closed
     }
 }

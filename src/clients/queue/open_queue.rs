@@ -48,7 +48,7 @@ pub(crate) struct OpenQueue {
     /// Held while partitions are opened, so that none is opened twice. It is the outermost lock of the queue.
     opening: Mutex<()>,
     groups: Arc<GroupCoordinator>,
-    registry: Arc<Registry>,
+    pub(super) registry: Arc<Registry>,
     pub(crate) context: Arc<BrokerContext>,
     pub(crate) table: Arc<Table>,
     /// Notifier that wakes waiting consumers when a job is put back for redelivery, or a partition drops below

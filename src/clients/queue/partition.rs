@@ -242,19 +242,31 @@ impl QueuePartition {
             && !jobs.rules.is_read_committed()
             && (reader.is_inside_transactional_batch() || jobs.state.records().any(JobRecord::is_transactional))
         {
-            let mut saved = self.table.saved(self.row);
-            saved.add(&StateUpdate::Base(jobs.state.first_unfinished()));
-            let Jobs { state, parking, .. } = &mut *jobs;
-            let loaded = |row: &Row| {
-                Vec::from_iter(state.loaded_in(0..Offset::MAX).filter_map(|at| row.parked.get(at).copied()))
-            };
-            self.read_row(loaded).iter().for_each(|job| parking.unload(job));
-            jobs.state = State::new(saved, u32::MAX);
-            *reader = Reader::new(self.topic.context(), Arc::clone(&self.partition), jobs.state.next());
+            self.forget_jobs(&mut reader, &mut jobs);
         }
         reader.set_read_committed(self.topic.context(), rules.is_read_committed());
         rules.apply_limit(&mut jobs.state);
         jobs.rules = rules.clone();
+    }
+
+    /// Drops the jobs that are in memory. They would be read again from the log and the stored state.
+    fn forget_jobs(&self, reader: &mut Reader, jobs: &mut Jobs) {
+        let mut saved = self.table.saved(self.row);
+        saved.add(&StateUpdate::Base(jobs.state.first_unfinished()));
+        let Jobs { state, parking, .. } = jobs;
+        let loaded =
+            |row: &Row| Vec::from_iter(state.loaded_in(0..Offset::MAX).filter_map(|at| row.parked.get(at).copied()));
+        self.read_row(loaded).iter().for_each(|job| parking.unload(job));
+        jobs.state = State::new(saved, u32::MAX);
+        *reader = Reader::new(self.topic.context(), Arc::clone(&self.partition), jobs.state.next());
+    }
+
+    /// Drops every record of a topic that is deleted or closed, because each keeps its segment mapped.
+    pub(super) fn release_records(&self) {
+        self.loader.lock().clear();
+        self.scanner.lock().0 = Reader::new(self.topic.context(), Arc::clone(&self.partition), 0).uncounted();
+        let (mut reader, mut jobs) = (self.reader.lock(), self.jobs.lock());
+        self.forget_jobs(&mut reader, &mut jobs);
     }
 
     /// Adds `count` to the metric of jobs that will never be delivered, and raises an alert for them. `offsets` is the

@@ -117,7 +117,7 @@ impl RemoteQueue {
         link: Arc<dyn QueueLink>,
         caller: Caller,
     ) -> Self {
-        let timer = Timer::new("headwater-queue", &Clock::system(), context.fs.threads());
+        let timer = context.timers.create("headwater-queue", &Clock::system());
         let (watch, abandoned, metrics) = Default::default();
         Self { name, settings, context, link, watch, abandoned, metrics, timer, _caller: caller }
     }

@@ -1,9 +1,10 @@
 //! The state behind all in-process handles of one queue. Its work runs on the threads of the workers that call it.
 
-use std::sync::{Arc, OnceLock};
+use std::sync::{Arc, OnceLock, Weak};
 use std::time::Duration;
 
 use crate::broker::topic::handle::Topic;
+use crate::broker::topic::registry::TopicObserver;
 use crate::clients::queue::backoff::Backoff;
 use crate::clients::queue::intake::READ_WITHOUT_BLOCKING;
 use crate::clients::queue::metrics::QueueMetrics;
@@ -15,6 +16,7 @@ use crate::clients::queue::suspects::{Isolation, Turn};
 use crate::clients::queue::take::{Budget, by_priority};
 use crate::common::config::{Acks, Start};
 use crate::common::error::{Error, Result};
+use crate::common::types::TopicId;
 use crate::common::types::{Offset, TopicName};
 use crate::log::Log;
 use crate::log::sync_many::sync_all;
@@ -60,8 +62,9 @@ pub(crate) struct Shared {
     pub(crate) isolation: Arc<Isolation>,
     /// The background timer that writes dead letters and moves waiting jobs while no worker calls `take`. Its thread is
     /// started only once there is such work.
-    timer: Timer,
+    timer: Arc<Timer>,
     background: Arc<Background>,
+    cleanup: Arc<Cleanup>,
     waker: Arc<WakeTasks>,
     /// Each handle in this process has a clone. The sessions of remote handles have none.
     pub(super) handles: Arc<()>,
@@ -105,8 +108,34 @@ impl Timed for Background {
     }
 }
 
+/// The timer target that releases the records of deleted topics and of a closed broker while no worker calls `take`. Like
+/// [`Background`], it holds its lock while it works, and loses the partitions when the last handle is dropped.
+struct Cleanup {
+    this: Weak<Self>,
+    topics: Vec<TopicId>,
+    timer: Arc<Timer>,
+    lines: Mutex<Lines>,
+}
+
+impl TopicObserver for Cleanup {
+    fn on_topic_ended(&self, id: TopicId) {
+        if let Some(this) = self.this.upgrade().filter(|_| self.topics.contains(&id)) {
+            self.timer.at(Duration::ZERO, &this);
+        }
+    }
+}
+
+impl Timed for Cleanup {
+    fn fire(self: Arc<Self>) -> Option<Duration> {
+        let lines = self.lines.lock();
+        lines.iter().filter(|line| line.topic().check_open().is_err()).for_each(|line| line.release_records());
+        None
+    }
+}
+
 impl Drop for Shared {
     fn drop(&mut self) {
+        *self.cleanup.lines.lock() = Lines::default();
         self.timer.stop();
         self.background.0.lock().take();
     }
@@ -126,11 +155,21 @@ impl Shared {
     ) -> Result<Self> {
         let lines = queue.open_topics(&topics, &rules, Start::Earliest)?;
         isolation.watch(&lines);
+        let timer = Arc::new(queue.context.timers.create("headwater-queue", &queue.context.clock));
+        let lines = Lines::from(lines);
+        let cleanup = Arc::new_cyclic(|this| Cleanup {
+            this: Weak::clone(this),
+            topics: topics.iter().map(Topic::id).collect(),
+            timer: Arc::clone(&timer),
+            lines: Mutex::new(Arc::clone(&lines)),
+        });
+        queue.registry.observe(Arc::<Cleanup>::downgrade(&cleanup));
         Ok(Self {
-            lines: Mutex::new(lines.into()),
+            lines: Mutex::new(lines),
             next_partition: AtomicUsize::new(0),
             isolation,
-            timer: Timer::new("headwater-queue", &queue.context.clock, queue.context.fs.threads()),
+            timer,
+            cleanup,
             background: Arc::new(Background(Mutex::new(Some(Arc::clone(&queue))))),
             waker: Arc::new(WakeTasks(Arc::clone(&queue.changed))),
             handles: Arc::default(),
@@ -187,10 +226,11 @@ impl Shared {
             let grown = Vec::from_iter(self.added_topics(&lines).cloned());
             let opened = self.queue.open_topics(&grown, &self.rules, Start::Earliest)?;
             self.isolation.watch(&opened);
-            let mut lines = self.lines.lock();
+            let (mut to_clean_up, mut lines) = (self.cleanup.lines.lock(), self.lines.lock());
             let added = opened.into_iter().filter(|line| !lines.iter().any(|old| Arc::ptr_eq(old, line)));
             *lines = lines.iter().cloned().chain(added).collect();
-            drop(lines);
+            to_clean_up.clone_from(&lines);
+            drop((to_clean_up, lines));
             self.queue.changed.notify_all();
         }
         Ok(())

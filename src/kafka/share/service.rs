@@ -78,7 +78,7 @@ impl ShareService {
             sessions: Mutex::default(),
             workers: Mutex::default(),
             transport: OnceLock::new(),
-            timer: Timer::new("headwater-share", &Clock::system(), broker.registry().context().fs.threads()),
+            timer: broker.registry().context().timers.create("headwater-share", &Clock::system()),
             ticks: AtomicU64::new(0),
             ticking: Mutex::new(()),
         };

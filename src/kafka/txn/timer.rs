@@ -35,7 +35,7 @@ impl Broker {
         let timer = self.service(|| TransactionTimer {
             ticker: Arc::new(Ticker {
                 state: Mutex::new(Some(TickState { broker: self.detached(), cleanup_at: Duration::ZERO })),
-                timer: Timer::new("headwater-transactions", &context.clock, context.fs.threads()),
+                timer: context.timers.create("headwater-transactions", &context.clock),
             }),
             transactions: Transactions::of(self),
             context: Arc::clone(context),

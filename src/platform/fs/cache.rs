@@ -163,9 +163,10 @@ impl CachedFile {
         self.0.state.lock().open.clone()
     }
 
-    /// Forbids reopening, because the path may soon belong to another file or another broker.
+    /// Forbids reopening, because the path may soon belong to another file or another broker. The cache could take the
+    /// descriptor at any time, so nothing can rely on it, and it is closed at once.
     pub(crate) fn stop_reopening(&self) {
-        self.0.state.lock().may_reopen = false;
+        self.close();
     }
 
     /// Closes the file for good.
