@@ -11,6 +11,8 @@ use std::collections::{BTreeMap, BTreeSet};
 mod planted;
 #[path = "tidy/rust.rs"]
 mod rust;
+#[path = "tidy/settings.rs"]
+mod settings;
 #[path = "tidy/tree.rs"]
 mod tree;
 
@@ -121,6 +123,11 @@ fn source_files_stay_within_the_length_limit() {
 #[test]
 fn source_files_follow_the_directory_conventions() {
     expect_none(&conventions(Tree::of_this_crate()));
+}
+
+#[test]
+fn every_public_setting_is_tested_at_its_limits() {
+    expect_none(&settings::untested_settings(Tree::of_this_crate()));
 }
 
 #[test]

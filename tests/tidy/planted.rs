@@ -304,3 +304,23 @@ fn question_mark_on_a_borrowing_send_is_found_in_examples() {
     let files = [("README.md", "batch.push(&mut producer, Record::new(&line))?;\n"), ("src/lib.rs", source)];
     expect(borrowing_sends, &files, &["README.md:1", "src/lib.rs:1"]);
 }
+
+#[test]
+fn setting_without_a_row_is_found() {
+    let builder = concat!(
+        "//! Builder.\n",
+        "impl<T: Into<u8>> Builder<T> {\n",
+        "    pub fn tested(self, time: Duration) -> Self { self }\n",
+        "    pub const fn untested(\n",
+        "        self, time: impl Into<Option<Duration>>) -> Self { self }\n",
+        "    pub fn key(self, key: &[u8]) -> u64 { 0 }\n",
+        "    pub(crate) fn internal(self, count: usize) {}\n",
+        "}\n",
+        "pub struct Quota {\n",
+        "    pub bytes: Option<u64>,\n",
+        "}\n",
+        "pub struct Report { pub bytes: u64, }\n"
+    );
+    let files = [("src/builder.rs", builder), ("tests/limits/a.rs", "row(\"Builder::tested, Other::untested\")")];
+    expect(settings::untested_settings, &files, &["src/builder.rs:4", "src/builder.rs:10"]);
+}
