@@ -104,7 +104,7 @@ impl S3Bucket {
         self
     }
 
-    /// Sets how long one upload may take. Default: 5 minutes.
+    /// Sets how long one upload may take. Default: 5 minutes. It must not be zero.
     #[must_use]
     pub fn timeout(mut self, timeout: Duration) -> Self {
         self.timeout = timeout;

@@ -110,7 +110,7 @@ impl FileSink {
 
     /// Sets how much all partitions together may buffer in memory. Above it, the largest buffers are written before
     /// they are full. At most 8 files are open at a time, however many partitions there are. Default: 128 MiB, or
-    /// twice `max_file_bytes` if that is more.
+    /// twice `max_file_bytes` if that is more. Minimum: 1.
     #[must_use]
     pub fn max_buffer_bytes(mut self, bytes: u64) -> Self {
         self.options.max_buffer_bytes = Some(bytes);

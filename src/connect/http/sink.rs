@@ -114,19 +114,19 @@ impl HttpSink {
         self
     }
 
-    /// Limits the records in a request. The sink does not wait for a batch to fill. Default: 1,000.
+    /// Limits the records in a request. The sink does not wait for a batch to fill. Default: 1,000. Minimum: 1.
     pub fn batch_records(mut self, records: usize) -> Self {
         self.options.batch_records = records;
         self
     }
 
-    /// Limits the size of a body. A larger record is posted alone. Default: 1,000,000 bytes.
+    /// Limits the size of a body. A larger record is posted alone. Default: 1,000,000 bytes. Minimum: 1.
     pub fn batch_bytes(mut self, bytes: usize) -> Self {
         self.options.batch_bytes = bytes;
         self
     }
 
-    /// Limits the time of a request, from connecting to the end of the response. Default: 30 seconds.
+    /// Limits the time of a request, from connecting to the end of the response. Default: 30 seconds. It must not be zero.
     pub fn timeout(mut self, timeout: Duration) -> Self {
         self.options.timeout = timeout;
         self
