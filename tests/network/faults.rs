@@ -156,6 +156,8 @@ fn fault_for_a_topic_reaches_a_consumer_with_a_fetch_session() {
     // The requests of an idle session name no topic.
     port.inject_fault(Fault::error(Api::Fetch, ErrorCode::NOT_LEADER_OR_FOLLOWER).topic("wide")).unwrap();
     port.wait_for_faults(TEST_TIMEOUT).unwrap();
+    (0..16).for_each(&mut round_trip);
+    port.inject_fault(Fault::leader_change("wide", 3)).unwrap();
     (0..16).for_each(round_trip);
 }
 
