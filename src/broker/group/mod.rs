@@ -117,7 +117,7 @@ struct State {
 
 impl GroupCoordinator {
     pub(crate) fn new(registry: Arc<Registry>, retention: Duration) -> Self {
-        let timer = Arc::new(Timer::new("headwater-group", &registry.context().clock, registry.context().fs.threads()));
+        let timer = Arc::new(registry.context().timers.create("headwater-group", &registry.context().clock));
         let (caretaker, opening, carrier, state) = Default::default();
         let share_groups = Arc::new(ShareGroupNames::new(Arc::clone(&registry)));
         Self { registry, timer, retention, loaded_state: caretaker, opening, transport: carrier, state, share_groups }
