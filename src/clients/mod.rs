@@ -1,7 +1,6 @@
 //! In-process clients: producers, consumers, typed topics, work queues, group administration, followers and inspection.
 
 pub mod inspect;
-mod recovery_check;
 pub(crate) mod producer;
 pub(crate) mod reader;
 pub(crate) mod consumer;

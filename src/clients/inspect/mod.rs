@@ -35,6 +35,8 @@
 //! # }
 //! ```
 
+mod recovery_check;
+
 use std::collections::BTreeMap;
 use std::io;
 use std::ops::{ControlFlow, Range};
