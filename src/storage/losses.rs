@@ -17,7 +17,7 @@ use crate::platform::fs::replace::StagedFile;
 use crate::storage::control_file::{Owner, RecoveryPoint};
 use crate::storage::segment::FIRST_FRAME;
 
-const FILE: &str = "losses";
+pub(crate) const FILE: &str = "losses";
 const FILE_NEW: &str = "losses.new";
 const MAGIC: &str = "headwater losses ";
 const VERSION: u32 = 1; // F-18
@@ -34,6 +34,14 @@ pub(crate) struct LostTail {
     /// The missing or corrupt file that had the records.
     pub(crate) path: PathBuf,
     pub(crate) reason: &'static str,
+}
+
+impl LostTail {
+    /// Describes the offsets that may be lost, if the records that were found end at `end`.
+    pub(crate) fn after(&self, partition: &TopicPartition, end: Offset) -> Corruption {
+        let (partition, path, to) = (partition.clone(), self.path.clone(), end.saturating_add(self.offsets_max));
+        Corruption { partition, path, position: 0, from: end, to, reason: self.reason }
+    }
 }
 
 /// The skipped offset ranges of one partition, in order. They neither overlap nor touch.

@@ -15,6 +15,8 @@ pub(crate) mod scanner;
 pub(crate) mod quarantine;
 pub(crate) mod truncation;
 pub(crate) mod wal;
+pub(crate) mod verdict;
+pub(crate) mod view;
 pub(crate) mod recovery;
 pub(crate) mod offset_map;
 pub(crate) mod compaction;

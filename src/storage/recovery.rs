@@ -17,26 +17,32 @@
 //!   restored snapshot also loses the page cache. Recovery therefore runs the same scan, and assumes a power failure if
 //!   it finds signs of a lost write. With an unchanged boot ID, an invalid frame that does not look like a lost write
 //!   counts as corruption.
+//!
+//! The rules for invalid data are in [`verdict`](crate::storage::verdict), which readers of the files share.
 
 use std::io;
 use std::ops::Range;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use crate::common::config::{OnCorruption, SEGMENT_BYTES_MAX};
+use crate::common::config::OnCorruption;
 use crate::common::error::{Corruption, Error, Result, is_full};
 use crate::common::types::{Offset, TopicPartition};
-use crate::platform::fs::{File, Fs};
+use crate::platform::fs::Fs;
 use crate::storage::control_file::{Control, ControlFile, Owner, RecoveryPoint, ShutdownState};
 use crate::storage::file_name::{CONTROL, FileName};
-use crate::storage::frame::HEAD_LEN;
-use crate::storage::losses::{Losses, LostTail};
+use crate::storage::losses::{self, Losses, LostTail};
 use crate::storage::quarantine::Quarantine;
 use crate::storage::scanner::{FrameScanner, has_bytes};
 use crate::storage::segment::FIRST_FRAME;
 use crate::storage::segment::header::{Header, HeaderError, VERSION_SUPPORTED};
 use crate::storage::segment::writer::Tail;
 use crate::storage::truncation::{QuarantinedTail, Truncation};
+use crate::storage::verdict::Shutdown;
+use crate::storage::view::{
+    Absence, Found, FramePosition, LogTail, NO_FILES, OFFSETS_MAX, OpenSegment, Opened, PartitionDir, PartitionView,
+    WalkEnd,
+};
 use crate::storage::wal::reader::PartitionEntries;
 use crate::storage::wal::redo::Redo;
 
@@ -149,12 +155,27 @@ pub(crate) fn recover(site: RecoveryContext<'_>) -> Result<Recovered> {
     let (mut checkpoint, control) = ControlFile::open(fs, dir, site.owner)?;
     let mut listing = list(site)?;
     listing.finish_compaction(site)?;
-    let Listing { mut bases, preallocated: spares, has_snapshot, .. } = listing;
-    let is_rebuilt = control.is_none() && !bases.is_empty();
-    let ended = ended(control.as_ref(), bases.is_empty(), boot_id);
-    let mut control = control.unwrap_or_else(|| rebuilt(&bases, boot_id));
-    let losses = Losses::read(fs, dir, site.owner)?;
-    let restored = count_restored(&control, &losses, &bases);
+    let Listing { mut bases, preallocated: spares, has_snapshot, has_losses, .. } = listing;
+    let losses = if has_losses { Losses::read(fs, dir, site.owner)? } else { Losses::default() };
+    let partition = PartitionDir { fs, path: dir, owner: site.owner, name: site.partition };
+    let mut view = PartitionView::of(partition, control, losses, &bases, boot_id);
+    let is_rebuilt = control.is_none() && !view.is_lost;
+    let ended = match view.bounds.shutdown {
+        Shutdown::Unknown if view.is_lost => ShutdownKind::New,
+        Shutdown::Unknown | Shutdown::Reboot => ShutdownKind::MachineDied,
+        Shutdown::Clean => ShutdownKind::Closed,
+        Shutdown::SameBoot => ShutdownKind::ProcessDied,
+        Shutdown::Failed => ShutdownKind::Fenced,
+    };
+    let (log_start, recovery_point) = (view.bounds.log_start, view.bounds.point);
+    let mut control = control.unwrap_or(Control {
+        log_start,
+        recovery_point,
+        boot_id,
+        left: ShutdownState::Open,
+        shared_log_run: None,
+    });
+    let restored = count_restored(&control, &view.losses, &bases);
     let ignored = bases.drain(..restored).map(|base| FileName::Segment(base).path(dir)).collect();
     if is_before_start(&control, &bases) {
         // Make the log start offset durable first. It may be only in the page cache, and after a power failure the log
@@ -170,7 +191,8 @@ pub(crate) fn recover(site: RecoveryContext<'_>) -> Result<Recovered> {
             }
         }
     }
-    control.recovery_point = losses.advance(past_dropped(&control, &bases, ended));
+    control.recovery_point = view.losses.advance(past_dropped(&control, &bases, ended));
+    view.bounds.point = control.recovery_point;
     let is_replayed = ended != ShutdownKind::New && !seeded_bug!("wal_not_replayed");
     let redo = Redo::after(if is_replayed { &site.wal.entries } else { &[] }, control.recovery_point);
     // Entries after the recorded end of a closed log show that the control file is an outdated version.
@@ -178,24 +200,31 @@ pub(crate) fn recover(site: RecoveryContext<'_>) -> Result<Recovered> {
     if ended != ShutdownKind::ProcessDied {
         redo.apply(fs, dir, &mut bases)?;
     }
-    let (point, acked_end) =
-        (control.recovery_point, if seeded_bug!("wal_gap_reused") { 0 } else { redo.end_offset() });
-    // Until the entries are replayed, a gap before them is no sign of corruption.
-    let known_end = if ended == ShutdownKind::ProcessDied { 0 } else { acked_end };
-    let mut walk = LogScan::through(site, ended, &bases, point, known_end, is_rebuilt)?;
+    let acked_end = if seeded_bug!("wal_gap_reused") { 0 } else { redo.end_offset() };
+    let mut scan = |ended, bases: &[Offset]| {
+        // Until the entries are replayed, a gap before them is no sign of corruption.
+        view.bounds.acked_end = if ended == ShutdownKind::ProcessDied { 0 } else { acked_end };
+        view.set_segments(bases.iter().map(|base| (*base, FileName::Segment(*base).path(dir))).collect());
+        LogScan::through(site, &view, ended)
+    };
+    let mut walk = scan(ended, &bases)?;
     if ended == ShutdownKind::ProcessDied && walk.is_corrupt_before(redo.end_offset()) {
         redo.apply(fs, dir, &mut bases)?;
-        walk = LogScan::through(site, ended, &bases, point, known_end, is_rebuilt)?;
+        walk = scan(ended, &bases)?;
     }
-    if walk.ended == ShutdownKind::ProcessDied && (walk.end.offset < redo.end_offset() || walk.has_lost_writes()?) {
+    if walk.ended == ShutdownKind::ProcessDied
+        && (walk.end.offset < redo.end_offset() || walk.has_lost_writes(&bases)?)
+    {
         // No boot has the ID 0. If this recovery is interrupted, the next one must not trust the page cache either.
         control.boot_id = 0;
         unless_full(checkpoint.write(&control)).map_err(|e| Error::io("write the control file of", dir, e))?;
         redo.apply(fs, dir, &mut bases)?;
-        walk = LogScan::through(site, ShutdownKind::MachineDied, &bases, point, acked_end, is_rebuilt)?;
+        walk = scan(ShutdownKind::MachineDied, &bases)?;
     }
     walk.check_end(site.wal.lost_tail(&control))?;
-    let LogScan { ended, end, tail, keep, reason, skipped, corrupt, lost_end, .. } = walk;
+    let keep = walk.count_kept(&bases);
+    let LogScan { ended, end, tail, stop, skipped, corrupt, lost_end, .. } = walk;
+    let reason = stop.as_ref().map(|stop| stop.reason);
     let report = RecoveryReport {
         partition: site.partition.clone(),
         ended,
@@ -217,7 +246,7 @@ pub(crate) fn recover(site: RecoveryContext<'_>) -> Result<Recovered> {
         checkpoint,
         is_marked_open: false,
         preallocated: spares,
-        losses,
+        losses: view.losses,
         report,
     };
     if recovered.checkpoint.has_producers && !has_snapshot {
@@ -261,34 +290,6 @@ fn unless_full(written: io::Result<()>) -> io::Result<bool> {
     written.map(|()| true).or_else(|error| if is_full(&error) { Ok(false) } else { Err(error) })
 }
 
-fn ended(control: Option<&Control>, is_empty: bool, boot_id: u128) -> ShutdownKind {
-    match control {
-        None if is_empty => ShutdownKind::New,
-        None => ShutdownKind::MachineDied,
-        Some(control) => match control.left {
-            ShutdownState::Clean => ShutdownKind::Closed,
-            ShutdownState::Fenced => ShutdownKind::Fenced,
-            ShutdownState::Open if control.boot_id == boot_id => ShutdownKind::ProcessDied,
-            ShutdownState::Open => ShutdownKind::MachineDied,
-        },
-    }
-}
-
-/// Builds the control state when the control file is missing or unusable.
-///
-/// The first segment gives the log start offset, and the last segment is scanned from its beginning. Earlier segments
-/// were complete when the last one was created; readers detect and report any corruption in them.
-pub(crate) fn rebuilt(bases: &[Offset], boot_id: u128) -> Control {
-    let last = bases.last().copied().unwrap_or(0);
-    Control {
-        log_start: bases.first().copied().unwrap_or(0),
-        recovery_point: RecoveryPoint { offset: last, segment: last, position: FIRST_FRAME },
-        boot_id,
-        left: ShutdownState::Open,
-        shared_log_run: None,
-    }
-}
-
 #[derive(Default)]
 struct Listing {
     bases: Vec<Offset>,
@@ -299,6 +300,7 @@ struct Listing {
     swaps: Vec<Offset>,
     /// Whether the directory contains a producer snapshot.
     has_snapshot: bool,
+    has_losses: bool,
 }
 
 fn list(site: RecoveryContext<'_>) -> Result<Listing> {
@@ -311,7 +313,8 @@ fn list(site: RecoveryContext<'_>) -> Result<Listing> {
             Some(FileName::Cleaned(base)) => listing.cleaned.push(base),
             Some(FileName::Swap(base)) => listing.swaps.push(base),
             Some(FileName::Producers(_)) => listing.has_snapshot = true,
-            Some(FileName::Index(_)) | None => {}
+            Some(FileName::Index(_)) => {}
+            None => listing.has_losses |= name == losses::FILE,
         }
     }
     listing.swaps.sort_unstable();
@@ -579,106 +582,160 @@ impl Recovered {
 struct LogScan<'a> {
     site: RecoveryContext<'a>,
     ended: ShutdownKind,
-    /// Whether the log was closed cleanly, so that the control file gives its end.
-    is_clean: bool,
-    /// Whether the control file was unusable, so that the synced length of the last segment is unknown.
-    is_rebuilt: bool,
-    bases: &'a [Offset],
-    /// The offset up to which entries of the shared write-ahead log prove that the log was durable.
-    acked_end: Offset,
     end: RecoveryPoint,
+    /// The last segment, if appends can resume in it.
+    tail: Option<Tail>,
+    /// The base offset of the last segment that stays in the log.
+    last_kept: Option<Offset>,
+    /// What the scan has found at the end of the log, unless that is a clean close or a loss.
+    stop: Option<LogTail>,
     /// The offsets that were skipped at the end of the log.
     lost_end: Option<Range<Offset>>,
-    tail: Option<Tail>,
-    /// The number of segments, counted from the oldest, that recovery keeps. Later ones are removed.
-    keep: usize,
-    /// The reason why the frame at which recovery's scan stopped is invalid, if it stopped at one.
-    reason: Option<&'static str>,
     skipped: Vec<Corruption>,
     corrupt: Vec<Corruption>,
 }
 
-/// An upper bound on the number of offsets in one segment. If the last segment is unreadable, its record count is
-/// unknown. The log then skips this many offsets, so that no offset is assigned twice.
-pub(crate) const OFFSETS_MAX: u64 = SEGMENT_BYTES_MAX;
-
-/// An open segment file and its header.
-type Opened = (Arc<dyn File>, Header);
-
-/// The reason why the scan of one segment stopped.
-enum ScanStop {
-    /// The segment is sealed, or full.
-    Sealed,
-    /// The next frame is missing or invalid, for the given reason.
-    Broken(&'static str),
-}
-
 impl<'a> LogScan<'a> {
-    /// Scans the log from `start` to its end without modifying any segment. `bases` holds the segments' base offsets,
-    /// and `is_rebuilt` means that the control file was unusable.
-    fn through(
-        site: RecoveryContext<'a>,
-        ended: ShutdownKind,
-        bases: &'a [Offset],
-        start: RecoveryPoint,
-        acked_end: Offset,
-        is_rebuilt: bool,
-    ) -> Result<Self> {
+    /// Scans the log from the recovery point of `view` to its end, without modifying any segment.
+    fn through(site: RecoveryContext<'a>, view: &PartitionView<'_>, ended: ShutdownKind) -> Result<Self> {
+        let end = view.bounds.point;
         // Drop the page cache, because pages whose fsync failed look valid but will never reach the disk. After a
         // reboot, an earlier recovery attempt may have left such pages. The scan then reads from disk. Dirty pages are
         // not dropped.
         if matches!(ended, ShutdownKind::Fenced | ShutdownKind::MachineDied) && !seeded_bug!("cache_believed") {
-            for base in bases.iter().filter(|base| **base >= start.segment) {
-                let path = FileName::Segment(*base).path(site.dir);
-                let forget = || -> io::Result<()> { site.fs.open(&path)?.forget_cache() };
-                forget().map_err(|e| Error::io("drop the cache of", &path, e))?;
+            for (_, path) in view.segments()?.range(end.segment..) {
+                let forget = || -> io::Result<()> { site.fs.open(path)?.forget_cache() };
+                forget().map_err(|e| Error::io("drop the cache of", path, e))?;
             }
         }
-        let mut walk = Self {
-            site,
-            ended,
-            is_clean: ended == ShutdownKind::Closed,
-            is_rebuilt,
-            bases,
-            acked_end,
-            end: start,
-            lost_end: None,
-            tail: None,
-            keep: bases.len(),
-            reason: None,
-            skipped: Vec::new(),
-            corrupt: Vec::new(),
-        };
-        if ended == ShutdownKind::New && !site.is_new {
-            walk.without_files()?;
+        let (tail, stop, lost_end, skipped, corrupt) = Default::default();
+        let last_kept = end.segment.checked_sub(1);
+        let mut walk = Self { site, ended, end, tail, last_kept, stop, lost_end, skipped, corrupt };
+        match ended {
+            ShutdownKind::New if site.is_new => {}
+            ShutdownKind::New => {
+                let (partition, path) = (site.partition.clone(), site.dir.into());
+                let (to, reason) = (end.offset.saturating_add(OFFSETS_MAX), NO_FILES);
+                walk.lose_end(Corruption { partition, path, position: 0, from: 0, to, reason })?;
+            }
+            _ => walk.run(view)?,
         }
-        walk.run().map(|()| walk)
+        Ok(walk)
     }
 
-    /// Handles acked records that are known or feared to be missing after the end of the finished scan.
+    fn run(&mut self, view: &PartitionView<'_>) -> Result<()> {
+        // The offset at which the next segment must start.
+        let mut base = self.end.segment;
+        loop {
+            let listed = view.segments()?.get(&base).filter(|_| Some(base) > self.last_kept);
+            if listed.is_some() && self.end.segment != base {
+                self.end = RecoveryPoint { offset: base, segment: base, position: FIRST_FRAME };
+            }
+            let open = |path: &PathBuf| {
+                let file = self.site.fs.open(path).map_err(|e| Error::io("open", path, e))?;
+                view.check_segment(base, path.clone(), file)
+            };
+            let invalid = match listed.map(open).transpose()? {
+                Some(Opened::Segment(segment)) if segment.as_truncated().is_none() => {
+                    self.last_kept = Some(base);
+                    if !self.scan_segment(view, segment)? {
+                        return Ok(());
+                    }
+                    base = self.end.offset;
+                    continue;
+                }
+                Some(Opened::Segment(segment)) => segment.as_truncated(),
+                Some(Opened::Invalid(invalid)) => Some(invalid),
+                Some(Opened::Missing) | None => None,
+            };
+            let lost = match view.explain_absence(base, invalid.as_ref())? {
+                Absence::Corrupt(lost) => lost,
+                Absence::Tail(stop) => {
+                    self.stop = Some(stop);
+                    return Ok(());
+                }
+                Absence::Deleted => unreachable!("only the broker that holds the lock deletes records"),
+            };
+            if view.base_after(lost.from)?.is_none() {
+                self.last_kept = Some(Offset::MAX);
+                let is_end_known = self.ended == ShutdownKind::Closed;
+                let to = if is_end_known { lost.to } else { lost.to.max(base.saturating_add(OFFSETS_MAX)) };
+                return self.lose_end(Corruption { to, ..lost });
+            }
+            (base, self.last_kept) = (lost.to, Some(lost.to - 1));
+            self.apply_policy(lost)?;
+        }
+    }
+
+    /// Scans `segment` from the end found so far. Returns whether the log may continue in another segment.
+    fn scan_segment(&mut self, view: &PartitionView<'_>, segment: OpenSegment) -> Result<bool> {
+        let is_last = view.base_after(segment.key.base_offset)?.is_none();
+        let mut at = FramePosition { position: self.end.position, offset: self.end.offset };
+        if let Some(compacted) = segment.header.compacted {
+            // A compacted segment was fsynced before it was renamed, so it has no torn tail and needs no scan. Readers
+            // detect and report any corruption in it.
+            (self.end.offset, self.end.position) = (at.offset.max(compacted.end_offset), segment.size);
+            return Ok(true);
+        }
+        if self.ended == ShutdownKind::Closed {
+            let is_full = !segment.has_room_at(at.position);
+            let next = (!is_full).then(|| segment.scanner().span(at.position)).transpose();
+            match next.map_err(|e| segment.unreadable(e))? {
+                // Old frames may follow a pad frame, so never append over one.
+                None | Some(Ok(None)) if is_last => return Ok(false),
+                Some(Err(_)) if is_last => {
+                    self.resume_in(segment);
+                    return Ok(false);
+                }
+                // Data follows the recorded end, so the control file is an outdated version.
+                _ => self.ended = ShutdownKind::MachineDied,
+            }
+        }
+        let mut corrupt = Vec::new();
+        let end = view.walk(&segment, &mut at, &mut |found| {
+            if let Found::Corrupt(corruption) = found {
+                corrupt.push(corruption);
+            }
+            Ok(true)
+        })?;
+        (self.end.offset, self.end.position) = (at.offset, at.position);
+        let lost_end = corrupt.pop_if(|last| is_last && last.to == at.offset);
+        for corruption in corrupt {
+            // The end of the log is known, so the partition opens under every policy. Readers that reach the range may
+            // then get an error.
+            match self.apply_policy(corruption) {
+                Err(Error::Damaged(damage)) => self.corrupt.push(Corruption::clone(&damage)),
+                skipped => skipped?,
+            }
+        }
+        match (lost_end, end) {
+            (Some(lost), _) => self.lose_end(lost).map(|()| false),
+            (None, WalkEnd::Tail(stop)) => {
+                self.stop = Some(stop);
+                self.resume_in(segment);
+                Ok(false)
+            }
+            (None, _) => Ok(true),
+        }
+    }
+
+    /// Makes appends resume at the end of the log, which is in this segment.
+    fn resume_in(&mut self, OpenSegment { header, file, .. }: OpenSegment) {
+        let RecoveryPoint { offset, position, .. } = self.end;
+        self.tail = Some(Tail { header, file, position, end_offset: offset, is_frozen: false });
+    }
+
+    /// Handles acked records that may be missing after the end of the finished scan.
     fn check_end(&mut self, lost_tail: Option<LostTail>) -> Result<()> {
         let is_cache_lost = matches!(self.ended, ShutdownKind::MachineDied | ShutdownKind::Fenced);
-        let RecoveryPoint { offset: from, position, .. } = self.end;
         // If the last segment is lost, the log has already skipped all the offsets that it can have had.
-        match lost_tail.filter(|_| is_cache_lost && self.lost_end.is_none()) {
-            Some(LostTail { offsets_max, path, reason }) => {
-                let (partition, to) = (self.site.partition.clone(), from.max(self.acked_end) + offsets_max);
-                self.apply_policy(Corruption { partition, path, position: 0, from, to, reason })?;
-                self.lost_end = Some(from..to);
-                Ok(())
-            }
-            None if from < self.acked_end => {
-                self.lose_end(from, position, self.acked_end, "the log ends before records of the write-ahead log")
-            }
-            None => Ok(()),
-        }
+        let lost = lost_tail.filter(|_| is_cache_lost && self.lost_end.is_none());
+        lost.map_or(Ok(()), |lost| self.lose_end(lost.after(self.site.partition, self.end.offset)))
     }
 
-    /// Handles the loss of the offsets `from..to` at the end of the log, like [`damage`](Self::damage).
-    fn lose_end(&mut self, from: Offset, position: u64, to: Offset, reason: &'static str) -> Result<()> {
-        self.damage_from(from, position, to, reason)?;
-        self.lost_end = Some(self.lost_end.as_ref().map_or(from, |lost| lost.start)..self.end.offset);
-        Ok(())
+    /// Returns how many of the segments at `bases` stay in the log.
+    fn count_kept(&self, bases: &[Offset]) -> usize {
+        bases.partition_point(|base| Some(*base) <= self.last_kept)
     }
 
     /// Returns whether the scan has passed corrupt records below `offset`.
@@ -686,270 +743,32 @@ impl<'a> LogScan<'a> {
         self.skipped.iter().chain(&self.corrupt).any(|corruption| corruption.from < offset)
     }
 
-    /// Returns whether a later segment or a valid batch follows the point at which the scan ended. That indicates lost
-    /// writes, which a process crash alone cannot cause.
-    fn has_lost_writes(&self) -> Result<bool> {
-        if self.keep < self.bases.len() {
+    /// Returns whether one of the segments at `bases`, or a valid batch, follows the point at which the scan ended. That
+    /// indicates lost writes, which a process crash alone cannot cause.
+    fn has_lost_writes(&self, bases: &[Offset]) -> Result<bool> {
+        if self.count_kept(bases) < bases.len() {
             return Ok(true);
         }
         let Some(Tail { header, file, position, .. }) = &self.tail else { return Ok(false) };
         let behind = FrameScanner::new(&**file, header).valid_offsets(*position);
-        Ok(behind.map_err(|e| self.unreadable(header, e))?.is_some())
+        let path = FileName::Segment(header.base_offset).path(self.site.dir);
+        Ok(behind.map_err(|e| Error::io("read", path, e))?.is_some())
     }
 
-    fn run(&mut self) -> Result<()> {
-        let Some(mut at) = self.bases.iter().position(|base| *base == self.end.segment) else {
-            return self.without_segment();
-        };
-        loop {
-            let base = self.bases[at];
-            let is_last = at + 1 == self.bases.len();
-            if self.end.segment != base {
-                self.end = RecoveryPoint { offset: self.end.offset, segment: base, position: FIRST_FRAME };
-            }
-            let (file, header) = match self.open(base)? {
-                Ok(opened) => opened,
-                Err(reason) => return self.without_header(at, reason),
-            };
-            if let Some(compacted) = header.compacted {
-                // A compacted segment was fsynced before it was renamed, so it has no torn tail and needs no scan.
-                // Readers detect and report any corruption in it.
-                self.end.offset = self.end.offset.max(compacted.end_offset);
-                self.end.position = header.bytes;
-                if is_last {
-                    return Ok(());
-                }
-                self.continue_at(at + 1)?;
-                at += 1;
-                continue;
-            }
-            if self.ended == ShutdownKind::Closed {
-                if is_last && self.take_closed(&file, header)? {
-                    return Ok(());
-                }
-                // Data follows the recorded end, so the control file is an outdated version.
-                self.ended = ShutdownKind::MachineDied;
-            }
-            match self.segment(&*file, &header)? {
-                ScanStop::Sealed if is_last => return Ok(()),
-                ScanStop::Sealed if self.bases[at + 1] == self.end.offset => at += 1,
-                ScanStop::Sealed if self.end.offset < self.acked_end.min(self.bases[at + 1]) => {
-                    self.leave_corrupt(self.bases[at + 1], "offsets are missing between two segments")?;
-                    at += 1;
-                }
-                ScanStop::Sealed => {
-                    return self.stop_at(at, file, header, "the next segment does not start at the expected offset");
-                }
-                ScanStop::Broken(reason) if self.is_corrupt(&*file, &header)? => {
-                    match self.next_valid_batch(&*file, &header)? {
-                        // A valid batch follows, so this is corruption and not a torn tail.
-                        Some((position, offset)) => {
-                            self.leave_corrupt(offset, reason)?;
-                            self.end.position = position;
-                        }
-                        None if is_last => return self.stop_at(at, file, header, reason),
-                        None => {
-                            self.leave_corrupt(self.bases[at + 1], reason)?;
-                            at += 1;
-                        }
-                    }
-                }
-                ScanStop::Broken(reason) => return self.stop_at(at, file, header, reason),
-            }
-        }
+    /// Applies the corruption policy to offsets at the end of the log, and continues the log after them.
+    fn lose_end(&mut self, lost: Corruption) -> Result<()> {
+        (self.lost_end, self.end.offset) = (Some(lost.from..lost.to), lost.to);
+        self.apply_policy(lost)
     }
 
-    /// Moves the scan from an intact segment to the next one, whose base offset is `self.bases[at]`. Reports corruption
-    /// if offsets are missing between them.
-    fn continue_at(&mut self, at: usize) -> Result<()> {
-        if self.bases[at] == self.end.offset {
-            return Ok(());
-        }
-        self.damage(self.end.position, self.bases[at], "offsets are missing between two segments")
-    }
-
-    /// Returns the byte position and base offset of the next valid batch in `file` after the invalid frame at which the
-    /// scan stopped.
-    fn next_valid_batch(&self, file: &dyn File, header: &Header) -> Result<Option<(u64, Offset)>> {
-        let next = FrameScanner::new(file, header).next_valid_batch(self.end.position, self.end.offset);
-        next.map_err(|e| self.unreadable(header, e))
-    }
-
-    fn unreadable(&self, header: &Header, error: io::Error) -> Error {
-        Error::io("read", FileName::Segment(header.base_offset).path(self.site.dir), error)
-    }
-
-    /// Returns whether the invalid frame at the end of the scan is corrupt, as opposed to the result of a lost write.
-    fn is_corrupt(&self, file: &dyn File, header: &Header) -> Result<bool> {
-        if self.ended != ShutdownKind::ProcessDied {
-            return Ok(self.end.offset < self.acked_end);
-        }
-        let is_unwritten = FrameScanner::new(file, header).is_unwritten(self.end.position);
-        Ok(!is_unwritten.map_err(|e| self.unreadable(header, e))?)
-    }
-
-    /// Records a corrupt range that ends at offset `to`, and continues the scan after it. The end of the log can still
-    /// be found, so the partition opens even under [`OnCorruption::Refuse`]. Readers that reach the range then get an
-    /// error.
-    fn leave_corrupt(&mut self, to: Offset, reason: &'static str) -> Result<()> {
-        if to > self.end.offset {
-            match self.damage(self.end.position, to, reason) {
-                Err(Error::Damaged(damage)) => self.corrupt.push(Corruption::clone(&damage)),
-                skipped => skipped?,
-            }
-            self.end.offset = to;
-        }
-        Ok(())
-    }
-
-    fn open(&self, base: Offset) -> Result<Result<Opened, &'static str>> {
-        let path = FileName::Segment(base).path(self.site.dir);
-        let file = self.site.fs.open(&path).map_err(|e| Error::io("open", &path, e))?;
-        let header = Header::read(&*file, base, self.site.owner).map_err(|e| Error::io("read", &path, e))?;
-        let len = file.len().map_err(|e| Error::io("measure", &path, e))?;
-        match header {
-            Ok(header) if len < header.bytes => Ok(Err("the file is shorter than its header says")),
-            Ok(header) => Ok(Ok((file, header))),
-            Err(HeaderError::Damaged(reason)) => Ok(Err(reason)),
-            Err(HeaderError::Version(found)) => {
-                Err(Error::UnsupportedVersion { path, found, supported: VERSION_SUPPORTED })
-            }
-        }
-    }
-
-    /// Handles an existing partition that has neither a control file nor a segment.
-    fn without_files(&mut self) -> Result<()> {
-        self.lose_end(0, 0, self.end.offset + OFFSETS_MAX, "the partition's files are missing")?;
-        self.end.segment = self.end.offset;
-        Ok(())
-    }
-
-    /// Handles a missing segment file at the position where the recovery scan starts. That is corruption unless the
-    /// segment held no fsynced data.
-    fn without_segment(&mut self) -> Result<()> {
-        let RecoveryPoint { offset, segment, position } = self.end;
-        let next = self.bases.iter().copied().find(|base| *base > segment);
-        if offset == segment && position == FIRST_FRAME && next.is_none() {
-            return Ok(());
-        }
-        if position == FIRST_FRAME
-            && offset == segment
-            && self.ended != ShutdownKind::Closed
-            && offset >= self.acked_end
-        {
-            self.keep = self.bases.partition_point(|base| *base < segment);
-            return Ok(());
-        }
-        self.lose_segment(segment, next, "the file is missing")
-    }
-
-    /// Handles the loss of the whole segment at `base`, and continues the scan with the segment at `next`.
-    fn lose_segment(&mut self, base: Offset, next: Option<Offset>, reason: &'static str) -> Result<()> {
-        let Some(next) = next else {
-            let is_end_known = self.ended == ShutdownKind::Closed;
-            return self.lose_end(base, 0, if is_end_known { self.end.offset } else { base + OFFSETS_MAX }, reason);
-        };
-        self.damage_from(base, 0, next, reason)?;
-        self.end = RecoveryPoint { offset: next, segment: next, position: FIRST_FRAME };
-        self.run()
-    }
-
-    /// Handles an invalid header in the segment with base offset `self.bases[at]`. After a power failure, this is
-    /// normal for a segment that was never fsynced.
-    fn without_header(&mut self, at: usize, reason: &'static str) -> Result<()> {
-        let base = self.bases[at];
-        let was_durable =
-            self.is_rebuilt || base < self.acked_end || self.end.segment == base && self.end.position > FIRST_FRAME;
-        let held_nothing = self.is_clean && at + 1 == self.bases.len() && self.end.offset == base;
-        if held_nothing || !was_durable && self.ended != ShutdownKind::Closed {
-            self.keep = at;
-            self.reason = Some(reason);
-            return Ok(());
-        }
-        self.lose_segment(base, self.bases.get(at + 1).copied(), reason)
-    }
-
-    /// Accepts the recovery point from the control file as the end of a cleanly closed log, without scanning further.
-    /// Returns `false` if the segment `file` has a batch at that position.
-    fn take_closed(&mut self, file: &Arc<dyn File>, header: Header) -> Result<bool> {
-        let RecoveryPoint { offset, position, .. } = self.end;
-        let is_full = position + HEAD_LEN > header.bytes;
-        let frame = (!is_full).then(|| FrameScanner::new(&**file, &header).span(position)).transpose();
-        match frame.map_err(|e| self.unreadable(&header, e))? {
-            Some(Ok(Some(_))) => return Ok(false),
-            // Old frames may follow a pad frame, so never append over one.
-            Some(Ok(None)) => {}
-            _ if position >= header.bytes => {}
-            _ => {
-                self.tail =
-                    Some(Tail { header, file: Arc::clone(file), position, end_offset: offset, is_frozen: false })
-            }
-        }
-        Ok(true)
-    }
-
-    fn stop_at(&mut self, at: usize, file: Arc<dyn File>, header: Header, reason: &'static str) -> Result<()> {
-        let RecoveryPoint { offset, position, .. } = self.end;
-        self.keep = at + 1;
-        self.reason = Some(reason);
-        if position + HEAD_LEN <= header.bytes {
-            self.tail = Some(Tail { header, file, position, end_offset: offset, is_frozen: false });
-        }
-        Ok(())
-    }
-
-    /// Scans the frames of one segment from the current scan position, `self.end`, and advances that position past each
-    /// valid batch.
-    fn segment(&mut self, file: &dyn File, header: &Header) -> Result<ScanStop> {
-        let mut window = FrameScanner::new(file, header);
-        loop {
-            let position = self.end.position;
-            if position + HEAD_LEN > header.bytes {
-                return Ok(ScanStop::Sealed);
-            }
-            match window.span(position).map_err(|e| self.unreadable(header, e))? {
-                Ok(None) => return Ok(ScanStop::Sealed),
-                // F-13: offsets have no gaps.
-                Ok(Some((span, _))) if span.base_offset != self.end.offset => {
-                    return Ok(ScanStop::Broken("a batch does not start at the expected offset"));
-                }
-                Ok(Some((span, end))) => {
-                    self.end.offset = span.end_offset;
-                    self.end.position = end;
-                }
-                Err(reason) => return Ok(ScanStop::Broken(reason)),
-            }
-        }
-    }
-
-    /// Handles corrupt offsets from the current scan position up to `to`: skips them or returns an error, as the
-    /// broker's corruption policy says. `position` is the byte position of the corruption in its segment.
-    fn damage(&mut self, position: u64, to: Offset, reason: &'static str) -> Result<()> {
-        self.damage_from(self.end.offset, position, to, reason)
-    }
-
-    fn damage_from(&mut self, from: Offset, position: u64, to: Offset, reason: &'static str) -> Result<()> {
-        self.apply_policy(Corruption {
-            partition: self.site.partition.clone(),
-            path: FileName::Segment(self.end.segment).path(self.site.dir),
-            position,
-            from,
-            to: to.max(self.end.offset),
-            reason,
-        })
-    }
-
+    /// Skips corrupt offsets or returns an error, as the broker's corruption policy says.
     fn apply_policy(&mut self, damage: Corruption) -> Result<()> {
         match self.site.on_damage {
-            OnCorruption::Refuse => Err(Error::Damaged(Arc::new(damage))),
-            on_damage => {
-                if on_damage == OnCorruption::Quarantine {
-                    self.site.quarantine.save_copy(self.site.fs, &damage.path);
-                }
-                self.end.offset = damage.to;
-                self.skipped.push(damage);
-                Ok(())
-            }
+            OnCorruption::Refuse => return Err(Error::Damaged(Arc::new(damage))),
+            OnCorruption::Quarantine => _ = self.site.quarantine.save_copy(self.site.fs, &damage.path),
+            OnCorruption::Skip => {}
         }
+        self.skipped.push(damage);
+        Ok(())
     }
 }

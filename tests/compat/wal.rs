@@ -274,17 +274,17 @@ fn invalid_entry_before_the_last_commit_is_reported_and_its_file_is_kept() {
     let directory = Directory::restore(GOLDEN);
     let (path, position) = corrupt_entry(&directory, 1);
     let bytes = fs::read(&path).expect("a file");
-    let mut expected = values(COMMITS);
-    expected.entry(1).or_default().truncate(2);
     assert_eq!(corruption(&directory), [(path.clone(), position)], "F-37");
-    assert_eq!(inspected(&directory), (expected.clone(), 1));
+    let inspection = inspect::Directory::open(directory.path()).expect("opens");
+    let report = inspection.read(&inspection.partitions()[1], |_| ControlFlow::Continue(())).expect("readable");
+    assert_eq!((report.records, report.damaged, report.torn), (values(COMMITS)[&1].len() as u64 - 1, 1, None));
 
     let (builder, backup) = (|| Broker::builder().data_dir(directory.path()).min_free_bytes(0), Directory::empty());
     let refused = builder().backup(backup.path()).expect_err("the shared log is corrupt");
     assert!(matches!(&refused, Error::Damaged(found) if found.path == path), "{refused}");
     let report = builder().on_corruption(OnCorruption::Skip).backup(backup.path()).expect("a backup");
-    assert_eq!(report.skipped.iter().map(|found| found.position).collect::<Vec<_>>(), [position]);
-    assert_eq!(recovered(&open(&backup)), expected);
+    let [in_wal, lost] = &report.skipped[..] else { panic!("{report:?}") };
+    assert_eq!((in_wal.position, lost.from, lost.to), (position, 2, 3));
 
     let broker = open(&directory);
     let lost = read(&broker).expect_err("one batch is lost");

@@ -6,9 +6,8 @@ use std::sync::Arc;
 
 use crate::common::config::OnCorruption;
 use crate::common::error::{Corruption, Error, Result};
-use crate::common::types::Offset;
-use crate::platform::fs::{File, Fs};
-use crate::storage::control_file::Owner;
+use crate::platform::fs::Fs;
+use crate::storage::view::PartitionView;
 use crate::storage::wal::view::WalView;
 
 /// The source and target file systems of a backup, with its corruption policy and free-space limit.
@@ -16,21 +15,23 @@ use crate::storage::wal::view::WalView;
 pub(super) struct Files<'a> {
     pub(super) from: &'a dyn Fs,
     /// The source's shared write-ahead log. The copy gets its records in the segments, and has no shared log.
-    pub(super) wal: &'a WalView,
+    pub(super) wal: &'a Arc<WalView>,
     pub(super) to: &'a dyn Fs,
     pub(super) on_damage: OnCorruption,
     pub(super) min_free: u64,
 }
 
 impl Files<'_> {
-    /// Opens a segment of the data directory that is being backed up, or returns `None` if it does not exist (any more).
-    pub(super) fn open_segment(&self, path: &Path, owner: Owner, base: Offset) -> Result<Option<Arc<dyn File>>> {
-        self.wal.open_segment(self.from, path, owner, base)
-    }
-
     /// Applies the backup's corruption policy: returns the corrupt range if it may be skipped, and an error otherwise.
     pub(super) fn skip(&self, damage: Corruption) -> Result<Corruption> {
         if self.on_damage == OnCorruption::Refuse { Err(Error::Damaged(Arc::new(damage))) } else { Ok(damage) }
+    }
+
+    /// Applies the policy like [`skip`](Self::skip), but always accepts a loss that recovery has recorded in the partition.
+    pub(super) fn skip_in(&self, view: &PartitionView<'_>, damage: Corruption) -> Result<Corruption> {
+        let is_recorded =
+            damage.from < damage.to && view.losses.count_within(damage.from..damage.to) == damage.to - damage.from;
+        if is_recorded { Ok(damage) } else { self.skip(damage) }
     }
 
     /// Fails if writing `needed` bytes at `path` would leave less than `min_free` bytes free on the backup's file

@@ -100,7 +100,7 @@ impl Backup<'_> {
             return Err(unsupported_in_cluster());
         }
         let meta = data_dir::check(self.from, source)?;
-        let wal = &WalView::open(&**self.from, source)?;
+        let wal = &Arc::new(WalView::open(&**self.from, source)?);
         let files =
             Files { from: &**self.from, wal, to: &**self.to, on_damage: self.on_damage, min_free: self.min_free };
         let skipped = wal.corruption().iter().map(|damage| files.skip(damage.clone())).collect::<Result<Vec<_>>>()?;

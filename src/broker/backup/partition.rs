@@ -16,15 +16,14 @@ use crate::broker::partition::producer_state::snapshot;
 use crate::broker::topic::data_dir::{self, TOPICS};
 use crate::common::error::{Corruption, Error, Result};
 use crate::common::types::{Offset, TopicPartition};
-use crate::platform::fs::File;
 use crate::platform::time::Deadline;
 use crate::storage::control_file::{Control, ControlFile, Owner, RecoveryPoint, ShutdownState};
 use crate::storage::file_name::{CONTROL, FileName, partition_dir};
 use crate::storage::losses::Losses;
-use crate::storage::recovery::{OFFSETS_MAX, count_restored};
-use crate::storage::scanner::FrameScanner;
+use crate::storage::recovery::count_restored;
 use crate::storage::segment::FIRST_FRAME;
-use crate::storage::segment::header::{Header, HeaderError, VERSION_SUPPORTED};
+use crate::storage::segment::header::Header;
+use crate::storage::view::{Absence, InvalidSegment, LogTail, OpenSegment, Opened, PartitionDir, PartitionView};
 
 /// Name of the optional file that records when batches were appended. Retention uses these times for records without a
 /// usable timestamp. The file may cover offsets beyond the log end.
@@ -39,9 +38,7 @@ const RESYNC_TIMEOUT: Duration = Duration::from_secs(600);
 /// The backup of one partition, which is extended incrementally while a broker may be writing to the original.
 pub(super) struct PartitionCopy<'a> {
     files: Files<'a>,
-    name: TopicPartition,
-    owner: Owner,
-    source: PathBuf,
+    source: Arc<Source>,
     target: PathBuf,
     start: Offset,
     end: Offset,
@@ -50,12 +47,25 @@ pub(super) struct PartitionCopy<'a> {
     snapshots: BTreeMap<Offset, Vec<u8>>,
     /// Offset ranges that the backup lacks because their segments in the source partition are missing or unreadable.
     gaps: Vec<Corruption>,
-    /// The losses that recovery has recorded in the source partition. The backup keeps them under every policy.
-    losses: Losses,
     seen: BatchKinds,
     /// Whether the first full copy of the partition, made by `begin`, contained transactional batches.
     had_transactions: bool,
     resync_count: u64,
+}
+
+/// The partition that is being backed up.
+struct Source {
+    name: TopicPartition,
+    owner: Owner,
+    path: PathBuf,
+}
+
+impl Source {
+    /// Takes a new look at the partition's files.
+    fn view<'a>(&'a self, files: Files<'a>) -> Result<PartitionView<'a>> {
+        let dir = PartitionDir { fs: files.from, path: &self.path, owner: self.owner, name: &self.name };
+        Ok(PartitionView::open(dir)?.with_wal(files.wal))
+    }
 }
 
 /// A segment file found in the directory of the partition that is being backed up.
@@ -63,7 +73,7 @@ pub(super) struct PartitionCopy<'a> {
 struct Listed {
     base: Offset,
     path: PathBuf,
-    header: Result<Header, &'static str>,
+    header: Result<Header, InvalidSegment>,
 }
 
 impl<'a> PartitionCopy<'a> {
@@ -79,20 +89,16 @@ impl<'a> PartitionCopy<'a> {
         let [source, target] =
             [source, target].map(|dir| partition_dir(&dir.join(TOPICS), owner.topic, owner.partition));
         files.create_dir(&target)?;
-        let losses = Losses::read(files.from, &source, owner)?;
         let (segments, snapshots, gaps, seen) = Default::default();
         Ok(Self {
             files,
-            name,
-            owner,
-            source,
+            source: Arc::new(Source { name, owner, path: source }),
             target,
             start: 0,
             end: 0,
             segments,
             snapshots,
             gaps,
-            losses,
             seen,
             had_transactions: false,
             resync_count: 0,
@@ -100,11 +106,11 @@ impl<'a> PartitionCopy<'a> {
     }
 
     pub(super) fn name(&self) -> &TopicPartition {
-        &self.name
+        &self.source.name
     }
 
     pub(super) fn owner(&self) -> Owner {
-        self.owner
+        self.source.owner
     }
 
     /// Returns the offset after the last record that has been copied to the backup.
@@ -160,13 +166,15 @@ impl<'a> PartitionCopy<'a> {
     }
 
     fn has_start_moved(&self) -> Result<bool> {
-        Ok(self.control()?.is_some_and(|control| control.log_start > self.start))
+        let control = Control::read(self.files.from, &self.source.path, self.source.owner)?;
+        Ok(control.is_some_and(|control| control.log_start > self.start))
     }
 
     /// Copies newly appended records to the backup, at least up to the current end of the source partition.
     pub(super) fn follow(&mut self) -> Result<()> {
-        let durable = self.control()?.map_or(0, |control| control.recovery_point.offset);
-        if self.copy_appended()? && self.end >= durable {
+        let source = Arc::clone(&self.source);
+        let view = source.view(self.files)?;
+        if self.copy_appended(&view)? && self.end >= view.bounds.point.offset {
             return Ok(());
         }
         self.resync_count += 1;
@@ -175,8 +183,8 @@ impl<'a> PartitionCopy<'a> {
 
     /// Copies the records that the source partition has gained since the backup was last extended. Returns `false` if
     /// the next segment to copy has been compacted or deleted.
-    fn copy_appended(&mut self) -> Result<bool> {
-        if !self.extend_last()? {
+    fn copy_appended(&mut self, view: &PartitionView<'_>) -> Result<bool> {
+        if !self.extend_last(view)? {
             return Ok(false);
         }
         let last = self.segments.values().next_back();
@@ -185,13 +193,15 @@ impl<'a> PartitionCopy<'a> {
         }
         // One listing bounds the work, however fast the producers are.
         let (end, last) = (self.end, last.map(|last| last.header.base_offset));
-        for (base, path) in self.list()?.into_iter().filter(|(base, _)| *base >= end && Some(*base) > last) {
+        for (&base, path) in view.segments()?.range(end..).filter(|(base, _)| Some(**base) > last) {
             let is_next = base == self.end && self.segments.values().next_back().is_none_or(|last| last.is_sealed);
-            match self.open(base, &path)? {
-                Some((_, Ok(header))) if is_next && header.compacted.is_none() => self.add_segment(header)?,
+            match view.open_segment(base, path.clone())? {
+                Opened::Segment(next) if is_next && next.header.compacted.is_none() => {
+                    self.add_segment(next.stored_header())?
+                }
                 _ => return Ok(false),
             }
-            if !self.extend_last()? {
+            if !self.extend_last(view)? {
                 return Ok(false);
             }
         }
@@ -200,15 +210,15 @@ impl<'a> PartitionCopy<'a> {
 
     /// Copies newly appended batches into the backup's last segment. Returns `false` if the broker has replaced or
     /// deleted the original of that segment.
-    fn extend_last(&mut self) -> Result<bool> {
+    fn extend_last(&mut self, view: &PartitionView<'_>) -> Result<bool> {
         let Some(header) = self.segments.values().next_back().filter(|last| !last.is_sealed).map(|last| last.header)
         else {
             return Ok(true);
         };
-        let path = FileName::Segment(header.base_offset).path(&self.source);
-        let Some(file) = self.open_unchanged(&header, &path)? else { return Ok(false) };
+        let path = FileName::Segment(header.base_offset).path(&self.source.path);
+        let Some(file) = open_unchanged(view, &header, &path)? else { return Ok(false) };
         let last = self.segments.get_mut(&header.base_offset).expect("the last segment was just looked up");
-        last.extend(self.files, (&*file, &path), &mut self.seen)?;
+        last.extend(self.files, view, &file, &mut self.seen)?;
         self.end = last.end;
         Ok(true)
     }
@@ -231,17 +241,19 @@ impl<'a> PartitionCopy<'a> {
         // If the second survey only adds new plain segments, then the segments, the log start and the snapshots all
         // existed together between the two.
         let Some(first) = self.list_source_segments()? else { return Ok(false) };
-        let control = self.control()?;
+        let source = Arc::clone(&self.source);
+        let mut view = source.view(self.files)?;
         let Some(snapshots) = self.read_snapshots()? else { return Ok(false) };
         let Some(mut listed) = self.list_source_segments()? else { return Ok(false) };
-        let is_compacted = |segment: &Listed| segment.header.is_ok_and(|header| header.compacted.is_some());
+        let is_compacted = |segment: &Listed| segment.header.as_ref().is_ok_and(|header| header.compacted.is_some());
         if !listed.starts_with(&first) || listed[first.len()..].iter().any(is_compacted) {
             return Ok(false);
         }
-        let start = control.map(|control| control.log_start).or(listed.first().map(|first| first.base));
-        let deleted = listed.partition_point(|segment| Some(segment.base) <= start).saturating_sub(1);
+        let start = view.bounds.log_start;
+        let deleted = listed.partition_point(|segment| segment.base <= start).saturating_sub(1);
         let bases = Vec::from_iter(listed.iter().map(|segment| segment.base));
-        listed.drain(..deleted.max(control.map_or(0, |control| count_restored(&control, &self.losses, &bases))));
+        listed.drain(..deleted.max(view.control.map_or(0, |control| count_restored(&control, &view.losses, &bases))));
+        view.set_segments(listed.iter().map(|segment| (segment.base, segment.path.clone())).collect());
 
         let is_listed = |copy: &SegmentCopy| {
             let at = listed.binary_search_by_key(&copy.header.base_offset, |segment| segment.base);
@@ -251,139 +263,78 @@ impl<'a> PartitionCopy<'a> {
         let is_copied = |header: &Header| {
             self.segments.get(&header.base_offset).is_some_and(|copy| copy.is_sealed && copy.header == *header)
         };
-        let needed = listed.iter().filter_map(|segment| Some((segment.header.ok()?, &segment.path)));
+        let needed = listed.iter().filter_map(|segment| Some((*segment.header.as_ref().ok()?, &segment.path)));
         for (header, path) in needed.filter(|(header, _)| !is_copied(header)).take(PINNED_MAX) {
-            let Some(file) = self.open_unchanged(&header, path)? else { return Ok(false) };
+            let Some(file) = open_unchanged(&view, &header, path)? else { return Ok(false) };
             pinned.insert(header.base_offset, file);
         }
         for (_, outdated) in self.segments.extract_if(.., |_, copy| !is_listed(copy)) {
             outdated.discard(self.files)?;
         }
-        (self.start, self.end, self.snapshots) = (start.unwrap_or(0), start.unwrap_or(0), snapshots);
+        (self.start, self.end, self.snapshots) = (start, start, snapshots);
         self.gaps.clear();
-        if start.is_none() {
-            self.skip_to(OFFSETS_MAX, &self.source.clone(), "the partition's files are missing")?;
-        }
-        self.copy_listed(&listed, pinned, control)
+        self.copy_listed(&view, &listed, pinned)
     }
 
+    /// Copies the `listed` segments up to the end of the log. Returns `false` if the source has changed meanwhile.
     fn copy_listed(
         &mut self,
+        view: &PartitionView<'_>,
         listed: &[Listed],
-        mut pinned: BTreeMap<Offset, Arc<dyn File>>,
-        control: Option<Control>,
+        mut pinned: BTreeMap<Offset, OpenSegment>,
     ) -> Result<bool> {
-        let durable = control.map_or(0, |control| control.recovery_point.offset);
-        for (at, Listed { base, path, header }) in listed.iter().enumerate() {
-            let next = listed.get(at + 1).map(|next| next.base);
-            if *base > self.end {
-                // A listing can miss a file that is created while it runs.
-                let missing = FileName::Segment(self.end).path(&self.source);
-                if !self.segments.contains_key(&self.end) && self.open(self.end, &missing)?.is_some() {
-                    return Ok(false);
-                }
-                if self.end >= durable && control.is_some() {
-                    break; // A power failure lost segments that were not synced.
-                }
-                self.skip_to(*base, &missing, "the file is missing")?;
-            }
-            let header = match header {
-                Ok(header) => *header,
-                Err(_) if control.is_some() && *base >= durable => break,
-                Err(reason) => {
-                    self.skip_to(
-                        next.unwrap_or(if control.is_some() { durable } else { base + OFFSETS_MAX }),
-                        path,
-                        reason,
-                    )?;
+        let mut listed = listed.iter().peekable();
+        let tail = loop {
+            let invalid = match listed.next_if(|segment| segment.base <= self.end) {
+                Some(Listed { base, path, header: Ok(header) }) => {
+                    if !self.segments.contains_key(base) {
+                        self.add_segment(*header)?;
+                    }
+                    let (copy, mut tail) = (self.segments.get_mut(base).expect("the segment was just added"), None);
+                    if !copy.is_sealed {
+                        let file = pinned
+                            .remove(base)
+                            .map_or_else(|| open_unchanged(view, header, path), |it| Ok(Some(it)))?;
+                        let Some(file) = file else { return Ok(false) };
+                        tail = copy.extend(self.files, view, &file, &mut self.seen)?;
+                    }
+                    self.end = self.end.max(copy.end);
+                    if tail.is_some() {
+                        break tail;
+                    }
                     continue;
                 }
+                Some(Listed { header: Err(invalid), .. }) => Some(invalid),
+                // A listing can miss a file that is created while it runs.
+                None if listed.peek().is_some() && self.has_unlisted(view)? => return Ok(false),
+                None => None,
             };
-            if !self.segments.contains_key(base) {
-                self.add_segment(header)?;
+            match view.explain_absence(self.end, invalid)? {
+                Absence::Deleted => return Ok(false),
+                Absence::Corrupt(damage) if damage.to > self.end => {
+                    self.end = damage.to;
+                    self.gaps.push(self.files.skip_in(view, damage)?);
+                }
+                Absence::Corrupt(_) => break None,
+                Absence::Tail(tail) => break Some(tail),
             }
-            if !self.segments[base].is_sealed {
-                let file =
-                    pinned.remove(base).map_or_else(|| self.open_unchanged(&header, path), |file| Ok(Some(file)))?;
-                let Some(file) = file else { return Ok(false) };
-                self.copy_segment((&*file, path), *base, next, control)?;
-            }
-            self.end = self.end.max(self.segments[base].end);
-            if !self.segments[base].is_sealed {
-                break;
-            }
+        };
+        if let Some(LogTail { suspect: Some(damage), .. }) = tail {
+            self.gaps.push(self.files.skip(damage)?);
         }
-        let last = listed.last().map_or_else(|| self.source.clone(), |last| last.path.clone());
-        self.skip_to(durable, &last, "the log ends before its recovery point")?;
+        if let Some(lost) = view.lost_after(self.end) {
+            // Like recovery, the backup continues after the offsets that may have been used.
+            self.segments.values_mut().for_each(|copy| copy.is_sealed = true);
+            self.end = lost.to;
+            self.gaps.push(self.files.skip(lost)?);
+        }
         Ok(true)
     }
 
-    /// Copies the segment with base offset `base` to the backup, up to its end or the end of the log, distinguishing
-    /// corruption from an incomplete write. `next` is the base offset of the following segment, and `control` holds the
-    /// offset up to which the source log is known to be fsynced.
-    fn copy_segment(
-        &mut self,
-        (file, path): (&dyn File, &Path),
-        base: Offset,
-        next: Option<Offset>,
-        control: Option<Control>,
-    ) -> Result<()> {
-        let failed = |e| Error::io("read", path, e);
-        let copy = self.segments.get_mut(&base).expect("the caller must add the segment first");
-        let point = control.map(|control| control.recovery_point);
-        let header = copy.header;
-        while let Some(reason) = copy.extend(self.files, (file, path), &mut self.seen)? {
-            let (position, mut window) = (copy.position, FrameScanner::new(file, &header));
-            let is_synced = header.compacted.is_some()
-                || point.map_or(next.is_some(), |point| (base, position) < (point.segment, point.position));
-            if !is_synced && window.is_unwritten(position).map_err(failed)? {
-                return Ok(());
-            }
-            let behind = window.next_valid_batch(position, copy.end).map_err(failed)?;
-            // A running broker may have just written this frame and the following ones. In that case the frame was the
-            // end of the log, not corruption.
-            if copy.extend(self.files, (file, path), &mut self.seen)?.is_none() || copy.position > position {
-                if next.is_none() {
-                    return Ok(());
-                }
-                continue;
-            }
-            let synced_end = point.filter(|point| is_synced && point.segment == base && header.compacted.is_none());
-            let (resume, to) = match (behind, header.compacted.map(|compacted| compacted.end_offset).or(next)) {
-                (Some((resume, to)), _) => (Some(resume), to),
-                (None, Some(end)) => (None, end),
-                (None, None) => match synced_end {
-                    Some(point) => (Some(point.position), point.offset),
-                    None => return Ok(()),
-                },
-            };
-            let from = copy.end.max(self.start);
-            if to > from {
-                let damage = Corruption { partition: self.name.clone(), path: path.into(), position, from, to, reason };
-                let recorded = self.losses.explain(&self.name, &self.source, from..to).filter(|loss| loss.to == to);
-                copy.skipped.push(recorded.map_or_else(|| self.files.skip(damage), Ok)?);
-            }
-            copy.end = to;
-            let Some(resume) = resume else {
-                copy.is_sealed = true;
-                return Ok(());
-            };
-            copy.position = resume;
-        }
-        Ok(())
-    }
-
-    /// Records the offsets from the end of the backup up to `to` as lost to corruption of the file `path`, if there are
-    /// any. Fails if the backup is not allowed to skip corrupt data.
-    fn skip_to(&mut self, to: Offset, path: &Path, reason: &'static str) -> Result<()> {
-        if to > self.end {
-            let damage =
-                Corruption { partition: self.name.clone(), path: path.into(), position: 0, from: self.end, to, reason };
-            let recorded = self.losses.explain(&self.name, &self.source, self.end..to).filter(|loss| loss.to == to);
-            self.gaps.push(recorded.map_or_else(|| self.files.skip(damage), Ok)?);
-            self.end = to;
-        }
-        Ok(())
+    /// Returns whether the source has a segment at the end of the backup that the listing of `view` lacks.
+    fn has_unlisted(&self, view: &PartitionView<'_>) -> Result<bool> {
+        let opened = view.open_segment(self.end, FileName::Segment(self.end).path(&self.source.path))?;
+        Ok(!view.segments()?.contains_key(&self.end) && !matches!(opened, Opened::Missing))
     }
 
     fn add_segment(&mut self, header: Header) -> Result<()> {
@@ -392,55 +343,32 @@ impl<'a> PartitionCopy<'a> {
         Ok(())
     }
 
-    fn control(&self) -> Result<Option<Control>> {
-        Control::read(self.files.from, &self.source, self.owner)
-    }
-
-    fn list(&self) -> Result<BTreeMap<Offset, PathBuf>> {
-        let mut segments = data_dir::segments(self.files.from, &self.source, self.owner)?;
-        self.files.wal.add_segments(self.files.from, &self.source, self.owner, &mut segments)?;
-        Ok(segments)
-    }
-
     /// Lists the segments of the partition that is being backed up with their headers, or returns `None` if one
     /// disappears meanwhile.
     fn list_source_segments(&self) -> Result<Option<Vec<Listed>>> {
-        let read = |(base, path): (Offset, PathBuf)| {
-            Ok(self.open(base, &path)?.map(|(_, header)| Listed { base, path, header }))
+        let view = self.source.view(self.files)?;
+        let read = |(&base, path): (&Offset, &PathBuf)| {
+            let header = match view.open_segment(base, path.clone())? {
+                Opened::Segment(segment) => Ok(segment.stored_header()),
+                Opened::Invalid(invalid) => Err(invalid),
+                Opened::Missing => return Ok(None),
+            };
+            Ok(Some(Listed { base, path: path.clone(), header }))
         };
-        self.list()?.into_iter().map(read).collect()
+        view.segments()?.iter().map(read).collect()
     }
 
     /// Reads the producer state snapshot files of the partition that is being backed up, by offset. Returns `None` if
     /// one disappears meanwhile.
     fn read_snapshots(&self) -> Result<Option<BTreeMap<Offset, Vec<u8>>>> {
-        let names = data_dir::list(self.files.from, &self.source)?.unwrap_or_default();
+        let names = data_dir::list(self.files.from, &self.source.path)?.unwrap_or_default();
         let read = |name: &String| match FileName::parse(name)? {
             FileName::Producers(offset) => {
-                Some(read_optional(self.files.from, &self.source.join(name)).map(|bytes| Some((offset, bytes?))))
+                Some(read_optional(self.files.from, &self.source.path.join(name)).map(|bytes| Some((offset, bytes?))))
             }
             _ => None,
         };
         names.iter().filter_map(read).collect()
-    }
-
-    /// Opens a segment file of the partition that is being backed up and reads its header, or returns `None` if the
-    /// file does not exist.
-    fn open(&self, base: Offset, path: &Path) -> Result<Option<Opened>> {
-        let Some(file) = self.files.open_segment(path, self.owner, base)? else { return Ok(None) };
-        match Header::read(&*file, base, self.owner).map_err(|e| Error::io("read", path, e))? {
-            Ok(header) => Ok(Some((file, Ok(header)))),
-            Err(HeaderError::Damaged(reason)) => Ok(Some((file, Err(reason)))),
-            Err(HeaderError::Version(found)) => {
-                Err(Error::UnsupportedVersion { path: path.into(), found, supported: VERSION_SUPPORTED })
-            }
-        }
-    }
-
-    /// Opens the segment file at `path` if its header still equals `header`. Returns `None` if the broker has replaced
-    /// or deleted the file.
-    fn open_unchanged(&self, header: &Header, path: &Path) -> Result<Option<Arc<dyn File>>> {
-        Ok(self.open(header.base_offset, path)?.filter(|(_, now)| *now == Ok(*header)).map(|(file, _)| file))
     }
 
     /// Completes the partition's backup as a cleanly closed log and fsyncs it. Adds its size to `bytes`, and the
@@ -455,7 +383,7 @@ impl<'a> PartitionCopy<'a> {
             skipped.append(&mut copy.skipped);
             if is_last && copy.header.compacted.is_none() {
                 recovery_point = RecoveryPoint { offset: self.end, segment: *base, position: copy.position };
-            } else if let Some(index) = read_optional(files.from, &FileName::Index(*base).path(&self.source))? {
+            } else if let Some(index) = read_optional(files.from, &FileName::Index(*base).path(&self.source.path))? {
                 // An index that is incomplete, or belongs to a newer file, is ignored (F-14).
                 files.write(&FileName::Index(*base).path(&self.target), &index)?;
             }
@@ -464,18 +392,19 @@ impl<'a> PartitionCopy<'a> {
         if self.seen.producer_ids && self.snapshots.is_empty() {
             // The first idempotent producer appeared during the backup. A broker scans for producer state only if a
             // snapshot exists, so write an empty one (F-20).
-            self.snapshots.insert(self.start, snapshot::empty(self.start, self.owner));
+            self.snapshots.insert(self.start, snapshot::empty(self.start, self.source.owner));
         }
         for (offset, snapshot) in &self.snapshots {
             files.write(&FileName::Producers(*offset).path(&self.target), snapshot)?;
         }
-        if let Some(times) = read_optional(files.from, &self.source.join(APPEND_TIMES))? {
+        if let Some(times) = read_optional(files.from, &self.source.path.join(APPEND_TIMES))? {
             files.write(&self.target.join(APPEND_TIMES), &times)?;
         }
-        let written = self.losses.write(files.to, &self.target, self.owner);
+        let losses = Losses::read(files.from, &self.source.path, self.source.owner)?;
+        let written = losses.write(files.to, &self.target, self.source.owner);
         written.map_err(|e| Error::io("record the skipped offsets in", &self.target, e))?;
         let path = self.target.join(CONTROL);
-        let (mut checkpoint, _) = ControlFile::open(files.to, &self.target, self.owner)?;
+        let (mut checkpoint, _) = ControlFile::open(files.to, &self.target, self.source.owner)?;
         let boot_id = files.to.boot_id().map_err(|e| Error::io("read the boot id for", &path, e))?;
         let control = Control {
             log_start: self.start,
@@ -494,5 +423,11 @@ impl<'a> PartitionCopy<'a> {
     }
 }
 
-/// An open segment file with its header, or with the reason why the header is invalid.
-type Opened = (Arc<dyn File>, Result<Header, &'static str>);
+/// Opens the segment file at `path` if its header still equals `header`. Returns `None` if the broker has replaced or
+/// deleted the file.
+fn open_unchanged(view: &PartitionView<'_>, header: &Header, path: &Path) -> Result<Option<OpenSegment>> {
+    Ok(match view.open_segment(header.base_offset, path.into())? {
+        Opened::Segment(segment) if segment.stored_header() == *header => Some(segment),
+        _ => None,
+    })
+}

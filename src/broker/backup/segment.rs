@@ -3,21 +3,17 @@
 //! Frames keep their positions and the header keeps its generation, because checksums depend on both (F-10). Only the
 //! size in the header changes: the copy is cut down to its content.
 
-use std::io;
-use std::path::{Path, PathBuf};
+use std::ops::Range;
+use std::path::PathBuf;
 
 use crate::broker::backup::files::Files;
 use crate::common::error::{Corruption, Error, Result};
 use crate::common::types::Offset;
-use crate::platform::fs::{File, is_zeros};
-use crate::storage::frame::{Frame, HEAD_LEN};
-use crate::storage::scanner::FrameScanner;
+use crate::storage::frame::HEAD_LEN;
 use crate::storage::segment::FIRST_FRAME;
 use crate::storage::segment::header::Header;
+use crate::storage::view::{Found, FramePosition, LogTail, OpenSegment, PartitionView, WalkEnd};
 
-/// Number of bytes that are scanned first when the backup of a segment is extended. It is small because usually little
-/// has been appended since the previous extension.
-const FIRST_READ: u64 = 32 << 10;
 /// Maximum number of bytes of a segment that the backup copies in one write.
 const CHUNK: u64 = 1 << 20;
 
@@ -51,59 +47,42 @@ impl SegmentCopy {
         Ok(Self { header, path, position: FIRST_FRAME, end: header.base_offset, is_sealed: false, skipped: Vec::new() })
     }
 
-    /// Copies the new frames (batches with their on-disk framing) of the segment file `source` to the backup, and notes
-    /// their kinds in `seen`. Stops at the first invalid frame and returns why it is invalid, or `None` at the end of a
-    /// sealed segment.
+    /// Copies the new frames (batches with their on-disk framing) of `source` to the backup, and notes their kinds in `seen`.
+    /// Returns the end of the log, if that is in this segment.
     pub(super) fn extend(
         &mut self,
         files: Files<'_>,
-        (source, path): (&dyn File, &Path),
+        view: &PartitionView<'_>,
+        source: &OpenSegment,
         seen: &mut BatchKinds,
-    ) -> Result<Option<&'static str>> {
-        let start = self.position;
-        let mut walk = || match self.scan(source, start + FIRST_READ, seen)? {
-            Some(_) if !is_blank(source, self.position)? => self.scan(source, self.header.bytes, seen),
-            stop => Ok(stop),
-        };
-        let invalid = walk().map_err(|e| Error::io("read", path, e))?;
-        if self.position > start {
+    ) -> Result<Option<LogTail>> {
+        let (mut at, mut runs) =
+            (FramePosition { position: self.position, offset: self.end }, Vec::<Range<u64>>::new());
+        let end = view.walk(source, &mut at, &mut |found| {
+            match found {
+                Found::Batch(batch, frame) => {
+                    seen.producer_ids |= batch.header().producer_id >= 0;
+                    seen.transactions |= batch.header().is_transactional();
+                    let before = runs.pop_if(|run| run.end == frame.start);
+                    runs.push(before.map_or(frame.start, |run| run.start)..frame.end);
+                }
+                Found::Corrupt(damage) => self.skipped.push(files.skip_in(view, damage)?),
+            }
+            Ok(true)
+        })?;
+        for run in runs {
             // Valid frames never change, so these are the bytes that were just checked.
             let target = files.to.open(&self.path).map_err(|e| Error::io("open", &self.path, e))?;
-            let mut buffer = vec![0; CHUNK.min(self.position - start) as usize];
-            for at in (start..self.position).step_by(CHUNK as usize) {
-                let chunk = &mut buffer[..CHUNK.min(self.position - at) as usize];
-                source.read_at(chunk, at).map_err(|e| Error::io("read", path, e))?;
+            let mut buffer = vec![0; CHUNK.min(run.end - run.start) as usize];
+            for at in run.clone().step_by(CHUNK as usize) {
+                let chunk = &mut buffer[..CHUNK.min(run.end - at) as usize];
+                source.file.read_at(chunk, at).map_err(|e| source.unreadable(e))?;
                 files.check_space(&self.path, chunk.len() as u64)?;
                 target.write_at(chunk, at).map_err(|e| Error::io("write", &self.path, e))?;
             }
         }
-        Ok(invalid)
-    }
-
-    /// Advances `position` over the valid frames (batches with their on-disk framing) of `source` that end before byte
-    /// `limit`, without copying them. Returns why the next frame is invalid, or `None` at the end of a sealed segment.
-    fn scan(&mut self, source: &dyn File, limit: u64, seen: &mut BatchKinds) -> io::Result<Option<&'static str>> {
-        let visible = Header { bytes: limit.min(self.header.bytes), ..self.header };
-        let mut window = FrameScanner::new(source, &visible);
-        while self.position + HEAD_LEN <= self.header.bytes {
-            if self.position + HEAD_LEN > visible.bytes {
-                return Ok(Some("no frame begins here"));
-            }
-            let (batch, end) = match window.frame(self.position)? {
-                Ok(Frame::Pad) => break,
-                Ok(Frame::Batch { batch, end }) => (*batch.header(), end),
-                Err(reason) => return Ok(Some(reason)),
-            };
-            if batch.base_offset < self.end || batch.base_offset > self.end && self.header.compacted.is_none() {
-                return Ok(Some("a batch does not start at the expected offset"));
-            }
-            seen.producer_ids |= batch.producer_id >= 0;
-            seen.transactions |= batch.is_transactional();
-            (self.position, self.end) = (end, batch.end_offset());
-        }
-        self.is_sealed = true;
-        self.end = self.header.compacted.map_or(self.end, |compacted| compacted.end_offset);
-        Ok(None)
+        (self.position, self.end, self.is_sealed) = (at.position, at.offset, matches!(end, WalkEnd::Sealed));
+        Ok(if let WalkEnd::Tail(tail) = end { Some(tail) } else { None })
     }
 
     /// Writes the segment header to the backup file, fsyncs the file and returns the size of its contents.
@@ -129,12 +108,4 @@ impl SegmentCopy {
     pub(super) fn discard(self, files: Files<'_>) -> Result<()> {
         files.to.remove(&self.path).map_err(|e| Error::io("remove", &self.path, e))
     }
-}
-
-/// Returns whether the 8 bytes at `position` in a segment file are zero. The broker writes a frame's first 8 bytes
-/// last, so zeros mean that no batch has been completely written there.
-fn is_blank(source: &dyn File, position: u64) -> io::Result<bool> {
-    let mut commit_word = [0; 8];
-    source.read_at(&mut commit_word, position)?;
-    Ok(is_zeros(&commit_word))
 }

@@ -3,22 +3,19 @@
 //! The broker, `headwater verify` and backups all call [`check`], so they agree. Nothing here writes, and a broker may be
 //! running meanwhile. Files inside a partition's directory are checked by `storage::recovery`.
 
-use std::collections::BTreeMap;
 use std::io;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::sync::Arc;
 
 use crate::broker::partition::producer_state::ids::{self, NEXT_ID_MARKER, PRODUCERS};
 use crate::broker::topic::context::{CLUSTER, IDENTITY, parse_partition_dir};
 use crate::broker::topic::metadata::{META, MetadataStore, proves_meta_existed};
 use crate::common::error::{Error, Result};
-use crate::common::types::Offset;
 use crate::platform::fs::Fs;
 use crate::storage::activity::layout::ACTIVITY;
 use crate::storage::activity::writer::has_activity_file;
 use crate::storage::control_file::{Control, Owner};
 use crate::storage::file_name::{FileName, partition_dir};
-use crate::storage::segment::header::Header;
 use crate::storage::wal::view::WalView;
 
 /// The name of the file that a broker keeps locked while it has the data directory open (format rule F-2).
@@ -225,34 +222,6 @@ fn unlisted_in(
         }
     }
     Ok(unlisted)
-}
-
-/// Returns the segment files in a partition's directory by base offset, as recovery would leave them: a `.swap` file,
-/// the finished output of a compaction, replaces the segments that it covers (format rule F-22).
-pub(crate) fn segments(fs: &dyn Fs, dir: &Path, owner: Owner) -> Result<BTreeMap<Offset, PathBuf>> {
-    let (mut segments, mut swaps) = (BTreeMap::new(), BTreeMap::new());
-    for name in list(fs, dir)?.unwrap_or_default().iter().filter_map(|name| FileName::parse(name)) {
-        match name {
-            FileName::Segment(base) => drop(segments.insert(base, name.path(dir))),
-            FileName::Swap(base) => drop(swaps.insert(base, name.path(dir))),
-            _ => {}
-        }
-    }
-    for (base, path) in swaps {
-        match fs.open_read(&path).and_then(|file| Header::read(&*file, base, owner)) {
-            Ok(Ok(Header { compacted: Some(compacted), .. })) => {
-                segments.retain(|other, _| !(base..compacted.end_offset).contains(other));
-                segments.insert(base, path);
-            }
-            Ok(_) => _ = segments.entry(base).or_insert(path),
-            // A running broker has just renamed it.
-            Err(error) if error.kind() == io::ErrorKind::NotFound => {
-                _ = segments.insert(base, FileName::Segment(base).path(dir))
-            }
-            Err(error) => return Err(Error::io("read", &path, error)),
-        }
-    }
-    Ok(segments)
 }
 
 /// Returns whether the data directory belongs to a cluster node. Fails if it has Raft state but no `cluster/identity`

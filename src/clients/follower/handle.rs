@@ -75,7 +75,12 @@ impl Follower {
     /// - [`Error::NotADataDirectory`] if it holds other files.
     /// - [`Error::UnsupportedVersion`] if a later release wrote it.
     pub fn open(dir: impl AsRef<Path>) -> Result<Self> {
-        let (fs, dir): (Arc<dyn Fs>, _) = (Arc::new(Disk), dir.as_ref());
+        Self::open_on(Arc::new(Disk), dir.as_ref())
+    }
+
+    /// Opens a data directory on the file system `fs`.
+    #[doc(hidden)]
+    pub fn open_on(fs: Arc<dyn Fs>, dir: &Path) -> Result<Self> {
         let catalog = Arc::new(Catalog::open(Arc::clone(&fs), dir).map_err(explain_permissions)?);
         let partitions = Mutex::new(KnownPartitions { topics: catalog.current(), files: BTreeMap::new() });
         Ok(Self(Arc::new(Shared { files: DataFiles::new(fs, catalog.dir()), catalog, partitions })))

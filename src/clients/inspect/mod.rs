@@ -36,29 +36,26 @@
 //! ```
 
 mod recovery_check;
+mod scan;
 
 use std::collections::BTreeMap;
-use std::io;
 use std::ops::{ControlFlow, Range};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use crate::batch::{BatchError, BatchView, Compression, compression};
 use crate::broker::partition::producer_state::ids;
 use crate::broker::topic::data_dir::{self, TOPICS};
 use crate::broker::topic::metadata::{Entry, MetadataStore};
+use crate::clients::inspect::scan::PartitionScan;
 use crate::common::config::{PARTITIONS_MAX, TopicConfig};
 use crate::common::error::{Corruption, Error, Result};
 use crate::common::record::RecordView;
 use crate::common::types::{Offset, TopicName, TopicPartition};
-use crate::platform::fs::{Disk, File, Fs};
-use crate::storage::control_file::{Control, Owner, ShutdownState};
+use crate::platform::fs::{Disk, Fs};
+use crate::storage::control_file::Owner;
 use crate::storage::file_name::partition_dir;
-use crate::storage::frame::{Frame, HEAD_LEN};
-use crate::storage::recovery::{OFFSETS_MAX, TornTail};
-use crate::storage::scanner::{FrameScanner, has_bytes};
-use crate::storage::segment::header::{Compacted, Header, HeaderError, VERSION_SUPPORTED};
-use crate::storage::segment::{FIRST_FRAME, Span};
+use crate::storage::recovery::TornTail;
+use crate::storage::view::PartitionDir;
 use crate::storage::wal::view::WalView;
 
 // Former names, which keep working.
@@ -71,7 +68,7 @@ pub struct Directory {
     fs: Arc<dyn Fs>,
     dir: PathBuf,
     topics: BTreeMap<TopicName, Entry>,
-    wal: WalView,
+    wal: Arc<WalView>,
 }
 
 /// A record or a corrupt range, found while reading a partition with [`Directory::read`].
@@ -118,11 +115,18 @@ impl Directory {
         Self::open_on(Arc::new(Disk), dir.as_ref())
     }
 
-    fn open_on(fs: Arc<dyn Fs>, dir: &Path) -> Result<Self> {
+    /// Opens a data directory on the file system `fs`.
+    #[doc(hidden)]
+    pub fn open_on(fs: Arc<dyn Fs>, dir: &Path) -> Result<Self> {
         data_dir::check_used(&*fs, dir)?;
         let meta = MetadataStore::open(Arc::clone(&fs), dir.into())?;
         let meta = if meta.has_file() { meta } else { data_dir::check(&fs, dir)? };
-        Ok(Self { wal: WalView::open(&*fs, dir)?, fs, dir: dir.into(), topics: meta.topics().into_iter().collect() })
+        Ok(Self {
+            wal: WalView::open(&*fs, dir)?.into(),
+            fs,
+            dir: dir.into(),
+            topics: meta.topics().into_iter().collect(),
+        })
     }
 
     /// Opens a data directory for data recovery, even if its list of topics is missing, corrupt or outdated.
@@ -147,7 +151,7 @@ impl Directory {
             let entry = topics.entry(name).or_insert_with(|| Entry { id, config: Arc::default() });
             Arc::make_mut(&mut entry.config).partitions = partition.saturating_add(1).min(PARTITIONS_MAX);
         }
-        Ok(Self { wal: WalView::open(&*fs, dir)?, fs, dir: dir.into(), topics })
+        Ok(Self { wal: WalView::open(&*fs, dir)?.into(), fs, dir: dir.into(), topics })
     }
 
     /// Checks the data directory's metadata files (those that belong to no partition), as a broker does at startup. The
@@ -246,326 +250,8 @@ impl Directory {
         owner: Owner,
         see: &mut dyn FnMut(Item<'_>) -> ControlFlow<()>,
     ) -> Result<PartitionReport> {
-        let mut walk = PartitionScan::new(&*self.fs, &self.wal, dir, partition, owner, see)?;
-        match walk.run() {
-            Ok(()) | Err(ScanAbort::Requested) => Ok(walk.report),
-            Err(ScanAbort::Failed(error)) => Err(error),
-        }
+        PartitionScan::run(PartitionDir { fs: &*self.fs, path: &dir, owner, name: partition }, &self.wal, see)
     }
-}
-
-/// The state of a scan through a partition's segment files.
-struct PartitionScan<'a> {
-    fs: &'a dyn Fs,
-    wal: &'a WalView,
-    dir: PathBuf,
-    owner: Owner,
-    control: Option<Control>,
-    callback: &'a mut dyn FnMut(Item<'_>) -> ControlFlow<()>,
-    /// The partition's summary so far. Its `offsets.end` is the offset that the scan expects to read next.
-    report: PartitionReport,
-}
-
-/// The reason why a scan ends early.
-enum ScanAbort {
-    /// The caller's per-record callback stopped the scan by returning `ControlFlow::Break`.
-    Requested,
-    Failed(Error),
-}
-
-impl From<Error> for ScanAbort {
-    fn from(error: Error) -> Self {
-        Self::Failed(error)
-    }
-}
-
-/// The outcome of scanning one segment.
-#[derive(PartialEq, Eq)]
-enum SegmentOutcome {
-    /// The segment was read to its end, and the scan continues with the next one.
-    Sealed,
-    /// The log ends in this segment, possibly with an incomplete write.
-    Torn,
-    /// A running broker deleted or compacted the segment before it could be opened.
-    Gone,
-}
-
-impl<'a> PartitionScan<'a> {
-    fn new(
-        fs: &'a dyn Fs,
-        wal: &'a WalView,
-        dir: PathBuf,
-        partition: &TopicPartition,
-        owner: Owner,
-        see: &'a mut dyn FnMut(Item<'_>) -> ControlFlow<()>,
-    ) -> Result<Self> {
-        let control = Control::read(fs, &dir, owner)?;
-        let report = PartitionReport {
-            partition: partition.clone(),
-            offsets: 0..0,
-            records: 0,
-            segments: 0,
-            damaged: 0,
-            torn: None,
-            behind_torn: None,
-        };
-        Ok(Self { fs, wal, dir, owner, control, callback: see, report })
-    }
-
-    fn run(&mut self) -> Result<(), ScanAbort> {
-        let mut segments = self.segments()?;
-        let start = match (&self.control, segments.first()) {
-            (Some(control), _) => control.log_start,
-            (None, Some((base, _))) => *base,
-            (None, None) => {
-                return self.report_corruption(&self.dir.clone(), 0, OFFSETS_MAX, "the partition's files are missing");
-            }
-        };
-        self.report.offsets = start..start;
-        let mut at = 0;
-        while let Some((base, path)) = segments.get(at) {
-            at += 1;
-            let next = segments.get(at).map(|(next, _)| *next);
-            if next.is_some_and(|next| next <= self.report.offsets.end) {
-                continue; // already deleted logically, but the file still exists
-            }
-            if *base > self.report.offsets.end {
-                self.skip_deleted()?;
-                if *base > self.report.offsets.end && !self.was_synced(*base, 0, true) {
-                    let (path, reason) = (path.clone(), "offsets are missing between two segments");
-                    self.report.torn =
-                        Some(TornTail { path, position: 0, reason, segments_removed: segments.len() - at + 1 });
-                    break;
-                }
-                self.report_corruption(path, 0, *base, "offsets are missing between two segments")?;
-            }
-            match self.segment(*base, path, next)? {
-                SegmentOutcome::Sealed => {}
-                SegmentOutcome::Torn => {
-                    if let Some(torn) = &mut self.report.torn {
-                        torn.segments_removed = segments.len() - at;
-                    }
-                    break;
-                }
-                SegmentOutcome::Gone => {
-                    let now = self.segments()?;
-                    if now == segments {
-                        return Err(Error::io("open", path, io::ErrorKind::NotFound.into()).into());
-                    }
-                    self.skip_deleted()?;
-                    (segments, at) = (now, 0);
-                }
-            }
-        }
-        let on_disk = self.control.map_or(0, |control| control.recovery_point.offset);
-        if on_disk > self.report.offsets.end {
-            let last = segments.last().map_or_else(|| self.dir.clone(), |(_, path)| path.clone());
-            self.report_corruption(&last, 0, on_disk, "the log ends before its recovery point")?;
-        }
-        Ok(())
-    }
-
-    /// Returns the base offset and path of each segment of the partition, in offset order. These are the segments that
-    /// the broker's log recovery will use at its next start (format rules F-22 and F-38).
-    fn segments(&self) -> Result<Vec<(Offset, PathBuf)>> {
-        let mut segments = data_dir::segments(self.fs, &self.dir, self.owner)?;
-        self.wal.add_segments(self.fs, &self.dir, self.owner, &mut segments)?;
-        Ok(segments.into_iter().collect())
-    }
-
-    /// Scans one segment. `next` is the base offset of the following segment.
-    fn segment(&mut self, base: Offset, path: &Path, next: Option<Offset>) -> Result<SegmentOutcome, ScanAbort> {
-        let failed = |what| move |e| Error::io(what, path, e);
-        let Some(file) = self.wal.open_segment(self.fs, path, self.owner, base)? else {
-            return Ok(SegmentOutcome::Gone);
-        };
-        let len = file.len().map_err(failed("measure"))?;
-        let header = match Header::read(&*file, base, self.owner).map_err(failed("read"))? {
-            Ok(header) => header,
-            Err(HeaderError::Version(found)) => {
-                return Err(Error::UnsupportedVersion { path: path.into(), found, supported: VERSION_SUPPORTED }.into());
-            }
-            Err(HeaderError::Damaged(reason)) => return self.without_header(base, path, next, reason),
-        };
-        let is_cut = len < header.bytes;
-        let damaged_before = self.report.damaged;
-        let ended = self.frames(&*file, Header { bytes: header.bytes.min(len), ..header }, path, next, is_cut)?;
-        // Recovery refuses to map a truncated file that it has to resume in, even if all its frames are intact (F-17).
-        let point = self.control.map(|control| control.recovery_point);
-        let is_recovered = point.map_or(next.is_none(), |point| point.segment == base && point.offset > base);
-        if is_cut && is_recovered && self.report.damaged == damaged_before {
-            let end = std::mem::replace(&mut self.report.offsets.end, base.max(self.report.offsets.start));
-            self.report_corruption(path, len, end, "the file is shorter than its header says")?;
-        }
-        Ok(ended)
-    }
-
-    /// Scans a segment file frame by frame, and reports its records and corrupt ranges. A frame is the on-disk wrapper
-    /// of a record batch or of padding. The size in `header` must not exceed the file's length. `next` is the following
-    /// segment's base offset, and `is_cut` means that the file is shorter than its stored header says.
-    fn frames(
-        &mut self,
-        file: &dyn File,
-        header: Header,
-        path: &Path,
-        next: Option<Offset>,
-        is_cut: bool,
-    ) -> Result<SegmentOutcome, ScanAbort> {
-        let (base, failed) = (header.base_offset, |what| move |e| Error::io(what, path, e));
-        self.report.segments += 1;
-        // Records before the log start offset are validated but not passed to the callback.
-        let mut expected = base;
-        let mut window = FrameScanner::new(file, &header);
-        let (mut position, mut reason) = (FIRST_FRAME, "the segment ends before its expected end offset");
-        while position + HEAD_LEN <= header.bytes {
-            match window.frame(position).map_err(failed("read"))? {
-                Ok(Frame::Pad) => break,
-                Ok(Frame::Batch { batch, end }) if batch.header().base_offset >= expected => {
-                    let (first, last) = (batch.header().base_offset, batch.header().end_offset());
-                    if first > expected && header.compacted.is_none() {
-                        self.report_corruption(path, position, first, "offsets are missing")?;
-                    }
-                    self.batch(&batch, path, position)?;
-                    (expected, position) = (last, end);
-                    self.report.offsets.end = self.report.offsets.end.max(last);
-                    continue;
-                }
-                Ok(Frame::Batch { .. }) => reason = "a batch does not start at the expected offset",
-                Err(wrong) => reason = wrong,
-            }
-            let behind = window.next_valid_batch(position, expected).map_err(failed("read"))?;
-            // Read the frame again: a running broker may have just finished writing it and the frames after it.
-            window = FrameScanner::new(file, &header);
-            if window.span(position).map_err(failed("read"))?.is_ok_and(|span| follows(span, expected)) {
-                continue;
-            }
-            // A frame that was written completely, and is not the last, is corrupt wherever it is (F-17).
-            let is_corrupt = self.was_synced(base, position, next.is_some())
-                || !window.is_unwritten(position).map_err(failed("read"))?;
-            match behind {
-                Some((resume, offset)) if is_corrupt => {
-                    self.report_corruption(path, position, offset, reason)?;
-                    (expected, position) = (offset, resume);
-                }
-                _ if next.is_some() && is_corrupt => break,
-                _ if header.compacted.is_some() => break,
-                _ => {
-                    if has_bytes(file, position, header.bytes).map_err(failed("read"))? {
-                        let path = path.to_path_buf();
-                        self.report.torn = Some(TornTail { path, position, reason, segments_removed: 0 });
-                        self.report.behind_torn = window.valid_offsets(position).map_err(failed("read"))?;
-                    }
-                    return Ok(SegmentOutcome::Torn);
-                }
-            }
-        }
-        match (header.compacted, next) {
-            // Offsets missing at the end of a compacted segment were removed by compaction.
-            (Some(compacted), _) if position >= header.bytes && !is_cut => {
-                self.report.offsets.end = self.report.offsets.end.max(compacted.end_offset);
-            }
-            (Some(Compacted { end_offset: end, .. }), _) | (None, Some(end)) => {
-                self.report_corruption(path, position, end, reason)?;
-            }
-            (None, None) => {}
-        }
-        Ok(SegmentOutcome::Sealed)
-    }
-
-    /// Reports a segment whose header is invalid. If the header had been fsynced, this is corruption; otherwise it is
-    /// an incomplete write from a crash.
-    fn without_header(
-        &mut self,
-        base: Offset,
-        path: &Path,
-        next: Option<Offset>,
-        reason: &'static str,
-    ) -> Result<SegmentOutcome, ScanAbort> {
-        if !self.was_synced(base, FIRST_FRAME, true) {
-            let (path, position) = (path.to_path_buf(), 0);
-            self.report.torn = Some(TornTail { path, position, reason, segments_removed: 0 });
-            return Ok(SegmentOutcome::Torn);
-        }
-        let end = match self.control {
-            Some(Control { left: ShutdownState::Clean, recovery_point, .. }) => recovery_point.offset,
-            _ => base + OFFSETS_MAX,
-        };
-        self.report_corruption(path, 0, next.unwrap_or(end), reason)?;
-        Ok(SegmentOutcome::Sealed)
-    }
-
-    /// Returns whether the byte at `position` in the segment with base offset `segment` had been fsynced. The answer
-    /// comes from the partition's control file, which stores the recovery point and whether the shutdown was clean
-    /// (format rule F-17). Returns `otherwise` if the partition has no control file.
-    fn was_synced(&self, segment: Offset, position: u64, otherwise: bool) -> bool {
-        self.control.map_or(otherwise, |Control { recovery_point: point, left, .. }| {
-            left == ShutdownState::Clean || (segment, position) < (point.segment, point.position)
-        })
-    }
-
-    /// Skips ahead to the log start offset, which a running broker may have advanced in the meantime.
-    fn skip_deleted(&mut self) -> Result<()> {
-        let start = Control::read(self.fs, &self.dir, self.owner)?.map_or(0, |control| control.log_start);
-        self.report.offsets.end = self.report.offsets.end.max(start);
-        Ok(())
-    }
-
-    fn batch(&mut self, batch: &BatchView<'_>, path: &Path, position: u64) -> Result<(), ScanAbort> {
-        let end = batch.header().end_offset();
-        let inflated = match batch.header().compression() {
-            Compression::None => None,
-            _ => match compression::inflate(batch) {
-                Ok(plain) => Some(plain),
-                Err(error @ BatchError::Compressed(_)) => {
-                    return Err(Error::Unsupported { what: format!("{}: {error}", path.display()) }.into());
-                }
-                Err(error) => return self.report_corruption(path, position, end, error.reason()),
-            },
-        };
-        let plain = inflated
-            .as_deref()
-            .map_or(*batch, |plain| BatchView::parse(plain).expect("decompression produces a valid batch"));
-        for record in plain.records_from(self.report.offsets.end) {
-            match record {
-                Ok(record) => {
-                    self.report.records += 1;
-                    if (self.callback)(Item::Record(record)).is_break() {
-                        return Err(ScanAbort::Requested);
-                    }
-                }
-                Err(error) => return self.report_corruption(path, position, end, error.reason()),
-            }
-        }
-        Ok(())
-    }
-
-    /// Reports the offsets from the end of those scanned so far up to `to` as corrupt, at byte `position` of the file
-    /// `path`. Offsets before the log start are not reported.
-    fn report_corruption(
-        &mut self,
-        path: &Path,
-        position: u64,
-        to: Offset,
-        reason: &'static str,
-    ) -> Result<(), ScanAbort> {
-        let from = self.report.offsets.end;
-        if to <= from {
-            return Ok(());
-        }
-        self.report.offsets.end = to;
-        self.report.damaged += 1;
-        let partition = self.report.partition.clone();
-        match (self.callback)(Item::Damage(Corruption { partition, path: path.into(), position, from, to, reason })) {
-            ControlFlow::Continue(()) => Ok(()),
-            ControlFlow::Break(()) => Err(ScanAbort::Requested),
-        }
-    }
-}
-
-/// Returns whether a frame (an on-disk entry of a segment) can come next in offset order. `span` is `None` for padding,
-/// which always can. A record batch can if its base offset is at least `expected`.
-fn follows(span: Option<(Span, u64)>, expected: Offset) -> bool {
-    span.is_none_or(|(span, _)| span.base_offset >= expected)
 }
 
 #[cfg(test)]

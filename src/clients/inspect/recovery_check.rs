@@ -4,17 +4,17 @@ use std::collections::BTreeSet;
 use std::path::Path;
 use std::sync::Arc;
 
-use crate::broker::topic::data_dir::{TOPICS, segments};
+use crate::broker::topic::data_dir::TOPICS;
 use crate::broker::topic::metadata::MetadataStore;
 use crate::clients::inspect::Directory;
-use crate::common::error::{Error, Result};
-use crate::common::types::TopicName;
+use crate::common::error::Result;
+use crate::common::types::{TopicName, TopicPartition};
 use crate::platform::fs::{Disk, Fs};
-use crate::storage::control_file::{Control, Owner, ShutdownState};
+use crate::storage::control_file::Owner;
 use crate::storage::file_name::{FileName, partition_dir};
-use crate::storage::losses::Losses;
 use crate::storage::recovery::count_restored;
-use crate::storage::segment::header::Header;
+use crate::storage::verdict::Shutdown;
+use crate::storage::view::{Absence, Opened, PartitionDir, PartitionView};
 
 impl Directory {
     /// Returns those of `topics` in which recovery may restore, remove or miss records (F-17, steps 5 and 6): a
@@ -23,11 +23,10 @@ impl Directory {
     /// the files are complete. Reads no records, and takes no lock.
     ///
     /// # Errors
-    /// [`Error::NotADataDirectory`], [`Error::UnsupportedVersion`], [`Error::Io`].
+    /// Those of [`open`](Self::open).
     #[doc(hidden)]
     pub fn unrecovered_topics(dir: &Path, topics: &[TopicName]) -> Result<Vec<TopicName>> {
         let fs: Arc<dyn Fs> = Arc::new(Disk);
-        let boot_id = fs.boot_id().map_err(|e| Error::io("read the boot ID for", dir, e))?;
         let wanted: BTreeSet<_> = topics.iter().collect();
         let (mut unrecovered, parent) = (Vec::new(), dir.join(TOPICS));
         for (name, entry) in MetadataStore::open(Arc::clone(&fs), dir.into())?.topics() {
@@ -36,7 +35,9 @@ impl Directory {
             }
             for partition in 0..entry.config.partitions {
                 let owner = Owner { topic: entry.id, partition };
-                if !is_complete(&*fs, &partition_dir(&parent, entry.id, partition), owner, boot_id)? {
+                let (path, full_name) =
+                    (partition_dir(&parent, entry.id, partition), TopicPartition { topic: name.clone(), partition });
+                if !is_complete(PartitionDir { fs: &*fs, path: &path, owner, name: &full_name })? {
                     unrecovered.push(name);
                     break;
                 }
@@ -47,21 +48,18 @@ impl Directory {
 }
 
 /// Returns whether the files of the partition in `dir` are all that recovery would leave.
-fn is_complete(fs: &dyn Fs, dir: &Path, owner: Owner, boot_id: u128) -> Result<bool> {
-    let Some(control) = Control::read(fs, dir, owner)? else { return Ok(false) };
-    let is_current = match control.left {
-        ShutdownState::Clean => true,
-        ShutdownState::Open => control.boot_id == boot_id,
-        ShutdownState::Fenced => false,
+fn is_complete(dir: PartitionDir<'_>) -> Result<bool> {
+    let view = PartitionView::open(dir)?;
+    let (Some(control), Shutdown::Clean | Shutdown::SameBoot) = (view.control, view.bounds.shutdown) else {
+        return Ok(false);
     };
-    let point = control.recovery_point;
-    let is_empty = point.offset <= point.segment.max(control.log_start);
-    let is_intact = fs.open_read(&FileName::Segment(point.segment).path(dir)).map_or(is_empty, |file| {
-        matches!(Header::read(&*file, point.segment, owner), Ok(Ok(_)))
-            && (is_empty || file.len().is_ok_and(|len| len >= point.position))
-    });
-    let losses = Losses::read(fs, dir, owner)?;
-    let has_restored = losses.is_released_mark(control.log_start)
-        && count_restored(&control, &losses, &Vec::from_iter(segments(fs, dir, owner)?.into_keys())) > 0;
-    Ok(is_current && is_intact && !has_restored)
+    let base = view.bounds.point.segment;
+    let is_intact = match view.open_segment(base, FileName::Segment(base).path(dir.path))? {
+        Opened::Segment(segment) => segment.as_truncated().is_none(),
+        Opened::Invalid(_) => false,
+        Opened::Missing => !matches!(view.explain_absence(base, None)?, Absence::Corrupt(_)),
+    };
+    let has_restored = view.losses.is_released_mark(control.log_start)
+        && count_restored(&control, &view.losses, &Vec::from_iter(view.segments()?.keys().copied())) > 0;
+    Ok(is_intact && !has_restored)
 }

@@ -174,6 +174,7 @@ fn read_only<T>() -> io::Result<T> {
 impl File for Replayed {
     fn len(&self) -> io::Result<u64> {
         let len = self.file.as_ref().map_or(Ok(0), |file| file.len())?;
+        let len = self.entries.iter().map(|entry| self.range_of(entry).end).fold(len, u64::max);
         Ok(len.max(self.restored.map_or(0, |header| header.bytes)))
     }
 

@@ -15,9 +15,12 @@ use crate::log::read_ahead::ReadAheadJob;
 use crate::platform::fs::Fs;
 use crate::platform::sync::plain::Mutex;
 use crate::platform::worker::Worker;
-use crate::storage::control_file::Owner;
+use crate::storage::control_file::{Control, Owner};
 use crate::storage::file_name::{FileName, partition_dir};
 use crate::storage::index::Index;
+use crate::storage::losses::LostTail;
+use crate::storage::view::{PartitionDir, SegmentKey};
+use crate::storage::wal::reader::PartitionEntries;
 use crate::storage::wal::view::WalView;
 
 /// The state that all cursors of one data directory share.
@@ -27,6 +30,8 @@ pub(crate) struct DataFiles {
     root: PathBuf,
     /// `None` until the shared log is first read. The lock is not held during I/O.
     wal: Mutex<Option<SharedLog>>,
+    /// `None` until a partition is found that no broker has recovered after a power loss.
+    lost_tails: Mutex<Option<Arc<LostTails>>>,
     pub(super) read_ahead: Worker<ReadAheadJob>,
 }
 
@@ -44,10 +49,19 @@ struct SharedLog {
     view: Option<Arc<WalView>>,
 }
 
+/// What the shared log may have lost of the records that it took in one run of a broker.
+#[derive(Debug)]
+struct LostTails {
+    run: Option<u64>,
+    of_partitions: BTreeMap<(TopicId, PartitionId), Option<LostTail>>,
+    /// The answer for a partition that has no valid entry.
+    of_others: Option<LostTail>,
+}
+
 impl DataFiles {
     pub(crate) fn new(fs: Arc<dyn Fs>, root: &Path) -> Arc<Self> {
         let read_ahead = Worker::new("headwater-read", ReadAheadJob::run);
-        Arc::new(Self { fs, root: root.into(), wal: Mutex::new(None), read_ahead })
+        Arc::new(Self { fs, root: root.into(), wal: Mutex::new(None), lost_tails: Mutex::new(None), read_ahead })
     }
 
     /// Returns the shared log if it has records of a partition that its segments lack. `has_records_to` returns whether
@@ -88,23 +102,36 @@ impl DataFiles {
         Ok(Some(view))
     }
 
+    /// Returns the evidence that the shared log has lost records of the partition with this `control` state.
+    pub(super) fn lost_tail(&self, owner: Owner, control: &Control) -> Result<Option<LostTail>> {
+        let read = || -> Result<LostTails> {
+            let wal = WalView::open(&*self.fs, &self.root)?;
+            let of =
+                |(topic, partition)| ((topic, partition), wal.partition(Owner { topic, partition }).lost_tail(control));
+            let of_others = PartitionEntries { entries: Vec::new(), ..wal.partition(owner) }.lost_tail(control);
+            let of_partitions = wal.end_offsets().into_keys().map(of).collect();
+            Ok(LostTails { run: control.shared_log_run, of_partitions, of_others })
+        };
+        let known = self.lost_tails.lock().clone().filter(|known| known.run == control.shared_log_run);
+        let mut tails = known.clone().map_or_else(|| read().map(Arc::new), Ok)?;
+        // A scan that a running broker has overtaken finds damage that is not there.
+        if known.is_none() && tails.of_others.is_some() {
+            tails = Arc::new(read()?);
+        }
+        *self.lost_tails.lock() = Some(Arc::clone(&tails));
+        Ok(tails.of_partitions.get(&(owner.topic, owner.partition)).unwrap_or(&tails.of_others).clone())
+    }
+
     /// Makes the next scan read the shared log again, because the files may have been restored from a copy.
     pub(super) fn forget_wal(&self) {
         *self.wal.lock() = None;
+        *self.lost_tails.lock() = None;
     }
 
     /// Returns whether the directory belongs to a cluster node.
     pub(super) fn is_node(&self) -> bool {
         self.fs.list(&self.root).is_ok_and(|names| names.iter().any(|name| name == "cluster"))
     }
-}
-
-/// The identity of a segment file. A copy of the file has the same header, but another ID.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(super) struct SegmentKey {
-    pub(super) base_offset: Offset,
-    pub(super) generation: u64,
-    pub(super) file: Option<(u64, u64)>,
 }
 
 /// The place at which a batch was seen. A scan starts there only if the batch is still in that place.
@@ -148,6 +175,10 @@ impl PartitionFiles {
         &self.dir
     }
 
+    pub(super) fn partition_dir(&self) -> PartitionDir<'_> {
+        PartitionDir { fs: &*self.data.fs, path: &self.dir, owner: self.owner, name: &self.name }
+    }
+
     /// Returns the error for an intact batch whose records cannot be decoded.
     pub(crate) fn unreadable(&self, fetched: &Fetched, error: BatchError) -> Error {
         let Range { start, end } = fetched.offsets;
@@ -155,12 +186,14 @@ impl PartitionFiles {
             BatchError::Compressed(_) => {
                 Error::Unsupported { what: format!("offsets {start} to {end} of {}: {error}", self.name) }
             }
-            _ => self.corrupt(
-                &self.segment_path(fetched.body.segment),
-                fetched.body.bytes.start,
-                start..end,
-                error.reason(),
-            ),
+            _ => Error::Damaged(Arc::new(Corruption {
+                partition: self.name.clone(),
+                path: self.segment_path(fetched.body.segment),
+                position: fetched.body.bytes.start,
+                from: start,
+                to: end,
+                reason: error.reason(),
+            })),
         }
     }
 
@@ -179,10 +212,5 @@ impl PartitionFiles {
 
     pub(crate) fn out_of_range(&self, offset: Offset, log: Range<Offset>) -> Error {
         Error::OffsetOutOfRange { partition: self.name.clone(), offset, first: log.start, end: log.end }
-    }
-
-    pub(super) fn corrupt(&self, path: &Path, position: u64, offsets: Range<Offset>, reason: &'static str) -> Error {
-        let (partition, Range { start: from, end: to }) = (self.name.clone(), offsets);
-        Error::Damaged(Arc::new(Corruption { partition, path: path.into(), position, from, to, reason }))
     }
 }

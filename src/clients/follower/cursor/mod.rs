@@ -25,10 +25,9 @@ use crate::batch::BatchError;
 use crate::batch::header::BatchHeader;
 use crate::clients::follower::cursor::bookmark::{Fingerprint, Mark};
 use crate::clients::follower::cursor::fetched::{Fetched, SegmentRange};
-use crate::clients::follower::cursor::files::{Anchor, PartitionFiles, SegmentKey};
+use crate::clients::follower::cursor::files::{Anchor, PartitionFiles};
 use crate::clients::follower::cursor::place::{Place, Seen, Step};
 use crate::clients::follower::cursor::scan::{Scan, Stop};
-use crate::clients::follower::cursor::segment::OpenSegment;
 use crate::common::error::{Error, Result};
 use crate::common::types::Offset;
 use crate::log::batch_cursor::{BatchCursor, FollowingBatches};
@@ -37,6 +36,7 @@ use crate::platform::fs::Region;
 use crate::storage::control_file::Control;
 use crate::storage::mmap::Map;
 use crate::storage::segment::FIRST_FRAME;
+use crate::storage::view::{OpenSegment, SegmentKey};
 
 /// A read position in the files of a partition. It keeps at most one segment mapped, and no file open.
 #[derive(Debug)]
@@ -51,6 +51,8 @@ pub(crate) struct FileCursor {
     awaited: Option<PathBuf>,
     /// The state of the control file at the last scan.
     control: Option<Control>,
+    /// The offset before which a missing frame is not the end of the log, according to the last scan.
+    expected_end: Offset,
     /// Whether the next read must look at the files first.
     is_stale: bool,
     /// Whether the last read failed.
@@ -65,7 +67,8 @@ struct Found {
     stop: Stop,
     /// The batch that has the offset before the position, and its segment.
     before: Option<(Seen, SegmentKey)>,
-    control: Control,
+    control: Option<Control>,
+    expected_end: Offset,
 }
 
 impl FileCursor {
@@ -79,6 +82,7 @@ impl FileCursor {
             remembered,
             awaited,
             control,
+            expected_end: 0,
             is_stale: true,
             has_failed,
             unmappable,
@@ -139,8 +143,8 @@ impl FileCursor {
         if !self.is_stale {
             match self.read() {
                 Step::Batch(fetched) => return Ok(Some(fetched)),
-                Step::Nothing => return Ok(None),
-                Step::Unclear => {}
+                Step::Nothing if self.next >= self.expected_end => return Ok(None),
+                Step::Nothing | Step::Unclear => {}
             }
         }
         self.next_by_scan()
@@ -241,7 +245,7 @@ impl FileCursor {
     /// Finds the cursor's place by its offset, and returns whether a batch is there.
     fn relocate(&mut self) -> Result<bool> {
         let search = || self.files.scan(|scan| self.search(scan));
-        let Found { stop, before, control } = match search() {
+        let Found { stop, before, control, expected_end } = match search() {
             // The files may have been replaced by those of a broker that lost power.
             Err(Error::Diverged { .. }) if !self.has_failed => {
                 self.files.data.forget_wal();
@@ -249,13 +253,14 @@ impl FileCursor {
             }
             found => found?,
         };
+        self.expected_end = expected_end;
         let remembered = before.map(|(seen, key)| (seen, Some(key)));
         match stop {
             Stop::Batch { segment, bytes } => {
                 self.enter(&segment, bytes, before, control)?;
                 // Compaction can leave a gap at the end of the segment before this one.
                 self.next = self.next.max(segment.key.base_offset);
-                (self.remembered, self.control, self.awaited) = (remembered, Some(control), None);
+                (self.remembered, self.control, self.awaited) = (remembered, control, None);
                 return Ok(true);
             }
             Stop::End { tail: Some((segment, position)), offset } if position > FIRST_FRAME => {
@@ -266,14 +271,14 @@ impl FileCursor {
                 (self.next, self.place, self.awaited) = (offset, None, Some(self.files.segment_path(offset)));
             }
         }
-        (self.remembered, self.control) = (remembered, Some(control));
+        (self.remembered, self.control) = (remembered, control);
         Ok(false)
     }
 
     /// Scans for the first batch that ends after the cursor's position, and checks the batch before it.
     fn search(&self, scan: &mut Scan<'_>) -> Result<Found> {
         let (next, from) = (self.next, self.next.saturating_sub(1));
-        if next < scan.control.log_start {
+        if next < scan.view.bounds.log_start {
             return Err(self.files.out_of_range(next, scan.offsets()?));
         }
         let last = self.last_seen().map(|(last, _)| last);
@@ -293,7 +298,7 @@ impl FileCursor {
         match stop {
             _ if !is_same => Err(self.diverged()),
             Stop::End { offset, .. } if offset < next => Err(self.beyond_end(scan, offset)),
-            stop => Ok(Found { stop, before, control: scan.control }),
+            stop => Ok(Found { stop, before, control: scan.view.control, expected_end: scan.expected_end() }),
         }
     }
 
@@ -318,12 +323,12 @@ impl FileCursor {
         segment: &OpenSegment,
         frame: Range<u64>,
         before: Option<(Seen, SegmentKey)>,
-        control: Control,
+        control: Option<Control>,
     ) -> Result<()> {
         // The control file is read again, because the one that the scan read may have described an earlier file of this name.
         let again = Control::read(&*self.files.data.fs, self.files.dir(), self.files.owner)?;
-        let synced_now = segment.synced(again.map(|control| control.recovery_point).unwrap_or_default());
-        let synced = segment.synced(control.recovery_point).min(synced_now);
+        let synced = |control: Option<Control>| segment.synced(control.map(|it| it.recovery_point).unwrap_or_default());
+        let synced = synced(control).min(synced(again));
         self.remembered = self.last_seen();
         let kept = self
             .place
@@ -350,9 +355,10 @@ impl FileCursor {
     }
 
     /// Maps a segment. Returns `None` if that fails or would give a private copy, as on a tmpfs that is nearly full. On
-    /// Windows nothing is mapped, because a map would keep the broker from deleting the file.
+    /// Windows nothing is mapped, because a map would keep the broker from deleting the file. A truncated file is
+    /// not mapped either, because only a scan can tell what its end means.
     fn map(&mut self, segment: &OpenSegment) -> Option<Arc<Map>> {
-        if cfg!(windows) || self.unmappable == Some(segment.key) {
+        if cfg!(windows) || segment.header.bytes < segment.size || self.unmappable == Some(segment.key) {
             return None;
         }
         let region = usize::try_from(segment.header.bytes).ok().and_then(|len| segment.file.map(len).ok());
@@ -381,7 +387,7 @@ impl FileCursor {
         // A cluster node stores only committed records, and gets back those that it has lost.
         match self.last_seen() {
             Some(_) if !self.files.data.is_node() => self.diverged(),
-            _ => self.files.out_of_range(self.next, scan.control.log_start..end),
+            _ => self.files.out_of_range(self.next, scan.view.bounds.log_start..end),
         }
     }
 }

@@ -7,14 +7,14 @@ use crate::batch::header::BatchHeader;
 use crate::batch::{BatchView, Compression};
 use crate::clients::follower::cursor::bookmark::{Fingerprint, is_original};
 use crate::clients::follower::cursor::fetched::{Buffer, Fetched, SegmentRange};
-use crate::clients::follower::cursor::files::{Anchor, SegmentKey};
-use crate::clients::follower::cursor::segment::OpenSegment;
+use crate::clients::follower::cursor::files::Anchor;
 use crate::common::error::Result;
 use crate::common::types::Offset;
 use crate::log::batch_cursor::FollowingBatches;
 use crate::log::read_ahead::{ReadAhead, ReadAheadJob};
 use crate::storage::frame::{self, ALIGN, Frame, FrameLocation, HEAD_LEN, Head, Kind};
 use crate::storage::mmap::Map;
+use crate::storage::view::{OpenSegment, SegmentKey};
 
 /// The number of bytes after which a copy ends with the current frame. A copy of this size stays in the processor's cache
 /// until its checksums are verified.
@@ -186,7 +186,8 @@ impl Place {
         let words = unshared(&mut self.copy);
         words.resize((frame.end - frame.start).max(4 * COPY_BYTES) as usize / size_of::<usize>(), 0);
         let read = segment.file.read_at(bytemuck::cast_slice_mut(words), frame.start);
-        let len = read.map_err(|e| segment.unreadable(e))? as u64 / ALIGN * ALIGN;
+        // A truncated file can end in the padding of an intact frame.
+        let len = (read.map_err(|e| segment.unreadable(e))? as u64).next_multiple_of(ALIGN);
         words.truncate(len as usize / size_of::<usize>());
         self.copied = frame.start..frame.start + len;
         Ok(())

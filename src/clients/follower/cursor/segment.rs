@@ -1,56 +1,16 @@
-//! A segment file that is open for one scan, and the search for the frame at which that scan starts.
+//! The search for the frame at which a scan of a segment starts.
 
 use std::io;
-use std::path::PathBuf;
-use std::sync::Arc;
 
-use crate::clients::follower::cursor::files::{PartitionFiles, SegmentKey};
-use crate::common::error::{Error, Result};
+use crate::clients::follower::cursor::files::PartitionFiles;
+use crate::common::error::Result;
 use crate::common::types::Offset;
-use crate::platform::fs::File;
 use crate::storage::control_file::RecoveryPoint;
-use crate::storage::frame::{ALIGN, HEAD_LEN};
 use crate::storage::index::Index;
-use crate::storage::scanner::FrameScanner;
-use crate::storage::segment::header::Header;
 use crate::storage::segment::{FIRST_FRAME, index_frame, read_index};
-
-/// An open segment file with a valid header.
-#[derive(Clone, Debug)]
-pub(super) struct OpenSegment {
-    pub(super) file: Arc<dyn File>,
-    pub(super) path: PathBuf,
-    pub(super) key: SegmentKey,
-    /// The header, with its size reduced to the length of the file if that has been truncated.
-    pub(super) header: Header,
-    /// The size that the stored header gives.
-    pub(super) size: u64,
-}
+use crate::storage::view::OpenSegment;
 
 impl OpenSegment {
-    pub(super) fn scanner(&self) -> FrameScanner<'_> {
-        FrameScanner::new(&*self.file, &self.header)
-    }
-
-    pub(super) fn unreadable(&self, error: io::Error) -> Error {
-        Error::io("read", &self.path, error)
-    }
-
-    /// Returns the byte position below which the segment is fsynced, given the partition's recovery point.
-    pub(super) fn synced(&self, point: RecoveryPoint) -> u64 {
-        match self.key.base_offset {
-            base if base < point.segment || self.header.compacted.is_some() => self.size,
-            base if base == point.segment => point.position.min(self.size),
-            _ => FIRST_FRAME,
-        }
-    }
-
-    /// Returns whether a frame can start at byte `position` of the file.
-    pub(super) fn has_room_at(&self, position: u64) -> bool {
-        let fits = position.checked_add(HEAD_LEN).is_some_and(|end| end <= self.header.bytes);
-        fits && position >= FIRST_FRAME && position.is_multiple_of(ALIGN)
-    }
-
     /// Returns the base offset of the batch at byte `position`, or `None` if there is no valid one.
     pub(super) fn offset_at(&self, position: u64) -> Result<Option<Offset>> {
         if !self.has_room_at(position) {
