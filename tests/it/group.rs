@@ -277,8 +277,9 @@ fn out_of_range_commit_fails_poll_until_seek() {
     // With `OnCorruption::Skip`, the log restarts after the highest offset that it can have had, so no offset is
     // reused.
     let broker = builder_on(&fs).on_corruption(OnCorruption::Skip).open().expect("a broker");
-    let start = small_topic(&broker, "t").offsets(0).expect("the partition exists").start;
+    let start = small_topic(&broker, "t").offsets(0).expect("the partition exists").end;
     assert!(start > 6, "the log goes on at {start}");
+    small_topic(&broker, "t").delete_records_before(0, start).expect("the lost offsets are deleted");
     let mut consumer = member(&broker, "g");
     for _ in 0..2 {
         let refusal = consumer.poll(Duration::ZERO).expect_err("3 is before the start");

@@ -4,6 +4,7 @@
 mod support;
 
 mod added_partitions;
+mod agreement;
 mod assignment;
 mod atomic_batch;
 mod backup;
