@@ -126,8 +126,8 @@ pub enum Alert {
         /// The reason why the repair has not succeeded.
         reason: String,
     },
-    /// Recovery truncated more than a half-written batch from the end of a log. The removed records were not known to
-    /// be fsynced, and their offsets are reused for new records.
+    /// Recovery truncated more than a half-written batch from the end of a log, and a power loss does not explain that.
+    /// The removed records were not known to be fsynced, and their offsets are reused for new records.
     LogTruncated {
         /// The partition whose log was truncated.
         partition: TopicPartition,
@@ -153,8 +153,8 @@ pub enum Alert {
         /// The path of the file that was rebuilt.
         path: PathBuf,
     },
-    /// Segments were restored to a partition after the loss of all its files had been
-    /// [skipped](crate::OnCorruption::Skip). They precede the log start offset, so they are not read. They are kept
+    /// Segments were restored to a partition after an earlier release had [skipped](crate::OnCorruption::Skip) the loss of
+    /// all its files. They precede the log start offset, so they are not read. They are kept
     /// until that offset advances. The [operations guide](crate::docs::operations#salvage) explains how to recover their records.
     SegmentsIgnored {
         /// The partition to which the segments were restored.

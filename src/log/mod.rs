@@ -247,7 +247,7 @@ impl Log {
             wal: &wal.unwrap_or_default(),
         };
         let recovered = recovery::recover(site)?;
-        alert(&spec, &recovered.report);
+        alert(&spec, &recovered.report, recovered.is_tail_unsynced);
         let frozen = recovered.tail.as_ref().filter(|tail| tail.is_frozen).map(|tail| tail.header.base_offset);
         let cache = FileCache::new(&spec.fs, &spec.workers.pools);
         let checkpoint = recovered.checkpoint.cached(&cache, &spec.dir);
@@ -842,9 +842,9 @@ impl ClockObserver for Log {
 
 /// Raises an alert for every problem found by recovery that may have lost records.
 ///
-/// A half-written last batch is normal after a crash and raises no alert. Neither does the loss of a replica's unsynced
-/// segment, because other nodes still have those records.
-fn alert(LogSpec { alerts, is_replica, .. }: &LogSpec, report: &RecoveryReport) {
+/// A half-written last batch is normal after a crash and raises no alert. Neither does a tail that a power loss explains
+/// (`is_tail_unsynced`), or the loss of a replica's unsynced segment, because other nodes still have those records.
+fn alert(LogSpec { alerts, is_replica, .. }: &LogSpec, report: &RecoveryReport, is_tail_unsynced: bool) {
     let RecoveryReport { partition, end_offset, torn, quarantined, skipped, corrupt, rebuilt, ignored, .. } = report;
     for path in rebuilt {
         alerts.raise_and_retain(Alert::FileRebuilt { partition: partition.clone(), path: path.clone() });
@@ -855,8 +855,9 @@ fn alert(LogSpec { alerts, is_replica, .. }: &LogSpec, report: &RecoveryReport) 
     for damage in skipped.iter().chain(corrupt) {
         alerts.raise_and_retain(Alert::CorruptionFound { damage: Arc::new(damage.clone()) });
     }
-    if let Some(torn) =
-        torn.as_ref().filter(|torn| (torn.segments_removed > 0 && !is_replica) || !quarantined.is_empty())
+    if !is_tail_unsynced
+        && let Some(torn) =
+            torn.as_ref().filter(|torn| (torn.segments_removed > 0 && !is_replica) || !quarantined.is_empty())
     {
         alerts.raise_and_retain(Alert::LogTruncated {
             partition: partition.clone(),

@@ -145,6 +145,8 @@ pub(crate) struct Recovered {
     pub(crate) preallocated: Vec<u64>,
     /// The offsets that this and earlier recoveries have skipped at the end of the log.
     pub(crate) losses: Losses,
+    /// Whether lost writes explain everything that was truncated, so that nothing suggests the loss of a durable record.
+    pub(crate) is_tail_unsynced: bool,
     pub(crate) report: RecoveryReport,
 }
 
@@ -247,6 +249,8 @@ pub(crate) fn recover(site: RecoveryContext<'_>) -> Result<Recovered> {
         is_marked_open: false,
         preallocated: spares,
         losses: view.losses,
+        is_tail_unsynced: matches!(view.bounds.shutdown, Shutdown::Reboot | Shutdown::Failed)
+            && stop.is_none_or(|stop| stop.suspect.is_none()),
         report,
     };
     if recovered.checkpoint.has_producers && !has_snapshot {
@@ -548,7 +552,8 @@ impl Recovered {
     /// If the old bytes remained, a power failure could make them reappear after newly appended frames.
     fn truncate(&mut self, site: RecoveryContext<'_>, keep: usize, reason: Option<&'static str>) -> Result<()> {
         let RecoveryContext { fs, dir, owner, quarantine, min_free, .. } = site;
-        let mut truncation = Truncation { fs, dir, owner, quarantine, min_free, saved: Vec::new() };
+        let mut truncation =
+            Truncation { fs, dir, owner, quarantine, min_free, saved: Vec::new(), has_removed_synced: false };
         let before = self.bases.len();
         // Remove the last segment first, so that an interruption leaves no gap in the log.
         self.bases.drain(keep..).rev().try_for_each(|base| truncation.remove_segment(base))?;
@@ -573,6 +578,7 @@ impl Recovered {
             reason: reason.unwrap_or("the next segment does not start at the expected offset"),
             segments_removed,
         });
+        self.is_tail_unsynced &= !truncation.has_removed_synced;
         self.report.quarantined = truncation.saved.into_iter().rev().collect();
         Ok(())
     }

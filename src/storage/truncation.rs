@@ -51,6 +51,8 @@ pub(crate) struct Truncation<'a> {
     pub(crate) min_free: u64,
     /// The valid batches that this truncation has removed so far, and the files in which they were saved.
     pub(crate) saved: Vec<QuarantinedTail>,
+    /// Whether a removed segment had an index file, which is written only after the segment has been fsynced.
+    pub(crate) has_removed_synced: bool,
 }
 
 impl Truncation<'_> {
@@ -60,7 +62,7 @@ impl Truncation<'_> {
         let mut remove = || {
             match fs.remove(&FileName::Index(base).path(self.dir)) {
                 Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
-                _ => {}
+                removed => self.has_removed_synced |= removed.is_ok(),
             }
             let file = fs.open_read(&path)?;
             let offsets = match Header::read(&*file, base, self.owner)? {

@@ -221,6 +221,7 @@ fn verify(fs: &Simulated, model: &Model) -> Result<(Broker, Clock, Topic, usize)
     let topic = broker.topic(TOPIC).config(config).open_or_create();
     let topic = topic.map_err(|error| format!("cannot open the topic: {error}"))?;
     let end = check(&topic, model)?;
+    crate::image::check_no_alert(&broker)?;
     let left = fs
         .files()
         .into_iter()

@@ -134,6 +134,7 @@ impl Group {
         for number in 0..random.below(80) {
             self.step(&broker, &mut people, number, random, tally)?;
         }
+        assert_eq!(crate::image::check_no_alert(&broker), Ok(()));
         if is_last { self.finish(&broker, people, tally) } else { Ok(()) }
     }
 

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use headwater::fs::{Fs, Simulated};
 use headwater::time::Clock;
-use headwater::{Broker, Error, ShutdownKind, Start, Timestamp, Topic, TopicPartition, Visibility};
+use headwater::{Alert, Broker, Error, ShutdownKind, Start, Timestamp, Topic, TopicPartition, Visibility};
 
 use crate::model::{Loss, Model};
 
@@ -74,7 +74,20 @@ pub(crate) fn verify(fs: &Simulated, model: &Model, loss: Loss) -> Result<Recove
             checked.map_err(|problem| format!("partition {partition}: {problem}"))?;
         }
     }
+    // Only `Both` includes writes that were lost without a reboot, which is not ordinary.
+    check_no_alert_except(&broker, |alert| loss == Loss::Both && matches!(alert, Alert::LogTruncated { .. }))?;
     Ok(Recovered { broker, topic: Some(topic), ends, committed })
+}
+
+/// Checks that the broker has raised no alert about its files. A crash that has cost no acked record is no reason for one.
+pub(crate) fn check_no_alert(broker: &Broker) -> Result<(), String> {
+    check_no_alert_except(broker, |_| false)
+}
+
+fn check_no_alert_except(broker: &Broker, is_allowed: impl Fn(&Alert) -> bool) -> Result<(), String> {
+    let mut alerts = broker.alerts().map_err(|error| error.to_string())?;
+    let alert = alerts.try_iter().flatten().find(|alert| !is_allowed(alert));
+    alert.map_or(Ok(()), |alert| Err(format!("a false alert: {alert}")))
 }
 
 /// Reads a topic from its first record to its last, checks each, and returns where each partition ended.

@@ -217,7 +217,8 @@ fn open(fs: &Simulated) -> Result<Broker, String> {
 }
 
 fn topic(broker: &Broker) -> Result<Topic, String> {
-    broker.topic(TOPIC).segment_bytes(64 << 10).flush_interval(None).open_or_create().map_err(text)
+    let topic = broker.topic(TOPIC).segment_bytes(64 << 10).flush_interval(None).open_or_create().map_err(text)?;
+    crate::image::check_no_alert(broker).map(|()| topic)
 }
 
 fn text(error: impl std::fmt::Display) -> String {

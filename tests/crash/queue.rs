@@ -192,6 +192,7 @@ fn open(fs: &Simulated, clock: &Clock, acks: Acks) -> Result<(Broker, Topic, Que
         .backoff(Backoff::fixed(Duration::from_secs(5)))
         .ack_durability(acks)
         .build()?;
+    assert_eq!(crate::image::check_no_alert(&broker), Ok(()));
     Ok((broker, orders, queue))
 }
 

@@ -38,7 +38,8 @@ pub(crate) fn case(seed: u64, row: &Row) -> Result<(), String> {
         _ => None,
     };
     let after = if lost_sector.is_some() { fs.crash_keeping(|item| item != lost) } else { fs.crash(random.next()) };
-    if random.one_in(2) {
+    let is_rebooted = !random.one_in(2);
+    if !is_rebooted {
         keep_boot_id(&after);
         row.detail("without a reboot", 1);
     }
@@ -48,8 +49,12 @@ pub(crate) fn case(seed: u64, row: &Row) -> Result<(), String> {
     }
     let model = lock(&world.model).clone();
     let found = image::verify(&after, &model, Loss::Both)?;
-    if let Some(sector) = lost_sector {
-        row.detail("valid records saved", check_saved(&fs, &after, &found, &model, &sector)?);
+    let saved = lost_sector.map_or(Ok(0), |sector| check_saved(&fs, &after, &found, &model, &sector))?;
+    row.detail("valid records saved", saved);
+    if is_rebooted {
+        image::check_no_alert(&found.broker)?;
+    } else if saved > 0 {
+        check_alert(&found)?;
     }
 
     after.set_capacity(u64::MAX);
@@ -113,10 +118,14 @@ fn check_saved(
     if let Some(gone) = valid.iter().find(|sent| !saved.contains_key(&sent.key)) {
         return Err(format!("the valid record with key {:?} was destroyed: {report:?}", gone.key));
     }
+    Ok(valid.len() as u64)
+}
+
+/// Checks that an alert names the quarantined files.
+fn check_alert(found: &Recovered) -> Result<(), String> {
+    let report = found.topic.as_ref().and_then(|topic| topic.recovery().next()).ok_or("the topic is gone")?;
     match found.broker.alerts().map_err(|error| error.to_string())?.try_recv() {
-        Ok(Some(Alert::LogTruncated { quarantined, .. })) if quarantined == report.quarantined => {
-            Ok(valid.len() as u64)
-        }
+        Ok(Some(Alert::LogTruncated { quarantined, .. })) if quarantined == report.quarantined => Ok(()),
         heard => Err(format!("valid records were truncated, but the alert is {heard:?}")),
     }
 }

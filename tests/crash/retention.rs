@@ -337,6 +337,7 @@ fn verify_without_appending(fs: &Simulated, model: &Model) -> Result<(Broker, Mo
     if known.id.is_some_and(|id| id != opened.id()) {
         return Err("the topic ID has changed".into());
     }
+    image::check_no_alert(&broker)?;
     let config = opened.config();
     let is_new = matches!(&model.pending, Pending::Alter(new) if *new == *config);
     if *config != known.config && !is_new {

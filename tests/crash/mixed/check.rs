@@ -48,20 +48,17 @@ pub(super) fn recovered(app: &App, is_healthy: bool) -> Result<Contents, Stop> {
         topic.is_in_doubt = false;
         topic.logs.iter_mut().zip(&contents[kind]).for_each(|(log, found)| log.adopt(found));
     }
-    model.has_lost_cache = false;
+    (model.has_lost_cache, model.has_lost_cache_in_boot) = (false, false);
     *app.model() = model;
     app.record_durable_ends();
     Ok(contents)
 }
 
-/// Returns whether `alert` reports something that cannot have happened, given that no durable byte was changed.
+/// Returns whether `alert` reports something that cannot have happened, given that no durable byte was changed. An ordinary
+/// kill or power cut raises none.
 fn is_false(alert: &Alert, model: &Model, is_healthy: bool) -> bool {
     match alert {
-        Alert::LogTruncated { partition, end_offset, .. } => {
-            let topic = model.topics.iter().find(|(kind, _)| kind.name() == partition.topic.as_str());
-            let log = topic.map(|(_, topic)| &topic.logs[partition.partition as usize]);
-            is_healthy && log.is_some_and(|log| !log.has_records_from(*end_offset))
-        }
+        Alert::LogTruncated { .. } => is_healthy && !model.has_lost_cache_in_boot,
         Alert::PartitionFenced { .. } => is_healthy,
         _ => true,
     }

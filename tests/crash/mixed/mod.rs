@@ -87,7 +87,9 @@ impl Crashed {
     fn fork(fs: &Simulated, mut model: Model, random: &mut Random) -> Self {
         // Seeds 0 and 1 keep none or all of the unsynced writes. Other seeds keep a random subset.
         let seed = if random.one_in(4) { random.pick(&[0, 0, 1]) } else { random.next() };
-        let (fs, how, has_lost_cache) = match random.below(4) {
+        let kind = random.below(4);
+        model.has_lost_cache_in_boot |= kind == 1;
+        let (fs, how, has_lost_cache) = match kind {
             0 => (fs.kill(), "a kill".into(), false),
             1 => (fs.crash_without_reboot(seed), format!("a lost page cache with seed {seed}"), true),
             _ => (fs.crash(seed), format!("a power cut with seed {seed}"), true),

@@ -120,11 +120,6 @@ impl Log {
         self.durable = self.durable.max(end);
     }
 
-    /// Returns whether records were sent that a log ending at `end` lacks.
-    pub(super) fn has_records_from(&self, end: u64) -> bool {
-        !self.in_doubt.is_empty() || self.known.range(end..).next().is_some()
-    }
-
     /// Checks a partition of the topic `kind`. `has_cache` means that unsynced records must have survived too.
     pub(super) fn check(&self, kind: Kind, found: &Found, has_cache: bool) -> Result<(), String> {
         let Found { offsets, records } = found;
@@ -199,6 +194,8 @@ pub(super) struct Model {
     pub(super) last_load: Vec<(u32, Sent)>,
     /// Whether unsynced records may be gone, because the page cache was lost or an fsync may have failed.
     pub(super) has_lost_cache: bool,
+    /// Whether the page cache was lost without a reboot. To recovery that looks like damage after a kill.
+    pub(super) has_lost_cache_in_boot: bool,
     /// Whether a crash other than a kill has ever hit the disk.
     pub(super) has_lost_writes: bool,
     pub(super) last_id: u64,

@@ -257,7 +257,7 @@ pub(crate) fn verify(options: &InspectOptions, output: &mut Output) -> Result<()
         });
         let is_shown = !place.topic.is_internal() || !options.topics().is_empty() || !damage.is_empty();
         if let Some(report) = unless_deleted(report)?.filter(|_| is_shown) {
-            if let Some(offsets) = report.behind_torn.as_ref().filter(|_| !output.is_json()) {
+            if let Some(offsets) = report.behind_torn.as_ref().filter(|_| !output.is_json() && !damage.is_empty()) {
                 print_stderr(format_args!(
                     "{place}: valid batches of offsets {offsets:?} follow the torn tail; a broker quarantines them"
                 ));
