@@ -40,28 +40,62 @@ pub(crate) fn inflate_within(batch: &BatchView<'_>, _limit: usize) -> Result<Vec
     Err(BatchError::Compressed(batch.header().compression()))
 }
 
-/// Compresses the records of the uncompressed batch `plain` with `codec`, and returns the new batch.
+/// Compresses the uncompressed batch `plain`, which replaces a batch of `previous_len` bytes with `codec`.
+///
+/// The producer may have used a higher level or larger blocks, which the batch does not record. So the effort rises
+/// while the result is larger than the batch was. If it stays more than a quarter larger, gzip is used if that does
+/// better. This happens for lz4's high-compression levels, which the encoder lacks.
+///
+/// # Errors
+/// As [`deflate_at`].
+#[cfg(feature = "compression")]
+pub(crate) fn deflate_again(plain: &[u8], codec: Compression, previous_len: usize) -> Result<Vec<u8>, BatchError> {
+    use codecs::Effort;
+    /// The growth in bytes that does not justify a slow level or another codec.
+    const SLACK: usize = 32;
+    let mut best = deflate_at(plain, codec, DEFAULT_GZIP_LEVEL)?;
+    let mut retry_above = |tolerated: usize, codec, effort| {
+        if best.len() > tolerated
+            && let Some(smaller) = verified(plain, codec, 9, effort).filter(|packed| packed.len() < best.len())
+        {
+            best = smaller;
+        }
+    };
+    retry_above(previous_len, codec, Effort::High);
+    if codec == Compression::Zstd {
+        retry_above(previous_len + previous_len / 16 + SLACK, codec, Effort::Highest);
+    }
+    if codec != Compression::Gzip {
+        retry_above(previous_len + previous_len / 4 + SLACK, Compression::Gzip, Effort::High);
+    }
+    Ok(best)
+}
+
+/// Returns [`BatchError::Compressed`], because this build has no codecs.
+#[cfg(not(feature = "compression"))]
+pub(crate) fn deflate_again(_plain: &[u8], codec: Compression, _previous_len: usize) -> Result<Vec<u8>, BatchError> {
+    Err(BatchError::Compressed(codec))
+}
+
+/// Compresses the records of the uncompressed batch `plain` with `codec`, and returns the new batch. `gzip_level` is
+/// from 1 to 9.
 ///
 /// The result will replace the only copy of the records, so this function verifies it by decompressing it again. If the
 /// verification fails, the function falls back to gzip, which every client reads.
 ///
 /// # Errors
 /// [`BatchError::Compressed`] if the gzip fallback also fails, or if the `compression` feature is disabled.
-pub(crate) fn deflate(plain: &[u8], codec: Compression) -> Result<Vec<u8>, BatchError> {
-    deflate_at(plain, codec, DEFAULT_GZIP_LEVEL)
-}
-
-/// Compresses a batch like [`deflate`], with `gzip_level` from 1 to 9 if the codec is gzip.
-///
-/// # Errors
-/// As [`deflate`].
 #[cfg(feature = "compression")]
 pub(crate) fn deflate_at(plain: &[u8], codec: Compression, gzip_level: u32) -> Result<Vec<u8>, BatchError> {
-    let checked = |codec| {
-        let packed = codecs::deflate_at(plain, codec, gzip_level).ok()?;
-        (inflate(&BatchView::parse(&packed).ok()?).ok()? == plain).then_some(packed)
-    };
+    let checked = |codec| verified(plain, codec, gzip_level, codecs::Effort::Default);
     checked(codec).or_else(|| checked(Compression::Gzip)).ok_or(BatchError::Compressed(codec))
+}
+
+/// Compresses a batch, and returns the result if it decompresses to the same batch.
+#[cfg(feature = "compression")]
+fn verified(plain: &[u8], codec: Compression, gzip_level: u32, effort: codecs::Effort) -> Option<Vec<u8>> {
+    let packed = codecs::deflate_with(plain, codec, gzip_level, effort).ok()?;
+    (inflate(&BatchView::parse(&packed).ok()?).ok()? == plain).then_some(packed)
 }
 
 /// Returns [`BatchError::Compressed`], because this build has no codecs.
@@ -113,8 +147,28 @@ pub(crate) mod codecs {
         Ok(out)
     }
 
-    /// Compresses the records of an uncompressed batch, in the framing that Kafka's Java client writes and reads.
+    /// How hard an encoder tries: the level of zstd, and the block size of lz4 and snappy.
+    #[derive(Clone, Copy, PartialEq, Eq, Debug)]
+    pub(super) enum Effort {
+        /// The defaults of Kafka's Java client.
+        Default,
+        High,
+        Highest,
+    }
+
+    /// Compresses a batch with the default effort, without verifying the result.
+    #[cfg(feature = "network")]
     pub(crate) fn deflate_at(plain: &[u8], codec: Compression, gzip_level: u32) -> io::Result<Vec<u8>> {
+        deflate_with(plain, codec, gzip_level, Effort::Default)
+    }
+
+    /// Compresses the records of an uncompressed batch, in the framing that Kafka's Java client writes and reads.
+    pub(super) fn deflate_with(
+        plain: &[u8],
+        codec: Compression,
+        gzip_level: u32,
+        effort: Effort,
+    ) -> io::Result<Vec<u8>> {
         let (head, records) = plain.split_at(HEADER_LEN);
         let mut out = head.to_vec();
         match codec {
@@ -128,7 +182,7 @@ pub(crate) mod codecs {
                 out.extend_from_slice(XERIAL_MAGIC);
                 out.extend_from_slice(&XERIAL_VERSIONS);
                 let mut encoder = snap::raw::Encoder::new();
-                for block in records.chunks(XERIAL_BLOCK_LEN) {
+                for block in records.chunks(if effort == Effort::Default { XERIAL_BLOCK_LEN } else { 1 << 20 }) {
                     let block = encoder.compress_vec(block)?;
                     out.extend_from_slice(&(block.len() as u32).to_be_bytes());
                     out.extend_from_slice(&block);
@@ -137,16 +191,22 @@ pub(crate) mod codecs {
             Compression::Lz4 => {
                 // The Java client rejects linked blocks.
                 use lz4_flex::frame::{BlockMode, BlockSize, FrameEncoder, FrameInfo};
-                let frame = FrameInfo::new().block_size(BlockSize::Max64KB).block_mode(BlockMode::Independent);
+                let block_size = if effort == Effort::Default { BlockSize::Max64KB } else { BlockSize::Max4MB };
+                let frame = FrameInfo::new().block_size(block_size).block_mode(BlockMode::Independent);
                 let mut encoder = FrameEncoder::with_frame_info(frame, &mut out);
                 encoder.write_all(records)?;
                 encoder.finish()?;
             }
             Compression::Zstd => {
-                use ruzstd::encoding::{CompressionLevel, compress_to_vec};
-                // This encoder has no error type: it panics on input that it cannot handle.
-                let frame = std::panic::catch_unwind(|| compress_to_vec(records, CompressionLevel::Fastest));
-                out.extend(frame.map_err(|_| io::Error::other("the zstd encoder panicked"))?);
+                let level = match effort {
+                    Effort::Default => 3,
+                    Effort::High => 9,
+                    Effort::Highest => 19,
+                };
+                // The batch has a checksum of its own.
+                let options = rusty_zstd::CompressOptions { level, checksum: false };
+                let frame = std::panic::catch_unwind(|| rusty_zstd::compress_with(records, options).ok());
+                out.extend(frame.ok().flatten().ok_or_else(|| io::Error::other("the zstd encoder failed"))?);
             }
         }
         let attributes = i16::from_be_bytes([head[ATTRIBUTES_AT], head[ATTRIBUTES_AT + 1]]);
@@ -342,7 +402,7 @@ mod tests {
             let plain = batch(&values);
             for codec in CODECS {
                 prop_assert_eq!(inflated(&pack(&plain, codec)), Ok(plain.clone()), "{}", codec);
-                prop_assert_eq!(inflated(&deflate(&plain, codec).expect("compressed")), Ok(plain.clone()), "{}", codec);
+                prop_assert_eq!(inflated(&deflate_again(&plain, codec, 0).expect("compressed")), Ok(plain.clone()), "{}", codec);
             }
         }
 

@@ -217,7 +217,7 @@ impl RecordFilter<'_> {
         kept.seal(header, out);
         let codec = stored.header().compression();
         if codec != Compression::None {
-            *out = compression::deflate(out, codec).map_err(|_| Unreadable)?;
+            *out = compression::deflate_again(out, codec, stored.bytes().len()).map_err(|_| Unreadable)?;
         }
         Ok(BatchRetention::Changed { removed })
     }

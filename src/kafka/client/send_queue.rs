@@ -120,7 +120,7 @@ impl<T: Copy> SendQueue<T> {
             Compression::None => None,
             // This encoder is young, so its output is verified. It must also be within the decoder's limits.
             codec if codec == Compression::Zstd || plain.len() > BATCH_BYTES => {
-                compression::deflate(&plain, codec).ok()
+                compression::deflate_at(&plain, codec, compression::DEFAULT_GZIP_LEVEL).ok()
             }
             codec => compression::codecs::deflate_at(&plain, codec, compression::DEFAULT_GZIP_LEVEL).ok(),
         };
