@@ -26,6 +26,8 @@ pub struct ConsumerBuilder {
     pub(crate) start: Start,
     pub(crate) subscription: Subscription,
     pub(crate) visibility: Visibility,
+    /// Whether the application has chosen the visibility, and so knows what a power loss can do to its positions.
+    pub(crate) is_visibility_chosen: bool,
     pub(crate) isolation_level: IsolationLevel,
     pub(crate) commit_acks: Acks,
     pub(crate) limits: Limits,
@@ -85,7 +87,7 @@ impl Broker {
 
     /// Returns a builder for a consumer without a group, which can read several topics. The consumer begins at `start`
     /// and cannot commit, so the application must store positions itself if it needs them. Stored positions are valid
-    /// after a power loss only with [`Visibility::Durable`].
+    /// after a power loss only with [`Visibility::Durable`], or if they come from [`Consumer::positions`].
     ///
     /// See [`Topic::consumer`] to read a single topic.
     pub fn reader(&self, start: Start) -> ConsumerBuilder {
@@ -96,7 +98,7 @@ impl Broker {
 impl Topic {
     /// Returns a builder for a consumer of this topic without a group. The consumer begins at `start` and cannot
     /// commit, so the application must store positions itself if it needs them. Stored positions are valid
-    /// after a power loss only with [`Visibility::Durable`].
+    /// after a power loss only with [`Visibility::Durable`], or if they come from [`Consumer::positions`].
     ///
     /// ```
     /// use headwater::{Broker, Record, Start};
@@ -126,6 +128,7 @@ impl ConsumerBuilder {
             start,
             subscription: Subscription::new(caller),
             visibility: Visibility::default(),
+            is_visibility_chosen: false,
             isolation_level: IsolationLevel::default(),
             commit_acks: Acks::default(),
             limits: Limits { records: 500, bytes: 1 << 20 },
@@ -220,7 +223,7 @@ impl ConsumerBuilder {
     /// Use [`Visibility::Durable`] if you store offsets outside the broker or use them as sequence numbers. Otherwise a
     /// power loss can give an offset that you have read to a new record.
     pub fn visibility(mut self, visibility: Visibility) -> Self {
-        self.visibility = visibility;
+        (self.visibility, self.is_visibility_chosen) = (visibility, true);
         self
     }
 

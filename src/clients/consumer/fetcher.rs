@@ -20,6 +20,7 @@ use crate::log::isolation::IsolationLevel;
 use crate::log::isolation::TransactionCoordinator;
 use crate::log::isolation::index::{Counted, LAG_SCAN_BYTES};
 use crate::log::isolation::log_markers::LogMarkers;
+use crate::log::sync_many::sync_all;
 use crate::log::{Cursor, Fetched};
 use crate::ring::Notify;
 
@@ -465,6 +466,20 @@ impl Fetcher {
 
     pub(crate) fn positions(&self) -> Vec<(TopicPartition, Offset)> {
         self.assigned.iter().map(|assigned| (assigned.partition.name().clone(), assigned.reader.position())).collect()
+    }
+
+    /// Returns the positions after making the records before them durable. Where that fails, the position is moved back
+    /// to the durable end, because the later records may be lost.
+    pub(crate) fn durable_positions(&self) -> Vec<(TopicPartition, Offset)> {
+        let needs_sync = |it: &Assigned| {
+            let log = it.partition.log();
+            it.partition.replicated().is_none() && (log.durable_end() + 1..=log.end()).contains(&it.reader.position())
+        };
+        let unsynced = self.assigned.iter().filter(|it| needs_sync(it));
+        sync_all(&Vec::from_iter(unsynced.map(|it| (it.partition.log(), it.reader.position()))));
+        let position =
+            |it: &Assigned| if needs_sync(it) { it.partition.log().durable_end() } else { it.reader.position() };
+        self.assigned.iter().map(|it| (it.partition.name().clone(), position(it))).collect()
     }
 
     pub(crate) fn topic_of(&self, partition: &TopicPartition) -> Option<TopicId> {

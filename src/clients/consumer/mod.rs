@@ -105,6 +105,8 @@ pub struct Consumer {
     /// The blocking step of an assignment update that an async poll has started. It outlives a cancelled poll.
     preparing: Option<BlockingTask<Prepared>>,
     threads: Threads,
+    /// Whether [`positions`](Self::positions) first makes the records before them durable.
+    syncs_positions: bool,
 }
 
 /// A consumer's group membership and the state that goes with it.
@@ -145,10 +147,12 @@ impl Consumer {
             start,
             mut subscription,
             visibility,
+            is_visibility_chosen,
             isolation_level,
             commit_acks,
             limits,
         } = builder;
+        let syncs_positions = group.is_none() && !is_visibility_chosen;
         let registry = broker.as_ref().map(|broker| Arc::clone(broker.registry()));
         let group_read = group.iter().map(|spec| Resource::group(spec.name.as_str()));
         let topics_read = subscription.named.iter().map(|named| Resource::topic(named.name()));
@@ -187,6 +191,7 @@ impl Consumer {
             changes: VecDeque::new(),
             preparing: None,
             threads,
+            syncs_positions,
         };
         if consumer.joined.is_none() {
             consumer.assign_all_partitions();
@@ -595,8 +600,15 @@ impl Consumer {
     }
 
     /// Returns the assigned partitions with their positions.
+    ///
+    /// For a consumer without a group, storing these takes the place of a commit. Like a commit, the call therefore
+    /// blocks until the records that were read are fsynced, so that a power loss cannot give their offsets to other
+    /// records. If the fsync fails, the position is that of the first record that is not durable.
+    ///
+    /// The call never blocks if the consumer has a group, reads from a cluster or another host, or was built with a
+    /// [`visibility`](ConsumerBuilder::visibility). Neither does [`position`](Self::position).
     pub fn positions(&self) -> Vec<(TopicPartition, Offset)> {
-        self.fetcher.positions()
+        if self.syncs_positions { self.fetcher.durable_positions() } else { self.fetcher.positions() }
     }
 
     /// Returns the group's committed offset for a partition, which is where the partition's next owner starts.
@@ -744,7 +756,7 @@ impl fmt::Debug for Consumer {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Consumer")
             .field("group", &self.group())
-            .field("positions", &self.positions())
+            .field("positions", &self.fetcher.positions())
             .finish_non_exhaustive()
     }
 }
