@@ -11,7 +11,7 @@ use crate::broker::auth::caller::Caller;
 use crate::broker::auth::principal::Principal;
 use crate::broker::auth::quota::QuotaManager;
 use crate::broker::backup::{Backup, BackupReport};
-use crate::broker::group::GroupCoordinator;
+use crate::broker::group::{GroupCoordinator, OffsetsRetention};
 use crate::broker::handle::Broker;
 use crate::broker::loader::RedoService;
 use crate::broker::partition::producer_state::ids::ProducerIds;
@@ -51,7 +51,7 @@ const REQUEST_MEMORY_DEFAULT: usize = 512 << 20;
 const REQUEST_MEMORY_MIN: usize = 64 << 10;
 /// Default housekeeping interval. It is shorter than Kafka's 5 minutes, so that size limits take effect promptly.
 const HOUSEKEEPING_INTERVAL_DEFAULT: Duration = Duration::from_secs(30);
-/// Default time for which an inactive group's committed offsets are kept (Kafka's `offsets.retention.minutes`).
+/// Default time for which the offsets of an inactive group of Kafka clients are kept (Kafka's `offsets.retention.minutes`).
 const OFFSETS_RETENTION_DEFAULT: Duration = Duration::from_secs(7 * 86_400);
 
 impl Broker {
@@ -66,7 +66,7 @@ impl Broker {
             min_free: None,
             disk_budget: None,
             housekeeping_interval: HOUSEKEEPING_INTERVAL_DEFAULT,
-            offsets_retention: OFFSETS_RETENTION_DEFAULT,
+            offsets_retention: OffsetsRetention { time: OFFSETS_RETENTION_DEFAULT, is_chosen: false },
             compaction_memory: COMPACTION_MEMORY_DEFAULT,
             request_memory: REQUEST_MEMORY_DEFAULT,
             policy: Policy { topics_max: TOPICS_MAX_DEFAULT, on_demand: None },
@@ -93,7 +93,7 @@ pub struct BrokerBuilder {
     min_free: Option<u64>,
     disk_budget: Option<u64>,
     housekeeping_interval: Duration,
-    offsets_retention: Duration,
+    offsets_retention: OffsetsRetention,
     compaction_memory: usize,
     request_memory: usize,
     policy: Policy,
@@ -206,12 +206,15 @@ impl BrokerBuilder {
     }
 
     /// Sets how long a group's committed offsets are kept after its last commit, once the group has no members.
-    /// Default: 7 days.
+    /// Default: 7 days for a group in which only Kafka clients have committed, and for ever for all others.
+    ///
+    /// A value that is set here applies to every group, also to those of the Rust API and the CLI. Only pipelines and
+    /// groups with an offset in an [`until_consumed`](crate::Retention::until_consumed) topic never expire.
     ///
     /// The value must be at least 16 housekeeping intervals, so that an active group is never mistaken for an idle one.
     #[doc(alias = "offsets.retention.minutes")]
     pub fn offsets_retention(mut self, retention: Duration) -> Self {
-        self.offsets_retention = retention;
+        self.offsets_retention = OffsetsRetention { time: retention, is_chosen: true };
         self
     }
 
@@ -372,10 +375,10 @@ impl BrokerBuilder {
             is_backup,
         } = self;
         let dir = absolute_dir(&*fs, data_dir)?;
-        if offsets_retention < housekeeping_interval.saturating_mul(16) {
+        if offsets_retention.time < housekeeping_interval.saturating_mul(16) {
             return Err(Error::InvalidConfig {
                 setting: "offsets.retention.minutes",
-                value: format!("{offsets_retention:?}"),
+                value: format!("{:?}", offsets_retention.time),
                 limit: format!("it must be at least sixteen housekeeping intervals of {housekeeping_interval:?}"),
             });
         }

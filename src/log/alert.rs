@@ -96,12 +96,32 @@ pub enum Alert {
         problem: String,
     },
     /// The committed offsets of a group have [expired](crate::BrokerBuilder::offsets_retention). A Kafka client that
-    /// returns to the group starts at its `auto.offset.reset`, and retention no longer waits for the group.
+    /// returns to the group starts at its `auto.offset.reset`. The alert is retained for later subscribers.
     OffsetsExpired {
         /// The group whose committed offsets expired.
         group: String,
         /// The number of partitions in which the group had committed offsets.
         partitions: usize,
+    },
+    /// A topic in which a group had committed offsets has been deleted, and the offsets with it. In a new topic of the
+    /// same name, the group begins at its [`Start`](crate::Start) or `auto.offset.reset`.
+    OffsetsDeleted {
+        /// The group whose committed offsets were deleted.
+        group: String,
+    },
+    /// A group's committed offset is beyond the end of its log, because a Kafka client committed it, or because the log
+    /// was restored or has lost records. Unless the group is [reset](crate::GroupHandle::reset), it skips the records
+    /// that get the offsets in between. The alert is retained for later subscribers, and is not raised again until the
+    /// offset has been within the log.
+    CommitBeyondEnd {
+        /// The group or queue.
+        group: String,
+        /// The partition of the commit.
+        partition: TopicPartition,
+        /// The committed offset.
+        offset: Offset,
+        /// The log end offset at the time of the commit or of the check, or when the partition was opened.
+        end: Offset,
     },
     /// More than seven eighths of the [disk budget](crate::BrokerBuilder::disk_budget) are in use, and no more segments
     /// may be deleted. The alert is not raised again until space has been freed.
@@ -342,6 +362,14 @@ impl fmt::Display for Alert {
             Self::OffsetsExpired { group, partitions } => {
                 write!(f, "the committed offsets of group {group:?} in {partitions} partitions have expired")
             }
+            Self::OffsetsDeleted { group } => {
+                write!(f, "group {group:?} has lost its committed offsets in a topic that was deleted")
+            }
+            Self::CommitBeyondEnd { group, partition, offset, end } => write!(
+                f,
+                "group {group:?} has committed offset {offset} in {partition}, but the log ended at {end}; reset the \
+                 group, or it will skip the records in between"
+            ),
             Self::DiskBudgetShort { used_bytes, budget_bytes } => {
                 write!(
                     f,
@@ -520,6 +548,13 @@ impl Alerts {
     /// Sends `alert` to the current subscribers and retains it for replay to later ones.
     pub(crate) fn raise_and_retain(&self, alert: Alert) {
         self.publish(alert, true);
+    }
+
+    /// Raises and retains an alert about a group's offsets. Clients can cause any number of those, so they leave most
+    /// of the room for retained alerts to the others.
+    pub(crate) fn raise_for_group(&self, alert: Alert) {
+        let has_room = self.listeners.lock().kept.len() < RETAINED_MAX / 4;
+        self.publish(alert, has_room);
     }
 
     fn publish(&self, alert: Alert, is_kept: bool) {

@@ -227,7 +227,8 @@ fn housekeeping_after_restart_covers_unopened_topics_and_offsets() {
     drop(consumer);
     close(broker);
     clock.advance(30 * DAY);
-    let kept = open(&fs, &clock).housekeep().expect("housekeeping succeeds");
+    let broker = builder_on(&fs).clock(clock).offsets_retention(7 * DAY).open().expect("a broker");
+    let kept = broker.housekeep().expect("housekeeping succeeds");
     assert_eq!((kept.segments_deleted, kept.records_compacted, kept.offsets_expired), (1, 1, 1));
 }
 

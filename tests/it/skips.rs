@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use headwater::fs::Simulated;
 use headwater::time::Clock;
-use headwater::{Alert, Broker, Consumer, Error, ForEachKeyError, Record, Start, Timestamp, Topic, memory};
+use headwater::{Acks, Alert, Broker, Consumer, Error, ForEachKeyError, Record, Start, Timestamp, Topic, memory};
 
 use crate::support::{builder_on, close, drain, simulated_fs};
 
@@ -21,14 +21,17 @@ struct Fixture {
 impl Fixture {
     fn new(partitions: u32) -> Self {
         let (fs, clock) = (simulated_fs(), Clock::manual(Timestamp(1_000_000)));
-        let broker = builder_on(&fs).clock(clock.clone()).open().expect("a broker");
+        let broker = builder_on(&fs).clock(clock.clone()).offsets_retention(WEEK).open().expect("a broker");
         broker.topic("t").partitions(partitions).create().expect("a topic");
         Self { fs, clock, broker }
     }
 
     fn restart(self) -> Self {
         close(self.broker);
-        Self { broker: builder_on(&self.fs).clock(self.clock.clone()).open().expect("a broker"), ..self }
+        Self {
+            broker: builder_on(&self.fs).clock(self.clock.clone()).offsets_retention(WEEK).open().expect("a broker"),
+            ..self
+        }
     }
 
     fn topic(&self) -> Topic {
@@ -147,4 +150,69 @@ fn queue_counts_and_reports_deleted_jobs() {
     let mut alerts = world.broker.alerts().expect("open");
     assert_eq!((open(&world).metrics().skipped, skips(&mut alerts)), (3, vec![(4..8, 3)]));
     assert_eq!(open(&world).metrics().skipped, 0, "it is reported once");
+}
+
+#[test]
+fn monthly_group_and_queue_keep_their_place_by_default() {
+    let (fs, clock) = (simulated_fs(), Clock::manual(Timestamp(1_000_000)));
+    let (mut billed, mut done) = (0, 0);
+    for _month in 0..3 {
+        let broker = builder_on(&fs).clock(clock.clone()).open().expect("a broker");
+        assert_eq!(broker.housekeep().expect("a pass").offsets_expired, 0);
+        let topic = broker.topic("t").open_or_create().expect("a topic");
+        topic.producer().expect("a producer").produce(Record::new("v")).expect("sent");
+        let mut billing = broker.consumer("billing", Start::Earliest).topics(["t"]).build().expect("a consumer");
+        let batch = billing.poll(Duration::ZERO).expect("a poll").expect("a record");
+        billed += batch.len();
+        batch.commit().expect("committed");
+        let queue = broker.queue("mail").topic("t").build().expect("a queue");
+        while let Some(job) = queue.take(Duration::ZERO).expect("open") {
+            job.ack().expect("acked");
+            done += 1;
+        }
+        drop((billing, queue, topic));
+        close(broker);
+        clock.advance(5 * WEEK);
+    }
+    assert_eq!((billed, done), (3, 3));
+}
+
+#[test]
+fn latest_reads_a_partition_that_was_added_after_a_reset() {
+    let world = Fixture::new(1);
+    world.broker.group("g").reset(Start::Latest, ["t"]).expect("reset");
+    world.topic().alter(|config| config.partitions = 2).expect("altered");
+    world.send(1, 1);
+    assert_eq!(world.read(Start::Latest), [(1, 0)]);
+}
+
+#[test]
+fn offsets_in_a_recreated_topic_are_not_lost_silently() {
+    let world = Fixture::new(1);
+    world.broker.group("g").reset(Start::Latest, ["t"]).expect("reset");
+    let mut alerts = world.broker.alerts().expect("open");
+    world.broker.delete_topic("t").expect("deleted");
+    world.broker.topic("t").create().expect("created");
+    world.broker.housekeep().expect("a pass");
+    assert_eq!(alerts.try_recv(), Ok(Some(Alert::OffsetsDeleted { group: "g".into() })));
+}
+
+#[test]
+fn stored_positions_skip_nothing_after_a_power_loss() {
+    let (mut fs, mut rows, mut positions) = (simulated_fs(), Vec::new(), Vec::new());
+    for sends in [[("a", Acks::Synced), ("b", Acks::Appended)], [("c", Acks::Synced), ("d", Acks::Synced)]] {
+        let broker = builder_on(&fs).open().expect("a broker");
+        let topic = broker.topic("t").open_or_create().expect("a topic");
+        for (value, acks) in sends {
+            topic.producer_builder().acks(acks).build().expect("a producer").produce(Record::new(value)).expect("sent");
+        }
+        let mut reader = topic.consumer(Start::Earliest).build().expect("a consumer");
+        positions.iter().for_each(|(partition, at)| reader.seek(partition, *at).expect("in range"));
+        while let Some(batch) = reader.poll(Duration::ZERO).expect("a poll") {
+            rows.extend(batch.iter().flat_map(|record| record.value().to_vec()));
+        }
+        positions = reader.positions();
+        fs = fs.crash(0);
+    }
+    assert_eq!(rows, b"abcd");
 }

@@ -14,6 +14,7 @@ pub(crate) mod assignor;
 pub(crate) mod state_machine;
 pub(crate) mod offset_record;
 pub(crate) mod resume;
+pub(crate) mod end_check;
 pub(crate) mod offsets;
 pub(crate) mod membership_record;
 pub(crate) mod store;
@@ -49,19 +50,27 @@ use crate::broker::topic::maintenance::{HousekeepingReport, MaintenanceTask};
 use crate::broker::topic::registry::Registry;
 use crate::common::error::{Error, Result};
 use crate::common::types::{Offset, check_name};
+use crate::log::alert::Alert;
 use crate::platform::sync::plain::Mutex;
 use crate::platform::timer::Timer;
 
 /// The start of the name of a pipeline's group. Its offsets never expire, so a stopped sink keeps its hold on retention.
 pub(crate) const PIPELINE_GROUP_PREFIX: &str = "__pipeline.";
 
+/// How long committed offsets are kept after their group was last active.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct OffsetsRetention {
+    pub(crate) time: Duration,
+    /// Whether the user has chosen the time. Otherwise it applies only to the groups of Kafka clients.
+    pub(crate) is_chosen: bool,
+}
+
 /// The coordinator of all consumer groups of one broker.
 #[derive(Debug)]
 pub(crate) struct GroupCoordinator {
     registry: Arc<Registry>,
     timer: Arc<Timer>,
-    /// How long committed offsets are kept after their group was last active.
-    retention: Duration,
+    retention: OffsetsRetention,
     /// The committed offsets and persisted members of all groups. They are loaded on first use, and again each time
     /// this node becomes the coordinator. Lock order: this lock, then the `state` lock.
     loaded_state: Mutex<Option<Arc<OffsetExpiry>>>,
@@ -87,8 +96,7 @@ struct OffsetExpiry {
     /// Members that were persisted before a restart or a change of coordinator and have not reconnected yet. The lock
     /// guards only these members.
     restored: Mutex<Restored>,
-    /// How long committed offsets are kept after their group was last active.
-    retention: Duration,
+    retention: OffsetsRetention,
     /// The groups that have members or are reserved for exclusive use. Shared with the `GroupCoordinator`.
     state: Arc<Mutex<State>>,
     /// The Raft term in which this node became the coordinator, or 0 on a standalone broker.
@@ -116,7 +124,7 @@ struct State {
 }
 
 impl GroupCoordinator {
-    pub(crate) fn new(registry: Arc<Registry>, retention: Duration) -> Self {
+    pub(crate) fn new(registry: Arc<Registry>, retention: OffsetsRetention) -> Self {
         let timer = Arc::new(registry.context().timers.create("headwater-group", &registry.context().clock));
         let (caretaker, opening, carrier, state) = Default::default();
         let share_groups = Arc::new(ShareGroupNames::new(Arc::clone(&registry)));
@@ -529,7 +537,7 @@ impl MaintenanceTask for OffsetExpiry {
     }
 
     /// Evicts timed-out members, and deletes the offsets of deleted topics and of groups that have been idle for the
-    /// offsets retention. [`Offsets::expire`] has the exact rules.
+    /// offsets retention. [`Offsets::lasting_groups`] and [`Offsets::expire`] have the exact rules.
     fn run_maintenance(&self, kept: &mut HousekeepingReport) -> Result<()> {
         self.evict_expired();
         self.expire_restored();
@@ -538,16 +546,25 @@ impl MaintenanceTask for OffsetExpiry {
         let committed = offsets.topics();
         let known = self.registry.ids();
         for topic in committed.difference(&known) {
+            let groups = offsets.groups(&BTreeSet::from([*topic]));
             kept.offsets_expired += offsets.remove_topic(*topic)?.offsets as u64;
+            for group in groups {
+                self.registry.context().alerts.raise(Alert::OffsetsDeleted { group: group.to_string() });
+            }
         }
+        offsets.check_ends();
+        let topics = self.registry.context().meta.topics().into_iter().map(|(_, entry)| entry);
+        let awaited = topics.filter(|entry| entry.config.retention.until_consumed).map(|entry| entry.id).collect();
+        let lasting = offsets.lasting_groups(&awaited, self.retention.is_chosen);
         {
             // Hold the lock throughout, so that no member can join a group while its offsets expire.
             let state = self.state.lock();
             let now = self.registry.context().clock.now();
             let has_members = |group: &str| state.live.get(group).is_some_and(|live| live.strong_count() > 0);
             let is_live = |group: &str| has_members(group) || state.reserved.contains_key(group);
-            let is_kept = |group: &str| is_live(group) || group.starts_with(PIPELINE_GROUP_PREFIX);
-            kept.offsets_expired += offsets.expire(now, self.retention, is_kept)? as u64;
+            let is_kept =
+                |group: &str| is_live(group) || lasting.contains(group) || group.starts_with(PIPELINE_GROUP_PREFIX);
+            kept.offsets_expired += offsets.expire(now, self.retention.time, is_kept)? as u64;
         }
         offsets.rewrite_if_due();
         self.expire_stored(&known)

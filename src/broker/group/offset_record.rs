@@ -1,4 +1,4 @@
-//! Encoding and decoding of the records in the committed-offsets changelog (format rules F-16 and F-43).
+//! Encoding and decoding of the records in the committed-offsets changelog (format rules F-16, F-43 and F-67).
 
 use std::sync::Arc;
 
@@ -17,6 +17,7 @@ const NO_EPOCH: LeaderEpoch = -1; // F-16
 const RESUME_TAG: char = '\0'; // F-16
 const NEGATIVE_TAG: char = '\u{1}'; // F-43
 const PENDING_TAG: char = '\u{2}'; // F-43
+const KAFKA_GROUP_TAG: char = '\u{3}'; // F-67
 
 /// Key of a committed offset. It sorts by partition first, so all groups' commits for one partition are adjacent.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Debug)]
@@ -80,6 +81,9 @@ pub(crate) enum Entry {
     /// The rank of an offset that a transaction has sent but not committed yet. A later offset has a higher rank, and 0
     /// means that it has been superseded. `None` deletes the record. It is encoded like the `Alive` variant.
     Pending { key: Key, transaction: TransactionKey, rank: Option<u64> },
+    /// Whether only Kafka clients have committed for a group, so that its offsets expire by default. `false` deletes
+    /// the record. It is encoded like the `Alive` variant.
+    KafkaGroup { group: Arc<str>, is_set: bool },
 }
 
 impl Entry {
@@ -103,6 +107,10 @@ impl Entry {
             Self::Pending { key, transaction: TransactionKey { producer_id, began }, rank } => Change {
                 key: alive_key(&format!("{PENDING_TAG}{producer_id:016x}{:016x}{}", began.0, key_text(key))),
                 value: rank.map(|rank| alive_value(Timestamp(rank.cast_signed()))),
+            },
+            Self::KafkaGroup { group, is_set } => Change {
+                key: alive_key(&format!("{KAFKA_GROUP_TAG}{group}")),
+                value: is_set.then(|| alive_value(Timestamp(0))),
             },
         }
     }
@@ -134,6 +142,8 @@ impl Entry {
                     Self::Negative { key, committed: value.map(|value| decode_negative_value(value, now)).transpose()? }
                 } else if let Some((transaction, key)) = group.strip_prefix(PENDING_TAG).and_then(decode_pending_key) {
                     Self::Pending { key, transaction, rank: until.map(|Timestamp(rank)| rank.cast_unsigned()) }
+                } else if let Some(group) = group.strip_prefix(KAFKA_GROUP_TAG) {
+                    Self::KafkaGroup { group: group.into(), is_set: until.is_some() }
                 } else {
                     Self::Alive { group: group.into(), until }
                 })
@@ -145,7 +155,7 @@ impl Entry {
 
 /// Returns whether the group record of a group with this name could be mistaken for another kind of record.
 pub(crate) fn is_reserved_name(group: &str) -> bool {
-    group.starts_with([RESUME_TAG, NEGATIVE_TAG, PENDING_TAG])
+    group.starts_with([RESUME_TAG, NEGATIVE_TAG, PENDING_TAG, KAFKA_GROUP_TAG])
 }
 
 /// Encodes the record key of a committed offset (format rule F-16): version, topic ID and partition, with the group
@@ -278,9 +288,11 @@ mod tests {
         );
         let commit =
             (key, proptest::option::of(committed)).prop_map(|(key, committed)| Entry::Commit { key, committed });
-        let alive = (".{0,9}", proptest::option::of(any::<i64>()))
+        let kafka_group =
+            (".{0,9}", any::<bool>()).prop_map(|(group, is_set)| Entry::KafkaGroup { group: group.into(), is_set });
+        let alive = ("[^\0-\x03]{0,9}", proptest::option::of(any::<i64>()))
             .prop_map(|(group, ms)| Entry::Alive { group: group.into(), until: ms.map(Timestamp) });
-        prop_oneof![commit, alive]
+        prop_oneof![commit, alive, kafka_group]
     }
 
     proptest! {

@@ -8,6 +8,10 @@
 //! - A transaction's offsets are *pending* until it commits. Of two offsets for one partition, the one that was sent
 //!   later wins. The transaction coordinator stores a pending offset, and this table stores its rank. A plain commit
 //!   can therefore supersede it in the same write, even if the coordinator has not loaded its state.
+//!
+//! By default, only the offsets of a *Kafka group* expire (F-67). A group becomes one if its first commit comes from a
+//! Kafka client, and stops being one at the first commit of a Headwater client. A lost or missing record therefore
+//! never makes an offset expire.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::{Bound, ControlFlow};
@@ -15,6 +19,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use crate::broker::atomic::write::Outputs;
+use crate::broker::group::end_check::EndCheck;
 use crate::broker::group::offset_record::{Entry, Key, Resume, TransactionKey, is_reserved_name};
 use crate::broker::group::resume::{RESUME_POINTS_MAX, ResumePoints};
 use crate::broker::group::topic_metadata::TopicIdPartition;
@@ -53,11 +58,18 @@ pub(crate) struct Offsets {
     table: Mutex<Table>,
     maintenance: Arc<Maintenance>,
     alerts: Arc<Alerts>,
+    end_check: Arc<EndCheck>,
 }
 
 #[derive(Debug, Default)]
 struct Table {
     commits: BTreeMap<Key, Committed>,
+    /// The number of entries in `commits` for each group that has any.
+    commit_counts: BTreeMap<Arc<str>, usize>,
+    /// The groups for which only Kafka clients have committed.
+    kafka_groups: BTreeSet<Arc<str>>,
+    /// The offsets that a standalone broker has loaded, until they are compared with their logs.
+    unchecked: BTreeMap<Key, Offset>,
     /// For each group that was seen with members, the time until which it counts as active for offset expiry.
     alive_until: BTreeMap<Arc<str>, Timestamp>,
     resumes: BTreeMap<Key, Resume>,
@@ -79,6 +91,15 @@ pub(crate) struct Commit {
     pub(crate) offset: Offset,
 }
 
+/// The kind of client that commits an offset.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+#[cfg_attr(not(feature = "network"), allow(dead_code, reason = "Kafka clients need a listener"))]
+pub(crate) enum ClientKind {
+    /// The Rust API or the CLI, in process or over any port.
+    Headwater,
+    Kafka,
+}
+
 /// An offset to commit, with its leader epoch and metadata.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) struct OffsetAndMetadata<'a> {
@@ -88,11 +109,12 @@ pub(crate) struct OffsetAndMetadata<'a> {
     pub(crate) leader_epoch: Option<LeaderEpoch>,
     /// Free-form text from the committer. The offsets table does not interpret it.
     pub(crate) metadata: &'a str,
+    pub(crate) client: ClientKind,
 }
 
 impl From<Commit> for OffsetAndMetadata<'_> {
     fn from(commit: Commit) -> Self {
-        Self { commit, negative: None, leader_epoch: None, metadata: "" }
+        Self { commit, negative: None, leader_epoch: None, metadata: "", client: ClientKind::Headwater }
     }
 }
 
@@ -116,7 +138,12 @@ impl Offsets {
     /// # Errors
     /// The errors of [`Changelog::open`].
     pub(crate) fn open(registry: &Registry) -> Result<Self> {
-        Self::read(registry, |each| Changelog::open(registry, OFFSETS_TOPIC, each))
+        let offsets = Self::read(registry, |each| Changelog::open(registry, OFFSETS_TOPIC, each))?;
+        if !registry.context().role().is_clustered() {
+            let mut table = offsets.table.lock();
+            table.unchecked = table.commits.iter().map(|(key, committed)| (key.clone(), committed.offset)).collect();
+        }
+        Ok(offsets)
     }
 
     /// Loads a read-only copy of the offsets on a node that is not the coordinator.
@@ -141,7 +168,68 @@ impl Offsets {
         })?;
         let maintenance = Arc::clone(&registry.context().maintenance);
         let alerts = Arc::clone(&registry.context().alerts);
-        Ok(Self { changelog: journal, clock, table: Mutex::new(table), maintenance, alerts })
+        let end_check = Arc::new(EndCheck::new(Arc::clone(&alerts), registry.context().fs.threads()));
+        Ok(Self { changelog: journal, clock, table: Mutex::new(table), maintenance, alerts, end_check })
+    }
+
+    /// Returns the check for committed offsets beyond the log end.
+    pub(crate) fn end_check(&self) -> &Arc<EndCheck> {
+        &self.end_check
+    }
+
+    /// Compares the committed offsets in the open partitions with their log ends, and raises an alert for each that is
+    /// beyond. An offset that was loaded from the disk is also compared with the end that its log had when it was
+    /// opened, because new records may have passed it since.
+    pub(crate) fn check_ends(&self) {
+        let open: BTreeMap<_, _> =
+            self.maintenance.open_partitions().into_iter().map(|it| (it.log().partition_key(), it)).collect();
+        let partition_of = |key: &Key| open.get(&(key.topic, key.partition));
+        let mut suspects = Vec::new();
+        {
+            let mut table = self.table.lock();
+            let Table { commits, unchecked, .. } = &mut *table;
+            unchecked.retain(|key, loaded| {
+                let Some(now) = commits.get(key) else { return false };
+                let Some(partition) = partition_of(key) else { return true };
+                let end = partition.end_when_opened();
+                // A group that has been moved back since skips nothing.
+                suspects.extend((now.offset.min(*loaded) > end).then(|| (key.clone(), *loaded, partition, end)));
+                false
+            });
+            for (key, committed) in &*commits {
+                let Some(partition) = partition_of(key) else { continue };
+                let end = partition.log().end();
+                suspects.extend((committed.offset > end).then(|| (key.clone(), committed.offset, partition, end)));
+            }
+            self.end_check.retain(|key| {
+                commits.get(key).zip(partition_of(key)).is_some_and(|(it, partition)| it.offset > partition.log().end())
+            });
+        }
+        for (key, offset, partition, end) in suspects {
+            self.end_check.check(key, offset, partition, end);
+        }
+    }
+
+    /// Returns the groups whose offsets must not expire: those with a commit in one of `awaited_topics`, and, unless
+    /// `all_expire`, those that are not Kafka groups.
+    pub(crate) fn lasting_groups(&self, awaited_topics: &BTreeSet<TopicId>, all_expire: bool) -> BTreeSet<Arc<str>> {
+        let mut lasting = self.groups(awaited_topics);
+        if !all_expire {
+            let table = self.table.lock();
+            lasting.extend(table.commit_counts.keys().filter(|it| !table.kafka_groups.contains(*it)).cloned());
+        }
+        lasting
+    }
+
+    /// Records the kind of client that has sent offsets for `group` in a transaction.
+    ///
+    /// # Errors
+    /// An append error.
+    #[cfg(feature = "network")]
+    pub(crate) fn record_client(&self, group: &str, client: ClientKind) -> Result<()> {
+        let mut table = self.table.lock();
+        let entries = table.client_entry(&group.into(), client).into_iter().collect();
+        self.apply(&mut table, entries).map(drop)
     }
 
     /// Returns a group's committed offset in a partition.
@@ -163,11 +251,11 @@ impl Offsets {
         self.table.lock().commits.get(&Key::new(topic, partition, group)).cloned()
     }
 
-    /// Returns whether a group has a commit, even a negative or pending one. Scans the entries of all groups.
+    /// Returns whether a group has a commit, even a negative or pending one.
     pub(crate) fn has_group(&self, group: &str) -> bool {
         let table = self.table.lock();
-        let pending = table.pending.iter().filter(|(_, rank)| **rank != SUPERSEDED).map(|((key, _), _)| key);
-        table.commits.keys().chain(pending).any(|key| &*key.group == group)
+        let mut pending = table.pending.iter().filter(|(_, rank)| **rank != SUPERSEDED).map(|((key, _), _)| key);
+        table.commit_counts.contains_key(group) || pending.any(|key| &*key.group == group)
     }
 
     /// Returns the positions at which a group continues in partitions where it has no committed offset. Scans the
@@ -264,19 +352,25 @@ impl Offsets {
     /// Returns the lowest committed offset of any group, for each partition with commits.
     ///
     /// In partitions with `until_consumed` retention, this first advances committed offsets past transaction markers
-    /// and aborted records. Consumers never receive those records, so they would otherwise delay deletion.
+    /// and aborted records. Consumers never receive those records, so they would otherwise delay deletion. A commit
+    /// beyond the end of such a partition counts as 0, because it does not show what the group has read.
     pub(crate) fn min_committed(&self) -> BTreeMap<TopicIdPartition, Offset> {
         let is_waiting = |it: &Arc<Partition>| it.log().settings().config().retention.until_consumed;
-        for partition in self.maintenance.open_partitions().into_iter().filter(is_waiting) {
-            if self.skip_unreadable(&partition).is_err() && self.changelog.sync_to(self.changelog.end()).is_err() {
+        let waiting = self.maintenance.open_partitions().into_iter().filter(is_waiting);
+        let waiting: BTreeMap<_, _> = waiting.map(|it| (it.log().partition_key(), it)).collect();
+        for partition in waiting.values() {
+            if self.skip_unreadable(partition).is_err() && self.changelog.sync_to(self.changelog.end()).is_err() {
                 // The table may be ahead of the disk.
                 return BTreeMap::new();
             }
         }
         let mut passed = BTreeMap::new();
         for (key, committed) in &self.table.lock().commits {
-            let least = passed.entry((key.topic, key.partition)).or_insert(committed.offset);
-            *least = (*least).min(committed.offset);
+            let place = (key.topic, key.partition);
+            let is_beyond_end = |it: &Arc<Partition>| self.end_check.is_beyond_end(&key.group, it, committed.offset);
+            let consumed = if waiting.get(&place).is_some_and(is_beyond_end) { 0 } else { committed.offset };
+            let least = passed.entry(place).or_insert(consumed);
+            *least = consumed.min(*least);
         }
         passed
     }
@@ -343,7 +437,9 @@ impl Offsets {
         let group: Arc<str> = group.into();
         let mut table = self.table.lock();
         let committed_at = self.clock.now().max(table.latest);
-        let mut entries: Vec<_> = notes.iter().map(|note| note.entry(&group, committed_at)).collect();
+        let client = notes.first().and_then(|note| table.client_entry(&group, note.client));
+        let mut entries: Vec<_> =
+            client.into_iter().chain(notes.iter().map(|note| note.entry(&group, committed_at))).collect();
         table.supersede_pending(&mut entries);
         self.apply(&mut table, entries)
     }
@@ -421,6 +517,7 @@ impl Offsets {
         let committed_at = self.clock.now().max(table.latest);
         let mut entries: Vec<_> =
             commits.iter().map(|commit| OffsetAndMetadata::from(*commit).entry(&group, committed_at)).collect();
+        entries.extend(table.client_entry(&group, ClientKind::Headwater));
         table.supersede_pending(&mut entries);
         table.separate_negative(&mut entries);
         let end = self.changelog.append_with(entries.iter().map(Entry::encode), batches)?;
@@ -435,7 +532,7 @@ impl Offsets {
     /// An append error. The committed offsets are unchanged in that case.
     pub(crate) fn remove_group(&self, group: &str) -> Result<Removed> {
         let mut table = self.table.lock();
-        self.remove_resumes(&mut table, |key, _| &*key.group == group)?;
+        self.remove_resumes(&mut table, |key| &*key.group == group)?;
         self.cancel_pending(&mut table, |key| &*key.group == group)?;
         let all = table.commits.keys().filter(|key| &*key.group == group).cloned().collect();
         self.remove_keys(&mut table, all)
@@ -449,7 +546,7 @@ impl Offsets {
     pub(crate) fn remove(&self, group: &str, partitions: &[(TopicId, PartitionId)]) -> Result<Removed> {
         let mut table = self.table.lock();
         let topics: BTreeSet<TopicId> = partitions.iter().map(|(topic, _)| *topic).collect();
-        self.remove_resumes(&mut table, |key, _| &*key.group == group && topics.contains(&key.topic))?;
+        self.remove_resumes(&mut table, |key| &*key.group == group && topics.contains(&key.topic))?;
         let keys: BTreeSet<Key> =
             partitions.iter().map(|(topic, partition)| Key::new(*topic, *partition, group)).collect();
         self.cancel_pending(&mut table, |key| keys.contains(key))?;
@@ -464,7 +561,7 @@ impl Offsets {
     /// An append error. The committed offsets are unchanged in that case.
     pub(crate) fn remove_topic(&self, topic: TopicId) -> Result<Removed> {
         let mut table = self.table.lock();
-        self.remove_resumes(&mut table, |key, _| key.topic == topic)?;
+        self.remove_resumes(&mut table, |key| key.topic == topic)?;
         let from = table.commits.range(Key::new(topic, 0, "")..);
         let all = from.map(|(key, _)| key).take_while(|key| key.topic == topic).cloned().collect();
         self.remove_keys(&mut table, all)
@@ -479,7 +576,8 @@ impl Offsets {
     /// or the broker was closed in between. Setting the clock forward makes offsets expire sooner.
     ///
     /// The caller must block joins during the call, or a new member could read an offset that is being deleted.
-    /// `is_live` reports whether a group is in use, and is called without the offsets lock.
+    /// `is_live` reports whether a group is in use or must be kept, and is called without the offsets lock. Such a group
+    /// is recorded as active, so that a coordinator of an earlier release does not expire it at once either.
     ///
     /// # Errors
     /// An append error. Some groups may have expired by then, each of them completely.
@@ -503,13 +601,16 @@ impl Offsets {
         // Drop the start offsets of inactive groups that have never committed: they start as new groups when they
         // return.
         table.resumes.iter().filter(|(_, resume)| resume.is_expired).for_each(|(key, _)| _ = unused.remove(&key.group));
-        self.remove_resumes(&mut table, |key, _| unused.contains(&key.group) && !current.contains_key(&key.group))?;
+        self.remove_resumes(&mut table, |key| unused.contains(&key.group) && !current.contains_key(&key.group))?;
         let mut expired = Vec::new();
         for (group, _) in silent.iter().filter(|(group, _)| current.get(group).is_some_and(|sign| is_over(*sign))) {
             let theirs: Vec<Key> = table.commits.keys().filter(|key| key.group == *group).cloned().collect();
             let excess = (table.resumes.len() + theirs.len()).saturating_sub(RESUME_POINTS_MAX);
             if excess > 0 {
-                self.remove_resumes(&mut table, |_, rank| rank < excess)?;
+                // The start offsets of groups that still have commits must stay.
+                let expired = table.resumes.iter().filter(|(_, resume)| resume.is_expired).take(excess);
+                let evicted = expired.map(|(key, _)| Entry::Resume { key: key.clone(), resume: None }).collect();
+                self.apply(&mut table, evicted)?;
             }
             let resumes = theirs.iter().filter_map(|key| {
                 let resume = Resume { offset: table.commit(key)?.offset, is_expired: true };
@@ -519,11 +620,18 @@ impl Offsets {
             self.apply(&mut table, resumes)?;
             expired.push((group.to_string(), self.remove_keys(&mut table, theirs)?.offsets));
         }
+        // An aborted transaction leaves a Kafka group without commits.
+        let has_pending: BTreeSet<_> = table.pending.keys().map(|(key, _)| &key.group).collect();
+        let is_unused = |group: &&Arc<str>| !table.commit_counts.contains_key(*group) && !has_pending.contains(group);
+        let unused = table.kafka_groups.iter().filter(is_unused);
+        let unused = unused.map(|group| Entry::KafkaGroup { group: Arc::clone(group), is_set: false }).collect();
+        // The alerts must follow even if this fails. The next pass tries again.
+        let _ = self.apply(&mut table, unused);
         drop(table);
         let offsets = expired.iter().map(|(_, partitions)| partitions).sum();
         expired
             .into_iter()
-            .for_each(|(group, partitions)| self.alerts.raise(Alert::OffsetsExpired { group, partitions }));
+            .for_each(|(group, partitions)| self.alerts.raise_for_group(Alert::OffsetsExpired { group, partitions }));
         Ok(offsets)
     }
 
@@ -551,7 +659,11 @@ impl Offsets {
     fn is_mostly_old(&self) -> bool {
         let live = {
             let table = self.table.lock();
-            table.commits.len() + table.alive_until.len() + table.resumes.len() + table.pending.len()
+            table.commits.len()
+                + table.alive_until.len()
+                + table.resumes.len()
+                + table.pending.len()
+                + table.kafka_groups.len()
         };
         self.changelog.needs_rewrite(live)
     }
@@ -561,6 +673,7 @@ impl Offsets {
     pub(crate) fn rewrite(&self, mut let_others_go: impl FnMut()) -> Result<()> {
         let (mut commit, mut group): (Option<Key>, Option<Arc<str>>) = (None, None);
         let (mut resume, mut rank): (Option<Key>, Option<(Key, TransactionKey)>) = (None, None);
+        let mut kafka_group = Bound::<Arc<str>>::Unbounded;
         self.changelog.rewrite(|| {
             let_others_go();
             let table = self.table.lock();
@@ -569,7 +682,15 @@ impl Offsets {
             let room = ENTRIES_PER_CHUNK - commits.len() - groups.len();
             let resumes = next_chunk(&table.resumes, &mut resume, room);
             let ranks = next_chunk(&table.pending, &mut rank, room - resumes.len());
-            let is_last = resumes.len() + ranks.len() < room;
+            let room = room - resumes.len() - ranks.len();
+            let kafka_groups =
+                Vec::from_iter(table.kafka_groups.range((kafka_group.clone(), Bound::Unbounded)).take(room));
+            if let Some(last) = kafka_groups.last() {
+                kafka_group = Bound::Excluded(Arc::clone(last));
+            }
+            let is_last = kafka_groups.len() < room;
+            let kafka_groups =
+                kafka_groups.into_iter().map(|group| Entry::KafkaGroup { group: Arc::clone(group), is_set: true });
             let ranks = ranks.into_iter().map(|((key, transaction), rank)| Entry::Pending {
                 key: key.clone(),
                 transaction: *transaction,
@@ -582,7 +703,8 @@ impl Offsets {
             });
             let groups =
                 groups.into_iter().map(|(group, until)| Entry::Alive { group: Arc::clone(group), until: Some(*until) });
-            self.changelog.append(commits.chain(groups).chain(resumes).chain(ranks).map(|entry| entry.encode()))?;
+            let entries = commits.chain(groups).chain(resumes).chain(ranks).chain(kafka_groups);
+            self.changelog.append(entries.map(|entry| entry.encode()))?;
             // Unlock fairly, or this thread would retake the lock before a waiting committer wakes up.
             MutexGuard::unlock_fair(table);
             Ok(if is_last { ControlFlow::Break(()) } else { ControlFlow::Continue(()) })
@@ -606,28 +728,29 @@ impl Offsets {
         self.apply(table, entries).map(drop)
     }
 
-    /// Removes the resume points (saved positions in partitions without a commit) that `is_chosen` selects. The
-    /// callback gets each point's key and its index in key order.
-    fn remove_resumes(&self, table: &mut Table, is_chosen: impl Fn(&Key, usize) -> bool) -> Result<()> {
-        let chosen = table.resumes.keys().zip(0..).filter(|(key, rank)| is_chosen(key, *rank));
+    /// Removes the resume points (saved positions in partitions without a commit) that `is_chosen` selects.
+    fn remove_resumes(&self, table: &mut Table, is_chosen: impl Fn(&Key) -> bool) -> Result<()> {
+        let chosen = table.resumes.iter().filter(|(key, _)| is_chosen(key));
         let entries = chosen.map(|(key, _)| Entry::Resume { key: key.clone(), resume: None }).collect();
         self.apply(table, entries).map(drop)
     }
 
-    /// Deletes the committed offsets with the given keys. For a group that has no commit left, also deletes the record
-    /// of when it was last active.
+    /// Deletes the committed offsets with the given keys. For a group that has no commit left, also deletes the records
+    /// of when it was last active and of its clients.
     fn remove_keys(&self, table: &mut Table, keys: Vec<Key>) -> Result<Removed> {
         let offsets = keys.len();
-        let removed: BTreeSet<&Key> = keys.iter().collect();
-        let mut idle: BTreeSet<Arc<str>> = keys.iter().map(|key| Arc::clone(&key.group)).collect();
-        idle.retain(|group| table.alive_until.contains_key(group));
-        if !idle.is_empty() {
-            let others = table.commits.keys().filter(|key| !removed.contains(key));
-            others.for_each(|key| _ = idle.remove(&key.group));
+        let mut removed = BTreeMap::<Arc<str>, usize>::new();
+        keys.iter().for_each(|key| *removed.entry(Arc::clone(&key.group)).or_default() += 1);
+        let mut entries: Vec<_> = keys.into_iter().map(|key| Entry::Commit { key, committed: None }).collect();
+        for (group, _) in removed.into_iter().filter(|(group, count)| table.commit_counts.get(group) == Some(count)) {
+            if table.kafka_groups.contains(&group) {
+                entries.push(Entry::KafkaGroup { group: Arc::clone(&group), is_set: false });
+            }
+            if table.alive_until.contains_key(&group) {
+                entries.push(Entry::Alive { group, until: None });
+            }
         }
-        let commits = keys.iter().map(|key| Entry::Commit { key: key.clone(), committed: None });
-        let groups = idle.into_iter().map(|group| Entry::Alive { group, until: None });
-        let end = self.apply(table, commits.chain(groups).collect())?;
+        let end = self.apply(table, entries)?;
         Ok(Removed { offsets, end })
     }
 }
@@ -641,7 +764,7 @@ impl<'a> OffsetAndMetadata<'a> {
         metadata: &'a str,
     ) -> Self {
         let commit = Commit { topic, partition, offset: offset.max(0).cast_unsigned() };
-        Self { commit, negative: (offset < 0).then_some(offset), leader_epoch, metadata }
+        Self { commit, negative: (offset < 0).then_some(offset), leader_epoch, metadata, client: ClientKind::Kafka }
     }
 
     fn entry(&self, group: &Arc<str>, committed_at: Timestamp) -> Entry {
@@ -658,9 +781,20 @@ impl Table {
             Entry::Commit { key, committed: Some(committed) } => {
                 self.latest = self.latest.max(committed.committed_at);
                 self.has_had_negative |= committed.negative.is_some();
-                self.commits.insert(key, committed);
+                let group = Arc::clone(&key.group);
+                if self.commits.insert(key, committed).is_none() {
+                    *self.commit_counts.entry(group).or_default() += 1;
+                }
             }
-            Entry::Commit { key, committed: None } => _ = self.commits.remove(&key),
+            Entry::Commit { key, committed: None } => {
+                if self.commits.remove(&key).is_some()
+                    && let Some(count) = self.commit_counts.remove(&key.group).filter(|count| *count > 1)
+                {
+                    self.commit_counts.insert(key.group, count - 1);
+                }
+            }
+            Entry::KafkaGroup { group, is_set: true } => _ = self.kafka_groups.insert(group),
+            Entry::KafkaGroup { group, is_set: false } => _ = self.kafka_groups.remove(&group),
             Entry::Alive { group, until: Some(until) } => _ = self.alive_until.insert(group, until),
             Entry::Alive { group, until: None } => _ = self.alive_until.remove(&group),
             Entry::Resume { key, resume: Some(resume) } => _ = self.resumes.insert(key, resume),
@@ -671,6 +805,16 @@ impl Table {
             Entry::Pending { key, transaction, rank: Some(rank) } => _ = self.pending.insert((key, transaction), rank),
             Entry::Pending { key, transaction, rank: None } => _ = self.pending.remove(&(key, transaction)),
         }
+    }
+
+    /// Returns the entry that must accompany a commit of `client`, if it changes whether `group` is a Kafka group.
+    fn client_entry(&self, group: &Arc<str>, client: ClientKind) -> Option<Entry> {
+        let is_set = self.kafka_groups.contains(group);
+        let changes = match client {
+            ClientKind::Headwater => is_set,
+            ClientKind::Kafka => !is_set && !self.commit_counts.contains_key(group),
+        };
+        changes.then(|| Entry::KafkaGroup { group: Arc::clone(group), is_set: !is_set })
     }
 
     /// Returns the commit of `key`, unless it is negative.

@@ -181,7 +181,7 @@ impl OffsetExpiry {
         let mut keep = self.offsets.groups(topics);
         let live = self.state.lock().all_live();
         keep.extend(live.keys().map(|group| group.as_str().into()));
-        self.store.expire(EMPTY_GROUP_RETENTION.min(self.retention), &keep)?;
+        self.store.expire(EMPTY_GROUP_RETENTION.min(self.retention.time), &keep)?;
         self.store.rewrite_if_due()
     }
 

@@ -34,9 +34,6 @@ impl ResumePoints {
     /// if the group has never committed, so such a group counts as new whenever its first member joins.
     pub(crate) fn new(group: &str, commits: &BTreeMap<Key, Committed>, resumes: &BTreeMap<Key, Resume>) -> Self {
         let resumes: Vec<_> = resumes.iter().filter(|(key, _)| &*key.group == group).collect();
-        if resumes.is_empty() {
-            return Self::default();
-        }
         let mut oldest_commits: BTreeMap<TopicId, Timestamp> = BTreeMap::new();
         let is_progress = |commit: &Committed| commit.negative.is_none() && commit.metadata != START_METADATA;
         for (key, committed) in commits.iter().filter(|(key, it)| &*key.group == group && is_progress(it)) {
@@ -46,13 +43,15 @@ impl ResumePoints {
         if oldest_commits.is_empty() && !resumes.iter().any(|(_, resume)| resume.is_expired) {
             return Self::default();
         }
-        let mut points = Self::default();
+        // If the group has commits, start at the time of the oldest. The log start could replay an old partition whose
+        // member was merely slow to start.
+        let topics = oldest_commits.into_iter().map(|(topic, since)| (topic, Start::Timestamp(since))).collect();
+        let mut points = Self { offsets: BTreeMap::new(), topics };
         for (key, resume) in resumes {
             points.offsets.insert((key.topic, key.partition), resume.offset);
-            // If the group has commits, start at the time of the oldest. The log start could replay an old partition
-            // whose member was merely slow to start.
-            let since = oldest_commits.get(&key.topic).copied().map(Start::Timestamp);
-            points.topics.extend(since.or(resume.is_expired.then_some(Start::Earliest)).map(|it| (key.topic, it)));
+            if resume.is_expired {
+                points.topics.entry(key.topic).or_insert(Start::Earliest);
+            }
         }
         points
     }

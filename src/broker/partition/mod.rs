@@ -55,6 +55,8 @@ pub(crate) struct Partition {
     /// The log that readers used when the partition was opened. In a cluster, it is replaced when this node gains or
     /// loses its replica; [`Log::current`] returns the log that is in use now.
     log: Arc<Log>,
+    /// The log end offset after recovery.
+    end_when_opened: Offset,
     appender: Combiner<Appender>,
     shared: Arc<Shared>,
     snapshots: Arc<Snapshots>,
@@ -132,6 +134,7 @@ impl Partition {
             None => log,
         };
         let this = Arc::new(Self {
+            end_when_opened: log.end(),
             log,
             appender: pen,
             shared,
@@ -144,6 +147,11 @@ impl Partition {
         this.local_log().set_truncation_listener(weak);
         replica.map_or(Ok(()), |replica| this.rewind_to(&replica.point))?;
         Ok(this)
+    }
+
+    /// Returns the log end offset that recovery found when the partition was opened.
+    pub(crate) fn end_when_opened(&self) -> Offset {
+        self.end_when_opened
     }
 
     /// Returns the topic name and partition number.

@@ -204,7 +204,7 @@ pub struct Retention {
     ///
     /// Nothing is deleted in a partition until a group has committed there. A group with a commit in any partition of the
     /// topic counts in all of them, including added ones, so a Kafka client that commits in only some partitions keeps
-    /// the records of the others until its group is deleted or expires.
+    /// the records of the others until its group is deleted. The offsets of such a group never expire.
     ///
     /// A group that has members but has not committed yet protects all records from its start position on. If
     /// those members are Kafka clients, the start position is unknown, so the whole log is kept.

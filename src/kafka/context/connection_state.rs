@@ -7,10 +7,13 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 
 use crate::batch::ProducerStamp;
+use crate::broker::group::offsets::ClientKind;
 use crate::broker::listener_stats::ClientSnapshot;
 use crate::broker::partition::append_request::FailureLatch;
+use crate::kafka::protocol::messages::queue_admin::CLI_CLIENT_ID;
 use crate::net::security::auth_state::AuthState;
 use crate::platform::sync::plain::Mutex;
+use crate::platform::sync::{AtomicBool, Ordering};
 
 /// The maximum number of failed or undecided batches that a connection remembers. They take a few MiB.
 const PREVIOUS_BATCHES_MAX: usize = 32 << 10;
@@ -23,6 +26,9 @@ pub(crate) struct ConnectionState {
     pub(super) reached: (String, u16),
     /// The `client.id` of the connection's most recent request. This lock guards no other data.
     pub(super) client_id: Mutex<Arc<str>>,
+    /// Whether a request has had Headwater's `client.id`. Its clients start every connection with one, whichever ID the
+    /// application has chosen.
+    is_headwater: AtomicBool,
     /// The progress of the client's authentication on this connection. This lock guards no other data.
     pub(super) auth_state: Mutex<AuthState>,
     /// A value that a request handler has cached for the connection's next request, such as the log segments that a
@@ -37,7 +43,7 @@ impl ConnectionState {
         let reached = (reached.ip().to_canonical().to_string(), reached.port());
         let client_id = Mutex::new("".into());
         let (auth_state, kept, produce_order) = (Mutex::new(standing), Mutex::default(), Mutex::default());
-        Self { address, reached, client_id, auth_state, kept, produce_order }
+        Self { address, reached, client_id, is_headwater: AtomicBool::new(false), auth_state, kept, produce_order }
     }
 
     /// Records the `client.id` of the latest request.
@@ -45,7 +51,14 @@ impl ConnectionState {
         let mut known = self.client_id.lock();
         if !Arc::ptr_eq(&known, client_id) {
             *known = Arc::clone(client_id);
+            // Relaxed: the flag guards no other data, and a connection reads its requests in order.
+            self.is_headwater.fetch_or(&**client_id == CLI_CLIENT_ID, Ordering::Relaxed);
         }
+    }
+
+    pub(super) fn client_kind(&self) -> ClientKind {
+        // Relaxed: see `set_client_id`.
+        if self.is_headwater.load(Ordering::Relaxed) { ClientKind::Headwater } else { ClientKind::Kafka }
     }
 
     /// Returns the client's ID, principal and address for monitoring.

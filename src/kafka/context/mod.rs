@@ -27,6 +27,7 @@ use crate::broker::auth::caller::Caller;
 use crate::broker::auth::principal::Principal;
 use crate::broker::auth::quota::{Meter, QuotaKey, QuotaType};
 use crate::broker::group::GroupCoordinator;
+use crate::broker::group::offsets::ClientKind;
 use crate::broker::topic::handle::Topic;
 use crate::broker::topic::registry::Registry;
 use crate::common::error::{Error, Result};
@@ -125,6 +126,11 @@ impl RequestContext {
     /// Returns the request's `client.id`, which is empty if the client sent none.
     pub(crate) fn client_id(&self) -> &str {
         &self.client_id
+    }
+
+    /// Returns whether the client is Headwater's own or another Kafka client.
+    pub(crate) fn client_kind(&self) -> ClientKind {
+        self.peer.client_kind()
     }
 
     /// Locks and returns the connection's authentication state.

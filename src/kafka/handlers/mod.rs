@@ -26,6 +26,7 @@ pub(super) mod quorum;
 pub(super) mod unregister_broker;
 pub(super) mod topics;
 pub(super) mod classic_group;
+mod commit_check;
 pub(super) mod offset_commit;
 pub(super) mod share_group;
 pub(super) mod share_fetch;

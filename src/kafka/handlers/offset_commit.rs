@@ -18,6 +18,7 @@ use crate::log::Log;
 use crate::log::sync_many::request_sync;
 use crate::log::until_durable::until_durable;
 
+use super::commit_check::CommitCheck;
 use crate::kafka::authorize;
 use crate::kafka::context::RequestContext;
 use crate::kafka::group::classic::Caller;
@@ -39,6 +40,7 @@ use crate::kafka::txn::coordinator::{TransactionCoordinator, Transactions};
 struct ValidatedCommit<'a> {
     at: (usize, usize),
     note: OffsetAndMetadata<'a>,
+    partition: Arc<Partition>,
     log: Arc<Log>,
 }
 
@@ -87,7 +89,8 @@ pub(crate) async fn offset_commit(
                 Ok(partition) => {
                     let (log, epoch) = (Arc::clone(partition.log()), leader_epoch(commit.committed_leader_epoch));
                     let note = OffsetAndMetadata::signed(log.partition_key(), commit.committed_offset, epoch, metadata);
-                    wanted.push(ValidatedCommit { at, note, log });
+                    let note = OffsetAndMetadata { client: session.client_kind(), ..note };
+                    wanted.push(ValidatedCommit { at, note, partition: Arc::clone(partition), log });
                 }
                 Err(_) => {}
             }
@@ -199,6 +202,8 @@ async fn store(
     });
     let offsets = opened.await?;
     let notes: Vec<OffsetAndMetadata<'_>> = wanted.iter().map(|wanted| wanted.keep_in_range(&offsets, name)).collect();
+    let checks: Vec<_> =
+        wanted.iter().map(|it| CommitCheck::new(&offsets, name, &it.partition, it.note.commit.offset)).collect();
     let (member, instance) = (&*request.member_id, request.group_instance_id.as_deref());
     let caller = Caller { member, instance, generation: request.generation_id_or_member_epoch };
     let as_member = || match ClientGroups::of(session).find(name) {
@@ -220,6 +225,9 @@ async fn store(
     } else {
         as_member()?
     };
+    for (check, _) in checks.into_iter().zip(&codes).filter(|(_, code)| **code == 0) {
+        check.raise_alerts(session, &offsets);
+    }
     offsets.schedule_rewrite_if_due();
     offsets.changelog().until_synced(end).await.map_err(failed)?;
     Ok(codes)

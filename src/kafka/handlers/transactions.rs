@@ -5,12 +5,15 @@
 
 use std::borrow::Cow;
 use std::collections::BTreeMap;
+use std::sync::Arc;
 
 use crate::batch::txn_marker::Outcome;
 use crate::broker::auth::resource::{Operation, Resource};
 use crate::broker::group::offsets::{METADATA_BYTES_MAX, is_metadata_too_long};
 use crate::broker::group::topic_metadata::TopicIdPartition;
+use crate::broker::partition::Partition;
 
+use super::commit_check::CommitCheck;
 use super::offset_commit::{
     check_not_share_group, find, group_exists, leader_epoch, lookup_code, partition_of, with_clients,
 };
@@ -204,7 +207,7 @@ pub(crate) async fn txn_offset_commit(
                 Ok(partition) => {
                     let (offset, leader_epoch) = (commit.committed_offset, leader_epoch(commit.committed_leader_epoch));
                     let pending = PendingCommit { offset, leader_epoch, metadata: metadata.into() };
-                    commits.insert(partition.log().partition_key(), pending);
+                    commits.insert(partition.log().partition_key(), (pending, partition));
                     0
                 }
                 Err(code) => code,
@@ -232,7 +235,7 @@ pub(crate) async fn txn_offset_commit(
 async fn add_commits(
     session: &RequestContext,
     request: &TxnOffsetCommitRequest<'_>,
-    commits: BTreeMap<TopicIdPartition, PendingCommit>,
+    commits: BTreeMap<TopicIdPartition, (PendingCommit, Arc<Partition>)>,
     version: i16,
 ) -> Result<(), i16> {
     let (group, instance) = (&*request.group_id, request.group_instance_id.as_deref());
@@ -243,6 +246,11 @@ async fn add_commits(
         ProducerIdAndEpoch { name: &request.transactional_id, id: request.producer_id, epoch: request.producer_epoch };
     let caller = Caller { member: &request.member_id, instance, generation: request.generation_id };
     let places: Vec<_> = commits.keys().copied().collect();
+    let sent: Vec<_> = commits
+        .values()
+        .map(|(commit, partition)| (Arc::clone(partition), commit.offset.max(0).cast_unsigned()))
+        .collect();
+    let commits = commits.into_iter().map(|(place, (commit, _))| (place, commit)).collect();
     let added = with(session, claim.name, |book| {
         match book.verify(claim, None) {
             // From version 5, a client sends no AddOffsetsToTxn.
@@ -263,7 +271,13 @@ async fn add_commits(
             None => Ok(()),
         })
     });
-    added.await
+    added.await?;
+    let offsets = session.groups().cached_offsets().map_err(|error| coordinator_code(&error))?;
+    offsets.record_client(group, session.client_kind()).map_err(|error| coordinator_code(&error))?;
+    for (partition, offset) in &sent {
+        CommitCheck::new(&offsets, group, partition, *offset).raise_alerts(session, &offsets);
+    }
+    Ok(())
 }
 
 /// Handles EndTxn, which commits or aborts a transaction.

@@ -94,6 +94,10 @@ impl From<Alert> for AlertJson {
                 Self { group: Some(group), ..Self::of_partition("records_skipped", &partition) }
             }
             Alert::OffsetsExpired { group, .. } => Self { group: Some(group), ..Self::new("offsets_expired") },
+            Alert::OffsetsDeleted { group } => Self { group: Some(group), ..Self::new("offsets_deleted") },
+            Alert::CommitBeyondEnd { group, partition, .. } => {
+                Self { group: Some(group), ..Self::of_partition("commit_beyond_end", &partition) }
+            }
             Alert::FalseDuplicate { partition, .. } => Self::of_partition("false_duplicate", &partition),
             Alert::QueueProblem { queue, .. } => Self { group: Some(queue), ..Self::new("queue_problem") },
             Alert::WalCorrupt { .. } => Self::new("wal_corrupt"),

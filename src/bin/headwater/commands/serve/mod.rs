@@ -19,7 +19,7 @@ use serde::Serialize;
 use crate::args::node::NodeOptions;
 use crate::args::recovery;
 use crate::args::storage::Storage;
-use crate::args::units::parse_size;
+use crate::args::units::{parse_duration, parse_size};
 use crate::commands::acls::principal;
 use crate::commands::serve::alerts::Alerts;
 use crate::commands::serve::health::Health;
@@ -94,6 +94,10 @@ pub(crate) struct Serve {
     /// topics that have a retention limit. If none can be deleted, writes are rejected [default: no limit]
     #[arg(long, value_name = "BYTES", value_parser = parse_size)]
     disk_budget: Option<u64>,
+    /// Time after which the offsets of any group without members and commits expire, such as 30d. Groups that
+    /// until-consumed retention waits for never expire [default: 7d for groups of Kafka clients, never for others]
+    #[arg(long, value_name = "DURATION", value_parser = parse_duration)]
+    offsets_retention: Option<Duration>,
     /// Limit on the memory for all client requests in flight, in bytes; accepts K, M or G, at least 16M. Requests wait
     /// while the limit is reached
     #[arg(long, value_name = "BYTES", value_parser = request_memory, default_value = "512M")]
@@ -305,6 +309,9 @@ fn builder(options: &Serve) -> BrokerBuilder {
         builder = builder.allow_if_no_acl_found();
     }
     builder = builder.request_memory(usize::try_from(options.request_memory).unwrap_or(usize::MAX));
+    if let Some(retention) = options.offsets_retention {
+        builder = builder.offsets_retention(retention);
+    }
     if let Some(bytes) = options.disk_budget {
         builder = builder.disk_budget(bytes);
     }

@@ -1,0 +1,112 @@
+//! The detection of committed offsets that are beyond the end of their log.
+//!
+//! A Kafka client may commit such an offset, and a loss or a restore can leave one behind. Once the log has grown past
+//! it, the group skips the records in between without any error.
+//!
+//! A standalone broker knows the log end. A cluster node may be behind the leader that the client has read from, so it
+//! only suspects such an offset. A thread of its own then asks the replicas, so that no commit waits for them.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::{Arc, Weak};
+use std::time::Duration;
+
+use crate::broker::group::offset_record::Key;
+use crate::broker::partition::Partition;
+use crate::common::config::{Start, Visibility};
+use crate::common::types::Offset;
+use crate::log::alert::{Alert, Alerts};
+use crate::platform::blocking::Threads;
+use crate::platform::sync::plain::Mutex;
+use crate::platform::time::Clock;
+use crate::platform::timer::{Timed, Timer};
+
+/// How long a cluster node waits for its own replica before it asks the others.
+const CONFIRM_DELAY: Duration = Duration::from_millis(500);
+
+/// The committed offsets that are, or may be, beyond the end of their log.
+#[derive(Debug)]
+pub(crate) struct EndCheck {
+    alerts: Arc<Alerts>,
+    threads: Threads,
+    timer: Timer,
+    /// No other lock is taken, and no alert is raised, while this lock is held.
+    state: Mutex<State>,
+}
+
+#[derive(Debug, Default)]
+struct State {
+    /// The commits for which an alert was raised, and which have not been within their logs since.
+    reported: BTreeSet<Key>,
+    /// The commits that are beyond the log end that this node knows.
+    suspects: BTreeMap<Key, (Offset, Weak<Partition>)>,
+}
+
+impl EndCheck {
+    pub(crate) fn new(alerts: Arc<Alerts>, threads: Threads) -> Self {
+        let timer = Timer::new("headwater-offsets", &Clock::system(), threads);
+        Self { alerts, threads, timer, state: Mutex::default() }
+    }
+
+    /// Compares a committed offset with `end`, the log end as this broker knows it. Raises an alert if the offset is
+    /// beyond it, once until the group is within the log again. Does not block, but may run wakers.
+    pub(crate) fn check(self: &Arc<Self>, key: Key, offset: Offset, partition: &Arc<Partition>, end: Offset) {
+        if offset <= end {
+            let mut state = self.state.lock();
+            state.reported.remove(&key);
+            state.suspects.remove(&key);
+        } else if partition.replicated().is_none() {
+            self.report(key, offset, partition, end);
+        } else if self.threads.are_allowed() {
+            self.state.lock().suspects.insert(key, (offset, Arc::downgrade(partition)));
+            self.timer.after(CONFIRM_DELAY, self);
+        }
+    }
+
+    /// Forgets the reported commits for which `is_still_beyond` returns `false`.
+    pub(crate) fn retain(&self, is_still_beyond: impl Fn(&Key) -> bool) {
+        self.state.lock().reported.retain(is_still_beyond);
+    }
+
+    /// Returns whether the committed `offset` of `group` is known to be beyond the log end. Does not block.
+    pub(crate) fn is_beyond_end(&self, group: &str, partition: &Partition, offset: Offset) -> bool {
+        let (topic, number) = partition.log().partition_key();
+        offset > partition.log().end()
+            && (partition.replicated().is_none()
+                || self.state.lock().reported.contains(&Key::new(topic, number, group)))
+    }
+
+    /// Asks the replicas for the log end, and returns it if `offset` is beyond it. Blocks only if `offset` is beyond the
+    /// end that this node knows. Returns `None` if no replica responds.
+    pub(crate) fn ask_end_below(&self, partition: &Partition, offset: Offset) -> Option<Offset> {
+        let log = partition.log();
+        let replicated = partition.replicated().filter(|_| offset > log.end() && self.threads.are_allowed())?;
+        let end = match log.remote() {
+            Some(_) => log.offset_of(Start::Latest, Visibility::APPENDED).ok()?,
+            None => replicated.others.offset_of(Start::Latest).ok()?.answer,
+        };
+        Some(end.max(log.end())).filter(|end| offset > *end)
+    }
+
+    fn report(&self, key: Key, offset: Offset, partition: &Partition, end: Offset) {
+        let group = key.group.to_string();
+        if self.state.lock().reported.insert(key) {
+            let partition = partition.name().clone();
+            self.alerts.raise_for_group(Alert::CommitBeyondEnd { group, partition, offset, end });
+        }
+    }
+}
+
+impl Timed for EndCheck {
+    fn fire(self: Arc<Self>) -> Option<Duration> {
+        let suspects = std::mem::take(&mut self.state.lock().suspects);
+        for (key, (offset, partition)) in suspects {
+            // Without a response, the next housekeeping pass suspects the offset again.
+            if let Some(partition) = partition.upgrade()
+                && let Some(end) = self.ask_end_below(&partition, offset)
+            {
+                self.report(key, offset, &partition, end);
+            }
+        }
+        None
+    }
+}
