@@ -65,6 +65,8 @@ pub(crate) struct Outcomes {
     /// Offsets without a record: markers, and whole batches that compaction removed.
     pub(crate) empty: OffsetRanges,
     in_doubt: Vec<InDoubt>,
+    /// Whether a transactional batch or a marker has been added.
+    has_transactions: bool,
 }
 
 impl Outcomes {
@@ -80,6 +82,19 @@ impl Outcomes {
     /// Returns the offset below which the outcome of every transaction is known.
     pub(crate) fn stable_end(&self) -> Offset {
         self.first_open().unwrap_or(self.next)
+    }
+
+    /// Counts the offsets in `offsets` that may hold a record, with or without the aborted ones. Offsets that have not
+    /// been scanned count.
+    ///
+    /// A partition without transactions is not always scanned. So that its count is the same either way, the gaps that
+    /// compaction has left there count, except one at the end, which no reader would commit past.
+    pub(crate) fn count_records(&self, offsets: &Range<Offset>, with_aborted: bool) -> u64 {
+        let aborted = if with_aborted { 0 } else { self.aborted.count(offsets) };
+        let last_gap = self.empty.0.last_key_value().filter(|(_, end)| **end == self.next).map(|(start, _)| *start);
+        let from = if self.has_transactions { offsets.start } else { last_gap.unwrap_or(offsets.end) };
+        let empty = self.empty.count(&(from.max(offsets.start)..offsets.end));
+        offsets.end.saturating_sub(offsets.start) - empty - aborted
     }
 
     /// Returns how many offset ranges of aborted records and markers are held in memory.
@@ -120,6 +135,7 @@ impl Outcomes {
         let offsets = header.base_offset.max(self.next)..header.end_offset();
         self.add_gap(offsets.start);
         self.next = offsets.end;
+        self.has_transactions |= header.is_transactional() || header.is_control();
         self.end_transaction(batch);
         if header.is_control() || header.records_count == 0 {
             self.empty.insert(offsets);

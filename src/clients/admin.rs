@@ -1,21 +1,23 @@
 //! Consumer group administration: listing, describing and deleting groups, and resetting their offsets.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::fmt;
 use std::ops::Range;
 use std::sync::Arc;
-use std::time::Duration;
 
 use crate::broker::Broker;
 use crate::broker::auth::resource::{Operation, Resource};
 use crate::broker::group::offsets::{Commit, Committed, OffsetAndMetadata, Offsets};
 use crate::broker::group::remote::admin_messages::{GroupAdminRequest, GroupAdminResponse};
-use crate::broker::group::state_machine::{self, GroupState};
+use crate::broker::group::state_machine::GroupState;
 use crate::broker::group::topic_metadata::TopicIdPartition;
 use crate::broker::topic::handle::Topic;
+use crate::clients::group_members::{GroupMembers, count_client_led};
 use crate::clients::queue::builder::table_if_any;
 use crate::clients::queue_admin::backlog::{Commits, StoredQueue, is_by_queue};
-use crate::clients::queue_admin::lag::PartitionLag;
+use crate::clients::queue_admin::group_lag::{self, OpenPosition, Position, Reading};
+#[cfg(feature = "network")]
+use crate::clients::queue_admin::messages::PartitionProgress;
 use crate::common::config::OpenMode;
 use crate::common::config::{Assignor, Start, TopicConfig, Visibility};
 use crate::common::error::{Error, Result};
@@ -23,7 +25,8 @@ use crate::common::types::{
     LeaderEpoch, Offset, PartitionId, Timestamp, TopicId, TopicName, TopicPartition, check_name,
 };
 use crate::log::Log;
-use crate::log::isolation::index::Counted;
+
+pub use crate::clients::group_members::GroupMember;
 
 /// A summary of a consumer group, returned by [`Broker::groups`].
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -55,35 +58,18 @@ pub struct GroupDescription {
     pub members: Vec<GroupMember>,
     /// The committed offsets, sorted by topic and partition.
     pub offsets: Vec<GroupOffset>,
-    /// The lag in the partitions of the same topics that have no committed offset.
+    /// The lag in the partitions that have no committed offset.
     pub(crate) uncommitted_lag: u64,
 }
 
 impl GroupDescription {
     /// Returns the group's total lag: the number of records between its committed offsets and the ends of the logs.
-    /// It includes the unread records in those partitions of the same topics that have no commit, such as added ones.
+    /// It includes the unread records in those partitions of the same topics that have no commit, such as added ones,
+    /// and in the partitions that members read and have not committed in.
     /// For a work queue or share group, it is the number of unfinished jobs.
     pub fn lag(&self) -> u64 {
         self.offsets.iter().map(GroupOffset::lag).sum::<u64>() + self.uncommitted_lag
     }
-}
-
-/// A member of a consumer group.
-#[derive(Clone, PartialEq, Eq, Debug)]
-#[cfg_attr(feature = "json", derive(serde::Serialize))]
-#[non_exhaustive]
-pub struct GroupMember {
-    /// The member ID, unique within the group.
-    pub id: String,
-    /// The group instance ID, if this is a static member.
-    #[doc(alias = "group.instance.id")]
-    pub instance: Option<String>,
-    /// The partitions that the member currently owns.
-    pub partitions: Vec<TopicPartition>,
-    /// The time since the member last polled; zero while it is blocked in a poll. `None` for a static member that has
-    /// left and whose partitions are reserved.
-    #[cfg_attr(feature = "json", serde(serialize_with = "crate::common::metrics::seconds"))]
-    pub idle: Option<Duration>,
 }
 
 /// A group's committed offset for one partition.
@@ -110,6 +96,8 @@ pub struct GroupOffset {
 impl GroupOffset {
     /// Returns the number of records between the committed offset and the end of the log, excluding transaction markers
     /// and aborted records. For a work queue or share group, returns the number of unfinished jobs.
+    ///
+    /// If the offset is [beyond the log end](crate::Alert::CommitBeyondEnd), all records count, and the lag is at least 1.
     pub fn lag(&self) -> u64 {
         self.lag
     }
@@ -238,7 +226,10 @@ impl Broker {
                 listed.insert(group, (live.state, live.members.len()));
             }
         }
-        listed.extend(self.all_groups().reserved_groups().into_iter().map(|group| (group, (GroupState::Stable, 1))));
+        for group in self.all_groups().reserved_groups() {
+            let members = count_client_led(self, &group).max(1);
+            listed.insert(group, (GroupState::Stable, members));
+        }
         Ok(listed)
     }
 
@@ -345,61 +336,108 @@ impl GroupHandle {
             let is_known = found.state != GroupState::Empty || !found.offsets.is_empty();
             return if is_known { Ok(found) } else { Err(self.unknown()) };
         }
-        let offsets = self.offsets()?;
         let found = self.broker.send_group_admin(GroupAdminRequest::Describe(self.name.clone()))?;
         let GroupAdminResponse::Described { live, now, is_reserved: is_taken } = found else {
             return Err(unexpected_response());
         };
+        let GroupMembers { members, assigned } =
+            GroupMembers::new(&self.broker, &self.name, live.as_ref(), is_taken, &self.topic_names(), now);
+        let (mut offsets, mut uncommitted_lag) = (Vec::new(), 0);
+        self.visit_positions(Some(assigned), |at, committed| {
+            match committed {
+                Some(committed) => offsets.push(GroupOffset::new(at, committed)?),
+                None => uncommitted_lag += at.lag()?.0,
+            }
+            Ok(())
+        })?;
         if live.is_none() && !is_taken && offsets.is_empty() && !self.has_negative_commit()? {
             return Err(self.unknown());
         }
-        let (group, names) = (self.name.clone(), self.topic_names());
-        let uncommitted_lag = self.uncommitted_lags(false)?.iter().map(|(_, lag)| lag).sum();
-        let Some(live) = live else {
-            let state = if is_taken { GroupState::Stable } else { GroupState::Empty };
-            let (generation, assignor, members) = (0, None, Vec::new());
-            return Ok(GroupDescription { group, state, generation, assignor, members, offsets, uncommitted_lag });
+        offsets.sort_by(|a, b| a.partition.cmp(&b.partition));
+        let (state, generation, assignor) = match live {
+            Some(live) => (live.state, live.generation, live.assignor),
+            None => (if is_taken { GroupState::Stable } else { GroupState::Empty }, 0, None),
         };
-        let state_machine::GroupDescription { state, generation, assignor, members } = live;
-        let members = members.iter().map(|member| GroupMember::new(member, &names, now)).collect();
-        Ok(GroupDescription { group, state, generation, assignor, members, offsets, uncommitted_lag })
+        Ok(GroupDescription {
+            group: self.name.clone(),
+            state,
+            generation,
+            assignor,
+            members,
+            offsets,
+            uncommitted_lag,
+        })
     }
 
-    /// Counts the unread records in each partition without a commit, in the visible topics in which the group has one.
-    /// With `include_started`, also in other topics that its in-process members have started to read.
+    /// Returns the group's position and lag in the partitions that the caller may `Describe`. Only the coordinator
+    /// knows the partitions that members read and have not committed in.
     ///
     /// # Errors
     /// As [`offsets`](Self::offsets).
-    pub(crate) fn uncommitted_lags(&self, include_started: bool) -> Result<Vec<(TopicPartition, u64)>> {
+    #[cfg(feature = "network")]
+    pub(crate) fn progress(&self) -> Result<Vec<PartitionProgress>> {
         self.check(Operation::Describe)?;
-        let (groups, names) = (self.broker.all_groups(), &self.topic_names());
-        let Some(offsets) = groups.read_only_offsets()? else { return Ok(Vec::new()) };
-        let begun = groups.live(&self.name).map(|live| live.view().start_offsets).unwrap_or_default();
+        let (groups, mut all) = (self.broker.all_groups(), Vec::new());
+        groups.read_only_offsets()?;
+        let live = groups.live(&self.name).map(|live| live.view().group).filter(|it| !it.members.is_empty());
+        let (is_reserved, now) =
+            (groups.reserved_groups().contains(&self.name), self.broker.registry().context().clock.uptime());
+        let members = GroupMembers::new(&self.broker, &self.name, live.as_ref(), is_reserved, &self.topic_names(), now);
+        self.visit_positions(Some(members.assigned), |at, committed| {
+            let (lag, log) = at.lag()?;
+            all.push(PartitionProgress {
+                topic: at.partition.name().topic.to_string(),
+                partition: at.partition.name().partition,
+                committed: committed.map(|it| it.offset),
+                offset: at.offset(),
+                end: log.end,
+                lag,
+                is_beyond_end: at.position.is_beyond_end(),
+                is_upper_bound: at.partition.log().remote().is_some() && !at.is_queue(),
+            });
+            Ok(())
+        })?;
+        Ok(all)
+    }
+
+    /// Calls `visit` with the group's position and commit in each partition that the caller may `Describe`. Partitions
+    /// without a commit are included if the partitions that are `assigned` to Kafka clients are given.
+    pub(crate) fn visit_positions(
+        &self,
+        assigned: Option<Vec<TopicIdPartition>>,
+        mut visit: impl FnMut(&OpenPosition<'_>, Option<Committed>) -> Result<()>,
+    ) -> Result<()> {
+        let (groups, names) = (self.broker.all_groups(), self.topic_names());
+        let Some(offsets) = groups.read_only_offsets()? else { return Ok(()) };
+        let with_uncommitted = assigned.is_some();
+        let started = groups.live(&self.name).map(|live| live.view().start_offsets).unwrap_or_default();
+        let reading =
+            BTreeMap::from([(self.name.clone(), Reading { started, assigned: assigned.unwrap_or_default() })]);
         let partition_counts = self.broker.registry().context().meta.partition_counts();
-        let (queue, mut lags) = (self.as_queue(&offsets)?, Vec::new());
-        let uncommitted = offsets.uncommitted(&partition_counts, |group| group == self.name);
-        let mut starts = BTreeMap::from_iter(uncommitted.into_iter().map(|(_, place, offset)| (place, offset)));
-        for (place, offset) in begun {
-            let has_no_commit = || offsets.committed_with_metadata(&self.name, place).is_none();
-            if starts.contains_key(&place) || (include_started && has_no_commit()) {
-                starts.insert(place, offset);
-            }
-        }
-        for (place, from) in starts {
-            let Some(topic) = self.open(place.0, names)? else { continue };
+        let positions = group_lag::positions(Some(&offsets), &partition_counts, reading, |group| group == self.name);
+        let (queue, mut open) = (self.as_queue(&offsets)?, BTreeMap::<TopicId, Option<Topic>>::new());
+        for (place, position) in positions.into_values().flatten() {
+            let committed = offsets.committed_with_metadata(&self.name, place);
+            let position = match &committed {
+                Some(committed) => Position::Committed(committed.offset),
+                None if with_uncommitted && matches!(position, Position::Uncommitted(_)) => position,
+                None => continue,
+            };
+            let topic = match open.get(&place.0) {
+                Some(topic) => topic,
+                None => open.entry(place.0).or_insert(self.open(place.0, &names)?),
+            };
             // A partition that is being added is listed shortly before its topic has it.
-            if place.1 < topic.partition_count() {
-                let partition = topic.partition(place.1)?;
-                let log = partition.log();
-                let unread = from.max(log.start())..log.visible_end(Visibility::APPENDED);
-                let lag = match queue.as_ref().filter(|queue| queue.owns(place)) {
-                    Some(queue) => PartitionLag::new(queue, partition).lag()?,
-                    None => partition.transactions().lag(log, unread, Counted::NotAborted),
-                };
-                lags.push((partition.name().clone(), lag));
-            }
+            let Some(topic) = topic.as_ref().filter(|topic| place.1 < topic.partition_count()) else { continue };
+            let (partition, check) = (topic.partition(place.1)?, offsets.end_check());
+            // Only the coordinator checks commits in the background.
+            let position = position.checked(|offset| match groups.check_coordinates() {
+                Ok(_) => check.is_beyond_end(&self.name, partition, offset),
+                Err(_) => check.ask_end_below(partition, offset).is_some(),
+            });
+            visit(&OpenPosition::new(position, partition, queue.as_ref()), committed)?;
         }
-        Ok(lags)
+        Ok(())
     }
 
     /// Returns the group's committed offsets, sorted by topic and partition. The list is empty for an unknown group.
@@ -412,19 +450,11 @@ impl GroupHandle {
         if let Some(remote) = self.remote(Operation::Describe)? {
             return remote.offsets(&self.name);
         }
-        let Some(offsets) = self.broker.all_groups().read_only_offsets()? else { return Ok(Vec::new()) };
-        let names = self.topic_names();
-        let mut open: BTreeMap<TopicId, Option<Topic>> = BTreeMap::new();
-        let (queue, mut found) = (self.as_queue(&offsets)?, Vec::new());
-        for (id, partition, committed) in offsets.of_group(&self.name) {
-            let topic = match open.get(&id) {
-                Some(topic) => topic,
-                None => open.entry(id).or_insert(self.open(id, &names)?),
-            };
-            if let Some(topic) = topic {
-                found.push(GroupOffset::new(topic, partition, committed, queue.as_ref())?);
-            }
-        }
+        let mut found = Vec::new();
+        self.visit_positions(None, |at, committed| {
+            found.extend(committed.map(|committed| GroupOffset::new(at, committed)).transpose()?);
+            Ok(())
+        })?;
         found.sort_by(|a, b| a.partition.cmp(&b.partition));
         Ok(found)
     }
@@ -685,43 +715,9 @@ impl Target {
 }
 
 impl GroupOffset {
-    fn new(topic: &Topic, partition: PartitionId, committed: Committed, queue: Option<&StoredQueue>) -> Result<Self> {
-        let partition = topic.partition(partition)?;
-        let log = partition.log();
-        let start = log.start();
+    fn new(at: &OpenPosition<'_>, committed: Committed) -> Result<Self> {
         let Committed { offset, leader_epoch, metadata, committed_at, .. } = committed;
-        let end = log.visible_end(Visibility::APPENDED).max(start);
-        let lag = match queue.filter(|queue| queue.owns(log.partition_key())) {
-            Some(queue) => PartitionLag::new(queue, partition).lag()?,
-            None => partition.transactions().lag(log, offset..end, Counted::NotAborted),
-        };
-        Ok(Self {
-            partition: partition.name().clone(),
-            offset,
-            leader_epoch,
-            metadata,
-            committed_at,
-            log: start..end,
-            lag,
-        })
-    }
-}
-
-impl GroupMember {
-    pub(crate) fn new(
-        member: &state_machine::MemberDescription,
-        names: &BTreeMap<TopicId, TopicName>,
-        now: Duration,
-    ) -> Self {
-        let named = |(topic, partition): &TopicIdPartition| {
-            Some(TopicPartition { topic: names.get(topic)?.clone(), partition: *partition })
-        };
-        let partitions: BTreeSet<TopicPartition> = member.owned.iter().filter_map(named).collect();
-        Self {
-            id: member.id.to_string(),
-            instance: member.instance.clone(),
-            partitions: partitions.into_iter().collect(),
-            idle: member.last_poll.map(|last| now.saturating_sub(last)),
-        }
+        let (lag, log) = at.lag()?;
+        Ok(Self { partition: at.partition.name().clone(), offset, leader_epoch, metadata, committed_at, log, lag })
     }
 }

@@ -5,7 +5,6 @@ use std::time::Duration;
 use crate::broker::Broker;
 use crate::broker::auth::resource::{Operation, Resource};
 use crate::broker::pipeline_status::{PipelineKind, PipelineState, PipelineStatus, PipelineStatuses};
-use crate::clients::admin::GroupOffset;
 use crate::common::config::Start;
 use crate::common::error::{Error, Result};
 use crate::common::types::{Offset, TopicPartition};
@@ -35,8 +34,12 @@ impl Broker {
             let mut stored = PipelineStatus::new(&name, row.kind, &row.connector, state);
             stored.error = Some(row.failure).filter(|failure| !failure.is_empty());
             if row.kind == PipelineKind::Sink {
-                stored.lag =
-                    Some(self.detached().group(&group_of(&name)).offsets()?.iter().map(GroupOffset::lag).sum());
+                let mut lag = 0;
+                self.detached().group(&group_of(&name)).visit_positions(Some(Vec::new()), |at, _| {
+                    lag += at.lag()?.0;
+                    Ok(())
+                })?;
+                stored.lag = Some(lag);
             }
             all.push(running.iter().find(|status| status.name == name).cloned().unwrap_or(stored));
         }

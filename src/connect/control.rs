@@ -1,11 +1,14 @@
 //! The state that a pipeline's thread shares with its handle: the status, the request to stop, and alerts.
 
+use std::collections::BTreeMap;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use crate::broker::pipeline_status::{PipelineState, PipelineStatus, ReportsStatus};
 use crate::broker::topic::context::BrokerContext;
 use crate::broker::topic::handle::Topic;
+use crate::clients::queue_admin::group_lag::{OpenPosition, Position};
+use crate::common::types::{Offset, PartitionId};
 use crate::connect::error::ConnectorError;
 use crate::log::alert::Alert;
 use crate::platform::sync::plain::{Condvar, Mutex};
@@ -32,9 +35,9 @@ struct State {
     asked: u64,
     /// The number of those calls that are answered.
     answered: u64,
-    /// A sink's topics, each with the sum of its committed offsets. The lag is computed from them on request, because
+    /// A sink's topics, each with its committed offsets. The lag is computed from them on request, because
     /// the thread may be blocked while it grows.
-    delivered: Option<Vec<(Topic, u64)>>,
+    delivered: Option<Vec<(Topic, BTreeMap<PartitionId, Offset>)>>,
     /// A problem that does not keep the pipeline from running. The status shows it if there is no error.
     notice: Option<String>,
     /// The same, for a problem that has raised an alert.
@@ -60,7 +63,7 @@ impl Control {
         change(&mut self.state.lock().status);
     }
 
-    pub(super) fn set_delivered(&self, delivered: Vec<(Topic, u64)>) {
+    pub(super) fn set_delivered(&self, delivered: Vec<(Topic, BTreeMap<PartitionId, Offset>)>) {
         let _previous = self.state.lock().delivered.replace(delivered);
     }
 
@@ -243,11 +246,17 @@ impl ReportsStatus for Control {
             (PipelineStatus { error, ..state.status.clone() }, state.delivered.clone())
         };
         if let Some(delivered) = delivered {
-            let lag = |(topic, delivered): &(Topic, u64)| {
-                let partitions = (0..topic.partition_count()).filter_map(|id| topic.partition(id).ok());
-                partitions.map(|partition| partition.log().end()).sum::<u64>().saturating_sub(*delivered)
+            let lag = |topic: &Topic, id, committed: Option<&Offset>| {
+                let partition = topic.partition(id).ok()?;
+                let position = committed.copied().map_or(Position::Uncommitted(0), Position::Committed);
+                // A replica may only be behind its leader.
+                let position = position.checked(|at| partition.replicated().is_none() && at > partition.log().end());
+                OpenPosition::new(position, partition, None).lag().ok().map(|(lag, _)| lag)
             };
-            status.lag = Some(delivered.iter().map(lag).sum());
+            let lags = delivered.iter().flat_map(|(topic, committed)| {
+                (0..topic.partition_count()).filter_map(move |id| lag(topic, id, committed.get(&id)))
+            });
+            status.lag = Some(lags.sum());
         }
         status
     }

@@ -403,9 +403,11 @@ impl Session<'_> {
 
     /// Gives the status the committed offsets, from which it computes the lag.
     fn publish_offsets(&self) {
-        let sum =
-            |topic: &Topic| self.committed.range((topic.id(), 0)..=(topic.id(), u32::MAX)).map(|(_, at)| at).sum();
-        self.context.control.set_delivered(self.topics.iter().map(|topic| (topic.clone(), sum(topic))).collect());
+        let delivered = |topic: &Topic| {
+            let committed = self.committed.range((topic.id(), 0)..=(topic.id(), u32::MAX));
+            (topic.clone(), committed.map(|((_, partition), at)| (*partition, *at)).collect())
+        };
+        self.context.control.set_delivered(self.topics.iter().map(delivered).collect());
     }
 }
 

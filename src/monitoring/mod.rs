@@ -11,7 +11,7 @@ mod prometheus;
 mod recorder;
 mod alerting;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -27,17 +27,16 @@ use crate::broker::listener_stats::{ClientSnapshot, ListenerStats};
 use crate::broker::partition::Partition;
 use crate::broker::pipeline_status::{PipelineKind, PipelineStatus};
 use crate::broker::topic::metadata::Entry;
-use crate::clients::admin::GroupMember;
+use crate::clients::group_members::{GroupMember, GroupMembers};
 use crate::clients::queue::builder;
 use crate::clients::queue::metrics::QueueMetrics;
 use crate::clients::queue_admin::backlog::{StoredQueue, commits_of_queues};
-use crate::clients::queue_admin::lag::PartitionLag;
-use crate::common::config::{TopicConfig, Visibility};
+use crate::clients::queue_admin::group_lag::{self, OpenPosition, Position, Reading};
+use crate::common::config::TopicConfig;
 use crate::common::error::Result;
 use crate::common::metrics::{ListenerMetrics, PartitionMetrics};
 use crate::common::types::{Offset, PartitionId, Timestamp, TopicId, TopicName, TopicPartition};
 use crate::log::failure::LogFailure;
-use crate::log::isolation::index::{Counted, LAG_SCAN_BYTES};
 use crate::memory;
 use crate::monitoring::cluster::ClusterSnapshot;
 
@@ -207,6 +206,10 @@ pub struct GroupPartition {
     /// its time or for a retry does not count, and afterwards its age starts at its due time.
     #[cfg_attr(feature = "json", serde(serialize_with = "crate::common::metrics::seconds"))]
     pub oldest_unread_age: Option<Duration>,
+    /// Whether the committed offset is [beyond the log end](crate::Alert::CommitBeyondEnd). All records of the partition
+    /// then count as unread, and the lag is at least 1.
+    #[cfg_attr(feature = "json", serde(skip_serializing_if = "std::ops::Not::not"))]
+    pub is_beyond_end: bool,
 }
 
 /// Metrics of one work queue in a metrics snapshot.
@@ -371,80 +374,66 @@ impl Broker {
     }
 
     fn group_snapshots(&self, names: &BTreeMap<TopicId, TopicName>, open: &Open) -> Vec<GroupSnapshot> {
-        let groups = self.all_groups();
-        let (mut live, taken) = (groups.group_views(), groups.reserved_groups());
-        let mut offsets: BTreeMap<String, BTreeMap<TopicIdPartition, Offset>> = BTreeMap::new();
-        offsets.extend(live.iter_mut().map(|(group, look)| (group.clone(), std::mem::take(&mut look.start_offsets))));
-        offsets.extend(taken.iter().map(|group| (group.clone(), BTreeMap::new())));
-        // These are read before the commits, so that a concurrent first commit is in at least one list.
-        let partition_counts = self.registry().context().meta.partition_counts();
-        let uncommitted = groups.offsets_if_open().map(|offsets| offsets.uncommitted(&partition_counts, |_| true));
-        for (group, place, offset) in uncommitted.into_iter().flatten() {
-            let Some(log) = open.get(&place).map(|partition| partition.log()) else { continue };
-            offsets.entry(group.to_string()).or_default().entry(place).or_insert(offset.max(log.start()));
+        let (groups, context) = (self.all_groups(), self.registry().context());
+        let (mut live, reserved, offsets) = (groups.group_views(), groups.reserved_groups(), groups.offsets_if_open());
+        let (mut all_members, mut reading, now) = (BTreeMap::new(), BTreeMap::new(), context.clock.uptime());
+        for group in BTreeSet::from_iter(live.keys().chain(&reserved).cloned()) {
+            let started = live.get_mut(&group).map(|view| std::mem::take(&mut view.start_offsets)).unwrap_or_default();
+            let described = live.get(&group).map(|view| &view.group);
+            let GroupMembers { members, assigned } =
+                GroupMembers::new(self, &group, described, reserved.contains(&group), names, now);
+            all_members.insert(group.clone(), members);
+            reading.insert(group, Reading { started, assigned });
         }
-        let committed = groups.offsets_if_open().map(|offsets| offsets.all()).unwrap_or_default();
-        for (group, place, offset) in committed.into_iter().filter(|(_, (topic, _), _)| names.contains_key(topic)) {
-            offsets.entry(group.to_string()).or_default().insert(place, offset);
-        }
-        let now = self.registry().context().clock.uptime();
-        let mut queues = groups.offsets_if_open().map(|it| commits_of_queues(&it)).unwrap_or_default();
-        let snapshot = |(group, offsets): (String, BTreeMap<_, _>)| {
+        let positions = group_lag::positions(offsets.as_deref(), &context.meta.partition_counts(), reading, |_| true);
+        let mut queues = offsets.as_deref().map(commits_of_queues).unwrap_or_default();
+        let snapshot = |(group, positions): (String, BTreeMap<TopicIdPartition, Position>)| {
             let queue = queues.remove(group.as_str()).map(|commits| StoredQueue::with_commits(self, &group, commits));
-            let partition = |(place, offset)| match (&queue, open.get(&place)) {
-                (Some(Ok(queue)), Some(open)) if queue.owns(place) => Some(self.queue_partition(queue, offset, open)),
-                // Workers receive the error.
-                (Some(Err(_)), _) => self.group_partition(place, offset, names, None),
-                (_, open) => self.group_partition(place, offset, names, open),
+            // Workers receive the error.
+            let queue = queue.transpose();
+            let partition = |(place, position): (TopicIdPartition, Position)| {
+                let name = TopicPartition { topic: names.get(&place.0)?.clone(), partition: place.1 };
+                let (Some(open), Ok(queue)) = (open.get(&place), &queue) else {
+                    let is_listed = open.contains_key(&place) || matches!(position, Position::Committed(_));
+                    return is_listed.then(|| GroupPartition::unknown(name, position));
+                };
+                let position = position
+                    .checked(|at| offsets.as_ref().is_some_and(|it| it.end_check().is_beyond_end(&group, open, at)));
+                Some(GroupPartition::new(self, &OpenPosition::new(position, open, queue.as_ref())))
             };
-            let mut partitions: Vec<_> = offsets.into_iter().filter_map(partition).collect();
+            let mut partitions: Vec<_> = positions.into_iter().filter_map(partition).collect();
             partitions.sort_by(|a, b| a.partition.cmp(&b.partition));
-            let (state, generation, members) = match live.get(&group) {
-                Some(GroupView { group, .. }) => {
-                    let members = group.members.iter().map(|member| GroupMember::new(member, names, now)).collect();
-                    (group.state, group.generation, members)
-                }
-                None if taken.contains(&group) => (GroupState::Stable, 0, Vec::new()),
-                None => (GroupState::Empty, 0, Vec::new()),
+            let (state, generation) = match live.get(&group) {
+                Some(GroupView { group, .. }) => (group.state, group.generation),
+                None if reserved.contains(&group) => (GroupState::Stable, 0),
+                None => (GroupState::Empty, 0),
             };
+            let members = all_members.remove(&group).unwrap_or_default();
             GroupSnapshot { group, state, generation, members, partitions }
         };
-        offsets.into_iter().map(snapshot).collect()
-    }
-
-    /// Returns the lag and oldest unread record age of a group that is at `offset` in one partition, or `None` if the
-    /// topic was deleted and so is not in `names`. `open` is the partition, if it has been opened.
-    fn group_partition(
-        &self,
-        (topic, partition): TopicIdPartition,
-        offset: Offset,
-        names: &BTreeMap<TopicId, TopicName>,
-        open: Option<&Arc<Partition>>,
-    ) -> Option<GroupPartition> {
-        let open = open.map(|open| (open.log(), open.transactions(), open.log().visible_end(Visibility::APPENDED)));
-        // Read errors are ignored here; consumers receive them. Proxy logs are skipped so that metrics never wait for
-        // another node.
-        let next = open.filter(|(log, ..)| log.remote().is_none()).and_then(|(log, index, end)| {
-            log.time_of_next(index.next_readable(log, offset.max(log.start()), LAG_SCAN_BYTES), end).ok().flatten()
-        });
-        Some(GroupPartition {
-            partition: TopicPartition { topic: names.get(&topic)?.clone(), partition },
-            offset,
-            lag: open.map(|(log, index, end)| index.lag(log, offset..end, Counted::NotAborted)),
-            oldest_unread_age: next.map(|time| self.registry().context().clock.since(time)),
-        })
-    }
-
-    /// Returns the number of a queue's unfinished jobs in one partition, and the age of the oldest that is due.
-    fn queue_partition(&self, queue: &StoredQueue, offset: Offset, open: &Arc<Partition>) -> GroupPartition {
-        let (jobs, clock) = (PartitionLag::new(queue, open), &self.registry().context().clock);
-        let oldest_unread_age = jobs.due_since(self, clock.now()).map(|time| clock.since(time));
-        GroupPartition { partition: open.name().clone(), offset, lag: jobs.lag().ok(), oldest_unread_age }
+        positions.into_iter().map(snapshot).collect()
     }
 
     fn memory_metrics(&self) -> Vec<MemoryTopicSnapshot> {
         let metrics = self.memory_directory().metrics().into_iter();
         metrics.map(|(topic, metrics)| MemoryTopicSnapshot { topic, metrics }).collect()
+    }
+}
+
+impl GroupPartition {
+    fn new(broker: &Broker, at: &OpenPosition<'_>) -> Self {
+        Self {
+            partition: at.partition.name().clone(),
+            offset: at.offset(),
+            lag: at.lag().ok().map(|(lag, _)| lag),
+            oldest_unread_age: at.oldest_unread_age(broker),
+            is_beyond_end: at.position.is_beyond_end(),
+        }
+    }
+
+    /// Describes a position whose lag cannot be counted.
+    fn unknown(partition: TopicPartition, position: Position) -> Self {
+        Self { partition, offset: position.offset(0), lag: None, oldest_unread_age: None, is_beyond_end: false }
     }
 }
 

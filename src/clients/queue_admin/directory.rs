@@ -15,7 +15,8 @@ use crate::clients::follower::handle::Follower;
 use crate::clients::queue::state_store::{QUEUE_TOPIC, replicated_topic_of, worker_settings};
 use crate::clients::queue::stored_state::StoredState;
 use crate::clients::queue_admin::backlog::{Commits, StoredQueue, is_by_queue};
-use crate::clients::queue_admin::job_log::{JobLog, ScanBudget, Visit, next_in, offsets_in, ranges_from};
+use crate::clients::queue_admin::group_lag::Position;
+use crate::clients::queue_admin::job_log::{JobLog, Visit, next_in, ranges_from};
 use crate::clients::queue_admin::messages::{QueueCommand, QueueReply, QueueRequest};
 use crate::clients::queue_admin::state::StateHandle;
 use crate::clients::queue_admin::view::{JobSource, QueueTopics, QueueView, partitions_of};
@@ -50,7 +51,8 @@ pub struct StoredPosition {
     pub partition: TopicPartition,
     /// The committed offset, if there is one.
     pub committed: Option<Offset>,
-    /// The log end offset and the lag, or `None` if the directory is that of a cluster node without a replica.
+    /// The log end offset and the lag. `None` if the directory is that of a cluster node whose replica is missing or does
+    /// not reach the committed offset.
     pub end_and_lag: Option<(Offset, u64)>,
 }
 
@@ -111,17 +113,18 @@ impl StoredGroups {
                 Err(Error::NotOnThisNode { .. }) => {}
                 Err(error) => return Err(error),
                 Ok(log) if committed.is_none() && log.offsets().is_empty() => continue,
-                Ok(log) if committed.is_none() && !queue.owns(place) => {
-                    let resume_point = self.resume_points.get(&OffsetKey::new(place.0, place.1, group));
-                    let unread = ranges_from(&[log.offsets()], resume_point.copied().unwrap_or(0));
-                    end_and_lag = Some((log.offsets().end, log.count(&unread)?));
-                }
-                // A consumer's commit is like a reset: every record after it counts.
+                // The node may only be behind the leader.
+                Ok(log) if committed > Some(log.offsets().end) && self.follower.is_cluster_node() => {}
                 Ok(log) => {
-                    let backlog = queue.backlog(place, &*log);
-                    end_and_lag = Some((log.offsets().end, backlog.lag(&*log)?));
-                    committed =
-                        committed.map(|it| if self.share_groups.contains(group) { backlog.start() } else { it });
+                    let resume_point = self.resume_points.get(&OffsetKey::new(place.0, place.1, group));
+                    let position = committed
+                        .map_or(Position::Uncommitted(resume_point.copied().unwrap_or(0)), Position::Committed)
+                        .checked(|offset| offset > log.offsets().end);
+                    let jobs = queue.owns(place).then(|| queue.backlog(place, &*log));
+                    end_and_lag = Some((log.offsets().end, position.lag(&*log, jobs.as_ref())?));
+                    if let Some(jobs) = jobs.filter(|_| self.share_groups.contains(group)) {
+                        committed = committed.map(|_| jobs.start());
+                    }
                 }
             }
             positions.push(StoredPosition { partition, committed, end_and_lag });
@@ -132,14 +135,15 @@ impl StoredGroups {
     /// Runs a request that changes nothing. Running jobs and workers are unknown.
     ///
     /// # Errors
-    /// [`Error::UnknownGroup`] if there is no such queue, [`Error::Unsupported`] for a change, and any error from reading
+    /// [`Error::UnknownGroup`] if there is no such queue, [`Error::Unsupported`] for a change or a group's lag, and any error from reading
     /// the files.
     pub fn run(&mut self, request: &QueueRequest) -> Result<QueueReply> {
         let (name, command) = match request {
             QueueRequest::List => return self.queues().map(QueueReply::Names),
-            QueueRequest::UncommittedLag(group) => {
-                let uncommitted = self.positions(group)?.into_iter().filter(|it| it.committed.is_none());
-                return Ok(QueueReply::of_lags(uncommitted.filter_map(|it| Some((it.partition, it.end_and_lag?.1)))));
+            QueueRequest::GroupLag(_) => {
+                return Err(Error::Unsupported {
+                    what: "this request needs a broker; call `positions` instead".into(),
+                });
             }
             QueueRequest::Queue(name, command) => (name, command),
         };
@@ -293,14 +297,12 @@ impl JobLog for FileLog<'_> {
     }
 
     fn count(&self, ranges: &[Range<Offset>]) -> Result<u64> {
-        let (mut records, mut budget, mut is_cut_short) = (0, ScanBudget(LAG_SCAN_BYTES), false);
-        let stopped = self.read_retained(ranges, &mut |record| {
-            let spent = budget.spend(record);
-            (records, is_cut_short) = (records + u64::from(spent.is_continue()), spent.is_break());
-            spent
-        })?;
-        Ok(records
-            + if is_cut_short || !self.is_read_committed { offsets_in(&ranges_from(ranges, stopped)) } else { 0 })
+        let Some(from) = ranges.iter().find(|range| !range.is_empty()).map(|range| range.start) else { return Ok(0) };
+        let from = from.clamp(self.offsets.start, self.offsets.end);
+        let outcomes = self.follower.outcomes(&self.partition, from, LAG_SCAN_BYTES)?;
+        let first_open = outcomes.first_open().filter(|_| self.is_read_committed && outcomes.next >= self.offsets.end);
+        let readable = |range: &Range<Offset>| range.start..range.end.min(first_open.unwrap_or(Offset::MAX));
+        Ok(ranges.iter().map(|range| outcomes.count_records(&readable(range), false)).sum())
     }
 
     fn scan(&self, ranges: &[Range<Offset>], visit: &mut Visit<'_>) -> Result<()> {

@@ -9,6 +9,7 @@ use crate::broker::partition::Partition;
 use crate::clients::queue::state_record::Key;
 use crate::clients::queue_admin::backlog::{Backlog, StoredQueue};
 use crate::clients::queue_admin::job_log::{JobLog, PartitionLog, ScanBudget, ranges_from, single_ranges};
+#[cfg(feature = "network")]
 use crate::common::error::Result;
 use crate::common::types::{Offset, Timestamp};
 use crate::log::isolation::index::LAG_SCAN_BYTES;
@@ -30,8 +31,8 @@ struct WaitingRun {
 
 /// A queue's unfinished jobs in a partition that is open in this broker. It never waits for another node.
 pub(crate) struct PartitionLag {
-    log: PartitionLog,
-    backlog: Backlog,
+    pub(super) log: PartitionLog,
+    pub(super) backlog: Backlog,
 }
 
 impl PartitionLag {
@@ -52,6 +53,7 @@ impl PartitionLag {
     ///
     /// # Errors
     /// As [`JobLog::count`].
+    #[cfg(feature = "network")]
     pub(crate) fn lag(&self) -> Result<u64> {
         self.backlog.lag(&self.log)
     }

@@ -4,8 +4,13 @@
 //! at the end, and a struct cannot change. The field names of the descriptions are keys of the JSON output.
 #![cfg_attr(not(feature = "kafka"), allow(dead_code, unreachable_pub, reason = "only the Kafka client exports these"))]
 
+use std::ops::Range;
+
 use serde::{Deserialize, Serialize};
 
+use crate::clients::queue_admin::group_lag::Position;
+use crate::clients::queue_admin::job_log::{JobLog, Visit, offsets_in};
+use crate::common::error::{Error, Result};
 use crate::common::types::{Offset, PartitionId, TopicPartition};
 
 /// The maximum number of jobs that one [`QueueCommand::Peek`] returns.
@@ -35,9 +40,9 @@ pub enum QueueRequest {
     List,
     /// Runs a command for the queue with this name.
     Queue(String, QueueCommand),
-    /// Counts the lag of any group in its partitions without a commit. Kafka's protocol does not tell where the group
-    /// would continue in them. Reply: `Lag`.
-    UncommittedLag(String),
+    /// Counts the lag of any group, as the coordinator's metrics do. Kafka's protocol does not tell where a group would
+    /// continue in a partition without a commit, nor which offsets are transaction markers. Reply: `Progress`.
+    GroupLag(String),
 }
 
 /// The reply to a [`QueueRequest`].
@@ -55,11 +60,75 @@ pub enum QueueReply {
     Changed(u64),
     /// The workers, or `None` if they are unknown.
     Workers(Option<Vec<WorkerDescription>>),
+    /// A group's position and lag in each partition.
+    Progress(Vec<PartitionProgress>),
 }
 
-impl QueueReply {
-    pub(crate) fn of_lags(lags: impl IntoIterator<Item = (TopicPartition, u64)>) -> Self {
-        Self::Lag(lags.into_iter().map(|(place, lag)| (place.topic.to_string(), place.partition, lag)).collect())
+/// A group's position and lag in one partition.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct PartitionProgress {
+    /// The topic's name.
+    pub topic: String,
+    /// The partition's number.
+    pub partition: PartitionId,
+    /// The committed offset, if there is one.
+    pub committed: Option<Offset>,
+    /// The committed offset, or else the first unread one.
+    pub offset: Offset,
+    /// The log end offset up to which the lag was counted.
+    pub end: Offset,
+    /// The number of unread records, or of a queue's unfinished jobs.
+    pub lag: u64,
+    /// Whether the committed offset is beyond the log end. All records then count as unread, and the lag is at least 1.
+    pub is_beyond_end: bool,
+    /// Whether the lag includes transaction markers and aborted records, because it was counted without the log.
+    pub is_upper_bound: bool,
+}
+
+impl PartitionProgress {
+    /// Returns a group's progress in a partition whose leader has the offsets `log`, which must have been read after
+    /// `committed`.
+    ///
+    /// `counted` is the reply of a Headwater coordinator, whose replica may be behind the leader. Without it, as with
+    /// other brokers, the lag follows from the offsets alone, and a group without a commit has read nothing.
+    pub fn at_leader(
+        place: &TopicPartition,
+        committed: Option<Offset>,
+        log: Range<Offset>,
+        counted: Option<Self>,
+    ) -> Self {
+        let position = committed.map_or(Position::Uncommitted(0), Position::Committed).checked(|at| at > log.end);
+        if let Some(counted) = counted.filter(|it| it.is_beyond_end || !position.is_beyond_end()) {
+            let newer = log.end.saturating_sub(counted.end.max(counted.offset));
+            return Self { end: counted.end.max(log.end), lag: counted.lag.saturating_add(newer), ..counted };
+        }
+        Self {
+            topic: place.topic.to_string(),
+            partition: place.partition,
+            committed,
+            offset: position.offset(log.start),
+            end: log.end,
+            lag: position.lag(&OffsetsOnly(log), None).unwrap_or_default(),
+            is_beyond_end: position.is_beyond_end(),
+            is_upper_bound: true,
+        }
+    }
+}
+
+/// A log of which only the offsets are known, so that each of them counts as a record.
+struct OffsetsOnly(Range<Offset>);
+
+impl JobLog for OffsetsOnly {
+    fn offsets(&self) -> Range<Offset> {
+        self.0.clone()
+    }
+
+    fn count(&self, ranges: &[Range<Offset>]) -> Result<u64> {
+        Ok(offsets_in(ranges))
+    }
+
+    fn scan(&self, _: &[Range<Offset>], _: &mut Visit<'_>) -> Result<()> {
+        Err(Error::Unsupported { what: "the records of this partition are on another host".into() })
     }
 }
 

@@ -394,7 +394,7 @@ export const group = {
     section("Partitions",
       table("Lag by partition", [
         { head: "Partition", is: "name", cell: ({ partition }) => link(to(["topic", partition.topic]), `${partition.topic}-${partition.partition}`) },
-        { head: "Next offset", is: "number", cell: ({ partition, offset }) => link(to(["records", partition.topic], { partition: partition.partition, from: offset }), count(offset)) },
+        { head: "Next offset", is: "number", cell: ({ partition, offset, is_beyond_end }) => (is_beyond_end ? `${count(offset)}, beyond the log end` : link(to(["records", partition.topic], { partition: partition.partition, from: offset }), count(offset))) },
         { head: "Lag", is: "number", cell: ({ lag }) => (lag === null ? "…" : count(lag)) },
         { head: "Oldest unread", is: "number", cell: ({ oldest_unread_age }) => age(oldest_unread_age) },
         { head: "Assigned to", is: "minor id", cell: ({ member }) => member ?? h("span", { class: "quiet" }, "unassigned") },
@@ -403,7 +403,7 @@ export const group = {
     section("Members",
       table("Members", [
         { head: "Member", is: "name id", cell: ({ id, instance }) => [instance && [h("strong", {}, instance), " "], id] },
-        { head: "Last poll", is: "number", cell: ({ idle }) => (idle === null ? "disconnected" : idle < 1 ? "now" : `${age(idle)} ago`) },
+        { head: "Last poll", is: "number", cell: ({ idle, instance }) => (idle === null ? (instance ? "disconnected" : "unknown") : idle < 1 ? "now" : `${age(idle)} ago`) },
         { head: "Partitions", is: "minor", cell: (member) => [member.partitions.join(", "), member.partition_count > member.partitions.length && ` and ${member.partition_count - member.partitions.length} more`] },
       ], it.members, "This group has no members."),
       rest(it.member_count, it.members)),

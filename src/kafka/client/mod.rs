@@ -38,7 +38,8 @@ use std::time::Duration;
 #[cfg(feature = "kafka")]
 pub use crate::clients::queue_admin::directory::{StoredGroups, StoredPosition};
 pub use crate::clients::queue_admin::messages::{
-    JobCounts, JobStatus, PeekedJob, QueueCommand, QueueDescription, QueueReply, QueueRequest, WorkerDescription,
+    JobCounts, JobStatus, PartitionProgress, PeekedJob, QueueCommand, QueueDescription, QueueReply, QueueRequest,
+    WorkerDescription,
 };
 pub use crate::kafka::txn::admin::TransactionDescription;
 pub use crate::outbound::tcp::connect as connect_tcp;

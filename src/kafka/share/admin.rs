@@ -21,7 +21,7 @@ impl QueueRequest {
     pub fn run(&self, broker: &Broker) -> Result<QueueReply> {
         let (queue, command) = match self {
             Self::List => return local::list(broker).map(QueueReply::Names),
-            Self::UncommittedLag(group) => return broker.group(group).uncommitted_lags(true).map(QueueReply::of_lags),
+            Self::GroupLag(group) => return broker.group(group).progress().map(QueueReply::Progress),
             Self::Queue(queue, command) => (queue, command),
         };
         let authorized = AuthorizedCommand::new(broker, queue, *command)?;

@@ -84,8 +84,7 @@ impl TransactionIndex {
             let first_open =
                 scan.outcomes.first_open().filter(|_| counted == Counted::Committed && scan.outcomes.next >= scan_end);
             let offsets = offsets.start..first_open.map_or(offsets.end, |first| first.min(offsets.end));
-            let aborted = if counted == Counted::All { 0 } else { scan.outcomes.aborted.count(&offsets) };
-            offsets.end.saturating_sub(offsets.start) - scan.outcomes.empty.count(&offsets) - aborted
+            scan.outcomes.count_records(&offsets, counted == Counted::All)
         };
         let all = offsets.end.saturating_sub(offsets.start);
         if all == 0 { 0 } else { self.with_scan(log, offsets.start, count).unwrap_or(all) }

@@ -1,6 +1,6 @@
 //! The `--dir` backend of the commands that need a broker: opens the data directory, and locks it, in this process.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use headwater::client::{
@@ -10,6 +10,7 @@ use headwater::memory;
 use headwater::{
     Acks, Acl, Alert, Broker, BrokerBuilder, Consumer, Error, GroupMember, IsolationLevel, Offset, PartitionId,
     Producer, Quota, QuotaEntity, Record, RecordMetadata, Start, TopicConfig, TopicName, TopicPartition, User,
+    Visibility,
 };
 
 use crate::backend::{Backend, PartialSend, ReadBackend, Reader, RecordCallback, Settings, invalid_replicas};
@@ -103,7 +104,9 @@ impl ReadBackend for Embedded {
         if let Start::Offset(offset) = place {
             return Ok(partitions.map(|_| offset).collect());
         }
-        let mut reader = topic.consumer(Start::Earliest).isolation_level(self.isolation_level).build()?;
+        // The CLI stores no positions, so asking for them need not wait for an fsync.
+        let reader = topic.consumer(Start::Earliest).visibility(Visibility::APPENDED);
+        let mut reader = reader.isolation_level(self.isolation_level).build()?;
         let named = |partition| TopicPartition { topic: topic.name().clone(), partition };
         Ok(partitions.map(|partition| reader.seek_to(&named(partition), place)).collect::<Result<_, Error>>()?)
     }
@@ -232,14 +235,6 @@ impl Backend for Embedded {
     fn committed(&mut self, group: &str) -> Result<Vec<(TopicPartition, Offset)>, Failure> {
         let offsets = self.broker.group(group).offsets()?;
         Ok(offsets.into_iter().map(|committed| (committed.partition, committed.offset)).collect())
-    }
-
-    fn count_unreadable(&mut self, group: &str) -> Result<BTreeMap<TopicPartition, u64>, Failure> {
-        let committed = self.broker.group(group).offsets()?;
-        Ok(committed
-            .iter()
-            .map(|it| (it.partition.clone(), it.log.end.saturating_sub(it.offset).saturating_sub(it.lag())))
-            .collect())
     }
 
     fn share_offsets(&mut self, group: &str) -> Result<Option<Vec<ShareOffset>>, Failure> {

@@ -143,7 +143,11 @@ pub(crate) trait Backend: ReadBackend {
     fn committed(&mut self, group: &str) -> Result<Vec<(TopicPartition, Offset)>, Failure>;
     /// Counts the transaction markers and aborted records after each committed offset of `group`, so that the lag can
     /// exclude them. Scans at most 16 MiB per partition, and omits partitions that the user may not read.
-    fn count_unreadable(&mut self, group: &str) -> Result<BTreeMap<TopicPartition, u64>, Failure>;
+    ///
+    /// A broker in this process counts nothing, because the lag that it reports already excludes them.
+    fn count_unreadable(&mut self, _group: &str) -> Result<BTreeMap<TopicPartition, u64>, Failure> {
+        Ok(BTreeMap::new())
+    }
     /// Returns the positions of a share group, or `None` if `group` is not one.
     fn share_offsets(&mut self, group: &str) -> Result<Option<Vec<ShareOffset>>, Failure>;
     fn set_offsets(&mut self, group: &str, places: &[(TopicPartition, Offset)]) -> Result<(), Failure>;

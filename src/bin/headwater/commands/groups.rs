@@ -1,11 +1,11 @@
 //! `headwater groups`: lists consumer groups, shows their lag, resets their offsets and deletes them.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::ops::Range;
 
 use clap::{Args, Subcommand};
 use headwater::client::{
-    GroupSummary, Positions, QueueCommand, QueueReply, QueueRequest, ShareOffset, StoredGroups, StoredPosition,
+    GroupSummary, PartitionProgress, Positions, QueueCommand, QueueReply, QueueRequest, ShareOffset, StoredGroups,
+    StoredPosition,
 };
 use headwater::{Error, GroupState, Offset, PartitionId, Start, Timestamp, TopicName, TopicPartition};
 use serde::Serialize;
@@ -168,6 +168,9 @@ struct Progress {
     /// The number of unread records, excluding transaction markers and aborted records. For a queue or share group, the
     /// number of unfinished jobs. Without a commit or a member, only Headwater can tell it.
     lag: Option<u64>,
+    /// Whether the committed offset is beyond the log end. All records then count as unread.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    is_beyond_end: bool,
     /// The ID of the member that the partition is assigned to.
     member: Option<String>,
     /// The IDs of all members that a share group has assigned the partition to. `member` is the first of them.
@@ -298,25 +301,36 @@ fn describe_files(files: &mut StoredGroups, named: &[&String]) -> Result<Vec<Pro
                 committed,
                 end: end_and_lag.map(|(end, _)| end),
                 lag: end_and_lag.map(|(_, lag)| lag),
+                is_beyond_end: end_and_lag.is_some_and(|(end, _)| committed > Some(end)),
                 member: None,
                 members: Vec::new(),
                 members_unknown: true,
             });
         }
     }
+    progress.iter().for_each(warn_if_beyond_end);
     Ok(progress)
 }
 
-/// Returns the lag in each partition that `request` counts. There is none unless the broker is Headwater and has the group.
-fn lags(store: &mut dyn Backend, request: &QueueRequest) -> Result<BTreeMap<TopicPartition, u64>, Failure> {
-    let lags = match store.queue_admin(request) {
-        Ok(QueueReply::Lag(lags)) => lags,
-        Ok(_) | Err(Failure::Error { kind: "unknown_group" | "unsupported", .. }) => Vec::new(),
+fn warn_if_beyond_end(Progress { group, topic, partition, is_beyond_end, .. }: &Progress) {
+    if *is_beyond_end {
+        warn(&format!(
+            "the offset of group {group:?} in {topic}-{partition} is beyond the log end, so it would skip new records; \
+             run `headwater groups reset`"
+        ));
+    }
+}
+
+/// Returns the lag that the broker counts in each partition. There is none unless the broker is Headwater.
+fn counted_lags(store: &mut dyn Backend, group: &str) -> Result<BTreeMap<TopicPartition, PartitionProgress>, Failure> {
+    let all = match store.queue_admin(&QueueRequest::GroupLag(group.into())) {
+        Ok(QueueReply::Progress(all)) => all,
+        Ok(_) | Err(Failure::Error { kind: "unsupported", .. }) => Vec::new(),
         Err(failure) => return Err(failure),
     };
     let named =
-        |(topic, partition, lag): (String, _, _)| Ok((TopicPartition { topic: parse_topic(&topic)?, partition }, lag));
-    lags.into_iter().map(named).collect()
+        |it: PartitionProgress| Ok((TopicPartition { topic: parse_topic(&it.topic)?, partition: it.partition }, it));
+    all.into_iter().map(named).collect()
 }
 
 /// Describes the groups that the user may describe, and warns of the others.
@@ -355,11 +369,6 @@ fn describe(store: &mut dyn Backend, group: &str) -> Result<Vec<Progress>, Failu
     });
     let read = members.iter().flat_map(|member| &member.partitions);
     let partitions: BTreeSet<TopicPartition> = committed.keys().chain(read).cloned().collect();
-    let mut unfinished = lags(store, &QueueRequest::Queue(group.into(), QueueCommand::Lag))?;
-    unfinished.extend(shared.iter().flatten().filter_map(|it| Some((it.partition.clone(), it.lag?))));
-    let is_counted = shared.is_some() || committed.keys().all(|place| unfinished.contains_key(place));
-    let unreadable = if is_counted { BTreeMap::new() } else { store.count_unreadable(group)? };
-    let mut progress = Vec::new();
     let mut ranges = Vec::new();
     for topic in partitions.iter().map(|place| &place.topic).collect::<BTreeSet<_>>() {
         let place = |partition| TopicPartition { topic: topic.clone(), partition };
@@ -370,35 +379,38 @@ fn describe(store: &mut dyn Backend, group: &str) -> Result<Vec<Progress>, Failu
             found => ranges.extend((0..).map(place).zip(found?)),
         }
     }
-    ranges.retain(|(place, range)| partitions.contains(place) || !range.is_empty());
-    let uncommitted = match ranges.iter().all(|(place, _)| committed.contains_key(place)) {
-        true => BTreeMap::new(),
-        false => lags(store, &QueueRequest::UncommittedLag(group.into()))?,
-    };
-    ranges.retain(|(place, _)| {
-        partitions.contains(place) || uncommitted.contains_key(place) || unfinished.contains_key(place)
-    });
-    for (place, Range { start, end }) in ranges {
-        let offset = committed.get(&place).copied();
+    let mut counted = counted_lags(store, group)?;
+    let unfinished = BTreeMap::from_iter(shared.iter().flatten().filter_map(|it| Some((&it.partition, it.lag?))));
+    let mut rows = Vec::new();
+    for (place, log) in ranges {
+        let is_counted = counted.contains_key(&place) || unfinished.contains_key(&place);
+        if partitions.contains(&place) || (is_counted && !log.is_empty()) {
+            let at = PartitionProgress::at_leader(&place, committed.get(&place).copied(), log, counted.remove(&place));
+            rows.push((place, at));
+        }
+    }
+    let has_markers = |at: &PartitionProgress| at.is_upper_bound && !at.is_beyond_end;
+    let is_exact = shared.is_some() || !rows.iter().any(|(_, at)| has_markers(at));
+    let unreadable = if is_exact { BTreeMap::new() } else { store.count_unreadable(group)? };
+    let mut progress = Vec::new();
+    for (place, at) in rows {
         let owners = members.iter().filter(|member| member.partitions.contains(&place));
         let owners: Vec<String> = owners.map(|member| member.id.clone()).collect();
-        let unread = match offset {
-            Some(offset) => end.saturating_sub(offset).saturating_sub(*unreadable.get(&place).unwrap_or(&0)),
-            // Unless the broker knows better, a member is taken to read its partition from the start.
-            None => uncommitted.get(&place).copied().unwrap_or(end.saturating_sub(start)),
-        };
+        let unread = at.lag.saturating_sub(unreadable.get(&place).copied().filter(|_| has_markers(&at)).unwrap_or(0));
         progress.push(Progress {
             group: group.into(),
-            topic: place.topic.to_string(),
-            partition: place.partition,
-            committed: offset,
-            end: Some(end),
-            lag: Some(unfinished.get(&place).copied().unwrap_or(unread)),
+            topic: at.topic,
+            partition: at.partition,
+            committed: if shared.is_some() { committed.get(&place).copied() } else { at.committed },
+            end: Some(at.end),
+            lag: Some(unfinished.get(&place).copied().filter(|_| !at.is_beyond_end).unwrap_or(unread)),
+            is_beyond_end: at.is_beyond_end,
             member: owners.first().cloned(),
             members: if shared.is_some() { owners } else { Vec::new() },
             members_unknown: false,
         });
     }
+    progress.iter().for_each(warn_if_beyond_end);
     Ok(progress)
 }
 

@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use crate::broker::group::remote::mailboxes::Mailboxes;
 use crate::clients::admin::{GroupDescription, GroupListing, GroupOffset, RemoteGroups};
-use crate::clients::queue_admin::messages::{QueueCommand, QueueReply, QueueRequest};
+use crate::clients::queue_admin::messages::{PartitionProgress, QueueReply, QueueRequest};
 use crate::common::config::Start;
 use crate::common::error::{Error, Result};
 use crate::common::types::{Offset, Timestamp, TopicName, TopicPartition};
@@ -45,7 +45,7 @@ impl GroupAdmin {
         })?
     }
 
-    /// Returns the group's offsets, and its lag in the partitions of the same topics that have no commit.
+    /// Returns the group's offsets, and its lag in the partitions that have no commit.
     fn offsets_and_lag(&self, client: &mut Client, group: &str) -> Result<(Vec<GroupOffset>, u64), ClientError> {
         let committed: Vec<_> = match client.share_offsets(group).or_else(none_if_unsupported)? {
             Some(offsets) => offsets.into_iter().map(|it| (it.partition, it.start, String::new(), it.lag)).collect(),
@@ -58,34 +58,34 @@ impl GroupAdmin {
         for topic in BTreeSet::from_iter(committed.iter().map(|(partition, ..)| &partition.topic)) {
             logs.extend(log_ranges(client, topic)?);
         }
-        let queue_lags = self.lags(client, &QueueRequest::Queue(group.into(), QueueCommand::Lag))?.unwrap_or_default();
+        let mut counted = self.counted_lags(client, group)?;
         let offset = |(partition, offset, metadata, lag): (TopicPartition, Offset, String, Option<u64>)| {
             let log: Range<Offset> = logs.remove(&partition)?;
-            let lag = queue_lags.get(&partition).copied().or(lag);
-            let lag = lag.unwrap_or(log.end.saturating_sub(offset.max(log.start)));
+            let at = PartitionProgress::at_leader(&partition, Some(offset), log.clone(), counted.remove(&partition));
+            let lag = lag.filter(|_| !at.is_beyond_end).unwrap_or(at.lag);
             Some(GroupOffset { partition, offset, leader_epoch: None, metadata, committed_at: Timestamp(0), log, lag })
         };
         let offsets = committed.into_iter().filter_map(offset).collect();
-        let uncommitted = match self.lags(client, &QueueRequest::UncommittedLag(group.into()))? {
-            Some(lags) => lags.values().sum(),
-            None => logs.values().map(|log| log.end - log.start).sum(),
-        };
-        Ok((offsets, uncommitted))
+        let mut uncommitted = 0;
+        for (partition, log) in logs {
+            uncommitted += PartitionProgress::at_leader(&partition, None, log, counted.remove(&partition)).lag;
+        }
+        Ok((offsets, uncommitted + counted.values().map(|it| it.lag).sum::<u64>()))
     }
 
-    /// Asks a Headwater broker for lags that offsets do not show. Returns `None` if it has none for this group.
-    fn lags(
+    /// Asks a Headwater broker for the lag, which offsets alone do not show. Other brokers count none.
+    fn counted_lags(
         &self,
         client: &mut Client,
-        request: &QueueRequest,
-    ) -> Result<Option<BTreeMap<TopicPartition, u64>>, ClientError> {
-        let named = |(topic, partition, lag): (String, _, _)| {
-            Some((TopicPartition { topic: TopicName::new(&topic).ok()?, partition }, lag))
+        group: &str,
+    ) -> Result<BTreeMap<TopicPartition, PartitionProgress>, ClientError> {
+        let named = |it: PartitionProgress| {
+            Some((TopicPartition { topic: TopicName::new(&it.topic).ok()?, partition: it.partition }, it))
         };
-        match self.connector.is_headwater().then(|| client.queue_admin(request)) {
-            Some(Ok(QueueReply::Lag(lags))) => Ok(Some(lags.into_iter().filter_map(named).collect())),
+        match self.connector.is_headwater().then(|| client.queue_admin(&QueueRequest::GroupLag(group.into()))) {
+            Some(Ok(QueueReply::Progress(all))) => Ok(all.into_iter().filter_map(named).collect()),
             Some(Err(error)) if error.may_pass() => Err(error),
-            _ => Ok(None),
+            _ => Ok(BTreeMap::new()),
         }
     }
 }
