@@ -31,6 +31,7 @@ mod secured;
 
 mod cluster;
 mod cluster_backup;
+mod compaction_size;
 mod conversion;
 #[cfg(feature = "dashboard")]
 mod dashboard;
@@ -41,9 +42,12 @@ mod hostile;
 mod isolation;
 mod job_client;
 mod job_model;
+#[cfg(feature = "cli")]
+mod lag;
 mod login;
 mod model;
 mod observe;
+mod offsets;
 #[cfg(all(feature = "cli", unix))]
 mod pipelines;
 mod pipelining;
