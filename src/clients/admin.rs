@@ -12,10 +12,10 @@ use crate::broker::group::remote::admin_messages::{GroupAdminRequest, GroupAdmin
 use crate::broker::group::state_machine::GroupState;
 use crate::broker::group::topic_metadata::TopicIdPartition;
 use crate::broker::topic::handle::Topic;
-use crate::clients::group_members::{GroupMembers, count_client_led};
 use crate::clients::queue::builder::table_if_any;
 use crate::clients::queue_admin::backlog::{Commits, StoredQueue, is_by_queue};
 use crate::clients::queue_admin::group_lag::{self, OpenPosition, Position, Reading};
+use crate::clients::queue_admin::group_members::{GroupMembers, count_client_led};
 #[cfg(feature = "network")]
 use crate::clients::queue_admin::messages::PartitionProgress;
 use crate::common::config::OpenMode;
@@ -26,7 +26,7 @@ use crate::common::types::{
 };
 use crate::log::Log;
 
-pub use crate::clients::group_members::GroupMember;
+pub use crate::clients::queue_admin::group_members::GroupMember;
 
 /// A summary of a consumer group, returned by [`Broker::groups`].
 #[derive(Clone, PartialEq, Eq, Debug)]

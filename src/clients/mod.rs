@@ -9,5 +9,4 @@ pub(crate) mod queue;
 pub(crate) mod queue_layout;
 pub(crate) mod follower;
 pub(crate) mod queue_admin;
-pub(crate) mod group_members;
 pub(crate) mod admin;

@@ -7,12 +7,8 @@ use std::sync::Arc;
 use std::time::Duration;
 use std::{fmt, io};
 
-#[cfg(feature = "kafka")]
-use crate::batch::outcomes::Outcomes;
 use crate::broker::topic::metadata::Entry;
 use crate::clients::follower::catalog::{Catalog, Topics};
-#[cfg(feature = "kafka")]
-use crate::clients::follower::cursor::FileCursor;
 use crate::clients::follower::cursor::files::{DataFiles, PartitionFiles};
 use crate::common::config::{Start, TopicConfig};
 use crate::common::error::{Error, Result};
@@ -188,31 +184,6 @@ impl Follower {
     #[cfg(feature = "kafka")]
     pub(crate) fn offsets_of(&self, partition: &TopicPartition) -> Result<Range<Offset>> {
         self.query_any(partition, |files| files.offsets())
-    }
-
-    /// Reads about `bytes` of a partition from `from` on, and returns the outcomes of the transactions there.
-    #[cfg(feature = "kafka")]
-    pub(crate) fn outcomes(&self, partition: &TopicPartition, from: Offset, bytes: usize) -> Result<Outcomes> {
-        self.query_any(partition, |files| {
-            let (mut cursor, mut outcomes) = (FileCursor::new(Arc::clone(files), from), Outcomes::new(from));
-            let mut read = 0;
-            while read < bytes {
-                let fetched = match cursor.next() {
-                    Ok(Some(fetched)) => fetched,
-                    Ok(None) => break,
-                    Err(Error::OffsetOutOfRange { offset, first, .. }) if offset < first => {
-                        cursor.seek(first);
-                        outcomes = Outcomes::new(first);
-                        continue;
-                    }
-                    Err(error) => return Err(error),
-                };
-                let batch = fetched.batch()?;
-                outcomes.add(&batch);
-                read += batch.bytes().len();
-            }
-            Ok(outcomes)
-        })
     }
 
     fn entry(&self, topic: &str) -> Result<Entry> {

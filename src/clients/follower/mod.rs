@@ -9,6 +9,8 @@ mod watch;
 mod cursor;
 mod isolation;
 pub(crate) mod handle;
+#[cfg(feature = "kafka")]
+mod outcomes;
 pub(crate) mod bookmark;
 mod subscription;
 mod partition;

@@ -6,7 +6,7 @@
 //! - `job_log`: counts and scans the records of a partition. `state`: finds a queue's stored state.
 //! - `backlog`: the topics of a queue, and its unfinished jobs in each partition. `lag` reports their number and age.
 //!   `duplicates` finds the unread records that are not jobs, because another job has their ID.
-//! - `group_lag`: the lag of any group, whether it is a queue or not.
+//! - `group_lag` and `group_members`: the lag and the members of any group, whether it is a queue or not.
 //! - `messages`: the operator's commands and their replies. `view` describes a queue, and lists its jobs in a `sample`.
 //! - `local` runs commands on a broker, and `directory` on the files of a data directory.
 
@@ -16,6 +16,7 @@ mod duplicates;
 pub(crate) mod backlog;
 pub(crate) mod lag;
 pub(crate) mod group_lag;
+pub(crate) mod group_members;
 #[cfg(feature = "network")]
 pub(crate) mod messages;
 #[cfg(feature = "network")]

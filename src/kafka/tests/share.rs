@@ -55,6 +55,7 @@ impl Setup {
     fn open(fs: Simulated) -> Self {
         let clock = Clock::manual(Timestamp(1_000_000));
         let builder = Broker::builder().fs(fs.clone()).clock(clock.clone()).data_dir("/data").min_free_bytes(0);
+        let builder = builder.offsets_retention(Duration::from_secs(7 * 24 * 3600));
         Self { fs, clock, broker: builder.open().expect("a broker") }
     }
 

@@ -1,0 +1,38 @@
+//! A scan of a partition's files for transaction markers and aborted records, which a lag does not count.
+
+use std::sync::Arc;
+
+use crate::batch::outcomes::Outcomes;
+use crate::clients::follower::cursor::FileCursor;
+use crate::clients::follower::handle::Follower;
+use crate::common::error::{Error, Result};
+use crate::common::types::{Offset, TopicPartition};
+
+impl Follower {
+    /// Reads about `bytes` of a partition from `from` on, and returns the outcomes of the transactions there.
+    pub(crate) fn outcomes(&self, partition: &TopicPartition, from: Offset, bytes: usize) -> Result<Outcomes> {
+        let topics = self.read_topics()?;
+        let files = self.partition_files(&topics, partition, topics.owner(partition)?.topic);
+        let scan = || {
+            let (mut cursor, mut outcomes) = (FileCursor::new(Arc::clone(&files), from), Outcomes::new(from));
+            let mut read = 0;
+            while read < bytes {
+                let fetched = match cursor.next() {
+                    Ok(Some(fetched)) => fetched,
+                    Ok(None) => break,
+                    Err(Error::OffsetOutOfRange { offset, first, .. }) if offset < first => {
+                        cursor.seek(first);
+                        outcomes = Outcomes::new(first);
+                        continue;
+                    }
+                    Err(error) => return Err(error),
+                };
+                let batch = fetched.batch()?;
+                outcomes.add(&batch);
+                read += batch.bytes().len();
+            }
+            Ok(outcomes)
+        };
+        self.confirm(&files, scan())
+    }
+}
