@@ -594,7 +594,8 @@ impl Offsets {
         let ahead = |sixteenths: i64| Timestamp(now.0.saturating_add(retention_ms / 16 * sixteenths));
         let due = live.into_iter().filter(|(group, sign)| *sign < ahead(1) && !is_reserved_name(group));
         let renewed = due.map(|(group, _)| Entry::Alive { group, until: Some(ahead(2)) }).collect();
-        self.apply(&mut table, renewed)?;
+        // The next pass tries again. A full disk must not fail every pass of a broker whose groups are only kept.
+        let _ = self.apply(&mut table, renewed);
 
         // Read the activity times again, because a group may have committed while the lock was released.
         let current = table.last_activity();
