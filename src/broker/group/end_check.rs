@@ -12,6 +12,7 @@ use std::time::Duration;
 
 use crate::broker::group::offset_record::Key;
 use crate::broker::partition::Partition;
+use crate::broker::topic::context::BrokerContext;
 use crate::common::config::{Start, Visibility};
 use crate::common::types::Offset;
 use crate::log::alert::{Alert, Alerts};
@@ -42,9 +43,9 @@ struct State {
 }
 
 impl EndCheck {
-    pub(crate) fn new(alerts: Arc<Alerts>, threads: Threads) -> Self {
-        let timer = Timer::new("headwater-offsets", &Clock::system(), threads);
-        Self { alerts, threads, timer, state: Mutex::default() }
+    pub(crate) fn new(context: &BrokerContext) -> Self {
+        let timer = context.timers.create("headwater-offsets", &Clock::system());
+        Self { alerts: Arc::clone(&context.alerts), threads: context.fs.threads(), timer, state: Mutex::default() }
     }
 
     /// Compares a committed offset with `end`, the log end as this broker knows it. Raises an alert if the offset is

@@ -168,7 +168,7 @@ impl Offsets {
         })?;
         let maintenance = Arc::clone(&registry.context().maintenance);
         let alerts = Arc::clone(&registry.context().alerts);
-        let end_check = Arc::new(EndCheck::new(Arc::clone(&alerts), registry.context().fs.threads()));
+        let end_check = Arc::new(EndCheck::new(registry.context()));
         Ok(Self { changelog: journal, clock, table: Mutex::new(table), maintenance, alerts, end_check })
     }
 
