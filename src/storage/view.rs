@@ -456,9 +456,11 @@ impl<'a> PartitionView<'a> {
     fn file_gap(&self, offset: Offset, invalid: Option<&InvalidSegment>) -> Result<Gap> {
         let (Bounds { log_start, point, .. }, listing) = (self.bounds, self.segments()?);
         let offset = offset.max(log_start);
-        // If the recovery point's segment is missing, the offsets after that point are lost with it.
+        // If the recovery point's segment is missing, the offsets after that point are lost with it, unless retention has
+        // deleted it.
         let last = listing.range(..=offset).next_back().map(|(base, _)| *base);
-        let is_with_point = point.offset > log_start && point.segment <= offset && last < Some(point.segment);
+        let is_with_point = point.offset > log_start && point.segment <= offset && last < Some(point.segment)
+            || seeded_bug!("recovery_point_dropped") && !listing.contains_key(&point.segment);
         let segment = invalid.map_or(if is_with_point { point.segment } else { offset }, |invalid| invalid.base);
         let flaw = invalid.map_or(Flaw::MissingFile, |invalid| invalid.flaw);
         let is_followed = self.base_after(offset)?.is_some();
