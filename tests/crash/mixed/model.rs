@@ -127,9 +127,7 @@ impl Log {
         if !(required..=self.end_max).contains(&offsets.end) {
             return Err(format!("the log ends at {}; expected {required} to {}", offsets.end, self.end_max));
         }
-        // The record limit also counts unsynced records, which a power cut can take afterwards.
-        let end = if has_cache { offsets.end } else { self.end_max };
-        let expired = if kind == Kind::Wide { end.saturating_sub(RETAINED) } else { 0 };
+        let expired = if kind == Kind::Wide { offsets.end.saturating_sub(RETAINED) } else { 0 };
         let start_max = self.start_tried.max(expired);
         if !(self.start_acked..=start_max).contains(&offsets.start) {
             return Err(format!("the log starts at {}; expected {} to {start_max}", offsets.start, self.start_acked));
@@ -169,7 +167,6 @@ impl Log {
         self.known.split_off(&found.offsets.end);
         self.known.extend(&found.records);
         self.in_doubt.clear();
-        self.start_tried = self.start_tried.max(found.offsets.start);
         (self.appended, self.end_max) = (found.offsets.end, found.offsets.end);
     }
 }
