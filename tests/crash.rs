@@ -66,6 +66,8 @@ mod retention;
 mod session;
 #[path = "crash/shared_log.rs"]
 mod shared_log;
+#[path = "crash/unsynced.rs"]
+mod unsynced;
 
 use report::{Row, setting};
 

@@ -3,7 +3,7 @@
 use std::path::Path;
 use std::time::Duration;
 
-use headwater::fs::{Fs, Simulated};
+use headwater::fs::Simulated;
 use headwater::time::Clock;
 use headwater::{Alert, Broker, Error, ShutdownKind, Start, Timestamp, Topic, TopicPartition, Visibility};
 
@@ -33,18 +33,6 @@ pub(crate) fn open(fs: &Simulated) -> Result<Broker, Error> {
 /// Returns whether `path` is a file of the shared write-ahead log.
 pub(crate) fn is_shared_file(path: &Path) -> bool {
     path.file_name().is_some_and(|name| name.to_string_lossy().starts_with("wal-"))
-}
-
-/// Copies the data directory of a simulated disk into the real directory `to`.
-pub(crate) fn export(fs: &Simulated, to: &Path) {
-    fn copy(fs: &Simulated, from: &Path, to: &Path) -> std::io::Result<()> {
-        if let Ok(bytes) = fs.read_file(from) {
-            return std::fs::write(to, bytes);
-        }
-        std::fs::create_dir_all(to)?;
-        fs.list(from)?.iter().try_for_each(|name| copy(fs, &from.join(name), &to.join(name)))
-    }
-    copy(fs, Path::new(DIR), to).expect("copy the data directory");
 }
 
 /// Opens the broker, reads all records and committed offsets, and checks them against the model.

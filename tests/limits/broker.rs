@@ -3,11 +3,10 @@
 use std::time::Duration;
 
 use anyhow::{Result, ensure};
-use headwater::fs::Simulated;
 use headwater::time::Clock;
 use headwater::{
-    Acks, Broker, BrokerBuilder, CleanupPolicy, LagThreshold, Quota, QuotaEntity, Record, Retention, Timestamp,
-    TopicBuilder, TopicConfig,
+    Broker, BrokerBuilder, CleanupPolicy, LagThreshold, Quota, QuotaEntity, Record, Retention, Timestamp, TopicBuilder,
+    TopicConfig,
 };
 
 use crate::process::{Case, PATIENCE, run_each};
@@ -218,20 +217,4 @@ fn memory_settings() {
             Ok(())
         }),
     ]);
-}
-
-#[test]
-fn record_limit_remains_after_a_power_cut() -> Result<()> {
-    let machine = Simulated::new(1);
-    let broker = Broker::builder().fs(machine.clone()).data_dir("/data").open()?;
-    let topic = broker.topic("t").segment_bytes(SEGMENT).retention(Retention::forever().max_records(4)).create()?;
-    // The last of these records starts the second segment.
-    (0..4).try_for_each(|_| topic.producer()?.produce(Record::new(&[0; 20_000])).map(drop))?;
-    let mut unsynced = topic.producer_builder().acks(Acks::Appended).build()?;
-    (0..3).try_for_each(|_| unsynced.produce(Record::new("v")).map(drop))?;
-    assert_eq!(broker.housekeep()?.segments_deleted, 1);
-
-    let broker = Broker::builder().fs(machine.crash(0)).data_dir("/data").open()?;
-    assert_eq!(broker.topic("t").open()?.offsets(0)?, 3..7);
-    Ok(())
 }

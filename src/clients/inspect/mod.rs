@@ -6,7 +6,8 @@
 //! `headwater dump` and `headwater verify` commands are built on it.
 //!
 //! After a power loss, the newest acknowledged records may be only in the broker's shared write-ahead log. They are read
-//! from there, as part of the segment to which recovery will restore them.
+//! from there, as part of the segment to which recovery will restore them. After a failed fsync, the partition's unsynced
+//! pages are evicted from the page cache and read from the disk, as in recovery.
 //!
 //! ```
 //! use headwater::inspect::{Directory, Item};

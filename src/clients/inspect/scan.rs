@@ -10,6 +10,7 @@ use crate::common::error::{Corruption, Error, Result};
 use crate::storage::file_name::FileName;
 use crate::storage::recovery::TornTail;
 use crate::storage::scanner::has_bytes;
+use crate::storage::verdict::Shutdown;
 use crate::storage::view::{
     Absence, Found, FramePosition, LogTail, OpenSegment, Opened, PartitionDir, PartitionView, SHORT_FILE, WalkEnd,
 };
@@ -33,6 +34,13 @@ impl<'a> PartitionScan<'a> {
         callback: &'a mut dyn FnMut(Item<'_>) -> ControlFlow<()>,
     ) -> Result<PartitionReport> {
         let mut view = PartitionView::open(dir)?.with_wal(wal);
+        if view.bounds.shutdown == Shutdown::Failed {
+            // The page cache can hold records whose fsync has failed. Recovery reads the disk, so this scan must too.
+            for (_, path) in view.segments()?.range(view.bounds.point.segment..) {
+                // The scan reports a file that cannot be opened.
+                let _ = dir.fs.open_read(path).and_then(|file| file.forget_cache());
+            }
+        }
         let (partition, offsets) = (dir.name.clone(), view.bounds.log_start..view.bounds.log_start);
         let report =
             PartitionReport { partition, offsets, records: 0, segments: 0, damaged: 0, torn: None, behind_torn: None };

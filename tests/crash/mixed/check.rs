@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use headwater::fs::Simulated;
 use headwater::inspect::{Directory, Item};
-use headwater::{Alert, Broker, ShutdownKind, Start, Topic};
+use headwater::{Alert, Broker, Start, Topic};
 
 use super::app::{App, Settings, Stop};
 use super::model::{Found, Kind, Model, Sent};
@@ -127,11 +127,9 @@ pub(super) struct Inspected {
     torn: Vec<(Kind, usize)>,
 }
 
-/// Reads a crashed disk as `headwater verify` does, from a copy on the real disk. Fails if it reports corruption.
+/// Reads a crashed disk as `headwater verify` does, from a copy that includes the page cache. Fails if it reports corruption.
 pub(super) fn inspect(fs: &Simulated, model: &Model) -> Result<Inspected, Stop> {
-    let copy = tempfile::tempdir().expect("a temporary directory");
-    crate::image::export(fs, copy.path());
-    let directory = Directory::open(copy.path())?;
+    let directory = Directory::open_on(Arc::new(fs.kill()), DIR.as_ref())?;
     directory.check()?;
     let mut inspected = Inspected { contents: Contents::new(), torn: Vec::new() };
     for partition in directory.partitions() {
@@ -160,18 +158,7 @@ pub(super) fn inspect(fs: &Simulated, model: &Model) -> Result<Inspected, Stop> 
 impl Inspected {
     /// Checks that inspection foretold what recovery found.
     pub(super) fn compare(&self, app: &App, recovered: &Contents) -> Result<(), String> {
-        let mut expected = self.contents.clone();
-        for (kind, logs) in &mut expected {
-            let Some((topic, kept)) = app.topics.get(kind).zip(recovered.get(kind)) else { continue };
-            for ((log, kept), report) in logs.iter_mut().zip(kept).zip(topic.recovery()) {
-                // After a failed fsync, the page cache can have records that the disk lacks. Only recovery drops it.
-                if report.ended == ShutdownKind::Fenced {
-                    log.offsets.end = log.offsets.end.min(kept.offsets.end);
-                    log.records.retain(|offset, _| *offset < kept.offsets.end);
-                }
-            }
-        }
-        if expected != *recovered {
+        if self.contents != *recovered {
             return Err(format!("inspection found {:?}, but recovery {recovered:?}", self.contents));
         }
         let is_whole =
