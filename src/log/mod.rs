@@ -714,8 +714,9 @@ impl Log {
         self.save_append_times();
         self.abandon();
         // Handles may keep this `Log` alive for long. Batches that readers still hold stay readable.
-        self.segments.close_files();
+        // The fsync in progress must end first, because a closed file reports no error.
         self.flush.release_segments();
+        self.segments.close_files();
         closed
     }
 

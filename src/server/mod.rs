@@ -331,7 +331,7 @@ impl ListenerBuilder {
     }
 
     /// Sets how long a client may send no request, or leave a response unread, before it is disconnected. Minimum:
-    /// 1 ms. Default: 10 minutes.
+    /// 1 ms for a Kafka listener. Default: 10 minutes.
     #[doc(alias = "connections.max.idle.ms")]
     pub fn idle_timeout(mut self, timeout: Duration) -> Self {
         self.limits.idle_timeout = timeout;
@@ -387,7 +387,10 @@ impl ListenerBuilder {
     /// As [`Broker::listen`].
     pub fn listen(mut self, address: impl ToSocketAddrs) -> Result<Listener> {
         self.check()?;
-        self.limits.idle_timeout = usable_timeout("connections.max.idle.ms", self.limits.idle_timeout)?;
+        // An HTTP connection is never idle, so there the timeout only limits a write that blocks.
+        if self.settings.pages.is_none() {
+            self.limits.idle_timeout = usable_timeout("connections.max.idle.ms", self.limits.idle_timeout)?;
+        }
         self.limits.frame_timeout = usable_timeout("frame_timeout", self.limits.frame_timeout)?;
         // Clients act as their own principals and not as this handle's, so opening a listener needs cluster permission.
         self.broker.caller().check(Operation::Alter, &Resource::CLUSTER)?;

@@ -221,7 +221,8 @@ fn close_of_a_node_reports_the_sends_that_it_gives_up() -> Result<()> {
     let open = |config: ClusterConfig| Broker::builder().in_memory().cluster(config).open();
     let first = open(node().request_timeout(Duration::from_secs(5)))?;
     let cluster = first.cluster()?;
-    let topic = first.topic("t").create()?;
+    until("the topic exists", || first.topic("t").open_or_create().is_ok());
+    let topic = first.topic("t").open()?;
     let seed = node_address(&first)?;
     let second = open(ClusterConfig::new("b", "127.0.0.1:0").seeds([seed]).insecure())?;
     until("both nodes vote", || cluster.status().shards.iter().all(|shard| shard.voters.len() == 2));

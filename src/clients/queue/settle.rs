@@ -254,6 +254,8 @@ impl QueuePartition {
         let ended = copied.and_then(|()| self.finish(&mut jobs, &[offset]));
         match ended {
             Ok(_) => {}
+            // The broker has closed or the topic was deleted during the write, and the jobs were released.
+            Err(_) if jobs.state.job(offset).is_none() => {}
             // Workers without a dead-letter topic have opened the queue during the write.
             Err(_) if jobs.rules.dead_letters().is_none() => jobs.state.release(offset, Reason::Retried),
             Err(_) => jobs.state.postpone_dead_letter(offset, self.clock.uptime().saturating_add(postponed)),
