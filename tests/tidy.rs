@@ -20,7 +20,8 @@ use rust::{has_word, inline_modules, is_word, references, resolve, tokens};
 use tree::{Declared, Finding, Source, Tree, finding};
 
 /// Path prefixes of the files that may use `unsafe`.
-const UNSAFE_PATHS: [&str; 3] = ["src/ring/", "src/storage/mmap.rs", "src/storage/activity/words.rs"];
+const UNSAFE_PATHS: [&str; 4] =
+    ["src/ring/", "src/storage/guarded_store.rs", "src/storage/mmap.rs", "src/storage/activity/words.rs"];
 
 /// Maximum length of a file in `src`. Comment lines in Rust files do not count, so the limit never favours a short comment.
 const SOURCE_LINES_MAX: usize = 850;
@@ -37,6 +38,7 @@ const RESTRICTED_IMPORTS: [(&[&str], &[&str], &str); 4] = [
             "src/platform/sync.rs",
             "src/platform/time.rs",
             "src/platform/fs/",
+            "src/storage/guarded_store.rs",
             "src/storage/mmap.rs",
             "src/storage/activity/words.rs",
         ],

@@ -1,4 +1,4 @@
-//! Memory map of a segment file. This is the only module that reads or writes mapped memory through raw pointers.
+//! Memory map of a segment file. With `guarded_store`, this is the only module that accesses one through raw pointers.
 //!
 //! The *committed* position divides the map in two and only increases. Bytes below it never change, and any thread may
 //! borrow them. Bytes above it may be accessed only by the single [`MapWriter`].
@@ -22,6 +22,8 @@ use std::sync::atomic::AtomicUsize;
 
 use crate::platform::fs::Region;
 use crate::platform::sync::{AtomicBool, AtomicU64, Ordering};
+use crate::storage::frame::HEAD_LEN;
+use crate::storage::guarded_store::{self, PAYLOAD_MIN};
 
 /// A shared memory map of the beginning of a file.
 #[derive(Debug)]
@@ -70,7 +72,7 @@ impl Map {
             // Relaxed: the only ordering that read-only memory allows. The fence below orders it.
             *to = word.load(Ordering::Relaxed);
         }
-        // Acquire: pairs with the Release in `MapWriter::store_word` of the writing process.
+        // Acquire: pairs with the last store in `MapWriter::store_frame` of the writing process.
         std::sync::atomic::fence(Ordering::Acquire);
         bytemuck::cast(copy)
     }
@@ -113,6 +115,7 @@ impl Map {
         // Relaxed: the flag orders no other memory; the swap only has to be atomic.
         let taken = self.has_writer.swap(true, Ordering::Relaxed);
         assert!(!taken, "the map already has a writer (MMAP-2)");
+        guarded_store::install_handler();
         MapWriter { map: Arc::clone(self) }
     }
 
@@ -191,38 +194,24 @@ pub(crate) struct MapWriter {
 }
 
 impl MapWriter {
-    /// Copies `bytes` into the map at position `at`.
+    /// Stores a frame at position `at`. The first word of its `head` makes it valid and is stored last, so a process
+    /// crash never leaves that word without the rest. Returns `false`, and no valid frame, if the kernel cannot provide a
+    /// page.
     ///
     /// # Panics
-    /// Panics if the range is not between the committed position and the end of the map.
+    /// Panics if the frame is not between the committed position and the end of the map, if `at` is not a multiple of 8,
+    /// or if the payload is shorter than any batch.
     #[inline]
-    pub(crate) fn store(&mut self, at: u64, bytes: &[u8]) {
-        self.check(at, bytes.len());
+    #[must_use]
+    pub(crate) fn store_frame(&mut self, at: u64, head: [u8; HEAD_LEN as usize], payload: &[u8]) -> bool {
+        self.check(at, head.len() + payload.len());
+        assert!(at.is_multiple_of(8) && payload.len() >= PAYLOAD_MIN, "a payload of {} bytes at {at}", payload.len());
+        let [word, tail]: [u64; 2] = bytemuck::cast(head);
         // SAFETY: `check` has shown that `at` lies within the region (MMAP-1).
         let to = unsafe { self.map.base.add(at as usize) };
-        // SAFETY: the range is above `committed`, so it is not borrowed (MMAP-3) and no other writer exists (MMAP-2).
-        // `bytes` is a borrow and therefore cannot overlap the range.
-        unsafe { ptr::copy_nonoverlapping(bytes.as_ptr(), to, bytes.len()) };
-    }
-
-    /// Atomically stores `word` in little-endian order at byte `at`, ordered after all earlier stores. Segment writers
-    /// use this for the last store of a frame, which makes the frame valid.
-    ///
-    /// # Panics
-    /// Panics if the word is not between the committed position and the end of the map, or if `at` is not a multiple of
-    /// 8.
-    #[inline]
-    pub(crate) fn store_word(&mut self, at: u64, word: u64) {
-        self.check(at, size_of::<u64>());
-        assert!(at.is_multiple_of(8), "a commit word at {at}, which is not a multiple of 8");
-        // SAFETY: `check` has shown that `at` lies within the region (MMAP-1).
-        let to = unsafe { self.map.base.add(at as usize) };
-        // SAFETY: the region (pages or u64s) is aligned to 8 bytes, and so is `at`. The word is above `committed`, so
-        // no other thread accesses it (MMAP-2, MMAP-3).
-        let slot = unsafe { std::sync::atomic::AtomicU64::from_ptr(to.cast()) };
-        // Release: if the process crashes, the commit word is never present without the bytes that it covers. This
-        // pairs with no load in this process, whose readers synchronize through `committed`.
-        slot.store(word.to_le(), std::sync::atomic::Ordering::Release);
+        // SAFETY: the region (pages or u64s) is aligned to 8 bytes, and so is `at`. The range is above `committed`, so it
+        // is not borrowed (MMAP-3) and no other writer exists (MMAP-2). `payload` is a borrow and cannot overlap it.
+        unsafe { guarded_store::store_frame(to, payload.as_ptr(), payload.len(), tail, word) }
     }
 
     /// Asks the processor to load the 256 bytes from position `at`, which are about to be overwritten. This is a hint,
@@ -317,14 +306,16 @@ mod tests {
 
     #[test]
     fn committed_bytes_can_be_borrowed_during_later_writes() {
-        let map = map_of(4);
-        let mut writer = map.writer();
-        writer.store(8, b"payload!");
-        writer.store_word(0, 42);
-        writer.commit(16);
-        let seen = map.slice(0..16);
-        writer.store(16, b"next");
-        assert_eq!((seen[0], &seen[8..]), (42, &b"payload!"[..]));
+        for len in PAYLOAD_MIN..100 {
+            let (map, payload) = (map_of(32), Vec::from_iter(1..=len as u8));
+            let (mut writer, end) = (map.writer(), (24 + len as u64).next_multiple_of(8));
+            assert!(writer.store_frame(8, *b"the commit word!", &payload));
+            writer.commit(end);
+            let seen = map.slice(0..end);
+            assert!(writer.store_frame(end, [9; 16], &payload));
+            let padding = vec![0; end as usize - 24 - len];
+            assert_eq!(seen, [&[0; 8][..], b"the commit word!", &payload, &padding].concat());
+        }
     }
 
     #[test]
@@ -332,14 +323,16 @@ mod tests {
         fn panics(f: impl FnOnce()) -> bool {
             std::panic::catch_unwind(std::panic::AssertUnwindSafe(f)).is_err()
         }
-        let map = map_of(4);
+        let map = map_of(8);
         let mut writer = map.writer();
         writer.commit(8);
         assert!(panics(|| drop(map.slice(0..9).to_vec())), "borrowed beyond the committed end");
-        assert!(panics(|| writer.store(7, b"x")), "stored below the committed end");
-        assert!(panics(|| writer.store(31, b"xy")), "stored beyond the map");
-        assert!(panics(|| writer.store(u64::MAX, b"xy")), "wrapped around");
-        assert!(panics(|| writer.store_word(12, 1)), "a word that is not aligned");
+        let mut store = |at, len| panics(|| _ = writer.store_frame(at, [0; 16], &vec![0; len]));
+        assert!(store(0, 16), "stored below the committed end");
+        assert!(store(32, 17), "stored beyond the map");
+        assert!(store(u64::MAX - 7, 16), "wrapped around");
+        assert!(store(12, 16), "a word that is not aligned");
+        assert!(store(8, 15), "a payload that is too short");
         assert!(panics(|| writer.commit(0)), "the committed end went back");
         assert!(panics(|| drop(map.writer())), "a second writer");
     }

@@ -1,4 +1,4 @@
-//! Actions of the host process while a broker is open: changing the working directory and spawning programs.
+//! Actions of the host process while a broker is open: changing the working directory, spawning programs, and signals.
 
 use std::process::Command;
 
@@ -6,10 +6,12 @@ use headwater::{Broker, Record};
 
 use crate::support::{close, directory, numbered, open_dir, small_topic, values};
 
+/// The variable that tells a test that it runs in a process of its own.
+const IS_HOST: &str = "HEADWATER_TEST_HOST";
+
 #[test]
 fn relative_data_directory_survives_chdir() {
     // The working directory belongs to the whole process, so the test runs again in a process of its own.
-    const IS_HOST: &str = "HEADWATER_TEST_CHDIR";
     let large = "x".repeat(10_000);
     if std::env::var_os(IS_HOST).is_some() {
         let broker = Broker::open("data").expect("a broker");
@@ -45,4 +47,30 @@ fn spawned_program_inherits_no_broker_file() {
     };
     assert!(has_files(&std::process::id().to_string()));
     assert!(!has_files("self"));
+}
+
+/// A store beyond the end of a mapped file raises SIGBUS, as one to a failed disk does.
+#[test]
+#[cfg(all(target_os = "linux", target_arch = "x86_64"))]
+fn bus_error_does_not_end_a_sender_and_still_ends_others() {
+    use std::os::unix::process::ExitStatusExt;
+    if std::env::var_os(IS_HOST).is_some() {
+        let broker = Broker::open("data").expect("a broker");
+        let topic = broker.topic("t").flush_interval(None).create().expect("a topic");
+        let mut producer = topic.producer_builder().acks(headwater::Acks::Appended).build().expect("a producer");
+        let mut send = || producer.send(Record::new(&[7; 1000])).map(drop).map_err(|rejected| rejected.error);
+        (0..5000).try_for_each(|_| send()).expect("sent");
+        let partition = std::fs::read_dir("data/topics").expect("a directory").next().expect("one").expect("a name");
+        let segment = std::fs::File::options().write(true).open(partition.path().join(format!("{:020}.log", 0)));
+        let segment = segment.expect("a segment");
+        segment.set_len(0).expect("truncated");
+        println!("the send has returned {:?}", send());
+        segment.set_len(0).expect("truncated");
+        return drop(values(&topic));
+    }
+    let (dir, mut host) = (directory(), Command::new(std::env::current_exe().expect("this test program")));
+    host.args(["host::bus_error", "--nocapture"]).env(IS_HOST, "1").current_dir(&dir);
+    let output = host.output().expect("it starts");
+    assert!(String::from_utf8_lossy(&output.stdout).contains("the send has returned"), "{output:?}");
+    assert_eq!(output.status.signal(), Some(7), "the reader's SIGBUS was swallowed: {output:?}");
 }

@@ -232,17 +232,17 @@ impl SegmentWriter {
         Ok(())
     }
 
-    /// Stores a frame through the map and publishes it. Returns `false` if the segment is not mapped.
+    /// Stores a frame through the map and publishes it. Returns `false` if the segment is not mapped, or if the
+    /// kernel cannot provide a page. A `write_at` then finds out why.
     #[inline]
     fn store(&self, place: FrameLocation, head: Head, batch: &[u8], span: Span) -> bool {
         let mut appended = self.segment.appended.write();
         let Some((_, map)) = &mut appended.map else { return false };
         // Releasing a lock waits for all earlier stores, so a cache miss in the map would stall the append.
         map.prefetch(place.position + PREFETCH_AHEAD);
-        map.store(place.position + HEAD_LEN, batch);
-        // The CRC follows the payload, and the 8 bytes that make the frame valid come last.
-        map.store(place.position + frame::CRC_AT as u64, &head.tail());
-        map.store_word(place.position, head.word(place));
+        if !map.store_frame(place.position, head.encode(place), batch) {
+            return false;
+        }
         self.publish(&mut appended, head.end(place.position), span);
         true
     }

@@ -1,0 +1,155 @@
+//! Stores a frame through a memory map, and survives a page fault that the kernel cannot serve.
+//!
+//! A store into a mapped file faults whenever the page has been written back since the last one. If the disk has failed
+//! or the file system has become read-only, the kernel answers with SIGBUS, which would end a program that only sends. No
+//! check in advance can rule that out. On Linux for x86-64, the store is therefore a leaf function in assembly, and a
+//! signal handler makes that function return `false`. The caller then uses `pwrite`, which reports the error.
+//!
+//! The handler passes every other SIGBUS on to the one that was installed before. If the application replaces it later,
+//! only this protection is lost. Other platforms do not have the protection.
+#![allow(unsafe_code)] // Mapped memory and signal handlers have no safe API.
+
+/// The minimum length of a payload. A batch's header alone is longer.
+pub(super) const PAYLOAD_MIN: usize = 16;
+
+#[cfg(all(target_os = "linux", target_arch = "x86_64", not(miri)))]
+pub(super) use guarded::{install_handler, store_frame};
+#[cfg(not(all(target_os = "linux", target_arch = "x86_64", not(miri))))]
+pub(super) use plain::{install_handler, store_frame};
+
+#[cfg(all(target_os = "linux", target_arch = "x86_64", not(miri)))]
+mod guarded {
+    use std::ffi::{c_int, c_void};
+    use std::sync::{Once, OnceLock};
+    use std::{mem, ptr};
+
+    /// The distance from the start of [`store_frame`] to its code that returns `false`.
+    const FAILED_AT: usize = 64;
+
+    /// The action that SIGBUS had before.
+    static PREVIOUS: OnceLock<libc::sigaction> = OnceLock::new();
+
+    /// Copies `len` bytes from `payload` to `to + 16`, stores `tail` at `to + 8`, and last of all stores `word` at `to`.
+    /// Returns `false` if a page is inaccessible, and has then not stored `word`.
+    ///
+    /// # Safety
+    /// `len` is at least [`PAYLOAD_MIN`](super::PAYLOAD_MIN), and `payload` is valid for reads of that many bytes. `to` is
+    /// aligned to 8 bytes and valid for writes of `16 + len` bytes, which no other thread accesses.
+    #[unsafe(naked)]
+    pub(in crate::storage) unsafe extern "sysv64" fn store_frame(
+        to: *mut u8,
+        payload: *const u8,
+        len: usize,
+        tail: u64,
+        word: u64,
+    ) -> bool {
+        // It uses no stack, so the handler can move it from any instruction to the last two. On x86-64, other processors
+        // see stores in program order.
+        std::arch::naked_asm!(
+            "2:",
+            "sub rdx, 16",
+            "xor eax, eax",
+            "3:",
+            "movups xmm0, [rsi + rax]",
+            "movups [rdi + rax + 16], xmm0",
+            "add rax, 16",
+            "cmp rax, rdx",
+            "jb 3b",
+            "movups xmm0, [rsi + rdx]",
+            "movups [rdi + rdx + 16], xmm0",
+            "mov [rdi + 8], rcx",
+            "mov [rdi], r8",
+            "mov eax, 1",
+            "ret",
+            ".org 2b + {failed_at}, 0xcc",
+            "xor eax, eax",
+            "ret",
+            failed_at = const FAILED_AT,
+        )
+    }
+
+    /// Installs the handler for SIGBUS, once per process.
+    pub(in crate::storage) fn install_handler() {
+        static INSTALL: Once = Once::new();
+        INSTALL.call_once(|| {
+            // SAFETY: the struct has only integers and an optional pointer, for which zero is valid.
+            let mut action: libc::sigaction = unsafe { mem::zeroed() };
+            // SAFETY: without a new action, the call only fills in `action`.
+            if unsafe { libc::sigaction(libc::SIGBUS, ptr::null(), &raw mut action) } != 0 {
+                return;
+            }
+            PREVIOUS.get_or_init(|| action);
+            action.sa_sigaction = on_bus_error as *const () as usize;
+            action.sa_flags = action.sa_flags & !libc::SA_RESETHAND | libc::SA_SIGINFO | libc::SA_ONSTACK;
+            // SAFETY: the handler has the signature that `SA_SIGINFO` calls for, and is async-signal-safe.
+            unsafe { libc::sigaction(libc::SIGBUS, &raw const action, ptr::null_mut()) };
+        });
+    }
+
+    /// # Safety
+    /// Only the kernel, or another handler with the kernel's arguments, may call this.
+    unsafe extern "C" fn on_bus_error(signal: c_int, info: *mut libc::siginfo_t, context: *mut c_void) {
+        type Detailed = unsafe extern "C" fn(c_int, *mut libc::siginfo_t, *mut c_void);
+        // SAFETY: with `SA_SIGINFO`, the kernel passes valid details. A code above 0 means that it raised the signal.
+        let is_fault = unsafe { (*info).si_code } > 0;
+        // SAFETY: the kernel passes the registers of the interrupted thread, and restores them from there.
+        let next = unsafe { &mut (*context.cast::<libc::ucontext_t>()).uc_mcontext.gregs[libc::REG_RIP as usize] };
+        let start = store_frame as *const () as usize;
+        if is_fault && (start..start + FAILED_AT).contains(&(*next as usize)) {
+            *next = (start + FAILED_AT) as i64;
+            return;
+        }
+        let Some(previous) = PREVIOUS.get() else { return };
+        match previous.sa_sigaction {
+            libc::SIG_IGN if !is_fault => {}
+            libc::SIG_DFL | libc::SIG_IGN => {
+                // SAFETY: restoring the default action is async-signal-safe.
+                unsafe { libc::signal(signal, libc::SIG_DFL) };
+                // SAFETY: so is this call. The signal ends the process when the handler returns.
+                unsafe { libc::raise(signal) };
+            }
+            handler if previous.sa_flags & libc::SA_SIGINFO != 0 => {
+                // SAFETY: the flag says that the handler has this signature.
+                let handler = unsafe { mem::transmute::<usize, Detailed>(handler) };
+                // SAFETY: it gets the arguments that the kernel would have given it.
+                unsafe { handler(signal, info, context) };
+            }
+            handler => {
+                // SAFETY: without the flag, a handler takes only the signal's number.
+                let handler = unsafe { mem::transmute::<usize, extern "C" fn(c_int)>(handler) };
+                handler(signal);
+            }
+        }
+    }
+}
+
+#[cfg(not(all(target_os = "linux", target_arch = "x86_64", not(miri))))]
+mod plain {
+    use std::sync::atomic::{AtomicU64, Ordering};
+
+    pub(in crate::storage) fn install_handler() {}
+
+    /// Copies `len` bytes from `payload` to `to + 16`, stores `tail` at `to + 8`, and last of all stores `word` at `to`.
+    ///
+    /// # Safety
+    /// `payload` is valid for reads of `len` bytes. `to` is aligned to 8 bytes and valid for writes of `16 + len` bytes,
+    /// which no other thread accesses.
+    #[inline]
+    pub(in crate::storage) unsafe fn store_frame(
+        to: *mut u8,
+        payload: *const u8,
+        len: usize,
+        tail: u64,
+        word: u64,
+    ) -> bool {
+        // SAFETY: the caller guarantees both ranges.
+        unsafe { to.wrapping_add(16).copy_from_nonoverlapping(payload, len) };
+        // SAFETY: the word is aligned and within the range.
+        unsafe { to.wrapping_add(8).cast::<u64>().write(tail) };
+        // SAFETY: so is this one.
+        let first = unsafe { AtomicU64::from_ptr(to.cast()) };
+        // Release: pairs with the Acquire fence in `Map::load` of a following process.
+        first.store(word, Ordering::Release);
+        true
+    }
+}
