@@ -10,3 +10,4 @@ pub(crate) mod worker;
 pub(crate) mod cooperative;
 pub(crate) mod blocking;
 pub(crate) mod timer;
+pub(crate) mod parallel;

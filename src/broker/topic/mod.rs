@@ -1,6 +1,5 @@
 //! Topics: their stored metadata, the registry of open topics, background maintenance and the public handle.
 
-pub(crate) mod parallel;
 mod meta_format;
 pub(crate) mod leader_epoch;
 pub(crate) mod metadata;
