@@ -1,9 +1,10 @@
-//! Stores a frame through a memory map, and survives a page fault that the kernel cannot serve.
+//! Stores through a memory map that survive a page fault that the kernel cannot serve.
 //!
 //! A store into a mapped file faults whenever the page has been written back since the last one. If the disk has failed
 //! or the file system has become read-only, the kernel answers with SIGBUS, which would end a program that only sends. No
-//! check in advance can rule that out. On Linux for x86-64, the store is therefore a leaf function in assembly, and a
-//! signal handler makes that function return `false`. The caller then uses `pwrite`, which reports the error.
+//! check in advance can rule that out. On Linux for x86-64, each store is therefore a leaf function in assembly, and a
+//! signal handler makes that function return. A frame is then written with `pwrite`, which reports the error. A word is
+//! only a hint for followers, and is left as it was.
 //!
 //! The handler passes every other SIGBUS on to the one that was installed before. If the application replaces it later,
 //! only this protection is lost. Other platforms do not have the protection.
@@ -13,17 +14,18 @@
 pub(super) const PAYLOAD_MIN: usize = 16;
 
 #[cfg(all(target_os = "linux", target_arch = "x86_64", not(miri)))]
-pub(super) use guarded::{install_handler, store_frame};
+pub(super) use guarded::{increment_word, install_handler, store_frame, store_word};
 #[cfg(not(all(target_os = "linux", target_arch = "x86_64", not(miri))))]
-pub(super) use plain::{install_handler, store_frame};
+pub(super) use plain::{increment_word, install_handler, store_frame, store_word};
 
 #[cfg(all(target_os = "linux", target_arch = "x86_64", not(miri)))]
 mod guarded {
     use std::ffi::{c_int, c_void};
+    use std::sync::atomic::AtomicU32;
     use std::sync::{Once, OnceLock};
     use std::{mem, ptr};
 
-    /// The distance from the start of [`store_frame`] to its code that returns `false`.
+    /// The distance from the start of each storing function to the code by which it returns after a fault.
     const FAILED_AT: usize = 64;
 
     /// The action that SIGBUS had before.
@@ -68,6 +70,18 @@ mod guarded {
         )
     }
 
+    /// Stores `value` in `word`, with at least release ordering.
+    #[unsafe(naked)]
+    pub(in crate::storage) extern "sysv64" fn store_word(word: &AtomicU32, value: u32) {
+        std::arch::naked_asm!("2:", "mov [rdi], esi", "ret", ".org 2b + {at}, 0xcc", "ret", at = const FAILED_AT)
+    }
+
+    /// Adds 1 to `word` atomically, with at least release ordering.
+    #[unsafe(naked)]
+    pub(in crate::storage) extern "sysv64" fn increment_word(word: &AtomicU32) {
+        std::arch::naked_asm!("2:", "lock inc dword ptr [rdi]", "ret", ".org 2b + {at}, 0xcc", "ret", at = const FAILED_AT)
+    }
+
     /// Installs the handler for SIGBUS, once per process.
     pub(in crate::storage) fn install_handler() {
         static INSTALL: Once = Once::new();
@@ -94,12 +108,18 @@ mod guarded {
         let is_fault = unsafe { (*info).si_code } > 0;
         // SAFETY: the kernel passes the registers of the interrupted thread, and restores them from there.
         let next = unsafe { &mut (*context.cast::<libc::ucontext_t>()).uc_mcontext.gregs[libc::REG_RIP as usize] };
-        let start = store_frame as *const () as usize;
-        if is_fault && (start..start + FAILED_AT).contains(&(*next as usize)) {
+        let starts =
+            [store_frame as *const () as usize, store_word as *const () as usize, increment_word as *const () as usize];
+        let is_in = |start: &usize| is_fault && (*start..start + FAILED_AT).contains(&(*next as usize));
+        if let Some(start) = starts.into_iter().find(is_in) {
             *next = (start + FAILED_AT) as i64;
             return;
         }
         let Some(previous) = PREVIOUS.get() else { return };
+        if previous.sa_flags & libc::SA_RESETHAND != 0 {
+            // SAFETY: restoring the default action is async-signal-safe. The kernel would have done so for that handler.
+            unsafe { libc::signal(signal, libc::SIG_DFL) };
+        }
         match previous.sa_sigaction {
             libc::SIG_IGN if !is_fault => {}
             libc::SIG_DFL | libc::SIG_IGN => {
@@ -125,9 +145,20 @@ mod guarded {
 
 #[cfg(not(all(target_os = "linux", target_arch = "x86_64", not(miri))))]
 mod plain {
-    use std::sync::atomic::{AtomicU64, Ordering};
+    use std::sync::atomic::{AtomicU32, AtomicU64, Ordering};
 
     pub(in crate::storage) fn install_handler() {}
+
+    #[inline]
+    pub(in crate::storage) fn store_word(word: &AtomicU32, value: u32) {
+        // Release: pairs with the Acquire in `Words::load`.
+        word.store(value, Ordering::Release);
+    }
+
+    pub(in crate::storage) fn increment_word(word: &AtomicU32) {
+        // Release: pairs with the Acquire in `Words::load`.
+        word.fetch_add(1, Ordering::Release);
+    }
 
     /// Copies `len` bytes from `payload` to `to + 16`, stores `tail` at `to + 8`, and last of all stores `word` at `to`.
     ///

@@ -64,6 +64,7 @@ fn bus_error_does_not_end_a_sender_and_still_ends_others() {
         let segment = std::fs::File::options().write(true).open(partition.path().join(format!("{:020}.log", 0)));
         let segment = segment.expect("a segment");
         segment.set_len(0).expect("truncated");
+        std::fs::File::create("data/activity").expect("truncated");
         println!("the send has returned {:?}", send());
         segment.set_len(0).expect("truncated");
         return drop(values(&topic));

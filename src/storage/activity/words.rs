@@ -9,6 +9,7 @@ use std::sync::atomic::{AtomicU32, Ordering, fence};
 use std::time::Duration;
 
 use crate::platform::fs::{File, Region};
+use crate::storage::guarded_store;
 
 /// Whether this platform has futexes that work across processes.
 pub(super) const HAS_FUTEX: bool = cfg!(all(target_os = "linux", not(miri)));
@@ -60,13 +61,13 @@ impl Words {
 
     /// Returns a handle for storing a word. The map must be writable, and its blocks allocated.
     pub(super) fn share(&self, at: usize) -> SharedWord {
+        guarded_store::install_handler();
         SharedWord { word: NonNull::from(self.word(at)), _region: self.region.clone() }
     }
 
     /// Changes a word that several threads may change at once. The map must be writable, and its blocks allocated.
     pub(super) fn increment(&self, at: usize) {
-        // Release: pairs with the Acquire in `load`.
-        self.word(at).fetch_add(1, Ordering::Release);
+        guarded_store::increment_word(self.word(at));
     }
 }
 
@@ -88,8 +89,7 @@ impl SharedWord {
     pub(super) fn store(&self, value: u32) {
         // SAFETY: the pointer came from `Words::word`, and `_region` keeps that map alive.
         let word = unsafe { self.word.as_ref() };
-        // Release: pairs with the Acquire in `Words::load`.
-        word.store(value.to_le(), Ordering::Release);
+        guarded_store::store_word(word, value.to_le());
     }
 }
 
