@@ -422,8 +422,15 @@ impl BrokerBuilder {
         let watcher: Weak<QuotaManager> = Arc::downgrade(&limiter);
         clock.watch(watcher);
         let (alerts, partitions) = (Arc::new(Alerts::new()), meta.partition_counts());
-        let budget = Arc::clone(maintenance.budget());
-        let wal = WalSpec { fs: Arc::clone(&fs), dir: dir.clone(), min_free, budget, clock: clock.clone() };
+        let (budget, parallel) = (Arc::clone(maintenance.budget()), Arc::new(Parallel::new(&*fs)));
+        let wal = WalSpec {
+            fs: Arc::clone(&fs),
+            dir: dir.clone(),
+            min_free,
+            budget,
+            clock: clock.clone(),
+            parallel: Arc::clone(&parallel),
+        };
         let wal = Wal::open(wal, &alerts, &partitions)?;
         let activity = ActivityWriter::open(&fs, &dir, min_free, disk_budget);
         let timers = Timers::new(fs.threads());
@@ -434,7 +441,7 @@ impl BrokerBuilder {
             producer_ids: ProducerIds::new(Arc::clone(&fs), dir.clone()),
             replication: OnceLock::new(),
             transaction_coordinator: OnceLock::new(),
-            parallel: Arc::new(Parallel::new(&*fs)),
+            parallel,
             dirs: Mutex::default(),
             linger_timer: Arc::new(timers.create("headwater-linger", &Clock::system())),
             wake_timer: timers.create("headwater-wake", &clock),

@@ -220,18 +220,21 @@ impl Flush {
     /// Records durably that the shared log of this `run` may have the only copy of acked records (F-60). The leader of a
     /// shared commit calls this before it takes any frame.
     pub(super) fn join_shared_log(&self, log: &Log, run: u64) -> io::Result<()> {
-        // Relaxed, here and below: the leaders of the shared log are ordered by its lock.
-        if self.is_in_shared_log.load(Ordering::Relaxed) {
-            return Ok(());
-        }
         let mut file_state = self.control.lock();
         file_state.shared_log_run = Some(run);
         let recovery_point = file_state.recovery_point;
         file_state.write(log, recovery_point, ShutdownState::Open)?;
         drop(file_state);
         self.sync_control_file()?;
-        self.is_in_shared_log.store(true, Ordering::Relaxed); // Relaxed: as above.
+        // Relaxed: the leaders of the shared log are ordered by its lock.
+        self.is_in_shared_log.store(true, Ordering::Relaxed);
         Ok(())
+    }
+
+    /// Returns whether the log has [joined](Self::join_shared_log) the shared log.
+    pub(super) fn is_in_shared_log(&self) -> bool {
+        // Relaxed: the leaders of the shared log are ordered by its lock.
+        self.is_in_shared_log.load(Ordering::Relaxed)
     }
 
     /// Returns the reason why the log rejects appends, if it has failed or was deleted.

@@ -18,6 +18,7 @@ use crate::log::Log;
 use crate::log::disk_budget::Budget;
 use crate::log::failure::LogFailure;
 use crate::platform::fs::Fs;
+use crate::platform::parallel::Parallel;
 use crate::platform::sync::plain::{Mutex, RwLock};
 use crate::platform::time::Clock;
 use crate::storage::wal::format::{COMMIT_MAX, FILE_MAX, FILE_MIN, FileHeader, Name, PAGE};
@@ -44,6 +45,7 @@ pub(crate) struct WalSpec {
     pub(crate) min_free: u64,
     pub(crate) budget: Arc<Budget>,
     pub(crate) clock: Clock,
+    pub(crate) parallel: Arc<Parallel>,
 }
 
 /// All files of the shared log.
@@ -134,7 +136,8 @@ impl Files {
         for ScannedFile { name, sequence, listed, entries, damage } in inherited.files {
             state.next_number = state.next_number.max(name.number.max(sequence).saturating_add(1));
             let mut pins = BTreeMap::<PartitionKey, Pin>::new();
-            if listed.is_some() && damage.is_some() {
+            let is_corrupt = damage.is_some_and(|damage| damage.lost_before.is_some());
+            if listed.is_some() && is_corrupt {
                 let all = partitions.iter().flat_map(|(topic, count)| (0..*count).map(|number| (*topic, number)));
                 pins.extend(all.map(|partition| (partition, Pin::default())));
             }
@@ -143,7 +146,6 @@ impl Files {
                 pins.entry((owner.topic, owner.partition)).or_default().entries.push(entry);
             }
             pins.retain(|(topic, number), _| partitions.get(topic).is_some_and(|count| number < count));
-            let is_corrupt = damage.is_some();
             state.used.insert(name, UsedFile { pins, listed, is_inherited: true, is_corrupt, ..UsedFile::default() });
         }
         Self {
@@ -348,8 +350,9 @@ impl Files {
     }
 
     /// Fsyncs the open partitions that pin a file other than the active one, and then reuses or removes the files that
-    /// are no longer pinned. Returns `false` if a write or fsync has failed and may succeed later.
-    pub(super) fn checkpoint(&self) -> bool {
+    /// are no longer pinned. Returns `false` if a write or fsync has failed and may succeed later. Calls `between`
+    /// before each fsync, without a lock.
+    pub(super) fn checkpoint(&self, between: impl Fn()) -> bool {
         let mut is_complete = true;
         let names: Vec<Name> = self.state.lock().used.keys().copied().collect();
         for name in names {
@@ -358,6 +361,7 @@ impl Files {
                 None => continue,
             };
             for (log, end) in pins.into_iter().filter_map(|(log, end)| Some((log.upgrade()?, end))) {
+                between();
                 match seeded_bug!("wal_reused_before_flush") || log.flush.catch_up_to(&log, end).is_ok() {
                     true => self.release(log.partition_key(), end.max(log.flush.flushed())),
                     false => is_complete &= log.failure().is_some() || !log.flush.retry().is_failing(),
@@ -385,7 +389,7 @@ impl Files {
     }
 
     /// Frees the files that are neither active nor pinned. If `may_reuse` is set, keeps those for reuse that are young and
-    /// suit the free space that is left. Returns `false` if the files must stay because the list cannot be written.
+    /// suit the free space that is left. Returns `false` if some must stay for now, as when the list cannot be written.
     pub(super) fn reclaim(&self, may_reuse: bool) -> bool {
         let _reclaiming = self.reclaiming.lock();
         self.remove_free(|file| !self.is_young(file));
@@ -405,7 +409,8 @@ impl Files {
                 None => self.remove(name, is_inherited),
             }
         }
-        true
+        let is_any_left = self.state.lock().used.iter_mut().any(|(name, used)| is_obsolete(name, used));
+        !is_any_left || !*self.is_owned.read()
     }
 
     /// Removes those of the files that are ready for reuse for which `is_meant` returns true.
@@ -416,10 +421,17 @@ impl Files {
         }
     }
 
-    /// Removes a file. If that fails, or a power loss undoes it, the next run finds only entries that it does not need.
+    /// Removes a file, or leaves that to the next checkpoint if it fails. If a power loss undoes the removal, the next run
+    /// finds only entries that it does not need.
     fn remove(&self, name: Name, is_inherited: bool) {
-        let _ = self.change(|| self.spec.fs.remove(&name.path(&self.spec.dir)));
-        self.state.lock().created -= usize::from(!is_inherited);
+        let removed = self.change(|| self.spec.fs.remove(&name.path(&self.spec.dir)));
+        let mut state = self.state.lock();
+        match removed {
+            Err(error) if error.kind() != io::ErrorKind::NotFound => {
+                state.used.insert(name, UsedFile { is_inherited, ..UsedFile::default() });
+            }
+            _ => state.created -= usize::from(!is_inherited),
+        }
     }
 
     /// Renames a corrupt file, so that no later run reads it (F-37). The random suffix is needed because numbers recur.

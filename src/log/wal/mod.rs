@@ -14,13 +14,14 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
-use crate::common::error::Result;
+use crate::common::error::{Error, Result};
 use crate::common::types::{Offset, PartitionId, TopicId};
 use crate::log::Log;
 use crate::log::alert::{Alert, Alerts};
 use crate::log::flush::Unsynced;
 use crate::log::group_commit::{GroupCommit, Turn};
 use crate::log::wal::files::{ActiveFile, Files, PartitionKey, WalSpec};
+use crate::platform::parallel::Parallel;
 use crate::platform::sync::plain::Mutex;
 use crate::platform::time::{Clock, ClockObserver, Deadline};
 use crate::platform::worker::Worker;
@@ -52,12 +53,15 @@ pub(crate) struct Wal {
     this: Weak<Self>,
     clock: Clock,
     allows_threads: bool,
+    parallel: Arc<Parallel>,
     files: Files,
     /// The partitions that wait for the next commit. No other lock is taken while this one is held.
     queue: Mutex<Queue>,
     group: GroupCommit,
     /// The state of the group commit leader. The lock is held during a commit.
     writer: Mutex<Writer>,
+    /// The uptime at which the list is due for an update. No other lock is taken while this one is held.
+    list_due: Mutex<Option<Duration>>,
     /// The thread that leads commits for async waiters.
     committer: Worker<Weak<Self>>,
     /// The thread that fsyncs the partitions' own files, so that the shared files can be reused.
@@ -84,8 +88,6 @@ struct Writer {
     active: Option<ActiveFile>,
     /// The uptime at which the active file is due for a checkpoint, or the free files for removal.
     due: Option<Duration>,
-    /// The uptime at which the list is due for an update.
-    list_due: Option<Duration>,
     commit: Commit,
     /// The buffer into which a partition's frames are read.
     frames: Vec<u8>,
@@ -129,10 +131,12 @@ impl Wal {
             this: Weak::clone(this),
             clock: clock.clone(),
             allows_threads: spec.fs.allows_threads(),
+            parallel: Arc::clone(&spec.parallel),
             files: Files::new(spec, inherited, partitions),
             queue: Mutex::default(),
             group: GroupCommit::default(),
             writer: Mutex::default(),
+            list_due: Mutex::default(),
             committer: Worker::new("headwater-wal-commit", commit),
             checkpointer: Worker::new("headwater-wal-flush", checkpoint),
         });
@@ -261,6 +265,12 @@ impl Wal {
             return (false, false);
         }
         let Some(mut active) = writer.active.take().or_else(|| self.activate(writer)) else { return (false, false) };
+        let is_new = |log: &&Arc<Log>| !log.flush.is_in_shared_log() && log.flush.unsynced().is_some();
+        let new: Vec<_> = logs.iter().map(|(log, _)| log).filter(is_new).collect();
+        // A log that cannot join is fsynced directly.
+        let _ = self.parallel.for_each(&new, |log| {
+            log.flush.join_shared_log(log, active.run).map_err(|e| Error::io("write the control file of", log.dir(), e))
+        });
         writer.commit.clear();
         for (log, covered) in logs.iter_mut() {
             *covered = copy_unsynced(log, &active, &mut writer.frames, &mut writer.commit);
@@ -279,8 +289,10 @@ impl Wal {
         match self.files.write(&mut active, &mut writer.commit, ends) {
             Ok(()) => {
                 writer.active = Some(active);
-                if writer.list_due.is_none() {
-                    writer.list_due = Some(self.clock.uptime() + LIST_INTERVAL);
+                let mut list_due = self.list_due.lock();
+                if list_due.is_none() {
+                    *list_due = Some(self.clock.uptime() + LIST_INTERVAL);
+                    drop(list_due);
                     self.checkpoint_after(LIST_INTERVAL, CheckpointReason::List);
                 }
             }
@@ -338,26 +350,30 @@ impl Wal {
         match why {
             CheckpointReason::Requested => self.queue.lock().is_checkpoint_requested = false,
             CheckpointReason::Age if self.end_old_file() => {}
-            CheckpointReason::List if self.update_list() => {}
-            CheckpointReason::Age | CheckpointReason::List => return,
+            CheckpointReason::Age => return,
+            // The thread waits in real time, which a manual clock does not follow.
+            CheckpointReason::List if self.allows_threads => return self.update_list(Duration::MAX),
+            CheckpointReason::List => return self.update_list(self.clock.uptime()),
         }
-        if !self.files.checkpoint() {
+        // The fsyncs of many partitions can take longer than the list may wait.
+        if !self.files.checkpoint(|| self.update_list(self.clock.uptime())) {
             self.checkpoint_after(CHECKPOINT_RETRY, CheckpointReason::Requested);
         }
     }
 
-    /// Records in the list how far the files are fsynced. Also ends the commits to the active file if another program has
-    /// deleted or shortened it, and returns whether it did.
-    fn update_list(&self) -> bool {
-        let mut writer = self.writer.lock();
-        if writer.list_due.take_if(|due| self.allows_threads || *due <= self.clock.uptime()).is_none() {
-            return false;
+    /// Records in the list how far the files are fsynced, if that is due at the uptime `now`. Also ends the commits to the
+    /// active file if another program has deleted or shortened it.
+    fn update_list(&self, now: Duration) {
+        if self.list_due.lock().take_if(|due| *due <= now).is_none() {
+            return;
         }
-        let lost = writer.active.take_if(|active| !self.files.is_in_place(active));
-        drop(writer);
+        let lost = self.writer.lock().active.take_if(|active| !self.files.is_in_place(active));
         // An older position is still true.
         let _ = self.files.write_list();
-        lost.map(|active| self.files.deactivate(active, true)).is_some()
+        if let Some(active) = lost {
+            self.files.deactivate(active, true);
+            self.request_checkpoint();
+        }
     }
 
     /// Ends the commits to the active file if it is old, and returns whether a checkpoint is due. If there has been no
@@ -409,7 +425,7 @@ impl ClockObserver for Wal {
 /// file. Returns the position after the copied frames.
 fn copy_unsynced(log: &Log, active: &ActiveFile, frames: &mut Vec<u8>, commit: &mut Commit) -> Option<RecoveryPoint> {
     let end: Offset = log.end();
-    let unsynced = log.flush.unsynced()?;
+    let unsynced = log.flush.unsynced().filter(|_| log.flush.is_in_shared_log())?;
     let len = Some(unsynced.bytes()).filter(|len| *len <= active.commit_limit())? as usize;
     let Unsynced { segment, from } = unsynced;
     if frames.len() < len {
@@ -431,6 +447,5 @@ fn copy_unsynced(log: &Log, active: &ActiveFile, frames: &mut Vec<u8>, commit: &
     }
     let target = Target { segment: header, position: from.position, end_offset: to.offset };
     let frames = frames.get(..(to.position - from.position) as usize).filter(|frames| !frames.is_empty())?;
-    log.flush.join_shared_log(log, active.run).ok()?;
     commit.push(target, frames, active.commit_limit()).then_some(to)
 }

@@ -47,7 +47,7 @@ pub(crate) struct Damage {
     pub(crate) position: u64,
     pub(crate) reason: &'static str,
     /// The byte position after the last entries that may be lost, or `None` if no entry is lost.
-    lost_before: Option<u64>,
+    pub(crate) lost_before: Option<u64>,
 }
 
 const CORRUPT: &str = "the shared write-ahead log is corrupt here, and may have held acknowledged records";
@@ -170,7 +170,7 @@ impl ScannedFile {
     fn read(&mut self, file: Arc<dyn File>, path: PathBuf) -> Result<()> {
         let unreadable = |e| Error::io("read", &path, e);
         let len = file.len().map_err(unreadable)?.min(FILE_MAX);
-        let mut content = Content { file: &*file, len, bytes: Vec::new(), unreadable_before: 0 };
+        let mut content = Content { file: &*file, len, bytes: Vec::new(), unreadable: Vec::new() };
         let found = match FileHeader::decode(content.up_to(PAGE).map_err(unreadable)?) {
             Err(NoHeader::Version(found)) => return Err(Error::UnsupportedVersion { path, found, supported: VERSION }),
             decoded => decoded.ok(),
@@ -210,7 +210,7 @@ impl ScannedFile {
             let valid = |at: usize| Some((at as u64, EntryHead::decode(&bytes[at..], generation, at as u64)?));
             let Some((at, head)) = candidates.find_map(valid) else {
                 gaps.push(expected..u64::MAX);
-                gaps.retain(|gap| gap.start < synced.max(content.unreadable_before));
+                gaps.retain(|gap| gap.start < synced || content.may_hide_entry(gap.start, generation));
                 return Ok(gaps);
             };
             gaps.extend((at != expected).then_some(expected..at));
@@ -227,8 +227,8 @@ struct Content<'a> {
     file: &'a dyn File,
     len: u64,
     bytes: Vec<u8>,
-    /// The end of the last page that could not be read, or 0. Such a page counts as zeros.
-    unreadable_before: u64,
+    /// The positions of the pages that could not be read. They count as zeros.
+    unreadable: Vec<u64>,
 }
 
 impl Content<'_> {
@@ -251,6 +251,12 @@ impl Content<'_> {
         Ok(&self.bytes)
     }
 
+    /// Returns whether an entry at byte `at` may be invalid only because a page is unreadable.
+    fn may_hide_entry(&self, at: u64, generation: u64) -> bool {
+        let has_begun = self.bytes.get(at as usize..).is_some_and(|rest| rest.starts_with(&generation.to_le_bytes()));
+        self.unreadable.iter().any(|page| at < page + PAGE && (has_begun || *page < at + 8))
+    }
+
     /// Reads `piece` from byte `at` one page at a time, so that a bad sector costs only its own entries. Returns whether
     /// any page was readable.
     fn read_pages(&mut self, piece: &mut [u8], at: u64) -> bool {
@@ -260,7 +266,7 @@ impl Content<'_> {
                 is_any_read = true;
             } else {
                 page.fill(0);
-                self.unreadable_before = at + PAGE;
+                self.unreadable.push(at);
             }
         }
         is_any_read
