@@ -1,15 +1,16 @@
 //! The changes that the broker makes to a valid batch before it is stored: the log append time, the topic's codec, and
-//! consecutive offset deltas.
+//! consecutive offset deltas. The only later change here is the removal of deleted records.
 
-use crate::batch::compression::{DEFAULT_GZIP_LEVEL, deflate_at, inflate};
+use crate::batch::compression::{DEFAULT_GZIP_LEVEL, deflate, deflate_at, inflate};
 use crate::batch::decode::{BAD_LENGTH, BatchView, CUT_SHORT};
 use crate::batch::header::{
-    ATTRIBUTES_AT, BatchHeader, Compression, HEADER_LEN, LOG_APPEND_TIME_BIT, MAX_TIMESTAMP_AT, put_field, reseal,
+    ATTRIBUTES_AT, BatchHeader, Compression, HEADER_LEN, LOG_APPEND_TIME_BIT, MAX_TIMESTAMP_AT, RECORDS_COUNT_AT,
+    put_field, reseal,
 };
 use crate::batch::varint::Reader;
 use crate::batch::{BatchError, varint};
 use crate::common::config::{TopicCompression, TopicConfig};
-use crate::common::types::Timestamp;
+use crate::common::types::{Offset, Timestamp};
 
 /// Returns the header of `batch` if it holds a producer's records. Transaction markers and the batches that only skip
 /// offsets are stored unchanged.
@@ -25,6 +26,34 @@ pub(crate) fn stamp_append_time(batch: &mut [u8], now: Timestamp) -> bool {
     put_field(batch, MAX_TIMESTAMP_AT, now.0.to_be_bytes());
     reseal(batch);
     true
+}
+
+/// Returns a copy of `batch` without its records before the offset `start`, or `None` if it has no such record. The copy
+/// keeps the offset range, the timestamps and the producer (F-70).
+///
+/// # Errors
+/// [`BatchError`] if the records cannot be decompressed or delimited.
+pub(crate) fn without_records_before(batch: &BatchView<'_>, start: Offset) -> Result<Option<Vec<u8>>, BatchError> {
+    let header = batch.header();
+    if header.base_offset >= start || header.records_count == 0 {
+        return Ok(None);
+    }
+    let codec = header.compression();
+    let inflated = (codec != Compression::None).then(|| inflate(batch)).transpose()?;
+    let plain = inflated.as_deref().unwrap_or(batch.bytes());
+    let view = BatchView::parse(plain)?;
+    let mut records = view.records();
+    let (mut kept, mut count) = (records.rest(), header.records_count);
+    while records.next().transpose()?.is_some_and(|record| record.offset < start) {
+        (kept, count) = (records.rest(), count.saturating_sub(1));
+    }
+    if count == header.records_count {
+        return Ok(None);
+    }
+    let mut out = [&plain[..HEADER_LEN], kept].concat();
+    put_field(&mut out, RECORDS_COUNT_AT, count.to_be_bytes());
+    reseal(&mut out);
+    if codec == Compression::None || count == 0 { Ok(Some(out)) } else { deflate(&out, codec).map(Some) }
 }
 
 /// Returns an uncompressed copy of `batch` whose records have the offset deltas 0, 1, 2 and so on.

@@ -34,6 +34,7 @@ impl Broker {
     /// Schedules a background pass that opens the topics and committed offsets on disk, if any need housekeeping
     /// (retention, compaction or offset expiry). On a cluster node (`is_node`), the pass is always scheduled.
     pub(super) fn resume_housekeeping(&self, is_node: bool) {
+        self.start_erasers(is_node);
         let context = self.registry.context();
         let has_topics = context.meta.partitions_with_cleanup() > 0;
         let has_wal = context.workers.wal.as_ref().is_some_and(|wal| !wal.inherited_topics().is_empty());

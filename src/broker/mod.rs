@@ -13,6 +13,7 @@ pub(crate) mod cluster_hooks;
 mod handle;
 pub(crate) mod pipeline_status;
 mod shutdown;
+mod erasure;
 mod loader;
 mod builder;
 mod async_admin;

@@ -2,6 +2,7 @@
 //!
 //! A standalone broker has one changelog and one job store for all queues, and a cluster has one of each per queue. Both
 //! functions work on a standalone broker that has no queue open. Neither changes its source or fsyncs the changelogs.
+//! Both stop the broker's erasers, which would take copies that no state refers to yet for those of finished jobs.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -43,6 +44,7 @@ pub(crate) fn is_per_queue(topic: &TopicName) -> bool {
 /// # Errors
 /// Any error from reading, creating or writing these topics.
 pub(crate) fn split(registry: &Registry) -> Result<()> {
+    registry.context().maintenance.stop_erasers();
     if !Changelog::exists(registry, QUEUE_TOPIC) {
         return Ok(());
     }
@@ -55,6 +57,7 @@ pub(crate) fn split(registry: &Registry) -> Result<()> {
 /// # Errors
 /// Any error from reading, creating, writing or deleting these topics.
 pub(crate) fn merge(registry: &Registry) -> Result<()> {
+    registry.context().maintenance.stop_erasers();
     for topic in registry.names().iter().filter(|topic| is_per_queue(topic)) {
         if topic.as_str().starts_with(QUEUE_TOPIC) {
             copy_state(registry, topic.as_str(), replicated_topic_of, shared_topic_of)?;

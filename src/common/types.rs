@@ -55,8 +55,15 @@ impl TopicName {
     pub fn is_internal(&self) -> bool {
         is_internal(&self.0)
     }
+
+    /// Returns whether the topic has users' records or copies of them, and not only the broker's state.
+    pub(crate) fn holds_records(&self) -> bool {
+        !self.is_internal() || self.as_str() == REDO_TOPIC || self.as_str().starts_with(JOB_STORE_TOPIC)
+    }
 }
 
+/// The internal topic of the redo log of atomic batches. The first batch that needs it creates it.
+pub(crate) const REDO_TOPIC: &str = "__headwater_atomic";
 /// The internal topic with the copies of parked jobs. In a cluster, a dot and the queue's name follow.
 pub(crate) const JOB_STORE_TOPIC: &str = "__headwater_jobs"; // F-52
 

@@ -82,7 +82,7 @@ impl Log {
 
     /// Returns the offset range of the segment that covers `offset`, including any missing files that follow it. For an
     /// offset before the first segment, returns the missing range at the log start.
-    fn segment_around(&self, offset: Offset) -> Range<Offset> {
+    pub(crate) fn segment_around(&self, offset: Offset) -> Range<Offset> {
         let bases = self.segments.bases();
         let (before, behind) = bases.split_at(bases.partition_point(|base| *base <= offset));
         before.last().copied().unwrap_or_else(|| self.start())..behind.first().copied().unwrap_or(Offset::MAX)

@@ -3,8 +3,9 @@
 use std::time::Duration;
 
 use headwater::time::Clock;
-use headwater::{Broker, ClusterConfig, Record, Retention, Start, Timestamp};
+use headwater::{Broker, ClusterConfig, JobOptions, Record, Retention, Start, Timestamp};
 
+use crate::placement::Machines;
 use crate::ports::addresses;
 use crate::{read_numbers, until};
 
@@ -67,4 +68,57 @@ fn full_disk_budget_rejects_sends_until_records_are_consumed() {
     }
     until("the deletion", || node.housekeep().is_ok() && topic.offsets(0).is_ok_and(|left| left.start > 10));
     until("space for a send", || send().is_ok());
+}
+
+#[test]
+fn erased_records_leave_every_node() {
+    // F-70
+    const MINUTE: Duration = Duration::from_secs(60);
+    let (machines, clock) = (Machines::new(), Clock::manual(Timestamp(1_700_000_000_000)));
+    let open = |at: usize| {
+        let builder = machines.builder(at).clock(clock.clone()).housekeeping_interval(Duration::from_millis(50));
+        builder.cluster(machines.cluster(at).shards(1)).open().expect("a node")
+    };
+    let has = |at: usize, dir: &str, text: &str| {
+        let disk = &machines.disks[at];
+        let mut files = disk.files().into_iter().filter(|path| path.starts_with(dir));
+        let used = |bytes: Vec<u8>| Vec::from_iter(bytes.chunks(4096).filter(|page| **page != [0; 4096])).concat();
+        files.any(|path| disk.read_file(path).is_ok_and(|bytes| String::from_utf8_lossy(&used(bytes)).contains(text)))
+    };
+    let mut nodes = Vec::from_iter((0..3).map(open));
+    let shards = || nodes[0].cluster().expect("a cluster").status().shards;
+    until("three voters", || shards().first().is_some_and(|shard| shard.voters.len() == 3));
+    let topic = nodes[0].topic("t").segment_bytes(64 << 10).create().expect("created");
+    let (mut producer, seven) = (topic.producer().expect("a producer"), 7_u32.to_be_bytes());
+    producer.send_batch(&[Record::new("private-record"), Record::new(&seven)]).expect("sent");
+    until("every replica", || (0..3).all(|at| has(at, "/data/topics", "private-record")));
+    // This node misses the deletion, and gets it with a snapshot.
+    nodes.remove(2).close(MINUTE).expect("closed");
+    topic.delete_records_before(0, 1).expect("deleted");
+    until("the erasure in the partitions", || !(0..2).any(|at| has(at, "/data/topics", "private-record")));
+    assert!((0..2).all(|at| has(at, "/data/cluster/log", "private-record")), "recent entries are for followers");
+    clock.advance(20 * MINUTE);
+    until("the erasure in the Raft log", || !(0..2).any(|at| has(at, "/data", "private-record")));
+    nodes.push(open(2));
+    until("the erasure after a restart", || !has(2, "/data", "private-record"));
+    nodes.iter().for_each(|node| assert_eq!(read_numbers(node, "t", 1), [7]));
+
+    // The copy of a waiting job, whose queue is closed when its topic is deleted.
+    let (jobs, delay) = (nodes[0].topic("jobs").segment_bytes(64 << 10), JobOptions::new().delay(10_000 * MINUTE));
+    let jobs = jobs.create().expect("created");
+    jobs.producer().expect("a producer").produce(Record::new("private-job").job(&delay)).expect("sent");
+    let queue = nodes[0].queue("workers").topic("jobs").build().expect("a queue");
+    let own_files = format!("/data/topics/{}-0", jobs.id());
+    until("the copy", || {
+        clock.advance(Duration::from_secs(1));
+        assert!(queue.take(Duration::ZERO).expect("a take").is_none());
+        let mut others = machines.disks[0].files().into_iter().filter(|path| !path.starts_with(&own_files));
+        others.any(|path| path.starts_with("/data/topics") && has(0, &path.to_string_lossy(), "private-job"))
+    });
+    drop(queue);
+    nodes[0].delete_topic("jobs").expect("deleted");
+    until("the erasure in the job store", || {
+        clock.advance(MINUTE);
+        !(0..3).any(|at| has(at, "/data", "private-job"))
+    });
 }

@@ -1,6 +1,8 @@
 //! Retention and the disk budget. These tests guard against a disk that fills up despite a limit, records that are
 //! deleted too early, and consumers that get no error when their position is deleted.
 
+mod erasure;
+
 use std::time::Duration;
 
 use headwater::fs::Simulated;

@@ -191,6 +191,28 @@ impl RedoLog {
         self.registry.context().maintenance.budget().release(freed.bytes);
         Ok(())
     }
+
+    /// Moves the start of the redo log to its first unfinished batch, so that housekeeping erases the copies of records
+    /// before it.
+    ///
+    /// # Errors
+    /// As [`Log::delete_before`].
+    pub(crate) fn delete_finished(&self) -> Result<()> {
+        // After corruption, nobody knows which batches are finished.
+        let Some(partition) = self.partition.get().filter(|_| self.corruption.get().is_none()) else { return Ok(()) };
+        let log = partition.log();
+        if log.failure().is_some() {
+            return Ok(());
+        }
+        let unfinished = self.unfinished.lock();
+        let (first, end) = (unfinished.first().copied(), log.end());
+        drop(unfinished);
+        if first.is_some() {
+            self.registry.context().maintenance.expect_erasure();
+        }
+        let needed = first.unwrap_or(end);
+        if needed > log.start() { log.delete_before(needed).map(drop) } else { Ok(()) }
+    }
 }
 
 impl HoldOwner for RedoLog {

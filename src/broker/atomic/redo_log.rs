@@ -14,6 +14,7 @@ use crate::common::byte_reader::ByteReader;
 use crate::common::config::{OpenMode, TopicConfig};
 use crate::common::error::{Corruption, Error, Result};
 use crate::common::record::Record;
+pub(crate) use crate::common::types::REDO_TOPIC;
 use crate::common::types::{Offset, TopicName};
 use crate::log::Cursor;
 use crate::log::holds::Holds;
@@ -21,9 +22,7 @@ use crate::platform::blocking::Threads;
 use crate::platform::sync::AtomicBool;
 use crate::platform::sync::plain::Mutex;
 
-/// The internal topic of the redo log. The first atomic batch that needs it creates it.
-pub(crate) const REDO_TOPIC: &str = "__headwater_atomic";
-/// Small, because finished batches are deleted one segment at a time. A larger batch gets a segment of its own.
+/// Small, because a busy log deletes finished batches one segment at a time. A larger batch gets a segment of its own.
 const SEGMENT_BYTES: u64 = 1 << 20;
 
 /// An atomic batch that is in the redo log.

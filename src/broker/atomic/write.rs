@@ -72,6 +72,8 @@ impl RedoLog {
         let mut unfinished = self.unfinished.lock();
         let id = self.append(&RedoRecord::Prepared(plan.clone()))?;
         unfinished.insert(id);
+        drop(unfinished);
+        self.registry.context().maintenance.expect_erasure();
         Ok(PreparedBatch { redo: Arc::clone(self), entry: Arc::new(Entry { id, plan }), commit: OnceLock::new() })
     }
 

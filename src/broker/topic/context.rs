@@ -106,6 +106,8 @@ pub(crate) struct PartitionDirs {
     is_listed: bool,
     /// Deleted topics whose directories no thread is removing, because an earlier attempt failed or was interrupted.
     leftovers: BTreeSet<TopicId>,
+    /// The leftovers that the topic list lacks for certain, so that housekeeping may remove them at any time.
+    unremoved: BTreeSet<TopicId>,
 }
 
 impl BrokerContext {
@@ -214,7 +216,11 @@ impl BrokerContext {
     pub(crate) fn remove_deleted(&self, ids: impl IntoIterator<Item = TopicId>) -> Result<()> {
         let remove = |id| {
             self.workers.wal.iter().for_each(|wal| wal.release_topic(id));
-            self.remove_dirs(id).inspect_err(|_| self.add_leftovers([id]))?;
+            self.remove_dirs(id).inspect_err(|_| {
+                self.add_leftovers([id]);
+                self.dirs.lock().unremoved.insert(id);
+                self.maintenance.expect_erasure();
+            })?;
             self.producer_ids.forget(id);
             self.meta.forget(id);
             Ok(())
@@ -225,6 +231,17 @@ impl BrokerContext {
             self.maintenance.measure();
         }
         removed.into_iter().collect()
+    }
+
+    /// Tries again to remove the files of the deleted topics for which that has failed.
+    pub(crate) fn retry_removals(&self) -> Result<()> {
+        let deleted = self.meta.deleted();
+        let mut dirs = self.dirs.lock();
+        let mut ids = std::mem::take(&mut dirs.unremoved);
+        // A deletion may have taken a leftover meanwhile.
+        ids.retain(|id| deleted.contains(id) && dirs.leftovers.remove(id));
+        drop(dirs);
+        self.remove_deleted(ids)
     }
 
     /// Durably creates a directory inside the data directory, including missing parents.

@@ -288,8 +288,8 @@ impl Topic {
     /// Deletes a partition's records before `offset` and returns the new log start offset.
     ///
     /// The log start offset moves durably to exactly `offset`, even within a segment or a batch. Segments that lie
-    /// entirely before it are removed. The log start offset never moves backwards, so the result can be greater than
-    /// `offset`.
+    /// entirely before it are removed, and housekeeping [erases the rest](crate::docs::guarantees#erasure). The log start
+    /// offset never moves backwards, so the result can be greater than `offset`.
     ///
     /// A consumer positioned before the new start gets [`Error::OffsetOutOfRange`] from its next poll. Records that it
     /// has already fetched stay readable. Pass `offsets(partition)?.end` to delete all records; offsets are not reset.
@@ -315,7 +315,8 @@ impl Topic {
     pub fn delete_records_before(&self, partition: PartitionId, offset: Offset) -> Result<Offset> {
         self.caller.check(Operation::Delete, &self.resource())?;
         self.check_open()?;
-        self.partition(partition)?.delete_before(offset)
+        let partition = self.partition(partition)?;
+        partition.delete_before(offset).inspect(|_| self.context().maintenance.note_log_start(partition))
     }
 
     /// Returns the current number of partitions.

@@ -166,6 +166,12 @@ impl QueueRegistry {
         entry.table.upgrade().filter(|table| !table.changelog().is_lost())
     }
 
+    /// Returns the stores of all queues that are open in this broker.
+    pub(super) fn open_tables(&self) -> Vec<Arc<Table>> {
+        let names = Vec::from_iter(self.queues.lock().keys().cloned());
+        names.iter().filter_map(|name| self.open_table(name)).collect()
+    }
+
     /// Returns whether the application in this process has a handle to the queue.
     pub(crate) fn has_handles(&self, name: &str) -> bool {
         self.entry(name).and_then(|entry| entry.workers.upgrade()).is_some_and(|workers| workers.has_handles())

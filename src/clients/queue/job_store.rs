@@ -158,12 +158,15 @@ impl JobStore {
         Ok(fetched)
     }
 
-    /// Deletes the segments before `position`.
+    /// Deletes the copies before `position`.
     ///
     /// # Errors
-    /// As [`Partition::trim_to`].
+    /// As [`Partition::delete_before`].
     pub(crate) fn trim_to(&self, position: Offset) -> Result<()> {
         *self.last_read.lock() = None;
-        self.partition.trim_to(position).map(drop)
+        match self.partition.is_replicated() {
+            true => self.partition.trim_to(position).map(drop),
+            false => self.partition.delete_before(position).map(drop),
+        }
     }
 }

@@ -48,6 +48,7 @@ pub(crate) mod remote_queue;
 pub(crate) mod delivery;
 mod atomic;
 pub(crate) mod builder;
+mod eraser;
 pub(crate) mod worker;
 #[cfg(feature = "stream")]
 pub(crate) mod stream;

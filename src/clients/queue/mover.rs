@@ -6,6 +6,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
+use crate::broker::topic::context::BrokerContext;
 use crate::broker::topic::registry::Registry;
 use crate::clients::queue::job_store::{JobStore, encode_copy};
 use crate::clients::queue::loader::{Loaded, Loader};
@@ -28,6 +29,10 @@ const UNUSED_CHUNKS_SLACK: u64 = 2048;
 const FETCH_TIMEOUT: Duration = Duration::from_secs(1);
 /// The delay before a failed collection is tried again.
 const COLLECT_RETRY: Duration = Duration::from_secs(10);
+/// Erasing one copy can take moving all others. A store with more chunks in use therefore does it only once in
+/// [`LARGE_ERASE_PAUSE`].
+const LARGE_CHUNKS: u64 = 4096;
+const LARGE_ERASE_PAUSE: Duration = Duration::from_secs(3600);
 
 /// The copies that one round writes.
 #[derive(Default)]
@@ -173,6 +178,51 @@ impl Table {
         collected.inspect_err(|_| collector.retry_at = now.saturating_add(COLLECT_RETRY))
     }
 
+    /// Deletes the copies of all finished jobs and deleted topics, however few they are. Stops after a round if `is_ended`.
+    ///
+    /// # Errors
+    /// As [`collect`](Self::collect).
+    pub(super) fn erase_copies(&self, context: &BrokerContext, is_ended: impl Fn() -> bool) -> Result<()> {
+        let Some(store) = self.job_store() else { return Ok(()) };
+        if store.log().failure().or_else(|| self.changelog().log().failure()).is_some() {
+            return Ok(());
+        }
+        self.plan_erasure(&mut self.collector.lock(), store, context);
+        while !is_ended() {
+            // Workers may write to the store between two rounds.
+            let mut collector = self.collector.lock();
+            if collector.running.is_none() {
+                break;
+            }
+            self.collect_round(&mut collector, store, context.clock.now())?;
+        }
+        Ok(())
+    }
+
+    /// Starts a collection that leaves no unused copy, if there is one.
+    fn plan_erasure(&self, collector: &mut Collector, store: &JobStore, context: &BrokerContext) {
+        let (now, end) = (context.clock.uptime(), store.log().end());
+        let stored = end.saturating_sub(store.log().start().max(collector.start));
+        self.read(|state| {
+            let rows = || state.rows_from("").filter(|(_, row)| row.parked.len() > 0);
+            let deleted = Vec::from_iter(rows().filter(|(_, row)| context.meta.name_of(row.key.topic).is_none()));
+            // While a deleted topic has files, a failed disk may have left it open whether the deletion counts.
+            if !context.meta.deleted().is_empty() {
+                return;
+            }
+            let copies = deleted.iter().flat_map(|(_, row)| row.parked.iter().filter_map(|job| job.copy()));
+            let used = state.chunks() - copies.map(|copy| u64::from(copy.chunks)).sum::<u64>();
+            if stored <= used || used > LARGE_CHUNKS && now < collector.erase_at {
+                return;
+            }
+            collector.deleted = deleted.iter().map(|(id, _)| *id).collect();
+            let kept = rows().filter(|(id, _)| !collector.deleted.contains(id)).flat_map(|(_, row)| row.parked.iter());
+            let first = kept.filter_map(|job| Some(job.copy()?.position)).min().map_or(end, |first| first.min(end));
+            collector.running = Some((if end - first <= used { first } else { end }, Default::default()));
+            collector.erase_at = now.saturating_add(LARGE_ERASE_PAUSE);
+        });
+    }
+
     fn collect_round(&self, collector: &mut Collector, store: &JobStore, wall: Timestamp) -> Result<()> {
         let (cut, from) = collector.running.unwrap_or_else(|| {
             let end = store.log().end();
@@ -184,7 +234,8 @@ impl Table {
         });
         let old = self.read(|state| {
             let copies = state.parked_from(from).filter_map(|(row, job)| Some((row, job.offset, job.copy()?.position)));
-            Vec::from_iter(copies.filter(|(_, _, position)| *position < cut).take(ROUND_JOBS))
+            let old = copies.filter(|(row, _, position)| *position < cut && !collector.deleted.contains(row));
+            Vec::from_iter(old.take(ROUND_JOBS))
         });
         let (mut round, mut next) = (Round::default(), None);
         for (row, offset, position) in old {
@@ -202,6 +253,7 @@ impl Table {
             // Another node that has taken over the queue may still need the old copies.
             self.changelog().confirm()?;
             store.trim_to(cut)?;
+            collector.start = cut;
             collector.unused = store.log().end().saturating_sub(self.read(|state| state.chunks()));
         }
         Ok(())

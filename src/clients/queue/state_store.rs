@@ -11,6 +11,7 @@
 //! base   bits 0-31  max_in_flight         bits 32-63  max_deliveries, or 0         A base of 0 withdraws the row.
 //! ```
 
+use std::collections::BTreeSet;
 use std::ops::ControlFlow;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
@@ -81,6 +82,12 @@ pub(super) struct Collector {
     pub(super) running: Option<(Offset, (RowId, Offset))>,
     /// The uptime before which a failed collection is not retried.
     pub(super) retry_at: Duration,
+    /// The position before which the last collection has deleted the copies.
+    pub(super) start: Offset,
+    /// The rows whose topic has been deleted. Their copies are not moved.
+    pub(super) deleted: BTreeSet<RowId>,
+    /// The uptime before which a large store is not collected only to erase copies.
+    pub(super) erase_at: Duration,
 }
 
 impl Rows {

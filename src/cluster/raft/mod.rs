@@ -16,6 +16,7 @@ pub(crate) mod applied_index;
 pub(crate) mod shared_bytes;
 pub(crate) mod placement;
 pub(crate) mod command;
+mod record_ages;
 pub(crate) mod wal;
 pub(crate) mod log_store;
 pub(crate) mod snapshot;

@@ -18,6 +18,7 @@ use serde::{Deserialize, Serialize};
 use crate::batch::BatchBuilder;
 use crate::broker::topic::context::BrokerContext;
 use crate::cluster::raft::command::Item;
+use crate::cluster::raft::record_ages::{RecordAges, time_of_records};
 use crate::cluster::raft::runtime::{blocking, simulated_sync_time};
 use crate::cluster::raft::shared_bytes::encode_into;
 use crate::cluster::raft::shortage::ShortageRetry;
@@ -30,6 +31,7 @@ use crate::log::config::Settings;
 use crate::log::writer::{EncodedBatch, LogWriter};
 use crate::log::{Cursor, Log, LogSpec};
 use crate::platform::sync::plain::Mutex;
+use crate::platform::time::Clock;
 use crate::platform::worker::Worker;
 use crate::storage::control_file::Owner;
 use crate::storage::quarantine::Quarantine;
@@ -101,6 +103,8 @@ struct State {
     /// Whether entries were purged or moved since old segments were last deleted.
     has_garbage: bool,
     shards: BTreeMap<ShardId, Shard>,
+    ages: RecordAges,
+    clock: Clock,
 }
 
 /// The in-memory index of one shard's Raft log, with its vote.
@@ -161,9 +165,8 @@ impl Wal {
             leader_epoch: 0,
             remote: None,
         })?;
-        let shards = read(&log)?;
-        let state =
-            Mutex::new(State { writer, batch: BatchBuilder::new(), encoded: Vec::new(), has_garbage: true, shards });
+        let ((shards, ages), batch, clock) = (read(&log)?, BatchBuilder::new(), context.clock.clone());
+        let state = Mutex::new(State { writer, batch, encoded: Vec::new(), has_garbage: true, shards, ages, clock });
         let synced = Arc::downgrade(&log);
         // An error either fails the log, which wakes the waiters, or the flush thread retries until the fsync succeeds.
         let sync = move |end| drop(synced.upgrade().map(|log| log.sync_to(end).inspect_err(|_| log.request_flush())));
@@ -377,6 +380,38 @@ impl Wal {
         state.shards.iter().filter(|(_, shard)| keeps(shard)).map(|(id, _)| *id).collect()
     }
 
+    /// Returns whether the active segment has had records for so long that it should be [sealed](Self::seal).
+    pub(crate) fn should_seal(&self, now: Timestamp) -> bool {
+        let mut state = self.state.lock();
+        state.ages.update(self.log.start(), now);
+        state.ages.should_seal(self.log.segment_around(self.log.end()).start, now)
+    }
+
+    /// Starts a new segment, so that the active one can be deleted. Does nothing on a full disk, where an election needs
+    /// the space that the active segment has left.
+    ///
+    /// # Errors
+    /// As [`LogWriter::roll_if_old`].
+    pub(crate) fn seal(&self) -> Result<()> {
+        let mut state = self.state.lock();
+        if !self.log.is_short_of_space() || state.writer.reserve(BATCH_BYTES).is_ok() {
+            let now = state.clock.now();
+            state.has_garbage |= state.writer.roll_if_old(now, Some(Offset::MAX))?;
+        }
+        Ok(())
+    }
+
+    /// Returns the shards with entries in the sealed segments whose records have expired, each with the index of its last
+    /// such entry.
+    pub(crate) fn expired(&self, now: Timestamp) -> Vec<(ShardId, u64)> {
+        let state = self.state.lock();
+        let active = self.log.segment_around(self.log.end()).start;
+        let Some(base) = state.ages.last_expired(active, now) else { return Vec::new() };
+        let end = self.log.segment_around(base).end;
+        let last = |shard: &Shard| shard.entries.iter().rfind(|kept| kept.at < end).map(|kept| kept.id.index);
+        state.shards.iter().filter_map(|(id, shard)| Some((*id, last(shard)?))).collect()
+    }
+
     /// Returns whether the log has more segments than the node keeps.
     pub(crate) fn is_long(&self) -> bool {
         const SEGMENTS: u64 = 4;
@@ -458,6 +493,11 @@ impl State {
         let base = appended?;
         for (at, (shard, note)) in (base..).zip(waiting.drain(..)) {
             self.has_garbage |= matches!(note, WalRecord::Purged(_) | WalRecord::Moved(_));
+            if let (WalRecord::Entry(entry), Some(segment)) = (&note, self.writer.segment())
+                && time_of_records(entry).is_some()
+            {
+                self.ages.note(segment, self.clock.now());
+            }
             self.shards.entry(shard).or_default().apply(at, note);
         }
         Ok(base + u64::from(count))
@@ -552,8 +592,9 @@ pub(crate) fn weight(entry: &Entry) -> usize {
     }
 }
 
-/// Replays the WAL and returns the in-memory index of each shard.
-fn read(log: &Arc<Log>) -> Result<BTreeMap<ShardId, Shard>> {
+/// Replays the WAL and returns the in-memory index of each shard, and the ages of its records.
+fn read(log: &Arc<Log>) -> Result<(BTreeMap<ShardId, Shard>, RecordAges)> {
+    let (mut ages, mut segment) = (RecordAges::default(), 0..0);
     let mut shards: BTreeMap<ShardId, Shard> = BTreeMap::new();
     let mut cursor = Cursor::new(Arc::clone(log), log.start());
     while let Some(fetched) = cursor.next(log.end())? {
@@ -561,10 +602,18 @@ fn read(log: &Arc<Log>) -> Result<BTreeMap<ShardId, Shard>> {
             let record = record.map_err(|error| log.unreadable(&fetched, error))?;
             let (shard, note) = postcard::from_bytes::<(ShardId, WalRecord)>(record.value.unwrap_or_default())
                 .map_err(|_| log.malformed(&fetched, "the Raft log has a record that this release cannot decode"))?;
+            if let WalRecord::Entry(entry) = &note
+                && let Some(time) = time_of_records(entry)
+            {
+                if !segment.contains(&record.offset) {
+                    segment = log.segment_around(record.offset);
+                }
+                ages.note(segment.start, time);
+            }
             shards.entry(shard).or_default().apply(record.offset, note);
         }
     }
-    Ok(shards)
+    Ok((shards, ages))
 }
 
 #[cfg(test)]

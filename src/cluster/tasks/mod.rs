@@ -190,12 +190,34 @@ async fn keep_log_short(node: &Node) {
             let _ = raft.trigger().purge_log(noted.index).await;
         }
     }
+    purge_expired(node).await;
     // Snapshot the member list early, so that it is available right after a restart, without a quorum. A node that is
     // missing from its own member list treats its access settings as stale.
     let first = &node.rafts()[0];
     let is_noted = first.metrics().borrow().snapshot.is_some();
     if !is_noted && node.members().keys().any(|id| node.is(*id)) {
         let _ = first.trigger().snapshot().await;
+    }
+}
+
+/// Purges the entries in the segments of the Raft log whose records have been there long enough.
+async fn purge_expired(node: &Node) {
+    let (wal, now) = (&node.open_shards().wal, node.registry().context().clock.now());
+    if wal.should_seal(now) {
+        // A failure is retried in the next round.
+        let _ = blocking(|| wal.seal());
+    }
+    for (shard, expired) in wal.expired(now) {
+        let raft = &node.rafts()[shard as usize];
+        let RaftMetrics { last_applied, snapshot, purged, .. } = *raft.metrics().borrow();
+        let target = last_applied.map(|applied| applied.index.min(expired));
+        if snapshot.map(|snapshot| snapshot.index) < target {
+            let _ = raft.trigger().snapshot().await;
+        } else if let Some(index) = target.filter(|_| purged.map(|purged| purged.index) < target) {
+            let _ = raft.trigger().purge_log(index).await;
+        } else if purged == last_applied && node.proposals().queue(shard).is_remote() {
+            let _ = blocking(|| wal.carry_forward(shard));
+        }
     }
 }
 

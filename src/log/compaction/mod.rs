@@ -19,6 +19,7 @@
 #[cfg(test)]
 mod tests;
 mod transactions;
+pub(crate) mod erasure;
 
 use std::collections::{BTreeMap, HashMap, HashSet};
 use std::io;
@@ -104,6 +105,8 @@ pub(crate) struct Compactor {
     /// The state that is kept between compactions. A running compaction holds this lock throughout. Other compactions
     /// and repairs do not wait for the lock; they give up if it is taken.
     memory: Mutex<CompactorState>,
+    /// No other lock is taken while this one is held.
+    erasure: Mutex<erasure::Progress>,
 }
 
 impl Compactor {
@@ -165,6 +168,7 @@ impl Paused {
         // The repaired segment may have the markers that were missing.
         memory.transactions = TransactionScan::default();
         memory.known.retain(|_, known| !known.is_skipped);
+        erasure::DeletedPrefix(&self.0).recheck();
         Ok(self.0.swap(&mut memory, bases, Arc::new(segment))?.is_some())
     }
 }

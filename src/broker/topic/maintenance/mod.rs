@@ -1,4 +1,4 @@
-//! Periodic background work: retention, disk budget enforcement, compaction and offset expiry.
+//! Periodic background work: retention, disk budget enforcement, compaction, erasure and offset expiry.
 //!
 //! A pass first asks the [`Loader`] to open stored topics that need maintenance and that no client has opened. It then
 //! visits the open partitions one at a time. It keeps only weak references between visits, so it does not keep topics
@@ -8,6 +8,7 @@
 //! disk budget. `space` has the work that cannot wait for the next pass.
 
 mod space;
+pub(crate) mod erasure;
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -84,6 +85,7 @@ pub(crate) struct Maintenance {
     tasks: Mutex<Vec<Weak<dyn MaintenanceTask>>>,
     /// Held while tasks run, so a pass holds no reference to a task after [`remove_task`](Self::remove_task) returns.
     task_run_lock: Mutex<()>,
+    erasers: erasure::Erasers,
     /// Makes sure that only one maintenance pass at a time applies retention and the disk budget. No other code takes
     /// this lock.
     pass_lock: Mutex<()>,
@@ -172,6 +174,7 @@ impl Maintenance {
                 partitions: Mutex::default(),
                 tasks: Mutex::default(),
                 task_run_lock: Mutex::default(),
+                erasers: erasure::Erasers::default(),
                 pass_lock: Mutex::new(()),
                 space_lock: Mutex::new(()),
                 futile_until: Mutex::default(),
@@ -222,6 +225,11 @@ impl Maintenance {
     /// Registers a partition for maintenance for as long as the partition stays open.
     pub(crate) fn register_partition(&self, partition: &Arc<Partition>) {
         partition.log().inherit_before(self.started);
+        self.add_to_index(partition);
+        self.note_log_start(partition);
+    }
+
+    fn add_to_index(&self, partition: &Arc<Partition>) {
         let PartitionIndex { by_key, prune_at } = &mut *self.partitions.lock();
         if by_key.len() >= *prune_at {
             by_key.retain(|_, partition| partition.strong_count() > 0);
@@ -297,6 +305,10 @@ impl Maintenance {
             return;
         }
         let _ = self.run_cleanup(&mut HousekeepingReport::default());
+        // Passes for the disk budget can follow each other at once, and each erasure rolls a segment.
+        if call == WakeReason::Tick {
+            let _ = self.begin_erasure(&mut HousekeepingReport::default());
+        }
         self.compact_later();
         if call == WakeReason::Now {
             return;
@@ -304,7 +316,8 @@ impl Maintenance {
         // Read this before locking `next_tick`, because a running loader takes that lock.
         let has_loader = self.loader.lock().is_some();
         let mut next_tick = self.next_tick.lock();
-        let has_chore = has_loader || self.tasks.lock().iter().any(|task| task.strong_count() > 0);
+        let has_chore =
+            has_loader || self.has_erasure_work() || self.tasks.lock().iter().any(|task| task.strong_count() > 0);
         let intervals =
             self.open_partitions().into_iter().filter_map(|open| self.interval_for(&open.log().settings().config()));
         *next_tick = None;
@@ -350,7 +363,7 @@ impl Maintenance {
     /// Returns the first error that occurred.
     pub(crate) fn pass(&self) -> Result<HousekeepingReport> {
         let mut kept = HousekeepingReport::default();
-        let tended = self.run_cleanup(&mut kept);
+        let tended = self.run_cleanup(&mut kept).and(self.begin_erasure(&mut kept));
         let compacted = self.compact();
         match tended.and(compacted) {
             Ok(HousekeepingReport { segments_compacted, bytes_compacted, records_compacted, .. }) => {
@@ -434,7 +447,7 @@ impl Maintenance {
         rolled.map(drop)
     }
 
-    /// Queues a background compaction if any open partition belongs to a compacted topic and no such job is queued yet.
+    /// Queues a background compaction if any open partition has work for it and no such job is queued yet.
     fn compact_later(&self) {
         // Relaxed (both accesses): the flag only coalesces requests, and the next tick repeats a missed one.
         if self.compacts_any() && !self.is_compaction_queued.swap(true, Ordering::Relaxed) && !self.submit(None) {
@@ -475,12 +488,13 @@ impl Maintenance {
 
     fn compacts_any(&self) -> bool {
         self.open_partitions().iter().any(|partition| partition.log().settings().config().cleanup_policy.compacts())
+            || self.has_deleted_prefix()
     }
 
-    /// Compacts each partition that is due. A failure in one partition does not stop work on the others.
+    /// Erases deleted records, and compacts each partition that is due. A failure in one partition does not stop work on the others.
     fn compact_all(&self) -> Result<HousekeepingReport> {
         let (wards, now) = (self.registered(), self.clock.now());
-        let (mut kept, mut failed) = (HousekeepingReport::default(), None);
+        let (mut kept, mut failed) = (HousekeepingReport::default(), self.finish_erasure().err());
         for ward in &wards {
             let Some(partition) = ward.upgrade() else { continue };
             if self.is_ended() {
