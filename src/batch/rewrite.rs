@@ -1,7 +1,7 @@
 //! The changes that the broker makes to a valid batch before it is stored: the log append time, the topic's codec, and
 //! consecutive offset deltas. The only later change here is the removal of deleted records.
 
-use crate::batch::compression::{DEFAULT_GZIP_LEVEL, deflate, deflate_at, inflate};
+use crate::batch::compression::{DEFAULT_GZIP_LEVEL, deflate_at, inflate};
 use crate::batch::decode::{BAD_LENGTH, BatchView, CUT_SHORT};
 use crate::batch::header::{
     ATTRIBUTES_AT, BatchHeader, Compression, HEADER_LEN, LOG_APPEND_TIME_BIT, MAX_TIMESTAMP_AT, RECORDS_COUNT_AT,
@@ -53,7 +53,11 @@ pub(crate) fn without_records_before(batch: &BatchView<'_>, start: Offset) -> Re
     let mut out = [&plain[..HEADER_LEN], kept].concat();
     put_field(&mut out, RECORDS_COUNT_AT, count.to_be_bytes());
     reseal(&mut out);
-    if codec == Compression::None || count == 0 { Ok(Some(out)) } else { deflate(&out, codec).map(Some) }
+    if codec == Compression::None || count == 0 {
+        Ok(Some(out))
+    } else {
+        deflate_at(&out, codec, DEFAULT_GZIP_LEVEL).map(Some)
+    }
 }
 
 /// Returns an uncompressed copy of `batch` whose records have the offset deltas 0, 1, 2 and so on.
