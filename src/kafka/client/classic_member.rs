@@ -136,7 +136,8 @@ impl Client {
             protocols: assignors.map(protocol).into(),
             ..Default::default()
         };
-        let answer = self.request(Some(node), &request, 5)?;
+        // Before version 9, a static leader that returns to a stable group is not told that it leads (KIP-814).
+        let answer = self.request(Some(node), &request, if instance.is_some() { 9 } else { 5 })?;
         let mut joined: JoinGroupResponse<'_> = answer.read()?;
         if matches!(joined.error_code, error_code::NONE | error_code::MEMBER_ID_REQUIRED) {
             member.id = joined.member_id.to_string();
@@ -149,7 +150,13 @@ impl Client {
             .sort_by_key(|it| (it.group_instance_id.is_none(), it.group_instance_id.clone(), it.member_id.clone()));
         let subscriptions: Vec<Subscription> = joined.members.iter().map(subscription_of).collect();
         let subscribed: BTreeSet<&String> = subscriptions.iter().flat_map(|it| &it.topics).collect();
-        member.assigned_counts = self.partition_counts(subscribed.into_iter())?;
+        if joined.skip_assignment {
+            // Partitions may have been added since the predecessor assigned them.
+            member.assigned_counts = self.counts_in_assignment(node, group, subscribed.into_iter())?;
+            joined.members.clear();
+        } else {
+            member.assigned_counts = self.partition_counts(subscribed.into_iter())?;
+        }
         let assignor = joined.protocol_name.as_deref().unwrap_or_default();
         let assigned = joined.members.iter().zip(assign(assignor, &subscriptions, &member.assigned_counts));
         let request = SyncGroupRequest {
@@ -181,6 +188,23 @@ impl Client {
             count => Ok((name.clone(), count? as usize)),
         };
         topics.map(count).collect()
+    }
+
+    /// Returns how many partitions of each topic the group's members have been assigned.
+    fn counts_in_assignment<'a>(
+        &mut self,
+        node: i32,
+        group: &str,
+        topics: impl Iterator<Item = &'a String>,
+    ) -> Result<BTreeMap<String, usize>, ClientError> {
+        let members = self.classic_group(node, group)?.map(|(_, members)| members).unwrap_or_default();
+        let mut counts: BTreeMap<String, usize> = topics.map(|name| (name.clone(), 0)).collect();
+        for place in members.iter().flat_map(|member| &member.partitions) {
+            if let Some(count) = counts.get_mut(place.topic.as_str()) {
+                *count += 1;
+            }
+        }
+        Ok(counts)
     }
 
     pub(super) fn classic_leave(&mut self, group: &str, member: &ClassicMember) -> Result<(), ClientError> {

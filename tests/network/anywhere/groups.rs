@@ -18,6 +18,7 @@ anywhere! {
     latest_group_reads_a_partition_that_was_added_in_its_absence,
     member_that_stops_polling_is_evicted_and_fenced,
     static_member_replaces_its_predecessor,
+    returning_static_member_follows_new_partitions,
     group_follows_new_partitions_and_topics,
     commit_with_stores_the_output_once,
 }
@@ -216,6 +217,23 @@ fn static_member_replaces_its_predecessor(site: &Site) -> Result<()> {
     }
     assert_eq!(read_to_end(&mut join()?)?, [3]);
     Ok(())
+}
+
+/// A remote static member leads a classic group, so nobody else notices the partitions.
+fn returning_static_member_follows_new_partitions(site: &Site) -> Result<()> {
+    let orders = site.broker.topic("orders").create()?;
+    let join = || billing(&site.broker, Start::Earliest).group_instance_id("host-1").build();
+    drop(join()?);
+    let mut consumer = join()?;
+    orders.alter(|config| config.partitions = 2)?;
+    send(&orders, 1..2)?;
+    assert_eq!(receive(&mut consumer, 1)?, [1]);
+    drop(consumer);
+
+    orders.alter(|config| config.partitions = 3)?;
+    send(&orders, 2..3)?;
+    let mut consumer = join()?;
+    until("the partition that was added in its absence", || Ok(poll(&mut consumer)?.contains(&2)))
 }
 
 fn group_follows_new_partitions_and_topics(site: &Site) -> Result<()> {
