@@ -68,12 +68,12 @@ pub(crate) struct ClassicMember {
     pub(crate) protocols: Vec<(String, Vec<u8>)>,
     pub(crate) topics: BTreeSet<String>,
     pub(crate) assignment: Vec<u8>,
-    /// The client's member ID and partitions in the broker's own group state machine. Set once the client has received
-    /// an assignment, and only if the broker computes the assignments instead of the leader client.
+    /// The client's member ID and partitions in the broker's own group state machine. Set once the client has been in a
+    /// generation, unless the group is reserved for its clients.
     pub(crate) adapted: Option<StoredAdaptedMember>,
 }
 
-/// The extra state of a classic-protocol client whose partitions the broker assigns. It refers to the client's
+/// The extra state of a classic-protocol client whose partitions the broker tracks. It refers to the client's
 /// [`Owner`] entry.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(crate) struct StoredAdaptedMember {

@@ -24,6 +24,8 @@ pub(crate) type PartitionKey = (TopicId, PartitionId);
 
 /// The feature level from which nodes can read the state of parked jobs (F-51).
 pub(crate) const PARKING_LEVEL: u32 = 2;
+/// The feature level from which nodes can restore a group that has both a leader and owner entries (F-69).
+pub(crate) const GROUP_LEADER_LEVEL: u32 = 2;
 
 /// The cluster as the broker sees it: replicates writes to partitions and changes to the topic list.
 pub(crate) trait Replication: Send + Sync + fmt::Debug {

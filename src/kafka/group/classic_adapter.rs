@@ -29,10 +29,11 @@ use crate::broker::group::remote::member_messages::JoinKind;
 use crate::broker::group::state_machine::Heartbeat;
 use crate::broker::group::state_machine::client_led::LeaderAssignment;
 use crate::broker::group::topic_metadata::TopicIdPartition;
+use crate::broker::partition::replication::GROUP_LEADER_LEVEL;
 use crate::broker::topic::registry::Registry;
 use crate::common::config::Assignor;
 use crate::common::error::Result;
-use crate::common::types::{Offset, PartitionId, TopicId};
+use crate::common::types::{Offset, TopicId};
 
 use super::classic::{Classic, Leader, Member, Phase};
 use crate::kafka::protocol::messages::consumer_protocol::{
@@ -72,7 +73,7 @@ struct AdaptedMember {
     topics: BTreeSet<String>,
     /// The partitions that the member owns and is not asked to revoke.
     share: BTreeSet<TopicIdPartition>,
-    /// The partitions in the last assignment that this member's client was sent.
+    /// The partitions in the last assignment that this member's client was sent, as far as they existed.
     sent: BTreeSet<TopicIdPartition>,
     /// The partitions that the client may still be processing.
     in_use: BTreeSet<TopicIdPartition>,
@@ -222,8 +223,11 @@ impl ClassicAdapter {
             self.sync_members(classic)?;
             self.generation = classic.generation();
             self.release_deadline = now.saturating_add(RELEASE_TIMEOUT);
-            self.was_mixed = !self.active_group().is_some_and(ActiveGroup::await_leader);
-            classic.set_leader_kind(if self.was_mixed { Leader::Server } else { Leader::Member });
+            self.deletion_deadline = None;
+            let may_lead = self.all_nodes_can_restore_a_leader();
+            let has_leader = self.active_group().is_some_and(|group| group.await_leader(may_lead));
+            self.was_mixed = may_lead && !has_leader;
+            classic.set_leader_kind(if has_leader { Leader::Member } else { Leader::Server });
         }
         if classic.members().len() < self.members.len() {
             self.remove_departed(classic);
@@ -281,6 +285,13 @@ impl ClassicAdapter {
             self.seen = Some((0, topics));
         }
         Ok(())
+    }
+
+    /// Returns whether no node is known to be too old for F-69. As the next coordinator, such a node would reserve a group
+    /// that has a leader, and so lock out in-process consumers.
+    fn all_nodes_can_restore_a_leader(&self) -> bool {
+        let level = self.registry.context().replication.get().and_then(|cluster| cluster.feature_level());
+        level.is_none_or(|level| level >= GROUP_LEADER_LEVEL)
     }
 
     fn replace_leader(&mut self, classic: &mut Classic) {
@@ -417,10 +428,14 @@ impl ClassicAdapter {
         Ok(is_news)
     }
 
-    fn ids(&self) -> BTreeMap<String, TopicId> {
-        self.registry.names_with_ids().into_iter().map(|(name, id)| (name.to_string(), id)).collect()
+    fn ids(&self) -> TopicIds {
+        let topics = self.registry.context().meta.topics().into_iter();
+        topics.map(|(name, entry)| (name.to_string(), (entry.id, entry.config.partitions))).collect()
     }
 }
+
+/// The ID and the number of partitions of each topic, by name.
+type TopicIds = BTreeMap<String, (TopicId, u32)>;
 
 impl AdaptedMember {
     fn new(
@@ -454,12 +469,12 @@ impl AdaptedMember {
         self.membership.release(&given_up);
     }
 
-    fn wanted(&self, ids: &BTreeMap<String, TopicId>) -> BTreeSet<TopicId> {
+    fn wanted(&self, ids: &TopicIds) -> BTreeSet<TopicId> {
         wanted(&self.topics, ids)
     }
 }
 
-fn join_spec(member: &Member, assignor: Assignor, ids: &BTreeMap<String, TopicId>) -> JoinSpec {
+fn join_spec(member: &Member, assignor: Assignor, ids: &TopicIds) -> JoinSpec {
     // The classic state machine enforces the timeouts, and keeps a static member that is away.
     JoinSpec {
         instance: member.instance.clone(),
@@ -474,17 +489,12 @@ fn join_spec(member: &Member, assignor: Assignor, ids: &BTreeMap<String, TopicId
 
 /// Returns the IDs of the subscribed `topics`, using the name-to-ID map `ids`. Topics that do not exist are skipped,
 /// and looked up again when the topic registry changes.
-fn wanted(topics: &BTreeSet<String>, ids: &BTreeMap<String, TopicId>) -> BTreeSet<TopicId> {
-    topics.iter().filter_map(|name| ids.get(name).copied()).collect()
+fn wanted(topics: &BTreeSet<String>, ids: &TopicIds) -> BTreeSet<TopicId> {
+    topics.iter().filter_map(|name| Some(ids.get(name)?.0)).collect()
 }
 
 /// Returns the partitions that a client keeps processing during a rebalance: none with an eager assignor.
-fn owned_partitions(
-    member: &Member,
-    protocol: &str,
-    assignor: Assignor,
-    ids: &BTreeMap<String, TopicId>,
-) -> BTreeSet<TopicIdPartition> {
+fn owned_partitions(member: &Member, protocol: &str, assignor: Assignor, ids: &TopicIds) -> BTreeSet<TopicIdPartition> {
     if assignor.is_eager() {
         return BTreeSet::new();
     }
@@ -492,21 +502,28 @@ fn owned_partitions(
 }
 
 /// Returns the partitions in an encoded assignment. A malformed assignment has none.
-fn assigned_partitions(assignment: &[u8], ids: &BTreeMap<String, TopicId>) -> BTreeSet<TopicIdPartition> {
+fn assigned_partitions(assignment: &[u8], ids: &TopicIds) -> BTreeSet<TopicIdPartition> {
     by_id(places(read_assignment(assignment).map(|it| it.assigned_partitions).unwrap_or_default()), ids)
 }
 
-fn by_id(places: Vec<(String, PartitionId)>, ids: &BTreeMap<String, TopicId>) -> BTreeSet<TopicIdPartition> {
-    places.into_iter().filter_map(|(topic, partition)| Some((*ids.get(&topic)?, partition))).collect()
+/// Resolves the partitions that a client has listed. Those that do not exist are left out, so that a client cannot make
+/// the broker keep and persist any number of them.
+fn by_id(places: Places, ids: &TopicIds) -> BTreeSet<TopicIdPartition> {
+    let mut found = BTreeSet::new();
+    for (topic, partitions) in places {
+        let Some(&(id, count)) = ids.get(&topic) else { continue };
+        let indexes = partitions.into_iter().filter_map(|index| u32::try_from(index).ok());
+        found.extend(indexes.filter(|index| *index < count).map(|index| (id, index)));
+    }
+    found
 }
 
-fn places(topics: Vec<OfTopic<'_>>) -> Vec<(String, PartitionId)> {
-    let mut places = Vec::new();
-    for OfTopic { topic, partitions, .. } in topics {
-        let valid = partitions.into_iter().filter_map(|partition| u32::try_from(partition).ok());
-        places.extend(valid.map(|partition| (topic.to_string(), partition)));
-    }
-    places
+/// Partitions as a client lists them. A copy of the topic name for each partition could take 8,000 times the size of the
+/// request.
+type Places = Vec<(String, Vec<i32>)>;
+
+fn places(topics: Vec<OfTopic<'_>>) -> Places {
+    topics.into_iter().map(|listed| (listed.topic.into_owned(), listed.partitions)).collect()
 }
 
 fn read_assignment(bytes: &[u8]) -> Result<ConsumerProtocolAssignment<'_>, WireError> {
@@ -519,7 +536,7 @@ fn read_assignment(bytes: &[u8]) -> Result<ConsumerProtocolAssignment<'_>, WireE
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub(crate) struct Subscription {
     pub(crate) topics: BTreeSet<String>,
-    pub(crate) owned: Vec<(String, PartitionId)>,
+    pub(crate) owned: Places,
     pub(crate) rack: Option<String>,
 }
 

@@ -420,7 +420,9 @@ fn lead(members: &[JoinedMember], partitions: u32) -> BTreeMap<String, Vec<u8>> 
     let share = |(rank, member): (usize, &JoinedMember)| {
         let all = (0..partitions).map(|partition| (TopicId(1), partition)).chain([(TopicId(2), 0)]);
         let taken = Vec::from_iter(members.iter().filter(|other| *other != member).flat_map(owned));
-        let is_free = |(topic, partition): &(TopicId, u32)| !taken.contains(&(names[topic].clone(), *partition));
+        let is_free = |(topic, partition): &(TopicId, u32)| {
+            !taken.iter().any(|(name, listed)| *name == names[topic] && listed.contains(&partition.cast_signed()))
+        };
         let share = all.rev().skip(rank).step_by(members.len()).filter(is_free).collect();
         (member.member.clone(), encode_assignment(&share, &names, 0))
     };

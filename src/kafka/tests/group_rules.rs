@@ -2,6 +2,8 @@
 //! assignor or protocol, and what admin requests report. The expected values are from `GroupMetadataManager` and
 //! `GroupCoordinatorService`.
 
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::Duration;
 
 use super::groups::{ask, beat, broker, consumer, joining, poll, run, syncing};
@@ -11,12 +13,16 @@ use crate::broker::auth::principal::Principal;
 use crate::broker::auth::resource::{Operation, Resource};
 use crate::broker::group::offsets::{Commit, OffsetAndMetadata};
 use crate::broker::group::state_machine::GroupState;
+use crate::broker::partition::append_request::{AppendRequest, Completion};
+use crate::broker::partition::atomic_batch::PartitionBatch;
+use crate::broker::partition::replication::{ControlCommand, PartitionKey, Replica, Replication};
 use crate::clients::consumer::Consumer;
 use crate::common::config::{Assignor, Start};
-use crate::common::types::Timestamp;
+use crate::common::error::Result;
+use crate::common::types::{self, Offset, Timestamp};
 use crate::kafka::context::RequestContext;
 use crate::kafka::group::classic::Caller;
-use crate::kafka::group::classic_adapter::encode_assignment;
+use crate::kafka::group::classic_adapter::{Subscription, encode_assignment};
 use crate::kafka::group::registry::ClientGroups;
 use crate::kafka::protocol::error_code as code;
 use crate::kafka::protocol::messages::consumer_groups::{
@@ -484,6 +490,88 @@ fn assignment_of_a_leader_is_kept_across_a_restart_and_a_recreated_topic() {
     assert_eq!((polled(here), beat(&session, &a)), (vec![], code::REBALANCE_IN_PROGRESS));
     let a = join(&session, joining(&a.member_id, "range"));
     assert_eq!((&*a.leader, sync(&session, &a, &[]), polled(here)), ("", vec![0], vec![1]));
+}
+
+/// A cluster that reports only its feature level. The topics that were opened before it are not replicated.
+#[derive(Debug)]
+struct FeatureLevel(AtomicU32);
+
+impl Replication for FeatureLevel {
+    fn feature_level(&self) -> Option<u32> {
+        Some(self.0.load(Ordering::SeqCst)) // SeqCst: a test's setting
+    }
+
+    fn term(&self) -> Option<u64> {
+        Some(0)
+    }
+
+    fn submit(&self, _: u32, _: PartitionKey, _: Option<Offset>, _: AppendRequest) {
+        unreachable!("nothing is replicated")
+    }
+
+    fn submit_atomic(&self, _: Option<Offset>, _: Vec<PartitionBatch>, _: Arc<Completion>) {
+        unreachable!("nothing is replicated")
+    }
+
+    fn change(&self, _: u32, _: ControlCommand) -> Result<bool> {
+        unreachable!("nothing is replicated")
+    }
+
+    fn change_all(&self, _: Vec<(u32, ControlCommand)>) -> Result<()> {
+        unreachable!("nothing is replicated")
+    }
+
+    fn replica(&self, _: &types::TopicPartition, _: PartitionKey) -> Replica {
+        unreachable!("nothing is replicated")
+    }
+}
+
+/// F-69.
+#[test]
+fn broker_assigns_while_a_node_cannot_restore_a_leader() {
+    let (broker, _) = broker();
+    let session = RequestContext::for_test(&broker);
+    let a = join(&session, joining("", "range"));
+    sync(&session, &a, &[(&a, &[1])]);
+    let level = Arc::new(FeatureLevel(AtomicU32::new(1)));
+    broker.registry().context().replication.set(Arc::clone(&level) as _).unwrap();
+    let a = join(&session, joining(&a.member_id, "range"));
+    assert_eq!((&*a.leader, sync(&session, &a, &[]), beat(&session, &a)), ("", vec![0, 1], 0));
+    level.0.store(2, Ordering::SeqCst); // SeqCst: a test's setting
+    assert_eq!(join(&session, joining(&a.member_id, "range")).leader, a.member_id);
+}
+
+#[test]
+fn partitions_that_do_not_exist_are_not_kept() {
+    let (broker, _) = broker();
+    let session = RequestContext::for_test(&broker);
+    let request = offering("", &["cooperative-sticky"], &Vec::from_iter(-1..1000));
+    let listed = Subscription::read(&request.protocols[0].metadata).unwrap().owned;
+    assert_eq!(listed.len(), 1, "the topic's name is kept once");
+    let a = join(&session, request);
+    assert_eq!(sync(&session, &a, &[(&a, &Vec::from_iter(1..1000))]).len(), 999);
+    let store = broker.all_groups().store_if_loaded().unwrap();
+    let stored = store.read("billing", |group| group.clients.classic_members[&*a.member_id].adapted.clone());
+    let stored = stored.flatten().unwrap();
+    assert_eq!((stored.assigned.len(), stored.in_use.len()), (1, 2));
+}
+
+#[test]
+fn deletion_that_a_leader_has_handled_causes_no_later_rebalance() {
+    let (broker, clock) = broker();
+    let session = RequestContext::for_test(&broker);
+    let first = bystander(&broker);
+    let a = join(&session, joining("", "range"));
+    sync(&session, &a, &[]);
+    broker.delete_topic("orders").unwrap();
+    assert_eq!(beat(&session, &a), 0);
+    drop(first);
+    let a = join(&session, joining(&a.member_id, "range"));
+    let synced: SyncGroupResponse<'_> = run(ask(&session, syncing(&a), 3));
+    assert_eq!((&a.leader, synced.error_code), (&a.member_id, 0));
+    clock.advance(Duration::from_secs(6));
+    let _second = broker.consumer("billing", Start::Earliest).topics(["other"]).build().unwrap();
+    assert_eq!([beat(&session, &a), beat(&session, &a)], [0, 0]);
 }
 
 #[test]
