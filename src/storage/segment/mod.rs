@@ -129,11 +129,6 @@ impl Segment {
         &self.file
     }
 
-    /// Returns the segment's header.
-    pub(crate) fn header(&self) -> &Header {
-        &self.file.header
-    }
-
     /// Returns the segment's base offset.
     pub(crate) fn base_offset(&self) -> Offset {
         self.file.header.base_offset
