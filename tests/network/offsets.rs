@@ -137,8 +137,10 @@ fn commit_beyond_the_end_raises_an_alert_and_releases_no_records() {
     // A stored offset is found even if new records have passed it before the first check.
     let world = world.restart(|builder| builder);
     let mut producer = world.broker.topic("awaited").open().expect("a topic").producer().expect("a producer");
-    producer.send_batch(&vec![Record::new("v"); 5]).expect("sent");
-    world.broker.housekeep().expect("a pass");
+    (0..5).for_each(|_| _ = producer.produce(Record::new(&[7; 20_000])).expect("sent"));
+    for _pass in 0..2 {
+        assert_eq!(world.broker.housekeep().expect("a pass").segments_deleted, 0);
+    }
     assert_eq!(taken(&mut world.broker.alerts().expect("open")), [beyond("g", 13)]);
 }
 

@@ -6,7 +6,7 @@
 //! A standalone broker knows the log end. A cluster node may be behind the leader that the client has read from, so it
 //! only suspects such an offset. A thread of its own then asks the replicas, so that no commit waits for them.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
@@ -36,8 +36,8 @@ pub(crate) struct EndCheck {
 
 #[derive(Debug, Default)]
 struct State {
-    /// The commits for which an alert was raised, and which have not been within their logs since.
-    reported: BTreeSet<Key>,
+    /// The commits for which an alert was raised, with their latest offsets. One stays when its log grows past it.
+    reported: BTreeMap<Key, Offset>,
     /// The commits that are beyond the log end that this node knows.
     suspects: BTreeMap<Key, (Offset, Weak<Partition>)>,
 }
@@ -63,9 +63,18 @@ impl EndCheck {
         }
     }
 
-    /// Forgets the reported commits for which `is_still_beyond` returns `false`.
-    pub(crate) fn retain(&self, is_still_beyond: impl Fn(&Key) -> bool) {
-        self.state.lock().reported.retain(is_still_beyond);
+    /// Forgets the reported commits that `is_current` rejects, because their groups have committed since.
+    pub(crate) fn retain(&self, is_current: impl Fn(&Key, Offset) -> bool) {
+        self.state.lock().reported.retain(|key, offset| is_current(key, *offset));
+    }
+
+    /// Returns whether retention may take the records before a committed `offset` as consumed. It may not if the offset
+    /// is beyond the log end, or was when it was reported. Without a local replica, this may block to ask for the end.
+    pub(crate) fn shows_consumed(&self, key: &Key, partition: &Partition, offset: Offset) -> bool {
+        if partition.log().remote().is_some() {
+            self.ask_end_below(partition, offset);
+        }
+        offset <= partition.log().end() && self.state.lock().reported.get(key) != Some(&offset)
     }
 
     /// Returns whether the committed `offset` of `group` is known to be beyond the log end. Does not block.
@@ -73,7 +82,7 @@ impl EndCheck {
         let (topic, number) = partition.log().partition_key();
         offset > partition.log().end()
             && (partition.replicated().is_none()
-                || self.state.lock().reported.contains(&Key::new(topic, number, group)))
+                || self.state.lock().reported.contains_key(&Key::new(topic, number, group)))
     }
 
     /// Asks the replicas for the log end, and returns it if `offset` is beyond it. Blocks only if `offset` is beyond the
@@ -90,7 +99,7 @@ impl EndCheck {
 
     fn report(&self, key: Key, offset: Offset, partition: &Partition, end: Offset) {
         let group = key.group.to_string();
-        if self.state.lock().reported.insert(key) {
+        if self.state.lock().reported.insert(key, offset).is_none() {
             let partition = partition.name().clone();
             self.alerts.raise_for_group(Alert::CommitBeyondEnd { group, partition, offset, end });
         }

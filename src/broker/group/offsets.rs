@@ -201,9 +201,7 @@ impl Offsets {
                 let end = partition.log().end();
                 suspects.extend((committed.offset > end).then(|| (key.clone(), committed.offset, partition, end)));
             }
-            self.end_check.retain(|key| {
-                commits.get(key).zip(partition_of(key)).is_some_and(|(it, partition)| it.offset > partition.log().end())
-            });
+            self.end_check.retain(|key, reported| commits.get(key).is_some_and(|it| it.offset == reported));
         }
         for (key, offset, partition, end) in suspects {
             self.end_check.check(key, offset, partition, end);
@@ -364,11 +362,16 @@ impl Offsets {
                 return BTreeMap::new();
             }
         }
+        // Retention runs before the pass's own check, which would then come too late for a loaded offset.
+        if !waiting.is_empty() {
+            self.check_ends();
+        }
+        let commits: Vec<_> = self.table.lock().commits.iter().map(|(key, it)| (key.clone(), it.offset)).collect();
         let mut passed = BTreeMap::new();
-        for (key, committed) in &self.table.lock().commits {
+        for (key, offset) in commits {
             let place = (key.topic, key.partition);
-            let is_beyond_end = |it: &Arc<Partition>| self.end_check.is_beyond_end(&key.group, it, committed.offset);
-            let consumed = if waiting.get(&place).is_some_and(is_beyond_end) { 0 } else { committed.offset };
+            let is_shown = waiting.get(&place).is_none_or(|it| self.end_check.shows_consumed(&key, it, offset));
+            let consumed = if is_shown { offset } else { 0 };
             let least = passed.entry(place).or_insert(consumed);
             *least = consumed.min(*least);
         }

@@ -190,7 +190,9 @@ impl OpenQueue {
                 let points = found.is_none().then(|| resume_points.as_ref().map_err(Error::clone)).transpose()?;
                 let resume_point = points.and_then(|points| points.of(place));
                 let is_new = || {
-                    let is_known = resume_point.is_some() || read_before.contains(&topic.id());
+                    // A time only says that the group has a commit in the topic, which may be a reset.
+                    let is_known = resume_point.is_some_and(|it| !matches!(it, Start::Timestamp(_)))
+                        || read_before.contains(&topic.id());
                     !is_known && table.saved(row) == PersistedState::default()
                 };
                 let reset = match found {

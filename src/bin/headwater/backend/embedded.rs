@@ -104,9 +104,7 @@ impl ReadBackend for Embedded {
         if let Start::Offset(offset) = place {
             return Ok(partitions.map(|_| offset).collect());
         }
-        // The CLI stores no positions, so asking for them need not wait for an fsync.
-        let reader = topic.consumer(Start::Earliest).visibility(Visibility::APPENDED);
-        let mut reader = reader.isolation_level(self.isolation_level).build()?;
+        let mut reader = topic.consumer(Start::Earliest).isolation_level(self.isolation_level).build()?;
         let named = |partition| TopicPartition { topic: topic.name().clone(), partition };
         Ok(partitions.map(|partition| reader.seek_to(&named(partition), place)).collect::<Result<_, Error>>()?)
     }
@@ -117,8 +115,9 @@ impl ReadBackend for Embedded {
 
     fn reader(&mut self, from: Positions) -> Result<Box<dyn Reader + '_>, Failure> {
         let topics: BTreeSet<String> = from.keys().map(|place| place.topic.to_string()).collect();
-        let mut consumer =
-            self.broker.reader(Start::Earliest).topics(topics).isolation_level(self.isolation_level).build()?;
+        // The CLI stores no positions, so asking for them need not wait for an fsync.
+        let reader = self.broker.reader(Start::Earliest).visibility(Visibility::APPENDED);
+        let mut consumer = reader.topics(topics).isolation_level(self.isolation_level).build()?;
         for (place, _) in consumer.positions() {
             match from.get(&place) {
                 Some(offset) => consumer.seek(&place, *offset)?,
