@@ -233,3 +233,46 @@ fn close_of_a_node_reports_the_sends_that_it_gives_up() -> Result<()> {
     ensure!(sent.wait().is_err() && closed.is_err_and(|error| !error.to_string().contains("closing the broker")));
     Ok(())
 }
+
+#[test]
+fn consumer_with_a_backlog_releases_its_segment_with_the_error() {
+    alone(|| {
+        let site = Site::open(Mode::Embedded)?;
+        for name in ["deleted", "closed"] {
+            let topic = site.broker.topic(name).segment_bytes(SEGMENT).create()?;
+            fill(topic.producer_builder())?;
+            let member = site.broker.consumer(name, Start::Earliest).topics([name]);
+            let mut consumers =
+                [member.max_poll_records(1).build()?, topic.consumer(Start::Earliest).max_poll_records(1).build()?];
+            for consumer in &mut consumers {
+                ensure!(consumer.poll(PATIENCE)?.is_some());
+            }
+            if name == "deleted" {
+                site.broker.delete_topic(name)?
+            } else {
+                site.broker.clone().close(PATIENCE)?
+            }
+            for consumer in &mut consumers {
+                ensure!(!matches!(consumer.poll(Duration::ZERO), Ok(Some(_))));
+            }
+            until_no_files(&topic.id().to_string());
+        }
+        Ok(())
+    });
+}
+
+#[test]
+fn retention_frees_segments_that_a_paused_consumer_has_read() {
+    alone(|| {
+        Site::run(Mode::Embedded, |site, topic| {
+            let mut consumer = topic.consumer(Start::Earliest).max_poll_records(1).build()?;
+            ensure!(consumer.poll(PATIENCE)?.is_some());
+            consumer.pause(&consumer.positions()[0].0)?;
+            ensure!(consumer.poll(Duration::ZERO)?.is_none());
+            topic.delete_records_before(0, RECORDS)?;
+            site.broker.housekeep()?;
+            until_no_files(".log (deleted)");
+            Ok(())
+        })
+    });
+}

@@ -111,7 +111,8 @@ impl Assigned {
         let reader = &mut self.reader;
         let is_needed =
             reader.cursor.holds_segment() || reader.rest().is_some() && self.partition.log().remote().is_none();
-        self.keeps_map = is_needed && may_keep;
+        // A paused partition may stay unread until retention has deleted its segment.
+        self.keeps_map = is_needed && may_keep && !self.is_paused;
         if self.keeps_map {
             return;
         }
@@ -217,6 +218,12 @@ impl Fetcher {
         self.touched.clear();
     }
 
+    /// Stops keeping any segment mapped. Call it when a poll fails, because the caller may not poll again.
+    pub(crate) fn release_maps(&mut self) {
+        self.assigned.iter_mut().for_each(|assigned| assigned.keep_or_release_map(false));
+        self.mapped = 0;
+    }
+
     pub(crate) fn visibility(&self) -> Visibility {
         self.visibility
     }
@@ -293,6 +300,7 @@ impl Fetcher {
                 // Return the records of other partitions first. The next fetch starts at this partition and hits the
                 // error again.
                 if self.fetched.records.is_empty() && self.skipped.is_empty() {
+                    self.release_maps();
                     return Err(error);
                 }
                 self.next_partition = at;

@@ -324,6 +324,10 @@ impl Consumer {
     /// and the group.
     fn update_assignment(&mut self) -> Result<()> {
         self.fetcher.release_fetched();
+        self.synchronize().inspect_err(|_| self.fetcher.release_maps())
+    }
+
+    fn synchronize(&mut self) -> Result<()> {
         self.permit.check()?;
         if let Some(task) = self.preparing.take() {
             self.apply_prepared(task.join())?;
