@@ -119,7 +119,8 @@ mod tests {
         let map = Arc::new(Map::new(Region::Memory(Arc::new(words), 4096), 0));
         let (mut writer, at) = (map.writer(), |position| FrameLocation { generation: 7, position });
         let mut write = |position, kind, len| {
-            writer.store(position, &Head::new(at(position), kind, len, &[0; 104]).encode(at(position)));
+            let head = Head::new(at(position), kind, len, &[0; 104]).encode(at(position));
+            assert!(writer.store_frame(position, head, &[0; 104]));
         };
         write(0, Kind::Batch, 104);
         write(120, Kind::Batch, 104);
