@@ -24,7 +24,7 @@ use crate::log::{Cursor, Fetched, Log};
 use crate::platform::sync::plain::Mutex;
 
 /// The size of every chunk of a copy but the last.
-const CHUNK_BYTES: usize = 1024; // F-52
+pub(super) const CHUNK_BYTES: usize = 1024; // F-52
 /// The size at which a batch of a standalone store is complete. Reading a copy verifies its whole batch.
 const BATCH_BYTES: usize = 16 << 10;
 /// The size at which a batch of a replicated store is complete. Each takes a round trip to a quorum.

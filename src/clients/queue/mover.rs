@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use crate::broker::topic::context::BrokerContext;
 use crate::broker::topic::registry::Registry;
-use crate::clients::queue::job_store::{JobStore, encode_copy};
+use crate::clients::queue::job_store::{CHUNK_BYTES, JobStore, encode_copy};
 use crate::clients::queue::loader::{Loaded, Loader};
 use crate::clients::queue::parked::StoredCopy;
 use crate::clients::queue::partition::QueuePartition;
@@ -203,6 +203,7 @@ impl Table {
     fn plan_erasure(&self, collector: &mut Collector, store: &JobStore, context: &BrokerContext) {
         let (now, end) = (context.clock.uptime(), store.log().end());
         let stored = end.saturating_sub(store.log().start().max(collector.start));
+        let free = context.fs.free_space(&context.dir).unwrap_or(0).saturating_sub(context.min_free);
         self.read(|state| {
             let rows = || state.rows_from("").filter(|(_, row)| row.parked.len() > 0);
             let deleted = Vec::from_iter(rows().filter(|(_, row)| context.meta.name_of(row.key.topic).is_none()));
@@ -218,8 +219,14 @@ impl Table {
             collector.deleted = deleted.iter().map(|(id, _)| *id).collect();
             let kept = rows().filter(|(id, _)| !collector.deleted.contains(id)).flat_map(|(_, row)| row.parked.iter());
             let first = kept.filter_map(|job| Some(job.copy()?.position)).min().map_or(end, |first| first.min(end));
-            collector.running = Some((if end - first <= used { first } else { end }, Default::default()));
-            collector.erase_at = now.saturating_add(LARGE_ERASE_PAUSE);
+            // The store may overdraw the disk budget, which would then delete other topics' records or reject sends.
+            let moved = used.saturating_mul(CHUNK_BYTES as u64);
+            if end - first > used && moved <= free && context.maintenance.budget().is_below_mark(moved) {
+                collector.running = Some((end, Default::default()));
+                collector.erase_at = now.saturating_add(LARGE_ERASE_PAUSE);
+            } else if collector.running.is_none() && end - first < stored {
+                collector.running = Some((first, Default::default()));
+            }
         });
     }
 
