@@ -115,6 +115,8 @@ pub(crate) fn verdict(bounds: &Bounds, gap: &Gap) -> Verdict {
         // The writer finishes a frame before it starts the next, and the page cache has both.
         (Shutdown::SameBoot, Flaw::InvalidFrame) if gap.is_followed => Verdict::Corrupt,
         (_, Flaw::InvalidFrame) if gap.is_followed => Verdict::SuspectTail,
+        // The control file is outdated or missing, so nothing shows that a power loss has happened.
+        (Shutdown::Clean | Shutdown::Unknown, _) if gap.is_followed => Verdict::SuspectTail,
         (_, Flaw::InvalidFile) => Verdict::SuspectTail,
         _ => Verdict::TornTail,
     }
