@@ -83,6 +83,12 @@ impl<'a> Redo<'a> {
     /// [`Error::Io`], or [`Error::StorageFull`] if there is no space for frames that a segment lacks.
     pub(crate) fn apply(&self, fs: &dyn Fs, dir: &Path, bases: &mut Vec<Offset>) -> Result<()> {
         for (header, entries) in self.by_segment() {
+            if let Err(at) = bases.binary_search(&header.base_offset)
+                && let Some(before) = bases[..at].last()
+                && is_replaced(fs, &header, *before, &FileName::Segment(*before).path(dir))?
+            {
+                continue;
+            }
             let path = FileName::Segment(header.base_offset).path(dir);
             let replay = || {
                 let Some(file) = self.open_segment(fs, &path, header, bases)? else { return Ok(()) };
@@ -124,6 +130,16 @@ impl<'a> Redo<'a> {
             restore(&*file, &header.encode(), 0)?;
         }
         Ok(Some(file))
+    }
+}
+
+/// Returns whether compaction has merged the missing `segment` into the file before it, which is at `path` and has the base
+/// offset `before`. Only an outdated control file selects the entries of such a segment.
+pub(super) fn is_replaced(fs: &dyn Fs, segment: &Header, before: Offset, path: &Path) -> Result<bool> {
+    match fs.open_read(path).and_then(|file| Header::read(&*file, before, segment.owner)) {
+        Ok(Ok(Header { compacted: Some(compacted), .. })) => Ok(compacted.end_offset > segment.base_offset),
+        Err(error) if error.kind() != io::ErrorKind::NotFound => Err(Error::io("read", path, error)),
+        _ => Ok(false),
     }
 }
 

@@ -18,7 +18,7 @@ use crate::storage::file_name::FileName;
 use crate::storage::segment::FIRST_FRAME;
 use crate::storage::segment::header::Header;
 use crate::storage::wal::reader::{self, Damage, Entry, PartitionEntries, Scan, ScannedFile, Witness};
-use crate::storage::wal::redo::Redo;
+use crate::storage::wal::redo::{Redo, is_replaced};
 
 /// The topic name under which corruption of the shared log is reported, because it belongs to no partition.
 const NAME: &str = "__wal";
@@ -90,6 +90,11 @@ impl WalView {
     ) -> Result<()> {
         let Some(redo) = self.redo(fs, dir, owner)? else { return Ok(()) };
         for (header, _) in redo.by_segment().filter(|(header, _)| !redo.was_synced(header)) {
+            if let Some((before, path)) = segments.range(..header.base_offset).next_back()
+                && is_replaced(fs, &header, *before, path)?
+            {
+                continue;
+            }
             segments.entry(header.base_offset).or_insert_with(|| FileName::Segment(header.base_offset).path(dir));
         }
         Ok(())
