@@ -173,9 +173,9 @@ pub enum Alert {
         /// The path of the file that was rebuilt.
         path: PathBuf,
     },
-    /// Segments were restored to a partition after an earlier release had [skipped](crate::OnCorruption::Skip) the loss of
-    /// all its files. They precede the log start offset, so they are not read. They are kept
-    /// until that offset advances. The [operations guide](crate::docs::operations#salvage) explains how to recover their records.
+    /// Segments were restored to a partition after their loss was [skipped](crate::OnCorruption::Skip), and they precede the
+    /// log start offset. They are kept, but not read. If an earlier release has skipped the loss, they are kept only until that
+    /// offset advances. The [operations guide](crate::docs::operations#salvage) explains how to recover their records.
     SegmentsIgnored {
         /// The partition to which the segments were restored.
         partition: TopicPartition,
@@ -403,7 +403,7 @@ impl fmt::Display for Alert {
                 write!(f, "{} of {partition} was missing or unusable and was rebuilt from the log", path.display())
             }
             Self::SegmentsIgnored { partition, paths } => {
-                let cause = "are not read, because their offsets were skipped when the partition's files were missing";
+                let cause = "are not read, because their offsets were skipped when the files were missing";
                 let remedy = "move them out before they are deleted, and see \"Salvage\" in the operations guide";
                 write!(f, "{} restored segment(s) of {partition} {cause}; {remedy}", paths.len())
             }

@@ -15,11 +15,11 @@ use std::time::Duration;
 
 use crate::common::error::{Error, Result, is_full};
 use crate::common::types::Offset;
-use crate::log::Log;
 use crate::log::alert::Alert;
 use crate::log::failure::LogFailure;
 use crate::log::group_commit::{GroupCommit, Turn};
 use crate::log::sync_retry::{self, SyncRetry};
+use crate::log::{Log, LogSpec};
 use crate::platform::sync::plain::Mutex;
 use crate::platform::sync::{AtomicBool, AtomicU64, Barrier, Ordering};
 use crate::ring::Notify;
@@ -536,6 +536,7 @@ impl Flush {
     /// Durably marks the log as open, so that recovery detects a crash from now on. Must be called before the first
     /// append after opening.
     pub(crate) fn mark_open(&self, log: &Log) -> Result<()> {
+        record_losses(log)?;
         let written = {
             let mut file_state = self.control.lock();
             if file_state.is_marked_open || seeded_bug!("clean_flag_kept") {
@@ -700,6 +701,23 @@ impl Flush {
         }
         fence.error(log.partition())
     }
+}
+
+/// Writes the log's `losses` file if recovery could not, because the disk was full (F-63).
+///
+/// # Errors
+/// [`Error::StorageFull`], [`Error::Io`], or [`Error::Closed`] if the broker has given up its directory.
+pub(super) fn record_losses(log: &Log) -> Result<()> {
+    // Acquire: pairs with the Release below, which comes after the fsync.
+    if !log.has_unrecorded_loss.load(Ordering::Acquire) {
+        return Ok(());
+    }
+    let LogSpec { fs, dir, owner, .. } = &log.spec;
+    let written = log.with_names(|| log.losses.write(&**fs, dir, *owner))?;
+    written.map_err(|e| Error::io("record the skipped offsets in", dir, e))?;
+    // Release: pairs with the Acquire above.
+    log.has_unrecorded_loss.store(false, Ordering::Release);
+    Ok(())
 }
 
 /// Sets `flag` and returns whether it was clear before.

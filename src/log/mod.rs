@@ -28,6 +28,7 @@ pub(crate) mod read_ahead;
 pub(crate) mod batch_cursor;
 pub(crate) mod cursor;
 mod epochs;
+pub(crate) mod skipped;
 pub(crate) mod retention;
 pub(crate) mod compaction;
 pub(crate) mod replacement;
@@ -207,6 +208,8 @@ pub(crate) struct Log {
     report: RecoveryReport,
     /// The offsets that recovery has skipped at the end of the log, at this or an earlier open.
     losses: Losses,
+    /// Whether the `losses` file lacks one of these ranges, because the disk was full.
+    has_unrecorded_loss: AtomicBool,
     /// The end offsets of the corrupt ranges for which an alert was raised. No other lock is taken while this one is
     /// held.
     alerted: Mutex<BTreeSet<Offset>>,
@@ -270,6 +273,7 @@ impl Log {
             ),
             report: recovered.report,
             losses: recovered.losses,
+            has_unrecorded_loss: AtomicBool::new(recovered.has_unrecorded_loss),
             truncation_listener: OnceLock::new(),
             successor: OnceLock::new(),
             predecessor: OnceLock::new(),
@@ -709,8 +713,9 @@ impl Log {
     /// Closes the log cleanly: fsyncs all records and marks the control file as clean. The writer must have stopped
     /// accepting appends.
     pub(crate) fn close(&self) -> Result<()> {
+        let is_loss_recorded = flush::record_losses(self).is_ok();
         let closed = self.sync_local(self.end()).and_then(|()| self.flush.mark_clean(self));
-        self.spec.workers.wal.iter().filter(|_| closed.is_ok()).for_each(|wal| wal.release(self));
+        self.spec.workers.wal.iter().filter(|_| closed.is_ok() && is_loss_recorded).for_each(|wal| wal.release(self));
         self.save_append_times();
         self.abandon();
         // Handles may keep this `Log` alive for long. Batches that readers still hold stay readable.

@@ -450,7 +450,9 @@ impl Output {
     /// Writes the segment header, fsyncs the compaction output and returns it as a segment that covers the offsets up
     /// to `end_offset`. `clean_to` is the offset up to which the log is fully compacted. The file keeps its temporary
     /// name.
-    pub(crate) fn finish(mut self, end_offset: Offset, clean_to: Offset) -> io::Result<Segment> {
+    ///
+    /// `next_base` is the base offset of the next segment. Readers report any offsets between `end_offset` and it as lost.
+    pub(crate) fn finish(mut self, end_offset: Offset, clean_to: Offset, next_base: Offset) -> io::Result<Segment> {
         if !self.buffer.is_empty() {
             self.write()?;
         }
@@ -470,7 +472,7 @@ impl Output {
             self.file.sync_data()?;
         }
         let dir = self.path.parent().expect("a segment path has a parent directory");
-        Segment::rewritten(header, dir, &*self.file, index)
+        Segment::rewritten(header, dir, &*self.file, index, next_base)
     }
 }
 

@@ -108,6 +108,15 @@ impl Losses {
         self.0.last().map_or(0, |last| last.end)
     }
 
+    pub(crate) fn last(&self) -> Option<Range<Offset>> {
+        self.0.last().cloned()
+    }
+
+    /// Returns whether `offsets` is not empty, and all of it was skipped.
+    pub(crate) fn covers(&self, offsets: Range<Offset>) -> bool {
+        !offsets.is_empty() && self.0.iter().any(|lost| lost.start <= offsets.start && offsets.end <= lost.end)
+    }
+
     /// Returns how many of `offsets` were skipped.
     pub(crate) fn count_within(&self, offsets: Range<Offset>) -> u64 {
         self.0.iter().map(|lost| lost.end.min(offsets.end).saturating_sub(lost.start.max(offsets.start))).sum()

@@ -145,6 +145,8 @@ pub(crate) struct Recovered {
     pub(crate) preallocated: Vec<u64>,
     /// The offsets that this and earlier recoveries have skipped at the end of the log.
     pub(crate) losses: Losses,
+    /// Whether the disk was too full to add this recovery's loss to the `losses` file.
+    pub(crate) has_unrecorded_loss: bool,
     /// Whether lost writes explain everything that was truncated, so that nothing suggests the loss of a durable record.
     pub(crate) is_tail_unsynced: bool,
     pub(crate) report: RecoveryReport,
@@ -157,7 +159,7 @@ pub(crate) fn recover(site: RecoveryContext<'_>) -> Result<Recovered> {
     let (mut checkpoint, control) = ControlFile::open(fs, dir, site.owner)?;
     let mut listing = list(site)?;
     listing.finish_compaction(site)?;
-    let Listing { mut bases, preallocated: spares, has_snapshot, has_losses, .. } = listing;
+    let Listing { mut bases, preallocated: spares, indexes, has_snapshot, has_losses, .. } = listing;
     let losses = if has_losses { Losses::read(fs, dir, site.owner)? } else { Losses::default() };
     let partition = PartitionDir { fs, path: dir, owner: site.owner, name: site.partition };
     let mut view = PartitionView::of(partition, control, losses, &bases, boot_id);
@@ -177,8 +179,9 @@ pub(crate) fn recover(site: RecoveryContext<'_>) -> Result<Recovered> {
         left: ShutdownState::Open,
         shared_log_run: None,
     });
-    let restored = count_restored(&control, &view.losses, &bases);
-    let ignored = bases.drain(..restored).map(|base| FileName::Segment(base).path(dir)).collect();
+    let restored = restored_segments(&view, dir, &bases)?;
+    bases.retain(|base| restored.binary_search(base).is_err());
+    let ignored = restored.into_iter().map(|base| FileName::Segment(base).path(dir)).collect();
     if is_before_start(&control, &bases) {
         // Make the log start offset durable first. It may be only in the page cache, and after a power failure the log
         // would then start in segments that were deleted.
@@ -249,10 +252,17 @@ pub(crate) fn recover(site: RecoveryContext<'_>) -> Result<Recovered> {
         is_marked_open: false,
         preallocated: spares,
         losses: view.losses,
+        has_unrecorded_loss: false,
         is_tail_unsynced: matches!(view.bounds.shutdown, Shutdown::Reboot | Shutdown::Failed)
             && stop.is_none_or(|stop| stop.suspect.is_none()),
         report,
     };
+    if ended != ShutdownKind::Closed && recovered.tail.is_some() && indexes.contains(&end.segment) {
+        // An index is written only after its segment was sealed and fsynced, so no lost write explains a cut in it. The
+        // segment is now active again.
+        recovered.is_tail_unsynced = false;
+        remove(site, FileName::Index(end.segment))?;
+    }
     if recovered.checkpoint.has_producers && !has_snapshot {
         recovered.replace_snapshots(site)?;
     }
@@ -298,6 +308,8 @@ fn unless_full(written: io::Result<()>) -> io::Result<bool> {
 struct Listing {
     bases: Vec<Offset>,
     preallocated: Vec<u64>,
+    /// Base offsets of the index files.
+    indexes: Vec<Offset>,
     /// Base offsets of compaction outputs that were still being written.
     cleaned: Vec<Offset>,
     /// Base offsets of finished compaction outputs that have not yet replaced their input segments.
@@ -317,7 +329,7 @@ fn list(site: RecoveryContext<'_>) -> Result<Listing> {
             Some(FileName::Cleaned(base)) => listing.cleaned.push(base),
             Some(FileName::Swap(base)) => listing.swaps.push(base),
             Some(FileName::Producers(_)) => listing.has_snapshot = true,
-            Some(FileName::Index(_)) => {}
+            Some(FileName::Index(base)) => listing.indexes.push(base),
             None => listing.has_losses |= name == losses::FILE,
         }
     }
@@ -382,15 +394,28 @@ impl Listing {
     }
 }
 
-/// Returns how many of the segments at `bases` were restored after an earlier release had skipped the loss of all the
-/// partition's files. They precede the log start offset, but must not be removed, because they may be the only copy.
-pub(crate) fn count_restored(control: &Control, losses: &Losses, bases: &[Offset]) -> usize {
-    let is_after_loss = losses.is_released_mark(control.log_start);
-    let mut count = 0;
-    while is_after_loss && is_before_start(control, &bases[count..]) {
-        count += 1;
+/// Returns those of the segments at `bases`, in the directory `dir`, that were restored after the log start offset had
+/// passed their skipped loss. They are not read, but must not be removed, because they may be the only copy.
+pub(crate) fn restored_segments(view: &PartitionView<'_>, dir: &Path, bases: &[Offset]) -> Result<Vec<Offset>> {
+    let Some(control) = &view.control else { return Ok(Vec::new()) };
+    let has_lost_batch = |base: Offset, next_base: Offset| -> Result<bool> {
+        if view.losses.count_within(base..next_base) == 0 {
+            return Ok(false);
+        }
+        let Opened::Segment(segment) = view.open_segment(base, FileName::Segment(base).path(dir))? else {
+            return Ok(false);
+        };
+        let found = segment.scanner().has_batch(|offsets| view.losses.count_within(offsets) > 0);
+        found.map_err(|e| segment.unreadable(e))
+    };
+    let mut restored = Vec::new();
+    for at in (0..bases.len()).take_while(|at| is_before_start(control, &bases[*at..])) {
+        let next_base = bases.get(at + 1).copied().unwrap_or(control.log_start);
+        if view.losses.is_released_mark(control.log_start) || has_lost_batch(bases[at], next_base)? {
+            restored.push(bases[at]);
+        }
     }
-    count
+    Ok(restored)
 }
 
 /// Returns whether the first segment lies entirely before the log start offset. That happens when its deletion was
@@ -490,7 +515,8 @@ impl Recovered {
     /// Moves the end of the log past the `lost` offsets, and records them. `before` is the control file's state from before
     /// recovery.
     ///
-    /// A full disk is no error. Readers find the gap without the record, and the first append writes the control file.
+    /// A full disk is no error. The open log then writes both files before its first append, and pins the damaged files
+    /// of the shared log until the record is durable.
     fn skip(&mut self, site: RecoveryContext<'_>, lost: Range<Offset>, before: Control) -> Result<()> {
         if let Some(tail) = &self.tail {
             let path = FileName::Segment(tail.header.base_offset).path(site.dir);
@@ -500,7 +526,8 @@ impl Recovered {
         self.sync_or_fail(site, before)?;
         self.losses.add(lost);
         let written = self.losses.write(site.fs, site.dir, site.owner);
-        unless_full(written).map_err(|e| Error::io("record the skipped offsets in", site.dir, e))?;
+        let is_recorded = unless_full(written).map_err(|e| Error::io("record the skipped offsets in", site.dir, e))?;
+        self.has_unrecorded_loss = !is_recorded;
         self.tail = None;
         self.end = RecoveryPoint { offset: self.end_offset, segment: self.end_offset, position: FIRST_FRAME };
         Ok(())

@@ -102,6 +102,18 @@ impl<'a> FrameScanner<'a> {
         Ok(offsets)
     }
 
+    /// Returns whether the segment has a valid batch for whose offsets `is_meant` returns true.
+    pub(crate) fn has_batch(&mut self, is_meant: impl Fn(Range<Offset>) -> bool) -> io::Result<bool> {
+        let mut position = FIRST_FRAME;
+        while let Some((frame, span)) = self.next_batch(position)? {
+            if is_meant(span.base_offset..span.end_offset) {
+                return Ok(true);
+            }
+            position = frame.end;
+        }
+        Ok(false)
+    }
+
     /// Returns whether the invalid frame at byte `position` looks like a write that never reached the disk.
     ///
     /// Segments begin as zeros, so a lost write leaves zeros in the frame's first 8 bytes or in a whole sector. A frame

@@ -20,7 +20,7 @@ use crate::platform::time::Deadline;
 use crate::storage::control_file::{Control, ControlFile, Owner, RecoveryPoint, ShutdownState};
 use crate::storage::file_name::{CONTROL, FileName, partition_dir};
 use crate::storage::losses::Losses;
-use crate::storage::recovery::count_restored;
+use crate::storage::recovery::restored_segments;
 use crate::storage::segment::FIRST_FRAME;
 use crate::storage::segment::header::Header;
 use crate::storage::view::{Absence, InvalidSegment, LogTail, OpenSegment, Opened, PartitionDir, PartitionView};
@@ -252,7 +252,8 @@ impl<'a> PartitionCopy<'a> {
         let start = view.bounds.log_start;
         let deleted = listed.partition_point(|segment| segment.base <= start).saturating_sub(1);
         let bases = Vec::from_iter(listed.iter().map(|segment| segment.base));
-        listed.drain(..deleted.max(view.control.map_or(0, |control| count_restored(&control, &view.losses, &bases))));
+        let restored = restored_segments(&view, &source.path, &bases)?;
+        listed.drain(..deleted.max(bases.partition_point(|base| Some(base) <= restored.last())));
         view.set_segments(listed.iter().map(|segment| (segment.base, segment.path.clone())).collect());
 
         let is_listed = |copy: &SegmentCopy| {
@@ -374,7 +375,7 @@ impl<'a> PartitionCopy<'a> {
     /// Completes the partition's backup as a cleanly closed log and fsyncs it. Adds its size to `bytes`, and the
     /// corrupt ranges that were left out to `skipped`.
     pub(super) fn finish(mut self, bytes: &mut u64, skipped: &mut Vec<Corruption>) -> Result<()> {
-        let files = self.files;
+        let (files, skipped_before) = (self.files, skipped.len());
         let mut recovery_point = RecoveryPoint { offset: self.end, segment: self.end, position: FIRST_FRAME };
         let last = self.segments.keys().next_back().copied();
         for (base, copy) in &mut self.segments {
@@ -400,7 +401,13 @@ impl<'a> PartitionCopy<'a> {
         if let Some(times) = read_optional(files.from, &self.source.path.join(APPEND_TIMES))? {
             files.write(&self.target.join(APPEND_TIMES), &times)?;
         }
-        let losses = Losses::read(files.from, &self.source.path, self.source.owner)?;
+        let mut losses = Losses::read(files.from, &self.source.path, self.source.owner)?;
+        // Like recovery, the backup records what it has skipped at the end of the log (F-63).
+        let mut intact_end = self.end;
+        while let Some(lost) = skipped[skipped_before..].iter().find(|it| it.to == intact_end && it.from < it.to) {
+            losses.add(lost.from..lost.to);
+            intact_end = lost.from;
+        }
         let written = losses.write(files.to, &self.target, self.source.owner);
         written.map_err(|e| Error::io("record the skipped offsets in", &self.target, e))?;
         let path = self.target.join(CONTROL);

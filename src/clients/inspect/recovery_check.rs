@@ -12,7 +12,7 @@ use crate::common::types::{TopicName, TopicPartition};
 use crate::platform::fs::{Disk, Fs};
 use crate::storage::control_file::Owner;
 use crate::storage::file_name::{FileName, partition_dir};
-use crate::storage::recovery::count_restored;
+use crate::storage::recovery::restored_segments;
 use crate::storage::verdict::Shutdown;
 use crate::storage::view::{Absence, Opened, PartitionDir, PartitionView};
 
@@ -59,7 +59,7 @@ fn is_complete(dir: PartitionDir<'_>) -> Result<bool> {
         Opened::Invalid(_) => false,
         Opened::Missing => !matches!(view.explain_absence(base, None)?, Absence::Corrupt(_)),
     };
-    let has_restored = view.losses.is_released_mark(control.log_start)
-        && count_restored(&control, &view.losses, &Vec::from_iter(view.segments()?.keys().copied())) > 0;
+    let has_restored = (view.losses.end() > 0 || view.losses.is_released_mark(control.log_start))
+        && !restored_segments(&view, dir.path, &Vec::from_iter(view.segments()?.keys().copied()))?.is_empty();
     Ok(is_intact && !has_restored)
 }

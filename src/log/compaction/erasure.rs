@@ -12,7 +12,7 @@ use crate::batch::rewrite::without_records_before;
 use crate::common::error::{Error, Result};
 use crate::common::types::Offset;
 use crate::log::compaction::CompactorState;
-use crate::log::{Log, LogSpec};
+use crate::log::{Log, LogSpec, skipped};
 use crate::storage::compaction::Output;
 use crate::storage::file_name::FileName;
 use crate::storage::segment::{FIRST_FRAME, FrameRead, Segment};
@@ -104,10 +104,11 @@ impl DeletedPrefix<'_> {
         self.0.compactor.erasure.lock().erased_to = 0;
     }
 
-    /// Replaces `segment`, which ends at `end`, by a copy of its records from `start` on. Returns `false` if it is corrupt,
+    /// Replaces `segment`, which precedes the one at `next_base`, by a copy of its records from `start` on. Returns `false` if it is corrupt,
     /// or has been deleted meanwhile.
-    fn replace(self, memory: &mut CompactorState, segment: &Segment, start: Offset, end: Offset) -> Result<bool> {
+    fn replace(self, memory: &mut CompactorState, segment: &Segment, start: Offset, next_base: Offset) -> Result<bool> {
         let (log, base) = (self.0, segment.base_offset());
+        let end = skipped::end_before_loss(log, segment, next_base).max(start);
         let LogSpec { fs, dir, owner, .. } = &log.spec;
         let failed = |error| log.space_error("write", &FileName::Cleaned(base).path(dir), error, segment.size());
         log.flush.persist_recovery_point(log)?;
@@ -130,8 +131,8 @@ impl DeletedPrefix<'_> {
                 FrameRead::Hole(hole) if hole.resume_offset.is_some_and(|offset| offset <= start) => {
                     position = hole.resume;
                 }
-                FrameRead::Hole(_) => break false,
-                FrameRead::End => break segment.compacted().map_or(next, |compacted| compacted.end_offset) == end,
+                FrameRead::Hole(hole) => break hole.resume_offset.is_none() && next == end && end < next_base,
+                FrameRead::End => break segment.compacted().map_or(next, |it| it.end_offset.max(start)) == end,
             }
         };
         segment.release_pages();
@@ -141,7 +142,7 @@ impl DeletedPrefix<'_> {
             return Ok(false);
         }
         let clean_to = segment.compacted().filter(|it| !it.may_have_stubs).map_or(base, |it| it.clean_to);
-        let rewritten = output.finish(end, clean_to).map_err(failed)?;
+        let rewritten = output.finish(end, clean_to, next_base).map_err(failed)?;
         // No producer snapshot is needed here: one was written before the log start offset moved.
         Ok(log.swap(memory, &[base], Arc::new(rewritten))?.is_some())
     }

@@ -34,7 +34,7 @@ use crate::common::error::{Error, Result};
 use crate::common::types::{Offset, Timestamp};
 use crate::log::compaction::transactions::TransactionScan;
 use crate::log::segments::SegmentEntry;
-use crate::log::{Log, LogSpec};
+use crate::log::{Log, LogSpec, skipped};
 use crate::platform::sync::plain::Mutex;
 use crate::platform::sync::{AtomicBool, Ordering, yield_now};
 use crate::storage::compaction::{BatchRetention, Output, RecordFilter, Scratch, Unreadable, decompressed, is_aborted};
@@ -186,6 +186,8 @@ struct SegmentStats {
     compacted: Option<segment::header::Compacted>,
     /// The file's size on disk in bytes.
     bytes: u64,
+    /// The offset at which the segment ends, if a recorded loss lies between it and the next segment (F-63).
+    lost_from: Option<Offset>,
     /// Whether compaction skips the segment because it is corrupt or this build cannot read it.
     is_skipped: bool,
     /// The timestamp of the segment's first batch of records, or [`AGE_UNKNOWN`].
@@ -370,7 +372,10 @@ impl<'a> Run<'a> {
                 Some(known) => *known,
                 None => self.load_stats(piece)?,
             };
-            let source = InputSegment { offsets: piece.base..piece.end, known };
+            if known.lost_from == Some(piece.base) {
+                continue; // the file has no readable record
+            }
+            let source = InputSegment { offsets: piece.base..known.lost_from.unwrap_or(piece.end), known };
             if source.is_dirty() && self.is_too_young(&source)? {
                 break;
             }
@@ -385,11 +390,13 @@ impl<'a> Run<'a> {
             Ok(segment) => SegmentStats {
                 compacted: segment.compacted().copied(),
                 bytes: self.log.segments.bytes_of(self.log, piece),
+                lost_from: Some(skipped::end_before_loss(self.log, &segment, piece.end)).filter(|end| *end < piece.end),
                 is_skipped: false,
                 first_time: self.first_time(&segment),
             },
             Err(Error::Damaged(_)) => {
-                SegmentStats { compacted: None, bytes: 0, is_skipped: true, first_time: AGE_UNKNOWN }
+                let lost_from = self.log.losses.covers(base..piece.end).then_some(base);
+                SegmentStats { compacted: None, bytes: 0, lost_from, is_skipped: true, first_time: AGE_UNKNOWN }
             }
             Err(error) => return Err(error),
         };
@@ -587,6 +594,7 @@ impl<'a> Run<'a> {
                     (position, next) = (end, header.end_offset());
                 }
                 FrameRead::End => break,
+                FrameRead::Hole(hole) if hole.resume_offset.is_none() && source.known.lost_from == Some(next) => break,
                 FrameRead::Hole(_) => return damaged(),
             }
         }
@@ -625,16 +633,20 @@ impl<'a> Run<'a> {
         self.awaiting_after.clear();
         let mut group = None;
         for (at, source) in sources.iter().enumerate() {
-            if source.offsets.start >= lesson.scanned_to || self.is_input_deleted {
+            if source.offsets.start >= lesson.scanned_to {
                 break;
             }
+            // Segments are never merged across a recorded loss, which would then look like the work of compaction.
+            self.finish(group.take_if(|open: &mut SegmentGroup| open.end != source.offsets.start), lesson)?;
+            if self.is_input_deleted {
+                break;
+            }
+            let next = sources.get(at + 1).filter(|next| next.offsets.start == source.offsets.end);
             self.awaiting_before.clone_from(&self.awaiting_after);
             let changes = if self.is_skipped(source) { Err(Stop::Unreadable) } else { self.changes(source, &judge) };
             let taken = match changes {
                 Ok(true) => self.take(&mut group, source, &judge),
-                Ok(false) if self.joins(group.as_ref(), source, sources.get(at + 1)) => {
-                    self.take(&mut group, source, &judge)
-                }
+                Ok(false) if self.joins(group.as_ref(), source, next) => self.take(&mut group, source, &judge),
                 Ok(false) => self.finish(group.take(), lesson).map_err(Stop::Failed),
                 Err(stop) => Err(stop),
             };
@@ -802,7 +814,8 @@ impl<'a> Run<'a> {
         }
         let SegmentGroup { output, bases, end, bytes_in, removed, .. } = group;
         let (path, needed) = (output.path().to_path_buf(), output.len());
-        let finished = output.finish(end, known_to.min(end));
+        let next_base = self.log.segment_around(end - 1).end;
+        let finished = output.finish(end, known_to.min(end), next_base);
         let swapped = finished
             .map_err(|e| self.log.space_error("write", &path, e, needed))
             .and_then(|segment| self.log.before_truncation(end).map(|()| segment))
@@ -865,6 +878,7 @@ impl Log {
         let known = SegmentStats {
             compacted: segment.compacted().copied(),
             bytes: segment.size(),
+            lost_from: segment.compacted().map(|it| it.end_offset).filter(|end| *end < segment.end_offset()),
             is_skipped: false,
             first_time: AGE_UNKNOWN,
         };

@@ -17,6 +17,7 @@ use crate::common::types::{Offset, PartitionId, TopicId};
 use crate::log::Log;
 use crate::log::disk_budget::Budget;
 use crate::log::failure::LogFailure;
+use crate::log::flush::record_losses;
 use crate::platform::fs::Fs;
 use crate::platform::parallel::Parallel;
 use crate::platform::sync::plain::{Mutex, RwLock};
@@ -363,6 +364,8 @@ impl Files {
             for (log, end) in pins.into_iter().filter_map(|(log, end)| Some((log.upgrade()?, end))) {
                 between();
                 match seeded_bug!("wal_reused_before_flush") || log.flush.catch_up_to(&log, end).is_ok() {
+                    // Until a skipped loss is recorded, the damaged file is the only evidence of it (F-63).
+                    true if record_losses(&log).is_err() => is_complete = false,
                     true => self.release(log.partition_key(), end.max(log.flush.flushed())),
                     false => is_complete &= log.failure().is_some() || !log.flush.retry().is_failing(),
                 }

@@ -87,9 +87,14 @@ impl Segment {
     }
 
     /// Creates a segment from `file`, which compaction has written and fsynced. The file is renamed to the segment's
-    /// path later.
-    pub(crate) fn rewritten(header: Header, dir: &Path, file: &dyn File, index: Index) -> io::Result<Self> {
-        let end_offset = header.compacted.map_or(header.base_offset, |compacted| compacted.end_offset);
+    /// path later. `end_offset` is the base offset of the next segment.
+    pub(crate) fn rewritten(
+        header: Header,
+        dir: &Path,
+        file: &dyn File,
+        index: Index,
+        end_offset: Offset,
+    ) -> io::Result<Self> {
         let map = Arc::new(Map::new(file.map(header.bytes as usize)?, header.bytes));
         Ok(Self::new(Arc::new(SegmentFile::sealed(header, dir, header.bytes, end_offset, Some(index))), map))
     }

@@ -1,0 +1,45 @@
+//! The offsets that recovery has skipped in an open log (format rule F-63).
+
+use std::ops::Range;
+use std::sync::Arc;
+
+use crate::common::types::Offset;
+use crate::log::Log;
+use crate::log::cursor::Cursor;
+use crate::storage::segment::{FrameRead, Segment};
+
+/// Returns the offset at which the batches of the sealed `segment` end, if a skipped range reaches from there to
+/// `next_base`, the base offset of the next segment. Otherwise returns `next_base`.
+pub(super) fn end_before_loss(log: &Log, segment: &Segment, next_base: Offset) -> Offset {
+    if !log.losses.covers(next_base.saturating_sub(1)..next_base) {
+        return next_base;
+    }
+    let last_batch_end = || {
+        let (mut position, mut next) = (segment.position_before(next_base), segment.base_offset());
+        while let FrameRead::Batch { batch, end } = segment.at(position) {
+            (position, next) = (end, batch.header().end_offset());
+        }
+        next
+    };
+    let end = segment.compacted().map_or_else(last_batch_end, |compacted| compacted.end_offset);
+    if log.losses.covers(end..next_base) { end } else { next_base }
+}
+
+/// Returns the skipped offsets that the log starts with, or else the empty range at the log start offset.
+#[allow(dead_code, reason = "only the Kafka listener needs this")]
+pub(crate) fn at_start(log: &Arc<Log>) -> Range<Offset> {
+    let start = log.start();
+    if !log.losses.covers(start..start + 1) {
+        return start..start;
+    }
+    // The lost segments may have been restored, so only a read can tell. The caller's own read reports any error.
+    let mut cursor = Cursor::new(Arc::clone(log), start);
+    let _ = cursor.next(start + 1);
+    start..cursor.take_skipped().first().map_or(start, |loss| loss.to)
+}
+
+/// Returns the last skipped range that the log start offset has not passed.
+#[allow(dead_code, reason = "only the conversion to a cluster needs this")]
+pub(crate) fn last_in(log: &Log) -> Option<Range<Offset>> {
+    log.losses.last().filter(|lost| lost.end > log.start())
+}
