@@ -44,8 +44,8 @@ use crate::common::config::{OnCorruption, OpenMode};
 use crate::common::error::{Error, Result};
 use crate::common::node_identity::{Identity, shard_of};
 use crate::kafka::txn::coordinator::Transactions;
-use crate::log::Cursor;
 use crate::log::holds::HoldOwner;
+use crate::log::{Cursor, skipped};
 use crate::platform::fs::replace::replace_file;
 
 /// The file in `cluster/` that holds the [`Plan`] until the Raft state is written.
@@ -139,7 +139,10 @@ fn convert(broker: Broker, shards: u32) -> Result<()> {
     // A cluster has no redo log. Opening the broker has tried this already, but goes on after a failure.
     RedoLog::of(context).map_or(Ok(()), |redo| redo.finish_entries())?;
     let transactions = Transactions::if_any(&broker)?;
-    open_partitions(&registry)?.iter().try_for_each(|partition| check_batch_sizes(partition))?;
+    for partition in open_partitions(&registry)? {
+        check_no_loss(&partition)?;
+        check_batch_sizes(&partition)?;
+    }
     let cluster = create_public_id_topic(&registry)?;
     queue_layout::split(&registry)?;
     producer_ids::copy_file_to_topic(&registry)?;
@@ -174,6 +177,19 @@ fn open_partitions(registry: &Registry) -> Result<Vec<Arc<Partition>>> {
         }
     }
     Ok(partitions)
+}
+
+/// Fails if a partition of a user's topic still has offsets that recovery has skipped (F-63). Other nodes could not copy
+/// the log past them, or would not tell their readers. In internal topics, the broker passes such gaps by itself.
+fn check_no_loss(partition: &Partition) -> Result<()> {
+    let name = partition.name();
+    let Some(lost) = skipped::last_in(partition.log()).filter(|_| !name.topic.is_internal()) else { return Ok(()) };
+    let limit = format!(
+        "recovery has skipped the lost offsets {lost:?} of {name}, and a cluster cannot replicate such a gap; export what \
+         you need, and delete the records before offset {} first",
+        lost.end,
+    );
+    Err(Error::InvalidConfig { setting: "topic", value: name.topic.to_string(), limit })
 }
 
 /// Fails if a partition has a batch that is too large for an RPC, because no other node could ever copy it. Reads the

@@ -9,8 +9,8 @@ use headwater::fs::simulated::{Fault, FaultKind};
 use headwater::fs::{Fs, Simulated};
 use headwater::time::Clock;
 use headwater::{
-    Acl, AtomicBatch, Broker, BrokerBuilder, ClusterConfig, ClusterStatus, Delivery, Error, JobOptions, Operation,
-    Principal, Queue, Quota, QuotaEntity, Record, Resource, Retention, Start, Timestamp, TopicConfig,
+    Acl, AtomicBatch, Broker, BrokerBuilder, ClusterConfig, ClusterStatus, Delivery, Error, JobOptions, OnCorruption,
+    Operation, Principal, Queue, Quota, QuotaEntity, Record, Resource, Retention, Start, Timestamp, TopicConfig,
 };
 
 use crate::cluster::Metadata;
@@ -340,6 +340,30 @@ fn kafka_clients_continue_after_conversion() {
         !taken.is_empty()
     });
     assert_eq!(Vec::from_iter(taken.iter().map(|job| (&job.value[..], job.delivery_count))), [(&b"first"[..], 2)]);
+}
+
+#[test]
+fn conversion_is_refused_while_a_skipped_loss_is_in_the_log() {
+    let (disk, clock) = (Simulated::memory(), new_clock());
+    let broker = builder(&disk, &clock).open().expect("a broker");
+    let topic = broker.topic("t").create().expect("created");
+    topic.producer().expect("a producer").produce(Record::new("lost")).expect("sent");
+    close(broker);
+    let id = topic.id().to_string();
+    for path in disk.files().iter().filter(|path| path.to_string_lossy().contains(&id)) {
+        disk.remove(path).expect("removed");
+    }
+    let broker = builder(&disk, &clock).on_corruption(OnCorruption::Skip).open().expect("a broker");
+    let end = broker.topic("t").open().and_then(|topic| topic.offsets(0)).expect("skipped").end;
+    close(broker);
+
+    let refusal = builder(&disk, &clock).cluster(alone()).open().expect_err("the log has a gap");
+    let remedy = format!("delete the records before offset {end}");
+    assert!(refusal.kind() == "invalid_config" && refusal.to_string().contains(&remedy), "{refusal}");
+    let broker = builder(&disk, &clock).open().expect("still standalone");
+    broker.topic("t").open().and_then(|topic| topic.delete_records_before(0, end)).expect("deleted");
+    close(broker);
+    close(builder(&disk, &clock).cluster(alone()).open().expect("converted"));
 }
 
 #[test]
