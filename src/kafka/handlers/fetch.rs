@@ -34,7 +34,7 @@ use crate::kafka::protocol::wire::{Lender, Records};
 use crate::kafka::resolve::{VISIBILITY, open_topic};
 use crate::kafka::txn::coordinator::Transactions;
 use crate::log::cursor::Committed;
-use crate::log::{Cursor, Fetched};
+use crate::log::{Cursor, Fetched, skipped};
 use crate::platform::sync::plain::Mutex;
 use crate::ring::{Notify, Waiting, arm_all};
 
@@ -373,6 +373,10 @@ impl Open {
         let (log, leaders) = (partition.log(), session.leaders());
         let current = leaders.current_epoch(log.partition_key(), session.client_id(), asked.current_leader_epoch)?;
         let offset = Offset::try_from(asked.fetch_offset).map_err(|_| error_code::OFFSET_OUT_OF_RANGE)?;
+        // A Kafka client has no other way to learn of this loss. ListOffsets sends it to the end of the range.
+        if skipped::at_start(log).contains(&offset) {
+            return Err(error_code::OFFSET_OUT_OF_RANGE);
+        }
         let mut diverging_epoch = None;
         if asked.last_fetched_epoch >= 0 {
             let ended = leaders.epoch_end(log, log.visible_end(VISIBILITY), asked.last_fetched_epoch, current)?;
@@ -444,8 +448,6 @@ impl Open {
     fn lend_all(&mut self, room: &mut ResponseBudget) {
         while !self.is_full {
             let fetched = self.cursor.next(self.stable_end);
-            let skipped = self.cursor.take_skipped();
-            self.partition.count_skipped(skipped.iter().map(|damage| damage.to - damage.from).sum());
             let code = |error: Error| match error {
                 // Only a cluster can repair the records. Clients would retry a storage error silently and forever.
                 Error::Damaged(_) if !self.is_replicated => error_code::CORRUPT_MESSAGE,
@@ -477,6 +479,8 @@ impl Open {
     }
 
     fn lend(&mut self, fetched: &Fetched) {
+        // A client passes a gap only with a batch that follows it. Until then, each of its fetches finds the gap again.
+        self.partition.count_skipped(self.cursor.take_skipped().iter().map(|damage| damage.to - damage.from).sum());
         self.partition.count_read(fetched.len());
         if self.transactions.is_some()
             && let Ok(batch) = fetched.batch()

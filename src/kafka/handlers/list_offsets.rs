@@ -18,6 +18,7 @@ use crate::kafka::protocol::messages::offsets::{
 };
 use crate::kafka::resolve::{VISIBILITY, check_leader, open_topic};
 use crate::kafka::txn::coordinator::Transactions;
+use crate::log::skipped;
 
 /// Opens the topic `name` for `operation`. As in Kafka, a topic with an invalid name is merely unknown.
 async fn open_named(
@@ -122,7 +123,7 @@ fn find(
     let visible = book.map_or(visible, |book| book.stable_end(log.partition_key(), visible).max(log.start()));
     let found = match asked.timestamp {
         LATEST => Some((visible, Timestamp(-1))),
-        EARLIEST | EARLIEST_LOCAL => Some((log.start(), Timestamp(-1))),
+        EARLIEST | EARLIEST_LOCAL => Some((skipped::at_start(log).end, Timestamp(-1))),
         MAX_TIMESTAMP => log.latest_record(visible).map_err(code)?,
         time @ 0.. => log.first_since(Timestamp(time), visible).map_err(code)?,
         _ => None,

@@ -21,7 +21,7 @@ use crate::batch::header::{
 use crate::batch::{BatchBuilder, ProducerStamp};
 use crate::broker::Broker;
 use crate::broker::auth::principal::Principal;
-use crate::common::config::{CleanupPolicy, Start, TopicConfig};
+use crate::common::config::{CleanupPolicy, OnCorruption, Start, TopicConfig};
 use crate::common::record::Record;
 use crate::common::types::{Timestamp, TopicId};
 use crate::kafka::context::RequestContext;
@@ -50,7 +50,7 @@ use crate::kafka::protocol::wire::{Message, Writer};
 use crate::log::cursor::Committed;
 use crate::log::writer::EncodedBatch;
 use crate::net::security::auth_state::AuthState;
-use crate::platform::fs::Simulated;
+use crate::platform::fs::{Fs, Simulated};
 use crate::platform::time::Clock;
 
 pub(crate) fn broker() -> Broker {
@@ -667,6 +667,55 @@ fn fetch_fails_out_of_range_and_waits_at_log_end() {
 }
 
 // ── Offsets and ids ──
+
+/// Returns a broker that has skipped the loss of the files of topic `t` whose names end with `ending`, and the log end.
+/// The offsets 0..6 were in the first segment, and offset 6 in the second.
+fn broker_after_loss_of(ending: &str) -> (Broker, i64) {
+    let builder = |fs: &Simulated| Broker::builder().fs(fs.clone()).data_dir("/data").min_free_bytes(0);
+    let fs = Simulated::new(1);
+    let broker = builder(&fs).open().expect("opens");
+    let topic = broker.topic("t").segment_bytes(64 << 10).create().expect("created");
+    for _ in 0..7 {
+        topic.producer().expect("a producer").produce(Record::new(&[7; 10_000])).expect("sent");
+    }
+    let (fs, id) = (fs.kill(), topic.id().to_string());
+    let is_lost = |name: &str| name.contains(&id) && !name.contains("spare") && name.ends_with(ending);
+    for path in fs.files().iter().filter(|path| is_lost(&path.to_string_lossy())) {
+        fs.remove(path).expect("removed");
+    }
+    let broker = builder(&fs).on_corruption(OnCorruption::Skip).open().expect("opens");
+    let end = broker.topic("t").open().expect("opens").offsets(0).expect("partition 0").end;
+    (broker, end.cast_signed())
+}
+
+fn fetched_at_once(session: &RequestContext, offset: i64) -> PartitionData<'static> {
+    fetched(session, FetchRequest { max_wait_ms: 0, ..fetch_from("t", &[(0, offset)]) }).remove(0)
+}
+
+#[test]
+fn fetch_inside_a_loss_at_the_log_start_is_out_of_range() {
+    let (broker, end) = broker_after_loss_of("");
+    let session = RequestContext::for_test(&broker);
+    let codes = [0, 1, end].map(|offset| fetched_at_once(&session, offset).error_code);
+    assert_eq!(codes, [error_code::OFFSET_OUT_OF_RANGE, error_code::OFFSET_OUT_OF_RANGE, 0]);
+    let partitions = vec![ListOffsetsPartition { timestamp: -2, ..Default::default() }];
+    let topics = vec![ListOffsetsTopic { name: Cow::Borrowed("t"), partitions, ..Default::default() }];
+    let request = ListOffsetsRequest { topics, ..Default::default() };
+    let response = run(list_offsets(&session, request, 11)).expect("an answer");
+    assert_eq!(response.topics[0].partitions[0].offset, end);
+}
+
+#[test]
+fn repeated_fetches_at_a_loss_count_it_once() {
+    let (broker, end) = broker_after_loss_of("06.log");
+    let session = RequestContext::for_test(&broker);
+    for _ in 0..2 {
+        assert!(fetched_at_once(&session, 6).records.is_empty());
+    }
+    assert_eq!(sent(&session, "t", &batch(&["a"])), Ok(end));
+    assert!(!fetched_at_once(&session, 6).records.is_empty());
+    assert_eq!(broker.topic("t").open().expect("opens").metrics()[0].offsets_skipped, 1 << 30);
+}
 
 #[test]
 fn list_offsets_resolves_every_timestamp_kind() {
