@@ -81,9 +81,9 @@ pub(crate) enum Entry {
     /// The rank of an offset that a transaction has sent but not committed yet. A later offset has a higher rank, and 0
     /// means that it has been superseded. `None` deletes the record. It is encoded like the `Alive` variant.
     Pending { key: Key, transaction: TransactionKey, rank: Option<u64> },
-    /// Whether only Kafka clients have committed for a group, so that its offsets expire by default. `false` deletes
-    /// the record. It is encoded like the `Alive` variant.
-    KafkaGroup { group: Arc<str>, is_set: bool },
+    /// The time up to which only Kafka clients have committed for a group. Its offsets expire by default unless one is
+    /// newer. `None` deletes the record. It is encoded like the `Alive` variant.
+    KafkaGroup { group: Arc<str>, until: Option<Timestamp> },
 }
 
 impl Entry {
@@ -108,10 +108,9 @@ impl Entry {
                 key: alive_key(&format!("{PENDING_TAG}{producer_id:016x}{:016x}{}", began.0, key_text(key))),
                 value: rank.map(|rank| alive_value(Timestamp(rank.cast_signed()))),
             },
-            Self::KafkaGroup { group, is_set } => Change {
-                key: alive_key(&format!("{KAFKA_GROUP_TAG}{group}")),
-                value: is_set.then(|| alive_value(Timestamp(0))),
-            },
+            Self::KafkaGroup { group, until } => {
+                Change { key: alive_key(&format!("{KAFKA_GROUP_TAG}{group}")), value: until.map(alive_value) }
+            }
         }
     }
 
@@ -143,7 +142,7 @@ impl Entry {
                 } else if let Some((transaction, key)) = group.strip_prefix(PENDING_TAG).and_then(decode_pending_key) {
                     Self::Pending { key, transaction, rank: until.map(|Timestamp(rank)| rank.cast_unsigned()) }
                 } else if let Some(group) = group.strip_prefix(KAFKA_GROUP_TAG) {
-                    Self::KafkaGroup { group: group.into(), is_set: until.is_some() }
+                    Self::KafkaGroup { group: group.into(), until }
                 } else {
                     Self::Alive { group: group.into(), until }
                 })
@@ -288,8 +287,8 @@ mod tests {
         );
         let commit =
             (key, proptest::option::of(committed)).prop_map(|(key, committed)| Entry::Commit { key, committed });
-        let kafka_group =
-            (".{0,9}", any::<bool>()).prop_map(|(group, is_set)| Entry::KafkaGroup { group: group.into(), is_set });
+        let kafka_group = (".{0,9}", proptest::option::of(any::<i64>()))
+            .prop_map(|(group, ms)| Entry::KafkaGroup { group: group.into(), until: ms.map(Timestamp) });
         let alive = ("[^\0-\x03]{0,9}", proptest::option::of(any::<i64>()))
             .prop_map(|(group, ms)| Entry::Alive { group: group.into(), until: ms.map(Timestamp) });
         prop_oneof![commit, alive, kafka_group]
