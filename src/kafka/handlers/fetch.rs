@@ -16,6 +16,7 @@ use std::sync::Arc;
 use std::task::{Poll, Wake, Waker};
 use std::time::Duration;
 
+use super::commit_check::RefusedFetches;
 use crate::broker::auth::quota::{Meter, QuotaType};
 use crate::broker::auth::resource::{Operation, Resource};
 use crate::broker::partition::Partition;
@@ -106,6 +107,11 @@ pub(crate) async fn fetch(
         let timeout = book.and_then(|book| book.next_timeout(session.clock().now()));
         let wait = timeout.map_or(wait, |timeout| wait.min(timeout.max(TXN_WAIT_MIN)));
         read(session, &mut topics, &mut room, wait).await;
+        for open in topics.iter().flat_map(RequestedTopic::open) {
+            if open.error == Some(error_code::OFFSET_OUT_OF_RANGE) {
+                RefusedFetches::record(session, &open.partition, open.fetch_offset);
+            }
+        }
         // Keep the segments open for the next request, which usually continues in them. Reopening, mapping and faulting
         // them in again would cost a third of the response time.
         let lenders = topics.iter().flat_map(RequestedTopic::open).filter_map(|open| open.lender.clone());

@@ -15,6 +15,7 @@
 pub(super) mod api_error;
 pub(crate) mod produce;
 pub(super) mod describe_producers;
+mod commit_check;
 pub(super) mod fetch;
 pub(super) mod list_offsets;
 pub(super) mod metadata;
@@ -26,7 +27,6 @@ pub(super) mod quorum;
 pub(super) mod unregister_broker;
 pub(super) mod topics;
 pub(super) mod classic_group;
-mod commit_check;
 pub(super) mod offset_commit;
 pub(super) mod share_group;
 pub(super) mod share_fetch;
