@@ -31,6 +31,11 @@ impl OffsetRanges {
         self.0.range(..=offset).next_back().map(|(_, end)| *end).filter(|end| *end > offset)
     }
 
+    /// Returns the start of the range that contains the offset before `end`.
+    fn start_before(&self, end: Offset) -> Option<Offset> {
+        self.0.range(..end).next_back().filter(|(_, its_end)| **its_end >= end).map(|(start, _)| *start)
+    }
+
     /// Counts the offsets of this set that lie in `within`.
     pub(crate) fn count(&self, within: &Range<Offset>) -> u64 {
         let overlapping = self.0.range(..within.end).rev().take_while(|(_, end)| **end > within.start);
@@ -63,10 +68,10 @@ pub(crate) struct Outcomes {
     open: BTreeMap<i64, Vec<Range<Offset>>>,
     pub(crate) aborted: OffsetRanges,
     /// Offsets without a record: markers, and whole batches that compaction removed.
-    pub(crate) empty: OffsetRanges,
+    empty: OffsetRanges,
+    /// The part of `empty` that is not markers.
+    gaps: OffsetRanges,
     in_doubt: Vec<InDoubt>,
-    /// Whether a transactional batch or a marker has been added.
-    has_transactions: bool,
 }
 
 impl Outcomes {
@@ -84,22 +89,54 @@ impl Outcomes {
         self.first_open().unwrap_or(self.next)
     }
 
-    /// Counts the offsets in `offsets` that may hold a record, with or without the aborted ones. Offsets that have not
-    /// been scanned count.
+    /// Counts the offsets in `offsets` without the markers, and with or without the aborted records. Offsets that have
+    /// not been scanned count.
     ///
-    /// A partition without transactions is not always scanned. So that its count is the same either way, the gaps that
-    /// compaction has left there count, except one at the end, which no reader would commit past.
-    pub(crate) fn count_records(&self, offsets: &Range<Offset>, with_aborted: bool) -> u64 {
-        let aborted = if with_aborted { 0 } else { self.aborted.count(offsets) };
-        let last_gap = self.empty.0.last_key_value().filter(|(_, end)| **end == self.next).map(|(start, _)| *start);
-        let from = if self.has_transactions { offsets.start } else { last_gap.unwrap_or(offsets.end) };
-        let empty = self.empty.count(&(from.max(offsets.start)..offsets.end));
-        offsets.end.saturating_sub(offsets.start) - empty - aborted
+    /// The gaps that compaction has left count, so the result is the same for a log that is not scanned. The exception
+    /// is the gaps after the last record, because no reader would commit past them. `readable_end` is the offset at which
+    /// readers stop, if the scan has reached it.
+    pub(crate) fn count_records(
+        &self,
+        offsets: &Range<Offset>,
+        with_aborted: bool,
+        readable_end: Option<Offset>,
+    ) -> u64 {
+        let aborted = Some(&self.aborted).filter(|_| !with_aborted);
+        let markers = self.empty.count(offsets).saturating_sub(self.gaps.count(offsets));
+        let last_gaps = readable_end.map_or(0, |end| {
+            let mut start = end;
+            while start > offsets.start
+                && let Some(earlier) = self.empty.start_before(start).or_else(|| aborted?.start_before(start))
+            {
+                start = earlier;
+            }
+            self.gaps.count(&(start.max(offsets.start)..end.min(offsets.end)))
+        });
+        let hidden = markers + last_gaps + aborted.map_or(0, |aborted| aborted.count(offsets));
+        offsets.end.saturating_sub(offsets.start).saturating_sub(hidden)
+    }
+
+    /// Counts like [`count_records`](Self::count_records), but without any of the gaps that the scan has found.
+    pub(crate) fn count_without_gaps(&self, offsets: &Range<Offset>, with_aborted: bool) -> u64 {
+        self.count_records(offsets, with_aborted, None).saturating_sub(self.gaps.count(offsets))
+    }
+
+    /// Skips the aborted records and the offsets without a record at `offset`, and returns the offset after them.
+    pub(crate) fn skip_hidden(&self, mut offset: Offset) -> Offset {
+        while let Some(end) = self.hidden_end(offset) {
+            offset = end;
+        }
+        offset
+    }
+
+    /// Discards the offsets of markers and gaps.
+    pub(crate) fn forget_empty(&mut self) {
+        (self.empty, self.gaps) = Default::default();
     }
 
     /// Returns how many offset ranges of aborted records and markers are held in memory.
     pub(crate) fn len(&self) -> usize {
-        self.aborted.0.len() + self.empty.0.len()
+        self.aborted.0.len() + self.empty.0.len().max(self.gaps.0.len())
     }
 
     /// Discards the outcomes of the transactions that ended before `offset`.
@@ -107,6 +144,7 @@ impl Outcomes {
         self.from = self.from.max(offset.min(self.next));
         self.aborted.remove_before(offset);
         self.empty.remove_before(offset);
+        self.gaps.remove_before(offset);
         self.in_doubt.retain(|batch| batch.offsets.end > offset);
     }
 
@@ -135,9 +173,10 @@ impl Outcomes {
         let offsets = header.base_offset.max(self.next)..header.end_offset();
         self.add_gap(offsets.start);
         self.next = offsets.end;
-        self.has_transactions |= header.is_transactional() || header.is_control();
         self.end_transaction(batch);
-        if header.is_control() || header.records_count == 0 {
+        if header.records_count == 0 {
+            self.insert_gap(offsets);
+        } else if header.is_control() {
             self.empty.insert(offsets);
         } else if header.is_transactional() {
             let batches = self.open.entry(header.producer_id).or_default();
@@ -150,8 +189,13 @@ impl Outcomes {
 
     /// Records that the partition has no batch from `next` up to `end`.
     pub(crate) fn add_gap(&mut self, end: Offset) {
-        self.empty.insert(self.next..end);
+        self.insert_gap(self.next..end);
         self.next = self.next.max(end);
+    }
+
+    fn insert_gap(&mut self, offsets: Range<Offset>) {
+        self.gaps.insert(offsets.clone());
+        self.empty.insert(offsets);
     }
 
     /// If `batch` is a marker, gives its outcome to the open batches of its producer. The marker may lie beyond `next`.
@@ -173,6 +217,7 @@ impl Outcomes {
     /// too. `is_left` tells whether the partition may still have a transactional batch of a producer in a range.
     pub(crate) fn forget_compacted(&mut self, mut is_left: impl FnMut(i64, &Range<Offset>) -> bool) {
         let removed = self.open.extract_if(.., |id, batches| !batches.iter().any(|offsets| is_left(*id, offsets)));
-        removed.flat_map(|(_, batches)| batches).for_each(|offsets| self.empty.insert(offsets));
+        let removed: Vec<_> = removed.flat_map(|(_, batches)| batches).collect();
+        removed.into_iter().for_each(|offsets| self.insert_gap(offsets));
     }
 }

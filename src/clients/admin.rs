@@ -383,6 +383,8 @@ impl GroupHandle {
         let (is_reserved, now) =
             (groups.reserved_groups().contains(&self.name), self.broker.registry().context().clock.uptime());
         let members = GroupMembers::new(&self.broker, &self.name, live.as_ref(), is_reserved, &self.topic_names(), now);
+        let owned = members.members.iter().flat_map(|member| member.partitions.iter().map(|it| (it, member.idle)));
+        let idle_times: BTreeMap<_, _> = owned.collect();
         self.visit_positions(Some(members.assigned), |at, committed| {
             let (lag, log) = at.lag()?;
             all.push(PartitionProgress {
@@ -394,6 +396,8 @@ impl GroupHandle {
                 lag,
                 is_beyond_end: at.position.is_beyond_end(),
                 is_upper_bound: at.partition.log().remote().is_some() && !at.is_queue(),
+                oldest_unread_age: at.oldest_unread_age(&self.broker),
+                member_idle: idle_times.get(at.partition.name()).copied().flatten(),
             });
             Ok(())
         })?;

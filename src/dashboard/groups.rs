@@ -46,7 +46,7 @@ impl Row {
         Self {
             name: group.group.clone(),
             state: group.state,
-            members: group.members.len(),
+            members: group.member_count(),
             topic_count: topics.len(),
             topics: topics.into_iter().take(NAMED_MAX).cloned().collect(),
             lag: group.lag(),
@@ -63,6 +63,8 @@ pub(super) struct Group {
     lag: u64,
     oldest_unread_age: Option<f64>,
     member_count: usize,
+    /// The number of members that are a queue's workers, which `members` does not list.
+    worker_count: usize,
     members: Vec<Member>,
     partition_count: usize,
     partitions: Vec<Partition>,
@@ -108,7 +110,7 @@ impl Dashboard {
             "name" => {}
             "lag" => groups.sort_by_cached_key(|group| Reverse(group.lag())),
             "age" => groups.sort_by_cached_key(|group| Reverse(group.oldest_unread_age())),
-            "members" => groups.sort_by_key(|group| Reverse(group.members.len())),
+            "members" => groups.sort_by_key(|group| Reverse(group.member_count())),
             other => {
                 return Err(invalid_parameter("sort", other, "the sortable columns are name, members, lag and age"));
             }
@@ -139,7 +141,8 @@ impl Dashboard {
             generation: group.generation,
             lag: group.lag(),
             oldest_unread_age: group.oldest_unread_age().as_ref().map(Duration::as_secs_f64),
-            member_count: group.members.len(),
+            member_count: group.member_count(),
+            worker_count: group.workers,
             members: group.members.iter().take(MEMBERS_MAX).map(Member::new).collect(),
             partition_count: partitions.len(),
             partitions: page(partitions, question.rows()?).into_iter().map(partition).collect(),

@@ -198,7 +198,7 @@ impl Dashboard {
                 };
                 Some(TopicGroup {
                     name: group.group.clone(),
-                    members: group.members.iter().filter(reads).count(),
+                    members: group.members.iter().filter(reads).count() + group.workers,
                     lag,
                     oldest_unread_age: oldest.map(|age| age.as_secs_f64()),
                 })

@@ -43,6 +43,7 @@ pub(crate) struct Segments {
     slots: RwLock<Vec<Arc<Slot>>>,
     preallocated: Mutex<PreallocatedPool>,
     append_times: AppendTimes,
+    rewrites: AtomicU64,
 }
 
 #[derive(Debug)]
@@ -176,6 +177,7 @@ impl Segments {
             slots: RwLock::new(bases.iter().map(slot).collect()),
             preallocated: Mutex::default(),
             append_times: AppendTimes::default(),
+            rewrites: AtomicU64::new(0),
         }
     }
 
@@ -308,10 +310,18 @@ impl Segments {
         let first = slots.partition_point(|slot| slot.base < segment.base_offset());
         let slot = Slot::new(segment.base_offset(), segment.size(), Source::Durable(Arc::downgrade(segment)));
         let replaced: Vec<_> = slots.splice(first..first + bases.len(), [slot]).collect();
+        // Release: pairs with the Acquire in `rewrites`.
+        self.rewrites.fetch_add(1, Ordering::Release);
         drop(slots);
         replaced.iter().for_each(|slot| slot.close());
         let replaced: Vec<_> = replaced.iter().map(|slot| slot.base).collect();
         assert!(replaced == bases, "expected to replace segments {bases:?}, but found {replaced:?}");
+    }
+
+    /// Returns how often segments have been [replaced](Self::replace). What was read under a lower count may be outdated.
+    pub(crate) fn rewrites(&self) -> u64 {
+        // Acquire: pairs with the Release in `replace`.
+        self.rewrites.load(Ordering::Acquire)
     }
 
     /// Returns whether the log has consecutive segments with exactly these base offsets.

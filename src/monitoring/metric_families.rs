@@ -210,7 +210,7 @@ pub(super) const FAMILIES: &[MetricFamily] = &[
         "1 if the partition rejects writes after an I/O error",
         Partition(|it| u64::from(it.is_fenced)),
     ),
-    gauge("kafka_consumergroup_members", "Members of the group", Group(|it| it.members.len() as u64)),
+    gauge("kafka_consumergroup_members", "Members of the group", Group(|it| it.member_count() as u64)),
     gauge(
         "headwater_consumergroup_generation",
         "Group generation; increases with each rebalance while the group has members",

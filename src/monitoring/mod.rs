@@ -31,7 +31,7 @@ use crate::clients::queue::builder;
 use crate::clients::queue::metrics::QueueMetrics;
 use crate::clients::queue_admin::backlog::{StoredQueue, commits_of_queues};
 use crate::clients::queue_admin::group_lag::{self, OpenPosition, Position, Reading};
-use crate::clients::queue_admin::group_members::{GroupMember, GroupMembers};
+use crate::clients::queue_admin::group_members::{GroupMember, GroupMembers, count_workers};
 use crate::common::config::TopicConfig;
 use crate::common::error::Result;
 use crate::common::metrics::{ListenerMetrics, PartitionMetrics};
@@ -170,11 +170,19 @@ pub struct GroupSnapshot {
     pub generation: u32,
     /// The consumer group's members. If the group belongs to a work queue, the queue's workers are not listed.
     pub members: Vec<GroupMember>,
+    /// The number of workers and share consumers, if the group belongs to a work queue. In a cluster, workers count on
+    /// the node that has the queue open, and share consumers on the group coordinator.
+    pub workers: usize,
     /// The group's offset and lag in each partition, sorted by topic and partition.
     pub partitions: Vec<GroupPartition>,
 }
 
 impl GroupSnapshot {
+    /// Returns the number of members and workers, as the metrics, the dashboard and the CLI show it.
+    pub fn member_count(&self) -> usize {
+        self.members.len() + self.workers
+    }
+
     /// Returns the group's total lag in records, or the number of unfinished jobs of a work queue or share group. Topics
     /// that have not been opened since the broker started are not counted.
     pub fn lag(&self) -> u64 {
@@ -403,13 +411,14 @@ impl Broker {
             };
             let mut partitions: Vec<_> = positions.into_iter().filter_map(partition).collect();
             partitions.sort_by(|a, b| a.partition.cmp(&b.partition));
+            let workers = count_workers(self, &group);
             let (state, generation) = match live.get(&group) {
                 Some(GroupView { group, .. }) => (group.state, group.generation),
-                None if reserved.contains(&group) => (GroupState::Stable, 0),
+                None if reserved.contains(&group) || workers > 0 => (GroupState::Stable, 0),
                 None => (GroupState::Empty, 0),
             };
             let members = all_members.remove(&group).unwrap_or_default();
-            GroupSnapshot { group, state, generation, members, partitions }
+            GroupSnapshot { group, state, generation, members, workers, partitions }
         };
         positions.into_iter().map(snapshot).collect()
     }

@@ -93,11 +93,11 @@ fn broker_and_directories_show_the_same_jobs() {
     };
 
     let table = "\
-QUEUE  LAG  READY  RUNNING  WAITING  DEAD  WORKERS  TOPICS
-other    7      6        0        1     1        0  jobs
-q        5      2        1        2     1        1  jobs
-";
-    assert_eq!(remote.run("queues list"), (0, table.into(), String::new()));
+QUEUE  LAG  READY  RUNNING  WAITING  DEAD  WORKERS  TOPICS  OLDEST-JOB
+other    7      6        0        1     1        0  jobs    ?
+q        5      2        1        2     1        1  jobs    ";
+    let (code, out, errors) = remote.run("queues list");
+    assert!(code == 0 && errors.is_empty() && out.starts_with(table) && out.ends_with("s\n"), "{out}{errors}");
     assert_eq!(remote.peek(""), jobs(json!("running")));
     assert_eq!(remote.peek(" --state ready,waiting -n 1"), json!([["ready", "next"], ["waiting", "retried"]]));
     let dead = &remote.rows("queues peek q --state dead")[0];

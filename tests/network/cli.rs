@@ -173,15 +173,16 @@ fn group_resumes_from_commit_and_can_be_reset() {
         }
         let next = ["consume", "orders", "--group", "billing"];
         assert_eq!(said(&[&next[..], &["-n", "1"]].concat()), "a\n");
-        assert_eq!(
-            said(&["groups", "describe"]),
-            "GROUP    TOPIC   PARTITION  COMMITTED  END  LAG  MEMBER\nbilling  orders          0          1    3    2  -\n"
-        );
+        let described = said(&["groups", "describe"]);
+        let head = "GROUP    TOPIC   PARTITION  COMMITTED  END  LAG  MEMBER  OLDEST-UNREAD  LAST-POLL";
+        let times = described.strip_prefix(&format!("{head}\nbilling  orders          0          1    3    2  -   "));
+        let times = Vec::from_iter(times.unwrap_or_default().split_whitespace());
+        assert!(matches!(times[..], [age, "-"] if age.ends_with('s')), "{described}");
         assert_eq!(said(&next), "b\nc\n");
         assert_eq!(said(&next), "");
         let reset = said(&["groups", "reset", "billing", "--to", "2", "--json"]);
         let place = r#""topic":"orders","partition":0,"committed":2,"end":3,"lag":1,"member":null"#;
-        assert_eq!(reset, format!("{{\"group\":\"billing\",{place}}}\n"));
+        assert!(reset.starts_with(&format!("{{\"group\":\"billing\",{place},\"oldest_unread_age\":")), "{reset}");
         assert_eq!(said(&next), "c\n");
         assert_eq!(said(&["groups", "list"]), "GROUP    STATE  MEMBERS  TYPE\nbilling  empty        0  consumer\n");
         assert_eq!(said(&["groups", "delete", "billing"]), "group billing deleted\n");

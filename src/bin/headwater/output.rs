@@ -14,6 +14,11 @@ pub(crate) const COMMON_HEADING: &str = "Common options";
 /// The table cell for a value that cannot be found out. A dash means that there is none.
 pub(crate) const UNKNOWN: &str = "?";
 
+/// Formats whole seconds for a table. `is_none` says that a missing value does not exist, rather than being unknown.
+pub(crate) fn seconds_cell(seconds: Option<f64>, is_none: bool) -> String {
+    seconds.map_or_else(|| if is_none { "-" } else { UNKNOWN }.into(), |seconds| format!("{}s", seconds.floor()))
+}
+
 /// Buffered stdout, in text or JSON mode.
 pub(crate) struct Output {
     out: BufWriter<Stdout>,

@@ -513,7 +513,7 @@ impl Fetcher {
         }
         let log = assigned.partition.log();
         let counted = if assigned.reader.filter.is_some() { Counted::Committed } else { Counted::All };
-        assigned.partition.transactions().lag(
+        assigned.partition.transactions().consumer_lag(
             log,
             assigned.reader.position()..log.visible_end(self.visibility),
             counted,

@@ -1,5 +1,6 @@
 //! A scan of a partition's files for transaction markers and aborted records, which a lag does not count.
 
+use std::ops::Range;
 use std::sync::Arc;
 
 use crate::batch::outcomes::Outcomes;
@@ -9,8 +10,10 @@ use crate::common::error::{Error, Result};
 use crate::common::types::{Offset, TopicPartition};
 
 impl Follower {
-    /// Reads about `bytes` of a partition from `from` on, and returns the outcomes of the transactions there.
-    pub(crate) fn outcomes(&self, partition: &TopicPartition, from: Offset, bytes: usize) -> Result<Outcomes> {
+    /// Reads about `bytes` of a partition from the start of `rest` on, and returns the outcomes of the transactions there.
+    /// `rest` ends at a log end offset that was read earlier.
+    pub(crate) fn outcomes(&self, partition: &TopicPartition, rest: Range<Offset>, bytes: usize) -> Result<Outcomes> {
+        let Range { start: from, end } = rest;
         let topics = self.read_topics()?;
         let files = self.partition_files(&topics, partition, topics.owner(partition)?.topic);
         let scan = || {
@@ -19,7 +22,10 @@ impl Follower {
             while read < bytes {
                 let fetched = match cursor.next() {
                     Ok(Some(fetched)) => fetched,
-                    Ok(None) => break,
+                    Ok(None) => {
+                        outcomes.add_gap(end);
+                        break;
+                    }
                     Err(Error::OffsetOutOfRange { offset, first, .. }) if offset < first => {
                         cursor.seek(first);
                         outcomes = Outcomes::new(first);

@@ -182,6 +182,13 @@ impl QueueRegistry {
         self.entry(name).is_some_and(|entry| entry.workers.strong_count() > 0) && self.find(name).is_some()
     }
 
+    /// Counts the queue's workers in this broker, without keeping the queue open. If there is no typed worker, the
+    /// application's own calls of `take` count as one. Share consumers do not count.
+    pub(crate) fn count_workers(&self, name: &str) -> usize {
+        let entry = self.entry(name).filter(|_| self.open_table(name).is_some());
+        entry.map_or(0, |entry| entry.gauge.typed_workers().max(usize::from(entry.workers.strong_count() > 0)))
+    }
+
     /// Returns the queue, and opens it without any partition if it is not open in this broker. Any name is accepted.
     ///
     /// # Errors

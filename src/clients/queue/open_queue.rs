@@ -56,7 +56,7 @@ pub(crate) struct OpenQueue {
     pub(crate) changed: Arc<Notify>,
     pub(crate) counters: Arc<Counters>,
     /// The typed workers that have been started. No other lock is taken while this one is held.
-    workers: Mutex<Vec<Weak<WorkerStatus>>>,
+    workers: Arc<Mutex<Vec<Weak<WorkerStatus>>>>,
     /// Whether the last attempt to write to the job store has failed.
     is_store_failing: AtomicBool,
 }
@@ -106,7 +106,7 @@ impl OpenQueue {
             context: Arc::clone(broker.registry().context()),
             table,
             changed: Arc::new(Notify::new()),
-            workers: Mutex::default(),
+            workers: Arc::default(),
             is_store_failing: AtomicBool::new(false),
             counters: Arc::new(Counters {
                 delivered: Counter::new(),
@@ -429,6 +429,7 @@ impl OpenQueue {
         Gauge {
             partitions: Arc::downgrade(&self.partitions),
             counters: Arc::clone(&self.counters),
+            workers: Arc::clone(&self.workers),
             clock: self.context.clock.clone(),
         }
     }
@@ -451,10 +452,16 @@ impl Drop for OpenQueue {
 pub(crate) struct Gauge {
     partitions: Weak<Partitions>,
     counters: Arc<Counters>,
+    workers: Arc<Mutex<Vec<Weak<WorkerStatus>>>>,
     clock: Clock,
 }
 
 impl Gauge {
+    /// Returns the number of typed workers that are running.
+    pub(crate) fn typed_workers(&self) -> usize {
+        self.workers.lock().iter().filter(|worker| worker.strong_count() > 0).count()
+    }
+
     /// Returns `false` once the queue has closed and released its group.
     pub(crate) fn is_open(&self) -> bool {
         self.partitions.strong_count() > 0

@@ -17,6 +17,7 @@ use crate::clients::queue::stored_state::StoredState;
 use crate::clients::queue_admin::backlog::{Commits, StoredQueue, is_by_queue};
 use crate::clients::queue_admin::group_lag::Position;
 use crate::clients::queue_admin::job_log::{JobLog, Visit, next_in, ranges_from};
+use crate::clients::queue_admin::lag::WaitingRuns;
 use crate::clients::queue_admin::messages::{QueueCommand, QueueReply, QueueRequest};
 use crate::clients::queue_admin::state::StateHandle;
 use crate::clients::queue_admin::view::{JobSource, QueueTopics, QueueView, partitions_of};
@@ -54,6 +55,8 @@ pub struct StoredPosition {
     /// The log end offset and the lag. `None` if the directory is that of a cluster node whose replica is missing or does
     /// not reach the committed offset.
     pub end_and_lag: Option<(Offset, u64)>,
+    /// As [`GroupPartition::oldest_unread_age`](crate::GroupPartition::oldest_unread_age), by the system clock.
+    pub oldest_unread_age: Option<Duration>,
 }
 
 impl StoredGroups {
@@ -109,7 +112,8 @@ impl StoredGroups {
         let mut positions = Vec::new();
         for (partition, place) in partitions_of(&QueueTopics::new(&queue, &self.topics).sources) {
             let (mut committed, mut end_and_lag) = (queue.commits.get(&place).map(|it| it.offset), None);
-            match self.log(&partition, queue.owns(place) && queue.is_read_committed(place.0)) {
+            let mut unread_since = None;
+            match FileLog::new(&self.follower, &partition, queue.owns(place) && queue.is_read_committed(place.0)) {
                 Err(Error::NotOnThisNode { .. }) => {}
                 Err(error) => return Err(error),
                 Ok(log) if committed.is_none() && log.offsets().is_empty() => continue,
@@ -120,14 +124,20 @@ impl StoredGroups {
                     let position = committed
                         .map_or(Position::Uncommitted(resume_point.copied().unwrap_or(0)), Position::Committed)
                         .checked(|offset| offset > log.offsets().end);
-                    let jobs = queue.owns(place).then(|| queue.backlog(place, &*log));
-                    end_and_lag = Some((log.offsets().end, position.lag(&*log, jobs.as_ref())?));
+                    let jobs = queue.owns(place).then(|| queue.backlog(place, &log));
+                    end_and_lag = Some((log.offsets().end, position.lag(&log, jobs.as_ref())?));
+                    unread_since = match &jobs {
+                        Some(jobs) => jobs.due_since(Some(&log), &WaitingRuns::default(), self.now()),
+                        // As on a broker, a record that cannot be read has no age.
+                        None => log.time_of_next(position.first_unread(log.offsets.start)).ok().flatten(),
+                    };
                     if let Some(jobs) = jobs.filter(|_| self.share_groups.contains(group)) {
                         committed = committed.map(|_| jobs.start());
                     }
                 }
             }
-            positions.push(StoredPosition { partition, committed, end_and_lag });
+            let oldest_unread_age = unread_since.map(|time| Clock::system().since(time));
+            positions.push(StoredPosition { partition, committed, end_and_lag, oldest_unread_age });
         }
         Ok(positions)
     }
@@ -277,6 +287,19 @@ impl<'a> FileLog<'a> {
         }
     }
 
+    /// Returns the timestamp of the first record from `offset` on that is not aborted.
+    fn time_of_next(&self, offset: Offset) -> Result<Option<Timestamp>> {
+        let (end, mut time) = (self.offsets.end, None);
+        if offset < end {
+            let next = self.follower.outcomes(&self.partition, offset..end, LAG_SCAN_BYTES)?.skip_hidden(offset);
+            self.read(&ranges_from(&[self.offsets()], next), IsolationLevel::ReadUncommitted, &mut |record| {
+                time = Some(record.timestamp());
+                ControlFlow::Break(())
+            })?;
+        }
+        Ok(time)
+    }
+
     /// Visits the committed records in `ranges` that retention has left, and returns the offset at which that has stopped.
     fn read_retained(&self, ranges: &[Range<Offset>], visit: &mut Visit<'_>) -> Result<Offset> {
         let mut ranges = ranges.to_vec();
@@ -299,10 +322,11 @@ impl JobLog for FileLog<'_> {
     fn count(&self, ranges: &[Range<Offset>]) -> Result<u64> {
         let Some(from) = ranges.iter().find(|range| !range.is_empty()).map(|range| range.start) else { return Ok(0) };
         let from = from.clamp(self.offsets.start, self.offsets.end);
-        let outcomes = self.follower.outcomes(&self.partition, from, LAG_SCAN_BYTES)?;
+        let outcomes = self.follower.outcomes(&self.partition, from..self.offsets.end, LAG_SCAN_BYTES)?;
         let first_open = outcomes.first_open().filter(|_| self.is_read_committed && outcomes.next >= self.offsets.end);
+        let readable_end = first_open.or(Some(outcomes.next).filter(|next| *next >= self.offsets.end));
         let readable = |range: &Range<Offset>| range.start..range.end.min(first_open.unwrap_or(Offset::MAX));
-        Ok(ranges.iter().map(|range| outcomes.count_records(&readable(range), false)).sum())
+        Ok(ranges.iter().map(|range| outcomes.count_records(&readable(range), false, readable_end)).sum())
     }
 
     fn scan(&self, ranges: &[Range<Offset>], visit: &mut Visit<'_>) -> Result<()> {

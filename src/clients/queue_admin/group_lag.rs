@@ -81,6 +81,11 @@ impl Position {
         }
     }
 
+    /// Returns the first offset that counts as unread in a log that starts at `log_start`.
+    pub(crate) fn first_unread(self, log_start: Offset) -> Offset {
+        if self.is_beyond_end() { log_start } else { self.offset(log_start).max(log_start) }
+    }
+
     /// Turns a commit into one beyond the log end if `is_beyond_end` says so of its offset.
     pub(crate) fn checked(self, is_beyond_end: impl FnOnce(Offset) -> bool) -> Self {
         match self {
@@ -156,7 +161,7 @@ impl<'a> OpenPosition<'a> {
             Some(jobs) => jobs.due_since(broker, clock.now()),
             None if log.remote().is_some() => None,
             None => {
-                let from = if self.position.is_beyond_end() { log.start() } else { self.offset().max(log.start()) };
+                let from = self.position.first_unread(log.start());
                 let next = self.partition.transactions().next_readable(log, from, LAG_SCAN_BYTES);
                 log.time_of_next(next, log.visible_end(Visibility::APPENDED)).ok().flatten()
             }

@@ -7,6 +7,7 @@ use crate::broker::Broker;
 use crate::broker::group::membership_record::Clients;
 use crate::broker::group::state_machine::GroupDescription;
 use crate::broker::group::topic_metadata::TopicIdPartition;
+use crate::clients::queue::builder::QueueRegistry;
 use crate::common::types::{PartitionId, TopicId, TopicName, TopicPartition};
 
 /// A member of a consumer group.
@@ -84,6 +85,13 @@ impl GroupMembers {
 /// Returns the number of Kafka clients in a group that they have reserved for their own assignor.
 pub(crate) fn count_client_led(broker: &Broker, group: &str) -> usize {
     read_clients(broker, group, |clients| clients.classic_members.len())
+}
+
+/// Counts the workers of the queue `group` in this broker, and its share consumers if this broker is the coordinator.
+pub(crate) fn count_workers(broker: &Broker, group: &str) -> usize {
+    let groups = broker.all_groups();
+    let share_consumers = groups.check_coordinates().map_or(0, |term| groups.share_groups.count_members(group, term));
+    share_consumers + broker.extension(QueueRegistry::default).count_workers(group)
 }
 
 /// Reads the stored Kafka clients of a group, which only the coordinator has.

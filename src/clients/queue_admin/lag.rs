@@ -21,7 +21,7 @@ const RUN_OFFSETS_MIN: u64 = 1024;
 /// The runs of waiting jobs at the start of backlogs. A closed queue parks nothing, so it may have millions of scheduled
 /// jobs in its log. Each search for a due job continues after those that the last one has passed.
 #[derive(Default)]
-struct WaitingRuns(Mutex<BTreeMap<Key, WaitingRun>>);
+pub(super) struct WaitingRuns(Mutex<BTreeMap<Key, WaitingRun>>);
 
 struct WaitingRun {
     offsets: Range<Offset>,
@@ -61,16 +61,25 @@ impl PartitionLag {
     /// Returns the time since which the oldest job that is not waiting has been due. Ignores read errors, which workers
     /// receive.
     pub(crate) fn due_since(&self, broker: &Broker, now: Timestamp) -> Option<Timestamp> {
+        let runs = broker.extension(WaitingRuns::default);
+        self.backlog.due_since((!self.log.is_remote()).then_some(&self.log as &dyn JobLog), &runs, now)
+    }
+}
+
+impl Backlog {
+    /// Returns the time since which the oldest job that is not waiting has been due. Without the `log`, only the parked
+    /// jobs count. Ignores read errors.
+    pub(super) fn due_since(&self, log: Option<&dyn JobLog>, runs: &WaitingRuns, now: Timestamp) -> Option<Timestamp> {
         let (mut scheduled, mut other) = ((Timestamp(i64::MAX), 0), Timestamp(i64::MAX));
-        self.backlog.for_each_parked(0, |job| match job.wait.follows_wall_clock() {
+        self.for_each_parked(0, |job| match job.wait.follows_wall_clock() {
             true => scheduled = scheduled.min((job.wait.not_before, job.offset)),
             false => other = other.min(job.wait.not_before),
         });
         let (mut scheduled, offset) = scheduled;
-        if !self.log.is_remote() {
-            other = other.min(self.first_due_in_log(&broker.extension(WaitingRuns::default), now));
+        if let Some(log) = log {
+            other = other.min(self.first_due_in_log(log, runs, now));
             // A job that was scheduled for a time in the past is due since it was sent.
-            let _ = self.log.scan(&single_ranges((scheduled <= now).then_some(offset), &self.log), &mut |record| {
+            let _ = log.scan(&single_ranges((scheduled <= now).then_some(offset), log), &mut |record| {
                 scheduled = scheduled.max(record.timestamp().min(now));
                 ControlFlow::Break(())
             });
@@ -79,15 +88,15 @@ impl PartitionLag {
     }
 
     /// Returns the earliest due time of the unparked jobs, up to the first that is due.
-    fn first_due_in_log(&self, runs: &WaitingRuns, now: Timestamp) -> Timestamp {
-        let (ranges, known) = (self.backlog.unparked(0), runs.0.lock().remove(&self.backlog.key));
+    fn first_due_in_log(&self, log: &dyn JobLog, runs: &WaitingRuns, now: Timestamp) -> Timestamp {
+        let (ranges, known) = (self.unparked(0), runs.0.lock().remove(&self.key));
         let (mut found, mut budget) = (Timestamp(i64::MAX), ScanBudget(LAG_SCAN_BYTES));
         let Some(start) = ranges.first().map(|range| range.start) else { return found };
         let known = known.filter(|run| run.offsets.start == start);
         let mut run = known.unwrap_or(WaitingRun { offsets: start..start, due: found });
-        let _ = self.log.scan(&ranges_from(&ranges, run.offsets.end), &mut |record| {
+        let _ = log.scan(&ranges_from(&ranges, run.offsets.end), &mut |record| {
             budget.spend(record)?;
-            match self.backlog.facts(record).due {
+            match self.facts(record).due {
                 Some(due) if due > now => (run.offsets.end, run.due) = (record.offset() + 1, run.due.min(due)),
                 due => {
                     // The producer's clock may be ahead.
@@ -99,7 +108,7 @@ impl PartitionLag {
         });
         found = found.min(run.due);
         if run.offsets.end - start >= RUN_OFFSETS_MIN {
-            runs.0.lock().insert(self.backlog.key.clone(), run);
+            runs.0.lock().insert(self.key.clone(), run);
         }
         found
     }

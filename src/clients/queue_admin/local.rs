@@ -148,6 +148,8 @@ impl AuthorizedCommand {
             QueueCommand::Lag => QueueView::new(broker, &queue, &topics, None).lag(),
             QueueCommand::Describe => {
                 let mut description = view().describe();
+                let open = broker.extension(QueueRegistry::default).find(name);
+                description.oldest_age = open.and_then(|open| open.gauge().read()?.oldest_age);
                 if is_elsewhere {
                     let warning = "the node that has the queue open does not respond, or runs an earlier release";
                     description.warnings.push(warning.into());
@@ -228,7 +230,7 @@ fn activity(broker: &Broker, name: &str, share_members: &BTreeMap<Holder, String
     };
     let (typed, in_process) = (queue.workers(), held.get(&None).copied().unwrap_or(0));
     typed.iter().for_each(|it| add(&it.name, "typed", Some(it.concurrency as u64), it.running() as u64));
-    if typed.is_empty() && registry.has_workers(name) {
+    if typed.is_empty() && registry.count_workers(name) > 0 {
         add("application", "take", None, in_process);
     }
     let mut members = Vec::from_iter(share_members);

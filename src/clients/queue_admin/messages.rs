@@ -5,6 +5,7 @@
 #![cfg_attr(not(feature = "kafka"), allow(dead_code, unreachable_pub, reason = "only the Kafka client exports these"))]
 
 use std::ops::Range;
+use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
@@ -83,6 +84,10 @@ pub struct PartitionProgress {
     pub is_beyond_end: bool,
     /// Whether the lag includes transaction markers and aborted records, because it was counted without the log.
     pub is_upper_bound: bool,
+    /// As [`GroupPartition::oldest_unread_age`](crate::GroupPartition::oldest_unread_age). Only Headwater tells it.
+    pub oldest_unread_age: Option<Duration>,
+    /// The [`idle`](crate::GroupMember::idle) time of the member that owns the partition. Only Headwater tells it.
+    pub member_idle: Option<Duration>,
 }
 
 impl PartitionProgress {
@@ -111,6 +116,8 @@ impl PartitionProgress {
             lag: position.lag(&OffsetsOnly(log), None).unwrap_or_default(),
             is_beyond_end: position.is_beyond_end(),
             is_upper_bound: true,
+            oldest_unread_age: None,
+            member_idle: None,
         }
     }
 }
@@ -191,6 +198,8 @@ pub struct QueueDescription {
     pub partitions: Vec<(String, PartitionId, JobCounts)>,
     /// The workers, or `None` if they are unknown.
     pub workers: Option<Vec<WorkerDescription>>,
+    /// As [`QueueMetrics::oldest_age`](crate::QueueMetrics::oldest_age). Only an open queue has it.
+    pub oldest_age: Option<Duration>,
     /// Sentences that say why a figure is unknown or inexact.
     pub warnings: Vec<String>,
 }

@@ -145,6 +145,7 @@ impl<'a> QueueView<'a> {
             dead,
             partitions,
             workers: self.activity.map(|activity| activity.workers),
+            oldest_age: None,
             warnings: self.warnings,
         }
     }

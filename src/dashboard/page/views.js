@@ -405,8 +405,8 @@ export const group = {
         { head: "Member", is: "name id", cell: ({ id, instance }) => [instance && [h("strong", {}, instance), " "], id] },
         { head: "Last poll", is: "number", cell: ({ idle, instance }) => (idle === null ? (instance ? "disconnected" : "unknown") : idle < 1 ? "now" : `${age(idle)} ago`) },
         { head: "Partitions", is: "minor", cell: (member) => [member.partitions.join(", "), member.partition_count > member.partitions.length && ` and ${member.partition_count - member.partitions.length} more`] },
-      ], it.members, "This group has no members."),
-      rest(it.member_count, it.members)),
+      ], it.members, it.worker_count > 0 ? `This group is a queue. Workers: ${count(it.worker_count)}.` : "This group has no members."),
+      rest(it.member_count - it.worker_count, it.members)),
   ],
 };
 

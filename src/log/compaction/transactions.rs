@@ -53,7 +53,7 @@ impl TransactionScan {
                 Err(error) => return Err(error),
             }
             // Compaction does not need the offsets of markers, which would take memory for each committed transaction.
-            outcomes.empty = Default::default();
+            outcomes.forget_empty();
         }
         Ok(outcomes.stable_end().min(dirty.end))
     }

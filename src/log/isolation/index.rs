@@ -1,7 +1,7 @@
 //! Consumer lag that excludes transaction markers and aborted records.
 //!
 //! No file records their offsets, so the index scans the backlog on demand and caches the result. A partition without
-//! transactions is never scanned.
+//! transactions is scanned only if it ends in a gap.
 
 use std::ops::Range;
 use std::sync::Arc;
@@ -10,6 +10,7 @@ use crate::batch::BatchView;
 use crate::common::config::Visibility;
 use crate::common::types::Offset;
 use crate::log::Log;
+use crate::log::cursor::Cursor;
 use crate::log::isolation::scan::TransactionScan;
 use crate::platform::sync::plain::Mutex;
 use crate::platform::sync::{AtomicU64, Ordering};
@@ -41,9 +42,9 @@ pub(crate) enum Counted {
 pub(crate) struct TransactionIndex {
     /// An upper bound: no transactional batch is at or after this offset.
     end: AtomicU64,
-    /// The cached results of scanning the log for transaction outcomes, most recently used last. The lock is held while
-    /// the log is read, and appends never take it.
-    scans: Mutex<Vec<TransactionScan>>,
+    /// The cached results of scanning the log for transaction outcomes, most recently used last, after the number of
+    /// segment rewrites for which they hold. The lock is held while the log is read, and appends never take it.
+    scans: Mutex<(u64, Vec<TransactionScan>)>,
     /// Offset ranges that hold only transaction markers and aborted records. Retention may delete them even if a reader
     /// is positioned in one.
     released: Mutex<Vec<Range<Offset>>>,
@@ -72,9 +73,24 @@ impl TransactionIndex {
     /// Every offset that was not scanned counts as a record. The result is therefore only an upper bound if the log is
     /// on another node, cannot be read, or needs a scan of more than [`LAG_SCAN_BYTES`].
     pub(crate) fn lag(&self, log: &Arc<Log>, offsets: Range<Offset>, counted: Counted) -> u64 {
+        self.count(log, offsets, counted, true)
+    }
+
+    /// Counts like [`lag`](Self::lag) for one consumer, which is compared with no other view of the log. If the log is
+    /// scanned, none of the gaps that compaction has left count.
+    pub(crate) fn consumer_lag(&self, log: &Arc<Log>, offsets: Range<Offset>, counted: Counted) -> u64 {
+        self.count(log, offsets, counted, false)
+    }
+
+    fn count(&self, log: &Arc<Log>, offsets: Range<Offset>, counted: Counted, with_gaps: bool) -> u64 {
         let offsets = self.skip_released(offsets.start)..offsets.end;
+        let all = offsets.end.saturating_sub(offsets.start);
+        if all == 0 {
+            return 0;
+        }
+        let log_end = log.visible_end(Visibility::APPENDED);
+        let scan_end = if ends_in_gap(log, log_end) { log_end } else { self.end().min(log_end) };
         let count = |scan: &mut TransactionScan| {
-            let scan_end = self.end().min(log.visible_end(Visibility::APPENDED));
             let mut steps = 0..LAG_SCAN_BYTES / STEP_BYTES;
             while scan.outcomes.next < scan_end
                 && scan.outcomes.len() < RANGES_MAX
@@ -84,10 +100,13 @@ impl TransactionIndex {
             let first_open =
                 scan.outcomes.first_open().filter(|_| counted == Counted::Committed && scan.outcomes.next >= scan_end);
             let offsets = offsets.start..first_open.map_or(offsets.end, |first| first.min(offsets.end));
-            scan.outcomes.count_records(&offsets, counted == Counted::All)
+            if !with_gaps {
+                return scan.outcomes.count_without_gaps(&offsets, counted == Counted::All);
+            }
+            let readable_end = first_open.or(Some(scan.outcomes.next).filter(|next| *next >= log_end));
+            scan.outcomes.count_records(&offsets, counted == Counted::All, readable_end)
         };
-        let all = offsets.end.saturating_sub(offsets.start);
-        if all == 0 { 0 } else { self.with_scan(log, offsets.start, count).unwrap_or(all) }
+        self.with_scan(log, offsets.start..scan_end, count).unwrap_or(all)
     }
 
     /// Skips the transaction markers and aborted records at `position`, and returns the offset after them. Reads at
@@ -97,12 +116,10 @@ impl TransactionIndex {
         if next < log.start() {
             return position;
         }
-        self.with_scan(log, next, |scan| {
+        self.with_scan(log, next..self.end(), |scan| {
             let (mut steps, mut has_more) = (0..bytes / STEP_BYTES, true);
             loop {
-                while let Some(end) = scan.outcomes.hidden_end(next) {
-                    next = end;
-                }
+                next = scan.outcomes.skip_hidden(next);
                 if next < scan.outcomes.stable_end() || !has_more || steps.next().is_none() {
                     break;
                 }
@@ -136,14 +153,24 @@ impl TransactionIndex {
         self.end.load(Ordering::Relaxed)
     }
 
-    /// Calls `read` with a cached or new scan of transaction outcomes that covers the offset `position`. Returns `None`
-    /// if the log is on another node or has no transactional batches from `position` on.
-    fn with_scan<R>(&self, log: &Log, position: Offset, read: impl FnOnce(&mut TransactionScan) -> R) -> Option<R> {
-        let position = position.max(log.start());
-        if position >= self.end() || log.remote().is_some() {
+    /// Calls `read` with a cached or new scan of transaction outcomes that covers the start of `offsets`. Returns `None`
+    /// if the log is on another node or has none of the `offsets`.
+    fn with_scan<R>(
+        &self,
+        log: &Log,
+        offsets: Range<Offset>,
+        read: impl FnOnce(&mut TransactionScan) -> R,
+    ) -> Option<R> {
+        let position = offsets.start.max(log.start());
+        if position >= offsets.end || log.remote().is_some() {
             return None;
         }
-        let mut scans = self.scans.lock();
+        let mut cache = self.scans.lock();
+        let ((scanned_at, scans), rewrites) = (&mut *cache, log.segments.rewrites());
+        // Compaction turns markers and aborted records into gaps, which count differently.
+        if std::mem::replace(scanned_at, rewrites) != rewrites {
+            scans.clear();
+        }
         scans.retain(|scan| scan.outcomes.next >= log.start());
         let covering = scans.iter().rposition(|scan| (scan.outcomes.from..=scan.outcomes.next).contains(&position));
         let mut scan = covering.map_or_else(|| TransactionScan::new(position), |at| scans.remove(at));
@@ -155,6 +182,15 @@ impl TransactionIndex {
         scans.push(scan);
         Some(result)
     }
+}
+
+/// Returns whether the last offset before `end` is in no batch with records. That is possible only in a sealed segment.
+fn ends_in_gap(log: &Arc<Log>, end: Offset) -> bool {
+    if end <= log.start() || log.remote().is_some() || !log.has_segment_between(end - 1, end) {
+        return false;
+    }
+    let last = Cursor::new(Arc::clone(log), end - 1).next(end);
+    last.is_ok_and(|last| last.is_none_or(|last| last.batch().is_ok_and(|batch| batch.header().records_count == 0)))
 }
 
 /// Scans the next part of `log` for transaction outcomes, and returns whether there is more to scan. Read errors are

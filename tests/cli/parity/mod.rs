@@ -50,6 +50,13 @@ fn fill(broker: &Broker) {
     producer.send_batch(&["a", "b", "c"].map(Record::new)).expect("sent");
 }
 
+/// Cuts off the times at the end of a group's rows, which change from run to run and which older brokers do not tell.
+fn without_times(out: &str) -> String {
+    let column = out.find("OLDEST-UNREAD");
+    let cut = |line: &str| format!("{}\n", &line[..column.or(line.find("\"oldest_unread_age")).unwrap_or(line.len())]);
+    if column.is_some() || out.contains("\"oldest_unread_age") { out.lines().map(cut).collect() } else { out.into() }
+}
+
 /// Commands in the order in which they run, each with its exit code.
 const SCRIPT: &[(i32, &str)] = &[
     (0, "topics create -t t -p 2 --config retention.ms=7d --set max.message.bytes=1024"),
@@ -115,7 +122,7 @@ fn script_gives_the_same_results_on_a_directory_a_broker_and_an_older_broker() {
             format!(" -b {older}`"),
         ];
         let outcomes = outcomes.map(|(code, out, errors)| {
-            (code, out, targets.iter().fold(errors, |text, target| text.replace(target, "`")))
+            (code, without_times(&out), targets.iter().fold(errors, |text, target| text.replace(target, "`")))
         });
         if outcomes.iter().any(|outcome| outcome.0 != *code || *outcome != outcomes[0]) {
             differences.push(format!("{line}: {outcomes:#?}"));

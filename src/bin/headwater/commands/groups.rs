@@ -16,13 +16,13 @@ use crate::backend::target::{IfMissing, Opened, WithTarget};
 use crate::backend::{Backend, if_permitted};
 use crate::confirm::Confirmation;
 use crate::exit::{Exit, Failure, warn};
-use crate::output::{Output, Row, UNKNOWN};
+use crate::output::{Output, Row, UNKNOWN, seconds_cell};
 
 #[derive(Subcommand)]
 pub(crate) enum Command {
     /// List all groups, with their type
     List,
-    /// Show the committed offset, log end offset, lag and assigned member for each partition
+    /// Show the committed offset, log end offset, lag, assigned member and oldest unread record's age for each partition
     Describe {
         /// Groups to describe [default: all]
         groups: Vec<String>,
@@ -179,10 +179,18 @@ struct Progress {
     /// Whether the row comes from the files of a directory, which do not show who is a member now.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     members_unknown: bool,
+    /// The age in seconds of the oldest unread record, or of a queue's oldest job that is due.
+    oldest_unread_age: Option<f64>,
+    /// The seconds since `member` last polled.
+    member_idle: Option<f64>,
+    /// Whether the log was read, so that a missing age means that nothing is unread.
+    #[serde(skip)]
+    is_age_known: bool,
 }
 
 impl Row for Progress {
-    const HEAD: &'static [&'static str] = &["GROUP", "TOPIC", "PARTITION", "COMMITTED", "END", "LAG", "MEMBER"];
+    const HEAD: &'static [&'static str] =
+        &["GROUP", "TOPIC", "PARTITION", "COMMITTED", "END", "LAG", "MEMBER", "OLDEST-UNREAD", "LAST-POLL"];
 
     fn cells(&self) -> Vec<String> {
         let committed = self.committed.map_or_else(|| "-".into(), |offset| offset.to_string());
@@ -198,6 +206,8 @@ impl Row for Progress {
                 true => self.member.clone().unwrap_or_else(|| "-".into()),
                 false => self.members.join(","),
             },
+            seconds_cell(self.oldest_unread_age, self.is_age_known || self.lag == Some(0)),
+            seconds_cell(self.member_idle, self.member.is_none() && !self.members_unknown),
         ]
     }
 }
@@ -293,7 +303,7 @@ fn describe_files(files: &mut StoredGroups, named: &[&String]) -> Result<Vec<Pro
             );
             return Err(Failure::new(Exit::NotFound, "unknown_group", words));
         }
-        for StoredPosition { partition, committed, end_and_lag } in files.positions(group)? {
+        for StoredPosition { partition, committed, end_and_lag, oldest_unread_age } in files.positions(group)? {
             progress.push(Progress {
                 group: group.clone(),
                 topic: partition.topic.to_string(),
@@ -305,6 +315,9 @@ fn describe_files(files: &mut StoredGroups, named: &[&String]) -> Result<Vec<Pro
                 member: None,
                 members: Vec::new(),
                 members_unknown: true,
+                oldest_unread_age: oldest_unread_age.map(|age| age.as_secs_f64()),
+                member_idle: None,
+                is_age_known: end_and_lag.is_some(),
             });
         }
     }
@@ -408,6 +421,9 @@ fn describe(store: &mut dyn Backend, group: &str) -> Result<Vec<Progress>, Failu
             member: owners.first().cloned(),
             members: if shared.is_some() { owners } else { Vec::new() },
             members_unknown: false,
+            oldest_unread_age: at.oldest_unread_age.map(|age| age.as_secs_f64()),
+            member_idle: at.member_idle.map(|idle| idle.as_secs_f64()),
+            is_age_known: !at.is_upper_bound,
         });
     }
     progress.iter().for_each(warn_if_beyond_end);

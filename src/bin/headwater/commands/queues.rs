@@ -16,7 +16,7 @@ use crate::backend::target::{IfMissing, Opened, WithTarget};
 use crate::confirm::Confirmation;
 use crate::exit::{Exit, Failure, escape_control_chars, warn};
 use crate::format::json_line::{Header, entry, json};
-use crate::output::{Output, Row, UNKNOWN};
+use crate::output::{Output, Row, UNKNOWN, seconds_cell};
 
 /// The number of dead letters that one request redrives, so that it ends well within the request timeout.
 const REDRIVE_CHUNK: u64 = 4096;
@@ -230,6 +230,7 @@ fn print_description(queue: &QueueDescription, is_first: bool, output: &mut Outp
         partitions: partitions.collect(),
         workers: queue.workers.as_deref(),
         warnings: &queue.warnings,
+        oldest_age: queue.oldest_age.map(|age| age.as_secs_f64()),
     };
     if output.is_json() {
         return output.print(&described, "");
@@ -276,6 +277,7 @@ struct Described<'a> {
     partitions: Vec<PartitionRow<'a>>,
     workers: Option<&'a [WorkerDescription]>,
     warnings: &'a [String],
+    oldest_age: Option<f64>,
 }
 
 #[derive(Serialize)]
@@ -286,20 +288,25 @@ struct QueueRow {
     dead: Option<u64>,
     workers: Option<u64>,
     topics: Vec<String>,
+    /// The age in seconds of the oldest unfinished job, if the queue is open.
+    oldest_age: Option<f64>,
 }
 
 impl From<&QueueDescription> for QueueRow {
     fn from(it: &QueueDescription) -> Self {
         let workers = it.workers.as_ref().map(|workers| workers.len() as u64);
-        Self { queue: it.queue.clone(), jobs: it.jobs, dead: it.dead, workers, topics: it.topics.clone() }
+        let oldest_age = it.oldest_age.map(|age| age.as_secs_f64());
+        Self { queue: it.queue.clone(), jobs: it.jobs, dead: it.dead, workers, topics: it.topics.clone(), oldest_age }
     }
 }
 
 impl Row for QueueRow {
-    const HEAD: &'static [&'static str] = &["QUEUE", "LAG", "READY", "RUNNING", "WAITING", "DEAD", "WORKERS", "TOPICS"];
+    const HEAD: &'static [&'static str] =
+        &["QUEUE", "LAG", "READY", "RUNNING", "WAITING", "DEAD", "WORKERS", "TOPICS", "OLDEST-JOB"];
 
     fn cells(&self) -> Vec<String> {
-        let rest = [number(self.dead), number(self.workers), list(&self.topics)];
+        let oldest = seconds_cell(self.oldest_age, self.jobs.lag == Some(0));
+        let rest = [number(self.dead), number(self.workers), list(&self.topics), oldest];
         [self.queue.clone()].into_iter().chain(count_cells(&self.jobs)).chain(rest).collect()
     }
 }
