@@ -798,7 +798,7 @@ impl<'a> LogScan<'a> {
     fn apply_policy(&mut self, damage: Corruption) -> Result<()> {
         match self.site.on_damage {
             OnCorruption::Refuse => return Err(Error::Damaged(Arc::new(damage))),
-            OnCorruption::Quarantine => _ = self.site.quarantine.save_copy(self.site.fs, &damage.path),
+            OnCorruption::Quarantine => self.site.quarantine.save_copy(self.site.fs, &damage.path),
             OnCorruption::Skip => {}
         }
         self.skipped.push(damage);

@@ -424,7 +424,7 @@ fn last_segment_that_is_missing_or_has_a_bad_header_is_corruption() {
 }
 
 #[test]
-fn reading_reports_a_segment_restored_after_a_skipped_loss() {
+fn reading_finds_a_segment_restored_after_a_skipped_loss() {
     let dir = directory();
     let broker = builder(dir.path()).open().unwrap();
     fill(&broker);
@@ -438,8 +438,8 @@ fn reading_reports_a_segment_restored_after_a_skipped_loss() {
 
     fs::rename(saved, segment).unwrap();
     let (code, stdout, stderr) = on_dir(dir.path(), "consume t");
-    let is_reported = stderr.contains("1 restored segment(s) of t-0 are not read");
-    assert!(code == 0 && stdout.is_empty() && is_reported, "{code}: {stdout}{stderr}");
-    fs::remove_file(partition.join("control")).unwrap();
-    assert_eq!(on_dir(dir.path(), "consume t").1, "first\nsecond\nthird\n");
+    assert!(
+        code == 5 && stdout == "first\nsecond\nthird\n" && stderr.contains("offsets 3.."),
+        "{code}: {stdout}{stderr}"
+    );
 }
