@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use crate::broker::Broker;
 use crate::broker::group::membership_record::{ClassicGroup, Clients};
-use crate::broker::group::offsets::Commit;
+use crate::broker::group::offsets::{ClientKind, Commit, OffsetAndMetadata};
 use crate::broker::group::store::{MEMBERS_TOPIC, MembershipStore};
 use crate::broker::state_store::changelog::Changelog;
 use crate::common::types::Timestamp;
@@ -63,7 +63,8 @@ fn deleted_and_expired_groups_leave_no_state() {
         put(&store, group, 4, 0);
     }
     for group in ["deleted", "expires"] {
-        broker.all_groups().offsets().unwrap().commit(group, &[commit]).unwrap();
+        let note = OffsetAndMetadata { client: ClientKind::Kafka, ..commit.into() };
+        broker.all_groups().offsets().unwrap().commit_with_metadata(group, &[note]).unwrap();
     }
     let after = |minutes: u64| {
         clock.advance(Duration::from_secs(60 * minutes));
