@@ -7,7 +7,6 @@ use headwater::fs::Simulated;
 use headwater::time::Clock;
 use headwater::{Alert, Broker, BrokerBuilder, Listener, Record, Retention, Start, Timestamp, memory};
 
-use crate::cli_support::directory;
 use crate::client::{FETCH, fetch_v4};
 use crate::cluster::{self, ask};
 use crate::support::{builder_on, close, partition_of, simulated_fs, wait_until};
@@ -169,55 +168,6 @@ fn kafka_client_raises_an_alert_only_if_it_resets_over_deleted_records() {
         "{alerts:?}"
     );
     assert_eq!(world.broker.snapshot().expect("open").records_skipped, 3);
-}
-
-/// Makes the deletion of a group's client record apply to another name, as if an earlier release had not written it.
-/// Returns the number of files that have changed.
-fn undo_deletion_of_client_record(dir: &std::path::Path, group: &str) -> usize {
-    // A multiple of the CRC-32C polynomial, so all checksums stay valid.
-    const CHANGE: [u8; 5] = [0x0f, 0x24, 0x3c, 0x13, 0x5e];
-    // The record's key is followed by the length of a null value.
-    let tombstone = [b"\x03", group.as_bytes(), b"\x01"].concat();
-    let change = |path: std::path::PathBuf| {
-        if path.is_dir() {
-            return undo_deletion_of_client_record(&path, group);
-        }
-        let mut bytes = std::fs::read(&path).expect("readable");
-        let Some(at) = bytes.windows(tombstone.len()).position(|it| it == tombstone) else { return 0 };
-        bytes[at + 1..].iter_mut().zip(CHANGE).for_each(|(byte, change)| *byte ^= change);
-        std::fs::write(&path, bytes).expect("written");
-        1
-    };
-    std::fs::read_dir(dir).expect("a directory").map(|entry| change(entry.expect("an entry").path())).sum()
-}
-
-#[test]
-fn commit_at_an_earlier_release_ends_the_expiry_of_a_kafka_group() {
-    let (dir, clock) = (directory(), Clock::manual(Timestamp(1_000_000)));
-    let open = || {
-        let broker = Broker::builder().data_dir(dir.path()).min_free_bytes(0).clock(clock.clone()).open();
-        let broker = broker.expect("a broker");
-        (broker.listen("127.0.0.1:0").expect("a port"), broker)
-    };
-    let (listener, broker) = open();
-    drop(broker.topic("orders").create().expect("a topic"));
-    let groups = ["kafka", "kafka-txn", "mixed", "mixed-again"];
-    assert_eq!(groups.map(|group| commit(listener.addr(), group, "orders", 0)), [0; 4]);
-    clock.advance(Duration::from_secs(1));
-    let producer = TransactionalProducer::new(&[listener.addr()], "copier", Duration::from_secs(60));
-    assert_eq!((producer.commit_offset("kafka-txn", "orders", 0), producer.end(true)), (0, 0));
-    let committed_at = || broker.group("kafka-txn").offsets().expect("read")[0].committed_at;
-    wait_until("the transaction's commit", || committed_at() == Timestamp(1_001_000));
-    groups[2..].iter().for_each(|group| drop(broker.group(group).reset(Start::Earliest, ["orders"]).expect("reset")));
-    close(broker);
-    assert!(groups[2..].iter().all(|group| undo_deletion_of_client_record(dir.path(), group) > 0));
-
-    let (listener, broker) = open();
-    clock.advance(Duration::from_secs(1));
-    assert_eq!(["kafka", "mixed-again"].map(|group| commit(listener.addr(), group, "orders", 0)), [0; 2]);
-    clock.advance(10 * DAY);
-    broker.housekeep().expect("a pass");
-    assert_eq!(Vec::from_iter(broker.groups().expect("listed").into_iter().map(|it| it.group)), groups[2..]);
 }
 
 #[test]

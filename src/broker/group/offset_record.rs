@@ -8,6 +8,8 @@ use crate::common::types::{LeaderEpoch, Offset, PartitionId, Timestamp, TopicId}
 
 const COMMIT_KEY: u16 = 1; // F-16
 const ALIVE_KEY: u16 = 2; // F-16
+const KAFKA_GROUP_KEY: u16 = 3; // F-67
+const KAFKA_GROUP_VALUE: u16 = 1; // F-67
 const COMMIT_VALUE_BARE: u16 = 1; // F-16: written by format version 1, and still readable
 const COMMIT_VALUE: u16 = 2; // F-16
 const ALIVE_VALUE: u16 = 1; // F-16
@@ -17,7 +19,6 @@ const NO_EPOCH: LeaderEpoch = -1; // F-16
 const RESUME_TAG: char = '\0'; // F-16
 const NEGATIVE_TAG: char = '\u{1}'; // F-43
 const PENDING_TAG: char = '\u{2}'; // F-43
-const KAFKA_GROUP_TAG: char = '\u{3}'; // F-67
 
 /// Key of a committed offset. It sorts by partition first, so all groups' commits for one partition are adjacent.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Debug)]
@@ -81,9 +82,9 @@ pub(crate) enum Entry {
     /// The rank of an offset that a transaction has sent but not committed yet. A later offset has a higher rank, and 0
     /// means that it has been superseded. `None` deletes the record. It is encoded like the `Alive` variant.
     Pending { key: Key, transaction: TransactionKey, rank: Option<u64> },
-    /// The time up to which only Kafka clients have committed for a group. Its offsets expire by default unless one is
-    /// newer. `None` deletes the record. It is encoded like the `Alive` variant.
-    KafkaGroup { group: Arc<str>, until: Option<Timestamp> },
+    /// Whether only Kafka clients have committed for a group, so that its offsets expire by default. `false` deletes
+    /// the record.
+    KafkaGroup { group: Arc<str>, is_set: bool },
 }
 
 impl Entry {
@@ -108,9 +109,10 @@ impl Entry {
                 key: alive_key(&format!("{PENDING_TAG}{producer_id:016x}{:016x}{}", began.0, key_text(key))),
                 value: rank.map(|rank| alive_value(Timestamp(rank.cast_signed()))),
             },
-            Self::KafkaGroup { group, until } => {
-                Change { key: alive_key(&format!("{KAFKA_GROUP_TAG}{group}")), value: until.map(alive_value) }
-            }
+            Self::KafkaGroup { group, is_set } => Change {
+                key: [&KAFKA_GROUP_KEY.to_le_bytes()[..], group.as_bytes()].concat(),
+                value: is_set.then(|| KAFKA_GROUP_VALUE.to_le_bytes().into()),
+            },
         }
     }
 
@@ -141,20 +143,24 @@ impl Entry {
                     Self::Negative { key, committed: value.map(|value| decode_negative_value(value, now)).transpose()? }
                 } else if let Some((transaction, key)) = group.strip_prefix(PENDING_TAG).and_then(decode_pending_key) {
                     Self::Pending { key, transaction, rank: until.map(|Timestamp(rank)| rank.cast_unsigned()) }
-                } else if let Some(group) = group.strip_prefix(KAFKA_GROUP_TAG) {
-                    Self::KafkaGroup { group: group.into(), until }
                 } else {
                     Self::Alive { group: group.into(), until }
                 })
             }
-            found => Err(RecordDecodeError::Version { found, supported: ALIVE_KEY }),
+            KAFKA_GROUP_KEY => {
+                let group = key.rest_text().ok_or(RecordDecodeError::Malformed("the group name is not valid UTF-8"))?;
+                let short = || RecordDecodeError::Malformed("the value is too short to hold a version");
+                let value = value.map(|value| after_version(value, KAFKA_GROUP_VALUE, short())).transpose()?;
+                Ok(Self::KafkaGroup { group: group.into(), is_set: value.is_some() })
+            }
+            found => Err(RecordDecodeError::Version { found, supported: KAFKA_GROUP_KEY }),
         }
     }
 }
 
 /// Returns whether the group record of a group with this name could be mistaken for another kind of record.
 pub(crate) fn is_reserved_name(group: &str) -> bool {
-    group.starts_with([RESUME_TAG, NEGATIVE_TAG, PENDING_TAG, KAFKA_GROUP_TAG])
+    group.starts_with([RESUME_TAG, NEGATIVE_TAG, PENDING_TAG])
 }
 
 /// Encodes the record key of a committed offset (format rule F-16): version, topic ID and partition, with the group
@@ -287,9 +293,9 @@ mod tests {
         );
         let commit =
             (key, proptest::option::of(committed)).prop_map(|(key, committed)| Entry::Commit { key, committed });
-        let kafka_group = (".{0,9}", proptest::option::of(any::<i64>()))
-            .prop_map(|(group, ms)| Entry::KafkaGroup { group: group.into(), until: ms.map(Timestamp) });
-        let alive = ("[^\0-\x03]{0,9}", proptest::option::of(any::<i64>()))
+        let kafka_group =
+            (".{0,9}", any::<bool>()).prop_map(|(group, is_set)| Entry::KafkaGroup { group: group.into(), is_set });
+        let alive = ("[^\0-\x02]{0,9}", proptest::option::of(any::<i64>()))
             .prop_map(|(group, ms)| Entry::Alive { group: group.into(), until: ms.map(Timestamp) });
         prop_oneof![commit, alive, kafka_group]
     }
@@ -334,6 +340,9 @@ mod tests {
         let alive = Entry::Alive { group: "g".into(), until: Some(Timestamp(258)) };
         let value = vec![1, 0, 2, 1, 0, 0, 0, 0, 0, 0];
         assert_eq!(alive.encode(), Change { key: vec![2, 0, b'g'], value: Some(value) });
+        // F-67.
+        let client = Entry::KafkaGroup { group: "g".into(), is_set: true };
+        assert_eq!(client.encode(), Change { key: vec![3, 0, b'g'], value: Some(vec![1, 0]) });
     }
 
     #[test]

@@ -11,12 +11,11 @@
 //!
 //! By default, only the offsets of a *Kafka group* expire (F-67). A group becomes one if its first commit comes from a
 //! Kafka client, and stops being one at the first commit of a Headwater client. A lost or missing record therefore
-//! never makes an offset expire. The record has the time of the last commit, because a coordinator of an earlier release
-//! does not delete it: a newer commit is of unknown origin.
+//! never makes an offset expire.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::{Bound, ControlFlow};
-use std::sync::Arc;
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use crate::broker::atomic::write::Outputs;
@@ -25,7 +24,9 @@ use crate::broker::group::offset_record::{Entry, Key, Resume, TransactionKey, is
 use crate::broker::group::resume::{RESUME_POINTS_MAX, ResumePoints};
 use crate::broker::group::topic_metadata::TopicIdPartition;
 use crate::broker::partition::Partition;
+use crate::broker::partition::replication::CLIENT_RECORD_LEVEL;
 use crate::broker::state_store::changelog::{Changelog, RecordDecodeError};
+use crate::broker::topic::context::BrokerContext;
 use crate::broker::topic::maintenance::Maintenance;
 use crate::broker::topic::registry::Registry;
 use crate::common::error::{Error, Result};
@@ -60,6 +61,7 @@ pub(crate) struct Offsets {
     maintenance: Arc<Maintenance>,
     alerts: Arc<Alerts>,
     end_check: Arc<EndCheck>,
+    context: Weak<BrokerContext>,
 }
 
 #[derive(Debug, Default)]
@@ -67,10 +69,8 @@ struct Table {
     commits: BTreeMap<Key, Committed>,
     /// The number of entries in `commits` for each group that has any.
     commit_counts: BTreeMap<Arc<str>, usize>,
-    /// The time of the newest commit of each group in `commit_counts`.
-    newest_commits: BTreeMap<Arc<str>, Timestamp>,
-    /// The time up to which only Kafka clients have committed for a group.
-    kafka_groups: BTreeMap<Arc<str>, Timestamp>,
+    /// The groups for which only Kafka clients have committed.
+    kafka_groups: BTreeSet<Arc<str>>,
     /// The offsets that a standalone broker has loaded, until they are compared with their logs.
     unchecked: BTreeMap<Key, Offset>,
     /// For each group that was seen with members, the time until which it counts as active for offset expiry.
@@ -172,7 +172,19 @@ impl Offsets {
         let maintenance = Arc::clone(&registry.context().maintenance);
         let alerts = Arc::clone(&registry.context().alerts);
         let end_check = Arc::new(EndCheck::new(registry.context()));
-        Ok(Self { changelog: journal, clock, table: Mutex::new(table), maintenance, alerts, end_check })
+        let context = Arc::downgrade(registry.context());
+        Ok(Self { changelog: journal, clock, table: Mutex::new(table), maintenance, alerts, end_check, context })
+    }
+
+    /// Returns the entry that must accompany a commit of `client`. A group becomes a Kafka group only if every node can
+    /// read that record and keeps it up to date.
+    fn client_entry(&self, table: &Table, group: &Arc<str>, client: ClientKind) -> Option<Entry> {
+        let is_understood = |context: Arc<BrokerContext>| {
+            context.replication.get().is_none_or(|cluster| cluster.feature_level() >= Some(CLIENT_RECORD_LEVEL))
+        };
+        let is_allowed =
+            |_: &Entry| client == ClientKind::Headwater || self.context.upgrade().is_some_and(is_understood);
+        table.client_entry(group, client).filter(is_allowed)
     }
 
     /// Returns the check for committed offsets beyond the log end.
@@ -217,7 +229,7 @@ impl Offsets {
         let mut lasting = self.groups(awaited_topics);
         if !all_expire {
             let table = self.table.lock();
-            lasting.extend(table.commit_counts.keys().filter(|it| !table.is_kafka_group(it)).cloned());
+            lasting.extend(table.commit_counts.keys().filter(|it| !table.kafka_groups.contains(*it)).cloned());
         }
         lasting
     }
@@ -229,8 +241,7 @@ impl Offsets {
     #[cfg(feature = "network")]
     pub(crate) fn record_client(&self, group: &str, client: ClientKind) -> Result<()> {
         let mut table = self.table.lock();
-        let until = table.kafka_groups.get(group).copied().unwrap_or(Timestamp(0));
-        let entries = table.client_entry(&group.into(), client, until).into_iter().collect();
+        let entries = self.client_entry(&table, &group.into(), client).into_iter().collect();
         self.apply(&mut table, entries).map(drop)
     }
 
@@ -444,7 +455,7 @@ impl Offsets {
         let group: Arc<str> = group.into();
         let mut table = self.table.lock();
         let committed_at = self.clock.now().max(table.latest);
-        let client = notes.first().and_then(|note| table.client_entry(&group, note.client, committed_at));
+        let client = notes.first().and_then(|note| self.client_entry(&table, &group, note.client));
         let mut entries: Vec<_> =
             client.into_iter().chain(notes.iter().map(|note| note.entry(&group, committed_at))).collect();
         table.supersede_pending(&mut entries);
@@ -489,14 +500,10 @@ impl Offsets {
     ) -> Result<Offset> {
         let mut table = self.table.lock();
         let (committed_at, mut entries) = (self.clock.now().max(table.latest), Vec::new());
-        let mut kafka_groups = BTreeSet::new();
         for (group, note) in notes {
             let key = Key::new(note.commit.topic, note.commit.partition, group);
             let rank = table.pending.get(&(key.clone(), transaction)).copied();
             if rank != Some(SUPERSEDED) {
-                if table.is_kafka_group(group) && kafka_groups.insert(group) {
-                    entries.extend(table.client_entry(&key.group, ClientKind::Kafka, committed_at));
-                }
                 entries.push(note.entry(&key.group, committed_at));
                 entries.extend(table.superseded(&key, rank.unwrap_or(SUPERSEDED)));
             }
@@ -528,7 +535,7 @@ impl Offsets {
         let committed_at = self.clock.now().max(table.latest);
         let mut entries: Vec<_> =
             commits.iter().map(|commit| OffsetAndMetadata::from(*commit).entry(&group, committed_at)).collect();
-        entries.extend(table.client_entry(&group, ClientKind::Headwater, committed_at));
+        entries.extend(table.client_entry(&group, ClientKind::Headwater));
         table.supersede_pending(&mut entries);
         table.separate_negative(&mut entries);
         let end = self.changelog.append_with(entries.iter().map(Entry::encode), batches)?;
@@ -635,8 +642,8 @@ impl Offsets {
         // An aborted transaction leaves a Kafka group without commits.
         let has_pending: BTreeSet<_> = table.pending.keys().map(|(key, _)| &key.group).collect();
         let is_unused = |group: &&Arc<str>| !table.commit_counts.contains_key(*group) && !has_pending.contains(group);
-        let unused = table.kafka_groups.keys().filter(is_unused);
-        let unused = unused.map(|group| Entry::KafkaGroup { group: Arc::clone(group), until: None }).collect();
+        let unused = table.kafka_groups.iter().filter(is_unused);
+        let unused = unused.map(|group| Entry::KafkaGroup { group: Arc::clone(group), is_set: false }).collect();
         // The alerts must follow even if this fails. The next pass tries again.
         let _ = self.apply(&mut table, unused);
         drop(table);
@@ -685,7 +692,7 @@ impl Offsets {
     pub(crate) fn rewrite(&self, mut let_others_go: impl FnMut()) -> Result<()> {
         let (mut commit, mut group): (Option<Key>, Option<Arc<str>>) = (None, None);
         let (mut resume, mut rank): (Option<Key>, Option<(Key, TransactionKey)>) = (None, None);
-        let mut kafka_group: Option<Arc<str>> = None;
+        let mut kafka_group = Bound::<Arc<str>>::Unbounded;
         self.changelog.rewrite(|| {
             let_others_go();
             let table = self.table.lock();
@@ -695,11 +702,14 @@ impl Offsets {
             let resumes = next_chunk(&table.resumes, &mut resume, room);
             let ranks = next_chunk(&table.pending, &mut rank, room - resumes.len());
             let room = room - resumes.len() - ranks.len();
-            let kafka_groups = next_chunk(&table.kafka_groups, &mut kafka_group, room);
+            let kafka_groups =
+                Vec::from_iter(table.kafka_groups.range((kafka_group.clone(), Bound::Unbounded)).take(room));
+            if let Some(last) = kafka_groups.last() {
+                kafka_group = Bound::Excluded(Arc::clone(last));
+            }
             let is_last = kafka_groups.len() < room;
-            let kafka_groups = kafka_groups
-                .into_iter()
-                .map(|(group, until)| Entry::KafkaGroup { group: Arc::clone(group), until: Some(*until) });
+            let kafka_groups =
+                kafka_groups.into_iter().map(|group| Entry::KafkaGroup { group: Arc::clone(group), is_set: true });
             let ranks = ranks.into_iter().map(|((key, transaction), rank)| Entry::Pending {
                 key: key.clone(),
                 transaction: *transaction,
@@ -752,8 +762,8 @@ impl Offsets {
         keys.iter().for_each(|key| *removed.entry(Arc::clone(&key.group)).or_default() += 1);
         let mut entries: Vec<_> = keys.into_iter().map(|key| Entry::Commit { key, committed: None }).collect();
         for (group, _) in removed.into_iter().filter(|(group, count)| table.commit_counts.get(group) == Some(count)) {
-            if table.kafka_groups.contains_key(&group) {
-                entries.push(Entry::KafkaGroup { group: Arc::clone(&group), until: None });
+            if table.kafka_groups.contains(&group) {
+                entries.push(Entry::KafkaGroup { group: Arc::clone(&group), is_set: false });
             }
             if table.alive_until.contains_key(&group) {
                 entries.push(Entry::Alive { group, until: None });
@@ -791,8 +801,6 @@ impl Table {
                 self.latest = self.latest.max(committed.committed_at);
                 self.has_had_negative |= committed.negative.is_some();
                 let group = Arc::clone(&key.group);
-                let newest = self.newest_commits.entry(Arc::clone(&group)).or_insert(committed.committed_at);
-                *newest = committed.committed_at.max(*newest);
                 if self.commits.insert(key, committed).is_none() {
                     *self.commit_counts.entry(group).or_default() += 1;
                 }
@@ -802,12 +810,10 @@ impl Table {
                     && let Some(count) = self.commit_counts.remove(&key.group).filter(|count| *count > 1)
                 {
                     self.commit_counts.insert(key.group, count - 1);
-                } else if !self.commit_counts.contains_key(&key.group) {
-                    self.newest_commits.remove(&key.group);
                 }
             }
-            Entry::KafkaGroup { group, until: Some(until) } => _ = self.kafka_groups.insert(group, until),
-            Entry::KafkaGroup { group, until: None } => _ = self.kafka_groups.remove(&group),
+            Entry::KafkaGroup { group, is_set: true } => _ = self.kafka_groups.insert(group),
+            Entry::KafkaGroup { group, is_set: false } => _ = self.kafka_groups.remove(&group),
             Entry::Alive { group, until: Some(until) } => _ = self.alive_until.insert(group, until),
             Entry::Alive { group, until: None } => _ = self.alive_until.remove(&group),
             Entry::Resume { key, resume: Some(resume) } => _ = self.resumes.insert(key, resume),
@@ -820,17 +826,14 @@ impl Table {
         }
     }
 
-    /// Returns whether all commits of `group` are known to come from Kafka clients.
-    fn is_kafka_group(&self, group: &str) -> bool {
-        self.kafka_groups.get(group).is_some_and(|until| self.newest_commits.get(group).is_none_or(|it| it <= until))
-    }
-
-    /// Returns the entry that must accompany a commit of `client` at the time `at`, if it changes the group's record.
-    fn client_entry(&self, group: &Arc<str>, client: ClientKind, at: Timestamp) -> Option<Entry> {
-        let is_kafka =
-            client == ClientKind::Kafka && (self.is_kafka_group(group) || !self.commit_counts.contains_key(group));
-        let until = is_kafka.then_some(at);
-        (until != self.kafka_groups.get(group).copied()).then(|| Entry::KafkaGroup { group: Arc::clone(group), until })
+    /// Returns the entry that must accompany a commit of `client`, if it changes whether `group` is a Kafka group.
+    fn client_entry(&self, group: &Arc<str>, client: ClientKind) -> Option<Entry> {
+        let is_set = self.kafka_groups.contains(group);
+        let changes = match client {
+            ClientKind::Headwater => is_set,
+            ClientKind::Kafka => !is_set && !self.commit_counts.contains_key(group),
+        };
+        changes.then(|| Entry::KafkaGroup { group: Arc::clone(group), is_set: !is_set })
     }
 
     /// Returns the commit of `key`, unless it is negative.

@@ -24,6 +24,8 @@ pub(crate) type PartitionKey = (TopicId, PartitionId);
 
 /// The feature level from which nodes can read the state of parked jobs (F-51).
 pub(crate) const PARKING_LEVEL: u32 = 2;
+/// The feature level from which nodes can read the record that marks a group of Kafka clients (F-67).
+pub(crate) const CLIENT_RECORD_LEVEL: u32 = 2;
 /// The feature level from which nodes can restore a group that has both a leader and owner entries (F-69).
 pub(crate) const GROUP_LEADER_LEVEL: u32 = 2;
 

@@ -318,7 +318,7 @@ pub(crate) type Applied = BTreeMap<ShardId, u64>;
 
 /// The feature level of this release, which nodes exchange so that they use a feature only if every member supports it.
 /// Headwater's first release has level 0. Level 1 adds `max.compaction.lag.ms` and the timestamp limits. Level 2 adds
-/// parked jobs, and leaders in the groups whose partitions the broker tracks.
+/// parked jobs, the client records of groups, and leaders in the groups whose partitions the broker tracks.
 pub(crate) const FEATURE_LEVEL: u32 = 2;
 
 /// A Raft leader's response to a proposed command: the log ID of the committed entry, and the result of each operation
