@@ -176,22 +176,19 @@ fn closed_topic_frees_its_name_and_keeps_its_handles() {
 }
 
 #[test]
-fn values_of_replaced_topic_are_dropped_outside_registry_lock() {
-    struct ListsTopicsOnDrop(Option<Broker>);
+fn values_of_closed_topic_are_dropped_with_its_last_handle_outside_registry_lock() {
+    struct ListsTopicsOnDrop(Broker, std::sync::mpsc::Sender<usize>);
     impl Drop for ListsTopicsOnDrop {
         fn drop(&mut self) {
-            if let Some(broker) = &self.0 {
-                assert_eq!(names(broker), ["t"], "called from a value's drop");
-            }
+            self.1.send(names(&self.0).len()).expect("the test is waiting");
         }
     }
-    let broker = broker();
+    let (broker, (listed, counts)) = (broker(), std::sync::mpsc::channel());
     let old = broker.memory_topic::<ListsTopicsOnDrop>("t").create().expect("created");
-    old.producer().expect("a producer").send(ListsTopicsOnDrop(Some(broker.clone()))).expect("sent");
-    old.close();
-    drop(old);
-    let taking = thread::spawn(move || broker.memory_topic::<u32>("t").create().map(|_| ()));
-    join_thread("the name is taken again", taking).expect("the name is reused");
+    old.producer().expect("a producer").send(ListsTopicsOnDrop(broker.clone(), listed)).expect("sent");
+    join_thread("the topic is dropped", thread::spawn(move || old.close()));
+    assert_eq!(counts.try_recv(), Ok(0));
+    broker.memory_topic::<u32>("t").create().expect("the name is reused");
 }
 
 // ── Sending ──
