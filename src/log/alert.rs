@@ -408,7 +408,7 @@ impl fmt::Display for Alert {
                 write!(f, "{} restored segment(s) of {partition} {cause}; {remedy}", paths.len())
             }
             Self::WalCorrupt { path, position } => {
-                let risk = "acknowledged records may be lost if the machine lost power";
+                let risk = "any partition that may have lost records by that gets an alert of its own";
                 write!(f, "the write-ahead log {} is corrupt or missing from byte {position}; {risk}", path.display())
             }
             Self::PipelineFailed { pipeline, reason } => write!(f, "pipeline {pipeline:?} has failed: {reason}"),
@@ -548,6 +548,16 @@ impl Alerts {
     /// Sends `alert` to the current subscribers and retains it for replay to later ones.
     pub(crate) fn raise_and_retain(&self, alert: Alert) {
         self.publish(alert, true);
+    }
+
+    /// Raises and retains an alert about a failure that every retry repeats, unless it is retained already or cannot be.
+    pub(crate) fn raise_once(&self, alert: Alert) {
+        let listeners = self.listeners.lock();
+        let is_new = listeners.kept.len() < RETAINED_MAX && !listeners.kept.contains(&alert);
+        drop(listeners);
+        if is_new {
+            self.publish(alert, true);
+        }
     }
 
     /// Raises and retains an alert about a group's offsets. Clients can cause any number of those, so they leave most

@@ -249,7 +249,12 @@ impl Log {
             is_new: spec.is_new,
             wal: &wal.unwrap_or_default(),
         };
-        let recovered = recovery::recover(site)?;
+        // The caller may be a background pass or a Kafka client, which cannot show the error to the operator.
+        let recovered = recovery::recover(site).inspect_err(|error| {
+            if let (Error::Damaged(damage), false) = (error, spec.is_replica) {
+                spec.alerts.raise_once(Alert::CorruptionFound { damage: Arc::clone(damage) });
+            }
+        })?;
         alert(&spec, &recovered.report, recovered.is_tail_unsynced);
         let frozen = recovered.tail.as_ref().filter(|tail| tail.is_frozen).map(|tail| tail.header.base_offset);
         let cache = FileCache::new(&spec.fs, &spec.workers.pools);

@@ -283,6 +283,12 @@ fn lost_shared_log_follows_the_corruption_policy() {
             let broker = image::open(&fs).expect("a broker");
             let error = Wide::of(broker.clone(), 3).err().unwrap_or_else(|| panic!("{name}: the loss is silent"));
             assert!(matches!(&error, Error::Damaged(found) if is_shared_file(&found.path)), "{name}: {error}");
+            assert!(Wide::of(broker.clone(), 3).is_err(), "{name}");
+            let mut alerts = broker.alerts().expect("alerts");
+            let is_of_first =
+                |alert: &Alert| matches!(alert, Alert::CorruptionFound { damage } if damage.partition.partition == 0);
+            let raised = std::iter::from_fn(|| alerts.try_recv().expect("open")).filter(is_of_first).count();
+            assert_eq!(raised, 1, "{name}: the alerts for two refusals");
             broker.close(Duration::from_secs(60)).expect("closed");
         }
         let restored = fs.crash(0);
