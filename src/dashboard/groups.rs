@@ -36,8 +36,14 @@ struct Row {
     topics: Vec<TopicName>,
     topic_count: usize,
     lag: u64,
+    /// Whether `lag` omits partitions whose lag is unknown, such as those that are not open yet.
+    is_lag_partial: bool,
     /// The age in seconds of the oldest record that the consumer group has not committed.
     oldest_unread_age: Option<f64>,
+}
+
+fn is_lag_partial(group: &GroupSnapshot) -> bool {
+    group.partitions.iter().any(|partition| partition.lag.is_none())
 }
 
 impl Row {
@@ -50,6 +56,7 @@ impl Row {
             topic_count: topics.len(),
             topics: topics.into_iter().take(NAMED_MAX).cloned().collect(),
             lag: group.lag(),
+            is_lag_partial: is_lag_partial(group),
             oldest_unread_age: group.oldest_unread_age().as_ref().map(Duration::as_secs_f64),
         }
     }
@@ -61,6 +68,7 @@ pub(super) struct Group {
     state: GroupState,
     generation: u32,
     lag: u64,
+    is_lag_partial: bool,
     oldest_unread_age: Option<f64>,
     member_count: usize,
     /// The number of members that are a queue's workers, which `members` does not list.
@@ -140,6 +148,7 @@ impl Dashboard {
             state: group.state,
             generation: group.generation,
             lag: group.lag(),
+            is_lag_partial: is_lag_partial(group),
             oldest_unread_age: group.oldest_unread_age().as_ref().map(Duration::as_secs_f64),
             member_count: group.member_count(),
             worker_count: group.workers,

@@ -164,3 +164,29 @@ fn every_view_shows_the_same_lag_and_members() {
     embedded.remove("billing");
     assert_eq!(embedded, stored);
 }
+
+#[test]
+fn page_marks_a_lag_that_omits_an_unopened_topic() {
+    let fs = crate::support::simulated_fs();
+    let broker = crate::support::builder_on(&fs).open().expect("a broker");
+    broker
+        .topic("orders")
+        .create()
+        .expect("a topic")
+        .producer()
+        .expect("a producer")
+        .produce(Record::new("v"))
+        .expect("sent");
+    broker.group("g").reset(Start::Earliest, ["orders"]).expect("reset");
+    close(broker);
+    let broker = crate::support::builder_on(&fs).open().expect("a broker");
+    broker.groups().expect("the offsets are loaded");
+    let page = broker.dashboard("127.0.0.1:0").expect("a port");
+    let shown = || {
+        let group = api_ok(page.addr(), "group?name=g");
+        (group["lag"].as_u64(), group["is_lag_partial"].as_bool())
+    };
+    assert_eq!(shown(), (Some(0), Some(true)));
+    let _open = broker.topic("orders").open().expect("a topic");
+    wait_until("the whole lag", || shown() == (Some(1), Some(false)));
+}

@@ -82,6 +82,11 @@ function snapshotProgress({ table: name, rows, estimated_rows }) {
     `snapshot of ${name}: ${hasEstimate ? `${count(rows)} of about ${count(estimated_rows)} rows` : plural(rows, "row")}`);
 }
 
+/** A group's total lag, which is only a lower bound while the lag of a partition is unknown. */
+function groupLag({ lag, is_lag_partial }) {
+  return is_lag_partial ? `≥ ${count(lag)}` : count(lag);
+}
+
 /** A sink's lag links to its group, which has the lag of each partition. */
 function pipelineLag({ name, kind, lag }) {
   if (lag === null) return "";
@@ -376,7 +381,7 @@ function groupTable({ groups }, question, empty) {
     { head: "Group", is: "name", sort: sort("name"), cell: ({ name }) => groupLink(name) },
     { head: "State", is: "minor", cell: ({ state }) => STATES[state] },
     { head: "Members", is: "number minor", sort: sort("members"), cell: ({ members }) => count(members) },
-    { head: "Lag", is: "number", sort: sort("lag"), cell: ({ lag }) => count(lag) },
+    { head: "Lag", is: "number", sort: sort("lag"), cell: groupLag },
     { head: "Oldest unread", is: "number", sort: sort("age"), cell: ({ oldest_unread_age }) => age(oldest_unread_age) },
     { head: "Topics", is: "minor", cell: (group) => [group.topics.map((name, at) => [at > 0 && ", ", topicLink(name)]), group.topic_count > group.topics.length && ` and ${group.topic_count - group.topics.length} more`] },
   ], groups, empty);
@@ -390,7 +395,7 @@ export const group = {
   show: (path, question, [it]) => [
     crumbs(link("#/groups", "Groups")),
     h("h1", { tabindex: "-1" }, it.name),
-    figures(["Lag", count(it.lag), it.lag === 1 ? "record" : "records"], ["Oldest unread", age(it.oldest_unread_age) || "none"], ["State", STATES[it.state]], ["Generation", count(it.generation)]),
+    figures(["Lag", groupLag(it), it.lag === 1 ? "record" : "records"], ["Oldest unread", age(it.oldest_unread_age) || "none"], ["State", STATES[it.state]], ["Generation", count(it.generation)]),
     section("Partitions",
       table("Lag by partition", [
         { head: "Partition", is: "name", cell: ({ partition }) => link(to(["topic", partition.topic]), `${partition.topic}-${partition.partition}`) },
