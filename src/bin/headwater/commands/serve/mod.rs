@@ -63,7 +63,7 @@ pub(crate) struct Serve {
     #[arg(long, value_name = "FILE")]
     pipelines: Option<PathBuf>,
     /// Number of partitions for a topic that is created automatically when a client first requests it
-    #[arg(long, value_name = "PARTITIONS", default_value_t = 1)]
+    #[arg(long, value_name = "PARTITIONS", default_value_t = 1, value_parser = clap::value_parser!(u32).range(1..=100_000))]
     create_topics: u32,
     /// Do not create topics automatically. Clients can still create them explicitly
     #[arg(long, conflicts_with = "create_topics")]
@@ -94,7 +94,7 @@ pub(crate) struct Serve {
     /// topics that have a retention limit. If none can be deleted, writes are rejected [default: no limit]
     #[arg(long, value_name = "BYTES", value_parser = parse_size)]
     disk_budget: Option<u64>,
-    /// Time after which the offsets of any group without members and commits expire, such as 30d. Groups that
+    /// Time after which the offsets of any group without members and commits expire: at least 8m, such as 30d. Groups that
     /// until-consumed retention waits for never expire [default: 7d for groups of Kafka clients, never for others]
     #[arg(long, value_name = "DURATION", value_parser = parse_duration)]
     offsets_retention: Option<Duration>,
