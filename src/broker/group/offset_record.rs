@@ -397,7 +397,7 @@ mod tests {
         let key = Entry::Commit { key: Key::new(TopicId(5), 6, "g"), committed: None }.encode().key;
         let alive = Entry::Alive { group: "g".into(), until: None }.encode().key;
         for (key, value, found, supported) in
-            [(&key, &[3_u8, 0][..], 3, 2), (&alive, &[2, 0], 2, 1), (&vec![3, 0, 1], &[1, 0], 3, 2)]
+            [(&key, &[3_u8, 0][..], 3, 2), (&alive, &[2, 0], 2, 1), (&vec![4, 0, 1], &[1, 0], 4, 3)]
         {
             assert_eq!(
                 Entry::decode(key, Some(value), Timestamp(0)),
