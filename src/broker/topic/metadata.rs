@@ -22,6 +22,8 @@ use crate::platform::fs::replace::StagedFile;
 use crate::platform::sync::plain::{Mutex, RwLock};
 use crate::platform::sync::{AtomicU64, Ordering};
 use crate::ring::Notify;
+use crate::storage::activity::layout::ACTIVITY;
+use crate::storage::activity::writer::has_activity_file;
 
 pub(crate) use crate::broker::topic::meta_format::{Entry, META};
 
@@ -331,7 +333,15 @@ impl MetadataStore {
         let path = self.tombstone(id);
         if self.fs.create(&path).is_err() {
             // Even an empty file needs an inode, and on XFS free blocks too. A rename needs neither.
-            self.fs.rename(&self.dir.join(INITIALIZED), &path)?;
+            let rename = || self.fs.rename(&self.dir.join(INITIALIZED), &path);
+            rename().or_else(|error| {
+                // XFS keeps the names of a small directory in its inode, and needs a block if the longer name does not fit
+                // there. The activity file is optional (F-46), so its name makes room.
+                if !is_full(&error) || !has_activity_file(&*self.fs, &self.dir) {
+                    return Err(error);
+                }
+                self.fs.remove(&self.dir.join(ACTIVITY)).and_then(|()| rename())
+            })?;
             files.is_initialized = false;
         }
         files.tombstones.insert(id);
