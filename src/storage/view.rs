@@ -259,16 +259,6 @@ impl<'a> PartitionView<'a> {
         Self { dir, control, bounds, losses, is_lost, lost_tail: None, wal: None, listing: OnceCell::new() }
     }
 
-    /// Returns the log start offset, or the end of the recorded loss with which the log starts.
-    pub(crate) fn earliest(&self) -> Result<Offset> {
-        let start = self.bounds.log_start;
-        if !self.losses.covers(start..start + 1) {
-            return Ok(start);
-        }
-        let first = self.segments()?.keys().next().copied().unwrap_or(Offset::MAX);
-        Ok(self.losses.explain(self.dir.name, self.dir.path, start..first).map_or(start, |loss| loss.to))
-    }
-
     /// Shows the segments as replay of the shared log would leave them (format rule F-38).
     pub(crate) fn with_wal(mut self, wal: &Arc<WalView>) -> Self {
         let entries = wal.partition(self.dir.owner);

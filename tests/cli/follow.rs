@@ -434,7 +434,8 @@ fn reading_finds_a_segment_restored_after_a_skipped_loss() {
     fs::rename(&segment, &saved).unwrap();
     fs::remove_dir_all(&partition).unwrap();
     assert_eq!(on_dir(dir.path(), "consume t --on-damage skip").0, 0);
-    assert_eq!(on_dir(dir.path(), "consume t"), success(""));
+    let (code, _, stderr) = on_dir(dir.path(), "consume t");
+    assert!(code == 5 && stderr.contains("an earlier recovery has skipped"), "{code}: {stderr}");
 
     fs::rename(saved, segment).unwrap();
     let (code, stdout, stderr) = on_dir(dir.path(), "consume t");

@@ -30,7 +30,7 @@ impl PartitionFiles {
     /// or missing data, and the other errors of [`offsets`](Self::offsets).
     pub(crate) fn offset_of(&self, start: Start) -> Result<Offset> {
         self.scan(|scan| match start {
-            Start::Earliest => scan.view.earliest(),
+            Start::Earliest => Ok(scan.view.bounds.log_start),
             Start::Latest => Ok(scan.offsets()?.end),
             Start::Offset(offset) => match scan.offsets()? {
                 log if (log.start..=log.end).contains(&offset) => Ok(offset),
