@@ -3,6 +3,7 @@
 //! The whole crate uses one [`Error`]. It is cheap to clone, so every caller that waited for a failed write receives
 //! the same error. This module imports nothing from higher layers, which convert their own errors into it.
 
+use std::fmt;
 use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -554,7 +555,6 @@ pub enum Error {
 
 /// A corrupt range of a partition's log: stored bytes that fail their checksum or format check.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
-#[error("{} of {partition} is corrupt at byte {position} ({reason}): offsets {from} to {to} (exclusive) cannot be read; restore the file, seek to offset {to}, or open the broker with OnCorruption::Skip to skip them", path.display())]
 #[doc(alias = "Damage")]
 pub struct Corruption {
     /// The partition whose log is corrupt.
@@ -569,6 +569,39 @@ pub struct Corruption {
     pub to: Offset,
     /// A description of the checksum or format check that the stored bytes failed.
     pub reason: &'static str,
+}
+
+impl Corruption {
+    /// The reason for offsets that the partition's `losses` file lists.
+    pub(crate) const RECORDED_LOSS: &str = "the records were lost, and an earlier recovery has skipped their offsets";
+
+    /// Returns whether an earlier recovery has skipped these offsets because their records were lost. No file is
+    /// corrupt then: [`path`](Self::path) is the file that lists the loss.
+    pub fn is_recorded_loss(&self) -> bool {
+        self.reason == Self::RECORDED_LOSS
+    }
+}
+
+impl fmt::Display for Corruption {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let (Self { partition, position, from, to, reason, .. }, path) = (self, self.path.display());
+        let skip = "open the broker with OnCorruption::Skip";
+        if self.is_recorded_loss() {
+            write!(
+                f,
+                "offsets {from}..{to} of {partition} were lost, and an earlier recovery has skipped them (listed in \
+                 {path}); continue at offset {to}, or {skip} to do that automatically"
+            )
+        } else if from == to {
+            write!(f, "{path} is corrupt at byte {position} ({reason}); restore the file, or {skip}")
+        } else {
+            write!(
+                f,
+                "{path} of {partition} is corrupt at byte {position} ({reason}): offsets {from} to {to} (exclusive) \
+                 cannot be read; restore the file, seek to offset {to}, or {skip} to skip them"
+            )
+        }
+    }
 }
 
 fn describe_lock_holder(holder: Option<u32>) -> String {

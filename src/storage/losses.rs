@@ -21,7 +21,6 @@ pub(crate) const FILE: &str = "losses";
 const FILE_NEW: &str = "losses.new";
 const MAGIC: &str = "headwater losses ";
 const VERSION: u32 = 1; // F-18
-const REASON: &str = "the records were lost, and an earlier recovery has skipped their offsets";
 
 /// The log start offset by which earlier releases recorded the loss of all the files of a partition.
 const RELEASED_MARK: Offset = 1 << 30;
@@ -133,7 +132,8 @@ impl Losses {
     pub(crate) fn explain(&self, partition: &TopicPartition, dir: &Path, gap: Range<Offset>) -> Option<Corruption> {
         let lost = self.0.iter().find(|lost| lost.contains(&gap.start) && !gap.is_empty())?;
         let (from, to) = (gap.start, gap.end.min(lost.end));
-        Some(Corruption { partition: partition.clone(), path: dir.join(FILE), position: 0, from, to, reason: REASON })
+        let reason = Corruption::RECORDED_LOSS;
+        Some(Corruption { partition: partition.clone(), path: dir.join(FILE), position: 0, from, to, reason })
     }
 
     /// Returns whether `log_start` is the mark of an earlier release for a skipped loss of all files (F-17, step 1).

@@ -125,6 +125,9 @@ fn refusing_reader_stops_at_a_skipped_loss_unless_it_starts_with_the_log() {
         let mut consumer = topic.consumer(Start::Offset(6)).build().expect("a consumer");
         let error = consumer.poll(Duration::ZERO).map(drop).expect_err("the records are lost");
         assert!(matches!(&error, Error::Damaged(damage) if (damage.from, damage.to) == (6, lost.end)), "{error}");
+        let message = error.to_string();
+        assert!(message.contains(&format!("offsets 6..{} of t-0 were lost", lost.end)), "{message}");
+        assert!(!message.contains("corrupt") && !message.contains("restore"), "no file is corrupt: {message}");
         consumer.seek(&partition_of("t", 0), lost.end).expect("in range");
         assert_eq!(read(consumer), (vec![lost.end], vec![]));
         if is_total {

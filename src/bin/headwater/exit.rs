@@ -185,7 +185,7 @@ impl From<Error> for Failure {
                     path.display()
                 )
             }
-            Error::Damaged(damage) => format!(
+            Error::Damaged(damage) if damage.from != damage.to && !damage.is_recorded_loss() => format!(
                 "{} is corrupt at byte {} ({}): offsets {}..{} of {} cannot be read; restore the file from a backup, \
                  or skip these records with `--on-damage skip`; `headwater dump` prints the readable records",
                 damage.path.display(),
