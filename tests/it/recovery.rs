@@ -381,3 +381,32 @@ fn recovery_and_quarantine_keep_segment_files_sparse() {
     assert!(Disk.allocated(&segment).expect("the file exists") <= before + 8192);
     assert!(Disk.allocated(&report.quarantined[0].path).expect("a copy") < 1 << 20);
 }
+
+/// Runs `work`, and returns the disks that a kill or a power cut leaves before each of its operations and after the last.
+fn crashes_during(fs: &Simulated, work: impl FnOnce()) -> Vec<Simulated> {
+    let crashes = |fs: &Simulated| [fs.kill(), fs.crash(0), fs.crash_keeping(|_| true)];
+    let (sender, disks) = std::sync::mpsc::channel();
+    fs.on_operation(move |fs, _| _ = sender.send(crashes(fs)));
+    work();
+    fs.on_operation(|_, _| {});
+    disks.try_iter().flatten().chain(crashes(fs)).collect()
+}
+
+/// The recovery point is at the end of a full segment whose records are all deleted. The next append starts a segment,
+/// and the broker or its recovery may delete the first one before the control file names the second.
+#[test]
+fn partition_opens_after_the_segment_of_its_recovery_point_was_deleted() {
+    let fs = simulated_fs();
+    let broker = open_on(&fs);
+    let topic = small_topic(&broker, "t");
+    let send = || _ = unsynced_producer(&topic).send(Record::new(&[7; 10_000])).expect("sent");
+    (0..6).for_each(|_| send());
+    topic.delete_records_before(0, 6).expect("deleted");
+    let recover = |fs: &Simulated| {
+        let offsets = open_on(fs).topic("t").open().expect("no record is lost").offsets(0).expect("offsets");
+        assert!(offsets.start == 6 && (6..=7).contains(&offsets.end), "{offsets:?}");
+    };
+    for once in crashes_during(&fs, send) {
+        crashes_during(&once, || recover(&once)).iter().for_each(recover);
+    }
+}
