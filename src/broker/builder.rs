@@ -443,6 +443,7 @@ impl BrokerBuilder {
             transaction_coordinator: OnceLock::new(),
             parallel,
             dirs: Mutex::default(),
+            refused: Default::default(),
             linger_timer: Arc::new(timers.create("headwater-linger", &Clock::system())),
             wake_timer: timers.create("headwater-wake", &clock),
             timers,

@@ -97,6 +97,14 @@ pub enum NotReadyReason {
     /// The broker is a cluster node that cannot reach a quorum, or the cluster has not formed yet. Writes to this node
     /// wait.
     NoMajority,
+    /// The broker has refused to open the partition, because its files are corrupt, missing or of a later format. The
+    /// reason stays until the partition opens or its topic is deleted. Each use of the partition tries again.
+    Refused {
+        /// The partition that cannot be read or written.
+        partition: TopicPartition,
+        /// The message of the error, which names the file and the remedy.
+        error: String,
+    },
 }
 
 impl fmt::Display for NotReadyReason {
@@ -104,6 +112,7 @@ impl fmt::Display for NotReadyReason {
         match self {
             Self::Opening(topic) => write!(f, "{topic} is being opened"),
             Self::Fenced(partition) => write!(f, "{partition} rejects writes because a write or fsync failed"),
+            Self::Refused { partition, error } => write!(f, "{partition} cannot be opened: {error}"),
             Self::DiskFull { wanted_bytes } => {
                 write!(f, "not enough disk space for the last request of {wanted_bytes} bytes")
             }
@@ -362,12 +371,14 @@ impl Broker {
         let context = self.registry().context();
         let opening = self.registry().opening().into_iter().map(NotReadyReason::Opening);
         let fenced = open.filter(|partition| is_fenced(partition)).map(|it| NotReadyReason::Fenced(it.name().clone()));
+        let refused = context.refused.list(&context.meta).into_iter();
+        let refused = refused.map(|(partition, error)| NotReadyReason::Refused { partition, error });
         let wanted_bytes = context.maintenance.budget().last_rejected();
         let is_full = wanted_bytes > 0 && !disk.has_room(wanted_bytes);
         let full = is_full.then_some(NotReadyReason::DiskFull { wanted_bytes });
         let is_alone = context.replication.get().is_some_and(|others| !others.has_majority());
         let alone = is_alone.then_some(NotReadyReason::NoMajority);
-        opening.chain(fenced).chain(full).chain(alone).collect()
+        opening.chain(fenced).chain(refused).chain(full).chain(alone).collect()
     }
 
     fn disk(&self) -> DiskSnapshot {

@@ -5,8 +5,8 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread;
 use std::time::Duration;
 
-use headwater::fs::Simulated;
 use headwater::fs::simulated::{Fault, FaultKind, OpKind};
+use headwater::fs::{Fs, Simulated};
 use headwater::memory::{Consumer, RecvError};
 use headwater::time::Clock;
 use headwater::{
@@ -14,7 +14,9 @@ use headwater::{
     Timestamp,
 };
 
-use crate::support::{SMALL, builder_on, close, open_on, partition_of, simulated_fs, small_topic, unsynced_producer};
+use crate::support::{
+    SMALL, builder_on, close, open_on, partition_of, segments, simulated_fs, small_topic, unsynced_producer,
+};
 
 const MINUTE: Duration = Duration::from_secs(60);
 
@@ -130,6 +132,34 @@ fn only_member_is_evicted_with_alert_by_housekeeping() {
     assert_eq!((group.as_str(), evicted), ("g", &member));
     assert_eq!(metrics_snapshot(&broker).members_evicted, 1);
     assert_eq!(metrics_snapshot(&broker).groups, [], "the group has no members and no commits");
+}
+
+#[test]
+fn refused_partition_clears_readiness_until_it_opens_or_is_deleted() {
+    for is_repaired in [true, false] {
+        let fs = simulated_fs();
+        let broker = open_on(&fs);
+        let topic = small_topic(&broker, "t");
+        topic.producer().expect("a producer").send(Record::new("v")).expect("sent");
+        let segment = segments(&fs, &topic).remove(0);
+        close(broker);
+        let (fs, aside) = (fs.kill(), segment.with_extension("aside"));
+        fs.rename(&segment, &aside).expect("moved");
+
+        let broker = open_on(&fs);
+        let error = broker.topic("t").open().expect_err("a segment is missing").to_string();
+        let refused = NotReadyReason::Refused { partition: partition_of("t", 0), error };
+        assert_eq!(broker.readiness_problems().expect("readiness"), [refused]);
+        assert!(metrics_snapshot(&broker).to_prometheus().contains("\nheadwater_ready 0\n"));
+
+        if is_repaired {
+            fs.rename(&aside, &segment).expect("moved back");
+            broker.topic("t").open().expect("the segment is back");
+        } else {
+            broker.delete_topic("t").expect("deleted");
+        }
+        assert_eq!(broker.readiness_problems().expect("readiness"), []);
+    }
 }
 
 #[test]

@@ -11,6 +11,7 @@ use crate::broker::partition::producer_state::ids::ProducerIds;
 use crate::broker::partition::replication::Replication;
 use crate::broker::topic::maintenance::Maintenance;
 use crate::broker::topic::metadata::MetadataStore;
+use crate::broker::topic::refused::RefusedPartitions;
 use crate::common::config::{Acks, OnCorruption, PARTITIONS_MAX};
 use crate::common::error::{Error, Result};
 use crate::common::types::{PartitionId, TopicId};
@@ -83,6 +84,7 @@ pub(crate) struct BrokerContext {
     pub(crate) parallel: Arc<Parallel>,
     /// The mutex protects only this field.
     pub(crate) dirs: Mutex<PartitionDirs>,
+    pub(crate) refused: RefusedPartitions,
     pub(crate) is_closed: AtomicBool,
     /// The data directory lock, or `None` after closing has released it. The mutex protects only this field.
     pub(crate) lock: Mutex<Option<Arc<dyn crate::platform::fs::File>>>,

@@ -4,6 +4,7 @@ mod meta_format;
 pub(crate) mod leader_epoch;
 pub(crate) mod metadata;
 pub(crate) mod maintenance;
+mod refused;
 pub(crate) mod context;
 pub(crate) mod role;
 pub(crate) mod partitions;

@@ -199,7 +199,9 @@ impl Partitions {
             return Err(error.clone());
         }
         let context = self.context.upgrade().ok_or(Error::Closed { what: "the broker" })?;
-        let partition = self.recover(&context, slot.number, is_new)?;
+        let opened = self.recover(&context, slot.number, is_new);
+        context.refused.record((self.id, slot.number), &opened);
+        let partition = opened?;
         Ok(slot.partition.get_or_init(|| partition))
     }
 
