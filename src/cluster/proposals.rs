@@ -66,7 +66,7 @@ pub(crate) struct Proposals {
     feature_levels_due: OnceLock<Deadline>,
 }
 
-/// The number of proposals that have no result yet, with a notification for when it reaches zero.
+/// The number of proposals with records that have no result yet, with a notification for when it reaches zero.
 #[derive(Debug)]
 struct PendingCount {
     count: AtomicUsize,
@@ -351,10 +351,13 @@ impl Proposals {
     }
 
     fn put(&self, shard: ShardId, item: Item, asker: Responder) {
-        // A batch without records is a new coordinator's writer fence on a changelog. It holds no data, and the last
-        // node of a cluster to shut down would wait for it in vain.
-        let is_claim = matches!(&item, Item::Append { batch, .. } if batch.len() == HEADER_LEN);
-        let open = (!is_claim).then(|| PendingGuard::new(&self.open));
+        // Closing waits only for records. The last node of a cluster to shut down would wait in vain for anything that a
+        // node proposes by itself, such as a placement, a trim or a coordinator's writer fence (a batch without records).
+        let has_records = match &item {
+            Item::Append { batch, .. } => batch.len() != HEADER_LEN,
+            item => matches!(item, Item::Atomic { .. }),
+        };
+        let open = has_records.then(|| PendingGuard::new(&self.open));
         let asked = Proposal { item, since: Instant::now(), responder: Some(asker), open };
         // Hold the lock until the proposal is queued, so that a concurrent `end` finds it there.
         let ended = self.ended.lock();
@@ -385,7 +388,7 @@ impl Proposals {
         }
     }
 
-    /// Blocks until every pending proposal has a result. Returns `false` if the deadline passes first.
+    /// Blocks until every pending proposal with records has a result. Returns `false` if the deadline passes first.
     pub(crate) fn wait_answered(&self, deadline: Deadline) -> bool {
         // Relaxed: the count is read after the waiter is armed, and the fence in arming orders the read.
         let is_none = || (self.open.count.load(Ordering::Relaxed) == 0).then_some(());
@@ -624,9 +627,11 @@ mod tests {
     }
 
     #[test]
-    fn close_waits_for_records_but_not_writer_fence() {
+    fn close_waits_only_for_records() {
         let proposals = Proposals::new(Router::nowhere());
         proposals.open([(Arc::new(ResumePoints::new(&ShardSnapshot::default())), Locality::Local)]);
+        proposals.propose(0, Item::CompleteRemoval { node: 7 });
+        proposals.propose(0, Item::Trim { place: (7, 0), before: 1 });
         for (batch, is_awaited) in [(crate::batch::filler(9).to_vec(), false), (vec![0; HEADER_LEN + 8], true)] {
             proposals.propose(
                 0,
@@ -668,6 +673,9 @@ mod tests {
         let answer = proposals.propose(0, Item::CompleteRemoval { node: 7 });
         drop(proposals.queue(0).take_some());
         assert!(matches!(answer.outcome.get(), Some(Err(Error::Timeout { .. }))), "{answer:?}");
+        let batch = vec![0; HEADER_LEN + 8].into();
+        proposals.propose(0, Item::Append { place: (7, 0), expected: None, count: 1, max_timestamp: 0, batch });
+        drop(proposals.queue(0).take_some());
         assert!(proposals.wait_answered(Deadline::after(Duration::ZERO)));
     }
 }
