@@ -38,11 +38,12 @@ impl Broker {
         let context = self.registry.context();
         let has_topics = context.meta.partitions_with_cleanup() > 0;
         let has_wal = context.workers.wal.as_ref().is_some_and(|wal| !wal.inherited_topics().is_empty());
+        let (registry, groups) = (Arc::clone(&self.registry), Arc::clone(&self.groups));
+        let loader = self.service(|| BrokerLoader { registry, groups, is_node, is_ended: AtomicBool::new(false) });
+        let loader: Weak<BrokerLoader> = Arc::downgrade(&loader);
+        context.maintenance.set_loader(loader);
         if is_node || has_topics || has_wal || Changelog::exists(&self.registry, OFFSETS_TOPIC) {
-            let (registry, groups) = (Arc::clone(&self.registry), Arc::clone(&self.groups));
-            let loader = self.service(|| BrokerLoader { registry, groups, is_node, is_ended: AtomicBool::new(false) });
-            let loader: Weak<BrokerLoader> = Arc::downgrade(&loader);
-            context.maintenance.load_soon(loader);
+            context.maintenance.load_soon();
         }
     }
 }
@@ -77,7 +78,9 @@ impl BrokerLoader {
 }
 
 impl Loader for BrokerLoader {
-    /// Opens the committed offsets and the topics that need housekeeping. Returns `true` if no further call is needed.
+    /// Opens the committed offsets, the topics that need housekeeping, and those with a refused partition, whose files
+    /// may have been restored. Returns `true` if no further call is needed.
+    ///
     /// A running cluster node needs further calls, because it may become the group coordinator at any time and must
     /// then open the committed offsets.
     fn load(&self) -> Result<bool> {
@@ -95,8 +98,10 @@ impl Loader for BrokerLoader {
             Err(error) => (Default::default(), Some(error)),
         };
         let in_wal = context.workers.wal.as_ref().map(|wal| wal.inherited_topics()).unwrap_or_default();
-        let is_wanted =
-            |entry: &Entry| entry.config.has_cleanup() || committed.contains(&entry.id) || in_wal.contains(&entry.id);
+        let refused = context.refused.topics(&context.meta);
+        let is_wanted = |Entry { id, config, .. }: &Entry| {
+            config.has_cleanup() || committed.contains(id) || in_wal.contains(id) || refused.contains(id)
+        };
         let mut wanted = context.meta.topics();
         wanted.retain(|(_, entry)| is_wanted(entry));
         let opened = context.parallel.for_each(&wanted, |(name, entry)| match self.open(name, entry) {

@@ -395,6 +395,7 @@ impl fmt::Display for Alert {
                     write!(f, " {place} {}", path.display())
                 })
             }
+            Self::CorruptionFound { damage } if damage.is_recorded_loss() => damage.fmt(f),
             Self::CorruptionFound { damage } => {
                 let Corruption { partition, path, from, to, reason, .. } = &**damage;
                 write!(f, "offsets {from}..{to} of {partition} are corrupt in {} ({reason})", path.display())

@@ -98,7 +98,8 @@ pub enum NotReadyReason {
     /// wait.
     NoMajority,
     /// The broker has refused to open the partition, because its files are corrupt, missing or of a later format. The
-    /// reason stays until the partition opens or its topic is deleted. Each use of the partition tries again.
+    /// reason stays until the partition opens or its topic is deleted. Housekeeping and each use of the
+    /// partition try again.
     Refused {
         /// The partition that cannot be read or written.
         partition: TopicPartition,

@@ -253,8 +253,7 @@ pub(crate) fn recover(site: RecoveryContext<'_>) -> Result<Recovered> {
         preallocated: spares,
         losses: view.losses,
         has_unrecorded_loss: false,
-        is_tail_unsynced: matches!(view.bounds.shutdown, Shutdown::Reboot | Shutdown::Failed)
-            && stop.is_none_or(|stop| stop.suspect.is_none()),
+        is_tail_unsynced: view.bounds.shutdown.has_lost_cache() && stop.is_none_or(|stop| stop.suspect.is_none()),
         report,
     };
     if ended != ShutdownKind::Closed && recovered.tail.is_some() && indexes.contains(&end.segment) {

@@ -31,6 +31,11 @@ impl Shutdown {
             ShutdownState::Open => Self::Reboot,
         })
     }
+
+    /// Returns whether writes that were only in the page cache may be gone.
+    pub(crate) fn has_lost_cache(self) -> bool {
+        matches!(self, Self::Reboot | Self::Failed)
+    }
 }
 
 /// What is known about a log without looking at its segments.

@@ -270,7 +270,7 @@ impl<'a> PartitionView<'a> {
 
     /// Returns the state in the control file if the segments may lack records that only the shared log had.
     pub(crate) fn control_without_cache(&self) -> Option<Control> {
-        self.control.filter(|_| matches!(self.bounds.shutdown, Shutdown::Reboot | Shutdown::Failed))
+        self.control.filter(|_| self.bounds.shutdown.has_lost_cache())
     }
 
     /// Describes the acked records that a damaged shared log may have lost, if the records that were found end at `end`.

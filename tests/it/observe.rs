@@ -154,7 +154,7 @@ fn refused_partition_clears_readiness_until_it_opens_or_is_deleted() {
 
         if is_repaired {
             fs.rename(&aside, &segment).expect("moved back");
-            broker.topic("t").open().expect("the segment is back");
+            broker.housekeep().expect("the segment is back");
         } else {
             broker.delete_topic("t").expect("deleted");
         }

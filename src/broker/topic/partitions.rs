@@ -200,7 +200,9 @@ impl Partitions {
         }
         let context = self.context.upgrade().ok_or(Error::Closed { what: "the broker" })?;
         let opened = self.recover(&context, slot.number, is_new);
-        context.refused.record((self.id, slot.number), &opened);
+        if context.refused.record((self.id, slot.number), &opened) {
+            context.maintenance.load_soon();
+        }
         let partition = opened?;
         Ok(slot.partition.get_or_init(|| partition))
     }

@@ -1,30 +1,39 @@
 //! The partitions that the broker refuses to open because of what their files contain.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use crate::broker::partition::replication::PartitionKey;
 use crate::broker::topic::metadata::MetadataStore;
 use crate::common::error::{Error, Result};
-use crate::common::types::TopicPartition;
+use crate::common::types::{TopicId, TopicPartition};
 use crate::platform::sync::plain::Mutex;
 
 /// The partitions that stay closed until an operator acts, each with the message of its error.
 ///
-/// Only corruption and an unsupported format version count. Another error, such as a full disk, can end without an
-/// operator, and a broker that reported it would get no request that opens the partition and clears the entry.
+/// Only corruption and an unsupported format version count. A broker that is not ready gets no requests, so
+/// housekeeping tries these partitions again.
 #[derive(Debug, Default)]
 pub(crate) struct RefusedPartitions(Mutex<BTreeMap<PartitionKey, String>>);
 
 impl RefusedPartitions {
-    /// Records the result of an attempt to open a partition.
-    pub(super) fn record<T>(&self, key: PartitionKey, opened: &Result<T>) {
+    /// Records the result of an attempt to open a partition. Returns whether the partition is newly refused.
+    pub(super) fn record<T>(&self, key: PartitionKey, opened: &Result<T>) -> bool {
         match opened {
             Ok(_) => _ = self.0.lock().remove(&key),
             Err(error @ (Error::Damaged(_) | Error::UnsupportedVersion { .. })) => {
-                self.0.lock().insert(key, error.to_string());
+                return self.0.lock().insert(key, error.to_string()).is_none();
             }
             Err(_) => {}
         }
+        false
+    }
+
+    /// Forgets the topics that `topics` no longer lists, and returns the others.
+    pub(crate) fn topics(&self, topics: &MetadataStore) -> BTreeSet<TopicId> {
+        let refused = BTreeSet::from_iter(self.0.lock().keys().map(|(id, _)| *id));
+        let (listed, deleted): (BTreeSet<_>, _) = refused.into_iter().partition(|id| topics.name_of(*id).is_some());
+        self.0.lock().retain(|(id, _), _| !deleted.contains(id));
+        listed
     }
 
     /// Returns the refused partitions of the topics that `topics` lists, each with its error message.

@@ -75,9 +75,11 @@ pub(crate) struct Maintenance {
     next_tick: Mutex<Option<Deadline>>,
     /// When the broker was opened.
     started: Timestamp,
-    /// The loader that opens stored topics for maintenance, or `None` if there is nothing left to open. The lock is
+    /// The loader that opens stored topics for maintenance, or `None` once it has been stopped. The lock is
     /// held while the loader runs, so [`stop_loading`](Self::stop_loading) waits for a running loader.
     loader: Mutex<Option<Weak<dyn Loader>>>,
+    /// Whether the loader has something left to open.
+    is_load_due: AtomicBool,
     /// The broker's open partitions, plus expired weak references to closed ones. The mutex protects only this field.
     partitions: Mutex<PartitionIndex>,
     /// Additional tasks, such as the expiry of committed offsets, to run in each maintenance pass. The mutex protects
@@ -171,6 +173,7 @@ impl Maintenance {
                 is_compaction_queued: AtomicBool::new(false),
                 next_tick: Mutex::default(),
                 loader: Mutex::default(),
+                is_load_due: AtomicBool::new(false),
                 partitions: Mutex::default(),
                 tasks: Mutex::default(),
                 task_run_lock: Mutex::default(),
@@ -201,25 +204,39 @@ impl Maintenance {
         self.tick_within(self.interval);
     }
 
-    /// Schedules a maintenance pass that first runs `loader` to open the stored topics. This call itself opens nothing,
-    /// so opening a broker stays fast.
-    pub(crate) fn load_soon(&self, loader: Weak<dyn Loader>) {
+    /// Registers the loader that [`load_soon`](Self::load_soon) runs.
+    pub(crate) fn set_loader(&self, loader: Weak<dyn Loader>) {
         *self.loader.lock() = Some(loader);
+    }
+
+    /// Schedules a maintenance pass that first runs the loader to open the stored topics. This call itself opens
+    /// nothing, so opening a broker stays fast. The loader may call it too.
+    pub(crate) fn load_soon(&self) {
+        // Relaxed: the lock `next_tick` orders this store before the check that could end the passes.
+        self.is_load_due.store(true, Ordering::Relaxed);
         self.tick_within(self.interval / FIRST_PASS_DIVISOR);
+    }
+
+    fn is_load_due(&self) -> bool {
+        // Relaxed: see `load_soon`.
+        self.is_load_due.load(Ordering::Relaxed)
     }
 
     /// Stops maintenance passes from opening stored topics in the background. Blocks if a pass is opening topics right
     /// now.
     pub(crate) fn stop_loading(&self) {
         *self.loader.lock() = None;
+        // Relaxed: see `load_soon`.
+        self.is_load_due.store(false, Ordering::Relaxed);
     }
 
     fn load(&self) -> Result<()> {
-        let mut loader = self.loader.lock();
-        if loader.as_ref().and_then(Weak::upgrade).map_or(Ok(true), |loader| loader.load())? {
-            *loader = None;
-        }
-        Ok(())
+        let loader = self.loader.lock();
+        // Relaxed (both accesses): see `load_soon`.
+        let is_due = self.is_load_due.swap(false, Ordering::Relaxed);
+        let loaded = loader.as_ref().filter(|_| is_due).and_then(Weak::upgrade).map_or(Ok(true), |it| it.load());
+        self.is_load_due.fetch_or(!matches!(loaded, Ok(true)), Ordering::Relaxed);
+        loaded.map(drop)
     }
 
     /// Registers a partition for maintenance for as long as the partition stays open.
@@ -313,11 +330,12 @@ impl Maintenance {
         if call == WakeReason::Now {
             return;
         }
-        // Read this before locking `next_tick`, because a running loader takes that lock.
-        let has_loader = self.loader.lock().is_some();
+        // Wait for a loader that runs in another thread, because it may be left with work. It takes `next_tick`.
+        let _loading = self.loader.lock();
         let mut next_tick = self.next_tick.lock();
-        let has_chore =
-            has_loader || self.has_erasure_work() || self.tasks.lock().iter().any(|task| task.strong_count() > 0);
+        let has_chore = self.is_load_due()
+            || self.has_erasure_work()
+            || self.tasks.lock().iter().any(|task| task.strong_count() > 0);
         let intervals =
             self.open_partitions().into_iter().filter_map(|open| self.interval_for(&open.log().settings().config()));
         *next_tick = None;

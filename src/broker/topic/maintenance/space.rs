@@ -170,7 +170,7 @@ impl Maintenance {
         if let Some(limit) = self.budget.limit().filter(|limit| self.budget.used().saturating_add(needed) > *limit)
             && needed <= limit
             // A topic of lower priority may not have been opened yet.
-            && self.loader.try_lock().is_some_and(|loader| loader.is_none())
+            && self.loader.try_lock().is_some_and(|_idle| !self.is_load_due())
         {
             let _ = self.evict(&partitions, now, Budget::mark(limit).min(limit - needed), &mut kept, trim);
         }
