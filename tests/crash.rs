@@ -8,6 +8,7 @@
 //!
 //! - `HEADWATER_CRASH_STATES`: number of crash states in row 1 (400,000 in release builds, far fewer in debug builds).
 //! - `HEADWATER_CRASH_SEED`: the only seed that row 1 runs.
+//! - `HEADWATER_CRASH_CASE`: the only run or case, by the number in a failure's message. Select its test by name.
 //! - `HEADWATER_FAULTS`, `HEADWATER_KILLS`, `HEADWATER_DAMAGES`: number of workloads in row 3, of killed processes in
 //!   row 4, and of corrupted files in row 6.
 //! - `HEADWATER_RETENTION_STATES`, `HEADWATER_RETENTION_SEED`: number of states, and the only seed, of row 9.
@@ -217,6 +218,12 @@ fn topic_changes_and_retention_are_atomic_across_crashes() {
     row.detail("settings altered", tally.altered.load(Ordering::Relaxed));
     row.detail("topics deleted", tally.deleted.load(Ordering::Relaxed));
     row.end(ROWS);
+}
+
+#[test]
+fn pad_that_is_torn_between_two_sectors_raises_no_alert() {
+    // In this run a segment's pad starts 8 bytes before the end of a sector.
+    assert_eq!(retention::run_seed(24, &Arc::default()), Ok(()));
 }
 
 #[test]

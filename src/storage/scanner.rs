@@ -123,7 +123,10 @@ impl<'a> FrameScanner<'a> {
         let Some(head) = self.rest(position).first_chunk().copied() else { return Ok(true) };
         let len = match Head::read(FrameLocation { generation: self.header.generation, position }, head) {
             Some(head) if head.kind == Kind::Batch => HEAD_LEN + u64::from(head.len),
-            _ => return Ok(is_zeros(&head[..frame::CRC_AT])),
+            // A pad is only its head. If that spans two sectors, the second can keep its zeros, or the bytes of the
+            // truncated frame that the pad was written over.
+            Some(_) => return Ok(position % SECTOR + HEAD_LEN > SECTOR),
+            None => return Ok(is_zeros(&head[..frame::CRC_AT])),
         };
         let sectors = position.next_multiple_of(SECTOR)..(position + len).next_multiple_of(SECTOR);
         self.load(position, sectors.end - position)?;

@@ -71,13 +71,16 @@ impl Row {
 
     /// Runs `case` for 0, 1, 2, … on two threads, until `goes_on` returns false or a violation is found. A panic also
     /// counts as a violation. `name` returns the label with which a failed case can be reproduced.
+    /// `HEADWATER_CRASH_CASE` selects one case.
     pub(crate) fn run(
         &self,
         goes_on: impl Fn(u64) -> bool + Sync,
         name: impl Fn(u64) -> String + Sync,
         case: impl Fn(u64) -> Result<(), String> + Sync,
     ) {
-        let next = AtomicU64::new(0);
+        let only = std::env::var("HEADWATER_CRASH_CASE").ok().map(|text| text.parse::<u64>().expect("a number"));
+        let goes_on = |number| only.map_or_else(|| goes_on(number), |only| number == only);
+        let next = AtomicU64::new(only.unwrap_or(0));
         let work = || {
             loop {
                 let number = next.fetch_add(1, Ordering::Relaxed);
