@@ -8,9 +8,9 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-use headwater::fs::Simulated;
+use headwater::fs::{Fs, Simulated};
 use headwater::time::Clock;
-use headwater::{Acks, Assignor, Broker, Consumer, Error, Event, Record, Revoked, Start, Timestamp};
+use headwater::{Acks, Alert, Assignor, Broker, Consumer, Error, Event, Record, Revoked, Start, Timestamp};
 
 use crate::random::Random;
 
@@ -134,7 +134,10 @@ impl Group {
         for number in 0..random.below(80) {
             self.step(&broker, &mut people, number, random, tally)?;
         }
-        assert_eq!(crate::image::check_no_alert(&broker), Ok(()));
+        // If the power was cut in a call that returns no error, such as a drop, the failed write raises a true alert.
+        let is_true =
+            |alert: &Alert| matches!(alert, Alert::PartitionFenced { .. }) && fs.sync_dir("/data".as_ref()).is_err();
+        assert_eq!(crate::image::check_no_alert_except(&broker, is_true), Ok(()));
         if is_last { self.finish(&broker, people, tally) } else { Ok(()) }
     }
 

@@ -72,7 +72,7 @@ pub(crate) fn check_no_alert(broker: &Broker) -> Result<(), String> {
     check_no_alert_except(broker, |_| false)
 }
 
-fn check_no_alert_except(broker: &Broker, is_allowed: impl Fn(&Alert) -> bool) -> Result<(), String> {
+pub(crate) fn check_no_alert_except(broker: &Broker, is_allowed: impl Fn(&Alert) -> bool) -> Result<(), String> {
     let mut alerts = broker.alerts().map_err(|error| error.to_string())?;
     let alert = alerts.try_iter().flatten().find(|alert| !is_allowed(alert));
     alert.map_or(Ok(()), |alert| Err(format!("a false alert: {alert}")))

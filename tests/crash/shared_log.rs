@@ -78,7 +78,12 @@ pub(crate) fn case(seed: u64, row: &Row) -> Result<(), String> {
     let fs = Simulated::new(seed).without_write_back();
     let mut before = Wide::open(&fs, PARTITIONS).map_err(text)?;
     let (commits, size) = (1 + random.index(5), random.pick(&[8, 300, 1000]));
-    (1..=commits).try_for_each(|number| before.send(&vec![number as u8; size])).map_err(text)?;
+    let length = || shared_files(&fs).pop().and_then(|path| fs.read_file(path).ok()).map(|bytes| bytes.len());
+    (1..commits).try_for_each(|number| before.send(&vec![number as u8; size])).map_err(text)?;
+    let length_before = length();
+    before.send(&vec![commits as u8; size]).map_err(text)?;
+    // A later commit proves that one was fsynced. So does `wal-list`, which is written after a commit that grows the file.
+    let proven = commits - 1 + usize::from(length_before.is_some() && length_before < length());
 
     let fs = fs.crash(random.pick(&[0, 0, seed + 2]));
     let path = shared_files(&fs).pop().ok_or("there is no shared file")?;
@@ -93,7 +98,7 @@ pub(crate) fn case(seed: u64, row: &Row) -> Result<(), String> {
     let mut alerts = after.broker.alerts().map_err(text)?;
     let mut alerts = std::iter::from_fn(|| alerts.try_recv().ok().flatten());
     let is_reported = alerts.any(|alert| matches!(alert, Alert::WalCorrupt { path: named, .. } if named == path));
-    if is_reported != (1..commits).contains(&commit) {
+    if is_reported != (1..=proven).contains(&commit) {
         return Err(format!("byte {at} is in commit {commit} of {commits}, but the alert was raised: {is_reported}"));
     }
     let is_intact = |(found, sent): (&Vec<Vec<u8>>, &Vec<Vec<u8>>)| {

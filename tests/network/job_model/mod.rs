@@ -343,7 +343,12 @@ impl Run {
         let mut run =
             Self { random: Random::new(self.random.next()), table, machine, stride, prints: self.prints, tally };
         run.read_letters(true);
-        run.table.set_outputs(run.machine.outputs());
+        let outputs = run.machine.outputs();
+        if outputs != run.table.outputs {
+            // These crashes came during recovery, before the new outputs were seen, and the table is past that moment.
+            run.machine.crashes.lock().expect("not poisoned").states.clear();
+        }
+        run.table.set_outputs(outputs);
         run
     }
 }
