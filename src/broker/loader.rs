@@ -41,10 +41,8 @@ impl Broker {
         let (registry, groups) = (Arc::clone(&self.registry), Arc::clone(&self.groups));
         let loader = self.service(|| BrokerLoader { registry, groups, is_node, is_ended: AtomicBool::new(false) });
         let loader: Weak<BrokerLoader> = Arc::downgrade(&loader);
-        context.maintenance.set_loader(loader);
-        if is_node || has_topics || has_wal || Changelog::exists(&self.registry, OFFSETS_TOPIC) {
-            context.maintenance.load_soon();
-        }
+        let has_work = is_node || has_topics || has_wal || Changelog::exists(&self.registry, OFFSETS_TOPIC);
+        context.maintenance.set_loader(loader, has_work);
     }
 }
 

@@ -47,9 +47,9 @@ type MaintenanceHandle = (Arc<Worker<WakeReason>>, Weak<dyn Reclaimer>);
 
 /// Frees disk space for an append that has found none. The appender holds its append lock.
 pub(crate) trait Reclaimer: Send + Sync {
-    /// Deletes what retention and the disk budget allow, for an allocation of `needed` bytes. Returns `false` if nothing
-    /// was freed.
-    fn reclaim(&self, needed: u64) -> bool;
+    /// Deletes what retention and the disk budget allow, for an allocation of `needed` bytes. `is_over_budget` says
+    /// that the budget has rejected it, and not the disk. Returns `false` if nothing was freed.
+    fn reclaim(&self, needed: u64, is_over_budget: bool) -> bool;
     /// Records that the append is rejected after all.
     fn give_up(&self);
 }
@@ -201,12 +201,14 @@ impl Budget {
         let Some(reclaimer) = self.maintenance.as_ref().filter(|_| can_free).and_then(|(_, it)| it.upgrade()) else {
             return Err(error);
         };
-        while let Error::StorageFull { needed, .. } = error {
-            // Try once more even if nothing was freed: another thread may have freed space just before.
-            let has_freed = reclaimer.reclaim(needed);
+        let mut futile_rounds = 0;
+        while let Error::StorageFull { needed, budget, .. } = error {
+            // Nothing is freed if another thread has just made room, and others may use that room up before this
+            // attempt. So one futile round does not show that the space is exhausted.
+            futile_rounds = if reclaimer.reclaim(needed, budget.is_some()) { 0 } else { futile_rounds + 1 };
             let Err(next) = attempt() else { return Ok(()) };
             error = next;
-            if !has_freed {
+            if futile_rounds == 2 {
                 reclaimer.give_up();
                 break;
             }

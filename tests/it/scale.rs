@@ -259,6 +259,34 @@ fn size_retention_runs_when_a_segment_rolls() {
 }
 
 #[test]
+fn sends_make_room_although_a_partition_is_refused() {
+    let (fs, builder) = small_disk(u64::MAX);
+    let broker = builder.open().expect("a broker");
+    let refused = broker.topic("refused").retention(Retention::bytes(1 << 40)).create().expect("created");
+    refused.producer().expect("a producer").send(Record::new("v")).expect("sent");
+    let segment = segments(&fs, &refused).remove(0);
+    close(broker);
+    let fs = fs.kill();
+    fs.remove(&segment).expect("removed");
+
+    let builder = Broker::builder().fs(fs.clone()).data_dir(DATA).housekeeping_interval(Duration::from_secs(36_000));
+    let broker = builder.disk_budget(DISK).open().expect("a broker");
+    let topic = broker.topic("t").retention(Retention::bytes(1 << 40)).create().expect("created");
+    broker.housekeep().expect_err("a segment is missing");
+    // Block the next pass, which tries the refused partition again.
+    let dir = segment.parent().expect("a directory").to_owned();
+    let gate = Gate::hold(&fs, OpKind::CreateDir, move |path| path == dir);
+    let theirs = broker.clone();
+    let housekeeping = thread::spawn(move || drop(theirs.housekeep()));
+    gate.wait_until_blocked();
+    let mut producer = topic.producer().expect("a producer");
+    let sent = (0..2 * DISK / VALUE.len() as u64).try_for_each(|_| producer.produce(Record::new(&VALUE)).map(drop));
+    gate.open();
+    join_thread("housekeeping", housekeeping);
+    sent.expect("no send is rejected");
+}
+
+#[test]
 fn sends_make_room_when_housekeeping_is_behind() {
     let of_disk = Retention::bytes(DISK / 8);
     for (capacity, budget, retention) in [(DISK, None, of_disk), (u64::MAX, Some(DISK), Retention::bytes(1 << 40))] {

@@ -80,6 +80,8 @@ pub(crate) struct Maintenance {
     loader: Mutex<Option<Weak<dyn Loader>>>,
     /// Whether the loader has something left to open.
     is_load_due: AtomicBool,
+    /// Whether there are stored topics that the loader has not tried to open yet.
+    is_first_load_due: AtomicBool,
     /// The broker's open partitions, plus expired weak references to closed ones. The mutex protects only this field.
     partitions: Mutex<PartitionIndex>,
     /// Additional tasks, such as the expiry of committed offsets, to run in each maintenance pass. The mutex protects
@@ -174,6 +176,7 @@ impl Maintenance {
                 next_tick: Mutex::default(),
                 loader: Mutex::default(),
                 is_load_due: AtomicBool::new(false),
+                is_first_load_due: AtomicBool::new(false),
                 partitions: Mutex::default(),
                 tasks: Mutex::default(),
                 task_run_lock: Mutex::default(),
@@ -204,9 +207,19 @@ impl Maintenance {
         self.tick_within(self.interval);
     }
 
-    /// Registers the loader that [`load_soon`](Self::load_soon) runs.
-    pub(crate) fn set_loader(&self, loader: Weak<dyn Loader>) {
+    /// Registers the loader that [`load_soon`](Self::load_soon) runs, and calls that method if the loader `has_work`.
+    pub(crate) fn set_loader(&self, loader: Weak<dyn Loader>, has_work: bool) {
         *self.loader.lock() = Some(loader);
+        // Relaxed: no other thread has the broker yet.
+        self.is_first_load_due.store(has_work, Ordering::Relaxed);
+        if has_work {
+            self.load_soon();
+        }
+    }
+
+    fn is_first_load_due(&self) -> bool {
+        // Acquire: pairs with the Release in `load`.
+        self.is_first_load_due.load(Ordering::Acquire)
     }
 
     /// Schedules a maintenance pass that first runs the loader to open the stored topics. This call itself opens
@@ -236,6 +249,8 @@ impl Maintenance {
         let is_due = self.is_load_due.swap(false, Ordering::Relaxed);
         let loaded = loader.as_ref().filter(|_| is_due).and_then(Weak::upgrade).map_or(Ok(true), |it| it.load());
         self.is_load_due.fetch_or(!matches!(loaded, Ok(true)), Ordering::Relaxed);
+        // Release: pairs with the Acquire in `is_first_load_due`, after which the opened partitions are registered.
+        self.is_first_load_due.store(false, Ordering::Release);
         loaded.map(drop)
     }
 

@@ -139,7 +139,9 @@ impl Maintenance {
 
     /// Frees space for an allocation of `needed` bytes, without taking an append lock. The caller holds `space_lock`.
     /// Returns whether any was freed.
-    fn reclaim_locked(&self, needed: u64) -> bool {
+    fn reclaim_locked(&self, needed: u64, is_over_budget: bool) -> bool {
+        // Until then, a topic of lower priority may be missing from `open`.
+        let are_all_open = !self.is_first_load_due();
         let (now, mut kept, mut open) = (self.clock.now(), HousekeepingReport::default(), self.open_partitions());
         // The records of a replica are deleted through its Raft group.
         open.retain(|partition| !partition.is_replicated() && partition.log().failure().is_none());
@@ -166,11 +168,10 @@ impl Maintenance {
         if had_preallocated {
             self.measure_locked();
         }
-        // Below the limit, the disk is what is full, and the budget must not delete records early.
-        if let Some(limit) = self.budget.limit().filter(|limit| self.budget.used().saturating_add(needed) > *limit)
-            && needed <= limit
-            // A topic of lower priority may not have been opened yet.
-            && self.loader.try_lock().is_some_and(|_idle| !self.is_load_due())
+        // If the disk is what is full, the budget must not delete records early. Otherwise it deletes even if the new
+        // measurement has found room for this allocation, because the next thread would take that room.
+        if let Some(limit) = self.budget.limit().filter(|limit| needed <= *limit && are_all_open)
+            && (is_over_budget || self.budget.used().saturating_add(needed) > limit)
         {
             let _ = self.evict(&partitions, now, Budget::mark(limit).min(limit - needed), &mut kept, trim);
         }
@@ -180,7 +181,7 @@ impl Maintenance {
 }
 
 impl Reclaimer for Maintenance {
-    fn reclaim(&self, needed: u64) -> bool {
+    fn reclaim(&self, needed: u64, is_over_budget: bool) -> bool {
         let is_futile = self.futile_until.lock().is_some_and(|until| until.left().is_some());
         if is_futile || self.is_ended() {
             return false;
@@ -189,7 +190,7 @@ impl Reclaimer for Maintenance {
         let Some(_space) = self.space_lock.try_lock() else {
             return self.space_lock.try_lock_for(RECLAIM_WAIT_MAX).is_some();
         };
-        self.reclaim_locked(needed)
+        self.reclaim_locked(needed, is_over_budget)
     }
 
     fn give_up(&self) {
