@@ -159,7 +159,7 @@ class Broker:
     def check(self):
         """Fails if the broker has exited, or if a pipeline has failed."""
         assert self.process.poll() is None, f"the broker has exited with status {self.process.returncode}"
-        assert not (name := self.find(r"pipeline (\S+) failed")), f"the pipeline {name} has failed"
+        assert not (line := self.find(r"(pipeline \S+ failed.*)")), line
 
     def find(self, pattern):
         """Returns the group of the first line of this process's output that starts with `pattern`."""
