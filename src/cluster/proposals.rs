@@ -64,6 +64,7 @@ pub(crate) struct Proposals {
     feature_levels_known: Notify,
     /// The end of the wait for the feature levels. Not set in a cluster client, which never learns them.
     feature_levels_due: OnceLock<Deadline>,
+    is_disk_full: AtomicBool,
 }
 
 /// The number of proposals with records that have no result yet, with a notification for when it reaches zero.
@@ -250,7 +251,14 @@ impl Proposals {
             knows_feature_levels: AtomicBool::new(false),
             feature_levels_known: Notify::new(),
             feature_levels_due: OnceLock::new(),
+            is_disk_full: AtomicBool::new(false),
         }
+    }
+
+    /// Records whether this node's disk is full.
+    pub(crate) fn set_disk_full(&self, is_full: bool) {
+        // Relaxed: the flag is refreshed periodically and publishes no other memory.
+        self.is_disk_full.store(is_full, Ordering::Relaxed);
     }
 
     /// Records the lowest feature level of any member. Such a member would reject what only later levels have.
@@ -575,6 +583,11 @@ impl Replication for Proposals {
 
     fn replica_counts(&self, shard: u32) -> ReplicaCounts {
         *self.queue(shard).replica_counts.lock()
+    }
+
+    fn is_disk_full(&self) -> bool {
+        // Relaxed: see `set_disk_full`.
+        self.is_disk_full.load(Ordering::Relaxed)
     }
 
     /// Returns whether any shard has a quorum, so that an election in one shard does not count as a lost quorum.

@@ -94,7 +94,8 @@ impl Cluster {
 
     /// Sends until the cluster rejects records as a standalone broker does.
     fn fill(&self) {
-        until("a rejected send", || self.send(2 * SMALL_DISK).is_err_and(|error| error.is_full()));
+        let send = || self.send(2 * SMALL_DISK).inspect_err(|error| println!("{error}"));
+        until("a rejected send", || send().is_err_and(|error| error.is_full()));
     }
 
     fn until_healthy(&self) {
@@ -246,6 +247,19 @@ fn lagging_full_node_catches_up_after_a_deletion_that_it_missed() {
             .expect("deleted");
         cluster.nodes.push(cluster.open(2));
         cluster.assert_recovers();
+    }
+}
+
+#[test]
+fn send_through_a_full_node_succeeds_once_the_others_have_stored_it() {
+    const RECORDS: u64 = (SMALL_DISK + (1 << 20)) / 50_000;
+    let cluster = Cluster::new([SMALL_DISK, LARGE_DISK, LARGE_DISK]);
+    cluster.send(RECORDS * 50_000).expect("two nodes have space");
+    assert!(status(&cluster.nodes[0]).is_short_of_space);
+    cluster.disks[0].set_capacity(LARGE_DISK);
+    for node in &cluster.nodes {
+        let logs = node.topic("logs").open().expect("exists");
+        until("each record once", || (0..2).map(|at| logs.offsets(at).expect("exists").end).sum::<u64>() == RECORDS);
     }
 }
 

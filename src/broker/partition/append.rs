@@ -48,18 +48,29 @@ pub(crate) enum Append {
 }
 
 impl Append {
-    /// Blocks until the batch can be read on this node, and returns its base offset.
+    /// Blocks until the batch can be read on this node, and returns its base offset. If this node's disk is full, it
+    /// returns as soon as the batch is committed: an error would only make the sender store the batch a second time.
     ///
     /// # Errors
     /// The errors of [`Partition::apply`], or a timeout if a quorum does not commit the batch.
     #[inline]
     pub(crate) fn wait(self, partition: &Partition) -> Result<Offset> {
+        self.wait_or(partition, || partition.replicated().is_some_and(|replicated| replicated.by.is_disk_full()))
+    }
+
+    /// Blocks like [`wait`](Self::wait), but also on a full disk. This is for callers that go on to read the local log.
+    pub(crate) fn wait_until_readable(self, partition: &Partition) -> Result<Offset> {
+        self.wait_or(partition, || false)
+    }
+
+    #[inline]
+    fn wait_or(self, partition: &Partition, gives_up: impl Fn() -> bool) -> Result<Offset> {
         match self {
             Self::Done(base) => Ok(base),
             Self::Proposed { completion, count } => {
                 let end = completion.done().wait_without_spinning(Deadline::never(), || completion.end());
                 let end = end.expect("a wait without a deadline cannot time out")?;
-                partition.wait_until_applied(end - u64::from(count), count)
+                partition.wait_until_applied_or(end, gives_up).map(|()| end - u64::from(count))
             }
         }
     }
@@ -98,12 +109,12 @@ impl Partition {
     /// Appends a batch like [`start_append`](Self::start_append) and waits for its base offset, but wakes nobody. This is
     /// for internal topics, whose writers hold locks and on which no consumer waits.
     pub(crate) fn append(&self, batch: EncodedBatch<'_>) -> Result<Offset> {
-        self.start_silently(batch, None)?.wait(self)
+        self.start_silently(batch, None)?.wait_until_readable(self)
     }
 
     /// Appends a batch like [`append`](Self::append), but only if the log end offset is `expected`.
     pub(crate) fn append_at(&self, expected: Offset, batch: EncodedBatch<'_>) -> Result<Offset> {
-        self.start_silently(batch, Some(expected))?.wait(self)
+        self.start_silently(batch, Some(expected))?.wait_until_readable(self)
     }
 
     /// Allocates the space for a batch of `len` bytes in the local log. Another batch may take it first.

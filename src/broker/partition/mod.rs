@@ -49,6 +49,8 @@ use crate::storage::file_name::{CONTROL, FileName};
 const QUEUE_CAPACITY: usize = 32;
 /// How long a caller waits for this node to apply a batch that the cluster has committed.
 const BEHIND_MAX: Duration = Duration::from_secs(30);
+/// The interval at which such a caller checks whether it should go on waiting.
+const BEHIND_CHECK: Duration = Duration::from_millis(250);
 
 /// An open partition.
 pub(crate) struct Partition {
@@ -226,24 +228,31 @@ impl Partition {
         Err(Error::NotEnoughReplicas { partition: self.name().clone(), in_sync, required })
     }
 
-    /// Blocks until this node has applied the committed batch of `count` offsets at `base`, and returns `base`. The
-    /// caller can then read its own write locally.
+    /// Blocks until this node has applied the committed records before `end`. The caller can then read them locally.
     ///
     /// # Errors
     /// [`Error::Timeout`] if this node does not catch up in time.
-    pub(crate) fn wait_until_applied(&self, base: Offset, count: u32) -> Result<Offset> {
-        let end = base + u64::from(count);
+    pub(crate) fn wait_until_applied(&self, end: Offset) -> Result<()> {
+        self.wait_until_applied_or(end, || false)
+    }
+
+    /// Blocks until this node has applied the committed records before `end`, or until `gives_up` returns `true`.
+    fn wait_until_applied_or(&self, end: Offset, gives_up: impl Fn() -> bool) -> Result<()> {
         let is_here = || {
             let log = self.log();
             log.remote().inspect(|remote| remote.advance_offsets(0..end));
             // If the topic was deleted first, the batch will never be applied.
             let is_deleted = || matches!(log.failure(), Some(LogFailure::Deleted)) && !log.is_superseded();
-            (log.end() >= end || is_deleted()).then_some(())
+            (log.end() >= end || is_deleted() || gives_up()).then_some(())
         };
-        let here = self.shared.appended.wait_without_spinning(Deadline::after(BEHIND_MAX), is_here);
-        let way_out = "the appended records are committed; `cluster().status()` shows this node's lag";
-        let late = || Error::Timeout { what: "catching up with the cluster", after: BEHIND_MAX, way_out };
-        here.map(|()| base).ok_or_else(late)
+        let deadline = Deadline::after(BEHIND_MAX);
+        while self.shared.appended.wait_without_spinning(Deadline::after(BEHIND_CHECK), is_here).is_none() {
+            if deadline.left().is_none() {
+                let way_out = "the appended records are committed; `cluster().status()` shows this node's lag";
+                return Err(Error::Timeout { what: "catching up with the cluster", after: BEHIND_MAX, way_out });
+            }
+        }
+        Ok(())
     }
 
     /// Rewinds this replica to the Raft entry that `point` describes, so that later entries can be replayed. This
@@ -355,7 +364,7 @@ impl Partition {
     /// [`Error::ProducerFenced`] if a newer epoch exists, or [`Error::Timeout`] if the cluster does not respond in
     /// time.
     pub(crate) fn producer_entry(&self, producer: &ProducerIdAndEpoch) -> Result<ProducerEntry> {
-        self.wait_until_applied(self.log().known_end(), 0)?;
+        self.wait_until_applied(self.log().known_end())?;
         let standing = match self.replicated.as_ref().filter(|_| self.log().remote().is_some()) {
             Some(replicated) => replicated.others.producer_entry(&producer.ids, producer.epoch)?,
             None => self.local_producer_entry(&producer.ids, producer.epoch),

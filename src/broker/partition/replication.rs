@@ -88,6 +88,11 @@ pub(crate) trait Replication: Send + Sync + fmt::Debug {
         Some(u32::MAX)
     }
 
+    /// Returns whether this node's disk was full at the last check. Its replicas then fall behind until space is freed.
+    fn is_disk_full(&self) -> bool {
+        false
+    }
+
     /// Returns whether this node can reach a quorum. Without one, its proposals cannot be committed.
     fn has_majority(&self) -> bool {
         true

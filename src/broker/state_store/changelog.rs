@@ -263,7 +263,7 @@ impl Changelog {
     /// # Errors
     /// [`Error::Timeout`].
     pub(crate) fn wait_until_local(&self, end: Offset) -> Result<()> {
-        self.partition.wait_until_applied(end, 0).map(drop)
+        self.partition.wait_until_applied(end)
     }
 
     /// Returns whether a follower has records to [catch up](Self::catch_up) on.

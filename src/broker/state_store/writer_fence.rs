@@ -247,7 +247,7 @@ pub(crate) fn catch_up(partitions: &[&Arc<Partition>]) -> Result<()> {
     let asked: Vec<_> = partitions.iter().map(ask).collect();
     for (partition, completion) in partitions.iter().zip(asked) {
         match completion.done().wait(Deadline::never(), || completion.end()).expect("there is no deadline") {
-            Err(Error::UnexpectedOffset { end, .. }) => partition.wait_until_applied(end, 0).map(drop)?,
+            Err(Error::UnexpectedOffset { end, .. }) => partition.wait_until_applied(end)?,
             other => other.map(drop)?,
         }
     }

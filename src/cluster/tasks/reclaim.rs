@@ -24,7 +24,7 @@ use crate::broker::partition::Partition;
 use crate::broker::partition::replication::{ControlCommand, PartitionKey};
 use crate::cluster::node::disk_space::DiskSpace;
 use crate::cluster::node::{Node, STATUS_TIMEOUT, start_reserve};
-use crate::cluster::protocol::node::{ATTEMPT_TIMEOUT, Deletions, Fault, Request};
+use crate::cluster::protocol::node::{ATTEMPT_TIMEOUT, Condition, Deletions, Fault, Request};
 use crate::cluster::raft::ShardId;
 use crate::cluster::raft::command::{Item, place};
 use crate::cluster::raft::runtime::blocking;
@@ -51,6 +51,7 @@ pub(crate) async fn run(node: Arc<Node>) {
         let queued = node.shard_ids().flat_map(|shard| node.proposals().queue(shard).deletions());
         _queued = queued.filter_map(|item| node.deletions.register(&item)).collect();
         disk.recheck();
+        node.proposals().set_disk_full(disk.condition() == Condition::Full);
         if !disk.is_full() {
             if std::mem::take(&mut full_rounds) > 0 {
                 blocking(|| start_reserve::adjust(context));

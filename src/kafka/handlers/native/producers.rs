@@ -144,7 +144,7 @@ fn append_at(session: &RequestContext, batch: &PartitionBatch, expected: Offset,
     let encoded = EncodedBatch { bytes: &mut batch.batch.to_vec(), count, max_timestamp };
     let stamp = |header: &BatchHeader| (header.producer_id, header.producer_epoch, header.base_sequence);
     let is_stored = |end| {
-        let stored = partition.wait_until_applied(end, 0).ok().and_then(|_| partition.header_at(expected));
+        let stored = partition.wait_until_applied(end).ok().and_then(|()| partition.header_at(expected));
         sent.producer_id >= 0 && stored.is_some_and(|stored| stamp(&stored) == stamp(&sent))
     };
     match partition.start_append(encoded, Some(expected)).and_then(|append| append.wait(&partition)) {
