@@ -1,6 +1,9 @@
 """Scenarios for kafka-python, a client without librdkafka behind it."""
 
 import functools
+import threading
+import time
+from concurrent.futures import ThreadPoolExecutor
 
 import kafka
 from kafka import KafkaAdminClient, KafkaConsumer, KafkaProducer, TopicPartition
@@ -130,29 +133,38 @@ def idempotence():
 
 def group():
     """Members come and go, and every record is read."""
-    topic, name, members, seen = create("group", 4), unique("kafka-python-group"), [], set()
+    topic, name, counts, seen = create("group", 4), unique("kafka-python-group"), {}, set()
     produce(topic, plain(200))
 
-    def join():
-        members.append(consumer(name, session_timeout_ms=6000, heartbeat_interval_ms=500, max_poll_records=5))
-        members[-1].subscribe([topic])
-
-    def turn():
-        for member in members:
-            seen.update(record.value for records in member.poll(20).values() for record in records)
+    # Each member needs a thread: the client discards a join that completes while the member is not in `poll`.
+    def member(stop):
+        reader = consumer(name, session_timeout_ms=6000, heartbeat_interval_ms=500, max_poll_records=5)
+        reader.subscribe([topic])
+        while not stop.is_set():
+            seen.update(record.value for records in reader.poll(1000).values() for record in records)
+            counts[stop] = len(reader.assignment())
+        reader.close()
+        counts.pop(stop, None)
 
     def shares():
-        turn()
-        return sorted(len(member.assignment()) for member in members)
+        time.sleep(0.02)
+        return sorted(counts.copy().values())
 
-    join()
-    until(lambda: shares() == [4], "one member has all")
-    join()
-    until(lambda: shares() == [2, 2], "two members share")
-    members.pop(0).close()
-    until(lambda: shares() == [4], "the other has all")
-    until(lambda: turn() or len(seen) == 200, "all 200 records")
-    members.pop().close()
+    stops = [threading.Event(), threading.Event()]
+    with ThreadPoolExecutor(2) as threads:
+        try:
+            first = threads.submit(member, stops[0])
+            until(lambda: shares() == [4], "one member has all")
+            second = threads.submit(member, stops[1])
+            until(lambda: shares() == [2, 2], "two members share")
+            stops[0].set()
+            first.result()
+            until(lambda: shares() == [4], "the other has all")
+            until(lambda: shares() and len(seen) == 200, "all 200 records")
+        finally:
+            for stop in stops:
+                stop.set()
+    second.result()
 
 
 def commits():
