@@ -62,6 +62,8 @@ impl PostgresError {
         matches!(self.class(), "08" | "40" | "53" | "57" | "58")
             // Read-only (as during a failover), idle or running for too long, an object in use, and a lock timeout.
             || matches!(self.code(), "25006" | "25P03" | "25P04" | "55006" | "55P03")
+            // An internal error, which is also how poolers and hosted servers report an outage.
+            || self.code() == "XX000"
             // The server waits for a vacuum, because its transaction IDs would wrap around.
             || matches!(self.routine(), "GetNewTransactionId" | "GetNewMultiXactId")
             || matches!(self, Self::Client(ConnectorError::Retry { .. }))

@@ -1,10 +1,12 @@
 //! The faults that users of other change capture tools report, and bad days of the server.
 
 use std::io::Write;
+use std::net::TcpListener;
 use std::process::{Command, Stdio};
 use std::time::Duration;
 
-use headwater::connect::{CONTINUES_HEADER, Pipeline, PipelineState};
+use headwater::connect::postgres::{PostgresConfig, PostgresSource};
+use headwater::connect::{CONTINUES_HEADER, ConnectorError, Pipeline, PipelineState, Source};
 use headwater::{Broker, Retention};
 use serde_json::json;
 
@@ -251,6 +253,37 @@ fn slot_that_a_crash_takes_back_repeats_nothing() {
     shop.sql("INSERT INTO items VALUES (2)");
     pipeline.wait_until_caught_up(LONG).unwrap();
     assert_eq!(shop.summary(), ["t items", "c items 1", "c items 2"]);
+}
+
+#[test]
+#[ignore = "needs PostgreSQL; run tests/connect/run"]
+fn snapshot_that_is_lost_before_its_import_is_taken_again() {
+    let shop = Shop::new(ITEMS);
+    shop.sql("INSERT INTO items VALUES (1)");
+    let mut session = shop.server().session("postgres");
+    // The delay of each login leaves time between the export and the import.
+    let url = format!("{}?options=-c%20post_auth_delay%3D1", shop.server().url("postgres"));
+    let pipeline = shop.spawn(PostgresSource::new(PostgresConfig::new(url)).tables(["items"]));
+    let end_exporter = "SELECT pg_terminate_backend(pid) FROM pg_stat_activity
+                        WHERE backend_type = 'walsender' AND state = 'idle in transaction';";
+    until("an exported snapshot", || session.sql(end_exporter).trim() == "t");
+    pipeline.wait_until_caught_up(LONG).unwrap();
+    assert_eq!(shop.summary(), ["t items", "r items 1"]);
+}
+
+/// Poolers and hosted servers report their own outages as `XX000`.
+#[test]
+fn internal_error_is_retried() {
+    let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+    let url = format!("postgres://user@{}/shop?sslmode=disable", listener.local_addr().unwrap());
+    let server = std::thread::spawn(move || {
+        let (mut stream, fields) = (listener.accept().unwrap().0, b"SFATAL\0VFATAL\0CXX000\0Mno free connection\0\0");
+        stream.write_all(&[b"E", &(fields.len() as u32 + 4).to_be_bytes()[..], fields].concat()).unwrap();
+        let _ = std::io::copy(&mut stream, &mut std::io::sink());
+    });
+    let error = PostgresSource::new(PostgresConfig::new(url)).tables(["items"]).check("shop").unwrap_err();
+    assert_eq!(error, ConnectorError::retry("PostgreSQL: no free connection (SQLSTATE XX000)"));
+    server.join().unwrap();
 }
 
 #[test]

@@ -46,7 +46,10 @@ impl SnapshotReader {
         // A lock or a row filter can keep the server silent for long. The session's other connection checks on it.
         sql.set_timeout(None);
         sql.query("BEGIN ISOLATION LEVEL REPEATABLE READ READ ONLY")?;
-        sql.query(&format!("SET TRANSACTION SNAPSHOT {}", literal(&start.snapshot)))?;
+        sql.query(&format!("SET TRANSACTION SNAPSHOT {}", literal(&start.snapshot))).map_err(|error| {
+            // The snapshot ends with the session that has exported it.
+            ConnectorError::retry(format!("cannot import the snapshot of the replication slot: {error}"))
+        })?;
         for table in tables {
             // Unlike LOCK TABLE, this needs no privilege on columns that are not published.
             sql.query(&format!("SELECT FROM {} LIMIT 0", rows_of(table))).map_err(retry_after_ddl)?;
