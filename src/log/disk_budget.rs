@@ -205,7 +205,7 @@ impl Budget {
         while let Error::StorageFull { needed, budget, .. } = error {
             // Nothing is freed if another thread has just made room, and others may use that room up before this
             // attempt. So one futile round does not show that the space is exhausted.
-            futile_rounds = if reclaimer.reclaim(needed, budget.is_some()) { 0 } else { futile_rounds + 1 };
+            futile_rounds += u32::from(!reclaimer.reclaim(needed, budget.is_some()));
             let Err(next) = attempt() else { return Ok(()) };
             error = next;
             if futile_rounds == 2 {
