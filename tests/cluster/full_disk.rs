@@ -95,6 +95,8 @@ impl Cluster {
     /// Sends until the cluster rejects records as a standalone broker does.
     fn fill(&self) {
         let send = || self.send(2 * SMALL_DISK).inspect_err(|error| println!("{error}"));
+        // The deadline is for the rejection, and not for filling the disks.
+        send().expect_err("the records do not fit");
         until("a rejected send", || send().is_err_and(|error| error.is_full()));
     }
 
@@ -261,6 +263,26 @@ fn send_through_a_full_node_succeeds_once_the_others_have_stored_it() {
         let logs = node.topic("logs").open().expect("exists");
         until("each record once", || (0..2).map(|at| logs.offsets(at).expect("exists").end).sum::<u64>() == RECORDS);
     }
+}
+
+/// A full node has no current sequence number, so a second batch would be taken for a duplicate of the first.
+#[test]
+fn idempotent_sends_through_a_full_node_are_all_stored() {
+    let cluster = Cluster::new([LARGE_DISK; 3]);
+    let orders = cluster.nodes[0].topic("orders").open().expect("exists");
+    let mut producer = orders.producer_builder().build_idempotent("p").expect("a producer");
+    producer.send(1, Record::new("1").partition(0)).expect("sent");
+    cluster.disks[0].set_capacity(0);
+    cluster.send(200_000).expect("two nodes have space");
+    let end_on = |at: usize| cluster.nodes[at].topic("orders").open().and_then(|it| it.offsets(0)).expect("exists").end;
+    std::thread::scope(|scope| {
+        let send = |number| producer.send(number, Record::new(&[7; 50_000]).partition(0)).map(drop).expect("sent");
+        scope.spawn(|| (2..=4).for_each(send));
+        until("the commit of the second record", || end_on(1) >= 2);
+        cluster.send(500_000).expect("two nodes have space");
+        cluster.disks[0].set_capacity(LARGE_DISK);
+    });
+    until("all four records", || end_on(0) == 4);
 }
 
 #[test]

@@ -48,19 +48,23 @@ pub(crate) enum Append {
 }
 
 impl Append {
-    /// Blocks until the batch can be read on this node, and returns its base offset. If this node's disk is full, it
-    /// returns as soon as the batch is committed: an error would only make the sender store the batch a second time.
+    /// Blocks until the batch can be read on this node, and returns its base offset.
     ///
     /// # Errors
     /// The errors of [`Partition::apply`], or a timeout if a quorum does not commit the batch.
     #[inline]
     pub(crate) fn wait(self, partition: &Partition) -> Result<Offset> {
-        self.wait_or(partition, || partition.replicated().is_some_and(|replicated| replicated.by.is_disk_full()))
+        self.wait_or(partition, || false)
     }
 
-    /// Blocks like [`wait`](Self::wait), but also on a full disk. This is for callers that go on to read the local log.
-    pub(crate) fn wait_until_readable(self, partition: &Partition) -> Result<Offset> {
-        self.wait_or(partition, || false)
+    /// Blocks like [`wait`](Self::wait), but only until the batch is committed if this node's disk is full. A timeout
+    /// would make the sender store the batch a second time.
+    ///
+    /// This is not for callers that go on to read the local log or its producer state. An idempotent producer would
+    /// use its sequence number again, and its next batch would be dropped as a duplicate.
+    #[inline]
+    pub(crate) fn wait_for_ack(self, partition: &Partition) -> Result<Offset> {
+        self.wait_or(partition, || partition.replicated().is_some_and(|replicated| replicated.by.is_disk_full()))
     }
 
     #[inline]
@@ -109,12 +113,12 @@ impl Partition {
     /// Appends a batch like [`start_append`](Self::start_append) and waits for its base offset, but wakes nobody. This is
     /// for internal topics, whose writers hold locks and on which no consumer waits.
     pub(crate) fn append(&self, batch: EncodedBatch<'_>) -> Result<Offset> {
-        self.start_silently(batch, None)?.wait_until_readable(self)
+        self.start_silently(batch, None)?.wait(self)
     }
 
     /// Appends a batch like [`append`](Self::append), but only if the log end offset is `expected`.
     pub(crate) fn append_at(&self, expected: Offset, batch: EncodedBatch<'_>) -> Result<Offset> {
-        self.start_silently(batch, Some(expected))?.wait_until_readable(self)
+        self.start_silently(batch, Some(expected))?.wait(self)
     }
 
     /// Allocates the space for a batch of `len` bytes in the local log. Another batch may take it first.

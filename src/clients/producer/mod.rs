@@ -296,7 +296,7 @@ impl Producer {
         self.submit_buffered(id);
         self.builder.clear();
         self.builder.push(record, self.collecting.clock.now()).map_err(invalid)?;
-        let offset = partition.start_append(&mut self.builder, None)?.wait(partition)?;
+        let offset = partition.start_append(&mut self.builder, None)?.wait_for_ack(partition)?;
         partition.wait_for(self.collecting.acks, offset + 1)?;
         Ok(RecordMetadata { partition: id, offset })
     }
@@ -496,7 +496,7 @@ impl Producer {
         self.builder.clear();
         let now = self.collecting.clock.now();
         records.iter().try_for_each(|record| self.builder.push(record, now).map(drop)).map_err(invalid)?;
-        let base = partition.start_append(&mut self.builder, Some(expected))?.wait(partition)?;
+        let base = partition.start_append(&mut self.builder, Some(expected))?.wait_for_ack(partition)?;
         partition.wait_for(self.collecting.acks, base + records.len() as u64)?;
         Ok(base)
     }
@@ -651,7 +651,7 @@ impl<'a> Batches<'a, '_> {
     fn finish_from(&mut self, first: usize) -> Result<()> {
         let mut finished = Ok(());
         for (partition, routes, append) in self.started.drain(first..) {
-            finished = finished.and(append.wait(partition).map(|base| {
+            finished = finished.and(append.wait_for_ack(partition).map(|base| {
                 for (route, offset) in routes.iter().zip(base..) {
                     self.sent[route.at] = Some(RecordMetadata { partition: route.partition, offset });
                 }

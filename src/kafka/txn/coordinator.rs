@@ -594,7 +594,7 @@ impl TransactionCoordinator {
         }
         let mut marked = Vec::new();
         for (partition, append) in asked {
-            match append.and_then(|append| append.wait_until_readable(&partition)) {
+            match append.and_then(|append| append.wait(&partition)) {
                 Err(error) if is_gone(&error) => {}
                 offset => marked.push((partition, offset?)),
             }

@@ -144,12 +144,12 @@ fn append_at(session: &RequestContext, batch: &PartitionBatch, expected: Offset,
     let encoded = EncodedBatch { bytes: &mut batch.batch.to_vec(), count, max_timestamp };
     let stamp = |header: &BatchHeader| (header.producer_id, header.producer_epoch, header.base_sequence);
     let is_stored = |end| {
-        let stored = partition.wait_until_applied(end).ok().and_then(|()| partition.header_at(expected));
-        sent.producer_id >= 0 && stored.is_some_and(|stored| stamp(&stored) == stamp(&sent))
+        let stored = partition.wait_until_applied(end).map(|()| partition.header_at(expected));
+        stored.map(|stored| stored.is_some_and(|stored| stamp(&stored) == stamp(&sent)))
     };
-    match partition.start_append(encoded, Some(expected)).and_then(|append| append.wait(&partition)) {
+    match partition.start_append(encoded, Some(expected)).and_then(|append| append.wait_for_ack(&partition)) {
         // An earlier attempt has stored it.
-        Err(Error::UnexpectedOffset { end, .. }) if end > expected && is_stored(end) => {}
+        Err(Error::UnexpectedOffset { end, .. }) if end > expected && sent.producer_id >= 0 && is_stored(end)? => {}
         appended => drop(appended?),
     }
     partition.wait_for(acks, expected + u64::from(count))
