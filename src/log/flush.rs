@@ -211,7 +211,9 @@ impl Flush {
         let base = segment.base_offset();
         let from = match state.durable {
             durable if durable.segment == base => durable,
-            durable if durable.offset == base => RecoveryPoint { offset: base, segment: base, position: FIRST_FRAME },
+            durable if durable.offset == base || seeded_bug!("wal_after_roll") => {
+                RecoveryPoint { offset: base, segment: base, position: FIRST_FRAME }
+            }
             _ => return None,
         };
         Some(Unsynced { segment, from })
