@@ -251,8 +251,13 @@ impl Budget {
     /// Returns how long to wait before a requested maintenance run. Maintenance itself requests a run when it needs
     /// space, so without a delay it would loop continuously once nothing is left to delete.
     pub(crate) fn pause(&self) -> Duration {
-        // Relaxed: only a scheduling hint.
-        if self.is_cleanup_exhausted.load(Ordering::Relaxed) { Duration::from_secs(1) } else { Duration::ZERO }
+        if self.is_cleanup_exhausted() { Duration::from_secs(1) } else { Duration::ZERO }
+    }
+
+    /// Returns whether the last maintenance run could not free enough disk space.
+    pub(crate) fn is_cleanup_exhausted(&self) -> bool {
+        // Relaxed: only a hint for scheduling and alerts.
+        self.is_cleanup_exhausted.load(Ordering::Relaxed)
     }
 
     /// Records the outcome of a maintenance run. `is_in_vain` means that it could not free enough disk space.

@@ -170,7 +170,8 @@ impl BrokerService for AlertMonitor {
 impl MaintenanceTask for AlertMonitor {
     fn run_maintenance(&self, _: &mut HousekeepingReport) -> Result<()> {
         let snapshot = self.broker.collect_metrics();
-        let alerts = self.state.lock().compare(&snapshot);
+        let is_exhausted = self.broker.registry().context().maintenance.budget().is_cleanup_exhausted();
+        let alerts = self.state.lock().compare(&snapshot, is_exhausted);
         alerts.into_iter().for_each(|alert| self.broker.registry().context().alerts.raise(alert));
         #[cfg(feature = "metrics")]
         if self.state.lock().is_recording {
@@ -183,11 +184,12 @@ impl MaintenanceTask for AlertMonitor {
 impl State {
     /// Compares consumer lag and disk usage in `snapshot` with their thresholds. Returns an alert for each group that
     /// has fallen behind or caught up since the previous call, and one if the disk budget has become nearly full.
-    fn compare(&mut self, snapshot: &MetricsSnapshot) -> Vec<Alert> {
+    /// `is_exhausted` says that housekeeping has nothing left to delete.
+    fn compare(&mut self, snapshot: &MetricsSnapshot, is_exhausted: bool) -> Vec<Alert> {
         let there: BTreeSet<&String> = snapshot.groups.iter().map(|group| &group.group).collect();
         self.behind.retain(|group| there.contains(group));
         let mut alerts: Vec<Alert> = snapshot.groups.iter().filter_map(|group| self.compare_group(group)).collect();
-        alerts.extend(self.compare_disk(&snapshot.disk));
+        alerts.extend(self.compare_disk(&snapshot.disk, is_exhausted));
         alerts
     }
 
@@ -202,9 +204,9 @@ impl State {
         self.behind.insert(group.clone()).then_some(Alert::GroupBehind { group, lag, oldest_unread_age: age })
     }
 
-    fn compare_disk(&mut self, disk: &DiskSnapshot) -> Option<Alert> {
+    fn compare_disk(&mut self, disk: &DiskSnapshot, is_exhausted: bool) -> Option<Alert> {
         let (budget_bytes, used_bytes) = disk.budget_bytes.zip(disk.used_bytes)?;
-        let is_short = used_bytes > Budget::mark(budget_bytes);
+        let is_short = is_exhausted && used_bytes > Budget::mark(budget_bytes);
         let was_short = std::mem::replace(&mut self.is_short, is_short);
         (is_short && !was_short).then_some(Alert::DiskBudgetShort { used_bytes, budget_bytes })
     }

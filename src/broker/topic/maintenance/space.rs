@@ -78,12 +78,18 @@ impl Maintenance {
             return Ok(());
         }
         let evicted = self.evict(partitions, now, mark, kept, |partition, end| self.trim(partition, end));
-        self.update_budget_backoff();
-        evicted
+        // Appends that have arrived since the deletions do not make them a failure.
+        if matches!(evicted, Ok(true)) {
+            self.budget.record_cleanup(false)
+        } else {
+            self.update_budget_backoff()
+        }
+        evicted.map(drop)
     }
 
     /// Deletes old segments with `trim` until the topics use at most `target` bytes. Only the topics that [yield to the
-    /// budget](yields_to_budget) lose segments, ordered by lowest priority and then by age.
+    /// budget](yields_to_budget) lose segments, ordered by lowest priority and then by age. Returns `false` if no
+    /// segment is left that may be deleted.
     fn evict(
         &self,
         partitions: &[Weak<Partition>],
@@ -91,7 +97,7 @@ impl Maintenance {
         target: u64,
         kept: &mut HousekeepingReport,
         trim: impl Fn(&Partition, Offset) -> Result<Freed>,
-    ) -> Result<()> {
+    ) -> Result<bool> {
         let oldest = |at: usize| {
             let partition = partitions[at].upgrade()?;
             let config = partition.log().settings().config();
@@ -115,7 +121,7 @@ impl Maintenance {
                 Err(error) => _ = failed.get_or_insert(error),
             }
         }
-        failed.map_or(Ok(()), Err)
+        failed.map_or(Ok(!first_to_go.is_empty()), Err)
     }
 
     /// Records whether the topics still use more than seven eighths of the disk budget after a cleanup. If so, further
