@@ -11,7 +11,7 @@ use std::time::Duration;
 use headwater::fs::simulated::{Allocation, Fault, FaultKind, OpKind, Unsynced};
 use headwater::fs::{Fs, Simulated};
 use headwater::time::Clock;
-use headwater::{Alert, Broker, BrokerBuilder, Error, OnCorruption, Record, Start, Timestamp, Topic};
+use headwater::{Acks, Alert, Broker, BrokerBuilder, Error, OnCorruption, Record, Start, Timestamp, Topic};
 
 use crate::image::{self, is_shared_file};
 use crate::random::Random;
@@ -160,6 +160,19 @@ fn full_shared_files_are_reused_and_a_crash_at_that_moment_loses_nothing() {
         }
     }
     assert_eq!(names.len(), 2, "30 commits must fill and reuse two files: {names:?}");
+}
+
+#[test]
+fn ack_after_a_roll_covers_the_unsynced_records_of_the_sealed_segment() {
+    let fs = Simulated::new(1).without_write_back();
+    let mut wide = Wide::open(&fs, 2).expect("a topic");
+    let mut unsynced = wide.topic.producer_builder().acks(Acks::Appended).build().expect("a producer");
+    for number in 0..50 {
+        unsynced.send_batch(&[0, 1].map(|at| Record::new("unsynced").partition(at))).expect("sent");
+        wide.values.iter_mut().for_each(|values| values.push(b"unsynced".to_vec()));
+        wide.send(&[number; 3000]).expect("sent");
+        assert!(Wide::open(&fs.crash(0), 2).expect("recovered").values == wide.values, "after {number} sends");
+    }
 }
 
 #[test]
