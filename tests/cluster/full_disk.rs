@@ -94,7 +94,7 @@ impl Cluster {
 
     /// Sends until the cluster rejects records as a standalone broker does.
     fn fill(&self) {
-        let send = || self.send(2 * SMALL_DISK).inspect_err(|error| println!("{error}"));
+        let send = || self.send(2 * SMALL_DISK);
         // The deadline is for the rejection, and not for filling the disks.
         send().expect_err("the records do not fit");
         until("a rejected send", || send().is_err_and(|error| error.is_full()));
