@@ -532,8 +532,9 @@ fn stopping_run_is_not_evicted_while_finishing_last_record() {
         stop.stop();
         // The stopped run no longer polls. It only waits for its record.
         let mut lent = 0;
-        for _ in 0..50 {
-            clock.advance(Duration::from_secs(600));
+        // The steps are small, because the run needs a moment to get from its last poll to that wait.
+        for _ in 0..1400 {
+            clock.advance(Duration::from_millis(500));
             lent += other.poll(Duration::from_millis(1)).expect("a poll").map_or(0, |batch| batch.len());
         }
         is_over.store(true, Ordering::SeqCst);
