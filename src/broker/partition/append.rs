@@ -57,8 +57,8 @@ impl Append {
         self.wait_or(partition, || false)
     }
 
-    /// Blocks like [`wait`](Self::wait), but only until the batch is committed if this node's disk is full. A timeout
-    /// would make the sender store the batch a second time.
+    /// Blocks like [`wait`](Self::wait). If this node's disk is full, it returns as soon as the batch is committed: the
+    /// node cannot apply it, and after a timeout the sender's retry would store it a second time.
     ///
     /// This is not for callers that go on to read the local log or its producer state. An idempotent producer would
     /// use its sequence number again, and its next batch would be dropped as a duplicate.

@@ -78,7 +78,7 @@ impl Maintenance {
             return Ok(());
         }
         let evicted = self.evict(partitions, now, mark, kept, |partition, end| self.trim(partition, end));
-        // Appends that have arrived since the deletions do not make them a failure.
+        // If more could be deleted, do not measure again: concurrent appends would make the cleanup look exhausted.
         if matches!(evicted, Ok(true)) {
             self.budget.record_cleanup(false)
         } else {
@@ -146,7 +146,7 @@ impl Maintenance {
     /// Frees space for an allocation of `needed` bytes, without taking an append lock. The caller holds `space_lock`.
     /// Returns whether any was freed.
     fn reclaim_locked(&self, needed: u64, is_over_budget: bool) -> bool {
-        // Until then, a topic of lower priority may be missing from `open`.
+        // Until the loader has run once, a topic of lower priority may be missing from `open`.
         let are_all_open = !self.is_first_load_due();
         let (now, mut kept, mut open) = (self.clock.now(), HousekeepingReport::default(), self.open_partitions());
         // The records of a replica are deleted through its Raft group.
@@ -174,8 +174,8 @@ impl Maintenance {
         if had_preallocated {
             self.measure_locked();
         }
-        // If the disk is what is full, the budget must not delete records early. Otherwise it deletes even if the new
-        // measurement has found room for this allocation, because the next thread would take that room.
+        // A full disk alone must not make the budget delete records early. If the budget has rejected the allocation,
+        // delete even if the new measurement shows room for it, because another thread may take that room first.
         if let Some(limit) = self.budget.limit().filter(|limit| needed <= *limit && are_all_open)
             && (is_over_budget || self.budget.used().saturating_add(needed) > limit)
         {
