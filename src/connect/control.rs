@@ -1,6 +1,6 @@
 //! The state that a pipeline's thread shares with its handle: the status, the request to stop, and alerts.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
@@ -16,6 +16,8 @@ use crate::platform::time::Deadline;
 
 /// The shortest time between two alerts about a pipeline's dead letters.
 const DEAD_LETTER_ALERT_INTERVAL: Duration = Duration::from_secs(60);
+/// The most alerts that one report of problems raises. A migration can affect thousands of tables at once.
+const PROBLEM_ALERTS_MAX: usize = 10;
 
 /// The state that a pipeline's thread shares with its handle.
 pub(super) struct Control {
@@ -42,6 +44,10 @@ struct State {
     notice: Option<String>,
     /// The same, for a problem that has raised an alert.
     warning: Option<String>,
+    /// The connector's problems that do not stop it, by kind.
+    problems: BTreeMap<&'static str, BTreeSet<String>>,
+    /// The tables for which a source has been asked to take a snapshot.
+    snapshot_requests: Vec<String>,
     /// The time before which dead letters raise no further alert.
     silent_until: Option<Deadline>,
 }
@@ -49,8 +55,19 @@ struct State {
 impl Control {
     pub(super) fn new(status: PipelineStatus, broker: &Arc<BrokerContext>, retained_bytes_max: u64) -> Self {
         let name = status.name.clone();
-        let (is_stopping, has_ended, asked, answered, delivered, notice, warning, silent_until) = Default::default();
-        let state = State { status, is_stopping, has_ended, asked, answered, delivered, notice, warning, silent_until };
+        let state = State {
+            status,
+            is_stopping: false,
+            has_ended: false,
+            asked: 0,
+            answered: 0,
+            delivered: None,
+            notice: None,
+            warning: None,
+            problems: BTreeMap::new(),
+            snapshot_requests: Vec::new(),
+            silent_until: None,
+        };
         let (state, changed) = (Mutex::new(state), Condvar::new());
         Self { name, broker: Arc::downgrade(broker), retained_bytes_max, state, changed }
     }
@@ -79,6 +96,40 @@ impl Control {
             (Some(_), None) => self.alert(Alert::PipelineRecovered { pipeline: self.name.clone() }),
             _ => {}
         }
+    }
+
+    /// Replaces the problems of one `kind` that do not stop the pipeline. The status shows them, and each new one raises
+    /// an alert. They outlast a retry, so a connector reports each kind again after it has opened.
+    pub(super) fn set_problems(&self, kind: &'static str, problems: impl IntoIterator<Item = String>) {
+        let problems: BTreeSet<_> = problems.into_iter().collect();
+        let mut state = self.state.lock();
+        let before = state.problems.remove(kind).unwrap_or_default();
+        let new: Vec<_> = problems.difference(&before).take(PROBLEM_ALERTS_MAX).cloned().collect();
+        state.problems.extend((!problems.is_empty()).then_some((kind, problems)));
+        let has_recovered = !before.is_empty() && state.problems.is_empty();
+        drop(state);
+        for reason in new {
+            self.alert(Alert::PipelineWarning { pipeline: self.name.clone(), reason });
+        }
+        if has_recovered {
+            self.alert(Alert::PipelineRecovered { pipeline: self.name.clone() });
+        }
+    }
+
+    /// Asks the source for a new snapshot of `table`, which is written as in its `tables` option.
+    pub(super) fn request_snapshot(&self, table: &str) {
+        self.state.lock().snapshot_requests.push(table.into());
+    }
+
+    /// Returns the requests for snapshots that the source has not [accepted](Self::accept_snapshot_requests) yet.
+    pub(super) fn snapshot_requests(&self) -> Vec<String> {
+        self.state.lock().snapshot_requests.clone()
+    }
+
+    /// Removes the first `count` requests for snapshots, because the source's durable checkpoint has them.
+    pub(super) fn accept_snapshot_requests(&self, count: usize) {
+        self.state.lock().snapshot_requests.drain(..count);
+        self.changed.notify_all();
     }
 
     pub(super) fn set_retained_bytes(&self, bytes: u64) {
@@ -242,7 +293,12 @@ impl ReportsStatus for Control {
             let state = self.state.lock();
             let is_running = state.status.state == PipelineState::Running;
             let notice = state.warning.as_ref().or(state.notice.as_ref()).filter(|_| is_running);
-            let error = state.status.error.as_ref().or(notice).cloned();
+            let mut problems = state.problems.values().flatten().filter(|_| is_running);
+            let problem = problems.next().map(|first| match problems.count() {
+                0 => first.clone(),
+                more => format!("{first} (and {more} more)"),
+            });
+            let error = state.status.error.as_ref().or(notice).cloned().or(problem);
             (PipelineStatus { error, ..state.status.clone() }, state.delivered.clone())
         };
         if let Some(delivered) = delivered {

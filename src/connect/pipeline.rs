@@ -122,6 +122,12 @@ pub(super) fn authorize(broker: &Broker, name: &str) -> Result<Broker> {
     Ok(broker.detached())
 }
 
+/// Returns the pipeline `name`, if it runs on `broker`.
+pub(super) fn find_running(broker: &Broker, name: &str) -> Option<Arc<Control>> {
+    let running = broker.service(Running::default);
+    running.0.lock().iter().find(|control| control.name() == name && !control.has_ended()).cloned()
+}
+
 /// The pipelines of a broker whose threads may be running.
 #[derive(Default)]
 struct Running(Mutex<Vec<Arc<Control>>>);

@@ -205,7 +205,15 @@ pub enum Alert {
         /// The first error of the outage.
         reason: String,
     },
-    /// A pipeline that was retrying has made progress.
+    /// A pipeline runs, but has a problem that needs attention, such as a table whose copy is incomplete. Its status
+    /// shows the problem for as long as it lasts.
+    PipelineWarning {
+        /// The pipeline's name.
+        pipeline: String,
+        /// What is wrong, and what to do.
+        reason: String,
+    },
+    /// A pipeline that was retrying has made progress, or its last warning has ended.
     PipelineRecovered {
         /// The pipeline's name.
         pipeline: String,
@@ -414,6 +422,7 @@ impl fmt::Display for Alert {
             }
             Self::PipelineFailed { pipeline, reason } => write!(f, "pipeline {pipeline:?} has failed: {reason}"),
             Self::PipelineRetrying { pipeline, reason } => write!(f, "pipeline {pipeline:?} is retrying: {reason}"),
+            Self::PipelineWarning { pipeline, reason } => write!(f, "pipeline {pipeline:?} has a warning: {reason}"),
             Self::PipelineRecovered { pipeline } => write!(f, "pipeline {pipeline:?} has recovered"),
             Self::DeadLetterWritten { pipeline, topic, reason } => {
                 write!(f, "pipeline {pipeline:?} has written a bad record to {topic}: {reason}")

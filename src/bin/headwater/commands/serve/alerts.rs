@@ -104,6 +104,7 @@ impl From<Alert> for AlertJson {
             Alert::DiskBudgetShort { .. } => Self::new("disk_budget_short"),
             Alert::PipelineFailed { pipeline, .. } => Self::of_pipeline("pipeline_failed", pipeline),
             Alert::PipelineRetrying { pipeline, .. } => Self::of_pipeline("pipeline_retrying", pipeline),
+            Alert::PipelineWarning { pipeline, .. } => Self::of_pipeline("pipeline_warning", pipeline),
             Alert::PipelineRecovered { pipeline } => Self::of_pipeline("pipeline_recovered", pipeline),
             Alert::DeadLetterWritten { pipeline, .. } => Self::of_pipeline("dead_letter_written", pipeline),
             Alert::SourceRetainsData { pipeline, bytes } => {
