@@ -11,6 +11,14 @@ mod postgres_server;
 mod postgres_source;
 #[cfg(feature = "postgres")]
 mod postgres_sink;
+#[cfg(feature = "postgres")]
+mod postgres_switch;
+#[cfg(all(feature = "postgres", feature = "tls"))]
+mod postgres_tls;
+#[cfg(all(feature = "postgres", feature = "sqlite"))]
+mod routing;
+#[cfg(all(feature = "postgres", feature = "sqlite"))]
+mod verify;
 #[cfg(feature = "kafka")]
 mod kafka;
 #[cfg(feature = "http")]

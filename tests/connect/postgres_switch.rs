@@ -1,0 +1,1 @@
+//! A PostgreSQL target that is ready for a switch.

@@ -1,0 +1,1 @@
+//! What both SQL sinks do with change events.
