@@ -25,6 +25,12 @@ impl Emitter<'_> {
         self.0.default_topic()
     }
 
+    /// Returns whether the pipeline's topic is compacted.
+    #[cfg(any(feature = "postgres", feature = "sqlite"))]
+    pub(super) fn is_topic_compacted(&self) -> Result<bool, ConnectorError> {
+        Ok(self.0.is_compacted(self.topic())?)
+    }
+
     /// Emits a record to the pipeline's topic.
     ///
     /// A record without a position is never recognised as a repeat. Use that for data that cannot be read twice in the

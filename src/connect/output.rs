@@ -27,13 +27,15 @@ use crate::connect::error::ConnectorError;
 use crate::connect::ownership::group_of;
 use crate::connect::position::{Checkpoint, SourcePosition};
 use crate::connect::reader::open_by_id;
-use crate::connect::state::{BLOB_BYTES_MAX, Progress, SourceState};
+use crate::connect::state::{Progress, SourceState};
 use crate::connect::transform::Transforms;
 
 /// The size of the buffered records at which a source should end its poll.
 const FULL_BYTES: usize = 4 << 20;
 /// The size at which an emit flushes, because the source has not ended its poll.
 const FORCED_BYTES: usize = 4 * FULL_BYTES;
+/// The largest checkpoint.
+const CHECKPOINT_BYTES_MAX: usize = 1 << 20;
 /// The pause before an append is tried again on a full disk.
 const SPACE_PAUSE: Duration = Duration::from_secs(1);
 
@@ -141,6 +143,19 @@ impl Output {
 
     pub(super) fn durable_checkpoint(&self) -> Option<&Checkpoint> {
         self.durable.checkpoint.as_ref()
+    }
+
+    /// Returns the highest position of `stream` that the log has beyond the durable checkpoint.
+    pub(super) fn stored_position(&self, stream: u64) -> Option<u128> {
+        self.durable.marks.iter().filter(|((_, id, _), _)| *id == stream).map(|(_, mark)| mark.at).max()
+    }
+
+    /// Returns whether `topic` exists and is compacted.
+    pub(super) fn is_compacted(&self, topic: &str) -> Result<bool> {
+        match self.context.ownership.broker().topic(topic).open() {
+            Err(Error::UnknownTopic { .. }) => Ok(false),
+            opened => Ok(opened?.config().cleanup_policy.compacts()),
+        }
     }
 
     pub(super) fn emitted(&self) -> u64 {
@@ -329,10 +344,10 @@ impl Output {
         if self.is_in_transaction {
             return Err(ConnectorError::fatal("the source returned a checkpoint in the middle of a transaction"));
         }
-        if checkpoint.0.len() > BLOB_BYTES_MAX {
+        if checkpoint.0.len() > CHECKPOINT_BYTES_MAX {
             let size = checkpoint.0.len();
             return Err(ConnectorError::fatal(format!(
-                "the checkpoint has {size} bytes; the limit is {BLOB_BYTES_MAX}"
+                "the checkpoint has {size} bytes; the limit is {CHECKPOINT_BYTES_MAX}"
             )));
         }
         let is_new =

@@ -21,7 +21,7 @@ pub struct SourcePosition {
 }
 
 /// The point at which a source resumes, in the source's own encoding. It is stored with every flush, so keep it small.
-/// The limit is 256 KiB.
+/// The limit is 1 MiB.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct Checkpoint(pub Vec<u8>);
 

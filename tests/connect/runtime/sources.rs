@@ -321,14 +321,14 @@ fn checkpoint_of_the_stated_limit_is_stored() {
         }
     }
 
-    let (dir, limit) = (tempfile::tempdir().expect("a directory"), 256 << 10);
+    let (dir, limit) = (tempfile::tempdir().expect("a directory"), 1 << 20);
     let run = |end| {
         let broker = Broker::open(dir.path()).expect("a broker");
         let pipeline = broker.source("in", Growing(limit - 3, end)).linger(Duration::ZERO).start().expect("started");
         (pipeline.wait_until_caught_up(LONG), values(&broker, "in").len())
     };
     assert_eq!([run(limit - 1), run(limit)], [(Ok(()), 2), (Ok(()), 3)]);
-    assert!(run(limit + 1).0.expect_err("too large").to_string().contains("the limit is 262144"));
+    assert!(run(limit + 1).0.expect_err("too large").to_string().contains("the limit is 1048576"));
 }
 
 #[test]
