@@ -1,0 +1,108 @@
+"""Compares the copies in migrations.py with the source, without any code of Headwater.
+
+A copy must have every captured table, with the same rows. It may lack generated columns. It may also keep a table that
+is no longer captured, and a dropped column that holds only NULL.
+"""
+
+import collections
+import contextlib
+import json
+import pathlib
+import re
+import sqlite3
+from collections.abc import Callable
+
+import psycopg
+from migration_catalog import Table
+
+# The names of the columns, and the rows.
+Contents = tuple[list[str], list[list[object]]]
+
+# What the SQLite sink stores for the text form of a value, by the OID of its type. Other types stay text.
+IN_SQLITE: dict[int, Callable[[str], object]] = {
+    16: lambda text: int(text == "t"),
+    17: lambda text: bytes.fromhex(text[2:]),
+    **dict.fromkeys([20, 21, 23, 26], int),
+    **dict.fromkeys([700, 701], float),
+    **dict.fromkeys([1114, 1184], lambda text: text.replace(" ", "T").replace("+00", "Z")),
+}
+INTEGER_ARRAY = 1007
+
+
+def read_postgres(connection: psycopg.Connection, relation: str) -> tuple[Contents, list[int]]:
+    """Returns the values in their text form, and the OIDs of their types."""
+    result = connection.execute(f"SELECT * FROM {relation}").pgresult
+    fields = range(result.nfields)
+    rows = [[result.get_value(row, field) for field in fields] for row in range(result.ntuples)]
+    texts = [[None if value is None else value.decode() for value in row] for row in rows]
+    return ([result.fname(field).decode() for field in fields], texts), [result.ftype(field) for field in fields]
+
+
+def read_sqlite(path: pathlib.Path, table: Table) -> Contents:
+    with contextlib.closing(sqlite3.connect(f"file:{path}?mode=ro", uri=True, timeout=30)) as connection:
+        cursor = connection.execute(f'SELECT * FROM "{table.name}"')
+        return [column[0] for column in cursor.description], [list(row) for row in cursor]
+
+
+def array_as_json(text: str, convert: Callable[[str], object]) -> str:
+    def element(item: str) -> object:
+        return None if item == "NULL" else convert(re.sub(r"\\(.)", r"\1", item[1:-1]) if item[0] == '"' else item)
+
+    items = re.findall(r'"(?:[^"\\]|\\.)*"|[^,]+', text[1:-1])
+    return json.dumps([element(item) for item in items], separators=(",", ":"), ensure_ascii=False)
+
+
+def as_in_sqlite(table: Table, contents: Contents, types: list[int]) -> Contents:
+    def convert(text: str, category: str, oid: int) -> object:
+        if category == "A":
+            return array_as_json(text, int if oid == INTEGER_ARRAY else str)
+        return IN_SQLITE.get(oid, str)(text)
+
+    names, rows = contents
+    kinds = [(column.category, oid) for column, oid in zip(table.columns, types, strict=True)]
+    return names, [[None if text is None else convert(text, *kind) for text, kind in zip(row, kinds)] for row in rows]
+
+
+def difference(table: Table, source: Contents, copy: Contents) -> str | None:
+    names, rows = copy
+    required = [column.name for column in table.stored]
+    if missing := [name for name in required if name not in names]:
+        return f"lacks the columns {missing}"
+    filled = [name for index, name in enumerate(names) if any(row[index] is not None for row in rows)]
+    if extra := [name for name in filled if name not in source[0]]:
+        return f"has values in the dropped columns {extra}"
+    compared = [name for name in source[0] if name in required or name in filled]
+
+    def count(contents: Contents) -> collections.Counter[tuple[object, ...]]:
+        places = [contents[0].index(name) for name in compared]
+        return collections.Counter(tuple(row[place] for place in places) for row in contents[1])
+
+    lacking, surplus = count(source) - count(copy), count(copy) - count(source)
+    if not lacking and not surplus:
+        return None
+
+    def example(rows: collections.Counter[tuple[object, ...]]) -> str:
+        values = [f"{name}={value!r:.40}" for name, value in zip(compared, min(rows, key=repr, default=[]))]
+        return f"{rows.total()} rows" + (f", such as {' '.join(values)}" if rows else "")
+
+    return f"lacks {example(lacking)}\n      and has in excess {example(surplus)}"
+
+
+def differences(
+    tables: list[Table], source: psycopg.Connection, target: psycopg.Connection, sqlite: pathlib.Path
+) -> dict[str, list[str]]:
+    """Returns what is wrong in the copies `pg` and `lite`. A copy that is right has no entry."""
+    found = collections.defaultdict(list)
+    for table in tables:
+        contents, types = read_postgres(source, str(table) if table.is_partitioned else f"ONLY {table}")
+        for copy in ["pg", "lite"]:
+            try:
+                if copy == "pg":
+                    problem = difference(table, contents, read_postgres(target, f"ONLY {table}")[0])
+                else:
+                    problem = difference(table, as_in_sqlite(table, contents, types), read_sqlite(sqlite, table))
+            except (psycopg.ProgrammingError, psycopg.errors.DeadlockDetected, sqlite3.OperationalError) as error:
+                problem = f"cannot be read: {str(error).splitlines()[0]}"
+            if problem:
+                found[copy].append(f"{table} {problem}")
+    return dict(found)

@@ -1,0 +1,277 @@
+"""Runs random migrations on a captured PostgreSQL database, and compares a PostgreSQL and a SQLite copy with it.
+
+Each seed has its own schema, source and sinks. It runs forms of DDL from migration_forms.py, mixed with writes. The
+seeds of a batch share the servers and the broker, and so the kills, the crashes and, from version 17 on, a switchover.
+
+A seed has healed if both copies become equal to the source without an operator, first without any further write and
+then again after one. It is reported if a copy differs, and the status of the source or of that copy's sink shows a
+failure or a problem. Otherwise it is silent. The test fails if a seed is silent, or if fewer than 95 % have healed.
+
+A seed fixes the statements, and a batch's first seed fixes the faults. Neither fixes their timing.
+"""
+
+import argparse
+import collections
+import concurrent.futures
+import contextlib
+import dataclasses
+import itertools
+import json
+import math
+import os
+import pathlib
+import random
+import subprocess
+import sys
+import time
+
+from migration_catalog import SAMPLE
+from migration_copies import differences
+from migration_forms import FORMS, SETUP
+from migration_scenario import Scenario
+from migration_servers import Server, Standby
+from servers import PATIENCE, Broker, until, workspace
+
+HEALED_MIN = 0.95
+# The seconds without progress after which a difference is final. A pipeline pauses for up to 10 s before a retry.
+QUIET = 15
+Status = dict[str, object]
+
+
+@dataclasses.dataclass
+class Outcome:
+    seed: int
+    verdict: str
+    forms: list[str]
+    deadlocks: int
+    details: str
+
+
+class Batch:
+    def __init__(self, stack: contextlib.ExitStack, root: pathlib.Path, seeds: range, options: argparse.Namespace):
+        self.root, self.seeds, self.options = root, seeds, options
+        self.chance = random.Random(f"faults {seeds[0]}")
+        self.source, self.target = Server(stack, root, "source"), Server(stack, root, "target")
+        self.session = self.source.session()
+        stack.callback(lambda: self.session.close())
+        version = self.session.info.server_version // 10000
+        for statement in [SAMPLE, *SETUP]:
+            self.session.execute(statement)
+        if version >= 15:
+            self.session.execute("CREATE TABLESPACE other LOCATION ''")
+        forms = [form for form in FORMS if not options.forms or form.__name__ in options.forms]
+        self.forms = [form for form in forms if form.__name__ not in options.without]
+        self.scenarios = [Scenario(seed, self.session, options.listed) for seed in seeds]
+        self.standby = Standby(stack, root, self.source) if version >= 17 and options.faults else None
+        self.broker = Broker(stack, root, "\n".join(map(self.pipelines, self.scenarios)))
+
+    def pipelines(self, scenario: Scenario) -> str:
+        name = scenario.schema
+        return f"""
+            [source.{name}]\n{self.source.settings()}\ntables = {json.dumps(scenario.listed or [f"{name}.*"])}
+            [sink.{name}_pg]\n{self.target.settings()}\ntopics = ["{name}"]
+            [sink.{name}_lite]\ntype = "sqlite"\npath = "{name}.sqlite"\ntopics = ["{name}"]"""
+
+    def statuses(self) -> dict[str, Status]:
+        def read() -> dict[str, Status]:
+            assert self.broker.process.poll() is None, f"the broker has exited with {self.broker.process.returncode}"
+            # Before that, the command would open the directory itself.
+            if not self.broker.find("(listening) "):
+                return {}
+            command = [self.broker.program, "pipelines", "status", "--json", "--dir", "data"]
+            output = subprocess.run(command, cwd=self.root, capture_output=True, text=True, check=False).stdout
+            rows = [json.loads(line) for line in output.splitlines()]
+            return {row["pipeline"]: row for row in rows if "pipeline" in row}
+
+        return until("the status of the pipelines", lambda: len(found := read()) == 3 * len(self.seeds) and found, 0.1)
+
+    def note(self, event: str) -> None:
+        for scenario in self.scenarios:
+            scenario.log.append(f"-- {event}")
+
+    def reconnect(self) -> None:
+        self.session.close()
+        self.session = self.source.session()
+        for scenario in self.scenarios:
+            scenario.connection = self.session
+
+    def start_broker(self) -> None:
+        if self.broker.process.returncode is not None:
+            self.note("the broker starts")
+            self.broker.start()
+
+    def switch_over(self, standby: Standby) -> None:
+        self.start_broker()
+
+        def is_ready() -> bool:
+            failed = {f"headwater_{name}" for name, status in self.statuses().items() if status["state"] == "failed"}
+            return standby.unsynchronised_slots() <= failed
+
+        until("the synchronisation of the slots", is_ready, 0.3)
+        standby.take_over()
+        self.reconnect()
+
+    def inject(self, fault: str) -> None:
+        if fault == "switchover" and self.standby:
+            self.switch_over(self.standby)
+        elif fault == "crash of the source":
+            self.source.crash()
+            self.source.start()
+            self.reconnect()
+        elif fault == "crash of the target":
+            self.target.crash()
+            self.target.start()
+        else:
+            assert self.broker.process.poll() in (None, -9), f"the broker exited with {self.broker.process.returncode}"
+            self.broker.kill()
+        self.note(fault)
+        if fault == "kill of the broker":
+            self.start_broker()
+
+    def migrate(self) -> None:
+        def has_begun() -> bool:
+            return all(status["records"] or status["error"] for status in self.statuses().values())
+
+        until("the first snapshots", has_begun, 0.3)
+        faults = ["kill of the broker", "outage of the broker", "crash of the source", "crash of the target"]
+        faults += ["switchover"] * bool(self.standby)
+        steps = range(self.options.steps)
+        moments = [(self.chance.choice(steps), self.chance.choice(self.seeds)) for _ in faults]
+        plan = list(zip(moments, faults)) if self.options.faults else []
+        for step in steps:
+            was_down = self.broker.process.returncode is not None
+            for scenario in self.scenarios:
+                for fault in [fault for moment, fault in plan if moment == (step, scenario.seed)]:
+                    self.inject(fault)
+                scenario.step(self.forms)
+            if was_down:
+                self.start_broker()
+            # The pipelines see some states of the schema, and are too late for others.
+            time.sleep(self.chance.choice([0, 0, 0.3, 1.2]))
+        for scenario in self.scenarios:
+            scenario.complete(math.inf)
+        self.start_broker()
+
+    def judge(self) -> list[Outcome]:
+        """Waits until each seed's copies are equal, or its pipelines have stopped making progress."""
+        outcomes, waiting, written = [], list(self.scenarios), set()
+        progress: dict[int, tuple[object, float]] = {}
+        deadline = time.monotonic() + PATIENCE
+        with self.target.session() as target:
+            while waiting:
+                statuses, now = self.statuses(), time.monotonic()
+                for scenario in list(waiting):
+                    name, seed = scenario.schema, scenario.seed
+                    own = {copy: statuses[f"{name}_{copy}"] for copy in ["pg", "lite"]} | {"source": statuses[name]}
+                    found = differences(scenario.captured(), self.session, target, self.root / f"{name}.sqlite")
+                    state = [found, [(status["records"], status["state"] == "starting") for status in own.values()]]
+                    if seed not in progress or progress[seed][0] != state:
+                        progress[seed] = state, now
+                    has_failed = all("failed" in (own["source"]["state"], own[copy]["state"]) for copy in found)
+                    if not found and seed not in written:
+                        written.add(seed)
+                        del progress[seed]
+                        scenario.log.append("-- the copies are equal")
+                        scenario.write_everywhere()
+                    elif has_failed or now > min(progress[seed][1] + self.options.quiet, deadline):
+                        waiting.remove(scenario)
+                        outcomes.append(self.outcome(scenario, found, own))
+                time.sleep(0.5 if waiting else 0)
+        return outcomes
+
+    def outcome(self, scenario: Scenario, found: dict[str, list[str]], statuses: dict[str, Status]) -> Outcome:
+        is_reported = all(statuses["source"]["error"] or statuses[copy]["error"] for copy in found)
+        verdict = "healed" if not found else "reported" if is_reported else "silent"
+        lines = [f"── seed {scenario.seed}: {verdict}; tables = {scenario.listed or 'all'}"]
+        lines += [f"  {statement:.{self.options.width}}" for statement in scenario.log]
+        lines += [f"  {copy}: {problem}" for copy, problems in found.items() for problem in problems]
+        lines += [f"  status of {name}: {it['state']}, lag {it['lag']}, {it['error']}" for name, it in statuses.items()]
+        repeat = [sys.argv[0], os.environ["HEADWATER"], os.environ["PG_BIN"], *self.options.shaping]
+        lines += [f"  repeat: {' '.join(repeat)} 1 --first {scenario.seed}"]
+        lines += [f"  with the same faults: {' '.join(repeat)} {len(self.seeds)} --first {self.seeds[0]}"]
+        return Outcome(scenario.seed, verdict, scenario.forms, scenario.counts["deadlocks"], "\n".join(lines))
+
+
+def run_batch(seeds: range, options: argparse.Namespace) -> list[Outcome]:
+    times = [time.monotonic()]
+    with workspace() as (stack, root):
+        batch = Batch(stack, root, seeds, options)
+        times.append(time.monotonic())
+        batch.migrate()
+        times.append(time.monotonic())
+        outcomes = batch.judge()
+        times.append(time.monotonic())
+    for outcome in outcomes:
+        if outcome.verdict != "healed":
+            print(outcome.details)
+    setup, migrations, wait = (f"{end - start:.0f} s" for start, end in itertools.pairwise(times))
+    verdicts = dict(collections.Counter(outcome.verdict for outcome in outcomes))
+    print(
+        f"seeds {seeds[0]} to {seeds[-1]}: {verdicts} (setup {setup}, migrations {migrations}, wait {wait})", flush=True
+    )
+    return outcomes
+
+
+def summarise(outcomes: list[Outcome]) -> bool:
+    """Prints the result, and returns whether the test has passed."""
+    used = collections.Counter(form for outcome in outcomes for form in set(outcome.forms))
+    unhealed = collections.Counter(form for it in outcomes if it.verdict != "healed" for form in set(it.forms))
+    if unhealed:
+        print("the forms in seeds that have not healed, and how many of the seeds with that form these are:")
+    for form in sorted(unhealed, key=lambda form: -unhealed[form] / used[form]):
+        print(f"  {unhealed[form]:4} of {used[form]:4}  {form}")
+    print(f"{sum(len(outcome.forms) for outcome in outcomes)} migrations in {len(used)} of {len(FORMS)} forms")
+    print(f"{sum(outcome.deadlocks for outcome in outcomes)} statements failed in a deadlock with a pipeline")
+    seeds = {verdict: sorted(it.seed for it in outcomes if it.verdict == verdict) for verdict in ["reported", "silent"]}
+    healed = sum(outcome.verdict == "healed" for outcome in outcomes)
+    print(f"{healed} of {len(outcomes)} seeds healed; reported: {seeds['reported']}; silent: {seeds['silent']}")
+    return not seeds["silent"] and healed >= HEALED_MIN * len(outcomes)
+
+
+def parse_arguments() -> argparse.Namespace:
+    def form_names(text: str) -> list[str]:
+        if unknown := set(text.split(",")) - {form.__name__ for form in FORMS}:
+            raise argparse.ArgumentTypeError(f"unknown forms: {sorted(unknown)}")
+        return text.split(",")
+
+    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser.add_argument("binary", help="headwater, built with all features")
+    parser.add_argument("pg_bin", help="PostgreSQL's bin directory")
+    parser.add_argument("seeds", type=int, help="the number of seeds")
+    parser.add_argument("--first", type=int, default=0, help="the first seed")
+    parser.add_argument("--batch", type=int, default=25, help="the number of seeds that share servers, at most 30")
+    parser.add_argument("--jobs", type=int, default=2, help="the number of batches that run at a time")
+    parser.add_argument("--steps", type=int, default=8, help="the number of migrations in a seed")
+    parser.add_argument("--forms", type=form_names, default=[], help="use only these forms, separated by commas")
+    parser.add_argument("--without", type=form_names, default=[], help="leave out these forms")
+    parser.add_argument("--listed", action="store_true", help="always list the tables, instead of `schema.*`")
+    parser.add_argument("--no-faults", dest="faults", action="store_false", help="no kills, crashes or switchover")
+    parser.add_argument("--quiet", type=float, default=QUIET, help="the seconds without progress that end a seed")
+    parser.add_argument("--width", type=int, default=240, help="the length at which printed statements are cut")
+    options = parser.parse_args()
+    # The options that a repetition needs as well.
+    options.shaping = [
+        f"--steps={options.steps}",
+        *["--listed"] * options.listed,
+        *["--no-faults"] * (not options.faults),
+    ]
+    options.shaping += [
+        f"--{name}={','.join(names)}" for name in ["forms", "without"] if (names := vars(options)[name])
+    ]
+    return options
+
+
+def main() -> None:
+    options = parse_arguments()
+    os.environ.update(HEADWATER=options.binary, PG_BIN=os.path.abspath(options.pg_bin))
+    seeds = range(options.first, options.first + options.seeds)
+    batches = [seeds[start : start + options.batch] for start in range(0, len(seeds), options.batch)]
+    with concurrent.futures.ProcessPoolExecutor(options.jobs) as pool:
+        results = list(pool.map(run_batch, batches, [options] * len(batches)))
+    if not summarise([outcome for outcomes in results for outcome in outcomes]):
+        sys.exit(f"failed: no seed may be silent, and {HEALED_MIN:.0%} must heal")
+    print("ok")
+
+
+if __name__ == "__main__":
+    main()
