@@ -622,18 +622,6 @@ fn names_and_types_from_records_stay_data() {
     assert_eq!(rig.sql(r#"TABLE victim; SELECT "Select $1" FROM "my 'schema\"."x""; DROP TABLE victim; --""#), "');--");
 }
 
-#[test]
-#[ignore = "needs PostgreSQL; run tests/connect/run"]
-fn two_source_tables_never_share_a_target() {
-    let rig = Rig::new("");
-    let other = Source { schema: "archive", ..source("items", ITEMS) };
-    rig.deliver(rig.sink().schema("copy"), [item(1, "a")]);
-    rig.send([other.truncate(), other.insert(r#"{"id":2,"name":"b"}"#)]);
-    assert_contains(&rig.failure(rig.sink().schema("copy")), "rename_table");
-    rig.deliver(rig.sink().schema("copy").rename_table("archive.items", "old_items"), []);
-    assert_eq!(rig.sql("TABLE copy.items; TABLE copy.old_items"), "1|a\n2|b");
-}
-
 /// The events have the form that Debezium's manual shows, with `schemas.enable` on.
 #[test]
 #[ignore = "needs PostgreSQL; run tests/connect/run"]

@@ -7,3 +7,5 @@ pub(crate) mod identifier;
 pub(crate) mod row;
 pub(crate) mod columns;
 pub(crate) mod event;
+pub(crate) mod naming;
+pub(crate) mod entry;

@@ -8,8 +8,9 @@ use std::collections::HashMap;
 use rusqlite::OptionalExtension;
 
 use crate::connect::sink::SinkRecord;
-use crate::connect::sql::columns::{COLUMNS_HEADER, Columns};
+use crate::connect::sql::entry::Entry;
 use crate::connect::sql::event::{ChangeEvent, Op, parse_key};
+use crate::connect::sql::naming::{Renames, SourceTable, shared_target};
 use crate::connect::sql::row::Row;
 use crate::connect::sqlite::apply::{apply, atomically};
 use crate::connect::sqlite::database::{Database, Failure, database_name};
@@ -24,8 +25,7 @@ pub(super) struct Replicas {
 #[derive(Debug)]
 struct Replica {
     table: Table,
-    /// The bytes that the table's source columns were parsed from.
-    header: Option<Vec<u8>>,
+    entry: Entry,
 }
 
 impl Replicas {
@@ -33,35 +33,33 @@ impl Replicas {
     pub(super) fn write(
         &mut self,
         database: &Database,
-        renames: &HashMap<String, String>,
+        renames: &Renames,
         record: &SinkRecord<'_>,
     ) -> Result<(), Failure> {
         let Some(event) = ChangeEvent::parse(record).map_err(Failure::Record)? else { return Ok(()) };
-        let header = record.header(COLUMNS_HEADER);
         let source = serde_json::to_string(&[&event.db, &event.schema, &event.table]).expect("strings are valid JSON");
         if let Some(replica) = self.by_source.get(&source)
-            && (header.is_none() || header == replica.header.as_deref())
+            && replica.entry.changed_by(record).map_err(Failure::Record)?.is_none()
             && replica.table.has_columns_for(&event.after)
         {
-            return with_key(&replica.table, &event, record, |key, row| {
+            return with_key(&replica.entry, &event, record, |key, row| {
                 apply(database, &replica.table, &event, key, row)
             });
         }
 
-        let qualified = format!("{}.{}", event.schema, event.table);
-        let name = renames.get(&qualified).or(renames.get(&*event.table)).map_or(&*event.table, String::as_str);
+        let source_table = [&event.db, &event.schema, &event.table].map(|name| name.to_string());
+        let name = renames.get(&source_table).unwrap_or(&event.table);
         let replica = atomically(database, || {
-            let stored = stored_header(database, name, &source, qualified.trim_start_matches('.'))?;
-            let former = stored.as_deref().and_then(|stored| Columns::parse(stored).ok());
-            let header = header.map(<[u8]>::to_vec).or(stored);
-            let columns = header.as_deref().map(Columns::parse).transpose().map_err(Failure::Record)?;
-            let old = Table::load(database, name, columns)?;
+            let stored = Entry::parse(stored_header(database, name, &source, &source_table)?.unwrap_or_default());
+            let former = stored.columns.clone();
+            let entry = stored.changed_by(record).map_err(Failure::Record)?.unwrap_or(stored);
+            let old = Table::load(database, name, entry.columns.clone())?;
             former.map_or(Ok(()), |former| old.check_key(database, &former))?;
             check_not_source(database, name, &event, record)?;
             if !old.exists() && old.source.is_none() && matches!(event.op, Op::Delete | Op::Truncate) {
                 return Ok(None);
             }
-            let table = with_key(&old, &event, record, |key, record_key| {
+            let table = with_key(&entry, &event, record, |key, record_key| {
                 old.widen(database, key, &event.after)?;
                 let mut table = Table::load(database, name, old.source.clone())?;
                 if !table.exists() {
@@ -73,8 +71,8 @@ impl Replicas {
                 Ok(table)
             })?;
             let sql = "INSERT OR REPLACE INTO headwater_tables VALUES (?, ?, ?)";
-            database.connection.execute(sql, (name, &source, &header))?;
-            Ok(Some(Replica { table, header }))
+            database.connection.execute(sql, (name, &source, &entry.header))?;
+            Ok(Some(Replica { table, entry }))
         })?;
         self.by_source.extend(replica.map(|replica| (source, replica)));
         Ok(())
@@ -82,7 +80,12 @@ impl Replicas {
 }
 
 /// Checks that the table `name` copies no other source than `source`, and returns its last header.
-fn stored_header(database: &Database, name: &str, source: &str, qualified: &str) -> Result<Option<Vec<u8>>, Failure> {
+fn stored_header(
+    database: &Database,
+    name: &str,
+    source: &str,
+    table: &SourceTable,
+) -> Result<Option<Vec<u8>>, Failure> {
     database.run(
         "CREATE TABLE IF NOT EXISTS headwater_tables (
             name TEXT NOT NULL PRIMARY KEY COLLATE NOCASE, source TEXT NOT NULL, columns BLOB)",
@@ -91,10 +94,7 @@ fn stored_header(database: &Database, name: &str, source: &str, qualified: &str)
         database.connection.prepare_cached("SELECT source, columns FROM headwater_tables WHERE name = ?")?;
     match query.query_row([name], |row| <(String, Option<Vec<u8>>)>::try_from(row)).optional()? {
         Some((owner, header)) if owner == source => Ok(header),
-        Some((owner, _)) if database.has_table(name)? => Err(Failure::Setup(format!(
-            "the table {name:?} is a copy of {owner}, and cannot also take the rows of {source}; give {qualified:?} \
-             another name with `rename_table`, or, if it replaces the old source, delete that row of headwater_tables"
-        ))),
+        Some((owner, _)) if database.has_table(name)? => Err(shared_target(name, &owner, table).into()),
         _ => Ok(None),
     }
 }
@@ -124,16 +124,13 @@ fn check_not_source(
 
 /// Calls `then` with the names of the key columns, and the record's key if the event alone does not identify the row.
 fn with_key<T>(
-    table: &Table,
+    entry: &Entry,
     event: &ChangeEvent<'_>,
     record: &SinkRecord<'_>,
     then: impl FnOnce(&[&str], &Row<'_>) -> Result<T, Failure>,
 ) -> Result<T, Failure> {
-    let Some(source) = &table.source else {
-        let record_key = parse_key(record).map_err(Failure::Record)?;
-        return then(&record_key.fields.iter().map(|field| &*field.name).collect::<Vec<_>>(), &record_key);
-    };
-    let key: Vec<&str> = source.key.iter().map(String::as_str).collect();
+    let key = entry.key(record).map_err(Failure::Record)?;
+    let key: Vec<&str> = key.iter().map(String::as_str).collect();
     let row = if event.op == Op::Delete { &event.before } else { &event.after };
     let is_complete = event.op == Op::Truncate || key.iter().all(|name| row.get(name).is_some());
     then(&key, &if is_complete { Row::default() } else { parse_key(record).map_err(Failure::Record)? })

@@ -1,6 +1,5 @@
 //! [`SqliteSink`], and its transactions.
 
-use std::collections::HashMap;
 use std::path::PathBuf;
 
 use crate::common::types::{PartitionId, TopicId};
@@ -9,6 +8,7 @@ use crate::connect::error::ConnectorError;
 use crate::connect::position::SinkOffset;
 use crate::connect::sink::{Sink, SinkRecord};
 use crate::connect::sql::event::parse_plain;
+use crate::connect::sql::naming::Renames;
 use crate::connect::sqlite::apply::{atomically, insert};
 use crate::connect::sqlite::database::{Database, Failure, check_directory, is_missing};
 use crate::connect::sqlite::offsets::{self, Offsets};
@@ -64,7 +64,7 @@ use crate::connect::sqlite::table::{Table, check_table_name};
 pub struct SqliteSink {
     path: PathBuf,
     append_to: Option<String>,
-    renames: HashMap<String, String>,
+    renames: Renames,
     session: Option<Session>,
 }
 
@@ -72,7 +72,7 @@ impl SqliteSink {
     /// Returns a sink that applies change events to the database at `path`. Each goes to the table that has the name of
     /// its source table, without the schema. Tombstones are skipped, and any other record is a bad record.
     pub fn new(path: impl Into<PathBuf>) -> Self {
-        Self { path: path.into(), append_to: None, renames: HashMap::new(), session: None }
+        Self { path: path.into(), append_to: None, renames: Renames::default(), session: None }
     }
 
     /// Appends each record's value, a JSON object, as a row of `table`, with a column for each field. Change events,
@@ -83,12 +83,12 @@ impl SqliteSink {
         self
     }
 
-    /// Applies the changes of the source table `from`, which is `schema.table` or `table`, to the table `to`. Two
-    /// source tables never share a target: if their names are equal or differ only in case, the pipeline stops until
-    /// one is renamed.
+    /// Applies the changes of the source table `from`, which is `table`, `schema.table` or `database.schema.table`, to
+    /// the table `to`. Two source tables never share a target: if their names are equal or differ only in case, the
+    /// pipeline stops until one is renamed.
     #[must_use]
     pub fn rename_table(mut self, from: impl Into<String>, to: impl Into<String>) -> Self {
-        self.renames.insert(from.into(), to.into());
+        self.renames.add(from.into(), to.into());
         self
     }
 
@@ -96,7 +96,7 @@ impl SqliteSink {
         if self.append_to.is_some() && !self.renames.is_empty() {
             return Err(Failure::Setup("`rename_table` is for change events; remove it or `append_to`".into()));
         }
-        let mut names = self.append_to.iter().chain(self.renames.values());
+        let mut names = self.append_to.iter().chain(self.renames.targets());
         names.try_for_each(|name| check_table_name(name)).map_err(Failure::Setup)?;
         check_directory(&self.path)
     }
@@ -161,7 +161,7 @@ impl Sink for SqliteSink {
             if database.has_table("headwater_offsets")? {
                 offsets::load(&database, pipeline)?;
             }
-            let mut names = sink.append_to.iter().chain(sink.renames.values());
+            let mut names = sink.append_to.iter().chain(sink.renames.targets());
             names.try_for_each(|name| Table::load(&database, name, None).map(drop))
         })
     }

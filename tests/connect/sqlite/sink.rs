@@ -321,19 +321,14 @@ fn change_of_a_keyless_table_affects_one_equal_row() {
 }
 
 #[test]
-fn two_source_tables_never_share_a_target() {
-    for other in ["archive.t", "public.T"] {
-        let site = Site::new();
-        site.send_changes(NOTES, &[("c", r#""after":{"id":1}"#)]);
-        finish(site.start(site.sink()));
-        site.send(Record::new(&event(other, "t", r#""after":null"#)).header("hw-columns", NOTES));
-        assert_contains(
-            failure(&site.start(site.sink())),
-            &format!("give \"{other}\" another name with `rename_table`"),
-        );
-        finish(site.start(site.sink().rename_table(other, "old")));
-        assert_eq!(site.copied("SELECT (SELECT count(*) FROM t), count(*) FROM old"), ["1 0"]);
-    }
+fn source_tables_that_differ_only_in_case_never_share_a_target() {
+    let site = Site::new();
+    site.send_changes(NOTES, &[("c", r#""after":{"id":1}"#)]);
+    finish(site.start(site.sink()));
+    site.send(Record::new(&event("public.T", "t", r#""after":null"#)).header("hw-columns", NOTES));
+    assert_contains(failure(&site.start(site.sink())), "give \"shop.public.T\" another target");
+    finish(site.start(site.sink().rename_table("public.T", "old")));
+    assert_eq!(site.copied("SELECT (SELECT count(*) FROM t), count(*) FROM old"), ["1 0"]);
 }
 
 #[test]

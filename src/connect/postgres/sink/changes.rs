@@ -13,8 +13,9 @@ use crate::connect::postgres::sink::table::{TableName, texts};
 use crate::connect::postgres::sink::target::{Problem, Target};
 use crate::connect::postgres::sink::writer::Writer;
 use crate::connect::sink::SinkRecord;
-use crate::connect::sql::columns::{COLUMNS_HEADER, Columns};
+use crate::connect::sql::entry::Entry;
 use crate::connect::sql::event::{ChangeEvent, Op, parse_key};
+use crate::connect::sql::naming::{Renames, shared_target};
 
 pub(super) const TABLES_TABLE: &str = "headwater_tables";
 pub(super) const TABLES_COLUMNS: &str = "target text PRIMARY KEY, source text NOT NULL, columns text";
@@ -23,8 +24,7 @@ pub(super) const TABLES_COLUMNS: &str = "target text PRIMARY KEY, source text NO
 #[derive(Clone, Debug, Default)]
 pub(super) struct Naming {
     pub(super) schema: Option<String>,
-    /// Source tables, each with the name of its target.
-    pub(super) renames: Vec<(String, String)>,
+    pub(super) renames: Renames,
 }
 
 impl Naming {
@@ -41,15 +41,10 @@ impl Naming {
         TableName::new(schema, table)
     }
 
-    fn renamed(&self, [db, schema, table]: &[String; 3]) -> Option<&str> {
-        let names = [format!("{db}.{schema}.{table}"), format!("{schema}.{table}"), table.clone()];
-        names.iter().find_map(|name| self.renames.iter().rfind(|(from, _)| from == name)).map(|(_, to)| to.as_str())
-    }
-
     fn target_of(&self, source: &[String; 3], default_schema: &str) -> Result<TableName, String> {
         let [_, schema, table] = source;
         let schema = if self.schema.is_some() || schema.is_empty() { default_schema } else { schema };
-        match self.renamed(source) {
+        match self.renames.get(source) {
             Some(to) => Self::parse(to, schema),
             None => Self::target(schema, table).map_err(|cause| format!("{cause}; see the sink's `rename_table`")),
         }
@@ -61,9 +56,7 @@ struct Route {
     /// The database, schema and name of the source table.
     source: [String; 3],
     target: Target,
-    /// The last `hw-columns` header, and its meaning.
-    header: Vec<u8>,
-    columns: Option<Columns>,
+    entry: Entry,
 }
 
 /// Applies change events.
@@ -91,26 +84,20 @@ impl Changes {
             self.truncate(writer)?;
         }
         let index = self.route(writer, &event)?;
-        let Route { target, header, columns, .. } = &mut self.routes[index];
-        if let Some(new_header) = record.header(COLUMNS_HEADER).filter(|new_header| new_header != header) {
-            let new_columns = Columns::parse(new_header)?;
-            target.follow(writer, &new_columns, columns.as_ref(), event.op == Op::Truncate)?;
+        let Route { target, entry, .. } = &mut self.routes[index];
+        if let Some(new) = entry.changed_by(record)?
+            && let Some(columns) = &new.columns
+        {
+            target.follow(writer, columns, entry.columns.as_ref(), event.op == Op::Truncate)?;
             let sql = format!("UPDATE {} SET columns = $2 WHERE target = $1", self.registry);
-            writer.drain()?.query_with(&sql, &[&target.name.to_string(), &String::from_utf8_lossy(new_header)])?;
-            (*header, *columns) = (new_header.into(), Some(new_columns));
+            writer.drain()?.query_with(&sql, &[&target.name.to_string(), &String::from_utf8_lossy(&new.header)])?;
+            *entry = new;
         }
-        match columns {
-            _ if event.op == Op::Truncate => {
-                self.truncated.extend((!self.truncated.contains(&index)).then_some(index));
-                Ok(())
-            }
-            Some(columns) => target.apply(writer, &event, &columns.key, || parse_key(record), record.position()),
-            None => {
-                let key = parse_key(record)?;
-                let names: Vec<_> = key.fields.iter().map(|field| field.name.clone()).collect();
-                target.apply(writer, &event, &names, || Ok(key), record.position())
-            }
+        if event.op == Op::Truncate {
+            self.truncated.extend((!self.truncated.contains(&index)).then_some(index));
+            return Ok(());
         }
+        target.apply(writer, &event, &entry.key(record)?, || parse_key(record), record.position())
     }
 
     /// Returns the index of the route for an event's table.
@@ -142,7 +129,7 @@ impl Changes {
         let [db, schema, table] = &source;
         let has_same_name = (&**db, schema, table) == (writer.drain()?.database(), &name.schema, &name.table);
         // An event does not identify its server. But a table that is being captured and was never a target is suspect.
-        if has_same_name && self.naming.renamed(&source).is_none() {
+        if has_same_name && self.naming.renames.get(&source).is_none() {
             let sql = format!(
                 "SELECT FROM pg_publication_tables WHERE schemaname = $1 AND tablename = $2 \
                  AND EXISTS (SELECT FROM pg_replication_slots WHERE database = current_database()) \
@@ -165,13 +152,9 @@ impl Changes {
         let owner =
             self.routes.iter().find(|route| route.target.name == name).map_or(owner, |route| label(&route.source));
         if owner != wanted {
-            return Err(ConnectorError::fatal(format!(
-                "the table {name} copies {owner}, so it cannot also copy {wanted}; give that one another target with the \
-                 sink's `rename_table`, or, if it replaces the first, delete the target's row from {registry}"
-            )));
+            return Err(shared_target(&target, &owner, &source));
         }
-        let (target, columns) = (Target::open(writer, name, Scalar::Text)?, Columns::parse(header.as_bytes()).ok());
-        Ok(Route { source, target, header: if columns.is_some() { header.into() } else { Vec::new() }, columns })
+        Ok(Route { source, target: Target::open(writer, name, Scalar::Text)?, entry: Entry::parse(header.into()) })
     }
 
     /// Empties the tables of the last events together, because foreign keys may connect them.

@@ -105,7 +105,7 @@ impl PostgresSink {
     /// renamed.
     #[must_use]
     pub fn rename_table(mut self, from: impl Into<String>, to: impl Into<String>) -> Self {
-        self.naming.renames.push((from.into(), to.into()));
+        self.naming.renames.add(from.into(), to.into());
         self
     }
 
@@ -153,7 +153,7 @@ impl PostgresSink {
             ),
             None => TableName::new(&offsets.schema, TABLES_TABLE),
         };
-        for (_, to) in &self.naming.renames {
+        for to in self.naming.renames.targets() {
             Naming::parse(to, &offsets.schema).map_err(ConnectorError::fatal)?;
         }
         Ok((connection, offsets, other.map_err(ConnectorError::fatal)?))

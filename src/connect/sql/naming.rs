@@ -1,0 +1,41 @@
+//! The names of source tables, and the rules that give each one a target of its own.
+
+use crate::connect::error::ConnectorError;
+
+/// The database, schema and name of a source table. The first two are empty if its events have none.
+pub(crate) type SourceTable = [String; 3];
+
+/// Source tables, each with the name of its target.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct Renames(Vec<(String, String)>);
+
+impl Renames {
+    /// Adds a rename of `from`, which is `table`, `schema.table` or `database.schema.table`.
+    pub(crate) fn add(&mut self, from: String, to: String) {
+        self.0.retain(|(known, _)| *known != from);
+        self.0.push((from, to));
+    }
+
+    pub(crate) fn is_empty(&self) -> bool {
+        self.0.is_empty()
+    }
+
+    pub(crate) fn targets(&self) -> impl Iterator<Item = &String> {
+        self.0.iter().map(|(_, to)| to)
+    }
+
+    /// Returns the target that the most specific rename gives to a table.
+    pub(crate) fn get(&self, [db, schema, table]: &SourceTable) -> Option<&str> {
+        let names = [format!("{db}.{schema}.{table}"), format!("{schema}.{table}"), table.clone()];
+        names.iter().find_map(|name| self.0.iter().find(|(from, _)| from == name)).map(|(_, to)| to.as_str())
+    }
+}
+
+/// Returns the error for a second source table that wants `target`. Each would overwrite and truncate the other's rows.
+pub(crate) fn shared_target(target: &str, owner: &str, source: &SourceTable) -> ConnectorError {
+    let name = source.iter().filter(|part| !part.is_empty()).map(String::as_str).collect::<Vec<_>>().join(".");
+    ConnectorError::fatal(format!(
+        "the table {target} is a copy of {owner}, so it cannot also copy {name}; give {name:?} another target with the \
+         sink's `rename_table`, or, if it replaces the first, delete the target's row from headwater_tables"
+    ))
+}
