@@ -9,7 +9,7 @@ use crate::common::config::Start;
 use crate::common::error::{Error, Result};
 use crate::common::types::{Offset, TopicPartition};
 use crate::connect::ownership::{Ownership, group_of};
-use crate::connect::pipeline::authorize;
+use crate::connect::pipeline::{authorize, retire};
 use crate::connect::sink_task::SinkTask;
 use crate::connect::state::PipelineStore;
 use crate::connect::subscription::{places, resolve};
@@ -91,6 +91,7 @@ pub(super) fn forget(ownership: &Ownership) -> Result<()> {
     let (broker, name) = (ownership.broker(), ownership.name());
     ownership.delete()?;
     ownership.release();
+    retire(broker, name);
     let _status = broker.extension(PipelineStatuses::default).0.lock().remove(name);
     delete_group(broker, name).map(drop)
 }

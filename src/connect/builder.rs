@@ -26,7 +26,9 @@ impl Broker {
     /// pipeline's progress under `name`. See [`Source`] for an example.
     pub fn source(&self, name: &str, source: impl Source + 'static) -> SourceBuilder {
         let (source, linger) = (Box::new(source), Duration::from_millis(5));
-        let task = SourceTask { source, topic: name.into(), linger, transforms: Transforms::default() };
+        let takes_snapshots = matches!(source.connector(), "postgres" | "sqlite");
+        let task =
+            SourceTask { source, takes_snapshots, topic: name.into(), linger, transforms: Transforms::default() };
         let (on_bad_record, retained_bytes_max) = (OnBadRecord::Stop, 1 << 30);
         SourceBuilder { broker: self.clone(), name: name.into(), on_bad_record, retained_bytes_max, task }
     }

@@ -48,8 +48,17 @@ struct State {
     problems: BTreeMap<&'static str, BTreeSet<String>>,
     /// The tables for which a source has been asked to take a snapshot.
     snapshot_requests: Vec<String>,
+    /// Whether the last known size of the retained data was above the threshold.
+    retains_too_much: bool,
     /// The time before which dead letters raise no further alert.
     silent_until: Option<Deadline>,
+}
+
+impl State {
+    /// Returns whether the pipeline is retrying or has failed, and nobody has stopped it.
+    fn has_outage(&self) -> bool {
+        matches!(self.status.state, PipelineState::Retrying | PipelineState::Failed) && !self.is_stopping
+    }
 }
 
 impl Control {
@@ -66,6 +75,7 @@ impl Control {
             warning: None,
             problems: BTreeMap::new(),
             snapshot_requests: Vec::new(),
+            retains_too_much: false,
             silent_until: None,
         };
         let (state, changed) = (Mutex::new(state), Condvar::new());
@@ -133,10 +143,32 @@ impl Control {
     }
 
     pub(super) fn set_retained_bytes(&self, bytes: u64) {
-        let before = self.state.lock().status.retained_bytes.replace(bytes).unwrap_or(0);
-        if before <= self.retained_bytes_max && bytes > self.retained_bytes_max {
+        let is_too_much = bytes > self.retained_bytes_max;
+        let mut state = self.state.lock();
+        state.status.retained_bytes = Some(bytes);
+        if !std::mem::replace(&mut state.retains_too_much, is_too_much) && is_too_much {
+            drop(state);
             self.alert(Alert::SourceRetainsData { pipeline: self.name.clone(), bytes });
         }
+    }
+
+    /// Records the result of a source's retention probe, unless the outage has ended meanwhile.
+    pub(super) fn set_probed_bytes(&self, bytes: Option<u64>) {
+        if self.state.lock().has_outage() {
+            match bytes {
+                Some(bytes) => self.set_retained_bytes(bytes),
+                None => self.update(|status| status.retained_bytes = None),
+            }
+        }
+    }
+
+    /// Blocks until the pipeline is retrying or has failed. Returns `false` once it is stopped.
+    pub(super) fn wait_for_outage(&self) -> bool {
+        let mut state = self.state.lock();
+        while !state.has_outage() && !state.is_stopping && !state.has_ended {
+            self.changed.wait(&mut state);
+        }
+        state.has_outage()
     }
 
     /// Counts a dead letter, and raises an alert unless one was raised recently.
@@ -183,6 +215,7 @@ impl Control {
         let is_first = std::mem::replace(&mut status.state, PipelineState::Retrying) != PipelineState::Retrying;
         drop(state);
         if is_first {
+            self.changed.notify_all();
             self.alert(Alert::PipelineRetrying { pipeline: self.name.clone(), reason: reason.into() });
         }
         is_first
@@ -299,7 +332,9 @@ impl ReportsStatus for Control {
                 more => format!("{first} (and {more} more)"),
             });
             let error = state.status.error.as_ref().or(notice).cloned().or(problem);
-            (PipelineStatus { error, ..state.status.clone() }, state.delivered.clone())
+            // Nothing measures a pipeline that was stopped.
+            let retained_bytes = state.status.retained_bytes.filter(|_| !state.has_ended || state.has_outage());
+            (PipelineStatus { error, retained_bytes, ..state.status.clone() }, state.delivered.clone())
         };
         if let Some(delivered) = delivered {
             let lag = |topic: &Topic, id, committed: Option<&Offset>| {

@@ -58,7 +58,7 @@ pub use pipeline::Pipeline;
 pub use position::{CONTINUES_HEADER, Checkpoint, SinkOffset, SourcePosition};
 pub use secret::Secret;
 pub use sink::{Sink, SinkRecord, Uncommitted};
-pub use source::Source;
+pub use source::{RetentionProbe, Source};
 pub use transform::TransformError;
 
 pub use crate::broker::pipeline_status::{PipelineKind, PipelineState, PipelineStatus, SnapshotProgress};

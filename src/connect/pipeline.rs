@@ -29,6 +29,7 @@ const END_WAIT: Duration = Duration::from_secs(5);
 #[derive(Clone)]
 pub struct Pipeline {
     control: Arc<Control>,
+    takes_snapshots: bool,
     _broker: Broker,
 }
 
@@ -51,7 +52,8 @@ impl Pipeline {
         let context = own.registry().context();
         let status = PipelineStatus::new(name, T::KIND, task.connector(), PipelineState::Starting);
         let control = Arc::new(Control::new(status, context, retained_bytes_max));
-        let running = broker.service(Running::default);
+        let running = broker.extension(Running::default);
+        broker.service(|| Stopper(Arc::clone(&running)));
         running.add(&control)?;
         // On a cluster node this could wait for a quorum, so it is left to the thread.
         let taken = context.role().is_standalone().then(|| task.take_over(&own, name));
@@ -59,15 +61,17 @@ impl Pipeline {
             Err(error) if error.is_full() => Ok(None),
             taken => taken.map(|taken| taken.map(Arc::new)),
         };
+        let takes_snapshots = task.takes_snapshots();
         let started = ownership.and_then(|ownership| {
-            let supervisor = Supervisor { broker: own, control: Arc::clone(&control), on_bad_record, task, ownership };
+            let control = Arc::clone(&control);
+            let supervisor = Supervisor { broker: own, control, on_bad_record, task, ownership, is_probing: false };
             let spawned = std::thread::Builder::new().name("headwater-pipeline".into()).spawn(|| supervisor.run());
             let path = broker.data_dir().into();
             spawned.map_err(|error| Error::Io { what: "start a pipeline's thread for", path, source: Arc::new(error) })
         });
         broker.extension(PipelineStatuses::default).0.lock().insert(name.into(), Arc::clone(&control) as _);
         started.inspect_err(|error| control.ended(Some(error.to_string())))?;
-        Ok(Self { control, _broker: broker })
+        Ok(Self { control, takes_snapshots, _broker: broker })
     }
 
     /// Returns the pipeline's name.
@@ -88,6 +92,40 @@ impl Pipeline {
     /// include the pipeline's own error.
     pub fn wait_until_caught_up(&self, timeout: Duration) -> Result<(), ConnectorError> {
         self.control.wait_until_caught_up(timeout)
+    }
+
+    /// Asks a source to copy `table` again, while its other tables go on. The table is written as in the source's
+    /// `tables`, and `*` stands for all of them. The status reports a table that the source does not capture.
+    ///
+    /// This does not block. The request survives a restart once it has left
+    /// [`pending_snapshots`](Self::pending_snapshots). [`wait_until_caught_up`](Self::wait_until_caught_up) waits for
+    /// the snapshot.
+    ///
+    /// # Errors
+    /// [`ConnectorError::Fatal`] if the pipeline has ended, or is neither a PostgreSQL source nor a SQLite source with
+    /// `tables`. [`ConnectorError::Retry`] if another node runs it.
+    pub fn snapshot(&self, table: &str) -> Result<(), ConnectorError> {
+        let PipelineStatus { name, state, .. } = self.status();
+        match state {
+            _ if !self.takes_snapshots => Err(ConnectorError::fatal(format!(
+                "pipeline {name:?} cannot take snapshots; only PostgreSQL sources and SQLite sources with `tables` can"
+            ))),
+            PipelineState::Failed | PipelineState::Stopped => {
+                Err(ConnectorError::fatal(format!("pipeline {name:?} has {}; start it first", state.as_str())))
+            }
+            PipelineState::Standby => {
+                Err(ConnectorError::retry(format!("pipeline {name:?} is running on another node; ask that one")))
+            }
+            _ => {
+                self.control.request_snapshot(table);
+                Ok(())
+            }
+        }
+    }
+
+    /// Returns the tables whose [snapshots](Self::snapshot) are requested, but not yet in the source's checkpoint.
+    pub fn pending_snapshots(&self) -> Vec<String> {
+        self.control.snapshot_requests()
     }
 
     /// Stops the pipeline, and blocks until it has committed what it had read. Starting a pipeline of the same name
@@ -124,18 +162,23 @@ pub(super) fn authorize(broker: &Broker, name: &str) -> Result<Broker> {
 
 /// Returns the pipeline `name`, if it runs on `broker`.
 pub(super) fn find_running(broker: &Broker, name: &str) -> Option<Arc<Control>> {
-    let running = broker.service(Running::default);
+    let running = broker.extension(Running::default);
     running.0.lock().iter().find(|control| control.name() == name && !control.has_ended()).cloned()
 }
 
-/// The pipelines of a broker whose threads may be running.
+/// Ends the retention probe of the pipeline `name`, if that has failed.
+pub(super) fn retire(broker: &Broker, name: &str) {
+    Running::retire(&mut broker.extension(Running::default).0.lock(), name);
+}
+
+/// The pipelines of a broker whose threads may be running. One that has failed may still have a thread for its probe.
 #[derive(Default)]
 struct Running(Mutex<Vec<Arc<Control>>>);
 
 impl Running {
     fn add(&self, control: &Arc<Control>) -> Result<()> {
         let mut all = self.0.lock();
-        all.retain(|other| !other.has_ended());
+        Self::retire(&mut all, control.name());
         if all.iter().any(|other| other.name() == control.name()) {
             let limit = "a pipeline of this name is running; stop it first, or use another name".into();
             return Err(Error::InvalidConfig { setting: "pipeline name", value: control.name().into(), limit });
@@ -143,22 +186,30 @@ impl Running {
         all.push(Arc::clone(control));
         Ok(())
     }
+
+    fn retire(all: &mut Vec<Arc<Control>>, name: &str) {
+        all.extract_if(.., |control| control.name() == name && control.has_ended()).for_each(|old| old.request_stop());
+    }
 }
 
-impl BrokerService for Running {
+/// The service that stops the pipelines. It is separate from the list, because a connector's detached broker handle does
+/// not share the services.
+struct Stopper(Arc<Running>);
+
+impl BrokerService for Stopper {
     fn drain(&self, deadline: Deadline) {
         self.end();
-        let all = self.0.lock().clone();
+        let all = self.0.0.lock().clone();
         all.iter().for_each(|control| _ = control.wait_ended(deadline));
     }
 
     fn end(&self) {
-        self.0.lock().iter().for_each(|control| control.request_stop());
+        self.0.0.lock().iter().for_each(|control| control.request_stop());
     }
 
     fn wait_ended(&self) {
         self.drain(Deadline::after(END_WAIT));
         // A thread that is still blocked has had its time, and is not waited for again when the broker is dropped.
-        self.0.lock().clear();
+        self.0.0.lock().clear();
     }
 }

@@ -7,6 +7,10 @@ use crate::connect::emitter::Emitter;
 use crate::connect::error::ConnectorError;
 use crate::connect::position::Checkpoint;
 
+/// A function that connects to a source's other system, and returns how many bytes that keeps for the pipeline. It
+/// returns `None` if it cannot find out. See [`Source::retention_probe`].
+pub type RetentionProbe = Box<dyn FnMut() -> Option<u64> + Send>;
+
 /// A connector that reads another system, so that a pipeline can write its data to topics.
 ///
 /// A source must be able to repeat everything after a [`Checkpoint`]. The runtime drops the repeated records that the
@@ -92,6 +96,16 @@ pub trait Source: Send {
     /// Disconnects. It is called after each [`open`](Self::open), also a failed one, when the pipeline stops or retries.
     fn close(&mut self) {}
 
+    /// Returns a function that measures what the other system keeps for `pipeline`, such as the WAL of a replication
+    /// slot, while the source cannot [report](Context::set_retained_bytes) that itself. This call must not block.
+    ///
+    /// While the pipeline is retrying or has failed, another thread calls the function every 10 seconds. The function
+    /// needs timeouts, and outlives the source. Without one, the status of such a pipeline has no size.
+    fn retention_probe(&self, pipeline: &str) -> Option<RetentionProbe> {
+        let _ = pipeline;
+        None
+    }
+
     /// Checks the settings, the connection and the privileges, and changes nothing. The pipeline may be running
     /// elsewhere.
     ///
@@ -140,6 +154,10 @@ impl<S: Source + ?Sized> Source for Box<S> {
 
     fn close(&mut self) {
         (**self).close();
+    }
+
+    fn retention_probe(&self, pipeline: &str) -> Option<RetentionProbe> {
+        (**self).retention_probe(pipeline)
     }
 
     fn check(&mut self, pipeline: &str) -> Result<(), ConnectorError> {

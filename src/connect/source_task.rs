@@ -11,7 +11,7 @@ use crate::connect::error::ConnectorError;
 use crate::connect::output::Output;
 use crate::connect::ownership::Ownership;
 use crate::connect::position::Checkpoint;
-use crate::connect::source::Source;
+use crate::connect::source::{RetentionProbe, Source};
 use crate::connect::supervisor::Task;
 use crate::connect::transform::Transforms;
 use crate::platform::time::Deadline;
@@ -24,6 +24,8 @@ const IDLE_CHECKPOINT_DELAY: Duration = Duration::from_secs(1);
 /// A source with its settings.
 pub(super) struct SourceTask {
     pub(super) source: Box<dyn Source>,
+    /// Whether the source answers requests for snapshots.
+    pub(super) takes_snapshots: bool,
     pub(super) topic: String,
     pub(super) linger: Duration,
     pub(super) transforms: Transforms,
@@ -38,6 +40,14 @@ impl Task for SourceTask {
 
     fn take_over(&mut self, broker: &Broker, name: &str) -> Result<Ownership> {
         Ownership::take(broker, name, Self::KIND, self.connector())
+    }
+
+    fn retention_probe(&self, name: &str) -> Option<RetentionProbe> {
+        self.source.retention_probe(name)
+    }
+
+    fn takes_snapshots(&self) -> bool {
+        self.takes_snapshots
     }
 
     fn run(&mut self, context: &Context) -> Result<(), ConnectorError> {
@@ -62,7 +72,8 @@ impl SourceTask {
         let (mut request, mut idle_at) = (None, Deadline::after(POLL_WAIT));
         while !control.is_stopping() {
             ownership.group()?;
-            if std::mem::replace(&mut request, control.catch_up_request()) != request {
+            let is_new_request = std::mem::replace(&mut request, control.catch_up_request()) != request;
+            if is_new_request || self.takes_snapshots && !control.snapshot_requests().is_empty() {
                 idle_at = Deadline::after(POLL_WAIT);
             }
             let (emitted, has_waited) = (output.emitted(), idle_at.left().is_none());

@@ -12,6 +12,7 @@ use crate::connect::control::Control;
 use crate::connect::dead_letter::{OnBadRecord, Rejects};
 use crate::connect::error::ConnectorError;
 use crate::connect::ownership::Ownership;
+use crate::connect::source::RetentionProbe;
 
 /// The pause after the first failure. It doubles with each further one, until the pipeline makes progress.
 const BACKOFF_MIN: Duration = Duration::from_millis(100);
@@ -20,6 +21,8 @@ const BACKOFF_MAX: Duration = Duration::from_secs(10);
 const RETRY_AFTER_MAX: Duration = Duration::from_secs(3600);
 /// The interval at which a node in standby tries to take over.
 const STANDBY_PAUSE: Duration = Duration::from_millis(500);
+/// The interval at which a source that is retrying or has failed is probed for the data that it retains.
+const PROBE_INTERVAL: Duration = Duration::from_secs(10);
 /// The longest error text that is stored and shown, in bytes.
 const ERROR_BYTES_MAX: usize = 8192;
 
@@ -36,6 +39,16 @@ pub(super) trait Task: Send + 'static {
     /// Those of [`Ownership::take`], or an error of the log.
     fn take_over(&mut self, broker: &Broker, name: &str) -> Result<Ownership>;
 
+    /// Returns the source's [probe](crate::connect::Source::retention_probe).
+    fn retention_probe(&self, _name: &str) -> Option<RetentionProbe> {
+        None
+    }
+
+    /// Returns whether the connector is a source that answers requests for snapshots.
+    fn takes_snapshots(&self) -> bool {
+        false
+    }
+
     /// Opens the connector, moves records, and closes it. Returns `Ok` if the pipeline is stopping or should start again
     /// at once.
     ///
@@ -51,6 +64,8 @@ pub(super) struct Supervisor<T> {
     pub(super) on_bad_record: OnBadRecord,
     pub(super) task: T,
     pub(super) ownership: Option<Arc<Ownership>>,
+    /// Whether the thread for the source's retention probe has started.
+    pub(super) is_probing: bool,
 }
 
 impl<T: Task> Supervisor<T> {
@@ -60,6 +75,9 @@ impl<T: Task> Supervisor<T> {
             Err(format!("the connector or a transform panicked: {}", text.unwrap_or("no message")))
         });
         let failure = outcome.err().map(|reason| shorten(&reason).to_owned());
+        if failure.is_some() {
+            let _ = catch_unwind(AssertUnwindSafe(|| self.probe_retention()));
+        }
         if let Some(ownership) = &self.ownership {
             // The status has the failure in any case. The stored copy is for a look at a closed directory.
             let _ = failure.as_ref().map(|reason| ownership.update(|row| row.failure = reason.clone()));
@@ -79,6 +97,7 @@ impl<T: Task> Supervisor<T> {
                 Ok(()) => {}
                 Err(ConnectorError::Retry { .. }) if is_ending(&self.control) => {}
                 Err(ConnectorError::Retry { after, reason }) => {
+                    self.probe_retention();
                     let is_first = self.control.retrying(shorten(&reason));
                     backoff = if is_first { BACKOFF_MIN } else { (2 * backoff).min(BACKOFF_MAX) };
                     // The jitter keeps many gateways from returning to their hub at the same moment.
@@ -107,6 +126,26 @@ impl<T: Task> Supervisor<T> {
             Err(ConnectorError::Retry { .. }) if context.ownership.group().is_err() => self.stand_by(),
             outcome => outcome,
         }
+    }
+
+    /// Discards the size that the source has last reported, and has it measured during this outage and all later ones.
+    ///
+    /// The probe gets a thread that nobody waits for, because it may block on a server that is down. That thread holds
+    /// nothing of the broker.
+    fn probe_retention(&mut self) {
+        if self.is_probing {
+            return;
+        }
+        self.control.update(|status| status.retained_bytes = None);
+        let Some(mut probe) = self.task.retention_probe(self.control.name()) else { return };
+        let control = Arc::clone(&self.control);
+        let measure = move || {
+            while control.wait_for_outage() {
+                control.set_probed_bytes(catch_unwind(AssertUnwindSafe(&mut probe)).unwrap_or(None));
+                control.wait(PROBE_INTERVAL);
+            }
+        };
+        self.is_probing = std::thread::Builder::new().name("headwater-probe".into()).spawn(measure).is_ok();
     }
 
     fn stand_by(&self) -> Result<(), ConnectorError> {

@@ -5,3 +5,4 @@ mod sources;
 mod sinks;
 #[cfg(feature = "network")]
 mod takeover;
+mod retention;

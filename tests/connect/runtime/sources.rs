@@ -342,3 +342,16 @@ fn state_topic_stays_small() {
     let state = snapshot.topics.iter().find(|topic| topic.topic.as_str() == "__pipelines").expect("listed");
     assert!(state.partitions[0].metrics.log_start > 350, "{state:?}");
 }
+
+#[test]
+fn pipeline_without_tables_refuses_a_snapshot() {
+    let broker = Broker::in_memory().expect("a broker");
+    let source = broker.source("in", FakeSource::of(["a"])).start().expect("started");
+    let sink = broker.sink("out", Start::Earliest, FakeSink::default()).topics(["in"]).start().expect("started");
+    for pipeline in [source, sink] {
+        assert!(
+            matches!(pipeline.snapshot("t"), Err(ConnectorError::Fatal(it)) if it.contains("cannot take snapshots"))
+        );
+        assert_eq!(pipeline.pending_snapshots(), [""; 0]);
+    }
+}
