@@ -28,7 +28,19 @@ impl Emitter<'_> {
     /// Returns whether the pipeline's topic is compacted.
     #[cfg(any(feature = "postgres", feature = "sqlite"))]
     pub(super) fn is_topic_compacted(&self) -> Result<bool, ConnectorError> {
-        Ok(self.0.is_compacted(self.topic())?)
+        self.is_compacted(self.topic())
+    }
+
+    /// Returns whether `topic` exists and is compacted.
+    #[cfg(any(feature = "postgres", feature = "sqlite"))]
+    pub(super) fn is_compacted(&self, topic: &str) -> Result<bool, ConnectorError> {
+        Ok(self.0.is_compacted(topic)?)
+    }
+
+    /// Returns the highest position of `stream` that the log has beyond the durable checkpoint.
+    #[cfg(feature = "postgres")]
+    pub(super) fn stored_position(&self, stream: u64) -> Option<u128> {
+        self.0.stored_position(stream)
     }
 
     /// Emits a record to the pipeline's topic.

@@ -146,11 +146,13 @@ impl Output {
     }
 
     /// Returns the highest position of `stream` that the log has beyond the durable checkpoint.
+    #[cfg(feature = "postgres")]
     pub(super) fn stored_position(&self, stream: u64) -> Option<u128> {
         self.durable.marks.iter().filter(|((_, id, _), _)| *id == stream).map(|(_, mark)| mark.at).max()
     }
 
     /// Returns whether `topic` exists and is compacted.
+    #[cfg(any(feature = "postgres", feature = "sqlite"))]
     pub(super) fn is_compacted(&self, topic: &str) -> Result<bool> {
         match self.context.ownership.broker().topic(topic).open() {
             Err(Error::UnknownTopic { .. }) => Ok(false),

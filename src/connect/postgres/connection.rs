@@ -87,9 +87,19 @@ impl Connection {
 
     /// Runs one or more statements, and returns the rows of all.
     pub(super) fn query(&mut self, sql: &str) -> Result<Vec<Row>, PostgresError> {
-        frontend::query(sql, &mut self.wire.output).map_err(unsendable)?;
-        self.flush()?;
+        self.send_query(sql)?;
         self.read_rows()
+    }
+
+    /// Sends statements without waiting. [`read_rows`](Self::read_rows) returns their result.
+    pub(super) fn send_query(&mut self, sql: &str) -> Result<(), PostgresError> {
+        frontend::query(sql, &mut self.wire.output).map_err(unsendable)?;
+        self.flush()
+    }
+
+    /// Returns whether the server begins to answer within `timeout`.
+    pub(super) fn has_reply(&mut self, timeout: Duration) -> Result<bool, PostgresError> {
+        self.wire.has_input(timeout)
     }
 
     /// Runs one statement with the values of `$1`, `$2` and so on.
@@ -194,7 +204,8 @@ impl Connection {
         }
     }
 
-    fn read_rows(&mut self) -> Result<Vec<Row>, PostgresError> {
+    /// Reads until the server is ready for the next query, and returns the rows.
+    pub(super) fn read_rows(&mut self) -> Result<Vec<Row>, PostgresError> {
         let mut rows = Vec::new();
         self.read_results(|tag, body| {
             if tag == b'D' {
@@ -226,8 +237,18 @@ impl Connection {
 
     /// Runs `COPY … TO STDOUT` or `START_REPLICATION`, and blocks until the server has started to copy.
     pub(super) fn start_copy(&mut self, sql: &str) -> Result<(), PostgresError> {
-        frontend::query(sql, &mut self.wire.output).map_err(unsendable)?;
+        self.send_query(sql)?;
+        self.await_copy()
+    }
+
+    /// Does the same for a statement in the session's client encoding. It must have no NUL character.
+    pub(super) fn start_copy_encoded(&mut self, sql: &[u8]) -> Result<(), PostgresError> {
+        self.queue(b'Q', |body| body.put(sql.chain(&b"\0"[..])));
         self.flush()?;
+        self.await_copy()
+    }
+
+    fn await_copy(&mut self) -> Result<(), PostgresError> {
         loop {
             let message = self.wire.receive()?;
             match message.tag {

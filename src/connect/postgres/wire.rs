@@ -159,6 +159,11 @@ impl Wire {
         }
     }
 
+    /// Returns whether any part of a message has arrived after `timeout`.
+    pub(super) fn has_input(&mut self, timeout: Duration) -> Result<bool, PostgresError> {
+        Ok(!self.unread.is_empty() || self.fill(timeout).map_err(|error| self.patience.failed(&error))?)
+    }
+
     #[inline]
     pub(super) fn body(&self, message: &Message) -> &[u8] {
         &self.input[message.body.clone()]

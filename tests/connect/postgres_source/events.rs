@@ -1,10 +1,11 @@
 //! The content of change events: the envelope, values, keys and names.
 
+use headwater::CleanupPolicy;
 use headwater::connect::OnBadRecord;
 use serde_json::{Value, json};
 
-use super::{ITEMS, Shop};
-use crate::support::{LONG, header, records, values};
+use super::{ITEMS, Shop, await_problem};
+use crate::support::{LONG, failure, header, records, values};
 
 #[test]
 #[ignore = "needs PostgreSQL; run tests/connect/run"]
@@ -153,10 +154,10 @@ fn key_is_the_replica_identity_or_with_full_identity_the_primary_key() {
     let keys =
         records(&shop.broker, "shop").into_iter().skip(3).map(|record| String::from_utf8(record.key.unwrap()).unwrap());
     assert_eq!(
-        Vec::from_iter(keys),
+        Vec::from_iter(keys.take(6)),
         [r#"{"b":2,"a":1}"#, r#"{"code":7}"#, r#"{"id":1}"#, r#"{"b":2,"a":3}"#, r#"{"code":7}"#, r#"{"id":1}"#]
     );
-    let before = Vec::from_iter(shop.events()[6..].iter().map(|event| event["before"].clone()));
+    let before = Vec::from_iter(shop.events()[6..9].iter().map(|event| event["before"].clone()));
     assert_eq!(before, [json!({"a": 1, "b": 2}), json!({"code": 7}), json!({"note": "a", "id": 1})]);
 }
 
@@ -176,9 +177,10 @@ fn partitions_appear_as_their_table_without_generated_and_dropped_columns() {
     }
     let pipeline = shop.start(shop.source(&["sales", "items"]));
     shop.sql("CREATE TABLE high PARTITION OF sales DEFAULT; UPDATE sales SET n = 6; UPDATE sales SET id = 11");
+    pipeline.wait_until_caught_up(LONG).unwrap();
     shop.sql("TRUNCATE sales, items");
     pipeline.wait_until_caught_up(LONG).unwrap();
-    assert_eq!(shop.summary()[2..], ["r sales 1", "u sales 1", "d sales 1", "c sales 11", "t sales", "t items"]);
+    assert_eq!(shop.summary()[2..8], ["r sales 1", "u sales 1", "d sales 1", "c sales 11", "t sales", "t items"]);
     assert_eq!(
         Vec::from_iter(shop.events()[2..5].iter().map(|event| json!([event["before"], event["after"]]))),
         [json!([null, {"id": 1, "n": 5}]), json!([null, {"id": 1, "n": 6}]), json!([{"id": 1}, null])]
@@ -226,4 +228,73 @@ fn bytes_that_are_not_utf8_make_a_bad_record() {
     pipeline.wait_until_caught_up(LONG).unwrap();
     assert!(shop.summary().ends_with(&["t items", "r items 2", "c items 4"].map(String::from)));
     assert_eq!(records(&shop.broker, "dead").len(), 2);
+}
+
+/// The expected characters are those of Microsoft's code page 1252 and of JIS X 0208.
+#[test]
+#[ignore = "needs PostgreSQL; run tests/connect/run"]
+fn character_without_a_unicode_equivalent_makes_a_bad_record() {
+    for (encoding, good, text, bad) in [("WIN1252", r"\x80", "€", r"\x9d"), ("EUC_JP", r"\xa4\xa2", "あ", r"\xa9\xa1")]
+    {
+        let mut shop = Shop::new(&format!("CREATE DATABASE old ENCODING '{encoding}' LOCALE 'C' TEMPLATE template0"));
+        shop.database = "old";
+        shop.sql(&format!("{ITEMS}; INSERT INTO items VALUES (1, E'{bad}'), (2, E'z{good}z')"));
+        let builder = shop.broker.source("shop", shop.source(&["items"]));
+        let pipeline = builder.on_bad_record(OnBadRecord::DeadLetter("dead".into())).start().unwrap();
+        pipeline.wait_until_caught_up(LONG).unwrap();
+        shop.sql(&format!("INSERT INTO items VALUES (3, E'{bad}'), (4, E'z{good}z')"));
+        pipeline.wait_until_caught_up(LONG).unwrap();
+        let names = Vec::from_iter(shop.events()[1..].iter().map(|event| event["after"]["name"].clone()));
+        assert_eq!(names, [json!(format!("z{text}z")), json!(format!("z{text}z"))]);
+        assert_eq!(records(&shop.broker, "dead").len(), 2);
+    }
+}
+
+#[test]
+#[ignore = "needs PostgreSQL; run tests/connect/run"]
+fn table_without_a_key_sends_whole_old_rows() {
+    let shop = Shop::new("CREATE TABLE t (n int); ALTER TABLE t REPLICA IDENTITY FULL; INSERT INTO t VALUES (1), (1)");
+    let pipeline = shop.start(shop.source(&["t"]));
+    shop.sql("UPDATE t SET n = 2 WHERE ctid = '(0,1)'");
+    pipeline.wait_until_caught_up(LONG).unwrap();
+    assert_eq!(shop.summary(), ["t t", "r t", "r t", "u t"]);
+    assert_eq!([&shop.events()[3]["before"], &shop.events()[3]["after"]], [&json!({"n": 1}), &json!({"n": 2})]);
+    let described: Value =
+        serde_json::from_str(&header(&records(&shop.broker, "shop")[3], "hw-columns").unwrap()).unwrap();
+    let origin = "SELECT 'postgresql:' || system_identifier || ':' || oid FROM pg_control_system(), pg_database WHERE datname = 'postgres'";
+    let expected = json!({"key": [], "columns": [["n", "integer"]], "origin": shop.sql(origin), "snapshot": true, "keyless": true});
+    assert_eq!(described, expected);
+}
+
+#[test]
+#[ignore = "needs PostgreSQL; run tests/connect/run"]
+fn excluded_column_never_reaches_the_log_under_any_name() {
+    let shop = Shop::new(&format!(
+        "{ITEMS}; ALTER TABLE items REPLICA IDENTITY FULL; CREATE TABLE heir (PRIMARY KEY (id)) INHERITS (items);
+         INSERT INTO items VALUES (1, 'secret'); INSERT INTO heir VALUES (2, 'secret')"
+    ));
+    let source = |column: &str| shop.source(&["items"]).exclude_columns([column]);
+    shop.assert_refused(source("items.nmae"), r#"has no column "nmae""#);
+    shop.assert_refused(source("itmes.name"), "which is not captured");
+    shop.assert_refused(source("items.id"), "`exclude_columns` names it");
+    shop.run(source("items.name"));
+    shop.sql("UPDATE items SET name = 'more secret'");
+    shop.sql("ALTER TABLE items RENAME name TO label; INSERT INTO items VALUES (3, 'secret'); ALTER TABLE items RENAME label TO name");
+    let pipeline = shop.start(source("items.name"));
+    assert_eq!(shop.summary()[4..7], ["u items 1", "u heir 2", "c items 3"]);
+    shop.sql("ALTER TABLE items RENAME name TO label");
+    await_problem(&pipeline, r#"has no column "name""#);
+    let texts = values(&shop.broker, "shop");
+    assert!(texts.iter().all(|text| !text.contains("secret") && !text.contains("unchanged")), "{texts:?}");
+}
+
+#[test]
+#[ignore = "needs PostgreSQL; run tests/connect/run"]
+fn topic_that_would_compact_different_rows_together_is_refused() {
+    let shop = Shop::new(&format!("{ITEMS}; CREATE TABLE bare (n int); ALTER TABLE bare REPLICA IDENTITY FULL"));
+    let pipeline = shop.start(shop.source(&["items", "bare"]));
+    shop.broker.topic("shop").open().unwrap().alter(|config| config.cleanup_policy = CleanupPolicy::Compact).unwrap();
+    assert!(failure(&pipeline).contains("set `topic_per_table`"));
+    shop.assert_refused(shop.source(&["bare"]), "public.bare has no key");
+    shop.run(shop.source(&["items"]));
 }

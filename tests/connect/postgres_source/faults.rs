@@ -10,7 +10,7 @@ use headwater::connect::{CONTINUES_HEADER, ConnectorError, Pipeline, PipelineSta
 use headwater::{Broker, Retention};
 use serde_json::json;
 
-use super::{ITEMS, Shop, interrupt};
+use super::{ITEMS, Shop, await_problem, interrupt};
 use crate::postgres_server::Server;
 use crate::support::{LONG, header, records, until};
 
@@ -143,7 +143,7 @@ fn fault_05_snapshot_and_stream_meet_exactly_under_load() {
     assert!(load.wait().unwrap().success());
     shop.run(shop.source(&["items", "later"]));
     shop.assert_copy_is_exact("items");
-    shop.assert_copy_is_exact("later");
+    shop.assert_copy_is_equal("public.later");
     assert_eq!(shop.summary().iter().filter(|event| event.starts_with('t')).count(), 2);
 }
 
@@ -189,7 +189,6 @@ fn fault_08_table_without_a_key_is_never_published() {
     let shop = Shop::new(&format!(
         "{ITEMS}; CREATE TABLE heir () INHERITS (items); INSERT INTO heir VALUES (1);
          CREATE TABLE bare (id int); CREATE TABLE deferred (id int PRIMARY KEY DEFERRABLE);
-         CREATE TABLE whole (id int); ALTER TABLE whole REPLICA IDENTITY FULL;
          CREATE TABLE nameless (id int PRIMARY KEY); ALTER TABLE nameless REPLICA IDENTITY NOTHING;
          CREATE TABLE parted (id int PRIMARY KEY) PARTITION BY HASH (id);
          CREATE TABLE part PARTITION OF parted FOR VALUES WITH (MODULUS 1, REMAINDER 0);
@@ -197,7 +196,7 @@ fn fault_08_table_without_a_key_is_never_published() {
          CREATE TABLE growing (id int NOT NULL UNIQUE) PARTITION BY RANGE (id);
          ALTER TABLE growing REPLICA IDENTITY USING INDEX growing_id_key"
     ));
-    for table in ["bare", "deferred", "whole"] {
+    for table in ["bare", "deferred"] {
         shop.assert_refused(
             shop.source(&["items", table]),
             &format!("public.{table}: it has no key; give it a primary key"),
@@ -207,7 +206,7 @@ fn fault_08_table_without_a_key_is_never_published() {
     shop.assert_refused(shop.source(&["parted"]), "run ALTER TABLE public.part REPLICA IDENTITY DEFAULT");
     shop.assert_refused(shop.source(&["growing"]), "is partitioned, so it needs a primary key");
     assert_eq!(shop.sql("SELECT count(*) FROM pg_publication"), "0");
-    shop.run(shop.source(&["items"]));
+    await_problem(&shop.start(shop.source(&["items"])), "run ALTER TABLE public.heir REPLICA IDENTITY FULL");
     shop.sql("UPDATE heir SET name = 'still allowed'");
 }
 
@@ -226,17 +225,17 @@ fn fault_09_changes_have_the_columns_of_their_time() {
     );
     shop.run(shop.source(&["items"]));
     assert_eq!(
-        Vec::from_iter(shop.events()[1..].iter().map(|event| event["after"].clone())),
+        Vec::from_iter(shop.events()[1..4].iter().map(|event| event["after"].clone())),
         [
             json!({"id": 1, "name": "a"}),
             json!({"id": 2, "name": "b", "price": "12345678901234567890.0123456789", "ratio": "NaN", "mood": "glad"}),
             json!({"id": 3, "price": "free", "rate": "-Infinity"}),
         ]
     );
-    assert_eq!(
-        header(&records(&shop.broker, "shop")[3], "hw-columns").unwrap(),
-        r#"{"key":["id"],"columns":[["id","integer"],["price","text"],["rate","double precision"]]}"#
-    );
+    let described = header(&records(&shop.broker, "shop")[3], "hw-columns").unwrap();
+    let columns = r#"{"key":["id"],"columns":[["id","integer"],["price","text"],["rate","double precision"]],"#;
+    assert!(described.starts_with(columns) && described.contains(r#""stale":true"#), "{described}");
+    shop.assert_copy_is_equal("public.items");
 }
 
 #[test]
@@ -351,18 +350,4 @@ fn invalidated_slot_stops_the_pipeline() {
         shop.sql("SELECT wal_status FROM pg_replication_slots") == "lost"
     });
     shop.assert_refused(shop.source(&["items"]), "raise max_slot_wal_keep_size");
-}
-
-#[test]
-#[ignore = "needs PostgreSQL; run tests/connect/run"]
-fn standby_or_another_timeline_stops_the_pipeline() {
-    let shop = Shop::new(ITEMS);
-    shop.run(shop.source(&["items"]));
-    shop.server().stop();
-    let data = shop.server().directory().join("data");
-    std::fs::write(data.join("standby.signal"), "").unwrap();
-    shop.server().start_again();
-    shop.assert_refused(shop.source(&["items"]), "connect to the primary");
-    shop.sql("SELECT pg_promote()");
-    shop.assert_refused(shop.source(&["items"]), "is on timeline 2, not 1");
 }

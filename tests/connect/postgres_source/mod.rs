@@ -1,7 +1,9 @@
 //! The PostgreSQL source, against a real server.
 
 mod events;
+mod failover;
 mod faults;
+mod migrations;
 mod setup;
 mod snapshots;
 
@@ -11,11 +13,11 @@ use std::time::Duration;
 
 use headwater::Broker;
 use headwater::connect::postgres::{PostgresConfig, PostgresSource};
-use headwater::connect::{Checkpoint, ConnectorError, Context, Emitter, Pipeline, Source};
-use serde_json::Value;
+use headwater::connect::{Checkpoint, ConnectorError, Context, Emitter, Pipeline, PipelineState, Source};
+use serde_json::{Value, json};
 
 use crate::postgres_server::Server;
-use crate::support::{LONG, failure, records, until};
+use crate::support::{LONG, failure, header, records, until};
 
 const ITEMS: &str = "CREATE TABLE items (id int PRIMARY KEY, name text)";
 
@@ -130,6 +132,45 @@ impl Shop {
         assert!(Value::from(copy) == expected, "the copy of {table} has other values");
     }
 
+    /// Applies the events of `schema.table` as the header `hw-columns` tells a sink to, and compares the result with the
+    /// table, whose first column is its key. Returns the number of snapshots.
+    #[track_caller]
+    fn assert_copy_is_equal(&self, name: &str) -> usize {
+        let (schema, table) = name.split_once('.').expect("a schema");
+        let (mut rows, mut columns, mut snapshots) = (BTreeMap::<i64, Value>::new(), Vec::<String>::new(), 0);
+        for record in records(&self.broker, "shop") {
+            let event = json(record.value.as_deref());
+            if event["source"]["schema"] != schema || event["source"]["table"] != table {
+                continue;
+            }
+            if let Some(described) = header(&record, "hw-columns").map(|text| json(Some(text.as_bytes()))) {
+                let names = described["columns"].as_array().expect("columns").iter();
+                columns = names.map(|column| column[0].as_str().expect("a name").to_owned()).collect();
+                for row in rows.values_mut() {
+                    let value = |name: &String| row.get(name).unwrap_or(&described["fill"][name]).clone();
+                    *row = columns.iter().map(|name| (name.clone(), value(name))).collect();
+                }
+            }
+            if event["op"] == "t" {
+                rows.clear();
+                snapshots += usize::from(event["source"]["snapshot"] == "true");
+                continue;
+            }
+            let key = |row: &Value| row[&columns[0]].as_i64();
+            let old = rows.remove(&key(&event["before"]).or(key(&event["after"])).expect("a key"));
+            if let Some(after) = event["after"].as_object().filter(|_| old.is_some() || event["unchanged"].is_null()) {
+                let mut row = old.unwrap_or(json!({}));
+                row.as_object_mut().expect("an object").extend(after.clone());
+                rows.insert(key(&row).expect("a key"), row);
+            }
+        }
+        let expected =
+            self.sql(&format!("SELECT coalesce(json_agg(t), '[]') FROM (SELECT * FROM {name} ORDER BY 1) t"));
+        let (copy, expected) = (Value::from_iter(rows.into_values()), json(Some(expected.as_bytes())));
+        assert!(copy == expected, "{name}: the copy has {:.300}, not {:.300}", copy.to_string(), expected.to_string());
+        snapshots
+    }
+
     /// Wraps a source so that `action` runs once between two polls, when the topic has grown by more than ten records.
     fn midway<F>(&self, source: PostgresSource, action: F) -> Midway<F> {
         Midway { source, start: self.end_offset(), pending: Some((self.clone(), action)) }
@@ -142,6 +183,13 @@ impl Shop {
 
 fn json(bytes: Option<&[u8]>) -> Value {
     serde_json::from_slice(bytes.expect("not null")).expect("JSON")
+}
+
+/// Blocks until the running pipeline reports a problem that contains `expected`.
+#[track_caller]
+fn await_problem(pipeline: &Pipeline, expected: &str) {
+    until(expected, || pipeline.status().error.is_some_and(|error| error.contains(expected)));
+    assert_eq!(pipeline.status().state, PipelineState::Running);
 }
 
 fn interrupt(_: &Shop) -> Result<(), ConnectorError> {

@@ -3,9 +3,9 @@
 use headwater::connect::CONTINUES_HEADER;
 use headwater::connect::postgres::Snapshot;
 
-use super::{ITEMS, Shop, interrupt};
-use crate::postgres_server::Session;
-use crate::support::{LONG, failure, header, records, until};
+use super::{ITEMS, Shop, await_problem, interrupt};
+use crate::postgres_server::{Server, Session};
+use crate::support::{LONG, header, records, until};
 
 const FILL: &str = "INSERT INTO items SELECT n, repeat('x', 200) FROM generate_series(1, 30000) n; ANALYZE items";
 
@@ -51,12 +51,14 @@ fn added_table_gets_its_snapshot_in_commit_order_even_if_interrupted() {
     shop.run(shop.source(&["first"]));
     shop.sql("INSERT INTO first VALUES (1)");
     shop.run(shop.midway(shop.source(&["first", "items"]), |shop: &Shop| {
-        shop.sql("INSERT INTO first VALUES (2); DELETE FROM items WHERE id > 1");
+        shop.sql("INSERT INTO first VALUES (2); DELETE FROM items WHERE id % 100 = 0");
         interrupt(shop)
     }));
     let summary = shop.summary();
     assert_eq!(summary[..4], ["t first", "c first 1", "t items", "r items 1"]);
-    assert_eq!(summary[summary.len() - 3..], ["c first 2", "t items", "r items 1"]);
+    assert_eq!(shop.assert_copy_is_equal("public.items"), 1);
+    let rows = summary.iter().filter(|event| event.starts_with("r items")).count();
+    assert!(rows <= 30_000, "the snapshot has read {rows} rows, so it has not resumed");
     assert_eq!(shop.sql("SELECT slot_name FROM pg_replication_slots"), "headwater_shop");
 
     // A table that leaves and returns has missed changes.
@@ -77,7 +79,10 @@ fn table_that_is_replaced_or_unpublished_while_running_gets_a_new_snapshot() {
     shop.sql("ALTER PUBLICATION headwater_shop DROP TABLE items; INSERT INTO items VALUES (2)");
     until("the missed row", || shop.summary()[3..] == ["t items", "r items 1", "r items 2"]);
     shop.sql("DROP TABLE items");
-    assert!(failure(&pipeline).contains("public.items does not exist"));
+    await_problem(&pipeline, "public.items does not exist");
+    shop.sql(&format!("{ITEMS}; INSERT INTO items VALUES (3)"));
+    until("the third table", || shop.summary()[6..] == ["t items", "r items 3"]);
+    until("the problem to end", || pipeline.status().error.is_none());
 }
 
 #[test]
@@ -149,5 +154,104 @@ fn table_that_is_rewritten_as_the_snapshot_begins_loses_no_rows() {
     shop.until_true("SELECT count(*) = 1 FROM pg_locks WHERE relation = 'items'::regclass AND NOT granted");
     writer.sql("COMMIT");
     pipeline.wait_until_caught_up(LONG).unwrap();
-    assert_eq!(shop.summary(), ["t items", "r items 1"]);
+    assert_eq!(shop.summary(), ["t items", "t items", "r items 1"]);
+}
+
+/// The key's text needs escapes and conversion, and its collation is not that of its bytes.
+#[test]
+#[ignore = "needs PostgreSQL; run tests/connect/run"]
+fn snapshot_in_parts_reads_each_row_of_each_partition_once() {
+    let mut shop = Shop::new("CREATE DATABASE latin ENCODING 'LATIN1' LOCALE 'C' TEMPLATE template0");
+    shop.database = "latin";
+    shop.sql(
+        r#"CREATE TABLE t (id int, k text COLLATE "und-x-icu", PRIMARY KEY (k, id)) PARTITION BY HASH (id);
+           CREATE TABLE t0 PARTITION OF t FOR VALUES WITH (MODULUS 2, REMAINDER 0);
+           CREATE TABLE t1 PARTITION OF t FOR VALUES WITH (MODULUS 2, REMAINDER 1);
+           INSERT INTO t SELECT n, chr(40 + n % 200) || E'\t\\''\n' FROM generate_series(1, 3000) n"#,
+    );
+    let pipeline = shop.start(shop.source(&["t"]));
+    pipeline.snapshot("t").unwrap();
+    pipeline.wait_until_caught_up(LONG).unwrap();
+    assert_eq!((shop.assert_copy_is_equal("public.t"), shop.end_offset()), (2, 2 * 3001));
+}
+
+#[test]
+#[ignore = "needs PostgreSQL; run tests/connect/run"]
+fn changes_pass_between_the_parts_of_a_snapshot() {
+    let shop = Shop::new(&format!(
+        "{ITEMS}; ALTER TABLE items ALTER name SET STORAGE EXTERNAL; {FILL}; CREATE TABLE first (id int PRIMARY KEY);
+         UPDATE items SET name = repeat('y', 9000) WHERE id > 29990"
+    ));
+    shop.run(shop.source(&["first"]));
+    shop.run(shop.midway(shop.source(&["first", "items"]), |shop: &Shop| {
+        shop.sql("INSERT INTO first VALUES (1); UPDATE items SET name = 'new' WHERE id IN (1, 20000)");
+        shop.sql("UPDATE items SET id = id WHERE id = 29999; SELECT pg_sleep(2.1)");
+        Ok(())
+    }));
+    let summary = shop.summary();
+    let place = |event: &str| summary.iter().position(|found| found == event).unwrap();
+    assert!(place("c first 1") < place("r items 20000"));
+    assert_eq!(shop.assert_copy_is_equal("public.items"), 1);
+
+    // The row moves behind the snapshot, and its event lacks the large value.
+    shop.run(shop.source(&["first"]));
+    shop.run(shop.midway(shop.source(&["first", "items"]), |shop: &Shop| {
+        shop.sql("UPDATE items SET id = 0 WHERE id = 29999; SELECT pg_sleep(2.1)");
+        Ok(())
+    }));
+    shop.assert_copy_is_equal("public.items");
+}
+
+#[test]
+#[ignore = "needs PostgreSQL; run tests/connect/run"]
+fn changes_go_on_while_a_snapshot_waits_for_a_slot_a_transaction_or_a_lock() {
+    let schema = format!("{ITEMS}; INSERT INTO items VALUES (1); CREATE TABLE other (id int PRIMARY KEY)");
+    let shop = Shop::on(Server::start_with(&["max_replication_slots=2"]), &schema);
+    let pipeline = shop.start(shop.source(&["items", "other"]));
+    let passes = |id: u32| {
+        shop.sql(&format!("INSERT INTO other VALUES ({id})"));
+        until("the change", || shop.summary().contains(&format!("c other {id}")));
+    };
+    shop.sql("SELECT pg_create_physical_replication_slot('taken')");
+    pipeline.snapshot("items").unwrap();
+    await_problem(&pipeline, "no free replication slot");
+    passes(1);
+    let (mut writer, is_awaited) = open_transaction(&shop);
+    shop.sql("SELECT pg_drop_replication_slot('taken')");
+    shop.until_true(&is_awaited);
+    passes(2);
+    assert!(pipeline.status().snapshot.is_some());
+    // An exclusive lock gives its transaction an ID, so it must come after the slot's second wait has begun.
+    let (mut second, is_awaited) = open_transaction(&shop);
+    writer.sql("COMMIT");
+    shop.until_true(&is_awaited);
+    writer.sql("BEGIN; LOCK items");
+    second.sql("COMMIT");
+    await_problem(&pipeline, "lock timeout");
+    passes(3);
+    writer.sql("COMMIT");
+    pipeline.wait_until_caught_up(LONG).unwrap();
+    shop.assert_copy_is_equal("public.items");
+    let status = pipeline.status();
+    assert_eq!((status.error, status.snapshot, status.errors), (None, None, 0));
+}
+
+#[test]
+#[ignore = "needs PostgreSQL; run tests/connect/run"]
+fn snapshot_locks_one_partition_at_a_time() {
+    let shop = Shop::new(
+        "CREATE TABLE u (id int PRIMARY KEY);
+         CREATE TABLE t (id int PRIMARY KEY, name text) PARTITION BY HASH (id);
+         DO $$ BEGIN FOR n IN 0..19 LOOP
+             EXECUTE format('CREATE TABLE t%s PARTITION OF t FOR VALUES WITH (MODULUS 20, REMAINDER %1$s)', n);
+         END LOOP; END $$;
+         INSERT INTO t SELECT n, repeat('x', 200) FROM generate_series(1, 30000) n",
+    );
+    shop.run(shop.midway(shop.source(&["u", "t"]), |shop: &Shop| {
+        let locks =
+            "SELECT count(*) FROM pg_locks JOIN pg_class c ON c.oid = relation WHERE c.oid >= 16384 AND relkind = 'r'";
+        assert_eq!(shop.sql(locks), "1");
+        Ok(())
+    }));
+    shop.assert_copy_is_exact("t");
 }

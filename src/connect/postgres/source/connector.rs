@@ -8,11 +8,13 @@ use crate::connect::emitter::Emitter;
 use crate::connect::error::ConnectorError;
 use crate::connect::position::Checkpoint;
 use crate::connect::postgres::config::PostgresConfig;
+use crate::connect::postgres::connection::Mode;
 use crate::connect::postgres::source::checkpoint::Progress;
 use crate::connect::postgres::source::options::{Options, Snapshot};
 use crate::connect::postgres::source::session::Session;
 use crate::connect::postgres::source::setup::{self, Setup};
-use crate::connect::source::Source;
+use crate::connect::postgres::source::slot::Slot;
+use crate::connect::source::{RetentionProbe, Source};
 
 /// A source that captures the rows and changes of PostgreSQL tables, as JSON events with Debezium's field names.
 ///
@@ -20,22 +22,32 @@ use crate::connect::source::Source;
 /// the slot. Each change is stored exactly once, in commit order, in partition 0. A snapshot starts with a truncate event
 /// for each table, so one that is interrupted and starts again still leaves an exact copy.
 ///
-/// The server needs version 13 or later and `wal_level = logical`. Each table needs a primary key, or a unique index as
-/// its replica identity. The role needs the `REPLICATION` attribute and `SELECT` on the tables. It must also own them
-/// and have `CREATE` on the database, unless an administrator has created the [publication](Self::publication).
+/// The server needs version 13 or later and `wal_level = logical`; a standby needs version 16. Each table needs a primary
+/// key, a unique index as its replica identity, or `REPLICA IDENTITY FULL`. The role needs the `REPLICATION` attribute and
+/// `SELECT` on the tables. It must also own them and have `CREATE` on the database, unless an administrator has created
+/// the [publication](Self::publication). Generated columns are left out.
 ///
-/// The server keeps WAL for the slot while the pipeline is stopped or has failed, and its size is then not reported.
+/// The server keeps WAL for the slot while the pipeline is stopped or has failed.
 /// [Drop](crate::connect::SourceBuilder::drop_pipeline) a pipeline that you no longer need.
 ///
-/// A snapshot holds a lock that makes `ALTER TABLE` and `TRUNCATE` wait, as `pg_dump` does. If the log is full meanwhile,
-/// it gives way and starts again. While a published table has no key, PostgreSQL refuses its updates and deletes, so
-/// replace a key within one transaction.
+/// # Migrations
+/// PostgreSQL publishes no DDL, so the source reads the catalog once a second while transactions commit, or as seldom as
+/// every ten seconds if that is slow. An added or dropped column, a longer `varchar`, a new enum label and a new or empty
+/// partition need no snapshot. After an added or dropped column the source repeats one row, so that sinks learn of it.
+/// After any other change of a table's content that sends no rows, it takes a new snapshot of that table.
 ///
-/// PostgreSQL publishes neither DDL nor generated columns. Each change has the columns and the key of its time, but no
-/// events are sent for existing rows when a column is added with a default, renamed, converted, or dropped and added
-/// again, or when a single partition is attached, detached or truncated. To bring a copy up to date after that, run
-/// `ALTER PUBLICATION … DROP TABLE …`: the source adds the table to its own publication again, and takes a new snapshot
-/// of it. If the key has changed, first drop the table in the sink's database.
+/// Such a snapshot needs a second replication slot for a moment. It reads in key order for two seconds at a time, lets
+/// the changes of all tables through in between, and resumes after a crash. A table without a key, or with a key of an
+/// uncommon type, is read in one piece. A snapshot locks one table or partition at a time, which makes `ALTER TABLE` and
+/// `TRUNCATE` wait. If the log is full meanwhile, it gives way.
+///
+/// A table that is missing or has lost its key raises a warning, and the other tables go on. PostgreSQL refuses the
+/// updates of a published table without a key, so the source takes it out of its own publication until it has one again.
+/// One pipeline captures up to about 38,000 tables.
+///
+/// # Failover
+/// On version 17 and later, standbys may synchronise the slot. The source continues on any server that has the slot and
+/// the last transaction in the log. It stops if that transaction was lost in a failover or a restore.
 ///
 /// ```no_run
 /// use headwater::connect::Secret;
@@ -60,6 +72,7 @@ impl PostgresSource {
         let options = Options {
             config,
             tables: Vec::new(),
+            excluded_columns: Vec::new(),
             snapshot: Snapshot::default(),
             topic_per_table: false,
             slot: None,
@@ -71,11 +84,22 @@ impl PostgresSource {
 
     /// Adds tables to capture. The names are written as in SQL, such as `sales."Orders"`; the default schema is `public`.
     ///
-    /// A partitioned table includes its partitions, under its own name. A table does not include those that inherit from
-    /// it. A table gets a new snapshot if it is added to an existing pipeline, or if another table takes its name.
+    /// `sales.*` stands for all tables of a schema, including those that are created later. A partitioned table includes
+    /// its partitions, under its own name. The tables that inherit from one are captured under their own names. A table
+    /// gets a new snapshot if it is added to an existing pipeline, or if another table takes its name.
     #[must_use]
     pub fn tables(mut self, tables: impl IntoIterator<Item = impl Into<String>>) -> Self {
         self.options.tables.extend(tables.into_iter().map(Into::into));
+        self
+    }
+
+    /// Adds columns that never reach the log, such as `sales.customers.card`. They cannot be part of a key. The tables
+    /// that inherit a column exclude it too.
+    ///
+    /// A table is not captured while it lacks such a column, so that renaming the column does not disclose it.
+    #[must_use]
+    pub fn exclude_columns(mut self, columns: impl IntoIterator<Item = impl Into<String>>) -> Self {
+        self.options.excluded_columns.extend(columns.into_iter().map(Into::into));
         self
     }
 
@@ -163,6 +187,13 @@ impl Source for PostgresSource {
 
     fn keep_alive(&mut self) -> Result<(), ConnectorError> {
         self.session.as_mut().map_or(Ok(()), |session| session.monitor(false))
+    }
+
+    fn retention_probe(&self, pipeline: &str) -> Option<RetentionProbe> {
+        let (options, slot) = (self.options.clone(), self.options.slot(pipeline));
+        Some(Box::new(move || {
+            Some(Slot::read(&mut options.connect(Mode::Sql, None).ok()?, &slot).ok()??.retained_bytes)
+        }))
     }
 
     fn close(&mut self) {

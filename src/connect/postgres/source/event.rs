@@ -11,8 +11,10 @@ use crate::connect::emitter::Emitter;
 use crate::connect::error::ConnectorError;
 use crate::connect::position::SourcePosition;
 use crate::connect::postgres::connection::Connection;
+use crate::connect::postgres::source::charset::Charset;
 use crate::connect::postgres::source::names::TableName;
-use crate::connect::postgres::source::pgoutput::{Cell, Change, Lsn, RelationColumn, Tuple};
+use crate::connect::postgres::source::options::{Options, Snapshot};
+use crate::connect::postgres::source::pgoutput::{Cell, Change, Lsn, Tuple};
 use crate::connect::postgres::source::row::{Fields, single, unexpected};
 use crate::connect::postgres::source::types::Types;
 use crate::connect::postgres::source::value::{ColumnType, find_escape, write_string};
@@ -39,6 +41,30 @@ struct Column {
     /// `"name":`
     prefix: Vec<u8>,
     kind: ColumnType,
+    is_excluded: bool,
+}
+
+/// What a [`Layout`] is made from.
+pub(super) struct Shape<'a> {
+    pub(super) table: &'a TableName,
+    /// The columns of the rows that the server sends.
+    pub(super) columns: Vec<ShapeColumn<'a>>,
+    /// The indexes of the key's columns.
+    pub(super) key: Vec<usize>,
+    pub(super) parents: &'a [(u32, TableName)],
+    /// Whether a snapshot of the table is under way in parts.
+    pub(super) is_copying: bool,
+    /// Whether a new snapshot of the table will follow.
+    pub(super) is_stale: bool,
+}
+
+pub(super) struct ShapeColumn<'a> {
+    pub(super) name: &'a str,
+    pub(super) type_oid: u32,
+    pub(super) type_modifier: i32,
+    pub(super) is_excluded: bool,
+    /// The value of the rows that are older than the column, if a sink may not know the column yet.
+    pub(super) fill: Option<&'a str>,
 }
 
 /// When and where a change happened.
@@ -61,8 +87,10 @@ pub(super) struct Encoder {
     topic_prefix: Option<String>,
     /// The fields of `source` up to the name of `ts_ms`.
     source: Vec<u8>,
-    /// Whether the database stores bytes of any encoding (`SQL_ASCII`), so that the events must be checked.
-    is_unchecked: bool,
+    /// The fields of the header that all tables share.
+    header: String,
+    /// The database's encoding, unless it is UTF-8. Rows are then converted before they are encoded, and checked after.
+    pub(super) charset: Option<Charset>,
     /// The time at which the source read the event, which saves the runtime a look at the clock.
     timestamp: Timestamp,
     key: Vec<u8>,
@@ -74,17 +102,40 @@ pub(super) struct Encoder {
     scratch: Vec<u8>,
 }
 
+impl Layout {
+    /// Returns whether an update leaves the key as it was.
+    pub(super) fn keeps_key(&self, old: &Tuple<'_>, new: &Tuple<'_>) -> bool {
+        let mut pairs = old.clone().zip(new.clone()).enumerate();
+        pairs.all(|(index, (old, new))| old == new || new == Cell::Unchanged || !self.key.contains(&index))
+    }
+
+    /// Returns the values of the key in a line of `COPY`'s text format.
+    pub(super) fn key_in(&self, mut line: &[u8]) -> Vec<Vec<u8>> {
+        let (mut values, mut unescaped) = (Vec::new(), Vec::new());
+        while let Some(cell) = next_field(&mut line, &mut unescaped) {
+            values.push(if let Cell::Text(text) = cell { text.to_vec() } else { Vec::new() });
+        }
+        self.key.iter().filter_map(|index| values.get(*index).cloned()).collect()
+    }
+}
+
 impl Encoder {
+    /// Creates the encoder for a database of the server with the identifier `system`.
     pub(super) fn new(
         sql: &mut Connection,
-        pipeline: &str,
-        topic_prefix: Option<&str>,
+        system: u64,
+        options: &Options,
+        out: &Emitter<'_>,
     ) -> Result<Self, ConnectorError> {
+        let database = single(sql.query("SELECT oid FROM pg_database WHERE datname = current_database()")?);
+        let snapshot = if options.snapshot == Snapshot::Initial { r#","snapshot":true"# } else { "" };
+        let pipeline = json(out.context().pipeline());
         Ok(Self {
             types: Types::default(),
-            topic_prefix: topic_prefix.map(Into::into),
-            source: format!(r#","source":{{"connector":"postgresql","name":{},"ts_ms":"#, json(pipeline)).into(),
-            is_unchecked: single(sql.query("SHOW server_encoding")?).text(0) == "SQL_ASCII",
+            topic_prefix: options.topic_per_table.then(|| out.topic().into()),
+            source: format!(r#","source":{{"connector":"postgresql","name":{pipeline},"ts_ms":"#).into(),
+            header: format!(r#","origin":"postgresql:{system}:{}"{snapshot}"#, database.parse::<u32>(0)?),
+            charset: Charset::of(sql)?,
             timestamp: Timestamp::default(),
             key: Vec::new(),
             value: Vec::new(),
@@ -94,30 +145,33 @@ impl Encoder {
         })
     }
 
-    /// Prepares a connection that delivers rows. The server would end it at the first value that is not UTF-8, and again
-    /// after each restart. With the check on this side, such a row is a bad record.
-    pub(super) fn prepare(&self, connection: &mut Connection) -> Result<(), ConnectorError> {
-        if self.is_unchecked {
-            connection.query("SET client_encoding = 'SQL_ASCII'")?;
+    pub(super) fn layout(&mut self, sql: &mut Connection, shape: Shape<'_>) -> Result<Layout, ConnectorError> {
+        let Shape { table, columns, key, parents, is_copying, is_stale } = shape;
+        let (mut encoded, mut described, mut fills) = (Vec::new(), Vec::new(), Vec::new());
+        for column in &columns {
+            let (name, kind) = (json(column.name), self.types.get(sql, column.type_oid, column.type_modifier)?);
+            described.extend((!column.is_excluded).then(|| format!("[{name},{}]", json(&kind.name))));
+            if let Some(fill) = column.fill {
+                let mut value = Vec::new();
+                kind.write(&mut value, fill.as_bytes(), false, &mut self.scratch);
+                fills.push(format!("{name}:{}", String::from_utf8_lossy(&value)));
+            }
+            encoded.push(Column { prefix: format!("{name}:").into(), kind, is_excluded: column.is_excluded });
         }
-        Ok(())
-    }
-
-    /// Returns the layout of a table whose key consists of the columns with the indexes in `key`.
-    pub(super) fn layout(
-        &mut self,
-        sql: &mut Connection,
-        table: &TableName,
-        columns: &[RelationColumn],
-        key: Vec<usize>,
-    ) -> Result<Layout, ConnectorError> {
-        let (mut encoded, mut described) = (Vec::new(), Vec::new());
-        for column in columns {
-            let (name, kind) = (json(&column.name), self.types.get(sql, column.type_oid, column.type_modifier)?);
-            described.push(format!("[{name},{}]", json(&kind.name)));
-            encoded.push(Column { prefix: format!("{name}:").into(), kind });
-        }
-        let key_names: Vec<_> = key.iter().map(|&index| json(&columns[index].name)).collect();
+        let key_names: Vec<_> = key.iter().map(|&index| json(columns[index].name)).collect();
+        let parents: Vec<_> =
+            parents.iter().map(|(_, it)| format!("[{},{}]", json(&it.schema), json(&it.table))).collect();
+        let mut header =
+            format!(r#"{{"key":[{}],"columns":[{}]{}"#, key_names.join(","), described.join(","), self.header);
+        let optional = [
+            (key.is_empty(), r#","keyless":true"#.into()),
+            (is_copying, r#","copying":true"#.into()),
+            (is_stale, r#","stale":true"#.into()),
+            (!fills.is_empty(), format!(r#","fill":{{{}}}"#, fills.join(","))),
+            (!parents.is_empty(), format!(r#","inherits":[{}]"#, parents.join(","))),
+        ];
+        header.extend(optional.into_iter().filter_map(|(is_present, field): (_, String)| is_present.then_some(field)));
+        header.push('}');
         let [database, schema, name] = [sql.database(), &table.schema, &table.table].map(json);
         Ok(Layout {
             table: table.clone(),
@@ -125,7 +179,7 @@ impl Encoder {
             columns: encoded,
             key,
             source: format!(r#","db":{database},"schema":{schema},"table":{name},"txId":"#).into(),
-            header: format!(r#"{{"key":[{}],"columns":[{}]}}"#, key_names.join(","), described.join(",")).into(),
+            header: header.into(),
         })
     }
 
@@ -175,15 +229,11 @@ impl Encoder {
         }
         self.start(br#"{"before":"#);
         // The server also sends the old key if it is TOASTed, or if only a partition has REPLICA IDENTITY FULL.
-        let keeps_key = |old: &Tuple<'_>, new: &Tuple<'_>| {
-            let mut pairs = old.clone().zip(new.clone()).enumerate();
-            pairs.all(|(index, (old, new))| old == new || new == Cell::Unchanged || !layout.key.contains(&index))
-        };
-        match old.clone().filter(|old| is_old_whole || new.as_ref().is_none_or(|new| !keeps_key(old, new))) {
+        match old.clone().filter(|old| is_old_whole || new.as_ref().is_none_or(|new| !layout.keeps_key(old, new))) {
             Some(old) => {
                 self.value.push(b'{');
                 for (index, (column, cell)) in layout.columns.iter().zip(old).enumerate() {
-                    let is_known = is_old_whole || layout.key.contains(&index);
+                    let is_known = !column.is_excluded && (is_old_whole || layout.key.contains(&index));
                     self.write_cell(column, if is_known { cell } else { Cell::Unchanged }, false);
                 }
                 self.end_row(layout);
@@ -197,10 +247,11 @@ impl Encoder {
                 let mut old = old.unwrap_or_default();
                 for (column, cell) in layout.columns.iter().zip(new) {
                     let cell = match (cell, old.next()) {
+                        _ if column.is_excluded => Cell::Unchanged,
                         (Cell::Unchanged, Some(known @ Cell::Text(_))) => known,
                         _ => cell,
                     };
-                    if cell == Cell::Unchanged {
+                    if cell == Cell::Unchanged && !column.is_excluded {
                         self.unchanged.extend_from_slice(&column.prefix[..column.prefix.len() - 1]);
                         self.unchanged.push(b',');
                     }
@@ -228,8 +279,8 @@ impl Encoder {
             record = record.header(COLUMNS_HEADER, &layout.header);
         }
         let emitted = match &layout.topic {
-            _ if self.is_unchecked && std::str::from_utf8(&self.value).is_err() => {
-                out.reject(position, record, "it has text that is not UTF-8")
+            _ if self.charset.is_some() && std::str::from_utf8(&self.value).is_err() => {
+                out.reject(position, record, "it has text that cannot be converted to UTF-8")
             }
             Some(topic) => out.emit_to(topic, position, record),
             None => out.emit(position, record),

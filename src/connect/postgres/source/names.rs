@@ -10,7 +10,7 @@ use crate::connect::postgres::quote::identifier;
 pub(super) const NAME_BYTES_MAX: usize = 63;
 
 /// The exact name of a table. `Display` shows it as a user writes it.
-#[derive(Clone, PartialEq, Eq, Debug)]
+#[derive(Clone, PartialEq, Eq, Hash, Debug)]
 pub(super) struct TableName {
     pub(super) schema: String,
     pub(super) table: String,
@@ -19,25 +19,30 @@ pub(super) struct TableName {
 impl TableName {
     /// Parses `table` or `schema.table`. As in SQL, a part without double quotes is folded to lower case.
     pub(super) fn parse(text: &str) -> Result<Self, ConnectorError> {
-        let (mut parts, mut part, mut is_quoted) = (Vec::new(), String::new(), false);
-        let mut characters = text.trim().chars().peekable();
-        while let Some(character) = characters.next() {
-            match character {
-                '"' if is_quoted && characters.next_if_eq(&'"').is_some() => part.push('"'),
-                '"' => is_quoted = !is_quoted,
-                _ if is_quoted => part.push(character),
-                '.' => parts.push(std::mem::take(&mut part)),
-                _ => part.push(character.to_ascii_lowercase()),
-            }
-        }
-        let schema = parts.pop().unwrap_or_else(|| "public".into());
-        if is_quoted || !parts.is_empty() || schema.is_empty() || part.is_empty() || text.contains('\0') {
-            return Err(ConnectorError::fatal(format!(
+        split(text).and_then(Self::from_parts).ok_or_else(|| {
+            ConnectorError::fatal(format!(
                 "{text:?} is not the name of a table; write schema.table, with double quotes around a part that has \
                  capitals or dots"
-            )));
-        }
-        Ok(Self { schema, table: part })
+            ))
+        })
+    }
+
+    /// Parses `table.column` or `schema.table.column`.
+    pub(super) fn parse_column(text: &str) -> Result<(Self, String), ConnectorError> {
+        let column = split(text).and_then(|mut parts| parts.pop().map(|column| (parts, column)));
+        column.and_then(|(parts, column)| Some((Self::from_parts(parts)?, column))).ok_or_else(|| {
+            ConnectorError::fatal(format!("{text:?} is not the name of a column; write schema.table.column"))
+        })
+    }
+
+    fn from_parts(mut parts: Vec<String>) -> Option<Self> {
+        let (table, schema) = (parts.pop()?, parts.pop().unwrap_or_else(|| "public".into()));
+        parts.is_empty().then_some(Self { schema, table })
+    }
+
+    /// Returns a checksum of the name, which stands for it in checkpoints.
+    pub(super) fn checksum(&self) -> u32 {
+        crc32fast::hash(self.quoted().as_bytes())
     }
 
     /// Returns the name for use in SQL.
@@ -56,9 +61,54 @@ impl TableName {
 
 impl fmt::Display for TableName {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let show = |part: &str| if part.chars().all(is_plain) { part.into() } else { identifier(part) };
         write!(f, "{}.{}", show(&self.schema), show(&self.table))
     }
+}
+
+/// Returns a part of a name as a user writes it.
+pub(super) fn show(part: &str) -> String {
+    if part.chars().all(is_plain) { part.into() } else { identifier(part) }
+}
+
+/// An item of the `tables` option.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub(super) enum Selector {
+    Table(TableName),
+    /// `schema.*`
+    Schema(String),
+}
+
+impl Selector {
+    pub(super) fn parse(text: &str) -> Result<Self, ConnectorError> {
+        match text.trim().strip_suffix(".*").and_then(split).map(<[String; 1]>::try_from) {
+            Some(Ok([schema])) => Ok(Self::Schema(schema)),
+            _ => TableName::parse(text).map(Self::Table),
+        }
+    }
+
+    pub(super) fn matches(&self, name: &TableName) -> bool {
+        match self {
+            Self::Table(table) => table == name,
+            Self::Schema(schema) => *schema == name.schema,
+        }
+    }
+}
+
+/// Splits a name at its dots. Returns `None` if a part is empty or a quote is not closed.
+fn split(text: &str) -> Option<Vec<String>> {
+    let (mut parts, mut part, mut is_quoted) = (Vec::new(), String::new(), false);
+    let mut characters = text.trim().chars().peekable();
+    while let Some(character) = characters.next() {
+        match character {
+            '"' if is_quoted && characters.next_if_eq(&'"').is_some() => part.push('"'),
+            '"' => is_quoted = !is_quoted,
+            _ if is_quoted => part.push(character),
+            '.' => parts.push(std::mem::take(&mut part)),
+            _ => part.push(character.to_ascii_lowercase()),
+        }
+    }
+    parts.push(part);
+    (!is_quoted && !parts.iter().any(String::is_empty) && !text.contains('\0')).then_some(parts)
 }
 
 /// Returns whether a slot's name may contain the character.
@@ -108,5 +158,8 @@ mod tests {
         for bad in ["", "a.", ".a", "a.b.c", "\"a", "a\0"] {
             assert!(TableName::parse(bad).is_err(), "{bad:?}");
         }
+        assert_eq!(Selector::parse(r#""A.b".*"#), Ok(Selector::Schema("A.b".into())));
+        assert_eq!(Selector::parse(r#"a."*""#), Ok(Selector::Table(TableName::parse(r#"a."*""#).unwrap())));
+        assert!(Selector::parse("a.b.*").is_err() && TableName::parse_column("a").is_err());
     }
 }

@@ -6,16 +6,18 @@ use crate::connect::context::Context;
 use crate::connect::error::ConnectorError;
 use crate::connect::postgres::config::PostgresConfig;
 use crate::connect::postgres::connection::{Connection, Mode};
-use crate::connect::postgres::source::names::{NAME_BYTES_MAX, TableName, default_slot, is_plain};
+use crate::connect::postgres::source::names::{NAME_BYTES_MAX, Selector, TableName, default_slot, is_plain};
 
 /// Whether a [`PostgresSource`](crate::connect::postgres::PostgresSource) copies the rows that a table already has.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 #[non_exhaustive]
 pub enum Snapshot {
-    /// Copy each table once, before its changes. This includes a table that is added to the pipeline later.
+    /// Copy each table before its changes, also one that is added later. Copy it again after a migration that changes
+    /// its content without sending rows.
     #[default]
     Initial,
-    /// Capture only changes.
+    /// Capture only changes. A migration that changes a table's content raises a warning. A table is copied only on
+    /// request, or if it is new and is captured through its schema or its parent.
     Never,
 }
 
@@ -23,6 +25,7 @@ pub enum Snapshot {
 pub(super) struct Options {
     pub(super) config: PostgresConfig,
     pub(super) tables: Vec<String>,
+    pub(super) excluded_columns: Vec<String>,
     pub(super) snapshot: Snapshot,
     pub(super) topic_per_table: bool,
     pub(super) slot: Option<String>,
@@ -33,7 +36,8 @@ pub(super) struct Options {
 impl Options {
     pub(super) fn validate(&self) -> Result<(), ConnectorError> {
         self.config.validate()?;
-        self.tables.iter().try_for_each(|table| TableName::parse(table).map(drop))?;
+        self.selectors()?;
+        self.exclusions()?;
         let is_valid = |name: &str| (1..=NAME_BYTES_MAX).contains(&name.len()) && !name.contains('\0');
         Err(ConnectorError::fatal(match (&self.slot, &self.publication) {
             _ if self.tables.is_empty() => "the source has no tables; list them in `tables`".into(),
@@ -48,6 +52,15 @@ impl Options {
             }
             _ => return Ok(()),
         }))
+    }
+
+    pub(super) fn selectors(&self) -> Result<Vec<Selector>, ConnectorError> {
+        self.tables.iter().map(|table| Selector::parse(table)).collect()
+    }
+
+    /// Returns the excluded columns, each with its table.
+    pub(super) fn exclusions(&self) -> Result<Vec<(TableName, String)>, ConnectorError> {
+        self.excluded_columns.iter().map(|column| TableName::parse_column(column)).collect()
     }
 
     pub(super) fn slot(&self, pipeline: &str) -> String {

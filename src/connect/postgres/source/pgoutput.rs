@@ -96,10 +96,44 @@ impl<'a> Iterator for Tuple<'a> {
     }
 }
 
+impl Tuple<'_> {
+    /// Returns a copy in `buffer` whose texts are those that `convert` appends.
+    pub(super) fn convert<'b, E>(
+        self,
+        buffer: &'b mut Vec<u8>,
+        mut convert: impl FnMut(&[u8], &mut Vec<u8>) -> Result<(), E>,
+    ) -> Result<Tuple<'b>, E> {
+        let columns = self.columns;
+        buffer.clear();
+        for cell in self {
+            match cell {
+                Cell::Null => buffer.push(b'n'),
+                Cell::Unchanged => buffer.push(b'u'),
+                Cell::Text(text) => {
+                    buffer.extend(b"t\0\0\0\0");
+                    let start = buffer.len();
+                    convert(text, buffer)?;
+                    let length = (buffer.len() - start) as u32;
+                    buffer[start - 4..start].copy_from_slice(&length.to_be_bytes());
+                }
+            }
+        }
+        Ok(Tuple { columns, cells: Reader(buffer) })
+    }
+}
+
+/// The description of a relation.
+#[derive(Debug)]
+pub(super) struct Description<'a> {
+    /// Whether the table has `REPLICA IDENTITY FULL`.
+    pub(super) is_full: bool,
+    /// The columns, each with its name in the database's encoding.
+    pub(super) columns: Vec<(&'a [u8], RelationColumn)>,
+}
+
 /// A column in the description of a relation.
-#[derive(Clone, Debug)]
+#[derive(Clone, Copy, Debug)]
 pub(super) struct RelationColumn {
-    pub(super) name: String,
     /// Whether it belongs to the table's replica identity, and that is an index.
     pub(super) is_key: bool,
     pub(super) type_oid: u32,
@@ -149,15 +183,14 @@ pub(super) fn decode(data: &[u8]) -> Option<Message<'_>> {
 }
 
 /// Decodes the description in a [`Message::Relation`]. Returns `None` if it is malformed.
-pub(super) fn decode_columns(description: &[u8]) -> Option<Vec<RelationColumn>> {
+pub(super) fn decode_description(description: &[u8]) -> Option<Description<'_>> {
     let mut reader = Reader(description);
-    let (_schema, _table, identity) = (reader.name()?, reader.name()?, reader.u8()?);
-    (0..u16::from_be_bytes(reader.array()?))
-        .map(|_| {
-            let (is_key, name) = (reader.u8()? & 1 == 1 && identity != b'f', reader.name()?);
-            Some(RelationColumn { name, is_key, type_oid: reader.u32()?, type_modifier: reader.u32()?.cast_signed() })
-        })
-        .collect()
+    let (_schema, _table, is_full) = (reader.name()?, reader.name()?, reader.u8()? == b'f');
+    let columns = (0..u16::from_be_bytes(reader.array()?)).map(|_| {
+        let (is_key, name) = (reader.u8()? & 1 == 1 && !is_full, reader.name()?);
+        Some((name, RelationColumn { is_key, type_oid: reader.u32()?, type_modifier: reader.u32()?.cast_signed() }))
+    });
+    Some(Description { is_full, columns: columns.collect::<Option<_>>()? })
 }
 
 /// Encodes a standby status update, which lets the server discard the WAL before `durable`.
@@ -187,10 +220,10 @@ impl<'a> Reader<'a> {
         self.array().map(u64::from_be_bytes).map(Lsn)
     }
 
-    fn name(&mut self) -> Option<String> {
+    fn name(&mut self) -> Option<&'a [u8]> {
         let name = self.0.split_off(..memchr::memchr(0, self.0)?)?;
         self.u8()?;
-        Some(String::from_utf8_lossy(name).into_owned())
+        Some(name)
     }
 
     #[inline]

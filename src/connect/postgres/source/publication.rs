@@ -1,32 +1,66 @@
 //! The publication, which selects the tables whose changes the server sends.
 //!
 //! A publication that the source has created carries a comment that names the slot. The source changes and drops only
-//! such a publication. It reads any other as it is, with its column lists and row filters.
+//! such a publication. It reads any other as it is, with its column lists and row filters. It does not use the view
+//! `pg_publication_tables`, which waits for locks on the tables.
 
 use std::collections::HashMap;
 
 use crate::connect::error::ConnectorError;
-use crate::connect::postgres::connection::{Connection, Row};
+use crate::connect::postgres::connection::Connection;
+use crate::connect::postgres::error::PostgresError;
 use crate::connect::postgres::quote::{identifier, literal};
+use crate::connect::postgres::source::names::TableName;
 use crate::connect::postgres::source::row::{Fields, single};
-use crate::connect::postgres::source::table::Table;
+use crate::connect::postgres::source::table::Membership;
+
+/// The number of tables that one transaction adds or drops. Each takes a place in the server's lock table.
+const BATCH_TABLES: usize = 32;
 
 /// An existing publication.
 #[derive(Debug)]
 pub(super) struct Publication {
-    name: String,
-    slot: String,
     pub(super) oid: u32,
-    is_ours: bool,
-    /// The membership's OID, the columns and the row filter of each table, by the table's OID.
-    tables: HashMap<u32, Row>,
+    pub(super) is_ours: bool,
+    version: u32,
+    has_all_tables: bool,
+    is_via_root: bool,
+    /// Whether it sends stored generated columns, which PostgreSQL 18 and later can.
+    pub(super) has_generated_columns: bool,
+    /// The tables that it lists, by OID.
+    pub(super) tables: HashMap<u32, Listing>,
+    /// The OID of each schema that it lists, and that of the catalog row which does.
+    schemas: HashMap<u32, u32>,
+}
+
+/// A table that a publication lists.
+#[derive(Debug)]
+pub(super) struct Listing {
+    oid: u32,
+    pub(super) name: TableName,
+    /// The numbers of the columns in its column list. It is empty without a list.
+    pub(super) columns: Vec<i16>,
+    /// The numbers of the columns in its row filter, if it has one.
+    pub(super) filter: Option<Vec<i16>>,
+}
+
+/// The facts about a table that decide whether it is published.
+pub(super) struct Candidate<'a> {
+    pub(super) oid: u32,
+    pub(super) schema: u32,
+    pub(super) is_partitioned: bool,
+    /// The version of its row type, which changes when the table moves to another schema.
+    pub(super) type_version: u32,
+    /// The OIDs and schemas of the partitioned tables above it.
+    pub(super) ancestors: &'a [(u32, u32)],
 }
 
 impl Publication {
     /// Reads a publication, and refuses it if it omits an operation.
     pub(super) fn read(sql: &mut Connection, name: &str, slot: &str) -> Result<Option<Self>, ConnectorError> {
-        let query = "SELECT pubinsert, pubupdate, pubdelete, pubtruncate, oid, obj_description(oid, 'pg_publication')
-                     FROM pg_publication WHERE pubname = $1";
+        let query = "SELECT pubinsert, pubupdate, pubdelete, pubtruncate, oid, obj_description(oid, 'pg_publication'),
+                         xmin, puballtables, pubviaroot, to_json(p) ->> 'pubgencols' = 's'
+                     FROM pg_publication p WHERE pubname = $1";
         let Some(row) = sql.query_with(query, &[name])?.pop() else { return Ok(None) };
         if let Some((operation, _)) =
             ["insert", "update", "delete", "truncate"].iter().zip(0..).find(|(_, i)| !row.flag(*i))
@@ -37,132 +71,116 @@ impl Publication {
                 identifier(name)
             )));
         }
-        let oid = row.parse(4)?;
-        let details = if sql.server_version() >= 15 { ", to_json(attnames), rowfilter" } else { "" };
-        let query = format!(
-            "SELECT c.oid, {} {details}
-             FROM pg_publication_tables JOIN pg_namespace n ON nspname = schemaname
-             JOIN pg_class c ON relnamespace = n.oid AND relname = tablename
-             WHERE pubname = $1",
-            membership(sql, oid)
-        );
-        let tables = sql.query_with(&query, &[name])?.into_iter().map(|row| Ok((row.parse(0)?, row)));
-        let tables = tables.collect::<Result<_, ConnectorError>>()?;
-        Ok(Some(Self { name: name.into(), slot: slot.into(), oid, is_ours: row.text(5) == comment(slot), tables }))
-    }
-
-    /// Reads a publication that existed a moment ago.
-    pub(super) fn read_existing(sql: &mut Connection, name: &str, slot: &str) -> Result<Self, ConnectorError> {
-        Self::read(sql, name, slot)?.ok_or_else(|| ConnectorError::retry(format!("the publication {name} was dropped")))
-    }
-
-    pub(super) fn read_again(&self, sql: &mut Connection) -> Result<Self, ConnectorError> {
-        Self::read_existing(sql, &self.name, &self.slot)
-    }
-
-    /// Narrows `table` to what the publication sends of it.
-    pub(super) fn apply(&self, sql: &Connection, table: &mut Table) -> Result<(), ConnectorError> {
-        let Some(row) = self.tables.get(&table.id.oid) else {
-            let (quoted, name) = (identifier(&self.name), &table.name);
-            let also = if table.is_partitioned { ", and set its option publish_via_partition_root" } else { "" };
-            return Err(ConnectorError::fatal(format!(
-                "the publication {} omits the table {name}; run ALTER PUBLICATION {quoted} ADD TABLE {name}{also}",
-                self.name
-            )));
-        };
-        table.id.membership = row.parse(1)?;
-        table.filter = row.get(3).cloned().flatten();
-        // Before version 18, the view may list generated columns although they are never sent.
-        let mut listed = row.names(2);
-        listed.retain(|column| sql.server_version() >= 18 || !table.generated.contains(column));
-        table.select_columns(Some(&listed[..]).filter(|listed| !listed.is_empty()))
-    }
-}
-
-/// Returns the SQL that makes the publication hold exactly `tables`, after checking that the role may run it. It is
-/// empty if nothing needs to change, or if the publication is not the source's own.
-pub(super) fn plan(
-    sql: &mut Connection,
-    (name, slot): (&str, &str),
-    existing: Option<&Publication>,
-    tables: &mut [Table],
-) -> Result<String, ConnectorError> {
-    let is_published = |table: &Table| existing.is_some_and(|existing| existing.tables.contains_key(&table.id.oid));
-    if let Some(existing) = existing
-        && (!existing.is_ours || existing.tables.len() == tables.len() && tables.iter().all(is_published))
-    {
-        tables.iter_mut().try_for_each(|table| existing.apply(sql, table))?;
-        return Ok(String::new());
-    }
-    // Without ONLY, the tables that inherit from one would be published too, and they may have no key.
-    let list = tables.iter().map(|table| format!("ONLY {}", table.name.quoted())).collect::<Vec<_>>().join(", ");
-    let quoted = identifier(name);
-    let statement = match existing {
-        Some(_) => format!("ALTER PUBLICATION {quoted} SET TABLE {list}"),
-        None => format!("CREATE PUBLICATION {quoted} FOR TABLE {list} WITH (publish_via_partition_root = true)"),
-    };
-    for table in tables {
-        table.select_columns(None)?;
-        if sql.server_version() >= 18 && table.has_full_identity && !table.generated.is_empty() {
-            return Err(ConnectorError::fatal(format!(
-                "publishing {} would make PostgreSQL refuse its updates, because it has REPLICA IDENTITY FULL and generated \
-                 columns; use REPLICA IDENTITY DEFAULT, or create the publication with publish_generated_columns = stored",
-                table.name
-            )));
+        let (oid, mut tables, mut schemas) = (row.parse(4)?, HashMap::new(), HashMap::new());
+        let mut details = "";
+        if sql.server_version() >= 15 {
+            details = ", to_json(prattrs::int2[]), prqual";
+            for row in sql.query(&format!("SELECT pnnspid, oid FROM pg_publication_namespace WHERE pnpubid = {oid}"))? {
+                schemas.insert(row.parse(0)?, row.parse(1)?);
+            }
         }
-        let row = single(sql.query(&format!(
-            "SELECT current_user, has_database_privilege(current_database(), 'CREATE'), pg_has_role(relowner, 'USAGE')
-             FROM pg_class WHERE oid = {}",
-            table.id.oid
-        ))?);
-        let lack = match (row.flag(1) || existing.is_some(), row.flag(2)) {
-            (true, true) => continue,
-            (false, _) => format!("lacks the CREATE privilege on the database {}", sql.database()),
-            (_, false) => format!("lacks the privileges of the owner of {}", table.name),
-        };
-        return Err(ConnectorError::fatal(format!(
-            "cannot set up the publication {name}, because the role {} {lack}; grant that, or have an administrator run {statement}",
-            row.text(0)
-        )));
+        for row in sql.query(&format!(
+            "SELECT prrelid, r.oid, nspname, relname {details} FROM pg_publication_rel r
+             JOIN pg_class c ON c.oid = prrelid JOIN pg_namespace n ON n.oid = relnamespace WHERE prpubid = {oid}"
+        ))? {
+            // The filter is a parse tree, in which each column appears as `:varattno NUMBER`.
+            let numbers = row.text(5).split(":varattno ").skip(1).filter_map(|it| it.split(' ').next()?.parse().ok());
+            let filter = (!row.text(5).is_empty()).then(|| numbers.collect());
+            let name = TableName { schema: row.text(2).into(), table: row.text(3).into() };
+            tables.insert(row.parse(0)?, Listing { oid: row.parse(1)?, name, columns: row.list(4), filter });
+        }
+        Ok(Some(Self {
+            oid,
+            is_ours: row.text(5) == comment(slot),
+            version: row.parse(6)?,
+            has_all_tables: row.flag(7),
+            is_via_root: row.flag(8),
+            has_generated_columns: row.flag(9),
+            tables,
+            schemas,
+        }))
     }
-    Ok(format!("BEGIN READ WRITE; {statement}; COMMENT ON PUBLICATION {quoted} IS {}; COMMIT", literal(&comment(slot))))
+
+    /// Returns the table's membership, if the publication sends the table's changes under its own name.
+    pub(super) fn membership(&self, table: &Candidate<'_>) -> Option<Membership> {
+        let row = |oid, schema| {
+            let listed = self.tables.get(&oid).map(|listing| listing.oid).or(self.schemas.get(&schema).copied());
+            listed.or(self.has_all_tables.then_some(0))
+        };
+        let inherited = table.ancestors.iter().find_map(|(oid, schema)| row(*oid, *schema));
+        if if self.is_via_root { inherited.is_some() } else { table.is_partitioned } {
+            return None;
+        }
+        let (own, listing) = (row(table.oid, table.schema), self.tables.get(&table.oid));
+        let moves = if listing.is_some() || self.has_all_tables { 0 } else { table.type_version };
+        own.or(inherited).map(|_| Membership {
+            oid: own.unwrap_or(0),
+            version: self.version.wrapping_add(moves).wrapping_add(inherited.unwrap_or(0)),
+            is_direct: listing.is_some(),
+            has_filter: listing.is_some_and(|listing| listing.filter.is_some())
+                && !self.schemas.contains_key(&table.schema),
+        })
+    }
+
+    /// Returns the row filter of a table as SQL.
+    pub(super) fn filter(sql: &mut Connection, membership: Membership) -> Result<String, PostgresError> {
+        if !membership.has_filter {
+            return Ok("true".into());
+        }
+        let query =
+            format!("SELECT pg_get_expr(prqual, prrelid) FROM pg_publication_rel WHERE oid = {}", membership.oid);
+        Ok(single(sql.query(&query)?).text(0).into())
+    }
 }
 
-/// Returns whether the publication with this OID still sends all changes of `tables`, and they still have their names.
-/// The stream itself says nothing when a table is dropped, replaced or taken out of the publication.
-pub(super) fn is_unchanged(sql: &mut Connection, oid: u32, tables: &[Table]) -> Result<bool, ConnectorError> {
-    let oids: Vec<_> = tables.iter().map(|table| table.id.oid.to_string()).collect();
-    let rows = sql.query(&format!(
-        "SELECT c.oid, {}, nspname, relname
-         FROM unnest('{{{}}}'::oid[]) WITH ORDINALITY AS t(oid, place) JOIN pg_class c USING (oid)
-         JOIN pg_namespace n ON n.oid = relnamespace
-         JOIN pg_publication p ON p.oid = {oid} AND pubinsert AND pubupdate AND pubdelete AND pubtruncate
-         WHERE relkind = 'r' AND relpersistence = 'p' OR pubviaroot AND relkind = 'p' ORDER BY place",
-        membership(sql, oid),
-        oids.join(",")
-    ))?;
-    let is_same = |(row, table): (&Row, &Table)| {
-        row.parse(1) == Ok(table.id.membership) && row.text(2) == table.name.schema && row.text(3) == table.name.table
-    };
-    Ok(rows.len() == tables.len() && rows.iter().zip(tables).all(is_same))
+/// Returns the statement with which an administrator publishes `tables`.
+pub(super) fn statement(name: &str, exists: bool, tables: &[TableName]) -> String {
+    let (name, list) = (identifier(name), list(tables));
+    match exists {
+        true => format!("ALTER PUBLICATION {name} ADD TABLE {list}"),
+        false => format!("CREATE PUBLICATION {name} FOR TABLE {list} WITH (publish_via_partition_root = true)"),
+    }
 }
 
-/// Returns an SQL expression for the OID of the catalog row that puts the table `c` into a publication, or zero.
-fn membership(sql: &Connection, publication: u32) -> String {
-    let by_schema = match sql.server_version() {
-        15.. => format!(
-            "(SELECT oid FROM pg_publication_namespace WHERE pnpubid = {publication} AND pnnspid = relnamespace),"
-        ),
-        _ => String::new(),
-    };
-    format!(
-        "coalesce((SELECT oid FROM pg_publication_rel WHERE prpubid = {publication} AND prrelid = c.oid), {by_schema} 0)"
-    )
+/// Creates the source's own publication, without tables.
+pub(super) fn create(sql: &mut Connection, name: &str, slot: &str) -> Result<(), PostgresError> {
+    let (name, comment) = (identifier(name), literal(&comment(slot)));
+    let create = format!("CREATE PUBLICATION {name} WITH (publish_via_partition_root = true)");
+    sql.query(&format!("BEGIN READ WRITE; {create}; COMMENT ON PUBLICATION {name} IS {comment}; COMMIT")).map(drop)
+}
+
+/// Drops and adds tables, waiting for each lock for at most `lock_timeout`. Returns the first statement that the server
+/// has refused, after trying the others.
+pub(super) fn alter(
+    sql: &mut Connection,
+    name: &str,
+    (to_drop, to_add): (&[TableName], &[TableName]),
+    lock_timeout: &str,
+) -> Result<Option<(String, PostgresError)>, PostgresError> {
+    let (drops, additions) = (to_drop.chunks(BATCH_TABLES), to_add.chunks(BATCH_TABLES));
+    let mut refused = None;
+    for (action, tables) in drops.map(|tables| ("DROP", tables)).chain(additions.map(|tables| ("ADD", tables))) {
+        let statement = format!("ALTER PUBLICATION {} {action} TABLE {}", identifier(name), list(tables));
+        match sql.query(&format!("BEGIN READ WRITE; SET LOCAL lock_timeout = '{lock_timeout}'; {statement}; COMMIT")) {
+            Err(error @ PostgresError::Server { .. }) => {
+                sql.query("ROLLBACK")?;
+                refused.get_or_insert((statement, error));
+            }
+            result => drop(result?),
+        }
+    }
+    Ok(refused)
+}
+
+/// Without `ONLY`, the tables that inherit from one would be published too, and they may have no key.
+fn list(tables: &[TableName]) -> String {
+    tables.iter().map(|table| format!("ONLY {}", table.quoted())).collect::<Vec<_>>().join(", ")
 }
 
 /// Drops the publications that the source has created for `slot`.
 pub(super) fn drop_own(sql: &mut Connection, slot: &str) -> Result<(), ConnectorError> {
-    let query = "SELECT pubname FROM pg_publication WHERE obj_description(oid, 'pg_publication') = $1";
+    let query = "SELECT pubname FROM pg_publication
+                 WHERE obj_description(oid, 'pg_publication') = $1 AND NOT pg_is_in_recovery()";
     for row in sql.query_with(query, &[&comment(slot)])? {
         sql.query(&format!("BEGIN READ WRITE; DROP PUBLICATION {}; COMMIT", identifier(row.text(0))))?;
     }

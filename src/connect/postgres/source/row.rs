@@ -2,6 +2,8 @@
 
 use std::str::FromStr;
 
+use serde::de::DeserializeOwned;
+
 use crate::connect::error::ConnectorError;
 use crate::connect::postgres::connection::Row;
 
@@ -20,6 +22,11 @@ pub(super) trait Fields {
 
     /// Reads a JSON array of strings.
     fn names(&self, index: usize) -> Vec<String> {
+        self.list(index)
+    }
+
+    /// Reads a JSON array.
+    fn list<T: DeserializeOwned>(&self, index: usize) -> Vec<T> {
         serde_json::from_str(self.text(index)).unwrap_or_default()
     }
 }
@@ -33,6 +40,11 @@ impl Fields for Row {
 /// Returns the row of a query that always has one.
 pub(super) fn single(mut rows: Vec<Row>) -> Row {
     rows.pop().unwrap_or_default()
+}
+
+/// Returns an SQL array of OIDs.
+pub(super) fn oid_array(oids: impl IntoIterator<Item = u32>) -> String {
+    format!("'{{{}}}'::oid[]", oids.into_iter().map(|oid| oid.to_string()).collect::<Vec<_>>().join(","))
 }
 
 /// Returns the error for something that PostgreSQL never sends.

@@ -1,31 +1,34 @@
 //! Checks the server against the options and the checkpoint, and then creates the publication and the slot.
 
+use std::time::Duration;
+
 use crate::connect::context::Context;
 use crate::connect::emitter::Emitter;
 use crate::connect::error::ConnectorError;
 use crate::connect::position::Checkpoint;
 use crate::connect::postgres::connection::{Connection, Mode};
 use crate::connect::postgres::error::PostgresError;
-use crate::connect::postgres::source::checkpoint::{Progress, ServerId, SlotClaim};
+use crate::connect::postgres::source::catalog::Catalog;
+use crate::connect::postgres::source::checkpoint::{Anchor, Progress, ServerId, SlotClaim};
+use crate::connect::postgres::source::history;
 use crate::connect::postgres::source::options::{Options, Snapshot};
 use crate::connect::postgres::source::pgoutput::Lsn;
 use crate::connect::postgres::source::publication::{self, Publication};
-use crate::connect::postgres::source::row::{Fields, single};
-use crate::connect::postgres::source::slot::{self, START_OVER, Slot, SlotStart};
-use crate::connect::postgres::source::table::Table;
+use crate::connect::postgres::source::row::Fields;
+use crate::connect::postgres::source::slot::{self, Lifetime, START_OVER, Slot, SlotStart};
+use crate::platform::time::Deadline;
 
 /// The result of the checks, which change nothing.
 pub(super) struct Setup {
     pub(super) sql: Connection,
     pub(super) replication: Connection,
-    pub(super) tables: Vec<Table>,
-    server: ServerId,
+    pub(super) catalog: Catalog,
+    pub(super) server: ServerId,
+    is_standby: bool,
     slot_name: String,
     publication_name: String,
     slot: Option<Slot>,
-    /// The SQL that creates or changes the publication, or nothing.
-    publish: String,
-    /// The checkpoint, if the log has a table whose changes must continue without a gap.
+    /// The checkpoint, if the changes must continue without a gap.
     resumed: Option<Progress>,
     /// Whether the existing slot is the pipeline's own.
     owns_slot: bool,
@@ -42,15 +45,15 @@ impl Setup {
         options.validate()?;
         let (slot_name, publication_name) = (options.slot(pipeline), options.publication(pipeline));
         let mut sql = options.connect(Mode::Sql, context)?;
-        slot::check_server(&mut sql)?;
+        let is_standby = slot::check_server(&mut sql)?;
         let mut replication =
             options.connect(Mode::Replication, context).map_err(|error| explain_refusal(&mut sql, error))?;
-        let (server, end) = slot::identify(&mut replication)?;
+        let (server, _) = slot::identify(&mut replication)?;
         let (slot, existing) =
             (Slot::read(&mut sql, &slot_name)?, Publication::read(&mut sql, &publication_name, &slot_name)?);
 
         if let Some(stored) = &stored {
-            slot::check_history(stored, server, end)?;
+            history::check_system(stored, server)?;
             if stored.slot != slot_name {
                 let slot = &stored.slot;
                 return Err(ConnectorError::fatal(format!(
@@ -59,7 +62,7 @@ impl Setup {
             }
         }
         let owns_slot = slot.as_ref().zip(stored.as_ref()).is_some_and(|(slot, stored)| slot.was_created_by(stored));
-        let resumed = stored.filter(|stored| !stored.tables.is_empty());
+        let resumed = stored.filter(|stored| stored.has_started);
         if let Some((context, slot)) = context.zip(slot.as_ref().filter(|_| owns_slot)) {
             context.set_retained_bytes(slot.retained_bytes);
         }
@@ -84,73 +87,76 @@ impl Setup {
             slot::check_room(&mut sql)?;
         }
 
-        let mut tables = Table::read_all(&mut sql, &options.tables)?;
-        let publish = publication::plan(&mut sql, (&publication_name, &slot_name), existing.as_ref(), &mut tables)?;
-        if options.snapshot == Snapshot::Initial {
-            let is_new = |table: &&Table| resumed.as_ref().is_none_or(|resumed| !resumed.tables.contains(&table.id));
-            tables.iter().filter(is_new).try_for_each(|table| table.check_readable(&mut sql))?;
+        let catalog = Catalog::read(&mut sql, options, pipeline)?;
+        if resumed.is_none() {
+            check_listed_tables(options, &catalog)?;
         }
-        Ok(Self { sql, replication, tables, server, slot_name, publication_name, slot, publish, resumed, owns_slot })
+        Ok(Self {
+            sql,
+            replication,
+            catalog,
+            server,
+            is_standby,
+            slot_name,
+            publication_name,
+            slot,
+            resumed,
+            owns_slot,
+        })
     }
 
-    /// Brings the publication in line with the tables. It must exist before the slot does.
-    pub(super) fn publish(&mut self, options: &Options) -> Result<Publication, ConnectorError> {
-        // The statement waits for locks on the tables.
-        self.sql.set_timeout(None);
-        self.sql.query(&self.publish)?;
-        self.sql.set_timeout(Some(options.timeout));
-        let publication = Publication::read_existing(&mut self.sql, &self.publication_name, &self.slot_name)?;
-        self.tables.iter_mut().try_for_each(|table| publication.apply(&self.sql, table))?;
-        Ok(publication)
-    }
-
-    /// Returns the durable position from which the slot is read. If some tables are not among those of the position,
-    /// it also returns the start of a new slot, whose snapshot is for them.
+    /// Returns the durable position from which the slot is read. For a new slot, it also returns the slot's start, whose
+    /// snapshot is for all tables.
     pub(super) fn position(
         &mut self,
         options: &Options,
-        publication: &Publication,
         out: &mut Emitter<'_>,
     ) -> Result<(Progress, Option<SlotStart>), ConnectorError> {
-        let (mut progress, mut start) = match self.resumed.take() {
-            Some(resumed) => (resumed, None),
-            None => self.claim_slot(options, publication, out)?,
-        };
-        let known = std::mem::take(&mut progress.tables);
-        for table in &self.tables {
-            let is_replaced = known.iter().any(|known| known.name == table.id.name && *known != table.id);
-            if options.snapshot == Snapshot::Never && is_replaced {
-                return Err(ConnectorError::fatal(format!(
-                    "changes of {} are missing, because the table was replaced or was out of the publication; \
-                     set `snapshot` to initial, or start the pipeline once without the table to accept the gap",
-                    table.name
-                )));
-            }
-            progress
-                .tables
-                .extend((options.snapshot == Snapshot::Never || known.contains(&table.id)).then_some(table.id));
+        if let Some(resumed) = self.resumed.take() {
+            return Ok((resumed, None));
         }
-        out.commit(progress.encode())?;
-        if progress.tables.len() == self.tables.len() {
-            start = None;
-        } else if start.is_none() {
-            slot::check_room(&mut self.sql)?;
-            let process = single(self.replication.query("SELECT pg_backend_pid()")?);
-            start =
-                Some(slot::create(&mut self.replication, &format!("headwater_snapshot_{}", process.text(0)), true)?);
+        let publication = self.publish(options, out.context().pipeline())?;
+        let (progress, start) = self.claim_slot(options, publication, out)?;
+        Ok((progress, start.filter(|_| options.snapshot == Snapshot::Initial)))
+    }
+
+    /// Brings the publication in line with the tables, and returns its OID. It must exist before the slot does.
+    fn publish(&mut self, options: &Options, pipeline: &str) -> Result<u32, ConnectorError> {
+        let (sql, name, (to_drop, to_add)) =
+            (&mut self.sql, &self.publication_name, self.catalog.publication_changes());
+        if self.catalog.publication.is_none() {
+            publication::create(sql, name, &self.slot_name)?;
         }
-        Ok((progress, start))
+        if self.catalog.publication.is_none() || !(to_drop.is_empty() && to_add.is_empty()) {
+            // The statements wait for locks on the tables. If one is refused, the session tries it again and reports it.
+            sql.set_timeout(None);
+            publication::alter(sql, name, (&to_drop, &to_add), "0")?;
+            sql.set_timeout(Some(options.timeout));
+            self.catalog = Catalog::read(sql, options, pipeline)?;
+        }
+        let oid = self.catalog.publication.as_ref().map(|publication| publication.oid);
+        oid.ok_or_else(|| ConnectorError::retry(format!("the publication {name} was dropped")))
     }
 
     /// Gets a slot for a pipeline that has no changes to continue.
     fn claim_slot(
         &mut self,
         options: &Options,
-        publication: &Publication,
+        publication: u32,
         out: &mut Emitter<'_>,
     ) -> Result<(Progress, Option<SlotStart>), ConnectorError> {
-        let (server, publication, name) = (self.server, publication.oid, &self.slot_name);
-        let at = |lsn: Lsn, claim| Progress { server, lsn, claim, publication, slot: name.clone(), tables: Vec::new() };
+        let (server, name) = (self.server, &self.slot_name);
+        let at = |lsn: Lsn, claim| Progress {
+            server,
+            lsn,
+            anchor: Anchor { lsn, transaction: None },
+            claim,
+            publication,
+            slot: name.clone(),
+            has_started: false,
+            newest_oid: u32::MAX,
+            tables: Vec::new(),
+        };
         if let Some(slot) = &self.slot {
             slot.check_idle()?;
             if options.snapshot == Snapshot::Never {
@@ -164,7 +170,16 @@ impl Setup {
         }
         // After a kill between here and the next checkpoint, the pipeline must recognise the slot as its own.
         out.commit(at(slot::identify(&mut self.replication)?.1, SlotClaim::Requested).encode())?;
-        match slot::create(&mut self.replication, name, false) {
+        let has_failover = self.sql.server_version() >= 17 && !self.is_standby;
+        slot::request(&mut self.replication, name, if has_failover { Lifetime::Failover } else { Lifetime::Server })?;
+        let context = out.context().clone();
+        let slow = Deadline::after(slot::SLOW_CREATION);
+        while !context.is_stopping() && !self.replication.has_reply(Duration::from_millis(100))? {
+            context.control.set_problems("export", slow.left().is_none().then(|| slot::describe_wait(self.is_standby)));
+        }
+        let created = slot::await_start(&mut self.replication);
+        context.control.set_problems("export", []);
+        match created {
             Ok(start) => Ok((at(start.lsn, SlotClaim::Created), Some(start))),
             Err(error) => {
                 // The server has refused, so a slot with this name is somebody else's.
@@ -175,6 +190,18 @@ impl Setup {
             }
         }
     }
+}
+
+/// Refuses to begin a pipeline without a table that its options name. Once it runs, such a table only raises a warning.
+fn check_listed_tables(options: &Options, catalog: &Catalog) -> Result<(), ConnectorError> {
+    let has_nothing = catalog.publication.is_none() && catalog.unpublished.is_empty();
+    let refused =
+        catalog.refusals.iter().find(|refusal| refusal.is_listed || has_nothing).map(|refusal| &refusal.reason);
+    let read = catalog.tables.iter().chain(&catalog.unpublished);
+    let mut read = read.filter(|table| table.is_listed && options.snapshot == Snapshot::Initial);
+    refused
+        .or(read.find_map(|table| table.unreadable.as_ref()))
+        .map_or(Ok(()), |reason| Err(ConnectorError::fatal(reason)))
 }
 
 /// Adds the remedy to the error of a replication connection, if the role lacks the attribute. It is not checked first,

@@ -3,6 +3,8 @@
 //! PostgreSQL does not refuse a start position that a slot has passed. It starts at the slot's position instead, so only
 //! these checks reveal a gap.
 
+use std::time::Duration;
+
 use crate::connect::error::ConnectorError;
 use crate::connect::postgres::connection::Connection;
 use crate::connect::postgres::error::PostgresError;
@@ -10,6 +12,12 @@ use crate::connect::postgres::quote::identifier;
 use crate::connect::postgres::source::checkpoint::{Progress, ServerId, SlotClaim};
 use crate::connect::postgres::source::pgoutput::Lsn;
 use crate::connect::postgres::source::row::{Fields, single};
+
+/// The end of the WAL that a slot can deliver, on a primary or a standby.
+const WAL_END: &str = "CASE WHEN pg_is_in_recovery() THEN pg_last_wal_replay_lsn() ELSE pg_current_wal_flush_lsn() END";
+
+/// How long the creation of a slot may take before the status says what it waits for.
+pub(super) const SLOW_CREATION: Duration = Duration::from_secs(20);
 
 /// The advice for a gap that cannot be closed.
 pub(super) const START_OVER: &str = "to start over with a new snapshot, reset the pipeline (`headwater pipelines reset`, or `drop_pipeline` in Rust) and start it again";
@@ -21,6 +29,10 @@ pub(super) struct Slot {
     /// Whether it decodes the connection's database with `pgoutput`, and is permanent.
     is_suitable: bool,
     is_invalidated: bool,
+    /// Whether the server is a standby that copies the slot from its primary.
+    is_synchronised: bool,
+    /// Whether the server could offer the slot to its standbys, but does not.
+    pub(super) lacks_failover: bool,
     /// The server process that uses it.
     user: Option<u32>,
     /// It is zero while the slot is being created.
@@ -31,14 +43,22 @@ pub(super) struct Slot {
 
 impl Slot {
     pub(super) fn read(sql: &mut Connection, name: &str) -> Result<Option<Self>, ConnectorError> {
-        let query =
-            "SELECT plugin = 'pgoutput' AND database = current_database() AND NOT temporary, wal_status = 'lost',
-                         active_pid, confirmed_flush_lsn, pg_current_wal_lsn() - restart_lsn
-                     FROM pg_replication_slots WHERE slot_name = $1";
-        Ok(sql.query_with(query, &[name])?.pop().map(|row| Self {
+        let failover = match sql.server_version() {
+            17.. => ", synced AND pg_is_in_recovery(), NOT failover AND NOT pg_is_in_recovery()",
+            _ => "",
+        };
+        let query = format!(
+            "SELECT plugin = 'pgoutput' AND database = current_database() AND NOT temporary,
+                 wal_status = 'lost' OR to_json(s) ->> 'invalidation_reason' IS NOT NULL,
+                 active_pid, confirmed_flush_lsn, greatest({WAL_END} - restart_lsn, 0) {failover}
+             FROM pg_replication_slots s WHERE slot_name = $1"
+        );
+        Ok(sql.query_with(&query, &[name])?.pop().map(|row| Self {
             name: name.into(),
             is_suitable: row.flag(0),
             is_invalidated: row.flag(1),
+            is_synchronised: row.flag(5),
+            lacks_failover: row.flag(6),
             user: row.parse(2).ok(),
             confirmed: row.parse(3).unwrap_or_default(),
             retained_bytes: row.parse(4).unwrap_or_default(),
@@ -50,7 +70,8 @@ impl Slot {
     pub(super) fn read_intact(sql: &mut Connection, progress: &Progress) -> Result<Self, ConnectorError> {
         let Some(slot) = Self::read(sql, &progress.slot)? else {
             return Err(ConnectorError::fatal(format!(
-                "the replication slot {} no longer exists, so the changes after {} are lost; {START_OVER}",
+                "the replication slot {} no longer exists, so the changes after {} are lost; if the server has failed over, \
+                 it did not synchronise the slot; {START_OVER}",
                 progress.slot, progress.lsn
             )));
         };
@@ -66,12 +87,19 @@ impl Slot {
     }
 
     pub(super) fn check_usable(&self) -> Result<(), ConnectorError> {
+        if self.is_synchronised {
+            return Err(ConnectorError::retry(format!(
+                "the replication slot {} is a standby's copy; connect to the primary, or wait for the promotion",
+                self.name
+            )));
+        }
         let problem = if !self.is_suitable {
             "belongs to another database or plugin; correct the URL, or choose another name with the `slot` option"
                 .into()
         } else if self.is_invalidated {
             format!(
-                "was invalidated, and the server has discarded its changes; raise max_slot_wal_keep_size, and {START_OVER}"
+                "was invalidated, and the server has discarded its changes; raise max_slot_wal_keep_size, or on a standby \
+                 turn hot_standby_feedback on, and {START_OVER}"
             )
         } else {
             return Ok(());
@@ -108,15 +136,40 @@ impl Slot {
     }
 }
 
-/// Checks that the server can decode its WAL.
-pub(super) fn check_server(sql: &mut Connection) -> Result<(), ConnectorError> {
+/// Checks that the server can decode its WAL. Returns whether it is a standby.
+pub(super) fn check_server(sql: &mut Connection) -> Result<bool, ConnectorError> {
     let row = single(sql.query("SELECT current_setting('wal_level'), pg_is_in_recovery()")?);
     Err(ConnectorError::fatal(match row.text(0) {
         _ if sql.server_version() < 13 => "change capture needs PostgreSQL 13 or later; upgrade the server".into(),
-        _ if row.flag(1) => "the server is a standby; connect to the primary".into(),
-        "logical" => return Ok(()),
+        // The standby may be about to be promoted.
+        _ if row.flag(1) && sql.server_version() < 16 => {
+            return Err(ConnectorError::retry(
+                "the server is a standby, which needs PostgreSQL 16 or later for change capture; connect to the primary",
+            ));
+        }
+        "logical" => return Ok(row.flag(1)),
         level => format!("wal_level is {level}; run ALTER SYSTEM SET wal_level = logical, and restart the server"),
     }))
+}
+
+/// Returns what puts capture from a standby at risk.
+pub(super) fn standby_problems(sql: &mut Connection) -> Result<Vec<String>, ConnectorError> {
+    let row = single(sql.query(
+        "SELECT NOT EXISTS (SELECT FROM pg_stat_wal_receiver), NOT current_setting('hot_standby_feedback')::bool,
+             CASE WHEN pg_is_in_recovery() THEN pg_is_wal_replay_paused() END
+         WHERE pg_is_in_recovery()",
+    )?);
+    let problems = [
+        "the server is a standby that is not connected to its primary, so changes may not arrive",
+        "the server is a standby without hot_standby_feedback, so a vacuum on its primary can invalidate the slot",
+        "the server is a standby whose replay is paused, so no changes arrive",
+    ];
+    Ok(problems.into_iter().enumerate().filter(|(index, _)| row.flag(*index)).map(|(_, text)| text.into()).collect())
+}
+
+/// Returns the end of the WAL that a slot can deliver.
+pub(super) fn wal_end(sql: &mut Connection) -> Result<Lsn, ConnectorError> {
+    single(sql.query(&format!("SELECT {WAL_END}"))?).parse(0)
 }
 
 /// Checks that the server has room for one more slot.
@@ -133,21 +186,6 @@ pub(super) fn identify(replication: &mut Connection) -> Result<(ServerId, Lsn), 
     Ok((ServerId { system: row.parse(0)?, timeline: row.parse(1)? }, row.parse(2)?))
 }
 
-/// Checks that the server's WAL continues the one that `progress` refers to.
-pub(super) fn check_history(progress: &Progress, server: ServerId, end: Lsn) -> Result<(), ConnectorError> {
-    let known = progress.server;
-    let problem = if server.system != known.system {
-        format!("is another one (system identifier {}, not {}); correct the URL, or", server.system, known.system)
-    } else if server.timeline != known.timeline {
-        format!("is on timeline {}, not {}, after a failover or a recovery;", server.timeline, known.timeline)
-    } else if end < progress.lsn {
-        format!("has WAL up to {end}, but the log has changes up to {}: it was restored from a backup;", progress.lsn)
-    } else {
-        return Ok(());
-    };
-    Err(ConnectorError::fatal(format!("cannot resume, because the server {problem} {START_OVER}")))
-}
-
 /// The point at which a new slot starts.
 #[derive(Debug)]
 pub(super) struct SlotStart {
@@ -157,14 +195,36 @@ pub(super) struct SlotStart {
     pub(super) snapshot: String,
 }
 
-/// Creates a slot. The server first waits for all running transactions that have written, however long they take.
-pub(super) fn create(replication: &mut Connection, name: &str, is_temporary: bool) -> Result<SlotStart, PostgresError> {
-    let (name, lifetime) = (identifier(name), if is_temporary { "TEMPORARY" } else { "" });
+/// The kind of a new slot.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(super) enum Lifetime {
+    Session,
+    Server,
+    /// Standbys may synchronise the slot, which needs a primary of version 17 or later.
+    Failover,
+}
+
+/// Asks for a new slot. The server first waits for all running transactions that have written, however long they take.
+pub(super) fn request(replication: &mut Connection, name: &str, lifetime: Lifetime) -> Result<(), PostgresError> {
+    let kind = match lifetime {
+        Lifetime::Session => "TEMPORARY LOGICAL pgoutput EXPORT_SNAPSHOT",
+        Lifetime::Server => "LOGICAL pgoutput EXPORT_SNAPSHOT",
+        Lifetime::Failover => "LOGICAL pgoutput (SNAPSHOT 'export', FAILOVER true)",
+    };
     replication.set_timeout(None);
-    let row = single(
-        replication.query(&format!("CREATE_REPLICATION_SLOT {name} {lifetime} LOGICAL pgoutput EXPORT_SNAPSHOT"))?,
-    );
+    replication.send_query(&format!("CREATE_REPLICATION_SLOT {} {kind}", identifier(name)))
+}
+
+/// Blocks until the [requested](request) slot exists.
+pub(super) fn await_start(replication: &mut Connection) -> Result<SlotStart, PostgresError> {
+    let row = single(replication.read_rows()?);
     Ok(SlotStart { lsn: row.parse(1)?, snapshot: row.text(2).into() })
+}
+
+/// Returns what a new slot waits for.
+pub(super) fn describe_wait(is_standby: bool) -> String {
+    let advice = if is_standby { "; if the primary is idle, run SELECT pg_log_standby_snapshot() there" } else { "" };
+    format!("a snapshot waits for the transactions that were running when it was requested{advice}")
 }
 
 /// Drops a slot. It waits up to five seconds for a connection that has just been closed to release it.

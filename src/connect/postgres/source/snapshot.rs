@@ -1,79 +1,167 @@
 //! Copies the rows that tables have at the start of a replication slot.
+//!
+//! The stream pauses at that LSN meanwhile, so every row enters the log with exactly the value that it has at its place
+//! among the changes. The first snapshot reads all tables. A later one reads for a short time, in key order, and leaves
+//! the rest to the next; the changes in between apply to the rows that were copied, and insert those that were not.
 
+use std::collections::HashSet;
 use std::time::Duration;
 
 use crate::broker::pipeline_status::SnapshotProgress;
 use crate::connect::emitter::Emitter;
 use crate::connect::error::ConnectorError;
-use crate::connect::postgres::connection::{Connection, CopyRead};
+use crate::connect::postgres::connection::{Connection, CopyRead, Mode};
 use crate::connect::postgres::error::PostgresError;
-use crate::connect::postgres::quote::{identifier, literal};
-use crate::connect::postgres::source::event::{Encoder, Layout, Origin};
+use crate::connect::postgres::quote::literal;
+use crate::connect::postgres::source::captured::{Captured, snapshot_shape};
+use crate::connect::postgres::source::catalog::Catalog;
+use crate::connect::postgres::source::charset::Charset;
+use crate::connect::postgres::source::checkpoint::{Cursor, Phase};
+use crate::connect::postgres::source::copy::{self, Rows};
+use crate::connect::postgres::source::difference::Signature;
+use crate::connect::postgres::source::event::{Encoder, Layout, Origin, Shape};
+use crate::connect::postgres::source::options::Snapshot;
 use crate::connect::postgres::source::pgoutput::Lsn;
 use crate::connect::postgres::source::publication::Publication;
 use crate::connect::postgres::source::row::{Fields, single};
 use crate::connect::postgres::source::slot::SlotStart;
-use crate::connect::postgres::source::table::{Table, parents_first};
+use crate::connect::postgres::source::table::{Member, Table, parents_first};
+use crate::connect::postgres::source::watch::Watch;
+use crate::platform::time::Deadline;
 
 /// The distance between two rows of a table that have the `hw-columns` header.
 const HEADER_INTERVAL: u64 = 1024;
+/// How long a later snapshot keeps the stream waiting.
+const READ_TIME: Duration = Duration::from_secs(2);
+/// The rows of a table's first `COPY` in key order. The number doubles after each one that ends within [`PART_TIME`].
+const PART_ROWS: u64 = 256;
+const PART_TIME: Duration = Duration::from_millis(250);
 
-/// A transaction that reads tables as they were at one LSN.
+/// A transaction that sees the tables as they were at one LSN.
 pub(super) struct SnapshotReader {
     connection: Connection,
     /// The server's process for the connection.
     process: u32,
     pub(super) lsn: Lsn,
-    /// The tables that are left, each with its `COPY` statement. The current one is the last.
-    tables: Vec<(Layout, String)>,
-    /// The time at which the truncations were emitted, if they have been.
-    started_ms: Option<i64>,
-    /// The number of rows read from the current table, if its `COPY` has started.
-    table_rows: Option<u64>,
-    progress: SnapshotProgress,
+    is_first: bool,
+    /// The tables that are left. The current one is the last.
+    jobs: Vec<Job>,
+    /// The time at which reading began, and at which it should end.
+    started: Option<(i64, Deadline)>,
+}
+
+/// The work for one table.
+struct Job {
+    table: Table,
+    layout: Layout,
+    method: Method,
+    /// The members that are left. The current one is the last.
+    members: Vec<Member>,
+    /// Whether its `t` has been emitted, or is not needed.
+    is_announced: bool,
+    /// The rows of the running `COPY` so far, and the time within which that counts as quick.
+    copy: Option<(u64, Deadline)>,
+    /// The rows of the next `COPY` in key order, and the last key before them.
+    part: (u64, Vec<Vec<u8>>),
+    /// Whether a part of it has been read.
+    has_begun: bool,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Method {
+    /// All rows, in this transaction.
+    Whole,
+    /// The rows in key order, in as many transactions as it takes.
+    Parts,
+    /// One row again, so that the sinks get the header with the present columns.
+    Header,
+}
+
+/// The reason why a table is left to a later snapshot.
+enum Obstacle {
+    /// DDL has come between the snapshot and the lock.
+    Changed,
+    Error(PostgresError),
+}
+
+impl<E: Into<PostgresError>> From<E> for Obstacle {
+    fn from(error: E) -> Self {
+        Self::Error(error.into())
+    }
 }
 
 impl SnapshotReader {
-    /// Imports the snapshot of a new slot, and locks `tables` against DDL until all are read.
-    pub(super) fn begin(
-        mut connection: Connection,
-        start: &SlotStart,
-        publication: &Publication,
-        tables: &[&Table],
-        encoder: &mut Encoder,
-    ) -> Result<Self, ConnectorError> {
-        let sql = &mut connection;
+    /// Imports the snapshot of a new slot. It takes no lock.
+    pub(super) fn import(watch: &Watch, start: &SlotStart, is_first: bool) -> Result<Self, ConnectorError> {
+        let mut connection = watch.options.connect(Mode::Sql, Some(&watch.context))?;
+        let process = single(connection.query("SELECT pg_backend_pid()")?).parse(0)?;
         // A lock or a row filter can keep the server silent for long. The session's other connection checks on it.
-        sql.set_timeout(None);
-        sql.query("BEGIN ISOLATION LEVEL REPEATABLE READ READ ONLY")?;
-        sql.query(&format!("SET TRANSACTION SNAPSHOT {}", literal(&start.snapshot))).map_err(|error| {
+        connection.set_timeout(None);
+        connection.query("BEGIN ISOLATION LEVEL REPEATABLE READ READ ONLY")?;
+        connection.query(&format!("SET TRANSACTION SNAPSHOT {}", literal(&start.snapshot))).map_err(|error| {
             // The snapshot ends with the session that has exported it.
             ConnectorError::retry(format!("cannot import the snapshot of the replication slot: {error}"))
         })?;
-        for table in tables {
-            // Unlike LOCK TABLE, this needs no privilege on columns that are not published.
-            sql.query(&format!("SELECT FROM {} LIMIT 0", rows_of(table))).map_err(retry_after_ddl)?;
+        // The stream must not wait for another session's lock. A rollback to the savepoint releases this one's locks.
+        connection
+            .query(&format!("SET LOCAL lock_timeout = {}; SAVEPOINT unlocked", if is_first { 0 } else { 200 }))?;
+        Ok(Self { connection, process, lsn: start.lsn, is_first, jobs: Vec::new(), started: None })
+    }
+
+    pub(super) fn is_reading(&self) -> bool {
+        self.started.is_some()
+    }
+
+    /// Chooses the tables, and emits the truncations that begin their snapshots. The stream must be at the LSN.
+    pub(super) fn begin(
+        &mut self,
+        out: &mut Emitter<'_>,
+        watch: &mut Watch,
+        encoder: &mut Encoder,
+    ) -> Result<(), ConnectorError> {
+        let snapshot = watch.options.snapshot;
+        let mut tables =
+            Catalog::read_in_transaction(&mut self.connection, &watch.options, watch.context.pipeline())?.tables;
+        // A table that continues from an earlier state must still have the definition of that state.
+        tables.retain(|table| {
+            watch.get(table.oid).is_some_and(|known| {
+                let is_same = !known.is_trusted() || known.signature == Signature::of(table);
+                known.is_due(snapshot) && known.table.name == table.name && is_same
+            })
+        });
+        let chosen = HashSet::<u32>::from_iter(tables.iter().map(|table| table.oid));
+        let due = Vec::from_iter(watch.tables().filter(|it| it.is_due(snapshot)).map(|it| it.table.oid));
+        for oid in due {
+            watch.change(oid, |known| match chosen.contains(&oid) {
+                true => known.is_being_read = true,
+                false => known.failed(None),
+            });
         }
-        // The slot may have waited for a transaction that changed the columns.
-        let (publication, mut current) = (publication.read_again(sql)?, Vec::new());
-        for planned in tables {
-            let mut table = Table::read(sql, planned.name.clone())?;
-            publication.apply(sql, &mut table)?;
-            if table.id != planned.id || has_changed_since_snapshot(sql, &table)? {
-                return Err(ConnectorError::retry(format!("{} was altered while its snapshot began", table.name)));
+        if !self.is_first {
+            tables.sort_by_key(|table| table.estimated_rows);
+        }
+        for table in parents_first(&mut self.connection, tables)?.into_iter().rev() {
+            if let Some((known, sql)) = watch.with_sql(table.oid) {
+                self.jobs.push(Job::new(table, known, self.is_first, |shape| encoder.layout(sql, shape), snapshot)?);
             }
-            current.push(table);
         }
-        let estimated_rows = current.iter().filter_map(|table| table.estimated_rows).reduce(u64::saturating_add);
-        let mut copies = Vec::new();
-        for table in parents_first(sql, current)?.iter().rev() {
-            let key = table.key.iter().filter_map(|key| table.columns.iter().position(|column| column.name == *key));
-            copies.push((encoder.layout(sql, &table.name, &table.columns, key.collect())?, copy_statement(table)));
+        let now = out.context().now().0;
+        self.started = Some((now, if self.is_first { Deadline::never() } else { Deadline::after(READ_TIME) }));
+
+        // Referring tables come first, so that a sink with foreign keys can empty the tables one by one. But a table must
+        // exist before another can inherit from it. A table that is read in one piece may not get its turn this time.
+        let origin = Origin { lsn: self.lsn, xid: None, time_ms: now, read_ms: now };
+        let is_due = |job: &&mut Job| !job.is_announced && (self.is_first || job.method == Method::Parts);
+        let (heirs, others): (Vec<_>, Vec<_>) =
+            self.jobs.iter_mut().filter(is_due).partition(|job| !job.table.parents.is_empty());
+        out.begin_transaction();
+        for job in others.into_iter().chain(heirs.into_iter().rev()) {
+            job.announce(out, encoder, origin)?;
+            if job.method == Method::Parts {
+                watch.change(job.table.oid, |known| known.copied_to(&job.table, Cursor::default()));
+            }
         }
-        encoder.prepare(sql)?;
-        let process = single(sql.query("SELECT pg_backend_pid()")?).parse(0)?;
-        let progress = SnapshotProgress { estimated_rows, ..SnapshotProgress::default() };
-        Ok(Self { connection, process, lsn: start.lsn, tables: copies, started_ms: None, table_rows: None, progress })
+        out.end_transaction()
     }
 
     /// Asks for a retry if another session waits for the snapshot's locks. Call it while the snapshot cannot go on:
@@ -84,87 +172,167 @@ impl SnapshotReader {
         if sql.query(&query)?.is_empty() {
             return Ok(());
         }
-        Err(ConnectorError::retry(
-            "the snapshot will start again, because the log is full and DDL waits for its tables",
-        ))
+        Err(ConnectorError::retry("the snapshot was interrupted, because the log is full and DDL waits for its table"))
     }
 
-    /// Emits rows until the buffer is full or none arrives within `wait`. Returns whether all tables are complete.
+    /// Emits rows until the buffer is full, a `COPY` ends or no row arrives within `wait`. Returns whether the snapshot
+    /// has ended.
     pub(super) fn poll(
         &mut self,
         out: &mut Emitter<'_>,
-        encoder: &mut Encoder,
+        (watch, encoder): (&mut Watch, &mut Encoder),
+        progress: &mut SnapshotProgress,
         wait: Duration,
     ) -> Result<bool, ConnectorError> {
-        let read_ms = out.context().now().0;
-        let origin = Origin { lsn: self.lsn, xid: None, time_ms: self.started_ms.unwrap_or(read_ms), read_ms };
-        if self.started_ms.replace(origin.time_ms).is_none() {
-            // Children come first here, so that a sink with foreign keys can empty the tables one by one.
-            out.begin_transaction();
-            for (layout, _) in &self.tables {
-                encoder.truncate(layout, origin);
-                encoder.emit(out, layout, None, true)?;
+        let Some(((time_ms, end), job)) = self.started.zip(self.jobs.last_mut()) else { return Ok(true) };
+        if job.copy.is_none() && end.left().is_none() && (job.method == Method::Parts || !job.has_begun) {
+            return Ok(true);
+        }
+        let origin = Origin { lsn: self.lsn, xid: None, time_ms, read_ms: out.context().now().0 };
+        progress.table = job.table.name.to_string();
+        let (oid, connection) = (job.table.oid, &mut self.connection);
+        match job.step(connection, out, (watch, encoder), origin, &mut progress.rows, wait) {
+            Ok(false) => return Ok(false),
+            Ok(true) if job.method == Method::Header => watch.change(oid, Captured::header_sent),
+            Ok(true) => watch.change(oid, |known| known.copied(&job.table)),
+            Err(Obstacle::Changed) => watch.change(oid, |known| known.failed(None)),
+            // A table, column or schema has just been dropped or renamed.
+            Err(Obstacle::Error(error)) if matches!(error.code(), "42P01" | "42703" | "3F000") => {
+                watch.change(oid, |known| known.failed(None));
             }
-            out.end_transaction()?;
-        }
-        let Some((layout, statement)) = self.tables.last() else { return Ok(true) };
-        if self.table_rows.is_none() {
-            self.progress.table = layout.table.to_string();
-            self.connection.start_copy(statement).map_err(retry_after_ddl)?;
-        }
-        let (rows, mut unescaped) = (self.table_rows.get_or_insert(0), Vec::new());
-        let suffix = encoder.snapshot_suffix(layout, origin);
-        while !out.is_full() {
-            match self.connection.read_copy(wait)? {
-                CopyRead::Data(line) => {
-                    encoder.snapshot_row(layout, line, &suffix, &mut unescaped)?;
-                    encoder.emit(out, layout, None, rows.is_multiple_of(HEADER_INTERVAL))?;
-                    *rows += 1;
-                    self.progress.rows += 1;
-                    // A transform may drop every row, and then the buffer never fills.
-                    if rows.is_multiple_of(16 * HEADER_INTERVAL) {
-                        break;
-                    }
-                }
-                CopyRead::Timeout => break,
-                CopyRead::Done => {
-                    self.table_rows = None;
-                    self.tables.pop();
-                    break;
-                }
+            Err(Obstacle::Error(error @ PostgresError::Server { .. })) => {
+                watch.change(oid, |known| known.failed(Some(error.to_string())));
             }
+            Err(Obstacle::Error(error)) => return Err(error.into()),
         }
-        out.context().set_snapshot(Some(self.progress.clone()));
-        Ok(self.tables.is_empty())
+        self.jobs.pop();
+        Ok(self.jobs.is_empty())
+    }
+
+    /// Ends the transaction, and lets the watch compare the tables that it has read with the present.
+    pub(super) fn finish(self, watch: &mut Watch) {
+        let read = Vec::from_iter(watch.tables().filter(|known| known.is_being_read).map(|known| known.table.oid));
+        read.into_iter().for_each(|oid| watch.change(oid, |known| known.is_being_read = false));
+        watch.expire();
     }
 }
 
-/// Returns the table as an item of `FROM`, with its partitions but without the tables that inherit from it.
-fn rows_of(table: &Table) -> String {
-    format!("{}{}", if table.is_partitioned { "" } else { "ONLY " }, table.name.quoted())
-}
-
-fn copy_statement(table: &Table) -> String {
-    let columns = table.columns.iter().map(|column| identifier(&column.name)).collect::<Vec<_>>().join(", ");
-    if table.is_partitioned || table.filter.is_some() || !table.generated.is_empty() {
-        let filter = table.filter.as_deref().unwrap_or("true");
-        format!("COPY (SELECT {columns} FROM {} WHERE {filter}) TO STDOUT", rows_of(table))
-    } else {
-        format!("COPY {} ({columns}) TO STDOUT", table.name.quoted())
+impl Job {
+    fn new(
+        table: Table,
+        known: &Captured,
+        is_first: bool,
+        layout: impl FnOnce(Shape<'_>) -> Result<Layout, ConnectorError>,
+        snapshot: Snapshot,
+    ) -> Result<Self, ConnectorError> {
+        let (method, cursor) = match &known.phase {
+            Phase::Current => (Method::Header, Cursor::default()),
+            Phase::Copying(cursor) => (Method::Parts, cursor.clone()),
+            _ if is_first || known.needs_one_piece || !table.key.is_ordered => (Method::Whole, Cursor::default()),
+            _ => (Method::Parts, Cursor::default()),
+        };
+        let fill = |name: &str| known.fill(name, snapshot).filter(|_| method == Method::Header);
+        let (layout, members) =
+            (layout(snapshot_shape(&table, method == Method::Parts, fill))?, copy::members_left(&table, &cursor));
+        let last =
+            if members.last().is_some_and(|member| member.oid == cursor.member) { cursor.key } else { Vec::new() };
+        Ok(Self {
+            table,
+            layout,
+            method,
+            members,
+            is_announced: known.is_trusted(),
+            copy: None,
+            part: (PART_ROWS, last),
+            has_begun: false,
+        })
     }
-}
 
-/// Returns whether DDL has come between the snapshot and the lock. A table that `ALTER TABLE` has rewritten would look
-/// empty. Queries on the catalog see the snapshot, whereas these functions see the present.
-fn has_changed_since_snapshot(sql: &mut Connection, table: &Table) -> Result<bool, ConnectorError> {
-    let members: Vec<_> = table.members.iter().map(u32::to_string).collect();
-    let query = "SELECT bool_or(relfilenode <> coalesce(pg_relation_filenode(oid), 0)) OR to_regclass($2) <> $3::oid
-                 FROM pg_class WHERE oid = ANY (string_to_array($1, ',')::oid[])";
-    let rows = sql.query_with(query, &[&members.join(","), &table.name.quoted(), &members[0]])?;
-    Ok(rows.iter().any(|row| row.flag(0)))
-}
+    /// Emits the truncation that begins the table's snapshot.
+    fn announce(&mut self, out: &mut Emitter<'_>, encoder: &mut Encoder, origin: Origin) -> Result<(), ConnectorError> {
+        self.is_announced = true;
+        encoder.truncate(&self.layout, origin);
+        encoder.emit(out, &self.layout, None, true)
+    }
 
-/// Asks for a retry if a table or column has just been dropped or renamed. The next attempt reads the catalog again.
-fn retry_after_ddl(error: PostgresError) -> ConnectorError {
-    if matches!(error.code(), "42P01" | "42703") { ConnectorError::retry(error) } else { error.into() }
+    /// Emits some rows, and adds their number to `total`. Returns whether the job is complete.
+    fn step(
+        &mut self,
+        connection: &mut Connection,
+        out: &mut Emitter<'_>,
+        (watch, encoder): (&mut Watch, &mut Encoder),
+        origin: Origin,
+        total: &mut u64,
+        wait: Duration,
+    ) -> Result<bool, Obstacle> {
+        if let (None, Some(member)) = (self.copy, self.members.last()) {
+            connection.query(&format!("ROLLBACK TO unlocked; {}", copy::lock_statement(member)))?;
+            if !copy::is_unchanged(&mut watch.sql, &self.table, member)? {
+                return Err(Obstacle::Changed);
+            }
+            let rows = match self.method {
+                Method::Whole => Rows::All,
+                Method::Parts => Rows::After(self.part.0, &self.part.1),
+                Method::Header => Rows::One,
+            };
+            let (filter, encoding) =
+                (Publication::filter(connection, self.table.membership)?, encoder.charset.as_ref());
+            connection.start_copy(&copy::statement(
+                &self.table,
+                member,
+                rows,
+                &filter,
+                encoding.map(Charset::literal),
+            ))?;
+            (self.copy, self.has_begun) = (Some((0, Deadline::after(PART_TIME))), true);
+        }
+        // In a table without rows, only a truncation can carry the header.
+        if !self.is_announced || self.method == Method::Header && self.members.is_empty() {
+            self.announce(out, encoder, origin)?;
+        }
+        let Some((rows, quick_until)) = &mut self.copy else { return Ok(true) };
+        let (suffix, mut unescaped, mut converted) =
+            (encoder.snapshot_suffix(&self.layout, origin), Vec::new(), Vec::new());
+        loop {
+            let mut line = match connection.read_copy(wait)? {
+                CopyRead::Data(line) => line,
+                CopyRead::Timeout => return Ok(false),
+                CopyRead::Done => break,
+            };
+            if *rows + 1 == self.part.0 {
+                self.part.1 = self.layout.key_in(line);
+            }
+            if let Some(charset) = &mut encoder.charset {
+                converted.clear();
+                charset.decode(&mut watch.sql, line, &mut converted)?;
+                line = &converted;
+            }
+            encoder.snapshot_row(&self.layout, line, &suffix, &mut unescaped)?;
+            encoder.emit(out, &self.layout, None, rows.is_multiple_of(HEADER_INTERVAL))?;
+            (*rows, *total) = (*rows + 1, *total + 1);
+            // A transform may drop every row, and then the buffer never fills.
+            if out.is_full() || rows.is_multiple_of(16 * HEADER_INTERVAL) {
+                return Ok(false);
+            }
+        }
+
+        let (rows, is_quick) = (*rows, quick_until.left().is_some());
+        self.copy = None;
+        if self.method == Method::Parts && rows == self.part.0 {
+            self.part.0 *= 1 + u64::from(is_quick);
+        } else {
+            self.members.pop();
+            self.part.1.clear();
+        }
+        match (self.method, self.members.last()) {
+            (Method::Header, _) => return Ok(rows > 0),
+            (_, None) => return Ok(true),
+            (Method::Parts, Some(member)) => {
+                let cursor = Cursor { member: member.oid, key: self.part.1.clone() };
+                watch.change(self.table.oid, |known| known.copied_to(&self.table, cursor));
+            }
+            (Method::Whole, Some(_)) => {}
+        }
+        Ok(false)
+    }
 }

@@ -7,30 +7,39 @@ use crate::connect::context::Context;
 use crate::connect::emitter::Emitter;
 use crate::connect::error::ConnectorError;
 use crate::connect::position::SourcePosition;
-use crate::connect::postgres::connection::{Connection, CopyRead};
+use crate::connect::postgres::connection::{Connection, CopyRead, Mode};
 use crate::connect::postgres::quote::identifier;
-use crate::connect::postgres::source::checkpoint::Progress;
-use crate::connect::postgres::source::event::{Encoder, Layout, Origin};
-use crate::connect::postgres::source::pgoutput::{Lsn, Message, RelationColumn, decode, decode_columns, encode_status};
+use crate::connect::postgres::source::checkpoint::{Anchor, Progress, SlotClaim};
+use crate::connect::postgres::source::event::{Encoder, Origin};
+use crate::connect::postgres::source::history::{History, check_system};
+use crate::connect::postgres::source::pgoutput::{Cell, Change, Lsn, Message, decode, encode_status};
+use crate::connect::postgres::source::relation::Relation;
 use crate::connect::postgres::source::row::unexpected;
-use crate::connect::postgres::source::table::Table;
+use crate::connect::postgres::source::slot::{self, Slot};
+use crate::connect::postgres::source::watch::Watch;
 use crate::platform::time::Deadline;
 
 /// The most messages that a poll reads. The buffer alone is no bound, because messages may be skipped.
 const POLL_MESSAGES_MAX: usize = 16_384;
 /// The number of messages after which a poll ends at the next commit, where it can return a checkpoint.
 const POLL_MESSAGES: usize = 2048;
+/// The limit of a stream that does not pause.
+pub(super) const NO_LIMIT: Lsn = Lsn(u64::MAX);
 
 /// A running `START_REPLICATION`.
 pub(super) struct Stream {
     connection: Connection,
-    /// The tables whose changes are emitted, by OID.
-    relations: BTreeMap<u32, Relation>,
+    changes: Changes,
+    history: History,
     transaction: Option<Transaction>,
+    /// The next transaction, if it has been read but must wait because of the limit.
+    held: Option<Anchor>,
+    /// The last transaction that was emitted.
+    pub(super) anchor: Anchor,
     /// Every transaction that commits before this LSN has been emitted.
     pub(super) lsn: Lsn,
-    /// The LSN at which the stream pauses for a snapshot.
-    end: Lsn,
+    /// The stream pauses before the first transaction that commits at or after this LSN.
+    pub(super) limit: Lsn,
     /// The LSN of the last durable checkpoint.
     durable: Lsn,
     /// The messages since a poll last ended between two transactions.
@@ -40,15 +49,21 @@ pub(super) struct Stream {
     timeout: Duration,
 }
 
-struct Relation {
-    table: Table,
-    /// The server's last description of the table, and the layout made from it.
-    described: Option<(Vec<u8>, Layout)>,
+/// Turns the changes of a stream into events.
+#[derive(Default)]
+struct Changes {
+    relations: BTreeMap<u32, Relation>,
+    /// The table that was described since the last change. Before a change of a partition, that is the partition.
+    described: Option<u32>,
+    /// The buffers for the old and the new row, if the database is not in UTF-8.
+    converted: [Vec<u8>; 2],
 }
 
 struct Transaction {
-    commit: Lsn,
+    id: Anchor,
     origin: Origin,
+    /// Whether the checkpoint covers it.
+    is_repeat: bool,
     /// The number of changes so far. It includes those of other tables, so that it does not depend on `tables`.
     changes: u64,
 }
@@ -58,39 +73,56 @@ impl Transaction {
     /// transactions, and the rows of a `COPY` share one.
     fn next_position(&mut self) -> Option<SourcePosition> {
         self.changes += 1;
-        Some(SourcePosition { stream: 0, at: u128::from(self.commit.0) << 64 | u128::from(self.changes) })
+        Some(SourcePosition { stream: 0, at: u128::from(self.id.lsn.0) << 64 | u128::from(self.changes) })
     }
 }
 
 impl Stream {
-    /// Starts to read the changes of `tables` from a durable checkpoint, up to `end` if there is one.
+    /// Starts to read the changes after a durable checkpoint.
     pub(super) fn start(
-        mut connection: Connection,
-        from: &Progress,
-        end: Option<Lsn>,
-        publication: &str,
-        tables: &[Table],
-        timeout: Duration,
+        progress: &mut Progress,
+        watch: &mut Watch,
+        encoder: &Encoder,
+        out: &Emitter<'_>,
     ) -> Result<Self, ConnectorError> {
+        let mut connection = watch.options.connect(Mode::Replication, Some(&watch.context))?;
+        let (server, end) = slot::identify(&mut connection)?;
+        check_system(progress, server)?;
+        let (is_standby, slot) = (slot::check_server(&mut watch.sql)?, identifier(&progress.slot));
+        if Slot::read_intact(&mut watch.sql, progress)?.lacks_failover && progress.claim == SlotClaim::Created {
+            connection.query(&format!("ALTER_REPLICATION_SLOT {slot} (FAILOVER true)"))?;
+        }
         // Replication commands have no escape syntax for strings.
-        let (slot, publication) = (identifier(&from.slot), identifier(publication).replace('\'', "''"));
-        connection.start_copy(&format!(
-            "START_REPLICATION SLOT {slot} LOGICAL {} (proto_version '1', publication_names '{publication}')",
-            from.lsn
-        ))?;
-        let captured = tables.iter().filter(|table| from.tables.contains(&table.id));
+        let publication = identifier(&watch.options.publication(watch.context.pipeline())).replace('\'', "''");
+        let from = progress.anchor.lsn;
+        let command = format!(
+            "START_REPLICATION SLOT {slot} LOGICAL {from} (proto_version '1', publication_names '{publication}')"
+        );
+        match &encoder.charset {
+            Some(charset) => {
+                connection.query(&format!("SET client_encoding = {}", charset.literal()))?;
+                connection.start_copy_encoded(&charset.encode(&mut watch.sql, &command)?)?;
+            }
+            None => connection.start_copy(&command)?,
+        }
+        // Only now can nobody else move the slot.
+        let confirmed = Slot::read_intact(&mut watch.sql, progress)?.confirmed;
+        let uncovered = out.stored_position(0).map(|at| Lsn((at >> 64) as u64));
+        let history = History::expect(progress, uncovered, (server, end), confirmed, is_standby)?;
+        progress.server = server;
         Ok(Self {
             connection,
-            relations: captured
-                .map(|table| (table.id.oid, Relation { table: table.clone(), described: None }))
-                .collect(),
+            changes: Changes::default(),
+            history,
             transaction: None,
-            lsn: from.lsn,
-            end: end.unwrap_or(Lsn(u64::MAX)),
-            durable: from.lsn,
+            held: None,
+            anchor: progress.anchor,
+            lsn: confirmed,
+            limit: NO_LIMIT,
+            durable: progress.lsn,
             messages: 0,
             reply_due: None,
-            timeout,
+            timeout: watch.options.timeout,
         })
     }
 
@@ -98,20 +130,36 @@ impl Stream {
         self.transaction.is_some()
     }
 
-    /// Returns whether every transaction before the end has been emitted.
-    pub(super) fn has_ended(&self) -> bool {
-        self.lsn >= self.end
+    /// Returns whether the next transaction waits because of the limit.
+    pub(super) fn is_held(&self) -> bool {
+        self.held.is_some_and(|held| held.lsn >= self.limit)
+    }
+
+    /// Returns whether every transaction that commits before `lsn` has been emitted, and no other is unfinished.
+    pub(super) fn has_reached(&self, lsn: Lsn) -> bool {
+        self.lsn >= lsn && self.transaction.is_none() && self.history.is_proven()
+    }
+
+    /// Returns whether any part of a transaction that commits at or after `lsn` has been emitted.
+    pub(super) fn has_passed(&self, lsn: Lsn) -> bool {
+        let last = self.transaction.as_ref().map_or(self.anchor, |transaction| transaction.id);
+        last.transaction.is_some() && last.lsn >= lsn
     }
 
     /// Emits the changes that have arrived, waiting up to `wait` for the first message.
     pub(super) fn poll(
         &mut self,
         out: &mut Emitter<'_>,
-        sql: &mut Connection,
+        watch: &mut Watch,
         encoder: &mut Encoder,
         mut wait: Duration,
     ) -> Result<(), ConnectorError> {
         for _ in 0..POLL_MESSAGES_MAX {
+            match self.held.take_if(|held| held.lsn < self.limit) {
+                Some(id) => self.begin(id, out)?,
+                None if self.held.is_some() => break,
+                None => {}
+            }
             let data = match self.connection.read_copy(std::mem::take(&mut wait))? {
                 CopyRead::Data(data) => data,
                 CopyRead::Timeout if self.reply_due.is_none_or(|due| due.left().is_some()) => break,
@@ -128,44 +176,43 @@ impl Stream {
             match (message, &mut self.transaction) {
                 (Message::Keepalive { end, wants_reply }, transaction) => {
                     if transaction.is_none() {
-                        self.lsn = self.lsn.max(end).min(self.end);
+                        self.history.reach(end)?;
+                        self.lsn = self.lsn.max(end);
                     }
                     if wants_reply {
                         self.send_status(out.context(), false)?;
                     }
                 }
-                (Message::Begin { commit, .. }, None) if commit >= self.end => self.lsn = self.end,
                 (Message::Begin { commit, time_ms, xid }, None) => {
-                    let origin = Origin { lsn: commit, xid: Some(xid), time_ms, read_ms: out.context().now().0 };
-                    self.transaction = Some(Transaction { commit, origin, changes: 0 });
-                    out.begin_transaction();
+                    self.history.reach(commit)?;
+                    self.lsn = self.lsn.max(commit);
+                    self.held = Some(Anchor { lsn: commit, transaction: Some((xid, time_ms)) });
                 }
-                (Message::Commit { end }, Some(_)) => {
+                (Message::Commit { end }, Some(transaction)) => {
                     out.end_transaction()?;
-                    (self.transaction, self.lsn) = (None, end);
+                    (self.anchor, self.transaction, self.lsn) = (transaction.id, None, end);
                     if self.messages >= POLL_MESSAGES {
                         break;
                     }
                 }
                 (Message::Relation { oid, description }, _) => {
-                    if let Some(relation) = self.relations.get_mut(&oid) {
-                        relation.describe(sql, encoder, description)?;
-                    }
+                    self.changes.relations.insert(oid, Relation::new(description));
+                    self.changes.described = Some(oid);
                 }
-                (Message::Change { lsn, oid, mut change }, Some(transaction)) => {
-                    let position = transaction.next_position();
-                    if let Some(relation) = self.relations.get(&oid) {
-                        change.is_old_whole &= relation.table.has_uniform_identity;
-                        encoder.change(relation.layout()?, change, Origin { lsn, ..transaction.origin })?;
-                        encoder.emit(out, relation.layout()?, position, true)?;
-                    }
+                (Message::Change { .. } | Message::Truncate { .. }, Some(Transaction { is_repeat: true, .. })) => {
+                    self.changes.described = None;
+                }
+                (Message::Change { lsn, oid, change }, Some(transaction)) => {
+                    self.changes.emit((oid, lsn), change, transaction, out, watch, encoder)?;
                 }
                 (Message::Truncate { lsn, oids }, Some(transaction)) => {
-                    for oid in oids {
-                        let position = transaction.next_position();
-                        if let Some(relation) = self.relations.get(&u32::from_be_bytes(*oid)) {
-                            encoder.truncate(relation.layout()?, Origin { lsn, ..transaction.origin });
-                            encoder.emit(out, relation.layout()?, position, true)?;
+                    self.changes.described = None;
+                    for oid in oids.iter().copied().map(u32::from_be_bytes) {
+                        let (position, relation) =
+                            (transaction.next_position(), relation(&mut self.changes.relations, oid)?);
+                        if let Some(prepared) = relation.prepare((oid, transaction.id.lsn), None, watch, encoder)? {
+                            encoder.truncate(&prepared.layout, Origin { lsn, ..transaction.origin });
+                            encoder.emit(out, &prepared.layout, position, true)?;
                         }
                     }
                 }
@@ -177,9 +224,6 @@ impl Stream {
                 self.messages = POLL_MESSAGES;
                 break;
             }
-            if self.has_ended() {
-                break;
-            }
         }
         match &mut self.transaction {
             Some(transaction) => transaction.origin.read_ms = out.context().now().0,
@@ -188,9 +232,21 @@ impl Stream {
         Ok(())
     }
 
+    fn begin(&mut self, id: Anchor, out: &mut Emitter<'_>) -> Result<(), ConnectorError> {
+        let (is_repeat, (xid, time_ms)) = (self.history.begin(id)?, id.transaction.unwrap_or_default());
+        if !is_repeat {
+            // After a failover, the checkpoint's LSN may lie in a part of the WAL that this server has written anew.
+            self.durable = self.durable.min(id.lsn);
+        }
+        let origin = Origin { lsn: id.lsn, xid: Some(xid), time_ms, read_ms: out.context().now().0 };
+        self.transaction = Some(Transaction { id, origin, is_repeat, changes: 0 });
+        out.begin_transaction();
+        Ok(())
+    }
+
     /// Lets the server discard the WAL before `durable`.
     pub(super) fn confirm(&mut self, context: &Context, durable: Lsn) -> Result<(), ConnectorError> {
-        self.durable = self.durable.max(durable);
+        self.durable = durable;
         self.send_status(context, false)
     }
 
@@ -200,55 +256,74 @@ impl Stream {
         if wants_reply {
             self.reply_due.get_or_insert_with(|| Deadline::after(self.timeout));
         }
-        Ok(self.connection.write_copy(&encode_status(self.durable, context.now().0, wants_reply))?)
+        // The slot must not pass a transaction that the server has yet to prove.
+        let status = encode_status(self.durable.min(self.lsn), context.now().0, wants_reply);
+        Ok(self.connection.write_copy(&status)?)
+    }
+
+    /// Ends the stream at a durable checkpoint, and blocks until the server has released the slot.
+    pub(super) fn finish(mut self, context: &Context, durable: Lsn) -> Result<(), ConnectorError> {
+        self.confirm(context, durable)?;
+        Ok(self.connection.finish_copy()?)
     }
 }
 
-impl Relation {
-    fn layout(&self) -> Result<&Layout, ConnectorError> {
-        self.described
-            .as_ref()
-            .map(|(_, layout)| layout)
-            .ok_or_else(|| unexpected("a change without its table's columns"))
-    }
-
-    /// Takes over the columns that the table had at this point of the WAL.
-    fn describe(
+impl Changes {
+    #[inline]
+    fn emit(
         &mut self,
-        sql: &mut Connection,
+        (oid, lsn): (u32, Lsn),
+        change: Change<'_>,
+        transaction: &mut Transaction,
+        out: &mut Emitter<'_>,
+        watch: &mut Watch,
         encoder: &mut Encoder,
-        description: &[u8],
     ) -> Result<(), ConnectorError> {
-        let columns = decode_columns(description).ok_or_else(|| unexpected("a malformed table description"))?;
-        let mut key: Vec<_> = (0..columns.len()).filter(|&index| columns[index].is_key).collect();
-        if key.is_empty() {
-            // With REPLICA IDENTITY FULL, only the catalog tells the key.
-            self.table.refresh(sql)?;
-            key = self.key_among(&columns)?;
-        } else if self.described.as_ref().is_some_and(|(known, _)| known == description) {
-            return Ok(());
+        let (position, commit) = (transaction.next_position(), transaction.id.lsn);
+        if let Some(partition) = self.described.take().filter(|described| *described != oid) {
+            check_partition(watch, oid, partition, commit)?;
         }
-        key.sort_by_key(|&index| self.table.key.iter().position(|name| *name == columns[index].name));
-        self.described = Some((description.into(), encoder.layout(sql, &self.table.name, &columns, key)?));
-        Ok(())
+        let mut change = change;
+        if let Some(charset) = &mut encoder.charset {
+            let [old, new] = &mut self.converted;
+            let mut decode = |text: &[u8], out: &mut Vec<u8>| charset.decode(&mut watch.sql, text, out);
+            change.old = change.old.map(|row| row.convert(old, &mut decode)).transpose()?;
+            change.new = change.new.map(|row| row.convert(new, &mut decode)).transpose()?;
+        }
+        let relation = relation(&mut self.relations, oid)?;
+        let Some(prepared) = relation.prepare((oid, commit), Some(&change), watch, encoder)? else { return Ok(()) };
+        change.is_old_whole &= prepared.has_uniform_identity;
+        // A row may have moved to a key that the snapshot has passed, without the values that no sink has yet.
+        if let (true, Some(old), Some(new)) = (prepared.is_copying, &change.old, &change.new)
+            && !prepared.layout.keeps_key(old, new)
+            && new
+                .clone()
+                .zip(old.clone())
+                .any(|cells| matches!(cells, (Cell::Unchanged, Cell::Null | Cell::Unchanged)))
+        {
+            watch.change(oid, |table| table.needs_one_piece = true);
+            watch.invalidate(oid, "a row with a large value got another key during its snapshot");
+        }
+        encoder.change(&prepared.layout, change, Origin { lsn, ..transaction.origin })?;
+        encoder.emit(out, &prepared.layout, position, true)
     }
+}
 
-    /// Finds the present key among earlier columns: by name, or by position and type if a column has been renamed.
-    fn key_among(&self, columns: &[RelationColumn]) -> Result<Vec<usize>, ConnectorError> {
-        let (table, present) = (&self.table.name, &self.table.columns);
-        let find = |name: &String| {
-            columns.iter().position(|column| column.name == *name).or_else(|| {
-                let index = present.iter().position(|column| column.name == *name)?;
-                let earlier = columns.get(index)?;
-                let is_renamed = present.iter().all(|column| column.name != earlier.name);
-                (is_renamed && earlier.type_oid == present[index].type_oid).then_some(index)
-            })
-        };
-        self.table.key.iter().map(find).collect::<Option<_>>().ok_or_else(|| {
-            ConnectorError::fatal(format!(
-                "the WAL has changes of {table} from before it had its key; start the pipeline once without the table, \
-                 and then with it, to get a new snapshot"
-            ))
-        })
+fn relation(relations: &mut BTreeMap<u32, Relation>, oid: u32) -> Result<&mut Relation, ConnectorError> {
+    relations.get_mut(&oid).ok_or_else(|| unexpected("a change without its table's columns"))
+}
+
+/// Notices a change of a partition that has left its table again before the catalog was read.
+fn check_partition(watch: &mut Watch, oid: u32, partition: u32, commit: Lsn) -> Result<(), ConnectorError> {
+    let is_unknown = |watch: &Watch| {
+        let table = watch.get(oid).filter(|captured| captured.is_trusted()).map(|captured| &captured.table);
+        table.is_some_and(|table| table.is_partitioned() && table.members.iter().all(|member| member.oid != partition))
+    };
+    if is_unknown(watch) {
+        watch.read_after(commit)?;
     }
+    if is_unknown(watch) {
+        watch.invalidate(oid, "a partition was dropped or detached");
+    }
+    Ok(())
 }

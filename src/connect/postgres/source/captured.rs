@@ -1,0 +1,210 @@
+//! The state of one captured table: how far the log has it, and what its events must tell the sinks.
+
+use std::time::Duration;
+
+use crate::connect::postgres::source::checkpoint::{Cursor, Phase, StoredTable};
+use crate::connect::postgres::source::difference::{Difference, Signature};
+use crate::connect::postgres::source::event::{Shape, ShapeColumn};
+use crate::connect::postgres::source::options::Snapshot;
+use crate::connect::postgres::source::table::{Column, Fill, Table};
+use crate::platform::time::Deadline;
+
+/// The first and the longest pause after a snapshot could not read a table.
+const RETRY_PAUSES: (Duration, Duration) = (Duration::from_millis(250), Duration::from_secs(30));
+
+/// A table whose changes the source emits, or will emit after its first snapshot.
+#[derive(Debug)]
+pub(super) struct Captured {
+    pub(super) table: Table,
+    pub(super) signature: Signature,
+    pub(super) phase: Phase,
+    /// The checksum of the name.
+    name: u32,
+    /// The reason why it needs a snapshot, unless that is its first or was requested.
+    reason: Option<String>,
+    /// The columns that were added since its last snapshot in this session.
+    added: Vec<Column>,
+    /// The dropped columns that the stream may still send.
+    pub(super) dropped: Vec<Column>,
+    /// Whether no event has had the present columns yet.
+    pub(super) owes_header: bool,
+    /// Whether its next snapshot must not be taken in parts.
+    pub(super) needs_one_piece: bool,
+    pub(super) is_being_read: bool,
+    /// The last attempt at a snapshot, if it has failed.
+    failure: Option<Failure>,
+}
+
+#[derive(Debug)]
+struct Failure {
+    pause: Duration,
+    retry_at: Deadline,
+    /// The server's error, unless it only showed that DDL had come in between.
+    error: Option<String>,
+}
+
+impl Captured {
+    pub(super) fn new(table: Table, phase: Phase) -> Self {
+        Self {
+            signature: Signature::of(&table),
+            name: table.name.checksum(),
+            table,
+            phase,
+            reason: None,
+            added: Vec::new(),
+            dropped: Vec::new(),
+            owes_header: false,
+            needs_one_piece: false,
+            is_being_read: false,
+            failure: None,
+        }
+    }
+
+    /// Returns the state at a checkpoint, as far as it can be recalled from the present definition `now`.
+    pub(super) fn restore(stored: &StoredTable, now: &Table, newest_oid: u32, snapshot: Snapshot) -> Self {
+        let earlier = stored.signature.map_or_else(|| Some(now.clone()), |signature| signature.recall(now, newest_oid));
+        let is_changed = earlier.is_none();
+        let mut this = Self::new(earlier.unwrap_or_else(|| now.clone()), stored.phase.clone());
+        this.signature = stored.signature.unwrap_or(this.signature);
+        this.table.membership.oid = stored.membership;
+        if is_changed || this.phase == Phase::Differs {
+            this.invalidate("its definition was changed", snapshot);
+        }
+        this
+    }
+
+    pub(super) fn stored(&self, snapshot: Snapshot) -> StoredTable {
+        // A checkpoint does not have the added and dropped columns, so a restart must copy the table instead.
+        let phase =
+            if self.phase == Phase::Current && self.is_waiting(snapshot) { Phase::Stale } else { self.phase.clone() };
+        let (oid, membership) = (self.table.oid, self.table.membership.oid);
+        StoredTable { name: self.name, oid, membership, signature: Some(self.signature), phase, heir: None }
+    }
+
+    pub(super) fn define(&mut self, table: Table) {
+        (self.signature, self.table) = (Signature::of(&table), table);
+    }
+
+    /// Returns whether the copies are right, as far as they go.
+    pub(super) fn is_trusted(&self) -> bool {
+        matches!(self.phase, Phase::Current | Phase::Copying(_))
+    }
+
+    /// Returns whether a snapshot has work to do for the table, now or after a pause.
+    pub(super) fn is_waiting(&self, snapshot: Snapshot) -> bool {
+        match self.phase {
+            Phase::Current => self.owes_header && snapshot == Snapshot::Initial,
+            Phase::Differs => false,
+            Phase::New | Phase::Stale | Phase::Copying(_) => true,
+        }
+    }
+
+    pub(super) fn is_due(&self, snapshot: Snapshot) -> bool {
+        self.is_waiting(snapshot)
+            && self.table.unreadable.is_none()
+            && self.failure.as_ref().is_none_or(|failure| failure.retry_at.left().is_none())
+    }
+
+    /// Notes how the table differs from its last definition.
+    pub(super) fn note(&mut self, difference: Difference, snapshot: Snapshot) {
+        let (added, dropped) = match difference {
+            Difference::Content(reason) => return self.invalidate(&reason, snapshot),
+            Difference::Columns { added, dropped } if added.is_empty() && dropped.is_empty() => return,
+            Difference::Columns { added, dropped } => (added, dropped),
+        };
+        self.dropped.extend(dropped);
+        let reuses_name = added.iter().any(|new| self.dropped.iter().any(|old| old.name == new.name));
+        // Without a key, a repeated row would be a second row.
+        let cannot_repeat = self.table.key.columns.is_empty() && snapshot == Snapshot::Initial;
+        if reuses_name || cannot_repeat || self.phase != Phase::Current {
+            return self.invalidate("its columns were changed", snapshot);
+        }
+        self.added.extend(added);
+        self.owes_header = true;
+    }
+
+    /// Notes that the copies may differ from the table.
+    pub(super) fn invalidate(&mut self, reason: &str, snapshot: Snapshot) {
+        self.phase = match self.phase {
+            Phase::New => return,
+            Phase::Current | Phase::Differs if snapshot == Snapshot::Never => Phase::Differs,
+            _ => Phase::Stale,
+        };
+        self.reason.get_or_insert_with(|| reason.into());
+    }
+
+    pub(super) fn request(&mut self) {
+        self.phase = if self.phase == Phase::New { Phase::New } else { Phase::Stale };
+        self.failure = None;
+    }
+
+    /// Notes that an event has had the present columns.
+    pub(super) fn header_sent(&mut self) {
+        (self.owes_header, self.dropped) = (false, Vec::new());
+    }
+
+    /// Notes that a snapshot has emitted the rows up to `cursor`, of the table as `table` defines it.
+    pub(super) fn copied_to(&mut self, table: &Table, cursor: Cursor) {
+        let reason = self.reason.take();
+        *self = Self { reason, is_being_read: self.is_being_read, ..Self::new(table.clone(), Phase::Copying(cursor)) };
+    }
+
+    /// Notes that a snapshot has emitted all rows, of the table as `table` defines it.
+    pub(super) fn copied(&mut self, table: &Table) {
+        *self = Self { is_being_read: self.is_being_read, ..Self::new(table.clone(), Phase::Current) };
+    }
+
+    /// Notes that a snapshot could not read the table.
+    pub(super) fn failed(&mut self, error: Option<String>) {
+        let pause = self.failure.as_ref().map_or(RETRY_PAUSES.0, |last| (last.pause * 2).min(RETRY_PAUSES.1));
+        self.failure = Some(Failure { pause, retry_at: Deadline::after(pause), error });
+    }
+
+    /// Returns what the status says about the table.
+    pub(super) fn problem(&self) -> Option<String> {
+        let (name, error) = (&self.table.name, self.failure.as_ref().and_then(|failure| failure.error.as_ref()));
+        let is_exact = self.phase == Phase::Current && !self.owes_header;
+        match (&self.phase, self.table.unreadable.as_ref().or(error), &self.reason) {
+            (Phase::Differs, _, Some(reason)) => Some(format!(
+                "copies of {name} may be wrong, because {reason}; request a snapshot of it, or start the pipeline once \
+                 without the table to accept that"
+            )),
+            (_, Some(error), _) if !is_exact => Some(format!("the snapshot of {name} must wait: {error}")),
+            (_, _, reason) => reason.as_ref().map(|reason| format!("{name} is being copied again, because {reason}")),
+        }
+    }
+
+    /// Returns the value that the header gives for the old rows of a column.
+    pub(super) fn fill(&self, name: &str, snapshot: Snapshot) -> Option<&str> {
+        // Without snapshots, nothing tells the sinks of a column before the next change, which may follow a restart.
+        let columns = if snapshot == Snapshot::Never { &self.table.columns } else { &self.added };
+        match &columns.iter().rfind(|column| column.name == name)?.fill {
+            Fill::Value(value) => Some(value),
+            Fill::Null | Fill::Mixed => None,
+        }
+    }
+}
+
+/// Returns the shape of a snapshot's rows. `fill` gives the value of the old rows in a column.
+pub(super) fn snapshot_shape<'a>(
+    table: &'a Table,
+    is_copying: bool,
+    fill: impl Fn(&str) -> Option<&'a str>,
+) -> Shape<'a> {
+    let columns = table.columns.iter().map(|Column { name, type_oid, type_modifier, .. }| ShapeColumn {
+        name,
+        type_oid: *type_oid,
+        type_modifier: *type_modifier,
+        is_excluded: false,
+        fill: fill(name),
+    });
+    let key = table.key.columns.iter().filter_map(|key| table.columns.iter().position(|column| column.name == *key));
+    Shape {
+        table: &table.name,
+        columns: columns.collect(),
+        key: key.collect(),
+        parents: &table.parents,
+        is_copying,
+        is_stale: false,
+    }
+}

@@ -1,0 +1,115 @@
+//! Reads the columns of many tables, and their types, from the catalog.
+
+use std::collections::{BTreeSet, HashMap};
+use std::sync::Arc;
+
+use crate::connect::error::ConnectorError;
+use crate::connect::postgres::connection::Connection;
+use crate::connect::postgres::source::row::{Fields, oid_array};
+use crate::connect::postgres::source::table::{Column, Fill, UserType};
+
+/// The lowest OID that is not built in.
+const FIRST_USER_OID: u32 = 16_384;
+
+/// A row of `pg_attribute`.
+pub(super) struct Attribute {
+    pub(super) column: Column,
+    pub(super) version: u32,
+    pub(super) is_dropped: bool,
+    pub(super) is_generated: bool,
+    /// Whether it is generated and stored.
+    pub(super) is_stored: bool,
+    pub(super) is_readable: bool,
+}
+
+/// Returns the columns of `tables`, by table. `partitions` has the table of each of their partitions.
+pub(super) fn read(
+    sql: &mut Connection,
+    tables: impl IntoIterator<Item = u32>,
+    partitions: &HashMap<u32, u32>,
+) -> Result<HashMap<u32, Vec<Attribute>>, ConnectorError> {
+    let rows = sql.query(&format!(
+        "SELECT attrelid, attnum, attname, atttypid, atttypmod, xmin, attisdropped, attgenerated,
+             has_column_privilege(attrelid, attnum, 'SELECT'), atthasmissing, array_to_string(attmissingval, '')
+         FROM pg_attribute WHERE attrelid IN (SELECT unnest({})) AND attnum > 0 ORDER BY attrelid, attnum",
+        oid_array(tables)
+    ))?;
+    let types = read_user_types(sql, rows.iter().filter_map(|row| row.parse(3).ok()))?;
+    let mut columns = HashMap::<u32, Vec<Attribute>>::new();
+    for row in rows {
+        let type_oid = row.parse(3)?;
+        let column = Column {
+            number: row.parse(1)?,
+            name: row.text(2).into(),
+            type_oid,
+            type_modifier: row.parse(4)?,
+            user_type: types.get(&type_oid).cloned(),
+            fill: if row.flag(9) { Fill::Value(row.text(10).into()) } else { Fill::Null },
+        };
+        columns.entry(row.parse(0)?).or_default().push(Attribute {
+            column,
+            version: row.parse(5)?,
+            is_dropped: row.flag(6),
+            is_generated: !row.text(7).is_empty(),
+            is_stored: row.text(7) == "s",
+            is_readable: row.flag(8),
+        });
+    }
+    if partitions.is_empty() {
+        return Ok(columns);
+    }
+    // Only the tables that store rows have values for old rows.
+    for row in sql.query(&format!(
+        "SELECT attrelid, attname, array_to_string(attmissingval, '') FROM pg_attribute
+         WHERE attrelid IN (SELECT unnest({})) AND atthasmissing",
+        oid_array(partitions.keys().copied())
+    ))? {
+        let attributes = partitions.get(&row.parse(0)?).and_then(|table| columns.get_mut(table));
+        if let Some(attribute) = attributes.into_iter().flatten().find(|it| it.column.name == row.text(1)) {
+            let (known, fill) = (&mut attribute.column.fill, Fill::Value(row.text(2).into()));
+            *known = if *known == Fill::Null || *known == fill { fill } else { Fill::Mixed };
+        }
+    }
+    Ok(columns)
+}
+
+/// Reads those of `types` that are not built in, with the types that they contain.
+fn read_user_types(
+    sql: &mut Connection,
+    types: impl Iterator<Item = u32>,
+) -> Result<HashMap<u32, Arc<UserType>>, ConnectorError> {
+    let (wanted, mut found) = (BTreeSet::from_iter(types.filter(|oid| *oid >= FIRST_USER_OID)), HashMap::new());
+    if wanted.is_empty() {
+        return Ok(found);
+    }
+    let ranges = if sql.server_version() >= 14 { "rngtypid, rngmultitypid" } else { "rngtypid" };
+    for row in sql.query(&format!(
+        "WITH RECURSIVE used(top, oid) AS (
+             SELECT top, top FROM unnest({}) AS top
+             UNION
+             SELECT top, part FROM used JOIN pg_type t USING (oid), LATERAL (
+                 SELECT typbasetype UNION ALL SELECT typelem
+                 UNION ALL SELECT atttypid FROM pg_attribute WHERE attrelid = typrelid AND attnum > 0
+                 UNION ALL SELECT rngsubtype FROM pg_range WHERE t.oid IN ({ranges})) AS parts(part)
+             WHERE part >= {FIRST_USER_OID})
+         SELECT top, top = t.oid, typbasetype,
+             (SELECT json_agg(json_build_array(e.oid::int8, e.xmin::text::int8, enumlabel) ORDER BY e.oid)
+              FROM pg_enum e WHERE enumtypid = t.oid),
+             (SELECT string_agg(e.oid || ' ' || e.xmin, ' ' ORDER BY e.oid) FROM pg_enum e WHERE enumtypid = t.oid),
+             (SELECT string_agg(atttypid::text, ' ' ORDER BY attnum) FROM pg_attribute
+              WHERE attrelid = typrelid AND attnum > 0)
+         FROM used JOIN pg_type t USING (oid) ORDER BY top, t.oid",
+        oid_array(wanted)
+    ))? {
+        let kind: &mut UserType = Arc::make_mut(found.entry(row.parse(0)?).or_default());
+        let mut parts = crc32fast::Hasher::new_with_initial(kind.parts);
+        if row.flag(1) {
+            (kind.base, kind.labels) = (row.parse(2)?, row.list(3));
+        } else {
+            parts.update(row.text(4).as_bytes());
+        }
+        parts.update(row.text(5).as_bytes());
+        kind.parts = parts.finalize();
+    }
+    Ok(found)
+}

@@ -1,0 +1,228 @@
+//! Checks the stream's description of a table against the catalog, and makes the layout of its changes.
+//!
+//! A description has the columns that the table had at that point of the WAL. It also reveals DDL that was undone before
+//! the catalog was read.
+
+use std::collections::HashSet;
+
+use crate::connect::error::ConnectorError;
+use crate::connect::postgres::source::captured::Captured;
+use crate::connect::postgres::source::checkpoint::Phase;
+use crate::connect::postgres::source::event::{Encoder, Layout, Shape, ShapeColumn};
+use crate::connect::postgres::source::pgoutput::{Cell, Change, Lsn, RelationColumn, decode_description};
+use crate::connect::postgres::source::row::unexpected;
+use crate::connect::postgres::source::table::{Column, Table, type_family};
+use crate::connect::postgres::source::watch::Watch;
+
+/// A table that the stream has described.
+pub(super) struct Relation {
+    description: Vec<u8>,
+    /// The generation of the watch for which `prepared` was made.
+    generation: Option<u64>,
+    /// It is `None` if the table's changes are skipped.
+    prepared: Option<Prepared>,
+}
+
+/// What the stream needs for each change of a table.
+pub(super) struct Prepared {
+    pub(super) layout: Layout,
+    pub(super) has_uniform_identity: bool,
+    pub(super) is_copying: bool,
+    /// The index of each column of an enum type, with the labels in the catalog.
+    labels: Vec<(usize, HashSet<Vec<u8>>)>,
+}
+
+/// The columns in a description.
+struct Described {
+    is_full: bool,
+    columns: Vec<(String, RelationColumn)>,
+}
+
+/// How a description compares with the catalog.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Fit {
+    Exact,
+    /// It is from before columns were added, dropped or widened.
+    Earlier,
+    Other,
+}
+
+impl Relation {
+    pub(super) fn new(description: &[u8]) -> Self {
+        Self { description: description.into(), generation: None, prepared: None }
+    }
+
+    /// Prepares for a change in the transaction that commits at `commit`. Returns `None` if the change is skipped.
+    #[inline]
+    pub(super) fn prepare(
+        &mut self,
+        (oid, commit): (u32, Lsn),
+        change: Option<&Change<'_>>,
+        watch: &mut Watch,
+        encoder: &mut Encoder,
+    ) -> Result<Option<&Prepared>, ConnectorError> {
+        self.refresh(oid, commit, watch, encoder)?;
+        // The catalog cannot tell a label that was added and renamed from one that was only added.
+        if self.has_unknown_label(change) {
+            watch.read_after(commit)?;
+            self.refresh(oid, commit, watch, encoder)?;
+            if self.has_unknown_label(change) {
+                watch.invalidate(oid, "a label of an enum was renamed");
+                self.refresh(oid, commit, watch, encoder)?;
+            }
+        }
+        Ok(self.prepared.as_ref())
+    }
+
+    #[inline]
+    fn has_unknown_label(&self, change: Option<&Change<'_>>) -> bool {
+        let (Some(prepared), Some(Change { new: Some(row), .. })) = (&self.prepared, change) else { return false };
+        let is_unknown = |(index, labels): &(usize, HashSet<Vec<u8>>)| matches!(row.clone().nth(*index), Some(Cell::Text(text)) if !labels.contains(text) && str::from_utf8(text).is_ok());
+        prepared.labels.iter().any(is_unknown)
+    }
+
+    #[inline]
+    fn refresh(
+        &mut self,
+        oid: u32,
+        commit: Lsn,
+        watch: &mut Watch,
+        encoder: &mut Encoder,
+    ) -> Result<(), ConnectorError> {
+        if self.generation != Some(watch.generation()) {
+            self.prepared = self.make(oid, commit, watch, encoder)?;
+            self.generation = Some(watch.generation());
+        }
+        Ok(())
+    }
+
+    fn make(
+        &self,
+        oid: u32,
+        commit: Lsn,
+        watch: &mut Watch,
+        encoder: &mut Encoder,
+    ) -> Result<Option<Prepared>, ConnectorError> {
+        if watch.get(oid).is_none_or(|captured| captured.phase == Phase::New) {
+            return Ok(None);
+        }
+        let described = self.decode(watch, encoder)?;
+        let fit = |watch: &Watch| watch.get(oid).filter(|it| it.is_trusted()).map(|it| described.fit(it));
+        if fit(watch).is_some_and(|fit| fit != Fit::Exact) {
+            watch.read_after(commit)?;
+        }
+        match fit(watch) {
+            Some(Fit::Other) => watch.invalidate(oid, "its columns or its key were changed"),
+            Some(Fit::Exact) if watch.get(oid).is_some_and(|it| it.owes_header) => {
+                watch.change(oid, Captured::header_sent)
+            }
+            _ => {}
+        }
+
+        let snapshot = watch.options.snapshot;
+        let Some((captured, sql)) = watch.with_sql(oid).filter(|(it, _)| it.phase != Phase::New) else {
+            return Ok(None);
+        };
+        let (table, is_copying) = (&captured.table, matches!(captured.phase, Phase::Copying(_)));
+        let known = |name: &str| table.columns.iter().chain(&captured.dropped).find(|column| column.name == name);
+        // A column that the catalog does not have may be an excluded one under another name.
+        let is_excluded = |name: &str| !table.excluded.is_empty() && known(name).is_none();
+        let columns = described.columns.iter().map(|(name, column)| ShapeColumn {
+            name,
+            type_oid: column.type_oid,
+            type_modifier: column.type_modifier,
+            is_excluded: is_excluded(name),
+            fill: captured.fill(name, snapshot),
+        });
+        let mut key = described.key(table).unwrap_or_default();
+        key.retain(|index| !is_excluded(&described.columns[*index].0));
+        let is_stale = captured.phase == Phase::Stale;
+        let shape = Shape {
+            table: &table.name,
+            columns: columns.collect(),
+            key,
+            parents: &table.parents,
+            is_copying,
+            is_stale,
+        };
+        let labels = described.columns.iter().enumerate().filter_map(|(index, (name, _))| {
+            let column = table.columns.iter().find(|column| column.name == *name && captured.is_trusted())?;
+            let labels = HashSet::from_iter(column.labels().iter().map(|(_, _, label)| label.clone().into_bytes()));
+            (!labels.is_empty()).then_some((index, labels))
+        });
+        Ok(Some(Prepared {
+            labels: labels.collect(),
+            layout: encoder.layout(sql, shape)?,
+            has_uniform_identity: table.has_uniform_identity,
+            is_copying,
+        }))
+    }
+
+    fn decode(&self, watch: &mut Watch, encoder: &mut Encoder) -> Result<Described, ConnectorError> {
+        let raw = decode_description(&self.description).ok_or_else(|| unexpected("a malformed table description"))?;
+        let mut columns = Vec::new();
+        for (name, column) in raw.columns {
+            let mut text = Vec::new();
+            match &mut encoder.charset {
+                Some(charset) => charset.decode(&mut watch.sql, name, &mut text)?,
+                None => text.extend(name),
+            }
+            columns.push((String::from_utf8_lossy(&text).into_owned(), column));
+        }
+        Ok(Described { is_full: raw.is_full, columns })
+    }
+}
+
+impl Described {
+    fn fit(&self, captured: &Captured) -> Fit {
+        let table = &captured.table;
+        let key = self.key(table).unwrap_or_default().into_iter().map(|index| &self.columns[index].0);
+        if !key.eq(&table.key.columns) {
+            return Fit::Other;
+        }
+        let mut known = Vec::from_iter(table.columns.iter().map(|column| (column, true)));
+        known.extend(captured.dropped.iter().map(|column| (column, false)));
+        known.sort_by_key(|(column, _)| column.number);
+        let (mut known, mut fit) = (known.into_iter(), Fit::Exact);
+        for (name, sent) in self.columns.iter().filter(|(name, _)| !table.excluded.contains(name)) {
+            // Only a dropped column can be absent from the middle.
+            match known.find(|(column, is_present)| *is_present || column.name == *name) {
+                Some((Column { name: expected, type_oid, type_modifier, .. }, is_present))
+                    if expected == name
+                        && type_family(*type_oid, *type_modifier) == type_family(sent.type_oid, sent.type_modifier) =>
+                {
+                    if !is_present || (*type_oid, *type_modifier) != (sent.type_oid, sent.type_modifier) {
+                        fit = Fit::Earlier;
+                    }
+                }
+                _ => return Fit::Other,
+            }
+        }
+        match known.any(|(_, is_present)| is_present) {
+            // Once an event has had a column, only DDL that the catalog no longer shows can take it away.
+            true if !captured.owes_header => Fit::Other,
+            true => Fit::Earlier,
+            false => fit,
+        }
+    }
+
+    /// Returns the indexes of the key's columns, or `None` if the table did not have the catalog's key.
+    fn key(&self, table: &Table) -> Option<Vec<usize>> {
+        let (columns, key) = (&self.columns, &table.key.columns);
+        if !self.is_full {
+            let mut indexes = Vec::from_iter((0..columns.len()).filter(|index| columns[*index].1.is_key));
+            indexes.sort_by_key(|index| key.iter().position(|name| *name == columns[*index].0));
+            return Some(indexes);
+        }
+        // Only the catalog tells the key. A column of it is found by name, or by position and type if it was renamed.
+        let find = |name: &String| {
+            columns.iter().position(|(earlier, _)| earlier == name).or_else(|| {
+                let index = table.columns.iter().position(|column| column.name == *name)?;
+                let (earlier, column) = columns.get(index)?;
+                let is_renamed = table.columns.iter().all(|column| column.name != *earlier);
+                (is_renamed && column.type_oid == table.columns[index].type_oid).then_some(index)
+            })
+        };
+        key.iter().map(find).collect()
+    }
+}

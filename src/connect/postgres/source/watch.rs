@@ -1,0 +1,318 @@
+//! Watches the catalog, and keeps track of how far the log has each table.
+//!
+//! The catalog shows the present, while the stream may be far behind. That is safe in both directions. A change that the
+//! watch sees first makes the table due for a snapshot, which is taken at a later LSN. A change that the stream sees first
+//! makes it read the catalog at once.
+
+use std::collections::{BTreeMap, HashMap, HashSet};
+use std::time::Duration;
+
+use crate::connect::context::Context;
+use crate::connect::error::ConnectorError;
+use crate::connect::postgres::connection::Connection;
+use crate::connect::postgres::error::PostgresError;
+use crate::connect::postgres::source::captured::Captured;
+use crate::connect::postgres::source::catalog::Catalog;
+use crate::connect::postgres::source::checkpoint::{Phase, Progress, StoredTable};
+use crate::connect::postgres::source::difference::compare;
+use crate::connect::postgres::source::names::{Selector, TableName};
+use crate::connect::postgres::source::options::{Options, Snapshot};
+use crate::connect::postgres::source::pgoutput::Lsn;
+use crate::connect::postgres::source::row::{Fields, single};
+use crate::connect::postgres::source::table::{Member, Table};
+use crate::connect::postgres::source::{publication, slot};
+use crate::platform::time::{Deadline, Stopwatch};
+
+/// The pause after a read of the catalog, as a multiple of its duration. It bounds the load on the server.
+const PAUSE_FACTOR: u32 = 20;
+const PAUSE_MAX: Duration = Duration::from_secs(10);
+/// How long a change of the publication waits for a lock. After a second, the server cancels an autovacuum that has it.
+const LOCK_TIMEOUT: &str = "1500ms";
+/// The pause before a refused change of the publication is tried again.
+const PUBLISH_PAUSE: Duration = Duration::from_secs(3);
+
+/// The captured tables, and the connection for catalog queries.
+pub(super) struct Watch {
+    pub(super) options: Options,
+    pub(super) context: Context,
+    pub(super) sql: Connection,
+    publication: u32,
+    tables: BTreeMap<u32, Captured>,
+    /// A number that rises with each change of `tables`.
+    generation: u64,
+    /// The checksums of the names that were captured and are still selected, although they cannot be captured now.
+    gone: HashSet<u32>,
+    /// The tables that inherit from others, each with the checksum of its first ancestor's name.
+    heirs: HashMap<TableName, u32>,
+    /// The tables that no longer inherit from a captured one. A sink would still show their rows in the parent.
+    pub(super) departed: Vec<TableName>,
+    /// Tables up to this OID existed before the pipeline selected them.
+    newest_oid: u32,
+    /// The tables to drop from the publication and to add to it, and the time for that.
+    to_publish: ((Vec<TableName>, Vec<TableName>), Deadline),
+    /// The last read has seen every transaction that commits before this LSN.
+    lsn: Lsn,
+    /// The server's snapshot at the last read. It stays the same until a transaction ends.
+    seen: String,
+    due: Deadline,
+}
+
+impl Watch {
+    /// Compares the tables of a checkpoint with `catalog`.
+    pub(super) fn new(
+        (options, context, sql): (Options, Context, Connection),
+        progress: &Progress,
+        catalog: Catalog,
+    ) -> Result<Self, ConnectorError> {
+        let stored = HashMap::<_, _>::from_iter(progress.tables.iter().map(|table| ((table.oid, table.name), table)));
+        let restore = |table: &Table| {
+            let stored = stored.get(&(table.oid, table.name.checksum()))?;
+            Some((table.oid, Captured::restore(stored, table, progress.newest_oid, options.snapshot)))
+        };
+        let heirs = progress.tables.iter().filter_map(|table| table.heir.clone());
+        let now = Deadline::after(Duration::ZERO);
+        let mut watch = Self {
+            publication: progress.publication,
+            tables: catalog.tables.iter().filter_map(restore).collect(),
+            generation: 0,
+            gone: progress.tables.iter().map(|table| table.name).collect(),
+            heirs: heirs.map(|(ancestor, name)| (name, ancestor)).collect(),
+            departed: Vec::new(),
+            newest_oid: progress.newest_oid,
+            to_publish: (Default::default(), now),
+            lsn: Lsn(0),
+            seen: String::new(),
+            due: now,
+            options,
+            context,
+            sql,
+        };
+        watch.update(catalog)?;
+        Ok(watch)
+    }
+
+    pub(super) fn generation(&self) -> u64 {
+        self.generation
+    }
+
+    pub(super) fn tables(&self) -> impl Iterator<Item = &Captured> {
+        self.tables.values()
+    }
+
+    pub(super) fn get(&self, oid: u32) -> Option<&Captured> {
+        self.tables.get(&oid)
+    }
+
+    /// Returns a table together with the connection.
+    pub(super) fn with_sql(&mut self, oid: u32) -> Option<(&Captured, &mut Connection)> {
+        Some((self.tables.get(&oid)?, &mut self.sql))
+    }
+
+    /// Changes the state of a table. [`report`](Self::report) makes the status show it.
+    pub(super) fn change(&mut self, oid: u32, change: impl FnOnce(&mut Captured)) {
+        self.tables.get_mut(&oid).map(change);
+        self.generation += 1;
+    }
+
+    /// Notes that the copies of a table may differ from it.
+    pub(super) fn invalidate(&mut self, oid: u32, reason: &str) {
+        let snapshot = self.options.snapshot;
+        self.change(oid, |table| table.invalidate(reason, snapshot));
+        self.report();
+    }
+
+    /// Returns whether a table has yet to be published or to get a snapshot.
+    pub(super) fn is_behind(&self) -> bool {
+        !self.to_publish.0.1.is_empty() || self.tables().any(|table| table.is_waiting(self.options.snapshot))
+    }
+
+    /// Makes the next [`poll`](Self::poll) read the catalog.
+    pub(super) fn expire(&mut self) {
+        (self.seen, self.due) = (String::new(), Deadline::after(Duration::ZERO));
+    }
+
+    /// Reads the catalog if that is due, and brings the source's own publication in line with it.
+    pub(super) fn poll(&mut self) -> Result<(), ConnectorError> {
+        if self.due.left().is_none() {
+            let seen = single(self.sql.query("SELECT pg_current_snapshot()")?).text(0).to_owned();
+            if seen != self.seen {
+                self.read()?;
+                self.seen = seen;
+            }
+        }
+        let ((to_drop, to_add), due) = &mut self.to_publish;
+        if to_drop.is_empty() && to_add.is_empty() {
+            self.context.control.set_problems("publication", []);
+        } else if due.left().is_none() {
+            let name = self.options.publication(self.context.pipeline());
+            let refused = publication::alter(&mut self.sql, &name, (to_drop, to_add), LOCK_TIMEOUT)?;
+            *due = Deadline::after(refused.as_ref().map_or(Duration::ZERO, |_| PUBLISH_PAUSE));
+            let problem = refused.map(|(statement, error)| format!("cannot run {statement:.300}: {error}"));
+            self.context.control.set_problems("publication", problem);
+            self.read()?;
+        }
+        Ok(())
+    }
+
+    /// Reads the catalog, unless the last read has seen the transaction that commits at `lsn`.
+    pub(super) fn read_after(&mut self, lsn: Lsn) -> Result<(), ConnectorError> {
+        if self.lsn <= lsn { self.read() } else { Ok(()) }
+    }
+
+    fn read(&mut self) -> Result<(), ConnectorError> {
+        let (timer, lsn) = (Stopwatch::start(), slot::wal_end(&mut self.sql)?);
+        let catalog = Catalog::read(&mut self.sql, &self.options, self.context.pipeline())?;
+        self.update(catalog)?;
+        let pause = Duration::from_nanos(timer.elapsed_ns()).saturating_mul(PAUSE_FACTOR).min(PAUSE_MAX);
+        (self.lsn, self.due) = (lsn, Deadline::after(pause));
+        Ok(())
+    }
+
+    fn update(&mut self, catalog: Catalog) -> Result<(), ConnectorError> {
+        if catalog.publication.as_ref().map(|publication| publication.oid) != Some(self.publication) {
+            return Err(ConnectorError::retry("the publication was dropped"));
+        }
+        self.to_publish.0 = catalog.publication_changes();
+        let refused = catalog.refusals.iter().filter_map(|refusal| refusal.name.as_ref());
+        let present = catalog.tables.iter().chain(&catalog.unpublished).map(|table| &table.name);
+        let selected = HashSet::<u32>::from_iter(present.chain(refused).map(TableName::checksum));
+
+        let mut earlier = std::mem::take(&mut self.tables);
+        self.gone.extend(earlier.values().map(|captured| captured.table.name.checksum()));
+        // A snapshot works with the definition at its own LSN. That is compared with the present when it ends.
+        self.tables.extend(earlier.extract_if(.., |_, captured| captured.is_being_read));
+        for table in catalog.tables {
+            let (oid, name) = (table.oid, &table.name);
+            if !self.tables.contains_key(&oid) {
+                let captured = match earlier.remove(&oid) {
+                    Some(captured) if captured.table.name == *name => self.follow(captured, table)?,
+                    renamed => {
+                        earlier.extend(renamed.map(|renamed| (oid, renamed)));
+                        self.adopt(table)?
+                    }
+                };
+                self.tables.insert(oid, captured);
+            }
+        }
+
+        let names = HashSet::<u32>::from_iter(self.tables().map(|captured| captured.table.name.checksum()));
+        self.gone.retain(|name| selected.contains(name) && !names.contains(name));
+        let departed =
+            self.heirs.extract_if(|name, _| names.contains(&name.checksum()) || !selected.contains(&name.checksum()));
+        let is_missed =
+            |(name, ancestor): &(TableName, u32)| !selected.contains(&name.checksum()) && selected.contains(ancestor);
+        self.departed.extend(departed.filter(is_missed).map(|(name, _)| name));
+        for Captured { table, .. } in self.tables.values().filter(|captured| !captured.table.parents.is_empty()) {
+            let parent = |table: &&Table| self.tables.get(&table.parents.first()?.0).map(|parent| &parent.table);
+            // Definitions from different reads could form a cycle.
+            let ancestor = std::iter::successors(Some(table), parent).take(self.tables.len()).last().unwrap_or(table);
+            self.heirs.insert(table.name.clone(), ancestor.name.checksum());
+        }
+        self.newest_oid = self.tables().map(|captured| captured.table.newest_oid()).max().unwrap_or(0);
+        self.generation += 1;
+
+        let left = earlier.into_values().map(|captured| captured.table);
+        let left = left.filter(|table| table.parents.is_empty() && !selected.contains(&table.name.checksum()));
+        let left =
+            left.map(|table| format!("{} was dropped, renamed or attached; its copies keep their rows", table.name));
+        // That needs no action, so it raises an alert but does not stay in the status.
+        self.context.control.set_problems("removed", left);
+        self.context.control.set_problems("removed", []);
+        self.context.control.set_problems("refused", catalog.refusals.into_iter().map(|refusal| refusal.reason));
+        self.report();
+        Ok(())
+    }
+
+    /// Compares a table with its earlier definition.
+    fn follow(&mut self, mut captured: Captured, table: Table) -> Result<Captured, ConnectorError> {
+        if captured.table.membership.oid != table.membership.oid {
+            self.check_gap(&table)?;
+        }
+        if matches!(captured.phase, Phase::Current | Phase::Copying(_)) {
+            let is_empty = |member: &Member| is_empty(&mut self.sql, member);
+            let difference = compare((&captured.table, captured.signature), &table, is_empty)?;
+            captured.note(difference, self.options.snapshot);
+        }
+        captured.define(table);
+        Ok(captured)
+    }
+
+    /// Begins to capture a table.
+    fn adopt(&self, table: Table) -> Result<Captured, ConnectorError> {
+        let is_replacement = self.gone.contains(&table.name.checksum());
+        if is_replacement {
+            self.check_gap(&table)?;
+        }
+        // The rows of a table that appears by itself are changes, although the stream may not have them.
+        let has_appeared = !table.is_listed && (is_replacement || self.generation > 0 || table.oid > self.newest_oid);
+        let phase =
+            if self.options.snapshot == Snapshot::Initial || has_appeared { Phase::New } else { Phase::Current };
+        Ok(Captured::new(table, phase))
+    }
+
+    /// Fails if the source may not take the snapshot that closes a gap in a table's changes.
+    fn check_gap(&self, table: &Table) -> Result<(), ConnectorError> {
+        if self.options.snapshot == Snapshot::Initial || !table.is_listed {
+            return Ok(());
+        }
+        Err(ConnectorError::fatal(format!(
+            "changes of {} are missing, because the table was replaced or was out of the publication; \
+             set `snapshot` to initial, or start the pipeline once without the table to accept the gap",
+            table.name
+        )))
+    }
+
+    /// Makes the tables that `requests` name due for a snapshot.
+    pub(super) fn request_snapshots(&mut self, requests: &[String]) {
+        let mut unknown = Vec::new();
+        for request in requests {
+            let selector = Selector::parse(request).ok();
+            let matches = |name| request.trim() == "*" || selector.as_ref().is_some_and(|it| it.matches(name));
+            let oids =
+                Vec::from_iter(self.tables().map(|it| &it.table).filter(|it| matches(&it.name)).map(|it| it.oid));
+            unknown
+                .extend(oids.is_empty().then(|| format!("cannot take a snapshot of {request}, which is not captured")));
+            oids.into_iter().for_each(|oid| self.change(oid, Captured::request));
+        }
+        self.context.control.set_problems("request", unknown);
+        self.context.control.set_problems("request", []);
+        self.report();
+    }
+
+    /// Shows in the status which tables the log does not have exactly.
+    pub(super) fn report(&self) {
+        self.context.control.set_problems("tables", self.tables().filter_map(Captured::problem));
+    }
+
+    /// Writes the state of the tables to `progress`.
+    pub(super) fn store(&self, progress: &mut Progress) {
+        let heirs =
+            HashMap::<_, _>::from_iter(self.heirs.iter().map(|(name, ancestor)| (name.checksum(), (*ancestor, name))));
+        let heir = |name: u32| heirs.get(&name).map(|(ancestor, name)| (*ancestor, (*name).clone()));
+        let mut gone = Vec::from_iter(self.gone.iter().copied());
+        gone.sort_unstable();
+        let gone = gone.into_iter().map(|name| StoredTable {
+            name,
+            oid: 0,
+            membership: 0,
+            signature: None,
+            phase: Phase::New,
+            heir: None,
+        });
+        let tables = self.tables().map(|captured| captured.stored(self.options.snapshot)).chain(gone);
+        progress.tables = tables.map(|table| StoredTable { heir: heir(table.name), ..table }).collect();
+        progress.newest_oid = self.newest_oid;
+    }
+}
+
+/// Returns whether a partition is known to have no rows.
+fn is_empty(sql: &mut Connection, member: &Member) -> Result<bool, PostgresError> {
+    // Both statements run in one transaction, which ends the setting.
+    match sql.query(&format!(
+        "SELECT set_config('lock_timeout', '200ms', true); SELECT pg_relation_size({}) = 0",
+        member.oid
+    )) {
+        Err(PostgresError::Server { .. }) => Ok(false),
+        rows => Ok(single(rows?).flag(0)),
+    }
+}

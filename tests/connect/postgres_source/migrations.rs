@@ -1,0 +1,188 @@
+//! DDL that changes a table's content without sending rows, and DDL that does not.
+
+use headwater::connect::postgres::Snapshot;
+
+use super::{ITEMS, Shop, await_problem};
+use crate::support::{LONG, header, records, until};
+
+const PLAIN: &str =
+    "CREATE TABLE t (id int PRIMARY KEY, n int, s varchar(9)); INSERT INTO t VALUES (1, 1, 'a'), (2, 2, 'b')";
+const PARTED: &str = "CREATE TABLE t (id int PRIMARY KEY, n int) PARTITION BY RANGE (id);
+    CREATE TABLE a PARTITION OF t FOR VALUES FROM (0) TO (10); CREATE TABLE b PARTITION OF t FOR VALUES FROM (10) TO (20);
+    CREATE TABLE c (LIKE t INCLUDING ALL); INSERT INTO t VALUES (1, 1), (11, 1)";
+const TYPED: &str = "CREATE TYPE e AS ENUM ('x', 'y'); CREATE TYPE f AS ENUM ('x'); CREATE DOMAIN d AS f[];
+    CREATE TABLE t (id int PRIMARY KEY, e e, d d); INSERT INTO t VALUES (1, 'x', '{x}')";
+
+/// The table, the statements, and whether they need a snapshot.
+const MIGRATIONS: &[(&str, &str, bool)] = &[
+    (PLAIN, "ALTER TABLE t ADD plan text NOT NULL DEFAULT 'free'", false),
+    (
+        PLAIN,
+        "UPDATE t SET n = 5; ALTER TABLE t ADD a int[] DEFAULT '{7}', ADD b int; ALTER TABLE t ALTER a SET DEFAULT '{8}'; INSERT INTO t VALUES (3)",
+        false,
+    ),
+    (
+        PLAIN,
+        "ALTER TABLE t ALTER s TYPE varchar(20), ALTER n SET NOT NULL, ALTER n SET DEFAULT 4; CREATE INDEX ON t (n)",
+        false,
+    ),
+    (PLAIN, "CLUSTER t USING t_pkey; TRUNCATE t; INSERT INTO t VALUES (3)", false),
+    (PLAIN, "ALTER TABLE t REPLICA IDENTITY FULL; DELETE FROM t WHERE id = 1", false),
+    (PLAIN, "ALTER TABLE t ALTER n TYPE int USING n * 100", true),
+    (PLAIN, "ALTER TABLE t ADD serial serial", true),
+    (PLAIN, "ALTER TABLE t DROP s, ADD s varchar(9)", true),
+    (
+        PLAIN,
+        "ALTER TABLE t ADD m int; UPDATE t SET m = 100 * n WHERE id = 1; ALTER TABLE t DROP n; ALTER TABLE t RENAME m TO n",
+        true,
+    ),
+    (
+        PLAIN,
+        "ALTER TABLE t ADD x int DEFAULT 1; INSERT INTO t VALUES (3); ALTER TABLE t DROP x, ADD x int DEFAULT 2",
+        true,
+    ),
+    (PLAIN, "ALTER TABLE t RENAME n TO m", true),
+    (PLAIN, "ALTER TABLE t RENAME n TO m; INSERT INTO t VALUES (3, 3); ALTER TABLE t RENAME m TO n", true),
+    (
+        PLAIN,
+        "ALTER TABLE t DROP CONSTRAINT t_pkey, REPLICA IDENTITY FULL; INSERT INTO t VALUES (1, 9); DELETE FROM t WHERE n = 9; ALTER TABLE t ADD PRIMARY KEY (id)",
+        true,
+    ),
+    (PARTED, "CREATE TABLE n PARTITION OF t DEFAULT; INSERT INTO t VALUES (21, 1)", false),
+    (PARTED, "ALTER TABLE t ATTACH PARTITION c DEFAULT", false),
+    (PARTED, "ALTER TABLE t ADD plan text DEFAULT 'free'", false),
+    (PARTED, "INSERT INTO c VALUES (21, 1); ALTER TABLE t ATTACH PARTITION c DEFAULT", true),
+    (
+        PARTED,
+        "CREATE TABLE n (LIKE c INCLUDING ALL); INSERT INTO n VALUES (21, 1); ALTER TABLE t ATTACH PARTITION n DEFAULT",
+        true,
+    ),
+    (
+        PARTED,
+        "ALTER TABLE t ATTACH PARTITION c DEFAULT; INSERT INTO t VALUES (21, 1); ALTER TABLE t DETACH PARTITION c",
+        true,
+    ),
+    (PARTED, "ALTER TABLE t DETACH PARTITION a; UPDATE a SET n = 2; ALTER TABLE t ATTACH PARTITION a DEFAULT", true),
+    (PARTED, "ALTER TABLE a SET UNLOGGED; UPDATE t SET n = 2; ALTER TABLE a SET LOGGED", true),
+    (PARTED, "TRUNCATE a", true),
+    (PARTED, "DROP TABLE b", true),
+    (TYPED, "ALTER TYPE e ADD VALUE 'z'; COMMIT; INSERT INTO t VALUES (2, 'z')", false),
+    (TYPED, "ALTER TYPE e RENAME VALUE 'x' TO 'w'", true),
+    (TYPED, "ALTER TYPE f RENAME VALUE 'x' TO 'w'", true),
+    (
+        TYPED,
+        "ALTER TYPE e ADD VALUE 'z'; COMMIT; INSERT INTO t VALUES (2, 'z'); ALTER TYPE e RENAME VALUE 'z' TO 'w'",
+        true,
+    ),
+];
+
+fn migrate(is_stopped: bool) {
+    let shop = Shop::new("SELECT");
+    let script = |part: fn(&(&'static str, &'static str, bool)) -> &'static str| {
+        let each = MIGRATIONS.iter().enumerate();
+        String::from_iter(each.map(|(index, case)| {
+            format!("CREATE SCHEMA IF NOT EXISTS s{index}; SET search_path = s{index}; {}; COMMIT;", part(case))
+        }))
+    };
+    shop.sql(&script(|case| case.0));
+    let tables = Vec::from_iter((0..MIGRATIONS.len()).map(|index| format!("s{index}.t")));
+    let source = || shop.source(&Vec::from_iter(tables.iter().map(String::as_str)));
+    let mut pipeline = shop.start(source());
+    if is_stopped {
+        pipeline.stop(LONG).expect("stopped");
+    }
+    shop.sql(&script(|case| case.1));
+    if is_stopped {
+        shop.until_true("SELECT NOT active FROM pg_replication_slots");
+        pipeline = shop.spawn(source());
+    }
+    pipeline.wait_until_caught_up(LONG).expect("caught up");
+    for (table, (_, statements, needs_snapshot)) in tables.iter().zip(MIGRATIONS) {
+        let snapshots = shop.assert_copy_is_equal(table);
+        // A running source may see a state in the middle, and then take two snapshots.
+        assert_eq!(snapshots > 1, *needs_snapshot, "{statements}");
+    }
+    assert_eq!(pipeline.status().error, None);
+}
+
+#[test]
+#[ignore = "needs PostgreSQL; run tests/connect/run"]
+fn migrations_while_running_leave_equal_copies() {
+    migrate(false);
+}
+
+#[test]
+#[ignore = "needs PostgreSQL; run tests/connect/run"]
+fn migrations_while_stopped_leave_equal_copies() {
+    migrate(true);
+}
+
+#[test]
+#[ignore = "needs PostgreSQL; run tests/connect/run"]
+fn dropped_column_repeats_one_row() {
+    let shop = Shop::new(PLAIN);
+    let pipeline = shop.start(shop.source(&["t"]));
+    shop.sql("ALTER TABLE t DROP n");
+    pipeline.wait_until_caught_up(LONG).unwrap();
+    assert_eq!((shop.assert_copy_is_equal("public.t"), shop.end_offset()), (1, 4));
+}
+
+#[test]
+#[ignore = "needs PostgreSQL; run tests/connect/run"]
+fn table_that_loses_its_key_leaves_the_publication_until_it_has_one() {
+    let shop = Shop::new(PLAIN);
+    let pipeline = shop.start(shop.source(&["t"]));
+    shop.sql("ALTER TABLE t DROP CONSTRAINT t_pkey");
+    await_problem(&pipeline, "public.t: it has no key");
+    until("the application's update", || shop.server().try_sql("postgres", "UPDATE t SET n = 7").is_ok());
+    shop.sql("ALTER TABLE t ADD PRIMARY KEY (id)");
+    pipeline.wait_until_caught_up(LONG).unwrap();
+    assert_eq!((shop.assert_copy_is_equal("public.t"), pipeline.status().error), (2, None));
+}
+
+#[test]
+#[ignore = "needs PostgreSQL; run tests/connect/run"]
+fn schema_brings_new_tables_with_their_rows() {
+    for snapshot in [Snapshot::Initial, Snapshot::Never] {
+        let shop = Shop::new("CREATE SCHEMA s; CREATE TABLE s.headwater_tables (id int PRIMARY KEY)");
+        shop.assert_refused(shop.source(&["typo.*"]), r#"the schema "typo" does not exist"#);
+        let pipeline = shop.start(shop.source(&["s.*"]).snapshot(snapshot));
+        shop.sql("CREATE TABLE s.a (id int PRIMARY KEY); INSERT INTO s.a VALUES (1); CREATE TABLE s.bare (id int)");
+        pipeline.wait_until_caught_up(LONG).unwrap();
+        await_problem(&pipeline, "s.bare: it has no key");
+        shop.sql("INSERT INTO s.a VALUES (2); DROP TABLE s.bare");
+        pipeline.wait_until_caught_up(LONG).unwrap();
+        assert_eq!(shop.summary(), ["t a", "r a 1", "c a 2"]);
+        assert_eq!(pipeline.status().error, None);
+    }
+}
+
+#[test]
+#[ignore = "needs PostgreSQL; run tests/connect/run"]
+fn inheriting_table_is_captured_and_emptied_when_it_leaves() {
+    let shop = Shop::new(&format!(
+        "{ITEMS}; CREATE TABLE heir (PRIMARY KEY (id)) INHERITS (items); INSERT INTO heir VALUES (1)"
+    ));
+    shop.run(shop.source(&["items"]));
+    let described = header(&records(&shop.broker, "shop")[2], "hw-columns").unwrap();
+    assert!(described.contains(r#""inherits":[["public","items"]]"#), "{described}");
+    shop.sql("DROP TABLE heir");
+    shop.run(shop.source(&["items"]));
+    shop.run(shop.source(&["items"]));
+    assert_eq!(shop.summary(), ["t items", "t heir", "r heir 1", "t heir"]);
+}
+
+#[test]
+#[ignore = "needs PostgreSQL; run tests/connect/run"]
+fn without_snapshots_a_conversion_is_reported_until_one_is_requested() {
+    let shop = Shop::new(PLAIN);
+    let source = || shop.source(&["t"]).snapshot(Snapshot::Never);
+    shop.run(source());
+    shop.sql("ALTER TABLE t ALTER n TYPE int USING n * 100");
+    shop.run(source());
+    let pipeline = shop.start(source());
+    await_problem(&pipeline, "copies of public.t may be wrong");
+    pipeline.snapshot("*").unwrap();
+    pipeline.wait_until_caught_up(LONG).unwrap();
+    assert_eq!((shop.assert_copy_is_equal("public.t"), pipeline.status().error), (1, None));
+}
