@@ -49,7 +49,7 @@ const MIGRATIONS: &[(&str, &str, bool)] = &[
         true,
     ),
     (PARTED, "CREATE TABLE n PARTITION OF t DEFAULT; INSERT INTO t VALUES (21, 1)", false),
-    (PARTED, "ALTER TABLE t ATTACH PARTITION c DEFAULT", false),
+    (PARTED, "CREATE TABLE n (LIKE c INCLUDING ALL); COMMIT; ALTER TABLE t ATTACH PARTITION n DEFAULT", false),
     (PARTED, "ALTER TABLE t ADD plan text DEFAULT 'free'", false),
     (PARTED, "INSERT INTO c VALUES (21, 1); ALTER TABLE t ATTACH PARTITION c DEFAULT", true),
     (

@@ -145,8 +145,9 @@ impl Shop {
             }
             if let Some(described) = header(&record, "hw-columns").map(|text| json(Some(text.as_bytes()))) {
                 let names = described["columns"].as_array().expect("columns").iter();
-                columns = names.map(|column| column[0].as_str().expect("a name").to_owned()).collect();
-                for row in rows.values_mut() {
+                let names = names.map(|column| column[0].as_str().expect("a name").to_owned()).collect();
+                let has_changed = std::mem::replace(&mut columns, names) != columns;
+                for row in rows.values_mut().filter(|_| has_changed) {
                     let value = |name: &String| row.get(name).unwrap_or(&described["fill"][name]).clone();
                     *row = columns.iter().map(|name| (name.clone(), value(name))).collect();
                 }

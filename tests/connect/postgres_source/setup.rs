@@ -117,7 +117,7 @@ fn publication_of_an_administrator_must_be_complete() {
     let source = || shop.source(&["items"]).publication("p");
     shop.assert_refused(source(), "omits delete");
     shop.sql("ALTER PUBLICATION p SET (publish = 'insert, update, delete, truncate')");
-    shop.assert_refused(source(), r#"run ALTER PUBLICATION "p" ADD TABLE public.items"#);
+    shop.assert_refused(source(), r#"run ALTER PUBLICATION "p" ADD TABLE ONLY public.items"#);
     shop.sql("DROP PUBLICATION p; CREATE PUBLICATION p FOR ALL TABLES");
     let pipeline = shop.start(source());
     shop.sql("ALTER PUBLICATION p SET (publish = 'insert')");
