@@ -50,13 +50,7 @@ pub(crate) fn run() {
         fill(&server, shape, rows, batch);
         let end = server.sql("postgres", "SELECT pg_current_wal_flush_lsn()");
         if is_selected(&capture) {
-            let peer = || {
-                copy_slot(&server);
-                let mut command = bin("pg_recvlogical");
-                command.args(["-d", &server.url("postgres"), "--start", "--no-loop", "-S", "round", "-E", &end]);
-                time_to_file(command.args(["-o", "proto_version=1", "-o", "publication_names=bench"]), "-f")
-            };
-            compare(&capture, 0.8, rows, || measure(changes(&server, table), rows).0, peer);
+            compare(&capture, 0.8, rows, || measure(changes(&server, table), rows).0, || receive(&server, &end));
         }
         if has_snapshot {
             server.sql("postgres", &format!("VACUUM ANALYZE {table}"));
@@ -73,6 +67,44 @@ pub(crate) fn run() {
             compare(&snapshot, 0.7, rows, ours, peer);
         }
     }
+    let capture = "Capture, 1,000 narrow tables, 100 per transaction: `pg_recvlogical`";
+    if is_selected(capture) {
+        let (rows, end) = fill_many(&server, rows / 100);
+        compare(capture, 1.0, rows, || measure(changes(&server, "many.*"), rows).0, || receive(&server, &end));
+    }
+}
+
+/// Reads the slot's changes up to `end` with `pg_recvlogical`.
+fn receive(server: &Server, end: &str) -> Duration {
+    copy_slot(server);
+    let mut command = bin("pg_recvlogical");
+    command.args(["-d", &server.url("postgres"), "--start", "--no-loop", "-S", "round", "-E", end]);
+    time_to_file(command.args(["-o", "proto_version=1", "-o", "publication_names=bench"]), "-f")
+}
+
+/// Creates 1,000 tables and the slot `start`, and then runs transactions that each insert 10 rows into 10 of the tables.
+/// Returns the number of rows, and the end of the WAL.
+fn fill_many(server: &Server, transactions: u64) -> (u64, String) {
+    let (sql, (_, columns, values)) = (|sql: &str| server.sql("postgres", sql), NARROW);
+    ["start", "round"].into_iter().for_each(|slot| drop_slot(server, slot));
+    sql(&format!(
+        "DO $$ BEGIN DROP PUBLICATION IF EXISTS bench; CREATE PUBLICATION bench; CREATE SCHEMA many;
+         FOR t IN 0..999 LOOP
+             EXECUTE format('CREATE TABLE many.t%s ({columns}) WITH (autovacuum_enabled = false)', t);
+             EXECUTE format('ALTER PUBLICATION bench ADD TABLE many.t%s', t); COMMIT;
+         END LOOP; END $$"
+    ));
+    sql("SELECT pg_create_logical_replication_slot('start', 'pgoutput')");
+    sql(&format!(
+        "DO $$ BEGIN FOR step IN 0..{transactions} * 10 - 1 LOOP
+             SET LOCAL synchronous_commit = off;
+             EXECUTE 'INSERT INTO many.t' || step % 1000 || $q$ SELECT {values} FROM generate_series($1, $1 + 9) n$q$
+                 USING step * 10;
+             IF step % 10 = 9 THEN COMMIT; END IF;
+         END LOOP; END $$"
+    ));
+    sql("CHECKPOINT");
+    (transactions * 100, sql("SELECT pg_current_wal_flush_lsn()"))
 }
 
 /// Creates a table and the slot `start`, and then inserts `rows` rows in transactions of `batch`. Returns the WAL's size.
