@@ -18,7 +18,8 @@ use crate::connect::reader::{open_by_id, read_range};
 use crate::platform::sync::plain::Mutex;
 
 const PIPELINE_HEADER: &str = "hw-pipeline";
-const ERROR_HEADER: &str = "hw-error";
+/// The header with the reason, by which a sink also recognises a dead letter that is being replayed.
+pub(super) const ERROR_HEADER: &str = "hw-error";
 /// The header with the `topic/topic ID/partition/offset` at which a sink read a bad or forwarded record.
 pub(super) const ORIGIN_HEADER: &str = "hw-origin";
 /// The header with the bad record's timestamp. The dead letter has the current time, so that retention keeps it as long

@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use crate::common::config::Start;
 use crate::common::record::{Header, OwnedRecord, RecordView};
 use crate::common::types::{Offset, PartitionId, Timestamp, TopicId, TopicName};
 use crate::connect::context::Context;
@@ -88,6 +89,17 @@ pub trait Sink: Send {
         false
     }
 
+    /// Does work that no record prompts, such as checking the target. It is called when the sink has caught up and
+    /// committed, about every five seconds, and before [`wait_until_caught_up`](crate::connect::Pipeline::wait_until_caught_up)
+    /// returns. `start` is the pipeline's start position.
+    ///
+    /// # Errors
+    /// The sink's own errors.
+    fn idle(&mut self, start: Start) -> Result<(), ConnectorError> {
+        let _ = start;
+        Ok(())
+    }
+
     /// Disconnects, and discards what is not committed. It is called after each [`open`](Self::open), also a failed one,
     /// when the pipeline stops or retries.
     fn close(&mut self) {}
@@ -136,6 +148,10 @@ impl<S: Sink + ?Sized> Sink for Box<S> {
 
     fn keeps_transactions(&self) -> bool {
         (**self).keeps_transactions()
+    }
+
+    fn idle(&mut self, start: Start) -> Result<(), ConnectorError> {
+        (**self).idle(start)
     }
 
     fn close(&mut self) {

@@ -28,6 +28,8 @@ use crate::platform::time::{Deadline, Stopwatch};
 const IDLE_WAIT: Duration = Duration::from_millis(100);
 /// The same, while the rest of a source transaction is expected.
 const TRANSACTION_WAIT: Duration = Duration::from_millis(5);
+/// The time between two calls of [`Sink::idle`].
+const IDLE_CALL_INTERVAL: Duration = Duration::from_secs(5);
 /// The time without news after which an unfinished source transaction raises an alert. If it is partly written, it is
 /// rolled back, so that it holds up neither other partitions nor the target's users.
 const TRANSACTION_TIMEOUT: Duration = Duration::from_secs(30);
@@ -196,6 +198,7 @@ impl Session<'_> {
 
     fn pump(&mut self) -> Result<(), ConnectorError> {
         let Context { control, ownership, .. } = self.context;
+        let mut next_idle_call: Option<Deadline> = None;
         loop {
             ownership.group()?;
             let request = control.catch_up_request();
@@ -209,6 +212,11 @@ impl Session<'_> {
                 let request = request.filter(|_| is_caught_up && !is_ending && !self.awaits_other_nodes());
                 if is_due || is_ending || request.is_some() {
                     self.commit()?;
+                }
+                let is_idle = is_caught_up && !is_ending && self.uncommitted.is_none();
+                if is_idle && (request.is_some() || next_idle_call.is_none_or(|at| at.left().is_none())) {
+                    self.task.sink.idle(self.task.subscription.start)?;
+                    next_idle_call = Some(Deadline::after(IDLE_CALL_INTERVAL));
                 }
                 request.into_iter().for_each(|request| control.caught_up(request));
             }

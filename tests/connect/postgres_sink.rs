@@ -420,7 +420,7 @@ fn interleaved_tables_keep_the_order_that_can_be_observed() {
          CREATE TRIGGER audit BEFORE INSERT ON items FOR EACH ROW EXECUTE FUNCTION audit(); \
          CREATE TRIGGER audit BEFORE INSERT ON others FOR EACH ROW EXECUTE FUNCTION audit()",
     );
-    rig.deliver(rig.sink(), (30..32).flat_map(|id| pair(id, "b")));
+    rig.deliver(rig.sink().replica_role(false), (30..32).flat_map(|id| pair(id, "b")));
     assert_eq!(rig.sql("SELECT name FROM audit ORDER BY n"), "others\nitems\nothers\nitems");
 }
 
@@ -538,7 +538,7 @@ fn update_that_a_trigger_skips_is_not_a_missing_row() {
     );
     let updates = [r#"{"id":1,"name":"a"}"#, r#"{"id":1},"unchanged":["name"]"#]
         .map(|row| source("items", ITEMS).update("null", row));
-    rig.deliver(rig.sink(), [item(1, "a")].into_iter().chain(updates));
+    rig.deliver(rig.sink().replica_role(false), [item(1, "a")].into_iter().chain(updates));
     assert_eq!(rig.sql("TABLE items"), "1|a");
 }
 
@@ -554,18 +554,19 @@ fn foreign_keys_allow_cascades_deferred_checks_and_truncation() {
         source("parts", r#"{"key":["item","n"],"columns":[["item","integer"],["n","integer"]]}"#),
     );
     let part = |item| format!(r#"{{"item":{item},"n":1}}"#);
+    let sink = || rig.sink().replica_role(false);
     let both = "SELECT id FROM items; SELECT item FROM parts";
     let moved = [items.update(r#"{"id":1}"#, r#"{"id":2,"name":"a"}"#), parts.update(&part(1), &part(2))];
-    rig.deliver(rig.sink(), [continued(parts.insert(&part(1))), item(1, "a")].into_iter().chain(moved));
+    rig.deliver(sink(), [continued(parts.insert(&part(1))), item(1, "a")].into_iter().chain(moved));
     assert_eq!(rig.sql(both), "2\n2");
-    rig.deliver(rig.sink(), [continued(items.truncate()), parts.truncate(), item(3, "b")]);
+    rig.deliver(sink(), [continued(items.truncate()), parts.truncate(), item(3, "b")]);
     assert_eq!(rig.sql(both), "3");
-    rig.deliver(rig.sink(), [items.truncate(), item(4, "c"), parts.insert(&part(4))]);
+    rig.deliver(sink(), [items.truncate(), item(4, "c"), parts.insert(&part(4))]);
     assert_eq!(rig.sql(both), "4\n4");
 
     // The cascade would delete rows that the source still has.
     rig.send([items.truncate()]);
-    assert_contains(&rig.failure(rig.sink()), "would delete or change rows of parts");
+    assert_contains(&rig.failure(sink()), "would delete or change rows of parts");
     rig.deliver(rig.sink().replica_role(true), [parts.insert(&part(5))]);
     assert_eq!(rig.sql(both), "4\n5");
 }
@@ -575,10 +576,10 @@ fn foreign_keys_allow_cascades_deferred_checks_and_truncation() {
 fn column_follows_a_changed_type_after_a_restart() {
     let rig = Rig::new("");
     let old = source("t", r#"{"key":["id"],"columns":[["id","integer"],["price","numeric(5,1)"],["code","text"]]}"#);
-    let new = source("t", r#"{"key":["id"],"columns":[["id","bigint"],["price","numeric(8,3)"],["code","integer"]]}"#);
+    let new = source("t", r#"{"key":["id"],"columns":[["id","bigint"],["price","numeric(8,3)"],["code","text"]]}"#);
     rig.deliver(rig.sink(), [old.insert(r#"{"id":1,"price":"1.5","code":"x"}"#)]);
     rig.sql("CREATE VIEW prices AS SELECT price FROM t");
-    rig.send([new.insert(r#"{"id":5000000000,"price":"1.125","code":7}"#)]);
+    rig.send([new.insert(r#"{"id":5000000000,"price":"1.125","code":"7"}"#)]);
     assert_contains(&rig.failure(rig.sink()), "must become numeric(8,3)");
     rig.sql("DROP VIEW prices");
     rig.deliver(rig.sink(), []);
@@ -669,17 +670,14 @@ fn table_is_not_its_own_target() {
 
 #[test]
 #[ignore = "needs PostgreSQL; run tests/connect/run"]
-fn changed_key_or_inconvertible_type_waits_for_the_operator() {
+fn key_and_type_that_a_user_has_changed_first_are_followed() {
     let rig = Rig::new("");
     let columns = |kind| format!(r#"{{"key":["no"],"columns":[["no","integer"],["name","{kind}"]]}}"#);
     rig.deliver(rig.sink(), [item(1, "a"), item(2, "b")]);
-    rig.send([source("items", &columns("text")).delete(r#"{"no":1}"#)]);
-    assert_contains(&rig.failure(rig.sink()), r#"has changed from ["id"] to ["no"]"#);
     rig.sql("ALTER TABLE items RENAME id TO no");
-    rig.send([source("items", &columns("bytea")).insert(r#"{"no":3,"name":{"text":"aGk="}}"#)]);
-    assert_contains(&rig.failure(rig.sink()), "must become bytea");
+    rig.deliver(rig.sink(), [source("items", &columns("text")).delete(r#"{"no":1}"#)]);
     rig.sql("ALTER TABLE items ALTER name TYPE bytea USING name::bytea");
-    rig.deliver(rig.sink(), []);
+    rig.deliver(rig.sink(), [source("items", &columns("bytea")).insert(r#"{"no":3,"name":{"text":"aGk="}}"#)]);
     assert_eq!(rig.sql("SELECT * FROM items ORDER BY no"), "2|\\x62\n3|\\x6869");
     rig.deliver(rig.sink(), [source("items", &columns("uuid")).truncate()]);
     assert_eq!(rig.types("items"), "no integer, name uuid");
@@ -775,7 +773,7 @@ fn new_instance_waits_for_a_commit_in_flight() {
     let mut user = rig.server.session("postgres");
     user.sql("SELECT pg_advisory_lock(1)");
     rig.send([source("items", r#"{"columns":[]}"#).insert(r#"{"id":1,"name":"once"}"#)]);
-    let first = rig.start(rig.sink());
+    let first = rig.start(rig.sink().replica_role(false));
     rig.until_blocked(1);
     first.stop(LONG).expect("stopped");
     let second = rig.start(rig.sink());

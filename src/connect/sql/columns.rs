@@ -1,13 +1,13 @@
 //! The header that describes the table of a change event.
 
 use crate::connect::sql::identifier::check_name;
-use crate::connect::sql::row::parse_object;
+use crate::connect::sql::row::{Row, parse_object};
 
 /// The name of the header. Its value is the same for many records, so a sink compares the bytes before it parses them.
 pub(crate) const COLUMNS_HEADER: &str = "hw-columns";
 
 /// The columns of a source table.
-#[derive(Clone, PartialEq, Eq, Debug, Default, serde::Deserialize)]
+#[derive(Clone, PartialEq, Eq, Debug, Default, serde::Serialize, serde::Deserialize)]
 pub(crate) struct Columns {
     /// The names of the key columns. It is empty for a table without a key.
     #[serde(default)]
@@ -15,9 +15,31 @@ pub(crate) struct Columns {
     /// Each column's name and PostgreSQL type. A type is unchecked input, and must not be copied into SQL.
     pub(crate) columns: Vec<(String, String)>,
     /// Each column's affinity, if the source is a SQLite table.
-    #[cfg(feature = "sqlite")]
-    #[serde(default)]
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub(crate) affinities: Vec<String>,
+    /// The identity of the source database.
+    pub(crate) origin: Option<String>,
+    /// Whether the source takes snapshots, so that a copy is complete only from a `t` on.
+    #[serde(default)]
+    pub(crate) snapshot: bool,
+    /// Whether a snapshot is under way between the changes, so that a copy may lack the row of a change.
+    #[serde(default)]
+    pub(crate) copying: bool,
+    /// Whether the table was changed in a way that sends no rows, so that a new snapshot will follow.
+    #[serde(default)]
+    pub(crate) stale: bool,
+    /// Whether the table has no key, so that a change affects one of the rows that equal its `before`.
+    #[serde(default)]
+    pub(crate) keyless: bool,
+    /// The schema and name of each captured table that this one inherits from.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub(crate) inherits: Vec<(String, String)>,
+}
+
+#[derive(serde::Deserialize)]
+struct WithFill<'a> {
+    #[serde(borrow)]
+    fill: Option<Row<'a>>,
 }
 
 impl Columns {
@@ -30,6 +52,22 @@ impl Columns {
             Some(name) => Err(invalid(format!("its key {name:?} is not one of its columns"))),
             None => Ok(parsed),
         }
+    }
+
+    /// Parses the header's `fill`: the values that existing rows have in new columns.
+    pub(super) fn parse_fill(header: &[u8]) -> Result<Row<'_>, String> {
+        let parsed = parse_object(header).map_err(|cause| format!("the header {COLUMNS_HEADER} is invalid: {cause}"));
+        parsed.map(|WithFill { fill }| fill.unwrap_or_default())
+    }
+
+    /// Returns whether `other` has the same key and columns.
+    pub(super) fn has_shape_of(&self, other: &Self) -> bool {
+        (&self.key, &self.columns, &self.affinities) == (&other.key, &other.columns, &other.affinities)
+    }
+
+    /// Returns the names of the columns that `other` lacks.
+    pub(super) fn names_not_in(&self, other: &Self) -> impl Iterator<Item = &str> {
+        self.columns.iter().map(|(name, _)| name.as_str()).filter(|name| other.type_of(name).is_none())
     }
 
     /// Returns the type of the column `name`.

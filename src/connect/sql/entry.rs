@@ -1,35 +1,143 @@
 //! What a sink remembers about a target table, in its row of `headwater_tables`.
+//!
+//! The row is committed together with the table's rows. Its `columns` is the last `hw-columns` header that the table has
+//! followed, with one more field, `state`. A row without that field has the default state, which is a complete copy.
 
-use std::borrow::Cow;
+use serde::{Deserialize, Serialize};
 
-use crate::connect::sink::SinkRecord;
-use crate::connect::sql::columns::{COLUMNS_HEADER, Columns};
-use crate::connect::sql::event::parse_key;
+use crate::common::types::{Offset, PartitionId};
+use crate::connect::position::SinkOffset;
+use crate::connect::sql::columns::Columns;
 
-/// The last `hw-columns` header of a table, and its meaning.
-#[derive(Debug, Default)]
+/// The `target`, `source` and `columns` of a row of `headwater_tables`, with an empty string for NULL.
+pub(crate) type StoredEntry = [String; 3];
+
+/// A row of `headwater_tables`.
+#[derive(Clone, PartialEq, Debug, Default)]
 pub(crate) struct Entry {
-    pub(crate) header: Vec<u8>,
+    pub(crate) target: String,
+    /// The source table, as [`Store::label`](crate::connect::sql::store::Store::label) writes it.
+    pub(crate) source: String,
     pub(crate) columns: Option<Columns>,
+    pub(crate) state: State,
+    /// The row's `columns` when it was last read or written.
+    pub(super) stored: String,
+}
+
+/// Where a table's rows come from, and whether they equal the source's.
+#[derive(Clone, PartialEq, Debug, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub(crate) struct State {
+    /// The sink pipeline that last wrote the table. It is empty in a row that had no state.
+    pub(super) pipeline: String,
+    pub(super) topic: String,
+    pub(super) source_pipeline: String,
+    /// The source table's name in a request for a snapshot.
+    pub(super) source_table: String,
+    pub(super) origin: Option<String>,
+    /// Whether the last header, followed or not, said that the source takes snapshots.
+    pub(super) takes_snapshots: bool,
+    /// Whether that header said that a snapshot will follow.
+    pub(super) is_stale: bool,
+
+    /// The table's [ID](crate::connect::sql::store::Store::table_ids), if it existed.
+    pub(super) table_id: Option<String>,
+    /// Whether the sink has created the table, and so may drop parts of it.
+    pub(crate) is_created: bool,
+    /// Whether the sink has guessed the columns from values, because it had no header yet.
+    pub(super) is_guessed: bool,
+    /// The key of events without a header.
+    pub(super) record_key: Vec<String>,
+    /// The name and type of each column that the source no longer has, but the table does.
+    pub(super) former_columns: Vec<(String, String)>,
+    /// The targets that the table should inherit from.
+    pub(crate) parents: Vec<String>,
+
+    /// The position of the last `t`. That event clears the fields below.
+    pub(super) truncated_at: Option<(PartitionId, Offset)>,
+    pub(super) gap: Option<Gap>,
+    pub(super) skip: Option<Skip>,
+    /// The pipeline that has replayed dead letters of the table.
+    pub(super) replayed_by: Option<String>,
+    /// Whether no further snapshot is to be requested.
+    pub(super) is_requested: bool,
+}
+
+/// Why a table may lack rows or values, although its events are applied.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub(super) enum Gap {
+    /// No `t` has arrived. That matters only if the source takes snapshots.
+    NoSnapshot,
+    /// Someone else has dropped the table.
+    Dropped,
+    /// A column has appeared while another has gone, and the source did not say what the old rows have in it.
+    ReplacedColumn,
+}
+
+/// The event from which a table's events are skipped.
+#[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
+pub(super) struct Skip {
+    pub(super) reason: String,
+    pub(super) topic: String,
+    pub(super) partition: PartitionId,
+    pub(super) offset: Offset,
+}
+
+#[derive(Deserialize)]
+struct WithState {
+    state: State,
 }
 
 impl Entry {
-    /// Parses a stored header. One that is missing or invalid describes nothing.
-    pub(crate) fn parse(header: Vec<u8>) -> Self {
-        Columns::parse(&header).map_or_else(|_| Self::default(), |columns| Self { header, columns: Some(columns) })
+    pub(super) fn parse([target, source, stored]: StoredEntry) -> Self {
+        let columns = Columns::parse(stored.as_bytes()).ok();
+        let state = serde_json::from_str(&stored).map_or_else(|_| State::default(), |WithState { state }| state);
+        Self { target, source, columns, state, stored }
     }
 
-    /// Returns the entry that replaces this one, if `record` has another header.
-    pub(crate) fn changed_by(&self, record: &SinkRecord<'_>) -> Result<Option<Self>, String> {
-        let header = record.header(COLUMNS_HEADER).filter(|header| self.columns.is_none() || **header != self.header);
-        header.map(|header| Ok(Self { header: header.into(), columns: Some(Columns::parse(header)?) })).transpose()
+    /// Returns the value of the row's `columns`.
+    pub(super) fn encode(&self) -> String {
+        let mut object = serde_json::json!(self.columns);
+        object["state"] = serde_json::json!(self.state);
+        object.to_string()
     }
 
-    /// Returns the names of the key columns: those of the header, or without one those of the record's key.
-    pub(crate) fn key(&self, record: &SinkRecord<'_>) -> Result<Cow<'_, [String]>, String> {
-        Ok(match &self.columns {
-            Some(columns) => Cow::Borrowed(&columns.key),
-            None => parse_key(record)?.fields.into_iter().map(|field| field.name.into_owned()).collect(),
-        })
+    /// Returns the names of the key columns, if they are known: those of the header, or else of the records' keys.
+    pub(super) fn key(&self) -> Option<&[String]> {
+        let record_key = Some(&*self.state.record_key).filter(|key| !key.is_empty());
+        self.columns.as_ref().map(|columns| &*columns.key).or(record_key)
+    }
+
+    /// Returns the name and the last type of each column that came from the source.
+    pub(super) fn source_columns(&self) -> impl Iterator<Item = &(String, String)> {
+        self.columns.iter().flat_map(|columns| &columns.columns).chain(&self.state.former_columns)
+    }
+}
+
+impl State {
+    /// Returns the table's gap, if it is one that a complete copy cannot have.
+    pub(super) fn gap(&self) -> Option<Gap> {
+        self.gap.filter(|gap| *gap != Gap::NoSnapshot || self.takes_snapshots)
+    }
+
+    /// Skips the table's events from `at` on, unless it does so already.
+    pub(super) fn skip_from(&mut self, at: &SinkOffset, reason: String) {
+        if self.skip.is_none() {
+            self.skip = Some(Skip { reason, topic: at.topic.to_string(), partition: at.partition, offset: at.offset });
+            self.is_requested = false;
+        }
+    }
+
+    /// Compares the table's ID with the known one. Returns `true` if the table has been dropped, or replaced by another.
+    pub(super) fn notice_drop(&mut self, id: Option<&str>) -> bool {
+        let is_dropped = self.table_id.as_deref().is_some_and(|known| {
+            let is_same_database = |id: &str| id.split('/').next() == known.split('/').next();
+            id.is_none_or(|id| id != known && is_same_database(id))
+        });
+        if is_dropped {
+            (self.table_id, self.is_created, self.gap, self.is_requested) = (None, false, Some(Gap::Dropped), false);
+        }
+        is_dropped
     }
 }

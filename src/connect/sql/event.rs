@@ -35,6 +35,10 @@ impl Op {
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(crate) struct ChangeEvent<'a> {
     pub(crate) op: Op,
+    /// Whether an insert is a row that the source has read, and not one that was added.
+    pub(crate) is_snapshot_row: bool,
+    /// The name of the source pipeline. It is empty if the event names none.
+    pub(crate) pipeline: Cow<'a, str>,
     /// The source's database. It is empty if the event names none.
     pub(crate) db: Cow<'a, str>,
     /// The source table's schema. It is empty if the event names none.
@@ -63,6 +67,7 @@ struct Envelope<'a> {
 #[derive(serde::Deserialize)]
 struct Origin<'a> {
     #[serde(borrow)]
+    name: Option<Name<'a>>,
     db: Option<Name<'a>>,
     schema: Option<Name<'a>>,
     table: Option<Name<'a>>,
@@ -95,16 +100,17 @@ impl<'a> ChangeEvent<'a> {
         };
         let Name(code) = envelope.op.ok_or("it has no `op`")?;
         let op = Op::from_code(&code).ok_or("its `op` is not one of r, c, u, d and t")?;
-        let Some(Origin { db, schema, table: Some(Name(table)) }) = envelope.source else {
+        let Some(Origin { name, db, schema, table: Some(Name(table)) }) = envelope.source else {
             return Err("it has no `source.table`".into());
         };
         let after = match op {
             Op::Insert | Op::Update => envelope.after.ok_or("it has no `after`")?,
             Op::Delete | Op::Truncate => Row::default(),
         };
-        let [db, schema] = [db, schema].map(|name| name.map_or(Cow::Borrowed(""), |name| name.0));
+        let [pipeline, db, schema] = [name, db, schema].map(|name| name.map_or(Cow::Borrowed(""), |name| name.0));
         let unchanged = envelope.unchanged.into_iter().flatten().map(|name| name.0).collect();
-        Ok(Self { op, db, schema, table, before: envelope.before.unwrap_or_default(), after, unchanged })
+        let (is_snapshot_row, before) = (code == "r", envelope.before.unwrap_or_default());
+        Ok(Self { op, is_snapshot_row, pipeline, db, schema, table, before, after, unchanged })
     }
 }
 

@@ -32,10 +32,26 @@ impl Renames {
 }
 
 /// Returns the error for a second source table that wants `target`. Each would overwrite and truncate the other's rows.
-pub(crate) fn shared_target(target: &str, owner: &str, source: &SourceTable) -> ConnectorError {
-    let name = source.iter().filter(|part| !part.is_empty()).map(String::as_str).collect::<Vec<_>>().join(".");
+pub(super) fn shared_target(target: &str, owner: &str, source: &SourceTable) -> ConnectorError {
+    let name = rename_key(source);
     ConnectorError::fatal(format!(
         "the table {target} is a copy of {owner}, so it cannot also copy {name}; give {name:?} another target with the \
          sink's `rename_table`, or, if it replaces the first, delete the target's row from headwater_tables"
     ))
+}
+
+/// Returns the error for a table that has the names of the one that `target` copies, but is in another database.
+pub(super) fn second_origin(target: &str, owner: &str, origin: &str, source: &SourceTable) -> ConnectorError {
+    let name = rename_key(source);
+    ConnectorError::fatal(format!(
+        "the table {target} is a copy of {name} in the database {owner}, so it cannot also copy the table of that name in \
+         {origin}; give each server a sink of its own, and {name:?} another target there with `rename_table`, or, if the \
+         new server replaces the first, delete the target's row from headwater_tables"
+    ))
+}
+
+/// Returns the most specific name by which a rename can refer to a table.
+fn rename_key(source: &SourceTable) -> String {
+    let parts: Vec<_> = source.iter().rev().take_while(|part| !part.is_empty()).map(String::as_str).collect();
+    parts.into_iter().rev().collect::<Vec<_>>().join(".")
 }

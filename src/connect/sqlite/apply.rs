@@ -5,23 +5,22 @@
 
 use rusqlite::ErrorCode::{ConstraintViolation, TooBig, TypeMismatch, Unknown};
 
-use crate::connect::sql::event::{ChangeEvent, Op};
+use crate::connect::sql::event::{ChangeEvent, Op, parse_key};
 use crate::connect::sql::row::Row;
+use crate::connect::sql::store::Change;
 use crate::connect::sqlite::database::{Database, Failure};
 use crate::connect::sqlite::table::{Assignments, Table};
 use crate::connect::sqlite::value::Cell;
 
-/// Applies `event`. `key` has the names of the key columns, and `record_key` is the record's key.
-pub(super) fn apply(
-    database: &Database,
-    table: &Table,
-    event: &ChangeEvent<'_>,
-    key: &[&str],
-    record_key: &Row<'_>,
-) -> Result<(), Failure> {
+/// Applies a change. `key` has the names of its key columns.
+pub(super) fn apply(database: &Database, table: &Table, change: &Change<'_>, key: &[&str]) -> Result<(), Failure> {
+    let Change { event, record, .. } = *change;
+    let row = if event.op == Op::Delete { &event.before } else { &event.after };
+    let is_complete = key.iter().all(|name| row.get(name).is_some());
+    let record_key = &if is_complete { Row::default() } else { parse_key(record).map_err(Failure::Record)? };
     match event.op {
-        Op::Truncate => Sql::new(table, "DELETE FROM ").run(database).map(drop),
-        _ if key.is_empty() => apply_without_key(database, table, event),
+        Op::Truncate => truncate(database, table),
+        _ if key.is_empty() => apply_without_key(database, table, change),
         Op::Delete => {
             let old = key_values(table, key, &[&event.before, record_key])?;
             Sql::new(table, "DELETE FROM ").matching(" WHERE ", &old).run(database).map(drop)
@@ -36,7 +35,12 @@ pub(super) fn apply(
                     return Ok(());
                 }
             }
-            if Sql::update(table, &values, &new).matching(" WHERE ", &new).run(database)? == 0 {
+            let is_left_out = || {
+                change.may_lack_row
+                    && event.op == Op::Update
+                    && event.unchanged.iter().any(|name| event.before.get(name).is_none())
+            };
+            if Sql::update(table, &values, &new).matching(" WHERE ", &new).run(database)? == 0 && !is_left_out() {
                 insert_missing(database, table, event, values, new)?;
             }
             Ok(())
@@ -86,7 +90,8 @@ fn insert_missing<'a>(
 }
 
 /// Applies a change to a table without a key, where an update or a delete affects one of the rows that equal `before`.
-fn apply_without_key(database: &Database, table: &Table, event: &ChangeEvent<'_>) -> Result<(), Failure> {
+fn apply_without_key(database: &Database, table: &Table, change: &Change<'_>) -> Result<(), Failure> {
+    let event = change.event;
     let values = table.assignments(&event.after)?;
     if event.op == Op::Insert {
         return insert(database, table, &values);
@@ -102,9 +107,21 @@ fn apply_without_key(database: &Database, table: &Table, event: &ChangeEvent<'_>
         if event.op == Op::Delete { Sql::new(table, "DELETE FROM ") } else { Sql::update(table, &values, &old) };
     sql.text.extend([" WHERE ", row_id, " = (SELECT ", row_id, " FROM ", &table.quoted]);
     match sql.matching(" WHERE ", &old).then(" LIMIT 1)").run(database)? {
-        0 => Err(bad("no row equals the event's old row; copy the table again with a snapshot")),
+        0 if !change.may_lack_row => {
+            Err(bad("no row equals the event's old row; copy the table again with a snapshot"))
+        }
         _ => Ok(()),
     }
+}
+
+/// Deletes all rows.
+pub(super) fn truncate(database: &Database, table: &Table) -> Result<(), Failure> {
+    Sql::new(table, "DELETE FROM ").run(database).map(drop)
+}
+
+/// Gives all rows `values`.
+pub(super) fn update_all(database: &Database, table: &Table, values: &Assignments<'_>) -> Result<(), Failure> {
+    if values.is_empty() { Ok(()) } else { Sql::update(table, values, values).run(database).map(drop) }
 }
 
 /// Inserts a row.

@@ -1,137 +1,295 @@
-//! The tables that change events go to, and the record of which source table each one copies.
-//!
-//! `headwater_tables` keeps two source tables out of one target, where each would overwrite and truncate the other's
-//! rows. It also keeps the last `hw-columns` header, so that a value is stored the same way after a restart.
+//! SQLite as the target of change events: its tables' definitions, and `headwater_tables`.
 
-use std::collections::HashMap;
+use rusqlite::{ErrorCode, OptionalExtension};
 
-use rusqlite::OptionalExtension;
-
-use crate::connect::sink::SinkRecord;
-use crate::connect::sql::entry::Entry;
-use crate::connect::sql::event::{ChangeEvent, Op, parse_key};
-use crate::connect::sql::naming::{Renames, SourceTable, shared_target};
-use crate::connect::sql::row::Row;
-use crate::connect::sqlite::apply::{apply, atomically};
+use crate::connect::error::ConnectorError;
+use crate::connect::sql::columns::Columns;
+use crate::connect::sql::entry::StoredEntry;
+use crate::connect::sql::event::{ChangeEvent, Op};
+use crate::connect::sql::identifier::Quoted;
+use crate::connect::sql::naming::SourceTable;
+use crate::connect::sql::row::{Row, Value};
+use crate::connect::sql::store::{Change, Problem, Rebuild, Store};
+use crate::connect::sqlite::apply::{apply, atomically, truncate, update_all};
 use crate::connect::sqlite::database::{Database, Failure, database_name};
-use crate::connect::sqlite::table::Table;
+use crate::connect::sqlite::table::{Table, check_table_name};
+use crate::connect::sqlite::value::Kind;
 
-/// The target tables that the sink has looked up.
-#[derive(Debug, Default)]
-pub(super) struct Replicas {
-    by_source: HashMap<String, Replica>,
-}
+/// The columns of `headwater_tables` as a [`StoredEntry`].
+const ENTRY: &str = "name, source, coalesce(CAST(columns AS TEXT), '')";
 
-#[derive(Debug)]
-struct Replica {
+/// The start of the name of an empty index, which tells a table from a later one of the same name. SQLite has no OIDs.
+const MARK: &str = "headwater_copy:";
+
+/// A target table.
+pub(super) struct Replica {
     table: Table,
-    entry: Entry,
+    /// Whether the table has been checked for an index on the key.
+    is_indexed: bool,
 }
 
-impl Replicas {
-    /// Applies the change event in `record`. `renames` maps source tables to the names of their targets.
-    pub(super) fn write(
+impl Replica {
+    fn load(&mut self, database: &Database, source: Option<&Columns>) -> Result<(), Failure> {
+        self.table = Table::load(database, &self.table.name, source.cloned())?;
+        self.table.expect_base64();
+        self.is_indexed = false;
+        Ok(())
+    }
+
+    /// Runs steps that change the table's definition, all of them or none.
+    fn define(
         &mut self,
         database: &Database,
-        renames: &Renames,
-        record: &SinkRecord<'_>,
-    ) -> Result<(), Failure> {
-        let Some(event) = ChangeEvent::parse(record).map_err(Failure::Record)? else { return Ok(()) };
-        let source = serde_json::to_string(&[&event.db, &event.schema, &event.table]).expect("strings are valid JSON");
-        if let Some(replica) = self.by_source.get(&source)
-            && replica.entry.changed_by(record).map_err(Failure::Record)?.is_none()
-            && replica.table.has_columns_for(&event.after)
-        {
-            return with_key(&replica.entry, &event, record, |key, row| {
-                apply(database, &replica.table, &event, key, row)
-            });
+        steps: impl FnOnce(&mut Self) -> Result<(), Failure>,
+    ) -> Result<(), Problem> {
+        let source = self.table.source.clone();
+        let result = atomically(database, || steps(self));
+        if matches!(result, Err(Failure::Record(_))) {
+            self.load(database, source.as_ref()).map_err(|failure| problem(database, failure))?;
         }
+        result.map_err(|failure| problem(database, failure))
+    }
 
-        let source_table = [&event.db, &event.schema, &event.table].map(|name| name.to_string());
-        let name = renames.get(&source_table).unwrap_or(&event.table);
-        let replica = atomically(database, || {
-            let stored = Entry::parse(stored_header(database, name, &source, &source_table)?.unwrap_or_default());
-            let former = stored.columns.clone();
-            let entry = stored.changed_by(record).map_err(Failure::Record)?.unwrap_or(stored);
-            let old = Table::load(database, name, entry.columns.clone())?;
-            former.map_or(Ok(()), |former| old.check_key(database, &former))?;
-            check_not_source(database, name, &event, record)?;
-            if !old.exists() && old.source.is_none() && matches!(event.op, Op::Delete | Op::Truncate) {
-                return Ok(None);
-            }
-            let table = with_key(&entry, &event, record, |key, record_key| {
-                old.widen(database, key, &event.after)?;
-                let mut table = Table::load(database, name, old.source.clone())?;
-                if !table.exists() {
-                    return Err(Failure::Record(format!("the table {name:?} cannot be created without columns")));
-                }
-                table.expect_base64();
-                table.index(database, key)?;
-                apply(database, &table, &event, key, record_key)?;
-                Ok(table)
-            })?;
-            let sql = "INSERT OR REPLACE INTO headwater_tables VALUES (?, ?, ?)";
-            database.connection.execute(sql, (name, &source, &entry.header))?;
-            Ok(Some(Replica { table, entry }))
-        })?;
-        self.by_source.extend(replica.map(|replica| (source, replica)));
+    /// Creates the table, or adds the columns that it lacks for `source`, `key` and `row`.
+    fn extend(
+        &mut self,
+        database: &Database,
+        source: Option<&Columns>,
+        key: &[&str],
+        row: &Row<'_>,
+    ) -> Result<(), Failure> {
+        self.load(database, source)?;
+        self.table.widen(database, key, row)?;
+        self.load(database, source)?;
+        if !self.table.exists() {
+            return Err(Failure::Record(format!("the table {:?} cannot be created without columns", self.table.name)));
+        }
         Ok(())
     }
 }
 
-/// Checks that the table `name` copies no other source than `source`, and returns its last header.
-fn stored_header(
-    database: &Database,
-    name: &str,
-    source: &str,
-    table: &SourceTable,
-) -> Result<Option<Vec<u8>>, Failure> {
-    database.run(
-        "CREATE TABLE IF NOT EXISTS headwater_tables (
+impl Store for Database {
+    type Table = Replica;
+
+    fn label(source: &SourceTable) -> String {
+        serde_json::json!(source).to_string()
+    }
+
+    fn target_name(&self, [.., table]: &SourceTable, renamed: Option<&str>) -> Result<String, String> {
+        let name = renamed.unwrap_or(table);
+        check_table_name(name).map(|()| name.into())
+    }
+
+    fn table(&self, source: &SourceTable, renamed: Option<&str>) -> Result<Replica, String> {
+        Ok(Replica { table: Table::new(&self.target_name(source, renamed)?), is_indexed: false })
+    }
+
+    fn reload(&mut self, replica: &mut Replica) -> Result<(), Problem> {
+        let source = replica.table.source.clone();
+        self.describe(replica, source.as_ref())
+    }
+
+    fn describe(&mut self, replica: &mut Replica, source: Option<&Columns>) -> Result<(), Problem> {
+        replica.load(self, source).map_err(|failure| problem(self, failure))
+    }
+
+    fn claim(&mut self, [target, source, columns]: &StoredEntry) -> Result<StoredEntry, ConnectorError> {
+        self.attempt(|| {
+            self.run(
+                "CREATE TABLE IF NOT EXISTS headwater_tables (
             name TEXT NOT NULL PRIMARY KEY COLLATE NOCASE, source TEXT NOT NULL, columns BLOB)",
-    )?;
-    let mut query =
-        database.connection.prepare_cached("SELECT source, columns FROM headwater_tables WHERE name = ?")?;
-    match query.query_row([name], |row| <(String, Option<Vec<u8>>)>::try_from(row)).optional()? {
-        Some((owner, header)) if owner == source => Ok(header),
-        Some((owner, _)) if database.has_table(name)? => Err(shared_target(name, &owner, table).into()),
-        _ => Ok(None),
+            )?;
+            let sql = "INSERT OR IGNORE INTO headwater_tables VALUES (?, ?, ?)";
+            self.connection.prepare_cached(sql)?.execute((target, source, columns.as_bytes()))?;
+            let sql = format!("SELECT {ENTRY} FROM headwater_tables WHERE name = ?");
+            self.connection.prepare_cached(&sql)?.query_row([target], entry)
+        })
+    }
+
+    fn replace(&mut self, [target, source, columns]: &StoredEntry, old: &str) -> Result<(), ConnectorError> {
+        let sql = "UPDATE headwater_tables SET source = ?2, columns = ?3
+                   WHERE name = ?1 AND coalesce(CAST(columns AS TEXT), '') = ?4";
+        self.attempt(|| {
+            self.connection.prepare_cached(sql)?.execute((target, source, columns.as_bytes(), old)).map(drop)
+        })
+    }
+
+    fn entries(&mut self) -> Result<Vec<StoredEntry>, ConnectorError> {
+        self.attempt(|| match self.has_table("headwater_tables")? {
+            true => self
+                .connection
+                .prepare_cached(&format!("SELECT {ENTRY} FROM headwater_tables"))?
+                .query_map([], entry)?
+                .collect(),
+            false => Ok(Vec::new()),
+        })
+    }
+
+    fn table_ids(&mut self, targets: &[&str]) -> Result<Vec<Option<String>>, ConnectorError> {
+        let sql = "SELECT '/' || EXISTS (SELECT 1 FROM pragma_index_list(?1) WHERE instr(name, ?2) = 1)
+                   WHERE EXISTS (SELECT 1 FROM pragma_table_info(?1))";
+        self.attempt(|| {
+            let mut query = self.connection.prepare_cached(sql)?;
+            targets.iter().map(|target| query.query_row([target, MARK], |row| row.get(0)).optional()).collect()
+        })
+    }
+
+    fn identify(&mut self, target: &str) -> Result<Option<String>, ConnectorError> {
+        let sql = "SELECT 1 FROM pragma_table_list(?1) WHERE schema = 'main' AND type = 'table'
+                   AND NOT EXISTS (SELECT 1 FROM pragma_index_list(?1) WHERE instr(name, ?2) = 1)";
+        self.attempt(|| {
+            if !self.connection.prepare_cached(sql)?.exists([target, MARK])? {
+                return Ok(());
+            }
+            // A table that was renamed has kept the index.
+            let (index, table) = (Quoted(&format!("{MARK}{target}")).to_string(), Quoted(target));
+            self.connection
+                .execute_batch(&format!("DROP INDEX IF EXISTS {index}; CREATE INDEX {index} ON {table} (0) WHERE 0"))
+        })?;
+        Ok(self.table_ids(&[target])?.pop().flatten())
+    }
+
+    fn check_not_source(
+        &mut self,
+        Replica { table: Table { name, .. }, .. }: &Replica,
+        event: &ChangeEvent<'_>,
+        _: Option<&str>,
+        _: bool,
+    ) -> Result<(), ConnectorError> {
+        if event.db != database_name(&self.path) || !event.table.eq_ignore_ascii_case(name) {
+            return Ok(());
+        }
+        let prefix = format!("headwater:{}:", event.pipeline);
+        let sql =
+            "SELECT 1 FROM sqlite_schema WHERE type = 'trigger' AND tbl_name = ? COLLATE NOCASE AND instr(name, ?) = 1";
+        if self.attempt(|| self.connection.prepare_cached(sql)?.exists([name, &prefix]))? {
+            let cause = format!(
+                "the table {name:?} is the source of these events; give the sink another file, or use `rename_table`"
+            );
+            return Err(Failure::Setup(cause).at(&self.path));
+        }
+        Ok(())
+    }
+
+    fn is_as_created(&mut self, Replica { table, .. }: &Replica, source: &Columns) -> Result<bool, ConnectorError> {
+        let sql = "SELECT sql FROM sqlite_schema WHERE type = 'table' AND name = ? COLLATE NOCASE";
+        let found: Option<String> =
+            self.attempt(|| self.connection.query_row(sql, [&table.name], |row| row.get(0)).optional())?;
+        let Some(mut rest) = found.filter(|_| table.width() == source.columns.len() && table.has_key(&source.key))
+        else {
+            return Ok(false);
+        };
+        // The sink quotes every name, and declares nothing but affinities and the primary key.
+        rest = rest.split('"').step_by(2).collect();
+        let words = ["", "CREATE", "TABLE", "PRIMARY", "KEY", "INTEGER", "INT", "TEXT", "BLOB", "REAL", "NUMERIC"];
+        Ok(rest.split([' ', ',', '(', ')']).all(|word| words.contains(&word)))
+    }
+
+    fn has_column(replica: &Replica, column: &str) -> bool {
+        replica.table.column(column).is_some()
+    }
+
+    fn has_key(replica: &Replica, key: &[String]) -> bool {
+        replica.table.has_key(key)
+    }
+
+    fn is_converted(replica: &Replica, column: &str, old: &str, new: &str) -> bool {
+        let [old, new] = [old, new].map(|kind| Kind::of(kind).affinity());
+        old != new && replica.table.column(column).is_some_and(|column| column.affinity == new)
+    }
+
+    fn extend(&mut self, replica: &mut Replica, source: &Columns, fill: &[(&str, &Value<'_>)]) -> Result<(), Problem> {
+        // A new column is NULL already.
+        let fill = fill.iter().filter(|(name, value)| **value != Value::Null || Self::has_column(replica, name));
+        let fill: Vec<_> = fill.collect();
+        replica.define(self, |replica| {
+            replica.extend(self, Some(source), &names(&source.key), &Row::default())?;
+            let mut values: Vec<_> =
+                fill.iter().map(|(name, value)| replica.table.convert(name, value)).collect::<Result<_, _>>()?;
+            values.retain(|(column, _)| !column.is_generated);
+            update_all(self, &replica.table, &values)
+        })
+    }
+
+    fn drop_column(&mut self, replica: &mut Replica, column: &str) -> Result<(), Problem> {
+        let sql = format!("ALTER TABLE {} DROP {}", replica.table.quoted, Quoted(column));
+        self.attempt(|| self.run_if_valid(&sql))?;
+        self.reload(replica)
+    }
+
+    fn truncate(&mut self, replica: &Replica) -> Result<(), Problem> {
+        truncate(self, &replica.table).map_err(|failure| problem(self, failure))
+    }
+
+    fn rebuild(&mut self, replica: &mut Replica, plan: &Rebuild<'_>) -> Result<(), Problem> {
+        if !plan.is_created {
+            return Ok(());
+        }
+        replica.define(self, |replica| {
+            let sql = "SELECT sql FROM sqlite_schema WHERE type IN ('index', 'trigger') AND tbl_name = ? COLLATE NOCASE
+                       AND sql IS NOT NULL AND name NOT GLOB 'headwater[_:]*'";
+            let added: Vec<String> = self
+                .connection
+                .prepare(sql)?
+                .query_map([&replica.table.name], |row| row.get(0))?
+                .collect::<Result<_, _>>()?;
+            self.connection.execute_batch(&format!("DROP TABLE {}", replica.table.quoted))?;
+            replica.extend(self, Some(plan.source), &names(&plan.source.key), &Row::default())?;
+            // A user's indexes and triggers stay, as far as they fit the new columns.
+            Ok(added.iter().try_for_each(|sql| self.run_if_valid(sql))?)
+        })
+    }
+
+    fn drop_table(&mut self, replica: &mut Replica) -> Result<(), Problem> {
+        self.attempt(|| self.connection.execute_batch(&format!("DROP TABLE {}", replica.table.quoted)))?;
+        self.reload(replica)
+    }
+
+    fn apply(&mut self, replica: &mut Replica, change: &Change<'_>) -> Result<(), Problem> {
+        let (key, row) = (names(change.key), &change.event.after);
+        if replica.is_indexed && replica.table.has_columns_for(row) {
+            return apply(self, &replica.table, change, &key).map_err(|failure| problem(self, failure));
+        }
+        if !replica.table.exists() && change.event.op == Op::Delete {
+            return Ok(());
+        }
+        replica.define(self, |replica| {
+            let source = replica.table.source.clone();
+            replica.extend(self, source.as_ref(), &key, row)?;
+            replica.table.index(self, &key)?;
+            replica.is_indexed = true;
+            apply(self, &replica.table, change, &key)
+        })
     }
 }
 
-/// Checks that the table `name` is not the captured table that `event` comes from. The sink would truncate it, and then
-/// receive its own writes for ever.
-fn check_not_source(
-    database: &Database,
-    name: &str,
-    event: &ChangeEvent<'_>,
-    record: &SinkRecord<'_>,
-) -> Result<(), Failure> {
-    if event.db != database_name(&database.path) || !event.table.eq_ignore_ascii_case(name) {
-        return Ok(());
+impl Database {
+    /// Runs statements whose failure cannot be a record's fault.
+    fn attempt<T>(&self, steps: impl FnOnce() -> rusqlite::Result<T>) -> Result<T, ConnectorError> {
+        steps().map_err(|error| Failure::Sqlite(error).at(&self.path))
     }
-    let value: serde_json::Value = serde_json::from_slice(record.value().unwrap_or_default()).unwrap_or_default();
-    let prefix = format!("headwater:{}:", value["source"]["name"].as_str().unwrap_or_default());
-    let sql =
-        "SELECT 1 FROM sqlite_schema WHERE type = 'trigger' AND tbl_name = ? COLLATE NOCASE AND instr(name, ?) = 1";
-    if database.connection.prepare_cached(sql)?.exists([name, &prefix])? {
-        return Err(Failure::Setup(format!(
-            "the table {name:?} is the source of these events; give the sink another file, or use `rename_table`"
-        )));
+
+    /// Runs a definition, unless it conflicts with the database's other definitions.
+    fn run_if_valid(&self, sql: &str) -> rusqlite::Result<()> {
+        match self.connection.execute_batch(sql) {
+            Err(rusqlite::Error::SqlInputError { .. }) => Ok(()),
+            Err(error) if error.sqlite_error_code() == Some(ErrorCode::Unknown) => Ok(()),
+            result => result,
+        }
     }
-    Ok(())
 }
 
-/// Calls `then` with the names of the key columns, and the record's key if the event alone does not identify the row.
-fn with_key<T>(
-    entry: &Entry,
-    event: &ChangeEvent<'_>,
-    record: &SinkRecord<'_>,
-    then: impl FnOnce(&[&str], &Row<'_>) -> Result<T, Failure>,
-) -> Result<T, Failure> {
-    let key = entry.key(record).map_err(Failure::Record)?;
-    let key: Vec<&str> = key.iter().map(String::as_str).collect();
-    let row = if event.op == Op::Delete { &event.before } else { &event.after };
-    let is_complete = event.op == Op::Truncate || key.iter().all(|name| row.get(name).is_some());
-    then(&key, &if is_complete { Row::default() } else { parse_key(record).map_err(Failure::Record)? })
+fn problem(database: &Database, failure: Failure) -> Problem {
+    match failure {
+        Failure::Record(reason) => Problem::BadRecord(reason),
+        failure => Problem::Failed(failure.at(&database.path)),
+    }
+}
+
+fn entry(row: &rusqlite::Row<'_>) -> rusqlite::Result<StoredEntry> {
+    Ok([row.get(0)?, row.get(1)?, row.get(2)?])
+}
+
+fn names(key: &[String]) -> Vec<&str> {
+    key.iter().map(String::as_str).collect()
 }

@@ -1,7 +1,9 @@
 //! [`SqliteSink`], and its transactions.
 
+use std::fmt;
 use std::path::PathBuf;
 
+use crate::common::config::Start;
 use crate::common::types::{PartitionId, TopicId};
 use crate::connect::context::Context;
 use crate::connect::error::ConnectorError;
@@ -9,10 +11,11 @@ use crate::connect::position::SinkOffset;
 use crate::connect::sink::{Sink, SinkRecord};
 use crate::connect::sql::event::parse_plain;
 use crate::connect::sql::naming::Renames;
+use crate::connect::sql::router::Router;
+use crate::connect::sql::store::Problem;
 use crate::connect::sqlite::apply::{atomically, insert};
 use crate::connect::sqlite::database::{Database, Failure, check_directory, is_missing};
 use crate::connect::sqlite::offsets::{self, Offsets};
-use crate::connect::sqlite::replica::Replicas;
 use crate::connect::sqlite::table::{Table, check_table_name};
 
 /// A sink that applies change events to a SQLite database, or appends JSON objects to a table, exactly once.
@@ -53,14 +56,16 @@ use crate::connect::sqlite::table::{Table, check_table_name};
 /// # Existing tables
 /// A row that violates a constraint, or has a number that its column would round, is a bad record. Triggers run.
 /// Foreign keys are not enforced, because a snapshot copies tables in any order and the source sends the effects of its
-/// own cascades. Columns are matched without regard to the case of ASCII letters, and none is ever dropped or changed.
+/// own cascades. Columns are matched without regard to the case of ASCII letters, and in a table that you have created none is ever dropped or changed.
 /// The sink adds an index if the source's key has none. Without a key, each update or delete scans the table.
 ///
-/// If the source's key changes, the pipeline stops until the table has the new key or is dropped.
+/// If the source's key or a column's type changes, the sink skips the table's changes and reports a problem until its next
+/// snapshot, unless you have made the same change first. A snapshot replaces a table that the sink has created by one
+/// with the source's columns, types and key. Each table gets an empty index, `headwater_copy:NAME`, by which the sink
+/// notices that it was dropped and created again.
 ///
 /// A locked or full database is retried. A read-only or corrupt one stops the pipeline, and so does a file that is
 /// deleted or replaced while it is open. A table has at most 2,000 columns.
-#[derive(Debug)]
 pub struct SqliteSink {
     path: PathBuf,
     append_to: Option<String>,
@@ -116,7 +121,11 @@ impl Sink for SqliteSink {
         self.explained(|sink| {
             sink.check_options()?;
             let session = sink.session.insert(Session::open(Database::create(&sink.path)?, context)?);
-            Ok(Some(session.committed.values().cloned().collect()))
+            let stored: Vec<_> = session.committed.values().cloned().collect();
+            if sink.append_to.is_none() {
+                session.router = Some(Router::open(&mut session.database, context, sink.renames.clone(), &stored)?);
+            }
+            Ok(Some(stored))
         })
     }
 
@@ -128,7 +137,7 @@ impl Sink for SqliteSink {
                 session.check_not_fenced(record.topic_id(), record.partition())?;
                 let written = match &sink.append_to {
                     Some(table) => session.append(table, record),
-                    None => session.replicas.write(&session.database, &sink.renames, record),
+                    None => session.apply(record),
                 };
                 match written {
                     Err(Failure::Record(reason)) => session.context.reject(&record.position(), reason)?,
@@ -141,6 +150,15 @@ impl Sink for SqliteSink {
 
     fn commit(&mut self, next: &[SinkOffset]) -> Result<(), ConnectorError> {
         self.explained(|sink| sink.session.as_mut().ok_or_else(not_open)?.commit(next))
+    }
+
+    fn idle(&mut self, start: Start) -> Result<(), ConnectorError> {
+        match &mut self.session {
+            Some(Session { database, router: Some(router), .. }) if database.connection.is_autocommit() => {
+                router.idle(database, start)
+            }
+            _ => Ok(()),
+        }
     }
 
     fn keeps_transactions(&self) -> bool {
@@ -182,12 +200,21 @@ impl Sink for SqliteSink {
     }
 }
 
+impl fmt::Debug for SqliteSink {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("SqliteSink")
+            .field("path", &self.path)
+            .field("append_to", &self.append_to)
+            .field("renames", &self.renames)
+            .finish_non_exhaustive()
+    }
+}
+
 fn not_open() -> ConnectorError {
     ConnectorError::fatal("the SQLite sink is not open")
 }
 
 /// The state of an open sink.
-#[derive(Debug)]
 struct Session {
     database: Database,
     context: Context,
@@ -197,7 +224,8 @@ struct Session {
     fenced: Vec<(TopicId, PartitionId)>,
     /// SQLite's count of the commits of other connections, when the last transaction began.
     data_version: Option<i64>,
-    replicas: Replicas,
+    /// The router of change events, unless the sink appends.
+    router: Option<Router<Database>>,
     appended: Option<Table>,
 }
 
@@ -205,8 +233,8 @@ impl Session {
     fn open(database: Database, context: &Context) -> Result<Self, Failure> {
         offsets::create_table(&database)?;
         let committed = offsets::load(&database, context.pipeline())?;
-        let (context, replicas) = (context.clone(), Replicas::default());
-        Ok(Self { database, context, committed, fenced: Vec::new(), data_version: None, replicas, appended: None })
+        let context = context.clone();
+        Ok(Self { database, context, committed, fenced: Vec::new(), data_version: None, router: None, appended: None })
     }
 
     /// Takes the write lock unless it is held. Nobody else can change the offsets or the tables until the commit.
@@ -218,7 +246,8 @@ impl Session {
         self.database.run("BEGIN IMMEDIATE")?;
         let version = Some(self.database.integer("PRAGMA data_version")?);
         if std::mem::replace(&mut self.data_version, version) != version {
-            (self.replicas, self.appended) = Default::default();
+            self.appended = None;
+            self.router.iter_mut().for_each(Router::forget_tables);
             self.database.connection.flush_prepared_statement_cache();
             offsets::create_table(&self.database)?;
             let stored = offsets::load(&self.database, self.context.pipeline())?;
@@ -235,6 +264,14 @@ impl Session {
             ));
         }
         Ok(())
+    }
+
+    fn apply(&mut self, record: &SinkRecord<'_>) -> Result<(), Failure> {
+        let router = self.router.as_mut().ok_or_else(not_open)?;
+        router.write(&mut self.database, record).map_err(|problem| match problem {
+            Problem::BadRecord(reason) => Failure::Record(reason),
+            Problem::Failed(error) => error.into(),
+        })
     }
 
     fn append(&mut self, name: &str, record: &SinkRecord<'_>) -> Result<(), Failure> {
@@ -256,12 +293,14 @@ impl Session {
 
     fn commit(&mut self, next: &[SinkOffset]) -> Result<(), Failure> {
         self.begin()?;
+        self.router.iter_mut().try_for_each(|router| router.flush(&mut self.database))?;
         for next in next {
             self.check_not_fenced(next.topic_id, next.partition)?;
             offsets::store(&self.database, self.context.pipeline(), next)?;
             self.committed.insert((next.topic_id, next.partition), next.clone());
         }
         self.database.run("COMMIT")?;
+        self.router.iter_mut().for_each(Router::committed);
         self.database.check_same_file()
     }
 }

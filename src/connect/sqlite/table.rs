@@ -14,9 +14,10 @@ use crate::connect::sqlite::value::{Affinity, Cell, Kind, from_tagged, to_cell};
 #[derive(Debug)]
 pub(super) struct Column {
     pub(super) quoted: String,
-    affinity: Affinity,
+    pub(super) affinity: Affinity,
     kind: Kind,
     pub(super) is_generated: bool,
+    is_key: bool,
 }
 
 /// Values with the columns that they are for.
@@ -36,6 +37,12 @@ pub(super) struct Table {
 }
 
 impl Table {
+    /// Returns a table whose definition has not been read.
+    pub(super) fn new(name: &str) -> Self {
+        let (columns, is_strict, source) = Default::default();
+        Self { name: name.into(), quoted: Quoted(name).to_string(), columns, is_strict, source }
+    }
+
     /// Reads the table's definition.
     pub(super) fn load(database: &Database, name: &str, source: Option<Columns>) -> Result<Self, Failure> {
         check_table_name(name).map_err(Failure::Record)?;
@@ -48,16 +55,19 @@ impl Table {
         let is_strict = found.is_some_and(|(_, is_strict)| is_strict);
         let mut columns = HashMap::new();
         let mut query =
-            database.connection.prepare_cached("SELECT name, type, hidden > 1 FROM pragma_table_xinfo(?)")?;
-        for row in query.query_map([name], |row| <(String, String, bool)>::try_from(row))? {
-            let (name, declared, is_generated) = row?;
+            database.connection.prepare_cached("SELECT name, type, hidden > 1, pk > 0 FROM pragma_table_xinfo(?)")?;
+        for row in query.query_map([name], |row| <(String, String, bool, bool)>::try_from(row))? {
+            let (name, declared, is_generated, is_key) = row?;
             let (quoted, affinity) = (Quoted(&name).to_string(), Affinity::of(&declared, is_strict));
-            columns.insert(name.to_ascii_lowercase(), Column { quoted, affinity, kind: Kind::Unknown, is_generated });
+            columns.insert(
+                name.to_ascii_lowercase(),
+                Column { quoted, affinity, kind: Kind::Unknown, is_generated, is_key },
+            );
         }
         for (name, kind) in source.iter().flat_map(|source| &source.columns) {
             columns.entry(name.to_ascii_lowercase()).and_modify(|column| column.kind = Kind::of(kind));
         }
-        Ok(Self { name: name.into(), quoted: Quoted(name).to_string(), columns, is_strict, source })
+        Ok(Self { columns, is_strict, source, ..Self::new(name) })
     }
 
     /// Takes strings for the BLOB columns of unknown type to be base64, as they are in Debezium's events.
@@ -128,27 +138,15 @@ impl Table {
         source.affinities.get(source.columns.iter().position(|(column, _)| column == name)?).map(String::as_str)
     }
 
-    /// Checks that the primary key is not one that the source had in `old` and no longer has. Changes would miss their
-    /// rows, or be refused.
-    pub(super) fn check_key(&self, database: &Database, old: &Columns) -> Result<(), Failure> {
-        let Some(new) = &self.source else { return Ok(()) };
-        let mut query = database.connection.prepare_cached("SELECT lower(name) FROM pragma_table_info(?) WHERE pk")?;
-        let own: HashSet<String> = query.query_map([&self.name], |row| row.get(0))?.collect::<Result<_, _>>()?;
-        let is_own = |key: &[String]| own == key.iter().map(|name| name.to_ascii_lowercase()).collect();
-        let has_become_text = |name: &String| {
-            old.type_of(name).map(Kind::of) == Some(Kind::Integer)
-                && self.column(name).is_some_and(|column| {
-                    column.affinity == Affinity::Integer && matches!(column.kind, Kind::Text | Kind::Bytes)
-                })
-        };
-        if !own.is_empty() && is_own(&old.key) && (!is_own(&new.key) || new.key.iter().any(has_become_text)) {
-            return Err(Failure::Setup(format!(
-                "the source's key for the table {:?} has changed its columns or its type, and is now {:?}; give the \
-                 table that key, or drop it and copy it again with a snapshot",
-                self.name, new.key
-            )));
-        }
-        Ok(())
+    /// Returns whether the primary key has exactly the columns `key`.
+    pub(super) fn has_key(&self, key: &[String]) -> bool {
+        self.columns.values().filter(|column| column.is_key).count() == key.len()
+            && key.iter().all(|name| self.column(name).is_some_and(|column| column.is_key))
+    }
+
+    /// Returns the number of columns.
+    pub(super) fn width(&self) -> usize {
+        self.columns.len()
     }
 
     /// Creates an index for `key` if the table has none, because each change would otherwise read the whole table.

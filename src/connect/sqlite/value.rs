@@ -11,6 +11,7 @@ use base64::Engine;
 use base64::engine::general_purpose::STANDARD as BASE64;
 use rusqlite::types::{ToSql, ToSqlOutput, ValueRef};
 
+use crate::connect::sql::number::is_exact_float;
 use crate::connect::sql::row::Value;
 
 /// A SQLite value. Text is bytes, because SQLite does not check that it is UTF-8.
@@ -143,11 +144,18 @@ pub(super) fn to_cell<'a>(value: &'a Value<'_>, kind: Kind, affinity: Affinity) 
                 // The source's column has become text, in which "007" is not "7".
                 Cell::Integer(integer) if kind == Kind::Text && integer.to_string() != *digits => return Err(INEXACT),
                 Cell::Real(real) if kind == Kind::Text && real.to_string() != *digits => return Err(INEXACT),
+                // A string of unknown type may be a decimal, but no database pads one like this.
+                _ if kind == Kind::Unknown && is_padded(digits) => return Err(INEXACT),
                 number => number,
             }
         }
         Value::Text(other) => text(other),
     })
+}
+
+/// Returns whether a number has spaces, a plus sign or leading zeros.
+fn is_padded(text: &str) -> bool {
+    text.trim_ascii() != text || matches!(text.trim_start_matches('-').as_bytes(), [b'+', ..] | [b'0', b'0'..=b'9', ..])
 }
 
 /// Returns whether a numeric column would convert `text`.
@@ -160,20 +168,8 @@ fn exact_number(text: &str, wants_real: bool) -> Option<Cell<'static>> {
     if !wants_real && !text.contains(['.', 'e', 'E']) {
         return text.parse().ok().map(Cell::Integer);
     }
-    fn significant(text: &str) -> impl Iterator<Item = u8> {
-        let mantissa = text.split(['e', 'E']).next().unwrap_or_default();
-        mantissa.trim_matches(['+', '-', '.', '0']).bytes().filter(u8::is_ascii_digit)
-    }
     let real: f64 = text.parse().ok()?;
-    let is_printed_as = |printed: String| significant(&printed).eq(significant(text));
-    let is_exact = match significant(text).count() {
-        0 => true,
-        1..=15 if real.is_normal() => true,
-        // Programs print a double with the fewest digits that identify it, or with a fixed count of them.
-        count @ ..=17 => is_printed_as(format!("{real:e}")) || is_printed_as(format!("{real:.*e}", count - 1)),
-        _ => false,
-    };
-    is_exact.then_some(Cell::Real(real))
+    is_exact_float(text, real, if real.is_normal() { 15 } else { 0 }).then_some(Cell::Real(real))
 }
 
 /// A value that does not have the type of its column.

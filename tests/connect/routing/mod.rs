@@ -22,3 +22,6 @@ macro_rules! for_both_sinks {
 
 mod rig;
 mod names;
+mod shapes;
+mod completeness;
+mod postgres_target;

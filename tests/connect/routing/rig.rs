@@ -41,6 +41,27 @@ impl Rig {
         Self { broker, renames: Vec::new(), start: Start::Earliest, target }
     }
 
+    /// Returns the first value for PostgreSQL, and the second for SQLite.
+    pub(super) fn pick<T>(&self, postgres: T, sqlite: T) -> T {
+        if matches!(self.target, Target::Postgres(_)) { postgres } else { sqlite }
+    }
+
+    pub(super) fn server(&self) -> &Server {
+        let Target::Postgres(server) = &self.target else { panic!("the target is not PostgreSQL") };
+        server
+    }
+
+    pub(super) fn server_mut(&mut self) -> &mut Server {
+        let Target::Postgres(server) = &mut self.target else { panic!("the target is not PostgreSQL") };
+        server
+    }
+
+    /// Deletes all records that the topic has so far, as retention would.
+    pub(super) fn delete_records(&self) {
+        let topic = self.broker.topic("in").open().expect("a topic");
+        topic.delete_records_before(0, topic.offsets(0).expect("offsets").end).expect("deleted");
+    }
+
     /// Runs one statement. Returns a line for each row, with `|` between values and nothing for NULL.
     #[track_caller]
     pub(super) fn sql(&self, sql: &str) -> String {
@@ -151,6 +172,26 @@ impl Table {
         Self { source, header: json!({ "key": key, "columns": columns }) }
     }
 
+    /// Returns a table of a source that takes snapshots, and says so.
+    pub(super) fn captured(name: &str, columns: &str) -> Self {
+        Self::new(name, columns).with("origin", "postgresql:1:1").with("snapshot", true)
+    }
+
+    /// Sets a field of the header.
+    pub(super) fn with(mut self, field: &str, value: impl Into<Value>) -> Self {
+        self.header[field] = value.into();
+        self
+    }
+
+    pub(super) fn without_header(&self) -> Self {
+        Self { header: Value::Null, ..self.clone() }
+    }
+
+    /// Returns the events of a snapshot. Only the `t` has the header.
+    pub(super) fn snapshot<const N: usize>(&self, rows: [&str; N]) -> impl Iterator<Item = OwnedRecord> + use<N> {
+        [self.truncate()].into_iter().chain(rows.map(|row| self.without_header().event("r", "null", row)))
+    }
+
     /// Returns an event. `after` may be followed by more fields of the envelope.
     pub(super) fn event(&self, op: &str, before: &str, after: &str) -> OwnedRecord {
         let value = format!(r#"{{"before":{before},"after":{after},"source":{},"op":"{op}"}}"#, self.source);
@@ -164,6 +205,14 @@ impl Table {
 
     pub(super) fn insert(&self, after: &str) -> OwnedRecord {
         self.event("c", "null", after)
+    }
+
+    pub(super) fn update(&self, before: &str, after: &str) -> OwnedRecord {
+        self.event("u", before, after)
+    }
+
+    pub(super) fn delete(&self, before: &str) -> OwnedRecord {
+        self.event("d", before, "null")
     }
 
     pub(super) fn truncate(&self) -> OwnedRecord {

@@ -355,32 +355,15 @@ fn existing_tables_keep_their_definition_and_do_not_cascade() {
 }
 
 #[test]
-fn column_that_has_become_text_is_not_read_as_a_number() {
+fn text_is_not_read_as_another_number() {
     let site = Site::new();
-    site.send_changes(r#"{"columns":[["zip","integer"]]}"#, &[("c", r#""after":{"zip":1}"#)]);
+    site.database("copy", "CREATE TABLE t (zip INTEGER); CREATE TABLE u (zip INTEGER)");
     let as_text = [("c", r#""after":{"zip":"007"}"#), ("c", r#""after":{"zip":"N1"}"#)];
     site.send_changes(r#"{"columns":[["zip","text"]]}"#, &as_text);
+    site.send_values(&[&event("public.u", "c", as_text[0].1), &event("public.u", "c", r#""after":{"zip":"0.50"}"#)]);
     finish(site.start(site.sink()));
-    assert_eq!(site.copied("SELECT * FROM t"), ["1", "'N1'"]);
-    site.assert_dead(&["would change the value"]);
-}
-
-#[test]
-fn changed_key_stops_the_pipeline_until_the_table_follows() {
-    for (key, kind, value, repair) in
-        [("note_id", "integer", "1", "ALTER TABLE t RENAME id TO note_id"), ("id", "uuid", "\"a\"", "DROP TABLE t")]
-    {
-        let site = Site::new();
-        site.send_changes(NOTES, &[("c", r#""after":{"id":1,"title":"old"}"#)]);
-        finish(site.start(site.sink()));
-        let columns = format!(r#"{{"key":["{key}"],"columns":[["{key}","{kind}"],["title","text"]]}}"#);
-        site.send_changes(&columns, &[("u", &format!(r#""after":{{"{key}":{value},"title":"new"}}"#))]);
-        let pipeline = site.start(site.sink());
-        assert_contains(pipeline.wait_until_caught_up(LONG).unwrap_err(), "has changed");
-        site.database("copy", repair);
-        finish(site.start(site.sink()));
-        assert_eq!(site.copied("SELECT title FROM t"), ["'new'"]);
-    }
+    assert_eq!(site.copied("SELECT * FROM t, u"), ["'N1' 0.5"]);
+    site.assert_dead(&["would change the value"; 2]);
 }
 
 #[test]

@@ -1,21 +1,22 @@
-//! Change events: the target of each source table, and truncation.
-//!
-//! The table `headwater_tables` keeps two source tables out of one target, where each would overwrite and truncate the
-//! other's rows. It also has the last `hw-columns` header, which shows after a restart that a column's type has changed.
-
-use std::collections::HashMap;
+//! PostgreSQL as the target of change events: the names of its tables, `headwater_tables`, and truncation.
 
 use crate::connect::error::ConnectorError;
+use crate::connect::postgres::quote::{identifier, literal};
 use crate::connect::postgres::sink::encoding::Scalar;
 use crate::connect::postgres::sink::offsets::OFFSETS_TABLE;
+use crate::connect::postgres::sink::origin::check_not_source;
+use crate::connect::postgres::sink::reshape::set_inheritance;
 use crate::connect::postgres::sink::statement::join;
-use crate::connect::postgres::sink::table::{TableName, texts};
-use crate::connect::postgres::sink::target::{Problem, Target};
+use crate::connect::postgres::sink::table::{Column, TableName, texts};
+use crate::connect::postgres::sink::target::{Rows, Target};
+use crate::connect::postgres::sink::types::checked_type;
 use crate::connect::postgres::sink::writer::Writer;
-use crate::connect::sink::SinkRecord;
-use crate::connect::sql::entry::Entry;
-use crate::connect::sql::event::{ChangeEvent, Op, parse_key};
-use crate::connect::sql::naming::{Renames, shared_target};
+use crate::connect::sql::columns::Columns;
+use crate::connect::sql::entry::{Entry, StoredEntry};
+use crate::connect::sql::event::ChangeEvent;
+use crate::connect::sql::naming::{Renames, SourceTable};
+use crate::connect::sql::row::Value;
+use crate::connect::sql::store::{Change, Problem, Rebuild, Refusal, Store};
 
 pub(super) const TABLES_TABLE: &str = "headwater_tables";
 pub(super) const TABLES_COLUMNS: &str = "target text PRIMARY KEY, source text NOT NULL, columns text";
@@ -41,160 +42,295 @@ impl Naming {
         TableName::new(schema, table)
     }
 
-    fn target_of(&self, source: &[String; 3], default_schema: &str) -> Result<TableName, String> {
+    fn target_of(
+        &self,
+        source: &SourceTable,
+        renamed: Option<&str>,
+        default_schema: &str,
+    ) -> Result<TableName, String> {
         let [_, schema, table] = source;
         let schema = if self.schema.is_some() || schema.is_empty() { default_schema } else { schema };
-        match self.renames.get(source) {
+        match renamed {
             Some(to) => Self::parse(to, schema),
             None => Self::target(schema, table).map_err(|cause| format!("{cause}; see the sink's `rename_table`")),
         }
     }
 }
 
-/// A source table and its target.
-struct Route {
-    /// The database, schema and name of the source table.
-    source: [String; 3],
-    target: Target,
-    entry: Entry,
+/// The session's `session_replication_role`.
+#[derive(Clone, Copy)]
+pub(super) struct Role {
+    pub(super) is_replica: bool,
+    /// Whether the user has asked for this role.
+    pub(super) is_chosen: bool,
 }
 
-/// Applies change events.
+/// A database that change events are applied to.
 pub(super) struct Changes {
+    pub(super) writer: Writer,
     naming: Naming,
     /// The name of `headwater_tables`. Its schema is the default for targets.
     registry: TableName,
-    is_replica: bool,
-    routes: Vec<Route>,
-    indexes: HashMap<[String; 3], usize>,
-    last_route: usize,
-    /// The routes of the last events, if those were all truncations.
-    truncated: Vec<usize>,
+    role: Role,
+    /// The tables of the last events, if those were all truncations, each with its name for `TRUNCATE`.
+    truncated: Vec<(TableName, String)>,
 }
 
 impl Changes {
-    pub(super) fn new(naming: Naming, registry: TableName, is_replica: bool) -> Self {
-        let (routes, indexes, last_route, truncated) = Default::default();
-        Self { naming, registry, is_replica, routes, indexes, last_route, truncated }
+    pub(super) fn new(writer: Writer, naming: Naming, registry: TableName, role: Role) -> Self {
+        Self { writer, naming, registry, role, truncated: Vec::new() }
     }
 
-    pub(super) fn apply(&mut self, writer: &mut Writer, record: &SinkRecord<'_>) -> Result<(), Problem> {
-        let Some(event) = ChangeEvent::parse(record)? else { return Ok(()) };
-        if event.op != Op::Truncate {
-            self.truncate(writer)?;
-        }
-        let index = self.route(writer, &event)?;
-        let Route { target, entry, .. } = &mut self.routes[index];
-        if let Some(new) = entry.changed_by(record)?
-            && let Some(columns) = &new.columns
-        {
-            target.follow(writer, columns, entry.columns.as_ref(), event.op == Op::Truncate)?;
-            let sql = format!("UPDATE {} SET columns = $2 WHERE target = $1", self.registry);
-            writer.drain()?.query_with(&sql, &[&target.name.to_string(), &String::from_utf8_lossy(&new.header)])?;
-            *entry = new;
-        }
-        if event.op == Op::Truncate {
-            self.truncated.extend((!self.truncated.contains(&index)).then_some(index));
-            return Ok(());
-        }
-        target.apply(writer, &event, &entry.key(record)?, || parse_key(record), record.position())
+    fn query<const N: usize>(&mut self, sql: &str, parameters: &[&str]) -> Result<Vec<[String; N]>, ConnectorError> {
+        Ok(self.writer.drain()?.query_with(sql, parameters)?.into_iter().map(texts).collect())
     }
 
-    /// Returns the index of the route for an event's table.
-    #[inline]
-    fn route(&mut self, writer: &mut Writer, event: &ChangeEvent<'_>) -> Result<usize, Problem> {
-        let source = [&*event.db, &*event.schema, &*event.table];
-        if self.routes.get(self.last_route).is_none_or(|route| route.source != source) {
-            let source = source.map(String::from);
-            self.last_route = match self.indexes.get(&source) {
-                Some(&index) => index,
-                None => {
-                    let route =
-                        self.claim(writer, source.clone(), self.naming.target_of(&source, &self.registry.schema)?)?;
-                    self.indexes.insert(source, self.routes.len());
-                    self.routes.push(route);
-                    self.routes.len() - 1
-                }
-            };
-        }
-        Ok(self.last_route)
-    }
-
-    /// Records that the table `name` copies `source`. An earlier claim ends when its table is dropped.
-    fn claim(&self, writer: &mut Writer, source: [String; 3], name: TableName) -> Result<Route, ConnectorError> {
-        let label = |source: &[String; 3]| {
-            join(source.iter().filter(|part| !part.is_empty()).map(|part| format!("{part:?}")), ".")
-        };
-        let (registry, wanted, target) = (&self.registry, label(&source), name.to_string());
-        let [db, schema, table] = &source;
-        let has_same_name = (&**db, schema, table) == (writer.drain()?.database(), &name.schema, &name.table);
-        // An event does not identify its server. But a table that is being captured and was never a target is suspect.
-        if has_same_name && self.naming.renames.get(&source).is_none() {
-            let sql = format!(
-                "SELECT FROM pg_publication_tables WHERE schemaname = $1 AND tablename = $2 \
-                 AND EXISTS (SELECT FROM pg_replication_slots WHERE database = current_database()) \
-                 AND NOT EXISTS (SELECT FROM {registry} WHERE target = $3)"
-            );
-            if !writer.drain()?.query_with(&sql, &[schema, table, &target])?.is_empty() {
-                return Err(ConnectorError::fatal(format!(
-                    "the table {name} seems to be the source of its own changes, which would overwrite it; correct the sink's \
-                     URL or set its `schema`; if the source is another server, confirm that with a `rename_table` of the \
-                     table to its own name"
-                )));
-            }
-        }
-        let sql = format!(
-            "INSERT INTO {registry} AS old (target, source) VALUES ($1, $2) ON CONFLICT (target) DO UPDATE SET \
-             source = CASE WHEN to_regclass($1) IS NULL THEN $2 ELSE old.source END, \
-             columns = CASE WHEN to_regclass($1) IS NOT NULL THEN old.columns END RETURNING source, columns"
-        );
-        let [owner, header] = texts(writer.drain()?.query_with(&sql, &[&target, &wanted])?.pop().unwrap_or_default());
-        let owner =
-            self.routes.iter().find(|route| route.target.name == name).map_or(owner, |route| label(&route.source));
-        if owner != wanted {
-            return Err(shared_target(&target, &owner, &source));
-        }
-        Ok(Route { source, target: Target::open(writer, name, Scalar::Text)?, entry: Entry::parse(header.into()) })
-    }
-
-    /// Empties the tables of the last events together, because foreign keys may connect them.
-    #[inline]
-    pub(super) fn truncate(&mut self, writer: &mut Writer) -> Result<(), ConnectorError> {
-        if self.truncated.is_empty() {
-            return Ok(());
-        }
-        let tables: Vec<_> =
-            self.truncated.drain(..).filter_map(|index| self.routes[index].target.table.as_ref()).collect();
-        tables.iter().for_each(|table| writer.rely_on(table));
-        let names = join(tables.iter().map(|table| table.only.clone()), ", ");
-        if tables.is_empty() || writer.attempt(&format!("TRUNCATE {names}"))?.is_ok() {
+    /// Empties tables together, because foreign keys may connect them.
+    fn empty(&mut self, tables: &[(TableName, String)]) -> Result<(), ConnectorError> {
+        let writer = &mut self.writer;
+        let names = join(tables.iter().map(|(_, only)| only.clone()), ", ");
+        if writer.attempt(&format!("TRUNCATE {names}"))?.is_ok() {
             return Ok(());
         }
 
         // TRUNCATE needs its own privilege, and refuses a table that another one refers to, even an empty one.
         writer.check_versions()?;
         let refused = |cause: &dyn std::fmt::Display| {
-            let names = join(tables.iter().map(|table| table.name.to_string()), ", ");
+            let names = join(tables.iter().map(|(name, _)| name.to_string()), ", ");
             ConnectorError::fatal(format!(
                 "cannot empty {names}: {cause}; empty the referring table, or set the sink's `replica_role`"
             ))
         };
-        let (connection, oids) = (writer.drain()?, join(tables.iter().map(|table| table.name.oid()), ", "));
+        let (connection, oids) = (writer.drain()?, join(tables.iter().map(|(name, _)| name.oid()), ", "));
         let cascades = format!(
             "SELECT conrelid::regclass, confrelid::regclass FROM pg_constraint WHERE confdeltype IN ('c', 'n', 'd') \
              AND conparentid = 0 AND confrelid IN ({oids}) AND conrelid NOT IN ({oids}) AND NOT {}",
-            self.is_replica
+            self.role.is_replica
         );
         for [child, parent] in connection.query(&cascades)?.into_iter().map(texts) {
             if !connection.query(&format!("SELECT FROM {child}, {parent} LIMIT 1"))?.is_empty() {
                 return Err(refused(&format_args!("a foreign key would delete or change rows of {child}")));
             }
         }
-        let deletes =
-            tables.iter().enumerate().map(|(index, table)| format!("t{index} AS (DELETE FROM {})", table.only));
+        let deletes = tables.iter().enumerate().map(|(index, (_, only))| format!("t{index} AS (DELETE FROM {only})"));
         match connection.query(&format!("WITH {} SELECT", join(deletes, ", "))) {
             Err(error) if error.code() == "23503" => Err(refused(&error)),
             result => Ok(result.map(drop)?),
         }
     }
+}
+
+impl Store for Changes {
+    type Table = Target;
+
+    fn label(source: &SourceTable) -> String {
+        join(source.iter().filter(|part| !part.is_empty()).map(|part| format!("{part:?}")), ".")
+    }
+
+    fn target_name(&self, source: &SourceTable, renamed: Option<&str>) -> Result<String, String> {
+        Ok(self.naming.target_of(source, renamed, &self.registry.schema)?.to_string())
+    }
+
+    fn table(&self, source: &SourceTable, renamed: Option<&str>) -> Result<Target, String> {
+        Ok(Target::new(self.naming.target_of(source, renamed, &self.registry.schema)?, Scalar::Text))
+    }
+
+    fn reload(&mut self, target: &mut Target) -> Result<(), Problem> {
+        target.reload(&mut self.writer)?;
+        // A replica would skip the trigger that writes a view's rows, and lose them without an error.
+        if self.role.is_replica && !self.role.is_chosen && target.table.as_ref().is_some_and(|table| table.is_view) {
+            self.writer.drain()?.query("SET session_replication_role = origin")?;
+            self.role.is_replica = false;
+        }
+        Ok(())
+    }
+
+    fn describe(&mut self, target: &mut Target, source: Option<&Columns>) -> Result<(), Problem> {
+        target.describe(source);
+        Ok(())
+    }
+
+    fn claim(&mut self, [target, source, columns]: &StoredEntry) -> Result<StoredEntry, ConnectorError> {
+        let sql = format!(
+            "INSERT INTO {} AS old (target, source, columns) VALUES ($1, $2, $3) \
+             ON CONFLICT (target) DO UPDATE SET source = old.source RETURNING target, source, columns",
+            self.registry
+        );
+        Ok(self.query(&sql, &[target, source, columns])?.pop().unwrap_or_default())
+    }
+
+    fn replace(&mut self, [target, source, columns]: &StoredEntry, old: &str) -> Result<(), ConnectorError> {
+        let registry = &self.registry;
+        let sql =
+            format!("UPDATE {registry} SET source = $2, columns = $3 WHERE target = $1 AND coalesce(columns, '') = $4");
+        self.query::<0>(&sql, &[target, source, columns, old]).map(drop)
+    }
+
+    fn entries(&mut self) -> Result<Vec<StoredEntry>, ConnectorError> {
+        self.query(&format!("SELECT target, source, columns FROM {}", self.registry), &[])
+    }
+
+    fn table_ids(&mut self, targets: &[&str]) -> Result<Vec<Option<String>>, ConnectorError> {
+        let sql = format!(
+            "SELECT {}::oid || '/' || to_regclass(target)::oid FROM unnest({}) WITH ORDINALITY targets (target, place) \
+             ORDER BY place",
+            self.registry.oid(),
+            array(targets.iter().copied())
+        );
+        Ok(self.query(&sql, &[])?.into_iter().map(|[id]| Some(id).filter(|id| !id.is_empty())).collect())
+    }
+
+    fn check_not_source(
+        &mut self,
+        Target { name, .. }: &Target,
+        event: &ChangeEvent<'_>,
+        origin: Option<&str>,
+        is_renamed: bool,
+    ) -> Result<(), ConnectorError> {
+        if is_renamed || event.schema != name.schema || event.table != name.table {
+            return Ok(());
+        }
+        check_not_source(self.writer.drain()?, name, &event.db, origin)
+    }
+
+    fn is_as_created(&mut self, target: &Target, source: &Columns) -> Result<bool, ConnectorError> {
+        let Some(table) = target.table.as_ref().filter(|table| table.isolated_oid.is_some()) else { return Ok(false) };
+        let has_source_types =
+            |it: &Column| !it.has_default && source.type_of(&it.name).map(checked_type) == Some(&it.type_name);
+        let sql = "SELECT FROM pg_class c WHERE oid = to_regclass($1) AND pg_get_userbyid(relowner) = current_user \
+                   AND NOT EXISTS (SELECT FROM pg_index WHERE indrelid = c.oid AND NOT indisprimary) \
+                   AND NOT EXISTS (SELECT FROM pg_constraint WHERE conrelid = c.oid AND contype NOT IN ('p', 'n')) \
+                   AND (SELECT count(*) FROM pg_attribute WHERE attrelid = c.oid AND attnum > 0 AND attnotnull) = $2";
+        Ok(table.columns.iter().all(has_source_types)
+            && Self::has_key(target, &source.key)
+            && !self.query::<0>(sql, &[&target.name.to_string(), &source.key.len().to_string()])?.is_empty())
+    }
+
+    fn has_column(target: &Target, column: &str) -> bool {
+        target.table.as_ref().is_some_and(|table| table.column(column).is_some())
+    }
+
+    fn has_key(target: &Target, key: &[String]) -> bool {
+        let Some(table) = &target.table else { return false };
+        let key: Option<Vec<_>> = key.iter().map(|name| table.find(name, 0)).collect();
+        key.is_some_and(|key| table.is_unique(&key) || key.is_empty() && table.primary_key.is_empty())
+    }
+
+    fn is_converted(target: &Target, column: &str, _: &str, new: &str) -> bool {
+        has_type(target, column, new)
+    }
+
+    fn extend(&mut self, target: &mut Target, source: &Columns, fill: &[(&str, &Value<'_>)]) -> Result<(), Problem> {
+        target.follow(&mut self.writer, source, fill)
+    }
+
+    fn drop_column(&mut self, target: &mut Target, column: &str) -> Result<(), Problem> {
+        Ok(target.drop_column(&mut self.writer, column)?)
+    }
+
+    fn widen(&mut self, target: &mut Target, column: &str, old: &str, new: &str) -> Result<(), Problem> {
+        if has_type(target, column, old) {
+            target.retype(&mut self.writer, column, checked_type(new), Rows::Kept)?;
+        }
+        Ok(())
+    }
+
+    fn truncate(&mut self, target: &Target) -> Result<(), Problem> {
+        if let Some(table) = &target.table
+            && self.truncated.iter().all(|(name, _)| *name != table.name)
+        {
+            self.writer.rely_on(&table.name, Some(&table.version));
+            self.truncated.push((table.name.clone(), table.only.clone()));
+        }
+        Ok(())
+    }
+
+    #[inline]
+    fn end_truncations(&mut self) -> Result<(), ConnectorError> {
+        if self.truncated.is_empty() {
+            return Ok(());
+        }
+        let tables = std::mem::take(&mut self.truncated);
+        self.empty(&tables)
+    }
+
+    fn rebuild(&mut self, target: &mut Target, plan: &Rebuild<'_>) -> Result<(), Problem> {
+        // A table that stays as it is can still be emptied together with those that refer to it.
+        if plan.is_created || !plan.known.is_empty() {
+            self.end_truncations()?;
+        }
+        target.rebuild(&mut self.writer, plan)
+    }
+
+    fn drop_table(&mut self, target: &mut Target) -> Result<(), Problem> {
+        self.end_truncations()?;
+        target.define(&mut self.writer, &format!("DROP TABLE {}", target.name))?.map_err(|error| {
+            let name = &target.name;
+            ConnectorError::fatal(format!(
+                "cannot drop {name} to give it the source's new key: {error}; drop it yourself"
+            ))
+            .into()
+        })
+    }
+
+    fn set_inheritance(&mut self, child: &Entry, parent: &str, inherits: bool) -> Result<(), ConnectorError> {
+        set_inheritance(&mut self.writer, child, parent, inherits)
+    }
+
+    #[inline]
+    fn apply(&mut self, target: &mut Target, change: &Change<'_>) -> Result<(), Problem> {
+        target.apply(&mut self.writer, change)
+    }
+
+    fn take_refusals(&mut self) -> Result<Vec<Refusal>, ConnectorError> {
+        self.writer.take_refusals()
+    }
+
+    fn warnings(&mut self, entries: &[&Entry]) -> Result<Vec<String>, ConnectorError> {
+        let links =
+            entries.iter().flat_map(|entry| entry.state.parents.iter().map(|parent| (&*entry.target, &**parent)));
+        let sql = format!(
+            "SELECT * FROM unnest({}, {}) links (child, parent) WHERE to_regclass(child) IS NOT NULL AND NOT EXISTS \
+             (SELECT FROM pg_inherits WHERE inhrelid = to_regclass(child) AND inhparent = to_regclass(parent))",
+            array(links.clone().map(|link| link.0)),
+            array(links.map(|link| link.1))
+        );
+        let unlinked = self.query(&sql, &[])?.into_iter().map(|[child, parent]| {
+            format!(
+                "the table {parent} does not show the rows of {child}, which cannot inherit from it at present; if this \
+                 lasts, give both the same columns and run ALTER TABLE {child} INHERIT {parent}"
+            )
+        });
+        let mut warnings: Vec<_> = unlinked.collect();
+        if self.role.is_replica || self.role.is_chosen {
+            return Ok(warnings);
+        }
+        let sql = format!(
+            "SELECT target, string_agg(DISTINCT quote_ident(name), ', '), current_user FROM ( \
+                 SELECT tgrelid, tgname FROM pg_trigger WHERE NOT tgisinternal AND tgenabled = 'O' \
+                 UNION ALL SELECT ev_class, rulename FROM pg_rewrite WHERE ev_type <> '1' AND ev_enabled = 'O') hooks (relid, name) \
+             JOIN pg_class ON oid = relid AND relkind <> 'v', LATERAL (VALUES (relid), (pg_partition_root(relid)::oid)) owners (id) \
+             JOIN (SELECT target, to_regclass(target)::oid AS id FROM unnest({}) target) targets USING (id) GROUP BY target",
+            array(entries.iter().map(|entry| &*entry.target))
+        );
+        warnings.extend(self.query(&sql, &[])?.into_iter().map(|[target, names, user]| {
+            format!(
+                "the triggers or rules of {target} ({names}) run for each copied change, so the copy may differ from its \
+                 source; disable them, or run GRANT SET ON PARAMETER session_replication_role TO {} and restart the \
+                 pipeline, or, if they should run, set the sink's `replica_role` to false",
+                identifier(&user)
+            )
+        }));
+        Ok(warnings)
+    }
+}
+
+/// Returns whether a column has the type that the sink would give it for the source's type `kind`.
+fn has_type(target: &Target, column: &str, kind: &str) -> bool {
+    target.table.as_ref().and_then(|table| table.column(column)).is_some_and(|it| it.type_name == checked_type(kind))
+}
+
+/// Returns an SQL expression for an array of text.
+fn array<'a>(elements: impl Iterator<Item = &'a str>) -> String {
+    format!("ARRAY[{}]::text[]", join(elements.map(literal), ", "))
 }

@@ -8,10 +8,13 @@ use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use serde_json::value::RawValue;
 
+use crate::connect::postgres::sink::precision::Precision;
 use crate::connect::sql::row::Value;
 
 /// PostgreSQL's limit on the dimensions of an array.
 const DIMENSIONS_MAX: usize = 6;
+
+const INEXACT: &str = "would be rounded or cut; give the column a type that holds it";
 
 /// How a JSON value becomes the input of a type.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -33,6 +36,8 @@ pub(super) struct Encoding {
     pub(super) scalar: Scalar,
     /// The delimiter of the elements, if the column is an array.
     pub(super) delimiter: Option<char>,
+    /// The precision that each value or element is checked against.
+    pub(super) precision: Option<Precision>,
 }
 
 #[derive(serde::Deserialize)]
@@ -43,22 +48,78 @@ struct Wrapped {
 }
 
 impl Encoding {
+    /// Returns the encoding of a new column whose type comes from a header.
+    pub(super) fn of_built_in(type_name: &str, decimal_point: char) -> Self {
+        let element = type_name.strip_suffix("[]");
+        let scalar = match element.unwrap_or(type_name) {
+            "bytea" => Scalar::Bytes,
+            "money" => Scalar::Money { decimal_point },
+            _ => Scalar::Text,
+        };
+        Self { scalar, delimiter: element.map(|name| if name == "box" { ';' } else { ',' }), precision: None }
+    }
+
+    /// Returns the text that the column's type reads, or `None` for NULL.
+    pub(super) fn text(self, value: &Value<'_>) -> Result<Option<String>, &'static str> {
+        let mut line = Vec::new();
+        self.write(value, &mut line)?;
+        Ok(fields(&line).next().flatten().map(|field| String::from_utf8_lossy(&field).into_owned()))
+    }
+
+    /// Returns the input for a value that is not an array, or for an element.
+    #[inline]
+    fn input<'a>(self, value: &'a Value<'_>) -> Result<Cow<'a, str>, &'static str> {
+        match (self.precision, value) {
+            (Some(precision), Value::Number(text)) if !precision.keeps(text) => Err(INEXACT),
+            (Some(precision), Value::Text(text)) if !precision.keeps(text) => Err(INEXACT),
+            _ => self.scalar.input(value),
+        }
+    }
+
     /// Appends a value and a tab. The error completes "the value of the column …".
     #[inline]
     pub(super) fn write(self, value: &Value<'_>, out: &mut Vec<u8>) -> Result<(), &'static str> {
         match (value, self.delimiter) {
             (Value::Null, _) => out.extend_from_slice(b"\\N"),
-            (Value::Number(digits), None) if self.scalar == Scalar::Text => out.extend_from_slice(digits.as_bytes()),
+            (Value::Number(digits), None) if self.scalar == Scalar::Text && self.precision.is_none() => {
+                out.extend_from_slice(digits.as_bytes());
+            }
             (Value::Json(array), Some(delimiter)) if array.starts_with('[') => {
                 let mut literal = String::new();
-                self.scalar.write_array(array, delimiter, 1, &mut literal)?;
+                self.write_array(array, delimiter, 1, &mut literal)?;
                 escape(&literal, out)?;
             }
             // An array with other bounds than the default arrives in PostgreSQL's text form.
             (_, Some(_)) => escape(&Scalar::Text.input(value)?, out)?,
-            (_, None) => escape(&self.scalar.input(value)?, out)?,
+            (_, None) => escape(&self.input(value)?, out)?,
         }
         out.push(b'\t');
+        Ok(())
+    }
+
+    /// Appends a JSON array as an array literal.
+    fn write_array(self, array: &str, delimiter: char, depth: usize, out: &mut String) -> Result<(), &'static str> {
+        if depth > DIMENSIONS_MAX {
+            return Err("has more than the 6 dimensions that an array can have");
+        }
+        let elements: Vec<&RawValue> = serde_json::from_str(array).map_err(|_| "is not a JSON array")?;
+        out.push('{');
+        for (index, element) in elements.into_iter().enumerate() {
+            out.extend((index > 0).then_some(delimiter));
+            match Value::from_raw(element).map_err(|_| "is not valid Unicode")? {
+                Value::Null => out.push_str("NULL"),
+                Value::Json(inner) if inner.starts_with('[') => self.write_array(inner, delimiter, depth + 1, out)?,
+                value => {
+                    out.push('"');
+                    for character in self.input(&value)?.chars() {
+                        out.extend(matches!(character, '"' | '\\').then_some('\\'));
+                        out.push(character);
+                    }
+                    out.push('"');
+                }
+            }
+        }
+        out.push('}');
         Ok(())
     }
 }
@@ -90,32 +151,6 @@ impl Scalar {
             (Self::Money { decimal_point }, _) => text.replace('.', decimal_point.encode_utf8(&mut [0; 4])).into(),
             _ => text.into(),
         })
-    }
-
-    /// Appends a JSON array as an array literal.
-    fn write_array(self, array: &str, delimiter: char, depth: usize, out: &mut String) -> Result<(), &'static str> {
-        if depth > DIMENSIONS_MAX {
-            return Err("has more than the 6 dimensions that an array can have");
-        }
-        let elements: Vec<&RawValue> = serde_json::from_str(array).map_err(|_| "is not a JSON array")?;
-        out.push('{');
-        for (index, element) in elements.into_iter().enumerate() {
-            out.extend((index > 0).then_some(delimiter));
-            match Value::from_raw(element).map_err(|_| "is not valid Unicode")? {
-                Value::Null => out.push_str("NULL"),
-                Value::Json(inner) if inner.starts_with('[') => self.write_array(inner, delimiter, depth + 1, out)?,
-                value => {
-                    out.push('"');
-                    for character in self.input(&value)?.chars() {
-                        out.extend(matches!(character, '"' | '\\').then_some('\\'));
-                        out.push(character);
-                    }
-                    out.push('"');
-                }
-            }
-        }
-        out.push('}');
-        Ok(())
     }
 }
 

@@ -1,12 +1,15 @@
 //! The sink that writes to PostgreSQL.
 
 mod types;
+mod precision;
 mod encoding;
 mod table;
 mod statement;
 mod writer;
 mod offsets;
 mod target;
+mod reshape;
+mod origin;
 mod changes;
 mod session;
 

@@ -2,6 +2,7 @@
 
 use std::fmt;
 
+use crate::common::config::Start;
 use crate::common::types::TopicId;
 use crate::connect::context::Context;
 use crate::connect::error::ConnectorError;
@@ -10,14 +11,16 @@ use crate::connect::postgres::config::PostgresConfig;
 use crate::connect::postgres::connection::{Connection, Mode};
 use crate::connect::postgres::error::PostgresError;
 use crate::connect::postgres::quote::identifier;
-use crate::connect::postgres::sink::changes::{Changes, Naming, TABLES_COLUMNS, TABLES_TABLE};
+use crate::connect::postgres::sink::changes::{Changes, Naming, Role, TABLES_COLUMNS, TABLES_TABLE};
 use crate::connect::postgres::sink::encoding::Scalar;
 use crate::connect::postgres::sink::offsets::{OFFSETS_COLUMNS, OFFSETS_TABLE, Offsets};
 use crate::connect::postgres::sink::table::{TableName, texts};
-use crate::connect::postgres::sink::target::{Problem, Target, create_table, is_race};
+use crate::connect::postgres::sink::target::{Target, create_table, is_race};
 use crate::connect::postgres::sink::writer::Writer;
 use crate::connect::sink::{Sink, SinkRecord};
 use crate::connect::sql::event::parse_plain;
+use crate::connect::sql::router::Router;
+use crate::connect::sql::store::Problem;
 
 /// The first version with generated columns, which the catalog queries ask about.
 const SERVER_VERSION_MIN: u32 = 12;
@@ -26,6 +29,8 @@ const SERVER_VERSION_MIN: u32 = 12;
 /// and is kept while it grows, so it must use the index anyway; the cost of a scan that remains would trigger the JIT.
 const SETTINGS: &str = "SELECT set_config('synchronous_commit', 'on', false) WHERE current_setting('synchronous_commit') = 'off'; \
                         SET enable_seqscan = off; SET jit = off";
+
+const SET_REPLICA: &str = "SET session_replication_role = replica";
 
 /// A sink that applies change events to PostgreSQL 12 or later, or appends JSON objects to a table, exactly once.
 ///
@@ -46,9 +51,11 @@ const SETTINGS: &str = "SELECT set_config('synchronous_commit', 'on', false) WHE
 /// ```
 ///
 /// # Types
-/// A new column has the source's type if that is built in, and otherwise `text` or `text[]`. It follows a later change
-/// of that type if `ALTER TABLE` can convert it without `USING`. If it cannot, or if the source's key changes, the pipeline
-/// stops until you make the same change. No column is ever dropped.
+/// A new column has the source's type if that is built in, and otherwise `text` or `text[]`. A column that has
+/// rows only follows a change to a type that holds all of its values. After any other change of a type or of the key, the
+/// sink skips the table's changes and reports a problem until its next snapshot, unless you have made the same change
+/// first. A snapshot gives a table that the sink has created the source's columns, types and key. In any other table
+/// nothing is ever dropped.
 ///
 /// If the source's type is unknown, the first value other than null decides: `boolean`, `bigint`, `numeric`, `text`, or
 /// `jsonb` for arrays and objects. Such a `bigint` becomes `numeric` when a value needs it. A string for a `bytea`
@@ -56,8 +63,8 @@ const SETTINGS: &str = "SELECT set_config('synchronous_commit', 'on', false) WHE
 ///
 /// # Existing tables
 /// Constraints and triggers see the changes in the source's order. An insert replaces the row with
-/// the same key, an update adds a missing row if it has all values, and deleting a missing row does nothing. Triggers
-/// and foreign keys are in force unless you set [`replica_role`](Self::replica_role). Generated columns are left to the
+/// the same key, an update adds a missing row if it has all values, and deleting a missing row does nothing. Whether
+/// triggers and foreign keys are in force depends on [`replica_role`](Self::replica_role). Generated columns are left to the
 /// server. Identity columns take the source's values, and their sequences do not advance. Without a key, each update or
 /// delete scans the table, and it is a bad record if no row matches.
 ///
@@ -65,14 +72,14 @@ const SETTINGS: &str = "SELECT set_config('synchronous_commit', 'on', false) WHE
 /// target that seems to be its own source.
 ///
 /// # Failures
-/// A value that the column cannot hold, a violated constraint, a trigger's `RAISE EXCEPTION`, a NUL character and a name
+/// A value that the column cannot hold or would round, a violated constraint, a trigger's `RAISE EXCEPTION`, a NUL character and a name
 /// of more than 63 bytes make a bad record. A lost connection, a deadlock, and a full or read-only database are retried.
 /// Anything else, such as a missing privilege or partition, stops the pipeline.
 pub struct PostgresSink {
     config: PostgresConfig,
     naming: Naming,
     append_to: Option<String>,
-    is_replica: bool,
+    is_replica: Option<bool>,
     session: Option<Session>,
 }
 
@@ -80,7 +87,7 @@ impl PostgresSink {
     /// Returns a sink that applies change events to the database of a URL or [`PostgresConfig`]. Each goes to the table
     /// that has the schema and name of its source table. Tombstones are skipped, and any other record is a bad record.
     pub fn new(config: impl Into<PostgresConfig>) -> Self {
-        Self { config: config.into(), naming: Naming::default(), append_to: None, is_replica: false, session: None }
+        Self { config: config.into(), naming: Naming::default(), append_to: None, is_replica: None, session: None }
     }
 
     /// Appends each record's value, a JSON object, as a row of `table`, which is `table` or `schema.table` without
@@ -110,10 +117,15 @@ impl PostgresSink {
     }
 
     /// Sets `session_replication_role` to `replica`, as PostgreSQL's own subscribers do: the target's triggers do not
-    /// run, and its foreign keys are not checked. The user needs the privilege to set it. Default: `false`.
+    /// run, and its foreign keys are not checked. With `true`, the user needs the privilege to set it. With `false`, the
+    /// triggers run.
+    ///
+    /// By default, change events are applied as a replica if the user may set the role and no target is a view. Otherwise
+    /// the status reports the target's triggers and rules as a problem. With [`append_to`](Self::append_to) the default is
+    /// `false`.
     #[must_use]
     pub fn replica_role(mut self, is_replica: bool) -> Self {
-        self.is_replica = is_replica;
+        self.is_replica = Some(is_replica);
         self
     }
 
@@ -130,8 +142,8 @@ impl PostgresSink {
             )));
         }
         connection.query(SETTINGS)?;
-        if self.is_replica {
-            connection.query("SET session_replication_role = replica")?;
+        if self.is_replica == Some(true) {
+            connection.query(SET_REPLICA)?;
         }
         // A table that exists is found wherever it is in the search path, even if an earlier schema has appeared since.
         let mut schema_of = |table: &str| -> Result<String, ConnectorError> {
@@ -178,30 +190,43 @@ impl Sink for PostgresSink {
         let mut offsets = Offsets::new(offsets_table, context.pipeline());
         let stored = offsets.load(&mut connection)?;
         let mut writer = Writer::new(connection, context.clone(), self.append_to.is_none());
-        let input = match self.append_to {
-            Some(_) => Input::Plain(Box::new(Target::open(&mut writer, other_table, Scalar::PlainJson)?)),
-            None => Input::Changes(Box::new(Changes::new(self.naming.clone(), other_table, self.is_replica))),
+        let input = if self.append_to.is_some() {
+            let mut target = Target::new(other_table, Scalar::PlainJson);
+            target.reload(&mut writer)?;
+            Input::Plain(Box::new(writer), Box::new(target))
+        } else {
+            let is_replica = match self.is_replica {
+                Some(is_replica) => is_replica,
+                None => match writer.drain()?.query(SET_REPLICA) {
+                    Err(error) if error.code() == "42501" => false,
+                    result => result.map(|_| true)?,
+                },
+            };
+            let role = Role { is_replica, is_chosen: self.is_replica.is_some() };
+            let mut changes = Changes::new(writer, self.naming.clone(), other_table, role);
+            let router = Router::open(&mut changes, context, self.naming.renames.clone(), &stored)?;
+            Input::Changes(Box::new(changes), Box::new(router))
         };
-        self.session = Some(Session { writer, offsets, input, is_in_transaction: false });
+        self.session = Some(Session { offsets, input, is_in_transaction: false });
         Ok(Some(stored))
     }
 
     fn write(&mut self, records: &[SinkRecord<'_>]) -> Result<(), ConnectorError> {
-        let Session { writer, offsets, input, .. } = self.session()?.begin()?;
+        let Session { offsets, input, .. } = self.session()?.begin()?;
         for records in
             records.chunk_by(|one, next| (one.topic_id(), one.partition()) == (next.topic_id(), next.partition()))
         {
             offsets.check(&records[0].position())?;
             for record in records {
                 let result = match input {
-                    Input::Changes(changes) => changes.apply(writer, record),
-                    Input::Plain(target) => parse_plain(record)
+                    Input::Changes(changes, router) => router.write(changes, record),
+                    Input::Plain(writer, target) => parse_plain(record)
                         .map_err(Problem::from)
                         .and_then(|row| target.append(writer, &row, record.position())),
                 };
                 match result {
                     Ok(()) => {}
-                    Err(Problem::BadRecord(reason)) => writer.reject(&record.position(), &reason)?,
+                    Err(Problem::BadRecord(reason)) => input.writer().reject(&record.position(), &reason)?,
                     Err(Problem::Failed(error)) => return Err(error),
                 }
             }
@@ -210,12 +235,25 @@ impl Sink for PostgresSink {
     }
 
     fn commit(&mut self, next: &[SinkOffset]) -> Result<(), ConnectorError> {
-        let Session { writer, offsets, input, is_in_transaction } = self.session()?.begin()?;
-        if let Input::Changes(changes) = input {
-            changes.truncate(writer)?;
+        let Session { offsets, input, is_in_transaction } = self.session()?.begin()?;
+        if let Input::Changes(changes, router) = input {
+            router.flush(changes)?;
         }
         *is_in_transaction = false;
-        offsets.commit(writer.finish()?, next)
+        offsets.commit(input.writer().finish()?, next)?;
+        if let Input::Changes(_, router) = input {
+            router.committed();
+        }
+        Ok(())
+    }
+
+    fn idle(&mut self, start: Start) -> Result<(), ConnectorError> {
+        match self.session()? {
+            Session { input: Input::Changes(changes, router), is_in_transaction: false, .. } => {
+                router.idle(changes, start)
+            }
+            _ => Ok(()),
+        }
     }
 
     fn keeps_transactions(&self) -> bool {
@@ -263,13 +301,21 @@ impl fmt::Debug for PostgresSink {
 
 /// What the records are.
 enum Input {
-    Changes(Box<Changes>),
-    Plain(Box<Target>),
+    Changes(Box<Changes>, Box<Router<Changes>>),
+    Plain(Box<Writer>, Box<Target>),
+}
+
+impl Input {
+    fn writer(&mut self) -> &mut Writer {
+        match self {
+            Self::Changes(changes, _) => &mut changes.writer,
+            Self::Plain(writer, _) => writer,
+        }
+    }
 }
 
 /// The state of an open sink. It is dropped after any error, so nothing in it has to survive a rollback.
 struct Session {
-    writer: Writer,
     offsets: Offsets,
     input: Input,
     is_in_transaction: bool,
@@ -279,8 +325,8 @@ impl Session {
     /// Begins a transaction unless one is open.
     fn begin(&mut self) -> Result<&mut Self, ConnectorError> {
         if !std::mem::replace(&mut self.is_in_transaction, true) {
-            let constraint_mode = self.writer.constraint_mode();
-            self.offsets.begin(self.writer.drain()?, constraint_mode)?;
+            let constraint_mode = self.input.writer().constraint_mode();
+            self.offsets.begin(self.input.writer().drain()?, constraint_mode)?;
         }
         Ok(self)
     }

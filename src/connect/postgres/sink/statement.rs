@@ -88,17 +88,25 @@ impl Statement {
             }
             Action::Insert => (format!("{insert} ON CONFLICT ({}) DO UPDATE SET {assignments}", names(key)), 0),
             Action::Update { changes_key, is_partial } => {
-                let mut steps = format!("WITH found AS ({})", update(condition(written.len())));
+                let old = condition(written.len());
+                let mut steps = format!("WITH found AS ({})", update(old.clone()));
                 let mut found = "TABLE found";
                 if changes_key {
+                    // The source has no other row at the new key, but the target can: SQLite's `UPDATE OR REPLACE` deletes
+                    // it without an event. The count makes the server delete it before the update.
+                    let new = condition(written.len() + key.len());
+                    steps = format!(
+                        "WITH displaced AS (DELETE FROM {only} WHERE {new} AND NOT ({old}) \
+                         AND EXISTS (SELECT FROM {only} WHERE {old}) RETURNING 1), found AS ({})",
+                        update(format!("{old} AND (SELECT count(*) FROM displaced) >= 0"))
+                    );
                     // A foreign key with ON UPDATE CASCADE has moved the row already, or the change is a repetition.
-                    let condition = format!("{} AND NOT EXISTS (TABLE found)", condition(written.len() + key.len()));
+                    let condition = format!("{new} AND NOT EXISTS (TABLE found)");
                     steps = format!("{steps}, moved AS ({})", update(condition));
                     found = "TABLE found UNION ALL TABLE moved";
                 }
                 // A trigger can skip the update of a row that exists. The last branch runs only if the others are empty.
-                let found =
-                    format!("{found} UNION ALL SELECT 1 FROM {only} WHERE {} LIMIT 1", condition(written.len()));
+                let found = format!("{found} UNION ALL SELECT 1 FROM {only} WHERE {old} LIMIT 1");
                 let end =
                     if is_partial || *is_keyless { found } else { format!("{insert} WHERE NOT EXISTS ({found})") };
                 (format!("{steps} {end}"), 1 + usize::from(changes_key))
@@ -107,7 +115,7 @@ impl Statement {
         };
         let parameters = written.iter().chain(std::iter::repeat_n(key, key_count).flatten());
         let parameter_types = parameters.map(|&index| table.columns[index].type_oid).collect();
-        let copy = (*action == Action::Insert && !written.is_empty())
+        let copy = (*action == Action::Insert && !written.is_empty() && !table.has_rules)
             .then(|| format!("COPY {name} ({}) FROM STDIN", names(written)));
         let if_missing = match action {
             _ if *is_keyless => {

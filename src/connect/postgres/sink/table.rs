@@ -8,6 +8,8 @@ use crate::connect::postgres::connection::{Connection, Row};
 use crate::connect::postgres::error::PostgresError;
 use crate::connect::postgres::quote::{identifier, literal};
 use crate::connect::postgres::sink::encoding::{Encoding, Scalar};
+use crate::connect::postgres::sink::precision::Precision;
+use crate::connect::sql::columns::Columns;
 use crate::connect::sql::row::Value;
 
 /// The length at which PostgreSQL cuts a name off, so that two long names could become one.
@@ -20,23 +22,25 @@ pub(super) const WIDENS_COMMENT: &str = "Headwater changes the type to numeric i
 const COLUMNS: &str = "\
     SELECT attname, attnum, format_type(atttypid, atttypmod), base.oid, leaf.oid, CASE WHEN leaf.is_element THEN leaf.typdelim END, \
         attgenerated <> '', attidentity = 'a', atthasdef OR attidentity <> '' OR own.typdefault IS NOT NULL, \
-        col_description(attrelid, attnum) \
+        col_description(attrelid, attnum), base.typmod \
     FROM pg_attribute JOIN pg_type own ON own.oid = atttypid, LATERAL ( \
-        WITH RECURSIVE chain (oid, depth, is_element) AS (SELECT atttypid, 0, false UNION ALL \
-            SELECT CASE typtype WHEN 'd' THEN typbasetype ELSE typelem END, depth + 1, is_element OR typtype <> 'd' \
+        WITH RECURSIVE chain (oid, depth, is_element, typmod) AS (SELECT atttypid, 0, false, atttypmod UNION ALL \
+            SELECT CASE typtype WHEN 'd' THEN typbasetype ELSE typelem END, depth + 1, is_element OR typtype <> 'd', \
+                greatest(typmod, typtypmod) \
             FROM chain JOIN pg_type USING (oid) WHERE typtype = 'd' OR typlen = -1 AND typelem <> 0) \
         SELECT (array_agg(oid ORDER BY depth DESC) FILTER (WHERE NOT is_element))[1] AS oid, \
-            (array_agg(oid ORDER BY depth DESC))[1] AS leaf, bool_or(is_element) AS is_element FROM chain) base, \
+            (array_agg(oid ORDER BY depth DESC))[1] AS leaf, bool_or(is_element) AS is_element, max(typmod) AS typmod \
+            FROM chain) base, \
         LATERAL (SELECT oid, typdelim, base.is_element FROM pg_type WHERE oid = base.leaf) leaf \
     WHERE attrelid = to_regclass($1) AND attnum > 0 AND NOT attisdropped ORDER BY attnum";
 
 /// The condition on `pg_class` for a table whose changes concern no other. Foreign keys are implemented by triggers.
 const IS_ISOLATED: &str = "relkind = 'r' AND NOT (relhastriggers OR relhasrules OR relrowsecurity)";
 
-/// Lists the unique indexes of the table `$1` that `ON CONFLICT` can use.
+/// Lists the unique indexes of the table `$1` that `ON CONFLICT` can use. A key `WITHOUT OVERLAPS` is not one.
 const UNIQUE_KEYS: &str = "\
     SELECT indisprimary, array_to_string((indkey::int2[])[:indnkeyatts - 1], ' ') FROM pg_index WHERE indrelid = to_regclass($1) \
-    AND indisunique AND indimmediate AND indisvalid AND indpred IS NULL AND indexprs IS NULL";
+    AND indisunique AND NOT indisexclusion AND indimmediate AND indisvalid AND indpred IS NULL AND indexprs IS NULL";
 
 /// Checks that PostgreSQL can store `name` unchanged. `kind` is `schema`, `table` or `column`.
 pub(super) fn check_name(kind: &str, name: &str) -> Result<(), String> {
@@ -78,7 +82,7 @@ impl TableName {
         let column =
             "concat_ws(' ', attrelid, attname, atttypid, atttypmod, attgenerated, attidentity, atthasdef, ';')";
         format!(
-            "(SELECT ({IS_ISOLATED}) || (SELECT string_agg({column}, '' ORDER BY attnum) FROM pg_attribute \
+            "(SELECT ({IS_ISOLATED})::text || relhasrules || (SELECT string_agg({column}, '' ORDER BY attnum) FROM pg_attribute \
              WHERE attrelid = c.oid AND attnum >= -1) FROM pg_class c WHERE oid = {})",
             self.oid()
         )
@@ -110,6 +114,7 @@ pub(super) struct Column {
     /// The type of a parameter for this column: its own type, or for a domain the base type.
     pub(super) type_oid: u32,
     pub(super) encoding: Encoding,
+    precision: Option<Precision>,
     /// Whether the server computes the values, so that none can be written.
     pub(super) is_generated: bool,
     /// Whether the column is `GENERATED ALWAYS AS IDENTITY`: a value can be inserted, but not updated.
@@ -144,6 +149,11 @@ pub(super) struct Table {
     pub(super) version: String,
     /// The table's OID, if its changes neither depend on other tables nor affect them.
     pub(super) isolated_oid: Option<u32>,
+    pub(super) is_view: bool,
+    /// Whether the table has rules, which `COPY` ignores.
+    pub(super) has_rules: bool,
+    /// The decimal point of the server's `lc_monetary`.
+    pub(super) decimal_point: char,
     pub(super) columns: Vec<Column>,
     pub(super) primary_key: Vec<usize>,
     unique_keys: Vec<Vec<usize>>,
@@ -158,17 +168,27 @@ impl Table {
         json: Scalar,
     ) -> Result<Option<Self>, PostgresError> {
         let sql = format!(
-            "SELECT relkind, {}, 1.5::money, CASE WHEN {IS_ISOLATED} THEN oid END FROM pg_class WHERE oid = {}",
+            "SELECT relkind, {}, 1.5::money, CASE WHEN {IS_ISOLATED} THEN oid END, relhasrules, scale(0::money::numeric) \
+             FROM pg_class WHERE oid = {}",
             name.version(),
             name.oid()
         );
-        let Some([kind, version, amount, oid]) = connection.query(&sql)?.pop().map(texts) else { return Ok(None) };
+        let Some([kind, version, amount, oid, has_rules, money_scale]) = connection.query(&sql)?.pop().map(texts)
+        else {
+            return Ok(None);
+        };
         let decimal_point = amount.split_once('1').and_then(|(_, rest)| rest.chars().next()).unwrap_or('.');
         let only = if kind == "r" { format!("ONLY {name}") } else { name.to_string() };
 
         let (mut columns, mut numbers) = (Vec::new(), Vec::new());
         for row in connection.query_with(COLUMNS, &[&name.to_string()])? {
-            let [name, number, type_name, oid, leaf, delimiter, generated, fixed, default, comment] = texts(row);
+            let [name, number, type_name, oid, leaf, delimiter, generated, fixed, default, comment, typmod] =
+                texts(row);
+            let precision = Precision::of(
+                leaf.parse().unwrap_or(0),
+                typmod.parse().unwrap_or(-1),
+                money_scale.parse().unwrap_or(2),
+            );
             let scalar = match leaf.as_str() {
                 "17" => Scalar::Bytes,
                 "114" | "3802" => json,
@@ -181,7 +201,8 @@ impl Table {
                 name,
                 type_name,
                 type_oid: oid.parse().unwrap_or(0),
-                encoding: Encoding { scalar, delimiter: delimiter.chars().next() },
+                encoding: Encoding { scalar, delimiter: delimiter.chars().next(), precision },
+                precision,
                 is_generated: generated == "t",
                 is_fixed: fixed == "t",
                 // The defaults of a view or a foreign table are elsewhere.
@@ -204,11 +225,28 @@ impl Table {
             only,
             version,
             isolated_oid: oid.parse().ok(),
+            is_view: kind == "v",
+            has_rules: has_rules == "t",
+            decimal_point,
             columns,
             primary_key,
             unique_keys,
             indexes,
         }))
+    }
+
+    /// Turns off the check of the precision for the columns that have the source's type, and turns it on for all others.
+    pub(super) fn trust(&mut self, source: Option<&Columns>) {
+        self.columns.iter_mut().for_each(|column| column.encoding.precision = column.precision);
+        for (name, kind) in source.iter().flat_map(|source| &source.columns) {
+            if let Some(index) = self.find(name, 0).filter(|&index| self.columns[index].type_name == *kind) {
+                self.columns[index].encoding.precision = None;
+            }
+        }
+    }
+
+    pub(super) fn column(&self, name: &str) -> Option<&Column> {
+        Some(&self.columns[self.find(name, 0)?])
     }
 
     /// Returns whether a unique index has exactly the columns `key`.

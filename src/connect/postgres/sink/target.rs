@@ -11,32 +11,14 @@ use crate::connect::postgres::quote::{identifier, literal};
 use crate::connect::postgres::sink::encoding::Scalar;
 use crate::connect::postgres::sink::statement::{Action, Shape, Statement, join};
 use crate::connect::postgres::sink::table::{Table, TableName, WIDENS_COMMENT, check_name};
-use crate::connect::postgres::sink::types::checked_type;
-use crate::connect::postgres::sink::writer::Writer;
+use crate::connect::postgres::sink::writer::{Tolerance, Writer};
 use crate::connect::sql::columns::Columns;
-use crate::connect::sql::event::{ChangeEvent, Op};
+use crate::connect::sql::event::{ChangeEvent, Op, parse_key};
 use crate::connect::sql::row::{Row, Value};
+use crate::connect::sql::store::{Change, Problem};
 
 /// The number of statements for one table above which they are forgotten.
 const STATEMENTS_MAX: usize = 256;
-
-/// The reason why a record was not written.
-pub(super) enum Problem {
-    BadRecord(String),
-    Failed(ConnectorError),
-}
-
-impl From<String> for Problem {
-    fn from(reason: String) -> Self {
-        Self::BadRecord(reason)
-    }
-}
-
-impl From<ConnectorError> for Problem {
-    fn from(error: ConnectorError) -> Self {
-        Self::Failed(error)
-    }
-}
 
 impl From<PostgresError> for Problem {
     fn from(error: PostgresError) -> Self {
@@ -61,20 +43,38 @@ pub(super) fn is_race(error: &PostgresError) -> bool {
     matches!(error.code(), "23505" | "42P06" | "42P07" | "42701" | "42710")
 }
 
+/// Classifies the server's refusal of a definition.
+pub(super) fn cannot_define(name: &TableName, error: PostgresError) -> Problem {
+    // A reserved or repeated name, a syntax error in a type, too many columns, and a key that is missing or has no order.
+    if error.is_caused_by_row() || matches!(error.code(), "42601" | "54011" | "42701" | "42703" | "42704") {
+        return format!("cannot define {name}: {error}").into();
+    }
+    ConnectorError::fatal(format!("cannot define {name}: {}", ConnectorError::from(error))).into()
+}
+
+/// The rows of a table whose column gets another type.
+#[derive(Clone, Copy)]
+pub(super) enum Rows {
+    /// The new type holds all of their values.
+    Kept,
+    None,
+}
+
 /// A column that a table must have.
-struct Wanted<'a> {
-    name: &'a str,
-    type_name: &'a str,
+pub(super) struct Wanted<'a> {
+    pub(super) name: &'a str,
+    pub(super) type_name: &'a str,
     /// Whether the type is a guess from one value.
-    is_inferred: bool,
+    pub(super) is_inferred: bool,
 }
 
 /// A table that may not exist yet.
 pub(super) struct Target {
     pub(super) name: TableName,
     pub(super) table: Option<Table>,
+    source: Option<Columns>,
     json: Scalar,
-    is_key_indexed: bool,
+    pub(super) is_key_indexed: bool,
     /// The last transaction in which the writer was told about the table.
     transaction: Option<u64>,
     statements: HashMap<Shape, Arc<Statement>>,
@@ -87,54 +87,66 @@ pub(super) struct Target {
 }
 
 impl Target {
-    /// Looks a table up. `json` is the encoding of its JSON columns.
-    pub(super) fn open(writer: &mut Writer, name: TableName, json: Scalar) -> Result<Self, ConnectorError> {
-        let (table, transaction, statements, last_statement, places, shape, values) = Default::default();
-        let mut target = Self {
+    /// Returns a table that has not been [looked up](Self::reload). `json` is the encoding of its JSON columns.
+    pub(super) fn new(name: TableName, json: Scalar) -> Self {
+        let (table, source, is_key_indexed, transaction, statements, last_statement, places, shape, values) =
+            Default::default();
+        Self {
             name,
             table,
+            source,
             json,
-            is_key_indexed: false,
+            is_key_indexed,
             transaction,
             statements,
             last_statement,
             places,
             shape,
             values,
-        };
-        target.reload(writer)?;
-        Ok(target)
+        }
     }
 
-    fn reload(&mut self, writer: &mut Writer) -> Result<(), ConnectorError> {
-        let table = Table::load(writer.drain()?, &self.name, self.json)?;
+    /// Reads the table's definition. Fails if someone else has altered or dropped the table since it was last read.
+    pub(super) fn reload(&mut self, writer: &mut Writer) -> Result<(), ConnectorError> {
+        let mut table = Table::load(writer.drain()?, &self.name, self.json)?;
         if let Some(known) = &self.table {
             self.name.check_version(&known.version, table.as_ref().map_or("", |table| &table.version))?;
         }
+        table.iter_mut().for_each(|table| table.trust(self.source.as_ref()));
         self.table = table;
         (self.transaction, self.last_statement) = (None, None);
         self.statements.clear();
         Ok(())
     }
 
+    /// Sets the header that describes the values.
+    pub(super) fn describe(&mut self, source: Option<&Columns>) {
+        self.source = source.cloned();
+        self.table.iter_mut().for_each(|table| table.trust(source));
+    }
+
     /// Runs statements that create or alter the table. Returns the server's refusal, unless it is transient.
-    fn define(&mut self, writer: &mut Writer, sql: &str) -> Result<Result<(), PostgresError>, ConnectorError> {
-        // A table cannot be altered while the check of a deferred constraint is pending.
-        let sql = format!("SET CONSTRAINTS ALL IMMEDIATE; {sql}; {}", writer.constraint_mode());
-        match writer.attempt(&sql)? {
-            Ok(()) => {
-                self.table = None;
-                self.reload(writer)?;
-                self.table.iter().for_each(|table| writer.rely_on(table));
-                Ok(Ok(()))
-            }
-            Err(error) if error.is_transient() => Err(error.into()),
-            Err(error) => Ok(Err(error)),
+    pub(super) fn define(
+        &mut self,
+        writer: &mut Writer,
+        sql: &str,
+    ) -> Result<Result<(), PostgresError>, ConnectorError> {
+        let result = writer.define(sql)?;
+        if result.is_ok() {
+            self.table = None;
+            self.reload(writer)?;
+            writer.rely_on(&self.name, self.table.as_ref().map(|table| &*table.version));
         }
+        Ok(result)
     }
 
     /// Creates the table, or adds the columns that it lacks.
-    fn extend(&mut self, writer: &mut Writer, wanted: &[Wanted<'_>], key: &[impl AsRef<str>]) -> Result<(), Problem> {
+    pub(super) fn extend(
+        &mut self,
+        writer: &mut Writer,
+        wanted: &[Wanted<'_>],
+        key: &[impl AsRef<str>],
+    ) -> Result<(), Problem> {
         let is_missing = |table: &Option<Table>, name| table.as_ref().is_none_or(|table| table.find(name, 0).is_none());
         if self.table.is_some() && !wanted.iter().any(|column| is_missing(&self.table, column.name)) {
             return Ok(());
@@ -164,58 +176,31 @@ impl Target {
                 races += 1;
                 continue;
             }
-            let name = &self.name;
-            // An invalid modifier, too many columns, a reserved or repeated name, and a key that is missing or has no order.
-            return Err(match error.code() {
-                "22023" | "42601" | "54011" | "42701" | "42703" | "42704" => {
-                    format!("cannot define {name}: {error}").into()
-                }
-                _ => ConnectorError::fatal(format!("cannot define {name}: {}", ConnectorError::from(error))).into(),
-            });
+            return Err(cannot_define(&self.name, error));
         }
     }
 
-    /// Changes a column's type as `ALTER TABLE` does without `USING`. If there is no such conversion, it changes the type
-    /// of a table that `is_truncated` anyway, and otherwise fails unless the old type `holds` the new values.
-    fn retype(
+    /// Changes a column's type.
+    pub(super) fn retype(
         &mut self,
         writer: &mut Writer,
         column: &str,
         type_name: &str,
-        holds: bool,
-        is_truncated: bool,
+        rows: Rows,
     ) -> Result<(), ConnectorError> {
         self.reload(writer)?;
-        let sql = format!("ALTER TABLE {} ALTER {} TYPE {type_name}", self.name, identifier(column));
-        let result = match self.define(writer, &sql)? {
-            Err(_) if is_truncated => self.define(writer, &format!("TRUNCATE {}; {sql} USING NULL", self.only()))?,
-            Err(error) if error.code() == "42804" && holds => Ok(()),
-            result => result,
+        let (only, quoted) = (self.table.as_ref().map_or("", |table| &table.only), identifier(column));
+        // ONLY keeps `USING NULL` from the rows of the tables that inherit from this one.
+        let sql = match rows {
+            Rows::Kept => format!("ALTER TABLE {} ALTER {quoted} TYPE {type_name}", self.name),
+            Rows::None => format!("ALTER TABLE {only} ALTER {quoted} TYPE {type_name} USING NULL"),
         };
-        let name = &self.name;
-        result.map_err(|error| {
+        self.define(writer, &sql)?.map_err(|error| {
             ConnectorError::fatal(format!(
-                "the column {column:?} of {name} must become {type_name}: {error}; change its type yourself"
+                "the column {column:?} of {} must become {type_name}: {error}; change its type yourself",
+                self.name
             ))
         })
-    }
-
-    fn only(&self) -> &str {
-        self.table.as_ref().map_or("", |table| &table.only)
-    }
-
-    /// Fails if the source's key has changed and the table's has not. Its rows would no longer be found.
-    fn check_key(&self, old: &[String], new: &[String]) -> Result<(), ConnectorError> {
-        let is_same = old.len() == new.len() && old.iter().all(|name| new.contains(name));
-        let Some(table) = self.table.as_ref().filter(|_| !is_same) else { return Ok(()) };
-        let key: Option<Vec<_>> = new.iter().map(|name| table.find(name, 0)).collect();
-        if key.is_some_and(|key| table.is_unique(&key) || key.is_empty() && table.primary_key.is_empty()) {
-            return Ok(());
-        }
-        Err(ConnectorError::fatal(format!(
-            "the source's key for {} has changed from {old:?} to {new:?}; make the same change to the target's primary key",
-            self.name
-        )))
     }
 
     /// Creates an index on the key if none starts with one of its columns, because each change would read the whole table.
@@ -229,31 +214,6 @@ impl Target {
         );
         if writer.drain()?.query(&sql)?.is_empty() {
             let _ = writer.attempt(&format!("CREATE INDEX ON {} ({})", self.name, list(identifier)))?;
-        }
-        Ok(())
-    }
-
-    /// Follows the source's description of the table. A column that had the source's `previous` type gets the new one.
-    pub(super) fn follow(
-        &mut self,
-        writer: &mut Writer,
-        source: &Columns,
-        previous: Option<&Columns>,
-        is_truncated: bool,
-    ) -> Result<(), Problem> {
-        previous.map_or(Ok(()), |previous| self.check_key(&previous.key, &source.key))?;
-        let columns = source.columns.iter();
-        let wanted: Vec<_> =
-            columns.map(|(name, kind)| Wanted { name, type_name: checked_type(kind), is_inferred: false }).collect();
-        self.extend(writer, &wanted, &source.key)?;
-        for Wanted { name, type_name, .. } in wanted {
-            let old =
-                previous.and_then(|previous| previous.type_of(name)).map(checked_type).filter(|&old| old != type_name);
-            let current = self.table.as_ref().and_then(|table| Some(&*table.columns[table.find(name, 0)?].type_name));
-            if old.is_some() && old == current {
-                let holds = old == Some("text") && type_name != "bytea";
-                self.retype(writer, name, type_name, holds, is_truncated)?;
-            }
         }
         Ok(())
     }
@@ -281,9 +241,9 @@ impl Target {
         let wanted: Vec<_> = typed.map(|(name, type_name)| Wanted { name, type_name, is_inferred: true }).collect();
         self.extend(writer, &wanted, key)?;
         for field in &row.fields {
-            let column = self.table.as_ref().and_then(|table| Some(&table.columns[table.find(&field.name, 0)?]));
+            let column = self.table.as_ref().and_then(|table| table.column(&field.name));
             if column.is_some_and(|column| column.is_too_narrow_for(&field.value)) {
-                self.retype(writer, &field.name, "numeric", false, false)?;
+                self.retype(writer, &field.name, "numeric", Rows::Kept)?;
             }
         }
         match self.place(row) {
@@ -313,20 +273,13 @@ impl Target {
                 shape.written.push(index);
             }
         }
-        self.push(writer, position)
+        self.push(writer, position, Tolerance::default())
     }
 
-    /// Applies an insert, an update or a delete. `key` has the names of the source's key columns, and `record_key` returns
-    /// their values if the event lacks them.
-    pub(super) fn apply<'a>(
-        &mut self,
-        writer: &mut Writer,
-        event: &ChangeEvent<'a>,
-        key: &[impl AsRef<str>],
-        record_key: impl FnOnce() -> Result<Row<'a>, String>,
-        position: SinkOffset,
-    ) -> Result<(), Problem> {
-        let ChangeEvent { op, before, after, unchanged, .. } = event;
+    /// Applies an insert, an update or a delete.
+    pub(super) fn apply(&mut self, writer: &mut Writer, change: &Change<'_>) -> Result<(), Problem> {
+        let Change { record, event: ChangeEvent { op, before, after, unchanged, .. }, key, source, may_lack_row } =
+            *change;
         if *op == Op::Insert && !unchanged.is_empty() {
             return Err(format!(
                 "the new row of {} lacks {unchanged:?}; set REPLICA IDENTITY FULL in the source",
@@ -355,7 +308,7 @@ impl Target {
         for column in key.iter().map(AsRef::as_ref) {
             shape.key.push(table.find(column, 0).ok_or_else(|| format!("{name} lacks the key column {column:?}"))?);
         }
-        if key.is_empty() {
+        if key.is_empty() && !source.is_some_and(|source| source.keyless) {
             shape.key.extend(&table.primary_key);
         }
         // Without a unique index, only an update can replace the row with the same key.
@@ -380,7 +333,7 @@ impl Target {
         } else if op != Op::Insert {
             let columns = || shape.key.iter().map(|&index| &table.columns[index]);
             let is_complete = columns().all(|column| key_value(&[before, after], &column.name).is_some());
-            let record_key = if is_complete { Row::default() } else { record_key()? };
+            let record_key = if is_complete { Row::default() } else { parse_key(record)? };
             let mut new_key = Vec::new();
             for column in columns() {
                 let old = key_value(&[before, after, &record_key], &column.name);
@@ -403,15 +356,16 @@ impl Target {
             Op::Update => Action::Update { changes_key, is_partial: !unchanged.is_empty() },
             Op::Delete | Op::Truncate => Action::Delete,
         };
-        self.push(writer, position)
+        let tolerance = Tolerance { may_lack_row, is_stale: source.is_some_and(|source| source.stale) };
+        self.push(writer, record.position(), tolerance)
     }
 
     /// Passes the current change to the writer.
     #[inline]
-    fn push(&mut self, writer: &mut Writer, position: SinkOffset) -> Result<(), Problem> {
+    fn push(&mut self, writer: &mut Writer, position: SinkOffset, tolerance: Tolerance) -> Result<(), Problem> {
         let Self { table: Some(table), shape, statements, .. } = self else { return Ok(()) };
         if self.transaction.replace(writer.transaction()) != Some(writer.transaction()) {
-            writer.rely_on(table);
+            writer.rely_on(&table.name, Some(&table.version));
         }
         let statement = match &self.last_statement {
             Some(last) if last.shape == *shape => last,
@@ -424,7 +378,7 @@ impl Target {
                 self.last_statement.insert(statement.clone())
             }
         };
-        Ok(writer.push(statement.clone(), &self.values, position)?)
+        Ok(writer.push(statement.clone(), &self.values, position, tolerance)?)
     }
 }
 

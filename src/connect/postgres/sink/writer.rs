@@ -18,7 +18,8 @@ use crate::connect::postgres::connection::Connection;
 use crate::connect::postgres::error::PostgresError;
 use crate::connect::postgres::sink::encoding::fields;
 use crate::connect::postgres::sink::statement::{Statement, join};
-use crate::connect::postgres::sink::table::{Table, TableName, texts};
+use crate::connect::postgres::sink::table::{TableName, texts};
+use crate::connect::sql::store::Refusal;
 
 // A batch is sent when it has reached either size. The answers to all of its statements fit in a socket's buffer.
 const BATCH_BYTES: usize = 512 << 10;
@@ -32,14 +33,27 @@ const PREPARED_MAX: usize = 1024;
 
 const ROLL_BACK: &str = "ROLLBACK TO headwater; RELEASE headwater";
 
+/// The SQLSTATE of some outages, but also of some types' refusal of a value.
+const INTERNAL_ERROR: &str = "XX000";
+
 /// Advice for a change that the source has accepted and a foreign key of the target refuses.
 const FOREIGN_KEY_ADVICE: &str = "; make the foreign key DEFERRABLE, or set the sink's `replica_role`";
+
+/// The failures of a change that do not make it a bad record.
+#[derive(Clone, Copy, Default)]
+pub(super) struct Tolerance {
+    /// Whether the change is left out if its row is missing.
+    pub(super) may_lack_row: bool,
+    /// Whether any failure is a [`Refusal`].
+    pub(super) is_stale: bool,
+}
 
 struct Change {
     statement: Arc<Statement>,
     /// The place of the change's values in [`Batch::lines`].
     line: Range<usize>,
     position: SinkOffset,
+    tolerance: Tolerance,
     /// The change's index in the order of the log.
     order: usize,
 }
@@ -62,14 +76,27 @@ pub(super) struct Writer {
     prepared: HashMap<usize, (String, Arc<Statement>)>,
     /// The version of each table that the transaction has used.
     versions: HashMap<TableName, String>,
+    /// The first refusal of each table since they were last taken.
+    refusals: Vec<Refusal>,
     transaction: u64,
     defers_constraints: bool,
 }
 
 impl Writer {
     pub(super) fn new(connection: Connection, context: Context, defers_constraints: bool) -> Self {
-        let (filling, executing, steps, prepared, versions) = Default::default();
-        Self { connection, context, filling, executing, steps, prepared, versions, transaction: 0, defers_constraints }
+        let (filling, executing, steps, prepared, versions, refusals) = Default::default();
+        Self {
+            connection,
+            context,
+            filling,
+            executing,
+            steps,
+            prepared,
+            versions,
+            refusals,
+            transaction: 0,
+            defers_constraints,
+        }
     }
 
     /// Returns a number that changes with each transaction.
@@ -90,6 +117,7 @@ impl Writer {
         statement: Arc<Statement>,
         values: &[u8],
         position: SinkOffset,
+        tolerance: Tolerance,
     ) -> Result<(), ConnectorError> {
         let Batch { lines, changes } = &mut self.filling;
         let start = lines.len();
@@ -97,7 +125,7 @@ impl Writer {
             lines.extend_from_slice(fields);
             lines.push(b'\n');
         }
-        changes.push(Change { statement, line: start..lines.len(), position, order: changes.len() });
+        changes.push(Change { statement, line: start..lines.len(), position, tolerance, order: changes.len() });
         if lines.len() >= BATCH_BYTES || changes.len() >= BATCH_CHANGES { self.dispatch() } else { Ok(()) }
     }
 
@@ -122,6 +150,21 @@ impl Writer {
         }
     }
 
+    /// Runs statements that create or alter tables. Returns the server's refusal, unless it is transient.
+    pub(super) fn define(&mut self, sql: &str) -> Result<Result<(), PostgresError>, ConnectorError> {
+        // A table cannot be altered while the check of a deferred constraint is pending.
+        match self.attempt(&format!("SET CONSTRAINTS ALL IMMEDIATE; {sql}; {}", self.constraint_mode()))? {
+            Err(error) if error.is_transient() => Err(error.into()),
+            result => Ok(result),
+        }
+    }
+
+    /// Applies all changes, and returns the stale ones that the server has refused.
+    pub(super) fn take_refusals(&mut self) -> Result<Vec<Refusal>, ConnectorError> {
+        self.drain()?;
+        Ok(std::mem::take(&mut self.refusals))
+    }
+
     /// Rejects a record, after any earlier one that the server refuses.
     pub(super) fn reject(&mut self, position: &SinkOffset, reason: &str) -> Result<(), ConnectorError> {
         self.drain()?;
@@ -129,9 +172,9 @@ impl Writer {
         self.context.reject(position, reason)
     }
 
-    /// Notes that the transaction relies on this description of a table.
-    pub(super) fn rely_on(&mut self, table: &Table) {
-        self.versions.insert(table.name.clone(), table.version.clone());
+    /// Notes that the transaction relies on this version of a table, or with `None` that it has dropped the table.
+    pub(super) fn rely_on(&mut self, name: &TableName, version: Option<&str>) {
+        self.versions.insert(name.clone(), version.unwrap_or_default().into());
     }
 
     /// Applies all changes, and checks that they were encoded for the tables as they are.
@@ -228,7 +271,9 @@ impl Writer {
                     self.reject_missing(&without_row)?;
                     sent.end..total.min(sent.end + 2 * sent.len())
                 }
-                (Err(error @ PostgresError::Server { .. }), Some(failed)) if !error.is_transient() => {
+                (Err(error @ PostgresError::Server { .. }), Some(failed))
+                    if !error.is_transient() || error.code() == INTERNAL_ERROR =>
+                {
                     self.connection.query(ROLL_BACK)?;
                     // It is unknown which of the statements the server has prepared.
                     self.deallocate()?;
@@ -259,11 +304,12 @@ impl Writer {
     }
 
     /// Rejects the changes among `steps` that needed a row. Their statements have changed nothing.
-    fn reject_missing(&self, steps: &[usize]) -> Result<(), ConnectorError> {
-        for step in steps.iter().filter_map(|&step| self.steps.get(step)) {
-            let Change { statement, position, .. } = &self.executing.changes[step.start];
-            if let Some(reason) = statement.if_missing {
-                self.context.reject(position, format_args!("cannot write to {}: {reason}", statement.table))?;
+    fn reject_missing(&mut self, steps: &[usize]) -> Result<(), ConnectorError> {
+        for &step in steps {
+            let Some(index) = self.steps.get(step).map(|changes| changes.start) else { continue };
+            let Change { statement, tolerance, .. } = &self.executing.changes[index];
+            if let Some(reason) = statement.if_missing.filter(|_| !tolerance.may_lack_row) {
+                self.reject_change(index, reason)?;
             }
         }
         Ok(())
@@ -272,12 +318,46 @@ impl Writer {
     /// Handles the server's refusal of one change.
     fn refuse(&mut self, index: usize, error: PostgresError) -> Result<(), ConnectorError> {
         self.check_versions()?;
-        let Change { statement, position, .. } = &self.executing.changes[index];
-        let table = &statement.table;
-        if !error.is_caused_by_row() {
-            return Err(ConnectorError::fatal(format!("cannot write to {table}: {}", ConnectorError::from(error))));
+        let statement = Arc::clone(&self.executing.changes[index].statement);
+        if !error.is_caused_by_row() && !self.has_invalid_value(index, error.code())? {
+            return Err(match ConnectorError::from(error) {
+                ConnectorError::Fatal(error) => {
+                    ConnectorError::fatal(format!("cannot write to {}: {error}", statement.table))
+                }
+                transient => transient,
+            });
         }
         let advice = if error.code() == "23503" && !statement.shape.key.is_empty() { FOREIGN_KEY_ADVICE } else { "" };
-        self.context.reject(position, format_args!("cannot write to {table}: {error}{advice}"))
+        self.reject_change(index, &format!("{error}{advice}"))
+    }
+
+    /// Returns whether the server fails with `code` when it only reads the values of a change. A type can refuse its input
+    /// with any SQLSTATE, such as that of a syntax error.
+    fn has_invalid_value(&mut self, index: usize, code: &str) -> Result<bool, PostgresError> {
+        let Self { connection, executing: Batch { lines, changes }, .. } = self;
+        let Change { statement, line, .. } = &changes[index];
+        connection.query("SAVEPOINT headwater")?;
+        connection.queue_prepare("", "SELECT", &statement.parameter_types)?;
+        connection.queue_execute("", fields(&lines[line.clone()]));
+        connection.sync()?;
+        let result = connection.read_results(|_, _| Ok(()));
+        if let Err(lost @ PostgresError::Client(_)) = result {
+            return Err(lost);
+        }
+        connection.query(ROLL_BACK)?;
+        Ok(result.is_err_and(|error| error.code() == code))
+    }
+
+    fn reject_change(&mut self, index: usize, cause: &str) -> Result<(), ConnectorError> {
+        let Change { statement, position, tolerance, .. } = &self.executing.changes[index];
+        let target = statement.table.to_string();
+        let reason = format!("cannot write to {target}: {cause}");
+        if !tolerance.is_stale {
+            return self.context.reject(position, reason);
+        }
+        if self.refusals.iter().all(|refusal| refusal.target != target) {
+            self.refusals.push(Refusal { target, position: position.clone(), reason });
+        }
+        Ok(())
     }
 }

@@ -1,0 +1,197 @@
+//! Reports the tables that do not equal their sources, and asks the sources on the same broker for snapshots of them.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
+use crate::broker::pipeline_status::PipelineKind;
+use crate::common::types::Offset;
+use crate::connect::context::Context;
+use crate::connect::control::Control;
+use crate::connect::error::ConnectorError;
+use crate::connect::pipeline::find_running;
+use crate::connect::position::SinkOffset;
+use crate::connect::reader::open_by_id;
+use crate::connect::sql::entry::{Entry, Gap, Skip, State};
+use crate::connect::state::{PipelineStore, StoredPipeline};
+
+const ALL_TABLES: &str = "*";
+
+/// A source pipeline, and the table of which it should take a snapshot.
+type Request = (String, String);
+
+/// A topic whose beginning was deleted before the sink started. It may have had tables of which no event is left.
+#[derive(Clone, PartialEq, serde::Serialize, serde::Deserialize)]
+struct LateTopic {
+    /// The end of each partition when the sink started. Only a later snapshot can be the one of all tables.
+    ends: Vec<Offset>,
+    /// Whether a source has accepted the request for that snapshot.
+    asked: bool,
+}
+
+/// The problems of one sink pipeline, and its requests for snapshots.
+pub(super) struct Repairs {
+    context: Context,
+    /// The late topics by name. They are the sink's [saved state](Context::save_state).
+    late: BTreeMap<String, LateTopic>,
+    /// The requests that their sources have not accepted yet.
+    sent: BTreeMap<Request, Arc<Control>>,
+}
+
+impl Repairs {
+    /// Loads the late topics, and adds those that the target has nothing of. `stored` has the target's offsets.
+    pub(super) fn open(context: &Context, stored: &[SinkOffset]) -> Result<Self, ConnectorError> {
+        let row = context.ownership.state();
+        let mut late: BTreeMap<String, LateTopic> = serde_json::from_slice(&row.sink.saved).unwrap_or_default();
+        let mut repairs = Self { context: context.clone(), late: late.clone(), sent: BTreeMap::new() };
+        late.retain(|name, _| row.topics.contains_key(name));
+        let delivered: BTreeSet<_> = stored.iter().map(|at| at.topic_id).collect();
+        for (name, &id) in row.topics.iter().filter(|(_, id)| !delivered.contains(id)) {
+            let mut starts =
+                row.sink.starts.range((id, 0)..=(id, u32::MAX)).filter(|(_, start)| **start > 0).peekable();
+            if starts.peek().is_none() || late.contains_key(name) {
+                continue;
+            }
+            let topic = open_by_id(context.ownership.broker(), name, id)?;
+            let logs = (0..topic.partition_count()).map(|partition| topic.offsets(partition));
+            let logs = logs.collect::<Result<Vec<_>, _>>()?;
+            if starts.any(|(place, start)| logs.get(place.1 as usize).is_some_and(|log| *start <= log.start)) {
+                late.insert(name.clone(), LateTopic { ends: logs.iter().map(|log| log.end).collect(), asked: false });
+            }
+        }
+        repairs.set_late(late)?;
+        Ok(repairs)
+    }
+
+    fn set_late(&mut self, late: BTreeMap<String, LateTopic>) -> Result<(), ConnectorError> {
+        if late != self.late {
+            self.context.save_state(serde_json::json!(late).to_string().as_bytes())?;
+            self.late = late;
+        }
+        Ok(())
+    }
+
+    /// Returns the broker's pipelines that capture changes, running or not.
+    fn sources(&self) -> Result<BTreeMap<String, StoredPipeline>, ConnectorError> {
+        let mut rows = PipelineStore::of(self.context.ownership.broker())?.rows()?;
+        rows.retain(|_, row| row.kind == PipelineKind::Source && matches!(&*row.connector, "postgres" | "sqlite"));
+        Ok(rows)
+    }
+
+    /// Returns whether the sink can ask for a snapshot of a table.
+    pub(super) fn can_repair(&self, state: &State) -> Result<bool, ConnectorError> {
+        Ok(state.takes_snapshots && self.sources()?.contains_key(&state.source_pipeline))
+    }
+
+    /// Notes that a snapshot of a table has begun, which answers the request for it.
+    pub(super) fn snapshot_began(&mut self, state: &State) {
+        self.sent.remove(&(state.source_pipeline.clone(), state.source_table.clone()));
+    }
+
+    /// Shows the problems of the pipeline's tables in its status.
+    pub(super) fn report<'a>(&self, entries: impl Iterator<Item = &'a Entry>) {
+        let pipeline = self.context.pipeline();
+        let is_concerned = |state: &State| state.pipeline == pipeline || state.replayed_by.as_deref() == Some(pipeline);
+        self.context.control.set_problems("tables", entries.filter(|it| is_concerned(&it.state)).filter_map(problem));
+    }
+
+    /// Shows the problems of the target's definitions.
+    pub(super) fn report_definitions(&self, problems: Vec<String>) {
+        self.context.control.set_problems("definitions", problems);
+    }
+
+    /// Reports the late topics, and asks for the snapshots that are needed. Returns the targets whose requests have been
+    /// accepted. `wants_all_rows` is whether the user has started the pipeline at the beginning of its topics.
+    pub(super) fn request<'a>(
+        &mut self,
+        entries: impl Iterator<Item = &'a Entry> + Clone,
+        wants_all_rows: bool,
+    ) -> Result<Vec<String>, ConnectorError> {
+        let pipeline = self.context.pipeline().to_owned();
+        let is_late = wants_all_rows && !self.late.is_empty();
+        let sources = if is_late { self.sources()? } else { BTreeMap::new() };
+        let (mut late, mut for_topics, mut problems) = (self.late.clone(), BTreeMap::new(), Vec::new());
+        for (name, topic) in self.late.iter().filter(|_| is_late) {
+            let tables = entries.clone().map(|entry| &entry.state);
+            let tables: Vec<_> = tables.filter(|it| it.pipeline == pipeline && it.topic == *name).collect();
+            if !tables.is_empty() && !tables.iter().any(|it| it.takes_snapshots) {
+                continue;
+            }
+            let writes_topic = |(source, row): &(&String, &StoredPipeline)| {
+                row.topics.contains_key(name) || tables.iter().any(|it| it.source_pipeline == **source)
+            };
+            let source = sources.iter().find(writes_topic).filter(|_| !topic.asked);
+            let is_later = |(partition, offset)| topic.ends.get(partition as usize).is_none_or(|end| offset >= *end);
+            if source.is_none() && tables.iter().any(|it| it.truncated_at.is_some_and(is_later)) {
+                late.remove(name);
+                continue;
+            }
+            for_topics.extend(source.map(|(source, _)| (name.clone(), (source.clone(), ALL_TABLES.to_owned()))));
+            problems.push(format!(
+                "the beginning of the topic {name} was deleted before the sink started, so the copy may lack rows and \
+                 whole tables; it needs a new snapshot of all tables"
+            ));
+        }
+
+        let for_tables = entries.filter_map(|Entry { target, state, .. }| {
+            let is_wrong = state.skip.is_some() || wants_all_rows && state.gap().is_some();
+            let is_needed = state.pipeline == pipeline && is_wrong || state.replayed_by.as_ref() == Some(&pipeline);
+            let own = || (state.source_pipeline.clone(), state.source_table.clone());
+            (is_needed && state.takes_snapshots && !state.is_stale && !state.is_requested)
+                .then(|| (target, for_topics.get(&state.topic).cloned().unwrap_or_else(own)))
+        });
+        let for_tables: Vec<_> = for_tables.collect();
+        let accepted = self.send(for_topics.values().chain(for_tables.iter().map(|(_, request)| request)).collect());
+        for (name, topic) in &mut late {
+            topic.asked |= for_topics.get(name).is_some_and(|request| accepted.contains(request));
+        }
+        self.set_late(late)?;
+        self.context.control.set_problems("topics", problems);
+        Ok(for_tables.iter().filter(|(_, request)| accepted.contains(request)).map(|it| it.0.clone()).collect())
+    }
+
+    /// Sends each request whose source runs and does not have it. Returns those that have been accepted since the last call.
+    fn send<'a>(&mut self, wanted: BTreeSet<&'a Request>) -> BTreeSet<&'a Request> {
+        let (mut earlier, mut accepted) = (std::mem::take(&mut self.sent), BTreeSet::new());
+        for request @ (source, table) in wanted {
+            if earlier.remove(request).is_some_and(|control| !control.snapshot_requests().contains(table)) {
+                accepted.insert(request);
+            } else if let Some(control) = find_running(self.context.ownership.broker(), source) {
+                if !control.snapshot_requests().contains(table) {
+                    control.request_snapshot(table);
+                }
+                self.sent.insert(request.clone(), control);
+            }
+        }
+        accepted
+    }
+}
+
+/// Returns the message for a table that does not equal its source.
+fn problem(Entry { target, state, .. }: &Entry) -> Option<String> {
+    let source = &state.source_table;
+    if let Some(Skip { reason, topic, partition, offset }) = &state.skip {
+        let remedy = match state.is_stale {
+            true => "the source is about to take one",
+            false => "take one, or change the table yourself and reset the sink to that offset",
+        };
+        return Some(format!(
+            "the table {target} is out of date: {reason}; the sink skips its changes from offset {offset} of \
+             {topic}-{partition} until a new snapshot of {source}; {remedy}"
+        ));
+    }
+    let (cause, other_remedy) = match state.gap() {
+        Some(Gap::NoSnapshot) => ("is incomplete, because the sink has not received its snapshot", ""),
+        Some(Gap::Dropped) => (
+            "is incomplete, because it was dropped after the sink had written to it",
+            "; if you do not want those rows, delete the table's row from headwater_tables",
+        ),
+        Some(Gap::ReplacedColumn) => {
+            ("lacks the old rows' values in a column that the source has renamed or replaced", "")
+        }
+        None if state.replayed_by.is_some() => {
+            ("may differ from its source, because replayed dead letters can be older than its rows", "")
+        }
+        None => return None,
+    };
+    Some(format!("the table {target} {cause}; it needs a new snapshot of {source}{other_remedy}"))
+}

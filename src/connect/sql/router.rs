@@ -1,0 +1,488 @@
+//! Takes each change event to its target table, and decides whether it can be applied there.
+//!
+//! Most events only go through a cached [`Route`]. The first event of a table, one with another header, and a `t` read the
+//! table's [`Entry`] from the target, and write it back in the transaction of the rows. The caches do not survive a
+//! rollback: a sink drops its router after any error other than a bad record.
+
+use std::collections::{BTreeMap, BTreeSet, HashMap};
+
+use crate::common::config::Start;
+use crate::connect::context::Context;
+use crate::connect::dead_letter::ERROR_HEADER;
+use crate::connect::error::ConnectorError;
+use crate::connect::position::SinkOffset;
+use crate::connect::sink::SinkRecord;
+use crate::connect::sql::columns::{COLUMNS_HEADER, Columns};
+use crate::connect::sql::entry::{Entry, Gap, State};
+use crate::connect::sql::event::{ChangeEvent, Op, parse_key};
+use crate::connect::sql::identifier::Quoted;
+use crate::connect::sql::naming::{Renames, SourceTable, second_origin, shared_target};
+use crate::connect::sql::repair::Repairs;
+use crate::connect::sql::reshape::{adopt, alter, key_obstacle, needs_rebuild, obstacle, rebuild};
+use crate::connect::sql::store::{Change, Problem, Refusal, Store};
+
+/// A source table and its target.
+struct Route<T> {
+    source: SourceTable,
+    table: T,
+    entry: Entry,
+    /// The last header, which the table may not have followed.
+    header: Vec<u8>,
+    /// Whether the last event was a dead letter.
+    is_replay: bool,
+    /// Whether events like the last one are applied or skipped. With `None`, the next one must find out.
+    applies: Option<bool>,
+}
+
+/// Applies change events to a [`Store`].
+pub(crate) struct Router<S: Store> {
+    routes: Vec<Route<S::Table>>,
+    indexes: HashMap<SourceTable, usize>,
+    last_route: usize,
+    registry: Registry,
+}
+
+/// The rows of `headwater_tables`, and what decides their changes.
+struct Registry {
+    pipeline: String,
+    renames: Renames,
+    /// The rows by target, as they were last read or written.
+    entries: BTreeMap<String, Entry>,
+    /// Whether an entry has changed since the problems were reported.
+    has_changed: bool,
+    /// The targets whose dead letters have been replayed in this session.
+    replayed: BTreeSet<String>,
+    repairs: Repairs,
+}
+
+impl<S: Store> Router<S> {
+    /// Reads what the target knows of its tables, and reports their problems. `stored` has the target's offsets.
+    pub(crate) fn open(
+        store: &mut S,
+        context: &Context,
+        renames: Renames,
+        stored: &[SinkOffset],
+    ) -> Result<Self, ConnectorError> {
+        let (pipeline, repairs) = (context.pipeline().into(), Repairs::open(context, stored)?);
+        let (entries, replayed) = Default::default();
+        let mut registry = Registry { pipeline, renames, entries, has_changed: true, replayed, repairs };
+        registry.reload(store)?;
+        registry.report();
+        Ok(Self { routes: Vec::new(), indexes: HashMap::new(), last_route: 0, registry })
+    }
+
+    /// Forgets the tables' definitions, because someone else may have changed them.
+    pub(crate) fn forget_tables(&mut self) {
+        self.routes.clear();
+        self.indexes.clear();
+    }
+
+    /// Applies or skips the change event in `record`.
+    pub(crate) fn write(&mut self, store: &mut S, record: &SinkRecord<'_>) -> Result<(), Problem> {
+        let Some(event) = ChangeEvent::parse(record)? else { return Ok(()) };
+        let (mut header, mut is_replay) = (None, false);
+        for found in record.headers() {
+            header = if found.name == COLUMNS_HEADER { found.value } else { header };
+            is_replay |= found.name == ERROR_HEADER;
+        }
+        if event.op != Op::Truncate {
+            store.end_truncations()?;
+        }
+        let index = self.route(store, &event)?;
+        let route = &self.routes[index];
+        let is_like_last = route.is_replay == is_replay && header.is_none_or(|header| header == route.header);
+        let applies = match route.applies.filter(|_| is_like_last && event.op != Op::Truncate) {
+            Some(applies) => applies,
+            None => {
+                self.skip_refused(store)?;
+                let route = &mut self.routes[index];
+                (route.is_replay, route.applies) = (is_replay, None);
+                self.registry.examine(store, route, record, &event)?
+            }
+        };
+        if applies { self.registry.apply(store, &mut self.routes[index], record, &event) } else { Ok(()) }
+    }
+
+    /// Returns the index of the route for an event's table.
+    #[inline]
+    fn route(&mut self, store: &S, event: &ChangeEvent<'_>) -> Result<usize, String> {
+        let source = [&*event.db, &*event.schema, &*event.table];
+        if self.routes.get(self.last_route).is_none_or(|route| route.source != source) {
+            let source = source.map(String::from);
+            self.last_route = match self.indexes.get(&source) {
+                Some(&index) => index,
+                None => {
+                    let renamed = self.registry.renames.get(&source);
+                    let (table, target) = (store.table(&source, renamed)?, store.target_name(&source, renamed)?);
+                    let entry = Entry { target, source: S::label(&source), ..Entry::default() };
+                    self.indexes.insert(source.clone(), self.routes.len());
+                    self.routes.push(Route {
+                        source,
+                        table,
+                        entry,
+                        header: Vec::new(),
+                        is_replay: false,
+                        applies: None,
+                    });
+                    self.routes.len() - 1
+                }
+            };
+        }
+        Ok(self.last_route)
+    }
+
+    /// Skips the events of the tables that have refused a stale change.
+    fn skip_refused(&mut self, store: &mut S) -> Result<(), ConnectorError> {
+        for Refusal { target, position, reason } in store.take_refusals()? {
+            if let Some(route) = self.routes.iter_mut().find(|route| route.entry.target == target) {
+                self.registry.skip(store, route, &position, reason)?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Writes what is pending. Call it before each commit.
+    pub(crate) fn flush(&mut self, store: &mut S) -> Result<(), ConnectorError> {
+        store.end_truncations()?;
+        self.skip_refused(store)
+    }
+
+    /// Reports the tables' problems. Call it after each commit.
+    pub(crate) fn committed(&mut self) {
+        self.registry.report();
+        if !self.registry.replayed.is_empty() {
+            // Another pipeline writes those tables, and may do so from now on.
+            self.routes.iter_mut().filter(|route| route.is_replay).for_each(|route| route.applies = None);
+        }
+    }
+
+    /// Looks for what others have done to the target, and asks for the snapshots that it needs. Call it outside a
+    /// transaction, when no record is left in the topics: one of them could be the start of such a snapshot.
+    pub(crate) fn idle(&mut self, store: &mut S, start: Start) -> Result<(), ConnectorError> {
+        let registry = &mut self.registry;
+        registry.reload(store)?;
+        let own: Vec<_> = registry.entries.values().filter(|it| it.state.pipeline == registry.pipeline).collect();
+        registry.repairs.report_definitions(store.warnings(&own)?);
+        let ids = store.table_ids(&own.iter().map(|entry| &*entry.target).collect::<Vec<_>>())?;
+        let own = own.into_iter().cloned().zip(ids);
+        let dropped: Vec<_> =
+            own.filter_map(|(mut it, id)| it.state.notice_drop(id.as_deref()).then_some(it)).collect();
+        dropped.into_iter().try_for_each(|mut entry| registry.save(store, &mut entry))?;
+        for target in registry.repairs.request(registry.entries.values(), start == Start::Earliest)? {
+            let mut entry = registry.entries[&target].clone();
+            entry.state.is_requested = true;
+            registry.save(store, &mut entry)?;
+        }
+        registry.report();
+        let is_current = |route: &Route<_>| registry.entries.get(&route.entry.target) == Some(&route.entry);
+        if !self.routes.iter().all(is_current) {
+            self.forget_tables();
+        }
+        Ok(())
+    }
+}
+
+impl Registry {
+    fn reload(&mut self, store: &mut impl Store) -> Result<(), ConnectorError> {
+        let mut known = std::mem::take(&mut self.entries);
+        for row in store.entries()? {
+            let same = known.remove(&row[0]).filter(|entry| entry.source == row[1] && entry.stored == row[2]);
+            self.has_changed |= same.is_none();
+            self.entries.insert(row[0].clone(), same.unwrap_or_else(|| Entry::parse(row)));
+        }
+        self.has_changed |= !known.is_empty();
+        Ok(())
+    }
+
+    fn report(&mut self) {
+        if std::mem::take(&mut self.has_changed) {
+            self.repairs.report(self.entries.values());
+        }
+    }
+
+    /// Reads and locks the entry of a route's target. If there is none, it stores `new`.
+    fn claim(store: &mut impl Store, new: &Entry) -> Result<Entry, ConnectorError> {
+        Ok(Entry::parse(store.claim(&[new.target.clone(), new.source.clone(), new.encode()])?))
+    }
+
+    fn save(&mut self, store: &mut impl Store, entry: &mut Entry) -> Result<(), ConnectorError> {
+        let encoded = entry.encode();
+        if encoded != entry.stored {
+            store.replace(&[entry.target.clone(), entry.source.clone(), encoded.clone()], &entry.stored)?;
+            entry.stored = encoded;
+        }
+        self.entries.insert(entry.target.clone(), entry.clone());
+        self.has_changed = true;
+        Ok(())
+    }
+
+    /// Changes the state of a route that has been examined.
+    fn update<S: Store>(
+        &mut self,
+        store: &mut S,
+        route: &mut Route<S::Table>,
+        change: impl FnOnce(&mut State),
+    ) -> Result<(), ConnectorError> {
+        route.entry = Self::claim(store, &route.entry)?;
+        change(&mut route.entry.state);
+        self.save(store, &mut route.entry)
+    }
+
+    /// Skips a table's events from `at` until its next `t`.
+    fn skip<S: Store>(
+        &mut self,
+        store: &mut S,
+        route: &mut Route<S::Table>,
+        at: &SinkOffset,
+        reason: String,
+    ) -> Result<(), ConnectorError> {
+        if route.applies.replace(false) == Some(false) {
+            return Ok(());
+        }
+        self.update(store, route, |state| state.skip_from(at, reason))
+    }
+
+    /// Applies an insert, an update or a delete to a route that has been examined.
+    #[inline]
+    fn apply<S: Store>(
+        &mut self,
+        store: &mut S,
+        route: &mut Route<S::Table>,
+        record: &SinkRecord<'_>,
+        event: &ChangeEvent<'_>,
+    ) -> Result<(), Problem> {
+        let mut has_key = true;
+        if route.entry.columns.is_none() {
+            let key = parse_key(record)?;
+            let names = key.fields.iter().map(|field| &*field.name);
+            has_key = !key.fields.is_empty();
+            if has_key && !names.clone().eq(&route.entry.state.record_key) {
+                let key: Vec<_> = names.map(String::from).collect();
+                let exists = route.entry.state.table_id.is_some();
+                match key_obstacle::<S>(&route.table, &route.entry, &key).filter(|_| exists) {
+                    Some(reason) if route.is_replay => return Err(reason.into()),
+                    Some(reason) => return Ok(self.skip(store, route, &record.position(), reason)?),
+                    None => self.update(store, route, |state| state.record_key = key)?,
+                }
+            }
+        }
+        let Route { table, entry, .. } = route;
+        let (source, key) = (entry.columns.as_ref(), entry.key().filter(|_| has_key).unwrap_or_default());
+        let may_lack_row = source.is_some_and(|source| source.copying)
+            || matches!(entry.state.gap(), Some(Gap::NoSnapshot | Gap::Dropped));
+        let result = match store.apply(table, &Change { record, event, key, source, may_lack_row }) {
+            Err(Problem::BadRecord(reason)) if source.is_some_and(|source| source.stale) => {
+                return Ok(self.skip(store, route, &record.position(), reason)?);
+            }
+            failed @ Err(Problem::Failed(_)) => return failed,
+            result => result,
+        };
+        if route.entry.state.table_id.is_none() {
+            let id = store.identify(&route.entry.target)?;
+            self.update(store, route, |state| {
+                (state.is_created, state.is_guessed, state.table_id) = (id.is_some(), id.is_some(), id);
+            })?;
+        }
+        result
+    }
+
+    /// Makes a route's table and entry follow an event. Returns whether the event remains to be applied.
+    fn examine<S: Store>(
+        &mut self,
+        store: &mut S,
+        route: &mut Route<S::Table>,
+        record: &SinkRecord<'_>,
+        event: &ChangeEvent<'_>,
+    ) -> Result<bool, Problem> {
+        let header = record.header(COLUMNS_HEADER);
+        let columns = header.map(Columns::parse).transpose()?;
+        let mut entry = self.find_entry(store, route, record, event, columns.as_ref())?;
+        let exists = entry.state.table_id.is_some();
+        // The source repeats a row to deliver a new header. Without a key, the table would take it for another row.
+        let is_repetition = event.is_snapshot_row
+            && entry
+                .columns
+                .as_ref()
+                .zip(columns.as_ref())
+                .is_some_and(|(old, new)| exists && new.keyless && !new.copying && !old.has_shape_of(new));
+
+        let applies = if route.is_replay && exists && entry.state.topic != record.topic().as_str() {
+            self.replay(&mut entry)?
+        } else {
+            self.note_feed(&mut entry.state, record, event, columns.as_ref());
+            self.follow(store, route, &mut entry, record, event, columns)?;
+            entry.state.skip.is_none()
+        };
+        store.describe(&mut route.table, entry.columns.as_ref())?;
+        self.save(store, &mut entry)?;
+        route.applies = entry.state.table_id.is_some().then_some(applies);
+        (route.entry, route.header) = (entry, header.unwrap_or_default().into());
+        Ok(applies && !is_repetition && event.op != Op::Truncate)
+    }
+
+    /// Returns the entry of a route's target, with the ID of the table that exists now. Fails if the table is not this
+    /// source's to write. A claim ends when its table is dropped.
+    fn find_entry<S: Store>(
+        &self,
+        store: &mut S,
+        route: &mut Route<S::Table>,
+        record: &SinkRecord<'_>,
+        event: &ChangeEvent<'_>,
+        columns: Option<&Columns>,
+    ) -> Result<Entry, Problem> {
+        let mut state = State { gap: Some(Gap::NoSnapshot), ..State::default() };
+        self.note_feed(&mut state, record, event, None);
+        let new =
+            Entry { target: route.entry.target.clone(), source: S::label(&route.source), state, ..Entry::default() };
+        let mut entry = Self::claim(store, &new)?;
+        store.reload(&mut route.table)?;
+        let id = store.table_ids(&[&entry.target])?.pop().flatten();
+
+        let origin = columns.and_then(|columns| columns.origin.as_deref());
+        let other_origin = entry.state.origin.clone().zip(origin).filter(|(owner, origin)| owner != origin);
+        if id.is_none() && (entry.source != new.source || other_origin.is_some()) {
+            entry = Entry { target: entry.target, stored: entry.stored, ..new.clone() };
+        } else if entry.source != new.source {
+            return Err(shared_target(&entry.target, &entry.source, &route.source).into());
+        } else if let Some((owner, origin)) = other_origin {
+            // The operator has reset the source pipeline on another server. Stale events can precede its snapshot.
+            let is_same_feed = entry.state.source_pipeline == event.pipeline && entry.state.topic == new.state.topic;
+            if !is_same_feed || event.op != Op::Truncate && !columns.is_some_and(|columns| columns.stale) {
+                return Err(second_origin(&entry.target, &owner, origin, &route.source).into());
+            }
+            entry.state.skip_from(&record.position(), "the source has moved to another server".into());
+        }
+
+        let is_stateless = entry.state.pipeline.is_empty();
+        entry.state.source_table = new.state.source_table;
+        let is_first = !is_stateless && entry.state.table_id.is_none();
+        if is_first || origin.is_some() && origin != entry.state.origin.as_deref() {
+            store.check_not_source(&route.table, event, origin, self.renames.get(&route.source).is_some())?;
+        }
+        if is_stateless && let Some(columns) = &entry.columns {
+            entry.state.is_created = id.is_some() && store.is_as_created(&route.table, columns)?;
+            entry.state.gap = id.is_none().then_some(Gap::Dropped);
+        }
+        entry.state.notice_drop(id.as_deref());
+        if entry.state.table_id.is_some() {
+            entry.state.table_id = id;
+        } else {
+            (entry.state.record_key, entry.state.former_columns) = Default::default();
+            entry.state.table_id = if id.is_some() { store.identify(&entry.target)? } else { None };
+        }
+        Ok(entry)
+    }
+
+    /// Records where a table's events come from.
+    fn note_feed(
+        &self,
+        state: &mut State,
+        record: &SinkRecord<'_>,
+        event: &ChangeEvent<'_>,
+        columns: Option<&Columns>,
+    ) {
+        (state.pipeline, state.topic) = (self.pipeline.clone(), record.topic().to_string());
+        state.source_pipeline = event.pipeline.to_string();
+        state.source_table = match &*event.schema {
+            "" => Quoted(&event.table).to_string(),
+            schema => format!("{}.{}", Quoted(schema), Quoted(&event.table)),
+        };
+        if let Some(columns) = columns {
+            (state.takes_snapshots, state.is_stale) = (columns.snapshot, columns.stale);
+            state.origin = columns.origin.clone().or(state.origin.take());
+        }
+    }
+
+    /// Handles the dead letters of a table that has had newer events, and returns whether to apply them. They would undo
+    /// those events, so a snapshot takes their place if one can be requested. Their headers are old, and are ignored.
+    fn replay(&mut self, entry: &mut Entry) -> Result<bool, ConnectorError> {
+        let is_first = self.replayed.insert(entry.target.clone());
+        if entry.state.replayed_by.replace(self.pipeline.clone()).is_none() {
+            // If the snapshot's rows become dead letters too, a request for each replay would never end.
+            entry.state.is_requested = !is_first;
+        }
+        Ok(entry.state.skip.is_none() && !self.repairs.can_repair(&entry.state)?)
+    }
+
+    /// Applies a `t`, and makes the table follow a header, or starts to skip its events.
+    fn follow<S: Store>(
+        &mut self,
+        store: &mut S,
+        route: &mut Route<S::Table>,
+        entry: &mut Entry,
+        record: &SinkRecord<'_>,
+        event: &ChangeEvent<'_>,
+        columns: Option<Columns>,
+    ) -> Result<(), Problem> {
+        let (is_truncation, at) = (event.op == Op::Truncate, record.position());
+        let (exists, state) = (entry.state.table_id.is_some(), &mut entry.state);
+        if is_truncation {
+            if exists {
+                store.truncate(&route.table)?;
+            }
+            // Without any header, only the next row tells the new key.
+            if exists && state.is_created && state.skip.is_some() && columns.is_none() && entry.columns.is_none() {
+                store.drop_table(&mut route.table)?;
+                (state.table_id, state.record_key) = Default::default();
+            }
+            (state.gap, state.skip, state.replayed_by, state.is_requested) = Default::default();
+            state.truncated_at = Some((at.partition, at.offset));
+            self.repairs.snapshot_began(state);
+        } else if !columns.as_ref().is_some_and(|columns| columns.stale) {
+            // The operator has reset the sink to the event that could not be applied, or to an earlier one.
+            state
+                .skip
+                .take_if(|it| it.topic == at.topic.as_str() && it.partition == at.partition && at.offset <= it.offset);
+        }
+        let stored = || entry.columns.clone().filter(|_| !exists);
+        let Some(new) = columns.or_else(stored).filter(|_| entry.state.skip.is_none()) else { return Ok(()) };
+        if exists
+            && !is_truncation
+            && let Some(reason) = obstacle::<S>(&route.table, entry, &new)
+        {
+            entry.state.skip_from(&at, reason);
+            return Ok(());
+        }
+        let fill = record.header(COLUMNS_HEADER).map(Columns::parse_fill).transpose()?.unwrap_or_default();
+        let parents = new.inherits.iter().map(|(schema, table)| {
+            let parent = [route.source[0].clone(), schema.clone(), table.clone()];
+            store.target_name(&parent, self.renames.get(&parent))
+        });
+        let parents = parents.collect::<Result<Vec<_>, _>>()?;
+
+        // A parent and its child learn of a change one after the other, and cannot differ while they are linked.
+        let is_same =
+            entry.columns.as_ref().is_some_and(|old| old.has_shape_of(&new)) && parents == entry.state.parents;
+        let relinks = !exists || !is_same || is_truncation && needs_rebuild(entry, &new);
+        if relinks {
+            self.set_inheritance(store, entry, false)?;
+        }
+        let table = &mut route.table;
+        let result = match (exists, is_truncation) {
+            (false, _) => store.extend(table, &new, &[]),
+            (true, true) => rebuild(store, table, entry, &new),
+            (true, false) => alter(store, table, entry, &new, &fill),
+        };
+        if result.is_ok() {
+            adopt::<S>(table, entry, new);
+            entry.state.parents = parents;
+            if !exists {
+                (entry.state.is_created, entry.state.is_guessed) = (true, false);
+            }
+            if relinks {
+                entry.state.table_id = store.identify(&entry.target)?;
+            }
+        }
+        if relinks && !matches!(result, Err(Problem::Failed(_))) {
+            self.set_inheritance(store, entry, true)?;
+        }
+        result
+    }
+
+    /// Links a table to its parents and its children, or ends those links.
+    fn set_inheritance(&self, store: &mut impl Store, entry: &Entry, inherits: bool) -> Result<(), ConnectorError> {
+        entry.state.parents.iter().try_for_each(|parent| store.set_inheritance(entry, parent, inherits))?;
+        let mut children = self.entries.values().filter(|child| child.state.parents.contains(&entry.target));
+        children.try_for_each(|child| store.set_inheritance(child, &entry.target, inherits))
+    }
+}

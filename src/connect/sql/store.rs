@@ -1,0 +1,164 @@
+//! What the router needs from a target database. The SQL text and the types are the database's own.
+
+use crate::connect::error::ConnectorError;
+use crate::connect::position::SinkOffset;
+use crate::connect::sink::SinkRecord;
+use crate::connect::sql::columns::Columns;
+use crate::connect::sql::entry::{Entry, StoredEntry};
+use crate::connect::sql::event::ChangeEvent;
+use crate::connect::sql::naming::SourceTable;
+use crate::connect::sql::row::Value;
+
+/// The reason why a record was not written.
+pub(crate) enum Problem {
+    BadRecord(String),
+    Failed(ConnectorError),
+}
+
+impl From<String> for Problem {
+    fn from(reason: String) -> Self {
+        Self::BadRecord(reason)
+    }
+}
+
+impl From<ConnectorError> for Problem {
+    fn from(error: ConnectorError) -> Self {
+        Self::Failed(error)
+    }
+}
+
+/// An insert, an update or a delete.
+pub(crate) struct Change<'a> {
+    pub(crate) record: &'a SinkRecord<'a>,
+    pub(crate) event: &'a ChangeEvent<'a>,
+    /// The names of the key columns. It is empty if the source's key is unknown, or if there is none.
+    pub(crate) key: &'a [String],
+    /// The header that the table follows.
+    #[cfg_attr(not(feature = "postgres"), expect(dead_code, reason = "SQLite's tables keep their headers"))]
+    pub(crate) source: Option<&'a Columns>,
+    /// Whether a snapshot will bring the rows that the table lacks, so that a change of such a row can be left out.
+    pub(crate) may_lack_row: bool,
+}
+
+/// A change with a `stale` header that the database has refused.
+pub(crate) struct Refusal {
+    pub(crate) target: String,
+    pub(crate) position: SinkOffset,
+    pub(crate) reason: String,
+}
+
+/// A new definition for a table that is being emptied.
+#[cfg_attr(not(feature = "postgres"), expect(dead_code, reason = "SQLite replaces the whole table"))]
+pub(crate) struct Rebuild<'a> {
+    pub(crate) source: &'a Columns,
+    /// The name and the last type of each column that came from the source.
+    pub(crate) known: Vec<&'a (String, String)>,
+    /// Whether the sink has created the table. If not, nothing may be dropped.
+    pub(crate) is_created: bool,
+    /// Whether the sink has guessed all columns, so that none is a user's.
+    pub(crate) is_guessed: bool,
+}
+
+/// A target database. After an error other than a bad record, the sink rolls back and drops its router.
+pub(crate) trait Store {
+    /// What the sink has read of a table, which may not exist.
+    type Table;
+
+    /// Returns a source table as `headwater_tables` has it.
+    fn label(source: &SourceTable) -> String;
+
+    /// Returns the name of a source table's target as `headwater_tables` has it. `renamed` is the user's name for it.
+    fn target_name(&self, source: &SourceTable, renamed: Option<&str>) -> Result<String, String>;
+
+    /// Returns the target of a source table, of which nothing is known before it is [reloaded](Self::reload).
+    fn table(&self, source: &SourceTable, renamed: Option<&str>) -> Result<Self::Table, String>;
+
+    /// Reads a table's definition.
+    fn reload(&mut self, table: &mut Self::Table) -> Result<(), Problem>;
+
+    /// Sets the header by which the values for a table are converted.
+    fn describe(&mut self, table: &mut Self::Table, source: Option<&Columns>) -> Result<(), Problem>;
+
+    /// Adds a row to `headwater_tables` unless its target has one. Returns the target's row, which is locked.
+    fn claim(&mut self, entry: &StoredEntry) -> Result<StoredEntry, ConnectorError>;
+
+    /// Replaces a row of `headwater_tables`, if its `columns` is still `old`. It needs no transaction.
+    fn replace(&mut self, entry: &StoredEntry, old: &str) -> Result<(), ConnectorError>;
+
+    /// Returns all rows of `headwater_tables`.
+    fn entries(&mut self) -> Result<Vec<StoredEntry>, ConnectorError>;
+
+    /// Returns `DATABASE/TABLE` for each target that exists. The second part changes when a table is dropped and created
+    /// again. The first changes when the whole database is restored from a dump, which loses no rows.
+    fn table_ids(&mut self, targets: &[&str]) -> Result<Vec<Option<String>>, ConnectorError>;
+
+    /// Makes sure that a table's ID differs from that of any later table of its name, and returns it.
+    fn identify(&mut self, target: &str) -> Result<Option<String>, ConnectorError> {
+        Ok(self.table_ids(&[target])?.pop().flatten())
+    }
+
+    /// Fails if a table that gets its first event from `origin` is the source of that event. The sink would truncate
+    /// it, and then receive its own writes for ever. `is_renamed` is whether the user has named the target.
+    fn check_not_source(
+        &mut self,
+        table: &Self::Table,
+        event: &ChangeEvent<'_>,
+        origin: Option<&str>,
+        is_renamed: bool,
+    ) -> Result<(), ConnectorError>;
+
+    /// Returns whether a table has nothing but what the sink would create for `source`.
+    fn is_as_created(&mut self, table: &Self::Table, source: &Columns) -> Result<bool, ConnectorError>;
+
+    fn has_column(table: &Self::Table, column: &str) -> bool;
+
+    /// Returns whether the table's key is `key`.
+    fn has_key(table: &Self::Table, key: &[String]) -> bool;
+
+    /// Returns whether a user has already converted a column whose type in the source has changed from `old` to `new`.
+    fn is_converted(table: &Self::Table, column: &str, old: &str, new: &str) -> bool;
+
+    /// Creates the table or adds the columns that it lacks, and gives all its rows the values in `fill`.
+    fn extend(&mut self, table: &mut Self::Table, source: &Columns, fill: &[(&str, &Value<'_>)])
+    -> Result<(), Problem>;
+
+    /// Drops a column, unless something else in the database depends on it.
+    fn drop_column(&mut self, table: &mut Self::Table, column: &str) -> Result<(), Problem>;
+
+    /// Follows a change of a column's type from `old` to `new`, which holds every value of `old`.
+    fn widen(&mut self, _table: &mut Self::Table, _column: &str, _old: &str, _new: &str) -> Result<(), Problem> {
+        Ok(())
+    }
+
+    /// Empties a table, at the latest in [`end_truncations`](Self::end_truncations).
+    fn truncate(&mut self, table: &Self::Table) -> Result<(), Problem>;
+
+    /// Ends a run of truncations. Tables that foreign keys connect can only be emptied together.
+    fn end_truncations(&mut self) -> Result<(), ConnectorError> {
+        Ok(())
+    }
+
+    /// Gives a table that has been truncated its new columns, types and key.
+    fn rebuild(&mut self, table: &mut Self::Table, plan: &Rebuild<'_>) -> Result<(), Problem>;
+
+    /// Drops a table that the sink has created.
+    fn drop_table(&mut self, table: &mut Self::Table) -> Result<(), Problem>;
+
+    /// Makes `child` inherit from `parent` or ends that, if both exist and the database allows it.
+    fn set_inheritance(&mut self, _child: &Entry, _parent: &str, _inherits: bool) -> Result<(), ConnectorError> {
+        Ok(())
+    }
+
+    /// Applies a change. It creates the table and adds columns if the row needs them.
+    fn apply(&mut self, table: &mut Self::Table, change: &Change<'_>) -> Result<(), Problem>;
+
+    /// Returns the stale changes that the database has refused after [`apply`](Self::apply) had returned.
+    fn take_refusals(&mut self) -> Result<Vec<Refusal>, ConnectorError> {
+        Ok(Vec::new())
+    }
+
+    /// Returns what in the database's definitions makes these tables differ from their sources.
+    fn warnings(&mut self, _entries: &[&Entry]) -> Result<Vec<String>, ConnectorError> {
+        Ok(Vec::new())
+    }
+}

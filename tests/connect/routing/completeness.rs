@@ -1,0 +1,125 @@
+//! Copies that lack rows or may have wrong ones, and whose rows they are.
+
+use headwater::Start;
+use headwater::connect::OnBadRecord;
+use serde_json::json;
+
+use super::rig::{Rig, Table, assert_contains, finish};
+use crate::support::{LONG, records};
+
+for_both_sinks!(
+    second_server_with_the_same_names_is_refused,
+    reset_source_takes_its_tables_to_a_new_server,
+    table_without_its_snapshot_is_reported_until_one_arrives,
+    deleted_beginning_is_reported_until_a_later_snapshot,
+    deleted_beginning_is_no_problem_for_a_source_without_snapshots,
+    dropped_or_replaced_table_is_reported,
+    replayed_dead_letters_are_reported_and_change_no_columns,
+    value_that_the_column_would_change_is_a_bad_record,
+);
+
+fn t() -> Table {
+    Table::captured("shop.public.t", "*id integer; v text")
+}
+
+fn on_second_server(pipeline: &str) -> Table {
+    let mut table = t().with("origin", "postgresql:2:1");
+    table.source["name"] = json!(pipeline);
+    table
+}
+
+fn second_server_with_the_same_names_is_refused(rig: &mut Rig) {
+    rig.deliver(t().snapshot([r#"{"id":1,"v":"eu"}"#]));
+    let error = rig.failure(on_second_server("us").snapshot([r#"{"id":101,"v":"us"}"#]));
+    assert_contains(
+        &error,
+        "in the database postgresql:1:1, so it cannot also copy the table of that name in postgresql:2:1",
+    );
+    assert_eq!(rig.rows("t"), "1|eu");
+    rig.sql("DELETE FROM headwater_tables");
+    rig.deliver([]);
+    assert_eq!(rig.rows("t"), "101|us");
+}
+
+fn reset_source_takes_its_tables_to_a_new_server(rig: &mut Rig) {
+    rig.deliver(t().snapshot([r#"{"id":1,"v":"old"}"#]));
+    rig.deliver(on_second_server("shop").snapshot([r#"{"id":2,"v":"new"}"#]));
+    assert_contains(&rig.failure([t().insert(r#"{"id":3,"v":"old"}"#)]), "cannot also copy");
+    assert_eq!(rig.rows("t"), "2|new");
+}
+
+fn table_without_its_snapshot_is_reported_until_one_arrives(rig: &mut Rig) {
+    rig.send(t().snapshot([r#"{"id":1,"v":"a"}"#]));
+    rig.start = Start::Latest;
+    rig.deliver([]);
+    let problem = rig.problem([t().insert(r#"{"id":2,"v":"b"}"#), t().update("null", r#"{"id":1},"unchanged":["v"]"#)]);
+    assert_contains(&problem, r#"has not received its snapshot; it needs a new snapshot of "public"."t""#);
+    assert_eq!((rig.problem([]), rig.rows("t")), (problem, "2|b".into()));
+    rig.deliver(t().snapshot([]));
+}
+
+fn deleted_beginning_is_reported_until_a_later_snapshot(rig: &mut Rig) {
+    rig.send(Table::captured("shop.public.unseen", "*id integer").snapshot([r#"{"id":1}"#]));
+    rig.delete_records();
+    let problem = rig.problem(t().snapshot([r#"{"id":1,"v":"a"}"#]));
+    assert_contains(&problem, "the beginning of the topic in was deleted");
+    assert_eq!(rig.problem([t().insert(r#"{"id":2,"v":"b"}"#)]), problem);
+    rig.deliver(t().snapshot([]));
+    rig.deliver([]);
+}
+
+fn deleted_beginning_is_no_problem_for_a_source_without_snapshots(rig: &mut Rig) {
+    let table = t().with("snapshot", false);
+    rig.send([table.insert(r#"{"id":1,"v":"a"}"#)]);
+    rig.delete_records();
+    rig.deliver([table.insert(r#"{"id":2,"v":"b"}"#)]);
+}
+
+fn dropped_or_replaced_table_is_reported(rig: &mut Rig) {
+    const DROPPED: &str = "it was dropped after the sink had written to it";
+    rig.deliver(t().snapshot([r#"{"id":1,"v":"a"}"#]));
+    rig.sql("DROP TABLE t");
+    assert_contains(&rig.problem([t().insert(r#"{"id":2,"v":"b"}"#)]), DROPPED);
+    assert_eq!(rig.rows("t"), "2|b");
+
+    rig.send(t().snapshot([r#"{"id":1,"v":"a"}"#]));
+    let pipeline = rig.run();
+    assert_eq!((pipeline.wait_until_caught_up(LONG), pipeline.status().error), (Ok(()), None));
+    rig.sql("DROP TABLE t");
+    rig.sql("CREATE TABLE t (id integer PRIMARY KEY, v text)");
+    assert_contains(&finish(&pipeline), DROPPED);
+    assert_contains(&rig.problem([]), DROPPED);
+    rig.deliver(t().snapshot([r#"{"id":1,"v":"a"}"#]));
+}
+
+fn replayed_dead_letters_are_reported_and_change_no_columns(rig: &mut Rig) {
+    const REPLAYED: &str = "replayed dead letters can be older than its rows";
+    rig.sql("CREATE TABLE t (id integer PRIMARY KEY, v text, CHECK (id > 0 OR v <> 'bad'))");
+    let wide = Table::captured("shop.public.t", "*id integer; v text; w text");
+    rig.send(t().snapshot([r#"{"id":0,"v":"bad"}"#]).chain([wide.insert(r#"{"id":1,"v":"a","w":"kept"}"#)]));
+    let main = rig.pipeline("copy").topics(["in"]).on_bad_record(OnBadRecord::DeadLetter("dead".into()));
+    assert_eq!(finish(&main.start().expect("started")), "");
+
+    // The replay's transform corrects the row.
+    let correct = |mut record: headwater::OwnedRecord| {
+        record.value = record.value.map(|value| String::from_utf8_lossy(&value).replace("bad", "good").into());
+        record
+    };
+    let replay = || rig.pipeline("replay").topics(["dead"]).map(correct).start().expect("started");
+    assert_contains(&finish(&replay()), REPLAYED);
+    assert_contains(&rig.problem([wide.insert(r#"{"id":2,"v":"b"}"#)]), REPLAYED);
+    assert_eq!(rig.rows("t"), "0|good|\n1|a|kept\n2|b|");
+    rig.deliver(wide.snapshot([]));
+    assert_eq!(finish(&replay()), "");
+}
+
+fn value_that_the_column_would_change_is_a_bad_record(rig: &mut Rig) {
+    rig.sql("CREATE TABLE t (id integer PRIMARY KEY, r double precision, n numeric(20, 2))");
+    let table = Table::captured("shop.public.t", "*id integer; r bigint; n numeric");
+    let rows =
+        [r#"{"id":1,"r":9007199254740993}"#, r#"{"id":2,"n":"1.2345678901234567891"}"#, r#"{"id":3,"r":3,"n":"1.25"}"#];
+    rig.send(table.snapshot(rows));
+    let pipeline = rig.pipeline("copy").topics(["in"]).on_bad_record(OnBadRecord::DeadLetter("dead".into()));
+    finish(&pipeline.start().expect("started"));
+    assert_eq!((rig.rows("t").as_str(), records(&rig.broker, "dead").len()), ("3|3|1.25", 2));
+}

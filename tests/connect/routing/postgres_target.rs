@@ -1,0 +1,181 @@
+//! What only a PostgreSQL target has: an identity of its own, triggers, rules, and types that round.
+
+use std::time::SystemTime;
+
+use headwater::connect::OnBadRecord;
+use headwater::connect::postgres::PostgresSink;
+use headwater::{OwnedRecord, Start};
+
+use super::rig::{Rig, Table, assert_contains, finish};
+use crate::support::{failure, header, records};
+
+const AUDIT: &str = "CREATE TABLE t (id int PRIMARY KEY); CREATE TABLE audit (id int); \
+    CREATE FUNCTION note() RETURNS trigger LANGUAGE plpgsql AS 'BEGIN INSERT INTO audit VALUES (new.id); RETURN new; END'; \
+    CREATE TRIGGER note AFTER INSERT ON t FOR EACH ROW EXECUTE FUNCTION note()";
+const LOADER: &str = "CREATE ROLE loader LOGIN; GRANT ALL ON SCHEMA public TO loader; GRANT ALL ON ALL TABLES IN SCHEMA public TO loader";
+
+fn t() -> Table {
+    Table::captured("shop.public.t", "*id integer")
+}
+
+fn plain(value: String) -> OwnedRecord {
+    OwnedRecord { value: Some(value.into()), timestamp: SystemTime::now().into(), ..OwnedRecord::default() }
+}
+
+impl Rig {
+    fn sink_as(&self, user: &str) -> PostgresSink {
+        PostgresSink::new(self.server().url_as(user, "postgres"))
+    }
+
+    fn run_sink(&self, sink: PostgresSink) -> headwater::connect::Pipeline {
+        let pipeline = self.broker.sink("copy", Start::Earliest, sink).topics(["in"]);
+        pipeline.on_bad_record(OnBadRecord::DeadLetter("dead".into())).start().expect("started")
+    }
+
+    /// Returns the table `t` of the target's own database, under another name for that database.
+    fn own_table(&self) -> Table {
+        let sql = "SELECT 'postgresql:' || system_identifier || ':' || oid FROM pg_control_system(), pg_database \
+                   WHERE datname = current_database()";
+        t().with("origin", self.sql(sql))
+    }
+}
+
+#[test]
+#[ignore = "needs PostgreSQL; run tests/connect/run"]
+fn table_with_the_servers_own_identity_is_refused_until_confirmed() {
+    let rig = Rig::postgres();
+    rig.sql(&format!("CREATE TABLE t AS SELECT 1 AS id; {LOADER}"));
+    rig.send([rig.own_table().truncate()]);
+    assert_contains(&failure(&rig.run_sink(rig.sink_as("loader"))), "source of its own changes");
+    assert_eq!(rig.rows("t"), "1");
+    assert_eq!(finish(&rig.run_sink(rig.sink_as("postgres").schema("copy"))), "");
+    rig.sql("REVOKE EXECUTE ON FUNCTION pg_control_system FROM PUBLIC; CREATE PUBLICATION p FOR TABLE t");
+    rig.sql("SELECT pg_create_logical_replication_slot('s', 'pgoutput')");
+    assert_contains(&failure(&rig.run_sink(rig.sink_as("loader"))), "source of its own changes");
+    assert_eq!(finish(&rig.run_sink(rig.sink_as("loader").rename_table("t", "t"))), "");
+    assert_eq!(rig.rows("t"), "");
+}
+
+#[test]
+#[ignore = "needs PostgreSQL; run tests/connect/run"]
+fn promoted_clone_is_not_its_source() {
+    let mut rig = Rig::postgres();
+    rig.sql("CREATE TABLE t (id int PRIMARY KEY); INSERT INTO t VALUES (1); CREATE PUBLICATION p FOR TABLE t");
+    rig.server_mut().stop();
+    std::fs::write(rig.server().directory().join("data/standby.signal"), "").unwrap();
+    rig.server_mut().start_again();
+    rig.sql("SELECT pg_promote()");
+    rig.deliver(rig.own_table().snapshot([r#"{"id":2}"#]));
+    assert_eq!(rig.rows("t"), "2");
+}
+
+#[test]
+#[ignore = "needs PostgreSQL; run tests/connect/run"]
+fn triggers_are_off_or_reported_unless_the_user_wants_them() {
+    let rig = Rig::postgres();
+    rig.sql(&format!("{AUDIT}; {LOADER}"));
+    rig.send([t().truncate()]);
+    let deliver = |id, sink| {
+        rig.send([t().insert(&format!(r#"{{"id":{id}}}"#))]);
+        finish(&rig.run_sink(sink))
+    };
+    assert_contains(&deliver(1, rig.sink_as("loader")), r#"triggers or rules of "public"."t" (note)"#);
+    assert_eq!(deliver(2, rig.sink_as("loader").replica_role(false)), "");
+    assert_eq!(deliver(3, rig.sink_as("postgres")), "");
+    assert_eq!(deliver(4, rig.sink_as("postgres").replica_role(false)), "");
+    assert_eq!([rig.rows("t"), rig.rows("audit")], ["1\n2\n3\n4", "1\n2\n4"]);
+}
+
+#[test]
+#[ignore = "needs PostgreSQL; run tests/connect/run"]
+fn view_is_written_by_its_trigger() {
+    let rig = Rig::postgres();
+    rig.sql(&AUDIT.replace("TABLE t (id int PRIMARY KEY)", "VIEW t AS SELECT 0 AS id").replace("AFTER", "INSTEAD OF"));
+    rig.deliver([Table::new("shop.public.t", "id integer").insert(r#"{"id":1}"#)]);
+    assert_eq!(rig.rows("audit"), "1");
+}
+
+#[test]
+#[ignore = "needs PostgreSQL; run tests/connect/run"]
+fn triggers_and_rules_run_for_every_appended_row() {
+    let rig = Rig::postgres();
+    rig.sql(&format!("{AUDIT}; CREATE RULE keep AS ON INSERT TO t DO ALSO INSERT INTO audit VALUES (-new.id)"));
+    rig.send((1..=100).map(|id| plain(format!(r#"{{"id":{id}}}"#))));
+    assert_eq!(finish(&rig.run_sink(rig.sink_as("postgres").append_to("t"))), "");
+    assert_eq!(rig.sql("SELECT count(*), sum(id) FROM audit"), "200|0");
+}
+
+#[test]
+#[ignore = "needs PostgreSQL; run tests/connect/run"]
+fn value_that_is_rounded_cut_or_unreadable_is_a_bad_record() {
+    // A type, a value that it holds, and one that it does not.
+    let cases = [
+        ("numeric(10,2)", r#""1.2300""#, r#""1.2345""#),
+        ("numeric(10,2)", "1234e-2", "1234e-3"),
+        ("numeric(10)", r#""NaN""#, "0.5"),
+        ("price", "1.5", "1.55"),
+        ("price[]", "[1.5,null]", r#"[[1],["1.55"]]"#),
+        ("money", r#""-1.25""#, r#""1.255""#),
+        ("integer", "1", "1.5"),
+        ("real", "0.1", "0.123456789"),
+        ("real", "16777216", "16777217"),
+        ("double precision", "0.30000000000000004", r#""0.300000000000000041""#),
+        ("date", r#""2024-02-29T00:00:00""#, r#""2024-02-29T00:00:01""#),
+        ("time(1)", r#""12:00:00.500""#, r#""12:00:00.55""#),
+        ("time", r#""12:00:00""#, r#""2024-02-29 12:00:00""#),
+        ("time", r#""12:00:00+00""#, r#""12:00:00+02""#),
+        ("timestamp", r#""2024-02-29T12:00:00Z""#, r#""2024-02-29T12:00:00-05:30""#),
+        ("timestamptz", r#""2024-02-29T12:00:00.123456+02:00""#, r#""2024-02-29T12:00:00.1234567Z""#),
+        ("timestamptz(0)", r#""infinity""#, r#""0044-03-15T12:00:00.5Z BC""#),
+        ("interval(1)", r#""P1DT-3.5S""#, r#""PT3.55S""#),
+        ("interval day", r#""P1Y2M3D""#, r#""P1DT1M""#),
+        ("interval hour to minute", r#""01:02:00""#, r#""01:02:03""#),
+        ("character(3)", r#""é  ""#, r#""a ""#),
+        ("varchar(3)", r#""a ""#, r#""abc ""#),
+        (r#""char""#, r#""a""#, r#""ab""#),
+        ("name", r#""a""#, &format!("\"{}\"", "x".repeat(64))),
+        ("tsquery", r#""a & b""#, r#""a b""#),
+        ("jsonpath", r#""$.a""#, r#""$..""#),
+        ("hstore", r#""a=>1""#, r#""a=>""#),
+    ];
+    let rig = Rig::postgres();
+    let columns: Vec<_> = cases.iter().enumerate().map(|(at, (kind, ..))| format!("c{at} {kind}")).collect();
+    rig.sql(&format!(
+        "CREATE EXTENSION hstore; CREATE DOMAIN price AS numeric(5,1); CREATE TABLE t ({})",
+        columns.join(", ")
+    ));
+    let row = |at, value| format!(r#"{{"c{at}":{value}}}"#);
+    rig.send(cases.iter().enumerate().flat_map(|(at, (_, good, bad))| [row(at, good), row(at, bad)]).map(plain));
+    finish(&rig.run_sink(rig.sink_as("postgres").append_to("t")));
+    let letters = records(&rig.broker, "dead");
+    let dead: Vec<_> = letters.iter().map(|it| String::from_utf8_lossy(it.value.as_deref().unwrap())).collect();
+    assert_eq!(dead, cases.iter().enumerate().map(|(at, (.., bad))| row(at, bad)).collect::<Vec<_>>());
+    assert_contains(&header(&letters[0], "hw-error").unwrap(), r#"column "c0" would be rounded or cut"#);
+    assert_eq!(rig.sql("SELECT count(*) FROM t"), cases.len().to_string());
+}
+
+#[test]
+#[ignore = "needs PostgreSQL; run tests/connect/run"]
+fn key_that_is_an_exclusion_constraint_finds_its_rows() {
+    let rig = Rig::postgres();
+    // Version 18 has keys of this kind.
+    let key = match rig.sql("SHOW server_version_num").parse::<u32>().unwrap() {
+        180_000.. => "PRIMARY KEY (id, valid WITHOUT OVERLAPS)",
+        _ => "EXCLUDE USING gist (id WITH =, valid WITH &&)",
+    };
+    rig.sql(&format!("CREATE TABLE t (id int4range, valid int4range, v text, {key})"));
+    let rows = [r#"{"id":"[1,2)","valid":"[1,5)","v":"a"}"#, r#"{"id":"[1,2)","valid":"[1,5)","v":"b"}"#];
+    rig.deliver(Table::captured("shop.public.t", "*id int4range; *valid int4range; v text").snapshot(rows));
+    assert_eq!(rig.rows("t"), "[1,2)|[1,5)|b");
+}
+
+#[test]
+#[ignore = "needs PostgreSQL; run tests/connect/run"]
+fn snapshot_keeps_a_users_column_and_view_on_a_created_table() {
+    let rig = Rig::postgres();
+    let table = |columns| Table::captured("shop.public.t", columns);
+    rig.deliver(table("*id integer; a text; b text; c integer").snapshot([]));
+    rig.sql("ALTER TABLE t ADD own text DEFAULT 'own'; CREATE VIEW v AS SELECT b FROM t");
+    rig.deliver(table("*id integer; c text").snapshot([r#"{"id":1,"c":"x"}"#]));
+    assert_eq!(rig.rows("t"), "1||x|own");
+}
