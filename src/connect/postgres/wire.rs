@@ -77,6 +77,8 @@ pub(super) struct Wire {
     /// The part of `input` that has been received and not yet returned.
     unread: Range<usize>,
     patience: Patience,
+    /// Whether a wait for an answer was given up. That answer would be taken for the next query's.
+    is_abandoned: bool,
 }
 
 impl Wire {
@@ -93,7 +95,14 @@ impl Wire {
                 Err(RecvTimeoutError::Disconnected) => return Err(patience.failed(&ErrorKind::Other.into())),
             }
         };
-        Ok(Self { socket, output: BytesMut::new(), input: vec![0; BUFFER_BYTES], unread: 0..0, patience })
+        Ok(Self {
+            socket,
+            output: BytesMut::new(),
+            input: vec![0; BUFFER_BYTES],
+            unread: 0..0,
+            patience,
+            is_abandoned: false,
+        })
     }
 
     pub(super) fn end_login(&mut self) {
@@ -115,6 +124,9 @@ impl Wire {
 
     /// Sends the queued messages.
     pub(super) fn flush(&mut self) -> Result<(), PostgresError> {
+        if self.is_abandoned {
+            return Err(self.patience.failed(&ErrorKind::TimedOut.into()));
+        }
         let mut output = std::mem::take(&mut self.output);
         let mut rest = &output[..];
         let result = self.repeat(|wire| {
@@ -138,7 +150,7 @@ impl Wire {
             match self.receive_within(TICK)? {
                 Some(message) => return Ok(message),
                 None if self.unread.len() > received => deadline = None,
-                None => self.patience.check(&mut deadline)?,
+                None => self.patience.check(&mut deadline).inspect_err(|_| self.is_abandoned = true)?,
             }
         }
     }

@@ -13,72 +13,87 @@ const PARTED: &str = "CREATE TABLE t (id int PRIMARY KEY, n int) PARTITION BY RA
 const TYPED: &str = "CREATE TYPE e AS ENUM ('x', 'y'); CREATE TYPE f AS ENUM ('x'); CREATE DOMAIN d AS f[];
     CREATE TABLE t (id int PRIMARY KEY, e e, d d); INSERT INTO t VALUES (1, 'x', '{x}')";
 
+/// When a migration needs a snapshot.
+#[derive(PartialEq)]
+enum Needs {
+    Never,
+    IfStopped,
+    Always,
+}
+use Needs::{Always, IfStopped, Never};
+
 /// The table, the statements, and whether they need a snapshot.
-const MIGRATIONS: &[(&str, &str, bool)] = &[
-    (PLAIN, "ALTER TABLE t ADD plan text NOT NULL DEFAULT 'free'", false),
+const MIGRATIONS: &[(&str, &str, Needs)] = &[
+    (PLAIN, "ALTER TABLE t ADD plan text NOT NULL DEFAULT 'free'", Never),
     (
         PLAIN,
         "UPDATE t SET n = 5; ALTER TABLE t ADD a int[] DEFAULT '{7}', ADD b int; ALTER TABLE t ALTER a SET DEFAULT '{8}'; INSERT INTO t VALUES (3)",
-        false,
+        Never,
     ),
     (
         PLAIN,
         "ALTER TABLE t ALTER s TYPE varchar(20), ALTER n SET NOT NULL, ALTER n SET DEFAULT 4; CREATE INDEX ON t (n)",
-        false,
+        Never,
     ),
-    (PLAIN, "CLUSTER t USING t_pkey; TRUNCATE t; INSERT INTO t VALUES (3)", false),
-    (PLAIN, "ALTER TABLE t REPLICA IDENTITY FULL; DELETE FROM t WHERE id = 1", false),
-    (PLAIN, "ALTER TABLE t ALTER n TYPE int USING n * 100", true),
-    (PLAIN, "ALTER TABLE t ADD serial serial", true),
-    (PLAIN, "ALTER TABLE t DROP s, ADD s varchar(9)", true),
+    (PLAIN, "CLUSTER t USING t_pkey; TRUNCATE t; INSERT INTO t VALUES (3)", Never),
+    (PLAIN, "ALTER TABLE t REPLICA IDENTITY FULL; DELETE FROM t WHERE id = 1", Never),
+    (PLAIN, "ALTER TABLE t ALTER n TYPE int USING n * 100", Always),
+    (PLAIN, "ALTER TABLE t ADD serial serial", Always),
+    (PLAIN, "ALTER TABLE t DROP s, ADD s varchar(9)", Always),
     (
         PLAIN,
         "ALTER TABLE t ADD m int; UPDATE t SET m = 100 * n WHERE id = 1; ALTER TABLE t DROP n; ALTER TABLE t RENAME m TO n",
-        true,
+        Always,
     ),
     (
         PLAIN,
         "ALTER TABLE t ADD x int DEFAULT 1; INSERT INTO t VALUES (3); ALTER TABLE t DROP x, ADD x int DEFAULT 2",
-        true,
+        Always,
     ),
-    (PLAIN, "ALTER TABLE t RENAME n TO m", true),
-    (PLAIN, "ALTER TABLE t RENAME n TO m; INSERT INTO t VALUES (3, 3); ALTER TABLE t RENAME m TO n", true),
+    (PLAIN, "ALTER TABLE t RENAME n TO m", Always),
+    (PLAIN, "ALTER TABLE t RENAME n TO m; INSERT INTO t VALUES (3, 3); ALTER TABLE t RENAME m TO n", Always),
     (
         PLAIN,
         "ALTER TABLE t DROP CONSTRAINT t_pkey, REPLICA IDENTITY FULL; INSERT INTO t VALUES (1, 9); DELETE FROM t WHERE n = 9; ALTER TABLE t ADD PRIMARY KEY (id)",
-        true,
+        Always,
     ),
-    (PARTED, "CREATE TABLE n PARTITION OF t DEFAULT; INSERT INTO t VALUES (21, 1)", false),
-    (PARTED, "CREATE TABLE n (LIKE c INCLUDING ALL); COMMIT; ALTER TABLE t ATTACH PARTITION n DEFAULT", false),
-    (PARTED, "ALTER TABLE t ADD plan text DEFAULT 'free'", false),
-    (PARTED, "INSERT INTO c VALUES (21, 1); ALTER TABLE t ATTACH PARTITION c DEFAULT", true),
+    (PARTED, "CREATE TABLE n PARTITION OF t DEFAULT; INSERT INTO t VALUES (21, 1)", IfStopped),
+    (PARTED, "CREATE TABLE n (LIKE c INCLUDING ALL); COMMIT; ALTER TABLE t ATTACH PARTITION n DEFAULT", Never),
+    (PARTED, "ALTER TABLE t ADD plan text DEFAULT 'free'", Never),
+    (PARTED, "INSERT INTO c VALUES (21, 1); ALTER TABLE t ATTACH PARTITION c DEFAULT", Always),
     (
         PARTED,
         "CREATE TABLE n (LIKE c INCLUDING ALL); INSERT INTO n VALUES (21, 1); ALTER TABLE t ATTACH PARTITION n DEFAULT",
-        true,
+        Always,
     ),
     (
         PARTED,
         "ALTER TABLE t ATTACH PARTITION c DEFAULT; INSERT INTO t VALUES (21, 1); ALTER TABLE t DETACH PARTITION c",
-        true,
+        Always,
     ),
-    (PARTED, "ALTER TABLE t DETACH PARTITION a; UPDATE a SET n = 2; ALTER TABLE t ATTACH PARTITION a DEFAULT", true),
-    (PARTED, "ALTER TABLE a SET UNLOGGED; UPDATE t SET n = 2; ALTER TABLE a SET LOGGED", true),
-    (PARTED, "TRUNCATE a", true),
-    (PARTED, "DROP TABLE b", true),
-    (TYPED, "ALTER TYPE e ADD VALUE 'z'; COMMIT; INSERT INTO t VALUES (2, 'z')", false),
-    (TYPED, "ALTER TYPE e RENAME VALUE 'x' TO 'w'", true),
-    (TYPED, "ALTER TYPE f RENAME VALUE 'x' TO 'w'", true),
+    (PARTED, "ALTER TABLE t DETACH PARTITION a; UPDATE a SET n = 2; ALTER TABLE t ATTACH PARTITION a DEFAULT", Always),
+    (PARTED, "ALTER TABLE a SET UNLOGGED; UPDATE t SET n = 2; ALTER TABLE a SET LOGGED", Always),
+    (PLAIN, "ALTER TABLE t DROP n", IfStopped),
+    (
+        PLAIN,
+        "CREATE TYPE f AS ENUM ('x'); ALTER TABLE t ADD f f[]; UPDATE t SET f = '{x}'; ALTER TYPE f RENAME VALUE 'x' TO 'w'",
+        Always,
+    ),
+    (PARTED, "TRUNCATE a", Always),
+    (PARTED, "DROP TABLE b", Always),
+    (TYPED, "ALTER TYPE e ADD VALUE 'z'; COMMIT; INSERT INTO t VALUES (2, 'z')", Never),
+    (TYPED, "ALTER TYPE e RENAME VALUE 'x' TO 'w'", Always),
+    (TYPED, "ALTER TYPE f RENAME VALUE 'x' TO 'w'", Always),
     (
         TYPED,
         "ALTER TYPE e ADD VALUE 'z'; COMMIT; INSERT INTO t VALUES (2, 'z'); ALTER TYPE e RENAME VALUE 'z' TO 'w'",
-        true,
+        Always,
     ),
 ];
 
 fn migrate(is_stopped: bool) {
     let shop = Shop::new("SELECT");
-    let script = |part: fn(&(&'static str, &'static str, bool)) -> &'static str| {
+    let script = |part: fn(&(&'static str, &'static str, Needs)) -> &'static str| {
         let each = MIGRATIONS.iter().enumerate();
         String::from_iter(each.map(|(index, case)| {
             format!("CREATE SCHEMA IF NOT EXISTS s{index}; SET search_path = s{index}; {}; COMMIT;", part(case))
@@ -97,10 +112,10 @@ fn migrate(is_stopped: bool) {
         pipeline = shop.spawn(source());
     }
     pipeline.wait_until_caught_up(LONG).expect("caught up");
-    for (table, (_, statements, needs_snapshot)) in tables.iter().zip(MIGRATIONS) {
+    for (table, (_, statements, needs)) in tables.iter().zip(MIGRATIONS) {
         let snapshots = shop.assert_copy_is_equal(table);
         // A running source may see a state in the middle, and then take two snapshots.
-        assert_eq!(snapshots > 1, *needs_snapshot, "{statements}");
+        assert_eq!(snapshots > 1, *needs == Always || *needs == IfStopped && is_stopped, "{statements}");
     }
     assert_eq!(pipeline.status().error, None);
 }
@@ -185,4 +200,47 @@ fn without_snapshots_a_conversion_is_reported_until_one_is_requested() {
     pipeline.snapshot("*").unwrap();
     pipeline.wait_until_caught_up(LONG).unwrap();
     assert_eq!((shop.assert_copy_is_equal("public.t"), pipeline.status().error), (1, None));
+}
+
+/// Recovery loses the command IDs that tell an attached table from a new partition.
+#[test]
+#[ignore = "needs PostgreSQL; run tests/connect/run"]
+fn table_that_is_filled_and_attached_just_before_a_crash_arrives() {
+    let shop = Shop::new(PARTED);
+    shop.run(shop.source(&["t"]));
+    shop.sql(
+        "CREATE TABLE n (LIKE c INCLUDING ALL); INSERT INTO n VALUES (21, 1); ALTER TABLE t ATTACH PARTITION n DEFAULT",
+    );
+    shop.server().crash();
+    shop.server().start_again();
+    shop.run(shop.source(&["t"]));
+    shop.assert_copy_is_equal("public.t");
+}
+
+#[test]
+#[ignore = "needs PostgreSQL; run tests/connect/run"]
+fn changes_before_a_drop_are_stored_although_the_catalog_is_read_first() {
+    let shop = Shop::new(&format!("{ITEMS}; {PLAIN}; INSERT INTO items SELECT generate_series(1, 20)"));
+    shop.run(shop.midway(shop.source(&["public.*"]), |shop: &Shop| {
+        shop.sql("INSERT INTO items VALUES (0); DROP TABLE items; SELECT pg_sleep(1.1)");
+        Ok(())
+    }));
+    assert_eq!(shop.summary().last().unwrap(), "c items 0");
+}
+
+#[test]
+#[ignore = "needs PostgreSQL; run tests/connect/run"]
+fn without_snapshots_the_source_waits_for_a_table_and_copies_only_a_new_one() {
+    let shop = Shop::new(&format!("{ITEMS}; CREATE SCHEMA s; SET search_path = s; {PLAIN}"));
+    shop.run(shop.source(&["items"]).snapshot(Snapshot::Never));
+    shop.sql("INSERT INTO items VALUES (1); ALTER TABLE items RENAME TO away");
+    let pipeline = shop.spawn(shop.source(&["items", "later"]).snapshot(Snapshot::Never));
+    until("a retry", || pipeline.status().error.is_some_and(|error| error.contains("public.items does not exist")));
+    shop.sql("ALTER TABLE away RENAME TO items");
+    pipeline.wait_until_caught_up(LONG).unwrap();
+    shop.sql("CREATE TABLE later (id int PRIMARY KEY); INSERT INTO later VALUES (2)");
+    pipeline.wait_until_caught_up(LONG).unwrap();
+    pipeline.stop(LONG).unwrap();
+    shop.run(shop.source(&["items", "later", "s.*"]).snapshot(Snapshot::Never));
+    assert_eq!(shop.summary(), ["c items 1", "t later", "r later 2"]);
 }

@@ -192,3 +192,21 @@ fn timeouts_and_defaults_of_the_role_do_not_apply() {
     pipeline.wait_until_caught_up(LONG).unwrap();
     assert_eq!((shop.end_offset(), pipeline.status().errors), (50_002, 0));
 }
+
+#[test]
+#[ignore = "needs PostgreSQL; run tests/connect/run"]
+fn partitions_that_would_fill_the_lock_table_together_need_their_own_grants() {
+    let shop = Shop::on(
+        Server::start_with(&["max_locks_per_transaction=10", "max_connections=10"]),
+        "CREATE ROLE cdc LOGIN REPLICATION; CREATE TABLE t (id int PRIMARY KEY) PARTITION BY LIST (id);
+         GRANT SELECT ON t TO cdc; CREATE PUBLICATION headwater_shop FOR TABLE t WITH (publish_via_partition_root);
+         CREATE TABLE rest PARTITION OF t DEFAULT; INSERT INTO t VALUES (0)",
+    );
+    shop.run(shop.source_as("cdc", &["t"]));
+    assert_eq!(shop.summary(), ["t t", "r t 0"]);
+    shop.sql("DO $$ BEGIN FOR n IN 1..30 LOOP EXECUTE format('CREATE TABLE t%s PARTITION OF t FOR VALUES IN (%1$s)', n); END LOOP; END $$");
+    let error = shop.source_as("cdc", &["t"]).check("shop").unwrap_err().to_string();
+    assert!(error.contains("grant SELECT on each, such as public.rest"), "{error}");
+    shop.sql("GRANT SELECT ON ALL TABLES IN SCHEMA public TO cdc");
+    shop.source_as("cdc", &["t"]).check("shop").unwrap();
+}

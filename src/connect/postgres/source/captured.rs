@@ -113,7 +113,8 @@ impl Captured {
             Difference::Columns { added, dropped } => (added, dropped),
         };
         self.dropped.extend(dropped);
-        let reuses_name = added.iter().any(|new| self.dropped.iter().any(|old| old.name == new.name));
+        let reuses_name =
+            added.iter().any(|new| self.dropped.iter().chain(&self.added).any(|old| old.name == new.name));
         // Without a key, a repeated row would be a second row.
         let cannot_repeat = self.table.key.columns.is_empty() && snapshot == Snapshot::Initial;
         if reuses_name || cannot_repeat || self.phase != Phase::Current {

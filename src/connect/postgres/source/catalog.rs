@@ -29,6 +29,7 @@ pub(super) struct Catalog {
     /// The tables that the source can add to its own publication.
     pub(super) unpublished: Vec<Table>,
     pub(super) refusals: Vec<Refusal>,
+    pub(super) is_standby: bool,
 }
 
 /// The reason why a table is not captured.
@@ -37,6 +38,8 @@ pub(super) struct Refusal {
     pub(super) name: Option<TableName>,
     /// Whether the options name the table. A pipeline does not begin with such a refusal.
     pub(super) is_listed: bool,
+    /// Whether no table has the name.
+    pub(super) is_missing: bool,
     pub(super) reason: String,
 }
 
@@ -57,6 +60,8 @@ struct Class {
     is_owned: bool,
     has_schema_access: bool,
     has_row_security: bool,
+    /// The locks that a query takes on it and its indexes.
+    locks: u64,
 }
 
 /// What every table's checks need.
@@ -66,6 +71,8 @@ struct Reader<'a> {
     role: String,
     is_standby: bool,
     may_create: bool,
+    /// The size of the server's lock table.
+    locks_max: u64,
     publication_name: &'a str,
     publication: Option<&'a Publication>,
 }
@@ -102,7 +109,8 @@ impl Catalog {
         }
 
         let session = single(sql.query(
-            "SELECT quote_ident(current_user), pg_is_in_recovery(), has_database_privilege(current_database(), 'CREATE')",
+            "SELECT quote_ident(current_user), pg_is_in_recovery(), has_database_privilege(current_database(), 'CREATE'),
+                 current_setting('max_locks_per_transaction')::int8 * current_setting('max_connections')::int8",
         )?);
         let reader = Reader {
             version: sql.server_version(),
@@ -110,6 +118,7 @@ impl Catalog {
             role: session.text(0).into(),
             is_standby: session.flag(1),
             may_create: session.flag(2),
+            locks_max: session.parse(3)?,
             publication_name: &publication_name,
             publication: publication.as_ref(),
         };
@@ -131,7 +140,9 @@ impl Catalog {
                         (false, Some(obstacle)) => unowned.push((table, obstacle)),
                     }
                 }
-                Err(reason) => catalog.refusals.push(Refusal { name: Some(name.clone()), is_listed, reason }),
+                Err(reason) => {
+                    catalog.refusals.push(Refusal { name: Some(name.clone()), is_listed, is_missing: false, reason })
+                }
             }
         }
         let names = catalog.unpublished.iter().chain(unowned.iter().map(|(table, _)| table)).map(|it| it.name.clone());
@@ -143,19 +154,19 @@ impl Catalog {
             let reason = format!(
                 "cannot add {name} to the publication {publication_name}, because {obstacle}; have an administrator run {statement}"
             );
-            catalog.refusals.push(Refusal { name: Some(name), is_listed, reason });
+            catalog.refusals.push(Refusal { name: Some(name), is_listed, is_missing: false, reason });
         }
         for (table, column) in &exclusions {
             let is_known = |(class, _): &(&Class, bool)| class.member.name == *table;
             if !selected.iter().any(is_known) && !catalog.refusals.iter().any(|it| it.name.as_ref() == Some(table)) {
                 let reason = format!("`exclude_columns` names the column {column:?} of {table}, which is not captured");
-                catalog.refusals.push(Refusal { name: None, is_listed: true, reason });
+                catalog.refusals.push(Refusal { name: None, is_listed: true, is_missing: false, reason });
             }
         }
         // A sink cannot make a table inherit from one that it does not get.
         let captured = HashSet::<u32>::from_iter(catalog.tables.iter().map(|table| table.oid));
         catalog.tables.iter_mut().for_each(|table| table.parents.retain(|(oid, _)| captured.contains(oid)));
-        Ok(Self { publication, ..catalog })
+        Ok(Self { publication, is_standby: session.flag(1), ..catalog })
     }
 
     /// Returns the selected tables in the order of the options, and whether each is listed.
@@ -190,7 +201,8 @@ impl Catalog {
                     (None, format!("the schema {schema:?} does not exist; create it, or correct `tables`"))
                 }
             };
-            self.refusals.push(Refusal { name: name.cloned(), is_listed: true, reason });
+            let is_missing = name.is_some_and(|name| !by_name.contains_key(name));
+            self.refusals.push(Refusal { name: name.cloned(), is_listed: true, is_missing, reason });
         }
         // The others have come in through a schema or a parent. A session's temporary table can have a parent too.
         let is_wanted =
@@ -298,7 +310,7 @@ impl Reader<'_> {
             parents: Vec::new(),
             has_uniform_identity: leaves.clone().all(|leaf| (leaf.identity == "f") == (class.identity == "f")),
             key: Key { is_ordered, ..class.key.clone() },
-            unreadable: self.unreadable(class, sent.clone().all(|it| it.is_readable)),
+            unreadable: self.unreadable(members, sent.clone().all(|it| it.is_readable)),
             is_plain: !sent.clone().any(|it| it.is_generated),
             columns: sent.map(|it| it.column.clone()).collect(),
             dropped: attributes.iter().filter(|it| it.is_dropped).map(|it| it.column.number).collect(),
@@ -311,14 +323,21 @@ impl Reader<'_> {
     }
 
     /// Returns the reason why a snapshot would not see every row and every published column.
-    fn unreadable(&self, class: &Class, has_columns: bool) -> Option<String> {
-        let (role, name) = (&self.role, &class.member.name);
+    fn unreadable(&self, members: &[&Class], has_columns: bool) -> Option<String> {
+        let (role, class, name) = (&self.role, members[0], &members[0].member.name);
+        let denied = members[1..].iter().find(|member| member.kind == "r" && !member.member.is_readable);
+        let needs_many_locks = members.iter().map(|member| member.locks).sum::<u64>() > self.locks_max / 2;
         let advice = if !class.has_schema_access {
             format!("run GRANT USAGE ON SCHEMA {} TO {role}", show(&name.schema))
         } else if !has_columns {
             format!("run GRANT SELECT ON {name} TO {role}")
         } else if class.has_row_security {
             format!("row-level security would hide rows; run ALTER ROLE {role} BYPASSRLS")
+        } else if let Some(Class { member, .. }) = denied.filter(|_| needs_many_locks) {
+            format!(
+                "reading all partitions at once could fill the server's lock table; grant SELECT on each, such as {}",
+                member.name
+            )
         } else {
             return None;
         };
@@ -372,7 +391,8 @@ fn read_classes(sql: &mut Connection, selectors: &[Selector]) -> Result<BTreeMap
              JOIN pg_attribute ON attrelid = c.oid AND attnum = number WHERE place <= indnkeyatts),
             (SELECT min(oid) FROM pg_constraint WHERE conrelid = c.oid AND conindid = indexrelid AND contype IN ('p', 'u')),
             indisunique AND NOT indisexclusion, pg_has_role(relowner, 'USAGE'), has_schema_privilege(relnamespace, 'USAGE'),
-            relrowsecurity AND row_security_active(c.oid), has_table_privilege(c.oid, 'SELECT')
+            relrowsecurity AND row_security_active(c.oid), has_table_privilege(c.oid, 'SELECT'),
+            (SELECT count(*) + 1 FROM pg_index WHERE indrelid = c.oid)
         FROM tree JOIN pg_class c USING (oid) JOIN pg_namespace n ON n.oid = relnamespace
         LEFT JOIN pg_type t ON t.oid = reltype
         LEFT JOIN pg_index ON indrelid = c.oid AND indisvalid AND indimmediate
@@ -410,6 +430,7 @@ impl Class {
             is_owned: row.flag(18),
             has_schema_access: row.flag(19),
             has_row_security: row.flag(20),
+            locks: row.parse(22)?,
         })
     }
 }

@@ -32,14 +32,21 @@ use crate::connect::source::{RetentionProbe, Source};
 ///
 /// # Migrations
 /// PostgreSQL publishes no DDL, so the source reads the catalog once a second while transactions commit, or as seldom as
-/// every ten seconds if that is slow. An added or dropped column, a longer `varchar`, a new enum label and a new or empty
-/// partition need no snapshot. After an added or dropped column the source repeats one row, so that sinks learn of it.
-/// After any other change of a table's content that sends no rows, it takes a new snapshot of that table.
+/// every ten seconds if that is slow. After a change of a table's content that sends no rows, it takes a new snapshot of
+/// that table. That includes dropping, detaching or truncating a partition. These need no snapshot:
 ///
-/// Such a snapshot needs a second replication slot for a moment. It reads in key order for two seconds at a time, lets
-/// the changes of all tables through in between, and resumes after a crash. A table without a key, or with a key of an
-/// uncommon type, is read in one piece. A snapshot locks one table or partition at a time, which makes `ALTER TABLE` and
-/// `TRUNCATE` wait. If the log is full meanwhile, it gives way.
+/// - An added column, unless the table is rewritten, has no key, or the type contains a composite type or an enum. The
+///   source repeats one row, so that sinks learn of the column and of the value that old rows have in it.
+/// - A column that is dropped while the pipeline runs, in the same way.
+/// - A longer `varchar`, a higher precision, and a new label of a column's own enum type.
+/// - A new partition that is empty, or that is created with `PARTITION OF` while the pipeline runs.
+///
+/// The source does not notice a partition that one transaction creates, fills and truncates.
+///
+/// A later snapshot needs a second replication slot for a moment. It reads in key order, lets the changes of all tables
+/// through every 2 to 30 seconds, and resumes after a crash. A table without a key, or with a key of an uncommon type, is
+/// read in one piece. A snapshot locks one table or partition at a time, which makes `ALTER TABLE` and `TRUNCATE` wait.
+/// If the log is full meanwhile, it gives way.
 ///
 /// A table that is missing or has lost its key raises a warning, and the other tables go on. PostgreSQL refuses the
 /// updates of a published table without a key, so the source takes it out of its own publication until it has one again.
@@ -180,7 +187,7 @@ impl Source for PostgresSource {
 
     fn confirm(&mut self, durable: &Checkpoint) -> Result<(), ConnectorError> {
         match (&mut self.session, Progress::decode(Some(durable))?) {
-            (Some(session), Some(durable)) => session.confirm(durable.lsn),
+            (Some(session), Some(durable)) => session.confirm(&durable),
             _ => Ok(()),
         }
     }

@@ -6,6 +6,7 @@
 use std::collections::HashMap;
 use std::sync::Arc;
 
+use crate::connect::postgres::source::options::Snapshot;
 use crate::connect::postgres::source::table::{Column, Fill, Member, Table, type_family};
 
 /// What has happened to a table between two reads of the catalog.
@@ -61,12 +62,13 @@ impl Signature {
     }
 }
 
-/// Compares the definition `earlier`, which had `signature`, with the present one. `is_empty` tells whether a partition
-/// has no rows.
+/// Compares the definition `earlier`, which had `signature`, with the present one. `is_streamed` tells whether a new
+/// partition has no rows that the stream lacks.
 pub(super) fn compare<E>(
     (earlier, signature): (&Table, Signature),
     now: &Table,
-    mut is_empty: impl FnMut(&Member) -> Result<bool, E>,
+    snapshot: Snapshot,
+    mut is_streamed: impl FnMut(&Member) -> Result<bool, E>,
 ) -> Result<Difference, E> {
     let content = |reason: &str| Ok(Difference::Content(reason.into()));
     if earlier.membership != now.membership {
@@ -85,14 +87,15 @@ pub(super) fn compare<E>(
     }
     for member in new.into_iter().filter(|member| member.file != 0 || !member.is_born_partition) {
         // A table's first file has the table's OID. With another, it may have lost rows that the stream has sent.
-        if member.file != member.oid || !(member.is_born_partition || is_empty(member)?) {
+        if member.file != member.oid || !is_streamed(member)? {
             return content(&format!("the partition {} was attached or truncated", member.name));
         }
     }
     // `VACUUM FULL` and `TRUNCATE` leave the columns alone. But the truncation of a partition is not published, and
-    // neither are the changes of a table while it is unlogged.
+    // neither are the changes of a table while it is unlogged. Without snapshots, the second doubt would turn each
+    // `TRUNCATE` into a lasting warning.
     let may_be_rewritten = now.is_partitioned()
-        || !now.membership.is_direct
+        || !now.membership.is_direct && snapshot == Snapshot::Initial
         || Signature::of(now).column_versions != signature.column_versions;
     if may_be_rewritten && files(kept.into_iter()) != signature.files {
         return content("it was rewritten or truncated");
@@ -111,7 +114,9 @@ fn compare_columns(earlier: &Table, now: &Table) -> Result<Difference, String> {
         }
     }
     let added = Vec::from_iter(now.columns.iter().filter(|new| find(earlier, new.number).is_none()).cloned());
-    let has_unknown_values = |new: &&Column| new.number <= earlier.last_column || new.fill == Fill::Mixed;
+    // A type that has parts may have changed since the stream sent the column's first values.
+    let has_unknown_values =
+        |new: &&Column| new.number <= earlier.last_column || new.fill == Fill::Mixed || parts(new) != 0;
     if let Some(new) = added.iter().find(has_unknown_values) {
         return Err(format!("the column {:?} was added", new.name));
     }

@@ -12,10 +12,14 @@ use crate::connect::postgres::source::row::{Fields, single};
 use crate::connect::postgres::source::slot::{self, Lifetime};
 use crate::connect::postgres::source::snapshot::SnapshotReader;
 use crate::connect::postgres::source::watch::Watch;
-use crate::platform::time::Deadline;
+use crate::platform::time::{Deadline, Stopwatch};
 
 /// How far the stream stays behind the end of the WAL, at least.
 const DELAY: Duration = Duration::from_millis(250);
+
+/// How long a snapshot keeps the stream waiting. Within these bounds it takes as long as its slot did, so that long
+/// transactions do not reduce it to a trickle.
+const READ_TIMES: (Duration, Duration) = (Duration::from_secs(2), Duration::from_secs(30));
 
 /// A temporary slot that the server is creating.
 pub(super) struct Export {
@@ -25,8 +29,7 @@ pub(super) struct Export {
     pub(super) limit: Lsn,
     /// The next limit, and the time at which it takes effect.
     next: (Lsn, Deadline),
-    /// The time from which the status says what the slot waits for.
-    slow_at: Deadline,
+    timer: Stopwatch,
     is_standby: bool,
 }
 
@@ -37,14 +40,16 @@ impl Export {
         let row = single(replication.query("SELECT pg_backend_pid(), pg_is_in_recovery()")?);
         let (name, limit) = (format!("headwater_snapshot_{}", row.text(0)), slot::wal_end(&mut watch.sql)?);
         slot::request(&mut replication, &name, Lifetime::Session)?;
-        let (next, slow_at) = ((limit, Deadline::after(DELAY)), Deadline::after(slot::SLOW_CREATION));
-        Ok(Self { replication, name, limit, next, slow_at, is_standby: row.flag(1) })
+        let (next, timer) = ((limit, Deadline::after(DELAY)), Stopwatch::start());
+        Ok(Self { replication, name, limit, next, timer, is_standby: row.flag(1) })
     }
 
     /// Waits up to `wait` for the slot, and returns its snapshot.
     pub(super) fn poll(&mut self, watch: &mut Watch, wait: Duration) -> Result<Option<SnapshotReader>, ConnectorError> {
+        let waited = Duration::from_nanos(self.timer.elapsed_ns());
         if self.replication.has_reply(wait)? {
-            let reader = SnapshotReader::import(watch, &slot::await_start(&mut self.replication)?, false)?;
+            let read_time = Some(waited.clamp(READ_TIMES.0, READ_TIMES.1));
+            let reader = SnapshotReader::import(watch, &slot::await_start(&mut self.replication)?, read_time)?;
             // The server would drop it only some time after the connection has closed, and the next one needs its place.
             self.replication.query(&format!("DROP_REPLICATION_SLOT {}", self.name))?;
             return Ok(Some(reader));
@@ -52,7 +57,7 @@ impl Export {
         if self.next.1.left().is_none() {
             (self.limit, self.next) = (self.next.0, (slot::wal_end(&mut watch.sql)?, Deadline::after(DELAY)));
         }
-        if self.slow_at.left().is_none() {
+        if waited > slot::SLOW_CREATION {
             watch.context.control.set_problems("export", [slot::describe_wait(self.is_standby)]);
         }
         Ok(None)

@@ -127,6 +127,8 @@ impl Tuple<'_> {
 pub(super) struct Description<'a> {
     /// Whether the table has `REPLICA IDENTITY FULL`.
     pub(super) is_full: bool,
+    /// The schema and the name, in the database's encoding.
+    pub(super) name: [&'a [u8]; 2],
     /// The columns, each with its name in the database's encoding.
     pub(super) columns: Vec<(&'a [u8], RelationColumn)>,
 }
@@ -185,12 +187,12 @@ pub(super) fn decode(data: &[u8]) -> Option<Message<'_>> {
 /// Decodes the description in a [`Message::Relation`]. Returns `None` if it is malformed.
 pub(super) fn decode_description(description: &[u8]) -> Option<Description<'_>> {
     let mut reader = Reader(description);
-    let (_schema, _table, is_full) = (reader.name()?, reader.name()?, reader.u8()? == b'f');
+    let (name, is_full) = ([reader.name()?, reader.name()?], reader.u8()? == b'f');
     let columns = (0..u16::from_be_bytes(reader.array()?)).map(|_| {
         let (is_key, name) = (reader.u8()? & 1 == 1 && !is_full, reader.name()?);
         Some((name, RelationColumn { is_key, type_oid: reader.u32()?, type_modifier: reader.u32()?.cast_signed() }))
     });
-    Some(Description { is_full, columns: columns.collect::<Option<_>>()? })
+    Some(Description { is_full, name, columns: columns.collect::<Option<_>>()? })
 }
 
 /// Encodes a standby status update, which lets the server discard the WAL before `durable`.

@@ -9,6 +9,8 @@ use crate::connect::error::ConnectorError;
 use crate::connect::postgres::source::captured::Captured;
 use crate::connect::postgres::source::checkpoint::Phase;
 use crate::connect::postgres::source::event::{Encoder, Layout, Shape, ShapeColumn};
+use crate::connect::postgres::source::names::TableName;
+use crate::connect::postgres::source::options::Snapshot;
 use crate::connect::postgres::source::pgoutput::{Cell, Change, Lsn, RelationColumn, decode_description};
 use crate::connect::postgres::source::row::unexpected;
 use crate::connect::postgres::source::table::{Column, Table, type_family};
@@ -34,6 +36,7 @@ pub(super) struct Prepared {
 
 /// The columns in a description.
 struct Described {
+    name: TableName,
     is_full: bool,
     columns: Vec<(String, RelationColumn)>,
 }
@@ -103,11 +106,11 @@ impl Relation {
         watch: &mut Watch,
         encoder: &mut Encoder,
     ) -> Result<Option<Prepared>, ConnectorError> {
-        if watch.get(oid).is_none_or(|captured| captured.phase == Phase::New) {
+        if watch.streamed(oid).is_none() {
             return Ok(None);
         }
-        let described = self.decode(watch, encoder)?;
-        let fit = |watch: &Watch| watch.get(oid).filter(|it| it.is_trusted()).map(|it| described.fit(it));
+        let (described, snapshot) = (self.decode(watch, encoder)?, watch.options.snapshot);
+        let fit = |watch: &Watch| watch.get(oid).filter(|it| it.is_trusted()).map(|it| described.fit(it, snapshot));
         if fit(watch).is_some_and(|fit| fit != Fit::Exact) {
             watch.read_after(commit)?;
         }
@@ -119,10 +122,11 @@ impl Relation {
             _ => {}
         }
 
-        let snapshot = watch.options.snapshot;
-        let Some((captured, sql)) = watch.with_sql(oid).filter(|(it, _)| it.phase != Phase::New) else {
+        let Some((captured, is_leaving, sql)) = watch.streamed(oid) else { return Ok(None) };
+        // No snapshot follows for a table that has left, and another table may have its name by now.
+        if is_leaving && (described.name != captured.table.name || described.fit(captured, snapshot) == Fit::Other) {
             return Ok(None);
-        };
+        }
         let (table, is_copying) = (&captured.table, matches!(captured.phase, Phase::Copying(_)));
         let known = |name: &str| table.columns.iter().chain(&captured.dropped).find(|column| column.name == name);
         // A column that the catalog does not have may be an excluded one under another name.
@@ -160,21 +164,22 @@ impl Relation {
 
     fn decode(&self, watch: &mut Watch, encoder: &mut Encoder) -> Result<Described, ConnectorError> {
         let raw = decode_description(&self.description).ok_or_else(|| unexpected("a malformed table description"))?;
-        let mut columns = Vec::new();
-        for (name, column) in raw.columns {
+        let mut text = |bytes: &[u8]| {
             let mut text = Vec::new();
             match &mut encoder.charset {
-                Some(charset) => charset.decode(&mut watch.sql, name, &mut text)?,
-                None => text.extend(name),
+                Some(charset) => charset.decode(&mut watch.sql, bytes, &mut text)?,
+                None => text.extend(bytes),
             }
-            columns.push((String::from_utf8_lossy(&text).into_owned(), column));
-        }
-        Ok(Described { is_full: raw.is_full, columns })
+            Ok::<_, ConnectorError>(String::from_utf8_lossy(&text).into_owned())
+        };
+        let name = TableName { schema: text(raw.name[0])?, table: text(raw.name[1])? };
+        let columns = raw.columns.into_iter().map(|(name, column)| text(name).map(|name| (name, column)));
+        Ok(Described { name, is_full: raw.is_full, columns: columns.collect::<Result<_, _>>()? })
     }
 }
 
 impl Described {
-    fn fit(&self, captured: &Captured) -> Fit {
+    fn fit(&self, captured: &Captured, snapshot: Snapshot) -> Fit {
         let table = &captured.table;
         let key = self.key(table).unwrap_or_default().into_iter().map(|index| &self.columns[index].0);
         if !key.eq(&table.key.columns) {
@@ -199,8 +204,9 @@ impl Described {
             }
         }
         match known.any(|(_, is_present)| is_present) {
-            // Once an event has had a column, only DDL that the catalog no longer shows can take it away.
-            true if !captured.owes_header => Fit::Other,
+            // Once an event has had a column, only DDL that the catalog no longer shows can take it away. Without
+            // snapshots, a checkpoint does not tell whether an event has had it.
+            true if !captured.owes_header && snapshot == Snapshot::Initial => Fit::Other,
             true => Fit::Earlier,
             false => fit,
         }

@@ -71,7 +71,7 @@ impl Session {
         let watch = Watch::new((options.clone(), out.context().clone(), setup.sql), &progress, setup.catalog)?;
         let now = Deadline::after(Duration::ZERO);
         let snapshot = match start {
-            Some(start) => Snapshots::Imported(SnapshotReader::import(&watch, &start, true)?),
+            Some(start) => Snapshots::Imported(SnapshotReader::import(&watch, &start, None)?),
             None => Snapshots::Idle(now),
         };
         let (progress, goal) = ((progress, 0), (None, Lsn(0)));
@@ -135,7 +135,7 @@ impl Session {
                 .any(|captured| captured.phase == Phase::New && captured.is_due(self.watch.options.snapshot))
                 && let Some(stream) = self.stream.take()
             {
-                stream.finish(&self.watch.context, self.progress.0.lsn)?;
+                stream.finish(&self.watch.context, &self.progress.0)?;
             }
             self.report_snapshot();
         }
@@ -192,6 +192,7 @@ impl Session {
             // A new transaction takes the LSN back if the server has written that part of the WAL anew.
             progress.lsn = if stream.anchor == progress.anchor { progress.lsn.max(stream.lsn) } else { stream.lsn };
             progress.anchor = stream.anchor;
+            self.watch.reached(stream.lsn);
         }
         for table in std::mem::take(&mut self.watch.departed) {
             let shape = Shape {
@@ -222,7 +223,7 @@ impl Session {
         self.stream.as_ref().is_none_or(|stream| !stream.has_reached(self.goal.1)) || self.watch.is_behind()
     }
 
-    pub(super) fn confirm(&mut self, durable: Lsn) -> Result<(), ConnectorError> {
+    pub(super) fn confirm(&mut self, durable: &Progress) -> Result<(), ConnectorError> {
         self.stream.as_mut().map_or(Ok(()), |stream| stream.confirm(&self.watch.context, durable))
     }
 
@@ -232,6 +233,11 @@ impl Session {
     /// which the server would otherwise wait as long as the log is full.
     pub(super) fn monitor(&mut self, is_reading: bool) -> Result<(), ConnectorError> {
         self.monitor_due = Deadline::after(MONITOR_INTERVAL.min(self.watch.options.timeout / 4));
+        if let (Snapshots::Imported(reader), Some(stream)) = (&self.snapshot, &mut self.stream)
+            && reader.has_expired()
+        {
+            (self.snapshot, stream.limit) = (Snapshots::Idle(Deadline::after(EXPORT_PAUSE)), NO_LIMIT);
+        }
         let (wants_reply, Watch { sql, context, .. }) = (is_reading && !self.is_at_snapshot(), &mut self.watch);
         if let Some(stream) = &mut self.stream {
             stream.send_status(context, wants_reply)?;

@@ -31,8 +31,8 @@ use crate::platform::time::Deadline;
 
 /// The distance between two rows of a table that have the `hw-columns` header.
 const HEADER_INTERVAL: u64 = 1024;
-/// How long a later snapshot keeps the stream waiting.
-const READ_TIME: Duration = Duration::from_secs(2);
+/// How long a snapshot waits for the stream to reach it. It keeps vacuum from removing rows meanwhile.
+const WAIT_MAX: Duration = Duration::from_secs(60);
 /// The rows of a table's first `COPY` in key order. The number doubles after each one that ends within [`PART_TIME`].
 const PART_ROWS: u64 = 256;
 const PART_TIME: Duration = Duration::from_millis(250);
@@ -43,7 +43,9 @@ pub(super) struct SnapshotReader {
     /// The server's process for the connection.
     process: u32,
     pub(super) lsn: Lsn,
-    is_first: bool,
+    /// How long it may keep the stream waiting. The first snapshot has no limit.
+    read_time: Option<Duration>,
+    expires: Deadline,
     /// The tables that are left. The current one is the last.
     jobs: Vec<Job>,
     /// The time at which reading began, and at which it should end.
@@ -92,7 +94,11 @@ impl<E: Into<PostgresError>> From<E> for Obstacle {
 
 impl SnapshotReader {
     /// Imports the snapshot of a new slot. It takes no lock.
-    pub(super) fn import(watch: &Watch, start: &SlotStart, is_first: bool) -> Result<Self, ConnectorError> {
+    pub(super) fn import(
+        watch: &Watch,
+        start: &SlotStart,
+        read_time: Option<Duration>,
+    ) -> Result<Self, ConnectorError> {
         let mut connection = watch.options.connect(Mode::Sql, Some(&watch.context))?;
         let process = single(connection.query("SELECT pg_backend_pid()")?).parse(0)?;
         // A lock or a row filter can keep the server silent for long. The session's other connection checks on it.
@@ -103,13 +109,25 @@ impl SnapshotReader {
             ConnectorError::retry(format!("cannot import the snapshot of the replication slot: {error}"))
         })?;
         // The stream must not wait for another session's lock. A rollback to the savepoint releases this one's locks.
-        connection
-            .query(&format!("SET LOCAL lock_timeout = {}; SAVEPOINT unlocked", if is_first { 0 } else { 200 }))?;
-        Ok(Self { connection, process, lsn: start.lsn, is_first, jobs: Vec::new(), started: None })
+        connection.query(&format!("SET LOCAL lock_timeout = {}; SAVEPOINT unlocked", read_time.map_or(0, |_| 200)))?;
+        Ok(Self {
+            connection,
+            process,
+            lsn: start.lsn,
+            read_time,
+            expires: Deadline::after(WAIT_MAX),
+            jobs: Vec::new(),
+            started: None,
+        })
     }
 
     pub(super) fn is_reading(&self) -> bool {
         self.started.is_some()
+    }
+
+    /// Returns whether it has waited for the stream for too long.
+    pub(super) fn has_expired(&self) -> bool {
+        !self.is_reading() && self.expires.left().is_none()
     }
 
     /// Chooses the tables, and emits the truncations that begin their snapshots. The stream must be at the LSN.
@@ -119,7 +137,7 @@ impl SnapshotReader {
         watch: &mut Watch,
         encoder: &mut Encoder,
     ) -> Result<(), ConnectorError> {
-        let snapshot = watch.options.snapshot;
+        let (snapshot, is_first) = (watch.options.snapshot, self.read_time.is_none());
         let mut tables =
             Catalog::read_in_transaction(&mut self.connection, &watch.options, watch.context.pipeline())?.tables;
         // A table that continues from an earlier state must still have the definition of that state.
@@ -137,21 +155,21 @@ impl SnapshotReader {
                 false => known.failed(None),
             });
         }
-        if !self.is_first {
+        if !is_first {
             tables.sort_by_key(|table| table.estimated_rows);
         }
         for table in parents_first(&mut self.connection, tables)?.into_iter().rev() {
             if let Some((known, sql)) = watch.with_sql(table.oid) {
-                self.jobs.push(Job::new(table, known, self.is_first, |shape| encoder.layout(sql, shape), snapshot)?);
+                self.jobs.push(Job::new(table, known, is_first, |shape| encoder.layout(sql, shape), snapshot)?);
             }
         }
         let now = out.context().now().0;
-        self.started = Some((now, if self.is_first { Deadline::never() } else { Deadline::after(READ_TIME) }));
+        self.started = Some((now, self.read_time.map_or(Deadline::never(), Deadline::after)));
 
         // Referring tables come first, so that a sink with foreign keys can empty the tables one by one. But a table must
         // exist before another can inherit from it. A table that is read in one piece may not get its turn this time.
         let origin = Origin { lsn: self.lsn, xid: None, time_ms: now, read_ms: now };
-        let is_due = |job: &&mut Job| !job.is_announced && (self.is_first || job.method == Method::Parts);
+        let is_due = |job: &&mut Job| !job.is_announced && (is_first || job.method == Method::Parts);
         let (heirs, others): (Vec<_>, Vec<_>) =
             self.jobs.iter_mut().filter(is_due).partition(|job| !job.table.parents.is_empty());
         out.begin_transaction();

@@ -42,6 +42,9 @@ pub(super) struct Stream {
     pub(super) limit: Lsn,
     /// The LSN of the last durable checkpoint.
     durable: Lsn,
+    /// The anchor at the start, and the commit LSN of the first transaction after it. After a failover, a checkpoint
+    /// with that anchor may have a higher LSN, in a part of the WAL that this server has written anew.
+    start: (Anchor, Lsn),
     /// The messages since a poll last ended between two transactions.
     messages: usize,
     /// The time by which the server must answer a status update.
@@ -120,6 +123,7 @@ impl Stream {
             lsn: confirmed,
             limit: NO_LIMIT,
             durable: progress.lsn,
+            start: (progress.anchor, NO_LIMIT),
             messages: 0,
             reply_due: None,
             timeout: watch.options.timeout,
@@ -235,8 +239,7 @@ impl Stream {
     fn begin(&mut self, id: Anchor, out: &mut Emitter<'_>) -> Result<(), ConnectorError> {
         let (is_repeat, (xid, time_ms)) = (self.history.begin(id)?, id.transaction.unwrap_or_default());
         if !is_repeat {
-            // After a failover, the checkpoint's LSN may lie in a part of the WAL that this server has written anew.
-            self.durable = self.durable.min(id.lsn);
+            (self.durable, self.start.1) = (self.durable.min(id.lsn), self.start.1.min(id.lsn));
         }
         let origin = Origin { lsn: id.lsn, xid: Some(xid), time_ms, read_ms: out.context().now().0 };
         self.transaction = Some(Transaction { id, origin, is_repeat, changes: 0 });
@@ -245,8 +248,8 @@ impl Stream {
     }
 
     /// Lets the server discard the WAL before `durable`.
-    pub(super) fn confirm(&mut self, context: &Context, durable: Lsn) -> Result<(), ConnectorError> {
-        self.durable = durable;
+    pub(super) fn confirm(&mut self, context: &Context, durable: &Progress) -> Result<(), ConnectorError> {
+        self.durable = if durable.anchor == self.start.0 { durable.lsn.min(self.start.1) } else { durable.lsn };
         self.send_status(context, false)
     }
 
@@ -262,7 +265,7 @@ impl Stream {
     }
 
     /// Ends the stream at a durable checkpoint, and blocks until the server has released the slot.
-    pub(super) fn finish(mut self, context: &Context, durable: Lsn) -> Result<(), ConnectorError> {
+    pub(super) fn finish(mut self, context: &Context, durable: &Progress) -> Result<(), ConnectorError> {
         self.confirm(context, durable)?;
         Ok(self.connection.finish_copy()?)
     }

@@ -65,7 +65,8 @@ pub(super) struct Member {
     pub(super) file: u32,
     /// The version of its link to its parents, or zero.
     pub(super) link: u32,
-    /// Whether it was created as a partition, so that every row went through the stream.
+    /// Whether it was created as a partition, so that every row went through the stream. This rests on command IDs,
+    /// which WAL replay does not restore, so it can be true by mistake on a standby and after a crash.
     pub(super) is_born_partition: bool,
     /// Whether the role may read all of it under its own name.
     pub(super) is_readable: bool,

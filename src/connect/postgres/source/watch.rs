@@ -12,7 +12,7 @@ use crate::connect::error::ConnectorError;
 use crate::connect::postgres::connection::Connection;
 use crate::connect::postgres::error::PostgresError;
 use crate::connect::postgres::source::captured::Captured;
-use crate::connect::postgres::source::catalog::Catalog;
+use crate::connect::postgres::source::catalog::{Catalog, Refusal};
 use crate::connect::postgres::source::checkpoint::{Phase, Progress, StoredTable};
 use crate::connect::postgres::source::difference::compare;
 use crate::connect::postgres::source::names::{Selector, TableName};
@@ -38,6 +38,8 @@ pub(super) struct Watch {
     pub(super) sql: Connection,
     publication: u32,
     tables: BTreeMap<u32, Captured>,
+    /// The tables that have left the catalog, each with the LSN up to which the stream may still have their changes.
+    leaving: HashMap<u32, (Captured, Lsn)>,
     /// A number that rises with each change of `tables`.
     generation: u64,
     /// The checksums of the names that were captured and are still selected, although they cannot be captured now.
@@ -46,13 +48,18 @@ pub(super) struct Watch {
     heirs: HashMap<TableName, u32>,
     /// The tables that no longer inherit from a captured one. A sink would still show their rows in the parent.
     pub(super) departed: Vec<TableName>,
-    /// Tables up to this OID existed before the pipeline selected them.
+    /// The highest OID in the definitions of `tables`.
     newest_oid: u32,
+    /// The OIDs of the selected tables that did not appear by themselves, but were there when the options selected them.
+    preexisting: HashSet<u32>,
+    /// Whether the server has written every catalog row since the last read itself, and has not replayed it from WAL.
+    is_firsthand: bool,
     /// The tables to drop from the publication and to add to it, and the time for that.
     to_publish: ((Vec<TableName>, Vec<TableName>), Deadline),
     /// The last read has seen every transaction that commits before this LSN.
     lsn: Lsn,
-    /// The server's snapshot at the last read. It stays the same until a transaction ends.
+    /// The server's snapshot at the last read. It stays the same until a transaction ends. That of a standby can
+    /// stay the same for longer, so this also has the LSN of its replay.
     seen: String,
     due: Deadline,
 }
@@ -70,8 +77,16 @@ impl Watch {
             Some((table.oid, Captured::restore(stored, table, progress.newest_oid, options.snapshot)))
         };
         let heirs = progress.tables.iter().filter_map(|table| table.heir.clone());
+        let preexisting = catalog
+            .tables
+            .iter()
+            .chain(&catalog.unpublished)
+            .filter(|table| table.is_listed || table.oid <= progress.newest_oid);
         let now = Deadline::after(Duration::ZERO);
         let mut watch = Self {
+            leaving: HashMap::new(),
+            preexisting: preexisting.map(|table| table.oid).collect(),
+            is_firsthand: false,
             publication: progress.publication,
             tables: catalog.tables.iter().filter_map(restore).collect(),
             generation: 0,
@@ -88,6 +103,12 @@ impl Watch {
             sql,
         };
         watch.update(catalog)?;
+        let names = HashSet::<u32>::from_iter(watch.tables().map(|captured| captured.table.name.checksum()));
+        let is_lost =
+            |table: &&StoredTable| table.oid != 0 && !names.contains(&table.name) && !watch.gone.contains(&table.name);
+        let lost = progress.tables.iter().filter(is_lost).count();
+        watch.notify((lost > 0).then(|| format!("{lost} of the captured tables were dropped, renamed or taken out of `tables` while the pipeline was stopped; \
+                 their changes since then are skipped, and their copies keep their rows")));
         Ok(watch)
     }
 
@@ -106,6 +127,17 @@ impl Watch {
     /// Returns a table together with the connection.
     pub(super) fn with_sql(&mut self, oid: u32) -> Option<(&Captured, &mut Connection)> {
         Some((self.tables.get(&oid)?, &mut self.sql))
+    }
+
+    /// Returns a table whose changes are emitted, whether it has left the catalog, and the connection.
+    pub(super) fn streamed(&mut self, oid: u32) -> Option<(&Captured, bool, &mut Connection)> {
+        let present = self.tables.get(&oid).filter(|captured| captured.phase != Phase::New);
+        Some((present.or(self.leaving.get(&oid).map(|(captured, _)| captured))?, present.is_none(), &mut self.sql))
+    }
+
+    /// Notes that the stream has emitted every transaction that commits before `lsn`.
+    pub(super) fn reached(&mut self, lsn: Lsn) {
+        self.generation += self.leaving.extract_if(|_, (_, until)| *until <= lsn).count() as u64;
     }
 
     /// Changes the state of a table. [`report`](Self::report) makes the status show it.
@@ -134,7 +166,9 @@ impl Watch {
     /// Reads the catalog if that is due, and brings the source's own publication in line with it.
     pub(super) fn poll(&mut self) -> Result<(), ConnectorError> {
         if self.due.left().is_none() {
-            let seen = single(self.sql.query("SELECT pg_current_snapshot()")?).text(0).to_owned();
+            let seen = single(self.sql.query("SELECT concat(pg_current_snapshot(), pg_last_wal_replay_lsn())")?)
+                .text(0)
+                .to_owned();
             if seen != self.seen {
                 self.read()?;
                 self.seen = seen;
@@ -162,9 +196,10 @@ impl Watch {
     fn read(&mut self) -> Result<(), ConnectorError> {
         let (timer, lsn) = (Stopwatch::start(), slot::wal_end(&mut self.sql)?);
         let catalog = Catalog::read(&mut self.sql, &self.options, self.context.pipeline())?;
+        self.lsn = lsn;
         self.update(catalog)?;
         let pause = Duration::from_nanos(timer.elapsed_ns()).saturating_mul(PAUSE_FACTOR).min(PAUSE_MAX);
-        (self.lsn, self.due) = (lsn, Deadline::after(pause));
+        self.due = Deadline::after(pause);
         Ok(())
     }
 
@@ -179,6 +214,12 @@ impl Watch {
 
         let mut earlier = std::mem::take(&mut self.tables);
         self.gone.extend(earlier.values().map(|captured| captured.table.name.checksum()));
+        // Without snapshots, only waiting loses no change if the table comes back under its name.
+        let is_awaited =
+            |it: &&Refusal| it.is_missing && it.name.as_ref().is_some_and(|name| self.gone.contains(&name.checksum()));
+        if let (Some(refusal), Snapshot::Never) = (catalog.refusals.iter().find(is_awaited), self.options.snapshot) {
+            return Err(ConnectorError::retry(&refusal.reason));
+        }
         // A snapshot works with the definition at its own LSN. That is compared with the present when it ends.
         self.tables.extend(earlier.extract_if(.., |_, captured| captured.is_being_read));
         for table in catalog.tables {
@@ -211,13 +252,14 @@ impl Watch {
         self.newest_oid = self.tables().map(|captured| captured.table.newest_oid()).max().unwrap_or(0);
         self.generation += 1;
 
-        let left = earlier.into_values().map(|captured| captured.table);
-        let left = left.filter(|table| table.parents.is_empty() && !selected.contains(&table.name.checksum()));
+        self.is_firsthand = !catalog.is_standby;
+
+        earlier.retain(|_, captured| captured.table.parents.is_empty() && captured.phase != Phase::New);
         let left =
-            left.map(|table| format!("{} was dropped, renamed or attached; its copies keep their rows", table.name));
-        // That needs no action, so it raises an alert but does not stay in the status.
-        self.context.control.set_problems("removed", left);
-        self.context.control.set_problems("removed", []);
+            earlier.values().map(|captured| &captured.table.name).filter(|name| !selected.contains(&name.checksum()));
+        self.notify(left.map(|name| format!("{name} was dropped, renamed or attached; its copies keep their rows")));
+        let trusted = earlier.into_iter().filter(|(_, captured)| captured.is_trusted());
+        self.leaving.extend(trusted.map(|(oid, captured)| (oid, (captured, self.lsn))));
         self.context.control.set_problems("refused", catalog.refusals.into_iter().map(|refusal| refusal.reason));
         self.report();
         Ok(())
@@ -229,8 +271,12 @@ impl Watch {
             self.check_gap(&table)?;
         }
         if matches!(captured.phase, Phase::Current | Phase::Copying(_)) {
-            let is_empty = |member: &Member| is_empty(&mut self.sql, member);
-            let difference = compare((&captured.table, captured.signature), &table, is_empty)?;
+            let is_streamed = |member: &Member| match self.is_firsthand && member.is_born_partition {
+                true => Ok(true),
+                false => is_empty(&mut self.sql, member),
+            };
+            let difference =
+                compare((&captured.table, captured.signature), &table, self.options.snapshot, is_streamed)?;
             captured.note(difference, self.options.snapshot);
         }
         captured.define(table);
@@ -244,7 +290,7 @@ impl Watch {
             self.check_gap(&table)?;
         }
         // The rows of a table that appears by itself are changes, although the stream may not have them.
-        let has_appeared = !table.is_listed && (is_replacement || self.generation > 0 || table.oid > self.newest_oid);
+        let has_appeared = is_replacement || !self.preexisting.contains(&table.oid);
         let phase =
             if self.options.snapshot == Snapshot::Initial || has_appeared { Phase::New } else { Phase::Current };
         Ok(Captured::new(table, phase))
@@ -274,9 +320,14 @@ impl Watch {
                 .extend(oids.is_empty().then(|| format!("cannot take a snapshot of {request}, which is not captured")));
             oids.into_iter().for_each(|oid| self.change(oid, Captured::request));
         }
-        self.context.control.set_problems("request", unknown);
-        self.context.control.set_problems("request", []);
+        self.notify(unknown);
         self.report();
+    }
+
+    /// Raises alerts about events that need no action, and so do not stay in the status.
+    fn notify(&self, events: impl IntoIterator<Item = String>) {
+        self.context.control.set_problems("event", events);
+        self.context.control.set_problems("event", []);
     }
 
     /// Shows in the status which tables the log does not have exactly.
