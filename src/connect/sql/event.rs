@@ -35,8 +35,6 @@ impl Op {
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(crate) struct ChangeEvent<'a> {
     pub(crate) op: Op,
-    /// Whether an insert is a row that the source has read, and not one that was added.
-    pub(crate) is_snapshot_row: bool,
     /// The name of the source pipeline. It is empty if the event names none.
     pub(crate) pipeline: Cow<'a, str>,
     /// The source's database. It is empty if the event names none.
@@ -109,8 +107,8 @@ impl<'a> ChangeEvent<'a> {
         };
         let [pipeline, db, schema] = [name, db, schema].map(|name| name.map_or(Cow::Borrowed(""), |name| name.0));
         let unchanged = envelope.unchanged.into_iter().flatten().map(|name| name.0).collect();
-        let (is_snapshot_row, before) = (code == "r", envelope.before.unwrap_or_default());
-        Ok(Self { op, is_snapshot_row, pipeline, db, schema, table, before, after, unchanged })
+        let before = envelope.before.unwrap_or_default();
+        Ok(Self { op, pipeline, db, schema, table, before, after, unchanged })
     }
 }
 

@@ -19,10 +19,10 @@ const ALL_TABLES: &str = "*";
 /// A source pipeline, and the table of which it should take a snapshot.
 type Request = (String, String);
 
-/// A topic whose beginning was deleted before the sink started. It may have had tables of which no event is left.
+/// A topic whose beginning was deleted before the sink had read it. It may have had tables of which no event is left.
 #[derive(Clone, PartialEq, serde::Serialize, serde::Deserialize)]
 struct LateTopic {
-    /// The end of each partition when the sink started. Only a later snapshot can be the one of all tables.
+    /// The end of each partition when the sink noticed that. Only a later snapshot can be the one of all tables.
     ends: Vec<Offset>,
     /// Whether a source has accepted the request for that snapshot.
     asked: bool,
@@ -38,17 +38,22 @@ pub(super) struct Repairs {
 }
 
 impl Repairs {
-    /// Loads the late topics, and adds those that the target has nothing of. `stored` has the target's offsets.
+    /// Loads the late topics, and adds those in which the sink starts after deleted records. `stored` has the target's offsets.
     pub(super) fn open(context: &Context, stored: &[SinkOffset]) -> Result<Self, ConnectorError> {
         let row = context.ownership.state();
         let mut late: BTreeMap<String, LateTopic> = serde_json::from_slice(&row.sink.saved).unwrap_or_default();
         let mut repairs = Self { context: context.clone(), late: late.clone(), sent: BTreeMap::new() };
         late.retain(|name, _| row.topics.contains_key(name));
-        let delivered: BTreeSet<_> = stored.iter().map(|at| at.topic_id).collect();
-        for (name, &id) in row.topics.iter().filter(|(_, id)| !delivered.contains(id)) {
+        let stored: BTreeMap<_, _> = stored.iter().map(|at| ((at.topic_id, at.partition), at.offset)).collect();
+        for (name, &id) in &row.topics {
+            let places = (id, 0)..=(id, u32::MAX);
+            let is_new = stored.range(places.clone()).next().is_none() && !late.contains_key(name);
+            let is_reset_past =
+                |place, start| row.sink.resets.contains(place) && stored.get(place).is_some_and(|at| at < start);
+            let starts = row.sink.starts.range(places);
             let mut starts =
-                row.sink.starts.range((id, 0)..=(id, u32::MAX)).filter(|(_, start)| **start > 0).peekable();
-            if starts.peek().is_none() || late.contains_key(name) {
+                starts.filter(|&(place, start)| is_new && *start > 0 || is_reset_past(place, start)).peekable();
+            if starts.peek().is_none() {
                 continue;
             }
             let topic = open_by_id(context.ownership.broker(), name, id)?;
@@ -127,7 +132,7 @@ impl Repairs {
             }
             for_topics.extend(source.map(|(source, _)| (name.clone(), (source.clone(), ALL_TABLES.to_owned()))));
             problems.push(format!(
-                "the beginning of the topic {name} was deleted before the sink started, so the copy may lack rows and \
+                "the beginning of the topic {name} was deleted before the sink had read it, so the copy may lack rows and \
                  whole tables; it needs a new snapshot of all tables"
             ));
         }

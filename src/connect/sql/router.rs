@@ -298,14 +298,6 @@ impl Registry {
         let columns = header.map(Columns::parse).transpose()?;
         let mut entry = self.find_entry(store, route, record, event, columns.as_ref())?;
         let exists = entry.state.table_id.is_some();
-        // The source repeats a row to deliver a new header. Without a key, the table would take it for another row.
-        let is_repetition = event.is_snapshot_row
-            && entry
-                .columns
-                .as_ref()
-                .zip(columns.as_ref())
-                .is_some_and(|(old, new)| exists && new.keyless && !new.copying && !old.has_shape_of(new));
-
         let applies = if route.is_replay && exists && entry.state.topic != record.topic().as_str() {
             self.replay(&mut entry)?
         } else {
@@ -317,7 +309,7 @@ impl Registry {
         self.save(store, &mut entry)?;
         route.applies = entry.state.table_id.is_some().then_some(applies);
         (route.entry, route.header) = (entry, header.unwrap_or_default().into());
-        Ok(applies && !is_repetition && event.op != Op::Truncate)
+        Ok(applies && event.op != Op::Truncate)
     }
 
     /// Returns the entry of a route's target, with the ID of the table that exists now. Fails if the table is not this

@@ -13,6 +13,7 @@ for_both_sinks!(
     table_without_its_snapshot_is_reported_until_one_arrives,
     deleted_beginning_is_reported_until_a_later_snapshot,
     deleted_beginning_is_no_problem_for_a_source_without_snapshots,
+    gap_that_a_reset_accepts_is_reported,
     dropped_or_replaced_table_is_reported,
     replayed_dead_letters_are_reported_and_change_no_columns,
     value_that_the_column_would_change_is_a_bad_record,
@@ -73,6 +74,19 @@ fn deleted_beginning_is_no_problem_for_a_source_without_snapshots(rig: &mut Rig)
     rig.send([table.insert(r#"{"id":1,"v":"a"}"#)]);
     rig.delete_records();
     rig.deliver([table.insert(r#"{"id":2,"v":"b"}"#)]);
+}
+
+fn gap_that_a_reset_accepts_is_reported(rig: &mut Rig) {
+    let reset = || rig.pipeline("copy").topics(["in"]).reset(Start::Earliest).expect("reset");
+    rig.deliver(t().snapshot([r#"{"id":1,"v":"a"}"#]));
+    rig.delete_records();
+    reset();
+    rig.deliver([]);
+    rig.send([t().delete(r#"{"id":1}"#)]);
+    rig.delete_records();
+    reset();
+    assert_contains(&rig.problem([]), "was deleted before the sink had read it");
+    rig.deliver(t().snapshot([]));
 }
 
 fn dropped_or_replaced_table_is_reported(rig: &mut Rig) {

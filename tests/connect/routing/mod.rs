@@ -3,18 +3,17 @@
 /// Declares tests that take a [`Rig`], once for SQLite and once for PostgreSQL.
 macro_rules! for_both_sinks {
     ($($test:ident),* $(,)?) => {
-        mod sqlite {
-            $(#[test]
-            fn $test() {
-                super::$test(&mut crate::routing::rig::Rig::sqlite());
-            })*
-        }
-
-        mod postgres {
-            $(#[test]
-            #[ignore = "needs PostgreSQL; run tests/connect/run"]
-            fn $test() {
-                super::$test(&mut crate::routing::rig::Rig::postgres());
+        for_both_sinks!(@sqlite: $(#[test] $test)*);
+        for_both_sinks!(@postgres: $(#[test] #[ignore = "needs PostgreSQL; run tests/connect/run"] $test)*);
+    };
+    (with a source: $($test:ident),* $(,)?) => {
+        for_both_sinks!(@sqlite: $(#[test] #[ignore = "needs PostgreSQL; run tests/connect/run"] $test)*);
+        for_both_sinks!(@postgres: $(#[test] #[ignore = "needs PostgreSQL; run tests/connect/run"] $test)*);
+    };
+    (@$target:ident: $($(#[$attribute:meta])* $test:ident)*) => {
+        mod $target {
+            $($(#[$attribute])* fn $test() {
+                super::$test(&mut crate::routing::rig::Rig::$target());
             })*
         }
     };
@@ -25,3 +24,4 @@ mod names;
 mod shapes;
 mod completeness;
 mod postgres_target;
+mod repairs;

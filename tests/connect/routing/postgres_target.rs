@@ -179,3 +179,18 @@ fn snapshot_keeps_a_users_column_and_view_on_a_created_table() {
     rig.deliver(table("*id integer; c text").snapshot([r#"{"id":1,"c":"x"}"#]));
     assert_eq!(rig.rows("t"), "1||x|own");
 }
+
+#[test]
+#[ignore = "needs PostgreSQL; run tests/connect/run"]
+fn database_that_is_restored_from_a_dump_is_complete() {
+    let rig = Rig::postgres();
+    rig.deliver(t().snapshot([r#"{"id":1}"#]));
+    for table in ["t", "headwater_tables"] {
+        rig.sql(&format!(
+            "ALTER TABLE {table} RENAME TO old; CREATE TABLE {table} (LIKE old INCLUDING ALL); \
+             INSERT INTO {table} TABLE old; DROP TABLE old"
+        ));
+    }
+    rig.deliver([t().insert(r#"{"id":2}"#)]);
+    assert_eq!(rig.rows("t"), "1\n2");
+}

@@ -205,7 +205,7 @@ fn keyless_change_affects_one_of_equal_rows(rig: &mut Rig) {
     rig.deliver(table.snapshot([one, one, null, null]).chain(changes));
     assert_eq!(rig.rows("t"), "1|{}\n2|\n2|\n3|[]");
     let wide = t("n integer; j json; v text").with("keyless", true).with("fill", json!({ "v": "x" }));
-    rig.deliver([wide.event("r", "null", r#"{"n":1,"j":"{}","v":"x"}"#), wide.delete(r#"{"n":2,"j":null,"v":"x"}"#)]);
+    rig.deliver([wide.delete(r#"{"n":2,"j":null,"v":"x"}"#)]);
     assert_eq!(rig.rows("t"), "1|{}|x\n2||x\n3|[]|x");
 }
 

@@ -1,0 +1,102 @@
+//! Sinks that ask a PostgreSQL source on the same broker for the snapshots that they need.
+
+use headwater::Start;
+use headwater::connect::postgres::PostgresSource;
+use headwater::connect::{OnBadRecord, Pipeline};
+
+use super::rig::{Rig, assert_contains, finish};
+use crate::postgres_server::Server;
+use crate::support::{LONG, records, until, values};
+
+for_both_sinks!(
+    with a source:
+    late_sink_gets_all_tables_with_one_snapshot,
+    sink_with_a_later_start_asks_for_nothing,
+    dropped_table_is_copied_again,
+    snapshot_takes_the_place_of_replayed_dead_letters,
+);
+
+/// Starts a source of the tables `t` and `u`, and blocks until their snapshot is in the topic.
+fn capture(rig: &Rig) -> (Server, Pipeline) {
+    let server = Server::start();
+    server.sql(
+        "postgres",
+        "CREATE TABLE t (id int PRIMARY KEY, v text); CREATE TABLE u (LIKE t INCLUDING ALL); \
+         INSERT INTO t VALUES (1, 'a'), (2, 'b'); INSERT INTO u VALUES (3, 'c')",
+    );
+    let source = PostgresSource::new(server.url("postgres").into()).tables(["t", "u"]);
+    let pipeline = rig.broker.source("in", source).start().expect("started");
+    until("the snapshot", || records(&rig.broker, "in").len() == 5);
+    (server, pipeline)
+}
+
+/// Returns the number of snapshots of single tables that the topic has.
+fn snapshots(rig: &Rig) -> usize {
+    values(&rig.broker, "in").iter().filter(|value| value.contains(r#""op":"t""#)).count()
+}
+
+/// Blocks until the topic has `count` snapshots, and the sink has applied them and reports no problem.
+#[track_caller]
+fn until_repaired(rig: &Rig, source: &Pipeline, sink: &Pipeline, count: usize) {
+    let is_healthy = |it: &Pipeline| it.wait_until_caught_up(LONG).is_ok() && it.status().error.is_none();
+    until("the repair", || is_healthy(sink) && snapshots(rig) >= count && source.status().snapshot.is_none());
+    until("the snapshot's end", || is_healthy(source) && is_healthy(sink));
+    assert_eq!(snapshots(rig), count);
+}
+
+fn late_sink_gets_all_tables_with_one_snapshot(rig: &mut Rig) {
+    let (server, source) = capture(rig);
+    rig.delete_records();
+    server.sql("postgres", "UPDATE t SET v = 'new' WHERE id = 1");
+    until("the update", || records(&rig.broker, "in").len() == 1);
+    let sink = rig.run();
+    until_repaired(rig, &source, &sink, 2);
+    assert_eq!([finish(&sink), rig.rows("t"), rig.rows("u")], ["", "1|new\n2|b", "3|c"]);
+    until_repaired(rig, &source, &rig.run(), 2);
+}
+
+fn sink_with_a_later_start_asks_for_nothing(rig: &mut Rig) {
+    let (server, source) = capture(rig);
+    rig.start = Start::Latest;
+    rig.deliver([]);
+    server.sql("postgres", "UPDATE t SET v = 'new' WHERE id = 1");
+    until("the update", || records(&rig.broker, "in").len() == 6);
+    assert_contains(&rig.problem([]), "has not received its snapshot");
+    assert_eq!(source.wait_until_caught_up(LONG), Ok(()));
+    assert_eq!((snapshots(rig), source.status().snapshot), (2, None));
+}
+
+fn dropped_table_is_copied_again(rig: &mut Rig) {
+    let (_server, source) = capture(rig);
+    let sink = rig.run();
+    until_repaired(rig, &source, &sink, 2);
+    rig.sql("DROP TABLE t");
+    until_repaired(rig, &source, &sink, 3);
+    assert_eq!(rig.rows("t"), "1|a\n2|b");
+}
+
+fn snapshot_takes_the_place_of_replayed_dead_letters(rig: &mut Rig) {
+    let (server, source) = capture(rig);
+    let refuse = |_: &str, record: headwater::OwnedRecord| match String::from_utf8_lossy(
+        record.value.as_deref().unwrap_or_default(),
+    )
+    .contains("bad")
+    {
+        true => Err("refused".into()),
+        false => Ok(Some(record)),
+    };
+    let sink = rig.pipeline("copy").topics(["in"]).on_bad_record(OnBadRecord::DeadLetter("dead".into()));
+    let sink = sink.transform(refuse).start().expect("started");
+    server.sql("postgres", "UPDATE t SET v = 'bad'; UPDATE t SET v = 'newer' WHERE id = 1; DELETE FROM t WHERE id = 2");
+    until("the changes", || records(&rig.broker, "in").len() == 9);
+    assert_eq!(sink.wait_until_caught_up(LONG), Ok(()));
+    source.stop(LONG).expect("stopped");
+
+    let replay = rig.pipeline("replay").topics(["dead"]).start().expect("started");
+    assert_eq!(replay.wait_until_caught_up(LONG), Ok(()));
+    assert_contains(&replay.status().error.unwrap_or_default(), "replayed dead letters");
+    assert_eq!((records(&rig.broker, "dead").len(), rig.rows("t").as_str()), (2, "1|newer"));
+    let source = rig.broker.source("in", PostgresSource::new(server.url("postgres").into()).tables(["t", "u"]));
+    until_repaired(rig, &source.start().expect("started"), &replay, 3);
+    assert_eq!([finish(&sink), rig.rows("t")], ["", "1|newer"]);
+}
