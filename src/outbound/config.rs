@@ -51,7 +51,7 @@ pub(crate) enum Verify {
     Full,
     /// A trusted authority has signed it.
     Chain,
-    /// Any certificate is accepted. With one of X.509 version 1, the server need not even have its key.
+    /// Any certificate is accepted, if the server has its key.
     None,
 }
 

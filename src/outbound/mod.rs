@@ -1,6 +1,7 @@
 //! Outgoing TCP connections, for the Kafka client and the connectors. Every call blocks, and needs no async runtime.
 //!
 //! `tcp` connects, `config` and `tls` add TLS, and `connection` has the reads and writes that end when the caller stops.
+//! `x509` and `libpq` have PostgreSQL's rules for certificates.
 
 #![expect(clippy::disallowed_types, reason = "these sockets go to other systems, which tests run for real")]
 #![cfg_attr(
@@ -12,4 +13,8 @@ pub(crate) mod tcp;
 pub(crate) mod config;
 #[cfg(feature = "client-tls")]
 pub(crate) mod tls;
+#[cfg(all(feature = "client-tls", feature = "postgres"))]
+pub(crate) mod x509;
+#[cfg(all(feature = "client-tls", feature = "postgres"))]
+pub(crate) mod libpq;
 pub(crate) mod connection;

@@ -7,10 +7,11 @@ use std::sync::Arc;
 
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
 use rustls::client::{verify_server_cert_signed_by_trust_anchor, verify_server_name};
-use rustls::crypto::{WebPkiSupportedAlgorithms, verify_tls12_signature, verify_tls13_signature};
+use rustls::crypto::{CryptoProvider, WebPkiSupportedAlgorithms, verify_tls12_signature, verify_tls13_signature};
 use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName, UnixTime};
 use rustls::server::ParsedCertificate;
+use rustls::sign::{CertifiedKey, SingleCertAndKey};
 use rustls::{
     CertificateError, ClientConfig, ClientConnection, DigitallySignedStruct, Error, RootCertStore, SignatureScheme,
     StreamOwned,
@@ -26,31 +27,21 @@ pub(crate) struct TlsClient(Arc<ClientConfig>);
 impl TlsClient {
     /// Reads the files of `config`.
     pub(crate) fn new(config: &TlsConfig, verify: Verify) -> Result<Self, TlsConfigError> {
-        let trusted = match &config.ca_file {
-            _ if verify == Verify::None => Vec::new(),
-            Some(path) => read_certificates(path)?,
-            None => rustls_native_certs::load_native_certs().certs,
-        };
-        let mut roots = RootCertStore::empty();
-        roots.add_parsable_certificates(trusted.iter().cloned());
-        if roots.is_empty() && verify != Verify::None {
-            return Err(match &config.ca_file {
-                Some(path) => unusable(path, "it has no valid X.509 certificate"),
-                None => TlsConfigError::NoAuthorities,
-            });
-        }
+        let verifier = Arc::new(Verifier::new(config, verify)?);
+        Self::with_verifier(config, verifier, |chain, key| CertifiedKey::from_der(chain, key, &provider()))
+    }
 
-        #[allow(
-            deprecated,
-            reason = "ring lacks post-quantum key exchange, but the alternative takes minutes to compile"
-        )]
-        let provider = Arc::new(rustls::crypto::ring::default_provider());
-        let verifier = Verifier { verify, roots, trusted, algorithms: provider.signature_verification_algorithms };
-        let builder = ClientConfig::builder_with_provider(provider)
+    /// Reads the client certificate of `config`, which `certify` checks against its key.
+    pub(super) fn with_verifier(
+        config: &TlsConfig,
+        verifier: Arc<dyn ServerCertVerifier>,
+        certify: impl FnOnce(Vec<CertificateDer<'static>>, PrivateKeyDer<'static>) -> Result<CertifiedKey, Error>,
+    ) -> Result<Self, TlsConfigError> {
+        let builder = ClientConfig::builder_with_provider(Arc::new(provider()))
             .with_safe_default_protocol_versions()
             .expect("ring supports the default TLS versions")
             .dangerous()
-            .with_custom_certificate_verifier(Arc::new(verifier));
+            .with_custom_certificate_verifier(verifier);
         let Some((certificate, key)) = &config.client_certificate else {
             return Ok(Self(Arc::new(builder.with_no_client_auth())));
         };
@@ -58,10 +49,9 @@ impl TlsClient {
         // The parser's error can quote a line of the key.
         let der = PrivateKeyDer::from_pem_slice(&read(key)?)
             .map_err(|_| unusable(key, "it has no unencrypted private key in PEM format"))?;
-        let config = builder
-            .with_client_auth_cert(chain, der)
+        let certified = certify(chain, der)
             .map_err(|error| unusable(certificate, format!("with the key {}: {error}", key.display())))?;
-        Ok(Self(Arc::new(config)))
+        Ok(Self(Arc::new(builder.with_client_cert_resolver(Arc::new(SingleCertAndKey::from(certified))))))
     }
 
     pub(crate) fn config(&self) -> Arc<ClientConfig> {
@@ -134,9 +124,9 @@ fn is_authority(error: &Error) -> bool {
     format!("{other:?}").contains("CaUsedAsEndEntity")
 }
 
-/// Returns whether `rustls` can check a signature with this certificate. It cannot with one of X.509 version 1.
-fn is_supported(certificate: &CertificateDer<'_>) -> bool {
-    ParsedCertificate::try_from(certificate).is_ok()
+#[allow(deprecated, reason = "ring lacks post-quantum key exchange, but the alternative takes minutes to compile")]
+pub(super) fn provider() -> CryptoProvider {
+    rustls::crypto::ring::default_provider()
 }
 
 fn unusable(path: &Path, why: impl Display) -> TlsConfigError {
@@ -154,12 +144,33 @@ fn read_certificates(path: &Path) -> Result<Vec<CertificateDer<'static>>, TlsCon
     certificates.filter(|all| !all.is_empty()).ok_or_else(|| unusable(path, "it has no certificate in PEM format"))
 }
 
+/// Verifies a server by the rules of the web.
 #[derive(Debug)]
-struct Verifier {
-    verify: Verify,
+pub(super) struct Verifier {
+    pub(super) verify: Verify,
     roots: RootCertStore,
-    trusted: Vec<CertificateDer<'static>>,
-    algorithms: WebPkiSupportedAlgorithms,
+    pub(super) trusted: Vec<CertificateDer<'static>>,
+    pub(super) algorithms: WebPkiSupportedAlgorithms,
+}
+
+impl Verifier {
+    /// Reads the certificates that `config` trusts.
+    pub(super) fn new(config: &TlsConfig, verify: Verify) -> Result<Self, TlsConfigError> {
+        let trusted = match &config.ca_file {
+            _ if verify == Verify::None => Vec::new(),
+            Some(path) => read_certificates(path)?,
+            None => rustls_native_certs::load_native_certs().certs,
+        };
+        let mut roots = RootCertStore::empty();
+        roots.add_parsable_certificates(trusted.iter().cloned());
+        if roots.is_empty() && verify != Verify::None {
+            return Err(match &config.ca_file {
+                Some(path) => unusable(path, "it has no valid X.509 certificate"),
+                None => TlsConfigError::NoAuthorities,
+            });
+        }
+        Ok(Self { verify, roots, trusted, algorithms: provider().signature_verification_algorithms })
+    }
 }
 
 impl ServerCertVerifier for Verifier {
@@ -194,9 +205,6 @@ impl ServerCertVerifier for Verifier {
         certificate: &CertificateDer<'_>,
         signature: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, Error> {
-        if self.verify == Verify::None && !is_supported(certificate) {
-            return Ok(HandshakeSignatureValid::assertion());
-        }
         verify_tls12_signature(message, certificate, signature, &self.algorithms)
     }
 
@@ -206,9 +214,6 @@ impl ServerCertVerifier for Verifier {
         certificate: &CertificateDer<'_>,
         signature: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, Error> {
-        if self.verify == Verify::None && !is_supported(certificate) {
-            return Ok(HandshakeSignatureValid::assertion());
-        }
         verify_tls13_signature(message, certificate, signature, &self.algorithms)
     }
 

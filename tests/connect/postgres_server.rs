@@ -128,7 +128,7 @@ impl Server {
     }
 
     /// Writes a file that only the server's user can read.
-    fn write(&self, name: &str, text: &str) {
+    pub(crate) fn write(&self, name: &str, text: &str) {
         let path = self.directory().join(name);
         std::fs::write(&path, text).expect("written");
         output(Command::new("chmod").arg("600").arg(&path)).expect("changed");

@@ -17,12 +17,15 @@ use crate::outbound::config::TlsConfig;
 /// |---|---|
 /// | `host`, `port`, `user`, `password`, `dbname` | Replace that part of the URL. A host that starts with `/` is the directory of a Unix socket |
 /// | `sslmode` | `disable`, `allow`, `prefer` (default), `require`, `verify-ca` or `verify-full`. Only `verify-full` checks the host name. TLS needs the feature `tls` or `client-tls` |
-/// | `sslrootcert` | A PEM file of certificate authorities, or `system`. With a file, every mode verifies the chain |
+/// | `sslrootcert` | A PEM file of certificate authorities, or `system`. With a file, every mode verifies the chain, up to a self-signed certificate in it |
 /// | `sslcert`, `sslkey` | PEM files of a client certificate and its unencrypted key |
 /// | `channel_binding` | `disable`, `prefer` (default) or `require` |
 /// | `connect_timeout` | Seconds for connecting and for authentication. Default: 10 |
 /// | `application_name` | Default: `headwater` |
 /// | `options` | Settings of the session, such as `-c%20work_mem%3D64MB` |
+///
+/// Certificates follow libpq's rules: they may have X.509 version 1, and the host may be in the common name. RSA keys need
+/// at least 2,048 bits, signatures with SHA-1 are refused, and revocation lists are not read.
 ///
 /// The connection must go to the server itself, or through a pooler in session mode. The server may ask for SCRAM-SHA-256, MD5 or a cleartext password. Statements have no time limit; TCP keepalive
 /// detects a dead server within about a minute.

@@ -3,10 +3,9 @@
 use postgres_protocol::message::frontend;
 use rustls::ClientConnection;
 use rustls::pki_types::ServerName;
-use rustls::server::ParsedCertificate;
 use sha2::{Digest, Sha256, Sha384, Sha512};
+use x509_parser::signature_algorithm::SignatureAlgorithm;
 
-use crate::connect::dial::tls_client;
 use crate::connect::error::ConnectorError;
 use crate::connect::postgres::config::PostgresConfig;
 use crate::connect::postgres::error::PostgresError;
@@ -14,6 +13,8 @@ use crate::connect::postgres::socket::TICK;
 use crate::connect::postgres::url::SslMode;
 use crate::connect::postgres::wire::Wire;
 use crate::outbound::config::Verify;
+use crate::outbound::libpq;
+use crate::outbound::x509::Certificate;
 
 /// Starts TLS if the server supports it. Returns the hash of the server's certificate, if there is one for channel binding.
 pub(super) fn negotiate(
@@ -56,8 +57,9 @@ pub(super) fn negotiate(
         _ => Verify::None,
     };
     let name = ServerName::try_from(url.host.clone()).map_err(|error| failed(&error))?;
-    wire.socket.tls =
-        Some(ClientConnection::new(tls_client(&tls, verify)?.config(), name).map_err(|error| failed(&error))?);
+    let trusts_each_certificate = url.root_certificate.is_none() && tls.has_ca_file();
+    let client = libpq::client(&tls, verify, trusts_each_certificate).map_err(ConnectorError::fatal)?;
+    wire.socket.tls = Some(ClientConnection::new(client.config(), name).map_err(|error| failed(&error))?);
     let mut refusal = None;
     let result = wire.repeat(|wire| {
         let note = |error: &std::io::Error| {
@@ -66,34 +68,30 @@ pub(super) fn negotiate(
         wire.socket.handshake().inspect_err(note)
     });
     if let Some(error) = refusal {
-        return Err(failed(&format_args!("{error}; check the URL's host, sslmode and sslrootcert")).into());
+        let advice = "check the URL's host and sslmode, and that sslrootcert has the self-signed root certificate";
+        return Err(failed(&format_args!("{error}; {advice}")).into());
     }
     result?;
     let certificate = wire.socket.tls.as_ref().and_then(|tls| tls.peer_certificates()?.first());
-    // If rustls cannot parse a certificate, the handshake has not proved that the server has its key.
-    Ok(certificate.filter(|&der| ParsedCertificate::try_from(der).is_ok()).and_then(|der| end_point_hash(der)))
+    Ok(certificate.and_then(|der| end_point_hash(der)))
 }
 
 /// Hashes a certificate with the hash function of its signature (`tls-server-end-point` in RFC 5929). Returns `None` for
-/// a signature other than RSA PKCS #1 or ECDSA.
-fn end_point_hash(certificate: &[u8]) -> Option<Vec<u8>> {
-    let (fields, _) = split_der(certificate)?;
-    let (_, after_signed_part) = split_der(fields)?;
-    let (oid, _) = split_der(split_der(after_signed_part)?.0)?;
-    match (oid.strip_prefix(b"\x2a\x86\x48\x86\xf7\x0d\x01\x01"), oid.strip_prefix(b"\x2a\x86\x48\xce\x3d\x04")) {
+/// a signature other than RSA or ECDSA.
+fn end_point_hash(der: &[u8]) -> Option<Vec<u8>> {
+    let algorithm = Certificate::parse(der).ok()?.0.signature_algorithm;
+    let oid = match SignatureAlgorithm::try_from(&algorithm) {
+        Ok(SignatureAlgorithm::RSASSA_PSS(parameters)) => parameters.hash_algorithm_oid().to_id_string(),
+        _ => algorithm.algorithm.to_id_string(),
+    };
+    // The OIDs of RSA PKCS #1, of ECDSA, and of the hash functions themselves.
+    match ["1.2.840.113549.1.1.", "1.2.840.10045.4.", "2.16.840.1.101.3.4.2."].map(|start| oid.strip_prefix(start)) {
         // MD5 and SHA-1 are replaced by SHA-256.
-        (Some([4 | 5 | 11]), _) | (_, Some([1] | [3, 2])) => Some(Sha256::digest(certificate).to_vec()),
-        (Some([12]), _) | (_, Some([3, 3])) => Some(Sha384::digest(certificate).to_vec()),
-        (Some([13]), _) | (_, Some([3, 4])) => Some(Sha512::digest(certificate).to_vec()),
-        _ => None,
-    }
-}
-
-/// Returns the content of the first DER element, and the bytes after it.
-fn split_der(bytes: &[u8]) -> Option<(&[u8], &[u8])> {
-    match *bytes {
-        [_, length @ ..=0x7f, ref rest @ ..] | [_, 0x81, length, ref rest @ ..] => rest.split_at_checked(length.into()),
-        [_, 0x82, high, low, ref rest @ ..] => rest.split_at_checked(u16::from_be_bytes([high, low]).into()),
+        [Some("4" | "5" | "11"), ..] | [_, Some("1" | "3.2"), _] | [.., Some("1")] => {
+            Some(Sha256::digest(der).to_vec())
+        }
+        [Some("12"), ..] | [_, Some("3.3"), _] | [.., Some("2")] => Some(Sha384::digest(der).to_vec()),
+        [Some("13"), ..] | [_, Some("3.4"), _] | [.., Some("3")] => Some(Sha512::digest(der).to_vec()),
         _ => None,
     }
 }
