@@ -3,6 +3,7 @@
 mod sink;
 mod outbox;
 mod capture;
+mod replace;
 
 use std::path::{Path, PathBuf};
 

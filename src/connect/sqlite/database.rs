@@ -154,6 +154,22 @@ impl Database {
         self.connection.prepare_cached(sql)?.query_row([], |row| row.get(0))
     }
 
+    /// Returns the random ID that stands for this database in change events, and stores one if there is none yet. It
+    /// outlasts every pipeline, so that a sink recognises the database after a reset.
+    pub(super) fn origin(&self) -> rusqlite::Result<String> {
+        let read = || self.connection.query_row("SELECT id FROM headwater_origin", [], |row| row.get(0));
+        read().or_else(|_| {
+            self.connection.execute_batch(
+                "BEGIN IMMEDIATE;
+                 CREATE TABLE IF NOT EXISTS headwater_origin (id TEXT NOT NULL);
+                 INSERT INTO headwater_origin SELECT lower(hex(randomblob(16)))
+                 WHERE NOT EXISTS (SELECT 1 FROM headwater_origin);
+                 COMMIT",
+            )?;
+            read()
+        })
+    }
+
     /// Returns whether there is a table called `name`, in any letter case.
     pub(super) fn has_table(&self, name: &str) -> rusqlite::Result<bool> {
         self.connection.prepare_cached("SELECT 1 FROM pragma_table_list(?) WHERE schema = 'main'")?.exists([name])
@@ -188,7 +204,7 @@ pub(super) fn check_directory(path: &Path) -> Result<(), Failure> {
 /// Returns whether SQLite or a connector of this module uses the table name `name` for itself.
 pub(super) fn is_reserved(name: &str) -> bool {
     let name = name.to_ascii_lowercase();
-    matches!(&*name, "headwater_offsets" | "headwater_tables" | "headwater_sources")
+    matches!(&*name, "headwater_offsets" | "headwater_tables" | "headwater_sources" | "headwater_origin")
         || name.starts_with("sqlite_")
         || name.starts_with("headwater:")
 }

@@ -8,28 +8,36 @@ use crate::connect::sql::columns::COLUMNS_HEADER;
 use crate::connect::sql::identifier::Quoted;
 use crate::connect::sqlite::database::{COLUMNS_MAX, Database, Failure, is_reserved};
 use crate::connect::sqlite::message::Message;
+use crate::connect::sqlite::own_triggers::OwnTriggers;
+use crate::connect::sqlite::uniqueness::Uniqueness;
 use crate::connect::sqlite::value::{Affinity, Kind, json_string, write_json};
 
 /// The columns of the table of changes before the values: the row ID, the layout's ID, the operation and the time.
 pub(super) const FIXED_COLUMNS: usize = 4;
 
-/// The columns of a unique index, each with its collation.
-pub(super) type Index = Vec<(String, String)>;
+/// The version of the triggers. Those of version 0 could miss a row that `OR REPLACE` deleted.
+const VERSION: u32 = 1;
 
 /// A table's definition at the time when its triggers were created. It is stored in the database as JSON.
-#[derive(Clone, PartialEq, Eq, Debug, serde::Serialize, serde::Deserialize)]
+#[derive(Clone, PartialEq, Eq, Debug, Default, serde::Serialize, serde::Deserialize)]
 pub(super) struct Layout {
+    #[serde(default)]
+    pub(super) version: u32,
     pub(super) table: String,
     /// Each column's name, and a declared type with its affinity.
     pub(super) columns: Vec<(String, String)>,
-    pub(super) key: Index,
-    /// The indexes through which `OR REPLACE` can delete a row that has another key.
-    pub(super) unique: Vec<Index>,
+    /// The columns of the primary key, each with its collation.
+    pub(super) key: Vec<(String, String)>,
+    #[serde(default)]
+    pub(super) uniqueness: Uniqueness,
+    /// Whether a trigger or a foreign key may write to the table in the middle of another write to it.
+    #[serde(default)]
+    pub(super) has_nested_writes: bool,
 }
 
 impl Layout {
     /// Reads the definition of the table `name`. Returns `None` if there is no such table.
-    pub(super) fn read(database: &Database, name: &str) -> Result<Option<Self>, Failure> {
+    pub(super) fn read(database: &Database, name: &str, triggers: &OwnTriggers) -> Result<Option<Self>, Failure> {
         let connection = &database.connection;
         let sql = "SELECT name, type, strict FROM pragma_table_list(?) WHERE schema = 'main'";
         let found = connection.query_row(sql, [name], |row| <(String, String, bool)>::try_from(row)).optional()?;
@@ -39,42 +47,34 @@ impl Layout {
             return refuse("it is a view, a virtual table or an internal table; remove it from `tables`");
         }
 
-        let (mut key, mut unique) = (Index::new(), Vec::new());
-        let sql =
-            r#"SELECT name, origin = 'pk' FROM pragma_index_list(?) WHERE "unique" AND NOT partial ORDER BY name"#;
-        for row in connection.prepare(sql)?.query_map([name], |row| <(String, bool)>::try_from(row))? {
-            let (index, is_key) = row?;
-            let mut query =
-                connection.prepare("SELECT name, coll FROM pragma_index_xinfo(?) WHERE key ORDER BY seqno")?;
-            let parts = query.query_map([index], |row| Ok(row.get::<_, Option<String>>(0)?.zip(row.get(1)?)))?;
-            // An expression has no name.
-            let Some(parts) = parts.collect::<rusqlite::Result<Option<Index>>>()? else { continue };
-            if is_key {
-                key.clone_from(&parts);
-            }
-            if !is_key || parts.iter().any(|(_, collation)| !collation.eq_ignore_ascii_case("BINARY")) {
-                unique.push(parts);
-            }
-        }
+        let sql = "SELECT x.name, coll FROM pragma_index_list(?) AS i, pragma_index_xinfo(i.name) AS x
+                   WHERE origin = 'pk' AND key ORDER BY seqno";
+        let mut key: Vec<(String, String)> =
+            connection.prepare(sql)?.query_map([name], |row| row.try_into())?.collect::<rusqlite::Result<_>>()?;
+        // Only a key that is the row ID has no index.
+        let is_row_id_key = key.is_empty();
 
         let mut columns = Vec::new();
         let sql = "SELECT name, type, pk FROM pragma_table_xinfo(?)";
         for row in connection.prepare(sql)?.query_map([name], |row| <(String, String, bool)>::try_from(row))? {
             let (column, declared, is_key) = row?;
             let declared = match Affinity::of(&declared, is_strict) {
-                Affinity::Integer if is_key && !key.is_empty() => "INT",
+                Affinity::Integer if is_key && !is_row_id_key => "INT",
                 affinity => affinity.declaration(),
             };
-            // Only a key that is the row ID has no index.
-            if is_key && key.is_empty() {
+            if is_key && is_row_id_key {
                 key.push((column.clone(), "BINARY".into()));
             }
             columns.push((column, declared.into()));
         }
-        let layout = Self { table, columns, key, unique };
-        if layout.key.is_empty() {
+        if key.is_empty() {
             return refuse("it has no primary key, and VACUUM can change its row IDs; give it a primary key");
         }
+        let uniqueness = Uniqueness::read(database, &table, &key, is_row_id_key)?;
+        let sql = "SELECT 1 FROM pragma_foreign_key_list(?)
+                   WHERE on_delete GLOB 'SET *' OR on_update GLOB 'SET *' OR on_update = 'CASCADE'";
+        let has_nested_writes = triggers.mention(&table) || connection.prepare(sql)?.exists([name])?;
+        let layout = Self { version: VERSION, table, columns, key, uniqueness, has_nested_writes };
         if FIXED_COLUMNS + layout.width() > COLUMNS_MAX {
             return refuse("it has more than 1,996 columns, if those of the key are counted twice");
         }
@@ -100,9 +100,10 @@ impl Layout {
         self.key.len() + self.columns.len()
     }
 
-    /// Returns whether this is `old` with columns added.
+    /// Returns whether the triggers of `old` see every row that this layout's would. They may lack added columns.
     pub(super) fn extends(&self, old: &Self) -> bool {
-        self.columns.starts_with(&old.columns) && (&self.key, &self.unique) == (&old.key, &old.unique)
+        self.columns.starts_with(&old.columns)
+            && (self.version, &self.key, &self.uniqueness) == (old.version, &old.key, &old.uniqueness)
     }
 }
 
@@ -118,11 +119,12 @@ pub(super) struct EventWriter {
     header: String,
     pipeline: String,
     /// The fields `db`, `schema` and `table`.
-    origin: String,
+    place: String,
 }
 
 impl EventWriter {
-    pub(super) fn new(layout: &Layout, pipeline: &str, db: &str) -> Self {
+    /// `db` is the name of the database, and `origin` its [ID](Database::origin).
+    pub(super) fn new(layout: &Layout, pipeline: &str, db: &str, origin: &str) -> Self {
         let type_of = |declared: &str| match Affinity::of(declared, false) {
             Affinity::Integer => "bigint",
             Affinity::Real => "double precision",
@@ -136,13 +138,18 @@ impl EventWriter {
         let new_key: Vec<Field> = layout.key.iter().filter_map(|(name, _)| field_of(name)).collect();
         let old_key =
             new_key.iter().zip(FIXED_COLUMNS..).map(|((name, kind, _), at)| (name.clone(), *kind, at)).collect();
-        let header = serde_json::json!({
+        let mut header = serde_json::json!({
             "key": layout.key.iter().map(|(name, _)| name).collect::<Vec<_>>(),
             "columns": layout.columns.iter().map(|(name, declared)| (name, type_of(declared))).collect::<Vec<_>>(),
             "affinities": layout.columns.iter().map(|(_, declared)| declared).collect::<Vec<_>>(),
+            "origin": format!("sqlite:{origin}"),
         });
-        let origin = format!(r#""db":{},"schema":"main","table":{}"#, json_string(db), json_string(&layout.table));
-        Self { old_key, new_key, row, header: header.to_string(), pipeline: json_string(pipeline), origin }
+        // A sink did not note the truncates of version 0. An upgrade sends a new one.
+        if layout.version > 0 {
+            header["snapshot"] = true.into();
+        }
+        let place = format!(r#""db":{},"schema":"main","table":{}"#, json_string(db), json_string(&layout.table));
+        Self { old_key, new_key, row, header: header.to_string(), pipeline: json_string(pipeline), place }
     }
 
     /// Converts a row of the table of changes. `now` is the time in milliseconds.
@@ -166,12 +173,12 @@ impl EventWriter {
             }
         };
         let [before, after] = [&before, &after].map(|row| row.as_deref().unwrap_or("null"));
-        let (Self { pipeline, origin, .. }, is_snapshot) = (self, op == "r" || op == "t");
+        let (Self { pipeline, place, .. }, is_snapshot) = (self, op == "r" || op == "t");
         let mut value = String::with_capacity(after.len() + 256);
         // Writing to a string cannot fail.
         let _ =
             write!(value, r#"{{"before":{before},"after":{after},"source":{{"connector":"sqlite","name":{pipeline},"#);
-        let _ = write!(value, r#""ts_ms":{time},"snapshot":"{is_snapshot}",{origin},"txId":null,"lsn":{id}}},"#);
+        let _ = write!(value, r#""ts_ms":{time},"snapshot":"{is_snapshot}",{place},"txId":null,"lsn":{id}}},"#);
         let _ = write!(value, r#""op":"{op}","ts_ms":{now}}}"#);
         let headers = vec![(COLUMNS_HEADER.into(), self.header.clone().into())];
         Ok(Message { id, key: Some(key.into()), headers, value: Some(value.into()), ..Message::default() })

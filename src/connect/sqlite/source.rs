@@ -62,7 +62,8 @@ const READ_BYTES: usize = 1 << 20;
 /// reads before it writes. The source keeps the journal mode; WAL is the faster one.
 ///
 /// The pipeline stops if the database is replaced or restored from a backup, or if a row ID is used again. It keeps its
-/// marks in the table `headwater_sources`. An outbox has one reader.
+/// marks in the table `headwater_sources`, and the database's ID for change events in `headwater_origin`. An outbox has one
+/// reader.
 #[derive(Debug)]
 pub struct SqliteSource {
     path: PathBuf,
@@ -90,15 +91,19 @@ impl SqliteSource {
     ///
     /// Each table starts with a truncate and a snapshot, which runs in short steps among the application's writes.
     /// Apart from that, a sink never shows a part of a transaction. A table is copied again when its definition changes
-    /// or its triggers are lost, without a truncate if it has only gained columns.
+    /// or its triggers are lost, without a truncate if it has only gained columns. A compacted topic takes only one table.
     ///
     /// A row that is written during the snapshot can have a snapshot event too, and an update can precede it.
     ///
     /// Triggers cannot see:
     /// - writes with `sqlite3_blob_write`, or by a connection that has turned triggers off;
     /// - writes while they are dropped, if the application then creates the same triggers again;
-    /// - a row that `OR REPLACE` deletes through a partial index, an index on an expression, or a row ID that is not
-    ///   the key, unless the connection has `PRAGMA recursive_triggers = ON`.
+    /// - a row that `OR REPLACE` deletes through an index that is dropped again before the source has seen it.
+    ///
+    /// Apart from that, a row that `OR REPLACE` deletes gets a delete event. To find it, the triggers compute the
+    /// expressions of unique indexes before SQLite checks the constraints, so an error in one of them comes first. A table
+    /// is refused if such an expression reads the row ID, or if a unique index has a column that is generated from the row
+    /// ID or from a NOT NULL column with a default.
     ///
     /// An event must fit into a record of the topic, with its BLOBs in base64.
     ///
@@ -180,7 +185,7 @@ impl Source for SqliteSource {
         let Some(mut reader) = self.reader.take() else { return };
         if reader.state.deleted.id < reader.durable.id && reader.database.connection.is_autocommit() {
             // What this leaves behind is deleted after the next start.
-            let _ = reader.write(false);
+            let _ = reader.write(false, &[]);
         }
     }
 
@@ -270,7 +275,7 @@ impl Reader {
     ) -> Result<Self, Failure> {
         let state = outbox.state(&database, read)?;
         let columns = match &mut capture {
-            Some(capture) => capture.load(&database).map(|_| "*".into())?,
+            Some(capture) => capture.open(&database).map(|()| "*".into())?,
             None => Message::columns(&database, &outbox)?,
         };
         let select = format!("SELECT {columns} FROM {} WHERE id > ? AND id <= ? ORDER BY id", outbox.quoted);
@@ -282,19 +287,30 @@ impl Reader {
         if !std::mem::replace(&mut self.is_known, true) {
             out.commit(self.read.encode())?;
         }
+        if self.capture.as_ref().is_some_and(Capture::has_several_tables) && out.is_topic_compacted()? {
+            return Err(Failure::Setup(format!(
+                "the topic {:?} is compacted, so a row would replace one with the same key in another table; turn \
+                 compaction off, or give each table its own pipeline and topic",
+                out.topic()
+            )));
+        }
         let deadline = Deadline::after(wait);
         loop {
             self.database.check_same_file()?;
             // A claim ends where a transaction of the application ends. It is read whole before the next is made.
             let is_between_claims = self.read.id == self.state.claimed;
+            let mut requests = Vec::new();
             if is_between_claims {
                 self.look()?;
+                requests = out.context().control.snapshot_requests();
+                self.has_news |= !requests.is_empty();
             }
             let claims = is_between_claims && self.has_news;
             // A sink on the same database may hold the write lock until the source transaction ends.
             let deletes = self.state.deleted.id < self.durable.id && (is_between_claims || self.capture.is_none());
             if (claims || deletes) && self.resting_until.left().is_none() {
-                self.write(claims)?;
+                self.write(claims, &requests)?;
+                self.accept(out.context(), &requests);
                 out.context().set_snapshot(self.capture.as_ref().and_then(Capture::snapshot));
             }
             out.context().set_lag((self.state.head.max(self.state.claimed) - self.read.id).unsigned_abs());
@@ -308,18 +324,29 @@ impl Reader {
         }
     }
 
+    /// Reports that the database has durably recorded the snapshots that `requests` ask for.
+    fn accept(&self, context: &Context, requests: &[String]) {
+        if requests.is_empty() {
+            return;
+        }
+        let unknown = requests.iter().filter(|it| !self.capture.as_ref().is_some_and(|capture| capture.can_serve(it)));
+        let problems = unknown.map(|table| format!("cannot take a snapshot of {table}: it is not in `tables`"));
+        context.control.set_problems("snapshot request", problems);
+        context.control.accept_snapshot_requests(requests.len());
+    }
+
     /// Finds out whether there is anything new, without taking the write lock.
     fn look(&mut self) -> Result<(), Failure> {
         self.state = self.outbox.state(&self.database, self.read)?;
         self.has_news = self.state.head > self.state.claimed;
         if let Some(capture) = &self.capture {
-            self.has_news |= capture.snapshot().is_some() || capture.is_stale(&self.database)?;
+            self.has_news |= capture.has_work() || capture.is_stale(&self.database)?;
         }
         Ok(())
     }
 
     /// Deletes confirmed rows and, if it `claims`, updates the triggers, continues the snapshot and claims all rows.
-    fn write(&mut self, claims: bool) -> Result<(), Failure> {
+    fn write(&mut self, claims: bool, snapshot_requests: &[String]) -> Result<(), Failure> {
         let Self { database, outbox, state, .. } = self;
         database.check_same_file()?;
         database.run("BEGIN IMMEDIATE")?;
@@ -328,9 +355,10 @@ impl Reader {
         state.deleted = outbox.delete(database, state.deleted, self.durable, Deadline::after(WRITE_SLICE))?;
         if claims {
             if let Some(capture) = &mut self.capture {
-                if capture.is_stale(database)? {
-                    capture.install(database)?;
+                if !snapshot_requests.is_empty() || capture.is_stale(database)? {
+                    capture.install(database, snapshot_requests)?;
                 }
+                capture.check_suspects(database, Deadline::after(WRITE_SLICE))?;
                 capture.copy(database, Deadline::after(WRITE_SLICE))?;
             }
             state.claimed = outbox.claim(database)?;

@@ -6,14 +6,14 @@ use std::time::{SystemTime, UNIX_EPOCH};
 
 use headwater::connect::sqlite::{SqliteSink, SqliteSource};
 use headwater::connect::{CONTINUES_HEADER, Pipeline, SourceBuilder};
-use headwater::{Broker, Start};
+use headwater::{Broker, CleanupPolicy, Start};
 use rusqlite::Connection;
 
 use super::{Site, assert_contains, catch_up, connect, finish, query, run, until_retrying};
 use crate::support::{LONG, failure, header, records, until, values};
 
 impl Site {
-    fn capture(&self, tables: &[&str]) -> SourceBuilder {
+    pub(super) fn capture(&self, tables: &[&str]) -> SourceBuilder {
         self.broker.source("app", SqliteSource::new(self.path("app")).tables(tables.iter().copied())).topic("in")
     }
 
@@ -27,7 +27,7 @@ impl Site {
 
     /// Brings the copy up to date, and checks that `sql` returns the same rows from it as from the source.
     #[track_caller]
-    fn assert_equal(&self, source: &Pipeline, sql: &str) {
+    pub(super) fn assert_equal(&self, source: &Pipeline, sql: &str) {
         catch_up(source);
         finish(self.apply());
         let [expected, mut found] = ["app", "copy"].map(|name| query(&connect(&self.path(name)), sql));
@@ -39,7 +39,7 @@ impl Site {
 }
 
 /// A generator of random numbers, by xorshift.
-struct Random(u64);
+pub(super) struct Random(u64);
 
 impl Random {
     #[expect(clippy::print_stdout, reason = "a failure must show its seed")]
@@ -49,7 +49,11 @@ impl Random {
         Self(seed)
     }
 
-    fn below(&mut self, end: u64) -> u64 {
+    pub(super) fn from_seed(seed: u64) -> Self {
+        Self(seed.wrapping_add(1).wrapping_mul(0x9e37_79b9_7f4a_7c15) | 1)
+    }
+
+    pub(super) fn below(&mut self, end: u64) -> u64 {
         self.0 ^= self.0 << 13;
         self.0 ^= self.0 >> 7;
         self.0 ^= self.0 << 17;
@@ -218,6 +222,71 @@ fn migrations_are_followed() {
     }
     run(&app, "ALTER TABLE t DROP b; DELETE FROM t WHERE id = 2; COMMIT");
     site.assert_equal(&source, "SELECT id, c FROM t");
+}
+
+/// Returns the header `hw-columns` of the last event.
+fn last_columns(site: &Site) -> serde_json::Value {
+    let record = records(&site.broker, "in").pop().expect("an event");
+    serde_json::from_str(&header(&record, "hw-columns").expect("a header")).expect("JSON")
+}
+
+#[test]
+fn origin_outlasts_the_pipeline_and_differs_between_databases() {
+    let origins = [Site::new(), Site::new()].map(|site| {
+        site.database("app", "CREATE TABLE t (id INTEGER PRIMARY KEY)");
+        let [first, second] = [(); 2].map(|()| {
+            finish(site.capture(&["t"]).start().unwrap());
+            site.capture(&["t"]).drop_pipeline().unwrap();
+            last_columns(&site)
+        });
+        assert_eq!((&first["origin"], &first["snapshot"]), (&second["origin"], &true.into()));
+        first["origin"].as_str().unwrap().strip_prefix("sqlite:").unwrap().to_owned()
+    });
+    assert_ne!(origins[0], origins[1]);
+}
+
+#[test]
+fn column_that_is_added_to_an_empty_table_is_announced() {
+    let site = Site::new();
+    let app = site.database("app", "CREATE TABLE t (id INTEGER PRIMARY KEY)");
+    finish(site.capture(&["t"]).start().unwrap());
+    run(&app, "ALTER TABLE t ADD plan TEXT DEFAULT 'free'");
+    finish(site.capture(&["t"]).start().unwrap());
+    assert_eq!(last_columns(&site)["columns"][1][0], "plan");
+}
+
+#[test]
+fn snapshot_is_taken_on_request() {
+    let site = Site::new();
+    site.database(
+        "app",
+        r#"CREATE TABLE t (id INTEGER PRIMARY KEY); CREATE TABLE "a.b" (id INTEGER PRIMARY KEY);
+           INSERT INTO t VALUES (1); INSERT INTO "a.b" VALUES (1)"#,
+    );
+    let source = site.capture(&["t", "a.b"]).start().unwrap();
+    catch_up(&source);
+    let requests = [("T", "t t, r t"), (r#""main"."a.b""#, "t a.b, r a.b"), ("a.b", "t a.b, r a.b"), ("b", "")];
+    for (request, expected) in requests.into_iter().chain([("*", "t t, t a.b, r t, r a.b")]) {
+        let before = values(&site.broker, "in").len();
+        source.snapshot(request).unwrap();
+        catch_up(&source);
+        let describe = |event: &String| {
+            let event: serde_json::Value = serde_json::from_str(event).unwrap();
+            format!("{} {}", event["op"], event["source"]["table"]).replace('"', "")
+        };
+        assert_eq!(values(&site.broker, "in")[before..].iter().map(describe).collect::<Vec<_>>().join(", "), expected);
+        assert_eq!(source.status().error.is_some_and(|error| error.contains("snapshot of b")), expected.is_empty());
+    }
+}
+
+#[test]
+fn compacted_topic_takes_only_one_table() {
+    let site = Site::new();
+    site.broker.topic("compacted").cleanup_policy(CleanupPolicy::Compact).create().unwrap();
+    site.database("app", "CREATE TABLE t (id INTEGER PRIMARY KEY); CREATE TABLE u (id INTEGER PRIMARY KEY)");
+    assert_contains(failure(&site.capture(&["t", "u"]).topic("compacted").start().unwrap()), "is compacted");
+    assert_eq!(records(&site.broker, "compacted").len(), 0);
+    finish(site.capture(&["t", "T"]).topic("compacted").start().unwrap());
 }
 
 #[test]
