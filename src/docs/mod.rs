@@ -6,6 +6,7 @@
 //! | [`queues`] | Jobs, workers, due times, priorities, deduplication, dead letters |
 //! | [`followers`] | Reading a live directory from other processes |
 //! | [`connectors`] | Pipelines from and to databases, files, HTTP and Kafka |
+//! | [`databases`] | Copies of PostgreSQL and SQLite tables: migrations, failovers, verifying and switching |
 //! | [`guarantees`] | Durability, ordering and delivery, with their conditions and tests |
 //! | [`operations`] | ACLs, backup and salvage, quotas, metrics, alerts |
 //! | `security` (feature `network`) | TLS, SASL and users |
@@ -37,6 +38,9 @@ pub mod followers {}
 
 #[doc = include_str!("connectors.md")]
 pub mod connectors {}
+
+#[doc = include_str!("databases.md")]
+pub mod databases {}
 
 #[doc = include_str!("operations.md")]
 pub mod operations {}
