@@ -29,11 +29,11 @@ pub(crate) struct Entry {
 #[serde(default)]
 pub(crate) struct State {
     /// The sink pipeline that last wrote the table. It is empty in a row that had no state.
-    pub(super) pipeline: String,
+    pub(crate) pipeline: String,
     pub(super) topic: String,
     pub(super) source_pipeline: String,
     /// The source table's name in a request for a snapshot.
-    pub(super) source_table: String,
+    pub(crate) source_table: String,
     pub(super) origin: Option<String>,
     /// Whether the last header, followed or not, said that the source takes snapshots.
     pub(super) takes_snapshots: bool,
@@ -90,7 +90,7 @@ struct WithState {
 }
 
 impl Entry {
-    pub(super) fn parse([target, source, stored]: StoredEntry) -> Self {
+    pub(crate) fn parse([target, source, stored]: StoredEntry) -> Self {
         let columns = Columns::parse(stored.as_bytes()).ok();
         let state = serde_json::from_str(&stored).map_or_else(|_| State::default(), |WithState { state }| state);
         Self { target, source, columns, state, stored }

@@ -8,9 +8,10 @@ use crate::connect::postgres::sink::origin::check_not_source;
 use crate::connect::postgres::sink::reshape::set_inheritance;
 use crate::connect::postgres::sink::statement::join;
 use crate::connect::postgres::sink::table::{Column, TableName, texts};
-use crate::connect::postgres::sink::target::{Rows, Target};
+use crate::connect::postgres::sink::target::{Rows, Target, create_table};
 use crate::connect::postgres::sink::types::checked_type;
 use crate::connect::postgres::sink::writer::Writer;
+use crate::connect::postgres::switch::DEFINITIONS_TABLE;
 use crate::connect::sql::columns::Columns;
 use crate::connect::sql::entry::{Entry, StoredEntry};
 use crate::connect::sql::event::ChangeEvent;
@@ -36,7 +37,7 @@ impl Naming {
     }
 
     fn target(schema: &str, table: &str) -> Result<TableName, String> {
-        if [OFFSETS_TABLE, TABLES_TABLE].contains(&table) {
+        if [OFFSETS_TABLE, TABLES_TABLE, DEFINITIONS_TABLE].contains(&table) {
             return Err(format!("the sink uses the name {table} itself; choose another name for the target"));
         }
         TableName::new(schema, table)
@@ -221,6 +222,20 @@ impl Store for Changes {
     }
 
     fn extend(&mut self, target: &mut Target, source: &Columns, fill: &[(&str, &Value<'_>)]) -> Result<(), Problem> {
+        let creation = self.writer.with_switch(|switch, connection| {
+            let name = target.name.to_string();
+            if let Some(table) = &target.table {
+                // The source now sends the values of such a column.
+                let mut generated =
+                    table.columns.iter().filter(|it| it.is_generated && source.type_of(&it.name).is_some());
+                return generated.try_for_each(|it| switch.release_column(connection, &name, &it.name)).map(|()| None);
+            }
+            switch.set_pending();
+            let Some([columns, entries]) = switch.prepare_table(connection, &name, source)? else { return Ok(None) };
+            Ok(Some(format!("{}; {entries}", create_table(connection, &target.name, &columns)?)))
+        })?;
+        // If the server refuses the real columns, the table gets those of the header.
+        creation.map(|sql| self.writer.define(&sql)).transpose()?;
         target.follow(&mut self.writer, source, fill)
     }
 
@@ -231,6 +246,8 @@ impl Store for Changes {
     fn widen(&mut self, target: &mut Target, column: &str, old: &str, new: &str) -> Result<(), Problem> {
         if has_type(target, column, old) {
             target.retype(&mut self.writer, column, checked_type(new), Rows::Kept)?;
+        } else {
+            self.writer.with_switch(|switch, it| switch.release_column(it, &target.name.to_string(), column))?;
         }
         Ok(())
     }

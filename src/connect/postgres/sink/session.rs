@@ -17,6 +17,7 @@ use crate::connect::postgres::sink::offsets::{OFFSETS_COLUMNS, OFFSETS_TABLE, Of
 use crate::connect::postgres::sink::table::{TableName, texts};
 use crate::connect::postgres::sink::target::{Target, create_table, is_race};
 use crate::connect::postgres::sink::writer::Writer;
+use crate::connect::postgres::switch::{DEFINITIONS_COLUMNS, DEFINITIONS_TABLE, Switch};
 use crate::connect::sink::{Sink, SinkRecord};
 use crate::connect::sql::event::parse_plain;
 use crate::connect::sql::router::Router;
@@ -80,6 +81,7 @@ pub struct PostgresSink {
     naming: Naming,
     append_to: Option<String>,
     is_replica: Option<bool>,
+    schema_from: Option<PostgresConfig>,
     session: Option<Session>,
 }
 
@@ -87,7 +89,14 @@ impl PostgresSink {
     /// Returns a sink that applies change events to the database of a URL or [`PostgresConfig`]. Each goes to the table
     /// that has the schema and name of its source table. Tombstones are skipped, and any other record is a bad record.
     pub fn new(config: impl Into<PostgresConfig>) -> Self {
-        Self { config: config.into(), naming: Naming::default(), append_to: None, is_replica: None, session: None }
+        Self {
+            config: config.into(),
+            naming: Naming::default(),
+            append_to: None,
+            is_replica: None,
+            schema_from: None,
+            session: None,
+        }
     }
 
     /// Appends each record's value, a JSON object, as a row of `table`, which is `table` or `schema.table` without
@@ -129,10 +138,41 @@ impl PostgresSink {
         self
     }
 
+    /// Makes the target ready for the application to switch to it. `source` is the database that the change events come
+    /// from; the sink only reads its catalog and its sequences.
+    ///
+    /// The copied tables get their real types, collations, defaults, identity and generated columns, constraints and
+    /// indexes, and the sequences get their values. The sink does that every five seconds while it is caught up, and a
+    /// last time when it stops. Functions, triggers, views, partitions and privileges are not copied. The status reports
+    /// whatever is missing as a problem, so the target is ready if there is none and the lag is zero. The rows go on
+    /// meanwhile: a definition that refuses a row is removed until the sink has caught up again.
+    ///
+    /// It implies [`replica_role`](Self::replica_role).
+    ///
+    /// ```no_run
+    /// use headwater::connect::postgres::PostgresSink;
+    ///
+    /// let sink = PostgresSink::new("postgres://loader@new/shop").schema_from("postgres://cdc@old/shop");
+    /// ```
+    #[must_use]
+    pub fn schema_from(mut self, source: impl Into<PostgresConfig>) -> Self {
+        self.schema_from = Some(source.into());
+        self.is_replica.get_or_insert(true);
+        self
+    }
+
     /// Connects, and finds the names of the offsets table and of the table that the options imply.
     fn connect(&self, context: Option<&Context>) -> Result<(Connection, TableName, TableName), ConnectorError> {
         if self.append_to.is_some() && !self.naming.renames.is_empty() {
             return Err(ConnectorError::fatal("`rename_table` is for change events; remove it or `append_to`"));
+        }
+        if let Some(source) = &self.schema_from {
+            source.validate()?;
+            if self.append_to.is_some() || self.is_replica == Some(false) {
+                return Err(ConnectorError::fatal(
+                    "`schema_from` applies change events as a replica; remove `append_to` and `replica_role`",
+                ));
+            }
         }
         let mut connection = Connection::open(&self.config, Mode::Sql, context)?;
         if connection.server_version() < SERVER_VERSION_MIN {
@@ -187,9 +227,17 @@ impl Sink for PostgresSink {
         if self.append_to.is_none() {
             ensure_table(&mut connection, &other_table, TABLES_COLUMNS)?;
         }
+        let mut switch = None;
+        if let Some(source) = self.schema_from.clone() {
+            let ledger = TableName { table: DEFINITIONS_TABLE.into(), ..other_table.clone() };
+            ensure_table(&mut connection, &ledger, DEFINITIONS_COLUMNS)?;
+            let (schema, registry) = (self.naming.schema.as_deref(), [&*other_table.schema, TABLES_TABLE]);
+            switch = Some(Switch::new(source, self.config.clone(), schema, registry, context.clone()));
+        }
         let mut offsets = Offsets::new(offsets_table, context.pipeline());
         let stored = offsets.load(&mut connection)?;
         let mut writer = Writer::new(connection, context.clone(), self.append_to.is_none());
+        writer.switch = switch;
         let input = if self.append_to.is_some() {
             let mut target = Target::new(other_table, Scalar::PlainJson);
             target.reload(&mut writer)?;
@@ -250,6 +298,9 @@ impl Sink for PostgresSink {
     fn idle(&mut self, start: Start) -> Result<(), ConnectorError> {
         match self.session()? {
             Session { input: Input::Changes(changes, router), is_in_transaction: false, .. } => {
+                if changes.writer.switch.as_mut().is_some_and(Switch::idle) {
+                    router.forget_tables();
+                }
                 router.idle(changes, start)
             }
             _ => Ok(()),
@@ -261,7 +312,8 @@ impl Sink for PostgresSink {
     }
 
     fn close(&mut self) {
-        self.session = None;
+        let switch = self.session.take().and_then(|mut session| session.input.writer().switch.take());
+        switch.into_iter().for_each(Switch::close);
     }
 
     fn check(&mut self, _: &str) -> Result<(), ConnectorError> {
@@ -295,6 +347,7 @@ impl fmt::Debug for PostgresSink {
             .field("renames", &self.naming.renames)
             .field("append_to", &self.append_to)
             .field("replica_role", &self.is_replica)
+            .field("schema_from", &self.schema_from)
             .finish_non_exhaustive()
     }
 }

@@ -19,6 +19,7 @@ use crate::connect::postgres::error::PostgresError;
 use crate::connect::postgres::sink::encoding::fields;
 use crate::connect::postgres::sink::statement::{Statement, join};
 use crate::connect::postgres::sink::table::{TableName, texts};
+use crate::connect::postgres::switch::Switch;
 use crate::connect::sql::store::Refusal;
 
 // A batch is sent when it has reached either size. The answers to all of its statements fit in a socket's buffer.
@@ -80,6 +81,7 @@ pub(super) struct Writer {
     refusals: Vec<Refusal>,
     transaction: u64,
     defers_constraints: bool,
+    pub(super) switch: Option<Switch>,
 }
 
 impl Writer {
@@ -96,6 +98,7 @@ impl Writer {
             refusals,
             transaction: 0,
             defers_constraints,
+            switch: None,
         }
     }
 
@@ -157,6 +160,17 @@ impl Writer {
             Err(error) if error.is_transient() => Err(error.into()),
             result => Ok(result),
         }
+    }
+
+    /// Calls the [`Switch`] after all changes so far, if the sink has one.
+    pub(super) fn with_switch<T: Default>(
+        &mut self,
+        call: impl FnOnce(&mut Switch, &mut Connection) -> Result<T, ConnectorError>,
+    ) -> Result<T, ConnectorError> {
+        if self.switch.is_some() {
+            self.drain()?;
+        }
+        self.switch.as_mut().map_or_else(|| Ok(T::default()), |switch| call(switch, &mut self.connection))
     }
 
     /// Applies all changes, and returns the stale ones that the server has refused.
@@ -319,6 +333,9 @@ impl Writer {
     fn refuse(&mut self, index: usize, error: PostgresError) -> Result<(), ConnectorError> {
         self.check_versions()?;
         let statement = Arc::clone(&self.executing.changes[index].statement);
+        if let Some(switch) = &mut self.switch {
+            switch.make_way(&mut self.connection, &statement.table.to_string(), &error)?;
+        }
         if !error.is_caused_by_row() && !self.has_invalid_value(index, error.code())? {
             return Err(match ConnectorError::from(error) {
                 ConnectorError::Fatal(error) => {

@@ -1,0 +1,224 @@
+//! [`Switch`], and its rounds: each finds out whether a catalog has changed, reconciles the definitions and copies the
+//! values of the sequences.
+
+use std::time::Duration;
+
+use crate::broker::pipeline_status::ReportsStatus;
+use crate::connect::context::Context;
+use crate::connect::postgres::config::PostgresConfig;
+use crate::connect::postgres::connection::{Connection, Mode};
+use crate::connect::postgres::error::PostgresError;
+use crate::connect::postgres::quote::{identifier, literal};
+use crate::connect::postgres::switch::catalog::{Catalog, FINGERPRINT};
+use crate::connect::postgres::switch::definition::{CopiedTable, Kind, qualified, texts};
+use crate::connect::postgres::switch::ledger::Ledger;
+use crate::connect::postgres::switch::reconcile::{Outcome, reconcile};
+use crate::connect::postgres::switch::sequences::Sequences;
+use crate::connect::sql::entry::Entry;
+use crate::platform::time::{Deadline, Stopwatch};
+
+/// The rows wait during a round. If one that changes nothing takes longer than this, the next one waits ten times as
+/// long as the excess.
+const OVERHEAD_MAX: Duration = Duration::from_secs(1);
+/// The longest wait before the sequences are copied again, or an unreachable source is tried again.
+const PAUSE_MAX: Duration = Duration::from_secs(60);
+
+/// A session that waits for a lock can make the application's later requests wait too, so it gives up soon.
+const SOURCE_SETTINGS: &str = "SET default_transaction_read_only = on; SET search_path = pg_catalog; SET jit = off; \
+                               SET lock_timeout = '1s'; SET statement_timeout = '15s'";
+const SOURCE_TIMEOUT: Duration = Duration::from_secs(20);
+/// The timeout is longer than the second after which autovacuum gives way.
+const TARGET_SETTINGS: &str = "SET jit = off; SET lock_timeout = '3s'";
+
+/// Returns the identity of the database, as the events have it in `origin`: with an unsigned system identifier.
+const ORIGIN: &str = "SELECT format('postgresql:%s:%s', mod(system_identifier + 18446744073709551616, 18446744073709551616), oid) \
+                      FROM pg_control_system(), pg_database WHERE datname = current_database()";
+
+/// Keeps the target ready for a switch while a sink is open.
+pub(in crate::connect::postgres) struct Switch {
+    source_config: PostgresConfig,
+    target_config: PostgresConfig,
+    /// The quoted `schema` option of the sink, and the quoted name of `headwater_tables`.
+    schema: Option<String>,
+    registry: String,
+    pub(super) ledger: Ledger,
+    context: Context,
+    state: State,
+}
+
+#[derive(Default)]
+struct State {
+    /// The connection to the source, with its origin.
+    source: Option<(Connection, String)>,
+    target: Option<Connection>,
+    /// The copied tables and the fingerprints of both catalogs, as they were when the definitions were last reconciled.
+    known: Option<(Vec<CopiedTable>, [String; 2])>,
+    problems: Vec<String>,
+    sequences: Sequences,
+    next_round: Option<Deadline>,
+    next_retry: Option<Deadline>,
+    next_read: Option<Deadline>,
+}
+
+impl Switch {
+    /// Prepares for a sink whose table `registry`, given as its schema and name, has the ledger next to it.
+    pub(in crate::connect::postgres) fn new(
+        source_config: PostgresConfig,
+        target_config: PostgresConfig,
+        schema: Option<&str>,
+        [own_schema, registry]: [&str; 2],
+        context: Context,
+    ) -> Self {
+        let (ledger, registry) = (Ledger::new(own_schema, context.pipeline()), qualified(own_schema, registry));
+        let (schema, state) = (schema.map(identifier), State::default());
+        let switch = Self { source_config, target_config, schema, registry, ledger, context, state };
+        if !switch.is_caught_up() {
+            switch.set_pending();
+        }
+        switch
+    }
+
+    /// Runs a round if one is due. Returns whether it has changed a definition.
+    pub(in crate::connect::postgres) fn idle(&mut self) -> bool {
+        !is_ahead(self.state.next_round) && self.run()
+    }
+
+    /// Runs a last round if the pipeline is stopping. The sink's connection must be closed.
+    pub(in crate::connect::postgres) fn close(mut self) {
+        self.state.next_retry = None;
+        if self.context.is_stopping() && self.is_caught_up() {
+            self.run();
+        }
+    }
+
+    /// Reports that the target is not ready before the next round.
+    pub(in crate::connect::postgres) fn set_pending(&self) {
+        let text =
+            "the target is not ready for a switch yet; it gets the source's definitions when the sink has caught up";
+        self.context.control.set_problems("switch pending", [text.into()]);
+    }
+
+    fn is_caught_up(&self) -> bool {
+        self.context.control.status().lag == Some(0)
+    }
+
+    fn run(&mut self) -> bool {
+        let (stopwatch, mut outcome) = (Stopwatch::start(), Outcome::default());
+        let result = self.round(&mut outcome);
+        let has_changed = result.is_err() || outcome.has_changed;
+        let problems = result.unwrap_or_else(|error| {
+            (self.state.source, self.state.target, self.state.known) = (None, None, None);
+            vec![format!("cannot copy the definitions and sequences of {}: {error}", self.source_config)]
+        });
+        let wasted = Duration::from_nanos(if outcome.has_changed { 0 } else { stopwatch.elapsed_ns() });
+        let pause = 10 * wasted.saturating_sub(OVERHEAD_MAX);
+        self.state.next_round = Some(Deadline::after(pause.min(PAUSE_MAX)));
+        self.state.next_retry.get_or_insert(Deadline::after(pause));
+        self.context.control.set_problems("switch", problems);
+        self.context.control.set_problems("switch pending", []);
+        has_changed
+    }
+
+    /// Returns the tables that this pipeline writes, or only `target`. A row of an earlier release names no pipeline.
+    pub(super) fn tables(&self, sql: &mut Connection, target: Option<&str>) -> Result<Vec<CopiedTable>, PostgresError> {
+        let condition =
+            target.map_or("to_regclass(target) IS NOT NULL".into(), |it| format!("target = {}", literal(it)));
+        let rows =
+            sql.query(&format!("SELECT target, source, columns FROM {} WHERE {condition} ORDER BY 1", self.registry))?;
+        let entries = rows.into_iter().map(texts).map(Entry::parse);
+        let own = entries.filter(|it| target.is_some() || ["", self.context.pipeline()].contains(&&*it.state.pipeline));
+        let table = |it: Entry| CopiedTable {
+            source: it.state.source_table,
+            target: it.target,
+            header: it.columns.unwrap_or_default(),
+        };
+        Ok(own.map(table).collect())
+    }
+
+    /// Reads one table's definitions and types from the source. Returns `None` if that is not possible now.
+    pub(super) fn read_source<'a>(&mut self, table: &'a CopiedTable) -> Option<Catalog<'a>> {
+        if table.source.is_empty() || self.state.source.is_none() && is_ahead(self.state.next_read) {
+            return None;
+        }
+        let result = self.connect_to_source().and_then(|(mut source, origin)| {
+            let tables = if table.header.origin.as_ref() == Some(&origin) { std::slice::from_ref(table) } else { &[] };
+            let mut catalog = Catalog::read(&mut source, tables, true)?;
+            if catalog.definitions.iter().any(|(id, it)| id.kind <= Kind::GeneratedColumn && it.text != it.detail) {
+                catalog = catalog.with_types(&mut source)?;
+            }
+            self.state.source = Some((source, origin));
+            Ok(catalog)
+        });
+        // The next round reports the cause. Until then, thousands of new tables must not each wait for the source.
+        result.inspect_err(|_| self.state.next_read = Some(Deadline::after(PAUSE_MAX))).ok()
+    }
+
+    /// Takes the connection to the source, or opens one.
+    fn connect_to_source(&mut self) -> Result<(Connection, String), PostgresError> {
+        if let Some(source) = self.state.source.take() {
+            return Ok(source);
+        }
+        let mut source = Connection::open(&self.source_config, Mode::Sql, Some(&self.context))?;
+        source.set_timeout(Some(SOURCE_TIMEOUT));
+        let origin = single(&mut source, &format!("{SOURCE_SETTINGS}; {ORIGIN}"))?;
+        Ok((source, origin))
+    }
+
+    fn connect_to_target(&mut self) -> Result<Connection, PostgresError> {
+        if let Some(target) = self.state.target.take() {
+            return Ok(target);
+        }
+        let mut target = Connection::open(&self.target_config, Mode::Sql, Some(&self.context))?;
+        target.query(TARGET_SETTINGS)?;
+        Ok(target)
+    }
+
+    fn round(&mut self, outcome: &mut Outcome) -> Result<Vec<String>, PostgresError> {
+        let (source, mut target) = (self.connect_to_source()?, self.connect_to_target()?);
+        let tables = self.tables(&mut target, None)?;
+        let Self { source_config, schema, ledger, state, .. } = self;
+        let ((source, origin), target) = (state.source.insert(source), state.target.insert(target));
+        let (tables, others): (Vec<_>, Vec<_>) =
+            tables.into_iter().partition(|it| it.header.origin.as_ref() == Some(origin));
+        let explain = |CopiedTable { target, header, .. }| match header.origin {
+            None => format!("the events of {target} do not identify their source; take a new snapshot of that table"),
+            Some(other) => {
+                format!(
+                    "{target} is a copy from {other}, but {source_config} is {origin}; correct the sink's `schema_from`"
+                )
+            }
+        };
+        let mut problems: Vec<_> = others.into_iter().map(explain).collect();
+        if tables.is_empty() {
+            return Ok(problems);
+        }
+
+        let mut now = (tables, [single(source, FINGERPRINT)?, single(target, FINGERPRINT)?]);
+        if state.known.as_ref() != Some(&now) || !state.problems.is_empty() && !is_ahead(state.next_retry) {
+            let wanted =
+                Catalog::read(source, &now.0, true)?.with_types(source)?.with_sequences(source, schema.as_deref())?;
+            // After a switch, emptying the old database must not strip the new one.
+            if wanted.tables.is_empty() {
+                return Ok(vec![format!(
+                    "{source_config} has none of the copied tables; after a switch, stop the sink"
+                )]);
+            }
+            reconcile(target, ledger, &now.0, &wanted.definitions, outcome)?;
+            state.problems = wanted.problems.into_iter().chain(outcome.problems.values().cloned()).collect();
+            state.sequences.replace(wanted.sequences);
+            now.1[1] = single(target, FINGERPRINT)?;
+            (state.known, state.next_retry) = (Some(now), None);
+        }
+        problems.extend(state.problems.iter().cloned().chain(state.sequences.copy(source, target)?));
+        Ok(problems)
+    }
+}
+
+fn is_ahead(deadline: Option<Deadline>) -> bool {
+    deadline.and_then(Deadline::left).is_some()
+}
+
+fn single(sql: &mut Connection, query: &str) -> Result<String, PostgresError> {
+    let [value] = texts(sql.query(query)?.pop().unwrap_or_default());
+    Ok(value)
+}
