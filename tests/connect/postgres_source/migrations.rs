@@ -220,7 +220,9 @@ fn table_that_is_filled_and_attached_just_before_a_crash_arrives() {
 #[test]
 #[ignore = "needs PostgreSQL; run tests/connect/run"]
 fn changes_before_a_drop_are_stored_although_the_catalog_is_read_first() {
-    let shop = Shop::new(&format!("{ITEMS}; {PLAIN}; INSERT INTO items SELECT generate_series(1, 20)"));
+    let shop = Shop::new(&format!("{ITEMS}; {PLAIN}"));
+    shop.run(shop.source(&["public.*"]));
+    shop.sql("INSERT INTO items SELECT generate_series(1, 20)");
     shop.run(shop.midway(shop.source(&["public.*"]), |shop: &Shop| {
         shop.sql("INSERT INTO items VALUES (0); DROP TABLE items; SELECT pg_sleep(1.1)");
         Ok(())

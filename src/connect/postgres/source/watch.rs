@@ -308,10 +308,15 @@ impl Watch {
         )))
     }
 
-    /// Makes the tables that `requests` name due for a snapshot.
+    /// Makes the tables that `requests` name due for a snapshot. A request that begins with `?` is a sink's own, and does
+    /// not override the option to take none.
     pub(super) fn request_snapshots(&mut self, requests: &[String]) {
         let mut unknown = Vec::new();
         for request in requests {
+            let request = match request.strip_prefix('?') {
+                Some(_) if self.options.snapshot == Snapshot::Never => continue,
+                own => own.unwrap_or(request),
+            };
             let selector = Selector::parse(request).ok();
             let matches = |name| request.trim() == "*" || selector.as_ref().is_some_and(|it| it.matches(name));
             let oids =
