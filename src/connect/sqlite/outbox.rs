@@ -167,7 +167,16 @@ impl Outbox {
              WHERE outbox = ? RETURNING claimed_id",
             self.quoted
         );
-        database.connection.prepare_cached(&sql)?.query_row([&self.name], |row| row.get(0))
+        let claimed: i64 = database.connection.prepare_cached(&sql)?.query_row([&self.name], |row| row.get(0))?;
+        // A statement that ends with FAIL keeps its rows, but SQLite does not note their IDs, and would give them again.
+        for sql in [
+            "UPDATE sqlite_sequence SET seq = ?2 WHERE name = ?1 COLLATE NOCASE AND seq < ?2",
+            "INSERT INTO sqlite_sequence SELECT name, ?2 FROM pragma_table_list(?1)
+             WHERE ?2 > 0 AND NOT EXISTS (SELECT 1 FROM sqlite_sequence WHERE name = ?1 COLLATE NOCASE)",
+        ] {
+            database.connection.prepare_cached(sql)?.execute((&self.name, claimed))?;
+        }
+        Ok(claimed)
     }
 
     /// Deletes the rows after `deleted` up to `durable`, or as many as it can until `deadline`. Returns how far it got.

@@ -280,6 +280,18 @@ fn snapshot_is_taken_on_request() {
 }
 
 #[test]
+fn rows_that_a_failed_statement_keeps_are_captured() {
+    let site = Site::new();
+    let app = site.database("app", "CREATE TABLE t (id INTEGER PRIMARY KEY)");
+    let source = site.capture(&["t"]).start().unwrap();
+    catch_up(&source);
+    for id in 1..3 {
+        app.execute("INSERT OR FAIL INTO t VALUES (?1), (?1)", [id]).unwrap_err();
+        site.assert_equal(&source, "SELECT * FROM t");
+    }
+}
+
+#[test]
 fn compacted_topic_takes_only_one_table() {
     let site = Site::new();
     site.broker.topic("compacted").cleanup_policy(CleanupPolicy::Compact).create().unwrap();

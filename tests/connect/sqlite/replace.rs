@@ -8,7 +8,7 @@ use serde_json::Value;
 
 use super::capture::Random;
 use super::{Site, assert_contains, catch_up, finish, query, run};
-use crate::support::{failure, values};
+use crate::support::{LONG, failure, values};
 
 /// The key column `k`, and what follows the table's columns.
 const KEYS: [(&str, &str); 6] = [
@@ -52,7 +52,7 @@ const TRIGGERS: [&str; 10] = [
     "AFTER UPDATE OF k ON t WHEN NEW.a > 2 BEGIN INSERT INTO t (k, a, c) VALUES (OLD.k, 0, 4); END",
     "AFTER DELETE ON t BEGIN UPDATE t SET b = OLD.b WHERE a = 1; END",
     "AFTER INSERT ON t WHEN NEW.a = 3 BEGIN SELECT RAISE(IGNORE); END",
-    "AFTER UPDATE ON t WHEN NEW.c = 1 BEGIN SELECT RAISE(FAIL, 'no'); END",
+    "AFTER UPDATE ON t WHEN NEW.c = 1 BEGIN SELECT RAISE(FAIL, 'raised'); END",
 ];
 
 impl Random {
@@ -85,9 +85,8 @@ impl Model {
     /// Runs a statement that may violate a constraint. No other error may come from the capturing triggers.
     fn attempt(&mut self, sql: String) {
         if let Err(error) = self.app.execute_batch(&sql) {
-            let expected = ["constraint", "no", "recursion", "datatype mismatch", "rowid"];
-            let text = error.to_string();
-            let is_expected = text == "no" || expected.iter().any(|part| *part != "no" && text.contains(part));
+            let expected = ["constraint", "raised", "recursion", "datatype mismatch", "rowid"];
+            let is_expected = expected.iter().any(|part| error.to_string().contains(part));
             assert!(is_expected, "{}\n{sql}: {error}", self.log.join(";\n"));
         }
         self.log.push(sql);
@@ -151,33 +150,40 @@ fn replay(site: &Site, columns: &[&str]) -> Vec<String> {
 
 #[track_caller]
 fn assert_replayed(site: &Site, app: &Connection, source: &Pipeline, columns: &[&str], context: &str) {
-    catch_up(source);
+    assert_eq!(source.wait_until_caught_up(LONG), Ok(()), "{context}");
     let expected = query(app, &format!("SELECT json_array({}) FROM t ORDER BY 1", columns.join(", ")));
     assert_eq!(replay(site, columns), expected, "{context}");
 }
 
-/// `HEADWATER_SQLITE_SEEDS` sets the number of seeds.
+fn run_seed(seed: u64) {
+    let site = Site::new();
+    let mut model = Model::new(&site, seed);
+    finish(site.capture(&["t"]).start().expect("started"));
+    // The source does not run during the writes, so the seed decides what it finds.
+    for round in 0..4 {
+        let [recursive, foreign] = [(); 2].map(|()| model.random.pick(&["ON", "OFF"]));
+        model.attempt(format!("PRAGMA recursive_triggers = {recursive}; PRAGMA foreign_keys = {foreign}"));
+        if round == 2 {
+            model.migrate();
+        }
+        (0..25).for_each(|_| model.write());
+        let source = site.capture(&["t"]).start().expect("started");
+        let context = format!("seed {seed}:\n{}", model.log.join(";\n"));
+        assert_replayed(&site, &model.app, &source, &["k", "a", "b", "c", "p", "g"], &context);
+        source.stop(LONG).expect("stopped");
+    }
+}
+
+/// `HEADWATER_SQLITE_SEEDS` sets the number of seeds. They spend most of their time waiting, so several run at once.
 #[test]
 fn events_give_the_table_after_random_conflicts() {
-    for seed in 0..std::env::var("HEADWATER_SQLITE_SEEDS").map_or(20, |seeds| seeds.parse().unwrap()) {
-        let site = Site::new();
-        let mut model = Model::new(&site, seed);
-        let mut source = site.capture(&["t"]).start().unwrap();
-        catch_up(&source);
-        for round in 0..4 {
-            let [recursive, foreign] = [(); 2].map(|()| model.random.pick(&["ON", "OFF"]));
-            model.attempt(format!("PRAGMA recursive_triggers = {recursive}; PRAGMA foreign_keys = {foreign}"));
-            // The source does not run, so the seed decides what it finds.
-            finish(source);
-            if round == 2 {
-                model.migrate();
-            }
-            (0..25).for_each(|_| model.write());
-            source = site.capture(&["t"]).start().unwrap();
-            let context = format!("seed {seed}:\n{}", model.log.join(";\n"));
-            assert_replayed(&site, &model.app, &source, &["k", "a", "b", "c", "p", "g"], &context);
+    const THREADS: usize = 16;
+    let seeds = std::env::var("HEADWATER_SQLITE_SEEDS").map_or(64, |seeds| seeds.parse().unwrap());
+    std::thread::scope(|scope| {
+        for first in 0..THREADS as u64 {
+            scope.spawn(move || (first..seeds).step_by(THREADS).for_each(run_seed));
         }
-    }
+    });
 }
 
 /// Returns each event after the snapshot as its operation, its old key and its new key.
@@ -260,7 +266,7 @@ fn triggers_of_version_0_are_replaced_and_their_omissions_repaired() {
                    WHERE name GLOB 'headwater:app:1:*' AND type <> 'index'";
     query(&app, objects).iter().for_each(|sql| run(&app, sql.trim_matches('\'')));
     run(&app, include_str!("triggers_version_0.sql"));
-    run(&app, "DROP TABLE headwater_origin; INSERT OR REPLACE INTO t VALUES (2, 1, 0)");
+    run(&app, "INSERT OR REPLACE INTO t VALUES (2, 1, 0)");
 
     let source = site.capture(&["t"]).start().unwrap();
     assert_replayed(&site, &app, &source, &["id", "u", "n"], "the upgrade");
