@@ -46,14 +46,10 @@ pub(crate) fn numbers(batch: &BatchView<'_>) -> Result<Option<(u64, u64)>, Batch
     if header.compression() != Compression::None {
         return numbers(&BatchView::parse(&inflate(batch)?)?);
     }
-    // A named producer's numbers rise within a batch, so the headers of the records between the ends need not be read.
-    let (mut first, mut last) = (None, None);
-    for record in batch.records() {
-        let record = record?;
-        first = first.or_else(|| number_of(&record));
-        last = Some(record);
-    }
+    // A named producer's numbers rise within a batch, so the records between the ends need not be decoded.
+    let first = batch.records().find_map(|record| record.map(|record| number_of(&record)).transpose()).transpose()?;
     let Some(first) = first else { return Ok(None) };
+    let last = batch.records_from(header.last_offset()).last().transpose()?;
     let scan = || batch.records().filter_map(|record| number_of(&record.ok()?)).max();
     Ok(Some((first, last.as_ref().and_then(number_of).or_else(scan).map_or(first, |last| last.max(first)))))
 }

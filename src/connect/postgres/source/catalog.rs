@@ -15,7 +15,7 @@ use crate::connect::postgres::source::row::{Fields, single};
 use crate::connect::postgres::source::table::{Key, Member, Table};
 
 /// The tables in which a sink keeps its state. `schema.*` leaves them out, so that a copy can be the next source.
-const SINK_TABLES: [&str; 2] = ["headwater_offsets", "headwater_tables"];
+const SINK_TABLES: [&str; 3] = ["headwater_offsets", "headwater_tables", "headwater_definitions"];
 /// The built-in types whose text form, as a literal, compares with the column as the index does.
 const ORDERED_TYPES: [u32; 20] =
     [16, 17, 19, 20, 21, 23, 25, 26, 700, 701, 829, 869, 1042, 1043, 1082, 1083, 1114, 1184, 1700, 2950];
