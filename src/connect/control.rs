@@ -48,6 +48,8 @@ struct State {
     problems: BTreeMap<&'static str, BTreeSet<String>>,
     /// The tables for which a source has been asked to take a snapshot.
     snapshot_requests: Vec<String>,
+    /// The reason for each table whose latest request the source has refused.
+    snapshot_refusals: BTreeMap<String, String>,
     /// Whether the last known size of the retained data was above the threshold.
     retains_too_much: bool,
     /// The time before which dead letters raise no further alert.
@@ -75,6 +77,7 @@ impl Control {
             warning: None,
             problems: BTreeMap::new(),
             snapshot_requests: Vec::new(),
+            snapshot_refusals: BTreeMap::new(),
             retains_too_much: false,
             silent_until: None,
         };
@@ -110,9 +113,18 @@ impl Control {
 
     /// Replaces the problems of one `kind` that do not stop the pipeline. The status shows them, and each new one raises
     /// an alert. They outlast a retry, so a connector reports each kind again after it has opened.
+    ///
+    /// A source refuses a pending request for a snapshot with the problem "cannot take a snapshot of TABLE", followed by a
+    /// comma or a colon and the reason.
     pub(super) fn set_problems(&self, kind: &'static str, problems: impl IntoIterator<Item = String>) {
         let problems: BTreeSet<_> = problems.into_iter().collect();
         let mut state = self.state.lock();
+        for table in state.snapshot_requests.clone() {
+            let start = format!("cannot take a snapshot of {table}");
+            let is_refusal =
+                |problem: &&String| problem.strip_prefix(&start).is_some_and(|it| it.starts_with([',', ':']));
+            state.snapshot_refusals.extend(problems.iter().find(is_refusal).map(|reason| (table, reason.clone())));
+        }
         let before = state.problems.remove(kind).unwrap_or_default();
         let new: Vec<_> = problems.difference(&before).take(PROBLEM_ALERTS_MAX).cloned().collect();
         state.problems.extend((!problems.is_empty()).then_some((kind, problems)));
@@ -128,7 +140,14 @@ impl Control {
 
     /// Asks the source for a new snapshot of `table`, which is written as in its `tables` option.
     pub(super) fn request_snapshot(&self, table: &str) {
-        self.state.lock().snapshot_requests.push(table.into());
+        let mut state = self.state.lock();
+        state.snapshot_refusals.remove(table);
+        state.snapshot_requests.push(table.into());
+    }
+
+    /// Returns the reason why the source has refused the latest request for a snapshot of `table`.
+    pub(super) fn snapshot_refusal(&self, table: &str) -> Option<String> {
+        self.state.lock().snapshot_refusals.get(table).cloned()
     }
 
     /// Returns the requests for snapshots that the source has not [accepted](Self::accept_snapshot_requests) yet.

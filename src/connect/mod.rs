@@ -25,13 +25,14 @@ mod subscription;
 mod sink_task;
 mod pipeline;
 mod admin;
-mod builder;
 #[cfg(any(feature = "postgres", feature = "http", feature = "kafka"))]
 mod dial;
 #[cfg(any(feature = "http", feature = "files"))]
 mod json_record;
 #[cfg(any(feature = "postgres", feature = "sqlite"))]
 mod sql;
+#[cfg(any(feature = "postgres", feature = "sqlite"))]
+pub mod verify;
 #[cfg(feature = "sqlite")]
 pub mod sqlite;
 #[cfg(feature = "postgres")]
@@ -44,6 +45,7 @@ pub mod http;
 pub mod tail;
 #[cfg(feature = "files")]
 pub mod files;
+mod builder;
 
 #[cfg(any(feature = "postgres", feature = "http", feature = "kafka"))]
 pub use crate::outbound::config::TlsConfig;

@@ -95,7 +95,7 @@ impl Pipeline {
     }
 
     /// Asks a source to copy `table` again, while its other tables go on. The table is written as in the source's
-    /// `tables`, and `*` stands for all of them. The status reports a table that the source does not capture.
+    /// `tables`, and `*` stands for all of them. The source [refuses](Self::snapshot_refusal) a table that it does not capture.
     ///
     /// This does not block. The request survives a restart once it has left
     /// [`pending_snapshots`](Self::pending_snapshots). [`wait_until_caught_up`](Self::wait_until_caught_up) waits for
@@ -126,6 +126,12 @@ impl Pipeline {
     /// Returns the tables whose [snapshots](Self::snapshot) are requested, but not yet in the source's checkpoint.
     pub fn pending_snapshots(&self) -> Vec<String> {
         self.control.snapshot_requests()
+    }
+
+    /// Returns the reason if the source has refused the latest request for a [snapshot](Self::snapshot) of `table`. That
+    /// is known once the request is no longer [pending](Self::pending_snapshots).
+    pub fn snapshot_refusal(&self, table: &str) -> Option<String> {
+        self.control.snapshot_refusal(table)
     }
 
     /// Stops the pipeline, and blocks until it has committed what it had read. Starting a pipeline of the same name

@@ -227,6 +227,7 @@ type = "postgres"
 url = "postgres://cdc@db.example/shop?sslrootcert=ca.pem"
 password_file = "secrets/cdc"
 tables = ["public.orders", "public.customers"]
+exclude_columns = ["public.customers.password"]
 snapshot = "initial"          # or "never"
 topic = "shop"
 topic_per_table = true
@@ -544,4 +545,82 @@ fn one_cluster_node_runs_a_pipeline_and_another_takes_over() {
     let reset = format!("pipelines reset archive --to latest --pipelines FILE --dir n{owner} {}", options(owner));
     let (code, _, told) = site.run(&reset);
     assert!(code == 4 && told.contains("running on another node"), "{code}: {told}");
+}
+
+#[test]
+fn snapshot_and_verify_refuse_pipelines_without_tables() {
+    let site = Site::new(LOG_TO_FILES);
+    let check = || {
+        for (words, expected, cause) in [
+            ("snapshot log t", 1, "cannot take snapshots"),
+            ("snapshot archive t --pipelines FILE", 1, "cannot take snapshots"),
+            ("snapshot absent t", 3, "has no pipeline \"absent\""),
+            ("verify absent --pipelines FILE", 3, "has no pipeline \"absent\""),
+            ("verify --pipelines FILE", 3, "has no sink that applies the change events"),
+        ] {
+            let (code, _, told) = site.run(&format!("pipelines {words} --dir data"));
+            assert!(code == expected && told.contains(cause), "{words}: {code}: {told}");
+        }
+    };
+    let serve = site.serve("data", "");
+    serve.wait_for("pipeline archive running");
+    check();
+    fs::write(site.path("data/pipeline-request-damaged"), "{").unwrap();
+    serve.wait_for("the request is unreadable");
+    serve.stop();
+    check();
+}
+
+#[cfg(feature = "sqlite")]
+#[test]
+fn verify_finds_a_difference_that_a_snapshot_repairs_whether_or_not_serve_runs() {
+    let site = Site::new(
+        "[source.shop]\ntype = 'sqlite'\npath = 'shop.db'\ntables = ['a', 'b']\n\
+         [sink.copy]\ntype = 'sqlite'\npath = 'copy.db'\ntopics_matching = ['sh*']\nrename_tables = { b = 'c' }\n",
+    );
+    let sql = |file: &str, sql: &str| {
+        rusqlite::Connection::open(site.path("etc[1]").join(file)).unwrap().execute_batch(sql).unwrap();
+    };
+    let verify = |more: &str| site.run(&format!("pipelines verify --dir data --pipelines FILE {more}"));
+    let assert_equal = || assert!(matches!(verify(""), (0, shown, _) if shown.matches(" equal ").count() == 2));
+    sql(
+        "shop.db",
+        "CREATE TABLE a (id INTEGER PRIMARY KEY); CREATE TABLE b (id INTEGER PRIMARY KEY, v); INSERT INTO b VALUES (7, 1)",
+    );
+    let serve = site.serve("data", "");
+    serve.wait_for("pipeline copy running");
+    assert_equal();
+
+    sql("copy.db", "UPDATE c SET v = 2");
+    let (code, shown, told) = verify("copy");
+    assert!(code == 5 && shown.contains("changed (id)=(7)") && told.contains("1 of 2 tables differ"), "{shown}{told}");
+    assert_eq!((verify("--table a").0, verify("--table c").0), (0, 3));
+    let (code, shown, _) = verify("--table B --repair --json");
+    let expected = json!({
+        "sink": "copy", "source": "shop", "table": "b", "target": "c", "verdict": "different", "rows": 1, "changed": 1,
+        "missing": 0, "extra": 0, "undecided": 0, "is_table_missing": false, "missing_columns": [], "is_complete": true,
+        "examples": [{"difference": "changed", "key": "(id)=(7)"}], "reason": null, "repair": "accepted",
+    });
+    assert_eq!((code, serde_json::from_str::<Value>(&shown).unwrap()), (5, expected));
+    assert_equal();
+
+    let (code, shown, _) = site.run("pipelines snapshot shop a b --dir data");
+    assert_eq!((code, shown.matches("accepted").count()), (0, 2));
+    let (code, _, told) = site.run("pipelines snapshot shop a absent --dir data");
+    assert!(code == 1 && told.contains("snapshot of absent") && told.contains("other tables were accepted"), "{told}");
+    assert_equal();
+    serve.stop();
+
+    // Without `serve`, nothing shows whether a difference is lag.
+    sql("copy.db", "DELETE FROM c");
+    let (code, shown, _) = verify("");
+    assert!(code == 1 && shown.contains("could not be decided: `serve --pipelines` is not running"), "{shown}");
+    let (code, shown, _) = site.run("pipelines snapshot shop b --dir data --json");
+    assert_eq!((code, &serde_json::from_str::<Value>(&shown).unwrap()["request"]), (0, &json!("queued")));
+    let serve = site.serve("data", "");
+    serve.wait_for("pipeline copy running");
+    assert_equal();
+    let is_request = |entry: fs::DirEntry| entry.file_name().to_string_lossy().starts_with("pipeline-request");
+    wait_until("the request is deleted", || !fs::read_dir(site.path("data")).unwrap().flatten().any(is_request));
+    serve.stop();
 }

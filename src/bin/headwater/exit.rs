@@ -22,7 +22,7 @@ Exit codes:
      found
   4  conflict: the directory is in use, the topic exists, the group has members, the pipeline is running, or no
      transaction is open
-  5  corrupt data was found
+  5  corrupt data was found, or `pipelines verify` found a copy that differs from its source
   6  the broker or a pipeline's other system is unreachable, or sent an invalid response
   7  authentication failed, or the broker denied permission
   8  `cluster health`: the cluster is degraded

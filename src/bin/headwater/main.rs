@@ -12,6 +12,7 @@ mod format;
 mod backend;
 mod pipeline_file;
 mod status_file;
+mod request_file;
 pub(crate) mod commands;
 
 use std::env::args_os;
@@ -84,7 +85,7 @@ enum Command {
     Users(WithTarget<users::Command>),
     /// List, set and remove quotas on byte and request rates
     Quotas(WithTarget<quotas::Command>),
-    /// Check, show, reset and drop the pipelines of `serve --pipelines`
+    /// Check, show, verify, reset and drop the pipelines of `serve --pipelines`
     #[command(subcommand)]
     Pipelines(pipelines::Command),
     /// Import a CSV or JSON Lines file into a topic

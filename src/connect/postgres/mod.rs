@@ -15,6 +15,7 @@ mod connection;
 mod switch;
 mod sink;
 mod source;
+mod verify;
 
 pub use config::PostgresConfig;
 pub use sink::PostgresSink;

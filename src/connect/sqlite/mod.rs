@@ -18,6 +18,7 @@ mod layout;
 mod triggers;
 mod capture;
 mod source;
+mod verify;
 
 pub use sink::SqliteSink;
 pub use source::SqliteSource;

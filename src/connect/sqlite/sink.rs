@@ -67,9 +67,9 @@ use crate::connect::sqlite::table::{Table, check_table_name};
 /// A locked or full database is retried. A read-only or corrupt one stops the pipeline, and so does a file that is
 /// deleted or replaced while it is open. A table has at most 2,000 columns.
 pub struct SqliteSink {
-    path: PathBuf,
-    append_to: Option<String>,
-    renames: Renames,
+    pub(super) path: PathBuf,
+    pub(super) append_to: Option<String>,
+    pub(super) renames: Renames,
     session: Option<Session>,
 }
 

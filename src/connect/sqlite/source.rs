@@ -66,9 +66,9 @@ const READ_BYTES: usize = 1 << 20;
 /// reader.
 #[derive(Debug)]
 pub struct SqliteSource {
-    path: PathBuf,
+    pub(super) path: PathBuf,
     outbox: Option<String>,
-    tables: Option<Vec<String>>,
+    pub(in crate::connect) tables: Option<Vec<String>>,
     reader: Option<Reader>,
 }
 

@@ -7,6 +7,7 @@ use std::path::PathBuf;
 use headwater::connect::postgres::{PostgresConfig, PostgresSink, PostgresSource, Snapshot};
 #[cfg(feature = "sqlite")]
 use headwater::connect::sqlite::{SqliteSink, SqliteSource};
+use headwater::connect::verify::{SourceTables, TargetTables};
 use headwater::connect::{ConnectorError, Sink, Source};
 use percent_encoding::{NON_ALPHANUMERIC, percent_encode};
 
@@ -64,39 +65,48 @@ fn renamed_tables(section: &mut Section<'_>) -> Vec<(String, String)> {
     section.get("rename_tables").map_or(Vec::new(), |Pairs(names)| names)
 }
 
-pub(super) fn postgres_source(section: &mut Section<'_>) -> Box<dyn Source> {
+pub(super) fn postgres_source(section: &mut Section<'_>) -> (Box<dyn Source>, Option<SourceTables>) {
     let source = PostgresSource::new(postgres_config(section));
     section.expect("tables");
     let source = section.apply(source, "tables", |source, tables: Vec<String>| source.tables(tables));
+    let source = section.apply(source, "exclude_columns", |source, names: Vec<String>| source.exclude_columns(names));
     let snapshot = section.choice("snapshot", &[("initial", Snapshot::Initial), ("never", Snapshot::Never)]);
     let source = with(source, snapshot, PostgresSource::snapshot);
     let source = section.apply(source, "topic_per_table", PostgresSource::topic_per_table);
     let source = section.apply(source, "slot", |source, name: String| source.slot(name));
     let source = section.apply(source, "publication", |source, name: String| source.publication(name));
-    Box::new(section.apply(source, "timeout", PostgresSource::timeout))
+    let source = section.apply(source, "timeout", PostgresSource::timeout);
+    let tables = SourceTables::from(&source);
+    (Box::new(source), Some(tables))
 }
 
-pub(super) fn postgres_sink(section: &mut Section<'_>) -> Box<dyn Sink> {
+pub(super) fn postgres_sink(section: &mut Section<'_>) -> (Box<dyn Sink>, Option<TargetTables>) {
     let sink = PostgresSink::new(postgres_config(section));
     let sink = section.apply(sink, "schema", |sink, name: String| sink.schema(name));
     let sink = section.apply(sink, "replica_role", PostgresSink::replica_role);
     let sink = section.apply(sink, "append_to", |sink, table: String| sink.append_to(table));
-    Box::new(renamed_tables(section).into_iter().fold(sink, |sink, (from, to)| sink.rename_table(from, to)))
+    let sink = renamed_tables(section).into_iter().fold(sink, |sink, (from, to)| sink.rename_table(from, to));
+    let tables = (!section.has("append_to")).then(|| TargetTables::from(&sink));
+    (Box::new(sink), tables)
 }
 
 #[cfg(feature = "sqlite")]
-pub(super) fn sqlite_source(section: &mut Section<'_>) -> Box<dyn Source> {
+pub(super) fn sqlite_source(section: &mut Section<'_>) -> (Box<dyn Source>, Option<SourceTables>) {
     let source = SqliteSource::new(section.require::<PathBuf>("path"));
     if section.has("outbox") && section.has("tables") {
         section.refuse("tables", "cannot be combined with `outbox`; use one pipeline for each");
     }
     let source = section.apply(source, "outbox", |source, table: String| source.outbox(table));
-    Box::new(section.apply(source, "tables", |source, tables: Vec<String>| source.tables(tables)))
+    let source = section.apply(source, "tables", |source, tables: Vec<String>| source.tables(tables));
+    let tables = section.has("tables").then(|| SourceTables::from(&source));
+    (Box::new(source), tables)
 }
 
 #[cfg(feature = "sqlite")]
-pub(super) fn sqlite_sink(section: &mut Section<'_>) -> Box<dyn Sink> {
+pub(super) fn sqlite_sink(section: &mut Section<'_>) -> (Box<dyn Sink>, Option<TargetTables>) {
     let sink = SqliteSink::new(section.require::<PathBuf>("path"));
     let sink = section.apply(sink, "append_to", |sink, table: String| sink.append_to(table));
-    Box::new(renamed_tables(section).into_iter().fold(sink, |sink, (from, to)| sink.rename_table(from, to)))
+    let sink = renamed_tables(section).into_iter().fold(sink, |sink, (from, to)| sink.rename_table(from, to));
+    let tables = (!section.has("append_to")).then(|| TargetTables::from(&sink));
+    (Box::new(sink), tables)
 }

@@ -15,6 +15,7 @@ use std::io::Read;
 use std::path::Path;
 use std::time::Duration;
 
+use headwater::connect::verify::{SourceTables, TargetTables};
 use headwater::connect::{
     ConnectorError, OnBadRecord, Pipeline, PipelineKind, Sink, SinkBuilder, Source, SourceBuilder,
 };
@@ -31,29 +32,32 @@ const FILE_BYTES_MAX: u64 = 4 << 20;
 const NAME_LEN_MAX: usize = 200;
 
 /// The function that reads a connector's keys, or `None` if this build lacks the Cargo feature named like the type.
-type Reader<C> = Option<fn(&mut Section<'_>) -> Box<C>>;
+type Reader<C> = Option<fn(&mut Section<'_>) -> C>;
+/// A connector, with its tables if it captures or applies changes.
+type ReadSource = (Box<dyn Source>, Option<SourceTables>);
+type ReadSink = (Box<dyn Sink>, Option<TargetTables>);
 
-const SOURCES: &[(&str, Reader<dyn Source>)] = &[
+const SOURCES: &[(&str, Reader<ReadSource>)] = &[
     ("postgres", Some(databases::postgres_source)),
     #[cfg(feature = "sqlite")]
     ("sqlite", Some(databases::sqlite_source)),
     #[cfg(not(feature = "sqlite"))]
     ("sqlite", None),
-    ("kafka", Some(kafka::source)),
-    ("tail", Some(files::tail_source)),
+    ("kafka", Some(|section| (kafka::source(section), None))),
+    ("tail", Some(|section| (files::tail_source(section), None))),
 ];
 
-const SINKS: &[(&str, Reader<dyn Sink>)] = &[
+const SINKS: &[(&str, Reader<ReadSink>)] = &[
     ("postgres", Some(databases::postgres_sink)),
     #[cfg(feature = "sqlite")]
     ("sqlite", Some(databases::sqlite_sink)),
     #[cfg(not(feature = "sqlite"))]
     ("sqlite", None),
-    ("kafka", Some(kafka::sink)),
-    ("http", Some(http::sink)),
-    ("files", Some(files::directory_sink)),
+    ("kafka", Some(|section| (kafka::sink(section), None))),
+    ("http", Some(|section| (http::sink(section), None))),
+    ("files", Some(|section| (files::directory_sink(section), None))),
     #[cfg(feature = "s3")]
-    ("s3", Some(files::s3_sink)),
+    ("s3", Some(|section| (files::s3_sink(section), None))),
     #[cfg(not(feature = "s3"))]
     ("s3", None),
 ];
@@ -66,8 +70,20 @@ pub(crate) struct Definition {
 }
 
 enum Role {
-    Source { source: Box<dyn Source>, topic: Option<String>, linger: Option<Duration>, retained_bytes_max: Option<u64> },
-    Sink { sink: Box<dyn Sink>, topics: Vec<String>, patterns: Vec<String>, start: Start },
+    Source {
+        source: Box<dyn Source>,
+        tables: Option<SourceTables>,
+        topic: Option<String>,
+        linger: Option<Duration>,
+        retained_bytes_max: Option<u64>,
+    },
+    Sink {
+        sink: Box<dyn Sink>,
+        tables: Option<TargetTables>,
+        topics: Vec<String>,
+        patterns: Vec<String>,
+        start: Start,
+    },
 }
 
 /// The library's builder for a pipeline of the file.
@@ -91,6 +107,44 @@ impl Definition {
         }
     }
 
+    /// Returns the tables and the topic of a source that captures tables.
+    pub(crate) fn source_tables(&self) -> Option<(&SourceTables, &str)> {
+        match &self.role {
+            Role::Source { tables, topic, .. } => Some((tables.as_ref()?, topic.as_ref().unwrap_or(&self.name))),
+            Role::Sink { .. } => None,
+        }
+    }
+
+    /// Returns the tables of a sink that applies change events.
+    pub(crate) fn target_tables(&self) -> Option<&TargetTables> {
+        match &self.role {
+            Role::Source { .. } => None,
+            Role::Sink { tables, .. } => tables.as_ref(),
+        }
+    }
+
+    /// Returns whether this is a sink that reads `topic`.
+    pub(crate) fn reads(&self, topic: &str) -> bool {
+        let Role::Sink { topics, patterns, .. } = &self.role else { return false };
+        // The library's patterns have no recursive wildcard.
+        let glob = |pattern: &str| {
+            let mut characters = Vec::from_iter(pattern.chars());
+            characters.dedup_by(|next, previous| [*previous, *next] == ['*', '*']);
+            glob::Pattern::new(&String::from_iter(characters))
+        };
+        topics.iter().any(|name| name == topic) || patterns.iter().any(|it| glob(it).is_ok_and(|it| it.matches(topic)))
+    }
+
+    /// Returns whether this is a sink that may read `topic`, or the topic of one table, `topic.schema.table`.
+    pub(crate) fn may_read_below(&self, topic: &str) -> bool {
+        let Role::Sink { topics, patterns, .. } = &self.role else { return false };
+        let prefix = format!("{topic}.");
+        let mut starts = patterns.iter().map(|pattern| pattern.split(['*', '?']).next().unwrap_or_default());
+        self.reads(topic)
+            || topics.iter().any(|name| name.starts_with(&prefix))
+            || starts.any(|start| start.starts_with(&prefix) || prefix.starts_with(start))
+    }
+
     /// Has the connector check its secrets, its connection and its privileges.
     pub(crate) fn check(&mut self) -> Result<(), ConnectorError> {
         match &mut self.role {
@@ -101,13 +155,13 @@ impl Definition {
 
     pub(crate) fn into_builder(self, broker: &Broker) -> Builder {
         match self.role {
-            Role::Source { source, topic, linger, retained_bytes_max } => {
+            Role::Source { source, topic, linger, retained_bytes_max, .. } => {
                 let builder = broker.source(&self.name, source).on_bad_record(self.on_bad_record);
                 let builder = with(builder, topic.as_deref(), SourceBuilder::topic);
                 let builder = with(builder, linger, SourceBuilder::linger);
                 Builder::Source(with(builder, retained_bytes_max, SourceBuilder::alert_on_retained_bytes))
             }
-            Role::Sink { sink, topics, patterns, start } => {
+            Role::Sink { sink, topics, patterns, start, .. } => {
                 let builder = broker.sink(&self.name, start, sink).on_bad_record(self.on_bad_record).topics(topics);
                 Builder::Sink(patterns.iter().fold(builder, |builder, pattern| builder.topics_matching(pattern)))
             }
@@ -216,7 +270,7 @@ fn check_header<'a>(kind: &str, name: &str, value: &'a DeValue<'a>) -> Result<&'
 }
 
 /// Reads `type`, and then the keys of that connector.
-fn connector<C: ?Sized>(section: &mut Section<'_>, types: &[(&str, Reader<C>)]) -> Result<Box<C>, Mistake> {
+fn connector<C>(section: &mut Section<'_>, types: &[(&str, Reader<C>)]) -> Result<C, Mistake> {
     let named: Vec<_> = types.iter().map(|(name, reader)| (*name, (*name, *reader))).collect();
     Err(match section.choice("type", &named) {
         Some((_, Some(reader))) => return Ok(reader(section)),
@@ -230,7 +284,7 @@ fn connector<C: ?Sized>(section: &mut Section<'_>, types: &[(&str, Reader<C>)]) 
 }
 
 fn source(section: &mut Section<'_>, name: &str) -> Result<Role, Mistake> {
-    let source = connector(section, SOURCES)?;
+    let (source, tables) = connector(section, SOURCES)?;
     // The Kafka source names its topics after the remote ones.
     let has_topic = source.connector() != "kafka";
     let topic = if has_topic { section.get("topic").map(|Topic(topic)| topic) } else { None };
@@ -239,11 +293,11 @@ fn source(section: &mut Section<'_>, name: &str) -> Result<Role, Mistake> {
     }
     let linger = section.get("linger");
     let retained_bytes_max = section.get("alert_on_retained_bytes").map(|Size(bytes)| bytes);
-    Ok(Role::Source { source, topic, linger, retained_bytes_max })
+    Ok(Role::Source { source, tables, topic, linger, retained_bytes_max })
 }
 
 fn sink(section: &mut Section<'_>) -> Result<Role, Mistake> {
-    let sink = connector(section, SINKS)?;
+    let (sink, tables) = connector(section, SINKS)?;
     let topics = section.get::<Vec<Topic>>("topics").into_iter().flatten().map(|Topic(topic)| topic).collect();
     let patterns: Vec<String> = section.get("topics_matching").unwrap_or_default();
     if patterns.iter().any(|pattern| TopicName::new(&pattern.replace(['*', '?'], "x")).is_err()) {
@@ -252,7 +306,7 @@ fn sink(section: &mut Section<'_>) -> Result<Role, Mistake> {
     if !section.has("topics_matching") {
         section.expect("topics");
     }
-    Ok(Role::Sink { sink, topics, patterns, start: section.get("start").unwrap_or(Start::Earliest) })
+    Ok(Role::Sink { sink, tables, topics, patterns, start: section.get("start").unwrap_or(Start::Earliest) })
 }
 
 fn on_bad_record(section: &mut Section<'_>, name: &str, role: &Role) -> OnBadRecord {

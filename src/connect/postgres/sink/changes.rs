@@ -24,9 +24,9 @@ pub(super) const TABLES_COLUMNS: &str = "target text PRIMARY KEY, source text NO
 
 /// The options that name the targets.
 #[derive(Clone, Debug, Default)]
-pub(super) struct Naming {
-    pub(super) schema: Option<String>,
-    pub(super) renames: Renames,
+pub(in crate::connect::postgres) struct Naming {
+    pub(in crate::connect::postgres) schema: Option<String>,
+    pub(in crate::connect::postgres) renames: Renames,
 }
 
 impl Naming {
@@ -43,7 +43,7 @@ impl Naming {
         TableName::new(schema, table)
     }
 
-    fn target_of(
+    pub(in crate::connect::postgres) fn target_of(
         &self,
         source: &SourceTable,
         renamed: Option<&str>,

@@ -1,7 +1,7 @@
 //! The sink that writes to PostgreSQL.
 
 mod types;
-mod precision;
+pub(super) mod precision;
 mod encoding;
 mod table;
 mod statement;

@@ -9,7 +9,7 @@ const INTERVAL_FIELD_BITS: [u32; 6] = [2, 1, 3, 10, 11, 12];
 
 /// What a type keeps of a value.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(super) enum Precision {
+pub(in crate::connect::postgres) enum Precision {
     /// This many digits after the decimal point.
     Scale(i64),
     Real,
@@ -35,7 +35,7 @@ pub(super) enum Precision {
 
 impl Precision {
     /// Returns the precision of the built-in type `oid` with the modifier `typmod`, if it can lose anything.
-    pub(super) fn of(oid: u32, typmod: i32, money_scale: i64) -> Option<Self> {
+    pub(in crate::connect::postgres) fn of(oid: u32, typmod: i32, money_scale: i64) -> Option<Self> {
         let modifier = usize::try_from(typmod).ok();
         let time = |has_date, has_zone| Self::Time { digits: modifier.unwrap_or(SECOND_DIGITS), has_date, has_zone };
         Some(match oid {
@@ -61,7 +61,7 @@ impl Precision {
     }
 
     /// Returns whether the type keeps all of `text`. Text that is not a value of the type is left for the server to refuse.
-    pub(super) fn keeps(self, text: &str) -> bool {
+    pub(in crate::connect::postgres) fn keeps(self, text: &str) -> bool {
         let is_zero = |digits: &str| !digits.bytes().any(|byte| matches!(byte, b'1'..=b'9'));
         match self {
             Self::Scale(scale) => needed_scale(text.trim_ascii()).is_none_or(|needed| needed <= scale),

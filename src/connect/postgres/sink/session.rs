@@ -77,9 +77,9 @@ const SET_REPLICA: &str = "SET session_replication_role = replica";
 /// of more than 63 bytes make a bad record. A lost connection, a deadlock, and a full or read-only database are retried.
 /// Anything else, such as a missing privilege or partition, stops the pipeline.
 pub struct PostgresSink {
-    config: PostgresConfig,
-    naming: Naming,
-    append_to: Option<String>,
+    pub(in crate::connect::postgres) config: PostgresConfig,
+    pub(in crate::connect::postgres) naming: Naming,
+    pub(in crate::connect::postgres) append_to: Option<String>,
     is_replica: Option<bool>,
     schema_from: Option<PostgresConfig>,
     session: Option<Session>,

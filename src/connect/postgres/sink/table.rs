@@ -56,7 +56,7 @@ pub(super) fn check_name(kind: &str, name: &str) -> Result<(), String> {
 
 /// The name of a table with its schema. It is displayed quoted.
 #[derive(Clone, PartialEq, Eq, Hash, Debug)]
-pub(super) struct TableName {
+pub(in crate::connect::postgres) struct TableName {
     pub(super) schema: String,
     pub(super) table: String,
 }

@@ -67,7 +67,7 @@ use crate::connect::source::{RetentionProbe, Source};
 /// # Ok::<(), Box<dyn std::error::Error>>(())
 /// ```
 pub struct PostgresSource {
-    options: Options,
+    pub(in crate::connect::postgres) options: Options,
     /// The result of `open`, until the first poll, which can store checkpoints.
     setup: Option<Setup>,
     session: Option<Session>,

@@ -1,11 +1,11 @@
 //! The PostgreSQL source: a consistent snapshot, and then the changes from logical replication.
 
-mod names;
+pub(super) mod names;
 mod pgoutput;
-mod value;
+pub(super) mod value;
 mod row;
-mod options;
-mod types;
+pub(super) mod options;
+pub(super) mod types;
 mod charset;
 mod table;
 mod difference;

@@ -11,14 +11,14 @@ pub(super) const NAME_BYTES_MAX: usize = 63;
 
 /// The exact name of a table. `Display` shows it as a user writes it.
 #[derive(Clone, PartialEq, Eq, Hash, Debug)]
-pub(super) struct TableName {
-    pub(super) schema: String,
-    pub(super) table: String,
+pub(in crate::connect::postgres) struct TableName {
+    pub(in crate::connect::postgres) schema: String,
+    pub(in crate::connect::postgres) table: String,
 }
 
 impl TableName {
     /// Parses `table` or `schema.table`. As in SQL, a part without double quotes is folded to lower case.
-    pub(super) fn parse(text: &str) -> Result<Self, ConnectorError> {
+    pub(in crate::connect::postgres) fn parse(text: &str) -> Result<Self, ConnectorError> {
         split(text).and_then(Self::from_parts).ok_or_else(|| {
             ConnectorError::fatal(format!(
                 "{text:?} is not the name of a table; write schema.table, with double quotes around a part that has \
@@ -46,12 +46,12 @@ impl TableName {
     }
 
     /// Returns the name for use in SQL.
-    pub(super) fn quoted(&self) -> String {
+    pub(in crate::connect::postgres) fn quoted(&self) -> String {
         format!("{}.{}", identifier(&self.schema), identifier(&self.table))
     }
 
     /// Returns the table's own topic, `prefix.schema.table`.
-    pub(super) fn topic(&self, prefix: &str) -> String {
+    pub(in crate::connect::postgres) fn topic(&self, prefix: &str) -> String {
         let is_allowed = |character: char| character.is_ascii_alphanumeric() || matches!(character, '_' | '-');
         let (schema, table) = (replace_others(&self.schema, is_allowed), replace_others(&self.table, is_allowed));
         let is_exact = schema == self.schema && table == self.table;
@@ -72,7 +72,7 @@ pub(super) fn show(part: &str) -> String {
 
 /// An item of the `tables` option.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub(super) enum Selector {
+pub(in crate::connect::postgres) enum Selector {
     Table(TableName),
     /// `schema.*`
     Schema(String),

@@ -22,19 +22,19 @@ pub enum Snapshot {
 }
 
 #[derive(Clone, Debug)]
-pub(super) struct Options {
-    pub(super) config: PostgresConfig,
+pub(in crate::connect::postgres) struct Options {
+    pub(in crate::connect::postgres) config: PostgresConfig,
     pub(super) tables: Vec<String>,
     pub(super) excluded_columns: Vec<String>,
     pub(super) snapshot: Snapshot,
-    pub(super) topic_per_table: bool,
+    pub(in crate::connect::postgres) topic_per_table: bool,
     pub(super) slot: Option<String>,
     pub(super) publication: Option<String>,
     pub(super) timeout: Duration,
 }
 
 impl Options {
-    pub(super) fn validate(&self) -> Result<(), ConnectorError> {
+    pub(in crate::connect::postgres) fn validate(&self) -> Result<(), ConnectorError> {
         self.config.validate()?;
         self.selectors()?;
         self.exclusions()?;
@@ -54,20 +54,20 @@ impl Options {
         }))
     }
 
-    pub(super) fn selectors(&self) -> Result<Vec<Selector>, ConnectorError> {
+    pub(in crate::connect::postgres) fn selectors(&self) -> Result<Vec<Selector>, ConnectorError> {
         self.tables.iter().map(|table| Selector::parse(table)).collect()
     }
 
     /// Returns the excluded columns, each with its table.
-    pub(super) fn exclusions(&self) -> Result<Vec<(TableName, String)>, ConnectorError> {
+    pub(in crate::connect::postgres) fn exclusions(&self) -> Result<Vec<(TableName, String)>, ConnectorError> {
         self.excluded_columns.iter().map(|column| TableName::parse_column(column)).collect()
     }
 
-    pub(super) fn slot(&self, pipeline: &str) -> String {
+    pub(in crate::connect::postgres) fn slot(&self, pipeline: &str) -> String {
         self.slot.clone().unwrap_or_else(|| default_slot(pipeline))
     }
 
-    pub(super) fn publication(&self, pipeline: &str) -> String {
+    pub(in crate::connect::postgres) fn publication(&self, pipeline: &str) -> String {
         self.publication.clone().unwrap_or_else(|| self.slot(pipeline))
     }
 

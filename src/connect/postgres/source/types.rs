@@ -9,12 +9,17 @@ use crate::connect::postgres::source::value::{ColumnType, Scalar};
 
 /// A cache of column types by OID and modifier.
 #[derive(Debug, Default)]
-pub(super) struct Types(HashMap<(u32, i32), ColumnType>);
+pub(in crate::connect::postgres) struct Types(HashMap<(u32, i32), ColumnType>);
 
 impl Types {
     /// Returns how a type appears in events. A domain appears as its base type. Any other type outside `pg_catalog`
     /// appears as text, and so does one that has been dropped since the change was made.
-    pub(super) fn get(&mut self, sql: &mut Connection, oid: u32, modifier: i32) -> Result<ColumnType, ConnectorError> {
+    pub(in crate::connect::postgres) fn get(
+        &mut self,
+        sql: &mut Connection,
+        oid: u32,
+        modifier: i32,
+    ) -> Result<ColumnType, ConnectorError> {
         if let Some(known) = self.0.get(&(oid, modifier)) {
             return Ok(known.clone());
         }

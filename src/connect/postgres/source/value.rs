@@ -8,7 +8,7 @@ use base64::engine::general_purpose::STANDARD;
 
 /// How the values of a type, or the elements of an array, appear in JSON.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(super) enum Scalar {
+pub(in crate::connect::postgres) enum Scalar {
     Boolean,
     Integer,
     Float,
@@ -55,19 +55,25 @@ impl Scalar {
 
 /// A column's type, as change events show it.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub(super) struct ColumnType {
+pub(in crate::connect::postgres) struct ColumnType {
     /// The name in the `hw-columns` header.
-    pub(super) name: String,
-    pub(super) scalar: Scalar,
+    pub(in crate::connect::postgres) name: String,
+    pub(in crate::connect::postgres) scalar: Scalar,
     /// The byte between the elements, if the type is an array.
-    pub(super) delimiter: Option<u8>,
+    pub(in crate::connect::postgres) delimiter: Option<u8>,
 }
 
 impl ColumnType {
     /// Appends the JSON form of a value. With `is_plain`, the caller knows that it needs no escapes. `scratch` is a buffer
     /// for array elements.
     #[inline]
-    pub(super) fn write(&self, out: &mut Vec<u8>, text: &[u8], is_plain: bool, scratch: &mut Vec<u8>) {
+    pub(in crate::connect::postgres) fn write(
+        &self,
+        out: &mut Vec<u8>,
+        text: &[u8],
+        is_plain: bool,
+        scratch: &mut Vec<u8>,
+    ) {
         let delimiter = match (self.delimiter, self.scalar) {
             (Some(delimiter), _) => delimiter,
             (None, Scalar::Text) if is_plain => return write_plain(out, text),

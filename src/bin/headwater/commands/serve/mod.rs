@@ -6,6 +6,7 @@ mod health;
 pub(crate) mod listeners;
 pub(crate) mod alerts;
 mod progress;
+mod requests;
 mod pipelines;
 
 use std::net::SocketAddr;

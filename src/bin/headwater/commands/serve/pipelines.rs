@@ -1,4 +1,4 @@
-//! Runs the pipelines of `headwater serve --pipelines`, and publishes their status.
+//! Runs the pipelines of `headwater serve --pipelines`, publishes their status, and passes requests on to them.
 
 use std::path::Path;
 use std::time::{Duration, Instant};
@@ -7,6 +7,7 @@ use headwater::Broker;
 use headwater::connect::{Pipeline, PipelineStatus};
 
 use crate::commands::serve::progress::Reporter;
+use crate::commands::serve::requests::Requests;
 use crate::exit::{Failure, escape_control_chars, print_stderr};
 use crate::pipeline_file::Definition;
 use crate::status_file::StatusFile;
@@ -21,6 +22,7 @@ pub(super) struct Pipelines {
     /// The pipelines that have state in the data directory, but are not in the file.
     abandoned: Vec<PipelineStatus>,
     file: StatusFile,
+    requests: Requests,
     reporter: Reporter,
 }
 
@@ -34,6 +36,7 @@ impl Pipelines {
     ) -> Result<Self, Failure> {
         let reporter = Reporter::spawn(is_json)?;
         let abandoned = find_abandoned(broker, &definitions);
+        let requests = Requests::new(dir, &definitions);
         let mut running = Vec::new();
         for definition in definitions {
             let name = definition.name.clone();
@@ -45,18 +48,19 @@ impl Pipelines {
             }
         }
         let (broker, file) = (broker.clone(), StatusFile::new(dir));
-        let mut pipelines = Self { broker, running, abandoned, file, reporter };
+        let mut pipelines = Self { broker, running, abandoned, file, requests, reporter };
         pipelines.publish();
         Ok(pipelines)
     }
 
-    /// Updates the status file, and has changes printed. It does not wait for stdout.
+    /// Updates the status file, serves requests, and has changes printed. It does not wait for stdout.
     pub(super) fn publish(&mut self) {
         let mut all = self.broker.pipelines();
         self.reporter.update(all.clone());
         all.extend(self.abandoned.iter().cloned());
         all.sort_by(|a, b| a.name.cmp(&b.name));
         self.file.publish(&all);
+        self.requests.serve(&self.running);
     }
 
     /// Stops all pipelines at once, and waits up to `timeout` for their last commits. The result prints their final

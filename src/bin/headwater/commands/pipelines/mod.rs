@@ -1,32 +1,28 @@
-//! `headwater pipelines`: checks a pipeline file, shows the status of pipelines, and resets and drops them.
+//! `headwater pipelines`: checks a pipeline file, shows the status of pipelines, compares and repairs their
+//! copies, and resets and drops them.
+
+mod directory;
+mod snapshot;
+mod verify;
 
 use std::io::Write;
 use std::path::{Path, PathBuf};
 use std::thread;
-use std::time::Duration;
 
 use clap::{Args, Subcommand};
 use headwater::connect::{ConnectorError, PipelineKind, PipelineStatus, SnapshotProgress};
-use headwater::{Broker, Error, GroupState, Offset, PartitionId, Start, TopicName, TopicPartition};
+use headwater::{Broker, Error, Offset, PartitionId, Start, TopicName, TopicPartition};
 use serde::Serialize;
 
-use crate::args::node::NodeOptions;
 use crate::args::position::parse_position;
-use crate::args::storage::Storage;
-use crate::backend::embedded::Warnings;
-use crate::backend::target::{DEFAULT_DIR, without_housekeeping};
+use crate::commands::pipelines::directory::{DEFAULT_FILE, Directory, find, group_of, running_elsewhere};
+use crate::commands::pipelines::snapshot::{SnapshotOptions, snapshot};
+use crate::commands::pipelines::verify::{VerifyOptions, verify};
 use crate::confirm::Confirmation;
 use crate::exit::{Exit, Failure, print_stderr};
-use crate::output::{COMMON_HEADING, Output, Row};
+use crate::output::{Output, Row};
 use crate::pipeline_file::{self, Builder, Definition};
-use crate::status_file::{self, Holder};
-
-/// The pipeline file used when none is given.
-const DEFAULT_FILE: &str = "pipelines.toml";
-const CLOSE_TIMEOUT: Duration = Duration::from_secs(30);
-/// How often, and at what interval, a cluster node looks whether a pipeline is running on another node.
-const WATCH_ROUNDS: u32 = 30;
-const WATCH_INTERVAL: Duration = Duration::from_millis(100);
+use crate::request_file;
 
 #[derive(Subcommand)]
 pub(crate) enum Command {
@@ -47,6 +43,15 @@ pub(crate) enum Command {
         #[command(flatten)]
         directory: Directory,
     },
+    /// Compare the tables of SQL sinks with their sources, while writes go on. Exits with code 5 if one differs
+    ///
+    /// A row that differs is read again until it agrees, or until the pipelines have delivered everything and it still
+    /// differs. So only a running `serve` can confirm a difference. What remains undecided gives exit code 1.
+    Verify(VerifyOptions),
+    /// Make a source copy tables again, while its other tables go on
+    ///
+    /// If `serve` is not running, the request takes effect when it starts.
+    Snapshot(SnapshotOptions),
     /// Move a sink to another position, or make a source start over. Stop `serve` first
     ///
     /// A sink then skips records or delivers them again. A source loses its checkpoint and its replication slot, and
@@ -97,21 +102,12 @@ pub(crate) struct DropOptions {
     directory: Directory,
 }
 
-#[derive(Args)]
-pub(crate) struct Directory {
-    /// Data directory. For that of a stopped cluster node, also pass the cluster options of its `serve`
-    #[arg(long, alias = "data-dir", default_value = DEFAULT_DIR, help_heading = COMMON_HEADING)]
-    dir: PathBuf,
-    #[command(flatten)]
-    storage: Storage,
-    #[command(flatten)]
-    node: NodeOptions,
-}
-
 pub(crate) fn pipelines(command: &Command, output: &mut Output) -> Result<(), Failure> {
     match command {
         Command::Check { file, pipelines } => check(pipelines.as_ref().unwrap_or(file), output),
         Command::Status { names, directory } => status(names, directory, output),
+        Command::Verify(options) => verify(options, output),
+        Command::Snapshot(options) => snapshot(options, output),
         Command::Reset(options) => reset(options, output),
         Command::Drop(options) => drop_pipeline(options, output),
     }
@@ -225,19 +221,7 @@ pub(crate) fn describe_snapshot(SnapshotProgress { table, rows, estimated_rows }
 }
 
 fn status(names: &[String], directory: &Directory, output: &mut Output) -> Result<(), Failure> {
-    let dir = &directory.dir;
-    let all = match status_file::read(dir) {
-        Holder::Serve(pipelines) => pipelines,
-        Holder::Nobody => directory.with_broker(|broker| Ok(broker.stored_pipelines()?))?,
-        Holder::Other => {
-            let message = format!(
-                "{} is in use by a process that publishes no status of pipelines; only `headwater serve --pipelines` \
-                 does, unless the disk has been full since it started; if it is still starting, try again, or else read the metrics",
-                dir.display()
-            );
-            return Err(Failure::new(Exit::Conflict, "locked", message));
-        }
-    };
+    let all = directory.pipelines()?;
     if let Some(name) = names.iter().find(|name| all.iter().all(|status| status.name != **name)) {
         return Err(directory.unknown(name));
     }
@@ -324,11 +308,6 @@ fn reset(options: &ResetOptions, output: &mut Output) -> Result<(), Failure> {
     })
 }
 
-/// Returns the name of the consumer group that holds a pipeline's offsets.
-fn group_of(pipeline: &str) -> String {
-    format!("__pipeline.{pipeline}")
-}
-
 fn log_start(broker: &Broker, place: &TopicPartition) -> Result<Offset, Error> {
     broker.topic(place.topic.as_str()).open()?.consumer(Start::Earliest).build()?.seek_to(place, Start::Earliest)
 }
@@ -350,20 +329,8 @@ fn drop_pipeline(options: &DropOptions, output: &mut Output) -> Result<(), Failu
         None if broker.forget_pipeline(name).map_err(|error| explain(name, error))? => Ok("forgotten"),
         None => Err(directory.unknown(name)),
     })?;
+    request_file::withdraw_snapshots(&directory.dir, name);
     output.print(&Done { pipeline: name, done }, format_args!("pipeline {name} {done}"))
-}
-
-/// Returns the pipeline `name` of the pipeline file.
-fn find(file: &Path, name: &str) -> Result<Definition, Failure> {
-    let mut all = pipeline_file::load(file)?;
-    match all.iter().position(|definition| definition.name == name) {
-        Some(index) => Ok(all.swap_remove(index)),
-        None => Err(Failure::new(
-            Exit::NotFound,
-            "unknown_pipeline",
-            format!("{} has no pipeline {name:?}", file.display()),
-        )),
-    }
 }
 
 fn explain(name: &str, error: Error) -> Failure {
@@ -374,11 +341,6 @@ fn explain(name: &str, error: Error) -> Failure {
         }
         error => error.into(),
     }
-}
-
-fn running_elsewhere(name: &str) -> Failure {
-    let message = format!("pipeline {name:?} is running on another node; stop it there first");
-    Failure::new(Exit::Conflict, "pipeline_running", message)
 }
 
 /// Converts an error from deleting what a pipeline has in the other system.
@@ -402,63 +364,4 @@ fn explain_removal(name: &str, error: &ConnectorError) -> Failure {
 fn is_denial(reason: &str) -> bool {
     // PostgreSQL's class of login failures and its code for a missing privilege, then the Kafka connectors' advice.
     ["(SQLSTATE 28", "(SQLSTATE 42501", "check the user name, the password"].iter().any(|mark| reason.contains(mark))
-}
-
-impl Directory {
-    /// Fails if a broker has the directory open.
-    fn check_unused(&self) -> Result<(), Failure> {
-        if !status_file::is_locked(&self.dir) {
-            return Ok(());
-        }
-        let message = format!(
-            "{} is in use by a running broker; stop `headwater serve` and its pipelines first",
-            self.dir.display()
-        );
-        Err(Failure::new(Exit::Conflict, "locked", message))
-    }
-
-    /// Opens the directory for the duration of `work`, without starting any pipeline.
-    fn with_broker<T>(&self, work: impl FnOnce(&Broker) -> Result<T, Failure>) -> Result<T, Failure> {
-        // Opening would initialize a new directory, which a `serve` may be about to make a cluster node's.
-        if ["meta", "topics"].iter().all(|name| self.dir.join(name).try_exists().is_ok_and(|exists| !exists)) {
-            let message = format!("{} is not a data directory; pass `--dir DIR`", self.dir.display());
-            return Err(Failure::new(Exit::NotFound, "not_a_data_directory", message));
-        }
-        let broker =
-            self.node.open(without_housekeeping(self.storage.builder(&self.dir))).map_err(|failure| match failure {
-                Failure::Error { kind: kind @ "member_directory", exit, .. } => {
-                    let dir = self.dir.display();
-                    let message =
-                        format!("{dir} belongs to a stopped cluster node; add the cluster options of its `serve`");
-                    Failure::new(exit, kind, message)
-                }
-                failure => failure,
-            })?;
-        let _warnings = Warnings(broker.alerts()?);
-        let result = work(&broker);
-        let closed = broker.close(CLOSE_TIMEOUT);
-        result.and_then(|value| Ok(closed.map(|()| value)?))
-    }
-
-    /// Opens the directory for a change of the pipeline `name`, which must not be running on another node.
-    ///
-    /// The library refuses a running pipeline too. But a node that has just started can become the group coordinator,
-    /// and a pipeline then loses its reservation for a moment. So this watches the pipeline's group for longer than that.
-    fn with_stopped<T>(&self, name: &str, work: impl FnOnce(&Broker) -> Result<T, Failure>) -> Result<T, Failure> {
-        let group = group_of(name);
-        self.with_broker(|broker| {
-            for _ in 0..if broker.cluster().is_ok() { WATCH_ROUNDS } else { 0 } {
-                if broker.groups()?.iter().any(|it| it.group == group && it.state != GroupState::Empty) {
-                    return Err(running_elsewhere(name));
-                }
-                thread::sleep(WATCH_INTERVAL);
-            }
-            work(broker)
-        })
-    }
-
-    fn unknown(&self, name: &str) -> Failure {
-        let message = format!("{} has no pipeline {name:?}; see `headwater pipelines status`", self.dir.display());
-        Failure::new(Exit::NotFound, "unknown_pipeline", message)
-    }
 }

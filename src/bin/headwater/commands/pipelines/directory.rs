@@ -1,0 +1,141 @@
+//! The data directory and the pipeline file that a subcommand of `headwater pipelines` works on.
+
+use std::path::{Path, PathBuf};
+use std::thread;
+use std::time::Duration;
+
+use clap::Args;
+use headwater::connect::PipelineStatus;
+use headwater::{Broker, GroupState};
+
+use crate::args::node::NodeOptions;
+use crate::args::storage::Storage;
+use crate::backend::embedded::Warnings;
+use crate::backend::target::{DEFAULT_DIR, without_housekeeping};
+use crate::exit::{Exit, Failure};
+use crate::output::COMMON_HEADING;
+use crate::pipeline_file::{self, Definition};
+use crate::status_file::{self, Holder};
+
+/// The pipeline file used when none is given.
+pub(super) const DEFAULT_FILE: &str = "pipelines.toml";
+const CLOSE_TIMEOUT: Duration = Duration::from_secs(30);
+/// How often, and at what interval, a cluster node looks whether a pipeline is running on another node.
+const WATCH_ROUNDS: u32 = 30;
+const WATCH_INTERVAL: Duration = Duration::from_millis(100);
+
+#[derive(Args)]
+pub(crate) struct Directory {
+    /// Data directory. For that of a stopped cluster node, also pass the cluster options of its `serve`
+    #[arg(long, alias = "data-dir", default_value = DEFAULT_DIR, help_heading = COMMON_HEADING)]
+    pub(super) dir: PathBuf,
+    #[command(flatten)]
+    storage: Storage,
+    #[command(flatten)]
+    node: NodeOptions,
+}
+
+impl Directory {
+    /// Returns the status of all pipelines, from `serve` if that is running.
+    pub(super) fn pipelines(&self) -> Result<Vec<PipelineStatus>, Failure> {
+        match status_file::read(&self.dir) {
+            Holder::Serve(pipelines) => Ok(pipelines),
+            Holder::Nobody => self.with_broker(|broker| Ok(broker.stored_pipelines()?)),
+            Holder::Other => Err(self.unpublished()),
+        }
+    }
+
+    /// Fails if a broker has the directory open.
+    pub(super) fn check_unused(&self) -> Result<(), Failure> {
+        if !status_file::is_locked(&self.dir) {
+            return Ok(());
+        }
+        let message = format!(
+            "{} is in use by a running broker; stop `headwater serve` and its pipelines first",
+            self.dir.display()
+        );
+        Err(Failure::new(Exit::Conflict, "locked", message))
+    }
+
+    /// Opens the directory for the duration of `work`, without starting any pipeline.
+    pub(super) fn with_broker<T>(&self, work: impl FnOnce(&Broker) -> Result<T, Failure>) -> Result<T, Failure> {
+        // Opening would initialize a new directory, which a `serve` may be about to make a cluster node's.
+        if ["meta", "topics"].iter().all(|name| self.dir.join(name).try_exists().is_ok_and(|exists| !exists)) {
+            let message = format!("{} is not a data directory; pass `--dir DIR`", self.dir.display());
+            return Err(Failure::new(Exit::NotFound, "not_a_data_directory", message));
+        }
+        let broker =
+            self.node.open(without_housekeeping(self.storage.builder(&self.dir))).map_err(|failure| match failure {
+                Failure::Error { kind: kind @ "member_directory", exit, .. } => {
+                    let dir = self.dir.display();
+                    let message =
+                        format!("{dir} belongs to a stopped cluster node; add the cluster options of its `serve`");
+                    Failure::new(exit, kind, message)
+                }
+                failure => failure,
+            })?;
+        let _warnings = Warnings(broker.alerts()?);
+        let result = work(&broker);
+        let closed = broker.close(CLOSE_TIMEOUT);
+        result.and_then(|value| Ok(closed.map(|()| value)?))
+    }
+
+    /// Opens the directory for a change of the pipeline `name`, which must not be running on another node.
+    ///
+    /// The library refuses a running pipeline too. But a node that has just started can become the group coordinator,
+    /// and a pipeline then loses its reservation for a moment. So this watches the pipeline's group for longer than that.
+    pub(super) fn with_stopped<T>(
+        &self,
+        name: &str,
+        work: impl FnOnce(&Broker) -> Result<T, Failure>,
+    ) -> Result<T, Failure> {
+        let group = group_of(name);
+        self.with_broker(|broker| {
+            for _ in 0..if broker.cluster().is_ok() { WATCH_ROUNDS } else { 0 } {
+                if broker.groups()?.iter().any(|it| it.group == group && it.state != GroupState::Empty) {
+                    return Err(running_elsewhere(name));
+                }
+                thread::sleep(WATCH_INTERVAL);
+            }
+            work(broker)
+        })
+    }
+
+    pub(super) fn unknown(&self, name: &str) -> Failure {
+        let message = format!("{} has no pipeline {name:?}; see `headwater pipelines status`", self.dir.display());
+        Failure::new(Exit::NotFound, "unknown_pipeline", message)
+    }
+
+    /// Returns the error for a directory that is in use by another process than `serve --pipelines`.
+    fn unpublished(&self) -> Failure {
+        let message = format!(
+            "{} is in use by a process that publishes no status of pipelines; only `headwater serve --pipelines` \
+                 does, unless the disk has been full since it started; if it is still starting, try again, or else read the metrics",
+            self.dir.display()
+        );
+        Failure::new(Exit::Conflict, "locked", message)
+    }
+}
+
+/// Returns the name of the consumer group that holds a pipeline's offsets.
+pub(super) fn group_of(pipeline: &str) -> String {
+    format!("__pipeline.{pipeline}")
+}
+
+pub(super) fn running_elsewhere(name: &str) -> Failure {
+    let message = format!("pipeline {name:?} is running on another node; stop it there first");
+    Failure::new(Exit::Conflict, "pipeline_running", message)
+}
+
+/// Returns the pipeline `name` of the pipeline file.
+pub(super) fn find(file: &Path, name: &str) -> Result<Definition, Failure> {
+    let mut all = pipeline_file::load(file)?;
+    match all.iter().position(|definition| definition.name == name) {
+        Some(index) => Ok(all.swap_remove(index)),
+        None => Err(Failure::new(
+            Exit::NotFound,
+            "unknown_pipeline",
+            format!("{} has no pipeline {name:?}", file.display()),
+        )),
+    }
+}

@@ -1,0 +1,205 @@
+//! `headwater pipelines verify`: compares the tables of SQL sinks with their sources.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::io::Write;
+use std::path::{Path, PathBuf};
+use std::time::{Duration, Instant};
+
+use clap::Args;
+use headwater::connect::ConnectorError;
+use headwater::connect::verify::{Example, RowDifference, Table, TableReport, Verdict, Verifier};
+use serde::Serialize;
+
+use crate::args::units::parse_duration;
+use crate::commands::pipelines::directory::{DEFAULT_FILE, Directory};
+use crate::commands::pipelines::snapshot::request_snapshots;
+use crate::exit::{Exit, Failure};
+use crate::output::{Output, Row};
+use crate::pipeline_file::{self, Definition};
+use crate::request_file::{Request, RequestFile};
+use crate::status_file::{self, Holder};
+
+/// How long after a request's own timeout `serve` may take to answer it.
+const ANSWER_GRACE: Duration = Duration::from_secs(1);
+/// The most example keys in a line of the table. The JSON has all.
+const EXAMPLES_SHOWN: usize = 2;
+
+#[derive(Args)]
+pub(crate) struct VerifyOptions {
+    /// Sink to compare [default: all that apply the change events of a source in the file]
+    sink: Option<String>,
+    /// Compare only this source table, written as in the source's `tables`. Can be repeated
+    #[arg(long = "table", value_name = "TABLE")]
+    tables: Vec<String>,
+    /// Request a new snapshot of each table that differs. The exit code stays 5
+    #[arg(long)]
+    repair: bool,
+    /// How long to wait for rows that may only be late
+    #[arg(long, value_name = "DURATION", default_value = "1m", value_parser = parse_duration)]
+    timeout: Duration,
+    /// Pipeline file that defines the sink and its source
+    #[arg(long, value_name = "FILE", default_value = DEFAULT_FILE)]
+    pipelines: PathBuf,
+    #[command(flatten)]
+    directory: Directory,
+}
+
+#[derive(Serialize)]
+struct VerifyRow<'a> {
+    sink: &'a str,
+    source: &'a str,
+    #[serde(flatten)]
+    report: TableReport,
+    /// What has become of the request for a snapshot.
+    repair: Option<&'static str>,
+}
+
+impl Row for VerifyRow<'_> {
+    const HEAD: &'static [&'static str] =
+        &["SINK", "TABLE", "RESULT", "ROWS", "CHANGED", "MISSING", "EXTRA", "UNDECIDED", "DETAIL"];
+
+    fn cells(&self) -> Vec<String> {
+        let Self { sink, report, repair, .. } = self;
+        let result = match report.verdict {
+            Verdict::Equal => "equal",
+            Verdict::Different => "different",
+            Verdict::Undecided => "undecided",
+        };
+        let mut details = Vec::from_iter(repair.map(|request| format!("snapshot {request}")));
+        details.extend(report.is_table_missing.then(|| format!("missing table {}", report.target)));
+        details.extend(report.missing_columns.iter().map(|name| format!("missing column {name:?}")));
+        for (word, kind) in [
+            ("changed", RowDifference::Changed),
+            ("missing", RowDifference::Missing),
+            ("extra", RowDifference::Extra),
+            ("undecided", RowDifference::Undecided),
+        ] {
+            let examples = report.examples.iter().filter(|example| example.difference == kind).take(EXAMPLES_SHOWN);
+            details.extend(examples.map(|Example { key, .. }| format!("{word} {key}")));
+        }
+        details.extend((!report.is_complete && report.rows > 0).then(|| "stopped before the end".into()));
+        details.extend(report.reason.iter().map(|reason| format!("could not be decided: {reason}")));
+        let numbers = [report.rows, report.changed, report.missing, report.extra, report.undecided];
+        let detail = if details.is_empty() { "-".into() } else { details.join("; ") };
+        let words = [sink, &*report.table, result].map(String::from);
+        words.into_iter().chain(numbers.map(|number| number.to_string())).chain([detail]).collect()
+    }
+}
+
+/// The tables that one sink copies from one source.
+struct Route<'a> {
+    sink: &'a str,
+    source: &'a str,
+    verifier: Verifier,
+    tables: Vec<Table>,
+}
+
+pub(super) fn verify(options: &VerifyOptions, output: &mut Output) -> Result<(), Failure> {
+    let definitions = pipeline_file::load(&options.pipelines)?;
+    let mut rows = Vec::new();
+    for Route { sink, source, mut verifier, tables } in routes(&definitions, options)? {
+        let reports = tables.iter().map(|table| verifier.verify(table, options.timeout));
+        rows.extend(reports.map(|report| VerifyRow { sink, source, report, repair: None }));
+    }
+    let repaired = if options.repair { repair(&mut rows, options) } else { Ok(()) };
+    let count = |verdict| rows.iter().filter(|row| row.report.verdict == verdict).count();
+    let verdict = match (count(Verdict::Different), count(Verdict::Undecided), rows.len()) {
+        (0, 0, _) => Ok(()),
+        (0, undecided, all) => {
+            Err(Failure::new(Exit::Failed, "undecided", format!("{undecided} of {all} tables could not be decided")))
+        }
+        (different, _, all) => {
+            let advice = match (options.repair, repaired) {
+                (false, _) => "pass --repair to copy them again".into(),
+                (true, Err(Failure::Error { message, .. })) => message,
+                (true, _) => "verify again when their snapshots have arrived".into(),
+            };
+            let message = format!("{different} of {all} tables differ from their sources; {advice}");
+            Err(Failure::new(Exit::Corrupt, "copy_differs", message))
+        }
+    };
+    // A closed pipe must not turn a difference into exit code 0.
+    let printed = output.table(&rows).and_then(|()| Ok(output.flush()?));
+    verdict.and(printed)
+}
+
+/// Finds the tables to compare. It fails if the options select none, so that nothing passes without a comparison.
+fn routes<'a>(definitions: &'a [Definition], options: &VerifyOptions) -> Result<Vec<Route<'a>>, Failure> {
+    let VerifyOptions { sink: only, tables: names, pipelines, directory, .. } = options;
+    let not_found = |kind, what: String| Failure::new(Exit::NotFound, kind, format!("{} {what}", pipelines.display()));
+    if let Some(name) = only.as_ref().filter(|name| definitions.iter().all(|it| it.name != **name)) {
+        return Err(not_found("unknown_pipeline", format!("has no pipeline {name:?}")));
+    }
+    let mut routes = Vec::new();
+    for sink in definitions.iter().filter(|it| only.as_ref().is_none_or(|only| *only == it.name)) {
+        for source in definitions {
+            let (Some(target), Some((original, topic))) = (sink.target_tables(), source.source_tables()) else {
+                continue;
+            };
+            if !sink.may_read_below(topic) {
+                continue;
+            }
+            let (dir, source_name, sink_name) = (directory.dir.clone(), source.name.clone(), sink.name.clone());
+            let mut verifier = Verifier::new(&source.name, original.clone(), target.clone())
+                .remote_pipelines(move |timeout| wait_until_delivered(&dir, &source_name, &sink_name, timeout));
+            let mut tables = verifier.tables().map_err(|error| unlisted(&source.name, &error))?;
+            tables.retain(|table| sink.reads(&verifier.topic_of(table, topic)));
+            tables.retain(|table| names.is_empty() || names.iter().any(|name| verifier.is_named(table, name)));
+            routes.extend((!tables.is_empty()).then(|| Route {
+                sink: &sink.name,
+                source: &source.name,
+                verifier,
+                tables,
+            }));
+        }
+    }
+    let sinks = only.as_ref().map_or("no sink".into(), |name| format!("no sink {name:?}"));
+    let is_found = |name: &str| routes.iter().any(|it| it.tables.iter().any(|table| it.verifier.is_named(table, name)));
+    match names.iter().find(|name| !is_found(name)) {
+        Some(name) => Err(not_found("unknown_table", format!("has {sinks} that copies the table {name:?}"))),
+        None if routes.is_empty() => Err(not_found(
+            "unknown_pipeline",
+            format!(
+                "has {sinks} that applies the change events of one of its PostgreSQL or SQLite sources to a database"
+            ),
+        )),
+        None => Ok(routes),
+    }
+}
+
+fn unlisted(source: &str, error: &ConnectorError) -> Failure {
+    let message = format!("cannot list the tables of {source}: {error}");
+    match error {
+        ConnectorError::Retry { .. } => Failure::new(Exit::Unreachable, "unreachable", message),
+        _ => Failure::new(Exit::Failed, "connector", message),
+    }
+}
+
+/// Has `serve` wait until the sink has what the source has stored.
+fn wait_until_delivered(dir: &Path, source: &str, sink: &str, timeout: Duration) -> Result<(), ConnectorError> {
+    let not_running = || ConnectorError::fatal(format!("`serve --pipelines` is not running in {}", dir.display()));
+    let Holder::Serve(_) = status_file::read(dir) else { return Err(not_running()) };
+    let request = Request::Delivery { source: source.into(), sink: sink.into(), timeout };
+    let unwritable = |error| ConnectorError::fatal(format!("cannot leave a request in {}: {error}", dir.display()));
+    let (file, since) = (RequestFile::send(dir, &request).map_err(unwritable)?, Instant::now());
+    let answer = file.wait(|| since.elapsed() > timeout.saturating_add(ANSWER_GRACE) || !status_file::is_locked(dir));
+    answer.unwrap_or_else(|| {
+        file.withdraw();
+        Err(ConnectorError::retry("`serve` has not answered"))
+    })
+}
+
+/// Requests a snapshot of each table that differs, once even if it differs in several sinks.
+fn repair(rows: &mut [VerifyRow<'_>], options: &VerifyOptions) -> Result<(), Failure> {
+    let is_different = |row: &VerifyRow<'_>| row.report.verdict == Verdict::Different;
+    let mut by_source = BTreeMap::<&str, BTreeSet<String>>::new();
+    for row in rows.iter().filter(|row| is_different(row)) {
+        by_source.entry(row.source).or_default().insert(row.report.table.clone());
+    }
+    for (source, tables) in by_source {
+        let outcome = request_snapshots(&options.directory, source, &Vec::from_iter(tables), options.timeout)?;
+        let repaired = rows.iter_mut().filter(|row| row.source == source && is_different(row));
+        repaired.for_each(|row| row.repair = Some(outcome.request));
+    }
+    Ok(())
+}

@@ -1,0 +1,260 @@
+//! The tables that a source captures, and the position of its slot.
+
+use std::collections::HashSet;
+use std::sync::Arc;
+use std::time::Duration;
+
+use crate::connect::error::ConnectorError;
+use crate::connect::postgres::connection::Connection;
+use crate::connect::postgres::source::PostgresSource;
+use crate::connect::postgres::source::names::{Selector, TableName};
+use crate::connect::postgres::source::options::Options;
+use crate::connect::postgres::verify::column::{Column, texts};
+use crate::connect::postgres::verify::relation::{Fields, Relation, STEP_ROWS, connect, list, stream};
+use crate::connect::verify::database::{
+    Datum, Result, Shape, SourceDatabase, SourceRow, SourceTable, SourceTables, Table, Visit,
+};
+
+/// The rows of the first key range, and the size that later ones aim at.
+const FIRST_ROWS: usize = 100;
+const STEP_BYTES: usize = 16 << 20;
+/// The pages that one statement reads of a table without a key, in all its partitions together.
+const STEP_PAGES: u64 = 1024;
+/// The first version that reads a range of pages without scanning the others.
+const PAGE_RANGES_VERSION: u32 = 14;
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
+
+/// Lists the table `$2` of the schema `$1`, or all its tables if `$2` is empty, and those that inherit from them.
+const TABLES: &str = "\
+    WITH RECURSIVE tree (oid) AS ( \
+        SELECT c.oid FROM pg_class c JOIN pg_namespace n ON n.oid = relnamespace WHERE nspname = $1::text \
+            AND relkind IN ('r', 'p') AND CASE $2::text WHEN '' THEN NOT relispartition AND relpersistence <> 't' \
+            AND relname NOT IN ('headwater_offsets', 'headwater_tables') ELSE relname = $2::text END \
+        UNION SELECT c.oid FROM tree JOIN pg_inherits ON inhparent = tree.oid \
+            JOIN pg_class c ON c.oid = inhrelid AND NOT relispartition AND relpersistence <> 't') \
+    SELECT nspname, relname FROM tree JOIN pg_class USING (oid) JOIN pg_namespace n ON n.oid = relnamespace ORDER BY 1, 2";
+
+/// Describes the table `$2` of the schema `$1`, with the columns of its replica identity's index or of its primary key.
+const TABLE: &str = "\
+    SELECT c.oid, relkind, (SELECT json_agg(attname ORDER BY place) \
+        FROM pg_index, unnest(indkey::int2[]) WITH ORDINALITY AS k (number, place), pg_attribute \
+        WHERE indrelid = c.oid AND attrelid = c.oid AND attnum = number AND place <= indnkeyatts AND indisvalid \
+            AND indimmediate AND CASE relreplident WHEN 'i' THEN indisreplident ELSE indisprimary END) \
+    FROM pg_class c JOIN pg_namespace n ON n.oid = relnamespace \
+    WHERE nspname = $1::text AND relname = $2::text AND relkind IN ('r', 'p')";
+
+/// Lists the table `$1` and those that it inherits from.
+const ANCESTORS: &str = "\
+    WITH RECURSIVE line (oid) AS (SELECT $1::oid UNION SELECT inhparent FROM line JOIN pg_inherits ON inhrelid = line.oid) \
+    SELECT nspname, relname FROM line JOIN pg_class USING (oid) JOIN pg_namespace n ON n.oid = relnamespace";
+
+/// Returns the most pages that a part of the table `$1` has, and the number of its parts.
+const PAGES: &str = "\
+    SELECT max(pg_relation_size(relid)) / current_setting('block_size')::int, count(*) \
+    FROM (SELECT relid FROM pg_partition_tree($1::oid) UNION SELECT $1::oid) parts";
+
+impl From<&PostgresSource> for SourceTables {
+    fn from(source: &PostgresSource) -> Self {
+        let options = source.options.clone();
+        Self(Arc::new(move |pipeline| {
+            options.validate()?;
+            let (slot, publication) = (options.slot(pipeline), options.publication(pipeline));
+            Ok(Box::new(Original { sql: connect(&options.config)?, options: options.clone(), slot, publication }))
+        }))
+    }
+}
+
+struct Original {
+    sql: Connection,
+    options: Options,
+    slot: String,
+    publication: String,
+}
+
+fn name_of(Table { path: [_, schema, table], .. }: &Table) -> TableName {
+    TableName { schema: schema.clone(), table: table.clone() }
+}
+
+impl Original {
+    /// Returns the rows and columns that the source sends of a table, if that exists.
+    fn describe(&mut self, name: &TableName) -> Result<Option<Relation>> {
+        let sql = &mut self.sql;
+        let Some([oid, kind, key]) = sql.query_with(TABLE, &[&name.schema, &name.table])?.pop().map(texts) else {
+            return Ok(None);
+        };
+        let query = "SELECT to_json(attnames), rowfilter FROM pg_publication_tables \
+                     WHERE pubname = $1 AND schemaname = $2 AND tablename = $3";
+        let published = match sql.server_version() {
+            15.. => sql.query_with(query, &[&self.publication, &name.schema, &name.table])?.pop(),
+            _ => None,
+        };
+        let [listed, filter] = texts(published.unwrap_or_default());
+        let [key, listed] = [key, listed].map(|names| serde_json::from_str::<Vec<String>>(&names).unwrap_or_default());
+
+        let mut columns = Column::read_all(sql, &oid)?;
+        // Before version 18, the view may list generated columns although they are never sent.
+        let sends_generated = sql.server_version() >= 18 && !listed.is_empty();
+        columns.retain(|column| listed.is_empty() || listed.contains(&column.name));
+        columns.retain(|column| sends_generated || !column.is_generated);
+        let exclusions = self.options.exclusions()?;
+        for [schema, table] in sql.query_with(ANCESTORS, &[&oid])?.into_iter().map(texts) {
+            let ancestor = TableName { schema, table };
+            columns.retain(|column| !exclusions.iter().any(|(table, name)| *table == ancestor && *name == column.name));
+        }
+        columns.sort_by_key(|column| key.iter().position(|name| *name == column.name).unwrap_or(usize::MAX));
+        let has_key = key.iter().all(|name| columns.iter().any(|column| column.name == *name));
+        Ok(Some(Relation {
+            oid,
+            from: format!("{}{}", if kind == "p" { "" } else { "ONLY " }, name.quoted()),
+            filter: if filter.is_empty() { "true".into() } else { filter },
+            columns: columns.into_iter().map(Some).collect(),
+            key_len: if has_key { key.len() } else { 0 },
+        }))
+    }
+}
+
+impl SourceDatabase for Original {
+    fn tables(&mut self) -> Result<Vec<Table>> {
+        let (mut tables, mut seen) = (Vec::new(), HashSet::new());
+        for selector in self.options.selectors()? {
+            let (rows, listed) = match selector {
+                Selector::Schema(schema) => (self.sql.query_with(TABLES, &[&schema, ""])?, None),
+                Selector::Table(name) => (self.sql.query_with(TABLES, &[&name.schema, &name.table])?, Some(name)),
+            };
+            let found = rows.into_iter().map(texts).map(|[schema, table]| TableName { schema, table });
+            // A listed table that does not exist is reported too.
+            for name in listed.into_iter().chain(found) {
+                let label = name.to_string();
+                if seen.insert(label.clone()) {
+                    tables.push(Table { path: [self.sql.database().into(), name.schema, name.table], label });
+                }
+            }
+        }
+        Ok(tables)
+    }
+
+    fn is_named(&self, table: &Table, name: &str) -> bool {
+        TableName::parse(name).is_ok_and(|name| name == name_of(table))
+    }
+
+    fn topic(&self, table: &Table, topic: &str) -> String {
+        if self.options.topic_per_table { name_of(table).topic(topic) } else { topic.into() }
+    }
+
+    fn open(&mut self, table: &Table) -> Result<Box<dyn SourceTable + '_>> {
+        let name = name_of(table);
+        let missing = || ConnectorError::fatal(format!("the source has no table {table}"));
+        let relation = self.describe(&name)?.ok_or_else(missing)?;
+        let columns = relation.columns.iter().flatten().map(|it| (it.name.clone(), it.event_type.name.clone()));
+        let shape = Shape { columns: columns.collect(), key_len: relation.key_len, is_from_sqlite: false };
+        Ok(Box::new(OriginalTable { database: self, name, relation, shape, last_key: Vec::new(), rows: 0, page: 0 }))
+    }
+
+    fn wait_until_stored(&mut self, pause: &dyn Fn(Duration) -> Result<()>) -> Result<()> {
+        let Self { sql, slot, .. } = self;
+        // An asynchronous commit is visible at once, and flushed within three times this delay.
+        let query = "SELECT setting FROM pg_settings WHERE name = 'wal_writer_delay'";
+        let [delay] = texts(sql.query(query)?.pop().unwrap_or_default());
+        pause(3 * Duration::from_millis(delay.parse::<u32>().unwrap_or(0).into()))?;
+        let query =
+            "SELECT CASE WHEN pg_is_in_recovery() THEN pg_last_wal_replay_lsn() ELSE pg_current_wal_flush_lsn() END";
+        let [lsn] = texts(sql.query(query)?.pop().unwrap_or_default());
+        let query = "SELECT FROM pg_replication_slots WHERE slot_name = $1 AND confirmed_flush_lsn >= $2::pg_lsn";
+        while sql.query_with(query, &[slot, &lsn])?.is_empty() {
+            pause(POLL_INTERVAL)?;
+        }
+        Ok(())
+    }
+}
+
+struct OriginalTable<'a> {
+    database: &'a mut Original,
+    name: TableName,
+    relation: Relation,
+    shape: Shape,
+    /// The last key of the previous range, and the number of rows in the next.
+    last_key: Vec<Datum>,
+    rows: usize,
+    /// The next page of a table without a key.
+    page: u64,
+}
+
+fn source_row(relation: &Relation, fields: &Fields<'_>) -> SourceRow {
+    let (mut key, mut json) = (Vec::with_capacity(relation.key_len), vec![b'[']);
+    for (at, (column, text)) in relation.columns.iter().flatten().zip(fields).enumerate() {
+        key.extend((at < relation.key_len).then(|| column.event_text(*text)));
+        json.extend((at > 0).then_some(b','));
+        column.write_json(&mut json, *text);
+    }
+    json.push(b']');
+    let json = String::from_utf8(json).unwrap_or_else(|error| String::from_utf8_lossy(error.as_bytes()).into());
+    SourceRow { key, json }
+}
+
+/// Returns the condition for the rows whose key follows the one in the parameters.
+fn after_key(key: &[&Column]) -> String {
+    let value = |at: usize| key[at].cast(&format!("${}::text", at + 1));
+    if key.iter().all(|column| column.operators == "pg_catalog") {
+        return format!("({}) > ({})", list(key.len(), ", ", |at| format!("c{at}")), list(key.len(), ", ", value));
+    }
+    // A comparison of rows takes the operators for all columns from one schema.
+    let term = |at: usize, operator: &str| format!("c{at} OPERATOR({}.{operator}) {}", key[at].operators, value(at));
+    let follows = |rest: String, at: usize| format!("{} AND ({} OR {rest})", term(at, ">="), term(at, ">"));
+    (0..key.len()).rev().fold("false".into(), follows)
+}
+
+impl OriginalTable<'_> {
+    fn scan_keys(&mut self, is_first: bool, visit: Visit<'_, SourceRow>) -> Result<bool> {
+        let Self { database, relation, last_key, rows, .. } = self;
+        let (key, limit) = (relation.key(), if is_first { FIRST_ROWS } else { *rows });
+        let (condition, after) = if is_first { ("true".into(), &[][..]) } else { (after_key(&key), &last_key[..]) };
+        let after = key.iter().zip(after).map(|(column, datum)| column.input(datum).map(String::from));
+        let after = after.collect::<Option<Vec<_>>>().ok_or_else(|| ConnectorError::fatal("a key is not UTF-8"))?;
+        let (select, order) = (relation.select(relation.columns.len()), list(key.len(), ", ", |at| format!("c{at}")));
+        let statement = format!("SELECT * FROM ({select}) t WHERE {condition} ORDER BY {order} LIMIT {limit}");
+        let (mut count, mut bytes) = (0, 0);
+        stream(&mut database.sql, &statement, &after, &mut |fields| {
+            let row = source_row(relation, fields);
+            (count, bytes) = (count + 1, bytes + row.json.len());
+            if count == limit {
+                last_key.clone_from(&row.key);
+            }
+            visit(count - 1, row)
+        })?;
+        *rows = (STEP_BYTES / (bytes / limit).max(1)).clamp(1, STEP_ROWS);
+        Ok(count == limit)
+    }
+
+    /// Reads the next pages. A row that is updated meanwhile may be missed or seen twice, which the next reading shows.
+    fn scan_pages(&mut self, is_first: bool, visit: Visit<'_, SourceRow>) -> Result<bool> {
+        let Self { database: Original { sql, .. }, relation, page, .. } = self;
+        let sizes = texts(sql.query_with(PAGES, &[&relation.oid])?.pop().unwrap_or_default());
+        let [pages, parts] = sizes.map(|number| number.parse::<u64>().unwrap_or(0));
+        let fewest = if sql.server_version() < PAGE_RANGES_VERSION { pages / 8 + 1 } else { 1 };
+        let start = if is_first { 0 } else { *page };
+        *page = start + (STEP_PAGES / parts.max(1)).max(fewest);
+        let select = relation.select(relation.columns.len());
+        let statement = format!("{select} AND ctid >= '({start},0)' AND ctid < '({page},0)'");
+        stream(sql, &statement, &[], &mut |fields| visit(0, source_row(relation, fields)))?;
+        Ok(*page < pages)
+    }
+}
+
+impl SourceTable for OriginalTable<'_> {
+    fn shape(&self) -> &Shape {
+        &self.shape
+    }
+
+    fn scan(&mut self, is_first: bool, visit: Visit<'_, SourceRow>) -> Result<bool> {
+        if self.shape.key_len == 0 { self.scan_pages(is_first, visit) } else { self.scan_keys(is_first, visit) }
+    }
+
+    fn look_up(&mut self, keys: &[&[Datum]], visit: Visit<'_, SourceRow>) -> Result<()> {
+        let Self { database, relation, .. } = self;
+        relation.look_up(&mut database.sql, keys, &mut |index, fields| visit(index, source_row(relation, fields)))
+    }
+
+    fn has_changed(&mut self) -> Result<bool> {
+        Ok(self.database.describe(&self.name)?.as_ref() != Some(&self.relation))
+    }
+}

@@ -1,0 +1,173 @@
+//! What a comparison needs from the database of a source and from that of a sink.
+
+use std::fmt;
+use std::sync::Arc;
+use std::time::Duration;
+
+use serde_json::value::RawValue;
+
+use crate::connect::error::ConnectorError;
+use crate::connect::sql::row::Value;
+
+pub(crate) type Result<T> = std::result::Result<T, ConnectorError>;
+
+/// A stored value. In a target's *canonical* form, two values are equal exactly if they are the same to the sink.
+#[derive(Clone, PartialEq, Eq, Hash, Debug)]
+pub(crate) enum Datum {
+    Null,
+    #[cfg(feature = "sqlite")]
+    Integer(i64),
+    /// The bits of a float.
+    #[cfg(feature = "sqlite")]
+    Real(u64),
+    Text(Vec<u8>),
+    Blob(Vec<u8>),
+}
+
+impl Datum {
+    /// Returns the stand-in for a value that the sink cannot store. It equals no value that the target has.
+    pub(crate) fn unstorable(value: &impl fmt::Debug) -> Self {
+        Self::Blob(format!("\0unstorable\0{value:?}").into())
+    }
+}
+
+impl fmt::Display for Datum {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Null => f.write_str("NULL"),
+            #[cfg(feature = "sqlite")]
+            Self::Integer(integer) => write!(f, "{integer}"),
+            #[cfg(feature = "sqlite")]
+            Self::Real(bits) => write!(f, "{:?}", f64::from_bits(*bits)),
+            Self::Text(text) => f.write_str(&String::from_utf8_lossy(text)),
+            Self::Blob(bytes) => f.write_str("\\x").and(bytes.iter().try_for_each(|byte| write!(f, "{byte:02x}"))),
+        }
+    }
+}
+
+/// A table that a source captures. `Display` shows its name as in the source's `tables`.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct Table {
+    /// The database, the schema and the table, as in change events.
+    pub(crate) path: [String; 3],
+    pub(crate) label: String,
+}
+
+impl fmt::Display for Table {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(&self.label)
+    }
+}
+
+/// The captured columns of a source table.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub(crate) struct Shape {
+    /// Each column's name and its type, as in `hw-columns`. Those of the key come first.
+    pub(crate) columns: Vec<(String, String)>,
+    pub(crate) key_len: usize,
+    pub(crate) is_from_sqlite: bool,
+}
+
+/// A row of a source table.
+pub(crate) struct SourceRow {
+    /// The values with which [`SourceTable::look_up`] finds the row.
+    pub(crate) key: Vec<Datum>,
+    /// A JSON array of the values, as change events have them.
+    pub(crate) json: String,
+}
+
+/// Parses a JSON array.
+pub(crate) fn parse_values(json: &str) -> Result<Vec<Value<'_>>> {
+    let values = serde_json::from_str::<Vec<&RawValue>>(json);
+    let values = values.and_then(|values| values.into_iter().map(Value::from_raw).collect());
+    values.map_err(|error| ConnectorError::fatal(format!("cannot convert a row to JSON: {error}")))
+}
+
+/// A function that gets rows. In a lookup, the number is the index of the key that has found the row.
+pub(crate) type Visit<'a, Row> = &'a mut dyn FnMut(usize, Row) -> Result<()>;
+
+pub(crate) trait SourceDatabase {
+    /// Lists the tables that the source should capture.
+    fn tables(&mut self) -> Result<Vec<Table>>;
+
+    /// Returns whether `name`, as a user writes it, means `table`.
+    fn is_named(&self, table: &Table, name: &str) -> bool;
+
+    /// Returns the topic of `table`, for a pipeline whose topic is `topic`.
+    fn topic(&self, _table: &Table, topic: &str) -> String {
+        topic.into()
+    }
+
+    fn open(&mut self, table: &Table) -> Result<Box<dyn SourceTable + '_>>;
+
+    /// Blocks until every change that was committed before the call is durable in the log. It waits through `pause`, and
+    /// returns that function's errors.
+    fn wait_until_stored(&mut self, pause: &dyn Fn(Duration) -> Result<()>) -> Result<()>;
+}
+
+/// A table of the source. No transaction or lock outlasts a call.
+pub(crate) trait SourceTable {
+    fn shape(&self) -> &Shape;
+
+    /// Reads the first or the next range of rows. Returns whether more may follow.
+    fn scan(&mut self, is_first: bool, visit: Visit<'_, SourceRow>) -> Result<bool>;
+
+    /// Reads the rows with these keys, which are the source's own or in a target's canonical form. It may also find rows
+    /// with similar keys.
+    fn look_up(&mut self, keys: &[&[Datum]], visit: Visit<'_, SourceRow>) -> Result<()>;
+
+    /// Returns whether the table's definition has changed since it was opened.
+    fn has_changed(&mut self) -> Result<bool>;
+}
+
+pub(crate) trait TargetDatabase {
+    /// Returns the name of the copy of `table`.
+    fn name_of(&self, table: &Table) -> Result<String>;
+
+    /// Opens the copy of `table`, if it exists.
+    fn open(&mut self, table: &Table, shape: &Shape) -> Result<Option<Box<dyn TargetTable + '_>>>;
+}
+
+/// A table of the target. Its rows have the columns of the [`Shape`] in canonical form, and NULL for a missing column.
+pub(crate) trait TargetTable {
+    fn has_column(&self, index: usize) -> bool;
+
+    /// Returns whether the source can find a row by the key that the target has for it. It cannot if the target's type
+    /// has normalised the value, as in a copy of text to `uuid`.
+    fn keeps_keys(&self) -> bool;
+
+    /// Returns the rows that the sink would store for these rows of the source.
+    fn expect(&mut self, rows: &[Vec<Value<'_>>]) -> Result<Vec<Vec<Datum>>>;
+
+    /// Reads the first `width` columns of the first or the next rows, in any order. Returns whether more may follow.
+    fn scan(&mut self, is_first: bool, width: usize, visit: Visit<'_, Vec<Datum>>) -> Result<bool>;
+
+    /// Reads the rows with these keys. It may also find rows with similar keys.
+    fn look_up(&mut self, keys: &[&[Datum]], visit: Visit<'_, Vec<Datum>>) -> Result<()>;
+
+    /// Returns whether the table's definition has changed since it was opened.
+    fn has_changed(&mut self) -> Result<bool>;
+}
+
+type ConnectSource = dyn Fn(&str) -> Result<Box<dyn SourceDatabase>> + Send + Sync;
+type ConnectTarget = dyn Fn() -> Result<Box<dyn TargetDatabase>> + Send + Sync;
+
+/// A copy of the settings of a PostgreSQL or SQLite source. Convert a reference to the source with `into`.
+#[derive(Clone)]
+pub struct SourceTables(pub(crate) Arc<ConnectSource>);
+
+/// A copy of the settings of a PostgreSQL or SQLite sink. Convert a reference to the sink with `into`.
+#[derive(Clone)]
+pub struct TargetTables(pub(crate) Arc<ConnectTarget>);
+
+impl fmt::Debug for SourceTables {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("SourceTables").finish_non_exhaustive()
+    }
+}
+
+impl fmt::Debug for TargetTables {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("TargetTables").finish_non_exhaustive()
+    }
+}
