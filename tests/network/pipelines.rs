@@ -212,6 +212,9 @@ fn wrong_file_is_refused_with_line_and_cause() {
     check_refused(utf16, 1, "not UTF-8");
     #[cfg(feature = "sqlite")]
     check_refused("[source.a]\ntype = 'sqlite'\npath = 'a'\noutbox = 'o'\ntables = ['t']\n", 5, "cannot be combined");
+    let sink = "[sink.a]\ntype = 'postgres'\nurl = 'postgres://u@h/d'\ntopics = ['t']\nschema_from = 'log'\n";
+    check_refused(sink, 5, "must be the name of a PostgreSQL source");
+    check_refused(format!("{sink}{LOG_TO_FILES}"), 5, "must be the name of a PostgreSQL source");
     #[cfg(not(feature = "sqlite"))]
     check_refused("[sink.a]\ntype = 'sqlite'\n", 2, "needs the Cargo feature `sqlite`");
     assert_eq!(Site::new("").run("serve --dir data --pipelines absent.toml").0, 3);
@@ -266,6 +269,7 @@ type = "postgres"
 url = "postgres://copy@db.example/replica"
 schema = "copy"
 replica_role = true
+schema_from = "shop"
 rename_tables = { "archive.orders" = "old_orders" }
 topics_matching = ["shop.*"]
 start = 2013-06-01T08:30:00Z

@@ -65,6 +65,20 @@ fn renamed_tables(section: &mut Section<'_>) -> Vec<(String, String)> {
     section.get("rename_tables").map_or(Vec::new(), |Pairs(names)| names)
 }
 
+/// Returns the database of the source that a PostgreSQL sink names in `schema_from`.
+fn schema_source(section: &mut Section<'_>) -> Option<PostgresConfig> {
+    let name: String = section.get("schema_from")?;
+    if section.has("append_to") {
+        section.refuse("schema_from", "is for change events, and cannot be combined with `append_to`");
+    }
+    let mut source = section.source(&name);
+    let source = source.take_if(|source| source.get::<String>("type").as_deref() == Some("postgres"));
+    if source.is_none() {
+        section.refuse("schema_from", "must be the name of a PostgreSQL source in this file");
+    }
+    Some(postgres_config(&mut source?))
+}
+
 pub(super) fn postgres_source(section: &mut Section<'_>) -> (Box<dyn Source>, Option<SourceTables>) {
     let source = PostgresSource::new(postgres_config(section));
     section.expect("tables");
@@ -84,6 +98,7 @@ pub(super) fn postgres_sink(section: &mut Section<'_>) -> (Box<dyn Sink>, Option
     let sink = PostgresSink::new(postgres_config(section));
     let sink = section.apply(sink, "schema", |sink, name: String| sink.schema(name));
     let sink = section.apply(sink, "replica_role", PostgresSink::replica_role);
+    let sink = with(sink, schema_source(section), PostgresSink::schema_from);
     let sink = section.apply(sink, "append_to", |sink, table: String| sink.append_to(table));
     let sink = renamed_tables(section).into_iter().fold(sink, |sink, (from, to)| sink.rename_table(from, to));
     let tables = (!section.has("append_to")).then(|| TargetTables::from(&sink));

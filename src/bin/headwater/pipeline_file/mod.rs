@@ -239,7 +239,7 @@ fn parse(bytes: &[u8], dir: &Path) -> Result<Vec<Definition>, Mistake> {
             return Err(mistake(at, format!("the {other} in line {line} is also called {name:?}; rename one of them")));
         }
         let table = check_header(kind, name, value).map_err(|cause| mistake(at, cause))?;
-        let mut section = Section::new(format!("{kind}.{name}"), at, table, dir);
+        let mut section = Section::new(format!("{kind}.{name}"), at, table, root.get_ref(), dir);
         let role = if kind == "source" { source(&mut section, name)? } else { sink(&mut section)? };
         let on_bad_record = on_bad_record(&mut section, name, &role);
         section.finish()?;

@@ -49,6 +49,8 @@ pub(super) struct Section<'a> {
     title: String,
     at: usize,
     table: &'a DeTable<'a>,
+    /// The whole file.
+    root: &'a DeTable<'a>,
     dir: &'a Path,
     known: Vec<String>,
     /// The keys that would hold a secret itself, which are refused with a message of their own.
@@ -59,8 +61,24 @@ pub(super) struct Section<'a> {
 }
 
 impl<'a> Section<'a> {
-    pub(super) fn new(title: String, at: usize, table: &'a DeTable<'a>, dir: &'a Path) -> Self {
-        Self { title, at, table, dir, known: Vec::new(), literal_secrets: Vec::new(), mistake: None, objection: None }
+    pub(super) fn new(title: String, at: usize, table: &'a DeTable<'a>, root: &'a DeTable<'a>, dir: &'a Path) -> Self {
+        Self {
+            title,
+            at,
+            table,
+            root,
+            dir,
+            known: Vec::new(),
+            literal_secrets: Vec::new(),
+            mistake: None,
+            objection: None,
+        }
+    }
+
+    /// Returns the table of the source `name`, for a key that refers to it. Its mistakes are reported in its own turn.
+    pub(super) fn source(&self, name: &str) -> Option<Self> {
+        let table = self.root.get("source")?.get_ref().as_table()?.get(name)?.get_ref().as_table()?;
+        Some(Self::new(format!("source.{name}"), self.at, table, self.root, self.dir))
     }
 
     /// Returns the file's directory, against which relative paths are resolved.
