@@ -31,6 +31,8 @@ pub(crate) struct State {
     /// The sink pipeline that last wrote the table. It is empty in a row that had no state.
     pub(crate) pipeline: String,
     pub(super) topic: String,
+    /// The topic's ID. Another broker can have a topic and pipelines of the same names.
+    pub(super) topic_id: String,
     pub(super) source_pipeline: String,
     /// The source table's name in a request for a snapshot.
     pub(crate) source_table: String,
@@ -53,7 +55,9 @@ pub(crate) struct State {
     /// The targets that the table should inherit from.
     pub(crate) parents: Vec<String>,
 
-    /// The position of the last `t`. That event clears the fields below.
+    /// Whether the last `t` came after a replay of dead letters, and so began the snapshot that took their place.
+    pub(super) follows_replay: bool,
+    /// The position of the last `t` in the topic. That event clears the fields below.
     pub(super) truncated_at: Option<(PartitionId, Offset)>,
     pub(super) gap: Option<Gap>,
     pub(super) skip: Option<Skip>,
@@ -73,6 +77,10 @@ pub(super) enum Gap {
     Dropped,
     /// A column has appeared while another has gone, and the source did not say what the old rows have in it.
     ReplacedColumn,
+    /// The columns have changed before the source began to take a snapshot after such changes.
+    EarlierMigration,
+    /// The sink has left out records of the table's topic.
+    SkippedRecords,
 }
 
 /// The event from which a table's events are skipped.
@@ -80,6 +88,8 @@ pub(super) enum Gap {
 pub(super) struct Skip {
     pub(super) reason: String,
     pub(super) topic: String,
+    #[serde(default)]
+    pub(super) topic_id: String,
     pub(super) partition: PartitionId,
     pub(super) offset: Offset,
 }
@@ -124,9 +134,23 @@ impl State {
     /// Skips the table's events from `at` on, unless it does so already.
     pub(super) fn skip_from(&mut self, at: &SinkOffset, reason: String) {
         if self.skip.is_none() {
-            self.skip = Some(Skip { reason, topic: at.topic.to_string(), partition: at.partition, offset: at.offset });
+            let (topic, topic_id) = (at.topic.to_string(), at.topic_id.to_string());
+            self.skip = Some(Skip { reason, topic, topic_id, partition: at.partition, offset: at.offset });
             self.is_requested = false;
         }
+    }
+
+    /// Records a gap, which no snapshot that was requested earlier is sure to close.
+    pub(super) fn open_gap(&mut self, gap: Gap) {
+        (self.gap, self.is_requested) = (Some(gap), false);
+    }
+
+    /// Returns whether the `hw-origin` header of a dead letter names a position before the table's last `t`.
+    pub(super) fn is_truncated_after(&self, origin: &[u8]) -> bool {
+        let Some((partition, truncation)) = self.truncated_at else { return false };
+        let prefix = format!("{}/{}/{partition}/", self.topic, self.topic_id);
+        let offset = str::from_utf8(origin).ok().and_then(|origin| origin.strip_prefix(&prefix)?.parse().ok());
+        offset.is_some_and(|offset: Offset| offset < truncation)
     }
 
     /// Compares the table's ID with the known one. Returns `true` if the table has been dropped, or replaced by another.

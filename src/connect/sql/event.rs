@@ -35,6 +35,8 @@ impl Op {
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(crate) struct ChangeEvent<'a> {
     pub(crate) op: Op,
+    /// Whether the insert is a row of a snapshot.
+    pub(super) is_snapshot_row: bool,
     /// The name of the source pipeline. It is empty if the event names none.
     pub(crate) pipeline: Cow<'a, str>,
     /// The source's database. It is empty if the event names none.
@@ -108,7 +110,7 @@ impl<'a> ChangeEvent<'a> {
         let [pipeline, db, schema] = [name, db, schema].map(|name| name.map_or(Cow::Borrowed(""), |name| name.0));
         let unchanged = envelope.unchanged.into_iter().flatten().map(|name| name.0).collect();
         let before = envelope.before.unwrap_or_default();
-        Ok(Self { op, pipeline, db, schema, table, before, after, unchanged })
+        Ok(Self { op, is_snapshot_row: code == "r", pipeline, db, schema, table, before, after, unchanged })
     }
 }
 

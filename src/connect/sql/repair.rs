@@ -19,13 +19,16 @@ const ALL_TABLES: &str = "*";
 /// A source pipeline, and the table of which it should take a snapshot.
 type Request = (String, String);
 
-/// A topic whose beginning was deleted before the sink had read it. It may have had tables of which no event is left.
+/// A topic of which the sink has left out records. They may have had tables of which no other event is left.
 #[derive(Clone, PartialEq, serde::Serialize, serde::Deserialize)]
 struct LateTopic {
     /// The end of each partition when the sink noticed that. Only a later snapshot can be the one of all tables.
     ends: Vec<Offset>,
     /// Whether a source has accepted the request for that snapshot.
     asked: bool,
+    /// Whether the topic is no problem of its own, so that only its tables report their gaps.
+    #[serde(default)]
+    is_settled: bool,
 }
 
 /// The problems of one sink pipeline, and its requests for snapshots.
@@ -38,33 +41,52 @@ pub(super) struct Repairs {
 }
 
 impl Repairs {
-    /// Loads the late topics, and adds those in which the sink starts after deleted records. `stored` has the target's offsets.
-    pub(super) fn open(context: &Context, stored: &[SinkOffset]) -> Result<Self, ConnectorError> {
+    /// Loads the late topics, and adds those in which the sink is about to leave out records. `stored` has the target's
+    /// offsets. Also returns the IDs of the latter topics, on each call until the target has offsets past those records.
+    pub(super) fn open(context: &Context, stored: &[SinkOffset]) -> Result<(Self, Vec<String>), ConnectorError> {
         let row = context.ownership.state();
         let mut late: BTreeMap<String, LateTopic> = serde_json::from_slice(&row.sink.saved).unwrap_or_default();
         let mut repairs = Self { context: context.clone(), late: late.clone(), sent: BTreeMap::new() };
         late.retain(|name, _| row.topics.contains_key(name));
         let stored: BTreeMap<_, _> = stored.iter().map(|at| ((at.topic_id, at.partition), at.offset)).collect();
+        let mut skipping = Vec::new();
         for (name, &id) in &row.topics {
             let places = (id, 0)..=(id, u32::MAX);
-            let is_new = stored.range(places.clone()).next().is_none() && !late.contains_key(name);
-            let is_reset_past =
-                |place, start| row.sink.resets.contains(place) && stored.get(place).is_some_and(|at| at < start);
-            let starts = row.sink.starts.range(places);
-            let mut starts =
-                starts.filter(|&(place, start)| is_new && *start > 0 || is_reset_past(place, start)).peekable();
-            if starts.peek().is_none() {
+            let (is_new, starts) = (stored.range(places.clone()).next().is_none(), row.sink.starts.range(places));
+            let is_reset = starts.clone().any(|(place, start)| {
+                row.sink.resets.contains(place) && stored.get(place).copied().unwrap_or(0) < *start
+            });
+            if !is_reset && !(is_new && starts.clone().any(|(_, start)| *start > 0)) {
                 continue;
             }
-            let topic = open_by_id(context.ownership.broker(), name, id)?;
-            let logs = (0..topic.partition_count()).map(|partition| topic.offsets(partition));
-            let logs = logs.collect::<Result<Vec<_>, _>>()?;
-            if starts.any(|(place, start)| logs.get(place.1 as usize).is_some_and(|log| *start <= log.start)) {
-                late.insert(name.clone(), LateTopic { ends: logs.iter().map(|log| log.end).collect(), asked: false });
+            skipping.push(id.to_string());
+            if is_reset || !late.contains_key(name) {
+                let topic = open_by_id(context.ownership.broker(), name, id)?;
+                let logs = (0..topic.partition_count()).map(|partition| topic.offsets(partition));
+                let logs = logs.collect::<Result<Vec<_>, _>>()?;
+                // A new sink that starts after records which still exist was told to leave them out.
+                let is_chosen = |(place, start): (&(_, u32), &Offset)| {
+                    logs.get(place.1 as usize).is_none_or(|log| *start > log.start)
+                };
+                let is_settled = !is_reset && starts.clone().all(is_chosen);
+                let ends = logs.iter().map(|log| log.end).collect();
+                late.insert(name.clone(), LateTopic { ends, asked: false, is_settled });
             }
         }
         repairs.set_late(late)?;
-        Ok(repairs)
+        Ok((repairs, skipping))
+    }
+
+    /// Returns whether the sink has ever left out records of a topic.
+    pub(super) fn has_skipped(&self, topic: &str) -> bool {
+        self.late.contains_key(topic)
+    }
+
+    /// Notes that a topic has dead letters. It is not expected to have whole tables.
+    pub(super) fn note_dead_letters(&mut self, topic: &str) -> Result<(), ConnectorError> {
+        let mut late = self.late.clone();
+        late.get_mut(topic).into_iter().for_each(|topic| topic.is_settled = true);
+        self.set_late(late)
     }
 
     fn set_late(&mut self, late: BTreeMap<String, LateTopic>) -> Result<(), ConnectorError> {
@@ -112,13 +134,17 @@ impl Repairs {
         wants_all_rows: bool,
     ) -> Result<Vec<String>, ConnectorError> {
         let pipeline = self.context.pipeline().to_owned();
-        let is_late = wants_all_rows && !self.late.is_empty();
-        let sources = if is_late { self.sources()? } else { BTreeMap::new() };
+        let unsettled = || self.late.iter().filter(|(_, topic)| !topic.is_settled);
+        let sources = if wants_all_rows && unsettled().next().is_some() { self.sources()? } else { BTreeMap::new() };
         let (mut late, mut for_topics, mut problems) = (self.late.clone(), BTreeMap::new(), Vec::new());
-        for (name, topic) in self.late.iter().filter(|_| is_late) {
+        for (name, topic) in unsettled() {
             let tables = entries.clone().map(|entry| &entry.state);
             let tables: Vec<_> = tables.filter(|it| it.pipeline == pipeline && it.topic == *name).collect();
             if !tables.is_empty() && !tables.iter().any(|it| it.takes_snapshots) {
+                // No snapshot will come, and the user answers each table's own problem.
+                if tables.iter().any(|it| it.gap() == Some(Gap::SkippedRecords)) {
+                    late.insert(name.clone(), LateTopic { is_settled: true, ..topic.clone() });
+                }
                 continue;
             }
             let writes_topic = |(source, row): &(&String, &StoredPipeline)| {
@@ -126,14 +152,16 @@ impl Repairs {
             };
             let source = sources.iter().find(writes_topic).filter(|_| !topic.asked);
             let is_later = |(partition, offset)| topic.ends.get(partition as usize).is_none_or(|end| offset >= *end);
-            if source.is_none() && tables.iter().any(|it| it.truncated_at.is_some_and(is_later)) {
-                late.remove(name);
+            // The topic of a single table gets no snapshot if that table no longer exists.
+            let has_begun = tables.iter().any(|it| it.truncated_at.is_some_and(is_later));
+            if source.is_none() && has_begun || topic.asked && tables.is_empty() {
+                late.insert(name.clone(), LateTopic { is_settled: true, ..topic.clone() });
                 continue;
             }
             for_topics.extend(source.map(|(source, _)| (name.clone(), (source.clone(), ALL_TABLES.to_owned()))));
             problems.push(format!(
-                "the beginning of the topic {name} was deleted before the sink had read it, so the copy may lack rows and \
-                 whole tables; it needs a new snapshot of all tables"
+                "records of the topic {name} were deleted or skipped before the sink had read them, so the copy may lack \
+                 rows and whole tables; it needs a new snapshot of all tables"
             ));
         }
 
@@ -158,6 +186,8 @@ impl Repairs {
     fn send<'a>(&mut self, wanted: BTreeSet<&'a Request>) -> BTreeSet<&'a Request> {
         let (mut earlier, mut accepted) = (std::mem::take(&mut self.sent), BTreeSet::new());
         for request @ (source, table) in wanted {
+            // The mark tells a source that is set to take no snapshots that no user has asked for this one.
+            let table = &format!("?{table}");
             if earlier.remove(request).is_some_and(|control| !control.snapshot_requests().contains(table)) {
                 accepted.insert(request);
             } else if let Some(control) = find_running(self.context.ownership.broker(), source) {
@@ -174,29 +204,33 @@ impl Repairs {
 /// Returns the message for a table that does not equal its source.
 fn problem(Entry { target, state, .. }: &Entry) -> Option<String> {
     let source = &state.source_table;
-    if let Some(Skip { reason, topic, partition, offset }) = &state.skip {
-        let remedy = match state.is_stale {
-            true => "the source is about to take one",
-            false => "take one, or change the table yourself and reset the sink to that offset",
-        };
+    if let Some(Skip { reason, topic, partition, offset, .. }) = &state.skip {
+        let remedy = if state.is_stale { "the source is about to take one" } else { "request one from the source" };
         return Some(format!(
             "the table {target} is out of date: {reason}; the sink skips its changes from offset {offset} of \
              {topic}-{partition} until a new snapshot of {source}; {remedy}"
         ));
     }
-    let (cause, other_remedy) = match state.gap() {
-        Some(Gap::NoSnapshot) => ("is incomplete, because the sink has not received its snapshot", ""),
-        Some(Gap::Dropped) => (
-            "is incomplete, because it was dropped after the sink had written to it",
-            "; if you do not want those rows, delete the table's row from headwater_tables",
-        ),
-        Some(Gap::ReplacedColumn) => {
-            ("lacks the old rows' values in a column that the source has renamed or replaced", "")
+    let cause = match state.gap() {
+        Some(Gap::NoSnapshot) => "is incomplete, because the sink has not received its snapshot",
+        Some(Gap::Dropped) => "is incomplete, because it was dropped after the sink had written to it",
+        Some(Gap::ReplacedColumn) => "lacks the old rows' values in a column that the source has renamed or replaced",
+        Some(Gap::EarlierMigration) => {
+            "may lack values, because its columns changed while the source did not watch them"
         }
+        Some(Gap::SkippedRecords) => "may lack changes, because the sink has left out records of its topic",
         None if state.replayed_by.is_some() => {
-            ("may differ from its source, because replayed dead letters can be older than its rows", "")
+            "may differ from its source, because replayed dead letters can be older than its rows"
         }
         None => return None,
+    };
+    let other_remedy = match state.gap() {
+        _ if !state.takes_snapshots => {
+            "; if the source sends none, make sure that the table is right, and delete its row from headwater_tables"
+        }
+        Some(Gap::Dropped) => "; if you do not want those rows, delete the table's row from headwater_tables",
+        None if state.follows_replay => "; first change the sink that rejected the rows, so that it accepts them",
+        _ => "",
     };
     Some(format!("the table {target} {cause}; it needs a new snapshot of {source}{other_remedy}"))
 }

@@ -17,7 +17,7 @@ pub(super) fn obstacle<S: Store>(table: &S::Table, entry: &Entry, new: &Columns)
     key_obstacle::<S>(table, entry, &new.key).or_else(|| {
         retyped(entry, new)
             .filter(|(name, old, new)| !is_widening(old, new) && S::has_column(table, name))
-            .find(|(name, old, new)| !S::is_converted(table, name, old, new))
+            .find(|(name, old, kind)| !S::is_converted(table, name, old, kind, new.snapshot))
             .map(|(name, old, new)| format!("the source's column {name:?} has changed from {old} to {new}"))
     })
 }
@@ -45,10 +45,14 @@ pub(super) fn alter<S: Store>(
 ) -> Result<(), Problem> {
     let Some(old) = &entry.columns else { return store.extend(table, new, &[]) };
     let (added, dropped): (Vec<_>, Vec<_>) = (new.names_not_in(old).collect(), old.names_not_in(new).collect());
-    // Only a source that takes snapshots tells a rename from a new column. Otherwise the old column has the only values.
-    let is_exact = new.snapshot || new.origin.is_some() && added.is_empty();
-    if !is_exact && !dropped.is_empty() && added.iter().any(|name| !S::has_column(table, name)) {
-        entry.state.gap = Some(Gap::ReplacedColumn);
+    // Only a source that took snapshots at the time of the change tells a rename from a new column, and sends a new
+    // column's default. Otherwise the old column has the only values.
+    let is_watched = old.snapshot && new.snapshot;
+    let is_exact = is_watched || !new.snapshot && new.origin.is_some() && added.is_empty();
+    if new.snapshot && !old.snapshot && old.columns != new.columns {
+        entry.state.open_gap(Gap::EarlierMigration);
+    } else if !is_exact && !dropped.is_empty() && added.iter().any(|name| !S::has_column(table, name)) {
+        entry.state.open_gap(Gap::ReplacedColumn);
     }
     for name in dropped.iter().filter(|_| is_exact && entry.state.is_created) {
         store.drop_column(table, name)?;
@@ -57,7 +61,8 @@ pub(super) fn alter<S: Store>(
         store.widen(table, name, old, new)?;
     }
     // A column that the table has already is a former one, or a user has added it and may have filled it.
-    let is_null = |name| new.snapshot || entry.state.former_columns.iter().any(|(former, _)| former == name);
+    let is_former = |name| entry.state.former_columns.iter().any(|(former, _)| former == name);
+    let is_null = |name| (is_watched || is_former(name)) && !new.key.iter().any(|key| key == name);
     let value = |name| fill.get(name).or(is_null(name).then_some(&Value::Null));
     store.extend(table, new, &added.iter().filter_map(|&name| Some((name, value(name)?))).collect::<Vec<_>>())
 }
@@ -88,8 +93,8 @@ pub(super) fn rebuild<S: Store>(
         ))));
     }
     if needs_rebuild(entry, new) {
-        let known = entry.source_columns().collect();
-        store.rebuild(table, &Rebuild { source: new, known, is_created, is_guessed })?;
+        let (previous, known) = (entry.columns.as_ref(), entry.source_columns().collect());
+        store.rebuild(table, &Rebuild { source: new, previous, known, is_created, is_guessed })?;
     }
     entry.state.is_guessed = false;
     store.extend(table, new, &[])

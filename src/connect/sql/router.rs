@@ -8,7 +8,7 @@ use std::collections::{BTreeMap, BTreeSet, HashMap};
 
 use crate::common::config::Start;
 use crate::connect::context::Context;
-use crate::connect::dead_letter::ERROR_HEADER;
+use crate::connect::dead_letter::{ERROR_HEADER, ORIGIN_HEADER};
 use crate::connect::error::ConnectorError;
 use crate::connect::position::SinkOffset;
 use crate::connect::sink::SinkRecord;
@@ -30,8 +30,20 @@ struct Route<T> {
     header: Vec<u8>,
     /// Whether the last event was a dead letter.
     is_replay: bool,
-    /// Whether events like the last one are applied or skipped. With `None`, the next one must find out.
-    applies: Option<bool>,
+    /// What happens to events like the last one. With `None`, the next one must find out.
+    handling: Option<Handling>,
+}
+
+/// What happens to the inserts, updates and deletes of a table.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Handling {
+    Apply,
+    Skip,
+    /// They are dead letters, and the table has had newer events.
+    Replay {
+        /// Whether the sink can request a snapshot of the table.
+        can_repair: bool,
+    },
 }
 
 /// Applies change events to a [`Store`].
@@ -63,10 +75,15 @@ impl<S: Store> Router<S> {
         renames: Renames,
         stored: &[SinkOffset],
     ) -> Result<Self, ConnectorError> {
-        let (pipeline, repairs) = (context.pipeline().into(), Repairs::open(context, stored)?);
+        let (pipeline, (repairs, skipping)) = (context.pipeline().into(), Repairs::open(context, stored)?);
         let (entries, replayed) = Default::default();
         let mut registry = Registry { pipeline, renames, entries, has_changed: true, replayed, repairs };
         registry.reload(store)?;
+        let is_affected = |it: &&Entry| it.state.pipeline == registry.pipeline && skipping.contains(&it.state.topic_id);
+        for mut entry in registry.entries.values().filter(is_affected).cloned().collect::<Vec<_>>() {
+            entry.state.open_gap(Gap::SkippedRecords);
+            registry.save(store, &mut entry)?;
+        }
         registry.report();
         Ok(Self { routes: Vec::new(), indexes: HashMap::new(), last_route: 0, registry })
     }
@@ -91,16 +108,27 @@ impl<S: Store> Router<S> {
         let index = self.route(store, &event)?;
         let route = &self.routes[index];
         let is_like_last = route.is_replay == is_replay && header.is_none_or(|header| header == route.header);
-        let applies = match route.applies.filter(|_| is_like_last && event.op != Op::Truncate) {
-            Some(applies) => applies,
+        // Before a row creates its table, the sink looks again whether a user has done so.
+        let is_known = |handling: &Handling| match event.op {
+            Op::Insert | Op::Update => route.entry.state.table_id.is_some() || *handling == Handling::Skip,
+            Op::Delete => true,
+            Op::Truncate => false,
+        };
+        let handling = match route.handling.filter(|handling| is_like_last && is_known(handling)) {
+            Some(handling) => handling,
             None => {
                 self.skip_refused(store)?;
                 let route = &mut self.routes[index];
-                (route.is_replay, route.applies) = (is_replay, None);
+                (route.is_replay, route.handling) = (is_replay, None);
                 self.registry.examine(store, route, record, &event)?
             }
         };
-        if applies { self.registry.apply(store, &mut self.routes[index], record, &event) } else { Ok(()) }
+        let route = &mut self.routes[index];
+        match handling {
+            Handling::Apply if event.op != Op::Truncate => self.registry.apply(store, route, record, &event),
+            Handling::Apply | Handling::Skip => Ok(()),
+            Handling::Replay { can_repair } => self.registry.replay(store, route, record, &event, can_repair),
+        }
     }
 
     /// Returns the index of the route for an event's table.
@@ -122,7 +150,7 @@ impl<S: Store> Router<S> {
                         entry,
                         header: Vec::new(),
                         is_replay: false,
-                        applies: None,
+                        handling: None,
                     });
                     self.routes.len() - 1
                 }
@@ -150,10 +178,9 @@ impl<S: Store> Router<S> {
     /// Reports the tables' problems. Call it after each commit.
     pub(crate) fn committed(&mut self) {
         self.registry.report();
-        if !self.registry.replayed.is_empty() {
-            // Another pipeline writes those tables, and may do so from now on.
-            self.routes.iter_mut().filter(|route| route.is_replay).for_each(|route| route.applies = None);
-        }
+        // From now on, another pipeline may write a table that has had dead letters, and a user may create a missing one.
+        let unsure = self.routes.iter_mut().filter(|route| route.is_replay || route.entry.state.table_id.is_none());
+        unsure.for_each(|route| route.handling = None);
     }
 
     /// Looks for what others have done to the target, and asks for the snapshots that it needs. Call it outside a
@@ -236,7 +263,7 @@ impl Registry {
         at: &SinkOffset,
         reason: String,
     ) -> Result<(), ConnectorError> {
-        if route.applies.replace(false) == Some(false) {
+        if route.handling.replace(Handling::Skip) == Some(Handling::Skip) {
             return Ok(());
         }
         self.update(store, route, |state| state.skip_from(at, reason))
@@ -251,6 +278,10 @@ impl Registry {
         record: &SinkRecord<'_>,
         event: &ChangeEvent<'_>,
     ) -> Result<(), Problem> {
+        let exists = route.entry.state.table_id.is_some();
+        if !exists && event.op == Op::Delete {
+            return Ok(());
+        }
         let mut has_key = true;
         if route.entry.columns.is_none() {
             let key = parse_key(record)?;
@@ -258,10 +289,9 @@ impl Registry {
             has_key = !key.fields.is_empty();
             if has_key && !names.clone().eq(&route.entry.state.record_key) {
                 let key: Vec<_> = names.map(String::from).collect();
-                let exists = route.entry.state.table_id.is_some();
                 match key_obstacle::<S>(&route.table, &route.entry, &key).filter(|_| exists) {
                     Some(reason) if route.is_replay => return Err(reason.into()),
-                    Some(reason) => return Ok(self.skip(store, route, &record.position(), reason)?),
+                    Some(reason) => return Err(cannot_follow(&route.entry, &reason)),
                     None => self.update(store, route, |state| state.record_key = key)?,
                 }
             }
@@ -277,7 +307,7 @@ impl Registry {
             failed @ Err(Problem::Failed(_)) => return failed,
             result => result,
         };
-        if route.entry.state.table_id.is_none() {
+        if !exists {
             let id = store.identify(&route.entry.target)?;
             self.update(store, route, |state| {
                 (state.is_created, state.is_guessed, state.table_id) = (id.is_some(), id.is_some(), id);
@@ -286,30 +316,36 @@ impl Registry {
         result
     }
 
-    /// Makes a route's table and entry follow an event. Returns whether the event remains to be applied.
+    /// Makes a route's table and entry follow an event, which it applies only if that is a `t`.
     fn examine<S: Store>(
         &mut self,
         store: &mut S,
         route: &mut Route<S::Table>,
         record: &SinkRecord<'_>,
         event: &ChangeEvent<'_>,
-    ) -> Result<bool, Problem> {
+    ) -> Result<Handling, Problem> {
         let header = record.header(COLUMNS_HEADER);
         let columns = header.map(Columns::parse).transpose()?;
         let mut entry = self.find_entry(store, route, record, event, columns.as_ref())?;
         let exists = entry.state.table_id.is_some();
-        let applies = if route.is_replay && exists && entry.state.topic != record.topic().as_str() {
-            self.replay(&mut entry)?
+        if route.is_replay {
+            self.repairs.note_dead_letters(record.topic().as_str())?;
+        }
+        let handling = if route.is_replay && exists && entry.state.topic != record.topic().as_str() {
+            Handling::Replay { can_repair: self.repairs.can_repair(&entry.state)? }
         } else {
+            // The sink did not know that the table was in this topic when it left the records out.
+            if entry.state.pipeline != self.pipeline && self.repairs.has_skipped(record.topic().as_str()) {
+                entry.state.open_gap(Gap::SkippedRecords);
+            }
             self.note_feed(&mut entry.state, record, event, columns.as_ref());
             self.follow(store, route, &mut entry, record, event, columns)?;
-            entry.state.skip.is_none()
+            if entry.state.skip.is_none() { Handling::Apply } else { Handling::Skip }
         };
         store.describe(&mut route.table, entry.columns.as_ref())?;
         self.save(store, &mut entry)?;
-        route.applies = entry.state.table_id.is_some().then_some(applies);
-        (route.entry, route.header) = (entry, header.unwrap_or_default().into());
-        Ok(applies && event.op != Op::Truncate)
+        (route.entry, route.header, route.handling) = (entry, header.unwrap_or_default().into(), Some(handling));
+        Ok(handling)
     }
 
     /// Returns the entry of a route's target, with the ID of the table that exists now. Fails if the table is not this
@@ -332,13 +368,15 @@ impl Registry {
 
         let origin = columns.and_then(|columns| columns.origin.as_deref());
         let other_origin = entry.state.origin.clone().zip(origin).filter(|(owner, origin)| owner != origin);
-        if id.is_none() && (entry.source != new.source || other_origin.is_some()) {
+        let has_moved = other_origin.is_some();
+        if id.is_none() && (entry.source != new.source || has_moved) {
             entry = Entry { target: entry.target, stored: entry.stored, ..new.clone() };
         } else if entry.source != new.source {
             return Err(shared_target(&entry.target, &entry.source, &route.source).into());
         } else if let Some((owner, origin)) = other_origin {
             // The operator has reset the source pipeline on another server. Stale events can precede its snapshot.
-            let is_same_feed = entry.state.source_pipeline == event.pipeline && entry.state.topic == new.state.topic;
+            let is_same_feed =
+                entry.state.source_pipeline == event.pipeline && entry.state.topic_id == new.state.topic_id;
             if !is_same_feed || event.op != Op::Truncate && !columns.is_some_and(|columns| columns.stale) {
                 return Err(second_origin(&entry.target, &owner, origin, &route.source).into());
             }
@@ -346,9 +384,9 @@ impl Registry {
         }
 
         let is_stateless = entry.state.pipeline.is_empty();
+        let is_new = entry.columns.is_none() && entry.state == new.state;
         entry.state.source_table = new.state.source_table;
-        let is_first = !is_stateless && entry.state.table_id.is_none();
-        if is_first || origin.is_some() && origin != entry.state.origin.as_deref() {
+        if is_new || has_moved {
             store.check_not_source(&route.table, event, origin, self.renames.get(&route.source).is_some())?;
         }
         if is_stateless && let Some(columns) = &entry.columns {
@@ -374,6 +412,10 @@ impl Registry {
         columns: Option<&Columns>,
     ) {
         (state.pipeline, state.topic) = (self.pipeline.clone(), record.topic().to_string());
+        let topic_id = record.topic_id().to_string();
+        if state.topic_id != topic_id {
+            (state.topic_id, state.truncated_at) = (topic_id, None);
+        }
         state.source_pipeline = event.pipeline.to_string();
         state.source_table = match &*event.schema {
             "" => Quoted(&event.table).to_string(),
@@ -385,18 +427,42 @@ impl Registry {
         }
     }
 
-    /// Handles the dead letters of a table that has had newer events, and returns whether to apply them. They would undo
-    /// those events, so a snapshot takes their place if one can be requested. Their headers are old, and are ignored.
-    fn replay(&mut self, entry: &mut Entry) -> Result<bool, ConnectorError> {
-        let is_first = self.replayed.insert(entry.target.clone());
-        if entry.state.replayed_by.replace(self.pipeline.clone()).is_none() {
-            // If the snapshot's rows become dead letters too, a request for each replay would never end.
-            entry.state.is_requested = !is_first;
+    /// Handles a dead letter of a table that has had newer events. It could undo them, so the table is reported, and a
+    /// snapshot takes the letter's place if one can be requested. The letter's header is old, and is ignored.
+    ///
+    /// The sink that has rejected a row may reject it in every snapshot, while this pipeline has a transform that repairs
+    /// it. So a snapshot's row is still applied, unless the table has its key.
+    fn replay<S: Store>(
+        &mut self,
+        store: &mut S,
+        route: &mut Route<S::Table>,
+        record: &SinkRecord<'_>,
+        event: &ChangeEvent<'_>,
+        can_repair: bool,
+    ) -> Result<(), Problem> {
+        let mut origins = record.headers().filter(|it| it.name == ORIGIN_HEADER).filter_map(|it| it.value);
+        if origins.any(|origin| route.entry.state.is_truncated_after(origin)) {
+            return Ok(());
         }
-        Ok(entry.state.skip.is_none() && !self.repairs.can_repair(&entry.state)?)
+        let is_first = self.replayed.insert(route.entry.target.clone());
+        if route.entry.state.replayed_by.as_ref() != Some(&self.pipeline) {
+            let pipeline = self.pipeline.clone();
+            self.update(store, route, |state| {
+                if state.replayed_by.replace(pipeline).is_none() {
+                    // If the snapshot's rows become dead letters too, a request for each replay would never end.
+                    state.is_requested = !is_first || event.is_snapshot_row && state.follows_replay;
+                }
+            })?;
+        }
+        let key = route.entry.key().unwrap_or_default();
+        let applies = route.entry.state.skip.is_none()
+            && event.op != Op::Truncate
+            && (!can_repair
+                || event.is_snapshot_row && (key.is_empty() || !store.has_row(&route.table, key, &event.after)?));
+        if applies { self.apply(store, route, record, event) } else { Ok(()) }
     }
 
-    /// Applies a `t`, and makes the table follow a header, or starts to skip its events.
+    /// Applies a `t`, and makes the table follow a header. If it cannot, it skips the events until a snapshot, or fails.
     fn follow<S: Store>(
         &mut self,
         store: &mut S,
@@ -412,11 +478,7 @@ impl Registry {
             if exists {
                 store.truncate(&route.table)?;
             }
-            // Without any header, only the next row tells the new key.
-            if exists && state.is_created && state.skip.is_some() && columns.is_none() && entry.columns.is_none() {
-                store.drop_table(&mut route.table)?;
-                (state.table_id, state.record_key) = Default::default();
-            }
+            state.follows_replay = state.replayed_by.is_some();
             (state.gap, state.skip, state.replayed_by, state.is_requested) = Default::default();
             state.truncated_at = Some((at.partition, at.offset));
             self.repairs.snapshot_began(state);
@@ -424,7 +486,7 @@ impl Registry {
             // The operator has reset the sink to the event that could not be applied, or to an earlier one.
             state
                 .skip
-                .take_if(|it| it.topic == at.topic.as_str() && it.partition == at.partition && at.offset <= it.offset);
+                .take_if(|it| it.topic_id == state.topic_id && it.partition == at.partition && at.offset <= it.offset);
         }
         let stored = || entry.columns.clone().filter(|_| !exists);
         let Some(new) = columns.or_else(stored).filter(|_| entry.state.skip.is_none()) else { return Ok(()) };
@@ -432,6 +494,9 @@ impl Registry {
             && !is_truncation
             && let Some(reason) = obstacle::<S>(&route.table, entry, &new)
         {
+            if !new.snapshot && !new.stale {
+                return Err(cannot_follow(entry, &reason));
+            }
             entry.state.skip_from(&at, reason);
             return Ok(());
         }
@@ -477,4 +542,11 @@ impl Registry {
         let mut children = self.entries.values().filter(|child| child.state.parents.contains(&entry.target));
         children.try_for_each(|child| store.set_inheritance(child, &entry.target, inherits))
     }
+}
+
+/// Returns the error for a change of a table whose source promises no snapshot. Skipping its events would lose them.
+fn cannot_follow(entry: &Entry, reason: &str) -> Problem {
+    let target = &entry.target;
+    ConnectorError::fatal(format!("{reason}; make the same change to the table {target}, and start the pipeline again"))
+        .into()
 }

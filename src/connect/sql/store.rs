@@ -7,7 +7,7 @@ use crate::connect::sql::columns::Columns;
 use crate::connect::sql::entry::{Entry, StoredEntry};
 use crate::connect::sql::event::ChangeEvent;
 use crate::connect::sql::naming::SourceTable;
-use crate::connect::sql::row::Value;
+use crate::connect::sql::row::{Row, Value};
 
 /// The reason why a record was not written.
 pub(crate) enum Problem {
@@ -51,6 +51,8 @@ pub(crate) struct Refusal {
 #[cfg_attr(not(feature = "postgres"), expect(dead_code, reason = "SQLite replaces the whole table"))]
 pub(crate) struct Rebuild<'a> {
     pub(crate) source: &'a Columns,
+    /// The header that the table has followed so far.
+    pub(crate) previous: Option<&'a Columns>,
     /// The name and the last type of each column that came from the source.
     pub(crate) known: Vec<&'a (String, String)>,
     /// Whether the sink has created the table. If not, nothing may be dropped.
@@ -115,8 +117,12 @@ pub(crate) trait Store {
     /// Returns whether the table's key is `key`.
     fn has_key(table: &Self::Table, key: &[String]) -> bool;
 
-    /// Returns whether a user has already converted a column whose type in the source has changed from `old` to `new`.
-    fn is_converted(table: &Self::Table, column: &str, old: &str, new: &str) -> bool;
+    /// Returns whether a column needs no conversion, or has had it from a user, after its type in the source has changed
+    /// from `old` to `new`. `is_exact` is whether a snapshot can bring the values as the source has converted them.
+    fn is_converted(table: &Self::Table, column: &str, old: &str, new: &str, is_exact: bool) -> bool;
+
+    /// Returns whether the table has a row with the values that `row` has in the columns `key`.
+    fn has_row(&mut self, table: &Self::Table, key: &[String], row: &Row<'_>) -> Result<bool, Problem>;
 
     /// Creates the table or adds the columns that it lacks, and gives all its rows the values in `fill`.
     fn extend(&mut self, table: &mut Self::Table, source: &Columns, fill: &[(&str, &Value<'_>)])
@@ -140,9 +146,6 @@ pub(crate) trait Store {
 
     /// Gives a table that has been truncated its new columns, types and key.
     fn rebuild(&mut self, table: &mut Self::Table, plan: &Rebuild<'_>) -> Result<(), Problem>;
-
-    /// Drops a table that the sink has created.
-    fn drop_table(&mut self, table: &mut Self::Table) -> Result<(), Problem>;
 
     /// Makes `child` inherit from `parent` or ends that, if both exist and the database allows it.
     fn set_inheritance(&mut self, _child: &Entry, _parent: &str, _inherits: bool) -> Result<(), ConnectorError> {

@@ -114,6 +114,13 @@ fn apply_without_key(database: &Database, table: &Table, change: &Change<'_>) ->
     }
 }
 
+/// Returns whether the table has a row with the values that `row` has in the columns `key`.
+pub(super) fn has_row(database: &Database, table: &Table, key: &[&str], row: &Row<'_>) -> Result<bool, Failure> {
+    let values = key_values(table, key, &[row])?;
+    let Sql { text, cells, .. } = Sql::new(table, "SELECT 1 FROM ").matching(" WHERE ", &values);
+    Ok(database.connection.prepare_cached(&text)?.exists(rusqlite::params_from_iter(cells))?)
+}
+
 /// Deletes all rows.
 pub(super) fn truncate(database: &Database, table: &Table) -> Result<(), Failure> {
     Sql::new(table, "DELETE FROM ").run(database).map(drop)

@@ -5,12 +5,12 @@ use rusqlite::{ErrorCode, OptionalExtension};
 use crate::connect::error::ConnectorError;
 use crate::connect::sql::columns::Columns;
 use crate::connect::sql::entry::StoredEntry;
-use crate::connect::sql::event::{ChangeEvent, Op};
+use crate::connect::sql::event::ChangeEvent;
 use crate::connect::sql::identifier::Quoted;
 use crate::connect::sql::naming::SourceTable;
 use crate::connect::sql::row::{Row, Value};
 use crate::connect::sql::store::{Change, Problem, Rebuild, Store};
-use crate::connect::sqlite::apply::{apply, atomically, truncate, update_all};
+use crate::connect::sqlite::apply::{apply, atomically, has_row, truncate, update_all};
 use crate::connect::sqlite::database::{Database, Failure, database_name};
 use crate::connect::sqlite::table::{Table, check_table_name};
 use crate::connect::sqlite::value::Kind;
@@ -193,9 +193,16 @@ impl Store for Database {
         replica.table.has_key(key)
     }
 
-    fn is_converted(replica: &Replica, column: &str, old: &str, new: &str) -> bool {
-        let [old, new] = [old, new].map(|kind| Kind::of(kind).affinity());
-        old != new && replica.table.column(column).is_some_and(|column| column.affinity == new)
+    fn is_converted(replica: &Replica, column: &str, old: &str, new: &str, is_exact: bool) -> bool {
+        match [old, new].map(|kind| Kind::of(kind).affinity()) {
+            // A user would have nothing to change in the definition.
+            [old, new] if old == new => !is_exact,
+            [_, new] => replica.table.column(column).is_some_and(|column| column.affinity == new),
+        }
+    }
+
+    fn has_row(&mut self, replica: &Replica, key: &[String], row: &Row<'_>) -> Result<bool, Problem> {
+        has_row(self, &replica.table, &names(key), row).map_err(|failure| problem(self, failure))
     }
 
     fn extend(&mut self, replica: &mut Replica, source: &Columns, fill: &[(&str, &Value<'_>)]) -> Result<(), Problem> {
@@ -240,18 +247,10 @@ impl Store for Database {
         })
     }
 
-    fn drop_table(&mut self, replica: &mut Replica) -> Result<(), Problem> {
-        self.attempt(|| self.connection.execute_batch(&format!("DROP TABLE {}", replica.table.quoted)))?;
-        self.reload(replica)
-    }
-
     fn apply(&mut self, replica: &mut Replica, change: &Change<'_>) -> Result<(), Problem> {
         let (key, row) = (names(change.key), &change.event.after);
         if replica.is_indexed && replica.table.has_columns_for(row) {
             return apply(self, &replica.table, change, &key).map_err(|failure| problem(self, failure));
-        }
-        if !replica.table.exists() && change.event.op == Op::Delete {
-            return Ok(());
         }
         replica.define(self, |replica| {
             let source = replica.table.source.clone();

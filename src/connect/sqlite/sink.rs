@@ -60,7 +60,8 @@ use crate::connect::sqlite::table::{Table, check_table_name};
 /// The sink adds an index if the source's key has none. Without a key, each update or delete scans the table.
 ///
 /// If the source's key or a column's type changes, the sink skips the table's changes and reports a problem until its next
-/// snapshot, unless you have made the same change first. A snapshot replaces a table that the sink has created by one
+/// snapshot, unless you have made the same change first. If the source takes no snapshots, a new key or affinity stops
+/// the pipeline until you have. A snapshot replaces a table that the sink has created by one
 /// with the source's columns, types and key. Each table gets an empty index, `headwater_copy:NAME`, by which the sink
 /// notices that it was dropped and created again.
 ///

@@ -303,6 +303,8 @@ impl Reader {
             if is_between_claims {
                 self.look()?;
                 requests = out.context().control.snapshot_requests();
+                // A sink marks its own requests, for sources that can be set to take no snapshots.
+                requests.iter_mut().filter(|it| it.starts_with('?')).for_each(|it| _ = it.remove(0));
                 self.has_news |= !requests.is_empty();
             }
             let claims = is_between_claims && self.has_news;

@@ -14,6 +14,10 @@ for_both_sinks!(
     deleted_beginning_is_reported_until_a_later_snapshot,
     deleted_beginning_is_no_problem_for_a_source_without_snapshots,
     gap_that_a_reset_accepts_is_reported,
+    second_broker_with_the_same_names_is_refused,
+    forward_reset_is_reported_until_each_table_has_a_snapshot,
+    new_sink_that_starts_later_reports_the_tables_that_it_takes_over,
+    problems_without_snapshots_name_a_remedy_that_works,
     dropped_or_replaced_table_is_reported,
     replayed_dead_letters_are_reported_and_change_no_columns,
     value_that_the_column_would_change_is_a_bad_record,
@@ -63,7 +67,7 @@ fn deleted_beginning_is_reported_until_a_later_snapshot(rig: &mut Rig) {
     rig.send(Table::captured("shop.public.unseen", "*id integer").snapshot([r#"{"id":1}"#]));
     rig.delete_records();
     let problem = rig.problem(t().snapshot([r#"{"id":1,"v":"a"}"#]));
-    assert_contains(&problem, "the beginning of the topic in was deleted");
+    assert_contains(&problem, "records of the topic in were deleted");
     assert_eq!(rig.problem([t().insert(r#"{"id":2,"v":"b"}"#)]), problem);
     rig.deliver(t().snapshot([]));
     rig.deliver([]);
@@ -85,8 +89,62 @@ fn gap_that_a_reset_accepts_is_reported(rig: &mut Rig) {
     rig.send([t().delete(r#"{"id":1}"#)]);
     rig.delete_records();
     reset();
-    assert_contains(&rig.problem([]), "was deleted before the sink had read it");
+    assert_contains(&rig.problem([]), "has left out records");
     rig.deliver(t().snapshot([]));
+}
+
+fn second_broker_with_the_same_names_is_refused(rig: &mut Rig) {
+    rig.deliver(t().snapshot([r#"{"id":1,"v":"eu"}"#]));
+    rig.replace_broker();
+    assert_contains(&rig.failure(on_second_server("shop").snapshot([])), "cannot also copy");
+    assert_eq!(rig.rows("t"), "1|eu");
+}
+
+fn forward_reset_is_reported_until_each_table_has_a_snapshot(rig: &mut Rig) {
+    let u = Table::captured("shop.public.u", "*id integer");
+    rig.deliver(t().snapshot([]).chain(u.snapshot([])));
+    for start in [Start::Earliest, Start::Latest] {
+        rig.start = start;
+        rig.send([u.insert(r#"{"id":1}"#)]);
+        rig.pipeline("copy").topics(["in"]).reset(Start::Latest).expect("reset");
+        assert_contains(&rig.problem([]), r#""public"."t" (and 2 more)"#);
+        assert_contains(
+            &rig.problem(t().snapshot([])),
+            r#"records of its topic; it needs a new snapshot of "public"."u""#,
+        );
+        rig.deliver(u.snapshot([]));
+    }
+}
+
+fn new_sink_that_starts_later_reports_the_tables_that_it_takes_over(rig: &mut Rig) {
+    rig.deliver(t().snapshot([]));
+    rig.send([t().insert(r#"{"id":1}"#)]);
+    rig.start = Start::Latest;
+    let next = rig.pipeline("next").topics(["in"]).start().expect("started");
+    assert_eq!(next.wait_until_caught_up(LONG), Ok(()));
+    rig.send([t().insert(r#"{"id":2}"#)]);
+    assert_contains(&finish(&next), "has left out records");
+}
+
+fn problems_without_snapshots_name_a_remedy_that_works(rig: &mut Rig) {
+    const REMEDY: &str = "delete its row from headwater_tables";
+    let insert = |id: u8| t().without_header().insert(&json!({ "id": id }).to_string());
+    rig.deliver([insert(1)]);
+    let mut letter = insert(2);
+    letter.headers.push(("hw-error".into(), Some("refused".into())));
+    let dead = rig.broker.topic("dead").create().expect("a topic");
+    dead.producer().expect("a producer").produce(letter.as_record()).expect("produced");
+    assert_contains(&finish(&rig.pipeline("replay").topics(["dead"]).start().expect("started")), REMEDY);
+    rig.sql("DELETE FROM headwater_tables");
+    rig.deliver([insert(3)]);
+
+    rig.send([insert(4)]);
+    rig.pipeline("copy").topics(["in"]).reset(Start::Latest).expect("reset");
+    assert_contains(&rig.problem([]), REMEDY);
+    rig.sql("DELETE FROM headwater_tables");
+    rig.deliver([]);
+    rig.deliver([insert(5)]);
+    assert_eq!(rig.rows("t"), "1\n2\n3\n5");
 }
 
 fn dropped_or_replaced_table_is_reported(rig: &mut Rig) {

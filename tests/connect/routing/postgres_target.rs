@@ -125,7 +125,12 @@ fn value_that_is_rounded_cut_or_unreadable_is_a_bad_record() {
         ("time", r#""12:00:00""#, r#""2024-02-29 12:00:00""#),
         ("time", r#""12:00:00+00""#, r#""12:00:00+02""#),
         ("timestamp", r#""2024-02-29T12:00:00Z""#, r#""2024-02-29T12:00:00-05:30""#),
-        ("timestamptz", r#""2024-02-29T12:00:00.123456+02:00""#, r#""2024-02-29T12:00:00.1234567Z""#),
+        ("timestamptz(3)", r#""2024-02-29T12:00:00.123000456+02:00""#, r#""2024-02-29T12:00:00.1234567Z""#),
+        ("timestamp", r#""2024-02-29T12:00:00.123456789Z""#, r#""2024-02-29T12:00:00.123456789+01:00""#),
+        ("numeric(10,2)", "0.30000000000000004", r#""0.30000000000000004""#),
+        ("numeric(10,2)", "19.989999999999998", "19.9899999999999"),
+        ("numeric(10,2)[]", "[0.30000000000000004]", "[1e-999]"),
+        ("double precision", "0.1000000000000000055511", "9007199254740993"),
         ("timestamptz(0)", r#""infinity""#, r#""0044-03-15T12:00:00.5Z BC""#),
         ("interval(1)", r#""P1DT-3.5S""#, r#""PT3.55S""#),
         ("interval day", r#""P1Y2M3D""#, r#""P1DT1M""#),
@@ -193,4 +198,76 @@ fn database_that_is_restored_from_a_dump_is_complete() {
     }
     rig.deliver([t().insert(r#"{"id":2}"#)]);
     assert_eq!(rig.rows("t"), "1\n2");
+}
+
+#[test]
+#[ignore = "needs PostgreSQL; run tests/connect/run"]
+fn change_event_may_not_lose_even_its_last_digits() {
+    let rig = Rig::postgres();
+    rig.sql("CREATE TABLE t (n numeric(10,2))");
+    let insert = Table::new("shop.public.t", "n double precision").insert(r#"{"n":0.30000000000000004}"#);
+    assert_contains(&rig.failure([insert]), "would be rounded");
+}
+
+#[test]
+#[ignore = "needs PostgreSQL; run tests/connect/run"]
+fn snapshot_renames_a_column_with_what_a_user_has_added() {
+    let rig = Rig::postgres();
+    let table = |columns| Table::captured("shop.public.t", columns);
+    rig.deliver(table("*id integer; a text; b text").snapshot([]));
+    rig.sql("ALTER TABLE t ALTER a TYPE varchar(9); CREATE INDEX on_a ON t (a); CREATE INDEX on_b ON t (b)");
+    rig.deliver(table("*no integer; c text; b text").snapshot([r#"{"no":1,"c":"c","b":"b"}"#]));
+    assert_eq!(rig.sql("SELECT *, pg_typeof(c) FROM t"), "1|c|b|character varying");
+    assert_eq!(rig.sql("SELECT indexname FROM pg_indexes WHERE tablename = 't' ORDER BY 1"), "on_a\non_b\nt_pkey");
+}
+
+#[test]
+#[ignore = "needs PostgreSQL; run tests/connect/run"]
+fn snapshot_moves_only_columns_to_which_a_user_has_added_nothing() {
+    let rig = Rig::postgres();
+    let additions = [
+        "CREATE INDEX ON @ (lower(b))",
+        "ALTER TABLE @ ADD CHECK (b <> '')",
+        "ALTER TABLE @ ALTER b SET DEFAULT 'x'",
+        "ALTER TABLE @ ALTER b SET NOT NULL",
+        "ALTER TABLE @ ALTER b TYPE varchar(9)",
+        "GRANT SELECT (b) ON @ TO PUBLIC",
+        "COMMENT ON COLUMN @.b IS 'mine'",
+    ];
+    let cases = additions.map(|sql| (sql, "1|b|a")).into_iter().chain([("CREATE INDEX ON @ (id)", "1|a|b")]);
+    for (at, (sql, row)) in cases.enumerate() {
+        let name = format!("t{at}");
+        let table = |columns| Table::captured(&format!("shop.public.{name}"), columns);
+        rig.deliver(table("*id integer; b text").snapshot([]));
+        rig.sql(&sql.replace('@', &name));
+        rig.deliver(table("*id integer; a text; b text").snapshot([r#"{"id":1,"a":"a","b":"b"}"#]));
+        assert_eq!(rig.rows(&name), row, "{sql}");
+    }
+}
+
+/// A physical clone that was never promoted has the identity of its source.
+#[test]
+#[ignore = "needs PostgreSQL; run tests/connect/run"]
+fn clone_that_was_a_target_before_events_had_an_origin_stays_one() {
+    let rig = Rig::postgres();
+    rig.sql("CREATE TABLE t (id int PRIMARY KEY)");
+    rig.deliver([Table::new("shop.public.t", "*id integer").insert(r#"{"id":1}"#)]);
+    rig.sql("UPDATE headwater_tables SET columns = columns::jsonb - 'state'");
+    rig.deliver([rig.own_table().insert(r#"{"id":2}"#)]);
+    assert_eq!(rig.rows("t"), "1\n2");
+}
+
+#[test]
+#[ignore = "needs PostgreSQL; run tests/connect/run"]
+fn missing_table_is_not_looked_up_for_each_event() {
+    let rig = Rig::postgres();
+    rig.deliver([]);
+    rig.sql(
+        "CREATE TABLE claims (); \
+         CREATE FUNCTION note() RETURNS trigger LANGUAGE plpgsql AS 'BEGIN INSERT INTO claims SELECT; RETURN new; END'; \
+         CREATE TRIGGER note BEFORE INSERT ON headwater_tables FOR EACH ROW EXECUTE FUNCTION note(); \
+         ALTER TABLE headwater_tables ENABLE ALWAYS TRIGGER note",
+    );
+    rig.deliver((0..100).map(|_| t().without_header().delete(r#"{"id":1}"#)));
+    assert_eq!(rig.sql("SELECT count(*) FROM claims"), "1");
 }

@@ -1,7 +1,8 @@
 //! Sinks that ask a PostgreSQL source on the same broker for the snapshots that they need.
 
 use headwater::Start;
-use headwater::connect::postgres::PostgresSource;
+use headwater::connect::postgres::{PostgresSource, Snapshot};
+use headwater::connect::sqlite::SqliteSource;
 use headwater::connect::{OnBadRecord, Pipeline};
 
 use super::rig::{Rig, assert_contains, finish};
@@ -14,6 +15,8 @@ for_both_sinks!(
     sink_with_a_later_start_asks_for_nothing,
     dropped_table_is_copied_again,
     snapshot_takes_the_place_of_replayed_dead_letters,
+    replay_delivers_a_repaired_row_that_every_snapshot_loses,
+    late_sink_gets_no_snapshot_from_a_source_that_takes_none,
 );
 
 /// Starts a source of the tables `t` and `u`, and blocks until their snapshot is in the topic.
@@ -99,4 +102,61 @@ fn snapshot_takes_the_place_of_replayed_dead_letters(rig: &mut Rig) {
     let source = rig.broker.source("in", PostgresSource::new(server.url("postgres").into()).tables(["t", "u"]));
     until_repaired(rig, &source.start().expect("started"), &replay, 3);
     assert_eq!([finish(&sink), rig.rows("t")], ["", "1|newer"]);
+}
+
+fn replay_delivers_a_repaired_row_that_every_snapshot_loses(rig: &mut Rig) {
+    rig.sql("CREATE TABLE t (id integer PRIMARY KEY, v text CHECK (v NOT IN ('a', 'b')))");
+    let (server, source) = capture(rig);
+    let sink = rig.pipeline("copy").topics(["in"]).on_bad_record(OnBadRecord::DeadLetter("dead".into()));
+    let sink = sink.start().expect("started");
+    until_repaired(rig, &source, &sink, 2);
+    let correct = |mut record: headwater::OwnedRecord| {
+        let correct = |text: &str| text.replace(r#""v":"a""#, r#""v":"A""#).replace(r#""v":"b""#, r#""v":"B""#);
+        record.value = record.value.map(|value| correct(&String::from_utf8_lossy(&value)).into());
+        record
+    };
+    // The source is stopped while the first replay runs, so that only the second can read the new dead letters.
+    source.stop(LONG).expect("stopped");
+    let replay = |name| rig.pipeline(name).topics(["dead"]).map(correct).start().expect("started");
+    assert_contains(&finish(&replay("first")), "replayed dead letters");
+    assert_eq!(rig.rows("t"), "1|A\n2|B");
+    let source = rig.broker.source("in", PostgresSource::new(server.url("postgres").into()).tables(["t", "u"]));
+    let source = source.start().expect("started");
+    source.snapshot("t").expect("requested");
+    until_repaired(rig, &source, &sink, 3);
+    server.sql("postgres", "UPDATE t SET v = 'newer' WHERE id = 2");
+    until("the update", || rig.rows("t") == "2|newer");
+
+    assert_contains(&finish(&replay("second")), "first change the sink that rejected the rows");
+    assert_eq!((source.wait_until_caught_up(LONG), sink.wait_until_caught_up(LONG)), (Ok(()), Ok(())));
+    assert_eq!((snapshots(rig), rig.rows("t").as_str()), (3, "1|A\n2|newer"));
+}
+
+/// No table of the topic is ever known here, as in the topic of a table that was dropped.
+fn late_sink_gets_no_snapshot_from_a_source_that_takes_none(rig: &mut Rig) {
+    let server = Server::start();
+    server.sql("postgres", "CREATE TABLE t (id int PRIMARY KEY)");
+    let source = PostgresSource::new(server.url("postgres").into()).tables(["t"]).snapshot(Snapshot::Never);
+    let source = rig.broker.source("in", source).start().expect("started");
+    assert_eq!(source.wait_until_caught_up(LONG), Ok(()));
+    server.sql("postgres", "INSERT INTO t VALUES (1)");
+    until("the insert", || records(&rig.broker, "in").len() == 1);
+    rig.delete_records();
+    let sink = rig.run();
+    until_repaired(rig, &source, &sink, 0);
+    assert_eq!(finish(&sink), "");
+    rig.deliver([]);
+}
+
+#[test]
+fn late_sink_gets_a_snapshot_from_a_sqlite_source() {
+    let (rig, directory) = (Rig::sqlite(), tempfile::tempdir().unwrap());
+    let path = directory.path().join("shop");
+    let schema = "CREATE TABLE t (id INTEGER PRIMARY KEY); INSERT INTO t VALUES (1)";
+    rusqlite::Connection::open(&path).unwrap().execute_batch(schema).unwrap();
+    let source = rig.broker.source("in", SqliteSource::new(&path).tables(["t"])).start().unwrap();
+    assert_eq!(source.wait_until_caught_up(LONG), Ok(()));
+    rig.delete_records();
+    until_repaired(&rig, &source, &rig.run(), 1);
+    assert_eq!(rig.rows("t"), "1");
 }

@@ -41,6 +41,13 @@ impl Rig {
         Self { broker, renames: Vec::new(), start: Start::Earliest, target }
     }
 
+    /// Continues with another broker that has the same names, and returns the first.
+    pub(super) fn replace_broker(&mut self) -> Broker {
+        let broker = Broker::in_memory().expect("a broker");
+        broker.topic("in").create().expect("a topic");
+        std::mem::replace(&mut self.broker, broker)
+    }
+
     /// Returns the first value for PostgreSQL, and the second for SQLite.
     pub(super) fn pick<T>(&self, postgres: T, sqlite: T) -> T {
         if matches!(self.target, Target::Postgres(_)) { postgres } else { sqlite }

@@ -16,9 +16,11 @@ for_both_sinks!(
     stale_event_that_does_not_fit_is_no_bad_record,
     skip_that_is_rolled_back_is_forgotten,
     inexact_change_without_the_stale_field_waits_for_a_truncation,
-    reset_resumes_a_table_that_the_user_has_changed,
+    changed_key_without_snapshots_stops_until_the_table_follows,
+    changed_type_without_snapshots_stops_until_the_table_follows,
+    only_a_reset_in_the_same_topic_resumes_a_skipped_table,
+    migration_before_the_source_took_snapshots_erases_nothing,
     renamed_column_without_snapshots_keeps_its_values_and_is_reported,
-    changed_key_of_events_without_a_header_waits_for_a_truncation,
     widened_column_keeps_its_rows,
     changes_during_a_snapshot_may_lack_their_rows,
     keyless_change_affects_one_of_equal_rows,
@@ -137,26 +139,70 @@ fn skip_that_is_rolled_back_is_forgotten(rig: &mut Rig) {
 }
 
 fn inexact_change_without_the_stale_field_waits_for_a_truncation(rig: &mut Rig) {
-    let before = old("*id integer; at timestamp without time zone");
+    let before = t("*id integer; at timestamp without time zone");
     for (columns, row, reason) in [
         ("*id integer; at timestamp with time zone", r#"{"id":2,"at":null}"#, r#"column "at" has changed"#),
         ("*k integer; at timestamp without time zone", r#"{"k":2,"at":null}"#, r#"from ["id"] to ["k"]"#),
     ] {
         rig.deliver(before.snapshot([r#"{"id":1,"at":null}"#]));
-        assert_contains(&rig.problem([old(columns).insert(row)]), reason);
+        assert_contains(&rig.problem([t(columns).insert(row)]), reason);
         assert_eq!(rig.rows("t"), "1|");
-        rig.deliver(old(columns).snapshot([row]));
+        rig.deliver(t(columns).snapshot([row]));
         assert_eq!(rig.rows("t"), "2|");
     }
 }
 
-fn reset_resumes_a_table_that_the_user_has_changed(rig: &mut Rig) {
-    rig.deliver([old("*id integer; v text").insert(r#"{"id":1,"v":"a"}"#)]);
-    assert_contains(&rig.problem([old("*k integer; v text").insert(r#"{"k":2,"v":"b"}"#)]), "from offset 1 of in-0");
-    rig.sql("ALTER TABLE t RENAME id TO k");
-    rig.pipeline("copy").topics(["in"]).reset(headwater::Start::Offset(1)).expect("reset");
+fn changed_key_without_snapshots_stops_until_the_table_follows(rig: &mut Rig) {
+    for (name, has_header) in [("t", true), ("u", false)] {
+        let insert = |key: &str, value: u8| {
+            let table = Table::new(&format!("shop.public.{name}"), &format!("*{key} integer"));
+            let (table, row) = (if has_header { table } else { table.without_header() }, json!({ key: value }));
+            OwnedRecord { key: Some(row.to_string().into()), ..table.insert(&row.to_string()) }
+        };
+        rig.deliver([insert("id", 1)]);
+        let error = rig.failure([insert("k", 2), insert("k", 3)]);
+        assert_contains(&error, r#"from ["id"] to ["k"]; make the same change to the table"#);
+        rig.sql(&format!("ALTER TABLE {name} RENAME id TO k"));
+        rig.deliver([]);
+        assert_eq!(rig.rows(name), "1\n2\n3");
+    }
+}
+
+fn changed_type_without_snapshots_stops_until_the_table_follows(rig: &mut Rig) {
+    rig.deliver([old("*id integer; v text").insert(r#"{"id":1,"v":"{}"}"#)]);
+    rig.send([old("*id integer; v jsonb").insert(r#"{"id":2,"v":"[]"}"#)]);
+    // In SQLite, both types have the same affinity.
+    if rig.pick(true, false) {
+        assert_contains(&rig.failure([]), "from text to jsonb; make the same change");
+        rig.sql("ALTER TABLE t ALTER v TYPE jsonb USING v::jsonb");
+    }
     rig.deliver([]);
-    assert_eq!(rig.rows("t"), "1|a\n2|b");
+    assert_contains(&rig.failure([old("*id integer; v integer").insert(r#"{"id":3,"v":3}"#)]), "make the same change");
+    assert_eq!(rig.rows("t"), "1|{}\n2|[]");
+}
+
+fn only_a_reset_in_the_same_topic_resumes_a_skipped_table(rig: &mut Rig) {
+    let after = t("*k integer");
+    rig.deliver(t("*id integer").snapshot([r#"{"id":1}"#]));
+    assert_contains(&rig.problem([after.insert(r#"{"k":2}"#)]), "from offset 2 of in-0");
+    rig.sql("ALTER TABLE t RENAME id TO k");
+    let first = rig.replace_broker();
+    assert_contains(&rig.problem([after.insert(r#"{"k":3}"#)]), "from offset 2 of in-0");
+    rig.broker = first;
+    rig.pipeline("copy").topics(["in"]).reset(headwater::Start::Offset(2)).expect("reset");
+    rig.deliver([]);
+    assert_eq!(rig.rows("t"), "1\n2");
+}
+
+fn migration_before_the_source_took_snapshots_erases_nothing(rig: &mut Rig) {
+    rig.deliver(old("*id integer; a text").snapshot([r#"{"id":1,"a":"x"}"#]));
+    rig.sql("ALTER TABLE t ADD plan text");
+    rig.sql("UPDATE t SET plan = 'free'");
+    let after = t("*id integer; b text; plan text");
+    assert_contains(&rig.problem([after.insert(r#"{"id":2,"b":"y","plan":"paid"}"#)]), "may lack values");
+    assert_eq!(rig.rows("t"), "1|x|free|\n2||paid|y");
+    rig.deliver(after.snapshot([r#"{"id":1,"b":"x","plan":"free"}"#]));
+    assert_eq!(rig.rows("t"), "1|x|free");
 }
 
 fn renamed_column_without_snapshots_keeps_its_values_and_is_reported(rig: &mut Rig) {
@@ -166,15 +212,6 @@ fn renamed_column_without_snapshots_keeps_its_values_and_is_reported(rig: &mut R
     assert_eq!(rig.rows("t"), "1|x|\n2||y");
     rig.deliver(after.snapshot([r#"{"id":1,"b":"x"}"#]));
     assert_eq!(rig.rows("t"), "1|x");
-}
-
-fn changed_key_of_events_without_a_header_waits_for_a_truncation(rig: &mut Rig) {
-    let table = old("id integer").without_header();
-    let insert = |row: &str| OwnedRecord { key: Some(row.into()), ..table.insert(row) };
-    rig.deliver([insert(r#"{"id":1}"#)]);
-    assert_contains(&rig.problem([insert(r#"{"k":2}"#)]), r#"from ["id"] to ["k"]"#);
-    rig.deliver([table.truncate(), insert(r#"{"k":2}"#), insert(r#"{"k":2}"#)]);
-    assert_eq!(rig.rows("t"), "2");
 }
 
 fn widened_column_keeps_its_rows(rig: &mut Rig) {

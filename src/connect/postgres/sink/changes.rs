@@ -16,7 +16,7 @@ use crate::connect::sql::columns::Columns;
 use crate::connect::sql::entry::{Entry, StoredEntry};
 use crate::connect::sql::event::ChangeEvent;
 use crate::connect::sql::naming::{Renames, SourceTable};
-use crate::connect::sql::row::Value;
+use crate::connect::sql::row::{Row, Value};
 use crate::connect::sql::store::{Change, Problem, Rebuild, Refusal, Store};
 
 pub(super) const TABLES_TABLE: &str = "headwater_tables";
@@ -217,8 +217,24 @@ impl Store for Changes {
         key.is_some_and(|key| table.is_unique(&key) || key.is_empty() && table.primary_key.is_empty())
     }
 
-    fn is_converted(target: &Target, column: &str, _: &str, new: &str) -> bool {
+    fn is_converted(target: &Target, column: &str, _: &str, new: &str, _: bool) -> bool {
         has_type(target, column, new)
+    }
+
+    fn has_row(&mut self, target: &Target, key: &[String], row: &Row<'_>) -> Result<bool, Problem> {
+        let Some(table) = &target.table else { return Ok(false) };
+        let term = |name: &String| {
+            let text = table.column(name)?.encoding.text(row.get(name)?).ok()??;
+            Some(format!("{} = {}", identifier(name), literal(&text)))
+        };
+        // No row has a key that is missing or invalid. The insert reports that.
+        let Some(terms) = key.iter().map(term).collect::<Option<Vec<_>>>() else { return Ok(false) };
+        let sql = format!("SELECT FROM {} WHERE {} LIMIT 1", table.only, terms.join(" AND "));
+        match self.writer.attempt(&sql)? {
+            Ok(()) => Ok(!self.writer.drain()?.query(&sql)?.is_empty()),
+            Err(error) if error.is_caused_by_row() => Ok(false),
+            Err(error) => Err(error.into()),
+        }
     }
 
     fn extend(&mut self, target: &mut Target, source: &Columns, fill: &[(&str, &Value<'_>)]) -> Result<(), Problem> {
@@ -276,18 +292,8 @@ impl Store for Changes {
         if plan.is_created || !plan.known.is_empty() {
             self.end_truncations()?;
         }
-        target.rebuild(&mut self.writer, plan)
-    }
-
-    fn drop_table(&mut self, target: &mut Target) -> Result<(), Problem> {
-        self.end_truncations()?;
-        target.define(&mut self.writer, &format!("DROP TABLE {}", target.name))?.map_err(|error| {
-            let name = &target.name;
-            ConnectorError::fatal(format!(
-                "cannot drop {name} to give it the source's new key: {error}; drop it yourself"
-            ))
-            .into()
-        })
+        let ledger = self.writer.switch.as_ref().map(|_| TableName::new(&self.registry.schema, DEFINITIONS_TABLE));
+        target.rebuild(&mut self.writer, plan, ledger.transpose()?.as_ref())
     }
 
     fn set_inheritance(&mut self, child: &Entry, parent: &str, inherits: bool) -> Result<(), ConnectorError> {

@@ -38,6 +38,8 @@ pub(super) struct Encoding {
     pub(super) delimiter: Option<char>,
     /// The precision that each value or element is checked against.
     pub(super) precision: Option<Precision>,
+    /// Whether that check [ignores noise](Precision::keeps_all_but_noise), as it does for appended records.
+    pub(super) allows_noise: bool,
 }
 
 #[derive(serde::Deserialize)]
@@ -56,7 +58,8 @@ impl Encoding {
             "money" => Scalar::Money { decimal_point },
             _ => Scalar::Text,
         };
-        Self { scalar, delimiter: element.map(|name| if name == "box" { ';' } else { ',' }), precision: None }
+        let delimiter = element.map(|name| if name == "box" { ';' } else { ',' });
+        Self { scalar, delimiter, precision: None, allows_noise: false }
     }
 
     /// Returns the text that the column's type reads, or `None` for NULL.
@@ -69,9 +72,12 @@ impl Encoding {
     /// Returns the input for a value that is not an array, or for an element.
     #[inline]
     fn input<'a>(self, value: &'a Value<'_>) -> Result<Cow<'a, str>, &'static str> {
+        let keeps = |precision: Precision, text: &str, is_number| {
+            precision.keeps(text) || self.allows_noise && precision.keeps_all_but_noise(text, is_number)
+        };
         match (self.precision, value) {
-            (Some(precision), Value::Number(text)) if !precision.keeps(text) => Err(INEXACT),
-            (Some(precision), Value::Text(text)) if !precision.keeps(text) => Err(INEXACT),
+            (Some(precision), Value::Number(text)) if !keeps(precision, text, true) => Err(INEXACT),
+            (Some(precision), Value::Text(text)) if !keeps(precision, text, false) => Err(INEXACT),
             _ => self.scalar.input(value),
         }
     }

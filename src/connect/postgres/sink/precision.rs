@@ -99,6 +99,22 @@ impl Precision {
             Self::Bytes(bytes) => text.len() <= bytes || text.len() == 4 && text.starts_with('\\'),
         }
     }
+
+    /// Returns whether the type keeps `text` apart from the digits that programs write by accident: those of a time below
+    /// a microsecond, and those of a float after the fifteenth. `is_number` is whether `text` is a JSON number.
+    pub(super) fn keeps_all_but_noise(self, text: &str, is_number: bool) -> bool {
+        let meant = match self {
+            Self::Time { .. } | Self::Interval { .. } => text.rsplit_once('.').map(|(start, rest)| {
+                let digits = rest.bytes().take_while(u8::is_ascii_digit).count();
+                format!("{start}.{}{}", &rest[..digits.min(SECOND_DIGITS)], &rest[digits..])
+            }),
+            Self::Scale(_) | Self::Real | Self::Double if is_number && text.contains(['.', 'e', 'E']) => {
+                text.parse().ok().filter(|real: &f64| real.is_normal()).map(|real| format!("{real:.14e}"))
+            }
+            _ => None,
+        };
+        meant.is_some_and(|meant| self.keeps(&meant))
+    }
 }
 
 /// Returns the smallest scale that holds a decimal number, or `None` if it is zero or not a number.

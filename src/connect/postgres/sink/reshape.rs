@@ -4,7 +4,7 @@ use crate::connect::error::ConnectorError;
 use crate::connect::postgres::quote::{identifier, literal};
 use crate::connect::postgres::sink::encoding::Encoding;
 use crate::connect::postgres::sink::statement::join;
-use crate::connect::postgres::sink::table::{check_name, texts};
+use crate::connect::postgres::sink::table::{Column, TableName, WIDENS_COMMENT, check_name, texts};
 use crate::connect::postgres::sink::target::{Rows, Target, Wanted, cannot_define};
 use crate::connect::postgres::sink::types::checked_type;
 use crate::connect::postgres::sink::writer::Writer;
@@ -12,6 +12,24 @@ use crate::connect::sql::columns::Columns;
 use crate::connect::sql::entry::Entry;
 use crate::connect::sql::row::Value;
 use crate::connect::sql::store::{Problem, Rebuild};
+
+/// Lists what would be lost with each column of the table `$1`, apart from the primary key and the comment `$2`. An index or
+/// a constraint has its own name, a default, sequence or NOT NULL that of its column, and anything else none.
+const ADDITIONS: &str = "\
+    SELECT attname, name FROM pg_attribute a, LATERAL ( \
+        SELECT ''::name WHERE attacl IS NOT NULL OR attoptions IS NOT NULL OR attstattarget >= 0 \
+            OR col_description(attrelid, attnum) <> $2 \
+        UNION ALL SELECT attname WHERE attcollation <> (SELECT typcollation FROM pg_type WHERE oid = atttypid) OR attnotnull \
+            AND NOT EXISTS (SELECT FROM pg_index WHERE indrelid = attrelid AND indisprimary AND attnum = ANY (indkey)) \
+        UNION ALL SELECT coalesce(conname, CASE relkind WHEN 'S' THEN a.attname WHEN 'i' THEN relname END, owner.attname, '') \
+            FROM pg_depend \
+            LEFT JOIN pg_constraint c ON (classid, objid) = (c.tableoid, c.oid) \
+            LEFT JOIN pg_class r ON (classid, objid) = (r.tableoid, r.oid) \
+            LEFT JOIN pg_attrdef d ON (classid, objid) = (d.tableoid, d.oid) \
+            LEFT JOIN pg_attribute owner ON (owner.attrelid, owner.attnum) = (coalesce(adrelid, r.oid), coalesce(adnum, objsubid)) \
+            WHERE refclassid = 'pg_class'::regclass AND refobjid = a.attrelid AND refobjsubid = a.attnum \
+            AND (contype IS NULL OR contype NOT IN ('p', 'n'))) additions (name) \
+    WHERE attrelid = to_regclass($1) AND attnum > 0 AND NOT attisdropped";
 
 impl Target {
     /// Runs statements that the table needs.
@@ -69,19 +87,36 @@ impl Target {
         Ok(())
     }
 
-    /// Gives an empty table the columns, the types and the key of its source. Missing columns are added.
-    pub(super) fn rebuild(&mut self, writer: &mut Writer, plan: &Rebuild<'_>) -> Result<(), Problem> {
+    /// Gives an empty table the columns, the types and the key of its source. Missing columns are added. `ledger` is the
+    /// table that lists the definitions that the sink has copied from the source, if it does so.
+    pub(super) fn rebuild(
+        &mut self,
+        writer: &mut Writer,
+        plan: &Rebuild<'_>,
+        ledger: Option<&TableName>,
+    ) -> Result<(), Problem> {
         let Rebuild { source, is_created, is_guessed, .. } = *plan;
-        let known_type = |name: &str| plan.known.iter().find(|(known, _)| known == name).map(|(_, kind)| &**kind);
+        // The ledger has a column's definitions under its name, and would lose track of them.
+        let renamed = if is_created && ledger.is_none() { self.rename_columns(writer, plan)? } else { Vec::new() };
+        let known = || renamed.iter().chain(&plan.known);
+        let known_type = |name: &str| known().find(|(known, _)| known == name).map(|(_, kind)| &**kind);
         self.is_key_indexed = false;
         if is_created {
             self.drop_other_key(writer, &source.key)?;
-            let columns = self.table.iter().flat_map(|table| &table.columns).map(|column| column.name.clone());
-            let is_copied = |name: &String| is_guessed || known_type(name).is_some() || source.type_of(name).is_some();
-            // A column can only be added at the end, so those that follow a new or renamed one are added again too.
+            let is_wanted = |it: &&Column| source.type_of(&it.name).is_some();
+            let is_copied = |it: &&Column| is_guessed || known_type(&it.name).is_some() || is_wanted(it);
             let mut wanted = source.columns.iter().map(|(name, _)| name).peekable();
-            let misplaced = columns.filter(is_copied).filter(|name| wanted.next_if_eq(&name).is_none());
-            misplaced.collect::<Vec<_>>().iter().try_for_each(|name| self.drop_column(writer, name))?;
+            let columns = self.table.iter().flat_map(|table| &table.columns).filter(is_copied);
+            let (moved, mut dropped): (Vec<_>, Vec<_>) =
+                columns.filter(|it| wanted.next_if_eq(&&it.name).is_none()).partition(is_wanted);
+            // A column can only be added at the end, so the source's order needs those that follow a new one added again.
+            let has_own_type =
+                |it: &Column| !is_guessed && known_type(&it.name).map(checked_type) != Some(&it.type_name);
+            if !moved.is_empty() && !self.has_additions(writer, &moved, has_own_type, ledger)? {
+                dropped.extend(moved);
+            }
+            let dropped: Vec<_> = dropped.iter().map(|column| column.name.clone()).collect();
+            dropped.iter().try_for_each(|name| self.drop_column(writer, name))?;
         }
         for (name, kind) in &source.columns {
             let Some(column) = self.table.as_ref().and_then(|table| table.column(name)) else { continue };
@@ -104,6 +139,44 @@ impl Target {
             self.require(writer, &format!("ALTER TABLE {} ADD PRIMARY KEY ({key})", self.name))?;
         }
         Ok(())
+    }
+
+    /// Renames the columns that have kept their position and type under a new name. Returns their new names and types.
+    fn rename_columns<'a>(
+        &mut self,
+        writer: &mut Writer,
+        plan: &Rebuild<'a>,
+    ) -> Result<Vec<&'a (String, String)>, Problem> {
+        let (source, mut renamed) = (plan.source, Vec::new());
+        // After a dropped column, the positions no longer tell which column is which.
+        let previous = plan.previous.iter().filter(|it| it.columns.len() <= source.columns.len());
+        for ((old, old_type), column @ (new, new_type)) in previous.flat_map(|it| &it.columns).zip(&source.columns) {
+            let has = |name| self.table.as_ref().is_some_and(|table| table.column(name).is_some());
+            if old_type == new_type && source.type_of(old).is_none() && has(old) && !has(new) {
+                check_name("column", new)?;
+                let sql = format!("ALTER TABLE {} RENAME {} TO {}", self.name, identifier(old), identifier(new));
+                renamed.extend(self.define(writer, &sql)?.is_ok().then_some(column));
+            }
+        }
+        Ok(renamed)
+    }
+
+    /// Returns whether a user has given one of `columns` a type, an index, a grant or anything else that is lost with it.
+    fn has_additions(
+        &self,
+        writer: &mut Writer,
+        columns: &[&Column],
+        has_own_type: impl Fn(&Column) -> bool,
+        ledger: Option<&TableName>,
+    ) -> Result<bool, ConnectorError> {
+        let (connection, table) = (writer.drain()?, self.name.to_string());
+        let sql = |ledger| format!("SELECT name FROM {ledger} WHERE {} IN (target, detail)", literal(&table));
+        let copied = ledger.map(|ledger| connection.query(&sql(ledger))).transpose()?.unwrap_or_default();
+        let copied: Vec<_> = copied.into_iter().map(texts).map(|[name]| name).collect();
+        let types = columns.iter().filter(|it| has_own_type(it)).map(|it| [it.name.clone(), it.name.clone()]);
+        let mut additions =
+            connection.query_with(ADDITIONS, &[&table, WIDENS_COMMENT])?.into_iter().map(texts).chain(types);
+        Ok(additions.any(|[column, name]| columns.iter().any(|it| it.name == column) && !copied.contains(&name)))
     }
 
     /// Drops the primary key unless it is `key`.

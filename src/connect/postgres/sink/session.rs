@@ -55,8 +55,8 @@ const SET_REPLICA: &str = "SET session_replication_role = replica";
 /// A new column has the source's type if that is built in, and otherwise `text` or `text[]`. A column that has
 /// rows only follows a change to a type that holds all of its values. After any other change of a type or of the key, the
 /// sink skips the table's changes and reports a problem until its next snapshot, unless you have made the same change
-/// first. A snapshot gives a table that the sink has created the source's columns, types and key. In any other table
-/// nothing is ever dropped.
+/// first. If the source takes no snapshots, the pipeline stops until you have. A snapshot gives a table that the sink has created
+/// the source's columns, types and key. In any other table nothing is ever dropped.
 ///
 /// If the source's type is unknown, the first value other than null decides: `boolean`, `bigint`, `numeric`, `text`, or
 /// `jsonb` for arrays and objects. Such a `bigint` becomes `numeric` when a value needs it. A string for a `bytea`

@@ -201,7 +201,12 @@ impl Table {
                 name,
                 type_name,
                 type_oid: oid.parse().unwrap_or(0),
-                encoding: Encoding { scalar, delimiter: delimiter.chars().next(), precision },
+                encoding: Encoding {
+                    scalar,
+                    delimiter: delimiter.chars().next(),
+                    precision,
+                    allows_noise: json == Scalar::PlainJson,
+                },
                 precision,
                 is_generated: generated == "t",
                 is_fixed: fixed == "t",
