@@ -115,6 +115,12 @@ impl Rejects {
         self.stopped_by.lock().take()
     }
 
+    /// Returns the error that stops the pipeline at `position` under any policy, after it has delivered the records before.
+    pub(super) fn stop_at(&self, position: &SinkOffset, message: String) -> ConnectorError {
+        *self.stopped_by.lock() = Some((position.clone(), message.clone()));
+        ConnectorError::BadRecord(message)
+    }
+
     /// Handles the stored record at `position`. See [`Context::reject`](crate::connect::Context::reject).
     pub(super) fn reject(&self, position: &SinkOffset, reason: &str) -> Result<(), ConnectorError> {
         let SinkOffset { topic, topic_id, partition, offset } = position;
@@ -124,8 +130,7 @@ impl Rejects {
                 "cannot deliver {position}: {}; change the target to accept it, or set a dead-letter topic with `on_bad_record`, and start the pipeline again",
                 shorten(reason)
             );
-            *self.stopped_by.lock() = Some((position.clone(), message.clone()));
-            return Err(ConnectorError::BadRecord(message));
+            return Err(self.stop_at(position, message));
         };
         let mut writer = self.writer.lock();
         let mut open = writer.take().map_or_else(|| DeadLetterWriter::open(&self.broker, dead, name), Ok)?;

@@ -56,6 +56,7 @@ pub(crate) struct Router<S: Store> {
 
 /// The rows of `headwater_tables`, and what decides their changes.
 struct Registry {
+    context: Context,
     pipeline: String,
     renames: Renames,
     /// The rows by target, as they were last read or written.
@@ -77,7 +78,8 @@ impl<S: Store> Router<S> {
     ) -> Result<Self, ConnectorError> {
         let (pipeline, (repairs, skipping)) = (context.pipeline().into(), Repairs::open(context, stored)?);
         let (entries, replayed) = Default::default();
-        let mut registry = Registry { pipeline, renames, entries, has_changed: true, replayed, repairs };
+        let mut registry =
+            Registry { context: context.clone(), pipeline, renames, entries, has_changed: true, replayed, repairs };
         registry.reload(store)?;
         let is_affected = |it: &&Entry| it.state.pipeline == registry.pipeline && skipping.contains(&it.state.topic_id);
         for mut entry in registry.entries.values().filter(is_affected).cloned().collect::<Vec<_>>() {
@@ -291,7 +293,7 @@ impl Registry {
                 let key: Vec<_> = names.map(String::from).collect();
                 match key_obstacle::<S>(&route.table, &route.entry, &key).filter(|_| exists) {
                     Some(reason) if route.is_replay => return Err(reason.into()),
-                    Some(reason) => return Err(cannot_follow(&route.entry, &reason)),
+                    Some(reason) => return Err(self.cannot_follow(&route.entry, record, &reason)),
                     None => self.update(store, route, |state| state.record_key = key)?,
                 }
             }
@@ -495,7 +497,7 @@ impl Registry {
             && let Some(reason) = obstacle::<S>(&route.table, entry, &new)
         {
             if !new.snapshot && !new.stale {
-                return Err(cannot_follow(entry, &reason));
+                return Err(self.cannot_follow(entry, record, &reason));
             }
             entry.state.skip_from(&at, reason);
             return Ok(());
@@ -536,17 +538,17 @@ impl Registry {
         result
     }
 
+    /// Returns the error for a change of a table whose source promises no snapshot. Skipping its events would lose them.
+    /// The earlier transactions are committed first, because they will not fit the table once a user has changed it.
+    fn cannot_follow(&self, Entry { target, .. }: &Entry, record: &SinkRecord<'_>, reason: &str) -> Problem {
+        let message = format!("{reason}; make the same change to the table {target}, and start the pipeline again");
+        self.context.rejects.stop_at(&record.position(), message).into()
+    }
+
     /// Links a table to its parents and its children, or ends those links.
     fn set_inheritance(&self, store: &mut impl Store, entry: &Entry, inherits: bool) -> Result<(), ConnectorError> {
         entry.state.parents.iter().try_for_each(|parent| store.set_inheritance(entry, parent, inherits))?;
         let mut children = self.entries.values().filter(|child| child.state.parents.contains(&entry.target));
         children.try_for_each(|child| store.set_inheritance(child, &entry.target, inherits))
     }
-}
-
-/// Returns the error for a change of a table whose source promises no snapshot. Skipping its events would lose them.
-fn cannot_follow(entry: &Entry, reason: &str) -> Problem {
-    let target = &entry.target;
-    ConnectorError::fatal(format!("{reason}; make the same change to the table {target}, and start the pipeline again"))
-        .into()
 }

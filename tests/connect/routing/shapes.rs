@@ -159,8 +159,10 @@ fn changed_key_without_snapshots_stops_until_the_table_follows(rig: &mut Rig) {
             let (table, row) = (if has_header { table } else { table.without_header() }, json!({ key: value }));
             OwnedRecord { key: Some(row.to_string().into()), ..table.insert(&row.to_string()) }
         };
-        rig.deliver([insert("id", 1)]);
-        let error = rig.failure([insert("k", 2), insert("k", 3)]);
+        rig.send([insert("id", 1), insert("k", 2), insert("k", 3)]);
+        let with_dead_letters = headwater::connect::OnBadRecord::DeadLetter("dead".into());
+        let pipeline = rig.pipeline("copy").topics(["in"]).on_bad_record(with_dead_letters);
+        let error = crate::support::failure(&pipeline.start().expect("started"));
         assert_contains(&error, r#"from ["id"] to ["k"]; make the same change to the table"#);
         rig.sql(&format!("ALTER TABLE {name} RENAME id TO k"));
         rig.deliver([]);
