@@ -149,8 +149,9 @@ impl Catalog {
         let all =
             publication.is_none().then(|| publication::statement(&publication_name, false, &Vec::from_iter(names)));
         for (Table { name, is_listed, .. }, obstacle) in unowned {
-            let statement =
-                all.clone().unwrap_or_else(|| publication::statement(&publication_name, true, &[name.clone()]));
+            let statement = all
+                .clone()
+                .unwrap_or_else(|| publication::statement(&publication_name, true, std::slice::from_ref(&name)));
             let reason = format!(
                 "cannot add {name} to the publication {publication_name}, because {obstacle}; have an administrator run {statement}"
             );
