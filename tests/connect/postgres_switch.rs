@@ -114,6 +114,7 @@ impl Rig {
 struct Report(String);
 
 impl Drop for Report {
+    #[allow(clippy::print_stderr, reason = "a second panic would abort the tests")]
     fn drop(&mut self) {
         if std::thread::panicking() {
             eprintln!("{}", self.0);

@@ -9,7 +9,9 @@ use headwater::connect::files::{FileSink, S3Bucket};
 use headwater::connect::http::HttpSink;
 use headwater::connect::kafka::{KafkaConfig, KafkaSink};
 use headwater::connect::postgres::{PostgresConfig, PostgresSource};
+use headwater::connect::sqlite::{SqliteSink, SqliteSource};
 use headwater::connect::tail::{TailFormat, TailSource};
+use headwater::connect::verify::{Verdict, Verifier, wait_until_delivered};
 use headwater::connect::{
     Checkpoint, ConnectorError, Context, Emitter, Pipeline, Secret, Sink, Source, SourceBuilder, SourcePosition,
 };
@@ -68,6 +70,25 @@ fn sink(sink: impl Sink + 'static) -> Result<()> {
     Site::run(Mode::Embedded, |site, _| {
         finish(&site.broker, &site.broker.sink("p", Start::Earliest, sink).topics(["t"]).start()?)
     })
+}
+
+/// Verifies a copy that has lost its row. Without time to rule out lag, that may stay undecided.
+fn verify(timeout: Duration) -> Result<()> {
+    let (dir, broker) = (tempfile::tempdir()?, Broker::in_memory()?);
+    let (shop, copy) = (dir.path().join("shop"), dir.path().join("copy"));
+    rusqlite::Connection::open(&shop)?
+        .execute_batch("CREATE TABLE t (id INTEGER PRIMARY KEY); INSERT INTO t VALUES (1)")?;
+    let (source, sink) = (SqliteSource::new(&shop).tables(["t"]), SqliteSink::new(&copy));
+    let verifier = Verifier::new("p", &source, &sink);
+    let source = broker.source("p", source).start()?;
+    let sink = broker.sink("s", Start::Earliest, sink).topics(["p"]).start()?;
+    wait_until_delivered(&source, &sink, PATIENCE)?;
+    rusqlite::Connection::open(&copy)?.execute_batch("DELETE FROM t")?;
+    let mut verifier = verifier.remote_pipelines(move |left| wait_until_delivered(&source, &sink, left));
+    let table = verifier.tables()?.remove(0);
+    let verdict = verifier.verify(&table, timeout).verdict;
+    ensure!(verdict == Verdict::Different || timeout.is_zero() && verdict == Verdict::Undecided, "{verdict:?}");
+    Ok(())
 }
 
 fn files(set: impl FnOnce(FileSink) -> FileSink) -> Result<()> {
@@ -134,6 +155,7 @@ fn pipeline_settings() {
             let broker = Broker::in_memory()?;
             Ok(broker.source("p", once(|_| Ok(()))).start()?.wait_until_caught_up(v)?)
         }),
+        row("Verifier::verify, Verifier::remote_pipelines, verify ::wait_until_delivered", Works, Works, verify),
         row("TailSource::skip_rows", Works, Works, |level| {
             tail(|t| t.format(TailFormat::Csv).skip_rows(Value::at(level)), u64::from(level == Level::Zero))
         }),

@@ -56,7 +56,7 @@ impl Repairs {
             let is_reset = starts.clone().any(|(place, start)| {
                 row.sink.resets.contains(place) && stored.get(place).copied().unwrap_or(0) < *start
             });
-            if !is_reset && !(is_new && starts.clone().any(|(_, start)| *start > 0)) {
+            if !(is_reset || is_new && starts.clone().any(|(_, start)| *start > 0)) {
                 continue;
             }
             skipping.push(id.to_string());
