@@ -28,6 +28,12 @@ const PIN_SETTINGS: &str = "\
 /// The values of a result row, in text form.
 pub(super) type Row = Vec<Option<String>>;
 
+/// Returns the first values of a row, with an empty string for NULL.
+pub(super) fn texts<const N: usize>(row: Row) -> [String; N] {
+    let mut values = row.into_iter();
+    std::array::from_fn(|_| values.next().flatten().unwrap_or_default())
+}
+
 /// The kind of a session.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum Mode {
@@ -311,12 +317,16 @@ fn unsendable(error: io::Error) -> PostgresError {
     ConnectorError::fatal(format!("cannot send a statement to PostgreSQL: {error}")).into()
 }
 
-/// Parses the body of a `DataRow`.
-fn parse_row(mut body: &[u8]) -> Option<Row> {
+/// Splits the body of a `DataRow` into its values.
+pub(super) fn split_row(mut body: &[u8]) -> Option<Vec<Option<&[u8]>>> {
     let columns = 0..body.try_get_u16().ok()?;
     let values = columns.map(|_| match usize::try_from(body.try_get_i32().ok()?) {
-        Ok(length) => Some(Some(String::from_utf8_lossy(body.split_off(..length)?).into_owned())),
+        Ok(length) => body.split_off(..length).map(Some),
         Err(_) => Some(None),
     });
     values.collect()
+}
+
+fn parse_row(body: &[u8]) -> Option<Row> {
+    Some(split_row(body)?.into_iter().map(|value| Some(String::from_utf8_lossy(value?).into_owned())).collect())
 }

@@ -10,7 +10,7 @@ use crate::connect::sql::row::Row;
 use crate::connect::sql::store::Change;
 use crate::connect::sqlite::database::{Database, Failure};
 use crate::connect::sqlite::table::{Assignments, Table};
-use crate::connect::sqlite::value::Cell;
+use crate::connect::sqlite::value::{Cell, ROW_ID_NAMES};
 
 /// Applies a change. `key` has the names of its key columns.
 pub(super) fn apply(database: &Database, table: &Table, change: &Change<'_>, key: &[&str]) -> Result<(), Failure> {
@@ -101,7 +101,7 @@ fn apply_without_key(database: &Database, table: &Table, change: &Change<'_>) ->
     if old.is_empty() {
         return Err(bad("the event has no old row; give the source table a key or REPLICA IDENTITY FULL"));
     }
-    let row_id = ["rowid", "_rowid_", "oid"].into_iter().find(|name| table.column(name).is_none());
+    let row_id = ROW_ID_NAMES.into_iter().find(|name| table.column(name).is_none());
     let row_id = row_id.ok_or_else(|| bad("its columns hide all three names of the row ID; give it a key"))?;
     let mut sql =
         if event.op == Op::Delete { Sql::new(table, "DELETE FROM ") } else { Sql::update(table, &values, &old) };

@@ -125,12 +125,7 @@ pub(super) struct EventWriter {
 impl EventWriter {
     /// `db` is the name of the database, and `origin` its [ID](Database::origin).
     pub(super) fn new(layout: &Layout, pipeline: &str, db: &str, origin: &str) -> Self {
-        let type_of = |declared: &str| match Affinity::of(declared, false) {
-            Affinity::Integer => "bigint",
-            Affinity::Real => "double precision",
-            Affinity::Blob => "bytea",
-            Affinity::Text | Affinity::Numeric | Affinity::Any => "text",
-        };
+        let type_of = |declared: &str| Affinity::of(declared, false).event_type();
         let columns = layout.columns.iter().zip(FIXED_COLUMNS + layout.key.len()..);
         let row: Vec<Field> =
             columns.map(|((name, declared), at)| (json_string(name), Kind::of(type_of(declared)), at)).collect();

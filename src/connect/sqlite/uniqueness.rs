@@ -8,8 +8,7 @@ use rusqlite::OptionalExtension;
 
 use crate::connect::sqlite::database::{Database, Failure};
 use crate::connect::sqlite::syntax::{Token, default_value, expression, reads, split_list, tokenize};
-
-const ROW_ID_NAMES: [&str; 3] = ["rowid", "_rowid_", "oid"];
+use crate::connect::sqlite::value::ROW_ID_NAMES;
 
 /// A part of an index entry.
 #[derive(Clone, PartialEq, Eq, Debug, serde::Serialize, serde::Deserialize)]

@@ -36,6 +36,9 @@ impl ToSql for Cell<'_> {
     }
 }
 
+/// The names of a table's row ID. A column can hide each.
+pub(super) const ROW_ID_NAMES: [&str; 3] = ["rowid", "_rowid_", "oid"];
+
 /// The type to which SQLite converts the values of a column, if it can.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum Affinity {
@@ -61,6 +64,16 @@ impl Affinity {
             () if declared.is_empty() || is_strict && declared == "ANY" => Self::Any,
             () if has(&["REAL", "FLOA", "DOUB"]) => Self::Real,
             () => Self::Numeric,
+        }
+    }
+
+    /// Returns the type that change events give a column with this affinity.
+    pub(super) fn event_type(self) -> &'static str {
+        match self {
+            Self::Integer => "bigint",
+            Self::Real => "double precision",
+            Self::Blob => "bytea",
+            Self::Text | Self::Numeric | Self::Any => "text",
         }
     }
 

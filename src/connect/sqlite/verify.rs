@@ -17,7 +17,7 @@ use crate::connect::sql::row::Value;
 use crate::connect::sqlite::database::{Database, Failure, database_name, is_missing};
 use crate::connect::sqlite::sink::SqliteSink;
 use crate::connect::sqlite::source::SqliteSource;
-use crate::connect::sqlite::value::{Affinity, Cell, Kind, from_tagged, to_cell, write_json};
+use crate::connect::sqlite::value::{Affinity, Cell, Kind, ROW_ID_NAMES, from_tagged, to_cell, write_json};
 use crate::connect::verify::database::{
     Datum, Result, Shape, SourceDatabase, SourceRow, SourceTable, SourceTables, Table, TargetDatabase, TargetTable,
     TargetTables, Visit,
@@ -162,7 +162,7 @@ impl Definition {
 
     fn row_id(&self) -> Option<String> {
         let is_free = |alias: &&str| self.has_row_ids && self.affinity(alias).is_none();
-        ["rowid", "_rowid_", "oid"].into_iter().find(is_free).map(|alias| format!("t.{alias}"))
+        ROW_ID_NAMES.into_iter().find(is_free).map(|alias| format!("t.{alias}"))
     }
 }
 
@@ -288,14 +288,8 @@ impl SourceDatabase for Original {
         let missing = || ConnectorError::fatal(format!("the source has no table {table}"));
         let definition = explained(&self.database, || Definition::read(&self.database, &table.label))?;
         let definition = definition.ok_or_else(missing)?;
-        let type_of = |affinity: &Affinity| match affinity {
-            Affinity::Integer => "bigint",
-            Affinity::Real => "double precision",
-            Affinity::Blob => "bytea",
-            Affinity::Text | Affinity::Numeric | Affinity::Any => "text",
-        };
         let mut columns =
-            Vec::from_iter(definition.columns.iter().map(|(name, it)| (name.clone(), type_of(it).into())));
+            Vec::from_iter(definition.columns.iter().map(|(name, it)| (name.clone(), it.event_type().into())));
         columns.sort_by_key(|(name, _)| definition.key.iter().position(|(key, _)| key == name).unwrap_or(usize::MAX));
         let shape = Shape { columns, key_len: definition.key.len(), is_from_sqlite: true };
         // VACUUM can change row IDs, so a scan goes by the key.

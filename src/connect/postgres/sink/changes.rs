@@ -1,13 +1,14 @@
 //! PostgreSQL as the target of change events: the names of its tables, `headwater_tables`, and truncation.
 
 use crate::connect::error::ConnectorError;
+use crate::connect::postgres::connection::texts;
 use crate::connect::postgres::quote::{identifier, literal};
 use crate::connect::postgres::sink::encoding::Scalar;
 use crate::connect::postgres::sink::offsets::OFFSETS_TABLE;
 use crate::connect::postgres::sink::origin::check_not_source;
 use crate::connect::postgres::sink::reshape::set_inheritance;
 use crate::connect::postgres::sink::statement::join;
-use crate::connect::postgres::sink::table::{Column, TableName, texts};
+use crate::connect::postgres::sink::table::{Column, TableName};
 use crate::connect::postgres::sink::target::{Rows, Target, create_table};
 use crate::connect::postgres::sink::types::checked_type;
 use crate::connect::postgres::sink::writer::Writer;

@@ -1,10 +1,11 @@
 //! The statements with which a table follows the header of its source.
 
 use crate::connect::error::ConnectorError;
+use crate::connect::postgres::connection::texts;
 use crate::connect::postgres::quote::{identifier, literal};
 use crate::connect::postgres::sink::encoding::Encoding;
 use crate::connect::postgres::sink::statement::join;
-use crate::connect::postgres::sink::table::{Column, TableName, WIDENS_COMMENT, check_name, texts};
+use crate::connect::postgres::sink::table::{Column, TableName, WIDENS_COMMENT, check_name};
 use crate::connect::postgres::sink::target::{Rows, Target, Wanted, cannot_define};
 use crate::connect::postgres::sink::types::checked_type;
 use crate::connect::postgres::sink::writer::Writer;

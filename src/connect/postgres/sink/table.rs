@@ -4,7 +4,7 @@ use std::collections::HashMap;
 use std::fmt;
 
 use crate::connect::error::ConnectorError;
-use crate::connect::postgres::connection::{Connection, Row};
+use crate::connect::postgres::connection::{Connection, texts};
 use crate::connect::postgres::error::PostgresError;
 use crate::connect::postgres::quote::{identifier, literal};
 use crate::connect::postgres::sink::encoding::{Encoding, Scalar};
@@ -270,10 +270,4 @@ impl Table {
             _ => self.indexes.get(name).copied(),
         }
     }
-}
-
-/// Returns the first values of a row, with an empty string for NULL.
-pub(super) fn texts<const N: usize>(row: Row) -> [String; N] {
-    let mut values = row.into_iter();
-    std::array::from_fn(|_| values.next().flatten().unwrap_or_default())
 }

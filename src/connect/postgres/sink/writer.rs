@@ -14,11 +14,11 @@ use std::sync::Arc;
 use crate::connect::context::Context;
 use crate::connect::error::ConnectorError;
 use crate::connect::position::SinkOffset;
-use crate::connect::postgres::connection::Connection;
+use crate::connect::postgres::connection::{Connection, texts};
 use crate::connect::postgres::error::PostgresError;
 use crate::connect::postgres::sink::encoding::fields;
 use crate::connect::postgres::sink::statement::{Statement, join};
-use crate::connect::postgres::sink::table::{TableName, texts};
+use crate::connect::postgres::sink::table::TableName;
 use crate::connect::postgres::switch::Switch;
 use crate::connect::sql::store::Refusal;
 

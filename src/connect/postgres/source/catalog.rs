@@ -427,7 +427,7 @@ impl Class {
             type_version: row.parse(10).unwrap_or(0),
             parents: row.list(11),
             ancestors: row.list(13),
-            key: Key { columns: row.names(15), constraint: row.parse(16).unwrap_or(0), is_ordered: row.flag(17) },
+            key: Key { columns: row.list(15), constraint: row.parse(16).unwrap_or(0), is_ordered: row.flag(17) },
             is_owned: row.flag(18),
             has_schema_access: row.flag(19),
             has_row_security: row.flag(20),

@@ -37,7 +37,6 @@ impl History {
         confirmed: Lsn,
         is_standby: bool,
     ) -> Result<Self, ConnectorError> {
-        check_system(progress, server)?;
         let (anchor, uncovered) = (progress.anchor, uncovered.filter(|lsn| *lsn >= progress.lsn));
         let last_commit = uncovered.or(anchor.transaction.map(|_| anchor.lsn));
         if last_commit.map_or(end < anchor.lsn, |commit| end <= commit) {

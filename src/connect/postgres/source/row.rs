@@ -20,11 +20,6 @@ pub(super) trait Fields {
         text.parse().map_err(|_| unexpected(format_args!("the value {text:?}")))
     }
 
-    /// Reads a JSON array of strings.
-    fn names(&self, index: usize) -> Vec<String> {
-        self.list(index)
-    }
-
     /// Reads a JSON array.
     fn list<T: DeserializeOwned>(&self, index: usize) -> Vec<T> {
         serde_json::from_str(self.text(index)).unwrap_or_default()

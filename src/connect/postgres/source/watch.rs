@@ -270,7 +270,7 @@ impl Watch {
         if captured.table.membership.oid != table.membership.oid {
             self.check_gap(&table)?;
         }
-        if matches!(captured.phase, Phase::Current | Phase::Copying(_)) {
+        if captured.is_trusted() {
             let is_streamed = |member: &Member| match self.is_firsthand && member.is_born_partition {
                 true => Ok(true),
                 false => is_empty(&mut self.sql, member),

@@ -6,11 +6,11 @@ use std::collections::BTreeMap;
 
 use serde_json::{Value, json};
 
-use crate::connect::postgres::connection::Connection;
+use crate::connect::postgres::connection::{Connection, texts};
 use crate::connect::postgres::error::PostgresError;
 use crate::connect::postgres::quote::{identifier, literal};
 use crate::connect::postgres::switch::definition::{
-    CopiedTable, Definition, Definitions, Id, Kind, qualified, schema_of, texts,
+    CopiedTable, Definition, Definitions, Id, Kind, qualified, schema_of,
 };
 
 /// The number of tables or sequences in one transaction. Reading a definition or a value takes a lock.

@@ -3,7 +3,6 @@
 use std::collections::BTreeMap;
 use std::fmt;
 
-use crate::connect::postgres::connection::Row;
 use crate::connect::postgres::quote::identifier;
 use crate::connect::sql::columns::Columns;
 
@@ -163,10 +162,4 @@ pub(super) fn mentions(text: &str, name: &str) -> bool {
     let is_word = |character: char| character.is_alphanumeric() || character == '_';
     text.match_indices(name)
         .any(|(at, _)| !text[..at].ends_with(is_word) && !text[at + name.len()..].starts_with(is_word))
-}
-
-/// Returns the first values of a row, with an empty string for NULL.
-pub(super) fn texts<const N: usize>(row: Row) -> [String; N] {
-    let mut values = row.into_iter();
-    std::array::from_fn(|_| values.next().flatten().unwrap_or_default())
 }

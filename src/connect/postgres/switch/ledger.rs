@@ -2,10 +2,10 @@
 
 use std::collections::BTreeMap;
 
-use crate::connect::postgres::connection::Connection;
+use crate::connect::postgres::connection::{Connection, texts};
 use crate::connect::postgres::error::PostgresError;
 use crate::connect::postgres::quote::literal;
-use crate::connect::postgres::switch::definition::{CopiedTable, Definition, Id, Kind, qualified, texts};
+use crate::connect::postgres::switch::definition::{CopiedTable, Definition, Id, Kind, qualified};
 
 pub(in crate::connect::postgres) const DEFINITIONS_TABLE: &str = "headwater_definitions";
 pub(in crate::connect::postgres) const DEFINITIONS_COLUMNS: &str = "pipeline text, target text, kind text, name text, \

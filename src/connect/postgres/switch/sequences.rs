@@ -2,11 +2,10 @@
 
 use std::collections::HashMap;
 
-use crate::connect::postgres::connection::Connection;
+use crate::connect::postgres::connection::{Connection, texts};
 use crate::connect::postgres::error::PostgresError;
 use crate::connect::postgres::quote::literal;
 use crate::connect::postgres::switch::catalog::{LOCKS_MAX, Sequence};
-use crate::connect::postgres::switch::definition::texts;
 
 /// A sequence's `last_value` and `is_called`.
 type State = (i64, bool);

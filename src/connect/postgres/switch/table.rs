@@ -4,11 +4,11 @@
 use std::fmt::Display;
 
 use crate::connect::error::ConnectorError;
-use crate::connect::postgres::connection::Connection;
+use crate::connect::postgres::connection::{Connection, texts};
 use crate::connect::postgres::error::PostgresError;
 use crate::connect::postgres::quote::identifier;
 use crate::connect::postgres::switch::catalog::Catalog;
-use crate::connect::postgres::switch::definition::{CopiedTable, Definition, Id, Kind, mentions, texts};
+use crate::connect::postgres::switch::definition::{CopiedTable, Definition, Id, Kind, mentions};
 use crate::connect::postgres::switch::reconcile::add_labels;
 use crate::connect::postgres::switch::round::Switch;
 use crate::connect::sql::columns::Columns;

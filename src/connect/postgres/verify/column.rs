@@ -5,7 +5,7 @@ use std::borrow::Cow;
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD as BASE64;
 
-use crate::connect::postgres::connection::Connection;
+use crate::connect::postgres::connection::{Connection, texts};
 use crate::connect::postgres::source::types::Types;
 use crate::connect::postgres::source::value::{ColumnType, Scalar};
 use crate::connect::sql::row::Value;
@@ -132,10 +132,4 @@ fn quote_element(text: &str) -> String {
 pub(super) fn text_array<'a>(elements: impl Iterator<Item = Option<Cow<'a, str>>>) -> String {
     let elements = elements.map(|element| element.map_or("NULL".into(), |text| quote_element(&text)));
     format!("{{{}}}", Vec::from_iter(elements).join(","))
-}
-
-/// Returns the first values of a row, with an empty string for NULL.
-pub(super) fn texts<const N: usize>(row: Vec<Option<String>>) -> [String; N] {
-    let mut values = row.into_iter();
-    std::array::from_fn(|_| values.next().flatten().unwrap_or_default())
 }

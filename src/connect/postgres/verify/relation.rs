@@ -2,10 +2,8 @@
 
 use std::time::Duration;
 
-use bytes::Buf;
-
 use crate::connect::postgres::config::PostgresConfig;
-use crate::connect::postgres::connection::{Connection, Mode};
+use crate::connect::postgres::connection::{Connection, Mode, split_row};
 use crate::connect::postgres::error::PostgresError;
 use crate::connect::postgres::quote::identifier;
 use crate::connect::postgres::verify::column::{Column, text_array};
@@ -44,15 +42,6 @@ pub(super) fn stream(
         b'D' => Ok(visit(&split_row(body).ok_or_else(|| PostgresError::protocol("a malformed row"))?)?),
         _ => Ok(()),
     })
-}
-
-fn split_row(mut body: &[u8]) -> Option<Vec<Option<&[u8]>>> {
-    let columns = 0..body.try_get_u16().ok()?;
-    let values = columns.map(|_| match usize::try_from(body.try_get_i32().ok()?) {
-        Ok(length) => body.split_off(..length).map(Some),
-        Err(_) => Some(None),
-    });
-    values.collect()
 }
 
 /// Runs `SELECT n, {select} FROM inputs {join}`. The relation `inputs` has a row for each of `inputs`, with the number

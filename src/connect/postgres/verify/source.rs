@@ -5,11 +5,11 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use crate::connect::error::ConnectorError;
-use crate::connect::postgres::connection::Connection;
+use crate::connect::postgres::connection::{Connection, texts};
 use crate::connect::postgres::source::PostgresSource;
 use crate::connect::postgres::source::names::{Selector, TableName};
 use crate::connect::postgres::source::options::Options;
-use crate::connect::postgres::verify::column::{Column, texts};
+use crate::connect::postgres::verify::column::Column;
 use crate::connect::postgres::verify::relation::{Fields, Relation, STEP_ROWS, connect, list, stream};
 use crate::connect::verify::database::{
     Datum, Result, Shape, SourceDatabase, SourceRow, SourceTable, SourceTables, Table, Visit,
