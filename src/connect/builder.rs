@@ -25,10 +25,8 @@ impl Broker {
     /// Returns a builder for a pipeline that writes the data of `source` to topics, exactly once. The broker stores the
     /// pipeline's progress under `name`. See [`Source`] for an example.
     pub fn source(&self, name: &str, source: impl Source + 'static) -> SourceBuilder {
-        let takes_snapshots = takes_snapshots(&source);
         let (source, linger) = (Box::new(source), Duration::from_millis(5));
-        let task =
-            SourceTask { source, takes_snapshots, topic: name.into(), linger, transforms: Transforms::default() };
+        let task = SourceTask { source, topic: name.into(), linger, transforms: Transforms::default() };
         let (on_bad_record, retained_bytes_max) = (OnBadRecord::Stop, 1 << 30);
         SourceBuilder { broker: self.clone(), name: name.into(), on_bad_record, retained_bytes_max, task }
     }
@@ -41,15 +39,6 @@ impl Broker {
             SinkTask { sink: Box::new(sink), subscription, transforms: Transforms::default(), unfinished: Vec::new() };
         SinkBuilder { broker: self.clone(), name: name.into(), on_bad_record: OnBadRecord::Stop, task }
     }
-}
-
-/// Returns whether `source` answers requests for snapshots. Only the connectors that capture tables do.
-fn takes_snapshots(source: &(impl Source + 'static)) -> bool {
-    #[cfg(feature = "sqlite")]
-    if let Some(source) = (source as &dyn std::any::Any).downcast_ref::<crate::connect::sqlite::SqliteSource>() {
-        return source.tables.is_some();
-    }
-    matches!(source.connector(), "postgres" | "sqlite")
 }
 
 /// A builder for a pipeline from a [`Source`] to topics.

@@ -19,6 +19,15 @@ const DEAD_LETTER_ALERT_INTERVAL: Duration = Duration::from_secs(60);
 /// The most alerts that one report of problems raises. A migration can affect thousands of tables at once.
 const PROBLEM_ALERTS_MAX: usize = 10;
 
+/// A request that a source copy a table again.
+#[derive(Clone, PartialEq, Eq)]
+pub(super) struct SnapshotRequest {
+    /// The table as in the source's `tables` option, or `*` for all.
+    pub(super) table: String,
+    /// Whether a sink has made the request by itself. That does not override a source's option to take no snapshots.
+    pub(super) is_automatic: bool,
+}
+
 /// The state that a pipeline's thread shares with its handle.
 pub(super) struct Control {
     name: String,
@@ -46,8 +55,7 @@ struct State {
     warning: Option<String>,
     /// The connector's problems that do not stop it, by kind.
     problems: BTreeMap<&'static str, BTreeSet<String>>,
-    /// The tables for which a source has been asked to take a snapshot.
-    snapshot_requests: Vec<String>,
+    snapshot_requests: Vec<SnapshotRequest>,
     /// The reason for each table whose latest request the source has refused.
     snapshot_refusals: BTreeMap<String, String>,
     /// Whether the last known size of the retained data was above the threshold.
@@ -57,7 +65,7 @@ struct State {
 }
 
 impl State {
-    /// Returns whether the pipeline is retrying or has failed, and nobody has stopped it.
+    /// Returns whether the pipeline is retrying or has failed, and has not been stopped.
     fn has_outage(&self) -> bool {
         matches!(self.status.state, PipelineState::Retrying | PipelineState::Failed) && !self.is_stopping
     }
@@ -113,36 +121,31 @@ impl Control {
 
     /// Replaces the problems of one `kind` that do not stop the pipeline. The status shows them, and each new one raises
     /// an alert. They outlast a retry, so a connector reports each kind again after it has opened.
-    ///
-    /// A source refuses a pending request for a snapshot with the problem "cannot take a snapshot of TABLE", followed by a
-    /// comma or a colon and the reason.
     pub(super) fn set_problems(&self, kind: &'static str, problems: impl IntoIterator<Item = String>) {
         let problems: BTreeSet<_> = problems.into_iter().collect();
         let mut state = self.state.lock();
-        for table in state.snapshot_requests.clone() {
-            let start = format!("cannot take a snapshot of {table}");
-            let is_refusal =
-                |problem: &&String| problem.strip_prefix(&start).is_some_and(|it| it.starts_with([',', ':']));
-            state.snapshot_refusals.extend(problems.iter().find(is_refusal).map(|reason| (table, reason.clone())));
-        }
         let before = state.problems.remove(kind).unwrap_or_default();
-        let new: Vec<_> = problems.difference(&before).take(PROBLEM_ALERTS_MAX).cloned().collect();
+        let new: Vec<_> = problems.difference(&before).cloned().collect();
         state.problems.extend((!problems.is_empty()).then_some((kind, problems)));
         let has_recovered = !before.is_empty() && state.problems.is_empty();
         drop(state);
-        for reason in new {
-            self.alert(Alert::PipelineWarning { pipeline: self.name.clone(), reason });
-        }
+        self.warn(new);
         if has_recovered {
             self.alert(Alert::PipelineRecovered { pipeline: self.name.clone() });
         }
     }
 
-    /// Asks the source for a new snapshot of `table`, which is written as in its `tables` option.
-    pub(super) fn request_snapshot(&self, table: &str) {
+    /// Raises an alert for each of `reasons`, and leaves the status as it is.
+    pub(super) fn warn(&self, reasons: impl IntoIterator<Item = String>) {
+        for reason in reasons.into_iter().take(PROBLEM_ALERTS_MAX) {
+            self.alert(Alert::PipelineWarning { pipeline: self.name.clone(), reason });
+        }
+    }
+
+    pub(super) fn request_snapshot(&self, request: SnapshotRequest) {
         let mut state = self.state.lock();
-        state.snapshot_refusals.remove(table);
-        state.snapshot_requests.push(table.into());
+        state.snapshot_refusals.remove(&request.table);
+        state.snapshot_requests.push(request);
     }
 
     /// Returns the reason why the source has refused the latest request for a snapshot of `table`.
@@ -150,14 +153,23 @@ impl Control {
         self.state.lock().snapshot_refusals.get(table).cloned()
     }
 
-    /// Returns the requests for snapshots that the source has not [accepted](Self::accept_snapshot_requests) yet.
-    pub(super) fn snapshot_requests(&self) -> Vec<String> {
+    /// Returns the requests for snapshots that the source has not [answered](Self::answer_snapshot_requests) yet.
+    pub(super) fn snapshot_requests(&self) -> Vec<SnapshotRequest> {
         self.state.lock().snapshot_requests.clone()
     }
 
-    /// Removes the first `count` requests for snapshots, because the source's durable checkpoint has them.
-    pub(super) fn accept_snapshot_requests(&self, count: usize) {
-        self.state.lock().snapshot_requests.drain(..count);
+    /// Removes the first `count` requests for snapshots. The source's durable checkpoint has them, except those for the
+    /// tables in `unknown`, which it does not capture.
+    pub(super) fn answer_snapshot_requests(&self, count: usize, unknown: impl IntoIterator<Item = String>) {
+        let refusal = |table| {
+            let reason = format!("cannot take a snapshot of {table}, which is not captured; check `tables`");
+            (table, reason)
+        };
+        let refusals = BTreeMap::from_iter(unknown.into_iter().map(refusal));
+        self.warn(refusals.values().cloned());
+        let mut state = self.state.lock();
+        state.snapshot_refusals.extend(refusals);
+        state.snapshot_requests.drain(..count);
         self.changed.notify_all();
     }
 

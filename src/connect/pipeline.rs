@@ -10,7 +10,7 @@ use crate::broker::extensions::BrokerService;
 use crate::broker::pipeline_status::{PipelineState, PipelineStatus, PipelineStatuses, ReportsStatus};
 use crate::common::error::{Error, Result};
 use crate::common::types::TopicName;
-use crate::connect::control::Control;
+use crate::connect::control::{Control, SnapshotRequest};
 use crate::connect::dead_letter::OnBadRecord;
 use crate::connect::error::ConnectorError;
 use crate::connect::ownership::check_name;
@@ -117,7 +117,7 @@ impl Pipeline {
                 Err(ConnectorError::retry(format!("pipeline {name:?} is running on another node; ask that one")))
             }
             _ => {
-                self.control.request_snapshot(table);
+                self.control.request_snapshot(SnapshotRequest { table: table.into(), is_automatic: false });
                 Ok(())
             }
         }
@@ -125,7 +125,7 @@ impl Pipeline {
 
     /// Returns the tables whose [snapshots](Self::snapshot) are requested, but not yet in the source's checkpoint.
     pub fn pending_snapshots(&self) -> Vec<String> {
-        self.control.snapshot_requests()
+        self.control.snapshot_requests().into_iter().map(|request| request.table).collect()
     }
 
     /// Returns the reason if the source has refused the latest request for a [snapshot](Self::snapshot) of `table`. That

@@ -106,6 +106,12 @@ pub trait Source: Send {
         None
     }
 
+    /// Returns whether the source answers requests for snapshots, which only this crate's sources can read.
+    #[doc(hidden)]
+    fn takes_snapshots(&self) -> bool {
+        false
+    }
+
     /// Checks the settings, the connection and the privileges, and changes nothing. The pipeline may be running
     /// elsewhere.
     ///
@@ -158,6 +164,10 @@ impl<S: Source + ?Sized> Source for Box<S> {
 
     fn retention_probe(&self, pipeline: &str) -> Option<RetentionProbe> {
         (**self).retention_probe(pipeline)
+    }
+
+    fn takes_snapshots(&self) -> bool {
+        (**self).takes_snapshots()
     }
 
     fn check(&mut self, pipeline: &str) -> Result<(), ConnectorError> {

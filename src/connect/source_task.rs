@@ -24,8 +24,7 @@ const IDLE_CHECKPOINT_DELAY: Duration = Duration::from_secs(1);
 /// A source with its settings.
 pub(super) struct SourceTask {
     pub(super) source: Box<dyn Source>,
-    /// Whether the source answers requests for snapshots.
-    pub(super) takes_snapshots: bool,
+
     pub(super) topic: String,
     pub(super) linger: Duration,
     pub(super) transforms: Transforms,
@@ -47,7 +46,7 @@ impl Task for SourceTask {
     }
 
     fn takes_snapshots(&self) -> bool {
-        self.takes_snapshots
+        self.source.takes_snapshots()
     }
 
     fn run(&mut self, context: &Context) -> Result<(), ConnectorError> {
@@ -73,7 +72,7 @@ impl SourceTask {
         while !control.is_stopping() {
             ownership.group()?;
             let is_new_request = std::mem::replace(&mut request, control.catch_up_request()) != request;
-            if is_new_request || self.takes_snapshots && !control.snapshot_requests().is_empty() {
+            if is_new_request || self.takes_snapshots() && !control.snapshot_requests().is_empty() {
                 idle_at = Deadline::after(POLL_WAIT);
             }
             let (emitted, has_waited) = (output.emitted(), idle_at.left().is_none());

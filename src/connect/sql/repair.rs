@@ -6,7 +6,7 @@ use std::sync::Arc;
 use crate::broker::pipeline_status::PipelineKind;
 use crate::common::types::Offset;
 use crate::connect::context::Context;
-use crate::connect::control::Control;
+use crate::connect::control::{Control, SnapshotRequest};
 use crate::connect::error::ConnectorError;
 use crate::connect::pipeline::find_running;
 use crate::connect::position::SinkOffset;
@@ -186,13 +186,12 @@ impl Repairs {
     fn send<'a>(&mut self, wanted: BTreeSet<&'a Request>) -> BTreeSet<&'a Request> {
         let (mut earlier, mut accepted) = (std::mem::take(&mut self.sent), BTreeSet::new());
         for request @ (source, table) in wanted {
-            // The mark tells a source that is set to take no snapshots that no user has asked for this one.
-            let table = &format!("?{table}");
-            if earlier.remove(request).is_some_and(|control| !control.snapshot_requests().contains(table)) {
+            let message = SnapshotRequest { table: table.clone(), is_automatic: true };
+            if earlier.remove(request).is_some_and(|control| !control.snapshot_requests().contains(&message)) {
                 accepted.insert(request);
             } else if let Some(control) = find_running(self.context.ownership.broker(), source) {
-                if !control.snapshot_requests().contains(table) {
-                    control.request_snapshot(table);
+                if !control.snapshot_requests().contains(&message) {
+                    control.request_snapshot(message);
                 }
                 self.sent.insert(request.clone(), control);
             }

@@ -68,7 +68,7 @@ const READ_BYTES: usize = 1 << 20;
 pub struct SqliteSource {
     pub(super) path: PathBuf,
     outbox: Option<String>,
-    pub(in crate::connect) tables: Option<Vec<String>>,
+    pub(super) tables: Option<Vec<String>>,
     reader: Option<Reader>,
 }
 
@@ -152,6 +152,10 @@ impl SqliteSource {
 impl Source for SqliteSource {
     fn connector(&self) -> &'static str {
         "sqlite"
+    }
+
+    fn takes_snapshots(&self) -> bool {
+        self.tables.is_some()
     }
 
     fn open(&mut self, context: &Context, from: Option<&Checkpoint>) -> Result<(), ConnectorError> {
@@ -302,9 +306,7 @@ impl Reader {
             let mut requests = Vec::new();
             if is_between_claims {
                 self.look()?;
-                requests = out.context().control.snapshot_requests();
-                // A sink marks its own requests, for sources that can be set to take no snapshots.
-                requests.iter_mut().filter(|it| it.starts_with('?')).for_each(|it| _ = it.remove(0));
+                requests.extend(out.context().control.snapshot_requests().into_iter().map(|request| request.table));
                 self.has_news |= !requests.is_empty();
             }
             let claims = is_between_claims && self.has_news;
@@ -328,13 +330,8 @@ impl Reader {
 
     /// Reports that the database has durably recorded the snapshots that `requests` ask for.
     fn accept(&self, context: &Context, requests: &[String]) {
-        if requests.is_empty() {
-            return;
-        }
         let unknown = requests.iter().filter(|it| !self.capture.as_ref().is_some_and(|capture| capture.can_serve(it)));
-        let problems = unknown.map(|table| format!("cannot take a snapshot of {table}: it is not in `tables`"));
-        context.control.set_problems("snapshot request", problems);
-        context.control.accept_snapshot_requests(requests.len());
+        context.control.answer_snapshot_requests(requests.len(), unknown.cloned());
     }
 
     /// Finds out whether there is anything new, without taking the write lock.

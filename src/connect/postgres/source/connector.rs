@@ -169,6 +169,10 @@ impl Source for PostgresSource {
         "postgres"
     }
 
+    fn takes_snapshots(&self) -> bool {
+        true
+    }
+
     fn open(&mut self, context: &Context, from: Option<&Checkpoint>) -> Result<(), ConnectorError> {
         self.setup = Some(Setup::inspect(&self.options, context.pipeline(), Some(context), Progress::decode(from)?)?);
         Ok(())

@@ -111,10 +111,10 @@ impl Session {
         let control = std::sync::Arc::clone(&self.watch.context.control);
         let requests = control.snapshot_requests();
         if !requests.is_empty() {
-            self.watch.request_snapshots(&requests);
+            let unknown = self.watch.request_snapshots(&requests);
             self.commit(out)?;
             self.report_snapshot();
-            control.accept_snapshot_requests(requests.len());
+            control.answer_snapshot_requests(requests.len(), unknown);
         }
         self.checkpoint(out)
     }

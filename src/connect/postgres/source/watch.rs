@@ -8,6 +8,7 @@ use std::collections::{BTreeMap, HashMap, HashSet};
 use std::time::Duration;
 
 use crate::connect::context::Context;
+use crate::connect::control::SnapshotRequest;
 use crate::connect::error::ConnectorError;
 use crate::connect::postgres::connection::Connection;
 use crate::connect::postgres::error::PostgresError;
@@ -107,7 +108,7 @@ impl Watch {
         let is_lost =
             |table: &&StoredTable| table.oid != 0 && !names.contains(&table.name) && !watch.gone.contains(&table.name);
         let lost = progress.tables.iter().filter(is_lost).count();
-        watch.notify((lost > 0).then(|| format!("{lost} of the captured tables were dropped, renamed or taken out of `tables` while the pipeline was stopped; \
+        watch.context.control.warn((lost > 0).then(|| format!("{lost} of the captured tables were dropped, renamed or taken out of `tables` while the pipeline was stopped; \
                  their changes since then are skipped, and their copies keep their rows")));
         Ok(watch)
     }
@@ -257,7 +258,9 @@ impl Watch {
         earlier.retain(|_, captured| captured.table.parents.is_empty() && captured.phase != Phase::New);
         let left =
             earlier.values().map(|captured| &captured.table.name).filter(|name| !selected.contains(&name.checksum()));
-        self.notify(left.map(|name| format!("{name} was dropped, renamed or attached; its copies keep their rows")));
+        self.context
+            .control
+            .warn(left.map(|name| format!("{name} was dropped, renamed or attached; its copies keep their rows")));
         let trusted = earlier.into_iter().filter(|(_, captured)| captured.is_trusted());
         self.leaving.extend(trusted.map(|(oid, captured)| (oid, (captured, self.lsn))));
         self.context.control.set_problems("refused", catalog.refusals.into_iter().map(|refusal| refusal.reason));
@@ -308,31 +311,19 @@ impl Watch {
         )))
     }
 
-    /// Makes the tables that `requests` name due for a snapshot. A request that begins with `?` is a sink's own, and does
-    /// not override the option to take none.
-    pub(super) fn request_snapshots(&mut self, requests: &[String]) {
-        let mut unknown = Vec::new();
-        for request in requests {
-            let request = match request.strip_prefix('?') {
-                Some(_) if self.options.snapshot == Snapshot::Never => continue,
-                own => own.unwrap_or(request),
-            };
-            let selector = Selector::parse(request).ok();
-            let matches = |name| request.trim() == "*" || selector.as_ref().is_some_and(|it| it.matches(name));
+    /// Makes the tables that `requests` name due for a snapshot. Returns the names that match no table.
+    pub(super) fn request_snapshots(&mut self, requests: &[SnapshotRequest]) -> Vec<String> {
+        let (mut unknown, takes_snapshots) = (Vec::new(), self.options.snapshot == Snapshot::Initial);
+        for SnapshotRequest { table, .. } in requests.iter().filter(|it| takes_snapshots || !it.is_automatic) {
+            let selector = Selector::parse(table).ok();
+            let matches = |name| table.trim() == "*" || selector.as_ref().is_some_and(|it| it.matches(name));
             let oids =
                 Vec::from_iter(self.tables().map(|it| &it.table).filter(|it| matches(&it.name)).map(|it| it.oid));
-            unknown
-                .extend(oids.is_empty().then(|| format!("cannot take a snapshot of {request}, which is not captured")));
+            unknown.extend(oids.is_empty().then(|| table.clone()));
             oids.into_iter().for_each(|oid| self.change(oid, Captured::request));
         }
-        self.notify(unknown);
         self.report();
-    }
-
-    /// Raises alerts about events that need no action, and so do not stay in the status.
-    fn notify(&self, events: impl IntoIterator<Item = String>) {
-        self.context.control.set_problems("event", events);
-        self.context.control.set_problems("event", []);
+        unknown
     }
 
     /// Shows in the status which tables the log does not have exactly.

@@ -36,7 +36,7 @@ impl Pipelines {
     ) -> Result<Self, Failure> {
         let reporter = Reporter::spawn(is_json)?;
         let abandoned = find_abandoned(broker, &definitions);
-        let requests = Requests::new(dir, &definitions);
+        let requests = Requests::new(dir);
         let mut running = Vec::new();
         for definition in definitions {
             let name = definition.name.clone();

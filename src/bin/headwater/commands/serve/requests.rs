@@ -1,6 +1,6 @@
 //! Carries out the requests that `headwater pipelines` leaves in the data directory.
 
-use std::collections::{HashMap, HashSet};
+use std::collections::HashMap;
 use std::path::{Path, PathBuf};
 use std::thread::{self, JoinHandle};
 use std::time::Duration;
@@ -9,7 +9,7 @@ use headwater::connect::verify::wait_until_delivered;
 use headwater::connect::{ConnectorError, Pipeline, PipelineState};
 
 use crate::exit::{escape_control_chars, print_stderr};
-use crate::pipeline_file::Definition;
+
 use crate::request_file::{self, Request, RequestFile};
 
 /// How long an answer waits for the sender of its request.
@@ -28,15 +28,13 @@ enum Progress {
 /// The requests whose files exist.
 pub(super) struct Requests {
     dir: PathBuf,
-    /// The names of the sources that capture tables.
-    table_sources: HashSet<String>,
+
     known: HashMap<RequestFile, Progress>,
 }
 
 impl Requests {
-    pub(super) fn new(dir: &Path, definitions: &[Definition]) -> Self {
-        let table_sources = definitions.iter().filter(|it| it.source_tables().is_some()).map(|it| it.name.clone());
-        Self { dir: dir.into(), table_sources: table_sources.collect(), known: HashMap::new() }
+    pub(super) fn new(dir: &Path) -> Self {
+        Self { dir: dir.into(), known: HashMap::new() }
     }
 
     /// Starts new requests, and answers those that are done. It does not wait for a pipeline.
@@ -79,9 +77,6 @@ impl Requests {
         match request {
             Request::Snapshot { source, tables } => {
                 let pipeline = find(&source)?;
-                if !self.table_sources.contains(&source) {
-                    return Err(request_file::takes_no_snapshots(&source));
-                }
                 match tables.iter().try_for_each(|table| pipeline.snapshot(table)) {
                     Err(_) if pipeline.status().state == PipelineState::Failed => Ok(Progress::Idle),
                     requested => requested.map(|()| Progress::Snapshot(pipeline, tables)),
