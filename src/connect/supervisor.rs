@@ -130,7 +130,7 @@ impl<T: Task> Supervisor<T> {
 
     /// Discards the size that the source has last reported, and has it measured during this outage and all later ones.
     ///
-    /// The probe gets a thread that nobody waits for, because it may block on a server that is down. That thread holds
+    /// The probe gets a detached thread, because it may block on a server that is down. That thread holds
     /// nothing of the broker.
     fn probe_retention(&mut self) {
         if self.is_probing {

@@ -210,7 +210,7 @@ pub enum Alert {
     PipelineWarning {
         /// The pipeline's name.
         pipeline: String,
-        /// What is wrong, and what to do.
+        /// The problem and its remedy.
         reason: String,
     },
     /// A pipeline that was retrying has made progress, or its last warning has ended.

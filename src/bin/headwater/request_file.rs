@@ -112,7 +112,7 @@ impl RequestFile {
     }
 }
 
-/// Deletes the answers that nobody has collected within `age`.
+/// Deletes the answers that were not collected within `age`.
 pub(crate) fn remove_old_answers(dir: &Path, age: Duration) {
     for path in RequestFile::with_prefix(dir, ANSWER_PREFIX).iter().map(|file| file.path(ANSWER_PREFIX)) {
         let written = path.metadata().and_then(|metadata| metadata.modified());
@@ -130,7 +130,7 @@ pub(crate) fn withdraw_snapshots(dir: &Path, name: &str) {
 
 fn write_temporary(dir: &Path, object: &impl Serialize) -> io::Result<tempfile::NamedTempFile> {
     let mut file = tempfile::Builder::new().prefix("pipeline-temporary.").rand_bytes(12).tempfile_in(dir)?;
-    // The other process may be another user's. The directory's permissions decide who can reach the file.
+    // The other process may be another user's. The directory's permissions control access to the file.
     #[cfg(unix)]
     file.as_file().set_permissions(std::os::unix::fs::PermissionsExt::from_mode(0o644))?;
     file.write_all(&serde_json::to_vec(object)?)?;

@@ -1,4 +1,4 @@
-//! What a sink remembers about a target table, in its row of `headwater_tables`.
+//! A sink's state for a target table, in its row of `headwater_tables`.
 //!
 //! The row is committed together with the table's rows. Its `columns` is the last `hw-columns` header that the table has
 //! followed, with one more field, `state`. A row without that field has the default state, which is a complete copy.

@@ -1,4 +1,4 @@
-//! What the SQL sinks share: records parsed into rows and change events, the quoting of names, and the rules by which
+//! The SQL sinks' shared code: records parsed into rows and change events, the quoting of names, and the rules by which
 //! events reach their tables.
 //!
 //! The parsers borrow from the record. Each returns the reason for a bad record as its error, ready for

@@ -30,11 +30,11 @@ struct Route<T> {
     header: Vec<u8>,
     /// Whether the last event was a dead letter.
     is_replay: bool,
-    /// What happens to events like the last one. With `None`, the next one must find out.
+    /// The handling of events like the last one. With `None`, the next one must find out.
     handling: Option<Handling>,
 }
 
-/// What happens to the inserts, updates and deletes of a table.
+/// The handling of the inserts, updates and deletes of a table.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Handling {
     Apply,

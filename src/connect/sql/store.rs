@@ -1,4 +1,4 @@
-//! What the router needs from a target database. The SQL text and the types are the database's own.
+//! The router's interface to a target database. The SQL text and the types are the database's own.
 
 use crate::connect::error::ConnectorError;
 use crate::connect::position::SinkOffset;
@@ -63,7 +63,7 @@ pub(crate) struct Rebuild<'a> {
 
 /// A target database. After an error other than a bad record, the sink rolls back and drops its router.
 pub(crate) trait Store {
-    /// What the sink has read of a table, which may not exist.
+    /// The definition of a table, which may not exist.
     type Table;
 
     /// Returns a source table as `headwater_tables` has it.

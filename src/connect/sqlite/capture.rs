@@ -24,7 +24,7 @@ use crate::connect::sqlite::syntax::tokenize;
 use crate::connect::sqlite::triggers::Statements;
 use crate::platform::time::Deadline;
 
-/// What sinks need when a table gets new triggers.
+/// The events that sinks need when a table gets new triggers.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum Resend {
     Nothing,

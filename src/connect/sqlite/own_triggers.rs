@@ -14,7 +14,7 @@ struct Trigger {
     sql: String,
 }
 
-/// What the application's AFTER triggers can do before the capturing triggers run.
+/// The writes that the application's AFTER triggers can make before the capturing triggers run.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub(super) enum Interference {
     None,

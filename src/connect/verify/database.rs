@@ -1,4 +1,4 @@
-//! What a comparison needs from the database of a source and from that of a sink.
+//! A comparison's interface to the databases of a source and a sink.
 
 use std::fmt;
 use std::sync::Arc;

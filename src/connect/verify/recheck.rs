@@ -37,7 +37,7 @@ impl Checksum {
     }
 }
 
-/// What both sides have for one key or one group of rows.
+/// The versions that both sides have for one key or one group of rows.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub(super) struct Reading {
     pub(super) source: Checksum,

@@ -1,4 +1,4 @@
-//! What both SQL sinks do with change events. The events are written by hand, and each test runs against both targets.
+//! Change events in both SQL sinks. The events are written by hand, and each test runs against both targets.
 
 /// Declares tests that take a [`Rig`], once for SQLite and once for PostgreSQL.
 macro_rules! for_both_sinks {

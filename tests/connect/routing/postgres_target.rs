@@ -1,4 +1,4 @@
-//! What only a PostgreSQL target has: an identity of its own, triggers, rules, and types that round.
+//! The features that only a PostgreSQL target has: an identity of its own, triggers, rules, and types that round.
 
 use std::time::SystemTime;
 

@@ -7,7 +7,7 @@ const SECOND_DIGITS: usize = 6;
 /// The bits of an interval's modifier for years, months, days, hours, minutes and seconds.
 const INTERVAL_FIELD_BITS: [u32; 6] = [2, 1, 3, 10, 11, 12];
 
-/// What a type keeps of a value.
+/// The precision with which a type stores a value.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(in crate::connect::postgres) enum Precision {
     /// This many digits after the decimal point.

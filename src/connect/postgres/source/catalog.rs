@@ -64,7 +64,7 @@ struct Class {
     locks: u64,
 }
 
-/// What every table's checks need.
+/// The facts about the session and the publication that each table is checked against.
 struct Reader<'a> {
     version: u32,
     database: String,

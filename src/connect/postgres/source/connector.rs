@@ -30,6 +30,17 @@ use crate::connect::source::{RetentionProbe, Source};
 /// The server keeps WAL for the slot while the pipeline is stopped or has failed.
 /// [Drop](crate::connect::SourceBuilder::drop_pipeline) a pipeline that you no longer need.
 ///
+/// ```no_run
+/// use headwater::connect::Secret;
+/// use headwater::connect::postgres::{PostgresConfig, PostgresSource};
+///
+/// let broker = headwater::Broker::open("data")?;
+/// let config = PostgresConfig::new("postgres://cdc@127.0.0.1/shop").password(Secret::env("CDC_PASSWORD"));
+/// let source = PostgresSource::new(config).tables(["public.orders", "public.customers"]);
+/// let pipeline = broker.source("shop", source).start()?;
+/// # Ok::<(), Box<dyn std::error::Error>>(())
+/// ```
+///
 /// # Migrations
 /// PostgreSQL publishes no DDL, so the source reads the catalog once a second while transactions commit, or as seldom as
 /// every ten seconds if that is slow. After a change of a table's content that sends no rows, it takes a new snapshot of
@@ -55,17 +66,6 @@ use crate::connect::source::{RetentionProbe, Source};
 /// # Failover
 /// On version 17 and later, standbys may synchronise the slot. The source continues on any server that has the slot and
 /// the last transaction in the log. It stops if that transaction was lost in a failover or a restore.
-///
-/// ```no_run
-/// use headwater::connect::Secret;
-/// use headwater::connect::postgres::{PostgresConfig, PostgresSource};
-///
-/// let broker = headwater::Broker::open("data")?;
-/// let config = PostgresConfig::new("postgres://cdc@127.0.0.1/shop").password(Secret::env("CDC_PASSWORD"));
-/// let source = PostgresSource::new(config).tables(["public.orders", "public.customers"]);
-/// let pipeline = broker.source("shop", source).start()?;
-/// # Ok::<(), Box<dyn std::error::Error>>(())
-/// ```
 pub struct PostgresSource {
     pub(in crate::connect::postgres) options: Options,
     /// The result of `open`, until the first poll, which can store checkpoints.

@@ -9,7 +9,7 @@ use std::sync::Arc;
 use crate::connect::postgres::source::options::Snapshot;
 use crate::connect::postgres::source::table::{Column, Fill, Member, Table, type_family};
 
-/// What has happened to a table between two reads of the catalog.
+/// The change of a table between two reads of the catalog.
 #[derive(Debug)]
 pub(super) enum Difference {
     /// The existing rows are the same, apart from these columns.

@@ -44,7 +44,7 @@ struct Column {
     is_excluded: bool,
 }
 
-/// What a [`Layout`] is made from.
+/// The columns and flags from which a [`Layout`] is built.
 pub(super) struct Shape<'a> {
     pub(super) table: &'a TableName,
     /// The columns of the rows that the server sends.

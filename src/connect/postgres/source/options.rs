@@ -17,7 +17,7 @@ pub enum Snapshot {
     #[default]
     Initial,
     /// Capture only changes. A migration that changes a table's content raises a warning. A table is copied only on
-    /// request, or if it is new and is captured through its schema or its parent.
+    /// request, or if it is created while the pipeline exists.
     Never,
 }
 

@@ -25,7 +25,7 @@ pub(super) struct Relation {
     prepared: Option<Prepared>,
 }
 
-/// What the stream needs for each change of a table.
+/// The state with which the stream encodes the changes of a table.
 pub(super) struct Prepared {
     pub(super) layout: Layout,
     pub(super) has_uniform_identity: bool,

@@ -127,7 +127,7 @@ impl Session {
     fn read_snapshot(&mut self, out: &mut Emitter<'_>, wait: Duration) -> Result<Option<Checkpoint>, ConnectorError> {
         if matches!(&self.snapshot, Snapshots::Imported(reader) if !reader.is_reading()) {
             self.commit(out)?;
-            // Before the minor releases of May 2025, a stream that was running when a table was published could go on
+            // In older minor releases of PostgreSQL, a stream that was running when a table was published could go on
             // leaving it out. A new stream is safe.
             if self
                 .watch
@@ -189,7 +189,7 @@ impl Session {
         let (progress, generation) = &mut self.progress;
         let before = (progress.lsn, progress.anchor, *generation);
         if let Some(stream) = &self.stream {
-            // A new transaction takes the LSN back if the server has written that part of the WAL anew.
+            // A new transaction takes the LSN back if the server has overwritten that part of the WAL.
             progress.lsn = if stream.anchor == progress.anchor { progress.lsn.max(stream.lsn) } else { stream.lsn };
             progress.anchor = stream.anchor;
             self.watch.reached(stream.lsn);

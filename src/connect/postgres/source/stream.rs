@@ -43,7 +43,7 @@ pub(super) struct Stream {
     /// The LSN of the last durable checkpoint.
     durable: Lsn,
     /// The anchor at the start, and the commit LSN of the first transaction after it. After a failover, a checkpoint
-    /// with that anchor may have a higher LSN, in a part of the WAL that this server has written anew.
+    /// with that anchor may have a higher LSN, in a part of the WAL that this server has overwritten.
     start: (Anchor, Lsn),
     /// The messages since a poll last ended between two transactions.
     messages: usize,
@@ -108,7 +108,7 @@ impl Stream {
             }
             None => connection.start_copy(&command)?,
         }
-        // Only now can nobody else move the slot.
+        // Until now, another session could have moved the slot.
         let confirmed = Slot::read_intact(&mut watch.sql, progress)?.confirmed;
         let uncovered = out.stored_position(0).map(|at| Lsn((at >> 64) as u64));
         let history = History::expect(progress, uncovered, (server, end), confirmed, is_standby)?;

@@ -94,7 +94,7 @@ pub(super) struct Column {
     pub(super) fill: Fill,
 }
 
-/// What the catalog has for the rows that are older than a column.
+/// The catalog's value for the rows that are older than a column.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(super) enum Fill {
     Null,
@@ -103,7 +103,7 @@ pub(super) enum Fill {
     Mixed,
 }
 
-/// What decides the text form of a type that is not built in.
+/// The definitions that decide the text form of a type that is not built in.
 #[derive(Clone, Debug, Default)]
 pub(super) struct UserType {
     /// The type under a domain, or zero.

@@ -1,4 +1,4 @@
-//! What the sink does to one table while it applies rows: it creates the table with its real columns, and removes the
+//! Changes of one table while the sink applies rows. The sink creates the table with its real columns, and removes the
 //! definitions that are in a row's way. All of it runs in the sink's transaction, and takes the table's quoted name.
 
 use std::fmt::Display;

@@ -32,7 +32,7 @@ pub(crate) struct SnapshotOptions {
     directory: Directory,
 }
 
-/// What has become of a request that was not refused.
+/// The state of a request that was not refused.
 pub(super) struct Outcome {
     /// `accepted` if the source has it in its checkpoint, and otherwise `queued`.
     pub(super) request: &'static str,

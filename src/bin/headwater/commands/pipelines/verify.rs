@@ -50,7 +50,7 @@ struct VerifyRow<'a> {
     source: &'a str,
     #[serde(flatten)]
     report: TableReport,
-    /// What has become of the request for a snapshot.
+    /// The state of the request for a snapshot.
     repair: Option<&'static str>,
 }
 
