@@ -95,7 +95,9 @@ class KillTest:
             {LEDGER}; {APPLIED};
             CREATE FUNCTION note() RETURNS trigger LANGUAGE plpgsql SET search_path = public
                 AS 'BEGIN {COUNT}; RETURN NULL; END';
-            CREATE TRIGGER note AFTER INSERT OR UPDATE ON ledger FOR EACH ROW EXECUTE FUNCTION note()""")
+            CREATE TRIGGER note AFTER INSERT OR UPDATE ON ledger FOR EACH ROW EXECUTE FUNCTION note();
+            -- The sink writes as a replica, for which an ordinary trigger does not fire.
+            ALTER TABLE ledger ENABLE ALWAYS TRIGGER note""")
         self.sqlite = Copy("SQLite", lambda: sqlite3.connect(root / "copy.sqlite"))
         with contextlib.closing(self.sqlite.connect()) as connection:
             connection.executescript(f"""
