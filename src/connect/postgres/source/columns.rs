@@ -28,9 +28,10 @@ pub(super) fn read(
     tables: impl IntoIterator<Item = u32>,
     partitions: &HashMap<u32, u32>,
 ) -> Result<HashMap<u32, Vec<Attribute>>, ConnectorError> {
+    // The privilege is NULL for a column that was dropped after this transaction began.
     let rows = sql.query(&format!(
         "SELECT attrelid, attnum, attname, atttypid, atttypmod, xmin, attisdropped, attgenerated,
-             has_column_privilege(attrelid, attnum, 'SELECT'), atthasmissing, array_to_string(attmissingval, '')
+             has_column_privilege(attrelid, attnum, 'SELECT') IS NOT FALSE, atthasmissing, array_to_string(attmissingval, '')
          FROM pg_attribute WHERE attrelid IN (SELECT unnest({})) AND attnum > 0 ORDER BY attrelid, attnum",
         oid_array(tables)
     ))?;
