@@ -435,7 +435,8 @@ fn postgres_schemas_heirs_excluded_columns_and_tables_without_a_key_are_compared
          CREATE SCHEMA other; CREATE TABLE other.child (v int, PRIMARY KEY (id)) INHERITS (parent);
          INSERT INTO other.child VALUES (1, 's', 1), (2, 's', 2);
          CREATE TABLE log (n int, v text); ALTER TABLE log REPLICA IDENTITY FULL;
-         INSERT INTO log VALUES (1, 'a'), (1, 'a'), (2, NULL), (3, 'hot')",
+         INSERT INTO log VALUES (1, 'a'), (1, 'a'), (2, NULL), (3, 'hot');
+         CREATE TABLE headwater_definitions (name text PRIMARY KEY)",
     );
     let captured = PostgresSource::new(source.config()).tables(["public.*"]).exclude_columns(["parent.secret"]);
     let copying = Copying::start(captured);

@@ -15,7 +15,8 @@ use crate::connect::postgres::source::row::{Fields, single};
 use crate::connect::postgres::source::table::{Key, Member, Table};
 
 /// The tables in which a sink keeps its state. `schema.*` leaves them out, so that a copy can be the next source.
-const SINK_TABLES: [&str; 3] = ["headwater_offsets", "headwater_tables", "headwater_definitions"];
+pub(in crate::connect::postgres) const SINK_TABLES: [&str; 3] =
+    ["headwater_offsets", "headwater_tables", "headwater_definitions"];
 /// The built-in types whose text form, as a literal, compares with the column as the index does.
 const ORDERED_TYPES: [u32; 20] =
     [16, 17, 19, 20, 21, 23, 25, 26, 700, 701, 829, 869, 1042, 1043, 1082, 1083, 1114, 1184, 1700, 2950];
@@ -391,8 +392,8 @@ fn read_classes(sql: &mut Connection, selectors: &[Selector]) -> Result<BTreeMap
             (SELECT json_agg(attname ORDER BY place) FROM unnest(indkey::int2[]) WITH ORDINALITY AS k(number, place)
              JOIN pg_attribute ON attrelid = c.oid AND attnum = number WHERE place <= indnkeyatts),
             (SELECT min(oid) FROM pg_constraint WHERE conrelid = c.oid AND conindid = indexrelid AND contype IN ('p', 'u')),
-            indisunique AND NOT indisexclusion, pg_has_role(relowner, 'USAGE'), has_schema_privilege(relnamespace, 'USAGE'),
-            relrowsecurity AND row_security_active(c.oid), has_table_privilege(c.oid, 'SELECT'),
+            indisunique AND NOT indisexclusion, pg_has_role(relowner, 'USAGE'), has_schema_privilege(relnamespace, 'USAGE') IS NOT FALSE,
+            relrowsecurity AND row_security_active(c.oid), has_table_privilege(c.oid, 'SELECT') IS NOT FALSE,
             (SELECT count(*) + 1 FROM pg_index WHERE indrelid = c.oid)
         FROM tree JOIN pg_class c USING (oid) JOIN pg_namespace n ON n.oid = relnamespace
         LEFT JOIN pg_type t ON t.oid = reltype

@@ -14,7 +14,8 @@ use crate::connect::postgres::source::pgoutput::Lsn;
 use crate::connect::postgres::source::row::{Fields, single};
 
 /// The end of the WAL that a slot can deliver, on a primary or a standby.
-const WAL_END: &str = "CASE WHEN pg_is_in_recovery() THEN pg_last_wal_replay_lsn() ELSE pg_current_wal_flush_lsn() END";
+pub(in crate::connect::postgres) const WAL_END: &str =
+    "CASE WHEN pg_is_in_recovery() THEN pg_last_wal_replay_lsn() ELSE pg_current_wal_flush_lsn() END";
 
 /// How long the creation of a slot may take before the status says what it waits for.
 pub(super) const SLOW_CREATION: Duration = Duration::from_secs(20);

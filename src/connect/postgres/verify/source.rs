@@ -7,8 +7,10 @@ use std::time::Duration;
 use crate::connect::error::ConnectorError;
 use crate::connect::postgres::connection::{Connection, texts};
 use crate::connect::postgres::source::PostgresSource;
+use crate::connect::postgres::source::catalog::SINK_TABLES;
 use crate::connect::postgres::source::names::{Selector, TableName};
 use crate::connect::postgres::source::options::Options;
+use crate::connect::postgres::source::slot::WAL_END;
 use crate::connect::postgres::verify::column::Column;
 use crate::connect::postgres::verify::relation::{Fields, Relation, STEP_ROWS, connect, list, stream};
 use crate::connect::verify::database::{
@@ -24,12 +26,12 @@ const STEP_PAGES: u64 = 1024;
 const PAGE_RANGES_VERSION: u32 = 14;
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
-/// Lists the table `$2` of the schema `$1`, or all its tables if `$2` is empty, and those that inherit from them.
+/// Lists the table `$2` of the schema `$1`, or all its tables but `$3` if `$2` is empty, and those that inherit from them.
 const TABLES: &str = "\
     WITH RECURSIVE tree (oid) AS ( \
         SELECT c.oid FROM pg_class c JOIN pg_namespace n ON n.oid = relnamespace WHERE nspname = $1::text \
             AND relkind IN ('r', 'p') AND CASE $2::text WHEN '' THEN NOT relispartition AND relpersistence <> 't' \
-            AND relname NOT IN ('headwater_offsets', 'headwater_tables') ELSE relname = $2::text END \
+            AND relname <> ALL (string_to_array($3::text, ',')) ELSE relname = $2::text END \
         UNION SELECT c.oid FROM tree JOIN pg_inherits ON inhparent = tree.oid \
             JOIN pg_class c ON c.oid = inhrelid AND NOT relispartition AND relpersistence <> 't') \
     SELECT nspname, relname FROM tree JOIN pg_class USING (oid) JOIN pg_namespace n ON n.oid = relnamespace ORDER BY 1, 2";
@@ -115,11 +117,11 @@ impl Original {
 
 impl SourceDatabase for Original {
     fn tables(&mut self) -> Result<Vec<Table>> {
-        let (mut tables, mut seen) = (Vec::new(), HashSet::new());
+        let (mut tables, mut seen, ignored) = (Vec::new(), HashSet::new(), SINK_TABLES.join(","));
         for selector in self.options.selectors()? {
             let (rows, listed) = match selector {
-                Selector::Schema(schema) => (self.sql.query_with(TABLES, &[&schema, ""])?, None),
-                Selector::Table(name) => (self.sql.query_with(TABLES, &[&name.schema, &name.table])?, Some(name)),
+                Selector::Schema(schema) => (self.sql.query_with(TABLES, &[&schema, "", &ignored])?, None),
+                Selector::Table(name) => (self.sql.query_with(TABLES, &[&name.schema, &name.table, ""])?, Some(name)),
             };
             let found = rows.into_iter().map(texts).map(|[schema, table]| TableName { schema, table });
             // A listed table that does not exist is reported too.
@@ -156,9 +158,7 @@ impl SourceDatabase for Original {
         let query = "SELECT setting FROM pg_settings WHERE name = 'wal_writer_delay'";
         let [delay] = texts(sql.query(query)?.pop().unwrap_or_default());
         pause(3 * Duration::from_millis(delay.parse::<u32>().unwrap_or(0).into()))?;
-        let query =
-            "SELECT CASE WHEN pg_is_in_recovery() THEN pg_last_wal_replay_lsn() ELSE pg_current_wal_flush_lsn() END";
-        let [lsn] = texts(sql.query(query)?.pop().unwrap_or_default());
+        let [lsn] = texts(sql.query(&format!("SELECT {WAL_END}"))?.pop().unwrap_or_default());
         let query = "SELECT FROM pg_replication_slots WHERE slot_name = $1 AND confirmed_flush_lsn >= $2::pg_lsn";
         while sql.query_with(query, &[slot, &lsn])?.is_empty() {
             pause(POLL_INTERVAL)?;
