@@ -90,6 +90,8 @@ pub(super) struct Rejects {
     writer: Mutex<Option<DeadLetterWriter>>,
     /// The record that stops the pipeline, with the message.
     stopped_by: Mutex<Option<(SinkOffset, String)>>,
+    /// The records that have become dead letters since the sink last took them, if it has ever done so.
+    rejected: Mutex<Option<Vec<SinkOffset>>>,
 }
 
 struct DeadLetterWriter {
@@ -103,7 +105,14 @@ struct DeadLetterWriter {
 impl Rejects {
     pub(super) fn new(broker: &Broker, control: &Arc<Control>, policy: &OnBadRecord) -> Self {
         let (broker, control, policy) = (broker.clone(), Arc::clone(control), policy.clone());
-        Self { broker, control, policy, writer: Mutex::default(), stopped_by: Mutex::default() }
+        Self {
+            broker,
+            control,
+            policy,
+            writer: Mutex::default(),
+            stopped_by: Mutex::default(),
+            rejected: Mutex::default(),
+        }
     }
 
     pub(super) fn policy(&self) -> &OnBadRecord {
@@ -113,6 +122,12 @@ impl Rejects {
     /// Returns and forgets the record that was last rejected without a dead-letter topic.
     pub(super) fn take_stopped_by(&self) -> Option<(SinkOffset, String)> {
         self.stopped_by.lock().take()
+    }
+
+    /// Returns the positions of the records that have become dead letters since the last call.
+    #[cfg(any(feature = "postgres", feature = "sqlite"))]
+    pub(super) fn take_rejected(&self) -> Vec<SinkOffset> {
+        self.rejected.lock().replace(Vec::new()).unwrap_or_default()
     }
 
     /// Returns the error that stops the pipeline at `position` under any policy, after it has delivered the records before.
@@ -151,11 +166,12 @@ impl Rejects {
             self.control.wrote_dead_letter(dead, shorten(reason));
         }
         *writer = Some(open);
+        self.rejected.lock().iter_mut().for_each(|rejected| rejected.push(position.clone()));
         Ok(())
     }
 
     /// Reads the record at `position` as it is stored.
-    fn read(&self, position: &SinkOffset) -> Result<OwnedRecord, ConnectorError> {
+    pub(super) fn read(&self, position: &SinkOffset) -> Result<OwnedRecord, ConnectorError> {
         let topic = open_by_id(&self.broker, position.topic.as_str(), position.topic_id)?;
         let mut found = None;
         let offsets = position.offset..position.offset + 1;

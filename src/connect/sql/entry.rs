@@ -28,7 +28,7 @@ pub(crate) struct Entry {
 #[derive(Clone, PartialEq, Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub(crate) struct State {
-    /// The sink pipeline that last wrote the table. It is empty in a row that had no state.
+    /// The sink pipeline that writes the table. It is empty if none does any more, and in a row that had no state.
     pub(crate) pipeline: String,
     pub(super) topic: String,
     /// The topic's ID. Another broker can have a topic and pipelines of the same names.
@@ -81,6 +81,15 @@ pub(super) enum Gap {
     EarlierMigration,
     /// The sink has left out records of the table's topic.
     SkippedRecords,
+    /// Compaction has removed records before the sink read them. The last record of a key lacks the old key of an earlier
+    /// update, unchanged values and the `fill` of new columns.
+    Compacted,
+    /// The table has no key, and a reset has made the sink apply its changes again.
+    Repeated,
+    /// Someone else has dropped one of the source's columns.
+    DroppedColumn,
+    /// A change has become a dead letter. The same row would fail in a snapshot, so the sink requests none.
+    Rejected,
 }
 
 /// The event from which a table's events are skipped.
@@ -145,6 +154,12 @@ impl State {
         (self.gap, self.is_requested) = (Some(gap), false);
     }
 
+    /// Returns whether the event at `at` precedes the table's last `t`.
+    pub(super) fn is_truncated_since(&self, at: &SinkOffset) -> bool {
+        let is_later = |(partition, offset)| partition == at.partition && offset > at.offset;
+        self.topic_id == at.topic_id.to_string() && self.truncated_at.is_some_and(is_later)
+    }
+
     /// Returns whether the `hw-origin` header of a dead letter names a position before the table's last `t`.
     pub(super) fn is_truncated_after(&self, origin: &[u8]) -> bool {
         let Some((partition, truncation)) = self.truncated_at else { return false };
@@ -153,15 +168,18 @@ impl State {
         offset.is_some_and(|offset: Offset| offset < truncation)
     }
 
-    /// Compares the table's ID with the known one. Returns `true` if the table has been dropped, or replaced by another.
-    pub(super) fn notice_drop(&mut self, id: Option<&str>) -> bool {
+    /// Compares the table's ID with the known one. Returns whether the state has changed.
+    pub(super) fn note_table_id(&mut self, id: Option<&str>) -> bool {
+        let has_changed = self.table_id.as_deref().is_some_and(|known| id != Some(known));
         let is_dropped = self.table_id.as_deref().is_some_and(|known| {
             let is_same_database = |id: &str| id.split('/').next() == known.split('/').next();
             id.is_none_or(|id| id != known && is_same_database(id))
         });
         if is_dropped {
             (self.table_id, self.is_created, self.gap, self.is_requested) = (None, false, Some(Gap::Dropped), false);
+        } else if has_changed {
+            self.table_id = id.map(String::from);
         }
-        is_dropped
+        has_changed
     }
 }

@@ -2,6 +2,8 @@
 
 use std::borrow::Cow;
 
+use serde_json::value::RawValue;
+
 use crate::connect::sink::SinkRecord;
 use crate::connect::sql::columns::COLUMNS_HEADER;
 use crate::connect::sql::row::{Name, Row, Value, parse_object};
@@ -50,6 +52,8 @@ pub(crate) struct ChangeEvent<'a> {
     pub(crate) after: Row<'a>,
     /// The columns that keep their old values.
     pub(crate) unchanged: Vec<Cow<'a, str>>,
+    /// The schema and name of each table that inherits from this one, if the event is the `t` of a snapshot.
+    pub(super) heirs: Option<Vec<(String, String)>>,
 }
 
 #[derive(serde::Deserialize)]
@@ -60,6 +64,7 @@ struct Envelope<'a> {
     source: Option<Origin<'a>>,
     op: Option<Name<'a>>,
     unchanged: Option<Vec<Name<'a>>>,
+    heirs: Option<Vec<(String, String)>>,
     /// The event itself, if Kafka Connect has wrapped it with its schema.
     payload: Option<Box<Envelope<'a>>>,
 }
@@ -71,6 +76,7 @@ struct Origin<'a> {
     db: Option<Name<'a>>,
     schema: Option<Name<'a>>,
     table: Option<Name<'a>>,
+    snapshot: Option<&'a RawValue>,
 }
 
 impl<'a> ChangeEvent<'a> {
@@ -93,14 +99,14 @@ impl<'a> ChangeEvent<'a> {
         Ok(Some(event))
     }
 
-    fn from_json(value: &'a [u8]) -> Result<Self, String> {
+    pub(super) fn from_json(value: &'a [u8]) -> Result<Self, String> {
         let envelope = match parse_object(value)? {
             Envelope { op: None, payload: Some(payload), .. } => *payload,
             envelope => envelope,
         };
         let Name(code) = envelope.op.ok_or("it has no `op`")?;
         let op = Op::from_code(&code).ok_or("its `op` is not one of r, c, u, d and t")?;
-        let Some(Origin { name, db, schema, table: Some(Name(table)) }) = envelope.source else {
+        let Some(Origin { name, db, schema, table: Some(Name(table)), snapshot }) = envelope.source else {
             return Err("it has no `source.table`".into());
         };
         let after = match op {
@@ -110,7 +116,9 @@ impl<'a> ChangeEvent<'a> {
         let [pipeline, db, schema] = [name, db, schema].map(|name| name.map_or(Cow::Borrowed(""), |name| name.0));
         let unchanged = envelope.unchanged.into_iter().flatten().map(|name| name.0).collect();
         let before = envelope.before.unwrap_or_default();
-        Ok(Self { op, is_snapshot_row: code == "r", pipeline, db, schema, table, before, after, unchanged })
+        let begins_snapshot = op == Op::Truncate && snapshot.is_some_and(|it| it.get() == r#""true""#);
+        let heirs = begins_snapshot.then(|| envelope.heirs.unwrap_or_default());
+        Ok(Self { op, is_snapshot_row: code == "r", pipeline, db, schema, table, before, after, unchanged, heirs })
     }
 }
 

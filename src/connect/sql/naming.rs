@@ -50,6 +50,16 @@ pub(super) fn second_origin(target: &str, owner: &str, origin: &str, source: &So
     ))
 }
 
+/// Returns the error for a table that a second pipeline captures. Servers that were cloned have the same identifiers.
+pub(super) fn second_pipeline(target: &str, owner: &str, pipeline: &str, source: &SourceTable) -> ConnectorError {
+    let name = rename_key(source);
+    ConnectorError::fatal(format!(
+        "the table {target} is a copy of {name} from the pipeline {owner:?}, so it cannot also copy that table from \
+         {pipeline:?}, which may read a clone of the server; give each source a sink of its own, and {name:?} another target \
+         there with `rename_table`, or, if {pipeline:?} replaces {owner:?}, delete the target's row from headwater_tables"
+    ))
+}
+
 /// Returns the most specific name by which a rename can refer to a table.
 fn rename_key(source: &SourceTable) -> String {
     let parts: Vec<_> = source.iter().rev().take_while(|part| !part.is_empty()).map(String::as_str).collect();

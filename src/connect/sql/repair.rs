@@ -10,7 +10,8 @@ use crate::connect::control::{Control, SnapshotRequest};
 use crate::connect::error::ConnectorError;
 use crate::connect::pipeline::find_running;
 use crate::connect::position::SinkOffset;
-use crate::connect::reader::open_by_id;
+use crate::connect::reader::{open_by_id, read_range};
+use crate::connect::sink::SinkRecord;
 use crate::connect::sql::entry::{Entry, Gap, Skip, State};
 use crate::connect::state::{PipelineStore, StoredPipeline};
 
@@ -24,11 +25,18 @@ type Request = (String, String);
 struct LateTopic {
     /// The end of each partition when the sink noticed that. Only a later snapshot can be the one of all tables.
     ends: Vec<Offset>,
-    /// Whether a source has accepted the request for that snapshot.
-    asked: bool,
+    /// The sources that have accepted the request for that snapshot.
+    asked: BTreeSet<String>,
     /// Whether the topic is no problem of its own, so that only its tables report their gaps.
     #[serde(default)]
     is_settled: bool,
+}
+
+/// The IDs of the topics in which a sink does not continue at the target's offsets.
+#[derive(Default)]
+pub(super) struct Jumps {
+    pub(super) forward: Vec<String>,
+    pub(super) back: Vec<String>,
 }
 
 /// The problems of one sink pipeline, and its requests for snapshots.
@@ -42,24 +50,25 @@ pub(super) struct Repairs {
 
 impl Repairs {
     /// Loads the late topics, and adds those in which the sink is about to leave out records. `stored` has the target's
-    /// offsets. Also returns the IDs of the latter topics, on each call until the target has offsets past those records.
-    pub(super) fn open(context: &Context, stored: &[SinkOffset]) -> Result<(Self, Vec<String>), ConnectorError> {
+    /// offsets. Each call returns the same jumps until the target has the new offsets.
+    pub(super) fn open(context: &Context, stored: &[SinkOffset]) -> Result<(Self, Jumps), ConnectorError> {
         let row = context.ownership.state();
         let mut late: BTreeMap<String, LateTopic> = serde_json::from_slice(&row.sink.saved).unwrap_or_default();
         let mut repairs = Self { context: context.clone(), late: late.clone(), sent: BTreeMap::new() };
         late.retain(|name, _| row.topics.contains_key(name));
         let stored: BTreeMap<_, _> = stored.iter().map(|at| ((at.topic_id, at.partition), at.offset)).collect();
-        let mut skipping = Vec::new();
+        let mut jumps = Jumps::default();
         for (name, &id) in &row.topics {
             let places = (id, 0)..=(id, u32::MAX);
             let (is_new, starts) = (stored.range(places.clone()).next().is_none(), row.sink.starts.range(places));
-            let is_reset = starts.clone().any(|(place, start)| {
-                row.sink.resets.contains(place) && stored.get(place).copied().unwrap_or(0) < *start
-            });
+            let resets = starts.clone().filter(|(place, _)| row.sink.resets.contains(place));
+            let mut resets = resets.map(|(place, start)| (stored.get(place).copied().unwrap_or(0), *start));
+            jumps.back.extend(resets.clone().any(|(from, to)| to < from).then(|| id.to_string()));
+            let is_reset = resets.any(|(from, to)| to > from);
             if !(is_reset || is_new && starts.clone().any(|(_, start)| *start > 0)) {
                 continue;
             }
-            skipping.push(id.to_string());
+            jumps.forward.push(id.to_string());
             if is_reset || !late.contains_key(name) {
                 let topic = open_by_id(context.ownership.broker(), name, id)?;
                 let logs = (0..topic.partition_count()).map(|partition| topic.offsets(partition));
@@ -70,16 +79,37 @@ impl Repairs {
                 };
                 let is_settled = !is_reset && starts.clone().all(is_chosen);
                 let ends = logs.iter().map(|log| log.end).collect();
-                late.insert(name.clone(), LateTopic { ends, asked: false, is_settled });
+                late.insert(name.clone(), LateTopic { ends, asked: BTreeSet::new(), is_settled });
             }
         }
         repairs.set_late(late)?;
-        Ok((repairs, skipping))
+        Ok((repairs, jumps))
     }
 
     /// Returns whether the sink has ever left out records of a topic.
     pub(super) fn has_skipped(&self, topic: &str) -> bool {
         self.late.contains_key(topic)
+    }
+
+    /// Returns whether a topic may have lost tables that the sink does not know yet.
+    pub(super) fn is_late(&self, topic: &str) -> bool {
+        self.late.get(topic).is_some_and(|topic| !topic.is_settled)
+    }
+
+    /// Returns whether compaction has removed the record before this one.
+    pub(super) fn follows_compacted(&self, record: &SinkRecord<'_>) -> Result<bool, ConnectorError> {
+        let topic = open_by_id(self.context.ownership.broker(), record.topic().as_str(), record.topic_id())?;
+        let (partition, offset) = (record.partition(), record.offset());
+        let mut is_removed = topic.config().cleanup_policy.compacts() && offset > topic.offsets(partition)?.start;
+        if is_removed {
+            read_range(&topic, partition, offset - 1..offset, |_| is_removed = false)?;
+        }
+        Ok(is_removed)
+    }
+
+    /// Returns whether the broker has a source pipeline of this name, running or not.
+    pub(super) fn has_source(&self, name: &str) -> Result<bool, ConnectorError> {
+        Ok(self.sources()?.contains_key(name))
     }
 
     /// Notes that a topic has dead letters. It is not expected to have whole tables.
@@ -106,7 +136,7 @@ impl Repairs {
 
     /// Returns whether the sink can ask for a snapshot of a table.
     pub(super) fn can_repair(&self, state: &State) -> Result<bool, ConnectorError> {
-        Ok(state.takes_snapshots && self.sources()?.contains_key(&state.source_pipeline))
+        Ok(state.takes_snapshots && self.has_source(&state.source_pipeline)?)
     }
 
     /// Notes that a snapshot of a table has begun, which answers the request for it.
@@ -136,7 +166,7 @@ impl Repairs {
         let pipeline = self.context.pipeline().to_owned();
         let unsettled = || self.late.iter().filter(|(_, topic)| !topic.is_settled);
         let sources = if wants_all_rows && unsettled().next().is_some() { self.sources()? } else { BTreeMap::new() };
-        let (mut late, mut for_topics, mut problems) = (self.late.clone(), BTreeMap::new(), Vec::new());
+        let (mut late, mut for_topics, mut problems) = (self.late.clone(), Vec::new(), Vec::new());
         for (name, topic) in unsettled() {
             let tables = entries.clone().map(|entry| &entry.state);
             let tables: Vec<_> = tables.filter(|it| it.pipeline == pipeline && it.topic == *name).collect();
@@ -150,15 +180,16 @@ impl Repairs {
             let writes_topic = |(source, row): &(&String, &StoredPipeline)| {
                 row.topics.contains_key(name) || tables.iter().any(|it| it.source_pipeline == **source)
             };
-            let source = sources.iter().find(writes_topic).filter(|_| !topic.asked);
+            let unasked = sources.iter().filter(writes_topic).filter(|(source, _)| !topic.asked.contains(*source));
+            let unasked = Vec::from_iter(unasked.map(|(source, _)| (name, (source.clone(), ALL_TABLES.to_owned()))));
             let is_later = |(partition, offset)| topic.ends.get(partition as usize).is_none_or(|end| offset >= *end);
             // The topic of a single table gets no snapshot if that table no longer exists.
             let has_begun = tables.iter().any(|it| it.truncated_at.is_some_and(is_later));
-            if source.is_none() && has_begun || topic.asked && tables.is_empty() {
+            if unasked.is_empty() && (has_begun || !topic.asked.is_empty() && tables.is_empty()) {
                 late.insert(name.clone(), LateTopic { is_settled: true, ..topic.clone() });
                 continue;
             }
-            for_topics.extend(source.map(|(source, _)| (name.clone(), (source.clone(), ALL_TABLES.to_owned()))));
+            for_topics.extend(unasked.into_iter().map(|(name, request)| (name.clone(), request)));
             problems.push(format!(
                 "records of the topic {name} were deleted or skipped before the sink had read them, so the copy may lack \
                  rows and whole tables; it needs a new snapshot of all tables"
@@ -166,16 +197,19 @@ impl Repairs {
         }
 
         let for_tables = entries.filter_map(|Entry { target, state, .. }| {
-            let is_wrong = state.skip.is_some() || wants_all_rows && state.gap().is_some();
+            let is_wrong =
+                state.skip.is_some() || wants_all_rows && state.gap().is_some_and(|gap| gap != Gap::Rejected);
             let is_needed = state.pipeline == pipeline && is_wrong || state.replayed_by.as_ref() == Some(&pipeline);
-            let own = || (state.source_pipeline.clone(), state.source_table.clone());
+            let is_all =
+                for_topics.iter().any(|(topic, (source, _))| (topic, source) == (&state.topic, &state.source_pipeline));
+            let table = if is_all { ALL_TABLES } else { &state.source_table };
             (is_needed && state.takes_snapshots && !state.is_stale && !state.is_requested)
-                .then(|| (target, for_topics.get(&state.topic).cloned().unwrap_or_else(own)))
+                .then(|| (target, (state.source_pipeline.clone(), table.to_owned())))
         });
         let for_tables: Vec<_> = for_tables.collect();
-        let accepted = self.send(for_topics.values().chain(for_tables.iter().map(|(_, request)| request)).collect());
-        for (name, topic) in &mut late {
-            topic.asked |= for_topics.get(name).is_some_and(|request| accepted.contains(request));
+        let accepted = self.send(for_topics.iter().map(|it| &it.1).chain(for_tables.iter().map(|it| &it.1)).collect());
+        for (name, (source, _)) in for_topics.iter().filter(|(_, request)| accepted.contains(request)) {
+            late.entry(name.clone()).and_modify(|topic| _ = topic.asked.insert(source.clone()));
         }
         self.set_late(late)?;
         self.context.control.set_problems("topics", problems);
@@ -218,6 +252,10 @@ fn problem(Entry { target, state, .. }: &Entry) -> Option<String> {
             "may lack values, because its columns changed while the source did not watch them"
         }
         Some(Gap::SkippedRecords) => "may lack changes, because the sink has left out records of its topic",
+        Some(Gap::Compacted) => "may lack changes, because its topic was compacted before the sink had read it",
+        Some(Gap::Repeated) => "may have rows twice, because it has no key and the sink was reset to an earlier offset",
+        Some(Gap::DroppedColumn) => "lacks the old rows' values in a column that was dropped in the target",
+        Some(Gap::Rejected) => "lacks changes that have become dead letters",
         None if state.replayed_by.is_some() => {
             "may differ from its source, because replayed dead letters can be older than its rows"
         }
@@ -228,6 +266,7 @@ fn problem(Entry { target, state, .. }: &Entry) -> Option<String> {
             "; if the source sends none, make sure that the table is right, and delete its row from headwater_tables"
         }
         Some(Gap::Dropped) => "; if you do not want those rows, delete the table's row from headwater_tables",
+        Some(Gap::Rejected) => ", once the target accepts those rows",
         None if state.follows_replay => "; first change the sink that rejected the rows, so that it accepts them",
         _ => "",
     };

@@ -7,6 +7,7 @@
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 
 use crate::common::config::Start;
+use crate::common::types::{Offset, PartitionId, TopicId};
 use crate::connect::context::Context;
 use crate::connect::dead_letter::{ERROR_HEADER, ORIGIN_HEADER};
 use crate::connect::error::ConnectorError;
@@ -16,7 +17,7 @@ use crate::connect::sql::columns::{COLUMNS_HEADER, Columns};
 use crate::connect::sql::entry::{Entry, Gap, State};
 use crate::connect::sql::event::{ChangeEvent, Op, parse_key};
 use crate::connect::sql::identifier::Quoted;
-use crate::connect::sql::naming::{Renames, SourceTable, second_origin, shared_target};
+use crate::connect::sql::naming::{Renames, SourceTable, second_origin, second_pipeline, shared_target};
 use crate::connect::sql::repair::Repairs;
 use crate::connect::sql::reshape::{adopt, alter, key_obstacle, needs_rebuild, obstacle, rebuild};
 use crate::connect::sql::store::{Change, Problem, Refusal, Store};
@@ -28,6 +29,8 @@ struct Route<T> {
     entry: Entry,
     /// The last header, which the table may not have followed.
     header: Vec<u8>,
+    /// The topic of the last event.
+    topic: Option<TopicId>,
     /// Whether the last event was a dead letter.
     is_replay: bool,
     /// The handling of events like the last one. With `None`, the next one must find out.
@@ -51,6 +54,8 @@ pub(crate) struct Router<S: Store> {
     routes: Vec<Route<S::Table>>,
     indexes: HashMap<SourceTable, usize>,
     last_route: usize,
+    /// The position after the last record.
+    next: Option<(TopicId, PartitionId, Offset)>,
     registry: Registry,
 }
 
@@ -76,18 +81,25 @@ impl<S: Store> Router<S> {
         renames: Renames,
         stored: &[SinkOffset],
     ) -> Result<Self, ConnectorError> {
-        let (pipeline, (repairs, skipping)) = (context.pipeline().into(), Repairs::open(context, stored)?);
+        let (pipeline, (repairs, jumps)) = (context.pipeline().into(), Repairs::open(context, stored)?);
         let (entries, replayed) = Default::default();
         let mut registry =
             Registry { context: context.clone(), pipeline, renames, entries, has_changed: true, replayed, repairs };
         registry.reload(store)?;
-        let is_affected = |it: &&Entry| it.state.pipeline == registry.pipeline && skipping.contains(&it.state.topic_id);
-        for mut entry in registry.entries.values().filter(is_affected).cloned().collect::<Vec<_>>() {
-            entry.state.open_gap(Gap::SkippedRecords);
+        let gap = |Entry { columns, state, .. }: &Entry| match columns {
+            _ if jumps.forward.contains(&state.topic_id) => Some(Gap::SkippedRecords),
+            Some(columns) if columns.keyless && jumps.back.contains(&state.topic_id) => Some(Gap::Repeated),
+            _ => None,
+        };
+        let own = registry.entries.values().filter(|it| it.state.pipeline == registry.pipeline);
+        for (gap, mut entry) in Vec::from_iter(own.filter_map(|it| Some((gap(it)?, it.clone())))) {
+            entry.state.open_gap(gap);
             registry.save(store, &mut entry)?;
         }
+        // These belong to a transaction that was rolled back.
+        context.rejects.take_rejected();
         registry.report();
-        Ok(Self { routes: Vec::new(), indexes: HashMap::new(), last_route: 0, registry })
+        Ok(Self { routes: Vec::new(), indexes: HashMap::new(), last_route: 0, next: None, registry })
     }
 
     /// Forgets the tables' definitions, because someone else may have changed them.
@@ -98,6 +110,8 @@ impl<S: Store> Router<S> {
 
     /// Applies or skips the change event in `record`.
     pub(crate) fn write(&mut self, store: &mut S, record: &SinkRecord<'_>) -> Result<(), Problem> {
+        let position = (record.topic_id(), record.partition(), record.offset());
+        let follows_last = self.next.replace((position.0, position.1, position.2 + 1)) == Some(position);
         let Some(event) = ChangeEvent::parse(record)? else { return Ok(()) };
         let (mut header, mut is_replay) = (None, false);
         for found in record.headers() {
@@ -109,7 +123,8 @@ impl<S: Store> Router<S> {
         }
         let index = self.route(store, &event)?;
         let route = &self.routes[index];
-        let is_like_last = route.is_replay == is_replay && header.is_none_or(|header| header == route.header);
+        let is_like_last = (route.is_replay, route.topic) == (is_replay, Some(record.topic_id()))
+            && header.is_none_or(|header| header == route.header);
         // Before a row creates its table, the sink looks again whether a user has done so.
         let is_known = |handling: &Handling| match event.op {
             Op::Insert | Op::Update => route.entry.state.table_id.is_some() || *handling == Handling::Skip,
@@ -121,11 +136,20 @@ impl<S: Store> Router<S> {
             None => {
                 self.skip_refused(store)?;
                 let route = &mut self.routes[index];
-                (route.is_replay, route.handling) = (is_replay, None);
+                (route.is_replay, route.topic, route.handling) = (is_replay, Some(record.topic_id()), None);
                 self.registry.examine(store, route, record, &event)?
             }
         };
         let route = &mut self.routes[index];
+        // Debezium's events are made for compaction, and name no origin.
+        if !follows_last
+            && event.op != Op::Truncate
+            && route.entry.state.origin.is_some()
+            && route.entry.state.gap().is_none()
+            && self.registry.repairs.follows_compacted(record)?
+        {
+            self.registry.update(store, route, |state| state.open_gap(Gap::Compacted))?;
+        }
         match handling {
             Handling::Apply if event.op != Op::Truncate => self.registry.apply(store, route, record, &event),
             Handling::Apply | Handling::Skip => Ok(()),
@@ -151,6 +175,7 @@ impl<S: Store> Router<S> {
                         table,
                         entry,
                         header: Vec::new(),
+                        topic: None,
                         is_replay: false,
                         handling: None,
                     });
@@ -174,7 +199,8 @@ impl<S: Store> Router<S> {
     /// Writes what is pending. Call it before each commit.
     pub(crate) fn flush(&mut self, store: &mut S) -> Result<(), ConnectorError> {
         store.end_truncations()?;
-        self.skip_refused(store)
+        self.skip_refused(store)?;
+        self.registry.note_rejected(store)
     }
 
     /// Reports the tables' problems. Call it after each commit.
@@ -194,9 +220,9 @@ impl<S: Store> Router<S> {
         registry.repairs.report_definitions(store.warnings(&own)?);
         let ids = store.table_ids(&own.iter().map(|entry| &*entry.target).collect::<Vec<_>>())?;
         let own = own.into_iter().cloned().zip(ids);
-        let dropped: Vec<_> =
-            own.filter_map(|(mut it, id)| it.state.notice_drop(id.as_deref()).then_some(it)).collect();
-        dropped.into_iter().try_for_each(|mut entry| registry.save(store, &mut entry))?;
+        let changed =
+            Vec::from_iter(own.filter_map(|(mut it, id)| it.state.note_table_id(id.as_deref()).then_some(it)));
+        changed.into_iter().try_for_each(|mut entry| registry.save(store, &mut entry))?;
         for target in registry.repairs.request(registry.entries.values(), start == Start::Earliest)? {
             let mut entry = registry.entries[&target].clone();
             entry.state.is_requested = true;
@@ -255,6 +281,42 @@ impl Registry {
         route.entry = Self::claim(store, &route.entry)?;
         change(&mut route.entry.state);
         self.save(store, &mut route.entry)
+    }
+
+    /// Changes the state of the entries that `is_chosen` selects. Their routes see that when they are examined again.
+    fn update_all(
+        &mut self,
+        store: &mut impl Store,
+        is_chosen: impl Fn(&Entry) -> bool,
+        change: impl Fn(&mut State),
+    ) -> Result<(), ConnectorError> {
+        for known in Vec::from_iter(self.entries.values().filter(|entry| is_chosen(entry)).cloned()) {
+            let mut entry = Self::claim(store, &known)?;
+            change(&mut entry.state);
+            self.save(store, &mut entry)?;
+        }
+        Ok(())
+    }
+
+    /// Records a gap in each copy of which a change has become a dead letter, in the sink or in a transform. Events that
+    /// name no origin promise no copy, and their dead letters only raise an alert.
+    fn note_rejected<S: Store>(&mut self, store: &mut S) -> Result<(), ConnectorError> {
+        let mut last = HashMap::new();
+        for position in self.context.rejects.take_rejected() {
+            let record = self.context.rejects.read(&position)?;
+            if let Ok(event) = ChangeEvent::from_json(record.value.as_deref().unwrap_or_default()) {
+                last.insert(S::label(&[event.db, event.schema, event.table].map(String::from)), position);
+            }
+        }
+        if last.is_empty() {
+            return Ok(());
+        }
+        let pipeline = self.pipeline.clone();
+        let is_affected = |Entry { source, state, .. }: &Entry| {
+            let is_rejected = last.get(source).is_some_and(|position| !state.is_truncated_since(position));
+            is_rejected && state.pipeline == pipeline && state.origin.is_some() && state.gap().is_none()
+        };
+        self.update_all(store, is_affected, |state| state.gap = Some(Gap::Rejected))
     }
 
     /// Skips a table's events from `at` until its next `t`.
@@ -336,10 +398,7 @@ impl Registry {
         let handling = if route.is_replay && exists && entry.state.topic != record.topic().as_str() {
             Handling::Replay { can_repair: self.repairs.can_repair(&entry.state)? }
         } else {
-            // The sink did not know that the table was in this topic when it left the records out.
-            if entry.state.pipeline != self.pipeline && self.repairs.has_skipped(record.topic().as_str()) {
-                entry.state.open_gap(Gap::SkippedRecords);
-            }
+            self.notice_gaps(store, route, &mut entry, record, columns.as_ref())?;
             self.note_feed(&mut entry.state, record, event, columns.as_ref());
             self.follow(store, route, &mut entry, record, event, columns)?;
             if entry.state.skip.is_none() { Handling::Apply } else { Handling::Skip }
@@ -348,6 +407,44 @@ impl Registry {
         self.save(store, &mut entry)?;
         (route.entry, route.header, route.handling) = (entry, header.unwrap_or_default().into(), Some(handling));
         Ok(handling)
+    }
+
+    /// Compares an entry with the event that is about to be applied, and records what the table may have missed.
+    fn notice_gaps<S: Store>(
+        &mut self,
+        store: &mut S,
+        route: &Route<S::Table>,
+        Entry { target, source, columns: known, state, .. }: &mut Entry,
+        record: &SinkRecord<'_>,
+        columns: Option<&Columns>,
+    ) -> Result<(), ConnectorError> {
+        let (topic, pipeline) = (record.topic().as_str(), self.pipeline.clone());
+        let (is_new, is_taken_over) = (known.is_none(), state.pipeline != pipeline);
+        // The sink did not know that the table was in this topic when it left the records out.
+        let was_unknown = is_taken_over && self.repairs.has_skipped(topic)
+            || is_new && columns.is_some_and(|it| it.origin.is_some() && !it.snapshot) && self.repairs.is_late(topic);
+        // Nothing shows that the sink has read the earlier topic to its end.
+        let has_moved = state.origin.is_some() && state.topic_id != record.topic_id().to_string();
+        if was_unknown || has_moved {
+            state.open_gap(Gap::SkippedRecords);
+        }
+        let is_dropped = |(name, _): &(String, String)| {
+            !S::has_column(&route.table, name) && columns.is_none_or(|columns| columns.type_of(name).is_some())
+        };
+        if state.table_id.is_some() && state.skip.is_none() && known.iter().flat_map(|it| &it.columns).any(is_dropped) {
+            state.open_gap(Gap::DroppedColumn);
+        }
+        if !is_new && !is_taken_over {
+            return Ok(());
+        }
+        // A target that the table had before a rename misses its changes from now on.
+        let is_former = |it: &Entry| {
+            it.source == *source && it.state.pipeline == pipeline && !it.target.eq_ignore_ascii_case(target)
+        };
+        self.update_all(store, is_former, |state| {
+            state.pipeline.clear();
+            state.open_gap(Gap::SkippedRecords);
+        })
     }
 
     /// Returns the entry of a route's target, with the ID of the table that exists now. Fails if the table is not this
@@ -383,11 +480,23 @@ impl Registry {
                 return Err(second_origin(&entry.target, &owner, origin, &route.source).into());
             }
             entry.state.skip_from(&record.position(), "the source has moved to another server".into());
+        } else if entry.state.origin.is_some() && entry.state.source_pipeline != event.pipeline && !route.is_replay {
+            // A pipeline that takes the place of a dropped one begins with a snapshot, unless it takes none.
+            let owner = &entry.state.source_pipeline;
+            if self.repairs.has_source(owner)?
+                || event.op != Op::Truncate && columns.is_some_and(|it| it.snapshot && !it.stale)
+            {
+                return Err(second_pipeline(&entry.target, owner, &event.pipeline, &route.source).into());
+            }
         }
 
-        let is_stateless = entry.state.pipeline.is_empty();
+        let is_stateless = entry.state.topic_id.is_empty();
         let is_new = entry.columns.is_none() && entry.state == new.state;
         entry.state.source_table = new.state.source_table;
+        if is_new && route.is_replay && id.is_some() {
+            // Another pipeline has written the table, and its row of `headwater_tables` was deleted.
+            entry.state.topic.clear();
+        }
         if is_new || has_moved {
             store.check_not_source(&route.table, event, origin, self.renames.get(&route.source).is_some())?;
         }
@@ -395,10 +504,8 @@ impl Registry {
             entry.state.is_created = id.is_some() && store.is_as_created(&route.table, columns)?;
             entry.state.gap = id.is_none().then_some(Gap::Dropped);
         }
-        entry.state.notice_drop(id.as_deref());
-        if entry.state.table_id.is_some() {
-            entry.state.table_id = id;
-        } else {
+        entry.state.note_table_id(id.as_deref());
+        if entry.state.table_id.is_none() {
             (entry.state.record_key, entry.state.former_columns) = Default::default();
             entry.state.table_id = if id.is_some() { store.identify(&entry.target)? } else { None };
         }
@@ -450,6 +557,7 @@ impl Registry {
         if route.entry.state.replayed_by.as_ref() != Some(&self.pipeline) {
             let pipeline = self.pipeline.clone();
             self.update(store, route, |state| {
+                state.gap.take_if(|gap| *gap == Gap::Rejected);
                 if state.replayed_by.replace(pipeline).is_none() {
                     // If the snapshot's rows become dead letters too, a request for each replay would never end.
                     state.is_requested = !is_first || event.is_snapshot_row && state.follows_replay;
@@ -484,6 +592,9 @@ impl Registry {
             (state.gap, state.skip, state.replayed_by, state.is_requested) = Default::default();
             state.truncated_at = Some((at.partition, at.offset));
             self.repairs.snapshot_began(state);
+            if let Some(heirs) = &event.heirs {
+                self.release_children(store, &route.source, entry, heirs)?;
+            }
         } else if !columns.as_ref().is_some_and(|columns| columns.stale) {
             // The operator has reset the sink to the event that could not be applied, or to an earlier one.
             state
@@ -543,6 +654,29 @@ impl Registry {
     fn cannot_follow(&self, Entry { target, .. }: &Entry, record: &SinkRecord<'_>, reason: &str) -> Problem {
         let message = format!("{reason}; make the same change to the table {target}, and start the pipeline again");
         self.context.rejects.stop_at(&record.position(), message).into()
+    }
+
+    /// Ends the links of the children that are not among a table's `heirs`. They were dropped while the source could not
+    /// say so, and the table would still show their rows. Events of different topics have no order.
+    fn release_children<S: Store>(
+        &mut self,
+        store: &mut S,
+        [db, ..]: &SourceTable,
+        Entry { target, state, .. }: &Entry,
+        heirs: &[(String, String)],
+    ) -> Result<(), ConnectorError> {
+        let heirs = heirs.iter().map(|(schema, table)| S::label(&[db.clone(), schema.clone(), table.clone()]));
+        let heirs = BTreeSet::from_iter(heirs);
+        let is_gone = |child: &Entry| {
+            child.state.parents.contains(target)
+                && child.state.topic_id == state.topic_id
+                && !heirs.contains(&child.source)
+        };
+        self.entries
+            .values()
+            .filter(|it| is_gone(it))
+            .try_for_each(|child| store.set_inheritance(child, target, false))?;
+        self.update_all(store, is_gone, |state| state.parents.retain(|parent| parent != target))
     }
 
     /// Links a table to its parents and its children, or ends those links.

@@ -19,7 +19,7 @@ use crate::connect::sqlite::database::{Database, Failure};
 use crate::connect::sqlite::layout::{EventWriter, FIXED_COLUMNS, Layout};
 use crate::connect::sqlite::message::Message;
 use crate::connect::sqlite::outbox::{Outbox, STEP_ROWS};
-use crate::connect::sqlite::own_triggers::{Interference, OwnTriggers};
+use crate::connect::sqlite::own_triggers::OwnTriggers;
 use crate::connect::sqlite::syntax::tokenize;
 use crate::connect::sqlite::triggers::Statements;
 use crate::platform::time::Deadline;
@@ -197,9 +197,9 @@ impl Capture {
         triggers: &OwnTriggers,
     ) -> Result<i64, Failure> {
         let position = if layout.extends(old.layout) { position_in_schema(database, old)? } else { None };
-        let resend = match position.map(|position| triggers.interference(&layout.table, position)) {
-            None | Some(Interference::HidesChanges) => return self.add(database, layout, Resend::TruncateAndRows),
-            Some(Interference::None) if layout == old.layout => return Ok(old.id),
+        let resend = match position.map(|position| triggers.run_before(&layout.table, position)) {
+            None | Some(true) => return self.add(database, layout, Resend::TruncateAndRows),
+            _ if layout == old.layout => return Ok(old.id),
             _ if layout.columns == old.layout.columns && !database.has_table(&old.name("cursor"))? => Resend::Nothing,
             _ if database.connection.prepare(&format!("SELECT 1 FROM {}", Quoted(&layout.table)))?.exists([])? => {
                 Resend::Rows

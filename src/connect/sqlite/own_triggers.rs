@@ -1,7 +1,7 @@
 //! The application's own triggers, and how they affect those that capture a table.
 //!
 //! SQLite runs the newest trigger first. If one of the application's runs before ours, the changes are logged out of
-//! order. If it raises IGNORE or FAIL, the change stays and ours does not run at all.
+//! order. If it raises IGNORE or fails under OR FAIL, the change stays and ours does not run at all.
 
 use crate::connect::sqlite::database::Database;
 use crate::connect::sqlite::syntax::tokenize;
@@ -12,14 +12,6 @@ struct Trigger {
     position: i64,
     table: String,
     sql: String,
-}
-
-/// The writes that the application's AFTER triggers can make before the capturing triggers run.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
-pub(super) enum Interference {
-    None,
-    Reorders,
-    HidesChanges,
 }
 
 /// The triggers that no pipeline has created.
@@ -41,19 +33,9 @@ impl OwnTriggers {
         self.0.iter().any(|trigger| tokenize(&trigger.sql).iter().any(|token| token.names(table)))
     }
 
-    /// Returns the worst interference of the triggers on `table` that are newer than the row `position` of `sqlite_schema`.
-    pub(super) fn interference(&self, table: &str, position: i64) -> Interference {
-        let newer = self.0.iter().filter(|it| it.position > position && it.table.eq_ignore_ascii_case(table));
-        let interferences = newer.map(|trigger| {
-            let tokens = tokenize(&trigger.sql);
-            let skips_the_rest =
-                tokens.windows(3).any(|it| it[0].is("RAISE") && (it[2].is("IGNORE") || it[2].is("FAIL")));
-            match (tokens.iter().any(|token| token.is("AFTER")), skips_the_rest) {
-                (false, _) => Interference::None,
-                (true, false) => Interference::Reorders,
-                (true, true) => Interference::HidesChanges,
-            }
-        });
-        interferences.max().unwrap_or(Interference::None)
+    /// Returns whether an AFTER trigger on `table` is newer than the row `position` of `sqlite_schema`.
+    pub(super) fn run_before(&self, table: &str, position: i64) -> bool {
+        let mut newer = self.0.iter().filter(|it| it.position > position && it.table.eq_ignore_ascii_case(table));
+        newer.any(|trigger| tokenize(&trigger.sql).iter().any(|token| token.is("AFTER")))
     }
 }

@@ -4,7 +4,7 @@ use rusqlite::{ErrorCode, OptionalExtension};
 
 use crate::connect::error::ConnectorError;
 use crate::connect::sql::columns::Columns;
-use crate::connect::sql::entry::StoredEntry;
+use crate::connect::sql::entry::{Entry, StoredEntry};
 use crate::connect::sql::event::ChangeEvent;
 use crate::connect::sql::identifier::Quoted;
 use crate::connect::sql::naming::SourceTable;
@@ -14,6 +14,7 @@ use crate::connect::sqlite::apply::{apply, atomically, has_row, truncate, update
 use crate::connect::sqlite::database::{Database, Failure, database_name};
 use crate::connect::sqlite::table::{Table, check_table_name};
 use crate::connect::sqlite::value::Kind;
+use crate::connect::sqlite::warnings::warnings;
 
 /// The columns of `headwater_tables` as a [`StoredEntry`].
 const ENTRY: &str = "name, source, coalesce(CAST(columns AS TEXT), '')";
@@ -153,10 +154,14 @@ impl Store for Database {
         &mut self,
         Replica { table: Table { name, .. }, .. }: &Replica,
         event: &ChangeEvent<'_>,
-        _: Option<&str>,
+        origin: Option<&str>,
         _: bool,
     ) -> Result<(), ConnectorError> {
-        if event.db != database_name(&self.path) || !event.table.eq_ignore_ascii_case(name) {
+        // A link gives the file a second name.
+        let sql = "SELECT 1 FROM headwater_origin WHERE 'sqlite:' || id = ?";
+        let has_origin = self
+            .attempt(|| Ok(self.has_table("headwater_origin")? && self.connection.prepare(sql)?.exists([origin])?))?;
+        if !has_origin && event.db != database_name(&self.path) || !event.table.eq_ignore_ascii_case(name) {
             return Ok(());
         }
         let prefix = format!("headwater:{}:", event.pipeline);
@@ -164,7 +169,8 @@ impl Store for Database {
             "SELECT 1 FROM sqlite_schema WHERE type = 'trigger' AND tbl_name = ? COLLATE NOCASE AND instr(name, ?) = 1";
         if self.attempt(|| self.connection.prepare_cached(sql)?.exists([name, &prefix]))? {
             let cause = format!(
-                "the table {name:?} is the source of these events; give the sink another file, or use `rename_table`"
+                "the table {name:?} is the source of these events; give the sink another file, or use `rename_table`; if \
+                 the file is a copy of the source, delete the row of headwater_origin there"
             );
             return Err(Failure::Setup(cause).at(&self.path));
         }
@@ -259,6 +265,10 @@ impl Store for Database {
             replica.is_indexed = true;
             apply(self, &replica.table, change, &key)
         })
+    }
+
+    fn warnings(&mut self, entries: &[&Entry]) -> Result<Vec<String>, ConnectorError> {
+        self.attempt(|| warnings(self, entries))
     }
 }
 

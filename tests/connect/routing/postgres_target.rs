@@ -187,7 +187,7 @@ fn snapshot_keeps_a_users_column_and_view_on_a_created_table() {
 
 #[test]
 #[ignore = "needs PostgreSQL; run tests/connect/run"]
-fn database_that_is_restored_from_a_dump_is_complete() {
+fn database_that_is_restored_from_a_dump_is_complete_until_a_table_is_replaced() {
     let rig = Rig::postgres();
     rig.deliver(t().snapshot([r#"{"id":1}"#]));
     for table in ["t", "headwater_tables"] {
@@ -196,8 +196,10 @@ fn database_that_is_restored_from_a_dump_is_complete() {
              INSERT INTO {table} TABLE old; DROP TABLE old"
         ));
     }
-    rig.deliver([t().insert(r#"{"id":2}"#)]);
-    assert_eq!(rig.rows("t"), "1\n2");
+    rig.deliver([]);
+    assert_eq!(rig.rows("t"), "1");
+    rig.sql("DROP TABLE t; CREATE TABLE t (id int PRIMARY KEY)");
+    assert_contains(&rig.problem([t().insert(r#"{"id":2}"#)]), "it was dropped");
 }
 
 #[test]
@@ -270,4 +272,31 @@ fn missing_table_is_not_looked_up_for_each_event() {
     );
     rig.deliver((0..100).map(|_| t().without_header().delete(r#"{"id":1}"#)));
     assert_eq!(rig.sql("SELECT count(*) FROM claims"), "1");
+}
+
+#[test]
+#[ignore = "needs PostgreSQL; run tests/connect/run"]
+fn unlogged_table_and_row_security_are_reported() {
+    let rig = Rig::postgres();
+    rig.sql(&format!("CREATE UNLOGGED TABLE t (id int PRIMARY KEY); {LOADER}"));
+    rig.send([t().truncate()]);
+    let problem = || finish(&rig.run_sink(rig.sink_as("loader")));
+    assert_contains(&problem(), "is unlogged");
+    rig.sql("ALTER TABLE t SET LOGGED, ENABLE ROW LEVEL SECURITY; CREATE POLICY some_rows ON t USING (id > 0)");
+    assert_contains(&problem(), "row-level security can hide rows");
+    rig.sql("CREATE POLICY all_rows ON t TO loader USING (true)");
+    assert_eq!(problem(), "");
+}
+
+#[test]
+#[ignore = "needs PostgreSQL; run tests/connect/run"]
+fn snapshot_of_a_parent_unlinks_the_children_that_it_does_not_list() {
+    let rig = Rig::postgres();
+    let child = |name| Table::captured(name, "*id integer").with("inherits", serde_json::json!([["public", "t"]]));
+    let (kept, gone) = (child("shop.public.kept"), child("shop.public.gone"));
+    rig.deliver(t().snapshot([]).chain(kept.snapshot([r#"{"id":1}"#])).chain(gone.snapshot([r#"{"id":2}"#])));
+    let mut parent = t();
+    parent.source["snapshot"] = "true".into();
+    rig.deliver([parent.event("t", "null", r#"null,"heirs":[["public","kept"]]"#)]);
+    assert_eq!([rig.rows("t"), rig.rows("gone")], ["1", "2"]);
 }

@@ -109,7 +109,7 @@ fn replay_delivers_a_repaired_row_that_every_snapshot_loses(rig: &mut Rig) {
     let (server, source) = capture(rig);
     let sink = rig.pipeline("copy").topics(["in"]).on_bad_record(OnBadRecord::DeadLetter("dead".into()));
     let sink = sink.start().expect("started");
-    until_repaired(rig, &source, &sink, 2);
+    assert_eq!((source.wait_until_caught_up(LONG), sink.wait_until_caught_up(LONG)), (Ok(()), Ok(())));
     let correct = |mut record: headwater::OwnedRecord| {
         let correct = |text: &str| text.replace(r#""v":"a""#, r#""v":"A""#).replace(r#""v":"b""#, r#""v":"B""#);
         record.value = record.value.map(|value| correct(&String::from_utf8_lossy(&value)).into());
@@ -123,7 +123,7 @@ fn replay_delivers_a_repaired_row_that_every_snapshot_loses(rig: &mut Rig) {
     let source = rig.broker.source("in", PostgresSource::new(server.url("postgres").into()).tables(["t", "u"]));
     let source = source.start().expect("started");
     source.snapshot("t").expect("requested");
-    until_repaired(rig, &source, &sink, 3);
+    assert_eq!(source.wait_until_caught_up(LONG), Ok(()));
     server.sql("postgres", "UPDATE t SET v = 'newer' WHERE id = 2");
     until("the update", || rig.rows("t") == "2|newer");
 
@@ -159,4 +159,36 @@ fn late_sink_gets_a_snapshot_from_a_sqlite_source() {
     rig.delete_records();
     until_repaired(&rig, &source, &rig.run(), 1);
     assert_eq!(rig.rows("t"), "1");
+}
+
+/// Starts a source of one table in a database of its own, all of which are called `shop`.
+fn capture_sqlite(rig: &Rig, name: &str, table: &str) -> (tempfile::TempDir, Pipeline) {
+    let directory = tempfile::tempdir().expect("a directory");
+    let path = directory.path().join("shop");
+    let schema = format!(
+        "CREATE TABLE {table} (id INTEGER PRIMARY KEY); INSERT INTO {table} VALUES (1);
+         CREATE TABLE headwater_origin AS SELECT 'cloned' AS id"
+    );
+    rusqlite::Connection::open(&path).and_then(|it| it.execute_batch(&schema)).expect("created");
+    let source =
+        rig.broker.source(name, SqliteSource::new(&path).tables([table])).topic("in").start().expect("started");
+    assert_eq!(source.wait_until_caught_up(LONG), Ok(()));
+    (directory, source)
+}
+
+#[test]
+fn late_sink_asks_every_source_of_its_topic() {
+    let rig = Rig::sqlite();
+    let sources = [capture_sqlite(&rig, "a", "t"), capture_sqlite(&rig, "b", "u")];
+    rig.delete_records();
+    let sink = rig.run();
+    sources.iter().for_each(|(_, source)| until_repaired(&rig, source, &sink, 2));
+    assert_eq!([rig.rows("t"), rig.rows("u")], ["1", "1"]);
+}
+
+#[test]
+fn clone_of_a_source_does_not_empty_its_copy() {
+    let rig = Rig::sqlite();
+    let _sources = [capture_sqlite(&rig, "eu", "t"), capture_sqlite(&rig, "us", "t")];
+    assert_contains(&rig.failure([]), "may read a clone of the server");
 }

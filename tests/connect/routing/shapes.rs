@@ -192,7 +192,7 @@ fn only_a_reset_in_the_same_topic_resumes_a_skipped_table(rig: &mut Rig) {
     assert_contains(&rig.problem([after.insert(r#"{"k":3}"#)]), "from offset 2 of in-0");
     rig.broker = first;
     rig.pipeline("copy").topics(["in"]).reset(headwater::Start::Offset(2)).expect("reset");
-    rig.deliver([]);
+    assert_contains(&rig.problem([]), "may lack changes");
     assert_eq!(rig.rows("t"), "1\n2");
 }
 

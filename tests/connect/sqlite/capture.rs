@@ -193,6 +193,20 @@ fn applications_own_triggers_and_cascades_are_captured() {
 }
 
 #[test]
+fn row_that_a_newer_trigger_hides_by_failing_is_copied() {
+    let site = Site::new();
+    let app = site.database("app", "CREATE TABLE t (id INTEGER PRIMARY KEY); CREATE TABLE audit (id UNIQUE)");
+    finish(site.capture(&["t"]).start().unwrap());
+    run(
+        &app,
+        "INSERT INTO audit VALUES (1); CREATE TRIGGER own AFTER INSERT ON t BEGIN INSERT INTO audit VALUES (new.id); END",
+    );
+    assert!(app.execute("INSERT OR FAIL INTO t VALUES (1)", []).is_err());
+    assert_eq!(query(&app, "SELECT * FROM t"), ["1"]);
+    site.assert_equal(&site.capture(&["t"]).start().unwrap(), "SELECT * FROM t");
+}
+
+#[test]
 fn migrations_are_followed() {
     let site = Site::new();
     let app =
@@ -275,7 +289,10 @@ fn snapshot_is_taken_on_request() {
             format!("{} {}", event["op"], event["source"]["table"]).replace('"', "")
         };
         assert_eq!(values(&site.broker, "in")[before..].iter().map(describe).collect::<Vec<_>>().join(", "), expected);
-        assert_eq!(source.status().error.is_some_and(|error| error.contains("snapshot of b")), expected.is_empty());
+        assert_eq!(
+            source.snapshot_refusal(request).is_some_and(|it| it.contains("snapshot of b")),
+            expected.is_empty()
+        );
     }
 }
 
@@ -309,6 +326,12 @@ fn sink_does_not_write_to_the_table_that_its_events_come_from() {
     let sink = || SqliteSink::new(site.path("app"));
     let start = |sink| site.broker.sink("copy", Start::Earliest, sink).topics(["in"]).start().unwrap();
     assert_contains(start(sink()).wait_until_caught_up(LONG).unwrap_err(), "is the source of these events");
+    #[cfg(unix)]
+    {
+        std::os::unix::fs::symlink(site.path("app"), site.path("link")).unwrap();
+        let linked = start(SqliteSink::new(site.path("link")));
+        assert_contains(linked.wait_until_caught_up(LONG).unwrap_err(), "is the source of these events");
+    }
     finish(start(sink().rename_table("t", "u")));
     assert_eq!(query(&app, "SELECT * FROM t, u"), ["1 1"]);
 }

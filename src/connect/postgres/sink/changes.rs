@@ -326,6 +326,21 @@ impl Store for Changes {
             )
         });
         let mut warnings: Vec<_> = unlinked.collect();
+        let targets = array(entries.iter().map(|entry| &*entry.target));
+        let sql = format!(
+            "SELECT target, relpersistence FROM unnest({targets}) target JOIN pg_class c ON c.oid = to_regclass(target) \
+             WHERE relpersistence = 'u' OR relrowsecurity AND row_security_active(c.oid) AND NOT coalesce(( \
+                 SELECT bool_and(polpermissive) AND bool_or(polcmd = '*' AND pg_get_expr(polqual, c.oid) = 'true') \
+                 FROM pg_policy, unnest(polroles) role \
+                 WHERE polrelid = c.oid AND CASE role WHEN 0 THEN true ELSE pg_has_role(role, 'USAGE') END), false)"
+        );
+        warnings.extend(self.query(&sql, &[])?.into_iter().map(|[target, persistence]| match &*persistence {
+            "u" => format!("the table {target} is unlogged, so a crash of its server empties it; run ALTER TABLE {target} SET LOGGED"),
+            _ => format!(
+                "row-level security can hide rows of {target} from the sink, which then misses their updates and deletes; \
+                 give its role BYPASSRLS, or a policy with USING (true)"
+            ),
+        }));
         if self.role.is_replica || self.role.is_chosen {
             return Ok(warnings);
         }
@@ -334,8 +349,7 @@ impl Store for Changes {
                  SELECT tgrelid, tgname FROM pg_trigger WHERE NOT tgisinternal AND tgenabled = 'O' \
                  UNION ALL SELECT ev_class, rulename FROM pg_rewrite WHERE ev_type <> '1' AND ev_enabled = 'O') hooks (relid, name) \
              JOIN pg_class ON oid = relid AND relkind <> 'v', LATERAL (VALUES (relid), (pg_partition_root(relid)::oid)) owners (id) \
-             JOIN (SELECT target, to_regclass(target)::oid AS id FROM unnest({}) target) targets USING (id) GROUP BY target",
-            array(entries.iter().map(|entry| &*entry.target))
+             JOIN (SELECT target, to_regclass(target)::oid AS id FROM unnest({targets}) target) targets USING (id) GROUP BY target"
         );
         warnings.extend(self.query(&sql, &[])?.into_iter().map(|[target, names, user]| {
             format!(
