@@ -298,3 +298,33 @@ fn topic_that_would_compact_different_rows_together_is_refused() {
     shop.assert_refused(shop.source(&["bare"]), "public.bare has no key");
     shop.run(shop.source(&["items"]));
 }
+
+#[test]
+#[ignore = "needs PostgreSQL; run tests/connect/run"]
+fn schema_does_not_pick_an_excluded_column_up_after_a_detach_or_a_rename() {
+    let shop = Shop::new(&format!(
+        "{ITEMS}; CREATE TABLE parted (id int PRIMARY KEY, card text) PARTITION BY RANGE (id);
+         CREATE TABLE part PARTITION OF parted DEFAULT; CREATE TABLE games (id int PRIMARY KEY, card text, n int);
+         INSERT INTO items VALUES (1, 'secret'); INSERT INTO parted VALUES (1, 'secret')"
+    ));
+    let pipeline = shop.start(shop.source(&["public.*"]).exclude_columns(["items.name", "parted.card"]));
+    assert_eq!(pipeline.status().error, None);
+    shop.sql("ALTER TABLE parted DETACH PARTITION part");
+    pipeline.wait_until_caught_up(LONG).unwrap();
+    assert!(pipeline.status().error.unwrap_or_default().contains("public.part is not captured"));
+    shop.sql("ALTER TABLE items RENAME TO renamed");
+    pipeline.wait_until_caught_up(LONG).unwrap();
+    assert!(values(&shop.broker, "shop").iter().all(|text| !text.contains("secret")));
+}
+
+#[test]
+#[ignore = "needs PostgreSQL; run tests/connect/run"]
+fn default_and_label_that_are_not_utf8_stop_no_table() {
+    let mut shop = Shop::new("CREATE DATABASE raw ENCODING 'SQL_ASCII' LOCALE 'C' TEMPLATE template0");
+    shop.database = "raw";
+    shop.sql(&format!(r"{ITEMS}; CREATE TYPE e AS ENUM (E'\xe9', 'é'); CREATE TABLE t (id int PRIMARY KEY, e e)"));
+    let pipeline = shop.start(shop.source(&["items", "t"]));
+    shop.sql(r"ALTER TABLE items ADD city text DEFAULT E'K\xf6ln'; INSERT INTO t VALUES (1, 'é')");
+    pipeline.wait_until_caught_up(LONG).unwrap();
+    assert_eq!(shop.assert_copy_is_equal("public.t"), 1);
+}

@@ -115,3 +115,37 @@ fn standby_is_captured_through_a_migration_and_its_promotion() {
     pipeline.wait_until_caught_up(LONG).unwrap();
     assert_eq!((standby.assert_copy_is_equal("public.items"), pipeline.status().error), (2, None));
 }
+
+#[test]
+#[ignore = "needs PostgreSQL; run tests/connect/run"]
+fn migration_that_a_restore_takes_back_is_copied_again_when_it_is_repeated() {
+    let shop = Shop::new(&format!("{ITEMS}; INSERT INTO items VALUES (1, 'a')"));
+    shop.run(shop.source(&["items"]));
+    let (data, backup) = (data(&shop), data(&shop).with_file_name("backup"));
+    for (from, to, suffix) in [(&data, &backup, "first"), (&backup, &data, "second")] {
+        shop.server().stop();
+        replace_directory(from, to);
+        shop.server().start_again();
+        shop.sql(&format!("ALTER TABLE items ALTER name TYPE text USING name || '{suffix}'"));
+        shop.run(shop.source(&["items"]));
+    }
+    shop.run(shop.source(&["items"]));
+    assert_eq!(shop.assert_copy_is_equal("public.items"), 3);
+}
+
+#[test]
+#[ignore = "needs PostgreSQL; run tests/connect/run"]
+fn primary_that_waits_for_a_missing_standby_is_reported() {
+    let shop = Shop::new(ITEMS);
+    if shop.version() < 17 {
+        return;
+    }
+    let pipeline = shop.start(shop.source(&["items"]));
+    shop.sql("SELECT pg_create_physical_replication_slot('standby', true)");
+    shop.sql("ALTER SYSTEM SET synchronized_standby_slots = standby");
+    shop.sql("SELECT pg_reload_conf()");
+    await_problem(&pipeline, "until a standby connects to the slot standby");
+    shop.sql("ALTER SYSTEM RESET synchronized_standby_slots");
+    shop.sql("SELECT pg_reload_conf()");
+    until("the recovery", || pipeline.status().error.is_none());
+}

@@ -89,6 +89,11 @@ const MIGRATIONS: &[(&str, &str, Needs)] = &[
         "ALTER TYPE e ADD VALUE 'z'; COMMIT; INSERT INTO t VALUES (2, 'z'); ALTER TYPE e RENAME VALUE 'z' TO 'w'",
         Always,
     ),
+    (
+        "CREATE TABLE t (id int NOT NULL, n int); CREATE UNIQUE INDEX k ON t (id); ALTER TABLE t REPLICA IDENTITY USING INDEX k; INSERT INTO t VALUES (1, 1)",
+        "ALTER TABLE t REPLICA IDENTITY FULL; DROP INDEX k; INSERT INTO t VALUES (1, 2); DELETE FROM t WHERE n = 1; CREATE UNIQUE INDEX k ON t (id); ALTER TABLE t REPLICA IDENTITY USING INDEX k",
+        Always,
+    ),
 ];
 
 fn migrate(is_stopped: bool) {
@@ -245,4 +250,95 @@ fn without_snapshots_the_source_waits_for_a_table_and_copies_only_a_new_one() {
     pipeline.stop(LONG).unwrap();
     shop.run(shop.source(&["items", "later", "s.*"]).snapshot(Snapshot::Never));
     assert_eq!(shop.summary(), ["c items 1", "t later", "r later 2"]);
+}
+
+#[test]
+#[ignore = "needs PostgreSQL; run tests/connect/run"]
+fn table_that_was_a_partition_of_another_for_a_while_is_copied_again() {
+    let shop = Shop::new(&format!("{PLAIN}; CREATE TABLE p (LIKE t INCLUDING ALL) PARTITION BY RANGE (id)"));
+    shop.run(shop.source(&["t", "p"]));
+    shop.sql("ALTER TABLE p ATTACH PARTITION t DEFAULT; UPDATE t SET n = 9; ALTER TABLE p DETACH PARTITION t");
+    shop.run(shop.source(&["t", "p"]));
+    assert_eq!([shop.assert_copy_is_equal("public.t"), shop.assert_copy_is_equal("public.p")], [2, 2]);
+}
+
+#[test]
+#[ignore = "needs PostgreSQL; run tests/connect/run"]
+fn table_that_becomes_a_partition_in_another_schema_is_reported() {
+    let shop = Shop::new(&format!(
+        "{PLAIN}; CREATE SCHEMA o; CREATE TABLE o.p (LIKE t INCLUDING ALL) PARTITION BY RANGE (id)"
+    ));
+    let pipeline = shop.start(shop.source(&["public.*"]));
+    shop.sql("ALTER TABLE o.p ATTACH PARTITION t DEFAULT");
+    await_problem(&pipeline, "public.t is not captured, because it is a partition");
+}
+
+#[test]
+#[ignore = "needs PostgreSQL; run tests/connect/run"]
+fn partition_whose_detach_was_interrupted_leaves_the_copy() {
+    let shop = Shop::new(PARTED);
+    if shop.version() < 14 {
+        return;
+    }
+    let pipeline = shop.start(shop.source(&["t"]));
+    let mut reader = shop.server().session("postgres");
+    reader.sql("BEGIN; SELECT count(*) FROM t");
+    shop.sql("ALTER ROLE postgres SET lock_timeout = 200");
+    assert!(shop.server().try_sql("postgres", "ALTER TABLE t DETACH PARTITION a CONCURRENTLY").is_err());
+    shop.sql("ALTER ROLE postgres RESET lock_timeout");
+    reader.sql("COMMIT");
+    pipeline.wait_until_caught_up(LONG).unwrap();
+    assert_eq!(shop.assert_copy_is_equal("public.t"), 2);
+}
+
+#[test]
+#[ignore = "needs PostgreSQL; run tests/connect/run"]
+fn label_that_leaves_its_name_to_a_new_one_while_stopped_is_noticed() {
+    let shop = Shop::new(TYPED);
+    shop.run(shop.source(&["t"]));
+    shop.sql("ALTER TYPE e ADD VALUE 'z'; COMMIT; INSERT INTO t VALUES (2, 'z')");
+    shop.sql("ALTER TYPE e RENAME VALUE 'z' TO 'w'; ALTER TYPE e ADD VALUE 'z'");
+    shop.run(shop.source(&["t"]));
+    shop.assert_copy_is_equal("public.t");
+}
+
+#[test]
+#[ignore = "needs PostgreSQL; run tests/connect/run"]
+fn row_filter_that_is_lifted_while_stopped_brings_the_other_rows() {
+    let shop = Shop::new(PLAIN);
+    if shop.version() < 15 {
+        return;
+    }
+    shop.sql("CREATE PUBLICATION headwater_shop FOR TABLE t WHERE (id > 1)");
+    shop.run(shop.source(&["t"]));
+    shop.sql("ALTER PUBLICATION headwater_shop ADD TABLES IN SCHEMA public");
+    shop.run(shop.source(&["t"]));
+    shop.assert_copy_is_equal("public.t");
+}
+
+#[test]
+#[ignore = "needs PostgreSQL; run tests/connect/run"]
+fn child_that_is_dropped_before_the_snapshot_that_unlinks_it_is_emptied() {
+    let shop = Shop::new(&format!("{ITEMS}; CREATE TABLE heir (PRIMARY KEY (id)) INHERITS (items)"));
+    let pipeline = shop.start(shop.source(&["public.*"]));
+    assert_eq!(shop.events()[0]["heirs"], serde_json::json!([["public", "heir"]]));
+    let mut writer = shop.server().session("postgres");
+    writer.sql("BEGIN; SELECT txid_current()");
+    shop.sql("ALTER TABLE heir NO INHERIT items");
+    await_problem(&pipeline, "public.heir is being copied again");
+    shop.sql("DROP TABLE heir");
+    until("the truncation", || shop.summary() == ["t items", "t heir", "t heir"]);
+}
+
+#[test]
+#[ignore = "needs PostgreSQL; run tests/connect/run"]
+fn without_snapshots_a_dropped_column_that_no_event_has_shown_is_reported_after_a_restart() {
+    let shop = Shop::new(PLAIN);
+    let source = || shop.source(&["t"]).snapshot(Snapshot::Never);
+    let pipeline = shop.start(source());
+    shop.sql("ALTER TABLE t DROP s");
+    pipeline.wait_until_caught_up(LONG).unwrap();
+    pipeline.stop(LONG).unwrap();
+    shop.sql("ALTER TABLE t ADD s varchar(9)");
+    await_problem(&shop.start(source()), "copies of public.t may be wrong");
 }

@@ -255,3 +255,20 @@ fn snapshot_locks_one_partition_at_a_time() {
     }));
     shop.assert_copy_is_exact("t");
 }
+
+#[test]
+#[ignore = "needs PostgreSQL; run tests/connect/run"]
+fn restarts_during_a_long_transaction_do_not_use_up_the_slots() {
+    let shop = Shop::new(ITEMS);
+    shop.run(shop.source(&["items"]));
+    let (_writer, _) = open_transaction(&shop);
+    shop.sql("ALTER TABLE items RENAME name TO label");
+    let mut processes = "0".to_owned();
+    for _ in 0..3 {
+        let pipeline = shop.spawn(shop.source(&["items"]));
+        let slots = "FROM pg_replication_slots WHERE temporary";
+        shop.until_true(&format!("SELECT count(*) = 1 AND bool_and(active_pid NOT IN ({processes})) {slots}"));
+        processes = shop.sql(&format!("SELECT active_pid {slots}"));
+        pipeline.stop(LONG).unwrap();
+    }
+}

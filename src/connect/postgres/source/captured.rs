@@ -2,10 +2,11 @@
 
 use std::time::Duration;
 
-use crate::connect::postgres::source::checkpoint::{Cursor, Phase, StoredTable};
+use crate::connect::postgres::source::checkpoint::{Cursor, Phase, Progress, StoredTable};
 use crate::connect::postgres::source::difference::{Difference, Signature};
 use crate::connect::postgres::source::event::{Shape, ShapeColumn};
 use crate::connect::postgres::source::options::Snapshot;
+use crate::connect::postgres::source::pgoutput::Lsn;
 use crate::connect::postgres::source::table::{Column, Fill, Table};
 use crate::platform::time::Deadline;
 
@@ -31,6 +32,8 @@ pub(super) struct Captured {
     /// Whether its next snapshot must not be taken in parts.
     pub(super) needs_one_piece: bool,
     pub(super) is_being_read: bool,
+    /// The LSN of the last snapshot that has read it.
+    pub(super) read_at: Lsn,
     /// The last attempt at a snapshot, if it has failed.
     failure: Option<Failure>,
 }
@@ -56,13 +59,21 @@ impl Captured {
             owes_header: false,
             needs_one_piece: false,
             is_being_read: false,
+            read_at: Lsn(0),
             failure: None,
         }
     }
 
-    /// Returns the state at a checkpoint, as far as it can be recalled from the present definition `now`.
-    pub(super) fn restore(stored: &StoredTable, now: &Table, newest_oid: u32, snapshot: Snapshot) -> Self {
-        let earlier = stored.signature.map_or_else(|| Some(now.clone()), |signature| signature.recall(now, newest_oid));
+    /// Returns the state at a checkpoint, as far as it can be recalled from the present definition `now`. `confirmed` is the
+    /// slot's position.
+    pub(super) fn restore(
+        (progress, stored): (&Progress, &StoredTable),
+        now: &Table,
+        confirmed: Lsn,
+        snapshot: Snapshot,
+    ) -> Self {
+        let earlier =
+            stored.signature.map_or_else(|| Some(now.clone()), |signature| signature.recall(now, progress.newest_oid));
         let is_changed = earlier.is_none();
         let mut this = Self::new(earlier.unwrap_or_else(|| now.clone()), stored.phase.clone());
         this.signature = stored.signature.unwrap_or(this.signature);
@@ -70,15 +81,34 @@ impl Captured {
         if is_changed || this.phase == Phase::Differs {
             this.invalidate("its definition was changed", snapshot);
         }
+        // A restore or a failover can take back a migration, and the same migration can then give other values under the
+        // same OIDs. Only a later transaction or the slot's position shows that the server has the snapshot's history.
+        this.read_at = if stored.is_read_after_anchor { progress.read_at } else { Lsn(0) };
+        if this.read_at > confirmed.max(progress.anchor.lsn) {
+            this.invalidate("the server may have lost the state that its last snapshot had", snapshot);
+        }
         this
     }
 
-    pub(super) fn stored(&self, snapshot: Snapshot) -> StoredTable {
-        // A checkpoint does not have the added and dropped columns, so a restart must copy the table instead.
-        let phase =
-            if self.phase == Phase::Current && self.is_waiting(snapshot) { Phase::Stale } else { self.phase.clone() };
-        let (oid, membership) = (self.table.oid, self.table.membership.oid);
-        StoredTable { name: self.name, oid, membership, signature: Some(self.signature), phase, heir: None }
+    /// Returns the state for a checkpoint whose anchor is at `anchor`.
+    pub(super) fn stored(&self, anchor: Lsn, snapshot: Snapshot) -> StoredTable {
+        // A checkpoint does not have the added and dropped columns, so a restart must copy the table instead. Without
+        // snapshots, a new column could take the name of one that the sinks still have.
+        let phase = match &self.phase {
+            Phase::Current if self.is_waiting(snapshot) => Phase::Stale,
+            Phase::Current if !self.dropped.is_empty() => Phase::Differs,
+            phase => phase.clone(),
+        };
+        let (oid, membership, signature) = (self.table.oid, self.table.membership.oid, Some(self.signature));
+        StoredTable {
+            name: self.name,
+            oid,
+            membership,
+            signature,
+            phase,
+            is_read_after_anchor: self.read_at > anchor,
+            heir: None,
+        }
     }
 
     pub(super) fn define(&mut self, table: Table) {
@@ -147,12 +177,21 @@ impl Captured {
     /// Notes that a snapshot has emitted the rows up to `cursor`, of the table as `table` defines it.
     pub(super) fn copied_to(&mut self, table: &Table, cursor: Cursor) {
         let reason = self.reason.take();
-        *self = Self { reason, is_being_read: self.is_being_read, ..Self::new(table.clone(), Phase::Copying(cursor)) };
+        *self = Self {
+            reason,
+            is_being_read: self.is_being_read,
+            read_at: self.read_at,
+            ..Self::new(table.clone(), Phase::Copying(cursor))
+        };
     }
 
     /// Notes that a snapshot has emitted all rows, of the table as `table` defines it.
     pub(super) fn copied(&mut self, table: &Table) {
-        *self = Self { is_being_read: self.is_being_read, ..Self::new(table.clone(), Phase::Current) };
+        *self = Self {
+            is_being_read: self.is_being_read,
+            read_at: self.read_at,
+            ..Self::new(table.clone(), Phase::Current)
+        };
     }
 
     /// Notes that a snapshot could not read the table.
@@ -181,7 +220,7 @@ impl Captured {
         let columns = if snapshot == Snapshot::Never { &self.table.columns } else { &self.added };
         match &columns.iter().rfind(|column| column.name == name)?.fill {
             Fill::Value(value) => Some(value),
-            Fill::Null | Fill::Mixed => None,
+            Fill::Null | Fill::Unknown => None,
         }
     }
 }

@@ -2,7 +2,7 @@
 //!
 //! The number of queries does not depend on the number of tables, and none takes a lock on a table.
 
-use std::collections::{BTreeMap, HashMap, HashSet};
+use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 
 use crate::connect::error::ConnectorError;
 use crate::connect::postgres::connection::{Connection, Row};
@@ -65,6 +65,48 @@ struct Class {
     locks: u64,
 }
 
+/// An excluded column that may turn up in another table, which `schema.*` would then capture with it.
+struct Guard<'a> {
+    table: &'a TableName,
+    column: &'a str,
+    /// The columns of the table if it is partitioned, by which a detached partition is recognised. It is `None` if the table
+    /// is missing, and so may have been renamed.
+    columns: Option<BTreeSet<String>>,
+}
+
+impl<'a> Guard<'a> {
+    fn of(
+        (table, column): &'a (TableName, String),
+        selected: &[(&Class, bool)],
+        attributes: &HashMap<u32, Vec<Attribute>>,
+    ) -> Option<Self> {
+        let columns = match selected.iter().find(|(class, _)| class.member.name == *table) {
+            Some((class, _)) => Some(column_names(attributes.get(&class.member.oid).filter(|_| class.kind == "p")?)),
+            None => None,
+        };
+        Some(Self { table, column, columns })
+    }
+
+    /// Refuses a table that would disclose the column.
+    fn check(&self, name: &TableName, attributes: &[Attribute], excluded: &[String]) -> Result<(), String> {
+        let (Self { table, column, columns }, own) = (self, column_names(attributes));
+        if !own.contains(*column)
+            || excluded.iter().any(|it| it == column)
+            || columns.as_ref().is_some_and(|it| *it != own)
+        {
+            return Ok(());
+        }
+        Err(format!(
+            "{name} is not captured, because it may have the excluded column {column:?} of {table} after a rename or a \
+             detach; exclude its column too, or list it in `tables`"
+        ))
+    }
+}
+
+fn column_names(attributes: &[Attribute]) -> BTreeSet<String> {
+    attributes.iter().filter(|it| !it.is_dropped).map(|it| it.column.name.clone()).collect()
+}
+
 /// The facts about the session and the publication that each table is checked against.
 struct Reader<'a> {
     version: u32,
@@ -124,13 +166,17 @@ impl Catalog {
             publication: publication.as_ref(),
         };
         let (exclusions, mut unowned) = (options.exclusions()?, Vec::new());
+        let guards = Vec::from_iter(exclusions.iter().filter_map(|it| Guard::of(it, &selected, &attributes)));
         for &(class, is_listed) in &selected {
             let (oid, name) = (class.member.oid, &class.member.name);
             let mut members = members.remove(&oid).unwrap_or_default();
             members.sort_by_key(|member| member.member.oid != oid);
             let is_excluded = |(table, _): &&(TableName, String)| is_or_inherits(&classes, class, table);
             let excluded: Vec<_> = exclusions.iter().filter(is_excluded).map(|(_, column)| column.clone()).collect();
-            match reader.table(&members, attributes.remove(&oid).unwrap_or_default(), excluded) {
+            let attributes = attributes.remove(&oid).unwrap_or_default();
+            let checked =
+                guards.iter().filter(|_| !is_listed).try_for_each(|it| it.check(name, &attributes, &excluded));
+            match checked.and_then(|()| reader.table(&members, attributes, excluded)) {
                 Ok((mut table, is_published)) => {
                     let parents = class.parents.iter().filter_map(|oid| classes.get(oid));
                     table.parents = parents.map(|parent| (parent.member.oid, parent.member.name.clone())).collect();
@@ -168,6 +214,11 @@ impl Catalog {
         // A sink cannot make a table inherit from one that it does not get.
         let captured = HashSet::<u32>::from_iter(catalog.tables.iter().map(|table| table.oid));
         catalog.tables.iter_mut().for_each(|table| table.parents.retain(|(oid, _)| captured.contains(oid)));
+        let mut heirs = HashMap::<u32, Vec<TableName>>::new();
+        for table in &catalog.tables {
+            table.parents.iter().for_each(|(oid, _)| heirs.entry(*oid).or_default().push(table.name.clone()));
+        }
+        catalog.tables.iter_mut().for_each(|table| table.heirs = heirs.remove(&table.oid).unwrap_or_default());
         Ok(Self { publication, is_standby: session.flag(1), ..catalog })
     }
 
@@ -205,6 +256,16 @@ impl Catalog {
             };
             let is_missing = name.is_some_and(|name| !by_name.contains_key(name));
             self.refusals.push(Refusal { name: name.cloned(), is_listed: true, is_missing, reason });
+        }
+        for class in classes.values().filter(|it| it.is_partition && !partitions.contains_key(&it.member.oid)) {
+            let name = &class.member.name;
+            if !seen.contains(&class.member.oid) {
+                let reason = format!(
+                    "{name} is not captured, because it is a partition of a table that is not, or is being detached; list \
+                     one of the two in `tables`, or finish the detach"
+                );
+                self.refusals.push(Refusal { name: Some(name.clone()), is_listed: false, is_missing: false, reason });
+            }
         }
         // The others have come in through a schema or a parent. A session's temporary table can have a parent too.
         let is_wanted =
@@ -310,6 +371,7 @@ impl Reader<'_> {
             membership: membership.unwrap_or_default(),
             members: members.iter().map(|member| member.member.clone()).collect(),
             parents: Vec::new(),
+            heirs: Vec::new(),
             has_uniform_identity: leaves.clone().all(|leaf| (leaf.identity == "f") == (class.identity == "f")),
             key: Key { is_ordered, ..class.key.clone() },
             unreadable: self.unreadable(members, sent.clone().all(|it| it.is_readable)),
@@ -368,7 +430,9 @@ fn read_classes(sql: &mut Connection, selectors: &[Selector]) -> Result<BTreeMap
             Selector::Schema(schema) => schemas.push(schema.as_str()),
         }
     }
-    let query = "
+    // The table no longer has the rows of a partition whose concurrent detach was interrupted.
+    let is_linked = if sql.server_version() >= 14 { "NOT inhdetachpending" } else { "true" };
+    let query = format!("
         WITH RECURSIVE listed AS (
             SELECT c.oid FROM json_array_elements($1::json) AS wanted
             JOIN pg_namespace n ON nspname = (wanted ->> 0)::name AND nspname::text = wanted ->> 0
@@ -377,11 +441,11 @@ fn read_classes(sql: &mut Connection, selectors: &[Selector]) -> Result<BTreeMap
             SELECT oid FROM listed
             UNION SELECT c.oid FROM pg_class c JOIN pg_namespace n ON n.oid = relnamespace
                 WHERE nspname::text IN (SELECT json_array_elements_text($2::json)) AND relkind IN ('r', 'p')
-                    AND NOT relispartition AND relname::text NOT IN (SELECT json_array_elements_text($3::json))
-            UNION SELECT inhrelid FROM tree JOIN pg_inherits ON inhparent = tree.oid)
+                    AND relname::text NOT IN (SELECT json_array_elements_text($3::json))
+            UNION SELECT inhrelid FROM tree JOIN pg_inherits ON inhparent = tree.oid AND {is_linked})
         SELECT c.oid, nspname, relname, relnamespace, relkind, relpersistence, relreplident, reltuples::int8, relispartition,
             relfilenode, t.xmin,
-            (SELECT json_agg(inhparent::int8 ORDER BY inhseqno) FROM pg_inherits WHERE inhrelid = c.oid),
+            (SELECT json_agg(inhparent::int8 ORDER BY inhseqno) FROM pg_inherits WHERE inhrelid = c.oid AND {is_linked}),
             (SELECT sum(xmin::text::int8) % 4294967296 FROM pg_inherits WHERE inhrelid = c.oid),
             (SELECT json_agg(json_build_array(a.oid::int8, a.relnamespace::int8))
              FROM pg_partition_ancestors(c.oid) JOIN pg_class a ON a.oid = relid
@@ -391,17 +455,17 @@ fn read_classes(sql: &mut Connection, selectors: &[Selector]) -> Result<BTreeMap
                 WHERE attrelid = c.oid AND attnum > 0 AND a.xmin = t.xmin AND a.cmin = t.cmin),
             (SELECT json_agg(attname ORDER BY place) FROM unnest(indkey::int2[]) WITH ORDINALITY AS k(number, place)
              JOIN pg_attribute ON attrelid = c.oid AND attnum = number WHERE place <= indnkeyatts),
-            (SELECT min(oid) FROM pg_constraint WHERE conrelid = c.oid AND conindid = indexrelid AND contype IN ('p', 'u')),
+            (SELECT coalesce(min(oid), indexrelid) FROM pg_constraint WHERE conrelid = c.oid AND conindid = indexrelid AND contype IN ('p', 'u')),
             indisunique AND NOT indisexclusion, pg_has_role(relowner, 'USAGE'), has_schema_privilege(relnamespace, 'USAGE') IS NOT FALSE,
             relrowsecurity AND row_security_active(c.oid), has_table_privilege(c.oid, 'SELECT') IS NOT FALSE,
             (SELECT count(*) + 1 FROM pg_index WHERE indrelid = c.oid)
         FROM tree JOIN pg_class c USING (oid) JOIN pg_namespace n ON n.oid = relnamespace
         LEFT JOIN pg_type t ON t.oid = reltype
         LEFT JOIN pg_index ON indrelid = c.oid AND indisvalid AND indimmediate
-            AND CASE relreplident WHEN 'i' THEN indisreplident ELSE indisprimary END";
+            AND CASE relreplident WHEN 'i' THEN indisreplident ELSE indisprimary END");
     let lists = [serde_json::json!(tables), serde_json::json!(schemas), serde_json::json!(SINK_TABLES)];
     let [tables, schemas, ignored] = lists.map(|list| list.to_string());
-    sql.query_with(query, &[&tables, &schemas, &ignored])?
+    sql.query_with(&query, &[&tables, &schemas, &ignored])?
         .iter()
         .map(|row| Ok((row.parse(0)?, Class::parse(row)?)))
         .collect()

@@ -61,6 +61,8 @@ pub(super) struct StoredTable {
     pub(super) membership: u32,
     pub(super) signature: Option<Signature>,
     pub(super) phase: Phase,
+    /// Whether a snapshot has read it after the anchor, so that the anchor does not prove those rows.
+    pub(super) is_read_after_anchor: bool,
     /// The checksum of its first ancestor's name, and its own name, if it inherits from a captured table.
     pub(super) heir: Option<(u32, TableName)>,
 }
@@ -91,6 +93,8 @@ pub(super) struct Progress {
     pub(super) has_started: bool,
     /// The highest OID in the definitions of the tables.
     pub(super) newest_oid: u32,
+    /// The LSN of the last snapshot that has read a table.
+    pub(super) read_at: Lsn,
     pub(super) tables: Vec<StoredTable>,
 }
 
@@ -111,6 +115,7 @@ impl Progress {
         bytes.extend(xid.to_le_bytes());
         bytes.extend(time_ms.to_le_bytes());
         bytes.extend(self.newest_oid.to_le_bytes());
+        bytes.extend(self.read_at.0.to_le_bytes());
         bytes.push(self.has_started.into());
         self.tables.iter().for_each(|table| table.write(&mut bytes));
         Checkpoint(bytes)
@@ -133,23 +138,24 @@ impl Progress {
         let (lsn, publication, [claim, length]) = (Lsn(reader.u64()?), reader.u32()?, reader.array()?);
         let claim = *[SlotClaim::Requested, SlotClaim::Created, SlotClaim::Borrowed].get(usize::from(claim))?;
         let (slot, mut tables) = (reader.text(length.into())?.into(), Vec::new());
-        let (mut anchor, mut newest_oid, mut has_started) =
-            (Anchor { lsn, transaction: None }, u32::MAX, !reader.is_empty());
+        let (mut anchor, mut newest_oid, mut read_at, mut has_started) =
+            (Anchor { lsn, transaction: None }, u32::MAX, Lsn(0), !reader.is_empty());
         if version > 1 {
             let (lsn, xid, time_ms) = (Lsn(reader.u64()?), reader.u32()?, reader.i64()?);
             anchor = Anchor { lsn, transaction: (xid != 0).then_some((xid, time_ms)) };
-            (newest_oid, has_started) = (reader.u32()?, reader.u8()? != 0);
+            (newest_oid, read_at, has_started) = (reader.u32()?, Lsn(reader.u64()?), reader.u8()? != 0);
         }
         while !reader.is_empty() {
             tables.push(StoredTable::read(&mut reader, version)?);
         }
-        Some(Self { server, lsn, anchor, claim, publication, slot, has_started, newest_oid, tables })
+        Some(Self { server, lsn, anchor, claim, publication, slot, has_started, newest_oid, read_at, tables })
     }
 }
 
 /// The bits of a table's flags. Those below them are the phase.
 const HAS_SIGNATURE: u8 = 0x10;
 const IS_HEIR: u8 = 0x20;
+const IS_READ_AFTER_ANCHOR: u8 = 0x40;
 
 impl StoredTable {
     fn write(&self, bytes: &mut Vec<u8>) {
@@ -165,7 +171,8 @@ impl StoredTable {
             Phase::Copying(_) => 4,
         };
         bytes.extend([self.name, self.oid, self.membership].map(u32::to_le_bytes).as_flattened());
-        bytes.push(phase | self.signature.map_or(0, |_| HAS_SIGNATURE) | self.heir.as_ref().map_or(0, |_| IS_HEIR));
+        let flags = self.signature.map_or(0, |_| HAS_SIGNATURE) | self.heir.as_ref().map_or(0, |_| IS_HEIR);
+        bytes.push(phase | flags | if self.is_read_after_anchor { IS_READ_AFTER_ANCHOR } else { 0 });
         if let Some(Signature { shape, files, column_versions, last_column }) = self.signature {
             bytes.extend([shape, files, column_versions].map(u32::to_le_bytes).as_flattened());
             bytes.extend(last_column.to_le_bytes());
@@ -193,7 +200,7 @@ impl StoredTable {
             let (parent, schema, table) = (reader.u32()?, reader.prefixed_text()?, reader.prefixed_text()?);
             heir = Some((parent, TableName { schema: schema.into(), table: table.into() }));
         }
-        let phase = match flags & !(HAS_SIGNATURE | IS_HEIR) {
+        let phase = match flags & !(HAS_SIGNATURE | IS_HEIR | IS_READ_AFTER_ANCHOR) {
             0 => Phase::Current,
             1 => Phase::New,
             2 => Phase::Stale,
@@ -205,7 +212,15 @@ impl StoredTable {
             }
             _ => return None,
         };
-        Some(Self { name, oid, membership, signature, phase, heir })
+        Some(Self {
+            name,
+            oid,
+            membership,
+            signature,
+            phase,
+            is_read_after_anchor: flags & IS_READ_AFTER_ANCHOR != 0,
+            heir,
+        })
     }
 }
 
@@ -223,12 +238,14 @@ mod tests {
             slot: "s".into(),
             has_started: true,
             newest_oid: u32::MAX,
+            read_at: Lsn(0),
             tables: vec![StoredTable {
                 name: 5,
                 oid: 6,
                 membership: 7,
                 signature: None,
                 phase: Phase::Current,
+                is_read_after_anchor: false,
                 heir: None,
             }],
         }
@@ -245,11 +262,12 @@ mod tests {
     #[test]
     fn stored_format_is_stable() {
         let stored = b"pg\x02\x01\0\0\0\0\0\0\0\x02\0\0\0\x03\0\0\0\0\0\0\0\x04\0\0\0\x01\x01s\
-                       \x03\0\0\0\0\0\0\0\x08\0\0\0\x09\0\0\0\0\0\0\0\xff\xff\xff\xff\x01\
-                       \x05\0\0\0\x06\0\0\0\x07\0\0\0\x34\x0a\0\0\0\x0b\0\0\0\x0c\0\0\0\x0d\0\
+                       \x03\0\0\0\0\0\0\0\x08\0\0\0\x09\0\0\0\0\0\0\0\xff\xff\xff\xff\x10\0\0\0\0\0\0\0\x01\
+                       \x05\0\0\0\x06\0\0\0\x07\0\0\0\x74\x0a\0\0\0\x0b\0\0\0\x0c\0\0\0\x0d\0\
                        \x0e\0\0\0\x01\0\0\0a\x01\0\0\0b\x0f\0\0\0\x01\x01\0\0\0k";
         let mut progress = progress();
-        progress.anchor.transaction = Some((8, 9));
+        (progress.anchor.transaction, progress.read_at) = (Some((8, 9)), Lsn(16));
+        progress.tables[0].is_read_after_anchor = true;
         progress.tables[0].signature = Some(Signature { shape: 10, files: 11, column_versions: 12, last_column: 13 });
         progress.tables[0].heir = Some((14, TableName::parse("a.b").unwrap()));
         progress.tables[0].phase = Phase::Copying(Cursor { member: 15, key: vec![b"k".into()] });

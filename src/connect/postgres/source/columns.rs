@@ -4,7 +4,7 @@ use std::collections::{BTreeSet, HashMap};
 use std::sync::Arc;
 
 use crate::connect::error::ConnectorError;
-use crate::connect::postgres::connection::Connection;
+use crate::connect::postgres::connection::{Connection, Row};
 use crate::connect::postgres::source::row::{Fields, oid_array};
 use crate::connect::postgres::source::table::{Column, Fill, UserType};
 
@@ -28,10 +28,11 @@ pub(super) fn read(
     tables: impl IntoIterator<Item = u32>,
     partitions: &HashMap<u32, u32>,
 ) -> Result<HashMap<u32, Vec<Attribute>>, ConnectorError> {
+    let missing = convertible("array_to_string(attmissingval, '')");
     // The privilege is NULL for a column that was dropped after this transaction began.
     let rows = sql.query(&format!(
         "SELECT attrelid, attnum, attname, atttypid, atttypmod, xmin, attisdropped, attgenerated,
-             has_column_privilege(attrelid, attnum, 'SELECT') IS NOT FALSE, atthasmissing, array_to_string(attmissingval, '')
+             has_column_privilege(attrelid, attnum, 'SELECT') IS NOT FALSE, atthasmissing, {missing}
          FROM pg_attribute WHERE attrelid IN (SELECT unnest({})) AND attnum > 0 ORDER BY attrelid, attnum",
         oid_array(tables)
     ))?;
@@ -45,7 +46,7 @@ pub(super) fn read(
             type_oid,
             type_modifier: row.parse(4)?,
             user_type: types.get(&type_oid).cloned(),
-            fill: if row.flag(9) { Fill::Value(row.text(10).into()) } else { Fill::Null },
+            fill: if row.flag(9) { fill(&row, 10) } else { Fill::Null },
         };
         columns.entry(row.parse(0)?).or_default().push(Attribute {
             column,
@@ -61,17 +62,26 @@ pub(super) fn read(
     }
     // Only the tables that store rows have values for old rows.
     for row in sql.query(&format!(
-        "SELECT attrelid, attname, array_to_string(attmissingval, '') FROM pg_attribute
+        "SELECT attrelid, attname, {missing} FROM pg_attribute
          WHERE attrelid IN (SELECT unnest({})) AND atthasmissing",
         oid_array(partitions.keys().copied())
     ))? {
         let attributes = partitions.get(&row.parse(0)?).and_then(|table| columns.get_mut(table));
         if let Some(attribute) = attributes.into_iter().flatten().find(|it| it.column.name == row.text(1)) {
-            let (known, fill) = (&mut attribute.column.fill, Fill::Value(row.text(2).into()));
-            *known = if *known == Fill::Null || *known == fill { fill } else { Fill::Mixed };
+            let (known, fill) = (&mut attribute.column.fill, fill(&row, 2));
+            *known = if *known == Fill::Null || *known == fill { fill } else { Fill::Unknown };
         }
     }
     Ok(columns)
+}
+
+/// Returns an SQL expression for a text, which is NULL if the server may fail to convert it to UTF-8.
+fn convertible(text: &str) -> String {
+    format!(r"CASE WHEN getdatabaseencoding() = 'UTF8' OR {text} !~ '[^[:ascii:]]' THEN {text} END")
+}
+
+fn fill(row: &Row, index: usize) -> Fill {
+    row.get(index).cloned().flatten().map_or(Fill::Unknown, Fill::Value)
 }
 
 /// Reads those of `types` that are not built in, with the types that they contain.
@@ -83,6 +93,7 @@ fn read_user_types(
     if wanted.is_empty() {
         return Ok(found);
     }
+    let label = convertible("enumlabel::text");
     let ranges = if sql.server_version() >= 14 { "rngtypid, rngmultitypid" } else { "rngtypid" };
     for row in sql.query(&format!(
         "WITH RECURSIVE used(top, oid) AS (
@@ -94,7 +105,7 @@ fn read_user_types(
                  UNION ALL SELECT rngsubtype FROM pg_range WHERE t.oid IN ({ranges})) AS parts(part)
              WHERE part >= {FIRST_USER_OID})
          SELECT top, top = t.oid, typbasetype,
-             (SELECT json_agg(json_build_array(e.oid::int8, e.xmin::text::int8, enumlabel) ORDER BY e.oid)
+             (SELECT json_agg(json_build_array(e.oid::int8, e.xmin::text::int8, coalesce({label}, '')) ORDER BY e.oid)
               FROM pg_enum e WHERE enumtypid = t.oid),
              (SELECT string_agg(e.oid || ' ' || e.xmin, ' ' ORDER BY e.oid) FROM pg_enum e WHERE enumtypid = t.oid),
              (SELECT string_agg(atttypid::text, ' ' ORDER BY attnum) FROM pg_attribute

@@ -31,7 +31,7 @@ pub(super) struct Signature {
 impl Signature {
     pub(super) fn of(table: &Table) -> Self {
         let mut shape = Checksum::default();
-        shape.numbers([table.membership.version, table.key.constraint]);
+        shape.numbers([table.membership.version, table.membership.has_filter.into(), table.key.constraint]);
         table.key.columns.iter().for_each(|name| shape.text(name));
         table.parents.iter().for_each(|(oid, name)| shape.numbers([*oid, name.checksum()]));
         table.members.iter().for_each(|member| shape.numbers([member.oid, member.link]));
@@ -49,14 +49,19 @@ impl Signature {
         }
     }
 
-    /// Returns the definition that had this signature, if `now` has only gained columns, partitions and labels since.
+    /// Returns the definition that had this signature, if `now` has only gained columns, partitions and a label since.
     /// `newest_oid` is the highest OID of that time.
     pub(super) fn recall(self, now: &Table, newest_oid: u32) -> Option<Table> {
         let mut earlier = Table { last_column: self.last_column, ..now.clone() };
         earlier.members.retain(|member| member.oid <= newest_oid || member.oid == now.oid);
         earlier.columns.retain(|column| column.number <= self.last_column);
         for kind in earlier.columns.iter_mut().filter_map(|column| column.user_type.as_mut()) {
-            Arc::make_mut(kind).labels.retain(|label| label.0 <= newest_oid);
+            let (count, labels) = (kind.labels.len(), &mut Arc::make_mut(kind).labels);
+            labels.retain(|label| label.0 <= newest_oid);
+            // One new label may have been used, and then have left its name to another.
+            if count > labels.len() + 1 {
+                return None;
+            }
         }
         Some(earlier).filter(|earlier| Self::of(earlier).shape == self.shape)
     }
@@ -116,7 +121,7 @@ fn compare_columns(earlier: &Table, now: &Table) -> Result<Difference, String> {
     let added = Vec::from_iter(now.columns.iter().filter(|new| find(earlier, new.number).is_none()).cloned());
     // A type that has parts may have changed since the stream sent the column's first values.
     let has_unknown_values =
-        |new: &&Column| new.number <= earlier.last_column || new.fill == Fill::Mixed || parts(new) != 0;
+        |new: &&Column| new.number <= earlier.last_column || new.fill == Fill::Unknown || parts(new) != 0;
     if let Some(new) = added.iter().find(has_unknown_values) {
         return Err(format!("the column {:?} was added", new.name));
     }

@@ -159,8 +159,7 @@ impl Encoder {
             encoded.push(Column { prefix: format!("{name}:").into(), kind, is_excluded: column.is_excluded });
         }
         let key_names: Vec<_> = key.iter().map(|&index| json(columns[index].name)).collect();
-        let parents: Vec<_> =
-            parents.iter().map(|(_, it)| format!("[{},{}]", json(&it.schema), json(&it.table))).collect();
+        let parents = name_list(parents.iter().map(|(_, name)| name));
         let mut header =
             format!(r#"{{"key":[{}],"columns":[{}]{}"#, key_names.join(","), described.join(","), self.header);
         let optional = [
@@ -168,7 +167,7 @@ impl Encoder {
             (is_copying, r#","copying":true"#.into()),
             (is_stale, r#","stale":true"#.into()),
             (!fills.is_empty(), format!(r#","fill":{{{}}}"#, fills.join(","))),
-            (!parents.is_empty(), format!(r#","inherits":[{}]"#, parents.join(","))),
+            (!parents.is_empty(), format!(r#","inherits":[{parents}]"#)),
         ];
         header.extend(optional.into_iter().filter_map(|(is_present, field): (_, String)| is_present.then_some(field)));
         header.push('}');
@@ -188,6 +187,14 @@ impl Encoder {
         self.start(br#"{"before":null,"after":null"#);
         self.key.extend_from_slice(b"{}");
         self.finish(layout, origin, b't');
+    }
+
+    /// Adds the tables that inherit from a table to the truncation that begins its snapshot.
+    pub(super) fn add_heirs(&mut self, heirs: &[TableName]) {
+        if !heirs.is_empty() {
+            self.value.pop();
+            self.value.extend_from_slice(format!(r#","heirs":[{}]}}"#, name_list(heirs.iter())).as_bytes());
+        }
     }
 
     /// Returns the end of a snapshot's events, from `source` on, which all rows of a poll share.
@@ -387,6 +394,11 @@ fn next_field<'a: 'b, 'b>(line: &mut &'a [u8], unescaped: &'b mut Vec<u8>) -> Op
         unescaped.push(byte);
         *line = &rest[2..];
     }
+}
+
+/// Returns the elements of a JSON array that has the schema and name of each table.
+fn name_list<'a>(tables: impl Iterator<Item = &'a TableName>) -> String {
+    Vec::from_iter(tables.map(|it| format!("[{},{}]", json(&it.schema), json(&it.table)))).join(",")
 }
 
 fn json(text: &str) -> String {

@@ -35,10 +35,20 @@ pub(super) struct Export {
 
 impl Export {
     pub(super) fn request(watch: &mut Watch) -> Result<Self, ConnectorError> {
+        // A process that waits for a transaction does not notice that its client is gone, and keeps its slot.
+        let prefix = format!(
+            "headwater_snapshot_{:08x}_",
+            crc32fast::hash(watch.options.slot(watch.context.pipeline()).as_bytes())
+        );
+        watch.sql.query_with(
+            "SELECT pg_terminate_backend(pid) FROM pg_replication_slots JOIN pg_stat_activity ON pid = active_pid
+             WHERE temporary AND starts_with(slot_name, $1) AND usename = session_user",
+            &[&prefix],
+        )?;
         slot::check_room(&mut watch.sql)?;
         let mut replication = watch.options.connect(Mode::Replication, Some(&watch.context))?;
         let row = single(replication.query("SELECT pg_backend_pid(), pg_is_in_recovery()")?);
-        let (name, limit) = (format!("headwater_snapshot_{}", row.text(0)), slot::wal_end(&mut watch.sql)?);
+        let (name, limit) = (format!("{prefix}{}", row.text(0)), slot::wal_end(&mut watch.sql)?);
         slot::request(&mut replication, &name, Lifetime::Session)?;
         let (next, timer) = ((limit, Deadline::after(DELAY)), Stopwatch::start());
         Ok(Self { replication, name, limit, next, timer, is_standby: row.flag(1) })

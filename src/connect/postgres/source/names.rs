@@ -79,14 +79,14 @@ pub(in crate::connect::postgres) enum Selector {
 }
 
 impl Selector {
-    pub(super) fn parse(text: &str) -> Result<Self, ConnectorError> {
+    pub(in crate::connect::postgres) fn parse(text: &str) -> Result<Self, ConnectorError> {
         match text.trim().strip_suffix(".*").and_then(split).map(<[String; 1]>::try_from) {
             Some(Ok([schema])) => Ok(Self::Schema(schema)),
             _ => TableName::parse(text).map(Self::Table),
         }
     }
 
-    pub(super) fn matches(&self, name: &TableName) -> bool {
+    pub(in crate::connect::postgres) fn matches(&self, name: &TableName) -> bool {
         match self {
             Self::Table(table) => table == name,
             Self::Schema(schema) => *schema == name.schema,

@@ -152,7 +152,7 @@ impl Relation {
         let labels = described.columns.iter().enumerate().filter_map(|(index, (name, _))| {
             let column = table.columns.iter().find(|column| column.name == *name && captured.is_trusted())?;
             let labels = HashSet::from_iter(column.labels().iter().map(|(_, _, label)| label.clone().into_bytes()));
-            (!labels.is_empty()).then_some((index, labels))
+            (!labels.is_empty() && !labels.contains(&b""[..])).then_some((index, labels))
         });
         Ok(Some(Prepared {
             labels: labels.collect(),

@@ -68,7 +68,9 @@ impl Session {
             out.commit(progress.encode())?;
             progress.has_started = start.is_none();
         }
-        let watch = Watch::new((options.clone(), out.context().clone(), setup.sql), &progress, setup.catalog)?;
+        let confirmed = setup.confirmed();
+        let watch =
+            Watch::new((options.clone(), out.context().clone(), setup.sql), (&progress, confirmed), setup.catalog)?;
         let now = Deadline::after(Duration::ZERO);
         let snapshot = match start {
             Some(start) => Snapshots::Imported(SnapshotReader::import(&watch, &start, None)?),
@@ -127,6 +129,8 @@ impl Session {
     fn read_snapshot(&mut self, out: &mut Emitter<'_>, wait: Duration) -> Result<Option<Checkpoint>, ConnectorError> {
         if matches!(&self.snapshot, Snapshots::Imported(reader) if !reader.is_reading()) {
             self.commit(out)?;
+            // After a restart, the slot's position shows that the server still has the history of this snapshot.
+            self.confirm(&self.progress.0.clone())?;
             // In older minor releases of PostgreSQL, a stream that was running when a table was published could go on
             // leaving it out. A new stream is safe.
             if self
@@ -246,7 +250,7 @@ impl Session {
             reader.yield_to_waiters(sql)?;
         }
         context.set_retained_bytes(Slot::read_intact(sql, &self.progress.0)?.retained_bytes);
-        context.control.set_problems("standby", slot::standby_problems(sql)?);
+        context.control.set_problems("standby", slot::standby_problems(sql, &self.progress.0.slot)?);
         self.watch.poll()
     }
 }

@@ -105,6 +105,11 @@ impl Setup {
         })
     }
 
+    /// Returns the position that the slot had at the inspection, or zero.
+    pub(super) fn confirmed(&self) -> Lsn {
+        self.slot.as_ref().map(|slot| slot.confirmed).unwrap_or_default()
+    }
+
     /// Returns the durable position from which the slot is read. For a new slot, it also returns the slot's start, whose
     /// snapshot is for all tables.
     pub(super) fn position(
@@ -155,6 +160,7 @@ impl Setup {
             slot: name.clone(),
             has_started: false,
             newest_oid: u32::MAX,
+            read_at: Lsn(0),
             tables: Vec::new(),
         };
         if let Some(slot) = &self.slot {

@@ -153,8 +153,8 @@ pub(super) fn check_server(sql: &mut Connection) -> Result<bool, ConnectorError>
     }))
 }
 
-/// Returns what puts capture from a standby at risk.
-pub(super) fn standby_problems(sql: &mut Connection) -> Result<Vec<String>, ConnectorError> {
+/// Returns what puts capture from a standby at risk, or the standbys for which a primary holds the changes back.
+pub(super) fn standby_problems(sql: &mut Connection, slot: &str) -> Result<Vec<String>, ConnectorError> {
     let row = single(sql.query(
         "SELECT NOT EXISTS (SELECT FROM pg_stat_wal_receiver), NOT current_setting('hot_standby_feedback')::bool,
              CASE WHEN pg_is_in_recovery() THEN pg_is_wal_replay_paused() END
@@ -165,7 +165,25 @@ pub(super) fn standby_problems(sql: &mut Connection) -> Result<Vec<String>, Conn
         "the server is a standby without hot_standby_feedback, so a vacuum on its primary can invalidate the slot",
         "the server is a standby whose replay is paused, so no changes arrive",
     ];
-    Ok(problems.into_iter().enumerate().filter(|(index, _)| row.flag(*index)).map(|(_, text)| text.into()).collect())
+    let mut problems =
+        Vec::from_iter((0..problems.len()).filter(|index| row.flag(*index)).map(|index| problems[index].into()));
+    if sql.server_version() >= 17 {
+        let awaited = sql.query_with(
+            "SELECT name FROM unnest(string_to_array(lower(current_setting('synchronized_standby_slots')), ',')) AS item,
+                 btrim(item, ' \"') AS name
+             WHERE NOT pg_is_in_recovery() AND EXISTS (SELECT FROM pg_replication_slots WHERE slot_name = $1 AND failover)
+                 AND NOT EXISTS (SELECT FROM pg_replication_slots WHERE slot_name = name AND active)",
+            &[slot],
+        )?;
+        problems.extend(awaited.iter().map(|row| {
+            format!(
+                "the server holds all changes back until a standby connects to the slot {}; start that standby, or remove \
+                 the slot from synchronized_standby_slots",
+                row.text(0)
+            )
+        }));
+    }
+    Ok(problems)
 }
 
 /// Returns the end of the WAL that a slot can deliver.

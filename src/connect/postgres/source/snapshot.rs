@@ -151,7 +151,7 @@ impl SnapshotReader {
         let due = Vec::from_iter(watch.tables().filter(|it| it.is_due(snapshot)).map(|it| it.table.oid));
         for oid in due {
             watch.change(oid, |known| match chosen.contains(&oid) {
-                true => known.is_being_read = true,
+                true => (known.is_being_read, known.read_at) = (true, self.lsn),
                 false => known.failed(None),
             });
         }
@@ -270,6 +270,7 @@ impl Job {
     fn announce(&mut self, out: &mut Emitter<'_>, encoder: &mut Encoder, origin: Origin) -> Result<(), ConnectorError> {
         self.is_announced = true;
         encoder.truncate(&self.layout, origin);
+        encoder.add_heirs(&self.table.heirs);
         encoder.emit(out, &self.layout, None, true)
     }
 

@@ -16,6 +16,7 @@ use crate::connect::postgres::source::pgoutput::{Cell, Change, Lsn, Message, dec
 use crate::connect::postgres::source::relation::Relation;
 use crate::connect::postgres::source::row::unexpected;
 use crate::connect::postgres::source::slot::{self, Slot};
+use crate::connect::postgres::source::table::Table;
 use crate::connect::postgres::source::watch::Watch;
 use crate::platform::time::Deadline;
 
@@ -327,6 +328,14 @@ fn check_partition(watch: &mut Watch, oid: u32, partition: u32, commit: Lsn) -> 
     }
     if is_unknown(watch) {
         watch.invalidate(oid, "a partition was dropped or detached");
+    }
+    // The table that has the partition now, or that it has become, does not get this change.
+    let has_partition = |table: &Table| table.members.iter().any(|member| member.oid == partition);
+    if !watch.get(oid).is_some_and(|captured| has_partition(&captured.table)) {
+        let owner = watch.tables().map(|captured| &captured.table).find(|table| has_partition(table));
+        if let Some(owner) = owner.map(|table| table.oid) {
+            watch.invalidate(owner, "its rows were changed while they were in a partition of another table");
+        }
     }
     Ok(())
 }

@@ -23,6 +23,8 @@ pub(super) struct Table {
     pub(super) members: Vec<Member>,
     /// The captured tables that it inherits from, with their OIDs.
     pub(super) parents: Vec<(u32, TableName)>,
+    /// The captured tables that inherit from it directly.
+    pub(super) heirs: Vec<TableName>,
     /// Whether all members have `REPLICA IDENTITY FULL`, or none has.
     pub(super) has_uniform_identity: bool,
     pub(super) key: Key,
@@ -77,7 +79,7 @@ pub(super) struct Member {
 pub(super) struct Key {
     /// It is empty for a table without a key, which has `REPLICA IDENTITY FULL`.
     pub(super) columns: Vec<String>,
-    /// The OID of the constraint. While a table had none, it may have had duplicates.
+    /// The OID of the constraint, or else of the index. While a table had none, it may have had duplicates.
     pub(super) constraint: u32,
     /// Whether the index can return the rows after a given key.
     pub(super) is_ordered: bool,
@@ -99,8 +101,8 @@ pub(super) struct Column {
 pub(super) enum Fill {
     Null,
     Value(String),
-    /// The partitions disagree.
-    Mixed,
+    /// The partitions disagree, or the value may have no Unicode equivalent.
+    Unknown,
 }
 
 /// The definitions that decide the text form of a type that is not built in.
@@ -108,7 +110,8 @@ pub(super) enum Fill {
 pub(super) struct UserType {
     /// The type under a domain, or zero.
     pub(super) base: u32,
-    /// The OID, version and text of each label, if the type is an enum.
+    /// The OID, version and text of each label, if the type is an enum. A text that may have no Unicode equivalent is
+    /// empty.
     pub(super) labels: Vec<(u32, u32, String)>,
     /// A checksum of the composite types and of the other enums in the type.
     pub(super) parts: u32,

@@ -66,16 +66,16 @@ pub(super) struct Watch {
 }
 
 impl Watch {
-    /// Compares the tables of a checkpoint with `catalog`.
+    /// Compares the tables of a checkpoint with `catalog`. `confirmed` is the slot's position.
     pub(super) fn new(
         (options, context, sql): (Options, Context, Connection),
-        progress: &Progress,
+        (progress, confirmed): (&Progress, Lsn),
         catalog: Catalog,
     ) -> Result<Self, ConnectorError> {
         let stored = HashMap::<_, _>::from_iter(progress.tables.iter().map(|table| ((table.oid, table.name), table)));
         let restore = |table: &Table| {
             let stored = stored.get(&(table.oid, table.name.checksum()))?;
-            Some((table.oid, Captured::restore(stored, table, progress.newest_oid, options.snapshot)))
+            Some((table.oid, Captured::restore((progress, stored), table, confirmed, options.snapshot)))
         };
         let heirs = progress.tables.iter().filter_map(|table| table.heir.clone());
         let preexisting = catalog
@@ -239,8 +239,11 @@ impl Watch {
 
         let names = HashSet::<u32>::from_iter(self.tables().map(|captured| captured.table.name.checksum()));
         self.gone.retain(|name| selected.contains(name) && !names.contains(name));
+        // A table that has left its parent is still its child in the sinks until its snapshot begins.
+        let settled = self.tables().filter(|it| it.is_trusted()).map(|it| it.table.name.checksum());
+        let settled = HashSet::<u32>::from_iter(settled);
         let departed =
-            self.heirs.extract_if(|name, _| names.contains(&name.checksum()) || !selected.contains(&name.checksum()));
+            self.heirs.extract_if(|name, _| settled.contains(&name.checksum()) || !selected.contains(&name.checksum()));
         let is_missed =
             |(name, ancestor): &(TableName, u32)| !selected.contains(&name.checksum()) && selected.contains(ancestor);
         self.departed.extend(departed.filter(is_missed).map(|(name, _)| name));
@@ -344,11 +347,14 @@ impl Watch {
             membership: 0,
             signature: None,
             phase: Phase::New,
+            is_read_after_anchor: false,
             heir: None,
         });
-        let tables = self.tables().map(|captured| captured.stored(self.options.snapshot)).chain(gone);
+        let tables =
+            self.tables().map(|captured| captured.stored(progress.anchor.lsn, self.options.snapshot)).chain(gone);
         progress.tables = tables.map(|table| StoredTable { heir: heir(table.name), ..table }).collect();
         progress.newest_oid = self.newest_oid;
+        progress.read_at = self.tables().map(|captured| captured.read_at).max().unwrap_or_default();
     }
 }
 
