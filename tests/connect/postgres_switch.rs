@@ -369,3 +369,11 @@ fn sink_must_apply_change_events_as_a_replica() {
         sink.stop(LONG).expect("stopped");
     }
 }
+
+#[test]
+#[ignore = "needs PostgreSQL"]
+fn base64_in_a_text_column_is_not_converted_to_bytes() {
+    let rig = Rig::new("CREATE TABLE items (id int PRIMARY KEY, v bytea); INSERT INTO items VALUES (1, 'a')");
+    rig.copy("CREATE TABLE items (id int PRIMARY KEY, v text)");
+    until_problem(&rig.start(rig.sink()), &["it is text in the target"]);
+}

@@ -88,7 +88,7 @@ impl PostgresError {
             "28000" => "check the user, the URL's sslmode and the server's pg_hba.conf",
             "3D000" => "create the database, or correct the URL",
             "42501" if self.routine().starts_with("set_config_option") => {
-                "run GRANT SET ON PARAMETER for that setting and the pipeline's user, or turn `replica_role` off"
+                "run GRANT SET ON PARAMETER session_replication_role TO the sink's user; `replica_role` and `schema_from` need it"
             }
             "42501" => {
                 "grant the privilege to the pipeline's user; a new schema needs CREATE on the database, and a new table CREATE on its schema"

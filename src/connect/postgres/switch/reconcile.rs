@@ -197,7 +197,7 @@ impl<'a> Pass<'a> {
             let in_events = self.tables.get(&id.table).and_then(|table| table.header.type_of(&id.name));
             if in_events != Some(&wanted.detail) {
                 self.report(id, "the source has changed it, and no change event has the new type yet");
-            } else if present.detail != wanted.detail && !present.detail.starts_with("text") {
+            } else if present.detail != wanted.detail && !holds_text_form(&present.detail, &wanted.detail) {
                 let cause = format!("it is {} in the target; change it to {}", present.text, wanted.text);
                 self.report(id, cause);
             } else {
@@ -263,4 +263,10 @@ impl<'a> Pass<'a> {
         }
         Ok(())
     }
+}
+
+/// Returns whether a column of the type `present` has values of the type `wanted` as PostgreSQL writes them. Events have
+/// another form for some built-in types, such as base64 for `bytea`.
+fn holds_text_form(present: &str, wanted: &str) -> bool {
+    present.starts_with("text") && !wanted.starts_with("bytea")
 }

@@ -88,6 +88,9 @@ impl Switch {
         self.state.next_retry = None;
         if self.context.is_stopping() && self.is_caught_up() {
             self.run();
+        } else if self.context.is_stopping() {
+            let text = "the sink has stopped before it had caught up, so the target is not ready for a switch";
+            self.context.control.warn([text.into()]);
         }
     }
 

@@ -41,6 +41,7 @@ impl Sequences {
                     None => read(source, &chunk[index..=index]).map(|mut states| states.pop()),
                 };
                 let (name, last) = (&sequence.target, self.copied.get(&sequence.target).copied());
+                let is_unread = state.is_err();
                 let result = state.and_then(|state| {
                     let Some((value, is_called)) = state.filter(|_| self.may_be_new || state != last) else { return Ok(()) };
                     let (sign, (old, was_called)) = (if sequence.is_descending { -1 } else { 1 }, last.unwrap_or((value, is_called)));
@@ -57,7 +58,14 @@ impl Sequences {
                     Err(error @ PostgresError::Client(_)) => return Err(error),
                     Err(error) => {
                         self.copied.remove(name);
-                        problems.push(format!("cannot copy the value of the sequence {}: {error}", sequence.source));
+                        let source = &sequence.source;
+                        let advice = match error.code() {
+                            "42501" if is_unread => {
+                                format!("; in the source, run GRANT SELECT ON {source} TO the source's role")
+                            }
+                            _ => String::new(),
+                        };
+                        problems.push(format!("cannot copy the value of the sequence {source}: {error}{advice}"));
                     }
                 }
             }
