@@ -121,6 +121,7 @@ impl Control {
 
     /// Replaces the problems of one `kind` that do not stop the pipeline. The status shows them, and each new one raises
     /// an alert. They outlast a retry, so a connector reports each kind again after it has opened.
+    #[cfg_attr(not(any(feature = "postgres", feature = "sqlite")), expect(dead_code, reason = "only for databases"))]
     pub(super) fn set_problems(&self, kind: &'static str, problems: impl IntoIterator<Item = String>) {
         let problems: BTreeSet<_> = problems.into_iter().collect();
         let mut state = self.state.lock();
@@ -160,6 +161,7 @@ impl Control {
 
     /// Removes the first `count` requests for snapshots. The source's durable checkpoint has them, except those for the
     /// tables in `unknown`, which it does not capture.
+    #[cfg_attr(not(any(feature = "postgres", feature = "sqlite")), expect(dead_code, reason = "only for databases"))]
     pub(super) fn answer_snapshot_requests(&self, count: usize, unknown: impl IntoIterator<Item = String>) {
         let refusal = |table| {
             let reason = format!("cannot take a snapshot of {table}, which is not captured; check `tables`");

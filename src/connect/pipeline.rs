@@ -167,6 +167,7 @@ pub(super) fn authorize(broker: &Broker, name: &str) -> Result<Broker> {
 }
 
 /// Returns the pipeline `name`, if it runs on `broker`.
+#[cfg(any(feature = "postgres", feature = "sqlite"))]
 pub(super) fn find_running(broker: &Broker, name: &str) -> Option<Arc<Control>> {
     let running = broker.extension(Running::default);
     running.0.lock().iter().find(|control| control.name() == name && !control.has_ended()).cloned()
