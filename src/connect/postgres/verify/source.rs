@@ -136,7 +136,7 @@ impl SourceDatabase for Original {
     }
 
     fn is_named(&self, table: &Table, name: &str) -> bool {
-        TableName::parse(name).is_ok_and(|name| name == name_of(table))
+        Selector::parse(name).is_ok_and(|selector| selector.matches(&name_of(table)))
     }
 
     fn topic(&self, table: &Table, topic: &str) -> String {

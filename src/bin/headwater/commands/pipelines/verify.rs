@@ -110,7 +110,9 @@ pub(super) fn verify(options: &VerifyOptions, output: &mut Output) -> Result<(),
         }
         (different, _, all) => {
             let advice = match (options.repair, repaired) {
-                (false, _) => "pass --repair to copy them again".into(),
+                (false, _) => {
+                    "pass --repair to copy them again, unless `pipelines status` says why they are not copied".into()
+                }
                 (true, Err(Failure::Error { message, .. })) => message,
                 (true, _) => "verify again when their snapshots have arrived".into(),
             };
@@ -156,7 +158,10 @@ fn routes<'a>(definitions: &'a [Definition], options: &VerifyOptions) -> Result<
     let sinks = only.as_ref().map_or("no sink".into(), |name| format!("no sink {name:?}"));
     let is_found = |name: &str| routes.iter().any(|it| it.tables.iter().any(|table| it.verifier.is_named(table, name)));
     match names.iter().find(|name| !is_found(name)) {
-        Some(name) => Err(not_found("unknown_table", format!("has {sinks} that copies the table {name:?}"))),
+        Some(name) => Err(not_found(
+            "unknown_table",
+            format!("has {sinks} that copies the table {name:?}; outside `public`, write it with its schema"),
+        )),
         None if routes.is_empty() => Err(not_found(
             "unknown_pipeline",
             format!(
