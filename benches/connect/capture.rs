@@ -3,6 +3,7 @@
 //! The source's time includes connecting, and ends when all events are fsynced. `ROWS` sets the size of the tables, and
 //! `TRANSACTION_ROWS` that of the transaction whose memory is measured.
 
+use std::io::Write;
 use std::process::Command;
 use std::time::{Duration, Instant};
 
@@ -37,7 +38,7 @@ pub(crate) fn run() {
     if is_selected("memory") {
         let rows = setting("TRANSACTION_ROWS", 2_000_000);
         let end = fill(&server, NARROW, rows, rows);
-        let (_, peak) = measure(changes(&server, "narrow"), rows);
+        let peak = measure(changes(&server, "narrow"), rows).peak_kb;
         println!("| Memory for one transaction of {rows} rows ({end} of WAL) | {} MB | | | 100 MB |", peak / 1000);
     }
     for (shape @ (table, ..), rows, batch) in [(NARROW, rows, 1000), (TYPICAL, rows / 2, 1000), (NARROW, rows / 5, 1)] {
@@ -50,13 +51,13 @@ pub(crate) fn run() {
         fill(&server, shape, rows, batch);
         let end = server.sql("postgres", "SELECT pg_current_wal_flush_lsn()");
         if is_selected(&capture) {
-            compare(&capture, 0.8, rows, || measure(changes(&server, table), rows).0, || receive(&server, &end));
+            compare(&capture, 0.8, rows, || measure(changes(&server, table), rows).time, || receive(&server, &end));
         }
         if has_snapshot {
             server.sql("postgres", &format!("VACUUM ANALYZE {table}"));
             let ours = || {
                 drop_slot(&server, "round");
-                measure(source(&server, table), rows + 1).0
+                measure(source(&server, table), rows + 1).time
             };
             let peer = || {
                 time_to_file(
@@ -65,12 +66,26 @@ pub(crate) fn run() {
                 )
             };
             compare(&snapshot, 0.7, rows, ours, peer);
+            let bytes = std::cell::Cell::new(0);
+            let ours = || {
+                drop_slot(&server, "round");
+                let measured = measure(source(&server, table), rows + 1);
+                bytes.set(measured.bytes);
+                measured.time
+            };
+            compare(
+                &format!("Snapshot, {table}: writing its keys and values, with one fsync"),
+                0.7,
+                rows,
+                ours,
+                || write_file(bytes.get()),
+            );
         }
     }
     let capture = "Capture, 1,000 narrow tables, 100 per transaction: `pg_recvlogical`";
     if is_selected(capture) {
         let (rows, end) = fill_many(&server, rows / 100);
-        compare(capture, 1.0, rows, || measure(changes(&server, "many.*"), rows).0, || receive(&server, &end));
+        compare(capture, 1.0, rows, || measure(changes(&server, "many.*"), rows).time, || receive(&server, &end));
     }
 }
 
@@ -148,8 +163,17 @@ pub(crate) fn changes(server: &Server, table: &str) -> PostgresSource {
     source(server, table).snapshot(Snapshot::Never)
 }
 
-/// Stores `events` events on disk. Returns the time, and the most anonymous memory of the process in kB.
-pub(crate) fn measure(source: PostgresSource, events: u64) -> (Duration, u64) {
+/// The cost of one run of a source.
+pub(crate) struct Measured {
+    pub(crate) time: Duration,
+    /// The most anonymous memory of the process.
+    peak_kb: u64,
+    /// The size of the events' keys and values.
+    bytes: u64,
+}
+
+/// Stores `events` events on disk.
+pub(crate) fn measure(source: PostgresSource, events: u64) -> Measured {
     let directory = tempfile::tempdir().expect("a directory");
     let broker = Broker::open(directory.path()).expect("a broker");
     let (start, mut peak) = (Instant::now(), 0);
@@ -159,7 +183,7 @@ pub(crate) fn measure(source: PostgresSource, events: u64) -> (Duration, u64) {
         assert!(status.state != PipelineState::Failed && status.errors == 0, "{status:?}");
         // The last flush of a transaction or snapshot has a checkpoint, and so an fsync.
         if status.records >= events && status.snapshot.is_none() {
-            return (start.elapsed(), peak);
+            return Measured { time: start.elapsed(), peak_kb: peak, bytes: status.bytes };
         }
         peak = peak.max(anonymous_memory().unwrap_or(0));
         std::thread::sleep(Duration::from_millis(2));
@@ -177,5 +201,12 @@ fn time_to_file(command: &mut Command, option: &str) -> Duration {
     let directory = tempfile::tempdir().expect("a directory");
     let start = Instant::now();
     assert!(command.arg(option).arg(directory.path().join("output")).status().expect("the program").success());
+    start.elapsed()
+}
+
+/// Writes at most `bytes` bytes to a new file, and fsyncs it.
+fn write_file(bytes: u64) -> Duration {
+    let (mut file, block, start) = (tempfile::tempfile().expect("a file"), vec![b'x'; 1 << 20], Instant::now());
+    (0..bytes >> 20).try_for_each(|_| file.write_all(&block)).and_then(|()| file.sync_data()).expect("written");
     start.elapsed()
 }

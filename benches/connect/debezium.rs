@@ -40,7 +40,7 @@ pub(crate) fn run() {
             engine.capture(rows)
         };
         peer();
-        compare(&case, 10.0, rows, || measure(changes(&server, table), rows).0, peer);
+        compare(&case, 10.0, rows, || measure(changes(&server, table), rows).time, peer);
     }
 }
 
