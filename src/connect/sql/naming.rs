@@ -1,7 +1,5 @@
 //! The names of source tables, and the rules that give each one a target of its own.
 
-use crate::connect::error::ConnectorError;
-
 /// The database, schema and name of a source table. The first two are empty if its events have none.
 pub(crate) type SourceTable = [String; 3];
 
@@ -31,33 +29,33 @@ impl Renames {
     }
 }
 
-/// Returns the error for a second source table that wants `target`. Each would overwrite and truncate the other's rows.
-pub(super) fn shared_target(target: &str, owner: &str, source: &SourceTable) -> ConnectorError {
+/// Returns the message for a second source table that wants `target`. Each would overwrite and truncate the other's rows.
+pub(super) fn shared_target(target: &str, owner: &str, source: &SourceTable) -> String {
     let name = rename_key(source);
-    ConnectorError::fatal(format!(
+    format!(
         "the table {target} is a copy of {owner}, so it cannot also copy {name}; give {name:?} another target with the \
          sink's `rename_table`, or, if it replaces the first, delete the target's row from headwater_tables"
-    ))
+    )
 }
 
-/// Returns the error for a table that has the names of the one that `target` copies, but is in another database.
-pub(super) fn second_origin(target: &str, owner: &str, origin: &str, source: &SourceTable) -> ConnectorError {
+/// Returns the message for a table that has the names of the one that `target` copies, but is in another database.
+pub(super) fn second_origin(target: &str, owner: &str, origin: &str, source: &SourceTable) -> String {
     let name = rename_key(source);
-    ConnectorError::fatal(format!(
+    format!(
         "the table {target} is a copy of {name} in the database {owner}, so it cannot also copy the table of that name in \
          {origin}; give each server a sink of its own, and {name:?} another target there with `rename_table`, or, if the \
          new server replaces the first, delete the target's row from headwater_tables"
-    ))
+    )
 }
 
-/// Returns the error for a table that a second pipeline captures. Servers that were cloned have the same identifiers.
-pub(super) fn second_pipeline(target: &str, owner: &str, pipeline: &str, source: &SourceTable) -> ConnectorError {
+/// Returns the message for a table that a second pipeline captures. Servers that were cloned have the same identifiers.
+pub(super) fn second_pipeline(target: &str, owner: &str, pipeline: &str, source: &SourceTable) -> String {
     let name = rename_key(source);
-    ConnectorError::fatal(format!(
+    format!(
         "the table {target} is a copy of {name} from the pipeline {owner:?}, so it cannot also copy that table from \
          {pipeline:?}, which may read a clone of the server; give each source a sink of its own, and {name:?} another target \
          there with `rename_table`, or, if {pipeline:?} replaces {owner:?}, delete the target's row from headwater_tables"
-    ))
+    )
 }
 
 /// Returns the most specific name by which a rename can refer to a table.

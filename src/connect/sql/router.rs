@@ -471,13 +471,13 @@ impl Registry {
         if id.is_none() && (entry.source != new.source || has_moved) {
             entry = Entry { target: entry.target, stored: entry.stored, ..new.clone() };
         } else if entry.source != new.source {
-            return Err(shared_target(&entry.target, &entry.source, &route.source).into());
+            return Err(self.stop_at(record, shared_target(&entry.target, &entry.source, &route.source)));
         } else if let Some((owner, origin)) = other_origin {
             // The operator has reset the source pipeline on another server. Stale events can precede its snapshot.
             let is_same_feed =
                 entry.state.source_pipeline == event.pipeline && entry.state.topic_id == new.state.topic_id;
             if !is_same_feed || event.op != Op::Truncate && !columns.is_some_and(|columns| columns.stale) {
-                return Err(second_origin(&entry.target, &owner, origin, &route.source).into());
+                return Err(self.stop_at(record, second_origin(&entry.target, &owner, origin, &route.source)));
             }
             entry.state.skip_from(&record.position(), "the source has moved to another server".into());
         } else if entry.state.origin.is_some() && entry.state.source_pipeline != event.pipeline && !route.is_replay {
@@ -486,7 +486,7 @@ impl Registry {
             if self.repairs.has_source(owner)?
                 || event.op != Op::Truncate && columns.is_some_and(|it| it.snapshot && !it.stale)
             {
-                return Err(second_pipeline(&entry.target, owner, &event.pipeline, &route.source).into());
+                return Err(self.stop_at(record, second_pipeline(&entry.target, owner, &event.pipeline, &route.source)));
             }
         }
 
@@ -650,9 +650,14 @@ impl Registry {
     }
 
     /// Returns the error for a change of a table whose source promises no snapshot. Skipping its events would lose them.
-    /// The earlier transactions are committed first, because they will not fit the table once a user has changed it.
     fn cannot_follow(&self, Entry { target, .. }: &Entry, record: &SinkRecord<'_>, reason: &str) -> Problem {
         let message = format!("{reason}; make the same change to the table {target}, and start the pipeline again");
+        self.stop_at(record, message)
+    }
+
+    /// Returns the error that stops the pipeline at a record. The earlier transactions are committed first, because they
+    /// will not fit the target once a user has followed the message.
+    fn stop_at(&self, record: &SinkRecord<'_>, message: String) -> Problem {
         self.context.rejects.stop_at(&record.position(), message).into()
     }
 

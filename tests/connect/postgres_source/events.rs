@@ -304,7 +304,7 @@ fn topic_that_would_compact_different_rows_together_is_refused() {
 fn schema_does_not_pick_an_excluded_column_up_after_a_detach_or_a_rename() {
     let shop = Shop::new(&format!(
         "{ITEMS}; CREATE TABLE parted (id int PRIMARY KEY, card text) PARTITION BY RANGE (id);
-         CREATE TABLE part PARTITION OF parted DEFAULT; CREATE TABLE games (id int PRIMARY KEY, card text, n int);
+         CREATE TABLE part PARTITION OF parted DEFAULT; CREATE TABLE games (LIKE parted INCLUDING ALL);
          INSERT INTO items VALUES (1, 'secret'); INSERT INTO parted VALUES (1, 'secret')"
     ));
     let pipeline = shop.start(shop.source(&["public.*"]).exclude_columns(["items.name", "parted.card"]));
@@ -314,6 +314,10 @@ fn schema_does_not_pick_an_excluded_column_up_after_a_detach_or_a_rename() {
     assert!(pipeline.status().error.unwrap_or_default().contains("public.part is not captured"));
     shop.sql("ALTER TABLE items RENAME TO renamed");
     pipeline.wait_until_caught_up(LONG).unwrap();
+    pipeline.stop(LONG).unwrap();
+    shop.sql("INSERT INTO games VALUES (7)");
+    shop.run(shop.source(&["public.*"]).exclude_columns(["items.name", "parted.card"]));
+    assert_eq!(shop.summary().last().unwrap(), "c games 7");
     assert!(values(&shop.broker, "shop").iter().all(|text| !text.contains("secret")));
 }
 

@@ -10,6 +10,8 @@ const PLAIN: &str =
 const PARTED: &str = "CREATE TABLE t (id int PRIMARY KEY, n int) PARTITION BY RANGE (id);
     CREATE TABLE a PARTITION OF t FOR VALUES FROM (0) TO (10); CREATE TABLE b PARTITION OF t FOR VALUES FROM (10) TO (20);
     CREATE TABLE c (LIKE t INCLUDING ALL); INSERT INTO t VALUES (1, 1), (11, 1)";
+const INDEXED: &str = "CREATE TABLE t (id int NOT NULL, n int); CREATE UNIQUE INDEX k ON t (id);
+    ALTER TABLE t REPLICA IDENTITY USING INDEX k; INSERT INTO t VALUES (1, 1)";
 const TYPED: &str = "CREATE TYPE e AS ENUM ('x', 'y'); CREATE TYPE f AS ENUM ('x'); CREATE DOMAIN d AS f[];
     CREATE TABLE t (id int PRIMARY KEY, e e, d d); INSERT INTO t VALUES (1, 'x', '{x}')";
 
@@ -79,6 +81,11 @@ const MIGRATIONS: &[(&str, &str, Needs)] = &[
         "CREATE TYPE f AS ENUM ('x'); ALTER TABLE t ADD f f[]; UPDATE t SET f = '{x}'; ALTER TYPE f RENAME VALUE 'x' TO 'w'",
         Always,
     ),
+    (
+        INDEXED,
+        "CREATE UNIQUE INDEX l ON t (id); ALTER TABLE t REPLICA IDENTITY USING INDEX l; DROP INDEX k; UPDATE t SET n = 2",
+        Never,
+    ),
     (PARTED, "TRUNCATE a", Always),
     (PARTED, "DROP TABLE b", Always),
     (TYPED, "ALTER TYPE e ADD VALUE 'z'; COMMIT; INSERT INTO t VALUES (2, 'z')", Never),
@@ -90,7 +97,7 @@ const MIGRATIONS: &[(&str, &str, Needs)] = &[
         Always,
     ),
     (
-        "CREATE TABLE t (id int NOT NULL, n int); CREATE UNIQUE INDEX k ON t (id); ALTER TABLE t REPLICA IDENTITY USING INDEX k; INSERT INTO t VALUES (1, 1)",
+        INDEXED,
         "ALTER TABLE t REPLICA IDENTITY FULL; DROP INDEX k; INSERT INTO t VALUES (1, 2); DELETE FROM t WHERE n = 1; CREATE UNIQUE INDEX k ON t (id); ALTER TABLE t REPLICA IDENTITY USING INDEX k",
         Always,
     ),

@@ -258,17 +258,18 @@ fn snapshot_locks_one_partition_at_a_time() {
 
 #[test]
 #[ignore = "needs PostgreSQL; run tests/connect/run"]
-fn restarts_during_a_long_transaction_do_not_use_up_the_slots() {
+fn temporary_slot_that_a_killed_instance_has_left_is_removed() {
     let shop = Shop::new(ITEMS);
-    shop.run(shop.source(&["items"]));
-    let (_writer, _) = open_transaction(&shop);
+    let pipeline = shop.start(shop.source(&["items"]));
+    let (mut other, is_awaited) = open_transaction(&shop);
     shop.sql("ALTER TABLE items RENAME name TO label");
-    let mut processes = "0".to_owned();
-    for _ in 0..3 {
-        let pipeline = shop.spawn(shop.source(&["items"]));
-        let slots = "FROM pg_replication_slots WHERE temporary";
-        shop.until_true(&format!("SELECT count(*) = 1 AND bool_and(active_pid NOT IN ({processes})) {slots}"));
-        processes = shop.sql(&format!("SELECT active_pid {slots}"));
-        pipeline.stop(LONG).unwrap();
-    }
+    shop.until_true(&is_awaited);
+    let name = shop.sql("SELECT slot_name FROM pg_replication_slots WHERE temporary");
+    pipeline.stop(LONG).unwrap();
+    shop.until_true("SELECT count(*) = 0 FROM pg_replication_slots WHERE temporary");
+    // This session stands for a server process that has not noticed the kill.
+    other.sql("COMMIT");
+    other.sql(&format!("SELECT pg_create_logical_replication_slot('{name}', 'pgoutput', true)"));
+    shop.run(shop.source(&["items"]));
+    assert_eq!(shop.sql("SELECT count(*) FROM pg_replication_slots WHERE temporary"), "0");
 }

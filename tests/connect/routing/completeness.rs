@@ -314,6 +314,7 @@ fn sqlite_definitions_that_change_copied_rows_are_reported() {
         ("id PRIMARY KEY, v", trigger("UPDATE t SET v = upper(v)"), "the trigger"),
         ("id PRIMARY KEY, v", trigger("DELETE FROM 'T'"), "the trigger"),
         ("id PRIMARY KEY, v UNIQUE ON CONFLICT REPLACE", "SELECT 1".into(), "an ON CONFLICT clause"),
+        ("id, v, at, PRIMARY KEY (id) ON CONFLICT REPLACE", trigger("UPDATE t SET at = v WHERE id = new.id"), ""),
         ("id PRIMARY KEY COLLATE NOCASE, v", "SELECT 1".into(), "has a collation"),
         ("id PRIMARY KEY ON CONFLICT REPLACE, v COLLATE NOCASE", trigger("INSERT INTO words SELECT v FROM t"), ""),
     ] {

@@ -2,12 +2,13 @@
 //!
 //! The number of queries does not depend on the number of tables, and none takes a lock on a table.
 
-use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
+use std::collections::{BTreeMap, HashMap, HashSet};
 
 use crate::connect::error::ConnectorError;
 use crate::connect::postgres::connection::{Connection, Row};
 use crate::connect::postgres::quote::identifier;
 use crate::connect::postgres::source::columns::{self, Attribute};
+use crate::connect::postgres::source::exclusion::Suspect;
 use crate::connect::postgres::source::names::{Selector, TableName, show};
 use crate::connect::postgres::source::options::Options;
 use crate::connect::postgres::source::publication::{self, Candidate, Publication};
@@ -63,48 +64,6 @@ struct Class {
     has_row_security: bool,
     /// The locks that a query takes on it and its indexes.
     locks: u64,
-}
-
-/// An excluded column that may turn up in another table, which `schema.*` would then capture with it.
-struct Guard<'a> {
-    table: &'a TableName,
-    column: &'a str,
-    /// The columns of the table if it is partitioned, by which a detached partition is recognised. It is `None` if the table
-    /// is missing, and so may have been renamed.
-    columns: Option<BTreeSet<String>>,
-}
-
-impl<'a> Guard<'a> {
-    fn of(
-        (table, column): &'a (TableName, String),
-        selected: &[(&Class, bool)],
-        attributes: &HashMap<u32, Vec<Attribute>>,
-    ) -> Option<Self> {
-        let columns = match selected.iter().find(|(class, _)| class.member.name == *table) {
-            Some((class, _)) => Some(column_names(attributes.get(&class.member.oid).filter(|_| class.kind == "p")?)),
-            None => None,
-        };
-        Some(Self { table, column, columns })
-    }
-
-    /// Refuses a table that would disclose the column.
-    fn check(&self, name: &TableName, attributes: &[Attribute], excluded: &[String]) -> Result<(), String> {
-        let (Self { table, column, columns }, own) = (self, column_names(attributes));
-        if !own.contains(*column)
-            || excluded.iter().any(|it| it == column)
-            || columns.as_ref().is_some_and(|it| *it != own)
-        {
-            return Ok(());
-        }
-        Err(format!(
-            "{name} is not captured, because it may have the excluded column {column:?} of {table} after a rename or a \
-             detach; exclude its column too, or list it in `tables`"
-        ))
-    }
-}
-
-fn column_names(attributes: &[Attribute]) -> BTreeSet<String> {
-    attributes.iter().filter(|it| !it.is_dropped).map(|it| it.column.name.clone()).collect()
 }
 
 /// The facts about the session and the publication that each table is checked against.
@@ -166,7 +125,15 @@ impl Catalog {
             publication: publication.as_ref(),
         };
         let (exclusions, mut unowned) = (options.exclusions()?, Vec::new());
-        let guards = Vec::from_iter(exclusions.iter().filter_map(|it| Guard::of(it, &selected, &attributes)));
+        let suspects = Vec::from_iter(exclusions.iter().filter_map(|exclusion| {
+            match selected.iter().find(|(class, _)| class.member.name == exclusion.0) {
+                Some((class, _)) if class.kind == "p" => {
+                    Some(Suspect::of_partitioned(exclusion, attributes.get(&class.member.oid)?))
+                }
+                Some(_) => None,
+                None => Some(Suspect::of_missing(exclusion)),
+            }
+        }));
         for &(class, is_listed) in &selected {
             let (oid, name) = (class.member.oid, &class.member.name);
             let mut members = members.remove(&oid).unwrap_or_default();
@@ -174,13 +141,13 @@ impl Catalog {
             let is_excluded = |(table, _): &&(TableName, String)| is_or_inherits(&classes, class, table);
             let excluded: Vec<_> = exclusions.iter().filter(is_excluded).map(|(_, column)| column.clone()).collect();
             let attributes = attributes.remove(&oid).unwrap_or_default();
-            let checked =
-                guards.iter().filter(|_| !is_listed).try_for_each(|it| it.check(name, &attributes, &excluded));
-            match checked.and_then(|()| reader.table(&members, attributes, excluded)) {
+            let disclosure =
+                suspects.iter().filter(|_| !is_listed).find_map(|it| it.find_in(name, &attributes, &excluded));
+            match reader.table(&members, attributes, excluded) {
                 Ok((mut table, is_published)) => {
                     let parents = class.parents.iter().filter_map(|oid| classes.get(oid));
                     table.parents = parents.map(|parent| (parent.member.oid, parent.member.name.clone())).collect();
-                    table.is_listed = is_listed;
+                    (table.is_listed, table.disclosure) = (is_listed, disclosure);
                     match (is_published, reader.obstacle(class)) {
                         (true, _) => catalog.tables.push(table),
                         (false, None) => catalog.unpublished.push(table),
@@ -368,6 +335,7 @@ impl Reader<'_> {
             name: name.clone(),
             oid,
             is_listed: false,
+            disclosure: None,
             membership: membership.unwrap_or_default(),
             members: members.iter().map(|member| member.member.clone()).collect(),
             parents: Vec::new(),
@@ -455,7 +423,7 @@ fn read_classes(sql: &mut Connection, selectors: &[Selector]) -> Result<BTreeMap
                 WHERE attrelid = c.oid AND attnum > 0 AND a.xmin = t.xmin AND a.cmin = t.cmin),
             (SELECT json_agg(attname ORDER BY place) FROM unnest(indkey::int2[]) WITH ORDINALITY AS k(number, place)
              JOIN pg_attribute ON attrelid = c.oid AND attnum = number WHERE place <= indnkeyatts),
-            (SELECT coalesce(min(oid), indexrelid) FROM pg_constraint WHERE conrelid = c.oid AND conindid = indexrelid AND contype IN ('p', 'u')),
+            (SELECT min(oid) FROM pg_constraint WHERE conrelid = c.oid AND conindid = indexrelid AND contype IN ('p', 'u')),
             indisunique AND NOT indisexclusion, pg_has_role(relowner, 'USAGE'), has_schema_privilege(relnamespace, 'USAGE') IS NOT FALSE,
             relrowsecurity AND row_security_active(c.oid), has_table_privilege(c.oid, 'SELECT') IS NOT FALSE,
             (SELECT count(*) + 1 FROM pg_index WHERE indrelid = c.oid)

@@ -48,7 +48,8 @@ use crate::connect::source::{RetentionProbe, Source};
 ///
 /// - An added column, unless the table is rewritten, has no key, or the type contains a composite type or an enum. The
 ///   source repeats one row, so that sinks learn of the column and of the value that old rows have in it.
-/// - A column that is dropped while the pipeline runs, in the same way.
+/// - A column that is dropped while the pipeline runs, in the same way. With [`Snapshot::Never`], a row of the table must
+///   change before the next restart.
 /// - A longer `varchar`, a higher precision, and new labels of a column's own enum type, or one while the pipeline is stopped.
 /// - A new partition that is empty, or that is created with `PARTITION OF` while the pipeline runs.
 ///
@@ -66,7 +67,8 @@ use crate::connect::source::{RetentionProbe, Source};
 /// # Failover
 /// On version 17 and later, standbys may synchronise the slot. The source continues on any server that has the slot and
 /// the last transaction in the log. It stops if that transaction was lost in a failover or a restore. If only a
-/// migration may have been lost, it copies that table again.
+/// migration may have been lost, it copies that table again. That can also follow a restart of the server, if no captured
+/// row has changed since the migration.
 pub struct PostgresSource {
     pub(in crate::connect::postgres) options: Options,
     /// The result of `open`, until the first poll, which can store checkpoints.
@@ -105,7 +107,7 @@ impl PostgresSource {
     /// that inherit a column exclude it too.
     ///
     /// A table is not captured while it lacks such a column, so that renaming the column does not disclose it. For the
-    /// same reason, `schema.*` leaves out a table that may be a renamed one or a detached partition with such a column.
+    /// same reason, `schema.*` leaves out a new table that may be a renamed one or a detached partition with such a column.
     #[must_use]
     pub fn exclude_columns(mut self, columns: impl IntoIterator<Item = impl Into<String>>) -> Self {
         self.options.excluded_columns.extend(columns.into_iter().map(Into::into));

@@ -12,6 +12,7 @@ mod difference;
 mod checkpoint;
 mod publication;
 mod columns;
+mod exclusion;
 pub(super) mod catalog;
 pub(super) mod slot;
 mod history;

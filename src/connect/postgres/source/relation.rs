@@ -182,7 +182,9 @@ impl Described {
     fn fit(&self, captured: &Captured, snapshot: Snapshot) -> Fit {
         let table = &captured.table;
         let key = self.key(table).unwrap_or_default().into_iter().map(|index| &self.columns[index].0);
-        if !key.eq(&table.key.columns) {
+        // An index has no lasting identity without a constraint, and the table may have had duplicates while it had none.
+        let may_have_lacked_index = self.is_full && table.key.constraint == 0 && !table.key.columns.is_empty();
+        if !key.eq(&table.key.columns) || may_have_lacked_index {
             return Fit::Other;
         }
         let mut known = Vec::from_iter(table.columns.iter().map(|column| (column, true)));

@@ -34,6 +34,8 @@ pub(super) struct Table {
     pub(super) is_plain: bool,
     /// The published columns that the options exclude.
     pub(super) excluded: Vec<String>,
+    /// The reason why it may have another table's excluded column, if it is new.
+    pub(super) disclosure: Option<String>,
     /// The numbers of the dropped columns.
     pub(super) dropped: Vec<i16>,
     /// The highest number of a column, including dropped and unpublished ones.
@@ -79,7 +81,7 @@ pub(super) struct Member {
 pub(super) struct Key {
     /// It is empty for a table without a key, which has `REPLICA IDENTITY FULL`.
     pub(super) columns: Vec<String>,
-    /// The OID of the constraint, or else of the index. While a table had none, it may have had duplicates.
+    /// The OID of the constraint, or zero. While a table had none, it may have had duplicates.
     pub(super) constraint: u32,
     /// Whether the index can return the rows after a given key.
     pub(super) is_ordered: bool,

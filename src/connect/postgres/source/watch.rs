@@ -55,6 +55,8 @@ pub(super) struct Watch {
     preexisting: HashSet<u32>,
     /// Whether the server has written every catalog row since the last read itself, and has not replayed it from WAL.
     is_firsthand: bool,
+    /// Whether the pipeline has never read the catalog before.
+    is_first_read: bool,
     /// The tables to drop from the publication and to add to it, and the time for that.
     to_publish: ((Vec<TableName>, Vec<TableName>), Deadline),
     /// The last read has seen every transaction that commits before this LSN.
@@ -88,6 +90,7 @@ impl Watch {
             leaving: HashMap::new(),
             preexisting: preexisting.map(|table| table.oid).collect(),
             is_firsthand: false,
+            is_first_read: progress.tables.is_empty(),
             publication: progress.publication,
             tables: catalog.tables.iter().filter_map(restore).collect(),
             generation: 0,
@@ -223,6 +226,7 @@ impl Watch {
         }
         // A snapshot works with the definition at its own LSN. That is compared with the present when it ends.
         self.tables.extend(earlier.extract_if(.., |_, captured| captured.is_being_read));
+        let mut refusals = Vec::from_iter(catalog.refusals.into_iter().map(|refusal| refusal.reason));
         for table in catalog.tables {
             let (oid, name) = (table.oid, &table.name);
             if !self.tables.contains_key(&oid) {
@@ -230,6 +234,10 @@ impl Watch {
                     Some(captured) if captured.table.name == *name => self.follow(captured, table)?,
                     renamed => {
                         earlier.extend(renamed.map(|renamed| (oid, renamed)));
+                        if let Some(reason) = table.disclosure.as_ref().filter(|_| !self.is_first_read) {
+                            refusals.push(reason.clone());
+                            continue;
+                        }
                         self.adopt(table)?
                     }
                 };
@@ -256,7 +264,7 @@ impl Watch {
         self.newest_oid = self.tables().map(|captured| captured.table.newest_oid()).max().unwrap_or(0);
         self.generation += 1;
 
-        self.is_firsthand = !catalog.is_standby;
+        (self.is_firsthand, self.is_first_read) = (!catalog.is_standby, false);
 
         earlier.retain(|_, captured| captured.table.parents.is_empty() && captured.phase != Phase::New);
         let left =
@@ -266,7 +274,7 @@ impl Watch {
             .warn(left.map(|name| format!("{name} was dropped, renamed or attached; its copies keep their rows")));
         let trusted = earlier.into_iter().filter(|(_, captured)| captured.is_trusted());
         self.leaving.extend(trusted.map(|(oid, captured)| (oid, (captured, self.lsn))));
-        self.context.control.set_problems("refused", catalog.refusals.into_iter().map(|refusal| refusal.reason));
+        self.context.control.set_problems("refused", refusals);
         self.report();
         Ok(())
     }
