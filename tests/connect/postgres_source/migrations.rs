@@ -349,3 +349,15 @@ fn without_snapshots_a_dropped_column_that_no_event_has_shown_is_reported_after_
     shop.sql("ALTER TABLE t ADD s varchar(9)");
     await_problem(&shop.start(source()), "copies of public.t may be wrong");
 }
+
+#[test]
+#[ignore = "needs PostgreSQL; run tests/connect/run"]
+fn change_right_after_the_key_is_dropped_does_not_claim_that_key() {
+    let shop = Shop::new(&format!("{PLAIN}; ALTER TABLE t REPLICA IDENTITY FULL"));
+    let pipeline = shop.start(shop.source(&["t"]));
+    shop.sql("ALTER TABLE t DROP CONSTRAINT t_pkey; INSERT INTO t VALUES (1)");
+    until("the insert", || shop.end_offset() > 3);
+    pipeline.stop(LONG).unwrap();
+    let described = header(&records(&shop.broker, "shop")[3], "hw-columns").unwrap();
+    assert!(described.contains(r#""stale":true"#), "{described}");
+}

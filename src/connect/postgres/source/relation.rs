@@ -111,7 +111,10 @@ impl Relation {
         }
         let (described, snapshot) = (self.decode(watch, encoder)?, watch.options.snapshot);
         let fit = |watch: &Watch| watch.get(oid).filter(|it| it.is_trusted()).map(|it| described.fit(it, snapshot));
-        if fit(watch).is_some_and(|fit| fit != Fit::Exact) {
+        // With REPLICA IDENTITY FULL, a description does not show that the key has changed. A sink could fail on a row
+        // that only fits the new key, unless the header tells it that a snapshot will follow.
+        let hides_key = described.is_full && self.generation.is_none();
+        if fit(watch).is_some_and(|fit| fit != Fit::Exact || hides_key) {
             watch.read_after(commit)?;
         }
         match fit(watch) {
