@@ -76,6 +76,7 @@ class Standby(Server):
         # This wakes the worker that synchronises.
         self.sql("SELECT pg_reload_conf()")
         query = "SELECT slot_name FROM pg_replication_slots WHERE failover AND NOT temporary"
+        query += " AND invalidation_reason IS NULL"
         return {name for (name,) in set(self.primary.sql(query)) - set(self.sql(query))}
 
     def take_over(self) -> None:
