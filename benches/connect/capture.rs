@@ -191,7 +191,7 @@ pub(crate) fn measure(source: PostgresSource, events: u64) -> Measured {
 }
 
 /// Returns the resident size of the heap and the stacks in kB, on Linux.
-fn anonymous_memory() -> Option<u64> {
+pub(crate) fn anonymous_memory() -> Option<u64> {
     let status = std::fs::read_to_string("/proc/self/status").ok()?;
     status.split_once("RssAnon:")?.1.split_whitespace().next()?.parse().ok()
 }

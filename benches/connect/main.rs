@@ -1,21 +1,27 @@
 //! Connectors beside their peers: `cargo bench --features connectors --bench connect [WORD...]`.
 //!
-//! `tests/connect/run bench` installs the servers and peers first. A word selects `capture`, `debezium`, `apply` or
-//! `forward`.
+//! `tests/connect/run bench` installs the servers and peers first. A word selects `verify`, `capture`, `debezium`,
+//! `apply` or `forward`.
 #![allow(clippy::print_stdout, clippy::print_stderr)]
 
 #[path = "../../tests/connect/postgres_server.rs"]
 mod postgres_server;
 mod rounds;
 mod capture;
+mod verify;
 mod debezium;
 mod apply;
 mod forward;
 
 fn main() {
     let words: Vec<String> = std::env::args().skip(1).filter(|word| !word.starts_with('-')).collect();
-    let parts: [(&str, fn()); 4] =
-        [("capture", capture::run), ("debezium", debezium::run), ("apply", apply::run), ("forward", forward::run)];
+    let parts: [(&str, fn()); 5] = [
+        ("verify", verify::run),
+        ("capture", capture::run),
+        ("debezium", debezium::run),
+        ("apply", apply::run),
+        ("forward", forward::run),
+    ];
     rounds::print_header();
     for (name, run) in parts {
         if words.is_empty() || words.iter().any(|word| word == name) {

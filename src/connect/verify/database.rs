@@ -86,7 +86,7 @@ pub(crate) fn parse_values(json: &str) -> Result<Vec<Value<'_>>> {
 /// A function that gets rows. In a lookup, the number is the index of the key that has found the row.
 pub(crate) type Visit<'a, Row> = &'a mut dyn FnMut(usize, Row) -> Result<()>;
 
-pub(crate) trait SourceDatabase {
+pub(crate) trait SourceDatabase: Send {
     /// Lists the tables that the source should capture.
     fn tables(&mut self) -> Result<Vec<Table>>;
 
@@ -120,7 +120,7 @@ pub(crate) trait SourceTable {
     fn has_changed(&mut self) -> Result<bool>;
 }
 
-pub(crate) trait TargetDatabase {
+pub(crate) trait TargetDatabase: Send {
     /// Returns the name of the copy of `table`.
     fn name_of(&self, table: &Table) -> Result<String>;
 

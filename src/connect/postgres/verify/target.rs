@@ -104,7 +104,7 @@ struct Replica<F> {
     name_of: F,
 }
 
-impl<F: Fn(&Table) -> Result<String>> TargetDatabase for Replica<F> {
+impl<F: Fn(&Table) -> Result<String> + Send> TargetDatabase for Replica<F> {
     fn name_of(&self, table: &Table) -> Result<String> {
         (self.name_of)(table)
     }
