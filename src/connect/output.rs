@@ -14,7 +14,7 @@
 //! - OUTPUT-3: a mark is kept until a durable checkpoint covers it.
 //! - OUTPUT-4: an interrupted plan is replaced before the next append, which would reuse its sequence numbers.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use crate::common::error::{Error, Result};
@@ -58,6 +58,8 @@ pub(super) struct Output {
     covered: BTreeMap<u64, u128>,
     /// The last position of each stream since the latest checkpoint.
     uncovered: BTreeMap<u64, u128>,
+    /// The topics of earlier sessions. They stay in the stored state, in which a sink finds the sources of its topic.
+    earlier_topics: BTreeMap<String, TopicId>,
     is_in_transaction: bool,
     buffered: Buffered,
     /// The number of records that the source has emitted or rejected, including repeats.
@@ -89,6 +91,7 @@ impl Output {
             checkpoint: None,
             covered: BTreeMap::new(),
             uncovered: BTreeMap::new(),
+            earlier_topics: BTreeMap::new(),
             is_in_transaction: false,
             buffered: Buffered::default(),
             emitted: 0,
@@ -122,6 +125,9 @@ impl Output {
                 }
             }
         }
+        let names =
+            BTreeSet::from_iter(self.context.ownership.broker().topics().into_iter().map(|name| name.to_string()));
+        self.earlier_topics = stored.topics.into_iter().filter(|(name, _)| names.contains(name)).collect();
         // The source may discard what is before the checkpoint, but a process crash can leave the batches unsynced.
         Destination::sync(&mut self.destinations)?;
         self.durable = if is_complete { after } else { before };
@@ -387,8 +393,8 @@ impl Output {
             with_space(context, keep_alive, || Destination::sync(destinations))?; // OUTPUT-2
             let before = if batches.is_empty() { Progress::default() } else { durable.clone() };
             let plan = SourceState { before, batches, after: after.clone() };
-            let topics: BTreeMap<String, TopicId> =
-                destinations.iter().map(|it| (it.topic().name().to_string(), it.topic().id())).collect();
+            let mut topics = self.earlier_topics.clone();
+            topics.extend(destinations.iter().map(|it| (it.topic().name().to_string(), it.topic().id())));
             let store = || context.ownership.update(|row| (row.source, row.topics) = (plan.clone(), topics.clone()));
             with_space(context, keep_alive, store)?; // OUTPUT-1
         }

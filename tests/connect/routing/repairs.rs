@@ -12,6 +12,7 @@ use crate::support::{LONG, records, until, values};
 for_both_sinks!(
     with a source:
     late_sink_gets_all_tables_with_one_snapshot,
+    late_sink_finds_a_source_that_has_been_idle_since_its_restart,
     sink_with_a_later_start_asks_for_nothing,
     dropped_table_is_copied_again,
     snapshot_takes_the_place_of_replayed_dead_letters,
@@ -55,6 +56,20 @@ fn late_sink_gets_all_tables_with_one_snapshot(rig: &mut Rig) {
     let sink = rig.run();
     until_repaired(rig, &source, &sink, 2);
     assert_eq!([finish(&sink), rig.rows("t"), rig.rows("u")], ["", "1|new\n2|b", "3|c"]);
+    until_repaired(rig, &source, &rig.run(), 2);
+}
+
+fn late_sink_finds_a_source_that_has_been_idle_since_its_restart(rig: &mut Rig) {
+    let (server, source) = capture(rig);
+    assert_eq!(source.wait_until_caught_up(LONG), Ok(()));
+    server.sql("postgres", "CREATE TABLE other ()");
+    assert_eq!(source.wait_until_caught_up(LONG), Ok(()));
+    source.stop(LONG).expect("stopped");
+    server.sql("postgres", "DROP TABLE other");
+    let source = rig.broker.source("in", PostgresSource::new(server.url("postgres").into()).tables(["t", "u"]));
+    let source = source.start().expect("started");
+    assert_eq!(source.wait_until_caught_up(LONG), Ok(()));
+    rig.delete_records();
     until_repaired(rig, &source, &rig.run(), 2);
 }
 
