@@ -73,13 +73,9 @@ pub(crate) fn run() {
                 bytes.set(measured.bytes);
                 measured.time
             };
-            compare(
-                &format!("Snapshot, {table}: writing its keys and values, with one fsync"),
-                0.7,
-                rows,
-                ours,
-                || write_file(bytes.get()),
-            );
+            compare(&format!("Snapshot, {table}: writing its keys and values, with one fsync"), "", rows, ours, || {
+                write_file(bytes.get())
+            });
         }
     }
     let capture = "Capture, 1,000 narrow tables, 100 per transaction: `pg_recvlogical`";

@@ -1,5 +1,6 @@
 //! Interleaved rounds of two measurements, printed as a row of a Markdown table.
 
+use std::fmt::Display;
 use std::time::Duration;
 
 /// Returns the number in the environment variable `name`, or `default`.
@@ -14,7 +15,7 @@ pub(crate) fn print_header() {
 /// Runs `ours` and `peer` in turn, `ROUNDS` times (default 5). Each moves `rows` rows and returns the time that it took.
 pub(crate) fn compare(
     case: &str,
-    target: f64,
+    target: impl Display,
     rows: u64,
     mut ours: impl FnMut() -> Duration,
     mut peer: impl FnMut() -> Duration,
