@@ -264,12 +264,22 @@ class KillTest:
         Returns the number of snapshots that have begun in the topic.
         """
         keys, changes, times, snapshots = collections.defaultdict(set), [], {}, 0
+        copied_later = set()
         for offset, (key, value) in enumerate(self.broker.read("shop")):
             key, event = json.loads(key), json.loads(value)
             origin, operation = event["source"], event["op"]
             rows = keys[origin["table"]]
             if origin["snapshot"] == "true":
-                assert not changes, f"offset {offset} is part of a snapshot, after the first change"
+                # After an added column, the source repeats a row, or copies the table again if it was killed first.
+                # A table that is truncated before the first snapshot reads it gets a later one, and no changes before.
+                table = origin["table"]
+                is_expected = not changes or table == "documents" or table in copied_later
+                is_expected = is_expected or table == "scratch" and all(change[2] != table for change in changes)
+                assert is_expected, f"offset {offset} is part of a snapshot of {table}, after the first change"
+                if changes and operation == "t":
+                    copied_later.add(table)
+                if changes and operation == "r":
+                    rows.discard(tuple(key.values()))
                 snapshots += operation == "t" and origin["table"] == "ledger"
             else:
                 changes.append((origin["txId"], origin["lsn"], origin["table"], operation))
@@ -278,8 +288,9 @@ class KillTest:
                 rows.clear()
             if operation in "ud":
                 old = tuple((event["before"] or key)[column] for column in key)
-                assert old in rows, f"offset {offset} changes a row that does not exist: {value[:300]}"
-                rows.remove(old)
+                may_lack_row = origin["table"] in copied_later
+                assert old in rows or may_lack_row, f"offset {offset} changes a row that does not exist: {value[:300]}"
+                rows.discard(old)
             if operation in "rcu":
                 assert tuple(key.values()) not in rows, f"offset {offset} repeats a row: {value[:300]}"
                 rows.add(tuple(key.values()))
@@ -292,7 +303,11 @@ class KillTest:
             FROM pg_logical_slot_peek_changes('oracle', NULL, NULL) WHERE data LIKE 'table %'""")
         expected = [(xid, lsn, table.removeprefix("table public."), operations[op]) for xid, lsn, table, op in decoded]
         # The earlier transactions are in the snapshot. The replay has shown that each row of `ledger` is there once.
-        expected = itertools.dropwhile(lambda change: change[0] != changes[0][0], expected)
+        expected = list(itertools.dropwhile(lambda change: change[0] != changes[0][0], expected))
+        if "scratch" in copied_later:
+            first = next((change for change in changes if change[2] == "scratch"), None)
+            start = expected.index(first) if first else len(expected)
+            expected = [change for change in expected[:start] if change[2] != "scratch"] + expected[start:]
         for index, (ours, theirs) in enumerate(itertools.zip_longest(changes, expected)):
             assert ours == theirs, f"change {index} (transaction, LSN, table, operation) is {ours}, not {theirs}"
 
@@ -300,6 +315,7 @@ class KillTest:
         resumed = sum(first != last for first, last in kills_before)
         counts = collections.Counter(operation for *_, operation in changes)
         print(f"log: {len(changes)} changes in {len(times)} transactions, as in test_decoding: {dict(counts)}")
+        print(f"log: tables with a later snapshot: {sorted(copied_later)}")
         print(f"log: {snapshots - 1} snapshots were started again, and {resumed} transactions resumed in the middle")
         return snapshots
 
