@@ -50,8 +50,9 @@ impl Fixture {
         self.send("scheduled", JobOptions::new().delay(HOUR).id("scheduled"));
         self.send("low", JobOptions::new().priority(-1));
         (0..BACKLOG).for_each(|_| self.send(&format!("plain{:20000}", ""), JobOptions::new()));
-        self.send("duplicate", JobOptions::new().id("scheduled"));
         self.send("urgent", JobOptions::new().priority(1));
+        // This comes last, so that a queue which has counted it has read all jobs. `ready` also counts unread records.
+        self.send("duplicate", JobOptions::new().id("scheduled"));
     }
 
     /// Applies retention until it has deleted the records of the first two jobs.
