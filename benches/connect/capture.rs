@@ -55,17 +55,12 @@ pub(crate) fn run() {
         }
         if has_snapshot {
             server.sql("postgres", &format!("VACUUM ANALYZE {table}"));
-            let ours = || {
-                drop_slot(&server, "round");
-                measure(source(&server, table), rows + 1).time
-            };
             let peer = || {
                 time_to_file(
                     bin("psql").args(["-X", "-d", &server.url("postgres"), "-c", &format!("COPY {table} TO STDOUT")]),
                     "-o",
                 )
             };
-            compare(&snapshot, 0.7, rows, ours, peer);
             let bytes = std::cell::Cell::new(0);
             let ours = || {
                 drop_slot(&server, "round");
@@ -73,6 +68,7 @@ pub(crate) fn run() {
                 bytes.set(measured.bytes);
                 measured.time
             };
+            compare(&snapshot, 0.7, rows, ours, peer);
             compare(&format!("Snapshot, {table}: writing its keys and values, with one fsync"), "", rows, ours, || {
                 write_file(bytes.get())
             });
