@@ -90,7 +90,8 @@ pub(super) struct Rejects {
     writer: Mutex<Option<DeadLetterWriter>>,
     /// The record that stops the pipeline, with the message.
     stopped_by: Mutex<Option<(SinkOffset, String)>>,
-    /// The records that have become dead letters since the sink last took them, if it has ever done so.
+    /// The positions of the dead letters since the last `take_rejected`. It is `None` until the first call, so that the
+    /// list does not grow for a sink that never reads it.
     rejected: Mutex<Option<Vec<SinkOffset>>>,
 }
 

@@ -96,7 +96,7 @@ impl<S: Store> Router<S> {
             entry.state.open_gap(gap);
             registry.save(store, &mut entry)?;
         }
-        // These belong to a transaction that was rolled back.
+        // This starts the collection, and discards the dead letters of a transaction that was rolled back.
         context.rejects.take_rejected();
         registry.report();
         Ok(Self { routes: Vec::new(), indexes: HashMap::new(), last_route: 0, next: None, registry })
@@ -141,7 +141,7 @@ impl<S: Store> Router<S> {
             }
         };
         let route = &mut self.routes[index];
-        // Debezium's events are made for compaction, and name no origin.
+        // Only Headwater's own sources set an origin. Debezium's events stay complete under compaction.
         if !follows_last
             && event.op != Op::Truncate
             && route.entry.state.origin.is_some()
@@ -298,8 +298,8 @@ impl Registry {
         Ok(())
     }
 
-    /// Records a gap in each copy of which a change has become a dead letter, in the sink or in a transform. Events that
-    /// name no origin promise no copy, and their dead letters only raise an alert.
+    /// Records a gap in each table that has lost a change to the dead-letter topic, in the sink or in a transform. For
+    /// events without an origin, such as Debezium's, a dead letter only raises an alert.
     fn note_rejected<S: Store>(&mut self, store: &mut S) -> Result<(), ConnectorError> {
         let mut last = HashMap::new();
         for position in self.context.rejects.take_rejected() {

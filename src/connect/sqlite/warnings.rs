@@ -13,7 +13,7 @@ const DEFINITIONS: &str = "
         WHERE list.origin = 'pk' AND part.key AND upper(part.coll) <> 'BINARY')
     FROM sqlite_schema WHERE type IN ('table', 'trigger') AND sql IS NOT NULL AND name NOT GLOB 'headwater:*'";
 
-/// Returns a message for each such definition. A trigger that writes only other tables, such as a search index, is none.
+/// Returns a message for each such definition. A trigger that writes only other tables is not reported.
 pub(super) fn warnings(database: &Database, entries: &[&Entry]) -> rusqlite::Result<Vec<String>> {
     let copies = HashMap::<_, _>::from_iter(entries.iter().map(|entry| (entry.target.to_ascii_lowercase(), *entry)));
     let (mut query, mut warnings) = (database.connection.prepare_cached(DEFINITIONS)?, Vec::new());

@@ -61,7 +61,7 @@ pub(super) struct StoredTable {
     pub(super) membership: u32,
     pub(super) signature: Option<Signature>,
     pub(super) phase: Phase,
-    /// Whether a snapshot has read it after the anchor, so that the anchor does not prove those rows.
+    /// Whether its last snapshot is later than the anchor. A server can then have the anchor and lack those rows.
     pub(super) is_read_after_anchor: bool,
     /// The checksum of its first ancestor's name, and its own name, if it inherits from a captured table.
     pub(super) heir: Option<(u32, TableName)>,

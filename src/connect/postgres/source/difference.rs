@@ -58,7 +58,7 @@ impl Signature {
         for kind in earlier.columns.iter_mut().filter_map(|column| column.user_type.as_mut()) {
             let (count, labels) = (kind.labels.len(), &mut Arc::make_mut(kind).labels);
             labels.retain(|label| label.0 <= newest_oid);
-            // One new label may have been used, and then have left its name to another.
+            // Rows may have used one new label before it was renamed and another took its old name.
             if count > labels.len() + 1 {
                 return None;
             }

@@ -34,7 +34,7 @@ pub(super) struct Table {
     pub(super) is_plain: bool,
     /// The published columns that the options exclude.
     pub(super) excluded: Vec<String>,
-    /// The reason why it may have another table's excluded column, if it is new.
+    /// The message for refusing it as a new table, if it may have the values of another table's excluded column.
     pub(super) disclosure: Option<String>,
     /// The numbers of the dropped columns.
     pub(super) dropped: Vec<i16>,
