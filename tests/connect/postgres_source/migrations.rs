@@ -280,6 +280,30 @@ fn table_that_becomes_a_partition_in_another_schema_is_reported() {
     await_problem(&pipeline, "public.t is not captured, because it is a partition");
 }
 
+/// The server streams a transaction as soon as its commit is in the WAL, and shows it to queries a moment later. A missing
+/// synchronous standby stretches that moment.
+#[test]
+#[ignore = "needs PostgreSQL; run tests/connect/run"]
+fn partition_that_is_streamed_before_the_catalog_shows_it_needs_no_snapshot() {
+    let shop = Shop::new(PARTED);
+    let pipeline = shop.start(shop.source(&["t"]));
+    shop.sql("ALTER SYSTEM SET synchronous_standby_names = missing");
+    shop.sql("SELECT pg_reload_conf()");
+    shop.until_true("SELECT current_setting('synchronous_standby_names') = 'missing'");
+    let mut writer = shop.server().session("postgres");
+
+    std::thread::scope(|scope| {
+        scope.spawn(|| writer.sql("BEGIN; SET LOCAL synchronous_commit = on; CREATE TABLE d PARTITION OF t DEFAULT; INSERT INTO t VALUES (21, 1); COMMIT"));
+        shop.until_true("SELECT count(*) = 1 FROM pg_stat_activity WHERE wait_event = 'SyncRep'");
+        shop.until_true("SELECT sent_lsn >= pg_current_wal_flush_lsn() FROM pg_stat_replication");
+        shop.sql("SELECT pg_sleep(0.3)");
+        shop.sql("ALTER SYSTEM RESET synchronous_standby_names");
+        shop.sql("SELECT pg_reload_conf()");
+    });
+    pipeline.wait_until_caught_up(LONG).unwrap();
+    assert_eq!(shop.assert_copy_is_equal("public.t"), 1);
+}
+
 #[test]
 #[ignore = "needs PostgreSQL; run tests/connect/run"]
 fn partition_whose_detach_was_interrupted_leaves_the_copy() {

@@ -18,6 +18,7 @@ pub(super) mod slot;
 mod history;
 mod event;
 mod captured;
+mod visibility;
 mod watch;
 mod relation;
 mod stream;

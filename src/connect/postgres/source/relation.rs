@@ -7,11 +7,11 @@ use std::collections::HashSet;
 
 use crate::connect::error::ConnectorError;
 use crate::connect::postgres::source::captured::Captured;
-use crate::connect::postgres::source::checkpoint::Phase;
+use crate::connect::postgres::source::checkpoint::{Anchor, Phase};
 use crate::connect::postgres::source::event::{Encoder, Layout, Shape, ShapeColumn};
 use crate::connect::postgres::source::names::TableName;
 use crate::connect::postgres::source::options::Snapshot;
-use crate::connect::postgres::source::pgoutput::{Cell, Change, Lsn, RelationColumn, decode_description};
+use crate::connect::postgres::source::pgoutput::{Cell, Change, RelationColumn, decode_description};
 use crate::connect::postgres::source::row::unexpected;
 use crate::connect::postgres::source::table::{Column, Table, type_family};
 use crate::connect::postgres::source::watch::Watch;
@@ -55,11 +55,11 @@ impl Relation {
         Self { description: description.into(), generation: None, prepared: None }
     }
 
-    /// Prepares for a change in the transaction that commits at `commit`. Returns `None` if the change is skipped.
+    /// Prepares for a change in the transaction `commit`. Returns `None` if the change is skipped.
     #[inline]
     pub(super) fn prepare(
         &mut self,
-        (oid, commit): (u32, Lsn),
+        (oid, commit): (u32, Anchor),
         change: Option<&Change<'_>>,
         watch: &mut Watch,
         encoder: &mut Encoder,
@@ -88,7 +88,7 @@ impl Relation {
     fn refresh(
         &mut self,
         oid: u32,
-        commit: Lsn,
+        commit: Anchor,
         watch: &mut Watch,
         encoder: &mut Encoder,
     ) -> Result<(), ConnectorError> {
@@ -102,7 +102,7 @@ impl Relation {
     fn make(
         &self,
         oid: u32,
-        commit: Lsn,
+        commit: Anchor,
         watch: &mut Watch,
         encoder: &mut Encoder,
     ) -> Result<Option<Prepared>, ConnectorError> {

@@ -215,7 +215,7 @@ impl Stream {
                     for oid in oids.iter().copied().map(u32::from_be_bytes) {
                         let (position, relation) =
                             (transaction.next_position(), relation(&mut self.changes.relations, oid)?);
-                        if let Some(prepared) = relation.prepare((oid, transaction.id.lsn), None, watch, encoder)? {
+                        if let Some(prepared) = relation.prepare((oid, transaction.id), None, watch, encoder)? {
                             encoder.truncate(&prepared.layout, Origin { lsn, ..transaction.origin });
                             encoder.emit(out, &prepared.layout, position, true)?;
                         }
@@ -283,7 +283,7 @@ impl Changes {
         watch: &mut Watch,
         encoder: &mut Encoder,
     ) -> Result<(), ConnectorError> {
-        let (position, commit) = (transaction.next_position(), transaction.id.lsn);
+        let (position, commit) = (transaction.next_position(), transaction.id);
         if let Some(partition) = self.described.take().filter(|described| *described != oid) {
             check_partition(watch, oid, partition, commit)?;
         }
@@ -318,7 +318,7 @@ fn relation(relations: &mut BTreeMap<u32, Relation>, oid: u32) -> Result<&mut Re
 }
 
 /// Notices a change of a partition that has left its table again before the catalog was read.
-fn check_partition(watch: &mut Watch, oid: u32, partition: u32, commit: Lsn) -> Result<(), ConnectorError> {
+fn check_partition(watch: &mut Watch, oid: u32, partition: u32, commit: Anchor) -> Result<(), ConnectorError> {
     let is_unknown = |watch: &Watch| {
         let table = watch.get(oid).filter(|captured| captured.is_trusted()).map(|captured| &captured.table);
         table.is_some_and(|table| table.is_partitioned() && table.members.iter().all(|member| member.oid != partition))

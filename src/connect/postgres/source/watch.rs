@@ -14,13 +14,14 @@ use crate::connect::postgres::connection::Connection;
 use crate::connect::postgres::error::PostgresError;
 use crate::connect::postgres::source::captured::Captured;
 use crate::connect::postgres::source::catalog::{Catalog, Refusal};
-use crate::connect::postgres::source::checkpoint::{Phase, Progress, StoredTable};
+use crate::connect::postgres::source::checkpoint::{Anchor, Phase, Progress, StoredTable};
 use crate::connect::postgres::source::difference::compare;
 use crate::connect::postgres::source::names::{Selector, TableName};
 use crate::connect::postgres::source::options::{Options, Snapshot};
 use crate::connect::postgres::source::pgoutput::Lsn;
 use crate::connect::postgres::source::row::{Fields, single};
 use crate::connect::postgres::source::table::{Member, Table};
+use crate::connect::postgres::source::visibility::Visibility;
 use crate::connect::postgres::source::{publication, slot};
 use crate::platform::time::{Deadline, Stopwatch};
 
@@ -31,6 +32,9 @@ const PAUSE_MAX: Duration = Duration::from_secs(10);
 const LOCK_TIMEOUT: &str = "1500ms";
 /// The pause before a refused change of the publication is tried again.
 const PUBLISH_PAUSE: Duration = Duration::from_secs(3);
+/// How long, and at what interval, a read waits until queries see a transaction that the stream has delivered.
+const VISIBILITY_WAIT: Duration = Duration::from_secs(5);
+const VISIBILITY_PAUSE: Duration = Duration::from_millis(10);
 
 /// The captured tables, and the connection for catalog queries.
 pub(super) struct Watch {
@@ -59,8 +63,11 @@ pub(super) struct Watch {
     is_first_read: bool,
     /// The tables to drop from the publication and to add to it, and the time for that.
     to_publish: ((Vec<TableName>, Vec<TableName>), Deadline),
-    /// The last read has seen every transaction that commits before this LSN.
+    /// The last read has seen every transaction that commits before this LSN, if `visibility` has it too.
     lsn: Lsn,
+    visibility: Visibility,
+    /// The last transaction for which a read has waited.
+    awaited: Option<u32>,
     /// The server's snapshot at the last read. It stays the same until a transaction ends. That of a standby can
     /// stay the same for longer, so this also has the LSN of its replay.
     seen: String,
@@ -100,6 +107,8 @@ impl Watch {
             newest_oid: progress.newest_oid,
             to_publish: (Default::default(), now),
             lsn: Lsn(0),
+            visibility: Visibility::default(),
+            awaited: None,
             seen: String::new(),
             due: now,
             options,
@@ -192,15 +201,28 @@ impl Watch {
         Ok(())
     }
 
-    /// Reads the catalog, unless the last read has seen the transaction that commits at `lsn`.
-    pub(super) fn read_after(&mut self, lsn: Lsn) -> Result<(), ConnectorError> {
-        if self.lsn <= lsn { self.read() } else { Ok(()) }
+    /// Reads the catalog, unless the last read has seen the transaction `commit`. If queries do not see that in time, the
+    /// caller finds a definition that does not fit, and the table gets a snapshot.
+    pub(super) fn read_after(&mut self, commit: Anchor) -> Result<(), ConnectorError> {
+        let xid = commit.transaction.map(|(xid, _)| xid).filter(|xid| self.awaited != Some(*xid));
+        if let Some(xid) = xid.filter(|xid| !self.visibility.sees(*xid)) {
+            self.awaited = Some(xid);
+            let deadline = Deadline::after(VISIBILITY_WAIT);
+            while !Visibility::read(&mut self.sql)?.sees(xid)
+                && deadline.left().is_some()
+                && self.context.wait(VISIBILITY_PAUSE)
+            {}
+        } else if self.lsn > commit.lsn {
+            return Ok(());
+        }
+        self.read()
     }
 
     fn read(&mut self) -> Result<(), ConnectorError> {
         let (timer, lsn) = (Stopwatch::start(), slot::wal_end(&mut self.sql)?);
+        let visibility = Visibility::read(&mut self.sql)?;
         let catalog = Catalog::read(&mut self.sql, &self.options, self.context.pipeline())?;
-        self.lsn = lsn;
+        (self.lsn, self.visibility) = (lsn, visibility);
         self.update(catalog)?;
         let pause = Duration::from_nanos(timer.elapsed_ns()).saturating_mul(PAUSE_FACTOR).min(PAUSE_MAX);
         self.due = Deadline::after(pause);
