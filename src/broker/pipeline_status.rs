@@ -40,10 +40,13 @@ pub enum PipelineState {
     Retrying,
     /// Another cluster node runs the pipeline. This one takes over if that node fails.
     Standby,
-    /// The pipeline has stopped because of an error that the operator must correct.
+    /// The pipeline has an error that the operator must correct. It continues by itself once the cause has gone, unless
+    /// that is a gap in the data or a panic.
     Failed,
     /// The pipeline was stopped, or has not been started in this process.
     Stopped,
+    /// The pipeline waits to be resumed. It still holds back retention, and a source's replication slot still keeps WAL.
+    Paused,
 }
 
 impl PipelineState {
@@ -56,6 +59,7 @@ impl PipelineState {
             Self::Standby => "standby",
             Self::Failed => "failed",
             Self::Stopped => "stopped",
+            Self::Paused => "paused",
         }
     }
 }
@@ -91,6 +95,9 @@ pub struct PipelineStatus {
     pub bytes: u64,
     /// The records written to the dead-letter topic.
     pub dead_letters: u64,
+    /// The gaps in the data that the pipeline has reported and passed, because it allows data loss.
+    #[cfg_attr(feature = "json", serde(default))]
+    pub gaps: u64,
     /// The attempts that have failed.
     pub errors: u64,
     /// The reason why the pipeline is retrying or has failed.
@@ -113,6 +120,7 @@ impl PipelineStatus {
             records: 0,
             bytes: 0,
             dead_letters: 0,
+            gaps: 0,
             errors: 0,
             error: None,
             lag: None,

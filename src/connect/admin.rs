@@ -8,11 +8,12 @@ use crate::broker::pipeline_status::{PipelineKind, PipelineState, PipelineStatus
 use crate::common::config::Start;
 use crate::common::error::{Error, Result};
 use crate::common::types::{Offset, TopicPartition};
+use crate::connect::control::Control;
 use crate::connect::ownership::{Ownership, group_of};
 use crate::connect::pipeline::{authorize, retire};
 use crate::connect::sink_task::SinkTask;
 use crate::connect::state::PipelineStore;
-use crate::connect::subscription::{places, resolve};
+use crate::connect::subscription::{move_to, places, resolve};
 use crate::connect::supervisor::Task;
 use crate::platform::time::Deadline;
 use crate::ring::Notify;
@@ -55,7 +56,7 @@ impl Broker {
     /// [`Error::GroupInUse`] while the pipeline runs, [`Error::Denied`] without `Alter` on the cluster, or an error of
     /// the log.
     pub fn forget_pipeline(&self, name: &str) -> Result<bool> {
-        let broker = authorize(self, name)?;
+        let broker = prepare_change(self, name)?;
         match PipelineStore::of(&broker)?.rows()?.remove(name) {
             Some(row) => {
                 forget(&take(|| Ownership::take(&broker, name, row.kind, &row.connector), &broker)?).map(|()| true)
@@ -64,6 +65,15 @@ impl Broker {
             None => delete_group(&broker, name),
         }
     }
+}
+
+/// Checks that the caller may change the pipeline `name`, and stops it if it has failed. Returns the handle with which the
+/// runtime acts.
+///
+/// # Errors
+/// Those of [`authorize`].
+pub(super) fn prepare_change(broker: &Broker, name: &str) -> Result<Broker> {
+    authorize(broker, name).inspect(|broker| retire(broker, name, Control::is_replaceable))
 }
 
 /// Takes the ownership of a pipeline through `attempt`, waiting for a cluster to notice that it was just stopped.
@@ -91,7 +101,7 @@ pub(super) fn forget(ownership: &Ownership) -> Result<()> {
     let (broker, name) = (ownership.broker(), ownership.name());
     ownership.delete()?;
     ownership.release();
-    retire(broker, name);
+    retire(broker, name, |control| control.is_replaceable() || control.is_interrupted());
     let _status = broker.extension(PipelineStatuses::default).0.lock().remove(name);
     delete_group(broker, name).map(drop)
 }
@@ -115,7 +125,7 @@ pub(super) fn reset(
     only: Option<&TopicPartition>,
     to: Start,
 ) -> Result<Vec<(TopicPartition, Offset)>> {
-    let broker = authorize(broker, name)?;
+    let broker = prepare_change(broker, name)?;
     let ownership = take(|| task.take_over(&broker, name), &broker)?;
     let topics = task.subscription.open(&broker)?;
     let named = places(&topics)
@@ -125,10 +135,6 @@ pub(super) fn reset(
         return Err(Error::NotAssigned { partition: partition.clone() });
     }
     let offsets = resolve(&broker, chosen.iter().copied(), to)?;
-    ownership.update(|row| {
-        row.sink.resets.extend(offsets.keys());
-        row.sink.starts.extend(&offsets);
-    })?;
-    ownership.commit(&offsets, true)?;
+    move_to(&ownership, &offsets)?;
     Ok(names.into_iter().zip(chosen).map(|(name, (_, place))| (name, offsets[&place])).collect())
 }

@@ -1,24 +1,26 @@
 //! The builders of source and sink pipelines.
 
 use std::fmt;
+use std::sync::Arc;
 use std::time::Duration;
 
 use crate::broker::Broker;
-use crate::common::config::Start;
+use crate::common::config::{Start, TopicConfig};
 use crate::common::error::{Error, Result};
 use crate::common::record::OwnedRecord;
 use crate::common::types::{Offset, TopicName, TopicPartition};
-use crate::connect::admin::{forget, reset, take};
+use crate::connect::admin::{forget, prepare_change, reset, take};
 use crate::connect::dead_letter::OnBadRecord;
 use crate::connect::error::ConnectorError;
 use crate::connect::ownership::Ownership;
-use crate::connect::pipeline::{Pipeline, authorize};
+use crate::connect::pipeline::Pipeline;
 use crate::connect::sink::Sink;
 use crate::connect::sink_task::SinkTask;
 use crate::connect::source::Source;
 use crate::connect::source_task::SourceTask;
+use crate::connect::source_topics::SourceTopics;
 use crate::connect::subscription::Subscription;
-use crate::connect::supervisor::Task;
+use crate::connect::supervisor::{Settings, Task};
 use crate::connect::transform::{TransformError, Transforms};
 
 impl Broker {
@@ -26,18 +28,16 @@ impl Broker {
     /// pipeline's progress under `name`. See [`Source`] for an example.
     pub fn source(&self, name: &str, source: impl Source + 'static) -> SourceBuilder {
         let (source, linger) = (Box::new(source), Duration::from_millis(5));
-        let task = SourceTask { source, topic: name.into(), linger, transforms: Transforms::default() };
-        let (on_bad_record, retained_bytes_max) = (OnBadRecord::Stop, 1 << 30);
-        SourceBuilder { broker: self.clone(), name: name.into(), on_bad_record, retained_bytes_max, task }
+        let task = SourceTask { source, topics: SourceTopics::new(name), linger, transforms: Transforms::default() };
+        SourceBuilder { broker: self.clone(), name: name.into(), settings: Settings::default(), task }
     }
 
     /// Returns a builder for a pipeline that delivers topics to `sink`. It begins at `start` the first time, and
     /// afterwards continues where the pipeline `name` has committed. See [`Sink`] for an example.
     pub fn sink(&self, name: &str, start: Start, sink: impl Sink + 'static) -> SinkBuilder {
         let subscription = Subscription { names: [].into(), patterns: Vec::new(), excluded: None, start };
-        let task =
-            SinkTask { sink: Box::new(sink), subscription, transforms: Transforms::default(), unfinished: Vec::new() };
-        SinkBuilder { broker: self.clone(), name: name.into(), on_bad_record: OnBadRecord::Stop, task }
+        let task = SinkTask::new(Box::new(sink), subscription);
+        SinkBuilder { broker: self.clone(), name: name.into(), settings: Settings::default(), task }
     }
 }
 
@@ -46,15 +46,35 @@ impl Broker {
 pub struct SourceBuilder {
     broker: Broker,
     name: String,
-    on_bad_record: OnBadRecord,
-    retained_bytes_max: u64,
+    settings: Settings,
     task: SourceTask,
 }
 
 impl SourceBuilder {
     /// Sets the topic. It is created with the first record, unless it exists. Default: the pipeline's name.
     pub fn topic(mut self, name: &str) -> Self {
-        self.task.topic = name.into();
+        self.task.topics.default = name.into();
+        self
+    }
+
+    /// Sets the configuration of the topics that the source writes to, such as their retention, partitions and
+    /// compression. `configure` changes the defaults of a new topic, and at each start the settings of an existing one,
+    /// which never loses partitions. It does not apply to the dead-letter topic.
+    ///
+    /// ```
+    /// # fn start(builder: headwater::connect::SourceBuilder) -> headwater::Result<()> {
+    /// builder.topic_config(|config| config.retention = headwater::Retention::UNTIL_CONSUMED).start()?;
+    /// # Ok(())
+    /// # }
+    /// ```
+    pub fn topic_config(mut self, configure: impl Fn(&mut TopicConfig) + Send + Sync + 'static) -> Self {
+        self.task.topics.configure = Some(Arc::new(configure));
+        self
+    }
+
+    /// Sets whether the pipeline starts [paused](Pipeline::pause). Default: `false`.
+    pub fn paused(mut self, is_paused: bool) -> Self {
+        self.settings.starts_paused = is_paused;
         self
     }
 
@@ -66,14 +86,14 @@ impl SourceBuilder {
 
     /// Sets what happens to a record that cannot be stored. Default: [`OnBadRecord::Stop`].
     pub fn on_bad_record(mut self, policy: OnBadRecord) -> Self {
-        self.on_bad_record = policy;
+        self.settings.on_bad_record = policy;
         self
     }
 
     /// Sets how many bytes the other system may keep for this source, such as the WAL of a replication slot, before
     /// [`Alert::SourceRetainsData`](crate::Alert::SourceRetainsData) is raised. Default: 1 GiB.
     pub fn alert_on_retained_bytes(mut self, bytes: u64) -> Self {
-        self.retained_bytes_max = bytes;
+        self.settings.retained_bytes_max = bytes;
         self
     }
 
@@ -97,18 +117,21 @@ impl SourceBuilder {
     /// Starts the pipeline on its own thread. It does not wait for the connector, whose errors appear in the pipeline's
     /// [status](Pipeline::status) and as alerts.
     ///
+    /// This replaces a pipeline of the same name that has failed, even if that has recovered since.
+    ///
     /// In a cluster, start the same pipeline on several nodes. One runs it, and another takes over if that node fails.
     ///
     /// # Errors
     /// - [`Error::InvalidName`] for the name of the pipeline or of a topic.
-    /// - [`Error::InvalidConfig`] if a pipeline of this name is running in this process, or has the state of another
-    ///   type of connector.
+    /// - [`Error::InvalidConfig`] if a pipeline of this name is running in this process or has the state of another
+    ///   type of connector, or if the [topic configuration](Self::topic_config) is invalid.
     /// - [`Error::Denied`] without `Alter` on the cluster, [`Error::Unsupported`] on a cluster client,
     ///   [`Error::Closed`], or an error of the log.
     pub fn start(self) -> Result<Pipeline> {
-        TopicName::new_for_users(&self.task.topic)?;
-        check_distinct(&self.on_bad_record, |dead| dead == self.task.topic)?;
-        Pipeline::start(self.broker, &self.name, self.on_bad_record, self.retained_bytes_max, self.task)
+        TopicName::new_for_users(&self.task.topics.default)?;
+        self.task.topics.configured(TopicConfig::default()).check()?;
+        check_distinct(&self.settings.on_bad_record, |dead| dead == self.task.topics.default)?;
+        Pipeline::start(self.broker, &self.name, self.settings, self.task)
     }
 
     /// Deletes the pipeline's checkpoint, and what its source has created in the other system, such as a replication
@@ -129,7 +152,7 @@ impl SourceBuilder {
 pub struct SinkBuilder {
     broker: Broker,
     name: String,
-    on_bad_record: OnBadRecord,
+    settings: Settings,
     task: SinkTask,
 }
 
@@ -151,7 +174,21 @@ impl SinkBuilder {
     /// Sets what happens to a record that cannot be delivered. Default: [`OnBadRecord::Stop`].
     pub fn on_bad_record(mut self, policy: OnBadRecord) -> Self {
         self.task.subscription.excluded = policy.topic().map(Into::into);
-        self.on_bad_record = policy;
+        self.settings.on_bad_record = policy;
+        self
+    }
+
+    /// Sets whether the sink passes a gap instead of failing. It then continues at the oldest record after undelivered ones
+    /// were deleted, and at the end of a log that is shorter than what it has delivered. Each gap raises an alert, and
+    /// counts in the [status](crate::connect::PipelineStatus::gaps). Default: `false`.
+    pub fn allow_data_loss(mut self, allows: bool) -> Self {
+        self.task.allows_data_loss = allows;
+        self
+    }
+
+    /// Sets whether the pipeline starts [paused](Pipeline::pause). Default: `false`.
+    pub fn paused(mut self, is_paused: bool) -> Self {
+        self.settings.starts_paused = is_paused;
         self
     }
 
@@ -180,10 +217,10 @@ impl SinkBuilder {
     /// is one of them. [`Error::OffsetOutOfRange`] if the start offset is outside a log.
     pub fn start(self) -> Result<Pipeline> {
         self.check_topics()?;
-        Pipeline::start(self.broker, &self.name, self.on_bad_record, u64::MAX, self.task)
+        Pipeline::start(self.broker, &self.name, self.settings, self.task)
     }
 
-    /// Makes the stopped pipeline continue at `to` in every partition, and returns those offsets. Records are then
+    /// Makes the stopped, failed or paused pipeline continue at `to` in every partition, and returns those offsets. Records are then
     /// skipped or delivered again. Offsets in the target are overwritten at the next start.
     ///
     /// In a cluster, stop the pipeline on every node first. During an election, a running one may go unnoticed.
@@ -224,7 +261,7 @@ impl SinkBuilder {
             return Err(Error::InvalidConfig { setting: "number of topics", value: "0".into(), limit });
         }
         names.iter().try_for_each(|name| TopicName::new_for_users(name).map(drop))?;
-        check_distinct(&self.on_bad_record, |dead| names.contains(dead))
+        check_distinct(&self.settings.on_bad_record, |dead| names.contains(dead))
     }
 }
 
@@ -237,7 +274,7 @@ fn check_distinct(policy: &OnBadRecord, is_own: impl Fn(&str) -> bool) -> Result
 }
 
 fn take_stopped<T: Task>(broker: &Broker, name: &str, task: &T) -> Result<Ownership, ConnectorError> {
-    let broker = authorize(broker, name)?;
+    let broker = prepare_change(broker, name)?;
     take(|| Ownership::take(&broker, name, T::KIND, task.connector()), &broker).map_err(|error| match error {
         Error::GroupInUse { .. } => ConnectorError::retry(format!("pipeline {name:?} is running; stop it first")),
         error => error.into(),
@@ -248,7 +285,7 @@ impl fmt::Debug for SourceBuilder {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("SourceBuilder")
             .field("name", &self.name)
-            .field("topic", &self.task.topic)
+            .field("topic", &self.task.topics.default)
             .finish_non_exhaustive()
     }
 }

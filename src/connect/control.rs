@@ -41,7 +41,15 @@ pub(super) struct Control {
 struct State {
     status: PipelineStatus,
     is_stopping: bool,
+    wants_pause: bool,
+    /// Whether the present attempt must end for a pause. Only the pipeline's thread clears it, so a connector cannot
+    /// see it come and go.
+    is_interrupted: bool,
     has_ended: bool,
+    /// Whether the pipeline has ever failed.
+    has_failed: bool,
+    /// Whether the pipeline has had nothing to do at some time since it last failed.
+    was_idle: bool,
     /// The number of calls of `wait_until_caught_up` so far.
     asked: u64,
     /// The number of those calls that are answered.
@@ -62,12 +70,26 @@ struct State {
     retains_too_much: bool,
     /// The time before which dead letters raise no further alert.
     silent_until: Option<Deadline>,
+    /// The same, for dead letters that come back.
+    circles_silent_until: Option<Deadline>,
 }
 
 impl State {
-    /// Returns whether the pipeline is retrying or has failed, and has not been stopped.
+    /// Returns whether the pipeline is retrying, has failed or is paused, and has not been stopped.
     fn has_outage(&self) -> bool {
-        matches!(self.status.state, PipelineState::Retrying | PipelineState::Failed) && !self.is_stopping
+        (self.is_in_trouble() || self.status.state == PipelineState::Paused) && !self.is_stopping
+    }
+
+    fn is_in_trouble(&self) -> bool {
+        matches!(self.status.state, PipelineState::Retrying | PipelineState::Failed)
+    }
+
+    /// Enters a state in which the connector does not move records.
+    fn halt(&mut self, state: PipelineState, error: Option<String>) {
+        let status = &mut self.status;
+        (status.state, status.errors, status.error) = (state, status.errors + u64::from(error.is_some()), error);
+        // A source's lag can only have grown, so zero would mislead. That of a sink is computed on request.
+        status.lag = status.lag.filter(|lag| *lag > 0);
     }
 }
 
@@ -77,7 +99,11 @@ impl Control {
         let state = State {
             status,
             is_stopping: false,
+            wants_pause: false,
+            is_interrupted: false,
             has_ended: false,
+            has_failed: false,
+            was_idle: false,
             asked: 0,
             answered: 0,
             delivered: None,
@@ -88,6 +114,7 @@ impl Control {
             snapshot_refusals: BTreeMap::new(),
             retains_too_much: false,
             silent_until: None,
+            circles_silent_until: None,
         };
         let (state, changed) = (Mutex::new(state), Condvar::new());
         Self { name, broker: Arc::downgrade(broker), retained_bytes_max, state, changed }
@@ -121,7 +148,6 @@ impl Control {
 
     /// Replaces the problems of one `kind` that do not stop the pipeline. The status shows them, and each new one raises
     /// an alert. They outlast a retry, so a connector reports each kind again after it has opened.
-    #[cfg_attr(not(any(feature = "postgres", feature = "sqlite")), expect(dead_code, reason = "only for databases"))]
     pub(super) fn set_problems(&self, kind: &'static str, problems: impl IntoIterator<Item = String>) {
         let problems: BTreeSet<_> = problems.into_iter().collect();
         let mut state = self.state.lock();
@@ -141,6 +167,12 @@ impl Control {
         for reason in reasons.into_iter().take(PROBLEM_ALERTS_MAX) {
             self.alert(Alert::PipelineWarning { pipeline: self.name.clone(), reason });
         }
+    }
+
+    /// Counts a gap that the pipeline is allowed to pass, and raises an alert.
+    pub(super) fn passed_gap(&self, loss: String) {
+        self.update(|status| status.gaps += 1);
+        self.warn([format!("{loss}; the pipeline allows data loss, and continues")]);
     }
 
     pub(super) fn request_snapshot(&self, request: SnapshotRequest) {
@@ -195,8 +227,9 @@ impl Control {
         }
     }
 
-    /// Blocks until the pipeline is retrying or has failed. Returns `false` once it is stopped.
-    pub(super) fn wait_for_outage(&self) -> bool {
+    /// Blocks for `pause`, and then until the pipeline is retrying, has failed or is paused. Returns `false` once it is stopped.
+    pub(super) fn wait_for_outage(&self, pause: Duration) -> bool {
+        self.wait_until(Deadline::after(pause), |state| state.is_stopping);
         let mut state = self.state.lock();
         while !state.has_outage() && !state.is_stopping && !state.has_ended {
             self.changed.wait(&mut state);
@@ -206,11 +239,8 @@ impl Control {
 
     /// Counts a dead letter, and raises an alert unless one was raised recently.
     pub(super) fn wrote_dead_letter(&self, topic: &str, reason: &str) {
-        let mut state = self.state.lock();
-        state.status.dead_letters += 1;
-        if state.silent_until.is_none_or(|until| until.left().is_none()) {
-            state.silent_until = Some(Deadline::after(DEAD_LETTER_ALERT_INTERVAL));
-            drop(state);
+        self.update(|status| status.dead_letters += 1);
+        if is_alert_due(&mut self.state.lock().silent_until) {
             self.alert(Alert::DeadLetterWritten {
                 pipeline: self.name.clone(),
                 topic: topic.into(),
@@ -219,39 +249,109 @@ impl Control {
         }
     }
 
-    /// Records that the connector is open. An outage goes on until the pipeline also makes progress.
-    pub(super) fn opened(&self) {
-        self.update(|status| {
-            if status.state != PipelineState::Retrying {
-                status.state = PipelineState::Running;
-            }
-        });
+    /// Raises an alert for a bad record that `topic` has already, unless one was raised recently.
+    pub(super) fn report_circle(&self, topic: &str) {
+        if is_alert_due(&mut self.state.lock().circles_silent_until) {
+            self.warn([format!(
+                "a dead letter of {topic} has come back as a bad record, and is not written again; keep dead-letter \
+                 topics out of the pipeline's topics"
+            )]);
+        }
     }
 
-    /// Records that the pipeline has committed `records`, or has nothing to do. That ends an outage.
+    /// Records that the connector is open. An outage goes on until the pipeline also makes progress.
+    pub(super) fn opened(&self) {
+        let mut state = self.state.lock();
+        if !state.is_in_trouble() {
+            state.status.state = PipelineState::Running;
+        }
+    }
+
+    /// Records that the pipeline has committed `records`, or with zero that it has nothing to do. That ends an outage.
     pub(super) fn progressed(&self, records: u64, bytes: u64) {
         let mut state = self.state.lock();
+        let has_recovered = state.is_in_trouble() && state.warning.is_none();
+        state.was_idle |= records == 0;
         let status = &mut state.status;
-        (status.records, status.bytes, status.error) = (status.records + records, status.bytes + bytes, None);
-        let was_retrying = std::mem::replace(&mut status.state, PipelineState::Running) == PipelineState::Retrying;
-        if was_retrying && state.warning.is_none() {
-            drop(state);
+        (status.records, status.bytes) = (status.records + records, status.bytes + bytes);
+        (status.state, status.error) = (PipelineState::Running, None);
+        drop(state);
+        if has_recovered {
             self.alert(Alert::PipelineRecovered { pipeline: self.name.clone() });
         }
+    }
+
+    /// Returns the number of records that the pipeline has committed.
+    pub(super) fn records(&self) -> u64 {
+        self.state.lock().status.records
     }
 
     /// Records a failed attempt. Returns whether it is the first since the pipeline last made progress.
     pub(super) fn retrying(&self, reason: &str) -> bool {
         let mut state = self.state.lock();
-        let status = &mut state.status;
-        (status.errors, status.error) = (status.errors + 1, Some(reason.into()));
-        let is_first = std::mem::replace(&mut status.state, PipelineState::Retrying) != PipelineState::Retrying;
+        let is_first = state.status.state != PipelineState::Retrying;
+        state.halt(PipelineState::Retrying, Some(reason.into()));
         drop(state);
         if is_first {
             self.changed.notify_all();
             self.alert(Alert::PipelineRetrying { pipeline: self.name.clone(), reason: reason.into() });
         }
         is_first
+    }
+
+    /// Records an error that the operator must correct. Returns whether the pipeline has been idle since the last one.
+    pub(super) fn failed(&self, reason: &str) -> bool {
+        if self.failure().is_none() {
+            self.alert(Alert::PipelineFailed { pipeline: self.name.clone(), reason: reason.into() });
+        }
+        let mut state = self.state.lock();
+        state.halt(PipelineState::Failed, Some(reason.into()));
+        (state.has_failed, state.status.snapshot) = (true, None);
+        self.changed.notify_all();
+        std::mem::take(&mut state.was_idle)
+    }
+
+    /// Returns the error if the pipeline has failed and not recovered.
+    pub(super) fn failure(&self) -> Option<String> {
+        let state = self.state.lock();
+        state.status.error.clone().filter(|_| state.status.state == PipelineState::Failed)
+    }
+
+    /// Returns whether another pipeline may take this one's name. A program that starts a failed pipeline again cannot
+    /// know whether it has just recovered, so that makes no difference.
+    pub(super) fn is_replaceable(&self) -> bool {
+        let state = self.state.lock();
+        state.has_ended || state.has_failed
+    }
+
+    pub(super) fn request_pause(&self, wants_pause: bool) {
+        let mut state = self.state.lock();
+        (state.wants_pause, state.is_interrupted) = (wants_pause, state.is_interrupted || wants_pause);
+        self.changed.notify_all();
+    }
+
+    pub(super) fn is_interrupted(&self) -> bool {
+        self.state.lock().is_interrupted
+    }
+
+    /// Blocks the pipeline's thread for as long as the pipeline is to be paused.
+    pub(super) fn stay_paused(&self) {
+        let mut state = self.state.lock();
+        state.halt(PipelineState::Paused, None);
+        state.status.snapshot = None;
+        self.changed.notify_all();
+        while state.wants_pause && !state.is_stopping {
+            self.changed.wait(&mut state);
+        }
+        state.is_interrupted = false;
+        if !state.is_stopping {
+            state.status.state = PipelineState::Starting;
+        }
+    }
+
+    /// Blocks until the pipeline is paused or has ended. Returns `false` on timeout.
+    pub(super) fn wait_paused(&self, deadline: Deadline) -> bool {
+        self.wait_until(deadline, |state| state.has_ended || state.status.state == PipelineState::Paused)
     }
 
     /// Records that another node runs the pipeline.
@@ -263,16 +363,18 @@ impl Control {
         });
     }
 
-    /// Records that the thread has ended and holds nothing any more, with the error if it has failed.
+    /// Records that the thread has ended and holds nothing any more, with the error if that has ended it.
     pub(super) fn ended(&self, failure: Option<String>) {
         if let Some(reason) = &failure {
             self.alert(Alert::PipelineFailed { pipeline: self.name.clone(), reason: reason.clone() });
         }
         let mut state = self.state.lock();
-        let status = &mut state.status;
-        status.state = if failure.is_some() { PipelineState::Failed } else { PipelineState::Stopped };
-        (status.errors, status.error, status.snapshot) = (status.errors + u64::from(failure.is_some()), failure, None);
-        state.has_ended = true;
+        if failure.is_some() {
+            state.halt(PipelineState::Failed, failure);
+        } else if state.status.state != PipelineState::Failed {
+            (state.status.state, state.status.error) = (PipelineState::Stopped, None);
+        }
+        (state.has_ended, state.status.snapshot) = (true, None);
         self.changed.notify_all();
     }
 
@@ -285,13 +387,19 @@ impl Control {
         self.changed.notify_all();
     }
 
+    /// Returns whether the present attempt must end, for a stop or a pause.
     pub(super) fn is_stopping(&self) -> bool {
+        let state = self.state.lock();
+        state.is_stopping || state.is_interrupted
+    }
+
+    pub(super) fn is_stop_requested(&self) -> bool {
         self.state.lock().is_stopping
     }
 
-    /// Blocks for `duration`. Returns `false` as soon as the pipeline is asked to stop.
+    /// Blocks for `duration`. Returns `false` as soon as the pipeline is asked to stop or to pause.
     pub(super) fn wait(&self, duration: Duration) -> bool {
-        !self.wait_until(Deadline::after(duration), |state| state.is_stopping)
+        !self.wait_until(Deadline::after(duration), |state| state.is_stopping || state.is_interrupted)
     }
 
     /// Blocks until the thread has ended. Returns `false` on timeout.
@@ -314,18 +422,19 @@ impl Control {
     /// Blocks until the thread has found nothing more to do and has committed.
     ///
     /// # Errors
-    /// [`ConnectorError::Fatal`] if the pipeline has ended, and [`ConnectorError::Retry`] on timeout.
+    /// [`ConnectorError::Fatal`] if the pipeline has ended or failed, and [`ConnectorError::Retry`] on timeout.
     pub(super) fn wait_until_caught_up(&self, timeout: Duration) -> Result<(), ConnectorError> {
         let request = {
             let mut state = self.state.lock();
             state.asked += 1;
             state.asked
         };
-        self.wait_until(Deadline::after(timeout), |state| state.answered >= request || state.has_ended);
+        let is_over = |state: &State| state.has_ended || state.status.state == PipelineState::Failed;
+        self.wait_until(Deadline::after(timeout), |state| state.answered >= request || is_over(state));
         let state = self.state.lock();
         let (name, now) = (&self.name, state.status.state.as_str());
         let cause = state.status.error.as_ref().map(|error| format!(": {error}")).unwrap_or_default();
-        match state.has_ended {
+        match is_over(&state) {
             _ if state.answered >= request => Ok(()),
             true => Err(ConnectorError::fatal(format!("pipeline {name:?} has {now}{cause}"))),
             false => Err(ConnectorError::retry(format!(
@@ -351,6 +460,15 @@ impl Control {
             (None, _) => {}
         }
     }
+}
+
+/// Returns whether the time without alerts has passed, and if so starts the next.
+fn is_alert_due(silent_until: &mut Option<Deadline>) -> bool {
+    let is_due = silent_until.is_none_or(|until| until.left().is_none());
+    if is_due {
+        *silent_until = Some(Deadline::after(DEAD_LETTER_ALERT_INTERVAL));
+    }
+    is_due
 }
 
 impl ReportsStatus for Control {

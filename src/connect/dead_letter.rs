@@ -9,7 +9,7 @@ use crate::broker::topic::handle::Topic;
 use crate::clients::producer::Producer;
 use crate::common::config::TopicConfig;
 use crate::common::error::Result;
-use crate::common::record::{OwnedRecord, Record};
+use crate::common::record::{Header, OwnedRecord, Record};
 use crate::common::types::Timestamp;
 use crate::connect::control::Control;
 use crate::connect::error::ConnectorError;
@@ -34,7 +34,7 @@ const REMEMBERED: u64 = 100_000;
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 #[non_exhaustive]
 pub enum OnBadRecord {
-    /// Deliver the records before it, then stop the pipeline and raise an alert.
+    /// Deliver the records before it, then fail and raise an alert. The pipeline tries the record again every few seconds.
     #[default]
     Stop,
     /// Write it to this topic and continue. The topic is created if needed.
@@ -62,6 +62,15 @@ pub(super) fn dead_letter(mut record: OwnedRecord, pipeline: &str, reason: &str,
         record.headers.push((name.into(), Some(value.into())));
     }
     record
+}
+
+/// Returns whether a record is a dead letter of `pipeline` that has come back to it: through the dead letters of another
+/// pipeline, or in any other way for the third time. Writing it again would never end.
+pub(super) fn has_circled<'a>(headers: impl Iterator<Item = Header<'a>>, pipeline: &str) -> bool {
+    let rejecters = headers.filter(|header| header.name == PIPELINE_HEADER);
+    let is_own = rejecters.map(|header| header.value == Some(pipeline.as_bytes()));
+    let (own, is_last_own) = is_own.fold((0, false), |(own, _), is_own| (own + u32::from(is_own), is_own));
+    own >= if is_last_own { 3 } else { 1 }
 }
 
 /// Raises the dead-letter topic's `max.message.bytes` until `record` fits, as far as its segment size allows. A record
@@ -143,7 +152,7 @@ impl Rejects {
         let name = self.control.name();
         let OnBadRecord::DeadLetter(dead) = &self.policy else {
             let message = format!(
-                "cannot deliver {position}: {}; change the target to accept it, or set a dead-letter topic with `on_bad_record`, and start the pipeline again",
+                "cannot deliver {position}: {}; change the target to accept it, or set a dead-letter topic with `on_bad_record`",
                 shorten(reason)
             );
             return Err(self.stop_at(position, message));
@@ -151,9 +160,11 @@ impl Rejects {
         let mut writer = self.writer.lock();
         let mut open = writer.take().map_or_else(|| DeadLetterWriter::open(&self.broker, dead, name), Ok)?;
         let origin = format!("{topic}/{topic_id}/{partition}/{offset}");
-        if !open.written.contains(origin.as_bytes()) {
-            let now = self.broker.registry().context().clock.now();
-            let mut letter = dead_letter(self.read(position)?, name, reason, now);
+        let record = (!open.written.contains(origin.as_bytes())).then(|| self.read(position)).transpose()?;
+        if record.as_ref().is_some_and(|record| has_circled(record.as_record().headers.iter().copied(), name)) {
+            self.control.report_circle(dead);
+        } else if let Some(record) = record {
+            let mut letter = dead_letter(record, name, reason, self.broker.registry().context().clock.now());
             letter.headers.push((ORIGIN_HEADER.into(), Some(origin.clone().into())));
             let letter = letter.as_record().partition(0);
             make_room(open.producer.topic(), &letter)?;

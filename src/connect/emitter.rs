@@ -10,7 +10,8 @@ use crate::connect::position::{Checkpoint, SourcePosition};
 
 /// The buffer for a source's records. The runtime writes it to the log between two polls.
 ///
-/// A topic that does not exist is created with the default settings. A record goes to its explicit partition, else to
+/// A topic that does not exist is created, with the pipeline's [settings](crate::connect::SourceBuilder::topic_config).
+/// A record goes to its explicit partition, else to
 /// that of its key, else to one chosen by its stream. It must go to the same topic and partition when it is repeated.
 pub struct Emitter<'a>(pub(super) &'a mut Output);
 
@@ -31,7 +32,7 @@ impl Emitter<'_> {
         self.is_compacted(self.topic())
     }
 
-    /// Returns whether `topic` exists and is compacted.
+    /// Returns whether `topic` is compacted.
     #[cfg(any(feature = "postgres", feature = "sqlite"))]
     pub(super) fn is_compacted(&self, topic: &str) -> Result<bool, ConnectorError> {
         Ok(self.0.is_compacted(topic)?)
@@ -93,7 +94,7 @@ impl Emitter<'_> {
     /// # Errors
     /// An error of the log. The source must return it.
     pub fn ensure_topic(&mut self, topic: &str, partitions: u32) -> Result<(), ConnectorError> {
-        self.0.ensure_topic(topic, partitions)
+        self.0.ensure_topic(topic, |config| config.partitions = config.partitions.max(partitions))
     }
 
     /// Starts a source transaction, which may span many polls and be larger than memory. In each partition, all its

@@ -21,9 +21,14 @@ pub enum ConnectorError {
     /// A record was rejected, and the pipeline has no dead-letter topic. Connectors pass this on from `reject`.
     #[error("{0}")]
     BadRecord(String),
-    /// The setup is wrong or data is missing. The pipeline stops and raises an alert.
+    /// The setup is wrong, and someone must correct it. The pipeline fails and raises an alert. It opens the connector
+    /// again every few seconds, and continues once the cause has gone.
     #[error("{0}")]
     Fatal(String),
+    /// Data is missing. The pipeline fails and raises an alert, and does not try again: a later attempt might no longer
+    /// notice the gap.
+    #[error("{0}")]
+    Gap(String),
 }
 
 impl ConnectorError {
@@ -35,6 +40,11 @@ impl ConnectorError {
     /// Returns a [`Fatal`](Self::Fatal).
     pub fn fatal(reason: impl Display) -> Self {
         Self::Fatal(reason.to_string())
+    }
+
+    /// Returns a [`Gap`](Self::Gap).
+    pub fn gap(reason: impl Display) -> Self {
+        Self::Gap(reason.to_string())
     }
 }
 

@@ -17,16 +17,18 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
+use crate::common::config::TopicConfig;
 use crate::common::error::{Error, Result};
 use crate::common::record::{OwnedRecord, Record};
 use crate::common::types::{Timestamp, TopicId};
 use crate::connect::context::Context;
-use crate::connect::dead_letter::{OnBadRecord, dead_letter, make_room, shorten};
+use crate::connect::dead_letter::{OnBadRecord, dead_letter, has_circled, make_room, shorten};
 use crate::connect::destination::{Destination, Route};
 use crate::connect::error::ConnectorError;
 use crate::connect::ownership::group_of;
 use crate::connect::position::{Checkpoint, SourcePosition};
 use crate::connect::reader::open_by_id;
+use crate::connect::source_topics::SourceTopics;
 use crate::connect::state::{Progress, SourceState};
 use crate::connect::transform::Transforms;
 
@@ -45,7 +47,7 @@ pub(super) type KeepAlive<'a> = &'a mut dyn FnMut() -> Result<(), ConnectorError
 /// The records of a source on their way into the log.
 pub(super) struct Output {
     context: Context,
-    default_topic: String,
+    topics: SourceTopics,
     pub(super) transforms: Transforms,
     destinations: Vec<Destination>,
     /// The index of each topic in `destinations`.
@@ -80,10 +82,10 @@ struct Buffered {
 
 impl Output {
     /// Creates the output of a source, without reading its state. Call [`recover`](Self::recover) next.
-    pub(super) fn new(context: &Context, default_topic: &str, transforms: Transforms) -> Self {
+    pub(super) fn new(context: &Context, topics: SourceTopics, transforms: Transforms) -> Self {
         Self {
             context: context.clone(),
-            default_topic: default_topic.into(),
+            topics,
             transforms,
             destinations: Vec::new(),
             indexes: BTreeMap::new(),
@@ -117,7 +119,7 @@ impl Output {
                 Err(Error::TopicDeleted { .. }) => continue,
                 opened => opened?,
             };
-            let index = self.destination(name, 1)?;
+            let index = self.destination(name)?;
             for batch in planned {
                 match self.destinations[index].has(batch)? {
                     true => before.marks.extend(&batch.marks),
@@ -128,6 +130,12 @@ impl Output {
         let names =
             BTreeSet::from_iter(self.context.ownership.broker().topics().into_iter().map(|name| name.to_string()));
         self.earlier_topics = stored.topics.into_iter().filter(|(name, _)| names.contains(name)).collect();
+        // Changed settings must not wait for the topic's next record.
+        for name in self.earlier_topics.keys().filter(|_| self.topics.configure.is_some()) {
+            if self.context.rejects.policy().topic() != Some(name) {
+                self.topics.open(self.context.ownership.broker(), name, |_| {})?;
+            }
+        }
         // The source may discard what is before the checkpoint, but a process crash can leave the batches unsynced.
         Destination::sync(&mut self.destinations)?;
         self.durable = if is_complete { after } else { before };
@@ -144,7 +152,7 @@ impl Output {
     }
 
     pub(super) fn default_topic(&self) -> &str {
-        &self.default_topic
+        &self.topics.default
     }
 
     pub(super) fn durable_checkpoint(&self) -> Option<&Checkpoint> {
@@ -157,13 +165,14 @@ impl Output {
         self.durable.marks.iter().filter(|((_, id, _), _)| *id == stream).map(|(_, mark)| mark.at).max()
     }
 
-    /// Returns whether `topic` exists and is compacted.
+    /// Returns whether `topic` is compacted, or will be when it is created.
     #[cfg(any(feature = "postgres", feature = "sqlite"))]
     pub(super) fn is_compacted(&self, topic: &str) -> Result<bool> {
-        match self.context.ownership.broker().topic(topic).open() {
-            Err(Error::UnknownTopic { .. }) => Ok(false),
-            opened => Ok(opened?.config().cleanup_policy.compacts()),
-        }
+        let config = match self.context.ownership.broker().topic(topic).open() {
+            Err(Error::UnknownTopic { .. }) => TopicConfig::default(),
+            opened => TopicConfig::clone(&opened?.config()),
+        };
+        Ok(self.topics.configured(config).cleanup_policy.compacts())
     }
 
     pub(super) fn emitted(&self) -> u64 {
@@ -186,15 +195,15 @@ impl Output {
         self.buffered.memory >= FULL_BYTES
     }
 
-    /// Returns the index of the destination for `name`. A missing topic is created with `partitions` partitions.
-    fn destination(&mut self, name: &str, partitions: u32) -> Result<usize> {
+    /// Returns the index of the destination for `name`. A missing topic is created.
+    fn destination(&mut self, name: &str) -> Result<usize> {
         if let Some(index) = self.indexes.get(name) {
             return Ok(*index);
         }
         let broker = self.context.ownership.broker();
-        let topic = match broker.topic(name).open() {
-            Err(Error::UnknownTopic { .. }) => broker.topic(name).partitions(partitions).open_or_create()?,
-            opened => opened?,
+        let topic = match self.context.rejects.policy().topic() == Some(name) {
+            true => broker.topic(name).open_or_create()?,
+            false => self.topics.open(broker, name, |_| {})?,
         };
         let mut destination = Destination::open(&topic, &group_of(self.context.pipeline()))?;
         destination.update_routing(&self.durable.marks);
@@ -203,13 +212,10 @@ impl Output {
         Ok(self.destinations.len() - 1)
     }
 
-    pub(super) fn ensure_topic(&mut self, name: &str, partitions: u32) -> Result<(), ConnectorError> {
-        let index = self.destination(name, partitions)?;
-        let topic = self.destinations[index].topic();
-        if topic.partition_count() < partitions {
-            topic.alter(|config| config.partitions = config.partitions.max(partitions))?;
-        }
-        Ok(())
+    /// Creates a topic with the settings that `change` makes, or changes those of an existing one.
+    pub(super) fn ensure_topic(&mut self, name: &str, change: impl Fn(&mut TopicConfig)) -> Result<(), ConnectorError> {
+        self.topics.open(self.context.ownership.broker(), name, change)?;
+        Ok(self.destination(name).map(drop)?)
     }
 
     /// Buffers a record for `topic`, or for the pipeline's topic.
@@ -220,9 +226,9 @@ impl Output {
         record: Record<'_>,
     ) -> Result<(), ConnectorError> {
         self.advance(position)?;
-        let index = match self.indexes.get(topic.unwrap_or(&self.default_topic)) {
+        let index = match self.indexes.get(topic.unwrap_or(&self.topics.default)) {
             Some(index) => *index,
-            None => self.destination(&String::from(topic.unwrap_or(&self.default_topic)), 1)?,
+            None => self.destination(&String::from(topic.unwrap_or(&self.topics.default)))?,
         };
         if self.transforms.is_empty() {
             return self.store(index, position, record);
@@ -314,10 +320,14 @@ impl Output {
         let reason = shorten(reason);
         let OnBadRecord::DeadLetter(topic) = self.context.rejects.policy().clone() else {
             return Err(ConnectorError::BadRecord(format!(
-                "cannot store a record: {reason}; correct the cause, or set a dead-letter topic with `on_bad_record`, and start the pipeline again"
+                "cannot store a record: {reason}; correct the cause, or set a dead-letter topic with `on_bad_record`"
             )));
         };
-        let (index, now) = (self.destination(&topic, 1)?, self.context.now());
+        if has_circled(record.headers.iter().copied(), self.context.pipeline()) {
+            self.context.control.report_circle(&topic);
+            return Ok(());
+        }
+        let (index, now) = (self.destination(&topic)?, self.context.now());
         let letter = dead_letter(to_owned(record, now), self.context.pipeline(), reason, now);
         let letter = letter.as_record().partition(0);
         make_room(self.destinations[index].topic(), &letter)?;

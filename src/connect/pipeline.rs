@@ -15,17 +15,20 @@ use crate::connect::dead_letter::OnBadRecord;
 use crate::connect::error::ConnectorError;
 use crate::connect::ownership::check_name;
 use crate::connect::state::PipelineStore;
-use crate::connect::supervisor::{Supervisor, Task};
+use crate::connect::supervisor::{Settings, Supervisor, Task};
 use crate::platform::sync::plain::Mutex;
 use crate::platform::time::Deadline;
 
 /// How long a broker that was dropped or has closed waits for the threads of its pipelines.
 const END_WAIT: Duration = Duration::from_secs(5);
+/// How long a failed pipeline has to end its latest attempt, when it is replaced, reset or dropped.
+const RETIRE_WAIT: Duration = Duration::from_secs(30);
 
 /// A handle to a running source or sink.
 ///
-/// The pipeline runs on its own thread until it is [stopped](Self::stop), fails, or its broker is closed or dropped.
-/// Dropping the handle does not stop it. The handle keeps the broker open, like a clone of the [`Broker`].
+/// The pipeline runs on its own thread until it is [stopped](Self::stop), finds a gap in the data, or its broker is closed
+/// or dropped. After any other error it keeps checking whether the cause has gone. Dropping the handle does not stop it.
+/// The handle keeps the broker open, like a clone of the [`Broker`].
 #[derive(Clone)]
 pub struct Pipeline {
     control: Arc<Control>,
@@ -38,13 +41,8 @@ impl Pipeline {
     ///
     /// # Errors
     /// See [`SourceBuilder::start`](crate::connect::SourceBuilder::start).
-    pub(super) fn start<T: Task>(
-        broker: Broker,
-        name: &str,
-        on_bad_record: OnBadRecord,
-        retained_bytes_max: u64,
-        mut task: T,
-    ) -> Result<Self> {
+    pub(super) fn start<T: Task>(broker: Broker, name: &str, settings: Settings, mut task: T) -> Result<Self> {
+        let Settings { on_bad_record, retained_bytes_max, starts_paused } = settings;
         let own = authorize(&broker, name)?;
         if let OnBadRecord::DeadLetter(topic) = &on_bad_record {
             TopicName::new_for_users(topic)?;
@@ -54,6 +52,8 @@ impl Pipeline {
         let control = Arc::new(Control::new(status, context, retained_bytes_max));
         let running = broker.extension(Running::default);
         broker.service(|| Stopper(Arc::clone(&running)));
+        control.request_pause(starts_paused);
+        retire(&broker, name, Control::is_replaceable);
         running.add(&control)?;
         // On a cluster node this could wait for a quorum, so it is left to the thread.
         let taken = context.role().is_standalone().then(|| task.take_over(&own, name));
@@ -110,7 +110,7 @@ impl Pipeline {
             _ if !self.takes_snapshots => Err(ConnectorError::fatal(format!(
                 "pipeline {name:?} cannot take snapshots; only PostgreSQL sources and SQLite sources with `tables` can"
             ))),
-            PipelineState::Failed | PipelineState::Stopped => {
+            _ if self.control.has_ended() => {
                 Err(ConnectorError::fatal(format!("pipeline {name:?} has {}; start it first", state.as_str())))
             }
             PipelineState::Standby => {
@@ -132,6 +132,26 @@ impl Pipeline {
     /// is known once the request is no longer [pending](Self::pending_snapshots).
     pub fn snapshot_refusal(&self, table: &str) -> Option<String> {
         self.control.snapshot_refusal(table)
+    }
+
+    /// Makes the pipeline commit what it has read, disconnect, and wait for [`resume`](Self::resume). Blocks until it has
+    /// done so. A paused sink can be [reset](crate::connect::SinkBuilder::reset). In a cluster, another node takes the
+    /// pipeline over unless it is paused there too.
+    ///
+    /// # Errors
+    /// [`Error::Timeout`] if a call of the connector is still blocked. The pipeline pauses when that call returns.
+    pub fn pause(&self, timeout: Duration) -> Result<()> {
+        self.control.request_pause(true);
+        if self.control.wait_paused(Deadline::after(timeout)) {
+            return Ok(());
+        }
+        let way_out = "nothing is lost, and it pauses when its connector returns";
+        Err(Error::Timeout { what: "pausing the pipeline", after: timeout, way_out })
+    }
+
+    /// Lets a paused pipeline continue. It does not block, and has no effect on a pipeline in another state.
+    pub fn resume(&self) {
+        self.control.request_pause(false);
     }
 
     /// Stops the pipeline, and blocks until it has committed what it had read. Starting a pipeline of the same name
@@ -173,9 +193,16 @@ pub(super) fn find_running(broker: &Broker, name: &str) -> Option<Arc<Control>> 
     running.0.lock().iter().find(|control| control.name() == name && !control.has_ended()).cloned()
 }
 
-/// Ends the retention probe of the pipeline `name`, if that has failed.
-pub(super) fn retire(broker: &Broker, name: &str) {
-    Running::retire(&mut broker.extension(Running::default).0.lock(), name);
+/// Stops the pipeline `name` with its retention probe if it `is_meant`, and waits for its thread.
+pub(super) fn retire(broker: &Broker, name: &str, is_meant: impl Fn(&Control) -> bool) {
+    let running = broker.extension(Running::default);
+    let found = running.0.lock().iter().find(|control| control.name() == name).cloned();
+    if let Some(old) = found.filter(|control| is_meant(control)) {
+        old.request_stop();
+        if old.wait_ended(Deadline::after(RETIRE_WAIT)) {
+            running.0.lock().retain(|control| !Arc::ptr_eq(control, &old));
+        }
+    }
 }
 
 /// The pipelines of a broker whose threads may be running. One that has failed may still have a thread for its probe.
@@ -185,17 +212,13 @@ struct Running(Mutex<Vec<Arc<Control>>>);
 impl Running {
     fn add(&self, control: &Arc<Control>) -> Result<()> {
         let mut all = self.0.lock();
-        Self::retire(&mut all, control.name());
+
         if all.iter().any(|other| other.name() == control.name()) {
             let limit = "a pipeline of this name is running; stop it first, or use another name".into();
             return Err(Error::InvalidConfig { setting: "pipeline name", value: control.name().into(), limit });
         }
         all.push(Arc::clone(control));
         Ok(())
-    }
-
-    fn retire(all: &mut Vec<Arc<Control>>, name: &str) {
-        all.extract_if(.., |control| control.name() == name && control.has_ended()).for_each(|old| old.request_stop());
     }
 }
 

@@ -100,6 +100,24 @@ pub trait Sink: Send {
         Ok(())
     }
 
+    /// Returns the most records that the next write should get.
+    #[doc(hidden)]
+    fn write_records_max(&self) -> usize {
+        usize::MAX
+    }
+
+    /// Returns the number of records in one partition that is worth a write, and how long fewer may wait.
+    #[doc(hidden)]
+    fn batch_wait(&self) -> Option<(u64, Duration)> {
+        None
+    }
+
+    /// Returns the topic that has caused the last error, if the others could go on.
+    #[doc(hidden)]
+    fn take_failed_topic(&mut self) -> Option<TopicId> {
+        None
+    }
+
     /// Disconnects, and discards what is not committed. It is called after each [`open`](Self::open), also a failed one,
     /// when the pipeline stops or retries.
     fn close(&mut self) {}
@@ -152,6 +170,18 @@ impl<S: Sink + ?Sized> Sink for Box<S> {
 
     fn idle(&mut self, start: Start) -> Result<(), ConnectorError> {
         (**self).idle(start)
+    }
+
+    fn write_records_max(&self) -> usize {
+        (**self).write_records_max()
+    }
+
+    fn batch_wait(&self) -> Option<(u64, Duration)> {
+        (**self).batch_wait()
+    }
+
+    fn take_failed_topic(&mut self) -> Option<TopicId> {
+        (**self).take_failed_topic()
     }
 
     fn close(&mut self) {

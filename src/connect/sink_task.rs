@@ -10,15 +10,17 @@ use crate::broker::pipeline_status::PipelineKind;
 use crate::broker::topic::handle::Topic;
 use crate::clients::consumer::fetcher::Fetcher;
 use crate::common::error::{Error, Result};
-use crate::common::types::{Offset, TopicPartition};
+use crate::common::types::{Offset, TopicId, TopicPartition};
 use crate::connect::context::Context;
+use crate::connect::control::Control;
 use crate::connect::error::ConnectorError;
 use crate::connect::ownership::Ownership;
 use crate::connect::position::{CONTINUES_HEADER, SinkOffset};
 use crate::connect::reader::{fetched, wait_for_records};
 use crate::connect::sink::{Sink, SinkRecord, Uncommitted};
+use crate::connect::stalled::StalledTopics;
 use crate::connect::state::Place;
-use crate::connect::subscription::{Subscription, new_fetcher, places};
+use crate::connect::subscription::{Subscription, move_to, new_fetcher, places};
 use crate::connect::supervisor::Task;
 use crate::connect::transform::Transforms;
 use crate::log::sync_many::sync_all;
@@ -28,6 +30,8 @@ use crate::platform::time::{Deadline, Stopwatch};
 const IDLE_WAIT: Duration = Duration::from_millis(100);
 /// The same, while the rest of a source transaction is expected.
 const TRANSACTION_WAIT: Duration = Duration::from_millis(5);
+/// The interval at which a sink that waits for a full batch looks at its lag.
+const FILL_WAIT: Duration = Duration::from_millis(10);
 /// The time between two calls of [`Sink::idle`].
 const IDLE_CALL_INTERVAL: Duration = Duration::from_secs(5);
 /// The time without news after which an unfinished source transaction raises an alert. If it is partly written, it is
@@ -39,12 +43,14 @@ pub(super) struct SinkTask {
     pub(super) sink: Box<dyn Sink>,
     pub(super) subscription: Subscription,
     pub(super) transforms: Transforms,
+    pub(super) allows_data_loss: bool,
     /// The partitions that end in the middle of a source transaction. Each is paused until its log grows.
-    pub(super) unfinished: Vec<Unfinished>,
+    unfinished: Vec<Unfinished>,
+    stalled: StalledTopics,
 }
 
 /// A partition that ends in the middle of a source transaction.
-pub(super) struct Unfinished {
+struct Unfinished {
     partition: Arc<Partition>,
     end: Offset,
     /// The broker's uptime when the partition last had new records.
@@ -78,10 +84,17 @@ impl Task for SinkTask {
     }
 
     fn take_over(&mut self, broker: &Broker, name: &str) -> Result<Ownership> {
+        self.unfinished.clear();
         self.subscription.release_former_topics(broker, name)?;
         let ownership = Ownership::take(broker, name, Self::KIND, self.connector())?;
         self.subscription.register(&ownership, &self.subscription.open(broker)?)?;
         Ok(ownership)
+    }
+
+    fn publish_lag(&self, ownership: &Ownership, control: &Control) {
+        if let Ok(topics) = self.subscription.open(ownership.broker()) {
+            publish_offsets(&topics, &ownership.committed(), control);
+        }
     }
 
     fn run(&mut self, context: &Context) -> Result<(), ConnectorError> {
@@ -89,6 +102,11 @@ impl Task for SinkTask {
         loop {
             // After an error, a paused partition may have complete transactions that are not committed.
             let outcome = self.run_session(context, &bad).inspect_err(|_| self.unfinished.clear());
+            if let (Some(topic), Err(error)) = (self.sink.take_failed_topic(), &outcome)
+                && self.stall(topic, error, context)
+            {
+                continue;
+            }
             // The sink has discarded its uncommitted records. Deliver them again, this time only up to the bad one.
             let Some((at, message)) = context.rejects.take_stopped_by().filter(|_| outcome.is_err()) else {
                 return outcome;
@@ -102,11 +120,27 @@ impl Task for SinkTask {
 }
 
 impl SinkTask {
+    pub(super) fn new(sink: Box<dyn Sink>, subscription: Subscription) -> Self {
+        let (transforms, unfinished, stalled) = Default::default();
+        Self { sink, subscription, transforms, allows_data_loss: false, unfinished, stalled }
+    }
+
+    /// Leaves out `failed` for a while. Returns `false` if no other topic could go on instead.
+    fn stall(&mut self, failed: TopicId, error: &ConnectorError, context: &Context) -> bool {
+        let topics = self.subscription.open(context.ownership.broker()).unwrap_or_default();
+        let has_others = topics.iter().any(|it| it.id() != failed && !self.stalled.is_waiting(it.id()));
+        let can_go_on = has_others && !self.stalled.is_waiting(failed) && !context.is_stopping();
+        let Some(topic) = topics.iter().find(|topic| can_go_on && topic.id() == failed) else { return false };
+        self.stalled.add(failed, format!("cannot deliver {}: {error}", topic.name()), &context.control);
+        true
+    }
+
     fn run_session(&mut self, context: &Context, bad: &BadRecords) -> Result<(), ConnectorError> {
         let (ownership, broker) = (&context.ownership, context.ownership.broker());
         let topics_version = broker.registry().version();
         let topics = self.subscription.open(broker)?;
         self.subscription.register(ownership, &topics)?;
+        self.stalled.remove(|id| topics.iter().all(|topic| topic.id() != id), &context.control);
         let missing: Vec<_> = self.subscription.missing(&topics).collect();
         let notice = format!("waiting for topics that do not exist: {}", missing.join(", "));
         context.control.set_notice((!missing.is_empty()).then_some(notice));
@@ -123,6 +157,8 @@ impl SinkTask {
             uncommitted: None,
             open_transaction: None,
             delivered_at: Duration::ZERO,
+            fill_deadline: None,
+            gap: None,
         };
         session.publish_offsets();
         let outcome = session.open().and_then(|()| session.pump());
@@ -151,6 +187,44 @@ struct Session<'a> {
     open_transaction: Option<TopicPartition>,
     /// The broker's uptime at the last read that found records.
     delivered_at: Duration,
+    /// The time at which a batch is written although it is not full.
+    fill_deadline: Option<Deadline>,
+    /// The gap that the last read has found, if the sink may pass it.
+    gap: Option<Gap>,
+}
+
+/// A position outside the log.
+struct Gap {
+    partition: TopicPartition,
+    /// The nearest offset in the log.
+    next: Offset,
+    loss: String,
+    remedy: String,
+}
+
+impl Gap {
+    fn of(error: Error) -> Result<Self> {
+        let Error::OffsetOutOfRange { partition, offset, first, end, .. } = error else { return Err(error) };
+        let (next, loss, remedy) = match offset < first {
+            true => (
+                first,
+                format!("offsets {offset}..{first} of {partition} were deleted before the sink had delivered them"),
+                format!(
+                    "to accept the gap, reset the pipeline to offset {first} of that partition, or set `allow_data_loss`; \
+                     `until_consumed` retention without other limits prevents it"
+                ),
+            ),
+            false => (
+                end,
+                format!(
+                    "the sink has delivered {partition} up to offset {offset}, but the log ends at {end}, perhaps because \
+                     it was restored from a backup"
+                ),
+                "reset the pipeline to choose where it continues".into(),
+            ),
+        };
+        Ok(Self { partition, next, loss, remedy })
+    }
 }
 
 /// What the records of one partition in a read allow.
@@ -203,22 +277,37 @@ impl Session<'_> {
             ownership.group()?;
             let request = control.catch_up_request();
             let is_ending = control.is_stopping() || self.open_transaction.is_none() && self.have_topics_changed()?;
-            let is_caught_up = is_ending || !self.deliver()?;
+            let is_filling = !is_ending && request.is_none() && self.is_filling();
+            let is_caught_up = is_ending || is_filling || !self.deliver()?;
+            if let Some(gap) = self.gap.take() {
+                return self.pass(gap);
+            }
             if self.open_transaction.is_none() {
                 let is_due = self.uncommitted.map_or(is_caught_up, |(uncommitted, since)| {
                     let age = Duration::from_nanos(since.elapsed_ns());
                     self.task.sink.wants_commit(&Uncommitted { age, is_caught_up, ..uncommitted })
                 });
-                let request = request.filter(|_| is_caught_up && !is_ending && !self.awaits_other_nodes());
+                let is_done = is_caught_up && !is_ending && self.task.stalled.is_empty();
+                let request = request.filter(|_| is_done && !self.awaits_other_nodes());
                 if is_due || is_ending || request.is_some() {
                     self.commit()?;
                 }
-                let is_idle = is_caught_up && !is_ending && self.uncommitted.is_none();
+                let is_idle = is_caught_up && !is_ending && !is_filling && self.uncommitted.is_none();
                 if is_idle && (request.is_some() || next_idle_call.is_none_or(|at| at.left().is_none())) {
                     self.task.sink.idle(self.task.subscription.start)?;
                     next_idle_call = Some(Deadline::after(IDLE_CALL_INTERVAL));
                 }
+                if is_idle {
+                    self.task.stalled.end_attempts(|_| true, control);
+                    control.progressed(0, 0);
+                }
                 request.into_iter().for_each(|request| control.caught_up(request));
+                // A failure then discards nothing of the other topics.
+                if !is_ending && self.task.stalled.retry_due() {
+                    self.commit()?;
+                    self.set_open_transaction(None)?;
+                    continue;
+                }
             }
             if is_ending {
                 return Ok(());
@@ -236,7 +325,9 @@ impl Session<'_> {
                     it.partition.name()
                 )
             }));
-            if is_caught_up {
+            if is_filling {
+                control.wait(FILL_WAIT);
+            } else if is_caught_up {
                 let is_expecting = self.task.unfinished.iter().any(|it| now <= it.since + TRANSACTION_TIMEOUT);
                 wait_for_records(
                     &self.fetcher,
@@ -244,6 +335,27 @@ impl Session<'_> {
                 );
             }
         }
+    }
+
+    /// Returns whether the unread records should wait for more.
+    fn is_filling(&mut self) -> bool {
+        let Some((records, wait)) = self.task.sink.batch_wait() else { return false };
+        let lag = self.partitions.keys().filter_map(|name| self.fetcher.partition_lag(name)).max().unwrap_or(0);
+        let deadline = self.fill_deadline.unwrap_or_else(|| Deadline::after(wait));
+        self.fill_deadline = Some(deadline).filter(|deadline| (1..records).contains(&lag) && deadline.left().is_some());
+        self.fill_deadline.is_some()
+    }
+
+    /// Reports a gap, and moves the sink past it as a reset would. The sink must then be opened again.
+    fn pass(&mut self, Gap { partition, next, loss, .. }: Gap) -> Result<(), ConnectorError> {
+        if self.open_transaction.is_none() {
+            self.commit()?;
+        }
+        self.context.control.passed_gap(loss);
+        self.task.unfinished.clear();
+        let (place, partition) = &self.partitions[&partition];
+        partition.log().sync_to(next)?;
+        Ok(move_to(&self.context.ownership, &[(*place, next)].into())?)
     }
 
     fn uptime(&self) -> Duration {
@@ -285,8 +397,15 @@ impl Session<'_> {
                 self.fetcher.pause(partition.name(), false)?;
             }
         }
-        if !self.fetcher.fetch().map_err(explain)? {
-            return Ok(false);
+        match self.fetcher.fetch_at_most(self.task.sink.write_records_max()).map_err(Gap::of) {
+            Ok(true) => {}
+            Ok(false) => return Ok(false),
+            Err(Ok(gap)) if self.task.allows_data_loss => {
+                self.gap = Some(gap);
+                return Ok(false);
+            }
+            Err(Ok(Gap { loss, remedy, .. })) => return Err(ConnectorError::gap(format!("{loss}; {remedy}"))),
+            Err(Err(error)) => return Err(error.into()),
         }
         self.delivered_at = self.uptime();
         // A power loss must not take back what the target has seen.
@@ -376,8 +495,9 @@ impl Session<'_> {
 
     /// Reads only `partition` from now on, or with `None` all that are not waiting for the rest of a transaction.
     fn set_open_transaction(&mut self, partition: Option<TopicPartition>) -> Result<()> {
-        for name in self.partitions.keys() {
-            self.fetcher.pause(name, partition.as_ref().is_some_and(|open| open != name))?;
+        for (name, ((topic, _), _)) in &self.partitions {
+            let is_paused = partition.as_ref().is_some_and(|open| open != name) || self.task.stalled.is_waiting(*topic);
+            self.fetcher.pause(name, is_paused)?;
         }
         self.task.unfinished.iter().try_for_each(|it| self.fetcher.pause(it.partition.name(), true))?;
         self.open_transaction = partition;
@@ -401,35 +521,26 @@ impl Session<'_> {
             self.task.sink.commit(&next)?;
             // Retention acts on the group's offsets. If they are the only ones, they must not go back in a power loss.
             self.context.ownership.commit(&changed, !self.stores_offsets)?;
+            self.task.stalled.end_attempts(|topic| next.iter().any(|it| it.topic_id == topic), &self.context.control);
             self.committed.extend(changed);
             self.publish_offsets();
         }
-        let Uncommitted { records, bytes, .. } = self.uncommitted.take().map(|(it, _)| it).unwrap_or_default();
-        self.context.control.progressed(records, bytes);
+        if let Some((Uncommitted { records, bytes, .. }, _)) = self.uncommitted.take() {
+            self.context.control.progressed(records, bytes);
+        }
         Ok(())
     }
 
-    /// Gives the status the committed offsets, from which it computes the lag.
     fn publish_offsets(&self) {
-        let delivered = |topic: &Topic| {
-            let committed = self.committed.range((topic.id(), 0)..=(topic.id(), u32::MAX));
-            (topic.clone(), committed.map(|((_, partition), at)| (*partition, *at)).collect())
-        };
-        self.context.control.set_delivered(self.topics.iter().map(delivered).collect());
+        publish_offsets(&self.topics, &self.committed, &self.context.control);
     }
 }
 
-/// Converts an error of the reader. A position outside the log is a gap, which only the operator may accept.
-fn explain(error: Error) -> ConnectorError {
-    match error {
-        Error::OffsetOutOfRange { partition, offset, first, .. } if offset < first => ConnectorError::fatal(format!(
-            "offsets {offset}..{first} of {partition} were deleted before the sink had delivered them; to accept the gap, \
-             reset the pipeline to offset {first} of that partition; `until_consumed` retention without other limits prevents it"
-        )),
-        Error::OffsetOutOfRange { partition, offset, end, .. } => ConnectorError::fatal(format!(
-            "the sink has delivered {partition} up to offset {offset}, but the log ends at {end}, perhaps because it was \
-             restored from a backup; reset the pipeline to choose where it continues"
-        )),
-        error => error.into(),
-    }
+/// Gives the status the committed offsets, from which it computes the lag.
+fn publish_offsets(topics: &[Topic], committed: &BTreeMap<Place, Offset>, control: &Control) {
+    let delivered = |topic: &Topic| {
+        let committed = committed.range((topic.id(), 0)..=(topic.id(), u32::MAX));
+        (topic.clone(), committed.map(|((_, partition), at)| (*partition, *at)).collect())
+    };
+    control.set_delivered(topics.iter().map(delivered).collect());
 }

@@ -56,7 +56,7 @@ pub trait Source: Send {
     /// Connects, and prepares to read what follows `from`, the last durable checkpoint. It is `None` at the first start.
     ///
     /// # Errors
-    /// [`ConnectorError::Fatal`] if the data after `from` no longer exists. A source never skips it.
+    /// [`ConnectorError::Gap`] if the data after `from` no longer exists. A source never skips it.
     fn open(&mut self, context: &Context, from: Option<&Checkpoint>) -> Result<(), ConnectorError>;
 
     /// Emits the records that are available, waiting up to `wait` for the first. Returns soon after `out`

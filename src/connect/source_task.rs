@@ -12,6 +12,7 @@ use crate::connect::output::Output;
 use crate::connect::ownership::Ownership;
 use crate::connect::position::Checkpoint;
 use crate::connect::source::{RetentionProbe, Source};
+use crate::connect::source_topics::SourceTopics;
 use crate::connect::supervisor::Task;
 use crate::connect::transform::Transforms;
 use crate::platform::time::Deadline;
@@ -24,8 +25,7 @@ const IDLE_CHECKPOINT_DELAY: Duration = Duration::from_secs(1);
 /// A source with its settings.
 pub(super) struct SourceTask {
     pub(super) source: Box<dyn Source>,
-
-    pub(super) topic: String,
+    pub(super) topics: SourceTopics,
     pub(super) linger: Duration,
     pub(super) transforms: Transforms,
 }
@@ -50,7 +50,7 @@ impl Task for SourceTask {
     }
 
     fn run(&mut self, context: &Context) -> Result<(), ConnectorError> {
-        let mut output = Output::new(context, &self.topic, std::mem::take(&mut self.transforms));
+        let mut output = Output::new(context, self.topics.clone(), std::mem::take(&mut self.transforms));
         let outcome = output.recover().map_err(ConnectorError::from).and_then(|()| {
             let outcome = self.source.open(context, output.durable_checkpoint()).and_then(|()| self.pump(&mut output));
             self.source.close();

@@ -51,6 +51,18 @@ pub(super) fn resolve<'t>(
     sync_all(&ends).into_iter().collect::<Result<()>>().map(|()| offsets)
 }
 
+/// Makes a sink continue at `offsets`. It overwrites the target's offsets when it is next opened.
+///
+/// # Errors
+/// An error of the log.
+pub(super) fn move_to(ownership: &Ownership, offsets: &BTreeMap<Place, Offset>) -> Result<()> {
+    ownership.update(|row| {
+        row.sink.resets.extend(offsets.keys());
+        row.sink.starts.extend(offsets);
+    })?;
+    ownership.commit(offsets, true)
+}
+
 /// The topics that a sink reads.
 #[derive(Clone, Debug)]
 pub(super) struct Subscription {

@@ -17,11 +17,16 @@ use crate::connect::source::RetentionProbe;
 /// The pause after the first failure. It doubles with each further one, until the pipeline makes progress.
 const BACKOFF_MIN: Duration = Duration::from_millis(100);
 const BACKOFF_MAX: Duration = Duration::from_secs(10);
+/// The first pause before a failed pipeline checks whether the cause has gone. It doubles up to [`BACKOFF_MAX`].
+const RECHECK_MIN: Duration = Duration::from_secs(1);
+/// The longest such pause for a source that stores records before it fails again. They may be the same ones each time,
+/// such as the start of a snapshot.
+const RECHECK_MAX: Duration = Duration::from_secs(3600);
 /// The longest pause that the other system can ask for.
 const RETRY_AFTER_MAX: Duration = Duration::from_secs(3600);
 /// The interval at which a node in standby tries to take over.
 const STANDBY_PAUSE: Duration = Duration::from_millis(500);
-/// The interval at which a source that is retrying or has failed is probed for the data that it retains.
+/// The interval at which a source that is not running is probed for the data that it retains.
 const PROBE_INTERVAL: Duration = Duration::from_secs(10);
 /// The longest error text that is stored and shown, in bytes.
 const ERROR_BYTES_MAX: usize = 8192;
@@ -49,6 +54,9 @@ pub(super) trait Task: Send + 'static {
         false
     }
 
+    /// Gives the status what it needs to show the lag while the connector is closed.
+    fn publish_lag(&self, _ownership: &Ownership, _control: &Control) {}
+
     /// Opens the connector, moves records, and closes it. Returns `Ok` if the pipeline is stopping or should start again
     /// at once.
     ///
@@ -57,7 +65,21 @@ pub(super) trait Task: Send + 'static {
     fn run(&mut self, context: &Context) -> Result<(), ConnectorError>;
 }
 
-/// Runs a task until it is stopped or fails.
+/// The settings that sources and sinks share.
+pub(super) struct Settings {
+    pub(super) on_bad_record: OnBadRecord,
+    /// The size above which the data that a source retains raises an alert.
+    pub(super) retained_bytes_max: u64,
+    pub(super) starts_paused: bool,
+}
+
+impl Default for Settings {
+    fn default() -> Self {
+        Self { on_bad_record: OnBadRecord::Stop, retained_bytes_max: 1 << 30, starts_paused: false }
+    }
+}
+
+/// Runs a task until it is stopped, finds a gap in the data, or panics.
 pub(super) struct Supervisor<T> {
     pub(super) broker: Broker,
     pub(super) control: Arc<Control>,
@@ -78,11 +100,7 @@ impl<T: Task> Supervisor<T> {
         if failure.is_some() {
             let _ = catch_unwind(AssertUnwindSafe(|| self.probe_retention()));
         }
-        if let Some(ownership) = &self.ownership {
-            // The status has the failure in any case. The stored copy is for a look at a closed directory.
-            let _ = failure.as_ref().map(|reason| ownership.update(|row| row.failure = reason.clone()));
-            ownership.release();
-        }
+        self.release(failure.clone().or_else(|| self.control.failure()));
         // Whoever waits for the end may reopen the directory next, so nothing of the broker may be held by then.
         let control = Arc::clone(&self.control);
         let _ = catch_unwind(AssertUnwindSafe(|| drop(self)));
@@ -90,12 +108,17 @@ impl<T: Task> Supervisor<T> {
     }
 
     fn run_attempts(&mut self) -> Result<(), String> {
-        let (broker, mut backoff) = (Arc::clone(self.broker.registry().context()), BACKOFF_MIN);
-        let is_ending = |control: &Control| control.is_stopping() || broker.check_open().is_err();
-        while !is_ending(&self.control) {
+        let broker = Arc::clone(self.broker.registry().context());
+        let (mut backoff, mut recheck) = (BACKOFF_MIN, Duration::ZERO);
+        while !self.control.is_stop_requested() && broker.check_open().is_ok() {
+            if self.control.is_interrupted() {
+                self.pause();
+                continue;
+            }
+            let records = self.control.records();
             match self.attempt() {
                 Ok(()) => {}
-                Err(ConnectorError::Retry { .. }) if is_ending(&self.control) => {}
+                Err(ConnectorError::Retry { .. }) if self.control.is_stopping() || broker.check_open().is_err() => {}
                 Err(ConnectorError::Retry { after, reason }) => {
                     self.probe_retention();
                     let is_first = self.control.retrying(shorten(&reason));
@@ -104,10 +127,34 @@ impl<T: Task> Supervisor<T> {
                     let pause = backoff - backoff / 1024 * (broker.fs.random() % 256) as u32;
                     self.control.wait(pause.max(after.unwrap_or_default().min(RETRY_AFTER_MAX)));
                 }
-                Err(ConnectorError::Fatal(reason) | ConnectorError::BadRecord(reason)) => return Err(reason),
+                Err(ConnectorError::Fatal(reason) | ConnectorError::BadRecord(reason)) => {
+                    self.probe_retention();
+                    self.release(Some(shorten(&reason).into()));
+                    let was_idle = self.control.failed(shorten(&reason));
+                    let may_repeat = T::KIND == PipelineKind::Source && self.control.records() > records;
+                    let longest = if may_repeat { RECHECK_MAX } else { BACKOFF_MAX };
+                    recheck = if was_idle { RECHECK_MIN } else { (2 * recheck).clamp(RECHECK_MIN, longest) };
+                    self.control.wait(recheck);
+                }
+                Err(ConnectorError::Gap(reason)) => return Err(reason),
             }
         }
         Ok(())
+    }
+
+    /// Gives up the ownership, so that the pipeline can be reset, or run by another node.
+    fn release(&mut self, failure: Option<String>) {
+        let Some(ownership) = self.ownership.take() else { return };
+        // The status has the failure in any case. The stored copy is for a look at a closed directory.
+        let _ = failure.map(|reason| ownership.update(|row| row.failure = reason));
+        ownership.release();
+    }
+
+    fn pause(&mut self) {
+        self.ownership.iter().for_each(|ownership| self.task.publish_lag(ownership, &self.control));
+        self.release(None);
+        self.probe_retention();
+        self.control.stay_paused();
     }
 
     fn attempt(&mut self) -> Result<(), ConnectorError> {
@@ -140,9 +187,9 @@ impl<T: Task> Supervisor<T> {
         let Some(mut probe) = self.task.retention_probe(self.control.name()) else { return };
         let control = Arc::clone(&self.control);
         let measure = move || {
-            while control.wait_for_outage() {
+            let mut pause = Duration::ZERO;
+            while control.wait_for_outage(std::mem::replace(&mut pause, PROBE_INTERVAL)) {
                 control.set_probed_bytes(catch_unwind(AssertUnwindSafe(&mut probe)).unwrap_or(None));
-                control.wait(PROBE_INTERVAL);
             }
         };
         self.is_probing = std::thread::Builder::new().name("headwater-probe".into()).spawn(measure).is_ok();

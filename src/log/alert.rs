@@ -191,7 +191,8 @@ pub enum Alert {
         /// The byte position of the first corrupt data in the file.
         position: u64,
     },
-    /// A [pipeline](crate::connect) has stopped because of an error that the operator must correct.
+    /// A [pipeline](crate::connect) has an error that the operator must correct. Unless that is a gap in the data, the
+    /// pipeline continues by itself afterwards.
     PipelineFailed {
         /// The pipeline's name.
         pipeline: String,
@@ -213,7 +214,7 @@ pub enum Alert {
         /// The problem and its remedy.
         reason: String,
     },
-    /// A pipeline that was retrying has made progress, or its last warning has ended.
+    /// A pipeline that was retrying or had failed has made progress, or its last warning has ended.
     PipelineRecovered {
         /// The pipeline's name.
         pipeline: String,

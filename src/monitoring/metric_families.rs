@@ -52,13 +52,14 @@ enum Sample {
     Port(fn(&ListenerMetrics) -> u64),
 }
 
-const PIPELINE_STATES: [PipelineState; 6] = [
+const PIPELINE_STATES: [PipelineState; 7] = [
     PipelineState::Starting,
     PipelineState::Running,
     PipelineState::Retrying,
     PipelineState::Standby,
     PipelineState::Failed,
     PipelineState::Stopped,
+    PipelineState::Paused,
 ];
 
 use Sample::{
@@ -291,6 +292,11 @@ pub(super) const FAMILIES: &[MetricFamily] = &[
     counter("headwater_pipeline_bytes_total", "Bytes of those records' keys and values", Pipeline(|it| Some(it.bytes))),
     counter("headwater_pipeline_errors_total", "Failed attempts", Pipeline(|it| Some(it.errors))),
     counter("headwater_pipeline_dead_letters_total", "Dead letters written", Pipeline(|it| Some(it.dead_letters))),
+    counter(
+        "headwater_pipeline_gaps_total",
+        "Gaps that a pipeline which allows data loss has passed",
+        Pipeline(|it| Some(it.gaps)),
+    ),
     gauge(
         "headwater_pipeline_lag",
         "Records that a sink has not committed, or a source has not read",

@@ -1,9 +1,10 @@
 //! What the tests of all connectors share.
 
+use headwater::memory::Consumer;
 use std::time::{Duration, Instant};
 
 use headwater::connect::{Pipeline, PipelineState};
-use headwater::{Broker, OwnedRecord, Start};
+use headwater::{Alert, Broker, OwnedRecord, Start};
 
 /// The deadline of every wait. A test reaches it only when it fails.
 pub(crate) const LONG: Duration = Duration::from_secs(60);
@@ -23,6 +24,17 @@ pub(crate) fn until(what: &str, mut is_done: impl FnMut() -> bool) {
 pub(crate) fn failure(pipeline: &Pipeline) -> String {
     until("the pipeline to fail", || pipeline.status().state == PipelineState::Failed);
     pipeline.status().error.expect("a failed pipeline has an error")
+}
+
+/// Returns the alerts up to the first that contains `text`.
+#[track_caller]
+pub(crate) fn alerts_until(alerts: &mut Consumer<Alert>, text: &str) -> Vec<Alert> {
+    let mut raised = Vec::new();
+    until(text, || {
+        raised.extend(alerts.try_recv().expect("an open broker"));
+        raised.last().is_some_and(|alert| alert.to_string().contains(text))
+    });
+    raised
 }
 
 /// Returns all records of a topic, or none if it does not exist.

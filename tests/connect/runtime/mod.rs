@@ -3,6 +3,7 @@
 mod fakes;
 mod sources;
 mod sinks;
+mod healing;
 #[cfg(feature = "network")]
 mod takeover;
 mod retention;

@@ -41,7 +41,7 @@ impl Source for Failing {
 }
 
 fn errors() -> [ConnectorError; 2] {
-    [ConnectorError::fatal("lost"), ConnectorError::Retry { after: Some(10 * LONG), reason: "down".into() }]
+    [ConnectorError::gap("lost"), ConnectorError::Retry { after: Some(10 * LONG), reason: "down".into() }]
 }
 
 #[test]
@@ -96,7 +96,8 @@ fn probe_ends_with_its_pipeline_or_its_broker() {
         let token = Arc::clone(&source.token);
         failure(&broker.source("in", source).start().unwrap());
         failure(&broker.source("other", Failing::new(ConnectorError::fatal("lost"), None)).start().unwrap());
-        assert_eq!(Arc::strong_count(&token), 2);
+        // The test, the source and the probe.
+assert_eq!(Arc::strong_count(&token), 3);
         end(&broker);
         until("the probe to end", || Arc::strong_count(&token) == 1);
     }

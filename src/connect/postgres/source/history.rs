@@ -76,7 +76,7 @@ impl History {
 }
 
 fn diverged(lsn: Lsn) -> ConnectorError {
-    ConnectorError::fatal(format!(
+    ConnectorError::gap(format!(
         "cannot resume, because the log has a transaction at {lsn} that the server does not have: it was restored from \
          a backup or a copy of its disk, or has lost transactions in a failover; {START_OVER}"
     ))

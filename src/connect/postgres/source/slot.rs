@@ -78,7 +78,7 @@ impl Slot {
         };
         slot.check_usable()?;
         if slot.confirmed > progress.lsn {
-            return Err(ConnectorError::fatal(format!(
+            return Err(ConnectorError::gap(format!(
                 "the replication slot {} is at {}, but the log has only the changes before {}: the slot was advanced, \
                  created again or read by another program, or the log was restored from a backup; {START_OVER}",
                 slot.name, slot.confirmed, progress.lsn

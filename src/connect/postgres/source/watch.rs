@@ -337,7 +337,7 @@ impl Watch {
         if self.options.snapshot == Snapshot::Initial || !table.is_listed {
             return Ok(());
         }
-        Err(ConnectorError::fatal(format!(
+        Err(ConnectorError::gap(format!(
             "changes of {} are missing, because the table was replaced or was out of the publication; \
              set `snapshot` to initial, or start the pipeline once without the table to accept the gap",
             table.name
