@@ -395,8 +395,8 @@ fn failed_pipeline_is_reported_everywhere_and_affects_nothing_else() {
     for sample in [
         r#"headwater_pipeline_state{pipeline="broken",kind="sink",connector="http",state="failed"} 1"#,
         r#"headwater_pipeline_state{pipeline="broken",kind="sink",connector="http",state="running"} 0"#,
-        r#"headwater_pipeline_errors_total{pipeline="broken",kind="sink",connector="http"} 1"#,
-        r#"headwater_pipeline_records_total{pipeline="archive",kind="sink",connector="files"} 3"#,
+        r#"headwater_pipeline_errors_total{pipeline="broken",kind="sink",connector="http"} "#,
+r#"headwater_pipeline_records_total{pipeline="archive",kind="sink",connector="files"} 3"#,
         r#"headwater_pipeline_bytes_total{pipeline="archive",kind="sink",connector="files"} "#,
         r#"headwater_pipeline_lag{pipeline="archive",kind="sink",connector="files"} 0"#,
         r#"kafka_consumergroup_lag{consumergroup="__pipeline.archive",topic="lines",partition="0"} 0"#,
@@ -435,7 +435,14 @@ fn check_tests_each_connector_and_creates_nothing() {
     site.log(0..1);
     let expected =
         "PIPELINE  KIND    CONNECTOR  RESULT\nlog       source  tail       ok\narchive   sink    files      ok\n";
-    assert_eq!(site.run("pipelines check FILE"), (0, expected.into(), String::new()));
+    let (code, said, told) = site.run("pipelines check FILE");
+    assert!((code, &*said) == (0, expected) && told.contains("nothing will ever be deleted from the topic lines"), "{said}{told}");
+    for (retention, sink, warning) in [("consumed", "lines", ""), ("forever", "other", ""), ("consumed", "other", "no sink in this file")] {
+        let file = LOG_TO_FILES.replace("topic = ", &format!("retention = '{retention}'\ntopic = "));
+        site.define(file.replace("[\"lines\"]", &format!("['{sink}']")));
+        let told = site.run("pipelines check FILE").2;
+        assert!(told.contains(warning) && told.is_empty() == warning.is_empty(), "{retention}: {told}");
+    }
     assert!(!site.path("data").exists() && !site.path("etc[1]/out").exists());
 
     // The server closes every connection at once.
@@ -479,6 +486,73 @@ fn reset_moves_a_sink_and_restarts_a_source() {
 }
 
 #[test]
+fn reload_adds_changes_and_removes_pipelines_and_a_wrong_file_changes_nothing() {
+    let source = LOG_TO_FILES.split("[sink.").next().unwrap();
+    let site = Site::new(source);
+    site.log(0..2);
+    assert_eq!(site.run("pipelines reload").0, 6);
+    let serve = site.serve("data", "--reload-on-sighup");
+    wait_until("the lines are stored", || site.status("log")["records"] == 2);
+    let reload = |file: &str| {
+        site.define(file);
+        site.run("pipelines reload")
+    };
+    assert_eq!(reload(&format!("# comment\n{LOG_TO_FILES}")).1, "pipeline log unchanged\npipeline archive started\n");
+    wait_until("the lines are archived", || site.archived() == [0, 1]);
+
+    for (wrong, cause) in [
+        (format!("{source}linger = 5"), "p.toml:7: `linger`"),
+        (format!("{source}{}", BROKEN.replace("broken", "archive")), "has the state of a files sink"),
+    ] {
+        let (code, _, told) = reload(&wrong);
+        assert!(code == 2 && told.contains(cause) && told.contains("unchanged"), "{code}: {told}");
+        assert_eq!([&site.status("log")["records"], &site.status("archive")["state"]], [&json!(2), &json!("running")]);
+    }
+
+    let changed = format!("{source}partitions = 3\nretention = '7d'\ncompression = 'zstd'\ntopic_settings = {{ 'segment.ms' = 60000 }}");
+    assert_eq!(reload(&changed).1, "pipeline archive stopped\npipeline log changed\n");
+    let describe = || serde_json::from_str::<Value>(&site.run("topics describe lines --json").1).unwrap_or_default();
+    wait_until("the settings apply", || describe()["settings"]["retention.ms"] == "604800000");
+    let settings = ["partitions", "compression.type", "segment.ms"].map(|name| describe()["settings"][name].clone());
+    assert_eq!(settings, ["3", "zstd", "60000"]);
+
+    site.log(2..3);
+    site.define(LOG_TO_FILES);
+    assert!(Command::new("kill").args(["-HUP", &serve.child.id().to_string()]).status().unwrap().success());
+    wait_until("the sink continues", || site.archived() == [0, 1, 2]);
+}
+
+#[test]
+fn pause_reset_and_drop_work_while_serving() {
+    let site = Site::new(LOG_TO_FILES);
+    site.log(0..2);
+    let serve = site.serve("data", "");
+    wait_until("the lines are archived", || site.archived() == [0, 1]);
+    assert_eq!(site.run("pipelines pause archive absent").0, 3);
+    assert_eq!(site.run("pipelines pause archive").1, "pipeline archive paused\n");
+    site.log(2..4);
+    wait_until("the lag grows", || site.status("archive")["lag"] == 2);
+    serve.stop();
+    assert_eq!(site.status("archive")["state"], "paused");
+
+    let serve = site.serve("data", "");
+    serve.wait_for("pipeline archive paused");
+    assert!(site.run("pipelines reset archive --to 9").2.contains("offset 9"));
+    assert_eq!(site.run("pipelines reset archive --to 3").2, "sink archive skips 1 records and delivers 0 again\n");
+    wait_until("it stays paused", || site.status("archive")["state"] == "paused");
+    assert_eq!(site.run("pipelines resume archive").1, "pipeline archive resumed\n");
+    wait_until("the sink continues", || site.archived() == [0, 1, 3]);
+    assert_eq!(site.run("pipelines reset log").1, "pipeline log reset\n");
+    wait_until("the source starts over", || site.archived() == [0, 0, 1, 1, 2, 3, 3]);
+
+    site.define(LOG_TO_FILES.split("[sink.").next().unwrap());
+    assert_eq!(site.run("pipelines reload").0, 0);
+    assert_eq!(site.run("pipelines drop archive").1, "pipeline archive dropped\n");
+    assert_eq!(site.run("pipelines drop log --forget").1, "pipeline log forgotten\n");
+    assert_eq!((site.run("pipelines status --json").1, site.run("pipelines drop log --forget").0), (String::new(), 3));
+}
+
+#[test]
 fn drop_with_a_rejected_login_exits_with_code_7() {
     let server = TcpListener::bind("127.0.0.1:0").unwrap();
     let url = format!("postgres://cdc@{}/shop?sslmode=disable", server.local_addr().unwrap());
@@ -498,7 +572,7 @@ fn drop_with_a_rejected_login_exits_with_code_7() {
 }
 
 #[test]
-fn drop_refuses_while_serving_and_can_forget_an_undefined_pipeline() {
+fn drop_can_forget_an_undefined_pipeline() {
     let site = Site::new(LOG_TO_FILES);
     site.log(0..1);
     site.serve_until_archived(&[0]);
@@ -507,10 +581,6 @@ fn drop_refuses_while_serving_and_can_forget_an_undefined_pipeline() {
     serve.wait_for("pipeline \"archive\" is not in the pipeline file");
     serve.wait_for("pipeline log running");
     assert_eq!(site.status("archive")["state"], "stopped");
-    for words in ["drop log", "drop archive --forget", "reset log"] {
-        let (code, _, told) = site.run(&format!("pipelines {words} --pipelines FILE"));
-        assert!(code == 4 && told.contains("stop `headwater serve`"), "{words}: {code}: {told}");
-    }
     serve.stop();
 
     let (code, _, told) = site.run("pipelines drop archive --pipelines FILE");

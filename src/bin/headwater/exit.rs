@@ -8,7 +8,7 @@ use std::sync::OnceLock;
 use console::style;
 use headwater::client::{ClientError, Mismatch};
 use headwater::{Error, fault::ErrorCode};
-use serde::Serialize;
+use serde::{Deserialize, Serialize};
 
 use crate::hint::with_target;
 
@@ -39,7 +39,7 @@ const READING_COMMANDS: &str = "`consume` without `--group`, `export`, `topics l
                                 `queues list`, `queues describe`, `queues peek`, `dump` and `verify`";
 
 /// The process exit code of a failed command.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub(crate) enum Exit {
     Failed = 1,
     Usage = 2,

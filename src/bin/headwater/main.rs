@@ -12,6 +12,8 @@ mod format;
 mod backend;
 mod pipeline_file;
 mod status_file;
+mod pause_file;
+mod pipeline_change;
 mod request_file;
 pub(crate) mod commands;
 

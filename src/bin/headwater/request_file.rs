@@ -1,8 +1,8 @@
 //! The files in the data directory through which `headwater pipelines` sends requests to `serve`.
 //!
 //! A request is a file `pipeline-request-ID` with one JSON object. It appears whole, by a rename. When `serve` has carried
-//! it out or refused it, it writes `pipeline-answer-ID` and then deletes the request. A crash in between repeats the
-//! request. The sender deletes the answer. The broker, `backup` and `verify` ignore these files.
+//! it out or refused it, it writes `pipeline-answer-ID` and then deletes the request. A crash in between repeats a
+//! request for snapshots. The sender deletes the answer. The broker, `backup` and `verify` ignore these files.
 
 use std::fs::{self, File};
 use std::io::{self, Write};
@@ -13,6 +13,9 @@ use std::time::Duration;
 use headwater::connect::ConnectorError;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
+
+use crate::exit::{Exit, Failure};
+use crate::pipeline_change::{Change, Outcome};
 
 const REQUEST_PREFIX: &str = "pipeline-request-";
 const ANSWER_PREFIX: &str = "pipeline-answer-";
@@ -25,6 +28,8 @@ pub(crate) enum Request {
     Snapshot { source: String, tables: Vec<String> },
     /// Answered with the result of `wait_until_delivered`.
     Delivery { source: String, sink: String, timeout: Duration },
+    /// Answered when the change is made. A `serve` that starts discards it, because nobody waits for it any more.
+    Change { change: Change },
 }
 
 #[derive(Serialize, Deserialize)]
@@ -33,6 +38,8 @@ enum Answer {
     Done,
     Retry { reason: String },
     Refused { reason: String },
+    Changed { outcome: Outcome },
+    Failed { exit: Exit, kind: String, reason: String },
 }
 
 /// The files of one request.
@@ -82,28 +89,54 @@ impl RequestFile {
         let _ = fs::remove_file(self.path(REQUEST_PREFIX));
     }
 
-    /// Writes the answer if there is space for it, and deletes the request.
     pub(crate) fn answer(&self, outcome: Result<(), ConnectorError>) {
-        let answer = match outcome {
+        self.write_answer(&match outcome {
             Ok(()) => Answer::Done,
             Err(ConnectorError::Retry { reason, .. }) => Answer::Retry { reason },
             Err(error) => Answer::Refused { reason: error.to_string() },
-        };
-        let _ = write_temporary(&self.dir, &answer).map(|file| file.persist(self.path(ANSWER_PREFIX)));
+        });
+    }
+
+    pub(crate) fn answer_change(&self, outcome: Result<Outcome, Failure>) {
+        self.write_answer(&match outcome {
+            Ok(outcome) => Answer::Changed { outcome },
+            Err(Failure::Error { exit, kind, message }) => Answer::Failed { exit, kind: kind.into(), reason: message },
+            Err(Failure::BrokenPipe) => Answer::Done,
+        });
+    }
+
+    /// Writes the answer if there is space for it, and deletes the request.
+    fn write_answer(&self, answer: &Answer) {
+        let _ = write_temporary(&self.dir, answer).map(|file| file.persist(self.path(ANSWER_PREFIX)));
         self.withdraw();
     }
 
     /// Blocks until the answer arrives, or returns `None` as soon as `gives_up` returns `true`.
-    pub(crate) fn wait(&self, mut gives_up: impl FnMut() -> bool) -> Option<Result<(), ConnectorError>> {
+    pub(crate) fn wait(&self, gives_up: impl FnMut() -> bool) -> Option<Result<(), ConnectorError>> {
+        Some(match self.wait_for_answer(gives_up)? {
+            Answer::Done | Answer::Changed { .. } => Ok(()),
+            Answer::Retry { reason } => Err(ConnectorError::retry(reason)),
+            Answer::Refused { reason } | Answer::Failed { reason, .. } => Err(ConnectorError::fatal(reason)),
+        })
+    }
+
+    /// Waits like [`wait`](Self::wait), for the answer to a change.
+    pub(crate) fn wait_for_outcome(&self, mut gives_up: impl FnMut() -> bool) -> Option<Result<Outcome, Failure>> {
+        // A request that is gone without an answer was discarded, or the disk is full.
+        Some(match self.wait_for_answer(|| gives_up() || !self.path(REQUEST_PREFIX).exists())? {
+            Answer::Changed { outcome } => Ok(outcome),
+            Answer::Done => Ok(Outcome::Done(Vec::new())),
+            Answer::Failed { exit, kind, reason } => Err(Failure::new(exit, kind.leak(), reason)),
+            Answer::Retry { reason } | Answer::Refused { reason } => Err(Failure::new(Exit::Failed, "refused", reason)),
+        })
+    }
+
+    fn wait_for_answer(&self, mut gives_up: impl FnMut() -> bool) -> Option<Answer> {
         loop {
             let is_over = gives_up();
             if let Ok(answer) = read_json(&self.path(ANSWER_PREFIX)) {
                 let _ = fs::remove_file(self.path(ANSWER_PREFIX));
-                return Some(match answer {
-                    Answer::Done => Ok(()),
-                    Answer::Retry { reason } => Err(ConnectorError::retry(reason)),
-                    Answer::Refused { reason } => Err(ConnectorError::fatal(reason)),
-                });
+                return Some(answer);
             } else if is_over {
                 return None;
             }
@@ -120,6 +153,12 @@ pub(crate) fn remove_old_answers(dir: &Path, age: Duration) {
             let _ = fs::remove_file(path);
         }
     }
+}
+
+/// Deletes the requests for changes that an earlier `serve` has left.
+pub(crate) fn withdraw_changes(dir: &Path) {
+    let is_change = |file: &RequestFile| matches!(file.read(), Ok(Request::Change { .. }));
+    RequestFile::list(dir).into_iter().filter(is_change).for_each(|file| file.withdraw());
 }
 
 /// Deletes the requests for snapshots of the source `name`.

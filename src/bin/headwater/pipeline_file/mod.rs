@@ -5,6 +5,7 @@
 
 mod section;
 mod shared;
+mod topic_keys;
 mod databases;
 mod kafka;
 mod http;
@@ -12,7 +13,8 @@ mod files;
 
 use std::fs::File;
 use std::io::Read;
-use std::path::Path;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
 use std::time::Duration;
 
 use headwater::connect::verify::{SourceTables, TargetTables};
@@ -25,6 +27,7 @@ use toml::de::{DeTable, DeValue};
 use crate::exit::{Exit, Failure};
 use crate::pipeline_file::section::{Mistake, Section, Size, entries, expected, with};
 use crate::pipeline_file::shared::{Topic, missing_feature};
+use crate::pipeline_file::topic_keys::TopicSettings;
 
 /// The largest pipeline file. The limit keeps a wrong path, such as a database's, from filling the memory.
 const FILE_BYTES_MAX: u64 = 4 << 20;
@@ -65,8 +68,30 @@ const SINKS: &[(&str, Reader<ReadSink>)] = &[
 /// One pipeline of the file.
 pub(crate) struct Definition {
     pub(crate) name: String,
+    pub(crate) text: DefinitionText,
     on_bad_record: OnBadRecord,
     role: Role,
+}
+
+/// What a pipeline was read from. Starting a pipeline uses its definition up, and this makes another.
+#[derive(Clone)]
+pub(crate) struct DefinitionText {
+    /// The content of the file, and its directory.
+    file: Arc<(Vec<u8>, PathBuf)>,
+    name: String,
+    /// The keys and values, without layout and comments.
+    settings: String,
+}
+
+impl DefinitionText {
+    pub(crate) fn has_same_settings(&self, other: &Self) -> bool {
+        (&self.settings, &self.file.1) == (&other.settings, &other.file.1)
+    }
+
+    pub(crate) fn definition(&self) -> Definition {
+        let all = parse(&self.file).unwrap_or_default();
+        all.into_iter().find(|definition| definition.name == self.name).expect("the same text was parsed before")
+    }
 }
 
 enum Role {
@@ -74,6 +99,7 @@ enum Role {
         source: Box<dyn Source>,
         tables: Option<SourceTables>,
         topic: Option<String>,
+        topic_settings: TopicSettings,
         linger: Option<Duration>,
         retained_bytes_max: Option<u64>,
     },
@@ -83,6 +109,7 @@ enum Role {
         topics: Vec<String>,
         patterns: Vec<String>,
         start: Start,
+        allows_data_loss: bool,
     },
 }
 
@@ -145,6 +172,25 @@ impl Definition {
             || starts.any(|start| start.starts_with(&prefix) || prefix.starts_with(start))
     }
 
+    /// Returns a warning if nothing will be deleted from this source's topics. `all` are the pipelines of its file.
+    pub(crate) fn retention_warning(&self, all: &[Self]) -> Option<String> {
+        let Role::Source { topic, topic_settings, .. } = &self.role else { return None };
+        let (topic, is_mirror) = (topic.as_ref().unwrap_or(&self.name), self.connector() == "kafka");
+        let is_reader = |other: &Self| is_mirror && other.kind() == PipelineKind::Sink || other.may_read_below(topic);
+        let (topics, unless) = match is_mirror {
+            true => ("its topics".into(), "they or the remote ones have a retention of their own"),
+            false => (format!("the topic {topic}"), "it has a retention of its own"),
+        };
+        if !topic_settings.has_retention() {
+            let remedy = "set `retention` to an age, \"consumed\" or \"forever\"";
+            Some(format!("nothing will ever be deleted from {topics}, unless {unless}; {remedy}"))
+        } else if topic_settings.needs_consumer() && !all.iter().any(is_reader) {
+            Some(format!("no sink in this file reads {topics}, so nothing will be deleted until a consumer group does"))
+        } else {
+            None
+        }
+    }
+
     /// Has the connector check its secrets, its connection and its privileges.
     pub(crate) fn check(&mut self) -> Result<(), ConnectorError> {
         match &mut self.role {
@@ -155,14 +201,19 @@ impl Definition {
 
     pub(crate) fn into_builder(self, broker: &Broker) -> Builder {
         match self.role {
-            Role::Source { source, topic, linger, retained_bytes_max, .. } => {
-                let builder = broker.source(&self.name, source).on_bad_record(self.on_bad_record);
+            Role::Source { source, topic, topic_settings, linger, retained_bytes_max, .. } => {
+                let mut builder = broker.source(&self.name, source).on_bad_record(self.on_bad_record);
+                if !topic_settings.is_empty() {
+                    // Loading has shown that each setting is valid.
+                    builder = builder.topic_config(move |config| _ = topic_settings.apply(config));
+                }
                 let builder = with(builder, topic.as_deref(), SourceBuilder::topic);
                 let builder = with(builder, linger, SourceBuilder::linger);
                 Builder::Source(with(builder, retained_bytes_max, SourceBuilder::alert_on_retained_bytes))
             }
-            Role::Sink { sink, topics, patterns, start, .. } => {
+            Role::Sink { sink, topics, patterns, start, allows_data_loss, .. } => {
                 let builder = broker.sink(&self.name, start, sink).on_bad_record(self.on_bad_record).topics(topics);
+                let builder = builder.allow_data_loss(allows_data_loss);
                 Builder::Sink(patterns.iter().fold(builder, |builder, pattern| builder.topics_matching(pattern)))
             }
         }
@@ -170,10 +221,10 @@ impl Definition {
 }
 
 impl Builder {
-    pub(crate) fn start(self) -> headwater::Result<Pipeline> {
+    pub(crate) fn start(self, is_paused: bool) -> headwater::Result<Pipeline> {
         match self {
-            Self::Source(builder) => builder.start(),
-            Self::Sink(builder) => builder.start(),
+            Self::Source(builder) => builder.paused(is_paused).start(),
+            Self::Sink(builder) => builder.paused(is_paused).start(),
         }
     }
 
@@ -197,8 +248,9 @@ pub(crate) fn load(path: &Path) -> Result<Vec<Definition>, Failure> {
     let absolute = std::path::absolute(path).map_err(unreadable)?;
     let dir = absolute.parent().unwrap_or(&absolute);
     let dir = if cfg!(unix) { dir.canonicalize().map_err(unreadable)? } else { dir.into() };
-    parse(&bytes, &dir).map_err(|Mistake { at, cause }| {
-        let message = format!("{}:{}: {cause}", path.display(), line_of(&bytes, at));
+    let file = Arc::new((bytes, dir));
+    parse(&file).map_err(|Mistake { at, cause }| {
+        let message = format!("{}:{}: {cause}", path.display(), line_of(&file.0, at));
         Failure::new(Exit::Usage, "invalid_pipeline_file", message)
     })
 }
@@ -207,7 +259,8 @@ fn line_of(bytes: &[u8], at: usize) -> usize {
     1 + bytes.iter().take(at).filter(|byte| **byte == b'\n').count()
 }
 
-fn parse(bytes: &[u8], dir: &Path) -> Result<Vec<Definition>, Mistake> {
+fn parse(file: &Arc<(Vec<u8>, PathBuf)>) -> Result<Vec<Definition>, Mistake> {
+    let (bytes, dir) = &**file;
     let mistake = |at, cause: String| Mistake { at, cause };
     if bytes.len() as u64 > FILE_BYTES_MAX {
         return Err(mistake(0, format!("the file is larger than {} MiB", FILE_BYTES_MAX >> 20)));
@@ -242,8 +295,9 @@ fn parse(bytes: &[u8], dir: &Path) -> Result<Vec<Definition>, Mistake> {
         let mut section = Section::new(format!("{kind}.{name}"), at, table, root.get_ref(), dir);
         let role = if kind == "source" { source(&mut section, name)? } else { sink(&mut section)? };
         let on_bad_record = on_bad_record(&mut section, name, &role);
+        let text = DefinitionText { file: Arc::clone(file), name: name.into(), settings: section.settings() };
         section.finish()?;
-        definitions.push(Definition { name: name.into(), on_bad_record, role });
+        definitions.push(Definition { name: name.into(), text, on_bad_record, role });
     }
     Ok(definitions)
 }
@@ -291,9 +345,10 @@ fn source(section: &mut Section<'_>, name: &str) -> Result<Role, Mistake> {
     if topic.is_none() && headwater::TopicName::new(name).is_ok_and(|name| name.is_internal()) {
         section.refuse("topic", "is missing, and the name of an internal topic cannot serve as the topic");
     }
+    let topic_settings = TopicSettings::read(section, !has_topic);
     let linger = section.get("linger");
     let retained_bytes_max = section.get("alert_on_retained_bytes").map(|Size(bytes)| bytes);
-    Ok(Role::Source { source, tables, topic, linger, retained_bytes_max })
+    Ok(Role::Source { source, tables, topic, topic_settings, linger, retained_bytes_max })
 }
 
 fn sink(section: &mut Section<'_>) -> Result<Role, Mistake> {
@@ -306,7 +361,9 @@ fn sink(section: &mut Section<'_>) -> Result<Role, Mistake> {
     if !section.has("topics_matching") {
         section.expect("topics");
     }
-    Ok(Role::Sink { sink, tables, topics, patterns, start: section.get("start").unwrap_or(Start::Earliest) })
+    let start = section.get("start").unwrap_or(Start::Earliest);
+    let allows_data_loss = section.get("allow_data_loss").unwrap_or_default();
+    Ok(Role::Sink { sink, tables, topics, patterns, start, allows_data_loss })
 }
 
 fn on_bad_record(section: &mut Section<'_>, name: &str, role: &Role) -> OnBadRecord {

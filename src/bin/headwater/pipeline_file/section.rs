@@ -5,6 +5,7 @@
 //!
 //! Messages never quote a line of the file or a value of the wrong type, since either could be a password.
 
+use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
@@ -79,6 +80,13 @@ impl<'a> Section<'a> {
     pub(super) fn source(&self, name: &str) -> Option<Self> {
         let table = self.root.get("source")?.get_ref().as_table()?.get(name)?.get_ref().as_table()?;
         Some(Self::new(format!("source.{name}"), self.at, table, self.root, self.dir))
+    }
+
+    /// Returns a text that changes when a key or value does, here or in the source that `schema_from` names.
+    pub(super) fn settings(&self) -> String {
+        let source = self.table.get("schema_from").and_then(|name| self.source(name.get_ref().as_str()?));
+        let source = source.map(|source| table_text(source.table));
+        format!("{} {} {source:?}", self.title, table_text(self.table))
     }
 
     /// Returns the file's directory, against which relative paths are resolved.
@@ -218,6 +226,19 @@ pub(super) fn entries<'a>(table: &'a DeTable<'a>) -> Vec<(usize, &'a str, &'a De
     let mut entries: Vec<_> = table.iter().map(entry).collect();
     entries.sort_by_key(|(at, ..)| *at);
     entries
+}
+
+fn table_text(table: &DeTable<'_>) -> String {
+    let entries = table.iter().map(|(key, value)| (key.get_ref(), value_text(value.get_ref())));
+    BTreeMap::from_iter(entries).iter().map(|(key, value)| format!("{key:?}={value},")).collect()
+}
+
+fn value_text(value: &DeValue<'_>) -> String {
+    match value {
+        DeValue::Table(table) => format!("{{{}}}", table_text(table)),
+        DeValue::Array(items) => format!("[{}]", String::from_iter(items.iter().map(|it| value_text(it.get_ref())))),
+        other => format!("{other:?}"),
+    }
 }
 
 /// Returns the message for a value of the wrong type.

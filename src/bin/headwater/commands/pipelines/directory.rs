@@ -1,11 +1,11 @@
 //! The data directory and the pipeline file that a subcommand of `headwater pipelines` works on.
 
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::thread;
 use std::time::Duration;
 
 use clap::Args;
-use headwater::connect::PipelineStatus;
+use headwater::connect::{PipelineState, PipelineStatus};
 use headwater::{Broker, GroupState};
 
 use crate::args::node::NodeOptions;
@@ -14,7 +14,9 @@ use crate::backend::embedded::Warnings;
 use crate::backend::target::{DEFAULT_DIR, without_housekeeping};
 use crate::exit::{Exit, Failure};
 use crate::output::COMMON_HEADING;
-use crate::pipeline_file::{self, Definition};
+use crate::pause_file;
+use crate::pipeline_change::{self, Change, Outcome, group_of, running_elsewhere};
+use crate::request_file::{Request, RequestFile};
 use crate::status_file::{self, Holder};
 
 /// The pipeline file used when none is given.
@@ -40,21 +42,39 @@ impl Directory {
     pub(super) fn pipelines(&self) -> Result<Vec<PipelineStatus>, Failure> {
         match status_file::read(&self.dir) {
             Holder::Serve(pipelines) => Ok(pipelines),
-            Holder::Nobody => self.with_broker(|broker| Ok(broker.stored_pipelines()?)),
+            Holder::Nobody => self.with_broker(|broker| {
+                let mut all = broker.stored_pipelines()?;
+                let paused = all.iter_mut().filter(|status| pause_file::is_paused(&self.dir, &status.name));
+                paused.for_each(|status| status.state = PipelineState::Paused);
+                Ok(all)
+            }),
             Holder::Other => Err(self.unpublished()),
         }
     }
 
-    /// Fails if a broker has the directory open.
-    pub(super) fn check_unused(&self) -> Result<(), Failure> {
-        if !status_file::is_locked(&self.dir) {
-            return Ok(());
+    /// Returns the status of all pipelines if `serve` runs them, and `None` if the directory is not in use.
+    pub(super) fn served(&self) -> Result<Option<Vec<PipelineStatus>>, Failure> {
+        match status_file::read(&self.dir) {
+            Holder::Serve(pipelines) => Ok(Some(pipelines)),
+            Holder::Nobody => Ok(None),
+            Holder::Other => {
+                let dir = self.dir.display();
+                let message =
+                    format!("{dir} is in use by a running broker other than `serve --pipelines`; stop it first");
+                Err(Failure::new(Exit::Conflict, "locked", message))
+            }
         }
-        let message = format!(
-            "{} is in use by a running broker; stop `headwater serve` and its pipelines first",
-            self.dir.display()
-        );
-        Err(Failure::new(Exit::Conflict, "locked", message))
+    }
+
+    /// Has the running `serve` make a change, and waits for the outcome.
+    pub(super) fn request(&self, change: Change) -> Result<Outcome, Failure> {
+        let request = RequestFile::send(&self.dir, &Request::Change { change });
+        let request = request.map_err(|error| Failure::file(self.dir.display(), &error))?;
+        request.wait_for_outcome(|| !status_file::is_locked(&self.dir)).unwrap_or_else(|| {
+            request.withdraw();
+            let message = "`serve` has not answered, because it has ended or its disk is full; see `headwater pipelines status`, and try again";
+            Err(Failure::new(Exit::Unreachable, "unreachable", message))
+        })
     }
 
     /// Opens the directory for the duration of `work`, without starting any pipeline.
@@ -102,8 +122,7 @@ impl Directory {
     }
 
     pub(super) fn unknown(&self, name: &str) -> Failure {
-        let message = format!("{} has no pipeline {name:?}; see `headwater pipelines status`", self.dir.display());
-        Failure::new(Exit::NotFound, "unknown_pipeline", message)
+        pipeline_change::unknown(&self.dir, name)
     }
 
     /// Returns the error for a directory that is in use by another process than `serve --pipelines`.
@@ -114,28 +133,5 @@ impl Directory {
             self.dir.display()
         );
         Failure::new(Exit::Conflict, "locked", message)
-    }
-}
-
-/// Returns the name of the consumer group that holds a pipeline's offsets.
-pub(super) fn group_of(pipeline: &str) -> String {
-    format!("__pipeline.{pipeline}")
-}
-
-pub(super) fn running_elsewhere(name: &str) -> Failure {
-    let message = format!("pipeline {name:?} is running on another node; stop it there first");
-    Failure::new(Exit::Conflict, "pipeline_running", message)
-}
-
-/// Returns the pipeline `name` of the pipeline file.
-pub(super) fn find(file: &Path, name: &str) -> Result<Definition, Failure> {
-    let mut all = pipeline_file::load(file)?;
-    match all.iter().position(|definition| definition.name == name) {
-        Some(index) => Ok(all.swap_remove(index)),
-        None => Err(Failure::new(
-            Exit::NotFound,
-            "unknown_pipeline",
-            format!("{} has no pipeline {name:?}", file.display()),
-        )),
     }
 }

@@ -9,9 +9,10 @@ use headwater::connect::{ConnectorError, PipelineKind, PipelineState, PipelineSt
 use serde::Serialize;
 
 use crate::args::units::parse_duration;
-use crate::commands::pipelines::directory::{Directory, find};
+use crate::commands::pipelines::directory::Directory;
 use crate::exit::{Exit, Failure};
 use crate::output::{Output, Row};
+use crate::pipeline_change::find;
 use crate::request_file::{Request, RequestFile, takes_no_snapshots};
 use crate::status_file::{self, Holder};
 
@@ -93,7 +94,7 @@ pub(super) fn request_snapshots(
             let cause = error.map(|error| format!(": {error}")).unwrap_or_default();
             match state {
                 PipelineState::Failed => {
-                    Some(format!("it takes effect at the next start; the source has failed{cause}"))
+                    Some(format!("it takes effect when the source continues; it has failed{cause}"))
                 }
                 _ if since.elapsed() < timeout => None,
                 _ => Some(format!("the source is {}, and has not accepted it yet{cause}", state.as_str())),

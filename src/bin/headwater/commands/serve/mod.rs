@@ -6,6 +6,7 @@ mod health;
 pub(crate) mod listeners;
 pub(crate) mod alerts;
 mod progress;
+mod runner;
 mod requests;
 mod pipelines;
 
@@ -88,7 +89,7 @@ pub(crate) struct Serve {
     /// Time allowed at shutdown for finishing requests in flight and flushing data
     #[arg(long, value_name = "SECONDS", default_value_t = 30)]
     stop_within: u64,
-    /// Reload the TLS certificates on SIGHUP instead of stopping.
+    /// Reload the pipeline file and the TLS certificates on SIGHUP, instead of stopping
     #[arg(long)]
     reload_on_sighup: bool,
     /// Limit on the total size of all topics, in bytes; accepts K, M or G. Near the limit, old records are deleted from
@@ -173,7 +174,8 @@ fn run(options: &Serve, manager: &ServiceManager, is_json: bool) -> Result<(), F
     raise_open_file_limit();
 
     options.listeners.check_addresses(options.observe.as_deref(), options.ui.as_deref())?;
-    let definitions = options.pipelines.as_deref().map(pipeline_file::load).transpose()?;
+    let definitions =
+        options.pipelines.as_deref().map(|file| pipeline_file::load(file).map(|all| (file, all))).transpose()?;
     manager.status(&format!("opening {}", options.dir.display()));
     let broker = match manager.extend_during(Duration::MAX, || open(options, &mut stop)) {
         Err(Failure::Error { kind: "locked", .. }) if stop.is_requested() => return Ok(()),
@@ -252,6 +254,7 @@ fn supervise(
         let is_requested = stop.take_reload();
         if is_requested {
             manager.reloading();
+            pipelines.iter().for_each(|pipelines| pipelines.reload());
         } else if renewed.elapsed() < CERT_RELOAD_INTERVAL {
             continue;
         }
