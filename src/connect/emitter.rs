@@ -2,6 +2,8 @@
 
 use std::fmt::{self, Display};
 
+use crate::broker::topic::handle::Topic;
+use crate::common::config::TopicConfig;
 use crate::common::record::Record;
 use crate::connect::context::Context;
 use crate::connect::error::ConnectorError;
@@ -94,7 +96,16 @@ impl Emitter<'_> {
     /// # Errors
     /// An error of the log. The source must return it.
     pub fn ensure_topic(&mut self, topic: &str, partitions: u32) -> Result<(), ConnectorError> {
-        self.0.ensure_topic(topic, |config| config.partitions = config.partitions.max(partitions))
+        self.configure_topic(topic, |config| config.partitions = config.partitions.max(partitions)).map(drop)
+    }
+
+    /// Creates `topic` with the settings that `change` makes, or changes those of the existing one.
+    pub(super) fn configure_topic(
+        &mut self,
+        topic: &str,
+        change: impl Fn(&mut TopicConfig),
+    ) -> Result<Topic, ConnectorError> {
+        self.0.ensure_topic(topic, change)
     }
 
     /// Starts a source transaction, which may span many polls and be larger than memory. In each partition, all its

@@ -17,6 +17,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
+use crate::broker::topic::handle::Topic;
 use crate::common::config::TopicConfig;
 use crate::common::error::{Error, Result};
 use crate::common::record::{OwnedRecord, Record};
@@ -213,9 +214,13 @@ impl Output {
     }
 
     /// Creates a topic with the settings that `change` makes, or changes those of an existing one.
-    pub(super) fn ensure_topic(&mut self, name: &str, change: impl Fn(&mut TopicConfig)) -> Result<(), ConnectorError> {
-        self.topics.open(self.context.ownership.broker(), name, change)?;
-        Ok(self.destination(name).map(drop)?)
+    pub(super) fn ensure_topic(
+        &mut self,
+        name: &str,
+        change: impl Fn(&mut TopicConfig),
+    ) -> Result<Topic, ConnectorError> {
+        let topic = self.topics.open(self.context.ownership.broker(), name, change)?;
+        Ok(self.destination(name).map(|_| topic)?)
     }
 
     /// Buffers a record for `topic`, or for the pipeline's topic.

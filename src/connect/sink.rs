@@ -80,7 +80,7 @@ pub trait Sink: Send {
     /// Returns whether to commit now. It is asked after each write, and ten times a second while anything is
     /// uncommitted. A pipeline also commits when it stops. Default: when caught up, or else after 500 ms.
     fn wants_commit(&self, uncommitted: &Uncommitted) -> bool {
-        uncommitted.is_caught_up || uncommitted.age >= COMMIT_INTERVAL
+        uncommitted.is_due()
     }
 
     /// Returns whether the sink must commit only where a [source transaction](crate::connect::Emitter::begin_transaction)
@@ -209,6 +209,13 @@ pub struct Uncommitted {
     pub age: Duration,
     /// Whether the topics have no more records for the sink at present.
     pub is_caught_up: bool,
+}
+
+impl Uncommitted {
+    /// Returns whether a sink commits by default.
+    pub(super) fn is_due(&self) -> bool {
+        self.is_caught_up || self.age >= COMMIT_INTERVAL
+    }
 }
 
 /// A record for a sink, after the pipeline's transforms, with its place in the log.

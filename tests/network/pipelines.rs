@@ -396,7 +396,7 @@ fn failed_pipeline_is_reported_everywhere_and_affects_nothing_else() {
         r#"headwater_pipeline_state{pipeline="broken",kind="sink",connector="http",state="failed"} 1"#,
         r#"headwater_pipeline_state{pipeline="broken",kind="sink",connector="http",state="running"} 0"#,
         r#"headwater_pipeline_errors_total{pipeline="broken",kind="sink",connector="http"} "#,
-r#"headwater_pipeline_records_total{pipeline="archive",kind="sink",connector="files"} 3"#,
+        r#"headwater_pipeline_records_total{pipeline="archive",kind="sink",connector="files"} 3"#,
         r#"headwater_pipeline_bytes_total{pipeline="archive",kind="sink",connector="files"} "#,
         r#"headwater_pipeline_lag{pipeline="archive",kind="sink",connector="files"} 0"#,
         r#"kafka_consumergroup_lag{consumergroup="__pipeline.archive",topic="lines",partition="0"} 0"#,
@@ -436,8 +436,13 @@ fn check_tests_each_connector_and_creates_nothing() {
     let expected =
         "PIPELINE  KIND    CONNECTOR  RESULT\nlog       source  tail       ok\narchive   sink    files      ok\n";
     let (code, said, told) = site.run("pipelines check FILE");
-    assert!((code, &*said) == (0, expected) && told.contains("nothing will ever be deleted from the topic lines"), "{said}{told}");
-    for (retention, sink, warning) in [("consumed", "lines", ""), ("forever", "other", ""), ("consumed", "other", "no sink in this file")] {
+    assert!(
+        (code, &*said) == (0, expected) && told.contains("nothing will ever be deleted from the topic lines"),
+        "{said}{told}"
+    );
+    for (retention, sink, warning) in
+        [("consumed", "lines", ""), ("forever", "other", ""), ("consumed", "other", "no sink in this file")]
+    {
         let file = LOG_TO_FILES.replace("topic = ", &format!("retention = '{retention}'\ntopic = "));
         site.define(file.replace("[\"lines\"]", &format!("['{sink}']")));
         let told = site.run("pipelines check FILE").2;
@@ -509,7 +514,9 @@ fn reload_adds_changes_and_removes_pipelines_and_a_wrong_file_changes_nothing() 
         assert_eq!([&site.status("log")["records"], &site.status("archive")["state"]], [&json!(2), &json!("running")]);
     }
 
-    let changed = format!("{source}partitions = 3\nretention = '7d'\ncompression = 'zstd'\ntopic_settings = {{ 'segment.ms' = 60000 }}");
+    let changed = format!(
+        "{source}partitions = 3\nretention = '7d'\ncompression = 'zstd'\ntopic_settings = {{ 'segment.ms' = 60000 }}"
+    );
     assert_eq!(reload(&changed).1, "pipeline archive stopped\npipeline log changed\n");
     let describe = || serde_json::from_str::<Value>(&site.run("topics describe lines --json").1).unwrap_or_default();
     wait_until("the settings apply", || describe()["settings"]["retention.ms"] == "604800000");

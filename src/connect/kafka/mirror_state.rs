@@ -1,17 +1,18 @@
 //! The checkpoint of the Kafka source: how far it has read each remote partition.
 //!
-//! It is a version byte, followed by [`MirrorState`] in the encoding of `postcard`.
+//! It is a version byte, followed by [`MirrorState`] in the encoding of `postcard`. Version 1 lacks its last field.
 
 use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
 use crate::common::record::RecordView;
-use crate::common::types::Offset;
+use crate::common::types::{Offset, TopicPartition};
 use crate::connect::error::ConnectorError;
+use crate::connect::kafka::settings::Settings;
 use crate::connect::position::Checkpoint;
 
-const VERSION: u8 = 1;
+const VERSION: u8 = 2;
 
 /// The progress in all remote topics, also in those that the source no longer reads.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
@@ -19,6 +20,8 @@ pub(super) struct MirrorState {
     /// The number of streams that have been given out.
     pub(super) streams: u64,
     pub(super) topics: BTreeMap<String, TopicState>,
+    /// The settings that were last copied from each remote topic whose local topic the source has created.
+    pub(super) settings: BTreeMap<String, Settings>,
 }
 
 /// The progress in one remote topic. A topic that has never existed has no partitions.
@@ -51,12 +54,23 @@ impl PartitionState {
 }
 
 impl MirrorState {
+    /// Returns the state of a partition that has a reader, and the count of streams.
+    pub(super) fn of(&mut self, place: &TopicPartition) -> (&mut PartitionState, &mut u64) {
+        let topic = self.topics.get_mut(place.topic.as_str()).expect("a reader's topic has a state");
+        (&mut topic.partitions[place.partition as usize], &mut self.streams)
+    }
     pub(super) fn encode(&self) -> Checkpoint {
         Checkpoint(postcard::to_extend(self, vec![VERSION]).expect("the state has only numbers and strings"))
     }
 
     pub(super) fn decode(checkpoint: &Checkpoint) -> Result<Self, ConnectorError> {
-        let state = checkpoint.0.strip_prefix(&[VERSION]).and_then(|bytes| postcard::from_bytes(bytes).ok());
+        let state = match checkpoint.0.split_first() {
+            Some((1, bytes)) => {
+                postcard::from_bytes(bytes).ok().map(|(streams, topics)| Self { streams, topics, ..Self::default() })
+            }
+            Some((&VERSION, bytes)) => postcard::from_bytes(bytes).ok(),
+            _ => None,
+        };
         state.ok_or_else(|| {
             ConnectorError::fatal("the checkpoint has an unknown format; upgrade Headwater, or drop the pipeline")
         })
@@ -83,8 +97,11 @@ mod tests {
         let partition = PartitionState { stream: 1, next: 300, is_tentative: false, last: Some((299, 7)) };
         let topics = BTreeMap::from([("ab".into(), TopicState { id: 5, partitions: vec![partition] })]);
         let stored = Checkpoint(vec![1, 1, 1, 2, b'a', b'b', 5, 1, 1, 0xac, 2, 0, 1, 0xab, 2, 7]);
-        let state = MirrorState { streams: 1, topics };
+        let mut state = MirrorState { streams: 1, topics, ..MirrorState::default() };
+        assert_eq!(MirrorState::decode(&stored).as_ref(), Ok(&state));
+        state.settings.insert("ab".into(), [("k".into(), "v".into())].into());
+        let stored = Checkpoint([&[2], &stored.0[1..], &[1, 2, b'a', b'b', 1, 1, b'k', 1, b'v']].concat());
         assert_eq!((MirrorState::decode(&stored), state.encode()), (Ok(state), stored));
-        assert!(MirrorState::decode(&Checkpoint(vec![2, 0, 0])).is_err());
+        assert!(MirrorState::decode(&Checkpoint(vec![3, 0, 0, 0])).is_err());
     }
 }

@@ -24,8 +24,14 @@ mod config;
 mod socket;
 mod remote;
 mod remote_offsets;
+mod via;
+mod groups;
+mod settings;
+mod transaction_size;
 mod sink;
 mod mirror_state;
+mod mirror_topics;
+mod mirror;
 mod source;
 
 pub use config::KafkaConfig;

@@ -48,7 +48,10 @@ impl Remote {
             None => None,
         };
         let dial = dial(config, context.cloned())?;
-        let client = Client::connect_as(&config.client_id, config.timeout, config.brokers.clone(), dial, login)?;
+        let mut client = Client::connect_as(&config.client_id, config.timeout, config.brokers.clone(), dial, login)?;
+        if let Some(context) = context.cloned() {
+            client.obey_throttling(move |time| _ = context.wait(time));
+        }
         Ok(Self { client, context: context.cloned() })
     }
 
@@ -79,8 +82,10 @@ impl Remote {
         if !context.wait(Duration::from_millis(*pause)) && *failures > 0 {
             return Err(error);
         }
+        // A broker that has lost its controller goes on naming the old leaders, so another one is asked.
+        let may_be_stale = *failures > 0 || error.code() == Some(error_code::REQUEST_TIMED_OUT);
         *failures += 1;
-        if is_disconnected && !context.is_stopping() {
+        if (is_disconnected || may_be_stale) && !context.is_stopping() {
             self.client.look_elsewhere()
         } else {
             self.client.forget_leaders()
@@ -127,7 +132,7 @@ impl Remote {
     }
 }
 
-/// Only an error that certainly needs an operator stops the pipeline. A closed connection can look like wrong security
+/// Only an error that certainly needs an operator fails the pipeline. A closed connection can look like wrong security
 /// settings, but also comes from a proxy whose broker is down.
 impl From<ClientError> for ConnectorError {
     fn from(error: ClientError) -> Self {

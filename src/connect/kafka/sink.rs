@@ -5,25 +5,35 @@
 //! and skips the repeated records that the producer has already taken.
 
 use std::collections::BTreeMap;
+use std::collections::btree_map::Entry;
 use std::fmt::{self, Write};
 use std::time::Duration;
 
 use crate::batch;
+use crate::broker::topic::handle::Topic;
 use crate::clients::producer::{KeyPartitioner, Partitioner};
+use crate::common::config::Start;
 use crate::common::record::{Header, Record};
 use crate::common::types::{Offset, PartitionId, TopicId, TopicName};
 use crate::connect::context::Context;
 use crate::connect::dead_letter::ORIGIN_HEADER;
 use crate::connect::error::ConnectorError;
 use crate::connect::kafka::config::{ID_LEN_MAX, KafkaConfig, topic_name};
+use crate::connect::kafka::groups::GroupCarrier;
 use crate::connect::kafka::remote::{Remote, check_distinct, not_open};
 use crate::connect::kafka::remote_offsets::RemoteOffsets;
+use crate::connect::kafka::settings::to_copy;
+use crate::connect::kafka::transaction_size::TransactionSize;
+use crate::connect::kafka::via::{Hop, VIA_HEADER, circle_warning};
 use crate::connect::position::{CONTINUES_HEADER, SinkOffset};
 use crate::connect::reader::open_by_id;
-use crate::connect::sink::{Sink, SinkRecord};
+use crate::connect::sink::{Sink, SinkRecord, Uncommitted};
 use crate::connect::state::Place;
+use crate::kafka::client::error::ClientError;
 use crate::kafka::client::producer::{Producer, QueueId, Until};
 use crate::kafka::client::transaction::Transactions;
+use crate::kafka::protocol::error_code;
+use crate::log::isolation::IsolationLevel;
 use crate::platform::time::Deadline;
 
 /// How long the sink relies on a remote topic's partition count.
@@ -57,6 +67,9 @@ pub enum Compression {
 /// an error among records whose timestamps are older than Kafka's `producer.id.expiration.ms`, one day by default, because
 /// the remote broker may forget their producer at any moment.
 ///
+/// While one remote topic is missing or refuses all records, the sink reports that and goes on with the others. It waits
+/// when the broker throttles it, and makes its transactions smaller if they take too long.
+///
 /// A record that the remote topic refuses for its size, its timestamp or its missing key is a
 /// [bad record](crate::connect::OnBadRecord).
 ///
@@ -71,6 +84,9 @@ pub enum Compression {
 pub struct KafkaSink {
     options: Options,
     outbox: Outbox,
+    transaction_size: TransactionSize,
+    /// The local topic that has caused the last error.
+    failed_topic: Option<TopicId>,
     session: Option<Session>,
 }
 
@@ -81,6 +97,9 @@ struct Options {
     topic_prefix: String,
     compression: Compression,
     has_origin_header: bool,
+    has_via_header: bool,
+    copies_settings: bool,
+    groups: Vec<String>,
     partitions_by_key: bool,
     creates_topics: bool,
     is_exactly_once: bool,
@@ -99,6 +118,8 @@ struct Outbox {
     indexes: BTreeMap<Place, usize>,
     /// The pipeline's offsets when the sink was last closed.
     committed: BTreeMap<Place, Offset>,
+    /// Whether a record was left out because it would circle.
+    has_seen_circle: bool,
 }
 
 /// A sink between `open` and `close`.
@@ -109,10 +130,14 @@ struct Session {
     routes_expire: Deadline,
     /// The offsets of an exactly-once sink.
     offsets: Option<RemoteOffsets>,
+    groups: GroupCarrier,
 }
 
 /// The way from a local topic to the partitions of its remote topic.
 struct Route {
+    topic: TopicName,
+    /// `None` if records get no header `hw-via`.
+    hop: Option<Hop>,
     queues: Vec<QueueId>,
     keeps_partitions: bool,
 }
@@ -126,13 +151,17 @@ impl KafkaSink {
             topic_prefix: String::new(),
             compression: Compression::None,
             has_origin_header: false,
+            has_via_header: true,
+            copies_settings: false,
+            groups: Vec::new(),
             partitions_by_key: false,
             creates_topics: true,
             is_exactly_once: false,
             offsets_topic: "headwater-offsets".into(),
             transactional_id_prefix: "headwater.".into(),
         };
-        Self { options, outbox: Outbox::new(Compression::None, None), session: None }
+        let outbox = Outbox::new(Compression::None, None);
+        Self { options, outbox, transaction_size: TransactionSize::default(), failed_topic: None, session: None }
     }
 
     /// Forwards all topics to the one remote topic `name`.
@@ -164,6 +193,31 @@ impl KafkaSink {
         self
     }
 
+    /// Sets whether each record gets the header `hw-via`, of 24 bytes. With it, a record is never copied back to a topic
+    /// that it has come from, and never passes a pipeline twice. Default: `true`.
+    #[must_use]
+    pub fn via_header(mut self, has_header: bool) -> Self {
+        self.options.has_via_header = has_header;
+        self
+    }
+
+    /// Sets whether a remote topic that the sink creates gets the local topic's retention, compaction, segment and
+    /// compression settings. That suits a migration, but not a gateway with a small buffer. Default: `false`.
+    #[must_use]
+    pub fn copy_topic_settings(mut self, copies: bool) -> Self {
+        self.options.copies_settings = copies;
+        self
+    }
+
+    /// Carries the offsets of these local consumer groups to the remote cluster, as
+    /// [`KafkaSource::groups`](crate::connect::kafka::KafkaSource::groups) does the other way. Each topic must keep its
+    /// partitions, and the user needs Read on the remote topics and groups.
+    #[must_use]
+    pub fn groups(mut self, groups: impl IntoIterator<Item: Into<String>>) -> Self {
+        self.options.groups.extend(groups.into_iter().map(Into::into));
+        self
+    }
+
     /// Chooses the remote partition by key, even if the remote topic has enough partitions to keep the local one.
     #[must_use]
     pub fn partition_by_key(mut self) -> Self {
@@ -171,7 +225,7 @@ impl KafkaSink {
         self
     }
 
-    /// Sets whether the sink creates a missing remote topic, with the local partition count and cleanup policy.
+    /// Sets whether the sink creates a missing remote topic, with the local partition count, cleanup policy and size limit.
     /// Otherwise, or if it may not, it waits for the topic. Default: `true`.
     #[must_use]
     pub fn create_topics(mut self, creates: bool) -> Self {
@@ -219,6 +273,13 @@ impl KafkaSink {
         if options.transactional_id_prefix.len() > ID_LEN_MAX {
             return Err(ConnectorError::fatal(format!("the transactional ID prefix has more than {ID_LEN_MAX} bytes")));
         }
+        if !options.groups.is_empty()
+            && (!options.has_via_header || options.partitions_by_key || options.topic.is_some())
+        {
+            return Err(ConnectorError::fatal(
+                "`groups` needs `via_header`, and cannot be combined with `remote_topic` or `partition_by_key`",
+            ));
+        }
         Ok(())
     }
 
@@ -247,8 +308,46 @@ impl KafkaSink {
         Ok(offsets)
     }
 
+    /// Sends the producer's records. If one topic is refused, its batches are held until the runtime repeats its records.
+    fn send(&mut self, until: Until) -> Result<(), ConnectorError> {
+        let session = self.session.as_mut().ok_or_else(not_open)?;
+        self.outbox.send(session, until).map_err(|(error, refused)| {
+            let is_refused = |it: &&SinkOffset| self.options.remote_name(it.topic.as_str()).ok() == refused;
+            if let Some(topic) = refused.as_ref().filter(|_| self.options.topic.is_none()) {
+                self.failed_topic = self.outbox.taken.iter().rfind(is_refused).map(|it| it.topic_id);
+                self.outbox.producer.hold(topic, true);
+            }
+            error
+        })
+    }
+
+    fn carry_groups(&mut self) -> Result<(), ConnectorError> {
+        let session = self.session.as_mut().ok_or_else(not_open)?;
+        if !session.groups.is_due(&session.context) {
+            return Ok(());
+        }
+        let (mut copies, mut problems) = (BTreeMap::new(), Vec::new());
+        let mut broker = session.context.ownership.broker().clone();
+        for (name, id) in session.context.ownership.state().topics {
+            let Ok(local) = open_by_id(&broker, &name, id) else { continue };
+            match self.options.route(session, &mut self.outbox, &local) {
+                Ok(Route { topic, hop: Some(hop), keeps_partitions: true, .. }) => {
+                    copies.insert(local.name().clone(), (topic.clone(), *hop));
+                }
+                Ok(_) => {
+                    problems.push(format!("cannot carry offsets in {name} over, because its copy has fewer partitions"))
+                }
+                Err(error) => problems.push(format!("cannot carry offsets in {name} over: {error}")),
+            }
+        }
+        session.context.control.set_problems("group topics", problems);
+        session.groups.run(&session.context, (&mut broker, &mut session.remote), &copies);
+        Ok(())
+    }
+
     /// Sends the batches that were unacknowledged when the sink was closed.
-    fn resume(&mut self, session: &mut Session) -> Result<(), ConnectorError> {
+    fn resume(&mut self) -> Result<(), ConnectorError> {
+        let session = self.session.as_mut().ok_or_else(not_open)?;
         let (outbox, committed) = (&mut self.outbox, session.context.ownership.committed());
         // If another cluster node has run the pipeline in between, the old batches would follow newer records.
         let has_moved = |(place, old)| committed.get(place).is_some_and(|new| new != old);
@@ -258,11 +357,16 @@ impl KafkaSink {
         let highest: BTreeMap<_, _> = outbox.producer.waiting().map(|it| (it.topic.clone(), it.partition)).collect();
         for (topic, partition) in highest {
             // The remote topic was deleted, or created again with fewer partitions.
-            if session.remote.describe(&topic)?.is_none_or(|(_, partitions)| partition >= partitions) {
-                outbox.discard(Some(&topic));
+            match session.remote.describe(&topic) {
+                Ok(found) if found.is_none_or(|(_, partitions)| partition >= partitions) => {
+                    outbox.discard(Some(&topic))
+                }
+                // The topic's next write reports it.
+                Err(error) if concerns_one_topic(&error) => outbox.producer.hold(&topic, true),
+                found => found.map(drop)?,
             }
         }
-        outbox.send(session, Until::Acknowledged)
+        self.send(Until::Acknowledged)
     }
 }
 
@@ -286,24 +390,50 @@ impl Options {
         }
     }
 
-    /// Finds the remote partitions for the topic of `record`.
-    fn route(
+    /// Returns the remote partitions for the topic `local`, after looking them up if needed.
+    fn route<'s>(
         &self,
-        session: &mut Session,
+        session: &'s mut Session,
         outbox: &mut Outbox,
-        record: &SinkRecord<'_>,
-    ) -> Result<Route, ConnectorError> {
-        let local = open_by_id(session.context.ownership.broker(), record.topic().as_str(), record.topic_id())?;
-        let (name, policy) = (self.remote_name(record.topic().as_str())?, local.config().cleanup_policy);
+        local: &Topic,
+    ) -> Result<&'s Route, ConnectorError> {
+        let entry = match session.routes.entry(local.id()) {
+            Entry::Occupied(known) => return Ok(known.into_mut()),
+            Entry::Vacant(entry) => entry,
+        };
+        let (topic, config) = (self.remote_name(local.name().as_str())?, local.config());
+        let mut own = BTreeMap::from_iter(config.overrides());
+        // Kafka's default is a week.
+        own.entry("retention.ms").or_insert("-1".into());
+        let mut settings = to_copy(own.into_iter().map(|(name, value)| (name, value, true)), self.copies_settings);
         // A topic that collects several others takes the broker's default, because not all may have keys.
-        let policy = (policy.compacts() && self.topic.is_none())
-            .then(|| ("cleanup.policy".into(), if policy.deletes() { "compact,delete" } else { "compact" }.into()));
-        let count = self.find_or_create(&mut session.remote, &name, local.partition_count(), policy.as_slice())?;
-        let id = session.remote.retry(|client| Ok(client.topic_metadata(&name)?.id))?;
-        check_distinct(&name, id, Some(local.id()))?;
-        let queues = (0..count).map(|partition| outbox.producer.queue(&name, partition)).collect();
-        Ok(Route { queues, keeps_partitions: !self.partitions_by_key && count >= local.partition_count() })
+        settings.retain(|name, _| self.topic.is_none() || name != "cleanup.policy");
+        let count =
+            self.find_or_create(&mut session.remote, &topic, local.partition_count(), &Vec::from_iter(settings))?;
+        let id = session.remote.retry(|client| Ok(client.topic_metadata(&topic)?.id))?;
+        check_distinct(&topic, id, Some(local.id()))?;
+        let hop = self.has_via_header.then(|| Hop::new(&session.context, local.id(), id)).transpose()?;
+        let queues = (0..count).map(|partition| outbox.producer.queue(&topic, partition)).collect();
+        let keeps_partitions = !self.partitions_by_key && count >= local.partition_count();
+        Ok(entry.insert(Route { topic, hop, queues, keeps_partitions }))
     }
+}
+
+/// Returns whether other topics could be written although one has `error`.
+fn concerns_one_topic(error: &ClientError) -> bool {
+    use error_code::{
+        INVALID_TOPIC_EXCEPTION, KAFKA_STORAGE_ERROR, LEADER_NOT_AVAILABLE, NOT_ENOUGH_REPLICAS,
+        NOT_LEADER_OR_FOLLOWER, TOPIC_AUTHORIZATION_FAILED, UNSUPPORTED_COMPRESSION_TYPE,
+        UNSUPPORTED_FOR_MESSAGE_FORMAT,
+    };
+    let setup = [
+        TOPIC_AUTHORIZATION_FAILED,
+        INVALID_TOPIC_EXCEPTION,
+        UNSUPPORTED_COMPRESSION_TYPE,
+        UNSUPPORTED_FOR_MESSAGE_FORMAT,
+    ];
+    let outage = [NOT_ENOUGH_REPLICAS, NOT_LEADER_OR_FOLLOWER, LEADER_NOT_AVAILABLE, KAFKA_STORAGE_ERROR];
+    error.code().is_some_and(|code| setup.contains(&code) || outage.contains(&code))
 }
 
 fn missing(topic: &TopicName) -> ConnectorError {
@@ -319,12 +449,19 @@ impl Outbox {
             Compression::Lz4 => batch::Compression::Lz4,
             Compression::Zstd => batch::Compression::Zstd,
         };
-        let producer = Producer::new(codec, transactions);
-        Self { producer, taken: Vec::new(), indexes: BTreeMap::new(), committed: BTreeMap::new() }
+        let producer = Producer::new(codec, transactions).paced();
+        Self {
+            producer,
+            taken: Vec::new(),
+            indexes: BTreeMap::new(),
+            committed: BTreeMap::new(),
+            has_seen_circle: false,
+        }
     }
 
     /// Gives the producer those `records` of one local partition that it has not had yet.
     fn take(&mut self, records: &[SinkRecord<'_>], route: &Route, has_origin_header: bool) {
+        self.producer.hold(&route.topic, false);
         let (first, count) = (&records[0], route.queues.len() as PartitionId);
         let index = *self.indexes.entry((first.topic_id(), first.partition())).or_insert_with(|| {
             self.taken.push(first.position());
@@ -339,12 +476,16 @@ impl Outbox {
                 ends.push(origins.len());
             }
         }
-        let (mut copy, mut ends, mut start) = (Record::new(""), ends.into_iter(), 0);
+        let vias =
+            Vec::from_iter(route.hop.iter().flat_map(|hop| records.iter().map(|record| hop.value(record.offset()))));
+        let (mut copy, mut ends, mut vias, mut start) = (Record::new(""), ends.into_iter(), vias.iter(), 0);
         for record in records {
             (copy.key, copy.value) = (record.key(), record.value());
             copy.headers.clear();
             // Only one remote partition would get the end of a source transaction, and sinks would wait in the others.
             copy.headers.extend(record.headers().filter(|it| route.keeps_partitions || it.name != CONTINUES_HEADER));
+            let would_circle = route.hop.is_some_and(|hop| hop.would_circle(copy.headers.iter().copied()));
+            copy.headers.extend(vias.next().map(|via| Header { name: VIA_HEADER, value: Some(via) }));
             if let Some(end) = ends.next() {
                 let origin = &origins.as_bytes()[std::mem::replace(&mut start, end)..end];
                 copy.headers.push(Header { name: ORIGIN_HEADER, value: Some(origin) });
@@ -352,13 +493,17 @@ impl Outbox {
             let by_key =
                 if route.keeps_partitions { None } else { KeyPartitioner.partition(first.topic(), &copy, count) };
             let queue = route.queues[by_key.unwrap_or(first.partition() % count) as usize];
-            self.producer.push(queue, &copy, record.timestamp(), (index, record.offset()));
+            if !would_circle {
+                self.producer.push(queue, &copy, record.timestamp(), (index, record.offset()));
+            }
+            self.has_seen_circle |= would_circle;
             self.taken[index].offset = record.offset() + 1;
         }
     }
 
-    /// Sends the producer's records, and reports those that the broker refuses as bad records.
-    fn send(&mut self, session: &mut Session, until: Until) -> Result<(), ConnectorError> {
+    /// Sends the producer's records, and reports those that the broker refuses as bad records. An error comes with
+    /// the remote topic, if it concerns only that.
+    fn send(&mut self, session: &mut Session, until: Until) -> Result<(), (ConnectorError, Option<TopicName>)> {
         let mut failures = 0;
         loop {
             let sent = self.producer.send(&mut session.remote.client, until, &mut |_, _, _| failures = 0);
@@ -366,13 +511,20 @@ impl Outbox {
             while let Some(((index, offset), error)) = self.producer.rejected.front() {
                 let position = SinkOffset { offset: *offset, ..self.taken[*index].clone() };
                 // Nothing that follows a record at which the pipeline stops may be sent later.
-                session.context.reject(&position, error).inspect_err(|_| self.discard(None))?;
+                session
+                    .context
+                    .reject(&position, error)
+                    .inspect_err(|_| self.discard(None))
+                    .map_err(|error| (error, None))?;
                 self.producer.rejected.pop_front();
             }
             match sent {
                 Ok(()) if is_done => return Ok(()),
                 Ok(()) => {}
-                Err(error) => session.remote.back_off(error, &mut failures)?,
+                Err(error) => {
+                    let topic = self.producer.refused_topic.take().filter(|_| concerns_one_topic(&error));
+                    session.remote.back_off(error, &mut failures).map_err(|error| (error.into(), topic))?;
+                }
             }
         }
     }
@@ -392,48 +544,79 @@ impl Sink for KafkaSink {
         self.validate()?;
         let remote = Remote::connect(&self.options.config, Some(context))?;
         let (routes, routes_expire) = (BTreeMap::new(), Deadline::after(ROUTE_AGE_MAX));
-        let mut session = Session { context: context.clone(), remote, routes, routes_expire, offsets: None };
-        let opened = if self.options.is_exactly_once {
-            self.open_transactions(&mut session).map(Some)
-        } else {
+        let groups = GroupCarrier::new(&self.options.groups);
+        let mut session = Session { context: context.clone(), remote, routes, routes_expire, offsets: None, groups };
+        session.remote.client.set_isolation_level(IsolationLevel::ReadCommitted);
+        let stored = self.options.is_exactly_once.then(|| self.open_transactions(&mut session));
+        self.session = Some(session);
+        if stored.is_none() {
             // Remote offsets from an earlier run with transactions become stale now.
             if !context.saved_state().is_empty() {
                 context.save_state(&[])?;
             }
-            self.resume(&mut session).map(|()| None)
-        };
-        self.session = Some(session);
-        opened
+            self.resume()?;
+        }
+        stored.transpose()
     }
 
     fn write(&mut self, records: &[SinkRecord<'_>]) -> Result<(), ConnectorError> {
         let session = self.session.as_mut().ok_or_else(not_open)?;
-        let place = |record: &SinkRecord<'_>| (record.topic_id(), record.partition());
+        let (context, place) =
+            (session.context.clone(), |record: &SinkRecord<'_>| (record.topic_id(), record.partition()));
         for records in records.chunk_by(|one, next| place(one) == place(next)) {
-            let topic = records[0].topic_id();
-            if !session.routes.contains_key(&topic) {
-                let route = self.options.route(session, &mut self.outbox, &records[0])?;
-                session.routes.insert(topic, route);
-            }
-            self.outbox.take(records, &session.routes[&topic], self.options.has_origin_header);
+            let local = open_by_id(context.ownership.broker(), records[0].topic().as_str(), records[0].topic_id())?;
+            let route = match self.options.route(session, &mut self.outbox, &local) {
+                Ok(route) => route,
+                Err(error) => {
+                    // If the broker answers, the trouble is this topic's.
+                    self.failed_topic = session.remote.client.refresh_metadata(Some(&[])).is_ok().then_some(local.id());
+                    return Err(error);
+                }
+            };
+            let had_seen_circle = self.outbox.has_seen_circle;
+            self.outbox.take(records, route, self.options.has_origin_header);
+            context
+                .control
+                .warn((self.outbox.has_seen_circle != had_seen_circle).then(|| circle_warning(local.name().as_str())));
         }
-        self.outbox.send(session, Until::Sent)
+        if self.options.is_exactly_once {
+            self.transaction_size.add(records.len());
+        }
+        self.send(Until::Sent)
     }
 
     fn commit(&mut self, next: &[SinkOffset]) -> Result<(), ConnectorError> {
+        self.send(Until::Acknowledged)?;
         let session = self.session.as_mut().ok_or_else(not_open)?;
-        self.outbox.send(session, Until::Acknowledged)?;
         if let (Some(offsets), Some(transactions)) = (&mut session.offsets, &mut self.outbox.producer.transactions) {
             offsets.commit(&mut session.remote, transactions, next)?;
+            self.transaction_size.committed(2 * self.options.config.timeout);
         }
         if session.routes_expire.left().is_none() {
             (session.routes, session.routes_expire) = (BTreeMap::new(), Deadline::after(ROUTE_AGE_MAX));
         }
-        Ok(())
+        self.carry_groups()
+    }
+
+    fn wants_commit(&self, uncommitted: &Uncommitted) -> bool {
+        uncommitted.is_due() || self.transaction_size.room() == 0
+    }
+
+    fn idle(&mut self, _: Start) -> Result<(), ConnectorError> {
+        self.carry_groups()
+    }
+
+    fn write_records_max(&self) -> usize {
+        self.transaction_size.room().max(1)
+    }
+
+    fn take_failed_topic(&mut self) -> Option<TopicId> {
+        self.failed_topic.take()
     }
 
     fn close(&mut self) {
         let Some(mut session) = self.session.take() else { return };
+        self.transaction_size.failed(self.failed_topic.is_none());
         self.outbox.producer.disconnect();
         self.outbox.committed = session.context.ownership.committed();
         // An open transaction blocks remote consumers. But a batch that arrived after this abort would begin one that

@@ -29,8 +29,8 @@ pub(crate) mod share;
 mod native;
 mod local;
 
-use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
+use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
@@ -227,9 +227,10 @@ impl Client {
         self.forget_leaders();
         // A standalone broker's advertised address may be unreachable from here.
         let others = self.nodes.values().filter(|_| self.nodes.len() > 1);
-        let mut known: Vec<String> = others.chain(&self.seeds).filter(|known| **known != self.seed).cloned().collect();
-        // Try the current node last, because it may be the one that failed.
-        known.push(self.seed.clone());
+        let mut known = Vec::from_iter(BTreeSet::from_iter(others.chain(&self.seeds).chain([&self.seed]).cloned()));
+        // Each node gets its turn, and the current one is last, because it may be the one that failed.
+        let current = known.iter().position(|known| *known == self.seed).unwrap_or(0);
+        known.rotate_left(current + 1);
         // If no node is reachable, the next request reports that.
         let _ = self.find(&known);
     }

@@ -28,6 +28,10 @@ const BATCH_BYTES_MAX: usize = 98 << 20;
 /// without a key for a compacted topic.
 const INVALID_RECORD_FROM: i16 = 8;
 
+/// How many responses in a row must be free of throttling before a [paced](Producer::paced) producer pipelines: at its
+/// start, and after it was throttled.
+const CALM_RESPONSES: (u32, u32) = (1, 64);
+
 /// The point at which [`Producer::send`] returns.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Until {
@@ -62,6 +66,10 @@ pub(crate) struct Producer<T> {
     in_flight: VecDeque<(Ticket, Vec<usize>)>,
     /// The records that the broker will never accept. Nothing more is sent until the caller has removed them.
     pub(crate) rejected: VecDeque<(T, ClientError)>,
+    /// The topic of the last batch that the broker has refused for a reason other than its records.
+    pub(crate) refused_topic: Option<TopicName>,
+    /// For a paced producer, the number of responses that it still awaits one at a time.
+    lockstep: Option<u32>,
 }
 
 impl<T: Copy> Producer<T> {
@@ -76,7 +84,26 @@ impl<T: Copy> Producer<T> {
             queue_ids: BTreeMap::new(),
             in_flight: VecDeque::new(),
             rejected: VecDeque::new(),
+            refused_topic: None,
+            lockstep: None,
         }
+    }
+
+    /// Makes the producer send one request at a time while the broker throttles it. A broker reads nothing during the
+    /// throttle time (KIP-219), so a second request could time out while it is being written.
+    #[cfg(feature = "kafka")]
+    pub(crate) fn paced(self) -> Self {
+        Self { lockstep: Some(CALM_RESPONSES.0), ..self }
+    }
+
+    /// Sets whether the batches for `topic` are kept back. No request may be in flight when that begins.
+    #[cfg(feature = "kafka")]
+    pub(crate) fn hold(&mut self, topic: &TopicName, is_held: bool) {
+        self.queues.iter_mut().filter(|queue| queue.place.topic == *topic).for_each(|queue| queue.is_held = is_held);
+    }
+
+    fn must_await_response(&self) -> bool {
+        self.lockstep > Some(0) && !self.in_flight.is_empty()
     }
 
     /// Returns the queue of a partition.
@@ -96,9 +123,9 @@ impl<T: Copy> Producer<T> {
         }
     }
 
-    /// Returns the partitions that have unacknowledged batches.
+    /// Returns the partitions that have unacknowledged batches, unless those are held.
     pub(crate) fn waiting(&self) -> impl Iterator<Item = &TopicPartition> {
-        self.queues.iter().filter(|queue| !queue.batches.is_empty()).map(|queue| &queue.place)
+        self.queues.iter().filter(|queue| !queue.batches.is_empty() && !queue.is_held).map(|queue| &queue.place)
     }
 
     /// Sends the queued records. Returns early if a record is [rejected](Self::rejected).
@@ -157,7 +184,7 @@ impl<T: Copy> Producer<T> {
                     by_leader.entry(client.leader(&self.queues[index].place)?).or_default().push(index);
                 }
             }
-            if by_leader.is_empty() || !self.rejected.is_empty() {
+            if by_leader.is_empty() || !self.rejected.is_empty() || self.must_await_response() {
                 return Ok(());
             }
             if let Some(transactions) = &mut self.transactions {
@@ -235,6 +262,9 @@ impl<T: Copy> Producer<T> {
 
     /// Sends one request with the ready batches of `queues`, which are sorted by topic.
     fn submit(&mut self, client: &mut Client, leader: i32, mut queues: Vec<usize>) -> Result<(), ClientError> {
+        if self.must_await_response() {
+            return Ok(());
+        }
         // A queue stops pipelining when its last acknowledgement gets too old, which may have happened just now.
         queues.retain(|index| {
             let queue = &mut self.queues[*index];
@@ -274,6 +304,7 @@ impl<T: Copy> Producer<T> {
 
     /// Notes that a request with batches of `queues` will get no response.
     fn lose(&mut self, queues: &[usize]) {
+        self.lockstep = self.lockstep.map(|_| CALM_RESPONSES.1);
         for index in queues {
             self.queues[*index].answered(true);
             self.queues[*index].fail(true);
@@ -289,6 +320,8 @@ impl<T: Copy> Producer<T> {
     ) -> Result<(), ClientError> {
         let answer = answer.inspect_err(|_| self.lose(queues))?;
         let response: ProduceResponse<'_> = answer.read().inspect_err(|_| self.lose(queues))?;
+        let is_throttled = response.throttle_time_ms > 0;
+        self.lockstep = self.lockstep.map(|left| if is_throttled { CALM_RESPONSES.1 } else { left.saturating_sub(1) });
         let mut results = BTreeMap::new();
         for topic in &response.responses {
             results.extend(topic.partition_responses.iter().map(|it| ((&*topic.name, it.index.cast_unsigned()), it)));
@@ -347,6 +380,7 @@ impl<T: Copy> Producer<T> {
             self.reject(index, &error, &named);
             return Ok(());
         }
+        self.refused_topic = Some(queue.place.topic.clone());
         if is_out_of_sequence && self.transactions.is_none() {
             // The broker has lost the producer's state, for example with a deleted topic. If it refuses a new producer
             // too, the caller must back off.

@@ -69,6 +69,8 @@ pub(super) struct SendQueue<T> {
     pub(super) is_in_doubt: bool,
     /// Whether a batch has failed since the queue was last empty. More failures are likely, so nothing is pipelined.
     is_recovering: bool,
+    /// Whether the batches are kept back, so that the other partitions need not wait for them.
+    pub(super) is_held: bool,
     /// The producer ID of this partition's batches.
     pub(super) producer: Option<ProducerId>,
     /// The sequence number that follows the acknowledged batches.
@@ -90,6 +92,7 @@ impl<T: Copy> SendQueue<T> {
             has_failed: false,
             is_in_doubt: false,
             is_recovering: false,
+            is_held: false,
             producer: None,
             sequence: 0,
             known_until: None,
@@ -131,12 +134,12 @@ impl<T: Copy> SendQueue<T> {
 
     /// Returns whether a complete batch still has to be sent, or sent again.
     pub(super) fn has_unsent(&self) -> bool {
-        self.has_failed || self.batches.len() > self.in_flight
+        !self.is_held && (self.has_failed || self.batches.len() > self.in_flight)
     }
 
     /// Returns the batch that may be sent now.
     pub(super) fn ready(&self) -> Option<&Batch<T>> {
-        let batch = self.batches.get(self.in_flight).filter(|_| !self.has_failed)?;
+        let batch = self.batches.get(self.in_flight).filter(|_| !self.has_failed && !self.is_held)?;
         let is_known = || self.known_until.is_some_and(|until| until.left().is_some());
         // A huge record goes alone, after its size has been checked.
         let may_follow = || self.in_flight < IN_FLIGHT_MAX && batch.bytes.len() <= BATCH_BYTES && is_known();

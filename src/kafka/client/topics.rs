@@ -47,6 +47,9 @@ pub(crate) struct CachedTopic {
     pub(crate) id: TopicId,
     /// The leader's node ID for each partition.
     pub(crate) leaders: Vec<i32>,
+    /// The sum of the partitions' leader epochs. A broker that tells a lower one than another has stale metadata.
+    #[cfg_attr(not(feature = "kafka"), expect(dead_code, reason = "only for the mirror"))]
+    pub(crate) epochs: i64,
     /// The replicas of each partition.
     pub(super) replicas: Vec<Replicas>,
     /// The topic's `max.message.bytes` when it was last looked up, or 0.
@@ -322,7 +325,8 @@ impl Client {
             let leaders = replicas.iter().map(|replicas| replicas.leader.unwrap_or(-1)).collect();
             let id = TopicId(u128::from_be_bytes(topic.topic_id));
             let expires = Deadline::after(METADATA_AGE_MAX);
-            self.topics.insert(name, CachedTopic { id, leaders, replicas, batch_bytes: 0, expires });
+            let epochs = topic.partitions.iter().map(|partition| i64::from(partition.leader_epoch.max(0))).sum();
+            self.topics.insert(name, CachedTopic { id, leaders, epochs, replicas, batch_bytes: 0, expires });
         }
         Ok(())
     }

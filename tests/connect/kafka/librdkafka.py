@@ -112,7 +112,7 @@ def read(address, topic, partition, check_crcs="true"):
     consumer = kafka.Consumer({"bootstrap.servers": address, "fetch.wait.max.ms": 10, **settings})
     consumer.assign([kafka.TopicPartition(topic, partition, kafka.OFFSET_BEGINNING)])
     while not (record := consumer.poll(TIMEOUT)).error():
-        headers = "".join(f" {name}={text(value)}" for name, value in record.headers() or [])
+        headers = "".join(f" {name}={text(value)}" for name, value in record.headers() or [] if name != "hw-via")
         print(f"{record.timestamp()[1]} {text(record.key())} {text(record.value())}{headers}")
     assert record.error().code() == kafka.KafkaError._PARTITION_EOF, record.error()
     consumer.close()

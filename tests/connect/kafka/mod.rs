@@ -1,6 +1,8 @@
 //! The Kafka sink and source, against Headwater's own listener and against librdkafka's mock cluster.
 
+mod errors;
 mod librdkafka;
+mod migration;
 mod security;
 mod sink;
 mod source;
@@ -91,10 +93,10 @@ fn fill(broker: &Broker, partition: u32, numbers: Range<u64>) {
     send(broker, partition, numbers.map(numbered));
 }
 
-/// Formats a record as `librdkafka.py` does, without the header that a source adds.
+/// Formats a record as `librdkafka.py` does, without the headers that the connectors add.
 fn line(record: &OwnedRecord) -> String {
     let text = |bytes: &Option<Vec<u8>>| bytes.as_deref().map_or("null".into(), String::from_utf8_lossy).into_owned();
-    let headers = record.headers.iter().filter(|(name, _)| name != "hw-seq");
+    let headers = record.headers.iter().filter(|(name, _)| name != "hw-seq" && name != "hw-via");
     let headers: String = headers.map(|(name, value)| format!(" {name}={}", text(value))).collect();
     format!("{} {} {}{headers}", record.timestamp.0, text(&record.key), text(&record.value))
 }

@@ -97,7 +97,7 @@ fn probe_ends_with_its_pipeline_or_its_broker() {
         failure(&broker.source("in", source).start().unwrap());
         failure(&broker.source("other", Failing::new(ConnectorError::fatal("lost"), None)).start().unwrap());
         // The test, the source and the probe.
-assert_eq!(Arc::strong_count(&token), 3);
+        assert_eq!(Arc::strong_count(&token), 3);
         end(&broker);
         until("the probe to end", || Arc::strong_count(&token) == 1);
     }

@@ -66,8 +66,18 @@ fn config(section: &mut Section<'_>) -> KafkaConfig {
 }
 
 pub(super) fn source(section: &mut Section<'_>) -> Box<dyn Source> {
-    let source = KafkaSource::new(config(section), section.require::<Vec<String>>("topics"));
+    let config = config(section);
+    if !section.has("topics_matching") {
+        section.expect("topics");
+    }
+    let source = KafkaSource::new(config, section.get::<Vec<String>>("topics").unwrap_or_default());
     let source = section.validated("topics", source);
+    let source = section.apply(source, "topics_matching", |source, patterns: Vec<String>| {
+        patterns.into_iter().fold(source, KafkaSource::topics_matching)
+    });
+    let source = section.apply(source, "via_header", KafkaSource::via_header);
+    let source = section.apply(source, "copy_topic_settings", KafkaSource::copy_topic_settings);
+    let source = section.apply(source, "groups", |source, groups: Vec<String>| source.groups(groups));
     let start = section.choice("start", &[("earliest", Start::Earliest), ("latest", Start::Latest)]);
     let source = with(source, start, KafkaSource::start);
     let source = section.apply(source, "topic_prefix", |source, prefix: String| source.topic_prefix(prefix));
@@ -82,6 +92,9 @@ pub(super) fn sink(section: &mut Section<'_>) -> Box<dyn Sink> {
     let sink = section.flag(sink, "origin_header", KafkaSink::origin_header);
     let sink = section.flag(sink, "partition_by_key", KafkaSink::partition_by_key);
     let sink = section.apply(sink, "create_topics", KafkaSink::create_topics);
+    let sink = section.apply(sink, "via_header", KafkaSink::via_header);
+    let sink = section.apply(sink, "copy_topic_settings", KafkaSink::copy_topic_settings);
+    let sink = section.apply(sink, "groups", |sink, groups: Vec<String>| sink.groups(groups));
     let sink = section.flag(sink, "exactly_once", KafkaSink::exactly_once);
     let sink = section.apply(sink, "offsets_topic", |sink, topic: String| sink.offsets_topic(topic));
     Box::new(

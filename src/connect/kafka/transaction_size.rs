@@ -1,0 +1,45 @@
+//! The size of an exactly-once sink's transactions.
+//!
+//! The remote broker aborts a transaction that takes too long, as a large one does under a quota or on a slow link. The
+//! sink would then repeat it for ever. So a failed or slow transaction is followed by a smaller one.
+
+use std::time::Duration;
+
+use crate::platform::time::Stopwatch;
+
+#[derive(Default)]
+pub(super) struct TransactionSize {
+    /// The most records in a transaction, if there has been a reason for a limit.
+    limit: Option<usize>,
+    /// The number of records in the open transaction, and its age.
+    open: Option<(usize, Stopwatch)>,
+}
+
+impl TransactionSize {
+    /// Returns how many more records the open transaction takes.
+    pub(super) fn room(&self) -> usize {
+        self.limit.map_or(usize::MAX, |limit| limit.saturating_sub(self.open.map_or(0, |(records, _)| records)))
+    }
+
+    pub(super) fn add(&mut self, records: usize) {
+        self.open.get_or_insert_with(|| (0, Stopwatch::start())).0 += records;
+    }
+
+    /// Notes a commit, and aims at transactions that take a quarter of their `timeout`.
+    pub(super) fn committed(&mut self, timeout: Duration) {
+        let Some((records, age)) = self.open.take() else { return };
+        let age = Duration::from_nanos(age.elapsed_ns());
+        if age > timeout / 2 {
+            self.limit = Some((records / 2).max(1));
+        } else if age < timeout / 8 && self.limit <= Some(records) {
+            self.limit = self.limit.and_then(|limit| limit.checked_mul(2));
+        }
+    }
+
+    /// Notes that the open transaction has failed. With `is_size_in_doubt`, a smaller one might have succeeded.
+    pub(super) fn failed(&mut self, is_size_in_doubt: bool) {
+        if let Some((records, _)) = self.open.take().filter(|_| is_size_in_doubt) {
+            self.limit = Some((records / 4).max(1));
+        }
+    }
+}
