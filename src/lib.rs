@@ -583,6 +583,10 @@ pub use {
 };
 // Used by the CLI. Not a stable API.
 pub use clients::inspect;
+// Used by the CLI. Not a stable API.
+#[cfg(any(feature = "http", feature = "files"))]
+#[doc(hidden)]
+pub use common::json_record;
 pub use common::{codec, config};
 #[cfg(feature = "kafka")]
 #[doc(hidden)]

@@ -8,5 +8,7 @@ pub(crate) mod node_identity;
 pub(crate) mod record;
 pub(crate) mod metrics;
 pub(crate) mod byte_reader;
+#[cfg(any(feature = "http", feature = "files"))]
+pub mod json_record;
 pub mod codec;
 pub mod config;

@@ -1,10 +1,8 @@
 //! Records as lines of JSON, for the sinks that write text.
 
-use base64::Engine;
-use base64::engine::general_purpose::STANDARD;
-use serde::Serialize;
 use serde::de::IgnoredAny;
 
+use crate::common::json_record::{Envelope, JsonHeader, Spelling};
 use crate::connect::sink::SinkRecord;
 
 /// How a sink writes a record as one line of JSON.
@@ -17,7 +15,7 @@ pub enum JsonFormat {
     /// value that is not JSON is a bad record.
     #[default]
     Value,
-    /// An object with the whole record, from which every byte of it can be recovered:
+    /// An object with the whole record, from which `headwater import` restores every byte of it:
     ///
     /// ```json
     /// {"topic":"orders","partition":0,"offset":7,"timestamp":1700000000000,"key":"k1","headers":[{"name":"trace","value_base64":"/w=="}],"value":{"id":1}}
@@ -36,8 +34,12 @@ impl JsonFormat {
             Self::Value => write_value(record.value().unwrap_or(b"null"), out)
                 .map_err(|error| format!("its value is not JSON ({error}); the envelope format can write any record")),
             Self::Envelope => {
-                write_envelope(record, out);
-                Ok(())
+                let (topic, partition, offset) = (record.topic().as_str(), record.partition(), record.offset());
+                let (spelling, headers) =
+                    (Spelling::Sink(record.timestamp()), record.headers().map(JsonHeader).collect());
+                let envelope =
+                    Envelope { spelling, topic, partition, offset, key: record.key(), value: record.value(), headers };
+                serde_json::to_writer(out, &envelope).map_err(|error| error.to_string())
             }
         }
     }
@@ -48,55 +50,6 @@ fn write_value(value: &[u8], out: &mut Vec<u8>) -> Result<(), Box<dyn std::error
     let text = text.strip_prefix('\u{feff}').unwrap_or(text);
     serde_json::from_str::<IgnoredAny>(text)?;
     // In valid JSON, a line break can only be white space between tokens.
-    out.extend(text.trim_ascii().bytes().map(|byte| if is_line_break(byte) { b' ' } else { byte }));
+    out.extend(text.trim_ascii().bytes().map(|byte| if matches!(byte, b'\n' | b'\r') { b' ' } else { byte }));
     Ok(())
-}
-
-fn write_envelope(record: &SinkRecord<'_>, out: &mut Vec<u8>) {
-    write_field(r#"{"topic":"#, record.topic().as_str(), out);
-    write_field(r#","partition":"#, record.partition(), out);
-    write_field(r#","offset":"#, record.offset(), out);
-    write_field(r#","timestamp":"#, record.timestamp().0, out);
-    write_bytes(r#","key"#, record.key(), is_embeddable, out);
-    out.extend_from_slice(br#","headers":["#);
-    for (index, header) in record.headers().enumerate() {
-        write_field(if index == 0 { r#"{"name":"# } else { r#",{"name":"# }, header.name, out);
-        write_bytes(r#","value"#, header.value, |_| false, out);
-        out.push(b'}');
-    }
-    out.push(b']');
-    write_bytes(r#","value"#, record.value(), is_embeddable, out);
-    out.push(b'}');
-}
-
-fn write_field(prefix: &str, value: impl Serialize, out: &mut Vec<u8>) {
-    out.extend_from_slice(prefix.as_bytes());
-    serde_json::to_writer(out, &value).expect("strings and integers can be written to memory");
-}
-
-/// Appends a field. `name` lacks its closing quote, so that it can get a suffix.
-fn write_bytes(name: &str, bytes: Option<&[u8]>, embeds: fn(&str) -> bool, out: &mut Vec<u8>) {
-    out.extend_from_slice(name.as_bytes());
-    match bytes.map(|bytes| str::from_utf8(bytes).map_err(|_| bytes)).transpose() {
-        Ok(Some(json)) if embeds(json) => {
-            out.extend_from_slice(b"\":");
-            out.extend_from_slice(json.as_bytes());
-        }
-        Ok(text) => write_field("\":", text, out),
-        Err(binary) => write_field("_base64\":", STANDARD.encode(binary), out),
-    }
-}
-
-/// Returns whether `text` is JSON that a reader can recover exactly. A JSON string could not be told from text, nor
-/// `null` from a tombstone, and white space around a value would be lost.
-fn is_embeddable(text: &str) -> bool {
-    matches!(text.as_bytes().first(), Some(b'{' | b'[' | b'-' | b'0'..=b'9' | b't' | b'f'))
-        && text.trim_ascii_end().len() == text.len()
-        // Unlike `any`, this is vectorised.
-        && !text.bytes().fold(false, |found, byte| found | is_line_break(byte))
-        && serde_json::from_str::<IgnoredAny>(text).is_ok()
-}
-
-fn is_line_break(byte: u8) -> bool {
-    byte == b'\n' || byte == b'\r'
 }

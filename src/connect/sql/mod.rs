@@ -5,6 +5,7 @@
 //! [`Context::reject`](crate::connect::Context::reject).
 
 pub(crate) mod identifier;
+pub(crate) mod json_string;
 pub(crate) mod number;
 pub(crate) mod row;
 pub(crate) mod columns;

@@ -11,6 +11,7 @@ use base64::Engine;
 use base64::engine::general_purpose::STANDARD as BASE64;
 use rusqlite::types::{ToSql, ToSqlOutput, ValueRef};
 
+use crate::connect::sql::json_string::write_string;
 use crate::connect::sql::number::is_exact_float;
 use crate::connect::sql::row::Value;
 
@@ -226,5 +227,7 @@ pub(super) fn write_json(json: &mut String, value: ValueRef<'_>, kind: Kind) {
 
 /// Returns `text` as a JSON string.
 pub(super) fn json_string(text: &str) -> String {
-    serde_json::to_string(text).expect("a string is valid JSON")
+    let mut json = Vec::with_capacity(text.len() + 2);
+    write_string(&mut json, text.as_bytes());
+    String::from_utf8(json).expect("escaping adds only ASCII")
 }

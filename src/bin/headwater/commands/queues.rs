@@ -7,6 +7,7 @@ use clap::{Subcommand, value_parser};
 use headwater::client::{
     JobCounts, JobStatus, PeekedJob, QueueCommand, QueueDescription, QueueReply, QueueRequest, WorkerDescription,
 };
+use headwater::json_record::{Embed, JsonHeader, write_bytes};
 use headwater::{PartitionId, Timestamp};
 use serde::Serialize;
 use serde::ser::{SerializeMap, Serializer};
@@ -15,7 +16,7 @@ use crate::args::position::format_time;
 use crate::backend::target::{IfMissing, Opened, WithTarget};
 use crate::confirm::Confirmation;
 use crate::exit::{Exit, Failure, escape_control_chars, warn};
-use crate::format::json_line::{Header, entry, json};
+
 use crate::output::{Output, Row, UNKNOWN, seconds_cell};
 
 /// The number of dead letters that one request redrives, so that it ends well within the request timeout.
@@ -353,12 +354,11 @@ impl Serialize for JobRow {
         map.serialize_entry("due", &job.due.map(time))?;
         map.serialize_entry("reason", &job.reason)?;
         map.serialize_entry("error", &job.error)?;
-        entry(&mut map, "key", job.key.as_deref())?;
-        match job.value.as_deref().and_then(json) {
-            Some(json) => map.serialize_entry("value", json)?,
-            None => entry(&mut map, "value", job.value.as_deref())?,
-        }
-        let headers: Vec<_> = job.headers.iter().map(|(name, value)| Header(name, value.as_deref())).collect();
+        write_bytes(&mut map, "key", job.key.as_deref(), Embed::Nothing)?;
+        write_bytes(&mut map, "value", job.value.as_deref(), Embed::Containers)?;
+        let headers = Vec::from_iter(
+            job.headers.iter().map(|(name, value)| JsonHeader(headwater::Header { name, value: value.as_deref() })),
+        );
         map.serialize_entry("headers", &headers)?;
         map.serialize_entry("truncated", &job.is_truncated)?;
         map.end()

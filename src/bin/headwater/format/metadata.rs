@@ -9,6 +9,7 @@ use std::collections::BTreeMap;
 
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
+use headwater::json_record::{JsonHeader, ParsedHeader, decode_base64};
 use headwater::{OwnedRecord, PartitionId};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
@@ -16,7 +17,7 @@ use serde::{Deserialize, Serialize};
 use crate::args::position::format_time;
 use crate::format::cell::Cell;
 use crate::format::json_fields::Fields;
-use crate::format::json_line::{self, ExportedHeader, Line};
+use crate::format::json_line::{self, Line};
 
 pub(super) const LEADING: [&str; 5] = ["_partition", "_offset", "_time", "_key", "_headers"];
 pub(super) const TRAILING: [&str; 2] = ["_value", "_types"];
@@ -65,7 +66,7 @@ pub(super) fn surround<'a>(
     };
     let key = encode("_key", record.key());
     let value = encode("_value", (!is_spread && !record.is_tombstone()).then(|| record.value()));
-    let headers = json_line::headers(record);
+    let headers = Vec::from_iter(record.headers().map(JsonHeader));
     let mut cells = vec![
         Cell::Number(line.partition.to_string().into()),
         Cell::Number(record.offset().to_string().into()),
@@ -96,9 +97,9 @@ pub(crate) fn restore(row: &str) -> Option<Result<(PartitionId, OwnedRecord), St
 
 fn restore_row(row: &Fields<'_>) -> Result<(PartitionId, OwnedRecord), String> {
     let types: CellTypes<'_> = parse_cell(row, "_types")?.unwrap_or_default();
-    let headers: Vec<ExportedHeader> = parse_cell(row, "_headers")?.unwrap_or_default();
+    let headers: Vec<ParsedHeader> = parse_cell(row, "_headers")?.unwrap_or_default();
     let decode = |column: &str| match (cell_text(row, column), types.get(column)) {
-        (Some(text), Some(CellType::Base64)) => json_line::bytes(None, Some(&text)),
+        (Some(text), Some(CellType::Base64)) => decode_base64(&text).map(Some),
         (text, _) => Ok(text.map(String::into_bytes)),
     };
     let value = match (decode("_value")?, join_fields(row, &types)?) {
@@ -110,7 +111,7 @@ fn restore_row(row: &Fields<'_>) -> Result<(PartitionId, OwnedRecord), String> {
     let record = OwnedRecord {
         key: decode("_key")?,
         value,
-        headers: headers.into_iter().map(ExportedHeader::decode).collect::<Result<_, _>>()?,
+        headers: headers.into_iter().map(ParsedHeader::decode).collect::<Result<_, _>>()?,
         timestamp: json_line::time(&cell_text(row, "_time").ok_or("_time is empty; fill in the record's time")?)?,
     };
     Ok((parse_cell(row, "_partition")?.ok_or("_partition is empty; fill in a partition number")?, record))

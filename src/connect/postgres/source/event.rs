@@ -17,7 +17,8 @@ use crate::connect::postgres::source::options::{Options, Snapshot};
 use crate::connect::postgres::source::pgoutput::{Cell, Change, Lsn, Tuple};
 use crate::connect::postgres::source::row::{Fields, single, unexpected};
 use crate::connect::postgres::source::types::Types;
-use crate::connect::postgres::source::value::{ColumnType, find_escape, write_string};
+use crate::connect::postgres::source::value::ColumnType;
+use crate::connect::sql::json_string::{find_escape, write_string};
 
 /// The header that lists a table's key and columns.
 const COLUMNS_HEADER: &str = "hw-columns";

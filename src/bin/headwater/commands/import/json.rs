@@ -5,6 +5,7 @@ use std::io::BufRead;
 
 use headwater::input::error::InputError;
 use headwater::input::json::{JsonError, JsonErrorKind, JsonLayout, JsonReader, JsonRecord};
+use headwater::json_record::ParsedRecord;
 use serde_json::value::RawValue;
 
 use crate::commands::dump_verify::is_corruption_report;
@@ -14,7 +15,7 @@ use crate::commands::import::reader::{NOT_RESTORED, Pass, Reader};
 use crate::commands::import::times::{Times, check_options, now};
 use crate::exit::{escape_control_chars, print_stderr};
 use crate::format::json_fields::Fields;
-use crate::format::json_line::ExportedRecord;
+use crate::format::json_line;
 
 /// How many levels of objects are searched for an array that may hold the records.
 const WRAPPER_DEPTH: usize = 3;
@@ -66,7 +67,7 @@ fn read_records(
     let (line, is_multiline) = (first.line, first.is_multiline);
     let (text, original) = (first.text.to_owned(), first.original.to_owned());
     let first = JsonRecord { line, text: &text, original: &original, is_multiline };
-    let is_export = ExportedRecord::read(&text).is_some();
+    let is_export = ParsedRecord::read(&text).is_some();
     if is_export && !reader.restores() {
         reader.notes.push(NOT_RESTORED.into());
     }
@@ -122,8 +123,8 @@ fn add(reader: &mut Reader, pass: Pass<'_>, record: JsonRecord<'_>) -> Result<()
         }
         // `export` writes a record on one line, also in an array, and the spaces in its value are data.
         let text = if is_multiline { text } else { original };
-        if let Some(exported) = text.contains("\"offset\"").then(|| ExportedRecord::read(text)).flatten() {
-            let (partition, record) = (exported.partition(), exported.into_record().map_err(at_line)?);
+        if let Some(exported) = text.contains("\"offset\"").then(|| ParsedRecord::read(text)).flatten() {
+            let (partition, record) = (exported.partition, exported.into_record(json_line::time).map_err(at_line)?);
             return reader.tally.add(
                 pass,
                 line,
