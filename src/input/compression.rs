@@ -231,11 +231,12 @@ mod archive {
     use zip::{CompressionMethod, ZipArchive};
 
     use super::{Bytes, Compression, Explained, invalid};
+    use crate::input::zip_times::SameTimes;
 
     /// Returns the name and the content of the only file in a zip archive.
     pub(in super::super) fn unzip<'a>(source: impl Read + Seek + Send + 'a) -> io::Result<(String, Bytes<'a>)> {
         let corrupt = |error| Compression::Zip.explain(io::Error::other(error));
-        let mut zip = ZipArchive::new(source).map_err(corrupt)?;
+        let mut zip = ZipArchive::new(SameTimes::new(source)?).map_err(corrupt)?;
         let mut files = Vec::new();
         for index in 0..zip.len() {
             let entry = zip.by_index_raw(index).map_err(corrupt)?;

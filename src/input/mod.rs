@@ -4,6 +4,8 @@
 //! no files, and imports nothing from the rest of the crate.
 
 pub mod error;
+#[cfg(feature = "cli")]
+mod zip_times;
 pub mod compression;
 pub mod encoding;
 pub mod text;

@@ -132,6 +132,13 @@ pub(super) struct ColumnStats {
     comma_only: Tally,
     ambiguous: Tally,
     has_ambiguous_comma: bool,
+    /// Whether a number with a decimal comma cannot be a list, as `0,05` and `1.234,5` cannot.
+    has_certain_comma: bool,
+    /// The number of values with a comma and two decimals, as prices have.
+    comma_prices: u64,
+    /// Whether there are integers without a separator that have up to three digits, and that have more.
+    has_small_integers: bool,
+    has_large_integers: bool,
 }
 
 impl ColumnStats {
@@ -140,6 +147,9 @@ impl ColumnStats {
         let (text, is_marked) = (trim(cell.text), cell.hint == Hint::Text);
         if cell.hint == Hint::Number || is_plain_integer(text) {
             self.has_quantities |= text.starts_with('-');
+            let is_large = text.trim_start_matches('-').len() > 3;
+            self.has_large_integers |= is_large;
+            self.has_small_integers |= !is_large;
         } else if text.is_empty() {
             self.empty_strings += 1;
             return;
@@ -167,6 +177,8 @@ impl ColumnStats {
             }
             (None, Some(number)) => {
                 self.comma_only.add(line, text);
+                self.has_certain_comma |= !number.may_be_pair();
+                self.comma_prices += u64::from(number.decimals() == 2);
                 number
             }
             (Some(with_point), Some(with_comma)) => {
@@ -225,8 +237,30 @@ impl ColumnStats {
     }
 
     /// Returns the decimal mark that the column's own numbers require.
-    pub(super) fn required_mark(&self) -> Option<DecimalMark> {
-        (self.point_only.any().then_some(DecimalMark::Point)).or(self.comma_only.any().then_some(DecimalMark::Comma))
+    pub(super) fn required_mark(&self, delimiter: u8) -> Option<DecimalMark> {
+        let written =
+            self.point_only.any().then_some(DecimalMark::Point).or(self.comma_only.any().then_some(DecimalMark::Comma));
+        // Counts such as 776 and 6,718: three digits follow each separator, and no number above 999 lacks one.
+        let are_counts = self.ambiguous.count > 1 && self.has_small_integers && !self.has_large_integers;
+        written.or(match (self.has_ambiguous_comma, delimiter == b';') {
+            (true, false) if are_counts => Some(DecimalMark::Point),
+            (false, true) if are_counts => Some(DecimalMark::Comma),
+            _ => None,
+        })
+    }
+
+    /// Returns whether the column shows that its commas mark decimals, and do not separate the items of lists.
+    pub(super) fn proves_decimal_comma(&self) -> bool {
+        self.has_certain_comma || self.comma_prices > 0 && self.comma_prices == self.numbers
+    }
+
+    /// Explains that the column is text, if it has values such as `2,4`.
+    pub(super) fn explain_lists(&self, name: &str) -> Option<String> {
+        let cell = self.comma_only.any().then(|| self.comma_only.example())?;
+        Some(format!(
+            "column {} is text, because {cell} can be a list; for numbers, pass --decimal comma",
+            excerpt(name)
+        ))
     }
 
     /// Chooses the decimal mark of a column of numbers. `elsewhere` has the marks that the file's columns require.
@@ -237,8 +271,12 @@ impl ColumnStats {
         delimiter: u8,
         notes: &mut Vec<String>,
     ) -> Result<DecimalMark, InputError> {
-        if self.required_mark().is_some() || !self.ambiguous.any() {
-            return Ok(self.required_mark().unwrap_or(DecimalMark::Point));
+        if let Some(mark) = self.required_mark(delimiter).or((!self.ambiguous.any()).then_some(DecimalMark::Point)) {
+            if self.ambiguous.any() && !self.point_only.any() && !self.comma_only.any() {
+                let cell = self.ambiguous.example();
+                notes.push(format!("column {}: {cell} is read as a whole number (see --decimal)", excerpt(name)));
+            }
+            return Ok(mark);
         }
         let (mark, word) = match elsewhere {
             // Semicolons are the delimiter of the countries that write 1.234 for a thousand and more.
@@ -266,6 +304,16 @@ impl ColumnStats {
             self.ambiguous.example()
         ));
         Ok(mark)
+    }
+
+    /// Explains that the column is text, because no decimal mark could be chosen.
+    pub(super) fn explain_ambiguity(&self, name: &str) -> String {
+        format!(
+            "column {} is text, because the separator of {} can mark decimals or thousands; for numbers, pass --decimal \
+             point or --decimal comma",
+            excerpt(name),
+            self.ambiguous.example()
+        )
     }
 
     /// Explains that a column of numbers has negative ones without a leading minus sign.

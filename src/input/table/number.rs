@@ -74,6 +74,15 @@ impl<'a> Number<'a> {
         self.integer.len() > 1 && self.integer.starts_with('0')
     }
 
+    /// Returns whether a number with a decimal comma could be a list of two integers instead.
+    pub(super) fn may_be_pair(&self) -> bool {
+        is_plain_integer(self.integer) && is_plain_integer(self.fraction) && self.exponent.is_empty()
+    }
+
+    pub(super) fn decimals(&self) -> usize {
+        self.fraction.len()
+    }
+
     pub(super) fn may_be_code(&self) -> bool {
         self.may_be_code
     }

@@ -208,7 +208,11 @@ impl Plan {
         stats: &[ColumnStats],
         declared: &[Option<ColumnType>],
     ) -> Result<(), InputError> {
-        let (given_mark, mut marks) = (self.options.decimal, Vec::new());
+        let (given_mark, delimiter, mut marks) = (self.options.decimal, layout.dialect.delimiter, Vec::new());
+        // Semicolons are the delimiter of the countries that write a decimal comma.
+        let is_proof =
+            |stats: &ColumnStats| stats.infer_type(None) == ColumnType::Number && stats.proves_decimal_comma();
+        let may_have_lists = given_mark.is_none() && delimiter != b';' && !stats.iter().any(is_proof);
         for (index, (column, stats)) in self.columns.iter_mut().zip(stats).enumerate() {
             column.kind = declared[index].unwrap_or_else(|| stats.infer_type(given_mark));
             column.omitted = layout.unnamed[index] && !stats.has_values();
@@ -219,11 +223,16 @@ impl Plan {
                     column.name
                 ));
             }
+            let may_be_lists = may_have_lists && declared[index].is_none();
             match column.kind {
+                ColumnType::Number if may_be_lists && stats.required_mark(delimiter) == Some(DecimalMark::Comma) => {
+                    column.kind = ColumnType::Text;
+                    self.notes.extend(stats.explain_lists(&column.name));
+                }
                 ColumnType::Number => {
                     stats.check_numbers(&column.name, given_mark)?;
                     self.notes.extend(stats.explain_negatives(&column.name));
-                    marks.extend(stats.required_mark().filter(|mark| !marks.contains(mark)));
+                    marks.extend(stats.required_mark(delimiter).filter(|mark| !marks.contains(mark)));
                 }
                 ColumnType::Text if declared[index].is_none() => {
                     self.notes.extend(stats.explain_text(&column.name, given_mark))
@@ -231,13 +240,16 @@ impl Plan {
                 _ => {}
             }
         }
-        for (column, stats) in
-            self.columns.iter_mut().zip(stats).filter(|(column, _)| column.kind == ColumnType::Number)
-        {
-            column.decimal = match given_mark {
-                Some(mark) => mark,
-                None => stats.choose_mark(&column.name, &marks, layout.dialect.delimiter, &mut self.notes)?,
-            };
+        let columns = self.columns.iter_mut().zip(stats).zip(declared);
+        for ((column, stats), declared) in columns.filter(|((column, _), _)| column.kind == ColumnType::Number) {
+            match given_mark.map_or_else(|| stats.choose_mark(&column.name, &marks, delimiter, &mut self.notes), Ok) {
+                Ok(mark) => column.decimal = mark,
+                Err(ambiguity) if declared.is_some() => return Err(ambiguity),
+                Err(_) => {
+                    column.kind = ColumnType::Text;
+                    self.notes.push(stats.explain_ambiguity(&column.name));
+                }
+            }
             self.decimal_comma |= column.decimal == DecimalMark::Comma;
         }
         Ok(())

@@ -8,6 +8,8 @@ use super::split::{MAX_ROW_BYTES, RawRow, split_row};
 #[cfg(feature = "cli")]
 use super::workbook::{self, ReadSeek};
 use crate::input::error::InputError;
+#[cfg(feature = "cli")]
+use crate::input::zip_times::SameTimes;
 
 /// The number of bytes that are read at a time, unless a row is longer.
 const CHUNK_BYTES: usize = 256 << 10;
@@ -31,7 +33,7 @@ impl Source<'_> {
             }
             Self::Text(open) => Ok(detect_text(&mut open()?, options)?.map(|layout| (layout, None))),
             #[cfg(feature = "cli")]
-            Self::Workbook(open) => workbook::detect(open()?, options),
+            Self::Workbook(open) => workbook::detect(Box::new(SameTimes::new(open()?)?), options),
         }
     }
 
@@ -46,7 +48,12 @@ impl Source<'_> {
         match self {
             Self::Text(open) => for_each_text_row(&mut open()?, layout, visit),
             #[cfg(feature = "cli")]
-            Self::Workbook(open) => workbook::for_each_row(open()?, sheet.unwrap_or_default(), layout.data_line, visit),
+            Self::Workbook(open) => workbook::for_each_row(
+                Box::new(SameTimes::new(open()?).map_err(InputError::from)?),
+                sheet.unwrap_or_default(),
+                layout.data_line,
+                visit,
+            ),
         }
     }
 }

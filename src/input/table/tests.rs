@@ -129,9 +129,6 @@ fn malformed_and_ambiguous_files_name_the_line_and_the_remedy() {
         ("1,Ann\n2,Bob\n", 1, "--no-header"),
         ("name\nLee, Ann\nRay, Bob\n", 1, "--delimiter none"),
         ("a,b\nx,1\ny,2\nTotal,3\n", 4, "--skip-footer 1"),
-        ("a;b\nx;1.234\n", 2, "--decimal"),
-        ("a,b\nx,\"1,234\"\n", 2, "--decimal"),
-        ("a,b\n\"1,5\",1.234\n", 2, "--decimal"),
     ] {
         let message = json(text);
         assert!(message.starts_with(&format!("line {line}: ")) && message.contains(remedy), "{text:?}: {message}");
@@ -164,6 +161,27 @@ fn a_column_has_one_type_and_keeps_its_digits() {
     ] {
         assert_eq!(column(cells), expected, "{cells:?}");
     }
+}
+
+#[test]
+fn separator_without_evidence_leaves_the_text_unchanged() {
+    assert_eq!(json("a;b\nx;1.234\n"), r#"{"a":"x","b":"1.234"}"#);
+    assert_eq!(json("a,b\nx,\"1,234\"\n"), r#"{"a":"x","b":"1,234"}"#);
+    assert_eq!(json("a,b\n\"1,5\",1.234\n"), r#"{"a":"1,5","b":1.234}"#);
+    assert_eq!(
+        json("a,b\nx,2\ny,\"2,4\"\nz,\"3,12\"\n"),
+        r#"{"a":"x","b":"2"}{"a":"y","b":"2,4"}{"a":"z","b":"3,12"}"#
+    );
+    assert_eq!(json("a\tb\nx\t2\ny\t2,4\n"), r#"{"a":"x","b":"2"}{"a":"y","b":"2,4"}"#);
+}
+
+#[test]
+fn prices_and_counts_show_their_separators() {
+    assert_eq!(json("a,b\n\"19,90\",\"2,5\"\n\"5,25\",3\n"), r#"{"a":19.90,"b":2.5}{"a":5.25,"b":3}"#);
+    assert_eq!(json("a,b\n\"0,05\",1\n7,2\n"), r#"{"a":0.05,"b":1}{"a":7,"b":2}"#);
+    let counts = r#"{"a":6718,"b":1158}{"a":776,"b":5513}{"a":26822,"b":1001}"#;
+    assert_eq!(json("a,b\n\"6,718\",\"1,158\"\n776,\"5,513\"\n\"26,822\",\"1,001\"\n"), counts);
+    assert_eq!(json("a;b\n6.718;1.158\n776;5.513\n26.822;1.001\n"), counts);
 }
 
 #[test]
