@@ -108,7 +108,7 @@ pub trait Sink: Send {
 
     /// Returns the number of records in one partition that is worth a write, and how long fewer may wait.
     #[doc(hidden)]
-    fn batch_wait(&self) -> Option<(u64, Duration)> {
+    fn fill_wait(&self) -> Option<(u64, Duration)> {
         None
     }
 
@@ -176,8 +176,8 @@ impl<S: Sink + ?Sized> Sink for Box<S> {
         (**self).write_records_max()
     }
 
-    fn batch_wait(&self) -> Option<(u64, Duration)> {
-        (**self).batch_wait()
+    fn fill_wait(&self) -> Option<(u64, Duration)> {
+        (**self).fill_wait()
     }
 
     fn take_failed_topic(&mut self) -> Option<TopicId> {

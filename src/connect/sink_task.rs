@@ -339,7 +339,7 @@ impl Session<'_> {
 
     /// Returns whether the unread records should wait for more.
     fn is_filling(&mut self) -> bool {
-        let Some((records, wait)) = self.task.sink.batch_wait() else { return false };
+        let Some((records, wait)) = self.task.sink.fill_wait() else { return false };
         let lag = self.partitions.keys().filter_map(|name| self.fetcher.partition_lag(name)).max().unwrap_or(0);
         let deadline = self.fill_deadline.unwrap_or_else(|| Deadline::after(wait));
         self.fill_deadline = Some(deadline).filter(|deadline| (1..records).contains(&lag) && deadline.left().is_some());

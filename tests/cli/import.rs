@@ -5,7 +5,9 @@ use std::io::Write;
 use std::process::Stdio;
 use std::time::Duration;
 
-use headwater::{Broker, Start};
+use headwater::connect::JsonFormat;
+use headwater::connect::files::{DateFolders, FileCompression, FileFormat, FileSink};
+use headwater::{Broker, Record, Start, Timestamp};
 use serde_json::Value;
 use tempfile::TempDir;
 
@@ -283,4 +285,84 @@ fn tsv_is_not_split_at_commas() {
     let scratch = Scratch::new();
     assert!(scratch.import("a.tsv", "last, first\nDoe, Jo\n", &[]).2.contains("has no tabs"));
     assert_eq!(scratch.values(), "{\"last, first\":\"Doe, Jo\"}\n");
+}
+
+/// Writes the topic `t` with a file sink, and imports the topic's directory. Returns the records before and after.
+fn restore(records: &[Record<'_>], configure: impl Fn(FileSink) -> FileSink) -> [Vec<Value>; 2] {
+    let [original, copy] = [Scratch::new(), Scratch::new()];
+    let broker = Broker::open(original.path("data")).expect("a broker");
+    broker
+        .topic("t")
+        .partitions(2)
+        .create()
+        .expect("a topic")
+        .producer()
+        .expect("a producer")
+        .send_batch(records)
+        .expect("sent");
+    let sink =
+        broker.sink("out", Start::Earliest, configure(FileSink::directory(copy.path("lake")).max_file_bytes(300)));
+    sink.topics(["t"]).start().expect("started").wait_until_caught_up(Duration::from_secs(60)).expect("caught up");
+    broker.close(Duration::from_secs(60)).expect("closed");
+    let (code, _, told) = copy.run(&["import", "t", &copy.path("lake/t")]);
+    assert_eq!(code, 0, "{told}");
+    [original, copy].map(|scratch| {
+        let mut all = Vec::from_iter(scratch.run(&["consume", "t", "--json"]).1.lines().map(parse));
+        all.sort_by_key(|record| record["partition"].as_u64());
+        all
+    })
+}
+
+#[test]
+fn files_of_a_sink_are_restored() {
+    let objects = [
+        r#"{"id":1,"tags":["a",{"b":null}],"mixed":"[1]","none":null,"price":19.9,"big":18446744073709551615,"ID":2}"#,
+        r#"{"id":2,"mixed":[1],"price":3,"amount":99999999999999.99}"#,
+        "{}",
+    ];
+    let mut records =
+        Vec::from_iter(objects.iter().cycle().take(9).map(|value| Record::new(value).key("42").partition(0)));
+    records.push(
+        Record::tombstone(b"\xff").header("a", b"\xfe").header("a", "b").timestamp(Timestamp(i64::MAX)).partition(1),
+    );
+    let any =
+        [&records[..], &[Record::new(b"\x00\xff").partition(1), Record::new("1.50").key("{}").partition(1)]].concat();
+    let envelope = |sink: FileSink| sink.format(FileFormat::JsonLines(JsonFormat::Envelope));
+    let mut results = vec![
+        restore(&any, envelope),
+        restore(&any, |sink| envelope(sink).compression(FileCompression::Zstd)),
+        restore(&records, |sink| envelope(sink).date_folders(DateFolders::Day)),
+    ];
+    #[cfg(feature = "parquet")]
+    {
+        let events = [
+            r#"{"op":"u","before":{"id":1},"after":{"id":2,"n":null}}"#,
+            r#"{"op":"d","before":{"id":2},"after":null}"#,
+        ];
+        let typed =
+            [Record::new(r#"{"amount":"-0.05","at":"2024-02-29T12:00:00Z","day":"1969-12-31","other":1}"#)
+                .partition(1)];
+        let declare =
+            |sink: FileSink| sink.column("amount", "decimal(9,2)").column("at", "timestamp").column("day", "date");
+        results.extend([
+            restore(&any, |sink| sink.format(FileFormat::ParquetRaw)),
+            restore(&records, |sink| sink.format(FileFormat::Parquet)),
+            restore(&events.map(|it| Record::new(it).partition(1)), |sink| sink.format(FileFormat::ParquetChanges)),
+            restore(&typed, |sink| declare(sink.format(FileFormat::Parquet))),
+        ]);
+    }
+    for [original, copy] in results.drain(..) {
+        assert!(!original.is_empty());
+        assert_eq!(original, copy);
+    }
+}
+
+#[test]
+fn zip_headers_may_differ_in_their_times() {
+    let mut zip = zip::ZipWriter::new(std::io::Cursor::new(Vec::new()));
+    zip.start_file("a.jsonl", zip::write::SimpleFileOptions::default()).unwrap();
+    zip.write_all(TWO_RECORDS.as_bytes()).unwrap();
+    let (mut bytes, scratch) = (zip.finish().unwrap().into_inner(), Scratch::new());
+    bytes[10] ^= 1;
+    assert_eq!((scratch.import("a.zip", bytes, &[]).0, scratch.values()), (0, TWO_RECORDS.into()));
 }

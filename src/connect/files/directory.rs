@@ -12,8 +12,8 @@ use std::io::{self, ErrorKind, Write};
 use std::path::{Path, PathBuf};
 
 use crate::connect::error::ConnectorError;
-use crate::connect::files::state::PlannedFile;
-use crate::connect::files::target::Target;
+use crate::connect::files::state::Part;
+use crate::connect::files::target::{Publication, Target};
 
 /// The length of a batch's ID in a name.
 const BATCH_DIGITS: usize = 16;
@@ -47,8 +47,8 @@ impl Directory {
         nearest.unwrap_or(Ok(())).map_err(|error| failed(&self.root, &error))
     }
 
-    fn staged(&self, file: &PlannedFile) -> PathBuf {
-        self.root.join(format!("{}{:0BATCH_DIGITS$x}-{}.tmp", self.prefix, file.batch, file.index))
+    fn staged(&self, file: &Part<'_>) -> PathBuf {
+        self.root.join(format!("{}{:0BATCH_DIGITS$x}-{}.tmp", self.prefix, file.plan.batch, file.index))
     }
 
     fn marker(&self, batch: u64) -> PathBuf {
@@ -82,7 +82,7 @@ impl Target for Directory {
         create.map(drop).map_err(|error| failed(&self.root, &error))
     }
 
-    fn stage(&self, file: &PlannedFile, content: &[u8]) -> Result<(), ConnectorError> {
+    fn stage(&self, file: &Part<'_>, content: &[u8]) -> Result<(), ConnectorError> {
         let write = || {
             let mut staged = File::create_new(self.staged(file))?;
             staged.write_all(content)?;
@@ -95,36 +95,63 @@ impl Target for Directory {
         sync_directory(&self.root).map_err(|error| failed(&self.root, &error))
     }
 
-    fn publish(&self, topic: &str, file: &PlannedFile, _: &[u8]) -> Result<(), ConnectorError> {
-        let directory = self.root.join(topic);
+    fn publish(&self, file: &Part<'_>, _: &[u8], _: bool) -> Result<Publication, ConnectorError> {
+        let (directory, staged) = (self.root.join(&file.directory), self.staged(file));
+        let path = directory.join(&file.plan.name);
         let rename = || {
             create_directory(&directory)?;
-            if let Err(error) = fs::rename(self.staged(file), directory.join(&file.name)) {
-                if !fs::exists(self.staged(file))? {
-                    self.remove_marker(file.batch)?;
+            match rename_new(&staged, &path) {
+                Err(error) if error.kind() == ErrorKind::AlreadyExists => {
+                    if fs::metadata(&path)?.len() != fs::metadata(&staged)?.len()
+                        || fs::read(&path)? != fs::read(&staged)?
+                    {
+                        return Ok(Publication::NameTaken);
+                    }
+                    fs::remove_file(&staged)?;
                 }
-                return Err(error);
+                Err(error) => {
+                    if !fs::exists(&staged)? {
+                        self.remove_marker(file.plan.batch)?;
+                    }
+                    return Err(error);
+                }
+                Ok(()) => {}
             }
-            sync_directory(&directory)
+            sync_directory(&directory).map(|()| Publication::Done)
         };
         rename().map_err(|error| failed(&directory, &error))
     }
 
-    fn recover(&self, topic: &str, file: &PlannedFile) -> Result<bool, ConnectorError> {
+    fn recover(&self, file: &Part<'_>) -> Result<Publication, ConnectorError> {
         let exists = |path: PathBuf| fs::exists(&path).map_err(|error| failed(&path, &error));
         if exists(self.staged(file))? {
-            return self.publish(topic, file, &[]).map(|()| true);
+            return self.publish(file, &[], true);
         }
-        let directory = self.root.join(topic);
-        let is_published = exists(self.marker(file.batch))? || exists(directory.join(&file.name))?;
+        let directory = self.root.join(&file.directory);
+        let is_published = exists(self.marker(file.plan.batch))? || exists(directory.join(&file.plan.name))?;
         // The process may have ended between the rename and its fsync.
         unless_missing(sync_directory(&directory)).map_err(|error| failed(&directory, &error))?;
-        Ok(is_published)
+        Ok(if is_published { Publication::Done } else { Publication::Unknown })
     }
 
     fn clean(&self, batch: Option<u64>) {
         let _ = batch.map_or_else(|| self.clean_all(), |batch| fs::remove_file(self.marker(batch)));
     }
+}
+
+/// Renames a file, and fails with [`ErrorKind::AlreadyExists`] instead of replacing one.
+fn rename_new(from: &Path, to: &Path) -> io::Result<()> {
+    #[cfg(any(target_os = "linux", target_vendor = "apple"))]
+    {
+        use rustix::fs::{CWD, RenameFlags, renameat_with};
+        use rustix::io::Errno;
+        match renameat_with(CWD, from, CWD, to, RenameFlags::NOREPLACE) {
+            // NFS, for one, lacks the flag. The test below is enough unless two brokers write the same series.
+            Err(Errno::INVAL | Errno::NOSYS | Errno::NOTSUP) => {}
+            renamed => return Ok(renamed?),
+        }
+    }
+    if fs::exists(to)? { Err(ErrorKind::AlreadyExists.into()) } else { fs::rename(from, to) }
 }
 
 /// Returns whether an operation succeeded, or `false` if its file does not exist.

@@ -1,12 +1,19 @@
 //! The formats of the file sink.
 
+use std::io::{self, Read, Write};
+
 use crate::common::types::PartitionId;
 use crate::connect::error::ConnectorError;
 #[cfg(feature = "parquet")]
+use crate::connect::files::declared::Declared;
+#[cfg(feature = "parquet")]
 use crate::connect::files::parquet::{self, Layout};
+#[cfg(feature = "parquet")]
+use crate::connect::files::schema::{COLUMNS_MAX, is_column_name};
 use crate::connect::files::state::TopicState;
 use crate::connect::json_record::JsonFormat;
 use crate::connect::sink::SinkRecord;
+use crate::input::compression::Compression;
 
 /// The format of a [`FileSink`](crate::connect::files::FileSink)'s files.
 ///
@@ -30,13 +37,14 @@ pub enum FileFormat {
     ///
     /// A column is boolean, int64, decimal(38, 0), double or string: the first that holds all values which the field
     /// has had in the topic since the last reset. Objects and arrays are JSON text, and so are numbers and booleans in
-    /// a string column. A fraction with more than 17 significant digits needs a string, and so does a mix of fractions
+    /// a string column. A fraction that a double would change, such as 99999999999999.99, needs a string, and so does a mix of fractions
     /// and integers above 2<sup>53</sup>. Later files can have more columns and wider types, so read them with
     /// `union_by_name` in DuckDB, or with the schema of the file that was written last in pyarrow.
     ///
     /// The first 1,000 fields of a topic get columns. The others go to `_hw_extra`, as does a field whose name is
     /// empty, is longer than 255 bytes, has a control character, starts with `_hw_`, differs from an earlier one only
-    /// in case, or is repeated in its object.
+    /// in case, or is repeated in its object. [`FileSink::column`](crate::connect::files::FileSink::column) declares the
+    /// columns instead.
     #[cfg(feature = "parquet")]
     Parquet,
     /// Like [`Parquet`](Self::Parquet), for change events in Debezium's envelope. The columns are those of the row:
@@ -56,30 +64,106 @@ impl Default for FileFormat {
     }
 }
 
+/// The compression of JSON Lines files.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+#[non_exhaustive]
+pub enum FileCompression {
+    /// None.
+    #[default]
+    None,
+    /// gzip, in files that end in `.jsonl.gz`.
+    Gzip,
+    /// Zstandard, in files that end in `.jsonl.zst`.
+    Zstd,
+}
+
+impl FileCompression {
+    fn compress(self, plain: Vec<u8>) -> io::Result<Vec<u8>> {
+        match self {
+            Self::None => Ok(plain),
+            Self::Gzip => {
+                let mut encoder = flate2::write::GzEncoder::new(Vec::new(), flate2::Compression::default());
+                encoder.write_all(&plain).and_then(|()| encoder.finish())
+            }
+            // The stronger encoder is young, so another library verifies its output.
+            Self::Zstd => {
+                let options = rusty_zstd::CompressOptions { level: 3, checksum: true };
+                let is_right = |packed: &Vec<u8>| {
+                    let mut unpacked = Vec::with_capacity(plain.len());
+                    let read =
+                        Compression::Zstd.decompress(&packed[..]).and_then(|mut it| it.read_to_end(&mut unpacked));
+                    read.is_ok() && unpacked == plain
+                };
+                let packed = std::panic::catch_unwind(|| rusty_zstd::compress_with(&plain, options).ok());
+                let weaker =
+                    || ruzstd::encoding::compress_to_vec(&plain[..], ruzstd::encoding::CompressionLevel::Fastest);
+                Ok(packed.ok().flatten().filter(is_right).unwrap_or_else(weaker))
+            }
+        }
+    }
+}
+
+/// Everything that decides the content of a file.
+#[derive(Clone, Debug, Default)]
+pub(super) struct Encoder {
+    pub(super) format: FileFormat,
+    pub(super) compression: FileCompression,
+    #[cfg(feature = "parquet")]
+    pub(super) columns: Vec<(String, Declared)>,
+}
+
 #[cfg_attr(not(feature = "parquet"), expect(unused_variables, reason = "only Parquet has a schema"))]
-impl FileFormat {
-    pub(super) fn extension(self) -> &'static str {
-        if matches!(self, Self::JsonLines(_)) { ".jsonl" } else { ".parquet" }
+impl Encoder {
+    pub(super) fn extension(&self) -> &'static str {
+        match (self.format, self.compression) {
+            (FileFormat::JsonLines(_), FileCompression::None) => ".jsonl",
+            (FileFormat::JsonLines(_), FileCompression::Gzip) => ".jsonl.gz",
+            (FileFormat::JsonLines(_), FileCompression::Zstd) => ".jsonl.zst",
+            #[cfg(feature = "parquet")]
+            _ => ".parquet",
+        }
+    }
+
+    pub(super) fn validate(&self) -> Result<(), String> {
+        if self.extension() == ".parquet" && self.compression != FileCompression::None {
+            return Err("`compression` is for JSON Lines; Parquet files always use Snappy".into());
+        }
+        #[cfg(feature = "parquet")]
+        for (index, (name, _)) in self.columns.iter().enumerate() {
+            if !matches!(self.format, FileFormat::Parquet | FileFormat::ParquetChanges) {
+                return Err("`columns` needs the format \"parquet\" or \"parquet-changes\"".into());
+            }
+            let is_repeated =
+                self.columns[..index].iter().any(|(other, _)| other.to_lowercase() == name.to_lowercase());
+            if !is_column_name(name) || is_repeated || index == COLUMNS_MAX {
+                return Err(format!(
+                    "{name:?} cannot be a column; declare at most {COLUMNS_MAX}, whose names differ in more than case and do not \
+                     begin with _hw_"
+                ));
+            }
+        }
+        Ok(())
     }
 
     #[cfg(feature = "parquet")]
-    fn layout(self) -> Layout {
-        match self {
-            Self::ParquetChanges => Layout::Changes,
-            Self::ParquetRaw => Layout::Raw,
+    fn layout(&self) -> (Layout, parquet::Columns<'_>) {
+        let layout = match self.format {
+            FileFormat::ParquetChanges => Layout::Changes,
+            FileFormat::ParquetRaw => Layout::Raw,
             _ => Layout::Fields,
-        }
+        };
+        (layout, &self.columns)
     }
 
     /// Appends a record to `buffer`, or returns the reason why it is bad.
     pub(super) fn append(
-        self,
+        &self,
         record: &SinkRecord<'_>,
         topic: &mut TopicState,
         buffer: &mut Vec<u8>,
     ) -> Result<(), String> {
-        match self {
-            Self::JsonLines(format) => format.write(record, buffer).map(|()| buffer.push(b'\n')),
+        match self.format {
+            FileFormat::JsonLines(format) => format.write(record, buffer).map(|()| buffer.push(b'\n')),
             #[cfg(feature = "parquet")]
             _ => parquet::append(self.layout(), record, &mut topic.schema, buffer),
         }
@@ -87,16 +171,16 @@ impl FileFormat {
 
     /// Turns the buffered records of a partition into the content of a file.
     pub(super) fn encode(
-        self,
+        &self,
         partition: (&str, PartitionId),
         topic: &TopicState,
         buffer: Vec<u8>,
     ) -> Result<Vec<u8>, ConnectorError> {
-        match self {
-            Self::JsonLines(_) => Ok(buffer),
+        let encoded = match self.format {
+            FileFormat::JsonLines(_) => self.compression.compress(buffer),
             #[cfg(feature = "parquet")]
-            _ => parquet::encode(self.layout(), &topic.schema, partition, &buffer)
-                .map_err(|error| ConnectorError::fatal(format!("cannot encode {} as Parquet: {error}", partition.0))),
-        }
+            _ => parquet::encode(self.layout(), &topic.schema, partition, &buffer).map_err(io::Error::other),
+        };
+        encoded.map_err(|error| ConnectorError::fatal(format!("cannot encode a file of {}: {error}", partition.0)))
     }
 }

@@ -3,9 +3,16 @@
 #[cfg(feature = "parquet")]
 mod schema;
 #[cfg(feature = "parquet")]
+mod declared;
+#[cfg(feature = "parquet")]
+mod hints;
+#[cfg(feature = "parquet")]
 mod parquet;
+#[cfg(feature = "parquet")]
+mod restore;
 mod state;
 mod format;
+mod folders;
 mod target;
 mod directory;
 #[cfg(feature = "s3")]
@@ -13,7 +20,12 @@ mod s3;
 mod writer;
 mod sink;
 
-pub use format::FileFormat;
+pub use folders::DateFolders;
+pub use format::{FileCompression, FileFormat};
+// Used by the CLI. Not a stable API.
+#[cfg(feature = "parquet")]
+#[doc(hidden)]
+pub use restore::ParquetLines;
 #[cfg(feature = "s3")]
 pub use s3::S3Bucket;
 pub use sink::FileSink;

@@ -2,23 +2,25 @@
 //!
 //! A file's schema is known only after its last record. Until then the rows wait in a byte buffer. Each row is a
 //! sequence of cells, and each cell is a slot (`u16`), a length (`u32`) and that many bytes. The slot names one of the
-//! sink's own columns, or a column of the [`Schema`]. A row starts with its offset, and a null has no cell.
+//! sink's own columns, or a column of the [`Schema`]. A row starts with its offset, and an absent field has no cell.
+//! The highest bits of the slot mark a field that was a string or `null`.
 
 use std::sync::Arc;
 
-use base64::Engine;
-use base64::engine::general_purpose::STANDARD;
 use parquet::basic::{Compression, Encoding, LogicalType, Repetition, TimeUnit, Type as Physical};
 use parquet::data_type::{
     BoolType, ByteArray, ByteArrayType, DataType, DoubleType, FixedLenByteArrayType, Int32Type, Int64Type,
 };
 use parquet::errors::{ParquetError, Result};
+use parquet::file::metadata::KeyValue;
 use parquet::file::properties::WriterProperties;
 use parquet::file::writer::{SerializedColumnWriter, SerializedFileWriter};
 use parquet::schema::types::Type;
-use serde_json::json;
 
+use crate::common::json_record::JsonHeader;
 use crate::common::types::PartitionId;
+use crate::connect::files::declared::Declared;
+use crate::connect::files::hints::{ColumnHints, Hints, METADATA_KEY, RowsBuilder};
 use crate::connect::files::schema::{DECIMAL_DIGITS, Field, Kind, Schema, fields_of, text_of};
 use crate::connect::sink::SinkRecord;
 
@@ -44,6 +46,11 @@ const CHANGE: usize = 10;
 const EXTRA: usize = 11;
 /// The slot of the schema's first column.
 const FIELDS: usize = 12;
+const WAS_STRING: usize = 1 << 15;
+const WAS_NULL: usize = 1 << 14;
+
+/// The names and types of the columns, if the user has declared them.
+pub(super) type Columns<'a> = &'a [(String, Declared)];
 
 /// What a row makes of a record's value.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -58,7 +65,7 @@ pub(super) enum Layout {
 /// # Errors
 /// The reason why the record is bad. Nothing has changed then.
 pub(super) fn append(
-    layout: Layout,
+    (layout, declared): (Layout, Columns<'_>),
     record: &SinkRecord<'_>,
     schema: &mut Schema,
     rows: &mut Vec<u8>,
@@ -69,6 +76,19 @@ pub(super) fn append(
     };
     let is_change = layout == Layout::Changes && record.value().is_some();
     let change = is_change.then(|| unwrap_change(&mut fields)).transpose()?;
+
+    let mut converted = Vec::new();
+    for (name, value) in fields.iter().filter(|_| !declared.is_empty()) {
+        let name = text_of(name);
+        let column = declared.iter().position(|(declared, _)| *declared == name);
+        let cell = column.filter(|_| *value != "null").map(|column| {
+            declared[column]
+                .1
+                .convert(value)
+                .ok_or_else(|| format!("its field {name:?} does not fit the declared column exactly"))
+        });
+        converted.push((column, cell.transpose()?));
+    }
 
     let mut put = |slot: usize, bytes: &[u8]| {
         rows.extend((slot as u16).to_le_bytes());
@@ -97,13 +117,18 @@ pub(super) fn append(
         put(OP, text_of(op).as_bytes());
         put(CHANGE, rest.as_bytes());
     }
-    let (mut guess, mut is_taken) = (0, vec![false; schema.columns().len() + fields.len()]);
+    let (mut guess, mut is_taken) = (0, vec![false; declared.len() + schema.columns().len() + fields.len()]);
+    let mut converted = converted.into_iter();
     for field @ (_, value) in fields {
-        match schema.admit(field, guess) {
+        let text = text_of(value);
+        let (column, cell) = converted.next().unwrap_or_else(|| (schema.admit(field, guess), None));
+        match column {
             Some(column) if !is_taken[column] => {
                 (guess, is_taken[column]) = (column + 1, true);
-                if value != "null" {
-                    put(FIELDS + column, text_of(value).as_bytes());
+                let mark = if text.len() < value.len() { WAS_STRING } else { 0 };
+                match value {
+                    "null" => put((FIELDS + column) | WAS_NULL, &[]),
+                    _ => put((FIELDS + column) | mark, cell.unwrap_or(text).as_bytes()),
                 }
             }
             _ => push_field(&mut extra, field),
@@ -153,7 +178,7 @@ fn unwrap_change<'a>(fields: &mut Vec<Field<'a>>) -> Result<(&'a str, String), S
 }
 
 /// Adds a field to the text of a JSON object, or starts one if `object` is empty.
-fn push_field(object: &mut String, (name, value): Field<'_>) {
+pub(super) fn push_field(object: &mut String, (name, value): Field<'_>) {
     object.pop();
     let separator = match object.as_str() {
         "" => "{",
@@ -165,12 +190,8 @@ fn push_field(object: &mut String, (name, value): Field<'_>) {
 
 /// Returns a record's headers as a JSON array, or `None` if it has none.
 fn headers_of(record: &SinkRecord<'_>) -> Option<String> {
-    let headers = record.headers().map(|header| match header.value.map(str::from_utf8).transpose() {
-        Ok(text) => json!({ "name": header.name, "value": text }),
-        Err(_) => json!({ "name": header.name, "value_base64": header.value.map(|bytes| STANDARD.encode(bytes)) }),
-    });
-    let headers: Vec<_> = headers.collect();
-    (!headers.is_empty()).then(|| serde_json::Value::Array(headers).to_string())
+    let headers = Vec::from_iter(record.headers().map(JsonHeader));
+    serde_json::to_string(&headers).ok().filter(|_| !headers.is_empty())
 }
 
 /// The type of a column in the file, which also says how to read its cells.
@@ -178,6 +199,8 @@ fn headers_of(record: &SinkRecord<'_>) -> Option<String> {
 enum ColumnType {
     /// The cells are text.
     Json(Kind),
+    /// The cells are text too.
+    Declared(Declared),
     Binary,
     Int32,
     Int64,
@@ -185,7 +208,7 @@ enum ColumnType {
 }
 
 /// Returns the slot, name and type of each column of a file.
-fn columns_of(layout: Layout, schema: &Schema) -> Vec<(usize, &str, ColumnType)> {
+fn columns_of<'a>((layout, declared): (Layout, Columns<'a>), schema: &'a Schema) -> Vec<(usize, &'a str, ColumnType)> {
     use ColumnType::{Binary, Int32, Int64, Json, Timestamp};
     const TEXT: ColumnType = Json(Kind::Text);
     let (is_raw, is_changes) = (layout == Layout::Raw, layout == Layout::Changes);
@@ -203,8 +226,11 @@ fn columns_of(layout: Layout, schema: &Schema) -> Vec<(usize, &str, ColumnType)>
         (is_changes, (CHANGE, "_hw_change", TEXT)),
         (true, (EXTRA, "_hw_extra", TEXT)),
     ];
-    let fields = (FIELDS..).zip(schema.columns()).map(|(slot, (name, kind))| (slot, &**name, Json(*kind)));
-    fields
+    let found = schema.columns().iter().filter(|_| declared.is_empty()).map(|(name, kind)| (&**name, Json(*kind)));
+    let fields = declared.iter().map(|(name, kind)| (&**name, ColumnType::Declared(*kind))).chain(found);
+    (FIELDS..)
+        .zip(fields)
+        .map(|(slot, (name, kind))| (slot, name, kind))
         .filter(|_| !is_raw)
         .chain(own.into_iter().filter_map(|(is_used, column)| is_used.then_some(column)))
         .collect()
@@ -212,20 +238,28 @@ fn columns_of(layout: Layout, schema: &Schema) -> Vec<(usize, &str, ColumnType)>
 
 fn parquet_type(name: &str, column: ColumnType) -> Result<Arc<Type>> {
     let of = |physical, logical| Type::primitive_type_builder(name, physical).with_logical_type(logical);
+    let decimal = |precision: u8, scale: u8| {
+        let decimal = of(Physical::FIXED_LEN_BYTE_ARRAY, Some(LogicalType::decimal(scale.into(), precision.into())));
+        decimal.with_length(16).with_precision(precision.into()).with_scale(scale.into())
+    };
+    use ColumnType::{Binary, Int32, Int64, Json, Timestamp};
     let builder = match column {
-        ColumnType::Json(Kind::Null) => of(Physical::INT32, Some(LogicalType::Unknown)),
-        ColumnType::Json(Kind::Boolean) => of(Physical::BOOLEAN, None),
-        ColumnType::Json(Kind::Integer | Kind::Long) | ColumnType::Int64 => of(Physical::INT64, None),
-        ColumnType::Json(Kind::Decimal) => {
-            let digits = DECIMAL_DIGITS.into();
-            let decimal = of(Physical::FIXED_LEN_BYTE_ARRAY, Some(LogicalType::decimal(0, digits)));
-            decimal.with_length(16).with_precision(digits).with_scale(0)
+        Json(Kind::Null) => of(Physical::INT32, Some(LogicalType::Unknown)),
+        Json(Kind::Boolean) | ColumnType::Declared(Declared::Boolean) => of(Physical::BOOLEAN, None),
+        Json(Kind::Integer | Kind::Long) | Int64 | ColumnType::Declared(Declared::Int64) => of(Physical::INT64, None),
+        Json(Kind::Decimal) => decimal(DECIMAL_DIGITS, 0),
+        ColumnType::Declared(Declared::Decimal { precision, scale }) => decimal(precision, scale),
+        Json(Kind::Double) | ColumnType::Declared(Declared::Double) => of(Physical::DOUBLE, None),
+        Json(Kind::Text) | ColumnType::Declared(Declared::String) => {
+            of(Physical::BYTE_ARRAY, Some(LogicalType::String))
         }
-        ColumnType::Json(Kind::Double) => of(Physical::DOUBLE, None),
-        ColumnType::Json(Kind::Text) => of(Physical::BYTE_ARRAY, Some(LogicalType::String)),
-        ColumnType::Binary => of(Physical::BYTE_ARRAY, None),
-        ColumnType::Int32 => of(Physical::INT32, None),
-        ColumnType::Timestamp => of(Physical::INT64, Some(LogicalType::timestamp(true, TimeUnit::MILLIS))),
+        Binary => of(Physical::BYTE_ARRAY, None),
+        Int32 | ColumnType::Declared(Declared::Int32) => of(Physical::INT32, None),
+        ColumnType::Declared(Declared::Date) => of(Physical::INT32, Some(LogicalType::Date)),
+        Timestamp => of(Physical::INT64, Some(LogicalType::timestamp(true, TimeUnit::MILLIS))),
+        ColumnType::Declared(Declared::Timestamp) => {
+            of(Physical::INT64, Some(LogicalType::timestamp(true, TimeUnit::MICROS)))
+        }
     };
     builder.with_repetition(Repetition::OPTIONAL).build().map(Arc::new)
 }
@@ -238,7 +272,7 @@ type Cell<'a> = (usize, &'a [u8]);
 /// # Errors
 /// Those of the Parquet library, which mean a bug here.
 pub(super) fn encode(
-    layout: Layout,
+    layout: (Layout, Columns<'_>),
     schema: &Schema,
     (topic, partition): (&str, PartitionId),
     mut rows: &[u8],
@@ -252,8 +286,9 @@ pub(super) fn encode(
         .set_column_encoding("_hw_offset".into(), Encoding::DELTA_BINARY_PACKED);
     let mut file = SerializedFileWriter::new(Vec::new(), root.into(), properties.build().into())?;
     let partition = partition.to_le_bytes();
+    let mut marks = Marks { columns: vec![Default::default(); FIELDS + columns.len()], ..Marks::default() };
     while !rows.is_empty() {
-        let (count, mut cells) = take_row_group(&mut rows, FIELDS + schema.columns().len());
+        let (count, mut cells) = take_row_group(&mut rows, &mut marks);
         cells[TOPIC] = (0..count).map(|row| (row, topic.as_bytes())).collect();
         cells[PARTITION] = (0..count).map(|row| (row, &partition[..])).collect();
         let mut group = file.next_row_group()?;
@@ -263,22 +298,51 @@ pub(super) fn encode(
         }
         group.close()?;
     }
+    let hints = columns.iter().filter(|(slot, ..)| *slot >= FIELDS).map(|(slot, name, _)| {
+        let (values, strings, nulls) = std::mem::take(&mut marks.columns[*slot]);
+        let nulls = nulls.finish(marks.rows - marks.tombstones - values);
+        (name.to_string(), ColumnHints { strings: strings.finish(values), nulls })
+    });
+    let hints =
+        serde_json::to_string(&Hints::from_iter(hints)).map_err(|error| ParquetError::External(error.into()))?;
+    file.append_key_value_metadata(KeyValue::new(METADATA_KEY.into(), hints));
     file.into_inner()
 }
 
+/// What the rows of a file have shown so far for its hints.
+#[derive(Default)]
+struct Marks {
+    rows: usize,
+    tombstones: usize,
+    /// The number of values in each slot, those that were strings, and the fields that were `null`.
+    columns: Vec<(usize, RowsBuilder, RowsBuilder)>,
+}
+
 /// Removes the rows of one row group from `rows`. Returns their number, and the cells of each slot.
-fn take_row_group<'a>(rows: &mut &'a [u8], slots: usize) -> (usize, Vec<Vec<Cell<'a>>>) {
-    let (before, mut count, mut cells) = (rows.len(), 0, vec![Vec::new(); slots]);
+fn take_row_group<'a>(rows: &mut &'a [u8], marks: &mut Marks) -> (usize, Vec<Vec<Cell<'a>>>) {
+    let (before, mut count, mut cells) = (rows.len(), 0, vec![Vec::new(); marks.columns.len()]);
     while let Some((&[s0, s1, length @ ..], rest)) = rows.split_first_chunk::<CELL_HEADER>() {
-        let slot = usize::from(u16::from_le_bytes([s0, s1]));
+        let marked = usize::from(u16::from_le_bytes([s0, s1]));
+        let slot = marked & !(WAS_STRING | WAS_NULL);
         if slot == OFFSET && before - rows.len() >= ROW_GROUP_BYTES {
             break;
         }
         count += usize::from(slot == OFFSET);
         let (bytes, rest) = rest.split_at(u32::from_le_bytes(length) as usize);
-        cells[slot].push((count - 1, bytes));
+        let (row, (values, strings, nulls)) = (marks.rows + count - 1, &mut marks.columns[slot]);
+        if marked & WAS_NULL == 0 {
+            cells[slot].push((count - 1, bytes));
+            *values += 1;
+        } else {
+            nulls.add(row);
+        }
+        if marked & WAS_STRING != 0 {
+            strings.add(row);
+        }
+        marks.tombstones += usize::from(slot == TOMBSTONE && bytes == b"true");
         *rows = rest;
     }
+    marks.rows += count;
     (count, cells)
 }
 
@@ -302,13 +366,16 @@ fn write_column(writer: SerializedColumnWriter<'_>, column: ColumnType, rows: us
 
     let to = (writer, rows, cells);
     match column {
-        ColumnType::Json(Kind::Boolean) => write::<BoolType>(to, parse),
-        ColumnType::Json(Kind::Integer | Kind::Long) => write::<Int64Type>(to, parse),
-        ColumnType::Json(Kind::Decimal) => {
+        ColumnType::Json(Kind::Boolean) | ColumnType::Declared(Declared::Boolean) => write::<BoolType>(to, parse),
+        ColumnType::Declared(Declared::Int32 | Declared::Date) => write::<Int32Type>(to, parse),
+        ColumnType::Json(Kind::Integer | Kind::Long) | ColumnType::Declared(Declared::Int64 | Declared::Timestamp) => {
+            write::<Int64Type>(to, parse)
+        }
+        ColumnType::Json(Kind::Decimal) | ColumnType::Declared(Declared::Decimal { .. }) => {
             write::<FixedLenByteArrayType>(to, |cell| Some(parse::<i128>(cell)?.to_be_bytes().to_vec().into()))
         }
-        ColumnType::Json(Kind::Double) => write::<DoubleType>(to, parse),
-        ColumnType::Json(Kind::Text) | ColumnType::Binary => {
+        ColumnType::Json(Kind::Double) | ColumnType::Declared(Declared::Double) => write::<DoubleType>(to, parse),
+        ColumnType::Json(Kind::Text) | ColumnType::Declared(Declared::String) | ColumnType::Binary => {
             // The values share one allocation.
             let mut all = Vec::with_capacity(cells.iter().map(|(_, cell)| cell.len()).sum());
             cells.iter().for_each(|(_, cell)| all.extend_from_slice(cell));

@@ -1,16 +1,22 @@
 //! An S3 bucket as the file sink's target. Each file is one `PUT`, which S3 applies whole or not at all.
+//!
+//! The `PUT` has a checksum, and the condition that no object has its name. If one has, its metadata shows whether it is
+//! from an earlier attempt at the same file.
 
 use std::fmt;
 use std::time::Duration;
 
+use base64::Engine;
+use base64::engine::general_purpose::STANDARD;
+use md5::{Digest, Md5};
 use rusty_s3::{Bucket, Credentials, S3Action, UrlStyle};
 use ureq::http::{Method, Request, Response};
 
 use crate::connect::context::Context;
 use crate::connect::error::ConnectorError;
-use crate::connect::files::state::PlannedFile;
-use crate::connect::files::target::Target;
-use crate::connect::http::client::HttpClient;
+use crate::connect::files::state::Part;
+use crate::connect::files::target::{Publication, Target};
+use crate::connect::http::client::{HttpClient, Patience};
 use crate::connect::secret::Secret;
 use crate::outbound::config::TlsConfig;
 
@@ -22,11 +28,14 @@ const LOOKUP_TIMEOUT: Duration = Duration::from_secs(30);
 const PREFIX_BYTES_MAX: usize = 512;
 /// The object that is read to test the keys and the bucket. It does not have to exist.
 const PROBE: &str = ".headwater-check";
+/// The header with an object's metadata: the ID of its plan and the MD5 of its content, with a space between them.
+const TAG_HEADER: &str = "x-amz-meta-headwater";
 
 /// A bucket of Amazon S3 or a compatible server, for [`FileSink::s3`](crate::connect::files::FileSink::s3).
 ///
 /// The sink uses only the keys that it is given, and reads them again for each request. It needs `s3:PutObject`. With
-/// `s3:GetObject` too, it does not repeat an upload that succeeded just before a crash. A check cannot test the right
+/// `s3:GetObject` too, it does not repeat an upload that succeeded just before a crash, and can tell an object of its own
+/// from one that a broker wrote before it was restored. A check cannot test the right
 /// to write, because it writes nothing.
 ///
 /// ```
@@ -104,7 +113,8 @@ impl S3Bucket {
         self
     }
 
-    /// Sets how long one upload may take. Default: 5 minutes. It must not be zero.
+    /// Sets how long one upload may take. Default: 5 minutes. It must not be zero. After a timeout, the limit
+    /// doubles for the next attempt, up to three times.
     #[must_use]
     pub fn timeout(mut self, timeout: Duration) -> Self {
         self.timeout = timeout;
@@ -180,17 +190,25 @@ pub(super) struct S3Client {
 
 impl S3Client {
     /// Checks the settings, the keys and that the bucket exists.
-    pub(super) fn connect(settings: &S3Bucket, context: Option<&Context>) -> Result<Self, ConnectorError> {
+    pub(super) fn connect(
+        settings: &S3Bucket,
+        patience: &Patience,
+        context: Option<&Context>,
+    ) -> Result<Self, ConnectorError> {
         let bucket = settings.parse()?;
         let tls = (bucket.base_url().scheme() == "https").then(|| settings.tls.clone().unwrap_or_default());
         let this = Self {
-            uploads: HttpClient::new(tls.as_ref(), settings.timeout, context)?,
-            lookups: HttpClient::new(tls.as_ref(), settings.timeout.min(LOOKUP_TIMEOUT), context)?,
+            uploads: HttpClient::new(tls.as_ref(), (settings.timeout, patience.clone()), context)?,
+            lookups: HttpClient::new(
+                tls.as_ref(),
+                (settings.timeout.min(LOOKUP_TIMEOUT), Patience::default()),
+                context,
+            )?,
             settings: settings.clone(),
             bucket,
         };
         // The answer to a `HEAD` has no body, so it would not name the error.
-        let response = this.send(Method::GET, PROBE, &[])?;
+        let response = this.send(Method::GET, PROBE, &[], &[])?;
         // A web console answers any path with its page, and might answer an upload with 200 too.
         let is_page =
             response.headers().get("content-type").is_some_and(|kind| kind.as_bytes().starts_with(b"text/html"));
@@ -208,18 +226,29 @@ impl S3Client {
     }
 
     /// Sends a signed request for the object `name` below the prefix.
-    fn send(&self, method: Method, name: &str, body: &[u8]) -> Result<Response<Vec<u8>>, ConnectorError> {
+    fn send(
+        &self,
+        method: Method,
+        name: &str,
+        headers: &[(&str, &str)],
+        body: &[u8],
+    ) -> Result<Response<Vec<u8>>, ConnectorError> {
         let (credentials, bucket) = (self.settings.credentials()?, &self.bucket);
         let object = format!("{}/{name}", self.settings.prefix.trim_matches('/'));
         let (keys, object) = (Some(&credentials), object.trim_start_matches('/'));
         let (client, url) = match method {
-            Method::PUT => (&self.uploads, bucket.put_object(keys, object).sign(SIGNATURE_LIFETIME)),
+            Method::PUT => {
+                let mut put = bucket.put_object(keys, object);
+                headers.iter().for_each(|(name, value)| put.headers_mut().insert(*name, *value));
+                (&self.uploads, put.sign(SIGNATURE_LIFETIME))
+            }
             Method::HEAD => (&self.lookups, bucket.head_object(keys, object).sign(SIGNATURE_LIFETIME)),
             _ => (&self.lookups, bucket.get_object(keys, object).sign(SIGNATURE_LIFETIME)),
         };
         let failed = |reason: &dyn fmt::Display| format!("the request to {} failed: {reason}", bucket.base_url());
-        let request = Request::builder().method(method).uri(url.as_str()).body(body);
-        client.send(request.map_err(|error| ConnectorError::fatal(failed(&error)))?).map_err(|error| match error {
+        let request = Request::builder().method(method).uri(url.as_str());
+        let request = headers.iter().fold(request, |request, (name, value)| request.header(*name, *value)).body(body);
+        client.send(request.map_err(|error| ConnectorError::fatal(failed(&error)))?, 0).map_err(|error| match error {
             ConnectorError::Retry { reason, .. } => ConnectorError::retry(failed(&reason)),
             error => ConnectorError::fatal(failed(&error)),
         })
@@ -238,7 +267,7 @@ impl S3Client {
             (_, "ExpiredToken" | "TokenRefreshRequired") => (false, "renew the keys and the session token"),
             (_, code) if code == "RequestTimeTooSkewed" || is_untimely => (false, "correct this machine's clock"),
             (_, "XMinioAdminBucketQuotaExceeded" | "QuotaExceeded") | (507, _) => (false, "make room in the bucket"),
-            (_, "RequestTimeout" | "IncompleteBody") | (408 | 409 | 429 | 500 | 502.., _) => {
+            (_, "RequestTimeout" | "IncompleteBody" | "BadDigest") | (408 | 409 | 429 | 500 | 502.., _) => {
                 (false, "the sink retries")
             }
             (_, "NoSuchBucket") => (true, "create the bucket, or correct its name"),
@@ -246,7 +275,7 @@ impl S3Client {
             (_, "SignatureDoesNotMatch") => (true, "correct the secret key"),
             (_, "InvalidToken" | "InvalidTokenId") => (true, "correct the session token"),
             (_, "AccessDenied") => (true, "allow s3:PutObject for these keys"),
-            (413, _) | (_, "EntityTooLarge") => (true, "lower max_file_bytes"),
+            (413, _) | (_, "EntityTooLarge") => (true, "raise the server's limit, or lower max_file_bytes"),
             _ => (true, set_region.as_deref().unwrap_or("check the endpoint, the region, the bucket and the keys")),
         };
         let code = code.map(|code| format!(" ({code})")).unwrap_or_default();
@@ -255,19 +284,56 @@ impl S3Client {
     }
 }
 
-impl Target for S3Client {
-    fn publish(&self, topic: &str, file: &PlannedFile, content: &[u8]) -> Result<(), ConnectorError> {
-        let response = self.send(Method::PUT, &format!("{topic}/{}", file.name), content)?;
-        if response.status().is_success() { Ok(()) } else { Err(self.refused(&response)) }
-    }
-
-    fn recover(&self, topic: &str, file: &PlannedFile) -> Result<bool, ConnectorError> {
-        let response = self.send(Method::HEAD, &format!("{topic}/{}", file.name), &[])?;
+impl S3Client {
+    /// Returns the headers of a file's object, or `None` if there is none or the keys may not read it.
+    fn look_up(&self, file: &Part<'_>) -> Result<Option<Response<Vec<u8>>>, ConnectorError> {
+        let response = self.send(Method::HEAD, &format!("{}/{}", file.directory, file.plan.name), &[], &[])?;
         match response.status().as_u16() {
-            200 => Ok(true),
-            403 | 404 => Ok(false),
+            200 => Ok(Some(response)),
+            403 | 404 => Ok(None),
             _ => Err(self.refused(&response)),
         }
+    }
+}
+
+/// Returns the ID and the checksum in an object's metadata.
+fn tag(object: &Response<Vec<u8>>) -> Option<(u64, &str)> {
+    let (id, checksum) = object.headers().get(TAG_HEADER)?.to_str().ok()?.split_once(' ')?;
+    Some((id.parse().ok()?, checksum))
+}
+
+impl Target for S3Client {
+    fn publish(&self, file: &Part<'_>, content: &[u8], is_repeat: bool) -> Result<Publication, ConnectorError> {
+        let (name, checksum) =
+            (format!("{}/{}", file.directory, file.plan.name), STANDARD.encode(Md5::digest(content)));
+        let own_tag = format!("{} {checksum}", file.plan.id.unwrap_or_default());
+        let headers = [("content-md5", &*checksum), (TAG_HEADER, &own_tag), ("if-none-match", "*")];
+        let mut response = self.send(Method::PUT, &name, &headers, content)?;
+        // Some servers have no conditional writes.
+        let is_unconditional = response.status() == 501 || element(&response, "Code") == Some("NotImplemented");
+        if response.status() == 412 || is_unconditional {
+            let is_own = |object: &Response<Vec<u8>>| match tag(object) {
+                Some((id, other)) => Some(id) == file.plan.id || other == checksum,
+                None => is_repeat && object.headers().get("content-length") == Some(&content.len().into()),
+            };
+            match self.look_up(file)?.as_ref().map(is_own) {
+                None if is_unconditional => response = self.send(Method::PUT, &name, &headers[..2], content)?,
+                is_own if is_own.unwrap_or(is_repeat) => return Ok(Publication::Done),
+                _ => return Ok(Publication::NameTaken),
+            }
+        }
+        match response.status().as_u16() {
+            200..300 => Ok(Publication::Done),
+            status if status == 413 || element(&response, "Code") == Some("EntityTooLarge") => {
+                Ok(Publication::TooLarge(self.refused(&response).to_string()))
+            }
+            _ => Err(self.refused(&response)),
+        }
+    }
+
+    fn recover(&self, file: &Part<'_>) -> Result<Publication, ConnectorError> {
+        let is_own = |object| tag(&object).map(|(id, _)| id) == file.plan.id;
+        Ok(if self.look_up(file)?.is_some_and(is_own) { Publication::Done } else { Publication::Unknown })
     }
 }
 

@@ -12,15 +12,15 @@ use serde::{Deserialize, Deserializer, Serialize};
 use serde_json::value::RawValue;
 
 /// The most fields of a topic that get a column.
-const COLUMNS_MAX: usize = 1000;
+pub(super) const COLUMNS_MAX: usize = 1000;
 /// The longest name of a field that gets a column, in bytes.
 const NAME_BYTES_MAX: usize = 255;
 /// The start of the names of the sink's own columns.
 const RESERVED_PREFIX: &str = "_hw_";
 /// The digits of a `DECIMAL` column.
 pub(super) const DECIMAL_DIGITS: u8 = 38;
-/// The most significant digits that a program needs to print a double.
-const DOUBLE_DIGITS: usize = 17;
+/// The number of significant digits up to which every decimal number survives as a double.
+const DOUBLE_DIGITS: usize = f64::DIGITS as usize;
 
 /// The type of a column, or the narrowest type that holds a value.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize)]
@@ -58,10 +58,20 @@ impl Kind {
                 Err(_) => Self::Text,
             };
         }
-        let mantissa = unsigned.split(['e', 'E']).next().unwrap_or_default();
-        let digits = mantissa.trim_matches(['0', '.']).bytes().filter(u8::is_ascii_digit).count();
-        let is_in_range = |double: f64| double.is_finite() && (double != 0.0 || digits == 0);
-        if digits <= DOUBLE_DIGITS && json.parse().is_ok_and(is_in_range) { Self::Double } else { Self::Text }
+        if Self::is_exact_double(json) { Self::Double } else { Self::Text }
+    }
+
+    /// Returns whether a reader gets the same number back from the nearest double, by printing that in its shortest form.
+    pub(super) fn is_exact_double(number: &str) -> bool {
+        fn digits(number: &str) -> impl Iterator<Item = u8> {
+            let mantissa = number.split(['e', 'E']).next().unwrap_or_default();
+            mantissa.trim_matches(['-', '0', '.']).bytes().filter(|byte| *byte != b'.')
+        }
+        number.parse::<f64>().is_ok_and(|double| match digits(number).count() {
+            0 => true,
+            1..=DOUBLE_DIGITS if double.is_normal() => true,
+            _ => double.is_finite() && digits(&format!("{double:e}")).eq(digits(number)),
+        })
     }
 
     /// Returns the narrowest kind that holds the values of both.
@@ -72,6 +82,12 @@ impl Kind {
             _ => Self::Text,
         }
     }
+}
+
+/// Returns whether a column can have this name.
+pub(super) fn is_column_name(name: &str) -> bool {
+    let is_usable = (1..=NAME_BYTES_MAX).contains(&name.len()) && !name.contains(char::is_control);
+    is_usable && !name.to_lowercase().starts_with(RESERVED_PREFIX)
 }
 
 /// A field of a JSON object: its name with the quotes, and its value, both as the record has them.
@@ -141,9 +157,8 @@ impl Schema {
         if let Some(&index) = self.by_name.get(&lower) {
             return (self.columns[index].0 == name).then_some(index);
         }
-        let is_usable = (1..=NAME_BYTES_MAX).contains(&name.len()) && !name.contains(char::is_control);
         let index = self.columns.len();
-        (is_usable && !lower.starts_with(RESERVED_PREFIX) && index < COLUMNS_MAX).then(|| {
+        (is_column_name(name) && index < COLUMNS_MAX).then(|| {
             self.by_name.insert(lower, index);
             self.columns.push((name.into(), Kind::Null));
             index

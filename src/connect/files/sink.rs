@@ -8,11 +8,14 @@ use crate::common::types::TopicId;
 use crate::connect::context::Context;
 use crate::connect::error::ConnectorError;
 use crate::connect::files::directory::Directory;
-use crate::connect::files::format::FileFormat;
+use crate::connect::files::folders::DateFolders;
+use crate::connect::files::format::{Encoder, FileCompression, FileFormat};
 #[cfg(feature = "s3")]
 use crate::connect::files::s3::{S3Bucket, S3Client};
 use crate::connect::files::target::Target;
 use crate::connect::files::writer::{FILE_BYTES_DEFAULT, Options, Writer};
+#[cfg(feature = "s3")]
+use crate::connect::http::client::Patience;
 use crate::connect::position::SinkOffset;
 use crate::connect::sink::{Sink, SinkRecord, Uncommitted};
 
@@ -28,8 +31,9 @@ const REBUILD_GRACE: Duration = Duration::from_secs(60);
 /// padded with zeros, so a partition's files sort in order.
 ///
 /// `SERIES` is a time in milliseconds and a random number. A new series starts when the pipeline first sees a topic,
-/// when the topic is re-created, and when a reset moves an offset back. The sink never deletes a file or replaces one
-/// of another series. After a reset the records are thus in both series, until you delete the older one.
+/// when the topic is re-created, when a reset moves an offset back, and when a name is taken because the broker was restored
+/// from a backup. The sink never deletes or replaces a file. After a reset the records are thus in both series, until you
+/// delete the older one.
 ///
 /// The offsets are stored in the broker. If the sink cannot tell whether an upload to S3 succeeded, it uploads the same
 /// range under the same name again. A job that removes objects can therefore see a name twice. In a directory each file
@@ -57,6 +61,10 @@ pub struct FileSink {
     location: Location,
     options: Options,
     flush_interval: Duration,
+    /// Why the first invalid option was refused.
+    invalid: Option<String>,
+    /// The size of a file that the target is expected to take, which falls when it refuses one.
+    accepted_bytes: u64,
     writer: Option<Writer>,
 }
 
@@ -64,7 +72,7 @@ pub struct FileSink {
 enum Location {
     Directory(PathBuf),
     #[cfg(feature = "s3")]
-    S3(Box<S3Bucket>),
+    S3(Box<S3Bucket>, Patience),
 }
 
 impl FileSink {
@@ -76,19 +84,65 @@ impl FileSink {
     /// Returns a sink that uploads to a bucket, which must exist.
     #[cfg(feature = "s3")]
     pub fn s3(bucket: S3Bucket) -> Self {
-        Self::new(Location::S3(bucket.into()))
+        Self::new(Location::S3(bucket.into(), Patience::default()))
     }
 
     fn new(location: Location) -> Self {
-        let options =
-            Options { format: FileFormat::default(), max_file_bytes: FILE_BYTES_DEFAULT, max_buffer_bytes: None };
-        Self { location, options, flush_interval: Duration::from_secs(60), writer: None }
+        let options = Options {
+            encoder: Encoder::default(),
+            folders: DateFolders::None,
+            max_file_bytes: FILE_BYTES_DEFAULT,
+            max_buffer_bytes: None,
+        };
+        Self {
+            location,
+            options,
+            flush_interval: Duration::from_secs(60),
+            invalid: None,
+            accepted_bytes: u64::MAX,
+            writer: None,
+        }
     }
 
     /// Sets the format. Default: JSON Lines with the records' values.
     #[must_use]
     pub fn format(mut self, format: FileFormat) -> Self {
-        self.options.format = format;
+        self.options.encoder.format = format;
+        self
+    }
+
+    /// Sets the compression of JSON Lines files. Default: none.
+    #[must_use]
+    pub fn compression(mut self, compression: FileCompression) -> Self {
+        self.options.encoder.compression = compression;
+        self
+    }
+
+    /// Sorts records into folders by their timestamps. If the records of a range have several dates, each folder gets its
+    /// own in a file with the name of the whole range. Default: none.
+    #[must_use]
+    pub fn date_folders(mut self, folders: DateFolders) -> Self {
+        self.options.folders = folders;
+        self
+    }
+
+    /// Declares a column of the Parquet files. They then have only the declared columns, in this order, and all other
+    /// fields go to `_hw_extra`. A record with a value that its column cannot hold exactly is a bad record.
+    ///
+    /// | Type | Takes |
+    /// |---|---|
+    /// | `boolean` | `true` and `false` |
+    /// | `int32`, `int64`, `double`, `decimal(PRECISION,SCALE)` | A number, also in quotes |
+    /// | `date` | `"2030-01-31"` |
+    /// | `timestamp` | ISO 8601 with up to microseconds, in UTC if it has no offset; or a number of Unix milliseconds |
+    /// | `string` | Anything. What is not a string becomes JSON text |
+    #[cfg(feature = "parquet")]
+    #[must_use]
+    pub fn column(mut self, name: impl Into<String>, kind: &str) -> Self {
+        match kind.parse() {
+            Ok(kind) => self.options.encoder.columns.push((name.into(), kind)),
+            Err(problem) => _ = self.invalid.get_or_insert(problem),
+        }
         self
     }
 
@@ -100,8 +154,8 @@ impl FileSink {
         self
     }
 
-    /// Sets the size at which a file is full. A larger record gets a file of its own. For Parquet this is the size
-    /// before encoding and compression. Default: 64 MiB. Limit: 1 GiB.
+    /// Sets the size at which a file is full. A larger record gets a file of its own. This is the size before encoding
+    /// and compression. If a server refuses a file as too large, the sink halves it until it is started again. Default: 64 MiB. Limit: 1 GiB.
     #[must_use]
     pub fn max_file_bytes(mut self, bytes: u64) -> Self {
         self.options.max_file_bytes = bytes;
@@ -122,6 +176,7 @@ impl FileSink {
     /// # Errors
     /// [`ConnectorError::Fatal`] with the option that is wrong.
     pub fn validate(&self) -> Result<(), ConnectorError> {
+        self.invalid.clone().map_or_else(|| self.options.encoder.validate(), Err).map_err(ConnectorError::Fatal)?;
         let Options { max_file_bytes, max_buffer_bytes, .. } = self.options;
         if !(1..=FILE_BYTES_MAX).contains(&max_file_bytes) {
             let message = format!("max_file_bytes is {max_file_bytes}; it must be from 1 to {FILE_BYTES_MAX} (1 GiB)");
@@ -136,7 +191,7 @@ impl FileSink {
             }
             Location::Directory(_) => Ok(()),
             #[cfg(feature = "s3")]
-            Location::S3(bucket) => bucket.parse().map(drop),
+            Location::S3(bucket, _) => bucket.parse().map(drop),
         }
     }
 
@@ -151,7 +206,7 @@ impl FileSink {
                 Ok(Box::new(directory))
             }
             #[cfg(feature = "s3")]
-            Location::S3(bucket) => Ok(Box::new(S3Client::connect(bucket, context)?)),
+            Location::S3(bucket, patience) => Ok(Box::new(S3Client::connect(bucket, patience, context)?)),
         }
     }
 
@@ -167,7 +222,9 @@ impl Sink for FileSink {
 
     fn open(&mut self, context: &Context) -> Result<Option<Vec<SinkOffset>>, ConnectorError> {
         let target = self.connect(context.pipeline(), Some(context))?;
-        self.writer.insert(Writer::open(context, target, self.options)?).offsets().map(Some)
+        let options =
+            Options { max_file_bytes: self.options.max_file_bytes.min(self.accepted_bytes), ..self.options.clone() };
+        self.writer.insert(Writer::open(context, target, options)?).offsets().map(Some)
     }
 
     fn write(&mut self, records: &[SinkRecord<'_>]) -> Result<(), ConnectorError> {
@@ -183,12 +240,13 @@ impl Sink for FileSink {
         match uncommitted.age.checked_sub(self.flush_interval) {
             // A commit lets retention delete records that a file which is being built again would need after a crash.
             Some(overdue) => uncommitted.is_caught_up || overdue >= REBUILD_GRACE || !writer.is_rebuilding(),
-            None => uncommitted.is_caught_up && writer.is_empty(),
+            // Such a file has waited before.
+            None => uncommitted.is_caught_up && (writer.is_empty() || writer.is_rebuilding()),
         }
     }
 
     fn close(&mut self) {
-        self.writer = None;
+        self.accepted_bytes = self.writer.take().map_or(self.accepted_bytes, |writer| writer.max_file_bytes());
     }
 
     fn check(&mut self, pipeline: &str) -> Result<(), ConnectorError> {
@@ -199,7 +257,7 @@ impl Sink for FileSink {
         match &self.location {
             Location::Directory(path) => Directory::new(path, pipeline).map(|directory| directory.clean(None)),
             #[cfg(feature = "s3")]
-            Location::S3(_) => Ok(()),
+            Location::S3(..) => Ok(()),
         }
     }
 }

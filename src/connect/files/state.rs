@@ -35,7 +35,7 @@ pub(super) struct TopicState {
     pub(super) schema: Schema,
 }
 
-/// A file whose name and offset range are fixed.
+/// A range of offsets whose file name is fixed.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(super) struct PlannedFile {
     /// The name, without the topic's directory.
@@ -44,7 +44,31 @@ pub(super) struct PlannedFile {
     pub(super) last: Offset,
     /// The random ID of the files that were planned together.
     pub(super) batch: u64,
-    /// The file's index in that batch.
+    /// The file's index in that batch. With folders, that of its first part.
+    pub(super) index: usize,
+    /// A random number that stays the same when the file is built again. The first plans have none.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(super) id: Option<u64>,
+    /// The folders by date that get a part of the range under this name, largest part first.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub(super) folders: Vec<String>,
+}
+
+impl PlannedFile {
+    /// Returns the parts of the range, one for each folder.
+    pub(super) fn parts<'a>(&'a self, topic: &str) -> impl Iterator<Item = Part<'a>> {
+        let directories = Vec::from_iter(self.folders.iter().map(|folder| format!("{topic}/{folder}")));
+        let directories = if directories.is_empty() { vec![topic.into()] } else { directories };
+        (self.index..).zip(directories).map(|(index, directory)| Part { directory, plan: self, index })
+    }
+}
+
+/// One file in the target.
+pub(super) struct Part<'a> {
+    /// The path of its directory, below the target's root.
+    pub(super) directory: String,
+    pub(super) plan: &'a PlannedFile,
+    /// Its index in the batch.
     pub(super) index: usize,
 }
 

@@ -1,7 +1,20 @@
 //! The place where files are published.
 
 use crate::connect::error::ConnectorError;
-use crate::connect::files::state::PlannedFile;
+use crate::connect::files::state::Part;
+
+/// What has become of a file.
+#[derive(Clone, PartialEq, Eq)]
+pub(super) enum Publication {
+    Done,
+    /// It is not known to be published, and must be built again.
+    Unknown,
+    /// Another file has its name, because the broker was restored and uses offsets again.
+    NameTaken,
+    /// The target refuses its size, with this message.
+    #[cfg_attr(not(feature = "s3"), expect(dead_code, reason = "a directory takes any size"))]
+    TooLarge(String),
+}
 
 /// A directory or a bucket. Each file goes through `stage` and `publish`, and its plan is saved between the two.
 pub(super) trait Target: Send + Sync {
@@ -11,7 +24,7 @@ pub(super) trait Target: Send + Sync {
     }
 
     /// Does the part of publishing that readers cannot see.
-    fn stage(&self, _file: &PlannedFile, _content: &[u8]) -> Result<(), ConnectorError> {
+    fn stage(&self, _file: &Part<'_>, _content: &[u8]) -> Result<(), ConnectorError> {
         Ok(())
     }
 
@@ -20,11 +33,12 @@ pub(super) trait Target: Send + Sync {
         Ok(())
     }
 
-    /// Makes the whole file visible at once, durably. After an error, it may be visible or may still appear.
-    fn publish(&self, topic: &str, file: &PlannedFile, content: &[u8]) -> Result<(), ConnectorError>;
+    /// Makes the whole file visible at once, durably, and replaces none. After an error, it may be visible or may still
+    /// appear. With `is_repeat`, an earlier attempt may have published it.
+    fn publish(&self, file: &Part<'_>, content: &[u8], is_repeat: bool) -> Result<Publication, ConnectorError>;
 
-    /// Finishes an interrupted `publish` if it can. Returns whether the file is known to have been published.
-    fn recover(&self, topic: &str, file: &PlannedFile) -> Result<bool, ConnectorError>;
+    /// Finishes an interrupted `publish` if it can.
+    fn recover(&self, file: &Part<'_>) -> Result<Publication, ConnectorError>;
 
     /// Deletes what is left of a batch, or with `None` of all batches. What it cannot delete stays for the next time.
     fn clean(&self, _batch: Option<u64>) {}

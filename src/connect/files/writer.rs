@@ -7,7 +7,10 @@
 //!
 //! After a failure between steps 2 and 4, the target is asked about each planned file. One that is not known to be
 //! published is built again from the same range and gets the same name. An earlier upload that completes late then
-//! replaces it with the same records.
+//! has the same records, and only one of the two is stored.
+//!
+//! A plan is given up only if the target shows that it can never be published: because its name is taken, which starts a new
+//! series, or because it is too large, which makes the files smaller.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::hash::{BuildHasher, RandomState};
@@ -15,9 +18,10 @@ use std::hash::{BuildHasher, RandomState};
 use crate::common::types::{Offset, PartitionId, TopicId, TopicName};
 use crate::connect::context::Context;
 use crate::connect::error::ConnectorError;
-use crate::connect::files::format::FileFormat;
+use crate::connect::files::folders::DateFolders;
+use crate::connect::files::format::Encoder;
 use crate::connect::files::state::{PlannedFile, State, TopicState};
-use crate::connect::files::target::Target;
+use crate::connect::files::target::{Publication, Target};
 use crate::connect::position::SinkOffset;
 use crate::connect::sink::SinkRecord;
 use crate::platform::sync::plain::Mutex;
@@ -25,15 +29,18 @@ use crate::platform::sync::plain::Mutex;
 pub(super) const FILE_BYTES_DEFAULT: u64 = 64 << 20;
 /// The most files that are planned together. Their plans must fit in the saved state.
 const BATCH_FILES_MAX: usize = 256;
+/// The most folders by date that the records of one buffer go to.
+const FOLDERS_MAX: usize = 16;
 /// The most files that are open or being uploaded at one time.
 const PARALLEL_FILES_MAX: usize = 8;
 
 type Partition = (TopicName, PartitionId);
 
 /// The options of a file sink that do not depend on its target.
-#[derive(Clone, Copy, Debug)]
+#[derive(Clone, Debug)]
 pub(super) struct Options {
-    pub(super) format: FileFormat,
+    pub(super) encoder: Encoder,
+    pub(super) folders: DateFolders,
     pub(super) max_file_bytes: u64,
     pub(super) max_buffer_bytes: Option<u64>,
 }
@@ -48,7 +55,20 @@ impl Options {
 struct Buffer {
     first: Offset,
     last: Offset,
-    bytes: Vec<u8>,
+    /// The rows by the period of their folder.
+    parts: BTreeMap<i64, Vec<u8>>,
+    bytes: u64,
+}
+
+/// A buffer that is being published.
+struct Upload<'a> {
+    at: &'a Partition,
+    plan: PlannedFile,
+    /// The content of each of the plan's parts.
+    contents: Vec<Vec<u8>>,
+    is_repeat: bool,
+    /// The first and last offset of the buffer, and its size.
+    buffered: (Offset, Offset, u64),
 }
 
 pub(super) struct Writer {
@@ -70,10 +90,13 @@ impl Writer {
         let mut has_changed = false;
         for (name, topic) in &mut state.topics {
             for (partition, file) in topic.planned.clone() {
-                if target.recover(name, &file)? {
+                let outcomes = file.parts(name).map(|part| target.recover(&part)).collect::<Result<Vec<_>, _>>()?;
+                if outcomes.contains(&Publication::NameTaken) {
+                    context.control.warn([give_up_series(topic, name, partition, context)]);
+                } else if outcomes.iter().all(|outcome| *outcome == Publication::Done) {
                     topic.complete(partition);
-                    has_changed = true;
                 }
+                has_changed |= !topic.planned.contains_key(&partition);
             }
         }
         if has_changed {
@@ -93,6 +116,11 @@ impl Writer {
             offsets.extend(state.next.iter().map(at));
         }
         Ok(offsets)
+    }
+
+    /// Returns the size at which a file is full. It is lower than the option after the target has refused a file.
+    pub(super) fn max_file_bytes(&self) -> u64 {
+        self.options.max_file_bytes
     }
 
     pub(super) fn is_empty(&self) -> bool {
@@ -118,24 +146,31 @@ impl Writer {
     fn add(&mut self, partition: &Partition, record: &SinkRecord<'_>) -> Result<(), ConnectorError> {
         let (offset, topic) = (record.offset(), topic_of(&mut self.state, partition));
         self.row.clear();
-        if let Err(reason) = self.options.format.append(record, topic, &mut self.row) {
+        if let Err(reason) = self.options.encoder.append(record, topic, &mut self.row) {
             return self.context.reject(&record.position(), reason);
         }
-        let size = |buffer: &Buffer| (buffer.bytes.len() + self.row.len()) as u64;
+        let period = self.options.folders.period(record.timestamp());
+        let is_full = |buffer: &Buffer| {
+            buffer.bytes + self.row.len() as u64 > self.options.max_file_bytes
+                || buffer.parts.len() >= FOLDERS_MAX && !buffer.parts.contains_key(&period)
+        };
         let starts_file = match topic.planned.get(&partition.1) {
             Some(planned) => offset > planned.last,
-            None => self.buffers.get(partition).is_some_and(|buffer| size(buffer) > self.options.max_file_bytes),
+            None => self.buffers.get(partition).is_some_and(is_full),
         };
         if starts_file {
             self.publish(std::slice::from_ref(partition))?;
         }
         self.buffered += self.row.len() as u64;
-        if let Some(buffer) = self.buffers.get_mut(partition) {
-            buffer.bytes.extend_from_slice(&self.row);
-            buffer.last = offset;
-        } else {
-            self.buffers.insert(partition.clone(), Buffer { first: offset, last: offset, bytes: self.row.clone() });
-        }
+        let buffer = match self.buffers.get_mut(partition) {
+            Some(buffer) => buffer,
+            None => {
+                let empty = Buffer { first: offset, last: offset, parts: BTreeMap::new(), bytes: 0 };
+                self.buffers.entry(partition.clone()).or_insert(empty)
+            }
+        };
+        buffer.parts.entry(period).or_default().extend_from_slice(&self.row);
+        (buffer.last, buffer.bytes) = (offset, buffer.bytes + self.row.len() as u64);
         if self.buffered > self.options.buffer_limit() { self.publish_largest() } else { Ok(()) }
     }
 
@@ -145,12 +180,12 @@ impl Writer {
         let is_complete =
             |partition, buffer: &Buffer| self.planned(partition).is_none_or(|file| buffer.last == file.last);
         let mut complete: Vec<_> = self.buffers.iter().filter(|(at, buffer)| is_complete(at, buffer)).collect();
-        complete.sort_by_key(|(_, buffer)| buffer.bytes.len());
+        complete.sort_by_key(|(_, buffer)| buffer.bytes);
         let (mut left, mut chosen) = (self.buffered, Vec::new());
         while left > self.options.buffer_limit() / 2
             && let Some((partition, buffer)) = complete.pop()
         {
-            left -= buffer.bytes.len() as u64;
+            left -= buffer.bytes;
             chosen.push(partition.clone());
         }
         self.publish(&chosen)
@@ -186,11 +221,8 @@ impl Writer {
         if topic.id == topic_id.0 && topic.next.get(partition).is_none_or(|next| next <= offset) {
             return;
         }
-        // The time makes the series sort in order. The random part separates brokers and pipelines.
-        let previous = topic.series.split('-').next().and_then(|time| time.parse::<i64>().ok());
-        let time = self.context.now().0.max(previous.map_or(0, |time| time.saturating_add(1)));
         let old = std::mem::take(topic);
-        (topic.id, topic.series) = (topic_id.0, format!("{time:013}-{:08x}", random() as u32));
+        (topic.id, topic.series) = (topic_id.0, next_series(&old.series, &self.context));
         if old.id == topic.id {
             (topic.next, topic.planned) = (old.next, old.planned);
             topic.next.insert(*partition, *offset);
@@ -202,65 +234,131 @@ impl Writer {
         self.state.topics.get(topic.as_str())?.planned.get(partition)
     }
 
-    /// Publishes the buffer of each of these partitions as one file.
+    /// Publishes the buffer of each of these partitions.
     fn publish(&mut self, partitions: &[Partition]) -> Result<(), ConnectorError> {
-        for partitions in partitions.chunks(BATCH_FILES_MAX) {
-            let (batch, mut files) = (random(), Vec::new());
+        let folders = if self.options.folders == DateFolders::None { 1 } else { FOLDERS_MAX };
+        for partitions in partitions.chunks(BATCH_FILES_MAX / folders) {
+            let (batch, mut uploads) = (random(), Vec::new());
             for partition in partitions {
-                files.extend(
-                    self.plan(partition, batch, files.len())?.map(|(file, content)| (partition, file, content)),
-                );
+                let index = uploads.iter().map(|upload: &Upload<'_>| upload.contents.len()).sum();
+                uploads.extend(self.plan(partition, batch, index)?);
             }
-            if files.is_empty() {
+            if uploads.is_empty() {
                 continue;
             }
             let target = &*self.target;
             target.begin(batch)?;
-            let (_, staged) = in_parallel(&files, |(_, file, content)| target.stage(file, content));
+            let (_, staged) = in_parallel(&uploads, |Upload { at, plan, contents, .. }| {
+                plan.parts(at.0.as_str()).zip(contents).try_for_each(|(part, content)| target.stage(&part, content))
+            });
             // A full disk gets its space back at once.
             staged.and_then(|()| target.seal()).inspect_err(|_| target.clean(None))?;
             self.state.save(&self.context)?;
-            let (published, result) =
-                in_parallel(&files, |(at, file, content)| target.publish(at.0.as_str(), file, content));
-            if !published.is_empty() {
-                published.iter().for_each(|(at, ..)| topic_of(&mut self.state, at).complete(at.1));
+            let (outcomes, mut result) = in_parallel(&uploads, |Upload { at, plan, contents, is_repeat, .. }| {
+                let mut outcomes =
+                    plan.parts(at.0.as_str()).zip(contents).map(|(part, it)| target.publish(&part, it, *is_repeat));
+                outcomes.find(|outcome| !matches!(outcome, Ok(Publication::Done))).unwrap_or(Ok(Publication::Done))
+            });
+            if !outcomes.is_empty() {
+                for (upload, outcome) in outcomes {
+                    result = result.and(self.settle(upload, outcome));
+                }
                 self.state.save(&self.context)?;
             }
             result?;
-            target.clean(Some(batch));
+            self.target.clean(Some(batch));
+        }
+        Ok(())
+    }
+
+    /// Updates the state after an upload. An error makes the runtime repeat its records.
+    fn settle(&mut self, upload: &Upload<'_>, outcome: Publication) -> Result<(), ConnectorError> {
+        let (Upload { at: at @ (name, partition), buffered: (first, last, bytes), .. }, context) =
+            (upload, &self.context);
+        let topic = topic_of(&mut self.state, at);
+        match outcome {
+            Publication::Done => topic.complete(*partition),
+            Publication::Unknown => {}
+            Publication::NameTaken => {
+                return Err(ConnectorError::retry(give_up_series(topic, name.as_str(), *partition, context)));
+            }
+            Publication::TooLarge(reason) if first == last => {
+                let plan = topic.planned.remove(partition);
+                let position = SinkOffset {
+                    topic: name.clone(),
+                    topic_id: TopicId(topic.id),
+                    partition: *partition,
+                    offset: *first,
+                };
+                context.reject(&position, reason)?;
+                topic.next.extend(plan.map(|plan| (*partition, plan.last + 1)));
+            }
+            Publication::TooLarge(reason) => {
+                topic.planned.remove(partition);
+                let limit = self.options.max_file_bytes.min(bytes / 2).max(1);
+                self.options.max_file_bytes = limit;
+                return Err(ConnectorError::retry(format!("{reason}; the sink continues with files of {limit} bytes")));
+            }
         }
         Ok(())
     }
 
     /// Turns a partition's buffer, if it has one, into a planned file and its content.
-    fn plan(
-        &mut self,
-        at: &Partition,
-        batch: u64,
-        index: usize,
-    ) -> Result<Option<(PlannedFile, Vec<u8>)>, ConnectorError> {
-        let (topic, partition, format) = (topic_of(&mut self.state, at), at.1, self.options.format);
-        let Some(Buffer { first, last, bytes }) = self.buffers.remove(at) else {
+    fn plan<'a>(&mut self, at: &'a Partition, batch: u64, index: usize) -> Result<Option<Upload<'a>>, ConnectorError> {
+        let (topic, partition, Options { encoder, folders, .. }) = (topic_of(&mut self.state, at), at.1, &self.options);
+        let Some(Buffer { first, last, parts, bytes }) = self.buffers.remove(at) else {
             // A reset has skipped the records of a planned file, or compaction has removed them.
             topic.complete(partition);
             return Ok(None);
         };
-        self.buffered -= bytes.len() as u64;
-        let (name, last) = match topic.planned.remove(&partition) {
-            Some(planned) if planned.name.ends_with(format.extension()) => (planned.name, planned.last),
+        self.buffered -= bytes;
+        let encode =
+            |(period, rows)| Ok((folders.path(period), encoder.encode((at.0.as_str(), partition), topic, rows)?));
+        let mut parts = parts.into_iter().map(encode).collect::<Result<Vec<_>, ConnectorError>>()?;
+        // If the target refuses a part for its size, none is published yet.
+        parts.sort_by_key(|(_, content)| std::cmp::Reverse(content.len()));
+        let (folders, contents): (Vec<_>, _) = parts.into_iter().unzip();
+        let (folders, earlier) = (Vec::from_iter(folders.into_iter().flatten()), topic.planned.get(&partition));
+        let depth = |folders: &[String]| folders.first().map(|folder| folder.matches('/').count());
+        let (name, planned_last, id) = match earlier {
+            Some(it) if it.name.ends_with(encoder.extension()) && depth(&it.folders) == depth(&folders) => {
+                (it.name.clone(), it.last, it.id)
+            }
             Some(PlannedFile { name, .. }) => {
                 return Err(ConnectorError::fatal(format!(
-                    "the format has changed while {}/{name} is unfinished; run the pipeline once with the earlier format",
+                    "the format has changed while {}/{name} is unfinished; run the pipeline once with the earlier format, \
+                     compression and folders",
                     at.0
                 )));
             }
-            None => (format!("{}-{partition:05}-{first:020}-{last:020}{}", topic.series, format.extension()), last),
+            None => {
+                (format!("{}-{partition:05}-{first:020}-{last:020}{}", topic.series, encoder.extension()), last, None)
+            }
         };
-        let file = PlannedFile { name, last, batch, index };
+        let plan = PlannedFile { name, last: planned_last, batch, index, id: id.or_else(|| Some(random())), folders };
         topic.next.insert(partition, first);
-        topic.planned.insert(partition, file.clone());
-        Ok(Some((file, format.encode((at.0.as_str(), partition), topic, bytes)?)))
+        let is_repeat = topic.planned.insert(partition, plan.clone()).is_some();
+        Ok(Some(Upload { at, plan, contents, is_repeat, buffered: (first, last, bytes) }))
     }
+}
+
+/// Returns the name of the series after `previous`. The time makes the series sort in order. The random part separates
+/// brokers and pipelines.
+fn next_series(previous: &str, context: &Context) -> String {
+    let previous = previous.split('-').next().and_then(|time| time.parse::<i64>().ok());
+    let time = context.now().0.max(previous.map_or(0, |time| time.saturating_add(1)));
+    format!("{time:013}-{:08x}", random() as u32)
+}
+
+/// Drops a plan whose name is taken, and starts a new series. Returns the message for the operator.
+fn give_up_series(topic: &mut TopicState, name: &str, partition: PartitionId, context: &Context) -> String {
+    let file = topic.planned.remove(&partition).map(|file| file.name).unwrap_or_default();
+    topic.series = next_series(&topic.series, context);
+    format!(
+        "{name} has a file {file} with other records, perhaps because the broker was restored from a backup; the sink keeps \
+         it, and continues with the series {}",
+        topic.series
+    )
 }
 
 /// Returns the state of a topic that [`Writer::seek`] has seen.
@@ -272,11 +370,12 @@ fn random() -> u64 {
     RandomState::new().hash_one(())
 }
 
-/// Runs `task` for the items on several threads, until one fails. Returns the items that succeeded, and the first error.
-fn in_parallel<T: Sync>(
+/// Runs `task` for the items on several threads, until one fails. Returns the items that succeeded with their results, and
+/// the first error.
+fn in_parallel<T: Sync, R: Send>(
     items: &[T],
-    task: impl Fn(&T) -> Result<(), ConnectorError> + Sync,
-) -> (Vec<&T>, Result<(), ConnectorError>) {
+    task: impl Fn(&T) -> Result<R, ConnectorError> + Sync,
+) -> (Vec<(&T, R)>, Result<(), ConnectorError>) {
     let (waiting, outcome) = (Mutex::new(items.iter()), Mutex::new((Vec::new(), Ok(()))));
     let next = || waiting.lock().next().filter(|_| outcome.lock().1.is_ok());
     let work = || {
@@ -284,8 +383,8 @@ fn in_parallel<T: Sync>(
             let result = task(item);
             let (done, first_error) = &mut *outcome.lock();
             match result {
-                Ok(()) => done.push(item),
-                Err(_) if first_error.is_ok() => *first_error = result,
+                Ok(result) => done.push((item, result)),
+                Err(error) if first_error.is_ok() => *first_error = Err(error),
                 Err(_) => {}
             }
         }

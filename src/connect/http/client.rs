@@ -4,6 +4,7 @@
 //! server that refuses a request before it has read the body.
 
 use std::io::{self, ErrorKind, Read, Write};
+use std::sync::Arc;
 use std::time::Duration;
 
 use ureq::http::{Request, Response};
@@ -16,22 +17,34 @@ use crate::connect::dial::{self, TlsClient};
 use crate::connect::error::ConnectorError;
 use crate::outbound::config::{TlsConfig, Verify};
 use crate::outbound::connection::{Connection as Socket, Stream};
-use crate::platform::time::Deadline;
+use crate::platform::sync::plain::Mutex;
+use crate::platform::time::{Deadline, Stopwatch};
 
 /// The longest wait for a TCP connection, and for each step of the TLS handshake.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
-/// How much of a response's body is read.
+/// How much of a response's body is read by default.
 const RESPONSE_BYTES_MAX: u64 = 1 << 20;
+/// How often a timeout is doubled at most.
+const DOUBLINGS_MAX: u32 = 3;
+
+/// The number of times that a sink's timeout is doubled. A request that is too slow for the timeout would otherwise be
+/// repeated for ever, and a repeat must not be smaller. The sink keeps this from one client to the next.
+#[derive(Clone, Debug, Default)]
+pub(in crate::connect) struct Patience(Arc<Mutex<u32>>);
 
 /// A client that keeps its connections open. It follows no redirects and uses no proxy.
 #[derive(Clone, Debug)]
-pub(in crate::connect) struct HttpClient(Agent);
+pub(in crate::connect) struct HttpClient {
+    agent: Agent,
+    timeout: Duration,
+    patience: Patience,
+}
 
 impl HttpClient {
-    /// Creates a client whose requests take at most `timeout`. It needs `tls` for HTTPS.
+    /// Creates a client whose requests take at most `timeout`, or longer after one has timed out. It needs `tls` for HTTPS.
     pub(in crate::connect) fn new(
         tls: Option<&TlsConfig>,
-        timeout: Duration,
+        (timeout, patience): (Duration, Patience),
         context: Option<&Context>,
     ) -> Result<Self, ConnectorError> {
         let config = Agent::config_builder()
@@ -39,18 +52,38 @@ impl HttpClient {
             .max_redirects(0)
             .proxy(None)
             .user_agent(concat!("headwater/", env!("CARGO_PKG_VERSION")))
-            // `ureq` adds the timeout to an `Instant`, which must not overflow.
-            .timeout_global(Some(timeout.min(Duration::from_secs(u32::MAX.into()))))
             .build();
         let tls = tls.map(|tls| dial::tls_client(tls, Verify::Full)).transpose()?;
-        Ok(Self(Agent::with_parts(config, Dialer { tls, context: context.cloned() }, DefaultResolver::default())))
+        let agent = Agent::with_parts(config, Dialer { tls, context: context.cloned() }, DefaultResolver::default());
+        // `ureq` adds the timeout to an `Instant`, which must not overflow.
+        Ok(Self { agent, timeout: timeout.min(Duration::from_secs(u32::MAX.into())), patience })
     }
 
-    /// Sends a request, and returns the response whatever its status.
-    pub(in crate::connect) fn send(&self, request: Request<&[u8]>) -> Result<Response<Vec<u8>>, ConnectorError> {
-        let (head, body) = self.0.run(request).map_err(transport_error)?.into_parts();
+    /// Sends a request, and returns the response whatever its status. `more_bytes` raises the limit of its body.
+    pub(in crate::connect) fn send(
+        &self,
+        request: Request<&[u8]>,
+        more_bytes: u64,
+    ) -> Result<Response<Vec<u8>>, ConnectorError> {
+        let (doublings, timer) = (*self.patience.0.lock(), Stopwatch::start());
+        let timeout = self.timeout * (1 << doublings);
+        let response =
+            self.exchange(self.agent.configure_request(request).timeout_global(Some(timeout)).build(), more_bytes);
+        let elapsed = Duration::from_nanos(timer.elapsed_ns());
+        match &response {
+            Err(_) if elapsed >= timeout - timeout / 16 => *self.patience.0.lock() = DOUBLINGS_MAX.min(doublings + 1),
+            Ok(response) if response.status().is_success() && elapsed < timeout / 4 => {
+                *self.patience.0.lock() = doublings.saturating_sub(1)
+            }
+            _ => {}
+        }
+        response
+    }
+
+    fn exchange(&self, request: Request<&[u8]>, more_bytes: u64) -> Result<Response<Vec<u8>>, ConnectorError> {
+        let (head, body) = self.agent.run(request).map_err(transport_error)?.into_parts();
         let mut bytes = Vec::new();
-        match body.into_reader().take(RESPONSE_BYTES_MAX).read_to_end(&mut bytes) {
+        match body.into_reader().take(RESPONSE_BYTES_MAX + more_bytes).read_to_end(&mut bytes) {
             // A server that refuses a request may reset the connection before its explanation has arrived.
             Err(error) if head.status.is_success() => Err(transport_error(error.into())),
             _ => Ok(Response::from_parts(head, bytes)),

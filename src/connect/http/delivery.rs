@@ -1,15 +1,19 @@
 //! Makes requests of records, and acts on the responses.
 
+use std::collections::BTreeSet;
+use std::io::Write;
 use std::ops::Range;
 use std::time::{Duration, SystemTime};
 
-use ureq::http::header::{DATE, RETRY_AFTER};
-use ureq::http::{HeaderMap, Request, Response, StatusCode};
+use flate2::write::GzEncoder;
+use ureq::http::header::{CONTENT_ENCODING, DATE, RETRY_AFTER};
+use ureq::http::{HeaderMap, HeaderValue, Request, Response, StatusCode};
 
 use crate::common::types::Offset;
 use crate::connect::context::Context;
 use crate::connect::error::ConnectorError;
-use crate::connect::http::client::HttpClient;
+use crate::connect::http::bulk::{self, Verdict};
+use crate::connect::http::client::{HttpClient, Patience};
 use crate::connect::http::endpoint::Endpoint;
 use crate::connect::http::options::{HttpBody, Options};
 use crate::connect::http::progress::Progress;
@@ -41,10 +45,10 @@ pub(super) struct Delivery {
 }
 
 impl Delivery {
-    pub(super) fn open(options: &Options, context: &Context) -> Result<Self, ConnectorError> {
+    pub(super) fn open(options: &Options, patience: &Patience, context: &Context) -> Result<Self, ConnectorError> {
         let (endpoint, saved) = (Endpoint::new(options)?, context.saved_state());
         Ok(Self {
-            client: HttpClient::new(endpoint.tls.as_ref(), options.timeout, Some(context))?,
+            client: HttpClient::new(endpoint.tls.as_ref(), (options.timeout, patience.clone()), Some(context))?,
             endpoint,
             options: options.clone(),
             context: context.clone(),
@@ -61,8 +65,8 @@ impl Delivery {
         for partition in records.chunk_by(|a, b| (a.topic_id(), a.partition()) == (b.topic_id(), b.partition())) {
             buffer.clear();
             encoded.clear();
-            let next = self.progress.of(&partition[0]).next;
-            for record in partition.iter().filter(|record| record.offset() >= next) {
+            let sent = self.progress.of(&partition[0]);
+            for record in Vec::from_iter(partition.iter().filter(|record| !sent.is_done(record.offset()))) {
                 let start = buffer.len();
                 match self.encode(record, &mut buffer) {
                     Ok(()) => encoded.push(Encoded { record, bytes: start..buffer.len() }),
@@ -98,6 +102,8 @@ impl Delivery {
     fn encode(&self, record: &SinkRecord<'_>, buffer: &mut Vec<u8>) -> Result<(), String> {
         if self.options.body == HttpBody::Raw {
             buffer.extend_from_slice(record.value().unwrap_or_default());
+        } else if self.options.body.is_bulk() {
+            bulk::write(self.options.body, self.options.format, record, buffer)?;
         } else {
             self.options.format.write(record, buffer)?;
             buffer.push(if self.options.body == HttpBody::JsonArray { b',' } else { b'\n' });
@@ -138,13 +144,16 @@ impl Delivery {
         let is_refused = self.options.bad_record_statuses.contains(&status.as_u16())
             || (is_too_large && (after.is_none() || batch.len() > 1));
         if status.is_success() {
+            if self.options.body.is_bulk() || bulk::has_errors(response.body()) {
+                self.settle_bulk(batch, bytes, response.body())?;
+            }
             // This resets the backoff, which would otherwise grow with each 429 of a long write.
             self.context.control.progressed(0, 0);
             self.batch_bytes = self.batch_bytes.saturating_add(self.batch_bytes / 64 + 1).min(self.options.batch_bytes);
         } else if !is_refused {
-            return Err(ConnectorError::Retry { after, reason: self.endpoint.describe(&response) });
+            return Err(ConnectorError::Retry { after, reason: self.endpoint.describe(status, response.body()) });
         } else if batch.len() == 1 {
-            self.context.reject(&last.record.position(), self.endpoint.describe(&response))?;
+            self.context.reject(&last.record.position(), self.endpoint.describe(status, response.body()))?;
         } else {
             if is_too_large {
                 self.batch_bytes = self.batch_bytes.min(bytes.len() / 2);
@@ -153,8 +162,55 @@ impl Delivery {
             self.deliver(left, buffer)?;
             self.deliver(right, buffer)?;
         }
-        self.progress.of(last.record).next = last.record.offset() + 1;
+        self.progress.of(last.record).advance(last.record.offset() + 1);
         Ok(())
+    }
+
+    /// Acts on the result of each action of a bulk request. If some must be repeated, the others are noted as done.
+    fn settle_bulk(&mut self, batch: &[Encoded<'_>], bytes: &[u8], response: &[u8]) -> Result<(), ConnectorError> {
+        let start = batch[0].bytes.start;
+        let spans = batch.iter().map(|it| it.bytes.start - start..it.bytes.end - start);
+        let verdicts = bulk::verdicts(response, self.options.body == HttpBody::Elasticsearch).unwrap_or_default();
+        // The records of another body may be actions, documents or whole requests.
+        let actions = (!self.options.body.is_bulk()).then(|| bulk::actions(bytes)).flatten();
+        let actions = actions.unwrap_or_else(|| spans.clone().collect());
+        if actions.len() != verdicts.len() {
+            let answer = self.endpoint.describe(StatusCode::OK, response);
+            return Err(ConnectorError::retry(format!(
+                "{answer}, without a result for each record; check that the URL ends in /_bulk, and set `body`"
+            )));
+        }
+        let describe = |status: u16, error: &str| {
+            self.endpoint.describe(status.try_into().unwrap_or(StatusCode::OK), error.as_bytes())
+        };
+        let (mut retry, mut stop, mut delayed_keys, mut has_progressed) = (None, None, BTreeSet::new(), false);
+        for (Encoded { record, .. }, span) in batch.iter().zip(spans) {
+            let own = &verdicts
+                [actions.partition_point(|it| it.end <= span.start)..actions.partition_point(|it| it.start < span.end)];
+            let key = record.key().filter(|_| self.options.body == HttpBody::ElasticsearchByKey);
+            if let Some(Verdict::Retry(status, error)) = own.iter().find(|it| matches!(it, Verdict::Retry(..))) {
+                retry.get_or_insert_with(|| describe(*status, error));
+                delayed_keys.extend(key);
+                continue;
+            } else if key.is_some_and(|key| delayed_keys.contains(key)) {
+                // The repeat of the earlier record would replace this one's document.
+                continue;
+            } else if let Some(Verdict::Bad(status, error)) = own.iter().find(|it| matches!(it, Verdict::Bad(..))) {
+                // The pipeline stops at the first bad record, but the server has taken the later ones.
+                stop = stop.or_else(|| self.context.reject(&record.position(), describe(*status, error)).err());
+                if stop.is_some() {
+                    delayed_keys.extend(key);
+                    continue;
+                }
+            }
+            self.progress.of(record).done.insert(record.offset());
+            has_progressed = true;
+        }
+        stop.map_or(Ok(()), Err)?;
+        if has_progressed && retry.is_some() {
+            self.context.control.progressed(0, 0);
+        }
+        retry.map_or(Ok(()), |reason| Err(ConnectorError::retry(reason)))
     }
 
     fn post(&self, batch: &[Encoded<'_>], bytes: &[u8]) -> Result<Response<Vec<u8>>, ConnectorError> {
@@ -162,6 +218,8 @@ impl Delivery {
         let (topic_id, partition) = (first.topic_id(), first.partition());
         let is_array = self.options.body == HttpBody::JsonArray;
         let array = is_array.then(|| [b"[", &bytes[..bytes.len() - 1], b"]"].concat());
+        let body = array.as_deref().unwrap_or(bytes);
+        let packed = self.options.is_gzip.then(|| gzip(body)).transpose().map_err(ConnectorError::retry)?;
         let offsets: Vec<_> = batch.iter().map(|encoded| encoded.record.offset()).collect();
         let mut request = Request::post(&self.endpoint.url.uri)
             .header("idempotency-key", format!("{topic_id}-{partition}-{}-{last}", first.offset()))
@@ -169,16 +227,22 @@ impl Delivery {
             .header("headwater-topic-id", topic_id.to_string())
             .header("headwater-partition", partition)
             .header("headwater-offsets", runs(&offsets))
-            .body(array.as_deref().unwrap_or(bytes))
+            .body(packed.as_deref().unwrap_or(body))
             .map_err(ConnectorError::fatal)?;
         request.headers_mut().extend(self.endpoint.headers.clone());
-        self.client.send(request).map_err(|error| match error {
+        request.headers_mut().extend(packed.as_ref().map(|_| (CONTENT_ENCODING, HeaderValue::from_static("gzip"))));
+        self.client.send(request, batch.len() as u64 * bulk::RESULT_BYTES_MAX).map_err(|error| match error {
             ConnectorError::Retry { reason, .. } => {
                 ConnectorError::retry(format!("cannot post to {}: {reason}", self.endpoint.url.origin()))
             }
             error => error,
         })
     }
+}
+
+fn gzip(body: &[u8]) -> std::io::Result<Vec<u8>> {
+    let mut encoder = GzEncoder::new(Vec::new(), flate2::Compression::fast());
+    encoder.write_all(body).and_then(|()| encoder.finish())
 }
 
 /// Formats offsets as inclusive ranges, such as `3-7,9-9`.

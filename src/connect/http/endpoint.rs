@@ -6,7 +6,7 @@ use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use percent_encoding::percent_decode_str;
 use ureq::http::header::{AUTHORIZATION, CONTENT_TYPE};
-use ureq::http::{HeaderMap, HeaderValue, Response, Uri};
+use ureq::http::{HeaderMap, HeaderValue, StatusCode, Uri};
 
 use crate::connect::error::ConnectorError;
 use crate::connect::http::options::{Authorization, Options, header_name, header_value};
@@ -113,8 +113,8 @@ impl Endpoint {
     ///
     /// Servers often quote the request, as in "Cannot POST /hooks/TOKEN". They escape its punctuation in many ways, so
     /// secrets are hidden word by word.
-    pub(super) fn describe(&self, response: &Response<Vec<u8>>) -> String {
-        let (status, body) = (response.status(), String::from_utf8_lossy(response.body()));
+    pub(super) fn describe(&self, status: StatusCode, body: &[u8]) -> String {
+        let body = String::from_utf8_lossy(body);
         let mut excerpt = String::new();
         for piece in body.split_inclusive(is_separator) {
             if excerpt.len() > EXCERPT_CHARS {

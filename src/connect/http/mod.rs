@@ -4,6 +4,7 @@ pub(in crate::connect) mod client;
 mod options;
 mod endpoint;
 mod progress;
+mod bulk;
 mod delivery;
 mod sink;
 

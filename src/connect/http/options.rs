@@ -20,12 +20,21 @@ pub enum HttpBody {
     JsonArray,
     /// One request for each record, with its value as `application/octet-stream`. A tombstone has an empty body.
     Raw,
+    /// A request to the `INDEX/_bulk` URL of Elasticsearch or OpenSearch, which creates a document for each record. Its ID
+    /// is the record's position, so a repeat changes nothing. The index can be a data stream.
+    Elasticsearch,
+    /// The same, with the record's key as the document's ID. A later record replaces the document, and a tombstone
+    /// deletes it.
+    ElasticsearchByKey,
 }
 
 impl HttpBody {
+    pub(super) fn is_bulk(self) -> bool {
+        matches!(self, Self::Elasticsearch | Self::ElasticsearchByKey)
+    }
     pub(super) fn content_type(self) -> &'static str {
         match self {
-            Self::JsonLines => "application/x-ndjson",
+            Self::JsonLines | Self::Elasticsearch | Self::ElasticsearchByKey => "application/x-ndjson",
             Self::JsonArray => "application/json",
             Self::Raw => "application/octet-stream",
         }
@@ -50,6 +59,8 @@ pub(super) struct Options {
     pub(super) tls: Option<TlsConfig>,
     pub(super) batch_records: usize,
     pub(super) batch_bytes: usize,
+    pub(super) batch_wait: Duration,
+    pub(super) is_gzip: bool,
     pub(super) timeout: Duration,
     pub(super) bad_record_statuses: Vec<u16>,
 }
@@ -65,6 +76,8 @@ impl Options {
             tls: None,
             batch_records: 1000,
             batch_bytes: 1_000_000,
+            batch_wait: Duration::ZERO,
+            is_gzip: false,
             timeout: Duration::from_secs(30),
             bad_record_statuses: vec![400, 422],
         }
@@ -82,6 +95,8 @@ impl Options {
             "a raw body cannot have the envelope format; choose JSON Lines or a JSON array"
         } else if matches!(&self.authorization, Some(Authorization::Basic(user, _)) if user.contains(':')) {
             "the user name of basic authentication cannot contain a colon"
+        } else if self.is_gzip && self.headers.iter().any(|(name, _)| name.eq_ignore_ascii_case("content-encoding")) {
+            "a Content-Encoding header and compression are both set; remove the header"
         } else if has_header && self.authorization.is_some() {
             "an Authorization header and bearer or basic authentication are both set; remove one"
         } else {

@@ -3,7 +3,9 @@
 //! One write can take thousands of requests, and after a failure the runtime repeats all of its records. The sink
 //! therefore saves its progress when it closes, and continues with the request that failed.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
+
+use serde::{Deserialize, Serialize};
 
 use crate::common::types::{Offset, PartitionId};
 use crate::connect::position::SinkOffset;
@@ -17,7 +19,28 @@ pub(super) struct Sent {
     /// The last offset of the latest request. If that request failed, the next one ends there too and so has the same
     /// idempotency key, although more records may have arrived.
     pub(super) last_attempted: Option<Offset>,
+    /// The offsets from `next` on that are done, because a bulk request has succeeded in part.
+    pub(super) done: BTreeSet<Offset>,
 }
+
+impl Sent {
+    pub(super) fn is_done(&self, offset: Offset) -> bool {
+        offset < self.next || self.done.contains(&offset)
+    }
+
+    pub(super) fn advance(&mut self, next: Offset) {
+        (self.next, self.done) = (next, self.done.split_off(&next));
+    }
+}
+
+/// The stored form of a partition's progress.
+#[derive(Serialize, Deserialize)]
+struct Row(
+    (u128, PartitionId),
+    Offset,
+    Option<Offset>,
+    #[serde(default, skip_serializing_if = "Vec::is_empty")] Vec<Offset>,
+);
 
 #[derive(Default)]
 pub(super) struct Progress(BTreeMap<(u128, PartitionId), Sent>);
@@ -30,24 +53,30 @@ impl Progress {
     /// Forgets a partition if `next` is past all of its requests, or if it `is_reset`.
     pub(super) fn forget(&mut self, next: &SinkOffset, is_reset: bool) {
         let key = (next.topic_id.0, next.partition);
-        if is_reset || self.0.get(&key).is_some_and(|sent| sent.last_attempted < Some(next.offset)) {
+        if is_reset
+            || self
+                .0
+                .get(&key)
+                .is_some_and(|sent| sent.last_attempted.max(sent.done.last().copied()) < Some(next.offset))
+        {
             self.0.remove(&key);
         }
     }
 
     /// Encodes the progress as JSON. No progress is no bytes.
     pub(super) fn encode(&self) -> Vec<u8> {
-        let rows: Vec<_> = self.0.iter().map(|(partition, sent)| (partition, sent.next, sent.last_attempted)).collect();
+        // Distances are shorter than offsets.
+        let done = |sent: &Sent| sent.done.iter().map(|offset| offset - sent.next).collect();
+        let rows =
+            Vec::from_iter(self.0.iter().map(|(place, sent)| Row(*place, sent.next, sent.last_attempted, done(sent))));
         if rows.is_empty() { Vec::new() } else { serde_json::to_vec(&rows).unwrap_or_default() }
     }
 
     /// Decodes the progress. Ignoring what cannot be decoded is safe: it only repeats requests.
     pub(super) fn decode(bytes: &[u8]) -> Self {
-        let rows: Vec<(_, _, _)> = serde_json::from_slice(bytes).unwrap_or_default();
-        Self(
-            rows.into_iter()
-                .map(|(partition, next, last_attempted)| (partition, Sent { next, last_attempted }))
-                .collect(),
-        )
+        let sent = |Row(place, next, last_attempted, done)| {
+            (place, Sent { next, last_attempted, done: done.into_iter().map(|it| next.saturating_add(it)).collect() })
+        };
+        Self(serde_json::from_slice::<Vec<Row>>(bytes).unwrap_or_default().into_iter().map(sent).collect())
     }
 }

@@ -6,6 +6,7 @@ use std::time::Duration;
 use crate::connect::context::Context;
 use crate::connect::dial;
 use crate::connect::error::ConnectorError;
+use crate::connect::http::client::Patience;
 use crate::connect::http::delivery::Delivery;
 use crate::connect::http::endpoint::{Endpoint, Url};
 use crate::connect::http::options::{Authorization, HttpBody, Options, header_value};
@@ -31,7 +32,8 @@ use crate::outbound::config::{TlsConfig, Verify};
 /// # Responses
 /// | Response | What the sink does |
 /// |---|---|
-/// | 2xx | Continues. It does not interpret the body. |
+/// | 2xx | Continues. |
+/// | 2xx with `errors` and `items`, from Elasticsearch's bulk API | Repeats the records whose result is 429, 5xx or an error of the index. One that is refused for its content is a bad record. |
 /// | 413 | Posts the batch in halves. A single record that is too large is a bad record. |
 /// | [400 and 422](Self::bad_record_statuses) | Posts the batch in halves, until it has found the bad records. |
 /// | Any other, or none | Repeats the request with backoff, and not before `Retry-After` (at most an hour). |
@@ -56,6 +58,7 @@ pub struct HttpSink {
     /// The URL and the headers that were given as text, so that `validate` can check them without reading a secret.
     url: Option<String>,
     header_error: Option<ConnectorError>,
+    patience: Patience,
     delivery: Option<Delivery>,
 }
 
@@ -68,7 +71,13 @@ impl HttpSink {
 
     /// Creates a sink whose URL is in a file or variable, for a webhook that has a token in its path.
     pub fn with_secret_url(url: Secret) -> Self {
-        Self { options: Options::new(url), url: None, header_error: None, delivery: None }
+        Self {
+            options: Options::new(url),
+            url: None,
+            header_error: None,
+            patience: Patience::default(),
+            delivery: None,
+        }
     }
 
     /// Sets how records are put into a request. Default: [`HttpBody::JsonLines`].
@@ -114,19 +123,32 @@ impl HttpSink {
         self
     }
 
-    /// Limits the records in a request. The sink does not wait for a batch to fill. Default: 1,000. Minimum: 1.
+    /// Limits the records in a request. Default: 1,000. Minimum: 1.
     pub fn batch_records(mut self, records: usize) -> Self {
         self.options.batch_records = records;
         self
     }
 
-    /// Limits the size of a body. A larger record is posted alone. Default: 1,000,000 bytes. Minimum: 1.
+    /// Sets how long records wait until a partition has [enough](Self::batch_records) of them. Default: not at all.
+    pub fn batch_wait(mut self, wait: Duration) -> Self {
+        self.options.batch_wait = wait;
+        self
+    }
+
+    /// Sets whether bodies are compressed, with `Content-Encoding: gzip`. Default: `false`.
+    pub fn gzip(mut self, is_gzip: bool) -> Self {
+        self.options.is_gzip = is_gzip;
+        self
+    }
+
+    /// Limits the size of a body before compression. A larger record is posted alone. Default: 1,000,000 bytes. Minimum: 1.
     pub fn batch_bytes(mut self, bytes: usize) -> Self {
         self.options.batch_bytes = bytes;
         self
     }
 
     /// Limits the time of a request, from connecting to the end of the response. Default: 30 seconds. It must not be zero.
+    /// After a timeout, the limit doubles for the next attempt, up to three times.
     pub fn timeout(mut self, timeout: Duration) -> Self {
         self.options.timeout = timeout;
         self
@@ -160,7 +182,7 @@ impl Sink for HttpSink {
     }
 
     fn open(&mut self, context: &Context) -> Result<Option<Vec<SinkOffset>>, ConnectorError> {
-        self.delivery = Some(Delivery::open(&self.options, context)?);
+        self.delivery = Some(Delivery::open(&self.options, &self.patience, context)?);
         Ok(None)
     }
 
@@ -170,6 +192,11 @@ impl Sink for HttpSink {
 
     fn commit(&mut self, next: &[SinkOffset]) -> Result<(), ConnectorError> {
         self.delivery()?.commit(next)
+    }
+
+    fn fill_wait(&self) -> Option<(u64, Duration)> {
+        let Options { batch_records, batch_wait, body, .. } = self.options;
+        (!batch_wait.is_zero() && body != HttpBody::Raw).then_some((batch_records as u64, batch_wait))
     }
 
     fn close(&mut self) {

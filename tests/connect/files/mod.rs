@@ -3,6 +3,7 @@
 #![allow(clippy::unwrap_used, reason = "a helper of a test fails like the test")]
 
 mod directory;
+mod layout;
 mod readers;
 #[cfg(feature = "parquet")]
 mod parquet;
@@ -48,6 +49,20 @@ fn drain(broker: &Broker, sink: FileSink) {
     let pipeline = start(broker, sink);
     pipeline.wait_until_caught_up(LONG).unwrap();
     pipeline.stop(LONG).unwrap();
+}
+
+/// Publishes the IDs 0 and 1, restores a backup from between them, and publishes the ID 2 at the offset of 1.
+fn use_offsets_twice(sink: impl Fn() -> FileSink) {
+    let directory = tempfile::tempdir().unwrap();
+    let broker = Broker::open(directory.path().join("data")).unwrap();
+    let publish = |broker: &Broker, id| {
+        send(broker, 1, id..id + 1);
+        drain(broker, sink());
+    };
+    publish(&broker, 0);
+    broker.backup(directory.path().join("backup")).unwrap();
+    publish(&broker, 1);
+    publish(&Broker::open(directory.path().join("backup")).unwrap(), 2);
 }
 
 /// Returns the names in a directory, sorted.

@@ -181,3 +181,31 @@ fn values_that_do_not_fit_the_format_are_bad_records() {
     reasons.iter().zip(cases).for_each(|(reason, (_, expected))| assert!(reason.contains(expected), "{reason}"));
     assert!(names(&lake.path().join("orders"))[0].ends_with(&format!("{0:020}-{0:020}.parquet", 6)));
 }
+
+#[test]
+#[ignore = "needs DuckDB and pyarrow; run tests/connect/run"]
+fn amount_that_a_double_would_change_is_text() {
+    let lake =
+        write(FileFormat::Parquet, &[&[Record::new(r#"{"amount":99999999999999.99,"ratio":0.30000000000000004}"#)]]);
+    assert_rows(&lake, "amount,ratio", json!([["99999999999999.99", 0.1 + 0.2]]));
+}
+
+#[test]
+#[ignore = "needs DuckDB and pyarrow; run tests/connect/run"]
+fn declared_columns_have_their_types_and_refuse_other_values() {
+    let (broker, lake) = (Broker::in_memory().unwrap(), tempdir().unwrap());
+    let mut producer = broker.topic("orders").create().unwrap().producer().unwrap();
+    let good = r#"{"note":"x","amount":"-99999999999999.99","day":"2024-02-29","at":"2024-02-29T12:00:00.000001+01:00","n":7}"#;
+    producer.send_batch(&[good, r#"{"amount":0.001}"#].map(Record::new)).unwrap();
+    let columns =
+        [("amount", "decimal(16,2)"), ("day", "date"), ("at", "timestamp"), ("n", "int32"), ("absent", "boolean")];
+    let sink = FileSink::directory(lake.path()).format(FileFormat::Parquet);
+    let sink =
+        broker.sink("lake", Start::Earliest, columns.iter().fold(sink, |sink, (name, kind)| sink.column(*name, kind)));
+    let pipeline = sink.topics(["orders"]).on_bad_record(OnBadRecord::DeadLetter("dead".into())).start().unwrap();
+    pipeline.wait_until_caught_up(LONG).unwrap();
+    let row = r#"concat_ws(' ', typeof(amount), amount, day + 1, epoch_us("at"), typeof(n), typeof(absent), _hw_extra) AS row"#;
+    let expected = r#"DECIMAL(16,2) -99999999999999.99 2024-03-01 1709204400000001 INTEGER BOOLEAN {"note":"x"}"#;
+    assert_eq!(duckdb(lake.path(), "parquet", row), json!([{ "row": expected }]));
+    assert!(header(&records(&broker, "dead")[0], "hw-error").unwrap().contains("\"amount\" does not fit"));
+}

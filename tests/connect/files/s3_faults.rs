@@ -6,12 +6,12 @@ use std::net::{TcpListener, TcpStream};
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
-use headwater::Broker;
 use headwater::connect::files::{FileSink, S3Bucket};
-use headwater::connect::{ConnectorError, PipelineState, Secret, Sink};
+use headwater::connect::{ConnectorError, OnBadRecord, PipelineState, Secret, Sink};
+use headwater::{Broker, Record, Start};
 
-use super::{NEVER, assert_each_once, drain, send, start};
-use crate::support::{LONG, failure, until};
+use super::{NEVER, assert_each_once, drain, send, start, use_offsets_twice};
+use crate::support::{LONG, failure, until, values};
 
 /// What the server does with a `PUT`.
 #[derive(Clone, Copy)]
@@ -29,7 +29,14 @@ struct Store {
     objects: BTreeMap<String, String>,
     late: BTreeMap<String, String>,
     faults: VecDeque<Fault>,
+    /// The metadata of each object.
+    tags: BTreeMap<String, String>,
     is_write_only: bool,
+    lacks_conditions: bool,
+    /// The size above which an upload gets 413.
+    bytes_max: Option<usize>,
+    /// The `Content-MD5` of each `PUT`.
+    checksums: Vec<String>,
     /// The URL of each `PUT`.
     uploads: Vec<String>,
 }
@@ -81,16 +88,23 @@ fn serve(mut stream: &TcpStream, store: &Mutex<Store>) -> Option<()> {
     let (name, body) = (url.split_once('?')?.0.to_string(), String::from_utf8(body).ok()?);
     let mut store = store.lock().unwrap();
     let (status, code) = if method == "PUT" {
+        let header = |name: &str| head.iter().find_map(|line| line.strip_prefix(name)).map(String::from);
+        let is_conditional = header("if-none-match: *").is_some();
         store.uploads.push(url.into());
+        store.checksums.extend(header("content-md5: "));
         match store.faults.pop_front() {
             Some(Fault::Error(status, code)) => (status, code),
+            _ if is_conditional && store.lacks_conditions => (501, "NotImplemented"),
+            _ if is_conditional && store.objects.contains_key(&name) => (412, "PreconditionFailed"),
+            _ if store.bytes_max.is_some_and(|max| body.len() > max) => (413, "EntityTooLarge"),
             Some(Fault::Late) => {
-                store.late.insert(name, body);
+                store.late.insert(name.clone(), body);
                 drop(store);
                 return reader.read(&mut [0]).ok().map(drop);
             }
             fault => {
-                store.objects.insert(name, body);
+                store.tags.extend(header("x-amz-meta-headwater: ").map(|tag| (name.clone(), tag)));
+                store.objects.insert(name.clone(), body);
                 matches!(fault, None | Some(Fault::None)).then_some((200, ""))?
             }
         }
@@ -103,7 +117,8 @@ fn serve(mut stream: &TcpStream, store: &Mutex<Store>) -> Option<()> {
     };
     let error = format!("<Error><Code>{code}</Code><Message>{url}</Message><Region>eu-west-1</Region></Error>");
     let body = if status == 200 || method == "HEAD" { "" } else { &error };
-    write!(stream, "HTTP/1.1 {status} X\r\nConnection: close\r\nContent-Length: {}\r\n\r\n{body}", body.len()).ok()
+    let tag = store.tags.get(&name).map(|tag| format!("x-amz-meta-headwater: {tag}\r\n")).unwrap_or_default();
+    write!(stream, "HTTP/1.1 {status} X\r\n{tag}Connection: close\r\nContent-Length: {}\r\n\r\n{body}", body.len()).ok()
 }
 
 fn broker_with(partitions: u32, records: u64) -> Broker {
@@ -207,7 +222,7 @@ fn refusals_say_what_to_do_and_quote_no_key() {
         (Fault::Error(301, "PermanentRedirect"), "set the region to eu-west-1"),
         (Fault::Error(400, "EntityTooLarge"), "lower max_file_bytes"),
     ] {
-        let message = failure(&start(&broker_with(1, 1), Server::start([fault]).sink()));
+        let message = failure(&start(&broker_with(1, 1), Server::start([fault; 100]).sink()));
         assert!(message.contains(advice) && !message.contains("PRIVATE") && !message.contains("X-Amz"), "{message}");
     }
 }
@@ -215,13 +230,14 @@ fn refusals_say_what_to_do_and_quote_no_key() {
 #[test]
 #[cfg(feature = "parquet")]
 fn unfinished_file_keeps_its_format() {
-    let (server, broker) = (Server::start([Fault::Error(403, "AccessDenied")]), broker_with(1, 10));
+    let (server, broker) = (Server::start([Fault::Error(403, "AccessDenied"); 100]), broker_with(1, 10));
     for sink in [server.sink(), server.sink().format(headwater::connect::files::FileFormat::Parquet)] {
         let pipeline = start(&broker, sink);
         failure(&pipeline);
         pipeline.stop(LONG).unwrap();
     }
-    assert_eq!(server.store().uploads.len(), 1);
+    assert!(server.store().uploads.iter().all(|url| url.contains(".jsonl?")));
+    server.store().faults.clear();
     drain(&broker, server.sink());
     assert_each_once(&server.store().objects, 0..10);
 }
@@ -263,4 +279,103 @@ fn web_console_is_not_taken_for_s3() {
     BufReader::new(&stream).lines().find(|line| line.as_ref().unwrap().is_empty());
     stream.write_all(b"HTTP/1.1 200 OK\r\nContent-Type: text/html\r\nContent-Length: 0\r\n\r\n").unwrap();
     assert!(check.join().unwrap().unwrap_err().to_string().contains("use the endpoint of the S3 API"));
+}
+
+/// The codes of the S3 API reference that a `PUT` can get.
+#[test]
+fn sink_recovers_from_each_error() {
+    let errors: [(u16, &[&str]); 9] = [
+        (301, &["PermanentRedirect"]),
+        (307, &["TemporaryRedirect"]),
+        (
+            400,
+            &[
+                "AuthorizationQueryParametersError",
+                "BadDigest",
+                "ExpiredToken",
+                "IncompleteBody",
+                "InvalidArgument",
+                "InvalidRequest",
+            ],
+        ),
+        (
+            400,
+            &[
+                "InvalidToken",
+                "KMS.DisabledException",
+                "KMS.NotFoundException",
+                "RequestTimeout",
+                "TokenRefreshRequired",
+            ],
+        ),
+        (
+            403,
+            &[
+                "AccessDenied",
+                "AccountProblem",
+                "AllAccessDisabled",
+                "InvalidAccessKeyId",
+                "RequestTimeTooSkewed",
+                "SignatureDoesNotMatch",
+            ],
+        ),
+        (404, &["NoSuchBucket"]),
+        (409, &["ConditionalRequestConflict", "OperationAborted"]),
+        (500, &["InternalError"]),
+        (503, &["ServiceUnavailable", "SlowDown"]),
+    ];
+    let check = |status, code: &'static str| {
+        let (server, broker) = (Server::start([Fault::Error(status, code); 1000]), broker_with(2, 10));
+        let pipeline = start(&broker, server.sink());
+        until(code, || {
+            pipeline.status().errors > 1
+                && pipeline.status().error.is_some_and(|error| error.contains(&status.to_string()))
+        });
+        server.store().faults.clear();
+        until("the recovery", || pipeline.wait_until_caught_up(LONG).is_ok());
+        assert_each_once(&server.store().objects, 0..10);
+    };
+    std::thread::scope(|scope| {
+        errors
+            .iter()
+            .for_each(|(status, codes)| codes.iter().for_each(|code| _ = scope.spawn(|| check(*status, code))));
+    });
+}
+
+#[test]
+fn upload_has_the_checksum_of_its_content() {
+    let (server, broker) = (Server::start([]), broker_with(1, 1));
+    drain(&broker, server.sink());
+    // printf '{"id":0}\n' | openssl md5 -binary | base64
+    assert_eq!(server.store().checksums, ["9gS/jK1GYlT5DM2emMiQFw=="]);
+}
+
+#[test]
+fn files_shrink_after_413_and_a_record_that_is_too_large_alone_is_bad() {
+    let (server, broker) = (Server::start([]), broker_with(1, 50));
+    server.store().bytes_max = Some(100);
+    broker
+        .topic("orders")
+        .open()
+        .unwrap()
+        .producer()
+        .unwrap()
+        .send(Record::new(&format!("{:?}", "x".repeat(200))))
+        .unwrap();
+    send(&broker, 1, 50..60);
+    let sink =
+        broker.sink("lake", Start::Earliest, server.sink()).on_bad_record(OnBadRecord::DeadLetter("dead".into()));
+    sink.topics(["orders"]).start().unwrap().wait_until_caught_up(LONG).unwrap();
+    assert_each_once(&server.store().objects, 0..60);
+    assert_eq!(values(&broker, "dead").len(), 1);
+}
+
+#[test]
+fn object_is_not_replaced_after_a_restore() {
+    for (is_write_only, lacks_conditions) in [(false, false), (true, false), (false, true)] {
+        let server = Server::start([]);
+        (server.store().is_write_only, server.store().lacks_conditions) = (is_write_only, lacks_conditions);
+        use_offsets_twice(|| server.sink());
+        assert_each_once(&server.store().objects, 0..3);
+    }
 }

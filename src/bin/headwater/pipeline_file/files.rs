@@ -4,7 +4,7 @@ use std::path::{Path, PathBuf};
 
 #[cfg(feature = "s3")]
 use headwater::connect::files::S3Bucket;
-use headwater::connect::files::{FileFormat, FileSink};
+use headwater::connect::files::{DateFolders, FileCompression, FileFormat, FileSink};
 use headwater::connect::tail::{TailFormat, TailSource, TailStart};
 use headwater::connect::{ConnectorError, JsonFormat, Sink, Source};
 
@@ -105,6 +105,15 @@ fn file_options(section: &mut Section<'_>, sink: FileSink) -> Box<dyn Sink> {
         section.refuse("format", missing_feature("parquet"));
     }
     let sink = with(sink, format.flatten(), FileSink::format);
+    let codecs = [("none", FileCompression::None), ("gzip", FileCompression::Gzip), ("zstd", FileCompression::Zstd)];
+    let sink = with(sink, section.choice("compression", &codecs), FileSink::compression);
+    let sink = section.validated("compression", sink);
+    let folders = [("none", DateFolders::None), ("day", DateFolders::Day), ("hour", DateFolders::Hour)];
+    let sink = with(sink, section.choice("date_folders", &folders), FileSink::date_folders);
+    #[cfg(feature = "parquet")]
+    let sink = section.apply(sink, "columns", |sink, Pairs::<String>(columns)| {
+        columns.into_iter().fold(sink, |sink, (name, kind)| sink.column(name, &kind))
+    });
     let sink = section.apply(sink, "flush_interval", FileSink::flush_interval);
     let sink = section.apply(sink, "max_file_bytes", |sink, Size(bytes)| sink.max_file_bytes(bytes));
     Box::new(section.apply(sink, "max_buffer_bytes", |sink, Size(bytes)| sink.max_buffer_bytes(bytes)))

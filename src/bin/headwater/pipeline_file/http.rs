@@ -27,7 +27,13 @@ pub(super) fn sink(section: &mut Section<'_>) -> Box<dyn Sink> {
         (_, None) => HttpSink::new(section.require::<Url>("url").0),
     };
     let sink = section.validated("url", sink);
-    let bodies = [("jsonl", HttpBody::JsonLines), ("json-array", HttpBody::JsonArray), ("raw", HttpBody::Raw)];
+    let bodies = [
+        ("jsonl", HttpBody::JsonLines),
+        ("json-array", HttpBody::JsonArray),
+        ("raw", HttpBody::Raw),
+        ("elasticsearch", HttpBody::Elasticsearch),
+        ("elasticsearch-by-key", HttpBody::ElasticsearchByKey),
+    ];
     let sink = with(sink, section.choice("body", &bodies), HttpSink::body);
     let formats = [("value", JsonFormat::Value), ("envelope", JsonFormat::Envelope)];
     let sink = with(sink, section.choice("format", &formats), HttpSink::format);
@@ -38,6 +44,9 @@ pub(super) fn sink(section: &mut Section<'_>) -> Box<dyn Sink> {
     let sink = section.validated("url", sink);
     let sink = section.apply(sink, "batch_records", HttpSink::batch_records);
     let sink = section.apply(sink, "batch_bytes", |sink, size: Size| sink.batch_bytes(size.in_memory()));
+    let sink = section.apply(sink, "batch_wait", HttpSink::batch_wait);
+    let sink = with(sink, section.choice("compression", &[("none", false), ("gzip", true)]), HttpSink::gzip);
+    let sink = section.validated("compression", sink);
     let sink = section.apply(sink, "timeout", HttpSink::timeout);
     Box::new(section.apply(sink, "bad_record_statuses", |sink, statuses: Vec<u16>| sink.bad_record_statuses(statuses)))
 }

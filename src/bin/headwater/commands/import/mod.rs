@@ -4,6 +4,7 @@
 //! duplicates. JSON from a pipe may never end, so its records are stored as they arrive.
 
 mod options;
+mod sink_files;
 mod source;
 mod batch;
 mod limits;
@@ -106,7 +107,9 @@ impl<'a> Sender<'a> {
 
     fn run(&mut self, file: &Path) -> Result<Reader, Failure> {
         let (options, unreadable) = (self.options, |error| read_failure(file, error));
-        let input = Input::open(file, &options.reading, &mut |note| self.tell(&note));
+        let input = Input::open(file, &options.reading, &mut |note| {
+            if note.starts_with("warning") { self.note(note) } else { self.tell(&note) }
+        });
         let input = input.map_err(|error| unreadable(error.into()))?;
         let tally = Tally { limits: self.find_limits()?, resume_at: options.skip_records, ..Tally::default() };
         let (times, detected, notes) = Default::default();

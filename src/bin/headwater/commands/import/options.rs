@@ -20,7 +20,8 @@ pub(crate) struct Import {
     /// Topic to import into. It is created if it does not exist
     #[arg(value_name = "TOPIC")]
     pub(super) first: Option<OsString>,
-    /// File to import, which may be compressed; `-` means standard input
+    /// File to import, which may be compressed; `-` means standard input. A file sink's directory of one topic restores all
+    /// its files
     #[arg(value_name = "FILE")]
     pub(super) second: Option<OsString>,
     /// Topic name, instead of the first operand

@@ -15,6 +15,7 @@ use headwater::input::text::TextReader;
 use indicatif::{ProgressBar, ProgressStyle};
 
 use crate::commands::import::options::{InputFormat, ReadOptions};
+use crate::commands::import::sink_files::SinkFiles;
 use crate::signal::is_stop_requested;
 
 const BUFFER_BYTES: usize = 64 << 10;
@@ -35,6 +36,7 @@ pub(super) struct Input {
 
 enum Bytes {
     File(UnchangedFile),
+    SinkFiles(SinkFiles),
     /// JSON from a pipe, which may never end. It can be read once.
     Stream(RefCell<Option<Stream>>),
 }
@@ -44,6 +46,10 @@ impl Input {
     pub(super) fn open(path: &Path, options: &ReadOptions, note: &mut dyn FnMut(String)) -> io::Result<Self> {
         let (named_format, encoding) = (format_of_name(&path.to_string_lossy()), options.encoding);
         let progress = ProgressBar::hidden();
+        if let Some(files) = SinkFiles::find(path, note)? {
+            let (format, encoding) = (InputFormat::Jsonl, Some(Encoding::UTF_8));
+            return Ok(Self { format, named_format: Some(format), progress, encoding, bytes: Bytes::SinkFiles(files) });
+        }
         let mut stream: Stream = match if path.as_os_str() == "-" { stdin_file() } else { Some(File::open(path)?) } {
             Some(file) if is_rereadable(&file) => return Self::from_file(file, named_format, options),
             Some(file) => Box::new(file),
@@ -94,12 +100,15 @@ impl Input {
     pub(super) fn file(&self) -> io::Result<impl Read + Seek + Send + use<>> {
         match &self.bytes {
             Bytes::File(file) => Ok(BufReader::with_capacity(BUFFER_BYTES, file.clone())),
-            Bytes::Stream(_) => Err(io::Error::other("a pipe cannot be read twice")),
+            Bytes::Stream(_) | Bytes::SinkFiles(_) => Err(io::Error::other("a pipe cannot be read twice")),
         }
     }
 
     /// Returns the decompressed and decoded text, from its start.
     pub(super) fn text(&self) -> io::Result<TextReader<'static>> {
+        if let Bytes::SinkFiles(files) = &self.bytes {
+            return TextReader::new(files.lines(), self.encoding);
+        }
         if let Bytes::Stream(stream) = &self.bytes
             && let Some(stream) = stream.take()
         {

@@ -1,0 +1,139 @@
+//! The columns that a user declares for Parquet files. A value must fit its column exactly, or its record is bad.
+
+use std::borrow::Cow;
+use std::str::FromStr;
+
+use jiff::civil::{Date, DateTime};
+use jiff::tz::TimeZone;
+
+use crate::connect::files::schema::{DECIMAL_DIGITS, Kind, text_of};
+
+/// The type of a declared column.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(super) enum Declared {
+    Boolean,
+    Int32,
+    Int64,
+    Double,
+    Decimal {
+        precision: u8,
+        scale: u8,
+    },
+    /// Days since 1970.
+    Date,
+    /// Microseconds since 1970, in UTC.
+    Timestamp,
+    String,
+}
+
+impl FromStr for Declared {
+    type Err = String;
+
+    fn from_str(text: &str) -> Result<Self, String> {
+        let decimal = |text: &str| {
+            let (precision, scale) = text.strip_prefix("decimal(")?.strip_suffix(')')?.split_once(',')?;
+            let (precision, scale) = (precision.trim().parse().ok()?, scale.trim().parse().ok()?);
+            ((1..=DECIMAL_DIGITS).contains(&precision) && scale <= precision)
+                .then_some(Self::Decimal { precision, scale })
+        };
+        Ok(match &*text.to_ascii_lowercase() {
+            "boolean" => Self::Boolean,
+            "int32" => Self::Int32,
+            "int64" => Self::Int64,
+            "double" => Self::Double,
+            "date" => Self::Date,
+            "timestamp" => Self::Timestamp,
+            "string" => Self::String,
+            other => decimal(other).ok_or_else(|| {
+                format!(
+                    "{text:?} is not a column type; the types are boolean, int32, int64, double, decimal(PRECISION,SCALE) with \
+                     up to {DECIMAL_DIGITS} digits, date, timestamp and string"
+                )
+            })?,
+        })
+    }
+}
+
+impl Declared {
+    /// Converts a JSON value other than null to the text of a cell: an integer, unless the type is boolean, double or
+    /// string. A number may be in quotes. Returns `None` if the column cannot hold the value exactly.
+    pub(super) fn convert(self, json: &str) -> Option<Cow<'_, str>> {
+        let text = text_of(json);
+        let integer = match self {
+            Self::String => return Some(text),
+            Self::Boolean => return matches!(json, "true" | "false").then_some(text),
+            Self::Double => return Kind::is_exact_double(&text).then_some(text),
+            Self::Int32 => i32::try_from(scaled(&text, 0)?).ok()?.into(),
+            Self::Int64 => i64::try_from(scaled(&text, 0)?).ok()?.into(),
+            Self::Decimal { precision, scale } => {
+                scaled(&text, scale).filter(|it| it.abs() < 10_i128.pow(precision.into()))?
+            }
+            Self::Date => {
+                let midnight = text.parse::<Date>().ok().filter(|_| text.len() == 10)?.at(0, 0, 0, 0);
+                microseconds(midnight)? / 86_400_000_000
+            }
+            Self::Timestamp if !json.starts_with('"') => i64::try_from(scaled(&text, 3)?).ok()?.into(),
+            Self::Timestamp => match text.parse::<jiff::Timestamp>() {
+                Ok(time) => exact_microseconds(time)?,
+                Err(_) => microseconds(text.parse().ok()?)?,
+            },
+        };
+        Some(integer.to_string().into())
+    }
+}
+
+fn microseconds(time: DateTime) -> Option<i128> {
+    exact_microseconds(time.to_zoned_datetime(TimeZone::UTC).ok()?.timestamp())
+}
+
+fn exact_microseconds(time: jiff::Timestamp) -> Option<i128> {
+    (time.as_nanosecond() % 1000 == 0).then(|| time.as_nanosecond() / 1000)
+}
+
+/// Returns a decimal number times 10 to the power of `scale`, if that is an integer.
+fn scaled(text: &str, scale: u8) -> Option<i128> {
+    let (sign, unsigned) = text.strip_prefix('-').map_or((1, text), |rest| (-1, rest));
+    let (mantissa, exponent) = unsigned.split_once(['e', 'E']).unwrap_or((unsigned, "0"));
+    let (integer, fraction) = mantissa.split_once('.').unwrap_or((mantissa, ""));
+    let all = [integer, fraction].concat();
+    let digits = all.trim_end_matches('0');
+    let power =
+        i64::from(exponent.parse::<i32>().ok()?) + i64::from(scale) + integer.len() as i64 - digits.len() as i64;
+    match digits {
+        _ if integer.is_empty() || !all.bytes().all(|byte| byte.is_ascii_digit()) => None,
+        "" => Some(0),
+        _ => digits.parse::<i128>().ok()?.checked_mul(sign * 10_i128.checked_pow(power.try_into().ok()?)?),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn value_fits_its_column_exactly_or_not_at_all() {
+        for (kind, json, cell) in [
+            ("decimal(16,2)", "99999999999999.99", Some("9999999999999999")),
+            ("decimal(16,2)", r#""-1.5""#, Some("-150")),
+            ("decimal(16,2)", "12.3000e1", Some("12300")),
+            ("decimal(16,2)", "0.001", None),
+            ("decimal(4,2)", "100", None),
+            ("decimal(38,0)", "1e2000000000", None),
+            ("int32", "2147483648", None),
+            ("int64", "5.0", Some("5")),
+            ("int64", "true", None),
+            ("double", "0.1", Some("0.1")),
+            ("double", "9007199254740993", None),
+            ("double", r#""NaN""#, None),
+            ("date", r#""1969-12-31""#, Some("-1")),
+            ("date", r#""2024-02-29T12:00""#, None),
+            ("timestamp", r#""1970-01-01T01:00:01.5+01:00""#, Some("1500000")),
+            ("timestamp", r#""1970-01-01 00:00:02""#, Some("2000000")),
+            ("timestamp", "1500", Some("1500000")),
+            ("timestamp", r#""1970-01-01T00:00:00.000000001Z""#, None),
+            ("string", "[1]", Some("[1]")),
+        ] {
+            assert_eq!(kind.parse::<Declared>().unwrap().convert(json).as_deref(), cell, "{json} as {kind}");
+        }
+    }
+}

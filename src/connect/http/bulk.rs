@@ -1,0 +1,124 @@
+//! The bulk API of Elasticsearch and OpenSearch, which answers 200 and has a result for each document in its body.
+
+use std::collections::BTreeMap;
+use std::ops::Range;
+
+use serde::Deserialize;
+use serde::de::IgnoredAny;
+use serde_json::value::RawValue;
+use serde_json::{Value, json};
+
+use crate::connect::http::options::HttpBody;
+use crate::connect::json_record::JsonFormat;
+use crate::connect::sink::SinkRecord;
+
+/// The room in a response for the result of one document. An error can quote parts of it.
+pub(super) const RESULT_BYTES_MAX: u64 = 8 << 10;
+/// The longest ID of a document.
+const ID_BYTES_MAX: usize = 512;
+
+/// Appends the action and the document for a record, or returns the reason why it is bad.
+pub(super) fn write(
+    body: HttpBody,
+    format: JsonFormat,
+    record: &SinkRecord<'_>,
+    out: &mut Vec<u8>,
+) -> Result<(), String> {
+    let (action, id) = match (body, record.key().map(str::from_utf8)) {
+        (HttpBody::ElasticsearchByKey, Some(Ok(key))) if (1..=ID_BYTES_MAX).contains(&key.len()) => {
+            (if record.value().is_some() { "index" } else { "delete" }, key.to_owned())
+        }
+        (HttpBody::ElasticsearchByKey, _) => {
+            return Err(format!("its key is not the ID of a document: 1 to {ID_BYTES_MAX} bytes of UTF-8"));
+        }
+        _ => ("create", format!("{}-{}-{}", record.topic_id(), record.partition(), record.offset())),
+    };
+    let start = out.len();
+    out.extend_from_slice(format!("{}\n", json!({ action: { "_id": id } })).as_bytes());
+    if action == "delete" {
+        return Ok(());
+    }
+    let document = out.len();
+    let written = format.write(record, out).and_then(|()| match out[document] {
+        b'{' => Ok(()),
+        _ => Err("its value is not a JSON object; the envelope format makes one of any record".into()),
+    });
+    written.map(|()| out.push(b'\n')).inspect_err(|_| out.truncate(start))
+}
+
+/// What the server has done with one action.
+pub(super) enum Verdict {
+    Accepted,
+    /// The document is at fault. With the status, and the error as JSON.
+    Bad(u16, String),
+    /// The server may take it later.
+    Retry(u16, String),
+}
+
+#[derive(Deserialize)]
+struct Results<'a> {
+    #[serde(borrow)]
+    items: Vec<BTreeMap<String, Item<'a>>>,
+}
+
+#[derive(Deserialize)]
+struct Item<'a> {
+    status: u16,
+    #[serde(borrow, default)]
+    error: Option<&'a RawValue>,
+}
+
+/// Returns whether a response says that actions have failed. It may be cut off.
+pub(super) fn has_errors(response: &[u8]) -> bool {
+    #[derive(Deserialize)]
+    struct Summary {
+        errors: bool,
+        #[serde(rename = "items")]
+        _items: IgnoredAny,
+    }
+    match serde_json::from_slice::<Summary>(response) {
+        Ok(summary) => summary.errors,
+        Err(error) => error.is_eof() && response.windows(13).take(200).any(|window| window == br#""errors":true"#),
+    }
+}
+
+/// Returns the verdict on each action, or `None` if `response` is not that of a bulk request. With `owns_ids`, a document
+/// that exists already is a repeat.
+pub(super) fn verdicts(response: &[u8], owns_ids: bool) -> Option<Vec<Verdict>> {
+    let verdict = |mut item: BTreeMap<String, Item<'_>>| {
+        let (action, Item { status, error }) = item.pop_first()?;
+        let cause = error.and_then(|error| serde_json::from_str::<Value>(error.get()).ok()).unwrap_or_default();
+        let text = match (cause["type"].as_str(), cause["reason"].as_str()) {
+            (Some(kind), Some(reason)) => format!("{kind}: {reason}"),
+            _ => cause.to_string(),
+        };
+        // These come with 400 or 404, but concern the whole index.
+        let is_index_error =
+            ["index_", "invalid_index", "invalid_alias", "validation_"].iter().any(|kind| text.starts_with(kind))
+                || ["no write index", "only write ops", "pipeline with id"].iter().any(|reason| text.contains(reason));
+        Some(match status {
+            200..300 => Verdict::Accepted,
+            404 if action == "delete" && error.is_none() => Verdict::Accepted,
+            409 if action == "create" && owns_ids => Verdict::Accepted,
+            400 | 404 | 409 | 413 | 422 if !is_index_error => Verdict::Bad(status, text),
+            _ => Verdict::Retry(status, text),
+        })
+    };
+    serde_json::from_slice::<Results<'_>>(response).ok()?.items.into_iter().map(verdict).collect()
+}
+
+/// Returns the bytes of each action of a request, with its document. Returns `None` if the body is not made of actions.
+pub(super) fn actions(body: &[u8]) -> Option<Vec<Range<usize>>> {
+    let (mut lines, mut actions, mut start) = (body.split_inclusive(|byte| *byte == b'\n'), Vec::new(), 0);
+    while let Some(line) = lines.next() {
+        let action = serde_json::from_slice::<BTreeMap<String, IgnoredAny>>(line).ok()?.pop_first()?.0;
+        let document = match &*action {
+            "delete" => 0,
+            "index" | "create" | "update" => lines.next()?.len(),
+            _ => return None,
+        };
+        actions.push(start..start + line.len() + document);
+        start += line.len() + document;
+    }
+    Some(actions)
+}

@@ -1,0 +1,81 @@
+//! Folders by date, compression, and directories that are not as the sink has left them.
+
+use std::fs;
+use std::process::Command;
+
+use headwater::connect::files::{DateFolders, FileCompression, FileSink};
+use headwater::{Broker, Record, Timestamp};
+use tempfile::tempdir;
+
+use super::{assert_each_once, drain, files, names, send, start, use_offsets_twice, value};
+use crate::support::{LONG, failure, until};
+
+#[test]
+fn file_is_not_replaced_after_a_restore() {
+    let lake = tempdir().unwrap();
+    use_offsets_twice(|| FileSink::directory(lake.path()));
+    assert_each_once(&files(lake.path()), 0..3);
+}
+
+/// A file stands where the sink's directory, or that of a topic or a date, should be.
+#[test]
+fn sink_continues_when_an_obstacle_has_gone() {
+    for obstacle in ["lake", "lake/orders", "lake/orders/dt=1970-01-02"] {
+        let (root, broker) = (tempdir().unwrap(), Broker::in_memory().unwrap());
+        let (obstacle, mut producer) =
+            (root.path().join(obstacle), broker.topic("orders").create().unwrap().producer().unwrap());
+        for (id, time) in [(0, 0), (1, 86_400_000), (2, 1)] {
+            producer.send(Record::new(&value(id)).timestamp(Timestamp(time))).unwrap();
+        }
+        fs::create_dir_all(obstacle.parent().unwrap()).unwrap();
+        fs::write(&obstacle, "").unwrap();
+        let sink = FileSink::directory(root.path().join("lake")).flush_interval(Default::default());
+        let pipeline = start(&broker, sink.date_folders(DateFolders::Day));
+        assert!(failure(&pipeline).contains("a file is in the way"));
+        fs::remove_file(obstacle).unwrap();
+        until("the recovery", || pipeline.wait_until_caught_up(LONG).is_ok());
+        let content = |day| {
+            let folder = root.path().join("lake/orders").join(day);
+            String::from_iter(names(&folder).iter().map(|name| fs::read_to_string(folder.join(name)).unwrap()))
+        };
+        assert_eq!(["dt=1970-01-01", "dt=1970-01-02"].map(content), ["{\"id\":0}\n{\"id\":2}\n", "{\"id\":1}\n"]);
+    }
+}
+
+#[test]
+fn any_timestamp_has_a_folder() {
+    let (lake, broker) = (tempdir().unwrap(), Broker::in_memory().unwrap());
+    let mut producer = broker.topic("orders").create().unwrap().producer().unwrap();
+    for time in (0..24).map(|hour| 1_709_164_800_000 + hour * 3_600_000).chain([i64::MAX]) {
+        producer.send(Record::new("{}").timestamp(Timestamp(time))).unwrap();
+    }
+    drain(&broker, FileSink::directory(lake.path()).date_folders(DateFolders::Hour));
+    assert_eq!(names(&lake.path().join("orders")), ["dt=2024-02-29", "dt=__HIVE_DEFAULT_PARTITION__"]);
+    assert_eq!(
+        names(&lake.path().join("orders/dt=2024-02-29")),
+        Vec::from_iter((0..24).map(|hour| format!("hr={hour:02}")))
+    );
+}
+
+#[test]
+fn compressed_lines_are_read_by_other_decoders() {
+    for (compression, extension) in [(FileCompression::Gzip, ".jsonl.gz"), (FileCompression::Zstd, ".jsonl.zst")] {
+        let (lake, broker) = (tempdir().unwrap(), Broker::in_memory().unwrap());
+        send(&broker, 1, 0..5000);
+        drain(&broker, FileSink::directory(lake.path()).compression(compression));
+        let [name] = &names(&lake.path().join("orders"))[..] else { panic!("not one file") };
+        let (path, mut plain) = (lake.path().join("orders").join(name), Vec::new());
+        match compression {
+            FileCompression::Gzip => plain = Command::new("gzip").arg("-dc").arg(&path).output().unwrap().stdout,
+            _ => {
+                _ = std::io::copy(
+                    &mut ruzstd::decoding::StreamingDecoder::new(fs::File::open(&path).unwrap()).unwrap(),
+                    &mut plain,
+                )
+                .unwrap()
+            }
+        }
+        assert!(name.ends_with(extension) && fs::metadata(path).unwrap().len() < plain.len() as u64 / 3, "{name}");
+        assert_each_once(&[(name.clone(), String::from_utf8(plain).unwrap())].into(), 0..5000);
+    }
+}
