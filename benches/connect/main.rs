@@ -1,7 +1,7 @@
 //! Connectors beside their peers: `cargo bench --features connectors --bench connect [WORD...]`.
 //!
 //! `tests/connect/run bench` installs the servers and peers first. A word selects `verify`, `capture`, `debezium`,
-//! `apply` or `forward`.
+//! `apply`, `forward` or `tail`.
 #![allow(clippy::print_stdout, clippy::print_stderr)]
 
 #[path = "../../tests/connect/postgres_server.rs"]
@@ -12,15 +12,17 @@ mod verify;
 mod debezium;
 mod apply;
 mod forward;
+mod tail;
 
 fn main() {
     let words: Vec<String> = std::env::args().skip(1).filter(|word| !word.starts_with('-')).collect();
-    let parts: [(&str, fn()); 5] = [
+    let parts: [(&str, fn()); 6] = [
         ("verify", verify::run),
         ("capture", capture::run),
         ("debezium", debezium::run),
         ("apply", apply::run),
         ("forward", forward::run),
+        ("tail", tail::run),
     ];
     rounds::print_header();
     for (name, run) in parts {

@@ -10,6 +10,7 @@ use crate::common::error::{Error, Result};
 use crate::common::types::{Offset, TopicPartition};
 use crate::connect::control::Control;
 use crate::connect::ownership::{Ownership, group_of};
+use crate::connect::pages::Pages;
 use crate::connect::pipeline::{authorize, retire};
 use crate::connect::sink_task::SinkTask;
 use crate::connect::state::PipelineStore;
@@ -93,13 +94,15 @@ pub(super) fn take<T>(mut attempt: impl FnMut() -> Result<T>, broker: &Broker) -
     }
 }
 
-/// Deletes the row, the group and the status of a pipeline.
+/// Deletes the row, the pages, the group and the status of a pipeline.
 ///
 /// # Errors
 /// An error of the log.
 pub(super) fn forget(ownership: &Ownership) -> Result<()> {
     let (broker, name) = (ownership.broker(), ownership.name());
     ownership.delete()?;
+    let pages = Pages::of(broker, name)?;
+    pages.delete(&Vec::from_iter(pages.all()?.into_keys()))?;
     ownership.release();
     retire(broker, name, |control| control.is_replaceable() || control.is_interrupted());
     let _status = broker.extension(PipelineStatuses::default).0.lock().remove(name);

@@ -41,9 +41,15 @@ impl Emitter<'_> {
     }
 
     /// Returns the highest position of `stream` that the log has beyond the durable checkpoint.
-    #[cfg(feature = "postgres")]
+    #[cfg(any(feature = "postgres", feature = "files"))]
     pub(super) fn stored_position(&self, stream: u64) -> Option<u128> {
         self.0.stored_position(stream)
+    }
+
+    /// Returns whether the records that an earlier run has stored beyond its checkpoint end exactly at `position`.
+    #[cfg(feature = "files")]
+    pub(super) fn is_marked(&self, position: SourcePosition) -> bool {
+        self.0.is_marked(position)
     }
 
     /// Emits a record to the pipeline's topic.

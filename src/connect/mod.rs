@@ -8,6 +8,7 @@ mod error;
 mod secret;
 mod position;
 mod state;
+mod pages;
 mod ownership;
 mod control;
 mod transform;

@@ -161,9 +161,18 @@ impl Output {
     }
 
     /// Returns the highest position of `stream` that the log has beyond the durable checkpoint.
-    #[cfg(feature = "postgres")]
+    #[cfg(any(feature = "postgres", feature = "files"))]
     pub(super) fn stored_position(&self, stream: u64) -> Option<u128> {
         self.durable.marks.iter().filter(|((_, id, _), _)| *id == stream).map(|(_, mark)| mark.at).max()
+    }
+
+    /// Returns whether the log has records of `stream` beyond the durable checkpoint that end exactly at `at`.
+    #[cfg(feature = "files")]
+    pub(super) fn is_marked(&self, SourcePosition { stream, at }: SourcePosition) -> bool {
+        let is_marked = |topic: &TopicId| {
+            self.durable.marks.range((*topic, stream, 0)..=(*topic, stream, u32::MAX)).any(|(_, mark)| mark.at == at)
+        };
+        !self.durable.marks.is_empty() && self.earlier_topics.values().any(is_marked)
     }
 
     /// Returns whether `topic` is compacted, or will be when it is created.

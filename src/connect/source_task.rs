@@ -68,14 +68,18 @@ impl SourceTask {
         let Context { control, ownership, .. } = output.context().clone();
         control.opened();
         let (mut confirmed, mut flush_at) = (output.durable_checkpoint().cloned(), Deadline::never());
-        let (mut request, mut idle_at) = (None, Deadline::after(POLL_WAIT));
+        // A request needs a whole wait of its own, but a series of requests must not hide that the source is idle.
+        let (mut request, mut answer_at, mut idle_at) = (None, Deadline::never(), Deadline::after(POLL_WAIT));
         while !control.is_stopping() {
             ownership.group()?;
-            let is_new_request = std::mem::replace(&mut request, control.catch_up_request()) != request;
-            if is_new_request || self.takes_snapshots() && !control.snapshot_requests().is_empty() {
+            if std::mem::replace(&mut request, control.catch_up_request()) != request {
+                answer_at = Deadline::after(POLL_WAIT);
+            }
+            if self.takes_snapshots() && !control.snapshot_requests().is_empty() {
                 idle_at = Deadline::after(POLL_WAIT);
             }
             let (emitted, has_waited) = (output.emitted(), idle_at.left().is_none());
+            let due = request.filter(|_| answer_at.left().is_none());
             let wait = flush_at.left().unwrap_or_default().min(POLL_WAIT);
             let checkpoint = self.source.poll(&mut Emitter(output), wait)?;
             checkpoint.map_or(Ok(()), |checkpoint| output.set_checkpoint(checkpoint))?;
@@ -87,7 +91,7 @@ impl SourceTask {
             } else if output.has_checkpoint() {
                 flush_at = flush_at.earlier(Deadline::after(IDLE_CHECKPOINT_DELAY));
             }
-            if output.is_full() || flush_at.left().is_none() || is_idle && request.is_some() {
+            if output.is_full() || flush_at.left().is_none() || is_idle && due.is_some() {
                 output.flush(&mut || self.source.keep_alive())?;
                 flush_at = Deadline::never();
             }
@@ -96,7 +100,7 @@ impl SourceTask {
                 idle_at = Deadline::after(POLL_WAIT);
             } else if is_idle {
                 control.progressed(0, 0);
-                request.into_iter().for_each(|request| control.caught_up(request));
+                due.into_iter().for_each(|request| control.caught_up(request));
             }
         }
         output.flush(&mut || Ok(()))?;

@@ -15,7 +15,7 @@ use crate::common::types::{Offset, PartitionId, TopicId};
 use crate::connect::position::Checkpoint;
 use crate::platform::sync::plain::Mutex;
 
-/// The largest saved state of a sink, and the largest checkpoint of a source that follows files.
+/// The largest saved state of a sink.
 pub(super) const BLOB_BYTES_MAX: usize = 256 << 10;
 /// The bytes of obsolete rows at which the changelog is compacted, unless the current rows are larger.
 const OBSOLETE_BYTES_MAX: usize = 1 << 20;

@@ -4,6 +4,7 @@ mod sink;
 mod outbox;
 mod capture;
 mod replace;
+mod recovery;
 
 use std::path::{Path, PathBuf};
 

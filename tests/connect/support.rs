@@ -58,3 +58,43 @@ pub(crate) fn header(record: &OwnedRecord, name: &str) -> Option<String> {
     let (_, value) = record.headers.iter().rfind(|(header, _)| header == name)?;
     Some(String::from_utf8_lossy(value.as_deref()?).into_owned())
 }
+
+/// A generator of random numbers, by xorshift.
+#[cfg(any(feature = "sqlite", all(feature = "files", unix)))]
+pub(crate) struct Random(u64);
+
+#[cfg(any(feature = "sqlite", all(feature = "files", unix)))]
+impl Random {
+    pub(crate) fn from_seed(seed: u64) -> Self {
+        Self(seed.wrapping_add(1).wrapping_mul(0x9e37_79b9_7f4a_7c15) | 1)
+    }
+
+    pub(crate) fn below(&mut self, end: u64) -> u64 {
+        self.0 ^= self.0 << 13;
+        self.0 ^= self.0 >> 7;
+        self.0 ^= self.0 << 17;
+        self.0 % end
+    }
+}
+
+/// Blocks until the pipeline reports an error that contains `text`.
+#[cfg(any(feature = "postgres", feature = "sqlite", feature = "files"))]
+#[track_caller]
+pub(crate) fn until_error(pipeline: &Pipeline, text: &str) {
+    let (start, has_it) = (Instant::now(), || pipeline.status().error.is_some_and(|error| error.contains(text)));
+    while !has_it() {
+        assert!(start.elapsed() < LONG, "no error with {text:?}: {:?}", pipeline.status());
+        std::thread::sleep(Duration::from_millis(5));
+    }
+}
+
+/// Blocks until a pipeline, which may have failed, has caught up and reports no error.
+#[cfg(any(feature = "postgres", feature = "sqlite", feature = "files"))]
+#[track_caller]
+pub(crate) fn until_healed(pipeline: &Pipeline) {
+    let start = Instant::now();
+    while pipeline.wait_until_caught_up(LONG).is_err() || pipeline.status().error.is_some() {
+        assert!(start.elapsed() < LONG, "the pipeline does not heal: {:?}", pipeline.status());
+        std::thread::sleep(Duration::from_millis(20));
+    }
+}

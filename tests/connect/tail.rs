@@ -2,6 +2,12 @@
 
 #![allow(clippy::unwrap_used, reason = "a helper that fails should fail its test")]
 
+#[cfg(target_os = "linux")]
+mod many_files;
+#[cfg(unix)]
+mod model;
+mod records;
+
 use std::fs::{self, File, OpenOptions};
 use std::io::Write;
 use std::path::PathBuf;
@@ -13,7 +19,7 @@ use headwater::Broker;
 use headwater::connect::tail::{TailFormat, TailSource, TailStart};
 use headwater::connect::{Checkpoint, ConnectorError, Context, Emitter, OnBadRecord, Pipeline, Source};
 
-use crate::support::{LONG, failure, header, records, until, values};
+use crate::support::{LONG, failure, header, records, until, until_error, until_healed, values};
 
 /// A directory with log files, and a broker.
 struct Logs {
@@ -82,7 +88,7 @@ impl Logs {
         self.lines().split_off(before)
     }
 
-    fn start_with_dead_letters(&self, source: TailSource) -> Pipeline {
+    fn start_with_dead_letters(&self, source: impl Source + 'static) -> Pipeline {
         self.broker.source("logs", source).on_bad_record(OnBadRecord::DeadLetter("dead".into())).start().unwrap()
     }
 
@@ -413,7 +419,7 @@ fn fault_12_file_on_another_device_is_continued() {
 
 #[cfg(unix)]
 #[test]
-fn open_file_is_finished_after_its_deletion_and_then_forgotten() {
+fn open_file_is_finished_after_its_deletion_and_then_closed() {
     let logs = Logs::new();
     let mut writer = logs.append("app.log", "1\n");
     let (source, controls) = probe(logs.source("*.log").rotation_wait(Duration::from_millis(50)));
@@ -422,8 +428,11 @@ fn open_file_is_finished_after_its_deletion_and_then_forgotten() {
         logs.remove("app.log");
         writer.write_all(b"2\n3").unwrap();
     });
-    until("the file to be forgotten", || controls.checkpoint_len.load(Ordering::Relaxed) < 10);
     until("the last lines", || logs.lines() == ["1", "2", "3"]);
+    drop(writer);
+    let open =
+        || fs::read_dir("/proc/self/fd").into_iter().flatten().filter_map(|entry| entry.ok()?.path().read_link().ok());
+    until("the file to be closed", || !open().any(|path| path.starts_with(logs.directory.path())));
 }
 
 #[test]
@@ -676,7 +685,7 @@ fn start_at_the_end_of_a_csv_file_uses_its_header() {
 fn binary_files_and_corrupt_archives_are_bad_records() {
     for (bytes, problem) in [(gzip("a\nb\n")[..20].to_vec(), "truncated"), (b"BZh91AY&SY\n".into(), "bzip2")] {
         let logs = Logs::new();
-        logs.append("bad", bytes);
+        logs.append("bad", &bytes);
         logs.append("good", "1\n");
         let source = || logs.source("*").rotation_wait(Duration::ZERO);
         let error = failure(&logs.start(source()));
@@ -685,12 +694,14 @@ fn binary_files_and_corrupt_archives_are_bad_records() {
         let pipeline = logs.start_with_dead_letters(source());
         logs.caught_up(&pipeline);
         logs.append("bad", "more\n");
-        assert_eq!((logs.caught_up(&pipeline).len(), records(&logs.broker, "dead").len()), (1, 1));
+        assert_eq!(logs.caught_up(&pipeline).len(), 1);
+        let dead = Vec::from_iter(records(&logs.broker, "dead").into_iter().filter_map(|letter| letter.value));
+        assert_eq!(dead, [bytes, b"more\n".into()]);
     }
 }
 
 #[test]
-fn long_line_is_one_bad_record() {
+fn long_line_is_whole_in_its_dead_letters() {
     let logs = Logs::new();
     let (longest, source) = ("x".repeat(300_000), || logs.source("app.log").max_line_bytes(300_000));
     logs.append("app.log", format!("{longest}\r\n{longest}y\n1\n{}", "z".repeat(3_000_000)));
@@ -700,9 +711,8 @@ fn long_line_is_one_bad_record() {
     logs.caught_up(&pipeline);
     pipeline.stop(LONG).unwrap();
     logs.append("app.log", "zzz\n2\n");
-    logs.run(source());
-    assert!(logs.lines() == [&longest, "1", "2"]);
-    assert!(values(&logs.broker, "dead") == ["x".repeat(16 << 10), "z".repeat(16 << 10)]);
+    assert!(logs.caught_up(&logs.start_with_dead_letters(source())) == [&longest, "1", "2"]);
+    assert!(values(&logs.broker, "dead").concat() == longest + "y" + &"z".repeat(3_000_003));
 }
 
 #[cfg(target_os = "linux")]
@@ -746,20 +756,33 @@ fn unreadable_file_is_reported_and_does_not_hold_up_others() {
     assert_eq!(logs.caught_up(&pipeline), ["1", "2", "3"]);
 }
 
-#[cfg(target_os = "linux")]
+/// Each fault lasts until the pipeline has reported it.
+#[cfg(unix)]
 #[test]
-fn many_files_take_few_handles_and_a_small_checkpoint() {
+fn pipeline_resumes_after_each_error_of_the_file_system() {
+    let link_to_itself = |path: &PathBuf| std::os::unix::fs::symlink(path, path).unwrap();
+    let directory = |path: &PathBuf| fs::create_dir(path).unwrap();
+    let faults: [(&str, &dyn Fn(&PathBuf), &str); 4] = [
+        ("logs", &link_to_itself, "symbolic links"),
+        ("logs/a.log", &link_to_itself, "symbolic links"),
+        ("logs", &directory, "were not read"),
+        ("logs", &|path| fs::write(path, "").unwrap(), "were not read"),
+    ];
     let logs = Logs::new();
-    let name = |number| format!("{number:04}-application.log");
-    (0..3500).for_each(|number| _ = logs.append(&name(number), format!("{number}\n")));
-    let (source, controls) = probe(logs.source("*.log").max_open_files(5).rotation_wait(Duration::ZERO));
-    assert_eq!(logs.caught_up(&logs.start(source)).len(), 3500);
-    controls.between_polls(|| {
-        let open = fs::read_dir("/proc/self/fd").unwrap().filter_map(|entry| entry.ok()?.path().read_link().ok());
-        assert_eq!(open.filter(|path| path.starts_with(logs.directory.path())).count(), 5);
-        (0..3500).for_each(|number| logs.remove(&name(number)));
-    });
-    until("the files to be forgotten", || controls.checkpoint_len.load(Ordering::Relaxed) < 10);
+    logs.append("logs/a.log", "0");
+    for (count, (name, put_in_place, error)) in (1..).zip(faults) {
+        logs.run(logs.source("logs/a.log"));
+        logs.rename(name, "aside");
+        put_in_place(&logs.path(name));
+        let pipeline = logs.start(logs.source("logs/a.log"));
+        until_error(&pipeline, error);
+        fs::remove_dir(logs.path(name)).or_else(|_| fs::remove_file(logs.path(name))).unwrap();
+        logs.rename("aside", name);
+        logs.append("logs/a.log", format!("\n{count}"));
+        until_healed(&pipeline);
+        pipeline.stop(LONG).unwrap();
+    }
+    assert_eq!(logs.lines(), ["0", "1", "2", "3"]);
 }
 
 #[test]

@@ -6,7 +6,7 @@
 use std::fs::File;
 use std::io::{self, ErrorKind, Read, Seek, SeekFrom};
 
-use crate::connect::tail::file::read_at;
+use crate::connect::tail::file::{checksum, read_at};
 use crate::input::compression::{Bytes, Compression, HEAD_BYTES};
 
 /// The content of an archive, which is read from front to back.
@@ -24,6 +24,11 @@ impl Unpacker {
         let compression = Compression::detect(&read_at(file, 0, HEAD_BYTES as u64)?).ok_or(ErrorKind::InvalidData)?;
         let content = compression.decompress(Cursor { file: file.try_clone()?, offset: 0 }.take(size))?;
         Ok(Self { content, buffer: Vec::new(), start: 0 })
+    }
+
+    /// Returns the CRC-32 of the first `length` bytes of the content, or `None` if there are fewer.
+    pub(super) fn checksum(file: &File, size: u64, length: u64) -> io::Result<Option<u32>> {
+        checksum(Self::new(file, size)?.content, length)
     }
 
     /// Returns `count` bytes at `offset`, or fewer at the end. The offset must not be less than in the previous call.

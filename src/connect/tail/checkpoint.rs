@@ -1,111 +1,216 @@
-//! The checkpoint of the tail source: a version, the next stream, and about 50 bytes and the name of each file.
+//! The encoding of the tail source's checkpoint and of its pages. Numbers are LEB128.
 //!
-//! Numbers are LEB128. A path is stored as the length that it shares with the previous one, and the rest. A file
-//! ends with flags, and the optional numbers that they announce.
+//! A checkpoint is `tail2`, the next stream, the ID of the latest page or 0, and changes. A page is the ID of the page before it
+//! or 0, and changes. The changes apply from the first page on. Each is a stream and a kind:
+//!
+//! - 0: the file is forgotten.
+//! - 1: the [numbers](numbers_of) of the file.
+//! - 2: its origin, path and target (empty if it has none), and its numbers. A path is the length that it shares with the
+//!   previous origin of the same page or checkpoint, the length of the rest, and the rest.
+//!
+//! Version 1 has no pages. After `tail1` and the next stream, each file has its origin and path, the stream, the first
+//! eight numbers, and flags: the index in [`EXPECTING`], and whether the position in an archive and the length of a CSV
+//! sample follow.
 
+use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
-use crate::connect::error::ConnectorError;
+use crate::common::byte_reader::ByteReader;
 use crate::connect::position::Checkpoint;
-use crate::connect::state::BLOB_BYTES_MAX;
 use crate::connect::tail::file::{FileId, path_from_bytes};
 use crate::connect::tail::followed::{Expecting, Fingerprint, Followed, WINDOW};
 
-const MAGIC: &[u8] = b"tail1";
-const EXPECTING: [Expecting; 5] =
-    [Expecting::FirstLine, Expecting::Line, Expecting::LineEnd, Expecting::FileEnd, Expecting::LineFeed];
-/// The flags above the bits for [`EXPECTING`].
+const MAGIC: &[u8] = b"tail2";
+const MAGIC_1: &[u8] = b"tail1";
+const EXPECTING: [Expecting; 7] = [
+    Expecting::FirstLine,
+    Expecting::Line,
+    Expecting::LineEnd,
+    Expecting::FileEnd,
+    Expecting::LineFeed,
+    Expecting::LongLine,
+    Expecting::Rejected,
+];
+/// The flags of version 1 above the bits for [`EXPECTING`].
 const HAS_UNPACKED: u8 = 8;
 const HAS_SAMPLE: u8 = 16;
 
-pub(super) fn encode(next_stream: u64, files: &[Followed]) -> Result<Checkpoint, ConnectorError> {
-    let (mut out, mut previous) = (MAGIC.to_vec(), Path::new(""));
-    put_number(next_stream, &mut out);
-    for file in files {
-        put_path(&file.origin, previous, &mut out);
-        put_path(&file.path, &file.origin, &mut out);
-        previous = &file.origin;
-        let Fingerprint { head_len, head_hash, offset, tail_hash } = file.fingerprint;
-        let numbers = [file.stream, file.id.inode, file.id.created, file.size, file.modified];
-        for number in numbers.into_iter().chain([head_len, head_hash.into(), offset, tail_hash.into()]) {
-            put_number(number, &mut out);
+/// The files by stream.
+pub(super) type Files = BTreeMap<u64, Followed>;
+
+/// Returns what is stored of a file besides its paths. An optional number is one higher, or 0.
+pub(super) fn numbers_of(file: &Followed) -> [u64; 15] {
+    let Fingerprint { head_len, head_hash, offset, tail_hash, whole_hash } = file.fingerprint;
+    let flags = u64::from(file.is_unverified) | u64::from(file.has_grown) << 1 | u64::from(file.is_latest) << 2;
+    let (whole_hash, unpacked) =
+        (whole_hash.map_or(0, |hash| u64::from(hash) + 1), file.unpacked.map_or(0, |at| at + 1));
+    let Followed { id: FileId { inode, created }, size, modified, sample_len, unterminated, absent_since, .. } = *file;
+    let (head_hash, tail_hash, expecting) = (head_hash.into(), tail_hash.into(), file.expecting as u64);
+    [
+        inode,
+        created,
+        size,
+        modified,
+        head_len,
+        head_hash,
+        offset,
+        tail_hash,
+        whole_hash,
+        expecting,
+        unpacked,
+        sample_len,
+        unterminated,
+        absent_since,
+        flags,
+    ]
+}
+
+/// A checkpoint or a page that is being written.
+pub(super) struct Writer {
+    pub(super) bytes: Vec<u8>,
+    previous: PathBuf,
+}
+
+impl Writer {
+    pub(super) fn checkpoint(next_stream: u64, latest_page: u64) -> Self {
+        let mut this = Self { bytes: MAGIC.into(), previous: PathBuf::new() };
+        this.numbers([next_stream, latest_page]);
+        this
+    }
+
+    pub(super) fn page(previous_page: u64) -> Self {
+        let mut this = Self { bytes: Vec::new(), previous: PathBuf::new() };
+        this.numbers([previous_page]);
+        this
+    }
+
+    pub(super) fn forget(&mut self, stream: u64) {
+        self.numbers([stream, 0]);
+    }
+
+    pub(super) fn file(&mut self, file: &Followed, has_paths: bool) {
+        self.numbers([file.stream, 1 + u64::from(has_paths)]);
+        if has_paths {
+            for path in [&file.origin, &file.path, file.target.as_deref().unwrap_or(Path::new(""))] {
+                let (bytes, previous) =
+                    (path.as_os_str().as_encoded_bytes(), self.previous.as_os_str().as_encoded_bytes());
+                let shared = bytes.iter().zip(previous).take_while(|(a, b)| a == b).count();
+                self.numbers([shared as u64, (bytes.len() - shared) as u64]);
+                self.bytes.extend_from_slice(&bytes[shared..]);
+                self.previous.clone_from(&file.origin);
+            }
         }
-        let sample_len = Some(file.sample_len).filter(|length| *length > 0);
-        out.push(
-            file.expecting as u8 | file.unpacked.map_or(0, |_| HAS_UNPACKED) | sample_len.map_or(0, |_| HAS_SAMPLE),
-        );
-        file.unpacked.into_iter().chain(sample_len).for_each(|number| put_number(number, &mut out));
+        self.numbers(numbers_of(file));
     }
-    if out.len() > BLOB_BYTES_MAX {
-        return Err(ConnectorError::fatal(format!(
-            "the positions in {} files take more than the {BLOB_BYTES_MAX} bytes of a checkpoint; delete old files, \
-             narrow the patterns, or divide the files among several pipelines",
-            files.len()
-        )));
+
+    fn numbers(&mut self, numbers: impl IntoIterator<Item = u64>) {
+        for mut number in numbers {
+            while number >= 0x80 {
+                self.bytes.push(number as u8 | 0x80);
+                number >>= 7;
+            }
+            self.bytes.push(number as u8);
+        }
     }
-    Ok(Checkpoint(out))
 }
 
-pub(super) fn decode(checkpoint: &Checkpoint) -> Result<(u64, Vec<Followed>), ConnectorError> {
-    checkpoint.0.strip_prefix(MAGIC).and_then(|bytes| Reader(bytes).files()).ok_or_else(|| {
-        ConnectorError::fatal(
-            "the checkpoint is from another kind of source or a newer version; drop or rename the pipeline",
-        )
-    })
-}
+/// A reader of a checkpoint or a page. Each method returns `None` if that is malformed.
+pub(super) struct Reader<'a>(ByteReader<'a>);
 
-fn put_number(mut number: u64, out: &mut Vec<u8>) {
-    while number >= 0x80 {
-        out.push(number as u8 | 0x80);
-        number >>= 7;
+impl<'a> Reader<'a> {
+    /// Returns the next stream, the ID of the latest page, and a reader of the changes. For version 1 it fills `files`.
+    pub(super) fn checkpoint(checkpoint: &'a Checkpoint, files: &mut Files) -> Option<(u64, u64, Self)> {
+        let mut this = Self(ByteReader::new(&checkpoint.0));
+        match (this.0.bytes(MAGIC.len())?, this.number()?) {
+            (MAGIC, next_stream) => Some((next_stream, this.number()?, this)),
+            (MAGIC_1, next_stream) => this.version_1(files).map(|()| (next_stream, 0, this)),
+            _ => None,
+        }
     }
-    out.push(number as u8);
-}
 
-fn put_path(path: &Path, previous: &Path, out: &mut Vec<u8>) {
-    let (path, previous) = (path.as_os_str().as_encoded_bytes(), previous.as_os_str().as_encoded_bytes());
-    let shared = path.iter().zip(previous).take_while(|(a, b)| a == b).count();
-    put_number(shared as u64, out);
-    put_number((path.len() - shared) as u64, out);
-    out.extend_from_slice(&path[shared..]);
-}
+    /// Returns the ID of the page before `page`, and a reader of its changes.
+    pub(super) fn page(page: &'a [u8]) -> Option<(u64, Self)> {
+        let mut this = Self(ByteReader::new(page));
+        Some((this.number()?, this))
+    }
 
-struct Reader<'a>(&'a [u8]);
-
-impl Reader<'_> {
-    fn files(&mut self) -> Option<(u64, Vec<Followed>)> {
-        let (next_stream, mut files) = (self.number()?, Vec::<Followed>::new());
+    /// Applies the changes to `files`. Returns the streams that they concern, each with whether its paths were given.
+    pub(super) fn apply(mut self, files: &mut Files) -> Option<Vec<(u64, bool)>> {
+        let (mut previous, mut changed) = (PathBuf::new(), Vec::new());
         while !self.0.is_empty() {
-            let origin = self.path(files.last().map_or(Path::new(""), |previous| &previous.origin))?;
+            let (stream, kind) = (self.number()?, self.number::<u8>().filter(|kind| *kind <= 2)?);
+            changed.push((stream, kind == 2));
+            if kind == 0 {
+                files.remove(&stream);
+                continue;
+            } else if kind == 2 {
+                previous = self.path(&previous)?;
+                let (path, target) = (self.path(&previous)?, self.path(&previous)?);
+                let file = files
+                    .entry(stream)
+                    .or_insert_with(|| Followed::new(stream, PathBuf::new(), PathBuf::new(), FileId::default()));
+                (file.origin, file.path, file.target) =
+                    (previous.clone(), path, Some(target).filter(|it| !it.as_os_str().is_empty()));
+            }
+            let file = files.get_mut(&stream)?;
+            self.identity_and_samples(file)?;
+            file.fingerprint.whole_hash = self.number::<u64>()?.checked_sub(1).map(u32::try_from).transpose().ok()?;
+            file.expecting = *EXPECTING.get(self.number::<usize>()?)?;
+            (file.unpacked, file.sample_len) = (self.number::<u64>()?.checked_sub(1), self.number::<u32>()?.into());
+            (file.unterminated, file.absent_since) = (self.number::<u32>()?.into(), self.number()?);
+            let flags: u8 = self.number()?;
+            [file.is_unverified, file.has_grown, file.is_latest] = [1, 2, 4].map(|bit| flags & bit != 0);
+        }
+        Some(changed)
+    }
+
+    fn version_1(&mut self, files: &mut Files) -> Option<()> {
+        let mut origin = PathBuf::new();
+        while !self.0.is_empty() {
+            origin = self.path(&origin)?;
             let (path, stream) = (self.path(&origin)?, self.number()?);
-            let id = FileId { inode: self.number()?, created: self.number()? };
-            let mut file = Followed::new(stream, origin, path, id);
-            (file.size, file.modified) = (self.number()?, self.number()?);
-            file.fingerprint = Fingerprint {
-                head_len: self.number().filter(|length| *length <= WINDOW)?,
-                head_hash: self.number()?,
-                offset: self.number()?,
-                tail_hash: self.number()?,
-            };
+            let mut file = Followed::new(stream, origin.clone(), path, FileId::default());
+            self.identity_and_samples(&mut file)?;
             let flags: u8 = self.number()?;
             file.expecting = *EXPECTING.get(usize::from(flags & !(HAS_UNPACKED | HAS_SAMPLE)))?;
             file.unpacked = if flags & HAS_UNPACKED == 0 { None } else { Some(self.number()?) };
             file.sample_len = if flags & HAS_SAMPLE == 0 { 0 } else { self.number::<u32>()?.into() };
-            files.push(file);
+            // Nothing is known of its past, and its hash is computed when it is next verified.
+            (file.has_grown, file.is_unverified) = (true, true);
+            files.insert(stream, file);
         }
-        Some((next_stream, files))
+        Some(())
+    }
+
+    fn identity_and_samples(&mut self, file: &mut Followed) -> Option<()> {
+        file.id = FileId { inode: self.number()?, created: self.number()? };
+        (file.size, file.modified) = (self.number()?, self.number()?);
+        file.fingerprint = Fingerprint {
+            head_len: self.number().filter(|length| *length <= WINDOW)?,
+            head_hash: self.number()?,
+            offset: self.number()?,
+            tail_hash: self.number()?,
+            whole_hash: None,
+        };
+        Some(())
     }
 
     fn number<T: TryFrom<u64>>(&mut self) -> Option<T> {
-        let length = self.0.iter().take(10).position(|byte| *byte < 0x80)? + 1;
-        let bytes = self.0.split_off(..length)?;
-        bytes.iter().rfold(0, |number, byte| number << 7 | u64::from(byte & 0x7f)).try_into().ok()
+        let mut number = 0;
+        for shift in (0..64).step_by(7) {
+            let byte = self.0.u8()?;
+            number |= u64::from(byte & 0x7f) << shift;
+            if byte < 0x80 {
+                return number.try_into().ok();
+            }
+        }
+        None
     }
 
     fn path(&mut self, previous: &Path) -> Option<PathBuf> {
         let (shared, length) = (self.number::<usize>()?, self.number::<usize>()?);
         let start = previous.as_os_str().as_encoded_bytes().get(..shared)?;
-        Some(path_from_bytes(&[start, self.0.split_off(..length)?].concat()))
+        Some(path_from_bytes(&[start, self.0.bytes(length)?].concat()))
     }
 }
 
@@ -113,19 +218,38 @@ impl Reader<'_> {
 mod tests {
     use super::*;
 
-    /// The bytes are written from the module's description. Checkpoints of this version must stay readable.
+    fn decode(bytes: &[u8]) -> Option<(u64, u64, Files)> {
+        let (checkpoint, mut files) = (Checkpoint(bytes.into()), Files::new());
+        let (next_stream, page, changes) = Reader::checkpoint(&checkpoint, &mut files)?;
+        changes.apply(&mut files).map(|_| (next_stream, page, files))
+    }
+
+    /// The bytes of both tests are written from the module's description. Such checkpoints must stay readable.
     #[test]
-    fn version_1_is_decoded_and_encoded() {
+    fn version_1_is_decoded() {
         let golden = b"tail1\x08\x00\x07/l/a.lg\x07\x02.1\x07\xac\x02\x03\x09\x05\x09\x0a\x06\x0b\x01";
-        let (next_stream, files) = decode(&Checkpoint(golden.to_vec())).unwrap();
-        let [file] = &files[..] else { panic!("{} files", files.len()) };
-        assert_eq!((&*file.origin, &*file.path), (Path::new("/l/a.lg"), Path::new("/l/a.lg.1")));
-        assert_eq!((next_stream, file.stream, file.size, file.modified), (8, 7, 9, 5));
-        assert_eq!((file.id, file.expecting), (FileId { inode: 300, created: 3 }, Expecting::Line));
-        assert_eq!(file.fingerprint, Fingerprint { head_len: 9, head_hash: 10, offset: 6, tail_hash: 11 });
-        assert_eq!(encode(next_stream, &files).unwrap().0, golden);
-        for length in 7..golden.len() {
-            assert!(decode(&Checkpoint(golden[..length].to_vec())).is_err(), "{length} bytes");
-        }
+        let (next_stream, page, files) = decode(golden).unwrap();
+        assert_eq!(
+            (next_stream, page, &*files[&7].origin, &*files[&7].path),
+            (8, 0, Path::new("/l/a.lg"), Path::new("/l/a.lg.1"))
+        );
+        assert_eq!(numbers_of(&files[&7]), [300, 3, 9, 5, 9, 10, 6, 11, 0, 1, 0, 0, 0, 0, 3]);
+        assert!((7..golden.len()).all(|length| decode(&golden[..length]).is_none()));
+    }
+
+    #[test]
+    fn version_2_is_decoded_and_encoded() {
+        let golden = b"tail2\x08\x05\x06\x00\x07\x02\x00\x04/l/a\x04\x02.1\x01\x01t\xac\x02\x03\x09\x05\x09\x0a\x06\x0b\x0d\x05\x00\x00\x02\x00\x02";
+        let (next_stream, page, files) = decode(golden).unwrap();
+        let file = &files[&7];
+        assert_eq!((&*file.path, file.target.as_deref()), (Path::new("/l/a.1"), Some(Path::new("/t"))));
+        assert_eq!(
+            (file.fingerprint.whole_hash, file.expecting, file.position(), file.has_grown),
+            (Some(12), Expecting::LongLine, 4, true)
+        );
+        let mut writer = Writer::checkpoint(next_stream, page);
+        writer.forget(6);
+        writer.file(file, true);
+        assert_eq!(writer.bytes, golden);
     }
 }

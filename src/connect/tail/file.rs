@@ -1,5 +1,6 @@
 //! The file system as the tail source sees it, with the differences between platforms.
 
+use std::collections::BTreeSet;
 use std::fs::{File, Metadata, OpenOptions};
 use std::io::{self, ErrorKind, Read, Seek, SeekFrom};
 use std::path::{Path, PathBuf};
@@ -11,7 +12,7 @@ use crate::connect::error::ConnectorError;
 ///
 /// The device is left out, because its number can change at a reboot. The time of creation tells a file from a deleted
 /// one whose inode it has got. It is zero where the file system has none, and the inode is zero on Windows.
-#[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
+#[derive(Clone, Copy, PartialEq, Eq, Hash, Debug, Default)]
 pub(super) struct FileId {
     pub(super) inode: u64,
     pub(super) created: u64,
@@ -89,6 +90,66 @@ pub(super) fn read_at(mut file: &File, offset: u64, count: u64) -> io::Result<Ve
     Ok(bytes)
 }
 
+/// Returns the CRC-32 of the first `length` bytes of `content`, or `None` if it has fewer.
+pub(super) fn checksum(content: impl Read, length: u64) -> io::Result<Option<u32>> {
+    let (mut content, mut hasher) = (content.take(length), crc32fast::Hasher::new());
+    let mut buffer = vec![0; length.min(256 << 10) as usize];
+    while let count @ 1.. = content.read(&mut buffer)? {
+        hasher.update(&buffer[..count]);
+    }
+    Ok((content.limit() == 0).then(|| hasher.finalize()))
+}
+
+/// Returns the [`checksum`] of the start of a file.
+pub(super) fn checksum_of(mut file: &File, length: u64) -> io::Result<Option<u32>> {
+    file.rewind().and_then(|()| checksum(file, length))
+}
+
+/// A file that has changed since the last scan.
+pub(super) struct Change<'a> {
+    pub(super) stat: &'a Stat,
+    pub(super) handle: Option<&'a File>,
+    pub(super) has_moved: bool,
+}
+
+impl Change<'_> {
+    fn open(&self) -> io::Result<File> {
+        self.handle.map_or_else(|| self.stat.open(), File::try_clone)
+    }
+}
+
+/// Makes what has been written to the files durable, and the names of those that have moved. A checkpoint that was more
+/// durable than its file would not fit the file after a power cut.
+///
+/// Errors are ignored. They come from file systems that have nothing to write or that the writer must sync, and from files
+/// that have gone, which the next scan notices.
+pub(super) fn make_durable(files: &[Change<'_>]) {
+    /// The number of files from which one call for the whole file system is quicker.
+    #[cfg(target_os = "linux")]
+    const MANY: usize = 32;
+    #[cfg(target_os = "linux")]
+    if files.len() >= MANY {
+        let mut synced = BTreeSet::new();
+        for change in files {
+            let (device, _) = change.stat.key;
+            if !synced.contains(&device) && change.open().is_ok_and(|file| rustix::fs::syncfs(file).is_ok()) {
+                synced.insert(device);
+            }
+        }
+        return;
+    }
+    files.iter().for_each(|change| _ = change.open().and_then(|file| file.sync_data()));
+    let moved = files.iter().filter(|change| change.has_moved).filter_map(|change| change.stat.path.parent());
+    BTreeSet::from_iter(moved)
+        .into_iter()
+        .for_each(|path| _ = File::open(or_current(path)).and_then(|it| it.sync_all()));
+}
+
+/// Returns the path of the file that `path` links to, if it is a symbolic link.
+pub(super) fn link_target(path: &Path) -> Option<PathBuf> {
+    path.is_symlink().then(|| path.canonicalize().ok())?
+}
+
 /// Returns the paths in a directory, with whether each is a directory itself and not a link to one. A directory that
 /// does not exist is empty.
 pub(super) fn list(directory: &Path) -> io::Result<Vec<(PathBuf, bool)>> {
@@ -113,6 +174,8 @@ pub(super) fn if_exists<T>(result: io::Result<T>) -> io::Result<Option<T>> {
 pub(super) enum Interruption {
     /// A file was renamed, deleted or truncated while it was examined. The next scan finds out which.
     Changed(PathBuf),
+    /// One file or directory cannot be read, which need not hold up the others.
+    Unreadable(ConnectorError),
     Failed(ConnectorError),
 }
 
@@ -126,7 +189,7 @@ impl From<ConnectorError> for Interruption {
 pub(super) fn at(path: &Path) -> impl Fn(io::Error) -> Interruption {
     move |error| match error.kind() {
         ErrorKind::NotFound => Interruption::Changed(path.into()),
-        _ => Interruption::Failed(unreadable(path, &error)),
+        _ => Interruption::Unreadable(unreadable(path, &error)),
     }
 }
 

@@ -37,7 +37,8 @@ impl TextFormat {
         while let Some(after) = format.strip_prefix(rest, b'\r') {
             rest = after;
         }
-        format.is_cr_end = is_csv || (rest.len() >= format.width && format.strip_prefix(rest, b'\n').is_none());
+        let is_cr_alone = rest.len() >= format.width && format.strip_prefix(rest, b'\n').is_none();
+        format.is_cr_end = is_csv || is_cr_alone && !options.is_container_log();
         Ok(format)
     }
 

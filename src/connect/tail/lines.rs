@@ -1,56 +1,110 @@
-//! Turns the bytes of a file into records.
+//! Divides the bytes of a file into lines, and what is rejected into pieces.
 //!
-//! A record's position is the offset at which its line ends. A last line without an end and the same line with its end
-//! thus differ, so that the runtime cannot drop the longer one as a repeat.
+//! A record's position is the offset after its line end. A last line without an end counts as if it had one. So the
+//! runtime drops it as a repeat if only its end follows, but not if it turns out to be longer.
 
 use std::borrow::Cow;
 
 use crate::common::record::Record;
 use crate::connect::emitter::Emitter;
 use crate::connect::error::ConnectorError;
-use crate::connect::position::SourcePosition;
 use crate::connect::tail::followed::{Expecting, Followed};
 use crate::connect::tail::format::TextFormat;
+use crate::connect::tail::options::Options;
+use crate::connect::tail::records::Records;
+use crate::input::compression::Compression;
 
-/// The header with the path of a record's file.
-const PATH_HEADER: &str = "hw-path";
-/// How much of a line is kept in its dead letter, or in memory while it waits for its end.
-pub(super) const KEPT_BYTES: usize = 16 << 10;
+/// The largest dead letter with a piece of a long line or of a rejected file.
+const PIECE_BYTES: usize = 128 << 10;
 
-fn record<'a>(value: &'a [u8], origin: &'a str) -> Record<'a> {
-    Record::new::<[u8]>(value).header(PATH_HEADER, origin.as_bytes())
+/// What follows the bytes that were read.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum Ending {
+    /// More bytes, which the next read gets.
+    More,
+    /// Nothing so far.
+    Goal,
+    /// Nothing for so long that a record of several lines is complete.
+    Pause,
+    /// Nothing: the file is finished.
+    FileEnd,
 }
 
-/// Rejects the rest of a file as one bad record.
-pub(super) fn reject_file(
-    file: &mut Followed,
-    sample: &[u8],
-    problem: &str,
-    out: &mut Emitter<'_>,
-) -> Result<(), ConnectorError> {
-    let position = SourcePosition { stream: file.stream, at: u128::from(file.position()) + 1 };
+/// Rejects the rest of a file. With a dead-letter topic, the next reads write it there in pieces.
+pub(super) fn reject_file(file: &mut Followed, problem: &str, out: &mut Emitter<'_>) -> Result<(), ConnectorError> {
     let reason = format!("cannot read {}: {problem}, or add it to `exclude`", file.path.display());
-    out.reject(position, record(&sample[..sample.len().min(KEPT_BYTES)], &file.origin.to_string_lossy()), reason)?;
-    file.expecting = Expecting::FileEnd;
+    if out.context().rejects.policy().topic().is_none() {
+        return out.reject(None, Record::new(""), reason);
+    }
+    (file.expecting, file.rejection, file.unterminated) = (Expecting::Rejected, Some(reason.into()), 0);
     Ok(())
+}
+
+/// Writes the bytes of a rejected file as dead letters, which end with a line where possible.
+fn reject_pieces(
+    file: &Followed,
+    records: &Records<'_>,
+    bytes: &[u8],
+    ending: Ending,
+    out: &mut Emitter<'_>,
+) -> Result<usize, ConnectorError> {
+    let earlier = || format!("{} was rejected; its first dead letter has the reason", file.path.display()).into();
+    let reason = file.rejection.clone().unwrap_or_else(earlier);
+    // The positions follow those of the lines, and the bytes of a corrupt archive follow its content.
+    let is_raw = file.unpacked.is_none() && file.head.as_deref().and_then(Compression::detect).is_some();
+    let (base, mut used) = (if is_raw { 2 << 64 } else { 1 << 64 }, 0);
+    while used < bytes.len() && (used == 0 || !out.is_full()) {
+        let piece = match bytes[used..].get(..PIECE_BYTES) {
+            Some(full) => &full[..memchr::memrchr(b'\n', full).map_or(PIECE_BYTES, |end| end + 1)],
+            None if ending == Ending::More => break,
+            None => &bytes[used..],
+        };
+        let byte = file.position() + used as u64;
+        let start = base + u128::from(byte);
+        // A piece that an earlier run has ended at the end of the file must end there again.
+        let stored = out.stored_position(file.stream).filter(|end| *end > start).map_or(u128::MAX, |end| end - start);
+        let piece = &piece[..stored.min(piece.len() as u128) as usize];
+        records.reject(start + piece.len() as u128, (piece, Some(byte)), &reason, out)?;
+        used += piece.len();
+    }
+    Ok(used)
 }
 
 /// Emits the lines in `bytes`, which are at the file's position. Returns how many bytes it has used.
 pub(super) fn emit(
     file: &mut Followed,
     bytes: &[u8],
-    is_file_end: bool,
-    max_line_bytes: usize,
+    ending: Ending,
+    options: &Options,
     out: &mut Emitter<'_>,
 ) -> Result<usize, ConnectorError> {
-    let Some(text) = file.text.filter(|_| file.expecting != Expecting::FileEnd) else {
-        return Ok(if is_file_end || file.expecting == Expecting::FileEnd { bytes.len() } else { 0 });
+    let origin = file.origin.to_string_lossy().into_owned();
+    let mut records = Records::new(options, file.stream, origin, out.context().now());
+    let used = match (file.expecting, file.text) {
+        (Expecting::Rejected, _) => reject_pieces(file, &records, bytes, ending, out)?,
+        (Expecting::FileEnd, _) => return Ok(bytes.len()),
+        (_, None) => return Ok(if ending == Ending::FileEnd { bytes.len() } else { 0 }),
+        (_, Some(text)) => emit_lines(file, (text, bytes, ending), (options, &mut records), out)?,
     };
-    let (stream, offset, limit) = (file.stream, file.position(), max_line_bytes * text.width);
-    let position = |at: usize| SourcePosition { stream, at: u128::from(offset) + at as u128 };
-    let (origin, path) = (file.origin.to_string_lossy(), file.path.display());
+    if let Some(problem) = records.time_problem.filter(|_| !std::mem::replace(&mut file.lacks_times, true)) {
+        out.context().control.warn([format!(
+            "a record of {} gets the time at which it was read, because {problem}",
+            file.path.display()
+        )]);
+    }
+    Ok(used)
+}
+
+fn emit_lines(
+    file: &mut Followed,
+    (text, bytes, ending): (TextFormat, &[u8], Ending),
+    (options, records): (&Options, &mut Records<'_>),
+    out: &mut Emitter<'_>,
+) -> Result<usize, ConnectorError> {
+    let (offset, limit, path) = (file.position(), options.max_line_bytes * text.width, file.path.display());
+    let (is_file_end, joins_lines) = (ending == Ending::FileEnd, options.joins_lines());
     let bytes = if is_file_end { bytes } else { &bytes[..bytes.len() - bytes.len() % text.width] };
-    let mut used = 0;
+    let (mut used, mut was_continued) = (0, false);
     if file.expecting == Expecting::FirstLine {
         // A writer without `O_APPEND` keeps its offset when its file is truncated, and so leaves a hole.
         used = bytes.iter().take_while(|byte| **byte == 0).count() / text.width * text.width;
@@ -59,8 +113,10 @@ pub(super) fn emit(
             return Ok(used / 4 * 4);
         }
     }
+    // The state before the first line of the open records.
+    let mut settled = (used, file.expecting, file.unterminated);
     while used < bytes.len() {
-        let rest = &bytes[used..];
+        let (rest, before) = (&bytes[used..], (used, file.expecting, file.unterminated));
         if file.expecting == Expecting::LineFeed {
             let after_cr = text.strip_prefix(rest, b'\r').unwrap_or(rest);
             if after_cr.is_empty() && !is_file_end {
@@ -72,7 +128,8 @@ pub(super) fn emit(
         }
 
         let byte = offset + used as u64;
-        let mut table = file.table.as_mut().filter(|_| file.expecting != Expecting::LineEnd);
+        let is_inside = matches!(file.expecting, Expecting::LineEnd | Expecting::LongLine);
+        let mut table = file.table.as_deref_mut().filter(|_| !is_inside);
         let is_heading = table.as_ref().is_some_and(|table| byte < table.data_start);
         let mut length = text.find_end(rest);
         if let (Some(table), Some(first), false) = (&mut table, length, is_heading) {
@@ -84,47 +141,83 @@ pub(super) fn emit(
                 found => found,
             };
         }
-        let end = length.map_or(bytes.len(), |length| used + length + text.width);
+        let (mut end, mut is_cut) = (length.map_or(bytes.len(), |length| used + length + text.width), false);
         let mut line = &rest[..length.unwrap_or(rest.len())];
         if length.is_none() && is_file_end {
             line = text.trim_padding(line);
         }
         line = text.trim(line);
+        let at =
+            |end: usize, length: Option<usize>| u128::from(offset) + (end + length.map_or(text.width, |_| 0)) as u128;
+        let (stored, mut unterminated) = (rest.get(..file.unterminated as usize).unwrap_or(rest), 0);
 
         if file.expecting == Expecting::LineEnd || (is_heading && length.is_some()) {
-            // The line was rejected when its start was read, or is not data.
-        } else if line.len() > limit {
-            let reason =
-                format!("the line at byte {byte} of {path} is longer than `max_line_bytes` ({max_line_bytes})");
-            // How much of the line has been written differs from one run to the next, but its start does not.
-            out.reject(position(used + 1), record(&line[..limit.min(KEPT_BYTES)], &origin), reason)?;
-        } else if length.is_some() || (is_file_end && !line.is_empty()) {
-            let decoded = decode(text, line);
-            let value = match (&decoded, table) {
-                (Ok(line), Some(table)) => table.encode(line),
-                (Ok(line), None) => Ok(Some(&**line)),
-                (Err(problem), _) => Err(problem.clone()),
-            };
-            match value {
-                Ok(Some(value)) => out.emit(position(end), record(value, &origin))?,
-                Ok(None) => {}
-                Err(problem) => {
-                    let reason = format!("cannot read the line at byte {byte} of {path}: {problem}");
-                    out.reject(position(end), record(decoded.as_deref().unwrap_or(line), &origin), reason)?;
-                }
+            // The pipeline has started in the middle of the line, or it is not data.
+        } else if line.len() > limit || file.expecting == Expecting::LongLine {
+            // Pieces do not depend on how much of the line has been written, so they are the same after a restart.
+            is_cut = length.unwrap_or(rest.len()) > PIECE_BYTES;
+            if is_cut {
+                (line, end, length) = (&rest[..PIECE_BYTES], used + PIECE_BYTES, None);
+            } else if length.is_none() && !is_file_end {
+                break;
             }
-        } else if !is_file_end {
+            records.flush(out)?;
+            let reason = format!(
+                "the line at byte {byte} of {path} is longer than `max_line_bytes` ({})",
+                options.max_line_bytes
+            );
+            let reason =
+                if is_inside { format!("byte {byte} of {path} continues a line that is too long") } else { reason };
+            records.reject(at(end, length.or(is_cut.then_some(0))), (line, Some(byte)), &reason, out)?;
+        } else if length.is_none() && !is_file_end {
             break;
+        } else {
+            let is_stored = !stored.is_empty() && text.trim(text.trim_padding(stored)).len() == line.len();
+            was_continued |= !stored.is_empty() && !is_stored;
+            unterminated = if length.is_none() { rest.len() as u64 } else { 0 };
+            let (at, decoded) = (at(end, length), decode(text, line));
+            let describe = |problem: &str| format!("cannot read the line at byte {byte} of {path}: {problem}");
+            let line = decoded.as_deref().unwrap_or(line);
+            match (&decoded, table) {
+                _ if is_stored || length.is_none() && line.is_empty() => {}
+                _ if joins_lines => {
+                    if records.join((at, end - used), line, decoded.as_ref().err().cloned(), describe, out)? {
+                        settled = before;
+                    }
+                }
+                (Ok(_), None) => records.emit(at, line, line, out)?,
+                (Ok(_), Some(table)) => match table.encode(line) {
+                    Ok(value) => value.map_or(Ok(()), |value| records.emit(at, line, value, out))?,
+                    Err(problem) => records.reject(at, (line, None), &describe(&problem), out)?,
+                },
+                (Err(problem), _) => records.reject(at, (line, None), &describe(problem), out)?,
+            }
         }
         file.expecting = match length {
             Some(length) => expecting_after(text, &rest[length..]),
+            None if is_cut => Expecting::LongLine,
             None if is_file_end => Expecting::Line,
             None => Expecting::LineEnd,
         };
-        used = end;
-        if out.is_full() {
+        (used, file.unterminated) = (end, unterminated);
+        // Leaving open records behind must not be all that the call has done.
+        if out.is_full() && (records.is_empty() || settled.0 > 0) {
             break;
         }
+    }
+    let is_over = is_file_end || ending == Ending::Pause && !records.has_partial();
+    if is_over && (!out.is_full() || used == bytes.len()) {
+        records.flush(out)?;
+    }
+    file.holds_record = !records.is_empty() && !records.has_partial();
+    if !records.is_empty() {
+        (used, file.expecting, file.unterminated) = settled;
+    }
+    if was_continued && used > 0 {
+        out.context().control.warn([format!(
+            "the last line of {path} was stored without its end, and has been continued; it is stored again, whole; raise \
+             `last_line_wait` or `rotation_wait`"
+        )]);
     }
     Ok(used)
 }

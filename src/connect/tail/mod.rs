@@ -2,6 +2,7 @@
 
 #![expect(clippy::disallowed_methods, clippy::disallowed_types, reason = "the files are not in the data directory")]
 
+mod event_time;
 mod options;
 mod file;
 mod names;
@@ -11,11 +12,16 @@ mod format;
 mod csv;
 mod followed;
 mod checkpoint;
+mod journal;
+mod absent;
+mod container;
+mod records;
 mod lines;
 mod reader;
 mod view;
 mod search;
-mod follower;
+mod file_set;
+mod session;
 mod source;
 
 pub use options::{TailFormat, TailStart};

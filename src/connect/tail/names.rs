@@ -5,6 +5,9 @@ use std::path::{Path, PathBuf};
 
 use crate::input::compression::strip_extension;
 
+/// The characters that rotation puts between a file's stem and what it adds.
+const SEPARATORS: [char; 4] = ['.', '-', '_', '~'];
+
 pub(super) fn name(path: &Path) -> Cow<'_, str> {
     path.file_name().unwrap_or_default().to_string_lossy()
 }
@@ -19,7 +22,12 @@ pub(super) fn uncompressed(path: &Path) -> Option<PathBuf> {
 /// `app.log`. This is only a hint: the content decides.
 pub(super) fn may_be_rotated(path: &Path, origin: &Path) -> bool {
     let (name, stem) = (name(path), origin.file_stem().unwrap_or_default().to_string_lossy());
-    path != origin && name.strip_prefix(&*stem).is_some_and(|rest| rest.starts_with(['.', '-', '_', '~']))
+    path.file_name() != origin.file_name() && name.strip_prefix(&*stem).is_some_and(|rest| rest.starts_with(SEPARATORS))
+}
+
+/// Returns the stems of the names of which `name` [may be a rotated one](may_be_rotated).
+pub(super) fn stems(name: &str) -> impl Iterator<Item = &str> {
+    name.match_indices(SEPARATORS).map(|(at, _)| &name[..at])
 }
 
 /// Returns whether `path` is certainly a rotated `origin`: it has that name with a number or date after it, or differs
@@ -31,12 +39,22 @@ pub(super) fn is_rotated(path: &Path, origin: &Path, rotated: Option<&Path>) -> 
             && suffix.ends_with(is_digit)
             && suffix.chars().all(|character| is_digit(character) || ".-_:T".contains(character))
     };
-    let shape = |path| strip_extension(&name(path)).replace(is_digit, "");
+
     (path.parent() == origin.parent()
         && strip_extension(&name(path)).strip_prefix(&*name(origin)).is_some_and(is_suffix))
         || rotated.is_some_and(|rotated| {
-            path.parent() == rotated.parent() && shape(path) == shape(rotated) && shape(path) != shape(origin)
+            shape(path) == shape(rotated) && shape(path).1 != shape(origin).1 && may_be_rotated(path, origin)
         })
+}
+
+/// Returns whether `path` differs only in digits from `first`, and sorts between that and `last`, as a date would.
+pub(super) fn is_between(path: &Path, first: &Path, last: &Path) -> bool {
+    shape(path) == shape(first) && first < path && path < last
+}
+
+/// Returns a file's directory, and its name without digits and without the extension of an archive.
+fn shape(path: &Path) -> (Option<&Path>, String) {
+    (path.parent(), strip_extension(&name(path)).replace(|character: char| character.is_ascii_digit(), ""))
 }
 
 /// Returns a key that sorts files with the same time of modification from old to new: `app.log.2`, `app.log.1`,

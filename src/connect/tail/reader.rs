@@ -10,11 +10,13 @@ use crate::connect::tail::csv::Table;
 use crate::connect::tail::file::{Interruption, at, read_at};
 use crate::connect::tail::followed::{Expecting, Followed, WINDOW};
 use crate::connect::tail::format::TextFormat;
-use crate::connect::tail::lines::{self, KEPT_BYTES};
+use crate::connect::tail::lines::{self, Ending};
 use crate::connect::tail::options::{Options, TailFormat};
 
 /// The size of a read, unless a line is longer. It is also the most that is examined to detect a file's format.
 const CHUNK: u64 = 256 << 10;
+/// How much of a line is kept in memory while it waits for its end.
+const KEPT_BYTES: usize = 16 << 10;
 
 /// Why [`read`] has returned.
 #[derive(PartialEq, Eq)]
@@ -25,44 +27,57 @@ pub(super) enum Pause {
     NeedsCommit,
 }
 
-/// Returns how many bytes decide whether a line is too long. It can have a byte order mark and CR CR LF.
+/// Returns how many bytes decide where a record ends. A line can have a byte order mark and CR CR LF, and only the next
+/// one shows that a record of several lines is complete.
 fn longest_read(file: &Followed, options: &Options) -> u64 {
-    ((options.max_line_bytes + 6) * file.text.map_or(1, |text| text.width)) as u64
+    ((options.max_line_bytes + 6) * file.text.map_or(1, |text| text.width) * if options.joins_lines() { 2 } else { 1 })
+        as u64
 }
 
-/// Emits lines until the file's goal is reached or `out` is full. If the file `is_finished`, its last line needs no
-/// end.
-pub(super) fn read(
+fn has_work(file: &Followed, ending: Ending, out: &Emitter<'_>) -> bool {
+    let is_due = file.searched < file.goal || ending == Ending::FileEnd || ending == Ending::Pause && file.holds_record;
+    // Skipping a long line emits nothing, so `out` would never be full.
+    file.fingerprint.offset < file.goal && is_due && !out.is_full() && !out.context().is_stopping()
+}
+
+/// Detects the format of a file that has something to read.
+pub(super) fn prepare(
     file: &mut Followed,
-    is_finished: bool,
+    ending: Ending,
     options: &Options,
     out: &mut Emitter<'_>,
 ) -> Result<Pause, Interruption> {
-    let has_work = |file: &Followed, out: &Emitter<'_>| {
-        // Skipping a long line emits nothing, so `out` would never be full.
-        let can_emit = !out.is_full() && !out.context().is_stopping();
-        file.fingerprint.offset < file.goal && (is_finished || file.searched < file.goal) && can_emit
-    };
-    if !has_work(file, out) || (file.unpacked.is_some() && !open_archive(file, options, out)?) {
-        return Ok(Pause::Done);
-    }
-    if file.needs_format() {
-        let (sample_len, count) = (file.sample_len, if file.sample_len == 0 { CHUNK } else { file.sample_len });
+    let sample_len = file.sample_len;
+    if file.needs_format() && has_work(file, ending, out) {
+        let count = if sample_len == 0 { CHUNK } else { sample_len };
         let sample = read_verified(file, |file, handle| match file.unpacked {
             Some(_) => Ok(Unpacker::new(handle, file.goal)?.read_at(0, count)?.to_vec()),
             None => read_at(handle, 0, if sample_len == 0 { count.min(file.goal) } else { count }),
         })?;
-        let is_whole = (is_finished || file.unpacked.is_some()) && (sample.len() as u64) < CHUNK;
+        let is_whole = (ending == Ending::FileEnd || file.unpacked.is_some()) && (sample.len() as u64) < CHUNK;
         detect_format(file, &sample, is_whole, options, out)?;
-        if file.sample_len != sample_len {
-            return Ok(Pause::NeedsCommit);
-        }
+    }
+    Ok(if file.sample_len == sample_len { Pause::Done } else { Pause::NeedsCommit })
+}
+
+/// Emits lines until the file's goal is reached or `out` is full. `ending` is what follows the goal.
+pub(super) fn read(
+    file: &mut Followed,
+    ending: Ending,
+    options: &Options,
+    out: &mut Emitter<'_>,
+) -> Result<Pause, Interruption> {
+    if !has_work(file, ending, out) || (file.unpacked.is_some() && !open_archive(file, options, out)?) {
+        return Ok(Pause::Done);
+    }
+    if prepare(file, ending, options, out)? == Pause::NeedsCommit {
+        return Ok(Pause::NeedsCommit);
     }
     let mut chunk = CHUNK;
-    while has_work(file, out) {
+    while has_work(file, ending, out) {
         let used = match file.unpacked {
             Some(offset) => read_archive_chunk(file, offset, chunk, options, out)?,
-            None => read_chunk(file, chunk, is_finished, options, out)?,
+            None => read_chunk(file, chunk, ending, options, out)?,
         };
         chunk = if used == 0 { longest_read(file, options).max(CHUNK) } else { CHUNK };
     }
@@ -71,11 +86,34 @@ pub(super) fn read(
 
 /// Emits the half line of a file that is gone.
 pub(super) fn finish(file: &mut Followed, options: &Options, out: &mut Emitter<'_>) -> Result<(), ConnectorError> {
-    let half_line = std::mem::take(&mut file.half_line);
+    let (mut bytes, half_line) = (std::mem::take(&mut file.before_half_line), std::mem::take(&mut file.half_line));
     if file.needs_format() && file.position() == 0 && !half_line.is_empty() {
         detect_format(file, &half_line, true, options, out)?;
     }
-    lines::emit(file, &half_line, true, options.max_line_bytes, out).map(drop)
+    let mut rest = &half_line[..];
+    // A full output ends each call after one line.
+    while !rest.is_empty() {
+        let used = emit_and_advance(file, &[&bytes, rest].concat(), bytes.len(), Ending::FileEnd, options, out)?;
+        bytes.extend(rest.split_off(..used).unwrap_or_default());
+    }
+    Ok(())
+}
+
+/// Emits the lines after the first `back` of `bytes`, which come before the file's position. Returns how many bytes it has used.
+fn emit_and_advance(
+    file: &mut Followed,
+    bytes: &[u8],
+    back: usize,
+    ending: Ending,
+    options: &Options,
+    out: &mut Emitter<'_>,
+) -> Result<usize, ConnectorError> {
+    let stored = file.unterminated as usize;
+    let used = lines::emit(file, &bytes[back..], ending, options, out)?;
+    if used > stored {
+        file.fingerprint.advance(&bytes[..back + used], used - stored);
+    }
+    Ok(used)
 }
 
 /// Calls `read`, and then checks the fingerprint, which catches a truncation at any time before.
@@ -105,9 +143,9 @@ fn detect_format(
 ) -> Result<(), ConnectorError> {
     let text = match TextFormat::detect(sample, options) {
         Ok(text) => text,
-        Err(problem) => return lines::reject_file(file, sample, &format!("it is {problem}"), out),
+        Err(problem) => return lines::reject_file(file, &format!("it is {problem}"), out),
     };
-    if options.format == TailFormat::Lines {
+    if options.format != TailFormat::Csv {
         file.text = Some(text);
         return Ok(());
     }
@@ -115,13 +153,13 @@ fn detect_format(
     let is_whole = is_whole || file.sample_len > 0;
     let length = if is_whole { sample.len() } else { lines };
     match Table::detect(text, &sample[..length], is_whole, &options.table) {
-        Ok(Some(table)) => (file.text, file.table, file.sample_len) = (Some(text), Some(table), length as u64),
+        Ok(Some(table)) => (file.text, file.table, file.sample_len) = (Some(text), Some(table.into()), length as u64),
         Ok(None) if (sample.len() as u64) < CHUNK && file.sample_len == 0 => {}
         Ok(None) => {
             let problem = format!("its first {} bytes do not have a header and a row; correct it", sample.len());
-            lines::reject_file(file, sample, &problem, out)?;
+            lines::reject_file(file, &problem, out)?;
         }
-        Err(problem) => lines::reject_file(file, sample, &problem, out)?,
+        Err(problem) => lines::reject_file(file, &problem, out)?,
     }
     Ok(())
 }
@@ -129,25 +167,27 @@ fn detect_format(
 fn read_chunk(
     file: &mut Followed,
     chunk: u64,
-    is_finished: bool,
+    ending: Ending,
     options: &Options,
     out: &mut Emitter<'_>,
 ) -> Result<usize, Interruption> {
-    let offset = file.fingerprint.offset;
-    let (back, end) = (offset.min(WINDOW), file.goal.min(offset + chunk));
-    let bytes = read_verified(file, |_, handle| read_at(handle, offset - back, back + end - offset))?;
-    if bytes.len() as u64 != back + end - offset {
+    let position = file.position();
+    let (back, end) = (position.min(WINDOW), file.goal.min(file.fingerprint.offset + chunk));
+    let bytes = read_verified(file, |_, handle| read_at(handle, position - back, back + end - position))?;
+    if bytes.len() as u64 != back + end - position {
         return Err(changed(file));
     }
-    let (back, is_last) = (back as usize, end == file.goal);
-    let used = lines::emit(file, &bytes[back..], is_finished && is_last, options.max_line_bytes, out)?;
-    let (before, after) = bytes.split_at(back + used);
-    file.fingerprint.offset += used as u64;
-    file.fingerprint.tail_hash = crc32fast::hash(&before[before.len().saturating_sub(WINDOW as usize)..]);
-    (file.searched, file.half_line) = (file.fingerprint.offset, Vec::new());
+    let is_last = end == file.goal;
+    let used =
+        emit_and_advance(file, &bytes, back as usize, if is_last { ending } else { Ending::More }, options, out)?;
+    (file.searched, file.half_line, file.before_half_line) = (file.fingerprint.offset, Vec::new(), Vec::new());
     if is_last && !out.is_full() {
         file.searched = end;
-        file.half_line = if after.len() <= KEPT_BYTES { after.to_vec() } else { Vec::new() };
+        let (before, half_line) = bytes.split_at((back + file.position() - position) as usize);
+        if end > file.fingerprint.offset && half_line.len() <= KEPT_BYTES {
+            (file.half_line, file.before_half_line) =
+                (half_line.into(), before[before.len().saturating_sub(WINDOW as usize)..].into());
+        }
     }
     Ok(used)
 }
@@ -168,9 +208,14 @@ fn open_archive(file: &mut Followed, options: &Options, out: &mut Emitter<'_>) -
                 result => result.and_then(|_| Unpacker::new(handle, goal)).map(Ok),
             })?;
         match checked {
-            Ok(unpacker) => file.unpacker = Some(unpacker),
+            Ok(unpacker) => file.unpacker = Some(unpacker.into()),
             Err(_) if may_grow => file.incomplete_size = goal,
-            Err(error) => lines::reject_file(file, &[], &error.to_string(), out)?,
+            Err(error) => {
+                // Its dead letters get its bytes as they are.
+                lines::reject_file(file, &error.to_string(), out)?;
+                file.unpacked = None;
+                return Ok(true);
+            }
         }
     }
     if file.expecting == Expecting::FileEnd {
@@ -192,8 +237,8 @@ fn read_archive_chunk(
     let Some(mut unpacker) = file.unpacker.take() else { return Err(changed(file)) };
     let bytes = read_verified(file, |_, _| unpacker.read_at(offset, chunk))?;
     let is_last = (bytes.len() as u64) < chunk;
-    let used = lines::emit(file, bytes, is_last, options.max_line_bytes, out)?;
-    file.unpacked = Some(offset + used as u64);
+    let used = lines::emit(file, bytes, if is_last { Ending::FileEnd } else { Ending::More }, options, out)?;
+    (file.unpacked, file.holds_record) = (Some(offset + used as u64), false);
     if is_last && used == bytes.len() {
         file.skip_to(file.goal).map_err(at(&file.path))?;
     } else {

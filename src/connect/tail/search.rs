@@ -6,13 +6,18 @@
 use std::fs::File;
 use std::io;
 use std::path::Path;
+use std::time::Duration;
 
 use crate::connect::tail::archive::{Unpacker, if_intact};
-use crate::connect::tail::file::{Interruption, Stat, at, read_at};
-use crate::connect::tail::followed::{Followed, Place, WINDOW, bytes_before};
-use crate::connect::tail::names::{age_order, is_rotated, may_be_rotated, uncompressed};
+use crate::connect::tail::file::{Interruption, Stat, at, checksum_of, link_target, read_at};
+use crate::connect::tail::followed::{Followed, Place, REREAD_BYTES_MAX, WINDOW, bytes_before};
+use crate::connect::tail::names::{age_order, is_between, is_rotated, may_be_rotated, uncompressed};
 use crate::connect::tail::view::View;
 use crate::input::compression::Compression;
+use crate::platform::time::Stopwatch;
+
+/// The size up to which a file may have nothing but a header, which each of its generations starts with.
+const HEADER_BYTES_MAX: u64 = 16 << 10;
 
 /// A file that has the content of a followed file.
 pub(super) struct Sighting {
@@ -20,6 +25,52 @@ pub(super) struct Sighting {
     pub(super) place: Place,
     /// The head, unless the file is unchanged.
     pub(super) head: Option<Vec<u8>>,
+    pub(super) proof: Proof,
+}
+
+/// How far the bytes between the samples of the fingerprint were compared.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Proof {
+    /// As far as they will be.
+    Enough,
+    /// Not yet.
+    Deferred,
+    /// The fingerprint had no hash of them, and this is the one that they have now.
+    Computed(Option<u32>),
+}
+
+/// Limits the rate at which files that have grown are read again, to notice that they were rewritten with the same start and end.
+pub(super) struct Allowance {
+    /// The bytes that may be read now. The last file may overdraw it.
+    bytes: i64,
+    refilled: Stopwatch,
+    /// The first stream whose turn it is while the allowance is short.
+    turn: u64,
+}
+
+impl Allowance {
+    /// The bytes per second, and the most that are saved up.
+    const RATE: f64 = 8e6;
+    const FULL: i64 = 256 << 20;
+
+    pub(super) fn new() -> Self {
+        Self { bytes: Self::FULL, refilled: Stopwatch::start(), turn: 0 }
+    }
+
+    /// Prepares for a scan.
+    pub(super) fn refill(&mut self) {
+        let elapsed = Duration::from_nanos(std::mem::replace(&mut self.refilled, Stopwatch::start()).elapsed_ns());
+        self.turn = if self.bytes > 0 { 0 } else { self.turn };
+        self.bytes = self.bytes.saturating_add((elapsed.as_secs_f64() * Self::RATE) as i64).min(Self::FULL);
+    }
+
+    pub(super) fn take(&mut self, file: &Followed) -> bool {
+        let is_allowed = self.bytes > 0 && file.stream >= self.turn;
+        if is_allowed {
+            (self.bytes, self.turn) = (self.bytes.saturating_sub_unsigned(file.fingerprint.offset), file.stream + 1);
+        }
+        is_allowed
+    }
 }
 
 pub(super) enum Fate {
@@ -37,11 +88,18 @@ pub(super) enum Fate {
         short_copy: Option<Sighting>,
         /// What is known to be lost, and how to get it back.
         loss: Option<String>,
+        /// Whether the file itself may still exist somewhere.
+        may_return: bool,
     },
 }
 
-/// Looks for the file by its identity, and claims it.
-pub(super) fn locate(file: &Followed, view: &mut View<'_>) -> Result<Option<Sighting>, Interruption> {
+/// Looks for the file by its identity, and claims it. `may_reread` takes from the [`Allowance`].
+pub(super) fn locate(
+    file: &Followed,
+    view: &mut View<'_>,
+    may_reread: &mut dyn FnMut() -> bool,
+) -> Result<Option<Sighting>, Interruption> {
+    let mut rejected = Vec::new();
     // The patterns are the cheapest place to look, and the whole directory is the dearest.
     for step in 0..3 {
         match step {
@@ -50,34 +108,58 @@ pub(super) fn locate(file: &Followed, view: &mut View<'_>) -> Result<Option<Sigh
             _ => view.add_siblings(file)?,
         }
         let mut candidates = view.with_id(file.id);
-        candidates.sort_by_key(|stat| stat.path != file.path);
+        candidates.sort_by_key(|stat| (stat.path != file.origin, stat.path != file.path));
         for stat in candidates {
-            if let Some(sighting) = verify(file, view.place(&stat), stat)? {
-                view.claim(&sighting.stat);
-                return Ok(Some(sighting));
+            if !rejected.contains(&stat.key) {
+                rejected.push(stat.key);
+                if let Some(sighting) = verify(file, view.place(&stat), stat, may_reread)? {
+                    view.claim(&sighting.stat);
+                    return Ok(Some(sighting));
+                }
             }
         }
     }
     let Some(handle) = &file.handle else { return Ok(None) };
-    verify(file, Place::Unlinked, Stat::of_file(&file.path, handle).map_err(at(&file.path))?)
+    let stat = Stat::of_file(&file.path, handle).map_err(at(&file.path))?;
+    if rejected.contains(&stat.key) { Ok(None) } else { verify(file, Place::Unlinked, stat, may_reread) }
 }
 
 /// Checks that a file with the right identity has the right content.
-fn verify(file: &Followed, place: Place, stat: Stat) -> Result<Option<Sighting>, Interruption> {
-    if file.head.is_some() && (stat.size, stat.modified, &stat.path) == (file.size, file.modified, &file.path) {
-        return Ok(Some(Sighting { stat, place, head: None }));
+fn verify(
+    file: &Followed,
+    place: Place,
+    stat: Stat,
+    may_reread: &mut dyn FnMut() -> bool,
+) -> Result<Option<Sighting>, Interruption> {
+    let (fingerprint, is_written) = (file.fingerprint, (stat.size, stat.modified) != (file.size, file.modified));
+    // A rewrite that has made the file longer cannot be told from an append by less than reading it. That is too dear for
+    // a large log, whose lines do not repeat in any case.
+    let is_affordable = fingerprint.offset <= REREAD_BYTES_MAX || file.sample_len > 0;
+    let is_wanted = is_affordable && (file.is_unverified || is_written && fingerprint.is_sample());
+    let is_compared = is_written && stat.size <= file.size && fingerprint.is_sample() || is_wanted && may_reread();
+    let mut proof = if is_wanted && !is_compared { Proof::Deferred } else { Proof::Enough };
+    if file.head.is_some() && !is_written && !is_compared && stat.path == file.path {
+        return Ok(Some(Sighting { stat, place, head: None, proof }));
     }
     // A writer may remove its own half line after a crash. Otherwise, a file that shrinks has started again.
-    if stat.size < file.size && !(file.fingerprint.is_distinctive() && file.unread() == 0) {
+    if stat.size < file.size && !(fingerprint.is_distinctive() && file.unread() == 0) {
         return Ok(None);
     }
-    let verify = |handle: &File| file.verify(handle).and_then(|head| stat.confirm(handle).map(|()| head));
+    let mut verify = |handle: &File| {
+        let head = file.verify(handle)?;
+        let is_same = match fingerprint.whole_hash {
+            _ if head.is_none() || !is_compared => true,
+            Some(_) => fingerprint.matches_whole(|length| checksum_of(handle, length))?,
+            None => checksum_of(handle, fingerprint.offset).map(|hash| proof = Proof::Computed(hash)).map(|()| true)?,
+        };
+        stat.confirm(handle).map(|()| head.filter(|_| is_same))
+    };
     let head = match &file.handle {
         Some(handle) => verify(handle),
         None => stat.open().and_then(|handle| verify(&handle)),
     };
-    let head = head.map_err(at(&stat.path))?.filter(|_| stat.size >= file.fingerprint.offset);
-    Ok(head.map(|head| Sighting { stat, place, head: Some(head) }))
+    let head = head.map_err(at(&stat.path))?.filter(|_| stat.size >= fingerprint.offset);
+    Ok(head.map(|head| Sighting { stat, place, head: Some(head), proof }))
 }
 
 /// Decides the fate of `file`, given what [`locate`] has found.
@@ -98,20 +180,23 @@ pub(super) fn resolve(file: &Followed, found: Option<Sighting>, view: &mut View<
 }
 
 fn resolve_missing(file: &Followed, view: &mut View<'_>) -> Result<Fate, Interruption> {
-    let copy = find_copy(file, view)?;
-    if let Some(copy) = &copy {
-        view.claim(&copy.stat);
-    }
-    let short_copy = match copy {
-        Some(copy) if copy.stat.size >= file.size => return Ok(Fate::Copied(copy)),
-        Some(copy) => Some(copy),
-        None => match find_archive(file, view)? {
-            Some((archive, length)) if length >= file.size => return Ok(Fate::Archived(archive)),
-            archive => archive.map(|(archive, _)| archive),
-        },
+    let is_truncated = !view.with_id(file.id).is_empty();
+    let copy = find_copy(file, view)?.map(|copy| (copy.stat.size, false, copy));
+    // A header alone can be the start of a later generation, or of another file.
+    let archive = match &copy {
+        Some((.., copy)) if file.may_be_rotated_to(&copy.stat.path) && file.size > HEADER_BYTES_MAX => None,
+        _ => find_archive(file, view)?.map(|(archive, length)| (length, true, archive)),
+    };
+    let best = copy.into_iter().chain(archive).min_by_key(|(length, _, copy)| rank(file, *length, &copy.stat));
+    best.iter().for_each(|(.., best)| _ = view.claim(&best.stat));
+    let short_copy = match best {
+        Some((length, true, archive)) if length >= file.size => return Ok(Fate::Archived(archive)),
+        Some((length, false, copy)) if length >= file.size => return Ok(Fate::Copied(copy)),
+        short => short.map(|(.., copy)| copy),
     };
     let (path, offset) = (file.path.display(), file.fingerprint.offset);
-    let loss = if file.unread() > 0 {
+    // The loss in a file that was absent before has been reported.
+    let loss = if file.unread() > 0 && file.absent_since == 0 {
         Some(format!(
             "{path} was deleted, truncated or moved to another directory, and its bytes {offset} to {} were not read; \
              put it back as {path}.1",
@@ -124,19 +209,32 @@ fn resolve_missing(file: &Followed, view: &mut View<'_>) -> Result<Fate, Interru
     } else {
         None
     };
-    Ok(Fate::Gone { short_copy, loss })
+    Ok(Fate::Gone { may_return: !is_truncated && short_copy.is_none(), short_copy, loss })
 }
 
-/// Looks for another file with the content of `file`. The oldest complete copy is best, else the longest incomplete
-/// one.
+/// Returns a key that sorts the copies of `file` from best to worst: the oldest complete one, else the longest incomplete one.
+fn rank(file: &Followed, length: u64, copy: &Stat) -> impl Ord + use<> {
+    let (lacks, is_unrelated) = (file.size.saturating_sub(length), !file.may_be_rotated_to(&copy.path));
+    (lacks, copy.modified < file.modified, is_unrelated, copy.modified, age_order(&copy.path))
+}
+
+/// Looks for another file with the content of `file`.
 fn find_copy(file: &Followed, view: &mut View<'_>) -> Result<Option<Sighting>, Interruption> {
     let fingerprint = file.fingerprint;
     // Unread bytes in the head count too: a file that has them is better than reporting their loss.
     let is_distinctive = fingerprint.is_distinctive() || file.unread() > 0;
     let is_truncated = !view.with_id(file.id).is_empty();
     let mut candidates = view.unclaimed(|stat| {
-        if !may_be_rotated(&stat.path, &file.origin) {
-            is_distinctive && stat.size >= file.size && view.place(stat) == Place::Matched
+        if !file.may_be_rotated_to(&stat.path) {
+            // Someone who delivers the same file again after it was deleted wants it read again.
+            let is_same = stat.modified == file.modified || stat.id.created == file.id.created && file.id.created != 0;
+            let is_plausible = match (file.absent_since, stat.path == file.path) {
+                (0, true) => is_distinctive,
+                // Files with other names often have the same header.
+                (0, false) => is_distinctive && stat.modified == file.modified || fingerprint.is_sample(),
+                (_, has_path) => has_path && (is_same || fingerprint.is_distinctive() && stat.size > file.size),
+            };
+            is_plausible && stat.size >= file.size && view.place(stat) == Place::Matched
         } else if stat.size >= file.size {
             // An older generation can start with the same header.
             is_distinctive || stat.modified >= file.modified || stat.size == file.size
@@ -145,17 +243,19 @@ fn find_copy(file: &Followed, view: &mut View<'_>) -> Result<Option<Sighting>, I
             is_truncated && stat.size > 0 && (file.head.is_some() || stat.modified <= file.modified)
         }
     });
-    candidates.sort_by_cached_key(|stat| {
-        (file.size.saturating_sub(stat.size), stat.modified < file.modified, stat.modified, age_order(&stat.path))
-    });
+    candidates.sort_by_cached_key(|stat| rank(file, stat.size, stat));
+    let matches_rest = |handle: File| {
+        Ok(fingerprint.matches_tail(&handle)? && fingerprint.matches_whole(|length| checksum_of(&handle, length))?)
+    };
     for stat in candidates.into_iter().filter(|_| fingerprint.head_len > 0) {
         let head = view.head(&stat)?;
         let is_match = (fingerprint.matches_head(&head)
             || file.head.as_ref().is_some_and(|own| own.starts_with(&head)))
-            && (stat.size < fingerprint.offset
-                || stat.open().and_then(|handle| fingerprint.matches_tail(&handle)).map_err(at(&stat.path))?);
+            && (stat.size < fingerprint.offset || stat.open().and_then(matches_rest).map_err(at(&stat.path))?);
         if is_match {
-            return Ok(Some(Sighting { place: view.place(&stat), stat, head: Some(head) }));
+            // A link and its target are one file, and the origin is the name under which it is still being written.
+            let stat = view.at(&file.origin).filter(|at_origin| at_origin.key == stat.key).cloned().unwrap_or(stat);
+            return Ok(Some(Sighting { place: view.place(&stat), stat, head: Some(head), proof: Proof::Enough }));
         }
     }
     Ok(None)
@@ -164,17 +264,21 @@ fn find_copy(file: &Followed, view: &mut View<'_>) -> Result<Option<Sighting>, I
 /// Looks for a truncation that the fingerprint cannot show, because the file was empty or had only the header that it
 /// now has again. The sign is a new rotated file that continues what was read, and differs from the present file.
 fn find_hidden_copy(file: &Followed, present: &Stat, view: &mut View<'_>) -> Result<Option<Sighting>, Interruption> {
-    if (file.fingerprint.is_distinctive() && file.head.is_some()) || present.modified == file.modified {
+    if (file.fingerprint.offset > HEADER_BYTES_MAX && file.head.is_some()) || present.modified == file.modified {
         return Ok(None);
     }
     view.add_siblings(file)?;
+    let has_more = |length: u64| length >= file.size && length > file.fingerprint.offset;
     for stat in unseen_generations(file, None, view) {
         let head = if uncompressed(&stat.path).is_none() {
-            if stat.size <= file.size {
+            if !has_more(stat.size) {
                 continue;
             }
             let copy = stat.open().map_err(at(&stat.path))?;
             let Some(head) = file.verify(&copy).map_err(at(&stat.path))? else { continue };
+            if !file.fingerprint.matches_whole(|length| checksum_of(&copy, length)).map_err(at(&stat.path))? {
+                continue;
+            }
             if file.with_file(|original| is_prefix(&copy, stat.size, original)).map_err(at(&file.path))? {
                 continue;
             }
@@ -185,7 +289,7 @@ fn find_hidden_copy(file: &Followed, present: &Stat, view: &mut View<'_>) -> Res
                 continue;
             }
             let Some((length, end)) = match_archive(file, &stat, false)? else { continue };
-            if length <= file.size
+            if !has_more(length)
                 || file.with_file(|original| bytes_before(original, length)).map_err(at(&file.path))? == end
             {
                 continue;
@@ -193,21 +297,28 @@ fn find_hidden_copy(file: &Followed, present: &Stat, view: &mut View<'_>) -> Res
             view.head(&stat)?
         };
         view.release(present);
-        return Ok(Some(Sighting { place: view.place(&stat), stat, head: Some(head) }));
+        return Ok(Some(Sighting { place: view.place(&stat), stat, head: Some(head), proof: Proof::Enough }));
     }
     Ok(None)
 }
 
 /// Returns, oldest first, the rotated files that were written at the origin of `file` since it was last seen there.
 /// `rotated` is what has become of `file` itself.
-pub(super) fn unseen_generations(file: &Followed, rotated: Option<&Stat>, view: &View<'_>) -> Vec<Stat> {
-    let rotated = rotated.map(|stat| &*stat.path).filter(|path| may_be_rotated(path, &file.origin));
+pub(super) fn unseen_generations(file: &Followed, rotated: Option<&Sighting>, view: &View<'_>) -> Vec<Stat> {
+    let exists = rotated.is_some_and(|now| now.place != Place::Unlinked);
+    let rotated = rotated.map(|now| &*now.stat.path).filter(|path| file.may_be_rotated_to(path));
+    // A link may have been pointed at a new file for each generation.
+    let targets = file.target.as_deref().and_then(|first| Some((first, link_target(&file.origin)?)));
     let mut unseen = view.unclaimed(|stat| {
+        // A file that a pattern matches under another name, such as a link, is followed under that.
+        if stat.modified <= file.modified || view.place(stat) == Place::Matched && view.at(&stat.path).is_none() {
+            return false;
+        }
         let plain = uncompressed(&stat.path);
         // Generations are compressed oldest first, and some programs give an archive a new time.
-        let is_older = plain.is_some() && rotated.is_some_and(|rotated| uncompressed(rotated).is_none());
-        stat.modified > file.modified
-            && is_rotated(&stat.path, &file.origin, rotated)
+        let is_older = exists && plain.is_some() && rotated.is_some_and(|rotated| uncompressed(rotated).is_none());
+        let was_target = targets.as_ref().is_some_and(|(first, last)| is_between(&stat.path, first, last));
+        (was_target || file.origins().any(|origin| is_rotated(&stat.path, origin, rotated)))
             && !is_older
             && !view.patterns.is_excluded(plain.as_ref().unwrap_or(&stat.path))
     });
@@ -215,7 +326,7 @@ pub(super) fn unseen_generations(file: &Followed, rotated: Option<&Stat>, view: 
     unseen
 }
 
-/// Looks for an archive with the content of `file`, and claims it. Returns it with the length of its content.
+/// Looks for an archive with the content of `file`. Returns it with the length of its content.
 fn find_archive(file: &Followed, view: &mut View<'_>) -> Result<Option<(Sighting, u64)>, Interruption> {
     if file.fingerprint.head_len == 0 {
         return Ok(None);
@@ -225,7 +336,6 @@ fn find_archive(file: &Followed, view: &mut View<'_>) -> Result<Option<(Sighting
     candidates.sort_by_cached_key(|stat| (stat.modified < file.modified, stat.modified, age_order(&stat.path)));
     for stat in candidates {
         if let Some((length, _)) = match_archive(file, &stat, is_truncated)? {
-            view.claim(&stat);
             return Ok(Some((sight(stat, view)?, length)));
         }
     }
@@ -246,6 +356,8 @@ fn match_archive(file: &Followed, archive: &Stat, is_truncated: bool) -> Result<
         let has_tail = crc32fast::hash(tail) == fingerprint.tail_hash;
         let (length, end) = content.finish(WINDOW)?;
         // The rules are those of `find_copy`.
+        let has_tail =
+            has_tail && fingerprint.matches_whole(|length| Unpacker::checksum(&handle, archive.size, length))?;
         let is_match = if length >= file.size {
             has_tail && (fingerprint.is_distinctive() || archive.modified >= file.modified || length == file.size)
         } else {
@@ -264,7 +376,7 @@ pub(super) fn reclaim_archives(
     view: &mut View<'_>,
 ) -> Result<(), Interruption> {
     for (index, file) in files.iter().enumerate() {
-        if !matches!(fates[index], Fate::Gone { loss: Some(_), short_copy: None }) {
+        if !matches!(fates[index], Fate::Gone { loss: Some(_), short_copy: None, .. }) {
             continue;
         }
         for (other, archive) in files.iter().enumerate() {
@@ -272,7 +384,7 @@ pub(super) fn reclaim_archives(
             let is_skipped = archive.unpacked.is_some() && archive.unread() == 0 && *place != Place::Unlinked;
             if is_skipped && may_be_archive(&stat.path, file) && match_archive(file, stat, false)?.is_some() {
                 fates[index] = Fate::Archived(sight(stat.clone(), view)?);
-                fates[other] = Fate::Gone { short_copy: None, loss: None };
+                fates[other] = Fate::Gone { short_copy: None, loss: None, may_return: false };
                 break;
             }
         }
@@ -281,11 +393,11 @@ pub(super) fn reclaim_archives(
 }
 
 fn sight(stat: Stat, view: &mut View<'_>) -> Result<Sighting, Interruption> {
-    Ok(Sighting { head: Some(view.head(&stat)?), place: view.place(&stat), stat })
+    Ok(Sighting { head: Some(view.head(&stat)?), place: view.place(&stat), stat, proof: Proof::Enough })
 }
 
 fn may_be_archive(path: &Path, file: &Followed) -> bool {
-    file.unpacked.is_none() && (may_be_rotated(path, &file.origin) || may_be_rotated(path, &file.path))
+    file.unpacked.is_none() && (file.may_be_rotated_to(path) || may_be_rotated(path, &file.path))
 }
 
 /// What a new archive has to do with the uncompressed files that are followed.
@@ -322,7 +434,10 @@ pub(super) fn overlap<'a>(
             }
             let (length, tail) = content.finish(WINDOW)?;
             let is_certain = length >= WINDOW || is_source || (is_rotated && length == now.stat.size);
-            Ok((is_certain && bytes_before(original, length)? == tail).then_some(length))
+            let is_same = is_certain
+                && bytes_before(original, length)? == tail
+                && Unpacker::checksum(handle, archive.size, length)? == checksum_of(original, length)?;
+            Ok(is_same.then_some(length))
         };
         match if_intact(archive.with_file(compare)).map_err(at(&archive.path))? {
             Some(Some(length)) => return Ok(Overlap::Whole(length)),

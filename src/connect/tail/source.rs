@@ -2,18 +2,23 @@
 
 use std::fmt;
 use std::path::PathBuf;
+use std::sync::Arc;
 use std::time::Duration;
+
+use regex::bytes::Regex;
 
 use crate::connect::context::Context;
 use crate::connect::emitter::Emitter;
 use crate::connect::error::ConnectorError;
 use crate::connect::position::Checkpoint;
 use crate::connect::source::Source;
+use crate::connect::tail::event_time::EventTime;
 use crate::connect::tail::file::{if_exists, unreadable};
-use crate::connect::tail::follower::Follower;
-use crate::connect::tail::options::{Options, TailFormat, TailStart};
+use crate::connect::tail::options::{Options, SyncObserver, TailFormat, TailStart};
 use crate::connect::tail::patterns::Patterns;
+use crate::connect::tail::session::Session;
 use crate::input::table::{TableOptions, parse_delimiter};
+use crate::input::time::parse_zone;
 
 /// The highest value of [`TailSource::max_line_bytes`].
 const LINE_BYTES_LIMIT: usize = 256 << 20;
@@ -38,14 +43,18 @@ const LINE_BYTES_LIMIT: usize = 256 << 20;
 /// A record's value is the line without its LF, CRLF or CR CR LF. CR alone ends a line only in a file whose first line
 /// ends that way. A record has no key. The header `hw-path` has the path under which the file was written. Byte order
 /// marks at the start of a line and zero bytes at the start of a file are skipped. A line waits for its end, unless its
-/// file has been rotated, truncated or deleted.
+/// file has been rotated, truncated or deleted, or is [finished](Self::last_line_wait).
 ///
 /// UTF-16 and UTF-32 are recognised and converted to UTF-8. Other lines are stored as they are, unless you set the
-/// [`encoding`](Self::encoding). A binary file is one bad record.
+/// [`encoding`](Self::encoding). A binary file is a bad record.
+///
+/// # Bad records
+/// Whatever is rejected is whole in the dead letters. A file that cannot be read as text or CSV, and a line that is too
+/// long, come in pieces of up to 128 KiB, whose header `hw-byte` has their offset in the file.
 ///
 /// # Compressed files
 /// A file in gzip, zstd or xz is read when it is complete and its checksums are right. If it is not, and stays unchanged
-/// for the [`rotation_wait`](Self::rotation_wait), it is one bad record. An archive of a followed file repeats none of
+/// for the [`rotation_wait`](Self::rotation_wait), it is a bad record. An archive of a followed file repeats none of
 /// its lines, provided that its name starts like that file's, as `app.log.2.gz` does.
 ///
 /// # CSV
@@ -55,32 +64,36 @@ const LINE_BYTES_LIMIT: usize = 256 << 20;
 /// all files must agree.
 ///
 /// # Rotation
-/// A file is known by its inode, its time of creation, and hashes of its first KiB and of the last KiB that was read.
+/// A file is known by its inode, its time of creation, and a checksum of what was read. The source fsyncs a file before it
+/// reads new bytes, so a power cut cannot take back what the topic has. A symbolic link is followed to where its file is
+/// rotated.
 ///
 /// - A renamed file is finished before its successor. It is found anywhere in its directory or the patterns, also after
 ///   a restart, and so are files such as `app.log.1` that were created and rotated in the meantime.
 /// - A truncated file is finished from its copy, if one such as `app.log.1` or `app-2030.log` is next to it, and is
-///   then read from the start. So is a file that was edited in place. `copytruncate` itself loses what is written
+///   then read from the start. So is a file that was edited in place. A log above 64 MiB that is rewritten and grows at
+///   once is compared only in its first KiB and the last KiB that was read. `copytruncate` itself loses what is written
 ///   between the copy and the truncation.
 /// - A file that is replaced by a longer copy of itself is continued if at least 1 KiB was read. A shorter one could be
 ///   a new file with the same header, and is read again.
 /// - A file that was compressed before it was read to its end is finished from its archive, such as `app.log.1.gz`, and
 ///   so are later generations, whether or not a pattern matches them.
-/// - If lines are known to be lost, the pipeline stops. The source cannot know of lines that were written and then
+/// - A file that is absent, as under a mount point before the mount, is continued if it comes back within 7 days.
+/// - If lines are known to be lost, the pipeline fails until their file is back. The source cannot know of lines that were written and then
 ///   deleted, moved to another directory or compressed with bzip2 while it was not running.
 ///
 /// # Limits
 /// In a cluster, start the pipeline only on nodes that see the same files. In a topic with several partitions, lines
 /// keep their order within a file, but not across a rotation.
 ///
-/// The checkpoint has room for about 3,500 files with names of 20 bytes. Deleted files are forgotten. While a matching
-/// file cannot be read, the pipeline shows the error and follows the others. It can count as caught up meanwhile.
+/// A file takes about 2 KB of memory, and the latest 100,000 absent ones are remembered. The pause between two scans is 30
+/// times as long as listing the files takes, from 0.1 to 10 seconds. While a matching file cannot be read, the pipeline shows the error and follows the others. It can count as caught up meanwhile.
 #[must_use = "a source does nothing until a pipeline is started with it"]
 pub struct TailSource {
     options: Options,
     /// Why the first invalid option was refused.
     invalid: Option<String>,
-    follower: Option<Follower>,
+    session: Option<Session>,
 }
 
 impl TailSource {
@@ -100,8 +113,15 @@ impl TailSource {
             max_open_files: 64,
             rotation_wait: Duration::from_secs(5),
             skip_lost_data: false,
+            last_line_wait: None,
+            multiline_start: None,
+            multiline_wait: Duration::from_secs(2),
+            include_lines: Vec::new(),
+            exclude_lines: Vec::new(),
+            event_time: EventTime::default(),
+            sync_observer: SyncObserver::default(),
         };
-        Self { options, invalid: None, follower: None }
+        Self { options, invalid: None, session: None }
     }
 
     /// Leaves out the files and directories whose name or whole path matches `pattern`, such as `*.gz`.
@@ -197,8 +217,8 @@ impl TailSource {
         parsed.map_err(|problem| _ = self.invalid.get_or_insert(problem)).ok()
     }
 
-    /// Limits the length of a line or row, up to 256 MiB. A longer one is a bad record, whose dead letter has its first 16 KiB
-    /// and its place in the file. The topic's `max.message.bytes` applies too. Default: 1,000,000.
+    /// Limits the length of a line or row, up to 256 MiB. A longer one is a bad record. A record of several lines is
+    /// cut at this size instead, and gets the header `hw-cut`. The topic's `max.message.bytes` applies too. Default: 1,000,000.
     pub fn max_line_bytes(mut self, bytes: usize) -> Self {
         self.options.max_line_bytes = bytes;
         self
@@ -218,7 +238,89 @@ impl TailSource {
         self
     }
 
-    /// Sets whether to continue when lines are known to be lost, instead of stopping the pipeline. Default: `false`.
+    /// Sets how long a file must be unchanged before its last line is stored without an end. If the line is continued after
+    /// all, it is stored again, whole, with an alert.
+    ///
+    /// Default: 30 seconds for a CSV file, and for another file that the source has not seen grow, unless its size is a multiple
+    /// of 4 KiB, as that of a buffered log is. Other lines wait for ever, and the status says so after 30 seconds.
+    pub fn last_line_wait(mut self, wait: Duration) -> Self {
+        self.options.last_line_wait = Some(wait);
+        self
+    }
+
+    /// Joins lines into records, such as a message and its stack trace. A record starts at each line that matches the
+    /// [regular expression](https://docs.rs/regex) `pattern`, and has the lines up to the next, with LF between them.
+    ///
+    /// ```
+    /// use headwater::connect::tail::TailSource;
+    ///
+    /// let source = TailSource::new(["app.log"]).multiline_start(r"^\d{4}-").time_pattern(r"^\S+ \S+");
+    /// source.time_zone("+01:00").exclude_lines(" DEBUG ").validate()?;
+    /// # Ok::<(), headwater::connect::ConnectorError>(())
+    /// ```
+    pub fn multiline_start(mut self, pattern: &str) -> Self {
+        self.options.multiline_start = self.accept(regex(pattern));
+        self
+    }
+
+    /// Sets how long the last record of a file waits for more lines. Later ones make a record of their own. Default: 2 seconds.
+    pub fn multiline_wait(mut self, wait: Duration) -> Self {
+        self.options.multiline_wait = wait;
+        self
+    }
+
+    /// Stores only the records that match this regular expression, or another that is given here. It is tested after lines
+    /// are joined, and against a CSV row as the file has it.
+    pub fn include_lines(mut self, pattern: &str) -> Self {
+        let pattern = self.accept(regex(pattern));
+        self.options.include_lines.extend(pattern);
+        self
+    }
+
+    /// Leaves out the records that match this regular expression. See [`include_lines`](Self::include_lines).
+    pub fn exclude_lines(mut self, pattern: &str) -> Self {
+        let pattern = self.accept(regex(pattern));
+        self.options.exclude_lines.extend(pattern);
+        self
+    }
+
+    /// Takes each record's timestamp from the first group of this regular expression, or from its whole match. A record
+    /// without a readable time gets the time at which it was read, with one alert for each file. Retention by age counts from
+    /// the timestamp, so it can delete old events at once.
+    pub fn time_pattern(mut self, pattern: &str) -> Self {
+        self.options.event_time.pattern = self.accept(regex(pattern));
+        self
+    }
+
+    /// Takes each record's timestamp from a CSV column or a field of a JSON object, such as `meta.time`. See
+    /// [`time_pattern`](Self::time_pattern).
+    pub fn time_field(mut self, name: impl Into<String>) -> Self {
+        self.options.event_time.field = Some(name.into());
+        self
+    }
+
+    /// Sets how times are written: `dmy`, `mdy`, `ymd`, `unix`, `unix-ms`, `unix-us`, `unix-ns`, or a `strptime` pattern. With
+    /// a pattern that has no year, such as `%b %e %T`, a time is in the past year. Default: any that is unambiguous.
+    pub fn time_format(mut self, format: &str) -> Self {
+        self.options.event_time.options.format = self.accept(format.parse());
+        self
+    }
+
+    /// Sets the zone of times without an offset, such as `Europe/Berlin` or `+05:30`. Default: UTC.
+    pub fn time_zone(mut self, zone: &str) -> Self {
+        self.options.event_time.options.zone = self.accept(parse_zone(zone));
+        self
+    }
+
+    /// Has `observe` called with the inode and the size of each file that the source has made durable, so that a test can
+    /// model power cuts.
+    #[doc(hidden)]
+    pub fn observe_syncs(mut self, observe: impl Fn(u64, u64) + Send + Sync + 'static) -> Self {
+        self.options.sync_observer = SyncObserver(Some(Arc::new(observe)));
+        self
+    }
+
+    /// Sets whether to report lines that are known to be lost and continue, instead of failing. Default: `false`.
     pub fn skip_lost_data(mut self, skip: bool) -> Self {
         self.options.skip_lost_data = skip;
         self
@@ -239,11 +341,26 @@ impl TailSource {
         if self.options.format != TailFormat::Csv && (has_dialect || has_layout || has_cells) {
             return Err(ConnectorError::fatal("the options for CSV files need `format` to be \"csv\""));
         }
+        let EventTime { pattern, field, options: times } = &self.options.event_time;
+        if self.options.format == TailFormat::Csv && self.options.multiline_start.is_some() {
+            return Err(ConnectorError::fatal("`multiline_start` is not for CSV, whose quotes show where a row ends"));
+        } else if pattern.is_some() && field.is_some() {
+            return Err(ConnectorError::fatal("`time_pattern` and `time_field` are both set; remove one"));
+        } else if !self.options.event_time.is_set() && (times.format.is_some() || times.zone.is_some()) {
+            return Err(ConnectorError::fatal("`time_format` and `time_zone` need `time_pattern` or `time_field`"));
+        }
         if !(1..=LINE_BYTES_LIMIT).contains(&self.options.max_line_bytes) {
             return Err(ConnectorError::fatal(format!("max_line_bytes must be between 1 and {LINE_BYTES_LIMIT}")));
         }
         Patterns::new(&self.options).map(drop)
     }
+}
+
+fn regex(pattern: &str) -> Result<Regex, String> {
+    Regex::new(pattern).map_err(|error| {
+        let error = error.to_string();
+        format!("{pattern:?} is not a valid regular expression: {}", error.rsplit("error: ").next().unwrap_or_default())
+    })
 }
 
 impl Source for TailSource {
@@ -253,20 +370,20 @@ impl Source for TailSource {
 
     fn open(&mut self, context: &Context, from: Option<&Checkpoint>) -> Result<(), ConnectorError> {
         self.validate()?;
-        self.follower = Some(Follower::open(&self.options, context, from)?);
+        self.session = Some(Session::open(&self.options, context, from)?);
         Ok(())
     }
 
     fn poll(&mut self, out: &mut Emitter<'_>, wait: Duration) -> Result<Option<Checkpoint>, ConnectorError> {
-        self.follower.as_mut().ok_or_else(|| ConnectorError::fatal("the tail source is not open"))?.poll(out, wait)
+        self.session.as_mut().ok_or_else(|| ConnectorError::fatal("the tail source is not open"))?.poll(out, wait)
     }
 
     fn is_behind(&self) -> bool {
-        self.follower.as_ref().is_some_and(Follower::is_behind)
+        self.session.as_ref().is_some_and(Session::is_behind)
     }
 
     fn close(&mut self) {
-        self.follower = None;
+        self.session = None;
     }
 
     /// Checks that the directories exist and that the files which match can be read.
@@ -289,5 +406,40 @@ impl Source for TailSource {
 impl fmt::Debug for TailSource {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("TailSource").field("options", &self.options).finish_non_exhaustive()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::io::Write;
+
+    use super::*;
+    use crate::broker::Broker;
+    use crate::connect::pages::Pages;
+
+    #[test]
+    fn pages_grow_with_the_changes_and_not_with_time() {
+        let (directory, broker) = (tempfile::tempdir().unwrap(), Broker::in_memory().unwrap());
+        let (timeout, pages) = (Duration::from_secs(60), Pages::of(&broker, "logs").unwrap());
+        let source = || broker.source("logs", TailSource::new([directory.path().join("*")]));
+        let pipeline = source().start().unwrap();
+        let append = |files: u32| {
+            for name in (0..files).map(|number| directory.path().join(number.to_string())) {
+                std::fs::File::options().create(true).append(true).open(name).unwrap().write_all(b"line\n").unwrap();
+            }
+            pipeline.wait_until_caught_up(timeout).unwrap();
+            pages.all().unwrap().values().map(|page| page.len()).sum::<usize>()
+        };
+        let sizes = Vec::from_iter((0..30).map(|_| append(1000)));
+        assert!(sizes.windows(2).any(|pair| pair[1] < pair[0] / 2), "{sizes:?}");
+        assert!((0..5).map(|_| append(3)).last() < Some(sizes[29] + (16 << 10)));
+        pipeline.stop(timeout).unwrap();
+
+        let pipeline = source().start().unwrap();
+        pipeline.wait_until_caught_up(timeout).unwrap();
+        pipeline.stop(timeout).unwrap();
+        assert_eq!(broker.topic("logs").open().unwrap().offsets(0).unwrap(), 0..30_015);
+        source().drop_pipeline().unwrap();
+        assert!(pages.all().unwrap().is_empty());
     }
 }

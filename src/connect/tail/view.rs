@@ -18,6 +18,7 @@ pub(super) struct View<'a> {
     /// The first problem with a file or directory that is not followed yet. It does not hold up the others.
     pub(super) error: Option<ConnectorError>,
     by_id: HashMap<FileId, Vec<usize>>,
+    by_path: HashMap<PathBuf, usize>,
     listed: HashSet<PathBuf>,
     /// The files that belong to a stream. Links to one file have the same key.
     claimed: HashSet<FileKey>,
@@ -34,7 +35,8 @@ impl<'a> View<'a> {
             files: Vec::new(),
             matched: matches.files.len(),
             error: matches.error,
-            by_id: HashMap::new(),
+            by_id: HashMap::with_capacity(matches.files.len()),
+            by_path: HashMap::with_capacity(matches.files.len()),
             listed: HashSet::new(),
             claimed: HashSet::new(),
             unclaimed: BTreeSet::new(),
@@ -45,26 +47,28 @@ impl<'a> View<'a> {
     }
 
     fn add(&mut self, stat: Stat) {
-        let same = self.by_id.entry(stat.id).or_default();
-        if self.files.len() < self.matched || same.iter().all(|index| self.files[*index].path != stat.path) {
-            same.push(self.files.len());
-            self.unclaimed.extend((!self.claimed.contains(&stat.key)).then_some(self.files.len()));
-            self.files.push(stat);
-        }
+        self.by_id.entry(stat.id).or_default().push(self.files.len());
+        self.by_path.entry(stat.path.clone()).or_insert(self.files.len());
+        self.unclaimed.extend((!self.claimed.contains(&stat.key)).then_some(self.files.len()));
+        self.files.push(stat);
     }
 
     /// Adds the file at `path`, if there is one.
     pub(super) fn add_path(&mut self, path: &Path) -> Result<(), Interruption> {
-        Stat::of_path(path).map_err(at(path))?.into_iter().for_each(|stat| self.add(stat));
+        if !self.by_path.contains_key(path) {
+            Stat::of_path(path).map_err(at(path))?.into_iter().for_each(|stat| self.add(stat));
+        }
         Ok(())
     }
 
-    /// Adds the files next to `file`, its origin, and the target of its origin if that is a link.
+    /// Adds the files next to `file`, its origin, and the earlier and present target of its origin if that is a link.
     pub(super) fn add_siblings(&mut self, file: &Followed) -> Result<(), Interruption> {
-        let target = file.origin.is_symlink().then(|| file.origin.canonicalize().ok()).flatten();
-        for directory in [&file.path, &file.origin].into_iter().chain(&target).filter_map(|path| path.parent()) {
-            if self.listed.insert(directory.into()) {
-                for (path, _) in file::list(directory).map_err(at(directory))? {
+        let target = file::link_target(&file.origin);
+        for directory in file.origins().chain([&*file.path]).chain(target.as_deref()).filter_map(Path::parent) {
+            if !self.listed.contains(directory) {
+                let paths = file::list(directory).map_err(at(directory))?;
+                self.listed.insert(directory.into());
+                for (path, _) in paths {
                     // Unrelated files, such as a cycle of links, must not stop the pipeline.
                     let _ = self.add_path(&path);
                 }
@@ -84,7 +88,7 @@ impl<'a> View<'a> {
 
     /// Returns the file at `path`, if a pattern matches it.
     pub(super) fn at(&self, path: &Path) -> Option<&Stat> {
-        self.files[..self.matched].iter().find(|stat| stat.path.as_os_str() == path.as_os_str())
+        self.by_path.get(path).filter(|index| **index < self.matched).map(|index| &self.files[*index])
     }
 
     /// Returns the unclaimed files with this identity.
@@ -96,6 +100,11 @@ impl<'a> View<'a> {
     /// Returns the unclaimed files for which `filter` is true.
     pub(super) fn unclaimed(&self, filter: impl Fn(&Stat) -> bool) -> Vec<Stat> {
         self.unclaimed.iter().map(|index| &self.files[*index]).filter(|stat| filter(stat)).cloned().collect()
+    }
+
+    /// Returns the unclaimed files under the names that the patterns match.
+    pub(super) fn unclaimed_matches(&self) -> Vec<Stat> {
+        self.unclaimed.range(..self.matched).map(|index| self.files[*index].clone()).collect()
     }
 
     /// Returns `false` if the file was already claimed.

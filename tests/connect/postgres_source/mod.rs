@@ -4,6 +4,7 @@ mod events;
 mod failover;
 mod faults;
 mod migrations;
+mod recovery;
 mod setup;
 mod snapshots;
 

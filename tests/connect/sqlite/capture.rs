@@ -10,7 +10,7 @@ use headwater::{Broker, CleanupPolicy, Start};
 use rusqlite::Connection;
 
 use super::{Site, assert_contains, catch_up, connect, finish, query, run, until_retrying};
-use crate::support::{LONG, failure, header, records, until, values};
+use crate::support::{LONG, Random, failure, header, records, until, values};
 
 impl Site {
     pub(super) fn capture(&self, tables: &[&str]) -> SourceBuilder {
@@ -38,27 +38,11 @@ impl Site {
     }
 }
 
-/// A generator of random numbers, by xorshift.
-pub(super) struct Random(u64);
-
-impl Random {
-    #[expect(clippy::print_stdout, reason = "a failure must show its seed")]
-    fn new() -> Self {
-        let seed = SystemTime::now().duration_since(UNIX_EPOCH).expect("after 1970").as_nanos() as u64 | 1;
-        println!("seed {seed}");
-        Self(seed)
-    }
-
-    pub(super) fn from_seed(seed: u64) -> Self {
-        Self(seed.wrapping_add(1).wrapping_mul(0x9e37_79b9_7f4a_7c15) | 1)
-    }
-
-    pub(super) fn below(&mut self, end: u64) -> u64 {
-        self.0 ^= self.0 << 13;
-        self.0 ^= self.0 >> 7;
-        self.0 ^= self.0 << 17;
-        self.0 % end
-    }
+#[expect(clippy::print_stdout, reason = "a failure must show its seed")]
+fn seeded_by_time() -> Random {
+    let seed = SystemTime::now().duration_since(UNIX_EPOCH).expect("after 1970").as_nanos() as u64;
+    println!("seed {seed}");
+    Random::from_seed(seed)
 }
 
 fn fill(app: &Connection, rows: u32, insert: &str) {
@@ -96,7 +80,7 @@ fn every_value_keeps_its_type_in_every_kind_of_column() {
         "x''",
         "x'00ff'",
     ];
-    let mut random = Random::new();
+    let mut random = seeded_by_time();
     let mut write = |tag: &str| {
         for (at, value) in literals.iter().enumerate() {
             run(&app, &format!("INSERT INTO t SELECT '{tag}{at}', v, v, v, v, v, v FROM (SELECT {value} AS v)"));
@@ -411,7 +395,7 @@ fn change_a_row(app: &Connection, random: &mut Random, step: u64) {
 
 #[test]
 fn copy_is_exact_after_random_writes_and_restarts() {
-    let (site, mut random) = (Site::new(), Random::new());
+    let (site, mut random) = (Site::new(), seeded_by_time());
     let app = site.database("app", "PRAGMA journal_mode = WAL; CREATE TABLE t (id INTEGER PRIMARY KEY, u UNIQUE, n)");
     fill(&app, 3000, "INSERT INTO t SELECT i, i, 0");
     for round in 0..12 {
@@ -449,7 +433,7 @@ fn copy_is_exact_after_kills() {
         std::io::stdin().read_line(&mut String::new()).unwrap();
         return;
     }
-    let (site, mut random) = (Site::new(), Random::new());
+    let (site, mut random) = (Site::new(), seeded_by_time());
     let app = site.database(
         "app",
         "PRAGMA journal_mode = WAL; CREATE TABLE t (id INTEGER PRIMARY KEY, u UNIQUE, n); CREATE TABLE sent (n);

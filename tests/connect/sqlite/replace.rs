@@ -6,9 +6,8 @@ use headwater::connect::Pipeline;
 use rusqlite::Connection;
 use serde_json::Value;
 
-use super::capture::Random;
 use super::{Site, assert_contains, catch_up, finish, query, run};
-use crate::support::{LONG, failure, values};
+use crate::support::{LONG, Random, failure, values};
 
 /// The key column `k`, and what follows the table's columns.
 const KEYS: [(&str, &str); 6] = [

@@ -42,7 +42,15 @@ pub(super) fn tail_source(section: &mut Section<'_>) -> Box<dyn Source> {
     });
     let start = section.choice("start", &[("earliest", TailStart::Beginning), ("latest", TailStart::End)]);
     let source = with(source, start, TailSource::start);
-    let format = section.choice("format", &[("lines", TailFormat::Lines), ("csv", TailFormat::Csv)]);
+    let format = section.choice(
+        "format",
+        &[
+            ("lines", TailFormat::Lines),
+            ("csv", TailFormat::Csv),
+            ("cri", TailFormat::Cri),
+            ("docker", TailFormat::Docker),
+        ],
+    );
     let source = with(source, format, TailSource::format);
     let source = section.apply(source, "encoding", |source, name: String| source.encoding(&name));
     let source = section.apply(source, "delimiter", |source, delimiter: String| source.delimiter(&delimiter));
@@ -59,7 +67,25 @@ pub(super) fn tail_source(section: &mut Section<'_>) -> Box<dyn Source> {
     let source = section.apply(source, "max_line_bytes", |source, size: Size| source.max_line_bytes(size.in_memory()));
     let source = section.apply(source, "max_open_files", TailSource::max_open_files);
     let source = section.apply(source, "rotation_wait", TailSource::rotation_wait);
+    let source = section.apply(source, "last_line_wait", TailSource::last_line_wait);
+    let source = record_options(section, source);
     Box::new(section.apply(source, "skip_lost_data", TailSource::skip_lost_data))
+}
+
+/// Reads the keys that join and filter lines, and that give them their times.
+fn record_options(section: &mut Section<'_>, source: TailSource) -> TailSource {
+    let source = section.apply(source, "multiline_start", |source, pattern: String| source.multiline_start(&pattern));
+    let source = section.apply(source, "multiline_wait", TailSource::multiline_wait);
+    let source = section.apply(source, "include_lines", |source, all: Vec<String>| {
+        all.iter().fold(source, |source, pattern| source.include_lines(pattern))
+    });
+    let source = section.apply(source, "exclude_lines", |source, all: Vec<String>| {
+        all.iter().fold(source, |source, pattern| source.exclude_lines(pattern))
+    });
+    let source = section.apply(source, "time_pattern", |source, pattern: String| source.time_pattern(&pattern));
+    let source = section.apply(source, "time_field", |source, name: String| source.time_field(name));
+    let source = section.apply(source, "time_format", |source, format: String| source.time_format(&format));
+    section.apply(source, "time_zone", |source, zone: String| source.time_zone(&zone))
 }
 
 /// Resolves a pattern with a directory against `dir`. A pattern for a file's name applies in every directory.

@@ -1,0 +1,67 @@
+//! The positions in files that have gone, in case they come back, as they do when a volume is mounted late.
+
+use std::collections::{BTreeMap, BTreeSet, HashMap};
+use std::path::PathBuf;
+
+use crate::connect::tail::file::{FileId, Stat};
+use crate::connect::tail::followed::Followed;
+
+/// How long an absent file is remembered, in seconds, and how many are.
+const AGE_MAX: u64 = 7 * 86_400;
+const COUNT_MAX: usize = 100_000;
+
+#[derive(Default)]
+pub(super) struct Absent {
+    files: BTreeMap<u64, Followed>,
+    by_id: HashMap<FileId, u64>,
+    /// The streams of the files that are the [latest](Followed::is_latest) at their origins.
+    by_origin: HashMap<PathBuf, u64>,
+    /// The time at which each file went, with its stream.
+    by_age: BTreeSet<(u64, u64)>,
+}
+
+impl Absent {
+    pub(super) fn files(&mut self) -> impl Iterator<Item = &mut Followed> {
+        self.files.values_mut()
+    }
+
+    pub(super) fn add(&mut self, mut file: Followed) {
+        file.release();
+        self.by_id.insert(file.id, file.stream);
+        self.by_origin.extend(file.is_latest.then(|| (file.origin.clone(), file.stream)));
+        self.by_age.insert((file.absent_since, file.stream));
+        self.files.insert(file.stream, file);
+    }
+
+    /// Removes the files that a new one may be, or may have followed: one with its identity, and the last one with its path.
+    pub(super) fn take_for(&mut self, stat: &Stat) -> Vec<Followed> {
+        let is_same = |stream: &u64| {
+            // Without a time of creation, the inode alone could be that of a new file with the same header.
+            let file = &self.files[stream];
+            stat.id.created != 0 || file.fingerprint.is_distinctive() || file.modified == stat.modified
+        };
+        let streams = [self.by_id.get(&stat.id).copied().filter(is_same), self.by_origin.get(&stat.path).copied()];
+        streams.into_iter().flatten().filter_map(|stream| self.remove(stream)).collect()
+    }
+
+    /// Removes a file that has been absent for too long at the time `now`, or is one too many.
+    pub(super) fn pop_expired(&mut self, now: u64) -> Option<Followed> {
+        let (_, stream) = self
+            .by_age
+            .first()
+            .filter(|(since, _)| now.saturating_sub(*since) > AGE_MAX || self.files.len() > COUNT_MAX)?;
+        self.remove(*stream)
+    }
+
+    fn remove(&mut self, stream: u64) -> Option<Followed> {
+        let file = self.files.remove(&stream)?;
+        if self.by_id.get(&file.id) == Some(&stream) {
+            self.by_id.remove(&file.id);
+        }
+        if self.by_origin.get(&file.origin) == Some(&stream) {
+            self.by_origin.remove(&file.origin);
+        }
+        self.by_age.remove(&(file.absent_since, stream));
+        Some(file)
+    }
+}

@@ -1,0 +1,165 @@
+//! Makes records of a file's lines: joins them, filters them, and gives them their headers and times.
+//!
+//! Lines that are being joined stay in the file. Its position advances only to a point at which no record is open, so a
+//! restart needs no other state.
+
+use crate::common::record::Record;
+use crate::common::types::Timestamp;
+use crate::connect::emitter::Emitter;
+use crate::connect::error::ConnectorError;
+use crate::connect::position::SourcePosition;
+use crate::connect::tail::container::{self, Part};
+use crate::connect::tail::options::Options;
+
+/// The header with the path of a record's file.
+const PATH_HEADER: &str = "hw-path";
+/// The header with the stream of a container's log.
+const STREAM_HEADER: &str = "hw-stream";
+/// The empty header of a record that continues in a later one, because of the size limit or a rotation.
+const CUT_HEADER: &str = "hw-cut";
+/// The header with the offset in the file of a dead letter that is a piece of something longer.
+const BYTE_HEADER: &str = "hw-byte";
+
+/// A record of several lines or parts.
+struct Joined {
+    value: Vec<u8>,
+    stream: Option<&'static str>,
+    time: Option<Timestamp>,
+    is_partial: bool,
+    /// The position of its last line.
+    at: u128,
+    /// The reason why it is bad.
+    problem: Option<String>,
+}
+
+/// The records of one read of a file.
+pub(super) struct Records<'a> {
+    options: &'a Options,
+    stream: u64,
+    origin: String,
+    /// The time of the read.
+    now: Timestamp,
+    /// The records since the last point at which none was open. A container's two streams can overlap.
+    open: Vec<Joined>,
+    /// The size of their lines in the file.
+    open_bytes: usize,
+    /// Why the first record without a readable time has none.
+    pub(super) time_problem: Option<String>,
+}
+
+impl<'a> Records<'a> {
+    pub(super) fn new(options: &'a Options, stream: u64, origin: String, now: Timestamp) -> Self {
+        Self { options, stream, origin, now, open: Vec::new(), open_bytes: 0, time_problem: None }
+    }
+
+    pub(super) fn is_empty(&self) -> bool {
+        self.open.is_empty()
+    }
+
+    /// Returns whether a line waits for its other parts.
+    pub(super) fn has_partial(&self) -> bool {
+        self.open.iter().any(|record| record.is_partial)
+    }
+
+    /// Emits a record that is one line. `line` is its text before any conversion.
+    #[inline]
+    pub(super) fn emit(
+        &mut self,
+        at: u128,
+        line: &[u8],
+        value: &[u8],
+        out: &mut Emitter<'_>,
+    ) -> Result<(), ConnectorError> {
+        if !self.options.keeps(line) {
+            return Ok(());
+        }
+        let time = self.time_of(value).unwrap_or(self.now);
+        out.emit(SourcePosition { stream: self.stream, at }, self.record(value).timestamp(time))
+    }
+
+    /// Rejects a line, or with `byte` a piece of something longer.
+    pub(super) fn reject(
+        &self,
+        at: u128,
+        (value, byte): (&[u8], Option<u64>),
+        reason: &str,
+        out: &mut Emitter<'_>,
+    ) -> Result<(), ConnectorError> {
+        let byte = byte.map(|byte| byte.to_string());
+        let record = byte.iter().fold(self.record(value), |record, byte| record.header(BYTE_HEADER, byte));
+        out.reject(SourcePosition { stream: self.stream, at }, record, reason)
+    }
+
+    #[inline]
+    fn record<'r>(&'r self, value: &'r [u8]) -> Record<'r> {
+        Record::new::<[u8]>(value).header(PATH_HEADER, self.origin.as_bytes())
+    }
+
+    #[inline]
+    fn time_of(&mut self, value: &[u8]) -> Option<Timestamp> {
+        let time = self.options.event_time.is_set().then(|| self.options.event_time.read(value, self.now))?;
+        time.map_err(|problem| _ = self.time_problem.get_or_insert(problem)).ok()
+    }
+
+    /// Adds a line of `size` bytes in the file, or one that is bad. Returns whether all earlier lines are in records that
+    /// have been emitted.
+    pub(super) fn join(
+        &mut self,
+        (at, size): (u128, usize),
+        line: &[u8],
+        problem: Option<String>,
+        describe: impl FnOnce(&str) -> String,
+        out: &mut Emitter<'_>,
+    ) -> Result<bool, ConnectorError> {
+        let parsed = problem.map_or_else(|| container::parse(self.options.format, line).map_err(String::from), Err);
+        let problem = parsed.as_ref().err().map(|problem| describe(problem));
+        let bad = || Part { content: line.into(), stream: None, time: None, is_partial: false };
+        let Part { content, stream, time, is_partial } = parsed.unwrap_or_else(|_| bad());
+        let is_start = || self.options.multiline_start.as_ref().is_none_or(|start| start.is_match(&content));
+        let last =
+            self.open.iter().rposition(|it| it.stream == stream).filter(|last| self.open[*last].problem.is_none());
+        let mut continued = last.filter(|last| problem.is_none() && (self.open[*last].is_partial || !is_start()));
+        if self.open_bytes + size > self.options.max_line_bytes {
+            continued.take().into_iter().for_each(|cut| self.open[cut].is_partial = true);
+            self.flush(out)?;
+        } else if continued.is_none() && !self.has_partial() {
+            self.flush(out)?;
+        }
+        let is_first = self.open.is_empty();
+        match continued.map(|last| &mut self.open[last]) {
+            Some(record) => {
+                record.value.extend((!record.is_partial).then_some(b'\n'));
+                record.value.extend_from_slice(&content);
+                (record.at, record.is_partial) = (at, is_partial);
+            }
+            None => self.open.push(Joined { value: content.into_owned(), stream, time, is_partial, at, problem }),
+        }
+        self.open_bytes += size;
+        // If an earlier run has ended a record here because the file was idle, it must end here again.
+        let is_complete =
+            self.options.multiline_start.is_none() || out.is_marked(SourcePosition { stream: self.stream, at });
+        if is_complete && !self.has_partial() {
+            self.flush(out)?;
+        }
+        Ok(is_first)
+    }
+
+    /// Emits the open records.
+    pub(super) fn flush(&mut self, out: &mut Emitter<'_>) -> Result<(), ConnectorError> {
+        let mut open = std::mem::take(&mut self.open);
+        open.sort_by_key(|record| record.at);
+        for Joined { value, stream, time, is_partial, at, problem } in open.drain(..) {
+            if let Some(reason) = problem {
+                self.reject(at, (&value, None), &reason, out)?;
+            } else if self.options.keeps(&value) {
+                let time = self.time_of(&value).or(time).unwrap_or(self.now);
+                let record =
+                    stream.iter().fold(self.record(&value), |record, name| record.header(STREAM_HEADER, *name));
+                let record = if is_partial { record.header(CUT_HEADER, "") } else { record };
+                out.emit(SourcePosition { stream: self.stream, at }, record.timestamp(time))?;
+            }
+        }
+        (self.open, self.open_bytes) = (open, 0);
+        Ok(())
+    }
+}
