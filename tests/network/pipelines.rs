@@ -253,6 +253,10 @@ topics = ["orders"]
 start = "latest"
 topic_prefix = "edge."
 allow_data_loss = true
+topics_matching = ["audit.*"]
+groups = ["billing"]
+via_header = false
+copy_topic_settings = false
 
 [source.logs]
 type = "tail"
@@ -263,6 +267,20 @@ max_line_bytes = "64K"
 max_open_files = 8
 rotation_wait = "1s"
 skip_lost_data = true
+format = "cri"
+last_line_wait = "1m"
+multiline_start = '^\d'
+multiline_wait = "1s"
+include_lines = ["ERROR"]
+exclude_lines = ["health"]
+time_pattern = '^\S+'
+time_format = "dmy"
+time_zone = "+01:00"
+partitions = 3
+retention = "7d"
+retention_bytes = "10G"
+compression = "zstd"
+topic_settings = { "segment.ms" = 3600000 }
 
 [sink.replica]
 type = "postgres"
@@ -287,6 +305,8 @@ create_topics = false
 exactly_once = true
 offsets_topic = "offsets"
 transactional_id_prefix = "edge-"
+allow_data_loss = true
+copy_topic_settings = true
 
 [sink.hook]
 type = "http"
@@ -301,6 +321,8 @@ headers_env = { X-Signature = "SIGNATURE" }
 token_env = "TOKEN"
 batch_records = 100
 batch_bytes = "1M"
+batch_wait = "1s"
+compression = "gzip"
 timeout = "5s"
 bad_record_statuses = [400, 422]
 on_bad_record = "stop"
@@ -314,7 +336,8 @@ on_bad_record = "stop"
         file += "[sink.lake]\ntype = 's3'\nendpoint = 'https://s3.example'\nbucket = 'lake'\nregion = 'eu-west-1'\n\
                  prefix = 'raw/'\nvirtual_host = true\naccess_key_env = 'A'\nsecret_key_file = 'b'\nsession_token_env = 'C'\n\
                  ca_file = 'ca.pem'\ncert_file = 'me.pem'\nkey_file = 'me.key'\ntimeout = '1m'\nformat = 'parquet-changes'\n\
-                 flush_interval = '5m'\nmax_file_bytes = '128M'\nmax_buffer_bytes = 268435456\ntopics = ['shop']\n";
+                 flush_interval = '5m'\nmax_file_bytes = '128M'\nmax_buffer_bytes = 268435456\ntopics = ['shop']\n\
+                 date_folders = 'day'\ncolumns = { id = 'int64' }\n";
     }
     // This command loads the whole file, and connects nowhere.
     let (code, _, told) = Site::new(file).run("pipelines reset absent --pipelines FILE");

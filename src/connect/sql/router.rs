@@ -651,7 +651,7 @@ impl Registry {
 
     /// Returns the error for a change of a table whose source promises no snapshot. Skipping its events would lose them.
     fn cannot_follow(&self, Entry { target, .. }: &Entry, record: &SinkRecord<'_>, reason: &str) -> Problem {
-        let message = format!("{reason}; make the same change to the table {target}, and start the pipeline again");
+        let message = format!("{reason}; make the same change to the table {target}");
         self.stop_at(record, message)
     }
 

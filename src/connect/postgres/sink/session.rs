@@ -75,7 +75,7 @@ const SET_REPLICA: &str = "SET session_replication_role = replica";
 /// # Failures
 /// A value that the column cannot hold or would round, a violated constraint, a trigger's `RAISE EXCEPTION`, a NUL character and a name
 /// of more than 63 bytes make a bad record. A lost connection, a deadlock, and a full or read-only database are retried.
-/// Anything else, such as a missing privilege or partition, stops the pipeline.
+/// Anything else, such as a missing privilege or partition, makes the pipeline fail until it is corrected.
 pub struct PostgresSink {
     pub(in crate::connect::postgres) config: PostgresConfig,
     pub(in crate::connect::postgres) naming: Naming,

@@ -21,7 +21,7 @@ pub(in crate::connect::postgres) const WAL_END: &str =
 pub(super) const SLOW_CREATION: Duration = Duration::from_secs(20);
 
 /// The advice for a gap that cannot be closed.
-pub(super) const START_OVER: &str = "to start over with a new snapshot, reset the pipeline (`headwater pipelines reset`, or `drop_pipeline` in Rust) and start it again";
+pub(super) const START_OVER: &str = "to start over with a new snapshot, reset the pipeline (`headwater pipelines reset`; in Rust, `drop_pipeline` and `start`)";
 
 /// The state of a slot on the server.
 #[derive(Debug)]
