@@ -58,8 +58,8 @@ impl SourceBuilder {
     }
 
     /// Sets the configuration of the topics that the source writes to, such as their retention, partitions and
-    /// compression. `configure` changes the defaults of a new topic, and at each start the settings of an existing one,
-    /// which never loses partitions. It does not apply to the dead-letter topic.
+    /// compression. `configure` changes the defaults of a new topic, and the settings of an existing one before the first write to it.
+    /// A topic never loses partitions. It does not apply to the dead-letter topic.
     ///
     /// ```
     /// # fn start(builder: headwater::connect::SourceBuilder) -> headwater::Result<()> {

@@ -48,6 +48,14 @@ impl OnBadRecord {
     }
 }
 
+/// Returns the error for a source's bad record if there is no dead-letter topic.
+pub(super) fn stopping_error(reason: &str) -> ConnectorError {
+    let reason = shorten(reason);
+    ConnectorError::BadRecord(format!(
+        "cannot store a record: {reason}; correct the cause, or set a dead-letter topic with `on_bad_record`"
+    ))
+}
+
 /// Shortens a reason to what is stored and shown.
 pub(super) fn shorten(reason: &str) -> &str {
     &reason[..reason.floor_char_boundary(REASON_BYTES_MAX)]

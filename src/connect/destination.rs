@@ -12,7 +12,7 @@ use crate::common::record::{OwnedRecord, Record};
 use crate::common::types::{Offset, PartitionId, Timestamp};
 use crate::connect::position::{CONTINUES_HEADER, SourcePosition};
 use crate::connect::state::{Mark, Marks, PlannedBatch};
-use crate::log::sync_many::sync_all;
+use crate::log::sync_many::{request_sync, sync_all};
 
 /// The size at which a batch ends, unless the topic's limit is lower.
 const BATCH_BYTES: usize = 512 << 10;
@@ -50,6 +50,13 @@ struct PendingBatch {
     last_number: u64,
     /// The position of the last record of each stream.
     positions: BTreeMap<u64, u128>,
+}
+
+impl PendingBatch {
+    #[inline]
+    fn has_room(&self, size: usize, limit: usize) -> bool {
+        self.builder.len() + size - HEADER_LEN <= limit
+    }
 }
 
 impl Destination {
@@ -120,19 +127,56 @@ impl Destination {
         record: Record<'_>,
         now: Timestamp,
     ) -> Result<()> {
-        let (limit, number) = (self.limit.min(BATCH_BYTES), self.next_number.to_be_bytes());
-        let batches = self.batches.entry(partition).or_default();
-        if batches.last().is_none_or(|batch| batch.builder.len() + size - HEADER_LEN > limit) {
-            let builder = self.spare.pop().unwrap_or_else(BatchBuilder::new);
-            batches.push(PendingBatch { builder, last_number: 0, positions: BTreeMap::new() });
-        }
-        let batch = batches.last_mut().expect("the partition has a batch with room");
+        let number = self.next_number.to_be_bytes();
+        self.next_number += 1;
+        let (batch, _) = self.batch_with_room(partition, size);
         let pushed = batch.builder.push(&record.header(SEQUENCE_HEADER, &number), now);
         pushed.map_err(|error| Error::InvalidRecord { what: error.to_string() })?;
         batch.positions.extend(position.map(|position| (position.stream, position.at)));
-        batch.last_number = self.next_number;
-        self.next_number += 1;
+        batch.last_number = u64::from_be_bytes(number);
         Ok(())
+    }
+
+    /// Adds a record like `model` for each position and value. The size in `route` is that of one without its value.
+    ///
+    /// # Errors
+    /// Those of [`push`](Self::push).
+    #[cfg(feature = "files")]
+    pub(super) fn push_run<'a>(
+        &mut self,
+        Route { partition, size }: Route,
+        stream: u64,
+        model: &Record<'a>,
+        run: &[(u128, &'a [u8])],
+        now: Timestamp,
+    ) -> Result<()> {
+        let numbers = Vec::from_iter((self.next_number..).take(run.len()).map(u64::to_be_bytes));
+        self.next_number += run.len() as u64;
+        let (mut record, mut rest) = (model.clone().header(SEQUENCE_HEADER, ""), run.iter().zip(&numbers).peekable());
+        while let Some(((_, first), _)) = rest.peek() {
+            let (batch, limit) = self.batch_with_room(partition, size + first.len());
+            let mut last = None;
+            while let Some(((at, value), number)) =
+                rest.next_if(|((_, value), _)| last.is_none() || batch.has_room(size + value.len(), limit))
+            {
+                (record.value, record.headers[model.headers.len()].value) = (Some(*value), Some(&number[..]));
+                batch.builder.push(&record, now).map_err(|error| Error::InvalidRecord { what: error.to_string() })?;
+                (last, batch.last_number) = (Some((stream, *at)), u64::from_be_bytes(*number));
+            }
+            batch.positions.extend(last);
+        }
+        Ok(())
+    }
+
+    /// Returns the batch that takes a record of `size` bytes, and the size at which batches end.
+    #[inline]
+    fn batch_with_room(&mut self, partition: PartitionId, size: usize) -> (&mut PendingBatch, usize) {
+        let (limit, batches) = (self.limit.min(BATCH_BYTES), self.batches.entry(partition).or_default());
+        if !batches.last().is_some_and(|batch| batch.has_room(size, limit)) {
+            let builder = self.spare.pop().unwrap_or_else(BatchBuilder::new);
+            batches.push(PendingBatch { builder, last_number: 0, positions: BTreeMap::new() });
+        }
+        (batches.last_mut().expect("the partition has a batch with room"), limit)
     }
 
     /// Adds a routed record of the open source transaction.
@@ -188,6 +232,13 @@ impl Destination {
         self.spare = used.filter(|builder| (BATCH_BYTES / 2..=BATCH_BYTES).contains(&builder.len())).collect();
         self.spare.iter_mut().for_each(BatchBuilder::clear);
         Ok(())
+    }
+
+    /// Starts in the background what [`sync`](Self::sync) waits for.
+    pub(super) fn start_sync(destinations: &[Self]) {
+        let unsynced =
+            destinations.iter().flat_map(|it| it.unsynced.iter().filter_map(|id| it.topic().partition(*id).ok()));
+        request_sync(unsynced.map(|partition| partition.log()));
     }
 
     /// Blocks until everything appended to `destinations` is durable. They share the wait.

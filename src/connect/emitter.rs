@@ -69,6 +69,17 @@ impl Emitter<'_> {
         self.0.emit(None, position.into(), record)
     }
 
+    /// Emits a record like `model` for each position in `stream` and value.
+    #[cfg(feature = "files")]
+    pub(super) fn emit_run<'r>(
+        &mut self,
+        stream: u64,
+        model: &Record<'r>,
+        run: &[(u128, &'r [u8])],
+    ) -> Result<(), ConnectorError> {
+        self.0.emit_run(stream, model, run)
+    }
+
     /// Emits a record to `topic`. See [`emit`](Self::emit).
     ///
     /// # Errors

@@ -23,7 +23,7 @@ use crate::common::error::{Error, Result};
 use crate::common::record::{OwnedRecord, Record};
 use crate::common::types::{Timestamp, TopicId};
 use crate::connect::context::Context;
-use crate::connect::dead_letter::{OnBadRecord, dead_letter, has_circled, make_room, shorten};
+use crate::connect::dead_letter::{OnBadRecord, dead_letter, has_circled, make_room, shorten, stopping_error};
 use crate::connect::destination::{Destination, Route};
 use crate::connect::error::ConnectorError;
 use crate::connect::ownership::group_of;
@@ -53,7 +53,7 @@ pub(super) struct Output {
     destinations: Vec<Destination>,
     /// The index of each topic in `destinations`.
     indexes: BTreeMap<String, usize>,
-    /// The durable checkpoint and marks.
+    /// The checkpoint and marks of the last flush.
     durable: Progress,
     /// The latest checkpoint, if it is not durable.
     checkpoint: Option<Checkpoint>,
@@ -65,6 +65,8 @@ pub(super) struct Output {
     earlier_topics: BTreeMap<String, TopicId>,
     is_in_transaction: bool,
     buffered: Buffered,
+    /// The last flush, if its fsync is still running: its size, and the checkpoint before it.
+    syncing: Option<(Buffered, Option<Checkpoint>)>,
     /// The number of records that the source has emitted or rejected, including repeats.
     emitted: u64,
     /// The error of a flush that did not complete. Only recovery can tell what it has stored.
@@ -97,6 +99,7 @@ impl Output {
             earlier_topics: BTreeMap::new(),
             is_in_transaction: false,
             buffered: Buffered::default(),
+            syncing: None,
             emitted: 0,
             failure: None,
         }
@@ -132,10 +135,8 @@ impl Output {
             BTreeSet::from_iter(self.context.ownership.broker().topics().into_iter().map(|name| name.to_string()));
         self.earlier_topics = stored.topics.into_iter().filter(|(name, _)| names.contains(name)).collect();
         // Changed settings must not wait for the topic's next record.
-        for name in self.earlier_topics.keys().filter(|_| self.topics.configure.is_some()) {
-            if self.context.rejects.policy().topic() != Some(name) {
-                self.topics.open(self.context.ownership.broker(), name, |_| {})?;
-            }
+        if self.topics.configure.is_some() && self.earlier_topics.contains_key(&self.topics.default) {
+            self.topics.open(self.context.ownership.broker(), &self.topics.default, |_| {})?;
         }
         // The source may discard what is before the checkpoint, but a process crash can leave the batches unsynced.
         Destination::sync(&mut self.destinations)?;
@@ -157,7 +158,7 @@ impl Output {
     }
 
     pub(super) fn durable_checkpoint(&self) -> Option<&Checkpoint> {
-        self.durable.checkpoint.as_ref()
+        self.syncing.as_ref().map_or(&self.durable.checkpoint, |(_, earlier)| earlier).as_ref()
     }
 
     /// Returns the highest position of `stream` that the log has beyond the durable checkpoint.
@@ -257,6 +258,38 @@ impl Output {
         }
     }
 
+    /// Buffers records for the pipeline's topic that differ from `model` only in their values, each with its position in `stream`.
+    /// The positions must rise. It has the effect of [`emit`](Self::emit) for each, but checks and routes only the longest.
+    #[cfg(feature = "files")]
+    pub(super) fn emit_run<'a>(
+        &mut self,
+        stream: u64,
+        model: &Record<'a>,
+        run: &[(u128, &'a [u8])],
+    ) -> Result<(), ConnectorError> {
+        let like = |value| Record { value: Some(value), ..model.clone() };
+        let position = |at: &u128| Some(SourcePosition { stream, at: *at });
+        let is_plain = self.transforms.is_empty() && !self.is_in_transaction && self.stored_position(stream).is_none();
+        let index = self.indexes.get(&self.topics.default).copied().filter(|_| is_plain);
+        let (Some((last, _)), Some(longest)) =
+            (run.last(), run.iter().map(|(_, value)| *value).max_by_key(|it| it.len()))
+        else {
+            return Ok(());
+        };
+        let route = index.and_then(|index| self.destinations[index].route(position(last), &like(longest)).ok());
+        let (Some(index), Some(route), true) = (index, route, self.buffered.memory < FORCED_BYTES) else {
+            return run.iter().try_for_each(|(at, value)| self.emit(None, position(at), like(value)));
+        };
+        self.advance(position(last))?;
+        let (overhead, bytes) = (route.size - longest.len(), run.iter().map(|(_, value)| value.len()).sum::<usize>());
+        self.destinations[index].push_run(Route { size: overhead, ..route }, stream, model, run, self.context.now())?;
+        self.emitted += run.len() as u64 - 1;
+        self.buffered.records += run.len() as u64;
+        self.buffered.bytes += bytes as u64;
+        self.buffered.memory += bytes + run.len() * overhead;
+        Ok(())
+    }
+
     pub(super) fn reject(
         &mut self,
         position: Option<SourcePosition>,
@@ -333,9 +366,7 @@ impl Output {
     ) -> Result<(), ConnectorError> {
         let reason = shorten(reason);
         let OnBadRecord::DeadLetter(topic) = self.context.rejects.policy().clone() else {
-            return Err(ConnectorError::BadRecord(format!(
-                "cannot store a record: {reason}; correct the cause, or set a dead-letter topic with `on_bad_record`"
-            )));
+            return Err(stopping_error(reason));
         };
         if has_circled(record.headers.iter().copied(), self.context.pipeline()) {
             self.context.control.report_circle(&topic);
@@ -382,8 +413,9 @@ impl Output {
                 "the checkpoint has {size} bytes; the limit is {CHECKPOINT_BYTES_MAX}"
             )));
         }
-        let is_new =
-            self.has_checkpoint() || !self.uncovered.is_empty() || self.durable_checkpoint() != Some(&checkpoint);
+        let is_new = self.has_checkpoint()
+            || !self.uncovered.is_empty()
+            || self.durable.checkpoint.as_ref() != Some(&checkpoint);
         self.covered.extend(std::mem::take(&mut self.uncovered));
         self.checkpoint = is_new.then_some(checkpoint);
         Ok(())
@@ -395,14 +427,27 @@ impl Output {
     /// # Errors
     /// An error of the log or of `keep_alive`. Every later call fails too.
     pub(super) fn flush(&mut self, keep_alive: KeepAlive<'_>) -> Result<(), ConnectorError> {
+        self.flush_with(keep_alive, false)
+    }
+
+    /// Does the same, but lets the source go on while the records are fsynced. The next flush waits for that.
+    pub(super) fn start_flush(&mut self, keep_alive: KeepAlive<'_>) -> Result<(), ConnectorError> {
+        self.flush_with(keep_alive, true)
+    }
+
+    fn flush_with(&mut self, keep_alive: KeepAlive<'_>, overlaps: bool) -> Result<(), ConnectorError> {
         if self.failure.is_none() {
-            self.failure = self.try_flush(keep_alive).err();
+            self.failure = self.try_flush(keep_alive, overlaps).err();
         }
         self.failure.clone().map_or(Ok(()), Err)
     }
 
-    fn try_flush(&mut self, keep_alive: KeepAlive<'_>) -> Result<(), ConnectorError> {
+    fn try_flush(&mut self, keep_alive: KeepAlive<'_>, overlaps: bool) -> Result<(), ConnectorError> {
         let Self { context, destinations, durable, .. } = self;
+        if self.syncing.is_some() {
+            with_space(context, keep_alive, || Destination::sync(destinations))?;
+            self.syncing.take().into_iter().for_each(|(flushed, _)| flushed.count(context));
+        }
         // Recovery takes the planned batches of a deleted topic for stored, so they must not be planned after the deletion.
         destinations.iter().try_for_each(|destination| destination.topic().check_open())?;
         let batches: Vec<_> = destinations.iter().flat_map(Destination::plan).collect();
@@ -423,16 +468,27 @@ impl Output {
             with_space(context, keep_alive, store)?; // OUTPUT-1
         }
         with_space(context, keep_alive, || destinations.iter_mut().try_for_each(Destination::append))?;
-        if has_checkpoint {
-            with_space(context, keep_alive, || Destination::sync(destinations))?;
+        let flushed = std::mem::take(&mut self.buffered);
+        if has_checkpoint && overlaps {
+            Destination::start_sync(destinations);
+            self.syncing = Some((flushed, durable.checkpoint.take()));
+        } else {
+            if has_checkpoint {
+                with_space(context, keep_alive, || Destination::sync(destinations))?;
+            }
+            flushed.count(context);
         }
         *durable = after;
         destinations.iter_mut().for_each(|destination| destination.update_routing(&durable.marks));
-        let Buffered { records, bytes, .. } = std::mem::take(&mut self.buffered);
-        if records > 0 {
-            context.control.progressed(records, bytes);
-        }
         Ok(())
+    }
+}
+
+impl Buffered {
+    fn count(self, context: &Context) {
+        if self.records > 0 {
+            context.control.progressed(self.records, self.bytes);
+        }
     }
 }
 

@@ -211,7 +211,7 @@ impl Gap {
                 format!("offsets {offset}..{first} of {partition} were deleted before the sink had delivered them"),
                 format!(
                     "to accept the gap, reset the pipeline to offset {first} of that partition, or set `allow_data_loss`; \
-                     `until_consumed` retention without other limits prevents it"
+                     retention until consumed (`retention = \"consumed\"`) without other limits prevents it"
                 ),
             ),
             false => (

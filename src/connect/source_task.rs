@@ -91,7 +91,10 @@ impl SourceTask {
             } else if output.has_checkpoint() {
                 flush_at = flush_at.earlier(Deadline::after(IDLE_CHECKPOINT_DELAY));
             }
-            if output.is_full() || flush_at.left().is_none() || is_idle && due.is_some() {
+            if output.is_full() {
+                output.start_flush(&mut || self.source.keep_alive())?;
+                flush_at = Deadline::after(self.linger.max(POLL_WAIT));
+            } else if flush_at.left().is_none() || is_idle && due.is_some() {
                 output.flush(&mut || self.source.keep_alive())?;
                 flush_at = Deadline::never();
             }

@@ -131,7 +131,7 @@ impl<T: Task> Supervisor<T> {
                     self.probe_retention();
                     self.release(Some(shorten(&reason).into()));
                     let was_idle = self.control.failed(shorten(&reason));
-                    let may_repeat = T::KIND == PipelineKind::Source && self.control.records() > records;
+                    let may_repeat = self.task.takes_snapshots() && self.control.records() > records;
                     let longest = if may_repeat { RECHECK_MAX } else { BACKOFF_MAX };
                     recheck = if was_idle { RECHECK_MIN } else { (2 * recheck).clamp(RECHECK_MIN, longest) };
                     self.control.wait(recheck);

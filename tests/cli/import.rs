@@ -328,7 +328,9 @@ fn files_of_a_sink_are_restored() {
     let any =
         [&records[..], &[Record::new(b"\x00\xff").partition(1), Record::new("1.50").key("{}").partition(1)]].concat();
     let envelope = |sink: FileSink| sink.format(FileFormat::JsonLines(JsonFormat::Envelope));
+    let late = [2, 1, 2, 1].map(|day| Record::new("1").partition(0).timestamp(Timestamp(day * 86_400_000)));
     let mut results = vec![
+        restore(&late, |sink| envelope(sink).date_folders(DateFolders::Day)),
         restore(&any, envelope),
         restore(&any, |sink| envelope(sink).compression(FileCompression::Zstd)),
         restore(&records, |sink| envelope(sink).date_folders(DateFolders::Day)),

@@ -566,8 +566,8 @@ fn corrupt_archive_of_an_unseen_generation_is_reported() {
     logs.append("app.log.1.gz", &gzip("2\n")[..12]);
     logs.remove("app.log");
     logs.append("app.log", "3\n");
-    let error = failure(&logs.start(logs.source("app.log").rotation_wait(Duration::from_millis(200))));
-    assert!(error.contains("app.log.1.gz") && error.contains("truncated"), "{error}");
+    let pipeline = logs.start(logs.source("app.log").rotation_wait(Duration::from_millis(200)));
+    ["app.log.1.gz", "truncated"].iter().for_each(|text| until_error(&pipeline, text));
 }
 
 #[test]
@@ -688,9 +688,10 @@ fn binary_files_and_corrupt_archives_are_bad_records() {
         logs.append("bad", &bytes);
         logs.append("good", "1\n");
         let source = || logs.source("*").rotation_wait(Duration::ZERO);
-        let error = failure(&logs.start(source()));
-        assert!(error.contains(problem) && error.contains("exclude"), "{error}");
-        assert_eq!(logs.run(logs.source("*").exclude("ba?")), ["1"]);
+        let pipeline = logs.start(source());
+        [problem, "exclude"].iter().for_each(|text| until_error(&pipeline, text));
+        pipeline.stop(LONG).unwrap();
+        assert_eq!(logs.run(logs.source("*").exclude("ba?")), NONE);
         let pipeline = logs.start_with_dead_letters(source());
         logs.caught_up(&pipeline);
         logs.append("bad", "more\n");
@@ -762,11 +763,12 @@ fn unreadable_file_is_reported_and_does_not_hold_up_others() {
 fn pipeline_resumes_after_each_error_of_the_file_system() {
     let link_to_itself = |path: &PathBuf| std::os::unix::fs::symlink(path, path).unwrap();
     let directory = |path: &PathBuf| fs::create_dir(path).unwrap();
-    let faults: [(&str, &dyn Fn(&PathBuf), &str); 4] = [
-        ("logs", &link_to_itself, "symbolic links"),
-        ("logs/a.log", &link_to_itself, "symbolic links"),
-        ("logs", &directory, "were not read"),
-        ("logs", &|path| fs::write(path, "").unwrap(), "were not read"),
+    type Fault = fn(&PathBuf);
+    let faults: [(&str, Fault, &str); 4] = [
+        ("logs", link_to_itself, "symbolic links"),
+        ("logs/a.log", link_to_itself, "symbolic links"),
+        ("logs", directory, "were not read"),
+        ("logs", |path| fs::write(path, "").unwrap(), "were not read"),
     ];
     let logs = Logs::new();
     logs.append("logs/a.log", "0");

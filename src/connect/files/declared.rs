@@ -59,8 +59,10 @@ impl Declared {
     /// string. A number may be in quotes. Returns `None` if the column cannot hold the value exactly.
     pub(super) fn convert(self, json: &str) -> Option<Cow<'_, str>> {
         let text = text_of(json);
+        let has_leading_zero = matches!(text.as_bytes(), [b'0', b'0'..=b'9', ..]);
         let integer = match self {
             Self::String => return Some(text),
+            Self::Int32 | Self::Int64 | Self::Decimal { .. } | Self::Double if has_leading_zero => return None,
             Self::Boolean => return matches!(json, "true" | "false").then_some(text),
             Self::Double => return Kind::is_exact_double(&text).then_some(text),
             Self::Int32 => i32::try_from(scaled(&text, 0)?).ok()?.into(),
@@ -72,7 +74,10 @@ impl Declared {
                 let midnight = text.parse::<Date>().ok().filter(|_| text.len() == 10)?.at(0, 0, 0, 0);
                 microseconds(midnight)? / 86_400_000_000
             }
-            Self::Timestamp if !json.starts_with('"') => i64::try_from(scaled(&text, 3)?).ok()?.into(),
+            Self::Timestamp if !json.starts_with('"') => {
+                // A lower number could be seconds.
+                i64::try_from(scaled(&text, 3)?).ok().filter(|it| it.unsigned_abs() >= 10_u64.pow(14))?.into()
+            }
             Self::Timestamp => match text.parse::<jiff::Timestamp>() {
                 Ok(time) => exact_microseconds(time)?,
                 Err(_) => microseconds(text.parse().ok()?)?,
@@ -129,7 +134,9 @@ mod tests {
             ("date", r#""2024-02-29T12:00""#, None),
             ("timestamp", r#""1970-01-01T01:00:01.5+01:00""#, Some("1500000")),
             ("timestamp", r#""1970-01-01 00:00:02""#, Some("2000000")),
-            ("timestamp", "1500", Some("1500000")),
+            ("timestamp", "1798400000500", Some("1798400000500000")),
+            ("timestamp", "1798400000", None),
+            ("int64", r#""01234""#, None),
             ("timestamp", r#""1970-01-01T00:00:00.000000001Z""#, None),
             ("string", "[1]", Some("[1]")),
         ] {

@@ -17,6 +17,7 @@ mod target;
 mod directory;
 #[cfg(feature = "s3")]
 mod s3;
+mod size_limit;
 mod writer;
 mod sink;
 

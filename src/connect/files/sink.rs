@@ -12,6 +12,7 @@ use crate::connect::files::folders::DateFolders;
 use crate::connect::files::format::{Encoder, FileCompression, FileFormat};
 #[cfg(feature = "s3")]
 use crate::connect::files::s3::{S3Bucket, S3Client};
+use crate::connect::files::size_limit::SizeLimit;
 use crate::connect::files::target::Target;
 use crate::connect::files::writer::{FILE_BYTES_DEFAULT, Options, Writer};
 #[cfg(feature = "s3")]
@@ -63,8 +64,8 @@ pub struct FileSink {
     flush_interval: Duration,
     /// Why the first invalid option was refused.
     invalid: Option<String>,
-    /// The size of a file that the target is expected to take, which falls when it refuses one.
-    accepted_bytes: u64,
+    /// It outlasts the writer.
+    limit: SizeLimit,
     writer: Option<Writer>,
 }
 
@@ -99,7 +100,7 @@ impl FileSink {
             options,
             flush_interval: Duration::from_secs(60),
             invalid: None,
-            accepted_bytes: u64::MAX,
+            limit: SizeLimit::NONE,
             writer: None,
         }
     }
@@ -134,7 +135,7 @@ impl FileSink {
     /// | `boolean` | `true` and `false` |
     /// | `int32`, `int64`, `double`, `decimal(PRECISION,SCALE)` | A number, also in quotes |
     /// | `date` | `"2030-01-31"` |
-    /// | `timestamp` | ISO 8601 with up to microseconds, in UTC if it has no offset; or a number of Unix milliseconds |
+    /// | `timestamp` | ISO 8601 with up to microseconds, in UTC if it has no offset; or a number of Unix milliseconds from March 1973 on, since a lower one could be seconds |
     /// | `string` | Anything. What is not a string becomes JSON text |
     #[cfg(feature = "parquet")]
     #[must_use]
@@ -155,7 +156,7 @@ impl FileSink {
     }
 
     /// Sets the size at which a file is full. A larger record gets a file of its own. This is the size before encoding
-    /// and compression. If a server refuses a file as too large, the sink halves it until it is started again. Default: 64 MiB. Limit: 1 GiB.
+    /// and compression. If a server refuses a file as too large, the sink halves it for a while. Default: 64 MiB. Limit: 1 GiB.
     #[must_use]
     pub fn max_file_bytes(mut self, bytes: u64) -> Self {
         self.options.max_file_bytes = bytes;
@@ -222,9 +223,7 @@ impl Sink for FileSink {
 
     fn open(&mut self, context: &Context) -> Result<Option<Vec<SinkOffset>>, ConnectorError> {
         let target = self.connect(context.pipeline(), Some(context))?;
-        let options =
-            Options { max_file_bytes: self.options.max_file_bytes.min(self.accepted_bytes), ..self.options.clone() };
-        self.writer.insert(Writer::open(context, target, options)?).offsets().map(Some)
+        self.writer.insert(Writer::open(context, target, self.options.clone(), self.limit)?).offsets().map(Some)
     }
 
     fn write(&mut self, records: &[SinkRecord<'_>]) -> Result<(), ConnectorError> {
@@ -246,7 +245,7 @@ impl Sink for FileSink {
     }
 
     fn close(&mut self) {
-        self.accepted_bytes = self.writer.take().map_or(self.accepted_bytes, |writer| writer.max_file_bytes());
+        self.limit = self.writer.take().map_or(self.limit, |writer| writer.limit);
     }
 
     fn check(&mut self, pipeline: &str) -> Result<(), ConnectorError> {

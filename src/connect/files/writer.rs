@@ -20,6 +20,7 @@ use crate::connect::context::Context;
 use crate::connect::error::ConnectorError;
 use crate::connect::files::folders::DateFolders;
 use crate::connect::files::format::Encoder;
+use crate::connect::files::size_limit::SizeLimit;
 use crate::connect::files::state::{PlannedFile, State, TopicState};
 use crate::connect::files::target::{Publication, Target};
 use crate::connect::position::SinkOffset;
@@ -75,6 +76,7 @@ pub(super) struct Writer {
     context: Context,
     target: Box<dyn Target>,
     options: Options,
+    pub(super) limit: SizeLimit,
     state: State,
     buffers: BTreeMap<Partition, Buffer>,
     /// The total length of the buffers.
@@ -85,7 +87,12 @@ pub(super) struct Writer {
 
 impl Writer {
     /// Loads the state, and finishes what an earlier run has planned as far as the target can.
-    pub(super) fn open(context: &Context, target: Box<dyn Target>, options: Options) -> Result<Self, ConnectorError> {
+    pub(super) fn open(
+        context: &Context,
+        target: Box<dyn Target>,
+        options: Options,
+        limit: SizeLimit,
+    ) -> Result<Self, ConnectorError> {
         let mut state = State::load(context)?;
         let mut has_changed = false;
         for (name, topic) in &mut state.topics {
@@ -104,7 +111,7 @@ impl Writer {
         }
         target.clean(None);
         let context = context.clone();
-        Ok(Self { context, target, options, state, buffers: BTreeMap::new(), buffered: 0, row: Vec::new() })
+        Ok(Self { context, target, options, limit, state, buffers: BTreeMap::new(), buffered: 0, row: Vec::new() })
     }
 
     /// Returns the offsets at which the sink continues.
@@ -116,11 +123,6 @@ impl Writer {
             offsets.extend(state.next.iter().map(at));
         }
         Ok(offsets)
-    }
-
-    /// Returns the size at which a file is full. It is lower than the option after the target has refused a file.
-    pub(super) fn max_file_bytes(&self) -> u64 {
-        self.options.max_file_bytes
     }
 
     pub(super) fn is_empty(&self) -> bool {
@@ -151,7 +153,7 @@ impl Writer {
         }
         let period = self.options.folders.period(record.timestamp());
         let is_full = |buffer: &Buffer| {
-            buffer.bytes + self.row.len() as u64 > self.options.max_file_bytes
+            buffer.bytes + self.row.len() as u64 > self.options.max_file_bytes.min(self.limit.bytes)
                 || buffer.parts.len() >= FOLDERS_MAX && !buffer.parts.contains_key(&period)
         };
         let starts_file = match topic.planned.get(&partition.1) {
@@ -277,7 +279,10 @@ impl Writer {
             (upload, &self.context);
         let topic = topic_of(&mut self.state, at);
         match outcome {
-            Publication::Done => topic.complete(*partition),
+            Publication::Done => {
+                topic.complete(*partition);
+                self.limit.accepted();
+            }
             Publication::Unknown => {}
             Publication::NameTaken => {
                 return Err(ConnectorError::retry(give_up_series(topic, name.as_str(), *partition, context)));
@@ -295,8 +300,8 @@ impl Writer {
             }
             Publication::TooLarge(reason) => {
                 topic.planned.remove(partition);
-                let limit = self.options.max_file_bytes.min(bytes / 2).max(1);
-                self.options.max_file_bytes = limit;
+                self.limit.refused(*bytes);
+                let limit = self.limit.bytes;
                 return Err(ConnectorError::retry(format!("{reason}; the sink continues with files of {limit} bytes")));
             }
         }

@@ -98,7 +98,7 @@ pub(super) fn verdicts(response: &[u8], owns_ids: bool) -> Option<Vec<Verdict>> 
                 || ["no write index", "only write ops", "pipeline with id"].iter().any(|reason| text.contains(reason));
         Some(match status {
             200..300 => Verdict::Accepted,
-            404 if action == "delete" && error.is_none() => Verdict::Accepted,
+            404 if action == "delete" && (error.is_none() || text.starts_with("index_not_found")) => Verdict::Accepted,
             409 if action == "create" && owns_ids => Verdict::Accepted,
             400 | 404 | 409 | 413 | 422 if !is_index_error => Verdict::Bad(status, text),
             _ => Verdict::Retry(status, text),

@@ -141,7 +141,8 @@ impl Delivery {
         let is_too_large = status == StatusCode::PAYLOAD_TOO_LARGE;
         let after = retry_after(response.headers(), &self.context);
         // With `Retry-After`, a 413 is temporary (RFC 9110, section 15.5.14), so it cannot be the fault of one record.
-        let is_refused = self.options.bad_record_statuses.contains(&status.as_u16())
+        // The bulk API blames a document in its result, never with the status of the request.
+        let is_refused = (self.options.bad_record_statuses.contains(&status.as_u16()) && !self.options.body.is_bulk())
             || (is_too_large && (after.is_none() || batch.len() > 1));
         if status.is_success() {
             if self.options.body.is_bulk() || bulk::has_errors(response.body()) {
@@ -181,7 +182,10 @@ impl Delivery {
             )));
         }
         let describe = |status: u16, error: &str| {
-            self.endpoint.describe(status.try_into().unwrap_or(StatusCode::OK), error.as_bytes())
+            format!(
+                "{}, but a document has the status {status}",
+                self.endpoint.describe(StatusCode::OK, error.as_bytes())
+            )
         };
         let (mut retry, mut stop, mut delayed_keys, mut has_progressed) = (None, None, BTreeSet::new(), false);
         for (Encoded { record, .. }, span) in batch.iter().zip(spans) {

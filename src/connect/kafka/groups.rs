@@ -2,7 +2,8 @@
 //!
 //! A copy has other offsets than its original. Each copied record has its original's offset in a header, so a binary
 //! search of the copy finds the group's place. No table is stored, and the result is exact after any restart. Where the
-//! search is in doubt, it errs towards an earlier offset: a consumer may repeat records, but skips none.
+//! search is in doubt, it errs towards an earlier offset: a consumer may repeat copied records, but skips none.
+//! It does skip what other producers have written to the copy before that place.
 
 use std::collections::BTreeMap;
 use std::ops::Range;

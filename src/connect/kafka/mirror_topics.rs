@@ -53,7 +53,10 @@ impl Options {
     /// Returns whether a pattern selects the remote topic `name`. A copy of one of the source's own local topics, which a
     /// pipeline in the other direction has made, would get ever longer names.
     fn matches(&self, name: &str, local: &BTreeSet<String>) -> bool {
-        let is_own = |(at, _)| !self.topic_prefix.is_empty() && local.contains(&name[at..]);
+        let is_own = |(at, _): (usize, _)| {
+            let is_at_word = !name[..at].ends_with(char::is_alphanumeric);
+            !self.topic_prefix.is_empty() && is_at_word && local.contains(&name[at..])
+        };
         !name.starts_with("__")
             && self.patterns.iter().any(|pattern| glob_matches(pattern, name))
             && !name.match_indices(&self.topic_prefix).any(is_own)
@@ -97,6 +100,8 @@ pub(super) struct MirrorTopics {
     pub(super) troubles: BTreeMap<TopicName, ConnectorError>,
     /// Whether the pipeline has looked at the remote topics before, also in an earlier run.
     pub(super) has_started: bool,
+    /// Whether it has done so since it connected.
+    pub(super) has_looked: bool,
 }
 
 impl MirrorTopics {
@@ -129,9 +134,15 @@ impl MirrorTopics {
         let context = out.context().clone();
         let (names, is_cached) = self.select(options, remote, &context)?;
         let gone = self.mirrored.extract_if(.., |name, _| !names.contains(name));
-        let gone =
-            Vec::from_iter(gone.map(|(name, _)| format!("the remote topic {name} has gone; its local topic stays")));
-        context.control.warn(gone);
+        let mut gone = Vec::from_iter(gone.map(|(name, _)| name.to_string()));
+        if !std::mem::replace(&mut self.has_looked, true) {
+            let selected = BTreeSet::from_iter(names.iter().map(TopicName::as_str));
+            let is_gone = |name: &&String| !selected.contains(name.as_str()) && options.matches(name, &BTreeSet::new());
+            gone.extend(state.topics.keys().filter(is_gone).cloned());
+        }
+        context.control.warn(gone.iter().map(|name| {
+            format!("the remote topic {name} has gone, with any records that were not read; its local topic stays")
+        }));
         let before = std::mem::take(&mut self.troubles);
         self.troubles.extend(before.into_iter().filter(|(_, error)| matches!(error, ConnectorError::Gap(_))));
 

@@ -126,7 +126,7 @@ impl Database {
         }
         Err(Failure::Setup(
             "the file was deleted or replaced while the pipeline was running; delete the old file's -wal and -shm \
-             files if they are left, and start the pipeline again"
+             files if they are left"
                 .into(),
         ))
     }

@@ -65,8 +65,8 @@ use crate::connect::sqlite::table::{Table, check_table_name};
 /// with the source's columns, types and key. Each table gets an empty index, `headwater_copy:NAME`, by which the sink
 /// notices that it was dropped and created again.
 ///
-/// A locked or full database is retried. A read-only or corrupt one stops the pipeline, and so does a file that is
-/// deleted or replaced while it is open. A table has at most 2,000 columns.
+/// A locked or full database is retried. A read-only or corrupt one makes the pipeline fail until it is repaired. If the
+/// file is deleted or replaced, the sink continues from the offsets in the new one, after an alert. A table has at most 2,000 columns.
 pub struct SqliteSink {
     pub(super) path: PathBuf,
     pub(super) append_to: Option<String>,

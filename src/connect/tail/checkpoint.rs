@@ -41,7 +41,8 @@ pub(super) type Files = BTreeMap<u64, Followed>;
 /// Returns what is stored of a file besides its paths. An optional number is one higher, or 0.
 pub(super) fn numbers_of(file: &Followed) -> [u64; 15] {
     let Fingerprint { head_len, head_hash, offset, tail_hash, whole_hash } = file.fingerprint;
-    let flags = u64::from(file.is_unverified) | u64::from(file.has_grown) << 1 | u64::from(file.is_latest) << 2;
+    let flags = [file.is_unverified, file.has_grown, file.is_latest, file.is_refused];
+    let flags = (0..).zip(flags).map(|(bit, is_set)| u64::from(is_set) << bit).sum();
     let (whole_hash, unpacked) =
         (whole_hash.map_or(0, |hash| u64::from(hash) + 1), file.unpacked.map_or(0, |at| at + 1));
     let Followed { id: FileId { inode, created }, size, modified, sample_len, unterminated, absent_since, .. } = *file;
@@ -159,7 +160,8 @@ impl<'a> Reader<'a> {
             (file.unpacked, file.sample_len) = (self.number::<u64>()?.checked_sub(1), self.number::<u32>()?.into());
             (file.unterminated, file.absent_since) = (self.number::<u32>()?.into(), self.number()?);
             let flags: u8 = self.number()?;
-            [file.is_unverified, file.has_grown, file.is_latest] = [1, 2, 4].map(|bit| flags & bit != 0);
+            [file.is_unverified, file.has_grown, file.is_latest, file.is_refused] =
+                [1, 2, 4, 8].map(|bit| flags & bit != 0);
         }
         Some(changed)
     }

@@ -15,6 +15,8 @@ use crate::input::table::{
 pub(super) struct Table {
     /// The position of the first line after the header.
     pub(super) data_start: u64,
+    /// How separators in numbers were read, where the file leaves doubt.
+    pub(super) guesses: Vec<String>,
     dialect: Dialect,
     encoder: RowEncoder,
     /// The index and name of each column that has only been seen to hold numbers.
@@ -61,6 +63,12 @@ impl Table {
         let inferred = numbers.filter(|(index, _)| !declared.contains(index));
         Ok(Some(Self {
             data_start: data_start.map_or(sample.len(), |(_, start)| *start) as u64,
+            guesses: plan
+                .notes
+                .iter()
+                .filter(|note| note.contains("--decimal"))
+                .map(|note| with_keys(note.clone()))
+                .collect(),
             dialect: layout.dialect,
             encoder: RowEncoder::new(&layout, &typed).map_err(explain)?,
             inferred_numbers: inferred.map(|(index, column)| (index, column.name.clone())).collect(),
@@ -151,14 +159,18 @@ fn scan(sample: &[u8], layout: &Layout, options: &TableOptions) -> Result<Plan, 
 
 /// Words an error of the input layer, which names the flags of `headwater import`, for a pipeline.
 fn explain(error: InputError) -> String {
-    let message = match error {
+    with_keys(match error {
         InputError::Invalid { message, .. } => message,
         other => other.to_string(),
-    };
+    })
+}
+
+fn with_keys(message: String) -> String {
     let keys = [
         ("--type COLUMN=text", "`types`"),
         ("--type", "`types`"),
         ("--decimal point or --decimal comma", "`decimal`"),
+        ("--decimal comma", "`decimal = \"comma\"`"),
         ("--decimal", "`decimal`"),
         ("--delimiter", "`delimiter`"),
         ("--skip-rows", "`skip_rows`"),

@@ -9,6 +9,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use crate::connect::context::Context;
+use crate::connect::dead_letter::stopping_error;
 use crate::connect::emitter::Emitter;
 use crate::connect::error::ConnectorError;
 use crate::connect::position::Checkpoint;
@@ -58,7 +59,7 @@ pub(super) struct FileSet {
     held: HashMap<FileKey, (u64, Deadline)>,
     allowance: Allowance,
     /// The first error from reading a file in the present round.
-    pub(super) read_error: Option<ConnectorError>,
+    read_error: Option<ConnectorError>,
 }
 
 impl FileSet {
@@ -101,13 +102,25 @@ impl FileSet {
     }
 
     pub(super) fn is_behind(&self) -> bool {
-        let is_behind =
-            |file: &Followed| file.has_lines_before(file.size) || file.holds_record && file.place != Place::Offline;
+        let is_behind = |file: &Followed| {
+            file.has_lines_before(file.size) || (file.holds_record || file.is_refused) && file.place != Place::Offline
+        };
         !self.held.is_empty() || self.list.iter().any(is_behind)
     }
 
     pub(super) fn is_in_round(&self) -> bool {
         self.list.iter().any(|file| file.has_lines_before(file.goal))
+    }
+
+    /// Returns why the first file that is held up is.
+    pub(super) fn problem(&self) -> Option<ConnectorError> {
+        let reason = self.list.iter().filter(|file| file.is_refused).find_map(|file| file.rejection.as_deref());
+        reason.map(stopping_error).or_else(|| self.read_error.clone())
+    }
+
+    /// Returns whether bad records hold up all files.
+    pub(super) fn is_stuck(&self) -> bool {
+        !self.list.is_empty() && self.list.iter().all(|file| file.is_refused && file.rejection.is_some())
     }
 
     /// Returns a file whose last line has been waiting for its end for long.
@@ -266,7 +279,8 @@ impl FileSet {
     fn find_new(&mut self, fates: &[Fate], view: &mut View<'_>) -> Result<Vec<(Followed, Stat)>, Interruption> {
         let (mut new, has_new_files) = (Vec::new(), !view.unclaimed_matches().is_empty());
         for ((file, fate), successor) in self.list.iter().zip(fates).zip(self.successors()) {
-            if let (Fate::Gone { loss: Some(loss), .. }, false) = (fate, self.options.skip_lost_data) {
+            if let (Fate::Gone { loss: Some(loss), .. }, false) = (fate, self.options.skip_lost_data || file.is_refused)
+            {
                 let message = format!("{loss}, or set `skip_lost_data` to continue without those lines");
                 return Err(ConnectorError::fatal(message).into());
             }
@@ -492,18 +506,18 @@ impl FileSet {
     /// Returns what follows the goal of a file, or `None` if it has nothing before that.
     fn ending(&self, index: usize, successors: &[Option<u64>]) -> Option<Ending> {
         let (file, options) = (&self.list[index], &self.options);
-        if file.place == Place::Offline || file.fingerprint.offset >= file.goal {
+        if file.place == Place::Offline || file.is_refused || file.fingerprint.offset >= file.goal {
             return None;
         }
         // A log that is being written can pause in the middle of a line for any time.
-        let is_delivered =
-            (options.format == TailFormat::Csv || !file.has_grown) && !file.size.is_multiple_of(WRITE_BUFFER_BYTES);
+        let is_delivered = options.format == TailFormat::Csv || !file.has_grown;
+        let default_wait = LAST_LINE_WAIT * if file.size.is_multiple_of(WRITE_BUFFER_BYTES) { 120 } else { 1 };
         let is_finished = match file.is_rotated() {
             // Lines in the successor show that the writer has moved on.
             true => successors[index].is_some_and(|goal| goal > 0) || file.is_idle_for(options.rotation_wait),
             false => options
                 .last_line_wait
-                .or(is_delivered.then_some(LAST_LINE_WAIT))
+                .or(is_delivered.then_some(default_wait))
                 .is_some_and(|wait| file.is_idle_for(wait)),
         };
         Some(match file.goal == file.size {
@@ -562,8 +576,11 @@ impl FileSet {
     fn keep_open(&mut self) {
         // On Windows, an open file can keep the writer from rotating it, and a handle does not show which file it is.
         let limit = if cfg!(unix) { self.options.max_open_files } else { 0 };
-        let mut files: Vec<_> =
-            self.list.iter_mut().filter(|file| !matches!(file.place, Place::Offline | Place::Gone { .. })).collect();
+        let mut files: Vec<_> = self
+            .list
+            .iter_mut()
+            .filter(|file| !file.is_refused && !matches!(file.place, Place::Offline | Place::Gone { .. }))
+            .collect();
         files.sort_by_key(|file| (file.place != Place::Unlinked, std::cmp::Reverse(file.modified)));
         files.iter_mut().skip(limit).for_each(|file| file.handle = None);
         for file in files.into_iter().take(limit).filter(|file| file.handle.is_none()) {

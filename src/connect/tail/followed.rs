@@ -113,7 +113,7 @@ pub(super) enum Place {
     },
 }
 
-/// A file and the position in it. The fields up to `is_latest` are stored in the checkpoint.
+/// A file and the position in it. The fields up to `is_refused` are stored in the checkpoint.
 pub(super) struct Followed {
     /// The stream of its records. A file that starts again gets a new one.
     pub(super) stream: u64,
@@ -142,6 +142,8 @@ pub(super) struct Followed {
     pub(super) has_grown: bool,
     /// Whether it is absent, and no other file has been at its origin since.
     pub(super) is_latest: bool,
+    /// Whether a bad record at the offset holds it up, for lack of a dead-letter topic. What follows may be corrected.
+    pub(super) is_refused: bool,
 
     /// What the pages of the checkpoint have of it, unless they lack its present paths.
     pub(super) paged: Option<Box<[u64]>>,
@@ -163,7 +165,7 @@ pub(super) struct Followed {
     pub(super) holds_record: bool,
     /// Whether a record without a readable time has been reported.
     pub(super) lacks_times: bool,
-    /// Why the file is rejected, unless that was in an earlier run.
+    /// Why the file is rejected or refused, unless that was in an earlier run.
     pub(super) rejection: Option<Box<str>>,
     /// The time since the file has last changed or moved.
     pub(super) idle: Stopwatch,
@@ -194,6 +196,7 @@ impl Followed {
             is_unverified: false,
             has_grown: false,
             is_latest: false,
+            is_refused: false,
             paged: None,
             is_in_pages: false,
             place: Place::Matched,
@@ -255,6 +258,23 @@ impl Followed {
         Ok(())
     }
 
+    /// Stops reading at the offset until the file changes, and forgets what comes after it.
+    pub(super) fn refuse(&mut self, reason: &str) {
+        let head = self.head.as_deref().unwrap_or_default();
+        // In an archive, only the head tells whether the lines before the position are still the same.
+        let kept = if self.unpacked > Some(0) { WINDOW } else { self.fingerprint.offset.min(WINDOW) };
+        let head = &head[..head.len().min(kept as usize)];
+        (self.fingerprint.head_len, self.fingerprint.head_hash) = (head.len() as u64, crc32fast::hash(head));
+        let head = self.head.take();
+        self.release();
+        (self.is_refused, self.rejection, self.head) = (true, Some(reason.into()), head);
+    }
+
+    /// Returns the length that another file needs to take its place.
+    pub(super) fn required_size(&self) -> u64 {
+        if self.is_refused { self.fingerprint.offset } else { self.size }
+    }
+
     /// Prepares to continue at the same position in an archive of the file.
     pub(super) fn move_to_archive(&mut self) {
         (self.unpacked, self.fingerprint) = (Some(self.position()), Fingerprint::EMPTY);
@@ -279,6 +299,12 @@ impl Followed {
     pub(super) fn update(&mut self, stat: Stat, place: Place, head: Option<Vec<u8>>) -> bool {
         if (stat.size, &stat.path, place) != (self.size, &self.path, self.place) {
             self.idle = Stopwatch::start();
+        }
+        if self.is_refused && head.is_some() {
+            // A correction can change the columns.
+            let is_same = (stat.size, stat.modified) == (self.size, self.modified);
+            (self.is_refused, self.sample_len) = (false, if is_same { self.sample_len } else { 0 });
+            self.unpacked.take_if(|position| *position == 0);
         }
         self.has_grown |= stat.id == self.id && (1..stat.size).contains(&self.size);
         self.paged.take_if(|_| stat.path != self.path);
@@ -317,7 +343,7 @@ impl Followed {
 
     /// Returns whether the file may have a complete line between the offset and `end`.
     pub(super) fn has_lines_before(&self, end: u64) -> bool {
-        self.place != Place::Offline && self.searched.max(self.fingerprint.offset) < end
+        self.place != Place::Offline && !self.is_refused && self.searched.max(self.fingerprint.offset) < end
     }
 
     /// Returns how many bytes of the file are neither in a record nor in memory.

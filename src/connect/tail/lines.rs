@@ -5,7 +5,6 @@
 
 use std::borrow::Cow;
 
-use crate::common::record::Record;
 use crate::connect::emitter::Emitter;
 use crate::connect::error::ConnectorError;
 use crate::connect::tail::followed::{Expecting, Followed};
@@ -16,6 +15,8 @@ use crate::input::compression::Compression;
 
 /// The largest dead letter with a piece of a long line or of a rejected file.
 const PIECE_BYTES: usize = 128 << 10;
+/// The most lines that are emitted together.
+const RUN_LINES: usize = 1024;
 
 /// What follows the bytes that were read.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -31,19 +32,18 @@ pub(super) enum Ending {
 }
 
 /// Rejects the rest of a file. With a dead-letter topic, the next reads write it there in pieces.
-pub(super) fn reject_file(file: &mut Followed, problem: &str, out: &mut Emitter<'_>) -> Result<(), ConnectorError> {
-    let reason = format!("cannot read {}: {problem}, or add it to `exclude`", file.path.display());
-    if out.context().rejects.policy().topic().is_none() {
-        return out.reject(None, Record::new(""), reason);
+pub(super) fn reject_file(file: &mut Followed, problem: &str, out: &Emitter<'_>) {
+    let reason = format!("cannot read {}: {problem}; `exclude` can leave the file out", file.path.display());
+    match out.context().rejects.policy().topic() {
+        Some(_) => (file.expecting, file.rejection, file.unterminated) = (Expecting::Rejected, Some(reason.into()), 0),
+        None => file.refuse(&reason),
     }
-    (file.expecting, file.rejection, file.unterminated) = (Expecting::Rejected, Some(reason.into()), 0);
-    Ok(())
 }
 
 /// Writes the bytes of a rejected file as dead letters, which end with a line where possible.
 fn reject_pieces(
     file: &Followed,
-    records: &Records<'_>,
+    records: &mut Records<'_>,
     bytes: &[u8],
     ending: Ending,
     out: &mut Emitter<'_>,
@@ -70,20 +70,27 @@ fn reject_pieces(
     Ok(used)
 }
 
-/// Emits the lines in `bytes`, which are at the file's position. Returns how many bytes it has used.
+/// Emits the lines in `bytes`, which are at the file's position. Returns how many bytes it has used, and the reason if it has
+/// refused the next line.
 pub(super) fn emit(
     file: &mut Followed,
     bytes: &[u8],
     ending: Ending,
     options: &Options,
     out: &mut Emitter<'_>,
-) -> Result<usize, ConnectorError> {
+) -> Result<(usize, Option<String>), ConnectorError> {
     let origin = file.origin.to_string_lossy().into_owned();
     let mut records = Records::new(options, file.stream, origin, out.context().now());
     let used = match (file.expecting, file.text) {
-        (Expecting::Rejected, _) => reject_pieces(file, &records, bytes, ending, out)?,
-        (Expecting::FileEnd, _) => return Ok(bytes.len()),
-        (_, None) => return Ok(if ending == Ending::FileEnd { bytes.len() } else { 0 }),
+        (Expecting::Rejected, _) => reject_pieces(file, &mut records, bytes, ending, out)?,
+        (Expecting::FileEnd, _) => bytes.len(),
+        (_, None) => {
+            if ending == Ending::FileEnd {
+                bytes.len()
+            } else {
+                0
+            }
+        }
         (_, Some(text)) => emit_lines(file, (text, bytes, ending), (options, &mut records), out)?,
     };
     if let Some(problem) = records.time_problem.filter(|_| !std::mem::replace(&mut file.lacks_times, true)) {
@@ -92,7 +99,7 @@ pub(super) fn emit(
             file.path.display()
         )]);
     }
-    Ok(used)
+    Ok((used, records.refusal))
 }
 
 fn emit_lines(
@@ -115,7 +122,15 @@ fn emit_lines(
     }
     // The state before the first line of the open records.
     let mut settled = (used, file.expecting, file.unterminated);
+    let (is_plain, mut run) = (file.table.is_none() && !joins_lines && !options.event_time.is_set(), Vec::new());
     while used < bytes.len() {
+        if is_plain && (file.expecting, file.unterminated) == (Expecting::Line, 0) {
+            used += find_run((text, &bytes[used..]), offset + used as u64, options, &mut run);
+            records.emit_run(&run, out)?;
+            if used == bytes.len() || !run.is_empty() && out.is_full() {
+                break;
+            }
+        }
         let (rest, before) = (&bytes[used..], (used, file.expecting, file.unterminated));
         if file.expecting == Expecting::LineFeed {
             let after_cr = text.strip_prefix(rest, b'\r').unwrap_or(rest);
@@ -149,7 +164,8 @@ fn emit_lines(
         line = text.trim(line);
         let at =
             |end: usize, length: Option<usize>| u128::from(offset) + (end + length.map_or(text.width, |_| 0)) as u128;
-        let (stored, mut unterminated) = (rest.get(..file.unterminated as usize).unwrap_or(rest), 0);
+        let (stored, mut unterminated, mut outcome) =
+            (rest.get(..file.unterminated as usize).unwrap_or(rest), 0, Ok(()));
 
         if file.expecting == Expecting::LineEnd || (is_heading && length.is_some()) {
             // The pipeline has started in the middle of the line, or it is not data.
@@ -168,7 +184,10 @@ fn emit_lines(
             );
             let reason =
                 if is_inside { format!("byte {byte} of {path} continues a line that is too long") } else { reason };
-            records.reject(at(end, length.or(is_cut.then_some(0))), (line, Some(byte)), &reason, out)?;
+            if !line.is_empty() {
+                outcome = records.reject(at(end, length.or(is_cut.then_some(0))), (line, Some(byte)), &reason, out);
+            }
+            is_cut |= length.is_none();
         } else if length.is_none() && !is_file_end {
             break;
         } else {
@@ -178,21 +197,23 @@ fn emit_lines(
             let (at, decoded) = (at(end, length), decode(text, line));
             let describe = |problem: &str| format!("cannot read the line at byte {byte} of {path}: {problem}");
             let line = decoded.as_deref().unwrap_or(line);
-            match (&decoded, table) {
-                _ if is_stored || length.is_none() && line.is_empty() => {}
-                _ if joins_lines => {
-                    if records.join((at, end - used), line, decoded.as_ref().err().cloned(), describe, out)? {
-                        settled = before;
-                    }
-                }
-                (Ok(_), None) => records.emit(at, line, line, out)?,
+            outcome = match (&decoded, table) {
+                _ if is_stored || length.is_none() && line.is_empty() => Ok(()),
+                _ if joins_lines => records
+                    .join((at, end - used), line, decoded.as_ref().err().cloned(), describe, out)
+                    .map(|is_first| settled = if is_first { before } else { settled }),
+                (Ok(_), None) => records.emit(at, line, line, out),
                 (Ok(_), Some(table)) => match table.encode(line) {
-                    Ok(value) => value.map_or(Ok(()), |value| records.emit(at, line, value, out))?,
-                    Err(problem) => records.reject(at, (line, None), &describe(&problem), out)?,
+                    Ok(value) => value.map_or(Ok(()), |value| records.emit(at, line, value, out)),
+                    Err(problem) => records.reject(at, (line, None), &describe(&problem), out),
                 },
-                (Err(problem), _) => records.reject(at, (line, None), &describe(problem), out)?,
-            }
+                (Err(problem), _) => records.reject(at, (line, None), &describe(problem), out),
+            };
         }
+        if records.refusal.is_some() {
+            break;
+        }
+        outcome?;
         file.expecting = match length {
             Some(length) => expecting_after(text, &rest[length..]),
             None if is_cut => Expecting::LongLine,
@@ -206,7 +227,7 @@ fn emit_lines(
         }
     }
     let is_over = is_file_end || ending == Ending::Pause && !records.has_partial();
-    if is_over && (!out.is_full() || used == bytes.len()) {
+    if is_over && (!out.is_full() || used == bytes.len()) || records.refusal.is_some() {
         records.flush(out)?;
     }
     file.holds_record = !records.is_empty() && !records.has_partial();
@@ -220,6 +241,29 @@ fn emit_lines(
         )]);
     }
     Ok(used)
+}
+
+/// Fills `run` with the positions and texts of the next lines, as far as they are complete and need no conversion. That is the usual
+/// case, and much quicker. Returns how many bytes they have.
+fn find_run<'a>(
+    (text, bytes): (TextFormat, &'a [u8]),
+    offset: u64,
+    options: &Options,
+    run: &mut Vec<(u128, &'a [u8])>,
+) -> usize {
+    run.clear();
+    let mut rest = bytes;
+    while let Some(length) =
+        text.find_end(rest).filter(|length| *length <= options.max_line_bytes && run.len() < RUN_LINES)
+        && expecting_after(text, &rest[length..]) == Expecting::Line
+        && let Ok(Cow::Borrowed(line)) = text.decode(text.trim(&rest[..length]))
+    {
+        rest = &rest[length + text.width..];
+        if options.keeps(line) {
+            run.push((u128::from(offset) + (bytes.len() - rest.len()) as u128, line));
+        }
+    }
+    bytes.len() - rest.len()
 }
 
 /// Returns what follows the line end at the start of `bytes`.

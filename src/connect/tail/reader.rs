@@ -3,6 +3,7 @@
 use std::fs::File;
 use std::io::{self, ErrorKind};
 
+use crate::connect::dead_letter::stopping_error;
 use crate::connect::emitter::Emitter;
 use crate::connect::error::ConnectorError;
 use crate::connect::tail::archive::Unpacker;
@@ -37,7 +38,7 @@ fn longest_read(file: &Followed, options: &Options) -> u64 {
 fn has_work(file: &Followed, ending: Ending, out: &Emitter<'_>) -> bool {
     let is_due = file.searched < file.goal || ending == Ending::FileEnd || ending == Ending::Pause && file.holds_record;
     // Skipping a long line emits nothing, so `out` would never be full.
-    file.fingerprint.offset < file.goal && is_due && !out.is_full() && !out.context().is_stopping()
+    file.fingerprint.offset < file.goal && is_due && !file.is_refused && !out.is_full() && !out.context().is_stopping()
 }
 
 /// Detects the format of a file that has something to read.
@@ -55,7 +56,7 @@ pub(super) fn prepare(
             None => read_at(handle, 0, if sample_len == 0 { count.min(file.goal) } else { count }),
         })?;
         let is_whole = (ending == Ending::FileEnd || file.unpacked.is_some()) && (sample.len() as u64) < CHUNK;
-        detect_format(file, &sample, is_whole, options, out)?;
+        detect_format(file, &sample, is_whole, options, out);
     }
     Ok(if file.sample_len == sample_len { Pause::Done } else { Pause::NeedsCommit })
 }
@@ -88,13 +89,16 @@ pub(super) fn read(
 pub(super) fn finish(file: &mut Followed, options: &Options, out: &mut Emitter<'_>) -> Result<(), ConnectorError> {
     let (mut bytes, half_line) = (std::mem::take(&mut file.before_half_line), std::mem::take(&mut file.half_line));
     if file.needs_format() && file.position() == 0 && !half_line.is_empty() {
-        detect_format(file, &half_line, true, options, out)?;
+        detect_format(file, &half_line, true, options, out);
     }
     let mut rest = &half_line[..];
     // A full output ends each call after one line.
     while !rest.is_empty() {
         let used = emit_and_advance(file, &[&bytes, rest].concat(), bytes.len(), Ending::FileEnd, options, out)?;
         bytes.extend(rest.split_off(..used).unwrap_or_default());
+        if let Some(reason) = file.rejection.as_deref().filter(|_| file.is_refused) {
+            return Err(stopping_error(reason));
+        }
     }
     Ok(())
 }
@@ -109,10 +113,11 @@ fn emit_and_advance(
     out: &mut Emitter<'_>,
 ) -> Result<usize, ConnectorError> {
     let stored = file.unterminated as usize;
-    let used = lines::emit(file, &bytes[back..], ending, options, out)?;
+    let (used, refusal) = lines::emit(file, &bytes[back..], ending, options, out)?;
     if used > stored {
         file.fingerprint.advance(&bytes[..back + used], used - stored);
     }
+    refusal.iter().for_each(|reason| file.refuse(reason));
     Ok(used)
 }
 
@@ -134,34 +139,31 @@ fn changed(file: &mut Followed) -> Interruption {
 }
 
 /// Sets the file's format from its first bytes, or rejects the file. A CSV file has no format until it has a row.
-fn detect_format(
-    file: &mut Followed,
-    sample: &[u8],
-    is_whole: bool,
-    options: &Options,
-    out: &mut Emitter<'_>,
-) -> Result<(), ConnectorError> {
+fn detect_format(file: &mut Followed, sample: &[u8], is_whole: bool, options: &Options, out: &Emitter<'_>) {
     let text = match TextFormat::detect(sample, options) {
         Ok(text) => text,
         Err(problem) => return lines::reject_file(file, &format!("it is {problem}"), out),
     };
     if options.format != TailFormat::Csv {
         file.text = Some(text);
-        return Ok(());
+        return;
     }
     let lines = text.find_last_end(sample).map_or(0, |end| end + text.width);
     let is_whole = is_whole || file.sample_len > 0;
     let length = if is_whole { sample.len() } else { lines };
     match Table::detect(text, &sample[..length], is_whole, &options.table) {
-        Ok(Some(table)) => (file.text, file.table, file.sample_len) = (Some(text), Some(table.into()), length as u64),
+        Ok(Some(table)) => {
+            let guesses = table.guesses.iter().filter(|_| file.sample_len == 0);
+            out.context().control.warn(guesses.map(|guess| format!("in {}, {guess}", file.path.display())));
+            (file.text, file.table, file.sample_len) = (Some(text), Some(table.into()), length as u64);
+        }
         Ok(None) if (sample.len() as u64) < CHUNK && file.sample_len == 0 => {}
         Ok(None) => {
-            let problem = format!("its first {} bytes do not have a header and a row; correct it", sample.len());
-            lines::reject_file(file, &problem, out)?;
+            let problem = format!("its first {} bytes do not have a header and a row", sample.len());
+            lines::reject_file(file, &problem, out);
         }
-        Err(problem) => lines::reject_file(file, &problem, out)?,
+        Err(problem) => lines::reject_file(file, &problem, out),
     }
-    Ok(())
 }
 
 fn read_chunk(
@@ -181,7 +183,7 @@ fn read_chunk(
     let used =
         emit_and_advance(file, &bytes, back as usize, if is_last { ending } else { Ending::More }, options, out)?;
     (file.searched, file.half_line, file.before_half_line) = (file.fingerprint.offset, Vec::new(), Vec::new());
-    if is_last && !out.is_full() {
+    if is_last && !out.is_full() && !file.is_refused {
         file.searched = end;
         let (before, half_line) = bytes.split_at((back + file.position() - position) as usize);
         if end > file.fingerprint.offset && half_line.len() <= KEPT_BYTES {
@@ -212,9 +214,9 @@ fn open_archive(file: &mut Followed, options: &Options, out: &mut Emitter<'_>) -
             Err(_) if may_grow => file.incomplete_size = goal,
             Err(error) => {
                 // Its dead letters get its bytes as they are.
-                lines::reject_file(file, &error.to_string(), out)?;
-                file.unpacked = None;
-                return Ok(true);
+                lines::reject_file(file, &error.to_string(), out);
+                file.unpacked.take_if(|_| !file.is_refused);
+                return Ok(!file.is_refused);
             }
         }
     }
@@ -237,9 +239,11 @@ fn read_archive_chunk(
     let Some(mut unpacker) = file.unpacker.take() else { return Err(changed(file)) };
     let bytes = read_verified(file, |_, _| unpacker.read_at(offset, chunk))?;
     let is_last = (bytes.len() as u64) < chunk;
-    let used = lines::emit(file, bytes, if is_last { Ending::FileEnd } else { Ending::More }, options, out)?;
+    let (used, refusal) = lines::emit(file, bytes, if is_last { Ending::FileEnd } else { Ending::More }, options, out)?;
     (file.unpacked, file.holds_record) = (Some(offset + used as u64), false);
-    if is_last && used == bytes.len() {
+    if let Some(reason) = refusal {
+        file.refuse(&reason);
+    } else if is_last && used == bytes.len() {
         file.skip_to(file.goal).map_err(at(&file.path))?;
     } else {
         file.unpacker = Some(unpacker);

@@ -5,6 +5,7 @@
 
 use crate::common::record::Record;
 use crate::common::types::Timestamp;
+use crate::connect::dead_letter::stopping_error;
 use crate::connect::emitter::Emitter;
 use crate::connect::error::ConnectorError;
 use crate::connect::position::SourcePosition;
@@ -20,11 +21,18 @@ const CUT_HEADER: &str = "hw-cut";
 /// The header with the offset in the file of a dead letter that is a piece of something longer.
 const BYTE_HEADER: &str = "hw-byte";
 
+/// The longest time between two lines of a container's record across which its other stream can write, and the most records that
+/// wait for that.
+const INTERLEAVED_MS: i64 = 100;
+const INTERLEAVED_MAX: usize = 1000;
+
 /// A record of several lines or parts.
 struct Joined {
     value: Vec<u8>,
     stream: Option<&'static str>,
+    /// The times of its first and last line, in the log of a container.
     time: Option<Timestamp>,
+    last_time: Option<Timestamp>,
     is_partial: bool,
     /// The position of its last line.
     at: u128,
@@ -43,13 +51,15 @@ pub(super) struct Records<'a> {
     open: Vec<Joined>,
     /// The size of their lines in the file.
     open_bytes: usize,
+    /// Why a line was refused, because there is no dead-letter topic.
+    pub(super) refusal: Option<String>,
     /// Why the first record without a readable time has none.
     pub(super) time_problem: Option<String>,
 }
 
 impl<'a> Records<'a> {
     pub(super) fn new(options: &'a Options, stream: u64, origin: String, now: Timestamp) -> Self {
-        Self { options, stream, origin, now, open: Vec::new(), open_bytes: 0, time_problem: None }
+        Self { options, stream, origin, now, open: Vec::new(), open_bytes: 0, refusal: None, time_problem: None }
     }
 
     pub(super) fn is_empty(&self) -> bool {
@@ -77,17 +87,31 @@ impl<'a> Records<'a> {
         out.emit(SourcePosition { stream: self.stream, at }, self.record(value).timestamp(time))
     }
 
+    /// Emits a record for each position and line. They need no conversion, and have no time of their own.
+    pub(super) fn emit_run(&self, run: &[(u128, &[u8])], out: &mut Emitter<'_>) -> Result<(), ConnectorError> {
+        out.emit_run(self.stream, &self.record(b"").timestamp(self.now), run)
+    }
+
     /// Rejects a line, or with `byte` a piece of something longer.
     pub(super) fn reject(
-        &self,
+        &mut self,
         at: u128,
         (value, byte): (&[u8], Option<u64>),
         reason: &str,
         out: &mut Emitter<'_>,
     ) -> Result<(), ConnectorError> {
+        self.check_rejectable(reason, out)?;
         let byte = byte.map(|byte| byte.to_string());
         let record = byte.iter().fold(self.record(value), |record, byte| record.header(BYTE_HEADER, byte));
         out.reject(SourcePosition { stream: self.stream, at }, record, reason)
+    }
+
+    /// Fails, and notes the reason, if there is no dead-letter topic.
+    fn check_rejectable(&mut self, reason: &str, out: &Emitter<'_>) -> Result<(), ConnectorError> {
+        match out.context().rejects.policy().topic() {
+            Some(_) => Ok(()),
+            None => Err(stopping_error(self.refusal.insert(reason.into()))),
+        }
     }
 
     #[inline]
@@ -113,6 +137,7 @@ impl<'a> Records<'a> {
     ) -> Result<bool, ConnectorError> {
         let parsed = problem.map_or_else(|| container::parse(self.options.format, line).map_err(String::from), Err);
         let problem = parsed.as_ref().err().map(|problem| describe(problem));
+        problem.iter().try_for_each(|reason| self.check_rejectable(reason, out))?;
         let bad = || Part { content: line.into(), stream: None, time: None, is_partial: false };
         let Part { content, stream, time, is_partial } = parsed.unwrap_or_else(|_| bad());
         let is_start = || self.options.multiline_start.as_ref().is_none_or(|start| start.is_match(&content));
@@ -122,7 +147,7 @@ impl<'a> Records<'a> {
         if self.open_bytes + size > self.options.max_line_bytes {
             continued.take().into_iter().for_each(|cut| self.open[cut].is_partial = true);
             self.flush(out)?;
-        } else if continued.is_none() && !self.has_partial() {
+        } else if continued.is_none() && !self.has_partial() && !self.is_interleaved(stream, time) {
             self.flush(out)?;
         }
         let is_first = self.open.is_empty();
@@ -130,9 +155,17 @@ impl<'a> Records<'a> {
             Some(record) => {
                 record.value.extend((!record.is_partial).then_some(b'\n'));
                 record.value.extend_from_slice(&content);
-                (record.at, record.is_partial) = (at, is_partial);
+                (record.at, record.last_time, record.is_partial) = (at, time, is_partial);
             }
-            None => self.open.push(Joined { value: content.into_owned(), stream, time, is_partial, at, problem }),
+            None => self.open.push(Joined {
+                value: content.into_owned(),
+                stream,
+                time,
+                last_time: time,
+                is_partial,
+                at,
+                problem,
+            }),
         }
         self.open_bytes += size;
         // If an earlier run has ended a record here because the file was idle, it must end here again.
@@ -144,11 +177,18 @@ impl<'a> Records<'a> {
         Ok(is_first)
     }
 
+    /// Returns whether a line of `stream` may have come between two lines of a record of the other stream.
+    fn is_interleaved(&self, stream: Option<&str>, time: Option<Timestamp>) -> bool {
+        let is_recent =
+            |record: &Joined| time.zip(record.last_time).is_some_and(|(now, last)| now.0 - last.0 < INTERLEAVED_MS);
+        self.open.len() < INTERLEAVED_MAX && self.open.iter().any(|record| record.stream != stream && is_recent(record))
+    }
+
     /// Emits the open records.
     pub(super) fn flush(&mut self, out: &mut Emitter<'_>) -> Result<(), ConnectorError> {
         let mut open = std::mem::take(&mut self.open);
         open.sort_by_key(|record| record.at);
-        for Joined { value, stream, time, is_partial, at, problem } in open.drain(..) {
+        for Joined { value, stream, time, is_partial, at, problem, .. } in open.drain(..) {
             if let Some(reason) = problem {
                 self.reject(at, (&value, None), &reason, out)?;
             } else if self.options.keeps(&value) {

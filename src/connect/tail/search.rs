@@ -5,7 +5,7 @@
 
 use std::fs::File;
 use std::io;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use crate::connect::tail::archive::{Unpacker, if_intact};
@@ -142,7 +142,7 @@ fn verify(
         return Ok(Some(Sighting { stat, place, head: None, proof }));
     }
     // A writer may remove its own half line after a crash. Otherwise, a file that shrinks has started again.
-    if stat.size < file.size && !(fingerprint.is_distinctive() && file.unread() == 0) {
+    if stat.size < file.required_size() && !(fingerprint.is_distinctive() && file.unread() == 0) {
         return Ok(None);
     }
     let mut verify = |handle: &File| {
@@ -191,12 +191,18 @@ fn resolve_missing(file: &Followed, view: &mut View<'_>) -> Result<Fate, Interru
     best.iter().for_each(|(.., best)| _ = view.claim(&best.stat));
     let short_copy = match best {
         Some((length, true, archive)) if length >= file.size => return Ok(Fate::Archived(archive)),
-        Some((length, false, copy)) if length >= file.size => return Ok(Fate::Copied(copy)),
+        Some((length, false, copy)) if length >= file.required_size() => return Ok(Fate::Copied(copy)),
         short => short.map(|(.., copy)| copy),
     };
     let (path, offset) = (file.path.display(), file.fingerprint.offset);
     // The loss in a file that was absent before has been reported.
-    let loss = if file.unread() > 0 && file.absent_since == 0 {
+    let loss = if file.is_refused {
+        let loss = format!(
+            "{path} has gone while a bad record held it up, so its bytes {offset} to {} are not stored",
+            file.size
+        );
+        Some(loss).filter(|_| view.at(&file.path).is_none() && file.absent_since == 0)
+    } else if file.unread() > 0 && file.absent_since == 0 {
         Some(format!(
             "{path} was deleted, truncated or moved to another directory, and its bytes {offset} to {} were not read; \
              put it back as {path}.1",
@@ -234,7 +240,7 @@ fn find_copy(file: &Followed, view: &mut View<'_>) -> Result<Option<Sighting>, I
                 (0, false) => is_distinctive && stat.modified == file.modified || fingerprint.is_sample(),
                 (_, has_path) => has_path && (is_same || fingerprint.is_distinctive() && stat.size > file.size),
             };
-            is_plausible && stat.size >= file.size && view.place(stat) == Place::Matched
+            is_plausible && stat.size >= file.required_size() && view.place(stat) == Place::Matched
         } else if stat.size >= file.size {
             // An older generation can start with the same header.
             is_distinctive || stat.modified >= file.modified || stat.size == file.size
@@ -332,7 +338,12 @@ fn find_archive(file: &Followed, view: &mut View<'_>) -> Result<Option<(Sighting
         return Ok(None);
     }
     let is_truncated = !view.with_id(file.id).is_empty();
-    let mut candidates = view.unclaimed(|stat| uncompressed(&stat.path).is_some() && may_be_archive(&stat.path, file));
+    // A rotated file with only a header would also match the archive of a later generation that still exists.
+    let is_header = file.is_rotated() && file.size <= HEADER_BYTES_MAX && file.unread() == 0;
+    let is_foreign = |source: PathBuf| is_header && source != file.path && source.exists();
+    let mut candidates = view.unclaimed(|stat| {
+        may_be_archive(&stat.path, file) && uncompressed(&stat.path).is_some_and(|source| !is_foreign(source))
+    });
     candidates.sort_by_cached_key(|stat| (stat.modified < file.modified, stat.modified, age_order(&stat.path)));
     for stat in candidates {
         if let Some((length, _)) = match_archive(file, &stat, is_truncated)? {

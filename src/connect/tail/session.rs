@@ -77,7 +77,10 @@ impl Session {
             let shortest = if is_new && !self.files.is_in_round() { BUSY_PAUSE } else { IDLE_PAUSE };
             self.next_scan = Deadline::after(self.last_scan.0.saturating_mul(PAUSE_FACTOR).clamp(shortest, PAUSE_MAX));
         }
-        if !self.files.is_in_round() {
+        if let Some(problem) = self.files.is_stuck().then(|| self.files.problem()).flatten() {
+            // The next attempt must know which files may be corrected or removed.
+            return out.commit(checkpoint).and(Err(problem));
+        } else if !self.files.is_in_round() {
             self.report(&context);
         }
         Ok(is_new.then(|| self.reported.insert(checkpoint).clone()))
@@ -90,7 +93,7 @@ impl Session {
     fn report(&self, context: &Context) {
         context
             .control
-            .set_warning(self.last_scan.1.as_ref().or(self.files.read_error.as_ref()).map(ToString::to_string));
+            .set_warning(self.last_scan.1.clone().or_else(|| self.files.problem()).map(|error| error.to_string()));
         let missing =
             self.patterns.missing_directories().next().map(|it| format!("waiting for the directory {}", it.display()));
         let unfinished = || {

@@ -49,6 +49,9 @@ const LINE_BYTES_LIMIT: usize = 256 << 20;
 /// [`encoding`](Self::encoding). A binary file is a bad record.
 ///
 /// # Bad records
+/// Without a dead-letter topic, a bad line or file holds up only its file, until that is corrected or removed. The pipeline
+/// fails if it has no other file.
+///
 /// Whatever is rejected is whole in the dead letters. A file that cannot be read as text or CSV, and a line that is too
 /// long, come in pieces of up to 128 KiB, whose header `hw-byte` has their offset in the file.
 ///
@@ -241,8 +244,8 @@ impl TailSource {
     /// Sets how long a file must be unchanged before its last line is stored without an end. If the line is continued after
     /// all, it is stored again, whole, with an alert.
     ///
-    /// Default: 30 seconds for a CSV file, and for another file that the source has not seen grow, unless its size is a multiple
-    /// of 4 KiB, as that of a buffered log is. Other lines wait for ever, and the status says so after 30 seconds.
+    /// Default: 30 seconds for a CSV file, and for another file that the source has not seen grow; an hour if its size is a
+    /// multiple of 4 KiB, as that of a buffered log is. Other lines wait for ever, and the status says so after 30 seconds.
     pub fn last_line_wait(mut self, wait: Duration) -> Self {
         self.options.last_line_wait = Some(wait);
         self

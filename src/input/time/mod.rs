@@ -75,8 +75,10 @@ pub fn parse_zone(text: &str) -> Result<TimeZone, String> {
         DateTimeParser::new().parse_time_zone(text).ok()
     };
     zone.ok_or_else(|| {
-        "expected UTC, an offset such as +05:30, or a name in this system's time zone database, such as Europe/Berlin"
-            .into()
+        format!(
+            "{text:?} is not a time zone; expected UTC, an offset such as +05:30, or a name in this system's time zone \
+             database, such as Europe/Berlin"
+        )
     })
 }
 

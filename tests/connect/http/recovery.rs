@@ -32,9 +32,12 @@ fn request_that_is_slower_than_the_timeout_succeeds_in_the_end() {
     assert!(server.requests().len() > 1);
 }
 
+/// The ID and the content of each document.
+type Index = Mutex<Vec<(String, Value)>>;
+
 /// The documents of an index, as Elasticsearch would keep them. It throttles each document with `"busy"` once, and refuses
 /// those with `"bad"`. The results are those of the bulk API's reference.
-fn elasticsearch() -> (Server, Arc<Mutex<Vec<(String, Value)>>>) {
+fn elasticsearch() -> (Server, Arc<Index>) {
     let (index, throttled) = (Arc::new(Mutex::new(Vec::<(String, Value)>::new())), Mutex::new(Vec::new()));
     let documents = Arc::clone(&index);
     let server = Server::start(move |_, request| {
@@ -72,7 +75,7 @@ fn elasticsearch() -> (Server, Arc<Mutex<Vec<(String, Value)>>>) {
     (server, index)
 }
 
-fn contents(index: &Mutex<Vec<(String, Value)>>) -> String {
+fn contents(index: &Index) -> String {
     Vec::from_iter(index.lock().unwrap().iter().map(|(_, document)| document.to_string())).join(" ")
 }
 
@@ -140,4 +143,13 @@ fn batch_waits_until_it_is_full_and_is_compressed() {
     send(&broker, ["3"]);
     super::pipeline(&broker, server.sink().batch_wait(Duration::from_millis(50))).start().unwrap();
     until("the batch that is not full", || server.requests().len() == 2);
+}
+
+#[test]
+fn bulk_request_that_is_refused_whole_blames_no_record() {
+    let (server, broker) = (Server::start(|_, _| reply(400, "", "unrecognized parameter")), broker_with(["{}"]));
+    let builder = pipeline(&broker, server.sink().body(HttpBody::Elasticsearch));
+    let pipeline = builder.on_bad_record(OnBadRecord::DeadLetter("dead".into())).start().unwrap();
+    assert!(first_error(&pipeline).contains("unrecognized parameter"));
+    assert_eq!((pipeline.status().lag, pipeline.status().dead_letters), (Some(1), 0));
 }

@@ -136,8 +136,7 @@ fn sink_goes_on_while_one_topic_is_missing_or_refused() {
 fn exactly_once_sink_shrinks_its_transactions_under_a_quota() {
     let (hub, gateway) = (Hub::new(), broker_with(1));
     let record = |number| OwnedRecord { value: Some(vec![b'x'; 1000]), ..numbered(number) };
-    let mut quota = Quota::default();
-    quota.produce_bytes = Some(250_000);
+    let quota = Quota { produce_bytes: Some(250_000), ..Quota::default() };
     hub.broker.quotas().set(QuotaEntity::Client(Some("headwater".into())), quota).unwrap();
     send(&gateway, 0, (0..1500).map(record));
     catch_up(&forward(&gateway, KafkaSink::new(hub.config().timeout(Duration::from_secs(1))).exactly_once()));

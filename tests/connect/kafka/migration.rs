@@ -142,3 +142,18 @@ fn prefixes_do_not_grow_between_two_brokers() {
     [push(&one, &two), push(&two, &one)].iter().cycle().take(8).for_each(catch_up);
     assert_eq!([values(&one.broker, "x.x.t").len(), values(&two.broker, "x.x.x.t").len()], [1, 0]);
 }
+
+#[test]
+fn name_that_ends_like_a_local_one_is_mirrored_and_its_deletion_is_reported_later() {
+    let (hub, local) = (Hub::new(), broker());
+    let mut alerts = local.alerts().unwrap();
+    let run = || finish(&mirror(&local, by_pattern(&hub, "*").topic_prefix("old_")));
+    for _ in 0..2 {
+        ["orders", "gold_orders"].iter().for_each(|topic| send_to(&hub.broker, topic, "a"));
+        run();
+    }
+    assert_eq!(values(&local, "old_gold_orders"), ["a", "a"]);
+    hub.broker.delete_topic("orders").unwrap();
+    run();
+    alerts_until(&mut alerts, "topic orders has gone");
+}

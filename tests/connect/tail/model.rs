@@ -357,11 +357,6 @@ fn each_line_is_stored_once_and_in_order() {
                 {
                     let mut world = World::new(seed);
                     if let Err(panic) = std::panic::catch_unwind(std::panic::AssertUnwindSafe(|| world.run())) {
-                        let mut origins = world.logs.origins();
-                        origins.iter_mut().for_each(|line| {
-                            line.truncate(line.find(':').unwrap() + 7.min(line.len() - line.find(':').unwrap()))
-                        });
-                        world.history.push(format!("STORED {}", origins.join(" ")));
                         let (problem, history) = (panic.downcast_ref::<String>(), world.history.join("\n"));
                         failed
                             .lock()

@@ -1,10 +1,12 @@
 //! What becomes a record: joined lines, the logs of containers, times, filters, last lines and dead letters.
 
+use std::fs::File;
+use std::io::Write;
 use std::time::Duration;
 
 use headwater::connect::tail::{TailFormat, TailSource};
 
-use crate::support::{LONG, alerts_until, header, records, until, values};
+use crate::support::{LONG, alerts_until, header, records, until, until_error, until_healed, values};
 use crate::tail::{Logs, NONE, crashing};
 
 const TRACE: &str = "2030-01-07 boom\njava.lang.Error\n\tat A.b(A.java:1)";
@@ -150,4 +152,73 @@ fn rejected_file_is_whole_in_its_dead_letters() {
         joined.extend(letter.value.unwrap());
     }
     assert!(joined == binary, "{} bytes", joined.len());
+}
+
+#[test]
+fn bad_record_holds_up_only_its_file_until_that_is_corrected_or_removed() {
+    let (good, bad_row, bad_header) = ("id,total\n1,2\n2,3\n", "id,total\n1,2\n2,abc\n", "id,totl\n1,2\n2,3\n");
+    let both = [r#"a.csv:{"id":1,"total":2}"#, r#"a.csv:{"id":2,"total":3}"#];
+    for (bad, remedy, has_other, stored) in [
+        (bad_row, "edit", true, 2),
+        (bad_row, "replace", false, 2),
+        (bad_row, "remove", false, 1),
+        (bad_header, "edit", false, 2),
+        (bad_header, "replace", true, 2),
+        (bad_header, "remove", true, 0),
+    ] {
+        let logs = Logs::new();
+        logs.append("a.csv", bad);
+        has_other.then(|| logs.append("b.csv", "id,total\n7,7\n"));
+        let pipeline = logs.start(logs.source("*.csv").format(TailFormat::Csv).column_type("total", "number"));
+        until_error(&pipeline, "a.csv");
+        until("the other file", || logs.origins().iter().any(|line| line.starts_with('b')) == has_other);
+        match remedy {
+            "edit" => logs.touch(
+                &File::options()
+                    .write(true)
+                    .open(logs.path("a.csv"))
+                    .and_then(|mut file| {
+                        file.write_all(good.as_bytes()).and_then(|()| file.set_len(good.len() as u64)).map(|()| file)
+                    })
+                    .unwrap(),
+            ),
+            "replace" => (logs.append("new", good), logs.rename("new", "a.csv")).1,
+            _ => logs.remove("a.csv"),
+        }
+        until_healed(&pipeline);
+        let own = Vec::from_iter(logs.origins().into_iter().filter(|line| line.starts_with('a')));
+        assert_eq!(own, both[..stored], "{bad:?}, {remedy}");
+        assert_eq!(pipeline.status().gaps, u64::from(remedy == "remove"));
+    }
+}
+
+#[test]
+fn other_stream_of_a_container_does_not_split_a_stack_trace() {
+    let logs = Logs::new();
+    let lines = ["stderr F 1 boom", "stdout F 2 served", "stderr F  at a", "stdout F 3 served", "stderr F  at b"];
+    logs.append("0.log", String::from_iter(lines.map(|line| format!("2030-01-07T12:00:00Z {line}\n"))));
+    let source = logs.source("0.log").format(TailFormat::Cri).multiline_start(r"^\d").multiline_wait(Duration::ZERO);
+    assert_eq!(logs.run(source), ["2 served", "3 served", "1 boom\n at a\n at b"]);
+}
+
+#[test]
+fn rest_of_a_long_last_line_is_a_dead_letter_too() {
+    let logs = Logs::new();
+    logs.append("a.log", "too long");
+    let pipeline = logs.start_with_dead_letters(logs.source("a.log").max_line_bytes(5).last_line_wait(Duration::ZERO));
+    for more in ["rest", "\nnext\n"] {
+        logs.caught_up(&pipeline);
+        logs.append("a.log", more);
+    }
+    assert_eq!(logs.caught_up(&pipeline), ["next"]);
+    assert_eq!(values(&logs.broker, "dead"), ["too long", "rest"]);
+}
+
+#[test]
+fn guess_about_separators_raises_an_alert() {
+    let logs = Logs::new();
+    let mut alerts = logs.broker.alerts().unwrap();
+    logs.append("a.csv", "id;count\n1;3\n2;1.250\n3;2.375\n");
+    assert_eq!(logs.run(logs.source("a.csv").format(TailFormat::Csv))[1], r#"{"id":2,"count":1250}"#);
+    alerts_until(&mut alerts, "is read as a whole number (see `decimal`)");
 }

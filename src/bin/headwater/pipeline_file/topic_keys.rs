@@ -27,7 +27,7 @@ impl Value for Retention {
             "consumed" => Some(Self::UntilConsumed),
             text => age(text),
         });
-        retention.ok_or("must be \"consumed\", \"forever\", or an age such as \"12h\" or \"7d\"".into())
+        retention.ok_or("must be \"consumed\", \"forever\", or an age in s, m, h or d, such as \"7d\"".into())
     }
 }
 
@@ -77,6 +77,9 @@ impl TopicSettings {
             this.add(section, "compression", [("compression.type".into(), codec.into())]);
         }
         if let Some(Pairs(settings)) = section.get("topic_settings") {
+            if let Some((name, _)) = settings.iter().find(|(name, _)| this.0.iter().any(|(set, _)| set == name)) {
+                section.refuse("topic_settings", format!("has {name}, which another key sets; remove one"));
+            }
             this.add(section, "topic_settings", settings.into_iter().map(|(name, SettingText(text))| (name, text)));
         }
         this

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 use std::fs::File;
-use std::io::{self, Read};
+use std::io::{self, BufRead, BufReader, Cursor, Read};
 use std::path::{Path, PathBuf};
 
 use headwater::input::compression::strip_extension;
@@ -10,7 +10,10 @@ use headwater::input::text::TextReader;
 
 type Lines = Box<dyn Read + Send>;
 
-/// Files in the order of their offsets.
+/// The most that is held of a line while files are merged.
+const LINE_BYTES_MAX: u64 = 256 << 20;
+
+/// Files in the order of their offsets. Those with the same name are the parts of one range, in folders by date.
 #[derive(Clone)]
 pub(super) struct SinkFiles(Vec<PathBuf>);
 
@@ -31,13 +34,21 @@ impl SinkFiles {
             ));
         }
         files.sort_by(|one, other| (one.file_name(), one).cmp(&(other.file_name(), other)));
-        // The names are SERIES-PARTITION-FIRST-LAST.
-        let series =
-            BTreeSet::from_iter(files.iter().filter_map(|file| file.file_name()?.to_str()?.rsplitn(4, '-').nth(3)));
+        let mut ranges = Vec::from_iter(files.iter().filter_map(|file| range_of(file)));
+        ranges.dedup();
+        let series = BTreeSet::from_iter(ranges.iter().map(|(series, ..)| series));
         if series.len() > 1 {
             note(format!(
-                "warning: the files are of {} series, which repeat records if the sink was reset",
+                "warning: the files are of {} series, which repeat records if the sink was reset; to restore one, move away \
+                 the files whose names begin differently",
                 series.len()
+            ));
+        }
+        let overlaps = |pair: &&[Range<'_>]| (pair[0].0, pair[0].1) == (pair[1].0, pair[1].1) && pair[1].2 <= pair[0].3;
+        if let Some([_, (_, partition, first, _)]) = ranges.windows(2).find(overlaps) {
+            note(format!(
+                "warning: two files have offset {first} of partition {partition}, as after a restore of the broker; the records \
+                 of both are imported"
             ));
         }
         #[cfg(feature = "parquet")]
@@ -51,8 +62,19 @@ impl SinkFiles {
 
     /// Returns the lines of all files.
     pub(super) fn lines(&self) -> Lines {
-        Box::new(Chain { rest: self.0.clone().into_iter(), current: None })
+        let ranges = Vec::from_iter(self.0.chunk_by(|one, next| one.file_name() == next.file_name()).map(Vec::from));
+        Box::new(Chain { rest: ranges.into_iter(), current: None })
     }
+}
+
+/// The series, partition, and first and last offset in a file's name.
+type Range<'a> = (&'a str, u32, u64, u64);
+
+fn range_of(file: &Path) -> Option<Range<'_>> {
+    let mut fields = file.file_name()?.to_str()?.split('.').next()?.rsplitn(4, '-');
+    let (last, first, partition) =
+        (fields.next()?.parse().ok()?, fields.next()?.parse().ok()?, fields.next()?.parse().ok()?);
+    Some((fields.next()?, partition, first, last))
 }
 
 /// Adds the files of `directory` and of its folders by date.
@@ -90,8 +112,45 @@ fn open(path: &Path) -> io::Result<Lines> {
     ));
 }
 
+/// The lines of several files in the order of their offsets. Plain values have none, and keep the order of the files.
+struct Merge {
+    /// Each file with the offset and the text of its next line, which is empty at its end.
+    parts: Vec<(BufReader<Lines>, u64, Vec<u8>)>,
+    line: Cursor<Vec<u8>>,
+}
+
+impl Merge {
+    fn open(paths: &[PathBuf]) -> io::Result<Lines> {
+        if let [path] = paths {
+            return open(path);
+        }
+        let parts =
+            paths.iter().map(|path| Ok((BufReader::new(open(path)?), 0, Vec::new()))).collect::<io::Result<_>>()?;
+        Ok(Box::new(Self { parts, line: Cursor::default() }))
+    }
+}
+
+impl Read for Merge {
+    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
+        #[derive(serde::Deserialize)]
+        struct Position {
+            offset: u64,
+        }
+        if self.line.fill_buf()?.is_empty() {
+            for (file, offset, line) in self.parts.iter_mut().filter(|(.., line)| line.is_empty()) {
+                file.take(LINE_BYTES_MAX).read_until(b'\n', line)?;
+                *offset = serde_json::from_slice::<Position>(line).map_or(0, |position| position.offset);
+            }
+            let first =
+                self.parts.iter_mut().filter(|(.., line)| !line.is_empty()).min_by_key(|(_, offset, _)| *offset);
+            self.line = Cursor::new(first.map(|(.., line)| std::mem::take(line)).unwrap_or_default());
+        }
+        self.line.read(buffer)
+    }
+}
+
 struct Chain {
-    rest: std::vec::IntoIter<PathBuf>,
+    rest: std::vec::IntoIter<Vec<PathBuf>>,
     current: Option<(PathBuf, Lines)>,
 }
 
@@ -107,8 +166,8 @@ impl Read for Chain {
                     count => return Ok(count),
                 }
             }
-            let Some(path) = self.rest.next() else { return Ok(0) };
-            self.current = Some((path.clone(), open(&path).map_err(|error| named(&path, error))?));
+            let Some(parts) = self.rest.next() else { return Ok(0) };
+            self.current = Some((parts[0].clone(), Merge::open(&parts).map_err(|error| named(&parts[0], error))?));
         }
     }
 }

@@ -170,5 +170,10 @@ pub(super) fn drop_pipeline(options: &DropOptions, output: &mut Output) -> Resul
         }
     };
     request_file::withdraw_snapshots(&directory.dir, name);
+    if !forget {
+        print_stderr(format!(
+            "note: if {name} is still in the pipeline file, remove it, or the next start or reload begins it anew"
+        ));
+    }
     print(outcome, name, output)
 }
