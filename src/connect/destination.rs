@@ -227,6 +227,10 @@ impl Destination {
                 batches.get_mut(round).map(|batch| (*partition, batch.last_number, &mut batch.builder))
             });
             self.producer.append_encoded(batches)?;
+            if round % 2 == 1 {
+                // The disk writes each MiB while the next is appended.
+                Self::start_sync(std::slice::from_ref(self));
+            }
         }
         let used = std::mem::take(&mut self.batches).into_values().flatten().map(|batch| batch.builder);
         self.spare = used.filter(|builder| (BATCH_BYTES / 2..=BATCH_BYTES).contains(&builder.len())).collect();

@@ -15,8 +15,9 @@ pub(super) struct Absent {
     files: BTreeMap<u64, Followed>,
     by_id: HashMap<FileId, u64>,
     /// The streams of the files that are the [latest](Followed::is_latest) at their origins.
-    by_origin: HashMap<PathBuf, u64>,
-    /// The time at which each file went, with its stream.
+    latest: HashMap<PathBuf, u64>,
+    /// The origin of each file, the time at which it went, and its stream.
+    by_origin: BTreeSet<(PathBuf, u64, u64)>,
     by_age: BTreeSet<(u64, u64)>,
 }
 
@@ -28,20 +29,27 @@ impl Absent {
     pub(super) fn add(&mut self, mut file: Followed) {
         file.release();
         self.by_id.insert(file.id, file.stream);
-        self.by_origin.extend(file.is_latest.then(|| (file.origin.clone(), file.stream)));
+        self.by_origin.insert((file.origin.clone(), file.absent_since, file.stream));
+        self.latest.extend(file.is_latest.then(|| (file.origin.clone(), file.stream)));
         self.by_age.insert((file.absent_since, file.stream));
         self.files.insert(file.stream, file);
     }
 
     /// Removes the files that a new one may be, or may have followed: one with its identity, and the last one with its path.
+    /// The generations that went with them come too.
     pub(super) fn take_for(&mut self, stat: &Stat) -> Vec<Followed> {
         let is_same = |stream: &u64| {
             // Without a time of creation, the inode alone could be that of a new file with the same header.
             let file = &self.files[stream];
             stat.id.created != 0 || file.fingerprint.is_distinctive() || file.modified == stat.modified
         };
-        let streams = [self.by_id.get(&stat.id).copied().filter(is_same), self.by_origin.get(&stat.path).copied()];
-        streams.into_iter().flatten().filter_map(|stream| self.remove(stream)).collect()
+        let streams = [self.by_id.get(&stat.id).copied().filter(is_same), self.latest.get(&stat.path).copied()];
+        let with_generations = |stream: u64| {
+            let key = |other| (self.files[&stream].origin.clone(), self.files[&stream].absent_since, other);
+            self.by_origin.range(key(0)..=key(u64::MAX)).map(|(.., other)| *other)
+        };
+        let streams = Vec::from_iter(streams.into_iter().flatten().flat_map(with_generations));
+        streams.into_iter().filter_map(|stream| self.remove(stream)).collect()
     }
 
     /// Removes a file that has been absent for too long at the time `now`, or is one too many.
@@ -58,9 +66,10 @@ impl Absent {
         if self.by_id.get(&file.id) == Some(&stream) {
             self.by_id.remove(&file.id);
         }
-        if self.by_origin.get(&file.origin) == Some(&stream) {
-            self.by_origin.remove(&file.origin);
+        if self.latest.get(&file.origin) == Some(&stream) {
+            self.latest.remove(&file.origin);
         }
+        self.by_origin.remove(&(file.origin.clone(), file.absent_since, stream));
         self.by_age.remove(&(file.absent_since, stream));
         Some(file)
     }

@@ -165,7 +165,7 @@ fn verify(
 /// Decides the fate of `file`, given what [`locate`] has found.
 pub(super) fn resolve(file: &Followed, found: Option<Sighting>, view: &mut View<'_>) -> Result<Fate, Interruption> {
     let Some(found) = found else { return resolve_missing(file, view) };
-    let copy = if found.place == Place::Unlinked && file.place != Place::Unlinked {
+    let copy = if found.place == Place::Unlinked && file.place != Place::Unlinked && !may_be_header(file) {
         // Editors and `rsync` replace a file with a longer copy.
         find_copy(file, view)?.filter(|copy| copy.stat.size >= found.stat.size)
     } else if found.head.is_some() && !file.is_rotated() && found.stat.path == file.path {
@@ -177,6 +177,11 @@ pub(super) fn resolve(file: &Followed, found: Option<Sighting>, view: &mut View<
     view.claim(&copy.stat);
     let is_archive = file.unpacked.is_none() && copy.head.as_deref().and_then(Compression::detect).is_some();
     Ok(if is_archive { Fate::Archived(copy) } else { Fate::Copied(copy) })
+}
+
+/// Returns whether `file` is an earlier generation that may have nothing but a header, and so would match any later one.
+fn may_be_header(file: &Followed) -> bool {
+    file.is_rotated() && file.size <= HEADER_BYTES_MAX && file.unread() == 0
 }
 
 fn resolve_missing(file: &Followed, view: &mut View<'_>) -> Result<Fate, Interruption> {
@@ -338,9 +343,7 @@ fn find_archive(file: &Followed, view: &mut View<'_>) -> Result<Option<(Sighting
         return Ok(None);
     }
     let is_truncated = !view.with_id(file.id).is_empty();
-    // A rotated file with only a header would also match the archive of a later generation that still exists.
-    let is_header = file.is_rotated() && file.size <= HEADER_BYTES_MAX && file.unread() == 0;
-    let is_foreign = |source: PathBuf| is_header && source != file.path && source.exists();
+    let is_foreign = |source: PathBuf| may_be_header(file) && source != file.path && source.exists();
     let mut candidates = view.unclaimed(|stat| {
         may_be_archive(&stat.path, file) && uncompressed(&stat.path).is_some_and(|source| !is_foreign(source))
     });
