@@ -86,6 +86,8 @@ pub mod performance {}
 #[doc = ""]
 #[doc = include_str!("format_queues.md")]
 #[doc = ""]
+#[doc = include_str!("format_pipelines.md")]
+#[doc = ""]
 #[doc = include_str!("format_followers.md")]
 #[doc = ""]
 #[doc = include_str!("format_versions.md")]

@@ -139,7 +139,7 @@ fn pipeline_settings() {
             };
             source(once(report), |s| s.alert_on_retained_bytes(v), 1)
         }),
-        row("Emitter::ensure_topic", Fails("partitions"), Fails("partitions"), |v| source(once(move |out| out.ensure_topic("new", v)), |s| s, 1)),
+        row("Emitter::ensure_topic", Works, Fails("partitions"), |v| source(once(move |out| out.ensure_topic("new", v)), |s| s, 1)),
         row("Context::wait, ConnectorError::after, Pipeline::stop", MayFail("stopping the pipeline"), Works, |v| {
             let broker = Broker::in_memory()?;
             let waits = once(move |out| {
@@ -162,6 +162,13 @@ fn pipeline_settings() {
         row("TailSource::max_line_bytes", Fails("max_line_bytes"), Fails("max_line_bytes"), |v| tail(|t| t.max_line_bytes(v), 2)),
         row("TailSource::max_open_files", Works, Works, |v| tail(|t| t.max_open_files(v), 2)),
         row("TailSource::rotation_wait", Works, Works, |v| tail(|t| t.rotation_wait(v), 2)),
+        row("TailSource::last_line_wait, TailSource::observe_syncs", Works, Works, |v| tail(|t| t.last_line_wait(v).observe_syncs(|_, _| {}), 2)),
+        row("TailSource::multiline_wait", Works, Works, |v| tail(|t| t.multiline_wait(v), 2)),
+        row("HttpSink::batch_wait", Works, Works, |v| http(|h| h.batch_wait(v))),
+        row("Pipeline::pause", MayFail("paus"), Works, |v| {
+            let broker = Broker::in_memory()?;
+            Ok(broker.source("p", once(|_| Ok(()))).start()?.pause(v)?)
+        }),
         row("FileSink::flush_interval", Works, Works, |v| files(|f| f.flush_interval(v))),
         row("FileSink::max_file_bytes", Fails("max_file_bytes"), Fails("max_file_bytes"), |v| files(|f| f.max_file_bytes(v))),
         row("FileSink::max_buffer_bytes", Fails("max_buffer_bytes"), Works, |v| files(|f| f.max_buffer_bytes(v))),

@@ -435,7 +435,7 @@ mod tests {
         };
         let sizes = Vec::from_iter((0..30).map(|_| append(1000)));
         assert!(sizes.windows(2).any(|pair| pair[1] < pair[0] / 2), "{sizes:?}");
-        assert!((0..5).map(|_| append(3)).last() < Some(sizes[29] + (16 << 10)));
+        assert!((0..5).all(|_| append(3) < sizes[29] + (16 << 10)));
         pipeline.stop(timeout).unwrap();
 
         let pipeline = source().start().unwrap();
