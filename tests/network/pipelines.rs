@@ -255,7 +255,7 @@ topic_prefix = "edge."
 allow_data_loss = true
 topics_matching = ["audit.*"]
 groups = ["billing"]
-via_header = false
+via_header = true
 copy_topic_settings = false
 
 [source.logs]
