@@ -113,7 +113,10 @@ impl Emitter<'_> {
     /// # Errors
     /// An error of the log. The source must return it.
     pub fn ensure_topic(&mut self, topic: &str, partitions: u32) -> Result<(), ConnectorError> {
-        self.configure_topic(topic, |config| config.partitions = config.partitions.max(partitions)).map(drop)
+        // The default count must not hide that a new topic was asked to have no partitions.
+        let is_invalid = partitions == 0 && self.context().ownership.broker().topic(topic).open().is_err();
+        let count = |present: u32| if is_invalid { 0 } else { present.max(partitions) };
+        self.configure_topic(topic, |config| config.partitions = count(config.partitions)).map(drop)
     }
 
     /// Creates `topic` with the settings that `change` makes, or changes those of the existing one.

@@ -139,7 +139,7 @@ fn pipeline_settings() {
             };
             source(once(report), |s| s.alert_on_retained_bytes(v), 1)
         }),
-        row("Emitter::ensure_topic", Works, Fails("partitions"), |v| source(once(move |out| out.ensure_topic("new", v)), |s| s, 1)),
+        row("Emitter::ensure_topic", Fails("partitions"), Fails("partitions"), |v| source(once(move |out| out.ensure_topic("new", v)), |s| s, 1)),
         row("Context::wait, ConnectorError::after, Pipeline::stop", MayFail("stopping the pipeline"), Works, |v| {
             let broker = Broker::in_memory()?;
             let waits = once(move |out| {
