@@ -4,9 +4,11 @@ use std::num::NonZeroU64;
 use std::time::Duration;
 
 use crate::cluster::raft::LogId;
+use crate::cluster::raft::stager::STAGED_BYTES_MIN;
 use crate::cluster::rpc::PeerSecurity;
 use crate::common::config::{SEGMENT_BYTES_DEFAULT, TopicConfig};
 use crate::common::error::{Error, Result};
+use crate::common::shard_layout::Layout;
 use crate::common::types::{TopicPartition, check_name};
 #[cfg(feature = "tls")]
 use crate::net::security::tls::Tls;
@@ -27,13 +29,18 @@ pub struct ClusterConfig {
     pub(crate) seeds: Vec<String>,
     /// The number of initial members that bootstrap the cluster together.
     pub(crate) expect: u32,
-    /// The number of Raft groups. `None` means one per initial member, at least 2 and at most 64.
+    /// The number of Raft groups at bootstrap. `None` lets the number of initial members decide.
     pub(crate) shards: Option<u32>,
     /// The number of nodes that vote in each shard and store its records.
     pub(crate) replication_factor: u32,
+    pub(crate) zone: Option<String>,
+    /// How long a member may be down before its replicas are rebuilt elsewhere. `None` means for ever.
+    pub(crate) rebuild_after: Option<Duration>,
     /// The longest time a request waits for a quorum.
     pub(crate) request_timeout: Duration,
     pub(crate) log_segment_bytes: u64,
+    /// The size from which a batch is written only to its partition. Only simulations change it.
+    pub(crate) staged_bytes_min: usize,
     /// The rate limit, in bytes per second, at which this node copies the records that it lacks from other nodes.
     pub(crate) catch_up_rate: Option<NonZeroU64>,
     /// How long the node trusts its cached ACLs and users without confirmation from a quorum.
@@ -63,10 +70,13 @@ impl ClusterConfig {
             seeds: Vec::new(),
             expect: 1,
             shards: None,
-            replication_factor: 5,
+            replication_factor: 3,
+            zone: None,
+            rebuild_after: Some(Duration::from_secs(900)),
             catch_up_rate: None,
             request_timeout: Duration::from_secs(30),
             log_segment_bytes: SEGMENT_BYTES_DEFAULT,
+            staged_bytes_min: STAGED_BYTES_MIN,
             rules_max_age: Duration::from_secs(30),
             scrub_interval: Some(Duration::from_secs(3600)),
             lost: None,
@@ -104,11 +114,12 @@ impl ClusterConfig {
         self
     }
 
-    /// Sets the number of shards. A shard is a Raft group that replicates a subset of the partitions. Each shard has
-    /// its own leader, which spreads the leaders' work over the nodes.
+    /// Sets the number of shards with which a new cluster starts. There is rarely a reason to, because shards split as
+    /// nodes join. A shard is a Raft group that replicates a subset of the partitions, and has its own leader.
     ///
-    /// The number is fixed at bootstrap. Range: 1 to 1,024. Default: one per initial member, at least 2 and at most 64.
-    /// Fewer shards need fewer fsyncs, because concurrent sends to one shard share an fsync.
+    /// The number includes the metadata shard, which stores users' topics too only if it is the only one. Range: 1 to
+    /// 1,024. Default: 4 for up to three initial members. Fewer shards need fewer fsyncs, because concurrent sends to one
+    /// shard share an fsync.
     pub fn shards(mut self, shards: u32) -> Self {
         self.shards = Some(shards);
         self
@@ -118,7 +129,8 @@ impl ClusterConfig {
     /// of one node, or 5, which tolerates two. In a larger cluster each node stores some of the [shards](Self::shards)
     /// and reads the rest from other nodes.
     ///
-    /// Give all initial members the same value. It is fixed at bootstrap. Default: 5.
+    /// Give all initial members the same value. It counts only at bootstrap; to change it later, call
+    /// [`set_replication_factor`](crate::ClusterHandle::set_replication_factor). Default: 3.
     ///
     /// ```
     /// use headwater::{Broker, ClusterConfig};
@@ -132,6 +144,27 @@ impl ClusterConfig {
     #[doc(alias = "default.replication.factor")]
     pub fn replication_factor(mut self, replicas: u32) -> Self {
         self.replication_factor = replicas;
+        self
+    }
+
+    /// Sets the zone of this node: the rack, room or availability zone with which it may fail. The replicas of each shard
+    /// are spread over the zones, so a cluster in three zones stays available without any one of them.
+    ///
+    /// The name follows the rules for node names, and may change at a restart. Default: none, so the node counts as a zone
+    /// of its own.
+    #[doc(alias = "broker.rack")]
+    pub fn zone(mut self, zone: impl Into<String>) -> Self {
+        self.zone = Some(zone.into());
+        self
+    }
+
+    /// Sets how long a member may be down before its replicas are rebuilt on other members. It stays a member. When it
+    /// returns, it deletes its outdated records and gets replicas again. `None` disables this.
+    ///
+    /// Give all nodes the same value; that of the metadata shard's leader counts. It takes a few seconds more to notice
+    /// that a node is down. Default: 15 minutes.
+    pub fn rebuild_after(mut self, time: impl Into<Option<Duration>>) -> Self {
+        self.rebuild_after = time.into();
         self
     }
 
@@ -238,6 +271,7 @@ impl ClusterConfig {
     pub(crate) fn check(&self) -> Result<()> {
         const SHARDS_MAX: u32 = 1024;
         check_name("node name", &self.name)?;
+        self.zone.iter().try_for_each(|zone| check_name("zone", zone))?;
         self.security()?;
         // The Raft log has the same limits as a topic's log, except that an oversized entry gets its own segment.
         let log = TopicConfig { segment_bytes: self.log_segment_bytes, max_message_bytes: 1024, ..Default::default() };
@@ -256,9 +290,7 @@ impl ClusterConfig {
                 (format!("{:?}", self.rules_max_age), "`max_auth_staleness` must be at least 2 seconds".into());
             return Err(Error::InvalidConfig { setting: "rules_max_age", value, limit });
         }
-        if ![3, 5].contains(&self.replication_factor) {
-            return refuse("replication_factor", self.replication_factor, "must be 3 or 5".into());
-        }
+        check_replication_factor(self.replication_factor)?;
         let known = self.initial_members().len();
         if self.expect as usize != known {
             let limit = format!("must equal the number of initial members, but the seeds provide {known}");
@@ -287,10 +319,33 @@ impl ClusterConfig {
         }
     }
 
-    /// Returns the number of shards for a new cluster with `nodes` initial members.
-    pub(crate) fn shards_for(&self, nodes: usize) -> u32 {
-        // One shard for each node to lead. More shards share fewer fsyncs: halving their number raises throughput by
-        // about half. A single node gets two, because other nodes may join later.
-        self.shards.unwrap_or(nodes.clamp(2, 64) as u32)
+    /// Returns the shards of a new cluster with `nodes` initial members.
+    pub(crate) fn layout_for(&self, nodes: usize) -> Layout {
+        // A smaller cluster can grow to three nodes without a split.
+        let slots = slots_for(nodes.min(64) as u32, self.replication_factor).max(3);
+        Layout::new(self.shards.unwrap_or(slots + 1))
     }
+}
+
+/// Returns how many shards with users' partitions a cluster of `nodes` members needs.
+pub(crate) fn slots_for(nodes: u32, replication_factor: u32) -> u32 {
+    // More shards share fewer fsyncs: halving their number raises the throughput of small sends by about half.
+    match nodes {
+        ..=3 => 1,
+        // Every node stores everything, and needs only a shard to lead.
+        _ if nodes <= replication_factor => nodes,
+        // With two shards per node, each has about six replicas, which can be balanced.
+        _ => 2 * nodes,
+    }
+}
+
+pub(crate) fn check_replication_factor(replicas: u32) -> Result<()> {
+    if [3, 5].contains(&replicas) {
+        return Ok(());
+    }
+    Err(Error::InvalidConfig {
+        setting: "replication_factor",
+        value: replicas.to_string(),
+        limit: "must be 3 or 5".into(),
+    })
 }

@@ -42,7 +42,8 @@ use crate::cluster::raft::wal::Wal;
 use crate::cluster::raft::{LogId, Membership, NodeId, Vote};
 use crate::common::config::{OnCorruption, OpenMode};
 use crate::common::error::{Error, Result};
-use crate::common::node_identity::{Identity, shard_of};
+use crate::common::node_identity::Identity;
+use crate::common::shard_layout::{Layout, ShardKey};
 use crate::kafka::txn::coordinator::Transactions;
 use crate::log::holds::HoldOwner;
 use crate::log::{Cursor, skipped};
@@ -82,7 +83,7 @@ pub(crate) fn open(builder: BrokerBuilder, cluster: &ClusterConfig) -> Result<Br
     let checked = check_never_a_node(broker.registry()).and(is_alone);
     broker.close(Duration::MAX)?;
     checked?;
-    convert(strict.open()?, cluster.shards_for(1))?;
+    convert(strict.open()?, cluster.layout_for(1))?;
     builder.for_node().open()
 }
 
@@ -133,7 +134,7 @@ fn check_alone(context: &BrokerContext, cluster: &ClusterConfig) -> Result<()> {
 }
 
 /// Prepares and commits the conversion of a standalone broker that no application uses, and closes the broker.
-fn convert(broker: Broker, shards: u32) -> Result<()> {
+fn convert(broker: Broker, layout: Layout) -> Result<()> {
     let registry = Arc::clone(broker.registry());
     let context = registry.context();
     // A cluster has no redo log. Opening the broker has tried this already, but goes on after a failure.
@@ -156,8 +157,8 @@ fn convert(broker: Broker, shards: u32) -> Result<()> {
         by_key.get(&key).map_or(Ok(()), |partition| partition.apply_admission(producer_id, epoch, 0))?;
     }
     let term = u64::from(context.meta.leader_epoch().unsigned_abs()) + 1; // CONVERT-4
-    Plan { cluster, term, shards: snapshots(context, &partitions, shards) }.write(context)?;
-    Identity::new(BootstrapConfig { cluster, shards, node: FIRST_NODE }).write(context) // CONVERT-1
+    Plan { cluster, term, shards: snapshots(context, &partitions, layout) }.write(context)?;
+    Identity::new(BootstrapConfig { cluster, layout, node: FIRST_NODE }).write(context) // CONVERT-1
 }
 
 /// Opens and recovers the partitions that the cluster takes over.
@@ -225,15 +226,15 @@ fn create_public_id_topic(registry: &Registry) -> Result<u128> {
     Ok(Changelog::ensure_topic(registry, &name)?.id().0)
 }
 
-/// Returns a snapshot for each of `shards` shards that describes the topics and the closed `partitions`.
-fn snapshots(context: &BrokerContext, partitions: &[Arc<Partition>], shards: u32) -> Vec<ShardSnapshot> {
+/// Returns a snapshot for each shard that describes the topics and the closed `partitions`.
+fn snapshots(context: &BrokerContext, partitions: &[Arc<Partition>], layout: Layout) -> Vec<ShardSnapshot> {
     let empty = ShardSnapshot { now: context.clock.now().0, after: FIRST_INDEX, ..ShardSnapshot::default() };
-    let mut snapshots = vec![empty; shards as usize];
+    let mut snapshots = vec![empty; layout.shards as usize];
     let topics = context.meta.topics().into_iter().filter(|(name, _)| !queue_layout::is_shared(name));
     snapshots[0].topics = topics.map(|(name, entry)| listed(&name, &entry)).collect();
     for partition in partitions {
         let key = partition.log().partition_key();
-        let shard = shard_of(partition.name().topic.as_str(), key, shards as usize);
+        let shard = layout.shard_of(ShardKey::of(partition.name().topic.as_str(), key));
         snapshots[shard as usize].partitions.push(PartitionSnapshot::new(raw(key), partition.point()));
     }
     snapshots
@@ -287,7 +288,7 @@ impl Plan {
     }
 
     /// Writes the snapshots, with this node as the only member and voter, and a Raft log that is purged up to them.
-    fn write_raft_state(self, context: &BrokerContext, settings: &ClusterConfig) -> Result<()> {
+    fn write_raft_state(self, context: &Arc<BrokerContext>, settings: &ClusterConfig) -> Result<()> {
         let last = LogId::new(CommittedLeaderId::new(self.term, FIRST_NODE), FIRST_INDEX);
         let nodes = BTreeMap::from([(FIRST_NODE, BasicNode::new(&settings.address))]);
         let voters = openraft::Membership::new(vec![BTreeSet::from([FIRST_NODE])], nodes);

@@ -293,7 +293,7 @@ async fn run_heartbeats(
 
 impl CoordinatorClient for Node {
     fn coordinator(&self) -> Option<NodeId> {
-        self.rafts().first()?.metrics().borrow().current_leader
+        self.rafts().get(0)?.metrics().borrow().current_leader
     }
 
     async fn ask(self: &Arc<Self>, coordinator: NodeId, request: &Request, patience: Duration) -> Option<Vec<u8>> {

@@ -5,15 +5,16 @@ use std::collections::BTreeSet;
 use openraft::ServerState;
 
 use crate::broker::partition::replication::PartitionKey;
-use crate::cluster::node::Node;
 use crate::cluster::node::disk_space::DiskSpace;
+use crate::cluster::node::replica_admin::ReplicaAdmin;
+use crate::cluster::node::{Node, is_upgraded};
 use crate::cluster::protocol::node::Condition;
 use crate::cluster::raft::NodeId;
-use crate::cluster::raft::command::Item;
 use crate::cluster::raft::snapshot::Member;
 use crate::cluster::rpc::transport;
 use crate::common::error::Result;
-use crate::common::node_identity::shard_of;
+use crate::common::shard_layout::ShardKey;
+use crate::common::types::TopicId;
 use crate::kafka::cluster_view::{self, ClusterView, FIRST_SHARD, Leadership, NodeIdentity, QuorumMember};
 
 /// Converts a node ID to Kafka's 32-bit broker ID. The conversion saturates, but no real cluster reaches such a high
@@ -93,7 +94,7 @@ impl ClusterView for Node {
 
     fn shard_of(&self, place: PartitionKey) -> u32 {
         // The topic name only matters for internal topics.
-        shard_of("", place, self.rafts().len())
+        self.proposals().layout().shard_of(ShardKey::of("", place))
     }
 
     fn leadership(&self, shard: u32) -> Leadership {
@@ -147,6 +148,17 @@ impl ClusterView for Node {
 
     fn dismiss(&self, node: i32) -> Result<bool> {
         let Ok(node) = NodeId::try_from(node) else { return Ok(false) };
-        Ok(self.proposals().propose(0, Item::BeginRemoval { node }).wait_blocking()? != 0)
+        ReplicaAdmin(self).remove(node)
+    }
+
+    fn set_replicas(&self, topic: Option<TopicId>, replicas: u32) -> Result<()> {
+        topic.map_or_else(
+            || ReplicaAdmin(self).set_factor(replicas),
+            |topic| ReplicaAdmin(self).require(topic, replicas),
+        )
+    }
+
+    fn is_upgraded(&self) -> bool {
+        is_upgraded(self)
     }
 }

@@ -1,11 +1,12 @@
 //! Replication: several processes act as one broker, which stays available while a majority of the replicas is up.
 //!
-//! Partitions are divided among *shards*, each of which is a Raft group. Shard 0, the *metadata shard*, also holds the
-//! topic list, the member list and the internal topics, and its leader is the group coordinator.
+//! Partitions are divided among *shards*, each of which is a Raft group. Shards split as nodes join. Shard 0, the *metadata
+//! shard*, holds the topic list, the member list and the internal topics, and its leader is the group coordinator.
 //!
 //! - `config` and `status`: the public configuration and status types.
 //! - `rpc` is the transport, `protocol` defines the messages, and `handlers` serves them.
 //! - `raft`: the Raft log, state machine and snapshots, built on openraft.
+//! - `balance` places the replicas. `compat` has what only a cluster with nodes of earlier releases needs.
 //! - `node` holds the state of a running node, `tasks` its background tasks, and `task_set` their runtime.
 //! - `proposals` queues writes for the shard leaders. `router` caches the leaders and routes reads to other nodes.
 //! - `group_forwarder` forwards consumer group RPCs to the coordinator, and `queue_forwarder` the operations of share
@@ -19,10 +20,13 @@
 //! - `client`: a broker that uses a cluster without being a member.
 //! - `simulation`: entry points for tests that run nodes on a simulated network.
 
+mod append_only;
 pub(crate) mod rpc;
 pub(crate) mod raft;
+mod balance;
 pub(crate) mod config;
 pub(crate) mod protocol;
+pub(crate) mod compat;
 pub(crate) mod router;
 pub(crate) mod proposals;
 pub(crate) mod node;
@@ -64,6 +68,7 @@ use crate::broker::auth::caller::Caller as BrokerCaller;
 use crate::broker::extensions::BrokerService;
 use crate::broker::group::remote::admin_messages::{GroupAdminRequest, GroupAdminResponse};
 use crate::broker::group::remote::client::{GroupTransport, Mailbox};
+use crate::broker::topic::handle::Topic;
 use crate::broker::{Broker, BrokerBuilder};
 use crate::clients::queue_admin::local::AuthorizedCommand;
 use crate::clients::queue_admin::messages::QueueReply;
@@ -72,9 +77,9 @@ use crate::cluster::client::connection::ClusterConnection;
 use crate::cluster::health::HealthMonitor;
 use crate::cluster::node::Node;
 use crate::cluster::node::producer_ids::ClusterProducerIds;
+use crate::cluster::node::replica_admin::ReplicaAdmin;
 use crate::cluster::queue_forwarder::{QueueHosts, administer, request_handover};
 use crate::cluster::raft::NodeId;
-use crate::cluster::raft::command::Item;
 use crate::cluster::recovery::Recovery;
 use crate::cluster::rpc::transport::{BoxFuture, Net, Sockets};
 use crate::cluster::rpc::{Caller, HandshakeError, Hello, Limits, RpcClient, Service, serve};
@@ -207,7 +212,8 @@ impl ClusterHandle {
     /// left in place but cannot be used again. The node can rejoin with an empty directory.
     ///
     /// # Errors
-    /// [`Error::InvalidConfig`] if this is the last member. [`Error::Timeout`] if the removal takes too long or there
+    /// [`Error::InvalidConfig`] if this is the last member, or if a topic [requires](Self::require_replicas) more replicas
+    /// than the others can keep. [`Error::Timeout`] if the removal takes too long or there
     /// is no quorum. [`Error::Unsupported`] on a cluster client.
     pub fn leave(&self, timeout: Duration) -> Result<()> {
         let node = self.node()?;
@@ -227,7 +233,7 @@ impl ClusterHandle {
     /// member does not have to be running.
     ///
     /// # Errors
-    /// [`Error::InvalidConfig`] if no member has that name, or if it is the last member. [`Error::Timeout`] without a
+    /// [`Error::InvalidConfig`] if no member has that name, or as for [`leave`](Self::leave). [`Error::Timeout`] without a
     /// quorum. [`Error::Unsupported`] on a cluster client.
     pub fn remove(&self, name: &str) -> Result<()> {
         self.node()?;
@@ -245,15 +251,44 @@ impl ClusterHandle {
     }
 
     fn dismiss(&self, node: NodeId, name: &str) -> Result<()> {
-        match self.node()?.proposals().propose(0, Item::BeginRemoval { node }).wait_blocking()? {
-            0 => Err(Error::InvalidConfig {
+        match ReplicaAdmin(self.node()?).remove(node)? {
+            true => Ok(()),
+            false => Err(Error::InvalidConfig {
                 setting: "node",
                 value: name.into(),
                 limit: "cannot remove the last member; to delete the cluster, close the node and remove its directory"
                     .into(),
             }),
-            _ => Ok(()),
         }
+    }
+
+    /// Changes the [replication factor](ClusterConfig::replication_factor) of the cluster to 3 or 5. Returns once the
+    /// change is committed. The replicas are then added or removed in the background, as [`status`](Self::status) shows.
+    ///
+    /// # Errors
+    /// [`Error::InvalidConfig`] for another number, if a topic [requires](Self::require_replicas) more replicas, or if a
+    /// member runs an earlier release. [`Error::Timeout`] without a quorum. [`Error::Unsupported`] on a cluster client.
+    pub fn set_replication_factor(&self, replicas: u32) -> Result<()> {
+        ReplicaAdmin(self.node()?).set_factor(replicas)
+    }
+
+    /// Records that `topic` needs at least `replicas` replicas, as a Kafka client does when it creates a topic with a
+    /// replication factor. Removing a member or lowering the replication factor then fails if the topic would have fewer.
+    /// The number 1 ends the requirement.
+    ///
+    /// ```
+    /// use headwater::{Broker, ClusterConfig};
+    /// let node = Broker::builder().in_memory().cluster(ClusterConfig::new("a", "127.0.0.1:0").insecure()).open()?;
+    /// let orders = node.topic("orders").create()?;
+    /// assert_eq!(node.cluster()?.require_replicas(&orders, 3).unwrap_err().kind(), "invalid_config"); // one node
+    /// # Ok::<(), headwater::Error>(())
+    /// ```
+    ///
+    /// # Errors
+    /// [`Error::InvalidConfig`] if the cluster keeps fewer replicas, or if a member runs an earlier release. Otherwise as
+    /// [`set_replication_factor`](Self::set_replication_factor).
+    pub fn require_replicas(&self, topic: &Topic, replicas: u32) -> Result<()> {
+        ReplicaAdmin(self.node()?).require(topic.id(), replicas)
     }
 }
 

@@ -3,6 +3,9 @@
 //! Each shard has one queue with at most one request in flight. A request carries everything queued so far, so many
 //! small batches become one Raft entry and one fsync per node. An unanswered request is retried on the current leader
 //! with the same [request ID](crate::cluster::raft::command::RequestId), so it is applied only once.
+//!
+//! After a split, the parent's queue passes the proposals for the child on between two requests. Until then it also takes
+//! the new ones, so the proposals for one partition stay in order.
 
 use std::collections::VecDeque;
 use std::sync::{Arc, OnceLock};
@@ -16,6 +19,7 @@ use crate::broker::partition::append_request::{AppendRequest, Completion, Failur
 use crate::broker::partition::atomic_batch::PartitionBatch;
 use crate::broker::partition::close_failures::CloseFailures;
 use crate::broker::partition::replication::{ControlCommand, PartitionKey, Replica, ReplicaCounts, Replication};
+use crate::cluster::append_only::AppendOnly;
 use crate::cluster::protocol::node::FEATURE_LEVEL;
 use crate::cluster::protocol::node::Request;
 use crate::cluster::raft::ShardId;
@@ -24,7 +28,7 @@ use crate::cluster::raft::state_machine::ResumePoints;
 use crate::cluster::router::Router;
 use crate::common::config::TopicConfig;
 use crate::common::error::{Error, Result};
-use crate::common::node_identity::shard_of;
+use crate::common::shard_layout::{Layout, ShardKey};
 use crate::common::types::{Offset, TopicPartition};
 use crate::platform::sync::plain::Mutex;
 use crate::platform::sync::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
@@ -49,11 +53,14 @@ const FEATURE_LEVELS_WAIT: Duration = Duration::from_secs(10);
 /// group).
 #[derive(Debug)]
 pub(crate) struct Proposals {
-    /// The queues, indexed by shard. Set once the number of shards is known.
-    queues: OnceLock<Box<[ProposalQueue]>>,
+    /// The queues, indexed by shard. Empty until the shards are known.
+    queues: AppendOnly<ProposalQueue>,
+    /// The first layout that was known. There is a queue for each shard that has appeared since.
+    layout: OnceLock<Layout>,
     /// Notified when the per-shard proposal queues are created, or when shutdown comes before their creation.
     opened: Notify,
-    /// The error returned for new proposals after the queues are closed. The lock guards only this field.
+    /// The error returned for new proposals after the queues are closed. The lock is held while a proposal is put into
+    /// a queue, or moved to another.
     ended: Mutex<Option<Error>>,
     routes: Arc<Router>,
     open: Arc<PendingCount>,
@@ -102,6 +109,8 @@ impl Drop for PendingGuard {
 pub(crate) struct ProposalQueue {
     places: Arc<ResumePoints>,
     waiting: Mutex<VecDeque<Proposal>>,
+    /// The number of shards when this queue last passed on its children's proposals.
+    shards_seen: AtomicUsize,
     queued: tokio::sync::Notify,
     /// True while this node is in contact with a quorum of the shard's voters.
     has_majority: AtomicBool,
@@ -132,6 +141,7 @@ pub(crate) enum Locality {
 #[derive(Debug)]
 pub(crate) struct Proposal {
     pub(crate) item: Item,
+    key: ShardKey,
     pub(crate) since: Instant,
     /// The handle through which the proposal's caller gets the result. `None` once the result has been delivered.
     responder: Option<Responder>,
@@ -238,7 +248,8 @@ fn quorum_timeout(after: Duration) -> Error {
 impl Proposals {
     pub(crate) fn new(routes: Arc<Router>) -> Self {
         Self {
-            queues: OnceLock::new(),
+            queues: AppendOnly::default(),
+            layout: OnceLock::new(),
             opened: Notify::new(),
             ended: Mutex::new(None),
             routes,
@@ -303,26 +314,37 @@ impl Proposals {
         }
     }
 
-    /// Creates one proposal queue per shard and starts accepting proposals. For each shard, `places` gives the saved
-    /// state from which its partitions are opened, and whether its records are read locally.
-    pub(crate) fn open(&self, places: impl IntoIterator<Item = (Arc<ResumePoints>, Locality)>) {
-        let line = |(places, locality)| {
-            let (waiting, news, has_majority, are_all_in_sync, term, told) = Default::default();
+    /// Creates the queues of the shards in `layout` that have none yet, and routes proposals by that layout. For each of
+    /// them, `places` gives the saved state from which its partitions are opened, and where its records are read.
+    pub(crate) fn open(&self, layout: Layout, places: impl IntoIterator<Item = (Arc<ResumePoints>, Locality)>) {
+        let queue = |(places, locality)| {
+            let (waiting, queued, has_majority, are_all_in_sync, replica_counts, term, acked_index) =
+                Default::default();
+            let (shards_seen, locality) = (AtomicUsize::new(layout.shards as usize), Mutex::new(locality));
             ProposalQueue {
                 places,
                 waiting,
-                queued: news,
+                shards_seen,
+                queued,
                 has_majority,
                 are_all_in_sync,
-                replica_counts: Mutex::default(),
+                replica_counts,
                 term,
-                acked_index: told,
-                locality: Mutex::new(locality),
+                acked_index,
+                locality,
             }
         };
-        let is_first = self.queues.set(places.into_iter().map(line).collect()).is_ok();
-        assert!(is_first, "the proposal queues were opened twice");
+        self.layout.get_or_init(|| layout);
+        self.queues.extend(places.into_iter().map(queue));
+        assert_eq!(self.queues.len(), layout.shards as usize, "each shard needs one proposal queue");
+        self.queues.iter().for_each(|queue| queue.queued.notify_one());
         self.opened.notify_all();
+    }
+
+    /// Returns the current layout, which has no shards until the queues are open.
+    pub(crate) fn layout(&self) -> Layout {
+        let shards = self.queues.len() as u32;
+        self.layout.get().unwrap_or(&Layout::plain(1)).with_shards(shards)
     }
 
     /// Returns the proposal queue of a shard.
@@ -330,7 +352,53 @@ impl Proposals {
     /// # Panics
     /// If the queues are not open yet, or `shard` is out of range.
     pub(crate) fn queue(&self, shard: ShardId) -> &ProposalQueue {
-        &self.queues.get().expect("the proposal queues are opened before use")[shard as usize]
+        &self.queues[shard as usize]
+    }
+
+    fn queue_of(&self, key: ShardKey) -> &ProposalQueue {
+        self.queue(self.layout().shard_of(key))
+    }
+
+    /// Returns the first queue in the lineage of `key` that has not passed its proposals on. Hold the lock of `ended`.
+    fn queue_to_join(&self, key: ShardKey) -> Option<&ProposalQueue> {
+        let mut lineage = self.layout().lineage(key).map(|shard| shard as usize);
+        let mut queue = self.queues.get(lineage.next()?)?;
+        // Relaxed: the lock of `ended` orders this with the store in `pass_on`.
+        while let Some(next) = lineage.next().filter(|next| *next < queue.shards_seen.load(Ordering::Relaxed)) {
+            queue = &self.queues[next];
+        }
+        Some(queue)
+    }
+
+    /// Moves the proposals for new children of `shard` to their queues. The shard must have no request in flight.
+    fn pass_on(&self, shard: ShardId) {
+        let (queue, shards) = (self.queue(shard), self.queues.len());
+        // Relaxed: only this task changes the value.
+        if queue.shards_seen.load(Ordering::Relaxed) < shards {
+            let _ended = self.ended.lock();
+            // Relaxed: see `queue_to_join`.
+            queue.shards_seen.store(shards, Ordering::Relaxed);
+            let waiting = std::mem::take(&mut *queue.waiting.lock());
+            waiting.into_iter().for_each(|asked| self.queue_to_join(asked.key).unwrap_or(queue).push(asked));
+        }
+    }
+
+    /// Waits until the queue of `shard` is not empty, then removes and returns as many proposals as fit in one request to
+    /// the Raft leader (about 1 MiB, and at least one proposal). The previous request must have its results.
+    pub(crate) async fn take(&self, shard: ShardId) -> Vec<Proposal> {
+        let queue = self.queue(shard);
+        loop {
+            self.pass_on(shard);
+            let mut taken = queue.take_some();
+            if taken.is_empty() {
+                queue.queued.notified().await;
+            }
+            // A batch must not get ahead of its predecessor's failure.
+            taken.retain_mut(|proposal| !proposal.fail_with_predecessor());
+            if !taken.is_empty() {
+                return taken;
+            }
+        }
     }
 
     /// Returns the longest time a proposal waits for a quorum.
@@ -338,27 +406,21 @@ impl Proposals {
         self.routes.request_timeout()
     }
 
-    /// Returns the shard (Raft group) that replicates a partition. All internal topics are on shard 0, so that they
-    /// have the same leader.
-    fn shard_of(&self, partition: &TopicPartition, place: PartitionKey) -> ShardId {
-        shard_of(partition.topic.as_str(), place, self.queues.get().map_or(1, |lines| lines.len()))
-    }
-
     /// Blocks until the per-shard proposal queues have been created or shut down. Fails after the configured
     /// `request_timeout`.
     fn wait_open(&self) -> Result<()> {
-        let is_open = || (self.queues.get().is_some() || self.ended.lock().is_some()).then_some(());
+        let is_open = || (!self.queues.is_empty() || self.ended.lock().is_some()).then_some(());
         self.opened.wait(Deadline::after(self.request_timeout()), is_open).ok_or_else(|| self.timeout_error())
     }
 
     /// Queues `item` for a shard without blocking, and returns a handle to its result.
-    pub(crate) fn propose(&self, shard: ShardId, item: Item) -> Arc<ProposalResult> {
+    pub(crate) fn propose(&self, shard: ShardKey, item: Item) -> Arc<ProposalResult> {
         let answer = Arc::new(ProposalResult { outcome: OnceLock::new(), done: Notify::new() });
         self.put(shard, item, Responder::Other(Arc::clone(&answer)));
         answer
     }
 
-    fn put(&self, shard: ShardId, item: Item, asker: Responder) {
+    fn put(&self, key: ShardKey, item: Item, asker: Responder) {
         // Closing waits only for records. The last node of a cluster to shut down would wait in vain for anything that a
         // node proposes by itself, such as a placement, a trim or a coordinator's writer fence (a batch without records).
         let has_records = match &item {
@@ -366,14 +428,14 @@ impl Proposals {
             item => matches!(item, Item::Atomic { .. }),
         };
         let open = has_records.then(|| PendingGuard::new(&self.open));
-        let asked = Proposal { item, since: Instant::now(), responder: Some(asker), open };
+        let asked = Proposal { item, key, since: Instant::now(), responder: Some(asker), open };
         // Hold the lock until the proposal is queued, so that a concurrent `end` finds it there.
         let ended = self.ended.lock();
-        let rejection = match (self.queues.get().and_then(|lines| lines.get(shard as usize)), &*ended) {
-            (Some(line), None) => {
-                line.waiting.lock().push_back(asked);
+        let rejection = match (self.queue_to_join(key), &*ended) {
+            (Some(queue), None) => {
+                queue.waiting.lock().push_back(asked);
                 drop(ended);
-                return line.queued.notify_one();
+                return queue.queued.notify_one();
             }
             (_, Some(reason)) => reason.clone(),
             (None, None) => self.timeout_error(),
@@ -390,7 +452,7 @@ impl Proposals {
     pub(crate) fn end(&self, reason: &Error) {
         self.ended.lock().get_or_insert_with(|| reason.clone());
         self.opened.notify_all();
-        for line in self.queues.get().into_iter().flatten() {
+        for line in self.queues.iter() {
             let waiting = std::mem::take(&mut *line.waiting.lock());
             waiting.into_iter().for_each(|asked| asked.complete(Err(reason.clone())));
         }
@@ -472,20 +534,9 @@ impl ProposalQueue {
         self.waiting.lock().iter().map(|asked| &asked.item).filter(|item| item.may_free_space()).cloned().collect()
     }
 
-    /// Waits until this queue is not empty, then removes and returns as many proposals as fit in one request to the
-    /// Raft leader (about 1 MiB, and at least one proposal).
-    pub(crate) async fn take(&self) -> Vec<Proposal> {
-        loop {
-            let mut taken = self.take_some();
-            if taken.is_empty() {
-                self.queued.notified().await;
-            }
-            // The previous request has its results by now, so a batch cannot get ahead of its predecessor's failure.
-            taken.retain_mut(|proposal| !proposal.fail_with_predecessor());
-            if !taken.is_empty() {
-                return taken;
-            }
-        }
+    fn push(&self, proposal: Proposal) {
+        self.waiting.lock().push_back(proposal);
+        self.queued.notify_one();
     }
 
     fn take_some(&self) -> Vec<Proposal> {
@@ -515,7 +566,7 @@ pub(crate) fn complete_all(asked: Vec<Proposal>, decided: Result<ApplyResult>) {
 }
 
 impl Replication for Proposals {
-    fn submit(&self, shard: u32, place: PartitionKey, expected: Option<Offset>, submission: AppendRequest) {
+    fn submit(&self, shard: ShardKey, place: PartitionKey, expected: Option<Offset>, submission: AppendRequest) {
         let AppendRequest { bytes, count, max_timestamp, completion } = submission;
         if bytes.len() > BATCH_BYTES_MAX {
             let what =
@@ -530,10 +581,10 @@ impl Replication for Proposals {
 
     fn submit_atomic(&self, expected: Option<Offset>, batches: Vec<PartitionBatch>, completion: Arc<Completion>) {
         let count = batches.first().map_or(0, |first| first.count);
-        self.put(0, Item::Atomic { expected, batches }, Responder::Batch { completion, count });
+        self.put(ShardKey::METADATA, Item::Atomic { expected, batches }, Responder::Batch { completion, count });
     }
 
-    fn change(&self, shard: u32, mut change: ControlCommand) -> Result<bool> {
+    fn change(&self, shard: ShardKey, mut change: ControlCommand) -> Result<bool> {
         self.wait_open()?;
         match &mut change {
             ControlCommand::Create { config, .. } => *config = Arc::new(self.for_members(None, config)?),
@@ -547,23 +598,23 @@ impl Replication for Proposals {
         self.propose(shard, change.into()).wait_blocking().map(|changed| changed == 1)
     }
 
-    fn change_all(&self, changes: Vec<(u32, ControlCommand)>) -> Result<()> {
+    fn change_all(&self, changes: Vec<(ShardKey, ControlCommand)>) -> Result<()> {
         self.wait_open()?;
         let asked: Vec<_> = changes.into_iter().map(|(shard, change)| self.propose(shard, change.into())).collect();
         asked.iter().try_for_each(|answer| answer.wait_blocking().map(drop))
     }
 
     fn term(&self) -> Option<u64> {
-        self.queues.get()?.first()?.term()
+        self.queues.get(0)?.term()
     }
 
-    fn leads(&self, shard: u32) -> bool {
-        self.queue(shard).term().is_some()
+    fn leads(&self, shard: ShardKey) -> bool {
+        self.queue_of(shard).term().is_some()
     }
 
-    fn are_all_in_sync(&self, shard: u32) -> bool {
+    fn are_all_in_sync(&self, shard: ShardKey) -> bool {
         // Relaxed: the flag is up to a second old anyway, and publishes no other memory.
-        self.queue(shard).are_all_in_sync.load(Ordering::Relaxed)
+        self.queue_of(shard).are_all_in_sync.load(Ordering::Relaxed)
     }
 
     fn has_older_member(&self) -> bool {
@@ -581,8 +632,8 @@ impl Replication for Proposals {
         (are_known || lowest < FEATURE_LEVEL || is_overdue()).then_some(lowest)
     }
 
-    fn replica_counts(&self, shard: u32) -> ReplicaCounts {
-        *self.queue(shard).replica_counts.lock()
+    fn replica_counts(&self, shard: ShardKey) -> ReplicaCounts {
+        *self.queue_of(shard).replica_counts.lock()
     }
 
     fn is_disk_full(&self) -> bool {
@@ -592,18 +643,19 @@ impl Replication for Proposals {
 
     /// Returns whether any shard has a quorum, so that an election in one shard does not count as a lost quorum.
     fn has_majority(&self) -> bool {
-        self.queues.get().into_iter().flatten().any(ProposalQueue::has_majority)
+        self.queues.iter().any(ProposalQueue::has_majority)
     }
 
     fn replica(&self, partition: &TopicPartition, place: PartitionKey) -> Replica {
-        let shard = self.shard_of(partition, place);
-        let (line, others) = (self.queue(shard), self.routes.to(shard, partition, place));
+        let key = ShardKey::of(partition.topic.as_str(), place);
+        // An ancestor has the partition until this node has applied the split.
+        let points = self.layout().lineage(key).filter_map(|shard| self.queue(shard).places.find(place));
+        let (queue, others) = (self.queue_of(key), self.routes.to(partition, place));
         Replica {
-            shard,
-            clock: line.places.clock().clone(),
-            point: line.places.point(place),
+            clock: queue.places.clock().clone(),
+            point: points.last().unwrap_or_default(),
             others,
-            is_remote: line.is_remote(),
+            is_remote: queue.is_remote(),
         }
     }
 }
@@ -642,12 +694,12 @@ mod tests {
     #[test]
     fn close_waits_only_for_records() {
         let proposals = Proposals::new(Router::nowhere());
-        proposals.open([(Arc::new(ResumePoints::new(&ShardSnapshot::default())), Locality::Local)]);
-        proposals.propose(0, Item::CompleteRemoval { node: 7 });
-        proposals.propose(0, Item::Trim { place: (7, 0), before: 1 });
+        proposals.open(Layout::plain(1), [(Arc::new(ResumePoints::new(&ShardSnapshot::default())), Locality::Local)]);
+        proposals.propose(ShardKey::METADATA, Item::CompleteRemoval { node: 7 });
+        proposals.propose(ShardKey::METADATA, Item::Trim { place: (7, 0), before: 1 });
         for (batch, is_awaited) in [(crate::batch::filler(9).to_vec(), false), (vec![0; HEADER_LEN + 8], true)] {
             proposals.propose(
-                0,
+                ShardKey::METADATA,
                 Item::Append { place: (7, 0), expected: None, count: 9, max_timestamp: 0, batch: batch.into() },
             );
             assert_eq!(proposals.wait_answered(Deadline::after(Duration::ZERO)), !is_awaited);
@@ -659,15 +711,16 @@ mod tests {
         let invalid = Error::InvalidRecord { what: "a verdict".into() };
         for (error, is_proposed) in [(quorum_timeout(Duration::ZERO), false), (invalid, true)] {
             let proposals = Proposals::new(Router::nowhere());
-            proposals.open([(Arc::new(ResumePoints::new(&ShardSnapshot::default())), Locality::Local)]);
+            proposals
+                .open(Layout::plain(1), [(Arc::new(ResumePoints::new(&ShardSnapshot::default())), Locality::Local)]);
             let submit = |latch: &FailureLatch| {
                 let completion = Arc::new(Completion::latched(latch.clone()));
                 let (bytes, max_timestamp, theirs) = (vec![0; 70], Timestamp(0), Arc::clone(&completion));
                 let request = AppendRequest { bytes, count: 1, max_timestamp, completion: theirs };
-                proposals.submit(0, (TopicId(7), 0), None, request);
+                proposals.submit(ShardKey::METADATA, (TopicId(7), 0), None, request);
                 completion
             };
-            let (latch, take) = (FailureLatch::default(), || run(proposals.queue(0).take()));
+            let (latch, take) = (FailureLatch::default(), || run(proposals.take(0)));
             submit(&latch);
             let in_flight = take();
             let (behind, unrelated) = (submit(&latch), submit(&FailureLatch::default()));
@@ -680,14 +733,41 @@ mod tests {
     }
 
     #[test]
+    fn proposals_for_a_partition_stay_in_order_across_two_splits() {
+        let (proposals, layout) = (Proposals::new(Router::nowhere()), Layout::new(2));
+        let open = |shards| {
+            let new = proposals.layout().shards..shards;
+            let queue = |_| (Arc::new(ResumePoints::new(&ShardSnapshot::default())), Locality::Local);
+            proposals.open(layout.with_shards(shards), new.map(queue));
+        };
+        // The hash 3 goes from shard 1 to shard 2, and then to shard 4.
+        let send = |before| proposals.propose(ShardKey::of("t", (TopicId(3), 0)), Item::Trim { place: (3, 0), before });
+        open(2);
+        send(1);
+        open(3);
+        send(2);
+        proposals.pass_on(1);
+        open(5);
+        proposals.pass_on(1);
+        send(3);
+        assert!(proposals.queue(4).take_some().is_empty(), "shard 2 may have a request in flight");
+        proposals.pass_on(2);
+        let items = run(proposals.take(4)).iter().map(|asked| asked.item.clone()).collect::<Vec<_>>();
+        assert_eq!(items, [1, 2, 3].map(|before| Item::Trim { place: (3, 0), before }));
+    }
+
+    #[test]
     fn dropped_proposal_fails_with_timeout() {
         let proposals = Proposals::new(Router::nowhere());
-        proposals.open([(Arc::new(ResumePoints::new(&ShardSnapshot::default())), Locality::Local)]);
-        let answer = proposals.propose(0, Item::CompleteRemoval { node: 7 });
+        proposals.open(Layout::plain(1), [(Arc::new(ResumePoints::new(&ShardSnapshot::default())), Locality::Local)]);
+        let answer = proposals.propose(ShardKey::METADATA, Item::CompleteRemoval { node: 7 });
         drop(proposals.queue(0).take_some());
         assert!(matches!(answer.outcome.get(), Some(Err(Error::Timeout { .. }))), "{answer:?}");
         let batch = vec![0; HEADER_LEN + 8].into();
-        proposals.propose(0, Item::Append { place: (7, 0), expected: None, count: 1, max_timestamp: 0, batch });
+        proposals.propose(
+            ShardKey::METADATA,
+            Item::Append { place: (7, 0), expected: None, count: 1, max_timestamp: 0, batch },
+        );
         drop(proposals.queue(0).take_some());
         assert!(proposals.wait_answered(Deadline::after(Duration::ZERO)));
     }

@@ -13,14 +13,16 @@ use tokio::time::{Instant, sleep};
 
 use crate::broker::partition::producer_state::state::ProducerEntry;
 use crate::broker::partition::replication::{PartitionKey, ReplicaFetcher};
-use crate::cluster::protocol::client::{ClientRequest, FetchResponse};
+use crate::cluster::protocol::client::{ClientRequest, ClusterMetadata, FetchResponse};
 use crate::cluster::protocol::node::{ATTEMPT_TIMEOUT, BULK_TIMEOUT, Fault, Request, attempt_timeout, decode, encode};
 use crate::cluster::raft::command::{RawPartitionKey, raw};
 use crate::cluster::raft::runtime::blocking;
+use crate::cluster::raft::shared_bytes::decode_extended;
 use crate::cluster::raft::{NodeId, ShardId};
 use crate::cluster::rpc::{CallError, Lane, RpcClient};
 use crate::common::config::Start;
 use crate::common::error::{Error, Result};
+use crate::common::shard_layout::{Layout, ShardKey};
 use crate::common::types::{Offset, Timestamp, TopicPartition};
 use crate::log::proxy::{FetchResult, PrefetchBuffer, Received, RemoteFetcher};
 use crate::net::task::{Tasks, unless};
@@ -63,6 +65,19 @@ pub(crate) struct Topology {
     pub(crate) members: BTreeMap<NodeId, String>,
     /// The leader of each shard, indexed by shard ID.
     pub(crate) leaders: Vec<Option<NodeId>>,
+    pub(crate) layout: Option<Layout>,
+}
+
+impl From<&ClusterMetadata> for Topology {
+    fn from(metadata: &ClusterMetadata) -> Self {
+        let (layout, leaders) = metadata.shards();
+        Self {
+            cluster: metadata.cluster,
+            members: metadata.members.iter().cloned().collect(),
+            leaders,
+            layout: Some(layout),
+        }
+    }
 }
 
 impl Router {
@@ -93,12 +108,8 @@ impl Router {
     }
 
     /// Returns a fetcher that reads a partition from any node that stores it.
-    pub(crate) fn to(
-        self: &Arc<Self>,
-        shard: ShardId,
-        partition: &TopicPartition,
-        place: PartitionKey,
-    ) -> Arc<dyn ReplicaFetcher> {
+    pub(crate) fn to(self: &Arc<Self>, partition: &TopicPartition, place: PartitionKey) -> Arc<dyn ReplicaFetcher> {
+        let shard = ShardKey::of(partition.topic.as_str(), place);
         Arc::new(RemotePartition { routes: Arc::clone(self), partition: partition.clone(), place: raw(place), shard })
     }
 
@@ -192,7 +203,7 @@ impl Router {
                     return Err(self.unreachable_error());
                 }
                 let answer = self.try_at(&address, Lane::Bulk, request, timeout.min(left)).await;
-                if let Some(accepted) = answer.and_then(|answer| decode(&answer)).and_then(&accept) {
+                if let Some(accepted) = answer.and_then(|answer| decode_extended(&answer)).and_then(&accept) {
                     return Ok(accepted);
                 }
             }
@@ -231,7 +242,7 @@ struct RemotePartition {
     routes: Arc<Router>,
     partition: TopicPartition,
     place: RawPartitionKey,
-    shard: ShardId,
+    shard: ShardKey,
 }
 
 impl RemoteFetcher for RemotePartition {
@@ -269,8 +280,12 @@ impl Drop for PrefetchGuard {
 }
 
 impl RemotePartition {
+    fn shard(&self) -> ShardId {
+        self.routes.known.lock().layout.map_or(0, |layout| layout.shard_of(self.shard))
+    }
+
     fn query<T: DeserializeOwned + Send + 'static>(&self, request: Request) -> Result<T> {
-        let (routes, shard) = (Arc::clone(&self.routes), self.shard);
+        let (routes, shard) = (Arc::clone(&self.routes), self.shard());
         self.routes.wait_blocking(async move {
             let late = Instant::now() + routes.request_timeout;
             // Try the next node on any error: a lagging node may not know the topic yet.
@@ -285,7 +300,7 @@ impl RemotePartition {
         let (feed, routes) = (&*fed.0, &*self.routes);
         let (mut next, mut failing) = (0, None);
         while let Some(from) = feed.until_capacity().await {
-            let nodes = routes.nodes(self.shard);
+            let nodes = routes.nodes(self.shard());
             let address = &nodes[next % nodes.len()];
             let asking = async {
                 let is_behind = feed.is_behind();

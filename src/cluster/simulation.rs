@@ -31,11 +31,18 @@ use crate::cluster::rpc::{Hello, PeerSecurity, RpcClient};
 use crate::cluster::{ClusterHandle, RunningNode};
 use crate::common::config::{OpenMode, TopicConfig};
 use crate::common::error::Result;
+use crate::common::shard_layout::ShardKey;
 use crate::common::types::{Offset, Timestamp, TopicName};
 
 /// Seeds this thread's RNG, which determines the Raft election timeouts.
 pub fn load_dice(seed: u64) {
     runtime::seed_rng(seed);
+}
+
+/// Makes a node write batches of at least `bytes` only to their partitions, as it otherwise does with large ones.
+pub fn stage_from(mut cluster: ClusterConfig, bytes: usize) -> ClusterConfig {
+    cluster.staged_bytes_min = bytes;
+    cluster
 }
 
 /// Opens a broker that is to become a cluster node through [`start`].
@@ -116,7 +123,7 @@ pub async fn create_topic(broker: &Broker, name: &str, config: TopicConfig) -> R
     let cluster = broker.cluster()?;
     let node = cluster.node()?;
     let (name, id, config) = (TopicName::new(name)?, config.id_from(node.random_id()), Arc::new(config));
-    node.commit_item(0, Item::from(ControlCommand::Create { name, id, config })).await.map(drop)
+    node.commit_item(Item::from(ControlCommand::Create { name, id, config })).await.map(drop)
 }
 
 /// Deletes a topic. The async variant of [`Broker::delete_topic`].
@@ -125,7 +132,7 @@ pub async fn create_topic(broker: &Broker, name: &str, config: TopicConfig) -> R
 /// As [`Broker::delete_topic`].
 pub async fn delete_topic(broker: &Broker, topic: &Topic) -> Result<()> {
     let change = ControlCommand::Delete { name: topic.name().clone(), id: topic.id() };
-    broker.cluster()?.node()?.commit_item(0, change.into()).await.map(drop)
+    broker.cluster()?.node()?.commit_item(change.into()).await.map(drop)
 }
 
 /// Changes a topic's settings. The async variant of [`Topic::alter`], but it does not retry after a concurrent change.
@@ -139,7 +146,7 @@ pub async fn alter_topic(broker: &Broker, topic: &Topic, after: TopicConfig) -> 
         before: topic.config(),
         after: after.into(),
     };
-    broker.cluster()?.node()?.commit_item(0, change.into()).await.map(drop)
+    broker.cluster()?.node()?.commit_item(change.into()).await.map(drop)
 }
 
 /// Deletes a partition's records before an offset. The async variant of [`Topic::delete_records_before`].
@@ -148,8 +155,8 @@ pub async fn alter_topic(broker: &Broker, topic: &Topic, after: TopicConfig) -> 
 /// As [`Topic::delete_records_before`].
 pub async fn delete_records_before(broker: &Broker, topic: &Topic, partition: u32, before: u64) -> Result<()> {
     let (cluster, place) = (broker.cluster()?, (topic.id(), partition));
-    let shard = topic.partition(partition)?.replicated().map_or(0, |replicated| replicated.shard);
-    cluster.node()?.commit_item(shard, ControlCommand::Trim { place, before }.into()).await.map(drop)
+    let shard = ShardKey::of(topic.name().as_str(), place);
+    cluster.node()?.proposals().propose(shard, ControlCommand::Trim { place, before }.into()).wait().await.map(drop)
 }
 
 /// Starts removing a member. The async variant of [`ClusterHandle::remove`](crate::ClusterHandle::remove).
@@ -159,7 +166,7 @@ pub async fn delete_records_before(broker: &Broker, topic: &Topic, partition: u3
 pub async fn remove(broker: &Broker, name: &str) -> Result<()> {
     let cluster = broker.cluster()?;
     let node = cluster.member(name)?;
-    cluster.node()?.commit_item(0, Item::BeginRemoval { node }).await.map(drop)
+    cluster.node()?.commit_item(Item::BeginRemoval { node }).await.map(drop)
 }
 
 /// Adds a delay to every fsync of a node's Raft log. Has no effect unless the node is a member and uses a simulated

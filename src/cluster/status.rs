@@ -10,7 +10,7 @@ use crate::cluster::protocol::node::ShardInfo;
 use crate::cluster::raft::NodeId;
 use crate::cluster::raft::snapshot::Member;
 use crate::common::error::Error;
-use crate::common::node_identity::shard_of;
+use crate::common::shard_layout::{Layout, ShardKey};
 use crate::common::types::PartitionId;
 
 /// The members of a cluster and the progress of its shards, as seen by one node.
@@ -31,6 +31,9 @@ pub struct ClusterStatus {
     /// The reason why the node has stopped participating in the cluster, or why it cannot join (for example, a
     /// duplicate name). A node that cannot join keeps retrying.
     pub failure: Option<String>,
+    /// The number of buckets in the layout, or 0 from a node of an earlier release.
+    #[serde(default)]
+    buckets: u32,
 }
 
 /// A node of a cluster.
@@ -104,7 +107,9 @@ impl ClusterStatus {
 
     /// Returns the node ID of a partition's leader, or `None` if the reporting node knows of no leader.
     pub fn leader_of(&self, topic: &Topic, partition: PartitionId) -> Option<u64> {
-        let shard = shard_of(topic.name().as_str(), (topic.id(), partition), self.shards.len());
+        let plain = Layout::plain(self.shards.len() as u32);
+        let layout = if self.buckets == 0 { plain } else { Layout { buckets: self.buckets, ..plain } };
+        let shard = layout.shard_of(ShardKey::of(topic.name().as_str(), (topic.id(), partition)));
         self.shards.get(shard as usize)?.leader
     }
 
@@ -114,7 +119,7 @@ impl ClusterStatus {
         let members = node.members();
         let failure = node.failure().or_else(|| node.replica_failure()).map(|error| error.to_string());
         let member = |(id, Member { name, address, is_leaving, .. })| MemberStatus { id, name, address, is_leaving };
-        let shards = (0..).zip(node.rafts()).map(|(shard, raft)| {
+        let shards = (0..).zip(node.rafts().iter()).map(|(shard, raft)| {
             let metrics = raft.metrics().borrow().clone();
             let ShardInfo { node: reporter, leader, term, mut voters, mut learners, .. } = node.shard_info(shard);
             // During a joint configuration the shard still needs a majority of the old voters, so the move is not complete.
@@ -150,6 +155,7 @@ impl ClusterStatus {
             shards: shards.collect(),
             is_short_of_space: node.is_short_of_space(),
             failure: failure.or(node.refusal()),
+            buckets: node.proposals().layout().buckets,
         }
     }
 }

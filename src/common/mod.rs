@@ -4,6 +4,7 @@
 pub(crate) mod seeded_bugs;
 pub(crate) mod types;
 pub(crate) mod error;
+pub(crate) mod shard_layout;
 pub(crate) mod node_identity;
 pub(crate) mod record;
 pub(crate) mod metrics;

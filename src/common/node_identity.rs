@@ -1,24 +1,24 @@
-//! The identity of a cluster node, its encoding in `cluster/identity` (format rule F-27), and the shard of each partition.
+//! The identity of a cluster node, and its encoding in `cluster/identity` (format rule F-27).
 //!
-//! Together they tell which partitions a node's data directory holds. A follower needs to know that in a build that has
+//! It tells which partitions a node's data directory holds. A follower needs to know that in a build that has
 //! no cluster code.
 
 use std::collections::BTreeSet;
 use std::path::Path;
 
 use crate::common::error::{Error, Result};
-use crate::common::types::{PartitionId, TopicId};
+use crate::common::shard_layout::Layout;
 
 const FIRST_LINE: &str = "headwater cluster "; // F-27: followed by the version
-const VERSION: u32 = 3; // F-18
+const VERSION: u32 = 4; // F-18
 
 /// The persistent identity of a node, as stored in `cluster/identity`.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(crate) struct Identity {
     pub(crate) cluster: u128,
     pub(crate) node: u64,
-    /// The number of shards in the cluster, fixed at bootstrap.
-    pub(crate) shards: u32,
+    /// The shards that the node knows.
+    pub(crate) layout: Layout,
     /// A counter that increases at each start of the node.
     pub(crate) incarnation: u64,
     /// True while an unsafe recovery (`force_new_cluster`), which makes this node the only member of a new cluster, is
@@ -53,24 +53,19 @@ impl Identity {
     }
 }
 
-/// Returns the shard that replicates a partition, in a cluster with `shards` shards.
-pub(crate) fn shard_of(topic: &str, (id, partition): (TopicId, PartitionId), shards: usize) -> u32 {
-    // This covers the internal topics. The first release places every such name here, so the rule cannot be narrower.
-    if topic.starts_with("__") || id.is_in_first_shard() {
-        return 0;
-    }
-    // Topic IDs are random, so the low bits serve as a hash. A topic's partitions go to the shards round-robin.
-    ((id.0 as u64).wrapping_add(u64::from(partition)) % shards.max(1) as u64) as u32
-}
-
 /// Encodes the contents of the identity file.
 #[cfg(any(test, feature = "network"))]
 pub(crate) fn print(identity: &Identity) -> String {
-    let Identity { cluster, node, shards, incarnation, is_recovering, is_retired, remote, initial_members } = identity;
-    // F-58: earlier releases read the versions up to 2, and must not start a retired node.
-    let version = if *is_retired { VERSION } else { 2 };
+    let Identity { cluster, node, layout, incarnation, is_recovering, is_retired, remote, initial_members } = identity;
+    let Layout { buckets, initial, shards } = layout;
+    // Earlier releases read the versions up to 2. They must not start a retired node (F-58), and would look for
+    // partitions in the wrong shards (F-72).
+    let version = if layout.is_plain() { 2 + u32::from(*is_retired) } else { VERSION };
     let mut text =
         format!("{FIRST_LINE}{version}\ncluster {cluster:032x}\nnode {node}\nshards {shards}\nstart {incarnation}\n");
+    if !layout.is_plain() {
+        text += &format!("buckets {buckets}\ninitial {initial}\n");
+    }
     if *is_recovering {
         text += "alone\n";
     }
@@ -97,6 +92,9 @@ fn parse(text: &str) -> Option<Identity> {
     let cluster = u128::from_str_radix(next("cluster")?, 16).ok()?;
     let (node, shards, incarnation) =
         (next("node")?.parse().ok()?, next("shards")?.parse().ok()?, next("start")?.parse().ok()?);
+    let mut number = |name: &str| lines.next_if(|line| line.starts_with(name))?[name.len()..].parse().ok();
+    let (buckets, initial) = (number("buckets ").unwrap_or(shards), number("initial ").unwrap_or(shards));
+    let layout = Some(Layout { buckets, initial, shards }).filter(|layout| layout.is_valid())?;
     let is_recovering = lines.next_if_eq(&"alone").is_some();
     let is_retired = lines.next_if_eq(&"retired").is_some();
     let remote = std::iter::from_fn(|| lines.next_if(|line| line.starts_with("remote ")));
@@ -106,7 +104,7 @@ fn parse(text: &str) -> Option<Identity> {
         Some((name.to_string(), address.to_string()))
     };
     let founders = lines.map(founder).collect::<Option<_>>()?;
-    Some(Identity { cluster, node, shards, incarnation, is_recovering, is_retired, remote, initial_members: founders })
+    Some(Identity { cluster, node, layout, incarnation, is_recovering, is_retired, remote, initial_members: founders })
 }
 
 #[cfg(test)]
@@ -119,7 +117,7 @@ mod tests {
         let identity = Identity {
             cluster: 7 << 90,
             node: 3,
-            shards: 6,
+            layout: Layout::plain(6),
             incarnation: 41,
             is_recovering: true,
             is_retired: false,
@@ -130,6 +128,13 @@ mod tests {
         let expected = "headwater cluster 2\ncluster 000000001c0000000000000000000000\nnode 3\nshards 6\nstart 41\nalone\n\
                         remote 4\nfounder a 10.0.0.1:7400\nfounder b b.example:1\ncrc32 ";
         assert_eq!(text.rsplit_once(' ').map(|(text, _)| text), expected.strip_suffix(' ')); // F-27
+        assert_eq!(parse(&text), Some(identity.clone()));
+        let identity = Identity { layout: Layout::new(4).with_slots(6), ..identity };
+        let text = print(&identity);
+        assert!(
+            text.starts_with("headwater cluster 4\n")
+                && text.contains("shards 7\nstart 41\nbuckets 3\ninitial 4\nalone")
+        );
         assert_eq!(parse(&text), Some(identity));
         for at in 0..text.len() {
             let mut bytes = text.clone().into_bytes();

@@ -9,7 +9,7 @@ use std::sync::Arc;
 use crate::broker::extensions::BrokerService;
 use crate::broker::partition::replication::PartitionKey;
 use crate::common::error::Result;
-use crate::common::types::Timestamp;
+use crate::common::types::{Timestamp, TopicId};
 
 /// Node ID of a standalone broker.
 pub(crate) const NODE_ID: i32 = 0;
@@ -58,8 +58,16 @@ pub(crate) trait ClusterView: Send + Sync + fmt::Debug {
     /// remaining one.
     ///
     /// # Errors
-    /// [`Error::Timeout`](crate::common::error::Error::Timeout) if there is no quorum.
+    /// [`Error::Timeout`](crate::common::error::Error::Timeout) if there is no quorum, or
+    /// [`Error::InvalidConfig`](crate::common::error::Error::InvalidConfig) if a topic would have too few replicas.
     fn dismiss(&self, node: i32) -> Result<bool>;
+    /// Sets the number of replicas that `topic` requires, or without a topic, the replication factor of the cluster.
+    ///
+    /// # Errors
+    /// As [`dismiss`](Self::dismiss).
+    fn set_replicas(&self, topic: Option<TopicId>, replicas: u32) -> Result<()>;
+    /// Returns whether all members run a release that has [`set_replicas`](Self::set_replicas).
+    fn is_upgraded(&self) -> bool;
 }
 
 /// A node's cluster ID and node ID.

@@ -22,6 +22,7 @@ pub(crate) mod wal;
 pub(crate) mod sync_many;
 pub(crate) mod until_durable;
 mod write_pattern;
+pub(crate) mod staging;
 pub(crate) mod writer;
 pub(crate) mod proxy;
 pub(crate) mod read_ahead;

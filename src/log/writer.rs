@@ -1,5 +1,6 @@
 //! The single writer of a log, which assigns offsets, appends batches and rolls segments.
 
+use std::collections::VecDeque;
 use std::io;
 use std::ops::Range;
 use std::path::Path;
@@ -12,6 +13,7 @@ use crate::common::error::{Error, Result, is_full, is_not_started};
 use crate::common::types::{LeaderEpoch, Offset, Timestamp};
 use crate::log::append_times::needs_append_time;
 use crate::log::disk_budget::{BudgetExceeded, Reservation};
+use crate::log::staging::{Fit, Location, SharedBatch, StagedSync, Staging, StagingOwner};
 use crate::log::write_pattern::Workload;
 use crate::log::{Log, LogSpec};
 use crate::platform::fs::File;
@@ -56,6 +58,7 @@ pub(crate) struct LogWriter {
     bytes_unflushed: u64,
     records_unflushed: u64,
     workload: Workload,
+    staging: Option<Box<Staging>>,
 }
 
 /// An encoded and checksummed batch whose base offset is not assigned yet.
@@ -88,6 +91,7 @@ impl LogWriter {
             bytes_unflushed: 0,
             records_unflushed: 0,
             workload: Workload::new(),
+            staging: None,
         }
     }
 
@@ -112,15 +116,24 @@ impl LogWriter {
         batch::patch(bytes, base_offset, epoch);
         // No producer waits for the fsync of a replica.
         let awaited = if self.log.is_replica() { 0 } else { self.log.flush.syncs_awaited() };
-        let pace = self.workload.record(bytes.len() as u64, awaited, now);
+        let mut pace = self.workload.record(bytes.len() as u64, awaited, now);
+        let mut is_staged = false;
+        if self.staging.is_some() {
+            // Zeros must not be written ahead.
+            (pace, is_staged) = (WritePattern::Stream, self.is_staged(bytes)?);
+        }
         self.make_room_or_free_space(bytes.len())?;
-        let Self { log, current, .. } = self;
+        let Self { log, current, staging, .. } = self;
         let current = current.as_mut().expect("`make_room` provides an active segment");
         self.records_times = self.records_times || needs_append_time(&log.spec, bytes, max_timestamp, now);
         if self.records_times {
             log.segments.append_times().record(current.segment().base_offset()..span.end_offset, now);
         }
-        if let Err(error) = current.append(bytes, span, pace) {
+        if let Some(staging) = staging.as_mut().filter(|_| is_staged) {
+            // The records must stay, so only the head of a failed write is undone.
+            current.append_head(bytes, span).map_err(|error| write_failed(log, current, 0, error))?;
+            staging.waiting.pop_front();
+        } else if let Err(error) = current.append(bytes, span, pace) {
             return Err(write_failed(log, current, bytes.len(), error));
         }
         match pace {
@@ -136,6 +149,77 @@ impl LogWriter {
         self.log.publish(self.end, now);
         self.ask_for_flush(bytes.len() as u64, count);
         Ok(base_offset)
+    }
+
+    /// Writes the records of `batch` where they belong if `ahead` bytes of frames are appended first, and tells `owner` the
+    /// place. Returns the fsync that they need, or `None` if the active segment does not reach that far.
+    ///
+    /// # Errors
+    /// The errors of [`append`](Self::append). The batch is then not staged.
+    #[cfg_attr(not(feature = "network"), allow(dead_code, reason = "only a cluster stages batches"))]
+    pub(crate) fn stage(
+        &mut self,
+        batch: SharedBatch,
+        ahead: u64,
+        owner: &Arc<dyn StagingOwner>,
+    ) -> Result<Option<StagedSync>> {
+        self.check_writable()?;
+        let (bytes, span) = ((*batch).as_ref(), (*batch).as_ref().len() + ahead as usize);
+        if ahead > 0 && self.current.as_ref().is_none_or(|current| !current.has_room(span)) {
+            return Ok(None);
+        }
+        if ahead == 0 && self.is_old(self.log.spec.clock.now()) {
+            self.roll_for_age(span)?;
+        }
+        let position = |this: &Self| this.current.as_ref().map_or(0, SegmentWriter::position) + ahead;
+        if self.staging.as_ref().is_some_and(|staging| position(self) < staging.end) {
+            self.unstage()?;
+        }
+        self.make_room(span)?;
+        let (position, Self { log, current, staging, .. }) = (position(self), self);
+        let current = current.as_mut().expect("`make_room` provides an active segment");
+        let failed = |error, path: &Path| log.space_error("write", path, error, bytes.len() as u64);
+        let file = current.segment().descriptor().map_err(|e| failed(e, current.segment().path()))?.file;
+        // The fsync of the segment's first staged batch may still be running.
+        let needs_dir = log.flush.flushed() <= current.segment().base_offset();
+        let staging = staging
+            .get_or_insert_with(|| Box::new(Staging { owner: Arc::clone(owner), waiting: VecDeque::new(), end: 0 }));
+        staging.end = frame::end_of(position, bytes.len() as u64);
+        let written = current.write_body(position, bytes).map_err(|e| failed(e, current.segment().path()));
+        // An empty batch matches none, so that the part of a failed write is cleared.
+        staging.waiting.push_back((position, if written.is_ok() { batch } else { Box::new([]) }));
+        written?;
+        owner.staged(log.partition_key(), Location { segment: current.segment().base_offset(), position });
+        Ok(Some(StagedSync { log: Arc::clone(log), file, needs_dir }))
+    }
+
+    /// Returns whether the records of `batch` are staged at the end of the log. Clears the staged batches if they are in
+    /// its way.
+    fn is_staged(&mut self, batch: &[u8]) -> Result<bool> {
+        let fit =
+            self.staging.as_ref().zip(self.current.as_ref()).map(|(staging, it)| staging.fit(it.position(), batch));
+        if fit == Some(Fit::Conflict) {
+            self.unstage()?;
+        }
+        Ok(fit == Some(Fit::Staged))
+    }
+
+    /// Has the staged batches saved elsewhere, and clears them (STAGE-2).
+    ///
+    /// # Errors
+    /// The errors of [`StagingOwner::release`].
+    pub(crate) fn unstage(&mut self) -> Result<()> {
+        let Some(staging) = &self.staging else { return Ok(()) };
+        if !seeded_bug!("cluster_staged_not_saved") {
+            staging.owner.release(self.log.partition_key())?;
+        }
+        if let Some(current) = &mut self.current {
+            current.abandon_until(staging.end);
+            // If this fails, the next append retries it.
+            let _ = current.clear_residue();
+        }
+        self.staging = None;
+        Ok(())
     }
 
     /// Allocates the space for a batch of `len` bytes. Another batch may take it first.
@@ -269,6 +353,7 @@ impl LogWriter {
     /// failure leaves all records unchanged.
     #[cold]
     fn roll(&mut self, len: usize) -> Result<()> {
+        self.unstage()?;
         let log = &self.log;
         if let Some(current) = &mut self.current {
             reserve_seal(log, current)?;

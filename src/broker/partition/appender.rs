@@ -61,7 +61,12 @@ pub(crate) struct Appender {
     /// The offset of the next batch while a replica replays Raft entries whose batches are already in its log. Such
     /// batches are not written again. `None` once the replay reaches the log end.
     pub(crate) replay_offset: Option<Offset>,
+    /// Whether the batch being applied has no records. Writing it then fails with [`NO_RECORDS`].
+    pub(crate) lacks_records: bool,
 }
+
+/// The subject of the [`Error::Closed`] for a batch without records that the log does not have.
+pub(crate) const NO_RECORDS: &str = "the copy of the batch";
 
 /// The state that a partition's writer keeps to deduplicate the batches of idempotent producers.
 pub(crate) struct Producers {
@@ -125,6 +130,9 @@ impl Appender {
             assert!(end <= self.log.end(), "replayed batch ends at {end}, past the log end {}", self.log.end());
             self.replay_offset = Some(end).filter(|end| *end < self.log.end());
             return Ok(base);
+        }
+        if self.lacks_records {
+            return Err(Error::Closed { what: NO_RECORDS });
         }
         if self.log.settings().stamps_append_time() {
             self.stamp(&mut appending);

@@ -29,6 +29,7 @@ use crate::broker::partition::replication::{Replica, ReplicaCounts, ReplicaPoint
 use crate::common::config::{Acks, Visibility};
 use crate::common::error::{Corruption, Error, Result};
 use crate::common::metrics::PartitionMetrics;
+use crate::common::shard_layout::ShardKey;
 use crate::common::types::{Offset, Timestamp, TopicPartition};
 use crate::log::failure::LogFailure;
 use crate::log::isolation::index::TransactionIndex;
@@ -102,7 +103,8 @@ impl Partition {
         let place = (owner.topic, owner.partition);
         let replica = replication.as_ref().map(|by| by.replica(&spec.partition, place));
         let replicated = replication.zip(replica.clone());
-        let replicated = replicated.map(|(by, Replica { shard, others, .. })| Replicated { by, shard, place, others });
+        let shard = ShardKey::of(spec.partition.topic.as_str(), place);
+        let replicated = replicated.map(|(by, Replica { others, .. })| Replicated { by, shard, place, others });
         let clock = replica.as_ref().map_or(clock, |replica| replica.clock.clone());
         let is_client = replicated.as_ref().is_some_and(|replicated| replicated.by.is_cluster_client());
         let spec = LogSpec { is_new: spec.is_new || is_client, ..spec };
@@ -126,8 +128,15 @@ impl Partition {
             has_transactions: AtomicBool::new(producers.states.has_transactions()),
         });
         let (log_too, shared_too) = (Arc::clone(&log), Arc::clone(&shared));
-        let appender =
-            Appender { log: log_too, writer, shared: shared_too, producers, is_closed: false, replay_offset: None };
+        let appender = Appender {
+            log: log_too,
+            writer,
+            shared: shared_too,
+            producers,
+            is_closed: false,
+            replay_offset: None,
+            lacks_records: false,
+        };
         let pen = Combiner::new(QUEUE_CAPACITY, appender);
         let log = match replica.as_ref().filter(|replica| replica.is_remote) {
             Some(replica) => {
@@ -573,7 +582,11 @@ impl Partition {
     /// Submits the producers' unsent batches and makes the partition reject any later appends.
     fn stop(&self) {
         self.submit_pending_batches();
-        self.with_appender(|appender| appender.is_closed = true);
+        self.with_appender(|appender| {
+            appender.is_closed = true;
+            // After a failure, the next start saves and clears the staged batches.
+            let _ = appender.writer.unstage();
+        });
     }
 
     pub(crate) fn metrics(&self) -> PartitionMetrics {

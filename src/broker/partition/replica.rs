@@ -7,12 +7,15 @@ use std::sync::Arc;
 use crate::batch::header::{FILLER_OFFSETS_MAX, deletion_fillers};
 use crate::batch::{BatchView, filler};
 use crate::broker::partition::Partition;
+use crate::broker::partition::appender::NO_RECORDS;
 use crate::broker::partition::producer_state::transactions::OpenTransactions;
 use crate::broker::partition::replication::ReplicaPoint;
 use crate::common::error::{Error, Result};
 use crate::common::types::{Offset, Timestamp};
 use crate::log::proxy::ProxyLog;
+use crate::log::staging::{SharedBatch, StagedSync, StagingOwner};
 use crate::log::writer::EncodedBatch;
+use crate::platform::time::Clock;
 
 impl Partition {
     /// Removes this node's replica: makes readers fetch from other nodes through a proxy log, and empties the local
@@ -29,6 +32,7 @@ impl Partition {
                     read.open_proxy(ProxyLog::new(Arc::clone(others) as _, Arc::clone(&self.shared.appended)))?,
                 );
             }
+            appender.writer.unstage()?;
             let was_read = appender.log.is_superseded();
             if !appender.is_closed && (was_read || appender.log.end() > 0) {
                 (appender.log, appender.writer) = appender.log.discard()?;
@@ -46,6 +50,11 @@ impl Partition {
         }
     }
 
+    /// Sets the logical clock of the shard that applies entries to this partition. It changes when the shard splits.
+    pub(crate) fn set_clock(&self, clock: &Clock) {
+        self.with_appender(|appender| appender.producers.clock = clock.clone());
+    }
+
     /// Appends a batch that the cluster has committed to the local log.
     ///
     /// # Errors
@@ -59,6 +68,39 @@ impl Partition {
             return Err(invalid(format!("expected exactly one batch of {} offsets", appending.count)));
         }
         self.with_appender(|appender| appender.append_at(expected, appending))
+    }
+
+    /// Applies a committed batch of which only the header is known, padded to its length. That is enough to reject it, or to
+    /// replay it. If it has to be written, the inner error is the offset up to which the log must be [copied](Self::copy)
+    /// first.
+    ///
+    /// # Errors
+    /// The errors of [`apply`](Self::apply).
+    pub(crate) fn apply_header(
+        &self,
+        expected: Option<Offset>,
+        padded: EncodedBatch<'_>,
+    ) -> Result<Result<Offset, Offset>> {
+        self.with_appender(|appender| {
+            let end = appender.end() + u64::from(padded.count);
+            appender.lacks_records = true;
+            let applied = appender.append_at(expected, padded);
+            appender.lacks_records = false;
+            match applied {
+                Err(Error::Closed { what: NO_RECORDS }) => Ok(Err(end)),
+                applied => applied.map(Ok),
+            }
+        })
+    }
+
+    /// Stages a batch that is not committed yet; see [`LogWriter::stage`](crate::log::writer::LogWriter::stage). Returns `None`
+    /// if it is not staged, for whatever reason.
+    pub(crate) fn stage(&self, batch: SharedBatch, ahead: u64, owner: &Arc<dyn StagingOwner>) -> Option<StagedSync> {
+        self.with_appender(|appender| {
+            let is_at_end =
+                !appender.is_closed && appender.end() == appender.log.end() && !appender.log.is_superseded();
+            is_at_end.then(|| appender.writer.stage(batch, ahead, owner).ok())??
+        })
     }
 
     /// Appends a batch copied from another replica at `offsets`, unless the local log already has it.

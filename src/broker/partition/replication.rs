@@ -15,6 +15,7 @@ use crate::broker::partition::atomic_batch::PartitionBatch;
 use crate::broker::partition::producer_state::state::ProducerEntry;
 use crate::common::config::{Acks, TopicConfig};
 use crate::common::error::Result;
+use crate::common::shard_layout::ShardKey;
 use crate::common::types::{Offset, PartitionId, TopicId, TopicName, TopicPartition};
 use crate::log::proxy::RemoteFetcher;
 use crate::platform::time::Clock;
@@ -31,9 +32,9 @@ pub(crate) const GROUP_LEADER_LEVEL: u32 = 2;
 
 /// The cluster as the broker sees it: replicates writes to partitions and changes to the topic list.
 pub(crate) trait Replication: Send + Sync + fmt::Debug {
-    /// Proposes a batch for the partition `place` to the Raft group `shard`. If `expected` is given, the batch is
+    /// Proposes a batch for the partition `place` to the Raft group of `shard`. If `expected` is given, the batch is
     /// appended only at that offset. Does not block: the result is delivered through `submission.completion`.
-    fn submit(&self, shard: u32, place: PartitionKey, expected: Option<Offset>, submission: AppendRequest);
+    fn submit(&self, shard: ShardKey, place: PartitionKey, expected: Option<Offset>, submission: AppendRequest);
 
     /// Proposes `parcels`, record batches for several partitions, as one entry to the metadata shard (Raft group 0).
     /// Does not block.
@@ -42,38 +43,38 @@ pub(crate) trait Replication: Send + Sync + fmt::Debug {
     /// offset. `completion` receives the result of the first batch.
     fn submit_atomic(&self, expected: Option<Offset>, parcels: Vec<PartitionBatch>, completion: Arc<Completion>);
 
-    /// Proposes a command other than an append, such as a topic creation, to the Raft group `shard`, and blocks until
+    /// Proposes a command other than an append, such as a topic creation, to the Raft group of `shard`, and blocks until
     /// this node has applied it. Returns `false` if the command had no effect because a conflicting one was committed
     /// first.
     ///
     /// # Errors
     /// The errors of [`Registry::apply`](crate::broker::topic::registry::Registry::apply), or a timeout if a quorum
     /// does not commit the command.
-    fn change(&self, shard: u32, change: ControlCommand) -> Result<bool>;
+    fn change(&self, shard: ShardKey, change: ControlCommand) -> Result<bool>;
 
-    /// Proposes several commands, each to the Raft group whose number it is paired with, and blocks until all are done.
+    /// Proposes several commands, each to the Raft group whose key it is paired with, and blocks until all are done.
     /// This is not atomic: after an error, some of them may have been applied.
     ///
     /// # Errors
     /// The errors of [`change`](Self::change).
-    fn change_all(&self, changes: Vec<(u32, ControlCommand)>) -> Result<()>;
+    fn change_all(&self, changes: Vec<(ShardKey, ControlCommand)>) -> Result<()>;
 
     /// Returns the Raft term in which this node became the coordinator of groups, committed offsets and producer names.
     /// Returns `None` if this node is not the coordinator.
     fn term(&self) -> Option<u64>;
 
-    /// Returns whether this node believes that it leads the Raft group `shard`.
-    fn leads(&self, _shard: u32) -> bool {
+    /// Returns whether this node believes that it leads the Raft group of `shard`.
+    fn leads(&self, _shard: ShardKey) -> bool {
         false
     }
 
-    /// Returns whether every replica in the Raft group `shard` was in sync with the leader when the node last checked.
-    fn are_all_in_sync(&self, _shard: u32) -> bool {
+    /// Returns whether every replica in the Raft group of `shard` was in sync with the leader when the node last checked.
+    fn are_all_in_sync(&self, _shard: ShardKey) -> bool {
         false
     }
 
-    /// Returns the replica counts of the Raft group `shard` as of the node's last check, or zeros if they are unknown.
-    fn replica_counts(&self, _shard: u32) -> ReplicaCounts {
+    /// Returns the replica counts of the Raft group of `shard` as of the node's last check, or zeros if they are unknown.
+    fn replica_counts(&self, _shard: ShardKey) -> ReplicaCounts {
         ReplicaCounts::default()
     }
 
@@ -149,8 +150,8 @@ pub(crate) struct ReplicaCounts {
 #[derive(Clone, Debug)]
 pub(crate) struct Replicated {
     pub(crate) by: Arc<dyn Replication>,
-    /// The shard (Raft group) that replicates the partition. Shard 0 also holds the topic metadata.
-    pub(crate) shard: u32,
+    /// The key of the shard (Raft group) that replicates the partition.
+    pub(crate) shard: ShardKey,
     pub(crate) place: PartitionKey,
     pub(crate) others: Arc<dyn ReplicaFetcher>,
 }
@@ -233,7 +234,6 @@ pub(crate) enum ControlCommand {
 /// The replication state with which a node opens a replicated partition.
 #[derive(Clone, Debug)]
 pub(crate) struct Replica {
-    pub(crate) shard: u32,
     /// A clock that returns the timestamp of the Raft entry being applied, so that all replicas see the same time.
     pub(crate) clock: Clock,
     /// The replica's state in the last Raft snapshot. The entries committed after it are replayed.

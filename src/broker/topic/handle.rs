@@ -17,6 +17,7 @@ use crate::common::config::TopicConfig;
 use crate::common::error::{Error, Result};
 use crate::common::metrics::PartitionMetrics;
 use crate::common::record::Record;
+use crate::common::shard_layout::ShardKey;
 use crate::common::types::{Offset, PartitionId, TopicId, TopicName};
 use crate::log::config::Settings;
 use crate::log::disk_budget::BudgetExceeded;
@@ -221,7 +222,10 @@ impl Topic {
                 None => self.alter_from(&before, after)?,
                 Some(replication) => {
                     after.check_for_cluster()?;
-                    replication.change(0, ControlCommand::Alter { name: name.clone(), id: *id, before, after })?
+                    replication.change(
+                        ShardKey::METADATA,
+                        ControlCommand::Alter { name: name.clone(), id: *id, before, after },
+                    )?
                 }
             };
             if is_altered {

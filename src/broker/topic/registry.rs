@@ -17,6 +17,7 @@ use crate::broker::topic::handle::Topic;
 use crate::broker::topic::metadata::{Deletion, Entry, MetadataWriteError};
 use crate::common::config::{OpenMode, TopicConfig};
 use crate::common::error::{Error, Result};
+use crate::common::shard_layout::ShardKey;
 use crate::common::types::{TopicId, TopicName};
 use crate::platform::sync::plain::{Condvar, Mutex, MutexGuard};
 use crate::platform::timer::Timed;
@@ -231,8 +232,10 @@ impl Registry {
         if let Some(replication) = self.context.replication.get() {
             drop(topics);
             config.check_for_cluster()?;
-            match replication.change(0, ControlCommand::Create { name: name.clone(), id, config: Arc::clone(&config) })
-            {
+            match replication.change(
+                ShardKey::METADATA,
+                ControlCommand::Create { name: name.clone(), id, config: Arc::clone(&config) },
+            ) {
                 // Another caller created the topic first.
                 Err(Error::TopicExists { .. }) if want == OpenMode::OpenOrCreate => {}
                 made => drop(made?),
@@ -464,7 +467,7 @@ impl Registry {
         self.refresh(Some(name))?;
         match (self.context.replication.get(), self.context.meta.find(name)) {
             (Some(replication), Some(Entry { id, .. })) => {
-                replication.change(0, ControlCommand::Delete { name: name.clone(), id }).map(drop)
+                replication.change(ShardKey::METADATA, ControlCommand::Delete { name: name.clone(), id }).map(drop)
             }
             _ => self.delete_local(name),
         }

@@ -18,7 +18,8 @@ use crate::broker::topic::context::{CLUSTER, IDENTITY};
 use crate::broker::topic::data_dir::{self, BACKUP_UNFINISHED};
 use crate::broker::topic::metadata::{Entry, META, MetadataStore};
 use crate::common::error::{Error, Result};
-use crate::common::node_identity::{Identity, shard_of};
+use crate::common::node_identity::Identity;
+use crate::common::shard_layout::ShardKey;
 use crate::common::types::{TopicName, TopicPartition};
 use crate::platform::fs::Fs;
 use crate::platform::sync::plain::Mutex;
@@ -148,7 +149,7 @@ impl Topics {
             return Err(Error::TopicDeleted { topic: name.topic.to_string() });
         }
         let Some(node) = &self.node else { return Ok(()) };
-        let shard = shard_of(name.topic.as_str(), (owner.topic, owner.partition), node.shards as usize);
+        let shard = node.layout.shard_of(ShardKey::of(name.topic.as_str(), (owner.topic, owner.partition)));
         if node.remote.contains(&shard) {
             return Err(Error::NotOnThisNode { partition: name.clone(), shard, node: node.node });
         }

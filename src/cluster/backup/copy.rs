@@ -34,7 +34,7 @@ use crate::cluster::raft::catalog::Catalog;
 use crate::cluster::raft::command::place;
 use crate::cluster::raft::snapshot::{ShardSnapshot, TopicEntry};
 use crate::common::error::{Error, Result};
-use crate::common::node_identity::shard_of;
+use crate::common::shard_layout::{Layout, ShardKey};
 use crate::common::types::{LeaderEpoch, Offset, Timestamp, TopicId, TopicPartition};
 use crate::log::isolation::TRANSACTION_TOPIC;
 use crate::log::writer::EncodedBatch;
@@ -67,20 +67,26 @@ struct Cut {
     after: Points,
     /// The transaction changelog, and its offsets from the moment until after the other shards' later snapshots.
     later_transactions: Option<(PartitionKey, Range<Offset>)>,
-    shards: usize,
+    layout: Layout,
     public_id: u128,
     /// The highest Raft term, which is also the highest leader epoch that a Kafka client has seen.
     term: u64,
 }
 
 impl Cut {
-    fn take(source: &Source) -> Result<Self> {
+    /// Returns `None` if a shard has split meanwhile, so that some partitions are in no snapshot.
+    fn take(source: &Source) -> Result<Option<Self>> {
         let topology = source.refresh()?;
-        let (shards, others) = (topology.leaders.len(), 1..topology.leaders.len() as ShardId);
+        let layout = topology.layout.expect("it comes with the leaders");
+        let others = 1..layout.shards;
         let before = source.snapshots(others.clone())?;
         let mut moment = source.snapshots(0..1)?.remove(0);
         let after = source.snapshots(others)?;
         let last = source.snapshots(0..1)?.remove(0);
+
+        if after.iter().chain([&last]).any(|snapshot| snapshot.shards > layout.shards) {
+            return Ok(None);
+        }
 
         let id_topic = last.topics.iter().find(|topic| topic.id == topology.cluster);
         let public_id = public_cluster_id(topology.cluster, id_topic.map(|topic| topic.name.as_str()));
@@ -100,13 +106,13 @@ impl Cut {
             moment.partitions.extend(last.partitions.iter().filter(|it| it.place.0 == producers.id).cloned());
         }
         let [before, after] = [before, after].map(|others| Points::of(others.iter().chain([&moment])));
-        Ok(Self { moment, before, after, later_transactions, shards, public_id, term })
+        Ok(Some(Self { moment, before, after, later_transactions, layout, public_id, term }))
     }
 
     /// Returns the shard and the key under which the cluster stores a partition of the backup.
     fn locate(&self, partition: &Partition) -> (ShardId, PartitionKey) {
         let key = partition.log().partition_key();
-        (shard_of(partition.name().topic.as_str(), key, self.shards), key)
+        (self.layout.shard_of(ShardKey::of(partition.name().topic.as_str(), key)), key)
     }
 }
 
@@ -153,7 +159,7 @@ impl ClusterCopy<'_> {
         let (clock, since) = (&registry.context().clock, registry.context().clock.uptime());
         let mut passes = 0;
         for _ in 0..ROUNDS_MAX {
-            let cut = Cut::take(self.source)?;
+            let Some(cut) = Cut::take(self.source)? else { continue };
             Catalog::open(registry, &ShardSnapshot::default())?.list_ahead(&cut.moment)?;
             let Some(undecided) = self.copy_state(&cut)? else { continue };
             let (tails, incomplete) = self.copy_records(&cut)?;

@@ -14,9 +14,10 @@ use tokio::time::{Instant, sleep};
 use crate::batch::BatchView;
 use crate::broker::partition::replication::PartitionKey;
 use crate::cluster::protocol::client::{ClientRequest, ClusterMetadata, SnapshotPage};
-use crate::cluster::protocol::node::{ATTEMPT_TIMEOUT, BULK_TIMEOUT, Batch, Fault, Request, decode};
+use crate::cluster::protocol::node::{ATTEMPT_TIMEOUT, BULK_TIMEOUT, Batch, Fault, Request};
 use crate::cluster::raft::ShardId;
 use crate::cluster::raft::command::raw;
+use crate::cluster::raft::shared_bytes::decode_extended;
 use crate::cluster::raft::snapshot::ShardSnapshot;
 use crate::cluster::router::{READ_AHEAD_DEFAULT, Router, Topology};
 use crate::cluster::rpc::transport::Sockets;
@@ -62,7 +63,7 @@ impl Nodes {
                 match self.router.call(&address, Lane::Bulk, request, timeout.min(left)).await {
                     Ok(response) => {
                         self.failures.lock().remove(&address);
-                        if let Some(accepted) = decode(&response).and_then(&accept) {
+                        if let Some(accepted) = decode_extended(&response).and_then(&accept) {
                             return Ok(accepted);
                         }
                     }
@@ -135,8 +136,7 @@ impl Source {
             let accept = |found: Option<ClusterMetadata>| found.filter(|found| !found.leaders.is_empty());
             nodes.call_any(0, &request, 2 * ATTEMPT_TIMEOUT, nodes.deadline(), accept).await
         })?;
-        let members = found.members.into_iter().collect();
-        router.set_topology(Topology { cluster: found.cluster, members, leaders: found.leaders });
+        router.set_topology(Topology::from(&found));
         Ok(router.known())
     }
 
@@ -215,7 +215,7 @@ async fn fetch_snapshot(nodes: &Nodes, shard: ShardId) -> Result<ShardSnapshot> 
         checksum = page.checksum;
         bytes.extend_from_slice(&page.bytes);
         if page.is_last {
-            return decode(&bytes).ok_or_else(|| unsupported("its snapshot cannot be decoded"));
+            return decode_extended(&bytes).ok_or_else(|| unsupported("its snapshot cannot be decoded"));
         }
     }
 }

@@ -18,6 +18,7 @@ use crate::cluster::router::Router;
 use crate::cluster::rpc::Lane;
 use crate::cluster::status::ClusterStatus;
 use crate::common::error::Result;
+use crate::common::shard_layout::ShardKey;
 use crate::common::types::{Offset, TopicPartition};
 use crate::platform::fs::Fs;
 
@@ -63,7 +64,7 @@ impl ClusterConnection {
 }
 
 impl Replication for ClusterConnection {
-    fn submit(&self, shard: u32, place: PartitionKey, expected: Option<Offset>, submission: AppendRequest) {
+    fn submit(&self, shard: ShardKey, place: PartitionKey, expected: Option<Offset>, submission: AppendRequest) {
         self.proposals.submit(shard, place, expected, submission);
     }
 
@@ -71,11 +72,11 @@ impl Replication for ClusterConnection {
         self.proposals.submit_atomic(expected, batches, completion);
     }
 
-    fn change(&self, shard: u32, change: ControlCommand) -> Result<bool> {
+    fn change(&self, shard: ShardKey, change: ControlCommand) -> Result<bool> {
         self.proposals.change(shard, change)
     }
 
-    fn change_all(&self, changes: Vec<(u32, ControlCommand)>) -> Result<()> {
+    fn change_all(&self, changes: Vec<(ShardKey, ControlCommand)>) -> Result<()> {
         self.proposals.change_all(changes)
     }
 

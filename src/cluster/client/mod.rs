@@ -9,6 +9,7 @@ use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use tokio::sync::watch;
+use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, timeout_at};
 
 pub use builder::ClusterClientBuilder;
@@ -23,11 +24,12 @@ use crate::broker::topic::registry::Registry;
 use crate::cluster::client::connection::ClusterConnection;
 use crate::cluster::proposals::{Locality, Proposal, complete_all};
 use crate::cluster::protocol::client::{ClientRequest, ClusterMetadata, ITEMS_MAX, TopicListVersion};
-use crate::cluster::protocol::node::{ATTEMPT_TIMEOUT, Fault, Proposed, Request, attempt_timeout, decode};
+use crate::cluster::protocol::node::{ATTEMPT_TIMEOUT, Fault, Proposed, Request, attempt_timeout};
 use crate::cluster::raft::ShardId;
 use crate::cluster::raft::applied_index::AppliedIndex;
-use crate::cluster::raft::command::{ApplyResult, Item, config};
+use crate::cluster::raft::command::{ApplyResult, Item, RequestId, config};
 use crate::cluster::raft::runtime::blocking;
+use crate::cluster::raft::shared_bytes::decode_extended;
 use crate::cluster::raft::snapshot::{ShardSnapshot, TopicEntry};
 use crate::cluster::raft::state_machine::ResumePoints;
 use crate::cluster::router::{HOLD, Topology};
@@ -60,12 +62,11 @@ impl ClusterClient {
         let store: Weak<NoProducerIds> = Arc::downgrade(&nobody);
         broker.cluster_hooks().set_producer_ids(store);
         let (mirror, mut seen) = (MetadataCache::new(&guide, broker.registry()), None);
-        let shards = mirror.begin(&mut seen).await?;
-        let places = || Arc::new(ResumePoints::new(&ShardSnapshot::default()));
-        guide.proposals().open((0..shards).map(|_| (places(), Locality::Remote)));
+        mirror.begin(&mut seen).await?;
+        mirror.add_queues();
         let crew = TaskSet::new();
         crew.spawn(Arc::clone(&mirror).follow(seen));
-        (0..shards).for_each(|shard| crew.spawn(Arc::clone(&mirror).propose(shard)));
+        crew.spawn(mirror.propose_all());
         Ok(Self { connection: guide, tasks: crew, _producer_ids: nobody })
     }
 
@@ -169,15 +170,15 @@ impl MetadataCache {
         })
     }
 
-    /// Loads the initial cluster metadata from any seed node and returns the number of shards (Raft groups). Stores the
+    /// Loads the initial cluster metadata from any seed node. Stores the
     /// version of the loaded topic list in `seen`.
-    async fn begin(&self, seen: &mut Option<TopicListVersion>) -> Result<u32> {
+    async fn begin(&self, seen: &mut Option<TopicListVersion>) -> Result<()> {
         let late = Instant::now() + self.connection.proposals().request_timeout();
         loop {
             for address in self.connection.routes.nodes(0) {
                 let left = late.saturating_duration_since(Instant::now());
                 match self.fetch_metadata(&address, seen, 0, Duration::ZERO, left.min(ATTEMPT_TIMEOUT)).await? {
-                    Some(shards) if shards > 0 => return Ok(shards),
+                    Some(shards) if shards > 0 => return Ok(()),
                     _ => {}
                 }
             }
@@ -210,7 +211,7 @@ impl MetadataCache {
             }
             answer => answer.ok(),
         };
-        let Some(view) = answer.and_then(|answer| decode::<Option<ClusterMetadata>>(&answer)).flatten() else {
+        let Some(view) = answer.and_then(|answer| decode_extended::<Option<ClusterMetadata>>(&answer)).flatten() else {
             return Ok(None);
         };
         let (shards, now) = (view.leaders.len() as u32, view.seen);
@@ -227,8 +228,7 @@ impl MetadataCache {
     /// The update notifies other threads, so it must run without a lock held. No lock is needed, because only one task
     /// calls this method.
     fn install(&self, view: ClusterMetadata) -> bool {
-        let members = view.members.into_iter().collect();
-        self.connection.routes.set_topology(Topology { cluster: view.cluster, members, leaders: view.leaders });
+        self.connection.routes.set_topology(Topology::from(&view));
         self.horizon.advance(view.applied);
         if let Some(topics) = view.topics {
             let entry = |TopicEntry { name, id, config: settings }: TopicEntry| -> Result<_> {
@@ -276,13 +276,33 @@ impl MetadataCache {
         }
     }
 
+    /// Creates the proposal queues of the shards that have none yet.
+    fn add_queues(&self) {
+        let (proposals, layout) = (self.connection.proposals(), self.connection.routes.known().layout);
+        if let Some(layout) = layout.filter(|layout| layout.shards > proposals.layout().shards) {
+            let queue = |_| (Arc::new(ResumePoints::new(&ShardSnapshot::default())), Locality::Remote);
+            proposals.open(layout, (proposals.layout().shards..layout.shards).map(queue));
+        }
+    }
+
+    /// Sends the proposals of each shard, including those that appear later.
+    async fn propose_all(self: Arc<Self>) {
+        let mut tasks = JoinSet::new();
+        loop {
+            for shard in tasks.len() as ShardId..self.connection.proposals().layout().shards {
+                tasks.spawn(Arc::clone(&self).propose(shard));
+            }
+            sleep(HOLD).await;
+            self.add_queues();
+        }
+    }
+
     /// Sends the proposals queued for `shard` to the cluster, one command at a time.
     async fn propose(self: Arc<Self>, shard: ShardId) {
-        let line = self.connection.proposals().queue(shard);
         let mut asked = Vec::new();
-        for number in 1.. {
+        for number in RequestId::first_number(shard).. {
             if asked.is_empty() {
-                asked = line.take().await;
+                asked = self.connection.proposals().take(shard).await;
             }
             let rest = asked.split_off(command_len(&asked));
             let decided = self.commit(shard, number, &asked).await;
@@ -327,15 +347,15 @@ mod tests {
     use crate::cluster::config::ClusterConfig;
     use crate::cluster::proposals::Proposals;
     use crate::cluster::protocol::client::FetchResponse;
-    use crate::cluster::protocol::node::{Replica, encode};
+    use crate::cluster::protocol::node::{Replica, decode, encode};
     use crate::cluster::raft::Vote;
     use crate::cluster::raft::command::ApplyError;
     use crate::cluster::router::Router;
     use crate::cluster::rpc::transport::Sockets;
     use crate::cluster::rpc::{Hello, PeerSecurity, RpcClient};
     use crate::common::config::Start;
-    use crate::common::node_identity::shard_of;
     use crate::common::record::Record;
+    use crate::common::shard_layout::{Layout, ShardKey};
     use crate::common::types::Timestamp;
     use crate::log::proxy::FetchResult;
     use crate::log::writer::EncodedBatch;
@@ -389,7 +409,7 @@ mod tests {
             let (place, batch) = ((orders.id(), 0), batch().into());
             let append =
                 Item::Append { place: (place.0.0, place.1), expected: None, count: 1, max_timestamp: 0, batch };
-            let shard = shard_of("", place, status.shards.len());
+            let shard = Layout::new(status.shards.len() as u32).shard_of(ShardKey::of("", place));
             let propose = ClientRequest::Propose { shard, client_id: 7, number: 1, after: 0, items: vec![append] };
             let propose = Request::Client(propose);
             for _ in 0..3 {
@@ -419,7 +439,7 @@ mod tests {
             };
             let append = async |batch: Vec<u8>, count| {
                 let (place, batch) = ((id, 0), batch.into());
-                let shard = shard_of("", (orders.id(), 0), status.shards.len());
+                let shard = Layout::new(status.shards.len() as u32).shard_of(ShardKey::of("", (orders.id(), 0)));
                 propose(shard, Item::Append { place, expected: None, count, max_timestamp: 0, batch }).await
             };
             let mut torn = batch();
@@ -473,13 +493,13 @@ mod tests {
     #[test]
     fn topic_creation_is_proposed_in_its_own_command() {
         let proposals = Proposals::new(Router::nowhere());
-        proposals.open([(Arc::new(ResumePoints::new(&ShardSnapshot::default())), Locality::Remote)]);
+        proposals.open(Layout::plain(1), [(Arc::new(ResumePoints::new(&ShardSnapshot::default())), Locality::Remote)]);
         let others = || Item::Delete { name: "old".into(), id: 5 };
         for item in [others(), others(), Item::Create { name: "new".into(), id: 6, config: Vec::new() }, others()] {
-            drop(proposals.propose(0, item));
+            drop(proposals.propose(ShardKey::METADATA, item));
         }
         run(async {
-            let asked = proposals.queue(0).take().await;
+            let asked = proposals.take(0).await;
             assert_eq!((command_len(&asked), command_len(&asked[2..]), command_len(&asked[3..])), (2, 1, 1));
         });
     }

@@ -15,7 +15,7 @@ use crate::broker::partition::atomic_batch::check_partition_batches;
 use crate::broker::partition::producer_state::state::ProducerEntry;
 use crate::broker::topic::metadata::Entry;
 use crate::cluster::handlers::backup::current_snapshot;
-use crate::cluster::node::Node;
+use crate::cluster::node::{Node, redirect};
 use crate::cluster::protocol::client::{ClientRequest, ClusterMetadata, FetchResponse, ITEMS_MAX, TopicListVersion};
 use crate::cluster::protocol::node::{ATTEMPT_TIMEOUT, Fault, Proposed, attempt_timeout, encode};
 use crate::cluster::raft::catalog::listed;
@@ -38,6 +38,10 @@ const UNPACKED_BYTES: usize = 64 << 20;
 
 fn hold(ms: u32) -> Duration {
     Duration::from_millis(ms.into()).min(HOLD_MAX)
+}
+
+fn shard_of(node: &Node, partition: &Partition) -> Option<ShardId> {
+    Some(node.proposals().layout().shard_of(partition.replicated()?.shard))
 }
 
 fn refused(error: Error) -> Fault {
@@ -116,13 +120,17 @@ impl Node {
         let topics = (seen != Some(seen_now)).then(|| blocking(topics));
         // PLACE-2: the list must not be ahead of `applied` either.
         ledger.catalog().horizon().filter(|horizon| *horizon <= applied)?;
+        let mut leaders: Vec<_> = self.shard_infos().map(|shard_info| shard_info.leader).collect();
+        let layout = identity.layout.with_shards(leaders.len() as u32);
+        let more = Some((layout, leaders.split_off(layout.buckets as usize)));
         Some(ClusterMetadata {
             cluster: identity.cluster,
             seen: seen_now,
             applied,
             members: self.members().into_iter().map(|(id, member)| (id, member.address)).collect(),
-            leaders: self.shard_infos().map(|shard_info| shard_info.leader).collect(),
+            leaders,
             topics,
+            more,
         })
     }
 
@@ -132,7 +140,8 @@ impl Node {
         timeout(ATTEMPT_TIMEOUT, listed.applied().until(after)).await.map_err(|_| Fault::NotReady)?;
         let meta = &self.registry().context().meta;
         let is_allowed = |item: &Item| {
-            item.shard_for_client(self.rafts().len(), |topic| meta.is_internal(topic)).is_some_and(|its| its == shard)
+            let key = item.shard_for_client(|topic| meta.is_internal(topic));
+            key.is_some_and(|key| self.proposals().layout().lineage(key).any(|its| its == shard))
         };
         if items.len() > ITEMS_MAX || !items.iter().all(is_allowed) {
             return Err(Fault::Refused("only a member of the cluster may make this request".into()));
@@ -149,7 +158,9 @@ impl Node {
             after: listed.applied().index(),
             items,
         };
-        self.commit_command(shard, command, late).await.map_err(|_| Fault::NotReady)
+        let committed = redirect::commit(self, shard, command, late).await.map_err(|_| Fault::NotReady)?;
+        let entry = committed.entries.iter().find(|(its, _)| *its == shard).map(|(_, entry)| *entry);
+        Ok((entry.unwrap_or_default(), committed.result))
     }
 
     /// Returns the partition `at` and its log if this node stores a complete replica of it. Internal topics are
@@ -160,7 +171,7 @@ impl Node {
             return Err(refused(Error::UnknownTopic { topic: place(at).0.to_string() }));
         }
         let log = Arc::clone(partition.log());
-        let is_complete = partition.replicated().is_some_and(|replicated| self.is_complete(replicated.shard));
+        let is_complete = shard_of(self, &partition).is_some_and(|shard| self.is_complete(shard));
         if is_complete && log.remote().is_none() { Ok((partition, log)) } else { Err(Fault::NotReady) }
     }
 
@@ -190,7 +201,7 @@ impl Node {
         let may_say_so = match from.cmp(&log.end()) {
             Ordering::Less => true,
             // A node without a quorum receives no new records, so send the reader elsewhere.
-            Ordering::Equal => partition.replicated().is_some_and(|replicated| self.has_quorum(replicated.shard)),
+            Ordering::Equal => shard_of(self, &partition).is_some_and(|shard| self.has_quorum(shard)),
             Ordering::Greater => self.is_current(&partition).await,
         };
         if !may_say_so {
@@ -219,7 +230,7 @@ impl Node {
 
     /// Returns the local Raft replica of the partition's shard.
     fn raft_of(&self, partition: &Partition) -> Option<&Raft> {
-        self.rafts().get(partition.replicated()?.shard as usize)
+        self.rafts().get(shard_of(self, partition)? as usize)
     }
 
     /// Returns whether a quorum confirms that this node leads the partition, which means that the node has every

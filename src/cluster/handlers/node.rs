@@ -12,17 +12,18 @@ use crate::broker::group::remote::member_messages::CoordinatorError;
 use crate::broker::partition::Partition;
 use crate::broker::partition::replication::{ControlCommand, PartitionKey};
 use crate::broker::topic::metadata::Entry;
-use crate::cluster::node::Node;
+use crate::cluster::compat;
 use crate::cluster::node::disk_space::DiskSpace;
+use crate::cluster::node::{Node, is_upgraded};
 use crate::cluster::protocol::node::{
     ATTEMPT_TIMEOUT, BULK_TIMEOUT, Batch, BootstrapConfig, Deletions, FEATURE_LEVEL, Fault, Installed, NodeInfo,
-    PeerReport, Replica, Request, ShardInfo, decode, encode,
+    PeerReport, PlainBootstrapConfig, Replica, Request, ShardInfo, encode,
 };
 use crate::cluster::protocol::snapshot_chunk::SnapshotChunk;
 use crate::cluster::raft::command::{Item, RawPartitionKey, place, raw};
 use crate::cluster::raft::log_store::REQUEST_BYTES;
 use crate::cluster::raft::runtime::blocking;
-use crate::cluster::raft::shared_bytes::decode_shared;
+use crate::cluster::raft::shared_bytes::{decode_extended, decode_shared};
 use crate::cluster::raft::snapshot::ShardSnapshot;
 use crate::cluster::raft::state_machine::{RecordFetcher, snapshot};
 use crate::cluster::raft::{Raft, ShardId, Types, Vote};
@@ -44,12 +45,14 @@ impl Node {
     pub(crate) async fn handle_request(self: Arc<Self>, is_visitor: bool, request: Vec<u8>) -> Vec<u8> {
         let refuse = |reason: &str| encode(&Err::<(), Fault>(Fault::Refused(reason.into())));
         let Some(request) = decode_shared::<Request>(request) else {
-            return refuse("cannot decode the request; the sender may run an incompatible release");
+            return refuse(compat::UNKNOWN_REQUEST);
         };
         if is_visitor && !request.is_allowed_for_clients() {
             return refuse("only a node may make this request"); // CLIENT-1
         }
-        if (is_visitor || matches!(request, Request::Join { .. })) && self.is_recovering() {
+        if (is_visitor || matches!(request, Request::Join { .. } | Request::JoinWithLayout { .. }))
+            && self.is_recovering()
+        {
             return Vec::new(); // RECOVERY-1
         }
         match request {
@@ -79,7 +82,11 @@ impl Node {
             Request::Probe(_) if self.peer_table.is_duplicate() => Vec::new(), // ADDRESS-2
             Request::Probe(caller) => {
                 self.peer_table.record_caller(caller);
-                let (condition, addresses) = (DiskSpace(&self).condition(), self.peer_table.reachable());
+                let (condition, mut addresses) = (DiskSpace(&self).condition(), self.peer_table.reachable());
+                // A member that hears from a quorum has the committed addresses. The response must not grow with the cluster.
+                if let Some(state) = self.metadata_state().filter(|_| self.has_quorum(0)) {
+                    addresses.retain(|(id, address)| state.address_of(*id).as_ref() != Some(address));
+                }
                 encode(&(self.greeting(), PeerReport { condition, addresses }))
             }
             Request::Deletions { after } => {
@@ -87,10 +94,22 @@ impl Node {
                 let topics = metadata.map(|state| state.catalog().ids().iter().map(|id| id.0).collect());
                 encode(&Ok::<_, Fault>(Deletions { pending: self.deletions.list(), topics }))
             }
-            Request::Bootstrap { charter, initial_members } => encode(&self.accept_bootstrap(charter, initial_members)),
-            Request::Join { name, address, attempt } => encode(&self.admit_node(name, address, attempt).await),
+            Request::Bootstrap { charter, initial_members } => {
+                encode(&self.accept_bootstrap(charter.into(), initial_members))
+            }
+            Request::BootstrapWithLayout { config, initial_members } => {
+                encode(&self.accept_bootstrap(config, initial_members))
+            }
+            Request::Join { .. } if is_upgraded(&self) => refuse(compat::JOIN_REFUSAL),
+            Request::Join { name, address, attempt } => {
+                encode(&self.admit_node(name, address, attempt).await.map(PlainBootstrapConfig::from))
+            }
+            Request::JoinWithLayout { name, address, attempt } => {
+                encode(&self.admit_node(name, address, attempt).await)
+            }
+            Request::WatchShards(watch) => encode(&self.led_shards.watch(&self, watch).await),
             Request::CommitMetadata(item) => {
-                let decided = self.commit_item(0, item).await;
+                let decided = self.commit_item(item).await;
                 encode(&decided.map_err(|error| Fault::Refused(error.to_string())))
             }
             Request::OpenSession { session_id: session, group, spec, arrival } => {
@@ -133,7 +152,7 @@ impl Node {
                 } else if name == self.config().name {
                     self.set_rejoin_address(from);
                 }
-                encode(&(self.applied(node), FEATURE_LEVEL))
+                encode(&(self.applied(node), FEATURE_LEVEL, DiskSpace(&self).report()))
             }
             Request::ProducerState { place, ids, epoch } => encode(&self.producer_state(place, &ids, epoch).await),
             Request::HasLeft(node) => {
@@ -226,9 +245,9 @@ impl Node {
                 member.address
             )));
         }
-        let node = self.commit_item(0, Item::RegisterNode { name, address, attempt }).await;
+        let node = self.commit_item(Item::RegisterNode { name, address, attempt }).await;
         let node = node.map_err(|error| Fault::Refused(error.to_string()))?;
-        Ok(BootstrapConfig { cluster: identity.cluster, shards: identity.shards, node })
+        Ok(BootstrapConfig { cluster: identity.cluster, layout: identity.layout, node })
     }
 
     /// Returns whether the partition's topic, which existed at metadata log index `made_by`, has since been deleted. A
@@ -299,8 +318,12 @@ impl Node {
         from: &str,
     ) -> Installed {
         let raft = self.replica(replica).ok_or("this node does not run the addressed replica")?;
+        let parent = self.proposals().layout().parent_of(replica.shard);
+        if parent.is_some_and(|parent| !self.shard(parent).state.has_released(replica.shard)) {
+            return Err("this node has not applied the split yet".into()); // SPLIT-2
+        }
         let Some(whole) = self.shard(replica.shard).snapshot_chunks.lock().take(piece)? else { return Ok(None) };
-        let checkpoint = decode(&whole)
+        let checkpoint = decode_extended(&whole)
             .ok_or("cannot decode the leader's Raft snapshot; run the same Headwater version on all nodes")?;
         let _writing = self.catch_up_to(replica.shard, &checkpoint, from).await.map_err(|error| error.to_string())?;
         raft.install_full_snapshot(vote, snapshot(checkpoint)).await.map(Some).map_err(|error| error.to_string())
@@ -321,7 +344,7 @@ impl Node {
             self.shard(0).state.applied().until(checkpoint.after).await;
         }
         let writing = ledger.writing().await;
-        for point in &checkpoint.partitions {
+        for point in checkpoint.all_partitions().collect::<Vec<_>>() {
             let at = place(point.place);
             match blocking(|| self.registry().partition(at)) {
                 // The local metadata shard is further ahead and has deleted the topic.
@@ -369,7 +392,12 @@ impl RecordFetcher for Node {
             if self.is_recovering() {
                 return blocking(|| partition.skip_to(end)).is_ok(); // RECOVERY-4
             }
-            for (_, member) in self.members().into_iter().filter(|(id, _)| !self.is(*id)) {
+            // The leader has every committed record, and most members of a large cluster have none.
+            let info = partition.replicated().map(|it| self.proposals().layout().shard_of(it.shard));
+            let info = info.filter(|shard| self.shard_ids().contains(shard)).map(|shard| self.shard_info(shard));
+            let mut others = Vec::from_iter(self.members().into_iter().filter(|(id, _)| !self.is(*id)));
+            others.sort_by_key(|(id, _)| info.as_ref().map(|info| (info.leader != Some(*id), !info.has(*id))));
+            for (_, member) in others {
                 if self.catch_up(&partition, place, end, &member.address).await.is_ok() {
                     return true;
                 }

@@ -3,7 +3,7 @@
 use crate::cluster::node::Node;
 use crate::cluster::protocol::node::{Condition, ShardInfo};
 use crate::cluster::raft::ShardId;
-use crate::common::node_identity::shard_of;
+use crate::common::shard_layout::ShardKey;
 use crate::monitoring::cluster::{ClusterSnapshot, MemberSnapshot, ShardSnapshot};
 
 /// Describes the members and shards. All partition counts and counters are 0.
@@ -56,10 +56,10 @@ fn describe_shard(node: &Node, shard: ShardId, is_running: bool) -> ShardSnapsho
 
 /// Adds the partition counts to each shard of `cluster`.
 pub(crate) fn count_partitions(node: &Node, cluster: &mut ClusterSnapshot) {
-    let shards = cluster.shards.len();
+    let layout = node.proposals().layout().with_shards(cluster.shards.len() as u32);
     for (name, topic) in node.registry().context().meta.topics() {
         for partition in 0..topic.config.partitions {
-            let number = shard_of(name.as_str(), (topic.id, partition), shards);
+            let number = layout.shard_of(ShardKey::of(name.as_str(), (topic.id, partition)));
             let Some(shard) = cluster.shards.get_mut(number as usize) else { return };
             // As in Kafka, the minimum counts at most as the number of replicas, and the leader is in its own ISR.
             let required = (topic.config.min_insync_replicas as usize).min(shard.voters.len());

@@ -10,13 +10,13 @@
 
 use std::time::Duration;
 
-use openraft::EntryPayload;
 use tokio::time::{Instant, sleep};
 
 use crate::cluster::node::Node;
 use crate::cluster::proposals::Proposal;
-use crate::cluster::protocol::node::Condition;
-use crate::cluster::raft::command::Item;
+use crate::cluster::protocol::node::{Condition, StorageReport};
+use crate::cluster::raft::command::{Item, items_of};
+use crate::cluster::raft::placement::Profile;
 use crate::cluster::raft::{Entry, NodeId, ShardId};
 use crate::common::error::Error;
 use crate::common::types::TopicId;
@@ -106,6 +106,16 @@ impl DiskSpace<'_> {
         }
     }
 
+    /// Returns what this node reports for placement.
+    pub(crate) fn report(self) -> StorageReport {
+        let context = self.0.registry().context();
+        let sizes = [context.fs.total_space(&context.dir), context.maintenance.budget().limit()];
+        let profile =
+            Profile { zone: self.0.config().zone.clone(), disk_bytes: sizes.into_iter().flatten().min().unwrap_or(0) };
+        let held = self.0.shard_ids().skip(1).filter(|shard| !*self.0.shard(*shard).is_discarded.lock());
+        StorageReport { profile, held: held.collect() }
+    }
+
     /// Marks the disk as full because `bytes` bytes of records could not be copied from another node.
     pub(crate) fn record_failed_copy(self, bytes: usize) {
         self.0.shortfall.set(self.min_free().saturating_add(bytes as u64 + OVERHEAD_BYTES));
@@ -122,7 +132,7 @@ impl DiskSpace<'_> {
     pub(crate) fn has_user_records(self, item: &Item) -> bool {
         let is_users = |topic| !self.0.registry().context().meta.is_internal(topic);
         match item {
-            Item::Append { place, .. } => is_users(TopicId(place.0)),
+            Item::Append { place, .. } | Item::AppendHeader { place, .. } => is_users(TopicId(place.0)),
             Item::Atomic { batches, .. } => batches.iter().any(|batch| is_users(batch.place.0)),
             _ => false,
         }
@@ -155,9 +165,6 @@ impl DiskSpace<'_> {
     /// Waits until this node, as a follower, has space for the `entries` that it lacks (SPACE-2). A new leader sends many
     /// that it has, to find its position, and commits nothing until a majority has accepted them.
     pub(crate) async fn until_room(self, shard: ShardId, entries: &[Entry]) {
-        fn items_of(entry: &Entry) -> &[Item] {
-            if let EntryPayload::Normal(command) = &entry.payload { &command.items } else { &[] }
-        }
         let entries = &entries[self.0.open_shards().wal.count_known(shard, entries)..];
         while !self.has_room(entries.iter().flat_map(items_of), self.min_free() / 4 * 3) {
             sleep(RETRY_PAUSE).await;

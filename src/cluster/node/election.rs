@@ -121,7 +121,8 @@ impl Node {
     /// Returns whether this node may campaign in `shard`. It must not before the bootstrap allows it (NODE-4). Nor may
     /// it without the shard's records, because it may not have learned that it is no longer a voter.
     fn may_campaign(&self, shard: ShardId) -> bool {
-        *self.shard(shard).has_begun.lock() && !self.proposals().queue(shard).is_remote()
+        let has_records = !self.open_shards().wal.has_lost_records(shard) || self.is_recovering(); // STAGED-4
+        *self.shard(shard).has_begun.lock() && !self.proposals().queue(shard).is_remote() && has_records
     }
 
     /// Asks the other voters whether they would vote for the replica `own`. If a quorum would, returns the highest vote

@@ -5,13 +5,14 @@ use std::ops::ControlFlow;
 use std::path::Path;
 use std::sync::Arc;
 
-use crate::broker::topic::context::CLUSTER;
+use crate::broker::topic::context::{BrokerContext, CLUSTER};
 use crate::clients::inspect::{Directory, Item};
 use crate::cluster::raft::snapshot::ShardSnapshot;
-use crate::cluster::raft::wal::{NAME, WalRecord};
-use crate::cluster::raft::{LogId, ShardId};
+use crate::cluster::raft::wal::{NAME, Wal, WalRecord};
+use crate::cluster::raft::{LogId, ShardId, Vote};
 use crate::common::error::{Error, Result};
 use crate::common::node_identity::Identity;
+use crate::common::shard_layout::Layout;
 use crate::common::types::{TopicId, TopicName, TopicPartition};
 use crate::platform::fs::Fs;
 use crate::storage::control_file::Owner;
@@ -20,7 +21,7 @@ use crate::storage::control_file::Owner;
 /// last entry that was purged from the shard's Raft log (format rule F-28).
 ///
 /// Entries are purged only after a snapshot covers them. Without that snapshot their effects would be lost.
-pub(crate) fn check_snapshot(fs: &dyn Fs, dir: &Path, shard: ShardId, purged: Option<LogId>) -> Result<()> {
+fn check_snapshot(fs: &dyn Fs, dir: &Path, shard: ShardId, purged: Option<LogId>) -> Result<()> {
     let applied = ShardSnapshot::read_in(fs, dir, shard)?.applied;
     if applied.map(|applied| applied.index) >= purged.map(|purged| purged.index) {
         return Ok(());
@@ -30,6 +31,27 @@ pub(crate) fn check_snapshot(fs: &dyn Fs, dir: &Path, shard: ShardId, purged: Op
          from the other nodes"
     );
     Err(Error::NotADataDirectory { path: dir.into(), reason })
+}
+
+/// Checks the snapshots of all shards against the Raft log, saves the staged batches, and completes a split that a
+/// crash has interrupted. Call this before any partition is opened.
+pub(crate) fn prepare_shards(context: &BrokerContext, wal: &Wal, layout: Layout) -> Result<()> {
+    for shard in 0..layout.shards {
+        check_snapshot(&*context.fs, &context.dir, shard, wal.extent(shard).purged)?;
+        let snapshot = ShardSnapshot::read(context, shard)?;
+        wal.recover_staged(shard, snapshot.index())?;
+        for (child, initial) in &snapshot.children {
+            if ShardSnapshot::read(context, *child)?.applied.is_none() {
+                initial.write(context, *child)?;
+            }
+        }
+        // The next election must be for a term above that of the snapshot.
+        let vote = snapshot.applied.map(|last| Vote::new(last.leader_id.term, last.leader_id.node_id));
+        if let Some(vote) = vote.filter(|vote| wal.vote(shard).is_none_or(|own| own.leader_id < vote.leader_id)) {
+            wal.save_vote(shard, vote)?;
+        }
+    }
+    Ok(())
 }
 
 impl Directory {
@@ -63,7 +85,7 @@ impl Directory {
         if let Some(damage) = damaged {
             return Err(Error::Damaged(Arc::new(damage)));
         }
-        (0..identity.shards).try_for_each(|shard| check_snapshot(fs, dir, shard, purged.get(&shard).copied()))
+        (0..identity.layout.shards).try_for_each(|shard| check_snapshot(fs, dir, shard, purged.get(&shard).copied()))
     }
 }
 

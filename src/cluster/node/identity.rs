@@ -10,7 +10,9 @@ use std::path::Path;
 
 use crate::broker::topic::context::{BrokerContext, CLUSTER, IDENTITY};
 use crate::broker::topic::data_dir::NODE_MARKER;
+use crate::cluster::proposals::Locality;
 use crate::cluster::protocol::node::BootstrapConfig;
+use crate::cluster::raft::ShardId;
 use crate::common::error::{Error, Result};
 use crate::common::node_identity::{Identity, print};
 use crate::common::types::{TopicId, TopicName};
@@ -36,17 +38,31 @@ impl Identity {
     }
 
     /// Creates the identity of a node that has just been assigned its cluster and node ID.
-    pub(crate) fn new(BootstrapConfig { cluster, shards, node }: BootstrapConfig) -> Self {
+    pub(crate) fn new(BootstrapConfig { cluster, layout, node }: BootstrapConfig) -> Self {
         Self {
             cluster,
             node,
-            shards,
+            layout,
             incarnation: 0,
             is_recovering: false,
             is_retired: false,
             remote: BTreeSet::new(),
             initial_members: Vec::new(),
         }
+    }
+
+    /// Adds the shards up to the number `shards`. The node has the records of a new shard if it has those of its parent.
+    pub(crate) fn add_shards(&mut self, shards: u32) {
+        for shard in self.layout.shards..shards {
+            self.layout.shards = shard + 1;
+            if self.layout.parent_of(shard).is_some_and(|parent| self.remote.contains(&parent)) {
+                self.remote.insert(shard);
+            }
+        }
+    }
+
+    pub(crate) fn locality(&self, shard: ShardId) -> Locality {
+        if self.remote.contains(&shard) { Locality::Remote } else { Locality::Local }
     }
 
     /// Reads the identity file of an open broker. Returns `None` if the file does not exist.

@@ -1,9 +1,13 @@
 //! What a node knows about the other members from its periodic checks: who is down, and how far each has come.
 //!
-//! The result only shapes what Kafka clients and operators are told. Acks and elections do not depend on it.
+//! The result shapes the placement, and what Kafka clients and operators are told. Acks and elections do not depend on it.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
 
+use tokio::time::Instant;
+
+use crate::cluster::protocol::node::StorageReport;
 use crate::cluster::raft::NodeId;
 use crate::common::types::Timestamp;
 
@@ -18,6 +22,10 @@ pub(crate) struct Liveness {
     fenced: BTreeSet<NodeId>,
     /// Whether every member is known to run a release that looks up the leader epochs in batches (format rule F-41).
     pub(crate) has_batch_epochs: bool,
+    /// The last report of each member that has sent one. Earlier releases send none.
+    pub(crate) reports: BTreeMap<NodeId, StorageReport>,
+    /// The time since which each fenced member has been fenced.
+    fenced_since: BTreeMap<NodeId, Instant>,
 }
 
 /// The progress of one member in the metadata shard.
@@ -66,6 +74,13 @@ impl Liveness {
         if 2 * self.fenced.len() >= self.members.len() {
             self.fenced.clear();
         }
+        let since = |id: &NodeId| (*id, self.fenced_since.get(id).copied().unwrap_or_else(Instant::now));
+        self.fenced_since = self.fenced.iter().map(since).collect();
+    }
+
+    /// Returns for how long a member has counted as down, if it does.
+    pub(crate) fn down_for(&self, member: NodeId) -> Option<Duration> {
+        self.fenced_since.get(&member).map(Instant::elapsed)
     }
 
     /// Returns the members that count as down.

@@ -3,6 +3,8 @@
 //! - `identity`, `files` and `start_reserve`: the files in the node's `cluster/` directory.
 //! - `shard` and `shard_info`: per-shard state, and each shard's leader and replicas.
 //! - `propose`, `raft_network` and `leader_transfer`: committing commands, Raft RPCs and leadership transfer.
+//! - `replicas` starts the Raft replicas, also of new shards, and `redirect` follows a split with a command.
+//! - `replica_admin`: the operator's changes to the number of replicas. `led_shards`: what other nodes watch.
 //! - `election`: the election timer and the pre-vote.
 //! - `liveness` and `peer_table`: which members are down, where they are now, and whether they can store data.
 //! - `disk_space` and `pending_deletions`: which entries a node with little disk space accepts, and what will free some.
@@ -24,6 +26,10 @@ pub(crate) mod start_reserve;
 pub(crate) mod shard_info;
 pub(crate) mod disk_space;
 pub(crate) mod propose;
+pub(crate) mod redirect;
+pub(crate) mod replicas;
+pub(crate) mod replica_admin;
+pub(crate) mod led_shards;
 pub(crate) mod leader_transfer;
 pub(crate) mod election;
 
@@ -35,7 +41,7 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use openraft::error::Fatal;
-use openraft::{BasicNode, EntryPayload, RaftMetrics, SnapshotPolicy};
+use openraft::{BasicNode, RaftMetrics};
 use serde::de::DeserializeOwned;
 use tokio::time::{sleep, timeout};
 
@@ -43,26 +49,28 @@ use crate::broker::Broker;
 use crate::broker::group::GroupCoordinator;
 use crate::broker::topic::context::BrokerContext;
 use crate::broker::topic::registry::Registry;
+use crate::cluster::append_only::AppendOnly;
 use crate::cluster::config::ClusterConfig;
 use crate::cluster::node::access_cache::AccessCache;
 use crate::cluster::node::disk_space::Shortfall;
-use crate::cluster::node::files::check_snapshot;
+use crate::cluster::node::files::prepare_shards;
+use crate::cluster::node::led_shards::LedShards;
 use crate::cluster::node::liveness::Liveness;
 use crate::cluster::node::member_sessions::MemberSessions;
 use crate::cluster::node::peer_table::PeerTable;
 use crate::cluster::node::pending_deletions::PendingDeletions;
-use crate::cluster::node::raft_network::NetworkFactory;
+
 use crate::cluster::node::shard::Shard;
 use crate::cluster::node::unsafe_recovery::force_single_member;
-use crate::cluster::proposals::{Locality, Proposals};
+use crate::cluster::proposals::Proposals;
 use crate::cluster::protocol::node::Replica;
 use crate::cluster::protocol::node::{NodeInfo, Request, decode};
-use crate::cluster::raft::log_store::ShardLog;
+
 use crate::cluster::raft::runtime::blocking;
 use crate::cluster::raft::snapshot::Member;
-use crate::cluster::raft::state_machine::{ShardState, StateMachine};
+use crate::cluster::raft::state_machine::{ShardCount, ShardState};
 use crate::cluster::raft::wal::Wal;
-use crate::cluster::raft::{Entry, LogId, NodeId, Raft, ShardId};
+use crate::cluster::raft::{NodeId, Raft, ShardId};
 use crate::cluster::router::{READ_AHEAD_DEFAULT, Router};
 use crate::cluster::rpc::{CallError, Failure, HandshakeError, Hello, Lane, RpcClient};
 use crate::common::error::{Error, Result};
@@ -102,7 +110,8 @@ pub(crate) struct Node {
     /// wait for the disk.
     identity_write_lock: Mutex<()>,
     open_shards: OnceLock<OpenShards>,
-    rafts: OnceLock<Box<[Raft]>>,
+    rafts: AppendOnly<Raft>,
+    pub(crate) led_shards: LedShards,
     /// The host and port advertised to Kafka clients, once a listener is open. The lock guards only this field.
     clients: Mutex<Option<(String, u16)>>,
     groups: Arc<GroupCoordinator>,
@@ -132,7 +141,10 @@ pub(crate) struct Node {
 pub(crate) struct OpenShards {
     pub(crate) wal: Arc<Wal>,
     /// The per-shard state, indexed by shard ID.
-    pub(crate) shards: Box<[Shard]>,
+    pub(crate) shards: AppendOnly<Shard>,
+    pub(crate) count: Arc<ShardCount>,
+    /// Held while a shard is added, or becomes local or remote, because a new shard starts with its parent's locality.
+    pub(crate) locality_lock: tokio::sync::Mutex<()>,
 }
 
 impl fmt::Debug for Node {
@@ -173,7 +185,7 @@ impl Node {
         broker.cluster_hooks().set_replication(Arc::clone(&proposals) as _);
         let rules = AccessCache::of(broker)?;
         let (registry, identity, taken_up, rafts) =
-            (Arc::clone(registry), Mutex::new(None), OnceLock::new(), OnceLock::new());
+            (Arc::clone(registry), Mutex::new(None), OnceLock::new(), AppendOnly::default());
         let node = Arc::new(Self {
             registry,
             settings,
@@ -190,6 +202,7 @@ impl Node {
             identity,
             open_shards: taken_up,
             rafts,
+            led_shards: LedShards::default(),
             clients: Mutex::new(None),
             groups: Arc::clone(broker.all_groups()),
             rules,
@@ -222,78 +235,34 @@ impl Node {
         blocking(|| {
             // A node that has started before may have voted, so a missing Raft log is an error after the first start.
             let wal = Arc::new(Wal::open(context, identity.incarnation == 0, self.settings.log_segment_bytes)?);
-            for shard in 0..identity.shards {
-                check_snapshot(&*context.fs, &context.dir, shard, wal.extent(shard).purged)?;
-            }
+            prepare_shards(context, &wal, identity.layout)?;
             start_reserve::adjust(context);
+            let mut forced = None;
             if identity.is_recovering {
-                force_single_member(context, &wal, &identity, &self.settings)?;
+                forced = Some(force_single_member(context, &wal, &identity, &self.settings)?);
                 identity.remote.clear();
             }
             let identity = Identity { incarnation: identity.incarnation + 1, ..identity };
             identity.write(context)?;
-            let mut ledgers = vec![ShardState::open(&self.registry, 0, None)?];
-            for shard in 1..identity.shards {
-                ledgers.push(ShardState::open(&self.registry, shard, Some(&ledgers[0]))?);
+            let count = ShardCount::new(identity.layout);
+            let mut states = vec![ShardState::open(&self.registry, &count, 0, None)?];
+            for shard in 1..identity.layout.shards {
+                states.push(ShardState::open(&self.registry, &count, shard, Some(&states[0]))?);
             }
-            let locality = |shard| if identity.remote.contains(&shard) { Locality::Remote } else { Locality::Local };
-            self.proposals
-                .open((0..).zip(&ledgers).map(|(shard, ledger)| (Arc::clone(ledger.places()), locality(shard))));
+            forced
+                .iter()
+                .for_each(|forced| states.iter().for_each(|state| state.set_forced_membership(forced.clone())));
+            let queue = |(shard, state): (_, &Arc<ShardState>)| (Arc::clone(state.places()), identity.locality(shard));
+            self.proposals.open(identity.layout, (0..).zip(&states).map(queue));
             self.peers.set_hello(Hello { cluster: identity.cluster, node: identity.node });
-            let shards = ledgers.into_iter().map(Shard::new).collect();
-            let is_first = self.open_shards.set(OpenShards { wal, shards }).is_ok();
+            let shards = AppendOnly::default();
+            shards.extend(states.into_iter().map(Shard::new));
+            let is_first =
+                self.open_shards.set(OpenShards { wal, shards, count, locality_lock: Default::default() }).is_ok();
             assert!(is_first, "the node's shards were opened twice");
             *self.identity.lock() = Some(identity);
             Ok(())
         })
-    }
-
-    /// Starts the Raft replica of every shard.
-    pub(crate) async fn start(&self, identity: &Identity) -> Result<()> {
-        let OpenShards { wal, shards } = self.open_shards();
-        let config = openraft::Config {
-            cluster_name: format!("{:032x}", identity.cluster),
-            heartbeat_interval: 250,
-            // `election` has the timer. openraft still uses the minimum as the timeout of a vote request, and the maximum
-            // as the lease.
-            enable_elect: false,
-            election_timeout_min: LEASE.as_millis() as u64 - 1,
-            election_timeout_max: LEASE.as_millis() as u64,
-            // Snapshots are also triggered by log size: see `keep_log_short`.
-            snapshot_policy: SnapshotPolicy::LogsSinceLast(10_000),
-            // Only `keep_log_short` purges. openraft's own policy asserts that no further purge has been requested.
-            max_in_snapshot_log_to_keep: u64::MAX,
-            ..openraft::Config::default()
-        };
-        let config = Arc::new(config.validate().expect("the Raft configuration is valid"));
-        let mut rafts = Vec::new();
-        for (shard, Shard { state: ledger, answered_at, has_begun, .. }) in (0..).zip(shards) {
-            *has_begun.lock() = identity.initial_members.is_empty(); // NODE-4
-            if !identity.initial_members.is_empty() && wal.extent(shard).last.is_none() {
-                let first = first_entry(&identity.initial_members);
-                wal.space().retry(|| wal.append(shard, [first.clone()])).await?;
-            }
-            let (peers, here, members) =
-                (self.peers.clone(), self.settings.address.clone(), Arc::clone(&shards[0].state));
-            let links = Arc::new(NetworkFactory {
-                shard,
-                peers,
-                here,
-                members,
-                peer_table: Arc::clone(&self.peer_table),
-                wal: Arc::clone(wal),
-                proposals: Arc::clone(&self.proposals),
-                answered_at: Arc::clone(answered_at),
-            });
-            let noted = Some(Arc::clone(ledger.snapshot_index()));
-            let log = ShardLog { wal: Arc::clone(wal), shard, node: identity.node, snapshot_index: noted };
-            let raft =
-                Raft::new(identity.node, Arc::clone(&config), links, log, StateMachine(Arc::clone(ledger))).await;
-            rafts.push(raft.map_err(|error| Error::Unsupported { what: format!("shard {shard}: {error}") })?);
-        }
-        let is_first = self.rafts.set(rafts.into()).is_ok();
-        assert!(is_first, "a node was started twice");
-        Ok(())
     }
 
     pub(crate) fn open_shards(&self) -> &OpenShards {
@@ -310,8 +279,8 @@ impl Node {
         self.open_shards.get().map(|taken_up| &taken_up.shards[0].state)
     }
 
-    pub(crate) fn rafts(&self) -> &[Raft] {
-        self.rafts.get().map_or(&[], |rafts| rafts)
+    pub(crate) fn rafts(&self) -> &AppendOnly<Raft> {
+        &self.rafts
     }
 
     /// Returns the IDs of all shards (Raft groups). The range is empty until this node has started its Raft replicas.
@@ -383,7 +352,7 @@ impl Node {
 
     /// Stops the Raft replicas, which would otherwise keep their leadership without serving requests.
     pub(crate) async fn stop_replicas(&self) {
-        for raft in self.rafts() {
+        for raft in self.rafts().iter() {
             // A replica that is blocked on its disk cannot stop, but it does not act as a leader either.
             let _ = timeout(STATUS_TIMEOUT, raft.shutdown()).await;
         }
@@ -624,13 +593,9 @@ impl Node {
     }
 }
 
-/// Returns the first Raft log entry of a new cluster, which makes the initial members the voters (invariant NODE-4).
-/// `initial_members` holds their names and addresses; they get the node IDs 1, 2 and so on.
-fn first_entry(initial_members: &[(String, String)]) -> Entry {
-    let nodes: BTreeMap<NodeId, BasicNode> =
-        (1..).zip(initial_members).map(|(id, (_, address))| (id, BasicNode::new(address))).collect();
-    let membership = openraft::Membership::new(vec![nodes.keys().copied().collect()], nodes);
-    Entry { log_id: LogId::default(), payload: EntryPayload::Membership(membership) }
+/// Returns whether `node` knows that all members, including future ones, have feature level 3.
+pub(crate) fn is_upgraded(node: &Node) -> bool {
+    !node.proposals().layout().is_plain() || node.metadata_state().is_some_and(|state| state.has_roster())
 }
 
 /// Returns a random 128-bit ID.

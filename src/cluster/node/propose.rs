@@ -17,6 +17,7 @@ use crate::cluster::raft::{LogId, NodeId, ShardId, Vote};
 use crate::cluster::rpc::Lane;
 use crate::common::config::{TimestampType, TopicConfig};
 use crate::common::error::{Error, Result};
+use crate::common::shard_layout::ShardKey;
 use crate::common::types::{Timestamp, TopicId};
 use crate::net::task::unless;
 
@@ -28,24 +29,22 @@ const FULL_PAUSE: Duration = Duration::from_millis(100);
 const FULL_RETRY_MAX: Duration = Duration::from_secs(3);
 
 impl Node {
-    /// Proposes the operation `item` to the Raft group `shard`, waits until it is committed and applied, and returns
-    /// its result, such as the base offset of an append.
+    /// Proposes `item` to the metadata shard, waits until it is committed and applied, and returns its result.
     ///
     /// # Errors
     /// The reason why the item was rejected, or a timeout if no quorum committed it in time.
-    pub(crate) async fn commit_item(&self, shard: ShardId, item: Item) -> Result<u64> {
-        self.proposals().propose(shard, item).wait().await
+    pub(crate) async fn commit_item(&self, item: Item) -> Result<u64> {
+        self.proposals().propose(ShardKey::METADATA, item).wait().await
     }
 
     /// Sends `command` to the shard's current leader, retrying until the deadline `late`. Returns the log ID of the
     /// committed entry and its results.
-    pub(crate) async fn commit_command(
+    pub(super) async fn commit_command(
         &self,
         shard: ShardId,
-        mut command: Command,
+        command: &Command,
         late: Instant,
     ) -> Result<(LogId, ApplyResult)> {
-        self.apply_topic_settings(&mut command);
         let _pending: Vec<_> = command.items.iter().filter_map(|it| self.deletions.register(it)).collect();
         let (since, disk) = (Instant::now(), DiskSpace(self));
         while Instant::now() < late {
@@ -80,7 +79,7 @@ impl Node {
     /// Gives the batches of `command` the codec and the timestamp that their topics ask for. This happens before the
     /// proposal, so all replicas store the same bytes. A node sends a shard one command at a time, so its timestamps rise
     /// with the offsets.
-    fn apply_topic_settings(&self, command: &mut Command) {
+    pub(super) fn apply_topic_settings(&self, command: &mut Command) {
         let (meta, now) = (&self.registry().context().meta, Timestamp(command.at));
         let (mut rewrites, mut last) = (Vec::new(), None);
         let mut note = |topic: TopicId, batch, max_timestamp| {

@@ -19,7 +19,7 @@ use crate::cluster::proposals::Proposals;
 use crate::cluster::protocol::node::{BULK_TIMEOUT, Installed, Replica, Request, decode, encode};
 use crate::cluster::protocol::snapshot_chunk::chunks;
 use crate::cluster::raft::state_machine::ShardState;
-use crate::cluster::raft::wal::{Wal, weight};
+use crate::cluster::raft::wal::{Wal, lacks_records, weight};
 use crate::cluster::raft::{LogId, NodeId, ShardId, Types, Vote};
 use crate::cluster::rpc::{Lane, RpcClient};
 use crate::net::task::first;
@@ -109,6 +109,13 @@ impl NetworkFactory {
     ) -> Result<AppendEntriesResponse<NodeId>, RaftRpcError> {
         if let Some(committed) = request.leader_commit {
             self.wal.until_synced(self.shard, committed.index).await.map_err(|error| NetworkError::new(&error))?;
+        }
+        if let Some(last) = request.entries.iter().rfind(|entry| lacks_records(entry)).map(|entry| entry.log_id.index)
+            && last > request.leader_commit.map_or(0, |it| it.index).max(self.wal.known_committed(self.shard))
+        {
+            sleep(PAUSE).await;
+            let error = AnyError::error("the records of an uncommitted entry are lost"); // STAGED-4
+            return Err(NetworkError::from(error).into());
         }
         let lane = if request.entries.is_empty() { Lane::Control } else { Lane::Bulk };
         let has_majority = self.proposals.queue(self.shard).has_majority();

@@ -29,13 +29,16 @@ pub(crate) struct Shard {
     pub(crate) answered_at: Arc<Mutex<BTreeMap<NodeId, Instant>>>,
     /// The in-sync replicas at the last [ISR check](crate::cluster::tasks::isr_monitor).
     pub(crate) in_sync: Mutex<Vec<NodeId>>,
+    /// Whether this node is known to have none of the shard's records.
+    pub(crate) is_discarded: Mutex<bool>,
     /// The chunks received so far of a snapshot from the leader.
     pub(crate) snapshot_chunks: Mutex<SnapshotAssembler>,
 }
 
 impl Shard {
     pub(crate) fn new(state: Arc<ShardState>) -> Self {
-        let (has_begun, gate, remote_info, led_at, answered_at, in_sync, snapshot_chunks) = Default::default();
-        Self { state, has_begun, gate, remote_info, led_at, answered_at, in_sync, snapshot_chunks }
+        let (has_begun, gate, remote_info, led_at, answered_at, in_sync, is_discarded, snapshot_chunks) =
+            Default::default();
+        Self { state, has_begun, gate, remote_info, led_at, answered_at, in_sync, is_discarded, snapshot_chunks }
     }
 }

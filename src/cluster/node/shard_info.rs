@@ -9,7 +9,7 @@ use crate::cluster::protocol::node::{ATTEMPT_TIMEOUT, Replica, Request, ShardInf
 use crate::cluster::raft::{NodeId, ShardId};
 use crate::cluster::router::Topology;
 use crate::cluster::rpc::Lane;
-use crate::common::node_identity::shard_of;
+use crate::common::shard_layout::ShardKey;
 
 impl Node {
     /// Returns the last known leader of a shard.
@@ -55,7 +55,9 @@ impl Node {
     /// Returns whether this node serves a shard's records locally and has the records of every entry that it has
     /// applied.
     pub(crate) fn is_complete(&self, shard: ShardId) -> bool {
-        !self.proposals().queue(shard).is_remote() && self.shard(shard).state.is_complete()
+        !self.proposals().queue(shard).is_remote()
+            && self.shard(shard).state.is_complete()
+            && !self.open_shards().wal.has_lost_records(shard)
     }
 
     /// Returns whether this node can serve reads and writes of every partition of a shard. Only then does it count as in sync.
@@ -71,7 +73,7 @@ impl Node {
             context
                 .meta
                 .name_of(place.0)
-                .is_some_and(|name| shard_of(name.as_str(), place, self.rafts().len()) == shard)
+                .is_some_and(|name| self.proposals().layout().shard_of(ShardKey::of(name.as_str(), place)) == shard)
         })
     }
 
@@ -91,6 +93,7 @@ impl Node {
             cluster: self.identity().map_or(0, |identity| identity.cluster),
             members,
             leaders,
+            layout: Some(self.proposals().layout()),
         });
     }
 

@@ -22,14 +22,15 @@ use openraft::{BasicNode, CommittedLeaderId, EntryPayload};
 
 use crate::broker::topic::context::BrokerContext;
 use crate::cluster::config::ClusterConfig;
-use crate::cluster::raft::command::{Command, Item, RequestId};
+use crate::cluster::raft::command::{Command, Item, RequestId, raw};
 use crate::cluster::raft::log_store::REQUEST_BYTES;
 use crate::cluster::raft::placement::partitions_in;
 use crate::cluster::raft::snapshot::ShardSnapshot;
 use crate::cluster::raft::wal::{Extent, Wal};
-use crate::cluster::raft::{Entry, LogId, ShardId, Vote};
+use crate::cluster::raft::{Entry, LogId, Membership, ShardId, Vote};
 use crate::common::error::{Error, Result};
 use crate::common::node_identity::Identity;
+use crate::common::shard_layout::Layout;
 use crate::common::types::TopicPartition;
 use crate::storage::file_name::partition_dir;
 use crate::storage::quarantine::Quarantine;
@@ -61,56 +62,74 @@ pub(crate) fn check_member_of(
     Ok((known, current))
 }
 
-/// Appends Raft entries that make this node the only voter of every shard and the only member of the cluster.
+/// Appends Raft entries that make this node the only voter of every shard and the only member of the cluster. Returns that
+/// membership with the highest of its log IDs, for the children of splits that are still in the log.
 pub(crate) fn force_single_member(
     context: &BrokerContext,
     wal: &Wal,
     identity: &Identity,
     settings: &ClusterConfig,
-) -> Result<()> {
-    let node = identity.node;
-    for shard in 0..identity.shards {
-        if identity.remote.contains(&shard) {
-            discard_shard(context, shard, identity.shards)?;
-        }
+) -> Result<Membership> {
+    let (node, layout) = (identity.node, identity.layout);
+    let nodes = BTreeMap::from([(node, BasicNode::new(&settings.address))]);
+    let (membership, mut highest) = (openraft::Membership::new(vec![BTreeSet::from([node])], nodes), None);
+    discard_shards(context, identity)?;
+    for shard in 0..layout.shards {
         let last = last_of(context, wal, shard)?;
+        if last.is_none() && awaits_split(context, layout, shard)? {
+            continue;
+        }
         let term = last.map(|last| last.leader_id.term).max(wal.vote(shard).map(|vote| vote.leader_id.term));
         // Skip past the terms of elections that this node missed, because entries of other shards may refer to them.
         let term = term.unwrap_or(0) + MISSED_TERMS_MAX;
-        let nodes = BTreeMap::from([(node, BasicNode::new(&settings.address))]);
-        let membership = openraft::Membership::new(vec![BTreeSet::from([node])], nodes);
-        let mut payloads = vec![EntryPayload::Membership(membership)];
+        let mut payloads = vec![EntryPayload::Membership(membership.clone())];
         if shard == 0 {
             let (name, address) = (settings.name.clone(), settings.address.clone());
             let origin = RequestId { node, incarnation: identity.incarnation + 1, number: 0 };
             let items = vec![Item::ForceSingleMember { node, name, address }];
             payloads.push(EntryPayload::Normal(Command { origin, at: context.clock.now().0, after: 0, items }));
-            let lost = required_metadata_index(context, wal, identity.shards)?
-                .saturating_sub(last.map_or(0, |last| last.index));
+            let lost =
+                required_metadata_index(context, wal, layout.shards)?.saturating_sub(last.map_or(0, |last| last.index));
             payloads.extend((0..lost).map(|_| EntryPayload::Blank)); // RECOVERY-3
         }
         let indexes = last.map_or(0, |last| last.index + 1)..;
         let leader = CommittedLeaderId::new(term, node);
         let entry = |(index, payload)| Entry { log_id: LogId::new(leader, index), payload };
         wal.save_vote(shard, Vote::new(term, node))?;
+        highest = highest.max(Some(LogId::new(leader, indexes.start)));
         wal.append(shard, indexes.zip(payloads).map(entry))?;
+    }
+    Ok(Membership::new(highest, membership))
+}
+
+/// Returns whether `shard` is a child to which this node's snapshot of its parent has not given any partitions yet.
+pub(crate) fn awaits_split(context: &BrokerContext, layout: Layout, shard: ShardId) -> Result<bool> {
+    layout.parent_of(shard).map_or(Ok(false), |parent| Ok(ShardSnapshot::read(context, parent)?.shards <= shard))
+}
+
+/// Empties the partitions of the shards that this node had not fully copied when an unsafe recovery began (invariant
+/// RECOVERY-4). Their files are moved to the `quarantine` directory. No local Raft entry describes the partial copy, so
+/// leaving it in place would confuse its records with new ones.
+fn discard_shards(context: &BrokerContext, Identity { layout, remote, .. }: &Identity) -> Result<()> {
+    remote.iter().try_for_each(|shard| quarantine_shard(context, *shard, *layout))?;
+    let lost = remote.iter().flat_map(|shard| partitions_in(&context.meta, *shard, *layout));
+    let lost = BTreeSet::from_iter(lost.map(|(_, at)| raw(at)));
+    // A parent that has not split yet has the partitions of its children.
+    for shard in 0..layout.shards {
+        let (mut snapshot, mut is_changed) = (ShardSnapshot::read(context, shard)?, false);
+        for point in snapshot.partitions.iter_mut().filter(|point| lost.contains(&point.place)) {
+            (point.start, is_changed) = (point.end, true);
+        }
+        if is_changed {
+            snapshot.write(context, shard)?;
+        }
     }
     Ok(())
 }
 
-/// Empties the partitions of a shard that this node had not fully copied when an unsafe recovery began (invariant
-/// RECOVERY-4). Their files are moved to the `quarantine` directory. No local Raft entry describes the partial copy, so
-/// leaving it in place would confuse its records with new ones.
-fn discard_shard(context: &BrokerContext, shard: ShardId, shards: ShardId) -> Result<()> {
-    quarantine_shard(context, shard, shards)?;
-    let mut checkpoint = ShardSnapshot::read(context, shard)?;
-    checkpoint.partitions.iter_mut().for_each(|point| point.start = point.end);
-    checkpoint.write(context, shard)
-}
-
 /// Moves the files of a shard's partitions to the `quarantine` directory.
-pub(crate) fn quarantine_shard(context: &BrokerContext, shard: ShardId, shards: ShardId) -> Result<()> {
-    for (name, (topic, partition)) in partitions_in(&context.meta, shard, shards as usize) {
+pub(crate) fn quarantine_shard(context: &BrokerContext, shard: ShardId, layout: Layout) -> Result<()> {
+    for (name, (topic, partition)) in partitions_in(&context.meta, shard, layout) {
         let quarantine = Quarantine::new(context.dir.join("quarantine"), TopicPartition { topic: name, partition });
         quarantine.move_files(&*context.fs, &partition_dir(&context.topics_dir(), topic, partition), |_| true)?;
     }
@@ -166,8 +185,10 @@ mod tests {
         };
         wal.append(0, [entry(0, 0), entry(1, 0)]).expect("written");
         wal.append(1, [entry(0, 40), entry(1, 2)]).expect("written");
-        let identity =
-            Identity { is_recovering: true, ..Identity::new(BootstrapConfig { cluster: 7, shards: 2, node: 1 }) };
+        let identity = Identity {
+            is_recovering: true,
+            ..Identity::new(BootstrapConfig { cluster: 7, layout: Layout::plain(2), node: 1 })
+        };
         force_single_member(context, &wal, &identity, &ClusterConfig::new("a", "127.0.0.1:1")).expect("written");
         assert!(wal.extent(0).last.is_some_and(|last| last.index >= 40), "{:?}", wal.extent(0)); // RECOVERY-3
     }

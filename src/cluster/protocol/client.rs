@@ -16,7 +16,7 @@ use crate::cluster::raft::command::{Item, RawPartitionKey, place};
 use crate::cluster::raft::snapshot::TopicEntry;
 use crate::cluster::raft::{NodeId, ShardId};
 use crate::common::config::Start;
-use crate::common::node_identity::shard_of;
+use crate::common::shard_layout::{Layout, ShardKey};
 use crate::common::types::{Offset, TopicId, is_internal};
 
 /// The maximum number of operations in one write request from a cluster client. It is bounded because replicas keep the
@@ -75,10 +75,21 @@ pub(crate) struct ClusterMetadata {
     pub(crate) applied: u64,
     /// The ID and address of each member.
     pub(crate) members: Vec<(NodeId, String)>,
-    /// The leader of each shard, indexed by shard ID.
+    /// The leaders of as many shards as there are buckets. A client of an earlier release routes by that number, and
+    /// the nodes pass its records on to the shards that were split from these.
     pub(crate) leaders: Vec<Option<NodeId>>,
     /// The cluster's topics, or `None` if the client's request showed that it already has the current list.
     pub(crate) topics: Option<Vec<TopicEntry>>,
+    /// The layout, and the leaders of the other shards. Earlier releases neither send nor read this.
+    pub(crate) more: Option<(Layout, Vec<Option<NodeId>>)>,
+}
+
+impl ClusterMetadata {
+    /// Returns the layout, and the leader of each shard.
+    pub(crate) fn shards(&self) -> (Layout, Vec<Option<NodeId>>) {
+        let (layout, others) = self.more.clone().unwrap_or((Layout::plain(self.leaders.len() as u32), Vec::new()));
+        (layout, [self.leaders.clone(), others].concat())
+    }
 }
 
 /// The response to a request for a partition's next batches.
@@ -94,20 +105,20 @@ pub(crate) enum FetchResponse {
 }
 
 impl Item {
-    /// Returns the shard to which a cluster client may propose this operation, or `None` if clients may not: they are
-    /// limited to appends and topic changes on user topics (invariant CLIENT-2). `shards` is the number of shards, and
-    /// `is_own` returns true for an internal topic.
-    pub(crate) fn shard_for_client(&self, shards: usize, is_own: impl Fn(TopicId) -> bool) -> Option<ShardId> {
+    /// Returns the key of the shard to which a cluster client may propose this operation, or `None` if clients may not:
+    /// they are limited to appends and topic changes on user topics (invariant CLIENT-2). `is_own` returns true for an
+    /// internal topic.
+    pub(crate) fn shard_for_client(&self, is_own: impl Fn(TopicId) -> bool) -> Option<ShardKey> {
         match self {
             Self::Append { place: at, .. } | Self::Trim { place: at, .. } => {
                 let at = place(*at);
                 // The topic name only matters for internal topics, which are excluded here.
-                (!is_own(at.0)).then(|| shard_of("", at, shards))
+                (!is_own(at.0)).then(|| ShardKey::of("", at))
             }
-            Self::Alter { id, .. } | Self::Delete { id, .. } => (!is_own(TopicId(*id))).then_some(0),
-            Self::Create { name, .. } => (!is_internal(name)).then_some(0),
+            Self::Alter { id, .. } | Self::Delete { id, .. } => (!is_own(TopicId(*id))).then_some(ShardKey::METADATA),
+            Self::Create { name, .. } => (!is_internal(name)).then_some(ShardKey::METADATA),
             // Its partition batches are validated later, together with all other batches.
-            Self::Atomic { expected: None, .. } => Some(0),
+            Self::Atomic { expected: None, .. } => Some(ShardKey::METADATA),
             _ => None,
         }
     }
@@ -121,13 +132,16 @@ mod tests {
     fn client_proposals_exclude_membership_and_internal_topics() {
         let append =
             |topic| Item::Append { place: (topic, 1), expected: None, count: 1, max_timestamp: 0, batch: Bytes::new() };
-        let shard = |item: &Item| item.shard_for_client(4, |topic| topic == TopicId(9));
+        let shard =
+            |item: &Item| item.shard_for_client(|topic| topic == TopicId(9)).map(|key| Layout::plain(4).shard_of(key));
         assert_eq!((shard(&append(5)), shard(&append(9))), (Some(2), None));
         assert_eq!(shard(&Item::Delete { name: "orders".into(), id: 5 }), Some(0));
         assert_eq!(shard(&Item::Create { name: "__acls".into(), id: 5, config: Vec::new() }), None);
         let (name, address) = ("a".to_owned(), "127.0.0.1:1".to_owned());
         for item in [
             Item::RaiseEpoch { place: (5, 1), producer_id: 7, epoch: 1 },
+            Item::Split { shards: 9 },
+            Item::SetReplicas { replicas: 3 },
             Item::Bootstrap { members: vec![(name.clone(), address.clone())] },
             Item::RegisterNode { name: name.clone(), address: address.clone(), attempt: 1 },
             Item::ConfirmJoin { node: 1 },

@@ -18,8 +18,10 @@ use crate::cluster::protocol::client::ClientRequest;
 use crate::cluster::protocol::recovery::RecoveryRequest;
 use crate::cluster::protocol::snapshot_chunk::SnapshotChunk;
 use crate::cluster::raft::command::{ApplyResult, Command, Item, RawPartitionKey};
+use crate::cluster::raft::placement::Profile;
 use crate::cluster::raft::shared_bytes::encode_into;
 use crate::cluster::raft::{LogId, NodeId, ShardId, Types, Vote};
+use crate::common::shard_layout::Layout;
 use crate::common::types::Offset;
 use crate::kafka::share::messages::QueueRequest;
 
@@ -72,10 +74,10 @@ pub(crate) enum Request {
     /// Assigns a cluster ID and node ID to one of a new cluster's initial members, and lists the names and addresses of
     /// all of them. Response: `Result<(), Fault>`.
     Bootstrap {
-        charter: BootstrapConfig,
+        charter: PlainBootstrapConfig,
         initial_members: Vec<(String, String)>,
     },
-    /// Asks to join the cluster. Response: `Result<BootstrapConfig, Fault>`.
+    /// Asks to join the cluster, in the form of earlier releases. Response: `Result<PlainBootstrapConfig, Fault>`.
     Join {
         name: String,
         address: String,
@@ -134,8 +136,8 @@ pub(crate) enum Request {
         until: Offset,
     },
     /// Asks the member with this ID and name for its applied index in each shard, to determine the in-sync replicas.
-    /// `from` is the sender's address. Response: [`Applied`], followed by [`FEATURE_LEVEL`]. Headwater's first release
-    /// neither sends nor reads the level.
+    /// `from` is the sender's address. Response: [`Applied`], followed by [`FEATURE_LEVEL`] and a [`StorageReport`].
+    /// Earlier releases neither send nor read the report, and the first release not the level either.
     Applied {
         node: NodeId,
         name: String,
@@ -164,6 +166,47 @@ pub(crate) enum Request {
     },
     /// A request of a node that recovers from a lost quorum. Older releases refuse it.
     Recovery(RecoveryRequest),
+    /// Works like `Bootstrap`, with any layout. Older releases refuse it.
+    BootstrapWithLayout {
+        config: BootstrapConfig,
+        initial_members: Vec<(String, String)>,
+    },
+    /// Works like `Join`. Response: `Result<BootstrapConfig, Fault>`. Older releases refuse it.
+    JoinWithLayout {
+        name: String,
+        address: String,
+        attempt: u64,
+    },
+    /// Asks for changes in the shards that a node leads, and waits up to a second for one. Response:
+    /// `Result<ShardChanges, Fault>`. Older releases refuse it.
+    WatchShards(Watch),
+}
+
+/// A long poll for changes in the shards that a node leads.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub(crate) struct Watch {
+    pub(crate) node: NodeId,
+    /// The `version` of the last response, or `None` to get everything at once.
+    pub(crate) seen: Option<(u64, u64)>,
+    /// The shards in which the caller has no interest, because it has replicas of them.
+    pub(crate) except: Vec<ShardId>,
+}
+
+/// The response to a [`Watch`].
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub(crate) struct ShardChanges {
+    /// The responder's incarnation, and a counter of its changes.
+    pub(crate) version: (u64, u64),
+    /// The shards that have changed, with the offsets that have. One without a leader is no longer led there.
+    pub(crate) shards: Vec<(ShardId, ShardInfo)>,
+}
+
+/// What a node adds to its response to `Request::Applied`, for placement.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub(crate) struct StorageReport {
+    pub(crate) profile: Profile,
+    /// The shards other than the metadata shard whose records the node has not discarded.
+    pub(crate) held: Vec<ShardId>,
 }
 
 impl Request {
@@ -192,7 +235,7 @@ pub(crate) struct PreVoteResponse {
 }
 
 /// The leader, members and progress of a shard, as seen by one replica.
-#[derive(Clone, Debug, Serialize, Deserialize)]
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub(crate) struct ShardInfo {
     /// The ID of the node whose view of the shard this is.
     pub(crate) node: NodeId,
@@ -205,7 +248,7 @@ pub(crate) struct ShardInfo {
     pub(crate) applied: Option<LogId>,
     /// True if the reporting node serves the shard's records and has all of them up to `applied`.
     pub(crate) is_complete: bool,
-    /// The offset range of each partition. Filled only in the response to `Request::DescribeShard`.
+    /// The offset range of each partition. Filled only in responses.
     pub(crate) offsets: Vec<(RawPartitionKey, Range<Offset>)>,
 }
 
@@ -273,9 +316,17 @@ pub(crate) struct Deletions {
     pub(crate) topics: Option<Vec<u128>>,
 }
 
-/// The cluster ID, shard count and node ID that a node receives when it bootstraps or joins.
+/// The cluster ID, shards and node ID that a node receives when it bootstraps or joins.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub(crate) struct BootstrapConfig {
+    pub(crate) cluster: u128,
+    pub(crate) layout: Layout,
+    pub(crate) node: NodeId,
+}
+
+/// A [`BootstrapConfig`] with a [plain](Layout::plain) layout, as earlier releases know it.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub(crate) struct PlainBootstrapConfig {
     pub(crate) cluster: u128,
     pub(crate) shards: u32,
     pub(crate) node: NodeId,
@@ -318,8 +369,9 @@ pub(crate) type Applied = BTreeMap<ShardId, u64>;
 
 /// The feature level of this release, which nodes exchange so that they use a feature only if every member supports it.
 /// Headwater's first release has level 0. Level 1 adds `max.compaction.lag.ms` and the timestamp limits. Level 2 adds
-/// parked jobs, the client records of groups, and leaders in the groups whose partitions the broker tracks.
-pub(crate) const FEATURE_LEVEL: u32 = 2;
+/// parked jobs, the client records of groups, and leaders in the groups whose partitions the broker tracks. Level 3
+/// adds splits, zones and staged batches.
+pub(crate) const FEATURE_LEVEL: u32 = 3;
 
 /// A Raft leader's response to a proposed command: the log ID of the committed entry, and the result of each operation
 /// in the command.

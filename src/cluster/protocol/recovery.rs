@@ -5,6 +5,7 @@ use std::collections::BTreeSet;
 use serde::{Deserialize, Serialize};
 
 use crate::cluster::raft::{LogId, NodeId, ShardId};
+use crate::common::shard_layout::Layout;
 
 /// A request to a survivor. Each variant's comment names the `T` of its response, `Result<T, Fault>`.
 #[derive(Clone, Debug, Serialize, Deserialize)]
@@ -34,8 +35,19 @@ pub(crate) struct Survey {
     pub(crate) sees_all_leaders: bool,
     /// The name, ID and partition count of each topic.
     pub(crate) topics: Vec<(String, u128, u32)>,
+    pub(crate) layout: Layout,
     /// The node's replicas, indexed by shard.
     pub(crate) replicas: Vec<ReplicaSurvey>,
+}
+
+impl Survey {
+    /// Returns what the node has of `shard`, which it may not know yet.
+    pub(crate) fn replica(&self, shard: ShardId) -> ReplicaSurvey {
+        self.replicas.get(shard as usize).cloned().unwrap_or_else(|| {
+            let has_records = self.layout.parent_of(shard).is_some_and(|parent| self.replica(parent).has_records);
+            ReplicaSurvey { last: None, has_records, quorums: Vec::new() }
+        })
+    }
 }
 
 /// What one node has of one shard.
@@ -43,7 +55,7 @@ pub(crate) struct Survey {
 pub(crate) struct ReplicaSurvey {
     /// The last entry in the Raft log or the snapshot.
     pub(crate) last: Option<LogId>,
-    /// False if the node has none or only a part of the shard's records.
+    /// False if the node has none or only a part of the shard's records. Without `last`, the shard's parent has them.
     pub(crate) has_records: bool,
     /// The sets of voters in each of which a commit needs a majority. There are two during a membership change.
     pub(crate) quorums: Vec<BTreeSet<NodeId>>,

@@ -8,10 +8,11 @@ use std::sync::Arc;
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
+use crate::batch::header::BatchHeader;
 use crate::broker::partition::atomic_batch::PartitionBatch;
 use crate::broker::partition::replication::{ControlCommand, PartitionKey};
-use crate::cluster::raft::placement::Placement;
-use crate::cluster::raft::{NodeId, shared_bytes};
+use crate::cluster::raft::placement::{Placement, Roster};
+use crate::cluster::raft::{Entry, NodeId, ShardId, shared_bytes};
 use crate::common::config::TopicConfig;
 use crate::common::error::{Error, Result};
 use crate::common::types::{InvalidName, Offset, TopicId, TopicName, TopicPartition};
@@ -41,6 +42,12 @@ pub(crate) struct RequestId {
 
 impl RequestId {
     pub(crate) const CLIENT_BIT: NodeId = 1 << 63;
+
+    /// Returns the first number of the commands from a sender's queue for `shard`. A shard inherits its parent's
+    /// deduplication tables, and has a higher ID, so these commands never count as overtaken there.
+    pub(crate) fn first_number(shard: ShardId) -> u64 {
+        (u64::from(shard) << 40) + 1
+    }
 
     /// Returns the command's position among those of its sender.
     pub(crate) fn sequence(self) -> (u64, u64) {
@@ -145,6 +152,41 @@ pub(crate) enum Item {
         expected: Option<Offset>,
         batches: Vec<PartitionBatch>,
     },
+    // The variants below are used only once all members have them.
+    /// Sets the target assignment like `Place`, with the members for which it was computed. Yields 0 if it is outdated,
+    /// because it has fewer shards or another replication factor than the current one.
+    Arrange {
+        placement: Placement,
+        roster: Roster,
+    },
+    /// Gives the shard's partitions to all its children among the first `shards` shards. The result is 1.
+    Split {
+        shards: u32,
+    },
+    /// Drops the initial state of a child, which a majority of the child's voters has by now. The result is 1.
+    FinishSplit {
+        child: ShardId,
+    },
+    /// Stands for an item that is sent to another shard. It is always rejected as [`ApplyError::Moved`].
+    Elsewhere,
+    /// Sets the replication factor. Yields 0 if a topic requires more replicas.
+    SetReplicas {
+        replicas: u32,
+    },
+    /// Sets the number of replicas that a topic requires. Yields 0 if the topic is unknown or the cluster has fewer.
+    RequireReplicas {
+        topic: u128,
+        replicas: u32,
+    },
+    /// An [`Append`](Self::Append) with only the header of its batch, whose records are [staged](crate::log::staging). It is
+    /// sent and applied only if the records are gone, and the replica then fetches them from another one's partition.
+    AppendHeader {
+        place: RawPartitionKey,
+        expected: Option<Offset>,
+        count: u32,
+        max_timestamp: i64,
+        header: Bytes,
+    },
 }
 
 /// A topic ID and partition number in serialized form.
@@ -203,6 +245,8 @@ pub(crate) enum ApplyError {
     NotCoordinator {
         what: String,
     },
+    /// The item had no effect, because its partition belongs to another shard.
+    Moved,
 }
 
 /// Converts a partition key to its serialized form.
@@ -232,6 +276,11 @@ pub(crate) fn config(settings: &Settings) -> Result<Arc<TopicConfig>> {
     Ok(Arc::new(config))
 }
 
+/// Returns the items of `entry`. A blank entry and a membership have none.
+pub(crate) fn items_of(entry: &Entry) -> &[Item] {
+    if let openraft::EntryPayload::Normal(command) = &entry.payload { &command.items } else { &[] }
+}
+
 impl Command {
     /// Returns the approximate encoded size of the command, in bytes.
     pub(crate) fn weight(&self) -> usize {
@@ -245,8 +294,18 @@ impl Item {
         const SMALL: usize = 64;
         match self {
             Self::Append { batch, .. } => batch.len() + SMALL,
+            Self::AppendHeader { .. } => self.batch_len() + SMALL,
             Self::Atomic { batches, .. } => batches.iter().map(|parcel| parcel.batch.len() + SMALL).sum(),
             _ => 4 * SMALL,
+        }
+    }
+
+    /// Returns the size of the one batch that this operation appends, or 0.
+    pub(crate) fn batch_len(&self) -> usize {
+        match self {
+            Self::Append { batch, .. } => batch.len(),
+            Self::AppendHeader { header, .. } => BatchHeader::parse(header).map_or(0, |header| header.batch_len),
+            _ => 0,
         }
     }
 
@@ -265,14 +324,20 @@ impl Item {
     /// applies the operation.
     pub(crate) fn needs(&self) -> Vec<PartitionKey> {
         match self {
+            Self::Atomic { batches, .. } => batches.iter().map(|batch| batch.place).collect(),
+            _ => Vec::from_iter(self.partition()),
+        }
+    }
+
+    /// Returns the partition that this operation modifies, if it concerns exactly one.
+    pub(crate) fn partition(&self) -> Option<PartitionKey> {
+        match self {
             Self::Append { place: at, .. }
+            | Self::AppendHeader { place: at, .. }
             | Self::Trim { place: at, .. }
             | Self::RaiseEpoch { place: at, .. }
-            | Self::Admit { place: at, .. } => {
-                vec![place(*at)]
-            }
-            Self::Atomic { batches, .. } => batches.iter().map(|batch| batch.place).collect(),
-            _ => Vec::new(),
+            | Self::Admit { place: at, .. } => Some(place(*at)),
+            _ => None,
         }
     }
 
@@ -373,6 +438,7 @@ impl ApplyError {
             |(topic, partition): (String, u32)| TopicName::new(&topic).map(|topic| TopicPartition { topic, partition });
         Ok(match self {
             Self::Overtaken => Error::Closed { what: "the broker that sent the request" },
+            Self::Moved => Error::Closed { what: "the shard" },
             Self::UnknownTopic { topic } => Error::UnknownTopic { topic },
             Self::TopicExists { topic } => Error::TopicExists { topic },
             Self::TopicDeleted { topic } => Error::TopicDeleted { topic },

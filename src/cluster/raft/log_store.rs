@@ -22,7 +22,9 @@ use openraft::storage::{LogFlushed, RaftLogStorage};
 use openraft::{AnyError, EntryPayload, LogState, OptionalSend, RaftLogReader, StorageIOError};
 
 use crate::cluster::raft::applied_index::AppliedIndex;
-use crate::cluster::raft::wal::{Extent, Wal};
+use crate::cluster::raft::runtime::blocking;
+use crate::cluster::raft::stager::Stager;
+use crate::cluster::raft::wal::{Extent, Wal, lacks_records};
 use crate::cluster::raft::{Entry, LogId, NodeId, ShardId, StorageError, Types, Vote};
 use crate::common::error::Error;
 
@@ -38,6 +40,8 @@ pub(crate) struct ShardLog {
     /// The index of the shard's last persisted Raft snapshot, beyond which the log must not be purged. `None` in tests
     /// that have no snapshots.
     pub(crate) snapshot_index: Option<Arc<AppliedIndex>>,
+    /// `None` in tests that have no partitions.
+    pub(crate) stager: Option<Stager>,
 }
 
 fn written(result: Result<(), Error>) -> Result<(), StorageError> {
@@ -105,11 +109,20 @@ impl RaftLogStorage<Types> for ShardLog {
         I::IntoIter: OptionalSend,
     {
         let entries: Vec<Entry> = entries.into_iter().collect();
-        let (Self { wal, shard, .. }, each) = (&*self, || entries.iter().cloned());
-        written(match entries.iter().all(|entry| matches!(entry.payload, EntryPayload::Normal(_))) {
-            true => wal.space().retry_inline(|| wal.submit(*shard, each())).await,
-            false => wal.space().retry(|| wal.append(*shard, each())).await, // STORE-3
-        })?;
+        let (Self { wal, shard, stager, .. }, each) = (&*self, || entries.iter().cloned());
+        let is_normal = entries.iter().all(|entry| matches!(entry.payload, EntryPayload::Normal(_)));
+        let submit = || {
+            let staged = stager.as_ref().map(|stager| stager.stage(wal, *shard, &entries)).unwrap_or_default();
+            match staged.is_empty() && !entries.iter().any(lacks_records) {
+                true if is_normal => wal.submit(*shard, each()),
+                true => blocking(|| wal.append(*shard, each())),
+                false => wal.submit_staged(*shard, &entries, staged),
+            }
+        };
+        written(wal.space().retry_inline(submit).await)?;
+        if !is_normal {
+            written(wal.until_synced(*shard, u64::MAX).await)?; // STORE-3
+        }
         callback.log_io_completed(Ok(()));
         Ok(())
     }

@@ -5,6 +5,7 @@
 //! applies it. No openraft type is used outside `cluster`.
 //!
 //! - `wal` and `log_store`: the shared log, and openraft's per-shard view of it.
+//! - `stager`: writes large batches to their partitions instead of that log.
 //! - `command`, `state_machine` and `snapshot`: the entries, how they are applied, and the resulting state.
 //! - `catalog` and `placement`: the topic list and replica assignment, which the metadata shard holds.
 //! - `runtime`, `applied_index` and `shared_bytes`: a seedable runtime, an awaitable index, and encoding without copies.
@@ -18,10 +19,11 @@ pub(crate) mod placement;
 pub(crate) mod command;
 mod record_ages;
 pub(crate) mod wal;
-pub(crate) mod log_store;
 pub(crate) mod snapshot;
 pub(crate) mod catalog;
 pub(crate) mod state_machine;
+pub(crate) mod stager;
+pub(crate) mod log_store;
 #[cfg(test)]
 mod tests;
 
@@ -36,6 +38,9 @@ pub(crate) type ShardId = u32;
 
 /// The ID of a cluster node. IDs are never reused.
 pub(crate) type NodeId = u64;
+
+/// An ID that no node has. It stands for the author of entries and votes that no node has to answer for.
+pub(crate) const NO_NODE: NodeId = 0;
 
 openraft::declare_raft_types!(
     /// The type configuration for openraft.

@@ -55,6 +55,14 @@ pub(crate) fn decode_shared<T: DeserializeOwned>(message: Vec<u8>) -> Option<T> 
     decoded
 }
 
+/// Decodes a message to which later releases have added fields. Those that the bytes lack are zero, empty or `None`.
+pub(crate) fn decode_extended<T: DeserializeOwned>(bytes: &[u8]) -> Option<T> {
+    const ADDED_FIELDS_MAX: usize = 8;
+    // A node that is not ready sends an empty response.
+    bytes.first()?;
+    postcard::from_bytes(bytes).or_else(|_| postcard::from_bytes(&[bytes, &[0; ADDED_FIELDS_MAX]].concat())).ok()
+}
+
 /// Deserializes a batch. Inside [`decode_shared`], a large batch is not copied.
 pub(crate) fn deserialize<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Bytes, D::Error> {
     let batch = <&[u8]>::deserialize(deserializer)?;

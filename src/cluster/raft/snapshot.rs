@@ -15,15 +15,18 @@ use serde::{Deserialize, Serialize};
 use crate::broker::partition::replication::ReplicaPoint;
 use crate::broker::topic::context::BrokerContext;
 use crate::cluster::raft::command::{ApplyResult, RawPartitionKey, RequestId, Settings};
-use crate::cluster::raft::placement::Placement;
+use crate::cluster::raft::placement::{Placement, Roster};
+use crate::cluster::raft::shared_bytes::decode_extended;
 use crate::cluster::raft::{LogId, Membership, NodeId, ShardId};
 use crate::common::error::{Error, Result};
 use crate::common::types::Offset;
 use crate::platform::fs::Fs;
 use crate::platform::fs::replace::replace_file;
 
-const MAGIC: &[u8; 8] = b"HWSHARD\x02"; // F-28: the last byte is the version
+const MAGIC: &[u8; 8] = b"HWSHARD\x03"; // F-28: the last byte is the version
 const HEADER_LEN: usize = 12;
+/// The encoded size of the fields that version 3 adds, if all of them are empty.
+const EMPTY_VERSION_3_BYTES: usize = 5;
 
 /// A Raft snapshot: the state of a shard, excluding the records in its partitions.
 #[derive(Clone, PartialEq, Debug, Default, Serialize, Deserialize)]
@@ -50,6 +53,14 @@ pub(crate) struct ShardSnapshot {
     pub(crate) client_commands: ClientCommands,
     /// The target replica assignment. Empty except in the metadata shard.
     pub(crate) placement: Placement,
+    /// The members for which the placement was computed.
+    pub(crate) roster: Roster,
+    /// The number of replicas that topics require, by topic ID. Empty except in the metadata shard.
+    pub(crate) required_replicas: BTreeMap<u128, u32>,
+    /// The number of shards as of which this shard's partitions are determined, or 0 if it has taken part in no split.
+    pub(crate) shards: u32,
+    /// The initial state of each child whose split is not finished.
+    pub(crate) children: Vec<(ShardId, ShardSnapshot)>,
 }
 
 /// A deduplication table with the last applied command of each of the 1000 most recently active cluster clients, least
@@ -172,6 +183,11 @@ impl ShardSnapshot {
         self.applied.map_or(0, |applied| applied.index)
     }
 
+    /// Returns the partitions whose records a replica needs, which include those of unfinished children.
+    pub(crate) fn all_partitions(&self) -> impl Iterator<Item = &PartitionSnapshot> {
+        self.partitions.iter().chain(self.children.iter().flat_map(|(_, child)| &child.partitions))
+    }
+
     /// Reads a shard's snapshot file. Returns the empty initial snapshot if the file does not exist.
     ///
     /// # Errors
@@ -204,9 +220,7 @@ impl ShardSnapshot {
         if crc != crc32fast::hash(body).to_le_bytes() {
             return Err(refuse("the shard snapshot has a checksum mismatch"));
         }
-        // Version 1 ends before the placement.
-        let no_placement: &[u8] = if magic == MAGIC { &[] } else { &[0, 0] };
-        postcard::from_bytes(&[body, no_placement].concat()).map_err(|_| refuse("the shard snapshot cannot be decoded"))
+        decode_extended(body).ok_or_else(|| refuse("the shard snapshot cannot be decoded"))
     }
 
     /// Replaces the shard's snapshot file atomically and fsyncs it.
@@ -218,9 +232,14 @@ impl ShardSnapshot {
             what: format!("the snapshot of shard {shard}"),
             reason: error.to_string(),
         };
-        let body = postcard::to_allocvec(self).map_err(codec)?;
+        let mut body = postcard::to_allocvec(self).map_err(codec)?;
         let mut bytes = Vec::with_capacity(HEADER_LEN + body.len());
         bytes.extend_from_slice(MAGIC);
+        // A node can go back to an earlier release until all members have this one.
+        if self.shards == 0 && self.roster == Roster::default() && self.required_replicas.is_empty() {
+            body.truncate(body.len() - EMPTY_VERSION_3_BYTES);
+            bytes[7] = 2;
+        }
         bytes.extend_from_slice(&crc32fast::hash(&body).to_le_bytes());
         bytes.extend_from_slice(&body);
         let path = path(&context.dir, shard);
@@ -277,9 +296,14 @@ mod tests {
         let bytes = context.fs.read(&path).expect("read");
         let (head, body) = bytes.split_at(12);
         assert_eq!(head, [&b"HWSHARD\x02"[..], &crc32fast::hash(body).to_le_bytes()].concat());
+        let split = ShardSnapshot { shards: 9, children: vec![(8, written.clone())], ..written };
+        split.write(context, 7).expect("written");
+        assert_eq!(ShardSnapshot::read(context, 7).expect("read"), split);
+        let bytes = context.fs.read(&path).expect("read");
+        assert_eq!(bytes[7], 3);
         for at in 0..bytes.len() {
             let file = context.fs.open(&path).expect("opened");
-            file.write_at(&[bytes[at] ^ 1], at as u64).expect("written");
+            file.write_at(&[bytes[at] ^ 4], at as u64).expect("written");
             assert!(ShardSnapshot::read(context, 7).is_err(), "byte {at}");
             file.write_at(&bytes[at..=at], at as u64).expect("written");
         }

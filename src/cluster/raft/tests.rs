@@ -19,9 +19,10 @@ use crate::broker::topic::context::{CLUSTER, IDENTITY};
 use crate::cluster::raft::command::{Command, Item, RequestId};
 use crate::cluster::raft::log_store::ShardLog;
 use crate::cluster::raft::snapshot::ShardSnapshot;
-use crate::cluster::raft::state_machine::{ShardState, StateMachine};
+use crate::cluster::raft::state_machine::{ShardCount, ShardState, StateMachine};
 use crate::cluster::raft::wal::{Extent, Wal};
 use crate::cluster::raft::{Entry, LogId, ShardId, StorageError, Types, Vote};
+use crate::common::shard_layout::Layout;
 use crate::platform::fs::Simulated;
 use crate::platform::fs::replace::replace_file;
 use crate::platform::sync::{AtomicU64, Ordering};
@@ -49,8 +50,9 @@ struct Stores;
 impl StoreBuilder<Types, ShardLog, StateMachine, Broker> for Stores {
     async fn build(&self) -> Result<(Broker, ShardLog, StateMachine), StorageError> {
         let broker = broker(&Simulated::memory());
-        let log = ShardLog { wal: wal(&broker, true).into(), shard: 0, node: 1, snapshot_index: None };
-        let ledger = ShardState::open(broker.registry(), 0, None).expect("the ledger opens");
+        let log = ShardLog { wal: wal(&broker, true).into(), shard: 0, node: 1, snapshot_index: None, stager: None };
+        let ledger =
+            ShardState::open(broker.registry(), &ShardCount::new(Layout::plain(2)), 0, None).expect("the ledger opens");
         Ok((broker, log, StateMachine(ledger)))
     }
 }
@@ -64,12 +66,16 @@ fn storage_passes_openraft_suite() {
 #[test]
 fn shard_resumes_only_after_metadata_reaches_snapshot_dependency() {
     let broker = broker(&Simulated::memory());
-    let first = ShardState::open(broker.registry(), 0, None).expect("the ledger opens");
+    let first =
+        ShardState::open(broker.registry(), &ShardCount::new(Layout::plain(2)), 0, None).expect("the ledger opens");
     first.applied().advance(4);
     let home = broker.registry().context();
     home.make_dir(&home.dir.join("cluster")).expect("made");
     ShardSnapshot { after: 5, ..ShardSnapshot::default() }.write(home, 1).expect("written");
-    let mut machine = StateMachine(ShardState::open(broker.registry(), 1, Some(&first)).expect("the ledger opens"));
+    let mut machine = StateMachine(
+        ShardState::open(broker.registry(), &ShardCount::new(Layout::plain(2)), 1, Some(&first))
+            .expect("the ledger opens"),
+    );
     let mut applying = pin!(machine.apply([Entry { log_id: log_id(1, 1, 1), payload: EntryPayload::Blank }]));
     let mut context = Context::from_waker(Waker::noop());
     assert!(applying.as_mut().poll(&mut context).is_pending());
@@ -82,7 +88,8 @@ fn shard_resumes_only_after_metadata_reaches_snapshot_dependency() {
 fn command_filter_predicts_which_commands_are_applied() {
     const CLIENT: u64 = RequestId::CLIENT_BIT | 1;
     let broker = broker(&Simulated::memory());
-    let state = ShardState::open(broker.registry(), 0, None).expect("the state opens");
+    let state =
+        ShardState::open(broker.registry(), &ShardCount::new(Layout::plain(2)), 0, None).expect("the state opens");
     let runtime = tokio::runtime::Builder::new_current_thread().enable_time().build().expect("a runtime");
     let (mut machine, mut index) = (StateMachine(state.clone()), 0);
     let mut is_applied = |origin| {

@@ -34,7 +34,7 @@ pub(super) async fn copy_log(
     journal: &mut Journal,
 ) -> Result<()> {
     let own_last = last_of(context, wal, shard)?;
-    let Some(last) = source.survey.replicas[shard as usize].last.filter(|last| Some(*last) > own_last) else {
+    let Some(last) = source.survey.replica(shard).last.filter(|last| Some(*last) > own_last) else {
         return Ok(());
     };
     let (snapshot, own_applied) = (fetch_snapshot(shard, source).await?, ShardSnapshot::read(context, shard)?.applied);
@@ -110,8 +110,8 @@ pub(super) async fn copy_records(
     survivors: &[Survivor],
 ) -> Result<BTreeSet<RawPartitionKey>> {
     let mut sources: Vec<&Survivor> = survivors.iter().collect();
-    sources.retain(|source| source.survey.replicas[shard as usize].has_records);
-    sources.sort_by_key(|source| std::cmp::Reverse(source.survey.replicas[shard as usize].last));
+    sources.retain(|source| source.survey.replica(shard).has_records);
+    sources.sort_by_key(|source| std::cmp::Reverse(source.survey.replica(shard).last));
     let (points, mut gaps) = (ShardSnapshot::read(node.registry().context(), shard)?.partitions, BTreeSet::new());
     for point in points.iter().filter(|point| point.start < point.end) {
         let partition = match node.registry().partition(place(point.place)) {

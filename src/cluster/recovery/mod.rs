@@ -31,7 +31,7 @@ use tokio::time::{Instant, sleep};
 
 use crate::broker::topic::context::BrokerContext;
 use crate::cluster::config::ClusterConfig;
-use crate::cluster::node::files::check_snapshot;
+use crate::cluster::node::files::prepare_shards;
 use crate::cluster::node::unsafe_recovery::{check_member_of, quarantine_shard};
 use crate::cluster::node::{Node, random_id, start_reserve};
 use crate::cluster::protocol::recovery::{RecoveryRequest, Survey};
@@ -56,7 +56,7 @@ const SEARCH_PAUSE: Duration = Duration::from_secs(1);
 
 /// A node's files and its connections to the old cluster, while it plans a recovery.
 pub(crate) struct Planner<'a> {
-    context: &'a BrokerContext,
+    context: &'a Arc<BrokerContext>,
     config: &'a ClusterConfig,
     identity: Identity,
     /// The journal of the interrupted recovery, or one that is not written yet.
@@ -71,7 +71,7 @@ impl<'a> Planner<'a> {
     ///
     /// # Errors
     /// [`Error::InvalidConfig`] if the node belongs to no cluster, or to another than `config` names.
-    pub(crate) fn open(context: &'a BrokerContext, config: &'a ClusterConfig, net: Arc<dyn Net>) -> Result<Self> {
+    pub(crate) fn open(context: &'a Arc<BrokerContext>, config: &'a ClusterConfig, net: Arc<dyn Net>) -> Result<Self> {
         let (known, lost) = (Identity::read(context)?, config.lost.as_deref());
         let unfinished = Journal::unfinished(context, known.as_ref())?;
         let (identity, journal) = match (known, unfinished) {
@@ -83,9 +83,7 @@ impl<'a> Planner<'a> {
             }
         };
         let wal = Wal::open(context, identity.incarnation == 0, config.log_segment_bytes)?;
-        for shard in 0..identity.shards {
-            check_snapshot(&*context.fs, &context.dir, shard, wal.extent(shard).purged)?;
-        }
+        prepare_shards(context, &wal, identity.layout)?;
         let mut own = survey::of_files(context, &wal, &identity, config)?;
         if identity.cluster == journal.cluster && (journal.is_complete || journal.copied.is_empty()) {
             // The interrupted recovery needs no other node.
@@ -173,6 +171,9 @@ impl<'a> Planner<'a> {
             initial_members: Vec::new(),
             ..self.identity
         };
+        identity.add_shards(plan.shards.len() as u32);
+        // A child may be lost although this node has its parent.
+        identity.remote.extend(&self.journal.lost);
         identity.write(context)?; // RECOVERY-1
         event!(target: "headwater::cluster", WARN, "forcing a new cluster", plan = plan);
         for (shard, planned) in (0..).zip(&plan.shards) {
@@ -182,7 +183,7 @@ impl<'a> Planner<'a> {
             copy::copy_log(context, &self.wal, shard, source, &mut self.journal).await?; // GATHER-4
             if identity.remote.remove(&shard) {
                 // A partial copy may come from a lost leader, and reach beyond the log.
-                quarantine_shard(context, shard, identity.shards)?;
+                quarantine_shard(context, shard, identity.layout)?;
                 identity.write(context)?;
             }
         }
@@ -203,7 +204,7 @@ impl Recovery {
     /// # Errors
     /// [`Error::InvalidConfig`] for a wrong cluster ID or an unexpected loss; [`Error::Io`] if a survivor fails.
     pub(crate) async fn begin(
-        context: &BrokerContext,
+        context: &Arc<BrokerContext>,
         config: &ClusterConfig,
         net: Arc<dyn Net>,
     ) -> Result<Option<Self>> {
@@ -252,10 +253,10 @@ impl Recovery {
 
 /// Returns the node's partitions that match `is_selected`, sorted.
 fn partitions_where(node: &Node, is_selected: impl Fn(ShardId, RawPartitionKey) -> bool) -> Vec<TopicPartition> {
-    let (meta, shards) = (&node.registry().context().meta, node.open_shards().shards.len());
+    let (meta, layout) = (&node.registry().context().meta, node.proposals().layout());
     let mut selected = Vec::new();
-    for shard in 0..shards as ShardId {
-        let places = partitions_in(meta, shard, shards).filter(|(_, at)| is_selected(shard, raw(*at)));
+    for shard in 0..layout.shards {
+        let places = partitions_in(meta, shard, layout).filter(|(_, at)| is_selected(shard, raw(*at)));
         selected.extend(places.map(|(topic, (_, partition))| TopicPartition { topic, partition }));
     }
     selected.sort();

@@ -8,7 +8,7 @@ use crate::cluster::raft::{LogId, NodeId, ShardId};
 use crate::cluster::recovery::journal::Journal;
 use crate::cluster::recovery::survivors::Survivors;
 use crate::common::error::{Error, Result};
-use crate::common::node_identity::shard_of;
+use crate::common::shard_layout::ShardKey;
 use crate::common::types::{TopicId, TopicName, TopicPartition};
 use crate::log::alert::Partitions;
 
@@ -87,8 +87,12 @@ impl RecoveryPlan {
     pub(super) fn new(own: &Survey, others: &Survivors, is_cluster_alive: bool, journal: &Journal) -> Self {
         // Of equal replicas the last one is chosen, and this node's own needs no copy.
         let all: Vec<&Survey> = others.found.iter().map(|survivor| &survivor.survey).chain([own]).collect();
-        let mut shards: Vec<ShardRecovery> =
-            (0..own.replicas.len() as ShardId).map(|shard| plan_shard(shard, &all, journal)).collect();
+        let layout = own.layout.with_shards(all.iter().map(|survey| survey.layout.shards).max().unwrap_or(0));
+        let mut shards: Vec<ShardRecovery> = Vec::new();
+        for shard in 0..layout.shards {
+            let parent = layout.parent_of(shard).map(|parent| &shards[parent as usize]);
+            shards.push(plan_shard(shard, parent, &all, journal));
+        }
         let metadata_source = all.iter().filter(|survey| Some(survey.node) == shards[0].source_id);
         let mut topics = BTreeMap::new();
         for (name, id, count) in metadata_source.flat_map(|survey| &survey.topics).chain(&own.topics) {
@@ -98,7 +102,7 @@ impl RecoveryPlan {
         for (id, (name, count)) in topics {
             let Ok(topic) = TopicName::new(name) else { continue };
             for partition in 0..count {
-                let shard = shard_of(name, (TopicId(id), partition), shards.len());
+                let shard = layout.shard_of(ShardKey::of(name, (TopicId(id), partition)));
                 shards[shard as usize].partitions.push(TopicPartition { topic: topic.clone(), partition });
             }
         }
@@ -117,19 +121,25 @@ impl RecoveryPlan {
 
 /// Chooses the replica that Raft would elect: the one with the highest last log ID. It has every committed entry if the
 /// voters that are missing could not have committed one by themselves.
-fn plan_shard(shard: ShardId, all: &[&Survey], journal: &Journal) -> ShardRecovery {
-    let is_usable = |survey: &&&Survey| survey.replicas[shard as usize].has_records && !journal.lost.contains(&shard);
+///
+/// A child that has not started on any survivor comes from the source of its `parent`, which repeats the split.
+fn plan_shard(shard: ShardId, parent: Option<&ShardRecovery>, all: &[&Survey], journal: &Journal) -> ShardRecovery {
+    let is_usable = |survey: &&&Survey| {
+        let replica = survey.replica(shard);
+        let has_state = replica.last.is_some() || parent.is_none_or(|parent| parent.source_id == Some(survey.node));
+        replica.has_records && has_state && !journal.lost.contains(&shard)
+    };
     let candidates = || all.iter().filter(is_usable);
-    let best = candidates().max_by_key(|survey| survey.replicas[shard as usize].last);
+    let best = candidates().max_by_key(|survey| survey.replica(shard).last);
     let is_missing = |id: &&NodeId| !candidates().any(|survey| survey.node == **id);
     let is_covered = |voters: &BTreeSet<NodeId>| voters.iter().filter(is_missing).count() <= voters.len() / 2;
-    let is_complete = best.is_some_and(|best| best.replicas[shard as usize].quorums.iter().any(is_covered));
+    let is_complete = best.is_some_and(|best| best.replica(shard).quorums.iter().any(is_covered));
     ShardRecovery {
         source: best.map(|best| best.name.clone()),
         is_complete: is_complete && !journal.uncertain.contains(&shard),
         partitions: Vec::new(),
         source_id: best.map(|best| best.node),
-        last: best.and_then(|best| best.replicas[shard as usize].last),
+        last: best.and_then(|best| best.replica(shard).last),
     }
 }
 

@@ -7,6 +7,7 @@ use openraft::EntryPayload;
 use crate::broker::topic::context::BrokerContext;
 use crate::cluster::config::ClusterConfig;
 use crate::cluster::health::view;
+use crate::cluster::node::unsafe_recovery::awaits_split;
 use crate::cluster::node::{Node, start_reserve};
 use crate::cluster::protocol::node::{Fault, encode};
 use crate::cluster::protocol::recovery::{RecoveryRequest, ReplicaSurvey, SnapshotPart, Survey};
@@ -32,7 +33,7 @@ pub(crate) async fn serve(node: &Node, request: RecoveryRequest) -> Vec<u8> {
     let Some(identity) = node.identity().filter(|it| it.is_retired || !node.rafts().is_empty()) else {
         return not_ready();
     };
-    let is_frozen = |shard| node.failure().is_some() && shard < identity.shards;
+    let is_frozen = |shard| node.failure().is_some() && shard < identity.layout.shards;
     let refuse = |error: Error| Fault::Refused(error.to_string());
     match request {
         RecoveryRequest::Survey => encode(&blocking(|| of_running(node)).map_err(refuse)),
@@ -70,10 +71,10 @@ fn of_running(node: &Node) -> Result<Survey> {
     if node.rafts().is_empty() {
         return of_files(context, &node.open_shards().wal, &identity, node.config());
     }
-    let replicas = node.shard_ids().zip(node.rafts()).map(|(shard, raft)| {
+    let replicas = node.shard_ids().zip(node.rafts().iter()).map(|(shard, raft)| {
         let quorums = raft.metrics().borrow().membership_config.membership().get_joint_config().clone();
         let last = node.open_shards().wal.extent(shard).last.max(ShardSnapshot::read(context, shard)?.applied);
-        Ok(ReplicaSurvey { last, has_records: !identity.remote.contains(&shard), quorums })
+        Ok(ReplicaSurvey { last, has_records: has_records(context, &identity, shard)?, quorums })
     });
     Ok(Survey {
         node: identity.node,
@@ -83,6 +84,7 @@ fn of_running(node: &Node) -> Result<Survey> {
         // A node that is still starting lists no shards.
         sees_all_leaders: !cluster.shards.is_empty() && cluster.shards.iter().all(|shard| shard.leader.is_some()),
         topics: topics(context),
+        layout: identity.layout,
         replicas: replicas.collect::<Result<_>>()?,
     })
 }
@@ -95,7 +97,7 @@ pub(super) fn of_files(
     config: &ClusterConfig,
 ) -> Result<Survey> {
     let (mut addresses, mut replicas) = (BTreeSet::from_iter(config.seeds.iter().cloned()), Vec::new());
-    for shard in 0..identity.shards {
+    for shard in 0..identity.layout.shards {
         let snapshot = ShardSnapshot::read(context, shard)?;
         let (mut membership, mut members) = (snapshot.membership.membership().clone(), snapshot.members.all.clone());
         for_each_entry(wal, shard, &snapshot, |entry| {
@@ -118,12 +120,27 @@ pub(super) fn of_files(
         }
         replicas.push(ReplicaSurvey {
             last: wal.extent(shard).last.max(snapshot.applied),
-            has_records: !identity.remote.contains(&shard),
+            has_records: has_records(context, identity, shard)?,
             quorums: membership.get_joint_config().clone(),
         });
     }
     let (node, name, topics) = (identity.node, config.name.clone(), topics(context));
-    Ok(Survey { node, name, addresses, is_running: false, sees_all_leaders: false, topics, replicas })
+    Ok(Survey {
+        node,
+        name,
+        addresses,
+        is_running: false,
+        sees_all_leaders: false,
+        topics,
+        layout: identity.layout,
+        replicas,
+    })
+}
+
+/// Returns whether the node has the records of `shard`. It has none of a child whose split it has skipped.
+fn has_records(context: &BrokerContext, identity: &Identity, shard: ShardId) -> Result<bool> {
+    let has_state = shard < identity.layout.initial || ShardSnapshot::read(context, shard)?.applied.is_some();
+    Ok(!identity.remote.contains(&shard) && (has_state || awaits_split(context, identity.layout, shard)?))
 }
 
 /// Calls `visit` with each entry of a shard's Raft log that follows `snapshot`.

@@ -9,6 +9,7 @@ use tokio::task::JoinSet;
 use crate::cluster::protocol::client::ClientRequest;
 use crate::cluster::protocol::node::{BULK_TIMEOUT, Fault, Replica, Request, ShardInfo, decode, encode};
 use crate::cluster::protocol::recovery::{RecoveryRequest, Survey};
+use crate::cluster::raft::shared_bytes::decode_extended;
 use crate::cluster::raft::{NodeId, ShardId};
 use crate::cluster::rpc::{Lane, RpcClient};
 use crate::cluster::status::ClusterStatus;
@@ -74,7 +75,7 @@ impl Unusable {
     async fn describe(peers: &RpcClient, address: &str, refusal: &str, shards: usize) -> Self {
         let ask = |request: Request| peers.call(address, Lane::Control, encode(&request), SURVEY_TIMEOUT);
         let status = ask(Request::Client(ClientRequest::Status)).await.ok();
-        let status: ClusterStatus = status.and_then(|response| decode(&response)).unwrap_or_default();
+        let status: ClusterStatus = status.and_then(|response| decode_extended(&response)).unwrap_or_default();
         let (node, mut led) = (status.node.unwrap_or(0), BTreeSet::new());
         for shard in 0..shards as ShardId {
             let Ok(response) = ask(Request::DescribeShard(Replica { shard, node })).await else { break };
@@ -143,7 +144,7 @@ impl Survivors {
         }
         for (response, address) in asking.join_all().await {
             match response.ok().and_then(|response| decode::<Result<Survey, Fault>>(&response)) {
-                Some(Ok(survey)) if survey.replicas.len() == shards => {
+                Some(Ok(survey)) => {
                     self.found.push(Survivor { address, survey, peers: peers.clone() });
                 }
                 Some(Err(Fault::Refused(refusal))) => {
@@ -161,7 +162,7 @@ impl Survivors {
         let surveys = || self.found.iter().map(|survivor| &survivor.survey);
         let is_running = |id: &&NodeId| surveys().any(|survey| survey.node == **id && survey.is_running);
         let has_quorum = |shard: usize| {
-            let best = surveys().map(|survey| &survey.replicas[shard]).max_by_key(|replica| replica.last);
+            let best = surveys().map(|survey| survey.replica(shard as ShardId)).max_by_key(|replica| replica.last);
             let has_majority = |voters: &BTreeSet<NodeId>| voters.iter().filter(is_running).count() > voters.len() / 2;
             best.is_some_and(|best| !best.quorums.is_empty() && best.quorums.iter().all(has_majority))
                 || self.unusable.values().any(|node| node.led.contains(&(shard as ShardId)))

@@ -14,15 +14,17 @@ use std::time::Duration;
 
 use tokio::time::{Instant, timeout};
 
+use crate::cluster::compat;
 use crate::cluster::config::ClusterConfig;
 use crate::cluster::node::Node;
-use crate::cluster::protocol::node::{BootstrapConfig, Fault, NodeInfo, Request};
+use crate::cluster::protocol::node::{BootstrapConfig, Fault, NodeInfo, PlainBootstrapConfig, Request};
 use crate::cluster::raft::NodeId;
 use crate::cluster::raft::command::Item;
 use crate::cluster::rpc::Lane;
 use crate::cluster::tasks::isr_monitor;
 use crate::common::error::Result;
 use crate::common::node_identity::Identity;
+use crate::common::shard_layout::Layout;
 
 /// The pause between two attempts of a new node to contact the other nodes, while it bootstraps or joins a cluster.
 const ROUND: Duration = Duration::from_millis(200);
@@ -60,8 +62,10 @@ pub(crate) async fn obtain_identity(node: &Node) -> Result<Identity> {
                     Some(Ok(bootstrap)) => {
                         // The cluster may have ACLs or users that this node has not loaded yet.
                         node.access_cache().set_stale(true);
-                        return node
-                            .accept(Identity { remote: (1..bootstrap.shards).collect(), ..Identity::new(bootstrap) });
+                        return node.accept(Identity {
+                            remote: (1..bootstrap.layout.shards).collect(),
+                            ..Identity::new(bootstrap)
+                        });
                     }
                     Some(Err(Fault::Refused(reason))) => rejection = Some(reason),
                     Some(Err(Fault::NotLeader(_) | Fault::NotReady)) | None => {}
@@ -82,9 +86,9 @@ pub(crate) async fn obtain_identity(node: &Node) -> Result<Identity> {
             && !node.has_rejoin_address()
             && new.len() == *expect as usize
             && new[0] == (name.clone(), address.clone())
+            && let Some(layout) = layout_for(node, &new).await
         {
-            let (cluster, shards) = (node.random_id(), node.config().shards_for(new.len()));
-            let bootstrap = BootstrapConfig { cluster, shards, node: 1 };
+            let bootstrap = BootstrapConfig { cluster: node.random_id(), layout, node: 1 };
             return node.accept(Identity { initial_members: new, ..Identity::new(bootstrap) });
         }
         node.set_refusal(rejection);
@@ -94,8 +98,29 @@ pub(crate) async fn obtain_identity(node: &Node) -> Result<Identity> {
 
 async fn join(node: &Node, seed: &str, attempt: u64) -> Option<Result<BootstrapConfig, Fault>> {
     let (name, address) = (node.config().name.clone(), node.config().address.clone());
-    let request = Request::Join { name, address, attempt };
-    node.ask(seed, Lane::Control, &request, node.config().request_timeout).await
+    let request = Request::JoinWithLayout { name: name.clone(), address: address.clone(), attempt };
+    match node.ask(seed, Lane::Control, &request, node.config().request_timeout).await? {
+        Err(fault) if compat::is_unknown_request(&fault) => {
+            let request = Request::Join { name, address, attempt };
+            let plain: Result<PlainBootstrapConfig, Fault> =
+                node.ask(seed, Lane::Control, &request, node.config().request_timeout).await?;
+            Some(plain.map(BootstrapConfig::from))
+        }
+        joined => Some(joined),
+    }
+}
+
+/// Returns the shards of a new cluster in a form that all its `members` know, or `None` if one of them does not respond.
+async fn layout_for(node: &Node, members: &[(String, String)]) -> Option<Layout> {
+    let layout = node.config().layout_for(members.len());
+    for (_, address) in members.iter().filter(|(_, address)| *address != node.config().address) {
+        let request = Request::Applied { node: 0, name: String::new(), from: String::new() };
+        let response = node.router().call(address, Lane::Control, &request, RPC_TIMEOUT).await.ok()?;
+        if compat::decode_applied(&response)?.1 < compat::SPLIT_LEVEL {
+            return Some(Layout::plain(node.config().shards.unwrap_or(layout.buckets)));
+        }
+    }
+    Some(layout)
 }
 
 /// Completes the bootstrap: gives every initial member its identity, starts elections and commits the member list. If
@@ -111,7 +136,7 @@ pub(crate) async fn complete_bootstrap(node: &Node, identity: &Identity) -> Resu
         let placed = assign_identities(node, identity).await;
         let is_late =
             placed > initial_members.len() / 2 && most_since.get_or_insert_with(Instant::now).elapsed() > BEGIN_MAX;
-        for (shard, raft) in (0..).zip(node.rafts()) {
+        for (shard, raft) in (0..identity.layout.initial).zip(node.rafts().iter()).collect::<Vec<_>>() {
             let has_leader = raft.metrics().borrow().current_leader.is_some();
             let is_first = placed == initial_members.len() && u64::from(shard) % placed as u64 + 1 == identity.node;
             if is_first || is_late || has_leader {
@@ -126,7 +151,7 @@ pub(crate) async fn complete_bootstrap(node: &Node, identity: &Identity) -> Resu
         if timeout(ROUND, node.until(0, |now| now.current_leader.map(drop))).await.is_ok() {
             begin(0); // The current leader may stop before it commits.
             // A failure is retried in the next iteration.
-            let _ = node.commit_item(0, Item::Bootstrap { members: initial_members.clone() }).await;
+            let _ = node.commit_item(Item::Bootstrap { members: initial_members.clone() }).await;
         }
     }
     node.shard_ids().for_each(begin);
@@ -160,8 +185,8 @@ async fn assign_identities(node: &Node, identity: &Identity) -> usize {
         return placed;
     }
     for (id, address) in new {
-        let charter = BootstrapConfig { cluster: identity.cluster, shards: identity.shards, node: id };
-        let request = Request::Bootstrap { charter, initial_members: identity.initial_members.clone() };
+        let config = BootstrapConfig { cluster: identity.cluster, layout: identity.layout, node: id };
+        let request = compat::bootstrap_request(config, identity.initial_members.clone());
         let taken: Option<Result<(), Fault>> = node.ask(address, Lane::Control, &request, RPC_TIMEOUT).await;
         placed += usize::from(taken.is_some_and(|taken| taken.is_ok()));
     }
@@ -220,7 +245,7 @@ mod tests {
 
         /// Returns the request with which the first member assigns `node` its identity.
         fn place(&self, node: NodeId) -> Request {
-            let charter = BootstrapConfig { cluster: 7, shards: 2, node };
+            let charter = PlainBootstrapConfig { cluster: 7, shards: 2, node };
             Request::Bootstrap { charter, initial_members: self.0.clone() }
         }
 

@@ -12,9 +12,11 @@ use std::time::Duration;
 use tokio::task::JoinSet;
 use tokio::time::sleep;
 
+use crate::cluster::compat::{SPLIT_LEVEL, decode_applied};
 use crate::cluster::node::Node;
+use crate::cluster::node::disk_space::DiskSpace;
 use crate::cluster::node::liveness::Check;
-use crate::cluster::protocol::node::{ATTEMPT_TIMEOUT, Applied, FEATURE_LEVEL, Request, ShardInfo, decode};
+use crate::cluster::protocol::node::{ATTEMPT_TIMEOUT, Applied, FEATURE_LEVEL, Request, ShardInfo, StorageReport};
 use crate::cluster::raft::{NodeId, ShardId};
 use crate::cluster::rpc::Lane;
 
@@ -23,11 +25,12 @@ pub(crate) const INTERVAL: Duration = Duration::from_secs(1);
 
 /// Runs ISR checks for as long as the node runs.
 pub(crate) async fn run(node: Arc<Node>) {
-    let mut marks = vec![IsrThreshold::default(); node.rafts().len()];
+    let mut marks = Vec::new();
     // A member that does not respond keeps its last known feature level.
     let mut levels = BTreeMap::new();
     loop {
-        let answers = ask_all(&node).await;
+        let (answers, reports) = ask_all(&node).await;
+        marks.resize(node.rafts().len(), IsrThreshold::default());
         let members = node.members();
         levels.extend(answers.iter().map(|(id, _, level)| (*id, *level)));
         levels.retain(|id, _| members.contains_key(id));
@@ -55,6 +58,8 @@ pub(crate) async fn run(node: Arc<Node>) {
         {
             let mut liveness = node.liveness();
             liveness.record(&checks, now);
+            liveness.reports.extend(reports);
+            liveness.reports.retain(|id, _| levels.get(id) >= Some(&SPLIT_LEVEL));
             liveness.has_batch_epochs = levels.values().filter(|level| **level >= 1).count() == members.len().max(1);
         }
         sleep(INTERVAL).await;
@@ -72,22 +77,24 @@ fn has_raft_contact(node: &Node, member: NodeId) -> bool {
 }
 
 /// Asks every cluster member for its applied Raft index in each shard, and for the feature level that identifies what
-/// its release supports. Members that do not respond are omitted from the result.
-async fn ask_all(node: &Arc<Node>) -> Vec<(NodeId, Applied, u32)> {
+/// its release supports. Also returns their storage reports. Members that do not respond are omitted from the result.
+async fn ask_all(node: &Arc<Node>) -> (Vec<(NodeId, Applied, u32)>, Vec<(NodeId, StorageReport)>) {
     let mut asking = JoinSet::new();
     for (id, member) in node.members() {
         let node = Arc::clone(node);
         asking.spawn(async move {
             let request = Request::Applied { node: id, name: member.name, from: node.config().address.clone() };
             if node.is(id) {
-                return Some((id, node.applied(id), FEATURE_LEVEL));
+                return Some((id, node.applied(id), FEATURE_LEVEL, Some(DiskSpace(&node).report())));
             }
             let answer = node.router().call(&member.address, Lane::Control, &request, INTERVAL).await.ok()?;
-            let (applied, level) = decode(&answer).or_else(|| Some((decode(&answer)?, 0)))?;
-            Some((id, applied, level))
+            let (applied, level, report) = decode_applied(&answer)?;
+            Some((id, applied, level, report))
         });
     }
-    asking.join_all().await.into_iter().flatten().collect()
+    let mut all = Vec::from_iter(asking.join_all().await.into_iter().flatten());
+    let reports = all.iter_mut().filter_map(|(id, .., report)| Some((*id, report.take()?))).collect();
+    (all.into_iter().map(|(id, applied, level, _)| (id, applied, level)).collect(), reports)
 }
 
 impl Node {

@@ -1,6 +1,8 @@
 //! A node's main loop and background tasks. This file starts the tasks and sends the queued proposals.
 //!
 //! - `bootstrap`: bootstraps or joins a cluster.
+//! - `planner` decides on the shards and their replicas, and `split` carries out a split.
+//! - `shard_watch`: follows the shards of which this node has no replica.
 //! - `reassignment` moves replicas and leaders, and `replica_lifecycle` fetches or deletes the local data to match.
 //! - `discovery`: finds members that have moved to another address.
 //! - `reclaim`: frees space on a full disk.
@@ -10,8 +12,11 @@
 //! - `txn_timeout`: aborts timed-out transactions.
 //! - `repair`: finds corrupt segments and repairs them from other nodes.
 
+pub(crate) mod planner;
+pub(crate) mod split;
 pub(crate) mod reassignment;
 pub(crate) mod replica_lifecycle;
+pub(crate) mod shard_watch;
 pub(crate) mod discovery;
 pub(crate) mod reclaim;
 pub(crate) mod session_guard;
@@ -23,7 +28,7 @@ pub(crate) mod repair;
 
 use std::convert::Infallible;
 use std::future::pending;
-use std::sync::{Arc, Weak};
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
@@ -32,14 +37,15 @@ use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout_at};
 
 use crate::batch::header::LEADER_EPOCH_AT;
-use crate::cluster::node::Node;
 use crate::cluster::node::disk_space::DiskSpace;
+use crate::cluster::node::{Node, redirect, replicas};
 use crate::cluster::proposals::{Proposal, complete_all};
 use crate::cluster::protocol::node::Replica;
 use crate::cluster::raft::command::{Command, Item, RequestId};
 use crate::cluster::raft::runtime::blocking;
 use crate::cluster::raft::{NodeId, ShardId};
 use crate::cluster::tasks::replica_lifecycle::ReplicaLifecycle;
+use crate::cluster::tasks::split::Splitter;
 use crate::common::error::{Error, Result};
 use crate::common::node_identity::Identity;
 use crate::net::task::first;
@@ -63,27 +69,13 @@ pub(crate) async fn run(node: &Arc<Node>) -> Result<Infallible> {
     };
     node.load_shards(identity)?;
     let identity = node.identity().expect("a node with open shards has an identity");
-    for shard in &node.open_shards().shards {
-        let supplier: Weak<Node> = Arc::downgrade(node);
-        shard.state.set_fetcher(supplier);
-    }
+
     node.groups()
         .set_own_session_id(node.sessions().new_id(&node.config().name, || node.registry().context().fs.random()));
-    node.start(&identity).await?;
+    replicas::start_all(node, &identity).await?;
     // Dropping the set aborts these tasks when this function ends.
     let mut tasks = JoinSet::new();
-    for shard in 0..identity.shards {
-        tasks.spawn(propose(Arc::clone(node), shard));
-        tasks.spawn(watch_raft_state(Arc::clone(node), shard));
-        let (voter, own) = (Arc::clone(node), Replica { shard, node: identity.node });
-        // The maintenance loop reports a replica that has stopped.
-        tasks.spawn(async move { _ = voter.run_election_timer(own).await });
-        let (node, custody) = (Arc::clone(node), ReplicaLifecycle { node: Arc::clone(node), id: identity.node, shard });
-        tasks.spawn(async move {
-            let Err(error) = custody.run().await;
-            node.fail(error).await;
-        });
-    }
+    tasks.spawn(shard_watch::run(Arc::clone(node)));
     tasks.spawn(reconcile(Arc::clone(node), identity.node));
     tasks.spawn(discovery::run(Arc::clone(node), identity.node));
     tasks.spawn(reclaim::run(Arc::clone(node)));
@@ -101,7 +93,28 @@ pub(crate) async fn run(node: &Arc<Node>) -> Result<Infallible> {
         pending().await
     };
     // Run both concurrently: bootstrap can take long, for example on a full disk, and leadership must move meanwhile.
-    first(settling, maintenance_loop(node)).await
+    first(run_shards(node, identity.node), first(settling, maintenance_loop(node))).await
+}
+
+/// Runs the tasks of each shard, and adds the shards that the placement or a split asks for.
+async fn run_shards(node: &Arc<Node>, id: NodeId) -> Result<Infallible> {
+    let (mut tasks, mut started) = (JoinSet::new(), 0);
+    loop {
+        for shard in std::mem::replace(&mut started, node.shard_ids().end)..started {
+            tasks.spawn(propose(Arc::clone(node), shard));
+            tasks.spawn(watch_raft_state(Arc::clone(node), shard));
+            tasks.spawn(Splitter { node: Arc::clone(node), id, shard }.run());
+            let (voter, own) = (Arc::clone(node), Replica { shard, node: id });
+            // The maintenance loop reports a replica that has stopped.
+            tasks.spawn(async move { _ = voter.run_election_timer(own).await });
+            let (node, lifecycle) = (Arc::clone(node), ReplicaLifecycle { node: Arc::clone(node), id, shard });
+            tasks.spawn(async move {
+                let Err(error) = lifecycle.run().await;
+                node.fail(error).await;
+            });
+        }
+        replicas::add_shards(node, node.open_shards().count.until_requested().await).await?;
+    }
 }
 
 /// Runs a node's periodic maintenance: expires consumer group sessions, purges the Raft log and moves shard leaders.
@@ -170,8 +183,12 @@ async fn keep_log_short(node: &Node) {
         // A failure is retried in the next round, unless it has failed the log.
         let _ = blocking(|| wal.delete_old_segments());
     }
-    for raft in node.rafts() {
+    for shard in node.shard_ids() {
+        let raft = &node.rafts()[shard as usize];
         let RaftMetrics { snapshot, purged, .. } = *raft.metrics().borrow();
+        if wal.wants_snapshot(shard, node.shard(shard).state.snapshot_index().index()) {
+            let _ = raft.trigger().snapshot().await;
+        }
         let covered = snapshot.and_then(|snapshot| snapshot.index.checked_sub(ENTRIES_KEPT));
         if let Some(index) = covered.filter(|_| covered > purged.map(|purged| purged.index)) {
             let _ = raft.trigger().purge_log(index).await;
@@ -232,7 +249,7 @@ async fn reconcile(node: Arc<Node>, id: NodeId) {
             false => node.peer_table.address_of(id).is_some(), // ADDRESS-2
         }) {
             // A failure is retried in the next round.
-            let _ = node.commit_item(0, Item::Announce { node: id, address, clients }).await;
+            let _ = node.commit_item(Item::Announce { node: id, address, clients }).await;
         }
         reassignment::move_replicas(&node).await;
         sleep(ROUND).await;
@@ -261,9 +278,8 @@ fn request_leader_epoch(item: &mut Item) {
 async fn propose(node: Arc<Node>, shard: ShardId) {
     let Some(Identity { node: id, incarnation, .. }) = node.identity() else { return };
     let clock = node.registry().context().clock.clone();
-    let line = node.proposals().queue(shard);
-    for number in 1.. {
-        let (mut asked, disk) = (line.take().await, DiskSpace(&node));
+    for number in RequestId::first_number(shard).. {
+        let (mut asked, disk) = (node.proposals().take(shard).await, DiskSpace(&node));
         if disk.stays_full(shard, &asked).await {
             for rejected in asked.extract_if(.., |asked| disk.has_user_records(&asked.item)) {
                 let error = disk.rejection(shard, rejected.item.weight());
@@ -278,24 +294,19 @@ async fn propose(node: Arc<Node>, shard: ShardId) {
         }
         let items = asked.iter().map(|asked| asked.item.clone()).collect();
         let late = asked[0].since + node.proposals().request_timeout();
-        let after = match shard {
-            0 => 0,
-            // After a timeout the value does not matter: the deadline has passed, so the command is never sent.
-            _ => timeout_at(late, node.shard(0).state.prerequisite(node.proposals().queue(0).acked_index()))
-                .await
-                .unwrap_or(0),
-        };
-        let command = Command { origin: RequestId { node: id, incarnation, number }, at: clock.now().0, after, items };
-        let decided = node.commit_command(shard, command, late).await.map(|(entry, decided)| (entry.index, decided));
-        if let Ok((index, _)) = &decided {
-            line.record_acked(*index);
+        let command =
+            Command { origin: RequestId { node: id, incarnation, number }, at: clock.now().0, after: 0, items };
+        let committed = redirect::commit(&node, shard, command, late).await;
+        for (shard, entry) in committed.iter().flat_map(|committed| committed.entries.clone()).collect::<Vec<_>>() {
+            let queue = node.proposals().queue(shard);
+            queue.record_acked(entry.index);
             if asked.iter().any(Proposal::is_change) {
                 let applied = node.shard(shard).state.applied();
-                let is_remote = node.until(shard, |_| line.is_remote().then_some(()));
+                let is_remote = node.shard_changes().until(|| queue.is_remote().then_some(()));
                 // Wait until the change is applied locally. After a timeout it becomes visible a little later.
-                let _ = timeout_at(late, first(applied.until(*index), is_remote)).await;
+                let _ = timeout_at(late, first(applied.until(entry.index), is_remote)).await;
             }
         }
-        complete_all(asked, decided.map(|(_, decided)| decided));
+        complete_all(asked, committed.map(|committed| committed.result));
     }
 }

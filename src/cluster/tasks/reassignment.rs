@@ -13,6 +13,8 @@ use crate::cluster::protocol::node::ATTEMPT_TIMEOUT;
 use crate::cluster::raft::command::Item;
 use crate::cluster::raft::snapshot::Member;
 use crate::cluster::raft::{NodeId, ShardId};
+use crate::cluster::tasks::planner::next_placement;
+use crate::cluster::tasks::split::is_splitting;
 
 /// Performs the next step of replica reassignment for each shard that this node leads.
 pub(crate) async fn move_replicas(node: &Node) {
@@ -21,7 +23,7 @@ pub(crate) async fn move_replicas(node: &Node) {
         && node.sync_metadata().await
         && next_metadata_change(node) == Some(item.clone())
     {
-        let _ = node.commit_item(0, item).await;
+        let _ = node.commit_item(item).await;
     }
     for shard in led(node) {
         // Sync the metadata first, because a restarted node replays outdated placements.
@@ -39,15 +41,8 @@ pub(crate) async fn move_replicas(node: &Node) {
 /// Returns the next change that the metadata leader should commit: a replica assignment that matches the current
 /// members, or the final removal of a leaving member that has no replicas left. Returns `None` if neither is needed.
 fn next_metadata_change(node: &Node) -> Option<Item> {
-    let (before, staying) = (node.metadata_state()?.placement(), Vec::from_iter(staying(node).into_keys()));
-    staying.first()?;
-    let mut placement = before.clone();
-    if placement.replication_factor == 0 {
-        placement.replication_factor = node.config().replication_factor;
-    }
-    placement.spread(&staying, node.rafts().len());
-    if placement != before {
-        return Some(Item::Place(placement));
+    if let Some(item) = next_placement(node, &staying(node).into_keys().collect()) {
+        return Some(item);
     }
     let is_out = |id: &NodeId| node.shard_infos().all(|shard_info| shard_info.has_removed(*id));
     let mut leaving = node.members().into_iter().filter(|(_, member)| member.is_leaving).map(|(id, _)| id);
@@ -62,6 +57,9 @@ fn next_change(node: &Node, shard: ShardId) -> Option<ChangeMembers<NodeId, Basi
     holders.retain(|id, _| shard == 0 || wanted.contains(id));
     if wanted.is_empty() || !wanted.iter().all(|id| holders.contains_key(id)) {
         return None; // The matching placement is not committed yet.
+    }
+    if is_splitting(node, shard) {
+        return None;
     }
     let new = holders.iter().filter(|(id, _)| !now.has(**id));
     let new: BTreeMap<_, _> = new.map(|(id, member)| (*id, BasicNode::new(&member.address))).collect();

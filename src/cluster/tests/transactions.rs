@@ -239,7 +239,7 @@ fn fenced_coordinator_returns_not_coordinator() {
 /// Makes a node snapshot every shard and purge its Raft log.
 fn checkpoint(node: &Broker) {
     let cluster = node.cluster().expect("a cluster");
-    for raft in cluster.node().expect("it is a member").rafts() {
+    for raft in cluster.node().expect("it is a member").rafts().iter() {
         let noted = || raft.metrics().borrow().snapshot.map(|noted| noted.index);
         let applied = raft.metrics().borrow().last_applied.map(|applied| applied.index);
         let runtime = tokio::runtime::Builder::new_current_thread().build().expect("a runtime");

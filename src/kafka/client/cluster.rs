@@ -8,6 +8,9 @@ use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use super::Client;
 use super::error::ClientError;
 use super::topics::format_address;
+use crate::common::error::Error;
+use crate::kafka::native::NativeRequest;
+use crate::kafka::native::topics::TopicRequest;
 use crate::kafka::protocol::error_code;
 use crate::kafka::protocol::messages::metadata::{
     DescribeClusterRequest, DescribeClusterResponse, UnregisterBrokerRequest, UnregisterBrokerResponse,
@@ -166,6 +169,15 @@ impl Client {
         let answer = self.request(None, &UnregisterBrokerRequest { broker_id: node, ..Default::default() }, 0)?;
         let told: UnregisterBrokerResponse<'_> = answer.read()?;
         ClientError::check(told.error_code, told.error_message.as_deref(), || format!("cannot remove node {node}"))
+    }
+
+    /// Sets the number of replicas that `topic` requires, or without a topic, the replication factor of a Headwater cluster.
+    /// The inner result is the cluster's.
+    ///
+    /// # Errors
+    /// [`ClientError`].
+    pub fn set_replicas(&mut self, topic: Option<&str>, replicas: u32) -> Result<Result<(), Error>, ClientError> {
+        self.native(None, &NativeRequest::Topic(TopicRequest::SetReplicas { topic: topic.map(Into::into), replicas }))
     }
 
     /// Returns whether the cluster's metadata still lists `node`, even if that node is down.

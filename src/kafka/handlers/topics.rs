@@ -135,6 +135,11 @@ fn create(
         return Ok((config.id_from((u128::from(context.fs.random()) << 64) | u128::from(context.fs.random())), config));
     }
     let topic = registry.topic(&name, OpenMode::Create, &config)?;
+    let asked = wanted.assignments.first().map_or(wanted.replication_factor.max(0) as usize, |it| it.broker_ids.len());
+    let is_required = asked > 1 && !session.limits().any_replication_factor;
+    if let Some(cluster) = session.cluster().filter(|cluster| is_required && cluster.is_upgraded()) {
+        cluster.set_replicas(Some(topic.id()), asked as u32)?;
+    }
     Ok((topic.id(), config))
 }
 
@@ -224,6 +229,8 @@ fn check_assignments<'a>(session: &RequestContext, lists: impl Iterator<Item = &
             format!("broker {id}, but no such broker is registered")
         } else if let Some(id) = repeated(brokers.iter()).into_iter().min() {
             format!("the broker {id} more than once")
+        } else if !is_excused && brokers.len() > session.replicas() {
+            format!("{} replicas, but this cluster keeps {} of each partition", brokers.len(), session.replicas())
         } else if *first_len.get_or_insert(brokers.len()) != brokers.len() {
             "partitions with different numbers of replicas".into()
         } else {

@@ -20,6 +20,9 @@ pub(crate) enum TopicRequest {
     Alter { id: TopicId, before: StoredConfig, after: StoredConfig },
     /// Deletes a topic. The reply is `()`.
     Delete { name: String, id: TopicId },
+    /// Sets the number of replicas that a topic requires, or without a topic, the cluster's replication factor. Any node
+    /// serves it. The reply is `()`.
+    SetReplicas { topic: Option<String>, replicas: u32 },
 }
 
 /// The versions of one node's topic list and ACLs. They mean nothing to another node, or after a restart.

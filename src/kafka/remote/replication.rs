@@ -18,6 +18,7 @@ use crate::broker::partition::replication::{ControlCommand, PartitionKey, Replic
 use crate::broker::topic::context::BrokerContext;
 use crate::common::config::Acks;
 use crate::common::error::{Error, Result};
+use crate::common::shard_layout::ShardKey;
 use crate::common::types::{Offset, TopicId, TopicName, TopicPartition};
 use crate::kafka::native::NativeRequest;
 use crate::kafka::native::producers::ProducerRequest;
@@ -78,7 +79,7 @@ fn send_atomic(connector: &Connector, batches: Vec<PartitionBatch>) -> Result<()
 }
 
 impl Replication for RemoteBroker {
-    fn submit(&self, _: u32, place: PartitionKey, expected: Option<Offset>, submission: AppendRequest) {
+    fn submit(&self, _: ShardKey, place: PartitionKey, expected: Option<Offset>, submission: AppendRequest) {
         match expected.map(|_| self.connector().require_headwater("a send at an expected offset")) {
             Some(Err(error)) => {
                 submission.completion.complete(Err((error, submission.bytes)));
@@ -97,7 +98,7 @@ impl Replication for RemoteBroker {
         }));
     }
 
-    fn change(&self, _: u32, change: ControlCommand) -> Result<bool> {
+    fn change(&self, _: ShardKey, change: ControlCommand) -> Result<bool> {
         match change {
             ControlCommand::Create { name, id, config } => self.mirror.create(&name, id.0, &config)?,
             ControlCommand::Alter { name, id, before, after } => self.mirror.alter(&name, id, &before, &after)?,
@@ -112,7 +113,7 @@ impl Replication for RemoteBroker {
         Ok(true)
     }
 
-    fn change_all(&self, changes: Vec<(u32, ControlCommand)>) -> Result<()> {
+    fn change_all(&self, changes: Vec<(ShardKey, ControlCommand)>) -> Result<()> {
         changes.into_iter().try_for_each(|(shard, change)| Replication::change(self, shard, change).map(drop))
     }
 
@@ -127,7 +128,7 @@ impl Replication for RemoteBroker {
             fetcher: Arc::clone(&self.fetcher),
             sender: Arc::clone(&self.sender),
         });
-        Replica { shard: 0, clock: Clock::system(), point: ReplicaPoint::default(), others, is_remote: true }
+        Replica { clock: Clock::system(), point: ReplicaPoint::default(), others, is_remote: true }
     }
 
     fn is_cluster_client(&self) -> bool {

@@ -19,6 +19,7 @@ use crate::broker::partition::replication::{ControlCommand, PartitionKey, Replic
 use crate::clients::consumer::Consumer;
 use crate::common::config::{Assignor, Start};
 use crate::common::error::Result;
+use crate::common::shard_layout::ShardKey;
 use crate::common::types::{self, Offset, Timestamp};
 use crate::kafka::context::RequestContext;
 use crate::kafka::group::classic::Caller;
@@ -505,7 +506,7 @@ impl Replication for FeatureLevel {
         Some(0)
     }
 
-    fn submit(&self, _: u32, _: PartitionKey, _: Option<Offset>, _: AppendRequest) {
+    fn submit(&self, _: ShardKey, _: PartitionKey, _: Option<Offset>, _: AppendRequest) {
         unreachable!("nothing is replicated")
     }
 
@@ -513,11 +514,11 @@ impl Replication for FeatureLevel {
         unreachable!("nothing is replicated")
     }
 
-    fn change(&self, _: u32, _: ControlCommand) -> Result<bool> {
+    fn change(&self, _: ShardKey, _: ControlCommand) -> Result<bool> {
         unreachable!("nothing is replicated")
     }
 
-    fn change_all(&self, _: Vec<(u32, ControlCommand)>) -> Result<()> {
+    fn change_all(&self, _: Vec<(ShardKey, ControlCommand)>) -> Result<()> {
         unreachable!("nothing is replicated")
     }
 

@@ -6,6 +6,7 @@ use std::ops::Range;
 use std::path::Path;
 use std::sync::Arc;
 
+use crate::batch::HEADER_LEN;
 use crate::common::types::Offset;
 use crate::platform::fs::File;
 use crate::platform::fs::cache::{Descriptor, FileCache};
@@ -230,6 +231,39 @@ impl SegmentWriter {
         }
         self.position = end;
         Ok(())
+    }
+
+    /// Writes the records of `batch` to where they belong if its frame starts at `position`, beyond the end of the segment.
+    /// Readers and recovery ignore them, because the frame has no head. The blocks must be reserved.
+    pub(crate) fn write_body(&mut self, position: u64, batch: &[u8]) -> io::Result<()> {
+        let (start, end) = (position + HEAD_LEN + HEADER_LEN as u64, position + HEAD_LEN + batch.len() as u64);
+        let file = self.segment.descriptor()?.file;
+        // The first and the last page are written again with a head. Each gets a write of its own, because a large write
+        // creates a large folio, and the head would dirty all of it.
+        let first = start.next_multiple_of(PAGE).min(end);
+        let bounds = [start, first, (end / PAGE * PAGE).max(first), end];
+        let part =
+            |from: u64, to: u64| &batch[(from - position - HEAD_LEN) as usize..(to - position - HEAD_LEN) as usize];
+        bounds.windows(2).filter(|it| it[0] < it[1]).try_for_each(|it| file.write_at(part(it[0], it[1]), it[0]))
+    }
+
+    /// Appends a batch like [`append`](Self::append), whose records [`write_body`](Self::write_body) has written already.
+    pub(crate) fn append_head(&mut self, batch: &[u8], span: Span) -> io::Result<()> {
+        let place = FrameLocation { generation: self.segment.header.generation, position: self.position };
+        let head = Head::new(place, Kind::Batch, batch.len() as u32, batch);
+        self.map_if_needed();
+        let file = self.segment.descriptor()?.file;
+        file.write_at(&batch[..HEADER_LEN], place.position + HEAD_LEN)?;
+        file.write_at(&head.encode(place), place.position)?;
+        let end = head.end(self.position);
+        self.publish(&mut self.segment.appended.write(), end, span);
+        self.position = end;
+        Ok(())
+    }
+
+    /// Marks the bytes up to `end` as stale, so that they are zeroed before the next append.
+    pub(crate) fn abandon_until(&mut self, end: u64) {
+        self.residue_end = self.residue_end.max(Some(end).filter(|end| *end > self.position));
     }
 
     /// Stores a frame through the map and publishes it. Returns `false` if the segment is not mapped, or if the

@@ -8,7 +8,8 @@ use std::time::Duration;
 
 use headwater::fs::Simulated;
 use headwater::simulation::{
-    alter_topic, coordinate_groups, create_topic, delay_syncs, delete_records_before, delete_topic, open, remove, start,
+    alter_topic, coordinate_groups, create_topic, delay_syncs, delete_records_before, delete_topic, open, remove,
+    stage_from, start,
 };
 use headwater::time::Clock;
 use headwater::{Broker, ClusterConfig, ClusterHandle, Error, Record, Start, Topic, TopicConfig, TopicId};
@@ -23,10 +24,17 @@ use crate::random::Random;
 
 /// The first of the seeds whose runs have cluster clients, and a node that stays down.
 pub(crate) const FIRST_CLIENT_SEED: u64 = 1_000_000;
+/// The first of the seeds whose runs grow to nine hosts in three zones, so that shards split.
+pub(crate) const FIRST_GROWTH_SEED: u64 = 2_000_000;
+pub(crate) const ZONES: usize = 3;
+/// The time after which such a run rebuilds the replicas of a host that is down.
+pub(crate) const REBUILD_AFTER: Duration = Duration::from_secs(8);
+/// The size from which its batches are written only once. About half of them are this large.
+const STAGED_BYTES: usize = 1500;
 pub(crate) const TOPIC: &str = "orders";
 /// A topic that all hosts repeatedly create, send to, alter and delete.
 const SCRATCH: &str = "scratch";
-const PARTITIONS: u32 = 3;
+
 /// Segment size. It is small, so that logs are rolled and truncated often.
 const SEGMENT_BYTES: u64 = 64 << 10;
 const VALUE_BYTES_MAX: u64 = 3000;
@@ -34,7 +42,7 @@ const WRITERS: u8 = 2;
 const READER: u8 = 9;
 /// Number of nodes that bootstrap the cluster. The others join later.
 pub(crate) const INITIAL_MEMBERS: usize = 3;
-pub(crate) const NAMES: [&str; 5] = ["a", "b", "c", "d", "e"];
+pub(crate) const NAMES: [&str; 9] = ["a", "b", "c", "d", "e", "f", "g", "h", "i"];
 
 /// State shared by all hosts of a simulation.
 pub(crate) struct World {
@@ -45,8 +53,8 @@ pub(crate) struct World {
     /// Failures that are not part of the history, such as errors, panics and hangs.
     pub(crate) failures: RefCell<Vec<String>>,
     pub(crate) is_writing: Cell<bool>,
-    /// The host that stays down for good, although it remains a member.
-    pub(crate) dead: Cell<Option<usize>>,
+    /// The hosts that stay down for good, although they remain members.
+    pub(crate) dead: RefCell<Vec<usize>>,
     pub(crate) group: RefCell<Group>,
 }
 
@@ -57,7 +65,20 @@ impl World {
     }
 
     pub(crate) fn has_clients(&self) -> bool {
-        self.seed >= FIRST_CLIENT_SEED
+        self.seed >= FIRST_CLIENT_SEED && (!self.grows() || self.seed.is_multiple_of(3))
+    }
+
+    pub(crate) fn grows(&self) -> bool {
+        self.seed >= FIRST_GROWTH_SEED
+    }
+
+    pub(crate) fn names(&self) -> &'static [&'static str] {
+        if self.grows() { &NAMES } else { &NAMES[..5] }
+    }
+
+    /// Returns the partition count of the main topic. With few, a batch often follows another in its partition.
+    fn partitions(&self) -> u32 {
+        if self.grows() && self.seed % 4 >= 2 { 12 } else { 3 }
     }
 
     pub(crate) fn record(&self, event: Event) {
@@ -154,7 +175,7 @@ impl Host {
                 sleep(Duration::from_millis(200)).await;
             }
         });
-        let topic = topic(&broker).await?;
+        let topic = topic(&broker, self.world.partitions()).await?;
         spawn_local(Rc::clone(&self).churn(broker.clone()));
         for number in 0..WRITERS {
             self.writers.set(self.writers.get() + 1);
@@ -174,15 +195,21 @@ impl Host {
 
     fn settings(&self) -> ClusterConfig {
         let address = |name: &str| format!("{name}:7400");
-        ClusterConfig::new(self.name, address(self.name))
+        let config = ClusterConfig::new(self.name, address(self.name))
             .seeds(NAMES[..INITIAL_MEMBERS].iter().map(|name| address(name)))
             .bootstrap_expect(INITIAL_MEMBERS as u32)
-            .shards(if self.world.shards_move() { 3 } else { 2 })
-            .replication_factor(if self.world.shards_move() { 3 } else { 5 })
             .request_timeout(Duration::from_secs(10))
             .log_segment_bytes(SEGMENT_BYTES)
             .scrub_interval(Duration::from_secs(15))
-            .insecure()
+            .insecure();
+        match (self.world.grows(), self.world.shards_move()) {
+            (true, _) => {
+                let zone = format!("zone-{}", usize::from(self.number) % ZONES);
+                stage_from(config.zone(zone).rebuild_after(REBUILD_AFTER), STAGED_BYTES)
+            }
+            (false, true) => config.shards(3).replication_factor(3),
+            (false, false) => config.shards(2).replication_factor(5),
+        }
     }
 
     pub(crate) fn client(&self, number: u8) -> Client {
@@ -199,11 +226,10 @@ impl Host {
         let mut random = self.random(self.client(WRITERS));
         while self.world.is_writing.get() {
             match (broker.topic(SCRATCH).open(), random.below(8)) {
-                (Err(_), _) | (_, 0) => _ = create_topic(&broker, SCRATCH, config()).await,
+                (Err(_), _) | (_, 0) => _ = create_topic(&broker, SCRATCH, config(3)).await,
                 (Ok(topic), 1) => _ = delete_topic(&broker, &topic).await,
                 (Ok(topic), 2) => {
-                    let mut grown = config();
-                    grown.partitions = topic.config().partitions + 1;
+                    let grown = config(topic.config().partitions + 1);
                     let _ = alter_topic(&broker, &topic, grown).await;
                 }
                 (Ok(topic), 3) => _ = delete_records_before(&broker, &topic, 0, random.below(4)).await,
@@ -238,7 +264,7 @@ impl Host {
                 count += 1;
                 self.world.record(Event::Sent(value));
                 let bytes = encode(value, random.below(VALUE_BYTES_MAX) as usize);
-                let record = Record::new(&bytes).partition(random.below(PARTITIONS.into()) as u32);
+                let record = Record::new(&bytes).partition(random.below(self.world.partitions().into()) as u32);
                 match producer.send_nowait(record) {
                     Ok(ticket) => tickets.push((value, ticket)),
                     Err(_) => break,
@@ -298,7 +324,9 @@ impl Host {
             || self.writers.get() == 0
                 && self.reader.get().is_some()
                 && *self.seen.borrow() == *self.world.ends.borrow()
-                && self.cluster().is_some_and(|cluster| self.world.dead.get().is_some() || is_placed(&cluster.status()))
+                && self
+                    .cluster()
+                    .is_some_and(|cluster| !self.world.dead.borrow().is_empty() || is_placed(&cluster.status()))
     }
 
     /// Delays each fsync of the host by `by`, until the host restarts.
@@ -319,21 +347,21 @@ impl Host {
 }
 
 /// Opens the main topic, and creates it if no other host has.
-async fn topic(broker: &Broker) -> headwater::Result<Topic> {
+async fn topic(broker: &Broker, partitions: u32) -> headwater::Result<Topic> {
     loop {
         match broker.topic(TOPIC).open() {
             Err(Error::UnknownTopic { .. }) => {}
             opened => return opened,
         }
         // Ignore errors: another host may have created the topic, or there may be no quorum.
-        let _ = create_topic(broker, TOPIC, config()).await;
+        let _ = create_topic(broker, TOPIC, config(partitions)).await;
         sleep(Duration::from_millis(100)).await;
     }
 }
 
-fn config() -> TopicConfig {
+fn config(partitions: u32) -> TopicConfig {
     let mut config = TopicConfig::default();
-    (config.partitions, config.segment_bytes, config.max_message_bytes) = (PARTITIONS, SEGMENT_BYTES, 16_000);
+    (config.partitions, config.segment_bytes, config.max_message_bytes) = (partitions, SEGMENT_BYTES, 16_000);
     config
 }
 

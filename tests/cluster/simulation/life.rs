@@ -1,21 +1,22 @@
 //! One run of a simulated cluster: host and link faults chosen from a seed, and the checks at the end.
 
 use std::cell::{Cell, RefCell};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::panic;
 use std::rc::Rc;
 use std::sync::Once;
 use std::time::{Duration, UNIX_EPOCH};
 
-use headwater::Timestamp;
 use headwater::fs::{Fs, Simulated};
 use headwater::simulation::load_dice;
 use headwater::time::Clock;
+use headwater::{ClusterStatus, Timestamp};
 use turmoil::Sim;
 
 use super::client::CLIENT_NAMES;
 use super::history::{Event, violations};
-use super::host::{Host, INITIAL_MEMBERS, NAMES, World};
+use super::host::{Host, INITIAL_MEMBERS, NAMES, REBUILD_AFTER, World, ZONES};
+use crate::placement::is_placed;
 use crate::random::Random;
 
 /// The step by which simulated time advances.
@@ -59,10 +60,14 @@ pub(crate) enum Fault {
     ClientKill,
     /// A client cannot reach some or all of the nodes.
     ClientIsolation,
+    /// All hosts of a zone lose power, often for long enough that their replicas are rebuilt.
+    ZoneOutage,
+    /// All hosts of a zone stay down for good.
+    ZoneLoss,
 }
 
 impl Fault {
-    const ALL: [(Self, &str); 21] = [
+    const ALL: [(Self, &str); 23] = [
         (Self::PowerCut, "power cuts"),
         (Self::PowerCutOfAll, "power cuts of all hosts"),
         (Self::Kill, "kills"),
@@ -84,6 +89,8 @@ impl Fault {
         (Self::Death, "coordinators that stay down"),
         (Self::ClientKill, "killed clients"),
         (Self::ClientIsolation, "isolated clients"),
+        (Self::ZoneOutage, "zone outages"),
+        (Self::ZoneLoss, "zones that stay down"),
     ];
 
     pub(crate) fn name(self) -> &'static str {
@@ -97,6 +104,8 @@ pub(crate) struct Report {
     pub(crate) lasted: Duration,
     pub(crate) faults: Vec<(Duration, Fault)>,
     pub(crate) events: Vec<Event>,
+    /// The number of shards at the end.
+    pub(crate) shards: usize,
     /// Descriptions of the failures found.
     pub(crate) problems: Vec<String>,
 }
@@ -111,6 +120,8 @@ impl Report {
 #[derive(Clone, Copy, Debug)]
 enum Step {
     Start(usize),
+    /// Starts the host unless it has run before.
+    Join(usize),
     /// Restarts the host with an empty disk.
     Renew(usize),
     HealLinks,
@@ -153,6 +164,14 @@ pub(crate) fn run_seed(seed: u64) -> Report {
         some.retain(|fault| *fault != Fault::Corruption);
         some.extend([Fault::Death, Fault::Death, Fault::ClientKill, Fault::ClientIsolation]);
     }
+    if life.world.grows() {
+        some.extend([Fault::PowerCut, Fault::ZoneOutage]);
+        some.extend((seed % 5 < 2).then_some(Fault::ZoneLoss));
+        // Hosts join at any time, also during other faults.
+        for at in INITIAL_MEMBERS..INITIAL_MEMBERS + 1 + life.random.index(NAMES.len() - INITIAL_MEMBERS) {
+            life.later(FAULT_PHASE, Step::Join(at));
+        }
+    }
     let mut next = Duration::from_secs(if life.random.one_in(4) { 0 } else { 4 });
     while life.sim.elapsed() < FAULT_PHASE && life.problems().is_empty() {
         if life.sim.elapsed() >= next {
@@ -165,9 +184,11 @@ pub(crate) fn run_seed(seed: u64) -> Report {
         life.tick();
     }
     life.recover();
+    let shards =
+        life.hosts.iter().filter_map(|host| host.cluster()).map(|it| it.status().shards.len()).max().unwrap_or(0);
     let Simulation { sim, world, faults, .. } = life;
     let problems = world.failures.take();
-    Report { lasted: sim.elapsed(), faults, events: world.history.take(), problems }
+    Report { lasted: sim.elapsed(), faults, events: world.history.take(), shards, problems }
 }
 
 impl Simulation {
@@ -192,7 +213,7 @@ impl Simulation {
             ends: RefCell::default(),
             failures: RefCell::default(),
             is_writing: Cell::new(true),
-            dead: Cell::new(None),
+            dead: RefCell::default(),
             group: RefCell::default(),
         });
         let mut host = |(at, name): (usize, &&'static str)| {
@@ -200,8 +221,8 @@ impl Simulation {
             let clock = Clock::manual(Timestamp(1_000_000_000_000 + random.below(10_000) as i64));
             Rc::new(Host::new(at as u8, name, Rc::clone(&world), machine, clock))
         };
-        let hosts: Vec<Rc<Host>> = NAMES.iter().enumerate().map(&mut host).collect();
-        let clients = (NAMES.len()..).zip(&CLIENT_NAMES).filter(|_| world.has_clients());
+        let hosts: Vec<Rc<Host>> = world.names().iter().enumerate().map(&mut host).collect();
+        let clients = (hosts.len()..).zip(&CLIENT_NAMES).filter(|_| world.has_clients());
         let clients: Vec<Rc<Host>> = clients.map(host).collect();
         for (at, host) in hosts.iter().enumerate() {
             host.is_on.set(at < INITIAL_MEMBERS);
@@ -248,6 +269,8 @@ impl Simulation {
     fn take(&mut self, step: Step) {
         match step {
             Step::Start(at) => self.start(at),
+            Step::Join(at) if self.hosts[at].starts.get() == 0 => self.start(at),
+            Step::Join(_) => {}
             Step::Renew(at) => {
                 self.end(at, |_, _| ());
                 *self.hosts[at].machine.borrow_mut() = Simulated::new(self.random.next());
@@ -261,7 +284,7 @@ impl Simulation {
     }
 
     fn start(&mut self, at: usize) {
-        if self.world.dead.get() != Some(at) && !self.hosts[at].is_on.replace(true) {
+        if !self.world.dead.borrow().contains(&at) && !self.hosts[at].is_on.replace(true) {
             self.hosts[at].reader.set(None);
             self.take(Step::FreeDescriptors(at));
             self.sim.bounce(NAMES[at]);
@@ -348,7 +371,7 @@ impl Simulation {
                 clock.jump(Timestamp(clock.now().0 + self.random.below(7_200_000) as i64 - 3_600_000));
             }
             Fault::Join => {
-                let Some(new) = (INITIAL_MEMBERS..NAMES.len()).find(|at| self.hosts[*at].starts.get() == 0) else {
+                let Some(new) = (INITIAL_MEMBERS..self.hosts.len()).find(|at| self.hosts[*at].starts.get() == 0) else {
                     return;
                 };
                 self.start(new);
@@ -367,8 +390,25 @@ impl Simulation {
             Fault::Death => {
                 let Some(coordinator) = self.coordinator().filter(|_| !self.has_lost_a_member) else { return };
                 self.has_lost_a_member = true;
-                self.world.dead.set(Some(coordinator));
+                self.world.dead.borrow_mut().push(coordinator);
                 self.cut_power(coordinator);
+            }
+            Fault::ZoneOutage => {
+                for at in on.into_iter().filter(|at| at % ZONES == one % ZONES) {
+                    self.cut_power(at);
+                    self.later(2 * REBUILD_AFTER, Step::Start(at));
+                }
+            }
+            Fault::ZoneLoss => {
+                if self.has_lost_a_member || !self.is_spread_over_zones() {
+                    return;
+                }
+                self.has_lost_a_member = true;
+                let zone = *self.unlucky.get_or_insert(one) % ZONES;
+                for at in (zone..self.hosts.len()).step_by(ZONES) {
+                    self.world.dead.borrow_mut().push(at);
+                    self.cut_power(at);
+                }
             }
             Fault::ClientKill => self.sim.bounce(self.random.pick(&CLIENT_NAMES)),
             Fault::Corruption => {
@@ -379,8 +419,8 @@ impl Simulation {
             _ if self.has_link_fault => return,
             Fault::ClientIsolation => {
                 let (client, is_total) = (self.random.pick(&CLIENT_NAMES), self.random.one_in(2));
-                for name in NAMES.into_iter().filter(|_| is_total || self.random.one_in(2)) {
-                    self.sim.partition(client, name);
+                for name in self.world.names().iter().filter(|_| is_total || self.random.one_in(2)) {
+                    self.sim.partition(client, *name);
                 }
                 self.has_link_fault = true;
                 self.later(4 * SOON, Step::HealLinks);
@@ -402,6 +442,18 @@ impl Simulation {
                     && status.shards.iter().all(|shard| shard.voters.len() >= INITIAL_MEMBERS)
             })
         })
+    }
+
+    /// Returns whether every running host sees each shard in its place, with one voter in each zone.
+    fn is_spread_over_zones(&self) -> bool {
+        let is_spread = |status: ClusterStatus| {
+            let name = |id: &u64| status.members.iter().find(|member| member.id == *id).map(|member| &*member.name);
+            let zone = |id: &u64| NAMES.iter().position(|it| Some(*it) == name(id)).map(|at| at % ZONES);
+            let zones = |voters: &[u64]| voters.iter().filter_map(zone).collect::<BTreeSet<_>>().len();
+            is_placed(&status) && status.shards.iter().all(|shard| zones(&shard.voters) == ZONES)
+        };
+        let mut running = self.hosts.iter().filter(|host| host.is_on.get());
+        running.all(|host| host.cluster().is_some_and(|cluster| is_spread(cluster.status())))
     }
 
     /// Corrupts a random segment on host `at`. Returns false if the host has no suitable segment.
@@ -464,7 +516,7 @@ impl Simulation {
     }
 
     fn heal_links(&mut self) {
-        for (at, one) in NAMES.iter().enumerate() {
+        for (at, one) in self.world.names().iter().enumerate() {
             for other in &NAMES[..at] {
                 self.sim.set_link_fail_rate(*one, *other, 0.0);
                 self.sim.set_link_max_message_latency(*one, *other, LATENCY_MAX);
@@ -489,13 +541,17 @@ impl Simulation {
             let is_through = !self.world.is_writing.get() && self.hosts.iter().all(|host| host.is_settled());
             let is_through =
                 is_through && self.world.is_group_done() && self.clients.iter().all(|client| client.writers.get() == 0);
+            let is_through =
+                is_through && (!self.world.grows() || self.has_lost_a_member || self.is_spread_over_zones());
             still = if is_through { still + TICK } else { Duration::ZERO };
             if self.sim.elapsed() > since + RECOVERY_MAX {
                 self.hosts.iter().filter(|host| !host.is_settled()).for_each(|host| host.report_hang());
                 if self.problems().is_empty() && !is_through {
                     let (group, ends) = (self.world.group.borrow(), self.world.ends.borrow());
-                    self.world
-                        .fail(format!("a client hangs: its group has committed {:?} of {ends:?}", group.committed));
+                    self.world.fail(format!(
+                        "a zone lacks a replica, or a client hangs: its group has committed {:?} of {ends:?}",
+                        group.committed
+                    ));
                 }
                 break;
             }

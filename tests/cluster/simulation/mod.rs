@@ -9,6 +9,8 @@
 //!   0 in debug builds).
 //! - `HEADWATER_CLIENT_SEEDS`: the number of seeds with cluster clients (default: 100 in release builds, 2 in debug
 //!   builds).
+//! - `HEADWATER_GROWTH_SEEDS`: the number of seeds with splits, zones and batches that are written once (default: 100 in
+//!   release builds, 2 in debug builds).
 //!
 //! The cluster clients here use a cluster port, and have no queues. `remote` tests the clients of Kafka listeners, with
 //! queues. Its faults also come from a seed, but it is not deterministic.
@@ -50,10 +52,7 @@ fn simulated_faults_lose_and_duplicate_no_record() {
     let seed = |number: u64| {
         REGRESSION_SEEDS.get(number as usize).copied().unwrap_or_else(|| number - REGRESSION_SEEDS.len() as u64)
     };
-    let name = |number| {
-        let seed = seed(number);
-        format!("HEADWATER_SEED={seed} cargo test --release --features network --test cluster simulated_faults")
-    };
+    let name = |number| command_for(seed(number));
     let simulated = AtomicU64::new(0);
     row.run(
         |number| number < wanted + REGRESSION_SEEDS.len() as u64,
@@ -80,17 +79,31 @@ fn simulated_faults_lose_and_duplicate_no_record() {
 
 #[test]
 fn simulated_clients_finish_their_group_although_nodes_stay_down() {
-    let row = Row::begin(11, "cluster clients in a group, with nodes that stay down", "seeds");
-    let wanted = setting("HEADWATER_CLIENT_SEEDS").unwrap_or(if cfg!(debug_assertions) { 2 } else { 100 });
-    let name = |number| {
-        let seed = host::FIRST_CLIENT_SEED + number;
-        format!("HEADWATER_SEED={seed} cargo test --release --features network --test cluster simulated_faults")
-    };
+    run_seeds(
+        "cluster clients in a group, with nodes that stay down",
+        host::FIRST_CLIENT_SEED,
+        "HEADWATER_CLIENT_SEEDS",
+    );
+}
+
+#[test]
+fn simulated_faults_in_a_growing_cluster_lose_and_duplicate_no_record() {
+    run_seeds(
+        "splits, moves, zones and batches that are written once",
+        host::FIRST_GROWTH_SEED,
+        "HEADWATER_GROWTH_SEEDS",
+    );
+}
+
+/// Runs as many seeds from `first` on as the environment variable `count` says.
+fn run_seeds(what: &'static str, first: u64, count: &str) {
+    let row = Row::begin(11, what, "seeds");
+    let wanted = setting(count).unwrap_or(if cfg!(debug_assertions) { 2 } else { 100 });
     row.run(
         |number| number < wanted,
-        name,
+        |number| command_for(first + number),
         |number| {
-            let tallies = run_in_child_process(host::FIRST_CLIENT_SEED + number)?;
+            let tallies = run_in_child_process(first + number)?;
             row.count(1);
             tallies.iter().filter(|(_, what)| what != EVENTS).for_each(|(count, what)| row.detail(what, *count));
             Ok(())
@@ -99,10 +112,14 @@ fn simulated_clients_finish_their_group_although_nodes_stay_down() {
     row.end(0);
 }
 
+fn command_for(seed: u64) -> String {
+    format!("HEADWATER_SEED={seed} cargo test --release --features network --test cluster simulated_faults_lose")
+}
+
 /// A failure can only be debugged if its seed reproduces it.
 #[test]
 fn same_seed_produces_the_same_run() {
-    for seed in [1, host::FIRST_CLIENT_SEED] {
+    for seed in [1, host::FIRST_CLIENT_SEED, host::FIRST_GROWTH_SEED] {
         let [one, other] = [seed; 2].map(|seed| run_in_child_process(seed).expect("the seed passes"));
         assert!(one.iter().any(|(_, what)| what == EVENTS), "{one:?}");
         assert_eq!(one, other);
@@ -139,6 +156,7 @@ fn run_and_report(seed: u64) {
     println!("{TALLY}{} {SECONDS}", report.lasted.as_secs());
     println!("{TALLY}{} faults injected", report.faults.len());
     println!("{TALLY}{} records sent", report.sent());
+    println!("{TALLY}{} shards at the end", report.shards);
     println!("{TALLY}{} {EVENTS}", order.finish());
     assert!(report.problems.is_empty(), "seed {seed}: {}", report.problems.join("\n"));
 }

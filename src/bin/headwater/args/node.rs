@@ -10,6 +10,7 @@ use headwater::{Broker, BrokerBuilder, ClusterConfig, Error, RecoveryPlan};
 
 use crate::args::cluster_security::{ClusterSecurity, not_secured};
 use crate::args::recovery;
+use crate::args::units::parse_duration;
 use crate::exit::{Failure, print_stderr};
 
 #[derive(Args)]
@@ -31,13 +32,20 @@ pub(crate) struct NodeOptions {
     /// Bootstrap a new cluster from the first NODES seeds [default: all seeds]
     #[arg(long, value_name = "NODES", requires = "seeds")]
     bootstrap_expect: Option<u32>,
-    /// Number of Raft groups that a new cluster spreads its partitions over. Cannot be changed later [default: one per
-    /// initial node, at least 2]
+    /// Number of Raft groups that a new cluster starts with, including the one for metadata. They split as nodes join
+    /// [default: 4 for up to three nodes]
     #[arg(long, value_name = "COUNT", requires = "node")]
     shards: Option<u32>,
-    /// Number of replicas of each shard in a new cluster: 3 or 5. Cannot be changed later [default: 5]
+    /// Number of replicas of each shard in a new cluster: 3 or 5. Change it later with `headwater cluster replicas` [default: 3]
     #[arg(long, value_name = "NODES", requires = "node")]
     replication_factor: Option<u32>,
+    /// Rack or availability zone of this node. The replicas of each shard are spread over the zones
+    #[arg(long, visible_alias = "rack", value_name = "NAME", requires = "node")]
+    zone: Option<String>,
+    /// Rebuild the replicas of a node on other nodes once it has been down for this long, such as 30m, or `never`
+    /// [default: 15m]
+    #[arg(long, value_name = "TIME", value_parser = parse_rebuild_time, requires = "node")]
+    rebuild_after: Option<RebuildTime>,
     /// Limit the rate at which this node fetches missing records, in bytes per second [default: no limit]
     #[arg(long, value_name = "BYTES", requires = "node")]
     catch_up_rate: Option<NonZeroU64>,
@@ -52,6 +60,14 @@ pub(crate) struct NodeOptions {
     #[cfg(feature = "tls")]
     #[arg(skip)]
     loaded_tls: std::sync::OnceLock<Tls>,
+}
+
+/// The value of `--rebuild-after`, which is `None` for `never`.
+#[derive(Clone, Copy)]
+struct RebuildTime(Option<Duration>);
+
+fn parse_rebuild_time(text: &str) -> Result<RebuildTime, String> {
+    (text != "never").then(|| parse_duration(text)).transpose().map(RebuildTime)
 }
 
 impl NodeOptions {
@@ -100,6 +116,12 @@ impl NodeOptions {
         }
         if let Some(replicas) = self.replication_factor {
             cluster = cluster.replication_factor(replicas);
+        }
+        if let Some(zone) = &self.zone {
+            cluster = cluster.zone(zone);
+        }
+        if let Some(RebuildTime(time)) = self.rebuild_after {
+            cluster = cluster.rebuild_after(time);
         }
         if let Some(rate) = self.catch_up_rate {
             cluster = cluster.catch_up_rate(rate);

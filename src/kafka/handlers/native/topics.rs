@@ -20,6 +20,9 @@ const CREATIONS_KEPT: usize = 1024;
 pub(super) async fn run(session: &RequestContext, request: TopicRequest) -> Result<Vec<u8>> {
     let done = match request {
         TopicRequest::Watch { seen } => return Ok(encode(&watch(session, seen).await)),
+        TopicRequest::SetReplicas { topic, replicas } => {
+            session.blocking(|| set_replicas(session, topic, replicas)).await
+        }
         _ if !session.coordinates() => Err(Error::NotCoordinator { what: "the topic list".into() }),
         TopicRequest::List { names, all } => return session.blocking(|| Ok(encode(&list(session, names, all)?))).await,
         TopicRequest::Create { name, token, config } => {
@@ -29,6 +32,17 @@ pub(super) async fn run(session: &RequestContext, request: TopicRequest) -> Resu
         TopicRequest::Delete { name, id } => session.blocking(|| delete(session, &name, id)).await,
     };
     done.map(|()| encode(&()))
+}
+
+fn set_replicas(session: &RequestContext, topic: Option<String>, replicas: u32) -> Result<()> {
+    session.caller().check(Operation::Alter, &Resource::CLUSTER)?;
+    let what = "the broker is not a cluster node, so it keeps one replica of each partition";
+    let cluster = session.cluster().ok_or_else(|| Error::Unsupported { what: what.into() })?;
+    let id_of = |topic: String| {
+        let entry = session.registry().context().meta.find(&TopicName::new(&topic)?);
+        entry.map(|entry| entry.id).ok_or(Error::UnknownTopic { topic })
+    };
+    cluster.set_replicas(topic.map(id_of).transpose()?, replicas)
 }
 
 async fn watch(session: &RequestContext, seen: Option<ListVersion>) -> ListVersion {

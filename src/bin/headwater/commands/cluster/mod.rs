@@ -48,6 +48,17 @@ enum Command {
     ///
     /// Degraded: a node is down or a replica is out of sync. Unavailable: a shard has no leader, so sends to it wait.
     Health,
+    /// Change the cluster's replication factor to 3 or 5; the replicas are added or removed in the background
+    ///
+    /// With --topic, set how many replicas that topic requires instead. A topic that was created with a replication factor
+    /// requires that many. Removing a node or lowering the factor fails if a topic would have fewer.
+    Replicas {
+        /// Number of replicas
+        count: u32,
+        /// Topic whose requirement to set; the count 1 ends it
+        #[arg(long, value_name = "NAME")]
+        topic: Option<String>,
+    },
     /// Permanently remove a running node, and wait until the other nodes have taken over its replicas
     ///
     /// Stop the node afterwards. Its data directory cannot be reused; it can rejoin with an empty one.
@@ -154,6 +165,12 @@ struct Changed<'a> {
     done: &'static str,
 }
 
+#[derive(Serialize)]
+struct Replicas<'a> {
+    topic: Option<&'a str>,
+    replicas: u32,
+}
+
 pub(crate) fn cluster(options: &ClusterCommand, output: &mut Output) -> Result<(), Failure> {
     let mut client = options.secured.connect(&options.broker)?;
     match &options.command {
@@ -166,6 +183,14 @@ pub(crate) fn cluster(options: &ClusterCommand, output: &mut Output) -> Result<(
             output.table(&ShardRow::all(&view))
         }
         Command::Health => health::health(&mut client, output),
+        Command::Replicas { count, topic } => {
+            client.set_replicas(topic.as_deref(), *count)??;
+            let words = match topic {
+                Some(topic) => format!("topic {topic} requires {count} replica(s)"),
+                None => format!("the replication factor is {count}; `headwater cluster shards` shows the moves"),
+            };
+            output.print(&Replicas { topic: topic.as_deref(), replicas: *count }, format_args!("{words}"))
+        }
         Command::Leave { node, consent } => {
             let name = node.name();
             let node = find(client.cluster()?.nodes, name)?;

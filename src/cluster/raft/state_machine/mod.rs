@@ -2,21 +2,31 @@
 //!
 //! - SM-1: the result of an entry depends only on the log. The clock is the command's timestamp, and a batch that a
 //!   node already has from before a restart is treated as if it were appended now.
-//! - SM-2: a command is applied once, however often it is committed.
+//! - SM-2: each item of a command is applied once, however often the command is committed, and in whichever shards.
 //! - SM-3: a local failure to apply an entry stops this node's replica. Other nodes have applied the entry, so this one
 //!   must not skip it. If the node lacks disk space, file descriptors or address space, it waits instead.
 //! - SM-4: no entry is applied to a partition until it has all earlier records. Records that were lost or
 //!   [discarded](ShardState::discard) are first fetched from other replicas.
+//!
+//! `metadata` applies the items about members and placement, `split` those that split a shard, and `snapshots` saves the
+//! state and connects it to openraft.
+
+mod metadata;
+mod split;
+mod snapshots;
 
 use std::cmp::Ordering;
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
+use std::ops::Range;
 use std::sync::{Arc, OnceLock, Weak};
 use std::time::Duration;
 
-use openraft::storage::{RaftStateMachine, Snapshot};
-use openraft::{AnyError, EntryPayload, OptionalSend, RaftSnapshotBuilder, SnapshotMeta, StorageIOError};
+use openraft::EntryPayload;
 use tokio::sync::{RwLock, RwLockReadGuard};
+
+pub(crate) use snapshots::{StateMachine, snapshot};
+pub(crate) use split::ShardCount;
 
 use crate::batch::header::LEADER_EPOCH_AT;
 use crate::broker::partition::Partition;
@@ -26,13 +36,11 @@ use crate::broker::topic::registry::Registry;
 use crate::cluster::raft::applied_index::AppliedIndex;
 use crate::cluster::raft::catalog::Catalog;
 use crate::cluster::raft::command::{ApplyError, ApplyResult, Command, Item, RequestId, place};
-use crate::cluster::raft::placement::Placement;
 use crate::cluster::raft::runtime::blocking;
 use crate::cluster::raft::shortage::{ShortageRetry, is_shortage};
-use crate::cluster::raft::snapshot::{
-    ClientCommands, CommandFilter, LastCommand, Member, Members, PartitionSnapshot, ShardSnapshot,
-};
-use crate::cluster::raft::{Entry, LogId, Membership, NodeId, ShardId, StorageError, Types};
+use crate::cluster::raft::snapshot::{ClientCommands, CommandFilter, LastCommand, Members, ShardSnapshot};
+use crate::cluster::raft::state_machine::metadata::Assignment;
+use crate::cluster::raft::{Entry, LogId, Membership, NodeId, ShardId};
 use crate::cluster::rpc::transport::BoxFuture;
 use crate::common::error::{Error, Result};
 use crate::common::types::{Offset, Timestamp};
@@ -79,7 +87,14 @@ pub(crate) struct ShardState {
     /// The metadata shard's topic catalog, shared by all shards.
     catalog: Arc<Catalog>,
     /// The target replica assignment, in the metadata shard. The lock guards only this field.
-    placement: Mutex<Placement>,
+    assignment: Mutex<Assignment>,
+    count: Arc<ShardCount>,
+    /// The value of `State::shards` in the last snapshot that is on disk. The children below it may run (SPLIT-2).
+    released: AppliedIndex,
+    /// The children whose split is not finished, as of that snapshot. The lock guards only this field.
+    unfinished: Mutex<Vec<ShardId>>,
+    /// The membership that an unsafe recovery has appended to the log, if this node has started with one.
+    forced: OnceLock<Membership>,
     /// A lock that keeps the shard's local records from being deleted during a write. Writers to the partitions take it
     /// for reading, and `discard` takes it for writing.
     writing: RwLock<()>,
@@ -113,8 +128,15 @@ struct State {
     /// The progress of an atomic multi-partition write that is waiting for disk space: the number of its record batches
     /// that are already appended.
     batches_done: usize,
-    /// The Raft term of the entry being applied, as a leader epoch.
-    epoch: i32,
+    /// The ID of the entry being applied.
+    entry: LogId,
+    /// The index of the last entry whose items have all reached their partitions.
+    appended: u64,
+    /// The partition that must be fetched up to this offset before the current item can be applied.
+    lacking: Option<(Arc<Partition>, Offset)>,
+    /// As in [`ShardSnapshot`].
+    shards: u32,
+    children: Vec<(ShardId, ShardSnapshot)>,
 }
 
 impl ResumePoints {
@@ -131,7 +153,12 @@ impl ResumePoints {
     /// Returns the saved offset range and producer state with which the partition `place` is opened, or an empty state
     /// for a new partition.
     pub(crate) fn point(&self, place: PartitionKey) -> ReplicaPoint {
-        self.points.lock().get(&place).cloned().unwrap_or_default()
+        self.find(place).unwrap_or_default()
+    }
+
+    /// Returns the saved state of the partition `place`, if the shard has one.
+    pub(crate) fn find(&self, place: PartitionKey) -> Option<ReplicaPoint> {
+        self.points.lock().get(&place).cloned()
     }
 }
 
@@ -141,58 +168,76 @@ impl ShardState {
     ///
     /// # Errors
     /// As [`ShardSnapshot::read`].
-    pub(crate) fn open(registry: &Arc<Registry>, shard: ShardId, first: Option<&Self>) -> Result<Arc<Self>> {
-        let checkpoint = ShardSnapshot::read(registry.context(), shard)?;
-        let (places, index) = (Arc::new(ResumePoints::new(&checkpoint)), checkpoint.index());
+    pub(crate) fn open(
+        registry: &Arc<Registry>,
+        count: &Arc<ShardCount>,
+        shard: ShardId,
+        first: Option<&Self>,
+    ) -> Result<Arc<Self>> {
+        let snapshot = ShardSnapshot::read(registry.context(), shard)?;
+        let (places, index) = (Arc::new(ResumePoints::new(&snapshot)), snapshot.index());
         let catalog = match first {
             Some(first) => Arc::clone(&first.catalog),
-            None => Arc::new(Catalog::open(registry, &checkpoint)?),
+            None => Arc::new(Catalog::open(registry, &snapshot)?),
         };
-        let ShardSnapshot {
-            applied,
-            membership,
-            after,
-            last_commands: answered,
-            members,
-            client_commands: visitors,
-            placement,
-            ..
-        } = checkpoint;
+        count.request(snapshot.placement.voters.len() as u32);
         let unchecked = Mutex::new(places.points.lock().keys().copied().collect());
-        let (progress, noted) = (Arc::new(AppliedIndex::new(index)), Arc::new(AppliedIndex::new(index)));
-        let (open, written, buffer) = Default::default();
-        let state = Mutex::new(State {
-            applied,
-            membership,
-            after,
-            last_commands: answered,
-            client_commands: visitors,
-            open,
-            written,
-            buffer,
-            batches_done: 0,
-            epoch: 0,
-        });
-        let members = Mutex::new(members);
-        let (registry, listed) = (Arc::clone(registry), Arc::clone(first.map_or(&progress, Self::applied)));
+        let applied = Arc::new(AppliedIndex::new(index));
         Ok(Arc::new(Self {
             shard,
-            registry,
+            registry: Arc::clone(registry),
             places,
-            metadata_applied: listed,
-            applied: progress,
+            metadata_applied: Arc::clone(first.map_or(&applied, Self::applied)),
+            applied,
             dependency_index: AppliedIndex::new(index),
-            snapshot_index: noted,
+            snapshot_index: Arc::new(AppliedIndex::new(index)),
             snapshot_lock: Mutex::default(),
-            state,
-            members,
             catalog,
-            placement: Mutex::new(placement),
+            assignment: Mutex::new(Assignment::of(&snapshot)),
+            count: Arc::clone(count),
+            released: AppliedIndex::new(snapshot.shards.into()),
+            unfinished: Mutex::new(snapshot.children.iter().map(|(child, _)| *child).collect()),
+            forced: OnceLock::new(),
+            members: Mutex::new(snapshot.members),
+            state: Mutex::new(State {
+                applied: snapshot.applied,
+                membership: snapshot.membership,
+                after: snapshot.after,
+                last_commands: snapshot.last_commands,
+                client_commands: snapshot.client_commands,
+                open: BTreeMap::new(),
+                written: BTreeSet::new(),
+                buffer: Vec::new(),
+                batches_done: 0,
+                entry: LogId::default(),
+                appended: 0,
+                lacking: None,
+                shards: snapshot.shards,
+                children: snapshot.children,
+            }),
             writing: RwLock::default(),
             unchecked,
             fetcher: OnceLock::new(),
             space: ShortageRetry::default(),
         }))
+    }
+
+    /// Runs `work` between two entries. It gets the index of the last entry whose batches have been appended. Does nothing if
+    /// an entry keeps the state machine busy, or if the partitions may lack earlier records.
+    pub(crate) fn try_between_appends(&self, work: impl FnOnce(u64)) {
+        const WAIT: Duration = Duration::from_millis(50);
+        if let Some(state) = self.state.try_lock_for(WAIT).filter(|_| self.is_complete()) {
+            work(state.appended.max(state.applied.map_or(0, |applied| applied.index)));
+        }
+    }
+
+    /// Returns the offsets of the partitions that have had records, or `None` while an entry is being applied.
+    pub(crate) fn try_offsets(&self) -> Option<BTreeMap<PartitionKey, Range<Offset>>> {
+        let state = self.state.try_lock()?;
+        let mut all = BTreeMap::from_iter(self.places.points.lock().iter().map(|(at, it)| (*at, it.start..it.end)));
+        all.extend(state.open.iter().map(|(at, open)| (*at, open.log().start()..open.log().end())));
+        all.retain(|_, offsets| offsets.end > 0);
+        Some(all)
     }
 
     /// Returns the helper that retries this shard's writes during a shortage.
@@ -225,39 +270,9 @@ impl ShardState {
         &self.snapshot_index
     }
 
-    /// Persists a snapshot, unless a newer one is already on disk.
-    fn save_snapshot(&self, checkpoint: &ShardSnapshot) -> Result<()> {
-        let _noting = self.snapshot_lock.lock();
-        if checkpoint.index() >= self.snapshot_index.index() {
-            checkpoint.write(self.registry.context(), self.shard)?;
-            self.snapshot_index.advance(checkpoint.index());
-        }
-        Ok(())
-    }
-
-    /// Returns the member list. Only the metadata shard has one.
-    pub(crate) fn members(&self) -> Members {
-        self.members.lock().clone()
-    }
-
     /// Returns the cluster's topic catalog.
     pub(crate) fn catalog(&self) -> &Catalog {
         &self.catalog
-    }
-
-    /// Returns the target replica assignment. Only the metadata shard has one.
-    pub(crate) fn placement(&self) -> Placement {
-        self.placement.lock().clone()
-    }
-
-    /// Returns the voters assigned to `shard`, preferred leader first. Only the metadata shard knows them.
-    pub(crate) fn voters_for(&self, shard: ShardId) -> Vec<NodeId> {
-        self.placement.lock().of(shard).to_vec()
-    }
-
-    /// Returns the node-to-node address of a member. Only the metadata shard knows it.
-    pub(crate) fn address_of(&self, node: NodeId) -> Option<String> {
-        self.members.lock().all.get(&node).map(|member| member.address.clone())
     }
 
     /// Runs `work` while holding the lock of the shard's state machine, so that no operation of a Raft entry is applied
@@ -272,6 +287,7 @@ impl ShardState {
         if self.shard == 0 && !self.is_only_records(&entry) {
             self.dependency_index.advance(entry.log_id.index);
         }
+        let mut is_split = false;
         let decided = match entry.payload {
             EntryPayload::Blank => ApplyResult::default(),
             EntryPayload::Membership(membership) => {
@@ -286,7 +302,8 @@ impl ShardState {
                 {
                     self.catalog.before_apply(entry.log_id.index);
                 }
-                self.state.lock().epoch = i32::try_from(entry.log_id.leader_id.term).unwrap_or(i32::MAX);
+                is_split = self.prepare_split(&command.items).await;
+                self.state.lock().entry = entry.log_id;
                 self.apply_command(command).await?
             }
         };
@@ -294,6 +311,9 @@ impl ShardState {
             self.catalog.after_apply(entry.log_id.index);
         }
         self.state.lock().applied = Some(entry.log_id);
+        if is_split {
+            self.space.retry(|| self.persist_split()).await?;
+        }
         self.applied.advance(entry.log_id.index);
         Ok(decided)
     }
@@ -306,15 +326,24 @@ impl ShardState {
     }
 
     async fn apply_command(&self, command: Command) -> Result<ApplyResult> {
-        let Command { origin, at, after, items } = command;
-        if let Some(decided) = self.deduplicate(origin, items.len()) {
-            return Ok(decided);
+        let Command { origin, at, after, mut items } = command;
+        // An item that was rejected as moved has had no effect, so a retry may still apply it.
+        let earlier = self.deduplicate(origin, items.len()).map(|ApplyResult(results)| results);
+        if let Some(earlier) = &earlier {
+            let done = items.iter_mut().zip(earlier).filter(|(_, result)| **result != Err(ApplyError::Moved));
+            done.for_each(|(item, _)| *item = Item::Elsewhere);
+            if earlier.len() != items.len() || items.iter().all(|item| *item == Item::Elsewhere) {
+                return Ok(ApplyResult(earlier.clone()));
+            }
         }
         // SM-1.
         self.places.clock.jump(self.places.clock.now().max(Timestamp(at)));
         let _writing = self.writing().await;
         let mut unwritten: Vec<PartitionKey> = {
             let state = self.state.lock();
+            let is_moved = |at| !state.written.contains(&at) && self.has_moved(state.shards, at);
+            let moved = items.iter_mut().filter(|item| item.partition().is_some_and(is_moved));
+            moved.filter(|_| !seeded_bug!("cluster_split_keeps_partitions")).for_each(|item| *item = Item::Elsewhere);
             items.iter().flat_map(Item::needs).filter(|at| !state.written.contains(at)).collect()
         };
         unwritten.sort_unstable();
@@ -331,6 +360,20 @@ impl ShardState {
                 true => self.space.retry_inline(|| self.apply_items(rest)).await?,
                 false => self.space.retry(|| self.apply_items(rest)).await?,
             });
+            let lacking = self.state.lock().lacking.take();
+            if let Some((partition, end)) = lacking {
+                let fetcher =
+                    self.fetcher.get().and_then(Weak::upgrade).ok_or(Error::Closed { what: "the cluster" })?;
+                let at = partition.log().partition_key();
+                if !fetcher.supply(partition, at, end).await {
+                    tokio::time::sleep(SUPPLY_PAUSE).await;
+                }
+            }
+        }
+        for (result, earlier) in results.iter_mut().zip(earlier.into_iter().flatten()) {
+            if earlier != Err(ApplyError::Moved) {
+                *result = earlier;
+            }
         }
         let decided = ApplyResult(results);
         let answered = LastCommand { incarnation: origin.incarnation, number: origin.number, decided: decided.clone() };
@@ -444,6 +487,7 @@ impl ShardState {
             return Ok(false);
         }
         log.sync_local(point.end)?;
+        partition.set_clock(&self.places.clock);
         partition.rewind_to(&point)?;
         state.open.insert(at, Arc::clone(partition));
         self.unchecked.lock().remove(&at);
@@ -465,7 +509,12 @@ impl ShardState {
 
     /// Returns whether every partition is known to have all records up to the applied index.
     pub(crate) fn is_complete(&self) -> bool {
-        self.unchecked.lock().is_empty()
+        !self.awaits_initial_state() && self.unchecked.lock().is_empty()
+    }
+
+    /// Returns whether this shard was split from another, and this replica has no snapshot of it yet.
+    pub(crate) fn awaits_initial_state(&self) -> bool {
+        self.shard >= self.count.layout.initial && self.applied.index() == 0
     }
 
     /// Returns a guard that must be held while writing records to the shard's partitions. While it is held, `discard`
@@ -549,18 +598,26 @@ impl ShardState {
         }
     }
 
-    /// Applies items in order and returns their results. Stops early at an item that hits a shortage.
+    /// Applies items in order and returns their results. Stops early at an item that hits a shortage or lacks its records.
     ///
     /// # Errors
     /// A local failure, which stops this node's replica (SM-3), or a shortage at the first item.
     fn apply_items(&self, items: &[Item]) -> Result<Vec<Result<u64, ApplyError>>> {
         let (mut state, mut results) = (self.state.lock(), Vec::with_capacity(items.len()));
         for item in items {
+            if *item == Item::Elsewhere {
+                results.push(Err(ApplyError::Moved));
+                continue;
+            }
             results.push(match self.apply_item(&mut state, item.clone()) {
+                Ok(_) if state.lacking.is_some() => break,
                 Ok(result) => Ok(result),
                 Err(error) if is_shortage(&error) && !results.is_empty() => break,
                 Err(error) => Err(ApplyError::of(error)?),
             });
+        }
+        if results.len() == items.len() {
+            state.appended = state.entry.index;
         }
         Ok(results)
     }
@@ -570,6 +627,7 @@ impl ShardState {
             if let ControlCommand::Delete { id, .. } = &change {
                 state.open.retain(|(topic, _), _| topic != id);
                 state.written.retain(|(topic, _)| topic != id);
+                self.assignment.lock().required_replicas.remove(&id.0);
             }
             let explain = |error| item.needs().into_iter().fold(error, |error, at| self.explain(at, error));
             return self.catalog.apply(&change).map(u64::from).map_err(explain);
@@ -585,7 +643,8 @@ impl ShardState {
                     // "no epoch". With 0, librdkafka would rank their offsets below those of earlier batches, and
                     // would not commit them.
                     if let Some(field) = buffer.get_mut(LEADER_EPOCH_AT..LEADER_EPOCH_AT + 4) {
-                        let epoch = if *field == [0; 4] { -1 } else { state.epoch };
+                        let term = i32::try_from(state.entry.leader_id.term).unwrap_or(i32::MAX);
+                        let epoch = if *field == [0; 4] { -1 } else { term };
                         field.copy_from_slice(&epoch.to_be_bytes());
                     }
                     let max_timestamp = Timestamp(max_timestamp);
@@ -593,28 +652,23 @@ impl ShardState {
                 });
                 appended.map_err(|error| self.explain(at, error))
             }
+            Item::AppendHeader { place: at, expected, count, max_timestamp, ref header } => {
+                let (mut bytes, max_timestamp) = (header.to_vec(), Timestamp(max_timestamp));
+                bytes.resize(item.batch_len(), 0);
+                let applied = self.partition(state, place(at)).and_then(|partition| {
+                    let applied =
+                        partition.apply_header(expected, EncodedBatch { bytes: &mut bytes, count, max_timestamp })?;
+                    Ok(applied.inspect_err(|end| state.lacking = Some((partition, *end))).unwrap_or(0))
+                });
+                applied.map_err(|error| self.explain(place(at), error))
+            }
             Item::Atomic { expected, batches } => self.append_all(state, expected, batches),
-            Item::Bootstrap { members } => Ok(u64::from(self.members.lock().bootstrap(members))),
-            Item::ConfirmJoin { node } => Ok(u64::from(self.members.lock().confirm_join(node))),
-            Item::RegisterNode { name, address, attempt } => Ok(self.members.lock().register(name, address, attempt)),
-            Item::CompleteRemoval { node } => Ok(u64::from(self.members.lock().all.remove(&node).is_some())),
-            Item::BeginRemoval { node } => Ok(u64::from(self.members.lock().begin_removal(node))),
-            Item::ForceSingleMember { node, name, address } => {
-                self.members.lock().force_single_member(node, name, address);
-                self.catalog.adopt_list();
-                self.placement.lock().voters.fill(vec![node]);
-                Ok(node)
-            }
-            Item::Announce { node, address, clients } => {
-                let mut members = self.members.lock();
-                let member = members.all.get_mut(&node);
-                Ok(u64::from(member.map(|member| (member.address, member.clients) = (address, clients)).is_some()))
-            }
-            Item::Place(placement) => {
-                *self.placement.lock() = placement;
+            Item::Split { shards } => self.split(state, shards).map(|()| 1),
+            Item::FinishSplit { child } => {
+                state.children.retain(|(id, _)| *id != child);
                 Ok(1)
             }
-            _ => unreachable!("control commands are handled above"),
+            item => Ok(self.apply_metadata(item)),
         }
     }
 
@@ -646,227 +700,10 @@ impl ShardState {
         state.open.insert(place, Arc::clone(&partition));
         Ok(partition)
     }
-
-    /// Captures a Raft snapshot of the shard's current state. Also returns each open partition log with the offset up
-    /// to which it must be fsynced before the snapshot is persisted.
-    fn capture(&self) -> (ShardSnapshot, Vec<(Arc<Log>, Offset)>) {
-        self.forget_deleted();
-        let state = self.state.lock();
-        let mut points = self.places.points.lock().clone();
-        points.extend(state.open.iter().map(|(place, partition)| (*place, partition.point())));
-        let dirty = state.open.iter().filter_map(|(at, open)| Some((open.local_log(), points.get(at)?.end))).collect();
-        let checkpoint = ShardSnapshot {
-            applied: state.applied,
-            membership: state.membership.clone(),
-            now: self.places.clock.now().0,
-            after: state.after.max(self.catalog.horizon().unwrap_or(0)), // PLACE-3
-            partitions: points.into_iter().map(|((id, at), point)| PartitionSnapshot::new((id.0, at), point)).collect(),
-            last_commands: state.last_commands.clone(),
-            topics: if self.shard == 0 { self.catalog.listed() } else { Vec::new() },
-            members: self.members(),
-            client_commands: state.client_commands.clone(),
-            placement: self.placement(),
-        };
-        (checkpoint, dirty)
-    }
-
-    /// Installs another node's snapshot. The records that it refers to must already have been fetched.
-    fn install(&self, checkpoint: &ShardSnapshot) -> Result<()> {
-        let mut state = self.state.lock();
-        if self.shard == 0 {
-            self.catalog.list_ahead(checkpoint)?;
-            self.catalog.adopt_list();
-        }
-        self.places.clock.jump(Timestamp(checkpoint.now));
-        let fetched = checkpoint.partitions.iter().filter_map(|point| {
-            let log = self.registry.partition(place(point.place)).ok()?.local_log();
-            (log.end() >= point.end).then_some((log, point.end))
-        });
-        self.sync_logs(&fetched.collect::<Vec<_>>())?;
-        for point in &checkpoint.partitions {
-            let at = place(point.place);
-            self.places.points.lock().insert(at, point.replica());
-            let taken_up =
-                self.registry.partition(at).and_then(|partition| self.resume_partition(&mut state, at, &partition));
-            match taken_up.map_err(|error| self.explain(at, error)) {
-                // The local metadata shard may be further ahead and have deleted the topic.
-                Ok(_) | Err(Error::UnknownTopic { .. } | Error::TopicDeleted { .. }) => {}
-                Err(error) => return Err(error),
-            }
-        }
-        self.save_snapshot(checkpoint)?;
-        state.applied = checkpoint.applied;
-        state.membership = checkpoint.membership.clone();
-        state.after = checkpoint.after;
-        state.last_commands = checkpoint.last_commands.clone();
-        state.client_commands = checkpoint.client_commands.clone();
-        *self.members.lock() = checkpoint.members.clone();
-        *self.placement.lock() = checkpoint.placement.clone();
-        drop(state);
-        self.dependency_index.advance(checkpoint.index());
-        self.applied.advance(checkpoint.index());
-        Ok(())
-    }
-
-    /// Creates the topics listed in a Raft snapshot of the metadata shard before the snapshot is installed, so that
-    /// their records can be fetched. Does nothing in other shards, or for an outdated snapshot from a former leader.
-    pub(crate) fn list_ahead(&self, checkpoint: &ShardSnapshot) -> Result<()> {
-        let state = self.state.lock();
-        if self.shard == 0 && state.applied < checkpoint.applied { self.catalog.list_ahead(checkpoint) } else { Ok(()) }
-    }
 }
 
 impl fmt::Debug for ShardState {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("ShardState").field("shard", &self.shard).finish_non_exhaustive()
     }
-}
-
-impl Members {
-    /// Registers the initial members. Returns `false` without any change if the cluster has had members before.
-    fn bootstrap(&mut self, members: Vec<(String, String)>) -> bool {
-        let is_first = self.last_id == 0;
-        if is_first {
-            for (name, address) in members {
-                let node = self.register(name, address, 0);
-                self.confirm_join(node);
-            }
-        }
-        is_first
-    }
-
-    /// Returns whether `node` once had an ID in this cluster and has been removed.
-    pub(crate) fn was_removed(&self, node: NodeId) -> bool {
-        (1..=self.last_id).contains(&node) && !self.all.contains_key(&node) && !self.expected.contains_key(&node)
-    }
-
-    /// Marks a member as leaving. Returns `false` if it is not a member, or if no other member would remain.
-    fn begin_removal(&mut self, node: NodeId) -> bool {
-        let others_stay = self.all.iter().any(|(id, member)| *id != node && !member.is_leaving);
-        let member = self.all.get_mut(&node).filter(|_| others_stay);
-        member.map(|member| member.is_leaving = true).is_some()
-    }
-
-    /// Makes `node` the only member of the cluster, during an unsafe recovery (`force_new_cluster`).
-    fn force_single_member(&mut self, node: NodeId, name: String, address: String) {
-        self.last_id = self.last_id.max(node);
-        self.all = BTreeMap::from([(node, Member { name, address, clients: None, is_leaving: false, attempt: 0 })]);
-        self.expected.clear();
-    }
-
-    /// Makes a joining node that has already been assigned its ID a full member. Returns whether the node is now a
-    /// member.
-    fn confirm_join(&mut self, node: NodeId) -> bool {
-        if let Some(member) = self.expected.remove(&node) {
-            // A new node replaces any member with the same name: it may be the same machine with an empty disk.
-            self.all.values_mut().filter(|other| other.name == member.name).for_each(|other| other.is_leaving = true);
-            self.expected.retain(|_, other| other.name != member.name);
-            self.all.insert(node, member);
-        }
-        self.all.contains_key(&node)
-    }
-
-    /// Assigns a node ID to a joining node and returns it. `attempt` is the random ID of the join request, so a retry
-    /// gets the same node ID.
-    fn register(&mut self, name: String, address: String, attempt: u64) -> u64 {
-        let is_it = |member: &Member| attempt != 0 && member.attempt == attempt && member.name == name;
-        if let Some((id, _)) = self.all.iter().chain(&self.expected).find(|(_, member)| is_it(member)) {
-            return *id;
-        }
-        self.last_id += 1;
-        self.expected.insert(self.last_id, Member { name, address, clients: None, is_leaving: false, attempt });
-        self.last_id
-    }
-}
-
-/// The adapter that implements openraft's state machine interface for a shard's state.
-#[derive(Debug)]
-pub(crate) struct StateMachine(pub(crate) Arc<ShardState>);
-
-impl RaftStateMachine<Types> for StateMachine {
-    type SnapshotBuilder = Builder;
-
-    async fn applied_state(&mut self) -> Result<(Option<LogId>, Membership), StorageError> {
-        let state = self.0.state.lock();
-        Ok((state.applied, state.membership.clone()))
-    }
-
-    async fn apply<I>(&mut self, entries: I) -> Result<Vec<ApplyResult>, StorageError>
-    where
-        I: IntoIterator<Item = Entry> + OptionalSend,
-        I::IntoIter: OptionalSend,
-    {
-        let entries: Vec<Entry> = entries.into_iter().collect();
-        let mut decided = Vec::with_capacity(entries.len());
-        for entry in entries {
-            if self.0.shard != 0 {
-                // Also wait for the metadata that entries before the last snapshot depend on. A re-elected leader
-                // starts with an entry of its own, so it serves no client before this wait is over.
-                let before = self.0.state.lock().after;
-                let after = if let EntryPayload::Normal(command) = &entry.payload { command.after } else { 0 };
-                self.0.metadata_applied.until(after.max(before)).await;
-            }
-            let id = entry.log_id;
-            let applied = self.0.apply(entry).await;
-            decided.push(applied.map_err(|error| StorageIOError::apply(id, AnyError::new(&error)))?);
-        }
-        Ok(decided)
-    }
-
-    async fn get_snapshot_builder(&mut self) -> Builder {
-        if self.0.shard != 0 {
-            self.0.catalog.until_horizon().await;
-        }
-        let (checkpoint, dirty) = blocking(|| self.0.capture());
-        Builder { state: Arc::clone(&self.0), snapshot: checkpoint, dirty }
-    }
-
-    async fn begin_receiving_snapshot(&mut self) -> Result<Box<ShardSnapshot>, StorageError> {
-        Ok(Box::default())
-    }
-
-    async fn install_snapshot(
-        &mut self,
-        meta: &SnapshotMeta<u64, openraft::BasicNode>,
-        snapshot: Box<ShardSnapshot>,
-    ) -> Result<(), StorageError> {
-        let installed = self.0.space.retry(|| self.0.install(&snapshot)).await;
-        installed.map_err(|error| StorageIOError::write_snapshot(Some(meta.signature()), AnyError::new(&error)).into())
-    }
-
-    async fn get_current_snapshot(&mut self) -> Result<Option<Snapshot<Types>>, StorageError> {
-        let read = self.0.space.retry(|| ShardSnapshot::read(self.0.registry.context(), self.0.shard)).await;
-        let checkpoint = read.map_err(|error| StorageIOError::read_snapshot(None, AnyError::new(&error)))?;
-        Ok(checkpoint.applied.is_some().then(|| snapshot(checkpoint)))
-    }
-}
-
-/// A captured snapshot that still has to be persisted, after its partition logs are fsynced.
-#[derive(Debug)]
-pub(crate) struct Builder {
-    state: Arc<ShardState>,
-    snapshot: ShardSnapshot,
-    dirty: Vec<(Arc<Log>, Offset)>,
-}
-
-impl RaftSnapshotBuilder<Types> for Builder {
-    async fn build_snapshot(&mut self) -> Result<Snapshot<Types>, StorageError> {
-        let build = || {
-            self.state.sync_logs(&self.dirty)?;
-            if seeded_bug!("cluster_purged_before_checkpoint") {
-                self.state.snapshot_index.advance(self.snapshot.index());
-                return Ok(());
-            }
-            self.state.save_snapshot(&self.snapshot)
-        };
-        let built = self.state.space.retry(build).await;
-        built.map_err(|error| StorageIOError::write_snapshot(None, AnyError::new(&error)))?;
-        Ok(snapshot(self.snapshot.clone()))
-    }
-}
-
-pub(crate) fn snapshot(checkpoint: ShardSnapshot) -> Snapshot<Types> {
-    let (last_log_id, last_membership) = (checkpoint.applied, checkpoint.membership.clone());
-    let snapshot_id = last_log_id.map_or_else(String::new, |id| format!("{}-{}", id.leader_id, id.index));
-    Snapshot { meta: SnapshotMeta { last_log_id, last_membership, snapshot_id }, snapshot: Box::new(checkpoint) }
 }

@@ -7,6 +7,10 @@
 //!   fsync [later](Wal::until_synced).
 //! - WAL-2: the in-memory state of a shard equals the result of replaying the log from its start.
 //! - WAL-3: before the log start advances, any live state before it is written again and fsynced.
+//!
+//! `staged` has the entries whose large batches are in the partitions' files.
+
+mod staged;
 
 use std::collections::{BTreeMap, VecDeque};
 use std::ops::Range;
@@ -15,24 +19,30 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
+pub(crate) use staged::{StagedBatch, lacks_records};
+
 use crate::batch::BatchBuilder;
+use crate::broker::partition::replication::PartitionKey;
 use crate::broker::topic::context::BrokerContext;
 use crate::cluster::raft::command::Item;
 use crate::cluster::raft::record_ages::{RecordAges, time_of_records};
 use crate::cluster::raft::runtime::{blocking, simulated_sync_time};
 use crate::cluster::raft::shared_bytes::encode_into;
 use crate::cluster::raft::shortage::ShortageRetry;
+use crate::cluster::raft::wal::staged::{SegmentReader, StagedEntries};
 use crate::cluster::raft::{Entry, LogId, ShardId, Vote};
 use crate::common::config::TopicConfig;
 use crate::common::error::{Error, Result};
 use crate::common::record::Record;
 use crate::common::types::{Offset, Timestamp, TopicId, TopicName, TopicPartition};
 use crate::log::config::Settings;
+use crate::log::staging::Location;
 use crate::log::writer::{EncodedBatch, LogWriter};
 use crate::log::{Cursor, Log, LogSpec};
 use crate::platform::sync::plain::Mutex;
 use crate::platform::time::Clock;
 use crate::platform::worker::Worker;
+use crate::ring::Notify;
 use crate::storage::control_file::Owner;
 use crate::storage::quarantine::Quarantine;
 
@@ -56,19 +66,39 @@ pub(crate) enum WalRecord {
     /// A Raft entry that was copied to the end of the WAL so that its old segment can be deleted. Unlike `Entry`, it
     /// does not truncate the entries with higher indexes.
     Moved(Entry),
+    /// Works like `Entry`, but the items at these positions have only their batch header. The records are in the partitions.
+    Staged {
+        entry: Entry,
+        locations: Vec<(u32, Location)>,
+        /// The index up to which the staged records of earlier entries had been fsynced.
+        synced: u64,
+        /// The entry with its records, for the cache.
+        #[serde(skip)]
+        whole: Option<Entry>,
+    },
+    /// Notes that the entries up to this index are committed.
+    Committed(u64),
 }
 
 impl WalRecord {
     /// Returns whether an election or a deletion needs this record, so that it may exceed the configured disk limits.
     fn may_exceed_limits(&self) -> bool {
         match self {
-            Self::Vote(_) | Self::Cut(_) | Self::Purged(_) => true,
+            Self::Vote(_) | Self::Cut(_) | Self::Purged(_) | Self::Committed(_) => true,
             Self::Entry(entry) => match &entry.payload {
                 openraft::EntryPayload::Blank => true,
                 openraft::EntryPayload::Normal(command) => command.items.iter().all(Item::may_free_space),
                 openraft::EntryPayload::Membership(_) => false,
             },
-            Self::Moved(_) => false,
+            Self::Moved(_) | Self::Staged { .. } => false,
+        }
+    }
+
+    /// Returns the entry that this record holds, if any.
+    fn entry(&self) -> Option<&Entry> {
+        match self {
+            Self::Entry(entry) | Self::Moved(entry) | Self::Staged { entry, .. } => Some(entry),
+            _ => None,
         }
     }
 }
@@ -82,6 +112,9 @@ pub(crate) struct Wal {
     state: Mutex<State>,
     space: ShortageRetry,
     syncer: Syncer,
+    segments: SegmentReader,
+    /// Notified when the fsync of a staged batch has ended.
+    staged_synced: Arc<Notify>,
 }
 
 /// The mechanism that fsyncs newly appended Raft entries in the background, shared by all shards.
@@ -105,6 +138,8 @@ struct State {
     shards: BTreeMap<ShardId, Shard>,
     ages: RecordAges,
     clock: Clock,
+    /// The batches that are staged, but whose entries are not appended yet.
+    offers: Vec<(PartitionKey, Location)>,
 }
 
 /// The in-memory index of one shard's Raft log, with its vote.
@@ -118,6 +153,7 @@ struct Shard {
     /// entries.
     recent_bytes: usize,
     recent: usize,
+    staged: StagedEntries,
 }
 
 #[derive(Debug)]
@@ -141,7 +177,7 @@ impl Wal {
     ///
     /// # Errors
     /// As [`Log::open`]. Also [`Error::Damaged`] for records of a newer release.
-    pub(crate) fn open(context: &BrokerContext, is_new: bool, segment_bytes: u64) -> Result<Self> {
+    pub(crate) fn open(context: &Arc<BrokerContext>, is_new: bool, segment_bytes: u64) -> Result<Self> {
         let dir = context.dir.join("cluster").join("log");
         context.make_dir(&dir)?;
         let partition = TopicPartition { topic: TopicName::new(NAME)?, partition: 0 };
@@ -166,7 +202,16 @@ impl Wal {
             remote: None,
         })?;
         let ((shards, ages), batch, clock) = (read(&log)?, BatchBuilder::new(), context.clock.clone());
-        let state = Mutex::new(State { writer, batch, encoded: Vec::new(), has_garbage: true, shards, ages, clock });
+        let state = Mutex::new(State {
+            writer,
+            batch,
+            encoded: Vec::new(),
+            has_garbage: true,
+            shards,
+            ages,
+            clock,
+            offers: Vec::new(),
+        });
         let synced = Arc::downgrade(&log);
         // An error either fails the log, which wakes the waiters, or the flush thread retries until the fsync succeeds.
         let sync = move |end| drop(synced.upgrade().map(|log| log.sync_to(end).inspect_err(|_| log.request_flush())));
@@ -174,7 +219,14 @@ impl Wal {
             true => Syncer::Thread(Worker::new("headwater-wal", sync)),
             false => Syncer::Tasks { delay: Mutex::default() },
         };
-        Ok(Self { log, state, space: ShortageRetry::default(), syncer })
+        Ok(Self {
+            log,
+            state,
+            space: ShortageRetry::default(),
+            syncer,
+            segments: SegmentReader::new(context),
+            staged_synced: Arc::new(Notify::symmetric()),
+        })
     }
 
     /// Returns the helper that retries the WAL's operations during a shortage.
@@ -200,6 +252,10 @@ impl Wal {
     /// Appends entries to a shard's log and starts their fsync in the background.
     pub(crate) fn submit(&self, shard: ShardId, entries: impl IntoIterator<Item = Entry>) -> Result<()> {
         let end = self.state.lock().append(entries.into_iter().map(|entry| (shard, WalRecord::Entry(entry))))?;
+        self.sync_in_background(end)
+    }
+
+    fn sync_in_background(&self, end: Offset) -> Result<()> {
         match &self.syncer {
             Syncer::Thread(worker) => worker.submit(end).or_else(|end| self.log.sync_to(end)),
             Syncer::Tasks { delay } => {
@@ -225,7 +281,11 @@ impl Wal {
     /// # Errors
     /// [`Error::Fenced`] if the WAL has failed, so that the entries will never be fsynced.
     pub(crate) async fn until_synced(&self, shard: ShardId, index: u64) -> Result<()> {
-        let end = self.state.lock().shards.get(&shard).map_or(0, |shard| shard.end_of(index));
+        let unsynced = |shard: &Shard| (shard.end_of(index), shard.staged.fsyncs_until(index));
+        let (end, fsyncs) = self.state.lock().shards.get(&shard).map(unsynced).unwrap_or_default();
+        for fsync in fsyncs.into_iter().filter(|_| !seeded_bug!("cluster_staged_not_synced")) {
+            self.staged_synced.until(|| fsync.get().cloned()).await?;
+        }
         let outcome = || if self.log.durable_end() >= end { Some(Ok(())) } else { self.failure().map(Err) };
         self.log.flush().synced().until(outcome).await
     }
@@ -312,6 +372,16 @@ impl Wal {
     /// Reads the existing entries of a shard in `indexes`. Stops at about `bytes_max`, but returns at least one if any
     /// exist.
     pub(crate) fn read(&self, shard: ShardId, indexes: Range<u64>, bytes_max: usize) -> Result<Vec<Entry>> {
+        loop {
+            let mut entries = self.read_stored(shard, indexes.clone(), bytes_max)?;
+            if !entries.iter().any(lacks_records) || blocking(|| self.add_records(shard, &mut entries))? {
+                return Ok(entries);
+            }
+        }
+    }
+
+    /// Works like [`read`](Self::read), but staged batches may have only their header.
+    fn read_stored(&self, shard: ShardId, indexes: Range<u64>, bytes_max: usize) -> Result<Vec<Entry>> {
         let mut found = Vec::new();
         let mut missing = Vec::new();
         {
@@ -359,7 +429,11 @@ impl Wal {
         {
             let record = record.map_err(|error| self.log.unreadable(&fetched, error))?;
             return match postcard::from_bytes::<(ShardId, WalRecord)>(record.value.unwrap_or_default()) {
-                Ok((of, WalRecord::Entry(entry) | WalRecord::Moved(entry))) if of == shard => Ok(entry),
+                Ok((of, WalRecord::Entry(entry) | WalRecord::Moved(entry) | WalRecord::Staged { entry, .. }))
+                    if of == shard =>
+                {
+                    Ok(entry)
+                }
                 _ => Err(self.log.malformed(&fetched, "expected an entry of the Raft log")),
             };
         }
@@ -449,6 +523,8 @@ impl Wal {
 
     /// Stops accepting writes and records a clean shutdown.
     pub(crate) fn close(&self) -> Result<()> {
+        // After a failure, the next start saves the staged batches.
+        let _ = self.save_unapplied(None);
         let _state = self.state.lock();
         if let Syncer::Thread(worker) = &self.syncer {
             worker.stop();
@@ -493,7 +569,7 @@ impl State {
         let base = appended?;
         for (at, (shard, note)) in (base..).zip(waiting.drain(..)) {
             self.has_garbage |= matches!(note, WalRecord::Purged(_) | WalRecord::Moved(_));
-            if let (WalRecord::Entry(entry), Some(segment)) = (&note, self.writer.segment())
+            if let (Some(entry), Some(segment)) = (note.entry(), self.writer.segment())
                 && time_of_records(entry).is_some()
             {
                 self.ages.note(segment, self.clock.now());
@@ -511,30 +587,50 @@ impl Shard {
         match note {
             WalRecord::Vote(vote) => self.vote = Some(vote),
             WalRecord::Entry(entry) => {
-                let id = entry.log_id;
                 // The entry exists already if a later one hit a full disk and the whole append was retried.
-                self.cut(id.index);
-                self.recent_bytes += weight(&entry);
-                self.recent += 1;
-                self.entries.push_back(IndexedEntry { id, at, entry: Some(entry) });
-                self.trim_cache();
+                self.cut(entry.log_id.index);
+                self.staged.note_plain(&entry);
+                self.push(at, entry);
             }
-            WalRecord::Moved(Entry { log_id: id, .. }) => {
+            WalRecord::Staged { entry, locations, synced, whole } => {
+                self.cut(entry.log_id.index);
+                self.staged.note_staged(&entry, locations, synced);
+                self.push(at, whole.unwrap_or(entry));
+            }
+            WalRecord::Moved(entry) => {
+                let id = entry.log_id;
+                self.staged.note_plain(&entry);
                 match self.entries.binary_search_by_key(&id.index, |kept| kept.id.index) {
-                    Ok(known) => self.entries[known].at = at,
+                    Ok(known) => {
+                        self.entries[known].at = at;
+                        // A cached copy may lack records.
+                        if let Some(cached) = &mut self.entries[known].entry {
+                            self.recent_bytes = self.recent_bytes + weight(&entry) - weight(cached);
+                            *cached = entry;
+                        }
+                    }
                     // The original copy was in a segment that has been deleted.
                     Err(gap) => self.entries.insert(gap, IndexedEntry { id, at, entry: None }),
                 }
             }
+            WalRecord::Committed(index) => self.staged.note_committed(index),
             WalRecord::Cut(index) => self.cut(index),
             WalRecord::Purged(last) => {
                 self.purged = self.purged.max(Some(last));
+                self.staged.purge(last.index);
                 while self.entries.front().is_some_and(|first| first.id.index <= last.index) {
                     let first = self.entries.pop_front();
                     self.forgotten(first);
                 }
             }
         }
+    }
+
+    fn push(&mut self, at: Offset, entry: Entry) {
+        self.recent_bytes += weight(&entry);
+        self.recent += 1;
+        self.entries.push_back(IndexedEntry { id: entry.log_id, at, entry: Some(entry) });
+        self.trim_cache();
     }
 
     /// Returns the lowest WAL offset that this shard still needs.
@@ -551,6 +647,7 @@ impl Shard {
 
     /// Removes the entries from `index` on.
     fn cut(&mut self, index: u64) {
+        self.staged.cut(index);
         while self.entries.back().is_some_and(|last| last.id.index >= index) {
             let last = self.entries.pop_back();
             self.forgotten(last);
@@ -578,7 +675,7 @@ impl Shard {
     /// Returns WAL records that repeat this shard's vote and last purged log ID, so that the segments with the
     /// originals can be deleted. `id` is this shard's ID.
     fn head(&self, id: ShardId) -> impl Iterator<Item = (ShardId, WalRecord)> + use<> {
-        let notes = [self.vote.map(WalRecord::Vote), self.purged.map(WalRecord::Purged)];
+        let notes = [self.vote.map(WalRecord::Vote), self.purged.map(WalRecord::Purged), self.staged.committed_mark()];
         notes.into_iter().flatten().map(move |note| (id, note))
     }
 }
@@ -602,7 +699,7 @@ fn read(log: &Arc<Log>) -> Result<(BTreeMap<ShardId, Shard>, RecordAges)> {
             let record = record.map_err(|error| log.unreadable(&fetched, error))?;
             let (shard, note) = postcard::from_bytes::<(ShardId, WalRecord)>(record.value.unwrap_or_default())
                 .map_err(|_| log.malformed(&fetched, "the Raft log has a record that this release cannot decode"))?;
-            if let WalRecord::Entry(entry) = &note
+            if let Some(entry) = note.entry()
                 && let Some(time) = time_of_records(entry)
             {
                 if !segment.contains(&record.offset) {
