@@ -25,14 +25,15 @@ use crate::broker::group::resume::{RESUME_POINTS_MAX, ResumePoints};
 use crate::broker::group::topic_metadata::TopicIdPartition;
 use crate::broker::partition::Partition;
 use crate::broker::partition::replication::CLIENT_RECORD_LEVEL;
-use crate::broker::state_store::changelog::{Changelog, RecordDecodeError};
+use crate::broker::state_store::changelog::{Change, Changelog, RecordDecodeError};
+use crate::broker::state_store::owned::{Access, OwnedStore, OwnedTable};
 use crate::broker::topic::context::BrokerContext;
 use crate::broker::topic::maintenance::Maintenance;
 use crate::broker::topic::registry::Registry;
 use crate::common::error::{Error, Result};
 use crate::common::types::{LeaderEpoch, Offset, PartitionId, Timestamp, TopicId};
 use crate::log::alert::{Alert, Alerts};
-use crate::platform::sync::plain::{Mutex, MutexGuard};
+
 use crate::platform::sync::yield_now;
 use crate::platform::time::Clock;
 
@@ -53,11 +54,8 @@ const ENTRIES_PER_CHUNK: usize = 256;
 /// The committed offsets of all groups.
 #[derive(Debug)]
 pub(crate) struct Offsets {
-    changelog: Changelog,
+    store: OwnedStore<Table>,
     clock: Clock,
-    /// The in-memory offsets. Changes are appended to the changelog under this lock, so the table and the changelog see
-    /// them in the same order. Lock order: this lock, then the partition's append lock.
-    table: Mutex<Table>,
     maintenance: Arc<Maintenance>,
     alerts: Arc<Alerts>,
     end_check: Arc<EndCheck>,
@@ -83,6 +81,18 @@ struct Table {
     latest: Timestamp,
     /// Whether a negative commit has been stored or replayed. Until then, a commit need not look for one to replace.
     has_had_negative: bool,
+    /// The time given to version 1 commits, which have no timestamp, so that they never expire early.
+    loaded_at: Timestamp,
+}
+
+/// The last key that a rewrite has copied from each map of the [`Table`].
+#[derive(Default)]
+struct Copied {
+    commit: Option<Key>,
+    group: Option<Arc<str>>,
+    resume: Option<Key>,
+    rank: Option<(Key, TransactionKey)>,
+    kafka_group: Option<Arc<str>>,
 }
 
 /// An offset to commit for one partition: the next offset that the group will process.
@@ -141,9 +151,9 @@ impl Offsets {
     /// # Errors
     /// The errors of [`Changelog::open`].
     pub(crate) fn open(registry: &Registry) -> Result<Self> {
-        let offsets = Self::read(registry, |each| Changelog::open(registry, OFFSETS_TOPIC, each))?;
+        let offsets = Self::read(registry, Access::Write)?;
         if !registry.context().role().is_clustered() {
-            let mut table = offsets.table.lock();
+            let mut table = offsets.store.table.lock();
             table.unchecked = table.commits.iter().map(|(key, committed)| (key.clone(), committed.offset)).collect();
         }
         Ok(offsets)
@@ -154,26 +164,18 @@ impl Offsets {
     /// # Errors
     /// The errors of [`Changelog::follow`].
     pub(crate) fn follow(registry: &Registry, repair_timeout: Duration) -> Result<Self> {
-        Self::read(registry, |each| Changelog::follow(registry, OFFSETS_TOPIC, repair_timeout, each))
+        Self::read(registry, Access::Follow { repair_timeout })
     }
 
-    fn read(
-        registry: &Registry,
-        journal: impl FnOnce(&mut dyn FnMut(&[u8], Option<&[u8]>) -> Result<(), RecordDecodeError>) -> Result<Changelog>,
-    ) -> Result<Self> {
+    fn read(registry: &Registry, access: Access) -> Result<Self> {
         let clock = registry.context().clock.clone();
-        let mut table = Table::default();
-        // Version 1 commits have no timestamp. They count as made now, so that they never expire early.
-        let now = clock.now();
-        let journal = journal(&mut |key, value| {
-            table.read(Entry::decode(key, value, now)?);
-            Ok(())
-        })?;
+        let store =
+            OwnedStore::open(registry, OFFSETS_TOPIC, access, Table { loaded_at: clock.now(), ..Table::default() })?;
         let maintenance = Arc::clone(&registry.context().maintenance);
         let alerts = Arc::clone(&registry.context().alerts);
         let end_check = Arc::new(EndCheck::new(registry.context()));
         let context = Arc::downgrade(registry.context());
-        Ok(Self { changelog: journal, clock, table: Mutex::new(table), maintenance, alerts, end_check, context })
+        Ok(Self { store, clock, maintenance, alerts, end_check, context })
     }
 
     /// Returns the entry that must accompany a commit of `client`. A group becomes a Kafka group only if every node can
@@ -201,7 +203,7 @@ impl Offsets {
         let partition_of = |key: &Key| open.get(&(key.topic, key.partition));
         let mut suspects = Vec::new();
         {
-            let mut table = self.table.lock();
+            let mut table = self.store.table.lock();
             let Table { commits, unchecked, .. } = &mut *table;
             unchecked.retain(|key, loaded| {
                 let Some(now) = commits.get(key) else { return false };
@@ -228,7 +230,7 @@ impl Offsets {
     pub(crate) fn lasting_groups(&self, awaited_topics: &BTreeSet<TopicId>, all_expire: bool) -> BTreeSet<Arc<str>> {
         let mut lasting = self.groups(awaited_topics);
         if !all_expire {
-            let table = self.table.lock();
+            let table = self.store.table.lock();
             lasting.extend(table.commit_counts.keys().filter(|it| !table.kafka_groups.contains(*it)).cloned());
         }
         lasting
@@ -240,14 +242,14 @@ impl Offsets {
     /// An append error.
     #[cfg(feature = "network")]
     pub(crate) fn record_client(&self, group: &str, client: ClientKind) -> Result<()> {
-        let mut table = self.table.lock();
+        let mut table = self.store.table.lock();
         let entries = self.client_entry(&table, &group.into(), client).into_iter().collect();
         self.apply(&mut table, entries).map(drop)
     }
 
     /// Returns a group's committed offset in a partition.
     pub(crate) fn committed(&self, group: &str, topic: TopicId, partition: PartitionId) -> Option<Offset> {
-        self.table.lock().commit(&Key::new(topic, partition, group)).map(|committed| committed.offset)
+        self.store.table.lock().commit(&Key::new(topic, partition, group)).map(|committed| committed.offset)
     }
 
     /// Returns a group's committed offset in a partition, with its epoch, metadata and timestamp.
@@ -256,17 +258,17 @@ impl Offsets {
         group: &str,
         (topic, partition): TopicIdPartition,
     ) -> Option<Committed> {
-        self.table.lock().commit(&Key::new(topic, partition, group)).cloned()
+        self.store.table.lock().commit(&Key::new(topic, partition, group)).cloned()
     }
 
     /// Returns a group's commit in a partition, even if it is negative.
     pub(crate) fn committed_or_negative(&self, group: &str, (topic, partition): TopicIdPartition) -> Option<Committed> {
-        self.table.lock().commits.get(&Key::new(topic, partition, group)).cloned()
+        self.store.table.lock().commits.get(&Key::new(topic, partition, group)).cloned()
     }
 
     /// Returns whether a group has a commit, even a negative or pending one.
     pub(crate) fn has_group(&self, group: &str) -> bool {
-        let table = self.table.lock();
+        let table = self.store.table.lock();
         let mut pending = table.pending.iter().filter(|(_, rank)| **rank != SUPERSEDED).map(|((key, _), _)| key);
         table.commit_counts.contains_key(group) || pending.any(|key| &*key.group == group)
     }
@@ -274,14 +276,14 @@ impl Offsets {
     /// Returns the positions at which a group continues in partitions where it has no committed offset. Scans the
     /// entries of all groups.
     pub(crate) fn resume_points(&self, group: &str) -> ResumePoints {
-        let table = self.table.lock();
+        let table = self.store.table.lock();
         ResumePoints::new(group, &table.commits, &table.resumes)
     }
 
     /// Returns the offsets at which a group first started consuming partitions where it has no commit. Offsets that
     /// were kept from expired commits are not included.
     pub(crate) fn starts_of(&self, group: &str) -> Vec<(TopicIdPartition, Offset)> {
-        let table = self.table.lock();
+        let table = self.store.table.lock();
         let starts = table.resumes.iter().filter(|(key, resume)| &*key.group == group && !resume.is_expired);
         starts.map(|(key, resume)| ((key.topic, key.partition), resume.offset)).collect()
     }
@@ -293,7 +295,7 @@ impl Offsets {
     /// full disk must not stop a consumer.
     pub(crate) fn record_start(&self, group: &str, (topic, partition): TopicIdPartition, offset: Offset) {
         let (key, resume) = (Key::new(topic, partition, group), Resume { offset, is_expired: false });
-        let mut table = self.table.lock();
+        let mut table = self.store.table.lock();
         let is_known = table.resumes.get(&key).is_some_and(|known| known.is_expired || *known == resume);
         if !is_known && table.commit(&key).is_none() {
             let _ = self.apply(&mut table, vec![Entry::Resume { key, resume: Some(resume) }]);
@@ -302,14 +304,14 @@ impl Offsets {
 
     /// Returns the groups that have a committed offset in at least one of `topics`.
     pub(crate) fn groups(&self, topics: &BTreeSet<TopicId>) -> BTreeSet<Arc<str>> {
-        let table = self.table.lock();
+        let table = self.store.table.lock();
         let there = table.commits.keys().filter(|key| topics.contains(&key.topic));
         there.map(|key| Arc::clone(&key.group)).collect()
     }
 
     /// Returns every committed offset, with its group and partition.
     pub(crate) fn all(&self) -> Vec<(Arc<str>, TopicIdPartition, Offset)> {
-        let table = self.table.lock();
+        let table = self.store.table.lock();
         let all = table.commits.iter().filter(|(_, committed)| committed.negative.is_none());
         all.map(|(key, committed)| (Arc::clone(&key.group), (key.topic, key.partition), committed.offset)).collect()
     }
@@ -324,7 +326,7 @@ impl Offsets {
         partition_counts: &BTreeMap<TopicId, PartitionId>,
         is_chosen: impl Fn(&str) -> bool,
     ) -> Vec<(Arc<str>, TopicIdPartition, Offset)> {
-        let table = self.table.lock();
+        let table = self.store.table.lock();
         let mut commit_counts = BTreeMap::<_, PartitionId>::new();
         for (key, _) in table.commits.iter().filter(|(key, it)| it.negative.is_none() && is_chosen(&key.group)) {
             *commit_counts.entry((key.topic, &key.group)).or_default() += 1;
@@ -344,7 +346,7 @@ impl Offsets {
     /// Returns the topics in which any group has a committed offset or a resume point (a saved position without a
     /// commit). Some of the topics may have been deleted.
     pub(crate) fn topics(&self) -> BTreeSet<TopicId> {
-        let table = self.table.lock();
+        let table = self.store.table.lock();
         table.commits.keys().chain(table.resumes.keys()).map(|key| key.topic).collect()
     }
 
@@ -357,7 +359,7 @@ impl Offsets {
 
     /// Returns all commits of `group`, including the negative ones. Scans the entries of all groups.
     pub(crate) fn of_group_with_negative(&self, group: &str) -> Vec<(TopicId, PartitionId, Committed)> {
-        let table = self.table.lock();
+        let table = self.store.table.lock();
         let theirs = table.commits.iter().filter(|(key, _)| &*key.group == group);
         theirs.map(|(key, committed)| (key.topic, key.partition, committed.clone())).collect()
     }
@@ -372,7 +374,9 @@ impl Offsets {
         let waiting = self.maintenance.open_partitions().into_iter().filter(is_waiting);
         let waiting: BTreeMap<_, _> = waiting.map(|it| (it.log().partition_key(), it)).collect();
         for partition in waiting.values() {
-            if self.skip_unreadable(partition).is_err() && self.changelog.sync_to(self.changelog.end()).is_err() {
+            if self.skip_unreadable(partition).is_err()
+                && self.store.changelog.sync_to(self.store.changelog.end()).is_err()
+            {
                 // The table may be ahead of the disk.
                 return BTreeMap::new();
             }
@@ -381,7 +385,8 @@ impl Offsets {
         if !waiting.is_empty() {
             self.check_ends();
         }
-        let commits: Vec<_> = self.table.lock().commits.iter().map(|(key, it)| (key.clone(), it.offset)).collect();
+        let commits: Vec<_> =
+            self.store.table.lock().commits.iter().map(|(key, it)| (key.clone(), it.offset)).collect();
         let mut passed = BTreeMap::new();
         for (key, offset) in commits {
             let place = (key.topic, key.partition);
@@ -402,7 +407,7 @@ impl Offsets {
         let (log, index) = (partition.log(), partition.transactions());
         let (topic, number) = log.partition_key();
         let commits: Vec<_> = {
-            let table = self.table.lock();
+            let table = self.store.table.lock();
             let from = table.commits.range(Key::new(topic, number, "")..);
             let here = from.take_while(|(key, _)| (key.topic, key.partition) == (topic, number));
             let here = here.filter(|(_, committed)| committed.negative.is_none());
@@ -418,12 +423,12 @@ impl Offsets {
             }
             log.sync_to(offset)?;
             index.release(log, from..offset);
-            let mut table = self.table.lock();
+            let mut table = self.store.table.lock();
             if table.commits.get(&key) == Some(&committed) {
                 let moved = Entry::Commit { key, committed: Some(Committed { offset, ..committed }) };
                 let end = self.apply(&mut table, vec![moved])?;
                 drop(table);
-                self.changelog.sync_to(end)?;
+                self.store.changelog.sync_to(end)?;
             }
         }
         Ok(())
@@ -453,7 +458,7 @@ impl Offsets {
             });
         }
         let group: Arc<str> = group.into();
-        let mut table = self.table.lock();
+        let mut table = self.store.table.lock();
         let committed_at = self.clock.now().max(table.latest);
         let client = notes.first().and_then(|note| self.client_entry(&table, &group, note.client));
         let mut entries: Vec<_> =
@@ -471,8 +476,9 @@ impl Offsets {
     /// # Errors
     /// An append error.
     pub(crate) fn add_pending(&self, transaction: TransactionKey, keys: Vec<Key>) -> Result<Option<Offset>> {
-        let mut table = self.table.lock();
-        let needs_sync = self.changelog.log().is_replica() || keys.iter().any(|key| table.ranks(key).next().is_some());
+        let mut table = self.store.table.lock();
+        let needs_sync =
+            self.store.changelog.log().is_replica() || keys.iter().any(|key| table.ranks(key).next().is_some());
         let entries = keys.into_iter().map(|key| table.rank_last(key, transaction)).collect();
         self.apply(&mut table, entries).map(|end| needs_sync.then_some(end))
     }
@@ -482,7 +488,7 @@ impl Offsets {
     /// # Errors
     /// An append error.
     pub(crate) fn restore_pending(&self, transaction: TransactionKey, keys: Vec<Key>) -> Result<()> {
-        let mut table = self.table.lock();
+        let mut table = self.store.table.lock();
         let missing = keys.into_iter().filter(|key| !table.pending.contains_key(&(key.clone(), transaction)));
         let entries = missing.map(|key| table.rank_last(key, transaction)).collect();
         self.apply(&mut table, entries).map(drop)
@@ -498,7 +504,7 @@ impl Offsets {
         transaction: TransactionKey,
         notes: impl IntoIterator<Item = (&'a str, OffsetAndMetadata<'a>)>,
     ) -> Result<Offset> {
-        let mut table = self.table.lock();
+        let mut table = self.store.table.lock();
         let (committed_at, mut entries) = (self.clock.now().max(table.latest), Vec::new());
         for (group, note) in notes {
             let key = Key::new(note.commit.topic, note.commit.partition, group);
@@ -513,7 +519,7 @@ impl Offsets {
 
     /// Deletes the ranks of the transactions that `has_ended` selects. A failure leaves them for [`expire`](Self::expire).
     pub(crate) fn forget_pending(&self, has_ended: impl Fn(TransactionKey) -> bool) {
-        let mut table = self.table.lock();
+        let mut table = self.store.table.lock();
         let ended = table.pending.keys().filter(|(_, transaction)| has_ended(*transaction)).cloned();
         let entries = ended.map(|(key, transaction)| Entry::Pending { key, transaction, rank: None }).collect();
         let _ = self.apply(&mut table, entries);
@@ -531,14 +537,14 @@ impl Offsets {
         batches: &(impl Outputs + ?Sized),
     ) -> Result<Offset> {
         let group: Arc<str> = group.into();
-        let mut table = self.table.lock();
+        let mut table = self.store.table.lock();
         let committed_at = self.clock.now().max(table.latest);
         let mut entries: Vec<_> =
             commits.iter().map(|commit| OffsetAndMetadata::from(*commit).entry(&group, committed_at)).collect();
         entries.extend(table.client_entry(&group, ClientKind::Headwater));
         table.supersede_pending(&mut entries);
         table.separate_negative(&mut entries);
-        let end = self.changelog.append_with(entries.iter().map(Entry::encode), batches)?;
+        let end = self.store.changelog.append_with(entries.iter().map(Entry::encode), batches)?;
         entries.into_iter().for_each(|entry| table.read(entry));
         Ok(end)
     }
@@ -549,7 +555,7 @@ impl Offsets {
     /// # Errors
     /// An append error. The committed offsets are unchanged in that case.
     pub(crate) fn remove_group(&self, group: &str) -> Result<Removed> {
-        let mut table = self.table.lock();
+        let mut table = self.store.table.lock();
         self.remove_resumes(&mut table, |key| &*key.group == group)?;
         self.cancel_pending(&mut table, |key| &*key.group == group)?;
         let all = table.commits.keys().filter(|key| &*key.group == group).cloned().collect();
@@ -562,7 +568,7 @@ impl Offsets {
     /// # Errors
     /// An append error. The committed offsets are unchanged in that case.
     pub(crate) fn remove(&self, group: &str, partitions: &[(TopicId, PartitionId)]) -> Result<Removed> {
-        let mut table = self.table.lock();
+        let mut table = self.store.table.lock();
         let topics: BTreeSet<TopicId> = partitions.iter().map(|(topic, _)| *topic).collect();
         self.remove_resumes(&mut table, |key| &*key.group == group && topics.contains(&key.topic))?;
         let keys: BTreeSet<Key> =
@@ -578,7 +584,7 @@ impl Offsets {
     /// # Errors
     /// An append error. The committed offsets are unchanged in that case.
     pub(crate) fn remove_topic(&self, topic: TopicId) -> Result<Removed> {
-        let mut table = self.table.lock();
+        let mut table = self.store.table.lock();
         self.remove_resumes(&mut table, |key| key.topic == topic)?;
         let from = table.commits.range(Key::new(topic, 0, "")..);
         let all = from.map(|(key, _)| key).take_while(|key| key.topic == topic).cloned().collect();
@@ -602,13 +608,14 @@ impl Offsets {
     pub(crate) fn expire(&self, now: Timestamp, retention: Duration, is_live: impl Fn(&str) -> bool) -> Result<usize> {
         let retention_ms = i64::try_from(retention.as_millis()).unwrap_or(i64::MAX);
         self.forget_pending(|transaction| now.0.saturating_sub(transaction.began.0) > PENDING_AGE_MAX_MS);
-        let seen = self.table.lock().last_activity();
+        let seen = self.store.table.lock().last_activity();
         let (live, silent): (Vec<_>, Vec<_>) = seen.into_iter().partition(|(group, _)| is_live(group));
-        let mut unused: BTreeSet<_> = self.table.lock().resumes.keys().map(|key| Arc::clone(&key.group)).collect();
+        let mut unused: BTreeSet<_> =
+            self.store.table.lock().resumes.keys().map(|key| Arc::clone(&key.group)).collect();
         unused.retain(|group| !is_live(group));
         let is_over = |sign: Timestamp| now.0.saturating_sub(sign.0) > retention_ms;
 
-        let mut table = self.table.lock();
+        let mut table = self.store.table.lock();
         let ahead = |sixteenths: i64| Timestamp(now.0.saturating_add(retention_ms / 16 * sixteenths));
         let due = live.into_iter().filter(|(group, sign)| *sign < ahead(1) && !is_reserved_name(group));
         let renewed = due.map(|(group, _)| Entry::Alive { group, until: Some(ahead(2)) }).collect();
@@ -656,7 +663,7 @@ impl Offsets {
 
     /// Returns the changelog that stores the commits, so that callers can wait for durability.
     pub(crate) fn changelog(&self) -> &Changelog {
-        &self.changelog
+        &self.store.changelog
     }
 
     /// Compacts the offsets changelog by rewriting it, if most of its records are obsolete. Blocks on the disk. A
@@ -677,64 +684,27 @@ impl Offsets {
 
     fn is_mostly_old(&self) -> bool {
         let live = {
-            let table = self.table.lock();
+            let table = self.store.table.lock();
             table.commits.len()
                 + table.alive_until.len()
                 + table.resumes.len()
                 + table.pending.len()
                 + table.kafka_groups.len()
         };
-        self.changelog.needs_rewrite(live)
+        self.store.changelog.needs_rewrite(live)
     }
 
     /// Compacts the offsets changelog by appending a copy of the in-memory offsets, in chunks, and deleting the older
     /// records. Calls `let_others_go` before each chunk, so that commits can run in between.
-    pub(crate) fn rewrite(&self, mut let_others_go: impl FnMut()) -> Result<()> {
-        let (mut commit, mut group): (Option<Key>, Option<Arc<str>>) = (None, None);
-        let (mut resume, mut rank): (Option<Key>, Option<(Key, TransactionKey)>) = (None, None);
-        let mut kafka_group = Bound::<Arc<str>>::Unbounded;
-        self.changelog.rewrite(|| {
-            let_others_go();
-            let table = self.table.lock();
-            let commits = next_chunk(&table.commits, &mut commit, ENTRIES_PER_CHUNK);
-            let groups = next_chunk(&table.alive_until, &mut group, ENTRIES_PER_CHUNK - commits.len());
-            let room = ENTRIES_PER_CHUNK - commits.len() - groups.len();
-            let resumes = next_chunk(&table.resumes, &mut resume, room);
-            let ranks = next_chunk(&table.pending, &mut rank, room - resumes.len());
-            let room = room - resumes.len() - ranks.len();
-            let kafka_groups =
-                Vec::from_iter(table.kafka_groups.range((kafka_group.clone(), Bound::Unbounded)).take(room));
-            if let Some(last) = kafka_groups.last() {
-                kafka_group = Bound::Excluded(Arc::clone(last));
-            }
-            let is_last = kafka_groups.len() < room;
-            let kafka_groups =
-                kafka_groups.into_iter().map(|group| Entry::KafkaGroup { group: Arc::clone(group), is_set: true });
-            let ranks = ranks.into_iter().map(|((key, transaction), rank)| Entry::Pending {
-                key: key.clone(),
-                transaction: *transaction,
-                rank: Some(*rank),
-            });
-            let resumes = resumes.into_iter().map(|(key, it)| Entry::Resume { key: key.clone(), resume: Some(*it) });
-            let commits = commits.into_iter().map(|(key, committed)| match committed.negative {
-                None => Entry::Commit { key: key.clone(), committed: Some(committed.clone()) },
-                Some(_) => Entry::Negative { key: key.clone(), committed: Some(committed.clone()) },
-            });
-            let groups =
-                groups.into_iter().map(|(group, until)| Entry::Alive { group: Arc::clone(group), until: Some(*until) });
-            let entries = commits.chain(groups).chain(resumes).chain(ranks).chain(kafka_groups);
-            self.changelog.append(entries.map(|entry| entry.encode()))?;
-            // Unlock fairly, or this thread would retake the lock before a waiting committer wakes up.
-            MutexGuard::unlock_fair(table);
-            Ok(if is_last { ControlFlow::Break(()) } else { ControlFlow::Continue(()) })
-        })
+    pub(crate) fn rewrite(&self, let_others_go: impl FnMut()) -> Result<()> {
+        self.store.rewrite(let_others_go).map(drop)
     }
 
     /// Appends `entries` to the offsets changelog and applies them to the in-memory `table`. Returns the changelog's
     /// end offset.
     fn apply(&self, table: &mut Table, mut entries: Vec<Entry>) -> Result<Offset> {
         table.separate_negative(&mut entries);
-        let end = self.changelog.append(entries.iter().map(Entry::encode))?;
+        let end = self.store.changelog.append(entries.iter().map(Entry::encode))?;
         entries.into_iter().for_each(|entry| table.read(entry));
         Ok(end)
     }
@@ -904,6 +874,54 @@ impl Table {
             }
         }
         signs
+    }
+}
+
+impl OwnedTable for Table {
+    type Cursor = Copied;
+
+    fn apply_record(&mut self, key: &[u8], value: Option<&[u8]>) -> Result<(), RecordDecodeError> {
+        Entry::decode(key, value, self.loaded_at).map(|entry| self.read(entry))
+    }
+
+    fn next_chunk(
+        &mut self,
+        Copied { commit, group, resume, rank, kafka_group }: &mut Copied,
+    ) -> (Vec<Change>, ControlFlow<()>) {
+        let commits = next_chunk(&self.commits, commit, ENTRIES_PER_CHUNK);
+        let groups = next_chunk(&self.alive_until, group, ENTRIES_PER_CHUNK - commits.len());
+        let room = ENTRIES_PER_CHUNK - commits.len() - groups.len();
+        let resumes = next_chunk(&self.resumes, resume, room);
+        let ranks = next_chunk(&self.pending, rank, room - resumes.len());
+        let room = room - resumes.len() - ranks.len();
+        let kafka_groups = Vec::from_iter(
+            self.kafka_groups
+                .range((kafka_group.clone().map_or(Bound::Unbounded, Bound::Excluded), Bound::Unbounded))
+                .take(room),
+        );
+        if let Some(last) = kafka_groups.last() {
+            *kafka_group = Some(Arc::clone(last));
+        }
+        let is_last = kafka_groups.len() < room;
+        let kafka_groups =
+            kafka_groups.into_iter().map(|group| Entry::KafkaGroup { group: Arc::clone(group), is_set: true });
+        let ranks = ranks.into_iter().map(|((key, transaction), rank)| Entry::Pending {
+            key: key.clone(),
+            transaction: *transaction,
+            rank: Some(*rank),
+        });
+        let resumes = resumes.into_iter().map(|(key, it)| Entry::Resume { key: key.clone(), resume: Some(*it) });
+        let commits = commits.into_iter().map(|(key, committed)| match committed.negative {
+            None => Entry::Commit { key: key.clone(), committed: Some(committed.clone()) },
+            Some(_) => Entry::Negative { key: key.clone(), committed: Some(committed.clone()) },
+        });
+        let groups =
+            groups.into_iter().map(|(group, until)| Entry::Alive { group: Arc::clone(group), until: Some(*until) });
+        let entries = commits.chain(groups).chain(resumes).chain(ranks).chain(kafka_groups);
+        (
+            entries.map(|entry| entry.encode()).collect(),
+            if is_last { ControlFlow::Break(()) } else { ControlFlow::Continue(()) },
+        )
     }
 }
 

@@ -5,6 +5,7 @@ pub(crate) mod prepared_gaps;
 pub(crate) mod writer_fence;
 pub(crate) mod changelog;
 pub(crate) mod table;
+pub(crate) mod owned;
 pub(crate) mod acls;
 pub(crate) mod quotas;
 pub(crate) mod config_table;

@@ -19,6 +19,7 @@ use std::time::Duration;
 use crate::broker::atomic::write::AtomicWrite;
 use crate::broker::group::topic_metadata::TopicIdPartition;
 use crate::broker::state_store::changelog::{Change, Changelog, RecordDecodeError};
+use crate::broker::state_store::owned::{Access, OwnedStore, OwnedTable};
 use crate::broker::topic::registry::Registry;
 use crate::clients::queue::job_store::JobStore;
 use crate::clients::queue::state_record::{Key, PersistedState, StateUpdate, encode_values};
@@ -53,8 +54,7 @@ pub(crate) struct WorkerSettings {
 /// every update to an internal topic, the changelog.
 #[derive(Debug)]
 pub(crate) struct Table {
-    changelog: Changelog,
-    rows: Mutex<Rows>,
+    store: OwnedStore<Rows>,
     budget: Arc<Budget>,
     job_store_name: String,
     /// Set once the store's topic exists, unless this table only follows the changelog.
@@ -106,6 +106,26 @@ impl Rows {
     }
 }
 
+impl OwnedTable for Rows {
+    type Cursor = Option<CopyCursor>;
+
+    fn apply_record(&mut self, key: &[u8], value: Option<&[u8]>) -> Result<(), RecordDecodeError> {
+        self.state.apply(key, value).map(|updates| self.updates += updates)
+    }
+
+    fn next_chunk(&mut self, next: &mut Option<CopyCursor>) -> (Vec<Change>, ControlFlow<()>) {
+        let (mut copied, mut count) = (Vec::new(), 0);
+        next.get_or_insert(CopyCursor::Row(0));
+        while let Some(at) = next.filter(|_| count < UPDATES_AT_ONCE) {
+            let updates;
+            (updates, *next) = self.state.copy(at);
+            count += updates.values().map(Vec::len).sum::<usize>();
+            copied.extend(updates.iter().flat_map(|(row, updates)| changes(&self.state, *row, updates)));
+        }
+        (copied, next.map_or(ControlFlow::Break(()), |_| ControlFlow::Continue(())))
+    }
+}
+
 /// Returns the stored settings of the workers of `queue`, or of all queues, each with its queue and topic.
 pub(crate) fn worker_settings<'a>(
     state: &'a StoredState,
@@ -130,37 +150,24 @@ impl Table {
     /// # Errors
     /// As [`Changelog::open`].
     pub(crate) fn open(registry: &Registry, queue: &str) -> Result<Self> {
-        let table = Self::replay(registry, queue, |name, each| Changelog::open(registry, name, each))?;
-        table.changelog.sync_atomic_batches()?;
+        let store = OwnedStore::<Rows>::open(
+            registry,
+            &topic_of(registry, QUEUE_TOPIC, queue),
+            Access::Write,
+            Rows::default(),
+        )?;
+        store.table.lock().state.retain_topics(&registry.ids());
+        let (job_store_name, budget) =
+            (topic_of(registry, JOB_STORE_TOPIC, queue), Arc::clone(registry.context().maintenance.budget()));
+        let (job_store, collector, redriving) = Default::default();
+        let table = Self { store, budget, job_store_name, job_store, collector, redriving };
+        table.store.changelog.sync_atomic_batches()?;
         if Changelog::exists(registry, &table.job_store_name) {
             table.collector.lock().unused = table.open_job_store(registry)?.log().start();
             // After a process crash, references to copies may not be on disk yet (JOBS-2).
-            table.changelog.sync_to(table.changelog.end())?;
+            table.store.changelog.sync_to(table.store.changelog.end())?;
         }
         Ok(table)
-    }
-
-    fn replay(
-        registry: &Registry,
-        queue: &str,
-        open: impl FnOnce(&str, &mut dyn FnMut(&[u8], Option<&[u8]>) -> Result<(), RecordDecodeError>) -> Result<Changelog>,
-    ) -> Result<Self> {
-        let mut rows = Rows::default();
-        let changelog = open(&topic_of(registry, QUEUE_TOPIC, queue), &mut |key, value| {
-            rows.state.apply(key, value).map(|updates| rows.updates += updates)
-        })?;
-        rows.state.retain_topics(&registry.ids());
-        let (job_store_name, (job_store, collector)) = (topic_of(registry, JOB_STORE_TOPIC, queue), Default::default());
-        let budget = Arc::clone(registry.context().maintenance.budget());
-        Ok(Self {
-            changelog,
-            rows: Mutex::new(rows),
-            budget,
-            job_store_name,
-            job_store,
-            collector,
-            redriving: Mutex::new(()),
-        })
     }
 
     /// Returns the job store, if any job has ever been copied to it.
@@ -233,7 +240,7 @@ impl Table {
 
     /// Calls `read` with the state of all rows, which stays locked meanwhile.
     pub(crate) fn read<R>(&self, read: impl FnOnce(&StoredState) -> R) -> R {
-        read(&self.rows.lock().state)
+        read(&self.store.table.lock().state)
     }
 
     /// Returns the settings with which workers of `queue` last opened `topic`.
@@ -252,7 +259,7 @@ impl Table {
         let base = (u64::from(deliveries) << 32) | settings.max_in_flight as u64;
         // The new row comes first, so that a crash cannot leave the topic without settings.
         let mut changes = if self.saved(row).base() == base { Vec::new() } else { vec![(row, base)] };
-        let stored = self.rows.lock().settings(queue);
+        let stored = self.store.table.lock().settings(queue);
         let replaced = stored.into_iter().filter(|(key, other, _)| key.topic == topic && *other != row);
         changes.extend(replaced.map(|(_, other, _)| (other, 0)));
         for &(row, base) in &changes {
@@ -267,13 +274,13 @@ impl Table {
     /// # Errors
     /// As [`append`](Self::append).
     pub(crate) fn forget_worker_settings(&self, queue: &str) -> Result<Offset> {
-        let stored = self.rows.lock().settings(queue);
+        let stored = self.store.table.lock().settings(queue);
         stored.into_iter().try_fold(0, |_, (_, row, _)| self.append(row, &[StateUpdate::Begin(0)]))
     }
 
     /// Returns the ID of the row that holds the state of the queue partition `key`. Creates an empty row if needed.
     pub(crate) fn row(&self, key: &Key) -> RowId {
-        self.rows.lock().state.row_id(key)
+        self.store.table.lock().state.row_id(key)
     }
 
     /// Returns a copy of the acks and delivery counts of the queue partition that `row` identifies.
@@ -287,7 +294,7 @@ impl Table {
     /// # Errors
     /// Any error from the append. The state in memory is unchanged then.
     pub(crate) fn append(&self, row: RowId, notes: &[StateUpdate]) -> Result<Offset> {
-        self.append_locked(&mut self.rows.lock(), row, notes)
+        self.append_locked(&mut self.store.table.lock(), row, notes)
     }
 
     /// Appends updates like [`append`](Self::append), as the commit of `write`.
@@ -295,8 +302,8 @@ impl Table {
     /// # Errors
     /// As [`Changelog::append_with`].
     pub(crate) fn append_with(&self, row: RowId, updates: &[StateUpdate], write: &AtomicWrite) -> Result<Offset> {
-        let mut rows = self.rows.lock();
-        let end = self.changelog.append_with(changes(&rows.state, row, updates), write)?;
+        let mut rows = self.store.table.lock();
+        let end = self.store.changelog.append_with(changes(&rows.state, row, updates), write)?;
         rows.apply(row, updates);
         Ok(end)
     }
@@ -311,13 +318,13 @@ impl Table {
         row: RowId,
         decide: impl FnOnce(&StoredState) -> Vec<StateUpdate>,
     ) -> Result<(Offset, Vec<StateUpdate>)> {
-        let mut rows = self.rows.lock();
+        let mut rows = self.store.table.lock();
         let updates = decide(&rows.state);
         Ok((self.append_locked(&mut rows, row, &updates)?, updates))
     }
 
     fn append_locked(&self, rows: &mut Rows, row: RowId, updates: &[StateUpdate]) -> Result<Offset> {
-        let end = self.changelog.append(changes(&rows.state, row, updates))?;
+        let end = self.store.changelog.append(changes(&rows.state, row, updates))?;
         rows.apply(row, updates);
         Ok(end)
     }
@@ -329,21 +336,22 @@ impl Table {
 
     /// Forgets the expired job IDs of the row's topic. The queue must have read all of its records before `read_to`.
     pub(crate) fn sweep_ids(&self, row: RowId, read_to: Timestamp, now: Timestamp) {
-        self.rows.lock().state.change_ids(row, |ids| ids.sweep(read_to, now));
+        self.store.table.lock().state.change_ids(row, |ids| ids.sweep(read_to, now));
     }
 
     /// Drops a queue partition's acks and delivery counts before `offset` from memory. The committed offset of the
     /// queue's consumer group already records those jobs as finished.
     pub(crate) fn advance_to(&self, row: RowId, offset: Offset) {
-        self.rows.lock().state.update(row, &StateUpdate::Base(offset));
+        self.store.table.lock().state.update(row, &StateUpdate::Base(offset));
     }
 
     /// Compacts the internal topic that stores the queue state, if most of its records are obsolete. Compaction waits
     /// for the disk, so call this without holding a lock.
     pub(crate) fn compact_if_needed(&self) {
         if self.needs_compaction() {
+            self.store.table.lock().updates = 0;
             // A failed rewrite is harmless, and a later call retries it.
-            let _ = self.rewrite();
+            let _ = self.store.rewrite(|| ());
         }
     }
 
@@ -354,37 +362,17 @@ impl Table {
 
     pub(crate) fn needs_compaction(&self) -> bool {
         let ((rows, entries), updates) = {
-            let rows = self.rows.lock();
+            let rows = self.store.table.lock();
             (rows.state.size(), rows.updates)
         };
         // Rewriting many entries must be rare beside the acks that cause it, unless that lets the log fill the budget.
         let weight = if entries > ENTRIES_QUICK && self.budget.is_below_mark(0) { entries / 2 } else { entries / 16 };
-        updates > 3 * (rows + entries) + UPDATES_SLACK || self.changelog.needs_rewrite(rows + weight)
-    }
-
-    fn rewrite(&self) -> Result<()> {
-        self.rows.lock().updates = 0;
-        let mut cursor = CopyCursor::Row(0);
-        self.changelog.rewrite(|| {
-            let (rows, mut copied, mut count) = (self.rows.lock(), Vec::new(), 0);
-            let mut next = Some(cursor);
-            while let Some(at) = next.filter(|_| count < UPDATES_AT_ONCE) {
-                let updates;
-                (updates, next) = rows.state.copy(at);
-                count += updates.values().map(Vec::len).sum::<usize>();
-                copied.extend(updates.iter().flat_map(|(row, updates)| changes(&rows.state, *row, updates)));
-            }
-            self.changelog.append(copied)?;
-            Ok(next.map_or(ControlFlow::Break(()), |next| {
-                cursor = next;
-                ControlFlow::Continue(())
-            }))
-        })
+        updates > 3 * (rows + entries) + UPDATES_SLACK || self.store.changelog.needs_rewrite(rows + weight)
     }
 
     /// Returns the internal topic to which this store appends its updates, so that callers can fsync it.
     pub(crate) fn changelog(&self) -> &Changelog {
-        &self.changelog
+        &self.store.changelog
     }
 }
 

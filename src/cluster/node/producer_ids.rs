@@ -8,6 +8,7 @@ use crate::broker::partition::producer_state::ids::{
     ProducerIdAndEpoch, ProducerIdStore, Table, parse_producer, print_producer, read_file,
 };
 use crate::broker::state_store::changelog::{Change, Changelog, RecordDecodeError};
+use crate::broker::state_store::owned::{Access, OwnedStore, OwnedTable};
 use crate::broker::topic::registry::Registry;
 use crate::common::error::{Error, Result};
 use crate::common::types::{TopicId, TopicName};
@@ -25,13 +26,24 @@ pub(crate) struct ClusterProducerIds {
     registry: Arc<Registry>,
     /// The cached table of named producers. `None` before first use and after another node has changed the table. The
     /// lock is held while a change is being committed.
-    cached: Mutex<Option<CachedTable>>,
+    cached: Mutex<Option<OwnedStore<Table>>>,
 }
 
-#[derive(Debug)]
-struct CachedTable {
-    changelog: Changelog,
-    table: Table,
+impl OwnedTable for Table {
+    type Cursor = ();
+
+    fn apply_record(&mut self, _: &[u8], value: Option<&[u8]>) -> Result<(), RecordDecodeError> {
+        let line = value.and_then(|value| std::str::from_utf8(value).ok());
+        let read = line.and_then(|line| match line.strip_prefix("next ") {
+            Some(next) => next.parse().ok().map(|next| self.next = next),
+            None => parse_producer(line).map(|(name, identity)| _ = self.names.insert(name, identity)),
+        });
+        read.ok_or(RecordDecodeError::Malformed("it is not a valid producer ID record"))
+    }
+
+    fn next_chunk(&mut self, (): &mut ()) -> (Vec<Change>, ControlFlow<()>) {
+        (changelog_records(self.next, self.names.iter()), ControlFlow::Break(()))
+    }
 }
 
 impl ClusterProducerIds {
@@ -39,20 +51,13 @@ impl ClusterProducerIds {
         Self { registry: Arc::clone(registry), cached: Mutex::new(None) }
     }
 
-    fn read(&self) -> Result<CachedTable> {
-        let mut table = Table::new(self.registry.context().fs.random());
-        let changelog = Changelog::open(&self.registry, PRODUCERS_TOPIC, |_, value| {
-            let line = value.and_then(|value| std::str::from_utf8(value).ok());
-            let read = line.and_then(|line| match line.strip_prefix("next ") {
-                Some(next) => next.parse().ok().map(|next| table.next = next),
-                None => parse_producer(line).map(|(name, identity)| _ = table.names.insert(name, identity)),
-            });
-            read.ok_or(RecordDecodeError::Malformed("it is not a valid producer ID record"))
-        })?;
+    fn read(&self) -> Result<OwnedStore<Table>> {
+        let empty = Table::new(self.registry.context().fs.random());
+        let store = OwnedStore::<Table>::open(&self.registry, PRODUCERS_TOPIC, Access::Write, empty)?;
         // Drop the names that belong to deleted topics.
         let topics = self.registry.ids();
-        table.names.retain(|(topic, _), _| topics.contains(topic));
-        Ok(CachedTable { changelog, table })
+        store.table.lock().names.retain(|(topic, _), _| topics.contains(topic));
+        Ok(store)
     }
 }
 
@@ -60,14 +65,15 @@ impl ProducerIdStore for ClusterProducerIds {
     fn change(&self, change: &mut dyn FnMut(&mut Table) -> Result<()>) -> Result<()> {
         let mut slot = self.cached.lock();
         loop {
-            let CachedTable { changelog, table } = match &mut *slot {
+            let store = match &mut *slot {
                 Some(kept) => kept,
                 none => none.insert(self.read()?),
             };
+            let (changelog, table) = (&store.changelog, store.table.get_mut());
             let mut after = table.clone();
             change(&mut after)?;
             let news = after.names.iter().filter(|(name, identity)| table.names.get(*name) != Some(*identity));
-            let news = news.map(|((topic, name), identity)| (*topic, name.as_str(), identity));
+
             // Write the next ID even if it is unchanged: a successful write proves that no other node changed the
             // table.
             let changes = changelog_records(after.next, news);
@@ -75,12 +81,8 @@ impl ProducerIdStore for ClusterProducerIds {
                 Ok(()) => {
                     *table = after;
                     if changelog.needs_rewrite(table.names.len() + 1) {
-                        let all =
-                            || table.names.iter().map(|((topic, name), identity)| (*topic, name.as_str(), identity));
                         // A failed rewrite is harmless, and is retried after a later change.
-                        let _ = changelog.rewrite(|| {
-                            changelog.append(changelog_records(table.next, all())).map(|_| ControlFlow::Break(()))
-                        });
+                        let _ = store.rewrite(|| ());
                     }
                     return Ok(());
                 }
@@ -105,8 +107,10 @@ pub(crate) fn copy_file_to_topic(registry: &Registry) -> Result<()> {
     if Changelog::exists(registry, PRODUCERS_TOPIC) {
         registry.delete(&TopicName::new(PRODUCERS_TOPIC)?)?;
     }
-    let names = table.names.iter().map(|((topic, name), identity)| (*topic, name.as_str(), identity));
-    Changelog::open(registry, PRODUCERS_TOPIC, |_, _| Ok(()))?.append(changelog_records(table.next, names)).map(drop)
+
+    Changelog::open(registry, PRODUCERS_TOPIC, |_, _| Ok(()))?
+        .append(changelog_records(table.next, table.names.iter()))
+        .map(drop)
 }
 
 /// Moves the table from the topic that a cluster uses to the `producers` file of a standalone broker, if there is such a
@@ -118,16 +122,16 @@ pub(crate) fn move_topic_to_file(registry: &Arc<Registry>) -> Result<()> {
     if !Changelog::exists(registry, PRODUCERS_TOPIC) {
         return Ok(());
     }
-    registry.context().producer_ids.replace(&ClusterProducerIds::new(registry).read()?.table)?;
+    registry.context().producer_ids.replace(&ClusterProducerIds::new(registry).read()?.table.lock())?;
     registry.delete(&TopicName::new(PRODUCERS_TOPIC)?)
 }
 
 fn changelog_records<'a>(
     next: i64,
-    names: impl Iterator<Item = (TopicId, &'a str, &'a ProducerIdAndEpoch)>,
+    names: impl Iterator<Item = (&'a (TopicId, String), &'a ProducerIdAndEpoch)>,
 ) -> Vec<Change> {
     let note = |key: String, value: String| Change { key: key.into_bytes(), value: Some(value.into_bytes()) };
     let names =
-        names.map(|(topic, name, identity)| note(format!("{topic} {name}"), print_producer(topic, name, identity)));
+        names.map(|((topic, name), identity)| note(format!("{topic} {name}"), print_producer(*topic, name, identity)));
     names.chain([note(NEXT.into(), format!("{NEXT} {next}"))]).collect()
 }

@@ -80,14 +80,14 @@ pub(crate) fn describe(broker: &Broker, only: Option<&[&str]>) -> Result<Vec<Tra
     book.expire(broker);
     let copy = |(name, producer): (&String, &TransactionMetadata)| (name.clone(), producer.clone());
     let producers: Vec<_> = {
-        let table = book.table.read();
+        let table = book.store.table.read();
         match only {
             Some(names) => names.iter().filter_map(|name| table.producers.get_key_value(*name)).map(copy).collect(),
             None => table.producers.iter().map(copy).collect(),
         }
     };
     // A deposed coordinator's state may be stale.
-    book.changelog.confirm()?;
+    book.store.changelog.confirm()?;
     let topics = &broker.registry().context().meta;
     let describe = |(transactional_id, producer): (String, TransactionMetadata)| {
         let named =
@@ -110,7 +110,7 @@ pub(crate) fn describe(broker: &Broker, only: Option<&[&str]>) -> Result<Vec<Tra
 impl TransactionCoordinator {
     /// Returns each partition of an open transaction, with the ID and epoch of the producer that may write to it.
     pub(crate) fn open_partitions(&self) -> Vec<(TopicIdPartition, i64, i16)> {
-        let table = self.table.read();
+        let table = self.store.table.read();
         let open = table.producers.values().filter(|producer| producer.stage == TransactionState::Open);
         open.flat_map(|producer| producer.partitions.keys().map(|key| (*key, producer.id, producer.epoch))).collect()
     }
@@ -130,7 +130,7 @@ impl TransactionCoordinator {
         id: i64,
         epoch: i16,
     ) -> Result<AbortResult> {
-        let name = self.table.read().producers.iter().find(|(_, it)| it.id == id).map(|(name, _)| name.clone());
+        let name = self.store.table.read().producers.iter().find(|(_, it)| it.id == id).map(|(name, _)| name.clone());
         let mut result = AbortResult::NotOpen;
         if let Some(name) = name {
             self.fence(broker, &name, true, |producer| {
@@ -146,6 +146,6 @@ impl TransactionCoordinator {
                 result == AbortResult::Aborted
             })?;
         }
-        self.changelog.confirm().map(|()| result)
+        self.store.changelog.confirm().map(|()| result)
     }
 }

@@ -20,7 +20,7 @@
 //! partitions reject the old coordinator's writes. The new coordinator completes any unfinished transactions.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::ops::{ControlFlow, Range};
+use std::ops::Range;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
@@ -30,6 +30,7 @@ use crate::broker::group::offsets::OffsetAndMetadata;
 use crate::broker::group::topic_metadata::TopicIdPartition;
 use crate::broker::partition::Partition;
 use crate::broker::state_store::changelog::{Changelog, Replay};
+use crate::broker::state_store::owned::{Access, OwnedStore};
 use crate::broker::topic::registry::Registry;
 use crate::common::error::{Error, Result};
 use crate::common::types::{Offset, Timestamp};
@@ -62,18 +63,13 @@ pub(crate) struct Transactions {
 /// The state of all transactions, and the changelog that persists it.
 #[derive(Debug)]
 pub(crate) struct TransactionCoordinator {
-    pub(super) changelog: Changelog,
+    pub(super) store: OwnedStore<Table, RwLock<Table>>,
     /// The Raft term in which this node became coordinator: 0 on a standalone broker, `None` if another node
     /// coordinates.
     term: Option<u64>,
     /// Partitions whose local replica is known to have every transaction marker that the previous transaction
     /// coordinator wrote. This lock guards no other data.
     pub(super) caught_up: Mutex<BTreeSet<TopicIdPartition>>,
-    /// The state of every transaction.
-    ///
-    /// Writers hold this lock while they append to the changelog, so the table and the changelog see changes in the
-    /// same order (invariant CHANGELOG-1). Lock order: this lock first, then a partition's append lock.
-    pub(super) table: RwLock<Table>,
 }
 
 /// The result of an attempt to complete a transaction.
@@ -236,7 +232,7 @@ impl Transactions {
         match known.filter(|book| book.is_current_term(&registry)) {
             Some(book) => {
                 let now = registry.context().clock.now();
-                let table = book.table.read();
+                let table = book.store.table.read();
                 table.deadlines.iter().any(|(name, deadline)| *deadline <= now || table.awaits_completion(name))
                     || table.expired_ids(now).next().is_some()
             }
@@ -248,7 +244,7 @@ impl Transactions {
     /// Returns whether the transaction changelog has records that [`coordinator`](Self::coordinator) has not applied to
     /// this node's in-memory state yet.
     pub(crate) fn is_behind(&self) -> bool {
-        self.needs_reload() || self.coordinator.read().as_ref().is_some_and(|book| book.changelog.is_behind())
+        self.needs_reload() || self.coordinator.read().as_ref().is_some_and(|book| book.store.changelog.is_behind())
     }
 }
 
@@ -275,23 +271,18 @@ pub(crate) fn failed(error: Error) -> i16 {
 impl TransactionCoordinator {
     fn open(broker: &Broker, term: u64) -> Result<Arc<Self>> {
         let registry = broker.registry();
-        let mut table = Table::default();
-        let changelog = Changelog::open(registry, TOPIC, |key, value| {
-            table.apply(TxnRecord::decode(key, value)?);
-            Ok(())
-        })?;
-        let book = Self::new(changelog, Some(term), table);
+        let book = Self::load(registry, Access::Write, Some(term))?;
         if !book.is_current_term(registry) {
             return Err(Error::NotCoordinator { what: "the transactions".into() });
         }
-        book.table.write().forget(registry);
+        book.store.table.write().forget(registry);
         // In a cluster, records are on a quorum, so a power failure cannot shorten a log.
         if book.is_alone() {
             book.correct(registry)?;
         }
         book.restore_pending(broker);
         // Apply the offsets of committing transactions before the groups read their offsets.
-        let names: Vec<_> = book.table.read().deadlines.keys().cloned().collect();
+        let names: Vec<_> = book.store.table.read().deadlines.keys().cloned().collect();
         for name in names {
             book.commit(broker, &name)?;
         }
@@ -301,7 +292,7 @@ impl TransactionCoordinator {
     /// Makes sure that the offsets table knows every pending offset, so that later commits supersede it.
     fn restore_pending(&self, broker: &Broker) {
         let pending: Vec<_> = {
-            let table = self.table.read();
+            let table = self.store.table.read();
             let with_offsets = table.producers.values().filter(|producer| !producer.commits.is_empty());
             with_offsets.map(|producer| (producer.key(), producer.commit_keys())).collect()
         };
@@ -313,16 +304,12 @@ impl TransactionCoordinator {
 
     /// Loads a read-only copy of the transaction state, on a node that is not the coordinator.
     fn follow(registry: &Registry) -> Result<Arc<Self>> {
-        let mut table = Table::default();
-        let changelog = Changelog::follow(registry, TOPIC, Duration::ZERO, |key, value| {
-            table.apply(TxnRecord::decode(key, value)?);
-            Ok(())
-        })?;
-        Ok(Self::new(changelog, None, table))
+        Self::load(registry, Access::Follow { repair_timeout: Duration::ZERO }, None)
     }
 
-    fn new(changelog: Changelog, term: Option<u64>, table: Table) -> Arc<Self> {
-        Arc::new(Self { changelog, term, caught_up: Mutex::default(), table: RwLock::new(table) })
+    fn load(registry: &Registry, access: Access, term: Option<u64>) -> Result<Arc<Self>> {
+        let store = OwnedStore::open(registry, TOPIC, access, Table::default())?;
+        Ok(Arc::new(Self { store, term, caught_up: Mutex::default() }))
     }
 
     fn is_alone(&self) -> bool {
@@ -332,13 +319,13 @@ impl TransactionCoordinator {
     /// Returns whether this node's role as transaction coordinator, and its Raft term in that role, are unchanged since
     /// this transaction state was loaded.
     fn is_current_term(&self, registry: &Registry) -> bool {
-        self.term == term(registry) && !self.changelog.is_lost()
+        self.term == term(registry) && !self.store.changelog.is_lost()
     }
 
     /// Returns whether consumers may rely on this transaction state. A read-only copy on a node that is not the
     /// coordinator is always usable. The coordinator's own state is usable only until the node loses that role.
     fn is_readable(&self, registry: &Registry) -> bool {
-        self.changelog.follows() || self.is_current_term(registry)
+        self.store.changelog.follows() || self.is_current_term(registry)
     }
 
     /// Returns the Kafka error code to send for a transactional request that was rejected with `code`. Before returning
@@ -349,7 +336,7 @@ impl TransactionCoordinator {
             error_code::PRODUCER_FENCED
             | error_code::INVALID_PRODUCER_ID_MAPPING
             | error_code::INVALID_TXN_STATE
-            | error_code::TRANSACTION_ABORTABLE => self.changelog.confirm().map_or_else(failed, |()| code),
+            | error_code::TRANSACTION_ABORTABLE => self.store.changelog.confirm().map_or_else(failed, |()| code),
             code => code,
         }
     }
@@ -357,14 +344,14 @@ impl TransactionCoordinator {
     /// Updates this node's read-only copy of the transaction state with the changelog records that the coordinator on
     /// another node has written since the last call.
     fn catch_up(&self, registry: &Registry) -> Result<()> {
-        if !self.changelog.is_behind() {
+        if !self.store.changelog.is_behind() {
             return Ok(());
         }
         let mut ended = Vec::new();
         {
-            let mut table = self.table.write();
+            let mut table = self.store.table.write();
             let mut lines = Vec::new();
-            let caught_up = self.changelog.catch_up(|key, value| {
+            let caught_up = self.store.changelog.catch_up(|key, value| {
                 lines.push(TxnRecord::decode(key, value)?);
                 Ok(())
             })?;
@@ -386,7 +373,7 @@ impl TransactionCoordinator {
     /// it.
     fn complete_all(&self, broker: &Broker) {
         let left: Vec<_> = {
-            let table = self.table.read();
+            let table = self.store.table.read();
             table.deadlines.keys().filter(|name| table.awaits_completion(name)).cloned().collect()
         };
         for name in left {
@@ -401,7 +388,7 @@ impl TransactionCoordinator {
     /// can truncate the log below that offset, and the transaction's next records would then lie outside its recorded
     /// range. So each recorded offset is lowered to at most the current log end offset.
     fn correct(&self, registry: &Registry) -> Result<()> {
-        let mut table = self.table.write();
+        let mut table = self.store.table.write();
         let mut changed = Vec::new();
         for (name, producer) in table.producers.iter().filter(|(_, producer)| producer.is_in_progress()) {
             let mut corrected = producer.clone();
@@ -422,10 +409,11 @@ impl TransactionCoordinator {
         if changed.is_empty() {
             return Ok(());
         }
-        let end = self.changelog.append(changed.iter().map(|(name, producer)| metadata_record(name, producer)))?;
+        let end =
+            self.store.changelog.append(changed.iter().map(|(name, producer)| metadata_record(name, producer)))?;
         changed.into_iter().for_each(|(name, producer)| table.put(&name, Some(producer)));
         drop(table);
-        self.changelog.sync_to(end)
+        self.store.changelog.sync_to(end)
     }
 
     /// Aborts the open transaction of the transactional ID `name`, and bumps the epoch to fence its producer. If a
@@ -444,7 +432,7 @@ impl TransactionCoordinator {
         wants: impl FnOnce(&TransactionMetadata) -> bool,
     ) -> Result<()> {
         {
-            let mut table = self.table.write();
+            let mut table = self.store.table.write();
             let Some(producer) = table.producers.get(name) else { return Ok(()) };
             if !wants(producer) || !producer.is_in_progress() {
                 return Ok(());
@@ -468,7 +456,7 @@ impl TransactionCoordinator {
         name: &str,
         producer: TransactionMetadata,
     ) -> Result<Offset> {
-        let end = self.changelog.append([metadata_record(name, &producer)])?;
+        let end = self.store.changelog.append([metadata_record(name, &producer)])?;
         table.put(name, Some(producer));
         Ok(end)
     }
@@ -482,40 +470,41 @@ impl TransactionCoordinator {
     /// `name`.
     #[cfg(test)]
     pub(crate) fn ending(&self, name: &str) -> Arc<Mutex<()>> {
-        Arc::clone(&self.table.read().producers.get(name).expect("the transactional ID exists").ending)
+        Arc::clone(&self.store.table.read().producers.get(name).expect("the transactional ID exists").ending)
     }
 
     /// Sets the epoch of the transactional ID `name` in memory, so that a test can exhaust it.
     #[cfg(test)]
     pub(crate) fn set_epoch(&self, name: &str, epoch: i16) {
-        self.table.write().producers.get_mut(name).expect("the transactional ID exists").epoch = epoch;
+        self.store.table.write().producers.get_mut(name).expect("the transactional ID exists").epoch = epoch;
     }
 
     /// Persists the decision `stage` (committing or aborting) for the transactional ID `name` without executing it, so
     /// that a test can simulate a crash at that point.
     #[cfg(test)]
     pub(crate) fn decide(&self, name: &str, stage: TransactionState) {
-        let mut table = self.table.write();
+        let mut table = self.store.table.write();
         let producer = table.producers.get(name).cloned().expect("the transactional ID exists");
         let end =
             self.write_metadata(&mut table, name, TransactionMetadata { stage, ..producer }).expect("append succeeds");
         drop(table); // CHANGELOG-5
-        self.changelog.sync_to(end).expect("synced");
+        self.store.changelog.sync_to(end).expect("synced");
     }
 
     /// Carries out the commit or abort that has been decided for the transactional ID `name`: commits the transaction's
     /// consumer group offsets (on commit only), writes its markers to its partitions, and persists its final state.
     pub(super) fn complete(&self, broker: &Broker, name: &str) -> Result<CompletionResult> {
-        let Some(ending) = self.table.read().producers.get(name).map(|producer| Arc::clone(&producer.ending)) else {
+        let Some(ending) = self.store.table.read().producers.get(name).map(|producer| Arc::clone(&producer.ending))
+        else {
             return Ok(CompletionResult::AlreadyComplete);
         };
         let _ending = ending.lock();
         let (producer, noted_to) = {
-            let table = self.table.read();
+            let table = self.store.table.read();
             let Some(producer) = table.producers.get(name).cloned() else {
                 return Ok(CompletionResult::AlreadyComplete);
             };
-            (producer, self.changelog.end())
+            (producer, self.store.changelog.end())
         };
         let (outcome, stage) = match producer.stage {
             TransactionState::Committing => (Outcome::Committed, TransactionState::Committed),
@@ -523,24 +512,24 @@ impl TransactionCoordinator {
             // Another thread has completed the transaction.
             _ => return Ok(CompletionResult::AlreadyComplete),
         };
-        self.changelog.sync_to(noted_to)?; // TXN-2
+        self.store.changelog.sync_to(noted_to)?; // TXN-2
         self.commit(broker, name)?;
         let marked = self.mark(broker.registry(), &producer, outcome)?;
         let ended =
             TransactionMetadata { stage, partitions: BTreeMap::new(), commits: BTreeMap::new(), ..producer.clone() };
         let end = {
-            let mut table = self.table.write();
+            let mut table = self.store.table.write();
             let mut changes = Vec::new();
             for (partition, offset) in marked.iter().filter(|_| outcome == Outcome::Aborted) {
                 let (place, start) = (partition.log().partition_key(), partition.log().start());
                 changes.extend(table.abort(place, *offset, (producer.id, producer.partitions[&place]), start));
             }
             changes.push(metadata_record(name, &ended));
-            let end = self.changelog.append(changes)?;
+            let end = self.store.changelog.append(changes)?;
             table.put(name, Some(ended));
             end
         };
-        self.changelog.sync_to(end)?;
+        self.store.changelog.sync_to(end)?;
         // The last stable offset has advanced, so wake `read_committed` readers.
         marked.iter().for_each(|(partition, _)| partition.wake_readers());
         if let Some(offsets) = broker.all_groups().offsets_if_open() {
@@ -561,14 +550,14 @@ impl TransactionCoordinator {
     /// Commits the consumer group offsets that were sent in the transaction of the transactional ID `name`, if that
     /// transaction is committing.
     fn commit(&self, broker: &Broker, name: &str) -> Result<()> {
-        let Some(producer) = self.table.read().producers.get(name).cloned() else { return Ok(()) };
+        let Some(producer) = self.store.table.read().producers.get(name).cloned() else { return Ok(()) };
         if producer.stage != TransactionState::Committing || producer.commits.is_empty() {
             return Ok(());
         }
         commit_offsets(broker, &producer)?;
         // The offsets are stable now, even if the remaining steps must be retried.
         let committed = TransactionMetadata { commits: BTreeMap::new(), ..producer };
-        self.write_metadata(&mut self.table.write(), name, committed).map(drop)
+        self.write_metadata(&mut self.store.table.write(), name, committed).map(drop)
     }
 
     /// Writes a commit or abort marker to each partition of a transaction. Waits until the markers are on disk, because
@@ -605,14 +594,10 @@ impl TransactionCoordinator {
     }
 
     fn compact_changelog(&self, broker: &Broker) {
-        let live = self.table.read().len();
-        if self.changelog.needs_rewrite(live) {
+        let live = self.store.table.read().len();
+        if self.store.changelog.needs_rewrite(live) {
             // If the rewrite fails, the changelog is still valid, only longer.
-            let _ = self.changelog.rewrite(|| {
-                let mut table = self.table.write();
-                table.forget(broker.registry());
-                self.changelog.append(table.changes()).map(|_| ControlFlow::Break(()))
-            });
+            let _ = self.store.rewrite(|| self.store.table.write().forget(broker.registry()));
         }
     }
 
@@ -629,16 +614,16 @@ impl TransactionCoordinator {
         });
         let obsolete: Vec<_> = obsolete.collect();
         let end = {
-            let mut table = self.table.write();
+            let mut table = self.store.table.write();
             let mut changes = table.remove_expired_ids(context.clock.now());
             obsolete.into_iter().for_each(|(place, before)| changes.extend(table.prune_aborted(place, before)));
             if changes.is_empty() {
                 return;
             }
-            self.changelog.append(changes)
+            self.store.changelog.append(changes)
         };
         // If the write fails, the removed entries reappear after the next restart and are removed again.
-        let _ = end.and_then(|end| self.changelog.sync_to(end));
+        let _ = end.and_then(|end| self.store.changelog.sync_to(end));
         self.compact_changelog(broker);
     }
 
@@ -649,7 +634,7 @@ impl TransactionCoordinator {
     /// transaction's records first. In a cluster, the result is the log start offset: each replica compacts on its own,
     /// and another one may still have the records.
     fn oldest_needed_marker(&self, log: &Arc<Log>) -> Option<Offset> {
-        let next_marker = |from| self.table.read().next_abort_marker(log.partition_key(), from);
+        let next_marker = |from| self.store.table.read().next_abort_marker(log.partition_key(), from);
         next_marker(0)?;
         let mut needed = log.start();
         while self.is_alone()
@@ -672,7 +657,7 @@ impl TransactionCoordinator {
     fn abort_timed_out(&self, broker: &Broker) {
         let now = broker.registry().context().clock.now();
         let late: Vec<_> = {
-            let table = self.table.read();
+            let table = self.store.table.read();
             table.deadlines.iter().filter(|(_, deadline)| **deadline <= now).map(|(name, _)| name.clone()).collect()
         };
         for name in late {
@@ -683,7 +668,7 @@ impl TransactionCoordinator {
 
     /// Returns the time until the next transaction times out. Returns `None` if none is in progress, or in a cluster.
     pub(crate) fn next_timeout(&self, now: Timestamp) -> Option<Duration> {
-        let next = self.table.read().deadlines.values().min().copied().filter(|_| self.is_alone())?;
+        let next = self.store.table.read().deadlines.values().min().copied().filter(|_| self.is_alone())?;
         Some(Duration::from_millis(u64::try_from(next.0.saturating_sub(now.0)).unwrap_or(0)))
     }
 
@@ -693,18 +678,18 @@ impl TransactionCoordinator {
     /// The caller must read `visible` before calling [`Transactions::coordinator`], or it could miss a transaction that
     /// began in between.
     pub(crate) fn stable_end(&self, place: TopicIdPartition, visible: Offset) -> Offset {
-        self.table.read().stable_end(place, visible)
+        self.store.table.read().stable_end(place, visible)
     }
 
     /// Returns the aborted transactions that overlap `offsets`. Each entry has the range from the transaction's first
     /// offset to its abort marker, and the producer ID.
     pub(crate) fn aborted(&self, place: TopicIdPartition, offsets: Range<Offset>) -> Vec<(Range<Offset>, i64)> {
-        self.table.read().aborted(place, offsets)
+        self.store.table.read().aborted(place, offsets)
     }
 
     /// Returns the partitions for which `group` has offset commits pending in an unfinished transaction.
     pub(crate) fn unstable(&self, group: &str) -> BTreeSet<TopicIdPartition> {
-        let table = self.table.read();
+        let table = self.store.table.read();
         let under_way = table.producers.values().filter(|producer| producer.is_in_progress());
         let theirs = under_way.flat_map(|producer| producer.commits.keys()).filter(|(of, _)| of == group);
         theirs.map(|(_, place)| *place).collect()

@@ -42,7 +42,7 @@ impl TransactionCoordinator {
         };
         self.fence(broker, claim.name, before.is_some(), |producer| check(producer).is_ok()).map_err(failed)?;
         let (end, id, epoch) = {
-            let mut table = self.table.write();
+            let mut table = self.store.table.write();
             let known = table.producers.get(claim.name);
             known.map_or(Ok(()), check)?;
             let (id, epoch) = match known {
@@ -58,7 +58,7 @@ impl TransactionCoordinator {
             let producer = TransactionMetadata { began, before, ..TransactionMetadata::new(id, epoch, timeout) };
             (self.write_metadata(&mut table, claim.name, producer).map_err(failed)?, id, epoch)
         };
-        self.changelog.sync_to(end).map_err(failed)?;
+        self.store.changelog.sync_to(end).map_err(failed)?;
         Ok((id, epoch))
     }
 
@@ -76,7 +76,7 @@ impl TransactionCoordinator {
         change: impl FnOnce(&mut TransactionMetadata) -> Result<(), i16>,
     ) -> Result<(), i16> {
         let end = {
-            let mut table = self.table.write();
+            let mut table = self.store.table.write();
             let known = table.find(claim)?;
             let mut producer = known.clone();
             match producer.stage {
@@ -96,11 +96,11 @@ impl TransactionCoordinator {
                 && known.commits == producer.commits;
             match is_same {
                 // Another request may have written the same change without having synced it yet.
-                true => self.changelog.end(),
+                true => self.store.changelog.end(),
                 false => self.write_metadata(&mut table, claim.name, producer).map_err(failed)?,
             }
         };
-        self.changelog.sync_to(end).map_err(failed)
+        self.store.changelog.sync_to(end).map_err(failed)
     }
 
     /// Adds partitions to the producer's transaction before the producer writes to them.
@@ -142,7 +142,7 @@ impl TransactionCoordinator {
     /// commit or abort waits for this call, so a replica never gets this permission after the transaction marker that
     /// should end it (invariant TXN-3).
     fn admit(&self, claim: ProducerIdAndEpoch<'_>, partitions: &[&Arc<Partition>]) -> Result<(), i16> {
-        let ending = Arc::clone(&self.table.read().find(claim)?.ending);
+        let ending = Arc::clone(&self.store.table.read().find(claim)?.ending);
         let _ending = ending.lock();
         for partition in partitions {
             drop(self.writing(claim, partition.log().partition_key())?);
@@ -157,7 +157,7 @@ impl TransactionCoordinator {
     /// `TRANSACTION_ABORTABLE` if it has none, or another code if the producer is unknown or fenced, or its transaction
     /// is completing.
     pub(crate) fn verify(&self, claim: ProducerIdAndEpoch<'_>, place: Option<TopicIdPartition>) -> Result<(), i16> {
-        let table = self.table.read();
+        let table = self.store.table.read();
         let producer = table.find(claim)?;
         match producer.stage {
             TransactionState::Open if place.is_none_or(|place| producer.partitions.contains_key(&place)) => Ok(()),
@@ -213,7 +213,7 @@ impl TransactionCoordinator {
         claim: ProducerIdAndEpoch<'_>,
         place: TopicIdPartition,
     ) -> Result<impl Drop + '_, i16> {
-        let table = self.table.read();
+        let table = self.store.table.read();
         let producer = table.find(claim).map_err(|code| match code {
             error_code::PRODUCER_FENCED => error_code::INVALID_PRODUCER_EPOCH,
             code => code,
@@ -230,7 +230,7 @@ impl TransactionCoordinator {
     /// # Errors
     /// `INVALID_PRODUCER_ID_MAPPING`.
     pub(crate) fn check_name(&self, name: &str, id: i64) -> Result<(), i16> {
-        let table = self.table.read();
+        let table = self.store.table.read();
         let is_known = table.producers.get(name).is_some_and(|producer| producer.id == id);
         if is_known || table.producers.values().all(|producer| producer.id != id) {
             return Ok(());
@@ -245,7 +245,7 @@ impl TransactionCoordinator {
     pub(crate) fn end(&self, broker: &Broker, claim: ProducerIdAndEpoch<'_>, outcome: Outcome) -> Result<(), i16> {
         let (stage, done) = states_of(outcome);
         {
-            let mut table = self.table.write();
+            let mut table = self.store.table.write();
             let producer = table.find(claim)?.clone();
             match producer.stage {
                 TransactionState::Open => {
@@ -274,7 +274,7 @@ impl TransactionCoordinator {
     ) -> Result<(i64, i16), i16> {
         let ((stage, done), before) = (states_of(outcome), Some((claim.id, claim.epoch)));
         let (id, epoch) = {
-            let mut table = self.table.write();
+            let mut table = self.store.table.write();
             let known = table.producers.get(claim.name);
             match known.filter(|known| known.before == before && known.stage != TransactionState::Fresh) {
                 Some(retried) if retried.stage == stage || retried.stage == done => (retried.id, retried.epoch),
@@ -297,14 +297,14 @@ impl TransactionCoordinator {
         self.finish(broker, claim.name)?;
         let next = if epoch < i16::MAX { (id, epoch) } else { (self.replace_producer_id(broker, claim)?, 0) };
         // A concurrent attempt may have replaced the producer ID without having synced it yet.
-        self.changelog.sync_to(self.changelog.end()).map_err(failed)?;
+        self.store.changelog.sync_to(self.store.changelog.end()).map_err(failed)?;
         Ok(next)
     }
 
     /// Gives a producer whose last transaction has exhausted its epochs a new producer ID, without fsync.
     fn replace_producer_id(&self, broker: &Broker, claim: ProducerIdAndEpoch<'_>) -> Result<i64, i16> {
         let id = broker.registry().context().producer_ids.unnamed().map_err(failed)?;
-        let mut table = self.table.write();
+        let mut table = self.store.table.write();
         let known = table.producers.get(claim.name).filter(|known| known.before == Some((claim.id, claim.epoch)));
         let known = known.cloned().ok_or(error_code::PRODUCER_FENCED)?;
         if known.id != claim.id {
@@ -319,7 +319,7 @@ impl TransactionCoordinator {
         match self.complete(broker, name).map_err(failed)? {
             CompletionResult::Completed => Ok(()),
             // The last transaction had this outcome, but a newer coordinator may know of a later one.
-            CompletionResult::AlreadyComplete => self.changelog.confirm().map_err(failed),
+            CompletionResult::AlreadyComplete => self.store.changelog.confirm().map_err(failed),
         }
     }
 }

@@ -1,11 +1,12 @@
 //! The in-memory table of all transactions, and the encoding of its changelog records (F-23).
 
 use std::collections::BTreeMap;
-use std::ops::Range;
+use std::ops::{ControlFlow, Range};
 use std::time::Duration;
 
 use crate::broker::group::topic_metadata::TopicIdPartition;
 use crate::broker::state_store::changelog::{Change, RecordDecodeError};
+use crate::broker::state_store::owned::OwnedTable;
 use crate::broker::topic::registry::Registry;
 use crate::common::byte_reader::ByteReader;
 use crate::common::types::{Offset, Timestamp};
@@ -209,19 +210,25 @@ impl Table {
         self.open.keys().copied().collect()
     }
 
-    /// Encodes the metadata of every transactional ID and every aborted transaction as records for the transaction
-    /// changelog.
-    pub(crate) fn changes(&self) -> Vec<Change> {
+    /// Returns the number of transactional IDs plus the number of aborted transactions that are recorded.
+    pub(crate) fn len(&self) -> usize {
+        self.producers.len() + self.aborted.values().map(BTreeMap::len).sum::<usize>()
+    }
+}
+
+impl OwnedTable for Table {
+    type Cursor = ();
+
+    fn apply_record(&mut self, key: &[u8], value: Option<&[u8]>) -> Result<(), RecordDecodeError> {
+        TxnRecord::decode(key, value).map(|record| _ = self.apply(record))
+    }
+
+    fn next_chunk(&mut self, (): &mut ()) -> (Vec<Change>, ControlFlow<()>) {
         let producers = self.producers.iter().map(|(name, producer)| metadata_record(name, producer));
         let aborted = self.aborted.iter().flat_map(|(place, aborted)| {
             aborted.iter().map(|(last, whose)| aborted_record(*place, *last, Some(*whose)))
         });
-        producers.chain(aborted).collect()
-    }
-
-    /// Returns the number of transactional IDs plus the number of aborted transactions that are recorded.
-    pub(crate) fn len(&self) -> usize {
-        self.producers.len() + self.aborted.values().map(BTreeMap::len).sum::<usize>()
+        (producers.chain(aborted).collect(), ControlFlow::Break(()))
     }
 }
 

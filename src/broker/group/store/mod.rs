@@ -11,10 +11,11 @@ use std::time::Duration;
 
 use crate::broker::group::membership_record::{Ownership, StoredGroup};
 use crate::broker::state_store::changelog::{Change, Changelog, RecordDecodeError, after_version};
+use crate::broker::state_store::owned::{Access, OwnedStore, OwnedTable};
 use crate::broker::topic::registry::Registry;
 use crate::common::error::{Error, Result};
 use crate::common::types::Offset;
-use crate::platform::sync::plain::{Mutex, MutexGuard};
+use crate::platform::sync::plain::MutexGuard;
 use crate::platform::sync::{AtomicBool, Ordering};
 
 /// Name of the internal topic that stores group members. Older releases replicate it but never read it.
@@ -33,12 +34,10 @@ const REWRITE_SLACK_BYTES: u64 = 1 << 20;
 #[derive(Debug)]
 pub(crate) struct MembershipStore {
     registry: Arc<Registry>,
-    /// The changelog, unset until its topic exists. A standalone broker without Kafka clients never creates the topic.
-    changelog: OnceLock<Changelog>,
+    /// The stored groups, unset until their topic exists. A standalone broker without Kafka clients never creates the topic.
+    /// Lock order: a group's locks, then the table's.
+    store: OnceLock<OwnedStore<Table>>,
     is_closed: AtomicBool,
-    /// The stored groups. Updates are appended to the changelog under this lock, so the table and the changelog see
-    /// them in the same order. Lock order: a group's locks, then this lock.
-    table: Mutex<Table>,
 }
 
 #[derive(Debug, Default)]
@@ -48,6 +47,10 @@ struct Table {
     log_bytes: u64,
     /// The size in bytes above which the membership changelog is compacted by rewriting it.
     rewrite_at: u64,
+    /// During the replay, the bytes read so far of an update that spans several records.
+    update: Vec<u8>,
+    /// The group name and part index that the next record must have to continue that update.
+    expected: Option<(String, u32)>,
 }
 
 #[derive(Debug, Default)]
@@ -66,8 +69,8 @@ impl MembershipStore {
     /// # Errors
     /// The errors of [`Changelog::open`].
     pub(crate) fn open(registry: &Arc<Registry>) -> Result<Self> {
-        let (changelog, is_closed, table) = Default::default();
-        let store = Self { registry: Arc::clone(registry), changelog, is_closed, table };
+        let (store, is_closed) = Default::default();
+        let store = Self { registry: Arc::clone(registry), store, is_closed };
         if registry.context().role().is_clustered() || Changelog::exists(registry, MEMBERS_TOPIC) {
             store.open_topic()?;
         }
@@ -80,22 +83,25 @@ impl MembershipStore {
     /// # Errors
     /// The errors of [`Changelog::open`].
     pub(crate) fn open_topic(&self) -> Result<()> {
-        if self.changelog.get().is_some() {
+        if self.store.get().is_some() {
             return Ok(());
         }
-        let mut replay = Replay::default();
-        let changelog = Changelog::open(&self.registry, MEMBERS_TOPIC, |key, value| replay.read(key, value))?;
-        let mut table = self.table.lock();
+        let mut store = OwnedStore::<Table>::open(&self.registry, MEMBERS_TOPIC, Access::Write, Table::default())?;
+        let table = store.table.get_mut();
+        let state_bytes = table.groups.iter().map(|(name, entry)| size(&records(name, &entry.group.full_update())));
+        table.rewrite_at = rewrite_threshold(state_bytes.sum());
+        table.groups.values_mut().for_each(|entry| entry.updated_at = self.now());
         // Two first joins can race to create the topic. Both have read an empty log.
-        if self.changelog.set(changelog).is_ok() {
-            let updated_at = self.now();
-            let state_bytes = replay.groups.iter().map(|(name, group)| size(&records(name, &group.full_update())));
-            table.rewrite_at = rewrite_threshold(state_bytes.sum());
-            table.log_bytes = replay.log_bytes;
-            let entry = |(name, group)| (name, Entry { group, end: 0, updated_at });
-            table.groups = replay.groups.into_iter().map(entry).collect();
-        }
+        let _ = self.store.set(store);
         Ok(())
+    }
+
+    fn changelog(&self) -> Option<&Changelog> {
+        self.store.get().map(|store| &store.changelog)
+    }
+
+    fn table(&self) -> Option<MutexGuard<'_, Table>> {
+        self.store.get().map(|store| store.table.lock())
     }
 
     /// Makes the membership store reject all further updates, because this node is no longer the group coordinator.
@@ -117,30 +123,30 @@ impl MembershipStore {
     /// Returns whether this store can no longer write, because another node has become the changelog's writer or an
     /// update failed to replicate.
     pub(crate) fn is_lost(&self) -> bool {
-        self.changelog.get().is_some_and(Changelog::is_lost)
+        self.changelog().is_some_and(Changelog::is_lost)
     }
 
     /// Returns a copy of every group that has members.
     pub(crate) fn groups_with_members(&self) -> Vec<(String, StoredGroup)> {
-        let table = self.table.lock();
+        let Some(table) = self.table() else { return Vec::new() };
         let groups = table.groups.iter().filter(|(_, entry)| entry.group.has_members());
         groups.map(|(name, entry)| (name.clone(), entry.group.clone())).collect()
     }
 
     /// Returns the names of the stored groups.
     pub(crate) fn names(&self) -> Vec<String> {
-        self.table.lock().groups.keys().cloned().collect()
+        self.table().map(|table| table.groups.keys().cloned().collect()).unwrap_or_default()
     }
 
     /// Calls `read` with the stored state of the named group. Returns `None` if the group is not stored.
     pub(crate) fn read<R>(&self, name: &str, read: impl FnOnce(&StoredGroup) -> R) -> Option<R> {
-        self.table.lock().groups.get(name).map(|entry| read(&entry.group))
+        self.table()?.groups.get(name).map(|entry| read(&entry.group))
     }
 
     /// Returns the changelog offset that must be [durable](Self::until_durable) before the group's state is sent to a
     /// member.
     pub(crate) fn end_of(&self, name: &str) -> Offset {
-        self.table.lock().groups.get(name).map_or(0, |entry| entry.end)
+        self.table().and_then(|table| Some(table.groups.get(name)?.end)).unwrap_or(0)
     }
 
     /// Persists a group's partition ownership. Writes nothing if `new` has no members and the group is not stored yet,
@@ -162,11 +168,13 @@ impl MembershipStore {
     /// [`Error::NotCoordinator`], or an error of [`Changelog::append`]. The stored state is unchanged in that case.
     pub(crate) fn update(&self, name: &str, diff: impl FnOnce(&StoredGroup) -> Vec<u8>) -> Result<()> {
         self.check_open()?;
-        let mut table = self.table.lock();
-        let update = diff(table.groups.get(name).map_or(&StoredGroup::default(), |entry| &entry.group));
+        let table = self.table();
+        let entry = table.as_ref().and_then(|table| table.groups.get(name));
+        let update = diff(entry.map_or(&StoredGroup::default(), |entry| &entry.group));
         if update.is_empty() {
             return Ok(());
         }
+        let mut table = table.ok_or_else(not_coordinator)?;
         let end = self.append(&mut table, records(name, &update))?;
         let entry = table.groups.entry(name.into()).or_default();
         entry.group.apply(&update).expect("an update that was just encoded can be decoded");
@@ -180,7 +188,7 @@ impl MembershipStore {
     /// The errors of [`update`](Self::update).
     pub(crate) fn delete(&self, name: &str) -> Result<()> {
         self.check_open()?;
-        self.delete_locked(&mut self.table.lock(), name)
+        self.table().map_or(Ok(()), |mut table| self.delete_locked(&mut table, name))
     }
 
     /// Deletes the groups that have had no members for `idle`, except for those in `keep`.
@@ -189,7 +197,7 @@ impl MembershipStore {
     /// The errors of [`update`](Self::update).
     pub(crate) fn expire(&self, idle: Duration, keep: &BTreeSet<Arc<str>>) -> Result<()> {
         self.check_open()?;
-        let (mut table, now) = (self.table.lock(), self.now());
+        let (Some(mut table), now) = (self.table(), self.now()) else { return Ok(()) };
         let is_idle = |entry: &Entry| !entry.group.has_members() && now.saturating_sub(entry.updated_at) >= idle;
         let expired = table.groups.iter().filter(|(name, entry)| is_idle(entry) && !keep.contains(name.as_str()));
         let expired: Vec<String> = expired.map(|(name, _)| name.clone()).collect();
@@ -201,7 +209,7 @@ impl MembershipStore {
     /// # Errors
     /// The errors of [`Changelog::until_synced`].
     pub(crate) async fn until_durable(&self, end: Offset) -> Result<()> {
-        match self.changelog.get() {
+        match self.changelog() {
             Some(changelog) => changelog.until_synced(end).await,
             None => Ok(()),
         }
@@ -212,7 +220,7 @@ impl MembershipStore {
     /// # Errors
     /// The errors of [`Changelog::sync_to`].
     pub(crate) fn sync(&self) -> Result<()> {
-        self.changelog.get().map_or(Ok(()), |changelog| changelog.sync_to(changelog.end()))
+        self.changelog().map_or(Ok(()), |changelog| changelog.sync_to(changelog.end()))
     }
 
     /// Compacts the membership changelog by rewriting it, if most of its records are obsolete. Blocks on the disk.
@@ -220,22 +228,10 @@ impl MembershipStore {
     /// # Errors
     /// The errors of [`Changelog::rewrite`].
     pub(crate) fn rewrite_if_due(&self) -> Result<()> {
-        let obsolete = Some(self.table.lock()).filter(|table| table.is_rewrite_due()).map(|table| table.log_bytes);
-        let (Some(changelog), Some(obsolete)) = (self.changelog.get(), obsolete) else { return Ok(()) };
-        let (mut after, mut state_bytes) = (Bound::<String>::Unbounded, 0);
-        changelog.rewrite(|| {
-            let mut table = self.table.lock();
-            let Some((name, entry)) = table.groups.range((after.clone(), Bound::Unbounded)).next() else {
-                return Ok(ControlFlow::Break(()));
-            };
-            let copy = records(name, &entry.group.full_update());
-            after = Bound::Excluded(name.clone());
-            state_bytes += size(&copy);
-            self.append(&mut table, copy)?;
-            MutexGuard::unlock_fair(table);
-            Ok(ControlFlow::Continue(()))
-        })?;
-        let mut table = self.table.lock();
+        let obsolete = self.table().filter(|table| table.is_rewrite_due()).map(|table| table.log_bytes);
+        let (Some(store), Some(obsolete)) = (self.store.get(), obsolete) else { return Ok(()) };
+        let (_, state_bytes) = store.rewrite(|| ())?;
+        let mut table = store.table.lock();
         table.log_bytes = table.log_bytes.saturating_sub(obsolete);
         table.rewrite_at = rewrite_threshold(state_bytes);
         Ok(())
@@ -251,7 +247,7 @@ impl MembershipStore {
 
     fn append(&self, table: &mut Table, records: Vec<Change>) -> Result<Offset> {
         let (bytes, was_due) = (size(&records), table.is_rewrite_due());
-        let end = self.changelog.get().ok_or_else(not_coordinator)?.append(records)?;
+        let end = self.changelog().ok_or_else(not_coordinator)?.append(records)?;
         table.log_bytes += bytes;
         if table.is_rewrite_due() && !was_due {
             self.registry.context().maintenance.request_pass();
@@ -301,20 +297,23 @@ fn record_size(key: &[u8], value: Option<&[u8]>) -> u64 {
     RECORD_OVERHEAD + (key.len() + value.map_or(0, <[u8]>::len)) as u64
 }
 
-/// The group state rebuilt so far while the changelog is replayed.
-#[derive(Default)]
-struct Replay {
-    groups: BTreeMap<String, StoredGroup>,
-    log_bytes: u64,
-    /// The bytes read so far of a membership update that spans several records.
-    update: Vec<u8>,
-    /// The group name and part index that the next record must have to continue a membership update that spans several
-    /// records.
-    expected: Option<(String, u32)>,
-}
+impl OwnedTable for Table {
+    /// The last group that was copied, and the size of all copies.
+    type Cursor = (Option<String>, u64);
 
-impl Replay {
-    fn read(&mut self, key: &[u8], value: Option<&[u8]>) -> Result<(), RecordDecodeError> {
+    fn next_chunk(&mut self, (last, state_bytes): &mut Self::Cursor) -> (Vec<Change>, ControlFlow<()>) {
+        let after = last.clone().map_or(Bound::Unbounded, Bound::Excluded);
+        let Some((name, entry)) = self.groups.range((after, Bound::Unbounded)).next() else {
+            return (Vec::new(), ControlFlow::Break(()));
+        };
+        let copy = records(name, &entry.group.full_update());
+        *last = Some(name.clone());
+        *state_bytes += size(&copy);
+        self.log_bytes += size(&copy);
+        (copy, ControlFlow::Continue(()))
+    }
+
+    fn apply_record(&mut self, key: &[u8], value: Option<&[u8]>) -> Result<(), RecordDecodeError> {
         let malformed = RecordDecodeError::Malformed("the record is not a group membership update");
         self.log_bytes += record_size(key, value);
         let name = after_version(key, VERSION, malformed)?.rest_text().ok_or(malformed)?;
@@ -340,7 +339,7 @@ impl Replay {
             self.expected = Some((name.into(), index + 1));
             return Ok(());
         }
-        self.groups.entry(name.into()).or_default().apply(&self.update).ok_or(malformed)
+        self.groups.entry(name.into()).or_default().group.apply(&self.update).ok_or(malformed)
     }
 }
 

@@ -80,9 +80,9 @@ fn large_group(fill: u8) -> StoredGroup {
 }
 
 fn replay<'a>(records: impl IntoIterator<Item = &'a Change>) -> Result<Option<StoredGroup>, RecordDecodeError> {
-    let mut replay = Replay::default();
-    records.into_iter().try_for_each(|record| replay.read(&record.key, record.value.as_deref()))?;
-    Ok(replay.groups.remove("billing"))
+    let mut replay = Table::default();
+    records.into_iter().try_for_each(|record| replay.apply_record(&record.key, record.value.as_deref()))?;
+    Ok(replay.groups.remove("billing").map(|entry| entry.group))
 }
 
 #[test]
