@@ -1,47 +1,251 @@
-//! What only a cluster with nodes of earlier releases needs. Nodes learn each other's
-//! [feature level](crate::cluster::protocol::node::FEATURE_LEVEL) once per second.
+//! What only a cluster with nodes of earlier releases needs: the members' feature levels, and topic settings in the form that
+//! the first release reads. The messages of those releases are in [`protocol::compat`](crate::cluster::protocol::compat).
 
-use crate::cluster::protocol::node::{
-    Applied, BootstrapConfig, Fault, PlainBootstrapConfig, Request, StorageReport, decode,
-};
-use crate::common::shard_layout::Layout;
+use std::sync::OnceLock;
+use std::time::Duration;
 
+use crate::common::config::PAGE;
+use crate::common::config::topic_settings::{Effect, FIRST_RELEASE_COUNT, SETTINGS, Setting};
+use crate::common::config::{CleanupPolicy, TopicConfig};
+use crate::common::error::{Error, Result};
+use crate::platform::sync::{AtomicBool, AtomicU64, Ordering};
+use crate::platform::time::Deadline;
+use crate::ring::Notify;
+
+/// The feature level of this release, which nodes exchange so that they use a feature only if every member supports it.
+/// Headwater's first release has level 0. Level 1 adds `max.compaction.lag.ms` and the timestamp limits. Level 2 adds
+/// parked jobs, the client records of groups, and leaders in the groups whose partitions the broker tracks. Level 3
+/// adds splits, zones and staged batches.
+pub(crate) const FEATURE_LEVEL: u32 = 3;
 /// The feature level from which nodes can split shards, place them by zone, and stage batches.
 pub(crate) const SPLIT_LEVEL: u32 = 3;
+/// The time after a node's start during which a topic change may wait for all members to report their feature level.
+const FEATURE_LEVELS_WAIT: Duration = Duration::from_secs(10);
+/// The lowest `max.message.bytes` that the first release accepts.
+const FIRST_RELEASE_MESSAGE_BYTES_MIN: u32 = 1024;
 
-/// The refusal of a request that a node does not know.
-pub(crate) const UNKNOWN_REQUEST: &str = "cannot decode the request; the sender may run an incompatible release";
-/// The refusal of a node of an earlier release that wants to join.
-pub(crate) const JOIN_REFUSAL: &str = "the cluster uses features that this node's release lacks; upgrade this node";
-
-pub(crate) fn is_unknown_request(fault: &Fault) -> bool {
-    const OF_FIRST_RELEASE: &str = "the request is none of this release";
-    matches!(fault, Fault::Refused(reason) if reason == UNKNOWN_REQUEST || reason == OF_FIRST_RELEASE)
+/// What a node knows about the members' feature levels. It asks them once per second.
+#[derive(Debug)]
+pub(crate) struct FeatureLevels {
+    /// The lowest feature level that a member has reported in the periodic in-sync replica check.
+    lowest_level: AtomicU64,
+    /// True once every member has reported a feature level. Until then, a silent one may run the first release.
+    knows_feature_levels: AtomicBool,
+    feature_levels_known: Notify,
+    /// The end of the wait for the feature levels. Not set in a cluster client, which never learns them.
+    feature_levels_due: OnceLock<Deadline>,
 }
 
-/// Decodes the response to `Request::Applied` of any release, with its feature level.
-pub(crate) fn decode_applied(bytes: &[u8]) -> Option<(Applied, u32, Option<StorageReport>)> {
-    let full = decode(bytes).map(|(applied, level, report)| (applied, level, Some(report)));
-    full.or_else(|| decode(bytes).map(|(applied, level)| (applied, level, None)))
-        .or_else(|| Some((decode(bytes)?, 0, None)))
-}
+impl FeatureLevels {
+    pub(crate) fn new() -> Self {
+        Self {
+            lowest_level: AtomicU64::new(u32::MAX.into()),
+            knows_feature_levels: AtomicBool::new(false),
+            feature_levels_known: Notify::new(),
+            feature_levels_due: OnceLock::new(),
+        }
+    }
 
-/// Returns the request that gives an initial member its identity, in the oldest form that can carry it.
-pub(crate) fn bootstrap_request(config: BootstrapConfig, initial_members: Vec<(String, String)>) -> Request {
-    match config.layout.is_plain() {
-        true => Request::Bootstrap { charter: config.into(), initial_members },
-        false => Request::BootstrapWithLayout { config, initial_members },
+    /// Records the lowest feature level of any member. Such a member would reject what only later levels have.
+    pub(crate) fn set_lowest_level(&self, level: u32) {
+        // Relaxed: the level orders nothing else, and is set again every second.
+        self.lowest_level.store(level.into(), Ordering::Relaxed);
+    }
+
+    /// Records that this is a node that has just started, and that it will ask the members for their feature levels.
+    pub(crate) fn expect_feature_levels(&self) {
+        self.feature_levels_due.get_or_init(|| Deadline::after(FEATURE_LEVELS_WAIT));
+    }
+
+    /// Records that every member has reported its feature level. Call
+    /// [`set_lowest_level`](Self::set_lowest_level) first.
+    pub(crate) fn set_feature_levels_known(&self) {
+        // Release: pairs with the load in `wait_for_feature_levels`, and publishes `lowest_level`.
+        self.knows_feature_levels.store(true, Ordering::Release);
+        self.feature_levels_known.notify_all();
+    }
+
+    /// Returns whether every member has reported its feature level. Waits for that if the node has just started.
+    fn wait_for_feature_levels(&self) -> bool {
+        // Acquire: pairs with the store in `set_feature_levels_known`.
+        let are_known = || self.knows_feature_levels.load(Ordering::Acquire).then_some(());
+        let wait = || self.feature_levels_known.wait(*self.feature_levels_due.get()?, are_known);
+        are_known().or_else(wait).is_some()
+    }
+
+    /// Returns the form of `wanted` that the members can store. `before` holds the topic's settings, if it exists.
+    ///
+    /// # Errors
+    /// [`Error::InvalidConfig`] if a member is known to lack one of the settings.
+    pub(crate) fn for_members(&self, before: Option<&TopicConfig>, wanted: &TopicConfig) -> Result<TopicConfig> {
+        let suits_older = |config: &TopicConfig| config.for_mixed_cluster().is_ok_and(|it| it.is_identical(config));
+        // If the topic already has something that the first release cannot read, no member runs that release.
+        let is_in_doubt = !suits_older(wanted) && before.is_none_or(suits_older) && !self.wait_for_feature_levels();
+        match wanted.for_mixed_cluster() {
+            plain if self.has_older_member() => plain,
+            Ok(plain) if is_in_doubt => Ok(plain),
+            _ => Ok(wanted.clone()),
+        }
+    }
+
+    /// Returns whether a member runs the first release.
+    pub(crate) fn has_older_member(&self) -> bool {
+        // Relaxed: the level orders nothing else, and is refreshed every second.
+        self.lowest_level.load(Ordering::Relaxed) == 0
+    }
+
+    /// Returns the lowest level of any member, or `None` while a node that has just started waits for their reports.
+    pub(crate) fn feature_level(&self) -> Option<u32> {
+        // Acquire: pairs with the store in `set_feature_levels_known`.
+        let are_known = self.knows_feature_levels.load(Ordering::Acquire);
+        // A member that stays down must not hold back the others for good.
+        let is_overdue = || self.feature_levels_due.get().is_some_and(|due| due.left().is_none());
+        // Relaxed: ordered by the load above.
+        let lowest = self.lowest_level.load(Ordering::Relaxed) as u32;
+        (are_known || lowest < FEATURE_LEVEL || is_overdue()).then_some(lowest)
     }
 }
 
-impl From<PlainBootstrapConfig> for BootstrapConfig {
-    fn from(PlainBootstrapConfig { cluster, shards, node }: PlainBootstrapConfig) -> Self {
-        Self { cluster, layout: Layout::plain(shards), node }
+impl TopicConfig {
+    /// Returns the nearest configuration that the first release can read. It lacks the newer settings, and
+    /// `segment_bytes` is rounded up to whole pages, and to at least four batches of `max_message_bytes`.
+    pub(crate) fn for_older_nodes(&self) -> Self {
+        let mut older = self.fields_only();
+        SETTINGS[FIRST_RELEASE_COUNT..].iter().for_each(|setting| setting.reset(&mut older));
+        older.max_message_bytes = self.max_message_bytes.max(FIRST_RELEASE_MESSAGE_BYTES_MIN);
+        if self.cleanup_policy == CleanupPolicy::None {
+            older.cleanup_policy = CleanupPolicy::Delete;
+        }
+        let least = self.segment_bytes.max((u64::from(self.max_message_bytes) + 64) * 4);
+        older.segment_bytes = least.checked_next_multiple_of(PAGE).unwrap_or(least);
+        older
+    }
+
+    /// Fails if the topic uses a setting or a value that the first release does not know.
+    pub(crate) fn check_for_older_nodes(&self) -> Result<()> {
+        let older = Self { segment_bytes: self.segment_bytes, ..self.for_older_nodes() };
+        let is_lost = |setting: &&Setting| match setting.effect {
+            Effect::Field { read, .. } => read(self) != read(&older),
+            Effect::Inert { default } => setting.given_in(self).is_some_and(|value| value != default),
+        };
+        let Some(setting) = SETTINGS.iter().find(is_lost) else { return Ok(()) };
+        let limit = "a node of the cluster runs a release without this setting; upgrade all nodes first".into();
+        Err(Error::InvalidConfig { setting: setting.name, value: setting.override_in(self).unwrap_or_default(), limit })
+    }
+
+    /// Returns this configuration in a form that a cluster with a node of the first release can store. It behaves the
+    /// same, but a setting at its default value no longer counts as set.
+    ///
+    /// # Errors
+    /// See [`check_for_older_nodes`](Self::check_for_older_nodes).
+    pub(crate) fn for_mixed_cluster(&self) -> Result<Self> {
+        self.check_for_older_nodes().map(|()| self.fields_only())
+    }
+
+    /// Returns whether both configurations are equal, or differ only by the rounding of `segment_bytes` for an
+    /// [older release](Self::for_older_nodes).
+    pub(crate) fn equals_after_rounding(&self, other: &Self) -> bool {
+        let rounded = |config: &Self| Self { segment_bytes: config.for_older_nodes().segment_bytes, ..config.clone() };
+        rounded(self) == rounded(other)
+    }
+
+    /// Returns the second `segment.bytes` for other nodes, if the first release would reject the real one. This release uses
+    /// the first entry of a name, and that release uses the last.
+    pub(crate) fn second_segment_bytes(&self) -> Option<(String, String)> {
+        let bytes = self.for_older_nodes().segment_bytes;
+        (bytes != self.segment_bytes).then(|| ("segment.bytes".into(), bytes.to_string()))
+    }
+
+    /// Applies a request to alter the topic from `seen` to `wanted`, and returns the new configuration. Returns `None`
+    /// if the request is based on outdated settings.
+    ///
+    /// `seen` may also be the view of an [older release](Self::for_older_nodes). What that view lacks is kept.
+    ///
+    /// # Errors
+    /// [`Error::InvalidConfig`] if `wanted` conflicts with a setting that the view lacks.
+    pub(crate) fn altered(&self, seen: &Self, wanted: &Self) -> Result<Option<Self>> {
+        if self != seen && self.for_older_nodes() != *seen {
+            return Ok(None);
+        }
+        let mut after = wanted.clone();
+        let untouched = SETTINGS.iter().filter(|setting| setting.override_in(seen) == setting.override_in(wanted));
+        untouched.for_each(|setting| setting.copy(self, &mut after));
+        // An older node keeps the rounded size, so this node must take it too.
+        after.segment_bytes = wanted.segment_bytes;
+        after.check().map(|()| Some(after))
     }
 }
 
-impl From<BootstrapConfig> for PlainBootstrapConfig {
-    fn from(BootstrapConfig { cluster, layout, node }: BootstrapConfig) -> Self {
-        Self { cluster, shards: layout.buckets, node }
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn with(settings: &[(&str, &str)]) -> TopicConfig {
+        let mut config = TopicConfig::default();
+        settings.iter().for_each(|(name, value)| config.set(name, value).expect("a valid setting"));
+        config
+    }
+
+    #[test]
+    fn default_value_is_not_recorded_until_all_feature_levels_are_known() {
+        let (levels, mut wanted) = (FeatureLevels::new(), TopicConfig::default());
+        wanted.set("message.timestamp.type", "CreateTime").expect("a valid setting");
+        let stored = |before: Option<&TopicConfig>| levels.for_members(before, &wanted).expect("storable").stored();
+        assert_eq!(stored(None), TopicConfig::default().stored());
+        assert_eq!(stored(Some(&wanted)), wanted.stored());
+        levels.set_feature_levels_known();
+        assert_eq!(stored(None), wanted.stored());
+    }
+
+    #[test]
+    fn older_member_counts_while_another_is_silent() {
+        let levels = FeatureLevels::new();
+        levels.expect_feature_levels();
+        levels.set_lowest_level(1);
+        assert_eq!((levels.feature_level(), levels.has_older_member()), (Some(1), false));
+        let levels = FeatureLevels::new();
+        levels.set_lowest_level(FEATURE_LEVEL);
+        assert_eq!(levels.feature_level(), None);
+        levels.set_feature_levels_known();
+        assert_eq!(levels.feature_level(), Some(FEATURE_LEVEL));
+    }
+
+    #[test]
+    fn outdated_segment_size_does_not_match_current_settings() {
+        let [old, now] = [1 << 20, 2 << 20].map(|segment_bytes| TopicConfig { segment_bytes, ..Default::default() });
+        let applies = |seen: &TopicConfig| now.altered(seen, seen).expect("valid").is_some();
+        assert_eq!([&old, &now, &now.for_older_nodes()].map(applies), [false, true, true]);
+    }
+
+    #[test]
+    fn mixed_cluster_stores_only_what_first_release_reads() {
+        let harmless =
+            with(&[("retention.ms", "-1"), ("message.timestamp.type", "CreateTime"), ("preallocate", "false")]);
+        assert_eq!(harmless.for_mixed_cluster().expect("all defaults").stored(), TopicConfig::default().stored());
+        let newer = [
+            ("message.timestamp.type", "LogAppendTime"),
+            ("compression.type", "gzip"),
+            ("min.insync.replicas", "2"),
+            ("max.compaction.lag.ms", "5"),
+            ("cleanup.policy", ""),
+            ("max.message.bytes", "1023"),
+            ("preallocate", "true"),
+        ];
+        for (name, value) in newer {
+            let refusal = with(&[(name, value)]).for_mixed_cluster().expect_err(name);
+            assert!(matches!(refusal, Error::InvalidConfig { setting, .. } if setting == name), "{refusal}");
+        }
+    }
+
+    #[test]
+    fn alteration_keeps_what_its_proposer_did_not_see() {
+        let current = with(&[("retention.ms", "-1"), ("min.insync.replicas", "2"), ("preallocate", "true")]);
+        for seen in [current.fields_only(), current.for_older_nodes()] {
+            let wanted = TopicConfig { partitions: 4, ..seen.clone() };
+            let after = current.altered(&seen, &wanted).expect("valid").expect("not outdated");
+            assert_eq!((after.partitions, after.overrides()), (4, current.overrides()));
+        }
+        let emptied = current.altered(&current, &TopicConfig::default()).expect("valid").expect("not outdated");
+        assert_eq!(emptied.overrides(), []);
     }
 }

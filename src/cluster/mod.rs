@@ -21,12 +21,13 @@
 //! - `simulation`: entry points for tests that run nodes on a simulated network.
 
 mod append_only;
+pub(crate) mod compat;
 pub(crate) mod rpc;
 pub(crate) mod raft;
 mod balance;
 pub(crate) mod config;
 pub(crate) mod protocol;
-pub(crate) mod compat;
+
 pub(crate) mod router;
 pub(crate) mod proposals;
 pub(crate) mod node;

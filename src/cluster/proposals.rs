@@ -20,13 +20,12 @@ use crate::broker::partition::atomic_batch::PartitionBatch;
 use crate::broker::partition::close_failures::CloseFailures;
 use crate::broker::partition::replication::{ControlCommand, PartitionKey, Replica, ReplicaCounts, Replication};
 use crate::cluster::append_only::AppendOnly;
-use crate::cluster::protocol::node::FEATURE_LEVEL;
+use crate::cluster::compat::FeatureLevels;
 use crate::cluster::protocol::node::Request;
 use crate::cluster::raft::ShardId;
 use crate::cluster::raft::command::{ApplyResult, Item};
 use crate::cluster::raft::state_machine::ResumePoints;
 use crate::cluster::router::Router;
-use crate::common::config::TopicConfig;
 use crate::common::error::{Error, Result};
 use crate::common::shard_layout::{Layout, ShardKey};
 use crate::common::types::{Offset, TopicPartition};
@@ -46,8 +45,9 @@ pub(crate) const BATCH_BYTES_MAX: usize = 6 << 20;
 /// The number of partitions from which the nodes create a new topic's files before the topic is proposed. A smaller topic
 /// takes a few milliseconds, and its creation should not wait for a node that is down.
 const PREPARED_PARTITIONS_MIN: u32 = 32;
-/// The time after a node's start during which a topic change may wait for all members to report their feature level.
-const FEATURE_LEVELS_WAIT: Duration = Duration::from_secs(10);
+
+/// The time within which a shard that has a quorum replaces its leader (P12).
+const ELECTION_TIME_MAX: Duration = Duration::from_secs(3);
 
 /// The queues of writes that a node or cluster client has yet to propose to the Raft leaders, one queue per shard (Raft
 /// group).
@@ -64,13 +64,7 @@ pub(crate) struct Proposals {
     ended: Mutex<Option<Error>>,
     routes: Arc<Router>,
     open: Arc<PendingCount>,
-    /// The lowest feature level that a member has reported in the periodic in-sync replica check.
-    lowest_level: AtomicU64,
-    /// True once every member has reported a feature level. Until then, a silent one may run the first release.
-    knows_feature_levels: AtomicBool,
-    feature_levels_known: Notify,
-    /// The end of the wait for the feature levels. Not set in a cluster client, which never learns them.
-    feature_levels_due: OnceLock<Deadline>,
+    pub(crate) levels: FeatureLevels,
     is_disk_full: AtomicBool,
 }
 
@@ -114,6 +108,8 @@ pub(crate) struct ProposalQueue {
     queued: tokio::sync::Notify,
     /// True while this node is in contact with a quorum of the shard's voters.
     has_majority: AtomicBool,
+    /// The last time at which `has_majority` was found to be true. The lock guards only this field.
+    majority_at: Mutex<Option<Instant>>,
     are_all_in_sync: AtomicBool,
     /// The result of the last in-sync replica check. The lock guards only this field.
     replica_counts: Mutex<ReplicaCounts>,
@@ -258,10 +254,7 @@ impl Proposals {
                 none: Notify::new(),
                 close_failures: CloseFailures::default(),
             }),
-            lowest_level: AtomicU64::new(u32::MAX.into()),
-            knows_feature_levels: AtomicBool::new(false),
-            feature_levels_known: Notify::new(),
-            feature_levels_due: OnceLock::new(),
+            levels: FeatureLevels::new(),
             is_disk_full: AtomicBool::new(false),
         }
     }
@@ -270,48 +263,6 @@ impl Proposals {
     pub(crate) fn set_disk_full(&self, is_full: bool) {
         // Relaxed: the flag is refreshed periodically and publishes no other memory.
         self.is_disk_full.store(is_full, Ordering::Relaxed);
-    }
-
-    /// Records the lowest feature level of any member. Such a member would reject what only later levels have.
-    pub(crate) fn set_lowest_level(&self, level: u32) {
-        // Relaxed: the level orders nothing else, and is set again every second.
-        self.lowest_level.store(level.into(), Ordering::Relaxed);
-    }
-
-    /// Records that this is a node that has just started, and that it will ask the members for their feature levels.
-    pub(crate) fn expect_feature_levels(&self) {
-        self.feature_levels_due.get_or_init(|| Deadline::after(FEATURE_LEVELS_WAIT));
-    }
-
-    /// Records that every member has reported its feature level. Call
-    /// [`set_lowest_level`](Self::set_lowest_level) first.
-    pub(crate) fn set_feature_levels_known(&self) {
-        // Release: pairs with the load in `wait_for_feature_levels`, and publishes `lowest_level`.
-        self.knows_feature_levels.store(true, Ordering::Release);
-        self.feature_levels_known.notify_all();
-    }
-
-    /// Returns whether every member has reported its feature level. Waits for that if the node has just started.
-    fn wait_for_feature_levels(&self) -> bool {
-        // Acquire: pairs with the store in `set_feature_levels_known`.
-        let are_known = || self.knows_feature_levels.load(Ordering::Acquire).then_some(());
-        let wait = || self.feature_levels_known.wait(*self.feature_levels_due.get()?, are_known);
-        are_known().or_else(wait).is_some()
-    }
-
-    /// Returns the form of `wanted` that the members can store. `before` holds the topic's settings, if it exists.
-    ///
-    /// # Errors
-    /// [`Error::InvalidConfig`] if a member is known to lack one of the settings.
-    fn for_members(&self, before: Option<&TopicConfig>, wanted: &TopicConfig) -> Result<TopicConfig> {
-        let suits_older = |config: &TopicConfig| config.for_mixed_cluster().is_ok_and(|it| it.is_identical(config));
-        // If the topic already has something that the first release cannot read, no member runs that release.
-        let is_in_doubt = !suits_older(wanted) && before.is_none_or(suits_older) && !self.wait_for_feature_levels();
-        match wanted.for_mixed_cluster() {
-            plain if self.has_older_member() => plain,
-            Ok(plain) if is_in_doubt => Ok(plain),
-            _ => Ok(wanted.clone()),
-        }
     }
 
     /// Creates the queues of the shards in `layout` that have none yet, and routes proposals by that layout. For each of
@@ -327,6 +278,7 @@ impl Proposals {
                 shards_seen,
                 queued,
                 has_majority,
+                majority_at: Mutex::new(None),
                 are_all_in_sync,
                 replica_counts,
                 term,
@@ -510,7 +462,9 @@ impl ProposalQueue {
     /// Records whether this node is in contact with a quorum of the shard's voters.
     pub(crate) fn set_majority(&self, is_there: bool) {
         // Relaxed: the flag is refreshed periodically and publishes no other memory.
-        self.has_majority.store(is_there, Ordering::Relaxed);
+        if self.has_majority.swap(is_there, Ordering::Relaxed) {
+            *self.majority_at.lock() = Some(Instant::now());
+        }
     }
 
     pub(crate) fn has_majority(&self) -> bool {
@@ -587,8 +541,10 @@ impl Replication for Proposals {
     fn change(&self, shard: ShardKey, mut change: ControlCommand) -> Result<bool> {
         self.wait_open()?;
         match &mut change {
-            ControlCommand::Create { config, .. } => *config = Arc::new(self.for_members(None, config)?),
-            ControlCommand::Alter { before, after, .. } => *after = Arc::new(self.for_members(Some(&**before), after)?),
+            ControlCommand::Create { config, .. } => *config = Arc::new(self.levels.for_members(None, config)?),
+            ControlCommand::Alter { before, after, .. } => {
+                *after = Arc::new(self.levels.for_members(Some(&**before), after)?)
+            }
             _ => {}
         }
         // Nearly every send waits while the metadata shard applies an entry, so keep the slow part out of it.
@@ -618,18 +574,11 @@ impl Replication for Proposals {
     }
 
     fn has_older_member(&self) -> bool {
-        // Relaxed: the level orders nothing else, and is refreshed every second.
-        self.lowest_level.load(Ordering::Relaxed) == 0
+        self.levels.has_older_member()
     }
 
     fn feature_level(&self) -> Option<u32> {
-        // Acquire: pairs with the store in `set_feature_levels_known`.
-        let are_known = self.knows_feature_levels.load(Ordering::Acquire);
-        // A member that stays down must not hold back the others for good.
-        let is_overdue = || self.feature_levels_due.get().is_some_and(|due| due.left().is_none());
-        // Relaxed: ordered by the load above.
-        let lowest = self.lowest_level.load(Ordering::Relaxed) as u32;
-        (are_known || lowest < FEATURE_LEVEL || is_overdue()).then_some(lowest)
+        self.levels.feature_level()
     }
 
     fn replica_counts(&self, shard: ShardKey) -> ReplicaCounts {
@@ -641,9 +590,13 @@ impl Replication for Proposals {
         self.is_disk_full.load(Ordering::Relaxed)
     }
 
-    /// Returns whether any shard has a quorum, so that an election in one shard does not count as a lost quorum.
+    /// Returns whether the metadata shard has a quorum. While another shard has one, an election there does not count.
     fn has_majority(&self) -> bool {
-        self.queues.iter().any(ProposalQueue::has_majority)
+        let is_electing =
+            |queue: &ProposalQueue| queue.majority_at.lock().is_some_and(|at| at.elapsed() < ELECTION_TIME_MAX);
+        self.queues.iter().next().is_some_and(|metadata| {
+            metadata.has_majority() || (is_electing(metadata) && self.queues.iter().any(ProposalQueue::has_majority))
+        })
     }
 
     fn replica(&self, partition: &TopicPartition, place: PartitionKey) -> Replica {
@@ -666,30 +619,6 @@ mod tests {
     use crate::cluster::raft::snapshot::ShardSnapshot;
     use crate::common::types::{Timestamp, TopicId};
     use crate::kafka::context::testing::run;
-
-    #[test]
-    fn default_value_is_not_recorded_until_all_feature_levels_are_known() {
-        let (proposals, mut wanted) = (Proposals::new(Router::nowhere()), TopicConfig::default());
-        wanted.set("message.timestamp.type", "CreateTime").expect("a valid setting");
-        let stored = |before: Option<&TopicConfig>| proposals.for_members(before, &wanted).expect("storable").stored();
-        assert_eq!(stored(None), TopicConfig::default().stored());
-        assert_eq!(stored(Some(&wanted)), wanted.stored());
-        proposals.set_feature_levels_known();
-        assert_eq!(stored(None), wanted.stored());
-    }
-
-    #[test]
-    fn older_member_counts_while_another_is_silent() {
-        let proposals = Proposals::new(Router::nowhere());
-        proposals.expect_feature_levels();
-        proposals.set_lowest_level(1);
-        assert_eq!((proposals.feature_level(), proposals.has_older_member()), (Some(1), false));
-        let proposals = Proposals::new(Router::nowhere());
-        proposals.set_lowest_level(FEATURE_LEVEL);
-        assert_eq!(proposals.feature_level(), None);
-        proposals.set_feature_levels_known();
-        assert_eq!(proposals.feature_level(), Some(FEATURE_LEVEL));
-    }
 
     #[test]
     fn close_waits_only_for_records() {

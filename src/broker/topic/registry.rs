@@ -373,7 +373,7 @@ impl Registry {
             ControlCommand::Alter { name, id, before, after } if listed(name) == Some(*id) => {
                 let topic = self.topic(name, OpenMode::Open, before)?;
                 let current = topic.config();
-                Ok(current.equals_after_rounding(before) && topic.alter_from(&current, Arc::clone(after))?)
+                Ok(current == *before && topic.alter_from(&current, Arc::clone(after))?)
             }
             ControlCommand::Delete { name, .. } => Err(Error::UnknownTopic { topic: name.to_string() }),
             ControlCommand::Alter { name, .. } => Err(Error::TopicDeleted { topic: name.to_string() }),

@@ -12,12 +12,13 @@ use crate::broker::group::remote::member_messages::CoordinatorError;
 use crate::broker::partition::Partition;
 use crate::broker::partition::replication::{ControlCommand, PartitionKey};
 use crate::broker::topic::metadata::Entry;
-use crate::cluster::compat;
+use crate::cluster::compat::FEATURE_LEVEL;
 use crate::cluster::node::disk_space::DiskSpace;
 use crate::cluster::node::{Node, is_upgraded};
+use crate::cluster::protocol::compat;
 use crate::cluster::protocol::node::{
-    ATTEMPT_TIMEOUT, BULK_TIMEOUT, Batch, BootstrapConfig, Deletions, FEATURE_LEVEL, Fault, Installed, NodeInfo,
-    PeerReport, PlainBootstrapConfig, Replica, Request, ShardInfo, encode,
+    ATTEMPT_TIMEOUT, BULK_TIMEOUT, Batch, BootstrapConfig, Deletions, Fault, Installed, NodeInfo, PeerReport,
+    PlainBootstrapConfig, Replica, Request, ShardInfo, encode,
 };
 use crate::cluster::protocol::snapshot_chunk::SnapshotChunk;
 use crate::cluster::raft::command::{Item, RawPartitionKey, place, raw};

@@ -172,7 +172,7 @@ impl Node {
         let seeds = vec![settings.address.clone()];
         let routes = Router::new(peers.clone(), seeds, settings.request_timeout, READ_AHEAD_DEFAULT as usize);
         let proposals = Arc::new(Proposals::new(Arc::clone(&routes)));
-        proposals.expect_feature_levels();
+        proposals.levels.expect_feature_levels();
         let known = Identity::read(context)?;
         if known.is_none() && !registry.names().is_empty() {
             return Err(Error::InvalidConfig {

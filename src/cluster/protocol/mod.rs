@@ -5,3 +5,4 @@ pub(crate) mod client;
 pub(crate) mod snapshot_chunk;
 pub(crate) mod recovery;
 pub(crate) mod node;
+pub(crate) mod compat;

@@ -136,7 +136,7 @@ pub(crate) enum Request {
         until: Offset,
     },
     /// Asks the member with this ID and name for its applied index in each shard, to determine the in-sync replicas.
-    /// `from` is the sender's address. Response: [`Applied`], followed by [`FEATURE_LEVEL`] and a [`StorageReport`].
+    /// `from` is the sender's address. Response: [`Applied`], followed by the feature level and a [`StorageReport`].
     /// Earlier releases neither send nor read the report, and the first release not the level either.
     Applied {
         node: NodeId,
@@ -366,12 +366,6 @@ pub(crate) type Installed = Result<Option<SnapshotResponse<NodeId>>, String>;
 
 /// The applied index of each shard that a node serves.
 pub(crate) type Applied = BTreeMap<ShardId, u64>;
-
-/// The feature level of this release, which nodes exchange so that they use a feature only if every member supports it.
-/// Headwater's first release has level 0. Level 1 adds `max.compaction.lag.ms` and the timestamp limits. Level 2 adds
-/// parked jobs, the client records of groups, and leaders in the groups whose partitions the broker tracks. Level 3
-/// adds splits, zones and staged batches.
-pub(crate) const FEATURE_LEVEL: u32 = 3;
 
 /// A Raft leader's response to a proposed command: the log ID of the committed entry, and the result of each operation
 /// in the command.

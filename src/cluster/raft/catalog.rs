@@ -126,8 +126,9 @@ impl Catalog {
                 let (id, after) = (*id, Arc::new(after));
                 // The broker's list may be ahead. Merging the request into it could give settings that the catalog
                 // never had, so it gets the catalog's own transition.
-                let (name_too, after_too) = (name.clone(), Arc::clone(&after));
-                resolved = Some(ControlCommand::Alter { name: name_too, id, before: config, after: after_too });
+                let listed = self.registry.context().meta.find(name).map(|entry| entry.config);
+                let before = listed.filter(|listed| listed.equals_after_rounding(&config)).unwrap_or(config);
+                resolved = Some(ControlCommand::Alter { name: name.clone(), id, before, after: Arc::clone(&after) });
                 (name, Some(Entry { id, config: after }))
             }
             ControlCommand::Delete { name, id } => {

@@ -260,13 +260,8 @@ pub(crate) fn place((topic, partition): RawPartitionKey) -> PartitionKey {
 }
 
 /// Encodes a topic's settings for other nodes.
-///
-/// Older releases reject some values of `segment.bytes`. For such a value, the setting is listed twice: first the real
-/// value, then one that older releases accept. This release uses the first entry of a name, and older releases use the
-/// last.
 pub(crate) fn settings(config: &TopicConfig) -> Settings {
-    let for_older = Some(config.for_older_nodes().segment_bytes).filter(|bytes| *bytes != config.segment_bytes);
-    config.stored().into_iter().chain(for_older.map(|bytes| ("segment.bytes".into(), bytes.to_string()))).collect()
+    config.stored().into_iter().chain(config.second_segment_bytes()).collect()
 }
 
 pub(crate) fn config(settings: &Settings) -> Result<Arc<TopicConfig>> {

@@ -14,9 +14,10 @@ use std::time::Duration;
 
 use tokio::time::{Instant, timeout};
 
-use crate::cluster::compat;
+use crate::cluster::compat::SPLIT_LEVEL;
 use crate::cluster::config::ClusterConfig;
 use crate::cluster::node::Node;
+use crate::cluster::protocol::compat;
 use crate::cluster::protocol::node::{BootstrapConfig, Fault, NodeInfo, PlainBootstrapConfig, Request};
 use crate::cluster::raft::NodeId;
 use crate::cluster::raft::command::Item;
@@ -116,7 +117,7 @@ async fn layout_for(node: &Node, members: &[(String, String)]) -> Option<Layout>
     for (_, address) in members.iter().filter(|(_, address)| *address != node.config().address) {
         let request = Request::Applied { node: 0, name: String::new(), from: String::new() };
         let response = node.router().call(address, Lane::Control, &request, RPC_TIMEOUT).await.ok()?;
-        if compat::decode_applied(&response)?.1 < compat::SPLIT_LEVEL {
+        if compat::decode_applied(&response)?.1 < SPLIT_LEVEL {
             return Some(Layout::plain(node.config().shards.unwrap_or(layout.buckets)));
         }
     }

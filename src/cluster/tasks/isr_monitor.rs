@@ -12,11 +12,12 @@ use std::time::Duration;
 use tokio::task::JoinSet;
 use tokio::time::sleep;
 
-use crate::cluster::compat::{SPLIT_LEVEL, decode_applied};
+use crate::cluster::compat::{FEATURE_LEVEL, SPLIT_LEVEL};
 use crate::cluster::node::Node;
 use crate::cluster::node::disk_space::DiskSpace;
 use crate::cluster::node::liveness::Check;
-use crate::cluster::protocol::node::{ATTEMPT_TIMEOUT, Applied, FEATURE_LEVEL, Request, ShardInfo, StorageReport};
+use crate::cluster::protocol::compat::decode_applied;
+use crate::cluster::protocol::node::{ATTEMPT_TIMEOUT, Applied, Request, ShardInfo, StorageReport};
 use crate::cluster::raft::{NodeId, ShardId};
 use crate::cluster::rpc::Lane;
 
@@ -34,9 +35,9 @@ pub(crate) async fn run(node: Arc<Node>) {
         let members = node.members();
         levels.extend(answers.iter().map(|(id, _, level)| (*id, *level)));
         levels.retain(|id, _| members.contains_key(id));
-        node.proposals().set_lowest_level(levels.values().copied().min().unwrap_or(FEATURE_LEVEL));
+        node.proposals().levels.set_lowest_level(levels.values().copied().min().unwrap_or(FEATURE_LEVEL));
         if levels.len() == members.len().max(1) {
-            node.proposals().set_feature_levels_known();
+            node.proposals().levels.set_feature_levels_known();
         }
         for (shard, mark) in node.shard_ids().zip(&mut marks) {
             let applied = answers.iter().filter_map(|(id, applied, _)| Some((*id, *applied.get(&shard)?))).collect();

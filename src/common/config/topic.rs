@@ -488,13 +488,6 @@ mod tests {
     use super::*;
 
     #[test]
-    fn outdated_segment_size_does_not_match_current_settings() {
-        let [old, now] = [1 << 20, 2 << 20].map(|segment_bytes| TopicConfig { segment_bytes, ..Default::default() });
-        let applies = |seen: &TopicConfig| now.altered(seen, seen).expect("valid").is_some();
-        assert_eq!([&old, &now, &now.for_older_nodes()].map(applies), [false, true, true]);
-    }
-
-    #[test]
     fn default_config_is_within_limits() {
         TopicConfig::default().check().expect("defaults are allowed");
     }

@@ -20,7 +20,7 @@ pub(crate) struct Setting {
     pub(crate) doc: &'static str,
     /// Whether the setting is described only while a topic overrides it.
     pub(crate) is_hidden: bool,
-    pub(super) effect: Effect,
+    pub(crate) effect: Effect,
     /// Kafka's value for "no limit", if the setting accepts [`NEVER`].
     pub(super) unlimited: Option<&'static str>,
     /// The values that the field can hold. A valid number outside this range acts as the nearest one in it.
@@ -29,7 +29,7 @@ pub(crate) struct Setting {
 
 /// What a setting changes.
 #[derive(Debug)]
-pub(super) enum Effect {
+pub(crate) enum Effect {
     /// A field, with the functions that convert it to and from its stored text.
     Field { read: fn(&TopicConfig) -> String, write: fn(&mut TopicConfig, &str) -> Option<()> },
     /// Nothing: the setting tunes something that this broker does not have. Its value is only stored and described.
@@ -210,7 +210,7 @@ const THROTTLED: &str = "Has no effect: it selects replicas for a replication qu
 const ONE_FORMAT: &str = "Has no effect: only record format v2 is supported. Kafka 4 has removed this setting.";
 
 /// The number of settings at the start of [`SETTINGS`] that the first release knows.
-pub(super) const FIRST_RELEASE_COUNT: usize = 16;
+pub(crate) const FIRST_RELEASE_COUNT: usize = 16;
 
 /// All topic settings, in the order in which they are stored.
 #[rustfmt::skip]

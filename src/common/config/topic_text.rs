@@ -5,7 +5,7 @@
 //! while it agrees with its field, so assigning the field in Rust replaces it.
 
 use crate::common::config::syntax::{Syntax, trim};
-use crate::common::config::topic::{CleanupPolicy, Given, PAGE, TopicConfig};
+use crate::common::config::topic::{Given, TopicConfig};
 use crate::common::config::topic_settings::{
     ATOMIC_BATCHES, Effect, FIRST_RELEASE_COUNT, LONG_MAX, NEVER, PARTITIONS, SETTINGS, Setting,
 };
@@ -13,8 +13,6 @@ use crate::common::error::{Error, Result};
 
 /// The prefix of the stored name of a [`Given`] value.
 const GIVEN: &str = "given."; // F-40
-/// The lowest `max.message.bytes` that the first release accepts.
-const FIRST_RELEASE_MESSAGE_BYTES_MIN: u32 = 1024;
 
 impl Setting {
     /// Returns the value that a topic has unless it overrides this setting, in Kafka's notation.
@@ -46,7 +44,7 @@ impl Setting {
         self.copy(&TopicConfig::default(), config);
     }
 
-    fn copy(&self, from: &TopicConfig, to: &mut TopicConfig) {
+    pub(crate) fn copy(&self, from: &TopicConfig, to: &mut TopicConfig) {
         if let Effect::Field { read, write } = self.effect {
             write(to, &read(from)).expect("a field's own text should parse");
         }
@@ -88,7 +86,7 @@ impl Setting {
     }
 
     /// Returns the value that was given for this setting, unless its field has been changed since.
-    fn given_in<'a>(&self, config: &'a TopicConfig) -> Option<&'a String> {
+    pub(crate) fn given_in<'a>(&self, config: &'a TopicConfig) -> Option<&'a String> {
         config.given.0.get(self.name).filter(|value| {
             let mut probe = TopicConfig::default();
             self.assign(&mut probe, value).is_some() && self.field_text(&probe) == self.field_text(config)
@@ -184,13 +182,6 @@ impl TopicConfig {
         self == other && (self.given.0 == other.given.0 || self.overrides() == other.overrides())
     }
 
-    /// Returns whether both configurations are equal, or differ only by the rounding of `segment_bytes` for an
-    /// [older release](Self::for_older_nodes).
-    pub(crate) fn equals_after_rounding(&self, other: &Self) -> bool {
-        let rounded = |config: &Self| Self { segment_bytes: config.for_older_nodes().segment_bytes, ..config.clone() };
-        rounded(self) == rounded(other)
-    }
-
     /// Returns the name-value pairs that are stored in `meta` and in the Raft log. No value contains white space.
     pub(crate) fn stored(&self) -> Vec<(String, String)> {
         let fields =
@@ -215,63 +206,9 @@ impl TopicConfig {
         write(self, text).ok_or_else(|| setting.unreadable(text))
     }
 
-    /// Returns the nearest configuration that the first release can read. It lacks the newer settings, and
-    /// `segment_bytes` is rounded up to whole pages, and to at least four batches of `max_message_bytes`.
-    pub(crate) fn for_older_nodes(&self) -> Self {
-        let mut older = self.fields_only();
-        SETTINGS[FIRST_RELEASE_COUNT..].iter().for_each(|setting| setting.reset(&mut older));
-        older.max_message_bytes = self.max_message_bytes.max(FIRST_RELEASE_MESSAGE_BYTES_MIN);
-        if self.cleanup_policy == CleanupPolicy::None {
-            older.cleanup_policy = CleanupPolicy::Delete;
-        }
-        let least = self.segment_bytes.max((u64::from(self.max_message_bytes) + 64) * 4);
-        older.segment_bytes = least.checked_next_multiple_of(PAGE).unwrap_or(least);
-        older
-    }
-
-    /// Fails if the topic uses a setting or a value that the first release does not know.
-    pub(crate) fn check_for_older_nodes(&self) -> Result<()> {
-        let older = Self { segment_bytes: self.segment_bytes, ..self.for_older_nodes() };
-        let is_lost = |setting: &&Setting| match setting.effect {
-            Effect::Field { read, .. } => read(self) != read(&older),
-            Effect::Inert { default } => setting.given_in(self).is_some_and(|value| value != default),
-        };
-        let Some(setting) = SETTINGS.iter().find(is_lost) else { return Ok(()) };
-        let limit = "a node of the cluster runs a release without this setting; upgrade all nodes first".into();
-        Err(Error::InvalidConfig { setting: setting.name, value: setting.override_in(self).unwrap_or_default(), limit })
-    }
-
-    /// Returns this configuration in a form that a cluster with a node of the first release can store. It behaves the
-    /// same, but a setting at its default value no longer counts as set.
-    ///
-    /// # Errors
-    /// See [`check_for_older_nodes`](Self::check_for_older_nodes).
-    pub(crate) fn for_mixed_cluster(&self) -> Result<Self> {
-        self.check_for_older_nodes().map(|()| self.fields_only())
-    }
-
     /// Returns this configuration without the values that only matter for describing it.
     pub(crate) fn fields_only(&self) -> Self {
         Self { given: Given::default(), ..self.clone() }
-    }
-
-    /// Applies a request to alter the topic from `seen` to `wanted`, and returns the new configuration. Returns `None`
-    /// if the request is based on outdated settings.
-    ///
-    /// `seen` may also be the view of an [older release](Self::for_older_nodes). What that view lacks is kept.
-    ///
-    /// # Errors
-    /// [`Error::InvalidConfig`] if `wanted` conflicts with a setting that the view lacks.
-    pub(crate) fn altered(&self, seen: &Self, wanted: &Self) -> Result<Option<Self>> {
-        if self != seen && self.for_older_nodes() != *seen {
-            return Ok(None);
-        }
-        let mut after = wanted.clone();
-        let untouched = SETTINGS.iter().filter(|setting| setting.override_in(seen) == setting.override_in(wanted));
-        untouched.for_each(|setting| setting.copy(self, &mut after));
-        // An older node keeps the rounded size, so this node must take it too.
-        after.segment_bytes = wanted.segment_bytes;
-        after.check().map(|()| Some(after))
     }
 }
 
@@ -310,37 +247,5 @@ mod tests {
         assert_eq!((config.flush_interval, config.retention.bytes), (Some(Duration::from_millis(1)), None));
         assert_eq!((config.segment_bytes, config.max_message_bytes), (1 << 30, (256 << 20) - 64));
         assert_eq!((config.min_dirty_percent, config.segment_file_bytes()), (29, 64 << 10));
-    }
-
-    #[test]
-    fn mixed_cluster_stores_only_what_first_release_reads() {
-        let harmless =
-            with(&[("retention.ms", "-1"), ("message.timestamp.type", "CreateTime"), ("preallocate", "false")]);
-        assert_eq!(harmless.for_mixed_cluster().expect("all defaults").stored(), TopicConfig::default().stored());
-        let newer = [
-            ("message.timestamp.type", "LogAppendTime"),
-            ("compression.type", "gzip"),
-            ("min.insync.replicas", "2"),
-            ("max.compaction.lag.ms", "5"),
-            ("cleanup.policy", ""),
-            ("max.message.bytes", "1023"),
-            ("preallocate", "true"),
-        ];
-        for (name, value) in newer {
-            let refusal = with(&[(name, value)]).for_mixed_cluster().expect_err(name);
-            assert!(matches!(refusal, Error::InvalidConfig { setting, .. } if setting == name), "{refusal}");
-        }
-    }
-
-    #[test]
-    fn alteration_keeps_what_its_proposer_did_not_see() {
-        let current = with(&[("retention.ms", "-1"), ("min.insync.replicas", "2"), ("preallocate", "true")]);
-        for seen in [current.fields_only(), current.for_older_nodes()] {
-            let wanted = TopicConfig { partitions: 4, ..seen.clone() };
-            let after = current.altered(&seen, &wanted).expect("valid").expect("not outdated");
-            assert_eq!((after.partitions, after.overrides()), (4, current.overrides()));
-        }
-        let emptied = current.altered(&current, &TopicConfig::default()).expect("valid").expect("not outdated");
-        assert_eq!(emptied.overrides(), []);
     }
 }
