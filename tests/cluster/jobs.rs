@@ -10,7 +10,7 @@ use headwater::{
 };
 
 use crate::job_client::{JobClient, Verdict};
-use crate::placement::{Machines, SHARDS, TIMEOUT, until_spread};
+use crate::placement::{Machines, PARTITIONS, TIMEOUT, until_spread};
 use crate::until;
 
 const HOUR: Duration = Duration::from_secs(3600);
@@ -30,7 +30,7 @@ impl Fixture {
         let open = |at| machines.builder(at).clock(clock.clone()).cluster(machines.cluster(at)).open().expect("a node");
         let nodes = Vec::from_iter((0..4).map(open));
         until_spread(&nodes);
-        let topic = nodes[3].topic("jobs").partitions(SHARDS).segment_bytes(64 << 10);
+        let topic = nodes[3].topic("jobs").partitions(PARTITIONS).segment_bytes(64 << 10);
         let topic = topic.retention(Retention::UNTIL_CONSUMED).create().expect("created");
         nodes.iter().for_each(|node| until("the topic", || node.topic("jobs").open().is_ok()));
         Self { partition: machines.remote(3, &topic), nodes, machines, clock }

@@ -12,8 +12,10 @@ use headwater::{Broker, BrokerBuilder, ClusterConfig, ClusterStatus, NotReadyRea
 
 use crate::{addresses, until};
 
-/// Number of shards, and also of partitions per topic, so that each shard has one partition.
+/// Number of shards at bootstrap, with the metadata shard. With four or five nodes, the other five split into ten.
 pub(crate) const SHARDS: u32 = 6;
+/// Number of partitions per topic, so that each of those ten shards has one.
+pub(crate) const PARTITIONS: u32 = 10;
 pub(crate) const TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Returns whether, in one node's view, every shard is on its preferred nodes and in sync, and the node stores only the
@@ -73,7 +75,7 @@ impl Machines {
     /// Sends to another topic until node `at` has truncated all of its current Raft log segments.
     fn until_raft_log_truncated(&self, at: usize, node: &Broker) {
         let segments = || self.disks[at].list("/data/cluster/log".as_ref()).expect("listed");
-        let other = node.topic("other").partitions(SHARDS).create().expect("created");
+        let other = node.topic("other").partitions(PARTITIONS).create().expect("created");
         send(&other, 0..50);
         let old: Vec<_> =
             segments().into_iter().filter(|name| name.starts_with('0') && name.ends_with(".log")).collect();
@@ -92,7 +94,7 @@ impl Machines {
 
     /// Returns a partition of which node `at` stores no records.
     pub(crate) fn remote(&self, at: usize, topic: &Topic) -> u32 {
-        (0..SHARDS).find(|partition| !self.has_records(at, topic, *partition)).expect("the node lacks a partition")
+        (0..PARTITIONS).find(|partition| !self.has_records(at, topic, *partition)).expect("the node lacks a partition")
     }
 }
 
@@ -106,13 +108,13 @@ pub(crate) fn until_spread(nodes: &[Broker]) {
 }
 
 pub(crate) fn orders(node: &Broker) -> Topic {
-    node.topic("orders").partitions(SHARDS).segment_bytes(64 << 10).open_or_create().expect("exists")
+    node.topic("orders").partitions(PARTITIONS).segment_bytes(64 << 10).open_or_create().expect("exists")
 }
 
 /// Sends each number in `numbers` to every partition.
 pub(crate) fn send(topic: &Topic, numbers: std::ops::Range<u64>) {
     let mut producer = topic.producer().expect("a producer");
-    for (number, partition) in numbers.flat_map(|number| (0..SHARDS).map(move |partition| (number, partition))) {
+    for (number, partition) in numbers.flat_map(|number| (0..PARTITIONS).map(move |partition| (number, partition))) {
         let at = producer.send(Record::new(&value(number)).partition(partition)).expect("sent");
         assert_eq!(at.offset, number);
     }
@@ -123,7 +125,7 @@ pub(crate) fn value(number: u64) -> Vec<u8> {
 }
 
 /// A consumer, with the next expected offset in each partition.
-pub(crate) struct Reader(headwater::Consumer, [u64; SHARDS as usize]);
+pub(crate) struct Reader(headwater::Consumer, [u64; PARTITIONS as usize]);
 
 impl Reader {
     pub(crate) fn new(node: &Broker) -> Self {
@@ -153,9 +155,9 @@ fn cluster_grows_to_five_and_shrinks_under_load() {
             nodes.extend((nodes.len()..count).map(|at| machines.open(at)));
             until_spread(&nodes);
         }
-        // Each node has the metadata shard and three of the other five.
-        let kept = |at| (0..SHARDS).filter(|partition| machines.has_records(at, &topic, *partition)).count();
-        until("each node to hold four partitions", || (0..5).all(|at| kept(at) == 4));
+        // Each node has the metadata shard and six of the other ten.
+        let kept = |at| (0..PARTITIONS).filter(|partition| machines.has_records(at, &topic, *partition)).count();
+        until("each node to hold six partitions", || (0..5).all(|at| kept(at) == 6));
         nodes.iter().for_each(|node| Reader::new(node).read_to(50));
         for node in nodes.drain(1..) {
             node.cluster().expect("a cluster").leave(TIMEOUT).expect("left the cluster");
@@ -196,7 +198,7 @@ fn queues_and_idempotent_producers_work_without_local_replica() {
     assert_eq!([is_new(&last, 7), is_new(&last, 8)], [false, true]);
 
     let mailers = last.queue("mailers").topic("orders").build().expect("a queue");
-    for _ in 0..2 * SHARDS + 2 {
+    for _ in 0..2 * PARTITIONS + 2 {
         mailers.take(TIMEOUT).expect("taken").expect("a job").ack().expect("done");
     }
 }
@@ -209,7 +211,7 @@ fn retention_works_when_coordinator_has_no_replica() {
     send(&topic, 0..100);
     let all_begin_behind = |offset| {
         nodes.iter().for_each(|node| drop(node.housekeep()));
-        (0..SHARDS).all(|partition| topic.offsets(partition).expect("queried").start > offset)
+        (0..PARTITIONS).all(|partition| topic.offsets(partition).expect("queried").start > offset)
     };
     topic.alter(|config| config.retention.records = Some(60)).expect("altered");
     until("the first segments to be deleted", || all_begin_behind(0));
@@ -228,7 +230,7 @@ fn lost_partition_is_restored_without_new_writes() {
     send(&topic, 0..3);
     machines.until_raft_log_truncated(2, &nodes[0]);
     nodes.pop().expect("the last").close(TIMEOUT).expect("closed");
-    for file in (0..SHARDS).flat_map(|partition| machines.files(2, &topic, partition)) {
+    for file in (0..PARTITIONS).flat_map(|partition| machines.files(2, &topic, partition)) {
         machines.disks[2].remove(file.as_ref()).expect("removed");
     }
     Reader::new(&machines.open(2)).read_to(3);
@@ -246,11 +248,11 @@ fn consumer_on_lagging_node_waits_for_catch_up() {
     let mut billing = nodes[2].consumer("billing", Start::Earliest).topics(["orders"]).build().expect("a member");
     until("the consumer to own all partitions", || {
         assert!(billing.poll(Duration::from_millis(50)).expect("the poll waits without an error").is_none());
-        billing.positions().len() == SHARDS as usize
+        billing.positions().len() == PARTITIONS as usize
     });
     machines.disks[2].set_capacity(u64::MAX);
     send(&topic, 3..4);
-    Reader(billing, [3; SHARDS as usize]).read_to(4);
+    Reader(billing, [3; PARTITIONS as usize]).read_to(4);
 }
 
 #[test]
@@ -278,10 +280,10 @@ fn forced_new_cluster_keeps_local_shards_and_empties_others() {
     let topic = orders(&left);
     send(&topic, 100..101);
     assert!(topic.offsets(remote).expect("queried").start > 0);
-    assert_eq!((0..SHARDS).filter(|partition| topic.offsets(*partition).expect("queried").start == 0).count(), 4);
+    assert_eq!((0..PARTITIONS).filter(|partition| topic.offsets(*partition).expect("queried").start == 0).count(), 6);
     let billing = left.consumer("billing", Start::Earliest).topics(["orders"]).build().expect("a member");
-    Reader(billing, [100; SHARDS as usize]).read_to(101);
-    work(&left, SHARDS);
+    Reader(billing, [100; PARTITIONS as usize]).read_to(101);
+    work(&left, PARTITIONS);
 }
 
 /// The node must not wait for other replicas to supply the missing records.
@@ -297,15 +299,15 @@ fn forced_new_cluster_continues_without_lost_partition_tail() {
     machines.files(0, &topic, 2).iter().for_each(|file| machines.disks[0].remove(file.as_ref()).expect("removed"));
     let left = machines.open_as(0, machines.cluster(0).force_new_cluster(lost));
     send(&orders(&left), 50..51);
-    Reader(Reader::new(&left).0, [0, 0, 50, 0, 0, 0]).read_to(51);
+    Reader(Reader::new(&left).0, [0, 0, 50, 0, 0, 0, 0, 0, 0, 0]).read_to(51);
 }
 
-/// Returns a node with 1.8 MB of records, and a node that has just joined and needs twelve seconds to copy them.
+/// Returns a node with 3 MB of records, and a node that has just joined and needs twelve seconds to copy them.
 fn node_and_slow_joiner(machines: &Machines) -> [Broker; 2] {
     let first = machines.open_all(1).remove(0);
     send(&orders(&first), 0..50);
     machines.until_raft_log_truncated(0, &first);
-    let second = machines.open_as(1, machines.cluster(1).catch_up_rate(150_000.try_into().expect("not 0")));
+    let second = machines.open_as(1, machines.cluster(1).catch_up_rate(250_000.try_into().expect("not 0")));
     until("the second node to join", || status(&second).members.len() == 2);
     // The first node has the only copy, so the cluster is not healthy yet.
     until("a health problem", || {
@@ -333,13 +335,13 @@ fn forced_new_cluster_with_partial_copy_stores_new_records() {
     let machines = Machines::new();
     let nodes = node_and_slow_joiner(&machines);
     let topics = [orders(&nodes[1]), nodes[1].topic("other").open().expect("exists")];
-    let copied = |topic: &Topic| (0..SHARDS).filter(|at| machines.has_records(1, topic, *at)).count();
+    let copied = |topic: &Topic| (0..PARTITIONS).filter(|at| machines.has_records(1, topic, *at)).count();
     until("a part to be copied", || topics.iter().any(|topic| copied(topic) > 1));
     let lost = status(&nodes[1]).cluster.expect("a cluster ID");
     drop((topics, nodes));
     let left = machines.open_as(1, machines.cluster(1).force_new_cluster(lost));
     for topic in ["orders", "other"].map(|name| left.topic(name).open().expect("exists")) {
-        for partition in 0..SHARDS {
+        for partition in 0..PARTITIONS {
             let at = topic.producer().expect("a producer").send(Record::new("new").partition(partition)).expect("sent");
             assert_eq!(topic.offsets(partition).expect("queried").end, at.offset + 1);
         }

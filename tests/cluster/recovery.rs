@@ -11,7 +11,7 @@ use std::time::Duration;
 use headwater::fs::{Fs, Simulated};
 use headwater::{Alert, Broker, ClusterConfig, NodeBuilder, Record, RecoveryPlan, Start, Topic, TopicPartition};
 
-use crate::placement::{Machines, Reader, SHARDS, TIMEOUT, orders, status, value};
+use crate::placement::{Machines, PARTITIONS, Reader, TIMEOUT, orders, status, value};
 use crate::{addresses, until};
 
 /// The number of records in each partition of `orders`.
@@ -20,7 +20,7 @@ const RECORDS: u64 = 80;
 /// Sends each number in `numbers` to every partition, ten per batch.
 fn send(topic: &Topic, numbers: Range<u64>) {
     let (mut producer, values) = (topic.producer().expect("a producer"), Vec::from_iter(numbers.map(value)));
-    for (values, partition) in values.chunks(10).flat_map(|values| (0..SHARDS).map(move |at| (values, at))) {
+    for (values, partition) in values.chunks(10).flat_map(|values| (0..PARTITIONS).map(move |at| (values, at))) {
         let records = Vec::from_iter(values.iter().map(|value| Record::new(value).partition(partition)));
         producer.send_batch(&records).expect("sent");
     }
@@ -49,7 +49,7 @@ impl Disaster {
         first.close(TIMEOUT).expect("closed");
 
         nodes[0].delete_topic("gone").expect("deleted");
-        send(&nodes[0].topic("late").partitions(SHARDS).create().expect("created"), 0..3);
+        send(&nodes[0].topic("late").partitions(PARTITIONS).create().expect("created"), 0..3);
         nodes[0].group("billing").reset(Start::Latest, ["orders"]).expect("set");
         send(&orders(&nodes[0]), 10..RECORDS);
         nodes.iter().for_each(|node| Reader::new(node).read_to(RECORDS));
@@ -130,10 +130,10 @@ fn reported_loss(node: &Broker) -> Vec<TopicPartition> {
 fn check_everything_survived(node: &Broker) {
     Reader::new(node).read_to(RECORDS);
     let late = node.topic("late").open().expect("the newer topic exists");
-    assert!((0..SHARDS).all(|partition| late.offsets(partition).expect("queried") == (0..3)));
+    assert!((0..PARTITIONS).all(|partition| late.offsets(partition).expect("queried") == (0..3)));
     assert_eq!(node.topic("gone").open().expect_err("it was deleted").kind(), "unknown_topic");
     let offsets = node.group("billing").offsets().expect("known");
-    assert_eq!(Vec::from_iter(offsets.iter().map(|it| it.offset)), [10; SHARDS as usize]);
+    assert_eq!(Vec::from_iter(offsets.iter().map(|it| it.offset)), [10; PARTITIONS as usize]);
     send(&orders(node), RECORDS..RECORDS + 1);
 }
 
@@ -161,7 +161,7 @@ fn each_shard_comes_from_its_best_survivor() {
         assert!(refusal.contains("empty data directory"), "{refusal}");
         let identity = machines.disks[*at].read_file("/data/cluster/identity").expect("it exists");
         let identity = String::from_utf8(identity).expect("text");
-        assert!(identity.starts_with("headwater cluster 3\n") && identity.contains("\nretired\n"), "{identity}"); // F-58
+        assert!(identity.starts_with("headwater cluster 4\n") && identity.contains("\nretired\n"), "{identity}"); // F-58
     }
     drop(restarted);
     machines.disks[1] = Simulated::memory();
@@ -184,11 +184,11 @@ fn recovery_loses_only_what_its_plan_lists_and_names_it() {
     let plan = disaster.node().plan_recovery(Duration::ZERO).expect("the refusal has changed nothing");
     let lost = plan.lost().into_iter().filter(|it| it.topic.as_str() == "orders").map(|it| it.partition);
     let lost = BTreeSet::from_iter(lost);
-    assert!(plan.cluster == disaster.lost && lost.len() == 2 && plan.to_string().contains("LOST in "), "{plan}");
+    assert!(plan.cluster == disaster.lost && lost.len() == 4 && plan.to_string().contains("LOST in "), "{plan}");
     let node = disaster.node().recover(&plan).expect("recovered");
     assert_eq!(reported_loss(&node), plan.lost());
     let is_empty = |partition: &u32| orders(&node).offsets(*partition).expect("queried").is_empty();
-    assert_eq!(BTreeSet::from_iter((0..SHARDS).filter(is_empty)), lost);
+    assert_eq!(BTreeSet::from_iter((0..PARTITIONS).filter(is_empty)), lost);
 }
 
 #[test]

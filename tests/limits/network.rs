@@ -144,6 +144,13 @@ fn cluster_settings() {
             cluster(|c| c.max_auth_staleness(v))
         }),
         row("ClusterConfig::scrub_interval", Works, Works, |v: Duration| cluster(|c| c.scrub_interval(v))),
+        row("ClusterConfig::rebuild_after", Works, Works, |v: Duration| cluster(|c| c.rebuild_after(v))),
+        row("ClusterHandle::set_replication_factor", Fails("replication_factor"), Fails("replication_factor"), |v| {
+            with_node(|site, _| Ok(site.broker.cluster()?.set_replication_factor(v)?))
+        }),
+        row("ClusterHandle::require_replicas", Works, Fails("replication_factor"), |v| {
+            with_node(|site, _| Ok(site.broker.cluster()?.require_replicas(&site.broker.topic("kept").open_or_create()?, v)?))
+        }),
         row("ClusterHandle::leave", Fails("last member"), Fails("last member"), |v| with_node(|site, _| Ok(site.broker.cluster()?.leave(v)?))),
         row("NodeBuilder::plan_recovery", Works, Works, |v| {
             let site = Site::open(Mode::Node)?;
