@@ -145,6 +145,14 @@ impl ClusterStatus {
                 reached: reached.map(|(node, last)| (node, last.map_or(0, |last| last.index))).collect(),
             }
         });
+        // STAGED-4
+        let is_stuck = |shard: &u32| node.open_shards().wal.has_lost_records(*shard) && !node.has_quorum(*shard);
+        let lost_records = (0..node.rafts().len() as u32).find(is_stuck).map(|shard| {
+    format!(
+        "shard {shard} has no leader, and this node cannot lead it because records of its last Raft entries are missing \
+         or corrupt in `topics/`; start the other replicas, or recover the cluster with `--recover-alone`"
+    )
+});
         let identity = node.identity();
         Self {
             cluster: identity
@@ -154,7 +162,7 @@ impl ClusterStatus {
             members: members.into_iter().map(member).collect(),
             shards: shards.collect(),
             is_short_of_space: node.is_short_of_space(),
-            failure: failure.or(node.refusal()),
+            failure: failure.or(node.refusal()).or(lost_records),
             buckets: node.proposals().layout().buckets,
         }
     }

@@ -9,8 +9,8 @@
 #![cfg_attr(not(feature = "network"), allow(dead_code, reason = "only a cluster stages batches"))]
 
 use std::collections::VecDeque;
-use std::fmt;
 use std::sync::Arc;
+use std::{fmt, io};
 
 use crate::batch::HEADER_LEN;
 use crate::common::error::{Error, Result};
@@ -86,6 +86,7 @@ impl fmt::Debug for Staging {
 /// The fsync that makes a staged batch durable.
 #[derive(Debug)]
 pub(crate) struct StagedSync {
+    pub(crate) location: Location,
     pub(super) log: Arc<Log>,
     pub(super) file: Arc<dyn File>,
     /// Whether the segment's name may not be durable yet.
@@ -99,12 +100,14 @@ impl StagedSync {
     /// [`Error::Io`] if the directory cannot be opened for now, and the call can be repeated. Otherwise [`Error::Fenced`]: the
     /// log has failed, because the kernel may have dropped appended records too, and reports that only once.
     pub(crate) fn run(&self) -> Result<()> {
-        let Self { log, file, needs_dir } = self;
+        let Self { log, file, needs_dir, .. } = self;
         file.sync_data().map_err(|error| log.flush.mark_failed(log, error))?;
         match needs_dir.then(|| log.spec.fs.sync_dir(log.dir())) {
-            // The topic has been deleted.
-            Some(Err(error)) if error.kind() != std::io::ErrorKind::NotFound => {
-                Err(Error::io("fsync", log.dir(), error))
+            // Without the directory, the topic has been deleted.
+            Some(Err(error)) if error.kind() != io::ErrorKind::NotFound => {
+                let (kind, error) = (error.kind(), Error::io("fsync", log.dir(), error));
+                let can_retry = error.is_full() || error.is_retriable();
+                Err(if can_retry { error } else { log.flush.mark_failed(log, io::Error::new(kind, error)) })
             }
             _ => Ok(()),
         }

@@ -189,8 +189,9 @@ impl LogWriter {
         // An empty batch matches none, so that the part of a failed write is cleared.
         staging.waiting.push_back((position, if written.is_ok() { batch } else { Box::new([]) }));
         written?;
-        owner.staged(log.partition_key(), Location { segment: current.segment().base_offset(), position });
-        Ok(Some(StagedSync { log: Arc::clone(log), file, needs_dir }))
+        let location = Location { segment: current.segment().base_offset(), position };
+        owner.staged(log.partition_key(), location);
+        Ok(Some(StagedSync { location, log: Arc::clone(log), file, needs_dir }))
     }
 
     /// Returns whether the records of `batch` are staged at the end of the log. Clears the staged batches if they are in

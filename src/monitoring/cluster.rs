@@ -31,6 +31,8 @@ pub struct ClusterSnapshot {
     pub node: Option<u64>,
     /// The reason why the other fields may be outdated: the node has no quorum, has failed, or is not a member.
     pub stale: Option<String>,
+    /// The number of replicas that each shard has if there are enough members. 0 until the replicas are first placed.
+    pub replication_factor: u32,
     /// The members, ordered by node ID.
     pub members: Vec<MemberSnapshot>,
     /// The shards, indexed by shard number.
@@ -52,6 +54,8 @@ pub struct MemberSnapshot {
     pub id: u64,
     /// The node's name.
     pub name: String,
+    /// The zone for which the node's replicas are placed, if it has one.
+    pub zone: Option<String>,
     /// False if the node has missed three checks of the reporting node in a row, which takes three to six seconds.
     pub is_up: bool,
     /// True while the node is being removed.

@@ -67,7 +67,7 @@ enum Command {
     /// Prints `listening ADDR` once clients can connect. SIGHUP stops the broker too, unless it runs under nohup or with
     /// --reload-on-sighup. Under systemd, use `Type=notify`.
     Serve(serve::Serve),
-    /// Show the status of a cluster, or remove a node from it
+    /// Show the status of a cluster, change its replicas, or remove a node
     Cluster(cluster::ClusterCommand),
     /// List, describe, create, alter and delete topics
     Topics(topics::Topics),

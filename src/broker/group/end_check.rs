@@ -86,15 +86,16 @@ impl EndCheck {
     }
 
     /// Asks the replicas for the log end, and returns it if `offset` is beyond it. Blocks only if `offset` is beyond the
-    /// end that this node knows. Returns `None` if no replica responds.
+    /// end that this node knows. Returns `None` if no replica responds, or if the replicas [may be behind](may_be_behind).
     pub(crate) fn ask_end_below(&self, partition: &Partition, offset: Offset) -> Option<Offset> {
         let log = partition.log();
         let replicated = partition.replicated().filter(|_| offset > log.end() && self.threads.are_allowed())?;
+        let is_reliable = !may_be_behind(partition);
         let end = match log.remote() {
             Some(_) => log.offset_of(Start::Latest, Visibility::APPENDED).ok()?,
             None => replicated.others.offset_of(Start::Latest).ok()?.answer,
         };
-        Some(end.max(log.end())).filter(|end| offset > *end)
+        Some(end.max(log.end())).filter(|end| offset > *end && is_reliable)
     }
 
     fn report(&self, key: Key, offset: Offset, partition: &Partition, end: Offset) {
@@ -106,15 +107,24 @@ impl EndCheck {
     }
 }
 
+/// Returns whether the partition lacks a quorum of in-sync replicas. After a restart, a replica has applied its last Raft
+/// entries only once it has had a leader.
+fn may_be_behind(partition: &Partition) -> bool {
+    let counts = partition.replicated().map(|replicated| replicated.by.replica_counts(replicated.shard));
+    counts.is_some_and(|counts| counts.in_sync <= counts.voters / 2)
+}
+
 impl Timed for EndCheck {
     fn fire(self: Arc<Self>) -> Option<Duration> {
         let suspects = std::mem::take(&mut self.state.lock().suspects);
         for (key, (offset, partition)) in suspects {
+            let Some(open) = partition.upgrade() else { continue };
             // Without a response, the next housekeeping pass suspects the offset again.
-            if let Some(partition) = partition.upgrade()
-                && let Some(end) = self.ask_end_below(&partition, offset)
-            {
-                self.report(key, offset, &partition, end);
+            if may_be_behind(&open) {
+                self.state.lock().suspects.entry(key).or_insert((offset, partition));
+                self.timer.after(CONFIRM_DELAY, &self);
+            } else if let Some(end) = self.ask_end_below(&open, offset) {
+                self.report(key, offset, &open, end);
             }
         }
         None

@@ -158,8 +158,14 @@ mod tests {
 
     /// Returns the view of node 1, which leads one shard of four partitions with the voters 1 and 2.
     fn view(is_second_up: bool) -> ClusterSnapshot {
-        let member =
-            |id, is_up| MemberSnapshot { id, name: format!("n{id}"), is_up, is_leaving: false, is_stalled: false };
+        let member = |id, is_up| MemberSnapshot {
+            id,
+            name: format!("n{id}"),
+            zone: None,
+            is_up,
+            is_leaving: false,
+            is_stalled: false,
+        };
         let (voters, in_sync) = (vec![1, 2], if is_second_up { vec![1, 2] } else { vec![1] });
         let shards = vec![ShardSnapshot { leader: Some(1), voters, in_sync, partitions: 4, ..Default::default() }];
         let members = vec![member(1, true), member(2, is_second_up)];

@@ -10,13 +10,15 @@ use crate::monitoring::cluster::{ClusterSnapshot, MemberSnapshot, ShardSnapshot}
 pub(crate) fn without_partitions(node: &Node) -> ClusterSnapshot {
     let failure = node.failure().or_else(|| node.replica_failure());
     let conditions = node.peer_table.conditions();
+    let mut profiles = node.metadata_state().map(|state| state.roster().profiles).unwrap_or_default();
     let members = node.members().into_iter().map(|(id, member)| {
         let is_up = !node.liveness().progress(id).is_down();
         let is_stalled = match node.is(id) {
             true => failure.is_some() || node.is_short_of_space(),
             false => conditions.get(&id).is_some_and(|condition| *condition != Condition::Healthy),
         };
-        MemberSnapshot { id, name: member.name, is_up, is_leaving: member.is_leaving, is_stalled }
+        let zone = profiles.remove(&id).and_then(|profile| profile.zone);
+        MemberSnapshot { id, name: member.name, zone, is_up, is_leaving: member.is_leaving, is_stalled }
     });
     let identity = node.identity();
     let mut cluster = ClusterSnapshot {
@@ -24,6 +26,7 @@ pub(crate) fn without_partitions(node: &Node) -> ClusterSnapshot {
             .as_ref()
             .map(|identity| format!("{:032x}", identity.public_cluster_id(node.registry().context()))),
         node: identity.map(|identity| identity.node),
+        replication_factor: node.metadata_state().map_or(0, |state| state.placement().replication_factor),
         members: members.collect(),
         shards: node.shard_ids().map(|shard| describe_shard(node, shard, failure.is_none())).collect(),
         ..ClusterSnapshot::default()

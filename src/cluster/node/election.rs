@@ -81,6 +81,19 @@ fn jitter() -> Duration {
     SeededRng.gen_range(Duration::ZERO..JITTER_MAX)
 }
 
+/// Campaigns in a shard that has just been split from another, as soon as a quorum runs it. Sends would otherwise wait for
+/// the timeout of a leader that never existed. Gives up when the other replicas start the shard by themselves.
+pub(crate) async fn campaign_after_split(node: &Arc<Node>, own: Replica) -> Result<(), Fatal<NodeId>> {
+    let (raft, since) = (&node.rafts()[own.shard as usize], Instant::now());
+    while since.elapsed() < LEASE && node.leader_of(own.shard).is_none() {
+        if node.hold_pre_vote(own, &VoterState::of(raft).await?).await.is_some() {
+            return raft.trigger().elect().await;
+        }
+        sleep(PRE_VOTE_PAUSE).await;
+    }
+    Ok(())
+}
+
 impl Node {
     /// Starts an election whenever the local replica `own` has no leader and can win.
     ///

@@ -1,22 +1,27 @@
 //! A node's view of each shard's leader and replicas, taken from the local replica or else from other nodes.
 
-use openraft::ServerState;
+use openraft::{BasicNode, RaftMetrics, ServerState};
 use tokio::time::Instant;
 
 use crate::cluster::node::shard::Shard;
 use crate::cluster::node::{Node, STATUS_TIMEOUT};
 use crate::cluster::protocol::node::{ATTEMPT_TIMEOUT, Replica, Request, ShardInfo};
-use crate::cluster::raft::{NodeId, ShardId};
+use crate::cluster::raft::{NO_NODE, NodeId, ShardId};
 use crate::cluster::router::Topology;
 use crate::cluster::rpc::Lane;
 use crate::common::shard_layout::ShardKey;
+
+/// Returns the leader that a replica knows. The first vote of a shard that was split from another names no node.
+fn leader_in(metrics: &RaftMetrics<NodeId, BasicNode>) -> Option<NodeId> {
+    metrics.current_leader.filter(|leader| *leader != NO_NODE)
+}
 
 impl Node {
     /// Returns the last known leader of a shard.
     pub(crate) fn leader_of(&self, shard: ShardId) -> Option<NodeId> {
         let raft = self.rafts().get(shard as usize)?;
         let heard = self.shard(shard).remote_info.lock().as_ref().map(|heard| heard.leader);
-        heard.unwrap_or_else(|| raft.metrics().borrow().current_leader)
+        heard.unwrap_or_else(|| leader_in(&raft.metrics().borrow()))
     }
 
     /// Returns a shard's leader, membership and progress. Uses another node's report if one is cached, and otherwise
@@ -40,7 +45,7 @@ impl Node {
         let membership = metrics.membership_config.membership();
         ShardInfo {
             node: metrics.id,
-            leader: metrics.current_leader,
+            leader: leader_in(&metrics),
             term: metrics.current_term,
             voters: membership.voter_ids().collect(),
             learners: membership.learner_ids().collect(),

@@ -57,11 +57,7 @@ impl Stager {
                         .ok()
                         .and_then(|it| it.stage(Box::new(batch.clone()), ahead, &owner));
                     let item = (entry.log_id.index, position as u32);
-                    staged.extend(fsync.zip(wal.last_offer(key)).map(|(fsync, offer)| StagedBatch {
-                        item,
-                        offer,
-                        fsync,
-                    }));
+                    staged.extend(fsync.map(|fsync| StagedBatch { item, offer: (key, fsync.location), fsync }));
                 }
             }
         };

@@ -87,7 +87,8 @@ fn next_roster(node: &Node, staying: &BTreeSet<NodeId>, known: &Roster, placemen
     let still = profiles.keys().filter(|id| known.absent.contains(id) && !is_back(id));
     let newly = profiles.keys().filter(|id| !known.absent.contains(id) && is_overdue(id));
     let spare = profiles.len().saturating_sub(placement.replication_factor as usize); // PLAN-1
-    Roster { absent: still.chain(newly).take(spare).copied().collect(), profiles }
+    let count = spare.max(still.clone().count()).min(profiles.len().saturating_sub(1));
+    Roster { absent: still.chain(newly).take(count).copied().collect(), profiles }
 }
 
 /// Returns whether two profiles have the same zone, and disk sizes that differ by at most a tenth.

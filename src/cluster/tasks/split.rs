@@ -9,9 +9,10 @@ use std::time::Duration;
 
 use tokio::time::{sleep, timeout};
 
+use crate::cluster::node::election::campaign_after_split;
 use crate::cluster::node::{LEASE, Node};
 use crate::cluster::protocol::client::{ClientRequest, SnapshotPage};
-use crate::cluster::protocol::node::{ATTEMPT_TIMEOUT, BULK_TIMEOUT, Fault, Request, decode};
+use crate::cluster::protocol::node::{ATTEMPT_TIMEOUT, BULK_TIMEOUT, Fault, Replica, Request, decode};
 use crate::cluster::raft::command::{Command, Item, RequestId};
 use crate::cluster::raft::runtime::blocking;
 use crate::cluster::raft::snapshot::ShardSnapshot;
@@ -83,9 +84,8 @@ impl Splitter {
         let initial = blocking(|| ShardSnapshot::read(node.registry().context(), *shard)).ok()?;
         if initial.applied.is_some() && node.shard(*shard).state.awaits_initial_state() {
             self.install(initial).await?;
-            if is_first && node.leader_of(*shard).is_none() {
-                // Spare the sends an election timeout.
-                let _ = node.rafts()[*shard as usize].trigger().elect().await;
+            if is_first {
+                campaign_after_split(node, Replica { shard: *shard, node: self.id }).await.ok()?;
             }
         }
         Some(())
@@ -112,7 +112,8 @@ impl Splitter {
         let Self { node, shard, .. } = self;
         let Some(last) = node.open_shards().wal.extent(*shard).last else { return };
         // The log only grows, so its length serves as a request number.
-        let origin = RequestId { node: NO_NODE, incarnation: 0, number: last.index };
+        let first = if seeded_bug!("cluster_scale_split_is_overtaken") { 0 } else { RequestId::first_number(*shard) };
+        let origin = RequestId { node: NO_NODE, incarnation: 0, number: first + last.index };
         let _ = node.propose_here(*shard, Command { origin, at: 0, after: 0, items: vec![item] }).await;
     }
 

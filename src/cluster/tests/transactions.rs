@@ -273,3 +273,38 @@ fn restarted_or_new_replica_knows_open_transactions() {
     loader.end(&nodes[at], Outcome::Committed);
     until("it is over everywhere", || nodes.iter().all(|node| ends(node, 0) == (3, 3)));
 }
+
+#[test]
+fn transactions_that_cross_a_split_stay_exact() {
+    let seeds = seeds::<4>();
+    let mut nodes: Vec<_> = (0..3).map(|at| node(at, &seeds, None)).collect();
+    make_topic(&nodes);
+    let at = coordinator(&nodes);
+    let [kept, dropped] = ["kept", "dropped"].map(|name| Loader::begin(&nodes[at], name, TIMEOUT * 10));
+    for (loader, offset) in [(&kept, 0), (&dropped, 1)] {
+        loader.add(&nodes[at]);
+        assert_eq!([0, 1].map(|index| loader.send(&nodes[at], index, 0).expect("sent")), [offset; 2]);
+    }
+    nodes.push(node(3, &seeds, None));
+    let has_split = |node: &Broker| {
+        let shards = node.cluster().expect("a node").status().shards;
+        shards.len() == 9
+            && shards.iter().all(|shard| shard.leader.is_some() && shard.leader == shard.preferred.first().copied())
+    };
+    until("the split", || nodes.iter().all(has_split));
+
+    // The two partitions were in one shard, so at least one is now in a new one.
+    for index in [0, 1] {
+        assert_eq!(kept.send(&nodes[0], index, 0).expect("a retry succeeds"), 0, "the retry is stored again");
+        assert_eq!(kept.send(&nodes[0], index, 1).expect("sent"), 2);
+        until("the open transactions to hold back readers", || nodes.iter().all(|node| ends(node, index) == (0, 3)));
+    }
+    let at = coordinator(&nodes);
+    kept.end(&nodes[at], Outcome::Committed);
+    dropped.end(&nodes[at], Outcome::Aborted);
+    until("the markers", || {
+        is_all_over(&nodes) && nodes.iter().all(|node| ends(node, 0).1 == 5 && ends(node, 1).1 == 5)
+    });
+    assert!(nodes.iter().all(|node| [0, 1].map(|index| aborted(node, index)) == [[(1, dropped.id)]; 2]));
+    dropped.send(&nodes[0], 0, 1).expect_err("its transaction has ended");
+}

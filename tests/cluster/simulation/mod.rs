@@ -21,6 +21,7 @@ mod client;
 mod life;
 mod failover;
 mod slow_link;
+mod scale;
 mod remote;
 #[path = "../../../src/cluster/rpc/turmoil.rs"]
 mod turmoil;

@@ -67,7 +67,11 @@ pub(crate) struct NodeOptions {
 struct RebuildTime(Option<Duration>);
 
 fn parse_rebuild_time(text: &str) -> Result<RebuildTime, String> {
-    (text != "never").then(|| parse_duration(text)).transpose().map(RebuildTime)
+    (text != "never")
+        .then(|| parse_duration(text))
+        .transpose()
+        .map(RebuildTime)
+        .map_err(|error| format!("{error}, or never"))
 }
 
 impl NodeOptions {

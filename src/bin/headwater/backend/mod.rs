@@ -188,7 +188,10 @@ pub(crate) fn if_permitted<T>(outcome: Result<T, Failure>) -> Result<Option<T>, 
 
 /// Returns the failure for a replication factor that the broker cannot provide.
 fn invalid_replicas(replicas: i16) -> Failure {
-    let words = format!("cannot keep {replicas} replicas of each partition; pass a lower --replicas, or omit it");
+    let words = format!(
+        "cannot keep {replicas} replicas of each partition, because the broker has fewer nodes or a lower replication factor; \
+         pass a lower --replicas, or omit it"
+    );
     Failure::new(Exit::Usage, "invalid_config", words)
 }
 

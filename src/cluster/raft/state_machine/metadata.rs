@@ -57,9 +57,12 @@ impl ShardState {
         larger.find_map(|(topic, count)| Some((self.catalog.name_of(TopicId(topic))?, count)))
     }
 
-    /// Returns the number of members that are not leaving, not counting `except`.
+    /// Returns the number of members that are not leaving and can have replicas, not counting `except`.
     pub(crate) fn count_staying(&self, except: Option<NodeId>) -> u32 {
-        self.members.lock().all.iter().filter(|(id, member)| !member.is_leaving && Some(**id) != except).count() as u32
+        let absent = self.roster().absent;
+        let members = self.members.lock();
+        let staying = members.all.iter().filter(|(id, member)| !member.is_leaving && !absent.contains(id));
+        staying.filter(|(id, _)| Some(**id) != except).count() as u32
     }
 
     /// Returns the node-to-node address of a member. Only the metadata shard knows it.
@@ -78,8 +81,9 @@ impl ShardState {
             Item::CompleteRemoval { node } => self.members.lock().all.remove(&node).is_some(),
             Item::BeginRemoval { node } => {
                 let left = self.count_staying(Some(node));
-                let is_leaving = left == self.count_staying(None);
-                (is_leaving || self.topic_requiring_more(left).is_none()) && self.members.lock().begin_removal(node)
+                let has_no_replicas = left == self.count_staying(None);
+                (has_no_replicas || left > 0 && self.topic_requiring_more(left).is_none())
+                    && self.members.lock().begin_removal(node)
             }
             Item::ForceSingleMember { node, name, address } => {
                 self.members.lock().force_single_member(node, name, address);

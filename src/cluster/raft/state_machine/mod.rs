@@ -427,7 +427,10 @@ impl ShardState {
     /// cannot resume because they lack records.
     fn resume_all(&self, places: &[PartitionKey]) -> Result<Vec<(PartitionKey, Arc<Partition>)>> {
         let (mut found, mut ends, mut lacking) = (Vec::new(), Vec::new(), Vec::new());
-        for at in places.iter().copied().filter(|at| !self.state.lock().open.contains_key(at)) {
+        // A split can be applied meanwhile, and the child may already be writing the partition (SPLIT-2).
+        let is_due =
+            |state: &State, at: PartitionKey| !state.open.contains_key(&at) && !self.has_moved(state.shards, at);
+        for at in places.iter().copied().filter(|at| is_due(&self.state.lock(), *at)) {
             let ReplicaPoint { start, end, .. } = self.places.point(at);
             let skip = |partition: Arc<Partition>| match start >= end {
                 true => partition.skip_deleted(end).map(|()| partition),
@@ -443,7 +446,7 @@ impl ShardState {
         self.sync_logs(&ends)?;
         for (at, partition) in found {
             let mut state = self.state.lock();
-            if !state.open.contains_key(&at)
+            if is_due(&state, at)
                 && self.unless_missing(at, self.resume_partition(&mut state, at, &partition))? == Some(false)
             {
                 lacking.push((at, partition));

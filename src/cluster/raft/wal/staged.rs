@@ -26,7 +26,7 @@ use crate::broker::topic::context::BrokerContext;
 use crate::cluster::raft::applied_index::AppliedIndex;
 use crate::cluster::raft::command::{Item, items_of};
 use crate::cluster::raft::runtime::simulated_sync_time;
-use crate::cluster::raft::shortage::{ShortageRetry, is_shortage};
+use crate::cluster::raft::shortage::ShortageRetry;
 use crate::cluster::raft::wal::{Syncer, Wal, WalRecord};
 use crate::cluster::raft::{Entry, ShardId};
 use crate::common::error::{Error, Result};
@@ -151,7 +151,7 @@ impl SegmentReader {
     /// a batch for a deleted topic becomes an item without effect.
     ///
     /// # Errors
-    /// A [shortage](is_shortage) of file descriptors.
+    /// An I/O error that says nothing about the records, such as a lack of file descriptors or permissions.
     fn add_records(
         &self,
         entry: &mut Entry,
@@ -174,8 +174,10 @@ impl SegmentReader {
                 }
                 Ok(())
             });
-            match read.map_err(|error| Error::io("read", &path, error)) {
-                Err(error) if is_shortage(&error) => return Err(error),
+            match read {
+                Err(error) if !matches!(error.kind(), io::ErrorKind::NotFound | io::ErrorKind::UnexpectedEof) => {
+                    return Err(Error::io("read", &path, error));
+                }
                 Ok(()) if BatchView::parse(&batch).is_ok_and(|view| view.verify().is_ok()) => {
                     *item = Item::Append { place, expected, count, max_timestamp, batch: batch.into() };
                 }
@@ -211,11 +213,6 @@ impl Wal {
             parts.chain((item.partition() == Some(partition)).then(|| item.batch_len()))
         });
         lens.filter(|len| *len > 0).map(|len| frame::end_of(0, len as u64)).sum()
-    }
-
-    /// Returns the place of the batch that was staged last in `partition`.
-    pub(crate) fn last_offer(&self, partition: PartitionKey) -> Option<(PartitionKey, Location)> {
-        self.state.lock().offers.iter().rfind(|(of, _)| *of == partition).copied()
     }
 
     /// Works like [`submit`](Self::submit), but refers to the `staged` batches that are still in place, and starts their

@@ -3,6 +3,7 @@
 mod shards;
 mod health;
 
+use std::collections::BTreeSet;
 use std::io::Write;
 use std::thread::sleep;
 use std::time::{Duration, Instant};
@@ -54,6 +55,7 @@ enum Command {
     /// requires that many. Removing a node or lowering the factor fails if a topic would have fewer.
     Replicas {
         /// Number of replicas
+        #[arg(value_parser = clap::value_parser!(u32).range(1..))]
         count: u32,
         /// Topic whose requirement to set; the count 1 ends it
         #[arg(long, value_name = "NAME")]
@@ -99,6 +101,7 @@ struct NodeRow {
     cluster: String,
     node: i32,
     name: Option<String>,
+    zone: Option<String>,
     address: String,
     state: &'static str,
     /// The number of partitions that the node leads.
@@ -115,14 +118,25 @@ struct NodeRow {
 }
 
 impl Row for NodeRow {
-    const HEAD: &'static [&'static str] = &["NODE", "NAME", "ADDRESS", "STATE", "LEADS", "IN SYNC", "COORDINATOR"];
+    const HEAD: &'static [&'static str] =
+        &["NODE", "NAME", "ADDRESS", "STATE", "LEADS", "IN SYNC", "COORDINATOR", "ZONE"];
 
     fn cells(&self) -> Vec<String> {
         let coordinator = if self.coordinator { "yes" } else { "" };
         let (name, leads) = (self.name.clone().unwrap_or_else(|| "-".into()), self.leads.to_string());
         let in_sync = format!("{} of {}", self.in_sync, self.replicas);
         let [leads, in_sync] = [leads, in_sync].map(|cell| if self.stale.is_some() { UNKNOWN.into() } else { cell });
-        vec![self.node.to_string(), name, self.address.clone(), self.state.into(), leads, in_sync, coordinator.into()]
+        let zone = self.zone.clone().unwrap_or_default();
+        vec![
+            self.node.to_string(),
+            name,
+            self.address.clone(),
+            self.state.into(),
+            leads,
+            in_sync,
+            coordinator.into(),
+            zone,
+        ]
     }
 }
 
@@ -134,6 +148,7 @@ impl NodeRow {
             cluster: cluster.into(),
             node: id,
             name,
+            zone: None,
             address,
             state,
             leads,
@@ -144,9 +159,10 @@ impl NodeRow {
         }
     }
 
-    /// Takes back what Kafka's metadata only remembers, according to `view`.
+    /// Adds the zone, and takes back what Kafka's metadata only remembers, according to `view`.
     fn checked(mut self, view: Option<&ClusterSnapshot>) -> Self {
         let (Some(view), Ok(id)) = (view, u64::try_from(self.node)) else { return self };
+        self.zone = view.members.iter().find(|member| member.id == id).and_then(|member| member.zone.clone());
         let Some(reason) = &view.stale else { return self };
         if !view.shards.iter().any(|shard| shard.leader == Some(id)) {
             self.leads = 0;
@@ -185,8 +201,15 @@ pub(crate) fn cluster(options: &ClusterCommand, output: &mut Output) -> Result<(
         Command::Health => health::health(&mut client, output),
         Command::Replicas { count, topic } => {
             client.set_replicas(topic.as_deref(), *count)??;
+            let nodes = client.cluster()?.nodes.len();
             let words = match topic {
-                Some(topic) => format!("topic {topic} requires {count} replica(s)"),
+                Some(topic) if *count == 1 => format!("topic {topic} no longer requires a number of replicas"),
+                Some(topic) => format!("topic {topic} requires {count} replicas"),
+                None if nodes < *count as usize => {
+                    format!(
+                        "the replication factor is {count}, but the cluster keeps only {nodes} until it has more nodes"
+                    )
+                }
                 None => format!("the replication factor is {count}; `headwater cluster shards` shows the moves"),
             };
             output.print(&Replicas { topic: topic.as_deref(), replicas: *count }, format_args!("{words}"))
@@ -234,6 +257,11 @@ fn status(client: &mut Client, output: &mut Output) -> Result<(), Failure> {
         },
     };
     view.iter().for_each(warn_if_stale);
+    let members = view.iter().flat_map(|view| &view.members);
+    if members.map(|member| member.zone.as_ref()).collect::<Option<BTreeSet<_>>>().is_some_and(|zones| zones.len() == 2)
+    {
+        warn("the nodes are in only two zones, so losing one of them can stop the cluster; use three");
+    }
     let rows: Vec<_> = nodes.into_iter().map(|node| NodeRow::new(&id, node).checked(view.as_ref())).collect();
     if output.is_json() {
         return output.table(&rows);
@@ -241,7 +269,7 @@ fn status(client: &mut Client, output: &mut Output) -> Result<(), Failure> {
     writeln!(output, "cluster {id}\n")?;
     output.table(&rows)?;
     let Some(view) = view.filter(|view| !view.shards.is_empty()) else { return Ok(()) };
-    writeln!(output)?;
+    writeln!(output, "\nreplication factor {}\n", view.replication_factor)?;
     output.table(&ShardRow::all(&view))
 }
 
