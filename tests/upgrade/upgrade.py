@@ -272,11 +272,11 @@ def upgrade_directory(kills):
         verify(directory)
 
 
-def is_in_sync(address):
+def is_in_sync(address, count=3):
     command = [CURRENT, "cluster", "status", "--broker", address, "--json"]
     rows = map(json.loads, subprocess.run(command, capture_output=True, text=True, check=False).stdout.splitlines())
     nodes = [row for row in rows if "state" in row]
-    return len(nodes) == 3 and all(node["state"] == "up" and node["in_sync"] == node["replicas"] for node in nodes)
+    return len(nodes) == count and all(node["state"] == "up" and node["in_sync"] == node["replicas"] for node in nodes)
 
 
 def check_new_setting(address, is_upgraded):
@@ -286,14 +286,23 @@ def check_new_setting(address, is_upgraded):
     assert created.returncode == 0 if is_upgraded else "upgrade all nodes" in created.stderr, created
 
 
+def is_placed(address, replicas):
+    command = [CURRENT, "cluster", "shards", "--broker", address, "--json"]
+    shards = list(map(json.loads, subprocess.run(command, capture_output=True, check=False).stdout.splitlines()))
+    are_still = all(len(it["in_sync"]) == len(it["voters"]) == replicas and not it["adding"] for it in shards)
+    # Each node has a shard to lead, besides the metadata shard.
+    return len(shards) > 5 and are_still and is_in_sync(address, 5)
+
+
 def upgrade_cluster():
     with contextlib.ExitStack() as stack:
-        root, addresses = stack.enter_context(tempfile.TemporaryDirectory()), free_addresses(6)
-        clients, peers = addresses[:3], addresses[3:]
+        root, addresses = stack.enter_context(tempfile.TemporaryDirectory()), free_addresses(10)
+        listeners, peers = addresses[:5], addresses[5:]
+        clients = listeners[:3]
 
         def start(program, at):
-            options = ["--node", f"n{at}", "--cluster", peers[at], "--seeds", ",".join(peers), "--cluster-insecure"]
-            return serve(stack, program, f"{root}/{at}", clients[at], *options)
+            options = ["--node", f"n{at}", "--cluster", peers[at], "--seeds", ",".join(peers[:3]), "--cluster-insecure"]
+            return serve(stack, program, f"{root}/{at}", listeners[at], *options)
 
         def settle():
             until("all nodes to be in sync", lambda: all(map(is_in_sync, clients)))
@@ -317,6 +326,14 @@ def upgrade_cluster():
                     check_new_setting(clients[at], is_upgraded=at == 2)
         if sharers:
             sharers.check_job_options(clients[0])
+        # The upgraded cluster splits its shards for new nodes, and keeps the released default of five replicas.
+        nodes += [start(CURRENT, at) for at in (3, 4)]
+        for replicas in (5, 3):
+            if replicas == 3:
+                subprocess.run([CURRENT, "cluster", "replicas", "3", "--broker", clients[0]], check=True)
+            workload.write()
+            until(f"{replicas} replicas", lambda count=replicas: all(is_placed(it, count) for it in listeners))
+            workload.check()
         for at, node in enumerate(nodes):
             stop(node)
             verify(f"{root}/{at}")
@@ -327,5 +344,5 @@ print(f"{RELEASE}: a directory that was closed opens whole")
 upgrade_directory(kills=True)
 print(f"{RELEASE}: a directory whose broker was killed opens whole")
 upgrade_cluster()
-print(f"{RELEASE}: a cluster is upgraded node by node")
+print(f"{RELEASE}: a cluster is upgraded node by node, and grows")
 print("3 passed, 0 failed")
