@@ -15,7 +15,7 @@
 //!   a third of the batches. Its rate counts a third, because a cluster stores each batch three times.
 //! - `idle`: nine nodes with 1,800 partitions, for 10 s.
 //! - `small`: records of 100 B to 12 partitions of three nodes, one by one and in batches of 100. The peer is the program that
-//!   `HEADWATER_BASELINE` names, such as an earlier release.
+//!   `HEADWATER_BASELINE` names, such as a build of an earlier commit. It must have `cluster health`.
 #![allow(clippy::print_stdout)]
 
 use std::path::{Path, PathBuf};

@@ -130,14 +130,24 @@ impl Servers {
         let quiet = Duration::from_secs(if count > 3 { 5 } else { 1 });
         let (mut last, mut changed_at, since) = (None, Instant::now(), Instant::now());
         while changed_at.elapsed() < quiet {
-            let ask =
-                |args: &[&str]| output_of(Command::new(PROGRAM).args(args).args(["--broker", &self.all[0].address]));
-            let status = ask(&["cluster", "health"]).and_then(|_| ask(&["cluster", "status", "--json"]));
+            let ask = |args: &[&str]| {
+                output_of(Command::new(&self.program).args(args).args(["--broker", &self.all[0].address]))
+            };
+            // A cluster is also healthy while replicas move, but then says so in a second line.
+            let status = ask(&["cluster", "health"])
+                .filter(|health| health == "healthy")
+                .and_then(|_| ask(&["cluster", "status", "--json"]));
             let status = status.filter(|rows| rows.lines().count() == count);
             if status.is_none() || status != last {
                 (last, changed_at) = (status, Instant::now());
             }
-            assert!(since.elapsed() < Duration::from_secs(300), "the cluster of {count} does not settle: {last:?}");
+            assert!(
+                since.elapsed() < Duration::from_secs(300),
+                "{count} nodes of {} do not settle",
+                self.program.display()
+            );
+            let has_ended = |server: &mut Server| server.process.try_wait().is_ok_and(|status| status.is_some());
+            assert!(!self.all.iter_mut().any(has_ended), "a node of {} has stopped", self.program.display());
             sleep(Duration::from_millis(300));
         }
     }

@@ -203,7 +203,7 @@ const NICE: i32 = 10;
 /// Locks that always come from parking_lot, even in loom and shuttle builds. They are for code that is not
 /// model-checked.
 pub(crate) mod plain {
-    pub(crate) use parking_lot::{Condvar, Mutex, MutexGuard, RwLock};
+    pub(crate) use parking_lot::{Condvar, Mutex, MutexGuard, RwLock, RwLockWriteGuard};
 }
 
 #[cfg(all(test, target_os = "linux", not(any(loom, shuttle, miri))))]

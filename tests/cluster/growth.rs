@@ -6,7 +6,9 @@ use std::thread::{scope, sleep};
 use std::time::Duration;
 
 use headwater::fs::Simulated;
-use headwater::{Alert, Broker, ClusterBackup, ClusterConfig, ClusterStatus, Consumer, Follower, Record, Start};
+use headwater::{
+    Alert, Broker, ClusterBackup, ClusterConfig, ClusterStatus, Consumer, Follower, NotReadyReason, Record, Start,
+};
 use tempfile::TempDir;
 
 use crate::placement::{self, Machines, TIMEOUT, is_placed, status, until_spread};
@@ -255,4 +257,16 @@ fn staggered_restart_reports_no_commit_beyond_the_log_end() {
             assert!(!matches!(alert, Alert::CommitBeyondEnd { .. }), "{alert}");
         }
     }
+}
+
+/// Such a node cannot serve groups or learn of topics, although it may still lead partitions.
+#[test]
+fn node_without_a_metadata_quorum_is_not_ready_while_other_shards_have_one() {
+    let mut nodes = Machines::new().open_all(5);
+    let voters = status(&nodes[0]).shards.remove(0).voters;
+    nodes.retain(|node| !voters[..2].contains(&status(node).node.expect("an ID")));
+    let is_cut_off = |node: &Broker| node.readiness_problems().expect("queried") == [NotReadyReason::NoMajority];
+    until("the nodes to report the lost quorum", || {
+        nodes.iter().all(is_cut_off) && status(&nodes[0]).shards.iter().any(|shard| shard.leader.is_some())
+    });
 }

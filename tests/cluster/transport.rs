@@ -22,7 +22,8 @@ fn linked(count: usize) -> (Arc<Links>, Vec<Broker>) {
     let seeds: Vec<_> = (1..).zip(&own).map(relay).collect();
     let open = |at: usize| {
         let cluster = ClusterConfig::new(format!("n{at}"), &seeds[at]).listen(&own[at]).seeds(&seeds).shards(1);
-        Broker::builder().in_memory().cluster(cluster.bootstrap_expect(count as u32).insecure()).open().expect("a node")
+        let cluster = cluster.bootstrap_expect(count as u32).replication_factor(5).insecure();
+        Broker::builder().in_memory().cluster(cluster).open().expect("a node")
     };
     let nodes: Vec<_> = (0..count).map(open).collect();
     until("the cluster", || nodes.iter().map(status).all(|now| is_placed(&now) && now.shards[0].leader == Some(1)));

@@ -233,7 +233,7 @@ fn dry_run_lists_survivors_and_recovery_takes_their_records() {
     wait_until("b and c store a record", || three.run_at(0, "produce orders paid").0 == 0);
     wait_until("b has it", || three.run_at(0, "cluster health").1 == "degraded\n  node a is down\n");
     three.daemons.truncate(1);
-    wait_until("b has no quorum", || three.run_at(0, "cluster health").1.contains("no leader in shards 0-2"));
+    wait_until("b has no quorum", || three.run_at(0, "cluster health").1.contains("no leader in shards 0-3"));
 
     let dir = three.dir.path().join("a");
     let mut words = vec!["serve", "--dir", dir.to_str().unwrap(), "--node", "a", "--cluster", &three.peers[0]];
@@ -267,7 +267,7 @@ fn cluster_health_exits_by_state_and_status_marks_a_stale_view() {
     let (_, text, _) = three.run_at(0, "cluster status");
     assert!(text.contains("SHARD  LEADER") && text.contains("a,b,c"), "{text}");
     assert!(three.nodes(0).len() == 3 && three.nodes(0).iter().all(|node| node.get("stale").is_none()));
-    assert_eq!(three.run_at(0, "cluster shards --json").1.matches(r#""voters":["a","b","c"]"#).count(), 3);
+    assert_eq!(three.run_at(0, "cluster shards --json").1.matches(r#""voters":["a","b","c"]"#).count(), 4);
 
     three.daemons.truncate(2);
     wait_until("the cluster is degraded", || {
@@ -279,7 +279,7 @@ fn cluster_health_exits_by_state_and_status_marks_a_stale_view() {
     three.daemons.truncate(1);
     wait_until("no shard has a leader", || {
         let (code, text, _) = three.run_at(0, "cluster health");
-        code == 9 && text.contains("no leader in shards 0-2")
+        code == 9 && text.contains("no leader in shards 0-3")
     });
     let (code, _, warning) = three.run_at(0, "cluster status");
     assert!(code == 0 && warning.contains("stale"), "{code}: {warning}");

@@ -10,7 +10,7 @@ use std::time::Duration;
 use crate::broker::state_store::changelog::{Change, Changelog, RecordDecodeError};
 use crate::broker::topic::registry::Registry;
 use crate::common::error::Result;
-use crate::platform::sync::plain::{Mutex, MutexGuard, RwLock};
+use crate::platform::sync::plain::{Mutex, MutexGuard, RwLock, RwLockWriteGuard};
 
 /// The in-memory table of an [`OwnedStore`].
 pub(crate) trait OwnedTable {
@@ -47,7 +47,7 @@ impl<T> TableLock<T> for RwLock<T> {
     fn with<R>(&self, change: impl FnOnce(&mut T) -> R) -> R {
         let mut table = self.write();
         let result = change(&mut table);
-        parking_lot::RwLockWriteGuard::unlock_fair(table);
+        RwLockWriteGuard::unlock_fair(table);
         result
     }
 }
