@@ -527,6 +527,17 @@ impl Simulation {
         self.has_link_fault = false;
     }
 
+    /// Restarts the corrupted host if an fsync has found records missing that were not durable yet. The node then stops, as
+    /// after any failed write, and tells the operator to do this.
+    fn restart_after_failed_fsync(&mut self) {
+        let Some(at) = self.unlucky.filter(|at| self.hosts[*at].is_corrupted.get()) else { return };
+        let failure = self.hosts[at].cluster().and_then(|cluster| cluster.status().failure);
+        if failure.is_some_and(|failure| failure.contains("the kernel dropped records")) {
+            self.cut_power(at);
+            self.start(at);
+        }
+    }
+
     /// Clears all faults, waits up to `RECOVERY_MAX` for the hosts to converge, and checks the history.
     fn recover(&mut self) {
         std::mem::take(&mut self.agenda).into_values().flatten().for_each(|step| self.take(step));
@@ -537,6 +548,7 @@ impl Simulation {
         while still < SETTLE_TIME && self.problems().is_empty() {
             if self.sim.elapsed() > since + WRITING_ON {
                 self.world.is_writing.set(false);
+                self.restart_after_failed_fsync();
             }
             let is_through = !self.world.is_writing.get() && self.hosts.iter().all(|host| host.is_settled());
             let is_through =
