@@ -67,11 +67,16 @@ impl Options {
 
 /// Prints the median and the range of one figure per round.
 pub(crate) fn print_figure(name: &str, decimals: usize, figures: impl IntoIterator<Item = f64>) {
+    println!("  {name:<52} {}", spread(decimals, figures));
+}
+
+/// Formats the median and the range of one figure per round.
+pub(crate) fn spread(decimals: usize, figures: impl IntoIterator<Item = f64>) -> String {
     let mut figures: Vec<f64> = figures.into_iter().collect();
     figures.sort_by(f64::total_cmp);
-    let (Some(low), Some(high)) = (figures.first(), figures.last()) else { return };
+    let (Some(low), Some(high)) = (figures.first(), figures.last()) else { return "not measured".into() };
     let median = f64::midpoint(figures[(figures.len() - 1) / 2], figures[figures.len() / 2]);
-    println!("  {name:<52} {median:>12.decimals$}  ({low:.decimals$} to {high:.decimals$})");
+    format!("{median:.decimals$} ({low:.decimals$}–{high:.decimals$})")
 }
 
 pub(crate) fn per_second(count: u64, time: Duration) -> f64 {

@@ -35,13 +35,14 @@ import org.apache.kafka.common.serialization.ByteArraySerializer;
 
 public class DurableProduce {
     static final String USAGE = """
-        usage: DurableProduce.java [--rounds N] [--seconds S] [--warm-up S] [--rows REGEX] [--dir DIR] HEADWATER...
+        usage: DurableProduce.java [--rounds N] [--seconds S] [--warm-up S] [--rows REGEX] [--dir DIR] [--samples yes] HEADWATER...
 
           --rounds   Samples per row (default: 5)
           --seconds  Time for which one measurement sends records (default: 2)
           --warm-up  Time for which the JVM sends records before the first round (default: 20)
           --rows     Run only the rows whose name contains a match
           --dir      Directory for the server's data (default: target/compare)
+          --samples  With `yes`, also print the two rates of each sample
 
         Several binaries are measured in the same rounds.""";
     static final String TOPIC = "bench";
@@ -74,7 +75,8 @@ public class DurableProduce {
 
     public static void main(String[] arguments) throws Exception {
         Map<String, String> options = new HashMap<>(
-            Map.of("--rounds", "5", "--seconds", "2", "--warm-up", "20", "--rows", "", "--dir", "target/compare"));
+            Map.of("--rounds", "5", "--seconds", "2", "--warm-up", "20", "--rows", "", "--dir", "target/compare",
+                "--samples", "no"));
         List<String> binaries = new ArrayList<>();
         for (int at = 0; at < arguments.length; at++) {
             if (options.containsKey(arguments[at]) && at + 1 < arguments.length) {
@@ -107,7 +109,11 @@ public class DurableProduce {
                 boolean isDurableFirst = round % 2 == 0;
                 Measurement first = measure(cell.binary, dir, cell.row, isDurableFirst, seconds);
                 Measurement second = measure(cell.binary, dir, cell.row, !isDurableFirst, seconds);
-                cell.samples.add(isDurableFirst ? new Sample(first, second) : new Sample(second, first));
+                Sample sample = isDurableFirst ? new Sample(first, second) : new Sample(second, first);
+                cell.samples.add(sample);
+                if (options.get("--samples").equals("yes")) {
+                    System.out.println("sample " + sample.all.megabytesPerSecond + " " + sample.one.megabytesPerSecond);
+                }
             }
         }
 

@@ -1,57 +1,45 @@
 //! Replay of a backlog through a `Consumer`, compared with reading a plain mapped file.
 //!
-//! ```text
-//! cargo bench --bench read [-- ROW... --rounds N --mib N --poll-records N]
-//! ```
-//! # Method
-//! - The rows `batches`, `singles` and `large` are backlogs of 100 B values in batches of 100, of 100 B values from single
-//!   sends, and of 1 KiB values in batches of 100. Each has 512 MiB of values in one partition with default settings. It
-//!   has just been written and fsynced, so it is in the page cache, and the benchmark measures the reader, not the disk.
+//! - The backlog has 512 MiB of values in one partition, from single sends or in batches of 100. It has just been written
+//!   and fsynced, so it is in the page cache, and the benchmark measures the reader, not the disk.
 //! - The plain file has the same values in the same batches. A batch has a length and a CRC-32C, and a value has a length.
 //!   There are no offsets, timestamps, keys or headers. The file is written in pieces of 1 MiB, so the page cache can
 //!   hold it in large folios, which are the cheapest to map.
 //! - In each round a new consumer reads from `Start::Earliest`, and the plain file is mapped anew. Both sides verify every
 //!   checksum and sum all value bytes, as a real consumer would touch them. The benchmark checks the count and the sum.
-#![allow(clippy::print_stdout)]
+//! - In the row `loop`, the backlog has batches, and the consumer is in a new group and commits after each poll.
 
 use std::fs::File;
 use std::io::{BufWriter, Write};
 use std::path::Path;
 use std::time::{Duration, Instant};
 
-use headwater::{Acks, Record, Start, Topic};
+use headwater::{Acks, Broker, Record, Start};
 
 use crate::fill::Fill;
-use crate::log::{ScratchLog, producer, scratch_dir, value};
-use crate::rounds::{Options, per_second, print_figure, remove};
+use crate::log::{open, producer, scratch_dir, value};
+use crate::rounds::{Options, per_second};
+use crate::{Rounds, VALUE_BYTES, close, scaled};
 
-#[path = "common/fill.rs"]
-mod fill;
-#[path = "common/log.rs"]
-mod log;
-#[path = "common/rounds.rs"]
-mod rounds;
-
-/// Each row's name, value size and records per batch.
-const ROWS: [(&str, usize, usize); 3] = [("batches", 100, 100), ("singles", 100, 1), ("large", 1024, 100)];
-
-fn main() {
-    let options = Options::parse(&ROWS.map(|row| row.0), &["--mib", "--poll-records"]);
-    let bytes = (options.number("--mib", 512.0, 1.0) as usize) << 20;
-    for (name, record_bytes, batch) in ROWS.into_iter().filter(|row| options.wants(row.0)) {
-        println!("{name}: replay of {record_bytes} B records, {batch} per batch");
-        compare(&options, Fill { record_bytes, batch, bytes });
-    }
+pub(crate) fn with_commits(options: &Options) -> Rounds {
+    compare(options, 100, true)
 }
 
-fn compare(options: &Options, fill: Fill) {
-    // The default is about as many 100 B records as fit in a poll's default limit of 1 MiB.
-    let poll_records = options.number("--poll-records", 10_000.0, 500.0) as usize;
-    let (log, plain_dir) = (ScratchLog::open(scratch_dir()), scratch_dir());
-    let plain = plain_dir.path().join("plain");
-    fill.append(&log.topic);
+pub(crate) fn singles(options: &Options) -> Rounds {
+    compare(options, 1, false)
+}
+
+pub(crate) fn batches(options: &Options) -> Rounds {
+    compare(options, 100, false)
+}
+
+fn compare(options: &Options, batch: usize, commits: bool) -> Rounds {
+    let fill = Fill { record_bytes: VALUE_BYTES, batch, bytes: scaled(options, f64::from(512 << 20)) as usize };
+    let dir = scratch_dir();
+    let ((broker, topic), plain) = (open(&dir.path().join("data")), dir.path().join("plain"));
+    fill.append(&topic);
     // A last, synced record keeps the write-back of the others out of the rounds.
-    producer(&log.topic, Acks::Synced).send(Record::new("")).expect("send failed");
+    producer(&topic, Acks::Synced).send(Record::new("")).expect("send failed");
     write_plain(&plain, fill);
 
     let mut one = Seen::default();
@@ -60,24 +48,26 @@ fn compare(options: &Options, fill: Fill) {
     let rate = |read: &dyn Fn() -> Seen, extra: u64| {
         let start = Instant::now();
         assert_eq!(read(), Seen { records: records + extra, sum: one.sum.wrapping_mul(records) });
-        per_second(records, start.elapsed())
+        per_second(records, start.elapsed()) / 1e6
     };
-    let rates =
-        options.interleave(|| rate(&|| replay(&log.topic, poll_records), 1), || rate(&|| read_plain(&plain), 0));
-    print_figure("Headwater, M records/s", 1, rates.iter().map(|rates| rates.0 / 1e6));
-    print_figure("plain mapped file, M records/s", 1, rates.iter().map(|rates| rates.1 / 1e6));
-    print_figure("replay ÷ plain mapped file", 2, rates.iter().map(|rates| rates.0 / rates.1));
-    drop(log);
-    remove(plain_dir);
+    let mut groups = (0..).map(|number| commits.then(|| format!("group-{number}")));
+    let ours = || {
+        let group = groups.next().flatten();
+        rate(&|| replay(&broker, group.as_deref()), 1)
+    };
+    let rates = options.interleave(ours, || rate(&|| read_plain(&plain), 0));
+    close(broker, dir);
+    rates
 }
 
-fn replay(topic: &Topic, poll_records: usize) -> Seen {
-    let consumer = topic.consumer(Start::Earliest).max_poll_records(poll_records).build();
-    let mut consumer = consumer.expect("cannot create a consumer");
+fn replay(broker: &Broker, group: Option<&str>) -> Seen {
+    let builder = group.map_or_else(|| broker.reader(Start::Earliest), |group| broker.consumer(group, Start::Earliest));
+    let mut consumer = builder.topics(["log"]).build().expect("cannot create a consumer");
     let mut seen = Seen::default();
     while let Some(batch) = consumer.poll(Duration::ZERO).expect("cannot read the log") {
-        for record in &batch {
-            seen.add(record.value());
+        batch.iter().for_each(|record| seen.add(record.value()));
+        if group.is_some() {
+            batch.commit().expect("commit failed");
         }
     }
     seen

@@ -1,0 +1,79 @@
+//! The speed of the code that users write first: default settings and records of 100 B, each beside a baseline.
+//!
+//! ```text
+//! cargo bench --manifest-path benches/defaults/Cargo.toml [-- ROW... --rounds N --scale X]
+//! ```
+//! Each round measures both sides, which take turns to go first, and a ratio compares the two sides of one round. The
+//! modules describe their rows. `--scale` multiplies the amount of work. Files are created under `HEADWATER_BENCH_DIR` or
+//! Cargo's target directory, which must not be a tmpfs. The benchmark needs Linux, and the row `java` a JDK.
+
+use std::time::Duration;
+
+use headwater::Broker;
+use tempfile::TempDir;
+
+use crate::rounds::{Options, remove, spread};
+
+mod append;
+#[path = "../common/fill.rs"]
+mod fill;
+mod java;
+#[path = "../common/log.rs"]
+#[allow(dead_code, reason = "this benchmark uses only part of the shared module")]
+mod log;
+mod pipeline;
+mod replay;
+#[path = "../common/rounds.rs"]
+#[allow(dead_code, reason = "this benchmark uses only part of the shared module")]
+mod rounds;
+mod synced;
+mod threads;
+
+const VALUE_BYTES: usize = 100;
+
+/// Headwater's figure and the baseline's, for each round.
+type Rounds = Vec<(f64, f64)>;
+
+/// A row's name, its work and baseline, the unit of its figures, and the function that measures it.
+type Row = (&'static str, &'static str, &'static str, &'static str, fn(&Options) -> Rounds);
+
+const MAPPED: &str = "a mapped file with CRC-32C";
+const DISK: &str = "the disk's fastest synced write";
+
+const ROWS: [Row; 12] = [
+    ("loop", "Poll a backlog, read every byte, commit", MAPPED, "M/s", replay::with_commits),
+    ("pipeline", "`send_nowait`, fsync, consume and commit", "`write` and one fsync", "M/s", pipeline::compare),
+    ("append", "Single sends to the page cache", "khata-rs with checksums", "M/s", append::compare),
+    ("singles", "Replay of single sends", MAPPED, "M/s", replay::singles),
+    ("batches", "Replay of batches", MAPPED, "M/s", replay::batches),
+    ("sync1", "Fsynced sends, 1 thread", DISK, "k/s", |options| synced::sends(options, 1)),
+    ("sync16", "Fsynced sends, 16 threads", DISK, "k/s", |options| synced::sends(options, 16)),
+    ("jobs", "Jobs, 4 senders and 4 workers", DISK, "k/s", synced::jobs),
+    ("keyed", "Fsynced keyed batches, 64 partitions", "1 partition", "k/s", synced::keyed),
+    ("java", "Java producer, `acks=all`", "`acks=1`", "MB/s", java::compare),
+    ("latency", "p99 to a blocking reader at 20,000/s", "crossbeam-channel", "µs", threads::latency),
+    ("memory", "Memory topic, 1 to 1", "rtrb, spinning", "M/s", threads::memory),
+];
+
+fn main() {
+    let options = Options::parse(&ROWS.map(|row| row.0), &["--scale"]);
+    println!("| Row | Work | Headwater | Against | Baseline | Ratio |\n|---|---|--:|---|--:|--:|");
+    for (name, work, against, unit, measure) in ROWS.into_iter().filter(|row| options.wants(row.0)) {
+        let rounds = measure(&options);
+        let ours = spread(1, rounds.iter().map(|round| round.0));
+        let theirs = spread(1, rounds.iter().map(|round| round.1));
+        let ratio = spread(2, rounds.iter().map(|round| round.0 / round.1));
+        println!("| `{name}` | {work} | {ours} {unit} | {against} | {theirs} {unit} | {ratio} |");
+    }
+}
+
+/// Returns `amount` multiplied by `--scale`, and at least 1.
+fn scaled(options: &Options, amount: f64) -> u64 {
+    (amount * options.number("--scale", 1.0, 0.001)).ceil() as u64
+}
+
+/// Closes a broker and deletes its directory.
+fn close(broker: Broker, dir: TempDir) {
+    broker.close(Duration::from_secs(600)).expect("cannot close the broker");
+    remove(dir);
+}
