@@ -12,8 +12,20 @@ use crate::batch::BatchError;
 use crate::batch::decode::BatchView;
 use crate::batch::header::Compression;
 
-/// The level that zlib uses by default, and therefore Kafka.
-pub(crate) const DEFAULT_GZIP_LEVEL: u32 = 6;
+/// The level of each codec that has levels.
+#[derive(Clone, Copy, Debug)]
+#[cfg_attr(not(feature = "compression"), allow(dead_code, reason = "this build has no codecs"))]
+pub(crate) struct Levels {
+    /// From 1 to 9.
+    pub(crate) gzip: u32,
+    /// From -131,072 to 22.
+    pub(crate) zstd: i32,
+}
+
+impl Levels {
+    /// The defaults of zlib and zstd, and therefore of Kafka.
+    pub(crate) const DEFAULT: Self = Self { gzip: 6, zstd: 3 };
+}
 
 /// Returns a copy of the batch with its records decompressed.
 ///
@@ -50,23 +62,24 @@ pub(crate) fn inflate_within(batch: &BatchView<'_>, _limit: usize) -> Result<Vec
 /// As [`deflate_at`].
 #[cfg(feature = "compression")]
 pub(crate) fn deflate_again(plain: &[u8], codec: Compression, previous_len: usize) -> Result<Vec<u8>, BatchError> {
-    use codecs::Effort;
+    use codecs::Blocks;
     /// The growth in bytes that does not justify a slow level or another codec.
     const SLACK: usize = 32;
-    let mut best = deflate_at(plain, codec, DEFAULT_GZIP_LEVEL)?;
-    let mut retry_above = |tolerated: usize, codec, effort| {
+    let mut best = deflate_at(plain, codec, Levels::DEFAULT)?;
+    let mut retry_above = |tolerated: usize, codec, zstd| {
         if best.len() > tolerated
-            && let Some(smaller) = verified(plain, codec, 9, effort).filter(|packed| packed.len() < best.len())
+            && let Some(smaller) = verified(plain, codec, Levels { gzip: 9, zstd }, Blocks::Large)
+                .filter(|packed| packed.len() < best.len())
         {
             best = smaller;
         }
     };
-    retry_above(previous_len, codec, Effort::High);
+    retry_above(previous_len, codec, 9);
     if codec == Compression::Zstd {
-        retry_above(previous_len + previous_len / 16 + SLACK, codec, Effort::Highest);
+        retry_above(previous_len + previous_len / 16 + SLACK, codec, 19);
     }
     if codec != Compression::Gzip {
-        retry_above(previous_len + previous_len / 4 + SLACK, Compression::Gzip, Effort::High);
+        retry_above(previous_len + previous_len / 4 + SLACK, Compression::Gzip, 9);
     }
     Ok(best)
 }
@@ -77,8 +90,7 @@ pub(crate) fn deflate_again(_plain: &[u8], codec: Compression, _previous_len: us
     Err(BatchError::Compressed(codec))
 }
 
-/// Compresses the records of the uncompressed batch `plain` with `codec`, and returns the new batch. `gzip_level` is
-/// from 1 to 9.
+/// Compresses the records of the uncompressed batch `plain` with `codec`, and returns the new batch.
 ///
 /// The result will replace the only copy of the records, so this function verifies it by decompressing it again. If the
 /// verification fails, the function falls back to gzip, which every client reads.
@@ -86,21 +98,21 @@ pub(crate) fn deflate_again(_plain: &[u8], codec: Compression, _previous_len: us
 /// # Errors
 /// [`BatchError::Compressed`] if the gzip fallback also fails, or if the `compression` feature is disabled.
 #[cfg(feature = "compression")]
-pub(crate) fn deflate_at(plain: &[u8], codec: Compression, gzip_level: u32) -> Result<Vec<u8>, BatchError> {
-    let checked = |codec| verified(plain, codec, gzip_level, codecs::Effort::Default);
+pub(crate) fn deflate_at(plain: &[u8], codec: Compression, levels: Levels) -> Result<Vec<u8>, BatchError> {
+    let checked = |codec| verified(plain, codec, levels, codecs::Blocks::Default);
     checked(codec).or_else(|| checked(Compression::Gzip)).ok_or(BatchError::Compressed(codec))
 }
 
 /// Compresses a batch, and returns the result if it decompresses to the same batch.
 #[cfg(feature = "compression")]
-fn verified(plain: &[u8], codec: Compression, gzip_level: u32, effort: codecs::Effort) -> Option<Vec<u8>> {
-    let packed = codecs::deflate_with(plain, codec, gzip_level, effort).ok()?;
+fn verified(plain: &[u8], codec: Compression, levels: Levels, blocks: codecs::Blocks) -> Option<Vec<u8>> {
+    let packed = codecs::deflate_with(plain, codec, levels, blocks).ok()?;
     (inflate(&BatchView::parse(&packed).ok()?).ok()? == plain).then_some(packed)
 }
 
 /// Returns [`BatchError::Compressed`], because this build has no codecs.
 #[cfg(not(feature = "compression"))]
-pub(crate) fn deflate_at(_plain: &[u8], codec: Compression, _gzip_level: u32) -> Result<Vec<u8>, BatchError> {
+pub(crate) fn deflate_at(_plain: &[u8], codec: Compression, _levels: Levels) -> Result<Vec<u8>, BatchError> {
     Err(BatchError::Compressed(codec))
 }
 
@@ -109,6 +121,7 @@ pub(crate) mod codecs {
     use std::io::{self, Read, Write};
 
     use crate::batch::BatchError;
+    use crate::batch::compression::Levels;
     use crate::batch::decode::BatchView;
     use crate::batch::header::{ATTRIBUTES_AT, CODEC_MASK, Compression, HEADER_LEN, put_field, reseal};
 
@@ -147,34 +160,33 @@ pub(crate) mod codecs {
         Ok(out)
     }
 
-    /// How hard an encoder tries: the level of zstd, and the block size of lz4 and snappy.
+    /// The block size of lz4 and snappy.
     #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-    pub(super) enum Effort {
-        /// The defaults of Kafka's Java client.
+    pub(super) enum Blocks {
+        /// That of Kafka's Java client.
         Default,
-        High,
-        Highest,
+        Large,
     }
 
-    /// Compresses a batch with the default effort, without verifying the result.
+    /// Compresses a batch without verifying the result.
     #[cfg(feature = "network")]
-    pub(crate) fn deflate_at(plain: &[u8], codec: Compression, gzip_level: u32) -> io::Result<Vec<u8>> {
-        deflate_with(plain, codec, gzip_level, Effort::Default)
+    pub(crate) fn deflate_at(plain: &[u8], codec: Compression, levels: Levels) -> io::Result<Vec<u8>> {
+        deflate_with(plain, codec, levels, Blocks::Default)
     }
 
     /// Compresses the records of an uncompressed batch, in the framing that Kafka's Java client writes and reads.
     pub(super) fn deflate_with(
         plain: &[u8],
         codec: Compression,
-        gzip_level: u32,
-        effort: Effort,
+        levels: Levels,
+        blocks: Blocks,
     ) -> io::Result<Vec<u8>> {
         let (head, records) = plain.split_at(HEADER_LEN);
         let mut out = head.to_vec();
         match codec {
             Compression::None => out.extend_from_slice(records),
             Compression::Gzip => {
-                let mut encoder = flate2::write::GzEncoder::new(&mut out, flate2::Compression::new(gzip_level));
+                let mut encoder = flate2::write::GzEncoder::new(&mut out, flate2::Compression::new(levels.gzip));
                 encoder.write_all(records)?;
                 encoder.finish()?;
             }
@@ -182,7 +194,7 @@ pub(crate) mod codecs {
                 out.extend_from_slice(XERIAL_MAGIC);
                 out.extend_from_slice(&XERIAL_VERSIONS);
                 let mut encoder = snap::raw::Encoder::new();
-                for block in records.chunks(if effort == Effort::Default { XERIAL_BLOCK_LEN } else { 1 << 20 }) {
+                for block in records.chunks(if blocks == Blocks::Default { XERIAL_BLOCK_LEN } else { 1 << 20 }) {
                     let block = encoder.compress_vec(block)?;
                     out.extend_from_slice(&(block.len() as u32).to_be_bytes());
                     out.extend_from_slice(&block);
@@ -191,18 +203,14 @@ pub(crate) mod codecs {
             Compression::Lz4 => {
                 // The Java client rejects linked blocks.
                 use lz4_flex::frame::{BlockMode, BlockSize, FrameEncoder, FrameInfo};
-                let block_size = if effort == Effort::Default { BlockSize::Max64KB } else { BlockSize::Max4MB };
+                let block_size = if blocks == Blocks::Default { BlockSize::Max64KB } else { BlockSize::Max4MB };
                 let frame = FrameInfo::new().block_size(block_size).block_mode(BlockMode::Independent);
                 let mut encoder = FrameEncoder::with_frame_info(frame, &mut out);
                 encoder.write_all(records)?;
                 encoder.finish()?;
             }
             Compression::Zstd => {
-                let level = match effort {
-                    Effort::Default => 3,
-                    Effort::High => 9,
-                    Effort::Highest => 19,
-                };
+                let level = levels.zstd.max(rusty_zstd::MIN_CLEVEL);
                 // The batch has a checksum of its own.
                 let options = rusty_zstd::CompressOptions { level, checksum: false };
                 let frame = std::panic::catch_unwind(|| rusty_zstd::compress_with(records, options).ok());

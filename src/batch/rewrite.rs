@@ -1,7 +1,7 @@
 //! The changes that the broker makes to a valid batch before it is stored: the log append time, the topic's codec, and
 //! consecutive offset deltas. The only later change here is the removal of deleted records.
 
-use crate::batch::compression::{DEFAULT_GZIP_LEVEL, deflate_at, inflate};
+use crate::batch::compression::{Levels, deflate_at, inflate};
 use crate::batch::decode::{BAD_LENGTH, BatchView, CUT_SHORT};
 use crate::batch::header::{
     ATTRIBUTES_AT, BatchHeader, Compression, HEADER_LEN, LOG_APPEND_TIME_BIT, MAX_TIMESTAMP_AT, RECORDS_COUNT_AT,
@@ -56,7 +56,7 @@ pub(crate) fn without_records_before(batch: &BatchView<'_>, start: Offset) -> Re
     if codec == Compression::None || count == 0 {
         Ok(Some(out))
     } else {
-        deflate_at(&out, codec, DEFAULT_GZIP_LEVEL).map(Some)
+        deflate_at(&out, codec, Levels::DEFAULT).map(Some)
     }
 }
 
@@ -90,16 +90,16 @@ pub(crate) fn renumber(batch: &[u8]) -> Result<Vec<u8>, BatchError> {
     Ok(out)
 }
 
-/// The codec with which batches are stored, and its level. Only the gzip encoder has levels.
+/// The codec with which batches are stored, and its level. The lz4 encoder has only one.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Compressor {
     pub(crate) codec: Compression,
-    gzip_level: u32,
+    levels: Levels,
 }
 
 impl Compressor {
     pub(crate) fn new(codec: Compression) -> Self {
-        Self { codec, gzip_level: DEFAULT_GZIP_LEVEL }
+        Self { codec, levels: Levels::DEFAULT }
     }
 
     /// Returns the compressor for a topic's `compression.type`, or `None` if the topic keeps the producer's codec.
@@ -112,7 +112,8 @@ impl Compressor {
             TopicCompression::Lz4 => Compression::Lz4,
             TopicCompression::Zstd => Compression::Zstd,
         };
-        Some(Self { codec, gzip_level: config.gzip_level.try_into().unwrap_or(DEFAULT_GZIP_LEVEL) })
+        let gzip = config.gzip_level.try_into().unwrap_or(Levels::DEFAULT.gzip);
+        Some(Self { codec, levels: Levels { gzip, zstd: config.zstd_level } })
     }
 
     /// Returns a copy of `batch` with this codec.
@@ -123,8 +124,8 @@ impl Compressor {
         let view = BatchView::parse(batch)?;
         match (view.header().compression(), self.codec) {
             (_, Compression::None) => inflate(&view),
-            (Compression::None, codec) => deflate_at(batch, codec, self.gzip_level),
-            (_, codec) => deflate_at(&inflate(&view)?, codec, self.gzip_level),
+            (Compression::None, codec) => deflate_at(batch, codec, self.levels),
+            (_, codec) => deflate_at(&inflate(&view)?, codec, self.levels),
         }
     }
 

@@ -1,4 +1,4 @@
-//! Recognises compressed files by their first bytes, and decompresses them as a stream.
+//! Recognises compressed files by their first bytes, and decompresses them as a stream. Also writes zstd frames.
 
 use std::fmt;
 use std::io::{self, BufRead, BufReader, Cursor, ErrorKind, Read};
@@ -10,6 +10,21 @@ use ruzstd::decoding::{BlockDecodingStrategy, FrameDecoder};
 const WINDOW_BYTES_MAX: u32 = 128 << 20;
 /// How many bytes at the start of a file are examined.
 pub const HEAD_BYTES: usize = 1024;
+
+/// Compresses `plain` into one zstd frame, at the default level of the `zstd` tool.
+///
+/// The encoder is young, so another library verifies its output. If that fails, the other library's weaker encoder is used.
+pub fn zstd_frame(plain: &[u8]) -> Vec<u8> {
+    let options = rusty_zstd::CompressOptions { level: 3, checksum: true };
+    let is_right = |packed: &Vec<u8>| {
+        let mut unpacked = Vec::with_capacity(plain.len());
+        let read = Compression::Zstd.decompress(&packed[..]).and_then(|mut it| it.read_to_end(&mut unpacked));
+        read.is_ok() && unpacked == plain
+    };
+    let packed = std::panic::catch_unwind(|| rusty_zstd::compress_with(plain, options).ok());
+    let weaker = || ruzstd::encoding::compress_to_vec(plain, ruzstd::encoding::CompressionLevel::Fastest);
+    packed.ok().flatten().filter(is_right).unwrap_or_else(weaker)
+}
 
 /// A stream of bytes.
 pub type Bytes<'a> = Box<dyn Read + Send + 'a>;

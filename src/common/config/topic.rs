@@ -94,7 +94,7 @@ pub struct TopicConfig {
     /// The level for [`TopicCompression::Lz4`]. 1 to 17; default 9. The broker's encoder has only one level.
     #[doc(alias = "compression.lz4.level")]
     pub lz4_level: i32,
-    /// The level for [`TopicCompression::Zstd`]. -131,072 to 22; default 3. The broker's encoder has only one level.
+    /// The level for [`TopicCompression::Zstd`]. -131,072 to 22; default 3. Levels below -7 count as -7.
     #[doc(alias = "compression.zstd.level")]
     pub zstd_level: i32,
     /// The number of in-sync replicas below which a write is refused, unless it has

@@ -284,7 +284,7 @@ pub(crate) static SETTINGS: [Setting; 42] = [
         "Has no effect: the broker's LZ4 encoder has one level, and every level decodes alike.")
         .broker("compression.lz4.level"),
     Setting::new("compression.zstd.level", Syntax::Int(-131_072, 22), field!(zstd_level),
-        "Has no effect: the broker's Zstandard encoder has one level, and every level decodes alike.")
+        "The level at which the broker compresses with Zstandard. Levels below -7 count as -7.")
         .broker("compression.zstd.level"),
     Setting::new("min.insync.replicas", Syntax::Int(1, INT_MAX), field!(min_insync_replicas),
         "The number of in-sync replicas below which a write with acks=all is refused.")

@@ -1,6 +1,6 @@
 //! The formats of the file sink.
 
-use std::io::{self, Read, Write};
+use std::io::{self, Write};
 
 use crate::common::types::PartitionId;
 use crate::connect::error::ConnectorError;
@@ -13,7 +13,7 @@ use crate::connect::files::schema::{COLUMNS_MAX, is_column_name};
 use crate::connect::files::state::TopicState;
 use crate::connect::json_record::JsonFormat;
 use crate::connect::sink::SinkRecord;
-use crate::input::compression::Compression;
+use crate::input::compression::zstd_frame;
 
 /// The format of a [`FileSink`](crate::connect::files::FileSink)'s files.
 ///
@@ -85,20 +85,7 @@ impl FileCompression {
                 let mut encoder = flate2::write::GzEncoder::new(Vec::new(), flate2::Compression::default());
                 encoder.write_all(&plain).and_then(|()| encoder.finish())
             }
-            // The stronger encoder is young, so another library verifies its output.
-            Self::Zstd => {
-                let options = rusty_zstd::CompressOptions { level: 3, checksum: true };
-                let is_right = |packed: &Vec<u8>| {
-                    let mut unpacked = Vec::with_capacity(plain.len());
-                    let read =
-                        Compression::Zstd.decompress(&packed[..]).and_then(|mut it| it.read_to_end(&mut unpacked));
-                    read.is_ok() && unpacked == plain
-                };
-                let packed = std::panic::catch_unwind(|| rusty_zstd::compress_with(&plain, options).ok());
-                let weaker =
-                    || ruzstd::encoding::compress_to_vec(&plain[..], ruzstd::encoding::CompressionLevel::Fastest);
-                Ok(packed.ok().flatten().filter(is_right).unwrap_or_else(weaker))
-            }
+            Self::Zstd => Ok(zstd_frame(&plain)),
         }
     }
 }

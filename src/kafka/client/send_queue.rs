@@ -123,9 +123,9 @@ impl<T: Copy> SendQueue<T> {
             Compression::None => None,
             // This encoder is young, so its output is verified. It must also be within the decoder's limits.
             codec if codec == Compression::Zstd || plain.len() > BATCH_BYTES => {
-                compression::deflate_at(&plain, codec, compression::DEFAULT_GZIP_LEVEL).ok()
+                compression::deflate_at(&plain, codec, compression::Levels::DEFAULT).ok()
             }
-            codec => compression::codecs::deflate_at(&plain, codec, compression::DEFAULT_GZIP_LEVEL).ok(),
+            codec => compression::codecs::deflate_at(&plain, codec, compression::Levels::DEFAULT).ok(),
         };
         let plain_len = plain.len();
         let bytes = compressed.filter(|compressed| compressed.len() < plain_len).unwrap_or(plain);

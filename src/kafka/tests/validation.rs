@@ -366,6 +366,19 @@ fn gzip_level_takes_effect() {
 }
 
 #[test]
+fn higher_zstd_level_stores_fewer_bytes() {
+    let lines = Vec::from_iter(include_str!("../../../examples/data/flights.csv").lines().take(300));
+    let sizes = ["-131072", "1", "15"].map(|level| {
+        let fixture = Fixture::new(&[("compression.type", "zstd"), ("compression.zstd.level", level)]);
+        fixture.send(&batch_by(ProducerStamp::NONE, &lines));
+        // RFC 8878: the magic number of a frame.
+        assert_eq!(fixture.stored(0)[HEADER_LEN..][..4], 0xFD2F_B528_u32.to_le_bytes(), "level {level}");
+        fixture.stored(0).len()
+    });
+    assert!(sizes.is_sorted_by(|low, high| low > high), "{sizes:?}");
+}
+
+#[test]
 fn size_limit_applies_after_recompression_but_fails_no_in_process_send() {
     let fixture = Fixture::new(&[("compression.type", "uncompressed"), ("max.message.bytes", "1024")]);
     let compressible = batch_by(ProducerStamp::NONE, &[&"x".repeat(2000)]);

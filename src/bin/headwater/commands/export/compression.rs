@@ -3,10 +3,10 @@
 use std::io::{self, Write};
 
 use flate2::write::GzEncoder;
+use headwater::input::compression::zstd_frame;
 use lzma_rust2::{XzOptions, XzWriter};
-use ruzstd::encoding::{CompressionLevel, compress_to_vec};
 
-/// The amount of input in one Zstandard frame. `ruzstd` compresses only whole inputs, and a file may have many frames.
+/// The amount of input in one Zstandard frame. The encoder compresses only whole inputs, and a file may have many frames.
 const ZSTD_FRAME_BYTES: usize = 4 << 20;
 /// A preset that needs about 30 MiB, and is several times as fast as the default of `xz`.
 const XZ_PRESET: u32 = 3;
@@ -81,5 +81,5 @@ impl<W: Write> Write for Encoder<W> {
 }
 
 fn write_frame(out: &mut impl Write, input: &[u8]) -> io::Result<()> {
-    out.write_all(&compress_to_vec(input, CompressionLevel::Fastest))
+    out.write_all(&zstd_frame(input))
 }
