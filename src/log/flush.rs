@@ -265,6 +265,11 @@ impl Flush {
         self.awaited.load(Ordering::Relaxed)
     }
 
+    /// Returns whether many threads shared the last fsync of the log's own files.
+    pub(super) fn has_large_group(&self) -> bool {
+        self.group.is_large()
+    }
+
     /// Returns the active segment, or `None` if the log has none yet.
     pub(crate) fn last_segment(&self) -> Option<Arc<SegmentFile>> {
         self.state.lock().unsynced.back().cloned()
@@ -501,6 +506,7 @@ impl Flush {
         if file_state.write(log, recovery_point, ShutdownState::Open).is_err() {
             return;
         }
+        file_state.checkpoint.map_if_busy(&*log.spec.fs);
         if is_to_be_synced {
             drop(file_state);
             let _ = self.sync_control_file();

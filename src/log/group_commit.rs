@@ -1,39 +1,54 @@
 //! Group commit: one fsync serves every thread that is waiting for it.
 //!
-//! The first waiter becomes the leader and fsyncs everything appended so far. Threads that arrive during the fsync form
-//! the next group, and one of them leads it. No timer or background thread is needed. Before its fsync, a leader
-//! briefly waits for the threads of the previous group to return. Otherwise the writers would split into two
-//! alternating groups, each waiting for the other's fsync.
+//! One waiter becomes the leader and fsyncs everything appended so far. Threads that arrive during the fsync form the next
+//! group. No background thread is needed.
+//!
+//! The next fsync starts once the threads of the previous group have returned. Otherwise the writers would split into two
+//! alternating groups, each waiting for the other's fsync. The last thread to return leads, because it is already running.
+//! The first one is the *timekeeper*: it leads if the others do not return in time.
 
 use std::time::Duration;
 
-use crate::platform::sync::plain::{Condvar, Mutex};
-use crate::platform::sync::yield_now;
+use crate::platform::broadcast::Broadcast;
+use crate::platform::sync::plain::{Mutex, MutexGuard};
+use crate::platform::sync::{AtomicBool, AtomicUsize, Ordering, yield_now};
 use crate::platform::time::{Clock, Deadline};
 
-/// The maximum time that a leader waits for other threads to join before it starts the fsync. This is enough for a
-/// thread that was just woken to append again, so it need not grow on a slow disk.
+/// The maximum time for which an fsync waits for threads to join. This is enough for a thread that was just woken to append
+/// again, so it need not grow on a slow disk.
 const GATHERING_MAX: Duration = Duration::from_micros(500);
+/// The number of threads from which a group is large. The timekeeper of a smaller one yields instead of sleeping, because a
+/// timer is less precise than its wait is long.
+const LARGE_FROM: usize = 5;
 
 /// The election of one leader at a time among the threads that wait for an fsync.
 #[derive(Debug, Default)]
 pub(super) struct GroupCommit {
     /// The lock is never held during I/O.
     state: Mutex<State>,
-    /// Wakes the threads that wait for the current leader.
-    leader_done: Condvar,
+    /// Wakes the sleeping threads when a leader or a timekeeper steps down.
+    stepped_down: Broadcast,
+    /// The number of threads that have been woken and have not run yet.
+    waking: AtomicUsize,
+    /// Whether the last group was large.
+    is_large: AtomicBool,
 }
 
 #[derive(Debug, Default)]
 struct State {
     has_leader: bool,
+    /// Whether a thread will start the next fsync if the expected ones do not arrive.
+    has_timekeeper: bool,
+    /// The number of fsyncs that have begun.
+    round: u64,
+    /// The number of threads that sleep in `stepped_down`.
+    sleeping: usize,
     /// The number of threads that have started to wait since the last fsync began.
     waiting: usize,
-    /// The number of threads that the next leader waits for. It is the number that were waiting when the last fsync
-    /// ended, including those whose records that fsync covered.
+    /// The number of threads that the next fsync waits for. It is the number that were waiting when the last fsync ended,
+    /// including those whose records that fsync covered.
     expected_waiters: usize,
-    /// How long the next leader waits for other threads to join: half the duration of the last fsync, up to
-    /// `GATHERING_MAX`.
+    /// How long the next fsync waits for threads that may not return: half the duration of the last one.
     gather_timeout: Duration,
 }
 
@@ -46,8 +61,8 @@ pub(super) enum Turn<T, L> {
 }
 
 impl GroupCommit {
-    /// Waits until `outcome` returns a value, or until no other thread is leading. In that case this thread becomes the
-    /// leader and calls `lead`. `outcome` runs under the group's lock.
+    /// Waits until `outcome` returns a value, or until this thread becomes the leader, and then calls `lead`. `outcome` may run
+    /// under the group's lock.
     pub(super) fn join<T, L>(
         &self,
         clock: &Clock,
@@ -55,57 +70,115 @@ impl GroupCommit {
         lead: impl FnOnce() -> L,
     ) -> Turn<T, L> {
         let mut state = self.state.lock();
-        let mut is_counted = false;
+        let (mut is_counted, mut is_due) = (false, false);
         loop {
             if let Some(outcome) = outcome() {
+                if is_due {
+                    // The others rely on this timekeeper, so one of them must take over.
+                    state.has_timekeeper = false;
+                    self.wake(state);
+                }
                 return Turn::Done(outcome);
             }
             state.waiting += usize::from(!std::mem::replace(&mut is_counted, true));
-            if !state.has_leader {
+            if !state.has_leader && (is_due || state.waiting >= state.expected_waiters) {
                 break;
             }
-            self.leader_done.wait(&mut state);
+            if !state.has_leader && !state.has_timekeeper {
+                (state, is_due) = self.keep_time(state);
+                continue;
+            }
+            self.sleep(state, None);
+            // Usually the wait is over, and all woken threads would contend for the lock.
+            if let Some(outcome) = outcome() {
+                return Turn::Done(outcome);
+            }
+            state = self.state.lock();
         }
-        state.has_leader = true;
+        (state.has_leader, state.has_timekeeper, state.round) = (true, false, state.round + 1);
+        let served = std::mem::take(&mut state.waiting);
         drop(state);
         let _leading = LeaderGuard(self);
-        let served = self.gather();
         let begun = clock.uptime();
         let led = lead();
         let took = clock.uptime().saturating_sub(begun);
         let mut state = self.state.lock();
         (state.expected_waiters, state.gather_timeout) = (served + state.waiting, GATHERING_MAX.min(took / 2));
+        // Relaxed: only a hint.
+        self.is_large.store(state.expected_waiters >= LARGE_FROM, Ordering::Relaxed);
         Turn::Led(led)
     }
 
-    /// Waits up to `gather_timeout` for the threads that shared the previous fsync to append and wait again. Returns
-    /// the number of threads that are now waiting. The next fsync covers the records of all of them.
-    fn gather(&self) -> usize {
+    /// Waits until another thread has started the next fsync, or until it is due. Returns whether it is due.
+    ///
+    /// It is due after `gather_timeout`, but not while threads of the previous group are still waiting for a core.
+    fn keep_time<'a>(&'a self, mut state: MutexGuard<'a, State>) -> (MutexGuard<'a, State>, bool) {
+        let (round, timeout) = (state.round, state.gather_timeout);
         // Use the system clock, because the log's clock may be a manual one.
-        let deadline = Deadline::after(self.state.lock().gather_timeout);
-        loop {
-            {
-                let mut state = self.state.lock();
-                if state.waiting >= state.expected_waiters || deadline.left().is_none() {
-                    return std::mem::take(&mut state.waiting);
-                }
+        let (soon, latest) = (Deadline::after(timeout), Deadline::after(GATHERING_MAX.max(timeout)));
+        state.has_timekeeper = true;
+        while state.round == round {
+            // Relaxed: only a hint.
+            let deadline = if self.waking.load(Ordering::Relaxed) > 0 && !timeout.is_zero() { latest } else { soon };
+            if deadline.left().is_none() {
+                return (state, true);
             }
-            yield_now();
+            if state.expected_waiters >= LARGE_FROM {
+                self.sleep(state, Some(timeout));
+            } else {
+                drop(state);
+                yield_now();
+            }
+            state = self.state.lock();
+        }
+        (state, false)
+    }
+
+    /// Releases the lock, and blocks until [`wake`](Self::wake) is called or `timeout` passes. It may also return earlier.
+    fn sleep(&self, mut state: MutexGuard<'_, State>, timeout: Option<Duration>) {
+        state.sleeping += 1;
+        let seen = self.stepped_down.count();
+        drop(state);
+        self.stepped_down.wait(seen, timeout);
+        if self.stepped_down.count() == seen {
+            let mut state = self.state.lock();
+            if self.stepped_down.count() == seen {
+                state.sleeping -= 1;
+                return;
+            }
+        }
+        // Relaxed: `wake` has added this thread before it changed the count.
+        self.waking.fetch_sub(1, Ordering::Relaxed);
+    }
+
+    fn wake(&self, mut state: MutexGuard<'_, State>) {
+        if state.sleeping > 0 {
+            // Relaxed: published by the change of the count.
+            self.waking.fetch_add(std::mem::take(&mut state.sleeping), Ordering::Relaxed);
+            self.stepped_down.advance();
+            drop(state);
+            self.stepped_down.wake_all();
         }
     }
 
-    /// Makes all waiting threads check their outcome again.
+    /// Makes the waiting threads check their outcome again.
     pub(super) fn wake_all(&self) {
-        drop(self.state.lock());
-        self.leader_done.notify_all();
+        self.wake(self.state.lock());
     }
 
     /// Blocks until no thread is leading.
     pub(super) fn wait_for_leader(&self) {
-        let mut state = self.state.lock();
-        while state.has_leader {
-            self.leader_done.wait(&mut state);
+        while let state = self.state.lock()
+            && state.has_leader
+        {
+            self.sleep(state, None);
         }
+    }
+
+    /// Returns whether many threads shared the last fsync.
+    pub(super) fn is_large(&self) -> bool {
+        // Relaxed: only a hint.
+        self.is_large.load(Ordering::Relaxed)
     }
 }
 
@@ -114,8 +187,9 @@ struct LeaderGuard<'a>(&'a GroupCommit);
 
 impl Drop for LeaderGuard<'_> {
     fn drop(&mut self) {
-        self.0.state.lock().has_leader = false;
-        self.0.leader_done.notify_all();
+        let mut state = self.0.state.lock();
+        state.has_leader = false;
+        self.0.wake(state);
     }
 }
 
@@ -142,5 +216,30 @@ mod tests {
             join();
         });
         assert_eq!((*syncs.lock(), group.state.lock().expected_waiters), (1, 2), "one sync for both");
+    }
+
+    #[test]
+    fn waiter_leads_if_the_timekeeper_needs_no_fsync_any_more() {
+        for expected in [3, LARGE_FROM] {
+            let (group, clock, is_served) = (GroupCommit::default(), Clock::manual(Timestamp(0)), Mutex::new(false));
+            let mut state = group.state.lock();
+            (state.expected_waiters, state.gather_timeout) = (expected, Duration::from_millis(200));
+            drop(state);
+            let (sender, led) = std::sync::mpsc::channel();
+            std::thread::scope(|scope| {
+                scope.spawn(|| group.join(&clock, || is_served.lock().then_some(()), || ()));
+                while group.state.lock().round == 0 && !group.state.lock().has_timekeeper {
+                    yield_now();
+                }
+                *is_served.lock() = true;
+                scope.spawn(|| group.join(&clock, || None::<()>, || sender.send(())));
+                let led = led.recv_timeout(Duration::from_secs(60));
+                // Ends the thread if it is stuck.
+                group.state.lock().expected_waiters = 0;
+                group.wake_all();
+                assert!(led.is_ok(), "the second thread never led");
+            });
+            assert_eq!((group.state.lock().sleeping, group.waking.load(Ordering::Relaxed)), (0, 0));
+        }
     }
 }

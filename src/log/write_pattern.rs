@@ -47,9 +47,15 @@ impl Workload {
     }
 
     /// Records an append of `bytes` bytes at time `now` and returns its pattern. `syncs_awaited` is the log's count of
-    /// blocking fsync requests.
+    /// blocking fsync requests. `uses_shared_log` returns whether the last fsync was of the shared log, and not of the segment.
     #[inline]
-    pub(super) fn record(&mut self, bytes: u64, syncs_awaited: u64, now: Timestamp) -> WritePattern {
+    pub(super) fn record(
+        &mut self,
+        bytes: u64,
+        syncs_awaited: u64,
+        uses_shared_log: impl FnOnce() -> bool,
+        now: Timestamp,
+    ) -> WritePattern {
         let elapsed = now.0.abs_diff(self.period.0.0);
         if elapsed >= AHEAD_MS {
             self.rate = (self.bytes_total - self.period.1) * AHEAD_MS / elapsed;
@@ -60,6 +66,8 @@ impl Workload {
             self.bytes_since = STREAM_BYTES;
         } else if syncs_awaited != self.syncs_awaited {
             (self.syncs_awaited, self.bytes_since) = (syncs_awaited, 0);
+        } else if self.bytes_since < STREAM_BYTES && uses_shared_log() {
+            self.bytes_since = STREAM_BYTES;
         }
         self.bytes_since += bytes;
         if self.bytes_since > STREAM_BYTES { WritePattern::Stream } else { WritePattern::Synced }

@@ -116,7 +116,8 @@ impl LogWriter {
         batch::patch(bytes, base_offset, epoch);
         // No producer waits for the fsync of a replica.
         let awaited = if self.log.is_replica() { 0 } else { self.log.flush.syncs_awaited() };
-        let mut pace = self.workload.record(bytes.len() as u64, awaited, now);
+        let uses_shared_log = || self.log.flush.durable() > self.log.flush.flushed();
+        let mut pace = self.workload.record(bytes.len() as u64, awaited, uses_shared_log, now);
         let mut is_staged = false;
         if self.staging.is_some() {
             // Zeros must not be written ahead.

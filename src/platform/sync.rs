@@ -200,10 +200,11 @@ pub(crate) fn lower_thread_priority() {
 #[cfg(all(target_os = "linux", not(miri)))]
 const NICE: i32 = 10;
 
-/// Locks that always come from parking_lot, even in loom and shuttle builds. They are for code that is not
+/// Locks and atomics that always come from parking_lot and std, even in loom and shuttle builds. They are for code that is not
 /// model-checked.
 pub(crate) mod plain {
     pub(crate) use parking_lot::{Condvar, Mutex, MutexGuard, RwLock, RwLockWriteGuard};
+    pub(crate) use std::sync::atomic::AtomicU32;
 }
 
 #[cfg(all(test, target_os = "linux", not(any(loom, shuttle, miri))))]

@@ -325,9 +325,10 @@ pub(crate) fn arm_all<N: Deref<Target = Notify>>(waiting: &mut [Waiting<N>], wak
     for one in &mut *waiting {
         one.key = Some(one.notify.register(one.key, waker));
     }
-    // This pairs with the light barrier in each `Notify::notify_all`. Using the barrier of one of the waiters would be
-    // wrong: it may be symmetric, and a symmetric fence does not order another `Notify`'s compiler-only fence.
-    Barrier::new().heavy();
+    // This pairs with the light barrier in each `Notify::notify_all`. A symmetric fence would not order another `Notify`'s
+    // compiler-only fence.
+    let asymmetric = waiting.iter().map(|one| one.notify.barrier).find(|barrier| barrier.is_asymmetric());
+    asymmetric.unwrap_or(Barrier::SYMMETRIC).heavy();
 }
 
 /// Blocks like [`Notify::wait`], but wakes up when any of `notifies` is notified.
@@ -355,9 +356,7 @@ fn sleep<R>(notifies: &[&Notify], deadline: Deadline, mut ready: impl FnMut() ->
     let waker = Waker::from(Arc::new(Unpark(thread::current())));
     let mut waiting: Vec<_> = notifies.iter().map(|notify| Waiting::new(*notify)).collect();
     loop {
-        for waiting in &mut waiting {
-            waiting.arm(&waker);
-        }
+        arm_all(&mut waiting, &waker);
         if !is_seeded(Bug::NotifySleepsUnasked)
             && let Some(answer) = ready()
         {

@@ -14,14 +14,18 @@ use std::sync::Arc;
 use crate::common::error::{Error, Result};
 use crate::common::types::{Offset, PartitionId, TopicId};
 use crate::platform::fs::cache::{CachedFile, Descriptor, FileCache};
+use crate::platform::fs::fork::Process;
 use crate::platform::fs::{File, Fs};
 use crate::storage::file_name::CONTROL;
+use crate::storage::mmap::{Map, MapWriter};
 
 const MAGIC: &[u8; 8] = b"HWCNTRL\0"; // F-5
 const VERSION: u32 = 1; // F-18
 /// The version of a slot that names a run of the shared log (F-60). A release that cannot find that run's files rejects it.
 const VERSION_WITH_RUN: u32 = 2;
 const SLOT_LEN: u64 = 4096;
+/// The number of writes between two fsyncs from which a map saves more time than it takes to create.
+const BUSY_WRITES: u32 = 128;
 const FLAGS_AT: usize = 13; // F-5
 const HAS_PRODUCERS: u8 = 1;
 const CRC_AT: usize = 92;
@@ -205,6 +209,10 @@ pub(crate) struct ControlFile {
     /// Whether the partition has a producer snapshot. Recovery uses the flag to detect that all snapshots were lost
     /// (format rule F-20). The next [`write`](Self::write) stores the flag in the control file.
     pub(crate) has_producers: bool,
+    /// The number of writes since the last fsync.
+    writes: u32,
+    /// A map of a busy file until its next fsync, and the process that may store through it.
+    map: Option<(MapWriter, Process)>,
 }
 
 #[derive(Debug)]
@@ -235,7 +243,10 @@ impl ControlFile {
             file.allocate(0..2 * SLOT_LEN).map_err(|e| Error::io("allocate", &path, e))?;
         }
         let has_producers = newest.is_some_and(|slot| slot.has_producers);
-        Ok((Self { file: Handle::Open(file), owner, newest, has_producers }, newest.map(|slot| slot.control)))
+        Ok((
+            Self { file: Handle::Open(file), owner, newest, has_producers, writes: 0, map: None },
+            newest.map(|slot| slot.control),
+        ))
     }
 
     /// Lets `cache` close the descriptor between uses. `dir` is the directory in which the file was opened.
@@ -273,9 +284,29 @@ impl ControlFile {
     fn write_slot(&mut self, control: &Control) -> io::Result<()> {
         let (sequence, has_producers) = (self.sequence() + 1, self.has_producers);
         let slot = control.encode(sequence, self.owner, has_producers);
-        self.descriptor()?.file.write_at(&slot, (sequence % 2) * SLOT_LEN)?;
+        let (at, map) = ((sequence % 2) * SLOT_LEN, self.map.as_mut().filter(|(_, process)| process.is_current()));
+        let is_stored =
+            map.zip(slot.split_first_chunk()).is_some_and(|((map, _), (head, rest))| map.store_frame(at, *head, rest));
+        if !is_stored {
+            self.descriptor()?.file.write_at(&slot, at)?;
+        }
+        self.writes = self.writes.saturating_add(1);
         self.newest = Some(Written { sequence, control: *control, has_producers });
         Ok(())
+    }
+
+    /// Maps the file if it is written often, so that the writes until its next fsync need no system call. One per synced send
+    /// would cost a tenth of a fast disk's rate. Errors are ignored, because the file can be written without a map.
+    pub(crate) fn map_if_busy(&mut self, fs: &dyn Fs) {
+        if self.writes == BUSY_WRITES
+            && fs.has_unified_cache()
+            && let Ok(Descriptor { file, .. }) = self.descriptor()
+            // Both slots have been written, so their blocks are allocated.
+            && file.mapped_write_unit().is_some()
+            && let Ok(region) = file.map(2 * SLOT_LEN as usize)
+        {
+            self.map = Some((Arc::new(Map::new(region, 0)).writer(), Process::current()));
+        }
     }
 
     /// Writes the latest state to the control file again, because the kernel may have dropped that write after a failed
@@ -292,6 +323,7 @@ impl ControlFile {
     /// Returns an open file whose fsync makes the latest write durable, so that the caller can fsync it without blocking
     /// writers of the control file.
     pub(crate) fn prepare_sync(&mut self) -> io::Result<Arc<dyn File>> {
+        (self.writes, self.map) = (0, None);
         let Descriptor { file, since } = self.descriptor()?;
         // The file was closed after the latest write, so an error of that write may have gone unreported.
         if since == self.sequence() {
@@ -363,5 +395,27 @@ mod tests {
         .expect("there");
         let rejection = ControlFile::open(&disk, dir, OWNER).expect_err("version 3");
         assert!(matches!(rejection, Error::UnsupportedVersion { found: 3, supported: 2, .. }), "{rejection}");
+    }
+
+    #[test]
+    fn busy_file_is_written_without_system_calls_and_stays_valid() {
+        use crate::platform::fs::simulated::OpKind;
+        let (fs, dir, owner) =
+            (crate::platform::fs::Simulated::new(1), Path::new("/p"), Owner { topic: TopicId(1), partition: 0 });
+        fs.create_dir(dir).and_then(|()| fs.sync_dir(Path::new("/"))).expect("created");
+        let (mut file, _) = ControlFile::open(&fs, dir, owner).expect("created");
+        fs.sync_dir(dir).expect("synced");
+        let stored = |fs: &dyn Fs| ControlFile::open(fs, dir, owner).expect("opened").1.map(|it| it.log_start);
+        for log_start in 1..=300 {
+            let recovery_point = RecoveryPoint { offset: log_start, segment: 0, position: 4096 };
+            let control =
+                Control { log_start, recovery_point, boot_id: 1, left: ShutdownState::Open, shared_log_run: None };
+            file.write(&control).expect("written");
+            file.map_if_busy(&fs);
+            assert_eq!(stored(&fs), Some(log_start));
+        }
+        assert_eq!(fs.operations_of(OpKind::WriteAt), u64::from(BUSY_WRITES));
+        file.sync().expect("synced");
+        assert_eq!((stored(&fs.crash(0)), file.map.is_none()), (Some(300), true));
     }
 }

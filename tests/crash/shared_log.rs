@@ -163,6 +163,48 @@ fn full_shared_files_are_reused_and_a_crash_at_that_moment_loses_nothing() {
 }
 
 #[test]
+fn shared_files_of_few_partitions_are_reused_while_they_are_small() {
+    let fs = Simulated::new(1).without_write_back();
+    let broker = builder(&fs, &clock()).open().expect("a broker");
+    broker.topic("large").partitions(2).create().expect("a topic");
+    let mut producer = broker.topic("large").open().and_then(|topic| topic.producer()).expect("a producer");
+    let value = vec![1; 50_000];
+    (0..200).for_each(|_| _ = producer.send_batch(&[0, 1].map(|at| Record::new(&value).partition(at))).expect("sent"));
+    let used =
+        |path: &PathBuf| fs.read_file(path).expect("a file").iter().rposition(|byte| *byte != 0).unwrap_or(0) >> 20;
+    assert_eq!(Vec::from_iter(shared_files(&fs).iter().map(used)), [4, 4], "MiB per file, after 20 MB of commits");
+    let after = image::open(&fs.crash(0)).and_then(|broker| broker.topic("large").open()).expect("recovered");
+    assert_eq!(after.consumer(Start::Earliest).build().expect("a consumer").lag(), 400);
+}
+
+#[test]
+fn many_senders_to_one_partition_move_to_the_shared_log_and_lose_nothing() {
+    const SENDERS: usize = 12;
+    let fs = Simulated::new(1).without_write_back().with_threads();
+    // A slow fsync lets the senders form a group.
+    fs.on_operation(|_, operation| {
+        if operation.kind == OpKind::SyncData {
+            std::thread::sleep(Duration::from_millis(2));
+        }
+    });
+    let broker = builder(&fs, &clock()).open().expect("a broker");
+    let topic = broker.topic("wide").segment_bytes(64 << 10).flush_interval(None).create().expect("a topic");
+    let send = |sender: usize| {
+        let mut producer = topic.producer().expect("a producer");
+        (0..20).for_each(|number| _ = producer.produce(Record::new(&[sender as u8, number])).expect("sent"));
+    };
+    send(SENDERS);
+    assert!(shared_files(&fs).is_empty(), "one sender fsyncs the segment");
+    std::thread::scope(|scope| (0..SENDERS).for_each(|sender| _ = scope.spawn(move || send(sender))));
+    assert!(!shared_files(&fs).is_empty());
+    let mut values = Wide::open(&fs.crash(0), 1).expect("recovered").values.concat();
+    values.sort_by_key(|value| value[0]);
+    assert!(
+        values.into_iter().eq((0..=SENDERS as u8).flat_map(|sender| (0..20).map(move |number| vec![sender, number])))
+    );
+}
+
+#[test]
 fn ack_after_a_roll_covers_the_unsynced_records_of_the_sealed_segment() {
     let fs = Simulated::new(1).without_write_back();
     let mut wide = Wide::open(&fs, 2).expect("a topic");

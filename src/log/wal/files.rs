@@ -33,6 +33,8 @@ const REUSE_AGE_MAX: Duration = Duration::from_secs(25);
 /// The maximum number of files that one run of the broker has at a time. While all of them are full, each partition is
 /// fsynced directly.
 const FILES_MAX: usize = 4;
+/// The size that a file reaches for each partition in it. The partition's checkpoint then costs little in comparison.
+const BYTES_PER_PARTITION: u64 = 2 << 20;
 
 pub(super) type PartitionKey = (TopicId, PartitionId);
 
@@ -312,6 +314,18 @@ impl Files {
         let is_in_budget = || budget.limit().is_none_or(|limit| budget.used().saturating_add(growth) <= limit);
         let has_space = |free| free >= min_free.saturating_add(capacity - file.written());
         growth == 0 || is_in_budget() && fs.free_space(dir).is_ok_and(has_space)
+    }
+
+    /// Returns whether the commits to the active file should end although it has room. Commits to new blocks are slower than
+    /// those to a reused file, so a file stays small if its checkpoint is cheap.
+    pub(super) fn is_worth_reusing(&self, ActiveFile { file, .. }: &ActiveFile) -> bool {
+        if file.position() < BYTES_PER_PARTITION {
+            return false;
+        }
+        let state = self.state.lock();
+        let partitions = state.used.get(&file.name).map_or(0, |used| used.pins.len() as u64);
+        // If the checkpoint of the previous file is still running, another file would have to be created.
+        file.position() >= partitions * BYTES_PER_PARTITION && state.used.len() == 1
     }
 
     /// Writes `commit` to the active file and fsyncs it. `logs` has the log and the end offset of each entry.

@@ -6,7 +6,7 @@
 //! into them after a power loss.
 //!
 //! The shared log is only an optimisation. Whatever it does not take is fsynced directly: large appends, the appends of
-//! a single busy partition, a log that has just rolled, and everything while the shared log is full or has failed.
+//! a few threads to a single partition, a log that has just rolled, and everything while the shared log is full or has failed.
 
 pub(crate) mod files;
 
@@ -36,6 +36,9 @@ use crate::storage::wal::writer::Commit;
 const DIRECT_FROM: u64 = 256 << 10;
 /// The number of consecutive syncs of one partition after which it is fsynced directly.
 const ALONE_AFTER: u32 = 32;
+/// The bytes per fsync below which many threads use the shared log even for one partition. Their appends then go through the
+/// map, whereas a segment that is fsynced directly takes one system call for each.
+const CROWDED_BELOW: u64 = 32 << 10;
 /// The number of commits that are skipped after the shared log has failed or was unavailable.
 const PAUSE_COMMITS: u32 = 16;
 /// The time after its first commit at which a file is checkpointed even if it is not full. This bounds the work of
@@ -78,6 +81,7 @@ struct Queue {
     /// The partition that last waited for a small sync, and how many more times it may do so before it counts as alone.
     last_waiter: Option<PartitionKey>,
     shared_turns: u32,
+    last_commit_bytes: u64,
     /// Whether a job for the committer or the checkpointer has been submitted and has not started yet.
     is_commit_requested: bool,
     is_checkpoint_requested: bool,
@@ -184,7 +188,15 @@ impl Wal {
     pub(super) fn enqueue<'a>(&self, logs: Vec<&'a Arc<Log>>) -> (Option<CommitNumber>, Vec<&'a Arc<Log>>) {
         let is_small = |log: &&Arc<Log>| log.flush.unsynced().is_some_and(|unsynced| unsynced.bytes() < DIRECT_FROM);
         let (small, mut direct): (Vec<_>, Vec<_>) = logs.into_iter().partition(is_small);
+        let is_crowded = |log: &&Arc<Log>| {
+            let bytes_per_sync = || log.flush.last_segment()?.bytes_per_sync();
+            log.flush.has_large_group() && bytes_per_sync().is_some_and(|bytes| bytes < CROWDED_BELOW)
+        };
+        let was_crowded = small.iter().any(is_crowded);
         let mut queue = self.queue.lock();
+        if was_crowded || self.group.is_large() && queue.last_commit_bytes < CROWDED_BELOW {
+            queue.shared_turns = ALONE_AFTER;
+        }
         for log in &small {
             queue.shared_turns = match queue.last_waiter.replace(log.partition_key()) {
                 Some(last) if last != log.partition_key() => ALONE_AFTER,
@@ -275,7 +287,8 @@ impl Wal {
         for (log, covered) in logs.iter_mut() {
             *covered = copy_unsynced(log, &active, &mut writer.frames, &mut writer.commit);
         }
-        let is_full = !self.files.has_room(&active, &writer.commit);
+        self.queue.lock().last_commit_bytes = writer.commit.len();
+        let is_full = !self.files.has_room(&active, &writer.commit) || self.files.is_worth_reusing(&active);
         if is_full {
             self.files.deactivate(active, false);
             let Some(next) = self.activate(writer) else { return (false, true) };
