@@ -20,8 +20,13 @@ use rust::{has_word, inline_modules, is_word, references, resolve, tokens};
 use tree::{Declared, Finding, Source, Tree, finding};
 
 /// Path prefixes of the files that may use `unsafe`.
-const UNSAFE_PATHS: [&str; 4] =
-    ["src/ring/", "src/storage/guarded_store.rs", "src/storage/mmap.rs", "src/storage/activity/words.rs"];
+const UNSAFE_PATHS: [&str; 5] = [
+    "src/ring/",
+    "src/platform/crc.rs",
+    "src/storage/guarded_store.rs",
+    "src/storage/mmap.rs",
+    "src/storage/activity/words.rs",
+];
 
 /// Maximum length of a file in `src`. Comment lines in Rust files do not count, so the limit never favours a short comment.
 const SOURCE_LINES_MAX: usize = 850;
@@ -88,7 +93,7 @@ fn every_rust_file_starts_with_a_module_doc() {
 }
 
 #[test]
-fn unsafe_is_confined_to_ring_and_mmap() {
+fn unsafe_is_confined_to_ring_mmap_and_checksums() {
     expect_none(&misplaced_unsafe(Tree::of_this_crate()));
 }
 
@@ -245,8 +250,8 @@ fn purposes(tree: &Tree) -> Vec<Finding> {
 fn misplaced_unsafe(tree: &Tree) -> Vec<Finding> {
     let mut findings = Vec::new();
     for (path, source) in tree.rust(&["src/", "tests/", "benches/", "examples/"]) {
-        // The comparison benchmarks are separate packages, and the baseline of the read benchmark maps a file.
-        let is_baseline = path.starts_with("benches/compare/") || path == "benches/read.rs";
+        // The comparison benchmarks are separate packages, and the baseline of the replay benchmark maps a file.
+        let is_baseline = path.starts_with("benches/compare/") || path == "benches/defaults/replay.rs";
         if is_baseline || UNSAFE_PATHS.iter().any(|prefix| path.starts_with(prefix)) {
             continue;
         }

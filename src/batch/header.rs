@@ -13,6 +13,7 @@ use std::ops::Range;
 
 use crate::batch::BatchError;
 use crate::common::types::{LeaderEpoch, Offset, Timestamp};
+use crate::platform::crc::crc32c;
 
 /// The length of a batch header in bytes. The records start at this position.
 pub(crate) const HEADER_LEN: usize = 61;
@@ -239,11 +240,31 @@ pub(crate) fn has_producer(bytes: &[u8]) -> bool {
     bytes[PRODUCER_ID_AT].cast_signed() >= 0
 }
 
+/// Returns whether `batch` has a valid header, exactly the length that it declares, no attributes, and one record at `offset`.
+#[inline(always)]
+pub(crate) fn is_single_record(batch: &[u8], offset: Offset) -> bool {
+    batch.first_chunk().is_some_and(|header| {
+        field(header, RECORDS_COUNT_AT) == 1_i32.to_be_bytes()
+            && offset < i64::MAX.cast_unsigned()
+            && u64::from_be_bytes(field(header, BASE_OFFSET_AT)) == offset
+            && u32::from_be_bytes(field(header, BATCH_LENGTH_AT)) as usize == batch.len() - LENGTH_EXCLUDES
+            && field(header, MAGIC_AT) == MAGIC.to_be_bytes()
+            && field(header, ATTRIBUTES_AT) == [0; 2]
+            && field(header, LAST_OFFSET_DELTA_AT) == [0; 4]
+    })
+}
+
+/// Returns whether `batch`, which is exactly one batch, has a whole header and the right CRC-32C.
+#[inline(always)]
+pub(crate) fn has_valid_crc(batch: &[u8]) -> bool {
+    let Some(header) = batch.first_chunk() else { return false };
+    u32::from_be_bytes(field(header, CRC_AT)) == crc_of(batch)
+}
+
 /// Computes the CRC-32C to store at [`CRC_AT`]. `batch` must be exactly one batch.
-#[inline]
+#[inline(always)]
 pub(crate) fn crc_of(batch: &[u8]) -> u32 {
-    // Avoid `checksum(Crc32Iscsi, …)`: its algorithm lookup doubles the cost for a small batch.
-    crc_fast::crc32_iscsi(&batch[ATTRIBUTES_AT..])
+    crc32c(&batch[ATTRIBUTES_AT..])
 }
 
 /// Sets the length and the CRC of the batch that is exactly `batch`, after its records or its header were changed.
@@ -304,7 +325,7 @@ fn compression(attributes: i16) -> Result<Compression, BatchError> {
 }
 
 #[inline]
-fn field<const N: usize>(header: &[u8; HEADER_LEN], at: usize) -> [u8; N] {
+pub(super) fn field<const N: usize>(header: &[u8; HEADER_LEN], at: usize) -> [u8; N] {
     *header[at..].first_chunk().expect("every field is within the header")
 }
 

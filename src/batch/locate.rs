@@ -6,7 +6,7 @@
 
 use crate::batch::BatchError;
 use crate::batch::decode::{BatchView, Progress, Wanted, are_headers_valid};
-use crate::batch::header::{Compression, TimestampType};
+use crate::batch::header::{self, BASE_TIMESTAMP_AT, Compression, HEADER_LEN, TimestampType};
 use crate::batch::varint::unzigzag;
 use crate::common::record::RecordView;
 use crate::common::types::{Offset, Timestamp};
@@ -106,6 +106,21 @@ impl BatchView<'_> {
         }
         Ok(progress)
     }
+}
+
+/// Locates the record of a [single-record](header::is_single_record) batch at position `shift` of a buffer. Returns `None`,
+/// with `found` unchanged, if that needs the general decoder.
+#[inline(always)]
+pub(crate) fn locate_single(batch: &[u8], offset: Offset, shift: usize, found: &mut Vec<RecordLocation>) -> Option<()> {
+    let base_timestamp = i64::from_be_bytes(header::field(batch.first_chunk()?, BASE_TIMESTAMP_AT));
+    let short = ShortRecords { batch, shift, base_offset: offset, last_delta: 0, base_timestamp, timestamp_mask: -1 };
+    let mut progress = Progress { position: HEADER_LEN, left: 1, next_delta: 0 };
+    short.locate_one::<true>(&mut progress, found, |_| ())?;
+    if progress.position < batch.len() {
+        found.pop();
+        return None;
+    }
+    Some(())
 }
 
 /// Locates the `wanted` records of the batch `bytes` with the general decoder.

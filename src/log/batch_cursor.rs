@@ -8,6 +8,7 @@ use crate::batch::header::BatchHeader;
 use crate::batch::{BatchError, BatchView, compression};
 use crate::common::error::{Error, Result};
 use crate::common::types::Offset;
+use crate::log::following::Following;
 
 /// A read position in a partition, which yields verified batches in order.
 pub(crate) trait BatchCursor {
@@ -25,8 +26,10 @@ pub(crate) trait BatchCursor {
 
     /// Returns a reader of the batches below `visible` that follow `last`, the batch that this cursor returned last.
     /// Returns `None` if the next batch cannot be in the [`buffer`](Fetched::buffer) of `last`.
-    fn following<'a>(&'a mut self, last: &'a Fetched<Self::Body>, visible: Offset)
-    -> Option<impl FollowingBatches<'a>>;
+    fn following<'a>(&self, last: &'a Fetched<Self::Body>, visible: Offset) -> Option<Following<'a>>;
+
+    /// Moves the cursor past the batches that `following` has read.
+    fn pass(&mut self, following: &Following<'_>);
 
     /// Returns the error for an intact batch whose records cannot be decoded.
     fn unreadable(&self, fetched: &Fetched<Self::Body>, error: BatchError) -> Error;
@@ -35,17 +38,6 @@ pub(crate) trait BatchCursor {
     fn check_not_deleted(&self, _header: &BatchHeader, _position: Offset) -> Result<()> {
         Ok(())
     }
-}
-
-/// The batches that directly follow a [`Fetched`] in its buffer, for a reader that holds on to that one.
-///
-/// This is the fast path for small batches: it updates no reference count and takes no lock. It ends before anything that
-/// needs a decision, such as a gap, a compressed batch, an invalid frame or the end of the segment, and leaves that to
-/// [`BatchCursor::next_batch`].
-pub(crate) trait FollowingBatches<'a> {
-    /// Verifies the next batch and moves the cursor past it, if `is_wanted` accepts its header. Returns the batch and its
-    /// position in the first batch's buffer.
-    fn next_if(&mut self, is_wanted: impl FnOnce(&BatchHeader) -> bool) -> Option<(BatchView<'a>, usize)>;
 }
 
 /// The storage that holds a batch's bytes.

@@ -5,18 +5,19 @@ use std::ops::Range;
 use std::path::Path;
 use std::sync::{Arc, Weak};
 
-use crate::batch::header::BatchHeader;
-use crate::batch::{BatchError, BatchView, Compression};
+use crate::log::following::Following;
+
+use crate::batch::{BatchError, Compression};
 use crate::common::error::{Corruption, Error, Result};
 use crate::common::types::Offset;
 use crate::log::Log;
-use crate::log::batch_cursor::{self, BatchBody, BatchCursor, FollowingBatches};
+use crate::log::batch_cursor::{self, BatchBody, BatchCursor};
 use crate::log::proxy::{ProxyLog, Reader, Received};
 use crate::log::read_ahead::ReadAhead;
 use crate::log::repair_queue::RepairCandidate;
 use crate::platform::time::Deadline;
 use crate::storage::file_name::FileName;
-use crate::storage::frame::{self, Frame, FrameLocation, HEAD_LEN};
+use crate::storage::frame::{FrameLocation, HEAD_LEN};
 use crate::storage::segment::{FIRST_FRAME, FrameRead, Segment};
 
 /// A read position in a log.
@@ -124,36 +125,6 @@ impl AsRef<[u8]> for Committed {
     }
 }
 
-/// The batches that directly follow a [`Fetched`] in its segment.
-struct Following<'a> {
-    /// The first batch's [`buffer`](Fetched::buffer), and the position in the segment at which it starts.
-    buffer: &'a [u8],
-    buffer_at: u64,
-    generation: u64,
-    /// The offset before which a batch must start.
-    end: Offset,
-    /// The cursor's next offset and byte position.
-    next: &'a mut Offset,
-    position: &'a mut u64,
-}
-
-impl<'a> FollowingBatches<'a> for Following<'a> {
-    #[inline(always)]
-    fn next_if(&mut self, is_wanted: impl FnOnce(&BatchHeader) -> bool) -> Option<(BatchView<'a>, usize)> {
-        let (at, position) = ((*self.position - self.buffer_at) as usize, *self.position);
-        let rest = self.buffer.get(at..).filter(|_| *self.next < self.end)?;
-        // The header is not verified yet, so it can only decline the batch.
-        let header = BatchHeader::parse(rest.get(HEAD_LEN as usize..)?).ok()?;
-        if header.base_offset != *self.next || header.compression() != Compression::None || !is_wanted(&header) {
-            return None;
-        }
-        let place = FrameLocation { generation: self.generation, position };
-        let Ok(Frame::Batch { batch, end }) = frame::decode(place, rest) else { return None };
-        (*self.next, *self.position) = (batch.header().end_offset(), end);
-        Some((batch, at + HEAD_LEN as usize))
-    }
-}
-
 impl Cursor {
     /// Creates a cursor whose next read starts at `offset`.
     pub(crate) fn new(log: Arc<Log>, offset: Offset) -> Self {
@@ -197,11 +168,13 @@ impl Cursor {
         }
     }
 
-    /// Lets a background thread prepare the pages that the cursor reads next, if it is replaying a backlog. The reader
-    /// should have finished with the batches returned so far, whose pages may be unmapped until they are accessed again.
-    pub(crate) fn read_ahead(&mut self) {
+    /// Lets a background thread prepare the pages that the cursor reads next, if it is replaying a backlog. If the reader
+    /// `has_finished` with the batches returned so far, their pages may be unmapped until they are accessed again.
+    pub(crate) fn read_ahead(&mut self, has_finished: bool) {
+        let advance = if has_finished { ReadAhead::advance } else { ReadAhead::advance_holding };
         if let Some((segment, position)) = &self.place
-            && let Some(job) = self.read_ahead.advance(segment.map(), *position)
+            && let frame = (FrameLocation { generation: segment.generation(), position: *position })
+            && let Some(job) = advance(&mut self.read_ahead, segment.map(), frame)
             && self.log.spec.fs.allows_threads()
         {
             // Without the thread, the reader faults the pages in itself.
@@ -286,7 +259,7 @@ impl Cursor {
             if self.next >= segment_end {
                 continue;
             }
-            match segment.at(position) {
+            match segment.at_trusting(position, &self.read_ahead.verified(segment.map())) {
                 FrameRead::Batch { batch, end } => {
                     let header = batch.header();
                     let offsets = header.base_offset..header.end_offset();
@@ -481,19 +454,25 @@ impl BatchCursor for Cursor {
     }
 
     #[inline]
-    fn following<'a>(&'a mut self, last: &'a Fetched, visible: Offset) -> Option<impl FollowingBatches<'a>> {
-        let (Body::Mapped(segment, bytes), Some((current, position))) = (&last.body, &mut self.place) else {
+    fn following<'a>(&self, last: &'a Fetched, visible: Offset) -> Option<Following<'a>> {
+        let (Body::Mapped(segment, bytes), Some((current, position))) = (&last.body, &self.place) else {
             return None;
         };
         let is_next = Arc::ptr_eq(segment, current) && !last.is_compressed && self.next == last.offsets.end;
         (is_next && self.next >= self.log.start() && !self.log.is_superseded()).then(|| Following {
-            end: visible.min(segment.end_offset()),
+            offsets: self.next..visible.min(segment.end_offset()),
             buffer: last.buffer(),
             buffer_at: bytes.start,
-            generation: segment.generation(),
-            next: &mut self.next,
-            position,
+            verified: self.read_ahead.verified(segment.map()),
+            next: FrameLocation { generation: segment.generation(), position: *position },
+            passed: None,
         })
+    }
+
+    #[inline]
+    fn pass(&mut self, following: &Following<'_>) {
+        self.next = following.offsets.start;
+        self.place.iter_mut().for_each(|(_, position)| *position = following.next.position);
     }
 
     fn unreadable(&self, fetched: &Fetched, error: BatchError) -> Error {

@@ -26,6 +26,7 @@ pub(crate) mod staging;
 pub(crate) mod writer;
 pub(crate) mod proxy;
 pub(crate) mod read_ahead;
+pub(crate) mod following;
 pub(crate) mod batch_cursor;
 pub(crate) mod cursor;
 mod epochs;

@@ -1,23 +1,51 @@
-//! Read-ahead for a consumer that replays a backlog: a background thread maps the pages that the consumer reads next, and
-//! unmaps those that it has passed.
+//! Read-ahead for a consumer that replays a backlog: a background thread maps the pages that the consumer reads next,
+//! verifies their checksums, and unmaps the pages that the consumer has passed.
 //!
-//! Mapping and unmapping small pages of the page cache takes about a third of a replay's time. All of this is a hint.
-//! A reader that gets there first, or returns to an unmapped page, takes a page fault as usual.
+//! That work is more than half of a replay's time. All of it is optional. A reader that gets there first verifies the frames
+//! itself, and one that touches an unmapped page takes a page fault as usual. The thread stops at an invalid frame, and
+//! leaves the report to the reader.
 
 use std::ops::Range;
 use std::sync::{Arc, Weak};
+use std::time::Duration;
 
+use crate::log::following::PREFETCH_AHEAD;
+use crate::platform::crc::accelerated;
+use crate::platform::sync::{AtomicU64, Ordering};
+use crate::platform::time::Deadline;
 use crate::storage::frame::{FrameLocation, HEAD_LEN, Head, Kind};
-use crate::storage::mmap::Map;
+use crate::storage::mmap::{Map, prefetch};
 
 /// The number of bytes that are mapped or unmapped at a time. It is a multiple of every page size.
 const STEP: u64 = 2 << 20;
+/// The number of bytes that the thread verifies before it tells the reader.
+const VERIFY_STEP: u64 = 64 << 10;
+/// The time for which a reader relies on the thread's checks. A page that has left the page cache since then comes from the
+/// disk again, and may be corrupt.
+const VERIFIED_FOR: Duration = Duration::from_millis(200);
 
 /// The read-ahead state of one cursor.
 #[derive(Debug, Default)]
 pub(crate) struct ReadAhead {
-    /// The map that the reader was in at the last call, and the start of the step that it was in.
-    last: Option<(Weak<Map>, u64)>,
+    /// The map that the reader was in at the last call, and its byte position.
+    map: Weak<Map>,
+    position: u64,
+    /// The byte position from which the reader may still use what it has read.
+    held_from: u64,
+    /// The start of the bytes that have not been unmapped, and the end of those that have been requested.
+    window: Range<u64>,
+    verification: Option<Arc<Verification>>,
+}
+
+/// The progress of a reader, and of the thread that verifies frames ahead of it. Both positions only grow.
+#[derive(Debug)]
+struct Verification {
+    generation: u64,
+    /// The position of the reader's next frame. The thread skips the frames before it.
+    reader: AtomicU64,
+    /// The position up to which the frames from `reader` on have valid checksums.
+    end: AtomicU64,
+    expires: Deadline,
 }
 
 /// Work for the read-ahead thread. It does not keep the segment mapped.
@@ -28,36 +56,65 @@ pub(crate) struct ReadAheadJob {
     behind: Range<u64>,
     /// A frame before `ahead`, if that range may reach past the end of the log.
     frame: Option<FrameLocation>,
+    verification: Weak<Verification>,
 }
 
 impl ReadAhead {
-    /// Notes that the reader has finished with the bytes of `map` before `position`. Returns a job if the reader has
-    /// advanced into another step and is far from the end, so a short read or a reader that keeps up causes none.
-    pub(crate) fn advance(&mut self, map: &Arc<Map>, position: u64) -> Option<ReadAheadJob> {
-        self.advance_below(map, position, map.committed())
+    /// Notes that the reader has finished with the bytes of `map` before `frame`, its next frame. Returns a job if the reader
+    /// has advanced into another step and is far from the end, so a short read or a reader that keeps up causes none.
+    pub(crate) fn advance(&mut self, map: &Arc<Map>, frame: FrameLocation) -> Option<ReadAheadJob> {
+        self.held_from = frame.position;
+        self.advance_holding(map, frame)
+    }
+
+    /// Works like [`advance`](Self::advance) for a reader that still needs what it has read since that was last called.
+    pub(crate) fn advance_holding(&mut self, map: &Arc<Map>, frame: FrameLocation) -> Option<ReadAheadJob> {
+        self.advance_below(map, frame, map.committed())
     }
 
     /// Works like [`advance`](Self::advance) for a reader with a backlog above the committed position of a
-    /// [followed](Map::followed) map. `frame` is the reader's next frame. Only the frames tell where that backlog ends.
+    /// [followed](Map::followed) map. Only the frames tell where that backlog ends.
     pub(crate) fn advance_unsynced(&mut self, map: &Arc<Map>, frame: FrameLocation) -> Option<ReadAheadJob> {
-        self.advance_below(map, frame.position, map.len()).map(|job| ReadAheadJob { frame: Some(frame), ..job })
+        self.held_from = frame.position;
+        self.advance_below(map, frame, map.len()).map(|job| ReadAheadJob { frame: Some(frame), ..job })
     }
 
-    fn advance_below(&mut self, map: &Arc<Map>, position: u64, end: u64) -> Option<ReadAheadJob> {
-        let step = position / STEP * STEP;
-        let Some((_, last)) = self.last.as_mut().filter(|(last, _)| last.as_ptr() == Arc::as_ptr(map)) else {
-            self.last = Some((Arc::downgrade(map), step));
+    /// Returns the byte range of `map` in which the frames that the reader has still to read have valid checksums.
+    #[inline]
+    pub(crate) fn verified(&self, map: &Arc<Map>) -> Range<u64> {
+        let is_current = |it: &&Arc<Verification>| self.map.as_ptr() == Arc::as_ptr(map) && it.expires.left().is_some();
+        // Relaxed: the frames are immutable, and the reader has seen them published.
+        self.verification.as_ref().filter(is_current).map_or(0..0, |it| self.position..it.end.load(Ordering::Relaxed))
+    }
+
+    fn advance_below(&mut self, map: &Arc<Map>, frame: FrameLocation, end: u64) -> Option<ReadAheadJob> {
+        let FrameLocation { generation, position } = frame;
+        let (step, last) = (position / STEP * STEP, std::mem::replace(&mut self.position, position));
+        let is_sequential = position >= last && step <= last + 2 * STEP;
+        if self.map.as_ptr() != Arc::as_ptr(map) || !is_sequential {
+            (self.map, self.held_from, self.window, self.verification) =
+                (Arc::downgrade(map), position, step..step, None);
             return None;
-        };
-        let behind = std::mem::replace(last, step)..step;
-        let ahead = step + STEP..end.min(step + 2 * STEP);
-        let is_sequential = !behind.is_empty() && behind.end - behind.start <= 2 * STEP;
-        (is_sequential && !ahead.is_empty()).then(|| ReadAheadJob {
-            map: Arc::downgrade(map),
-            ahead,
-            behind,
-            frame: None,
-        })
+        }
+        // Relaxed: an older position only makes the thread verify more.
+        self.verification.iter().for_each(|it| it.reader.store(position, Ordering::Relaxed));
+        if step <= last {
+            return None;
+        }
+        // A reader that takes much at a time will do so again, and leaves the thread time to prepare that.
+        let held_from = self.held_from / STEP * STEP;
+        let ahead = self.window.end.max(step + STEP)..end.min(step + 2 * STEP + (step - held_from));
+        if end <= step + STEP {
+            return None;
+        }
+        let behind = self.window.start..held_from;
+        self.window = held_from..ahead.end.max(ahead.start);
+        self.verification.take_if(|it| it.expires.left().is_none());
+        let verification = Arc::downgrade(self.verification.get_or_insert_with(|| {
+            let (reader, end) = (AtomicU64::new(position), AtomicU64::new(position));
+            Arc::new(Verification { generation, reader, end, expires: Deadline::after(VERIFIED_FOR) })
+        }));
+        Some(ReadAheadJob { map: Arc::downgrade(map), ahead, behind, frame: None, verification })
     }
 }
 
@@ -68,7 +125,44 @@ impl ReadAheadJob {
             if self.ahead.start < end {
                 map.populate_for_reading(self.ahead.start..end);
             }
-            map.release(self.behind);
+            if let Some(verification) = self.verification.upgrade() {
+                accelerated(
+                    #[inline(always)]
+                    || verification.extend(&map, end),
+                );
+            }
+            if !self.behind.is_empty() {
+                map.release(self.behind);
+            }
+        }
+    }
+}
+
+impl Verification {
+    /// Verifies the committed frames of `map` that start before `limit`, up to the first that is not an intact batch.
+    #[inline(always)]
+    fn extend(&self, map: &Map, limit: u64) {
+        let bytes = map.slice(0..map.committed());
+        // Relaxed, here and below: see `ReadAhead::verified` and `ReadAhead::advance_below`.
+        let next = || self.end.load(Ordering::Relaxed).max(self.reader.load(Ordering::Relaxed));
+        while let mut position = next()
+            && position < limit
+        {
+            let stop = limit.min(position + VERIFY_STEP);
+            while position < stop {
+                let place = FrameLocation { generation: self.generation, position };
+                let Some((head, rest)) = bytes.get(position as usize..).and_then(<[u8]>::split_first_chunk) else {
+                    return;
+                };
+                [0, 128].into_iter().for_each(|more| prefetch(&head[0], PREFETCH_AHEAD + more));
+                let Some(head) = Head::read(place, *head).filter(|head| head.kind == Kind::Batch) else { return };
+                if !rest.get(..head.len as usize).is_some_and(|batch| head.has_checksums_of(place, batch)) {
+                    return;
+                }
+                position = head.end(position);
+            }
+            // Relaxed: see above.
+            self.end.store(position, Ordering::Relaxed);
         }
     }
 }
@@ -102,7 +196,9 @@ mod tests {
         file.set_len(len).expect("extended");
         let [map, other] = [(); 2].map(|()| Arc::new(Map::new(file.map(len as usize).expect("mapped"), len)));
         let mut reader = ReadAhead::default();
-        let mut advance = |map, position| reader.advance(map, position).map(|job| (job.behind, job.ahead));
+        let mut advance = |map, position| {
+            reader.advance(map, FrameLocation { generation: 7, position }).map(|job| (job.behind, job.ahead))
+        };
         assert_eq!(advance(&map, 4096), None, "the first read");
         assert_eq!(advance(&map, STEP - 8), None, "the same step");
         assert_eq!(advance(&map, STEP + 8), Some((0..STEP, 2 * STEP..3 * STEP)));
@@ -111,6 +207,39 @@ mod tests {
         assert_eq!(advance(&other, 5 * STEP), None, "another segment");
         assert_eq!(advance(&other, 6 * STEP), Some((5 * STEP..6 * STEP, 7 * STEP..len)));
         assert_eq!(advance(&other, 7 * STEP), None, "the end is near");
+    }
+
+    #[test]
+    fn verified_range_ends_at_a_corrupt_frame_and_holds_only_for_a_sequential_reader_in_time() {
+        const FRAME: u64 = 64 << 10;
+        const CORRUPT: u64 = 2 * STEP + 5 * FRAME;
+        let words = (0..STEP / 2).map(|_| std::sync::atomic::AtomicU64::new(0)).collect();
+        let map = Arc::new(Map::new(Region::Memory(Arc::new(words), 4 * STEP as usize), 0));
+        let (mut writer, at) = (map.writer(), |position| FrameLocation { generation: 7, position });
+        let mut batch = vec![0; (FRAME - HEAD_LEN) as usize];
+        crate::batch::header::reseal(&mut batch);
+        for position in (0..4 * STEP).step_by(FRAME as usize) {
+            batch[1000] = u8::from(position == CORRUPT);
+            let head = Head::new(at(position), Kind::Batch, batch.len() as u32, &batch).encode(at(position));
+            assert!(writer.store_frame(position, head, &batch));
+        }
+        writer.commit(4 * STEP);
+        let verified_until = |expires| {
+            let mut reader = ReadAhead::default();
+            reader.advance(&map, at(0));
+            let (generation, [position, end]) = (7, [0, 0].map(AtomicU64::new));
+            reader.verification = Some(Arc::new(Verification { generation, reader: position, end, expires }));
+            reader.verification.iter().for_each(|it| it.extend(&map, STEP));
+            reader
+        };
+        let mut reader = verified_until(Deadline::never());
+        assert_eq!(reader.verified(&map), 0..STEP);
+        reader.advance(&map, at(STEP + FRAME)).expect("a backlog").run();
+        assert_eq!(reader.verified(&map), STEP + FRAME..CORRUPT);
+        assert_eq!(reader.verified(&Arc::new(Map::new(Region::Memory(Arc::default(), 0), 0))), 0..0, "another map");
+        reader.advance(&map, at(STEP));
+        assert_eq!(reader.verified(&map), 0..0, "the thread has skipped this frame");
+        assert_eq!(verified_until(Deadline::after(Duration::ZERO)).verified(&map), 0..0, "too long ago");
     }
 
     #[test]

@@ -4,6 +4,7 @@ pub(crate) mod sync;
 pub mod time;
 pub mod fs;
 pub(crate) mod counter;
+pub(crate) mod crc;
 pub(crate) mod broadcast;
 #[macro_use]
 pub(crate) mod trace;

@@ -133,6 +133,7 @@ impl Clock {
 }
 
 #[cfg(target_os = "linux")]
+#[inline]
 fn system_now() -> Timestamp {
     let now = rustix::time::clock_gettime(rustix::time::ClockId::RealtimeCoarse);
     Timestamp(now.tv_sec.saturating_mul(1_000).saturating_add(now.tv_nsec / 1_000_000))

@@ -103,6 +103,7 @@ impl<W: Writer> Combiner<W> {
     ///
     /// Earlier submissions are this thread's own, and those of every call that returned before this one began. `f` must
     /// not call this combiner, because the lock is not reentrant.
+    #[inline]
     pub(crate) fn with<R>(&self, f: impl FnOnce(&mut W) -> R) -> R {
         let mut panics = FirstPanic::default();
         let mut state = self.lock_announced();
@@ -150,6 +151,7 @@ impl<W: Writer> Combiner<W> {
     /// Takes the combiner lock, blocking if necessary, and counts this thread in `announced` while it waits. After
     /// unlocking, the caller must check the queue for newly submitted items, unless another thread is waiting for the
     /// lock.
+    #[inline]
     fn lock_announced(&self) -> MutexGuard<'_, CombinerState<W>> {
         if let Some(state) = self.state.try_lock() {
             return state;
@@ -202,6 +204,7 @@ impl<W: Writer> Combiner<W> {
 
     /// Checks for items that were submitted while this thread was releasing the combiner lock. Takes the lock again and
     /// returns its guard if there is such an item and no other thread has the lock.
+    #[inline]
     fn recheck_queue(&self) -> Option<MutexGuard<'_, CombinerState<W>>> {
         if is_seeded(Bug::CombinerLeavesUnseen) {
             return None;
@@ -235,6 +238,7 @@ impl<W: Writer> CombinerState<W> {
 
     /// Writes every item that another thread has pushed or begun to push before this call, so that the caller's next
     /// write cannot overtake them.
+    #[inline]
     fn catch_up(&mut self, panics: &mut FirstPanic) {
         let end = self.drain.claimed_end();
         // Continue after a panic. That item is lost, but the remaining items must still precede the next write.

@@ -12,7 +12,10 @@
 //! own length and the batch's CRC-32C matches. Because of the tag, a reused file needs no zeroing. Because the CRC
 //! covers the position, a misplaced frame is never accepted.
 
+use std::ops::Range;
+
 use crate::batch;
+use crate::platform::crc::crc32_of_words;
 
 /// The size in bytes of the frame head, which precedes each batch in a segment file (format rule F-8).
 pub(crate) const HEAD_LEN: u64 = 16;
@@ -145,7 +148,7 @@ impl Head {
 
     /// Checks that the frame head's flags are valid and that its CRC matches `place` and `payload`. Returns the reason
     /// if the frame is invalid.
-    #[inline]
+    #[inline(always)]
     pub(crate) fn check(self, place: FrameLocation, payload: &[u8]) -> Result<(), &'static str> {
         if seeded_bug!("no_crc_check") {
             return Ok(());
@@ -157,6 +160,12 @@ impl Head {
             return Err("frame checksum mismatch");
         }
         Ok(())
+    }
+
+    /// Returns whether this head passes [`check`](Self::check) for `batch`, and the batch's own CRC-32C matches too.
+    #[inline(always)]
+    pub(crate) fn has_checksums_of(self, place: FrameLocation, batch: &[u8]) -> bool {
+        seeded_bug!("no_crc_check") || batch::header::has_valid_crc(batch) && self.check(place, batch).is_ok()
     }
 
     /// Returns the byte position after this frame and its padding.
@@ -191,71 +200,14 @@ impl Head {
         crc.finalize()
     }
 
-    /// Computes the same value as [`general_checksum`](Self::general_checksum) for a batch frame, from [`CRC_TERMS`]. The
-    /// lookups do not depend on each other, and words that are usually zero need none.
-    #[inline(never)]
+    /// Computes the same value as [`general_checksum`](Self::general_checksum) for a batch frame, but faster.
+    #[inline(always)]
     fn batch_checksum(self, place: FrameLocation, covered: &[u8; BATCH_HEAD_LEN]) -> u32 {
-        let word = |at: usize| u32::from_le_bytes([covered[at], covered[at + 1], covered[at + 2], covered[at + 3]]);
-        let unless_zero = |at, word| if word == 0 { 0 } else { crc_term(at, word) };
-        CRC_OF_ZEROS
-            ^ crc_term(0, place.generation as u32)
-            ^ crc_term(4, (place.generation >> 32) as u32)
-            ^ crc_term(8, place.position as u32)
-            ^ unless_zero(12, (place.position >> 32) as u32)
-            ^ crc_term(16, self.low())
-            ^ unless_zero(20, self.flags)
-            ^ unless_zero(24, word(0))
-            ^ crc_term(28, word(4))
-            ^ crc_term(32, word(8))
-            ^ unless_zero(36, word(12))
-            ^ crc_term(40, word(16))
-            ^ CRC_TERMS[44][covered[20] as usize]
+        let word = |at: usize| u64::from_le_bytes(*covered[at..].first_chunk().expect("within the covered bytes"));
+        let head = u64::from(self.low()) | u64::from(self.flags) << 32;
+
+        crc32_of_words([place.generation, place.position, head, word(0), word(8), word(13) >> 24])
     }
-}
-
-/// The number of bytes that the CRC of a batch frame covers.
-const COVERED_LEN: usize = 24 + BATCH_HEAD_LEN;
-
-/// The CRC-32 of [`COVERED_LEN`] zeros.
-const CRC_OF_ZEROS: u32 = !crc_shift(!0, COVERED_LEN);
-
-/// For each position among the covered bytes and each value, what that byte contributes to a batch frame's CRC.
-///
-/// A CRC is linear: for inputs of one length, it is the CRC of zeros XOR one term per byte. Every append and every read
-/// of a batch computes this CRC, and a general routine spends most of its time on setup for so few bytes. Most covered
-/// bytes change rarely, so only a small part of the table is in use at a time.
-static CRC_TERMS: [[u32; 256]; COVERED_LEN] = {
-    let mut terms = [[0; 256]; COVERED_LEN];
-    let mut byte = 0;
-    while byte < 256 {
-        let (mut at, mut term) = (COVERED_LEN, byte as u32);
-        while at > 0 {
-            (at, term) = (at - 1, crc_shift(term, 1));
-            terms[at][byte] = term;
-        }
-        byte += 1;
-    }
-    terms
-};
-
-/// Advances the state of a CRC-32 over `zeros` zero bytes.
-const fn crc_shift(mut state: u32, zeros: usize) -> u32 {
-    const REFLECTED_POLYNOMIAL: u32 = 0xEDB8_8320;
-    let mut bits = zeros * 8;
-    while bits > 0 {
-        state = (state >> 1) ^ ((state & 1) * REFLECTED_POLYNOMIAL);
-        bits -= 1;
-    }
-    state
-}
-
-/// Returns what the little-endian `word` at position `at` of the covered bytes contributes to a batch frame's CRC.
-#[inline(always)]
-fn crc_term(at: usize, word: u32) -> u32 {
-    CRC_TERMS[at][word as u8 as usize]
-        ^ CRC_TERMS[at + 1][(word >> 8) as u8 as usize]
-        ^ CRC_TERMS[at + 2][(word >> 16) as u8 as usize]
-        ^ CRC_TERMS[at + 3][(word >> 24) as usize]
 }
 
 /// Returns the byte position after a frame at `position` with `len` bytes of payload (format rule F-8).
@@ -266,12 +218,12 @@ pub(crate) fn end_of(position: u64, len: u64) -> u64 {
 
 /// Checks a batch frame's payload: its length against the frame's, and its own CRC-32C (format rule F-10).
 #[inline(always)]
-fn check_batch(payload: &[u8]) -> Result<batch::BatchView<'_>, &'static str> {
+fn check_batch(payload: &[u8], is_verified: bool) -> Result<batch::BatchView<'_>, &'static str> {
     let view = batch::BatchView::parse(payload).map_err(|_| "a batch header is invalid")?;
     if view.header().batch_len != payload.len() {
         return Err("a batch's length does not match its frame");
     }
-    if !seeded_bug!("no_crc_check") {
+    if !is_verified && !seeded_bug!("no_crc_check") {
         view.verify().map_err(|_| "batch checksum mismatch")?;
     }
     Ok(view)
@@ -290,14 +242,27 @@ pub(crate) enum Frame<'a> {
 /// reason if the frame is invalid or incomplete.
 #[inline(always)]
 pub(crate) fn decode(place: FrameLocation, rest: &[u8]) -> Result<Frame<'_>, &'static str> {
+    decode_trusting(place, rest, &(0..0))
+}
+
+/// Decodes a frame like [`decode`], but skips the checksums of a batch that starts in the byte range `verified`.
+#[inline(always)]
+pub(crate) fn decode_trusting<'a>(
+    place: FrameLocation,
+    rest: &'a [u8],
+    verified: &Range<u64>,
+) -> Result<Frame<'a>, &'static str> {
     let (head, rest) = rest.split_first_chunk().ok_or("a frame head is truncated")?;
     let head = Head::read(place, *head).ok_or("an expected frame is missing")?;
     match head.kind {
         Kind::Pad => head.check(place, &[]).map(|()| Frame::Pad),
         Kind::Batch => {
             let payload = rest.get(..head.len as usize).ok_or("a frame extends past the end of its segment")?;
-            head.check(place, payload)?;
-            Ok(Frame::Batch { batch: check_batch(payload)?, end: head.end(place.position) })
+            let is_verified = verified.contains(&place.position);
+            if !is_verified {
+                head.check(place, payload)?;
+            }
+            Ok(Frame::Batch { batch: check_batch(payload, is_verified)?, end: head.end(place.position) })
         }
     }
 }
@@ -343,7 +308,7 @@ mod tests {
 
     proptest::proptest! {
         #[test]
-        fn table_checksum_equals_crc32(generation: u64, position: u64, len in 0..LEN_MAX, flags: u32, covered: [u8; 21]) {
+        fn fast_checksum_equals_crc32(generation: u64, position: u64, len in 0..LEN_MAX, flags: u32, covered: [u8; 21]) {
             let head = Head { kind: Kind::Batch, len, crc: 0, flags };
             let place = FrameLocation { generation, position };
             assert_eq!(head.batch_checksum(place, &covered), head.general_checksum(place, &covered));

@@ -56,6 +56,7 @@ impl Default for Index {
 impl Index {
     /// Adds a frame to the index. Frames must be added in order and without gaps. A frame that is already indexed is
     /// ignored.
+    #[inline]
     pub(crate) fn add_frame(&mut self, frame: Frame) {
         if frame.position < self.end {
             return;

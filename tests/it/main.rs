@@ -7,6 +7,8 @@ mod added_partitions;
 mod agreement;
 mod assignment;
 mod atomic_batch;
+#[cfg(unix)]
+mod backlog;
 mod backup;
 mod broker;
 mod closing;

@@ -62,19 +62,17 @@ impl Append {
     ///
     /// This is not for callers that go on to read the local log or its producer state. An idempotent producer would
     /// use its sequence number again, and its next batch would be dropped as a duplicate.
-    #[inline]
+    #[inline(always)]
     pub(crate) fn wait_for_ack(self, partition: &Partition) -> Result<Offset> {
         self.wait_or(partition, || partition.replicated().is_some_and(|replicated| replicated.by.is_disk_full()))
     }
 
-    #[inline]
+    #[inline(always)]
     fn wait_or(self, partition: &Partition, gives_up: impl Fn() -> bool) -> Result<Offset> {
         match self {
             Self::Done(base) => Ok(base),
             Self::Proposed { completion, count } => {
-                let end = completion.done().wait_without_spinning(Deadline::never(), || completion.end());
-                let end = end.expect("a wait without a deadline cannot time out")?;
-                partition.wait_until_applied_or(end, gives_up).map(|()| end - u64::from(count))
+                wait_for_commit(&completion, partition, &gives_up).map(|end| end - u64::from(count))
             }
         }
     }
@@ -95,6 +93,14 @@ impl Append {
     }
 }
 
+/// Blocks until a proposed batch is committed, and then until it is applied or `gives_up` returns true. Returns its end offset.
+#[inline(never)]
+fn wait_for_commit(completion: &Completion, partition: &Partition, gives_up: &dyn Fn() -> bool) -> Result<Offset> {
+    let end = completion.done().wait_without_spinning(Deadline::never(), || completion.end());
+    let end = end.expect("a wait without a deadline cannot time out")?;
+    partition.wait_until_applied_or(end, gives_up).map(|()| end)
+}
+
 impl Partition {
     /// Starts to append a batch after all previously submitted ones. With `expected`, the batch is appended only if the
     /// log ends at that offset. On a standalone broker this does the whole append. The caller must hold no lock, because
@@ -103,7 +109,7 @@ impl Partition {
     /// # Errors
     /// The errors of [`LogWriter::append`](crate::log::writer::LogWriter::append),
     /// [`Error::UnexpectedOffset`] or [`Error::Closed`].
-    #[inline]
+    #[inline(always)]
     pub(crate) fn start_append(&self, batch: impl Appendable, expected: Option<Offset>) -> Result<Append> {
         let started = self.start_silently(batch, expected);
         self.notify_waiters();
@@ -152,7 +158,7 @@ impl Partition {
         })
     }
 
-    #[inline]
+    #[inline(always)]
     fn start_silently(&self, mut batch: impl Appendable, expected: Option<Offset>) -> Result<Append> {
         if self.is_replicated() {
             let proposal = batch.proposal();
@@ -166,6 +172,7 @@ impl Partition {
         self.append_locally(expected, batch.encoded()).map(Append::Done)
     }
 
+    #[inline]
     fn append_locally(&self, expected: Option<Offset>, batch: EncodedBatch<'_>) -> Result<Offset> {
         let mut compressed = self.compress(batch.bytes);
         let batch = EncodedBatch { bytes: compressed.as_deref_mut().unwrap_or(batch.bytes), ..batch };

@@ -5,7 +5,8 @@ use std::ops::Deref;
 
 use crate::batch::locate::RecordLocation;
 use crate::clients::consumer::Consumer;
-use crate::clients::consumer::fetcher::Fetcher;
+use crate::clients::consumer::poll_size::PollSize;
+
 use crate::common::error::{Corruption, Result};
 use crate::common::record::RecordView;
 use crate::common::types::{PartitionId, TopicName};
@@ -40,7 +41,7 @@ impl<'a> Batch<'a> {
     /// Returns an iterator over the records, grouped by partition and in offset order within each partition.
     #[inline]
     pub fn iter(&self) -> Records<'_> {
-        Records(RunRecords::new(&self.consumer.fetcher, self.len()))
+        Records(RunRecords::new(self.consumer, self.len()))
     }
 
     /// Returns the corrupt ranges that this poll skipped, each with its file and the exact offsets lost.
@@ -86,6 +87,7 @@ impl<'a> Batch<'a> {
     /// - Any error from storing the commit. The committed offsets are then unchanged, unless only the fsync failed, in
     ///   which case the commit may have taken effect.
     pub fn commit(self) -> Result<()> {
+        self.consumer.poll_size.iter_mut().for_each(PollSize::record_commit);
         let (committer, done) = self.consumer.committer()?;
         committer.commit(&done)
     }
@@ -96,6 +98,7 @@ impl<'a> Batch<'a> {
     /// # Errors
     /// Returns the same errors as [`commit`](Self::commit).
     pub async fn commit_async(self) -> Result<()> {
+        self.consumer.poll_size.iter_mut().for_each(PollSize::record_commit);
         let (committer, done) = self.consumer.committer()?;
         committer.commit_async(&done).await
     }
@@ -154,7 +157,7 @@ impl<'a> Deref for ConsumerRecord<'a> {
 
 /// An iterator over the records of a [`Batch`].
 #[derive(Clone)]
-pub struct Records<'a>(RunRecords<'a, Fetcher>);
+pub struct Records<'a>(RunRecords<'a, Consumer>);
 
 impl<'a> Iterator for Records<'a> {
     type Item = ConsumerRecord<'a>;
@@ -184,9 +187,13 @@ pub(crate) trait Runs {
     fn run_at(&self, index: usize) -> Option<CurrentRun<'_>>;
 }
 
-impl Runs for Fetcher {
+impl Runs for Consumer {
     fn run_at(&self, index: usize) -> Option<CurrentRun<'_>> {
-        let run = self.run(index)?;
+        let run = self.fetcher.run(index)?;
+        if index > 0 && self.fetcher.is_grown() {
+            // With smaller batches, the application would have polled by now. The end of a wait counts as a poll.
+            self.joined.iter().for_each(|joined| drop(joined.member().wait()));
+        }
         let (topic, partition) = (run.topic.name(), run.partition.name().partition);
         Some(CurrentRun { records: run.records.iter(), buffer: run.buffer, topic, partition })
     }

@@ -30,7 +30,8 @@ pub struct ConsumerBuilder {
     pub(crate) is_visibility_chosen: bool,
     pub(crate) isolation_level: IsolationLevel,
     pub(crate) commit_acks: Acks,
-    pub(crate) limits: Limits,
+    /// The limits of a poll, or `None` if the user has set neither.
+    pub(crate) limits: Option<Limits>,
 }
 
 /// A consumer's group membership settings.
@@ -131,7 +132,7 @@ impl ConsumerBuilder {
             is_visibility_chosen: false,
             isolation_level: IsolationLevel::default(),
             commit_acks: Acks::default(),
-            limits: Limits { records: 500, bytes: 1 << 20 },
+            limits: None,
         }
     }
 
@@ -264,18 +265,25 @@ impl ConsumerBuilder {
         self
     }
 
-    /// Sets the maximum number of records that one poll returns. Must be at least 1. Default: 500.
+    /// Sets the maximum number of records that one poll returns. Must be at least 1.
+    ///
+    /// The default is 500. If neither this nor [`max_poll_bytes`](Self::max_poll_bytes) is set, the polls of a group member
+    /// grow while there is a backlog, so that one fsync commits more records. They grow only if the application calls
+    /// [`Batch::commit`](crate::Batch::commit) or its async form after each poll, and by at most a factor of four at a time.
+    /// They stop at 64,000 records, at 8 MiB, or at what the application last handled in 100 ms. While the application
+    /// iterates over such a batch, every 500 records count as a poll for [`max_poll_interval`](Self::max_poll_interval).
     #[doc(alias = "max.poll.records")]
     pub fn max_poll_records(mut self, records: usize) -> Self {
-        self.limits.records = records;
+        self.limits.get_or_insert(Limits::DEFAULT).records = records;
         self
     }
 
     /// Sets a soft limit on the bytes that one poll returns. A poll stops adding record batches once it reaches the
-    /// limit, so the last batch can exceed it. Must be at least 1. Default: 1 MiB.
+    /// limit, so the last batch can exceed it. Must be at least 1. Default: 1 MiB, which can
+    /// [grow](Self::max_poll_records).
     #[doc(alias = "fetch.max.bytes")]
     pub fn max_poll_bytes(mut self, bytes: usize) -> Self {
-        self.limits.bytes = bytes;
+        self.limits.get_or_insert(Limits::DEFAULT).bytes = bytes;
         self
     }
 
@@ -355,10 +363,10 @@ impl ConsumerBuilder {
     pub fn build(self) -> Result<Consumer> {
         let refuse =
             |setting, limit: &str| Err(Error::InvalidConfig { setting, value: "0".into(), limit: limit.into() });
-        if self.limits.records == 0 {
+        if self.limits.is_some_and(|limits| limits.records == 0) {
             return refuse("max.poll.records", "it must be at least 1");
         }
-        if self.limits.bytes == 0 {
+        if self.limits.is_some_and(|limits| limits.bytes == 0) {
             return refuse("fetch.max.bytes", "it must be at least 1");
         }
         if self.subscription.is_empty() {

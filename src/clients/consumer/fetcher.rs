@@ -41,6 +41,8 @@ pub(crate) struct Fetcher {
     /// Index in `assigned` of the next partition to read (round-robin).
     next_partition: usize,
     fetched: RunBuffer<LogMarkers>,
+    /// The most records that are read at a time. A larger fetch consists of several runs.
+    step: usize,
     skipped: Vec<Corruption>,
     /// Indexes in `assigned` of the partitions in which the last fetch returned or skipped records.
     touched: Vec<usize>,
@@ -135,6 +137,7 @@ impl Fetcher {
             coordinator: None,
             next_partition: 0,
             fetched: RunBuffer::new(limits),
+            step: limits.records.max(Limits::DEFAULT.records),
             skipped: Vec::new(),
             touched: Vec::new(),
         }
@@ -315,23 +318,28 @@ impl Fetcher {
 
     /// Fetches like [`fetch`](Self::fetch), but no more than `records` records.
     pub(crate) fn fetch_at_most(&mut self, records: usize) -> Result<bool> {
-        let records_max = self.fetched.limits.records;
-        self.fetched.limits.records = records_max.min(records);
+        self.fetch_up_to(Limits { records: self.fetched.limits.records.min(records), ..self.fetched.limits })
+    }
+
+    /// Fetches like [`fetch`](Self::fetch), with other limits.
+    pub(crate) fn fetch_up_to(&mut self, limits: Limits) -> Result<bool> {
+        let own = std::mem::replace(&mut self.fetched.limits, limits);
         let fetched = self.fetch();
-        self.fetched.limits.records = records_max;
+        self.fetched.limits = own;
         fetched
     }
 
     fn fetch_from(&mut self, at: usize) -> Result<()> {
         let assigned = &mut self.assigned[at];
-        if self.mapped <= READ_AHEAD_MAX {
-            assigned.reader.cursor.read_ahead();
-        }
         let (visible, before) = (assigned.partition.log().visible_end(self.visibility), self.fetched.records.len());
         let filled = loop {
-            match self.fetched.fill(&mut assigned.reader, at, visible) {
+            if self.mapped <= READ_AHEAD_MAX {
+                assigned.reader.cursor.read_ahead(self.fetched.records.len() == before);
+            }
+            match self.fetched.fill_step(&mut assigned.reader, at, visible, self.step) {
                 Err(Error::OffsetOutOfRange { .. }) if assigned.skip_released() => {}
-                filled => break filled,
+                Ok(true) if !self.fetched.is_full() => {}
+                filled => break filled.map(drop),
             }
         };
         let (skipped, bytes) = (assigned.reader.take_skipped(&assigned.partition), assigned.reader.take_bytes_read());
@@ -352,6 +360,16 @@ impl Fetcher {
     #[inline]
     pub(crate) fn len(&self) -> usize {
         self.fetched.records.len()
+    }
+
+    /// Returns the number of records in the last fetch, and the total size of their batches.
+    pub(crate) fn fetched_size(&self) -> Limits {
+        Limits { records: self.len(), bytes: self.fetched.bytes }
+    }
+
+    /// Returns whether the last fetch has more records than the fetcher's own limit.
+    pub(crate) fn is_grown(&self) -> bool {
+        self.len() > self.fetched.limits.records
     }
 
     /// Returns the total size of the batches in the last fetch.

@@ -11,6 +11,7 @@ pub(crate) mod builder;
 pub(crate) mod keyed;
 mod start_offsets;
 mod poll_async;
+mod poll_size;
 pub(crate) mod owned_record;
 #[cfg(feature = "stream")]
 pub(crate) mod stream;
@@ -40,8 +41,10 @@ use crate::clients::consumer::builder::GroupSpec;
 use crate::clients::consumer::commit::{Committer, PartitionOffset};
 use crate::clients::consumer::fetcher::Fetcher;
 use crate::clients::consumer::poll_async::Prepared;
+use crate::clients::consumer::poll_size::PollSize;
 use crate::clients::consumer::start_offsets::StartOffsets;
 use crate::clients::consumer::subscription::Subscription;
+use crate::clients::reader::Limits;
 use crate::common::config::Start;
 use crate::common::error::{Error, Result};
 use crate::common::types::{Offset, Timestamp, TopicName, TopicPartition};
@@ -107,6 +110,8 @@ pub struct Consumer {
     threads: Threads,
     /// Whether [`positions`](Self::positions) first makes the records before them durable.
     syncs_positions: bool,
+    /// `None` if polls have a fixed size.
+    poll_size: Option<PollSize>,
 }
 
 /// A consumer's group membership and the state that goes with it.
@@ -174,7 +179,10 @@ impl Consumer {
             }
             _ => None,
         };
-        let mut fetcher = Fetcher::new(visibility, limits);
+        let growing = joined.as_ref().zip(registry.as_ref()).filter(|_| limits.is_none());
+        let poll_size =
+            growing.map(|(joined, registry)| PollSize::new(registry.context().clock.clone(), joined.spec.poll_timeout));
+        let mut fetcher = Fetcher::new(visibility, limits.unwrap_or(Limits::DEFAULT));
         if isolation_level == IsolationLevel::ReadCommitted {
             let context =
                 registry.as_deref().map(Registry::context).or(subscription.topics().next().map(Topic::context));
@@ -192,6 +200,7 @@ impl Consumer {
             preparing: None,
             threads,
             syncs_positions,
+            poll_size,
         };
         if consumer.joined.is_none() {
             consumer.assign_all_partitions();
@@ -275,7 +284,14 @@ impl Consumer {
 
     /// Fetches the next records without blocking. Returns whether there were any.
     fn fetch(&mut self) -> Result<bool> {
-        let found = self.fetcher.fetch();
+        let found = match &mut self.poll_size {
+            Some(poll_size) => {
+                let found = self.fetcher.fetch_up_to(poll_size.next());
+                poll_size.record_fetch(self.fetcher.fetched_size());
+                found
+            }
+            None => self.fetcher.fetch(),
+        };
         self.ignore_deleted_topic(found)
     }
 

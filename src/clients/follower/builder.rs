@@ -34,7 +34,7 @@ impl Follower {
             subscription: Subscription::default(),
             bookmark: None,
             isolation_level: IsolationLevel::default(),
-            limits: Limits { records: 500, bytes: 1 << 20 },
+            limits: Limits::DEFAULT,
             wait_strategy: WaitStrategy::default(),
         };
         FollowerConsumerBuilder { follower: self.clone(), settings }

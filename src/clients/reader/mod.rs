@@ -12,7 +12,7 @@ use crate::batch::{BatchError, BatchView};
 use crate::broker::partition::Partition;
 use crate::common::error::{Corruption, Result};
 use crate::common::types::Offset;
-use crate::log::batch_cursor::{BatchCursor, Fetched, FollowingBatches};
+use crate::log::batch_cursor::{BatchCursor, Fetched};
 use crate::log::isolation::filter::{BodyOf, MarkerSource, ReadCommittedFilter};
 use crate::log::isolation::log_markers::LogMarkers;
 use crate::storage::mmap::prefetch;
@@ -22,6 +22,11 @@ use crate::storage::mmap::prefetch;
 pub(crate) struct Limits {
     pub(crate) records: usize,
     pub(crate) bytes: usize,
+}
+
+impl Limits {
+    /// Kafka's default `max.poll.records`, and its default `max.partition.fetch.bytes`.
+    pub(crate) const DEFAULT: Self = Self { records: 500, bytes: 1 << 20 };
 }
 
 /// One reader's state in one partition. `S` determines the kind of cursor.
@@ -151,16 +156,24 @@ impl<S: MarkerSource> PartitionReader<S> {
         }
         let Some(mut following) = self.cursor.following(last, visible) else { return 0 };
         let (buffer_len, is_filtered) = (last.buffer().len(), self.filter.is_some());
-        let (mut records_left, mut bytes) = (room.records, 0);
-        while bytes < room.bytes
-            && let Some((batch, shift)) = following.next_if(|header| is_plain(header, is_filtered, records_left))
-            && locate_in_batch(&batch, None, Wanted { from: 0, max: usize::MAX, shift }, buffer_len, records).is_ok()
-        {
-            self.position = batch.header().end_offset();
-            records_left -= batch.header().records_count as usize;
+        let (records_end, mut bytes) = (records.len().saturating_add(room.records), 0);
+        let mut is_single = last.offsets.end - last.offsets.start == 1;
+        loop {
+            if is_single {
+                bytes +=
+                    following.locate_singles(records_end - records.len(), room.bytes.saturating_sub(bytes), records);
+                self.position = following.offsets.start;
+            }
+            let is_wanted =
+                |header: &BatchHeader| bytes < room.bytes && is_plain(header, is_filtered, records_end - records.len());
+            let Some((batch, shift)) = following.next_if(is_wanted) else { break };
+            if locate_in_batch(&batch, None, Wanted { from: 0, max: usize::MAX, shift }, buffer_len, records).is_err() {
+                break;
+            }
+            (self.position, is_single) = (batch.header().end_offset(), batch.header().records_count == 1);
             bytes += batch.bytes().len();
         }
-        drop(following);
+        self.cursor.pass(&following);
         // If the cursor has passed a batch whose records cannot be decoded, the next read must report it.
         self.cursor.rewind(self.position);
         if let Some(filter) = &mut self.filter {

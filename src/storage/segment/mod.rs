@@ -192,20 +192,25 @@ impl Segment {
 
     /// Reads and validates the frame at `position`. A corrupt frame is never returned as a batch.
     pub(crate) fn at(&self, position: u64) -> FrameRead<'_> {
+        self.at_trusting(position, &(0..0))
+    }
+
+    /// Reads a frame like [`at`](Self::at), but skips the checksums of a batch that starts in the byte range `verified`.
+    pub(crate) fn at_trusting(&self, position: u64, verified: &Range<u64>) -> FrameRead<'_> {
         let committed = self.map.committed();
-        match self.frame_at(position, committed) {
+        match self.frame_at(position, committed, verified) {
             Ok(found) => found,
             Err(reason) => FrameRead::Hole(self.hole(position, committed, reason)),
         }
     }
 
-    fn frame_at(&self, position: u64, committed: u64) -> Result<FrameRead<'_>, &'static str> {
+    fn frame_at(&self, position: u64, committed: u64, verified: &Range<u64>) -> Result<FrameRead<'_>, &'static str> {
         if position + HEAD_LEN > committed {
             let ends_early = self.is_truncated() && position + HEAD_LEN <= self.file.header.bytes;
             return if ends_early { Err("the file has been truncated") } else { Ok(FrameRead::End) };
         }
         let place = FrameLocation { generation: self.file.header.generation, position };
-        Ok(match frame::decode(place, self.map.slice(position..committed))? {
+        Ok(match frame::decode_trusting(place, self.map.slice(position..committed), verified)? {
             Frame::Pad => FrameRead::End,
             Frame::Batch { batch, end } => FrameRead::Batch { batch, end },
         })
@@ -221,7 +226,7 @@ impl Segment {
     fn hole(&self, position: u64, committed: u64, reason: &'static str) -> CorruptRange {
         let mut resume = position + frame::ALIGN;
         while resume + HEAD_LEN <= committed {
-            match self.frame_at(resume, committed) {
+            match self.frame_at(resume, committed, &(0..0)) {
                 Ok(FrameRead::Batch { batch, .. }) => {
                     let resume_offset = Some(batch.header().base_offset);
                     return CorruptRange { position, resume, resume_offset, reason };
@@ -304,7 +309,7 @@ impl Segment {
     fn is_frame_of(&self, entry: Entry) -> bool {
         let aligned = entry.position >= FIRST_FRAME && entry.position.is_multiple_of(frame::ALIGN);
         aligned
-            && matches!(self.frame_at(entry.position, self.committed()),
+            && matches!(self.frame_at(entry.position, self.committed(), &(0..0)),
                 Ok(FrameRead::Batch { batch, .. }) if batch.header().base_offset == entry.offset)
     }
 

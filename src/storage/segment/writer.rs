@@ -282,7 +282,7 @@ impl SegmentWriter {
     }
 
     /// Makes the frame from the writer's position to byte `end` readable.
-    #[inline]
+    #[inline(always)]
     fn publish(&self, appended: &mut Appended, end: u64, span: Span) {
         if let Some((_, map)) = &mut appended.map {
             map.commit(end);

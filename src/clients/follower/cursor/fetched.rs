@@ -5,6 +5,7 @@ use std::sync::Arc;
 
 use crate::common::types::Offset;
 use crate::log::batch_cursor::{self, BatchBody};
+use crate::log::read_ahead::ReadAhead;
 use crate::storage::mmap::Map;
 
 /// Consecutive frames of a segment, which do not change while this value lives.
@@ -17,6 +18,15 @@ pub(super) enum Buffer {
 }
 
 impl Buffer {
+    /// Returns the byte range of the segment that `read_ahead` has verified in this buffer.
+    #[inline]
+    pub(super) fn verified(&self, read_ahead: &ReadAhead) -> Range<u64> {
+        match self {
+            Self::Mapped(map) => read_ahead.verified(map),
+            Self::Copied { .. } => 0..0,
+        }
+    }
+
     /// Returns the bytes from `position` in the segment to the end of the buffer.
     #[inline]
     pub(super) fn bytes_from(&self, position: u64) -> &[u8] {

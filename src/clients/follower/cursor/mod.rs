@@ -30,7 +30,8 @@ use crate::clients::follower::cursor::place::{Place, Seen, Step};
 use crate::clients::follower::cursor::scan::{Scan, Stop};
 use crate::common::error::{Error, Result};
 use crate::common::types::Offset;
-use crate::log::batch_cursor::{BatchCursor, FollowingBatches};
+use crate::log::batch_cursor::BatchCursor;
+use crate::log::following::Following;
 use crate::log::read_ahead::ReadAhead;
 use crate::platform::fs::Region;
 use crate::storage::control_file::Control;
@@ -193,7 +194,7 @@ impl FileCursor {
         let Some(place) = &mut self.place else {
             return if self.awaits_first_batch() { Step::Nothing } else { Step::Unclear };
         };
-        let step = place.read(self.next);
+        let step = place.read(self.next, &self.read_ahead);
         if let Step::Batch(fetched) = &step {
             self.next = fetched.end_offset();
         }
@@ -420,8 +421,14 @@ impl BatchCursor for FileCursor {
     }
 
     #[inline]
-    fn following<'a>(&'a mut self, last: &'a Fetched, _visible: Offset) -> Option<impl FollowingBatches<'a>> {
-        self.place.as_mut()?.following(last, &mut self.next)
+    fn following<'a>(&self, last: &'a Fetched, _visible: Offset) -> Option<Following<'a>> {
+        self.place.as_ref()?.following(last, self.next, &self.read_ahead)
+    }
+
+    #[inline]
+    fn pass(&mut self, following: &Following<'_>) {
+        self.next = following.offsets.start;
+        self.place.iter_mut().for_each(|place| place.pass(following));
     }
 
     fn unreadable(&self, fetched: &Fetched, error: BatchError) -> Error {

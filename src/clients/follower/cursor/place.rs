@@ -3,14 +3,14 @@
 use std::ops::Range;
 use std::sync::Arc;
 
+use crate::batch::Compression;
 use crate::batch::header::BatchHeader;
-use crate::batch::{BatchView, Compression};
 use crate::clients::follower::cursor::bookmark::{Fingerprint, is_original};
 use crate::clients::follower::cursor::fetched::{Buffer, Fetched, SegmentRange};
 use crate::clients::follower::cursor::files::Anchor;
 use crate::common::error::Result;
 use crate::common::types::Offset;
-use crate::log::batch_cursor::FollowingBatches;
+use crate::log::following::Following;
 use crate::log::read_ahead::{ReadAhead, ReadAheadJob};
 use crate::storage::frame::{self, ALIGN, Frame, FrameLocation, HEAD_LEN, Head, Kind};
 use crate::storage::mmap::Map;
@@ -91,7 +91,7 @@ impl Place {
 
     /// Returns the next batch that ends after the offset `next`.
     #[inline]
-    pub(super) fn read(&mut self, next: Offset) -> Step {
+    pub(super) fn read(&mut self, next: Offset, read_ahead: &ReadAhead) -> Step {
         let mut fresh = None;
         loop {
             let position = self.position;
@@ -109,7 +109,10 @@ impl Place {
                 },
             };
             let place = FrameLocation { generation: self.key.generation, position };
-            let (header, end) = match (frame::decode(place, buffer.bytes_from(position)), &buffer) {
+            let (header, end) = match (
+                frame::decode_trusting(place, buffer.bytes_from(position), &buffer.verified(read_ahead)),
+                &buffer,
+            ) {
                 (Ok(Frame::Batch { batch, end }), _) => (*batch.header(), end),
                 (Ok(Frame::Pad), _) | (Err(_), Buffer::Mapped(_)) => return Step::Unclear,
                 (Err(_), Buffer::Copied { .. }) => {
@@ -196,11 +199,12 @@ impl Place {
     /// Tells `read_ahead` of the cursor's progress, and returns its job if the cursor has a backlog.
     #[inline]
     pub(super) fn read_ahead(&self, read_ahead: &mut ReadAhead) -> Option<ReadAheadJob> {
-        let (map, position) = (self.map.as_ref()?, self.position);
+        let (map, frame) =
+            (self.map.as_ref()?, FrameLocation { generation: self.key.generation, position: self.position });
         // A cursor that keeps up with the writer makes short copies, unless the batches are large.
         match self.copied.end - self.copied.start >= COPY_BYTES {
-            true => read_ahead.advance_unsynced(map, FrameLocation { generation: self.key.generation, position }),
-            false => read_ahead.advance(map, position),
+            true => read_ahead.advance_unsynced(map, frame),
+            false => read_ahead.advance(map, frame),
         }
     }
 
@@ -242,17 +246,34 @@ impl Place {
 
     /// Returns a reader of the batches after `last`, if this place has just returned that one.
     #[inline]
-    pub(super) fn following<'a>(&'a mut self, last: &'a Fetched, next: &'a mut Offset) -> Option<Following<'a>> {
+    pub(super) fn following<'a>(
+        &self,
+        last: &'a Fetched,
+        next: Offset,
+        read_ahead: &ReadAhead,
+    ) -> Option<Following<'a>> {
         let is_next = last.body.segment == self.key.base_offset
             && self.position == last.body.bytes.end.next_multiple_of(ALIGN)
-            && *next == last.offsets.end;
+            && next == last.offsets.end;
         (is_next && !last.is_compressed).then(|| Following {
             buffer: last.buffer(),
             buffer_at: last.body.bytes.start,
-            next,
+            verified: last.body.buffer.verified(read_ahead),
+            offsets: next..Offset::MAX,
+            next: FrameLocation { generation: self.key.generation, position: self.position },
             passed: None,
-            place: self,
         })
+    }
+
+    /// Moves past the batches that `following` has read.
+    #[inline]
+    pub(super) fn pass(&mut self, Following { buffer, buffer_at, next, passed, .. }: &Following<'_>) {
+        self.position = next.position;
+        if let Some(position) = *passed
+            && let Ok(header) = BatchHeader::parse(&buffer[(position + HEAD_LEN - buffer_at) as usize..])
+        {
+            self.last = Some(Seen::new(&header, position));
+        }
     }
 }
 
@@ -267,46 +288,4 @@ fn is_blank(head: [u8; HEAD_LEN as usize]) -> bool {
 fn unshared(copy: &mut Option<Arc<Vec<usize>>>) -> &mut Vec<usize> {
     copy.take_if(|words| Arc::strong_count(words) > 1);
     Arc::make_mut(copy.get_or_insert_default())
-}
-
-/// The batches that directly follow a [`Fetched`] in its buffer.
-pub(crate) struct Following<'a> {
-    /// The first batch's [`buffer`](Fetched::buffer), and the position in the segment at which it starts.
-    buffer: &'a [u8],
-    buffer_at: u64,
-    next: &'a mut Offset,
-    /// The byte position of the last frame that was returned. The place learns of that batch when this value is dropped.
-    passed: Option<u64>,
-    place: &'a mut Place,
-}
-
-impl<'a> FollowingBatches<'a> for Following<'a> {
-    #[inline(always)]
-    fn next_if(&mut self, is_wanted: impl FnOnce(&BatchHeader) -> bool) -> Option<(BatchView<'a>, usize)> {
-        let position = self.place.position;
-        let at = (position - self.buffer_at) as usize;
-        // A pad may be followed by a hole, and reading that on a full tmpfs raises SIGBUS.
-        let rest = self.buffer.get(at..).filter(|rest| frame::claims_batch(rest))?;
-        // The header is not verified yet, so it can only decline the batch.
-        let header = BatchHeader::parse(rest.get(HEAD_LEN as usize..)?).ok()?;
-        if header.base_offset != *self.next || header.compression() != Compression::None || !is_wanted(&header) {
-            return None;
-        }
-        let place = FrameLocation { generation: self.place.key.generation, position };
-        let Ok(Frame::Batch { batch, end }) = frame::decode(place, rest) else { return None };
-        *self.next = batch.header().end_offset();
-        (self.place.position, self.passed) = (end, Some(position));
-        Some((batch, at + HEAD_LEN as usize))
-    }
-}
-
-impl Drop for Following<'_> {
-    #[inline]
-    fn drop(&mut self) {
-        if let Some(position) = self.passed
-            && let Ok(header) = BatchHeader::parse(&self.buffer[(position + HEAD_LEN - self.buffer_at) as usize..])
-        {
-            self.place.last = Some(Seen::new(&header, position));
-        }
-    }
 }

@@ -1,0 +1,162 @@
+//! The fast path for small batches: reading the frames that directly follow a fetched batch in its buffer.
+//!
+//! It updates no reference count and takes no lock. It ends before anything that needs a decision, such as a gap, a
+//! compressed batch, an invalid frame or the end of the segment, and leaves that to the cursor.
+
+use std::ops::Range;
+
+use crate::batch::header::{BatchHeader, is_single_record};
+use crate::batch::locate::{RecordLocation, locate_single};
+use crate::batch::{BatchView, Compression};
+use crate::common::types::Offset;
+use crate::platform::crc::accelerated;
+use crate::storage::frame::{self, Frame, FrameLocation, HEAD_LEN, Head};
+use crate::storage::mmap::prefetch;
+
+/// How far ahead of a single record its buffer is loaded into the processor's cache, in bytes.
+pub(super) const PREFETCH_AHEAD: usize = 2 << 10;
+
+/// The frames after a fetched batch, and how far they have been read.
+#[derive(Clone)]
+pub(crate) struct Following<'a> {
+    /// The fetched batch's buffer, and the position in the segment at which it starts.
+    pub(crate) buffer: &'a [u8],
+    pub(crate) buffer_at: u64,
+    /// The byte range whose checksums have been verified already.
+    pub(crate) verified: Range<u64>,
+    /// The next offset, and the offset before which a batch must start.
+    pub(crate) offsets: Range<Offset>,
+    /// The next frame.
+    pub(crate) next: FrameLocation,
+    /// The byte position of the last frame that was read.
+    pub(crate) passed: Option<u64>,
+}
+
+impl<'a> Following<'a> {
+    /// Verifies the next batch and moves past it, if `is_wanted` accepts its header. Returns the batch and its position in
+    /// the buffer.
+    #[inline(always)]
+    pub(crate) fn next_if(&mut self, is_wanted: impl FnOnce(&BatchHeader) -> bool) -> Option<(BatchView<'a>, usize)> {
+        let (rest, at) = self.rest()?;
+        // The header is not verified yet, so it can only decline the batch.
+        let header = BatchHeader::parse(rest.get(HEAD_LEN as usize..)?).ok()?;
+        if header.base_offset != self.offsets.start || header.compression() != Compression::None || !is_wanted(&header)
+        {
+            return None;
+        }
+        let Ok(Frame::Batch { batch, end }) = frame::decode_trusting(self.next, rest, &self.verified) else {
+            return None;
+        };
+        self.pass(batch.header().end_offset(), end);
+        Some((batch, at))
+    }
+
+    /// Verifies and locates up to `max` records that were sent one by one, until their batches have `bytes_max` bytes.
+    /// Returns the size of those batches.
+    ///
+    /// This does what [`next_if`](Self::next_if) and [`BatchView::locate`] would do, in a third of the instructions.
+    #[inline]
+    pub(crate) fn locate_singles(&mut self, max: usize, bytes_max: usize, found: &mut Vec<RecordLocation>) -> usize {
+        accelerated(
+            #[inline(always)]
+            || {
+                let (mut local, mut bytes) = (self.clone(), 0);
+                local.offsets.end = local.offsets.end.min(local.offsets.start.saturating_add(max as u64));
+                while bytes < bytes_max
+                    && let Some(len) = local.locate_single(found)
+                {
+                    bytes += len;
+                }
+                (self.offsets.start, self.next, self.passed) = (local.offsets.start, local.next, local.passed);
+                bytes
+            },
+        )
+    }
+
+    #[inline(always)]
+    fn locate_single(&mut self, found: &mut Vec<RecordLocation>) -> Option<usize> {
+        let (rest, at) = self.rest()?;
+        let head = Head::read(self.next, *rest.first_chunk()?)?;
+        let batch = rest[HEAD_LEN as usize..].get(..head.len as usize)?;
+        let is_intact = || self.verified.contains(&self.next.position) || head.has_checksums_of(self.next, batch);
+        if !is_single_record(batch, self.offsets.start) || !is_intact() {
+            return None;
+        }
+        // A reader near the end of the log would take cache lines from the appender.
+        if rest.len() > 2 * PREFETCH_AHEAD {
+            [0, 128].into_iter().for_each(|more| prefetch(&rest[0], PREFETCH_AHEAD + more));
+        }
+        locate_single(batch, self.offsets.start, at, found)?;
+        self.pass(self.offsets.start + 1, head.end(self.next.position));
+        Some(batch.len())
+    }
+
+    /// Returns the bytes from the next frame on if that claims to be a batch, and the batch's position in the buffer.
+    #[inline(always)]
+    fn rest(&self) -> Option<(&'a [u8], usize)> {
+        let at = (self.next.position - self.buffer_at) as usize;
+        // A pad may be followed by a hole, and reading that on a full tmpfs raises SIGBUS.
+        let rest = self.buffer.get(at..).filter(|rest| !self.offsets.is_empty() && frame::claims_batch(rest))?;
+        Some((rest, at + HEAD_LEN as usize))
+    }
+
+    #[inline(always)]
+    fn pass(&mut self, end_offset: Offset, end: u64) {
+        (self.offsets.start, self.passed, self.next.position) = (end_offset, Some(self.next.position), end);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::batch::BatchBuilder;
+    use crate::batch::decode::Wanted;
+    use crate::batch::header::{CRC_AT, crc_of, patch, put_field};
+    use crate::common::record::Record;
+    use crate::common::types::Timestamp;
+    use crate::storage::frame::Kind;
+
+    const PLACE: FrameLocation = FrameLocation { generation: 7, position: 4096 };
+
+    fn frame_of(batch: &[u8]) -> Vec<u8> {
+        [&Head::new(PLACE, Kind::Batch, batch.len() as u32, batch).encode(PLACE)[..], batch].concat()
+    }
+
+    /// Returns whether the fast path accepts `frame`, after checking that the general path then finds the same record.
+    fn is_accepted(frame: &[u8]) -> bool {
+        let start =
+            Following { buffer: frame, buffer_at: 4096, verified: 0..0, offsets: 5..9, next: PLACE, passed: None };
+        let (mut fast, mut general, mut found) = (start.clone(), start, Vec::with_capacity(2));
+        if fast.locate_singles(2, usize::MAX, &mut found) == 0 {
+            assert!(found.is_empty() && fast.passed.is_none());
+            return false;
+        }
+        let (batch, shift) = general.next_if(|_| true).expect("a valid frame");
+        batch.locate(batch.start(), Wanted { from: 0, max: 2, shift }, &mut found, |_| ()).expect("a valid record");
+        assert_eq!(format!("{:?}", found[..1].to_vec()), format!("{:?}", found[1..].to_vec()));
+        assert_eq!((fast.offsets, fast.next.position), (general.offsets, general.next.position));
+        true
+    }
+
+    #[test]
+    fn fast_path_accepts_only_what_the_general_path_does() {
+        let mut builder = BatchBuilder::new();
+        builder.push(&Record::new("value").key("key").header("name", "text"), Timestamp(1000)).expect("it fits");
+        let mut batch = builder.take();
+        patch(&mut batch, 5, 0);
+        assert!(is_accepted(&frame_of(&batch)));
+        for bit in 0..8 * frame_of(&batch).len() {
+            let mut frame = frame_of(&batch);
+            frame[bit / 8] ^= 1 << (bit % 8);
+            assert!(!is_accepted(&frame), "bit {bit} was flipped");
+            // The same change with valid checksums.
+            let mut changed = frame.split_off(HEAD_LEN as usize);
+            let crc = crc_of(&changed);
+            put_field(&mut changed, CRC_AT, crc.to_be_bytes());
+            is_accepted(&frame_of(&changed));
+        }
+        batch.push(0);
+        crate::batch::header::reseal(&mut batch);
+        assert!(!is_accepted(&frame_of(&batch)), "a byte follows the record");
+    }
+}
