@@ -18,7 +18,13 @@ pub(crate) fn compare(options: &Options) -> Rounds {
         "target/release/headwater".into()
     });
     if !Path::new(ROOT).join("target/interop/java.installed").exists() {
-        run(&["CARGO_TARGET_DIR=target", "READ_IN_PROCESS=no", &format!("HEADWATER={binary}"), "tests/interop/run", "java"]);
+        run(&[
+            "CARGO_TARGET_DIR=target",
+            "READ_IN_PROCESS=no",
+            &format!("HEADWATER={binary}"),
+            "tests/interop/run",
+            "java",
+        ]);
     }
     let (dir, rounds, seconds) = (scratch_dir(), options.rounds(), scaled(options, 1e3) as f64 / 1e3);
     let settings = format!("--rounds {rounds} --seconds {seconds} --warm-up {} --samples yes", 14.0 * seconds);
@@ -36,7 +42,6 @@ pub(crate) fn compare(options: &Options) -> Rounds {
 
 /// Runs a command in the repository's root, and returns its output.
 fn run(words: &[&str]) -> String {
-    
     let output = Command::new("env").args(words).current_dir(ROOT).stderr(Stdio::inherit()).output();
     let output = output.expect("cannot start a command");
     assert!(output.status.success(), "`{}` failed", words.join(" "));

@@ -1,4 +1,5 @@
-//! Work that waits for the disk. Each side runs for a second, after a quarter of that to warm up.
+//! Work that waits for the disk. Each side runs for a second, after two seconds to warm up, in which the files of a new
+//! broker reach their size.
 //!
 //! - The disk's fastest synced write is the better of `pwrite` with `fdatasync`, and `O_DIRECT | O_DSYNC`. Both write
 //!   4 KiB at a time to blocks that are already written.
@@ -34,7 +35,8 @@ pub(crate) fn jobs(options: &Options) -> Rounds {
         let queue = broker.queue("workers").topic("jobs").dead_letter("jobs.dead").build();
         let queue = queue.expect("cannot open the queue");
         let take = || queue.take(Duration::from_millis(5)).expect("take failed");
-        let worker = || Box::new(move || take().map(|job| job.ack().expect("ack failed")).map_or(0, |()| 1_u64)) as Step<'_>;
+        let worker =
+            || Box::new(move || take().map(|job| job.ack().expect("ack failed")).map_or(0, |()| 1_u64)) as Step<'_>;
         run(options, (0..4).flat_map(|_| [sender(&topic, &value, 0), worker()]).collect())
     };
     options.interleave(|| with_topic(1, work), || disk(options))
@@ -86,25 +88,26 @@ fn disk(options: &Options) -> f64 {
             }
             1
         };
-        Some(run(options, vec![Box::new(write)]))
+        Some(repeat_for(Duration::from_millis(scaled(options, 1e3)), &mut [Box::new(write)]))
     };
     let best = [OFlags::empty(), OFlags::DIRECT | OFlags::DSYNC].into_iter().filter_map(rate).fold(0.0, f64::max);
     remove(dir);
     best
 }
 
-/// Repeats each step on a thread of its own, and returns the thousands of records per second.
 fn run(options: &Options, mut steps: Vec<Step<'_>>) -> f64 {
-    let mut repeat_for = |time: Duration| {
-        let start = Instant::now();
-        let repeat = |step: &mut Step<'_>| std::iter::repeat_with(step).take_while(|_| start.elapsed() < time).sum::<u64>();
-        let records = thread::scope(|scope| {
-            let threads: Vec<_> = steps.iter_mut().map(|step| scope.spawn(|| repeat(step))).collect();
-            threads.into_iter().map(|thread| thread.join().expect("a thread panicked")).sum()
-        });
-        per_second(records, time) / 1e3
-    };
     let time = Duration::from_millis(scaled(options, 1e3));
-    repeat_for(time / 4);
-    repeat_for(time)
+    repeat_for(2 * time, &mut steps);
+    repeat_for(time, &mut steps)
+}
+
+/// Repeats each step on a thread of its own, and returns the thousands of records per second.
+fn repeat_for(time: Duration, steps: &mut [Step<'_>]) -> f64 {
+    let start = Instant::now();
+    let repeat = |step: &mut Step<'_>| std::iter::repeat_with(step).take_while(|_| start.elapsed() < time).sum::<u64>();
+    let records = thread::scope(|scope| {
+        let threads: Vec<_> = steps.iter_mut().map(|step| scope.spawn(|| repeat(step))).collect();
+        threads.into_iter().map(|thread| thread.join().expect("a thread panicked")).sum()
+    });
+    per_second(records, time) / 1e3
 }

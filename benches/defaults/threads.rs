@@ -1,8 +1,8 @@
 //! Handing records from one thread to another.
 //!
-//! - `latency`: one thread sends 20,000 records in a second with `Acks::Appended`, and spins in between. Another blocks
+//! - `latency`: one thread sends 20,000 records per second with `Acks::Appended`, and spins in between. Another blocks
 //!   in `poll`. A latency lasts from before the send until the reader has the value. The baseline sends the same 100 B
-//!   through a bounded channel, and stores nothing. Less is better.
+//!   through a bounded channel, and stores nothing. The first of two seconds is a warm-up. Less is better.
 //! - `memory`: 100,000,000 `u64` values pass through a ring of 1,024 with `single_producer`. Headwater's calls block.
 //!   rtrb's are retried with up to 127 spins in doubling steps, and then with `yield_now`.
 
@@ -20,7 +20,7 @@ const PERIOD: Duration = Duration::from_micros(50);
 const CAPACITY: usize = 1024;
 
 pub(crate) fn latency(options: &Options) -> Rounds {
-    let records = scaled(options, 20e3);
+    let records = scaled(options, 40e3);
     let ours = || {
         let dir = scratch_dir();
         let (broker, topic) = open(dir.path());
@@ -65,6 +65,7 @@ fn p99(
             send(value);
         }
     });
+    latencies.drain(..latencies.len() / 2);
     latencies.sort_unstable();
     latencies[latencies.len() * 99 / 100] as f64 / 1e3
 }
