@@ -7,6 +7,7 @@
 //!   hold it in large folios, which are the cheapest to map.
 //! - In each round a new consumer reads from `Start::Earliest`, and the plain file is mapped anew. Both sides verify every
 //!   checksum and sum all value bytes, as a real consumer would touch them. The benchmark checks the count and the sum.
+//!   Headwater uses a second thread for mapping and checksums, and the baseline does not.
 //! - In the row `loop`, the backlog has batches, and the consumer is in a new group and commits after each poll.
 
 use std::fs::File;

@@ -88,7 +88,7 @@ fn disk(options: &Options) -> f64 {
             }
             1
         };
-        Some(repeat_for(Duration::from_millis(scaled(options, 1e3)), &mut [Box::new(write)]))
+        Some(run(options, vec![Box::new(write)]))
     };
     let best = [OFlags::empty(), OFlags::DIRECT | OFlags::DSYNC].into_iter().filter_map(rate).fold(0.0, f64::max);
     remove(dir);

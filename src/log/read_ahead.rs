@@ -122,10 +122,13 @@ impl ReadAheadJob {
     pub(crate) fn run(self) {
         if let Some(map) = self.map.upgrade() {
             let end = self.frame.map_or(self.ahead.end, |frame| written_end(&map, frame, self.ahead.end));
-            if self.ahead.start < end {
-                map.populate_for_reading(self.ahead.start..end);
-            }
-            if let Some(verification) = self.verification.upgrade() {
+            let verification = self.verification.upgrade();
+            // The thread must read only pages that it has mapped, or a bad sector that no reader reaches would raise SIGBUS.
+            let start = verification.as_ref().map_or(u64::MAX, |it| it.next()).min(self.ahead.start);
+            if start < end
+                && map.populate_for_reading(start..end)
+                && let Some(verification) = verification
+            {
                 accelerated(
                     #[inline(always)]
                     || verification.extend(&map, end),
@@ -139,32 +142,40 @@ impl ReadAheadJob {
 }
 
 impl Verification {
-    /// Verifies the committed frames of `map` that start before `limit`, up to the first that is not an intact batch.
+    /// Returns the position of the first frame that neither the thread nor the reader has verified.
+    fn next(&self) -> u64 {
+        // Relaxed (both): see `ReadAhead::verified` and `ReadAhead::advance_below`.
+        self.end.load(Ordering::Relaxed).max(self.reader.load(Ordering::Relaxed))
+    }
+
+    /// Verifies the committed frames of `map` that end by `limit`, up to the first that is not an intact batch.
     #[inline(always)]
     fn extend(&self, map: &Map, limit: u64) {
-        let bytes = map.slice(0..map.committed());
-        // Relaxed, here and below: see `ReadAhead::verified` and `ReadAhead::advance_below`.
-        let next = || self.end.load(Ordering::Relaxed).max(self.reader.load(Ordering::Relaxed));
-        while let mut position = next()
-            && position < limit
-        {
-            let stop = limit.min(position + VERIFY_STEP);
-            while position < stop {
-                let place = FrameLocation { generation: self.generation, position };
-                let Some((head, rest)) = bytes.get(position as usize..).and_then(<[u8]>::split_first_chunk) else {
-                    return;
-                };
-                [0, 128].into_iter().for_each(|more| prefetch(&head[0], PREFETCH_AHEAD + more));
-                let Some(head) = Head::read(place, *head).filter(|head| head.kind == Kind::Batch) else { return };
-                if !rest.get(..head.len as usize).is_some_and(|batch| head.has_checksums_of(place, batch)) {
-                    return;
-                }
-                position = head.end(position);
+        let bytes = map.slice(0..map.committed().min(limit));
+        loop {
+            let mut position = self.next();
+            let stop = position + VERIFY_STEP;
+            while position < stop
+                && let Some(end) = intact_end(FrameLocation { generation: self.generation, position }, bytes)
+            {
+                position = end;
             }
-            // Relaxed: see above.
+            // Relaxed: see `ReadAhead::verified`.
             self.end.store(position, Ordering::Relaxed);
+            if position < stop {
+                return;
+            }
         }
     }
+}
+
+/// Returns the end of the frame at `place` in a segment's `bytes`, if it is a batch with valid checksums.
+#[inline(always)]
+fn intact_end(place: FrameLocation, bytes: &[u8]) -> Option<u64> {
+    let (head, rest) = bytes.get(place.position as usize..)?.split_first_chunk()?;
+    [0, 128].into_iter().for_each(|more| prefetch(&head[0], PREFETCH_AHEAD + more));
+    let head = Head::read(place, *head).filter(|head| head.kind == Kind::Batch)?;
+    head.has_checksums_of(place, rest.get(..head.len as usize)?).then(|| head.end(place.position))
 }
 
 /// Returns the position after the batches from `frame` on, or `limit` if they reach it.

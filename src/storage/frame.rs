@@ -165,7 +165,7 @@ impl Head {
     /// Returns whether this head passes [`check`](Self::check) for `batch`, and the batch's own CRC-32C matches too.
     #[inline(always)]
     pub(crate) fn has_checksums_of(self, place: FrameLocation, batch: &[u8]) -> bool {
-        seeded_bug!("no_crc_check") || batch::header::has_valid_crc(batch) && self.check(place, batch).is_ok()
+        seeded_bug!("no_crc_check") || self.check(place, batch).is_ok() && batch::header::has_valid_crc(batch)
     }
 
     /// Returns the byte position after this frame and its padding.

@@ -1,4 +1,5 @@
-//! Memory map of a segment file. With `guarded_store`, this is the only module that accesses one through raw pointers.
+//! Memory map of a segment file, or of a busy control file.
+//! With `guarded_store`, this is the only module that accesses one through raw pointers.
 //!
 //! The *committed* position divides the map in two and only increases. Bytes below it never change, and any thread may
 //! borrow them. Bytes above it may be accessed only by the single [`MapWriter`].
@@ -161,15 +162,17 @@ impl Map {
         let _ = (range, &self.region);
     }
 
-    /// Prefaults the pages of a range for reading. This is a hint, so errors are ignored.
-    pub(crate) fn populate_for_reading(&self, range: Range<u64>) {
-        #[cfg(target_os = "linux")]
-        if let Region::Mapped(map) = &self.region {
-            let (start, len) = (range.start as usize, (range.end - range.start) as usize);
-            let _ = map.advise_range(memmap2::Advice::PopulateRead, start, len);
+    /// Prefaults the pages of a range for reading, and returns whether that succeeded. It fails for a page that the disk cannot
+    /// deliver, whose access would raise SIGBUS, and on systems that cannot prefault.
+    pub(crate) fn populate_for_reading(&self, range: Range<u64>) -> bool {
+        match &self.region {
+            #[cfg(target_os = "linux")]
+            Region::Mapped(map) => {
+                let (start, len) = (range.start as usize, (range.end - range.start) as usize);
+                map.advise_range(memmap2::Advice::PopulateRead, start, len).is_ok()
+            }
+            region => range.is_empty() || matches!(region, Region::Memory(..)),
         }
-        #[cfg(not(target_os = "linux"))]
-        let _ = range;
     }
 
     /// Unmaps the pages of a range; their content stays in the page cache. This is a hint, so errors are ignored.

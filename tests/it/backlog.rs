@@ -4,15 +4,16 @@
 use std::os::unix::fs::FileExt;
 use std::time::Duration;
 
+use headwater::fs::Simulated;
 use headwater::time::Clock;
 use headwater::{Broker, Consumer, ConsumerBuilder, Error, Record, Start, Timestamp};
 
-use crate::support::{close, directory, open_dir, unsynced_producer};
+use crate::support::{builder_on, close, directory, open_dir, unsynced_producer};
 
 /// Returns a broker with a manual clock, whose topic `t` has `records` records of `bytes` bytes in batches of 100.
 fn backlog(records: usize, bytes: usize) -> (Broker, Clock) {
     let clock = Clock::manual(Timestamp(1_700_000_000_000));
-    let broker = Broker::builder().clock(clock.clone()).open().expect("a broker");
+    let broker = builder_on(&Simulated::memory()).clock(clock.clone()).open().expect("a broker");
     let (mut producer, value) = (unsynced_producer(&broker.topic("t").create().expect("a topic")), vec![7; bytes]);
     (0..records / 100).for_each(|_| _ = producer.send_batch(&vec![Record::new(&value); 100]).expect("sent"));
     (broker, clock)
@@ -62,7 +63,7 @@ fn polls_follow_the_speed_of_the_handler() {
 #[test]
 fn grown_polls_stop_at_eight_mebibytes() {
     let (broker, _) = backlog(3_000, 10_000);
-    assert_eq!(sizes(&mut member(&broker, "g").build().expect("a consumer"), 4, drop), [200, 900, 900, 900]);
+    assert_eq!(sizes(&mut member(&broker, "g").build().expect("a consumer"), 4, drop), [200, 800, 900, 900]);
 }
 
 #[test]
@@ -80,11 +81,14 @@ fn polls_keep_their_size_with_a_limit_or_without_commits() {
 #[test]
 fn handler_that_slows_down_in_a_grown_batch_stays_in_its_group() {
     let (broker, clock) = backlog(11_000, 1);
-    let mut consumer = member(&broker, "g").build().expect("a consumer");
+    broker.topic("idle").partitions(3).create().expect("a topic");
+    let join = || member(&broker, "g").topics(["t", "idle"]).build().expect("a consumer");
+    let mut consumer = join();
     sizes(&mut consumer, 2, drop);
     let batch = consumer.poll(Duration::ZERO).expect("polled").expect("a backlog");
-    let mut rival = member(&broker, "g").build().expect("a consumer");
-    // 500 records take 250 s, which is within `max_poll_interval`. All 8,000 take over an hour.
+    // This revokes some of the first member's partitions.
+    let mut rival = join();
+    // 500 records take 250 s, which is within both timeouts. All 8,000 take over an hour.
     assert_eq!(batch.len(), 8_000);
     for _ in &batch {
         clock.advance(Duration::from_millis(500));

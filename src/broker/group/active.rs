@@ -659,6 +659,12 @@ impl LocalMember {
         WaitGuard { member: Arc::clone(self) }
     }
 
+    /// Restarts the member's timeouts, because it is making progress in a batch.
+    pub(crate) fn renew(&self) {
+        let now = self.group.now();
+        self.group.state.lock().coordinator.renew(now, self.id);
+    }
+
     /// Returns the earliest time at which a member of the group can time out, so that a blocked caller can wake up and
     /// evict it.
     pub(crate) fn deadline(&self) -> Deadline {

@@ -263,6 +263,15 @@ impl Member {
         (self.target, self.owned, self.revoked) = Default::default();
     }
 
+    /// Starts the poll timeout again, and the rebalance timeout of the revocations that the member has not been told of.
+    pub(crate) fn renew(&mut self, now: Duration) {
+        self.presence = Presence::Here { last_poll: now };
+        self.revoked
+            .values_mut()
+            .filter(|revocation| !revocation.is_notified)
+            .for_each(|revocation| revocation.since = now);
+    }
+
     /// Marks a static member as having left, keeping its target assignment until `until`. Returns the partitions that
     /// it owned.
     pub(crate) fn mark_left(&mut self, until: Duration) -> BTreeSet<TopicIdPartition> {

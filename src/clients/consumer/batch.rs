@@ -4,6 +4,7 @@ use std::fmt;
 use std::ops::Deref;
 
 use crate::batch::locate::RecordLocation;
+use crate::broker::group::membership::Membership;
 use crate::clients::consumer::Consumer;
 use crate::clients::consumer::poll_size::PollSize;
 
@@ -190,9 +191,12 @@ pub(crate) trait Runs {
 impl Runs for Consumer {
     fn run_at(&self, index: usize) -> Option<CurrentRun<'_>> {
         let run = self.fetcher.run(index)?;
-        if index > 0 && self.fetcher.is_grown() {
-            // With smaller batches, the application would have polled by now. The end of a wait counts as a poll.
-            self.joined.iter().for_each(|joined| drop(joined.member().wait()));
+        if index > 0
+            && self.fetcher.is_grown()
+            && let Some(Membership::Local(member)) = self.joined.as_ref().map(|joined| &**joined.member())
+        {
+            // With smaller batches, the application would have polled by now.
+            member.renew();
         }
         let (topic, partition) = (run.topic.name(), run.partition.name().partition);
         Some(CurrentRun { records: run.records.iter(), buffer: run.buffer, topic, partition })

@@ -4,6 +4,7 @@
 pub(crate) mod commit;
 pub(crate) mod subscription;
 pub(crate) mod fetcher;
+mod poll_size;
 pub(crate) mod batch;
 pub(crate) mod atomic;
 pub(crate) mod event;
@@ -11,7 +12,6 @@ pub(crate) mod builder;
 pub(crate) mod keyed;
 mod start_offsets;
 mod poll_async;
-mod poll_size;
 pub(crate) mod owned_record;
 #[cfg(feature = "stream")]
 pub(crate) mod stream;
@@ -179,7 +179,9 @@ impl Consumer {
             }
             _ => None,
         };
-        let growing = joined.as_ref().zip(registry.as_ref()).filter(|_| limits.is_none());
+        // A coordinator in another process cannot extend the rebalance timeout for a large batch.
+        let is_local = |joined: &&JoinedGroup| matches!(**joined.member(), Membership::Local(_));
+        let growing = joined.as_ref().filter(is_local).zip(registry.as_ref()).filter(|_| limits.is_none());
         let poll_size =
             growing.map(|(joined, registry)| PollSize::new(registry.context().clock.clone(), joined.spec.poll_timeout));
         let mut fetcher = Fetcher::new(visibility, limits.unwrap_or(Limits::DEFAULT));

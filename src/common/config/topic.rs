@@ -133,7 +133,8 @@ pub enum TimestampType {
 }
 
 /// The codec in which a topic stores its batches. The broker recompresses a batch that arrives in another codec. It
-/// also compresses those of in-process producers, so reading them then needs the feature `compression`.
+/// also compresses those of in-process producers, so reading them then needs the feature `compression`. A build without
+/// that feature stores them uncompressed.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 #[non_exhaustive]
 #[doc(alias = "compression.type")]

@@ -309,6 +309,11 @@ impl GroupStateMachine {
         }
     }
 
+    /// Restarts the timeouts of a member that is making progress in a batch, and so cannot poll.
+    pub(crate) fn renew(&mut self, now: Duration, id: MemberId) {
+        self.active_member(id).into_iter().for_each(|member| member.renew(now));
+    }
+
     /// Returns whether a member may have timed out, so that [`tick`](Self::tick) should run.
     pub(crate) fn is_due(&self, now: Duration) -> bool {
         now >= self.tick_at
