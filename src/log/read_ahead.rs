@@ -76,7 +76,9 @@ impl ReadAhead {
     /// [followed](Map::followed) map. Only the frames tell where that backlog ends.
     pub(crate) fn advance_unsynced(&mut self, map: &Arc<Map>, frame: FrameLocation) -> Option<ReadAheadJob> {
         self.held_from = frame.position;
-        self.advance_below(map, frame, map.len()).map(|job| ReadAheadJob { frame: Some(frame), ..job })
+        let job = self.advance_below(map, frame, map.len())?;
+        // The reader verifies its own copies of these frames.
+        Some(ReadAheadJob { frame: Some(frame), verification: Weak::new(), ..job })
     }
 
     /// Returns the byte range of `map` in which the frames that the reader has still to read have valid checksums.
