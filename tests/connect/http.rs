@@ -245,9 +245,9 @@ fn value_that_is_not_json_is_a_bad_record() {
     assert_eq!(records(&broker, "dead").len(), 4);
 }
 
-/// Fault 13: other sinks drop data on 403, 404 or 408. No status but 2xx is a success, and a redirect is not followed.
+/// Guards against this: other sinks drop data on 403, 404 or 408. No status but 2xx is a success, and a redirect is not followed.
 #[test]
-fn fault_13_every_other_status_is_retried() {
+fn every_other_status_is_retried() {
     let elsewhere = Server::start(|_, _| status(200));
     for code in [301, 302, 303, 304, 307, 308, 401, 403, 404, 405, 408, 409, 410, 429, 500, 503] {
         let location = format!("Location: {}\r\n", elsewhere.url());
@@ -258,9 +258,9 @@ fn fault_13_every_other_status_is_retried() {
     assert!(elsewhere.requests().is_empty());
 }
 
-/// Fault 13: a sink ignores `Retry-After`, and keeps an overloaded server down.
+/// Guards against this: a sink ignores `Retry-After`, and keeps an overloaded server down.
 #[test]
-fn fault_13_retry_after_is_obeyed() {
+fn retry_after_is_obeyed() {
     let headers: [fn() -> String; 3] = [
         || "Retry-After: 1\r\n".into(),
         || format!("Retry-After: {}\r\n", httpdate::fmt_http_date(SystemTime::now() + Duration::from_secs(3))),
@@ -275,9 +275,9 @@ fn fault_13_retry_after_is_obeyed() {
     }
 }
 
-/// Fault 13: a batch that is too large is dropped, or retried for ever.
+/// Guards against this: a batch that is too large is dropped, or retried for ever.
 #[test]
-fn fault_13_payload_too_large_splits_the_batch() {
+fn payload_too_large_splits_the_batch() {
     let large = format!("\"{}\"", "x".repeat(200));
     let broker = broker_with(numbers(300).chain([large.clone()]).chain(numbers(300)));
     let server = Server::start(|_, request| status(if request.body.len() > 100 { 413 } else { 200 }));
@@ -286,9 +286,9 @@ fn fault_13_payload_too_large_splits_the_batch() {
     assert_eq!(values(&broker, "dead"), [large]);
 }
 
-/// Fault 13: the server answers 413 and closes the connection while the sink is still writing the body.
+/// The server answers 413 and closes the connection while the sink is still writing the body.
 #[test]
-fn fault_13_early_413_is_seen() {
+fn early_413_is_seen() {
     let server = Server::start(|_, _| status(200));
     sees_early_413(&server, server.sink());
 }
@@ -529,9 +529,9 @@ mod https {
         assert!(server.accepted().concat() == format!("{large}{large}1\n"));
     }
 
-    /// Fault 13: as without TLS, but the unsent part of the request is in the way of the response.
+    /// As without TLS, but the unsent part of the request is in the way of the response.
     #[test]
-    fn fault_13_early_413_is_seen_through_tls() {
+    fn early_413_is_seen_through_tls() {
         let (directory, identity) = (tempfile::tempdir().unwrap(), self_signed(&authority("127.0.0.1")));
         let (server, url) = start(&identity, None);
         let tls = TlsConfig::new().ca_file(save(&directory, "ca", &identity.0.pem()));

@@ -302,10 +302,10 @@ fn stop_interrupts_a_wait_for_a_lock_and_ends_the_session() {
 
 // ── Change events ──
 
-/// Fault 4: an unchanged TOAST value becomes null, also when the key changes.
+/// Guards against this: an unchanged TOAST value becomes null, also when the key changes.
 #[test]
 #[ignore = "needs PostgreSQL; run tests/connect/run"]
-fn fault_04_unchanged_toast_value_is_kept() {
+fn unchanged_toast_value_is_kept() {
     let rig = Rig::new("CREATE TABLE docs (id int PRIMARY KEY, title text, body text NOT NULL)");
     let docs = source("docs", r#"{"key":["id"],"columns":[["id","integer"],["title","text"],["body","text"]]}"#);
     let reasons = rig.dead_letters(
@@ -322,10 +322,10 @@ fn fault_04_unchanged_toast_value_is_kept() {
     assert_contains(&reasons[0], "lacks its unchanged values");
 }
 
-/// Fault 9: added columns vanish, and NaN, infinity and decimals are mangled.
+/// Guards against this: added columns vanish, and NaN, infinity and decimals are mangled.
 #[test]
 #[ignore = "needs PostgreSQL; run tests/connect/run"]
-fn fault_09_added_columns_and_special_values_arrive() {
+fn added_columns_and_special_values_arrive() {
     // The type, the value in an event, and the same value as an SQL literal.
     let values = [
         ("double precision", r#""NaN""#, "NaN"),
@@ -375,10 +375,10 @@ fn fault_09_added_columns_and_special_values_arrive() {
     assert_eq!(rig.sql(&format!("SELECT count(*){columns} FROM t GROUP BY (){columns}")), expected);
 }
 
-/// Fault 10: one key is twice in a batch, and deletes and upserts are reordered.
+/// Guards against this: one key is twice in a batch, and deletes and upserts are reordered.
 #[test]
 #[ignore = "needs PostgreSQL; run tests/connect/run"]
-fn fault_10_changes_of_one_key_keep_their_order() {
+fn changes_of_one_key_keep_their_order() {
     let rig = Rig::new("CREATE TABLE items (id int PRIMARY KEY, name text UNIQUE)");
     let items = source("items", ITEMS);
     let twice = (0..40).map(|count| item(count % 20, &format!("n{count}")));
@@ -424,10 +424,10 @@ fn interleaved_tables_keep_the_order_that_can_be_observed() {
     assert_eq!(rig.sql("SELECT name FROM audit ORDER BY n"), "others\nitems\nothers\nitems");
 }
 
-/// Fault 11, first half: one bad row stops everything.
+/// Guards against this: one bad row stops everything.
 #[test]
 #[ignore = "needs PostgreSQL; run tests/connect/run"]
-fn fault_11_only_the_bad_rows_of_a_large_batch_become_dead_letters() {
+fn only_the_bad_rows_of_a_large_batch_become_dead_letters() {
     let rig = Rig::new("CREATE TABLE items (id int PRIMARY KEY, name varchar(5) CHECK (name <> 'bad'))");
     let bad = [(0, "bad"), (4095, "too long"), (4096, "bad"), (5000, r"a\u0000"), (9999, "bad")];
     let name = |id| bad.iter().find(|(at, _)| *at == id).map_or("good", |(_, name)| name);
@@ -443,10 +443,10 @@ fn fault_11_only_the_bad_rows_of_a_large_batch_become_dead_letters() {
     );
 }
 
-/// Fault 11, second half: a full disk dead-letters everything. A trigger raises the server's error for a full disk.
+/// Guards against this: a full disk dead-letters everything. A trigger raises the server's error for a full disk.
 #[test]
 #[ignore = "needs PostgreSQL; run tests/connect/run"]
-fn fault_11_full_read_only_or_forbidden_target_makes_no_dead_letter() {
+fn full_read_only_or_forbidden_target_makes_no_dead_letter() {
     let rig = Rig::new(
         "CREATE TABLE log (id int); CREATE ROLE loader LOGIN; GRANT CREATE ON SCHEMA public TO loader; \
          CREATE FUNCTION fail() RETURNS trigger LANGUAGE plpgsql AS 'BEGIN RAISE disk_full; END'; \

@@ -201,9 +201,9 @@ fn start_at_the_end_applies_only_to_the_first_start() {
     assert_eq!(logs.run(logs.source("later/*.log").start(TailStart::End)), ["new"]);
 }
 
-/// Fault 12: half a line becomes a record.
+/// Guards against this: half a line becomes a record.
 #[test]
-fn fault_12_half_line_waits_until_its_file_is_finished() {
+fn half_line_waits_until_its_file_is_finished() {
     let logs = Logs::new();
     logs.append("app.log", "one\ntw");
     assert_eq!(logs.run(logs.source("app.log")), ["one"]);
@@ -221,9 +221,9 @@ fn fault_12_half_line_waits_until_its_file_is_finished() {
     assert_eq!(logs.lines()[4], "five");
 }
 
-/// Fault 12: the last lines of a rotated file are lost, or it is read again under its new name.
+/// Guards against this: the last lines of a rotated file are lost, or it is read again under its new name.
 #[test]
-fn fault_12_renamed_file_is_finished_first_and_once() {
+fn renamed_file_is_finished_first_and_once() {
     for (pattern, max_open_files) in [("app.log", 64), ("app.log*", 64), ("app.log", 0), ("app.log*", 0)] {
         let logs = Logs::new();
         logs.append("app.log", "1\n");
@@ -242,9 +242,9 @@ fn fault_12_renamed_file_is_finished_first_and_once() {
     }
 }
 
-/// Fault 12: files that were rotated during a downtime are skipped, because no pattern matches them.
+/// Guards against this: files that were rotated during a downtime are skipped, because no pattern matches them.
 #[test]
-fn fault_12_rotations_during_a_downtime_are_followed() {
+fn rotations_during_a_downtime_are_followed() {
     for [ancient, first, second] in
         [["app.log.3", "app.log.2", "app.log.1"], ["app-08.log", "app-09.log", "app-10.log"]]
     {
@@ -285,10 +285,10 @@ fn later_generation_with_the_same_head_is_not_taken_for_a_copy() {
     assert_eq!(logs.run(logs.source("app.log")), [banner(), "new".into()]);
 }
 
-/// Fault 12: a new file gets the inode of a deleted one, and is read from the old offset. File systems reuse inodes
+/// Guards against this: a new file gets the inode of a deleted one, and is read from the old offset. File systems reuse inodes
 /// when they like, so the test also rewrites a file in place, which keeps even its time of creation.
 #[test]
-fn fault_12_reused_inode_is_a_new_file() {
+fn reused_inode_is_a_new_file() {
     let logs = Logs::new();
     logs.append("a.log", "id\n");
     assert_eq!(logs.run(logs.source("*.log")), ["id"]);
@@ -301,9 +301,9 @@ fn fault_12_reused_inode_is_a_new_file() {
     assert_eq!(logs.run(logs.source("*.log")), ["ID", "1", "2"]);
 }
 
-/// Fault 12: files with the same head are taken for one file, and short files are never read.
+/// Guards against this: files with the same head are taken for one file, and short files are never read.
 #[test]
-fn fault_12_short_files_and_equal_heads_are_told_apart() {
+fn short_files_and_equal_heads_are_told_apart() {
     let logs = Logs::new();
     for (name, head) in [("a.log", "x".into()), ("b.log", "x".into()), ("c.log", banner()), ("d.log", banner())] {
         logs.append(name, head + "\n");
@@ -316,9 +316,9 @@ fn fault_12_short_files_and_equal_heads_are_told_apart() {
     assert_eq!(logs.origins()[4..], ["a.log:a.log", "b.log:b.log", "c.log:c.log", "d.log:d.log"]);
 }
 
-/// Fault 12: after copy-and-truncate the file grows past its old size, so that the truncation goes unnoticed.
+/// Guards against this: after copy-and-truncate the file grows past its old size, so that the truncation goes unnoticed.
 #[test]
-fn fault_12_truncated_file_is_finished_from_its_copy() {
+fn truncated_file_is_finished_from_its_copy() {
     let heads = [String::new(), "header\n".into(), banner() + "\n"];
     for (head, read, pattern) in heads.iter().flat_map(|head| [(head, "", "app.log"), (head, "1\n", "app.log*")]) {
         let logs = Logs::new();
@@ -333,10 +333,10 @@ fn fault_12_truncated_file_is_finished_from_its_copy() {
     }
 }
 
-/// Fault 12: the copy matches the pattern, and is read as a new file before the original is truncated. The lines that
+/// Guards against this: the copy matches the pattern, and is read as a new file before the original is truncated. The lines that
 /// are written in between are in no copy.
 #[test]
-fn fault_12_copy_that_matches_is_not_read_again() {
+fn copy_that_matches_is_not_read_again() {
     for (head, between) in [("x".into(), ""), ("x".into(), "2\n"), (banner(), ""), (banner(), "2\n")] {
         let logs = Logs::new();
         logs.append("app.log", format!("{head}\n"));
@@ -356,9 +356,9 @@ fn fault_12_copy_that_matches_is_not_read_again() {
     }
 }
 
-/// Fault 12: the pipeline starts between the copy and the truncation, and has missed the previous rotation.
+/// The pipeline starts between the copy and the truncation, and has missed the previous rotation.
 #[test]
-fn fault_12_start_in_the_middle_of_a_rotation_reads_the_lines_once() {
+fn start_in_the_middle_of_a_rotation_reads_the_lines_once() {
     for pattern in ["app.log", "app.log*"] {
         let logs = Logs::new();
         logs.append("app.log", "1\n");
@@ -384,9 +384,9 @@ fn copy_whose_original_stays_is_read_after_the_wait() {
     assert_eq!(logs.run(logs.source("app*").rotation_wait(Duration::from_millis(500))), ["1"]);
 }
 
-/// Fault 12: a file is truncated without a copy. A writer without `O_APPEND` then leaves a hole.
+/// A file is truncated without a copy. A writer without `O_APPEND` then leaves a hole.
 #[test]
-fn fault_12_truncation_keeps_the_half_line_and_skips_the_hole() {
+fn truncation_keeps_the_half_line_and_skips_the_hole() {
     let logs = Logs::new();
     let mut writer = File::create(logs.path("app.log")).unwrap();
     writer.write_all(format!("{}half", "line\n".repeat(100_000)).as_bytes()).unwrap();
@@ -397,10 +397,10 @@ fn fault_12_truncation_keeps_the_half_line_and_skips_the_hole() {
     assert_eq!(logs.caught_up(&pipeline)[100_000..], ["half", "new"]);
 }
 
-/// Fault 12: files are read again because the device number has changed at a reboot. The checkpoint has no device, and
+/// Guards against this: files are read again because the device number has changed at a reboot. The checkpoint has no device, and
 /// this test goes further: the files move to new inodes, as they do in a restore or when an editor saves them.
 #[test]
-fn fault_12_file_on_another_device_is_continued() {
+fn file_on_another_device_is_continued() {
     let logs = Logs::new();
     logs.append("disk/app.log", banner() + "\n");
     logs.run(logs.source("disk/*.log"));

@@ -47,9 +47,9 @@ impl Drop for Process {
     }
 }
 
-/// Fault 14: a restart must not write records again, even if the earlier files have been taken away.
+/// A restart must not write records again, even if the earlier files have been taken away.
 #[test]
-fn fault_14_restart_writes_no_duplicates() {
+fn restart_writes_no_duplicates() {
     let (data, lake) = (tempdir().unwrap(), tempdir().unwrap());
     for run in 0..3 {
         let broker = Broker::builder().data_dir(data.path()).open().unwrap();
@@ -61,18 +61,18 @@ fn fault_14_restart_writes_no_duplicates() {
     }
 }
 
-/// Fault 14: a file that is not full must be written even if no further record arrives.
+/// A file that is not full must be written even if no further record arrives.
 #[test]
-fn fault_14_idle_topic_is_flushed_by_wall_time() {
+fn idle_topic_is_flushed_by_wall_time() {
     let (broker, lake) = setup();
     send(&broker, 1, 0..3);
     let _pipeline = start(&broker, sink(&lake).flush_interval(Duration::from_millis(300)));
     until("the file", || ids(&files(lake.path())) == [0, 1, 2]);
 }
 
-/// Fault 14: a full file must not wait for the flush interval.
+/// A full file must not wait for the flush interval.
 #[test]
-fn fault_14_full_files_are_flushed_and_their_names_sort() {
+fn full_files_are_flushed_and_their_names_sort() {
     let (broker, lake) = setup();
     // Each line has 11 bytes.
     send(&broker, 1, 100..125);
@@ -87,10 +87,10 @@ fn fault_14_full_files_are_flushed_and_their_names_sort() {
     }
 }
 
-/// Fault 14: open files and memory must not grow with the number of partitions.
+/// Open files and memory must not grow with the number of partitions.
 #[test]
 #[cfg(unix)]
-fn fault_14_thousand_partitions_need_few_files_and_little_memory() {
+fn thousand_partitions_need_few_files_and_little_memory() {
     let Some(lake) = std::env::var_os(CHILD) else {
         let lake = tempdir().unwrap();
         assert!(Process::spawn(lake.path()).0.wait().unwrap().success());
@@ -105,10 +105,10 @@ fn fault_14_thousand_partitions_need_few_files_and_little_memory() {
     assert_eq!(pipeline.status().errors, 0);
 }
 
-/// Fault 14: `kill -9` at any point, while a job moves finished files away, must not lose or repeat a record.
+/// `kill -9` at any point, while a job moves finished files away, must not lose or repeat a record.
 #[test]
 #[cfg(unix)]
-fn fault_14_kills_lose_and_repeat_nothing() {
+fn kills_lose_and_repeat_nothing() {
     let open = |root: &Path| Broker::builder().data_dir(root.join("data")).open().unwrap();
     // The size changes with each run, so that a repeated record would get another file.
     let small = |root: &Path| sink(root.join("lake")).max_buffer_bytes(200 + u64::from(std::process::id() % 300));

@@ -91,10 +91,10 @@ fn parquet_objects_are_read_back() {
     assert_eq!(pyarrow(copy.path(), "parquet", "id").as_array().unwrap().len(), 1000);
 }
 
-/// Fault 14: the server is killed during uploads and comes back. Each record must be in one object.
+/// The server is killed during uploads and comes back. Each record must be in one object.
 #[test]
 #[ignore = "needs MinIO and pyarrow; run tests/connect/run"]
-fn fault_14_server_kills_lose_and_repeat_nothing() {
+fn server_kills_lose_and_repeat_nothing() {
     let (mut minio, broker) = (Minio::new("http"), Broker::in_memory().unwrap());
     minio.start(minio.bucket());
     let pipeline = start(&broker, FileSink::s3(minio.bucket()).max_buffer_bytes(1000).flush_interval(Duration::ZERO));

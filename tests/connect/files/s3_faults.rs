@@ -127,9 +127,9 @@ fn broker_with(partitions: u32, records: u64) -> Broker {
     broker
 }
 
-/// Fault 14: an upload that completes after the sink has given up on it must not duplicate records.
+/// An upload that completes after the sink has given up on it must not duplicate records.
 #[test]
-fn fault_14_late_upload_has_the_same_name_and_records() {
+fn late_upload_has_the_same_name_and_records() {
     let (server, broker) = (Server::start([Fault::Late]), broker_with(1, 10));
     let pipeline = start(&broker, server.sink());
     until("the upload", || !server.store().late.is_empty());
@@ -142,9 +142,9 @@ fn fault_14_late_upload_has_the_same_name_and_records() {
     assert_eq!(store.objects.get(&name), Some(&text));
 }
 
-/// Fault 14: an upload whose answer is lost must not duplicate records, whether or not the sink may look for it.
+/// An upload whose answer is lost must not duplicate records, whether or not the sink may look for it.
 #[test]
-fn fault_14_upload_with_unknown_outcome_is_stored_once() {
+fn upload_with_unknown_outcome_is_stored_once() {
     for (is_write_only, uploads) in [(false, 1), (true, 2)] {
         let (server, broker) = (Server::start([Fault::LostAnswer]), broker_with(1, 10));
         server.store().is_write_only = is_write_only;

@@ -144,10 +144,10 @@ fn keys_go_where_the_java_partitioner_puts_them() {
     }
 }
 
-/// Fault 15: Kafka 2.1 does not name the record that it refuses, and calls a missing key `CORRUPT_MESSAGE`.
+/// Kafka 2.1 does not name the record that it refuses, and calls a missing key `CORRUPT_MESSAGE`.
 #[test]
 #[ignore = "needs confluent-kafka; run tests/connect/run"]
-fn fault_15_bad_record_is_found_by_splitting_on_kafka_2_1() {
+fn bad_record_is_found_by_splitting_on_kafka_2_1() {
     let (mut mock, gateway) = (Librdkafka::mock(true), broker_with(1));
     send(&gateway, 0, [numbered(0), OwnedRecord { key: None, ..numbered(1) }, numbered(2), numbered(3)]);
     // The requests carry 0..4, 0..2, 0, and then 1.
@@ -181,10 +181,10 @@ fn source_reads_every_codec_and_follows_leaders() {
     }
 }
 
-/// Fault 15: Kafka 2.1 has no topic IDs, so only the records show that a topic was created again.
+/// Kafka 2.1 has no topic IDs, so only the records show that a topic was created again.
 #[test]
 #[ignore = "needs confluent-kafka; run tests/connect/run"]
-fn fault_15_recreated_topic_stops_the_source_on_kafka_2_1() {
+fn recreated_topic_stops_the_source_on_kafka_2_1() {
     let (mut mock, local) = (Librdkafka::mock(true), broker());
     mock.run("produce @ t 0 none 0 10");
     finish(&mirror(&local, mock.source()));

@@ -224,9 +224,9 @@ fn gateways_with_the_same_settings_do_not_fence_each_other() {
     assert_eq!((stored(&hub.broker, "t", 0), pipelines.map(|it| it.status().errors)), (lines(0..4), [0, 0]));
 }
 
-/// Fault 15: a forwarder stalls when its local topic is created again, because the offsets start at zero.
+/// Guards against this: a forwarder stalls when its local topic is created again, because the offsets start at zero.
 #[test]
-fn fault_15_recreated_local_topic_is_forwarded_from_its_start() {
+fn recreated_local_topic_is_forwarded_from_its_start() {
     both_modes(|hub, sink| {
         let gateway = broker_with(1);
         fill(&gateway, 0, 0..10);
@@ -240,9 +240,9 @@ fn fault_15_recreated_local_topic_is_forwarded_from_its_start() {
     });
 }
 
-/// Fault 15: a forwarder stalls when the remote topic is deleted, or created again with fewer partitions.
+/// Guards against this: a forwarder stalls when the remote topic is deleted, or created again with fewer partitions.
 #[test]
-fn fault_15_recreated_remote_topic_does_not_stall() {
+fn recreated_remote_topic_does_not_stall() {
     both_modes(|hub, sink| {
         let gateway = broker_with(2);
         fill(&gateway, 1, 0..10);
@@ -260,9 +260,9 @@ fn fault_15_recreated_remote_topic_does_not_stall() {
     });
 }
 
-/// Fault 15: an oversized record stalls a forwarder. It must be a bad record, whereas an oversized batch is split.
+/// Guards against this: an oversized record stalls a forwarder. It must be a bad record, whereas an oversized batch is split.
 #[test]
-fn fault_15_oversized_record_is_bad_and_oversized_batch_is_split() {
+fn oversized_record_is_bad_and_oversized_batch_is_split() {
     both_modes(|hub, sink| {
         let gateway = broker_with(1);
         hub.broker.topic("t").max_message_bytes(20_000).create().unwrap();
@@ -275,9 +275,9 @@ fn fault_15_oversized_record_is_bad_and_oversized_batch_is_split() {
     });
 }
 
-/// Fault 15: a broker closes the connection without an error code if a record exceeds even its limit for requests.
+/// A broker closes the connection without an error code if a record exceeds even its limit for requests.
 #[test]
-fn fault_15_record_larger_than_a_request_is_bad() {
+fn record_larger_than_a_request_is_bad() {
     let (hub, gateway) = (broker_with(1), broker());
     let port = hub.port().max_request_bytes(2 << 20).listen("127.0.0.1:0").unwrap();
     gateway.topic("t").max_message_bytes(4 << 20).create().unwrap();
@@ -286,9 +286,9 @@ fn fault_15_record_larger_than_a_request_is_bad() {
     assert_eq!((stored(&hub, "t", 0), dead_numbers(&gateway)), (lines([0, 2]), vec![1]));
 }
 
-/// Fault 15: without a dead-letter topic, the pipeline stops exactly at the oversized record, and can continue there.
+/// Without a dead-letter topic, the pipeline stops exactly at the oversized record, and can continue there.
 #[test]
-fn fault_15_pipeline_stops_at_the_oversized_record() {
+fn pipeline_stops_at_the_oversized_record() {
     for mode in [std::convert::identity, KafkaSink::exactly_once] {
         let (hub, gateway) = (Hub::new(), broker_with(1));
         let topic = hub.broker.topic("t").max_message_bytes(20_000).create().unwrap();
@@ -303,9 +303,9 @@ fn fault_15_pipeline_stops_at_the_oversized_record() {
     }
 }
 
-/// Fault 15: one record with a refused timestamp or without a key makes the broker refuse its whole batch.
+/// One record with a refused timestamp or without a key makes the broker refuse its whole batch.
 #[test]
-fn fault_15_refused_timestamps_and_keyless_records_are_bad() {
+fn refused_timestamps_and_keyless_records_are_bad() {
     both_modes(|hub, sink| {
         let gateway = broker_with(1);
         let topic = hub.broker.topic("t").cleanup_policy(CleanupPolicy::Compact);

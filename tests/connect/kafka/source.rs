@@ -97,9 +97,9 @@ fn deletion_stops_the_source_only_if_it_has_missed_records() {
     assert_eq!(stored(&local, "t", 0), lines((5..20).chain(21..30)));
 }
 
-/// Fault 15: after a remote topic is created again, a mirror stalls, or skips the records below its old offset.
+/// Guards against this: after a remote topic is created again, a mirror stalls, or skips the records below its old offset.
 #[test]
-fn fault_15_recreated_remote_topic_stops_the_source() {
+fn recreated_remote_topic_stops_the_source() {
     let (hub, local) = (hub_with(1), broker());
     fill(&hub.broker, 0, 0..10);
     let pipeline = mirror(&local, hub.source());

@@ -19,7 +19,7 @@ const OTHER: &str = "CREATE TABLE other AS SELECT generate_series(1, 10000) AS n
 /// The captured tables are idle while others are written, and the slot keeps ever more WAL.
 #[test]
 #[ignore = "needs PostgreSQL; run tests/connect/run"]
-fn fault_01_slot_advances_while_captured_tables_are_idle() {
+fn slot_advances_while_captured_tables_are_idle() {
     let shop = Shop::new(ITEMS);
     let pipeline = shop.start(shop.source(&["items"]));
     shop.sql(OTHER);
@@ -56,7 +56,7 @@ fn blocked(timeout_seconds: u64) -> (Shop, Pipeline) {
 /// The slot is confirmed before the data is safe, and a crash loses changes.
 #[test]
 #[ignore = "needs PostgreSQL; run tests/connect/run"]
-fn fault_02_slot_keeps_a_transaction_until_all_of_it_is_stored() {
+fn slot_keeps_a_transaction_until_all_of_it_is_stored() {
     let (shop, pipeline) = blocked(60);
     let blocked_at = shop.sql("SELECT now()");
     shop.until_true(&format!("SELECT reply_time > '{blocked_at}' FROM pg_stat_replication"));
@@ -70,7 +70,7 @@ fn fault_02_slot_keeps_a_transaction_until_all_of_it_is_stored() {
 /// Rows are skipped after a restart, because their LSNs go backwards between transactions and repeat within a `COPY`.
 #[test]
 #[ignore = "needs PostgreSQL; run tests/connect/run"]
-fn fault_03_restart_inside_a_transaction_neither_skips_nor_repeats() {
+fn restart_inside_a_transaction_neither_skips_nor_repeats() {
     let shop = Shop::new(ITEMS);
     shop.run(shop.source(&["items"]));
     let mut early = shop.server().session("postgres");
@@ -97,7 +97,7 @@ fn fault_03_restart_inside_a_transaction_neither_skips_nor_repeats() {
 /// An unchanged TOAST value becomes null.
 #[test]
 #[ignore = "needs PostgreSQL; run tests/connect/run"]
-fn fault_04_unchanged_toast_value_is_named_and_left_out() {
+fn unchanged_toast_value_is_named_and_left_out() {
     let shop = Shop::new(
         "CREATE TABLE docs (id text PRIMARY KEY, n int, body text);
          ALTER TABLE docs ALTER body SET STORAGE EXTERNAL, ALTER id SET STORAGE EXTERNAL;
@@ -124,7 +124,7 @@ fn fault_04_unchanged_toast_value_is_named_and_left_out() {
 /// Changes between the snapshot and the start of the stream are lost or repeated.
 #[test]
 #[ignore = "needs PostgreSQL; run tests/connect/run"]
-fn fault_05_snapshot_and_stream_meet_exactly_under_load() {
+fn snapshot_and_stream_meet_exactly_under_load() {
     let shop = Shop::new(&format!("{ITEMS}; CREATE TABLE later (LIKE items INCLUDING ALL); CREATE TABLE done ()"));
     let load = "DO $$ BEGIN FOR n IN 1..1000000 LOOP
                     EXIT WHEN EXISTS (SELECT FROM done);
@@ -150,7 +150,7 @@ fn fault_05_snapshot_and_stream_meet_exactly_under_load() {
 /// The slot was lost or advanced, and the server skips ahead without an error.
 #[test]
 #[ignore = "needs PostgreSQL; run tests/connect/run"]
-fn fault_06_advanced_or_lost_slot_stops_the_pipeline() {
+fn advanced_or_lost_slot_stops_the_pipeline() {
     let shop = Shop::new(ITEMS);
     shop.run(shop.source(&["items"]));
     shop.sql("INSERT INTO items VALUES (1)");
@@ -169,7 +169,7 @@ fn fault_06_advanced_or_lost_slot_stops_the_pipeline() {
 /// A huge transaction is buffered in memory, and backpressure starves the keepalives.
 #[test]
 #[ignore = "needs PostgreSQL; run tests/connect/run"]
-fn fault_07_connection_survives_a_full_log_inside_a_huge_transaction() {
+fn connection_survives_a_full_log_inside_a_huge_transaction() {
     let (shop, pipeline) = blocked(8);
     let (process, blocked_at) = (shop.sql("SELECT active_pid FROM pg_replication_slots"), shop.sql("SELECT now()"));
     let retained = pipeline.status().retained_bytes;
@@ -185,7 +185,7 @@ fn fault_07_connection_survives_a_full_log_inside_a_huge_transaction() {
 /// Publishing a table without a key makes the application's updates fail.
 #[test]
 #[ignore = "needs PostgreSQL; run tests/connect/run"]
-fn fault_08_table_without_a_key_is_never_published() {
+fn table_without_a_key_is_never_published() {
     let shop = Shop::new(&format!(
         "{ITEMS}; CREATE TABLE heir () INHERITS (items); INSERT INTO heir VALUES (1);
          CREATE TABLE bare (id int); CREATE TABLE deferred (id int PRIMARY KEY DEFERRABLE);
@@ -213,7 +213,7 @@ fn fault_08_table_without_a_key_is_never_published() {
 /// Added columns vanish, and NaN, infinities and decimals are mangled.
 #[test]
 #[ignore = "needs PostgreSQL; run tests/connect/run"]
-fn fault_09_changes_have_the_columns_of_their_time() {
+fn changes_have_the_columns_of_their_time() {
     let shop = Shop::new(&format!("{ITEMS}; CREATE TYPE mood AS ENUM ('glad')"));
     shop.run(shop.source(&["items"]));
     shop.sql(

@@ -188,9 +188,9 @@ fn dead_letter_is_the_stored_record_and_is_written_once() {
     assert_eq!(header(&letters[1], CONTINUES_HEADER), None, "a sink of the dead letters would wait for more");
 }
 
-/// Fault 15: a forwarder stalls on a re-created topic.
+/// Guards against this: a forwarder stalls on a re-created topic.
 #[test]
-fn fault_15_sink_follows_new_partitions_and_new_and_recreated_topics() {
+fn sink_follows_new_partitions_and_new_and_recreated_topics() {
     for sink in [FakeSink::default(), FakeSink::at_least_once()] {
         let broker = broker();
         let pipeline = run(broker.sink("out", Start::Latest, sink.clone()).topics(["t"]).topics_matching("u*"));
@@ -214,9 +214,9 @@ fn fault_15_sink_follows_new_partitions_and_new_and_recreated_topics() {
     }
 }
 
-/// Fault 15: a gap is an error.
+/// A gap is an error.
 #[test]
-fn fault_15_deleted_records_stop_the_sink_until_it_is_reset() {
+fn deleted_records_stop_the_sink_until_it_is_reset() {
     for sink in [FakeSink::default(), FakeSink::at_least_once()] {
         let broker = broker();
         send(&broker, "t", &["a"]);

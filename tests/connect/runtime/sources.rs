@@ -80,7 +80,7 @@ fn sorted(values: Vec<String>) -> Vec<String> {
 /// The replay interleaves the streams differently and crashes again. Before it, some runs add partitions, which changes
 /// where keys go, and some delete the stored records, as retention would.
 #[test]
-fn fault_02_03_each_record_is_stored_once_wherever_the_broker_crashes() {
+fn each_record_is_stored_once_wherever_the_broker_crashes() {
     let value = |stream, at| format!("{stream}-{at:02}{:200}", "");
     let streams: Vec<Vec<Step>> = (0..2).map(|stream| (0..30).map(|at| record(value(stream, at))).collect()).collect();
     let expected = sorted((0..2).flat_map(|stream| (0..30).map(move |at| value(stream, at))).collect());
@@ -177,9 +177,9 @@ fn oversized_record_stops_the_source_or_becomes_a_dead_letter() {
     assert_eq!(header(&records(&broker, "dead")[0], "hw-pipeline").as_deref(), Some("in"));
 }
 
-/// Fault 7: backpressure starves keepalives.
+/// Guards against this: backpressure starves keepalives.
 #[test]
-fn fault_07_full_log_blocks_the_source_and_keeps_it_alive_until_a_sink_frees_space() {
+fn full_log_blocks_the_source_and_keeps_it_alive_until_a_sink_frees_space() {
     pass_more_than_the_budget(|builder| builder.open().expect("a broker"));
 }
 

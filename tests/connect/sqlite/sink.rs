@@ -59,7 +59,7 @@ impl Site {
 
 /// An unchanged TOAST value becomes null, also when the key changes or Debezium sends its placeholder.
 #[test]
-fn fault_04_unchanged_toast_value_is_kept() {
+fn unchanged_toast_value_is_kept() {
     let site = Site::new();
     site.send_changes(
         NOTES,
@@ -85,7 +85,7 @@ fn fault_04_unchanged_toast_value_is_kept() {
 
 /// Added columns vanish; NaN, infinities and decimals are mangled.
 #[test]
-fn fault_09_values_are_exact_and_columns_are_added() {
+fn values_are_exact_and_columns_are_added() {
     let site = Site::new();
     let columns = r#"["id","bigint"],["d","numeric(30,10)"],["f","double precision"],["b","bytea"]"#;
     site.send_changes(
@@ -119,7 +119,7 @@ fn fault_09_values_are_exact_and_columns_are_added() {
 
 /// One key appears twice in a batch, and deletes and upserts are reordered.
 #[test]
-fn fault_10_changes_of_one_key_keep_their_order() {
+fn changes_of_one_key_keep_their_order() {
     let site = Site::new();
     site.send_changes(
         NOTES,
@@ -144,7 +144,7 @@ fn fault_10_changes_of_one_key_keep_their_order() {
 
 /// One bad row stops everything.
 #[test]
-fn fault_11_a_refused_row_is_a_dead_letter_and_leaves_nothing() {
+fn a_refused_row_is_a_dead_letter_and_leaves_nothing() {
     let site = Site::new();
     site.database("copy", "CREATE TABLE t (id INTEGER PRIMARY KEY, title TEXT CHECK (title <> 'bad'), price DECIMAL)");
     site.send_changes(
@@ -166,7 +166,7 @@ fn fault_11_a_refused_row_is_a_dead_letter_and_leaves_nothing() {
 
 /// A full disk dead-letters everything. SQLite reports exhausted row IDs with the code of a full disk.
 #[test]
-fn fault_11_a_full_or_locked_database_is_retried() {
+fn a_full_or_locked_database_is_retried() {
     let site = Site::new();
     let copy = site.database(
         "copy",
@@ -186,7 +186,7 @@ fn fault_11_a_full_or_locked_database_is_retried() {
 
 /// A target that cannot be written dead-letters everything.
 #[test]
-fn fault_11_a_read_only_or_corrupt_database_stops_the_pipeline() {
+fn a_read_only_or_corrupt_database_stops_the_pipeline() {
     // A write version above 2 makes a file read-only, also for root. The table's page starts at byte 4096.
     for (at, byte, expected) in [(18, 3, "read-only"), (0, b'X', "not a database"), (4096, 0xff, "malformed")] {
         let site = Site::new();
