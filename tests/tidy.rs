@@ -7,6 +7,8 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+#[path = "tidy/links.rs"]
+mod links;
 #[path = "tidy/planted.rs"]
 mod planted;
 #[path = "tidy/rust.rs"]
@@ -118,6 +120,11 @@ fn examples_send_in_a_form_that_compiles_with_anyhow() {
 }
 
 #[test]
+fn links_work_on_a_git_host() {
+    expect_none(&links::dead_links(Tree::of_this_crate()));
+}
+
+#[test]
 fn no_unfinished_work_markers_or_local_paths() {
     expect_none(&unwanted_words(Tree::of_this_crate()));
 }
@@ -162,7 +169,8 @@ fn expect_none(findings: &[Finding]) {
 /// re-export in a parent module.
 fn layers(tree: &Tree) -> Vec<Finding> {
     let mut findings = Vec::new();
-    for (path, source, module) in tree.modules() {
+    // The manual has no code. It imports the public names only for its links.
+    for (path, source, module) in tree.modules().filter(|(path, ..)| *path != "src/docs/mod.rs") {
         let tokens = tokens(&source.code);
         let inline = inline_modules(&tokens);
         for reference in references(&tokens, &["crate", "super", "self"]) {

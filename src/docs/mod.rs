@@ -21,61 +21,83 @@
 //! | [`glossary`] | Terms |
 //! | [`architecture`] | The source tree and its design, for contributors |
 
+// The pages link to items by these names. They link to each other by labels, which each page defines for a Git host and
+// `links.md` for rustdoc. The first definition of a label counts.
+#[cfg(doc)]
+use crate::*;
+
+#[doc = include_str!("links.md")]
 #[doc = include_str!("../../ARCHITECTURE.md")]
 pub mod architecture {}
 
+#[doc = include_str!("links.md")]
 #[doc = include_str!("life_of_a_record.md")]
 pub mod life_of_a_record {}
 
+#[doc = include_str!("links.md")]
 #[doc = include_str!("consuming.md")]
 pub mod consuming {}
 
+#[doc = include_str!("links.md")]
 #[doc = include_str!("queues.md")]
 pub mod queues {}
 
+#[doc = include_str!("links.md")]
 #[doc = include_str!("followers.md")]
 pub mod followers {}
 
+#[doc = include_str!("links.md")]
 #[doc = include_str!("connectors.md")]
 pub mod connectors {}
 
+#[doc = include_str!("links.md")]
 #[doc = include_str!("databases.md")]
 pub mod databases {}
 
+#[doc = include_str!("links.md")]
 #[doc = include_str!("operations.md")]
 pub mod operations {}
 
 #[cfg(feature = "network")]
+#[doc = include_str!("links.md")]
 #[doc = include_str!("kafka.md")]
 #[doc = ""]
 #[doc = include_str!("kafka_differences.md")]
 pub mod kafka {}
 
 #[cfg(feature = "cli")]
+#[doc = include_str!("links.md")]
 #[doc = include_str!("command_line.md")]
 pub mod command_line {}
 
 #[cfg(feature = "cli")]
+#[doc = include_str!("links.md")]
 #[doc = include_str!("import_export.md")]
 pub mod import_export {}
 
 #[cfg(feature = "network")]
+#[doc = include_str!("links.md")]
 #[doc = include_str!("security.md")]
 pub mod security {}
 
 #[cfg(feature = "network")]
+#[doc = include_str!("links.md")]
 #[doc = include_str!("cluster.md")]
 pub mod cluster {}
 
+#[doc = include_str!("links.md")]
 #[doc = include_str!("guarantees.md")]
 pub mod guarantees {}
 
+#[doc = include_str!("links.md")]
 #[doc = include_str!("timers.md")]
 pub mod timers {}
 
+#[doc = include_str!("links.md")]
 #[doc = include_str!("performance.md")]
 pub mod performance {}
 
+#[doc = include_str!("links.md")]
 #[doc = include_str!("format.md")]
 #[doc = ""]
 #[doc = include_str!("format_cluster.md")]
@@ -93,6 +115,7 @@ pub mod performance {}
 #[doc = include_str!("format_versions.md")]
 pub mod format {}
 
+#[doc = include_str!("links.md")]
 #[doc = include_str!("glossary.md")]
 pub mod glossary {}
 

@@ -324,3 +324,22 @@ fn setting_without_a_row_is_found() {
     let files = [("src/builder.rs", builder), ("tests/limits/a.rs", "row(\"Builder::tested, Other::untested\")")];
     expect(settings::untested_settings, &files, &["src/builder.rs:4", "src/builder.rs:10"]);
 }
+
+#[test]
+fn dead_link_is_found_in_every_syntax() {
+    let page = concat!(
+        "# A `page`\n",
+        "[ok](#a-page), [ok][b.md#two-words], [`Item`], [ok](https://example.com)\n",
+        "[item](crate::Item)\n",
+        "[heading](#missing)\n",
+        "[only on a Git host](b.md)\n",
+        "[only in rustdoc][b.md]\n",
+        "```\n[code](missing)\n```\n",
+        "[b.md#two-words]: b.md#two-words\n",
+        "[c.md]: c.md\n",
+    );
+    let labels = "[b.md]: crate::docs::b\n[b.md#two-words]: crate::docs::b#two-words\n";
+    let files = [("src/docs/a.md", page), ("src/docs/b.md", "## Two words\n"), ("src/docs/links.md", labels)];
+    let places = ["src/docs/a.md:3", "src/docs/a.md:4", "src/docs/a.md:5", "src/docs/a.md:6", "src/docs/a.md:11"];
+    expect(links::dead_links, &files, &places);
+}
