@@ -554,7 +554,7 @@ impl Flush {
             file_state.write(log, recovery_point, ShutdownState::Open)
         };
         let marked = written.and_then(|()| self.sync_control_file());
-        marked.map_err(|e| Error::io("mark as open", log.spec.dir.join(CONTROL), e))?;
+        marked.map_err(|e| LogFailure::explain(log, "mark as open", &log.spec.dir.join(CONTROL), e))?;
         self.control.lock().is_marked_open = true;
         Ok(())
     }
@@ -614,7 +614,7 @@ impl Flush {
         };
         let sync = || if seeded_bug!("start_not_synced") { Ok(()) } else { self.sync_control_file() };
         let noted = write().and_then(|()| sync());
-        noted.map_err(|e| Error::io("write the log start offset to", log.spec.dir.join(CONTROL), e))
+        noted.map_err(|e| LogFailure::explain(log, "write the log start offset to", &log.spec.dir.join(CONTROL), e))
     }
 
     fn recovery_point(&self) -> RecoveryPoint {
@@ -647,7 +647,7 @@ impl Flush {
         }
         let behind = RecoveryPoint { offset: base, segment: base, position: FIRST_FRAME };
         let written = file_state.write(log, behind, ShutdownState::Open);
-        written.map_err(|e| Error::io("write the recovery point to", log.spec.dir.join(CONTROL), e))
+        written.map_err(|e| LogFailure::explain(log, "write the recovery point to", &log.spec.dir.join(CONTROL), e))
     }
 
     /// Writes the position up to which the log is fsynced (the recovery point) durably to the control file, so that no
@@ -660,7 +660,7 @@ impl Flush {
             file_state.write(log, recovery_point, left)
         };
         let held = written.and_then(|()| self.sync_control_file());
-        held.map_err(|e| Error::io("write the recovery point to", log.spec.dir.join(CONTROL), e))
+        held.map_err(|e| LogFailure::explain(log, "write the recovery point to", &log.spec.dir.join(CONTROL), e))
     }
 
     /// Stops all further fsyncs and control file writes, because the directory lock is about to be released.

@@ -734,9 +734,10 @@ impl Log {
 
     /// Stops all work on the log because its topic was deleted and its files are about to be removed.
     pub(crate) fn mark_deleted(&self) {
+        // This comes first, so that an operation that finds its file closed can report the reason.
+        self.flush.mark_deleted();
         self.compactor.abandon();
         self.segments.abandon();
-        self.flush.mark_deleted();
         self.segments.close_files();
     }
 

@@ -13,6 +13,7 @@ use crate::common::error::{Error, Result, is_full, is_not_started};
 use crate::common::types::{LeaderEpoch, Offset, Timestamp};
 use crate::log::append_times::needs_append_time;
 use crate::log::disk_budget::{BudgetExceeded, Reservation};
+use crate::log::failure::LogFailure;
 use crate::log::staging::{Fit, Location, SharedBatch, StagedSync, Staging, StagingOwner};
 use crate::log::write_pattern::Workload;
 use crate::log::{Log, LogSpec};
@@ -595,10 +596,7 @@ impl Log {
     /// names the failed operation, and `needed` is the number of bytes that it required.
     pub(crate) fn space_error(&self, what: &'static str, path: &Path, error: io::Error, needed: u64) -> Error {
         if !is_full(&error) {
-            // The files of a deleted log cannot be reopened.
-            return self
-                .failure()
-                .map_or_else(|| Error::io(what, path, error), |failure| failure.error(self.partition()));
+            return LogFailure::explain(self, what, path, error);
         }
         let LogSpec { fs, dir, min_free, budget, .. } = &self.spec;
         budget.record_rejected(needed);

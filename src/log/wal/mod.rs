@@ -14,10 +14,11 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
-use crate::common::error::{Error, Result};
+use crate::common::error::Result;
 use crate::common::types::{Offset, PartitionId, TopicId};
 use crate::log::Log;
 use crate::log::alert::{Alert, Alerts};
+use crate::log::failure::LogFailure;
 use crate::log::flush::Unsynced;
 use crate::log::group_commit::{GroupCommit, Turn};
 use crate::log::wal::files::{ActiveFile, Files, PartitionKey, WalSpec};
@@ -281,7 +282,9 @@ impl Wal {
         let new: Vec<_> = logs.iter().map(|(log, _)| log).filter(is_new).collect();
         // A log that cannot join is fsynced directly.
         let _ = self.parallel.for_each(&new, |log| {
-            log.flush.join_shared_log(log, active.run).map_err(|e| Error::io("write the control file of", log.dir(), e))
+            log.flush
+                .join_shared_log(log, active.run)
+                .map_err(|e| LogFailure::explain(log, "write the control file of", log.dir(), e))
         });
         writer.commit.clear();
         for (log, covered) in logs.iter_mut() {
