@@ -208,7 +208,7 @@ impl Scan {
             (read.end, read.batches) = (position.min(range.end), read.batches + 1);
 
             let batch = || (0..fetcher.len()).filter_map(|index| fetcher.record(index)).map(|(record, ..)| record);
-            self.bytes += fetcher.fetched_bytes().max(batch().map(|record| size_of_record(&record)).sum());
+            self.bytes += fetcher.fetched_size().bytes.max(batch().map(|record| size_of_record(&record)).sum());
             let within = || batch().filter(|record| record.offset() < range.end);
             let preview = |record: RecordView<'_>| Record::new(number, &record, PREVIEW);
             if self.direction == Direction::Forward {

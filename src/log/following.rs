@@ -54,7 +54,7 @@ impl<'a> Following<'a> {
     /// Verifies and locates up to `max` records that were sent one by one, until their batches have `bytes_max` bytes.
     /// Returns the size of those batches.
     ///
-    /// This does what [`next_if`](Self::next_if) and [`BatchView::locate`] would do, in a third of the instructions.
+    /// This does what [`next_if`](Self::next_if) and [`BatchView::locate`] would do, without decoding the whole header.
     #[inline]
     pub(crate) fn locate_singles(&mut self, max: usize, bytes_max: usize, found: &mut Vec<RecordLocation>) -> usize {
         accelerated(

@@ -6,7 +6,9 @@ use std::time::Duration;
 
 use headwater::fs::Simulated;
 use headwater::time::Clock;
-use headwater::{Broker, Consumer, ConsumerBuilder, Error, Record, Start, Timestamp};
+use headwater::{
+    AtomicBatch, Broker, Consumer, ConsumerBuilder, Error, IsolationLevel, Quota, QuotaEntity, Record, Start, Timestamp,
+};
 
 use crate::support::{builder_on, close, directory, open_dir, unsynced_producer};
 
@@ -95,6 +97,54 @@ fn handler_that_slows_down_in_a_grown_batch_stays_in_its_group() {
         assert!(rival.poll(Duration::ZERO).expect("polled").is_none(), "the partition was reassigned");
     }
     batch.commit().expect("still a member");
+}
+
+#[test]
+fn handler_that_slows_down_in_a_batch_of_large_records_stays_in_its_group() {
+    let (broker, clock) = backlog(0, 0);
+    let mut producer = unsynced_producer(&broker.topic("t").open().expect("the topic"));
+    (0..600).for_each(|_| _ = producer.produce(Record::new(&[7; 8_000])).expect("sent"));
+    broker.topic("idle").partitions(3).create().expect("a topic");
+    let join = || member(&broker, "g").topics(["t", "idle"]).build().expect("a consumer");
+    let mut consumer = join();
+    assert_eq!(sizes(&mut consumer, 1, |_| clock.advance(Duration::from_millis(30))), [130]);
+    let batch = consumer.poll(Duration::ZERO).expect("polled").expect("a backlog");
+    let mut rival = join();
+    // The batch has grown only in bytes. 130 records take 260 s, which is within both timeouts.
+    assert!((400..500).contains(&batch.len()), "{}", batch.len());
+    for _ in &batch {
+        clock.advance(Duration::from_secs(2));
+        assert!(rival.poll(Duration::ZERO).expect("polled").is_none(), "the partition was reassigned");
+    }
+    batch.commit().expect("still a member");
+}
+
+#[test]
+fn polls_do_not_grow_under_a_fetch_quota() {
+    let (broker, _) = backlog(5_000, 1);
+    let topic = QuotaEntity::Topic(Some(broker.topic("t").open().expect("the topic").name().clone()));
+    broker.quotas().set(topic, Quota { fetch_bytes: Some(1 << 20), ..Quota::default() }).expect("set");
+    assert_eq!(sizes(&mut member(&broker, "g").build().expect("a consumer"), 3, drop), [500; 3]);
+}
+
+#[test]
+fn grown_polls_pass_transaction_markers_and_return_every_record_once() {
+    let (broker, _) = backlog(0, 0);
+    let mut producer = broker.topic("a").atomic_batches().create().and_then(|it| it.producer()).expect("a producer");
+    let sent = Vec::from_iter((0..10_500).map(|number| number.to_string().into_bytes()));
+    for values in sent.chunks(700) {
+        let mut batch = AtomicBatch::new();
+        values.iter().for_each(|value| _ = batch.produce(&mut producer, Record::new(value)).expect("added"));
+        batch.send().expect("sent");
+    }
+    let builder = broker.consumer("g", Start::Earliest).topics(["a"]).isolation_level(IsolationLevel::ReadCommitted);
+    let (mut consumer, mut polls) = (builder.build().expect("a consumer"), Vec::new());
+    while let Some(batch) = consumer.poll(Duration::ZERO).expect("polled") {
+        polls.push(Vec::from_iter(batch.iter().map(|record| record.value().to_vec())));
+        batch.commit().expect("committed");
+    }
+    assert_eq!(Vec::from_iter(polls.iter().map(Vec::len)), [500, 2_000, 8_000]);
+    assert!(polls.concat() == sent);
 }
 
 #[test]

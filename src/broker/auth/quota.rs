@@ -357,9 +357,14 @@ impl Meter {
         lowest.and_then(|rate| usize::try_from(rate.checked_mul(WINDOW_SECONDS)?).ok()).unwrap_or(usize::MAX)
     }
 
+    /// Returns whether `throttle_time` last found any quota.
+    pub(crate) fn has_quota(&self) -> bool {
+        !self.buckets.is_empty()
+    }
+
     /// Counts `amount` bytes or requests against the quotas that `throttle_time` last looked up.
     pub(crate) fn charge(&self, amount: usize) {
-        if !self.buckets.is_empty() {
+        if self.has_quota() {
             let now = self.limiter.now();
             self.buckets.iter().for_each(|bucket| bucket.charge(amount as u64, now));
         }

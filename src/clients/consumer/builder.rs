@@ -270,11 +270,12 @@ impl ConsumerBuilder {
     /// The default is 500. If neither this nor [`max_poll_bytes`](Self::max_poll_bytes) is set, the polls of a group member
     /// on a standalone broker grow while there is a backlog, so that one fsync commits more records. They grow only if the
     /// application calls [`Batch::commit`](crate::Batch::commit) or its async form after each poll, and by at most a factor of
-    /// four at a time. They stop at 64,000 records, at 8 MiB, or at what the application last handled in 100 ms.
+    /// four at a time. They stop at 64,000 records, at 8 MiB, or at what the application last handled in 100 ms. They do not
+    /// grow under a fetch quota.
     ///
     /// While the application iterates over such a batch, [`max_poll_interval`](Self::max_poll_interval) and
-    /// [`rebalance_timeout`](Self::rebalance_timeout) start again every 500 records, and a rebalance waits for the batch. An
-    /// application that collects the records first has only one interval for all of them, so it should set a limit if it can
+    /// [`rebalance_timeout`](Self::rebalance_timeout) start again every 500 records or 1 MiB, and a rebalance waits for the
+    /// batch. An application that collects the records first has only one interval for all of them, so it should set a limit if it can
     /// slow down a thousandfold.
     #[doc(alias = "max.poll.records")]
     pub fn max_poll_records(mut self, records: usize) -> Self {

@@ -41,8 +41,8 @@ pub(crate) struct Fetcher {
     /// Index in `assigned` of the next partition to read (round-robin).
     next_partition: usize,
     fetched: RunBuffer<LogMarkers>,
-    /// The most records that are read at a time. A larger fetch consists of several runs.
-    step: usize,
+    /// The limits of an ordinary fetch. A larger one is read in steps of this size, and no run is longer than a step.
+    limits: Limits,
     skipped: Vec<Corruption>,
     /// Indexes in `assigned` of the partitions in which the last fetch returned or skipped records.
     touched: Vec<usize>,
@@ -137,7 +137,7 @@ impl Fetcher {
             coordinator: None,
             next_partition: 0,
             fetched: RunBuffer::new(limits),
-            step: limits.records.max(Limits::DEFAULT.records),
+            limits,
             skipped: Vec::new(),
             touched: Vec::new(),
         }
@@ -151,7 +151,7 @@ impl Fetcher {
     /// Returns a fetcher with the same settings and no partitions.
     pub(crate) fn without_partitions(&self) -> Self {
         let (isolation_level, coordinator) = (self.isolation_level, self.coordinator.clone());
-        Self { isolation_level, coordinator, ..Self::new(self.visibility, self.fetched.limits) }
+        Self { isolation_level, coordinator, ..Self::new(self.visibility, self.limits) }
     }
 
     /// Resolves `start` to an offset. For `read_committed`, `Latest` and timestamps are capped at the last stable
@@ -289,7 +289,18 @@ impl Fetcher {
     /// Reads the next records of the assigned partitions into this fetcher, up to the poll limits, and advances the
     /// consumer's positions. Returns whether it found records or skipped corruption.
     pub(crate) fn fetch(&mut self) -> Result<bool> {
+        self.fetch_up_to(self.limits)
+    }
+
+    /// Fetches like [`fetch`](Self::fetch), but no more than `records` records.
+    pub(crate) fn fetch_at_most(&mut self, records: usize) -> Result<bool> {
+        self.fetch_up_to(Limits { records: self.limits.records.min(records), ..self.limits })
+    }
+
+    /// Fetches like [`fetch`](Self::fetch), with other limits.
+    pub(crate) fn fetch_up_to(&mut self, limits: Limits) -> Result<bool> {
         self.release_fetched();
+        self.fetched.limits = limits;
         for _ in 0..self.assigned.len() {
             let at = self.next_partition;
             self.next_partition = (self.next_partition + 1) % self.assigned.len();
@@ -316,19 +327,6 @@ impl Fetcher {
         Ok(!self.fetched.records.is_empty() || !self.skipped.is_empty())
     }
 
-    /// Fetches like [`fetch`](Self::fetch), but no more than `records` records.
-    pub(crate) fn fetch_at_most(&mut self, records: usize) -> Result<bool> {
-        self.fetch_up_to(Limits { records: self.fetched.limits.records.min(records), ..self.fetched.limits })
-    }
-
-    /// Fetches like [`fetch`](Self::fetch), with other limits.
-    pub(crate) fn fetch_up_to(&mut self, limits: Limits) -> Result<bool> {
-        let own = std::mem::replace(&mut self.fetched.limits, limits);
-        let fetched = self.fetch();
-        self.fetched.limits = own;
-        fetched
-    }
-
     fn fetch_from(&mut self, at: usize) -> Result<()> {
         let assigned = &mut self.assigned[at];
         let (visible, before) = (assigned.partition.log().visible_end(self.visibility), self.fetched.records.len());
@@ -336,9 +334,10 @@ impl Fetcher {
             if self.mapped <= READ_AHEAD_MAX {
                 assigned.reader.cursor.read_ahead(self.fetched.records.len() == before);
             }
-            match self.fetched.fill_step(&mut assigned.reader, at, visible, self.step) {
+            match self.fetched.fill_step(&mut assigned.reader, at, visible, self.limits) {
                 Err(Error::OffsetOutOfRange { .. }) if assigned.skip_released() => {}
-                Ok(true) if !self.fetched.is_full() => {}
+                // A quota is charged after the read, so further steps would exceed it by more than an ordinary poll does.
+                Ok(true) if !self.fetched.is_full() && !assigned.meter.has_quota() => {}
                 filled => break filled.map(drop),
             }
         };
@@ -367,15 +366,9 @@ impl Fetcher {
         Limits { records: self.len(), bytes: self.fetched.bytes }
     }
 
-    /// Returns whether the last fetch has more records than the fetcher's own limit.
+    /// Returns whether the last fetch had larger limits than an ordinary one.
     pub(crate) fn is_grown(&self) -> bool {
-        self.len() > self.fetched.limits.records
-    }
-
-    /// Returns the total size of the batches in the last fetch.
-    #[cfg(feature = "dashboard")]
-    pub(crate) fn fetched_bytes(&self) -> usize {
-        self.fetched.bytes
+        self.fetched.limits.records > self.limits.records || self.fetched.limits.bytes > self.limits.bytes
     }
 
     /// Returns the run of records at `index` in the last fetch.

@@ -54,19 +54,20 @@ impl<S: MarkerSource> RunBuffer<S> {
     /// # Errors
     /// The errors of [`PartitionReader::read_batch`]. The records before the error stay in the buffer.
     pub(crate) fn fill(&mut self, reader: &mut PartitionReader<S>, from: usize, visible: Offset) -> Result<()> {
-        self.fill_step(reader, from, visible, self.limits.records).map(drop)
+        self.fill_step(reader, from, visible, self.limits).map(drop)
     }
 
-    /// Reads like [`fill`](Self::fill), but at most `step` records. Returns whether the partition may have more.
+    /// Reads like [`fill`](Self::fill), but no more than `step`. Returns whether the partition may have more.
     pub(crate) fn fill_step(
         &mut self,
         reader: &mut PartitionReader<S>,
         from: usize,
         visible: Offset,
-        step: usize,
+        step: Limits,
     ) -> Result<bool> {
-        let end = self.limits.records.min(self.records.len().saturating_add(step));
-        while self.records.len() < end && self.bytes < self.limits.bytes {
+        let end = self.limits.records.min(self.records.len().saturating_add(step.records));
+        let bytes_end = self.limits.bytes.min(self.bytes.saturating_add(step.bytes));
+        while self.records.len() < end && self.bytes < bytes_end {
             let before = self.records.len();
             let Some(first) = reader.read_batch(visible, end - before, &mut self.records)? else { return Ok(false) };
             // A batch without records does not count towards the limits.
@@ -74,8 +75,7 @@ impl<S: MarkerSource> RunBuffer<S> {
                 // A batch that takes several steps counts once.
                 let is_counted = |last: &Run<S>| last.from == from && last.first.offsets == first.offsets;
                 self.bytes += if self.runs.last().is_some_and(is_counted) { 0 } else { first.len() };
-                let room =
-                    Limits { records: end - self.records.len(), bytes: self.limits.bytes.saturating_sub(self.bytes) };
+                let room = Limits { records: end - self.records.len(), bytes: bytes_end.saturating_sub(self.bytes) };
                 self.bytes += reader.read_following(&first, visible, room, &mut self.records);
                 self.runs.push(Run { first, from, end: self.records.len() });
             }
