@@ -19,12 +19,6 @@ pub(crate) enum LogFailure {
 }
 
 impl LogFailure {
-    /// Returns the failure of `log` if it has one, and otherwise [`Error::Io`]. The files of a deleted log cannot be used,
-    /// and the caller needs to learn of the deletion instead of its effect.
-    pub(super) fn explain(log: &Log, what: &'static str, path: &Path, error: io::Error) -> Error {
-        log.failure().map_or_else(|| Error::io(what, path, error), |failure| failure.error(log.partition()))
-    }
-
     /// Returns the error for callers that try to append to the failed log or wait for its fsync.
     pub(crate) fn error(&self, partition: &TopicPartition) -> Error {
         match self {
@@ -34,4 +28,16 @@ impl LogFailure {
             Self::Deleted => Error::TopicDeleted { topic: partition.topic.to_string() },
         }
     }
+}
+
+/// Returns why `log` can no longer be written: it has failed, was deleted, or its broker has closed.
+pub(crate) fn write_refusal(log: &Log) -> Option<Error> {
+    let failure = log.failure().map(|failure| failure.error(log.partition()));
+    failure.or_else(|| log.flush.is_abandoned().then_some(Error::Closed { what: "the broker" }))
+}
+
+/// Returns the [`write_refusal`] of `log` if it has one, and otherwise [`Error::Io`]. The files of a deleted or closed log
+/// cannot be used, and the caller needs to learn of that cause instead of its effect.
+pub(super) fn io_error(log: &Log, what: &'static str, path: &Path, error: io::Error) -> Error {
+    write_refusal(log).unwrap_or_else(|| Error::io(what, path, error))
 }

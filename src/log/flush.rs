@@ -16,7 +16,7 @@ use std::time::Duration;
 use crate::common::error::{Error, Result, is_full};
 use crate::common::types::Offset;
 use crate::log::alert::Alert;
-use crate::log::failure::LogFailure;
+use crate::log::failure::{LogFailure, io_error, write_refusal};
 use crate::log::group_commit::{GroupCommit, Turn};
 use crate::log::sync_retry::{self, SyncRetry};
 use crate::log::{Log, LogSpec};
@@ -202,7 +202,7 @@ impl Flush {
     /// enough to make the log durable. That is so after a roll, a process crash or a failed fsync.
     pub(super) fn unsynced(&self) -> Option<Unsynced> {
         // Acquire: pairs with the Release in `abandon`.
-        if self.failure().is_some() || self.retry.must_rewrite() || self.is_abandoned.load(Ordering::Acquire) {
+        if self.failure().is_some() || self.retry.must_rewrite() || self.is_abandoned() {
             return None;
         }
         let state = self.state.lock();
@@ -354,10 +354,7 @@ impl Flush {
             if is_reached(&self.state.lock()) {
                 return Some(Ok(()));
             }
-            let failure = self.failure().map(|failure| failure.error(log.partition()));
-            // Acquire: pairs with the Release in `abandon`.
-            let closed = || self.is_abandoned.load(Ordering::Acquire).then_some(Error::Closed { what: "the broker" });
-            failure.or_else(closed).map(Err)
+            write_refusal(log).map(Err)
         };
         loop {
             match self.group.join(&log.spec.clock, outcome, || self.lead(log)) {
@@ -426,6 +423,9 @@ impl Flush {
     /// Handles a failed fsync of `segments`: marks the log as failed unless the error is retriable. `has_new_name`
     /// means that the directory needed an fsync too, which the retry must then include.
     fn sync_failed(&self, log: &Log, segments: &[Arc<SegmentFile>], has_new_name: bool, error: io::Error) -> Error {
+        if let Some(refusal) = write_refusal(log) {
+            return refusal;
+        }
         if !SyncRetry::allows(&error, segments) {
             return self.mark_failed(log, error);
         }
@@ -554,7 +554,7 @@ impl Flush {
             file_state.write(log, recovery_point, ShutdownState::Open)
         };
         let marked = written.and_then(|()| self.sync_control_file());
-        marked.map_err(|e| LogFailure::explain(log, "mark as open", &log.spec.dir.join(CONTROL), e))?;
+        marked.map_err(|e| io_error(log, "mark as open", &log.spec.dir.join(CONTROL), e))?;
         self.control.lock().is_marked_open = true;
         Ok(())
     }
@@ -614,7 +614,7 @@ impl Flush {
         };
         let sync = || if seeded_bug!("start_not_synced") { Ok(()) } else { self.sync_control_file() };
         let noted = write().and_then(|()| sync());
-        noted.map_err(|e| LogFailure::explain(log, "write the log start offset to", &log.spec.dir.join(CONTROL), e))
+        noted.map_err(|e| io_error(log, "write the log start offset to", &log.spec.dir.join(CONTROL), e))
     }
 
     fn recovery_point(&self) -> RecoveryPoint {
@@ -647,7 +647,7 @@ impl Flush {
         }
         let behind = RecoveryPoint { offset: base, segment: base, position: FIRST_FRAME };
         let written = file_state.write(log, behind, ShutdownState::Open);
-        written.map_err(|e| LogFailure::explain(log, "write the recovery point to", &log.spec.dir.join(CONTROL), e))
+        written.map_err(|e| io_error(log, "write the recovery point to", &log.spec.dir.join(CONTROL), e))
     }
 
     /// Writes the position up to which the log is fsynced (the recovery point) durably to the control file, so that no
@@ -660,17 +660,22 @@ impl Flush {
             file_state.write(log, recovery_point, left)
         };
         let held = written.and_then(|()| self.sync_control_file());
-        held.map_err(|e| LogFailure::explain(log, "write the recovery point to", &log.spec.dir.join(CONTROL), e))
+        held.map_err(|e| io_error(log, "write the recovery point to", &log.spec.dir.join(CONTROL), e))
     }
 
     /// Stops all further fsyncs and control file writes, because the directory lock is about to be released.
     pub(crate) fn abandon(&self) {
+        // Release: pairs with the Acquire in `is_abandoned`.
+        self.is_abandoned.store(true, Ordering::Release);
         let mut file_state = self.control.lock();
         file_state.is_abandoned = true;
         file_state.checkpoint.stop_reopening();
-        drop(file_state);
-        // Release: pairs with the Acquire in `lead_until`.
-        self.is_abandoned.store(true, Ordering::Release);
+    }
+
+    /// Returns whether [`abandon`](Self::abandon) was called.
+    pub(super) fn is_abandoned(&self) -> bool {
+        // Acquire: pairs with the Release in `abandon`.
+        self.is_abandoned.load(Ordering::Acquire)
     }
 
     /// Marks the log as deleted: rejects further appends, stops all writes and wakes every waiter.

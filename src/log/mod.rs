@@ -743,9 +743,9 @@ impl Log {
 
     /// Stops all background work on the log's files, so that another broker can open them.
     pub(crate) fn abandon(&self) {
+        self.flush.abandon();
         self.compactor.abandon();
         self.segments.abandon();
-        self.flush.abandon();
     }
 
     /// Requests an immediate fsync of the log's own files on a sync thread. On a file system without threads, the fsync

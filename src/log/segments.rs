@@ -254,12 +254,12 @@ impl Segments {
             },
             _ => {}
         }
-        // The path of a deleted log's last segment may belong to a new log by now.
-        if let Some(deleted @ LogFailure::Deleted) = log.failure().filter(|_| end.is_none()) {
+        let (is_last, end) = (end.is_none(), end.unwrap_or_else(|| log.end()));
+        let opened = Segment::open_sealed(log.file_cache(), &spec.dir, slot.base..end, spec.owner, is_durable);
+        // A deleted log's files are missing on purpose, and the path of its last segment may belong to a new log by now.
+        if let Some(deleted @ LogFailure::Deleted) = log.failure().filter(|_| is_last || !matches!(opened, Ok(Ok(_)))) {
             return Err(deleted.error(log.partition()));
         }
-        let end = end.unwrap_or_else(|| log.end());
-        let opened = Segment::open_sealed(log.file_cache(), &spec.dir, slot.base..end, spec.owner, is_durable);
         let segment = match opened {
             Ok(Ok(segment)) => segment,
             Ok(Err(HeaderError::Version(found))) => {

@@ -13,7 +13,7 @@ use crate::common::error::{Error, Result, is_full, is_not_started};
 use crate::common::types::{LeaderEpoch, Offset, Timestamp};
 use crate::log::append_times::needs_append_time;
 use crate::log::disk_budget::{BudgetExceeded, Reservation};
-use crate::log::failure::LogFailure;
+use crate::log::failure::io_error;
 use crate::log::staging::{Fit, Location, SharedBatch, StagedSync, Staging, StagingOwner};
 use crate::log::write_pattern::Workload;
 use crate::log::{Log, LogSpec};
@@ -546,7 +546,7 @@ impl Log {
     fn check_min_free(&self, needed: u64) -> Result<()> {
         let LogSpec { fs, dir, min_free, budget, .. } = &self.spec;
         if *min_free > 0 {
-            let free = fs.free_space(dir).map_err(|e| Error::io("query the free space of", dir, e))?;
+            let free = fs.free_space(dir).map_err(|e| io_error(self, "query the free space of", dir, e))?;
             if free < min_free.saturating_add(needed) {
                 budget.record_rejected(needed);
                 let (path, min_free) = (dir.clone(), *min_free);
@@ -596,7 +596,7 @@ impl Log {
     /// names the failed operation, and `needed` is the number of bytes that it required.
     pub(crate) fn space_error(&self, what: &'static str, path: &Path, error: io::Error, needed: u64) -> Error {
         if !is_full(&error) {
-            return LogFailure::explain(self, what, path, error);
+            return io_error(self, what, path, error);
         }
         let LogSpec { fs, dir, min_free, budget, .. } = &self.spec;
         budget.record_rejected(needed);

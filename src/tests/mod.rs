@@ -9,6 +9,7 @@ mod fork;
 #[cfg(feature = "network")]
 mod kafka;
 mod changelog;
+mod deletion;
 mod state_store;
 mod committed_offsets;
 mod wake_times;

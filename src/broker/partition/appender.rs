@@ -9,6 +9,7 @@ use crate::broker::partition::producer_state::snapshot::{Loaded, Snapshots};
 use crate::broker::partition::producer_state::state::{BatchSequence, ProducerStates, SequenceCheck};
 use crate::common::error::{Error, Result};
 use crate::common::types::{Offset, Timestamp};
+use crate::log::failure::write_refusal;
 use crate::log::isolation::index::TransactionIndex;
 use crate::log::writer::{EncodedBatch, LogWriter};
 use crate::log::{Cursor, Log};
@@ -204,7 +205,8 @@ impl Producers {
     /// scans the log for producer state only if a snapshot exists.
     fn ensure_initial_snapshot(&mut self, log: &Log) -> Result<()> {
         if !self.has_first && !seeded_bug!("idempotence_not_marked") {
-            self.snapshots.write_first(|| log.flush().durable())?;
+            let written = self.snapshots.write_first(|| log.flush().durable());
+            written.map_err(|error| write_refusal(log).unwrap_or(error))?;
             log.flush().note_producers();
             self.has_first = true;
         }

@@ -563,11 +563,11 @@ impl Partition {
     /// Shuts the partition down because its topic was deleted: fails pending batches, rejects further appends, stops
     /// all writes and wakes every waiter.
     pub(crate) fn mark_deleted(&self) {
-        self.snapshots.abandon();
         self.log().mark_deleted();
         if self.log().remote().is_some() {
             self.local_log().mark_deleted();
         }
+        self.snapshots.abandon();
         // In a cluster, a sender may hold its batch's lock while it waits for this thread, so submitting the batch
         // could deadlock. The batch is rejected when its linger time expires instead.
         if !self.is_replicated() {

@@ -33,6 +33,7 @@ use crate::common::config::TopicConfig;
 use crate::common::error::{Error, Result};
 use crate::common::types::{Offset, Timestamp};
 use crate::log::compaction::transactions::TransactionScan;
+use crate::log::failure::write_refusal;
 use crate::log::segments::SegmentEntry;
 use crate::log::{Log, LogSpec, skipped};
 use crate::platform::sync::plain::Mutex;
@@ -931,7 +932,7 @@ impl Log {
     pub(super) fn with_names<R>(&self, change: impl FnOnce() -> R) -> Result<R> {
         let compactor = &self.compactor;
         let _names = compactor.file_changes.lock();
-        compactor.check()?;
+        compactor.check().map_err(|closed| write_refusal(self).unwrap_or(closed))?;
         Ok(change())
     }
 }

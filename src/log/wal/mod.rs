@@ -18,7 +18,7 @@ use crate::common::error::Result;
 use crate::common::types::{Offset, PartitionId, TopicId};
 use crate::log::Log;
 use crate::log::alert::{Alert, Alerts};
-use crate::log::failure::LogFailure;
+use crate::log::failure::io_error;
 use crate::log::flush::Unsynced;
 use crate::log::group_commit::{GroupCommit, Turn};
 use crate::log::wal::files::{ActiveFile, Files, PartitionKey, WalSpec};
@@ -284,7 +284,7 @@ impl Wal {
         let _ = self.parallel.for_each(&new, |log| {
             log.flush
                 .join_shared_log(log, active.run)
-                .map_err(|e| LogFailure::explain(log, "write the control file of", log.dir(), e))
+                .map_err(|e| io_error(log, "write the control file of", log.dir(), e))
         });
         writer.commit.clear();
         for (log, covered) in logs.iter_mut() {
