@@ -195,7 +195,12 @@ fn many_senders_to_one_partition_move_to_the_shared_log_and_lose_nothing() {
     };
     send(SENDERS);
     assert!(shared_files(&fs).is_empty(), "one sender fsyncs the segment");
-    std::thread::scope(|scope| (0..SENDERS).for_each(|sender| _ = scope.spawn(move || send(sender))));
+    let start = std::sync::Barrier::new(SENDERS);
+    let send_together = |sender| {
+        start.wait();
+        send(sender);
+    };
+    std::thread::scope(|scope| (0..SENDERS).for_each(|sender| _ = scope.spawn(move || send_together(sender))));
     assert!(!shared_files(&fs).is_empty());
     let mut values = Wide::open(&fs.crash(0), 1).expect("recovered").values.concat();
     values.sort_by_key(|value| value[0]);

@@ -122,9 +122,11 @@ fn handler_that_slows_down_in_a_batch_of_large_records_stays_in_its_group() {
 #[test]
 fn polls_do_not_grow_under_a_fetch_quota() {
     let (broker, _) = backlog(5_000, 1);
-    let topic = QuotaEntity::Topic(Some(broker.topic("t").open().expect("the topic").name().clone()));
-    broker.quotas().set(topic, Quota { fetch_bytes: Some(1 << 20), ..Quota::default() }).expect("set");
-    assert_eq!(sizes(&mut member(&broker, "g").build().expect("a consumer"), 3, drop), [500; 3]);
+    let other = broker.topic("u").create().expect("a topic");
+    unsynced_producer(&other).send_batch(&vec![Record::new("v"); 5_000]).expect("sent");
+    let quota = Quota { fetch_bytes: Some(1 << 20), ..Quota::default() };
+    broker.quotas().set(QuotaEntity::Topic(None), quota).expect("set");
+    assert_eq!(sizes(&mut member(&broker, "g").topics(["t", "u"]).build().expect("a consumer"), 4, drop), [500; 4]);
 }
 
 #[test]

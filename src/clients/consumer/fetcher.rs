@@ -336,8 +336,7 @@ impl Fetcher {
             }
             match self.fetched.fill_step(&mut assigned.reader, at, visible, self.limits) {
                 Err(Error::OffsetOutOfRange { .. }) if assigned.skip_released() => {}
-                // A quota is charged after the read, so further steps would exceed it by more than an ordinary poll does.
-                Ok(true) if !self.fetched.is_full() && !assigned.meter.has_quota() => {}
+                Ok(true) if !self.fetched.is_full() => {}
                 filled => break filled.map(drop),
             }
         };
@@ -364,6 +363,11 @@ impl Fetcher {
     /// Returns the number of records in the last fetch, and the total size of their batches.
     pub(crate) fn fetched_size(&self) -> Limits {
         Limits { records: self.len(), bytes: self.fetched.bytes }
+    }
+
+    /// Returns whether a fetch quota applied to any partition when it was last read.
+    pub(crate) fn has_quota(&self) -> bool {
+        self.assigned.iter().any(|assigned| assigned.meter.has_quota())
     }
 
     /// Returns whether the last fetch had larger limits than an ordinary one.

@@ -288,7 +288,9 @@ impl Consumer {
     fn fetch(&mut self) -> Result<bool> {
         let found = match &mut self.poll_size {
             Some(poll_size) => {
-                let found = self.fetcher.fetch_up_to(poll_size.next());
+                // A quota is charged after the read, so a grown poll would exceed it by more than an ordinary one does.
+                let grown = poll_size.grown().filter(|_| !self.fetcher.has_quota());
+                let found = self.fetcher.fetch_up_to(grown.unwrap_or(Limits::DEFAULT));
                 poll_size.record_fetch(self.fetcher.fetched_size());
                 found
             }

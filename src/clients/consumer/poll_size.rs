@@ -44,14 +44,15 @@ impl PollSize {
     }
 
     /// Returns the limits of the next poll: as much as the application can handle in the target time, at its last speed.
-    pub(super) fn next(&self) -> Limits {
-        let Some((size, fetched_at)) = self.last.filter(|_| self.is_committed) else { return Limits::DEFAULT };
+    /// Returns `None` if the last batch was small or was not committed.
+    pub(super) fn grown(&self) -> Option<Limits> {
+        let (size, fetched_at) = self.last.filter(|_| self.is_committed)?;
         let took = self.clock.uptime().saturating_sub(fetched_at);
         let factor = GROWTH_MAX.min(self.target.div_duration_f64(took));
         let scale = |last: usize, min, max| ((last as f64 * factor) as usize).clamp(min, max);
-        Limits {
+        Some(Limits {
             records: scale(size.records, Limits::DEFAULT.records, LIMITS_MAX.records),
             bytes: scale(size.bytes, Limits::DEFAULT.bytes, LIMITS_MAX.bytes),
-        }
+        })
     }
 }
