@@ -515,6 +515,7 @@ pub(crate) mod batch;
 pub(crate) mod ring;
 pub(crate) mod storage;
 pub mod memory;
+pub(crate) mod alert;
 pub(crate) mod log;
 pub(crate) mod broker;
 pub(crate) mod clients;
@@ -540,6 +541,7 @@ mod tests;
 #[doc(hidden)]
 pub mod fuzzing;
 
+pub use alert::{Alert, LagThreshold};
 pub use batch::Headers;
 pub use broker::auth::{
     Acl, Action, Authorizer, Operation, PatternType, Permission, Principal, Resource, ResourceKind, ResourcePattern,
@@ -561,6 +563,7 @@ pub use clients::follower::{
     consumer::FollowerConsumer,
     handle::Follower,
 };
+pub use clients::inspect;
 #[cfg(feature = "stream")]
 pub use clients::{
     consumer::stream::{ConsumerStream, StreamCommitter},
@@ -574,25 +577,25 @@ pub use common::config::{
 };
 pub use common::error::{Corruption, Error, Result};
 pub use common::metrics::{ListenerMetrics, PartitionMetrics};
-pub use log::alert::{Alert, LagThreshold};
 pub use log::isolation::IsolationLevel;
 #[cfg(feature = "tls")]
 pub use {
     cluster::client::builder::TlsSettings,
     net::security::tls::{ClientAuth, Tls},
 };
-// Used by the CLI. Not a stable API.
-pub use clients::inspect;
+
 // Used by the CLI. Not a stable API.
 #[cfg(any(feature = "http", feature = "files"))]
 #[doc(hidden)]
 pub use common::json_record;
+
 pub use common::{codec, config};
+
+// Used by the CLI. Not a stable API.
 #[cfg(feature = "kafka")]
 #[doc(hidden)]
 pub use kafka::client;
-pub use platform::{fs, time};
-// Used by tests/cluster to run simulated nodes. Not a stable API.
+
 pub use broker::auth::quota::{Quota, QuotaEntity};
 pub use broker::partition::producer_state::state::SEQUENCE_HEADER;
 pub use broker::state_store::quotas::Quotas;
@@ -609,9 +612,13 @@ pub use clients::typed::{
     DecodeError, TypedBatch, TypedConsumer, TypedConsumerRecord, TypedEvent, TypedProducer, TypedRecord, TypedRecords,
     TypedTopic,
 };
+pub use platform::{fs, time};
+
+// Used by tests/cluster to run simulated nodes. Not a stable API.
 #[cfg(feature = "network")]
 #[doc(hidden)]
 pub use cluster::simulation;
+
 pub use common::record::{DeliveryError, Header, OwnedRecord, Record, RecordView, SendError};
 pub use common::types::{InvalidName, LeaderEpoch, Offset, PartitionId, Timestamp, TopicId, TopicName, TopicPartition};
 pub use monitoring::cluster::{ClusterHealth, ClusterSnapshot, MemberSnapshot, ShardSnapshot};

@@ -5,6 +5,7 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, OnceLock, Weak};
 use std::time::Duration;
 
+use crate::alert::Alerts;
 use crate::broker::atomic::redo_log::RedoLog;
 use crate::broker::auth::authorizer::{AccessControl, AccessControlConfig, Authorizer, Strictness};
 use crate::broker::auth::caller::Caller;
@@ -27,9 +28,8 @@ use crate::broker::topic::registry::{Policy, Registry};
 use crate::common::config::{COMPACTION_MEMORY_DEFAULT, OnCorruption, TopicConfig};
 use crate::common::error::{Error, Result};
 use crate::log::Workers;
-use crate::log::alert::Alerts;
-use crate::log::wal::Wal;
-use crate::log::wal::files::WalSpec;
+use crate::log::shared_log::SharedLog;
+use crate::log::shared_log::files::WalSpec;
 use crate::platform::fs::{Disk, Fs, Simulated};
 use crate::platform::parallel::Parallel;
 use crate::platform::sync::AtomicBool;
@@ -431,7 +431,7 @@ impl BrokerBuilder {
             clock: clock.clone(),
             parallel: Arc::clone(&parallel),
         };
-        let wal = Wal::open(wal, &alerts, &partitions)?;
+        let wal = SharedLog::open(wal, &alerts, &partitions)?;
         let activity = ActivityWriter::open(&fs, &dir, min_free, disk_budget);
         let timers = Timers::new(fs.threads());
         let context = Arc::new(BrokerContext {

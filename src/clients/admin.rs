@@ -10,7 +10,6 @@ use crate::broker::auth::resource::{Operation, Resource};
 use crate::broker::group::offsets::{Commit, Committed, OffsetAndMetadata, Offsets};
 use crate::broker::group::remote::admin_messages::{GroupAdminRequest, GroupAdminResponse};
 use crate::broker::group::state_machine::GroupState;
-use crate::broker::group::topic_metadata::TopicIdPartition;
 use crate::broker::topic::handle::Topic;
 use crate::clients::queue::builder::table_if_any;
 use crate::clients::queue_admin::backlog::{Commits, StoredQueue, is_by_queue};
@@ -22,7 +21,7 @@ use crate::common::config::OpenMode;
 use crate::common::config::{Assignor, Start, TopicConfig, Visibility};
 use crate::common::error::{Error, Result};
 use crate::common::types::{
-    LeaderEpoch, Offset, PartitionId, Timestamp, TopicId, TopicName, TopicPartition, check_name,
+    LeaderEpoch, Offset, PartitionId, Timestamp, TopicId, TopicIdPartition, TopicName, TopicPartition, check_name,
 };
 use crate::log::Log;
 

@@ -4,7 +4,6 @@ use std::collections::BTreeSet;
 
 use openraft::ServerState;
 
-use crate::broker::partition::replication::PartitionKey;
 use crate::cluster::node::disk_space::DiskSpace;
 use crate::cluster::node::replica_admin::ReplicaAdmin;
 use crate::cluster::node::{Node, is_upgraded};
@@ -14,7 +13,7 @@ use crate::cluster::raft::snapshot::Member;
 use crate::cluster::rpc::transport;
 use crate::common::error::Result;
 use crate::common::shard_layout::ShardKey;
-use crate::common::types::TopicId;
+use crate::common::types::{TopicId, TopicIdPartition};
 use crate::kafka::cluster_view::{self, ClusterView, FIRST_SHARD, Leadership, NodeIdentity, QuorumMember};
 
 /// Converts a node ID to Kafka's 32-bit broker ID. The conversion saturates, but no real cluster reaches such a high
@@ -92,7 +91,7 @@ impl ClusterView for Node {
         decided.filter(|replicas| *replicas > 0).unwrap_or(self.config().replication_factor)
     }
 
-    fn shard_of(&self, place: PartitionKey) -> u32 {
+    fn shard_of(&self, place: TopicIdPartition) -> u32 {
         // The topic name only matters for internal topics.
         self.proposals().layout().shard_of(ShardKey::of("", place))
     }

@@ -18,7 +18,7 @@ use crate::batch::HEADER_LEN;
 use crate::broker::partition::append_request::{AppendRequest, Completion, FailureLatch};
 use crate::broker::partition::atomic_batch::PartitionBatch;
 use crate::broker::partition::close_failures::CloseFailures;
-use crate::broker::partition::replication::{ControlCommand, PartitionKey, Replica, ReplicaCounts, Replication};
+use crate::broker::partition::replication::{ControlCommand, Replica, ReplicaCounts, Replication};
 use crate::cluster::append_only::AppendOnly;
 use crate::cluster::compat::FeatureLevels;
 use crate::cluster::protocol::node::Request;
@@ -28,7 +28,7 @@ use crate::cluster::raft::state_machine::ResumePoints;
 use crate::cluster::router::Router;
 use crate::common::error::{Error, Result};
 use crate::common::shard_layout::{Layout, ShardKey};
-use crate::common::types::{Offset, TopicPartition};
+use crate::common::types::{Offset, TopicIdPartition, TopicPartition};
 use crate::platform::sync::plain::Mutex;
 use crate::platform::sync::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 use crate::platform::time::Deadline;
@@ -520,7 +520,7 @@ pub(crate) fn complete_all(asked: Vec<Proposal>, decided: Result<ApplyResult>) {
 }
 
 impl Replication for Proposals {
-    fn submit(&self, shard: ShardKey, place: PartitionKey, expected: Option<Offset>, submission: AppendRequest) {
+    fn submit(&self, shard: ShardKey, place: TopicIdPartition, expected: Option<Offset>, submission: AppendRequest) {
         let AppendRequest { bytes, count, max_timestamp, completion } = submission;
         if bytes.len() > BATCH_BYTES_MAX {
             let what =
@@ -599,7 +599,7 @@ impl Replication for Proposals {
         })
     }
 
-    fn replica(&self, partition: &TopicPartition, place: PartitionKey) -> Replica {
+    fn replica(&self, partition: &TopicPartition, place: TopicIdPartition) -> Replica {
         let key = ShardKey::of(partition.topic.as_str(), place);
         // An ancestor has the partition until this node has applied the split.
         let points = self.layout().lineage(key).filter_map(|shard| self.queue(shard).places.find(place));

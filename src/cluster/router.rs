@@ -12,7 +12,7 @@ use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep};
 
 use crate::broker::partition::producer_state::state::ProducerEntry;
-use crate::broker::partition::replication::{PartitionKey, ReplicaFetcher};
+use crate::broker::partition::replication::ReplicaFetcher;
 use crate::cluster::protocol::client::{ClientRequest, ClusterMetadata, FetchResponse};
 use crate::cluster::protocol::node::{ATTEMPT_TIMEOUT, BULK_TIMEOUT, Fault, Request, attempt_timeout, decode, encode};
 use crate::cluster::raft::command::{RawPartitionKey, raw};
@@ -23,7 +23,7 @@ use crate::cluster::rpc::{CallError, Lane, RpcClient};
 use crate::common::config::Start;
 use crate::common::error::{Error, Result};
 use crate::common::shard_layout::{Layout, ShardKey};
-use crate::common::types::{Offset, Timestamp, TopicPartition};
+use crate::common::types::{Offset, Timestamp, TopicIdPartition, TopicPartition};
 use crate::log::proxy::{FetchResult, PrefetchBuffer, Received, RemoteFetcher};
 use crate::net::task::{Tasks, unless};
 use crate::platform::sync::plain::Mutex;
@@ -108,7 +108,7 @@ impl Router {
     }
 
     /// Returns a fetcher that reads a partition from any node that stores it.
-    pub(crate) fn to(self: &Arc<Self>, partition: &TopicPartition, place: PartitionKey) -> Arc<dyn ReplicaFetcher> {
+    pub(crate) fn to(self: &Arc<Self>, partition: &TopicPartition, place: TopicIdPartition) -> Arc<dyn ReplicaFetcher> {
         let shard = ShardKey::of(partition.topic.as_str(), place);
         Arc::new(RemotePartition { routes: Arc::clone(self), partition: partition.clone(), place: raw(place), shard })
     }

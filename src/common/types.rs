@@ -170,6 +170,9 @@ impl fmt::Debug for TopicId {
 /// The zero-based index of a partition within its topic.
 pub type PartitionId = u32;
 
+/// A partition, identified in a way that does not match a later topic of the same name.
+pub(crate) type TopicIdPartition = (TopicId, PartitionId);
+
 /// A topic name and a partition index, displayed as `orders-3`.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 #[cfg_attr(feature = "json", derive(serde::Serialize))]

@@ -9,19 +9,19 @@ use crate::common::config::{Start, TopicConfig};
 use crate::common::error::{Error, Result};
 use crate::common::record::OwnedRecord;
 use crate::common::types::{Offset, TopicName, TopicPartition};
-use crate::connect::admin::{forget, prepare_change, reset, take};
-use crate::connect::dead_letter::OnBadRecord;
-use crate::connect::error::ConnectorError;
-use crate::connect::ownership::Ownership;
-use crate::connect::pipeline::Pipeline;
-use crate::connect::sink::Sink;
-use crate::connect::sink_task::SinkTask;
-use crate::connect::source::Source;
-use crate::connect::source_task::SourceTask;
-use crate::connect::source_topics::SourceTopics;
-use crate::connect::subscription::Subscription;
-use crate::connect::supervisor::{Settings, Task};
-use crate::connect::transform::{TransformError, Transforms};
+use crate::connect::runtime::admin::{forget, prepare_change, reset, take};
+use crate::connect::runtime::dead_letter::OnBadRecord;
+use crate::connect::runtime::error::ConnectorError;
+use crate::connect::runtime::ownership::Ownership;
+use crate::connect::runtime::pipeline::Pipeline;
+use crate::connect::runtime::sink::Sink;
+use crate::connect::runtime::sink_task::SinkTask;
+use crate::connect::runtime::source::Source;
+use crate::connect::runtime::source_task::SourceTask;
+use crate::connect::runtime::source_topics::SourceTopics;
+use crate::connect::runtime::subscription::Subscription;
+use crate::connect::runtime::supervisor::{Settings, Task};
+use crate::connect::runtime::transform::{TransformError, Transforms};
 
 impl Broker {
     /// Returns a builder for a pipeline that writes the data of `source` to topics, exactly once. The broker stores the

@@ -10,8 +10,8 @@ use std::io::ErrorKind;
 use std::net::TcpStream;
 use std::time::Duration;
 
-use crate::connect::context::Context;
-use crate::connect::error::ConnectorError;
+use crate::connect::runtime::context::Context;
+use crate::connect::runtime::error::ConnectorError;
 use crate::outbound::config::{TlsConfig, Verify};
 use crate::outbound::connection::{Connection, Stream};
 use crate::outbound::tcp;

@@ -3,7 +3,7 @@
 use serde::de::IgnoredAny;
 
 use crate::common::json_record::{Envelope, JsonHeader, Spelling};
-use crate::connect::sink::SinkRecord;
+use crate::connect::runtime::sink::SinkRecord;
 
 /// How a sink writes a record as one line of JSON.
 ///

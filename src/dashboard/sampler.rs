@@ -6,12 +6,12 @@ use std::time::Duration;
 
 use serde::Serialize;
 
+use crate::alert::Alert;
 use crate::broker::Broker;
 use crate::broker::auth::resource::{Operation, Resource};
 use crate::common::error::Result;
 use crate::common::types::{Timestamp, TopicName};
 use crate::dashboard::history::{History, TopicCounters};
-use crate::log::alert::Alert;
 use crate::memory;
 use crate::monitoring::MetricsSnapshot;
 use crate::platform::sync::plain::Mutex;

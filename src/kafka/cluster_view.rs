@@ -7,9 +7,8 @@ use std::fmt;
 use std::sync::Arc;
 
 use crate::broker::extensions::BrokerService;
-use crate::broker::partition::replication::PartitionKey;
 use crate::common::error::Result;
-use crate::common::types::{Timestamp, TopicId};
+use crate::common::types::{Timestamp, TopicId, TopicIdPartition};
 
 /// Node ID of a standalone broker.
 pub(crate) const NODE_ID: i32 = 0;
@@ -36,7 +35,7 @@ pub(crate) trait ClusterView: Send + Sync + fmt::Debug {
     /// Returns the configured number of replicas per partition. A cluster with fewer nodes has fewer replicas.
     fn replication_factor(&self) -> u32;
     /// Returns the shard (Raft group) that replicates a partition of a non-internal topic.
-    fn shard_of(&self, place: PartitionKey) -> u32;
+    fn shard_of(&self, place: TopicIdPartition) -> u32;
     /// Returns the leader and the replicas of a shard (Raft group).
     fn leadership(&self, shard: u32) -> Leadership;
     /// Returns the leader epoch if this node leads the Raft group `shard` and is ready to serve it, and otherwise

@@ -13,9 +13,9 @@ use std::io;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
+use crate::alert::Alert;
 use crate::common::error::{Error, Result, is_full};
 use crate::common::types::Offset;
-use crate::log::alert::Alert;
 use crate::log::failure::{LogFailure, io_error, write_refusal};
 use crate::log::group_commit::{GroupCommit, Turn};
 use crate::log::sync_retry::{self, SyncRetry};

@@ -7,7 +7,6 @@
 //! ```
 //! The log deals only with offsets and batches. Producers and consumers belong to higher layers.
 
-pub(crate) mod alert;
 pub(crate) mod config;
 pub(crate) mod disk_budget;
 pub(crate) mod failure;
@@ -18,7 +17,7 @@ pub(crate) mod segments;
 pub(crate) mod sync_retry;
 pub(crate) mod group_commit;
 pub(crate) mod flush;
-pub(crate) mod wal;
+pub(crate) mod shared_log;
 pub(crate) mod sync_many;
 pub(crate) mod until_durable;
 mod write_pattern;
@@ -44,11 +43,11 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, OnceLock, Weak};
 use std::time::Duration;
 
+use crate::alert::{Alert, Alerts};
 use crate::batch::BatchError;
 use crate::common::config::{OnCorruption, Start, Visibility};
 use crate::common::error::{Corruption, Error, Result};
 use crate::common::types::{LeaderEpoch, Offset, PartitionId, Timestamp, TopicId, TopicPartition};
-use crate::log::alert::{Alert, Alerts};
 use crate::log::compaction::Compactor;
 use crate::log::config::Settings;
 use crate::log::disk_budget::Budget;
@@ -59,7 +58,7 @@ use crate::log::proxy::ProxyLog;
 use crate::log::read_ahead::ReadAheadJob;
 use crate::log::repair_queue::{RepairCandidate, RepairQueue, RepairStatus};
 use crate::log::segments::Segments;
-use crate::log::wal::Wal;
+use crate::log::shared_log::SharedLog;
 use crate::log::writer::LogWriter;
 use crate::platform::fs::Fs;
 use crate::platform::fs::cache::{FileCache, Pools};
@@ -126,7 +125,7 @@ pub(crate) struct Workers {
     /// The threads that run the fsyncs that are needed at once. Each log always uses the same one.
     sync: Arc<[FlushWorker; SYNC_THREADS]>,
     /// The shared write-ahead log, from which logs are recovered.
-    pub(crate) wal: Option<Arc<Wal>>,
+    pub(crate) wal: Option<Arc<SharedLog>>,
     /// Whether new syncs may use the shared write-ahead log. On a cluster node the Raft log has that job, and in memory
     /// an fsync costs nothing.
     commits_to_wal: bool,
@@ -166,7 +165,7 @@ impl Workers {
     }
 
     /// Creates the workers of a broker, which has a shared write-ahead log.
-    pub(crate) fn with_wal(wal: Arc<Wal>, commits_to_wal: bool, activity: Option<Arc<ActivityWriter>>) -> Self {
+    pub(crate) fn with_wal(wal: Arc<SharedLog>, commits_to_wal: bool, activity: Option<Arc<ActivityWriter>>) -> Self {
         Self { wal: Some(wal), commits_to_wal, activity, ..Self::new() }
     }
 
@@ -188,7 +187,7 @@ impl Workers {
         self.sync.iter().chain([&*self.flush]).for_each(|worker| worker.stop());
     }
 
-    fn wal_for_commits(&self) -> Option<&Wal> {
+    fn wal_for_commits(&self) -> Option<&SharedLog> {
         self.wal.as_deref().filter(|_| self.commits_to_wal)
     }
 }

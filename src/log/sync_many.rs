@@ -6,7 +6,7 @@ use std::sync::Arc;
 use crate::common::error::Result;
 use crate::common::types::Offset;
 use crate::log::Log;
-use crate::log::wal::{CommitNumber, Wal};
+use crate::log::shared_log::{CommitNumber, SharedLog};
 
 /// Blocks until each log is durable below its offset, as [`Log::sync_to`] does for one log. Returns one result per log,
 /// in order. All logs must belong to one broker.
@@ -40,7 +40,7 @@ pub(crate) fn request_sync<'a>(logs: impl IntoIterator<Item = &'a Arc<Log>>) {
 }
 
 /// Adds the logs that gain from it to the next commit of the shared log. Returns that commit and the other logs.
-fn route(logs: Vec<&Arc<Log>>) -> (Option<(&Wal, CommitNumber)>, Vec<&Arc<Log>>) {
+fn route(logs: Vec<&Arc<Log>>) -> (Option<(&SharedLog, CommitNumber)>, Vec<&Arc<Log>>) {
     let Some(wal) = logs.first().copied().and_then(|log| log.spec.workers.wal_for_commits()) else {
         return (None, logs);
     };

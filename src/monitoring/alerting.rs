@@ -4,13 +4,13 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Weak};
 
+use crate::alert::{Alert, LagThreshold};
 use crate::broker::Broker;
 use crate::broker::auth::resource::Operation;
 use crate::broker::extensions::BrokerService;
 use crate::broker::topic::maintenance::{HousekeepingReport, MaintenanceTask};
 use crate::clients::admin::GroupHandle;
 use crate::common::error::Result;
-use crate::log::alert::{Alert, LagThreshold};
 use crate::log::disk_budget::Budget;
 use crate::memory;
 #[cfg(feature = "metrics")]

@@ -3,8 +3,8 @@
 use std::fmt;
 use std::sync::{OnceLock, Weak};
 
+use crate::alert::Numbers;
 use crate::broker::Broker;
-use crate::log::alert::Numbers;
 
 /// The members and shards of a cluster as one node sees them; see [`MetricsSnapshot::cluster`](crate::MetricsSnapshot::cluster).
 ///

@@ -22,7 +22,6 @@ use crate::broker::auth::resource::{Operation, Resource};
 use crate::broker::group::PIPELINE_GROUP_PREFIX;
 use crate::broker::group::active::GroupView;
 use crate::broker::group::state_machine::GroupState;
-use crate::broker::group::topic_metadata::TopicIdPartition;
 use crate::broker::listener_stats::{ClientSnapshot, ListenerStats};
 use crate::broker::partition::Partition;
 use crate::broker::pipeline_status::{PipelineKind, PipelineStatus};
@@ -35,7 +34,7 @@ use crate::clients::queue_admin::group_members::{GroupMember, GroupMembers, coun
 use crate::common::config::TopicConfig;
 use crate::common::error::Result;
 use crate::common::metrics::{ListenerMetrics, PartitionMetrics};
-use crate::common::types::{Offset, PartitionId, Timestamp, TopicId, TopicName, TopicPartition};
+use crate::common::types::{Offset, PartitionId, Timestamp, TopicId, TopicIdPartition, TopicName, TopicPartition};
 use crate::log::failure::LogFailure;
 use crate::memory;
 use crate::monitoring::cluster::ClusterSnapshot;

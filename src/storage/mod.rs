@@ -15,7 +15,7 @@ pub(crate) mod losses;
 pub(crate) mod scanner;
 pub(crate) mod quarantine;
 pub(crate) mod truncation;
-pub(crate) mod wal;
+pub(crate) mod shared_log;
 pub(crate) mod verdict;
 pub(crate) mod view;
 pub(crate) mod recovery;

@@ -37,14 +37,14 @@ use crate::storage::scanner::{FrameScanner, has_bytes};
 use crate::storage::segment::FIRST_FRAME;
 use crate::storage::segment::header::{Header, HeaderError, VERSION_SUPPORTED};
 use crate::storage::segment::writer::Tail;
+use crate::storage::shared_log::reader::PartitionEntries;
+use crate::storage::shared_log::redo::Redo;
 use crate::storage::truncation::{QuarantinedTail, Truncation};
 use crate::storage::verdict::Shutdown;
 use crate::storage::view::{
     Absence, Found, FramePosition, LogTail, NO_FILES, OFFSETS_MAX, OpenSegment, Opened, PartitionDir, PartitionView,
     WalkEnd,
 };
-use crate::storage::wal::reader::PartitionEntries;
-use crate::storage::wal::redo::Redo;
 
 /// The partition directory and settings that recovery works with.
 #[derive(Clone, Copy, Debug)]

@@ -23,9 +23,9 @@ use crate::storage::losses::{Losses, LostTail};
 use crate::storage::scanner::{FrameScanner, has_bytes};
 use crate::storage::segment::FIRST_FRAME;
 use crate::storage::segment::header::{Header, HeaderError, VERSION_SUPPORTED};
+use crate::storage::shared_log::redo::Redo;
+use crate::storage::shared_log::view::WalView;
 use crate::storage::verdict::{Bounds, Flaw, Gap, Shutdown, Verdict, verdict};
-use crate::storage::wal::redo::Redo;
-use crate::storage::wal::view::WalView;
 
 /// An upper bound on the number of offsets in one segment, for a lost segment whose records cannot be counted.
 pub(crate) const OFFSETS_MAX: u64 = SEGMENT_BYTES_MAX;

@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 use std::sync::{Arc, OnceLock};
 
+use crate::alert::Alert;
 use crate::broker::atomic::record::{RedoRecord, Target, has_tag, tag};
 use crate::broker::atomic::redo_log::{Entry, REDO_TOPIC, RedoLog};
 use crate::broker::partition::Partition;
@@ -11,7 +12,6 @@ use crate::broker::topic::maintenance::{HousekeepingReport, MaintenanceTask};
 use crate::broker::topic::registry::Registry;
 use crate::common::error::{Error, Result};
 use crate::common::types::{Offset, Timestamp, TopicName};
-use crate::log::alert::Alert;
 use crate::log::holds::HoldOwner;
 use crate::log::sync_many::sync_all;
 use crate::log::writer::EncodedBatch;

@@ -4,9 +4,8 @@
 use crate::batch::BatchView;
 use crate::batch::header::{BASE_SEQUENCE_AT, BatchHeader, PRODUCER_EPOCH_AT, put_field, reseal};
 use crate::broker::partition::atomic_batch::PartitionBatch;
-use crate::broker::partition::replication::PartitionKey;
 use crate::common::byte_reader::ByteReader;
-use crate::common::types::{Offset, TopicId};
+use crate::common::types::{Offset, TopicId, TopicIdPartition};
 
 pub(super) const VERSION: u16 = 1;
 const PREPARED: u8 = 0;
@@ -18,7 +17,7 @@ const TAG_EPOCH: i16 = 0x4857;
 /// A partition that an atomic batch writes to.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) struct Target {
-    pub(super) partition: PartitionKey,
+    pub(super) partition: TopicIdPartition,
     /// The partition's durable offset when the batch was prepared. The tagged batches lie at or after it.
     pub(super) from: Offset,
 }

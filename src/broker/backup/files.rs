@@ -7,8 +7,8 @@ use std::sync::Arc;
 use crate::common::config::OnCorruption;
 use crate::common::error::{Corruption, Error, Result};
 use crate::platform::fs::Fs;
+use crate::storage::shared_log::view::WalView;
 use crate::storage::view::PartitionView;
-use crate::storage::wal::view::WalView;
 
 /// The source and target file systems of a backup, with its corruption policy and free-space limit.
 #[derive(Clone, Copy)]

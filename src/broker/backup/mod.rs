@@ -39,7 +39,7 @@ use crate::log::isolation::TRANSACTION_TOPIC;
 use crate::platform::fs::Fs;
 use crate::platform::time::Deadline;
 use crate::storage::control_file::Owner;
-use crate::storage::wal::view::WalView;
+use crate::storage::shared_log::view::WalView;
 
 /// Time limit for the last phase of a backup, which retries until it finds consistent end offsets for all partitions.
 const CUT_TIMEOUT: Duration = Duration::from_secs(60);

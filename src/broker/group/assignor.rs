@@ -8,9 +8,9 @@ use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet, BinaryHeap};
 
 use crate::broker::group::member::MemberId;
-use crate::broker::group::topic_metadata::{TopicIdPartition, TopicShape, Topics};
+use crate::broker::group::topic_metadata::{TopicShape, Topics};
 use crate::common::config::Assignor;
-use crate::common::types::TopicId;
+use crate::common::types::{TopicId, TopicIdPartition};
 
 /// One member's input to an assignor.
 #[derive(Debug)]

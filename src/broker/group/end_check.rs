@@ -10,12 +10,12 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
+use crate::alert::{Alert, Alerts};
 use crate::broker::group::offset_record::Key;
 use crate::broker::partition::Partition;
 use crate::broker::topic::context::BrokerContext;
 use crate::common::config::{Start, Visibility};
 use crate::common::types::Offset;
-use crate::log::alert::{Alert, Alerts};
 use crate::platform::blocking::Threads;
 use crate::platform::sync::plain::Mutex;
 use crate::platform::time::Clock;

@@ -7,9 +7,8 @@ use crate::broker::group::member::JoinSpec;
 use crate::broker::group::offsets::{Commit, OffsetAndMetadata, Offsets};
 use crate::broker::group::remote::client::RemoteMember;
 use crate::broker::group::remote::member_messages::JoinKind;
-use crate::broker::group::topic_metadata::TopicIdPartition;
 use crate::common::error::Result;
-use crate::common::types::Offset;
+use crate::common::types::{Offset, TopicIdPartition};
 
 /// Exclusive use of a group. No consumer can join the group until this is dropped.
 #[derive(Debug)]

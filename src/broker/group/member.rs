@@ -4,10 +4,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::time::Duration;
 
-use crate::broker::group::topic_metadata::TopicIdPartition;
 use crate::common::config::Assignor;
 use crate::common::error::{Error, Result};
-use crate::common::types::{TopicId, check_name};
+use crate::common::types::{TopicId, TopicIdPartition, check_name};
 
 /// A member's ID within its group. A group's state machine never reuses an ID.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]

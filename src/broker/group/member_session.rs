@@ -12,9 +12,8 @@ use crate::broker::group::remote::member_messages::{
     CoordinatorError, Granted, HeartbeatRequest, HeartbeatResponse, MemberOp,
 };
 use crate::broker::group::state_machine::Heartbeat;
-use crate::broker::group::topic_metadata::TopicIdPartition;
 use crate::common::error::{Error, Result};
-use crate::common::types::Offset;
+use crate::common::types::{Offset, TopicIdPartition};
 use crate::platform::sync::plain::Mutex;
 
 /// The coordinator's session for one remote consumer, or for a remote reader that has reserved the whole group.

@@ -8,10 +8,9 @@ use crate::broker::group::member::MemberId;
 use crate::broker::group::offsets::Commit;
 use crate::broker::group::remote::client::{self, RemoteMember};
 use crate::broker::group::state_machine::Heartbeat;
-use crate::broker::group::topic_metadata::TopicIdPartition;
 use crate::common::config::Acks;
 use crate::common::error::Result;
-use crate::common::types::{Offset, TopicId};
+use crate::common::types::{Offset, TopicId, TopicIdPartition};
 use crate::platform::time::Deadline;
 use crate::ring::Notify;
 

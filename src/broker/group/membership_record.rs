@@ -8,10 +8,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use crate::broker::group::member::{JoinSpec, MemberId, MemberSnapshot};
-use crate::broker::group::topic_metadata::TopicIdPartition;
 use crate::common::byte_reader::ByteReader;
 use crate::common::config::Assignor;
-use crate::common::types::TopicId;
+use crate::common::types::{TopicId, TopicIdPartition};
 
 /// Everything that is persisted about one group's members: partition ownership and Kafka protocol state.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]

@@ -32,6 +32,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, OnceLock, Weak};
 use std::time::Duration;
 
+use crate::alert::Alert;
 use crate::broker::group::active::{ActiveGroup, GroupView, LocalMember};
 use crate::broker::group::exclusive::{ExclusiveGroup, GroupReservation};
 use crate::broker::group::member::JoinSpec;
@@ -43,14 +44,12 @@ use crate::broker::group::remote::member_messages::JoinKind;
 use crate::broker::group::restored::Restored;
 use crate::broker::group::resume::ResumePoints;
 use crate::broker::group::store::{MembershipStore, not_coordinator};
-use crate::broker::group::topic_metadata::TopicIdPartition;
 use crate::broker::state_store::changelog::Changelog;
 use crate::broker::state_store::share_groups::ShareGroupNames;
 use crate::broker::topic::maintenance::{HousekeepingReport, MaintenanceTask};
 use crate::broker::topic::registry::Registry;
 use crate::common::error::{Error, Result};
-use crate::common::types::{Offset, check_name};
-use crate::log::alert::Alert;
+use crate::common::types::{Offset, TopicIdPartition, check_name};
 use crate::platform::sync::plain::Mutex;
 use crate::platform::timer::Timer;
 

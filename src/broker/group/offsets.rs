@@ -18,11 +18,11 @@ use std::ops::{Bound, ControlFlow};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
+use crate::alert::{Alert, Alerts};
 use crate::broker::atomic::write::Outputs;
 use crate::broker::group::end_check::EndCheck;
 use crate::broker::group::offset_record::{Entry, Key, Resume, TransactionKey, is_reserved_name};
 use crate::broker::group::resume::{RESUME_POINTS_MAX, ResumePoints};
-use crate::broker::group::topic_metadata::TopicIdPartition;
 use crate::broker::partition::Partition;
 use crate::broker::partition::replication::CLIENT_RECORD_LEVEL;
 use crate::broker::state_store::changelog::{Change, Changelog, RecordDecodeError};
@@ -31,8 +31,7 @@ use crate::broker::topic::context::BrokerContext;
 use crate::broker::topic::maintenance::Maintenance;
 use crate::broker::topic::registry::Registry;
 use crate::common::error::{Error, Result};
-use crate::common::types::{LeaderEpoch, Offset, PartitionId, Timestamp, TopicId};
-use crate::log::alert::{Alert, Alerts};
+use crate::common::types::{LeaderEpoch, Offset, PartitionId, Timestamp, TopicId, TopicIdPartition};
 
 use crate::platform::sync::yield_now;
 use crate::platform::time::Clock;

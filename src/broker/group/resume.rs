@@ -7,9 +7,8 @@
 use std::collections::BTreeMap;
 
 use crate::broker::group::offset_record::{Committed, Key, Resume};
-use crate::broker::group::topic_metadata::TopicIdPartition;
 use crate::common::config::Start;
-use crate::common::types::{Offset, Timestamp, TopicId};
+use crate::common::types::{Offset, Timestamp, TopicId, TopicIdPartition};
 
 /// Maximum number of resume points (positions in partitions without a commit) of all groups together, about 10 MB.
 /// Without a limit, groups that are used only once would leave their resume points behind forever.

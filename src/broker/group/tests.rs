@@ -17,10 +17,10 @@ use proptest::test_runner::{Config, RngAlgorithm, TestRng, TestRunner};
 use super::assignor::{MemberSubscription, assign};
 use super::member::{JoinSpec, MemberId};
 use super::state_machine::{GroupState, GroupStateMachine};
-use super::topic_metadata::{TopicIdPartition, TopicShape, Topics};
+use super::topic_metadata::{TopicShape, Topics};
 use crate::common::config::Assignor;
 use crate::common::error::Error;
-use crate::common::types::{TopicId, TopicName};
+use crate::common::types::{TopicId, TopicIdPartition, TopicName};
 
 const CASES: u32 = 160;
 const STEPS: usize = 80;

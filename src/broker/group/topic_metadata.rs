@@ -3,10 +3,7 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use crate::common::types::{PartitionId, TopicId, TopicName, TopicPartition};
-
-/// A partition identified by topic ID, so that a recreated topic with the same name has different partitions.
-pub(crate) type TopicIdPartition = (TopicId, PartitionId);
+use crate::common::types::{TopicId, TopicIdPartition, TopicName, TopicPartition};
 
 /// A snapshot of all topics' names and partition counts. Cheap to clone.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]

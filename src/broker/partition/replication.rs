@@ -16,12 +16,9 @@ use crate::broker::partition::producer_state::state::ProducerEntry;
 use crate::common::config::{Acks, TopicConfig};
 use crate::common::error::Result;
 use crate::common::shard_layout::ShardKey;
-use crate::common::types::{Offset, PartitionId, TopicId, TopicName, TopicPartition};
+use crate::common::types::{Offset, TopicId, TopicIdPartition, TopicName, TopicPartition};
 use crate::log::proxy::RemoteFetcher;
 use crate::platform::time::Clock;
-
-/// A partition's topic ID and partition number, which identify it independently of the topic name.
-pub(crate) type PartitionKey = (TopicId, PartitionId);
 
 /// The feature level from which nodes can read the state of parked jobs (F-51).
 pub(crate) const PARKING_LEVEL: u32 = 2;
@@ -34,7 +31,7 @@ pub(crate) const GROUP_LEADER_LEVEL: u32 = 2;
 pub(crate) trait Replication: Send + Sync + fmt::Debug {
     /// Proposes a batch for the partition `place` to the Raft group of `shard`. If `expected` is given, the batch is
     /// appended only at that offset. Does not block: the result is delivered through `submission.completion`.
-    fn submit(&self, shard: ShardKey, place: PartitionKey, expected: Option<Offset>, submission: AppendRequest);
+    fn submit(&self, shard: ShardKey, place: TopicIdPartition, expected: Option<Offset>, submission: AppendRequest);
 
     /// Proposes `parcels`, record batches for several partitions, as one entry to the metadata shard (Raft group 0).
     /// Does not block.
@@ -101,7 +98,7 @@ pub(crate) trait Replication: Send + Sync + fmt::Debug {
 
     /// Returns what this node needs to open `partition` as a replica, such as its Raft group and its state in the last
     /// Raft snapshot. `place` identifies the same partition by topic ID.
-    fn replica(&self, partition: &TopicPartition, place: PartitionKey) -> Replica;
+    fn replica(&self, partition: &TopicPartition, place: TopicIdPartition) -> Replica;
 
     /// Returns whether this broker is a cluster client, which stores no data and is not a cluster member.
     fn is_cluster_client(&self) -> bool {
@@ -152,7 +149,7 @@ pub(crate) struct Replicated {
     pub(crate) by: Arc<dyn Replication>,
     /// The key of the shard (Raft group) that replicates the partition.
     pub(crate) shard: ShardKey,
-    pub(crate) place: PartitionKey,
+    pub(crate) place: TopicIdPartition,
     pub(crate) others: Arc<dyn ReplicaFetcher>,
 }
 
@@ -212,18 +209,18 @@ pub(crate) enum ControlCommand {
     },
     /// Deletes a partition's records before an offset.
     Trim {
-        place: PartitionKey,
+        place: TopicIdPartition,
         before: Offset,
     },
     /// Fences all epochs of a producer before `epoch` in a partition.
     RaiseEpoch {
-        place: PartitionKey,
+        place: TopicIdPartition,
         producer_id: i64,
         epoch: i16,
     },
     /// Allows a producer to write transactional batches to a partition until the transaction ends.
     Admit {
-        place: PartitionKey,
+        place: TopicIdPartition,
         producer_id: i64,
         epoch: i16,
         /// The epoch of the transaction coordinator that sent the command.

@@ -5,6 +5,7 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, OnceLock, Weak};
 
+use crate::alert::Alerts;
 use crate::broker::auth::authorizer::AccessControl;
 use crate::broker::auth::quota::QuotaManager;
 use crate::broker::partition::producer_state::ids::ProducerIds;
@@ -16,7 +17,6 @@ use crate::common::config::{Acks, OnCorruption, PARTITIONS_MAX};
 use crate::common::error::{Error, Result};
 use crate::common::types::{PartitionId, TopicId};
 use crate::log::Workers;
-use crate::log::alert::Alerts;
 use crate::log::isolation::TransactionCoordinator;
 use crate::platform::fs::Fs;
 use crate::platform::parallel::Parallel;

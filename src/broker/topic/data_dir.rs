@@ -16,7 +16,7 @@ use crate::storage::activity::layout::ACTIVITY;
 use crate::storage::activity::writer::has_activity_file;
 use crate::storage::control_file::{Control, Owner};
 use crate::storage::file_name::{FileName, partition_dir};
-use crate::storage::wal::view::WalView;
+use crate::storage::shared_log::view::WalView;
 
 /// The name of the file that a broker keeps locked while it has the data directory open (format rule F-2).
 pub(crate) const LOCK: &str = "LOCK";

@@ -2,10 +2,9 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use crate::broker::partition::replication::PartitionKey;
 use crate::broker::topic::metadata::MetadataStore;
 use crate::common::error::{Error, Result};
-use crate::common::types::{TopicId, TopicPartition};
+use crate::common::types::{TopicId, TopicIdPartition, TopicPartition};
 use crate::platform::sync::plain::Mutex;
 
 /// The partitions that stay closed until an operator acts, each with the message of its error.
@@ -13,11 +12,11 @@ use crate::platform::sync::plain::Mutex;
 /// Only corruption and an unsupported format version count. A broker that is not ready gets no requests, so
 /// housekeeping tries these partitions again.
 #[derive(Debug, Default)]
-pub(crate) struct RefusedPartitions(Mutex<BTreeMap<PartitionKey, String>>);
+pub(crate) struct RefusedPartitions(Mutex<BTreeMap<TopicIdPartition, String>>);
 
 impl RefusedPartitions {
     /// Records the result of an attempt to open a partition. Returns whether the partition is newly refused.
-    pub(super) fn record<T>(&self, key: PartitionKey, opened: &Result<T>) -> bool {
+    pub(super) fn record<T>(&self, key: TopicIdPartition, opened: &Result<T>) -> bool {
         match opened {
             Ok(_) => _ = self.0.lock().remove(&key),
             Err(error @ (Error::Damaged(_) | Error::UnsupportedVersion { .. })) => {

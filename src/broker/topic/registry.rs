@@ -11,14 +11,13 @@ use crate::broker::auth::caller::Caller;
 use crate::broker::auth::resource::{Operation, Resource};
 use crate::broker::partition::Partition;
 use crate::broker::partition::replication::ControlCommand;
-use crate::broker::partition::replication::PartitionKey;
 use crate::broker::topic::context::BrokerContext;
 use crate::broker::topic::handle::Topic;
 use crate::broker::topic::metadata::{Deletion, Entry, MetadataWriteError};
 use crate::common::config::{OpenMode, TopicConfig};
 use crate::common::error::{Error, Result};
 use crate::common::shard_layout::ShardKey;
-use crate::common::types::{TopicId, TopicName};
+use crate::common::types::{TopicId, TopicIdPartition, TopicName};
 use crate::platform::sync::plain::{Condvar, Mutex, MutexGuard};
 use crate::platform::timer::Timed;
 use crate::ring::Notify;
@@ -428,7 +427,7 @@ impl Registry {
     ///
     /// # Errors
     /// [`Error::UnknownTopic`], [`Error::UnknownPartition`], or any error from opening the topic.
-    pub(crate) fn partition(&self, (id, partition): PartitionKey) -> Result<Arc<Partition>> {
+    pub(crate) fn partition(&self, (id, partition): TopicIdPartition) -> Result<Arc<Partition>> {
         let unknown = || Error::UnknownTopic { topic: id.to_string() };
         let name = self.context.meta.name_of(id).ok_or_else(unknown)?;
         let topic = self.topic(&name, OpenMode::Open, &TopicConfig::default())?;

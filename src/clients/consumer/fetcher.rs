@@ -6,7 +6,6 @@ use std::time::Duration;
 
 use crate::batch::locate::RecordLocation;
 use crate::broker::auth::quota::{Meter, QuotaManager, QuotaType};
-use crate::broker::group::topic_metadata::TopicIdPartition;
 use crate::broker::partition::Partition;
 use crate::broker::topic::handle::Topic;
 use crate::clients::consumer::commit::PartitionOffset;
@@ -15,7 +14,7 @@ use crate::clients::reader::{Limits, PartitionReader};
 use crate::common::config::{Start, Visibility};
 use crate::common::error::{Corruption, Error, Result};
 use crate::common::record::RecordView;
-use crate::common::types::{Offset, PartitionId, TopicId, TopicPartition};
+use crate::common::types::{Offset, PartitionId, TopicId, TopicIdPartition, TopicPartition};
 use crate::log::isolation::IsolationLevel;
 use crate::log::isolation::TransactionCoordinator;
 use crate::log::isolation::index::{Counted, LAG_SCAN_BYTES};

@@ -4,17 +4,16 @@ use std::cell::OnceCell;
 use std::ops::Range;
 use std::time::Duration;
 
+use crate::alert::Alert;
 use crate::broker::group::membership::Membership;
 use crate::broker::group::resume::ResumePoints;
-use crate::broker::group::topic_metadata::TopicIdPartition;
 use crate::broker::topic::handle::Topic;
 use crate::clients::consumer::JoinedGroup;
 use crate::clients::consumer::fetcher::Fetcher;
 use crate::clients::consumer::subscription::Subscription;
 use crate::common::config::Start;
 use crate::common::error::Result;
-use crate::common::types::{Offset, TopicPartition};
-use crate::log::alert::Alert;
+use crate::common::types::{Offset, TopicIdPartition, TopicPartition};
 use crate::log::sync_many::sync_all;
 
 /// A request for start offsets. Resolving it can wait for the disk or for other nodes, so it borrows nothing from the

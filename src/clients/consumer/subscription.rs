@@ -7,13 +7,12 @@ use std::time::Duration;
 
 use crate::broker::auth::caller::Caller;
 use crate::broker::auth::resource::{Operation, Resource};
-use crate::broker::group::topic_metadata::TopicIdPartition;
 use crate::broker::topic::handle::Topic;
 use crate::broker::topic::registry::Registry;
 use crate::common::config::OpenMode;
 use crate::common::config::TopicConfig;
 use crate::common::error::{Error, Result};
-use crate::common::types::{PartitionId, TopicId, TopicName};
+use crate::common::types::{PartitionId, TopicId, TopicIdPartition, TopicName};
 
 /// Delay before retrying a topic that cannot be opened. It is long because each attempt may scan the whole log.
 const RETRY_AFTER: Duration = Duration::from_secs(10);

@@ -56,8 +56,8 @@ use crate::platform::fs::{Disk, Fs};
 use crate::storage::control_file::Owner;
 use crate::storage::file_name::partition_dir;
 use crate::storage::recovery::TornTail;
+use crate::storage::shared_log::view::WalView;
 use crate::storage::view::PartitionDir;
-use crate::storage::wal::view::WalView;
 
 // Former names, which keep working.
 #[doc(hidden)]

@@ -10,11 +10,11 @@ use crate::common::error::{Corruption, Error, Result};
 use crate::storage::file_name::FileName;
 use crate::storage::recovery::TornTail;
 use crate::storage::scanner::has_bytes;
+use crate::storage::shared_log::view::WalView;
 use crate::storage::verdict::Shutdown;
 use crate::storage::view::{
     Absence, Found, FramePosition, LogTail, OpenSegment, Opened, PartitionDir, PartitionView, SHORT_FILE, WalkEnd,
 };
-use crate::storage::wal::view::WalView;
 
 /// The state of a scan through a partition's segment files.
 pub(super) struct PartitionScan<'a> {

@@ -9,13 +9,12 @@ use crate::batch::{BatchBuilder, BatchView, HEADER_LEN, encoded_len};
 use crate::broker::atomic::redo_log::RedoLog;
 use crate::broker::partition::append_request::Completion;
 use crate::broker::partition::atomic_batch::{ATOMIC_BYTES_MAX, PartitionBatch};
-use crate::broker::partition::replication::PartitionKey;
 use crate::broker::topic::context::BrokerContext;
 use crate::broker::topic::handle::Topic;
 use crate::clients::producer::Producer;
 use crate::common::error::{Error, Result};
 use crate::common::record::{OwnedRecord, Record, SendError};
-use crate::common::types::{PartitionId, TopicId, TopicPartition};
+use crate::common::types::{PartitionId, TopicId, TopicIdPartition, TopicPartition};
 use crate::platform::time::Deadline;
 
 /// A set of records for several partitions and topics that is stored all or nothing, even after a crash or a power cut.
@@ -54,7 +53,7 @@ pub struct AtomicBatch {
     /// The completed record batches, each for one partition. Batches for the same partition are in send order.
     batches: Vec<PartitionBatch>,
     /// The record batch that is still being filled for each partition.
-    open: BTreeMap<PartitionKey, BatchBuilder>,
+    open: BTreeMap<TopicIdPartition, BatchBuilder>,
     /// The total encoded size of all batches.
     bytes: usize,
 }

@@ -5,6 +5,7 @@
 
 use std::time::Duration;
 
+use crate::alert::Alert;
 use crate::clients::queue::job_ids::JobId;
 use crate::clients::queue::job_options::JobHeaders;
 use crate::clients::queue::job_record::JobRecord;
@@ -19,7 +20,6 @@ use crate::clients::queue::state_record::StateUpdate;
 use crate::clients::queue::stored_state::StoredState;
 use crate::common::error::{Error, Result};
 use crate::common::types::{Offset, Timestamp};
-use crate::log::alert::Alert;
 
 /// Maximum number of records in one read. Their updates fit into one record of the changelog, which a crash keeps or
 /// loses as a whole.

@@ -7,6 +7,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use crate::alert::Alert;
 use crate::broker::auth::caller::Caller;
 use crate::broker::topic::context::BrokerContext;
 use crate::clients::consumer::keyed::stop::StopHandle;
@@ -15,7 +16,6 @@ use crate::clients::queue::open_queue::WorkerStatus;
 use crate::clients::queue::remote_call::{Answer, Call, Pending, QueueLink, RemoteJob, Settlement};
 use crate::clients::queue::shared::Settings;
 use crate::common::error::{Error, Result};
-use crate::log::alert::Alert;
 use crate::platform::sync::plain::Mutex;
 use crate::platform::time::{Clock, Deadline};
 use crate::platform::timer::{Timed, Timer};

@@ -17,7 +17,6 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use crate::broker::atomic::write::AtomicWrite;
-use crate::broker::group::topic_metadata::TopicIdPartition;
 use crate::broker::state_store::changelog::{Change, Changelog, RecordDecodeError};
 use crate::broker::state_store::owned::{Access, OwnedStore, OwnedTable};
 use crate::broker::topic::registry::Registry;
@@ -25,7 +24,7 @@ use crate::clients::queue::job_store::JobStore;
 use crate::clients::queue::state_record::{Key, PersistedState, StateUpdate, encode_values};
 use crate::clients::queue::stored_state::{CopyCursor, RowId, StoredState};
 use crate::common::error::Result;
-use crate::common::types::{JOB_STORE_TOPIC, Offset, PartitionId, Timestamp, TopicId, TopicName};
+use crate::common::types::{JOB_STORE_TOPIC, Offset, PartitionId, Timestamp, TopicId, TopicIdPartition, TopicName};
 use crate::log::disk_budget::Budget;
 use crate::platform::sync::plain::Mutex;
 

@@ -6,7 +6,6 @@ use std::sync::Arc;
 
 use crate::broker::Broker;
 use crate::broker::group::offsets::{Committed, Offsets};
-use crate::broker::group::topic_metadata::TopicIdPartition;
 use crate::clients::queue::job_options::JobHeaders;
 use crate::clients::queue::parked::ParkedJob;
 use crate::clients::queue::partition::BY_QUEUE;
@@ -17,7 +16,7 @@ use crate::clients::queue_admin::job_log::{JobLog, ranges_from};
 use crate::clients::queue_admin::state::StateHandle;
 use crate::common::error::Result;
 use crate::common::record::RecordView;
-use crate::common::types::{Offset, Timestamp, TopicId, TopicName};
+use crate::common::types::{Offset, Timestamp, TopicId, TopicIdPartition, TopicName};
 use crate::platform::sync::plain::Mutex;
 
 /// The number of parked jobs that are visited under one hold of the lock of the state.

@@ -11,14 +11,13 @@ use std::time::Duration;
 
 use crate::broker::Broker;
 use crate::broker::group::offsets::Offsets;
-use crate::broker::group::topic_metadata::TopicIdPartition;
 use crate::broker::partition::Partition;
 use crate::clients::queue_admin::backlog::{Backlog, StoredQueue};
 use crate::clients::queue_admin::job_log::{JobLog, PartitionLog};
 use crate::clients::queue_admin::lag::PartitionLag;
 use crate::common::config::Visibility;
 use crate::common::error::Result;
-use crate::common::types::{Offset, PartitionId, TopicId};
+use crate::common::types::{Offset, PartitionId, TopicId, TopicIdPartition};
 use crate::log::isolation::index::LAG_SCAN_BYTES;
 
 /// Where a group stands in one partition.

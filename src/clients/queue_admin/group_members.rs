@@ -6,9 +6,8 @@ use std::time::Duration;
 use crate::broker::Broker;
 use crate::broker::group::membership_record::Clients;
 use crate::broker::group::state_machine::GroupDescription;
-use crate::broker::group::topic_metadata::TopicIdPartition;
 use crate::clients::queue::builder::QueueRegistry;
-use crate::common::types::{PartitionId, TopicId, TopicName, TopicPartition};
+use crate::common::types::{PartitionId, TopicId, TopicIdPartition, TopicName, TopicPartition};
 
 /// A member of a consumer group.
 #[derive(Clone, PartialEq, Eq, Debug)]

@@ -3,7 +3,6 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::{ControlFlow, Range};
 
-use crate::broker::group::topic_metadata::TopicIdPartition;
 use crate::broker::topic::metadata::Entry;
 use crate::clients::queue::dead_letter::{DELIVERIES, header, is_from};
 use crate::clients::queue::job_options::PRIORITY;
@@ -17,7 +16,7 @@ use crate::clients::queue_admin::messages::{
 use crate::clients::queue_admin::sample::{PEEK_BYTES_MAX, Sample};
 use crate::common::error::{Error, Result};
 use crate::common::record::RecordView;
-use crate::common::types::{JOB_STORE_TOPIC, Offset, Timestamp, TopicId, TopicName, TopicPartition};
+use crate::common::types::{JOB_STORE_TOPIC, Offset, Timestamp, TopicId, TopicIdPartition, TopicName, TopicPartition};
 
 /// How much of a queue's topics, and how much of its dead-letter topics, one command reads.
 const SCAN_BYTES_MAX: usize = 128 << 20;

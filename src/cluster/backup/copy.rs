@@ -20,7 +20,7 @@ use crate::broker::Broker;
 use crate::broker::atomic::redo_log::REDO_TOPIC;
 use crate::broker::group::store::MEMBERS_TOPIC;
 use crate::broker::partition::Partition;
-use crate::broker::partition::replication::{PartitionKey, ReplicaPoint};
+use crate::broker::partition::replication::ReplicaPoint;
 use crate::broker::topic::leader_epoch::EPOCH_MARKER;
 use crate::broker::topic::registry::Registry;
 use crate::clients::queue_layout;
@@ -35,7 +35,7 @@ use crate::cluster::raft::command::place;
 use crate::cluster::raft::snapshot::{ShardSnapshot, TopicEntry};
 use crate::common::error::{Error, Result};
 use crate::common::shard_layout::{Layout, ShardKey};
-use crate::common::types::{LeaderEpoch, Offset, Timestamp, TopicId, TopicPartition};
+use crate::common::types::{LeaderEpoch, Offset, Timestamp, TopicId, TopicIdPartition, TopicPartition};
 use crate::log::isolation::TRANSACTION_TOPIC;
 use crate::log::writer::EncodedBatch;
 
@@ -45,7 +45,7 @@ const ROUNDS_FOR_RECORDS: u32 = 8;
 const ROUNDS_MAX: u32 = 32;
 
 /// The offsets and producers of the partitions in some snapshots.
-struct Points(BTreeMap<PartitionKey, ReplicaPoint>);
+struct Points(BTreeMap<TopicIdPartition, ReplicaPoint>);
 
 impl Points {
     fn of<'a>(snapshots: impl IntoIterator<Item = &'a ShardSnapshot>) -> Self {
@@ -54,7 +54,7 @@ impl Points {
     }
 
     /// Returns the offsets of a partition. A snapshot omits one that has never had a record.
-    fn offsets(&self, key: PartitionKey) -> Range<Offset> {
+    fn offsets(&self, key: TopicIdPartition) -> Range<Offset> {
         self.0.get(&key).map_or(0..0, |point| point.start..point.end)
     }
 }
@@ -66,7 +66,7 @@ struct Cut {
     before: Points,
     after: Points,
     /// The transaction changelog, and its offsets from the moment until after the other shards' later snapshots.
-    later_transactions: Option<(PartitionKey, Range<Offset>)>,
+    later_transactions: Option<(TopicIdPartition, Range<Offset>)>,
     layout: Layout,
     public_id: u128,
     /// The highest Raft term, which is also the highest leader epoch that a Kafka client has seen.
@@ -110,7 +110,7 @@ impl Cut {
     }
 
     /// Returns the shard and the key under which the cluster stores a partition of the backup.
-    fn locate(&self, partition: &Partition) -> (ShardId, PartitionKey) {
+    fn locate(&self, partition: &Partition) -> (ShardId, TopicIdPartition) {
         let key = partition.log().partition_key();
         (self.layout.shard_of(ShardKey::of(partition.name().topic.as_str(), key)), key)
     }
@@ -285,7 +285,7 @@ fn partitions(registry: &Registry, is_internal: bool) -> Result<Vec<Arc<Partitio
 /// Reads batches like [`Source::read`], and returns what they lack.
 fn read(
     source: &Source,
-    partition: (ShardId, PartitionKey),
+    partition: (ShardId, TopicIdPartition),
     offsets: Range<Offset>,
     listed_at: u64,
     mut each: impl FnMut(Batch) -> Result<()>,

@@ -12,7 +12,6 @@ use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep};
 
 use crate::batch::BatchView;
-use crate::broker::partition::replication::PartitionKey;
 use crate::cluster::protocol::client::{ClientRequest, ClusterMetadata, SnapshotPage};
 use crate::cluster::protocol::node::{ATTEMPT_TIMEOUT, BULK_TIMEOUT, Batch, Fault, Request};
 use crate::cluster::raft::ShardId;
@@ -24,7 +23,7 @@ use crate::cluster::rpc::transport::Sockets;
 use crate::cluster::rpc::{Failure, Hello, Lane, PeerSecurity, RpcClient};
 use crate::cluster::task_set;
 use crate::common::error::{Error, Result};
-use crate::common::types::Offset;
+use crate::common::types::{Offset, TopicIdPartition};
 use crate::platform::sync::plain::Mutex;
 
 /// The delay before the nodes are tried again after none of them has given a usable response.
@@ -159,7 +158,7 @@ impl Source {
     /// metadata index `listed_at`. The batches leave a gap where records have been deleted or compacted.
     pub(super) fn read(
         &self,
-        (shard, key): (ShardId, PartitionKey),
+        (shard, key): (ShardId, TopicIdPartition),
         mut offsets: Range<Offset>,
         listed_at: u64,
         mut each: impl FnMut(Batch) -> Result<()>,

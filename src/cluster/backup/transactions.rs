@@ -4,12 +4,11 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use crate::batch::BatchView;
-use crate::broker::partition::replication::PartitionKey;
 use crate::broker::state_store::changelog::Changelog;
 use crate::broker::topic::registry::Registry;
 use crate::cluster::protocol::node::Batch;
 use crate::common::error::{Error, Result};
-use crate::common::types::Offset;
+use crate::common::types::{Offset, TopicIdPartition};
 use crate::kafka::txn::metadata::{TransactionMetadata, TransactionState};
 use crate::kafka::txn::state_store::{Table, TxnRecord};
 use crate::log::isolation::TRANSACTION_TOPIC;
@@ -19,7 +18,7 @@ use crate::log::isolation::TRANSACTION_TOPIC;
 /// For each partition and producer it has the offset at which the first of them starts. The coordinator has recorded that
 /// offset before the producer could write (TXN-1), and it lies after the marker of the producer's previous transaction.
 #[derive(Default)]
-pub(super) struct Undecided(BTreeMap<(PartitionKey, i64), Offset>);
+pub(super) struct Undecided(BTreeMap<(TopicIdPartition, i64), Offset>);
 
 impl Undecided {
     /// Returns the transactions that are open in the backup's copy of the transaction changelog.
@@ -58,7 +57,7 @@ impl Undecided {
     }
 
     /// Returns the producer ID of `batch` if it holds records or the marker of an undecided transaction.
-    pub(super) fn producer_of(&self, key: PartitionKey, batch: &Batch) -> Option<i64> {
+    pub(super) fn producer_of(&self, key: TopicIdPartition, batch: &Batch) -> Option<i64> {
         let view = BatchView::parse(&batch.bytes).ok()?;
         let (header, id) = (view.header(), view.header().producer_id);
         (header.is_transactional() && batch.base >= *self.0.get(&(key, id))?).then_some(id)

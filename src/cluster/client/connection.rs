@@ -7,7 +7,7 @@ use tokio::time::Instant;
 
 use crate::broker::partition::append_request::{AppendRequest, Completion};
 use crate::broker::partition::atomic_batch::PartitionBatch;
-use crate::broker::partition::replication::{ControlCommand, PartitionKey, Replica, Replication};
+use crate::broker::partition::replication::{ControlCommand, Replica, Replication};
 use crate::cluster::group_forwarder::CoordinatorClient;
 use crate::cluster::proposals::Proposals;
 use crate::cluster::protocol::client::ClientRequest;
@@ -19,7 +19,7 @@ use crate::cluster::rpc::Lane;
 use crate::cluster::status::ClusterStatus;
 use crate::common::error::Result;
 use crate::common::shard_layout::ShardKey;
-use crate::common::types::{Offset, TopicPartition};
+use crate::common::types::{Offset, TopicIdPartition, TopicPartition};
 use crate::platform::fs::Fs;
 
 /// A cluster client's connection to the cluster. The client's broker sends its writes and consumer group requests
@@ -64,7 +64,7 @@ impl ClusterConnection {
 }
 
 impl Replication for ClusterConnection {
-    fn submit(&self, shard: ShardKey, place: PartitionKey, expected: Option<Offset>, submission: AppendRequest) {
+    fn submit(&self, shard: ShardKey, place: TopicIdPartition, expected: Option<Offset>, submission: AppendRequest) {
         self.proposals.submit(shard, place, expected, submission);
     }
 
@@ -85,7 +85,7 @@ impl Replication for ClusterConnection {
         None
     }
 
-    fn replica(&self, partition: &TopicPartition, place: PartitionKey) -> Replica {
+    fn replica(&self, partition: &TopicPartition, place: TopicIdPartition) -> Replica {
         self.proposals.replica(partition, place)
     }
 

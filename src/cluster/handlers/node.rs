@@ -10,7 +10,7 @@ use tokio::time::timeout;
 use crate::batch::header::deletion_fillers;
 use crate::broker::group::remote::member_messages::CoordinatorError;
 use crate::broker::partition::Partition;
-use crate::broker::partition::replication::{ControlCommand, PartitionKey};
+use crate::broker::partition::replication::ControlCommand;
 use crate::broker::topic::metadata::Entry;
 use crate::cluster::compat::FEATURE_LEVEL;
 use crate::cluster::node::disk_space::DiskSpace;
@@ -33,7 +33,7 @@ use crate::cluster::rpc::Lane;
 use crate::cluster::rpc::transport::BoxFuture;
 use crate::common::error::{Error, Result};
 use crate::common::node_identity::Identity;
-use crate::common::types::{Offset, Timestamp};
+use crate::common::types::{Offset, Timestamp, TopicIdPartition};
 use crate::log::Cursor;
 use crate::log::writer::EncodedBatch;
 
@@ -357,7 +357,7 @@ impl Node {
     }
 
     /// Copies a partition's missing records up to offset `end` from the node at address `from`.
-    async fn catch_up(&self, partition: &Partition, at: PartitionKey, end: Offset, from: &str) -> Result<()> {
+    async fn catch_up(&self, partition: &Partition, at: TopicIdPartition, end: Offset, from: &str) -> Result<()> {
         let (at, first) = (raw(at), &self.shard(0).state);
         while partition.local_log().end() < end {
             // After a restart, the topic may have been created by an entry that is not applied yet.
@@ -388,7 +388,7 @@ impl Node {
 }
 
 impl RecordFetcher for Node {
-    fn supply(&self, partition: Arc<Partition>, place: PartitionKey, end: Offset) -> BoxFuture<'_, bool> {
+    fn supply(&self, partition: Arc<Partition>, place: TopicIdPartition, end: Offset) -> BoxFuture<'_, bool> {
         Box::pin(async move {
             if self.is_recovering() {
                 return blocking(|| partition.skip_to(end)).is_ok(); // RECOVERY-4

@@ -5,7 +5,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use crate::log::alert::Alert;
+use crate::alert::Alert;
 use crate::monitoring::cluster::{ClusterSnapshot, ShardSnapshot};
 
 /// The number of rounds for which a change must last. An election takes fewer.

@@ -9,13 +9,12 @@ use std::time::Duration;
 
 use tokio::time::{Instant, sleep};
 
-use crate::broker::partition::replication::PartitionKey;
 use crate::cluster::node::Node;
 use crate::cluster::protocol::node::{Fault, ShardChanges, ShardInfo, Watch};
 use crate::cluster::raft::ShardId;
 use crate::cluster::raft::command::raw;
 use crate::cluster::router::HOLD;
-use crate::common::types::Offset;
+use crate::common::types::{Offset, TopicIdPartition};
 use crate::platform::sync::plain::Mutex;
 
 /// The interval at which a held poll looks for changes.
@@ -44,7 +43,7 @@ struct LedShard {
     roles_version: u64,
     /// The version of the last change of any kind.
     version: u64,
-    offsets: BTreeMap<PartitionKey, (Range<Offset>, u64)>,
+    offsets: BTreeMap<TopicIdPartition, (Range<Offset>, u64)>,
     /// Whether the offsets could not be read at the last change.
     lacks_offsets: bool,
 }

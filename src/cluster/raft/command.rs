@@ -10,12 +10,12 @@ use serde::{Deserialize, Serialize};
 
 use crate::batch::header::BatchHeader;
 use crate::broker::partition::atomic_batch::PartitionBatch;
-use crate::broker::partition::replication::{ControlCommand, PartitionKey};
+use crate::broker::partition::replication::ControlCommand;
 use crate::cluster::raft::placement::{Placement, Roster};
 use crate::cluster::raft::{Entry, NodeId, ShardId, shared_bytes};
 use crate::common::config::TopicConfig;
 use crate::common::error::{Error, Result};
-use crate::common::types::{InvalidName, Offset, TopicId, TopicName, TopicPartition};
+use crate::common::types::{InvalidName, Offset, TopicId, TopicIdPartition, TopicName, TopicPartition};
 
 /// The payload of one Raft entry: a list of operations, such as appends, that are applied in order and succeed or fail
 /// independently.
@@ -250,12 +250,12 @@ pub(crate) enum ApplyError {
 }
 
 /// Converts a partition key to its serialized form.
-pub(crate) fn raw((topic, partition): PartitionKey) -> RawPartitionKey {
+pub(crate) fn raw((topic, partition): TopicIdPartition) -> RawPartitionKey {
     (topic.0, partition)
 }
 
 /// Converts a serialized partition key back to the typed form.
-pub(crate) fn place((topic, partition): RawPartitionKey) -> PartitionKey {
+pub(crate) fn place((topic, partition): RawPartitionKey) -> TopicIdPartition {
     (TopicId(topic), partition)
 }
 
@@ -317,7 +317,7 @@ impl Item {
 
     /// Returns the partitions that this operation modifies. A replica must have all their earlier records before it
     /// applies the operation.
-    pub(crate) fn needs(&self) -> Vec<PartitionKey> {
+    pub(crate) fn needs(&self) -> Vec<TopicIdPartition> {
         match self {
             Self::Atomic { batches, .. } => batches.iter().map(|batch| batch.place).collect(),
             _ => Vec::from_iter(self.partition()),
@@ -325,7 +325,7 @@ impl Item {
     }
 
     /// Returns the partition that this operation modifies, if it concerns exactly one.
-    pub(crate) fn partition(&self) -> Option<PartitionKey> {
+    pub(crate) fn partition(&self) -> Option<TopicIdPartition> {
         match self {
             Self::Append { place: at, .. }
             | Self::AppendHeader { place: at, .. }

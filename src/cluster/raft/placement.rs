@@ -7,11 +7,10 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
 
-use crate::broker::partition::replication::PartitionKey;
 use crate::broker::topic::metadata::MetadataStore;
 use crate::cluster::raft::{NodeId, ShardId};
 use crate::common::shard_layout::{Layout, ShardKey};
-use crate::common::types::TopicName;
+use crate::common::types::{TopicIdPartition, TopicName};
 
 /// The target assignment of shard replicas to nodes.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
@@ -52,7 +51,7 @@ pub(crate) fn partitions_in(
     meta: &MetadataStore,
     shard: ShardId,
     layout: Layout,
-) -> impl Iterator<Item = (TopicName, PartitionKey)> {
+) -> impl Iterator<Item = (TopicName, TopicIdPartition)> {
     let all = meta.topics().into_iter().flat_map(|(name, entry)| {
         (0..entry.config.partitions).map(move |partition| (name.clone(), (entry.id, partition)))
     });

@@ -29,6 +29,7 @@ use std::time::Duration;
 
 use tokio::time::{Instant, sleep};
 
+use crate::alert::{Alert, Partitions};
 use crate::broker::topic::context::BrokerContext;
 use crate::cluster::config::ClusterConfig;
 use crate::cluster::node::files::prepare_shards;
@@ -47,7 +48,6 @@ use crate::cluster::rpc::{Hello, RpcClient};
 use crate::common::error::{Error, Result};
 use crate::common::node_identity::Identity;
 use crate::common::types::TopicPartition;
-use crate::log::alert::{Alert, Partitions};
 
 /// The longest time that a recovery without a plan waits for survivors whose records it would otherwise lose.
 const SURVIVOR_WAIT: Duration = Duration::from_secs(15);

@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 
+use crate::alert::Partitions;
 use crate::cluster::protocol::recovery::Survey;
 use crate::cluster::raft::{LogId, NodeId, ShardId};
 use crate::cluster::recovery::journal::Journal;
@@ -10,7 +11,6 @@ use crate::cluster::recovery::survivors::Survivors;
 use crate::common::error::{Error, Result};
 use crate::common::shard_layout::ShardKey;
 use crate::common::types::{TopicId, TopicName, TopicPartition};
-use crate::log::alert::Partitions;
 
 /// What a recovery from a lost quorum would keep and lose; see
 /// [`NodeBuilder::plan_recovery`](crate::NodeBuilder::plan_recovery). `Display` describes it in a few lines.

@@ -21,7 +21,7 @@ use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
 
 use crate::broker::partition::Partition;
-use crate::broker::partition::replication::{ControlCommand, PartitionKey};
+use crate::broker::partition::replication::ControlCommand;
 use crate::cluster::node::disk_space::DiskSpace;
 use crate::cluster::node::{Node, STATUS_TIMEOUT, start_reserve};
 use crate::cluster::protocol::node::{ATTEMPT_TIMEOUT, Condition, Deletions, Fault, Request};
@@ -31,7 +31,7 @@ use crate::cluster::raft::runtime::blocking;
 use crate::cluster::rpc::Lane;
 use crate::common::config::Retention;
 use crate::common::error::Result;
-use crate::common::types::{Offset, TopicId};
+use crate::common::types::{Offset, TopicId, TopicIdPartition};
 use crate::log::retention::RetentionCheck;
 
 /// The interval at which a node checks its disk space.
@@ -76,16 +76,16 @@ pub(crate) async fn run(node: Arc<Node>) {
 struct Plan<'a> {
     node: &'a Arc<Node>,
     /// The offset before which each partition's records may be deleted.
-    log_starts: BTreeMap<PartitionKey, Offset>,
+    log_starts: BTreeMap<TopicIdPartition, Offset>,
 }
 
 impl Plan<'_> {
-    fn add(&mut self, partition: PartitionKey, before: Offset) {
+    fn add(&mut self, partition: TopicIdPartition, before: Offset) {
         let start = self.log_starts.entry(partition).or_default();
         *start = before.max(*start);
     }
 
-    fn partitions_of(&self, topic: TopicId) -> impl Iterator<Item = PartitionKey> + use<> {
+    fn partitions_of(&self, topic: TopicId) -> impl Iterator<Item = TopicIdPartition> + use<> {
         let meta = &self.node.registry().context().meta;
         let count = meta.name_of(topic).and_then(|name| meta.find(&name)).map_or(0, |entry| entry.config.partitions);
         (0..count).map(move |partition| (topic, partition))

@@ -14,17 +14,16 @@ use std::time::Duration;
 
 use tokio::time::{Instant, sleep};
 
+use crate::alert::Alert;
 use crate::batch::BatchView;
-use crate::broker::partition::replication::PartitionKey;
 use crate::cluster::node::Node;
 use crate::cluster::protocol::node::{BULK_TIMEOUT, Batch, Fault, Request};
 use crate::cluster::raft::runtime::blocking;
 use crate::cluster::rpc::Lane;
 use crate::common::config::SEGMENT_BYTES_MAX;
 use crate::common::error::{Corruption, Error, Result};
-use crate::common::types::Offset;
+use crate::common::types::{Offset, TopicIdPartition};
 use crate::log::Log;
-use crate::log::alert::Alert;
 use crate::log::repair::{Extent, Repair};
 use crate::log::repair_queue::RepairCandidate;
 
@@ -134,7 +133,7 @@ async fn try_to_repair(
 }
 
 /// Returns the local log of a partition, or `None` if the partition is read from other nodes.
-fn own_log(node: &Node, place: PartitionKey) -> Result<Option<Arc<Log>>> {
+fn own_log(node: &Node, place: TopicIdPartition) -> Result<Option<Arc<Log>>> {
     let log = Arc::clone(node.registry().partition(place)?.log());
     Ok(log.remote().is_none().then_some(log))
 }
@@ -142,7 +141,7 @@ fn own_log(node: &Node, place: PartitionKey) -> Result<Option<Arc<Log>>> {
 /// The other members from which a repair can fetch a partition's batches.
 struct RepairSources<'a> {
     node: &'a Node,
-    place: PartitionKey,
+    place: TopicIdPartition,
     /// The addresses of the other cluster members, in the order to try. A member that fails moves to the end, because a
     /// dead one costs a timeout.
     addresses: Vec<String>,

@@ -11,9 +11,9 @@ use std::fs::{self, File};
 use std::io::{self, ErrorKind, Write};
 use std::path::{Path, PathBuf};
 
-use crate::connect::error::ConnectorError;
 use crate::connect::files::state::Part;
 use crate::connect::files::target::{Publication, Target};
+use crate::connect::runtime::error::ConnectorError;
 
 /// The length of a batch's ID in a name.
 const BATCH_DIGITS: usize = 16;

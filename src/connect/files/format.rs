@@ -3,7 +3,6 @@
 use std::io::{self, Write};
 
 use crate::common::types::PartitionId;
-use crate::connect::error::ConnectorError;
 #[cfg(feature = "parquet")]
 use crate::connect::files::declared::Declared;
 #[cfg(feature = "parquet")]
@@ -12,7 +11,8 @@ use crate::connect::files::parquet::{self, Layout};
 use crate::connect::files::schema::{COLUMNS_MAX, is_column_name};
 use crate::connect::files::state::TopicState;
 use crate::connect::json_record::JsonFormat;
-use crate::connect::sink::SinkRecord;
+use crate::connect::runtime::error::ConnectorError;
+use crate::connect::runtime::sink::SinkRecord;
 use crate::input::compression::zstd_frame;
 
 /// The format of a [`FileSink`](crate::connect::files::FileSink)'s files.

@@ -22,7 +22,7 @@ use crate::common::types::PartitionId;
 use crate::connect::files::declared::Declared;
 use crate::connect::files::hints::{ColumnHints, Hints, METADATA_KEY, RowsBuilder};
 use crate::connect::files::schema::{DECIMAL_DIGITS, Field, Kind, Schema, fields_of, text_of};
-use crate::connect::sink::SinkRecord;
+use crate::connect::runtime::sink::SinkRecord;
 
 /// The buffered bytes that make one row group. This bounds the memory that encoding needs.
 const ROW_GROUP_BYTES: usize = 16 << 20;

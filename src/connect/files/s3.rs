@@ -12,12 +12,12 @@ use md5::{Digest, Md5};
 use rusty_s3::{Bucket, Credentials, S3Action, UrlStyle};
 use ureq::http::{Method, Request, Response};
 
-use crate::connect::context::Context;
-use crate::connect::error::ConnectorError;
 use crate::connect::files::state::Part;
 use crate::connect::files::target::{Publication, Target};
 use crate::connect::http::client::{HttpClient, Patience};
-use crate::connect::secret::Secret;
+use crate::connect::runtime::context::Context;
+use crate::connect::runtime::error::ConnectorError;
+use crate::connect::runtime::secret::Secret;
 use crate::outbound::config::TlsConfig;
 
 /// How long a request's signature is valid. S3 allows the same difference between its clock and the client's.

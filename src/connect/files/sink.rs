@@ -5,8 +5,6 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use crate::common::types::TopicId;
-use crate::connect::context::Context;
-use crate::connect::error::ConnectorError;
 use crate::connect::files::directory::Directory;
 use crate::connect::files::folders::DateFolders;
 use crate::connect::files::format::{Encoder, FileCompression, FileFormat};
@@ -17,8 +15,10 @@ use crate::connect::files::target::Target;
 use crate::connect::files::writer::{FILE_BYTES_DEFAULT, Options, Writer};
 #[cfg(feature = "s3")]
 use crate::connect::http::client::Patience;
-use crate::connect::position::SinkOffset;
-use crate::connect::sink::{Sink, SinkRecord, Uncommitted};
+use crate::connect::runtime::context::Context;
+use crate::connect::runtime::error::ConnectorError;
+use crate::connect::runtime::position::SinkOffset;
+use crate::connect::runtime::sink::{Sink, SinkRecord, Uncommitted};
 
 /// The largest value of `max_file_bytes`. A file is built in memory, and S3 takes at most 5 GiB in one request.
 const FILE_BYTES_MAX: u64 = 1 << 30;

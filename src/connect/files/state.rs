@@ -5,11 +5,11 @@ use std::collections::BTreeMap;
 use serde::{Deserialize, Serialize};
 
 use crate::common::types::{Offset, PartitionId};
-use crate::connect::context::Context;
-use crate::connect::error::ConnectorError;
 #[cfg(feature = "parquet")]
 use crate::connect::files::schema::Schema;
-use crate::connect::state::BLOB_BYTES_MAX;
+use crate::connect::runtime::context::Context;
+use crate::connect::runtime::error::ConnectorError;
+use crate::connect::runtime::state::BLOB_BYTES_MAX;
 
 const VERSION: u32 = 1;
 

@@ -1,7 +1,7 @@
 //! The place where files are published.
 
-use crate::connect::error::ConnectorError;
 use crate::connect::files::state::Part;
+use crate::connect::runtime::error::ConnectorError;
 
 /// What has become of a file.
 #[derive(Clone, PartialEq, Eq)]

@@ -16,15 +16,15 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::hash::{BuildHasher, RandomState};
 
 use crate::common::types::{Offset, PartitionId, TopicId, TopicName};
-use crate::connect::context::Context;
-use crate::connect::error::ConnectorError;
 use crate::connect::files::folders::DateFolders;
 use crate::connect::files::format::Encoder;
 use crate::connect::files::size_limit::SizeLimit;
 use crate::connect::files::state::{PlannedFile, State, TopicState};
 use crate::connect::files::target::{Publication, Target};
-use crate::connect::position::SinkOffset;
-use crate::connect::sink::SinkRecord;
+use crate::connect::runtime::context::Context;
+use crate::connect::runtime::error::ConnectorError;
+use crate::connect::runtime::position::SinkOffset;
+use crate::connect::runtime::sink::SinkRecord;
 use crate::platform::sync::plain::Mutex;
 
 pub(super) const FILE_BYTES_DEFAULT: u64 = 64 << 20;

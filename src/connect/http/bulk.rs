@@ -10,7 +10,7 @@ use serde_json::{Value, json};
 
 use crate::connect::http::options::HttpBody;
 use crate::connect::json_record::JsonFormat;
-use crate::connect::sink::SinkRecord;
+use crate::connect::runtime::sink::SinkRecord;
 
 /// The room in a response for the result of one document. An error can quote parts of it.
 pub(super) const RESULT_BYTES_MAX: u64 = 8 << 10;

@@ -12,9 +12,9 @@ use ureq::unversioned::resolver::DefaultResolver;
 use ureq::unversioned::transport::{Buffers, ConnectionDetails, Connector, LazyBuffers, NextTimeout, Transport};
 use ureq::{Agent, Error};
 
-use crate::connect::context::Context;
 use crate::connect::dial::{self, TlsClient};
-use crate::connect::error::ConnectorError;
+use crate::connect::runtime::context::Context;
+use crate::connect::runtime::error::ConnectorError;
 use crate::outbound::config::{TlsConfig, Verify};
 use crate::outbound::connection::{Connection as Socket, Stream};
 use crate::platform::sync::plain::Mutex;

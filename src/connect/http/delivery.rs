@@ -10,15 +10,15 @@ use ureq::http::header::{CONTENT_ENCODING, DATE, RETRY_AFTER};
 use ureq::http::{HeaderMap, HeaderValue, Request, Response, StatusCode};
 
 use crate::common::types::Offset;
-use crate::connect::context::Context;
-use crate::connect::error::ConnectorError;
 use crate::connect::http::bulk::{self, Verdict};
 use crate::connect::http::client::{HttpClient, Patience};
 use crate::connect::http::endpoint::Endpoint;
 use crate::connect::http::options::{HttpBody, Options};
 use crate::connect::http::progress::Progress;
-use crate::connect::position::SinkOffset;
-use crate::connect::sink::SinkRecord;
+use crate::connect::runtime::context::Context;
+use crate::connect::runtime::error::ConnectorError;
+use crate::connect::runtime::position::SinkOffset;
+use crate::connect::runtime::sink::SinkRecord;
 
 /// The most runs of consecutive offsets in a request. It keeps their header well below the 8 KiB that servers accept.
 const RUNS_MAX: usize = 100;

@@ -8,8 +8,8 @@ use percent_encoding::percent_decode_str;
 use ureq::http::header::{AUTHORIZATION, CONTENT_TYPE};
 use ureq::http::{HeaderMap, HeaderValue, StatusCode, Uri};
 
-use crate::connect::error::ConnectorError;
 use crate::connect::http::options::{Authorization, Options, header_name, header_value};
+use crate::connect::runtime::error::ConnectorError;
 use crate::outbound::config::TlsConfig;
 
 /// How many characters of a response's body a message quotes.

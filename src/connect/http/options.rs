@@ -4,9 +4,9 @@ use std::time::Duration;
 
 use ureq::http::{HeaderName, HeaderValue};
 
-use crate::connect::error::ConnectorError;
 use crate::connect::json_record::JsonFormat;
-use crate::connect::secret::Secret;
+use crate::connect::runtime::error::ConnectorError;
+use crate::connect::runtime::secret::Secret;
 use crate::outbound::config::TlsConfig;
 
 /// How an [`HttpSink`](crate::connect::http::HttpSink) puts records into the body of a request.

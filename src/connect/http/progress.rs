@@ -8,8 +8,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use serde::{Deserialize, Serialize};
 
 use crate::common::types::{Offset, PartitionId};
-use crate::connect::position::SinkOffset;
-use crate::connect::sink::SinkRecord;
+use crate::connect::runtime::position::SinkOffset;
+use crate::connect::runtime::sink::SinkRecord;
 
 /// The progress in one partition.
 #[derive(Default)]

@@ -3,17 +3,17 @@
 use std::fmt;
 use std::time::Duration;
 
-use crate::connect::context::Context;
 use crate::connect::dial;
-use crate::connect::error::ConnectorError;
 use crate::connect::http::client::Patience;
 use crate::connect::http::delivery::Delivery;
 use crate::connect::http::endpoint::{Endpoint, Url};
 use crate::connect::http::options::{Authorization, HttpBody, Options, header_value};
 use crate::connect::json_record::JsonFormat;
-use crate::connect::position::SinkOffset;
-use crate::connect::secret::Secret;
-use crate::connect::sink::{Sink, SinkRecord};
+use crate::connect::runtime::context::Context;
+use crate::connect::runtime::error::ConnectorError;
+use crate::connect::runtime::position::SinkOffset;
+use crate::connect::runtime::secret::Secret;
+use crate::connect::runtime::sink::{Sink, SinkRecord};
 use crate::outbound::config::{TlsConfig, Verify};
 
 /// A sink that posts records to a URL, at least once and in order, one request at a time.

@@ -3,8 +3,8 @@
 use std::time::Duration;
 
 use crate::common::types::TopicName;
-use crate::connect::error::ConnectorError;
-use crate::connect::secret::Secret;
+use crate::connect::runtime::error::ConnectorError;
+use crate::connect::runtime::secret::Secret;
 use crate::kafka::client::CLIENT_ID;
 use crate::net::security::sasl::SaslMechanism;
 use crate::outbound::config::TlsConfig;

@@ -8,9 +8,9 @@ use serde::{Deserialize, Serialize};
 
 use crate::common::record::RecordView;
 use crate::common::types::{Offset, TopicPartition};
-use crate::connect::error::ConnectorError;
 use crate::connect::kafka::settings::Settings;
-use crate::connect::position::Checkpoint;
+use crate::connect::runtime::error::ConnectorError;
+use crate::connect::runtime::position::Checkpoint;
 
 const VERSION: u8 = 2;
 

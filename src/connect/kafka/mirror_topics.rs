@@ -7,14 +7,14 @@ use std::time::Duration;
 use crate::clients::consumer::subscription::glob_matches;
 use crate::common::config::{Start, TopicConfig};
 use crate::common::types::{PartitionId, TopicId, TopicName};
-use crate::connect::context::Context;
-use crate::connect::emitter::Emitter;
-use crate::connect::error::ConnectorError;
 use crate::connect::kafka::config::{KafkaConfig, topic_name};
 use crate::connect::kafka::mirror_state::{MirrorState, PartitionState};
 use crate::connect::kafka::remote::{Remote, check_distinct};
 use crate::connect::kafka::settings::{self, Settings};
 use crate::connect::kafka::via::Hop;
+use crate::connect::runtime::context::Context;
+use crate::connect::runtime::emitter::Emitter;
+use crate::connect::runtime::error::ConnectorError;
 use crate::kafka::client::error::ClientError;
 use crate::platform::time::Deadline;
 

@@ -3,10 +3,10 @@
 use std::time::Duration;
 
 use crate::common::types::{PartitionId, TopicId, TopicName};
-use crate::connect::context::Context;
-use crate::connect::error::ConnectorError;
 use crate::connect::kafka::config::KafkaConfig;
 use crate::connect::kafka::socket::dial;
+use crate::connect::runtime::context::Context;
+use crate::connect::runtime::error::ConnectorError;
 use crate::kafka::client::Client;
 use crate::kafka::client::error::{ClientError, Mismatch};
 use crate::kafka::client::sasl::Login;

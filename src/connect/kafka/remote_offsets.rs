@@ -9,11 +9,10 @@
 
 use std::collections::BTreeMap;
 
-use crate::common::types::{Offset, TopicId, TopicName, TopicPartition};
-use crate::connect::error::ConnectorError;
+use crate::common::types::{Offset, TopicId, TopicIdPartition, TopicName, TopicPartition};
 use crate::connect::kafka::remote::Remote;
-use crate::connect::position::SinkOffset;
-use crate::connect::state::Place;
+use crate::connect::runtime::error::ConnectorError;
+use crate::connect::runtime::position::SinkOffset;
 use crate::kafka::client::transaction::Transactions;
 
 /// The most partitions in one group's metadata. An entry has at most 65 bytes.
@@ -24,7 +23,7 @@ pub(super) struct RemoteOffsets {
     /// The transactional ID, which is also the name of the first group.
     name: String,
     anchor: TopicPartition,
-    pub(super) offsets: BTreeMap<Place, Offset>,
+    pub(super) offsets: BTreeMap<TopicIdPartition, Offset>,
 }
 
 impl RemoteOffsets {
@@ -37,7 +36,7 @@ impl RemoteOffsets {
         remote: &mut Remote,
         name: &str,
         topic: TopicName,
-        local: BTreeMap<Place, Offset>,
+        local: BTreeMap<TopicIdPartition, Offset>,
     ) -> Result<Self, ConnectorError> {
         let mut this = Self { name: name.into(), anchor: TopicPartition { topic, partition: 0 }, offsets: local };
         let (mut index, mut count) = (0, 1);
@@ -76,7 +75,8 @@ impl RemoteOffsets {
         next: &[SinkOffset],
     ) -> Result<(), ConnectorError> {
         self.offsets.extend(next.iter().map(|next| ((next.topic_id, next.partition), next.offset)));
-        let entry = |((topic, partition), offset): (&Place, &Offset)| format!("{topic}:{partition}:{offset};");
+        let entry =
+            |((topic, partition), offset): (&TopicIdPartition, &Offset)| format!("{topic}:{partition}:{offset};");
         let entries: Vec<String> = self.offsets.iter().map(entry).collect();
         for (index, chunk) in entries.chunks(ENTRIES_MAX).enumerate() {
             let (group, metadata) =

@@ -14,10 +14,7 @@ use crate::broker::topic::handle::Topic;
 use crate::clients::producer::{KeyPartitioner, Partitioner};
 use crate::common::config::Start;
 use crate::common::record::{Header, Record};
-use crate::common::types::{Offset, PartitionId, TopicId, TopicName};
-use crate::connect::context::Context;
-use crate::connect::dead_letter::ORIGIN_HEADER;
-use crate::connect::error::ConnectorError;
+use crate::common::types::{Offset, PartitionId, TopicId, TopicIdPartition, TopicName};
 use crate::connect::kafka::config::{ID_LEN_MAX, KafkaConfig, topic_name};
 use crate::connect::kafka::groups::GroupCarrier;
 use crate::connect::kafka::remote::{Remote, check_distinct, not_open};
@@ -25,10 +22,12 @@ use crate::connect::kafka::remote_offsets::RemoteOffsets;
 use crate::connect::kafka::settings::to_copy;
 use crate::connect::kafka::transaction_size::TransactionSize;
 use crate::connect::kafka::via::{Hop, VIA_HEADER, circle_warning};
-use crate::connect::position::{CONTINUES_HEADER, SinkOffset};
-use crate::connect::reader::open_by_id;
-use crate::connect::sink::{Sink, SinkRecord, Uncommitted};
-use crate::connect::state::Place;
+use crate::connect::runtime::context::Context;
+use crate::connect::runtime::dead_letter::ORIGIN_HEADER;
+use crate::connect::runtime::error::ConnectorError;
+use crate::connect::runtime::position::{CONTINUES_HEADER, SinkOffset};
+use crate::connect::runtime::reader::open_by_id;
+use crate::connect::runtime::sink::{Sink, SinkRecord, Uncommitted};
 use crate::kafka::client::error::ClientError;
 use crate::kafka::client::producer::{Producer, QueueId, Until};
 use crate::kafka::client::transaction::Transactions;
@@ -115,9 +114,9 @@ struct Outbox {
     producer: Producer<Tag>,
     /// For each local partition, the offset before which all records are acknowledged, rejected or in the producer.
     taken: Vec<SinkOffset>,
-    indexes: BTreeMap<Place, usize>,
+    indexes: BTreeMap<TopicIdPartition, usize>,
     /// The pipeline's offsets when the sink was last closed.
-    committed: BTreeMap<Place, Offset>,
+    committed: BTreeMap<TopicIdPartition, Offset>,
     /// Whether a record was left out because it would circle.
     has_seen_circle: bool,
 }

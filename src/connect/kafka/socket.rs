@@ -3,10 +3,10 @@
 use std::io;
 use std::time::Duration;
 
-use crate::connect::context::Context;
 use crate::connect::dial::{connect, secure, tls_client, until_stopped};
-use crate::connect::error::ConnectorError;
 use crate::connect::kafka::config::{KafkaConfig, host_and_port};
+use crate::connect::runtime::context::Context;
+use crate::connect::runtime::error::ConnectorError;
 use crate::kafka::client::Dial;
 use crate::net::security::sasl::SaslMechanism;
 use crate::outbound::config::Verify;

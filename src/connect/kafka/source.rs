@@ -6,15 +6,15 @@ use std::time::Duration;
 
 use crate::common::config::Start;
 use crate::common::types::{TopicId, TopicName, TopicPartition};
-use crate::connect::context::Context;
-use crate::connect::emitter::Emitter;
-use crate::connect::error::ConnectorError;
 use crate::connect::kafka::config::{KafkaConfig, topic_name};
 use crate::connect::kafka::mirror::Mirror;
 use crate::connect::kafka::mirror_topics::{Options, missing};
 use crate::connect::kafka::remote::{Remote, not_open};
-use crate::connect::position::Checkpoint;
-use crate::connect::source::Source;
+use crate::connect::runtime::context::Context;
+use crate::connect::runtime::emitter::Emitter;
+use crate::connect::runtime::error::ConnectorError;
+use crate::connect::runtime::position::Checkpoint;
+use crate::connect::runtime::source::Source;
 
 /// A source that mirrors topics of a Kafka cluster, exactly once and partition for partition.
 ///

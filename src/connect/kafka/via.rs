@@ -11,7 +11,7 @@ use siphasher::sip::SipHasher13;
 use crate::common::error::Result;
 use crate::common::record::Header;
 use crate::common::types::{Offset, TopicId};
-use crate::connect::context::Context;
+use crate::connect::runtime::context::Context;
 
 pub(super) const VIA_HEADER: &str = "hw-via";
 

@@ -2,9 +2,9 @@
 
 use std::fmt;
 
-use crate::connect::error::ConnectorError;
 use crate::connect::postgres::url::{SslMode, Url};
-use crate::connect::secret::Secret;
+use crate::connect::runtime::error::ConnectorError;
+use crate::connect::runtime::secret::Secret;
 #[cfg(feature = "client-tls")]
 use crate::outbound::config::TlsConfig;
 

@@ -6,12 +6,12 @@ use std::time::Duration;
 use bytes::{Buf, BufMut, BytesMut};
 use postgres_protocol::message::frontend;
 
-use crate::connect::context::Context;
-use crate::connect::error::ConnectorError;
 use crate::connect::postgres::config::PostgresConfig;
 use crate::connect::postgres::error::PostgresError;
 use crate::connect::postgres::login::log_in;
 use crate::connect::postgres::wire::{Message, Wire};
+use crate::connect::runtime::context::Context;
+use crate::connect::runtime::error::ConnectorError;
 
 /// Overrides the settings of the server, database and role that change the text form of values or end long statements.
 /// Keepalive lets the server release the locks and the slot of a client that has vanished. Reading `pg_settings` skips

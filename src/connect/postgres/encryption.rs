@@ -6,12 +6,12 @@ use rustls::pki_types::ServerName;
 use sha2::{Digest, Sha256, Sha384, Sha512};
 use x509_parser::signature_algorithm::SignatureAlgorithm;
 
-use crate::connect::error::ConnectorError;
 use crate::connect::postgres::config::PostgresConfig;
 use crate::connect::postgres::error::PostgresError;
 use crate::connect::postgres::socket::TICK;
 use crate::connect::postgres::url::SslMode;
 use crate::connect::postgres::wire::Wire;
+use crate::connect::runtime::error::ConnectorError;
 use crate::outbound::config::Verify;
 use crate::outbound::libpq;
 use crate::outbound::x509::Certificate;

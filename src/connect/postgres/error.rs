@@ -4,7 +4,7 @@
 
 use std::fmt;
 
-use crate::connect::error::ConnectorError;
+use crate::connect::runtime::error::ConnectorError;
 
 /// The failure of a connection or of a statement.
 #[derive(Debug)]

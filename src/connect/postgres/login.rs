@@ -4,8 +4,6 @@ use postgres_protocol::authentication::md5_hash;
 use postgres_protocol::authentication::sasl::{self, SCRAM_SHA_256, SCRAM_SHA_256_PLUS, ScramSha256};
 use postgres_protocol::message::frontend;
 
-use crate::connect::context::Context;
-use crate::connect::error::ConnectorError;
 use crate::connect::postgres::config::PostgresConfig;
 #[cfg(feature = "client-tls")]
 use crate::connect::postgres::encryption;
@@ -14,6 +12,8 @@ use crate::connect::postgres::error::PostgresError;
 use crate::connect::postgres::url::SslMode;
 use crate::connect::postgres::url::{ChannelBinding, Url};
 use crate::connect::postgres::wire::Wire;
+use crate::connect::runtime::context::Context;
+use crate::connect::runtime::error::ConnectorError;
 
 // The codes of the server's authentication messages.
 const OK: u32 = 0;

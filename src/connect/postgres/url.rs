@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use percent_encoding::percent_decode_str;
 
-use crate::connect::secret::Secret;
+use crate::connect::runtime::secret::Secret;
 
 const PARAMETERS: &str = "host, port, user, password, dbname, sslmode, sslrootcert, sslcert, sslkey, channel_binding, \
                           connect_timeout, application_name and options";

@@ -7,11 +7,11 @@ use std::time::Duration;
 
 use bytes::BytesMut;
 
-use crate::connect::context::Context;
-use crate::connect::error::ConnectorError;
 use crate::connect::postgres::error::PostgresError;
 use crate::connect::postgres::socket::{Socket, TICK};
 use crate::connect::postgres::url::Url;
+use crate::connect::runtime::context::Context;
+use crate::connect::runtime::error::ConnectorError;
 use crate::platform::time::Deadline;
 
 /// The usual size of the receive buffer. It grows for a larger message, and shrinks afterwards.

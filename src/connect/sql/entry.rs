@@ -6,7 +6,7 @@
 use serde::{Deserialize, Serialize};
 
 use crate::common::types::{Offset, PartitionId};
-use crate::connect::position::SinkOffset;
+use crate::connect::runtime::position::SinkOffset;
 use crate::connect::sql::columns::Columns;
 
 /// The `target`, `source` and `columns` of a row of `headwater_tables`, with an empty string for NULL.

@@ -4,7 +4,7 @@ use std::borrow::Cow;
 
 use serde_json::value::RawValue;
 
-use crate::connect::sink::SinkRecord;
+use crate::connect::runtime::sink::SinkRecord;
 use crate::connect::sql::columns::COLUMNS_HEADER;
 use crate::connect::sql::row::{Name, Row, Value, parse_object};
 

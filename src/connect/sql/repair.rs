@@ -5,15 +5,15 @@ use std::sync::Arc;
 
 use crate::broker::pipeline_status::PipelineKind;
 use crate::common::types::Offset;
-use crate::connect::context::Context;
-use crate::connect::control::{Control, SnapshotRequest};
-use crate::connect::error::ConnectorError;
-use crate::connect::pipeline::find_running;
-use crate::connect::position::SinkOffset;
-use crate::connect::reader::{open_by_id, read_range};
-use crate::connect::sink::SinkRecord;
+use crate::connect::runtime::context::Context;
+use crate::connect::runtime::control::{Control, SnapshotRequest};
+use crate::connect::runtime::error::ConnectorError;
+use crate::connect::runtime::pipeline::find_running;
+use crate::connect::runtime::position::SinkOffset;
+use crate::connect::runtime::reader::{open_by_id, read_range};
+use crate::connect::runtime::sink::SinkRecord;
+use crate::connect::runtime::state::{PipelineStore, StoredPipeline};
 use crate::connect::sql::entry::{Entry, Gap, Skip, State};
-use crate::connect::state::{PipelineStore, StoredPipeline};
 
 const ALL_TABLES: &str = "*";
 

@@ -3,7 +3,7 @@
 //! A table that has rows only gains columns, loses columns, and has types widened. Any other change needs values that
 //! only the source has, so it waits for a `t`, which empties the table.
 
-use crate::connect::error::ConnectorError;
+use crate::connect::runtime::error::ConnectorError;
 use crate::connect::sql::columns::Columns;
 use crate::connect::sql::entry::{Entry, Gap};
 use crate::connect::sql::row::{Row, Value};

@@ -8,11 +8,11 @@ use std::collections::{BTreeMap, BTreeSet, HashMap};
 
 use crate::common::config::Start;
 use crate::common::types::{Offset, PartitionId, TopicId};
-use crate::connect::context::Context;
-use crate::connect::dead_letter::{ERROR_HEADER, ORIGIN_HEADER};
-use crate::connect::error::ConnectorError;
-use crate::connect::position::SinkOffset;
-use crate::connect::sink::SinkRecord;
+use crate::connect::runtime::context::Context;
+use crate::connect::runtime::dead_letter::{ERROR_HEADER, ORIGIN_HEADER};
+use crate::connect::runtime::error::ConnectorError;
+use crate::connect::runtime::position::SinkOffset;
+use crate::connect::runtime::sink::SinkRecord;
 use crate::connect::sql::columns::{COLUMNS_HEADER, Columns};
 use crate::connect::sql::entry::{Entry, Gap, State};
 use crate::connect::sql::event::{ChangeEvent, Op, parse_key};

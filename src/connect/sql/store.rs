@@ -1,8 +1,8 @@
 //! The router's interface to a target database. The SQL text and the types are the database's own.
 
-use crate::connect::error::ConnectorError;
-use crate::connect::position::SinkOffset;
-use crate::connect::sink::SinkRecord;
+use crate::connect::runtime::error::ConnectorError;
+use crate::connect::runtime::position::SinkOffset;
+use crate::connect::runtime::sink::SinkRecord;
 use crate::connect::sql::columns::Columns;
 use crate::connect::sql::entry::{Entry, StoredEntry};
 use crate::connect::sql::event::ChangeEvent;

@@ -13,7 +13,7 @@ use std::collections::{BTreeMap, HashMap};
 use rusqlite::OptionalExtension;
 
 use crate::broker::pipeline_status::SnapshotProgress;
-use crate::connect::error::ConnectorError;
+use crate::connect::runtime::error::ConnectorError;
 use crate::connect::sql::identifier::Quoted;
 use crate::connect::sqlite::database::{Database, Failure};
 use crate::connect::sqlite::layout::{EventWriter, FIXED_COLUMNS, Layout};

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use rusqlite::{Connection, ErrorCode, OpenFlags};
 
-use crate::connect::error::ConnectorError;
+use crate::connect::runtime::error::ConnectorError;
 
 /// The pause between two attempts to take a lock. SQLite's own grows to 100 ms, and then misses the short gaps between
 /// the transactions of a busy application.

@@ -6,9 +6,9 @@ use rusqlite::types::ValueRef;
 
 use crate::common::record::Record;
 use crate::common::types::TopicName;
-use crate::connect::emitter::Emitter;
-use crate::connect::error::ConnectorError;
-use crate::connect::position::{CONTINUES_HEADER, SourcePosition};
+use crate::connect::runtime::emitter::Emitter;
+use crate::connect::runtime::error::ConnectorError;
+use crate::connect::runtime::position::{CONTINUES_HEADER, SourcePosition};
 use crate::connect::sql::row::{Row, Value};
 use crate::connect::sqlite::database::{Database, Failure};
 use crate::connect::sqlite::outbox::Outbox;

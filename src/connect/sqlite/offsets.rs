@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use crate::common::types::{PartitionId, TopicId, TopicName};
-use crate::connect::position::SinkOffset;
+use crate::connect::runtime::position::SinkOffset;
 use crate::connect::sqlite::database::{Database, Failure};
 
 /// The next offset of each partition.

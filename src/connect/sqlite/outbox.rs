@@ -7,7 +7,7 @@
 
 use rusqlite::OptionalExtension;
 
-use crate::connect::position::Checkpoint;
+use crate::connect::runtime::position::Checkpoint;
 use crate::connect::sql::identifier::Quoted;
 use crate::connect::sqlite::database::{Database, Failure};
 use crate::platform::time::Deadline;

@@ -5,10 +5,10 @@ use std::path::PathBuf;
 
 use crate::common::config::Start;
 use crate::common::types::{PartitionId, TopicId};
-use crate::connect::context::Context;
-use crate::connect::error::ConnectorError;
-use crate::connect::position::SinkOffset;
-use crate::connect::sink::{Sink, SinkRecord};
+use crate::connect::runtime::context::Context;
+use crate::connect::runtime::error::ConnectorError;
+use crate::connect::runtime::position::SinkOffset;
+use crate::connect::runtime::sink::{Sink, SinkRecord};
 use crate::connect::sql::event::parse_plain;
 use crate::connect::sql::naming::Renames;
 use crate::connect::sql::router::Router;

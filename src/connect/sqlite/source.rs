@@ -3,11 +3,11 @@
 use std::path::PathBuf;
 use std::time::Duration;
 
-use crate::connect::context::Context;
-use crate::connect::emitter::Emitter;
-use crate::connect::error::ConnectorError;
-use crate::connect::position::Checkpoint;
-use crate::connect::source::Source;
+use crate::connect::runtime::context::Context;
+use crate::connect::runtime::emitter::Emitter;
+use crate::connect::runtime::error::ConnectorError;
+use crate::connect::runtime::position::Checkpoint;
+use crate::connect::runtime::source::Source;
 use crate::connect::sqlite::capture::Capture;
 use crate::connect::sqlite::database::{Database, Failure, check_directory, database_name, is_missing};
 use crate::connect::sqlite::message::Message;

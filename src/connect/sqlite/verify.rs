@@ -10,7 +10,7 @@ use base64::engine::general_purpose::STANDARD as BASE64;
 use rusqlite::types::{ToSql, ToSqlOutput, ValueRef};
 use rusqlite::{OptionalExtension, params_from_iter};
 
-use crate::connect::error::ConnectorError;
+use crate::connect::runtime::error::ConnectorError;
 use crate::connect::sql::identifier::Quoted;
 use crate::connect::sql::naming::Renames;
 use crate::connect::sql::row::Value;

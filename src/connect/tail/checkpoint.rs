@@ -16,7 +16,7 @@ use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
 use crate::common::byte_reader::ByteReader;
-use crate::connect::position::Checkpoint;
+use crate::connect::runtime::position::Checkpoint;
 use crate::connect::tail::file::{FileId, path_from_bytes};
 use crate::connect::tail::followed::{Expecting, Fingerprint, Followed, WINDOW};
 

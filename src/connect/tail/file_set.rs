@@ -8,11 +8,11 @@ use std::collections::{HashMap, HashSet};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use crate::connect::context::Context;
-use crate::connect::dead_letter::stopping_error;
-use crate::connect::emitter::Emitter;
-use crate::connect::error::ConnectorError;
-use crate::connect::position::Checkpoint;
+use crate::connect::runtime::context::Context;
+use crate::connect::runtime::dead_letter::stopping_error;
+use crate::connect::runtime::emitter::Emitter;
+use crate::connect::runtime::error::ConnectorError;
+use crate::connect::runtime::position::Checkpoint;
 use crate::connect::tail::absent::Absent;
 use crate::connect::tail::file::{self, Change, FileKey, Interruption, Stat, at};
 use crate::connect::tail::followed::{Expecting, Followed, Place};

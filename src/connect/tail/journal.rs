@@ -3,11 +3,11 @@
 //! A checkpoint has the latest changes. When they are too many, they move to a new page, which links to the earlier ones.
 //! When the pages have become much larger than the state, new ones are written with all files, and the old ones are deleted.
 
-use crate::connect::context::Context;
-use crate::connect::emitter::Emitter;
-use crate::connect::error::ConnectorError;
-use crate::connect::pages::Pages;
-use crate::connect::position::Checkpoint;
+use crate::connect::runtime::context::Context;
+use crate::connect::runtime::emitter::Emitter;
+use crate::connect::runtime::error::ConnectorError;
+use crate::connect::runtime::pages::Pages;
+use crate::connect::runtime::position::Checkpoint;
 use crate::connect::tail::checkpoint::{Files, Reader, Writer, numbers_of};
 use crate::connect::tail::followed::Followed;
 

@@ -5,8 +5,8 @@
 
 use std::borrow::Cow;
 
-use crate::connect::emitter::Emitter;
-use crate::connect::error::ConnectorError;
+use crate::connect::runtime::emitter::Emitter;
+use crate::connect::runtime::error::ConnectorError;
 use crate::connect::tail::followed::{Expecting, Followed};
 use crate::connect::tail::format::TextFormat;
 use crate::connect::tail::options::Options;

@@ -6,7 +6,7 @@ use std::path::{Component, Path, PathBuf};
 
 use glob::{MatchOptions, Pattern};
 
-use crate::connect::error::ConnectorError;
+use crate::connect::runtime::error::ConnectorError;
 use crate::connect::tail::file::{self, Stat};
 use crate::connect::tail::names::name;
 use crate::connect::tail::options::Options;

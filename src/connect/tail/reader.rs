@@ -3,9 +3,9 @@
 use std::fs::File;
 use std::io::{self, ErrorKind};
 
-use crate::connect::dead_letter::stopping_error;
-use crate::connect::emitter::Emitter;
-use crate::connect::error::ConnectorError;
+use crate::connect::runtime::dead_letter::stopping_error;
+use crate::connect::runtime::emitter::Emitter;
+use crate::connect::runtime::error::ConnectorError;
 use crate::connect::tail::archive::Unpacker;
 use crate::connect::tail::csv::Table;
 use crate::connect::tail::file::{Interruption, at, read_at};

@@ -5,10 +5,10 @@
 
 use crate::common::record::Record;
 use crate::common::types::Timestamp;
-use crate::connect::dead_letter::stopping_error;
-use crate::connect::emitter::Emitter;
-use crate::connect::error::ConnectorError;
-use crate::connect::position::SourcePosition;
+use crate::connect::runtime::dead_letter::stopping_error;
+use crate::connect::runtime::emitter::Emitter;
+use crate::connect::runtime::error::ConnectorError;
+use crate::connect::runtime::position::SourcePosition;
 use crate::connect::tail::container::{self, Part};
 use crate::connect::tail::options::Options;
 

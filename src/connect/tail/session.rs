@@ -2,10 +2,10 @@
 
 use std::time::Duration;
 
-use crate::connect::context::Context;
-use crate::connect::emitter::Emitter;
-use crate::connect::error::ConnectorError;
-use crate::connect::position::Checkpoint;
+use crate::connect::runtime::context::Context;
+use crate::connect::runtime::emitter::Emitter;
+use crate::connect::runtime::error::ConnectorError;
+use crate::connect::runtime::position::Checkpoint;
 use crate::connect::tail::file::Interruption;
 use crate::connect::tail::file_set::FileSet;
 use crate::connect::tail::options::{Options, TailStart};

@@ -7,11 +7,11 @@ use std::time::Duration;
 
 use regex::bytes::Regex;
 
-use crate::connect::context::Context;
-use crate::connect::emitter::Emitter;
-use crate::connect::error::ConnectorError;
-use crate::connect::position::Checkpoint;
-use crate::connect::source::Source;
+use crate::connect::runtime::context::Context;
+use crate::connect::runtime::emitter::Emitter;
+use crate::connect::runtime::error::ConnectorError;
+use crate::connect::runtime::position::Checkpoint;
+use crate::connect::runtime::source::Source;
 use crate::connect::tail::event_time::EventTime;
 use crate::connect::tail::file::{if_exists, unreadable};
 use crate::connect::tail::options::{Options, SyncObserver, TailFormat, TailStart};
@@ -418,7 +418,7 @@ mod tests {
 
     use super::*;
     use crate::broker::Broker;
-    use crate::connect::pages::Pages;
+    use crate::connect::runtime::pages::Pages;
 
     #[test]
     fn pages_grow_with_the_changes_and_not_with_time() {

@@ -4,7 +4,7 @@ use std::collections::hash_map::Entry;
 use std::collections::{BTreeSet, HashMap, HashSet};
 use std::path::{Path, PathBuf};
 
-use crate::connect::error::ConnectorError;
+use crate::connect::runtime::error::ConnectorError;
 use crate::connect::tail::file::{self, FileId, FileKey, Interruption, Stat, at, read_at};
 use crate::connect::tail::followed::{Followed, Place, WINDOW};
 use crate::connect::tail::patterns::Patterns;

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use serde_json::value::RawValue;
 
-use crate::connect::error::ConnectorError;
+use crate::connect::runtime::error::ConnectorError;
 use crate::connect::sql::row::Value;
 
 pub(crate) type Result<T> = std::result::Result<T, ConnectorError>;

@@ -4,8 +4,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use crate::broker::pipeline_status::{PipelineState, PipelineStatus};
-use crate::connect::error::ConnectorError;
-use crate::connect::pipeline::Pipeline;
+use crate::connect::runtime::error::ConnectorError;
+use crate::connect::runtime::pipeline::Pipeline;
 use crate::connect::verify::database::{Result, SourceTables};
 use crate::platform::sync::plain::Mutex;
 use crate::platform::time::Deadline;

@@ -4,7 +4,7 @@ use std::collections::HashSet;
 use std::hash::{BuildHasher, Hash, RandomState};
 use std::time::Duration;
 
-use crate::connect::error::ConnectorError;
+use crate::connect::runtime::error::ConnectorError;
 use crate::connect::verify::database::Result;
 use crate::connect::verify::delivery::{Barrier, Delivery, pause};
 use crate::connect::verify::report::{RowDifference, TableReport};

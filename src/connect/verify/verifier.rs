@@ -4,8 +4,8 @@ use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
 
-use crate::connect::error::ConnectorError;
-use crate::connect::pipeline::Pipeline;
+use crate::connect::runtime::error::ConnectorError;
+use crate::connect::runtime::pipeline::Pipeline;
 use crate::connect::verify::database::{
     Shape, SourceDatabase, SourceTables, Table, TargetDatabase, TargetTable, TargetTables,
 };

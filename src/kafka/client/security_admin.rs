@@ -4,7 +4,6 @@ use super::Client;
 use super::error::ClientError;
 use crate::broker::auth::acl::Acl;
 use crate::broker::auth::quota::{Quota, QuotaEntity};
-use crate::kafka::handlers::{acls, quotas};
 use crate::kafka::protocol::error_code;
 use crate::kafka::protocol::messages::acls::{
     AclCreation, AclDescription, CreateAclsRequest, CreateAclsResponse, DeleteAclsFilter, DeleteAclsRequest,
@@ -18,6 +17,7 @@ use crate::kafka::protocol::messages::scram::{
     AlterUserScramCredentialsRequest, AlterUserScramCredentialsResponse, DescribeUserScramCredentialsRequest,
     DescribeUserScramCredentialsResponse, ScramCredentialDeletion, ScramCredentialUpsertion,
 };
+use crate::kafka::protocol::{acls, quotas};
 use crate::net::security::random::random;
 use crate::net::security::scram::{ITERATIONS_MIN, ScramHash};
 use crate::net::security::users::{SALT_LEN, User};

@@ -28,12 +28,11 @@ use crate::broker::group::offsets::OffsetAndMetadata;
 use crate::broker::group::remote::member_messages::JoinKind;
 use crate::broker::group::state_machine::Heartbeat;
 use crate::broker::group::state_machine::client_led::LeaderAssignment;
-use crate::broker::group::topic_metadata::TopicIdPartition;
 use crate::broker::partition::replication::GROUP_LEADER_LEVEL;
 use crate::broker::topic::registry::Registry;
 use crate::common::config::Assignor;
 use crate::common::error::Result;
-use crate::common::types::{Offset, TopicId};
+use crate::common::types::{Offset, TopicId, TopicIdPartition};
 
 use super::classic::{Classic, Leader, Member, Phase};
 use crate::kafka::protocol::messages::consumer_protocol::{

@@ -13,11 +13,10 @@ use crate::broker::group::member::{JoinSpec, MemberId};
 use crate::broker::group::membership_record::{ConsumerMember, ConsumerSubscription};
 use crate::broker::group::remote::member_messages::JoinKind;
 use crate::broker::group::state_machine::{GroupState, Heartbeat};
-use crate::broker::group::topic_metadata::TopicIdPartition;
 use crate::broker::topic::registry::Registry;
 use crate::common::config::Assignor;
 use crate::common::error::{Error, Result};
-use crate::common::types::TopicId;
+use crate::common::types::{TopicId, TopicIdPartition};
 
 use super::classic::{Client, ENTRY_BYTES, MEMBERS_MAX};
 

@@ -1,26 +1,22 @@
 //! Handlers for DescribeAcls, CreateAcls and DeleteAcls.
 
-use std::borrow::Cow;
-
 use crate::broker::auth::acl::{Acl, Permission};
 use crate::broker::auth::resource::{Operation, PatternType, Resource, ResourceKind, ResourcePattern};
-use crate::common::error::Error;
 use crate::kafka::authorize::check;
 use crate::kafka::context::RequestContext;
-use crate::kafka::handlers::api_error::{ApiError, denied, outcome};
+use crate::kafka::protocol::acls::{described, host_of, known, read, refused};
+use crate::kafka::protocol::api_error::{ApiError, denied, outcome};
 use crate::kafka::protocol::error_code;
 use crate::kafka::protocol::messages::acls::{
-    AclCreation, AclCreationResult, AclDescription, CreateAclsRequest, CreateAclsResponse, DeleteAclsFilter,
-    DeleteAclsFilterResult, DeleteAclsMatchingAcl, DeleteAclsRequest, DeleteAclsResponse, DescribeAclsRequest,
-    DescribeAclsResource, DescribeAclsResponse,
+    AclCreationResult, AclDescription, CreateAclsRequest, CreateAclsResponse, DeleteAclsFilter, DeleteAclsFilterResult,
+    DeleteAclsMatchingAcl, DeleteAclsRequest, DeleteAclsResponse, DescribeAclsRequest, DescribeAclsResource,
+    DescribeAclsResponse,
 };
 
 /// Kafka's wire code that matches any value in a field of an ACL filter.
 const ANY: i8 = 1;
 /// Kafka's filter pattern type `MATCH`: selects every pattern that applies to a resource with the given name.
 const MATCH: i8 = 2;
-/// Kafka's host value for an ACL that applies to all hosts.
-const EVERYWHERE: &str = "*";
 
 /// Handles DescribeAcls, grouping the matching ACLs by resource pattern.
 pub(crate) async fn describe_acls(
@@ -58,20 +54,6 @@ pub(crate) async fn describe_acls(
     Some(DescribeAclsResponse { error_code, error_message, resources, ..Default::default() })
 }
 
-fn described(acl: &Acl) -> AclDescription<'static> {
-    AclDescription {
-        principal: acl.principal.to_string().into(),
-        host: host_of(acl),
-        operation: acl.operation.code().cast_signed(),
-        permission_type: acl.permission.code().cast_signed(),
-        ..Default::default()
-    }
-}
-
-fn host_of(acl: &Acl) -> Cow<'static, str> {
-    acl.host.map_or(EVERYWHERE.into(), |host| host.to_string().into())
-}
-
 /// Handles CreateAcls. The valid ACLs are added together, and each invalid one gets its own error.
 pub(crate) async fn create_acls(
     session: &RequestContext,
@@ -88,50 +70,6 @@ pub(crate) async fn create_acls(
         AclCreationResult { error_code, error_message, ..Default::default() }
     };
     Some(CreateAclsResponse { results: wanted.into_iter().map(result).collect(), ..Default::default() })
-}
-
-/// Converts an ACL from its wire form.
-///
-/// # Errors
-/// Names the field that is invalid or unsupported.
-pub(crate) fn read(creation: &AclCreation<'_>) -> Result<Acl, ApiError> {
-    let resource = ResourcePattern {
-        kind: known(creation.resource_type, "resourceType", ResourceKind::from_code)?,
-        name: creation.resource_name.to_string(),
-        matches: known(creation.resource_pattern_type, "patternType", PatternType::from_code)?,
-    };
-    let host = match &*creation.host {
-        EVERYWHERE => None,
-        host => Some(host.parse().map_err(|_| invalid(format!("Invalid host {host}: expected an IP address or *")))?),
-    };
-    let acl = Acl {
-        resource,
-        principal: creation.principal.parse().map_err(|error: Error| invalid(error.to_string()))?,
-        host: None,
-        operation: known(creation.operation, "operation", Operation::from_code)?,
-        permission: known(creation.permission_type, "permissionType", Permission::from_code)?,
-    };
-    let acl = match host {
-        Some(host) => acl.from_host(host),
-        None => acl,
-    };
-    acl.check().map_err(refused)?;
-    Ok(acl)
-}
-
-/// Converts an ACL to its wire form.
-pub(crate) fn creation(acl: &Acl) -> AclCreation<'static> {
-    let AclDescription { principal, host, operation, permission_type, .. } = described(acl);
-    AclCreation {
-        resource_type: acl.resource.kind.code().cast_signed(),
-        resource_name: acl.resource.name.clone().into(),
-        resource_pattern_type: acl.resource.matches.code().cast_signed(),
-        principal,
-        host,
-        operation,
-        permission_type,
-        ..Default::default()
-    }
 }
 
 /// Handles DeleteAcls, returning the deleted ACLs for each filter.
@@ -187,22 +125,6 @@ fn check_allowed(session: &RequestContext, operation: Operation) -> Result<(), A
         return Err(ApiError::new(error_code::SECURITY_DISABLED, message));
     }
     Ok(())
-}
-
-fn refused(error: Error) -> ApiError {
-    match &error {
-        Error::InvalidConfig { .. } => invalid(error.to_string()),
-        Error::Unsupported { .. } => ApiError::new(error_code::SECURITY_DISABLED, error.to_string()),
-        _ => error.into(),
-    }
-}
-
-fn invalid(message: String) -> ApiError {
-    ApiError::new(error_code::INVALID_REQUEST, message)
-}
-
-fn known<T>(code: i8, what: &str, find: impl Fn(u8) -> Option<T>) -> Result<T, ApiError> {
-    u8::try_from(code).ok().and_then(find).ok_or_else(|| invalid(format!("Invalid {what} {code}")))
 }
 
 /// The raw wire fields of an ACL filter.

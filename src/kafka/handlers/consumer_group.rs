@@ -8,11 +8,9 @@ use std::time::Duration;
 use crate::broker::auth::resource::{Operation, Resource};
 use crate::broker::group::state_machine::MemberDescription;
 use crate::broker::group::store::not_coordinator;
-use crate::broker::group::topic_metadata::TopicIdPartition;
 use crate::common::error::Error;
-use crate::common::types::TopicId;
+use crate::common::types::{TopicId, TopicIdPartition};
 
-use super::api_error::{ApiError, denied};
 use super::classic_group::{client, code, fresh_id, prepare_join};
 use super::metadata::may_describe;
 use super::share_group::is_share_group;
@@ -23,6 +21,7 @@ use crate::kafka::group::classic_adapter::Subscription;
 use crate::kafka::group::consumer_protocol::{ASSIGNORS, AWAY, HeartbeatResult, Matches, MemberError, MemberHeartbeat};
 use crate::kafka::group::registry::{ClientGroup, ClientGroups, State};
 use crate::kafka::pattern::Pattern;
+use crate::kafka::protocol::api_error::{ApiError, denied};
 use crate::kafka::protocol::error_code;
 use crate::kafka::protocol::messages::consumer_groups::{
     self, ConsumerGroupDescribeRequest, ConsumerGroupDescribeResponse, DescribedGroup,

@@ -9,7 +9,7 @@ use crate::broker::topic::handle::Topic;
 use crate::common::error::Error;
 use crate::common::types::TopicName;
 use crate::kafka::context::RequestContext;
-use crate::kafka::handlers::api_error::ApiError;
+use crate::kafka::protocol::api_error::ApiError;
 use crate::kafka::protocol::error_code;
 use crate::kafka::protocol::messages::producers::{
     DescribeProducersRequest, DescribeProducersResponse, PartitionResponse, ProducerState, TopicResponse,

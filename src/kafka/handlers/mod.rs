@@ -12,7 +12,6 @@
 //!    authorize the request itself.
 //! 3. Add a line to the table. If only the coordinator may handle the API, also list it in [`not_coordinator`].
 
-pub(super) mod api_error;
 pub(crate) mod produce;
 pub(super) mod describe_producers;
 mod commit_check;

@@ -1,9 +1,9 @@
 //! Handler for QueueAdmin, Headwater's own API for the `headwater queues` commands.
 
-use super::api_error::{ApiError, outcome};
 use crate::broker::auth::quota::QuotaType;
 use crate::clients::queue_admin::messages::{QueueReply, QueueRequest};
 use crate::kafka::context::RequestContext;
+use crate::kafka::protocol::api_error::{ApiError, outcome};
 use crate::kafka::protocol::error_code;
 use crate::kafka::protocol::messages::native::decode_payload;
 use crate::kafka::protocol::messages::queue_admin::{QueueAdminRequest, QueueAdminResponse};

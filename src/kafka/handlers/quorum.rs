@@ -3,13 +3,13 @@
 use std::borrow::Cow;
 use std::time::Duration;
 
-use super::api_error::{ApiError, denied, outcome};
 use super::metadata::FEATURES;
 use crate::broker::Broker;
 use crate::broker::auth::resource::{Operation, Resource};
 use crate::kafka::authorize::check;
 use crate::kafka::cluster_view::{FIRST_SHARD, Leadership, NODE_ID, QuorumMember};
 use crate::kafka::context::RequestContext;
+use crate::kafka::protocol::api_error::{ApiError, denied, outcome};
 use crate::kafka::protocol::error_code;
 use crate::kafka::protocol::messages::quorum::{
     DescribeQuorumRequest, DescribeQuorumResponse, DescribeQuorumResponseListener, DescribeQuorumResponseNode,

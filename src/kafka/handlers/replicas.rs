@@ -7,12 +7,12 @@ use std::borrow::Cow;
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use super::api_error::{ApiError, denied, outcome};
 use crate::broker::auth::resource::{Operation, Resource};
 use crate::common::types::TopicName;
 use crate::kafka::authorize::check;
 use crate::kafka::cluster_view::{FIRST_SHARD, Leadership, NODE_ID};
 use crate::kafka::context::RequestContext;
+use crate::kafka::protocol::api_error::{ApiError, denied, outcome};
 use crate::kafka::protocol::error_code;
 use crate::kafka::protocol::messages::replicas::{
     AlterPartitionReassignmentsRequest, AlterPartitionReassignmentsResponse,

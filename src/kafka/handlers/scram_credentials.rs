@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use crate::broker::auth::resource::{Operation, Resource};
 use crate::common::error::Error;
 use crate::kafka::context::RequestContext;
-use crate::kafka::handlers::api_error::{ApiError, outcome};
+use crate::kafka::protocol::api_error::{ApiError, outcome};
 use crate::kafka::protocol::error_code;
 use crate::kafka::protocol::messages::scram::{
     AlterUserScramCredentialsRequest, AlterUserScramCredentialsResponse, AlterUserScramCredentialsResult,

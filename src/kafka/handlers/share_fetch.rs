@@ -12,12 +12,11 @@ use std::time::Duration;
 use super::share_group::check_member;
 use crate::broker::auth::quota::{Meter, QuotaType};
 use crate::broker::auth::resource::Operation;
-use crate::broker::group::topic_metadata::TopicIdPartition;
 use crate::broker::topic::handle::Topic;
 use crate::clients::queue::acquire::{Acknowledgement, Verdict};
 use crate::clients::queue::take::Budget;
 use crate::common::error::Error;
-use crate::common::types::{Offset, TopicId};
+use crate::common::types::{Offset, TopicId, TopicIdPartition};
 use crate::kafka::context::RequestContext;
 use crate::kafka::protocol::error_code;
 use crate::kafka::protocol::messages::share_fetch::{

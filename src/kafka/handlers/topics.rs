@@ -11,9 +11,9 @@ use crate::common::error::Error;
 use crate::common::types::{TopicId, TopicName};
 use crate::kafka::authorize::check;
 use crate::kafka::context::RequestContext;
-use crate::kafka::handlers::api_error::{ApiError, denied, outcome};
 use crate::kafka::handlers::configs;
 use crate::kafka::handlers::configs::change::{Change, changed, repeated};
+use crate::kafka::protocol::api_error::{ApiError, denied, outcome};
 use crate::kafka::protocol::error_code;
 use crate::kafka::protocol::messages::topics::{
     CreatableTopic, CreatableTopicResult, CreatePartitionsRequest, CreatePartitionsResponse, CreatePartitionsTopic,

@@ -10,8 +10,8 @@ use std::sync::Arc;
 use crate::batch::txn_marker::Outcome;
 use crate::broker::auth::resource::{Operation, Resource};
 use crate::broker::group::offsets::{METADATA_BYTES_MAX, is_metadata_too_long};
-use crate::broker::group::topic_metadata::TopicIdPartition;
 use crate::broker::partition::Partition;
+use crate::common::types::TopicIdPartition;
 
 use super::commit_check::CommitCheck;
 use super::offset_commit::{

@@ -2,9 +2,9 @@
 
 use crate::broker::auth::resource::{Operation, Resource};
 
-use super::api_error::{ApiError, denied, outcome};
 use crate::kafka::authorize::check;
 use crate::kafka::context::RequestContext;
+use crate::kafka::protocol::api_error::{ApiError, denied, outcome};
 use crate::kafka::protocol::error_code;
 use crate::kafka::protocol::messages::metadata::{UnregisterBrokerRequest, UnregisterBrokerResponse};
 

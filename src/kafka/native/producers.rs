@@ -4,8 +4,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::broker::group::offsets::Commit;
 use crate::broker::partition::atomic_batch::PartitionBatch;
-use crate::broker::partition::replication::PartitionKey;
-use crate::common::types::{Offset, TopicId};
+use crate::common::types::{Offset, TopicId, TopicIdPartition};
 
 /// A request of a producer. Each needs `Write` on its topics. A node that is not the one that the request needs answers
 /// `NotCoordinator`.
@@ -18,7 +17,7 @@ pub(crate) enum ProducerRequest {
     Check { topic: TopicId, name: String, ids: Vec<i64>, epoch: i16 },
     /// Asks a partition's leader where a named producer resumes. The reply is a `Result<ProducerEntry, i16>`, whose error
     /// is a newer epoch. With `is_durable`, it comes when the producer's records are durable.
-    Entry { place: PartitionKey, ids: Vec<i64>, epoch: i16, is_durable: bool },
+    Entry { place: TopicIdPartition, ids: Vec<i64>, epoch: i16, is_durable: bool },
     /// Appends a batch at the partition's leader, if the log ends at `expected`. The batch has the ID and sequence of an
     /// idempotent producer, so a repeated request succeeds again. The reply is `()`.
     AppendAt { batch: PartitionBatch, expected: Offset, is_durable: bool },

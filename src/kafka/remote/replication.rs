@@ -9,22 +9,22 @@ use super::leaders::Place;
 use super::partition::RemotePartition;
 use super::sender::Sender;
 use super::topics::TopicMirror;
+use crate::alert::Alert;
 use crate::broker::Broker;
 use crate::broker::extensions::BrokerService;
 use crate::broker::partition::append_request::{AppendRequest, Completion};
 use crate::broker::partition::atomic_batch::PartitionBatch;
 use crate::broker::partition::producer_state::ids::{ProducerIdAndEpoch, ProducerIdStore, Table};
-use crate::broker::partition::replication::{ControlCommand, PartitionKey, Replica, ReplicaPoint, Replication};
+use crate::broker::partition::replication::{ControlCommand, Replica, ReplicaPoint, Replication};
 use crate::broker::topic::context::BrokerContext;
 use crate::common::config::Acks;
 use crate::common::error::{Error, Result};
 use crate::common::shard_layout::ShardKey;
-use crate::common::types::{Offset, TopicId, TopicName, TopicPartition};
+use crate::common::types::{Offset, TopicId, TopicIdPartition, TopicName, TopicPartition};
 use crate::kafka::native::NativeRequest;
 use crate::kafka::native::producers::ProducerRequest;
 use crate::kafka::protocol::error_code;
 use crate::kafka::protocol::messages::api_versions::ApiVersionsRequest;
-use crate::log::alert::Alert;
 use crate::platform::blocking::Threads;
 use crate::platform::time::{Clock, Deadline};
 
@@ -79,7 +79,7 @@ fn send_atomic(connector: &Connector, batches: Vec<PartitionBatch>) -> Result<()
 }
 
 impl Replication for RemoteBroker {
-    fn submit(&self, _: ShardKey, place: PartitionKey, expected: Option<Offset>, submission: AppendRequest) {
+    fn submit(&self, _: ShardKey, place: TopicIdPartition, expected: Option<Offset>, submission: AppendRequest) {
         match expected.map(|_| self.connector().require_headwater("a send at an expected offset")) {
             Some(Err(error)) => {
                 submission.completion.complete(Err((error, submission.bytes)));
@@ -121,7 +121,7 @@ impl Replication for RemoteBroker {
         None
     }
 
-    fn replica(&self, partition: &TopicPartition, (topic_id, _): PartitionKey) -> Replica {
+    fn replica(&self, partition: &TopicPartition, (topic_id, _): TopicIdPartition) -> Replica {
         let others = Arc::new(RemotePartition {
             place: Place { topic_id, name: partition.clone() },
             mirror: Arc::clone(&self.mirror),

@@ -17,9 +17,8 @@ use super::topics::TopicMirror;
 use crate::broker::auth::resource::{Operation, Resource};
 use crate::broker::partition::append_request::AppendRequest;
 use crate::broker::partition::close_failures::CloseFailures;
-use crate::broker::partition::replication::PartitionKey;
 use crate::common::error::{Error, Result};
-use crate::common::types::{Offset, TopicId, TopicPartition};
+use crate::common::types::{Offset, TopicId, TopicIdPartition, TopicPartition};
 use crate::kafka::client::error::ClientError;
 use crate::kafka::client::transaction::ProducerId;
 use crate::kafka::client::{Client, IN_FLIGHT_MAX, Ticket};
@@ -55,9 +54,9 @@ pub(super) struct Sender {
 
 #[derive(Debug, Default)]
 struct State {
-    queues: BTreeMap<PartitionKey, SendQueue>,
+    queues: BTreeMap<TopicIdPartition, SendQueue>,
     /// The queues that have batches.
-    active: BTreeSet<PartitionKey>,
+    active: BTreeSet<TopicIdPartition>,
     /// The topics that have had a producer that waits for durability.
     durable: BTreeSet<TopicId>,
     /// The addresses that have a thread.
@@ -122,7 +121,7 @@ impl Sender {
     }
 
     /// Queues a batch. Does not block.
-    pub(super) fn submit(self: &Arc<Self>, key: PartitionKey, expected: Option<Offset>, request: AppendRequest) {
+    pub(super) fn submit(self: &Arc<Self>, key: TopicIdPartition, expected: Option<Offset>, request: AppendRequest) {
         let deadline = Deadline::after(self.connector().request_timeout());
         let (len, batch) = (request.bytes.len(), Batch::new(request, expected, deadline));
         let Some(topic) = self.mirror.name_of(key.0) else {
@@ -315,7 +314,7 @@ impl Sender {
     }
 }
 
-fn key_of(place: &Place) -> PartitionKey {
+fn key_of(place: &Place) -> TopicIdPartition {
     (place.topic_id, place.name.partition)
 }
 
@@ -328,7 +327,7 @@ impl State {
         self.queues.values_mut().filter(move |queue| queue.leader.as_deref() == Some(address))
     }
 
-    fn ready_for(&self, address: &str, key: &PartitionKey) -> Option<&Batch> {
+    fn ready_for(&self, address: &str, key: &TopicIdPartition) -> Option<&Batch> {
         Some(&self.queues[key]).filter(|queue| queue.leader.as_deref() == Some(address))?.ready()
     }
 
@@ -345,7 +344,7 @@ struct Link<'a> {
     /// The requests, oldest first. Only the newest can lack a ticket, if writing it has failed.
     in_flight: VecDeque<(Option<Ticket>, Outgoing)>,
     /// The partition with which the next request starts, so that each gets its turn.
-    turn: Option<PartitionKey>,
+    turn: Option<TopicIdPartition>,
 }
 
 impl Link<'_> {

@@ -5,11 +5,10 @@ use std::time::Duration;
 use super::connector::{Target, ask};
 use super::topics::TopicMirror;
 use crate::broker::auth::resource::{Operation, Resource};
-use crate::broker::partition::replication::PartitionKey;
 use crate::broker::topic::metadata::Entry;
 use crate::common::config::TopicConfig;
 use crate::common::error::{Error, Result};
-use crate::common::types::{Offset, TopicId, TopicName, TopicPartition};
+use crate::common::types::{Offset, TopicId, TopicIdPartition, TopicName, TopicPartition};
 use crate::kafka::client::Client;
 use crate::kafka::client::error::ClientError;
 use crate::kafka::native::NativeRequest;
@@ -92,7 +91,7 @@ impl TopicMirror {
     }
 
     /// Deletes the records of a partition before an offset.
-    pub(super) fn delete_records(&self, (id, partition): PartitionKey, before: Offset) -> Result<()> {
+    pub(super) fn delete_records(&self, (id, partition): TopicIdPartition, before: Offset) -> Result<()> {
         let topic = self.name_of(id).ok_or_else(|| Error::TopicDeleted { topic: id.to_string() })?;
         let (partition_index, offset) = (partition.cast_signed(), before.cast_signed());
         let partitions = vec![DeleteRecordsPartition { partition_index, offset, ..Default::default() }];

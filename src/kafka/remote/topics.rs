@@ -10,12 +10,11 @@ use std::time::Duration;
 use super::connector::{Connector, Target, ask, backoff};
 use super::listing::{self, Listing};
 use crate::broker::auth::resource::{Operation, Resource};
-use crate::broker::partition::replication::PartitionKey;
 use crate::broker::topic::metadata::Entry;
 use crate::broker::topic::registry::Registry;
 use crate::common::config::topic::PARTITIONS_MAX;
 use crate::common::error::{Error, Result};
-use crate::common::types::{Offset, TopicId, TopicName};
+use crate::common::types::{Offset, TopicId, TopicIdPartition, TopicName};
 use crate::kafka::client::Client;
 use crate::kafka::client::error::ClientError;
 use crate::kafka::native::NativeRequest;
@@ -99,7 +98,7 @@ impl TopicMirror {
     }
 
     /// Tells the local readers of a partition that its log reaches at least to `end`.
-    pub(super) fn advance_end(&self, partition: PartitionKey, end: Offset) {
+    pub(super) fn advance_end(&self, partition: TopicIdPartition, end: Offset) {
         if let Ok(partition) = self.registry().and_then(|registry| registry.partition(partition)) {
             partition.log().remote().inspect(|proxy| proxy.advance_offsets(0..end));
         }

@@ -10,7 +10,6 @@ use std::task::Poll;
 use std::time::Duration;
 
 use crate::broker::Broker;
-use crate::broker::group::topic_metadata::TopicIdPartition;
 use crate::clients::queue::acquire::{Acknowledged, Acknowledgement, Verdict};
 use crate::clients::queue::builder::QueueRegistry;
 use crate::clients::queue::job_record::JobRecord;
@@ -22,7 +21,7 @@ use crate::clients::queue::take::{Budget, by_priority};
 use crate::common::config::group::{GroupConfig, ShareOffsetReset};
 use crate::common::config::{Start, Visibility};
 use crate::common::error::{Error, Result};
-use crate::common::types::{Offset, Timestamp, TopicId};
+use crate::common::types::{Offset, Timestamp, TopicId, TopicIdPartition};
 use crate::kafka::protocol::error_code;
 use crate::kafka::share::groups::ShareGroups;
 use crate::kafka::share::messages::{Acquired, AcquiredRange, QueueOperation, QueueRequest, QueueResponse, Refusal};

@@ -5,11 +5,10 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
-use crate::broker::group::topic_metadata::TopicIdPartition;
 use crate::clients::queue::acquire::Acknowledgement;
 use crate::clients::queue::take::Budget;
 use crate::common::error::Error;
-use crate::common::types::Offset;
+use crate::common::types::{Offset, TopicIdPartition};
 use crate::kafka::native::queue::{WorkerReply, WorkerRequest};
 use crate::kafka::protocol::error_code;
 use crate::kafka::protocol::wire::Records;

@@ -7,14 +7,13 @@ use std::time::Duration;
 
 use crate::broker::Broker;
 use crate::broker::group::remote::admin_messages::GroupAdminRequest;
-use crate::broker::group::topic_metadata::TopicIdPartition;
 use crate::broker::topic::handle::Topic;
 use crate::clients::queue::builder::{QueueRegistry, pause};
 use crate::clients::queue_admin::backlog::StoredQueue;
 use crate::clients::queue_admin::lag::PartitionLag;
 use crate::common::config::{Start, Visibility};
 use crate::common::error::{Error, Result};
-use crate::common::types::{Offset, PartitionId};
+use crate::common::types::{Offset, PartitionId, TopicIdPartition};
 use crate::kafka::context::RequestContext;
 use crate::kafka::protocol::error_code;
 use crate::kafka::share::groups::ShareGroups;

@@ -6,7 +6,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Weak;
 
-use crate::broker::group::topic_metadata::TopicIdPartition;
+use crate::common::types::TopicIdPartition;
 use crate::kafka::context::connection_state::ConnectionState;
 use crate::kafka::protocol::error_code;
 use crate::kafka::share::messages::{QueueOperation, QueueRequest, Refusal};

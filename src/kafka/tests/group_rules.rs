@@ -15,12 +15,12 @@ use crate::broker::group::offsets::{Commit, OffsetAndMetadata};
 use crate::broker::group::state_machine::GroupState;
 use crate::broker::partition::append_request::{AppendRequest, Completion};
 use crate::broker::partition::atomic_batch::PartitionBatch;
-use crate::broker::partition::replication::{ControlCommand, PartitionKey, Replica, Replication};
+use crate::broker::partition::replication::{ControlCommand, Replica, Replication};
 use crate::clients::consumer::Consumer;
 use crate::common::config::{Assignor, Start};
 use crate::common::error::Result;
 use crate::common::shard_layout::ShardKey;
-use crate::common::types::{self, Offset, Timestamp};
+use crate::common::types::{self, Offset, Timestamp, TopicIdPartition};
 use crate::kafka::context::RequestContext;
 use crate::kafka::group::classic::Caller;
 use crate::kafka::group::classic_adapter::{Subscription, encode_assignment};
@@ -506,7 +506,7 @@ impl Replication for FeatureLevel {
         Some(0)
     }
 
-    fn submit(&self, _: ShardKey, _: PartitionKey, _: Option<Offset>, _: AppendRequest) {
+    fn submit(&self, _: ShardKey, _: TopicIdPartition, _: Option<Offset>, _: AppendRequest) {
         unreachable!("nothing is replicated")
     }
 
@@ -522,7 +522,7 @@ impl Replication for FeatureLevel {
         unreachable!("nothing is replicated")
     }
 
-    fn replica(&self, _: &types::TopicPartition, _: PartitionKey) -> Replica {
+    fn replica(&self, _: &types::TopicPartition, _: TopicIdPartition) -> Replica {
         unreachable!("nothing is replicated")
     }
 }

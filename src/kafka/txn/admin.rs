@@ -4,9 +4,8 @@ use std::time::Duration;
 
 use crate::broker::Broker;
 use crate::broker::auth::resource::{Operation, Resource};
-use crate::broker::group::topic_metadata::TopicIdPartition;
 use crate::common::error::Result;
-use crate::common::types::{Timestamp, TopicPartition};
+use crate::common::types::{Timestamp, TopicIdPartition, TopicPartition};
 use crate::log::isolation::AbortResult;
 
 use super::coordinator::{TransactionCoordinator, Transactions};

@@ -5,10 +5,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use crate::broker::group::offset_record::{Key, TransactionKey};
-use crate::broker::group::topic_metadata::TopicIdPartition;
 use crate::broker::state_store::changelog::RecordDecodeError;
 use crate::common::byte_reader::ByteReader;
-use crate::common::types::{LeaderEpoch, Offset, Timestamp, TopicId};
+use crate::common::types::{LeaderEpoch, Offset, Timestamp, TopicId, TopicIdPartition};
 use crate::platform::sync::plain::Mutex;
 
 /// Maximum transaction timeout. Kafka's `transaction.max.timeout.ms`.

@@ -8,11 +8,11 @@ use std::time::Duration;
 use crate::batch::txn_marker::Outcome;
 use crate::broker::Broker;
 use crate::broker::group::offset_record::Key;
-use crate::broker::group::topic_metadata::TopicIdPartition;
 use crate::broker::partition::Partition;
 use crate::broker::partition::replication;
 use crate::broker::state_store::writer_fence::catch_up;
 use crate::common::error::Result;
+use crate::common::types::TopicIdPartition;
 use crate::log::sync_many::sync_all;
 
 use super::coordinator::{CompletionResult, TransactionCoordinator, failed};

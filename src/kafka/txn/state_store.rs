@@ -4,12 +4,11 @@ use std::collections::BTreeMap;
 use std::ops::{ControlFlow, Range};
 use std::time::Duration;
 
-use crate::broker::group::topic_metadata::TopicIdPartition;
 use crate::broker::state_store::changelog::{Change, RecordDecodeError};
 use crate::broker::state_store::owned::OwnedTable;
 use crate::broker::topic::registry::Registry;
 use crate::common::byte_reader::ByteReader;
-use crate::common::types::{Offset, Timestamp};
+use crate::common::types::{Offset, Timestamp, TopicIdPartition};
 
 use super::metadata::{ProducerIdAndEpoch, TransactionMetadata, TransactionState, decode_place, put_place};
 use crate::kafka::protocol::error_code;

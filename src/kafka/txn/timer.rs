@@ -8,11 +8,10 @@ use std::time::Duration;
 
 use crate::broker::Broker;
 use crate::broker::extensions::BrokerService;
-use crate::broker::group::topic_metadata::TopicIdPartition;
 use crate::broker::state_store::changelog::Changelog;
 use crate::broker::topic::context::BrokerContext;
 use crate::common::error::{Error, Result};
-use crate::common::types::Offset;
+use crate::common::types::{Offset, TopicIdPartition};
 use crate::log::isolation::{AbortResult, TRANSACTION_TOPIC, TransactionCoordinator};
 use crate::platform::sync::plain::Mutex;
 use crate::platform::timer::{Timed, Timer};

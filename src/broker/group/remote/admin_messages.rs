@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use crate::broker::group::offsets::Commit;
 use crate::broker::group::state_machine::{GroupDescription, GroupState};
-use crate::broker::group::topic_metadata::TopicIdPartition;
+use crate::common::types::TopicIdPartition;
 use crate::log::isolation::AbortResult;
 
 rpc_messages!(

@@ -16,9 +16,8 @@ use crate::broker::group::remote::member_messages::{Granted, JoinKind, MemberOp}
 use crate::broker::group::remote::member_messages::{HeartbeatRequest, HeartbeatResponse};
 use crate::broker::group::resume::ResumePoints;
 use crate::broker::group::state_machine::Heartbeat;
-use crate::broker::group::topic_metadata::TopicIdPartition;
 use crate::common::error::{Error, Result};
-use crate::common::types::{Offset, TopicId};
+use crate::common::types::{Offset, TopicId, TopicIdPartition};
 use crate::platform::sync::plain::Mutex;
 use crate::platform::sync::{AtomicU64, Ordering};
 use crate::platform::time::Deadline;

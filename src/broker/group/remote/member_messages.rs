@@ -4,10 +4,9 @@ use std::collections::BTreeSet;
 
 use crate::broker::group::offsets::Commit;
 use crate::broker::group::state_machine::{MOVED, reason};
-use crate::broker::group::topic_metadata::TopicIdPartition;
 use crate::broker::partition::atomic_batch::PartitionBatch;
 use crate::common::error::{Error, Result};
-use crate::common::types::{Offset, PartitionId, TopicId, TopicName, TopicPartition};
+use crate::common::types::{Offset, PartitionId, TopicId, TopicIdPartition, TopicName, TopicPartition};
 
 rpc_messages!(
     /// The way in which a consumer joins a group.

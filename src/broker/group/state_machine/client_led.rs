@@ -8,7 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use crate::broker::group::member::MemberId;
-use crate::broker::group::topic_metadata::TopicIdPartition;
+use crate::common::types::TopicIdPartition;
 
 use super::{GroupStateMachine, Heartbeat};
 

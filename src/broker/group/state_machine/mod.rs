@@ -26,10 +26,10 @@ use std::time::Duration;
 
 use crate::broker::group::assignor::{MemberSubscription, assign};
 use crate::broker::group::member::{JoinSpec, Member, MemberId, MemberSnapshot, Presence, TimeoutKind};
-use crate::broker::group::topic_metadata::{TopicIdPartition, Topics};
+use crate::broker::group::topic_metadata::Topics;
 use crate::common::config::Assignor;
 use crate::common::error::{Error, Result};
-use crate::common::types::TopicId;
+use crate::common::types::{TopicId, TopicIdPartition};
 
 /// The membership and assignment state of one group. Member IDs are unique only within one state machine, so it must
 /// not be replaced while a caller still holds one of its IDs.

@@ -5,9 +5,8 @@ use crate::broker::group::member::{JoinSpec, MemberId, MemberSnapshot};
 use crate::broker::group::membership_record::{
     ClassicGroup, ClassicMember, Clients, ConsumerMember, ConsumerSubscription, Owner, StoredAdaptedMember,
 };
-use crate::broker::group::topic_metadata::TopicIdPartition;
 use crate::common::config::Assignor;
-use crate::common::types::TopicId;
+use crate::common::types::{TopicId, TopicIdPartition};
 
 const GOLDEN_KEY: &[u8] = b"\x01\x00billing";
 

@@ -19,10 +19,9 @@ use std::time::Duration;
 use crossbeam::channel::{self, Sender};
 
 use crate::broker::partition::Partition;
-use crate::broker::partition::replication::PartitionKey;
 use crate::common::config::TopicConfig;
 use crate::common::error::Result;
-use crate::common::types::{Offset, PartitionId, Timestamp, TopicId};
+use crate::common::types::{Offset, PartitionId, Timestamp, TopicId, TopicIdPartition};
 use crate::log::compaction::{Compacted, Compaction};
 use crate::log::disk_budget::{Budget, Reclaimer, WakeReason};
 use crate::log::retention::RetentionCheck;
@@ -107,7 +106,7 @@ pub(crate) struct Maintenance {
 /// The partitions that are registered for maintenance.
 #[derive(Default)]
 struct PartitionIndex {
-    by_key: BTreeMap<PartitionKey, Weak<Partition>>,
+    by_key: BTreeMap<TopicIdPartition, Weak<Partition>>,
     /// The size at which closed partitions are next pruned, which bounds it to twice the number of open ones.
     prune_at: usize,
 }

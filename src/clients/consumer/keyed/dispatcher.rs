@@ -4,7 +4,6 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use crate::broker::group::membership::WaitGuard;
-use crate::broker::group::topic_metadata::TopicIdPartition;
 use crate::broker::partition::Partition;
 use crate::clients::consumer::commit::PartitionOffset;
 use crate::clients::consumer::event::Revoked;
@@ -13,7 +12,7 @@ use crate::clients::consumer::keyed::pool::{Pool, State, Work};
 use crate::clients::consumer::keyed::schedule::TrackId;
 use crate::clients::consumer::{Change, Consumer};
 use crate::common::error::{Corruption, Error, Result};
-use crate::common::types::{Offset, TopicId, TopicPartition};
+use crate::common::types::{Offset, TopicId, TopicIdPartition, TopicPartition};
 use crate::platform::time::Deadline;
 
 pub(crate) struct Dispatcher<'r, E> {

@@ -19,9 +19,9 @@ use crate::storage::control_file::{Control, Owner};
 use crate::storage::file_name::{FileName, partition_dir};
 use crate::storage::index::Index;
 use crate::storage::losses::LostTail;
+use crate::storage::shared_log::reader::PartitionEntries;
+use crate::storage::shared_log::view::WalView;
 use crate::storage::view::{PartitionDir, SegmentKey};
-use crate::storage::wal::reader::PartitionEntries;
-use crate::storage::wal::view::WalView;
 
 /// The state that all cursors of one data directory share.
 #[derive(Debug)]

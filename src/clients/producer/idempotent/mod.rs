@@ -15,6 +15,7 @@ use std::collections::BTreeMap;
 use std::fmt;
 use std::sync::Arc;
 
+use crate::alert::Alert;
 use crate::batch::{BatchBuilder, HEADER_LEN, ProducerStamp, encoded_len};
 use crate::broker::auth::caller::CachedAuthorization;
 use crate::broker::auth::quota::{Meter, QuotaType};
@@ -33,7 +34,6 @@ use crate::common::error::{Error, Result};
 use crate::common::record::{Header, Record, SendError};
 use crate::common::types::{Offset, PartitionId, Timestamp};
 use crate::log::Cursor;
-use crate::log::alert::Alert;
 use crate::platform::blocking::BlockingTask;
 
 /// The result of an idempotent send: the record was either appended or recognized as a duplicate.

@@ -5,11 +5,11 @@
 
 use std::sync::Arc;
 
+use crate::alert::Alert;
 use crate::clients::consumer::keyed::stop::StopHandle;
 use crate::clients::queue::open_queue::WorkerStatus;
 use crate::clients::queue::{Backend, Queue};
 use crate::common::error::{Error, Result};
-use crate::log::alert::Alert;
 use crate::platform::sync::plain::Mutex;
 use crate::platform::sync::{AtomicBool, Ordering};
 

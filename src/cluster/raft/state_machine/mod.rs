@@ -31,7 +31,7 @@ pub(crate) use split::ShardCount;
 use crate::batch::header::LEADER_EPOCH_AT;
 use crate::broker::partition::Partition;
 use crate::broker::partition::atomic_batch::PartitionBatch;
-use crate::broker::partition::replication::{ControlCommand, PartitionKey, ReplicaPoint};
+use crate::broker::partition::replication::{ControlCommand, ReplicaPoint};
 use crate::broker::topic::registry::Registry;
 use crate::cluster::raft::applied_index::AppliedIndex;
 use crate::cluster::raft::catalog::Catalog;
@@ -43,7 +43,7 @@ use crate::cluster::raft::state_machine::metadata::Assignment;
 use crate::cluster::raft::{Entry, LogId, Membership, NodeId, ShardId};
 use crate::cluster::rpc::transport::BoxFuture;
 use crate::common::error::{Error, Result};
-use crate::common::types::{Offset, Timestamp};
+use crate::common::types::{Offset, Timestamp, TopicIdPartition};
 use crate::log::Log;
 use crate::log::sync_many::sync_all_local;
 use crate::log::writer::EncodedBatch;
@@ -58,7 +58,7 @@ const INLINE_ITEMS_MAX: usize = 128;
 /// A source from which a replica fetches the records that it lacks.
 pub(crate) trait RecordFetcher: Send + Sync {
     /// Copies records from other replicas until the local partition reaches offset `end`. Returns whether it succeeded.
-    fn supply(&self, partition: Arc<Partition>, place: PartitionKey, end: Offset) -> BoxFuture<'_, bool>;
+    fn supply(&self, partition: Arc<Partition>, place: TopicIdPartition, end: Offset) -> BoxFuture<'_, bool>;
 }
 
 /// The applied state of one shard on this node.
@@ -100,7 +100,7 @@ pub(crate) struct ShardState {
     writing: RwLock<()>,
     /// The partitions whose local log may lack records of already applied Raft entries. Those records are fetched from
     /// other replicas before the next write (invariant SM-4). The lock guards only this field.
-    unchecked: Mutex<BTreeSet<PartitionKey>>,
+    unchecked: Mutex<BTreeSet<TopicIdPartition>>,
     space: ShortageRetry,
 }
 
@@ -110,7 +110,7 @@ pub(crate) struct ShardState {
 #[derive(Debug)]
 pub(crate) struct ResumePoints {
     clock: Clock,
-    points: Mutex<BTreeMap<PartitionKey, ReplicaPoint>>,
+    points: Mutex<BTreeMap<TopicIdPartition, ReplicaPoint>>,
 }
 
 #[derive(Debug)]
@@ -120,9 +120,9 @@ struct State {
     after: u64,
     last_commands: BTreeMap<NodeId, LastCommand>,
     client_commands: ClientCommands,
-    open: BTreeMap<PartitionKey, Arc<Partition>>,
+    open: BTreeMap<TopicIdPartition, Arc<Partition>>,
     /// The partitions that an entry has changed since the node started.
-    written: BTreeSet<PartitionKey>,
+    written: BTreeSet<TopicIdPartition>,
     /// A reusable copy of the batch being appended, because the log writes the base offset into it.
     buffer: Vec<u8>,
     /// The progress of an atomic multi-partition write that is waiting for disk space: the number of its record batches
@@ -152,12 +152,12 @@ impl ResumePoints {
 
     /// Returns the saved offset range and producer state with which the partition `place` is opened, or an empty state
     /// for a new partition.
-    pub(crate) fn point(&self, place: PartitionKey) -> ReplicaPoint {
+    pub(crate) fn point(&self, place: TopicIdPartition) -> ReplicaPoint {
         self.find(place).unwrap_or_default()
     }
 
     /// Returns the saved state of the partition `place`, if the shard has one.
-    pub(crate) fn find(&self, place: PartitionKey) -> Option<ReplicaPoint> {
+    pub(crate) fn find(&self, place: TopicIdPartition) -> Option<ReplicaPoint> {
         self.points.lock().get(&place).cloned()
     }
 }
@@ -232,7 +232,7 @@ impl ShardState {
     }
 
     /// Returns the offsets of the partitions that have had records, or `None` while an entry is being applied.
-    pub(crate) fn try_offsets(&self) -> Option<BTreeMap<PartitionKey, Range<Offset>>> {
+    pub(crate) fn try_offsets(&self) -> Option<BTreeMap<TopicIdPartition, Range<Offset>>> {
         let state = self.state.try_lock()?;
         let mut all = BTreeMap::from_iter(self.places.points.lock().iter().map(|(at, it)| (*at, it.start..it.end)));
         all.extend(state.open.iter().map(|(at, open)| (*at, open.log().start()..open.log().end())));
@@ -339,7 +339,7 @@ impl ShardState {
         // SM-1.
         self.places.clock.jump(self.places.clock.now().max(Timestamp(at)));
         let _writing = self.writing().await;
-        let mut unwritten: Vec<PartitionKey> = {
+        let mut unwritten: Vec<TopicIdPartition> = {
             let state = self.state.lock();
             let is_moved = |at| !state.written.contains(&at) && self.has_moved(state.shards, at);
             let moved = items.iter_mut().filter(|item| item.partition().is_some_and(is_moved));
@@ -388,7 +388,7 @@ impl ShardState {
     }
 
     /// Makes partitions ready for their first entry since the node started. Waits until they have all earlier records.
-    async fn prepare_first_writes(&self, places: &[PartitionKey]) -> Result<()> {
+    async fn prepare_first_writes(&self, places: &[TopicIdPartition]) -> Result<()> {
         while !self.complete(places).await? {
             // Retry until a replica with the records is available. The other nodes continue meanwhile.
             tokio::time::sleep(SUPPLY_PAUSE).await;
@@ -410,7 +410,7 @@ impl ShardState {
 
     /// Opens partitions and fetches from other replicas any records of already applied Raft entries that they lack
     /// (invariant SM-4). Returns `false` if no replica could supply some of them.
-    async fn complete(&self, places: &[PartitionKey]) -> Result<bool> {
+    async fn complete(&self, places: &[TopicIdPartition]) -> Result<bool> {
         let lacking = self.space.retry(|| self.resume_all(places)).await?;
         if lacking.is_empty() {
             return Ok(true);
@@ -425,11 +425,11 @@ impl ShardState {
 
     /// Opens and [resumes](Self::resume_partition) those of `places` that are not open yet. Returns the partitions that
     /// cannot resume because they lack records.
-    fn resume_all(&self, places: &[PartitionKey]) -> Result<Vec<(PartitionKey, Arc<Partition>)>> {
+    fn resume_all(&self, places: &[TopicIdPartition]) -> Result<Vec<(TopicIdPartition, Arc<Partition>)>> {
         let (mut found, mut ends, mut lacking) = (Vec::new(), Vec::new(), Vec::new());
         // A split can be applied meanwhile, and the child may already be writing the partition (SPLIT-2).
         let is_due =
-            |state: &State, at: PartitionKey| !state.open.contains_key(&at) && !self.has_moved(state.shards, at);
+            |state: &State, at: TopicIdPartition| !state.open.contains_key(&at) && !self.has_moved(state.shards, at);
         for at in places.iter().copied().filter(|at| is_due(&self.state.lock(), *at)) {
             let ReplicaPoint { start, end, .. } = self.places.point(at);
             let skip = |partition: Arc<Partition>| match start >= end {
@@ -457,7 +457,7 @@ impl ShardState {
 
     /// Maps the error for a partition that does not exist to `None`. That is no failure of this node: appends to the
     /// partition are rejected when they are applied.
-    fn unless_missing<T>(&self, at: PartitionKey, result: Result<T>) -> Result<Option<T>> {
+    fn unless_missing<T>(&self, at: TopicIdPartition, result: Result<T>) -> Result<Option<T>> {
         match result.map_err(|error| self.explain(at, error)) {
             Err(Error::UnknownTopic { .. } | Error::TopicDeleted { .. } | Error::UnknownPartition { .. }) => {
                 self.unchecked.lock().remove(&at);
@@ -481,7 +481,7 @@ impl ShardState {
 
     /// Resets a partition to the offsets and producer state that the shard has saved for it, and marks the partition
     /// open. Returns `false` if the local log lacks records before the saved end offset.
-    fn resume_partition(&self, state: &mut State, at: PartitionKey, partition: &Arc<Partition>) -> Result<bool> {
+    fn resume_partition(&self, state: &mut State, at: TopicIdPartition, partition: &Arc<Partition>) -> Result<bool> {
         let (log, point) = (partition.local_log(), self.places.point(at));
         if log.end() < point.end {
             state.open.remove(&at);
@@ -503,7 +503,7 @@ impl ShardState {
     /// A local failure, which stops this node's replica (SM-3).
     pub(crate) async fn complete_all(&self) -> Result<()> {
         let _writing = self.writing().await;
-        let unchecked: Vec<PartitionKey> = self.unchecked.lock().iter().copied().collect();
+        let unchecked: Vec<TopicIdPartition> = self.unchecked.lock().iter().copied().collect();
         if !unchecked.is_empty() {
             self.complete(&unchecked).await?;
         }
@@ -548,7 +548,7 @@ impl ShardState {
 
     /// Maps a partition's error to `TopicDeleted` if its topic no longer exists. The metadata shard may delete a topic
     /// at any time, and errors caused by that are not failures of this node.
-    fn explain(&self, (topic, _): PartitionKey, error: Error) -> Error {
+    fn explain(&self, (topic, _): TopicIdPartition, error: Error) -> Error {
         let is_said = matches!(error, Error::UnknownTopic { .. } | Error::TopicDeleted { .. });
         match is_said || self.registry.context().meta.name_of(topic).is_some() {
             true => error,
@@ -695,7 +695,7 @@ impl ShardState {
         Ok(expected.unwrap_or(0))
     }
 
-    fn partition(&self, state: &mut State, place: PartitionKey) -> Result<Arc<Partition>> {
+    fn partition(&self, state: &mut State, place: TopicIdPartition) -> Result<Arc<Partition>> {
         if let Some(partition) = state.open.get(&place) {
             return Ok(Arc::clone(partition));
         }

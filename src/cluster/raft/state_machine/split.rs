@@ -14,7 +14,6 @@ use std::sync::Arc;
 
 use openraft::CommittedLeaderId;
 
-use crate::broker::partition::replication::PartitionKey;
 use crate::cluster::raft::applied_index::AppliedIndex;
 use crate::cluster::raft::command::{Item, raw};
 use crate::cluster::raft::snapshot::{PartitionSnapshot, ShardSnapshot};
@@ -22,6 +21,7 @@ use crate::cluster::raft::state_machine::{ShardState, State};
 use crate::cluster::raft::{LogId, Membership, NO_NODE, ShardId};
 use crate::common::error::Result;
 use crate::common::shard_layout::{Layout, SHARDS_MAX, ShardKey};
+use crate::common::types::TopicIdPartition;
 
 /// The amount by which a child's first term exceeds the term of the split. Terms are Kafka's leader epochs, and clients
 /// ignore one that is lower than they have seen. A node that has not heard of the split yet may give them a later term of
@@ -91,7 +91,7 @@ impl ShardState {
     }
 
     /// Returns whether the partition `at` belongs to another shard once there are `shards` shards.
-    pub(super) fn has_moved(&self, shards: u32, at: PartitionKey) -> bool {
+    pub(super) fn has_moved(&self, shards: u32, at: TopicIdPartition) -> bool {
         let owner = |name: &str| self.count.layout.with_shards(shards).shard_of(ShardKey::of(name, at));
         // Only the metadata shard needs the name, and only there is the catalog the same on every replica (SM-1).
         match self.shard {
@@ -151,7 +151,7 @@ impl ShardState {
     /// Drops everything that this shard knows about the partitions of its children.
     pub(super) fn forget_moved(&self, state: &mut State) {
         let shards = state.shards;
-        let stays = |at: &PartitionKey| !self.has_moved(shards, *at);
+        let stays = |at: &TopicIdPartition| !self.has_moved(shards, *at);
         state.open.retain(|at, _| stays(at));
         state.written.retain(stays);
         self.places.points.lock().retain(|at, _| stays(at));

@@ -22,7 +22,6 @@ use serde::{Deserialize, Serialize};
 pub(crate) use staged::{StagedBatch, lacks_records};
 
 use crate::batch::BatchBuilder;
-use crate::broker::partition::replication::PartitionKey;
 use crate::broker::topic::context::BrokerContext;
 use crate::cluster::raft::command::Item;
 use crate::cluster::raft::record_ages::{RecordAges, time_of_records};
@@ -34,7 +33,7 @@ use crate::cluster::raft::{Entry, LogId, ShardId, Vote};
 use crate::common::config::TopicConfig;
 use crate::common::error::{Error, Result};
 use crate::common::record::Record;
-use crate::common::types::{Offset, Timestamp, TopicId, TopicName, TopicPartition};
+use crate::common::types::{Offset, Timestamp, TopicId, TopicIdPartition, TopicName, TopicPartition};
 use crate::log::config::Settings;
 use crate::log::staging::Location;
 use crate::log::writer::{EncodedBatch, LogWriter};
@@ -139,7 +138,7 @@ struct State {
     ages: RecordAges,
     clock: Clock,
     /// The batches that are staged, but whose entries are not appended yet.
-    offers: Vec<(PartitionKey, Location)>,
+    offers: Vec<(TopicIdPartition, Location)>,
 }
 
 /// The in-memory index of one shard's Raft log, with its vote.

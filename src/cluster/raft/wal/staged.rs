@@ -20,8 +20,8 @@ use openraft::EntryPayload;
 use tokio::time::{Instant, sleep};
 
 use crate::batch::{BatchView, HEADER_LEN};
-use crate::broker::partition::replication::PartitionKey;
 use crate::broker::topic::context::BrokerContext;
+use crate::common::types::TopicIdPartition;
 
 use crate::cluster::raft::applied_index::AppliedIndex;
 use crate::cluster::raft::command::{Item, items_of};
@@ -47,7 +47,7 @@ type Fsync = Arc<OnceLock<Result<()>>>;
 pub(crate) struct StagedBatch {
     /// The index of the entry, and the position of the item in it.
     pub(crate) item: (u64, u32),
-    pub(crate) offer: (PartitionKey, Location),
+    pub(crate) offer: (TopicIdPartition, Location),
     pub(crate) fsync: StagedSync,
 }
 
@@ -69,7 +69,7 @@ pub(super) struct StagedEntries {
 #[derive(Debug)]
 struct StagedEntry {
     /// The position of each staged item, with its partition and place.
-    batches: Vec<(u32, PartitionKey, Location)>,
+    batches: Vec<(u32, TopicIdPartition, Location)>,
     bytes: usize,
     since: Instant,
 }
@@ -155,7 +155,7 @@ impl SegmentReader {
     fn add_records(
         &self,
         entry: &mut Entry,
-        batches: &[(u32, PartitionKey, Location)],
+        batches: &[(u32, TopicIdPartition, Location)],
         is_committed: bool,
     ) -> Result<()> {
         for (position, (topic, partition), location) in batches {
@@ -199,14 +199,14 @@ impl Wal {
 
     /// Returns the size of the frames that the entries of `shard` after the index `after` append to a partition, or `None`
     /// if some of those entries are not cached.
-    pub(crate) fn frame_bytes_after(&self, shard: ShardId, after: u64, partition: PartitionKey) -> Option<u64> {
+    pub(crate) fn frame_bytes_after(&self, shard: ShardId, after: u64, partition: TopicIdPartition) -> Option<u64> {
         let state = self.state.lock();
         let later = state.shards.get(&shard)?.entries.iter().rev().take_while(|kept| kept.id.index > after);
         later.map(|kept| Some(Self::frame_bytes(items_of(kept.entry.as_ref()?), partition))).sum()
     }
 
     /// Returns the size of the frames that `items` append to a partition, if none of them is rejected.
-    pub(crate) fn frame_bytes(items: &[Item], partition: PartitionKey) -> u64 {
+    pub(crate) fn frame_bytes(items: &[Item], partition: TopicIdPartition) -> u64 {
         let lens = items.iter().flat_map(|item| {
             let parts = if let Item::Atomic { batches, .. } = item { &batches[..] } else { &[] };
             let parts = parts.iter().filter(|part| part.place == partition).map(|part| part.batch.len());
@@ -289,7 +289,7 @@ impl Wal {
 
     /// Writes the entries again in full that are not applied and have staged batches in `partition`, or in any partition if
     /// it is `None`, and fsyncs them (STAGED-2).
-    pub(super) fn save_unapplied(&self, partition: Option<PartitionKey>) -> Result<()> {
+    pub(super) fn save_unapplied(&self, partition: Option<TopicIdPartition>) -> Result<()> {
         let mut state = self.state.lock();
         state.offers.retain(|(of, _)| partition.is_some_and(|partition| partition != *of));
         let mut records = Vec::new();
@@ -367,11 +367,11 @@ impl Wal {
 }
 
 impl StagingOwner for Wal {
-    fn staged(&self, partition: PartitionKey, location: Location) {
+    fn staged(&self, partition: TopicIdPartition, location: Location) {
         self.state.lock().offers.push((partition, location));
     }
 
-    fn release(&self, partition: PartitionKey) -> Result<()> {
+    fn release(&self, partition: TopicIdPartition) -> Result<()> {
         self.save_unapplied(Some(partition))
     }
 }

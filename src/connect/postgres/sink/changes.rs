@@ -1,6 +1,5 @@
 //! PostgreSQL as the target of change events: the names of its tables, `headwater_tables`, and truncation.
 
-use crate::connect::error::ConnectorError;
 use crate::connect::postgres::connection::texts;
 use crate::connect::postgres::quote::{identifier, literal};
 use crate::connect::postgres::sink::encoding::Scalar;
@@ -13,6 +12,7 @@ use crate::connect::postgres::sink::target::{Rows, Target, create_table};
 use crate::connect::postgres::sink::types::checked_type;
 use crate::connect::postgres::sink::writer::Writer;
 use crate::connect::postgres::switch::DEFINITIONS_TABLE;
+use crate::connect::runtime::error::ConnectorError;
 use crate::connect::sql::columns::Columns;
 use crate::connect::sql::entry::{Entry, StoredEntry};
 use crate::connect::sql::event::ChangeEvent;

@@ -7,12 +7,12 @@
 use std::collections::HashMap;
 
 use crate::common::types::{PartitionId, TopicId, TopicName};
-use crate::connect::error::ConnectorError;
-use crate::connect::position::SinkOffset;
 use crate::connect::postgres::connection::{Connection, texts};
 use crate::connect::postgres::quote::literal;
 use crate::connect::postgres::sink::statement::join;
 use crate::connect::postgres::sink::table::TableName;
+use crate::connect::runtime::error::ConnectorError;
+use crate::connect::runtime::position::SinkOffset;
 
 pub(super) const OFFSETS_TABLE: &str = "headwater_offsets";
 pub(super) const OFFSETS_COLUMNS: &str = "pipeline text, topic_id text, partition integer, topic text NOT NULL, \

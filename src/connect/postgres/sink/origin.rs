@@ -1,8 +1,8 @@
 //! The check that a target table is not the source of its own events.
 
-use crate::connect::error::ConnectorError;
 use crate::connect::postgres::connection::{Connection, texts};
 use crate::connect::postgres::sink::table::TableName;
+use crate::connect::runtime::error::ConnectorError;
 
 /// Describes the database, and the table `$1`.`$2` in it. A standby has its primary's identifiers, and so has a physical
 /// clone. A server is taken for a clone if it has been promoted, and nothing replicates from it.

@@ -1,6 +1,5 @@
 //! The statements with which a table follows the header of its source.
 
-use crate::connect::error::ConnectorError;
 use crate::connect::postgres::connection::texts;
 use crate::connect::postgres::quote::{identifier, literal};
 use crate::connect::postgres::sink::encoding::Encoding;
@@ -9,6 +8,7 @@ use crate::connect::postgres::sink::table::{Column, TableName, WIDENS_COMMENT, c
 use crate::connect::postgres::sink::target::{Rows, Target, Wanted, cannot_define};
 use crate::connect::postgres::sink::types::checked_type;
 use crate::connect::postgres::sink::writer::Writer;
+use crate::connect::runtime::error::ConnectorError;
 use crate::connect::sql::columns::Columns;
 use crate::connect::sql::entry::Entry;
 use crate::connect::sql::row::Value;

@@ -3,12 +3,12 @@
 use std::collections::HashMap;
 use std::fmt;
 
-use crate::connect::error::ConnectorError;
 use crate::connect::postgres::connection::{Connection, texts};
 use crate::connect::postgres::error::PostgresError;
 use crate::connect::postgres::quote::{identifier, literal};
 use crate::connect::postgres::sink::encoding::{Encoding, Scalar};
 use crate::connect::postgres::sink::precision::Precision;
+use crate::connect::runtime::error::ConnectorError;
 use crate::connect::sql::columns::Columns;
 use crate::connect::sql::row::Value;
 

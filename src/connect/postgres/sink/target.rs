@@ -3,8 +3,6 @@
 use std::collections::HashMap;
 use std::sync::Arc;
 
-use crate::connect::error::ConnectorError;
-use crate::connect::position::SinkOffset;
 use crate::connect::postgres::connection::Connection;
 use crate::connect::postgres::error::PostgresError;
 use crate::connect::postgres::quote::{identifier, literal};
@@ -12,6 +10,8 @@ use crate::connect::postgres::sink::encoding::Scalar;
 use crate::connect::postgres::sink::statement::{Action, Shape, Statement, join};
 use crate::connect::postgres::sink::table::{Table, TableName, WIDENS_COMMENT, check_name};
 use crate::connect::postgres::sink::writer::{Tolerance, Writer};
+use crate::connect::runtime::error::ConnectorError;
+use crate::connect::runtime::position::SinkOffset;
 use crate::connect::sql::columns::Columns;
 use crate::connect::sql::event::{ChangeEvent, Op, parse_key};
 use crate::connect::sql::row::{Row, Value};

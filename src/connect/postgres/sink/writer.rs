@@ -11,15 +11,15 @@ use std::collections::HashMap;
 use std::ops::Range;
 use std::sync::Arc;
 
-use crate::connect::context::Context;
-use crate::connect::error::ConnectorError;
-use crate::connect::position::SinkOffset;
 use crate::connect::postgres::connection::{Connection, texts};
 use crate::connect::postgres::error::PostgresError;
 use crate::connect::postgres::sink::encoding::fields;
 use crate::connect::postgres::sink::statement::{Statement, join};
 use crate::connect::postgres::sink::table::TableName;
 use crate::connect::postgres::switch::Switch;
+use crate::connect::runtime::context::Context;
+use crate::connect::runtime::error::ConnectorError;
+use crate::connect::runtime::position::SinkOffset;
 use crate::connect::sql::store::Refusal;
 
 // A batch is sent when it has reached either size. The answers to all of its statements fit in a socket's buffer.

@@ -4,7 +4,6 @@
 
 use std::collections::{BTreeMap, HashMap, HashSet};
 
-use crate::connect::error::ConnectorError;
 use crate::connect::postgres::connection::{Connection, Row};
 use crate::connect::postgres::quote::identifier;
 use crate::connect::postgres::source::columns::{self, Attribute};
@@ -14,6 +13,7 @@ use crate::connect::postgres::source::options::Options;
 use crate::connect::postgres::source::publication::{self, Candidate, Publication};
 use crate::connect::postgres::source::row::{Fields, single};
 use crate::connect::postgres::source::table::{Key, Member, Table};
+use crate::connect::runtime::error::ConnectorError;
 
 /// The tables in which a sink keeps its state. `schema.*` leaves them out, so that a copy can be the next source.
 pub(in crate::connect::postgres) const SINK_TABLES: [&str; 3] =

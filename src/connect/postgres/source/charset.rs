@@ -6,10 +6,10 @@
 
 use std::collections::HashMap;
 
-use crate::connect::error::ConnectorError;
 use crate::connect::postgres::connection::Connection;
 use crate::connect::postgres::quote::literal;
 use crate::connect::postgres::source::row::{Fields, single};
+use crate::connect::runtime::error::ConnectorError;
 
 /// The encoding of a database that is not in UTF-8. Every such encoding is a superset of ASCII.
 #[derive(Debug)]

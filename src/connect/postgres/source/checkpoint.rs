@@ -1,11 +1,11 @@
 //! What the source remembers across restarts.
 
 use crate::common::byte_reader::ByteReader;
-use crate::connect::error::ConnectorError;
-use crate::connect::position::Checkpoint;
 use crate::connect::postgres::source::difference::Signature;
 use crate::connect::postgres::source::names::TableName;
 use crate::connect::postgres::source::pgoutput::Lsn;
+use crate::connect::runtime::error::ConnectorError;
+use crate::connect::runtime::position::Checkpoint;
 
 const MAGIC: [u8; 2] = *b"pg";
 /// Version 1 has no anchor, and only the identity of each table whose snapshot is complete.

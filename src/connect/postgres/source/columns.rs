@@ -3,10 +3,10 @@
 use std::collections::{BTreeSet, HashMap};
 use std::sync::Arc;
 
-use crate::connect::error::ConnectorError;
 use crate::connect::postgres::connection::{Connection, Row};
 use crate::connect::postgres::source::row::{Fields, oid_array};
 use crate::connect::postgres::source::table::{Column, Fill, UserType};
+use crate::connect::runtime::error::ConnectorError;
 
 /// The lowest OID that is not built in.
 const FIRST_USER_OID: u32 = 16_384;

@@ -3,10 +3,6 @@
 use std::fmt;
 use std::time::Duration;
 
-use crate::connect::context::Context;
-use crate::connect::emitter::Emitter;
-use crate::connect::error::ConnectorError;
-use crate::connect::position::Checkpoint;
 use crate::connect::postgres::config::PostgresConfig;
 use crate::connect::postgres::connection::Mode;
 use crate::connect::postgres::source::checkpoint::Progress;
@@ -14,7 +10,11 @@ use crate::connect::postgres::source::options::{Options, Snapshot};
 use crate::connect::postgres::source::session::Session;
 use crate::connect::postgres::source::setup::{self, Setup};
 use crate::connect::postgres::source::slot::Slot;
-use crate::connect::source::{RetentionProbe, Source};
+use crate::connect::runtime::context::Context;
+use crate::connect::runtime::emitter::Emitter;
+use crate::connect::runtime::error::ConnectorError;
+use crate::connect::runtime::position::Checkpoint;
+use crate::connect::runtime::source::{RetentionProbe, Source};
 
 /// A source that captures the rows and changes of PostgreSQL tables, as JSON events with Debezium's field names.
 ///

@@ -7,9 +7,6 @@ use std::ops::Range;
 
 use crate::common::record::Record;
 use crate::common::types::Timestamp;
-use crate::connect::emitter::Emitter;
-use crate::connect::error::ConnectorError;
-use crate::connect::position::SourcePosition;
 use crate::connect::postgres::connection::Connection;
 use crate::connect::postgres::source::charset::Charset;
 use crate::connect::postgres::source::names::TableName;
@@ -18,6 +15,9 @@ use crate::connect::postgres::source::pgoutput::{Cell, Change, Lsn, Tuple};
 use crate::connect::postgres::source::row::{Fields, single, unexpected};
 use crate::connect::postgres::source::types::Types;
 use crate::connect::postgres::source::value::ColumnType;
+use crate::connect::runtime::emitter::Emitter;
+use crate::connect::runtime::error::ConnectorError;
+use crate::connect::runtime::position::SourcePosition;
 use crate::connect::sql::json_string::{find_escape, write_string};
 
 /// The header that lists a table's key and columns.

@@ -5,13 +5,13 @@
 
 use std::time::Duration;
 
-use crate::connect::error::ConnectorError;
 use crate::connect::postgres::connection::{Connection, Mode};
 use crate::connect::postgres::source::pgoutput::Lsn;
 use crate::connect::postgres::source::row::{Fields, single};
 use crate::connect::postgres::source::slot::{self, Lifetime};
 use crate::connect::postgres::source::snapshot::SnapshotReader;
 use crate::connect::postgres::source::watch::Watch;
+use crate::connect::runtime::error::ConnectorError;
 use crate::platform::time::{Deadline, Stopwatch};
 
 /// How far the stream stays behind the end of the WAL, at least.

@@ -4,10 +4,10 @@
 //! passes the old LSN, and a promoted standby has a new timeline but may have lost nothing. So a stream starts at the last
 //! transaction that the log has, and the server must deliver that one again: same LSN, same ID, same time.
 
-use crate::connect::error::ConnectorError;
 use crate::connect::postgres::source::checkpoint::{Anchor, Progress, ServerId};
 use crate::connect::postgres::source::pgoutput::Lsn;
 use crate::connect::postgres::source::slot::START_OVER;
+use crate::connect::runtime::error::ConnectorError;
 
 /// Checks that the server is the one that `progress` refers to, or a physical copy of it.
 pub(super) fn check_system(progress: &Progress, server: ServerId) -> Result<(), ConnectorError> {

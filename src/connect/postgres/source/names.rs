@@ -3,8 +3,8 @@
 use std::fmt;
 
 use crate::common::types::TopicName;
-use crate::connect::error::ConnectorError;
 use crate::connect::postgres::quote::identifier;
+use crate::connect::runtime::error::ConnectorError;
 
 /// The longest name in PostgreSQL, in bytes.
 pub(super) const NAME_BYTES_MAX: usize = 63;

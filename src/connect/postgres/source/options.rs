@@ -2,11 +2,11 @@
 
 use std::time::Duration;
 
-use crate::connect::context::Context;
-use crate::connect::error::ConnectorError;
 use crate::connect::postgres::config::PostgresConfig;
 use crate::connect::postgres::connection::{Connection, Mode};
 use crate::connect::postgres::source::names::{NAME_BYTES_MAX, Selector, TableName, default_slot, is_plain};
+use crate::connect::runtime::context::Context;
+use crate::connect::runtime::error::ConnectorError;
 
 /// Whether a [`PostgresSource`](crate::connect::postgres::PostgresSource) copies the rows that a table already has.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]

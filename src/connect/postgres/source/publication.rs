@@ -6,13 +6,13 @@
 
 use std::collections::HashMap;
 
-use crate::connect::error::ConnectorError;
 use crate::connect::postgres::connection::Connection;
 use crate::connect::postgres::error::PostgresError;
 use crate::connect::postgres::quote::{identifier, literal};
 use crate::connect::postgres::source::names::TableName;
 use crate::connect::postgres::source::row::{Fields, single};
 use crate::connect::postgres::source::table::Membership;
+use crate::connect::runtime::error::ConnectorError;
 
 /// The number of tables that one transaction adds or drops. Each takes a place in the server's lock table.
 const BATCH_TABLES: usize = 32;

@@ -5,7 +5,6 @@
 
 use std::collections::HashSet;
 
-use crate::connect::error::ConnectorError;
 use crate::connect::postgres::source::captured::Captured;
 use crate::connect::postgres::source::checkpoint::{Anchor, Phase};
 use crate::connect::postgres::source::event::{Encoder, Layout, Shape, ShapeColumn};
@@ -15,6 +14,7 @@ use crate::connect::postgres::source::pgoutput::{Cell, Change, RelationColumn, d
 use crate::connect::postgres::source::row::unexpected;
 use crate::connect::postgres::source::table::{Column, Table, type_family};
 use crate::connect::postgres::source::watch::Watch;
+use crate::connect::runtime::error::ConnectorError;
 
 /// A table that the stream has described.
 pub(super) struct Relation {

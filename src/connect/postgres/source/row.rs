@@ -4,8 +4,8 @@ use std::str::FromStr;
 
 use serde::de::DeserializeOwned;
 
-use crate::connect::error::ConnectorError;
 use crate::connect::postgres::connection::Row;
+use crate::connect::runtime::error::ConnectorError;
 
 /// The fields of a result row. A null reads as an empty text or list, or as `false`.
 pub(super) trait Fields {

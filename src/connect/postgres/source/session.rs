@@ -7,9 +7,6 @@
 use std::time::Duration;
 
 use crate::broker::pipeline_status::SnapshotProgress;
-use crate::connect::emitter::Emitter;
-use crate::connect::error::ConnectorError;
-use crate::connect::position::Checkpoint;
 use crate::connect::postgres::source::checkpoint::{Phase, Progress};
 use crate::connect::postgres::source::event::{Encoder, Origin, Shape};
 use crate::connect::postgres::source::export::Export;
@@ -21,6 +18,9 @@ use crate::connect::postgres::source::snapshot::SnapshotReader;
 use crate::connect::postgres::source::stream::{NO_LIMIT, Stream};
 use crate::connect::postgres::source::table::Table;
 use crate::connect::postgres::source::watch::Watch;
+use crate::connect::runtime::emitter::Emitter;
+use crate::connect::runtime::error::ConnectorError;
+use crate::connect::runtime::position::Checkpoint;
 use crate::platform::time::Deadline;
 
 /// The longest time between two checks of the server.

@@ -2,10 +2,6 @@
 
 use std::time::Duration;
 
-use crate::connect::context::Context;
-use crate::connect::emitter::Emitter;
-use crate::connect::error::ConnectorError;
-use crate::connect::position::Checkpoint;
 use crate::connect::postgres::connection::{Connection, Mode};
 use crate::connect::postgres::error::PostgresError;
 use crate::connect::postgres::source::catalog::Catalog;
@@ -16,6 +12,10 @@ use crate::connect::postgres::source::pgoutput::Lsn;
 use crate::connect::postgres::source::publication::{self, Publication};
 use crate::connect::postgres::source::row::Fields;
 use crate::connect::postgres::source::slot::{self, Lifetime, START_OVER, Slot, SlotStart};
+use crate::connect::runtime::context::Context;
+use crate::connect::runtime::emitter::Emitter;
+use crate::connect::runtime::error::ConnectorError;
+use crate::connect::runtime::position::Checkpoint;
 use crate::platform::time::Deadline;
 
 /// The result of the checks, which change nothing.

@@ -5,13 +5,13 @@
 
 use std::time::Duration;
 
-use crate::connect::error::ConnectorError;
 use crate::connect::postgres::connection::Connection;
 use crate::connect::postgres::error::PostgresError;
 use crate::connect::postgres::quote::identifier;
 use crate::connect::postgres::source::checkpoint::{Progress, ServerId, SlotClaim};
 use crate::connect::postgres::source::pgoutput::Lsn;
 use crate::connect::postgres::source::row::{Fields, single};
+use crate::connect::runtime::error::ConnectorError;
 
 /// The end of the WAL that a slot can deliver, on a primary or a standby.
 pub(in crate::connect::postgres) const WAL_END: &str =

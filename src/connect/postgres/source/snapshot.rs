@@ -8,8 +8,6 @@ use std::collections::HashSet;
 use std::time::Duration;
 
 use crate::broker::pipeline_status::SnapshotProgress;
-use crate::connect::emitter::Emitter;
-use crate::connect::error::ConnectorError;
 use crate::connect::postgres::connection::{Connection, CopyRead, Mode};
 use crate::connect::postgres::error::PostgresError;
 use crate::connect::postgres::quote::literal;
@@ -27,6 +25,8 @@ use crate::connect::postgres::source::row::{Fields, single};
 use crate::connect::postgres::source::slot::SlotStart;
 use crate::connect::postgres::source::table::{Member, Table, parents_first};
 use crate::connect::postgres::source::watch::Watch;
+use crate::connect::runtime::emitter::Emitter;
+use crate::connect::runtime::error::ConnectorError;
 use crate::platform::time::Deadline;
 
 /// The distance between two rows of a table that have the `hw-columns` header.

@@ -3,10 +3,6 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use crate::connect::context::Context;
-use crate::connect::emitter::Emitter;
-use crate::connect::error::ConnectorError;
-use crate::connect::position::SourcePosition;
 use crate::connect::postgres::connection::{Connection, CopyRead, Mode};
 use crate::connect::postgres::quote::identifier;
 use crate::connect::postgres::source::checkpoint::{Anchor, Progress, SlotClaim};
@@ -18,6 +14,10 @@ use crate::connect::postgres::source::row::unexpected;
 use crate::connect::postgres::source::slot::{self, Slot};
 use crate::connect::postgres::source::table::Table;
 use crate::connect::postgres::source::watch::Watch;
+use crate::connect::runtime::context::Context;
+use crate::connect::runtime::emitter::Emitter;
+use crate::connect::runtime::error::ConnectorError;
+use crate::connect::runtime::position::SourcePosition;
 use crate::platform::time::Deadline;
 
 /// The most messages that a poll reads. The buffer alone is no bound, because messages may be skipped.

@@ -6,10 +6,10 @@
 use std::collections::HashMap;
 use std::sync::Arc;
 
-use crate::connect::error::ConnectorError;
 use crate::connect::postgres::connection::Connection;
 use crate::connect::postgres::source::names::TableName;
 use crate::connect::postgres::source::row::Fields;
+use crate::connect::runtime::error::ConnectorError;
 
 /// A table to capture.
 #[derive(Clone, Debug)]

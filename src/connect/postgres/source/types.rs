@@ -2,10 +2,10 @@
 
 use std::collections::HashMap;
 
-use crate::connect::error::ConnectorError;
 use crate::connect::postgres::connection::Connection;
 use crate::connect::postgres::source::row::{Fields, single};
 use crate::connect::postgres::source::value::{ColumnType, Scalar};
+use crate::connect::runtime::error::ConnectorError;
 
 /// A cache of column types by OID and modifier.
 #[derive(Debug, Default)]

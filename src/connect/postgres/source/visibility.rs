@@ -3,9 +3,9 @@
 //! The server streams a transaction as soon as its commit is in the WAL. Queries see it a moment later, or only after a
 //! synchronous standby has confirmed it.
 
-use crate::connect::error::ConnectorError;
 use crate::connect::postgres::connection::Connection;
 use crate::connect::postgres::source::row::{Fields, single, unexpected};
+use crate::connect::runtime::error::ConnectorError;
 
 /// The result of `pg_current_snapshot`, with transaction IDs of 32 bits as in the stream.
 #[derive(Default)]

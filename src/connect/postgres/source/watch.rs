@@ -7,9 +7,6 @@
 use std::collections::{BTreeMap, HashMap, HashSet};
 use std::time::Duration;
 
-use crate::connect::context::Context;
-use crate::connect::control::SnapshotRequest;
-use crate::connect::error::ConnectorError;
 use crate::connect::postgres::connection::Connection;
 use crate::connect::postgres::error::PostgresError;
 use crate::connect::postgres::source::captured::Captured;
@@ -23,6 +20,9 @@ use crate::connect::postgres::source::row::{Fields, single};
 use crate::connect::postgres::source::table::{Member, Table};
 use crate::connect::postgres::source::visibility::Visibility;
 use crate::connect::postgres::source::{publication, slot};
+use crate::connect::runtime::context::Context;
+use crate::connect::runtime::control::SnapshotRequest;
+use crate::connect::runtime::error::ConnectorError;
 use crate::platform::time::{Deadline, Stopwatch};
 
 /// The pause after a read of the catalog, as a multiple of its duration. It bounds the load on the server.

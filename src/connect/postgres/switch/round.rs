@@ -4,7 +4,6 @@
 use std::time::Duration;
 
 use crate::broker::pipeline_status::ReportsStatus;
-use crate::connect::context::Context;
 use crate::connect::postgres::config::PostgresConfig;
 use crate::connect::postgres::connection::{Connection, Mode, texts};
 use crate::connect::postgres::error::PostgresError;
@@ -14,6 +13,7 @@ use crate::connect::postgres::switch::definition::{CopiedTable, Kind, qualified}
 use crate::connect::postgres::switch::ledger::Ledger;
 use crate::connect::postgres::switch::reconcile::{Outcome, reconcile};
 use crate::connect::postgres::switch::sequences::Sequences;
+use crate::connect::runtime::context::Context;
 use crate::connect::sql::entry::Entry;
 use crate::platform::time::{Deadline, Stopwatch};
 

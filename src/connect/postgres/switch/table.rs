@@ -3,7 +3,6 @@
 
 use std::fmt::Display;
 
-use crate::connect::error::ConnectorError;
 use crate::connect::postgres::connection::{Connection, texts};
 use crate::connect::postgres::error::PostgresError;
 use crate::connect::postgres::quote::identifier;
@@ -11,6 +10,7 @@ use crate::connect::postgres::switch::catalog::Catalog;
 use crate::connect::postgres::switch::definition::{CopiedTable, Definition, Id, Kind, mentions};
 use crate::connect::postgres::switch::reconcile::add_labels;
 use crate::connect::postgres::switch::round::Switch;
+use crate::connect::runtime::error::ConnectorError;
 use crate::connect::sql::columns::Columns;
 
 /// The server's functions that check a table's own constraints. Their errors name the constraint or the column.

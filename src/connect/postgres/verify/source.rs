@@ -4,7 +4,6 @@ use std::collections::HashSet;
 use std::sync::Arc;
 use std::time::Duration;
 
-use crate::connect::error::ConnectorError;
 use crate::connect::postgres::connection::{Connection, texts};
 use crate::connect::postgres::source::PostgresSource;
 use crate::connect::postgres::source::catalog::SINK_TABLES;
@@ -13,6 +12,7 @@ use crate::connect::postgres::source::options::Options;
 use crate::connect::postgres::source::slot::WAL_END;
 use crate::connect::postgres::verify::column::Column;
 use crate::connect::postgres::verify::relation::{Fields, Relation, STEP_ROWS, connect, list, stream};
+use crate::connect::runtime::error::ConnectorError;
 use crate::connect::verify::database::{
     Datum, Result, Shape, SourceDatabase, SourceRow, SourceTable, SourceTables, Table, Visit,
 };

@@ -5,13 +5,13 @@ use std::sync::Arc;
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD as BASE64;
 
-use crate::connect::error::ConnectorError;
 use crate::connect::postgres::connection::{Connection, texts};
 use crate::connect::postgres::sink::PostgresSink;
 use crate::connect::postgres::sink::precision::Precision;
 use crate::connect::postgres::verify::column::{Column, text_of};
 use crate::connect::postgres::verify::decimal::plain_decimal;
 use crate::connect::postgres::verify::relation::{Fields, Relation, STEP_ROWS, connect, for_inputs, stream};
+use crate::connect::runtime::error::ConnectorError;
 use crate::connect::sql::row::Value;
 use crate::connect::verify::database::{Datum, Result, Shape, Table, TargetDatabase, TargetTable, TargetTables, Visit};
 

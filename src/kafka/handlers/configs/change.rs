@@ -8,7 +8,7 @@ use crate::common::config::resource::{Overrides, ResourceConfig};
 use crate::common::config::syntax::{ValueType, list_items};
 use crate::common::config::topic_settings::{PARTITIONS, Setting};
 use crate::common::error::{Error, Result};
-use crate::kafka::handlers::api_error::ApiError;
+use crate::kafka::protocol::api_error::ApiError;
 use crate::kafka::protocol::error_code;
 
 /// Kafka's codes for the operations of IncrementalAlterConfigs.

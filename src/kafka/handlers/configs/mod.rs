@@ -18,9 +18,9 @@ use crate::common::error::Error;
 use crate::common::types::TopicName;
 use crate::kafka::authorize::check;
 use crate::kafka::context::RequestContext;
-use crate::kafka::handlers::api_error::{ApiError, denied, outcome};
 use crate::kafka::handlers::configs::change::{Change, change_overrides, changed, repeated};
 use crate::kafka::handlers::configs::entries::Entry;
+use crate::kafka::protocol::api_error::{ApiError, denied, outcome};
 use crate::kafka::protocol::error_code;
 use crate::kafka::protocol::messages::configs::{
     AlterConfigsRequest, AlterConfigsResourceResponse, AlterConfigsResponse, DescribeConfigsRequest,

@@ -12,12 +12,11 @@ use crate::broker::partition::Partition;
 use crate::broker::partition::append_request::Completion;
 use crate::broker::partition::atomic_batch::{ATOMIC_BYTES_MAX, ATOMIC_COMMITS_MAX, PartitionBatch};
 use crate::broker::partition::producer_state::ids::ProducerIdAndEpoch;
-use crate::broker::partition::replication::PartitionKey;
 use crate::broker::topic::handle::Topic;
 use crate::common::config::Acks;
 use crate::common::error::{Error, Result};
 use crate::common::record::Record;
-use crate::common::types::{Offset, Timestamp, TopicId};
+use crate::common::types::{Offset, Timestamp, TopicId, TopicIdPartition};
 use crate::kafka::context::RequestContext;
 use crate::kafka::group::classic::Caller;
 use crate::kafka::group::registry::ClientGroups;
@@ -100,7 +99,7 @@ fn coordinated(session: &RequestContext, id: TopicId) -> Result<Topic> {
 }
 
 /// Opens a partition that this node leads.
-fn led(session: &RequestContext, (id, index): PartitionKey) -> Result<(Topic, Arc<Partition>)> {
+fn led(session: &RequestContext, (id, index): TopicIdPartition) -> Result<(Topic, Arc<Partition>)> {
     let topic = writable(session, id)?;
     let partition = Arc::clone(topic.partition(index)?);
     let elsewhere = |_| Error::NotCoordinator { what: partition.name().to_string() };

@@ -17,7 +17,6 @@ messages! {
         config_resources: Vec<ListConfigResourcesResponseConfigResource<'a>>,
     }
 
-    /// An element of `config_resources` in [`ListConfigResourcesResponse`].
     struct ListConfigResourcesResponseConfigResource {
         resource_name: Cow<'a, str>,
         resource_type: i8 [1..] = 16,

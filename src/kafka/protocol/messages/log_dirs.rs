@@ -10,7 +10,6 @@ messages! {
         topics: Option<Vec<DescribeLogDirsRequestDescribableLogDirTopic<'a>>>,
     }
 
-    /// An element of `topics` in [`DescribeLogDirsRequest`].
     struct DescribeLogDirsRequestDescribableLogDirTopic {
         topic: Cow<'a, str>,
         partitions: Vec<i32>,
@@ -23,7 +22,6 @@ messages! {
         results: Vec<DescribeLogDirsResult<'a>>,
     }
 
-    /// An element of `results` in [`DescribeLogDirsResponse`].
     struct DescribeLogDirsResult {
         error_code: i16,
         log_dir: Cow<'a, str>,
@@ -33,13 +31,11 @@ messages! {
         is_cordoned: bool [5..],
     }
 
-    /// An element of `topics` in [`DescribeLogDirsResponse`].
     struct DescribeLogDirsTopic {
         name: Cow<'a, str>,
         partitions: Vec<DescribeLogDirsPartition<'a>>,
     }
 
-    /// An element of `partitions` in [`DescribeLogDirsResponse`].
     struct DescribeLogDirsPartition {
         partition_index: i32,
         partition_size: i64,
@@ -52,13 +48,11 @@ messages! {
         dirs: Vec<AlterReplicaLogDirsRequestAlterReplicaLogDir<'a>>,
     }
 
-    /// An element of `dirs` in [`AlterReplicaLogDirsRequest`].
     struct AlterReplicaLogDirsRequestAlterReplicaLogDir {
         path: Cow<'a, str>,
         topics: Vec<AlterReplicaLogDirsRequestAlterReplicaLogDirTopic<'a>>,
     }
 
-    /// An element of `topics` in [`AlterReplicaLogDirsRequest`].
     struct AlterReplicaLogDirsRequestAlterReplicaLogDirTopic {
         name: Cow<'a, str>,
         partitions: Vec<i32>,
@@ -70,13 +64,11 @@ messages! {
         results: Vec<AlterReplicaLogDirsResponseAlterReplicaLogDirTopicResult<'a>>,
     }
 
-    /// An element of `results` in [`AlterReplicaLogDirsResponse`].
     struct AlterReplicaLogDirsResponseAlterReplicaLogDirTopicResult {
         topic_name: Cow<'a, str>,
         partitions: Vec<AlterReplicaLogDirsResponseAlterReplicaLogDirPartitionResult<'a>>,
     }
 
-    /// An element of `partitions` in [`AlterReplicaLogDirsResponse`].
     struct AlterReplicaLogDirsResponseAlterReplicaLogDirPartitionResult {
         partition_index: i32,
         error_code: i16,

@@ -13,13 +13,11 @@ messages! {
         0x4857 => wants_health: bool [0..],
     }
 
-    /// An element of `topics` in [`DescribeQuorumRequest`].
     struct DescribeQuorumRequestTopicData {
         topic_name: Cow<'a, str>,
         partitions: Vec<DescribeQuorumRequestPartitionData<'a>>,
     }
 
-    /// An element of `partitions` in [`DescribeQuorumRequest`].
     struct DescribeQuorumRequestPartitionData {
         partition_index: i32,
     }
@@ -36,13 +34,11 @@ messages! {
         0x4857 => health: Cow<'a, [u8]> [0..],
     }
 
-    /// An element of `topics` in [`DescribeQuorumResponse`].
     struct DescribeQuorumResponseTopicData {
         topic_name: Cow<'a, str>,
         partitions: Vec<DescribeQuorumResponsePartitionData<'a>>,
     }
 
-    /// An element of `partitions` in [`DescribeQuorumResponse`].
     struct DescribeQuorumResponsePartitionData {
         partition_index: i32,
         error_code: i16,
@@ -54,7 +50,6 @@ messages! {
         observers: Vec<DescribeQuorumResponseReplicaState<'a>>,
     }
 
-    /// An element of `current_voters` in [`DescribeQuorumResponse`].
     struct DescribeQuorumResponseReplicaState {
         replica_id: i32,
         replica_directory_id: [u8; 16] [2..],
@@ -63,13 +58,11 @@ messages! {
         last_caught_up_timestamp: i64 [1..] = -1,
     }
 
-    /// An element of `nodes` in [`DescribeQuorumResponse`].
     struct DescribeQuorumResponseNode {
         node_id: i32 [2..],
         listeners: Vec<DescribeQuorumResponseListener<'a>> [2..],
     }
 
-    /// An element of `listeners` in [`DescribeQuorumResponse`].
     struct DescribeQuorumResponseListener {
         name: Cow<'a, str> [2..],
         host: Cow<'a, str> [2..],
@@ -83,7 +76,6 @@ messages! {
         validate_only: bool [1..],
     }
 
-    /// An element of `feature_updates` in [`UpdateFeaturesRequest`].
     struct UpdateFeaturesRequestFeatureUpdateKey {
         feature: Cow<'a, str>,
         max_version_level: i16,
@@ -99,7 +91,6 @@ messages! {
         results: Vec<UpdateFeaturesResponseUpdatableFeatureResult<'a>> [0..=1],
     }
 
-    /// An element of `results` in [`UpdateFeaturesResponse`].
     struct UpdateFeaturesResponseUpdatableFeatureResult {
         feature: Cow<'a, str>,
         error_code: i16,

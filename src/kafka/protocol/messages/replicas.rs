@@ -12,7 +12,6 @@ messages! {
         timeout_ms: i32 = 60000,
     }
 
-    /// An element of `topic_partitions` in [`ElectLeadersRequest`].
     struct ElectLeadersRequestTopicPartitions {
         topic: Cow<'a, str>,
         partitions: Vec<i32>,
@@ -25,13 +24,11 @@ messages! {
         replica_election_results: Vec<ElectLeadersResponseReplicaElectionResult<'a>>,
     }
 
-    /// An element of `replica_election_results` in [`ElectLeadersResponse`].
     struct ElectLeadersResponseReplicaElectionResult {
         topic: Cow<'a, str>,
         partition_result: Vec<ElectLeadersResponsePartitionResult<'a>>,
     }
 
-    /// An element of `partition_result` in [`ElectLeadersResponse`].
     struct ElectLeadersResponsePartitionResult {
         partition_id: i32,
         error_code: i16,
@@ -45,13 +42,11 @@ messages! {
         topics: Vec<AlterPartitionReassignmentsRequestReassignableTopic<'a>>,
     }
 
-    /// An element of `topics` in [`AlterPartitionReassignmentsRequest`].
     struct AlterPartitionReassignmentsRequestReassignableTopic {
         name: Cow<'a, str>,
         partitions: Vec<AlterPartitionReassignmentsRequestReassignablePartition<'a>>,
     }
 
-    /// An element of `partitions` in [`AlterPartitionReassignmentsRequest`].
     struct AlterPartitionReassignmentsRequestReassignablePartition {
         partition_index: i32,
         replicas: Option<Vec<i32>> = None,
@@ -66,13 +61,11 @@ messages! {
         responses: Vec<AlterPartitionReassignmentsResponseReassignableTopicResponse<'a>>,
     }
 
-    /// An element of `responses` in [`AlterPartitionReassignmentsResponse`].
     struct AlterPartitionReassignmentsResponseReassignableTopicResponse {
         name: Cow<'a, str>,
         partitions: Vec<AlterPartitionReassignmentsResponseReassignablePartitionResponse<'a>>,
     }
 
-    /// An element of `partitions` in [`AlterPartitionReassignmentsResponse`].
     struct AlterPartitionReassignmentsResponseReassignablePartitionResponse {
         partition_index: i32,
         error_code: i16,
@@ -85,7 +78,6 @@ messages! {
         topics: Option<Vec<ListPartitionReassignmentsTopics<'a>>> = None,
     }
 
-    /// An element of `topics` in [`ListPartitionReassignmentsRequest`].
     struct ListPartitionReassignmentsTopics {
         name: Cow<'a, str>,
         partition_indexes: Vec<i32>,
@@ -99,13 +91,11 @@ messages! {
         topics: Vec<ListPartitionReassignmentsResponseOngoingTopicReassignment<'a>>,
     }
 
-    /// An element of `topics` in [`ListPartitionReassignmentsResponse`].
     struct ListPartitionReassignmentsResponseOngoingTopicReassignment {
         name: Cow<'a, str>,
         partitions: Vec<ListPartitionReassignmentsResponseOngoingPartitionReassignment<'a>>,
     }
 
-    /// An element of `partitions` in [`ListPartitionReassignmentsResponse`].
     struct ListPartitionReassignmentsResponseOngoingPartitionReassignment {
         partition_index: i32,
         replicas: Vec<i32>,

@@ -10,7 +10,6 @@ messages! {
         markers: Vec<WriteTxnMarkersRequestWritableTxnMarker<'a>>,
     }
 
-    /// An element of `markers` in [`WriteTxnMarkersRequest`].
     struct WriteTxnMarkersRequestWritableTxnMarker {
         producer_id: i64,
         producer_epoch: i16,
@@ -20,7 +19,6 @@ messages! {
         transaction_version: i8 [2..],
     }
 
-    /// An element of `topics` in [`WriteTxnMarkersRequest`].
     struct WriteTxnMarkersRequestWritableTxnMarkerTopic {
         name: Cow<'a, str>,
         partition_indexes: Vec<i32>,
@@ -31,19 +29,16 @@ messages! {
         markers: Vec<WriteTxnMarkersResponseWritableTxnMarkerResult<'a>>,
     }
 
-    /// An element of `markers` in [`WriteTxnMarkersResponse`].
     struct WriteTxnMarkersResponseWritableTxnMarkerResult {
         producer_id: i64,
         topics: Vec<WriteTxnMarkersResponseWritableTxnMarkerTopicResult<'a>>,
     }
 
-    /// An element of `topics` in [`WriteTxnMarkersResponse`].
     struct WriteTxnMarkersResponseWritableTxnMarkerTopicResult {
         name: Cow<'a, str>,
         partitions: Vec<WriteTxnMarkersResponseWritableTxnMarkerPartitionResult<'a>>,
     }
 
-    /// An element of `partitions` in [`WriteTxnMarkersResponse`].
     struct WriteTxnMarkersResponseWritableTxnMarkerPartitionResult {
         partition_index: i32,
         error_code: i16,

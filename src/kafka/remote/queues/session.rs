@@ -3,6 +3,7 @@
 use std::collections::VecDeque;
 use std::sync::{Arc, Weak};
 
+use crate::alert::Alert;
 use crate::broker::topic::context::BrokerContext;
 use crate::clients::queue::open_queue::WorkerStatus;
 use crate::clients::queue::remote_call::{Call, Pending, Settlement};
@@ -12,7 +13,6 @@ use crate::kafka::native::NativeRequest;
 use crate::kafka::native::queue::{LANES, SessionId, WorkerOperation, WorkerRequest, WorkerSettings};
 use crate::kafka::remote::connector::Connector;
 use crate::kafka::remote::queues::channel::CLOSED;
-use crate::log::alert::Alert;
 use crate::platform::sync::plain::{Condvar, Mutex, MutexGuard};
 use crate::platform::time::Deadline;
 

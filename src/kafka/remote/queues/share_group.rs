@@ -10,6 +10,7 @@ use std::time::Duration;
 use base64::Engine;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 
+use crate::alert::Alert;
 use crate::broker::topic::context::BrokerContext;
 use crate::clients::queue::backoff::Backoff;
 use crate::clients::queue::builder::{IN_FLIGHT_DEFAULT, VISIBILITY_TIMEOUT_DEFAULT};
@@ -24,7 +25,6 @@ use crate::kafka::protocol::error_code;
 use crate::kafka::remote::connector::Connector;
 use crate::kafka::remote::queues::channel::{CLOSE_WAIT, CLOSED, RETRY_DELAY, THREAD};
 use crate::kafka::remote::spawn;
-use crate::log::alert::Alert;
 use crate::platform::sync::plain::Mutex;
 use crate::platform::time::Deadline;
 use crate::ring::Notify;
