@@ -465,10 +465,10 @@ impl BrokerBuilder {
         context.sync_topics_dir()?;
         let registry = Arc::new(Registry::new(context, policy));
         let redo = (!is_node).then(|| RedoLog::open(&registry)).transpose()?;
-        let rulebook = AclTable(Arc::clone(&registry.context().guard));
-        let acls = Arc::new(StateStore::open(Arc::clone(&registry), rulebook)?);
-        let tariff = QuotaTable(Arc::clone(&registry.context().limiter));
-        let quotas = Arc::new(StateStore::open(Arc::clone(&registry), tariff)?);
+        let acl_table = AclTable(Arc::clone(&registry.context().guard));
+        let acls = Arc::new(StateStore::open(Arc::clone(&registry), acl_table)?);
+        let quota_table = QuotaTable(Arc::clone(&registry.context().limiter));
+        let quotas = Arc::new(StateStore::open(Arc::clone(&registry), quota_table)?);
         let group_configs = Arc::new(StateStore::open(Arc::clone(&registry), ConfigTable::new())?);
         let broker_configs = Arc::new(StateStore::open(Arc::clone(&registry), ConfigTable::new())?);
         let groups = Arc::new(GroupCoordinator::new(Arc::clone(&registry), offsets_retention));

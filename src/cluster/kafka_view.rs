@@ -87,7 +87,7 @@ impl ClusterView for Node {
     }
 
     fn replication_factor(&self) -> u32 {
-        let decided = self.metadata_state().map(|ledger| ledger.placement().replication_factor);
+        let decided = self.metadata_state().map(|metadata| metadata.placement().replication_factor);
         decided.filter(|replicas| *replicas > 0).unwrap_or(self.config().replication_factor)
     }
 

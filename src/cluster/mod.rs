@@ -474,7 +474,7 @@ impl Service for NodeService {
         if hello.cluster != 0 && hello.cluster != identity.cluster {
             return Err(HandshakeError::OtherCluster { cluster: identity.cluster });
         }
-        let was_removed = |node| self.0.metadata_state().is_some_and(|ledger| ledger.members().was_removed(node));
+        let was_removed = |node| self.0.metadata_state().is_some_and(|state| state.members().was_removed(node));
         if was_removed(hello.node) { Err(HandshakeError::Removed) } else { Ok(()) }
     }
 }

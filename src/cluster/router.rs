@@ -289,7 +289,7 @@ impl RemotePartition {
         self.routes.wait_blocking(async move {
             let late = Instant::now() + routes.request_timeout;
             // Try the next node on any error: a lagging node may not know the topic yet.
-            let accept = |told: Result<T, Fault>| told.ok();
+            let accept = |response: Result<T, Fault>| response.ok();
             routes.call_any(shard, &request, ATTEMPT_TIMEOUT, late, accept).await
         })
     }

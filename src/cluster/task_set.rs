@@ -189,7 +189,8 @@ mod tests {
 
     #[test]
     fn task_blocked_on_disk_at_shutdown_does_not_panic() {
-        let ((tasks, runtime), (tell, told)) = (start("", async { Ok(TaskSet::new()) }).expect("started"), channel());
+        let ((tasks, runtime), (tell, receiver)) =
+            (start("", async { Ok(TaskSet::new()) }).expect("started"), channel());
         tasks.own(runtime);
         tasks.spawn(async move {
             let witness = Witness(tell);
@@ -197,8 +198,8 @@ mod tests {
             blocking(|| std::thread::sleep(Duration::from_millis(200)));
             tokio::time::sleep(Duration::from_secs(600)).await;
         });
-        told.recv().expect("it has begun");
+        receiver.recv().expect("it has begun");
         tasks.end(&Router::nowhere(), Duration::from_secs(60), |_| ());
-        assert_eq!(told.recv(), Ok(false));
+        assert_eq!(receiver.recv(), Ok(false));
     }
 }

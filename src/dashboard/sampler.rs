@@ -74,7 +74,7 @@ impl Sampler {
 
     /// Returns the recent alerts, newest first. Alerts that arrived since the last call get the timestamp `now`.
     pub(super) fn alerts(&self, now: Timestamp) -> Vec<AlertEntry> {
-        let Alerts { receiver: news, recent: told } = &mut *self.alerts.lock();
+        let Alerts { receiver: news, recent: kept } = &mut *self.alerts.lock();
         // Ignore lag errors: the receiver lags only after more alerts than the UI keeps.
         for alert in news.try_iter().flatten() {
             let is_good = matches!(
@@ -86,10 +86,10 @@ impl Sampler {
                     | Alert::QuorumRestored
                     | Alert::ReplicasInSync
             );
-            told.push_front(AlertEntry { at: now, is_good, text: alert.to_string() });
+            kept.push_front(AlertEntry { at: now, is_good, text: alert.to_string() });
         }
-        told.truncate(ALERTS_MAX);
-        told.iter().cloned().collect()
+        kept.truncate(ALERTS_MAX);
+        kept.iter().cloned().collect()
     }
 
     /// Returns a metrics snapshot, which may come from the cache. Checks the caller's `Describe` permission on the

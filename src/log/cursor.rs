@@ -537,8 +537,8 @@ mod tests {
             let mut cursor = Cursor::new(Arc::clone(&log), 0);
             // Simulate a deletion between the range check and the segment lookup.
             log.delete_before(2).expect("deleted");
-            let told = cursor.locate().expect_err("the segment was deleted");
-            assert!(matches!(told, Error::OffsetOutOfRange { offset: 0, first: 2, end: 3, .. }), "{told}");
+            let response = cursor.locate().expect_err("the segment was deleted");
+            assert!(matches!(response, Error::OffsetOutOfRange { offset: 0, first: 2, end: 3, .. }), "{response}");
             assert!(cursor.take_skipped().is_empty());
         }
     }

@@ -53,8 +53,8 @@ impl Table for Names {
 #[test]
 fn catch_up_drops_entry_whose_tombstone_was_truncated() {
     let broker = Broker::in_memory().expect("opened");
-    let ledger = || StateStore::open(Arc::clone(broker.registry()), Names::default()).expect("opened");
-    let (ours, theirs) = (ledger(), ledger());
+    let store = || StateStore::open(Arc::clone(broker.registry()), Names::default()).expect("opened");
+    let (ours, theirs) = (store(), store());
     let note = |name: &str, holds| ours.change(|_| Ok(vec![(name.into(), holds)])).expect("recorded");
     note("shop", true);
     theirs.catch_up().expect("read");

@@ -104,8 +104,8 @@ impl Failure {
         let Self::Error { exit, kind, message: words } = self else { return ExitCode::SUCCESS };
         let words = &with_target(words);
         if is_json {
-            let told = serde_json::to_string(&ErrorJson { error: kind, message: words });
-            print_stderr(told.expect("a struct of strings always serializes to JSON"));
+            let json = serde_json::to_string(&ErrorJson { error: kind, message: words });
+            print_stderr(json.expect("a struct of strings always serializes to JSON"));
         } else {
             let lines: Vec<String> = words.lines().map(escape_control_chars).collect();
             print_stderr(format_args!("{} {}", style("headwater:").red().bold().for_stderr(), lines.join("\n")));

@@ -170,8 +170,8 @@ impl Member {
     /// Recreates a member from its stored state. The member is evicted unless it reconnects within `lease`.
     pub(crate) fn restore(now: Duration, snapshot: MemberSnapshot, lease: Duration) -> Self {
         let MemberSnapshot { spec, is_away, generation, target, owned, revoking } = snapshot;
-        let told = Revocation { since: now, is_notified: true };
-        let revoked = revoking.intersection(&owned).map(|partition| (*partition, told)).collect();
+        let notified = Revocation { since: now, is_notified: true };
+        let revoked = revoking.intersection(&owned).map(|partition| (*partition, notified)).collect();
         let until = now.saturating_add(lease);
         let presence = if is_away { Presence::Away { until } } else { Presence::Here { last_poll: now } };
         let target = target.into_iter().collect();

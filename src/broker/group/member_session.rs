@@ -219,8 +219,8 @@ impl MemberSession {
             Reader::Exclusive(_) => {}
         }
         let assigned =
-            state.unacknowledged.values().flat_map(|told| &told.assigned).map(|place| self.reader.granted(*place));
-        let revoke = state.unacknowledged.values().flat_map(|told| told.revoke.iter().copied());
+            state.unacknowledged.values().flat_map(|sent| &sent.assigned).map(|place| self.reader.granted(*place));
+        let revoke = state.unacknowledged.values().flat_map(|sent| sent.revoke.iter().copied());
         let (assigned, revoke): (Vec<_>, Vec<_>) = (assigned.collect(), revoke.collect());
         let commits = state.commits.iter().filter_map(|(number, commitment)| match commitment {
             CommitStatus::Pending(..) => None,

@@ -240,7 +240,7 @@ struct Client {
     generation: u32,
     held: BTreeSet<TopicIdPartition>,
     /// The partitions that the consumer still holds although it has been told that they are revoked.
-    told: BTreeSet<TopicIdPartition>,
+    notified: BTreeSet<TopicIdPartition>,
     last_poll: Duration,
 }
 
@@ -340,7 +340,7 @@ impl World {
             self.bury(replaced);
         }
         let client =
-            Client { id, topics, generation: 0, held: BTreeSet::new(), told: BTreeSet::new(), last_poll: self.now };
+            Client { id, topics, generation: 0, held: BTreeSet::new(), notified: BTreeSet::new(), last_poll: self.now };
         self.seats[session] = Some(client);
     }
 
@@ -373,7 +373,7 @@ impl World {
         client.generation = news.generation;
         for partition in &news.revoke {
             assert!(client.held.contains(partition), "{partition:?} is to be given up, and was not had by {client:?}");
-            assert!(client.told.insert(*partition), "{client:?} was told twice to give up {partition:?}");
+            assert!(client.notified.insert(*partition), "{client:?} was told twice to give up {partition:?}");
         }
         for partition in &news.assigned {
             let owner = self.live().find(|other| other.held.contains(partition));
@@ -381,14 +381,14 @@ impl World {
             assert!(client.held.insert(*partition), "{client:?} was granted twice {partition:?}");
         }
         if self.assignor.is_eager() && !news.assigned.is_empty() {
-            let holdout = self.live().find(|other| !other.told.is_empty());
+            let holdout = self.live().find(|other| !other.notified.is_empty());
             assert!(holdout.is_none(), "{:?} was granted something before {holdout:?} gave up all", client.id);
         }
         for partition in &client.held {
             let witness = *self.witnesses.entry((client.generation, *partition)).or_insert(client.id);
             assert_eq!(witness, client.id, "{partition:?} has two owners in generation {}", client.generation);
             let is_wanted = client.topics.contains(&partition.0) && self.exists(*partition);
-            assert!(is_wanted || client.told.contains(partition), "{client:?} was let keep {partition:?}");
+            assert!(is_wanted || client.notified.contains(partition), "{client:?} was let keep {partition:?}");
         }
         self.counts.count("grants", news.assigned.len());
         self.counts.count("revocations", news.revoke.len());
@@ -401,10 +401,10 @@ impl World {
     fn release(&mut self, session: usize, most: usize) {
         let shapes = self.topics.clone();
         let Some(client) = &mut self.seats[session] else { return };
-        let mut some: Vec<_> = client.told.iter().copied().take(most).collect();
-        client.told.retain(|partition| !some.contains(partition));
+        let mut some: Vec<_> = client.notified.iter().copied().take(most).collect();
+        client.notified.retain(|partition| !some.contains(partition));
         client.held.retain(|partition| !some.contains(partition));
-        if client.told.is_empty() {
+        if client.notified.is_empty() {
             // Also release partitions that were not revoked or belong to other members. That must have no effect.
             let all = shapes.iter().flat_map(|(id, shape)| (0..shape.partitions).map(|partition| (*id, partition)));
             let settled = client.generation == self.coordinator.describe().generation;
@@ -432,7 +432,8 @@ impl World {
             let has_polled = client.last_poll + POLL_TIMEOUT > self.now;
             if has_polled {
                 // The member must have missed a release deadline, possibly before it learned of the revocation.
-                let is_behind = !client.told.is_empty() || client.generation < self.coordinator.describe().generation;
+                let is_behind =
+                    !client.notified.is_empty() || client.generation < self.coordinator.describe().generation;
                 assert!(is_behind, "{client:?} was evicted: {}", evicted.reason);
             }
             self.counts.count(if has_polled { "held on" } else { "evictions" }, 1);

@@ -137,7 +137,7 @@ impl Partition {
             replay_offset: None,
             lacks_records: false,
         };
-        let pen = Combiner::new(QUEUE_CAPACITY, appender);
+        let combiner = Combiner::new(QUEUE_CAPACITY, appender);
         let log = match replica.as_ref().filter(|replica| replica.is_remote) {
             Some(replica) => {
                 log.open_proxy(ProxyLog::new(Arc::clone(&replica.others) as _, Arc::clone(&shared.appended)))?
@@ -147,7 +147,7 @@ impl Partition {
         let this = Arc::new(Self {
             end_when_opened: log.end(),
             log,
-            appender: pen,
+            appender: combiner,
             shared,
             snapshots,
             replicated,
@@ -404,9 +404,9 @@ impl Partition {
             Some(replicated) => {
                 if seeded_bug!("cluster_ack_before_apply") {
                     let end = self.log().end();
-                    let told = std::mem::replace(&mut submission.completion, Arc::new(Completion::new()));
-                    told.complete(Ok(end..end + u64::from(submission.count)));
-                    told.done().notify_all();
+                    let finished = std::mem::replace(&mut submission.completion, Arc::new(Completion::new()));
+                    finished.complete(Ok(end..end + u64::from(submission.count)));
+                    finished.done().notify_all();
                 }
                 replicated.submit(None, submission);
             }

@@ -371,10 +371,10 @@ impl Consumer {
             self.assign_all_partitions();
             return Ok(());
         };
-        let told = joined.member().subscribe(self.subscription.ids());
+        let result = joined.member().subscribe(self.subscription.ids());
         // The group accepts the release of these partitions only after it has the new subscription.
         joined.member().release(&gone);
-        self.check_subscribe_result(told)
+        self.check_subscribe_result(result)
     }
 
     /// Queues the events for unavailable topics, and applies the group's changes. Does not block.
@@ -387,8 +387,8 @@ impl Consumer {
 
     /// Checks `told`, the result of sending the consumer's new subscription to its group. Ignores an eviction error,
     /// because the consumer detects and handles the eviction when it next fetches its assignment.
-    fn check_subscribe_result(&self, told: Result<()>) -> Result<()> {
-        match told {
+    fn check_subscribe_result(&self, result: Result<()>) -> Result<()> {
+        match result {
             Err(Error::Evicted { .. }) | Ok(()) => Ok(()),
             Err(error) => Err(error),
         }

@@ -293,9 +293,9 @@ mod tests {
     fn read(machine: &Simulated) -> Result<(PartitionReport, Vec<Range<Offset>>)> {
         let directory = Directory::open_on(Arc::new(machine.clone()), Path::new("/data"))?;
         let partition = TopicPartition { topic: TopicName::new("t").unwrap(), partition: 0 };
-        let mut told = Vec::new();
+        let mut reported = Vec::new();
         let report = directory.read(&partition, |seen| {
-            told.push(match seen {
+            reported.push(match seen {
                 Item::Record(record) => {
                     assert_eq!(record.value(), value(record.offset()), "at {}", record.offset());
                     record.offset()..record.offset() + 1
@@ -304,7 +304,7 @@ mod tests {
             });
             ControlFlow::Continue(())
         })?;
-        Ok((report, told))
+        Ok((report, reported))
     }
 
     #[test]
@@ -312,9 +312,9 @@ mod tests {
         let machine = machine();
         let contents = || -> Vec<_> { machine.files().iter().map(|file| machine.read_file(file).unwrap()).collect() };
         let before = contents();
-        let (report, told) = read(&machine).unwrap();
+        let (report, reported) = read(&machine).unwrap();
         assert_eq!((report.records, report.offsets, report.damaged, report.torn), (RECORDS, 0..RECORDS, 0, None));
-        assert!(report.segments > 3 && told.len() as u64 == RECORDS);
+        assert!(report.segments > 3 && reported.len() as u64 == RECORDS);
         assert!(before == contents(), "a file was changed");
     }
 
@@ -352,9 +352,9 @@ mod tests {
                 };
                 machine.corrupt(file.get(&files), change).unwrap();
             }
-            let (_, told) = read(&machine).unwrap();
+            let (_, reported) = read(&machine).unwrap();
             let mut next = 0;
-            for range in told {
+            for range in reported {
                 prop_assert!(range.start <= next, "offsets {next} to {} were neither read nor reported lost", range.start);
                 next = next.max(range.end);
             }

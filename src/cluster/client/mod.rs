@@ -371,7 +371,7 @@ mod tests {
         (broker, orders)
     }
 
-    fn visitor() -> RpcClient {
+    fn rpc_client() -> RpcClient {
         RpcClient::new(Arc::new(Sockets), Hello { cluster: 0, node: Hello::CLIENT }, PeerSecurity::Insecure)
     }
 
@@ -390,7 +390,7 @@ mod tests {
         let (broker, orders) = node();
         let status = broker.cluster().expect("a cluster").status();
         run(async {
-            let (peers, address) = (visitor(), &status.members[0].address);
+            let (peers, address) = (rpc_client(), &status.members[0].address);
             let ask = async |request: &Request| {
                 peers.call(address, Lane::Bulk, encode(request), Duration::from_secs(30)).await.expect("answered")
             };
@@ -428,7 +428,7 @@ mod tests {
         let status = broker.cluster().expect("a cluster").status();
         let (address, id, number) = (&status.members[0].address, orders.id().0, Cell::new(0));
         run(async {
-            let peers = visitor();
+            let peers = rpc_client();
             let propose = async |shard, item| {
                 number.set(number.get() + 1);
                 let visit =
@@ -477,16 +477,16 @@ mod tests {
         let place = (own.expect("it is there").1.0, 0);
         let status = broker.cluster().expect("a cluster").status();
         run(async {
-            let peers = visitor();
+            let peers = rpc_client();
             let ask = async |visit| {
                 let (address, request) = (&status.members[0].address, encode(&Request::Client(visit)));
                 peers.call(address, Lane::Bulk, request, Duration::from_secs(30)).await.expect("answered")
             };
             let portion = decode(&ask(ClientRequest::Read { place, from: 0, bytes: 1000, hold_ms: 0 }).await);
             assert!(matches!(portion, Some(FetchResponse::Elsewhere)), "{portion:?}");
-            let told: Option<Result<FetchResult<u64>, Fault>> =
+            let response: Option<Result<FetchResult<u64>, Fault>> =
                 decode(&ask(ClientRequest::Find(place, Start::Latest)).await);
-            assert!(matches!(told, Some(Err(Fault::Refused(_)))), "{told:?}");
+            assert!(matches!(response, Some(Err(Fault::Refused(_)))), "{response:?}");
         });
     }
 

@@ -101,17 +101,17 @@ impl Node {
     async fn metadata(&self, seen: Option<TopicListVersion>, after: u64, hold: Duration) -> Option<ClusterMetadata> {
         // The caller takes the number of shards from `leaders`, which is empty until the replicas have started.
         let identity = self.identity().filter(|_| !self.rafts().is_empty())?;
-        let ledger = self.metadata_state().filter(|ledger| ledger.members().last_id > 0)?;
-        timeout(ATTEMPT_TIMEOUT, ledger.applied().until(after)).await.ok()?;
+        let state = self.metadata_state().filter(|state| state.members().last_id > 0)?;
+        timeout(ATTEMPT_TIMEOUT, state.applied().until(after)).await.ok()?;
         let now = |version| TopicListVersion { node: identity.node, incarnation: identity.incarnation, version };
         let is_new = || (seen != Some(now(self.registry().version()))).then_some(());
         // On timeout the client gets a response without a topic list.
         let _ = timeout(hold, self.registry().changed().until(is_new)).await;
-        timeout(ATTEMPT_TIMEOUT, async { ledger.applied().until(ledger.catalog().until_horizon().await).await })
+        timeout(ATTEMPT_TIMEOUT, async { state.applied().until(state.catalog().until_horizon().await).await })
             .await
             .ok()?;
         // Read these before the list, so that the list covers `applied` and is at least as new as `version`.
-        let (applied, version) = (ledger.applied().index(), self.registry().version());
+        let (applied, version) = (state.applied().index(), self.registry().version());
         let seen_now = now(version);
         // A client of the first release skips a topic with a setting that it does not know, so send only what matters.
         let for_client =
@@ -119,7 +119,7 @@ impl Node {
         let topics = || self.registry().context().meta.topics().into_iter().map(for_client).collect();
         let topics = (seen != Some(seen_now)).then(|| blocking(topics));
         // PLACE-2: the list must not be ahead of `applied` either.
-        ledger.catalog().horizon().filter(|horizon| *horizon <= applied)?;
+        state.catalog().horizon().filter(|horizon| *horizon <= applied)?;
         let mut leaders: Vec<_> = self.shard_infos().map(|shard_info| shard_info.leader).collect();
         let layout = identity.layout.with_shards(leaders.len() as u32);
         let more = Some((layout, leaders.split_off(layout.buckets as usize)));

@@ -157,7 +157,7 @@ impl Node {
             }
             Request::ProducerState { place, ids, epoch } => encode(&self.producer_state(place, &ids, epoch).await),
             Request::HasLeft(node) => {
-                encode(&self.metadata_state().is_some_and(|ledger| ledger.members().was_removed(node)))
+                encode(&self.metadata_state().is_some_and(|machine| machine.members().was_removed(node)))
             }
         }
     }
@@ -339,12 +339,12 @@ impl Node {
         checkpoint: &ShardSnapshot,
         from: &str,
     ) -> Result<RwLockReadGuard<'_, ()>> {
-        let ledger = &self.shard(shard).state;
-        blocking(|| ledger.list_ahead(checkpoint))?;
+        let machine = &self.shard(shard).state;
+        blocking(|| machine.list_ahead(checkpoint))?;
         if shard != 0 {
             self.shard(0).state.applied().until(checkpoint.after).await;
         }
-        let writing = ledger.writing().await;
+        let writing = machine.writing().await;
         for point in checkpoint.all_partitions().collect::<Vec<_>>() {
             let at = place(point.place);
             match blocking(|| self.registry().partition(at)) {

@@ -46,12 +46,12 @@ impl AccessCache {
 
     /// Returns whether ACLs or users have ever been written, as far as this node knows.
     pub(crate) fn has_auth_settings(&self) -> bool {
-        self.auth_stores.iter().any(|ledger| ledger.has_changelog())
+        self.auth_stores.iter().any(|store| store.has_changelog())
     }
 
     /// Returns whether [`catch_up`](Self::catch_up) may have changes to load. Does not block.
     pub(crate) fn may_have_updates(&self) -> bool {
-        self.auth_stores.iter().chain(&self.other_stores).any(|ledger| ledger.has_changelog())
+        self.auth_stores.iter().chain(&self.other_stores).any(|store| store.has_changelog())
     }
 
     /// Reads all new changes from this node's replicas of the tables' internal topics into the cache.
@@ -59,6 +59,6 @@ impl AccessCache {
     /// # Errors
     /// The error from reading one of these topics.
     pub(crate) fn catch_up(&self) -> Result<()> {
-        self.auth_stores.iter().chain(&self.other_stores).try_for_each(|ledger| ledger.catch_up())
+        self.auth_stores.iter().chain(&self.other_stores).try_for_each(|store| store.catch_up())
     }
 }

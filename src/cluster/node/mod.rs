@@ -423,7 +423,7 @@ impl Node {
 
     /// Returns the cluster's members, as last applied on this node. One that has moved has its new address.
     pub(crate) fn members(&self) -> BTreeMap<NodeId, Member> {
-        let mut members = self.metadata_state().map(|ledger| ledger.members().all).unwrap_or_default();
+        let mut members = self.metadata_state().map(|metadata| metadata.members().all).unwrap_or_default();
         for (id, member) in &mut members {
             if let Some(address) = self.peer_table.address_of(*id) {
                 member.address = address;
@@ -506,7 +506,7 @@ impl Node {
         let ClusterConfig { name, address, expect, .. } = self.settings.clone();
         let identity = self.identity();
         // Report no cluster ID until bootstrap is complete, so that no node tries to join.
-        let is_founded = || self.metadata_state().is_some_and(|ledger| ledger.members().last_id > 0);
+        let is_founded = || self.metadata_state().is_some_and(|metadata| metadata.members().last_id > 0);
         let cluster = identity.as_ref().filter(|_| is_founded()).map(|identity| identity.cluster);
         let node = identity.map_or(0, |identity| identity.node);
         NodeInfo { name, address, expect, cluster, node, can_lead: self.can_lead(), has_voted: self.has_voted() }

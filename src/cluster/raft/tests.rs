@@ -51,9 +51,9 @@ impl StoreBuilder<Types, ShardLog, StateMachine, Broker> for Stores {
     async fn build(&self) -> Result<(Broker, ShardLog, StateMachine), StorageError> {
         let broker = broker(&Simulated::memory());
         let log = ShardLog { wal: wal(&broker, true).into(), shard: 0, node: 1, snapshot_index: None, stager: None };
-        let ledger =
+        let metadata =
             ShardState::open(broker.registry(), &ShardCount::new(Layout::plain(2)), 0, None).expect("the ledger opens");
-        Ok((broker, log, StateMachine(ledger)))
+        Ok((broker, log, StateMachine(metadata)))
     }
 }
 

@@ -203,9 +203,9 @@ pub(crate) async fn confirm_join(node: &Node, id: NodeId) {
     loop {
         for seed in node.seeds() {
             let request = Request::CommitMetadata(Item::ConfirmJoin { node: id });
-            let told =
+            let reply =
                 node.ask::<Result<u64, Fault>>(&seed, Lane::Control, &request, node.config().request_timeout).await;
-            if told.is_some_and(|told| told.is_ok()) {
+            if reply.is_some_and(|reply| reply.is_ok()) {
                 return;
             }
         }

@@ -26,9 +26,9 @@ fn open() -> (Broker, Arc<Node>, Arc<Partition>) {
 
 /// Runs `work` on another thread, and panics if it has not finished within 60 seconds.
 fn ends<R: Send + 'static>(work: impl FnOnce() -> R + Send + 'static) -> R {
-    let (tell, told) = channel();
+    let (tell, receiver) = channel();
     std::thread::spawn(move || tell.send(work()));
-    told.recv_timeout(Duration::from_secs(60)).expect("the work finishes without deadlock")
+    receiver.recv_timeout(Duration::from_secs(60)).expect("the work finishes without deadlock")
 }
 
 /// Appends twice as many records as may be in flight. One batch starts exactly `GAP` offsets after the first.

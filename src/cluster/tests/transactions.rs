@@ -82,7 +82,7 @@ fn partition(node: &Broker, index: u32) -> Arc<Partition> {
     Arc::clone(node.topic("t").open().expect("it is there").partition(index).expect("it has two"))
 }
 
-fn book(coordinator: &Broker) -> Arc<TransactionCoordinator> {
+fn txn_coordinator(coordinator: &Broker) -> Arc<TransactionCoordinator> {
     Transactions::open(coordinator).expect("they are kept there")
 }
 
@@ -95,7 +95,8 @@ struct Loader {
 
 impl Loader {
     fn begin(coordinator: &Broker, name: &'static str, timeout: Duration) -> Self {
-        let begun = book(coordinator).begin(coordinator, ProducerIdAndEpoch { name, id: -1, epoch: -1 }, timeout);
+        let begun =
+            txn_coordinator(coordinator).begin(coordinator, ProducerIdAndEpoch { name, id: -1, epoch: -1 }, timeout);
         let (id, epoch) = begun.expect("it may");
         Self { name, id, epoch }
     }
@@ -106,11 +107,11 @@ impl Loader {
 
     fn add(&self, coordinator: &Broker) {
         let partitions = [partition(coordinator, 0), partition(coordinator, 1)];
-        book(coordinator).add(coordinator, self.claim(), &partitions).expect("it may");
+        txn_coordinator(coordinator).add(coordinator, self.claim(), &partitions).expect("it may");
     }
 
     fn end(&self, coordinator: &Broker, outcome: Outcome) {
-        book(coordinator).end(coordinator, self.claim(), outcome).expect("it ends");
+        txn_coordinator(coordinator).end(coordinator, self.claim(), outcome).expect("it ends");
     }
 
     /// Appends a batch through any node without the handler's checks, as if the batch had been delayed in the network.
@@ -130,8 +131,12 @@ impl Loader {
 fn ends(node: &Broker, index: u32) -> (Offset, Offset) {
     let partition = partition(node, index);
     let visible = partition.log().visible_end(Visibility::APPENDED);
-    let book = Transactions::of(node).coordinator().expect("it is read");
-    (book.map_or(visible, |book| book.stable_end(partition.log().partition_key(), visible)), visible)
+    let txn_coordinator = Transactions::of(node).coordinator().expect("it is read");
+    (
+        txn_coordinator
+            .map_or(visible, |txn_coordinator| txn_coordinator.stable_end(partition.log().partition_key(), visible)),
+        visible,
+    )
 }
 
 /// Returns whether the last stable offset equals the high watermark for every partition on every node.
@@ -142,8 +147,10 @@ fn is_all_over(nodes: &[Broker]) -> bool {
 
 /// Returns the first offset and producer ID of each aborted transaction that a node reports for a partition.
 fn aborted(node: &Broker, index: u32) -> Vec<(Offset, i64)> {
-    let (partition, book) = (partition(node, index), Transactions::of(node).coordinator().expect("it is read"));
-    let aborted = book.map(|book| book.aborted(partition.log().partition_key(), 0..partition.log().end()));
+    let (partition, txn_coordinator) =
+        (partition(node, index), Transactions::of(node).coordinator().expect("it is read"));
+    let aborted = txn_coordinator
+        .map(|txn_coordinator| txn_coordinator.aborted(partition.log().partition_key(), 0..partition.log().end()));
     aborted.into_iter().flatten().map(|(offsets, id)| (offsets.start, id)).collect()
 }
 
@@ -188,22 +195,28 @@ fn new_coordinator_completes_prepared_transactions() {
     }
     let place = partition(&nodes[at], 0).log().partition_key();
     let commit = PendingCommit { offset: 7, leader_epoch: None, metadata: String::new() };
-    let book = book(&nodes[at]);
-    book.commit_later(&nodes[at], kept.claim(), "readers", [(place, commit)].into(), || Ok(())).expect("it may");
+    let txn_coordinator = txn_coordinator(&nodes[at]);
+    txn_coordinator
+        .commit_later(&nodes[at], kept.claim(), "readers", [(place, commit)].into(), || Ok(()))
+        .expect("it may");
     // Hold these locks so that the coordinator persists the outcomes but cannot write the markers.
-    let endings = [&kept, &dropped].map(|loader| book.ending(loader.name));
+    let endings = [&kept, &dropped].map(|loader| txn_coordinator.ending(loader.name));
     let held = endings.each_ref().map(|ending| ending.lock());
-    book.decide(kept.name, TransactionState::Committing);
-    book.decide(dropped.name, TransactionState::Aborting);
+    txn_coordinator.decide(kept.name, TransactionState::Committing);
+    txn_coordinator.decide(dropped.name, TransactionState::Aborting);
     assert!(!is_all_over(&nodes), "nothing is done about it yet");
-    drop(book);
+    drop(txn_coordinator);
     nodes.remove(at).close(Duration::from_secs(30)).expect("closed");
     drop(held);
 
     until("the next one does it", || is_all_over(&nodes));
     for node in &nodes {
-        let told = [aborted(node, 0), aborted(node, 1)].concat();
-        assert!(told.len() == 2 && told.iter().all(|(_, id)| *id == dropped.id), "{told:?} but for {}", kept.id);
+        let reported = [aborted(node, 0), aborted(node, 1)].concat();
+        assert!(
+            reported.len() == 2 && reported.iter().all(|(_, id)| *id == dropped.id),
+            "{reported:?} but for {}",
+            kept.id
+        );
     }
     let offsets = nodes[coordinator(&nodes)].all_groups().offsets().expect("they are kept there");
     assert_eq!(offsets.committed("readers", place.0, place.1), Some(7));
@@ -217,7 +230,7 @@ fn timed_out_transaction_is_aborted_without_client_request() {
     loader.send(&nodes[at], 1, 0).expect("it is open");
     until("the abort", || nodes.iter().all(|node| aborted(node, 1) == [(0, loader.id)]));
     assert!(is_all_over(&nodes));
-    let ended = book(&nodes[at]).end(&nodes[at], loader.claim(), Outcome::Committed);
+    let ended = txn_coordinator(&nodes[at]).end(&nodes[at], loader.claim(), Outcome::Committed);
     assert_eq!(ended, Err(error_code::PRODUCER_FENCED));
 }
 
@@ -228,12 +241,12 @@ fn fenced_coordinator_returns_not_coordinator() {
     loader.add(&nodes[at]);
     loader.end(&nodes[at], Outcome::Committed);
     loader.end(&nodes[at], Outcome::Committed);
-    let book = book(&nodes[at]);
+    let txn_coordinator = txn_coordinator(&nodes[at]);
     // Another node becomes the coordinator. The producer may have continued there with its next transaction.
     Changelog::open(nodes[(at + 1) % 3].registry(), "__transaction_state", |_, _| Ok(())).expect("claimed");
-    let ended = book.end(&nodes[at], loader.claim(), Outcome::Committed);
+    let ended = txn_coordinator.end(&nodes[at], loader.claim(), Outcome::Committed);
     assert_eq!(ended, Err(error_code::NOT_COORDINATOR));
-    assert_eq!(book.refuse(error_code::PRODUCER_FENCED), error_code::NOT_COORDINATOR);
+    assert_eq!(txn_coordinator.refuse(error_code::PRODUCER_FENCED), error_code::NOT_COORDINATOR);
 }
 
 /// Makes a node snapshot every shard and purge its Raft log.

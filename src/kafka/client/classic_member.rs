@@ -226,10 +226,10 @@ fn payload<'a>(fields: &impl Field<'a>) -> Vec<u8> {
 
 /// Decodes a member's subscription. A member whose subscription is malformed gets no partitions.
 fn subscription_of(member: &JoinGroupResponseMember<'_>) -> Subscription {
-    let told: ConsumerProtocolSubscription<'_> = read_payload(&member.metadata).unwrap_or_default();
+    let parsed: ConsumerProtocolSubscription<'_> = read_payload(&member.metadata).unwrap_or_default();
     Subscription {
-        topics: told.topics.into_iter().map(Into::into).collect(),
-        owned: told.owned_partitions.into_iter().map(|it| (it.topic.into(), it.partitions)).collect(),
+        topics: parsed.topics.into_iter().map(Into::into).collect(),
+        owned: parsed.owned_partitions.into_iter().map(|it| (it.topic.into(), it.partitions)).collect(),
     }
 }
 

@@ -129,12 +129,12 @@ impl Client {
             }
             answer => answer?,
         };
-        let told: DescribeClusterResponse<'_> = answer.read()?;
-        ClientError::check(told.error_code, told.error_message.as_deref(), || "describing the cluster".into())?;
-        let nodes = told.brokers.iter();
+        let reply: DescribeClusterResponse<'_> = answer.read()?;
+        ClientError::check(reply.error_code, reply.error_message.as_deref(), || "describing the cluster".into())?;
+        let nodes = reply.brokers.iter();
         let nodes =
             nodes.map(|it| (it.broker_id, format_address(&it.host, it.port), it.rack.as_deref().map(Into::into)));
-        Ok((told.cluster_id.to_string(), Some(told.controller_id), nodes.collect()))
+        Ok((reply.cluster_id.to_string(), Some(reply.controller_id), nodes.collect()))
     }
 
     /// Checks that the broker is a cluster node, before a send that requires replication. A standalone broker would
@@ -167,8 +167,8 @@ impl Client {
             self.seed = address;
         }
         let answer = self.request(None, &UnregisterBrokerRequest { broker_id: node, ..Default::default() }, 0)?;
-        let told: UnregisterBrokerResponse<'_> = answer.read()?;
-        ClientError::check(told.error_code, told.error_message.as_deref(), || format!("cannot remove node {node}"))
+        let reply: UnregisterBrokerResponse<'_> = answer.read()?;
+        ClientError::check(reply.error_code, reply.error_message.as_deref(), || format!("cannot remove node {node}"))
     }
 
     /// Sets the number of replicas that `topic` requires, or without a topic, the replication factor of a Headwater cluster.

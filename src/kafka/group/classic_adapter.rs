@@ -208,8 +208,8 @@ impl ClassicAdapter {
     /// Returns a member's partition ownership in the form that is persisted, or `None` if the member has not taken part
     /// in an assignment yet.
     pub(crate) fn snapshot(&self, member: &Member) -> Option<StoredAdaptedMember> {
-        let AdaptedMember { membership, sent: told, in_use: in_hand, .. } = self.members.get(&member.number)?;
-        Some(StoredAdaptedMember { owner: membership.id(), assigned: told.clone(), in_use: in_hand.clone() })
+        let AdaptedMember { membership, sent: last_sent, in_use: in_hand, .. } = self.members.get(&member.number)?;
+        Some(StoredAdaptedMember { owner: membership.id(), assigned: last_sent.clone(), in_use: in_hand.clone() })
     }
 
     /// Brings `classic` and the partition ownership into step. Decides who assigns, completes a rebalance that waits

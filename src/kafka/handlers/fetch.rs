@@ -103,8 +103,8 @@ pub(crate) async fn fetch(
     if rejection.is_none() {
         let wait = Duration::from_millis(request.max_wait_ms.try_into().unwrap_or(0)).min(session.limits().wait);
         // Stop waiting when a transaction times out, so that the next fetch can abort it.
-        let book = transactions.as_ref().and_then(|transactions| transactions.coordinator().ok().flatten());
-        let timeout = book.and_then(|book| book.next_timeout(session.clock().now()));
+        let coordinator = transactions.as_ref().and_then(|transactions| transactions.coordinator().ok().flatten());
+        let timeout = coordinator.and_then(|coordinator| coordinator.next_timeout(session.clock().now()));
         let wait = timeout.map_or(wait, |timeout| wait.min(timeout.max(TXN_WAIT_MIN)));
         read(session, &mut topics, &mut room, wait).await;
         for open in topics.iter().flat_map(RequestedTopic::open) {
@@ -421,8 +421,8 @@ impl Open {
             return;
         }
         self.high_watermark = self.partition.log().visible_end(VISIBILITY);
-        let book = match self.transactions.as_ref().map_or(Ok(None), |transactions| transactions.coordinator()) {
-            Ok(book) => book,
+        let coordinator = match self.transactions.as_ref().map_or(Ok(None), |transactions| transactions.coordinator()) {
+            Ok(coordinator) => coordinator,
             Err(error) => {
                 self.error = self.records.is_empty().then(|| error_code::code(&error));
                 (self.is_full, room.is_urgent) = (true, true);
@@ -430,15 +430,17 @@ impl Open {
             }
         };
         let (place, from) = (self.partition.log().partition_key(), self.cursor.position());
-        self.stable_end = book.as_ref().map_or(self.high_watermark, |book| book.stable_end(place, self.high_watermark));
+        self.stable_end = coordinator
+            .as_ref()
+            .map_or(self.high_watermark, |coordinator| coordinator.stable_end(place, self.high_watermark));
         self.lend_all(room);
         // Use the same coordinator state as for the last stable offset: a reloaded one could be further behind.
         let lent = std::mem::take(&mut self.transactional);
-        if let Some(book) = book.filter(|_| !lent.is_empty()) {
+        if let Some(coordinator) = coordinator.filter(|_| !lent.is_empty()) {
             // A client skips a producer's batches from the aborted transaction's first offset until the abort marker.
             // Compaction may remove that marker after the aborted batches. If the transaction were still listed then,
             // the client would also skip the producer's later, committed batches.
-            let aborted = book.aborted(place, from..self.cursor.position()).into_iter();
+            let aborted = coordinator.aborted(place, from..self.cursor.position()).into_iter();
             let with_data = aborted
                 .filter(|(its, id)| lent.range((*id, its.start)..(*id, its.end.max(its.start))).next().is_some());
             self.aborted.extend(with_data.map(|(its, id)| (its.start, id)));

@@ -38,8 +38,8 @@ pub(crate) async fn init_producer_id(
         }
         let claim = ProducerIdAndEpoch { name, id: request.producer_id, epoch: request.producer_epoch };
         let begun = session.blocking(|| {
-            let book = Transactions::open(session.broker()).map_err(failed)?;
-            book.begin(session.broker(), claim, timeout).map_err(|code| book.refuse(code))
+            let coordinator = Transactions::open(session.broker()).map_err(failed)?;
+            coordinator.begin(session.broker(), claim, timeout).map_err(|code| coordinator.refuse(code))
         });
         return match begun.await {
             Ok((producer_id, producer_epoch)) => {

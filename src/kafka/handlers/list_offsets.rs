@@ -119,8 +119,9 @@ fn find(
         session.leaders().current_epoch(log.partition_key(), session.client_id(), asked.current_leader_epoch)?;
     let current = session.leaders().offset_epoch(current);
     let visible = log.visible_end(VISIBILITY);
-    let book = transactions.map_or(Ok(None), Transactions::coordinator).map_err(code)?;
-    let visible = book.map_or(visible, |book| book.stable_end(log.partition_key(), visible).max(log.start()));
+    let coordinator = transactions.map_or(Ok(None), Transactions::coordinator).map_err(code)?;
+    let visible = coordinator
+        .map_or(visible, |coordinator| coordinator.stable_end(log.partition_key(), visible).max(log.start()));
     let found = match asked.timestamp {
         LATEST => Some((visible, Timestamp(-1))),
         EARLIEST | EARLIEST_LOCAL => Some((skipped::at_start(log).end, Timestamp(-1))),

@@ -101,13 +101,13 @@ pub(crate) fn unknown_api_versions(correlation_id: i32) -> Pieces {
 }
 
 fn api_keys() -> Vec<ApiVersion<'static>> {
-    let told = APIS.iter().map(|api| ApiVersion {
+    let listed = APIS.iter().map(|api| ApiVersion {
         api_key: api.key,
         min_version: api.min_version,
         max_version: api.max_version,
         ..Default::default()
     });
-    told.collect()
+    listed.collect()
 }
 
 /// Handles Metadata. A missing topic is created if the client allows that and the broker was opened with
@@ -248,7 +248,7 @@ fn asked_for(
     may_create: bool,
 ) -> Vec<MetadataResponseTopic<'static>> {
     let is_by_id = asked.iter().any(|topic| topic.topic_id != [0; 16]);
-    let (mut told, mut told_ids) = (BTreeSet::new(), BTreeSet::new());
+    let (mut listed, mut told_ids) = (BTreeSet::new(), BTreeSet::new());
     let mut topics = Vec::new();
     for topic in asked {
         let id = TopicId(u128::from_be_bytes(topic.topic_id));
@@ -268,7 +268,7 @@ fn asked_for(
                 }
             },
         };
-        if told.insert(name.to_string()) {
+        if listed.insert(name.to_string()) {
             topics.push(find(session, &name, may_create && !is_by_id, ALL));
         }
     }
@@ -519,8 +519,8 @@ mod tests {
         let broker = broker(&[]);
         let unknown = MetadataRequestTopic { topic_id: [7; 16], name: None, ..Default::default() };
         let response = ask(&broker, Some(vec![named("orders"), named("or/ders"), named("__acls")]), 12);
-        let told: Vec<_> = response.topics.iter().map(|topic| (topic.error_code, topic.name.as_deref())).collect();
-        assert_eq!(told, [(3, Some("orders")), (17, Some("or/ders")), (17, Some("__acls"))]);
+        let listed: Vec<_> = response.topics.iter().map(|topic| (topic.error_code, topic.name.as_deref())).collect();
+        assert_eq!(listed, [(3, Some("orders")), (17, Some("or/ders")), (17, Some("__acls"))]);
         let by_id = ask(&broker, Some(vec![unknown]), 12).topics.remove(0);
         assert_eq!((by_id.error_code, by_id.name, by_id.topic_id), (100, None, [7; 16]));
         assert!(broker.topics().is_empty());
@@ -551,7 +551,7 @@ mod tests {
         let all = topics.iter().flat_map(|(name, count)| (0..*count as i32).map(|index| (name.to_string(), index)));
         let all: Vec<_> = all.collect();
         for limit in 1..=16 {
-            let (mut told, mut cursor) = (Vec::new(), None);
+            let (mut listed, mut cursor) = (Vec::new(), None);
             loop {
                 let asked =
                     ["d", "a", "c", "b", "a"].map(|name| TopicRequest { name: name.into(), ..Default::default() });
@@ -563,20 +563,21 @@ mod tests {
                     ..Default::default()
                 };
                 let page = run(describe_topic_partitions(&RequestContext::for_test(&broker), request, 0)).unwrap();
-                let before = told.len();
+                let before = listed.len();
                 for topic in &page.topics {
                     let name = topic.name.as_deref().unwrap();
-                    told.extend(topic.partitions.iter().map(|partition| (name.to_string(), partition.partition_index)));
+                    listed
+                        .extend(topic.partitions.iter().map(|partition| (name.to_string(), partition.partition_index)));
                     // Java's admin client fails on null.
                     assert!(topic.partitions.iter().all(|partition| partition.eligible_leader_replicas.is_some()));
                 }
-                assert!((1..=limit as usize).contains(&(told.len() - before)), "a page of {}", told.len() - before);
+                assert!((1..=limit as usize).contains(&(listed.len() - before)), "a page of {}", listed.len() - before);
                 cursor = page.next_cursor;
                 if cursor.is_none() {
                     break;
                 }
             }
-            assert_eq!(told, all, "{limit} a page");
+            assert_eq!(listed, all, "{limit} a page");
         }
     }
 

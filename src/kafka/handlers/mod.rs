@@ -67,10 +67,10 @@ struct Api {
 /// A line that ends in `told from N;` makes ApiVersions advertise N as the lowest version, although that version is not
 /// implemented. Some clients check for old versions without using them.
 macro_rules! apis {
-    ($($key:literal, $first:literal..=$last:literal => $family:ident::$handler:ident $(told from $told:literal)?;)*) => {
+    ($($key:literal, $first:literal..=$last:literal => $family:ident::$handler:ident $(advertised from $advertised:literal)?;)*) => {
         const APIS: &[Api] = &[$(Api {
             key: $key,
-            min_version: { let _first = $first; $(let _first = $told;)? _first },
+            min_version: { let _first = $first; $(let _first = $advertised;)? _first },
             max_version: $last,
         }),*];
 
@@ -101,7 +101,7 @@ macro_rules! apis {
 // One line per API, grouped by area and ordered by key.
 apis! {
     // ── produce ──
-    0, 3..=13 => produce::produce told from 0;
+    0, 3..=13 => produce::produce advertised from 0;
 
     // ── fetch ──
     1, 4..=18 => fetch::fetch;

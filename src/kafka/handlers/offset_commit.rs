@@ -251,18 +251,19 @@ pub(crate) async fn offset_fetch(
 ) -> Option<OffsetFetchResponse<'static>> {
     let offsets = session.blocking(|| session.groups().offsets_if_any()).await;
     // With `require_stable`, a consumer must not start from an offset that a pending transaction may replace.
-    let book = match request.require_stable {
+    let coordinator = match request.require_stable {
         true => {
-            let book = || Ok(transactions(session)?.inspect(|book| book.expire(session.broker())));
-            session.blocking(book).await
+            let coordinator = || Ok(transactions(session)?.inspect(|coordinator| coordinator.expire(session.broker())));
+            session.blocking(coordinator).await
         }
         false => Ok(None),
     };
-    let (offsets, book) = match book {
-        Ok(book) => (offsets, book),
+    let (offsets, coordinator) = match coordinator {
+        Ok(coordinator) => (offsets, coordinator),
         Err(error) => (Err(error), None),
     };
-    let unstable = |group: &str| book.as_ref().map(|book| book.unstable(group)).unwrap_or_default();
+    let unstable =
+        |group: &str| coordinator.as_ref().map(|coordinator| coordinator.unstable(group)).unwrap_or_default();
     // List the topics once, because a request may name many groups.
     let listed = Listed::new(session.registry().names_with_ids());
     let reader = Reader { session, listed: &listed, unstable: &unstable, is_by_id: version >= 10 };

@@ -109,8 +109,8 @@ async fn step(session: &RequestContext, proof: SaslExchange, token: &[u8]) -> Op
 }
 
 async fn judge(session: &RequestContext, proof: SaslExchange, token: &[u8]) -> Option<Vec<u8>> {
-    let ledger = users::credential_store(session.broker()).ok()?;
-    let users = ledger.table();
+    let store = users::credential_store(session.broker()).ok()?;
+    let users = store.table();
     let mechanism = proof.mechanism;
     match (mechanism.scram_hash(), proof.exchange) {
         (None, _) => {

@@ -29,7 +29,7 @@ pub(crate) async fn describe_user_scram_credentials(
     let known = session.caller().check(Operation::Describe, &Resource::CLUSTER);
     let known = session.blocking(|| known.and_then(|()| users::credential_store(session.broker()))).await;
     let known: BTreeMap<String, Vec<Credential>> = match known {
-        Ok(ledger) => ledger.table().list().into_iter().collect(),
+        Ok(store) => store.table().list().into_iter().collect(),
         Err(error) => {
             let (error_code, error_message) = outcome(Err(refused(&error)));
             return Some(DescribeUserScramCredentialsResponse { error_code, error_message, ..Default::default() });
@@ -250,8 +250,8 @@ mod tests {
         };
         let alter_both = |broker: &Broker| {
             let upsertions = vec![upsertion("admin", 1, 4096), upsertion("bob", 1, 4096)];
-            let told = alter(&RequestContext::for_test(broker), vec![], upsertions);
-            told.into_iter().map(|(_, code)| code).collect::<Vec<_>>()
+            let reply = alter(&RequestContext::for_test(broker), vec![], upsertions);
+            reply.into_iter().map(|(_, code)| code).collect::<Vec<_>>()
         };
         let broker = open(&["User:admin"]);
         assert_eq!(alter_both(&broker), [31, 31], "there are no ACLs yet");
@@ -277,10 +277,10 @@ mod tests {
             upsertion("", 1, 4096),
             short,
         ];
-        let told = alter(&session, vec![("twice", 1), ("nobody", 1)], upsertions);
+        let reply = alter(&session, vec![("twice", 1), ("nobody", 1)], upsertions);
         let names = [("", 93), ("few", 93), ("many", 93), ("mechanism", 33), ("negative", 93), ("nobody", 91)];
         let names = names.into_iter().chain([("short", 93), ("twice", 92)]);
-        assert_eq!(told, names.map(|(name, code)| (name.to_owned(), code)).collect::<Vec<_>>());
+        assert_eq!(reply, names.map(|(name, code)| (name.to_owned(), code)).collect::<Vec<_>>());
         assert_eq!(broker.users().list().unwrap(), []);
     }
 }

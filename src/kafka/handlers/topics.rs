@@ -448,8 +448,8 @@ mod tests {
         assert_eq!((made.error_code, made.num_partitions, made.replication_factor), (0, 3, 1));
         assert_eq!(made.topic_id, topic.id().0.to_be_bytes());
         assert_eq!(topic.config().retention.age, Some(std::time::Duration::from_secs(60)));
-        let told = made.configs.expect("never null");
-        let retention = told.iter().find(|config| config.name == "retention.ms").expect("it is told");
+        let returned = made.configs.expect("never null");
+        let retention = returned.iter().find(|config| config.name == "retention.ms").expect("it is told");
         assert_eq!((retention.value.as_deref(), retention.config_source), (Some("60000"), 1));
     }
 

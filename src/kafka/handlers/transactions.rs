@@ -49,9 +49,9 @@ async fn with<R: Send>(
         return Err(error_code::INVALID_REQUEST);
     }
     let done = session.blocking(|| match Transactions::if_any(session.broker()) {
-        Ok(Some(book)) => {
-            book.expire(session.broker());
-            act(&book).map_err(|code| book.refuse(code))
+        Ok(Some(coordinator)) => {
+            coordinator.expire(session.broker());
+            act(&coordinator).map_err(|code| coordinator.refuse(code))
         }
         // This broker has never had a transactional producer.
         Ok(None) => Err(error_code::INVALID_PRODUCER_ID_MAPPING),
@@ -129,12 +129,13 @@ async fn add(
         Err(_) => found.into_iter().map(|found| found.err().unwrap_or(error_code::OPERATION_NOT_ATTEMPTED)).collect(),
         Ok(_) if is_allowed.is_err() => Vec::new(),
         Ok(partitions) => {
-            let codes = with(session, claim.name, |book| match verify_only {
+            let codes = with(session, claim.name, |coordinator| match verify_only {
                 true => {
-                    let verified = partitions.iter().map(|it| book.verify(claim, Some(it.log().partition_key())));
+                    let verified =
+                        partitions.iter().map(|it| coordinator.verify(claim, Some(it.log().partition_key())));
                     Ok(verified.map(|verified| verified.err().unwrap_or(0)).collect())
                 }
-                false => book.add(session.broker(), claim, &partitions).map(|()| vec![0; partitions.len()]),
+                false => coordinator.add(session.broker(), claim, &partitions).map(|()| vec![0; partitions.len()]),
             });
             codes.await.unwrap_or_else(|code| vec![code_for_version(code, version); partitions.len()])
         }
@@ -161,7 +162,7 @@ pub(crate) async fn add_offsets_to_txn(
     let claim =
         ProducerIdAndEpoch { name: &request.transactional_id, id: request.producer_id, epoch: request.producer_epoch };
     let added = match authorize_offsets(session, claim.name, &request.group_id) {
-        Ok(()) => with(session, claim.name, |book| book.add(session.broker(), claim, &[])).await,
+        Ok(()) => with(session, claim.name, |coordinator| coordinator.add(session.broker(), claim, &[])).await,
         denied => denied,
     };
     let error_code = code_for_version(added.err().unwrap_or(0), version);
@@ -251,10 +252,10 @@ async fn add_commits(
         .map(|(commit, partition)| (Arc::clone(partition), commit.offset.max(0).cast_unsigned()))
         .collect();
     let commits = commits.into_iter().map(|(place, (commit, _))| (place, commit)).collect();
-    let added = with(session, claim.name, |book| {
-        match book.verify(claim, None) {
+    let added = with(session, claim.name, |coordinator| {
+        match coordinator.verify(claim, None) {
             // From version 5, a client sends no AddOffsetsToTxn.
-            Err(error_code::TRANSACTION_ABORTABLE) if version >= 5 => book.add(session.broker(), claim, &[])?,
+            Err(error_code::TRANSACTION_ABORTABLE) if version >= 5 => coordinator.add(session.broker(), claim, &[])?,
             verified => verified?,
         }
         session.groups().offsets().map_err(|error| coordinator_code(&error))?;
@@ -266,7 +267,7 @@ async fn add_commits(
             let exists = group_exists(session, group)?;
             return Err(if exists { error_code::UNKNOWN_MEMBER_ID } else { error_code::ILLEGAL_GENERATION });
         }
-        book.commit_later(session.broker(), claim, group, commits, || match &clients {
+        coordinator.commit_later(session.broker(), claim, group, commits, || match &clients {
             Some(clients) => clients.check_txn_commit(caller, &places).map_err(|error| coordinator_code(&error))?,
             None => Ok(()),
         })
@@ -289,9 +290,9 @@ pub(crate) async fn end_txn(
     let claim =
         ProducerIdAndEpoch { name: &request.transactional_id, id: request.producer_id, epoch: request.producer_epoch };
     let outcome = if request.committed { Outcome::Committed } else { Outcome::Aborted };
-    let end = |book: &TransactionCoordinator| match version {
-        5.. => book.end_with_epoch_bump(session.broker(), claim, outcome),
-        _ => book.end(session.broker(), claim, outcome).map(|()| (-1, -1)),
+    let end = |coordinator: &TransactionCoordinator| match version {
+        5.. => coordinator.end_with_epoch_bump(session.broker(), claim, outcome),
+        _ => coordinator.end(session.broker(), claim, outcome).map(|()| (-1, -1)),
     };
     let ended = match authorize(session, claim.name) {
         Ok(()) => with(session, claim.name, end).await,

@@ -353,9 +353,9 @@ fn authorized_operations_reflect_acls() {
         include_cluster_authorized_operations: true,
         ..Default::default()
     };
-    let told = run(metadata_handlers::metadata(&RequestContext::for_test(&broker), request, 9)).expect("an answer");
-    assert_eq!(told.topics[0].topic_authorized_operations, 1 << 3 | 1 << 8, "read, and so describe");
-    assert_eq!(told.cluster_authorized_operations, 1 << 7 | 1 << 8, "alter, and so describe");
+    let response = run(metadata_handlers::metadata(&RequestContext::for_test(&broker), request, 9)).expect("an answer");
+    assert_eq!(response.topics[0].topic_authorized_operations, 1 << 3 | 1 << 8, "read, and so describe");
+    assert_eq!(response.cluster_authorized_operations, 1 << 7 | 1 << 8, "alter, and so describe");
 }
 
 fn creation(name: &str, host: &'static str) -> acls::AclCreation<'static> {

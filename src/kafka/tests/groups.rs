@@ -559,10 +559,10 @@ fn consumer_protocol_member_reconciles_its_assignment() {
     assert_eq!(share(&beat("a", first.member_epoch, None)), None, "it knows");
     let mut here = consumer(&broker);
     assert!(here.poll(Duration::ZERO).expect("a member").is_none());
-    let told = beat("a", first.member_epoch, None);
-    assert_eq!((told.member_epoch, share(&told)), (first.member_epoch, Some(1)), "it has yet to give one up");
+    let reply = beat("a", first.member_epoch, None);
+    assert_eq!((reply.member_epoch, share(&reply)), (first.member_epoch, Some(1)), "it has yet to give one up");
     assert!(here.poll(Duration::ZERO).expect("a member").is_none());
-    let kept = told.assignment.expect("it was told").topic_partitions[0].partitions.clone();
+    let kept = reply.assignment.expect("it was told").topic_partitions[0].partitions.clone();
     let settled = beat("a", first.member_epoch, Some(kept.clone()));
     assert!(settled.member_epoch > first.member_epoch);
     assert!(here.poll(Duration::ZERO).expect("a member").is_some());

@@ -134,8 +134,8 @@ fn invalid_quota_is_rejected() {
         (vec![part("user", None), part("user", None)], limit("producer_byte_rate", 1.0)),
         (Vec::new(), limit("producer_byte_rate", 1.0)),
     ] {
-        let told = format!("{entity:?} {op:?}");
-        assert_eq!(alter(&broker, entity, vec![op]), error_code::INVALID_REQUEST, "{told}");
+        let case = format!("{entity:?} {op:?}");
+        assert_eq!(alter(&broker, entity, vec![op]), error_code::INVALID_REQUEST, "{case}");
     }
     assert!(broker.quotas().list().expect("ours").is_empty());
 }

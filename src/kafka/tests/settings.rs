@@ -147,8 +147,8 @@ fn topic_values_are_parsed_and_described_as_in_kafka() {
         ("leader.replication.throttled.replicas", "0:1, 1:2", "0:1,1:2"),
         ("leader.replication.throttled.replicas", "*", "*"),
     ];
-    for (name, given, told) in valid {
-        assert_eq!((set(&session, A, name, given), value(&session, A, name)), (0, (told.into(), 1)), "{name}={given}");
+    for (name, given, reply) in valid {
+        assert_eq!((set(&session, A, name, given), value(&session, A, name)), (0, (reply.into(), 1)), "{name}={given}");
     }
     assert_eq!(set(&session, A, "max.compaction.lag.ms", "10"), 0);
     let before = described(&session, A);

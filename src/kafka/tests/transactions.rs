@@ -398,14 +398,14 @@ fn decided_transaction_is_completed_by_next_request() {
     let broker = broker.open().expect("opens");
     broker.topic("t").create().expect("created");
     let session = RequestContext::for_test(&broker);
-    let book = Transactions::open(session.broker()).expect("they are");
+    let coordinator = Transactions::open(session.broker()).expect("they are");
     let mut loader = Loader::begin(&session);
     assert_eq!((loader.add(&session), loader.send(&session, &["a"])), (0, 0));
-    book.decide(NAME, TransactionState::Committing);
+    coordinator.decide(NAME, TransactionState::Committing);
     loader = Loader::begin(&session);
     assert_eq!(read(&session, COMMITTED), ["a"], "the next producer completed it");
     assert_eq!((loader.add(&session), loader.send(&session, &["b"])), (0, 0));
-    book.decide(NAME, TransactionState::Committing);
+    coordinator.decide(NAME, TransactionState::Committing);
     assert_eq!(read(&session, COMMITTED), ["a"]);
     clock.advance(Duration::from_secs(60));
     assert_eq!(read(&session, COMMITTED), ["a", "b"], "a fetch completed it after the timeout");
@@ -448,8 +448,8 @@ fn deleted_topic_does_not_block_transaction_end() {
     assert_eq!((loader.add(&session), loader.send(&session, &["a"])), (0, 0));
     broker.delete_topic("t").expect("deleted");
     assert_eq!(loader.end(&session, true), 0);
-    let book = Transactions::open(session.broker()).expect("they are");
-    assert_eq!(book.stable_end((TopicId(0), 0), 9), 9);
+    let coordinator = Transactions::open(session.broker()).expect("they are");
+    assert_eq!(coordinator.stable_end((TopicId(0), 0), 9), 9);
 }
 
 #[test]
@@ -638,10 +638,10 @@ fn end_txn_version_5_bumps_the_epoch_and_recognizes_retries() {
 fn exhausted_epoch_gives_a_new_producer_id() {
     let broker = broker();
     let session = RequestContext::for_test(&broker);
-    let book = Transactions::open(session.broker()).expect("they are");
+    let coordinator = Transactions::open(session.broker()).expect("they are");
     let exhausted = || {
         let loader = Loader { epoch: i16::MAX - 1, ..Loader::begin(&session) };
-        book.set_epoch(NAME, loader.epoch);
+        coordinator.set_epoch(NAME, loader.epoch);
         assert_eq!(loader.add(&session), 0);
         loader
     };

@@ -59,9 +59,9 @@ impl Broker {
         self.caller().check(Operation::Write, &Resource::transactional_id(transactional_id))?;
         self.registry().context().check_open()?;
         self.all_groups().check_coordinates()?;
-        let Some(book) = Transactions::if_any(self)? else { return Ok(false) };
+        let Some(coordinator) = Transactions::if_any(self)? else { return Ok(false) };
         let mut was_open = false;
-        book.fence(self, transactional_id, false, |producer| {
+        coordinator.fence(self, transactional_id, false, |producer| {
             was_open = producer.stage == TransactionState::Open;
             was_open
         })?;
@@ -75,18 +75,18 @@ impl Broker {
 /// Fails if another node is the coordinator, or if the transaction log cannot be read.
 pub(crate) fn describe(broker: &Broker, only: Option<&[&str]>) -> Result<Vec<TransactionDescription>> {
     broker.all_groups().check_coordinates()?;
-    let Some(book) = Transactions::if_any(broker)? else { return Ok(Vec::new()) };
-    book.expire(broker);
+    let Some(coordinator) = Transactions::if_any(broker)? else { return Ok(Vec::new()) };
+    coordinator.expire(broker);
     let copy = |(name, producer): (&String, &TransactionMetadata)| (name.clone(), producer.clone());
     let producers: Vec<_> = {
-        let table = book.store.table.read();
+        let table = coordinator.store.table.read();
         match only {
             Some(names) => names.iter().filter_map(|name| table.producers.get_key_value(*name)).map(copy).collect(),
             None => table.producers.iter().map(copy).collect(),
         }
     };
     // A deposed coordinator's state may be stale.
-    book.store.changelog.confirm()?;
+    coordinator.store.changelog.confirm()?;
     let topics = &broker.registry().context().meta;
     let describe = |(transactional_id, producer): (String, TransactionMetadata)| {
         let named =

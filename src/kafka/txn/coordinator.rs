@@ -86,8 +86,8 @@ impl Transactions {
     /// Fails if the changelog cannot be read.
     pub(crate) fn if_any(broker: &Broker) -> Result<Option<Arc<TransactionCoordinator>>> {
         let this = Self::of(broker);
-        if let Some(book) = this.current()? {
-            return Ok(Some(book));
+        if let Some(txn_coordinator) = this.current()? {
+            return Ok(Some(txn_coordinator));
         }
         let mut are_none = this.are_none.lock();
         if *are_none || !Changelog::exists(broker.registry(), TOPIC) {
@@ -103,8 +103,8 @@ impl Transactions {
     /// Fails if the changelog cannot be created or read.
     pub(crate) fn open(broker: &Broker) -> Result<Arc<TransactionCoordinator>> {
         let this = Self::of(broker);
-        if let Some(book) = this.current()? {
-            return Ok(book);
+        if let Some(txn_coordinator) = this.current()? {
+            return Ok(txn_coordinator);
         }
         let _reading = this.are_none.lock();
         this.read(broker)
@@ -127,13 +127,13 @@ impl Transactions {
     pub(crate) fn coordinator(&self) -> Result<Option<Arc<TransactionCoordinator>>> {
         let registry = self.registry.upgrade().ok_or(Error::Closed { what: "the broker" })?;
         let known = self.coordinator.read().clone();
-        let book = match known {
-            Some(book) if book.is_readable(&registry) => Some(book),
+        let txn_coordinator = match known {
+            Some(txn_coordinator) if txn_coordinator.is_readable(&registry) => Some(txn_coordinator),
             known if !is_cluster_node(&registry) => known,
             _ => self.follow(&registry)?,
         };
-        book.iter().try_for_each(|book| book.catch_up(&registry))?;
-        Ok(book)
+        txn_coordinator.iter().try_for_each(|txn_coordinator| txn_coordinator.catch_up(&registry))?;
+        Ok(txn_coordinator)
     }
 
     /// Loads a read-only copy of the transaction state from the changelog that another node writes. A waiting fetch
@@ -142,25 +142,26 @@ impl Transactions {
         if !Changelog::exists(registry, TOPIC) {
             return Ok(None);
         }
-        let mut book = self.coordinator.write();
-        if !book.as_ref().is_some_and(|known| known.is_readable(registry)) {
-            *book = Some(TransactionCoordinator::follow(registry)?);
+        let mut txn_coordinator = self.coordinator.write();
+        if !txn_coordinator.as_ref().is_some_and(|known| known.is_readable(registry)) {
+            *txn_coordinator = Some(TransactionCoordinator::follow(registry)?);
         }
-        Ok(book.clone())
+        Ok(txn_coordinator.clone())
     }
 
     /// Returns the transaction coordinator's state if it is in memory. Returns `None` if it has not been loaded, or if
     /// this node has gained or lost the coordinator role since the load.
     fn current(&self) -> Result<Option<Arc<TransactionCoordinator>>> {
         let Some(registry) = self.registry.upgrade() else { return Ok(None) };
-        Ok(self.coordinator()?.filter(|book| book.is_current_term(&registry)))
+        Ok(self.coordinator()?.filter(|txn_coordinator| txn_coordinator.is_current_term(&registry)))
     }
 
     /// Returns whether this cluster node lacks a valid copy of the transaction state, for example after losing the
     /// coordinator role. The next read then replays the whole changelog, which blocks on disk I/O.
     pub(crate) fn needs_reload(&self) -> bool {
         let Some(registry) = self.registry.upgrade().filter(|registry| is_cluster_node(registry)) else { return false };
-        let tells = self.coordinator.read().as_ref().is_some_and(|book| book.is_readable(&registry));
+        let tells =
+            self.coordinator.read().as_ref().is_some_and(|txn_coordinator| txn_coordinator.is_readable(&registry));
         !tells && Changelog::exists(&registry, TOPIC)
     }
 
@@ -171,7 +172,7 @@ impl Transactions {
             return false;
         }
         match self.coordinator() {
-            Ok(Some(book)) => book.next_timeout(now) != Some(Duration::ZERO),
+            Ok(Some(txn_coordinator)) => txn_coordinator.next_timeout(now) != Some(Duration::ZERO),
             Ok(None) => {
                 let is_shared = self.registry.upgrade().is_some_and(|registry| is_cluster_node(&registry));
                 is_shared || self.are_none.try_lock().is_some_and(|are_none| *are_none)
@@ -189,38 +190,38 @@ impl Transactions {
         if is_cluster_node(broker.registry()) {
             return Self::of(broker).coordinator().map(drop);
         }
-        Self::if_any(broker)?.iter().for_each(|book| book.expire(broker));
+        Self::if_any(broker)?.iter().for_each(|txn_coordinator| txn_coordinator.expire(broker));
         Ok(())
     }
 
     /// Returns the transaction coordinator's state, and first loads it from the transaction changelog if it is missing
     /// or outdated. The caller must hold the `are_none` mutex, which ensures that only one thread loads it.
     fn read(&self, broker: &Broker) -> Result<Arc<TransactionCoordinator>> {
-        if let Some(book) = self.current()? {
-            return Ok(book);
+        if let Some(txn_coordinator) = self.current()? {
+            return Ok(txn_coordinator);
         }
         let Some(term) = term(broker.registry()) else {
-            let book = TransactionCoordinator::follow(broker.registry())?;
-            *self.coordinator.write() = Some(Arc::clone(&book));
-            return Ok(book);
+            let txn_coordinator = TransactionCoordinator::follow(broker.registry())?;
+            *self.coordinator.write() = Some(Arc::clone(&txn_coordinator));
+            return Ok(txn_coordinator);
         };
-        let book = TransactionCoordinator::open(broker, term)?;
-        *self.coordinator.write() = Some(Arc::clone(&book));
-        if book.is_alone() {
-            book.complete_all(broker);
+        let txn_coordinator = TransactionCoordinator::open(broker, term)?;
+        *self.coordinator.write() = Some(Arc::clone(&txn_coordinator));
+        if txn_coordinator.is_alone() {
+            txn_coordinator.complete_all(broker);
             broker.registry().context().transaction_coordinator().inspect(|coordinator| coordinator.start_timer());
         }
-        Ok(book)
+        Ok(txn_coordinator)
     }
 
     /// Runs the periodic work of a cluster's transaction coordinator: completes decided transactions, aborts timed-out
     /// ones, and removes expired state. Blocks on disk I/O and on other nodes.
     pub(crate) fn run_maintenance(broker: &Broker) {
         // Failures are retried on the next run.
-        if let Ok(Some(book)) = Self::if_any(broker) {
-            book.complete_all(broker);
-            book.abort_timed_out(broker);
-            book.clean_up(broker);
+        if let Ok(Some(txn_coordinator)) = Self::if_any(broker) {
+            txn_coordinator.complete_all(broker);
+            txn_coordinator.abort_timed_out(broker);
+            txn_coordinator.clean_up(broker);
         }
     }
 
@@ -228,10 +229,10 @@ impl Transactions {
     pub(crate) fn needs_maintenance(&self) -> bool {
         let Some(registry) = self.registry.upgrade().filter(|registry| term(registry).is_some()) else { return false };
         let known = self.coordinator.read().clone();
-        match known.filter(|book| book.is_current_term(&registry)) {
-            Some(book) => {
+        match known.filter(|txn_coordinator| txn_coordinator.is_current_term(&registry)) {
+            Some(txn_coordinator) => {
                 let now = registry.context().clock.now();
-                let table = book.store.table.read();
+                let table = txn_coordinator.store.table.read();
                 table.deadlines.iter().any(|(name, deadline)| *deadline <= now || table.awaits_completion(name))
                     || table.expired_ids(now).next().is_some()
             }
@@ -243,7 +244,12 @@ impl Transactions {
     /// Returns whether the transaction changelog has records that [`coordinator`](Self::coordinator) has not applied to
     /// this node's in-memory state yet.
     pub(crate) fn is_behind(&self) -> bool {
-        self.needs_reload() || self.coordinator.read().as_ref().is_some_and(|book| book.store.changelog.is_behind())
+        self.needs_reload()
+            || self
+                .coordinator
+                .read()
+                .as_ref()
+                .is_some_and(|txn_coordinator| txn_coordinator.store.changelog.is_behind())
     }
 }
 
@@ -270,22 +276,22 @@ pub(crate) fn failed(error: Error) -> i16 {
 impl TransactionCoordinator {
     fn open(broker: &Broker, term: u64) -> Result<Arc<Self>> {
         let registry = broker.registry();
-        let book = Self::load(registry, Access::Write, Some(term))?;
-        if !book.is_current_term(registry) {
+        let txn_coordinator = Self::load(registry, Access::Write, Some(term))?;
+        if !txn_coordinator.is_current_term(registry) {
             return Err(Error::NotCoordinator { what: "the transactions".into() });
         }
-        book.store.table.write().forget(registry);
+        txn_coordinator.store.table.write().forget(registry);
         // In a cluster, records are on a quorum, so a power failure cannot shorten a log.
-        if book.is_alone() {
-            book.correct(registry)?;
+        if txn_coordinator.is_alone() {
+            txn_coordinator.correct(registry)?;
         }
-        book.restore_pending(broker);
+        txn_coordinator.restore_pending(broker);
         // Apply the offsets of committing transactions before the groups read their offsets.
-        let names: Vec<_> = book.store.table.read().deadlines.keys().cloned().collect();
+        let names: Vec<_> = txn_coordinator.store.table.read().deadlines.keys().cloned().collect();
         for name in names {
-            book.commit(broker, &name)?;
+            txn_coordinator.commit(broker, &name)?;
         }
-        Ok(book)
+        Ok(txn_coordinator)
     }
 
     /// Makes sure that the offsets table knows every pending offset, so that later commits supersede it.

@@ -83,16 +83,16 @@ impl Ticker {
         let TickState { broker, cleanup_at } = state.as_mut()?;
         let context = broker.registry().context();
         context.check_open().ok()?;
-        let Ok(Some(book)) = Transactions::if_any(broker) else { return Some(TICK_MAX) };
+        let Ok(Some(coordinator)) = Transactions::if_any(broker) else { return Some(TICK_MAX) };
         if !seeded_bug!("timer_never_aborts_transactions") {
-            book.expire(broker);
+            coordinator.expire(broker);
         }
         if context.clock.uptime() >= *cleanup_at {
             *cleanup_at = context.clock.uptime().saturating_add(CLEANUP_INTERVAL);
-            book.clean_up(broker);
+            coordinator.clean_up(broker);
         }
         // A deadline in the past belongs to a failed abort, which is retried after `TICK_MAX`.
-        let next = book.next_timeout(context.clock.now()).filter(|next| !next.is_zero());
+        let next = coordinator.next_timeout(context.clock.now()).filter(|next| !next.is_zero());
         Some(next.map_or(TICK_MAX, |next| next.min(TICK_MAX)))
     }
 }
@@ -113,14 +113,14 @@ impl TransactionCoordinator for TransactionTimer {
         if self.context.check_not_cluster_client().is_err() {
             return Ok(end);
         }
-        Ok(self.transactions.coordinator()?.map_or(end, |book| book.stable_end(partition, end)))
+        Ok(self.transactions.coordinator()?.map_or(end, |coordinator| coordinator.stable_end(partition, end)))
     }
 
     fn abort(&self, partition: TopicIdPartition, producer_id: i64, epoch: i16) -> Result<AbortResult> {
         let broker = self.ticker.state.lock().as_ref().map(|state| state.broker.clone());
         let broker = broker.ok_or(Error::Closed { what: "the broker" })?;
-        let Some(book) = Transactions::if_any(&broker)? else { return Ok(AbortResult::NotOpen) };
-        book.abort_in_partition(&broker, partition, producer_id, epoch)
+        let Some(coordinator) = Transactions::if_any(&broker)? else { return Ok(AbortResult::NotOpen) };
+        coordinator.abort_in_partition(&broker, partition, producer_id, epoch)
     }
 
     fn start_timer(&self) {

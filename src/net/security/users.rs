@@ -154,11 +154,11 @@ pub(crate) fn credential_store(broker: &Broker) -> Result<Arc<StateStore<Credent
     broker.registry().context().check_open()?;
     let opened = broker.extension(Opened::default);
     let mut opened = opened.0.lock();
-    if let Some(ledger) = &*opened {
-        return Ok(Arc::clone(ledger));
+    if let Some(store) = &*opened {
+        return Ok(Arc::clone(store));
     }
-    let ledger = StateStore::open(Arc::clone(broker.registry()), Credentials::new(random()?))?;
-    Ok(Arc::clone(opened.insert(Arc::new(ledger))))
+    let store = StateStore::open(Arc::clone(broker.registry()), Credentials::new(random()?))?;
+    Ok(Arc::clone(opened.insert(Arc::new(store))))
 }
 
 /// Changes the SCRAM credentials of user `name`: deletes those for the hash functions in `gone`, stores those in `new`,
@@ -375,11 +375,11 @@ mod tests {
         let broker = open(&machine.crash(0));
         let mechanisms = vec![SaslMechanism::ScramSha256, SaslMechanism::ScramSha512];
         assert_eq!(broker.users().list().unwrap(), [User { name: "alice".into(), mechanisms }]);
-        let ledger = credential_store(&broker).unwrap();
+        let store = credential_store(&broker).unwrap();
         for hash in ScramHash::ALL {
-            assert!(ledger.table().credential("alice", hash).matches_password(b"better"));
-            assert!(!ledger.table().credential("alice", hash).matches_password(b"open sesame"));
-            assert!(!ledger.table().credential("bob", hash).matches_password(b"hunter2"));
+            assert!(store.table().credential("alice", hash).matches_password(b"better"));
+            assert!(!store.table().credential("alice", hash).matches_password(b"open sesame"));
+            assert!(!store.table().credential("bob", hash).matches_password(b"hunter2"));
         }
     }
 

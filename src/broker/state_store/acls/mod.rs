@@ -36,11 +36,11 @@ pub(crate) struct AclTable(pub(crate) Arc<AccessControl>);
 
 impl Acls {
     pub(crate) fn new(
-        ledger: &Arc<StateStore<AclTable>>,
+        state_store: &Arc<StateStore<AclTable>>,
         caller: &Caller,
         remote: Option<Arc<dyn RemoteAcls>>,
     ) -> Self {
-        Self { store: Arc::clone(ledger), caller: caller.clone(), remote }
+        Self { store: Arc::clone(state_store), caller: caller.clone(), remote }
     }
 
     /// Returns all ACLs, ordered by resource.

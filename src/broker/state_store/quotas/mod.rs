@@ -33,11 +33,11 @@ pub(crate) struct QuotaTable(pub(crate) Arc<QuotaManager>);
 
 impl Quotas {
     pub(crate) fn new(
-        ledger: &Arc<StateStore<QuotaTable>>,
+        state_store: &Arc<StateStore<QuotaTable>>,
         caller: &Caller,
         remote: Option<Arc<dyn RemoteQuotas>>,
     ) -> Self {
-        Self { store: Arc::clone(ledger), caller: caller.clone(), remote }
+        Self { store: Arc::clone(state_store), caller: caller.clone(), remote }
     }
 
     /// Returns all configured quotas.

@@ -260,9 +260,9 @@ impl ShardState {
     ///
     /// The result is as low as possible. Followers learn of a commit a millisecond or two after the sender does, so a
     /// higher index would delay them.
-    pub(crate) async fn prerequisite(&self, told: u64) -> u64 {
+    pub(crate) async fn prerequisite(&self, reported: u64) -> u64 {
         let horizon = self.catalog.until_horizon().await; // PLACE-2
-        horizon.max(if self.applied.index() < told { told } else { self.dependency_index.index() })
+        horizon.max(if self.applied.index() < reported { reported } else { self.dependency_index.index() })
     }
 
     /// Returns the index of the shard's last snapshot on disk.

@@ -42,14 +42,14 @@ const EXTRA_RESOURCES_MAX: usize = 10_000;
 
 /// Returns a new topic's settings for the CreateTopics response.
 pub(super) fn created(config: &TopicConfig) -> Vec<CreatableTopicConfigs<'static>> {
-    let told = |entry: Entry| CreatableTopicConfigs {
+    let to_config = |entry: Entry| CreatableTopicConfigs {
         name: entry.name,
         value: entry.value,
         read_only: entry.read_only,
         config_source: entry.config_source,
         ..Default::default()
     };
-    entries::of_topic(config).into_iter().map(told).collect()
+    entries::of_topic(config).into_iter().map(to_config).collect()
 }
 
 /// Handles DescribeConfigs.

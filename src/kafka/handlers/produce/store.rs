@@ -213,25 +213,26 @@ impl Drop for Storing<'_> {
 /// The transactional ID of a Produce request, if it has one, and the state needed to check it.
 struct Writer<'a> {
     name: Option<&'a str>,
-    book: Result<Option<Arc<TransactionCoordinator>>, Error>,
+    coordinator: Result<Option<Arc<TransactionCoordinator>>, Error>,
 }
 
 impl<'a> Writer<'a> {
     async fn of(session: &RequestContext, name: Option<&'a str>) -> Self {
         let transactions = Transactions::of(session.broker());
         let known = || if transactions.needs_reload() { None } else { transactions.coordinator().ok().flatten() };
-        let book = match name.map(|_| known()) {
+        let coordinator = match name.map(|_| known()) {
             // The transaction state may have to be loaded first.
             Some(None) => session.blocking(|| Transactions::if_any(session.broker())).await,
             known => Ok(known.flatten()),
         };
-        Self { name, book }
+        Self { name, coordinator }
     }
 
     /// Returns the Produce request's transactional ID, after checking that it matches the producer ID `id`.
     fn check(&self, id: i64) -> Result<&'a str, ProduceError> {
         let name = self.name.ok_or_else(|| no_transaction(error_code::INVALID_TXN_STATE))?;
-        let checked = self.book.iter().flatten().next().map_or(Ok(()), |book| book.check_name(name, id));
+        let checked =
+            self.coordinator.iter().flatten().next().map_or(Ok(()), |coordinator| coordinator.check_name(name, id));
         checked
             .map(|()| name)
             .map_err(|code| ProduceError::of_all(code, "the producer ID belongs to another transactional ID"))
@@ -240,9 +241,11 @@ impl<'a> Writer<'a> {
     fn may_write(&self, id: i64, epoch: i16, partition: &Partition) -> Result<impl Drop + '_, ProduceError> {
         let name = self.check(id)?;
         // If the transaction changelog cannot be read, the transaction may still be open, so the producer must retry.
-        let book = self.book.as_ref().map_err(Error::clone)?;
-        let book = book.as_ref().ok_or_else(|| no_transaction(error_code::INVALID_TXN_STATE))?;
-        book.writing(ProducerIdAndEpoch { name, id, epoch }, partition.log().partition_key()).map_err(no_transaction)
+        let coordinator = self.coordinator.as_ref().map_err(Error::clone)?;
+        let coordinator = coordinator.as_ref().ok_or_else(|| no_transaction(error_code::INVALID_TXN_STATE))?;
+        coordinator
+            .writing(ProducerIdAndEpoch { name, id, epoch }, partition.log().partition_key())
+            .map_err(no_transaction)
     }
 }
 

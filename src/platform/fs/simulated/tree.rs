@@ -222,12 +222,12 @@ impl Tree {
         let paths = self.all_paths();
         let describe = |(id, dir): (&DirId, &Dir)| {
             let at = |name: &Arc<str>| paths.get(&Node::Dir(*id).key()).cloned().unwrap_or_default().join(&**name);
-            let told = dir.pending.iter().map(|change| match change {
+            let described = dir.pending.iter().map(|change| match change {
                 Change::Add { name, .. } => PendingName::Added(at(name)),
                 Change::Rename { from, to, .. } => PendingName::Renamed(at(from), at(to)),
                 Change::Remove { name, .. } => PendingName::Removed(at(name)),
             });
-            told.collect::<Vec<_>>()
+            described.collect::<Vec<_>>()
         };
         self.dirs.iter().flat_map(describe).collect()
     }

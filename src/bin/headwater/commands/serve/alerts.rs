@@ -76,7 +76,7 @@ impl AlertJson {
 impl From<Alert> for AlertJson {
     fn from(alert: Alert) -> Self {
         let message = alert.to_string();
-        let told = match alert {
+        let json = match alert {
             Alert::PartitionFenced { partition, .. } => Self::of_partition("partition_fenced", &partition),
             Alert::AtomicBatchStalled { .. } => Self::new("atomic_batch_stalled"),
             Alert::SegmentRepaired { damage } => Self::of_partition("segment_repaired", &damage.partition),
@@ -125,7 +125,7 @@ impl From<Alert> for AlertJson {
             Alert::ClusterRecovered { .. } => Self::new("cluster_recovered"),
             _ => Self::new("other"),
         };
-        Self { message, ..told }
+        Self { message, ..json }
     }
 }
 
@@ -158,8 +158,8 @@ impl Alerts {
 fn print_alerts(mut alerts: Consumer<Alert>) {
     for alert in alerts.iter() {
         let priority = alert.as_ref().map_or(Priority::Warning, priority_of);
-        let told = alert.map_or_else(AlertJson::from, AlertJson::from);
-        log::print(priority, &told, format_args!("alert {}", escape_control_chars(&told.message)));
+        let json = alert.map_or_else(AlertJson::from, AlertJson::from);
+        log::print(priority, &json, format_args!("alert {}", escape_control_chars(&json.message)));
     }
 }
 
@@ -192,7 +192,7 @@ mod tests {
     #[test]
     fn false_duplicate_has_its_own_kind() {
         let partition = TopicPartition { topic: headwater::TopicName::new("orders").unwrap(), partition: 3 };
-        let told = AlertJson::from(Alert::FalseDuplicate { producer: "p".into(), partition, sequence: 7 });
-        assert_eq!((told.alert, told.topic.as_deref(), told.partition), ("false_duplicate", Some("orders"), Some(3)));
+        let json = AlertJson::from(Alert::FalseDuplicate { producer: "p".into(), partition, sequence: 7 });
+        assert_eq!((json.alert, json.topic.as_deref(), json.partition), ("false_duplicate", Some("orders"), Some(3)));
     }
 }
