@@ -21,6 +21,13 @@ use crate::storage::truncation::QuarantinedTail;
 
 /// An event that the broker's operator should know about; see [`Broker::alerts`](crate::Broker::alerts). Its `Display`
 /// output describes the event in one sentence.
+///
+/// No alert about a pipeline makes the broker unready, so watch these alerts or the metric `headwater_pipeline_state`.
+/// A sink's lag raises the same alerts as that of any other group.
+///
+/// On a cluster node, a change of the shards must last three seconds to raise an alert, and one alert covers all
+/// shards. Alerts on one subject are at least ten seconds apart. A starting node first gets 15 seconds to find its
+/// cluster.
 #[derive(Clone, PartialEq, Eq, Debug)]
 #[non_exhaustive]
 pub enum Alert {
@@ -175,7 +182,17 @@ pub enum Alert {
     },
     /// Segments were restored to a partition after their loss was [skipped](crate::OnCorruption::Skip), and they precede the
     /// log start offset. They are kept, but not read. If an earlier release has skipped the loss, they are kept only until that
-    /// offset advances. The [operations guide](crate::docs::operations#salvage) explains how to recover their records.
+    /// offset advances.
+    ///
+    /// Backups omit these segments. Move them out of the partition's directory, here to `saved/`, and recover their
+    /// records through a copy of the stopped broker's directory:
+    ///
+    /// ```text
+    /// cp -a data scratch
+    /// rm scratch/topics/ID-0/* && cp saved/*.log scratch/topics/ID-0/
+    /// headwater export orders --partition 0 --dir scratch > orders.jsonl
+    /// headwater import orders orders.jsonl --dir data
+    /// ```
     SegmentsIgnored {
         /// The partition to which the segments were restored.
         partition: TopicPartition,
@@ -185,6 +202,10 @@ pub enum Alert {
     /// A file of the shared write-ahead log is corrupt, too short or missing. Its valid entries are still used. If the
     /// machine lost power, each partition that may have lost records follows the
     /// [corruption policy](crate::BrokerBuilder::on_corruption).
+    ///
+    /// With `Refuse`, those partitions do not open, so put the file back if you can. Otherwise `Skip` opens them within
+    /// about five seconds, keeps every intact record, and reports the gaps. That is final: a file that you put back
+    /// later is ignored. Keep the policy until all readers have passed the gaps, and delete `wal-*.corrupt.*`.
     WalCorrupt {
         /// The corrupt file.
         path: PathBuf,

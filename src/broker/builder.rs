@@ -155,6 +155,14 @@ impl BrokerBuilder {
 
     /// Sets how many bytes must stay free on the file system. An append that would leave less fails with
     /// [`Error::StorageFull`]. Default: 64 MiB, or a sixteenth of the file system's size if that is less.
+    ///
+    /// A send that finds no space first deletes what retention and the disk budget allow, and is rejected only if that
+    /// is not enough. So sends keep succeeding if the `retention.bytes` of all partitions, plus two segments each, fit
+    /// on the disk. On a cluster node, and for records that only [`until_consumed`](crate::Retention::until_consumed)
+    /// releases, the send is rejected, housekeeping starts at once, and a retry succeeds.
+    ///
+    /// The default [segment size](TopicConfig::segment_bytes) adapts to a small disk too. It is then rounded down to a
+    /// power of two, and is at least 64 KiB. Creating partitions does not check the reserve.
     pub fn min_free_bytes(mut self, bytes: u64) -> Self {
         self.min_free = Some(bytes);
         self
@@ -301,7 +309,7 @@ impl BrokerBuilder {
     /// Allows every operation on a resource that no [ACL](crate::Acl) matches, and enforces the ACLs on the others, as
     /// Kafka does with `allow.everyone.if.no.acl.found=true`. Every client may then change the ACLs, until an ACL on the
     /// cluster resource restricts that. Of this method and [`deny_by_default`](Self::deny_by_default), the last call
-    /// applies. Set it on every node of a cluster.
+    /// applies. It is not stored, so set it at every start and on every node of a cluster.
     #[doc(alias = "allow.everyone.if.no.acl.found")]
     pub fn allow_if_no_acl_found(mut self) -> Self {
         self.guard.strictness = Strictness::PerResource;

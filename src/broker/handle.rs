@@ -101,7 +101,9 @@ impl Broker {
     /// # Errors
     /// - [`Error::Locked`] if another broker has the directory open.
     /// - [`Error::NotADataDirectory`] if the directory holds unrelated files, or a file such as `meta` is missing,
-    ///   corrupt or outdated.
+    ///   corrupt or outdated. An outdated `meta` is not detected if it differs only in settings, or in topics that
+    ///   never had a record. If it omits partitions that hold records, restore it, or move their directories out of
+    ///   `topics/`.
     /// - [`Error::MemberDirectory`] if the directory belongs to a cluster node.
     /// - [`Error::UnsupportedVersion`] or [`Error::Io`].
     pub fn open(path: impl AsRef<Path>) -> Result<Self> {
@@ -222,6 +224,18 @@ impl Broker {
     }
 
     /// Returns a builder that opens or creates the topic `name`.
+    ///
+    /// # Many partitions
+    ///
+    /// A partition takes about 12 KiB of disk when empty, and 20 KiB with one record. Up to 16 threads create, fsync
+    /// and remove the partitions of a topic, while other topics take sends and serve reads. Creating a partition costs
+    /// two fsyncs, and the topic is listed when all are durable. Closing the broker skips partitions that are unchanged
+    /// since a clean close.
+    ///
+    /// After a restart, up to 1,024 partitions are recovered before the topic opens. A wider topic opens at once: its
+    /// partitions are recovered in the background, and one that a client needs is recovered first. In a cluster, a node
+    /// recovers all partitions of a topic before it opens it, and sends wait while the nodes add partitions to an
+    /// existing topic.
     pub fn topic(&self, name: &str) -> TopicBuilder {
         TopicBuilder::new(&self.caller, &self.registry, name)
     }
@@ -333,7 +347,7 @@ impl Broker {
     /// The copy has every record, committed offset and queue ack that was acknowledged before the call, except what
     /// retention, compaction or a deletion removed meanwhile. No committed offset is beyond the end of its log, and a
     /// transaction is either complete or not committed. [Backup and restore](crate::docs::operations#backup-and-restore)
-    /// has the details.
+    /// has the steps.
     ///
     /// On a cluster node, this [backs up the whole cluster](crate::docs::operations#backing-up-a-cluster).
     ///
@@ -354,6 +368,35 @@ impl Broker {
     /// # Ok(())
     /// # }
     /// ```
+    ///
+    /// # Details
+    ///
+    /// - The copy also has the ACLs, quotas and users, and named producers still detect duplicates. `quarantine/` is
+    ///   not copied. No client request can make a broker write a backup.
+    /// - The copy takes the space of the records and their indexes, and up to 24 KiB per partition. Preallocated space
+    ///   is not copied, except that an empty last segment remains as a sparse file.
+    /// - Entries such as `lost+found` in `target` are ignored. A killed backup leaves the file `backup-unfinished`, and
+    ///   brokers and `headwater verify` reject such a directory.
+    /// - Every batch is verified. If the broker skips corruption, a corrupt batch is omitted and reported, and the copy
+    ///   is corrupt at the same offsets.
+    /// - The last step needs a short interval in which no transaction begins, adds a partition or ends. The interval
+    ///   grows with the number of partitions that have transactions.
+    /// - After a restore, a transaction that was open during the backup is aborted when it times out, and group members
+    ///   from that time keep their partitions for one session timeout. A source may repeat the records that it stored
+    ///   while the backup was finishing.
+    ///
+    /// # In a cluster
+    ///
+    /// - The backup needs a quorum in every shard, and all nodes must run a release that supports cluster backups. A
+    ///   backup of one node's directory fails, because that node may lack some shards.
+    /// - Offsets, queues, atomic batches and transactions are those of one moment, and the records reach a little
+    ///   further. Transactions that were open at that moment are aborted. Group members are not kept.
+    /// - Each shard's leader takes two Raft snapshots per round, and the records that arrive between them are held in
+    ///   memory. Another round follows if retention or compaction removes records before they are copied. The eighth
+    ///   round goes without them, and lists the partitions in [`BackupReport::incomplete`].
+    /// - A corrupt batch is read from another replica. If there is none, the backup fails with a timeout.
+    /// - A restored cluster can have another number of shards. It keeps the cluster ID that clients see, but rejects
+    ///   the old nodes.
     ///
     /// # Errors
     /// - [`Error::Io`] of the kind `DirectoryNotEmpty` if `target` is not empty, and [`Error::InvalidConfig`] if it is

@@ -21,10 +21,21 @@ impl Broker {
     /// [Pipelines](crate::connect) first get half of `timeout`, and at most 10 s, to commit and stop.
     ///
     /// The directory and the listeners' addresses are free when this returns `Ok`. The broker's threads end and its files
-    /// are closed even if other handles still exist; see [what a close releases](crate::docs::timers#what-a-close-releases).
+    /// are closed even if other handles still exist. Threads exit shortly after the call returns.
     ///
     /// As soon as closing starts, every send and poll fails with [`Error::Closed`]. A timeout or disk failure loses no
     /// acknowledged record: the effect is that of the process exiting at that point.
+    ///
+    /// # Memory maps that stay
+    ///
+    /// Some memory maps outlast a close or a deletion, and keep the disk space of a deleted segment:
+    ///
+    /// - A consumer keeps the segments of its last batch until it polls again or is dropped, because the application
+    ///   may still be reading them. While it can read on, a consumer that has a backlog also keeps the segment at its
+    ///   position. A [`Delivery`](crate::Delivery) and a detached record keep theirs too.
+    /// - A queue keeps the jobs that it has read ahead when retention deletes their segment, and still delivers them.
+    ///   Deleting the topic releases them.
+    /// - The small file `activity` stays mapped until the last handle of a closed broker is dropped.
     ///
     /// # Errors
     /// - [`Error::Timeout`] if closing takes longer than `timeout`. It continues in the background.

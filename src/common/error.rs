@@ -25,6 +25,10 @@ pub enum Error {
     #[error(transparent)]
     InvalidName(#[from] InvalidName),
     /// A setting is unknown, or its value is not allowed.
+    ///
+    /// Every duration, size and count of the broker and its clients accepts zero and the maximum of its type, or fails
+    /// with this error, which names the setting and its range. Where a timeout has no upper limit, `Duration::MAX`
+    /// means that it never expires. Connectors and the command line have errors of their own.
     #[error("{setting} = {value} is rejected: {limit}")]
     InvalidConfig {
         /// The name of the setting. This is Kafka's name if Kafka has such a setting.
@@ -554,6 +558,24 @@ pub enum Error {
 }
 
 /// A corrupt range of a partition's log: stored bytes that fail their checksum or format check.
+///
+/// If the end of a log is [skipped](crate::OnCorruption::Skip) and the number of lost records is unknown, the log
+/// continues 2^30 offsets later, so that no offset is used again. The skipped range is recorded in the partition's file
+/// `losses`. It stays in the log, and counts as lag, until retention or
+/// [`Topic::delete_records_before`](crate::Topic::delete_records_before) passes it. A reader that reaches it behaves as
+/// follows:
+///
+/// - A consumer or queue with `Skip` or `Quarantine` continues. The range is in
+///   [`Batch::skipped`](crate::Batch::skipped), or in [`Alert::RecordsSkipped`](crate::Alert::RecordsSkipped) for a
+///   queue.
+/// - A consumer or queue with `Refuse` gets [`Error::Damaged`]. If it is at the log start offset, it continues as with
+///   `Skip`.
+/// - A Kafka consumer gets `OFFSET_OUT_OF_RANGE` if the log starts with the range, and its earliest offset is then the
+///   range's end. Elsewhere it gets `CORRUPT_MESSAGE` with `Refuse`. With other policies it is **not notified**: it
+///   sees a gap in the offsets, which counts in the metric `headwater_offsets_skipped_total`.
+/// - A follower gets [`Error::Damaged`].
+/// - `headwater verify` and `headwater dump` report the range, and exit with code 5.
+/// - A backup keeps and lists the range, under every policy.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 #[doc(alias = "Damage")]
 pub struct Corruption {

@@ -83,6 +83,47 @@ impl Broker {
     /// # }
     /// ```
     ///
+    /// # Permissions and limits
+    ///
+    /// ACLs apply, and an unauthenticated browser is `User:ANONYMOUS`. The UI needs `Describe` on the cluster, and
+    /// browsing records needs `Read` on the topic. A queue's page needs the permissions of `headwater queues describe`
+    /// and `queues peek`, and shows the first 20 jobs in each state. The page loads no external resources. The listener
+    /// samples the counters every 2 seconds, and opens the topics that it displays.
+    ///
+    /// # Browsing and searching
+    ///
+    /// The records view merges the partitions of a topic by timestamp, and pages in both directions from the newest
+    /// records, an offset or a time. Each partition stays in offset order, so paging neither skips nor repeats a
+    /// record, even if timestamps are equal or out of order. Records of open and aborted transactions are shown, as
+    /// with `read_uncommitted`. One view has up to 1,024 partitions, and a wider topic is shown in ranges.
+    ///
+    /// A search finds records with an exact key, or with a UTF-8 text in the key, the value or a header, ignoring case.
+    /// The stored bytes are searched, so JSON's `\u00fc` is not `ü`. *Hex* reads both terms as bytes, such as `00 ff`.
+    /// A term has up to 1,024 bytes. There is no index: a search reads the topic, and counts against fetch quotas. It
+    /// can be paused, and stops at 50 matches. *Older* or *Newer* continues it.
+    ///
+    /// The page calls `GET /api/browse`, which scripts can use too:
+    ///
+    /// ```text
+    /// curl 'http://127.0.0.1:8080/api/browse?topic=orders&key=customer-7'
+    /// ```
+    ///
+    /// | Parameter | Meaning |
+    /// |---|---|
+    /// | `topic`, `partition` | The topic, and a partition or a range such as `0-9`. The default is the first 1,024 |
+    /// | `key`, `text`, `hex=1` | The search |
+    /// | `limit` | The maximum number of records, from 1 to 200. The default is 50 |
+    /// | `older_than`, `newer_than` | Continue from the cursor `from` or `to` of a response |
+    /// | `from`, `before`, `time` | Start at or before this offset in each partition, or at this Unix time in ms |
+    ///
+    /// The response has `records`, oldest first and with the first 1 KiB of each field in base64, and the cursors
+    /// `from` and `to`. `older`, `covered` and `newer` count the offsets before, in and after the page. `damage` lists
+    /// corrupt ranges, and `unavailable` lists partitions that could not be read, whose records follow on a later page.
+    ///
+    /// A request reads at least one batch of each partition, and then about 12 MiB more, counted after decompression. A
+    /// search also returns after about a second. A page can therefore be short or empty: continue until `older` or
+    /// `newer` is 0.
+    ///
     /// # Errors
     /// The same errors as [`listen`](Self::listen).
     pub fn dashboard(&self, address: impl ToSocketAddrs) -> Result<MetricsListener> {

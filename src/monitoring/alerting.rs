@@ -78,7 +78,8 @@ impl Broker {
 
     /// Reports all metrics to the recorder of the `metrics` crate that the application has installed: once now, and
     /// then in each housekeeping pass until the broker closes. Call it again to report current values immediately.
-    /// Names and labels match the Prometheus endpoint: see [`docs::operations`](crate::docs::operations).
+    /// Names and labels match the Prometheus endpoint: see [`MetricsSnapshot`]. A recorder keeps the last value of a
+    /// series that no longer exists.
     ///
     /// ```
     /// # let broker = headwater::Broker::in_memory()?;

@@ -473,7 +473,7 @@ mod tests {
     fn docs_list_every_metric_and_dashboard_uses_known_ones() {
         let known: BTreeSet<&str> = FAMILIES.iter().map(|family| family.name).collect();
         assert_eq!(known.len(), FAMILIES.len(), "duplicate metric name");
-        let documented = names(concat!(include_str!("../docs/operations.md"), include_str!("../docs/cluster.md")));
+        let documented = names(include_str!("metrics.md"));
         let missing: Vec<_> = known.difference(&documented).collect();
         assert!(missing.is_empty(), "the manual lacks {missing:?}");
         let dashboard = names(include_str!("../docs/dashboard.json"));

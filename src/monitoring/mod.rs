@@ -41,6 +41,8 @@ use crate::monitoring::cluster::ClusterSnapshot;
 
 /// The metrics of a broker at one moment: see [`Broker::snapshot`]. With the feature `json` it implements `Serialize`,
 /// with durations in seconds.
+///
+#[doc = include_str!("metrics.md")]
 #[derive(Clone, PartialEq, Eq, Debug)]
 #[cfg_attr(feature = "json", derive(serde::Serialize))]
 #[non_exhaustive]
@@ -194,6 +196,14 @@ impl GroupSnapshot {
 
     /// Returns the group's total lag in records, or the number of unfinished jobs of a work queue or share group. Topics
     /// that have not been opened since the broker started are not counted.
+    ///
+    /// A queue has the same lag in the alerts, the metrics, the web UI, the command line and Kafka's
+    /// DescribeShareGroupOffsets, whether or not it is open. A tool that subtracts the committed offset from the log
+    /// end offset gets another number. A job that is scheduled for later or waits for a retry counts towards the lag,
+    /// but has no age until it is due.
+    ///
+    /// In a cluster, a node that reports on a queue which is open elsewhere keeps a copy of its state, at about 40
+    /// bytes per waiting job, until the copy has been unused for 5 minutes.
     pub fn lag(&self) -> u64 {
         self.partitions.iter().filter_map(|partition| partition.lag).sum()
     }

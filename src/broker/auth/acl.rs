@@ -11,6 +11,39 @@ use crate::common::error::{Error, Result};
 ///
 /// An operation is allowed if at least one matching ACL allows it and no matching ACL denies it.
 ///
+/// # Required permissions
+///
+/// | Action | Permission |
+/// |---|---|
+/// | Open or list a topic, read its start and end offsets | `Describe` on the topic |
+/// | Create a topic | `Create` on the topic or on the cluster |
+/// | Produce | `Write` on the topic |
+/// | Consume | `Read` on the topic, and on the group if there is one |
+/// | Take jobs from a queue | `Read` on its topics and on the group of its name, `Write` on its dead-letter topic |
+/// | Change a topic's settings | `AlterConfigs` on the topic |
+/// | Add partitions | `Alter` on the topic |
+/// | Delete records or a topic | `Delete` on the topic |
+/// | Describe a group | `Describe` on the group |
+/// | Reset a group's offsets | `Read` on the group and on the topics |
+/// | Delete a group or its offsets | `Delete` on the group |
+/// | List ACLs or users, read metrics and alerts | `Describe` on the cluster |
+/// | List quotas | `DescribeConfigs` on the cluster |
+/// | Change quotas | `AlterConfigs` on the cluster |
+/// | Change ACLs or users, run housekeeping, back up, open a listener, close the broker | `Alter` on the cluster |
+/// | Open a memory topic or memory queue | `Read` and `Write` on a topic of that name, checked only on opening |
+///
+/// Some operations [imply others](Operation). A principal without `Describe` on a topic gets the same error whether or
+/// not the topic exists. After a permission is revoked, the next send, poll or offset commit fails, but batches and
+/// jobs that were already delivered can still be finished. The handle works again when the permission is restored.
+///
+/// A Kafka request needs the permissions that it needs in Kafka, and fails with Kafka's error codes. While the broker
+/// still allows everything, only a super user may add the first ACL over the network, so that an arbitrary client
+/// cannot lock out the others. Other clients get `SECURITY_DISABLED`.
+///
+/// ACLs are stored in the data directory. A broker that cannot read them does not open.
+///
+/// # Examples
+///
 /// ```
 /// use headwater::{Acl, Operation, Principal, Resource};
 /// let alice = Principal::user("alice");

@@ -21,6 +21,21 @@ use crate::ring::Notify;
 
 /// Per-second rate limits. `None` means unlimited, and a limit of 0 rejects everything.
 ///
+/// After an idle period, a client may send a burst of one second's quota. A request that exceeds the quota still
+/// succeeds, and the client is then throttled until it has paid off the excess. A record larger than the quota is
+/// therefore slow, but not rejected. In a cluster, each node enforces a quota separately.
+///
+/// - An in-process producer blocks (backpressure), or gets the record back with
+///   [`Error::Throttled`]. Choose with [`on_throttle`](crate::ProducerBuilder::on_throttle).
+/// - An in-process consumer's polls return no records until the throttle time has passed.
+/// - A queue's workers are not throttled: jobs do not count against quotas.
+/// - A Kafka client gets `throttle_time_ms` in the response, and the broker does not read from the connection for that
+///   long. A throttled fetch returns no records.
+///
+/// Kafka's admin tools, such as `kafka-configs`, use the keys `producer_byte_rate`, `consumer_byte_rate` and
+/// `request_rate`. The last is in requests per second, and replaces Kafka's `request_percentage`. The entity type
+/// `topic` is a Headwater extension.
+///
 /// ```
 /// use headwater::{Broker, Principal, Quota, QuotaEntity};
 /// # let broker = Broker::in_memory()?;

@@ -27,7 +27,7 @@ numbered! {
     Create = 5,
     /// Deleting a topic, some of its records, a group or its offsets.
     Delete = 6,
-    /// Adding partitions to a topic; on the cluster, changing ACLs and quotas, and closing the broker.
+    /// Adding partitions to a topic; on the cluster, changing ACLs and users, and closing the broker.
     Alter = 7,
     /// Seeing that a resource exists and reading its metadata.
     Describe = 8,

@@ -8,6 +8,12 @@ use crate::net::security::scram::ScramHash;
 /// The SASL settings of a listener. Clients log in with the names and passwords in
 /// [`Broker::users`](crate::Broker::users). Needs the feature `network`.
 ///
+/// An unauthenticated client can send only ApiVersions and SASL requests, of at most 64 KiB each, and must authenticate
+/// within the listener's [frame timeout](crate::ListenerBuilder::frame_timeout). A wrong password and an unknown user
+/// get the same response after the same delay of 100 ms, and the broker then closes the connection.
+/// [`ListenerMetrics::denied`](crate::ListenerMetrics::denied) counts these failures. The broker hashes one PLAIN
+/// password at a time, so a flood of attempts uses at most one core.
+///
 /// ```
 /// use headwater::{Broker, Sasl};
 /// # fn main() -> headwater::Result<()> {
