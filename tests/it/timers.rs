@@ -1,5 +1,6 @@
-//! Deadlines are met while no client does anything, in a running broker and after a restart. `src/docs/timers.md` lists
-//! all of them. These tests watch the files or the alerts, because a call to the broker could itself do the overdue work.
+//! Deadlines are met while no client does anything, in a running broker and after a restart. `src/docs/timers.md`
+//! describes that background work. These tests watch the files or the alerts, because a call to the broker could itself
+//! do the overdue work.
 
 use std::ops::ControlFlow;
 use std::path::Path;
