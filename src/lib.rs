@@ -49,6 +49,7 @@
 //! - [Reading from another process](#reading-from-another-process)
 //! - [Work queues](#work-queues)
 //! - [Idempotent and conditional sends](#idempotent-and-conditional-sends)
+//! - [Pipelines](#pipelines)
 //! - [Retention and compaction](#retention-and-compaction)
 //! - [Async](#async)
 //! - [Errors](#errors)
@@ -287,8 +288,9 @@
 //!
 //! ## Work queues
 //!
-//! A [`Queue`] reads a topic as jobs, which can have [`JobOptions`] and a typed [`Worker`]. Workers ack, retry or reject each job individually, so a
-//! failing job does not block the others. Jobs that are rejected or run out of deliveries go to a dead-letter topic.
+//! A [`Queue`] reads a topic as jobs, which can have [`JobOptions`] and a typed [`Worker`]. Workers ack, retry or
+//! reject each job individually, so a failing job does not block the others. Jobs that are rejected or run out of
+//! deliveries go to a dead-letter topic. [`docs::queues`] has a complete service.
 //!
 //! ```
 //! # use headwater::{Broker, Error, Record};
@@ -311,7 +313,8 @@
 //!
 //! An [`IdempotentProducer`] has a stable name, and you give each record an increasing sequence number. The log discards
 //! duplicates, so it is safe to resend after a crash. Each source of numbers needs
-//! [its own name](docs::consuming#copying-from-another-topic). [`send_if_next_offset`](Producer::send_if_next_offset)
+//! [its own name](IdempotentProducer#copying-from-another-topic).
+//! [`send_if_next_offset`](Producer::send_if_next_offset)
 //! appends only if the log still ends at the offset that you expect.
 //!
 //! ```
@@ -492,7 +495,7 @@
 //!
 //! # Further reading
 //!
-//! The [`docs`] module is the manual. Start with [consuming and retention](docs::consuming), the
+//! The [`docs`] module is the manual. Start with [producing and consuming](docs::consuming), the
 //! [guarantees](docs::guarantees) and [operations](docs::operations). It also has the [performance figures](docs::performance),
 //! the [architecture](docs::architecture), the [on-disk format](mod@docs::format) and a [glossary](docs::glossary).
 // The library reaches files, clocks and sockets only through the abstractions that clippy.toml names. Tests, benches and

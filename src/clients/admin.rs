@@ -66,6 +66,15 @@ impl GroupDescription {
     /// It includes the unread records in those partitions of the same topics that have no commit, such as added ones,
     /// and in the partitions that members read and have not committed in.
     /// For a work queue or share group, it is the number of unfinished jobs.
+    ///
+    /// Metrics, alerts, the dashboard and the CLI count in the same way. Transaction markers and aborted records are
+    /// excluded, because the broker does not know the members' isolation level.
+    ///
+    /// | In a partition | The lag counts |
+    /// |---|---|
+    /// | With a commit | The offsets from it to the log end. As in Kafka, that includes those whose records retention or compaction has removed, except those that compaction has removed after the last record |
+    /// | Without a commit, if the group has one in the topic or a member reads the partition | From where the group would continue. For a Kafka client, whose start is unknown, from the log start |
+    /// | With a commit beyond the log end ([`Alert::CommitBeyondEnd`](crate::Alert::CommitBeyondEnd)) | The whole log, and at least 1, until the log reaches that offset. `until_consumed` keeps the records until the group commits again, or the broker or coordinator restarts with the offset within the log |
     pub fn lag(&self) -> u64 {
         self.offsets.iter().map(GroupOffset::lag).sum::<u64>() + self.uncommitted_lag
     }
@@ -103,6 +112,26 @@ impl GroupOffset {
 }
 
 /// A handle for inspecting and administering a consumer group, returned by [`Broker::group`].
+///
+/// # How long offsets are kept
+///
+/// Commits are stored in the internal topic `__consumer_offsets`, and are deleted with the topic that they refer to.
+/// Whether they expire after a time without members and commits depends on the group:
+///
+/// | Group | By default | With [`BrokerBuilder::offsets_retention`](crate::BrokerBuilder::offsets_retention) |
+/// |---|---|---|
+/// | It is a pipeline's, or has an offset in an `until_consumed` topic | Never | Never |
+/// | Only Kafka clients have ever committed for it | As in Kafka | After that time |
+/// | The Rust API, the CLI, a queue or an earlier release has committed for it, or it is a share group | Never | After that time |
+///
+/// A Kafka client with the `client.id` `headwater` counts as the CLI. Other brokers, and a coordinator that still runs
+/// an earlier release, apply their own expiry to every group.
+///
+/// # Through a listener
+///
+/// On a broker from `Broker::connect`, descriptions lack commit times, leader epochs and idle times, and
+/// [`Broker::groups`] also lists empty groups without offsets. The first ACL must be added on the broker itself, unless
+/// it denies by default.
 #[derive(Clone)]
 pub struct GroupHandle {
     broker: Broker,

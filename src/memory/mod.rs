@@ -132,6 +132,18 @@
 //! [prefetched](ConsumerBuilder::prefetch) values. They only wait for a member that is in the middle of a receive call
 //! or a callback.
 //!
+//! # Guarantees
+//!
+//! - After `send` returns `Ok`, exactly one member of each existing non-lossy group receives the value, provided that
+//!   the group reads to the end. No consumer sees the value of a failed send.
+//! - All groups see one order, which preserves each producer's order, except [when consumers
+//!   leave](#when-consumers-leave).
+//! - With a lossy group or `OnFull::DropOldest`, each value is either received or counted in [`Lagged`]. For each
+//!   group, the two add up to the number of values sent since it joined. Only [`QueueConsumer::iter`] hides the count;
+//!   read it from [`Topic::metrics`].
+//! - A panic in a receive callback, in `clone` or in the closure of `send_with` loses only that value. Each value is
+//!   dropped once.
+//!
 //! # Design
 //!
 //! The ring follows the LMAX Disruptor: values stay in place, and readers track positions. It adds groups, uses credit

@@ -292,7 +292,7 @@ impl Topic {
     /// Deletes a partition's records before `offset` and returns the new log start offset.
     ///
     /// The log start offset moves durably to exactly `offset`, even within a segment or a batch. Segments that lie
-    /// entirely before it are removed, and housekeeping [erases the rest](crate::docs::guarantees#erasure). The log start
+    /// entirely before it are removed, and housekeeping erases the rest, as described below. The log start
     /// offset never moves backwards, so the result can be greater than `offset`.
     ///
     /// A consumer positioned before the new start gets [`Error::OffsetOutOfRange`] from its next poll. Records that it
@@ -310,6 +310,33 @@ impl Topic {
     /// # Ok(())
     /// # }
     /// ```
+    ///
+    /// # Erasure
+    ///
+    /// Once this call, retention, compaction or the deletion of its topic has removed a record, a running broker
+    /// removes its bytes from every file of the data directory. The times are for the default
+    /// [`BrokerBuilder::housekeeping_interval`](crate::BrokerBuilder::housekeeping_interval), plus the time to rewrite
+    /// one segment per partition. They start again at a restart.
+    ///
+    /// | Where | Gone within |
+    /// |---|---|
+    /// | Segments, and the redo log of atomic batches | A minute after the removal |
+    /// | The shared write-ahead log | A minute after the send, unless a partition with records in that file has failed or cannot be opened |
+    /// | The copy of a waiting job | A minute after the job has finished or its topic was deleted; an hour while more than 4,096 copies or 4 MiB are waiting |
+    /// | Any file of a cluster node that has a quorum, including its Raft log | Half an hour after the removal. For a job's copy, add the time above, and count from the last use of a queue that is closed |
+    ///
+    /// Erasure needs a live [`Broker`](crate::Broker) handle. A log start offset that keeps moving costs a rewrite in
+    /// each pass, which waits while the disk limits leave no room for it. Erasing a job's copy can first copy all
+    /// waiting jobs, which delays the pass. It also waits while the files of a deleted topic cannot be removed. These
+    /// copies stay:
+    ///
+    /// - On purpose: `quarantine/`, corrupt files that were set aside, backups, and dead letters, which are records of
+    ///   another topic.
+    /// - A segment that is corrupt or spans a recorded loss, until all its records are deleted. Without the feature
+    ///   `compression`, the same goes for a compressed batch.
+    /// - The last Raft entries of a shard that has left a node, if the node never learned whether they were committed.
+    ///
+    /// Files are deleted, not overwritten, so the device may still have their blocks.
     ///
     /// # Errors
     /// - [`Error::OffsetOutOfRange`] if `offset` is greater than the log end offset.

@@ -233,8 +233,16 @@ impl ConsumerBuilder {
     /// [`for_each_key`](Consumer::for_each_key) use the level of the underlying consumer.
     ///
     /// With [`IsolationLevel::ReadCommitted`] a poll skips aborted records, and waits at the first record of an open
-    /// transaction until that ends or times out. [`Start::Latest`] is then the last stable offset. See
-    /// [`docs::consuming`](crate::docs::consuming#transactions) for the limits.
+    /// transaction until that ends or times out. [`Start::Latest`] is then the last stable offset.
+    ///
+    /// - Each transaction ends with a marker, which takes an offset but is not a record. The broker aborts a
+    ///   transaction after its `transaction.timeout.ms`, also after a restart and without a listener.
+    /// - A `ReadCommitted` consumer reads ahead to a transaction's marker, so it reads transactional batches twice. If
+    ///   the log is corrupt between a batch and its marker, the batch is also reported as corrupt.
+    /// - A build without the feature `network` cannot end an open transaction, so a `ReadCommitted` poll fails there
+    ///   with [`Error::Unsupported`].
+    /// - In such a build, and with `Broker::connect`, `Start::Latest` is the log end offset even if a transaction is
+    ///   open.
     ///
     /// ```
     /// use headwater::{Broker, IsolationLevel, Record, Start};

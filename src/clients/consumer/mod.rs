@@ -91,6 +91,30 @@ use crate::ring::{Notify, wait_any};
 /// # Ok(())
 /// # }
 /// ```
+///
+/// # Rebalances and restarts
+///
+/// Members do not wait for each other. Each learns in its next poll which partitions are revoked, and receives
+/// partitions once their previous owners have released them or were evicted. A member enters a new generation only
+/// after it has released every partition outside its new assignment. Every consumer also reads the partitions that are
+/// added to its topics, unless it was [assigned](ConsumerBuilder::assign) specific ones.
+///
+/// On a single broker, in-process members end with the process, and only their committed offsets remain. Kafka clients,
+/// and in-process members in a cluster, survive a restart and a change of coordinator, which persists each assignment
+/// before it sends it. A restored member keeps its partitions until it returns or times out. That timeout starts again,
+/// and is the session timeout, or 6 s for an in-process member.
+///
+/// # Groups on a remote broker
+///
+/// On a broker from `Broker::connect`, `close` waits until the members have left their groups or their requests have
+/// timed out, and a drop waits up to 2 s. Through a listener, groups differ in these ways:
+///
+/// | Subject | Behaviour |
+/// |---|---|
+/// | Protocol | KIP-848, with the assignor `range` or `uniform`. Members may choose different assignors. |
+/// | Classic protocol | Static members, `Assignor::RoundRobin` and older brokers use it. Its rebalances are eager, and the session timeout is at least 6 s. `build` waits up to 7 s for the other members. |
+/// | `Start::Latest` | The start offsets are committed, with the metadata `headwater: start offset`, so a later owner skips nothing. With a broker other than Headwater, a partition that is added while the group has no member starts at its end. |
+/// | `commit_with` | It needs Headwater. After any failure, the consumer rejoins and continues at the committed offsets. |
 pub struct Consumer {
     fetcher: Fetcher,
     subscription: Subscription,
@@ -630,6 +654,41 @@ impl Consumer {
     ///
     /// The call never blocks if the consumer has a group, reads from a cluster or another host, or was built with a
     /// [`visibility`](ConsumerBuilder::visibility). Neither does [`position`](Self::position).
+    ///
+    /// ```
+    /// use headwater::{Broker, Record, Start};
+    /// use std::collections::BTreeMap;
+    /// use std::time::Duration;
+    ///
+    /// /// A stand-in for a database that updates rows and positions atomically.
+    /// #[derive(Default)]
+    /// struct Table {
+    ///     rows: Vec<Vec<u8>>,
+    ///     positions: BTreeMap<headwater::TopicPartition, u64>,
+    /// }
+    ///
+    /// # fn main() -> headwater::Result<()> {
+    /// # let broker = Broker::in_memory()?;
+    /// # let orders = broker.topic("orders").create()?;
+    /// # orders.producer()?.send_batch(&[Record::new(b"a"), Record::new(b"b"), Record::new(b"c")])?;
+    /// let mut table = Table::default();
+    /// for crashes_before_commit in [true, false, false] {
+    ///     let mut reader = orders.consumer(Start::Earliest).max_poll_records(2).build()?;
+    ///     for (partition, position) in &table.positions {
+    ///         reader.seek(partition, *position)?;
+    ///     }
+    ///     let batch = reader.poll(Duration::ZERO)?.expect("orders");
+    ///     let rows: Vec<_> = batch.iter().map(|record| record.value().to_vec()).collect();
+    ///     if crashes_before_commit {
+    ///         continue;
+    ///     }
+    ///     table.rows.extend(rows);
+    ///     table.positions = reader.positions().into_iter().collect(); // in the same transaction
+    /// }
+    /// assert_eq!(table.rows, [b"a", b"b", b"c"]);
+    /// # Ok(())
+    /// # }
+    /// ```
     pub fn positions(&self) -> Vec<(TopicPartition, Offset)> {
         if self.syncs_positions { self.fetcher.durable_positions() } else { self.fetcher.positions() }
     }
@@ -694,6 +753,8 @@ impl Consumer {
     ///
     /// The lag is unknown while a partition on another host is unreachable, or the consumer is waiting to rejoin its
     /// group. It is then at least 1, so that a stalled consumer does not appear to have caught up.
+    ///
+    /// The result is an upper bound until that scan has finished, and on a node that has no replica of the partition.
     pub fn lag(&self) -> u64 {
         let is_unknown = !self.granted.is_empty() || self.joined.as_ref().is_some_and(|joined| joined.is_joining);
         self.fetcher.lag().max(is_unknown.into())

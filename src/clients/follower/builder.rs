@@ -107,6 +107,9 @@ impl FollowerConsumerBuilder {
     /// A partition that the bookmark lacks counts as created later: with [`Start::Earliest`] and [`Start::Latest`] it is
     /// read from offset 0, and polls fail with [`Error::OffsetOutOfRange`] if retention has deleted that. This also holds
     /// for an old topic that you add to the subscription, so [seek](FollowerConsumer::seek_to) in its partitions.
+    ///
+    /// A bookmark of another directory also gives `TopicDeleted`. A program that exits on that error gets it at every
+    /// start, so store [`FollowerConsumer::bookmark`] after the error, or poll again.
     pub fn resume_from(mut self, bookmark: Bookmark) -> Self {
         self.settings.bookmark = Some(bookmark);
         self
@@ -117,6 +120,12 @@ impl FollowerConsumerBuilder {
     ///
     /// With [`IsolationLevel::ReadCommitted`] a poll skips aborted records, and waits at the first record of an open
     /// transaction until a broker ends it. [`Start::Latest`] is then the last stable offset.
+    ///
+    /// The consumer also stops for a transaction that began before its position. While no broker runs, it waits there
+    /// without an error. If corruption may hide a transaction's marker, its batches give [`Error::Damaged`].
+    ///
+    /// To find the open transactions, a follower reads the newest producer snapshot and the batches after it. If the
+    /// snapshots are corrupt, or 0.1.0 wrote them, it may read the whole partition once.
     #[doc(alias = "isolation.level")]
     pub fn isolation_level(mut self, level: IsolationLevel) -> Self {
         self.settings.isolation_level = level;
@@ -140,6 +149,21 @@ impl FollowerConsumerBuilder {
 
     /// Sets how [`poll`](FollowerConsumer::poll) waits for records. Default: [`WaitStrategy::Park`], which sleeps.
     /// [`WaitStrategy::BusySpin`] has the lowest latency and occupies a core. Async polls never spin.
+    ///
+    /// | Strategy | The follower | Cost to the broker |
+    /// |---|---|---|
+    /// | `Park` | Sleeps until the broker wakes it, or a timeout passes that grows while nothing arrives | On Linux, one or two futex wakes per append while followers are asleep |
+    /// | `Yield` | Yields its core between checks | No system call per append |
+    /// | `BusySpin` | Occupies a core | No system call per append |
+    ///
+    /// `poll_async` lets a pool thread sleep in its place, one for each waiting consumer. On macOS and Windows nothing
+    /// wakes a follower, so it finds records after its timeout. On Windows it copies the records instead of mapping
+    /// them.
+    ///
+    /// The broker announces changes in the file `activity`, which holds only hints. On ext4 and tmpfs the hints say
+    /// which partitions have changed. Elsewhere a follower checks each of its partitions. While no broker announces
+    /// changes, every poll that returns `None` also reads the list of topics and each partition's directory, so avoid a
+    /// tight loop of polls with a zero timeout.
     pub fn wait_strategy(mut self, strategy: WaitStrategy) -> Self {
         self.settings.wait_strategy = strategy;
         self

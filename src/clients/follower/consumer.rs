@@ -62,6 +62,29 @@ pub(super) struct Settings {
 /// # Ok(())
 /// # }
 /// ```
+///
+/// # Differences from a consumer
+///
+/// | | `Consumer` | `FollowerConsumer` |
+/// |---|---|---|
+/// | Stored position | The group's committed offsets | A bookmark that the application stores |
+/// | Sharing a topic | The group assigns partitions | [`FollowerConsumerBuilder::assign`](crate::FollowerConsumerBuilder::assign) |
+/// | Retention of consumed records | Waits for the group | Does not know of the follower |
+/// | Access control | ACLs and quotas | File permissions |
+/// | The broker closes | `Error::Closed` | Waits for the next broker |
+/// | One of several topics is deleted | `Event::Lost` | `Error::TopicDeleted`, once |
+/// | Waiting for the fsync | [`Visibility`](crate::Visibility) | Not available |
+/// | Corruption | The broker's [`OnCorruption`](crate::OnCorruption) | Always an error |
+/// | `lag` | Counts records | Counts offsets, including those of markers and aborted records |
+///
+/// # What it cannot detect
+///
+/// - To detect [`Error::Diverged`], the consumer checks that the last batch that it read is still in the log. It cannot
+///   once retention or compaction has removed that batch.
+/// - In a compacted topic, a follower that is more than `delete.retention.ms` behind can miss tombstones without an
+///   error, as any consumer can.
+/// - A pattern sees the topics that exist at a poll, so it misses a topic that is created and deleted between two
+///   polls.
 pub struct FollowerConsumer {
     assignment: Assignment,
     pub(super) fetcher: Fetcher,

@@ -27,7 +27,7 @@ const OPEN_RETRY: Duration = Duration::from_millis(20);
 ///
 /// A follower reads the segment files directly. It takes no lock and writes nothing, so it cannot delay the broker, and
 /// it keeps working when the broker stops, crashes or restarts. Clones are cheap. See
-/// [`docs::followers`](crate::docs::followers) for the guarantees and limits.
+/// [`docs::followers`](crate::docs::followers) for an introduction.
 ///
 /// ```
 /// use headwater::{Broker, Follower, Record, Start};
@@ -50,6 +50,37 @@ const OPEN_RETRY: Duration = Duration::from_millis(20);
 /// # Ok(())
 /// # }
 /// ```
+///
+/// # Cluster nodes
+///
+/// A follower on a node's directory reads the partitions of which that node has a replica. The node writes only records
+/// that a quorum has committed, so an election takes nothing back. The replica may be behind the leader, and the
+/// guarantee about acknowledged records holds only for those that this node has applied. If the node is stopped, cut
+/// off or removed, its follower sees no new records and no error. A log that is shorter than the position gives
+/// `OffsetOutOfRange` until the node has caught up.
+///
+/// [`Follower::topics`] lists all topics of the cluster. Subscribing by name fails with [`Error::NotOnThisNode`] if a
+/// partition is missing; use `assign` for the others. With a pattern, the consumer reads what the node has, and lists
+/// the rest in [`FollowerConsumer::unavailable_partitions`](crate::FollowerConsumer::unavailable_partitions). It reads
+/// such a partition once the node has it, and `Start::Latest` then means the log start.
+///
+/// If a node has fallen behind the retention of the others, its follower gets `OffsetOutOfRange` at the gap. Offsets
+/// that an unsafe recovery has lost remain a gap, which followers pass without an error, as all consumers do. They also
+/// pass a gap that a node copied from a node of 0.1.0, until its log start moves. On a replica that was just copied,
+/// `Start::Latest` may lie after the start of a transaction that was open during the copy.
+///
+/// # Limits
+///
+/// - A consumer keeps at most 4,096 partitions mapped between polls, and opens the others again when it reads them.
+///   While a broker announces changes, it also checks every partition's files about once a second, and less often if it
+///   has more than 1,000 partitions.
+/// - A deleted segment keeps its disk space while a follower has it mapped. A consumer releases it in a later poll, and
+///   until then may still return its records.
+/// - Truncating a segment that a follower has mapped kills the follower with `SIGBUS`. To restore a backup, delete or
+///   rename the directory first; do not copy over its files.
+/// - A follower also works with a broker of a release without followers. If such a broker starts after a crash of a
+///   newer one, the file `activity` is outdated, and a follower finds changes only about once a second. Delete the file
+///   before that start.
 #[derive(Clone)]
 pub struct Follower(Arc<Shared>);
 

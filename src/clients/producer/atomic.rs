@@ -44,6 +44,9 @@ use crate::platform::time::Deadline;
 /// # Ok(())
 /// # }
 /// ```
+///
+/// A standalone broker finishes an interrupted batch when it is opened. Until then, a [`Follower`](crate::Follower) may
+/// see only a part of it.
 #[derive(Default)]
 #[doc(alias = "transaction")]
 #[must_use = "an atomic batch does nothing until it is sent"]

@@ -107,7 +107,7 @@ use crate::ring::{Waiting, arm_all, wait_any};
 /// [counted](QueueMetrics::archived) if the queue has no dead-letter topic.
 ///
 /// On a broker from [`Broker::connect`], the queue is open on the other side; see
-/// [the manual](crate::docs::queues#workers-on-other-hosts).
+/// [workers on other hosts](#workers-on-other-hosts).
 ///
 /// Timeouts and retry delays are processed by the next `take`. A queue starts a timer thread only to write dead letters
 /// and move waiting jobs while no worker calls `take`.
@@ -133,6 +133,67 @@ use crate::ring::{Waiting, arm_all, wait_any};
 /// # Ok(())
 /// # }
 /// ```
+///
+/// # Waiting jobs
+///
+/// A job that has a priority or waits longer than a second is *parked*: it takes about 60 bytes of memory, and blocks
+/// no other job. If it would keep finished jobs on disk, or waits for a minute or more, the queue copies its record to
+/// an internal topic within about a second. It then outlives any retention.
+///
+/// The committed offset of the queue's group is the first one that the queue still needs, and passes a copied job only
+/// once the copy is durable. Deleting the group deletes the copies. Purging a ready or waiting job with `headwater
+/// queues purge` frees its ID.
+///
+/// # In a cluster
+///
+/// A queue can be open on one node at a time, which also serves its remote workers. Any node or client can send jobs.
+/// If that node does not store a partition, a priority applies once the node has fetched the job, so a few other jobs
+/// may run first.
+///
+/// Set job options only once every node runs a release that knows them. An older node ignores them, and a newer one
+/// stops the partition with an error until then.
+///
+/// Until a node notices that it is cut off from its cluster, its in-process workers and share consumers may get jobs
+/// that were acked on another node, and cannot ack them. The workers of `Broker::connect` get none.
+///
+/// # Workers on other hosts
+///
+/// Pass the address of a listener to `Broker::connect`; a cluster port has no queues. Each `build` opens a *session* on
+/// the broker, which holds the jobs of that handle and its clones. Heartbeats keep it alive, however long a handler
+/// runs. In a cluster, any node forwards to the one that has the queue open. A take that finds jobs waits there for a
+/// quorum, so that a node that is cut off delivers no job that was acked elsewhere. `take_batch` waits once for all its
+/// jobs.
+///
+/// | Event | Effect |
+/// |---|---|
+/// | The client closes its broker | The jobs that it holds are released, and their deliveries do not count |
+/// | The client dies, or the connection of its heartbeats breaks | Its jobs are delivered again as after a crash: within about a second, or after 15 s of silence |
+/// | A job keeps crashing its worker | Once it has used half of its deliveries, it runs alone among the jobs that its `Broker::connect` has from that node. Other processes do not wait for it, so a job that crashes the broker also interrupts theirs |
+/// | The broker restarts, or the queue moves to another node | The handle raises [`Alert::QueueProblem`](crate::Alert::QueueProblem) and opens a new session. Jobs that were running are delivered again, and settling them fails with [`Error::DeliveryExpired`] |
+/// | The broker does not respond | The handle raises that alert. Calls fail with [`Error::Timeout`] after the request timeout, even a `take` with a shorter one. An ack that has timed out may have taken effect. A worker keeps trying |
+/// | An application opens the queue on another node | The queue moves there, unless the application on the current node has it open too |
+///
+/// A user needs `Read` on the group and the topics, and `Write` on the dead-letter topic. If that topic does not exist,
+/// `build` also needs `Create`. `redrive` and `ack_with` need `Write` on the topics that they append to.
+///
+/// Taken jobs count against the fetch quota. One take returns about 4 MiB at most, and `ack_all` accepts only the jobs
+/// of one handle and its clones. A handle has two to seven threads, each with a connection, and a node serves 10,000
+/// handles, so clone a handle instead of building another. Dropping the last clone blocks for a round trip, and for 5 s
+/// at most.
+///
+/// # On Apache Kafka
+///
+/// On a broker other than Headwater, a queue is the share group of its name, which needs Kafka 4.1. `take`, `ack`,
+/// `ack_all`, `retry` and `reject` work, and `extend` with Kafka 4.2. The differences:
+///
+/// - The group's `share.*` settings give the lock duration and the delivery limit. `build` makes a new group start at
+///   the first record and read only committed ones, which needs `AlterConfigs` on the group.
+/// - A retried or dropped job returns at once, a rejected one is discarded, and job options have no effect. Every
+///   delivery counts.
+/// - Kafka 4.1 locks whole batches. The jobs beyond those that a take has asked for wait in the handle while their
+///   locks run.
+/// - `dead_letter`, and so the typed worker, `visibility_timeout`, `backoff`, `max_in_flight`, `retry_after`,
+///   `release`, `ack_with` and `redrive` fail with [`Error::Unsupported`]. `metrics` returns zeros and raises an alert.
 #[derive(Clone)]
 pub struct Queue {
     backend: Backend,

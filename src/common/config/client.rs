@@ -14,6 +14,42 @@ pub enum OnThrottle {
 }
 
 /// The durability that a record must reach before its send is acknowledged.
+///
+/// # After a power loss
+///
+/// Records that were not fsynced survive only as a gap-free run of complete batches directly after the fsynced ones.
+/// Stale data beyond the end of the log never reappears. The same holds when unsynced writes are lost without a reboot,
+/// as with a detached volume or a restored snapshot. [`OnCorruption`](crate::OnCorruption) describes recovery.
+///
+/// # When an fsync fails
+///
+/// After an I/O error in the fsync of a segment, all waiting senders get [`Error::Fenced`](crate::Error::Fenced), and
+/// the partition acknowledges nothing until it is reopened. Reopening reads the unsynced data from the disk again. If
+/// the shared write-ahead log fails, no partition does: the records are acknowledged after an fsync of their segments.
+///
+/// Two failures are retried and do not fail the partition: a lack of file descriptors or address space, and a full
+/// copy-on-write file system. After a full disk, the broker rewrites and verifies the unsynced records.
+///
+/// # When the disk is full
+///
+/// A send fails with [`Error::StorageFull`](crate::Error::StorageFull). The rejected record is not in the log, unless
+/// it was the fsync that found a copy-on-write disk full. Outside Linux, the broker allocates blocks by writing zeros,
+/// which is untested.
+///
+/// Recovery, reading and deleting a topic need no free space, with one exception. A power loss can free the blocks of
+/// records that were fsynced only in the shared write-ahead log. If something else then fills the disk, their partition
+/// fails to open with `StorageFull` until there is space. No record is lost.
+///
+/// The same error is returned when a send would exceed
+/// [`BrokerBuilder::disk_budget`](crate::BrokerBuilder::disk_budget) or leave less than
+/// [`BrokerBuilder::min_free_bytes`](crate::BrokerBuilder::min_free_bytes). These writes may exceed the limits:
+///
+/// - Compaction may exceed both while it rewrites a segment, because it frees space.
+/// - Copies in `quarantine/` may exceed the budget.
+/// - Internal topics may exceed the budget, because consumers must commit to free it.
+/// - The records of a committed atomic batch may exceed the budget. The batch's size is checked before it commits.
+/// - In a cluster, an election may exceed both by a few KiB. Replicas of an `until_consumed` topic may use up to twice
+///   the budget for batches that Raft has already committed.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Hash)]
 #[non_exhaustive]
 #[doc(alias = "acks")]
@@ -41,6 +77,29 @@ pub enum Acks {
 
 /// The position at which a consumer starts in a partition for which it has no offset yet. There is no default, because
 /// either end of the log is the wrong choice for some applications.
+///
+/// # When a group returns after a long absence
+///
+/// A group or queue either fails, or reports what it skips. [`Alert::RecordsSkipped`](crate::Alert::RecordsSkipped) is
+/// also counted in [`MetricsSnapshot::records_skipped`](crate::MetricsSnapshot::records_skipped).
+///
+/// | While the group was absent | Result |
+/// |---|---|
+/// | The record at the committed offset was deleted | Polls fail with [`Error::OffsetOutOfRange`](crate::Error::OffsetOutOfRange) until the consumer seeks or the group is reset |
+/// | The group's offsets expired | The broker raises [`Alert::OffsetsExpired`](crate::Alert::OffsetsExpired). With `Latest`, the group resumes at the expired offsets. With another `Start`, it starts there, and skipped records are reported |
+/// | The log was restored or lost records, and ends before the committed offset | Housekeeping raises [`Alert::CommitBeyondEnd`](crate::Alert::CommitBeyondEnd) once the topic is open. Polls fail until the log has grown to that offset, and then skip the records before it, so reset the group |
+/// | The topic was deleted and created again | The broker raises [`Alert::OffsetsDeleted`](crate::Alert::OffsetsDeleted). The group begins at its `Start` |
+/// | Records arrived in a partition without a commit, and the group has commits in other partitions | With `Latest`, the group resumes where it first started in that partition. In a newly added partition, it starts at the time of its oldest commit, so it misses records with earlier timestamps |
+/// | Retention deleted jobs of a queue | The queue continues with the oldest remaining job, and counts the others in [`QueueMetrics::skipped`](crate::QueueMetrics::skipped) |
+///
+/// A group that has never committed, or was deleted, counts as new. The broker remembers the expired offsets of up to
+/// 100,000 partitions across all groups. Kafka clients and the clients of a cluster port do not use them, and start at
+/// their `auto.offset.reset` or `Start`.
+///
+/// A Kafka client also applies its `auto.offset.reset` to a deleted offset. The broker reports a skip if it has
+/// rejected the client's fetch, and the client then commits past the deleted records. It matches the two requests by
+/// `client.id` and IP address, so give each group on a host its own ID. It reports nothing if it restarts in between,
+/// or if the fetch and the commit go to different nodes of a cluster.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 #[cfg_attr(feature = "network", derive(serde::Serialize, serde::Deserialize))]
 #[non_exhaustive]
@@ -106,6 +165,16 @@ impl std::fmt::Display for Assignor {
 }
 
 /// The point in the log up to which consumers may read.
+///
+/// Positions that you store outside the broker must be those of fsynced records, because a power loss can give the
+/// offsets of other records to new ones. A failed fsync also hides the records that were not yet durable.
+///
+/// | You read from | What makes a stored position safe |
+/// |---|---|
+/// | A broker in this process | `Durable`, or the [`Consumer::positions`](crate::Consumer::positions) of a consumer without a group |
+/// | A [`Follower`](crate::Follower) | Store a [`Bookmark`](crate::Bookmark), which detects the loss |
+/// | A cluster | Every readable record is durable |
+/// | A single broker on another host | Nothing: the client cannot tell what is fsynced. Commit to a group before you store the position |
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 #[non_exhaustive]
 pub enum Visibility {

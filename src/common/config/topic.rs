@@ -187,6 +187,17 @@ pub enum TopicCompression {
 /// assert_eq!(jobs, Retention::days(1).until_consumed().max_bytes(10 << 30));
 /// assert_eq!(Retention::forever(), Retention::default());
 /// ```
+///
+/// ## Crashes and the disk budget
+///
+/// The broker persists the new log start offset before it removes files, and the next open removes any that a crash has
+/// left. The records that a size or record limit counts as remaining are fsynced first, unless the disk is too full for
+/// that.
+///
+/// When the [disk budget](crate::BrokerBuilder::disk_budget) is nearly exhausted, the broker deletes early from topics
+/// that have a retention limit: lowest [`TopicConfig::disk_priority`] first, and among equals the oldest segment first.
+/// It never deletes records that are kept for ever or not yet consumed. If it cannot free space, sends fail with
+/// [`Error::StorageFull`].
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 #[non_exhaustive]
 pub struct Retention {
@@ -212,6 +223,9 @@ pub struct Retention {
     ///
     /// The disk budget never deletes unconsumed records of such a topic: sends fail with [`Error::StorageFull`]
     /// instead. The topic's size, age and record limits, if set, can still delete unconsumed records.
+    ///
+    /// A queue counts as a group from the moment it is opened. Retention does not wait for transaction markers and
+    /// aborted records: if nothing else retains a segment, the broker moves the group's committed offset past them.
     pub until_consumed: bool,
 }
 
@@ -270,6 +284,59 @@ impl Retention {
 }
 
 /// The way in which a topic removes old records: by [`Retention`], by compaction, or both.
+///
+/// # Compaction
+///
+/// Housekeeping rewrites sealed segments, without interrupting consumers. [`TopicConfig::min_dirty_percent`],
+/// [`TopicConfig::min_compaction_lag`] and [`TopicConfig::max_compaction_lag`] decide when. After a crash or failure,
+/// the log is the old one or the compacted one. Compaction removes a record only if:
+///
+/// - a later committed record with the same key is fsynced, or
+/// - its transaction was aborted, or
+/// - it is a tombstone, the older records of its key are gone, and [`TopicConfig::delete_retention`] has passed.
+///
+/// ```
+/// use headwater::{Broker, CleanupPolicy, Record, Start};
+/// use std::collections::BTreeMap;
+/// use std::time::Duration;
+///
+/// # fn main() -> headwater::Result<()> {
+/// # let broker = Broker::in_memory()?;
+/// let prices = broker.topic("prices").segment_bytes(64 << 10).cleanup_policy(CleanupPolicy::Compact).create()?;
+/// let mut producer = prices.producer()?;
+/// for cents in 0..200 {
+///     let price = format!("{cents:>1000}");
+///     producer.produce(Record::new(&price).key(["apple", "pear", "quince"][cents % 3]))?;
+/// }
+/// producer.produce(Record::tombstone("quince"))?; // deletes the key
+/// assert!(broker.housekeep()?.records_compacted > 0);
+///
+/// let mut table = BTreeMap::new();
+/// let mut read = 0;
+/// let mut reader = prices.consumer(Start::Earliest).build()?;
+/// while let Some(batch) = reader.poll(Duration::ZERO)? {
+///     for record in &batch {
+///         let key = record.key().expect("a key").to_vec();
+///         if record.is_tombstone() { table.remove(&key) } else { table.insert(key, record.offset()) };
+///         read += 1;
+///     }
+/// }
+/// assert_eq!(Vec::from_iter(table.into_values()), [198, 199]); // the offsets of apple and pear
+/// assert!(read < 201 && prices.offsets(0)?.end == 201); // fewer records, the same offsets
+///
+/// let rejected = producer.send(Record::new(b"no key")).unwrap_err(); // a compacted topic requires a key
+/// assert_eq!(rejected.error.kind(), "invalid_record");
+/// # Ok(())
+/// # }
+/// ```
+///
+/// As in Kafka, compaction stops before the first segment that contains an open transaction, and removes a transaction
+/// marker `delete_retention` after the last record of its transaction. It preserves the state of idempotent producers.
+/// It leaves unreadable data unchanged, and keeps all tombstones and markers after it. Without the feature
+/// `compression`, that includes segments with compressed batches.
+///
+/// A compressed batch keeps its codec, and is compressed harder if it would otherwise grow. If it still grows by more
+/// than a quarter, as a batch of lz4's highest levels can, it is stored with gzip where that is smaller.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 #[non_exhaustive]
 #[doc(alias = "cleanup.policy")]

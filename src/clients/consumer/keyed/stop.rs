@@ -5,7 +5,8 @@ use std::sync::Arc;
 use crate::platform::sync::{AtomicBool, Ordering};
 use crate::ring::Notify;
 
-/// A handle that stops a [`ForEachKey::run`](crate::ForEachKey::run) from any thread. Clones share the same signal.
+/// A handle that stops a [`ForEachKey::run`](crate::ForEachKey::run) or a [`Worker`](crate::Worker) from any thread.
+/// Clones share the same signal.
 #[derive(Clone, Debug)]
 #[doc(alias = "Stop")]
 pub struct StopHandle(Arc<Stopping>);

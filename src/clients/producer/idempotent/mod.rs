@@ -74,7 +74,7 @@ impl SendOutcome {
 ///
 /// - *One name serves one source.* The offsets of several upstream partitions, or the lines of several files, do not
 ///   increase when they are merged, so most of their records would be discarded as duplicates. Use a name for each, as
-///   in the [recipe](crate::docs::consuming#copying-from-another-topic). A spot check reports this mistake as
+///   in the [recipe](#copying-from-another-topic). A spot check reports this mistake as
 ///   [`Alert::FalseDuplicate`], and [`verify_duplicates`](ProducerBuilder::verify_duplicates) makes it an error.
 /// - *After an error,* resend the same record with the same number. Until you do, higher numbers for that partition
 ///   fail with [`Error::OutOfOrderSequence`], because storing them would make the failed record look like a duplicate.
@@ -115,6 +115,49 @@ impl SendOutcome {
 /// # Ok(())
 /// # }
 /// ```
+///
+/// # Copying from another topic
+///
+/// An upstream offset is a valid sequence number only under these conditions:
+///
+/// - Each upstream partition has its own producer name, because offsets increase only within one partition.
+/// - The upstream offsets are never reused. Read with `Visibility::Durable`, and take new names if the topic is created
+///   again.
+/// - Each input gives at most one record per output partition. For up to `n`, number them `offset * n + index`.
+///
+/// ```
+/// use headwater::{Broker, Record, Start, Visibility};
+/// use std::collections::btree_map::{BTreeMap, Entry};
+/// use std::time::Duration;
+///
+/// # fn main() -> anyhow::Result<()> {
+/// # let broker = Broker::in_memory()?;
+/// # let mut orders = broker.topic("orders").partitions(4).create()?.producer()?;
+/// # (0..100).try_for_each(|order| orders.produce(Record::new(&order.to_string())).map(drop))?;
+/// let invoices = broker.topic("invoices").open_or_create()?;
+/// let reader = broker.consumer("billing", Start::Earliest).topics(["orders"]);
+/// let mut reader = reader.visibility(Visibility::Durable).build()?;
+/// let mut copiers = BTreeMap::new();
+/// while let Some(batch) = reader.poll(Duration::ZERO)? {
+///     for order in &batch {
+///         let copier = match copiers.entry(order.partition()) {
+///             Entry::Occupied(known) => known.into_mut(),
+///             Entry::Vacant(new) => {
+///                 let name = format!("billing-{}", order.partition());
+///                 new.insert(invoices.producer_builder().verify_duplicates().build_idempotent(&name)?)
+///             }
+///         };
+///         copier.produce(order.offset(), Record::new(order.value()))?;
+///     }
+///     batch.commit()?;
+/// }
+/// # assert_eq!(invoices.offsets(0)?, 0..100);
+/// # Ok(())
+/// # }
+/// ```
+///
+/// If the group has several members, drop a partition's producer when the partition is revoked, because its next owner
+/// fences it.
 #[doc(alias = "enable.idempotence")]
 #[doc(alias = "transactional.id")]
 pub struct IdempotentProducer {

@@ -129,6 +129,33 @@ impl<T, C: Codec<T>> Worker<T, C> {
     /// were running are delivered again. Your own handles still refer to the lost queue; build a new one for `take` or
     /// `metrics`.
     ///
+    /// # Results and follow-up jobs
+    ///
+    /// A handler that returns an [`AtomicBatch`] stores its records exactly once, together with the job's ack. Handlers
+    /// run concurrently and a producer needs `&mut`, so capture the topic, and create the producer in the handler. If
+    /// at least once is enough, call `produce` in the handler, and return `Ok(())`.
+    ///
+    /// ```
+    /// use headwater::{AtomicBatch, Broker, Job, JobOptions, Record, StopHandle, codec::Utf8};
+    /// use std::time::Duration;
+    ///
+    /// # fn main() -> anyhow::Result<()> {
+    /// # let (broker, stop) = (Broker::in_memory()?, StopHandle::new());
+    /// # broker.topic("signups").create()?.producer()?.produce(Record::new("ann@example.com"))?;
+    /// let reminders = broker.topic("reminders").atomic_batches().open_or_create()?;
+    /// let tomorrow = JobOptions::new().delay(Duration::from_secs(86_400));
+    /// let queue = broker.queue("greeters").topic("signups").dead_letter("signups.dead").build()?;
+    /// queue.worker(Utf8).until(&stop).run(|address: Job<String>| {
+    ///     let mut output = AtomicBatch::new();
+    ///     output.produce(&mut reminders.producer()?, Record::new(&*address).job(&tomorrow))?;
+    /// #   stop.stop();
+    ///     anyhow::Ok(output)
+    /// })?;
+    /// # assert_eq!((reminders.offsets(0)?, queue.metrics().acked), (0..1, 1));
+    /// # Ok(())
+    /// # }
+    /// ```
+    ///
     /// # Errors
     /// - [`Error::InvalidConfig`] for an invalid concurrency, or if the queue has no dead-letter topic.
     /// - Any other error of [`Queue::take`], after the running handlers have ended. No job is lost.
