@@ -55,8 +55,8 @@ fn dump(dir: &Path, with_partitions: bool, out: &mut impl Write, next: &mut u64)
         // `skipped` lists all corrupt ranges before or between the batch's records. Interleave them by offset.
         let mut skipped = batch.skipped().iter().peekable();
         for record in &batch {
-            while let Some(damage) = skipped.next_if(|damage| damage.from < record.offset()) {
-                let _ = writeln!(out, "error damaged {} {}", damage.from, damage.to);
+            while let Some(corruption) = skipped.next_if(|corruption| corruption.from < record.offset()) {
+                let _ = writeln!(out, "error damaged {} {}", corruption.from, corruption.to);
             }
             let crc = crc32fast::hash(record.value());
             let partition = if with_partitions { format!("{}:", record.partition()) } else { String::new() };
@@ -65,9 +65,9 @@ fn dump(dir: &Path, with_partitions: bool, out: &mut impl Write, next: &mut u64)
             }
             *next = record.offset() + 1;
         }
-        for damage in skipped {
-            let _ = writeln!(out, "error damaged {} {}", damage.from, damage.to);
-            *next = damage.to;
+        for corruption in skipped {
+            let _ = writeln!(out, "error damaged {} {}", corruption.from, corruption.to);
+            *next = corruption.to;
         }
     }
     Ok(())

@@ -159,7 +159,7 @@ fn fill(dir: &Path, lines: &[&str]) -> Result<()> {
     for line in lines {
         let carrier = line.split(',').nth(9).ok_or_else(|| format!("invalid flight record: {line:?}"))?;
         let record = Record::new(line).key(carrier);
-        let _ticket = producer.produce_nowait(record)?;
+        let _pending = producer.produce_nowait(record)?;
     }
     producer.flush()?;
     broker.close(Duration::from_secs(10))?;

@@ -67,7 +67,7 @@ fn write(flights: &Topic, departures: &[Flight]) -> headwater::Result<()> {
     for flight in departures {
         let record = Record::new(flight.line).key(flight.carrier).timestamp(flight.departure);
         // `produce_nowait` batches records in the background. `flush` waits for all of them and returns any error.
-        let _ticket = producer.produce_nowait(record)?;
+        let _pending = producer.produce_nowait(record)?;
     }
     producer.flush()?;
     let count = departures.len() as u64;

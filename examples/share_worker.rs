@@ -89,7 +89,7 @@ fn run(options: Options) -> Result<()> {
     while let Err(error) = work(&broker, &stopped) {
         // A job can outlast its visibility timeout, and a cluster can be without a leader or move the queue to another
         // node. The job in hand is then delivered again.
-        if !(error.is_retriable() || error.is_fenced() || error.kind() == "delivery_expired") {
+        if !(error.is_retriable() || error.is_partition_failed() || error.kind() == "delivery_expired") {
             return Err(error);
         }
         eprintln!("share_worker: {error}; retrying");
