@@ -6,6 +6,24 @@
 //! base offset of segment n+1 = end offset of segment n, even if compaction has removed the last records
 //! ```
 //! The log deals only with offsets and batches. Producers and consumers belong to higher layers.
+//!
+//! Only flushed records are deleted, and the new log start is persisted before their files are removed.
+//!
+//! # Design decisions
+//!
+//! - **Appends use flat combining, not a lock-free claim in the file.** A `fetch_add` is slower under contention, and
+//!   leaves holes that recovery and readers would have to handle.
+//! - **The disk budget rejects sends** instead of deleting records that retention would keep.
+//! - **Opening a log does not depend on its size.** Segments are opened when they are read, and recovery scans only
+//!   what follows the recovery point.
+//!
+//! # Background work
+//!
+//! - Segments are preallocated for a fast stream or a quickly filled segment, so that a roll neither waits nor fails.
+//! - Records that no caller waits for are fsynced after `flush.ms`, after `flush.messages` or after 32 MiB.
+//! - The control file is fsynced one second after the recovery point has moved.
+//! - The segments behind a file of the shared log are fsynced when that file is full, has 2 MiB per partition, or is
+//!   30 seconds old.
 
 pub(crate) mod config;
 pub(crate) mod disk_budget;

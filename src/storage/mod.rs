@@ -2,6 +2,18 @@
 //!
 //! This layer deals with batches and offsets. It has no notion of topic handles or of waiting for records. The F-n
 //! rules are defined in `docs/format.md`. All integers are little-endian (format rule F-1).
+//!
+//! # Design decisions
+//!
+//! - **There are two write paths**, which use the same page cache. Streams of small batches go through the memory map.
+//!   Large batches, and those whose segment is fsynced at once, use `pwrite`, because an fsync write-protects mapped
+//!   pages and every later store would fault.
+//! - **The map is written only on ext4 and tmpfs**, where allocation reserves blocks, so a full disk never raises
+//!   SIGBUS. A failing disk does, and `guarded_store` turns that store into a `pwrite`, which returns the error.
+//! - **A torn tail is cleared by zeroing**, not by a new generation, because the tags of all earlier frames depend on
+//!   the generation.
+//! - **Followers borrow from the map only below the recovery point.** Above it, they copy a frame and then check it.
+//! - **Partitions share bounded caches of descriptors and maps**, so an idle partition has neither.
 
 pub(crate) mod file_name;
 pub(crate) mod frame;

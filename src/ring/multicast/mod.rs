@@ -20,6 +20,29 @@
 //! A *run* is a range of positions that one reader reads next. A group member protects its run with a *mark*, the
 //! lowest position that it still needs. The `prefetch` module describes marks and how runs are recalled.
 //!
+//! # The path of a value
+//!
+//! 1. The writer gets credit. Usually it has some left. Otherwise it takes more with one compare-exchange. If none is
+//!    available, it locks the groups, advances the gate to the slowest group, and moves lossy groups forward. If the
+//!    ring is still full, the topic's `OnFull` policy applies.
+//! 2. `send_with` constructs the value now, before a position is claimed.
+//! 3. The writer claims a position with a `fetch_add` on the tail. A single writer already knows its next position.
+//! 4. The new value replaces the old one in the slot.
+//! 5. The writer publishes the value with a `Release` store to the slot's one-byte mark or to the tail, and wakes
+//!    sleeping readers. If the ring was closed before this position, it takes the value back. Finally it drops the old
+//!    value.
+//! 6. Each group finds the value. A sole reader scans up to 256 marks at a time. A group member sets its mark, and
+//!    claims values with a compare-exchange on the group's head. It retries if another member was faster.
+//! 7. The reader gets the value by reference, as a clone or, in a queue, by move.
+//! 8. The reader releases the slot with a `Release` store to the head or its mark, even if its callback panicked. The
+//!    gate advances only when a writer needs space, and until then a new group can still read the value. With
+//!    `MemoryRetention::UntilConsumed`, the last reader drops the value here. Otherwise the next writer of the slot
+//!    does.
+//! 9. A lossy group may miss the value. The writer that needs the slot advances the group's head and records the gap.
+//!    The next member to claim a value is told about the gap first.
+//!
+//! The groups are locked to join, leave or close, and when the ring is full. No value is dropped under that lock.
+//!
 //! # Invariants
 //!
 //! - RING-1: a position is only claimed with credit, and credit is only granted up to `gate + capacity`. So when
