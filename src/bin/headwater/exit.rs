@@ -19,15 +19,15 @@ Exit codes:
   1  any other failure, or a confirmation prompt was declined
   2  invalid arguments, or an invalid pipeline file
   3  a topic, group, queue, partition, transactional ID, ACL, user, quota, pipeline, node, file or directory was not
-     found
-  4  conflict: the directory is in use, the topic exists, the group has members, the pipeline is running, or no
-     transaction is open
+     found, or a data directory's `meta` or `producers` file is unusable
+  4  conflict: the directory is in use, the backup target is not empty, the topic exists, the group has members, the
+     pipeline is running, or no transaction is open
   5  corrupt data was found, or `pipelines verify` found a copy that differs from its source
   6  the broker or a pipeline's other system is unreachable, or sent an invalid response
-  7  authentication failed, or the broker denied permission
+  7  authentication failed, or the broker denied permission (a file without permission gives 1)
   8  `cluster health`: the cluster is degraded
   9  `cluster health`: the cluster is unavailable
-  130  interrupted by Ctrl-C or another termination signal";
+  130  interrupted by Ctrl-C or another termination signal; `import` reports how many records it had stored";
 
 /// The error message for TLS options in a build without the `tls` feature.
 #[cfg(not(feature = "tls"))]

@@ -2,6 +2,7 @@
 //! API of the library.
 #![allow(clippy::print_stdout, clippy::print_stderr, reason = "a command-line tool prints to stdout and stderr")]
 
+mod help;
 mod hint;
 mod exit;
 mod output;
@@ -51,7 +52,7 @@ use crate::output::{COMMON_HEADING, Output};
 /// Most commands either open a data directory themselves (`--dir`, default `data`) or connect to a running broker
 /// (`-b`, `--broker`). Options may come before or after the subcommand. A topic is an operand or the value of `-t`.
 #[derive(Parser)]
-#[command(name = "headwater", version, after_long_help = EXIT_CODES)]
+#[command(name = "headwater", version, after_long_help = [help::OVERVIEW, EXIT_CODES].join("\n\n"))]
 struct Cli {
     /// Print results and errors as JSON, one object per line
     #[arg(long, global = true, help_heading = COMMON_HEADING)]
@@ -78,6 +79,7 @@ enum Command {
     /// List, describe, reset and delete consumer groups
     Groups(WithTarget<groups::Command>),
     /// List and describe work queues, and peek at, redrive or purge their jobs
+    #[command(after_long_help = help::QUEUES)]
     Queues(WithTarget<queues::Command>),
     /// List, describe and abort the transactions of Kafka producers
     Transactions(WithTarget<transactions::Command>),
@@ -89,14 +91,19 @@ enum Command {
     Quotas(WithTarget<quotas::Command>),
     /// Check, show, verify, reset and drop the pipelines of `serve --pipelines`
     #[command(subcommand)]
+    #[command(after_long_help = help::PIPELINES)]
     Pipelines(pipelines::Command),
-    /// Import a CSV or JSON Lines file into a topic
+    /// Import a CSV file, a workbook or JSON into a topic
+    #[command(after_long_help = help::IMPORT)]
     Import(import::Import),
     /// Export the records of a topic to a file
+    #[command(after_long_help = [help::EXPORT, help::RECORD_FIELDS].join("\n\n"))]
     Export(export::Export),
     /// Print the records in a data directory without a broker, reporting and skipping corrupt ranges
+    #[command(after_long_help = [help::RECORD_FIELDS, help::CORRUPT_RANGE_FIELDS].join("\n\n"))]
     Dump(dump_verify::Dump),
     /// Check a data directory for corruption without a broker
+    #[command(after_long_help = [help::VERIFY, help::CORRUPT_RANGE_FIELDS].join("\n\n"))]
     Verify(dump_verify::InspectOptions),
     /// Write a consistent copy of a data directory, even while a broker is using it, or of a running cluster
     Backup(backup::Backup),

@@ -10,6 +10,7 @@ use serde::Serialize;
 use crate::backend::target::{IfMissing, WithTarget};
 use crate::confirm::Confirmation;
 use crate::exit::{Exit, Failure, print_stderr};
+use crate::help;
 use crate::hint::with_target;
 use crate::output::{Output, Row};
 
@@ -41,7 +42,7 @@ const OPERATIONS: [&str; 12] = [
 ];
 
 #[derive(Subcommand)]
-#[command(after_help = EXAMPLES)]
+#[command(after_help = EXAMPLES, after_long_help = [EXAMPLES, help::ACLS].join("\n\n"))]
 pub(crate) enum Command {
     /// List all ACLs, or those that apply to a principal or resource (the default subcommand)
     List {

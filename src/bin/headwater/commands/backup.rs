@@ -15,6 +15,7 @@ use crate::args::storage::Storage;
 use crate::backend::target::DEFAULT_DIR;
 use crate::commands::dump_verify::CorruptionReport;
 use crate::exit::{Exit, Failure, print_stderr};
+use crate::help;
 use crate::output::Output;
 
 const EXAMPLES: &str = "\
@@ -25,7 +26,7 @@ Examples:
   cp -a /backups/monday restored && headwater serve --dir restored";
 
 #[derive(Args)]
-#[command(after_long_help = EXAMPLES)]
+#[command(after_long_help = [EXAMPLES, help::BACKUP, help::CORRUPT_RANGE_FIELDS].join("\n\n"))]
 pub(crate) struct Backup {
     /// Where to write the copy: a new or empty directory outside the data directory
     target: PathBuf,

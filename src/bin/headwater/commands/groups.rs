@@ -16,13 +16,16 @@ use crate::backend::target::{IfMissing, Opened, WithTarget};
 use crate::backend::{Backend, if_permitted};
 use crate::confirm::Confirmation;
 use crate::exit::{Exit, Failure, warn};
+use crate::help;
 use crate::output::{Output, Row, UNKNOWN, seconds_cell};
 
 #[derive(Subcommand)]
 pub(crate) enum Command {
     /// List all groups, with their type
+    #[command(after_long_help = help::GROUPS_LIST)]
     List,
     /// Show the committed offset, log end offset, lag, assigned member and oldest unread record's age for each partition
+    #[command(after_long_help = help::GROUPS_DESCRIBE)]
     Describe {
         /// Groups to describe [default: all]
         groups: Vec<String>,
@@ -34,6 +37,7 @@ pub(crate) enum Command {
         all_groups: bool,
     },
     /// Reset the committed offsets of a group that has no members
+    #[command(after_long_help = help::GROUPS_RESET)]
     Reset {
         #[command(flatten)]
         group: GroupArg,
@@ -73,6 +77,7 @@ pub(crate) enum Command {
         execute: bool,
     },
     /// Delete a group that has no members, with its committed offsets
+    #[command(after_long_help = help::GROUPS_DELETE)]
     Delete {
         #[command(flatten)]
         group: GroupArg,

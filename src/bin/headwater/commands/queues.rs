@@ -17,6 +17,7 @@ use crate::backend::target::{IfMissing, Opened, WithTarget};
 use crate::confirm::Confirmation;
 use crate::exit::{Exit, Failure, escape_control_chars, warn};
 
+use crate::help;
 use crate::output::{Output, Row, UNKNOWN, seconds_cell};
 
 /// The number of dead letters that one request redrives, so that it ends well within the request timeout.
@@ -27,8 +28,10 @@ const CELL_CHARS_MAX: usize = 100;
 #[derive(Subcommand)]
 pub(crate) enum Command {
     /// List the queues and share groups, with their numbers of jobs and workers
+    #[command(after_long_help = help::QUEUES_LIST)]
     List,
     /// Show the jobs in each partition of a queue, and its workers
+    #[command(after_long_help = help::QUEUES_DESCRIBE)]
     Describe {
         /// Queues to describe [default: all]
         queues: Vec<String>,
@@ -36,6 +39,7 @@ pub(crate) enum Command {
     /// Print jobs without taking them or counting a delivery
     ///
     /// The table shows the start of each value, and --json the key, value and headers.
+    #[command(after_long_help = help::QUEUES_PEEK)]
     Peek {
         /// Queue name
         queue: String,
@@ -50,6 +54,7 @@ pub(crate) enum Command {
     ///
     /// They become new records, which other groups of those topics read too. They are due at once, except that a job
     /// with an invalid option keeps it, and becomes a dead letter again.
+    #[command(after_long_help = [help::QUEUES_REDRIVE, help::QUEUES_CHANGE].join("\n\n"))]
     Redrive {
         /// Queue name
         queue: String,
@@ -60,6 +65,7 @@ pub(crate) enum Command {
     /// Drop the jobs of a queue that are in the given states
     ///
     /// Running jobs are never dropped. The records stay in their topics for other groups.
+    #[command(after_long_help = [help::QUEUES_PURGE, help::QUEUES_CHANGE].join("\n\n"))]
     Purge {
         /// Queue name
         queue: String,

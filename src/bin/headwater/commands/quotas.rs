@@ -8,6 +8,7 @@ use crate::args::units::parse_size;
 use crate::backend::target::{IfMissing, WithTarget};
 use crate::commands::acls::principal;
 use crate::exit::{Exit, Failure};
+use crate::help;
 use crate::output::{Output, Row};
 
 const EXAMPLES: &str = "\
@@ -19,7 +20,7 @@ Examples:
   headwater quotas remove --principal import";
 
 #[derive(Subcommand)]
-#[command(after_help = EXAMPLES)]
+#[command(after_help = EXAMPLES, after_long_help = [EXAMPLES, help::QUOTAS].join("\n\n"))]
 pub(crate) enum Command {
     /// List all quotas (the default subcommand)
     List,

@@ -14,6 +14,7 @@ use crate::backend::target::{IfMissing, Target};
 use crate::backend::{Backend, ReadBackend, if_permitted};
 use crate::confirm::Confirmation;
 use crate::exit::{Failure, escape_control_chars, print_stderr};
+use crate::help;
 use crate::output::{Output, Row};
 
 #[derive(Args)]
@@ -27,14 +28,17 @@ pub(crate) struct Topics {
 #[derive(Subcommand)]
 pub(crate) enum Command {
     /// List all topics (the default subcommand)
+    #[command(after_long_help = help::TOPICS_LIST)]
     List,
     /// Show a topic's settings, and the offsets, leader and replicas of each partition. Without a topic, show all
     #[command(mut_group("TopicArg", |group| group.required(false)))]
+    #[command(after_long_help = help::TOPICS_DESCRIBE)]
     Describe {
         #[command(flatten)]
         topic: TopicArg,
     },
     /// Create a topic
+    #[command(after_long_help = help::TOPICS_CREATE)]
     Create {
         #[command(flatten)]
         topic: TopicArg,
@@ -48,6 +52,7 @@ pub(crate) enum Command {
         if_not_exists: bool,
     },
     /// Change a topic's settings or add partitions
+    #[command(after_long_help = help::TOPICS_ALTER)]
     Alter {
         #[command(flatten)]
         topic: TopicArg,
@@ -67,6 +72,7 @@ pub(crate) enum Command {
         num: PartitionId,
     },
     /// Delete a topic and all its records
+    #[command(after_long_help = help::TOPICS_DELETE)]
     Delete {
         #[command(flatten)]
         topic: TopicArg,

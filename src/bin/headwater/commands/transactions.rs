@@ -9,6 +9,7 @@ use crate::backend::Backend;
 use crate::backend::target::{IfMissing, WithTarget};
 use crate::confirm::Confirmation;
 use crate::exit::{Exit, Failure};
+use crate::help;
 use crate::output::{Output, Row};
 
 const EXAMPLES: &str = "\
@@ -18,7 +19,7 @@ Examples:
   headwater transactions abort billing";
 
 #[derive(Subcommand)]
-#[command(after_help = EXAMPLES)]
+#[command(after_help = EXAMPLES, after_long_help = [EXAMPLES, help::TRANSACTIONS].join("\n\n"))]
 pub(crate) enum Command {
     /// List the transactional IDs, each with its latest transaction (the default subcommand)
     List {

@@ -11,6 +11,7 @@ use crate::backend::connection::{is_interactive, prompt_password, read_password_
 use crate::backend::target::{IfMissing, WithTarget};
 use crate::confirm::Confirmation;
 use crate::exit::{Exit, Failure};
+use crate::help;
 use crate::output::{Output, Row};
 
 const EXAMPLES: &str = "\
@@ -23,7 +24,7 @@ Examples:
 Use `headwater acls` to grant permissions to users.";
 
 #[derive(Subcommand)]
-#[command(after_help = EXAMPLES)]
+#[command(after_help = EXAMPLES, after_long_help = [EXAMPLES, help::USERS].join("\n\n"))]
 pub(crate) enum Command {
     /// List the users and their SASL mechanisms (the default subcommand)
     List,

@@ -17,6 +17,7 @@ use crate::backend::connection::{BROKER_ALIASES, SecurityOptions, parse_brokers}
 use crate::commands::cluster::shards::ShardRow;
 use crate::confirm::Confirmation;
 use crate::exit::{Exit, Failure, warn};
+use crate::help;
 use crate::output::{COMMON_HEADING, Output, Row, UNKNOWN};
 
 /// The time to wait for a node's removal before reporting a timeout.
@@ -42,17 +43,21 @@ enum Command {
     ///
     /// The shards follow, except with --json. If the node that answers has no quorum or has left the cluster, its view is
     /// marked as stale.
+    #[command(after_long_help = help::CLUSTER_STATUS)]
     Status,
     /// List the shards with their leaders, voters, in-sync replicas and moves
+    #[command(after_long_help = help::CLUSTER_SHARDS)]
     Shards,
     /// Check the cluster, and exit with 0 if it is healthy, 8 if it is degraded, and 9 if it is unavailable
     ///
     /// Degraded: a node is down or a replica is out of sync. Unavailable: a shard has no leader, so sends to it wait.
+    #[command(after_long_help = help::CLUSTER_HEALTH)]
     Health,
     /// Change the cluster's replication factor to 3 or 5; the replicas are added or removed in the background
     ///
     /// With --topic, set how many replicas that topic requires instead. A topic that was created with a replication factor
     /// requires that many. Removing a node or lowering the factor fails if a topic would have fewer.
+    #[command(after_long_help = help::CLUSTER_REPLICAS)]
     Replicas {
         /// Number of replicas
         #[arg(value_parser = clap::value_parser!(u32).range(1..))]
@@ -64,6 +69,7 @@ enum Command {
     /// Permanently remove a running node, and wait until the other nodes have taken over its replicas
     ///
     /// Stop the node afterwards. Its data directory cannot be reused; it can rejoin with an empty one.
+    #[command(after_long_help = help::CLUSTER_REMOVE)]
     Leave {
         #[command(flatten)]
         node: NodeArg,
@@ -71,6 +77,7 @@ enum Command {
         consent: Confirmation,
     },
     /// Permanently remove a lost node, so that it no longer counts towards the quorum
+    #[command(after_long_help = help::CLUSTER_REMOVE)]
     Remove {
         #[command(flatten)]
         node: NodeArg,

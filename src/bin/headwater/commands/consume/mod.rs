@@ -18,6 +18,7 @@ use crate::backend::{Backend, ReadBackend, Reader, RecordCallback};
 use crate::commands::produce::{pair, parse_switch};
 use crate::exit::{Exit, Failure, print_stderr};
 use crate::format::{Format, Layout, PrintOptions, Printer};
+use crate::help;
 use crate::output::Output;
 use crate::signal::StopSignal;
 
@@ -34,7 +35,7 @@ Examples:
   headwater consume -b localhost orders refunds -g billing --follow";
 
 #[derive(Args)]
-#[command(after_long_help = EXAMPLES)]
+#[command(after_long_help = [EXAMPLES, help::CONSUME, help::RECORD_FIELDS].join("\n\n"))]
 pub(crate) struct Consume {
     #[command(flatten)]
     topics: TopicsArg,

@@ -19,6 +19,7 @@ use crate::backend::target::{IfMissing, Target};
 use crate::commands::perf::meter::{Meter, Report};
 use crate::commands::produce::AcksOption;
 use crate::exit::Failure;
+use crate::help;
 use crate::output::Output;
 use crate::signal::StopSignal;
 
@@ -38,12 +39,15 @@ enum Command {
     /// Measure sequential sends to a temporary topic
     ///
     /// Without --dir or --broker, uses a temporary data directory inside the current directory.
+    #[command(after_long_help = help::PERF)]
     Produce(Load),
     /// Fill a temporary topic, then measure reading it back
     ///
     /// Without --dir or --broker, uses a temporary data directory inside the current directory.
+    #[command(after_long_help = help::PERF)]
     Consume(Load),
     /// Measure passing integers between threads through a memory topic
+    #[command(after_long_help = help::PERF)]
     Ring(ring::Ring),
 }
 

@@ -19,12 +19,14 @@ use crate::commands::pipelines::directory::{DEFAULT_FILE, Directory};
 use crate::commands::pipelines::snapshot::{SnapshotOptions, snapshot};
 use crate::commands::pipelines::verify::{VerifyOptions, verify};
 use crate::exit::{Exit, Failure, print_stderr};
+use crate::help;
 use crate::output::{Output, Row};
 use crate::pipeline_file::{self, Definition};
 
 #[derive(Subcommand)]
 pub(crate) enum Command {
     /// Validate a pipeline file, and test each connection and its privileges. Changes nothing
+    #[command(after_long_help = help::PIPELINES_CHECK)]
     Check {
         /// Pipeline file
         #[arg(default_value = DEFAULT_FILE)]
@@ -35,6 +37,7 @@ pub(crate) enum Command {
     },
     /// Show the state, counters, lag and last error of pipelines, whether or not `serve` is running (the default
     /// subcommand)
+    #[command(after_long_help = help::PIPELINES_STATUS)]
     Status {
         /// Pipelines to show [default: all]
         names: Vec<String>,
@@ -45,15 +48,18 @@ pub(crate) enum Command {
     ///
     /// A row that differs is read again until it agrees, or until the pipelines have delivered everything and it still
     /// differs. So only a running `serve` can confirm a difference. What remains undecided gives exit code 1.
+    #[command(after_long_help = help::PIPELINES_VERIFY)]
     Verify(VerifyOptions),
     /// Make a source copy tables again, while its other tables go on
     ///
     /// If `serve` is not running, the request takes effect when it starts.
+    #[command(after_long_help = help::PIPELINES_SNAPSHOT)]
     Snapshot(SnapshotOptions),
     /// Make the running `serve` read its pipeline file again. A file with a mistake changes nothing
     ///
     /// New pipelines start, and changed ones restart where they were. Those that have left the file stop, and keep their
     /// state until they are dropped. The others are not interrupted.
+    #[command(after_long_help = help::PIPELINES_CHANGE)]
     Reload {
         #[command(flatten)]
         directory: Directory,
@@ -62,18 +68,22 @@ pub(crate) enum Command {
     ///
     /// A paused pipeline still holds back retention, and its replication slot keeps WAL. In a cluster, another node takes
     /// it over unless it is paused there too.
+    #[command(after_long_help = help::PIPELINES_CHANGE)]
     Pause(PauseOptions),
     /// Resume paused pipelines, and start failed ones again
+    #[command(after_long_help = help::PIPELINES_CHANGE)]
     Resume(PauseOptions),
     /// Move a sink to another position, or make a source start over
     ///
     /// A sink then skips records or delivers them again. A source loses its checkpoint and its replication slot, and
     /// takes a new snapshot. The topics keep their records.
+    #[command(after_long_help = help::PIPELINES_RESET)]
     Reset(ResetOptions),
     /// Delete a pipeline's replication slot, offsets and state
     ///
     /// The topics and the delivered data stay. Remove the pipeline from the file afterwards, or the next start
     /// or reload of `serve` begins it anew.
+    #[command(after_long_help = help::PIPELINES_DROP)]
     Drop(DropOptions),
 }
 

@@ -19,6 +19,7 @@ use crate::commands::produce::input::{
     BUFFER_BYTES, Delimiter, InputFormat, Lines, find, parse_delimiter, parse_input_format,
 };
 use crate::exit::{Failure, print_stderr};
+use crate::help;
 use crate::output::Output;
 
 /// The maximum number of records per send.
@@ -33,7 +34,7 @@ Examples:
   headwater produce orders -k alice --tombstone";
 
 #[derive(Args)]
-#[command(after_long_help = EXAMPLES, group = ArgGroup::new("splitting"))]
+#[command(after_long_help = [EXAMPLES, help::PRODUCE].join("\n\n"), group = ArgGroup::new("splitting"))]
 pub(crate) struct Produce {
     /// Topic to send to. It must exist
     #[arg(value_name = "TOPIC")]

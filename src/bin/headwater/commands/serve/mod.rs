@@ -30,6 +30,7 @@ use crate::commands::serve::log::Priority;
 use crate::commands::serve::pipelines::{PUBLISH_INTERVAL, Pipelines};
 use crate::commands::serve::systemd::ServiceManager;
 use crate::exit::{Failure, print_stderr};
+use crate::help;
 use crate::output::Output;
 use crate::pipeline_file;
 use crate::signal::{OnHangUp, StopSignal, is_stop_requested};
@@ -56,7 +57,7 @@ Examples:
       --broker broker.example:9093 --tls --user admin";
 
 #[derive(Args)]
-#[command(after_long_help = EXAMPLES)]
+#[command(after_long_help = [EXAMPLES, help::SERVE].join("\n\n"))]
 pub(crate) struct Serve {
     /// Data directory. It is created if it does not exist
     #[arg(long, alias = "data-dir")]
