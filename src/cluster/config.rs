@@ -61,6 +61,15 @@ impl ClusterConfig {
     /// the node listens and at which other nodes reach it.
     ///
     /// Port 0 selects any free port, which only suits a node that no other node uses as a seed.
+    ///
+    /// A node's identity is its data directory, not its address. To move a node, stop it and start it with its
+    /// directory on the new address. With TLS, its certificate must be valid for the new host. All nodes must run 0.1.2
+    /// or later.
+    ///
+    /// A node that has not rejoined about five seconds after its start keeps trying. `status().failure` and `headwater
+    /// serve` say which addresses it cannot reach, or that the others cannot reach it. A node that starts on a new
+    /// address while another runs on a copy of its directory at the old one stops, and says so. A copy that starts
+    /// while the original is down counts as a move, and replaces it.
     pub fn new(name: impl Into<String>, address: impl Into<String>) -> Self {
         Self {
             name: name.into(),
@@ -98,6 +107,12 @@ impl ClusterConfig {
     /// a member at its last known address. The seeds need not be running yet, and may include this node.
     ///
     /// Default: none, so the node bootstraps a cluster of its own.
+    ///
+    /// Once a cluster has grown from one node, add the other members to that node's seeds. Otherwise it could bootstrap
+    /// a second cluster if it starts with an empty directory while they are unreachable.
+    ///
+    /// To move all nodes to new addresses, give each the new address of at least one other node, so that the seeds
+    /// connect them all. The nodes find each other, and then commit the new addresses.
     pub fn seeds(mut self, addresses: impl IntoIterator<Item = impl Into<String>>) -> Self {
         self.seeds = addresses.into_iter().map(Into::into).collect();
         self
@@ -120,6 +135,10 @@ impl ClusterConfig {
     /// The number includes the metadata shard, which stores users' topics too only if it is the only one. Range: 1 to
     /// 1,024. Default: 4 for up to three initial members. Fewer shards need fewer fsyncs, because concurrent sends to one
     /// shard share an fsync.
+    ///
+    /// Once a cluster has more nodes than its replication factor, the shards split until there are at least two per
+    /// node. A split copies no records. Sends to the new shards wait for one election, and transactions, queues and
+    /// followers continue across it. Shards never merge, and there are at most 1,024 for users' topics.
     pub fn shards(mut self, shards: u32) -> Self {
         self.shards = Some(shards);
         self
@@ -128,6 +147,11 @@ impl ClusterConfig {
     /// Sets how many nodes store each shard and vote in it, if the cluster has that many: 3, which tolerates the loss
     /// of one node, or 5, which tolerates two. In a larger cluster each node stores some of the [shards](Self::shards)
     /// and reads the rest from other nodes.
+    ///
+    /// Replicas move when a member joins, leaves, is removed or stays down. A node's share follows the size of its
+    /// disk, or of its [disk budget](crate::BrokerBuilder::disk_budget). A new replica copies the records and then
+    /// replaces the old voter, which deletes its files. The move is complete when the shard's
+    /// [`voters`](crate::ShardStatus::voters) match its [`preferred`](crate::ShardStatus::preferred) list.
     ///
     /// Give all initial members the same value. It counts only at bootstrap; to change it later, call
     /// [`set_replication_factor`](crate::ClusterHandle::set_replication_factor). Default: 3.
@@ -150,6 +174,9 @@ impl ClusterConfig {
     /// Sets the zone of this node: the rack, room or availability zone with which it may fail. The replicas of each shard
     /// are spread over the zones, so a cluster in three zones stays available without any one of them.
     ///
+    /// Two zones cannot promise that. Give the zones equally many nodes, because with three zones and three replicas,
+    /// each zone stores everything once.
+    ///
     /// The name follows the rules for node names, and may change at a restart. Default: none, so the node counts as a zone
     /// of its own.
     #[doc(alias = "broker.rack")]
@@ -160,6 +187,9 @@ impl ClusterConfig {
 
     /// Sets how long a member may be down before its replicas are rebuilt on other members. It stays a member. When it
     /// returns, it deletes its outdated records and gets replicas again. `None` disables this.
+    ///
+    /// Replicas are rebuilt only if enough members remain for the replication factor. Until the rebuild, compacted
+    /// topics keep their tombstones, so that the absent member cannot miss a deletion.
     ///
     /// Give all nodes the same value; that of the metadata shard's leader counts. It takes a few seconds more to notice
     /// that a node is down. Default: 15 minutes.
@@ -198,7 +228,12 @@ impl ClusterConfig {
     /// have changed meanwhile. After that time the node authorizes only super users and closes the connections of Kafka
     /// clients, which then move to other nodes.
     ///
-    /// Has no effect unless the cluster has ACLs or users. Default: 30 seconds; minimum: 2 seconds.
+    /// The application's own handles keep working, and restricted handles return [`Error::OutOfTouch`]. A node that has
+    /// just started is in this state until it first reaches a quorum. With a quorum, a change to ACLs, quotas or users
+    /// applies on the node that made it when the call returns, and on the others as soon as it reaches them. ACLs and
+    /// quotas also apply to open handles and connections.
+    ///
+    /// Has no effect unless the cluster has had ACLs or users. Default: 30 seconds; minimum: 2 seconds.
     #[doc(alias = "broker.session.timeout.ms")]
     #[doc(alias = "rules_max_age")]
     pub fn max_auth_staleness(mut self, age: Duration) -> Self {
@@ -215,6 +250,32 @@ impl ClusterConfig {
     /// Sets how long the node waits, after startup and after each scrub, before it scrubs again. A scrub reads all
     /// local records at about 4 MiB per second, so that corruption is found and repaired even in data that no consumer
     /// reads. `None` disables scrubbing. Default: one hour.
+    ///
+    /// # Repair
+    ///
+    /// A node never skips corrupt records, regardless of [`OnCorruption`](crate::OnCorruption). When a read or a scrub
+    /// finds corruption, the node rebuilds the segment from its own intact batches and those of other replicas, and
+    /// raises [`Alert::SegmentRepaired`](crate::Alert::SegmentRepaired). One intact copy of each batch is enough. Check
+    /// the disk, and empty `quarantine/` eventually.
+    ///
+    /// During a repair, consumers and queues wait at the corrupt offset. Kafka clients get `KAFKA_STORAGE_ERROR`, which
+    /// they retry. Calls that cannot wait, such as a lookup by time, fail with [`Error::Damaged`] and can be retried.
+    ///
+    /// - A repair replaces the segment atomically, and needs free space of twice the segment's size.
+    /// - For a compacted topic, all sealed segments are copied from one replica. Batches from several replicas are
+    ///   mixed only if no single replica can supply them, or if they exceed 1 GiB. A deleted key can then reappear on
+    ///   this node, if one replica had already removed its tombstone and another still had its value.
+    /// - If the *end* of a partition is lost, the node fetches it at startup, and only then serves that shard to Kafka
+    ///   clients. The remains of the file are in `quarantine/`. If no member has the records, as in a cluster of one,
+    ///   the shard waits. Restore the file, delete the topic before anything is written to it, or continue without the
+    ///   records by using `force_new_cluster`.
+    /// - Segments are memory-mapped. An unreadable sector, or a file that is truncated while it is mapped, kills the
+    ///   process with SIGBUS. Remove that file and restart the node.
+    /// - **A file is corrupt, and no reachable node has those records.** After `request_timeout`, reads there fail with
+    ///   [`Error::Damaged`], and the node raises [`Alert::RepairOverdue`](crate::Alert::RepairOverdue). Sends continue.
+    ///   The node drops out of `in_sync` for that shard, and an in-sync replica becomes leader. Start a node that has
+    ///   the records. If there is none, `seek` past them or delete up to that offset
+    ///   ([`Topic::delete_records_before`](crate::Topic::delete_records_before)).
     pub fn scrub_interval(mut self, interval: impl Into<Option<Duration>>) -> Self {
         self.scrub_interval = interval.into();
         self

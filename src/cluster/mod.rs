@@ -100,6 +100,44 @@ const END_WAIT: Duration = Duration::from_secs(1);
 impl BrokerBuilder {
     /// Makes the broker a node of a cluster, whose nodes share all topics. Call this last, just before
     /// [`open`](NodeBuilder::open).
+    ///
+    /// [The guide](crate::docs::cluster) shows how to run a cluster, and has its main limits.
+    ///
+    /// # Differences from a standalone broker
+    ///
+    /// - A node reads from other nodes if it does not store a shard, or has only just joined. If they are unreachable,
+    ///   the read fails with [`Error::Timeout`]. On such a shard, finding a consumer's start offset and each send of a
+    ///   named producer need one more RPC to the leader, and the node's metrics omit the age of the oldest record.
+    /// - A node never votes or acknowledges from its page cache. In return, it can rejoin as the same member after a
+    ///   power loss.
+    /// - A node that is neither the leader nor the sender sees a record up to 2 ms after the other nodes.
+    /// - A consumer that cannot reach the coordinator may be evicted a few seconds before it notices. It cannot commit
+    ///   during that time.
+    /// - Each replica compacts independently. Replicas agree on the latest value of each key, but not on how many older
+    ///   values remain.
+    /// - Creating a topic with many partitions does not delay sends, because the nodes create its files before it is
+    ///   committed. Adding many partitions to a topic, or deleting a wide one, delays all sends until the nodes have
+    ///   changed its files.
+    /// - Links between nodes can be as slow as 2 Mbit/s. Idle traffic grows with the number of nodes, and not with the
+    ///   number of partitions.
+    /// - Batches below 64 KiB are written twice, to the Raft log and to their partition.
+    /// - Opening a member's directory without this call fails with [`Error::MemberDirectory`], because local writes
+    ///   would not be replicated. `headwater dump`, `headwater verify` and [`inspect`](crate::inspect) can still read
+    ///   the files.
+    ///
+    /// # Atomic batches
+    ///
+    /// An [`AtomicBatch`](crate::AtomicBatch) is a single Raft log entry. Unlike a transaction it is never open or
+    /// aborted, and no consumer waits for it. Its topics need
+    /// [`TopicBuilder::atomic_batches`](crate::TopicBuilder::atomic_batches), and accept ordinary sends too. The sender
+    /// does not get the records' offsets, and may see the records only shortly after the ack.
+    ///
+    /// - **Fencing.** If the member was evicted or has lost one of the partitions, the whole batch is rejected. After
+    ///   any error, keep polling: the group resumes from its committed offsets. Input may then be processed twice, but
+    ///   the output is stored once. Before its first commit in a partition, a group may restart from its `Start`
+    ///   position, and with `Latest` skip the records that arrived in between.
+    /// - **Deleted topics.** If a topic was deleted and the sender does not know yet, the records for that topic are
+    ///   dropped and the rest is stored.
     pub fn cluster(self, cluster: ClusterConfig) -> NodeBuilder {
         NodeBuilder { broker: self, cluster }
     }
@@ -127,6 +165,21 @@ impl NodeBuilder {
     /// # Errors
     /// The errors of [`BrokerBuilder::open`], [`Error::InvalidConfig`] and [`Error::Listen`]. [`Error::Timeout`] if a
     /// recovery does not finish in time.
+    ///
+    /// # Converting a standalone broker
+    ///
+    /// - **What is kept.** Records, committed offsets, queues, share groups, producers, open transactions, pipelines,
+    ///   users, ACLs, quotas, settings, and the cluster ID that clients see. Interrupted atomic batches are finished
+    ///   first.
+    /// - **Cost.** The records stay in their files. Every partition is opened once, and the state of queues is copied,
+    ///   with their waiting jobs.
+    /// - **A crash.** The directory is either still standalone or already a node. The next start as a node finishes the
+    ///   conversion.
+    /// - **Other nodes with data.** A directory with topics never joins a cluster. If its seeds name another node,
+    ///   opening fails with [`Error::InvalidConfig`], and it stays standalone.
+    /// - **Limits.** The conversion is rejected if a topic has more than 10,000 partitions, or allows and holds a batch
+    ///   of more than 6 MiB. It is also rejected if a partition still has a range that was skipped as corrupt; delete
+    ///   the records before the end of that range first.
     pub fn open(self) -> Result<Broker> {
         self.cluster.check()?;
         let broker = conversion::open(self.broker, &self.cluster)?;
@@ -144,10 +197,11 @@ impl NodeBuilder {
 }
 
 impl Broker {
-    /// Returns a handle to the cluster that this broker is a node of, or is [connected](Self::connect) to.
+    /// Returns a handle to the cluster that this broker is a node of, or whose cluster port it is
+    /// [connected](Self::connect) to.
     ///
     /// # Errors
-    /// [`Error::Unsupported`] if the broker is standalone.
+    /// [`Error::Unsupported`] if the broker is standalone, or is connected to a listener.
     pub fn cluster(&self) -> Result<ClusterHandle> {
         if let Some(running) = self.service_if_started::<RunningNode>() {
             return Ok(ClusterHandle(HandleKind::Member(Arc::clone(&running.node))));
@@ -163,6 +217,10 @@ impl Broker {
 }
 
 /// A handle for inspecting a cluster and removing nodes, from a node or from a [cluster client](Broker::connect).
+///
+/// A node also reports changes as an [`Alert`](crate::Alert). A change of the shards must last three seconds, one alert
+/// covers all shards, and alerts on one subject are at least ten seconds apart. A starting node first gets 15 seconds
+/// to find its cluster.
 #[derive(Clone)]
 pub struct ClusterHandle(HandleKind);
 
@@ -212,6 +270,10 @@ impl ClusterHandle {
     /// Blocks for at most `timeout`; after that the removal continues in the background. The node's data directory is
     /// left in place but cannot be used again. The node can rejoin with an empty directory.
     ///
+    /// Other nodes take over this node's pipelines, queues and group partitions. Its own consumers get
+    /// [`Error::NotAMember`], and its pipelines end with that error, also those on standby. It receives no more
+    /// updates, so stop its process.
+    ///
     /// # Errors
     /// [`Error::InvalidConfig`] if this is the last member, or if a topic [requires](Self::require_replicas) more replicas
     /// than the others can keep. [`Error::Timeout`] if the removal takes too long or there
@@ -232,6 +294,9 @@ impl ClusterHandle {
 
     /// Starts removing the member called `name`: its shards move to other nodes, and then its membership ends. The
     /// member does not have to be running.
+    ///
+    /// `headwater cluster remove NAME` and Kafka's `kafka-cluster unregister --id ID` do the same through any node's
+    /// listener. They need `Alter` on the cluster.
     ///
     /// # Errors
     /// [`Error::InvalidConfig`] if no member has that name, or as for [`leave`](Self::leave). [`Error::Timeout`] without a

@@ -21,6 +21,13 @@ impl NodeBuilder {
     /// While the plan would lose a partition, the call waits up to `wait` for more survivors to start. It reads no
     /// records, so only the recovery itself finds files that are missing on all survivors.
     ///
+    /// The result for a shard depends on how many of its voters are lost:
+    ///
+    /// - **A minority of its voters.** Every acknowledged record is kept.
+    /// - **A majority.** The records of the best survivor are kept. The last acknowledged ones may be missing, and
+    ///   there is no way to tell.
+    /// - **All replicas.** Its partitions continue **without their records**.
+    ///
     /// ```
     /// use headwater::{Broker, ClusterConfig, Record};
     /// use std::time::Duration;
@@ -53,6 +60,29 @@ impl NodeBuilder {
     /// Opens the node like [`open`](Self::open) with [`force_new_cluster`](crate::ClusterConfig::force_new_cluster), but
     /// gives up only the partitions that `plan` lists as [lost](RecoveryPlan::lost). The example of
     /// [`plan_recovery`](Self::plan_recovery) shows both calls.
+    ///
+    /// The recovery retires the other survivors in the plan for good. After a restart, such a node does not vote or
+    /// accept writes, says so in `status().failure`, and only serves a recovery. Nodes that were down are not retired.
+    /// The new cluster rejects every directory of the old one, so the two histories cannot mix.
+    ///
+    /// - If a shard has no running survivor, `--recover-alone` and
+    ///   [`ClusterConfig::force_new_cluster`](crate::ClusterConfig::force_new_cluster) wait 15 seconds for one, and
+    ///   then continue without it. They also wait if other survivors run and records may still be missing. The command
+    ///   prints the plan first, and Ctrl-C during the wait changes nothing.
+    /// - If a running survivor has an earlier release, the plan names it, and the recovery fails before it changes any
+    ///   data. Upgrade that node first; this needs no quorum.
+    /// - If the node's disk fills up, the recovery stops and loses nothing. Make room, and start the node again without
+    ///   the recovery option. Repeat the recovery only if the node still has the old cluster ID.
+    /// - If a survivor fails during the copy, or lacks files that the plan counted on, the recovery stops. Start that
+    ///   survivor and then the node again. To continue without those records, repeat the recovery once an error has
+    ///   named their partitions.
+    /// - If the old cluster works without this directory, the other nodes are neither stopped nor used. So a copy of a
+    ///   node's directory can be opened beside its cluster.
+    ///
+    /// Afterwards, queues redeliver every job from the oldest unfinished one of each partition, even if it was acked.
+    /// Kafka consumers that support leader epochs rewind by themselves. The offsets of a lost aborted transaction still
+    /// count as aborted for its producer, so give transactional producers new IDs.
+    /// [The guide](crate::docs::cluster#recovering-from-permanent-quorum-loss) has the other steps.
     ///
     /// # Errors
     /// As [`open`](Self::open). [`Error::InvalidConfig`](crate::Error::InvalidConfig) if more would be lost, because a

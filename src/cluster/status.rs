@@ -14,6 +14,52 @@ use crate::common::shard_layout::{Layout, ShardKey};
 use crate::common::types::PartitionId;
 
 /// The members of a cluster and the progress of its shards, as seen by one node.
+///
+/// # Failures
+///
+/// [The guide](crate::docs::cluster#handling-failures) has the common failures. These are the details and the rarer
+/// ones:
+///
+/// - **A node has no quorum.** In-process reads continue. The node starts no election, because it first asks the others
+///   whether it can win (a pre-vote). Its return therefore does not depose a leader.
+/// - **A node lags.** A consumer never moves backwards. If its group's offset is ahead of this node, it waits until the
+///   node has caught up.
+/// - **A node is slow.** Only sends to the shards that it leads are delayed. Shut it down if it stays slow.
+/// - **A node reaches the others, but they cannot reach it.** After about 8 s, other nodes take over its partitions,
+///   queues and pipelines. Its group consumers get [`Error::Timeout`]. Check the firewall and the advertised address.
+/// - **A node runs out of file descriptors or address space.** It waits and retries as with a full disk, and reports
+///   `is_short_of_space`. Close other files or raise the limit. No restart is needed.
+/// - **A write or fsync fails.** The node stops participating, and others take over, including its consumers'
+///   partitions, queues and pipelines. `status().failure` gives the cause. Check the disk and restart the node.
+/// - **A clock jumps.** Elections are not affected. Records carry the sender's time, and time-based retention uses the
+///   latest time seen, so a clock that is far ahead expires records early. Keep the clocks synchronised.
+/// - **The directory `cluster/` is missing.** Opening fails with [`Error::NotADataDirectory`]. Start the node with an
+///   empty directory and the same name.
+///
+/// # Full disks
+///
+/// A full node reports [`is_short_of_space`](Self::is_short_of_space), and can still start and vote. Other nodes take
+/// over its leadership, its Kafka clients and, after 5 s, its queues and pipelines. It takes back those that no other
+/// node has taken 5 s later, and offers them again each minute; a worker reopens its queue by itself. Its group
+/// consumers keep their partitions, and get no new records. Sends through it succeed, except that idempotent producers
+/// get [`Error::Timeout`] and can safely resend.
+///
+/// Deleting a topic, deleting records, retention and a change to a shorter retention all free a full node, even if
+/// every node is full. The cluster then resumes by itself.
+///
+/// - **The reserve.** A leader accepts records only while
+///   [`BrokerBuilder::min_free_bytes`](crate::BrokerBuilder::min_free_bytes) stay free. The Raft log and the internal
+///   topics may use half of that reserve, and elections and deletions all of it. With a reserve of 0, or if another
+///   program takes it, offset commits stop too, and Kafka clients may find no leader.
+/// - **Bursts.** Batches below 64 KiB are also in the Raft log until it is purged, and so are larger ones on a node
+///   with less than 512 MiB to spare. Sends wait up to 10 s for that before they are rejected.
+/// - **Early deletion.** A full node cannot apply the appends in front of a deletion. It therefore removes the records
+///   as soon as their deletion is committed, or if full disks prevent the commit, as soon as it is proposed. **If such
+///   a call times out, the records may be gone from the full nodes although the topic still exists.** Repeat the call.
+/// - **Enough space.** A node resumes once it can store the records that it lacks. Internal topics are not freed early.
+/// - **Kafka clients.** While another node is healthy, Metadata responses omit a node that is full, has failed or has
+///   left, unless it is still a leader. That node closes a connection on which it cannot give a producer ID or a
+///   leader, so the client asks another.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 #[non_exhaustive]
 pub struct ClusterStatus {

@@ -1,5 +1,25 @@
 //! Fault injection for testing Kafka clients against a listener. See
 //! [`docs::kafka`](crate::docs::kafka#as-a-test-double).
+//!
+//! A [`Fault`] returns an error code, closes the connection, drops or delays a response, or simulates a leader change.
+//! To simulate an outage, drop the listener, and later open a new one on the same address.
+//! `tests/interop/rdkafka/tests/` has examples for the `rdkafka` crate.
+//!
+//! # Controlling time
+//!
+//! A manual clock ([`BrokerBuilder::clock`](crate::BrokerBuilder::clock)) controls these timers:
+//!
+//! - **Session and rebalance timeouts.** An expired member has been evicted when
+//!   [`time::Clock::advance`](crate::time::Clock::advance) returns. Later heartbeats do not restore it.
+//! - **Injected delays.** They end only when the clock advances.
+//! - **The wait of a fetch.** It ends when either the manual clock or real time reaches the deadline, so a stopped
+//!   clock does not block consumers.
+//! - **Timestamps that the broker assigns, time-based retention, offset expiry, transaction timeouts.** They follow the
+//!   clock. Deletion happens in [`Broker::housekeep`](crate::Broker::housekeep), or shortly afterwards in the
+//!   background.
+//!
+//! The manual clock does not affect timestamps set by clients, the clients' own timers, or the listener's timeouts for
+//! slow and idle connections.
 
 use std::future::Future;
 use std::sync::Arc;

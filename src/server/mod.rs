@@ -42,11 +42,13 @@ use crate::server::runtime::Transport;
 const END_WAIT: Duration = Duration::from_secs(1);
 
 impl Broker {
-    /// Opens a listener for Kafka clients, which can then produce, consume and join groups on this broker. Port 0 picks
-    /// a free port; [`Listener::addr`] returns it. See [`docs::kafka`](crate::docs::kafka).
+    /// Opens a listener through which [`Broker::connect`] and Kafka clients use this broker's topics and groups. Port 0
+    /// picks a free port; [`Listener::addr`] returns it. See [`docs::kafka`](crate::docs::kafka).
     ///
     /// This listener has no authentication, so only loopback addresses are allowed. For other addresses, [configure a
     /// listener](Self::port) with TLS and authentication. See [`docs::security`](crate::docs::security).
+    ///
+    /// The first call starts the threads named `headwater-network`: one per core, at least two and at most four.
     ///
     /// ```
     /// use headwater::{Broker, Error};
@@ -125,6 +127,295 @@ impl Broker {
 ///
 /// Dropping it does not block. The listener stops accepting connections, finishes the requests in flight, and then
 /// closes its connections. On Linux, its address is free when the drop returns.
+///
+/// A listener does not keep a dropped broker's directory locked. A request in flight does until it is cancelled, and
+/// dropping the broker waits up to a second for that.
+///
+/// [The guide](crate::docs::kafka) shows how to connect. The sections below are the reference for Kafka clients.
+///
+/// # API versions
+///
+/// The listener supports the API versions of Kafka 4.3, back to the oldest that Kafka 4.3 accepts. Its ApiVersions
+/// response lists the APIs that work, and the Java client throws an `UnsupportedVersionException` for any other. Only
+/// Headwater's own client is also told of the keys 18519, which carries `headwater queues`, and 18520, which carries
+/// the calls of [`Broker::connect`] that Kafka has no API for.
+///
+/// # Topic names and settings
+///
+/// A name may start with two underscores. Only these are reserved: `__acls`, `__cluster`, `__consumer_offsets`,
+/// `__group_members`, `__pipelines`, `__producers`, `__queue_state`, `__quotas`, `__transaction_state`, `__users`,
+/// `__wal`, and the prefixes `__queue_state.` and `__headwater`. As in Kafka, CreateTopics also rejects
+/// `__cluster_metadata`. A cluster stores every topic with two leading underscores in the metadata shard, so such
+/// topics are on all nodes and share one leader.
+///
+/// The listener, the CLI and [`TopicConfig::set`](crate::TopicConfig::set) accept all 33 topic settings of Kafka 4.3. A
+/// value is parsed as in Kafka, and described as the topic's own even if it equals the default.
+///
+/// - `cleanup.policy`, `retention.*`, `segment.bytes`, `segment.ms`, `flush.*`, `max.message.bytes`,
+///   `delete.retention.ms`, `min.cleanable.dirty.ratio`, `*.compaction.lag.ms`, `message.timestamp.*.max.ms`: As in
+///   Kafka. A value that the broker cannot use acts as the nearest one: `flush.ms=0` as 1 ms, `segment.bytes` as at
+///   most 1 GiB, `max.message.bytes` as just below 256 MiB, and the ratio as a whole percentage.
+/// - `message.timestamp.type`: With `LogAppendTime`, the records of every producer get the broker's time. In a cluster,
+///   that is the time of the node that receives them.
+/// - `compression.type`, `compression.gzip.level`, `compression.zstd.level`: The batches of every producer are stored
+///   with this codec. **A build without the feature `compression` cannot read them**, and writes uncompressed batches.
+/// - `min.insync.replicas`: While fewer replicas are in sync, sends with `acks=all` or a synced [`Acks`](crate::Acks)
+///   fail with `NOT_ENOUGH_REPLICAS`. It counts as at most the number of replicas.
+/// - `compression.lz4.level`, `segment.jitter.ms`, `segment.index.bytes`, `index.interval.bytes`, `preallocate`,
+///   `file.delete.delay.ms`, `unclean.leader.election.enable`, `*.replication.throttled.replicas`, `local.retention.*`,
+///   `remote.log.*`: Stored, without effect. DescribeConfigs gives the reason in each setting's documentation.
+/// - `remote.storage.enable`: `true` is rejected.
+///
+/// DescribeConfigs also reports Headwater's own `retention.records`, `retention.consumed` and `disk.priority`. Leave
+/// them out when you copy a topic's settings to Kafka.
+///
+/// Groups have Kafka's 17 settings, of which `*.assignment.interval.ms` and `streams.*` have no effect. At most 100,000
+/// groups can have settings. Broker settings are read-only, except for six thread counts and three `sasl.kerberos.*`
+/// settings, which are stored without effect.
+///
+/// # Group assignment
+///
+/// Classic members select their protocol by vote, and their leader computes the assignment, as in Kafka. A running
+/// group can change its assignor, or move to KIP-848, member by member.
+///
+/// - **Only classic clients, with `range`, `roundrobin`, `sticky` or `cooperative-sticky`.** The leader assigns. The
+///   broker records the result for its descriptions and metrics, and in-process consumers can join.
+/// - **Only classic clients, with another protocol (Kafka Connect, Kafka Streams, custom assignors).** The leader
+///   assigns. The assignment is opaque, and in-process consumers cannot join.
+/// - **Any in-process consumer or KIP-848 client.** The broker assigns. The assignor of in-process consumers takes
+///   precedence.
+///
+/// The broker takes over from the leader as soon as such a member joins, and moves a partition only after its owner has
+/// released it. When the last such member has left, the group rebalances and has a leader again. A generation that the
+/// broker assigned before a restart or an upgrade continues without a leader until the next rebalance. In a cluster,
+/// the broker also assigns while a node is known to run a release without this feature.
+///
+/// A consumer of `Broker::connect` is a KIP-848 client, unless it is static or uses `Assignor::RoundRobin`. As in
+/// Kafka, a leader must be allowed to describe the topics of all members, and it is the leader that notices new
+/// partitions. The broker passes on a leader's assignment unchecked. If two members get the same partition, it records
+/// only one as the owner.
+///
+/// A KIP-848 member can subscribe with a regular expression in RE2 syntax. The limits are 16 KiB, 50 nested groups and
+/// repeat counts of 1,000.
+///
+/// A client can commit a negative offset and read it back, as kafkajs does to reset a group. In-process consumers, lag
+/// and retention treat it as no commit.
+///
+/// # Groups across restarts
+///
+/// The members, generations, epochs and assignments of both group protocols are stored in the internal topic
+/// `__group_members`. A change is fsynced (in a cluster, on a quorum) before any member learns of it. A heartbeat that
+/// changes nothing causes no write.
+///
+/// - **Restart, crash or coordinator change.** Kafka clients continue with the same generation and partitions. A
+///   classic rebalance that was in progress starts again.
+/// - **A restored member does not return.** It is evicted one session timeout after the listener opened, or after the
+///   new coordinator loaded the groups. Until then no other member gets its partitions, not even an in-process one.
+/// - **A standalone broker with in-process members restarts.** Those members ended with the process. Their partitions
+///   are reassigned as soon as the broker is back.
+/// - **The coordinator of in-process members changes.** They continue if they reach the new coordinator within 6 s.
+///   Otherwise they lose their partitions and rejoin, as does a member with an atomic batch in flight.
+/// - **The broker is opened without a Kafka listener.** Restored clients keep their partitions for one session timeout.
+///   Resetting or deleting the group's offsets evicts them immediately, so `headwater groups --dir` works on a stopped
+///   broker.
+/// - **`__group_members` cannot be written, as on a full disk.** Requests that change the group get `NOT_COORDINATOR`
+///   or `COORDINATOR_NOT_AVAILABLE`, which clients retry. Other heartbeats succeed.
+/// - **A group becomes empty.** Its generation is kept until the group is deleted or its offsets expire, or for 10
+///   minutes if it has no offsets.
+///
+/// # Share consumers
+///
+/// A share group is [the queue of the same name](crate::docs::kafka#share-groups). A [`Consumer`](crate::Consumer)
+/// cannot join it. [`QueueMetrics::archived`](crate::QueueMetrics::archived) counts the jobs that were dropped, and
+/// jobs that are not due yet do not count towards the limit of unfinished jobs.
+///
+/// A share consumer holds a job for `share.record.lock.duration.ms` (30 s), or until its session or connection closes.
+/// The workers' settings are stored, and apply until workers open the queue with other settings or the group is
+/// deleted.
+///
+/// In a cluster the queue is open on one node, and partition leaders forward requests to it. Workers on another node
+/// take the queue over when they open it, but workers can be on only one node at a time. If that node fails, the queue
+/// opens elsewhere after 6 s. In both cases the locked jobs are delivered again.
+///
+/// # Fetches and fetch sessions
+///
+/// A fetch waits for `fetch.min.bytes` as in Kafka. Each partition counts with the bytes that it has available, up to
+/// `max.partition.fetch.bytes`. A fetch does not wait if a partition has an error or is read from an older segment.
+///
+/// In a fetch session (KIP-227), requests and responses name only the partitions that have changed, and partitions take
+/// turns when responses are full. The Java client uses sessions, and so does `Broker::connect` from 16 partitions per
+/// leader. librdkafka does not. Every fetch is authorized anew, and only the principal that created a session can use
+/// it.
+///
+/// When the session cache is full, a new session evicts those that have lost their connection or have been idle for two
+/// minutes, and then smaller ones that are older than two minutes. A client that gets no session, or loses it, sends
+/// full requests.
+///
+/// For librdkafka with many partitions, raise `fetch.min.bytes` so that it sends fewer requests.
+///
+/// # Leader epochs
+///
+/// Consumers can read records before they are fsynced, so a power cut can take back records that were read. So can a
+/// restored backup or a [forced new cluster](crate::docs::cluster#recovering-from-permanent-quorum-loss). Clients that
+/// support KIP-320 notice this by the leader epoch, and continue at the first offset that differs.
+///
+/// A standalone broker has one epoch for all partitions. Once it has had a Kafka listener, the epoch rises at every
+/// start, to at least the number of seconds since 2025. In a cluster, the epoch is the Raft term of the partition's
+/// shard.
+///
+/// # On a cluster node
+///
+/// Every listener returns the metadata of the whole cluster: the partition leaders, and the
+/// [advertised](ListenerBuilder::advertised) address of each node that has a listener.
+///
+/// - A node that does not lead a partition returns `NOT_LEADER_OR_FOLLOWER`. Clients then refresh their metadata and
+///   retry.
+/// - A node that does not respond for 3 to 6 s is left out of the metadata until it returns, and is listed as an
+///   offline replica.
+/// - One node is the controller and the coordinator of all groups and transactions.
+/// - A transaction can write to partitions with different leaders. A batch that arrives after its transaction has ended
+///   is rejected.
+/// - A new coordinator completes the transactions whose outcome was already decided, and aborts those that have timed
+///   out. It does not wait for a client to connect.
+/// - If a Kafka producer gets no response for a transactional batch, it must call InitProducerId before its next
+///   transaction, as Kafka's own clients have done since 2.5. Otherwise a late copy of that batch becomes part of the
+///   next transaction.
+///
+/// # Smaller differences from Kafka
+///
+/// The guide has the [main differences and the defaults](crate::docs::kafka#differences-from-kafka). The reference is
+/// Kafka 4.3.
+///
+/// ## Replication
+///
+/// - The ISR has the voters that lag by at most about a second ([`ShardStatus::in_sync`](crate::ShardStatus::in_sync)).
+///   `min.insync.replicas` is checked only before a send, and not for [cluster
+///   clients](crate::docs::cluster#cluster-clients). An ack needs a quorum, whatever the ISR, and
+///   `NOT_ENOUGH_REPLICAS_AFTER_APPEND` is never sent. For a second or two after a cluster starts, the ISR has only the
+///   leader.
+/// - CreateTopics accepts a replication factor of -1, or up to the number of nodes and the cluster's factor
+///   ([`ClusterConfig::replication_factor`](crate::ClusterConfig::replication_factor)). Larger values need
+///   [`ListenerBuilder::any_replication_factor`]. Manual assignments are validated, but the cluster places the replicas
+///   itself. A topic always gets the cluster's factor, and the one that it asked for becomes its
+///   [minimum](crate::ClusterHandle::require_replicas).
+/// - In a cluster, a batch has no leader epoch if a cluster client wrote it, or a node that had not yet heard that all
+///   members are upgraded. Consumers do not notice if a forced new cluster loses such a batch.
+/// - After a restart, a new topic of a standalone broker does not start at epoch 0. After compaction, an epoch can end
+///   later than in Kafka, by offsets that have no records. A partition without a leader has the epoch -1.
+///
+/// ## Metadata and administration
+///
+/// - A standalone broker has the ID 0. The controller is the leader of the metadata shard. In DescribeCluster, `rack`
+///   holds the node's name, and zones are not reported. A node that was stopped cleanly leaves the metadata as late as
+///   a crashed one.
+/// - An auto-created topic is in the first Metadata response. It describes the settings from `create_topics_on_demand`
+///   as its own.
+/// - Three topic settings that Kafka 4 has removed are accepted: `message.timestamp.difference.max.ms`, and without
+///   effect `message.format.version` and `message.downconversion.enable`. A limit can be `never`.
+/// - In a cluster, a setting with its default value counts as not set if a cluster client sent it, or a node that has
+///   not heard from every member since it started.
+/// - A replica that is being added is listed once it votes. There are no eligible leader replicas.
+/// - Admin requests ignore `timeout_ms`. Results can have another order. A standalone broker creates up to 100,000
+///   partitions in one request. Of two colliding names in one request, only the second is rejected.
+/// - About 75 broker settings are described, and a default has one synonym. There are no broker loggers, and client
+///   metrics cannot be configured.
+/// - There is one log directory. A partition's size excludes preallocated space.
+/// - ElectLeaders waits for the automatic transfer to the preferred leader, which moves all partitions of a shard.
+///   There are no unclean elections.
+/// - ListPartitionReassignments shows the automatic moves after a change of membership. AlterPartitionReassignments
+///   accepts only the replicas that a partition has or is moving to.
+/// - DescribeQuorum shows the metadata shard as of up to 2 s ago, without directory IDs. Each feature has a single
+///   level.
+///
+/// ## Producing
+///
+/// - The broker appends a connection's next Produce requests while earlier ones wait for their fsync or quorum.
+///   Responses keep their order. Kafka handles one request per connection at a time.
+/// - After a batch has failed with a retriable error, the producer's other batches in flight get the same error instead
+///   of `OUT_OF_ORDER_SEQUENCE_NUMBER`. Clients retry them in order.
+/// - If a request names a partition twice, both batches are stored. Kafka drops the first.
+/// - `INVALID_RECORD` rejects a header name that is not UTF-8, a transactional batch without a producer ID, a producer
+///   ID with a negative epoch or from 2^62 on, and in a cluster a batch above 6 MiB. It also replaces Kafka's
+///   `UNKNOWN_SERVER_ERROR` for null records and for data that cannot be decompressed.
+/// - A batch that decompresses to more than 64 MiB and four times its size gets `MESSAGE_TOO_LARGE`. A response lists
+///   at most 1,000 invalid records.
+/// - Unknown attributes and a client's delete horizon are cleared. Wrong offset deltas are corrected in uncompressed
+///   batches too.
+/// - A batch's content is checked before its transaction.
+/// - A partition remembers at most 10,000 producers, each for a day after its last append. DescribeProducers omits a
+///   producer that has only a marker, and reports the time of its last data batch.
+///
+/// ## Fetching
+///
+/// - A fetch session belongs to one principal, also reports a change of only the last stable offset, and can be evicted
+///   once its connection has closed. A fetch does not wait for `fetch.min.bytes` when all its partitions have reached
+///   their limit.
+/// - A response has only whole batches, at most 16,384. A fetch waits at most 5 minutes, and a leader change does not
+///   end the wait.
+/// - With `read_uncommitted`, `last_stable_offset` is the high watermark.
+/// - ListOffsets ignores `replica_id`. OffsetForLeaderEpoch rejects a repeated partition.
+/// - In-process consumers use `read_uncommitted` unless they set an [`IsolationLevel`](crate::IsolationLevel).
+///
+/// ## Consumer groups and offsets
+///
+/// - In a group without a leader, the broker starts the rebalance after a topic change itself. A cooperative librdkafka
+///   consumer rejoins after it replaces its topics only if it is the leader.
+/// - Assignments are computed at once, so the state `Assigning` never appears. Epochs rise only if an assignment
+///   changes.
+/// - A tied vote goes to the first member's preference, or with KIP-848 to `uniform`. Members are ordered by the time
+///   they joined. A member has at most 64 protocols. A classic rebalance timeout of 0 means the session timeout.
+/// - In-process consumers appear as classic members. In a group with both protocols, a rebalance makes all classic
+///   members rejoin. ConsumerGroupDescribe omits subscribed topics that the caller may not describe.
+/// - A KIP-848 heartbeat for a group that has only offsets gets `UNKNOWN_MEMBER_ID` instead of `GROUP_ID_NOT_FOUND`.
+/// - A classic static member that returns with other topics causes a rebalance. A KIP-848 static member may repeat its
+///   join.
+/// - Regular expressions have no octal escapes, and only the Unicode classes `L`, `Ll`, `Lu`, `N`, `Nd` and `Latin`.
+///   They are resolved at the member's next heartbeat, with its own permissions.
+/// - Offsets expire per group, so a group with members keeps those of topics that it no longer reads.
+///   `retention_time_ms` is ignored. [Some groups never expire](crate::docs::consuming). A KIP-848 member may use any
+///   version of OffsetCommit.
+/// - OffsetFetch can return a commit that is not durable yet. A group that has only pending offsets is not listed.
+/// - A node that is not the coordinator says so before it checks permissions.
+///
+/// ## Transactions
+///
+/// - `Admin.abortTransaction` aborts the transaction in all its partitions and fences the producer. WriteTxnMarkers
+///   never writes a commit marker, and writes nothing if no transaction is open.
+/// - EndTxn responds once the markers are durable. InitProducerId waits for the abort of an open transaction, and does
+///   not abort it for a producer with an old epoch.
+/// - Timeouts are enforced within a second. A transactional ID expires 7 days after its last transaction began.
+/// - The state of one transaction is limited to about 1 MiB. A failure to store it gives `COORDINATOR_NOT_AVAILABLE`.
+/// - TxnOffsetCommit needs an open transaction, but no AddOffsetsToTxn. DescribeTransactions does not list
+///   `__consumer_offsets`.
+///
+/// ## Share groups
+///
+/// - Every member is assigned all partitions. Members are not stored, and rejoin after a restart or a change of
+///   coordinator.
+/// - Workers are not listed as members, but keep the group's offsets from being altered or deleted. A queue that no
+///   share consumer has joined is listed as a consumer group. OffsetFetch works on a share group.
+/// - A record is fsynced before it is delivered, and a delivery that a crash or a lost response interrupts counts.
+/// - If a dead letter cannot be written, the request that rejected the job gets the error, and the write is retried. A
+///   crash can bring back a job whose reject was answered while another thread wrote its dead letter.
+/// - Locks survive a change of the partition's leader. Jobs whose acknowledgements a client has dropped wait for the
+///   lock timeout.
+/// - The lock limit counts records, and can cut a batch. Acquired ranges contain no gaps. `fetch.min.bytes` is always
+///   1.
+/// - A partition that is added to a topic starts at its first record, also with `latest`.
+/// - Lag excludes transaction markers and aborted records. A negative start offset deletes the group's position.
+/// - The offsets of an unused group expire only if `offsets_retention` is set, and the group then still resumes where
+///   it was.
+/// - The consumer group metrics, the web UI and `headwater groups --dir` show a share group without members. Admin
+///   clients and `headwater groups --broker` get the members. All of them count the unfinished jobs as lag.
+/// - Fault injection does not cover the share APIs. The queue metrics exist only while a consumer or worker is active.
+///
+/// ## Access control
+///
+/// - ACLs cannot name delegation tokens, users or two-phase commits. A host must be an IP address or `*`.
+/// - A fetch gets at most 10 s of its quota, as in Kafka. One that exceeds the quota is served and then throttled,
+///   where Kafka returns it empty. The produce quota counts the bytes of batches, not of requests.
+/// - The quotas are byte rates and `request_rate`, also per topic, and 0 denies all use.
+/// - One request may change both SCRAM mechanisms of a user. Every failed login has the same message.
 #[must_use = "a listener is closed when it is dropped"]
 #[doc(alias = "Port")]
 pub struct Listener {
@@ -262,6 +553,27 @@ impl MetricsListener {
 }
 
 /// Builder for a [`Listener`].
+///
+/// # Limits
+///
+/// The methods below set the limits on connections, request size and time.
+/// [`BrokerBuilder::request_memory`](crate::BrokerBuilder::request_memory) limits the memory for the requests and
+/// responses of all listeners. When that is used up, the broker stops reading from a connection (backpressure), and
+/// closes it after 30 s. A malformed frame or a request that causes a panic closes only its own connection.
+///
+/// These limits are fixed:
+///
+/// - The batches of one request decompress to at most 512 MiB. A batch beyond that is rejected.
+/// - A connection has at most 128 unanswered Produce requests or 16 MiB of their batches, or one other request. The
+///   next request waits.
+/// - A connection tracks the failed or pending batches of at most 32,768 pairs of producer and partition. Beyond that
+///   it is closed.
+/// - A group has at most 4,096 members, and all groups together 256 MiB of member metadata. Further joins are rejected.
+/// - A node has at most 1,000 fetch sessions, with 100,000 partitions each and 500,000 in all. Further fetches are
+///   served without a session.
+/// - There are at most 10,000 share groups, with 200 members each and 64 MiB for all members. Further joins are
+///   rejected.
+/// - A node has at most 2,000 share sessions, with 1,000,000 partitions in all. Further sessions are rejected.
 #[derive(Clone, Debug)]
 #[must_use = "a builder does nothing until `listen`"]
 #[doc(alias = "PortBuilder")]

@@ -48,8 +48,7 @@ impl Broker {
     /// - The node-to-node address of a cluster node, for a trusted client.
     ///
     /// The result is an ordinary [`Broker`]. Producers retry without creating duplicates, and consumers prefetch records
-    /// and follow the partition leaders. [`docs::cluster`](crate::docs::cluster#remote-brokers) lists the differences
-    /// from a local broker.
+    /// and follow the partition leaders. [`docs::kafka`](crate::docs::kafka) shows both sides, with TLS and a user.
     ///
     /// The connection lasts until the broker is closed, or until it and all its topics, producers and consumers are
     /// dropped.
@@ -66,6 +65,56 @@ impl Broker {
     /// # Ok(())
     /// # }
     /// ```
+    ///
+    /// # Differences from a local broker
+    ///
+    /// - **Topics.** Opening, listing or deleting asks the broker, in a cluster its coordinator. Open handles follow
+    ///   changes: at once with Headwater, otherwise within 5 s.
+    /// - **Sends.** They are retried without duplicates, with five batches per partition in flight. While 32 MiB are
+    ///   unacknowledged, even `send_nowait` waits.
+    /// - **Acks.** Once one producer of a topic asks for more than `Acks::Appended`, all of that handle's sends to the
+    ///   topic wait for the fsync. Other brokers always get `acks=all`.
+    /// - **Reads.** Up to [`ClusterClientBuilder::read_ahead`] bytes per partition are prefetched and checksummed. A
+    ///   `read_committed` consumer does not wait for a transaction that began before its start.
+    /// - **Outages.** A call or poll that makes no progress for [`ClusterClientBuilder::request_timeout`] fails with
+    ///   [`Error::Timeout`], which names the last cause. So does a send to a cluster with full disks that was under way
+    ///   or has no producer ID yet; other sends fail at once, as full. The handle stays usable. A send that has timed
+    ///   out may still be stored.
+    /// - **Closing.** `close` waits for the pending sends, and returns the error of the first one that fails.
+    /// - **Cluster ID.** A handle stays with the cluster that it first met, and treats an address that leads to another
+    ///   as an outage. A conversion and a restore keep the ID. After a forced recovery, or the restart of an in-memory
+    ///   broker, connect again.
+    /// - **ACLs and quotas.** [`Error::Denied`] comes from the first send or poll, not from `build`. A throttled client
+    ///   waits, also with `OnThrottle::Refuse`.
+    /// - **Named producers.** Each send first asks the leader for the last sequence number, so send batches. A
+    ///   duplicate comes without its offset.
+    /// - **Atomic batches.** One is not sent again after a lost response. It fails with a timeout, and may have been
+    ///   stored.
+    /// - **Other brokers.** Named producers, expected offsets, atomic batches and Headwater's own topic settings fail
+    ///   with [`Error::Unsupported`]. So they do with Headwater's earlier releases.
+    /// - **Local only.** Listeners, pipelines and backups need the broker that has the data. Memory topics stay in the
+    ///   client's process.
+    /// - **Queues on other brokers.** A queue is a share group there. Setting its `dead_letter`, `visibility_timeout`,
+    ///   `max_in_flight` or a `backoff` fails with [`Error::Unsupported`].
+    ///
+    /// # On a cluster port
+    ///
+    /// A client of a cluster port has no user and no vote, and the cluster never waits for it. It differs from a
+    /// listener's client in these ways:
+    ///
+    /// - **Sends** go to the leader, directly or through another node. A send without a response is retried and
+    ///   deduplicated. Each shard remembers its last 1,000 clients, so a retry can be stored twice only if that many
+    ///   others wrote in between.
+    /// - **Reads** prefetch up to [`ClusterClientBuilder::read_ahead`] bytes per partition from a replica. If that node
+    ///   stops or lags, the client switches to another one, without gaps or duplicates.
+    /// - **Timeouts.** If no node responds within [`ClusterClientBuilder::request_timeout`], sends, admin calls and
+    ///   polls fail with [`Error::Timeout`]. They can be retried.
+    /// - **Not available** are queues, named producers, listeners, and the administration of groups, ACLs and quotas.
+    ///   They fail with [`Error::Unsupported`]. Memory topics are local to the client's process.
+    ///
+    /// A cluster client declares that it is not a node. The nodes then do not let it vote, join, remove a member or
+    /// access internal topics. It has full access to all other topics, and **its certificate is also valid for a
+    /// node**. Give less trusted applications a user and the address of a listener instead.
     pub fn connect(seeds: impl IntoIterator<Item = impl Into<String>>) -> ClusterClientBuilder {
         ClusterClientBuilder {
             seeds: seeds.into_iter().map(Into::into).collect(),
@@ -125,6 +174,7 @@ impl ClusterClientBuilder {
     /// Connects with TLS, and verifies that the broker's certificate names its host. `tls` is one of these:
     ///
     /// - A [`TlsConfig`], which trusts the system's certificate authorities or a file, and may have a client certificate.
+    ///   It is exported as `connect::TlsConfig` with any of the features `kafka`, `http` and `postgres`.
     /// - A [`Tls`], for mutual TLS with certificates that can be reloaded. A cluster port needs this one.
     #[cfg(feature = "tls")]
     pub fn tls(mut self, tls: impl Into<TlsSettings>) -> Self {
