@@ -26,6 +26,10 @@ use crate::connect::runtime::transform::{TransformError, Transforms};
 impl Broker {
     /// Returns a builder for a pipeline that writes the data of `source` to topics, exactly once. The broker stores the
     /// pipeline's progress under `name`. See [`Source`] for an example.
+    ///
+    /// Each record is stored once, also across crashes and power losses, and the other system may discard data only
+    /// after it is fsynced. Each record gets the header `hw-seq`, a number of 8 big-endian bytes. When the disk or the
+    /// disk budget is full, the source waits. The disk must hold the source's largest transaction.
     pub fn source(&self, name: &str, source: impl Source + 'static) -> SourceBuilder {
         let (source, linger) = (Box::new(source), Duration::from_millis(5));
         let task = SourceTask { source, topics: SourceTopics::new(name), linger, transforms: Transforms::default() };
@@ -34,6 +38,9 @@ impl Broker {
 
     /// Returns a builder for a pipeline that delivers topics to `sink`. It begins at `start` the first time, and
     /// afterwards continues where the pipeline `name` has committed. See [`Sink`] for an example.
+    ///
+    /// The sink gets only fsynced records, and none of aborted Kafka transactions. It fails if undelivered records were
+    /// deleted, unless you [allow data loss](SinkBuilder::allow_data_loss).
     pub fn sink(&self, name: &str, start: Start, sink: impl Sink + 'static) -> SinkBuilder {
         let subscription = Subscription { names: [].into(), patterns: Vec::new(), excluded: None, start };
         let task = SinkTask::new(Box::new(sink), subscription);
@@ -60,6 +67,7 @@ impl SourceBuilder {
     /// Sets the configuration of the topics that the source writes to, such as their retention, partitions and
     /// compression. `configure` changes the defaults of a new topic, and the settings of an existing one before the first write to it.
     /// A topic never loses partitions. It does not apply to the dead-letter topic.
+    /// A setting stays on the topic when you remove it from `configure`, or its key from the pipeline file.
     ///
     /// ```
     /// # fn start(builder: headwater::connect::SourceBuilder) -> headwater::Result<()> {
@@ -211,6 +219,7 @@ impl SinkBuilder {
 
     /// Starts the pipeline on its own thread, like [`SourceBuilder::start`]. From now until the pipeline is dropped, its
     /// group `__pipeline.<name>` holds back [`until_consumed`](crate::Retention::until_consumed) retention.
+    /// That group never expires. Do not delete it.
     ///
     /// # Errors
     /// Those of [`SourceBuilder::start`]. [`Error::InvalidConfig`] also if there is no topic, or if the dead-letter topic

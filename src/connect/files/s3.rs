@@ -38,6 +38,8 @@ const TAG_HEADER: &str = "x-amz-meta-headwater";
 /// from one that a broker wrote before it was restored. A check cannot test the right
 /// to write, because it writes nothing.
 ///
+/// Each upload has a checksum, and the condition that no object has its name.
+///
 /// ```
 /// use headwater::connect::Secret;
 /// use headwater::connect::files::{FileSink, S3Bucket};

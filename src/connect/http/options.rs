@@ -22,9 +22,10 @@ pub enum HttpBody {
     Raw,
     /// A request to the `INDEX/_bulk` URL of Elasticsearch or OpenSearch, which creates a document for each record. Its ID
     /// is the record's position, so a repeat changes nothing. The index can be a data stream.
+    /// A 400 for the whole request is retried, because the bulk API reports a bad document in that document's result.
     Elasticsearch,
-    /// The same, with the record's key as the document's ID. A later record replaces the document, and a tombstone
-    /// deletes it.
+    /// A bulk request with the record's key as the document's ID. A later record replaces the document, and a tombstone
+    /// deletes it. A record is bad unless its key is 1 to 512 bytes of UTF-8.
     ElasticsearchByKey,
 }
 

@@ -2,6 +2,12 @@
 //!
 //! The other side can be Apache Kafka 2.1 or later, another Headwater broker, or any broker with Kafka's protocol.
 //! [`KafkaSink`] stores and forwards through outages, and [`KafkaSource`] mirrors remote topics exactly once.
+//! Their pages have the partitioning rules. The ACLs are listed at [`KafkaSource`], [`KafkaSink::exactly_once`] and
+//! [`KafkaSink::groups`]. Both connectors wait when a broker throttles them.
+//!
+//! [The manual](crate::docs::connectors#mirroring-and-forwarding-kafka-topics) has the steps of a migration from Kafka.
+//! To migrate the other way, use a sink with [`groups`](KafkaSink::groups) and
+//! [`copy_topic_settings`](KafkaSink::copy_topic_settings).
 //!
 //! ```
 //! use headwater::connect::kafka::{KafkaConfig, KafkaSink};

@@ -69,8 +69,8 @@ pub enum Compression {
 /// While one remote topic is missing or refuses all records, the sink reports that and goes on with the others. It waits
 /// when the broker throttles it, and makes its transactions smaller if they take too long.
 ///
-/// A record that the remote topic refuses for its size, its timestamp or its missing key is a
-/// [bad record](crate::connect::OnBadRecord).
+/// The sink splits a batch that is too large. A record that the remote topic refuses for its size, its timestamp or its
+/// missing key is a [bad record](crate::connect::OnBadRecord).
 ///
 /// ```
 /// use headwater::connect::kafka::{Compression, KafkaConfig, KafkaSink};

@@ -66,6 +66,7 @@ impl PostgresConfig {
     }
 
     /// Sets the certificates for TLS, and makes `verify-full` the default `sslmode`. Files in the URL take precedence.
+    /// Unlike `sslrootcert`, the CA file may name an intermediate authority.
     #[cfg(feature = "client-tls")]
     #[must_use]
     pub fn tls(mut self, tls: TlsConfig) -> Self {

@@ -31,6 +31,25 @@ const REASON_BYTES_MAX: usize = 2048;
 const REMEMBERED: u64 = 100_000;
 
 /// What a pipeline does with a record that it can never deliver. It never drops one.
+///
+/// Examples are a row that violates a constraint, and a record above the topic's `max.message.bytes`.
+///
+/// # Dead letters
+/// A dead letter has the current time as its timestamp, and raises an alert, at most one a minute. It gets these
+/// headers:
+///
+/// | Header | Value |
+/// |---|---|
+/// | `hw-pipeline` | The pipeline's name |
+/// | `hw-error` | The reason, up to 2,048 bytes |
+/// | `hw-timestamp` | The record's own timestamp, in milliseconds |
+/// | `hw-origin` | From a sink only: `TOPIC/TOPIC_ID/PARTITION/OFFSET` |
+///
+/// After a retry or restart, a sink writes a dead letter again only if 100,000 others have followed it.
+///
+/// To replay dead letters, run another sink on their topic. If the target replaces by key, that overwrites newer
+/// values. Dead letters cannot circle for ever: one stays where it is, with an alert, if it comes back to a pipeline
+/// through another pipeline's dead letters, or if the pipeline has already written it three times.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 #[non_exhaustive]
 pub enum OnBadRecord {

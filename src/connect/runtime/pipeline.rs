@@ -29,6 +29,11 @@ const RETIRE_WAIT: Duration = Duration::from_secs(30);
 /// The pipeline runs on its own thread until it is [stopped](Self::stop), finds a gap in the data, or its broker is closed
 /// or dropped. After any other error it keeps checking whether the cause has gone. Dropping the handle does not stop it.
 /// The handle keeps the broker open, like a clone of the [`Broker`].
+///
+/// While the pipeline is retrying, the pause between attempts doubles from 100 ms to 10 seconds. After it has failed,
+/// the pause doubles from 1 to 10 seconds, or to an hour for a database source that stores records in each failed
+/// attempt. Both states raise alerts and appear in the metrics and the dashboard. Other pipelines go on. A panic in the
+/// connector or in a transform ends the pipeline.
 #[derive(Clone)]
 pub struct Pipeline {
     control: Arc<Control>,

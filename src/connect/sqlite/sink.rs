@@ -64,6 +64,9 @@ use crate::connect::sqlite::table::{Table, check_table_name};
 /// the pipeline until you have. A snapshot replaces a table that the sink has created by one
 /// with the source's columns, types and key. Each table gets an empty index, `headwater_copy:NAME`, by which the sink
 /// notices that it was dropped and created again.
+/// A table that is replaced loses the columns that you added, and the indexes that no longer fit. Tables that inherit
+/// from another in PostgreSQL are separate tables here. [`connect`](crate::connect) has the rules that both SQL sinks
+/// share.
 ///
 /// A locked or full database is retried. A read-only or corrupt one makes the pipeline fail until it is repaired. If the
 /// file is deleted or replaced, the sink continues from the offsets in the new one, after an alert. A table has at most 2,000 columns.

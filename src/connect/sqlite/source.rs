@@ -64,6 +64,7 @@ const READ_BYTES: usize = 1 << 20;
 /// The pipeline stops if the database is replaced or restored from a backup, or if a row ID is used again. It keeps its
 /// marks in the table `headwater_sources`, and the database's ID for change events in `headwater_origin`. An outbox has one
 /// reader.
+/// If you copy the file to start a second database, delete the row of `headwater_origin` in the copy.
 #[derive(Debug)]
 pub struct SqliteSource {
     pub(super) path: PathBuf,
@@ -92,6 +93,7 @@ impl SqliteSource {
     /// Each table starts with a truncate and a snapshot, which runs in short steps among the application's writes.
     /// Apart from that, a sink never shows a part of a transaction. A table is copied again when its definition changes
     /// or its triggers are lost, without a truncate if it has only gained columns. A compacted topic takes only one table.
+    /// A change of its unique indexes and a new `AFTER` trigger count as changes of its definition.
     ///
     /// A row that is written during the snapshot can have a snapshot event too, and an update can precede it.
     ///

@@ -54,6 +54,8 @@ const LINE_BYTES_LIMIT: usize = 256 << 20;
 ///
 /// Whatever is rejected is whole in the dead letters. A file that cannot be read as text or CSV, and a line that is too
 /// long, come in pieces of up to 128 KiB, whose header `hw-byte` has their offset in the file.
+/// `headwater consume DEAD --from OFFSET -n COUNT -D ''` joins them. A CSV row comes without its file's header. Files
+/// in zip and bzip2 are bad records.
 ///
 /// # Compressed files
 /// A file in gzip, zstd or xz is read when it is complete and its checksums are right. If it is not, and stays unchanged
@@ -65,6 +67,9 @@ const LINE_BYTES_LIMIT: usize = 256 << 20;
 /// first 256 KiB when it is first read fix its delimiter, columns and types, also across restarts. A later row that
 /// does not fit is a bad record. Set [`column_type`](Self::column_type) where the first rows could mislead, or where
 /// all files must agree.
+///
+/// A CSV file must be in Unicode unless you set the [`encoding`](Self::encoding). A quote that is never closed holds up
+/// its file for [`max_line_bytes`](Self::max_line_bytes), or until the file is rotated. Its line is then a bad record.
 ///
 /// # Rotation
 /// A file is known by its inode, its time of creation, and a checksum of what was read. The source fsyncs a file before it
@@ -84,6 +89,8 @@ const LINE_BYTES_LIMIT: usize = 256 << 20;
 /// - A file that is absent, as under a mount point before the mount, is continued if it comes back within 7 days.
 /// - If lines are known to be lost, the pipeline fails until their file is back. The source cannot know of lines that were written and then
 ///   deleted, moved to another directory or compressed with bzip2 while it was not running.
+/// - Use logrotate's `delaycompress` with `copytruncate`. Otherwise the source misses the lines of an empty file that
+///   is written, copied, truncated and compressed between two scans, unless a pattern matches the archive.
 ///
 /// # Limits
 /// In a cluster, start the pipeline only on nodes that see the same files. In a topic with several partitions, lines
@@ -91,6 +98,7 @@ const LINE_BYTES_LIMIT: usize = 256 << 20;
 ///
 /// A file takes about 2 KB of memory, and the latest 100,000 absent ones are remembered. The pause between two scans is 30
 /// times as long as listing the files takes, from 0.1 to 10 seconds. While a matching file cannot be read, the pipeline shows the error and follows the others. It can count as caught up meanwhile.
+/// One pipeline can follow 50,000 files. With that many, a new line waits up to 10 seconds.
 #[must_use = "a source does nothing until a pipeline is started with it"]
 pub struct TailSource {
     options: Options,
@@ -253,6 +261,7 @@ impl TailSource {
 
     /// Joins lines into records, such as a message and its stack trace. A record starts at each line that matches the
     /// [regular expression](https://docs.rs/regex) `pattern`, and has the lines up to the next, with LF between them.
+    /// A record ends with its file. If its line goes on in the next file, it gets the header `hw-cut`.
     ///
     /// ```
     /// use headwater::connect::tail::TailSource;
@@ -310,6 +319,7 @@ impl TailSource {
     }
 
     /// Sets the zone of times without an offset, such as `Europe/Berlin` or `+05:30`. Default: UTC.
+    /// A time in an hour that the zone repeats is taken as the first of the two.
     pub fn time_zone(mut self, zone: &str) -> Self {
         self.options.event_time.options.zone = self.accept(parse_zone(zone));
         self

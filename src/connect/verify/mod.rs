@@ -4,6 +4,7 @@
 //! which the sink stores it, and compares its checksum with that of the target's row with the same key. It then looks up
 //! the target's keys in the source, to find extra rows. So the two databases need not sort alike. A table without a key
 //! is compared by the checksums of groups of rows.
+//! It is scanned again for each recheck. The rows of both tables cross the network.
 //!
 //! A row that differs may only be late, so it is read again and again on both sides. It is right as soon as the target
 //! has a version that the source has had. It is wrong if it stays the same on both sides while the pipelines deliver

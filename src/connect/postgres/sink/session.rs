@@ -39,6 +39,10 @@ const SET_REPLICA: &str = "SET session_replication_role = replica";
 /// source transaction ends. It keeps the offsets in the table `headwater_offsets`, and the source of each target table
 /// in `headwater_tables`.
 ///
+/// The role needs `CREATE` on the database for a missing schema, and on each schema in which the sink creates a table.
+/// The tables of a SQLite source go to the schema `main`. [`connect`](crate::connect) has the rules that both SQL sinks
+/// share.
+///
 /// ```no_run
 /// use headwater::connect::Secret;
 /// use headwater::connect::postgres::{PostgresConfig, PostgresSink};
@@ -57,6 +61,11 @@ const SET_REPLICA: &str = "SET session_replication_role = replica";
 /// sink skips the table's changes and reports a problem until its next snapshot, unless you have made the same change
 /// first. If the source takes no snapshots, the pipeline stops until you have. A snapshot gives a table that the sink has created
 /// the source's columns, types and key. In any other table nothing is ever dropped.
+/// A new key stops the pipeline until you change such a table.
+///
+/// At a snapshot, the sink renames a column that has kept its position and type; with
+/// [`schema_from`](Self::schema_from) it replaces the column. It follows the source's column order, unless that would
+/// lose something that you added, such as an index or a grant.
 ///
 /// If the source's type is unknown, the first value other than null decides: `boolean`, `bigint`, `numeric`, `text`, or
 /// `jsonb` for arrays and objects. Such a `bigint` becomes `numeric` when a value needs it. A string for a `bytea`
@@ -71,6 +80,8 @@ const SET_REPLICA: &str = "SET session_replication_role = replica";
 ///
 /// The sink adds an index if the source's key has none. Inserts are fastest if that index is unique. The sink refuses a
 /// target that seems to be its own source.
+/// It accepts a physical clone of the source that was promoted and has no slots or standbys, or any table that you
+/// [rename](Self::rename_table) to its own name.
 ///
 /// # Failures
 /// A value that the column cannot hold or would round, a violated constraint, a trigger's `RAISE EXCEPTION`, a NUL character and a name
@@ -102,6 +113,9 @@ impl PostgresSink {
     /// Appends each record's value, a JSON object, as a row of `table`, which is `table` or `schema.table` without
     /// quotes. Each field goes to the column with exactly its name, and other columns get their defaults. Change
     /// events, tombstones and other values are bad records.
+    ///
+    /// PostgreSQL may round the digits of a time below a microsecond, and those of a JSON float after the fifteenth.
+    /// That does not make a bad record.
     #[must_use]
     pub fn append_to(mut self, table: impl Into<String>) -> Self {
         self.append_to = Some(table.into());
@@ -146,6 +160,16 @@ impl PostgresSink {
     /// last time when it stops. Functions, triggers, views, partitions and privileges are not copied. The status reports
     /// whatever is missing as a problem, so the target is ready if there is none and the lag is zero. The rows go on
     /// meanwhile: a definition that refuses a row is removed until the sink has caught up again.
+    ///
+    /// - Rows wait while the sink builds an index.
+    /// - A definition that cannot be copied, such as a foreign key to a table that is not captured, is a problem.
+    /// - The sink drops what the source has dropped, if the sink has created it. It replaces a default, constraint or
+    ///   index of the same name that differs from the source's, and leaves all others alone.
+    /// - The order of columns can differ. Comments and replica identities are not copied, and the copy of a table that
+    ///   was dropped or renamed stays.
+    /// - A partitioned table becomes a plain table. An excluded column is left out with the definitions that use it.
+    ///
+    /// [The manual](crate::docs::databases#switching-to-the-copy) has the privileges and the steps of a switch.
     ///
     /// It implies [`replica_role`](Self::replica_role).
     ///

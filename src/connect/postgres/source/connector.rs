@@ -29,6 +29,13 @@ use crate::connect::runtime::source::{RetentionProbe, Source};
 ///
 /// The server keeps WAL for the slot while the pipeline is stopped or has failed.
 /// [Drop](crate::connect::SourceBuilder::drop_pipeline) a pipeline that you no longer need.
+/// The status shows the size of that WAL unless the pipeline is stopped, and `max_slot_wal_keep_size` limits it.
+///
+/// A partitioned table needs a primary key, because a new partition does not inherit the replica identity. From version
+/// 18 on, `REPLICA IDENTITY FULL` with generated columns needs a publication with `publish_generated_columns`. A row
+/// with a character that Unicode lacks is one bad record.
+///
+/// To capture from a standby, turn `hot_standby_feedback` on, and create the publication on the primary.
 ///
 /// ```no_run
 /// use headwater::connect::Secret;
@@ -62,6 +69,8 @@ use crate::connect::runtime::source::{RetentionProbe, Source};
 ///
 /// A table that is missing or has lost its key raises a warning, and the other tables go on. PostgreSQL refuses the
 /// updates of a published table without a key, so the source takes it out of its own publication until it has one again.
+/// It cannot do so while it is stopped, or in an administrator's publication. The copy of a dropped table keeps its
+/// rows.
 /// One pipeline captures up to about 38,000 tables.
 ///
 /// # Failover
@@ -69,6 +78,9 @@ use crate::connect::runtime::source::{RetentionProbe, Source};
 /// the last transaction in the log. It stops if that transaction was lost in a failover or a restore. If only a
 /// migration may have been lost, it copies that table again. That can also follow a restart of the server, if no captured
 /// row has changed since the migration.
+///
+/// A lost or advanced slot also stops the pipeline, and so does an unrelated server. [The
+/// manual](crate::docs::databases#surviving-a-postgresql-failover) has the settings for a failover.
 pub struct PostgresSource {
     pub(in crate::connect::postgres) options: Options,
     /// The result of `open`, until the first poll, which can store checkpoints.
@@ -97,6 +109,7 @@ impl PostgresSource {
     /// `sales.*` stands for all tables of a schema, including those that are created later. A partitioned table includes
     /// its partitions, under its own name. The tables that inherit from one are captured under their own names. A table
     /// gets a new snapshot if it is added to an existing pipeline, or if another table takes its name.
+    /// An administrator's publication must also include the tables that `sales.*` finds later.
     #[must_use]
     pub fn tables(mut self, tables: impl IntoIterator<Item = impl Into<String>>) -> Self {
         self.options.tables.extend(tables.into_iter().map(Into::into));
@@ -108,6 +121,7 @@ impl PostgresSource {
     ///
     /// A table is not captured while it lacks such a column, so that renaming the column does not disclose it. For the
     /// same reason, `schema.*` leaves out a new table that may be a renamed one or a detached partition with such a column.
+    /// The exclusion goes by name, so it misses values that a migration moves to another column.
     #[must_use]
     pub fn exclude_columns(mut self, columns: impl IntoIterator<Item = impl Into<String>>) -> Self {
         self.options.excluded_columns.extend(columns.into_iter().map(Into::into));
@@ -124,6 +138,9 @@ impl PostgresSource {
     /// Writes each table to its own topic, `TOPIC.schema.table`, where `TOPIC` is the pipeline's topic. Changes of
     /// different tables then have no order. Characters that a topic's name cannot have become `_`, and a checksum is
     /// appended.
+    ///
+    /// Without this, the source refuses a compacted topic for more than one table, because compaction would mix their
+    /// keys. It always refuses one for a table without a key.
     #[must_use]
     pub fn topic_per_table(mut self, is_enabled: bool) -> Self {
         self.options.topic_per_table = is_enabled;
@@ -131,7 +148,7 @@ impl PostgresSource {
     }
 
     /// Names the replication slot. The default is `headwater_` and the pipeline's name, with a checksum if that has to be
-    /// changed to fit.
+    /// changed to fit, because it is long or has characters other than `a-z`, `0-9` and `_`.
     ///
     /// The source refuses a slot that it has not created. The exception is a slot named here together with
     /// [`Snapshot::Never`] and an existing publication: the source reads it from its position, and never drops it.
