@@ -453,7 +453,8 @@ fn borrowing_sends(tree: &Tree) -> Vec<Finding> {
 }
 
 fn lengths(tree: &Tree) -> Vec<Finding> {
-    let counted = tree.files.iter().filter(|(path, _)| path.starts_with("src/"));
+    // The format is a reference that is searched by rule number, so it is one file.
+    let counted = tree.files.iter().filter(|(path, _)| path.starts_with("src/") && *path != "src/docs/format.md");
     let counted = counted.map(|(path, source)| {
         let is_comment = |line: &&str| path.ends_with(".rs") && line.trim_start().starts_with("//");
         (path, source.text.lines().filter(|line| !is_comment(line)).count())

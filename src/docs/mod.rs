@@ -1,25 +1,20 @@
 //! The manual. Its pages are compiled with the crate, so their examples run as tests and their links are checked.
 //!
-//! | Page | Contents |
+//! | To do this | Read |
 //! |---|---|
-//! | [`consuming`] | Groups, offsets, retention, compaction, exactly once |
-//! | [`queues`] | Jobs, workers, due times, priorities, deduplication, dead letters |
-//! | [`followers`] | Reading a live directory from other processes |
-//! | [`connectors`] | Pipelines from and to databases, files, HTTP and Kafka |
-//! | [`databases`] | Copies of PostgreSQL and SQLite tables: migrations, failovers, verifying and switching |
-//! | [`guarantees`] | Durability, ordering and delivery, with their conditions and tests |
-//! | [`operations`] | ACLs, backup and salvage, quotas, metrics, alerts |
-//! | `security` (feature `network`) | TLS, SASL and users |
-//! | `cluster` (feature `network`) | Bootstrap, membership, failures, rolling upgrades |
-//! | `kafka` (feature `network`) | Supported Kafka APIs, and differences from Kafka |
-//! | `command_line` (feature `cli`) | Commands, JSON output, exit codes |
-//! | `import_export` (feature `cli`) | CSV, JSON and workbooks: detection, types, times, limits |
-//! | [`timers`] | Every timeout and interval, with its default |
-//! | [`performance`] | Measurements, with their commands and hardware |
-//! | [`life_of_a_record`] | The path from `send` to `commit` |
-//! | [`format`](mod@format) | The layout of every file, as numbered rules |
-//! | [`glossary`] | Terms |
-//! | [`architecture`] | The source tree and its design, for contributors |
+//! | Send and read records | [`consuming`] |
+//! | Run jobs | [`queues`] |
+//! | Read from other processes on the host | [`followers`] |
+//! | Share topics across hosts, or serve Kafka clients | `kafka` (feature `network`) |
+//! | Add TLS, users and ACLs | `security` (feature `network`) |
+//! | Replicate, and add brokers | `cluster` (feature `network`) |
+//! | Move data from and to files, HTTP and Kafka | [`connectors`] |
+//! | Copy PostgreSQL and SQLite tables | [`databases`] |
+//! | Back up, monitor and limit a broker | [`operations`], [`timers`] |
+//! | Use the command line | `command_line` and `import_export` (feature `cli`) |
+//! | Know what survives a crash | [`guarantees`] |
+//! | Know how fast it is | [`performance`] |
+//! | Work on Headwater | [`architecture`], [`life_of_a_record`], [`format`](mod@format), [`glossary`] |
 
 // The pages link to items by these names. They link to each other by labels, which each page defines for a Git host and
 // `links.md` for rustdoc. The first definition of a label counts.
@@ -99,20 +94,6 @@ pub mod performance {}
 
 #[doc = include_str!("links.md")]
 #[doc = include_str!("format.md")]
-#[doc = ""]
-#[doc = include_str!("format_cluster.md")]
-#[doc = ""]
-#[doc = include_str!("format_kafka.md")]
-#[doc = ""]
-#[doc = include_str!("format_atomic.md")]
-#[doc = ""]
-#[doc = include_str!("format_queues.md")]
-#[doc = ""]
-#[doc = include_str!("format_pipelines.md")]
-#[doc = ""]
-#[doc = include_str!("format_followers.md")]
-#[doc = ""]
-#[doc = include_str!("format_versions.md")]
 pub mod format {}
 
 #[doc = include_str!("links.md")]
