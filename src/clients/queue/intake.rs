@@ -182,7 +182,10 @@ impl QueuePartition {
                 jobs.parking.pause_loading(self.clock.uptime());
                 return Ok(false);
             }
-            let (_, updates) = self.table.update(self.row, |state| self.decide(state, &options, position, wall))?;
+            let (end, updates) = self.table.update(self.row, |state| self.decide(state, &options, position, wall))?;
+            if let Some((first, _)) = options.iter().find(|(_, options)| options.id.is_some()) {
+                jobs.unsynced_ids.push_back((first.offset(), end));
+            }
             let now = self.clock.uptime();
             for update in updates {
                 match update {

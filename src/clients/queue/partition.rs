@@ -4,6 +4,7 @@
 //! fsync runs under the `jobs` lock: state changes go to the page cache, and callers that need durability sync
 //! afterwards without a lock.
 
+use std::collections::VecDeque;
 use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
@@ -107,6 +108,9 @@ pub(super) struct Jobs {
     pub(super) is_closed: bool,
     /// The jobs whose [atomic acks](super::atomic) may not be durable yet, each with its ack's end in the state topic.
     pub(super) unsynced_acks: Vec<(Offset, Offset)>,
+    /// The first job of each read whose job IDs may not be durable yet, with their end in the state topic. Jobs before the
+    /// commit are not read again, so a power cut must not keep a commit after these jobs and lose their IDs.
+    pub(super) unsynced_ids: VecDeque<(Offset, Offset)>,
 }
 
 /// Parameters for opening one partition of a queue.
@@ -175,6 +179,9 @@ impl QueuePartition {
         saved.add(&StateUpdate::Base(committed.unwrap_or(0).max(start)));
         let mut state = State::new(saved, u32::MAX);
         rules.apply_limit(&mut state);
+        // After a crash of the process, IDs may be only in the page cache.
+        let has_ids = table.read(|state| state.ids(row).len() > 0);
+        let unsynced_ids = VecDeque::from_iter(has_ids.then(|| (state.first_unfinished(), table.changelog().end())));
         let mut reader = Reader::new(topic.context(), Arc::clone(&partition), state.next());
         reader.set_read_committed(topic.context(), rules.is_read_committed());
         let clock = topic.context().clock.clone();
@@ -197,6 +204,7 @@ impl QueuePartition {
                 scanned_at: Timestamp(i64::MIN),
                 is_closed: false,
                 unsynced_acks: Vec::new(),
+                unsynced_ids,
             }),
             committing: Mutex::new(()),
             skipped: Counter::new(),
@@ -368,7 +376,12 @@ impl QueuePartition {
     /// Only lag metrics and retention use this offset; the queue's internal state topic is the authoritative record of
     /// finished jobs. The commit is therefore not fsynced, and a later call retries it if it fails.
     pub(crate) fn commit(&self, membership: &ExclusiveGroup, eagerness: CommitPolicy) {
-        let to_be_committed = || self.jobs.lock().to_be_committed(eagerness);
+        if eagerness == CommitPolicy::Now {
+            let ids_end = self.jobs.lock().unsynced_ids.back().map(|(_, end)| *end);
+            // If this fails, the commit stays before those jobs.
+            let _ = ids_end.map(|end| self.table.changelog().sync_to(end));
+        }
+        let to_be_committed = || self.to_be_committed(&mut self.jobs.lock(), eagerness);
         if to_be_committed().is_none() {
             return;
         }
@@ -379,6 +392,13 @@ impl QueuePartition {
             self.jobs.lock().committed = Some(offset);
             self.table.advance_to(self.row, offset);
         }
+    }
+
+    /// Returns the offset to commit, if `eagerness` calls for a commit now.
+    pub(super) fn to_be_committed(&self, jobs: &mut Jobs, eagerness: CommitPolicy) -> Option<Offset> {
+        let is_synced = |(_, end): &mut (Offset, Offset)| *end <= self.table.changelog().log().durable_end();
+        while jobs.unsynced_ids.pop_front_if(is_synced).is_some() {}
+        jobs.to_be_committed(eagerness)
     }
 
     /// Returns the commit that registers the queue in this partition, or `None` if its group has an offset there.
@@ -436,7 +456,7 @@ impl Jobs {
     /// Returns the first offset whose record the queue still needs: all earlier jobs are finished or have a durable copy.
     fn first_needed(&self) -> Offset {
         let uncopied = self.parking.first_uncopied().filter(|_| !seeded_bug!("queue_commits_past_uncopied_job"));
-        let unsynced = self.unsynced_acks.iter().map(|(job, _)| *job);
+        let unsynced = self.unsynced_acks.iter().chain(self.unsynced_ids.front()).map(|(job, _)| *job);
         unsynced.chain(uncopied).fold(self.state.first_unfinished(), Offset::min)
     }
 

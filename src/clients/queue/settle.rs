@@ -56,7 +56,7 @@ impl QueuePartition {
             end: self.finish(&mut jobs, &offsets)?,
             expired,
             has_made_room: was_full && jobs.deliverable() > 0,
-            wants_commit: jobs.to_be_committed(CommitPolicy::AfterEnoughProgress).is_some(),
+            wants_commit: self.to_be_committed(&mut jobs, CommitPolicy::AfterEnoughProgress).is_some(),
         })
     }
 

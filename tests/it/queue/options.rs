@@ -215,3 +215,28 @@ fn shrinking_batch_is_not_filled_with_lower_priorities() {
     let jobs = queue.take_batch(4, Duration::ZERO).expect("a take");
     assert_eq!(Vec::from_iter(jobs.iter().map(value)), ["urgent", "urgent"]);
 }
+
+#[test]
+fn id_of_a_finished_job_survives_a_power_cut_that_keeps_only_the_commit() {
+    let (fs, clock) = (simulated_fs().without_write_back(), Clock::manual(NOW));
+    let broker = open(&fs, &clock);
+    let options = || JobOptions::new().id("order-7").unique_for(HOUR);
+    enqueue(&small_topic(&broker, "orders"), "first", options());
+    let queue = mailers(&broker).ack_durability(Acks::Appended).build().expect("the queue opens");
+    assert_eq!(run_all(&queue), ["first"]);
+    // The idle queue commits, and the commit and the queue's state are fsynced in the background, in any order.
+    let (crash, crashes) = std::sync::mpsc::channel();
+    fs.on_operation(move |fs, _| (0..4).for_each(|seed| _ = crash.send(fs.crash(seed))));
+    for _ in 0..2 {
+        clock.advance(MINUTE);
+        take_none(&queue);
+    }
+    assert_eq!(broker.group("mailers").offsets().expect("the offsets")[0].offset, 1);
+
+    for crashed in crashes.try_iter() {
+        let broker = open(&crashed, &clock);
+        enqueue(&broker.topic("orders").open().expect("the topic"), "again", options());
+        let delivered = run_all(&mailers(&broker).build().expect("the queue opens"));
+        assert!(delivered.iter().all(|job| job == "first"), "{delivered:?}");
+    }
+}
