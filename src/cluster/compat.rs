@@ -24,6 +24,11 @@ const FEATURE_LEVELS_WAIT: Duration = Duration::from_secs(10);
 /// The lowest `max.message.bytes` that the first release accepts.
 const FIRST_RELEASE_MESSAGE_BYTES_MIN: u32 = 1024;
 
+/// Returns the release that has a feature level, if it is one of those that do not report their version.
+pub(crate) fn release_of(level: u32) -> Option<&'static str> {
+    ["0.1.0", "0.1.1"].get(level as usize).copied()
+}
+
 /// What a node knows about the members' feature levels. It asks them once per second.
 #[derive(Debug)]
 pub(crate) struct FeatureLevels {

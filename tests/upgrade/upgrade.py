@@ -272,10 +272,20 @@ def upgrade_directory(kills):
         verify(directory)
 
 
-def is_in_sync(address, count=3):
+def nodes_of(address):
     command = [CURRENT, "cluster", "status", "--broker", address, "--json"]
     rows = map(json.loads, subprocess.run(command, capture_output=True, text=True, check=False).stdout.splitlines())
-    nodes = [row for row in rows if "state" in row]
+    return [row for row in rows if "state" in row]
+
+
+def check_versions(address, upgraded):
+    current = subprocess.run([CURRENT, "--version"], capture_output=True, text=True, check=True).stdout.split()[1]
+    expected = {f"n{at}": current if at < upgraded else "0.1.0" if IS_FIRST else "0.1.1" for at in range(3)}
+    until(f"the versions {expected}", lambda: {it["name"]: it["version"] for it in nodes_of(address)} == expected)
+
+
+def is_in_sync(address, count=3):
+    nodes = nodes_of(address)
     return len(nodes) == count and all(node["state"] == "up" and node["in_sync"] == node["replicas"] for node in nodes)
 
 
@@ -322,6 +332,7 @@ def upgrade_cluster():
                 workload.check()
                 catch_up()
                 settle()
+                check_versions(clients[at], upgraded=at + 1)
                 if IS_FIRST:
                     check_new_setting(clients[at], is_upgraded=at == 2)
         if sharers:

@@ -174,7 +174,7 @@ impl ClusterClientBuilder {
     /// Connects with TLS, and verifies that the broker's certificate names its host. `tls` is one of these:
     ///
     /// - A [`TlsConfig`], which trusts the system's certificate authorities or a file, and may have a client certificate.
-    ///   It is exported as `connect::TlsConfig` with any of the features `kafka`, `http` and `postgres`.
+    ///   It is exported as `connect::TlsConfig`.
     /// - A [`Tls`], for mutual TLS with certificates that can be reloaded. A cluster port needs this one.
     #[cfg(feature = "tls")]
     pub fn tls(mut self, tls: impl Into<TlsSettings>) -> Self {

@@ -159,6 +159,7 @@ mod tests {
     /// Returns the view of node 1, which leads one shard of four partitions with the voters 1 and 2.
     fn view(is_second_up: bool) -> ClusterSnapshot {
         let member = |id, is_up| MemberSnapshot {
+            version: None,
             id,
             name: format!("n{id}"),
             zone: None,

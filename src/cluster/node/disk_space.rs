@@ -113,7 +113,7 @@ impl DiskSpace<'_> {
         let profile =
             Profile { zone: self.0.config().zone.clone(), disk_bytes: sizes.into_iter().flatten().min().unwrap_or(0) };
         let held = self.0.shard_ids().skip(1).filter(|shard| !*self.0.shard(*shard).is_discarded.lock());
-        StorageReport { profile, held: held.collect() }
+        StorageReport { profile, held: held.collect(), version: env!("CARGO_PKG_VERSION").into() }
     }
 
     /// Marks the disk as full because `bytes` bytes of records could not be copied from another node.

@@ -24,6 +24,8 @@ pub(crate) struct Liveness {
     pub(crate) has_batch_epochs: bool,
     /// The last report of each member that has sent one. Earlier releases send none.
     pub(crate) reports: BTreeMap<NodeId, StorageReport>,
+    /// The release that each member ran when it last responded.
+    pub(crate) versions: BTreeMap<NodeId, String>,
     /// The time since which each fenced member has been fenced.
     fenced_since: BTreeMap<NodeId, Instant>,
 }

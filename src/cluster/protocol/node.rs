@@ -201,12 +201,14 @@ pub(crate) struct ShardChanges {
     pub(crate) shards: Vec<(ShardId, ShardInfo)>,
 }
 
-/// What a node adds to its response to `Request::Applied`, for placement.
+/// What a node adds to its response to `Request::Applied`, mostly for placement.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(crate) struct StorageReport {
     pub(crate) profile: Profile,
     /// The shards other than the metadata shard whose records the node has not discarded.
     pub(crate) held: Vec<ShardId>,
+    /// The node's release.
+    pub(crate) version: String,
 }
 
 impl Request {

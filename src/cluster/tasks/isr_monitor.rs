@@ -12,7 +12,7 @@ use std::time::Duration;
 use tokio::task::JoinSet;
 use tokio::time::sleep;
 
-use crate::cluster::compat::{FEATURE_LEVEL, SPLIT_LEVEL};
+use crate::cluster::compat::{FEATURE_LEVEL, SPLIT_LEVEL, release_of};
 use crate::cluster::node::Node;
 use crate::cluster::node::disk_space::DiskSpace;
 use crate::cluster::node::liveness::Check;
@@ -61,6 +61,11 @@ pub(crate) async fn run(node: Arc<Node>) {
             liveness.record(&checks, now);
             liveness.reports.extend(reports);
             liveness.reports.retain(|id, _| levels.get(id) >= Some(&SPLIT_LEVEL));
+            let version = |(id, level): (&NodeId, &u32)| {
+                let reported = liveness.reports.get(id).map(|report| report.version.as_str());
+                Some((*id, reported.or(release_of(*level))?.to_owned()))
+            };
+            liveness.versions = levels.iter().filter_map(version).collect();
             liveness.has_batch_epochs = levels.values().filter(|level| **level >= 1).count() == members.len().max(1);
         }
         sleep(INTERVAL).await;

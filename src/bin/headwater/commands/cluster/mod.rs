@@ -28,7 +28,8 @@ const POLL_INTERVAL: Duration = Duration::from_millis(250);
 pub(crate) struct ClusterCommand {
     #[command(subcommand)]
     command: Command,
-    /// Client addresses of one or more nodes, separated by commas; the first that responds is used
+    /// Client addresses of one or more nodes, separated by commas; the first that responds is used. `$HEADWATER_BROKER`
+    /// replaces the default
     #[arg(long, short, visible_aliases = BROKER_ALIASES, value_name = "HOST:PORT,…", value_parser = parse_brokers)]
     #[arg(default_value = "127.0.0.1:9092", global = true, help_heading = COMMON_HEADING)]
     broker: String,
@@ -111,6 +112,8 @@ struct NodeRow {
     zone: Option<String>,
     address: String,
     state: &'static str,
+    /// The node's release, if the node that answers knows it.
+    version: Option<String>,
     /// The number of partitions that the node leads.
     leads: usize,
     /// The number of partitions of which the node has a replica.
@@ -126,7 +129,7 @@ struct NodeRow {
 
 impl Row for NodeRow {
     const HEAD: &'static [&'static str] =
-        &["NODE", "NAME", "ADDRESS", "STATE", "LEADS", "IN SYNC", "COORDINATOR", "ZONE"];
+        &["NODE", "NAME", "ADDRESS", "STATE", "LEADS", "IN SYNC", "COORDINATOR", "ZONE", "VERSION"];
 
     fn cells(&self) -> Vec<String> {
         let coordinator = if self.coordinator { "yes" } else { "" };
@@ -143,6 +146,7 @@ impl Row for NodeRow {
             in_sync,
             coordinator.into(),
             zone,
+            self.version.clone().unwrap_or_else(|| UNKNOWN.into()),
         ]
     }
 }
@@ -156,6 +160,7 @@ impl NodeRow {
             node: id,
             name,
             zone: None,
+            version: None,
             address,
             state,
             leads,
@@ -166,10 +171,12 @@ impl NodeRow {
         }
     }
 
-    /// Adds the zone, and takes back what Kafka's metadata only remembers, according to `view`.
+    /// Adds the zone and the version, and takes back what Kafka's metadata only remembers, according to `view`.
     fn checked(mut self, view: Option<&ClusterSnapshot>) -> Self {
         let (Some(view), Ok(id)) = (view, u64::try_from(self.node)) else { return self };
-        self.zone = view.members.iter().find(|member| member.id == id).and_then(|member| member.zone.clone());
+        if let Some(member) = view.members.iter().find(|member| member.id == id) {
+            (self.zone, self.version) = (member.zone.clone(), member.version.clone());
+        }
         let Some(reason) = &view.stale else { return self };
         if !view.shards.iter().any(|shard| shard.leader == Some(id)) {
             self.leads = 0;
