@@ -599,6 +599,11 @@ pub use common::{codec, config};
 #[doc(hidden)]
 pub use kafka::client;
 
+// Used by the CLI. Not a stable API.
+#[cfg(feature = "dashboard")]
+#[doc(hidden)]
+pub use dashboard::search::Search;
+
 pub use broker::auth::quota::{Quota, QuotaEntity};
 pub use broker::partition::producer_state::state::SEQUENCE_HEADER;
 pub use broker::state_store::quotas::Quotas;

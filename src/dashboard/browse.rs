@@ -107,7 +107,7 @@ pub(super) fn open_topic(broker: &Broker, query: &Query<'_>) -> Result<Topic> {
 /// The error of a partition, if no other partition made progress either.
 pub(super) fn read_page(topic: &Topic, partitions: RangeInclusive<PartitionId>, query: &Query<'_>) -> Result<Page> {
     let (_, limit) = query.rows()?;
-    let mut search = Search::new(query)?;
+    let mut search = Search::from_query(query)?;
     let (direction, origin) = Origin::parse(query, &partitions)?;
     let deadline = Deadline::after(REQUEST_TIME);
     let mut scans = Vec::new();

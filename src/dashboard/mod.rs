@@ -13,7 +13,7 @@ mod sampler;
 mod topics;
 mod groups;
 mod record_json;
-mod search;
+pub(crate) mod search;
 mod scan;
 mod browse;
 mod records;

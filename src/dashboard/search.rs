@@ -10,7 +10,8 @@ use crate::dashboard::query::{Query, invalid_parameter};
 const TERM_MAX: usize = 1024;
 
 /// A filter on records. Without a key and a text, every record matches.
-pub(super) struct Search {
+#[derive(Debug)]
+pub struct Search {
     key: Option<Vec<u8>>,
     text: Option<Finder<'static>>,
     /// Whether the terms were given as hexadecimal bytes. If not, `text` is in lower case and case is ignored.
@@ -20,17 +21,22 @@ pub(super) struct Search {
 }
 
 impl Search {
-    /// Reads the parameters `key`, `text` and `hex`.
+    /// Creates a search from the parameters `key`, `text` and `hex`.
+    pub(super) fn from_query(query: &Query<'_>) -> Result<Self> {
+        let is_hex = query.text("hex").is_some_and(|value| !matches!(value, "0" | "false"));
+        Self::new(query.text("key"), query.text("text"), is_hex)
+    }
+
+    /// Creates a search for records that have `key` and contain `text`.
     ///
     /// # Errors
-    /// `InvalidConfig` if a term is too long, or is not hexadecimal although `hex` is set.
-    pub(super) fn new(query: &Query<'_>) -> Result<Self> {
-        let is_hex = query.text("hex").is_some_and(|value| !matches!(value, "0" | "false"));
-        let term = |name| query.text(name).map(|term| parse_term(name, term, is_hex)).transpose();
+    /// `InvalidConfig` if a term is too long, or is not hexadecimal although `is_hex` is set.
+    pub fn new(key: Option<&str>, text: Option<&str>, is_hex: bool) -> Result<Self> {
+        let term = |name, term: Option<&str>| term.map(|term| parse_term(name, term, is_hex)).transpose();
         let mut folded = Vec::new();
-        let text = term("text")?
+        let text = term("text", text)?
             .map(|text| Finder::new(if is_hex { &text[..] } else { fold_case(&text, &mut folded) }).into_owned());
-        Ok(Self { key: term("key")?, text, is_hex, folded })
+        Ok(Self { key: term("key", key)?, text, is_hex, folded })
     }
 
     pub(super) fn matches_all(&self) -> bool {
@@ -38,7 +44,7 @@ impl Search {
     }
 
     /// Returns whether `record` has the key, and contains the text in its key, its value or a header.
-    pub(super) fn matches(&mut self, record: &RecordView<'_>) -> bool {
+    pub fn matches(&mut self, record: &RecordView<'_>) -> bool {
         if self.key.as_deref().is_some_and(|key| record.key() != Some(key)) {
             return false;
         }

@@ -4,6 +4,8 @@ mod support;
 
 mod daemon;
 mod export;
+mod cleanup;
+mod search;
 mod follow;
 mod forms;
 mod import;

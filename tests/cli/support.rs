@@ -11,7 +11,7 @@ pub(crate) fn directory() -> TempDir {
 
 pub(crate) fn program(arguments: &[&str]) -> Command {
     let mut command = Command::new(env!("CARGO_BIN_EXE_headwater"));
-    command.args(arguments).stdin(Stdio::null());
+    command.args(arguments).env_remove("HEADWATER_BROKER").stdin(Stdio::null());
     command
 }
 

@@ -239,7 +239,7 @@ impl From<ClientError> for Failure {
         let (kind, way_out) = match &error {
             ClientError::Refused { code: ErrorCode::SECURITY_DISABLED, .. } => (
                 "no_acls",
-                "; add the first ACL as a super user, or stop the broker and run `headwater acls add --dir DIR`, \
+                " Add the first ACL as a super user, or stop the broker and run `headwater acls add --dir DIR`, \
                  or start `headwater serve` with --deny-by-default",
             ),
             ClientError::Refused { code, .. } => (kind_of(*code), ""),
@@ -283,7 +283,9 @@ fn kind_of(code: ErrorCode) -> &'static str {
         ErrorCode::OFFSET_OUT_OF_RANGE => "offset_out_of_range",
         ErrorCode::GROUP_ID_NOT_FOUND => "unknown_group",
         ErrorCode::BROKER_ID_NOT_REGISTERED => "unknown_node",
-        ErrorCode::NON_EMPTY_GROUP | ErrorCode::UNKNOWN_MEMBER_ID => "group_not_empty",
+        ErrorCode::NON_EMPTY_GROUP | ErrorCode::GROUP_SUBSCRIBED_TO_TOPIC | ErrorCode::UNKNOWN_MEMBER_ID => {
+            "group_not_empty"
+        }
         ErrorCode::KAFKA_STORAGE_ERROR => "io",
         ErrorCode::CORRUPT_MESSAGE => "damaged",
         ErrorCode::UNSUPPORTED_VERSION => "unsupported",

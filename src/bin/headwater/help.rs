@@ -13,6 +13,8 @@ Directory or broker:
   Only `topics create`, `import`, `acls add`, `users add`, `quotas set` and `perf` create a missing directory, and \
   only they run retention and offset expiry. Other commands fail with exit code 3 if it is missing.
 
+  The variable HEADWATER_BROKER stands in for --broker unless --dir or --broker is given.
+
   With --broker, a command is a Kafka client, and every command except `cluster` retries for 30 seconds after a node \
   failure or leader change. The broker must speak the protocol of Apache Kafka 2.1 or later. `quotas` needs 2.6, \
   `users` 2.7, `transactions` 3.0, and the offsets of share groups 4.1. `queues` needs Headwater. An error about \
@@ -103,7 +105,8 @@ Values of the field `alert`:
 
 pub(crate) const CLUSTER_STATUS: &str = "\
 JSON fields:
-  cluster (its ID), node, name, zone, address, state (up, down), coordinator, and the partition counts leads, \
+  cluster (its ID), node, name, zone, address, state (up, down), version (null if unknown), coordinator, and the \
+  partition counts leads, \
   replicas and in_sync. If the view is outdated, stale gives the reason.";
 
 pub(crate) const CLUSTER_SHARDS: &str = "\
@@ -165,6 +168,13 @@ Permissions:
 
 JSON fields:
   topic, done (deleted, unchanged).";
+
+pub(crate) const TOPICS_DELETE_RECORDS: &str = "\
+Permissions:
+  Delete on the topic.
+
+JSON fields:
+  topic, partition, first (the new log start offset), deleted (a number of offsets).";
 
 pub(crate) const PRODUCE: &str = "\
 Input:
@@ -260,6 +270,13 @@ Permissions:
 
 JSON fields:
   group, done (deleted).";
+
+pub(crate) const GROUPS_DELETE_OFFSETS: &str = "\
+Permissions:
+  Delete on the group, and Read on the topic.
+
+JSON fields:
+  group, topic, partition, committed (the offset that was deleted).";
 
 pub(crate) const QUEUES: &str = "\
 Figures:

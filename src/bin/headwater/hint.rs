@@ -7,8 +7,22 @@ use clap::error::{ContextKind, ContextValue};
 use clap::parser::ValueSource;
 
 /// The subcommands and aliases that discard records, offsets, permissions or nodes.
-const DESTRUCTIVE: [&str; 10] =
-    ["delete", "purge", "remove", "rm", "drop", "abort", "leave", "reset", "reset-offsets", "seek"];
+const DESTRUCTIVE: [&str; 14] = [
+    "delete",
+    "delete-records",
+    "delete-offsets",
+    "trim-prefix",
+    "offset-delete",
+    "purge",
+    "remove",
+    "rm",
+    "drop",
+    "abort",
+    "leave",
+    "reset",
+    "reset-offsets",
+    "seek",
+];
 /// The commands that accept both `--dir` and `--broker`.
 const ON_EITHER_TARGET: [&str; 8] =
     ["topics", "produce", "groups", "queues", "transactions", "acls", "users", "quotas"];
@@ -23,7 +37,7 @@ struct GivenTarget {
 
 static TARGET: OnceLock<GivenTarget> = OnceLock::new();
 
-/// Removes destructive subcommands from clap's suggestions, which go by spelling alone: `trim-prefix` resembles `rm`.
+/// Removes destructive subcommands from clap's suggestions, which go by spelling alone.
 pub(crate) fn without_destructive_suggestions(mut error: clap::Error) -> clap::Error {
     if let Some(ContextValue::Strings(mut names)) = error.remove(ContextKind::SuggestedSubcommand) {
         names.retain(|name| !DESTRUCTIVE.contains(&name.as_str()));

@@ -24,6 +24,7 @@ use std::process::ExitCode;
 
 use clap::{CommandFactory, FromArgMatches, Parser, Subcommand};
 
+use crate::args::default_broker::with_default_broker;
 use crate::args::rewrite::{rewrite, with_aliases};
 use crate::backend::target::WithTarget;
 use crate::commands::acls;
@@ -141,7 +142,10 @@ fn definition() -> clap::Command {
 fn parse() -> Result<Cli, clap::Error> {
     let mut definition = definition();
     let arguments = rewrite(&definition, args_os().collect());
-    let matches = definition.try_get_matches_from_mut(arguments).map_err(hint::without_destructive_suggestions)?;
+    let mut matches = definition.try_get_matches_from_mut(&arguments).map_err(hint::without_destructive_suggestions)?;
+    if let Some(arguments) = with_default_broker(&definition, &matches, arguments)? {
+        matches = definition.try_get_matches_from_mut(arguments)?;
+    }
     hint::remember_target(&matches);
     Cli::from_arg_matches(&matches).map_err(|error| error.format(&mut definition))
 }

@@ -213,6 +213,7 @@ fn default_message(code: i16) -> Option<&'static str> {
         error_code::MESSAGE_TOO_LARGE => "a record is larger than max.message.bytes of its topic",
         error_code::GROUP_ID_NOT_FOUND => "there is no such group",
         error_code::NON_EMPTY_GROUP => "the group has members; close them first",
+        error_code::GROUP_SUBSCRIBED_TO_TOPIC => "members of the group read this topic; close them first",
         error_code::UNKNOWN_MEMBER_ID => "the group no longer has this member",
         error_code::ILLEGAL_GENERATION | error_code::REBALANCE_IN_PROGRESS | error_code::STALE_MEMBER_EPOCH => {
             "the group is rebalancing; try again when it is stable"

@@ -224,7 +224,10 @@ impl Client {
     }
 
     /// Deletes a group's committed offsets in `places`.
-    pub(crate) fn delete_offsets(&mut self, group: &str, places: &[TopicPartition]) -> Result<(), ClientError> {
+    ///
+    /// # Errors
+    /// [`ClientError`].
+    pub fn delete_offsets(&mut self, group: &str, places: &[TopicPartition]) -> Result<(), ClientError> {
         let node = self.coordinator(group)?;
         let partition = |place: &TopicPartition| OffsetDeleteRequestPartition {
             partition_index: place.partition.cast_signed(),

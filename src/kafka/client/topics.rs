@@ -12,6 +12,9 @@ use crate::common::types::{Offset, PartitionId, TopicId, TopicName, TopicPartiti
 use crate::kafka::protocol::error_code;
 use crate::kafka::protocol::messages::metadata::{MetadataRequest, MetadataRequestTopic, MetadataResponse};
 use crate::kafka::protocol::messages::offsets::{
+    DeleteRecordsPartition, DeleteRecordsRequest, DeleteRecordsResponse, DeleteRecordsTopic,
+};
+use crate::kafka::protocol::messages::offsets::{
     ListOffsetsPartition, ListOffsetsRequest, ListOffsetsResponse, ListOffsetsTopic,
 };
 use crate::kafka::protocol::messages::topics::{
@@ -192,6 +195,23 @@ impl Client {
                 ClientError::check(gone.error_code, gone.error_message.as_deref(), || format!("topic {topic}"))
             })
         })
+    }
+
+    /// Deletes the records of a partition before `offset`.
+    ///
+    /// # Errors
+    /// [`ClientError`].
+    pub fn delete_records(&mut self, partition: &TopicPartition, offset: Offset) -> Result<(), ClientError> {
+        let (partition_index, offset) = (partition.partition.cast_signed(), offset.cast_signed());
+        let partitions = vec![DeleteRecordsPartition { partition_index, offset, ..Default::default() }];
+        let topics =
+            vec![DeleteRecordsTopic { name: partition.topic.as_str().into(), partitions, ..Default::default() }];
+        let request = DeleteRecordsRequest { topics, timeout_ms: self.broker_timeout_ms(), ..Default::default() };
+        let leader = self.leader(partition)?;
+        let answer = self.request(Some(leader), &request, 2)?;
+        let response: DeleteRecordsResponse<'_> = answer.read()?;
+        let mut results = response.topics.iter().flat_map(|topic| &topic.partitions);
+        results.try_for_each(|result| ClientError::check(result.error_code, None, || partition.to_string()))
     }
 
     /// Increases a topic's partition count to `partitions`.

@@ -14,9 +14,6 @@ use crate::kafka::client::error::ClientError;
 use crate::kafka::native::NativeRequest;
 use crate::kafka::native::topics::{StoredConfig, TopicRequest};
 use crate::kafka::protocol::error_code;
-use crate::kafka::protocol::messages::offsets::{
-    DeleteRecordsPartition, DeleteRecordsRequest, DeleteRecordsResponse, DeleteRecordsTopic,
-};
 use crate::platform::time::Deadline;
 
 /// The topic settings that Apache Kafka does not have.
@@ -93,19 +90,8 @@ impl TopicMirror {
     /// Deletes the records of a partition before an offset.
     pub(super) fn delete_records(&self, (id, partition): TopicIdPartition, before: Offset) -> Result<()> {
         let topic = self.name_of(id).ok_or_else(|| Error::TopicDeleted { topic: id.to_string() })?;
-        let (partition_index, offset) = (partition.cast_signed(), before.cast_signed());
-        let partitions = vec![DeleteRecordsPartition { partition_index, offset, ..Default::default() }];
-        let topics = vec![DeleteRecordsTopic { name: topic.as_str().into(), partitions, ..Default::default() }];
-        let place = TopicPartition { topic: topic.clone(), partition };
-        self.change("deleting records", Operation::Delete, &topic, |client| {
-            let (topics, timeout_ms) = (topics.clone(), client.broker_timeout_ms());
-            let leader = client.leader(&place)?;
-            let answer =
-                client.request(Some(leader), &DeleteRecordsRequest { topics, timeout_ms, ..Default::default() }, 2)?;
-            let response: DeleteRecordsResponse<'_> = answer.read()?;
-            let mut results = response.topics.iter().flat_map(|topic| &topic.partitions);
-            results.try_for_each(|result| ClientError::check(result.error_code, None, || place.to_string()))
-        })
+        let partition = TopicPartition { topic: topic.clone(), partition };
+        self.change("deleting records", Operation::Delete, &topic, |client| client.delete_records(&partition, before))
     }
 
     /// Returns `settings` for a request to a broker other than Headwater.

@@ -9,3 +9,4 @@ pub(crate) mod recovery;
 pub(crate) mod cluster_security;
 pub(crate) mod node;
 pub(crate) mod rewrite;
+pub(crate) mod default_broker;

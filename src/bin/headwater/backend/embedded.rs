@@ -173,6 +173,10 @@ impl Backend for Embedded {
         Ok(self.broker.delete_topic(topic.as_str())?)
     }
 
+    fn delete_records(&mut self, partition: &TopicPartition, offset: Offset) -> Result<(), Failure> {
+        Ok(self.open_topic(&partition.topic)?.delete_records_before(partition.partition, offset).map(drop)?)
+    }
+
     fn send_tracked(
         &mut self,
         topic: &TopicName,
@@ -251,6 +255,10 @@ impl Backend for Embedded {
             Err(Error::UnknownGroup { .. }) if is_listed => Ok(()),
             deleted => Ok(deleted?),
         }
+    }
+
+    fn delete_offsets(&mut self, group: &str, partitions: &[TopicPartition]) -> Result<(), Failure> {
+        Ok(self.broker.group(group).delete_offsets(partitions).map(drop)?)
     }
 
     fn queue_admin(&mut self, request: &QueueRequest) -> Result<QueueReply, Failure> {

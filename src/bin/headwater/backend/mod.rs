@@ -123,6 +123,8 @@ pub(crate) trait Backend: ReadBackend {
         unset: &[String],
     ) -> Result<(), Failure>;
     fn delete(&mut self, topic: &TopicName) -> Result<(), Failure>;
+    /// Deletes the records of a partition before `offset`, which must not be beyond its end.
+    fn delete_records(&mut self, partition: &TopicPartition, offset: Offset) -> Result<(), Failure>;
     /// Sends records, and returns the partition and offset of each. A failure tells which of them were stored.
     fn send_tracked(
         &mut self,
@@ -152,6 +154,7 @@ pub(crate) trait Backend: ReadBackend {
     fn share_offsets(&mut self, group: &str) -> Result<Option<Vec<ShareOffset>>, Failure>;
     fn set_offsets(&mut self, group: &str, places: &[(TopicPartition, Offset)]) -> Result<(), Failure>;
     fn delete_group(&mut self, group: &str) -> Result<(), Failure>;
+    fn delete_offsets(&mut self, group: &str, partitions: &[TopicPartition]) -> Result<(), Failure>;
     /// Shows or changes work queues, which only Headwater supports.
     fn queue_admin(&mut self, request: &QueueRequest) -> Result<QueueReply, Failure>;
 
@@ -176,6 +179,21 @@ pub(crate) trait Backend: ReadBackend {
     /// Replaces the quota of `entity`, which is a principal, client ID or topic. Passing a quota with no limits removes
     /// the entity's quota.
     fn set_quota(&mut self, entity: &QuotaEntity, quota: Quota) -> Result<(), Failure>;
+}
+
+/// Keeps the partitions of `topic` that are `chosen`, or all if none is. `all` has every partition of that topic.
+pub(crate) fn select_partitions(
+    mut all: Positions,
+    topic: &TopicName,
+    chosen: &[PartitionId],
+) -> Result<Positions, Failure> {
+    if let Some(partition) = chosen.iter().find(|partition| **partition as usize >= all.len()) {
+        let last = all.len().saturating_sub(1);
+        let message = format!("partition {partition} does not exist; topic {topic} has partitions 0 to {last}");
+        return Err(Failure::new(Exit::NotFound, "unknown_partition", message));
+    }
+    all.retain(|it, _| chosen.is_empty() || chosen.contains(&it.partition));
+    Ok(all)
 }
 
 /// Returns `None` in place of the failure if the broker does not permit or support a request.

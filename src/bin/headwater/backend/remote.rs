@@ -178,6 +178,10 @@ impl Backend for Remote {
         retrying_change(&mut self.0, ErrorCode::UNKNOWN_TOPIC_OR_PARTITION, delete).map_err(about(topic))
     }
 
+    fn delete_records(&mut self, partition: &TopicPartition, offset: Offset) -> Result<(), Failure> {
+        retrying(&mut self.0, |client| client.delete_records(partition, offset)).map_err(about(&partition.topic))
+    }
+
     fn send_tracked(
         &mut self,
         topic: &TopicName,
@@ -239,6 +243,10 @@ impl Backend for Remote {
             }
             deleted => deleted,
         }
+    }
+
+    fn delete_offsets(&mut self, group: &str, partitions: &[TopicPartition]) -> Result<(), Failure> {
+        retrying(&mut self.0, |client| client.delete_offsets(group, partitions))
     }
 
     fn queue_admin(&mut self, request: &QueueRequest) -> Result<QueueReply, Failure> {

@@ -31,7 +31,8 @@ pub(crate) struct Target {
     #[arg(long, alias = "data-dir", value_name = "DIR", global = true, conflicts_with = "broker", help_heading = COMMON_HEADING)]
     dir: Option<PathBuf>,
     /// Connect to a running broker: `headwater serve` or another Kafka-compatible broker. For a cluster, list several
-    /// nodes separated by commas; the first that responds is used. The default port is 9092
+    /// nodes separated by commas; the first that responds is used. The default port is 9092 [default: `$HEADWATER_BROKER`,
+    /// unless --dir is given]
     #[arg(long, short, visible_aliases = BROKER_ALIASES, value_name = "HOST:PORT,…", value_parser = parse_brokers)]
     #[arg(global = true, help_heading = COMMON_HEADING)]
     broker: Option<String>,
@@ -87,7 +88,7 @@ impl Target {
     pub(crate) fn open(&self, missing: IfMissing) -> Result<Box<dyn Backend>, Failure> {
         if let Some(address) = &self.broker {
             if self.storage.is_given() {
-                let words = "--on-damage and --min-free-bytes apply to a directory; pass them to `headwater serve`";
+                let words = "--on-damage and --min-free-bytes apply to a directory; pass them to `headwater serve`, or with --dir";
                 return Err(Failure::usage(words));
             }
             return Ok(Box::new(Remote(self.secured.connect(address)?)));

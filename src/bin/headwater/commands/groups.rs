@@ -14,6 +14,7 @@ use crate::args::position::parse_position;
 use crate::args::topic::parse_topic;
 use crate::backend::target::{IfMissing, Opened, WithTarget};
 use crate::backend::{Backend, if_permitted};
+use crate::commands::delete_records::DeleteOffsets;
 use crate::confirm::Confirmation;
 use crate::exit::{Exit, Failure, warn};
 use crate::help;
@@ -75,6 +76,14 @@ pub(crate) enum Command {
         /// Change the offsets. Required, because Kafka's tool changes nothing without it
         #[arg(long, required = true)]
         execute: bool,
+    },
+    /// Delete a group's committed offsets in one topic, and keep its others
+    #[command(alias = "offset-delete", after_long_help = help::GROUPS_DELETE_OFFSETS)]
+    DeleteOffsets {
+        #[command(flatten)]
+        group: GroupArg,
+        #[command(flatten)]
+        options: DeleteOffsets,
     },
     /// Delete a group that has no members, with its committed offsets
     #[command(after_long_help = help::GROUPS_DELETE)]
@@ -247,6 +256,7 @@ pub(crate) fn groups(options: &WithTarget<Command>, output: &mut Output) -> Resu
         Command::Reset { group, to, topics } | Command::ResetOffsets { group, to, topics, .. } => {
             output.table(&reset(&mut *store, group.name(), to.start(), topics)?)?;
         }
+        Command::DeleteOffsets { group, options } => options.run(group.name(), &mut *store, output)?,
         Command::Delete { group, consent } => {
             let group = group.name();
             consent.ask(&format!("delete group {group} and its committed offsets"))?;

@@ -2,6 +2,7 @@
 
 pub(crate) mod cluster;
 pub(crate) mod produce;
+pub(crate) mod delete_records;
 pub(crate) mod topics;
 pub(crate) mod consume;
 pub(crate) mod groups;

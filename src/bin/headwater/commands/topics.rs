@@ -12,6 +12,7 @@ use crate::args::topic::TopicArg;
 use crate::args::units::parse_setting;
 use crate::backend::target::{IfMissing, Target};
 use crate::backend::{Backend, ReadBackend, if_permitted};
+use crate::commands::delete_records::DeleteRecords;
 use crate::confirm::Confirmation;
 use crate::exit::{Failure, escape_control_chars, print_stderr};
 use crate::help;
@@ -71,6 +72,9 @@ pub(crate) enum Command {
         #[arg(long, short, value_name = "NUMBER", value_parser = value_parser!(PartitionId).range(1..))]
         num: PartitionId,
     },
+    /// Delete the records before an offset or a time, in all partitions or some
+    #[command(alias = "trim-prefix", after_long_help = help::TOPICS_DELETE_RECORDS)]
+    DeleteRecords(DeleteRecords),
     /// Delete a topic and all its records
     #[command(after_long_help = help::TOPICS_DELETE)]
     Delete {
@@ -250,6 +254,11 @@ pub(crate) fn topics(options: &Topics, output: &mut Output) -> Result<(), Failur
             let change = Change { partitions: Some(total), settings: Vec::new() }.normalized()?;
             store.alter(&topic, change.partitions, &[], &[])?;
             print_change(&topic, ("altered", "altered"), change.partitions, output)?;
+            store.close()
+        }
+        Command::DeleteRecords(options) => {
+            let mut store = target.open(IfMissing::Fail)?;
+            options.run(&mut *store, output)?;
             store.close()
         }
         Command::Delete { topic, consent, if_exists } => {

@@ -6,15 +6,15 @@ use std::collections::BTreeSet;
 use std::io::{IsTerminal, Write, stdout};
 use std::time::{Duration, Instant};
 
-use clap::{Args, ValueEnum};
+use clap::{ArgGroup, Args, ValueEnum};
 use headwater::client::Positions;
-use headwater::{IsolationLevel, Offset, PartitionId, Start, TopicName, TopicPartition};
+use headwater::{IsolationLevel, Offset, PartitionId, Search, Start, TopicName, TopicPartition};
 
 use crate::args::offset::{OffsetRange, Origin, parse_offset_range, parse_origin};
 use crate::args::position::parse_position;
 use crate::args::topic::TopicsArg;
 use crate::backend::target::{IfMissing, Target};
-use crate::backend::{Backend, ReadBackend, Reader, RecordCallback};
+use crate::backend::{Backend, ReadBackend, Reader, RecordCallback, select_partitions};
 use crate::commands::produce::{pair, parse_switch};
 use crate::exit::{Exit, Failure, print_stderr};
 use crate::format::{Format, Layout, PrintOptions, Printer};
@@ -53,6 +53,8 @@ pub(crate) struct Consume {
     /// Consume in this consumer group: start at its committed offsets, and commit the records that were printed
     #[arg(long, short, visible_short_alias = 'G', conflicts_with_all = ["partition", "last"])]
     group: Option<String>,
+    #[command(flatten)]
+    search: SearchOptions,
     /// Output format: value, json, csv, tsv, or a format string such as '%k %s\n' [default: value, or json with --json]
     ///
     /// A format string has the tokens of kcat and rpk: %t topic, %p partition, %o offset, %k key, %s or %v value, %K key
@@ -80,6 +82,21 @@ pub(crate) struct Consume {
     _consumer_mode: bool,
     #[command(flatten)]
     target: Target,
+}
+
+/// The conditions that a record must meet to be printed.
+#[derive(Args)]
+#[command(next_help_heading = None, group = ArgGroup::new("terms").multiple(true).conflicts_with_all(["group", "last"]))]
+struct SearchOptions {
+    /// Print only the records with exactly this key. -n counts the printed records
+    #[arg(long, group = "terms", allow_hyphen_values = true)]
+    key: Option<String>,
+    /// Print only the records that have this text in their key, value or headers, ignoring case. There is no index
+    #[arg(long, alias = "grep", value_name = "TEXT", group = "terms", allow_hyphen_values = true)]
+    search: Option<String>,
+    /// Read --key and --search as hexadecimal bytes, such as "00 ff"
+    #[arg(long, requires = "terms")]
+    hex: bool,
 }
 
 /// The options that select which records of a topic to read.
@@ -185,14 +202,11 @@ impl RangeOptions {
 
     /// Returns the exclusive end offset of each selected partition of `topic`.
     pub(crate) fn ends(&self, store: &mut dyn ReadBackend, topic: &TopicName) -> Result<Positions, Failure> {
-        let mut ends = store.positions(topic, self.bounds()?.until.unwrap_or(Start::Latest))?;
-        if let Some(partition) = self.partition.iter().find(|partition| **partition as usize >= ends.len()) {
-            let last = ends.len().saturating_sub(1);
-            let message = format!("partition {partition} does not exist; topic {topic} has partitions 0 to {last}");
-            return Err(Failure::new(Exit::NotFound, "unknown_partition", message));
-        }
-        ends.retain(|place, _| self.partition.is_empty() || self.partition.contains(&place.partition));
-        Ok(ends)
+        select_partitions(
+            store.positions(topic, self.bounds()?.until.unwrap_or(Start::Latest))?,
+            topic,
+            &self.partition,
+        )
     }
 }
 
@@ -315,6 +329,8 @@ fn print_records(
 ) -> Result<bool, Failure> {
     let follows = options.follows();
     let mut reading = BoundedReader::new(reader, (!follows).then_some(ends), options.range.limit);
+    let SearchOptions { key, search, hex } = &options.search;
+    reading.search = Some(Search::new(key.as_deref(), search.as_deref(), *hex)?);
     // With a group, records must be flushed before they are committed.
     let flush_each_poll = follows || options.unbuffered || options.group.is_some() || stdout().is_terminal();
     let (mut last_record, mut remaining) = (Instant::now(), reading.remaining);
@@ -420,6 +436,8 @@ pub(crate) struct BoundedReader<'a> {
     /// The exclusive end offset of each partition, or `None` with `--follow`.
     ends: Option<Positions>,
     remaining: u64,
+    /// The condition for the records that `poll` delivers.
+    search: Option<Search>,
     /// The offset to commit for each partition: the one after the last record that `poll` has delivered to its caller.
     done: Positions,
     /// The last time at which the reader had an assigned partition, or else its creation time.
@@ -432,6 +450,7 @@ impl<'a> BoundedReader<'a> {
             reader,
             ends,
             remaining: limit.unwrap_or(u64::MAX),
+            search: None,
             done: Positions::new(),
             last_assigned: Instant::now(),
         }
@@ -443,7 +462,7 @@ impl<'a> BoundedReader<'a> {
         if self.is_done()? {
             return Ok(false);
         }
-        let Self { reader, ends, remaining: left, done, last_assigned: since } = self;
+        let Self { reader, ends, remaining: left, search, done, last_assigned: since } = self;
         let mut is_cut = false;
         reader.poll(POLL_TIMEOUT, &mut |topic, partition, record| {
             let place = TopicPartition { topic: topic.clone(), partition };
@@ -453,8 +472,10 @@ impl<'a> BoundedReader<'a> {
                 is_cut = true;
                 return Ok(());
             }
-            see(topic, partition, record)?;
-            *left -= 1;
+            if search.as_mut().is_none_or(|search| search.matches(&record)) {
+                see(topic, partition, record)?;
+                *left -= 1;
+            }
             done.insert(place, record.offset() + 1);
             Ok(())
         })?;

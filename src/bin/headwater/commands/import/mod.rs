@@ -73,8 +73,9 @@ pub(crate) fn import(options: &Import, output: &mut Output) -> Result<(), Failur
     let of = time.map_or_else(|| "set to the current time (see --time)".into(), |column| format!("from {column}"));
     let less = if skipped > 0 { format!("; skipped {skipped} without a timestamp") } else { String::new() };
     let done = if options.dry_run { "checked for" } else { "imported to" };
+    let noun = if records == 1 { "record" } else { "records" };
     let words =
-        escape_control_chars(&format!("{records} records {done} {topic} in {seconds:.1} s; timestamps {of}{less}"));
+        escape_control_chars(&format!("{records} {noun} {done} {topic} in {seconds:.1} s; timestamps {of}{less}"));
     let (topic, detected, dry_run) = (topic.as_str(), &reader.detected, options.dry_run);
     let (expired, notes) = (sender.expired, &sender.notes[..]);
     output.print(&Imported { topic, records, skipped, time, seconds, expired, dry_run, detected, notes }, words)?;
