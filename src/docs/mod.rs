@@ -100,7 +100,7 @@ pub mod format {}
 #[doc = include_str!("glossary.md")]
 pub mod glossary {}
 
-/// Compiles the README's example as a doc test.
-#[cfg(doctest)]
+/// Runs the README's programs as doc tests.
+#[cfg(all(doctest, feature = "network"))]
 #[doc = include_str!("../../README.md")]
 mod readme {}
