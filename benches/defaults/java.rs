@@ -6,17 +6,13 @@
 use std::path::Path;
 use std::process::{Command, Stdio};
 
+use crate::daemon::{ROOT, binary};
 use crate::log::scratch_dir;
 use crate::rounds::Options;
 use crate::{Rounds, scaled};
 
-const ROOT: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../..");
-
 pub(crate) fn compare(options: &Options) -> Rounds {
-    let binary = std::env::var("HEADWATER").unwrap_or_else(|_| {
-        run(&["cargo", "build", "--release", "--features", "cli", "--target-dir", "target"]);
-        "target/release/headwater".into()
-    });
+    let binary = binary().display().to_string();
     if !Path::new(ROOT).join("target/interop/java.installed").exists() {
         run(&[
             "CARGO_TARGET_DIR=target",

@@ -15,8 +15,10 @@ use tempfile::TempDir;
 use crate::rounds::{Options, remove, spread};
 
 mod append;
+mod daemon;
 #[path = "../common/fill.rs"]
 mod fill;
+mod idle;
 mod java;
 #[path = "../common/log.rs"]
 #[allow(dead_code, reason = "this benchmark uses only part of the shared module")]
@@ -40,7 +42,7 @@ type Row = (&'static str, &'static str, &'static str, &'static str, fn(&Options)
 const MAPPED: &str = "a mapped file with CRC-32C";
 const DISK: &str = "the disk's fastest synced write";
 
-const ROWS: [Row; 12] = [
+const ROWS: [Row; 14] = [
     ("loop", "Poll a backlog, read every byte, commit", MAPPED, "M/s", replay::with_commits),
     ("pipeline", "`send_nowait`, fsync, consume and commit", "`write` and one fsync", "M/s", pipeline::compare),
     ("append", "Single sends to the page cache", "khata-rs with checksums", "M/s", append::compare),
@@ -53,10 +55,15 @@ const ROWS: [Row; 12] = [
     ("java", "Java producer, `acks=all`", "`acks=1`", "MB/s", java::compare),
     ("latency", "p99 to a blocking reader at 20,000/s", "crossbeam-channel", "µs", threads::latency),
     ("memory", "Memory topic, 1 to 1", "rtrb, spinning", "M/s", threads::memory),
+    ("cluster", "Fsynced batches of 100, three nodes", "one standalone broker", "k/s", daemon::cluster),
+    ("tail", "Tailing a file into a topic", "copying the file, with one fsync", "M/s", daemon::tail),
 ];
 
 fn main() {
-    let options = Options::parse(&ROWS.map(|row| row.0), &["--scale"]);
+    if std::env::var_os(idle::CHILD).is_some() {
+        return idle::print();
+    }
+    let options = Options::parse(&[&ROWS.map(|row| row.0)[..], &["idle"]].concat(), &["--scale"]);
     println!("| Row | Work | Headwater | Against | Baseline | Ratio |\n|---|---|--:|---|--:|--:|");
     for (name, work, against, unit, measure) in ROWS.into_iter().filter(|row| options.wants(row.0)) {
         let rounds = measure(&options);
@@ -64,6 +71,9 @@ fn main() {
         let theirs = spread(1, rounds.iter().map(|round| round.1));
         let ratio = spread(2, rounds.iter().map(|round| round.0 / round.1));
         println!("| `{name}` | {work} | {ours} {unit} | {against} | {theirs} {unit} | {ratio} |");
+    }
+    if options.wants("idle") {
+        idle::print_from_child();
     }
 }
 
