@@ -23,6 +23,7 @@ pub(crate) struct DeleteRecords {
 }
 
 #[derive(Args)]
+#[group(skip)]
 pub(crate) struct DeleteOffsets {
     /// Topic whose offsets to delete
     #[arg(long, short)]
