@@ -12,7 +12,7 @@ use crate::clients::queue::job_record::JobRecord;
 use crate::clients::queue::job_store::assemble;
 use crate::clients::queue::loader::{Loaded, Loader};
 use crate::clients::queue::parked::{ParkedJob, RetryDelay, StoredCopy};
-use crate::clients::queue::partition::{Blocking, Jobs, QueuePartition};
+use crate::clients::queue::partition::{Blocking, IDS_SYNC_DELAY, Jobs, QueuePartition};
 use crate::clients::queue::reader::{DELETED, Read};
 use crate::clients::queue::schedule::{Due, Rank};
 use crate::clients::queue::state_machine::Reason;
@@ -184,6 +184,9 @@ impl QueuePartition {
             }
             let (end, updates) = self.table.update(self.row, |state| self.decide(state, &options, position, wall))?;
             if let Some((first, _)) = options.iter().find(|(_, options)| options.id.is_some()) {
+                if jobs.unsynced_ids.is_empty() {
+                    jobs.ids_sync_at = self.clock.uptime().saturating_add(IDS_SYNC_DELAY);
+                }
                 jobs.unsynced_ids.push_back((first.offset(), end));
             }
             let now = self.clock.uptime();

@@ -331,10 +331,10 @@ impl OpenQueue {
         Ok(end)
     }
 
-    /// Returns the uptime at which [`maintain`](Self::maintain) has to copy records or free space, if it has to.
+    /// Returns the uptime at which [`maintain`](Self::maintain) has to copy records, commit or free space, if it has to.
     pub(crate) fn next_maintenance(&self, lines: &[Arc<QueuePartition>]) -> Option<Duration> {
         let collection = self.table.needs_collection(&self.context.clock).then_some(Duration::ZERO);
-        lines.iter().filter_map(|line| line.next_copy()).chain(collection).min()
+        lines.iter().flat_map(|line| [line.next_copy(), line.next_ids_sync()]).flatten().chain(collection).min()
     }
 
     /// Does a bounded amount of the work that keeps the queue's files and memory small, as far as it is due. Blocks, so

@@ -35,6 +35,8 @@ use crate::ring::Notify;
 /// consumer group offset again.
 const COMMIT_EVERY: u64 = 64;
 
+/// The longest time for which job IDs that are not durable hold back the commit.
+pub(super) const IDS_SYNC_DELAY: Duration = Duration::from_secs(1);
 /// The metadata string that a queue stores with its offset commits. It distinguishes them from a consumer's commit or
 /// an offset reset in the group of the same name.
 pub(crate) const BY_QUEUE: &str = "headwater.queue";
@@ -111,6 +113,8 @@ pub(super) struct Jobs {
     /// The first job of each read whose job IDs may not be durable yet, with their end in the state topic. Jobs before the
     /// commit are not read again, so a power cut must not keep a commit after these jobs and lose their IDs.
     pub(super) unsynced_ids: VecDeque<(Offset, Offset)>,
+    /// The uptime at which maintenance fsyncs `unsynced_ids` and commits, because an idle queue would not try again.
+    pub(super) ids_sync_at: Duration,
 }
 
 /// Parameters for opening one partition of a queue.
@@ -205,6 +209,7 @@ impl QueuePartition {
                 is_closed: false,
                 unsynced_acks: Vec::new(),
                 unsynced_ids,
+                ids_sync_at: Duration::ZERO,
             }),
             committing: Mutex::new(()),
             skipped: Counter::new(),
@@ -377,7 +382,10 @@ impl QueuePartition {
     /// finished jobs. The commit is therefore not fsynced, and a later call retries it if it fails.
     pub(crate) fn commit(&self, membership: &ExclusiveGroup, eagerness: CommitPolicy) {
         if eagerness == CommitPolicy::Now {
-            let ids_end = self.jobs.lock().unsynced_ids.back().map(|(_, end)| *end);
+            let mut jobs = self.jobs.lock();
+            jobs.ids_sync_at = self.clock.uptime().saturating_add(IDS_SYNC_DELAY);
+            let ids_end = jobs.unsynced_ids.back().map(|(_, end)| *end);
+            drop(jobs);
             // If this fails, the commit stays before those jobs.
             let _ = ids_end.map(|end| self.table.changelog().sync_to(end));
         }
@@ -392,6 +400,12 @@ impl QueuePartition {
             self.jobs.lock().committed = Some(offset);
             self.table.advance_to(self.row, offset);
         }
+    }
+
+    /// Returns the uptime at which the queue should commit with [`CommitPolicy::Now`], if job IDs may hold back its commit.
+    pub(crate) fn next_ids_sync(&self) -> Option<Duration> {
+        let jobs = self.jobs.lock();
+        (!jobs.unsynced_ids.is_empty()).then_some(jobs.ids_sync_at)
     }
 
     /// Returns the offset to commit, if `eagerness` calls for a commit now.

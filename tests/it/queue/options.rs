@@ -240,3 +240,14 @@ fn id_of_a_finished_job_survives_a_power_cut_that_keeps_only_the_commit() {
         assert!(delivered.iter().all(|job| job == "first"), "{delivered:?}");
     }
 }
+
+#[test]
+fn idle_queue_commits_past_a_job_with_an_id() {
+    let dir = crate::support::directory();
+    let broker = crate::support::open_dir(dir.path());
+    enqueue(&small_topic(&broker, "orders"), "first", JobOptions::new().id("order-7"));
+    let queue = mailers(&broker).ack_durability(Acks::Appended).build().expect("the queue opens");
+    assert_eq!(run_all(&queue), ["first"]);
+    let committed = || broker.group("mailers").offsets().expect("the offsets")[0].offset;
+    crate::support::wait_until("the queue commits without another take", || committed() == 1);
+}
