@@ -109,7 +109,9 @@ impl ClusterView for Node {
         let is_in_sync = |id: &NodeId| counted.contains(id) || leader == Some(*id);
         let in_sync = voters.iter().copied().filter(is_in_sync).map(wire_id).collect();
         let replicas = voters.into_iter().map(wire_id).collect();
-        match leader.filter(|leader| !self.is(*leader) || self.has_quorum(shard)) {
+        // Without a quorum, nobody can fence or replace a leader that is down.
+        let is_in_doubt = |leader: NodeId| self.is(leader) || self.liveness().progress(leader).is_down();
+        match leader.filter(|leader| !is_in_doubt(*leader) || self.has_quorum(shard)) {
             Some(leader) => {
                 Leadership { leader: Some(wire_id(leader)), epoch: epoch(shard_info.term), replicas, in_sync }
             }

@@ -269,3 +269,15 @@ fn leader_without_quorum_rejects_fetches() {
     wait_until("the fetch to fail", || fetch(leader, 0).expect("a response").is_err());
     wait_until("the metadata to have no leader", || Metadata::ask(leader).expect("a response").leader.is_none());
 }
+
+#[test]
+fn follower_without_quorum_does_not_name_a_leader_that_is_down() {
+    let mut nodes = open();
+    let leader = Client::of(&nodes).at_leader(|leader| Ok(fetch(leader, 0)?.map(|_| leader)));
+    nodes.sort_by_key(|(listener, _)| listener.addr() != leader);
+    // The other follower stops first, so that the leader cannot be replaced.
+    nodes.pop();
+    nodes.remove(0);
+    let follower = nodes[0].0.addr();
+    wait_until("the metadata to have no leader", || Metadata::ask(follower).expect("a response").leader.is_none());
+}
