@@ -74,6 +74,30 @@ fn offsets_of_a_topic_that_the_group_reads_are_kept() {
 }
 
 #[test]
+fn records_of_a_compacted_topic_are_kept() {
+    on_both(|run| {
+        stdout(run, "topics create t --set cleanup.policy=compact");
+        stdout(run, "produce t v -k k");
+        let (code, _, errors) = run(&words("topics delete-records t --before latest"));
+        assert!(code == 2 && errors.contains("cleanup.policy=compact"), "{code}: {errors}");
+        assert_eq!(stdout(run, "consume t"), "v\n");
+    });
+}
+
+#[test]
+fn offsets_of_a_queue_are_kept() {
+    let dir = directory();
+    let data = dir.path().to_str().expect("the path is UTF-8");
+    let run: Run<'_> = &|arguments| run(&[arguments, &["--dir", data]].concat());
+    fill(run);
+    let broker = Broker::open(dir.path()).expect("a broker");
+    drop(broker.queue("q").topic("t").build().expect("a queue"));
+    broker.close(std::time::Duration::from_secs(60)).expect("closed");
+    let (code, _, errors) = run(&words("groups delete-offsets q --topic t"));
+    assert!(code == 4 && errors.contains("is a queue"), "{code}: {errors}");
+}
+
+#[test]
 fn variable_names_the_broker_unless_the_arguments_name_a_target() {
     let (broker, dir) = (Broker::in_memory().expect("a broker"), directory());
     let listener = broker.listen("127.0.0.1:0").expect("a listener");

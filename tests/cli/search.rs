@@ -1,6 +1,8 @@
 //! `consume --key` and `--search`.
 
-use crate::support::on_both;
+use headwater::{Broker, Record};
+
+use crate::support::{directory, on_both, run};
 
 #[test]
 fn only_matching_records_are_printed_and_counted() {
@@ -26,4 +28,16 @@ fn only_matching_records_are_printed_and_counted() {
             assert_eq!(run(&format!("consume t {options}")).0, 2, "{options}");
         }
     });
+}
+
+#[test]
+fn records_that_do_not_match_keep_the_timeout_from_expiring() {
+    let dir = directory();
+    let broker = Broker::open(dir.path()).expect("a broker");
+    let mut producer = broker.topic("t").create().and_then(|topic| topic.producer()).expect("a producer");
+    // Each poll of this backlog takes longer than the timeout.
+    (0..5).for_each(|_| _ = producer.send_batch(&vec![Record::new("hay"); 1000]).expect("sent"));
+    producer.produce(Record::new("needle")).expect("sent");
+    let dir = dir.path().to_str().expect("the path is UTF-8");
+    assert_eq!(run(&["consume", "t", "--search", "needle", "--timeout-ms", "0", "--dir", dir]).1, "needle\n");
 }

@@ -170,6 +170,8 @@ JSON fields:
   topic, done (deleted, unchanged).";
 
 pub(crate) const TOPICS_DELETE_RECORDS: &str = "\
+A topic with cleanup.policy=compact is refused. A group whose committed offset is deleted fails until it is reset.
+
 Permissions:
   Delete on the topic.
 
@@ -272,6 +274,8 @@ JSON fields:
   group, done (deleted).";
 
 pub(crate) const GROUPS_DELETE_OFFSETS: &str = "\
+Queues and share groups are refused, and so is a topic that members of the group read.
+
 Permissions:
   Delete on the group, and Read on the topic.
 

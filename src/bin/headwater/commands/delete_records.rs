@@ -1,12 +1,13 @@
 //! `headwater topics delete-records` and `headwater groups delete-offsets`, which act on some partitions of one topic.
 
 use clap::Args;
-use headwater::{Offset, PartitionId, Start};
+use headwater::client::{QueueReply, QueueRequest};
+use headwater::{CleanupPolicy, Offset, PartitionId, Start};
 use serde::Serialize;
 
 use crate::args::position::parse_position;
 use crate::args::topic::{TopicArg, parse_topic};
-use crate::backend::{Backend, select_partitions};
+use crate::backend::{Backend, if_permitted, select_partitions};
 use crate::confirm::Confirmation;
 use crate::exit::{Exit, Failure};
 use crate::output::Output;
@@ -62,6 +63,14 @@ impl DeleteRecords {
     pub(crate) fn run(&self, store: &mut dyn Backend, output: &mut Output) -> Result<(), Failure> {
         let topic = self.topic.name()?;
         let starts = select_partitions(store.positions(&topic, self.before)?, &topic, &self.scope.partition)?;
+        // As in Kafka. An old record of such a topic may be the only value of its key.
+        if store.config_if_permitted(&topic)?.is_some_and(|config| config.cleanup_policy == CleanupPolicy::Compact) {
+            let message = format!(
+                "topic {topic} has cleanup.policy=compact, so its old records are current values; send tombstones, or set \
+                 cleanup.policy=compact,delete first"
+            );
+            return Err(Failure::new(Exit::Usage, "invalid_config", message));
+        }
         let ranges = store.ranges(&topic)?;
         let first_of = |partition: PartitionId| ranges.get(partition as usize).map_or(0, |range| range.start);
         // An offset beyond the end is probably meant for another partition, and would delete all of this one.
@@ -91,6 +100,17 @@ impl DeleteOffsets {
     pub(crate) fn run(&self, group: &str, store: &mut dyn Backend, output: &mut Output) -> Result<(), Failure> {
         let topic = parse_topic(&self.topic)?;
         let chosen = select_partitions(store.positions(&topic, Start::Offset(0))?, &topic, &self.scope.partition)?;
+        let is_queue = match if_permitted(store.queue_admin(&QueueRequest::List))? {
+            Some(QueueReply::Names(queues)) => queues.iter().any(|queue| queue == group),
+            _ => false,
+        };
+        if is_queue || store.share_offsets(group)?.is_some() {
+            let message = format!(
+                "{group:?} is a queue or share group, whose jobs depend on its offsets; use `headwater groups reset` or \
+                 `headwater queues purge`"
+            );
+            return Err(Failure::new(Exit::Conflict, "inconsistent_group", message));
+        }
         let mut committed = store.committed(group)?;
         committed.retain(|(partition, _)| chosen.contains_key(partition));
         if committed.is_empty() {

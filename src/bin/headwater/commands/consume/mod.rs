@@ -333,7 +333,7 @@ fn print_records(
     reading.search = Some(Search::new(key.as_deref(), search.as_deref(), *hex)?);
     // With a group, records must be flushed before they are committed.
     let flush_each_poll = follows || options.unbuffered || options.group.is_some() || stdout().is_terminal();
-    let (mut last_record, mut remaining) = (Instant::now(), reading.remaining);
+    let (mut last_record, mut read) = (Instant::now(), reading.read);
     while !stop.is_requested()
         && reading.poll(&mut |topic, partition, record| printer.print(output, topic, partition, record))?
     {
@@ -343,8 +343,8 @@ fn print_records(
         if options.group.is_some() {
             reading.commit()?;
         }
-        if reading.remaining != remaining {
-            (last_record, remaining) = (Instant::now(), reading.remaining);
+        if reading.read != read {
+            (last_record, read) = (Instant::now(), reading.read);
         } else if options.timeout_ms.is_some_and(|limit| last_record.elapsed() >= Duration::from_millis(limit)) {
             break;
         }
@@ -436,6 +436,8 @@ pub(crate) struct BoundedReader<'a> {
     /// The exclusive end offset of each partition, or `None` with `--follow`.
     ends: Option<Positions>,
     remaining: u64,
+    /// The number of records read, including those that do not match the search.
+    read: u64,
     /// The condition for the records that `poll` delivers.
     search: Option<Search>,
     /// The offset to commit for each partition: the one after the last record that `poll` has delivered to its caller.
@@ -450,6 +452,7 @@ impl<'a> BoundedReader<'a> {
             reader,
             ends,
             remaining: limit.unwrap_or(u64::MAX),
+            read: 0,
             search: None,
             done: Positions::new(),
             last_assigned: Instant::now(),
@@ -462,7 +465,7 @@ impl<'a> BoundedReader<'a> {
         if self.is_done()? {
             return Ok(false);
         }
-        let Self { reader, ends, remaining: left, search, done, last_assigned: since } = self;
+        let Self { reader, ends, remaining: left, read, search, done, last_assigned: since } = self;
         let mut is_cut = false;
         reader.poll(POLL_TIMEOUT, &mut |topic, partition, record| {
             let place = TopicPartition { topic: topic.clone(), partition };
@@ -472,6 +475,7 @@ impl<'a> BoundedReader<'a> {
                 is_cut = true;
                 return Ok(());
             }
+            *read += 1;
             if search.as_mut().is_none_or(|search| search.matches(&record)) {
                 see(topic, partition, record)?;
                 *left -= 1;
