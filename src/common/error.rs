@@ -190,7 +190,7 @@ pub enum Error {
     },
     /// The offset is before the start or after the end of the log.
     #[error(
-        "offset {offset} of {partition} is out of range: the log holds {first} to {end} (exclusive){}; use an offset in that range",
+        "offset {offset} of {partition} is out of range: the log holds {first} to {end} (exclusive){}; seek to an offset in that range or to its end, or reset the group",
         if offset < first { ", and earlier records have been deleted, for example by retention" } else { "" }
     )]
     OffsetOutOfRange {

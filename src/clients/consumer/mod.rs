@@ -409,7 +409,7 @@ impl Consumer {
         self.sync_with_group()
     }
 
-    /// Checks `told`, the result of sending the consumer's new subscription to its group. Ignores an eviction error,
+    /// Checks the result of sending the consumer's new subscription to its group. Ignores an eviction error,
     /// because the consumer detects and handles the eviction when it next fetches its assignment.
     fn check_subscribe_result(&self, result: Result<()>) -> Result<()> {
         match result {

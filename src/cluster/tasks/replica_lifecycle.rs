@@ -113,14 +113,14 @@ impl ReplicaLifecycle {
     async fn activate(&self) -> Result<()> {
         let Self { node, shard, .. } = self;
         let (heard, line) = (node.shard_info(*shard), node.proposals().queue(*shard));
-        let metadata = &node.shard(*shard).state;
-        let catching_up = timeout(ROUND, metadata.applied().until(heard.applied_index().max(line.acked_index())));
+        let state = &node.shard(*shard).state;
+        let catching_up = timeout(ROUND, state.applied().until(heard.applied_index().max(line.acked_index())));
         if !(self.is_added() && catching_up.await.is_ok()) {
             return Ok(());
         }
         let partitions = self.set_locality(Locality::Local).await?;
         // Apply the changes acknowledged meanwhile, whose callers did not wait for this replica.
-        while timeout(ROUND, metadata.applied().until(line.acked_index())).await.is_err() && self.is_wanted() {}
+        while timeout(ROUND, state.applied().until(line.acked_index())).await.is_err() && self.is_wanted() {}
         // Some of the partitions may belong to a child by now, which may have moved away.
         let is_local = |it: &&Arc<Partition>| !node.proposals().replica(it.name(), it.log().partition_key()).is_remote;
         blocking(|| partitions.iter().filter(is_local).for_each(|partition| partition.read_locally()));
@@ -145,8 +145,8 @@ impl ReplicaLifecycle {
     async fn discard(&self) -> Result<bool> {
         let Self { node, shard, .. } = self;
         self.set_locality(Locality::Remote).await?;
-        let metadata = &node.shard(*shard).state;
-        let is_done = metadata.space().retry(|| metadata.discard(&node.partitions_of(*shard))).await?;
+        let state = &node.shard(*shard).state;
+        let is_done = state.space().retry(|| state.discard(&node.partitions_of(*shard))).await?;
         blocking(|| node.registry().context().maintenance.measure());
         // Take a snapshot, because after a restart no leader would report the commit index to this replica.
         let _ = node.rafts()[*shard as usize].trigger().snapshot().await;

@@ -256,7 +256,7 @@ impl ShardState {
     }
 
     /// Returns the metadata log index that a replica must have applied before it applies a new command for another
-    /// shard. `told` is the index of the last metadata entry that was acknowledged to the command's sender.
+    /// shard. `reported` is the index of the last metadata entry that was acknowledged to the command's sender.
     ///
     /// The result is as low as possible. Followers learn of a commit a millisecond or two after the sender does, so a
     /// higher index would delay them.
