@@ -29,9 +29,9 @@ use divan::Bencher;
 use crate::broker::group::assignor::{MemberSubscription, assign};
 use crate::broker::group::member::{JoinSpec, MemberId};
 use crate::broker::group::state_machine::{GroupState, GroupStateMachine};
-use crate::broker::group::topic_metadata::{TopicIdPartition, TopicShape, Topics};
+use crate::broker::group::topic_metadata::{TopicShape, Topics};
 use crate::common::config::Assignor;
-use crate::common::types::{TopicId, TopicName};
+use crate::common::types::{TopicId, TopicIdPartition, TopicName};
 
 // The measured code is private, so its files are compiled into this program. They use no logs, locks or threads.
 #[macro_use]

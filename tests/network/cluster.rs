@@ -277,7 +277,7 @@ fn follower_without_quorum_does_not_name_a_leader_that_is_down() {
     nodes.sort_by_key(|(listener, _)| listener.addr() != leader);
     // The other follower stops first, so that the leader cannot be replaced.
     nodes.pop();
-    nodes.remove(0);
+    drop(nodes.remove(0));
     let follower = nodes[0].0.addr();
     wait_until("the metadata to have no leader", || Metadata::ask(follower).expect("a response").leader.is_none());
 }
