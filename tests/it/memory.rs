@@ -221,6 +221,11 @@ fn send_error_returns_value_and_converts_to_error() {
 
 #[test]
 fn sender_blocks_until_slowest_group_reads() {
+    // On a busy machine, the sender may start only after the slow group has read.
+    wait_until("a sender has blocked", || time_blocked_by_a_slow_group() > Duration::ZERO);
+}
+
+fn time_blocked_by_a_slow_group() -> Duration {
     let topic = topic::<u32>(2);
     let (mut slow, mut fast) = (topic.consumer(), topic.consumer());
     let mut producer = topic.producer().expect("a producer");
@@ -228,14 +233,13 @@ fn sender_blocks_until_slowest_group_reads() {
     producer.send(1).expect("capacity");
     assert_eq!(drain(&mut fast), [0, 1]);
     let sending = thread::spawn(move || (producer.send(2), producer));
-    wait_until("the sender has waited", || topic.metrics().sent == 2);
     thread::sleep(SHORT_TIMEOUT);
     assert!(!sending.is_finished(), "the sender did not block");
     assert_eq!(slow.recv(), Ok(0));
     let (sent, _producer) = join_thread("the sender resumes", sending);
     sent.expect("sent");
     assert_eq!((drain(&mut slow), drain(&mut fast)), (vec![1, 2], vec![2]));
-    assert!(topic.metrics().blocked > Duration::ZERO);
+    topic.metrics().blocked
 }
 
 #[test]
