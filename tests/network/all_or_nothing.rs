@@ -5,7 +5,7 @@
 //! - `HEADWATER_TRANSACTIONS_SECONDS`: duration of the test.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::net::{SocketAddr, TcpListener};
+use std::net::SocketAddr;
 use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -68,11 +68,9 @@ impl Process {
 
 /// Starts three nodes. Returns their processes and their Kafka addresses.
 fn start(dir: &Path) -> (Vec<Process>, Vec<SocketAddr>) {
-    let free = || {
-        let listeners = [(); 3].map(|()| TcpListener::bind("127.0.0.1:0").expect("a port"));
-        listeners.map(|listener| listener.local_addr().expect("a local address"))
-    };
-    let (ports, peers) = (free(), free().map(|peer| peer.to_string()));
+    let peers = crate::ports::addresses(3);
+    let ports =
+        Vec::from_iter(crate::ports::addresses(3).iter().map(|it| it.parse::<SocketAddr>().expect("an address")));
     let process = |at: usize| {
         let (name, port) = (["x", "y", "z"][at], ports[at].to_string());
         let data = dir.join(name).display().to_string();
@@ -83,15 +81,20 @@ fn start(dir: &Path) -> (Vec<Process>, Vec<SocketAddr>) {
         process.start();
         process
     };
-    ((0..3).map(process).collect(), ports.into())
+    ((0..3).map(process).collect(), ports)
 }
 
-/// Runs transactions until `is_over` is set. Each value encodes its producer, its transaction and its position in it.
+/// Runs transactions until `is_over` is set, and one has been committed and one dropped, which takes long on a busy machine.
+/// Each value encodes its producer, its transaction and its position in it.
 fn load(nodes: &[SocketAddr], by: u32, mut random: Random, is_over: &AtomicBool) -> Vec<Transaction> {
     let mut loader = TransactionalProducer::new(nodes, &format!("loader-{by}"), TIMEOUT);
     let mut transactions = Vec::new();
+    let has = |transactions: &[Transaction], outcome| transactions.iter().any(|it| it.outcome == outcome);
     // Relaxed: the flag only requests a stop and publishes no data.
-    while !is_over.load(Ordering::Relaxed) {
+    while !is_over.load(Ordering::Relaxed)
+        || !has(&transactions, Outcome::Committed)
+        || !has(&transactions, Outcome::Dropped)
+    {
         let first = by << 24 | (transactions.len() as u32) << 4;
         let count = 2 + random.below(4) as u32;
         let numbers: Vec<_> = (first..first + count).map(|number| (random.pick(&TOPICS), number)).collect();
