@@ -94,8 +94,8 @@ pub enum Alert {
         sequence: u64,
     },
     /// A [queue](crate::Queue) needs attention, although it has lost no job. It cannot move waiting jobs out of their
-    /// topic, a [worker](crate::Worker) cannot take or settle jobs, or a job runs without its invalid options. An outage
-    /// raises this once.
+    /// topic or fsync job IDs, a [worker](crate::Worker) cannot take or settle jobs, or a job runs without its invalid
+    /// options. An outage raises this once.
     QueueProblem {
         /// The queue's name.
         queue: String,

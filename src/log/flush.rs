@@ -201,7 +201,6 @@ impl Flush {
     /// Returns the frames that the shared write-ahead log would have to copy, or `None` if a copy of frames is not
     /// enough to make the log durable. That is so after a roll, a process crash or a failed fsync.
     pub(super) fn unsynced(&self) -> Option<Unsynced> {
-        // Acquire: pairs with the Release in `abandon`.
         if self.failure().is_some() || self.retry.must_rewrite() || self.is_abandoned() {
             return None;
         }

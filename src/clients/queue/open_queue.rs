@@ -318,6 +318,7 @@ impl OpenQueue {
     ///
     /// # Errors
     /// The first write error. The remaining jobs stay failed, and a later call retries them.
+    #[cfg(feature = "network")]
     pub(crate) fn remove_failed(&self, line: &QueuePartition) -> Result<Offset> {
         let (mut end, archived) = line.archive_failed()?;
         if archived > 0 {
@@ -346,13 +347,16 @@ impl OpenQueue {
         if self.next_maintenance(lines).is_some_and(|at| at <= clock.uptime()) {
             let is_due = lines.iter().any(|line| line.next_copy().is_some_and(|at| at <= clock.uptime()));
             let copied = if is_due { copy_jobs(&self.table, &self.registry, lines) } else { Ok(()) };
+            let synced = lines.iter().try_for_each(|line| line.sync_ids());
             lines.iter().for_each(|line| line.commit(&self.membership, CommitPolicy::Now));
-            let problem =
-                copied.and(self.table.collect(clock.uptime(), clock.now())).err().filter(|it| !it.is_closed());
+            let moved = copied.and(self.table.collect(clock.uptime(), clock.now()));
+            let outcome = moved.map_err(|error| ("move waiting jobs", error));
+            let outcome = outcome.and(synced.map_err(|error| ("fsync job IDs", error)));
+            let problem = outcome.err().filter(|(_, error)| !error.is_closed());
             // Relaxed: the flag only limits the alerts to one per outage.
             let was_failing = self.is_store_failing.swap(problem.is_some(), Ordering::Relaxed);
-            if let Some(error) = problem.filter(|_| !was_failing) {
-                self.report_problem(format!("cannot move waiting jobs, so they keep finished ones on disk: {error}"));
+            if let Some((action, error)) = problem.filter(|_| !was_failing) {
+                self.report_problem(format!("cannot {action}, so finished jobs stay on disk: {error}"));
             }
         }
         self.sweep_ids(lines);

@@ -35,7 +35,7 @@ use crate::ring::Notify;
 /// consumer group offset again.
 const COMMIT_EVERY: u64 = 64;
 
-/// The longest time for which job IDs that are not durable hold back the commit.
+/// The time after which maintenance fsyncs job IDs that hold back the commit, or tries that again.
 pub(super) const IDS_SYNC_DELAY: Duration = Duration::from_secs(1);
 /// The metadata string that a queue stores with its offset commits. It distinguishes them from a consumer's commit or
 /// an offset reset in the group of the same name.
@@ -382,12 +382,8 @@ impl QueuePartition {
     /// finished jobs. The commit is therefore not fsynced, and a later call retries it if it fails.
     pub(crate) fn commit(&self, membership: &ExclusiveGroup, eagerness: CommitPolicy) {
         if eagerness == CommitPolicy::Now {
-            let mut jobs = self.jobs.lock();
-            jobs.ids_sync_at = self.clock.uptime().saturating_add(IDS_SYNC_DELAY);
-            let ids_end = jobs.unsynced_ids.back().map(|(_, end)| *end);
-            drop(jobs);
-            // If this fails, the commit stays before those jobs.
-            let _ = ids_end.map(|end| self.table.changelog().sync_to(end));
+            // If this fails, the commit stays before those jobs, and maintenance reports it.
+            let _ = self.sync_ids();
         }
         let to_be_committed = || self.to_be_committed(&mut self.jobs.lock(), eagerness);
         if to_be_committed().is_none() {
@@ -402,6 +398,15 @@ impl QueuePartition {
         }
     }
 
+    /// Fsyncs the job IDs that hold back the commit.
+    pub(crate) fn sync_ids(&self) -> Result<()> {
+        let mut jobs = self.jobs.lock();
+        jobs.ids_sync_at = self.clock.uptime().saturating_add(IDS_SYNC_DELAY);
+        let ids_end = jobs.unsynced_ids.back().map(|(_, end)| *end);
+        drop(jobs);
+        ids_end.map_or(Ok(()), |end| self.table.changelog().sync_to(end))
+    }
+
     /// Returns the uptime at which the queue should commit with [`CommitPolicy::Now`], if job IDs may hold back its commit.
     pub(crate) fn next_ids_sync(&self) -> Option<Duration> {
         let jobs = self.jobs.lock();
@@ -412,7 +417,7 @@ impl QueuePartition {
     pub(super) fn to_be_committed(&self, jobs: &mut Jobs, eagerness: CommitPolicy) -> Option<Offset> {
         let is_synced = |(_, end): &mut (Offset, Offset)| *end <= self.table.changelog().log().durable_end();
         while jobs.unsynced_ids.pop_front_if(is_synced).is_some() {}
-        jobs.to_be_committed(eagerness)
+        jobs.due_commit(eagerness)
     }
 
     /// Returns the commit that registers the queue in this partition, or `None` if its group has an offset there.
@@ -476,7 +481,7 @@ impl Jobs {
 
     /// Returns the first offset that is still needed if the queue should now commit it for its consumer group, or
     /// `None` if the policy `eagerness` calls for no commit yet.
-    pub(super) fn to_be_committed(&self, eagerness: CommitPolicy) -> Option<Offset> {
+    fn due_commit(&self, eagerness: CommitPolicy) -> Option<Offset> {
         let prefix = self.first_needed();
         // Always make the first commit: it creates the group, which retention may have to wait for.
         let Some(committed) = self.committed else { return Some(prefix) };

@@ -251,3 +251,26 @@ fn idle_queue_commits_past_a_job_with_an_id() {
     let committed = || broker.group("mailers").offsets().expect("the offsets")[0].offset;
     crate::support::wait_until("the queue commits without another take", || committed() == 1);
 }
+
+#[test]
+fn failed_fsync_of_job_ids_holds_the_commit_and_raises_one_alert() {
+    use headwater::fs::{Fault, FaultKind, OpKind};
+    let (fs, clock) = (simulated_fs(), Clock::manual(NOW));
+    let broker = open(&fs, &clock);
+    enqueue(&small_topic(&broker, "orders"), "first", JobOptions::new().id("order-7"));
+    let queue = mailers(&broker).ack_durability(Acks::Appended).build().expect("the queue opens");
+    let mut alerts = broker.alerts().expect("the alerts");
+    assert_eq!(run_all(&queue), ["first"]);
+    fs.fail(Fault::forever(FaultKind::Eio).only(OpKind::SyncData));
+    for _ in 0..3 {
+        clock.advance(SECOND);
+        let _ = queue.take(Duration::ZERO);
+    }
+    let problems =
+        Vec::from_iter(std::iter::from_fn(|| alerts.try_recv().expect("no lag")).filter_map(|alert| match alert {
+            Alert::QueueProblem { problem, .. } => Some(problem),
+            _ => None,
+        }));
+    assert!(matches!(&problems[..], [problem] if problem.contains("job IDs")), "{problems:?}");
+    assert_eq!(broker.group("mailers").offsets().expect("the offsets")[0].offset, 0);
+}
