@@ -278,9 +278,8 @@ impl Broker {
     fn delete_group_offsets(&self, group: &str, places: Option<&[TopicIdPartition]>) -> Result<usize> {
         let groups = self.all_groups();
         let Some(offsets) = groups.offsets_if_any()? else { return Ok(0) };
-        let committed = offsets.of_group(group).into_iter().map(|(topic, partition, _)| (topic, partition));
-        let is_meant = |place: &TopicIdPartition| places.is_none_or(|places| places.contains(place));
-        let mut meant: Vec<_> = committed.filter(is_meant).collect();
+        let committed = offsets.of_group(group).into_iter();
+        let mut positions = Vec::from_iter(committed.map(|(topic, partition, it)| ((topic, partition), it.offset)));
         let resume_points = offsets.resume_points(group);
         let removed = groups.while_empty(group, || match places {
             None => offsets.remove_group(group),
@@ -295,11 +294,20 @@ impl Broker {
         // without that state.
         if let Some(queues) = table_if_any(self, group)? {
             // A queue also has state where its committed offset has expired.
-            let has_expired = |place: &TopicIdPartition| matches!(resume_points.of(*place), Some(Start::Offset(_)));
-            meant.extend(queues.partitions_of(group).into_iter().filter(is_meant).filter(has_expired));
-            let end = groups.while_empty(group, || {
-                let forgotten = if places.is_none() { queues.forget_worker_settings(group)? } else { 0 };
-                queues.reset_partitions(group, &meant).map(|end| end.max(forgotten))
+            positions.extend(queues.partitions_of(group).into_iter().filter_map(|key| match resume_points.of(key) {
+                Some(Start::Offset(offset)) => Some((key, offset)),
+                _ => None,
+            }));
+            let end = groups.while_empty(group, || match places {
+                // The queue continues to exist, so it keeps the waiting jobs that have left their topic.
+                Some(places) => {
+                    queues.rewind_partitions(group, positions.into_iter().filter(|(key, _)| places.contains(key)))
+                }
+                None => {
+                    let forgotten = queues.forget_worker_settings(group)?;
+                    let all = positions.into_iter().map(|(key, _)| (key, 0));
+                    queues.rewind_partitions(group, all).map(|end| end.max(forgotten))
+                }
             })?;
             queues.changelog().sync_to(end)?;
         }
@@ -501,7 +509,7 @@ impl GroupHandle {
     /// Deletes the group and its committed offsets, and blocks until the deletion is on disk.
     ///
     /// The next consumer of the group begins at its configured [`Start`]. A work queue with this name delivers all
-    /// retained jobs again.
+    /// retained jobs again. Its waiting jobs are deleted with it if their topic no longer has their records.
     ///
     /// # Errors
     /// - [`Error::GroupNotEmpty`] if the group has members.
@@ -531,7 +539,8 @@ impl GroupHandle {
     }
 
     /// Deletes the group's committed offsets for the given partitions, and blocks until the deletion is on disk.
-    /// Returns the number of offsets deleted.
+    /// Returns the number of offsets deleted. A work queue with this name delivers the retained jobs of those partitions
+    /// again, and keeps its waiting jobs.
     ///
     /// # Errors
     /// Returns [`Error::UnknownTopic`] or [`Error::UnknownPartition`] without changing anything. Also returns the

@@ -191,17 +191,12 @@ impl Table {
         Changelog::exists(registry, &topic_of(registry, QUEUE_TOPIC, queue))
     }
 
-    /// Discards the state that `queue` has for the partitions in `places`. Returns the offset up to which the caller
-    /// must fsync the [changelog](Self::changelog) to make that durable.
+    /// Discards the state that `queue` has for the partitions in `places`, but keeps the parked jobs before each
+    /// partition's offset that have a copy, because the topic may no longer have their records. Returns the offset up to
+    /// which the caller must fsync the [changelog](Self::changelog) to make that durable.
     ///
     /// # Errors
     /// As [`append`](Self::append). Some partitions may have been reset.
-    pub(crate) fn reset_partitions(&self, queue: &str, places: &[TopicIdPartition]) -> Result<Offset> {
-        self.rewind_partitions(queue, places.iter().map(|place| (*place, 0)))
-    }
-
-    /// Discards state like [`reset_partitions`](Self::reset_partitions), but keeps the parked jobs before each
-    /// partition's offset that have a copy. The topic may no longer have their records.
     pub(crate) fn rewind_partitions(
         &self,
         queue: &str,

@@ -158,6 +158,22 @@ fn only_a_reset_to_the_log_end_drops_moved_jobs() {
 }
 
 #[test]
+fn deleting_offsets_keeps_moved_jobs() {
+    for retention in [Retention::UNTIL_CONSUMED, Retention::forever()] {
+        let (fs, clock) = (simulated_fs(), Clock::manual(NOW));
+        let broker = open(&fs, &clock);
+        let orders = broker.topic("orders").segment_bytes(SMALL).retention(retention).create().expect("a topic");
+        enqueue(&orders, "waits", JobOptions::new().delay(WEEK));
+        pass_jobs(&broker, &mailers(&broker).build().expect("the queue opens"), &clock);
+        let partition = broker.group("mailers").offsets().expect("the offsets").remove(0).partition;
+        assert_eq!(broker.group("mailers").delete_offsets(&[partition]).expect("deleted"), 1);
+        clock.advance(WEEK);
+        let done = run_all(&mailers(&open(&fs.crash(1), &clock)).build().expect("the queue opens"));
+        assert_eq!(done.iter().filter(|value| *value == "waits").count(), 1, "{retention:?}");
+    }
+}
+
+#[test]
 fn parked_job_whose_record_is_deleted_before_its_copy_is_reported() {
     let (fs, clock) = (simulated_fs(), Clock::manual(NOW));
     let broker = open(&fs, &clock);
