@@ -43,7 +43,7 @@ enum Command {
     /// default subcommand)
     ///
     /// The shards follow, except with --json. If the node that answers has no quorum or has left the cluster, its view is
-    /// marked as stale.
+    /// marked as stale. A node that is down shows the version that it last reported.
     #[command(after_long_help = help::CLUSTER_STATUS)]
     Status,
     /// List the shards with their leaders, voters, in-sync replicas and moves

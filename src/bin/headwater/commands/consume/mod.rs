@@ -292,6 +292,8 @@ pub(crate) fn consume(options: &Consume, output: &mut Output) -> Result<(), Fail
     {
         print_stderr("hint: reading starts and stops at the end; pass --follow to wait for new records");
     }
+    // Invalid terms must fail before the command joins a group.
+    options.search.parse()?;
     let mut stop = StopSignal::install_with_deadline()?;
     let mut print =
         |reader: Box<dyn Reader + '_>, ends| print_records(options, reader, ends, &mut printer, &mut stop, output);
@@ -318,6 +320,12 @@ pub(crate) fn consume(options: &Consume, output: &mut Output) -> Result<(), Fail
     if is_interrupted { Err(Failure::interrupted()) } else { Ok(()) }
 }
 
+impl SearchOptions {
+    fn parse(&self) -> Result<Search, Failure> {
+        Ok(Search::new(self.key.as_deref(), self.search.as_deref(), self.hex)?)
+    }
+}
+
 /// Prints the records of `reader`, and returns whether a signal has left the output incomplete.
 fn print_records(
     options: &Consume,
@@ -329,8 +337,7 @@ fn print_records(
 ) -> Result<bool, Failure> {
     let follows = options.follows();
     let mut reading = BoundedReader::new(reader, (!follows).then_some(ends), options.range.limit);
-    let SearchOptions { key, search, hex } = &options.search;
-    reading.search = Some(Search::new(key.as_deref(), search.as_deref(), *hex)?);
+    reading.search = Some(options.search.parse()?);
     // With a group, records must be flushed before they are committed.
     let flush_each_poll = follows || options.unbuffered || options.group.is_some() || stdout().is_terminal();
     let (mut last_record, mut read) = (Instant::now(), reading.read);
