@@ -26,7 +26,6 @@ pub(super) fn end_before_loss(log: &Log, segment: &Segment, next_base: Offset) -
 }
 
 /// Returns the skipped offsets that the log starts with, or else the empty range at the log start offset.
-#[allow(dead_code, reason = "only the Kafka listener needs this")]
 pub(crate) fn at_start(log: &Arc<Log>) -> Range<Offset> {
     let start = log.start();
     if !log.losses.covers(start..start + 1) {

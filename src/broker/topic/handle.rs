@@ -22,6 +22,7 @@ use crate::common::types::{Offset, PartitionId, TopicId, TopicName};
 use crate::log::config::Settings;
 use crate::log::disk_budget::BudgetExceeded;
 use crate::log::holds::HoldOwner;
+use crate::log::skipped;
 use crate::platform::sync::plain::Mutex;
 use crate::platform::sync::{AtomicBool, Ordering};
 use crate::storage::recovery::RecoveryReport;
@@ -277,7 +278,8 @@ impl Topic {
         self.inner.partitions.iter().map(|partition| partition.map(|open| open.metrics()).unwrap_or_default()).collect()
     }
 
-    /// Returns a partition's offset range, from the log start offset to the offset after the last record.
+    /// Returns a partition's offset range, from the log start offset to the offset after the last record. If the log
+    /// starts with a skipped loss, the range starts after it.
     ///
     /// # Errors
     /// - [`Error::UnknownPartition`], [`Error::TopicDeleted`] or [`Error::Denied`].
@@ -286,7 +288,9 @@ impl Topic {
     pub fn offsets(&self, partition: PartitionId) -> Result<std::ops::Range<Offset>> {
         self.caller.check(Operation::Describe, &self.resource())?;
         self.check_not_deleted()?;
-        self.partition(partition)?.log().offsets()
+        let log = self.partition(partition)?.log();
+        let lost = skipped::at_start(log);
+        log.offsets().map(|offsets| offsets.start.max(lost.end)..offsets.end)
     }
 
     /// Deletes a partition's records before `offset` and returns the new log start offset.

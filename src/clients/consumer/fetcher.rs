@@ -1,6 +1,7 @@
 //! The fetcher: reads record batches at a consumer's positions and indexes the records in them.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -20,7 +21,7 @@ use crate::log::isolation::TransactionCoordinator;
 use crate::log::isolation::index::{Counted, LAG_SCAN_BYTES};
 use crate::log::isolation::log_markers::LogMarkers;
 use crate::log::sync_many::sync_all;
-use crate::log::{Cursor, Fetched};
+use crate::log::{Cursor, Fetched, skipped};
 use crate::ring::Notify;
 
 /// One consumer's assigned partitions, and the result of its last fetch.
@@ -56,6 +57,8 @@ struct Assigned {
     /// Whether the partition may keep a segment mapped until it is read again.
     keeps_map: bool,
     is_paused: bool,
+    /// The lost offsets with which the log starts, if a position after the first of them is out of range.
+    lost_start: Range<Offset>,
 }
 
 /// Consecutive records of one partition in the last fetch.
@@ -174,8 +177,16 @@ impl Fetcher {
         let is_filtered = self.isolation_level == IsolationLevel::ReadCommitted;
         let reader = PartitionReader::new(cursor, is_filtered.then(|| LogMarkers::filter(self.coordinator.as_ref())));
         self.indexes.entry(partition.name().clone()).or_insert(self.assigned.len());
-        self.assigned.push(Assigned { topic, meter, partition, reader, keeps_map: false, is_paused: false });
+        let (keeps_map, is_paused, lost_start) = (false, false, 0..0);
+        self.assigned.push(Assigned { topic, meter, partition, reader, keeps_map, is_paused, lost_start });
         Ok(())
+    }
+
+    /// Makes fetches from the last assigned partition fail inside a skipped loss with which its log starts, as those of
+    /// Kafka clients do.
+    pub(crate) fn reject_lost_start(&mut self) {
+        let assigned = self.assigned.last_mut().expect("the partition was just assigned");
+        assigned.lost_start = skipped::at_start(assigned.partition.log());
     }
 
     /// Starts reading a partition at `position`, an offset that the consumer group has stored. Unlike
@@ -328,6 +339,11 @@ impl Fetcher {
 
     fn fetch_from(&mut self, at: usize) -> Result<()> {
         let assigned = &mut self.assigned[at];
+        let (offset, log) = (assigned.reader.position(), assigned.partition.log());
+        if offset < assigned.lost_start.end && offset > assigned.lost_start.start {
+            let (first, end) = (assigned.lost_start.end.max(log.start()), log.end());
+            return Err(Error::OffsetOutOfRange { partition: log.partition().clone(), offset, first, end });
+        }
         let (visible, before) = (assigned.partition.log().visible_end(self.visibility), self.fetched.records.len());
         let filled = loop {
             if self.mapped <= READ_AHEAD_MAX {

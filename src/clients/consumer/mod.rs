@@ -524,6 +524,9 @@ impl Consumer {
                         true => self.fetcher.resume(topic, place.1, position)?,
                         false => self.fetcher.assign(topic, place.1, position)?,
                     }
+                    if self.joined.is_some() {
+                        self.fetcher.reject_lost_start();
+                    }
                     assigned.push((name, position));
                 }
                 // The topic was deleted after the partition was assigned.
