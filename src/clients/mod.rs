@@ -6,6 +6,7 @@ pub(crate) mod reader;
 pub(crate) mod consumer;
 pub(crate) mod typed;
 pub(crate) mod queue;
+#[cfg(feature = "network")]
 pub(crate) mod queue_layout;
 pub(crate) mod follower;
 pub(crate) mod queue_admin;

@@ -22,6 +22,7 @@ pub(crate) mod active;
 pub(crate) mod restored;
 pub(crate) mod remote;
 pub(crate) mod exclusive;
+#[cfg(feature = "network")]
 pub(crate) mod member_session;
 pub(crate) mod membership;
 mod persistence;

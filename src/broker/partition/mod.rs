@@ -9,10 +9,12 @@ pub(crate) mod append_request;
 pub(crate) mod atomic_batch;
 pub(crate) mod replication;
 pub(crate) mod pending_batch;
+#[cfg(feature = "network")]
 pub(crate) mod close_failures;
 mod appender;
 pub(crate) mod append;
 mod replica;
+#[cfg(feature = "network")]
 pub(crate) mod active_producers;
 
 use std::fmt;

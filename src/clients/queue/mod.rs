@@ -34,8 +34,10 @@ pub(crate) mod partition;
 pub(crate) mod settle;
 pub(crate) mod intake;
 pub(crate) mod take;
+#[cfg(feature = "network")]
 pub(crate) mod acquire;
 pub(crate) mod census;
+#[cfg(feature = "network")]
 pub(crate) mod purge;
 pub(crate) mod mover;
 pub(crate) mod backoff;

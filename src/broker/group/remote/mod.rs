@@ -12,5 +12,7 @@ macro_rules! rpc_messages {
 pub(crate) mod member_messages;
 pub(crate) mod admin_messages;
 pub(crate) mod client;
+#[cfg(feature = "network")]
 pub(crate) mod mailboxes;
+#[cfg(feature = "network")]
 pub(crate) mod kafka_member;
