@@ -20,6 +20,7 @@ use crate::clients::queue_admin::messages::PartitionProgress;
 use crate::common::config::OpenMode;
 use crate::common::config::{Assignor, Start, TopicConfig, Visibility};
 use crate::common::error::{Error, Result};
+use crate::common::ordered::{CollectOrdered, ordered_map};
 use crate::common::types::{
     LeaderEpoch, Offset, PartitionId, Timestamp, TopicId, TopicIdPartition, TopicName, TopicPartition, check_name,
 };
@@ -420,7 +421,7 @@ impl GroupHandle {
             (groups.reserved_groups().contains(&self.name), self.broker.registry().context().clock.uptime());
         let members = GroupMembers::new(&self.broker, &self.name, live.as_ref(), is_reserved, &self.topic_names(), now);
         let owned = members.members.iter().flat_map(|member| member.partitions.iter().map(|it| (it, member.idle)));
-        let idle_times: BTreeMap<_, _> = owned.collect();
+        let idle_times: BTreeMap<_, _> = owned.collect_ordered();
         self.visit_positions(Some(members.assigned), |at, committed| {
             let (lag, log) = at.lag()?;
             all.push(PartitionProgress {
@@ -451,8 +452,7 @@ impl GroupHandle {
         let Some(offsets) = groups.read_only_offsets()? else { return Ok(()) };
         let with_uncommitted = assigned.is_some();
         let started = groups.live(&self.name).map(|live| live.view().start_offsets).unwrap_or_default();
-        let reading =
-            BTreeMap::from([(self.name.clone(), Reading { started, assigned: assigned.unwrap_or_default() })]);
+        let reading = ordered_map([(self.name.clone(), Reading { started, assigned: assigned.unwrap_or_default() })]);
         let partition_counts = self.broker.registry().context().meta.partition_counts();
         let positions = group_lag::positions(Some(&offsets), &partition_counts, reading, |group| group == self.name);
         let (queue, mut open) = (self.as_queue(&offsets)?, BTreeMap::<TopicId, Option<Topic>>::new());
@@ -501,7 +501,8 @@ impl GroupHandle {
 
     /// Returns the stored state of the group if it is a work queue or share group.
     fn as_queue(&self, offsets: &Offsets) -> Result<Option<StoredQueue>> {
-        let commits: Commits = offsets.of_group(&self.name).into_iter().map(|(id, at, it)| ((id, at), it)).collect();
+        let commits: Commits =
+            offsets.of_group(&self.name).into_iter().map(|(id, at, it)| ((id, at), it)).collect_ordered();
         let is_queue = commits.values().any(is_by_queue);
         is_queue.then(|| StoredQueue::with_commits(&self.broker, &self.name, commits)).transpose()
     }
@@ -723,7 +724,7 @@ impl GroupHandle {
     fn topic_names(&self) -> BTreeMap<TopicId, TopicName> {
         let mut names = self.broker.registry().names_with_ids();
         names.retain(|(name, _)| self.broker.caller().may(Operation::Describe, &Resource::topic(name.as_str())));
-        names.into_iter().map(|(name, id)| (id, name)).collect()
+        names.into_iter().map(|(name, id)| (id, name)).collect_ordered()
     }
 
     fn unknown(&self) -> Error {

@@ -11,7 +11,6 @@
 //!   of one directory found reject each other. Only the [ID that users see](Identity::public_cluster_id) is inherited.
 //! - CONVERT-4: the first Raft term is above the broker's leader epoch, because terms are the epochs from now on (F-41).
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -43,6 +42,7 @@ use crate::cluster::raft::{LogId, Membership, NodeId, Vote};
 use crate::common::config::{OnCorruption, OpenMode};
 use crate::common::error::{Error, Result};
 use crate::common::node_identity::Identity;
+use crate::common::ordered::{ordered_map, ordered_set};
 use crate::common::shard_layout::{Layout, ShardKey};
 use crate::kafka::txn::coordinator::Transactions;
 use crate::log::holds::HoldOwner;
@@ -152,7 +152,7 @@ fn convert(broker: Broker, layout: Layout) -> Result<()> {
     let _lock = context.lock.lock().take(); // CONVERT-2
     broker.close(Duration::MAX)?;
     // A replica accepts a transactional batch only from a producer that it has admitted (TXN-3).
-    let by_key = BTreeMap::from_iter(partitions.iter().map(|partition| (partition.log().partition_key(), partition)));
+    let by_key = ordered_map(partitions.iter().map(|partition| (partition.log().partition_key(), partition)));
     for (key, producer_id, epoch) in transactions.iter().flat_map(|coordinator| coordinator.open_partitions()) {
         by_key.get(&key).map_or(Ok(()), |partition| partition.apply_admission(producer_id, epoch, 0))?;
     }
@@ -290,8 +290,8 @@ impl Plan {
     /// Writes the snapshots, with this node as the only member and voter, and a Raft log that is purged up to them.
     fn write_raft_state(self, context: &Arc<BrokerContext>, settings: &ClusterConfig) -> Result<()> {
         let last = LogId::new(CommittedLeaderId::new(self.term, FIRST_NODE), FIRST_INDEX);
-        let nodes = BTreeMap::from([(FIRST_NODE, BasicNode::new(&settings.address))]);
-        let voters = openraft::Membership::new(vec![BTreeSet::from([FIRST_NODE])], nodes);
+        let nodes = ordered_map([(FIRST_NODE, BasicNode::new(&settings.address))]);
+        let voters = openraft::Membership::new(vec![ordered_set([FIRST_NODE])], nodes);
         let wal = Wal::open(context, true, settings.log_segment_bytes)?;
         for (shard, mut snapshot) in (0..).zip(self.shards) {
             (snapshot.applied, snapshot.membership) = (Some(last), Membership::new(Some(last), voters.clone()));

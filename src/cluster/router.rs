@@ -22,6 +22,7 @@ use crate::cluster::raft::{NodeId, ShardId};
 use crate::cluster::rpc::{CallError, Lane, RpcClient};
 use crate::common::config::Start;
 use crate::common::error::{Error, Result};
+use crate::common::ordered::CollectOrdered;
 use crate::common::shard_layout::{Layout, ShardKey};
 use crate::common::types::{Offset, Timestamp, TopicIdPartition, TopicPartition};
 use crate::log::proxy::{FetchResult, PrefetchBuffer, Received, RemoteFetcher};
@@ -73,7 +74,7 @@ impl From<&ClusterMetadata> for Topology {
         let (layout, leaders) = metadata.shards();
         Self {
             cluster: metadata.cluster,
-            members: metadata.members.iter().cloned().collect(),
+            members: metadata.members.iter().cloned().collect_ordered(),
             leaders,
             layout: Some(layout),
         }

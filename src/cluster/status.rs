@@ -10,6 +10,7 @@ use crate::cluster::protocol::node::ShardInfo;
 use crate::cluster::raft::NodeId;
 use crate::cluster::raft::snapshot::Member;
 use crate::common::error::Error;
+use crate::common::ordered::CollectOrdered;
 use crate::common::shard_layout::{Layout, ShardKey};
 use crate::common::types::PartitionId;
 
@@ -188,7 +189,7 @@ impl ClusterStatus {
                 is_local: node.is_complete(shard),
                 last: metrics.last_log_index.unwrap_or(0),
                 applied: metrics.last_applied.map_or(0, |applied| applied.index),
-                reached: reached.map(|(node, last)| (node, last.map_or(0, |last| last.index))).collect(),
+                reached: reached.map(|(node, last)| (node, last.map_or(0, |last| last.index))).collect_ordered(),
             }
         });
         // STAGED-4

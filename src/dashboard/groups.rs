@@ -10,6 +10,7 @@ use crate::broker::Broker;
 use crate::broker::group::state_machine::GroupState;
 use crate::clients::admin::GroupMember;
 use crate::common::error::{Error, Result};
+use crate::common::ordered::CollectOrdered;
 use crate::common::types::{TopicName, TopicPartition};
 use crate::dashboard::Dashboard;
 use crate::dashboard::query::{Query, invalid_parameter, page};
@@ -48,7 +49,7 @@ fn is_lag_partial(group: &GroupSnapshot) -> bool {
 
 impl Row {
     fn new(group: &GroupSnapshot) -> Self {
-        let topics: BTreeSet<&TopicName> = group.partitions.iter().map(|it| &it.partition.topic).collect();
+        let topics: BTreeSet<&TopicName> = group.partitions.iter().map(|it| &it.partition.topic).collect_ordered();
         Self {
             name: group.group.clone(),
             state: group.state,

@@ -11,6 +11,7 @@ use crate::broker::pipeline_status::PipelineStatus;
 use crate::cluster::{ClusterStatus, MemberStatus, ShardStatus};
 use crate::common::error::Result;
 use crate::common::metrics::ListenerMetrics;
+use crate::common::ordered::CollectOrdered;
 use crate::common::types::Timestamp;
 use crate::dashboard::history::{self, STEP};
 use crate::dashboard::topics::Size;
@@ -144,7 +145,8 @@ impl From<ClusterStatus> for ClusterOverview {
         let here = status.node.unwrap_or(0);
         let shard = |ShardStatus { leader, term, voters, learners, last, applied, reached, .. }: ShardStatus| {
             let others = reached.into_iter().filter(|(node, _)| *node != here);
-            let behind = others.chain([(here, applied)]).map(|(node, has)| (node, last.saturating_sub(has))).collect();
+            let behind =
+                others.chain([(here, applied)]).map(|(node, has)| (node, last.saturating_sub(has))).collect_ordered();
             Shard { leader, term, voters, learners, behind }
         };
         Self {

@@ -10,6 +10,7 @@ use serde::Serialize;
 use crate::broker::Broker;
 use crate::common::error::{Error, Result};
 use crate::common::metrics::PartitionMetrics;
+use crate::common::ordered::CollectOrdered;
 use crate::common::types::{Offset, PartitionId, TopicName, is_internal};
 use crate::dashboard::Dashboard;
 use crate::dashboard::history::{self, History};
@@ -78,7 +79,7 @@ impl Row {
             size: (!topic.partitions.is_empty()).then(|| sizes.sum()),
             fenced: topic.partitions.iter().filter(|partition| partition.is_fenced).count(),
             rates: history.topic(&topic.topic),
-            settings: topic.config.entries().into_iter().collect(),
+            settings: topic.config.entries().into_iter().collect_ordered(),
             error: None,
         }
     }
@@ -226,7 +227,7 @@ impl Dashboard {
         Ok(Topic {
             name: topic.topic.clone(),
             is_readable: !topic.topic.is_internal(),
-            settings: topic.config.entries().into_iter().collect(),
+            settings: topic.config.entries().into_iter().collect_ordered(),
             size: topic.partitions.iter().map(|partition| Size::of(&partition.metrics)).sum(),
             rates: history.topic(&topic.topic),
             looks: history.sample_count(),

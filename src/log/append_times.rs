@@ -14,6 +14,7 @@ use std::io;
 use std::ops::Range;
 
 use crate::batch::BatchView;
+use crate::common::ordered::CollectOrdered;
 use crate::common::types::{Offset, Timestamp};
 use crate::log::{Log, LogSpec};
 use crate::platform::fs::replace::StagedFile;
@@ -192,7 +193,7 @@ impl Log {
 
 /// Returns a copy of the per-segment append times that covers only offsets below `end`.
 fn up_to(entries: &Entries, end: Offset) -> Entries {
-    entries.range(..end).map(|(base, entry)| (*base, Entry { end: entry.end.min(end), ..*entry })).collect()
+    entries.range(..end).map(|(base, entry)| (*base, Entry { end: entry.end.min(end), ..*entry })).collect_ordered()
 }
 
 fn print(entries: &Entries) -> String {

@@ -65,6 +65,7 @@ use crate::alert::{Alert, Alerts};
 use crate::batch::BatchError;
 use crate::common::config::{OnCorruption, Start, Visibility};
 use crate::common::error::{Corruption, Error, Result};
+use crate::common::ordered::CollectOrdered;
 use crate::common::types::{LeaderEpoch, Offset, PartitionId, Timestamp, TopicId, TopicPartition};
 use crate::log::compaction::Compactor;
 use crate::log::config::Settings;
@@ -293,7 +294,7 @@ impl Log {
             flush: Flush::new(checkpoint, recovered.durable, found),
             compactor: Compactor::default(),
             alerted: Mutex::new(
-                recovered.report.skipped.iter().chain(&recovered.report.corrupt).map(|d| d.to).collect(),
+                recovered.report.skipped.iter().chain(&recovered.report.corrupt).map(|d| d.to).collect_ordered(),
             ),
             report: recovered.report,
             losses: recovered.losses,

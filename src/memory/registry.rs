@@ -6,6 +6,7 @@ use std::fmt;
 
 use crate::common::config::OpenMode;
 use crate::common::error::{Error, Result};
+use crate::common::ordered::CollectOrdered;
 use crate::common::types::TopicName;
 use crate::memory::channel::{Channel, ChannelList};
 use crate::memory::handle::Handle;
@@ -66,7 +67,7 @@ impl MemoryRegistry {
         if state.is_closed {
             return Err(Error::Closed { what: "the broker" });
         }
-        _closed = state.topics.extract_if(.., |_, listed| listed.is_closed()).collect();
+        _closed = state.topics.extract_if(.., |_, listed| listed.is_closed()).collect_ordered();
         let listed = state.topics.get(&name);
         match (listed, mode) {
             (Some(_), OpenMode::Create) => Err(Error::TopicExists { topic: name.as_str().into() }),

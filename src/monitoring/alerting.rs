@@ -11,6 +11,7 @@ use crate::broker::extensions::BrokerService;
 use crate::broker::topic::maintenance::{HousekeepingReport, MaintenanceTask};
 use crate::clients::admin::GroupHandle;
 use crate::common::error::Result;
+use crate::common::ordered::CollectOrdered;
 use crate::log::disk_budget::Budget;
 use crate::memory;
 #[cfg(feature = "metrics")]
@@ -187,7 +188,7 @@ impl State {
     /// has fallen behind or caught up since the previous call, and one if the disk budget has become nearly full.
     /// `is_exhausted` says that housekeeping has nothing left to delete.
     fn compare(&mut self, snapshot: &MetricsSnapshot, is_exhausted: bool) -> Vec<Alert> {
-        let there: BTreeSet<&String> = snapshot.groups.iter().map(|group| &group.group).collect();
+        let there: BTreeSet<&String> = snapshot.groups.iter().map(|group| &group.group).collect_ordered();
         self.behind.retain(|group| there.contains(group));
         let mut alerts: Vec<Alert> = snapshot.groups.iter().filter_map(|group| self.compare_group(group)).collect();
         alerts.extend(self.compare_disk(&snapshot.disk, is_exhausted));

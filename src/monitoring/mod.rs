@@ -11,7 +11,7 @@ mod prometheus;
 mod recorder;
 mod alerting;
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::fmt;
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -34,6 +34,7 @@ use crate::clients::queue_admin::group_members::{GroupMember, GroupMembers, coun
 use crate::common::config::TopicConfig;
 use crate::common::error::Result;
 use crate::common::metrics::{ListenerMetrics, PartitionMetrics};
+use crate::common::ordered::{CollectOrdered, ordered_set};
 use crate::common::types::{Offset, PartitionId, Timestamp, TopicId, TopicIdPartition, TopicName, TopicPartition};
 use crate::log::failure::LogFailure;
 use crate::memory;
@@ -346,10 +347,15 @@ impl Broker {
     /// Builds a metrics snapshot without checking permissions or opening any topic.
     fn collect_metrics(&self) -> MetricsSnapshot {
         let context = self.registry().context();
-        let open: Open =
-            context.maintenance.open_partitions().into_iter().map(|open| (open.log().partition_key(), open)).collect();
+        let open: Open = context
+            .maintenance
+            .open_partitions()
+            .into_iter()
+            .map(|open| (open.log().partition_key(), open))
+            .collect_ordered();
         let listed = context.meta.topics();
-        let names: BTreeMap<TopicId, TopicName> = listed.iter().map(|(name, entry)| (entry.id, name.clone())).collect();
+        let names: BTreeMap<TopicId, TopicName> =
+            listed.iter().map(|(name, entry)| (entry.id, name.clone())).collect_ordered();
         let disk = self.disk();
         let pipelines = self.pipelines();
         let mut groups = self.group_snapshots(&names, &open);
@@ -406,7 +412,7 @@ impl Broker {
         let (groups, context) = (self.all_groups(), self.registry().context());
         let (mut live, reserved, offsets) = (groups.group_views(), groups.reserved_groups(), groups.offsets_if_open());
         let (mut all_members, mut reading, now) = (BTreeMap::new(), BTreeMap::new(), context.clock.uptime());
-        for group in BTreeSet::from_iter(live.keys().chain(&reserved).cloned()) {
+        for group in ordered_set(live.keys().chain(&reserved).cloned()) {
             let started = live.get_mut(&group).map(|view| std::mem::take(&mut view.start_offsets)).unwrap_or_default();
             let described = live.get(&group).map(|view| &view.group);
             let GroupMembers { members, assigned } =

@@ -27,6 +27,7 @@ use std::sync::Arc;
 
 use crate::common::config::OnCorruption;
 use crate::common::error::{Corruption, Error, Result, is_full};
+use crate::common::ordered::CollectOrdered;
 use crate::common::types::{Offset, TopicPartition};
 use crate::platform::fs::Fs;
 use crate::storage::control_file::{Control, ControlFile, Owner, RecoveryPoint, ShutdownState};
@@ -209,7 +210,7 @@ pub(crate) fn recover(site: RecoveryContext<'_>) -> Result<Recovered> {
     let mut scan = |ended, bases: &[Offset]| {
         // Until the entries are replayed, a gap before them is no sign of corruption.
         view.bounds.acked_end = if ended == ShutdownKind::ProcessDied { 0 } else { acked_end };
-        view.set_segments(bases.iter().map(|base| (*base, FileName::Segment(*base).path(dir))).collect());
+        view.set_segments(bases.iter().map(|base| (*base, FileName::Segment(*base).path(dir))).collect_ordered());
         LogScan::through(site, &view, ended)
     };
     let mut walk = scan(ended, &bases)?;

@@ -34,6 +34,7 @@ use crate::broker::topic::leader_epoch::EPOCH_MARKER;
 use crate::broker::topic::metadata::{INITIALIZED, META, MetadataStore};
 use crate::common::config::OnCorruption;
 use crate::common::error::{Corruption, Error, Result};
+use crate::common::ordered::CollectOrdered;
 use crate::common::types::{JOB_STORE_TOPIC, TopicName, TopicPartition};
 use crate::log::isolation::TRANSACTION_TOPIC;
 use crate::platform::fs::Fs;
@@ -204,7 +205,7 @@ impl<'a> DirectoryCopy<'a> {
     /// removed records that were not copied yet. Topics with state do not count.
     fn resyncs(&self) -> BTreeMap<TopicPartition, u64> {
         let resynced = self.partitions.iter().filter(|copy| holds_records(copy) && copy.resync_count() > 0);
-        resynced.map(|copy| (copy.name().clone(), copy.resync_count())).collect()
+        resynced.map(|copy| (copy.name().clone(), copy.resync_count())).collect_ordered()
     }
 
     /// Chooses the offsets at which the backup of the internal topics and of the partitions with recent transactions
@@ -285,7 +286,7 @@ impl<'a> DirectoryCopy<'a> {
     /// were any.
     fn add_new_partitions(&mut self) -> Result<bool> {
         let key = |owner: Owner| (owner.topic, owner.partition);
-        let known: BTreeSet<_> = self.partitions.iter().map(|copy| key(copy.owner())).collect();
+        let known: BTreeSet<_> = self.partitions.iter().map(|copy| key(copy.owner())).collect_ordered();
         for (topic, entry) in self.meta.topics() {
             for partition in (0..entry.config.partitions).filter(|partition| !known.contains(&(entry.id, *partition))) {
                 let (name, owner) =

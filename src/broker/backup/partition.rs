@@ -15,6 +15,7 @@ use crate::broker::backup::segment::{BatchKinds, SegmentCopy};
 use crate::broker::partition::producer_state::snapshot;
 use crate::broker::topic::data_dir::{self, TOPICS};
 use crate::common::error::{Corruption, Error, Result};
+use crate::common::ordered::CollectOrdered;
 use crate::common::types::{Offset, TopicPartition};
 use crate::platform::time::Deadline;
 use crate::storage::control_file::{Control, ControlFile, Owner, RecoveryPoint, ShutdownState};
@@ -254,7 +255,7 @@ impl<'a> PartitionCopy<'a> {
         let bases = Vec::from_iter(listed.iter().map(|segment| segment.base));
         let restored = restored_segments(&view, &source.path, &bases)?;
         listed.drain(..deleted.max(bases.partition_point(|base| Some(base) <= restored.last())));
-        view.set_segments(listed.iter().map(|segment| (segment.base, segment.path.clone())).collect());
+        view.set_segments(listed.iter().map(|segment| (segment.base, segment.path.clone())).collect_ordered());
 
         let is_listed = |copy: &SegmentCopy| {
             let at = listed.binary_search_by_key(&copy.header.base_offset, |segment| segment.base);

@@ -22,6 +22,7 @@ use crate::broker::topic::metadata::Entry;
 use crate::broker::topic::registry::Registry;
 use crate::common::config::Assignor;
 use crate::common::error::{Error, Result};
+use crate::common::ordered::CollectOrdered;
 use crate::common::types::{Offset, TopicId, TopicIdPartition, TopicName};
 use crate::platform::sync::plain::Mutex;
 use crate::platform::sync::{AtomicU64, Ordering};
@@ -211,7 +212,7 @@ impl ActiveGroup {
             coordinator.all_members().filter(|(id, member)| member.spec.is_kafka_client || sessions.contains_key(id));
         let members = members
             .map(|(id, member)| (id, Owner { session_id: sessions.get(&id).copied(), member: member.snapshot() }));
-        let ownership = Ownership { generation: coordinator.generation(), members: members.collect() };
+        let ownership = Ownership { generation: coordinator.generation(), members: members.collect_ordered() };
         self.store.put_ownership(&self.name, ownership)?;
         *saved = Some(coordinator.revision());
         Ok(())
@@ -277,11 +278,11 @@ impl ActiveGroup {
         self.with(|state, now| {
             self.refresh_topics(state, now);
             let members = state.coordinator.describe().members;
-            let topics: BTreeSet<TopicId> = members.into_iter().flat_map(|member| member.topics).collect();
+            let topics: BTreeSet<TopicId> = members.into_iter().flat_map(|member| member.topics).collect_ordered();
             let theirs = state.topics.iter().filter(|(topic, _)| topics.contains(topic));
             let places =
                 theirs.flat_map(|(topic, shape)| (0..shape.partitions).map(move |partition| (topic, partition)));
-            places.map(|place| (place, state.start_offsets.get(&place).copied().unwrap_or(0))).collect()
+            places.map(|place| (place, state.start_offsets.get(&place).copied().unwrap_or(0))).collect_ordered()
         })
     }
 

@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use crate::common::config::Assignor;
 use crate::common::error::{Error, Result};
+use crate::common::ordered::CollectOrdered;
 use crate::common::types::{TopicId, TopicIdPartition, check_name};
 
 /// A member's ID within its group. A group's state machine never reuses an ID.
@@ -171,7 +172,7 @@ impl Member {
     pub(crate) fn restore(now: Duration, snapshot: MemberSnapshot, lease: Duration) -> Self {
         let MemberSnapshot { spec, is_away, generation, target, owned, revoking } = snapshot;
         let notified = Revocation { since: now, is_notified: true };
-        let revoked = revoking.intersection(&owned).map(|partition| (*partition, notified)).collect();
+        let revoked = revoking.intersection(&owned).map(|partition| (*partition, notified)).collect_ordered();
         let until = now.saturating_add(lease);
         let presence = if is_away { Presence::Away { until } } else { Presence::Here { last_poll: now } };
         let target = target.into_iter().collect();
@@ -187,14 +188,14 @@ impl Member {
             spec: self.spec.clone(),
             is_away: !self.is_active(),
             generation: self.generation,
-            target: self.target.iter().copied().collect(),
+            target: self.target.iter().copied().collect_ordered(),
             owned: self.owned.clone(),
             revoking: self
                 .revoked
                 .keys()
                 .copied()
                 .filter(|partition| self.is_revocation_notified(*partition))
-                .collect(),
+                .collect_ordered(),
         }
     }
 

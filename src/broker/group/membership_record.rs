@@ -10,6 +10,7 @@ use std::time::Duration;
 use crate::broker::group::member::{JoinSpec, MemberId, MemberSnapshot};
 use crate::common::byte_reader::ByteReader;
 use crate::common::config::Assignor;
+use crate::common::ordered::CollectOrdered;
 use crate::common::types::{TopicId, TopicIdPartition};
 
 /// Everything that is persisted about one group's members: partition ownership and Kafka protocol state.
@@ -278,7 +279,7 @@ impl Field for ConsumerSubscription {
         let settings = [(ASSIGNOR_PREFIX, &self.assignor), (PATTERN_PREFIX, &self.pattern), (RACK_PREFIX, &self.rack)];
         let settings = settings.into_iter().filter_map(|(prefix, value)| Some(format!("{prefix}{}", value.as_ref()?)));
         let topics = self.topics.iter().filter(|name| !name.starts_with('/')).cloned();
-        settings.chain(topics).collect::<BTreeSet<_>>().encode(output);
+        settings.chain(topics).collect_ordered::<BTreeSet<_>>().encode(output);
     }
 
     fn decode(input: &mut ByteReader<'_>) -> Option<Self> {

@@ -50,6 +50,7 @@ use crate::broker::state_store::share_groups::ShareGroupNames;
 use crate::broker::topic::maintenance::{HousekeepingReport, MaintenanceTask};
 use crate::broker::topic::registry::Registry;
 use crate::common::error::{Error, Result};
+use crate::common::ordered::{CollectOrdered, ordered_set};
 use crate::common::types::{Offset, TopicIdPartition, check_name};
 use crate::platform::sync::plain::Mutex;
 use crate::platform::timer::Timer;
@@ -445,12 +446,12 @@ impl GroupCoordinator {
     pub(crate) fn group_views(&self) -> BTreeMap<String, GroupView> {
         let state = self.state.lock();
         let live = state.live.iter().filter_map(|(name, group)| Some((name.clone(), group.upgrade()?.view())));
-        live.filter(|(_, look)| !look.group.members.is_empty()).collect()
+        live.filter(|(_, look)| !look.group.members.is_empty()).collect_ordered()
     }
 
     /// Returns the names of the groups that are reserved for exclusive use.
     pub(crate) fn reserved_groups(&self) -> BTreeSet<String> {
-        self.state.lock().reserved.keys().cloned().collect()
+        self.state.lock().reserved.keys().cloned().collect_ordered()
     }
 
     /// Runs `act` if the group has no members, and blocks joins until it returns. `act` must not wait for the disk.
@@ -477,7 +478,7 @@ impl GroupCoordinator {
 
 impl State {
     fn all_live(&self) -> BTreeMap<String, Arc<ActiveGroup>> {
-        self.live.iter().filter_map(|(name, group)| Some((name.clone(), group.upgrade()?))).collect()
+        self.live.iter().filter_map(|(name, group)| Some((name.clone(), group.upgrade()?))).collect_ordered()
     }
 }
 
@@ -546,7 +547,7 @@ impl MaintenanceTask for OffsetExpiry {
         let committed = offsets.topics();
         let known = self.registry.ids();
         for topic in committed.difference(&known) {
-            let groups = offsets.groups(&BTreeSet::from([*topic]));
+            let groups = offsets.groups(&ordered_set([*topic]));
             kept.offsets_expired += offsets.remove_topic(*topic)?.offsets as u64;
             for group in groups {
                 self.registry.context().alerts.raise(Alert::OffsetsDeleted { group: group.to_string() });
@@ -554,7 +555,8 @@ impl MaintenanceTask for OffsetExpiry {
         }
         offsets.check_ends();
         let topics = self.registry.context().meta.topics().into_iter().map(|(_, entry)| entry);
-        let awaited = topics.filter(|entry| entry.config.retention.until_consumed).map(|entry| entry.id).collect();
+        let awaited =
+            topics.filter(|entry| entry.config.retention.until_consumed).map(|entry| entry.id).collect_ordered();
         let lasting = offsets.lasting_groups(&awaited, self.retention.is_chosen);
         {
             // Hold the lock throughout, so that no member can join a group while its offsets expire.

@@ -31,6 +31,7 @@ use crate::broker::topic::context::BrokerContext;
 use crate::broker::topic::maintenance::Maintenance;
 use crate::broker::topic::registry::Registry;
 use crate::common::error::{Error, Result};
+use crate::common::ordered::CollectOrdered;
 use crate::common::types::{LeaderEpoch, Offset, PartitionId, Timestamp, TopicId, TopicIdPartition};
 
 use crate::platform::sync::yield_now;
@@ -153,7 +154,8 @@ impl Offsets {
         let offsets = Self::read(registry, Access::Write)?;
         if !registry.context().role().is_clustered() {
             let mut table = offsets.store.table.lock();
-            table.unchecked = table.commits.iter().map(|(key, committed)| (key.clone(), committed.offset)).collect();
+            table.unchecked =
+                table.commits.iter().map(|(key, committed)| (key.clone(), committed.offset)).collect_ordered();
         }
         Ok(offsets)
     }
@@ -198,7 +200,7 @@ impl Offsets {
     /// opened, because new records may have passed it since.
     pub(crate) fn check_ends(&self) {
         let open: BTreeMap<_, _> =
-            self.maintenance.open_partitions().into_iter().map(|it| (it.log().partition_key(), it)).collect();
+            self.maintenance.open_partitions().into_iter().map(|it| (it.log().partition_key(), it)).collect_ordered();
         let partition_of = |key: &Key| open.get(&(key.topic, key.partition));
         let mut suspects = Vec::new();
         {
@@ -305,7 +307,7 @@ impl Offsets {
     pub(crate) fn groups(&self, topics: &BTreeSet<TopicId>) -> BTreeSet<Arc<str>> {
         let table = self.store.table.lock();
         let there = table.commits.keys().filter(|key| topics.contains(&key.topic));
-        there.map(|key| Arc::clone(&key.group)).collect()
+        there.map(|key| Arc::clone(&key.group)).collect_ordered()
     }
 
     /// Returns every committed offset, with its group and partition.
@@ -346,7 +348,7 @@ impl Offsets {
     /// commit). Some of the topics may have been deleted.
     pub(crate) fn topics(&self) -> BTreeSet<TopicId> {
         let table = self.store.table.lock();
-        table.commits.keys().chain(table.resumes.keys()).map(|key| key.topic).collect()
+        table.commits.keys().chain(table.resumes.keys()).map(|key| key.topic).collect_ordered()
     }
 
     /// Returns all committed offsets of `group`. Scans the entries of all groups.
@@ -371,7 +373,7 @@ impl Offsets {
     pub(crate) fn min_committed(&self) -> BTreeMap<TopicIdPartition, Offset> {
         let is_waiting = |it: &Arc<Partition>| it.log().settings().config().retention.until_consumed;
         let waiting = self.maintenance.open_partitions().into_iter().filter(is_waiting);
-        let waiting: BTreeMap<_, _> = waiting.map(|it| (it.log().partition_key(), it)).collect();
+        let waiting: BTreeMap<_, _> = waiting.map(|it| (it.log().partition_key(), it)).collect_ordered();
         for partition in waiting.values() {
             if self.skip_unreadable(partition).is_err()
                 && self.store.changelog.sync_to(self.store.changelog.end()).is_err()
@@ -568,10 +570,10 @@ impl Offsets {
     /// An append error. The committed offsets are unchanged in that case.
     pub(crate) fn remove(&self, group: &str, partitions: &[(TopicId, PartitionId)]) -> Result<Removed> {
         let mut table = self.store.table.lock();
-        let topics: BTreeSet<TopicId> = partitions.iter().map(|(topic, _)| *topic).collect();
+        let topics: BTreeSet<TopicId> = partitions.iter().map(|(topic, _)| *topic).collect_ordered();
         self.remove_resumes(&mut table, |key| &*key.group == group && topics.contains(&key.topic))?;
         let keys: BTreeSet<Key> =
-            partitions.iter().map(|(topic, partition)| Key::new(*topic, *partition, group)).collect();
+            partitions.iter().map(|(topic, partition)| Key::new(*topic, *partition, group)).collect_ordered();
         self.cancel_pending(&mut table, |key| keys.contains(key))?;
         let there = keys.into_iter().filter(|key| table.commits.contains_key(key)).collect();
         self.remove_keys(&mut table, there)
@@ -610,7 +612,7 @@ impl Offsets {
         let seen = self.store.table.lock().last_activity();
         let (live, silent): (Vec<_>, Vec<_>) = seen.into_iter().partition(|(group, _)| is_live(group));
         let mut unused: BTreeSet<_> =
-            self.store.table.lock().resumes.keys().map(|key| Arc::clone(&key.group)).collect();
+            self.store.table.lock().resumes.keys().map(|key| Arc::clone(&key.group)).collect_ordered();
         unused.retain(|group| !is_live(group));
         let is_over = |sign: Timestamp| now.0.saturating_sub(sign.0) > retention_ms;
 
@@ -646,7 +648,7 @@ impl Offsets {
             expired.push((group.to_string(), self.remove_keys(&mut table, theirs)?.offsets));
         }
         // An aborted transaction leaves a Kafka group without commits.
-        let has_pending: BTreeSet<_> = table.pending.keys().map(|(key, _)| &key.group).collect();
+        let has_pending: BTreeSet<_> = table.pending.keys().map(|(key, _)| &key.group).collect_ordered();
         let is_unused = |group: &&Arc<str>| !table.commit_counts.contains_key(*group) && !has_pending.contains(group);
         let unused = table.kafka_groups.iter().filter(is_unused);
         let unused = unused.map(|group| Entry::KafkaGroup { group: Arc::clone(group), is_set: false }).collect();

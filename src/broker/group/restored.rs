@@ -11,6 +11,7 @@ use std::time::Duration;
 use crate::broker::group::active::{ActiveGroup, LocalMember};
 use crate::broker::group::member::MemberId;
 use crate::broker::group::membership_record::StoredGroup;
+use crate::common::ordered::CollectOrdered;
 
 /// Session timeout between a Headwater consumer in a cluster and its coordinator. The consumer sends a heartbeat every
 /// second.
@@ -64,7 +65,7 @@ impl Restored {
         let sessions: BTreeMap<MemberId, Duration> = classic
             .clone()
             .filter_map(|member| Some((member.adapted.as_ref()?.owner, member.session_timeout)))
-            .collect();
+            .collect_ordered();
         let mut longest = classic.map(|member| member.session_timeout).max().unwrap_or_default();
         let has_leader = clients.classic.leader.is_some() && !clients.classic_members.is_empty();
         // F-69: the members of a reserved group have no owner entries.

@@ -8,6 +8,7 @@ use std::collections::BTreeMap;
 
 use crate::broker::group::offset_record::{Committed, Key, Resume};
 use crate::common::config::Start;
+use crate::common::ordered::CollectOrdered;
 use crate::common::types::{Offset, Timestamp, TopicId, TopicIdPartition};
 
 /// Maximum number of resume points (positions in partitions without a commit) of all groups together, about 10 MB.
@@ -44,7 +45,8 @@ impl ResumePoints {
         }
         // If the group has commits, start at the time of the oldest. The log start could replay an old partition whose
         // member was merely slow to start.
-        let topics = oldest_commits.into_iter().map(|(topic, since)| (topic, Start::Timestamp(since))).collect();
+        let topics =
+            oldest_commits.into_iter().map(|(topic, since)| (topic, Start::Timestamp(since))).collect_ordered();
         let mut points = Self { offsets: BTreeMap::new(), topics };
         for (key, resume) in resumes {
             points.offsets.insert((key.topic, key.partition), resume.offset);

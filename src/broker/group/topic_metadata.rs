@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use crate::common::ordered::CollectOrdered;
 use crate::common::types::{TopicId, TopicIdPartition, TopicName, TopicPartition};
 
 /// A snapshot of all topics' names and partition counts. Cheap to clone.
@@ -18,7 +19,7 @@ pub(crate) struct TopicShape {
 
 impl FromIterator<(TopicId, TopicShape)> for Topics {
     fn from_iter<I: IntoIterator<Item = (TopicId, TopicShape)>>(topics: I) -> Self {
-        Self(Arc::new(topics.into_iter().collect()))
+        Self(Arc::new(topics.into_iter().collect_ordered()))
     }
 }
 

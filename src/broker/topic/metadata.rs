@@ -16,6 +16,7 @@ use std::sync::{Arc, OnceLock};
 use crate::broker::topic::leader_epoch;
 use crate::broker::topic::meta_format::{self, Change, Extent, List};
 use crate::common::error::{Error, Result, is_full};
+use crate::common::ordered::CollectOrdered;
 use crate::common::types::{LeaderEpoch, PartitionId, Timestamp, TopicId, TopicName};
 use crate::platform::fs::Fs;
 use crate::platform::fs::replace::StagedFile;
@@ -111,7 +112,7 @@ impl MetadataStore {
             Err(error) => return Err(Error::io("read", &path, error)),
         };
         let is_initialized = names.iter().any(|name| name == INITIALIZED);
-        let tombstones: BTreeSet<_> = names.iter().filter_map(|name| parse_tombstone(name)).collect();
+        let tombstones: BTreeSet<_> = names.iter().filter_map(|name| parse_tombstone(name)).collect_ordered();
         tombstones.iter().for_each(|id| list.apply(Change::Delete(*id)));
         let files = Mutex::new(Files { extent, may_append: false, tombstones, is_initialized });
         let (version, changed) = (AtomicU64::new(0), Notify::new());
@@ -179,7 +180,7 @@ impl MetadataStore {
 
     /// Returns the number of partitions of each topic.
     pub(crate) fn partition_counts(&self) -> BTreeMap<TopicId, PartitionId> {
-        self.list.read().topics().values().map(|entry| (entry.id, entry.config.partitions)).collect()
+        self.list.read().topics().values().map(|entry| (entry.id, entry.config.partitions)).collect_ordered()
     }
 
     /// Returns the text of a `meta` file that lists only the topics for which `keep` is true.

@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use crate::broker::topic::metadata::MetadataStore;
 use crate::common::error::{Error, Result};
+use crate::common::ordered::ordered_set;
 use crate::common::types::{TopicId, TopicIdPartition, TopicPartition};
 use crate::platform::sync::plain::Mutex;
 
@@ -29,7 +30,7 @@ impl RefusedPartitions {
 
     /// Forgets the topics that `topics` no longer lists, and returns the others.
     pub(crate) fn topics(&self, topics: &MetadataStore) -> BTreeSet<TopicId> {
-        let refused = BTreeSet::from_iter(self.0.lock().keys().map(|(id, _)| *id));
+        let refused = ordered_set(self.0.lock().keys().map(|(id, _)| *id));
         let (listed, deleted): (BTreeSet<_>, _) = refused.into_iter().partition(|id| topics.name_of(*id).is_some());
         self.0.lock().retain(|(id, _), _| !deleted.contains(id));
         listed

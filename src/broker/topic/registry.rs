@@ -16,6 +16,7 @@ use crate::broker::topic::handle::Topic;
 use crate::broker::topic::metadata::{Deletion, Entry, MetadataWriteError};
 use crate::common::config::{OpenMode, TopicConfig};
 use crate::common::error::{Error, Result};
+use crate::common::ordered::CollectOrdered;
 use crate::common::shard_layout::ShardKey;
 use crate::common::types::{TopicId, TopicIdPartition, TopicName};
 use crate::platform::sync::plain::{Condvar, Mutex, MutexGuard};
@@ -143,7 +144,7 @@ impl Registry {
 
     /// Returns the IDs of all topics.
     pub(crate) fn ids(&self) -> BTreeSet<TopicId> {
-        self.context.meta.topics().into_iter().map(|(_, entry)| entry.id).collect()
+        self.context.meta.topics().into_iter().map(|(_, entry)| entry.id).collect_ordered()
     }
 
     /// Returns a counter that increases whenever a topic is created, deleted or altered.

@@ -14,6 +14,7 @@ use crate::clients::reader::runs::{MAPPED_MAX, READ_AHEAD_MAX, Run, RunBuffer};
 use crate::clients::reader::{Limits, PartitionReader};
 use crate::common::config::{Start, Visibility};
 use crate::common::error::{Corruption, Error, Result};
+use crate::common::ordered::CollectOrdered;
 use crate::common::record::RecordView;
 use crate::common::types::{Offset, PartitionId, TopicId, TopicIdPartition, TopicPartition};
 use crate::log::isolation::IsolationLevel;
@@ -213,7 +214,7 @@ impl Fetcher {
         });
         self.assigned = kept;
         let names = self.assigned.iter().map(|assigned| assigned.partition.name().clone());
-        self.indexes = names.zip(0..).collect();
+        self.indexes = names.zip(0..).collect_ordered();
         self.mapped = self.assigned.iter().filter(|assigned| assigned.keeps_map).count();
         self.next_partition = 0;
         let left = |Assigned { topic, partition, reader, .. }: Assigned| PartitionOffset {
@@ -495,7 +496,10 @@ impl Fetcher {
 
     /// Returns the topic ID and partition number of each assigned partition.
     pub(crate) fn partition_keys(&self) -> BTreeSet<TopicIdPartition> {
-        self.assigned.iter().map(|assigned| (assigned.topic.id(), assigned.partition.name().partition)).collect()
+        self.assigned
+            .iter()
+            .map(|assigned| (assigned.topic.id(), assigned.partition.name().partition))
+            .collect_ordered()
     }
 
     pub(crate) fn position(&self, partition: &TopicPartition) -> Option<Offset> {

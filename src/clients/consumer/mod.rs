@@ -46,6 +46,7 @@ use crate::clients::consumer::subscription::Subscription;
 use crate::clients::reader::Limits;
 use crate::common::config::Start;
 use crate::common::error::{Error, Result};
+use crate::common::ordered::CollectOrdered;
 use crate::common::types::{Offset, Timestamp, TopicIdPartition, TopicName, TopicPartition};
 use crate::log::isolation::IsolationLevel;
 use crate::platform::blocking::{BlockingTask, Threads};
@@ -458,7 +459,7 @@ impl Consumer {
         if revoke.is_empty() {
             return Ok(());
         }
-        let revoke: BTreeSet<TopicIdPartition> = revoke.into_iter().collect();
+        let revoke: BTreeSet<TopicIdPartition> = revoke.into_iter().collect_ordered();
         let (never_read, granted) = std::mem::take(&mut self.granted).into_iter().partition(|at| revoke.contains(at));
         self.granted = granted;
         joined.member().release(&Vec::from_iter::<Vec<TopicIdPartition>>(never_read));
@@ -474,7 +475,8 @@ impl Consumer {
     fn rejoin(&mut self) -> Result<()> {
         let left = self.fetcher.unassign(|_, _| true);
         self.granted.clear();
-        let mut lost: BTreeSet<TopicPartition> = left.iter().map(|left| left.partition.name().clone()).collect();
+        let mut lost: BTreeSet<TopicPartition> =
+            left.iter().map(|left| left.partition.name().clone()).collect_ordered();
         // Merge the pending events. A partition whose assignment was never reported is not reported as lost either.
         for change in std::mem::take(&mut self.changes) {
             match change {

@@ -12,6 +12,7 @@ use crate::broker::topic::registry::Registry;
 use crate::common::config::OpenMode;
 use crate::common::config::TopicConfig;
 use crate::common::error::{Error, Result};
+use crate::common::ordered::CollectOrdered;
 use crate::common::types::{PartitionId, TopicId, TopicIdPartition, TopicName};
 
 /// Delay before retrying a topic that cannot be opened. It is long because each attempt may scan the whole log.
@@ -131,7 +132,7 @@ impl Subscription {
         }
         // Build the new state separately. If an error left `self` half updated, the next refresh would miss the change.
         let mut found = Self::default();
-        let named: BTreeSet<&str> = self.named.iter().map(Named::name).collect();
+        let named: BTreeSet<&str> = self.named.iter().map(Named::name).collect_ordered();
         let is_readable = |topic: &Topic| named.contains(topic.name().as_str()) || self.may_read(topic.name());
         self.topics.iter().filter(|topic| !is_gone(topic) && is_readable(topic)).for_each(|it| found.add(it.clone()));
         if self.has_rules() {
@@ -167,7 +168,7 @@ impl Subscription {
         if has_changed {
             self.shape = self.topics.iter().map(shape_of).collect();
         }
-        self.first_shape.get_or_insert_with(|| self.shape.iter().copied().collect());
+        self.first_shape.get_or_insert_with(|| self.shape.iter().copied().collect_ordered());
         has_changed
     }
 
@@ -216,7 +217,7 @@ impl Subscription {
 
     /// Returns the IDs of the subscribed topics.
     pub(crate) fn ids(&self) -> BTreeSet<TopicId> {
-        self.topics.iter().map(Topic::id).collect()
+        self.topics.iter().map(Topic::id).collect_ordered()
     }
 
     /// Returns the subscribed topic with this ID, if any.

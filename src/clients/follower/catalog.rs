@@ -19,6 +19,7 @@ use crate::broker::topic::data_dir::{self, BACKUP_UNFINISHED};
 use crate::broker::topic::metadata::{Entry, META, MetadataStore};
 use crate::common::error::{Error, Result};
 use crate::common::node_identity::Identity;
+use crate::common::ordered::CollectOrdered;
 use crate::common::shard_layout::ShardKey;
 use crate::common::types::{TopicName, TopicPartition};
 use crate::platform::fs::Fs;
@@ -103,7 +104,7 @@ impl Topics {
         let meta =
             if is_suspect { data_dir::check(fs, dir)? } else { MetadataStore::open(Arc::clone(fs), dir.into())? };
         let node = version.identity.as_ref().map(|bytes| Identity::decode(&identity_path(dir), bytes)).transpose()?;
-        Ok(Self { entries: meta.topics().into_iter().collect(), node })
+        Ok(Self { entries: meta.topics().into_iter().collect_ordered(), node })
     }
 
     /// Returns whether the directory belongs to a cluster node.

@@ -10,6 +10,7 @@ use crate::clients::follower::partition::FileReader;
 use crate::clients::reader::Limits;
 use crate::clients::reader::runs::{MAPPED_MAX, READ_AHEAD_MAX, Run, RunBuffer};
 use crate::common::error::{Error, Result};
+use crate::common::ordered::CollectOrdered;
 use crate::common::types::TopicPartition;
 
 /// One consumer's partitions, and the result of its last fetch.
@@ -55,7 +56,7 @@ impl Fetcher {
         self.assigned.retain_mut(keep);
         if self.assigned.len() < before {
             let all = || self.assigned.iter().zip(0..);
-            self.indexes = all().map(|(it, at)| (it.reader.name().clone(), at)).collect();
+            self.indexes = all().map(|(it, at)| (it.reader.name().clone(), at)).collect_ordered();
             self.queue = all().filter(|(it, _)| it.is_queued).map(|(_, at)| at).collect();
             self.mapped = all().filter(|(it, _)| it.keeps_map).map(|(_, at)| at).collect();
         }

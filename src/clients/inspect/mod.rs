@@ -50,6 +50,7 @@ use crate::broker::topic::metadata::{Entry, MetadataStore};
 use crate::clients::inspect::scan::PartitionScan;
 use crate::common::config::{PARTITIONS_MAX, TopicConfig};
 use crate::common::error::{Corruption, Error, Result};
+use crate::common::ordered::CollectOrdered;
 use crate::common::record::RecordView;
 use crate::common::types::{Offset, TopicName, TopicPartition};
 use crate::platform::fs::{Disk, Fs};
@@ -126,7 +127,7 @@ impl Directory {
             wal: WalView::open(&*fs, dir)?.into(),
             fs,
             dir: dir.into(),
-            topics: meta.topics().into_iter().collect(),
+            topics: meta.topics().into_iter().collect_ordered(),
         })
     }
 
@@ -145,7 +146,7 @@ impl Directory {
             Err(Error::NotADataDirectory { .. }) => None,
             opened => Some(opened?),
         };
-        let mut topics: BTreeMap<_, _> = meta.iter().flat_map(MetadataStore::topics).collect();
+        let mut topics: BTreeMap<_, _> = meta.iter().flat_map(MetadataStore::topics).collect_ordered();
         for Owner { topic: id, partition } in data_dir::unlisted(&fs, dir, meta.as_ref(), &partitions, false)? {
             let listed = topics.iter().find(|(_, entry)| entry.id == id).map(|(name, _)| name.clone());
             let name = listed.map_or_else(|| TopicName::new(&format!("unlisted-{id}")), Ok)?;

@@ -8,6 +8,7 @@ use crate::broker::topic::data_dir::TOPICS;
 use crate::broker::topic::metadata::MetadataStore;
 use crate::clients::inspect::Directory;
 use crate::common::error::Result;
+use crate::common::ordered::CollectOrdered;
 use crate::common::types::{TopicName, TopicPartition};
 use crate::platform::fs::{Disk, Fs};
 use crate::storage::control_file::Owner;
@@ -27,7 +28,7 @@ impl Directory {
     #[doc(hidden)]
     pub fn unrecovered_topics(dir: &Path, topics: &[TopicName]) -> Result<Vec<TopicName>> {
         let fs: Arc<dyn Fs> = Arc::new(Disk);
-        let wanted: BTreeSet<_> = topics.iter().collect();
+        let wanted: BTreeSet<_> = topics.iter().collect_ordered();
         let (mut unrecovered, parent) = (Vec::new(), dir.join(TOPICS));
         for (name, entry) in MetadataStore::open(Arc::clone(&fs), dir.into())?.topics() {
             if !wanted.contains(&name) {

@@ -17,6 +17,7 @@ use crate::clients::queue::state_store::{Collector, Table};
 use crate::clients::queue::stored_state::RowId;
 use crate::common::config::Visibility;
 use crate::common::error::Result;
+use crate::common::ordered::CollectOrdered;
 use crate::common::types::{Offset, Timestamp};
 use crate::platform::time::{Clock, Deadline};
 
@@ -216,7 +217,7 @@ impl Table {
             if stored <= used || used > LARGE_CHUNKS && now < collector.erase_at {
                 return;
             }
-            collector.deleted = deleted.iter().map(|(id, _)| *id).collect();
+            collector.deleted = deleted.iter().map(|(id, _)| *id).collect_ordered();
             let kept = rows().filter(|(id, _)| !collector.deleted.contains(id)).flat_map(|(_, row)| row.parked.iter());
             let first = kept.filter_map(|job| Some(job.copy()?.position)).min().map_or(end, |first| first.min(end));
             // The store may overdraw the disk budget, which would then delete other topics' records or reject sends.

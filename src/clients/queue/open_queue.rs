@@ -26,6 +26,7 @@ use crate::clients::queue::state_store::{Table, WorkerSettings};
 use crate::clients::queue::stored_state::RowId;
 use crate::common::config::{Start, Visibility};
 use crate::common::error::{Error, Result};
+use crate::common::ordered::CollectOrdered;
 use crate::common::types::{Offset, PartitionId, TopicIdPartition};
 use crate::platform::counter::Counter;
 use crate::platform::sync::plain::Mutex;
@@ -162,11 +163,13 @@ impl OpenQueue {
         let (name, table) = (self.membership.group(), &self.table);
         let committed = self.membership.committed().into_iter();
         let committed: BTreeMap<_, _> =
-            committed.map(|(place, offset, metadata)| (place, (offset, metadata))).collect();
+            committed.map(|(place, offset, metadata)| (place, (offset, metadata))).collect_ordered();
         let own_commits = committed.iter().filter(|(_, (_, metadata))| metadata == BY_QUEUE);
         let open = self.partitions();
-        let read_before: BTreeSet<_> =
-            own_commits.map(|((topic, _), _)| *topic).chain(open.iter().map(|line| line.topic().id())).collect();
+        let read_before: BTreeSet<_> = own_commits
+            .map(|((topic, _), _)| *topic)
+            .chain(open.iter().map(|line| line.topic().id()))
+            .collect_ordered();
         let resume_points = LazyCell::new(|| self.groups.resume_points(name, REPAIR_WAIT));
         let (mut taken_over, mut lines) = (Vec::new(), Vec::new());
         for topic in topics {

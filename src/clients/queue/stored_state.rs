@@ -9,6 +9,7 @@ use crate::broker::state_store::changelog::RecordDecodeError;
 use crate::clients::queue::job_ids::JobIds;
 use crate::clients::queue::parked::{ParkedJob, ParkedJobs};
 use crate::clients::queue::state_record::{Key, PersistedState, StateUpdate, decode_key, decode_value, encode_key};
+use crate::common::ordered::ordered_map;
 use crate::common::types::{Offset, TopicId};
 
 /// The number of parked jobs or job IDs that one step of a rewrite copies.
@@ -199,7 +200,7 @@ impl StoredState {
             }
             CopyCursor::Ids(at, from) => self.ids.get(at).map(|ids| {
                 let rows = self.by_key.values().filter(|row| ids.len() > 0 && self.at(**row).ids == at);
-                let rows = BTreeMap::from_iter(rows.map(|row| (self.at(*row).key.partition, *row)));
+                let rows = ordered_map(rows.map(|row| (self.at(*row).key.partition, *row)));
                 // The next part starts at a new hash, so a part may be longer than the limit.
                 let (mut next, mut last) = (CopyCursor::Ids(at + 1, (0, 0)), from);
                 for (count, (partition, id)) in ids.iter_from(from).enumerate() {

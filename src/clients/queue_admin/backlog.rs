@@ -15,6 +15,7 @@ use crate::clients::queue_admin::duplicates::Duplicates;
 use crate::clients::queue_admin::job_log::{JobLog, ranges_from};
 use crate::clients::queue_admin::state::StateHandle;
 use crate::common::error::Result;
+use crate::common::ordered::CollectOrdered;
 use crate::common::record::RecordView;
 use crate::common::types::{Offset, Timestamp, TopicId, TopicIdPartition, TopicName};
 use crate::platform::sync::plain::Mutex;
@@ -42,7 +43,7 @@ impl StoredQueue {
     pub(crate) fn new(name: &str, commits: Commits, state: StateHandle, is_share_read_committed: bool) -> Self {
         let worker_topics = state.read(|state| {
             let settings = worker_settings(state, Some(name));
-            settings.map(|(_, topic, settings)| (topic, settings.dead_letter.map(|(_, name)| name))).collect()
+            settings.map(|(_, topic, settings)| (topic, settings.dead_letter.map(|(_, name)| name))).collect_ordered()
         });
         let duplicates = Mutex::new(Duplicates::new());
         Self { name: name.into(), commits, state, worker_topics, is_share_read_committed, duplicates }
@@ -63,7 +64,11 @@ impl StoredQueue {
     /// Any error from reading the committed offsets or the state.
     pub(crate) fn read(broker: &Broker, name: &str) -> Result<Self> {
         let commits = broker.all_groups().read_only_offsets()?.into_iter().flat_map(|offsets| offsets.of_group(name));
-        Self::with_commits(broker, name, commits.map(|(topic, at, committed)| ((topic, at), committed)).collect())
+        Self::with_commits(
+            broker,
+            name,
+            commits.map(|(topic, at, committed)| ((topic, at), committed)).collect_ordered(),
+        )
     }
 
     /// Returns whether workers or share consumers have read a topic under this name.
@@ -151,7 +156,7 @@ pub(crate) fn commits_of_queues(offsets: &Offsets) -> BTreeMap<Arc<str>, Commits
     let (all, mut queues) = (offsets.all(), BTreeMap::<_, Commits>::new());
     let commit = |(group, place, _): &(Arc<str>, _, _)| offsets.committed_with_metadata(group, *place);
     let names: BTreeSet<_> =
-        all.iter().filter(|it| commit(it).as_ref().is_some_and(is_by_queue)).map(|it| &it.0).collect();
+        all.iter().filter(|it| commit(it).as_ref().is_some_and(is_by_queue)).map(|it| &it.0).collect_ordered();
     for it in all.iter().filter(|it| names.contains(&it.0)) {
         queues.entry(Arc::clone(&it.0)).or_default().extend(commit(it).map(|committed| (it.1, committed)));
     }

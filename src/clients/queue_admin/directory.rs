@@ -23,6 +23,7 @@ use crate::clients::queue_admin::state::StateHandle;
 use crate::clients::queue_admin::view::{JobSource, QueueTopics, QueueView, partitions_of};
 use crate::common::config::Start;
 use crate::common::error::{Error, Result};
+use crate::common::ordered::CollectOrdered;
 use crate::common::types::{Offset, Timestamp, TopicName, TopicPartition};
 use crate::log::isolation::IsolationLevel;
 use crate::log::isolation::index::LAG_SCAN_BYTES;
@@ -87,18 +88,18 @@ impl StoredGroups {
                 }
                 Ok(())
             })?;
-        let ids: BTreeSet<_> = groups.topics.iter().map(|(_, entry)| entry.id).collect();
+        let ids: BTreeSet<_> = groups.topics.iter().map(|(_, entry)| entry.id).collect_ordered();
         groups.commits.retain(|_, commits| commits.keys().any(|(topic, _)| ids.contains(topic)));
         let names = groups.replay(Names::TOPIC, |names: &mut Names, key, value| {
             Names::decode(key, value).map(|entry| names.apply(vec![entry]))
         })?;
-        groups.share_groups = names.entries().into_iter().map(|(name, _)| name).collect();
+        groups.share_groups = names.entries().into_iter().map(|(name, _)| name).collect_ordered();
         Ok(groups)
     }
 
     /// Returns the names of the share groups and of the groups that have a committed offset, sorted.
     pub fn names(&self) -> Vec<String> {
-        self.commits.keys().chain(&self.share_groups).cloned().collect::<BTreeSet<_>>().into_iter().collect()
+        self.commits.keys().chain(&self.share_groups).cloned().collect_ordered::<BTreeSet<_>>().into_iter().collect()
     }
 
     /// Returns the positions of a group or queue in the partitions of its topics that have a commit or records.
@@ -177,7 +178,8 @@ impl StoredGroups {
 
     fn queues(&mut self) -> Result<Vec<String>> {
         let committed = self.commits.iter().filter(|(_, commits)| commits.values().any(is_by_queue));
-        let mut names: BTreeSet<String> = committed.map(|(name, _)| name).chain(&self.share_groups).cloned().collect();
+        let mut names: BTreeSet<String> =
+            committed.map(|(name, _)| name).chain(&self.share_groups).cloned().collect_ordered();
         // A queue whose offsets were reset or have expired still has the settings of its workers.
         for (topic, _) in self.topics.clone() {
             let Some(suffix) = topic.as_str().strip_prefix(QUEUE_TOPIC) else { continue };

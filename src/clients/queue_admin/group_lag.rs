@@ -17,6 +17,7 @@ use crate::clients::queue_admin::job_log::{JobLog, PartitionLog};
 use crate::clients::queue_admin::lag::PartitionLag;
 use crate::common::config::Visibility;
 use crate::common::error::Result;
+use crate::common::ordered::CollectOrdered;
 use crate::common::types::{Offset, PartitionId, TopicId, TopicIdPartition};
 use crate::log::isolation::index::LAG_SCAN_BYTES;
 
@@ -54,7 +55,7 @@ pub(crate) fn positions(
     for (group, Reading { assigned, .. }) in &reading {
         // A client's assignor may name any partition.
         let known = assigned.iter().filter(|(topic, at)| partition_counts.get(topic).is_some_and(|count| at < count));
-        all.insert(group.clone(), known.map(|place| (*place, Position::Uncommitted(0))).collect());
+        all.insert(group.clone(), known.map(|place| (*place, Position::Uncommitted(0))).collect_ordered());
     }
     // These are read before the commits, so that a concurrent first commit is in at least one list.
     for (group, place, offset) in offsets.into_iter().flat_map(|it| it.uncommitted(partition_counts, &is_chosen)) {

@@ -7,6 +7,7 @@ use crate::broker::Broker;
 use crate::broker::group::membership_record::Clients;
 use crate::broker::group::state_machine::GroupDescription;
 use crate::clients::queue::builder::QueueRegistry;
+use crate::common::ordered::{CollectOrdered, ordered_map};
 use crate::common::types::{PartitionId, TopicId, TopicIdPartition, TopicName, TopicPartition};
 
 /// A member of a consumer group.
@@ -53,7 +54,7 @@ impl GroupMembers {
                 let classic = clients.classic_members.iter();
                 let classic = classic.filter_map(|(id, member)| Some((member.adapted.as_ref()?.owner, id.clone())));
                 let others = clients.consumer_members.iter().map(|(id, member)| (member.owner, id.clone()));
-                BTreeMap::from_iter(classic.chain(others))
+                ordered_map(classic.chain(others))
             });
             for member in &live.members {
                 let kafka_id = kafka_ids.remove(&member.id).filter(|_| member.is_kafka_client);
@@ -103,7 +104,7 @@ fn named(places: &[TopicIdPartition], names: &BTreeMap<TopicId, TopicName>) -> V
     let named = |(topic, partition): &TopicIdPartition| {
         Some(TopicPartition { topic: names.get(topic)?.clone(), partition: *partition })
     };
-    places.iter().filter_map(named).collect::<BTreeSet<_>>().into_iter().collect()
+    places.iter().filter_map(named).collect_ordered::<BTreeSet<_>>().into_iter().collect()
 }
 
 /// Returns the partitions in an assignment of Kafka's consumer protocol, or `None` if it is malformed. Every version
@@ -112,7 +113,8 @@ fn read_assignment(mut bytes: &[u8], names: &BTreeMap<TopicId, TopicName>) -> Op
     fn take<const N: usize>(bytes: &mut &[u8]) -> Option<[u8; N]> {
         bytes.split_off(..N)?.try_into().ok()
     }
-    let ids: BTreeMap<&[u8], TopicId> = names.iter().map(|(id, name)| (name.as_str().as_bytes(), *id)).collect();
+    let ids: BTreeMap<&[u8], TopicId> =
+        names.iter().map(|(id, name)| (name.as_str().as_bytes(), *id)).collect_ordered();
     let (_version, mut places) = (take::<2>(&mut bytes)?, Vec::new());
     for _ in 0..u32::from_be_bytes(take(&mut bytes)?) {
         let len = u16::from_be_bytes(take(&mut bytes)?);

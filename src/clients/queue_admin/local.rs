@@ -22,6 +22,7 @@ use crate::clients::queue_admin::state::StateHandle;
 use crate::clients::queue_admin::view::{Activity, JobSource, QueueTopics, QueueView};
 use crate::common::config::{OpenMode, Start, TopicConfig};
 use crate::common::error::{Error, Result};
+use crate::common::ordered::CollectOrdered;
 use crate::common::types::{Timestamp, TopicId, TopicName, TopicPartition};
 
 impl JobSource for Broker {
@@ -47,7 +48,7 @@ pub(crate) fn list(broker: &Broker) -> Result<Vec<String>> {
     let (groups, registry) = (broker.all_groups(), broker.registry());
     registry.context().check_open()?;
     let mut names: BTreeSet<String> =
-        groups.share_groups.store()?.table().entries().into_iter().map(|it| it.0).collect();
+        groups.share_groups.store()?.table().entries().into_iter().map(|it| it.0).collect_ordered();
     let committed = groups.read_only_offsets()?.map(|offsets| commits_of_queues(&offsets));
     names.extend(committed.unwrap_or_default().into_keys().map(|group| group.to_string()));
     // A queue whose offsets were reset or have expired still has the settings of its workers.
@@ -174,7 +175,7 @@ fn change(broker: &Broker, name: &str, topics: &QueueTopics, command: QueueComma
     let (queue, mut jobs) = (registry.find_or_open(broker, name)?, 0);
     if registry.has_workers(name) {
         // A topic that the queue has read only in the past has no workers, and a purge would open it again.
-        let open: BTreeSet<_> = queue.partitions().iter().map(|partition| partition.topic().id()).collect();
+        let open: BTreeSet<_> = queue.partitions().iter().map(|partition| partition.topic().id()).collect_ordered();
         sources.retain(|source| open.contains(&source.id()));
     }
     let state = match command {

@@ -15,6 +15,7 @@ use crate::clients::queue_admin::messages::{
 };
 use crate::clients::queue_admin::sample::{PEEK_BYTES_MAX, Sample};
 use crate::common::error::{Error, Result};
+use crate::common::ordered::CollectOrdered;
 use crate::common::record::RecordView;
 use crate::common::types::{JOB_STORE_TOPIC, Offset, Timestamp, TopicId, TopicIdPartition, TopicName, TopicPartition};
 
@@ -47,7 +48,7 @@ impl QueueTopics {
     pub(super) fn new(queue: &StoredQueue, all: &[(TopicName, Entry)]) -> Self {
         let sources: Vec<_> = all.iter().filter(|(_, entry)| queue.reads(entry.id)).cloned().collect();
         let names = sources.iter().filter_map(|(_, entry)| queue.worker_topics.get(&entry.id)?.clone());
-        let dead_letter_names: BTreeSet<_> = names.collect();
+        let dead_letter_names: BTreeSet<_> = names.collect_ordered();
         let dead_letters = all.iter().filter(|(name, _)| dead_letter_names.contains(name)).cloned().collect();
         Self { sources, dead_letters, dead_letter_names }
     }

@@ -34,6 +34,7 @@ use crate::cluster::raft::catalog::Catalog;
 use crate::cluster::raft::command::place;
 use crate::cluster::raft::snapshot::{ShardSnapshot, TopicEntry};
 use crate::common::error::{Error, Result};
+use crate::common::ordered::{CollectOrdered, ordered_set};
 use crate::common::shard_layout::{Layout, ShardKey};
 use crate::common::types::{LeaderEpoch, Offset, Timestamp, TopicId, TopicIdPartition, TopicPartition};
 use crate::log::isolation::TRANSACTION_TOPIC;
@@ -50,7 +51,7 @@ struct Points(BTreeMap<TopicIdPartition, ReplicaPoint>);
 impl Points {
     fn of<'a>(snapshots: impl IntoIterator<Item = &'a ShardSnapshot>) -> Self {
         let partitions = snapshots.into_iter().flat_map(|snapshot| &snapshot.partitions);
-        Self(partitions.map(|partition| (place(partition.place), partition.replica())).collect())
+        Self(partitions.map(|partition| (place(partition.place), partition.replica())).collect_ordered())
     }
 
     /// Returns the offsets of a partition. A snapshot omits one that has never had a record.
@@ -98,7 +99,7 @@ impl Cut {
             (key, Points::of([&moment]).offsets(key).end..Points::of([&last]).offsets(key).end)
         });
         // A topic that was deleted after the moment may be missing from the later snapshots.
-        let remaining = BTreeSet::from_iter(last.topics.iter().map(|topic| topic.id));
+        let remaining = ordered_set(last.topics.iter().map(|topic| topic.id));
         moment.topics.retain(|topic| remaining.contains(&topic.id) && is_copied_at_the_moment(topic));
         if let Some(producers) = find(PRODUCERS_TOPIC) {
             // BACKUP-4. Of two points for one partition, `Points` keeps the second.

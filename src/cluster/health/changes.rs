@@ -6,6 +6,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use crate::alert::Alert;
+use crate::common::ordered::CollectOrdered;
 use crate::monitoring::cluster::{ClusterSnapshot, ShardSnapshot};
 
 /// The number of rounds for which a change must last. An election takes fewer.
@@ -104,7 +105,7 @@ impl ChangeTracker {
         if self.members.is_none() && !has_caught_up {
             return Vec::new();
         }
-        let now: BTreeMap<u64, String> = cluster.members.iter().map(|it| (it.id, it.name.clone())).collect();
+        let now: BTreeMap<u64, String> = cluster.members.iter().map(|it| (it.id, it.name.clone())).collect_ordered();
         let Some(before) = self.members.replace(now.clone()) else { return Vec::new() };
         let only_in = |one: &BTreeMap<u64, String>, other: &BTreeMap<u64, String>| {
             Vec::from_iter(one.clone().into_iter().filter(|(id, _)| !other.contains_key(id)))
@@ -132,7 +133,7 @@ impl ChangeTracker {
 
     fn compare_leaders(&mut self, cluster: &ClusterSnapshot) -> Option<Alert> {
         let now: BTreeMap<u32, u64> =
-            self.last_led.iter().filter_map(|(number, shard)| Some((*number, shard.leader?))).collect();
+            self.last_led.iter().filter_map(|(number, shard)| Some((*number, shard.leader?))).collect_ordered();
         // The first leader that this node sees is no change.
         now.iter().for_each(|(shard, leader)| _ = self.leaders.reported.entry(*shard).or_insert(*leader));
         let before = self.leaders.update(&now, HOLD_ROUNDS)?;

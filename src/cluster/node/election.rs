@@ -28,6 +28,7 @@ use crate::cluster::protocol::node::{Fault, PreVoteResponse, Replica, Request};
 use crate::cluster::raft::runtime::SeededRng;
 use crate::cluster::raft::{LogId, NodeId, Raft, ShardId, Vote};
 use crate::cluster::rpc::Lane;
+use crate::common::ordered::{CollectOrdered, ordered_set};
 
 /// The shortest silence of a leader after which a follower campaigns. It exceeds the lease, so that the leases of the
 /// other voters have usually ended too.
@@ -69,7 +70,7 @@ impl VoterState {
     }
 
     fn voters(&self) -> BTreeSet<NodeId> {
-        self.quorums.iter().flatten().copied().collect()
+        self.quorums.iter().flatten().copied().collect_ordered()
     }
 
     fn is_quorum(&self, nodes: &BTreeSet<NodeId>) -> bool {
@@ -152,7 +153,7 @@ impl Node {
                 Some((node, response))
             });
         }
-        let (mut granted, mut highest) = (BTreeSet::from([own.node]), state.vote);
+        let (mut granted, mut highest) = (ordered_set([own.node]), state.vote);
         while !state.is_quorum(&granted) {
             match asking.join_next().await?.ok().flatten() {
                 Some((node, Ok(PreVoteResponse { is_granted, vote }))) => {

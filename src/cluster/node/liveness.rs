@@ -9,6 +9,7 @@ use tokio::time::Instant;
 
 use crate::cluster::protocol::node::StorageReport;
 use crate::cluster::raft::NodeId;
+use crate::common::ordered::CollectOrdered;
 use crate::common::types::Timestamp;
 
 /// The number of checks in a row that a member must miss to be fenced. A check takes one to two seconds. Counting checks
@@ -71,13 +72,13 @@ impl Liveness {
             };
         }
         let down = self.members.iter().filter(|(_, member)| member.is_down());
-        self.fenced = down.map(|(id, _)| *id).collect();
+        self.fenced = down.map(|(id, _)| *id).collect_ordered();
         // A node that reaches no majority may be the one that is cut off. Its clients must not forget the other nodes.
         if 2 * self.fenced.len() >= self.members.len() {
             self.fenced.clear();
         }
         let since = |id: &NodeId| (*id, self.fenced_since.get(id).copied().unwrap_or_else(Instant::now));
-        self.fenced_since = self.fenced.iter().map(since).collect();
+        self.fenced_since = self.fenced.iter().map(since).collect_ordered();
     }
 
     /// Returns for how long a member has counted as down, if it does.

@@ -17,6 +17,7 @@ use crate::cluster::raft::state_machine::{ShardState, StateMachine};
 use crate::cluster::raft::{Entry, LogId, NodeId, Raft, ShardId};
 use crate::common::error::{Error, Result};
 use crate::common::node_identity::Identity;
+use crate::common::ordered::CollectOrdered;
 
 /// Starts the replicas of the shards that the node has opened.
 pub(crate) async fn start_all(node: &Arc<Node>, identity: &Identity) -> Result<()> {
@@ -104,7 +105,7 @@ async fn start(node: &Arc<Node>, identity: &Identity, shard: ShardId) -> Result<
 /// `initial_members` holds their names and addresses; they get the node IDs 1, 2 and so on.
 fn first_entry(initial_members: &[(String, String)]) -> Entry {
     let nodes: BTreeMap<NodeId, BasicNode> =
-        (1..).zip(initial_members).map(|(id, (_, address))| (id, BasicNode::new(address))).collect();
-    let membership = openraft::Membership::new(vec![nodes.keys().copied().collect()], nodes);
+        (1..).zip(initial_members).map(|(id, (_, address))| (id, BasicNode::new(address))).collect_ordered();
+    let membership = openraft::Membership::new(vec![nodes.keys().copied().collect_ordered()], nodes);
     Entry { log_id: LogId::default(), payload: EntryPayload::Membership(membership) }
 }

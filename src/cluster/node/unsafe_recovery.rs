@@ -16,8 +16,6 @@
 //! - RECOVERY-6: the topic list is the one stored on this node, which the Raft log need not match. The old metadata
 //!   entries are therefore purged, so that no node replays them.
 
-use std::collections::{BTreeMap, BTreeSet};
-
 use openraft::{BasicNode, CommittedLeaderId, EntryPayload};
 
 use crate::broker::topic::context::BrokerContext;
@@ -30,6 +28,7 @@ use crate::cluster::raft::wal::{Extent, Wal};
 use crate::cluster::raft::{Entry, LogId, Membership, ShardId, Vote};
 use crate::common::error::{Error, Result};
 use crate::common::node_identity::Identity;
+use crate::common::ordered::{ordered_map, ordered_set};
 use crate::common::shard_layout::Layout;
 use crate::common::types::TopicPartition;
 use crate::storage::file_name::partition_dir;
@@ -71,8 +70,8 @@ pub(crate) fn force_single_member(
     settings: &ClusterConfig,
 ) -> Result<Membership> {
     let (node, layout) = (identity.node, identity.layout);
-    let nodes = BTreeMap::from([(node, BasicNode::new(&settings.address))]);
-    let (membership, mut highest) = (openraft::Membership::new(vec![BTreeSet::from([node])], nodes), None);
+    let nodes = ordered_map([(node, BasicNode::new(&settings.address))]);
+    let (membership, mut highest) = (openraft::Membership::new(vec![ordered_set([node])], nodes), None);
     discard_shards(context, identity)?;
     for shard in 0..layout.shards {
         let last = last_of(context, wal, shard)?;
@@ -113,7 +112,7 @@ pub(crate) fn awaits_split(context: &BrokerContext, layout: Layout, shard: Shard
 fn discard_shards(context: &BrokerContext, Identity { layout, remote, .. }: &Identity) -> Result<()> {
     remote.iter().try_for_each(|shard| quarantine_shard(context, *shard, *layout))?;
     let lost = remote.iter().flat_map(|shard| partitions_in(&context.meta, *shard, *layout));
-    let lost = BTreeSet::from_iter(lost.map(|(_, at)| raw(at)));
+    let lost = ordered_set(lost.map(|(_, at)| raw(at)));
     // A parent that has not split yet has the partitions of its children.
     for shard in 0..layout.shards {
         let (mut snapshot, mut is_changed) = (ShardSnapshot::read(context, shard)?, false);

@@ -21,6 +21,7 @@ use crate::cluster::raft::command::{config, settings};
 use crate::cluster::raft::snapshot::{ShardSnapshot, TopicEntry};
 use crate::common::config::{OpenMode, TopicConfig};
 use crate::common::error::{Error, Result};
+use crate::common::ordered::CollectOrdered;
 use crate::common::types::{TopicId, TopicName};
 use crate::platform::sync::plain::Mutex;
 
@@ -173,7 +174,7 @@ impl Catalog {
     /// Replaces the catalog with the broker's persisted topic list. Use this when the list has changes whose Raft
     /// entries this node will never apply.
     pub(crate) fn adopt_list(&self) {
-        let topics = self.registry.context().meta.topics().into_iter().collect();
+        let topics = self.registry.context().meta.topics().into_iter().collect_ordered();
         *self.topics.lock() = topics;
     }
 }

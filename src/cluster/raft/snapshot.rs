@@ -19,6 +19,7 @@ use crate::cluster::raft::placement::{Placement, Roster};
 use crate::cluster::raft::shared_bytes::decode_extended;
 use crate::cluster::raft::{LogId, Membership, NodeId, ShardId};
 use crate::common::error::{Error, Result};
+use crate::common::ordered::CollectOrdered;
 use crate::common::types::Offset;
 use crate::platform::fs::Fs;
 use crate::platform::fs::replace::replace_file;
@@ -111,7 +112,7 @@ impl CommandFilter {
     /// Starts from the deduplication tables of a state machine or a snapshot.
     pub(crate) fn new(nodes: &BTreeMap<NodeId, LastCommand>, clients: &ClientCommands) -> Self {
         let senders = nodes.iter().chain(clients.0.iter().map(|(id, last)| (id, last)));
-        Self(senders.map(|(id, last)| (*id, last.sequence())).collect())
+        Self(senders.map(|(id, last)| (*id, last.sequence())).collect_ordered())
     }
 
     /// Returns whether the next command in the log, which has the ID `origin`, will be applied.

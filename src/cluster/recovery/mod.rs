@@ -47,6 +47,7 @@ use crate::cluster::rpc::transport::Net;
 use crate::cluster::rpc::{Hello, RpcClient};
 use crate::common::error::{Error, Result};
 use crate::common::node_identity::Identity;
+use crate::common::ordered::ordered_set;
 use crate::common::types::TopicPartition;
 
 /// The longest time that a recovery without a plan waits for survivors whose records it would otherwise lose.
@@ -147,7 +148,7 @@ impl<'a> Planner<'a> {
         let shorter =
             plan.shards.iter().zip(promised).filter(|(shard, last)| !shard.is_complete && shard.last < **last);
         let lost = lost.chain(shorter.flat_map(|(shard, _)| &shard.partitions));
-        let lost = Vec::from_iter(BTreeSet::from_iter(lost.cloned()));
+        let lost = Vec::from_iter(ordered_set(lost.cloned()));
         if lost.is_empty() { Ok(()) } else { Err(unexpected_loss(&self.journal, &lost)) }
     }
 

@@ -9,6 +9,7 @@ use crate::cluster::raft::{LogId, NodeId, ShardId};
 use crate::cluster::recovery::journal::Journal;
 use crate::cluster::recovery::survivors::Survivors;
 use crate::common::error::{Error, Result};
+use crate::common::ordered::{CollectOrdered, ordered_set};
 use crate::common::shard_layout::ShardKey;
 use crate::common::types::{TopicId, TopicName, TopicPartition};
 
@@ -71,7 +72,7 @@ impl RecoveryPlan {
 
     fn partitions_where(&self, is_selected: impl Fn(&ShardRecovery) -> bool) -> Vec<TopicPartition> {
         let shards = self.shards.iter().filter(|shard| is_selected(shard));
-        Vec::from_iter(BTreeSet::from_iter(shards.flat_map(|shard| shard.partitions.iter().cloned())))
+        Vec::from_iter(ordered_set(shards.flat_map(|shard| shard.partitions.iter().cloned())))
     }
 
     /// Returns the last log entry that is kept in each shard.
@@ -80,7 +81,7 @@ impl RecoveryPlan {
     }
 
     pub(super) fn shards_where(&self, is_selected: impl Fn(&ShardRecovery) -> bool) -> BTreeSet<ShardId> {
-        (0..).zip(&self.shards).filter(|(_, shard)| is_selected(shard)).map(|(number, _)| number).collect()
+        (0..).zip(&self.shards).filter(|(_, shard)| is_selected(shard)).map(|(number, _)| number).collect_ordered()
     }
 
     /// Makes the plan for the node that `own` describes. What an interrupted recovery has given up in `journal` stays so.

@@ -1,7 +1,5 @@
 //! Finds out what a node has of its cluster, and serves the requests of a node that recovers from this one.
 
-use std::collections::BTreeSet;
-
 use openraft::EntryPayload;
 
 use crate::broker::topic::context::BrokerContext;
@@ -19,6 +17,7 @@ use crate::cluster::raft::wal::Wal;
 use crate::cluster::raft::{Entry, ShardId};
 use crate::common::error::{Error, Result};
 use crate::common::node_identity::Identity;
+use crate::common::ordered::{CollectOrdered, ordered_set};
 
 /// Returns the error with which a retired node fails (F-58).
 pub(crate) fn retired_error() -> Error {
@@ -79,7 +78,7 @@ fn of_running(node: &Node) -> Result<Survey> {
     Ok(Survey {
         node: identity.node,
         name: node.config().name.clone(),
-        addresses: node.members().into_values().map(|member| member.address).collect(),
+        addresses: node.members().into_values().map(|member| member.address).collect_ordered(),
         is_running: node.failure().is_none(),
         // A node that is still starting lists no shards.
         sees_all_leaders: !cluster.shards.is_empty() && cluster.shards.iter().all(|shard| shard.leader.is_some()),
@@ -96,7 +95,7 @@ pub(super) fn of_files(
     identity: &Identity,
     config: &ClusterConfig,
 ) -> Result<Survey> {
-    let (mut addresses, mut replicas) = (BTreeSet::from_iter(config.seeds.iter().cloned()), Vec::new());
+    let (mut addresses, mut replicas) = (ordered_set(config.seeds.iter().cloned()), Vec::new());
     for shard in 0..identity.layout.shards {
         let snapshot = ShardSnapshot::read(context, shard)?;
         let (mut membership, mut members) = (snapshot.membership.membership().clone(), snapshot.members.all.clone());

@@ -14,6 +14,7 @@ use crate::cluster::raft::{NodeId, ShardId};
 use crate::cluster::rpc::{Lane, RpcClient};
 use crate::cluster::status::ClusterStatus;
 use crate::common::error::{Error, Result};
+use crate::common::ordered::ordered_set;
 
 /// How long a member has to respond before it counts as missing.
 const SURVEY_TIMEOUT: Duration = Duration::from_secs(5);
@@ -93,7 +94,7 @@ impl Unusable {
 impl Survivors {
     /// Asks the members that `own` knows, and those that they know in turn. `here` is this node's address.
     pub(super) async fn find(peers: &RpcClient, own: &Survey, here: &str) -> Self {
-        let (mut all, mut asked) = (Self::default(), BTreeSet::from([here.to_owned()]));
+        let (mut all, mut asked) = (Self::default(), ordered_set([here.to_owned()]));
         loop {
             let surveys = all.found.iter().map(|survivor| &survivor.survey).chain([own]);
             let new = surveys.flat_map(|survey| &survey.addresses).filter(|address| asked.insert((*address).clone()));

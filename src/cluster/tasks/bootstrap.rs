@@ -25,6 +25,7 @@ use crate::cluster::rpc::Lane;
 use crate::cluster::tasks::isr_monitor;
 use crate::common::error::Result;
 use crate::common::node_identity::Identity;
+use crate::common::ordered::CollectOrdered;
 use crate::common::shard_layout::Layout;
 
 /// The pause between two attempts of a new node to contact the other nodes, while it bootstraps or joins a cluster.
@@ -64,7 +65,7 @@ pub(crate) async fn obtain_identity(node: &Node) -> Result<Identity> {
                         // The cluster may have ACLs or users that this node has not loaded yet.
                         node.access_cache().set_stale(true);
                         return node.accept(Identity {
-                            remote: (1..bootstrap.layout.shards).collect(),
+                            remote: (1..bootstrap.layout.shards).collect_ordered(),
                             ..Identity::new(bootstrap)
                         });
                     }

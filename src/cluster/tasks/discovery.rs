@@ -23,6 +23,7 @@ use crate::cluster::protocol::node::{Condition, NodeInfo, PeerReport, Request, d
 use crate::cluster::raft::NodeId;
 use crate::cluster::rpc::Lane;
 use crate::common::error::Error;
+use crate::common::ordered::CollectOrdered;
 
 /// The pause between two rounds of probes, and the timeout of each probe.
 const INTERVAL: Duration = Duration::from_secs(1);
@@ -62,8 +63,11 @@ pub(crate) async fn run(node: Arc<Node>, own: NodeId) {
                 conditions.extend(responder(&responses, address).map(|(_, report)| (*id, report.condition)));
             }
         }
-        missing =
-            peers.keys().copied().filter(|id| !peers.get(id).is_some_and(|at| is_at(&responses, *id, at))).collect();
+        missing = peers
+            .keys()
+            .copied()
+            .filter(|id| !peers.get(id).is_some_and(|at| is_at(&responses, *id, at)))
+            .collect_ordered();
         table.set_conditions(conditions);
 
         // ADDRESS-2
@@ -106,7 +110,9 @@ pub(crate) async fn run(node: Arc<Node>, own: NodeId) {
 fn recorded_addresses(node: &Node) -> BTreeMap<NodeId, String> {
     let membership = Arc::clone(&node.rafts()[0].metrics().borrow().membership_config);
     let replicas = membership.membership().nodes().map(|(id, replica)| (*id, replica.addr.clone()));
-    replicas.chain(node.shard(0).state.members().all.into_iter().map(|(id, member)| (id, member.address))).collect()
+    replicas
+        .chain(node.shard(0).state.members().all.into_iter().map(|(id, member)| (id, member.address)))
+        .collect_ordered()
 }
 
 async fn probe_all(node: &Arc<Node>, addresses: BTreeSet<String>) -> Responses {
@@ -124,7 +130,7 @@ async fn probe_all(node: &Arc<Node>, addresses: BTreeSet<String>) -> Responses {
             (address, response)
         });
     }
-    probes.join_all().await.into_iter().collect()
+    probes.join_all().await.into_iter().collect_ordered()
 }
 
 fn responder<'a>(responses: &'a Responses, address: &str) -> Option<&'a (NodeInfo, PeerReport)> {

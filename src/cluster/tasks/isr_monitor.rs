@@ -20,6 +20,7 @@ use crate::cluster::protocol::compat::decode_applied;
 use crate::cluster::protocol::node::{ATTEMPT_TIMEOUT, Applied, Request, ShardInfo, StorageReport};
 use crate::cluster::raft::{NodeId, ShardId};
 use crate::cluster::rpc::Lane;
+use crate::common::ordered::CollectOrdered;
 
 /// The interval between ISR checks, and the timeout for each member's response.
 pub(crate) const INTERVAL: Duration = Duration::from_secs(1);
@@ -40,7 +41,8 @@ pub(crate) async fn run(node: Arc<Node>) {
             node.proposals().levels.set_feature_levels_known();
         }
         for (shard, mark) in node.shard_ids().zip(&mut marks) {
-            let applied = answers.iter().filter_map(|(id, applied, _)| Some((*id, *applied.get(&shard)?))).collect();
+            let applied =
+                answers.iter().filter_map(|(id, applied, _)| Some((*id, *applied.get(&shard)?))).collect_ordered();
             let in_sync = mark.check_in_sync(&applied, node.leader_of(shard));
             let ShardInfo { voters, learners, .. } = node.shard_info(shard);
             let are_all_in_sync = !in_sync.is_empty() && voters.iter().chain(&learners).all(|id| in_sync.contains(id));
@@ -55,7 +57,7 @@ pub(crate) async fn run(node: Arc<Node>) {
             let is_up = applied.is_some() || has_raft_contact(&node, *id);
             (*id, Check { is_up, applied: applied.flatten(), is_in_sync: node.in_sync(0).contains(id) })
         };
-        let (checks, now) = (members.keys().map(check).collect(), node.registry().context().clock.now());
+        let (checks, now) = (members.keys().map(check).collect_ordered(), node.registry().context().clock.now());
         {
             let mut liveness = node.liveness();
             liveness.record(&checks, now);
@@ -65,7 +67,7 @@ pub(crate) async fn run(node: Arc<Node>) {
                 let reported = liveness.reports.get(id).map(|report| report.version.as_str());
                 Some((*id, reported.or(release_of(*level))?.to_owned()))
             };
-            liveness.versions = levels.iter().filter_map(version).collect();
+            liveness.versions = levels.iter().filter_map(version).collect_ordered();
             liveness.has_batch_epochs = levels.values().filter(|level| **level >= 1).count() == members.len().max(1);
         }
         sleep(INTERVAL).await;
@@ -109,7 +111,7 @@ impl Node {
     pub(crate) fn applied(&self, id: NodeId) -> Applied {
         let takes_part = self.is(id) && self.failure().is_none() && self.replica_failure().is_none();
         let served = self.shard_ids().filter(|shard| takes_part && self.can_serve(*shard));
-        served.map(|shard| (shard, self.shard(shard).state.applied().index())).collect()
+        served.map(|shard| (shard, self.shard(shard).state.applied().index())).collect_ordered()
     }
 
     /// Returns the shard's in-sync replicas as of the last ISR check.

@@ -17,6 +17,7 @@ use crate::cluster::protocol::node::Condition;
 use crate::cluster::raft::NodeId;
 use crate::cluster::raft::command::Item;
 use crate::cluster::raft::placement::{Placement, Profile, Roster};
+use crate::common::ordered::CollectOrdered;
 use crate::common::shard_layout::{Layout, ShardKey};
 
 /// Returns the item that commits a new placement, or `None` if the current one still fits. `staying` holds the members that
@@ -31,7 +32,7 @@ pub(super) fn next_placement(node: &Node, staying: &BTreeSet<NodeId>) -> Option<
     let have_reported = node.members().keys().all(|id| node.liveness().reports.contains_key(id));
     if !have_reported && !is_upgraded(node) {
         let weights = Vec::from_iter((0..layout.shards).map(|shard| u64::from(shard > 0)));
-        spread(&mut placement, &staying.iter().map(|id| (*id, Profile::default())).collect(), &weights);
+        spread(&mut placement, &staying.iter().map(|id| (*id, Profile::default())).collect_ordered(), &weights);
         return (placement != before).then_some(Item::Place(placement));
     }
     let (known, factor) = (state.roster(), placement.replication_factor);
@@ -75,7 +76,7 @@ fn next_roster(node: &Node, staying: &BTreeSet<NodeId>, known: &Roster, placemen
         };
         Some((*id, profile))
     };
-    let mut profiles: BTreeMap<_, _> = staying.iter().filter_map(profile).collect();
+    let mut profiles: BTreeMap<_, _> = staying.iter().filter_map(profile).collect_ordered();
     if profiles.len() < staying.len().min(placement.replication_factor as usize) {
         staying.iter().for_each(|id| _ = profiles.entry(*id).or_default());
     }
@@ -88,7 +89,7 @@ fn next_roster(node: &Node, staying: &BTreeSet<NodeId>, known: &Roster, placemen
     let newly = profiles.keys().filter(|id| !known.absent.contains(id) && is_overdue(id));
     let spare = profiles.len().saturating_sub(placement.replication_factor as usize); // PLAN-1
     let count = spare.max(still.clone().count()).min(profiles.len().saturating_sub(1));
-    Roster { absent: still.chain(newly).take(count).copied().collect(), profiles }
+    Roster { absent: still.chain(newly).take(count).copied().collect_ordered(), profiles }
 }
 
 /// Returns whether two profiles have the same zone, and disk sizes that differ by at most a tenth.

@@ -15,6 +15,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::hash::{BuildHasher, RandomState};
 
+use crate::common::ordered::CollectOrdered;
 use crate::common::types::{Offset, PartitionId, TopicId, TopicName};
 use crate::connect::files::folders::DateFolders;
 use crate::connect::files::format::Encoder;
@@ -197,9 +198,11 @@ impl Writer {
     /// its partition keeps its offset.
     pub(super) fn commit(&mut self, next: &[SinkOffset]) -> Result<(), ConnectorError> {
         next.iter().for_each(|position| self.seek(position));
-        let next: BTreeMap<_, _> = next.iter().map(|at| ((at.topic.clone(), at.partition), at.offset)).collect();
+        let next: BTreeMap<_, _> =
+            next.iter().map(|at| ((at.topic.clone(), at.partition), at.offset)).collect_ordered();
         let is_complete = |at: &&Partition| self.planned(at).is_none_or(|file| next.get(at) > Some(&file.last));
-        let complete: BTreeSet<_> = next.keys().chain(self.buffers.keys()).filter(is_complete).cloned().collect();
+        let complete: BTreeSet<_> =
+            next.keys().chain(self.buffers.keys()).filter(is_complete).cloned().collect_ordered();
         self.publish(&Vec::from_iter(complete))?;
         for (partition, offset) in next.iter().filter(|(partition, _)| !self.buffers.contains_key(partition)) {
             topic_of(&mut self.state, partition).next.insert(partition.1, *offset);

@@ -7,6 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
 
+use crate::common::ordered::CollectOrdered;
 use crate::common::types::{Offset, PartitionId};
 use crate::connect::runtime::position::SinkOffset;
 use crate::connect::runtime::sink::SinkRecord;
@@ -75,8 +76,15 @@ impl Progress {
     /// Decodes the progress. Ignoring what cannot be decoded is safe: it only repeats requests.
     pub(super) fn decode(bytes: &[u8]) -> Self {
         let sent = |Row(place, next, last_attempted, done)| {
-            (place, Sent { next, last_attempted, done: done.into_iter().map(|it| next.saturating_add(it)).collect() })
+            (
+                place,
+                Sent {
+                    next,
+                    last_attempted,
+                    done: done.into_iter().map(|it| next.saturating_add(it)).collect_ordered(),
+                },
+            )
         };
-        Self(serde_json::from_slice::<Vec<Row>>(bytes).unwrap_or_default().into_iter().map(sent).collect())
+        Self(serde_json::from_slice::<Vec<Row>>(bytes).unwrap_or_default().into_iter().map(sent).collect_ordered())
     }
 }

@@ -13,6 +13,7 @@ use crate::broker::Broker;
 use crate::clients::consumer::subscription::glob_matches;
 use crate::common::config::Start;
 use crate::common::error::Error;
+use crate::common::ordered::ordered_map;
 use crate::common::record::RecordView;
 use crate::common::types::{Offset, TopicId, TopicName, TopicPartition};
 use crate::connect::kafka::remote::Remote;
@@ -231,7 +232,7 @@ impl GroupCarrier {
         if originals.is_empty() {
             return Ok(());
         }
-        let (present, mut changes) = (BTreeMap::from_iter(to.committed(group)?), Vec::new());
+        let (present, mut changes) = (ordered_map(to.committed(group)?), Vec::new());
         for (place, original) in originals {
             let (topic, hop) = &copies[&place.topic];
             let key = (group.to_owned(), TopicPartition { topic: topic.clone(), ..place });

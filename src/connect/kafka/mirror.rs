@@ -9,6 +9,7 @@ use std::time::Duration;
 
 use crate::batch::encoded_len;
 use crate::common::config::Start;
+use crate::common::ordered::{CollectOrdered, ordered_map};
 use crate::common::record::Record;
 use crate::common::types::{Offset, PartitionId, TopicId, TopicName, TopicPartition};
 use crate::connect::kafka::groups::GroupCarrier;
@@ -190,7 +191,7 @@ impl Mirror {
             self.next_second_opinion = Deadline::after(SECOND_OPINION_INTERVAL);
         }
         self.topics.discover((options, &mut self.remote), &mut self.state, out)?;
-        let mut earlier = BTreeMap::from_iter(self.readers.drain(..).map(|reader| (reader.place.clone(), reader)));
+        let mut earlier = ordered_map(self.readers.drain(..).map(|reader| (reader.place.clone(), reader)));
         for topic in self.topics.mirrored.keys() {
             for partition in 0..self.state.topics[topic.as_str()].partitions.len() as PartitionId {
                 let place = TopicPartition { topic: topic.clone(), partition };
@@ -212,8 +213,12 @@ impl Mirror {
 
     fn carry_groups(&mut self, context: &Context) {
         if self.groups.is_due(context) {
-            let copies =
-                self.topics.mirrored.iter().map(|(name, it)| (name.clone(), (it.local.clone(), it.hop))).collect();
+            let copies = self
+                .topics
+                .mirrored
+                .iter()
+                .map(|(name, it)| (name.clone(), (it.local.clone(), it.hop)))
+                .collect_ordered();
             self.groups.run(context, (&mut self.remote, &mut context.ownership.broker().clone()), &copies);
         }
     }

@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use crate::clients::consumer::subscription::glob_matches;
 use crate::common::config::{Start, TopicConfig};
+use crate::common::ordered::{CollectOrdered, ordered_set};
 use crate::common::types::{PartitionId, TopicId, TopicName};
 use crate::connect::kafka::config::{KafkaConfig, topic_name};
 use crate::connect::kafka::mirror_state::{MirrorState, PartitionState};
@@ -136,7 +137,7 @@ impl MirrorTopics {
         let gone = self.mirrored.extract_if(.., |name, _| !names.contains(name));
         let mut gone = Vec::from_iter(gone.map(|(name, _)| name.to_string()));
         if !std::mem::replace(&mut self.has_looked, true) {
-            let selected = BTreeSet::from_iter(names.iter().map(TopicName::as_str));
+            let selected = ordered_set(names.iter().map(TopicName::as_str));
             let is_gone = |name: &&String| !selected.contains(name.as_str()) && options.matches(name, &BTreeSet::new());
             gone.extend(state.topics.keys().filter(is_gone).cloned());
         }
@@ -199,7 +200,7 @@ impl MirrorTopics {
                     .iter()
                     .chain(self.mirrored.keys())
                     .filter(|it| !self.troubles.contains_key(*it))
-                    .collect::<BTreeSet<_>>(),
+                    .collect_ordered::<BTreeSet<_>>(),
             );
             is_cached = remote.client.refresh_metadata(Some(&healthy)).is_ok();
             let mut is_stale = false;
@@ -217,7 +218,7 @@ impl MirrorTopics {
             remote.client.look_elsewhere();
         }
         if !options.patterns.is_empty() {
-            let local = context.ownership.broker().topics().iter().map(ToString::to_string).collect();
+            let local = context.ownership.broker().topics().iter().map(ToString::to_string).collect_ordered();
             let all = remote.retry(|client| client.topics())?;
             names.extend(all.into_iter().filter(|name| options.matches(name.as_str(), &local)));
             let notice = format!("no remote topic matches {}", options.patterns.join(", "));

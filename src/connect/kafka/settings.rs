@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 
 use crate::common::config::TopicConfig;
+use crate::common::ordered::CollectOrdered;
 
 /// The settings without which a copy would refuse records or keep other ones.
 const ESSENTIAL: [&str; 2] = ["cleanup.policy", MESSAGE_BYTES];
@@ -37,7 +38,7 @@ pub(super) fn to_copy<S: Into<String>>(
         "cleanup.policy" => value != "delete",
         name => copies_optional && *is_own && OPTIONAL.contains(&name),
     };
-    all.filter(is_copied).map(|(name, value, _)| (name, value)).collect()
+    all.filter(is_copied).map(|(name, value, _)| (name, value)).collect_ordered()
 }
 
 /// Gives `config` the settings `now` in place of `before`. It leaves out a value that Headwater cannot have.

@@ -13,6 +13,7 @@ use crate::batch;
 use crate::broker::topic::handle::Topic;
 use crate::clients::producer::{KeyPartitioner, Partitioner};
 use crate::common::config::Start;
+use crate::common::ordered::{CollectOrdered, ordered_map};
 use crate::common::record::{Header, Record};
 use crate::common::types::{Offset, PartitionId, TopicId, TopicIdPartition, TopicName};
 use crate::connect::kafka::config::{ID_LEN_MAX, KafkaConfig, topic_name};
@@ -353,7 +354,8 @@ impl KafkaSink {
         if outbox.taken.is_empty() || outbox.committed.iter().any(has_moved) {
             *outbox = Outbox::new(self.options.compression, None);
         }
-        let highest: BTreeMap<_, _> = outbox.producer.waiting().map(|it| (it.topic.clone(), it.partition)).collect();
+        let highest: BTreeMap<_, _> =
+            outbox.producer.waiting().map(|it| (it.topic.clone(), it.partition)).collect_ordered();
         for (topic, partition) in highest {
             // The remote topic was deleted, or created again with fewer partitions.
             match session.remote.describe(&topic) {
@@ -401,7 +403,7 @@ impl Options {
             Entry::Vacant(entry) => entry,
         };
         let (topic, config) = (self.remote_name(local.name().as_str())?, local.config());
-        let mut own = BTreeMap::from_iter(config.overrides());
+        let mut own = ordered_map(config.overrides());
         // Kafka's default is a week.
         own.entry("retention.ms").or_insert("-1".into());
         let mut settings = to_copy(own.into_iter().map(|(name, value)| (name, value, true)), self.copies_settings);

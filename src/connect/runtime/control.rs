@@ -9,6 +9,7 @@ use crate::broker::pipeline_status::{PipelineState, PipelineStatus, ReportsStatu
 use crate::broker::topic::context::BrokerContext;
 use crate::broker::topic::handle::Topic;
 use crate::clients::queue_admin::group_lag::{OpenPosition, Position};
+use crate::common::ordered::{CollectOrdered, ordered_map};
 use crate::common::types::{Offset, PartitionId};
 use crate::connect::runtime::error::ConnectorError;
 use crate::platform::sync::plain::{Condvar, Mutex};
@@ -153,7 +154,7 @@ impl Control {
     /// Replaces the problems of one `kind` that do not stop the pipeline. The status shows them, and each new one raises
     /// an alert. They outlast a retry, so a connector reports each kind again after it has opened.
     pub(in crate::connect) fn set_problems(&self, kind: &'static str, problems: impl IntoIterator<Item = String>) {
-        let problems: BTreeSet<_> = problems.into_iter().collect();
+        let problems: BTreeSet<_> = problems.into_iter().collect_ordered();
         let mut state = self.state.lock();
         let before = state.problems.remove(kind).unwrap_or_default();
         let new: Vec<_> = problems.difference(&before).cloned().collect();
@@ -203,7 +204,7 @@ impl Control {
             let reason = format!("cannot take a snapshot of {table}, which is not captured; check `tables`");
             (table, reason)
         };
-        let refusals = BTreeMap::from_iter(unknown.into_iter().map(refusal));
+        let refusals = ordered_map(unknown.into_iter().map(refusal));
         self.warn(refusals.values().cloned());
         let mut state = self.state.lock();
         state.snapshot_refusals.extend(refusals);

@@ -8,6 +8,7 @@ use crate::broker::topic::handle::Topic;
 use crate::clients::producer::{IdempotentProducer, KeyPartitioner, Partitioner};
 use crate::common::config::Acks;
 use crate::common::error::{Error, Result};
+use crate::common::ordered::CollectOrdered;
 use crate::common::record::{OwnedRecord, Record};
 use crate::common::types::{Offset, PartitionId, Timestamp};
 use crate::connect::runtime::position::{CONTINUES_HEADER, SourcePosition};
@@ -215,7 +216,7 @@ impl Destination {
         self.batches.iter().flat_map(move |(partition, batches)| {
             batches.iter().map(move |batch| {
                 let mark = |(stream, at): (&u64, &u128)| ((topic, *stream, *partition), Mark { at: *at, partitions });
-                let marks = batch.positions.iter().map(mark).collect();
+                let marks = batch.positions.iter().map(mark).collect_ordered();
                 PlannedBatch { place: (topic, *partition), number: batch.last_number, marks }
             })
         })

@@ -14,12 +14,13 @@
 //! - OUTPUT-3: a mark is kept until a durable checkpoint covers it.
 //! - OUTPUT-4: an interrupted plan is replaced before the next append, which would reuse its sequence numbers.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use crate::broker::topic::handle::Topic;
 use crate::common::config::TopicConfig;
 use crate::common::error::{Error, Result};
+use crate::common::ordered::{CollectOrdered, ordered_set};
 use crate::common::record::{OwnedRecord, Record};
 use crate::common::types::{Timestamp, TopicId};
 use crate::connect::runtime::context::Context;
@@ -131,9 +132,8 @@ impl Output {
                 }
             }
         }
-        let names =
-            BTreeSet::from_iter(self.context.ownership.broker().topics().into_iter().map(|name| name.to_string()));
-        self.earlier_topics = stored.topics.into_iter().filter(|(name, _)| names.contains(name)).collect();
+        let names = ordered_set(self.context.ownership.broker().topics().into_iter().map(|name| name.to_string()));
+        self.earlier_topics = stored.topics.into_iter().filter(|(name, _)| names.contains(name)).collect_ordered();
         // Changed settings must not wait for the topic's next record.
         if self.topics.configure.is_some() && self.earlier_topics.contains_key(&self.topics.default) {
             self.topics.open(self.context.ownership.broker(), &self.topics.default, |_| {})?;

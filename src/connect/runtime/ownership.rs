@@ -13,6 +13,7 @@ use crate::broker::group::exclusive::ExclusiveGroup;
 use crate::broker::group::offsets::Commit;
 use crate::broker::pipeline_status::PipelineKind;
 use crate::common::error::{Error, Result};
+use crate::common::ordered::CollectOrdered;
 use crate::common::types::{Offset, TopicIdPartition};
 use crate::connect::runtime::state::{PipelineStore, SinkState, SourceState, StoredPipeline};
 use crate::platform::sync::plain::Mutex;
@@ -83,7 +84,8 @@ impl Ownership {
             row = StoredPipeline { owner: new.owner, failure: String::new(), ..stored };
             Ok(Some(row.clone()))
         })?;
-        let committed = Mutex::new(group.committed().into_iter().map(|(place, offset, _)| (place, offset)).collect());
+        let committed =
+            Mutex::new(group.committed().into_iter().map(|(place, offset, _)| (place, offset)).collect_ordered());
         let (group, row, has_failed) = (Mutex::new(Some(Arc::new(group))), Mutex::new(row), Mutex::new(false));
         Ok(Self { broker: broker.clone(), name: name.into(), store, group, row, committed, has_failed })
     }

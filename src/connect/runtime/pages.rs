@@ -10,6 +10,7 @@ use crate::broker::Broker;
 use crate::broker::state_store::changelog::{Change, RecordDecodeError, after_version};
 use crate::broker::state_store::table::{ReplicatedStore, StateStore, Table};
 use crate::common::error::Result;
+use crate::common::ordered::CollectOrdered;
 use crate::platform::sync::plain::Mutex;
 
 const VERSION: u16 = 1; // F-71
@@ -84,7 +85,7 @@ impl Pages {
     pub(in crate::connect) fn all(&self) -> Result<BTreeMap<u64, Arc<[u8]>>> {
         self.store.catch_up()?;
         let (pages, key) = (self.store.table().0.lock(), |id| (self.pipeline.clone(), id));
-        Ok(pages.range(key(0)..=key(u64::MAX)).map(|((_, id), page)| (*id, Arc::clone(page))).collect())
+        Ok(pages.range(key(0)..=key(u64::MAX)).map(|((_, id), page)| (*id, Arc::clone(page))).collect_ordered())
     }
 
     /// Stores a page of up to 192 KiB, and blocks until it is durable.

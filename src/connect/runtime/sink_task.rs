@@ -10,6 +10,7 @@ use crate::broker::pipeline_status::PipelineKind;
 use crate::broker::topic::handle::Topic;
 use crate::clients::consumer::fetcher::Fetcher;
 use crate::common::error::{Error, Result};
+use crate::common::ordered::CollectOrdered;
 use crate::common::types::{Offset, TopicId, TopicIdPartition, TopicPartition};
 use crate::connect::runtime::context::Context;
 use crate::connect::runtime::control::Control;
@@ -241,7 +242,7 @@ impl Session<'_> {
         let stored = self.task.sink.open(self.context)?;
         self.stores_offsets = stored.is_some();
         let in_group = self.context.ownership.committed();
-        let stored = stored.map(|all| all.iter().map(|it| ((it.topic_id, it.partition), it.offset)).collect());
+        let stored = stored.map(|all| all.iter().map(|it| ((it.topic_id, it.partition), it.offset)).collect_ordered());
         let (stored, state) = (stored.unwrap_or_else(|| in_group.clone()), self.context.ownership.state().sink);
         self.committed.clear();
         for (topic, place) in places(&self.topics) {
@@ -254,7 +255,7 @@ impl Session<'_> {
             self.committed.extend((!state.resets.contains(&place)).then_some((place, offset)));
         }
         let differing = self.committed.iter().filter(|(place, offset)| in_group.get(place) != Some(offset));
-        self.context.ownership.commit(&differing.map(|(place, offset)| (*place, *offset)).collect(), false)?;
+        self.context.ownership.commit(&differing.map(|(place, offset)| (*place, *offset)).collect_ordered(), false)?;
         if !state.resets.is_empty() {
             self.commit()?;
             self.context.ownership.update(|row| row.sink.resets.clear())?;
@@ -539,7 +540,7 @@ impl Session<'_> {
 fn publish_offsets(topics: &[Topic], committed: &BTreeMap<TopicIdPartition, Offset>, control: &Control) {
     let delivered = |topic: &Topic| {
         let committed = committed.range((topic.id(), 0)..=(topic.id(), u32::MAX));
-        (topic.clone(), committed.map(|((_, partition), at)| (*partition, *at)).collect())
+        (topic.clone(), committed.map(|((_, partition), at)| (*partition, *at)).collect_ordered())
     };
     control.set_delivered(topics.iter().map(delivered).collect());
 }

@@ -9,6 +9,7 @@ use crate::clients::consumer::subscription::glob_matches;
 use crate::clients::reader::Limits;
 use crate::common::config::{Start, Visibility};
 use crate::common::error::{Error, Result};
+use crate::common::ordered::CollectOrdered;
 use crate::common::types::{Offset, TopicId, TopicIdPartition, TopicPartition};
 use crate::connect::runtime::ownership::{Ownership, group_of};
 use crate::connect::runtime::state::PipelineStore;
@@ -133,9 +134,9 @@ impl Subscription {
             };
             row.sink.starts.extend(resolve(broker, places(std::slice::from_ref(topic)), start)?);
         }
-        row.topics = topics.iter().map(|topic| (topic.name().to_string(), topic.id())).collect();
+        row.topics = topics.iter().map(|topic| (topic.name().to_string(), topic.id())).collect_ordered();
         row.topics.extend(self.missing(topics).map(|name| (name.into(), MISSING)));
-        let ids: BTreeSet<TopicId> = topics.iter().map(Topic::id).collect();
+        let ids: BTreeSet<TopicId> = topics.iter().map(Topic::id).collect_ordered();
         row.sink.starts.retain(|(topic, _), offset| *offset > 0 && ids.contains(topic));
         row.sink.resets.retain(|(topic, _)| ids.contains(topic));
         row.sink.has_started = true;
@@ -146,7 +147,7 @@ impl Subscription {
         let is_set =
             |topic, place| is_known(topic) && committed.contains_key(&place) && !row.sink.resets.contains(&place);
         let unset = places(topics).filter(|(topic, place)| !is_set(topic, *place));
-        ownership.commit(&unset.map(|(_, place)| (place, row.sink.start_of(place))).collect(), true)?;
+        ownership.commit(&unset.map(|(_, place)| (place, row.sink.start_of(place))).collect_ordered(), true)?;
         if row != before {
             ownership.update(|stored| *stored = row)?;
         }

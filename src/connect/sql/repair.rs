@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use crate::broker::pipeline_status::PipelineKind;
+use crate::common::ordered::CollectOrdered;
 use crate::common::types::Offset;
 use crate::connect::runtime::context::Context;
 use crate::connect::runtime::control::{Control, SnapshotRequest};
@@ -56,7 +57,7 @@ impl Repairs {
         let mut late: BTreeMap<String, LateTopic> = serde_json::from_slice(&row.sink.saved).unwrap_or_default();
         let mut repairs = Self { context: context.clone(), late: late.clone(), sent: BTreeMap::new() };
         late.retain(|name, _| row.topics.contains_key(name));
-        let stored: BTreeMap<_, _> = stored.iter().map(|at| ((at.topic_id, at.partition), at.offset)).collect();
+        let stored: BTreeMap<_, _> = stored.iter().map(|at| ((at.topic_id, at.partition), at.offset)).collect_ordered();
         let mut jumps = Jumps::default();
         for (name, &id) in &row.topics {
             let places = (id, 0)..=(id, u32::MAX);
@@ -207,7 +208,8 @@ impl Repairs {
                 .then(|| (target, (state.source_pipeline.clone(), table.to_owned())))
         });
         let for_tables: Vec<_> = for_tables.collect();
-        let accepted = self.send(for_topics.iter().map(|it| &it.1).chain(for_tables.iter().map(|it| &it.1)).collect());
+        let accepted =
+            self.send(for_topics.iter().map(|it| &it.1).chain(for_tables.iter().map(|it| &it.1)).collect_ordered());
         for (name, (source, _)) in for_topics.iter().filter(|(_, request)| accepted.contains(request)) {
             late.entry(name.clone()).and_modify(|topic| _ = topic.asked.insert(source.clone()));
         }

@@ -7,6 +7,7 @@
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 
 use crate::common::config::Start;
+use crate::common::ordered::ordered_set;
 use crate::common::types::{Offset, PartitionId, TopicId};
 use crate::connect::runtime::context::Context;
 use crate::connect::runtime::dead_letter::{ERROR_HEADER, ORIGIN_HEADER};
@@ -671,7 +672,7 @@ impl Registry {
         heirs: &[(String, String)],
     ) -> Result<(), ConnectorError> {
         let heirs = heirs.iter().map(|(schema, table)| S::label(&[db.clone(), schema.clone(), table.clone()]));
-        let heirs = BTreeSet::from_iter(heirs);
+        let heirs = ordered_set(heirs);
         let is_gone = |child: &Entry| {
             child.state.parents.contains(target)
                 && child.state.topic_id == state.topic_id

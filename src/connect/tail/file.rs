@@ -6,6 +6,7 @@ use std::io::{self, ErrorKind, Read, Seek, SeekFrom};
 use std::path::{Path, PathBuf};
 use std::time::{SystemTime, UNIX_EPOCH};
 
+use crate::common::ordered::ordered_set;
 use crate::connect::runtime::error::ConnectorError;
 
 /// What identifies a file across renames and reboots, together with its content.
@@ -140,9 +141,7 @@ pub(super) fn make_durable(files: &[Change<'_>]) {
     }
     files.iter().for_each(|change| _ = change.open().and_then(|file| file.sync_data()));
     let moved = files.iter().filter(|change| change.has_moved).filter_map(|change| change.stat.path.parent());
-    BTreeSet::from_iter(moved)
-        .into_iter()
-        .for_each(|path| _ = File::open(or_current(path)).and_then(|it| it.sync_all()));
+    ordered_set(moved).into_iter().for_each(|path| _ = File::open(or_current(path)).and_then(|it| it.sync_all()));
 }
 
 /// Returns the path of the file that `path` links to, if it is a symbolic link.

@@ -10,6 +10,7 @@ use super::error::ClientError;
 use super::groups::{CONSUMER, assigned_partitions, read_payload};
 use crate::broker::group::remote::kafka_member::{Beat, MemberSettings};
 use crate::common::config::Assignor;
+use crate::common::ordered::CollectOrdered;
 use crate::common::types::{TopicName, TopicPartition};
 use crate::kafka::protocol::error_code;
 use crate::kafka::protocol::messages::consumer_protocol::{
@@ -149,7 +150,7 @@ impl Client {
             .members
             .sort_by_key(|it| (it.group_instance_id.is_none(), it.group_instance_id.clone(), it.member_id.clone()));
         let subscriptions: Vec<Subscription> = joined.members.iter().map(subscription_of).collect();
-        let subscribed: BTreeSet<&String> = subscriptions.iter().flat_map(|it| &it.topics).collect();
+        let subscribed: BTreeSet<&String> = subscriptions.iter().flat_map(|it| &it.topics).collect_ordered();
         if joined.skip_assignment {
             // Partitions may have been added since the predecessor assigned them.
             member.assigned_counts = self.counts_in_assignment(node, group, subscribed.into_iter())?;
@@ -198,7 +199,7 @@ impl Client {
         topics: impl Iterator<Item = &'a String>,
     ) -> Result<BTreeMap<String, usize>, ClientError> {
         let members = self.classic_group(node, group)?.map(|(_, members)| members).unwrap_or_default();
-        let mut counts: BTreeMap<String, usize> = topics.map(|name| (name.clone(), 0)).collect();
+        let mut counts: BTreeMap<String, usize> = topics.map(|name| (name.clone(), 0)).collect_ordered();
         for place in members.iter().flat_map(|member| &member.partitions) {
             if let Some(count) = counts.get_mut(place.topic.as_str()) {
                 *count += 1;
@@ -228,8 +229,8 @@ fn payload<'a>(fields: &impl Field<'a>) -> Vec<u8> {
 fn subscription_of(member: &JoinGroupResponseMember<'_>) -> Subscription {
     let parsed: ConsumerProtocolSubscription<'_> = read_payload(&member.metadata).unwrap_or_default();
     Subscription {
-        topics: parsed.topics.into_iter().map(Into::into).collect(),
-        owned: parsed.owned_partitions.into_iter().map(|it| (it.topic.into(), it.partitions)).collect(),
+        topics: parsed.topics.into_iter().map(Into::into).collect_ordered(),
+        owned: parsed.owned_partitions.into_iter().map(|it| (it.topic.into(), it.partitions)).collect_ordered(),
     }
 }
 

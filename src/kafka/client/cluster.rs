@@ -9,6 +9,7 @@ use super::Client;
 use super::error::ClientError;
 use super::topics::format_address;
 use crate::common::error::Error;
+use crate::common::ordered::CollectOrdered;
 use crate::kafka::native::NativeRequest;
 use crate::kafka::native::topics::TopicRequest;
 use crate::kafka::protocol::error_code;
@@ -162,7 +163,7 @@ impl Client {
     /// [`ClientError`], including for the last remaining node.
     pub fn dismiss(&mut self, node: i32) -> Result<(), ClientError> {
         let others: BTreeMap<i32, String> =
-            self.nodes.iter().filter(|(id, _)| **id != node).map(|(id, at)| (*id, at.clone())).collect();
+            self.nodes.iter().filter(|(id, _)| **id != node).map(|(id, at)| (*id, at.clone())).collect_ordered();
         if let Some((_, address)) = others.into_iter().find(|(id, _)| self.is_reachable(*id)) {
             self.seed = address;
         }

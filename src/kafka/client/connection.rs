@@ -7,6 +7,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use super::error::{ClientError, Mismatch};
+use crate::common::ordered::CollectOrdered;
 use crate::kafka::protocol::error_code;
 use crate::kafka::protocol::messages::api_versions::{ApiVersionsRequest, ApiVersionsResponse};
 use crate::kafka::protocol::messages::header::{read_response, request_frame};
@@ -87,7 +88,8 @@ impl BrokerConnection {
         let answer = answer.map_err(|error| error.or_mismatch(Mismatch::WantsTls))?;
         let response: ApiVersionsResponse<'_> = answer.read()?;
         ClientError::check(response.error_code, None, || format!("requesting API versions from {address}"))?;
-        link.versions = response.api_keys.iter().map(|api| (api.api_key, api.min_version..=api.max_version)).collect();
+        link.versions =
+            response.api_keys.iter().map(|api| (api.api_key, api.min_version..=api.max_version)).collect_ordered();
         link.client_id = client_id.into();
         Ok(link)
     }

@@ -7,6 +7,7 @@ use super::Client;
 use super::error::ClientError;
 use crate::batch::BatchView;
 use crate::batch::txn_marker::{Outcome, outcome_of};
+use crate::common::ordered::CollectOrdered;
 use crate::common::types::{Offset, TopicPartition};
 use crate::kafka::protocol::messages::fetch::{FetchPartition, FetchRequest, FetchResponse, FetchTopic, PartitionData};
 use crate::log::isolation::IsolationLevel;
@@ -71,7 +72,10 @@ pub(super) struct AbortedBatches {
 impl AbortedBatches {
     pub(super) fn of(data: &PartitionData<'_>) -> Self {
         let aborted = data.aborted_transactions.iter().flatten();
-        Self { ahead: aborted.map(|it| (it.first_offset, it.producer_id)).collect(), producers: BTreeSet::new() }
+        Self {
+            ahead: aborted.map(|it| (it.first_offset, it.producer_id)).collect_ordered(),
+            producers: BTreeSet::new(),
+        }
     }
 
     /// Returns whether `batch` belongs to an aborted transaction. Call it for every batch that the Fetch response has

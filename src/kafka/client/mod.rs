@@ -56,6 +56,7 @@ pub use tls::ClientTls;
 pub use topic_settings::TopicSetting;
 pub use topics::Replicas;
 
+use crate::common::ordered::ordered_set;
 use crate::common::types::TopicName;
 use crate::kafka::client::connection::{BrokerConnection, RawResponse};
 use crate::kafka::client::producer::Producer;
@@ -227,7 +228,7 @@ impl Client {
         self.forget_leaders();
         // A standalone broker's advertised address may be unreachable from here.
         let others = self.nodes.values().filter(|_| self.nodes.len() > 1);
-        let mut known = Vec::from_iter(BTreeSet::from_iter(others.chain(&self.seeds).chain([&self.seed]).cloned()));
+        let mut known = Vec::from_iter(ordered_set(others.chain(&self.seeds).chain([&self.seed]).cloned()));
         // Each node gets its turn, and the current one is last, because it may be the one that failed.
         let current = known.iter().position(|known| *known == self.seed).unwrap_or(0);
         known.rotate_left(current + 1);

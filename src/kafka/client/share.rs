@@ -8,6 +8,7 @@ use super::error::{ClientError, MEMBERSHIP_ERRORS};
 use crate::batch::{BatchError, BatchView, Compression, compression};
 use crate::clients::queue::job_record::JobRecord;
 use crate::clients::queue::job_store::encode_copy;
+use crate::common::ordered::CollectOrdered;
 use crate::common::types::{Offset, PartitionId, TopicName, TopicPartition};
 use crate::kafka::protocol::error_code;
 use crate::kafka::protocol::messages::configs::{
@@ -177,7 +178,8 @@ impl ShareMember {
         ClientError::check(response.error_code, response.error_message.as_deref(), || format!("group {}", self.group))?;
         if let Some(assignment) = &response.assignment {
             let topics = assignment.topic_partitions.iter();
-            self.assignment = topics.flat_map(|it| it.partitions.iter().map(|index| (it.topic_id, *index))).collect();
+            self.assignment =
+                topics.flat_map(|it| it.partitions.iter().map(|index| (it.topic_id, *index))).collect_ordered();
         }
         let interval = millis(response.heartbeat_interval_ms).max(UNASSIGNED_INTERVAL);
         self.next_heartbeat = Deadline::after(if self.assignment.is_empty() { UNASSIGNED_INTERVAL } else { interval });

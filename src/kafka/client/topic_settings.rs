@@ -7,6 +7,7 @@ use super::Client;
 use super::error::ClientError;
 use crate::common::config::TopicConfig;
 use crate::common::config::topic_settings::Setting;
+use crate::common::ordered::CollectOrdered;
 use crate::common::types::TopicName;
 use crate::kafka::protocol::messages::configs::{
     AlterConfigsRequest, AlterConfigsResource, AlterConfigsResourceResponse, AlterConfigsResponse, AlterableConfig,
@@ -137,7 +138,7 @@ impl Client {
         unset: &[String],
     ) -> Result<(), ClientError> {
         let kept = self.describe_settings(topic)?.into_iter().filter(|it| it.is_own && !unset.contains(&it.name));
-        let all: BTreeMap<_, _> = kept.map(|it| (it.name, it.value)).chain(settings.iter().cloned()).collect();
+        let all: BTreeMap<_, _> = kept.map(|it| (it.name, it.value)).chain(settings.iter().cloned()).collect_ordered();
         let config = |(name, value): (String, String)| AlterableConfig {
             name: name.into(),
             value: Some(value.into()),

@@ -8,6 +8,7 @@ use super::connection::RawResponse;
 use super::error::ClientError;
 use super::isolation::wire_value;
 use crate::common::config::Start;
+use crate::common::ordered::CollectOrdered;
 use crate::common::types::{Offset, PartitionId, TopicId, TopicName, TopicPartition};
 use crate::kafka::protocol::error_code;
 use crate::kafka::protocol::messages::metadata::{MetadataRequest, MetadataRequestTopic, MetadataResponse};
@@ -324,8 +325,11 @@ impl Client {
             let reason = Some("the broker has no metadata yet");
             return ClientError::check(error_code::LEADER_NOT_AVAILABLE, reason, || self.seed.clone());
         }
-        self.nodes =
-            response.brokers.iter().map(|broker| (broker.node_id, format_address(&broker.host, broker.port))).collect();
+        self.nodes = response
+            .brokers
+            .iter()
+            .map(|broker| (broker.node_id, format_address(&broker.host, broker.port)))
+            .collect_ordered();
         self.controller = Some(response.controller_id);
         self.cluster_id = response.cluster_id.as_deref().unwrap_or_default().into();
         for topic in response.topics.iter().filter(|topic| !topic.is_internal) {

@@ -32,6 +32,7 @@ use crate::broker::partition::replication::GROUP_LEADER_LEVEL;
 use crate::broker::topic::registry::Registry;
 use crate::common::config::Assignor;
 use crate::common::error::Result;
+use crate::common::ordered::CollectOrdered;
 use crate::common::types::{Offset, TopicId, TopicIdPartition};
 
 use super::classic::{Classic, Leader, Member, Phase};
@@ -161,7 +162,7 @@ impl ClassicAdapter {
     /// Returns those that the caller must remove from `classic`, or `None` if there was no such member.
     pub(crate) fn remove_replaced(&mut self, classic: &Classic) -> Option<Vec<String>> {
         let replaced: BTreeMap<_, _> =
-            self.members.extract_if(.., |_, adapted| !adapted.membership.is_active()).collect();
+            self.members.extract_if(.., |_, adapted| !adapted.membership.is_active()).collect_ordered();
         let members = classic.members().filter(|(_, member)| replaced.contains_key(&member.number));
         (!replaced.is_empty()).then(|| members.map(|(id, _)| id.to_owned()).collect())
     }
@@ -266,8 +267,9 @@ impl ClassicAdapter {
         let Some(owned) = self.active_group().and_then(|group| group.follow_leader(&assignments)) else { return false };
         for ((number, assignment), owned) in numbers.iter().zip(assignments).zip(owned) {
             let adapted = self.members.get_mut(number).expect("the member was just looked up");
-            adapted.leaving = owned.revoke.into_iter().collect();
-            adapted.share = owned.assigned.into_iter().filter(|place| !adapted.leaving.contains(place)).collect();
+            adapted.leaving = owned.revoke.into_iter().collect_ordered();
+            adapted.share =
+                owned.assigned.into_iter().filter(|place| !adapted.leaving.contains(place)).collect_ordered();
             adapted.in_use.extend(&adapted.share);
             adapted.sent = assignment.assigned;
         }
@@ -317,7 +319,7 @@ impl ClassicAdapter {
             return Ok(None);
         }
         let names: BTreeMap<TopicId, String> =
-            self.registry.names_with_ids().into_iter().map(|(name, id)| (id, name.to_string())).collect();
+            self.registry.names_with_ids().into_iter().map(|(name, id)| (id, name.to_string())).collect_ordered();
         let mut shares = BTreeMap::new();
         self.deletion_deadline = None;
         for (id, member) in classic.members() {
@@ -349,7 +351,7 @@ impl ClassicAdapter {
             return Ok(true);
         }
         let changes = self.members.values().flat_map(|adapted| adapted.share.symmetric_difference(&adapted.sent));
-        let changed: BTreeSet<TopicId> = changes.map(|(topic, _)| *topic).collect();
+        let changed: BTreeSet<TopicId> = changes.map(|(topic, _)| *topic).collect_ordered();
         if changed.is_empty() {
             return Ok(false);
         }
@@ -389,7 +391,7 @@ impl ClassicAdapter {
 
     /// Drops the partition ownership of the members that have left `classic` or were evicted from it.
     fn remove_departed(&mut self, classic: &Classic) {
-        let there: BTreeSet<u64> = classic.members().map(|(_, member)| member.number).collect();
+        let there: BTreeSet<u64> = classic.members().map(|(_, member)| member.number).collect_ordered();
         self.members.retain(|number, _| there.contains(number));
     }
 
@@ -429,7 +431,7 @@ impl ClassicAdapter {
 
     fn ids(&self) -> TopicIds {
         let topics = self.registry.context().meta.topics().into_iter();
-        topics.map(|(name, entry)| (name.to_string(), (entry.id, entry.config.partitions))).collect()
+        topics.map(|(name, entry)| (name.to_string(), (entry.id, entry.config.partitions))).collect_ordered()
     }
 }
 
@@ -489,7 +491,7 @@ fn join_spec(member: &Member, assignor: Assignor, ids: &TopicIds) -> JoinSpec {
 /// Returns the IDs of the subscribed `topics`, using the name-to-ID map `ids`. Topics that do not exist are skipped,
 /// and looked up again when the topic registry changes.
 fn wanted(topics: &BTreeSet<String>, ids: &TopicIds) -> BTreeSet<TopicId> {
-    topics.iter().filter_map(|name| Some(ids.get(name)?.0)).collect()
+    topics.iter().filter_map(|name| Some(ids.get(name)?.0)).collect_ordered()
 }
 
 /// Returns the partitions that a client keeps processing during a rebalance: none with an eager assignor.
@@ -555,7 +557,7 @@ impl Subscription {
         let mut reader = Reader::new(metadata);
         let version = reader.i16()?.clamp(0, PROTOCOL_VERSION_MAX);
         let subscription = ConsumerProtocolSubscription::read_field(&mut reader, version)?;
-        let topics = subscription.topics.into_iter().map(|name| name.into_owned()).collect();
+        let topics = subscription.topics.into_iter().map(|name| name.into_owned()).collect_ordered();
         let rack = subscription.rack_id.map(|rack| rack.into_owned());
         Ok(Self { topics, owned: places(subscription.owned_partitions), rack })
     }

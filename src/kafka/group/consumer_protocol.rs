@@ -16,6 +16,7 @@ use crate::broker::group::state_machine::{GroupState, Heartbeat};
 use crate::broker::topic::registry::Registry;
 use crate::common::config::Assignor;
 use crate::common::error::{Error, Result};
+use crate::common::ordered::CollectOrdered;
 use crate::common::types::{TopicId, TopicIdPartition};
 
 use super::classic::{Client, ENTRY_BYTES, MEMBERS_MAX};
@@ -144,7 +145,7 @@ impl ConsumerProtocolGroup {
                 epoch: stored.epoch,
                 last_epoch: stored.previous_epoch,
                 share: BTreeSet::new(),
-                assigned_at: stored.in_use.iter().map(|place| (*place, stored.epoch)).collect(),
+                assigned_at: stored.in_use.iter().map(|place| (*place, stored.epoch)).collect_ordered(),
                 sent: stored.in_use,
                 leaving: BTreeSet::new(),
                 needs_assignment: true,
@@ -152,7 +153,7 @@ impl ConsumerProtocolGroup {
             member.apply(heard);
             Some((id, member))
         };
-        Self { members: stored.into_iter().filter_map(restore).collect(), is_changed: true }
+        Self { members: stored.into_iter().filter_map(restore).collect_ordered(), is_changed: true }
     }
 
     /// Returns the members in the form that is persisted, by member ID.
@@ -167,7 +168,7 @@ impl ConsumerProtocolGroup {
             previous_epoch: member.last_epoch,
             in_use: &member.sent | &member.leaving,
         };
-        self.members.iter().map(|(id, member)| (id.clone(), snapshot(member))).collect()
+        self.members.iter().map(|(id, member)| (id.clone(), snapshot(member))).collect_ordered()
     }
 
     /// Returns whether the members may have changed since the last call, and so need to be persisted.
@@ -396,7 +397,7 @@ fn vote<'a>(subscriptions: impl Iterator<Item = &'a ConsumerSubscription>) -> (&
 fn topic_ids(registry: &Registry, names: &BTreeSet<String>, matches: Option<&Matches>) -> BTreeSet<TopicId> {
     let is_matched = |id: &TopicId| matches.is_some_and(|matches| matches.topics.contains(id));
     let listed = registry.names_with_ids().into_iter();
-    listed.filter(|(name, id)| names.contains(name.as_str()) || is_matched(id)).map(|(_, id)| id).collect()
+    listed.filter(|(name, id)| names.contains(name.as_str()) || is_matched(id)).map(|(_, id)| id).collect_ordered()
 }
 
 impl MemberHeartbeat {

@@ -31,6 +31,7 @@ use crate::broker::group::store::{MEMBERS_TOPIC, MembershipStore, not_coordinato
 use crate::broker::state_store::changelog::Changelog;
 use crate::broker::topic::registry::Registry;
 use crate::common::error::{Error, Result};
+use crate::common::ordered::CollectOrdered;
 use crate::common::types::{Offset, TopicIdPartition};
 use crate::platform::blocking::Threads;
 use crate::platform::sync::plain::{Mutex, MutexGuard};
@@ -477,7 +478,8 @@ impl ClientGroup {
         if classic.members().len() > 0 && classic.protocol_type() != CONSUMER_TYPE {
             return None;
         }
-        let mut topics: BTreeSet<String> = classic.members().flat_map(|(_, member)| &member.topics).cloned().collect();
+        let mut topics: BTreeSet<String> =
+            classic.members().flat_map(|(_, member)| &member.topics).cloned().collect_ordered();
         for (_, member) in consumer_protocol.members() {
             topics.extend(member.subscription.topics.iter().cloned());
             let matched = member.matched_topics().filter_map(|id| registry.context().meta.name_of(id));

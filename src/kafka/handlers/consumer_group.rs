@@ -9,6 +9,7 @@ use crate::broker::auth::resource::{Operation, Resource};
 use crate::broker::group::state_machine::MemberDescription;
 use crate::broker::group::store::not_coordinator;
 use crate::common::error::Error;
+use crate::common::ordered::CollectOrdered;
 use crate::common::types::{TopicId, TopicIdPartition};
 
 use super::classic_group::{client, code, fresh_id, prepare_join};
@@ -122,12 +123,12 @@ async fn heartbeat(
         client: client(session),
         session_timeout: config.consumer_session_timeout,
         rebalance_timeout: rebalance_timeout.map(|ms| Duration::from_millis(u64::try_from(ms).unwrap_or(0))),
-        topics: request.subscribed_topic_names.map(|names| names.into_iter().map(Cow::into_owned).collect()),
+        topics: request.subscribed_topic_names.map(|names| names.into_iter().map(Cow::into_owned).collect_ordered()),
         pattern: request.subscribed_topic_regex.map(Cow::into_owned),
         matches: None,
         rack: request.rack_id.map(Cow::into_owned),
         assignor: request.server_assignor.map(Cow::into_owned),
-        owned: request.topic_partitions.map(|owned| owned.iter().flat_map(places).collect()),
+        owned: request.topic_partitions.map(|owned| owned.iter().flat_map(places).collect_ordered()),
     };
     if beat.has_subscription() || beat.rack.is_some() {
         let why = "the memory limit for group members is reached; retry later";
@@ -162,7 +163,7 @@ fn matching_topics(session: &RequestContext, pattern: &str) -> Result<BTreeSet<T
     let pattern = Pattern::new(pattern).map_err(|why| ApiError::new(error_code::INVALID_REGULAR_EXPRESSION, why))?;
     let topics = session.registry().names_with_ids().into_iter().filter(|(name, _)| !name.is_internal());
     let matching = topics.filter(|(name, _)| pattern.matches(name.as_str()) && may_describe(session, name.as_str()));
-    Ok(matching.map(|(_, id)| id).collect())
+    Ok(matching.map(|(_, id)| id).collect_ordered())
 }
 
 /// Returns the group for a heartbeat of a client that takes itself for a member. The store must be loaded.
@@ -341,7 +342,7 @@ fn describe_members(
     };
     let modern = state.consumer_protocol.members().map(|(id, member)| (member.membership.id(), (id, member)));
     let classic = state.classic.members().filter_map(|(id, member)| Some((state.owner(member)?, (id, member))));
-    let (modern, classic): (BTreeMap<_, _>, BTreeMap<_, _>) = (modern.collect(), classic.collect());
+    let (modern, classic): (BTreeMap<_, _>, BTreeMap<_, _>) = (modern.collect_ordered(), classic.collect_ordered());
     let describe = |described: &MemberDescription| {
         let subscribed = described.topics.iter().filter_map(|topic| names.get(topic)).cloned().map(Into::into);
         // A static member that is away keeps its partitions.

@@ -22,6 +22,7 @@ use crate::broker::auth::resource::{Operation, Resource};
 use crate::broker::partition::Partition;
 use crate::broker::topic::handle::Topic;
 use crate::common::error::{Error, Result};
+use crate::common::ordered::CollectOrdered;
 use crate::common::types::{Offset, PartitionId, TopicId};
 use crate::kafka::authorize::check;
 use crate::kafka::context::RequestContext;
@@ -207,7 +208,7 @@ async fn read(session: &RequestContext, topics: &mut [RequestedTopic], room: &mu
     let mut waiting: Vec<Waiting<&Notify>> =
         partitions.iter().map(|partition| Waiting::new(partition.visibility_notify(VISIBILITY))).collect();
     let mut groups: Vec<_> = open.chunks_mut(WATCHED_TOGETHER).zip(waiting.chunks_mut(WATCHED_TOGETHER)).collect();
-    let changes = Arc::new(Mutex::new(Changes { groups: (0..groups.len()).collect(), task: None }));
+    let changes = Arc::new(Mutex::new(Changes { groups: (0..groups.len()).collect_ordered(), task: None }));
     let waker = |group| Waker::from(Arc::new(GroupWaker { group, changes: Arc::clone(&changes) }));
     let wakers: Vec<_> = (0..groups.len()).map(waker).collect();
     let enough = poll_fn(|cx| {

@@ -7,6 +7,7 @@ use crate::broker::auth::resource::{Operation, Resource};
 use crate::broker::group::membership_record::{Clients, StoredGroup};
 use crate::broker::group::state_machine::GroupState;
 use crate::common::error::{Error, Result};
+use crate::common::ordered::CollectOrdered;
 
 use super::classic_group::code;
 use super::metadata::names;
@@ -128,11 +129,11 @@ fn summarize_all(session: &RequestContext) -> Result<BTreeMap<String, GroupSumma
     let listed = session.broker().groups()?;
     let stored = session.groups().store_if_loaded().map(|store| store.names()).unwrap_or_default();
     let others = stored.into_iter().chain(ClientGroups::of(session).all().into_keys());
-    let mut states: BTreeMap<String, Option<GroupState>> = others.map(|name| (name, None)).collect();
+    let mut states: BTreeMap<String, Option<GroupState>> = others.map(|name| (name, None)).collect_ordered();
     states.extend(listed.into_iter().map(|group| (group.group, Some(group.state))));
     let summarize = |(name, state): (String, _)| GroupSummary::of(session, &name, state).map(|summary| (name, summary));
     let share = |(name, state)| (name, GroupSummary { protocol_type: SHARE.into(), state, kind: SHARE });
-    let mut summaries: BTreeMap<_, _> = states.into_iter().filter_map(summarize).collect();
+    let mut summaries: BTreeMap<_, _> = states.into_iter().filter_map(summarize).collect_ordered();
     summaries.extend(share_group::listed(session)?.into_iter().map(share));
     Ok(summaries)
 }
@@ -200,7 +201,7 @@ fn describe(session: &RequestContext, name: &str, version: i16) -> Result<Descri
         client_id: "headwater".into(),
         client_host: "/in-process".into(),
         member_metadata: encode_topics(member.topics.iter().filter_map(|topic| names.get(topic))).into(),
-        member_assignment: encode_assignment(&member.owned.iter().copied().collect(), &names, 0).into(),
+        member_assignment: encode_assignment(&member.owned.iter().copied().collect_ordered(), &names, 0).into(),
         ..Default::default()
     }));
     Ok(DescribedGroup {

@@ -5,6 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use crate::broker::auth::resource::{Operation, Resource};
 use crate::common::error::Error;
+use crate::common::ordered::CollectOrdered;
 use crate::common::types::{PartitionId, TopicName};
 use crate::kafka::authorize::check;
 use crate::kafka::context::RequestContext;
@@ -27,7 +28,7 @@ pub(crate) async fn describe_log_dirs(
     }
     let requested = request.topics.as_ref().map(|topics| {
         let partitions = topics.iter().flat_map(|topic| topic.partitions.iter().map(|index| (&*topic.topic, *index)));
-        partitions.collect::<BTreeSet<_>>()
+        partitions.collect_ordered::<BTreeSet<_>>()
     });
     let describe = || {
         let context = session.registry().context();

@@ -9,6 +9,7 @@ use std::ops::Range;
 use crate::broker::auth::resource::{Operation, Resource};
 use crate::broker::topic::metadata::Entry;
 use crate::common::error::Error;
+use crate::common::ordered::CollectOrdered;
 use crate::common::types::{TopicId, TopicName};
 
 use super::APIS;
@@ -233,7 +234,7 @@ pub(crate) fn listed(session: &RequestContext) -> Vec<(TopicName, Entry)> {
 pub(crate) fn names(session: &RequestContext) -> BTreeMap<TopicId, String> {
     let mut names = session.registry().names_with_ids();
     names.retain(|(name, _)| may_describe(session, name.as_str()));
-    names.into_iter().map(|(name, id)| (id, name.to_string())).collect()
+    names.into_iter().map(|(name, id)| (id, name.to_string())).collect_ordered()
 }
 
 pub(crate) fn may_describe(session: &RequestContext, name: &str) -> bool {
@@ -384,7 +385,7 @@ pub(crate) async fn describe_topic_partitions(
     _version: i16,
 ) -> Option<DescribeTopicPartitionsResponse<'static>> {
     let mut left = request.response_partition_limit.clamp(1, PARTITIONS_MAX);
-    let mut names: BTreeSet<Cow<'_, str>> = request.topics.into_iter().map(|topic| topic.name).collect();
+    let mut names: BTreeSet<Cow<'_, str>> = request.topics.into_iter().map(|topic| topic.name).collect_ordered();
     let is_for_all = names.is_empty();
     if request
         .cursor
@@ -399,7 +400,7 @@ pub(crate) async fn describe_topic_partitions(
         return Some(DescribeTopicPartitionsResponse { topics: topics.collect(), ..Default::default() });
     }
     if is_for_all {
-        names = listed(session).into_iter().map(|(name, _)| Cow::Owned(name.to_string())).collect();
+        names = listed(session).into_iter().map(|(name, _)| Cow::Owned(name.to_string())).collect_ordered();
     }
     let (from_topic, from_partition) =
         request.cursor.map_or_else(Default::default, |cursor| (cursor.topic_name, cursor.partition_index));

@@ -12,6 +12,7 @@ use crate::broker::group::offsets::{Commit, Committed, OffsetAndMetadata, Offset
 use crate::broker::partition::Partition;
 use crate::broker::topic::handle::Topic;
 use crate::common::error::{Error, Result};
+use crate::common::ordered::CollectOrdered;
 use crate::common::types::{PartitionId, TopicId, TopicIdPartition, TopicName};
 use crate::log::Log;
 use crate::log::sync_many::request_sync;
@@ -316,7 +317,7 @@ struct Listed {
 impl Listed {
     fn new(topics: Vec<(TopicName, TopicId)>) -> Self {
         let ids = topics.iter().map(|(name, id)| (name.to_string(), *id)).collect();
-        Self { ids, names: topics.into_iter().map(|(name, id)| (id, name)).collect() }
+        Self { ids, names: topics.into_iter().map(|(name, id)| (id, name)).collect_ordered() }
     }
 }
 
@@ -472,7 +473,7 @@ fn delete(
         None => BTreeSet::new(),
     };
     let members = session.groups().live(group).into_iter().flat_map(|live| live.describe().members);
-    let subscribed: BTreeSet<TopicId> = members.flat_map(|member| member.topics).collect();
+    let subscribed: BTreeSet<TopicId> = members.flat_map(|member| member.topics).collect_ordered();
     let (mut places, mut topics) = (Vec::new(), Vec::new());
     for asked in &request.topics {
         let topic = find(session, &asked.name, [0; 16], false);

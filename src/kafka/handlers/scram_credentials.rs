@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use crate::broker::auth::resource::{Operation, Resource};
 use crate::common::error::Error;
+use crate::common::ordered::CollectOrdered;
 use crate::kafka::context::RequestContext;
 use crate::kafka::protocol::api_error::{ApiError, outcome};
 use crate::kafka::protocol::error_code;
@@ -29,7 +30,7 @@ pub(crate) async fn describe_user_scram_credentials(
     let known = session.caller().check(Operation::Describe, &Resource::CLUSTER);
     let known = session.blocking(|| known.and_then(|()| users::credential_store(session.broker()))).await;
     let known: BTreeMap<String, Vec<Credential>> = match known {
-        Ok(store) => store.table().list().into_iter().collect(),
+        Ok(store) => store.table().list().into_iter().collect_ordered(),
         Err(error) => {
             let (error_code, error_message) = outcome(Err(refused(&error)));
             return Some(DescribeUserScramCredentialsResponse { error_code, error_message, ..Default::default() });
@@ -40,7 +41,7 @@ pub(crate) async fn describe_user_scram_credentials(
         *asked.entry(user.name.into_owned()).or_default() += 1;
     }
     if asked.is_empty() {
-        asked = known.keys().map(|name| (name.clone(), 1)).collect();
+        asked = known.keys().map(|name| (name.clone(), 1)).collect_ordered();
     }
     let describe = |(name, times): (String, usize)| {
         let credentials = known.get(&name).filter(|_| times == 1);

@@ -16,6 +16,7 @@ use crate::broker::topic::handle::Topic;
 use crate::clients::queue::acquire::{Acknowledgement, Verdict};
 use crate::clients::queue::take::Budget;
 use crate::common::error::Error;
+use crate::common::ordered::CollectOrdered;
 use crate::common::types::{Offset, TopicId, TopicIdPartition};
 use crate::kafka::context::RequestContext;
 use crate::kafka::protocol::error_code;
@@ -169,7 +170,7 @@ async fn acknowledge(
     let batches = request.topics.iter().flat_map(|topic| {
         topic.partitions.iter().map(|it| (place(topic.topic_id, it.partition_index), &it.acknowledgement_batches[..]))
     });
-    let batches: BTreeMap<_, _> = batches.collect();
+    let batches: BTreeMap<_, _> = batches.collect_ordered();
     let acknowledged = member.acknowledge(batches, version >= RENEW_FROM && request.is_renew_ack).await;
     if request.share_session_epoch == FINAL_EPOCH {
         member.close_session().await;
@@ -258,7 +259,7 @@ impl<'a> MemberRequest<'a> {
     /// Opens the topics of `partitions`, if the client may read them.
     async fn topics(&self, partitions: &[TopicIdPartition]) -> BTreeMap<TopicId, Result<Topic, i16>> {
         let mut topics = BTreeMap::new();
-        for id in partitions.iter().map(|place| place.0).collect::<BTreeSet<_>>() {
+        for id in partitions.iter().map(|place| place.0).collect_ordered::<BTreeSet<_>>() {
             topics.insert(id, open_topic(self.session, Operation::Read, "", id.0.to_be_bytes(), [0_i32; 0]).await);
         }
         topics

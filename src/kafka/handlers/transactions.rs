@@ -11,6 +11,7 @@ use crate::batch::txn_marker::Outcome;
 use crate::broker::auth::resource::{Operation, Resource};
 use crate::broker::group::offsets::{METADATA_BYTES_MAX, is_metadata_too_long};
 use crate::broker::partition::Partition;
+use crate::common::ordered::CollectOrdered;
 use crate::common::types::TopicIdPartition;
 
 use super::commit_check::CommitCheck;
@@ -251,7 +252,7 @@ async fn add_commits(
         .values()
         .map(|(commit, partition)| (Arc::clone(partition), commit.offset.max(0).cast_unsigned()))
         .collect();
-    let commits = commits.into_iter().map(|(place, (commit, _))| (place, commit)).collect();
+    let commits = commits.into_iter().map(|(place, (commit, _))| (place, commit)).collect_ordered();
     let added = with(session, claim.name, |coordinator| {
         match coordinator.verify(claim, None) {
             // From version 5, a client sends no AddOffsetsToTxn.

@@ -6,6 +6,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use crate::broker::auth::resource::{Operation, Resource};
 use crate::broker::group::remote::admin_messages::{GroupAdminRequest, GroupAdminResponse};
 use crate::common::error::Error;
+use crate::common::ordered::CollectOrdered;
 use crate::common::types::TopicPartition;
 use crate::log::isolation::AbortResult;
 
@@ -113,7 +114,7 @@ pub(crate) async fn describe_transactions(
         true => session.blocking(|| describe(session.broker(), Some(&names))).await.map_err(failed),
         false => Err(error_code::NOT_COORDINATOR),
     };
-    let by_name: BTreeMap<_, _> = found.iter().flatten().map(|it| (it.transactional_id.as_str(), it)).collect();
+    let by_name: BTreeMap<_, _> = found.iter().flatten().map(|it| (it.transactional_id.as_str(), it)).collect_ordered();
     let find = |name: &str| {
         check(session, Operation::Describe, &Resource::transactional_id(name))?;
         match &found {

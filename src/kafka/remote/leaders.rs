@@ -6,6 +6,7 @@ use std::time::Duration;
 use super::listing::substitute_id;
 use super::topics::TopicMirror;
 use crate::common::error::Error;
+use crate::common::ordered::CollectOrdered;
 use crate::common::types::{TopicId, TopicPartition};
 use crate::kafka::client::Client;
 use crate::kafka::client::error::ClientError;
@@ -47,7 +48,7 @@ impl TopicMirror {
     pub(super) fn find_leaders(&self, places: &[Place]) -> Vec<Route> {
         let found = self.connector.attempt(|client| {
             let mut errors = BTreeMap::new();
-            for topic in places.iter().map(|place| &place.name.topic).collect::<BTreeSet<_>>() {
+            for topic in places.iter().map(|place| &place.name.topic).collect_ordered::<BTreeSet<_>>() {
                 match client.refresh_metadata(Some(&[topic])) {
                     Ok(()) => {}
                     Err(error) if error.code().is_some() => drop(errors.insert(topic, error)),

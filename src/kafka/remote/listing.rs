@@ -11,6 +11,7 @@ use crate::broker::topic::metadata::Entry;
 use crate::common::config::TopicConfig;
 use crate::common::config::topic_settings::Setting;
 use crate::common::error::Result;
+use crate::common::ordered::CollectOrdered;
 use crate::common::types::{TopicId, TopicName};
 use crate::kafka::client::Client;
 use crate::kafka::client::error::ClientError;
@@ -47,8 +48,8 @@ pub(super) fn from_headwater(
         let topics = topics.into_iter().filter_map(|(name, id, config)| {
             Some((TopicName::new_for_users(&name).ok()?, Entry { id, config: Arc::new(config.load_known()) }))
         });
-        let denied = denied.iter().filter_map(|name| TopicName::new(name).ok()).collect();
-        Listing { topics: topics.collect(), denied, is_standalone: !is_cluster }
+        let denied = denied.iter().filter_map(|name| TopicName::new(name).ok()).collect_ordered();
+        Listing { topics: topics.collect_ordered(), denied, is_standalone: !is_cluster }
     }))
 }
 

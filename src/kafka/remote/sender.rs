@@ -18,6 +18,7 @@ use crate::broker::auth::resource::{Operation, Resource};
 use crate::broker::partition::append_request::AppendRequest;
 use crate::broker::partition::close_failures::CloseFailures;
 use crate::common::error::{Error, Result};
+use crate::common::ordered::CollectOrdered;
 use crate::common::types::{Offset, TopicId, TopicIdPartition, TopicPartition};
 use crate::kafka::client::error::ClientError;
 use crate::kafka::client::transaction::ProducerId;
@@ -252,7 +253,7 @@ impl Sender {
 
     /// Removes the empty queues of deleted topics.
     fn forget_deleted(&self) {
-        let mut deleted: BTreeSet<_> = self.state.lock().queues.keys().map(|key| key.0).collect();
+        let mut deleted: BTreeSet<_> = self.state.lock().queues.keys().map(|key| key.0).collect_ordered();
         deleted.retain(|id| self.mirror.name_of(*id).is_none());
         let mut state = self.state.lock();
         state.queues.retain(|key, queue| !queue.is_empty() || !deleted.contains(&key.0));

@@ -14,6 +14,7 @@ use crate::broker::topic::metadata::Entry;
 use crate::broker::topic::registry::Registry;
 use crate::common::config::topic::PARTITIONS_MAX;
 use crate::common::error::{Error, Result};
+use crate::common::ordered::CollectOrdered;
 use crate::common::types::{Offset, TopicId, TopicIdPartition, TopicName};
 use crate::kafka::client::Client;
 use crate::kafka::client::error::ClientError;
@@ -108,7 +109,7 @@ impl TopicMirror {
     pub(super) fn remove(&self, name: &TopicName, id: TopicId) -> Result<()> {
         let (_installing, registry) = (self.fresh.lock(), self.registry()?);
         let others = registry.context().meta.topics().into_iter().filter(|it| (&it.0, it.1.id) != (name, id));
-        registry.mirror(others.collect())
+        registry.mirror(others.collect_ordered())
     }
 
     fn registry(&self) -> Result<Arc<Registry>> {
@@ -175,7 +176,7 @@ impl TopicMirror {
         if names.is_empty() && listing.topics.is_empty() {
             return Ok(());
         }
-        let mut topics: BTreeMap<_, _> = meta.topics().into_iter().collect();
+        let mut topics: BTreeMap<_, _> = meta.topics().into_iter().collect_ordered();
         names.iter().for_each(|name| drop(topics.remove(name)));
         for (name, entry) in listing.topics {
             if topics.insert(name.clone(), entry).is_none() && !self.connector.is_headwater() {

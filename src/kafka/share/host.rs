@@ -21,6 +21,7 @@ use crate::clients::queue::take::{Budget, by_priority};
 use crate::common::config::group::{GroupConfig, ShareOffsetReset};
 use crate::common::config::{Start, Visibility};
 use crate::common::error::{Error, Result};
+use crate::common::ordered::CollectOrdered;
 use crate::common::types::{Offset, Timestamp, TopicId, TopicIdPartition};
 use crate::kafka::protocol::error_code;
 use crate::kafka::share::groups::ShareGroups;
@@ -143,7 +144,7 @@ impl QueueHost {
     pub(crate) fn members(&self, group: &str) -> BTreeMap<Holder, String> {
         let hosted = self.hosted.lock();
         let members = hosted.get(group).into_iter().flat_map(|hosted| &hosted.members);
-        members.map(|(holder, (member, _))| (*holder, member.clone())).collect()
+        members.map(|(holder, (member, _))| (*holder, member.clone())).collect_ordered()
     }
 
     fn keep_open(&self, queue: &Arc<OpenQueue>, member: &str) -> Holder {

@@ -7,6 +7,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
+use crate::common::ordered::CollectOrdered;
 use crate::common::types::{PartitionId, TopicId};
 use crate::kafka::protocol::error_code;
 use crate::kafka::share::messages::Refusal;
@@ -139,7 +140,7 @@ impl Members {
         (member.client_id, member.client_host) = (beat.client_id, beat.client_host);
         member.rack = beat.rack.or(member.rack);
         member.topics = beat.topics.unwrap_or(member.topics);
-        member.assignment = member.topics.iter().filter_map(|topic| find(topic)).collect();
+        member.assignment = member.topics.iter().filter_map(|topic| find(topic)).collect_ordered();
         member.expires_at = now.saturating_add(beat.session_timeout);
         let bytes = self.bytes - known.map_or(0, Member::bytes) + member.bytes();
         if bytes > BYTES_MAX {

@@ -32,6 +32,7 @@ use crate::broker::state_store::changelog::{Changelog, Replay};
 use crate::broker::state_store::owned::{Access, OwnedStore};
 use crate::broker::topic::registry::Registry;
 use crate::common::error::{Error, Result};
+use crate::common::ordered::CollectOrdered;
 use crate::common::types::{Offset, Timestamp, TopicIdPartition};
 use crate::log::isolation::TRANSACTION_TOPIC as TOPIC;
 use crate::log::sync_many::sync_all;
@@ -697,7 +698,7 @@ impl TransactionCoordinator {
         let table = self.store.table.read();
         let under_way = table.producers.values().filter(|producer| producer.is_in_progress());
         let theirs = under_way.flat_map(|producer| producer.commits.keys()).filter(|(of, _)| of == group);
-        theirs.map(|(_, place)| *place).collect()
+        theirs.map(|(_, place)| *place).collect_ordered()
     }
 }
 

@@ -13,6 +13,7 @@ use std::path::PathBuf;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
+use crate::common::ordered::CollectOrdered;
 use crate::common::types::{Offset, PartitionId, TopicId, TopicIdPartition};
 use crate::log::Log;
 use crate::log::disk_budget::Budget;
@@ -172,7 +173,7 @@ impl Files {
     pub(super) fn inherited_topics(&self) -> BTreeSet<TopicId> {
         let state = self.state.lock();
         let inherited = state.used.values().filter(|used| used.is_inherited);
-        inherited.flat_map(|used| used.pins.keys().map(|(topic, _)| *topic)).collect()
+        inherited.flat_map(|used| used.pins.keys().map(|(topic, _)| *topic)).collect_ordered()
     }
 
     /// Connects the pins of a partition to its log, which has just been recovered. Returns whether it has pins.

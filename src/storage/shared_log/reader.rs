@@ -8,6 +8,7 @@ use std::sync::Arc;
 
 use crate::common::config::SEGMENT_BYTES_MAX;
 use crate::common::error::{Error, Result};
+use crate::common::ordered::CollectOrdered;
 use crate::platform::fs::{File, Fs, is_zeros};
 use crate::storage::control_file::Control;
 use crate::storage::losses::LostTail;
@@ -136,7 +137,7 @@ pub(crate) fn scan(fs: &dyn Fs, dir: &Path) -> Result<Scan> {
     let list = FileList::read(fs, dir)?;
     let all_listed = list.as_ref().map_or(&[][..], |list| &list.files);
     let present = fs.list(dir).map_err(|e| Error::io("list", dir, e))?;
-    let mut names: BTreeSet<Name> = present.iter().filter_map(|name| Name::parse(name)).collect();
+    let mut names: BTreeSet<Name> = present.iter().filter_map(|name| Name::parse(name)).collect_ordered();
     names.extend(all_listed.iter().map(|listed| Name::new(listed.number)));
     let mut files = Vec::new();
     for name in names {

@@ -11,6 +11,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use crate::common::error::{Corruption, Error, Result};
+use crate::common::ordered::CollectOrdered;
 use crate::common::types::{Offset, PartitionId, TopicId, TopicName, TopicPartition};
 use crate::platform::fs::{File, Fs, Region};
 use crate::storage::control_file::{Control, Owner, RecoveryPoint};
@@ -77,7 +78,7 @@ impl WalView {
     /// Returns the offset after the last record that the shared log has of each partition.
     pub(crate) fn end_offsets(&self) -> BTreeMap<(TopicId, PartitionId), Offset> {
         let end = |entries: &[Entry]| entries.iter().map(|entry| entry.target.end_offset).max().unwrap_or(0);
-        self.entries.iter().map(|(partition, entries)| (*partition, end(entries))).collect()
+        self.entries.iter().map(|(partition, entries)| (*partition, end(entries))).collect_ordered()
     }
 
     /// Adds the segments that replay would create to `segments`, a fresh listing of the partition directory `dir`.

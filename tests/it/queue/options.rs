@@ -1,5 +1,7 @@
 //! Due times, priorities and IDs of jobs.
 
+use headwater::fs::simulated::{Fault, FaultKind, OpKind};
+
 use super::*;
 
 const HOUR: Duration = Duration::from_secs(3600);
@@ -254,7 +256,6 @@ fn idle_queue_commits_past_a_job_with_an_id() {
 
 #[test]
 fn failed_fsync_of_job_ids_holds_the_commit_and_raises_one_alert() {
-    use headwater::fs::{Fault, FaultKind, OpKind};
     let (fs, clock) = (simulated_fs(), Clock::manual(NOW));
     let broker = open(&fs, &clock);
     enqueue(&small_topic(&broker, "orders"), "first", JobOptions::new().id("order-7"));

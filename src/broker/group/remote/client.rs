@@ -17,6 +17,7 @@ use crate::broker::group::remote::member_messages::{HeartbeatRequest, HeartbeatR
 use crate::broker::group::resume::ResumePoints;
 use crate::broker::group::state_machine::Heartbeat;
 use crate::common::error::{Error, Result};
+use crate::common::ordered::{CollectOrdered, ordered_set};
 use crate::common::types::{Offset, TopicId, TopicIdPartition};
 use crate::platform::sync::plain::Mutex;
 use crate::platform::sync::{AtomicU64, Ordering};
@@ -280,7 +281,7 @@ impl RemoteMember {
             let _ = self.send(|state| {
                 partitions.iter().for_each(|place| _ = state.granted.remove(place));
                 // A new coordinator may have repeated the revocation.
-                let released = BTreeSet::from_iter(partitions);
+                let released = ordered_set(partitions);
                 state.revoke.retain(|place| !released.contains(place));
                 MemberOp::Release(partitions.to_vec())
             });
@@ -522,7 +523,7 @@ impl State {
             MemberOp::Release(places) => Some(places),
             _ => None,
         });
-        released.flatten().copied().collect()
+        released.flatten().copied().collect_ordered()
     }
 }
 

@@ -8,6 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use crate::broker::group::member::MemberId;
+use crate::common::ordered::CollectOrdered;
 use crate::common::types::TopicIdPartition;
 
 use super::{GroupStateMachine, Heartbeat};
@@ -61,7 +62,7 @@ impl GroupStateMachine {
         if !self.is_client_led {
             return None;
         }
-        let counts: BTreeMap<_, _> = self.topics.iter().map(|(id, shape)| (id, shape.partitions)).collect();
+        let counts: BTreeMap<_, _> = self.topics.iter().map(|(id, shape)| (id, shape.partitions)).collect_ordered();
         let exists = |(topic, at): &&TopicIdPartition| counts.get(topic).is_some_and(|count| at < count);
         let assigned = assignments.iter().map(|it| (it.member, &it.assigned));
         let in_use = assignments.iter().map(|it| (it.member, &it.in_use));

@@ -21,6 +21,7 @@ use crossbeam::channel::{self, Sender};
 use crate::broker::partition::Partition;
 use crate::common::config::TopicConfig;
 use crate::common::error::Result;
+use crate::common::ordered::CollectOrdered;
 use crate::common::types::{Offset, PartitionId, Timestamp, TopicId, TopicIdPartition};
 use crate::log::compaction::{Compacted, Compaction};
 use crate::log::disk_budget::{Budget, Reclaimer, WakeReason};
@@ -566,7 +567,7 @@ impl Maintenance {
         }
         let _running = self.task_run_lock.lock();
         let chores = self.tasks.lock().clone();
-        chores.iter().filter_map(Weak::upgrade).flat_map(|task| task.consumed_offsets()).collect()
+        chores.iter().filter_map(Weak::upgrade).flat_map(|task| task.consumed_offsets()).collect_ordered()
     }
 }
 

@@ -12,6 +12,7 @@ use crate::clients::consumer::keyed::pool::{Pool, State, Work};
 use crate::clients::consumer::keyed::schedule::TrackId;
 use crate::clients::consumer::{Change, Consumer};
 use crate::common::error::{Corruption, Error, Result};
+use crate::common::ordered::CollectOrdered;
 use crate::common::types::{Offset, TopicId, TopicIdPartition, TopicPartition};
 use crate::platform::time::Deadline;
 
@@ -142,7 +143,7 @@ impl<'r, E> Dispatcher<'r, E> {
     /// Removes `partitions` from the map of assigned partitions, and returns the IDs under which the scheduler tracks
     /// their progress.
     fn tracks_of<'a>(&mut self, partitions: impl Iterator<Item = &'a TopicPartition>) -> Vec<TrackId> {
-        let gone: BTreeSet<_> = partitions.collect();
+        let gone: BTreeSet<_> = partitions.collect_ordered();
         let fed = &self.progress;
         self.tracks.extract_if(.., |_, track| gone.contains(fed[*track].partition.name())).map(|gone| gone.1).collect()
     }

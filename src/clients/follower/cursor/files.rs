@@ -10,6 +10,7 @@ use crate::broker::topic::data_dir::TOPICS;
 use crate::broker::topic::metadata::MetadataStore;
 use crate::clients::follower::cursor::fetched::Fetched;
 use crate::common::error::{Corruption, Error, Result};
+use crate::common::ordered::CollectOrdered;
 use crate::common::types::{Offset, PartitionId, TopicId, TopicPartition};
 use crate::log::read_ahead::ReadAheadJob;
 use crate::platform::fs::Fs;
@@ -109,7 +110,7 @@ impl DataFiles {
             let of =
                 |(topic, partition)| ((topic, partition), wal.partition(Owner { topic, partition }).lost_tail(control));
             let of_others = PartitionEntries { entries: Vec::new(), ..wal.partition(owner) }.lost_tail(control);
-            let of_partitions = wal.end_offsets().into_keys().map(of).collect();
+            let of_partitions = wal.end_offsets().into_keys().map(of).collect_ordered();
             Ok(LostTails { run: control.shared_log_run, of_partitions, of_others })
         };
         let known = self.lost_tails.lock().clone().filter(|known| known.run == control.shared_log_run);

@@ -7,6 +7,7 @@ use crate::cluster::raft::placement::{Placement, Roster};
 use crate::cluster::raft::snapshot::{Member, Members, ShardSnapshot};
 use crate::cluster::raft::state_machine::ShardState;
 use crate::cluster::raft::{NodeId, ShardId};
+use crate::common::ordered::ordered_map;
 use crate::common::types::{TopicId, TopicName};
 
 /// The placement, and what it has to respect.
@@ -153,7 +154,7 @@ impl Members {
     /// Makes `node` the only member of the cluster, during an unsafe recovery (`force_new_cluster`).
     pub(super) fn force_single_member(&mut self, node: NodeId, name: String, address: String) {
         self.last_id = self.last_id.max(node);
-        self.all = BTreeMap::from([(node, Member { name, address, clients: None, is_leaving: false, attempt: 0 })]);
+        self.all = ordered_map([(node, Member { name, address, clients: None, is_leaving: false, attempt: 0 })]);
         self.expected.clear();
     }
 

@@ -43,6 +43,7 @@ use crate::cluster::raft::state_machine::metadata::Assignment;
 use crate::cluster::raft::{Entry, LogId, Membership, NodeId, ShardId};
 use crate::cluster::rpc::transport::BoxFuture;
 use crate::common::error::{Error, Result};
+use crate::common::ordered::{CollectOrdered, ordered_map};
 use crate::common::types::{Offset, Timestamp, TopicIdPartition};
 use crate::log::Log;
 use crate::log::sync_many::sync_all_local;
@@ -141,7 +142,7 @@ struct State {
 
 impl ResumePoints {
     pub(crate) fn new(checkpoint: &ShardSnapshot) -> Self {
-        let points = checkpoint.partitions.iter().map(|point| (place(point.place), point.replica())).collect();
+        let points = checkpoint.partitions.iter().map(|point| (place(point.place), point.replica())).collect_ordered();
         Self { clock: Clock::manual(Timestamp(checkpoint.now)), points: Mutex::new(points) }
     }
 
@@ -181,7 +182,7 @@ impl ShardState {
             None => Arc::new(Catalog::open(registry, &snapshot)?),
         };
         count.request(snapshot.placement.voters.len() as u32);
-        let unchecked = Mutex::new(places.points.lock().keys().copied().collect());
+        let unchecked = Mutex::new(places.points.lock().keys().copied().collect_ordered());
         let applied = Arc::new(AppliedIndex::new(index));
         Ok(Arc::new(Self {
             shard,
@@ -234,7 +235,7 @@ impl ShardState {
     /// Returns the offsets of the partitions that have had records, or `None` while an entry is being applied.
     pub(crate) fn try_offsets(&self) -> Option<BTreeMap<TopicIdPartition, Range<Offset>>> {
         let state = self.state.try_lock()?;
-        let mut all = BTreeMap::from_iter(self.places.points.lock().iter().map(|(at, it)| (*at, it.start..it.end)));
+        let mut all = ordered_map(self.places.points.lock().iter().map(|(at, it)| (*at, it.start..it.end)));
         all.extend(state.open.iter().map(|(at, open)| (*at, open.log().start()..open.log().end())));
         all.retain(|_, offsets| offsets.end > 0);
         Some(all)

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeSet;
 
+use crate::common::ordered::CollectOrdered;
 use crate::connect::postgres::source::columns::Attribute;
 use crate::connect::postgres::source::names::TableName;
 
@@ -38,5 +39,5 @@ impl<'a> Suspect<'a> {
 }
 
 fn names(attributes: &[Attribute]) -> BTreeSet<String> {
-    attributes.iter().filter(|it| !it.is_dropped).map(|it| it.column.name.clone()).collect()
+    attributes.iter().filter(|it| !it.is_dropped).map(|it| it.column.name.clone()).collect_ordered()
 }

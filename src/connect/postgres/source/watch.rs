@@ -7,6 +7,7 @@
 use std::collections::{BTreeMap, HashMap, HashSet};
 use std::time::Duration;
 
+use crate::common::ordered::CollectOrdered;
 use crate::connect::postgres::connection::Connection;
 use crate::connect::postgres::error::PostgresError;
 use crate::connect::postgres::source::captured::Captured;
@@ -99,7 +100,7 @@ impl Watch {
             is_firsthand: false,
             is_first_read: progress.tables.is_empty(),
             publication: progress.publication,
-            tables: catalog.tables.iter().filter_map(restore).collect(),
+            tables: catalog.tables.iter().filter_map(restore).collect_ordered(),
             generation: 0,
             gone: progress.tables.iter().map(|table| table.name).collect(),
             heirs: heirs.map(|(ancestor, name)| (name, ancestor)).collect(),

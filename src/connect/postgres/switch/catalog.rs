@@ -6,6 +6,7 @@ use std::collections::BTreeMap;
 
 use serde_json::{Value, json};
 
+use crate::common::ordered::CollectOrdered;
 use crate::connect::postgres::connection::{Connection, texts};
 use crate::connect::postgres::error::PostgresError;
 use crate::connect::postgres::quote::{identifier, literal};
@@ -157,7 +158,8 @@ impl<'a> Catalog<'a> {
         let names: Vec<_> = all.iter().map(|table| if is_source { &table.source } else { &table.target }).collect();
         let oids = "SELECT to_regclass(value)::oid FROM jsonb_array_elements_text($1)";
         let oids = sql.query_with(oids, &[&json!(names).to_string()])?.into_iter().map(texts);
-        let tables: BTreeMap<_, _> = oids.map(|[oid]| oid).zip(all).filter(|(oid, _)| !oid.is_empty()).collect();
+        let tables: BTreeMap<_, _> =
+            oids.map(|[oid]| oid).zip(all).filter(|(oid, _)| !oid.is_empty()).collect_ordered();
         let (mut definitions, mut problems) = (Definitions::new(), Vec::new());
         for oids in tables.keys().cloned().collect::<Vec<_>>().chunks(LOCKS_MAX) {
             let rows =

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 
+use crate::common::ordered::CollectOrdered;
 use crate::connect::postgres::connection::{Connection, texts};
 use crate::connect::postgres::error::PostgresError;
 use crate::connect::postgres::quote::literal;
@@ -42,7 +43,7 @@ impl Ledger {
             let definition = Definition { text, detail, place: 0 };
             Some((Id { kind: Kind::parse(&kind)?, table, name }, Entry { definition, result }))
         };
-        Ok(rows.into_iter().map(texts).filter_map(parse).collect())
+        Ok(rows.into_iter().map(texts).filter_map(parse).collect_ordered())
     }
 
     pub(super) fn record(&self, id: &Id, definition: &Definition, result: &str) -> String {

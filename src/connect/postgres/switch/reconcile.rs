@@ -6,6 +6,7 @@
 
 use std::collections::BTreeMap;
 
+use crate::common::ordered::CollectOrdered;
 use crate::connect::postgres::connection::Connection;
 use crate::connect::postgres::error::PostgresError;
 use crate::connect::postgres::quote::{identifier, literal};
@@ -50,7 +51,7 @@ pub(super) fn reconcile(
         let present = Catalog::read(sql, tables, false)?.with_types(sql)?.with_sequences(sql, None)?.definitions;
         sql.query("RESET search_path")?;
         let (owned, tables) =
-            (ledger.read(sql, &[])?, tables.iter().map(|table| (table.target.clone(), table)).collect());
+            (ledger.read(sql, &[])?, tables.iter().map(|table| (table.target.clone(), table)).collect_ordered());
         let mut pass = Pass { sql, ledger, tables, wanted, present, owned, outcome, has_changed: false };
         pass.update_ledger()?;
         let stages = [Pass::replace_types, Pass::create_types, Pass::convert_columns, Pass::remove, Pass::create];

@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use crate::broker::group::membership_record::{ClassicGroup, ClassicMember, StoredAdaptedMember};
+use crate::common::ordered::CollectOrdered;
 
 use super::{Classic, Client, Leader, Member, Phase};
 
@@ -66,7 +67,8 @@ impl Classic {
             };
             (id.clone(), stored)
         };
-        let members: BTreeMap<_, _> = self.members.iter().filter(|(_, member)| !member.is_new).map(member).collect();
+        let members: BTreeMap<_, _> =
+            self.members.iter().filter(|(_, member)| !member.is_new).map(member).collect_ordered();
         if members.is_empty() {
             let protocol_type = self.protocol_type.clone();
             return (ClassicGroup { generation: self.generation, protocol_type, ..ClassicGroup::default() }, members);

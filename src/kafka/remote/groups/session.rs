@@ -19,6 +19,7 @@ use crate::broker::group::state_machine::{HELD_ON, REFUSED, REPLACED, STALLED, U
 use crate::broker::partition::atomic_batch::PartitionBatch;
 use crate::broker::topic::registry::Registry;
 use crate::common::error::{Error, Result};
+use crate::common::ordered::{CollectOrdered, ordered_map};
 use crate::common::types::{Offset, TopicId, TopicIdPartition, TopicName, TopicPartition};
 use crate::kafka::client::error::MEMBERSHIP_ERRORS;
 use crate::kafka::client::{Client, ClientError, Member};
@@ -289,9 +290,9 @@ impl<'a> Session<'a> {
     /// Tells the consumer how its partitions differ from the coordinator's assignment.
     fn reconcile(&mut self) -> Result<()> {
         let Some(target) = &self.target else { return Ok(()) };
-        let ids: BTreeMap<&TopicName, TopicId> = self.topics.iter().map(|(id, name)| (name, *id)).collect();
+        let ids: BTreeMap<&TopicName, TopicId> = self.topics.iter().map(|(id, name)| (name, *id)).collect_ordered();
         let with_key = |name: &TopicPartition| Some(((*ids.get(&name.topic)?, name.partition), name.clone()));
-        let mut new: BTreeMap<TopicIdPartition, TopicPartition> = target.iter().filter_map(with_key).collect();
+        let mut new: BTreeMap<TopicIdPartition, TopicPartition> = target.iter().filter_map(with_key).collect_ordered();
         let is_revoked = |place: &TopicIdPartition| !new.contains_key(place) && !self.revoking.contains_key(place);
         let revoke: Vec<_> = self.owned.keys().copied().filter(is_revoked).collect();
         new.retain(|place, _| !self.owned.contains_key(place));
@@ -323,7 +324,7 @@ impl<'a> Session<'a> {
         let (group, mut names) = (&self.mailbox.group, Vec::from_iter(new.values().cloned()));
         names.sort();
         let committed = self.request(|client, _| client.committed_in(group, &names))?;
-        let committed = BTreeMap::from_iter(committed.map_err(|error| self.error(error))?);
+        let committed = ordered_map(committed.map_err(|error| self.error(error))?);
         let granted = new.iter().map(|(place, name)| Granted {
             place: *place,
             committed: committed.get(name).copied(),
@@ -378,7 +379,7 @@ impl<'a> Session<'a> {
     }
 
     fn subscribe(&mut self, topics: &BTreeSet<TopicId>) {
-        self.topics = topics.iter().filter_map(|id| Some((*id, self.context.mirror.name_of(*id)?))).collect();
+        self.topics = topics.iter().filter_map(|id| Some((*id, self.context.mirror.name_of(*id)?))).collect_ordered();
         // A topic may have been created again under its name, with another ID.
         self.client.forget_leaders();
         self.member.subscribe(self.topics.values().cloned().collect());

@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 use std::ops::Range;
 
+use crate::common::ordered::CollectOrdered;
 #[cfg(doc)]
 use crate::platform::fs::File;
 #[cfg(doc)]
@@ -100,7 +101,7 @@ impl Blocks {
     /// allocated within that length, plus `with_data`, the indexes of the blocks that hold surviving data.
     pub(super) fn after_crash(&self, len: u64, with_data: impl Iterator<Item = u64>) -> Self {
         let kept = self.allocated.range(..len.div_ceil(BLOCK_BYTES)).copied();
-        Self { allocated: kept.chain(with_data).collect(), copies: [].into(), ..*self }
+        Self { allocated: kept.chain(with_data).collect_ordered(), copies: [].into(), ..*self }
     }
 }
 

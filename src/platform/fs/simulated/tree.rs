@@ -8,6 +8,7 @@ use std::io;
 use std::path::{Component, Path, PathBuf};
 use std::sync::Arc;
 
+use crate::common::ordered::{CollectOrdered, ordered_map};
 use crate::platform::fs::simulated::inode::{Content, FileId, Inode};
 
 /// The ID of a simulated directory.
@@ -66,7 +67,7 @@ pub(super) enum PendingName {
 
 impl Tree {
     pub(super) fn new(names: Durability) -> Self {
-        let dirs = BTreeMap::from([(ROOT, Dir::default())]);
+        let dirs = ordered_map([(ROOT, Dir::default())]);
         Self { dirs, files: BTreeMap::new(), next_id: ROOT + 1, names }
     }
 
@@ -234,7 +235,7 @@ impl Tree {
 
     /// Maps the ID of every directory and file to its current path, or to a former path if it has been removed.
     pub(super) fn all_paths(&self) -> BTreeMap<u64, PathBuf> {
-        let mut paths = BTreeMap::from([(ROOT, PathBuf::from("/"))]);
+        let mut paths = ordered_map([(ROOT, PathBuf::from("/"))]);
         let mut open = vec![ROOT];
         while let Some(id) = open.pop() {
             let dir = &self.dirs[&id];
@@ -286,7 +287,7 @@ impl Tree {
     pub(super) fn duplicate(&self) -> Self {
         let twin =
             |(id, inode): (&FileId, &Arc<Inode>)| (*id, Arc::new(Inode::new(*id, inode.content.lock().duplicate())));
-        let files = self.files.iter().map(twin).collect();
+        let files = self.files.iter().map(twin).collect_ordered();
         Self { dirs: self.dirs.clone(), files, next_id: self.next_id, names: self.names }
     }
 
