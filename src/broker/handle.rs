@@ -17,7 +17,7 @@ use crate::broker::cluster_hooks::ClusterHooks;
 use crate::broker::extensions::{BrokerService, Extensions};
 use crate::broker::group::GroupCoordinator;
 use crate::broker::listener_stats::ListenerStats;
-use crate::broker::state_store::acls::{AclTable, Acls};
+use crate::broker::state_store::acls::{AclTable, Acls, RemoteAcls};
 use crate::broker::state_store::config_table::ConfigTable;
 use crate::broker::state_store::quotas::{QuotaTable, Quotas};
 use crate::broker::state_store::table::{ReplicatedStore, StateStore};
@@ -144,15 +144,20 @@ impl Broker {
     ///
     /// In a cluster with ACLs or users, a node that has just started blocks for up to 30 seconds, until a quorum
     /// confirms that its ACLs are current. The call does not block for [super
-    /// users](crate::BrokerBuilder::super_users).
+    /// users](crate::BrokerBuilder::super_users). A client of the nodes' cluster addresses has no ACLs, so its handles
+    /// all have full access.
     ///
     /// # Errors
     /// [`Error::Denied`] if this handle already has a principal. [`Error::OutOfTouch`] if the wait for a quorum times
-    /// out.
+    /// out. [`Error::Unsupported`] if the broker is connected to a listener.
     pub fn as_principal(&self, principal: Principal) -> Result<Self> {
         if let Some(is) = self.principal() {
             let (is, resource) = (is.to_string(), format!("the identity of {principal}"));
             return Err(Error::Denied { principal: is, operation: Operation::All.as_str(), resource });
+        }
+        if self.remote_admin::<dyn RemoteAcls>().is_some() {
+            let what = "a remote broker checks permissions by connection; connect with that principal's credentials";
+            return Err(Error::Unsupported { what: what.into() });
         }
         let guard = &self.registry.context().guard;
         if !guard.is_super(&principal) && !guard.wait_until_current(Deadline::after(ACL_REFRESH_TIMEOUT)) {

@@ -135,8 +135,8 @@ impl BrokerContext {
         if !self.replication.get().is_some_and(|others| others.is_cluster_client()) {
             return Ok(());
         }
-        let what = "this broker is a cluster client, not a cluster member; use one of the cluster's nodes for queues, \
-                    group administration, ACLs, quotas and listeners";
+        let what = "this broker is a cluster client or is connected to a listener; make this call on the broker that \
+                    has the data, or on one of the cluster's nodes";
         Err(Error::Unsupported { what: what.into() })
     }
 

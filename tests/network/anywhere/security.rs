@@ -45,6 +45,8 @@ fn acls_deny_every_operation_with_its_name() -> Result<()> {
         Some(Error::Denied { principal, operation, .. }) if principal == "User:shop" => operation,
         other => panic!("{other:?}"),
     };
+    let restricted = remote.as_principal(Principal::user("nobody"));
+    assert!(matches!(restricted, Err(Error::Unsupported { .. })), "the handle would have the permissions of `shop`");
     assert_eq!(denied(remote.topic("secret").open().err()), "Describe");
     assert_eq!(denied(remote.delete_topic("t").err()), "Delete");
     assert_eq!(denied(topic.delete_records_before(0, 0).err()), "Delete");
