@@ -148,9 +148,11 @@ fn topic_settings_are_checked_before_anything_is_stored() {
             assert_eq!(headwater(&["consume", topic]).1, "");
         }
         assert_eq!(headwater(&["topics", "create", "week", "--set", "retention.ms=604800000"]).0, 0);
-        let (code, said, _) = headwater(&["import", "week", &file, "--json"]);
-        assert!(code == 0 && said.contains("past the topic's retention"), "{said}");
-        assert_eq!(parse(&said)["expired"], 2001);
+        for dry_run in [&["--dry-run"][..], &[]] {
+            let (code, said, _) = headwater(&[&["import", "week", &file, "--json"], dry_run].concat());
+            assert!(code == 0 && said.contains("past the topic's retention"), "{said}");
+            assert_eq!(parse(&said)["expired"], 2001);
+        }
     });
 }
 

@@ -6,6 +6,7 @@ use headwater::{Timestamp, TimestampType, TopicConfig};
 
 use crate::args::position::format_time;
 use crate::commands::import::batch::Entry;
+use crate::commands::import::times::now;
 
 /// The most that a batch of one record needs besides its key, value and headers: 61 bytes of batch header, and the
 /// record's length, attributes, timestamp and offset.
@@ -14,6 +15,29 @@ const RECORD_OVERHEAD: usize = 61 + 5 + 1 + 10 + 5;
 const JSON_BYTES_MIN: usize = 16 << 20;
 /// The most bytes that JSON needs for one byte of text, as in `\u0001`.
 pub(super) const ESCAPE_FACTOR: usize = 6;
+
+/// Returns whether a record with this timestamp is older than `retention`.
+pub(super) fn is_expired(time: Timestamp, retention: Option<Duration>) -> bool {
+    let cutoff = |retention: Duration| now().0.saturating_sub(i64::try_from(retention.as_millis()).unwrap_or(i64::MAX));
+    time.0 != -1 && retention.is_some_and(|retention| time.0 < cutoff(retention))
+}
+
+/// The records that are already past a topic's retention.
+#[derive(Clone, Copy, Default)]
+pub(super) struct Expired {
+    pub(super) count: u64,
+    pub(super) first: Option<Timestamp>,
+}
+
+impl Expired {
+    /// Counts those of `times` that are older than `retention`.
+    pub(super) fn add(&mut self, retention: Option<Duration>, times: impl IntoIterator<Item = Timestamp>) {
+        for time in times.into_iter().filter(|time| is_expired(*time, retention)) {
+            self.first.get_or_insert(time);
+            self.count += 1;
+        }
+    }
+}
 
 /// The limits of a topic. The default has none, and stands for a topic whose settings the user may not read.
 #[derive(Clone, Copy, Default)]

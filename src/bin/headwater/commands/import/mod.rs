@@ -28,7 +28,7 @@ use crate::args::topic::topic_and_operand;
 use crate::backend::target::IfMissing;
 use crate::backend::{Backend, PartialSend};
 use crate::commands::import::batch::{Batch, BatchQueue};
-use crate::commands::import::limits::Limits;
+use crate::commands::import::limits::{Expired, Limits};
 pub(crate) use crate::commands::import::options::Import;
 use crate::commands::import::options::InputFormat;
 use crate::commands::import::reader::{Detected, Pass, Reader, Tally};
@@ -77,7 +77,7 @@ pub(crate) fn import(options: &Import, output: &mut Output) -> Result<(), Failur
     let words =
         escape_control_chars(&format!("{records} {noun} {done} {topic} in {seconds:.1} s; timestamps {of}{less}"));
     let (topic, detected, dry_run) = (topic.as_str(), &reader.detected, options.dry_run);
-    let (expired, notes) = (sender.expired, &sender.notes[..]);
+    let (expired, notes) = (sender.expired.count, &sender.notes[..]);
     output.print(&Imported { topic, records, skipped, time, seconds, expired, dry_run, detected, notes }, words)?;
     sender.store.map_or(Ok(()), |store| store.close())
 }
@@ -95,15 +95,15 @@ struct Sender<'a> {
     sent: u64,
     /// What a failed send did with the records after that run.
     stragglers: Option<String>,
-    expired: u64,
+    expired: Expired,
     is_json: bool,
     notes: Vec<String>,
 }
 
 impl<'a> Sender<'a> {
     fn new(options: &'a Import, topic: &'a TopicName, is_json: bool) -> Self {
-        let (store, partitions, retention, stragglers, notes) = Default::default();
-        Self { options, topic, store, partitions, retention, sent: 0, stragglers, expired: 0, is_json, notes }
+        let (store, partitions, retention, stragglers, expired, notes) = Default::default();
+        Self { options, topic, store, partitions, retention, sent: 0, stragglers, expired, is_json, notes }
     }
 
     fn run(&mut self, file: &Path) -> Result<Reader, Failure> {
@@ -147,6 +147,9 @@ impl<'a> Sender<'a> {
         progress.finish_and_clear();
         if is_stream {
             self.report(&mut reader)?;
+        }
+        if options.dry_run {
+            self.set_expired(reader.tally.expired);
         }
         Ok(reader)
     }
@@ -274,7 +277,9 @@ impl<'a> Sender<'a> {
             return Ok(());
         }
         self.open_topic(exported_partitions)?;
-        self.count_expired(batch);
+        let mut expired = self.expired;
+        expired.add(self.retention, batch.timestamps());
+        self.set_expired(expired);
         // In a topic with another number of partitions, each key belongs in another partition than it came from.
         let records = batch.records(self.partitions == exported_partitions);
         let (topic, acks) = (self.topic, self.options.acks.acks());
@@ -295,20 +300,17 @@ impl<'a> Sender<'a> {
         Err(failure)
     }
 
-    /// Counts the records that are already past the topic's retention, and warns at the first.
-    fn count_expired(&mut self, batch: &Batch) {
-        let Some(retention) = self.retention.map(|retention| retention.as_millis()) else { return };
-        let cutoff = times::now().0.saturating_sub(i64::try_from(retention).unwrap_or(i64::MAX));
-        for time in batch.timestamps().filter(|time| time.0 < cutoff && time.0 != -1) {
-            if self.expired == 0 {
-                self.note(format!(
-                    "warning: timestamps such as {} are already past the topic's retention of {retention} ms, so these \
-                     records may be deleted at once; raise retention.ms, or pass `--time now`",
-                    format_time(time)
-                ));
-            }
-            self.expired += 1;
+    /// Updates the records that are already past the topic's retention, and warns at the first.
+    fn set_expired(&mut self, expired: Expired) {
+        if let (None, Some(time), Some(retention)) = (self.expired.first, expired.first, self.retention) {
+            self.note(format!(
+                "warning: timestamps such as {} are already past the topic's retention of {} ms, so these records may be \
+                 deleted at once; raise retention.ms, or pass `--time now`",
+                format_time(time),
+                retention.as_millis()
+            ));
         }
+        self.expired = expired;
     }
 
     /// Adds to `failure` how far the import got, and how to resume it.

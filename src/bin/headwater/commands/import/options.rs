@@ -27,7 +27,7 @@ pub(crate) struct Import {
     /// Topic name, instead of the first operand
     #[arg(long, short)]
     pub(super) topic: Option<String>,
-    /// Number of partitions, if the topic has to be created [default: 1, or as many as the exported topic had]
+    /// Number of partitions, if the topic has to be created [default: 1, or up to an export's highest partition]
     #[arg(long, value_name = "NUMBER")]
     pub(super) partitions: Option<PartitionId>,
     /// Leave out the first records, to resume an import that stopped

@@ -7,7 +7,7 @@ use headwater::input::text::TextReader;
 use serde::Serialize;
 
 use crate::commands::import::batch::{BatchQueue, Entry};
-use crate::commands::import::limits::Limits;
+use crate::commands::import::limits::{Expired, Limits};
 use crate::commands::import::options::ReadOptions;
 use crate::commands::import::source::Input;
 use crate::commands::import::times::Times;
@@ -91,11 +91,13 @@ pub(super) struct Tally {
     pub(super) skipped: u64,
     /// The highest partition of the exported records.
     pub(super) last_partition: Option<PartitionId>,
+    /// What a pass that sends nothing has found.
+    pub(super) expired: Expired,
 }
 
 impl Tally {
     pub(super) fn start_pass(&mut self) {
-        (self.records, self.skipped) = (0, 0);
+        (self.records, self.skipped, self.expired) = (0, 0, Expired::default());
     }
 
     pub(super) fn add(&mut self, pass: Pass<'_>, line: u64, entry: &Entry<'_>) -> Result<(), InputError> {
@@ -105,6 +107,8 @@ impl Tally {
             self.limits.check(entry).map_err(|why| InputError::at(line, why))?;
             if let Pass::Send(queue) = pass {
                 queue.push(entry);
+            } else {
+                self.expired.add(self.limits.retention, [entry.timestamp]);
             }
         }
         Ok(())
