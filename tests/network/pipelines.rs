@@ -237,7 +237,7 @@ topic_per_table = true
 slot = "shop"
 publication = "shop"
 timeout = "30s"
-linger = "20ms"
+linger = "0ms"
 alert_on_retained_bytes = "4G"
 on_bad_record = { dead_letter = "shop.dead" }
 
@@ -321,13 +321,14 @@ headers_env = { X-Signature = "SIGNATURE" }
 token_env = "TOKEN"
 batch_records = 100
 batch_bytes = "1M"
-batch_wait = "1s"
+batch_wait = "0s"
 compression = "gzip"
 timeout = "5s"
 bad_record_statuses = [400, 422]
 on_bad_record = "stop"
 "#,
     );
+    file += "[source.rows_csv]\ntype = 'tail'\npaths = ['a.csv']\nformat = 'csv'\nskip_rows = 0\n";
     if cfg!(feature = "sqlite") {
         file += "[sink.rows]\ntype = 'sqlite'\npath = 'a.sqlite'\nappend_to = 'rows'\ntopics = ['logs']\n";
         file += "[source.app]\ntype = 'sqlite'\npath = 'b.sqlite'\ntables = ['orders']\n";

@@ -8,7 +8,7 @@ use headwater::connect::files::{DateFolders, FileCompression, FileFormat, FileSi
 use headwater::connect::tail::{TailFormat, TailSource, TailStart};
 use headwater::connect::{ConnectorError, JsonFormat, Sink, Source};
 
-use crate::pipeline_file::section::{Pairs, Section, Size, Validate, with};
+use crate::pipeline_file::section::{OrZero, Pairs, Section, Size, Validate, with};
 use crate::pipeline_file::shared::missing_feature;
 #[cfg(feature = "s3")]
 use crate::pipeline_file::shared::{Url, tls};
@@ -55,7 +55,7 @@ pub(super) fn tail_source(section: &mut Section<'_>) -> Box<dyn Source> {
     let source = section.apply(source, "encoding", |source, name: String| source.encoding(&name));
     let source = section.apply(source, "delimiter", |source, delimiter: String| source.delimiter(&delimiter));
     let source = section.apply(source, "decimal", |source, mark: String| source.decimal(&mark));
-    let source = section.apply(source, "skip_rows", |source, lines: u32| source.skip_rows(lines.into()));
+    let source = section.apply(source, "skip_rows", |source, OrZero::<u32>(lines)| source.skip_rows(lines.into()));
     let source = section.apply(source, "quote", |source, quote: String| source.quote(&quote));
     let source = section.apply(source, "header", TailSource::header);
     let source = section.apply(source, "pad_rows", TailSource::pad_rows);

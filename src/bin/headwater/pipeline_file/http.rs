@@ -5,7 +5,7 @@ use std::path::PathBuf;
 use headwater::connect::http::{HttpBody, HttpSink};
 use headwater::connect::{ConnectorError, JsonFormat, Secret, Sink};
 
-use crate::pipeline_file::section::{Pairs, Section, Size, Validate, Variable, with};
+use crate::pipeline_file::section::{OrZero, Pairs, Section, Size, Validate, Variable, with};
 use crate::pipeline_file::shared::{Url, tls};
 
 impl Validate for HttpSink {
@@ -44,7 +44,7 @@ pub(super) fn sink(section: &mut Section<'_>) -> Box<dyn Sink> {
     let sink = section.validated("url", sink);
     let sink = section.apply(sink, "batch_records", HttpSink::batch_records);
     let sink = section.apply(sink, "batch_bytes", |sink, size: Size| sink.batch_bytes(size.in_memory()));
-    let sink = section.apply(sink, "batch_wait", HttpSink::batch_wait);
+    let sink = section.apply(sink, "batch_wait", |sink, OrZero(wait)| sink.batch_wait(wait));
     let sink = with(sink, section.choice("compression", &[("none", false), ("gzip", true)]), HttpSink::gzip);
     let sink = section.validated("compression", sink);
     let sink = section.apply(sink, "timeout", HttpSink::timeout);

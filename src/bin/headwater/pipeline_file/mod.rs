@@ -25,7 +25,7 @@ use headwater::{Broker, Start, TopicName};
 use toml::de::{DeTable, DeValue};
 
 use crate::exit::{Exit, Failure};
-use crate::pipeline_file::section::{Mistake, Section, Size, entries, expected, with};
+use crate::pipeline_file::section::{Mistake, OrZero, Section, Size, entries, expected, with};
 use crate::pipeline_file::shared::{Topic, missing_feature};
 use crate::pipeline_file::topic_keys::TopicSettings;
 
@@ -346,7 +346,7 @@ fn source(section: &mut Section<'_>, name: &str) -> Result<Role, Mistake> {
         section.refuse("topic", "is missing, and the name of an internal topic cannot serve as the topic");
     }
     let topic_settings = TopicSettings::read(section, !has_topic);
-    let linger = section.get("linger");
+    let linger = section.get("linger").map(|OrZero(linger)| linger);
     let retained_bytes_max = section.get("alert_on_retained_bytes").map(|Size(bytes)| bytes);
     Ok(Role::Source { source, tables, topic, topic_settings, linger, retained_bytes_max })
 }

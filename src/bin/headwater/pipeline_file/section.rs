@@ -269,7 +269,29 @@ impl Value for bool {
     }
 }
 
-/// Reads a count, which is at least 1 for every key.
+/// A count or duration that may be zero.
+pub(super) struct OrZero<T>(pub(super) T);
+
+impl Value for OrZero<u32> {
+    fn read(value: &DeValue<'_>, dir: &Path) -> Result<Self, String> {
+        match value.as_integer().map(|number| i64::from_str_radix(number.as_str(), number.radix())) {
+            Some(Ok(0)) => Ok(Self(0)),
+            Some(Ok(..0)) => Err("must not be negative".into()),
+            _ => u32::read(value, dir).map(Self),
+        }
+    }
+}
+
+impl Value for OrZero<Duration> {
+    fn read(value: &DeValue<'_>, dir: &Path) -> Result<Self, String> {
+        match value.as_str() {
+            Some("0s" | "0ms") => Ok(Self(Duration::ZERO)),
+            _ => Duration::read(value, dir).map(Self),
+        }
+    }
+}
+
+/// Reads a count of at least 1.
 fn count<T: TryFrom<u64>>(value: &DeValue<'_>) -> Result<T, String> {
     let number = value.as_integer().ok_or_else(|| expected("a whole number", value))?;
     match i64::from_str_radix(number.as_str(), number.radix()) {
