@@ -279,8 +279,9 @@ impl Broker {
     fn delete_group_offsets(&self, group: &str, places: Option<&[TopicIdPartition]>) -> Result<usize> {
         let groups = self.all_groups();
         let Some(offsets) = groups.offsets_if_any()? else { return Ok(0) };
-        let committed = offsets.of_group(group).into_iter();
-        let mut positions = Vec::from_iter(committed.map(|(topic, partition, it)| ((topic, partition), it.offset)));
+        let committed = offsets.of_group(group).into_iter().map(|(topic, partition, _)| (topic, partition));
+        let is_meant = |key: &TopicIdPartition| places.is_none_or(|places| places.contains(key));
+        let mut meant: Vec<_> = committed.filter(is_meant).collect();
         let resume_points = offsets.resume_points(group);
         let removed = groups.while_empty(group, || match places {
             None => offsets.remove_group(group),
@@ -295,20 +296,15 @@ impl Broker {
         // without that state.
         if let Some(queues) = table_if_any(self, group)? {
             // A queue also has state where its committed offset has expired.
-            positions.extend(queues.partitions_of(group).into_iter().filter_map(|key| match resume_points.of(key) {
-                Some(Start::Offset(offset)) => Some((key, offset)),
-                _ => None,
-            }));
-            let end = groups.while_empty(group, || match places {
-                // The queue continues to exist, so it keeps the waiting jobs that have left their topic.
-                Some(places) => {
-                    queues.rewind_partitions(group, positions.into_iter().filter(|(key, _)| places.contains(key)))
-                }
-                None => {
-                    let forgotten = queues.forget_worker_settings(group)?;
-                    let all = positions.into_iter().map(|(key, _)| (key, 0));
-                    queues.rewind_partitions(group, all).map(|end| end.max(forgotten))
-                }
+            let has_expired = |key: &TopicIdPartition| matches!(resume_points.of(*key), Some(Start::Offset(_)));
+            meant.extend(queues.partitions_of(group).into_iter().filter(is_meant).filter(has_expired));
+            // A queue that continues to exist keeps the waiting jobs that have left their topic.
+            let kept_before = if places.is_none() { 0 } else { Offset::MAX };
+            let end = groups.while_empty(group, || {
+                let forgotten = if places.is_none() { queues.forget_worker_settings(group)? } else { 0 };
+                queues
+                    .rewind_partitions(group, meant.iter().map(|key| (*key, kept_before)))
+                    .map(|end| end.max(forgotten))
             })?;
             queues.changelog().sync_to(end)?;
         }

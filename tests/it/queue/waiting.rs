@@ -174,6 +174,24 @@ fn deleting_offsets_keeps_moved_jobs() {
 }
 
 #[test]
+fn deleting_offsets_keeps_a_moved_job_after_the_commit() {
+    let (fs, clock) = (simulated_fs(), Clock::manual(NOW));
+    let broker = open(&fs, &clock);
+    let queue = with_jobs(&broker, 1);
+    let (orders, running) = (small_topic(&broker, "orders"), take(&queue));
+    enqueue(&orders, "waits", JobOptions::new().delay(WEEK));
+    pass_jobs(&broker, &queue, &clock);
+    orders.delete_records_before(0, 2).expect("deleted");
+    let crashed = open(&fs.kill(), &clock);
+    drop(running);
+    let committed = crashed.group("mailers").offsets().expect("the offsets").remove(0);
+    assert_eq!(committed.offset, 0);
+    crashed.group("mailers").delete_offsets(&[committed.partition]).expect("deleted");
+    clock.advance(WEEK);
+    assert!(run_all(&mailers(&crashed).build().expect("the queue opens")).contains(&"waits".into()));
+}
+
+#[test]
 fn parked_job_whose_record_is_deleted_before_its_copy_is_reported() {
     let (fs, clock) = (simulated_fs(), Clock::manual(NOW));
     let broker = open(&fs, &clock);
