@@ -341,7 +341,7 @@ impl Fetcher {
     fn fetch_from(&mut self, at: usize) -> Result<()> {
         let assigned = &mut self.assigned[at];
         let (offset, log) = (assigned.reader.position(), assigned.partition.log());
-        if offset < assigned.lost_start.end && offset > assigned.lost_start.start {
+        if offset < assigned.lost_start.end && offset > assigned.lost_start.start.max(log.start()) {
             let (first, end) = (assigned.lost_start.end.max(log.start()), log.end());
             return Err(Error::OffsetOutOfRange { partition: log.partition().clone(), offset, first, end });
         }
