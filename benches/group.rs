@@ -41,6 +41,7 @@ mod common {
     pub(crate) mod seeded_bugs;
     pub(crate) mod config;
     pub(crate) mod error;
+    pub(crate) mod ordered;
     pub(crate) mod types;
 }
 #[path = "../src/broker"]

@@ -154,8 +154,7 @@ impl Offsets {
         let offsets = Self::read(registry, Access::Write)?;
         if !registry.context().role().is_clustered() {
             let mut table = offsets.store.table.lock();
-            table.unchecked =
-                table.commits.iter().map(|(key, committed)| (key.clone(), committed.offset)).collect_ordered();
+            table.unchecked = table.commits.iter().map(|(key, committed)| (key.clone(), committed.offset)).collect();
         }
         Ok(offsets)
     }

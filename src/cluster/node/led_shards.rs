@@ -14,7 +14,7 @@ use crate::cluster::protocol::node::{Fault, ShardChanges, ShardInfo, Watch};
 use crate::cluster::raft::ShardId;
 use crate::cluster::raft::command::raw;
 use crate::cluster::router::HOLD;
-use crate::common::ordered::CollectOrdered;
+
 use crate::common::types::{Offset, TopicIdPartition};
 use crate::platform::sync::plain::Mutex;
 
@@ -125,7 +125,7 @@ impl State {
                     let known = led.offsets.get(&at).filter(|(known, _)| *known == offsets);
                     (at, (offsets, known.map_or(version, |(_, version)| *version)))
                 });
-                led.offsets = versioned.collect_ordered();
+                led.offsets = versioned.collect();
             }
         }
     }

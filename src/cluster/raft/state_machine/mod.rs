@@ -43,7 +43,7 @@ use crate::cluster::raft::state_machine::metadata::Assignment;
 use crate::cluster::raft::{Entry, LogId, Membership, NodeId, ShardId};
 use crate::cluster::rpc::transport::BoxFuture;
 use crate::common::error::{Error, Result};
-use crate::common::ordered::{CollectOrdered, ordered_map};
+use crate::common::ordered::CollectOrdered;
 use crate::common::types::{Offset, Timestamp, TopicIdPartition};
 use crate::log::Log;
 use crate::log::sync_many::sync_all_local;
@@ -235,7 +235,7 @@ impl ShardState {
     /// Returns the offsets of the partitions that have had records, or `None` while an entry is being applied.
     pub(crate) fn try_offsets(&self) -> Option<BTreeMap<TopicIdPartition, Range<Offset>>> {
         let state = self.state.try_lock()?;
-        let mut all = ordered_map(self.places.points.lock().iter().map(|(at, it)| (*at, it.start..it.end)));
+        let mut all = BTreeMap::from_iter(self.places.points.lock().iter().map(|(at, it)| (*at, it.start..it.end)));
         all.extend(state.open.iter().map(|(at, open)| (*at, open.log().start()..open.log().end())));
         all.retain(|_, offsets| offsets.end > 0);
         Some(all)
