@@ -216,7 +216,8 @@ fn outage_and_failure_raise_alerts_and_spare_other_pipelines() {
         ["pipeline \"flaky\" is retrying: refused", "pipeline \"flaky\" has recovered"]
     );
 
-    broken.upstream().errors.push_back(ConnectorError::fatal("the slot is lost"));
+    // A failed pipeline tries again, and must not recover during a slow run.
+    broken.upstream().errors.extend((0..1000).map(|_| ConnectorError::fatal("the slot is lost")));
     let failed = broker.source("broken", broken).start().expect("started");
     assert_eq!(next_alert(), "pipeline \"broken\" has failed: the slot is lost");
     assert!(
