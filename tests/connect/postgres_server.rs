@@ -1,10 +1,12 @@
 //! A throwaway PostgreSQL server on a free loopback port. The benchmarks use this file too.
 #![allow(dead_code, reason = "each user needs a different part")]
 
+use std::cell::Cell;
 use std::io::{BufRead, BufReader, Write};
 use std::net::TcpListener;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
+use std::sync::OnceLock;
 use std::time::{Duration, Instant};
 
 use tempfile::TempDir;
@@ -82,8 +84,7 @@ impl Server {
         let changes_user = output(Command::new("id").arg("-u")).as_deref() == Ok("0");
         let server = Self { root, port: 0, changes_user, process: None };
         server.give_to_owner(server.directory());
-        let options = ["--username=postgres", "--auth=trust", "--encoding=UTF8", "--locale=C", "--no-sync", "data"];
-        output(server.as_owner("initdb").args(options)).expect("initdb succeeds");
+        server.initialize();
         let defaults = "listen_addresses='127.0.0.1'\nwal_level=logical\nfsync=off\nmax_replication_slots=20\n\
                         max_wal_senders=20\ndynamic_shared_memory_type=mmap";
         let sockets = server.directory().display();
@@ -93,6 +94,30 @@ impl Server {
         );
         server.write_host_rules(host_rule);
         server
+    }
+
+    /// Creates the data directory. `initdb` takes longer than most tests, so its results are kept as tar archives. Each
+    /// server of one test comes from another archive, and so has its own system identifier.
+    fn initialize(&self) {
+        static ARCHIVES: [OnceLock<Vec<u8>>; 3] = [const { OnceLock::new() }; 3];
+        thread_local!(static CREATED: Cell<usize> = const { Cell::new(0) });
+        let initdb = || {
+            let options = ["--username=postgres", "--auth=trust", "--encoding=UTF8", "--locale=C", "--no-sync", "data"];
+            output(self.as_owner("initdb").args(options)).expect("initdb succeeds");
+        };
+        let Some(archive) = ARCHIVES.get(CREATED.replace(CREATED.get() + 1)) else { return initdb() };
+        let tar = |mode| {
+            let mut tar = Command::new("tar");
+            tar.current_dir(self.directory()).args([mode, "-", "data"]);
+            tar
+        };
+        let archive = archive.get_or_init(|| {
+            initdb();
+            tar("-cf").output().expect("tar runs").stdout
+        });
+        let mut tar = tar("-xpf").stdin(Stdio::piped()).spawn().expect("tar starts");
+        tar.stdin.take().expect("a pipe").write_all(archive).expect("tar reads the archive");
+        assert!(tar.wait().expect("tar ends").success());
     }
 
     /// Starts on a free port. Another process can take the port first, so this tries several.
