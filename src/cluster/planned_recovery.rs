@@ -86,7 +86,7 @@ impl NodeBuilder {
     ///
     /// # Errors
     /// As [`open`](Self::open). [`Error::InvalidConfig`](crate::Error::InvalidConfig) if more would be lost, because a
-    /// survivor has stopped since the plan was made, or if the plan has [blockers](RecoveryPlan::blockers).
+    /// survivor of the plan has not responded for 15 seconds, or if the plan has [blockers](RecoveryPlan::blockers).
     pub fn recover(mut self, plan: &RecoveryPlan) -> Result<Broker> {
         plan.check_blockers()?;
         self.cluster = self.cluster.force_new_cluster(&plan.cluster);

@@ -35,7 +35,7 @@ pub(crate) fn status(node: &Broker) -> ClusterStatus {
 
 /// Addresses and disks for five nodes. The first node bootstraps the cluster.
 pub(crate) struct Machines {
-    addresses: Vec<String>,
+    pub(crate) addresses: Vec<String>,
     pub(crate) disks: Vec<Simulated>,
 }
 

@@ -204,6 +204,19 @@ fn forced_open_waits_for_survivors_that_start_later() {
 }
 
 #[test]
+fn planned_recovery_waits_for_survivors_that_respond_late() {
+    let mut disaster = Disaster::new(Simulated::memory());
+    let (plan, node) = (disaster.plan(), disaster.node());
+    disaster.running.clear();
+    // The first search connects to this listener in place of a survivor, and gets no response.
+    let silent = std::net::TcpListener::bind(&disaster.machines.addresses[disaster.others[0]]).expect("a free address");
+    let recovering = std::thread::spawn(move || node.recover(&plan));
+    drop((silent.accept().expect("a connection"), silent));
+    disaster.start_others();
+    check_everything_survived(&recovering.join().expect("no panic").expect("recovered"));
+}
+
+#[test]
 fn directory_without_its_raft_state_is_refused() {
     let machines = Machines::new();
     let nodes = machines.open_all(2);

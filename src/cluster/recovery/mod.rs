@@ -50,7 +50,7 @@ use crate::common::node_identity::Identity;
 use crate::common::ordered::ordered_set;
 use crate::common::types::TopicPartition;
 
-/// The longest time that a recovery without a plan waits for survivors whose records it would otherwise lose.
+/// The longest time that a recovery waits for survivors whose records it would otherwise lose.
 const SURVIVOR_WAIT: Duration = Duration::from_secs(15);
 /// The pause between two searches for survivors.
 const SEARCH_PAUSE: Duration = Duration::from_secs(1);
@@ -126,14 +126,21 @@ impl<'a> Planner<'a> {
     /// Makes the final plan with frozen survivors.
     async fn decide(&self) -> Result<(RecoveryPlan, Survivors)> {
         let is_unplanned = self.config.lost.is_some() && self.config.accepted_losses.is_none();
-        let wait = if is_unplanned { SURVIVOR_WAIT.min(self.config.request_timeout) } else { Duration::ZERO };
-        let (first, mut others) = self.search(wait).await;
-        let mut accepted = self.config.accepted_losses.clone().unwrap_or_default();
-        if is_unplanned {
-            accepted = first.lost();
-        }
+        let (since, patience) = (Instant::now(), SURVIVOR_WAIT.min(self.config.request_timeout));
         let promised = if self.config.lost.is_some() { &self.config.planned_logs } else { &self.journal.logs };
-        self.check_losses(&first, &accepted, promised)?;
+        let (first, mut others, accepted) = loop {
+            let (first, others) = self.search(if is_unplanned { patience } else { Duration::ZERO }).await;
+            let accepted =
+                if is_unplanned { first.lost() } else { self.config.accepted_losses.clone().unwrap_or_default() };
+            // A survivor that the plan relies on may only be slow.
+            let may_return =
+                self.config.accepted_losses.is_some() && first.blockers.is_empty() && !others.silent.is_empty();
+            match self.check_losses(&first, &accepted, promised) {
+                Ok(()) => break (first, others, accepted),
+                Err(_) if may_return && since.elapsed() < patience => sleep(SEARCH_PAUSE).await,
+                Err(error) => return Err(error),
+            }
+        };
         others.freeze(&self.peers, &self.own).await; // GATHER-1
         let plan = RecoveryPlan::new(&self.own, &others, first.is_cluster_alive, &self.journal);
         self.check_losses(&plan, &accepted, &first.logs()).map(|()| (plan, others))
