@@ -32,6 +32,9 @@ const REPORT_DELAY: Duration = Duration::from_secs(3);
 /// How long sends wait for a purge of the Raft log. A leader cannot purge entries that it is sending to a full follower.
 const PURGE_WAIT: Duration = Duration::from_secs(10);
 
+/// How long a purge may take to free the space of the segments that it has removed from the Raft log.
+const RELEASE_WAIT: Duration = Duration::from_secs(2);
+
 /// A lack of disk space for a write.
 #[derive(Debug, Default)]
 pub(crate) struct Shortfall {
@@ -39,6 +42,8 @@ pub(crate) struct Shortfall {
     needed: AtomicU64,
     /// When the shortfall began.
     since: Mutex<Option<Instant>>,
+    /// When the Raft log last had segments to purge during a shortfall.
+    purgeable_at: Mutex<Option<Instant>>,
 }
 
 impl Shortfall {
@@ -87,20 +92,22 @@ impl DiskSpace<'_> {
     fn is_purging(self) -> bool {
         let Some(open) = self.0.open_shards.get() else { return false };
         let is_recent = self.0.shortfall.since.lock().is_some_and(|since| since.elapsed() < PURGE_WAIT);
+        if open.wal.is_long() {
+            *self.0.shortfall.purgeable_at.lock() = Some(Instant::now());
+        }
         is_recent
-            && open.wal.is_long()
+            && self.0.shortfall.purgeable_at.lock().is_some_and(|at| at.elapsed() < RELEASE_WAIT)
             && !open.shards.iter().any(|shard| shard.state.space().is_full())
             && self.free() >= (self.min_free() / 4).max(OVERHEAD_BYTES)
     }
 
     /// Returns the condition that this node reports to the others.
     pub(crate) fn condition(self) -> Condition {
-        // In this order, a purge that ends meanwhile does not leave an outdated shortfall.
-        let is_purging = self.0.shortfall.exists() && self.is_purging();
         self.recheck();
         match () {
             () if self.0.failure().is_some() => Condition::Stalled,
-            () if self.is_full() && !is_purging => Condition::Full,
+            // The second check is for a shortfall that has ended during the first.
+            () if self.is_full() && !self.is_purging() && self.is_full() => Condition::Full,
             () if self.0.is_short_of_space() => Condition::Stalled,
             () => Condition::Healthy,
         }
