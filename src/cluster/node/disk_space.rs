@@ -32,7 +32,7 @@ const REPORT_DELAY: Duration = Duration::from_secs(3);
 /// How long sends wait for a purge of the Raft log. A leader cannot purge entries that it is sending to a full follower.
 const PURGE_WAIT: Duration = Duration::from_secs(10);
 
-/// How long a purge may take to free the space of the segments that it has removed from the Raft log.
+/// How long after a purge a write may still be waiting for its next attempt.
 const RELEASE_WAIT: Duration = Duration::from_secs(2);
 
 /// A lack of disk space for a write.
@@ -40,9 +40,9 @@ const RELEASE_WAIT: Duration = Duration::from_secs(2);
 pub(crate) struct Shortfall {
     /// The free space that the last rejected write needed, in bytes, or 0 once there is that much.
     needed: AtomicU64,
-    /// When the shortfall began.
+    /// Since when the node has been found full.
     since: Mutex<Option<Instant>>,
-    /// When the Raft log last had segments to purge during a shortfall.
+    /// When the Raft log last had segments to purge while the node was full.
     purgeable_at: Mutex<Option<Instant>>,
 }
 
@@ -57,8 +57,6 @@ impl Shortfall {
     }
 
     fn set(&self, needed: u64) {
-        let mut since = self.since.lock();
-        *since = (needed > 0).then(|| since.unwrap_or_else(Instant::now));
         // Relaxed: see `needed`.
         self.needed.store(needed, Ordering::Relaxed);
     }
@@ -87,18 +85,21 @@ impl DiskSpace<'_> {
             || open.shards.iter().any(|shard| shard.state.space().is_full())
     }
 
-    /// Returns whether the node is about to free space by purging its Raft log. A burst of sends can outrun the purge,
-    /// and should then wait for it. The purge needs the entries to be applied, and space for a snapshot.
-    fn is_purging(self) -> bool {
-        let Some(open) = self.0.open_shards.get() else { return false };
-        let is_recent = self.0.shortfall.since.lock().is_some_and(|since| since.elapsed() < PURGE_WAIT);
-        if open.wal.is_long() {
-            *self.0.shortfall.purgeable_at.lock() = Some(Instant::now());
+    /// Returns whether the node is full, and is not about to free space by purging its Raft log. A burst of sends can outrun
+    /// the purge, and should then wait for it. The purge needs space for a snapshot.
+    fn is_lastingly_full(self) -> bool {
+        let (is_full, shortfall) = (self.is_full(), &self.0.shortfall);
+        let since = {
+            let mut since = shortfall.since.lock();
+            *since = is_full.then(|| since.unwrap_or_else(Instant::now));
+            *since
+        };
+        let Some(since) = since else { return false };
+        if self.0.open_shards().wal.is_long() {
+            *shortfall.purgeable_at.lock() = Some(Instant::now());
         }
-        is_recent
-            && self.0.shortfall.purgeable_at.lock().is_some_and(|at| at.elapsed() < RELEASE_WAIT)
-            && !open.shards.iter().any(|shard| shard.state.space().is_full())
-            && self.free() >= (self.min_free() / 4).max(OVERHEAD_BYTES)
+        let is_purgeable = shortfall.purgeable_at.lock().is_some_and(|at| at.elapsed() < RELEASE_WAIT);
+        !is_purgeable || since.elapsed() >= PURGE_WAIT || self.free() < (self.min_free() / 4).max(OVERHEAD_BYTES)
     }
 
     /// Returns the condition that this node reports to the others.
@@ -106,8 +107,7 @@ impl DiskSpace<'_> {
         self.recheck();
         match () {
             () if self.0.failure().is_some() => Condition::Stalled,
-            // The second check is for a shortfall that has ended during the first.
-            () if self.is_full() && !self.is_purging() && self.is_full() => Condition::Full,
+            () if self.is_lastingly_full() => Condition::Full,
             () if self.0.is_short_of_space() => Condition::Stalled,
             () => Condition::Healthy,
         }
