@@ -108,6 +108,7 @@ pub(crate) async fn fetch(
         let timeout = coordinator.and_then(|coordinator| coordinator.next_timeout(session.clock().now()));
         let wait = timeout.map_or(wait, |timeout| wait.min(timeout.max(TXN_WAIT_MIN)));
         read(session, &mut topics, &mut room, wait).await;
+        topics.iter_mut().for_each(|topic| topic.refuse_if_revoked(session));
         for open in topics.iter().flat_map(RequestedTopic::open) {
             if open.error == Some(error_code::OFFSET_OUT_OF_RANGE) {
                 RefusedFetches::record(session, &open.partition, open.fetch_offset);
@@ -366,6 +367,17 @@ impl RequestedTopic {
             RequestedPartition::Open(open) => Some(&**open),
             RequestedPartition::Refused { .. } => None,
         })
+    }
+
+    /// Drops what was read if the client has lost its permission while the fetch waited.
+    fn refuse_if_revoked(&mut self, session: &RequestContext) {
+        let checked = self.open().next().map(|open| check(session, Operation::Read, &open.topic.resource()));
+        let Some(Err(code)) = checked else { return };
+        for partition in &mut self.places {
+            if let RequestedPartition::Open(open) = partition {
+                *partition = RequestedPartition::Refused { index: open.index, code };
+            }
+        }
     }
 }
 

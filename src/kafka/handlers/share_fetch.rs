@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use super::share_group::check_member;
 use crate::broker::auth::quota::{Meter, QuotaType};
-use crate::broker::auth::resource::Operation;
+use crate::broker::auth::resource::{Operation, Resource};
 use crate::broker::topic::handle::Topic;
 use crate::clients::queue::acquire::{Acknowledgement, Verdict};
 use crate::clients::queue::take::Budget;
@@ -347,7 +347,11 @@ impl<'a> MemberRequest<'a> {
         let first = request.share_session_epoch.cast_unsigned() as usize % led.len();
         led.rotate_left(first);
         let batch_size = u64::try_from(request.batch_size).unwrap_or(0);
-        for (place, acquired) in self.acquire(led, budget, batch_size, wait).await {
+        let may_read = || {
+            let may = |resource: &Resource<'_>| session.caller().may(Operation::Read, resource);
+            may(&Resource::group(&*self.key.0)) && topics.values().flatten().all(|topic| may(&topic.resource()))
+        };
+        for (place, acquired) in self.acquire(led, budget, batch_size, wait, may_read).await {
             if let (Ok(acquired), Some(meter)) = (&acquired, meters.get_mut(&place.0)) {
                 session.charge(meter, acquired.records.len());
             }
@@ -356,20 +360,22 @@ impl<'a> MemberRequest<'a> {
         fetched
     }
 
-    /// Tries to acquire records until there are some, a partition has an error, or `wait` has passed.
+    /// Tries to acquire records until there are some, a partition has an error, `wait` has passed, or the client has lost
+    /// its permission. The next fetch reports that loss.
     async fn acquire(
         &self,
         partitions: Vec<TopicIdPartition>,
         budget: Budget,
         batch_size: u64,
         wait: Duration,
+        may_read: impl Fn() -> bool,
     ) -> Vec<(TopicIdPartition, Result<Acquired, Refusal>)> {
         let (session, member) = (self.session, self.key.1.clone());
         let acquire =
             self.request(QueueOperation::Acquire { member, partitions: partitions.clone(), budget, batch_size });
         // Timers count too, because they run in real time even if the broker's clock is a manual one.
         let (began, mut slept, mut was_woken) = (session.clock().uptime(), Duration::ZERO, false);
-        loop {
+        while may_read() {
             let response = self.service.call(session, &acquire).await;
             let left = wait.saturating_sub(slept.max(session.clock().uptime().saturating_sub(began)));
             let delay = match response {
@@ -402,6 +408,7 @@ impl<'a> MemberRequest<'a> {
             session.timeout(delay.min(left), pending::<()>()).await;
             slept += delay;
         }
+        Vec::new()
     }
 }
 

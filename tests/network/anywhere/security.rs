@@ -64,6 +64,15 @@ fn acls_deny_every_operation_with_its_name() -> Result<()> {
     server.acls().remove(|acl| acl.operation == Operation::Write)?;
     assert_eq!(denied(producer.send_batch_if_next_offset(0, 1, &[Record::new("v")]).err()), "Write");
     assert_eq!(values(&stored), ["allowed"]);
+
+    allow(Operation::Read)?;
+    let mut consumer = reader(&topic);
+    assert!(consumer.poll(TEST_TIMEOUT)?.is_some());
+    // This poll leaves a fetch waiting at the broker.
+    assert!(consumer.poll(std::time::Duration::from_millis(50))?.is_none());
+    server.acls().remove(|acl| acl.operation == Operation::Read)?;
+    stored.producer()?.produce(Record::new("secret"))?;
+    assert_eq!(denied(consumer.poll(TEST_TIMEOUT).err()), "Read");
     Ok(())
 }
 
