@@ -87,7 +87,7 @@ Alerts:
 
 JSON fields:
   At startup, one object per listener: listening (Kafka), observed (metrics) or page (the web UI's URL).
-  After a reload: event (reloaded).
+  After a reload: event (reloaded). Pipelines reload in the background, and report a failure on stderr.
   For a pipeline: event (state, snapshot, snapshot_finished), time, and the fields of `pipelines status`.
   For an alert: alert, time and message, and topic, partition, group, lag, pipeline, bytes, node, name and shards \
   where they apply.
@@ -389,8 +389,8 @@ In a cluster:
 
 pub(crate) const PIPELINES_CHECK: &str = "\
 The command also reads each pipeline's secrets, and warns of a source whose records will never be deleted. It uses no \
-data directory, so it cannot see a lost replication slot. It sends no HTTP request, so it cannot test a token. The \
-exit code is 1 if a pipeline would fail, or else 6 if one would retry.
+data directory, so it cannot see a lost replication slot. It sends no request to an http sink, so it cannot test its \
+token. The exit code is 1 if a pipeline would fail, or else 6 if one would retry.
 
 JSON fields:
   pipeline, kind (source, sink), connector, result (ok, unreachable, failed), error, warning.";

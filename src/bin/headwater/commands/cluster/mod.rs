@@ -283,7 +283,8 @@ fn status(client: &mut Client, output: &mut Output) -> Result<(), Failure> {
     writeln!(output, "cluster {id}\n")?;
     output.table(&rows)?;
     let Some(view) = view.filter(|view| !view.shards.is_empty()) else { return Ok(()) };
-    writeln!(output, "\nreplication factor {}\n", view.replication_factor)?;
+    let factor = if view.replication_factor == 0 { UNKNOWN.into() } else { view.replication_factor.to_string() };
+    writeln!(output, "\nreplication factor {factor}\n")?;
     output.table(&ShardRow::all(&view))
 }
 
