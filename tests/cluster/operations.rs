@@ -216,9 +216,14 @@ fn node_with_full_disk_waits_without_blocking_others() {
     };
     let nodes: Vec<_> = (0..3).map(open).collect();
     let orders = nodes[0].topic("orders").segment_bytes(64 << 10).create().expect("created");
-    until("the leaders to be spread", || is_spread(&status(&nodes[1])));
+    let mut leader = None;
+    until("the leaders to be spread", || {
+        let seen = status(&nodes[0]);
+        leader = seen.leader_of(&orders, 0).filter(|_| is_spread(&seen));
+        leader.is_some()
+    });
     // Fill the disk of the node that leads the topic's partition.
-    let leader = status(&nodes[0]).leader_of(&orders, 0).expect("a leader") as usize - 1;
+    let leader = leader.expect("the wait has ended") as usize - 1;
     disks[leader].set_capacity(0);
     let node = &nodes[(leader + 1) % 3];
     until("the topic", || node.topic("orders").open().is_ok());
