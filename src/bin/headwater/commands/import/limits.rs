@@ -16,10 +16,22 @@ const JSON_BYTES_MIN: usize = 16 << 20;
 /// The most bytes that JSON needs for one byte of text, as in `\u0001`.
 pub(super) const ESCAPE_FACTOR: usize = 6;
 
-/// Returns whether a record with this timestamp is older than `retention`.
-pub(super) fn is_expired(time: Timestamp, retention: Option<Duration>) -> bool {
-    let cutoff = |retention: Duration| now().0.saturating_sub(i64::try_from(retention.as_millis()).unwrap_or(i64::MAX));
-    time.0 != -1 && retention.is_some_and(|retention| time.0 < cutoff(retention))
+/// A topic's retention by age, as of the moment when its settings were read.
+#[derive(Clone, Copy)]
+pub(super) struct MaxAge {
+    pub(super) age: Duration,
+    cutoff: i64,
+}
+
+impl MaxAge {
+    fn new(age: Duration) -> Self {
+        Self { age, cutoff: now().0.saturating_sub(i64::try_from(age.as_millis()).unwrap_or(i64::MAX)) }
+    }
+
+    /// Returns whether a record with this timestamp is already too old.
+    pub(super) fn expires(self, time: Timestamp) -> bool {
+        time.0 != -1 && time.0 < self.cutoff
+    }
 }
 
 /// The records that are already past a topic's retention.
@@ -31,8 +43,8 @@ pub(super) struct Expired {
 
 impl Expired {
     /// Counts those of `times` that are older than `retention`.
-    pub(super) fn add(&mut self, retention: Option<Duration>, times: impl IntoIterator<Item = Timestamp>) {
-        for time in times.into_iter().filter(|time| is_expired(*time, retention)) {
+    pub(super) fn add(&mut self, retention: Option<MaxAge>, times: impl IntoIterator<Item = Timestamp>) {
+        for time in times.into_iter().filter(|time| retention.is_some_and(|it| it.expires(*time))) {
             self.first.get_or_insert(time);
             self.count += 1;
         }
@@ -47,7 +59,7 @@ pub(super) struct Limits {
     before_max: Option<Duration>,
     after_max: Option<Duration>,
     /// The age at which records are deleted, if that depends on the imported timestamps.
-    pub(super) retention: Option<Duration>,
+    pub(super) retention: Option<MaxAge>,
 }
 
 impl Limits {
@@ -60,7 +72,7 @@ impl Limits {
         if config.timestamp_type == TimestampType::CreateTime {
             limits.before_max = config.timestamp_before_max.or(config.timestamp_difference_max);
             limits.after_max = config.timestamp_after_max.or(config.timestamp_difference_max);
-            limits.retention = config.retention.age.filter(|_| config.cleanup_policy.deletes());
+            limits.retention = config.retention.age.filter(|_| config.cleanup_policy.deletes()).map(MaxAge::new);
         }
         limits
     }

@@ -16,7 +16,7 @@ mod table;
 use std::io;
 use std::path::Path;
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Instant;
 use std::{panic, thread};
 
 use headwater::input::error::InputError;
@@ -28,7 +28,7 @@ use crate::args::topic::topic_and_operand;
 use crate::backend::target::IfMissing;
 use crate::backend::{Backend, PartialSend};
 use crate::commands::import::batch::{Batch, BatchQueue};
-use crate::commands::import::limits::{Expired, Limits};
+use crate::commands::import::limits::{Expired, Limits, MaxAge};
 pub(crate) use crate::commands::import::options::Import;
 use crate::commands::import::options::InputFormat;
 use crate::commands::import::reader::{Detected, Pass, Reader, Tally};
@@ -90,7 +90,7 @@ struct Sender<'a> {
     store: Option<Box<dyn Backend>>,
     /// The topic's number of partitions, or `None` while it does not exist.
     partitions: Option<PartitionId>,
-    retention: Option<Duration>,
+    retention: Option<MaxAge>,
     /// The length of the run of stored records from the start of the import.
     sent: u64,
     /// What a failed send did with the records after that run.
@@ -112,7 +112,10 @@ impl<'a> Sender<'a> {
             if note.starts_with("warning") { self.note(note) } else { self.tell(&note) }
         });
         let input = input.map_err(|error| unreadable(error.into()))?;
-        let tally = Tally { limits: self.find_limits()?, resume_at: options.skip_records, ..Tally::default() };
+        let mut limits = self.find_limits()?;
+        // A real import counts the expired records as it sends them, and needs no checking pass for that.
+        limits.retention = limits.retention.filter(|_| options.dry_run);
+        let tally = Tally { limits, resume_at: options.skip_records, ..Tally::default() };
         let (times, detected, notes) = Default::default();
         let mut reader = Reader { input, options: options.reading.clone(), tally, times, detected, notes };
         let is_json = matches!(reader.input.format, InputFormat::Json | InputFormat::Jsonl);
@@ -307,7 +310,7 @@ impl<'a> Sender<'a> {
                 "warning: timestamps such as {} are already past the topic's retention of {} ms, so these records may be \
                  deleted at once; raise retention.ms, or pass `--time now`",
                 format_time(time),
-                retention.as_millis()
+                retention.age.as_millis()
             ));
         }
         self.expired = expired;

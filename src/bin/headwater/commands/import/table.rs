@@ -8,7 +8,7 @@ use headwater::input::table::{Cells, Plan, ReadSeek, Source, is_null_spelling};
 use headwater::input::text::TextReader;
 
 use crate::commands::import::batch::Entry;
-use crate::commands::import::limits::{ESCAPE_FACTOR, Limits, is_expired};
+use crate::commands::import::limits::{ESCAPE_FACTOR, Limits};
 use crate::commands::import::options::{InputFormat, ReadOptions};
 use crate::commands::import::reader::{Detected, NOT_RESTORED, Pass, Reader};
 use crate::commands::import::source::Input;
@@ -153,7 +153,8 @@ impl<'a> Survey<'a> {
         }
         if let Some((at, times)) = &mut self.times {
             let time = times.read(cells.line(), cells.text(*at).filter(|text| !is_null_spelling(text)), true);
-            let is_plain = |time| self.limits.check_time(time).is_ok() && !is_expired(time, self.limits.retention);
+            let is_expired = |time| self.limits.retention.is_some_and(|it| it.expires(time));
+            let is_plain = |time| self.limits.check_time(time).is_ok() && !is_expired(time);
             self.needs_check |= !matches!(time, Ok(Some(time)) if is_plain(time));
         }
         let lengths =
