@@ -293,10 +293,13 @@ pub(crate) fn consume(options: &Consume, output: &mut Output) -> Result<(), Fail
         print_stderr("hint: reading starts and stops at the end; pass --follow to wait for new records");
     }
     // Invalid terms must fail before the command joins a group.
-    options.search.parse()?;
+    let search = Search::new(options.search.key.as_deref(), options.search.search.as_deref(), options.search.hex)?;
     let mut stop = StopSignal::install_with_deadline()?;
-    let mut print =
-        |reader: Box<dyn Reader + '_>, ends| print_records(options, reader, ends, &mut printer, &mut stop, output);
+    let print = |reader: Box<dyn Reader + '_>, ends| {
+        let mut reading = BoundedReader::new(reader, (!follows).then_some(ends), options.range.limit);
+        reading.search = Some(search);
+        print_records(options, reading, &mut printer, &mut stop, output)
+    };
     let is_interrupted;
     if let Some(group) = &options.group {
         let mut store = options.target.open(IfMissing::Fail).map_err(|failure| match failure {
@@ -320,24 +323,15 @@ pub(crate) fn consume(options: &Consume, output: &mut Output) -> Result<(), Fail
     if is_interrupted { Err(Failure::interrupted()) } else { Ok(()) }
 }
 
-impl SearchOptions {
-    fn parse(&self) -> Result<Search, Failure> {
-        Ok(Search::new(self.key.as_deref(), self.search.as_deref(), self.hex)?)
-    }
-}
-
-/// Prints the records of `reader`, and returns whether a signal has left the output incomplete.
+/// Prints the records of `reading`, and returns whether a signal has left the output incomplete.
 fn print_records(
     options: &Consume,
-    reader: Box<dyn Reader + '_>,
-    ends: Positions,
+    mut reading: BoundedReader<'_>,
     printer: &mut Printer,
     stop: &mut StopSignal,
     output: &mut Output,
 ) -> Result<bool, Failure> {
     let follows = options.follows();
-    let mut reading = BoundedReader::new(reader, (!follows).then_some(ends), options.range.limit);
-    reading.search = Some(options.search.parse()?);
     // With a group, records must be flushed before they are committed.
     let flush_each_poll = follows || options.unbuffered || options.group.is_some() || stdout().is_terminal();
     let (mut last_record, mut read) = (Instant::now(), reading.read);
