@@ -276,7 +276,7 @@ impl Broker {
 
     /// Deletes the group's committed offsets for the given partitions, or for all partitions if `None`. Waits for the
     /// fsync and returns the number of offsets deleted.
-    fn delete_group_offsets(&self, group: &str, places: Option<&[TopicIdPartition]>) -> Result<usize> {
+    pub(crate) fn delete_group_offsets(&self, group: &str, places: Option<&[TopicIdPartition]>) -> Result<usize> {
         let groups = self.all_groups();
         let Some(offsets) = groups.offsets_if_any()? else { return Ok(0) };
         let committed = offsets.of_group(group).into_iter().map(|(topic, partition, _)| (topic, partition));

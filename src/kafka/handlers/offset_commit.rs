@@ -11,6 +11,7 @@ use crate::broker::group::membership_record::Clients;
 use crate::broker::group::offsets::{Commit, Committed, OffsetAndMetadata, Offsets, is_metadata_too_long};
 use crate::broker::partition::Partition;
 use crate::broker::topic::handle::Topic;
+use crate::clients::queue::builder::table_if_any;
 use crate::common::error::{Error, Result};
 use crate::common::ordered::CollectOrdered;
 use crate::common::types::{PartitionId, TopicId, TopicIdPartition, TopicName};
@@ -495,6 +496,15 @@ fn delete(
         let partitions = partitions.collect();
         let name = asked.name.to_string().into();
         topics.push(OffsetDeleteResponseTopic { name, partitions, ..Default::default() });
+    }
+    // A work queue's own state decides what it delivers, so that state must be reset too.
+    let queues = table_if_any(session.broker(), group).map_err(failed)?;
+    if queues.is_some_and(|queues| !queues.partitions_of(group).is_empty()) {
+        return match session.broker().delete_group_offsets(group, Some(&places)) {
+            Ok(_) => Ok(topics),
+            Err(Error::GroupNotEmpty { .. }) => Err(error_code::NON_EMPTY_GROUP),
+            Err(error) => Err(failed(error)),
+        };
     }
     let removed = offsets.remove(group, &places).map_err(failed)?;
     offsets.rewrite_if_due();

@@ -14,12 +14,13 @@ use headwater::{
 };
 
 use super::Site;
-use crate::support::{TEST_TIMEOUT, wait_until};
+use crate::support::{TEST_TIMEOUT, partition_of, wait_until};
 
 const HOUR: Duration = Duration::from_secs(3600);
 
 anywhere! {
     new_queue_starts_at_the_first_record_and_acks_last,
+    deleting_offsets_delivers_finished_jobs_again,
     failed_job_becomes_a_dead_letter_and_is_redriven,
     release_is_not_counted_and_delays_apply,
     priorities_due_times_and_ids_apply,
@@ -90,6 +91,21 @@ fn new_queue_starts_at_the_first_record_and_acks_last(site: &Site) -> Result<()>
     drop(queue);
     let queue = builder(&site.broker).max_deliveries(9).build()?;
     assert_eq!((queue.take(Duration::ZERO)?.is_none(), queue.metrics().unfinished()), (true, 0));
+    Ok(())
+}
+
+fn deleting_offsets_delivers_finished_jobs_again(site: &Site) -> Result<()> {
+    send(site, [Record::new("a").partition(0), Record::new("b").partition(1)])?;
+    let queue = builder(&site.broker).build()?;
+    queue.ack_all([take(&queue)?, take(&queue)?])?;
+    drop(queue);
+    let group = site.broker.group("mailers");
+    let second = partition_of("jobs", 1);
+    wait_until("the queue to close", || group.delete_offsets(std::slice::from_ref(&second)).is_ok());
+
+    let queue = builder(&site.broker).build()?;
+    let job = take(&queue)?;
+    assert_eq!((text(&job).as_str(), job.delivery_count(), queue.metrics().unfinished()), ("b", 1, 1));
     Ok(())
 }
 
