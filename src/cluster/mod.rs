@@ -446,6 +446,10 @@ impl GroupTransport for RunningNode {
         self.tasks.ask(&self.node, request)
     }
 
+    fn wait_for_leaving(&self) {
+        self.tasks.wait_for_leaving();
+    }
+
     fn request_handover(&self, group: &str) -> bool {
         let (node, group) = (Arc::clone(&self.node), group.to_owned());
         let (sender, receiver) = channel::bounded(1);

@@ -323,3 +323,17 @@ fn group_started_at_latest_keeps_position_after_failover() {
     let batch = second.poll(Duration::from_secs(60)).expect("polled").expect("the records were not skipped");
     assert_eq!(batch.iter().next().map(|record| record.offset()), Some(0));
 }
+
+#[test]
+fn consumer_that_replaces_a_dropped_one_is_the_only_member() {
+    let nodes = Vec::from_iter(three().into_iter().flatten());
+    nodes[0].topic("orders").create().expect("created");
+    for node in &nodes {
+        until("the topic", || node.topic("orders").open().is_ok());
+        for _ in 0..10 {
+            let reader = node.consumer("billing", Start::Earliest).topics(["orders"]).build().expect("a member");
+            assert_eq!(reader.positions().len(), 1, "the dropped consumer still owns the partition");
+        }
+        until("the member to leave", || !node.group("billing").describe().is_ok_and(|it| !it.members.is_empty()));
+    }
+}

@@ -47,7 +47,7 @@ pub(crate) trait GroupTransport: Send + Sync + fmt::Debug {
 
     /// Blocks briefly until the coordinator knows about the members that have been dropped, so that the caller's next
     /// request does not find them in their groups.
-    fn wait_for_leaving(&self) {}
+    fn wait_for_leaving(&self);
 
     /// Asks the coordinator for a group's resume points, and blocks for the response. Returns `None` if the transport
     /// has no request for them.
@@ -543,6 +543,8 @@ mod tests {
         fn start_session(&self, mailbox: Arc<Mailbox>) {
             *self.0.lock() = Some(mailbox);
         }
+
+        fn wait_for_leaving(&self) {}
     }
 
     fn member() -> (RemoteMember, Arc<Mailbox>) {
