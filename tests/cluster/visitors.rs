@@ -173,6 +173,11 @@ fn handles_of_cluster_client_work_after_its_broker_is_dropped() {
     let batch = consumer.poll(Duration::from_secs(30)).expect("polled").expect("one record");
     assert_eq!(batch.iter().map(|record| number(&record)).collect::<Vec<_>>(), [7]);
     batch.commit().expect("committed");
+    let client = connect();
+    for listed in [client.acls().list().map(drop), client.quotas().list().map(drop), client.users().list().map(drop)] {
+        assert!(matches!(listed, Err(headwater::Error::Unsupported { .. })), "{listed:?}");
+    }
+    drop(client);
     let restricted = connect().as_principal(headwater::Principal::user("shop")).expect("a handle");
     let orders = restricted.topic("orders").open().expect("opened");
     drop(restricted);

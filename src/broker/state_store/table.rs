@@ -84,6 +84,14 @@ impl<T: Table> StateStore<T> {
         &self.table
     }
 
+    /// Returns the table for a listing.
+    ///
+    /// # Errors
+    /// [`Error::Unsupported`] in a cluster client, whose own table is always empty.
+    pub(crate) fn table_to_list(&self) -> Result<&T> {
+        self.registry.context().check_not_cluster_client().map(|()| &self.table)
+    }
+
     /// Changes the table: calls `decide` with its current content, applies the returned entries, and blocks until they
     /// are durable. In a cluster, `decide` is called again if another change is committed first.
     ///

@@ -109,8 +109,8 @@ impl Broker {
     ///   stops or lags, the client switches to another one, without gaps or duplicates.
     /// - **Timeouts.** If no node responds within [`ClusterClientBuilder::request_timeout`], sends, admin calls and
     ///   polls fail with [`Error::Timeout`]. They can be retried.
-    /// - **Not available** are queues, named producers, listeners, and the administration of groups, ACLs and quotas.
-    ///   They fail with [`Error::Unsupported`]. Memory topics are local to the client's process.
+    /// - **Not available** are queues, named producers, listeners, and the administration of groups, ACLs, quotas and
+    ///   users. They fail with [`Error::Unsupported`]. Memory topics are local to the client's process.
     ///
     /// A cluster client declares that it is not a node. The nodes then do not let it vote, join, remove a member or
     /// access internal topics. It has full access to all other topics, and **its certificate is also valid for a

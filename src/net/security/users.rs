@@ -131,7 +131,7 @@ impl Users {
             name,
             mechanisms: credentials.iter().map(|credential| credential.hash.into()).collect(),
         };
-        Ok(credential_store(&self.broker)?.table().list().into_iter().map(user).collect())
+        Ok(credential_store(&self.broker)?.table_to_list()?.list().into_iter().map(user).collect())
     }
 }
 

@@ -56,7 +56,7 @@ impl Acls {
     fn all(&self) -> Result<Vec<Acl>> {
         match &self.remote {
             Some(remote) => remote.list(),
-            None => Ok(self.guard().with_rules(|rules| rules.iter().cloned().collect())),
+            None => Ok(self.store.table_to_list()?.0.with_rules(|rules| rules.iter().cloned().collect())),
         }
     }
 

@@ -51,7 +51,7 @@ impl Quotas {
             return remote.list();
         }
         let all = |quotas: &std::collections::BTreeMap<QuotaEntity, Quota>| quotas.clone().into_iter().collect();
-        Ok(self.store.table().0.with_quotas(all))
+        Ok(self.store.table_to_list()?.0.with_quotas(all))
     }
 
     /// Sets or replaces the quota of `entity` and blocks until the change is durable. A quota without any limit removes
