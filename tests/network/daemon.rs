@@ -270,6 +270,7 @@ fn cluster_health_exits_by_state_and_status_marks_a_stale_view() {
     assert_eq!(three.run_at(0, "cluster shards --json").1.matches(r#""voters":["a","b","c"]"#).count(), 4);
 
     three.daemons.truncate(2);
+    assert_ne!(three.run_at(0, "cluster health").0, 0, "a node has just stopped");
     wait_until("the cluster is degraded", || {
         let (code, json, _) = three.run_at(0, "cluster health --json");
         code == 8 && json.starts_with(r#"{"health":"degraded""#) && json.contains(r#""problems":["node c is down"]"#)

@@ -1,11 +1,17 @@
 //! `headwater cluster health`: one verdict on the cluster, also as the exit code.
 
+use std::thread::sleep;
+use std::time::Duration;
+
 use headwater::client::Client;
 use headwater::{ClusterHealth, ClusterSnapshot};
 use serde::Serialize;
 
 use crate::exit::{Exit, Failure, escape_control_chars, warn};
 use crate::output::Output;
+
+/// The time in which a node starts and finishes a check of the others: a second between checks, and a second for responses.
+const CHECK_TIME: Duration = Duration::from_millis(2100);
 
 #[derive(Serialize)]
 struct Verdict {
@@ -18,7 +24,12 @@ struct Verdict {
 }
 
 pub(super) fn health(client: &mut Client, output: &mut Output) -> Result<(), Failure> {
-    let (cluster, own_problems) = current_report(client)?;
+    let (mut cluster, mut own_problems) = current_report(client)?;
+    // The report may predate the stop of another node, and a rolling restart must not move on because of it.
+    if cluster.as_ref().is_some_and(|it| it.members.len() > 1 && it.health() == ClusterHealth::Healthy) {
+        sleep(CHECK_TIME);
+        (cluster, own_problems) = current_report(client)?;
+    }
     let least = if own_problems.is_empty() { ClusterHealth::Healthy } else { ClusterHealth::Degraded };
     let verdict = Verdict {
         health: cluster.as_ref().map_or(least, |cluster| cluster.health().max(least)),
