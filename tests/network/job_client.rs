@@ -42,6 +42,8 @@ pub(crate) struct JobClient {
     /// The encoded IDs of the group and the member.
     identity: Vec<u8>,
     session_epoch: i32,
+    /// How long a fetch waits for records.
+    pub(crate) max_wait_ms: i32,
 }
 
 impl JobClient {
@@ -55,6 +57,7 @@ impl JobClient {
             topic_id: topic.id().0.to_be_bytes(),
             identity,
             session_epoch: 0,
+            max_wait_ms: 0,
         }
     }
 
@@ -110,10 +113,10 @@ impl JobClient {
         Ok(input[4..].to_vec())
     }
 
-    /// Acquires up to `max` records from `partitions` without waiting. Unless `is_exact` is set, the broker may add the
-    /// rest of the last batch.
+    /// Acquires up to `max` records from `partitions`. Unless `is_exact` is set, the broker may add the rest of the last
+    /// batch.
     pub(crate) fn fetch(&mut self, partitions: &[u32], max: usize, is_exact: bool) -> Result<Vec<Acquired>, i16> {
-        let limits = [0, 0, i32::MAX, max as i32, max as i32].map(i32::to_be_bytes).concat();
+        let limits = [self.max_wait_ms, 0, i32::MAX, max as i32, max as i32].map(i32::to_be_bytes).concat();
         let mut topic = [&self.topic_id[..], &[partitions.len() as u8 + 1]].concat();
         partitions.iter().for_each(|partition| topic.extend([&partition.to_be_bytes()[..], &[1, 0]].concat()));
         let response = self.call_in_session(SHARE_FETCH, &[&limits, &[is_exact.into(), 0, 2], &topic, &[0, 1]])?;

@@ -1,9 +1,13 @@
 //! Share consumers obey the options of jobs, and have the same rules as in-process workers.
 
+use std::sync::mpsc;
+use std::thread;
 use std::time::Duration;
 
 use headwater::time::Clock;
-use headwater::{Broker, JobOptions, Listener, Queue, Record, Retention, Timestamp, Topic};
+use headwater::{
+    Acl, Broker, JobOptions, Listener, Operation, Principal, Queue, Record, Resource, Retention, Timestamp, Topic,
+};
 
 use crate::job_client::{Acquired, INVALID_RECORD_STATE, JobClient, Verdict};
 use crate::support::{SMALL, builder_on, simulated_fs};
@@ -178,4 +182,19 @@ fn options_in_an_aborted_transaction_have_no_effect_on_a_group_that_reads_uncomm
     it.produce(0, "sent again", &[("id", "a")]);
     it.clock.advance(SECOND);
     assert_eq!(it.run_all(9), ["sent again"]);
+}
+
+#[test]
+fn waiting_fetch_acquires_nothing_after_its_permission_is_removed() {
+    let Fixture { mut member, listener: _listener, topic, broker, .. } = Fixture::new();
+    let allowed = [Resource::group("g"), Resource::topic("jobs")];
+    broker.acls().add(allowed.map(|it| Acl::allow(Principal::anonymous(), Operation::Read, it))).expect("added");
+    member.max_wait_ms = 30_000;
+    let (sender, fetched) = mpsc::channel();
+    thread::spawn(move || sender.send(member.fetch(&[0, 1], 1, true)));
+    assert!(fetched.recv_timeout(Duration::from_millis(200)).is_err(), "the topic is empty");
+    broker.acls().add([Acl::deny(Principal::anonymous(), Operation::Read, Resource::topic("jobs"))]).expect("added");
+    topic.producer().expect("a producer").produce(Record::new("secret")).expect("sent");
+    // A fetch that was late to start is denied.
+    assert_eq!(fetched.recv().expect("a response").unwrap_or_default(), []);
 }
