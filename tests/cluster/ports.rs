@@ -11,9 +11,12 @@ use std::sync::Mutex;
 /// from which the OS assigns ports to outgoing connections and to listeners on port 0.
 pub(crate) fn addresses(count: usize) -> Vec<String> {
     static GIVEN: Mutex<BTreeSet<String>> = Mutex::new(BTreeSet::new());
-    // `.ci/run` runs these two targets at the same time as the others.
-    let (first, len) =
-        if matches!(env!("CARGO_CRATE_NAME"), "cluster" | "network") { (10_000, 16_000) } else { (26_000, 6000) };
+    // `.ci/run` runs these two targets at the same time as each other and as the rest.
+    let (first, len) = match env!("CARGO_CRATE_NAME") {
+        "cluster" => (10_000, 10_000),
+        "network" => (20_000, 6000),
+        _ => (26_000, 6000),
+    };
     let any = || format!("127.0.0.1:{}", first + RandomState::new().hash_one(()) % len);
     let is_new = |address: &String| GIVEN.lock().expect("the lock is not poisoned").insert(address.clone());
     std::iter::repeat_with(any)
