@@ -435,7 +435,7 @@ impl fmt::Display for Alert {
             }
             Self::SegmentsIgnored { partition, paths } => {
                 let cause = "are not read, because their offsets were skipped when the files were missing";
-                let remedy = "move them out before they are deleted, and see \"Salvage\" in the operations guide";
+                let remedy = "move them out, and see \"Salvage\" in the operations guide";
                 write!(f, "{} restored segment(s) of {partition} {cause}; {remedy}", paths.len())
             }
             Self::WalCorrupt { path, position } => {

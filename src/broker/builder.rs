@@ -220,6 +220,7 @@ impl BrokerBuilder {
     /// groups with an offset in an [`until_consumed`](crate::Retention::until_consumed) topic never expire.
     ///
     /// The value must be at least 16 housekeeping intervals, so that an active group is never mistaken for an idle one.
+    /// Offsets can outlast it by an eighth of the value that applied when their group was last active.
     #[doc(alias = "offsets.retention.minutes")]
     pub fn offsets_retention(mut self, retention: Duration) -> Self {
         self.offsets_retention = OffsetsRetention { time: retention, is_chosen: true };

@@ -321,7 +321,8 @@ impl Broker {
     /// until the pass ends and returns a report.
     ///
     /// The broker normally does this periodically, so call it in tests or where background threads are unavailable.
-    /// With background threads, compaction runs at low priority and can be slow on a busy machine.
+    /// With background threads, compaction runs at low priority and can be slow on a busy machine. In a cluster, some
+    /// topics are processed only later. A connected broker does not run the remote broker's housekeeping.
     ///
     /// ```
     /// use headwater::{Broker, Error, Retention};
@@ -418,6 +419,11 @@ impl Broker {
         self.caller.check(Operation::Alter, &Resource::CLUSTER)?;
         let context = self.registry.context();
         context.check_open()?;
+        if self.remote_admin::<dyn RemoteAcls>().is_some() {
+            let what = "cannot back up a broker through its listener; run the backup on the host that has the data, or \
+                        use `ClusterBackup` for a cluster";
+            return Err(Error::Unsupported { what: what.into() });
+        }
         if context.is_node()? {
             let hook = self.extension(backup::BackupHook::default);
             let back_up_cluster = hook.0.get().ok_or_else(backup::unsupported_in_cluster)?;

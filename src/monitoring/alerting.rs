@@ -26,8 +26,8 @@ impl Broker {
     ///
     /// Recovery and corruption alerts are retained while the broker is open, so a later subscriber receives them first.
     ///
-    /// Partition failures and member evictions are reported immediately. Consumer lag and disk budget usage are checked
-    /// in each [housekeeping](crate::BrokerBuilder::housekeeping_interval) pass.
+    /// Partition failures and member evictions are reported as they happen. Consumer lag, disk budget usage and a group's
+    /// only member are checked in each [housekeeping](crate::BrokerBuilder::housekeeping_interval) pass.
     ///
     /// ```
     /// use headwater::{Alert, Broker, LagThreshold, Record, Start};

@@ -27,7 +27,8 @@ Exit codes:
   7  authentication failed, or the broker denied permission (a file without permission gives 1)
   8  `cluster health`: the cluster is degraded
   9  `cluster health`: the cluster is unavailable
-  130  interrupted by Ctrl-C or another termination signal; `import` reports how many records it had stored";
+  130  interrupted by Ctrl-C; `consume`, `import`, `export` and `perf` also exit with it on SIGTERM, and `import` reports
+       how many records it had stored";
 
 /// The error message for TLS options in a build without the `tls` feature.
 #[cfg(not(feature = "tls"))]
@@ -185,9 +186,17 @@ impl From<Error> for Failure {
                     path.display()
                 )
             }
+            Error::Damaged(damage) if damage.partition.topic.as_str() == "__cluster" => format!(
+                "{} is corrupt at byte {} ({}), and belongs to this node's Raft log; start the node with the same name \
+                 and an empty directory, and it copies its data from the other nodes",
+                damage.path.display(),
+                damage.position,
+                damage.reason
+            ),
             Error::Damaged(damage) if damage.from != damage.to && !damage.is_recorded_loss() => format!(
                 "{} is corrupt at byte {} ({}): offsets {}..{} of {} cannot be read; restore the file from a backup, \
-                 or skip these records with `--on-damage skip`; `headwater dump` prints the readable records",
+                 or skip these records with `--on-damage skip`; `headwater dump` prints the readable records. A cluster \
+                 node repairs the file itself when it reads or scrubs it",
                 damage.path.display(),
                 damage.position,
                 damage.reason,

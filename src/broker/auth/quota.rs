@@ -32,9 +32,9 @@ use crate::ring::Notify;
 /// - A Kafka client gets `throttle_time_ms` in the response, and the broker does not read from the connection for that
 ///   long. A throttled fetch returns no records.
 ///
-/// Kafka's admin tools, such as `kafka-configs`, use the keys `producer_byte_rate`, `consumer_byte_rate` and
-/// `request_rate`. The last is in requests per second, and replaces Kafka's `request_percentage`. The entity type
-/// `topic` is a Headwater extension.
+/// Kafka's admin clients use the keys `producer_byte_rate`, `consumer_byte_rate` and `request_rate`. The last is in
+/// requests per second, and replaces Kafka's `request_percentage`. That key and the entity type `topic` are Headwater
+/// extensions, which `kafka-configs` does not accept.
 ///
 /// ```
 /// use headwater::{Broker, Principal, Quota, QuotaEntity};

@@ -58,7 +58,8 @@ struct Assigned {
     /// Whether the partition may keep a segment mapped until it is read again.
     keeps_map: bool,
     is_paused: bool,
-    /// The lost offsets with which the log starts, if a position after the first of them is out of range.
+    /// For a group member, the lost offsets at the start of the log. A position inside this range is out of range. The
+    /// first offset is not: a reader there skips the loss and reports it.
     lost_start: Range<Offset>,
 }
 

@@ -157,7 +157,7 @@ impl Delivery {
         self.delivery_count()
     }
 
-    /// Marks the job as finished, so that it is never redelivered. Blocks until the ack is as durable as the queue's
+    /// Marks the job as finished, so that it is not redelivered. Blocks until the ack is as durable as the queue's
     /// [`ack_durability`](crate::QueueBuilder::ack_durability) requires. Concurrent acks share one fsync.
     ///
     /// # Errors

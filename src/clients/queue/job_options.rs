@@ -91,6 +91,7 @@ impl JobOptions {
 
     /// Drops every other job with this ID that is sent to the same topic, in any partition, from this job's timestamp
     /// until [`unique_for`](Self::unique_for) after it is due. That holds whether this job is waiting, finished or dead.
+    /// Within a partition the first job runs; across partitions, the one that the queue reads first.
     ///
     /// The ID is part of the record, so no crash can store one without the other, and a failed send can be repeated
     /// safely. The send of a duplicate succeeds; the queue skips the record and

@@ -98,7 +98,8 @@ use crate::ring::{Waiting, arm_all, wait_any};
 /// [`reject`](Delivery::reject) each one individually. A clone is another handle to the same queue; workers can share a
 /// handle or have one each. Other groups and queues read the same records independently.
 ///
-/// Delivery is at least once. An acked job is never redelivered, even after a crash. Any other job is redelivered until
+/// Delivery is at least once. With the default [`ack_durability`](QueueBuilder::ack_durability), an acked job is not
+/// redelivered, even after a crash, unless the queue's group is reset or deleted. Any other job is redelivered until
 /// it is acked or moves to the [dead-letter topic](QueueBuilder::dead_letter). A record is on disk before it is
 /// delivered. [`JobOptions`] give a job a due time, a priority or an ID. Among equal priorities, partitions are read
 /// round-robin and oldest first, but a job that waits returns when it is due, so jobs have no guaranteed order.
@@ -521,7 +522,7 @@ impl Queue {
     }
 
     /// Returns the queue's current metrics. Takes time proportional to the number of jobs in its windows, and to the
-    /// number of records that were sent since the last take.
+    /// number of records that were sent since the last take. In a cluster, a job that was just sent may not count yet.
     ///
     /// A remote handle asks its broker, and blocks. If that fails, it raises
     /// [`Alert::QueueProblem`](crate::Alert::QueueProblem) and returns the previous metrics, or zeros.

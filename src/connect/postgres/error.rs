@@ -90,6 +90,8 @@ impl PostgresError {
             "42501" if self.routine().starts_with("set_config_option") => {
                 "run GRANT SET ON PARAMETER session_replication_role TO the sink's user; `replica_role` and `schema_from` need it"
             }
+            // A role may not replicate or connect, which its own message says.
+            "42501" if self.routine() == "InitPostgres" => return None,
             "42501" => {
                 "grant the privilege to the pipeline's user; a new schema needs CREATE on the database, and a new table CREATE on its schema"
             }

@@ -34,7 +34,7 @@ pub(super) fn shared_target(target: &str, owner: &str, source: &SourceTable) -> 
     let name = rename_key(source);
     format!(
         "the table {target} is a copy of {owner}, so it cannot also copy {name}; give {name:?} another target with the \
-         sink's `rename_table`, or, if it replaces the first, delete the target's row from headwater_tables"
+         sink's `rename_table` (`rename_tables` in a pipeline file), or, if it replaces the first, delete the target's row from headwater_tables"
     )
 }
 

@@ -246,7 +246,9 @@ fn default_message(code: i16) -> Option<&'static str> {
             "an open transaction is changing the committed offset; wait for it to end"
         }
         error_code::THROTTLING_QUOTA_EXCEEDED => "a quota is exceeded; try again later",
-        error_code::TOPIC_AUTHORIZATION_FAILED => "permission denied on the topic; check the user's ACLs",
+        error_code::TOPIC_AUTHORIZATION_FAILED => {
+            "permission denied on the topic; check the user's ACLs, and that no quota is 0"
+        }
         error_code::GROUP_AUTHORIZATION_FAILED => "permission denied on the group; check the user's ACLs",
         error_code::CLUSTER_AUTHORIZATION_FAILED => "permission denied on the cluster; check the user's ACLs",
         error_code::TRANSACTIONAL_ID_AUTHORIZATION_FAILED => {

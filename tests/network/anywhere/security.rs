@@ -47,6 +47,7 @@ fn acls_deny_every_operation_with_its_name() -> Result<()> {
     };
     let restricted = remote.as_principal(Principal::user("nobody"));
     assert!(matches!(restricted, Err(Error::Unsupported { .. })), "the handle would have the permissions of `shop`");
+    assert!(remote.backup("copy").unwrap_err().to_string().contains("on the host that has the data"));
     assert_eq!(denied(remote.topic("secret").open().err()), "Describe");
     assert_eq!(denied(remote.delete_topic("t").err()), "Delete");
     assert_eq!(denied(topic.delete_records_before(0, 0).err()), "Delete");

@@ -27,7 +27,8 @@ const NEVER: Duration = Duration::from_secs(365 * 86_400);
 #[derive(Args)]
 pub(crate) struct Target {
     /// Data directory to open. While a broker is using it, only `consume` without --group, `export`, `topics list`,
-    /// `topics describe`, `groups describe` and `queues list`, `describe` and `peek` can open it [default: data]
+    /// `topics describe`, `groups describe` and `queues list`, `describe` and `peek` can open it [default: data; for `perf`, a
+    /// temporary directory]
     #[arg(long, alias = "data-dir", value_name = "DIR", global = true, conflicts_with = "broker", help_heading = COMMON_HEADING)]
     dir: Option<PathBuf>,
     /// Connect to a running broker: `headwater serve` or another Kafka-compatible broker. For a cluster, list several

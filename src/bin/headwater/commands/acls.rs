@@ -242,7 +242,7 @@ pub(crate) fn acls(options: &WithTarget<Command>, output: &mut Output) -> Result
             tell(&acls, output)?;
             if is_first && !output.is_json() {
                 print_stderr(
-                    "authorization is now enforced: operations that no ACL allows are denied, except for super users",
+                    "the broker now has ACLs: operations that none of them allows are denied, except for super users",
                 );
             }
             store.close()

@@ -54,7 +54,9 @@ impl Naming {
         let schema = if self.schema.is_some() || schema.is_empty() { default_schema } else { schema };
         match renamed {
             Some(to) => Self::parse(to, schema),
-            None => Self::target(schema, table).map_err(|cause| format!("{cause}; see the sink's `rename_table`")),
+            None => Self::target(schema, table).map_err(|cause| {
+                format!("{cause}; see the sink's `rename_table` (`rename_tables` in a pipeline file)")
+            }),
         }
     }
 }

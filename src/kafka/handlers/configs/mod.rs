@@ -230,7 +230,7 @@ fn alter(session: &RequestContext, alteration: &Alteration<'_>, mode: Mode) -> R
         BROKER => {
             let is_fixed = |change: &&Change<'_>| !change.is_reset() && BrokerConfig::setting(change.name).is_none();
             if let Some(Change { name, .. }) = changes.iter().find(is_fixed) {
-                let advice = "Set it when the broker starts, or on each topic";
+                let advice = "It is read-only; use its topic setting or start-up option, if it has one";
                 return Err(invalid(format!("Cannot update {name:.100} dynamically. {advice}.")));
             }
             let key = if name.is_empty() { String::new() } else { session.node_id().to_string() };

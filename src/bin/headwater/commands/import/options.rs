@@ -87,7 +87,7 @@ pub(super) enum InputFormat {
 #[command(next_help_heading = "Timestamps")]
 pub(super) struct TimeArgs {
     /// Column or JSON field to use as the record timestamp, or `now` for the current time [default: the table column
-    /// that holds timestamps with a UTC offset, if there is exactly one; otherwise now]
+    /// that holds ISO 8601 timestamps with a UTC offset, if there is exactly one; otherwise now]
     #[arg(long, value_name = "COLUMN")]
     pub(super) time: Option<String>,
     /// How to handle a record whose timestamp column is empty [default: stop with an error]

@@ -17,7 +17,7 @@ pub(crate) struct Listeners {
     #[arg(long, value_name = "ADDR", default_value = "127.0.0.1:9092", value_parser = listener)]
     listen: Vec<ListenerSpec>,
     /// Address that clients are told to connect to. Give it once for all listeners, or once per --listen in the same
-    /// order [default: the address that the client connected to]
+    /// order [default: the IP address that the client connected to]
     #[arg(long, value_name = "HOST:PORT", value_parser = host_and_port)]
     advertised: Vec<(String, u16)>,
     /// TLS certificate of the listeners (PEM). It is reloaded every minute, and on SIGHUP with --reload-on-sighup
