@@ -419,7 +419,7 @@ impl Proposals {
 
     /// Returns the error for a proposal that was not committed within the request timeout.
     pub(crate) fn timeout_error(&self) -> Error {
-        quorum_timeout(self.request_timeout())
+        self.routes.other_cluster_error().unwrap_or_else(|| quorum_timeout(self.request_timeout()))
     }
 }
 

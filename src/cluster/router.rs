@@ -57,6 +57,8 @@ pub(crate) struct Router {
     /// Notified as a hint that the cached metadata should be refreshed from another node, as when an RPC fails.
     stale: tokio::sync::Notify,
     catch_up_permits: Semaphore,
+    /// Whether a node of another cluster has rejected this cluster client since its own cluster last responded.
+    pub(crate) has_met_other_cluster: Mutex<bool>,
 }
 
 /// The last known members and shard leaders of the cluster.
@@ -94,7 +96,14 @@ impl Router {
             known,
             stale: doubt,
             catch_up_permits: Semaphore::new(CATCH_UP_FETCHES_MAX),
+            has_met_other_cluster: Mutex::new(false),
         })
+    }
+
+    /// Makes the nodes of any other cluster than the known one reject new connections. A forced recovery changes the
+    /// cluster ID and reuses offsets, so a reader that continued at its position could skip records.
+    pub(crate) fn stay_with_cluster(&self) {
+        self.peers.set_cluster(self.known.lock().cluster);
     }
 
     /// Aborts all requests in flight and closes all connections.
@@ -216,7 +225,15 @@ impl Router {
     pub(crate) fn unreachable_error(&self) -> Error {
         let way_out =
             "try again; if no node is ever reached, check that the seeds use the cluster port, not the Kafka port";
-        Error::Timeout { what: "waiting for a response from the cluster", after: self.request_timeout, way_out }
+        let what = "waiting for a response from the cluster";
+        self.other_cluster_error().unwrap_or(Error::Timeout { what, after: self.request_timeout, way_out })
+    }
+
+    /// Returns the error for a request that has timed out, if the cause is that the addresses lead to another cluster.
+    pub(crate) fn other_cluster_error(&self) -> Option<Error> {
+        let what = "waiting for a response from the cluster";
+        let way_out = "its address now leads to another cluster, as after a forced recovery; connect again";
+        self.has_met_other_cluster.lock().then_some(Error::Timeout { what, after: self.request_timeout, way_out })
     }
 
     /// Runs `work` on the router's runtime and blocks the calling thread until it finishes.

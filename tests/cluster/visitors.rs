@@ -274,3 +274,27 @@ fn member_continues_after_its_coordinator_is_gone_for_good() {
         matches!(billing.poll(Duration::from_secs(1)).map(|it| it.map(|it| it.commit())), Ok(Some(Ok(()))))
     });
 }
+
+#[test]
+fn cluster_client_does_not_continue_in_a_recovered_cluster() {
+    let (address, fs) = (addresses(1).remove(0), headwater::fs::Simulated::new(1));
+    let builder = || {
+        let cluster = headwater::ClusterConfig::new("a", &address).insecure();
+        Broker::builder().fs(fs.clone()).data_dir("/data").min_free_bytes(0).cluster(cluster)
+    };
+    let node = builder().open().expect("a node");
+    let stored = node.topic("orders").create().expect("created");
+    let connect = || Broker::connect([&address]).insecure().request_timeout(Duration::from_secs(5)).open();
+    let mut producer = connect().expect("connected").topic("orders").open().unwrap().producer().unwrap();
+    producer.produce(Record::new("before")).expect("sent");
+    drop(stored);
+    node.close(Duration::from_secs(30)).expect("closed");
+
+    let plan = builder().plan_recovery(Duration::ZERO).expect("a plan");
+    let node = builder().recover(&plan).expect("recovered");
+    let orders = node.topic("orders").open().expect("opened");
+    assert_eq!(orders.producer().unwrap().produce(Record::new("local")).expect("sent").offset, 1);
+    let error = producer.produce(Record::new("after")).expect_err("the cluster ID has changed");
+    assert!(error.to_string().contains("leads to another cluster"), "{error}");
+    assert_eq!(orders.offsets(0).expect("queried").end, 2);
+}

@@ -33,7 +33,7 @@ use crate::cluster::raft::shared_bytes::decode_extended;
 use crate::cluster::raft::snapshot::{ShardSnapshot, TopicEntry};
 use crate::cluster::raft::state_machine::ResumePoints;
 use crate::cluster::router::{HOLD, Topology};
-use crate::cluster::rpc::{Failure, Lane};
+use crate::cluster::rpc::{Failure, HandshakeError, Lane};
 use crate::cluster::task_set::TaskSet;
 use crate::common::error::{Error, Result};
 use crate::common::ordered::CollectOrdered;
@@ -64,6 +64,7 @@ impl ClusterClient {
         broker.cluster_hooks().set_producer_ids(store);
         let (mirror, mut seen) = (MetadataCache::new(&guide, broker.registry()), None);
         mirror.begin(&mut seen).await?;
+        guide.routes.stay_with_cluster();
         mirror.add_queues();
         let crew = TaskSet::new();
         crew.spawn(Arc::clone(&mirror).follow(seen));
@@ -207,7 +208,9 @@ impl MetadataCache {
     ) -> Result<Option<u32>> {
         let request = Request::Client(ClientRequest::Metadata { seen: *seen, after, hold_ms: hold.as_millis() as u32 });
         let answer = match self.connection.routes.call(address, Lane::LongPoll, &request, hold + timeout).await {
-            Err(error) if matches!(error.source, Failure::Refused(_)) => {
+            Err(error) if let Failure::Refused(reason) = error.source => {
+                let is_other_cluster = matches!(reason, HandshakeError::OtherCluster { .. });
+                *self.connection.routes.has_met_other_cluster.lock() |= is_other_cluster;
                 return Err(Error::Unsupported { what: error.to_string() });
             }
             answer => answer.ok(),
@@ -215,6 +218,7 @@ impl MetadataCache {
         let Some(view) = answer.and_then(|answer| decode_extended::<Option<ClusterMetadata>>(&answer)).flatten() else {
             return Ok(None);
         };
+        *self.connection.routes.has_met_other_cluster.lock() = false;
         let (shards, now) = (view.leaders.len() as u32, view.seen);
         if view.applied < *self.applied.borrow() || !blocking(|| self.install(view)) {
             return Ok(None);
