@@ -307,7 +307,9 @@ fn restore(records: &[Record<'_>], configure: impl Fn(FileSink) -> FileSink) -> 
     sink.topics(["t"]).start().expect("started").wait_until_caught_up(Duration::from_secs(60)).expect("caught up");
     broker.close(Duration::from_secs(60)).expect("closed");
     let (code, _, told) = copy.run(&["import", "t", &copy.path("lake/t")]);
-    assert_eq!(code, 0, "{told}");
+    let mut files = std::fs::read_dir(copy.path("lake/t")).expect("listed").flatten().map(|entry| entry.path());
+    let is_parquet = files.any(|path| path.extension().is_some_and(|it| it == "parquet"));
+    assert!(code == 0 && told.contains(if is_parquet { "detected parquet" } else { "detected jsonl" }), "{told}");
     [original, copy].map(|scratch| {
         let mut all = Vec::from_iter(scratch.run(&["consume", "t", "--json"]).1.lines().map(parse));
         all.sort_by_key(|record| record["partition"].as_u64());

@@ -52,6 +52,10 @@ pub(super) fn read(reader: &mut Reader, pass: Pass<'_>) -> Result<(), InputError
     reader.tally.start_pass();
     reader.notes.clear();
     read_records(reader, &mut json, pass, is_detected)?;
+    if reader.input.is_parquet() {
+        reader.detected.format = "parquet";
+        return Ok(());
+    }
     reader.detected.format = if json.is_array() { "json" } else { "jsonl" };
     reader.detected.note_text(&text);
     Ok(())

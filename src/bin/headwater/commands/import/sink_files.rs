@@ -60,6 +60,10 @@ impl SinkFiles {
         Ok(Some(Self(files)))
     }
 
+    pub(super) fn is_parquet(&self) -> bool {
+        self.0.iter().all(|file| is_parquet(file).unwrap_or(false))
+    }
+
     /// Returns the lines of all files.
     pub(super) fn lines(&self) -> Lines {
         let ranges = Vec::from_iter(self.0.chunk_by(|one, next| one.file_name() == next.file_name()).map(Vec::from));

@@ -96,6 +96,11 @@ impl Input {
         matches!(self.bytes, Bytes::Stream(_))
     }
 
+    /// Returns whether the [`text`](Self::text) is converted from Parquet.
+    pub(super) fn is_parquet(&self) -> bool {
+        matches!(&self.bytes, Bytes::SinkFiles(files) if files.is_parquet())
+    }
+
     /// Returns the bytes of a file, from its start.
     pub(super) fn file(&self) -> io::Result<impl Read + Seek + Send + use<>> {
         match &self.bytes {
