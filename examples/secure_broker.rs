@@ -6,7 +6,8 @@
 //! clients can connect, and serves until SIGTERM or SIGINT.
 //!
 //! There are three users. `admin` is a super user, `shop` may write to the topic `orders`, and `charts` may read that
-//! topic in groups whose names start with `charts`. Each password is the user name followed by `-secret`:
+//! topic in groups whose names start with `charts`. Each password is the user name followed by `-secret`. For SCRAM,
+//! kcat needs librdkafka 2.6.1 or later:
 //!
 //! ```text
 //! kcat -b ADDR -X security.protocol=SASL_SSL -X ssl.ca.location=DIR/authorities.pem -X sasl.mechanism=SCRAM-SHA-256 \

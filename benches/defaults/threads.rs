@@ -1,8 +1,8 @@
 //! Handing records from one thread to another.
 //!
 //! - `latency`: one thread sends 20,000 records per second with `Acks::Appended`, and spins in between. Another blocks
-//!   in `poll`. A latency lasts from before the send until the reader has the value. The baseline sends the same 100 B
-//!   through a bounded channel, and stores nothing. The first of two seconds is a warm-up. Less is better.
+//!   in `poll`. A latency lasts from when the send was due until the reader has the value. The baseline sends the same
+//!   100 B through a bounded channel, and stores nothing. The first of two seconds is a warm-up. Less is better.
 //! - `memory`: 100,000,000 `u64` values pass through a ring of 1,024 with `single_producer`. Headwater's calls block.
 //!   rtrb's are retried with up to 127 spins in doubling steps, and then with `yield_now`.
 

@@ -255,7 +255,7 @@ impl BrokerBuilder {
     ///
     /// The first pass after a restart runs after a sixth of the interval. A short
     /// [`max_compaction_lag`](TopicConfig::max_compaction_lag) makes passes up to thirty times as frequent. Once the
-    /// last `Broker` handle is dropped, only topics that are still in use get housekeeping.
+    /// last `Broker` handle is dropped, topics that are no longer in use may get no housekeeping.
     #[doc(alias = "log.retention.check.interval.ms")]
     pub fn housekeeping_interval(mut self, interval: Duration) -> Self {
         self.housekeeping_interval = interval;

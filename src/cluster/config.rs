@@ -217,7 +217,8 @@ impl ClusterConfig {
 
     /// Limits the rate at which this node fetches missing records after it joins, returns from a long absence or is
     /// assigned a shard. A limit protects the disks and network of the other nodes, but the node never catches up if
-    /// the limit is below the producers' rate. Default: no limit.
+    /// the limit is below the producers' rate. Records that are still in the leader's Raft log are not limited. Default: no
+    /// limit.
     #[doc(alias = "follower.replication.throttled.rate")]
     pub fn catch_up_rate(mut self, bytes_per_second: NonZeroU64) -> Self {
         self.catch_up_rate = Some(bytes_per_second);

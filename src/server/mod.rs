@@ -587,7 +587,7 @@ pub struct ListenerBuilder {
 
 impl ListenerBuilder {
     /// Sets the host and port that metadata responses give to clients. Default: the local address of the client's
-    /// connection, which is correct unless there is a NAT or proxy in between.
+    /// connection, which is correct unless there is a NAT or proxy in between, or the TLS certificate has only a host name.
     #[doc(alias = "advertised.listeners")]
     pub fn advertised(mut self, host: impl Into<String>, port: u16) -> Self {
         self.settings.advertised = Some((host.into(), port));

@@ -28,7 +28,7 @@ use crate::ring::Notify;
 /// - An in-process producer blocks (backpressure), or gets the record back with
 ///   [`Error::Throttled`]. Choose with [`on_throttle`](crate::ProducerBuilder::on_throttle).
 /// - An in-process consumer's polls return no records until the throttle time has passed.
-/// - A queue's workers are not throttled: jobs do not count against quotas.
+/// - An in-process queue's workers are not throttled. Jobs taken through a remote broker count against the fetch quota.
 /// - A Kafka client gets `throttle_time_ms` in the response, and the broker does not read from the connection for that
 ///   long. A throttled fetch returns no records.
 ///

@@ -210,7 +210,7 @@ impl TailSource {
         self
     }
 
-    /// Names the columns of CSV files that have no header.
+    /// Names the columns of CSV files that have no header. It also replaces the names in a detected header.
     pub fn columns(mut self, names: impl IntoIterator<Item = impl Into<String>>) -> Self {
         self.options.table.columns = names.into_iter().map(Into::into).collect();
         self

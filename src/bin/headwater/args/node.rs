@@ -46,7 +46,8 @@ pub(crate) struct NodeOptions {
     /// [default: 15m]
     #[arg(long, value_name = "TIME", value_parser = parse_rebuild_time, requires = "node")]
     rebuild_after: Option<RebuildTime>,
-    /// Limit the rate at which this node fetches missing records, in bytes per second [default: no limit]
+    /// Limit the rate at which this node fetches missing records that are no longer in the Raft log, in bytes per second
+    /// [default: no limit]
     #[arg(long, value_name = "BYTES", requires = "node")]
     catch_up_rate: Option<NonZeroU64>,
     /// Force a new cluster from this node after a quorum is permanently lost. It stops the other running survivors and

@@ -242,7 +242,8 @@ pub(crate) fn acls(options: &WithTarget<Command>, output: &mut Output) -> Result
             tell(&acls, output)?;
             if is_first && !output.is_json() {
                 print_stderr(
-                    "the broker now has ACLs: operations that none of them allows are denied, except for super users",
+                    "the broker now has ACLs: operations that none of them allows are denied, except for super users \
+                     and with --allow-if-no-acl-found",
                 );
             }
             store.close()

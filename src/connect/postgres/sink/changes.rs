@@ -357,7 +357,7 @@ impl Store for Changes {
             format!(
                 "the triggers or rules of {target} ({names}) run for each copied change, so the copy may differ from its \
                  source; disable them, or run GRANT SET ON PARAMETER session_replication_role TO {} and restart the \
-                 pipeline, or, if they should run, set the sink's `replica_role` to false",
+                 pipeline (which does not help if a target is a view), or, if they should run, set the sink's `replica_role` to false",
                 identifier(&user)
             )
         }));
