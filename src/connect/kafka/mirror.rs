@@ -69,6 +69,8 @@ struct Reader {
     is_verified: bool,
     /// The end of the committed records in the last response.
     end: Option<Offset>,
+    /// The end of all acknowledged records, including those in or after an open transaction.
+    high_watermark: Option<Offset>,
     /// The error of the last fetch, the number of failures in a row, and the time of the next attempt.
     failure: Option<(ClientError, u32, Deadline)>,
 }
@@ -148,14 +150,15 @@ impl Mirror {
         }
         self.emit(options, out)?;
         self.report(&context);
-        let (lag, is_complete) = self.lag();
+        // Records that wait for an open transaction are not copied yet, so a migration must not see a lag of zero.
+        let (lag, is_complete) = self.lag(|reader| reader.high_watermark.max(reader.end));
         // With a partition that cannot be read, the lag is a lower bound, and zero would mislead.
         context.control.update(|status| status.lag = (lag > 0 || is_complete).then_some(lag));
         Ok(std::mem::take(&mut self.has_changed).then(|| self.state.encode()))
     }
 
     pub(super) fn is_behind(&self) -> bool {
-        self.lag() != (0, true) || self.readers.iter().any(|reader| !reader.is_verified)
+        self.lag(|reader| reader.end) != (0, true) || self.readers.iter().any(|reader| !reader.is_verified)
     }
 
     fn has_only_failures(&self) -> bool {
@@ -199,6 +202,7 @@ impl Mirror {
                     place,
                     is_verified: false,
                     end: None,
+                    high_watermark: None,
                     failure: None,
                 }));
             }
@@ -264,6 +268,7 @@ impl Mirror {
                 _ if !self.topics.mirrored.contains_key(&topic) => {}
                 Ok(fetched) => {
                     (reader.end, reader.failure) = (fetched.stable_end.or(reader.end), None);
+                    reader.high_watermark = fetched.high_watermark.or(reader.high_watermark);
                     if reader.is_verified {
                         self.fetched.push_back((index, fetched));
                     } else {
@@ -432,11 +437,11 @@ impl Mirror {
         Ok(())
     }
 
-    /// Returns the number of unread offsets in the partitions whose end is known, and whether those are all.
-    fn lag(&self) -> (u64, bool) {
+    /// Returns the number of unread offsets in the partitions whose `end` is known, and whether those are all.
+    fn lag(&self, end: impl Fn(&Reader) -> Option<Offset>) -> (u64, bool) {
         let lag = |reader: &Reader| {
             let state = &self.state.topics[reader.place.topic.as_str()].partitions[reader.place.partition as usize];
-            Some(reader.end?.saturating_sub(state.next))
+            Some(end(reader)?.saturating_sub(state.next))
         };
         let is_complete =
             self.topics.troubles.is_empty() && self.readers.iter().all(|it| it.end.is_some() && it.failure.is_none());

@@ -20,6 +20,7 @@ use crate::connect::runtime::source::Source;
 ///
 /// Each remote topic is written to the local topic of the same name; the pipeline's own topic is not used. Keys, values,
 /// headers, timestamps and order are kept, but offsets are not. Records of aborted and open transactions are left out.
+/// The lag includes the records in and after an open transaction, but `wait_until_caught_up` does not wait for those.
 /// New topics and partitions are found within five seconds. The source joins no remote group. It needs Read on the topics,
 /// and DescribeConfigs to [copy their settings](Self::copy_topic_settings).
 ///

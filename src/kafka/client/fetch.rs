@@ -27,6 +27,8 @@ pub(crate) struct Fetched {
     place: TopicPartition,
     /// The offset up to which a consumer of committed records could read when the broker responded, if it has told.
     pub(crate) stable_end: Option<Offset>,
+    /// The end of the acknowledged records, if the broker has told. An open transaction keeps `stable_end` below it.
+    pub(crate) high_watermark: Option<Offset>,
     /// The batches that have not been visited.
     batches: Records,
     aborted: AbortedBatches,
@@ -124,12 +126,13 @@ fn read_response(
             Some(data) => ClientError::check(data.error_code, None, || place.to_string()).map(|()| {
                 let end = if data.last_stable_offset >= 0 { data.last_stable_offset } else { data.high_watermark };
                 let (stable_end, batches) = (end.try_into().ok(), data.records.clone());
-                Fetched { place: (*place).clone(), stable_end, batches, aborted: AbortedBatches::of(data) }
+                let (high_watermark, aborted) = (data.high_watermark.try_into().ok(), AbortedBatches::of(data));
+                Fetched { place: (*place).clone(), stable_end, high_watermark, batches, aborted }
             }),
             // A broker that throttles a client responds without any partitions.
             None => {
-                let aborted = AbortedBatches::default();
-                Ok(Fetched { place: (*place).clone(), stable_end: None, batches: Records::default(), aborted })
+                let (stable_end, high_watermark, batches, aborted) = Default::default();
+                Ok(Fetched { place: (*place).clone(), stable_end, high_watermark, batches, aborted })
             }
         };
         results.insert(*index, fetched);

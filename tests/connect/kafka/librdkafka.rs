@@ -204,7 +204,10 @@ fn source_mirrors_only_committed_transactions() {
     for arguments in ["0 10 commit", "10 20 abort", "20 30", "30 40 abort", "40 50 open", "50 60"] {
         client.run(&format!("produce @ t 0 lz4 {arguments}"));
     }
-    finish(&mirror(&local, hub.source()));
+    let pipeline = mirror(&local, hub.source());
+    catch_up(&pipeline);
+    assert_eq!(pipeline.status().lag, Some(20), "the open transaction holds back its records and the next ten");
+    finish(&pipeline);
     assert_eq!(stored(&local, "t", 0), lines((0..10).chain(20..30)));
     client.run("commit_open");
     finish(&mirror(&local, hub.source()));
