@@ -197,6 +197,7 @@ impl Broker {
     /// Runs an admin request on the group coordinator, which is either this broker or another node.
     pub(crate) fn send_group_admin(&self, request: GroupAdminRequest) -> Result<GroupAdminResponse> {
         self.registry().context().check_not_cluster_client()?;
+        self.all_groups().wait_for_leaving(request.group());
         match self.handle_group_admin(&request) {
             Err(Error::NotCoordinator { .. }) if self.registry().context().replication.get().is_some() => {
                 self.all_groups().ask(request)

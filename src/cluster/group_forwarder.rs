@@ -214,7 +214,7 @@ async fn open_session(
                 return None;
             }
             _ if since.elapsed() > courier.proposals().request_timeout() => {
-                mailbox.end(coordinator_timeout(courier.proposals().request_timeout()));
+                mailbox.end(courier.proposals().explain_timeout(coordinator_timeout));
                 return None;
             }
             _ => back_off(courier).await,

@@ -446,8 +446,8 @@ impl GroupTransport for RunningNode {
         self.tasks.ask(&self.node, request)
     }
 
-    fn wait_for_leaving(&self) {
-        self.tasks.wait_for_leaving();
+    fn wait_for_leaving(&self, group: &str) {
+        self.tasks.wait_for_leaving_of(group);
     }
 
     fn request_handover(&self, group: &str) -> bool {
@@ -539,7 +539,11 @@ impl Service for NodeService {
     }
 
     fn admits(&self, hello: &Hello) -> Result<(), HandshakeError> {
-        let Some(identity) = self.0.identity() else { return Ok(()) };
+        let Some(identity) = self.0.identity() else {
+            // The connection would outlast this node's join, which may be to another cluster than the client's.
+            let is_bound_client = hello.node == Hello::CLIENT && hello.cluster != 0;
+            return if is_bound_client { Err(HandshakeError::OtherCluster { cluster: 0 }) } else { Ok(()) };
+        };
         if hello.cluster != 0 && hello.cluster != identity.cluster {
             return Err(HandshakeError::OtherCluster { cluster: identity.cluster });
         }

@@ -419,7 +419,12 @@ impl Proposals {
 
     /// Returns the error for a proposal that was not committed within the request timeout.
     pub(crate) fn timeout_error(&self) -> Error {
-        self.routes.other_cluster_error().unwrap_or_else(|| quorum_timeout(self.request_timeout()))
+        self.explain_timeout(quorum_timeout)
+    }
+
+    /// Returns the `usual` error for the request timeout, unless the cluster's addresses now lead to another cluster.
+    pub(crate) fn explain_timeout(&self, usual: fn(Duration) -> Error) -> Error {
+        self.routes.other_cluster_error().unwrap_or_else(|| usual(self.request_timeout()))
     }
 }
 

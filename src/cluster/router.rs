@@ -106,6 +106,17 @@ impl Router {
         self.peers.set_cluster(self.known.lock().cluster);
     }
 
+    /// Returns whether a node of `cluster` may be used. If not, closes the connections: a node of an earlier release admits
+    /// any client until it has joined a cluster.
+    pub(crate) fn check_cluster(&self, cluster: u128) -> bool {
+        let is_other = ![0, cluster].contains(&self.known.lock().cluster);
+        *self.has_met_other_cluster.lock() = is_other;
+        if is_other {
+            self.peers.disconnect();
+        }
+        !is_other
+    }
+
     /// Aborts all requests in flight and closes all connections.
     pub(crate) fn disconnect(&self) {
         self.tasks.abort();

@@ -174,6 +174,13 @@ impl TaskSet {
         }
     }
 
+    /// Blocks like [`wait_for_leaving`](Self::wait_for_leaving), but only for the members of `group`.
+    pub(crate) fn wait_for_leaving_of(&self, group: &str) {
+        if self.runtime.lock().is_some() {
+            self.mailboxes.wait_for_leaving_of(group);
+        }
+    }
+
     /// Blocks like [`wait_for_leaving`](Self::wait_for_leaving), but for up to `timeout`.
     pub(crate) fn wait_for_leaving_within(&self, timeout: Duration) {
         if self.runtime.lock().is_some() {

@@ -325,7 +325,7 @@ fn group_started_at_latest_keeps_position_after_failover() {
 }
 
 #[test]
-fn consumer_that_replaces_a_dropped_one_is_the_only_member() {
+fn dropped_consumer_has_left_before_the_next_join_or_reset() {
     let nodes = Vec::from_iter(three().into_iter().flatten());
     nodes[0].topic("orders").create().expect("created");
     for node in &nodes {
@@ -334,6 +334,9 @@ fn consumer_that_replaces_a_dropped_one_is_the_only_member() {
             let reader = node.consumer("billing", Start::Earliest).topics(["orders"]).build().expect("a member");
             assert_eq!(reader.positions().len(), 1, "the dropped consumer still owns the partition");
         }
-        until("the member to leave", || !node.group("billing").describe().is_ok_and(|it| !it.members.is_empty()));
+        for _ in 0..10 {
+            drop(node.consumer("billing", Start::Earliest).topics(["orders"]).build().expect("a member"));
+            node.group("billing").reset(Start::Earliest, ["orders"]).expect("the dropped consumer has left");
+        }
     }
 }

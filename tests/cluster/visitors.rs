@@ -277,23 +277,29 @@ fn member_continues_after_its_coordinator_is_gone_for_good() {
 
 #[test]
 fn cluster_client_does_not_continue_in_a_recovered_cluster() {
-    let (address, fs) = (addresses(1).remove(0), headwater::fs::Simulated::new(1));
+    let (seeds, fs) = (addresses(2), headwater::fs::Simulated::new(1));
     let builder = || {
-        let cluster = headwater::ClusterConfig::new("a", &address).insecure();
+        let cluster = headwater::ClusterConfig::new("a", &seeds[0]).insecure();
         Broker::builder().fs(fs.clone()).data_dir("/data").min_free_bytes(0).cluster(cluster)
     };
     let node = builder().open().expect("a node");
     let stored = node.topic("orders").create().expect("created");
-    let connect = || Broker::connect([&address]).insecure().request_timeout(Duration::from_secs(5)).open();
-    let mut producer = connect().expect("connected").topic("orders").open().unwrap().producer().unwrap();
+    let client = Broker::connect(&seeds).insecure().request_timeout(Duration::from_secs(5)).open();
+    let mut producer = client.expect("connected").topic("orders").open().unwrap().producer().unwrap();
     producer.produce(Record::new("before")).expect("sent");
     drop(stored);
     node.close(Duration::from_secs(30)).expect("closed");
+
+    // The client tries this node before it belongs to any cluster.
+    let joining = headwater::ClusterConfig::new("b", &seeds[1]).seeds(&seeds[..1]).insecure();
+    let joining = Broker::builder().in_memory().cluster(joining).open().expect("a node");
+    producer.produce(Record::new("during")).expect_err("no node has the topic");
 
     let plan = builder().plan_recovery(Duration::ZERO).expect("a plan");
     let node = builder().recover(&plan).expect("recovered");
     let orders = node.topic("orders").open().expect("opened");
     assert_eq!(orders.producer().unwrap().produce(Record::new("local")).expect("sent").offset, 1);
+    until("the second node to join", || joining.topic("orders").open().is_ok());
     let error = producer.produce(Record::new("after")).expect_err("the cluster ID has changed");
     assert!(error.to_string().contains("leads to another cluster"), "{error}");
     assert_eq!(orders.offsets(0).expect("queried").end, 2);

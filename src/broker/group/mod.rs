@@ -274,10 +274,15 @@ impl GroupCoordinator {
             return self.admit(group, spec, JoinKind::First).map(|member| Arc::new(Membership::Local(member)));
         };
         spec.check()?;
-        transport.upgrade().inspect(|transport| transport.wait_for_leaving());
+        self.wait_for_leaving(group);
         let away = self.join_remote(transport, group, spec, JoinKind::First)?;
         away.wait_joined()?;
         Ok(Arc::new(Membership::Remote(away)))
+    }
+
+    /// Blocks like [`GroupTransport::wait_for_leaving`]. Without a transport, a dropped member has left at once.
+    pub(crate) fn wait_for_leaving(&self, group: &str) {
+        self.transport.get().and_then(Weak::upgrade).inspect(|transport| transport.wait_for_leaving(group));
     }
 
     /// Sends an admin request to the coordinator node and blocks for the response.

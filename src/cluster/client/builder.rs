@@ -109,6 +109,7 @@ impl Broker {
     ///   stops or lags, the client switches to another one, without gaps or duplicates.
     /// - **Timeouts.** If no node responds within [`ClusterClientBuilder::request_timeout`], sends, admin calls and
     ///   polls fail with [`Error::Timeout`]. They can be retried.
+    /// - **Cluster ID.** After a forced recovery, and also after a restore, calls time out until you connect again.
     /// - **Not available** are queues, named producers, listeners, and the administration of groups, ACLs, quotas and
     ///   users. They fail with [`Error::Unsupported`]. Memory topics are local to the client's process.
     ///

@@ -94,8 +94,8 @@ impl GroupTransport for ClusterClient {
         self.tasks.spawn_forwarder(&self.connection, mailbox);
     }
 
-    fn wait_for_leaving(&self) {
-        self.tasks.wait_for_leaving();
+    fn wait_for_leaving(&self, group: &str) {
+        self.tasks.wait_for_leaving_of(group);
     }
 
     /// Always fails, because group admin requests are only available on nodes.
@@ -209,7 +209,7 @@ impl MetadataCache {
         let request = Request::Client(ClientRequest::Metadata { seen: *seen, after, hold_ms: hold.as_millis() as u32 });
         let answer = match self.connection.routes.call(address, Lane::LongPoll, &request, hold + timeout).await {
             Err(error) if let Failure::Refused(reason) = error.source => {
-                let is_other_cluster = matches!(reason, HandshakeError::OtherCluster { .. });
+                let is_other_cluster = matches!(reason, HandshakeError::OtherCluster { cluster: 1.. });
                 *self.connection.routes.has_met_other_cluster.lock() |= is_other_cluster;
                 return Err(Error::Unsupported { what: error.to_string() });
             }
@@ -218,7 +218,9 @@ impl MetadataCache {
         let Some(view) = answer.and_then(|answer| decode_extended::<Option<ClusterMetadata>>(&answer)).flatten() else {
             return Ok(None);
         };
-        *self.connection.routes.has_met_other_cluster.lock() = false;
+        if !self.connection.routes.check_cluster(view.cluster) {
+            return Ok(None);
+        }
         let (shards, now) = (view.leaders.len() as u32, view.seen);
         if view.applied < *self.applied.borrow() || !blocking(|| self.install(view)) {
             return Ok(None);

@@ -45,9 +45,9 @@ pub(crate) trait GroupTransport: Send + Sync + fmt::Debug {
     /// The coordinator's error, or an error if no coordinator is reachable.
     fn ask(&self, inquiry: GroupAdminRequest) -> Result<GroupAdminResponse>;
 
-    /// Blocks briefly until the coordinator knows about the members that have been dropped, so that the caller's next
-    /// request does not find them in their groups.
-    fn wait_for_leaving(&self);
+    /// Blocks briefly until the coordinator knows about the dropped members of `group`, so that the caller's next
+    /// request does not find them in it.
+    fn wait_for_leaving(&self, group: &str);
 
     /// Asks the coordinator for a group's resume points, and blocks for the response. Returns `None` if the transport
     /// has no request for them.
@@ -544,7 +544,7 @@ mod tests {
             *self.0.lock() = Some(mailbox);
         }
 
-        fn wait_for_leaving(&self) {}
+        fn wait_for_leaving(&self, _: &str) {}
     }
 
     fn member() -> (RemoteMember, Arc<Mailbox>) {

@@ -57,8 +57,8 @@ impl GroupTransport for KafkaGroups {
             .then(|| connector.native("looking up the group's position", Target::Coordinator, &request))
     }
 
-    fn wait_for_leaving(&self) {
-        self.mailboxes.wait_for_leaving();
+    fn wait_for_leaving(&self, group: &str) {
+        self.mailboxes.wait_for_leaving_of(group);
     }
 }
 
