@@ -6,7 +6,8 @@ use std::time::Duration;
 
 use headwater::time::Clock;
 use headwater::{
-    Acl, Broker, JobOptions, Listener, Operation, Principal, Queue, Record, Resource, Retention, Timestamp, Topic,
+    Acl, Broker, JobOptions, Listener, Operation, Permission, Principal, Queue, Record, Resource, Retention, Timestamp,
+    Topic,
 };
 
 use crate::job_client::{Acquired, INVALID_RECORD_STATE, JobClient, Verdict};
@@ -191,10 +192,15 @@ fn waiting_fetch_acquires_nothing_after_its_permission_is_removed() {
     broker.acls().add(allowed.map(|it| Acl::allow(Principal::anonymous(), Operation::Read, it))).expect("added");
     member.max_wait_ms = 30_000;
     let (sender, fetched) = mpsc::channel();
-    thread::spawn(move || sender.send(member.fetch(&[0, 1], 1, true)));
+    let waiting = thread::spawn(move || sender.send(member.fetch(&[0, 1], 1, true)).map(|()| member));
     assert!(fetched.recv_timeout(Duration::from_millis(200)).is_err(), "the topic is empty");
     broker.acls().add([Acl::deny(Principal::anonymous(), Operation::Read, Resource::topic("jobs"))]).expect("added");
     topic.producer().expect("a producer").produce(Record::new("secret")).expect("sent");
-    // A fetch that was late to start is denied.
-    assert_eq!(fetched.recv().expect("a response").unwrap_or_default(), []);
+    // A fetch that was late to start gets TOPIC_AUTHORIZATION_FAILED.
+    let response = fetched.recv().expect("a response");
+    assert!(response == Ok(Vec::new()) || response == Err(29), "{response:?}");
+
+    broker.acls().remove(|acl| acl.permission == Permission::Deny).expect("removed");
+    let jobs = waiting.join().expect("no panic").expect("sent").fetch(&[0, 1], 1, true).expect("a fetch");
+    assert_eq!(Vec::from_iter(jobs.iter().map(|job| job.delivery_count)), [1]);
 }

@@ -499,7 +499,7 @@ fn delete(
     }
     // A work queue's own state decides what it delivers, so that state must be reset too.
     let queues = table_if_any(session.broker(), group).map_err(failed)?;
-    if queues.is_some_and(|queues| !queues.partitions_of(group).is_empty()) {
+    if queues.is_some_and(|queues| queues.partitions_of(group).iter().any(|key| places.contains(key))) {
         return match session.broker().delete_group_offsets(group, Some(&places)) {
             Ok(_) => Ok(topics),
             Err(Error::GroupNotEmpty { .. }) => Err(error_code::NON_EMPTY_GROUP),
