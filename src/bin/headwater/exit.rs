@@ -187,8 +187,9 @@ impl From<Error> for Failure {
                 )
             }
             Error::Damaged(damage) if damage.partition.topic.as_str() == "__cluster" => format!(
-                "{} is corrupt at byte {} ({}), and belongs to this node's Raft log; start the node with the same name \
-                 and an empty directory, and it copies its data from the other nodes",
+                "{} of this node's Raft log cannot be read at byte {} ({}); if a newer release wrote it, run that release. \
+                 Otherwise, if the other nodes have a quorum, move this directory aside and start the node with the same \
+                 name and an empty one; if not, restore a backup",
                 damage.path.display(),
                 damage.position,
                 damage.reason

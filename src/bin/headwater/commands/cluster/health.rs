@@ -10,8 +10,8 @@ use serde::Serialize;
 use crate::exit::{Exit, Failure, escape_control_chars, warn};
 use crate::output::Output;
 
-/// The time in which a node starts and finishes a check of the others: a second between checks, and a second for responses.
-const CHECK_TIME: Duration = Duration::from_millis(2100);
+/// The time in which a node finishes its current check of the others, pauses, and makes another. Each takes up to a second.
+const CHECK_TIME: Duration = Duration::from_millis(3100);
 
 #[derive(Serialize)]
 struct Verdict {
