@@ -107,9 +107,9 @@ fn apply_without_key(database: &Database, table: &Table, change: &Change<'_>) ->
         if event.op == Op::Delete { Sql::new(table, "DELETE FROM ") } else { Sql::update(table, &values, &old) };
     sql.text.extend([" WHERE ", row_id, " = (SELECT ", row_id, " FROM ", &table.quoted]);
     match sql.matching(" WHERE ", &old).then(" LIMIT 1)").run(database)? {
-        0 if !change.may_lack_row => {
-            Err(bad("no row equals the event's old row; copy the table again with a snapshot"))
-        }
+        0 if !change.may_lack_row => Err(bad(
+            "no row equals the event's old row; restore the row, or get past this record and then request a snapshot",
+        )),
         _ => Ok(()),
     }
 }

@@ -121,7 +121,7 @@ impl Users {
     ///
     /// # Errors
     /// [`Error::Denied`] if the caller may not `Describe` the cluster, [`Error::Closed`], or any error from reading the
-    /// stored users.
+    /// stored users. [`Error::Unsupported`] in a client of a cluster port.
     pub fn list(&self) -> Result<Vec<User>> {
         self.broker.caller().check(Operation::Describe, &Resource::CLUSTER)?;
         if let Some(remote) = self.broker.remote_admin::<dyn RemoteUsers>() {

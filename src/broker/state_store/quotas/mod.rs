@@ -44,6 +44,7 @@ impl Quotas {
     ///
     /// # Errors
     /// [`Error::Denied`] without `DescribeConfigs` permission on the cluster.
+    /// [`Error::Unsupported`] in a client of a cluster port.
     #[doc(alias = "describeClientQuotas")]
     pub fn list(&self) -> Result<Vec<(QuotaEntity, Quota)>> {
         self.caller.check(Operation::DescribeConfigs, &Resource::CLUSTER)?;
