@@ -46,7 +46,8 @@ pub struct QueueMetrics {
 }
 
 impl QueueMetrics {
-    /// Returns the number of unfinished jobs, which is the queue's lag.
+    /// Returns the number of unfinished jobs, which is the queue's lag. Jobs in or after an open Kafka transaction count
+    /// only once it has ended.
     #[doc(alias = "lag")]
     pub fn unfinished(&self) -> u64 {
         self.ready + self.in_flight + self.delayed + self.dead_waiting

@@ -22,7 +22,8 @@ pub(crate) struct ClusterSecurity {
     #[cfg(feature = "tls")]
     #[arg(long, value_name = "FILE", requires = "cluster_cert")]
     cluster_key: Option<PathBuf>,
-    /// CA certificate that signs the certificates of all nodes (PEM)
+    /// CA certificate that signs the certificates of all nodes (PEM). Every certificate that it signs has full access, so do
+    /// not use it for ordinary clients
     #[cfg(feature = "tls")]
     #[arg(long, value_name = "FILE", requires = "cluster_cert")]
     cluster_ca: Option<PathBuf>,
