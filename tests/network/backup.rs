@@ -239,3 +239,16 @@ fn directory_of_a_node_is_not_backed_up_and_agrees_with_verify() {
         }
     }
 }
+
+#[test]
+fn client_reads_to_the_end_past_a_skipped_last_batch() {
+    let dir = directory();
+    three_records(dir.path());
+    corrupt(dir.path(), b"third");
+    let mut daemon =
+        Daemon::start(&["serve", "--dir", text(dir.path()), "--listen", "127.0.0.1:0", "--on-damage", "skip"]);
+    let address = daemon.address().to_string();
+    let reading = std::thread::spawn(move || run(&["consume", "t", "--broker", &address]));
+    let (code, values, told) = join_thread("the end of the topic", reading);
+    assert_eq!((code, &*values), (0, "first\nsecond\n"), "{told}");
+}

@@ -17,6 +17,7 @@ use std::task::{Poll, Wake, Waker};
 use std::time::Duration;
 
 use super::commit_check::RefusedFetches;
+use crate::batch::header::{FILLER_OFFSETS_MAX, filler, patch};
 use crate::broker::auth::quota::{Meter, QuotaType};
 use crate::broker::auth::resource::{Operation, Resource};
 use crate::broker::partition::Partition;
@@ -488,7 +489,7 @@ impl Open {
                         room.withheld += len.min(self.bytes_max.saturating_sub(self.records.len()));
                     }
                 }
-                Ok(None) => return,
+                Ok(None) => return self.span_final_gap(room),
                 // Return the records read so far. The next request will hit the error again.
                 Err(_) if !self.records.is_empty() => (self.is_full, room.is_urgent) = (true, true),
                 Err(error) => {
@@ -499,8 +500,25 @@ impl Open {
         }
     }
 
+    /// Adds an empty batch that spans the skipped offsets if nothing follows them. A client passes a gap only with a batch,
+    /// so one that reads to the end of the log would wait there for ever.
+    fn span_final_gap(&mut self, room: &mut ResponseBudget) {
+        // After other batches, the client's next fetch starts at the gap.
+        if !self.records.is_empty() || self.cursor.take_skipped().is_empty() {
+            return;
+        }
+        let count =
+            self.cursor.position().min(self.stable_end).saturating_sub(self.fetch_offset).min(FILLER_OFFSETS_MAX);
+        if count > 0 {
+            let mut batch = filler(count as u32);
+            patch(&mut batch, self.fetch_offset, -1);
+            self.partition.count_skipped(count);
+            self.records.push_range(Arc::new(batch), 0..batch.len());
+            (self.is_full, room.is_urgent, room.bytes) = (true, true, room.bytes + batch.len());
+        }
+    }
+
     fn lend(&mut self, fetched: &Fetched) {
-        // A client passes a gap only with a batch that follows it. Until then, each of its fetches finds the gap again.
         self.partition.count_skipped(self.cursor.take_skipped().iter().map(|damage| damage.to - damage.from).sum());
         self.partition.count_read(fetched.len());
         if self.transactions.is_some()
