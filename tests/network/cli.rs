@@ -583,3 +583,16 @@ fn man_page_lists_commands_and_exit_codes() {
     assert_eq!(run(&["man", "--out", out.to_str().unwrap()]).0, 0);
     assert!(out.join("headwater.1").is_file());
 }
+
+#[test]
+fn consume_leaves_its_group_when_its_output_closes() {
+    let broker = Broker::in_memory().expect("a broker");
+    let listener = broker.listen("127.0.0.1:0").expect("a listener");
+    let (value, mut producer) = ([b'x'; 1000], broker.topic("t").create().unwrap().producer().unwrap());
+    producer.send_batch(&vec![Record::new(&value); 600]).expect("sent");
+    let mut consume = program(&["consume", "t", "--group", "g", "--broker", &listener.addr().to_string()]);
+    let mut consume = consume.stdout(Stdio::piped()).spawn().expect("start headwater");
+    BufReader::new(consume.stdout.take().expect("stdout is piped")).read_line(&mut String::new()).expect("a record");
+    assert!(consume.wait().expect("wait for headwater").success());
+    assert_eq!(broker.group("g").describe().map_or(0, |group| group.members.len()), 0);
+}

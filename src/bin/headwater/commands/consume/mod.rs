@@ -298,7 +298,9 @@ pub(crate) fn consume(options: &Consume, output: &mut Output) -> Result<(), Fail
     let print = |reader: Box<dyn Reader + '_>, ends| {
         let mut reading = BoundedReader::new(reader, (!follows).then_some(ends), options.range.limit);
         reading.search = Some(search);
-        print_records(options, reading, &mut printer, &mut stop, output)
+        // Leave the group after a failure too, such as a closed pipe. Otherwise the member keeps its partitions.
+        let (printed, left) = (print_records(options, &mut reading, &mut printer, &mut stop, output), reading.end());
+        printed.and_then(|is_interrupted| left.map(|()| is_interrupted))
     };
     let is_interrupted;
     if let Some(group) = &options.group {
@@ -326,7 +328,7 @@ pub(crate) fn consume(options: &Consume, output: &mut Output) -> Result<(), Fail
 /// Prints the records of `reading`, and returns whether a signal has left the output incomplete.
 fn print_records(
     options: &Consume,
-    mut reading: BoundedReader<'_>,
+    reading: &mut BoundedReader<'_>,
     printer: &mut Printer,
     stop: &mut StopSignal,
     output: &mut Output,
@@ -352,9 +354,7 @@ fn print_records(
     }
     output.flush()?;
     // Ctrl-C is the normal way to end `--follow`. Otherwise it means that the output is incomplete.
-    let is_interrupted = stop.is_requested() && !follows && !reading.is_done()?;
-    reading.end()?;
-    Ok(is_interrupted)
+    Ok(stop.is_requested() && !follows && !reading.is_done()?)
 }
 
 /// Joins `group`. `from` applies to the partitions in which the group has no usable committed offset.
