@@ -13,7 +13,8 @@ use crate::exit::{Exit, Failure, print_stderr};
 #[command(next_help_heading = "Listener options")]
 pub(crate) struct Listeners {
     /// Address to listen on for Kafka clients; can be repeated. A listener uses TLS and SASL if they are configured,
-    /// unless the address starts with `PLAINTEXT://`, `SSL://`, `SASL_PLAINTEXT://` or `SASL_SSL://`
+    /// unless the address starts with `PLAINTEXT://`, `SSL://`, `SASL_PLAINTEXT://` or `SASL_SSL://`. In a cluster,
+    /// the clients of every listener are sent to each node's last one
     #[arg(long, value_name = "ADDR", default_value = "127.0.0.1:9092", value_parser = listener)]
     listen: Vec<ListenerSpec>,
     /// Address that clients are told to connect to. Give it once for all listeners, or once per --listen in the same
