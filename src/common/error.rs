@@ -572,7 +572,8 @@ pub enum Error {
 ///   `Skip`.
 /// - A Kafka consumer gets `OFFSET_OUT_OF_RANGE` if the log starts with the range, and its earliest offset is then the
 ///   range's end. Elsewhere it gets `CORRUPT_MESSAGE` with `Refuse`. With other policies it is **not notified**: it
-///   sees a gap in the offsets, which counts in the metric `headwater_offsets_skipped_total`.
+///   sees a gap in the offsets, which counts in the metric `headwater_offsets_skipped_total`. The same holds for a
+///   consumer that is connected to a listener, and for a mirror.
 /// - A follower gets [`Error::Damaged`].
 /// - `headwater verify` and `headwater dump` report the range, and exit with code 5.
 /// - A backup keeps and lists the range, under every policy.

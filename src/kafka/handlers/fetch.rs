@@ -17,7 +17,7 @@ use std::task::{Poll, Wake, Waker};
 use std::time::Duration;
 
 use super::commit_check::RefusedFetches;
-use crate::batch::header::{FILLER_OFFSETS_MAX, filler, patch};
+use crate::batch::header::{FILLER_OFFSETS_MAX, HEADER_LEN, filler, patch};
 use crate::broker::auth::quota::{Meter, QuotaType};
 use crate::broker::auth::resource::{Operation, Resource};
 use crate::broker::partition::Partition;
@@ -509,12 +509,14 @@ impl Open {
         }
         let count =
             self.cursor.position().min(self.stable_end).saturating_sub(self.fetch_offset).min(FILLER_OFFSETS_MAX);
-        if count > 0 {
+        let fits = room.bytes + HEADER_LEN <= room.bytes_max && room.batches < BATCHES_MAX;
+        if count > 0 && (fits || room.bytes == 0) {
             let mut batch = filler(count as u32);
             patch(&mut batch, self.fetch_offset, -1);
             self.partition.count_skipped(count);
-            self.records.push_range(Arc::new(batch), 0..batch.len());
-            (self.is_full, room.is_urgent, room.bytes) = (true, true, room.bytes + batch.len());
+            self.records.push_range(Arc::new(batch), 0..HEADER_LEN);
+            (room.bytes, room.batches) = (room.bytes + HEADER_LEN, room.batches + 1);
+            (self.is_full, room.is_urgent) = (true, true);
         }
     }
 

@@ -706,14 +706,16 @@ fn fetch_inside_a_loss_at_the_log_start_is_out_of_range() {
 }
 
 #[test]
-fn repeated_fetches_at_a_loss_count_it_once() {
+fn loss_at_the_log_end_is_spanned_by_an_empty_batch_and_counted_once() {
     let (broker, end) = broker_after_loss_of("06.log");
     let session = RequestContext::for_test(&broker);
-    for _ in 0..2 {
-        assert!(fetched_at_once(&session, 6).records.is_empty());
-    }
+    let bytes = Vec::from_iter(fetched_at_once(&session, 6).records.iter().flatten().copied());
+    let filler = crate::batch::BatchView::parse(&bytes).expect("a batch");
+    let header = filler.header();
+    assert_eq!((header.base_offset, header.end_offset(), header.records_count), (6, end.cast_unsigned(), 0));
+    assert!(fetched_at_once(&session, end).records.is_empty());
     assert_eq!(sent(&session, "t", &batch(&["a"])), Ok(end));
-    assert!(!fetched_at_once(&session, 6).records.is_empty());
+    assert!(!fetched_at_once(&session, end).records.is_empty());
     assert_eq!(broker.topic("t").open().expect("opens").metrics()[0].offsets_skipped, 1 << 30);
 }
 
