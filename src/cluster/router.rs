@@ -19,7 +19,7 @@ use crate::cluster::raft::command::{RawPartitionKey, raw};
 use crate::cluster::raft::runtime::blocking;
 use crate::cluster::raft::shared_bytes::decode_extended;
 use crate::cluster::raft::{NodeId, ShardId};
-use crate::cluster::rpc::{CallError, Lane, RpcClient};
+use crate::cluster::rpc::{CallError, Hello, Lane, RpcClient};
 use crate::common::config::Start;
 use crate::common::error::{Error, Result};
 use crate::common::ordered::CollectOrdered;
@@ -100,10 +100,10 @@ impl Router {
         })
     }
 
-    /// Makes the nodes of any other cluster than the known one reject new connections. A forced recovery changes the
-    /// cluster ID and reuses offsets, so a reader that continued at its position could skip records.
+    /// Reconnects a cluster client so that the nodes of any other cluster than the known one reject it.
+    /// A forced recovery changes the cluster ID and reuses offsets, so a reader that continued could skip records.
     pub(crate) fn stay_with_cluster(&self) {
-        self.peers.set_cluster(self.known.lock().cluster);
+        self.peers.set_hello(Hello { cluster: self.known.lock().cluster, node: Hello::CLIENT });
     }
 
     /// Returns whether a node of `cluster` may be used. If not, closes the connections: a node of an earlier release admits
@@ -377,8 +377,8 @@ impl RemotePartition {
 impl Router {
     /// Returns a router that knows no nodes.
     pub(crate) fn nowhere() -> Arc<Self> {
+        use crate::cluster::rpc::PeerSecurity;
         use crate::cluster::rpc::transport::Sockets;
-        use crate::cluster::rpc::{Hello, PeerSecurity};
         let runtime = tokio::runtime::Builder::new_current_thread().build().expect("a runtime");
         let peers = RpcClient::new(Arc::new(Sockets), Hello { cluster: 0, node: 0 }, PeerSecurity::Insecure);
         runtime.block_on(async { Self::new(peers, Vec::new(), ATTEMPT_TIMEOUT, 1) })

@@ -77,11 +77,6 @@ impl RpcClient {
         *self.0.state.lock() = State { hello, links: Default::default() };
     }
 
-    /// Sets the cluster ID for future handshakes, which the nodes of any other cluster then reject.
-    pub(crate) fn set_cluster(&self, cluster: u128) {
-        self.0.state.lock().hello.cluster = cluster;
-    }
-
     /// Closes all connections. Calls in flight on them time out.
     pub(crate) fn disconnect(&self) {
         self.0.state.lock().links = Default::default();
