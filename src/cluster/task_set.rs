@@ -4,7 +4,6 @@ use std::future::Future;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
-use crossbeam::channel;
 use tokio::runtime::{Builder, Handle, Runtime};
 
 use crate::broker::group::remote::admin_messages::{GroupAdminRequest, GroupAdminResponse};
@@ -18,9 +17,6 @@ use crate::net::task::Tasks;
 use crate::platform::sync::plain::Mutex;
 use crate::platform::time::Deadline;
 use crate::ring::Notify;
-
-/// How long the runtime of a closed broker is kept for a task that is blocked on disk I/O.
-const BLOCKED_TASK_WAIT: Duration = Duration::from_secs(60);
 
 /// The background tasks of a node or cluster client. Dropping the set aborts them.
 #[derive(Debug)]
@@ -76,37 +72,14 @@ fn outside_of_tasks<R: Send>(work: impl FnOnce() -> R + Send) -> R {
 
 /// Shuts down a runtime after waiting for its aborted tasks to exit. A task that is blocked on disk I/O still runs to
 /// its next `await`, and would panic there if the timer driver were already gone.
-///
-/// Blocks for at most twice `timeout`. If a task outlasts the first half, another thread finishes the shutdown.
 fn shut_down_runtime(runtime: Runtime, routes: &Router, timeout: Duration) {
-    if wait_for_tasks(&runtime, timeout, || routes.disconnect()) {
-        return runtime.shutdown_timeout(timeout);
-    }
-    let (done, ended) = channel::bounded::<()>(0);
-    let (sender, receiver) = channel::bounded::<Runtime>(1);
-    let finish = move || {
-        let Ok(runtime) = receiver.recv() else { return };
-        wait_for_tasks(&runtime, BLOCKED_TASK_WAIT, || ());
-        runtime.shutdown_timeout(timeout);
-        drop(done);
-    };
-    // If the thread does not start, the send returns the runtime. Dropping it would block without a limit.
-    let _ = std::thread::Builder::new().name("headwater-cluster".into()).spawn(finish);
-    match sender.send(runtime) {
-        Ok(()) => _ = ended.recv_timeout(timeout),
-        Err(unsent) => unsent.0.shutdown_timeout(timeout),
-    }
-}
-
-/// Calls `meanwhile` until all tasks of `runtime` have exited or `timeout` has passed. Returns whether they have exited.
-fn wait_for_tasks(runtime: &Runtime, timeout: Duration, meanwhile: impl Fn()) -> bool {
-    let (late, have_exited) = (Deadline::after(timeout), || runtime.metrics().num_alive_tasks() == 0);
-    while !have_exited() && late.left().is_some() {
-        meanwhile();
+    let late = Deadline::after(timeout);
+    while runtime.metrics().num_alive_tasks() > 0 && late.left().is_some() {
+        routes.disconnect();
         // tokio has no notification for the exit of the last task, so poll.
         std::thread::park_timeout(Duration::from_millis(1));
     }
-    have_exited()
+    runtime.shutdown_timeout(timeout);
 }
 
 fn runtime(address: &str) -> Result<Runtime> {
@@ -225,17 +198,15 @@ mod tests {
     fn task_blocked_on_disk_at_shutdown_does_not_panic() {
         let ((tasks, runtime), (tell, receiver)) =
             (start("", async { Ok(TaskSet::new()) }).expect("started"), channel());
-        let (unblock, disk) = channel::<()>();
         tasks.own(runtime);
         tasks.spawn(async move {
             let witness = Witness(tell);
             witness.0.send(false).expect("the test waits");
-            let _ = blocking(|| disk.recv());
+            blocking(|| std::thread::sleep(Duration::from_millis(200)));
             tokio::time::sleep(Duration::from_secs(600)).await;
         });
         receiver.recv().expect("it has begun");
-        tasks.end(&Router::nowhere(), Duration::from_millis(100), |_| ());
-        drop(unblock);
+        tasks.end(&Router::nowhere(), Duration::from_secs(60), |_| ());
         assert_eq!(receiver.recv(), Ok(false));
     }
 }

@@ -40,7 +40,6 @@ use std::ops::Range;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
-use futures_util::future::join_all;
 use openraft::error::Fatal;
 use openraft::{BasicNode, RaftMetrics};
 use serde::de::DeserializeOwned;
@@ -353,10 +352,10 @@ impl Node {
 
     /// Stops the Raft replicas, which would otherwise keep their leadership without serving requests.
     pub(crate) async fn stop_replicas(&self) {
-        // A replica that is blocked on its disk cannot stop, but it does not act as a leader either. It must not delay
-        // the others.
-        let rafts = self.rafts();
-        let _ = timeout(STATUS_TIMEOUT, join_all(rafts.iter().map(Raft::shutdown))).await;
+        for raft in self.rafts().iter() {
+            // A replica that is blocked on its disk cannot stop, but it does not act as a leader either.
+            let _ = timeout(STATUS_TIMEOUT, raft.shutdown()).await;
+        }
     }
 
     /// Returns an error if a Raft replica, the Raft log or a partition has failed. A requested shutdown does not count.
