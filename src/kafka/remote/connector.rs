@@ -238,6 +238,12 @@ impl Connector {
                 self.0.pool.lock().clear();
                 return outcome;
             }
+            // The client may remember the APIs of a broker that has since been upgraded or replaced. It rejects the request
+            // without sending it, so it would never notice that its connection is closed.
+            Err(error) if error.is_unsupported() && self.is_headwater() => {
+                self.0.pool.lock().clear();
+                return outcome;
+            }
             // The client's bootstrap node may be cut off from its cluster, so the next client starts with another.
             Err(error) if error.may_pass() => {
                 let seed = client.address_of(None);
