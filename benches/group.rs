@@ -20,7 +20,6 @@
 
 #![allow(dead_code, unused_imports, unreachable_pub, reason = "only part of the included source files is used")]
 
-use std::collections::BTreeSet;
 use std::fmt;
 use std::time::Duration;
 
@@ -31,6 +30,7 @@ use crate::broker::group::member::{JoinSpec, MemberId};
 use crate::broker::group::state_machine::{GroupState, GroupStateMachine};
 use crate::broker::group::topic_metadata::{TopicShape, Topics};
 use crate::common::config::Assignor;
+use crate::common::sorted::SortedSet;
 use crate::common::types::{TopicId, TopicIdPartition, TopicName};
 
 // The measured code is private, so its files are compiled into this program. They use no logs, locks or threads.
@@ -41,7 +41,7 @@ mod common {
     pub(crate) mod seeded_bugs;
     pub(crate) mod config;
     pub(crate) mod error;
-    pub(crate) mod ordered;
+    pub(crate) mod sorted;
     pub(crate) mod types;
 }
 #[path = "../src/broker"]
@@ -162,7 +162,7 @@ impl Group {
 impl Drop for Group {
     fn drop(&mut self) {
         let all: Vec<_> = self.owned().concat();
-        let distinct: BTreeSet<_> = all.iter().collect();
+        let distinct: SortedSet<_> = all.iter().collect();
         assert_eq!((all.len(), distinct.len()), (PARTITIONS as usize, PARTITIONS as usize), "one owner per partition");
     }
 }
@@ -215,7 +215,7 @@ fn share_out_uneven(bencher: Bencher) {
     let shapes = case.shapes();
     // Knuth's multiplicative hash selects a pseudo-random half of the topics, the same in every run.
     let is_chosen = |member: u32, topic: u32| (member * 1_000 + topic).wrapping_mul(2_654_435_761) >> 31 == 1;
-    let mut subscriptions: Vec<BTreeSet<TopicId>> = (0..MEMBERS as u32)
+    let mut subscriptions: Vec<SortedSet<TopicId>> = (0..MEMBERS as u32)
         .map(|member| (0..case.topics).filter(|topic| is_chosen(member, *topic)).map(|at| TopicId(at.into())).collect())
         .collect();
     let mut held = vec![Vec::new(); MEMBERS];

@@ -4,7 +4,6 @@
 //! is notified of how many. Recovery usually runs before the application can subscribe, so its alerts are replayed to
 //! every new subscriber.
 
-use std::collections::BTreeMap;
 use std::fmt;
 use std::ops::Range;
 use std::path::PathBuf;
@@ -13,6 +12,7 @@ use std::time::Duration;
 
 use crate::common::config::OnFull;
 use crate::common::error::{Corruption, Result};
+use crate::common::sorted::SortedMap;
 use crate::common::types::{Offset, TopicPartition};
 use crate::memory;
 use crate::platform::counter::Counter;
@@ -466,7 +466,7 @@ impl fmt::Display for Alert {
             }
             Self::QuorumRestored => f.write_str("every shard has a quorum again"),
             Self::LeadersChanged { leaders } => {
-                let mut by_name: BTreeMap<&str, Vec<u32>> = BTreeMap::new();
+                let mut by_name: SortedMap<&str, Vec<u32>> = SortedMap::new();
                 leaders.iter().for_each(|(shard, name)| by_name.entry(name).or_default().push(*shard));
                 let parts =
                     by_name.iter().map(|(name, shards)| format!("node {name} now leads {}", Numbers("shard", shards)));

@@ -4,18 +4,18 @@
 //! that the producer has written since its previous marker. Nothing here reads a log, so that consumers, followers
 //! and compaction share it.
 
-use std::collections::BTreeMap;
 use std::ops::Range;
 use std::sync::Arc;
 
 use crate::batch::decode::BatchView;
 use crate::batch::txn_marker::{Outcome, outcome_of};
 use crate::common::error::Corruption;
+use crate::common::sorted::SortedMap;
 use crate::common::types::Offset;
 
 /// A set of disjoint offset ranges, stored as a map from start to end.
 #[derive(Debug, Default)]
-pub(crate) struct OffsetRanges(BTreeMap<Offset, Offset>);
+pub(crate) struct OffsetRanges(SortedMap<Offset, Offset>);
 
 impl OffsetRanges {
     fn insert(&mut self, range: Range<Offset>) {
@@ -65,7 +65,7 @@ pub(crate) struct Outcomes {
     pub(crate) from: Offset,
     pub(crate) next: Offset,
     /// The offsets of transactional batches whose commit or abort marker has not been found yet, by producer ID.
-    open: BTreeMap<i64, Vec<Range<Offset>>>,
+    open: SortedMap<i64, Vec<Range<Offset>>>,
     pub(crate) aborted: OffsetRanges,
     /// Offsets without a record: markers, and whole batches that compaction removed.
     empty: OffsetRanges,

@@ -1,10 +1,10 @@
 //! The status of the broker's pipelines, which `connect` writes and `monitoring` reads.
 
-use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use crate::broker::auth::resource::{Operation, Resource};
 use crate::broker::handle::Broker;
+use crate::common::sorted::SortedMap;
 use crate::platform::sync::plain::Mutex;
 
 /// Whether a pipeline writes to topics or reads them.
@@ -137,7 +137,7 @@ pub(crate) trait ReportsStatus: Send + Sync {
 
 /// The pipelines that were started on a broker, by name.
 #[derive(Default)]
-pub(crate) struct PipelineStatuses(pub(crate) Mutex<BTreeMap<String, Arc<dyn ReportsStatus>>>);
+pub(crate) struct PipelineStatuses(pub(crate) Mutex<SortedMap<String, Arc<dyn ReportsStatus>>>);
 
 impl Broker {
     /// Returns the status of every [pipeline](crate::connect) that was started on this broker since it was opened,

@@ -1,6 +1,5 @@
 //! Consumer group administration: listing, describing and deleting groups, and resetting their offsets.
 
-use std::collections::BTreeMap;
 use std::fmt;
 use std::ops::Range;
 use std::sync::Arc;
@@ -20,7 +19,7 @@ use crate::clients::queue_admin::messages::PartitionProgress;
 use crate::common::config::OpenMode;
 use crate::common::config::{Assignor, Start, TopicConfig, Visibility};
 use crate::common::error::{Error, Result};
-use crate::common::ordered::{CollectOrdered, ordered_map};
+use crate::common::sorted::{CompactSort, SortedMap};
 use crate::common::types::{
     LeaderEpoch, Offset, PartitionId, Timestamp, TopicId, TopicIdPartition, TopicName, TopicPartition, check_name,
 };
@@ -244,8 +243,8 @@ impl Broker {
         })
     }
 
-    fn list_groups(&self) -> Result<BTreeMap<String, (GroupState, usize)>> {
-        let mut listed = BTreeMap::new();
+    fn list_groups(&self) -> Result<SortedMap<String, (GroupState, usize)>> {
+        let mut listed = SortedMap::new();
         if let Some(offsets) = self.all_groups().offsets_if_any()? {
             let names = offsets.groups(&self.registry().ids());
             listed.extend(names.into_iter().map(|group| (group.to_string(), (GroupState::Empty, 0))));
@@ -387,7 +386,7 @@ impl GroupHandle {
         if live.is_none() && !is_taken && offsets.is_empty() && !self.has_negative_commit()? {
             return Err(self.unknown());
         }
-        offsets.sort_by(|a, b| a.partition.cmp(&b.partition));
+        offsets.compact_sort_by(|a, b| a.partition.cmp(&b.partition));
         let (state, generation, assignor) = match live {
             Some(live) => (live.state, live.generation, live.assignor),
             None => (if is_taken { GroupState::Stable } else { GroupState::Empty }, 0, None),
@@ -418,7 +417,7 @@ impl GroupHandle {
             (groups.reserved_groups().contains(&self.name), self.broker.registry().context().clock.uptime());
         let members = GroupMembers::new(&self.broker, &self.name, live.as_ref(), is_reserved, &self.topic_names(), now);
         let owned = members.members.iter().flat_map(|member| member.partitions.iter().map(|it| (it, member.idle)));
-        let idle_times: BTreeMap<_, _> = owned.collect_ordered();
+        let idle_times: SortedMap<_, _> = owned.collect();
         self.visit_positions(Some(members.assigned), |at, committed| {
             let (lag, log) = at.lag()?;
             all.push(PartitionProgress {
@@ -449,10 +448,11 @@ impl GroupHandle {
         let Some(offsets) = groups.read_only_offsets()? else { return Ok(()) };
         let with_uncommitted = assigned.is_some();
         let started = groups.live(&self.name).map(|live| live.view().start_offsets).unwrap_or_default();
-        let reading = ordered_map([(self.name.clone(), Reading { started, assigned: assigned.unwrap_or_default() })]);
+        let reading =
+            SortedMap::from([(self.name.clone(), Reading { started, assigned: assigned.unwrap_or_default() })]);
         let partition_counts = self.broker.registry().context().meta.partition_counts();
         let positions = group_lag::positions(Some(&offsets), &partition_counts, reading, |group| group == self.name);
-        let (queue, mut open) = (self.as_queue(&offsets)?, BTreeMap::<TopicId, Option<Topic>>::new());
+        let (queue, mut open) = (self.as_queue(&offsets)?, SortedMap::<TopicId, Option<Topic>>::new());
         for (place, position) in positions.into_values().flatten() {
             let committed = offsets.committed_with_metadata(&self.name, place);
             let position = match &committed {
@@ -492,14 +492,13 @@ impl GroupHandle {
             found.extend(committed.map(|committed| GroupOffset::new(at, committed)).transpose()?);
             Ok(())
         })?;
-        found.sort_by(|a, b| a.partition.cmp(&b.partition));
+        found.compact_sort_by(|a, b| a.partition.cmp(&b.partition));
         Ok(found)
     }
 
     /// Returns the stored state of the group if it is a work queue or share group.
     fn as_queue(&self, offsets: &Offsets) -> Result<Option<StoredQueue>> {
-        let commits: Commits =
-            offsets.of_group(&self.name).into_iter().map(|(id, at, it)| ((id, at), it)).collect_ordered();
+        let commits: Commits = offsets.of_group(&self.name).into_iter().map(|(id, at, it)| ((id, at), it)).collect();
         let is_queue = commits.values().any(is_by_queue);
         is_queue.then(|| StoredQueue::with_commits(&self.broker, &self.name, commits)).transpose()
     }
@@ -708,7 +707,7 @@ impl GroupHandle {
     }
 
     /// Opens a topic by ID. Returns `None` if the topic was deleted or is not in `names`.
-    fn open(&self, id: TopicId, names: &BTreeMap<TopicId, TopicName>) -> Result<Option<Topic>> {
+    fn open(&self, id: TopicId, names: &SortedMap<TopicId, TopicName>) -> Result<Option<Topic>> {
         let Some(name) = names.get(&id) else { return Ok(None) };
         match self.broker.registry().topic(name, OpenMode::Open, &TopicConfig::default()) {
             // The topic was deleted in the meantime. The ID check below catches a new topic with the same name.
@@ -718,10 +717,10 @@ impl GroupHandle {
     }
 
     /// Returns the names of the topics that the caller may `Describe`, by ID.
-    fn topic_names(&self) -> BTreeMap<TopicId, TopicName> {
+    fn topic_names(&self) -> SortedMap<TopicId, TopicName> {
         let mut names = self.broker.registry().names_with_ids();
         names.retain(|(name, _)| self.broker.caller().may(Operation::Describe, &Resource::topic(name.as_str())));
-        names.into_iter().map(|(name, id)| (id, name)).collect_ordered()
+        names.into_iter().map(|(name, id)| (id, name)).collect()
     }
 
     fn unknown(&self) -> Error {

@@ -4,7 +4,6 @@
 //! functions work on a standalone broker that has no queue open. Neither changes its source or fsyncs the changelogs.
 //! Both stop the broker's erasers, which would take copies that no state refers to yet for those of finished jobs.
 
-use std::collections::BTreeMap;
 use std::time::Duration;
 
 use crate::broker::state_store::changelog::Changelog;
@@ -14,6 +13,7 @@ use crate::clients::queue::state_record::{Key, StateUpdate};
 use crate::clients::queue::state_store::{QUEUE_TOPIC, SETTINGS_PARTITION, changes, replicated_topic_of};
 use crate::clients::queue::stored_state::{CopyCursor, StoredState};
 use crate::common::error::Result;
+use crate::common::sorted::SortedMap;
 use crate::common::types::{JOB_STORE_TOPIC, Timestamp, TopicName};
 
 /// The size of the copies of parked jobs that are read before they are written.
@@ -75,7 +75,7 @@ fn copy_state(registry: &Registry, source: &str, from: Layout, to: Layout) -> Re
     let mut state = StoredState::default();
     Changelog::follow(registry, source, Duration::ZERO, |key, value| state.apply(key, value).map(drop))?;
     state.retain_topics(&registry.ids());
-    let (mut changelogs, mut next) = (BTreeMap::new(), Some(CopyCursor::Row(0)));
+    let (mut changelogs, mut next) = (SortedMap::new(), Some(CopyCursor::Row(0)));
     while let Some(cursor) = next {
         let part;
         (part, next) = state.copy(cursor);

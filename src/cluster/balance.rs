@@ -7,10 +7,9 @@
 //!
 //! The search is local. Each step lowers the sum of the squared loads, so it ends.
 
-use std::collections::BTreeMap;
-
 use crate::cluster::raft::NodeId;
 use crate::cluster::raft::placement::{Placement, Profile};
+use crate::common::sorted::{CompactSort, SortedMap};
 
 /// By how much one member must be fuller than another for them to exchange two replicas.
 const SWAP_RATIO: f64 = 1.1;
@@ -32,7 +31,7 @@ struct Balancer<'a> {
 
 /// Changes `placement` so that it has a balanced assignment to `members` for each shard in `weights`, which holds the
 /// relative amounts of data. `members` must not be empty.
-pub(crate) fn spread(placement: &mut Placement, members: &BTreeMap<NodeId, Profile>, weights: &[u64]) {
+pub(crate) fn spread(placement: &mut Placement, members: &SortedMap<NodeId, Profile>, weights: &[u64]) {
     let (ids, replicas) =
         (Vec::from_iter(members.keys().copied()), members.len().min(placement.replication_factor as usize));
     let mut balancer = Balancer::new(members, weights, replicas);
@@ -60,7 +59,7 @@ pub(crate) fn spread(placement: &mut Placement, members: &BTreeMap<NodeId, Profi
 }
 
 impl<'a> Balancer<'a> {
-    fn new(members: &BTreeMap<NodeId, Profile>, weights: &'a [u64], replicas: usize) -> Self {
+    fn new(members: &SortedMap<NodeId, Profile>, weights: &'a [u64], replicas: usize) -> Self {
         let profiles = Vec::from_iter(members.values());
         let zone_of = |(at, profile): (usize, &&Profile)| {
             profiles.iter().position(|other| other.zone.is_some() && other.zone == profile.zone).unwrap_or(at)
@@ -107,7 +106,7 @@ impl<'a> Balancer<'a> {
     /// Returns the pairs of a fuller and an emptier member, the most promising first, and the shards of each member.
     fn candidates(&self) -> (impl Iterator<Item = (usize, usize)> + use<>, Vec<Vec<usize>>) {
         let mut order = Vec::from_iter(0..self.loads.len());
-        order.sort_by(|one, other| self.fill(*one).total_cmp(&self.fill(*other)));
+        order.compact_sort_by(|one, other| self.fill(*one).total_cmp(&self.fill(*other)));
         let mut held = vec![Vec::new(); order.len()];
         for (shard, voters) in self.voters.iter().enumerate() {
             voters.iter().for_each(|voter| held[*voter].push(shard));
@@ -213,17 +212,17 @@ impl LeaderSearch<'_> {
 
 #[cfg(test)]
 mod tests {
-    use std::collections::BTreeSet;
 
     use proptest::prelude::*;
 
     use super::*;
+    use crate::common::sorted::SortedSet;
 
-    fn alike(members: impl IntoIterator<Item = NodeId>) -> BTreeMap<NodeId, Profile> {
+    fn alike(members: impl IntoIterator<Item = NodeId>) -> SortedMap<NodeId, Profile> {
         members.into_iter().map(|id| (id, Profile::default())).collect()
     }
 
-    fn placed(members: &BTreeMap<NodeId, Profile>, shards: usize) -> Placement {
+    fn placed(members: &SortedMap<NodeId, Profile>, shards: usize) -> Placement {
         let mut placement = Placement { replication_factor: 3, voters: Vec::new() };
         spread(&mut placement, members, &vec![1; shards]);
         placement
@@ -262,7 +261,7 @@ mod tests {
             for members in times.into_iter().map(alike) {
                 spread(&mut placement, &members, &vec![1; shards]);
                 for voters in &placement.voters {
-                    let known: BTreeSet<_> = voters.iter().filter(|voter| members.contains_key(voter)).collect();
+                    let known: SortedSet<_> = voters.iter().filter(|voter| members.contains_key(voter)).collect();
                     prop_assert_eq!([known.len(), voters.len()], [members.len().min(3); 2]);
                 }
                 let loads = || members.keys().map(|member| load(&placement, *member));

@@ -16,7 +16,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
-use openraft::{BasicNode, CommittedLeaderId};
+use openraft::CommittedLeaderId;
 use serde::{Deserialize, Serialize};
 
 use crate::broker::atomic::redo_log::RedoLog;
@@ -38,12 +38,12 @@ use crate::cluster::raft::catalog::listed;
 use crate::cluster::raft::command::raw;
 use crate::cluster::raft::snapshot::{Member, PartitionSnapshot, ShardSnapshot};
 use crate::cluster::raft::wal::Wal;
-use crate::cluster::raft::{LogId, Membership, NodeId, Vote};
+use crate::cluster::raft::{LogId, Membership, NodeId, Vote, with_voters};
 use crate::common::config::{OnCorruption, OpenMode};
 use crate::common::error::{Error, Result};
 use crate::common::node_identity::Identity;
-use crate::common::ordered::{ordered_map, ordered_set};
 use crate::common::shard_layout::{Layout, ShardKey};
+use crate::common::sorted::SortedMap;
 use crate::kafka::txn::coordinator::Transactions;
 use crate::log::holds::HoldOwner;
 use crate::log::{Cursor, skipped};
@@ -152,7 +152,7 @@ fn convert(broker: Broker, layout: Layout) -> Result<()> {
     let _lock = context.lock.lock().take(); // CONVERT-2
     broker.close(Duration::MAX)?;
     // A replica accepts a transactional batch only from a producer that it has admitted (TXN-3).
-    let by_key = ordered_map(partitions.iter().map(|partition| (partition.log().partition_key(), partition)));
+    let by_key = SortedMap::from_iter(partitions.iter().map(|partition| (partition.log().partition_key(), partition)));
     for (key, producer_id, epoch) in transactions.iter().flat_map(|coordinator| coordinator.open_partitions()) {
         by_key.get(&key).map_or(Ok(()), |partition| partition.apply_admission(producer_id, epoch, 0))?;
     }
@@ -290,8 +290,7 @@ impl Plan {
     /// Writes the snapshots, with this node as the only member and voter, and a Raft log that is purged up to them.
     fn write_raft_state(self, context: &Arc<BrokerContext>, settings: &ClusterConfig) -> Result<()> {
         let last = LogId::new(CommittedLeaderId::new(self.term, FIRST_NODE), FIRST_INDEX);
-        let nodes = ordered_map([(FIRST_NODE, BasicNode::new(&settings.address))]);
-        let voters = openraft::Membership::new(vec![ordered_set([FIRST_NODE])], nodes);
+        let voters = with_voters([(FIRST_NODE, &settings.address)]);
         let wal = Wal::open(context, true, settings.log_segment_bytes)?;
         for (shard, mut snapshot) in (0..).zip(self.shards) {
             (snapshot.applied, snapshot.membership) = (Some(last), Membership::new(Some(last), voters.clone()));

@@ -1,7 +1,5 @@
 //! The cluster metadata that a node reports to Kafka clients.
 
-use std::collections::BTreeSet;
-
 use openraft::ServerState;
 
 use crate::cluster::node::disk_space::DiskSpace;
@@ -13,6 +11,7 @@ use crate::cluster::raft::snapshot::Member;
 use crate::cluster::rpc::transport;
 use crate::common::error::Result;
 use crate::common::shard_layout::ShardKey;
+use crate::common::sorted::{CompactSort, SortedSet};
 use crate::common::types::{TopicId, TopicIdPartition};
 use crate::kafka::cluster_view::{self, ClusterView, FIRST_SHARD, Leadership, NodeIdentity, QuorumMember};
 
@@ -27,7 +26,7 @@ fn epoch(term: u64) -> i32 {
 }
 
 impl Node {
-    fn fenced(&self) -> BTreeSet<NodeId> {
+    fn fenced(&self) -> SortedSet<NodeId> {
         self.liveness().fenced().clone()
     }
 }
@@ -105,7 +104,7 @@ impl ClusterView for Node {
         // Kafka's tools expect the preferred leader to be the first replica, the leader to be in the ISR, and learners
         // not to be listed as replicas.
         let (mut voters, target) = (shard_info.voters, self.shard(FIRST_SHARD).state.voters_for(shard));
-        voters.sort_by_key(|id| target.iter().position(|assigned| assigned == id).unwrap_or(usize::MAX));
+        voters.compact_sort_by_key(|id| target.iter().position(|assigned| assigned == id).unwrap_or(usize::MAX));
         let is_in_sync = |id: &NodeId| counted.contains(id) || leader == Some(*id);
         let in_sync = voters.iter().copied().filter(is_in_sync).map(wire_id).collect();
         let replicas = voters.into_iter().map(wire_id).collect();

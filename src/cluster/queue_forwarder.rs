@@ -3,7 +3,6 @@
 //! No node records where a queue is open. A node asks all others, and remembers the answer until it stops being true.
 //! A node of an older release refuses these requests, which counts as not having the queue.
 
-use std::collections::BTreeMap;
 use std::future::Future;
 use std::sync::Arc;
 use std::time::Duration;
@@ -17,6 +16,7 @@ use crate::cluster::node::Node;
 use crate::cluster::protocol::node::{ATTEMPT_TIMEOUT, BULK_TIMEOUT, Fault, Request};
 use crate::cluster::rpc::Lane;
 use crate::common::error::Error;
+use crate::common::sorted::SortedMap;
 use crate::kafka::native::queue::WorkerOperation;
 use crate::kafka::share::messages::{QueueOperation, QueueRequest, QueueResponse};
 use crate::kafka::share::service::ShareService;
@@ -32,7 +32,7 @@ const HOSTS_MAX: usize = 10_000;
 
 /// The address of the node that last had each queue open.
 #[derive(Debug, Default)]
-pub(crate) struct QueueHosts(Mutex<BTreeMap<String, String>>);
+pub(crate) struct QueueHosts(Mutex<SortedMap<String, String>>);
 
 impl QueueHosts {
     /// Sends `request` to the other node that has its queue open, and returns `NotOpen` if none responds.

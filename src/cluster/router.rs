@@ -1,6 +1,5 @@
 //! Request routing for shards that are not stored locally: a cache of members and leaders, with failover between nodes.
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::future::Future;
 use std::sync::Arc;
 use std::time::Duration;
@@ -22,8 +21,8 @@ use crate::cluster::raft::{NodeId, ShardId};
 use crate::cluster::rpc::{CallError, Hello, Lane, RpcClient};
 use crate::common::config::Start;
 use crate::common::error::{Error, Result};
-use crate::common::ordered::CollectOrdered;
 use crate::common::shard_layout::{Layout, ShardKey};
+use crate::common::sorted::{SortedMap, SortedSet};
 use crate::common::types::{Offset, Timestamp, TopicIdPartition, TopicPartition};
 use crate::log::proxy::{FetchResult, PrefetchBuffer, Received, RemoteFetcher};
 use crate::net::task::{Tasks, unless};
@@ -65,7 +64,7 @@ pub(crate) struct Router {
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Topology {
     pub(crate) cluster: u128,
-    pub(crate) members: BTreeMap<NodeId, String>,
+    pub(crate) members: SortedMap<NodeId, String>,
     /// The leader of each shard, indexed by shard ID.
     pub(crate) leaders: Vec<Option<NodeId>>,
     pub(crate) layout: Option<Layout>,
@@ -76,7 +75,7 @@ impl From<&ClusterMetadata> for Topology {
         let (layout, leaders) = metadata.shards();
         Self {
             cluster: metadata.cluster,
-            members: metadata.members.iter().cloned().collect_ordered(),
+            members: metadata.members.iter().cloned().collect(),
             leaders,
             layout: Some(layout),
         }
@@ -157,7 +156,7 @@ impl Router {
         let known = self.known.lock();
         let leader = known.leaders.get(shard as usize).copied().flatten().and_then(|leader| known.members.get(&leader));
         let all = leader.into_iter().chain(known.members.values()).chain(&self.seeds);
-        let mut named = BTreeSet::new();
+        let mut named = SortedSet::new();
         all.filter(|address| named.insert(*address)).cloned().collect()
     }
 

@@ -4,7 +4,6 @@
 //! This module is only for those tests. A simulated task must not block, so the module provides async variants of the
 //! blocking calls in the public API.
 
-use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -32,6 +31,7 @@ use crate::cluster::{ClusterHandle, RunningNode};
 use crate::common::config::{OpenMode, TopicConfig};
 use crate::common::error::Result;
 use crate::common::shard_layout::ShardKey;
+use crate::common::sorted::SortedMap;
 use crate::common::types::{Offset, Timestamp, TopicName};
 
 /// Seeds this thread's RNG, which determines the Raft election timeouts.
@@ -78,7 +78,7 @@ pub async fn connect(mut broker: Broker, seeds: Vec<String>, timeout: Duration, 
 /// Loads the groups whenever the node becomes their coordinator, which it otherwise does in a blocking step of the
 /// first request. Must be spawned for each node before a consumer joins a group. Never returns.
 pub async fn coordinate_groups(broker: Broker) {
-    prepared_gaps::set(BTreeMap::new());
+    prepared_gaps::set(SortedMap::new());
     let groups = broker.all_groups();
     loop {
         if groups.check_coordinates().is_ok()
@@ -89,7 +89,7 @@ pub async fn coordinate_groups(broker: Broker) {
             prepared_gaps::set([(OFFSETS_TOPIC, offsets), (MEMBERS_TOPIC, members)].into());
             // After a failure, the next round tries again.
             let _ = groups.offsets();
-            prepared_gaps::set(BTreeMap::new());
+            prepared_gaps::set(SortedMap::new());
         }
         sleep(Duration::from_millis(20)).await;
     }

@@ -10,8 +10,8 @@ use crate::cluster::protocol::node::ShardInfo;
 use crate::cluster::raft::NodeId;
 use crate::cluster::raft::snapshot::Member;
 use crate::common::error::Error;
-use crate::common::ordered::CollectOrdered;
 use crate::common::shard_layout::{Layout, ShardKey};
+use crate::common::sorted::{CompactSort, SortedMap};
 use crate::common::types::PartitionId;
 
 /// The members of a cluster and the progress of its shards, as seen by one node.
@@ -131,7 +131,7 @@ pub struct ShardStatus {
 
 impl ClusterStatus {
     /// Builds the status that a cluster client reports when it cannot reach any node.
-    pub(crate) fn last_known(cluster: u128, members: &BTreeMap<NodeId, String>, error: &Error) -> Self {
+    pub(crate) fn last_known(cluster: u128, members: &SortedMap<NodeId, String>, error: &Error) -> Self {
         let member = |(id, address): (&NodeId, &String)| MemberStatus {
             id: *id,
             name: String::new(),
@@ -174,7 +174,7 @@ impl ClusterStatus {
                 && reporter == metrics.id
             {
                 learners.extend(voters.extract_if(.., |id| !old.contains(id)));
-                learners.sort_unstable();
+                learners.compact_sort();
             }
             // Another node reports a leader only if it has a quorum. The local replica remembers its last leader forever.
             let leader = leader.filter(|_| failure.is_none() && (reporter != metrics.id || node.has_quorum(shard)));
@@ -189,7 +189,7 @@ impl ClusterStatus {
                 is_local: node.is_complete(shard),
                 last: metrics.last_log_index.unwrap_or(0),
                 applied: metrics.last_applied.map_or(0, |applied| applied.index),
-                reached: reached.map(|(node, last)| (node, last.map_or(0, |last| last.index))).collect_ordered(),
+                reached: reached.map(|(node, last)| (node, last.map_or(0, |last| last.index))).collect(),
             }
         });
         // STAGED-4

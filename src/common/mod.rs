@@ -2,7 +2,7 @@
 
 #[macro_use]
 pub(crate) mod seeded_bugs;
-pub(crate) mod ordered;
+pub(crate) mod sorted;
 pub(crate) mod types;
 pub(crate) mod error;
 pub(crate) mod shard_layout;

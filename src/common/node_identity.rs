@@ -3,11 +3,11 @@
 //! It tells which partitions a node's data directory holds. A follower needs to know that in a build that has
 //! no cluster code.
 
-use std::collections::BTreeSet;
 use std::path::Path;
 
 use crate::common::error::{Error, Result};
 use crate::common::shard_layout::Layout;
+use crate::common::sorted::SortedSet;
 
 const FIRST_LINE: &str = "headwater cluster "; // F-27: followed by the version
 const VERSION: u32 = 4; // F-18
@@ -27,7 +27,7 @@ pub(crate) struct Identity {
     /// True once another node has begun to form a new cluster from this one's data. This node then never votes again.
     pub(crate) is_retired: bool,
     /// The shards that the node reads from other nodes, because its own copy of their records is partial or absent.
-    pub(crate) remote: BTreeSet<u32>,
+    pub(crate) remote: SortedSet<u32>,
     /// The names and addresses of the initial members, in node ID order. Empty once bootstrap is complete.
     pub(crate) initial_members: Vec<(String, String)>,
 }

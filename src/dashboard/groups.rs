@@ -1,7 +1,6 @@
 //! The API endpoints for consumer groups: the list of groups, and one group's members and lag per partition.
 
 use std::cmp::Reverse;
-use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use serde::Serialize;
@@ -10,7 +9,7 @@ use crate::broker::Broker;
 use crate::broker::group::state_machine::GroupState;
 use crate::clients::admin::GroupMember;
 use crate::common::error::{Error, Result};
-use crate::common::ordered::CollectOrdered;
+use crate::common::sorted::{SortedMap, SortedSet};
 use crate::common::types::{TopicName, TopicPartition};
 use crate::dashboard::Dashboard;
 use crate::dashboard::query::{Query, invalid_parameter, page};
@@ -49,7 +48,7 @@ fn is_lag_partial(group: &GroupSnapshot) -> bool {
 
 impl Row {
     fn new(group: &GroupSnapshot) -> Self {
-        let topics: BTreeSet<&TopicName> = group.partitions.iter().map(|it| &it.partition.topic).collect_ordered();
+        let topics: SortedSet<&TopicName> = group.partitions.iter().map(|it| &it.partition.topic).collect();
         Self {
             name: group.group.clone(),
             state: group.state,
@@ -134,7 +133,7 @@ impl Dashboard {
         let (snapshot, name) = (self.sampler.snapshot(broker)?, question.required("name")?);
         let unknown = || Error::UnknownGroup { group: name.into() };
         let group = snapshot.groups.iter().find(|group| group.group == name).ok_or_else(unknown)?;
-        let mut readers: BTreeMap<&TopicPartition, &str> = BTreeMap::new();
+        let mut readers: SortedMap<&TopicPartition, &str> = SortedMap::new();
         for member in &group.members {
             readers.extend(member.partitions.iter().map(|partition| (partition, &*member.id)));
         }

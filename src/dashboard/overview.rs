@@ -1,6 +1,5 @@
 //! The API endpoint for the overview page: totals, rates, alerts, pipelines, listeners and cluster status.
 
-use std::collections::BTreeMap;
 use std::net::SocketAddr;
 
 use serde::Serialize;
@@ -11,7 +10,7 @@ use crate::broker::pipeline_status::PipelineStatus;
 use crate::cluster::{ClusterStatus, MemberStatus, ShardStatus};
 use crate::common::error::Result;
 use crate::common::metrics::ListenerMetrics;
-use crate::common::ordered::CollectOrdered;
+use crate::common::sorted::SortedMap;
 use crate::common::types::Timestamp;
 use crate::dashboard::history::{self, STEP};
 use crate::dashboard::topics::Size;
@@ -92,7 +91,7 @@ struct Shard {
     learners: Vec<u64>,
     /// The replication lag in Raft log entries, by node ID. A follower knows only its own lag; the leader knows that of
     /// every replica.
-    behind: BTreeMap<u64, u64>,
+    behind: SortedMap<u64, u64>,
 }
 
 impl Dashboard {
@@ -131,7 +130,7 @@ impl Dashboard {
 
 impl From<ClusterStatus> for ClusterOverview {
     fn from(status: ClusterStatus) -> Self {
-        let mut leads: BTreeMap<u64, usize> = BTreeMap::new();
+        let mut leads: SortedMap<u64, usize> = SortedMap::new();
         for leader in status.shards.iter().filter_map(|shard| shard.leader) {
             *leads.entry(leader).or_default() += 1;
         }
@@ -145,8 +144,7 @@ impl From<ClusterStatus> for ClusterOverview {
         let here = status.node.unwrap_or(0);
         let shard = |ShardStatus { leader, term, voters, learners, last, applied, reached, .. }: ShardStatus| {
             let others = reached.into_iter().filter(|(node, _)| *node != here);
-            let behind =
-                others.chain([(here, applied)]).map(|(node, has)| (node, last.saturating_sub(has))).collect_ordered();
+            let behind = others.chain([(here, applied)]).map(|(node, has)| (node, last.saturating_sub(has))).collect();
             Shard { leader, term, voters, learners, behind }
         };
         Self {

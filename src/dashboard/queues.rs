@@ -1,6 +1,5 @@
 //! The API endpoints for work queues: the list of queues, one queue's figures and workers, and a sample of its jobs.
 
-use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -12,6 +11,7 @@ use crate::clients::queue_admin::messages::{
     JobCounts, JobStatus, PeekedJob, QueueCommand, QueueDescription, QueueReply, QueueRequest, WorkerDescription,
 };
 use crate::common::error::{Error, Result};
+use crate::common::sorted::SortedMap;
 use crate::common::types::{Offset, PartitionId};
 use crate::dashboard::Dashboard;
 use crate::dashboard::query::{Query, invalid_parameter, page};
@@ -27,7 +27,7 @@ const JOBS_MAX: u32 = 20;
 /// Recent replies, each with the broker uptime at which it expires. Counting a large backlog takes a while, and every
 /// open page asks again and again.
 #[derive(Debug, Default)]
-pub(super) struct QueueCache(Mutex<BTreeMap<(String, Option<JobStatus>), CachedReply>>);
+pub(super) struct QueueCache(Mutex<SortedMap<(String, Option<JobStatus>), CachedReply>>);
 
 type CachedReply = (Duration, Arc<QueueReply>);
 

@@ -1,7 +1,6 @@
 //! The API endpoints for topics: the list of topics, and one topic's partitions and consumer groups.
 
 use std::cmp::Reverse;
-use std::collections::BTreeMap;
 use std::iter::Sum;
 use std::time::Duration;
 
@@ -10,7 +9,7 @@ use serde::Serialize;
 use crate::broker::Broker;
 use crate::common::error::{Error, Result};
 use crate::common::metrics::PartitionMetrics;
-use crate::common::ordered::CollectOrdered;
+use crate::common::sorted::SortedMap;
 use crate::common::types::{Offset, PartitionId, TopicName, is_internal};
 use crate::dashboard::Dashboard;
 use crate::dashboard::history::{self, History};
@@ -65,7 +64,7 @@ struct Row {
     /// The number of partitions that have failed and reject writes.
     fenced: usize,
     rates: history::RateHistory,
-    settings: BTreeMap<&'static str, String>,
+    settings: SortedMap<&'static str, String>,
     /// The error from opening the topic, if that failed.
     error: Option<String>,
 }
@@ -79,7 +78,7 @@ impl Row {
             size: (!topic.partitions.is_empty()).then(|| sizes.sum()),
             fenced: topic.partitions.iter().filter(|partition| partition.is_fenced).count(),
             rates: history.topic(&topic.topic),
-            settings: topic.config.entries().into_iter().collect_ordered(),
+            settings: topic.config.entries().into_iter().collect(),
             error: None,
         }
     }
@@ -98,7 +97,7 @@ pub(super) struct Topic {
     name: TopicName,
     /// Whether the web UI can show this topic's records. False for internal topics.
     is_readable: bool,
-    settings: BTreeMap<&'static str, String>,
+    settings: SortedMap<&'static str, String>,
     size: Size,
     rates: history::RateHistory,
     looks: usize,
@@ -227,7 +226,7 @@ impl Dashboard {
         Ok(Topic {
             name: topic.topic.clone(),
             is_readable: !topic.topic.is_internal(),
-            settings: topic.config.entries().into_iter().collect_ordered(),
+            settings: topic.config.entries().into_iter().collect(),
             size: topic.partitions.iter().map(|partition| Size::of(&partition.metrics)).sum(),
             rates: history.topic(&topic.topic),
             looks: history.sample_count(),

@@ -2,10 +2,11 @@
 //!
 //! The crate refuses such an archive as inconsistent. Some programs write them, and spreadsheets and `unzip` read them.
 
-use std::collections::BTreeMap;
 use std::io::{self, BufReader, Read, Seek, SeekFrom};
 
 use zip::ZipArchive;
+
+use crate::common::sorted::SortedMap;
 
 /// The size of a central directory header before its name, and where it has the time and date, the three lengths and the
 /// offset of the local header (APPNOTE 4.3.12).
@@ -21,7 +22,7 @@ pub(super) struct SameTimes<R> {
     source: R,
     position: u64,
     /// The bytes to read in place of those of `source`, by position.
-    patches: BTreeMap<u64, u8>,
+    patches: SortedMap<u64, u8>,
 }
 
 impl<R: Read + Seek> SameTimes<R> {
@@ -30,7 +31,7 @@ impl<R: Read + Seek> SameTimes<R> {
             ZipArchive::new(&mut source).map(|zip| (zip.central_directory_start(), zip.len(), zip.offset()));
         let (start, entries, shift) = directory.unwrap_or_default();
         source.seek(SeekFrom::Start(start))?;
-        let (mut headers, mut patches) = (BufReader::new(&mut source), BTreeMap::new());
+        let (mut headers, mut patches) = (BufReader::new(&mut source), SortedMap::new());
         for _ in 0..entries {
             let mut header = [0; CENTRAL_BYTES];
             headers.read_exact(&mut header)?;

@@ -6,11 +6,12 @@
 //! A session holds no topic, segment or permission, so nothing in it can become outdated.
 
 use std::borrow::Cow;
-use std::collections::{BTreeMap, HashMap, HashSet};
+use std::collections::{HashMap, HashSet};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use crate::broker::auth::principal::Principal;
+use crate::common::sorted::{CompactSort, SortedMap};
 use crate::kafka::context::RequestContext;
 use crate::kafka::context::connection_state::ConnectionState;
 use crate::kafka::protocol::error_code;
@@ -259,7 +260,7 @@ impl Session {
 
 /// The sessions of all listeners of a broker, by ID. Lock order: a session's lock, then this one.
 #[derive(Default)]
-struct SessionCache(Mutex<BTreeMap<i32, Entry>>);
+struct SessionCache(Mutex<SortedMap<i32, Entry>>);
 
 struct Entry {
     session: Arc<Mutex<Session>>,
@@ -322,7 +323,7 @@ impl SessionCache {
 ///
 /// Sessions that are idle or have lost their connection go first. Then the smallest go, if they are no longer new and
 /// smaller than the new one. Sessions that are in use therefore cannot keep evicting each other.
-fn make_room(entries: &mut BTreeMap<i32, Entry>, now: Duration, partitions: usize) -> bool {
+fn make_room(entries: &mut SortedMap<i32, Entry>, now: Duration, partitions: usize) -> bool {
     let (mut count, mut total) = (entries.len(), entries.values().map(|entry| entry.partitions).sum::<usize>());
     let fits = |count: usize, total: usize| count < SESSIONS_MAX && total + partitions <= PARTITIONS_MAX;
     if fits(count, total) {
@@ -335,7 +336,7 @@ fn make_room(entries: &mut BTreeMap<i32, Entry>, now: Duration, partitions: usiz
         (is_stale || is_outranked).then_some((!is_stale, entry.partitions, *id))
     };
     let mut candidates: Vec<_> = entries.iter().filter_map(rank).collect();
-    candidates.sort_unstable();
+    candidates.compact_sort();
     let last = candidates.iter().position(|(_, size, _)| {
         (count, total) = (count - 1, total - size);
         fits(count, total)

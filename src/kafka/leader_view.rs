@@ -6,9 +6,9 @@
 //! through the change separately, so a test does not need to know when its client first requests metadata.
 
 use std::cmp::Ordering as CmpOrdering;
-use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use crate::common::sorted::SortedMap;
 use crate::common::types::{Offset, PartitionId, TopicId};
 use crate::kafka::cluster_view::{ClusterView, Leadership};
 use crate::kafka::protocol::error_code;
@@ -27,7 +27,7 @@ pub(crate) struct Leaders {
     first_epoch: i32,
     has_changed: AtomicBool,
     /// The leader changes that fault injection has simulated, by partition. This lock guards no other data.
-    changes: Mutex<BTreeMap<(TopicId, PartitionId), Change>>,
+    changes: Mutex<SortedMap<(TopicId, PartitionId), Change>>,
 }
 
 /// The state of the leader changes that fault injection has simulated for one partition.
@@ -40,7 +40,7 @@ struct Change {
     /// Counter of the requests that were rejected because of the partition's latest simulated leader change.
     struck: Arc<FaultHits>,
     /// The leader epoch of this partition that each client knows, by `client.id`.
-    views: BTreeMap<String, View>,
+    views: SortedMap<String, View>,
 }
 
 impl Change {

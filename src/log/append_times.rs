@@ -9,12 +9,11 @@
 //! are saved by periodic maintenance and when the log closes. If a crash loses an entry, the time of the next broker
 //! start is used instead. So such a segment is deleted late, not early.
 
-use std::collections::BTreeMap;
 use std::io;
 use std::ops::Range;
 
 use crate::batch::BatchView;
-use crate::common::ordered::CollectOrdered;
+use crate::common::sorted::SortedMap;
 use crate::common::types::{Offset, Timestamp};
 use crate::log::{Log, LogSpec};
 use crate::platform::fs::replace::StagedFile;
@@ -53,7 +52,7 @@ impl Entry {
 }
 
 /// Append times, keyed by the base offset that the segment had when they were recorded.
-type Entries = BTreeMap<Offset, Entry>;
+type Entries = SortedMap<Offset, Entry>;
 
 /// The times at which a log's segments were appended to. Retention uses them if record timestamps are missing or too
 /// far in the future.
@@ -193,7 +192,7 @@ impl Log {
 
 /// Returns a copy of the per-segment append times that covers only offsets below `end`.
 fn up_to(entries: &Entries, end: Offset) -> Entries {
-    entries.range(..end).map(|(base, entry)| (*base, Entry { end: entry.end.min(end), ..*entry })).collect_ordered()
+    entries.range(..end).map(|(base, entry)| (*base, Entry { end: entry.end.min(end), ..*entry })).collect()
 }
 
 fn print(entries: &Entries) -> String {

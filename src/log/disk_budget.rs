@@ -3,11 +3,11 @@
 //! Allocations are counted immediately, and so are the segments that retention deletes. Other freed space is noticed
 //! only at the next [measurement](Budget::remeasure). The usage may therefore be overestimated for a while.
 
-use std::collections::BTreeSet;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use crate::common::error::{Error, Result};
+use crate::common::sorted::SortedSet;
 use crate::common::types::{PartitionId, TopicId};
 use crate::log::config::SegmentSizer;
 use crate::platform::sync::plain::Mutex;
@@ -36,7 +36,7 @@ pub(crate) struct Budget {
     /// Whether the last maintenance run deleted all it could and still did not free enough space.
     is_cleanup_exhausted: AtomicBool,
     /// The partitions that have rolled a segment since maintenance last looked. The mutex protects only this field.
-    rolled: Mutex<BTreeSet<(TopicId, PartitionId)>>,
+    rolled: Mutex<SortedSet<(TopicId, PartitionId)>>,
     sizer: Arc<SegmentSizer>,
     /// The broker's maintenance, or `None` on a file system without threads, where it runs only when it is called.
     maintenance: Option<MaintenanceHandle>,
@@ -227,7 +227,7 @@ impl Budget {
     }
 
     /// Returns the partitions that have [rolled](Self::note_rolled) since the last call.
-    pub(crate) fn take_rolled(&self) -> BTreeSet<(TopicId, PartitionId)> {
+    pub(crate) fn take_rolled(&self) -> SortedSet<(TopicId, PartitionId)> {
         std::mem::take(&mut self.rolled.lock())
     }
 

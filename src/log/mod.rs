@@ -54,7 +54,6 @@ pub(crate) mod replacement;
 pub(crate) mod repair;
 pub(crate) mod isolation;
 
-use std::collections::BTreeSet;
 use std::fmt;
 use std::ops::Range;
 use std::path::{Path, PathBuf};
@@ -65,7 +64,7 @@ use crate::alert::{Alert, Alerts};
 use crate::batch::BatchError;
 use crate::common::config::{OnCorruption, Start, Visibility};
 use crate::common::error::{Corruption, Error, Result};
-use crate::common::ordered::CollectOrdered;
+use crate::common::sorted::SortedSet;
 use crate::common::types::{LeaderEpoch, Offset, PartitionId, Timestamp, TopicId, TopicPartition};
 use crate::log::compaction::Compactor;
 use crate::log::config::Settings;
@@ -232,7 +231,7 @@ pub(crate) struct Log {
     has_unrecorded_loss: AtomicBool,
     /// The end offsets of the corrupt ranges for which an alert was raised. No other lock is taken while this one is
     /// held.
-    alerted: Mutex<BTreeSet<Offset>>,
+    alerted: Mutex<SortedSet<Offset>>,
     /// The listener that is called before retention or compaction deletes records.
     truncation_listener: OnceLock<Weak<dyn TruncationListener>>,
     /// The log that replaces this one for readers, after the partition has moved to or from this node.
@@ -294,7 +293,7 @@ impl Log {
             flush: Flush::new(checkpoint, recovered.durable, found),
             compactor: Compactor::default(),
             alerted: Mutex::new(
-                recovered.report.skipped.iter().chain(&recovered.report.corrupt).map(|d| d.to).collect_ordered(),
+                recovered.report.skipped.iter().chain(&recovered.report.corrupt).map(|d| d.to).collect(),
             ),
             report: recovered.report,
             losses: recovered.losses,

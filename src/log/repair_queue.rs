@@ -1,7 +1,6 @@
 //! The queue of replica segments in which a read found corruption and that await repair.
 
-use std::collections::BTreeMap;
-
+use crate::common::sorted::SortedMap;
 use crate::common::types::{Offset, PartitionId, TopicId};
 use crate::platform::sync::plain::Mutex;
 use crate::platform::time::Deadline;
@@ -29,7 +28,7 @@ pub(crate) enum RepairStatus {
 #[derive(Debug)]
 pub(crate) struct RepairQueue {
     /// The repair status of each reported segment. No other lock is taken while this one is held.
-    all: Mutex<BTreeMap<RepairCandidate, RepairStatus>>,
+    all: Mutex<SortedMap<RepairCandidate, RepairStatus>>,
     changed: Notify,
 }
 

@@ -6,6 +6,7 @@
 use std::sync::Arc;
 
 use crate::common::error::{Error, Result};
+use crate::common::sorted::CompactSort;
 use crate::common::types::Offset;
 use crate::log::proxy::ProxyLog;
 use crate::log::writer::LogWriter;
@@ -71,7 +72,7 @@ impl Log {
         self.flush.release_segments();
         let LogSpec { fs, dir, .. } = &self.spec;
         let mut names = fs.list(dir).map_err(|e| Error::io("list", dir, e))?;
-        names.sort_unstable_by_key(|name| name == CONTROL);
+        names.compact_sort_by_key(|name| name == CONTROL);
         let sync = || fs.sync_dir(dir).map_err(|e| Error::io("sync", dir, e));
         for name in names {
             // Remove the control file last: while it exists, recovery can detect that segments are missing.

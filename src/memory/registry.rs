@@ -1,12 +1,11 @@
 //! The registry of a broker's memory topics and queues.
 
 use std::any::{Any, TypeId, type_name};
-use std::collections::BTreeMap;
 use std::fmt;
 
 use crate::common::config::OpenMode;
 use crate::common::error::{Error, Result};
-use crate::common::ordered::CollectOrdered;
+use crate::common::sorted::SortedMap;
 use crate::common::types::TopicName;
 use crate::memory::channel::{Channel, ChannelList};
 use crate::memory::handle::Handle;
@@ -24,7 +23,7 @@ pub(crate) struct MemoryRegistry {
 #[derive(Default)]
 struct State {
     is_closed: bool,
-    topics: BTreeMap<TopicName, RegistryEntry>,
+    topics: SortedMap<TopicName, RegistryEntry>,
 }
 
 struct RegistryEntry {
@@ -62,12 +61,12 @@ impl MemoryRegistry {
     ) -> Result<Channel<H::Value>> {
         // Declared before the guard, so that it is dropped after unlocking. Dropping a closed topic runs user
         // destructors.
-        let _closed: BTreeMap<_, _>;
+        let _closed: SortedMap<_, _>;
         let mut state = self.state.lock();
         if state.is_closed {
             return Err(Error::Closed { what: "the broker" });
         }
-        _closed = state.topics.extract_if(.., |_, listed| listed.is_closed()).collect_ordered();
+        _closed = state.topics.extract_if(.., |_, listed| listed.is_closed()).collect();
         let listed = state.topics.get(&name);
         match (listed, mode) {
             (Some(_), OpenMode::Create) => Err(Error::TopicExists { topic: name.as_str().into() }),

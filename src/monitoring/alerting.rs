@@ -1,7 +1,6 @@
 //! Periodic checks that run with each housekeeping pass: consumer lag alerts, disk budget alerts, and export to the
 //! `metrics` recorder.
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Weak};
 
 use crate::alert::{Alert, LagThreshold};
@@ -11,7 +10,7 @@ use crate::broker::extensions::BrokerService;
 use crate::broker::topic::maintenance::{HousekeepingReport, MaintenanceTask};
 use crate::clients::admin::GroupHandle;
 use crate::common::error::Result;
-use crate::common::ordered::CollectOrdered;
+use crate::common::sorted::{SortedMap, SortedSet};
 use crate::log::disk_budget::Budget;
 use crate::memory;
 #[cfg(feature = "metrics")]
@@ -151,9 +150,9 @@ struct AlertMonitor {
 struct State {
     /// The lag threshold for consumer groups that have no threshold of their own in `limits`.
     limit: LagThreshold,
-    limits: BTreeMap<String, LagThreshold>,
+    limits: SortedMap<String, LagThreshold>,
     /// Groups for which a lag alert was raised and that have not caught up yet.
-    behind: BTreeSet<String>,
+    behind: SortedSet<String>,
     /// Whether, at the last check, the topics used enough of the broker's disk budget to raise
     /// `Alert::DiskBudgetShort`.
     is_short: bool,
@@ -188,7 +187,7 @@ impl State {
     /// has fallen behind or caught up since the previous call, and one if the disk budget has become nearly full.
     /// `is_exhausted` says that housekeeping has nothing left to delete.
     fn compare(&mut self, snapshot: &MetricsSnapshot, is_exhausted: bool) -> Vec<Alert> {
-        let there: BTreeSet<&String> = snapshot.groups.iter().map(|group| &group.group).collect_ordered();
+        let there: SortedSet<&String> = snapshot.groups.iter().map(|group| &group.group).collect();
         self.behind.retain(|group| there.contains(group));
         let mut alerts: Vec<Alert> = snapshot.groups.iter().filter_map(|group| self.compare_group(group)).collect();
         alerts.extend(self.compare_disk(&snapshot.disk, is_exhausted));

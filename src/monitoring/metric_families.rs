@@ -459,19 +459,18 @@ impl MetricFamily {
 mod tests {
     //! Checks metric names, because a dashboard panel or alert rule that uses an unknown name silently shows nothing.
 
-    use std::collections::BTreeSet;
-
     use super::*;
+    use crate::common::sorted::SortedSet;
 
     /// Returns the words in `text` that look like metric names.
-    fn names(text: &str) -> BTreeSet<&str> {
+    fn names(text: &str) -> SortedSet<&str> {
         let words = text.split(|c: char| !c.is_ascii_alphanumeric() && c != '_');
         words.filter(|word| word.starts_with("kafka_") || word.starts_with("headwater_")).collect()
     }
 
     #[test]
     fn docs_list_every_metric_and_dashboard_uses_known_ones() {
-        let known: BTreeSet<&str> = FAMILIES.iter().map(|family| family.name).collect();
+        let known: SortedSet<&str> = FAMILIES.iter().map(|family| family.name).collect();
         assert_eq!(known.len(), FAMILIES.len(), "duplicate metric name");
         let documented = names(include_str!("metrics.md"));
         let missing: Vec<_> = known.difference(&documented).collect();

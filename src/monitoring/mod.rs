@@ -11,7 +11,6 @@ mod prometheus;
 mod recorder;
 mod alerting;
 
-use std::collections::BTreeMap;
 use std::fmt;
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -34,7 +33,7 @@ use crate::clients::queue_admin::group_members::{GroupMember, GroupMembers, coun
 use crate::common::config::TopicConfig;
 use crate::common::error::Result;
 use crate::common::metrics::{ListenerMetrics, PartitionMetrics};
-use crate::common::ordered::{CollectOrdered, ordered_set};
+use crate::common::sorted::{CompactSort, SortedMap, SortedSet};
 use crate::common::types::{Offset, PartitionId, Timestamp, TopicId, TopicIdPartition, TopicName, TopicPartition};
 use crate::log::failure::LogFailure;
 use crate::memory;
@@ -277,7 +276,7 @@ pub struct ListenerSnapshot {
 }
 
 /// The open partitions, keyed by topic ID and partition number.
-type Open = BTreeMap<TopicIdPartition, Arc<Partition>>;
+type Open = SortedMap<TopicIdPartition, Arc<Partition>>;
 
 impl Broker {
     /// Returns the current metrics of the broker: topics, partitions, groups and their lag, queues, memory topics,
@@ -347,15 +346,11 @@ impl Broker {
     /// Builds a metrics snapshot without checking permissions or opening any topic.
     fn collect_metrics(&self) -> MetricsSnapshot {
         let context = self.registry().context();
-        let open: Open = context
-            .maintenance
-            .open_partitions()
-            .into_iter()
-            .map(|open| (open.log().partition_key(), open))
-            .collect_ordered();
+        let open: Open =
+            context.maintenance.open_partitions().into_iter().map(|open| (open.log().partition_key(), open)).collect();
         let listed = context.meta.topics();
-        let names: BTreeMap<TopicId, TopicName> =
-            listed.iter().map(|(name, entry)| (entry.id, name.clone())).collect_ordered();
+        let names: SortedMap<TopicId, TopicName> =
+            listed.iter().map(|(name, entry)| (entry.id, name.clone())).collect();
         let disk = self.disk();
         let pipelines = self.pipelines();
         let mut groups = self.group_snapshots(&names, &open);
@@ -408,11 +403,11 @@ impl Broker {
         }
     }
 
-    fn group_snapshots(&self, names: &BTreeMap<TopicId, TopicName>, open: &Open) -> Vec<GroupSnapshot> {
+    fn group_snapshots(&self, names: &SortedMap<TopicId, TopicName>, open: &Open) -> Vec<GroupSnapshot> {
         let (groups, context) = (self.all_groups(), self.registry().context());
         let (mut live, reserved, offsets) = (groups.group_views(), groups.reserved_groups(), groups.offsets_if_open());
-        let (mut all_members, mut reading, now) = (BTreeMap::new(), BTreeMap::new(), context.clock.uptime());
-        for group in ordered_set(live.keys().chain(&reserved).cloned()) {
+        let (mut all_members, mut reading, now) = (SortedMap::new(), SortedMap::new(), context.clock.uptime());
+        for group in SortedSet::from_iter(live.keys().chain(&reserved).cloned()) {
             let started = live.get_mut(&group).map(|view| std::mem::take(&mut view.start_offsets)).unwrap_or_default();
             let described = live.get(&group).map(|view| &view.group);
             let GroupMembers { members, assigned } =
@@ -422,7 +417,7 @@ impl Broker {
         }
         let positions = group_lag::positions(offsets.as_deref(), &context.meta.partition_counts(), reading, |_| true);
         let mut queues = offsets.as_deref().map(commits_of_queues).unwrap_or_default();
-        let snapshot = |(group, positions): (String, BTreeMap<TopicIdPartition, Position>)| {
+        let snapshot = |(group, positions): (String, SortedMap<TopicIdPartition, Position>)| {
             let queue = queues.remove(group.as_str()).map(|commits| StoredQueue::with_commits(self, &group, commits));
             // Workers receive the error.
             let queue = queue.transpose();
@@ -437,7 +432,7 @@ impl Broker {
                 Some(GroupPartition::new(self, &OpenPosition::new(position, open, queue.as_ref())))
             };
             let mut partitions: Vec<_> = positions.into_iter().filter_map(partition).collect();
-            partitions.sort_by(|a, b| a.partition.cmp(&b.partition));
+            partitions.compact_sort_by(|a, b| a.partition.cmp(&b.partition));
             let workers = count_workers(self, &group);
             let (state, generation) = match live.get(&group) {
                 Some(GroupView { group, .. }) => (group.state, group.generation),
@@ -485,7 +480,7 @@ impl ListenerSnapshot {
     /// Reads a listener's metrics. Returns `None` if the listener is closed.
     fn new((addr, port): (SocketAddr, Arc<dyn ListenerStats>)) -> Option<Self> {
         let (metrics, mut clients) = (port.read()?, port.clients());
-        clients.sort();
+        clients.compact_sort();
         Some(Self { addr, metrics, clients })
     }
 }

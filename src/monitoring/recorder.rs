@@ -31,7 +31,6 @@ pub(super) fn record(snapshot: &MetricsSnapshot) {
 
 #[cfg(test)]
 mod tests {
-    use std::collections::BTreeMap;
     use std::sync::Arc;
 
     use ::metrics::{Counter, CounterFn, Gauge, GaugeFn, Histogram, KeyName, Recorder, SharedString, Unit};
@@ -39,13 +38,14 @@ mod tests {
     use super::*;
     use crate::broker::Broker;
     use crate::common::record::Record;
+    use crate::common::sorted::SortedMap;
     use crate::platform::sync::plain::Mutex;
 
     /// Test recorder that stores the latest value of each metric.
     #[derive(Default)]
-    struct TestRecorder(Arc<Mutex<BTreeMap<String, f64>>>);
+    struct TestRecorder(Arc<Mutex<SortedMap<String, f64>>>);
 
-    struct One(String, Arc<Mutex<BTreeMap<String, f64>>>);
+    struct One(String, Arc<Mutex<SortedMap<String, f64>>>);
 
     impl CounterFn for One {
         fn increment(&self, _: u64) {

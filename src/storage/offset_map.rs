@@ -142,9 +142,9 @@ fn round(v: &mut [u64; 4]) {
 
 #[cfg(test)]
 mod tests {
-    use std::collections::BTreeMap;
 
     use super::*;
+    use crate::common::sorted::SortedMap;
 
     #[test]
     fn sip_hash_matches_reference_vectors() {
@@ -160,7 +160,7 @@ mod tests {
     #[test]
     fn every_key_leads_to_its_last_offset() {
         let mut map = OffsetMap::new(1_000, usize::MAX, [1, 2]);
-        let mut model = BTreeMap::new();
+        let mut model = SortedMap::new();
         for offset in 0..5_000_u64 {
             let key = (offset * 7919 % 1_000).to_string().into_bytes();
             assert!(map.insert(map.hash(&key), offset), "there is room for every key");

@@ -1,12 +1,12 @@
 //! The quarantine directory, which keeps copies of corrupt files for an operator to inspect.
 
-use std::collections::BTreeSet;
 use std::ffi::OsString;
 use std::io;
 use std::ops::Range;
 use std::path::{Path, PathBuf};
 
 use crate::common::error::{Error, Result};
+use crate::common::sorted::SortedSet;
 use crate::common::types::TopicPartition;
 use crate::platform::fs::{File, Fs};
 use crate::platform::sync::plain::Mutex;
@@ -20,7 +20,7 @@ pub(crate) struct Quarantine {
     partition: TopicPartition,
     /// The names of the corrupt files that have already been copied to the quarantine directory. The mutex protects
     /// only this field.
-    copied: Mutex<BTreeSet<OsString>>,
+    copied: Mutex<SortedSet<OsString>>,
 }
 
 impl Quarantine {

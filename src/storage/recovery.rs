@@ -27,7 +27,7 @@ use std::sync::Arc;
 
 use crate::common::config::OnCorruption;
 use crate::common::error::{Corruption, Error, Result, is_full};
-use crate::common::ordered::CollectOrdered;
+use crate::common::sorted::CompactSort;
 use crate::common::types::{Offset, TopicPartition};
 use crate::platform::fs::Fs;
 use crate::storage::control_file::{Control, ControlFile, Owner, RecoveryPoint, ShutdownState};
@@ -210,7 +210,7 @@ pub(crate) fn recover(site: RecoveryContext<'_>) -> Result<Recovered> {
     let mut scan = |ended, bases: &[Offset]| {
         // Until the entries are replayed, a gap before them is no sign of corruption.
         view.bounds.acked_end = if ended == ShutdownKind::ProcessDied { 0 } else { acked_end };
-        view.set_segments(bases.iter().map(|base| (*base, FileName::Segment(*base).path(dir))).collect_ordered());
+        view.set_segments(bases.iter().map(|base| (*base, FileName::Segment(*base).path(dir))).collect());
         LogScan::through(site, &view, ended)
     };
     let mut walk = scan(ended, &bases)?;
@@ -333,9 +333,9 @@ fn list(site: RecoveryContext<'_>) -> Result<Listing> {
             None => listing.has_losses |= name == losses::FILE,
         }
     }
-    listing.swaps.sort_unstable();
-    listing.bases.sort_unstable();
-    listing.preallocated.sort_unstable();
+    listing.swaps.compact_sort();
+    listing.bases.compact_sort();
+    listing.preallocated.compact_sort();
     Ok(listing)
 }
 

@@ -5,7 +5,6 @@
 //! the place at which the log continues (format rule F-17).
 
 use std::cell::OnceCell;
-use std::collections::BTreeMap;
 use std::io;
 use std::ops::Range;
 use std::path::{Path, PathBuf};
@@ -14,6 +13,7 @@ use std::sync::Arc;
 use crate::batch::BatchView;
 use crate::common::config::SEGMENT_BYTES_MAX;
 use crate::common::error::{Corruption, Error, Result};
+use crate::common::sorted::SortedMap;
 use crate::common::types::{Offset, TopicPartition};
 use crate::platform::fs::{File, Fs};
 use crate::storage::control_file::{Control, Owner, RecoveryPoint};
@@ -34,7 +34,7 @@ pub(crate) const NO_FILES: &str = "the partition's files are missing";
 pub(crate) const SHORT_FILE: &str = "the file is shorter than its header says";
 
 /// The paths of a partition's segments, by base offset.
-pub(crate) type Listing = BTreeMap<Offset, PathBuf>;
+pub(crate) type Listing = SortedMap<Offset, PathBuf>;
 
 /// The directory of one partition.
 #[derive(Clone, Copy, Debug)]

@@ -1,12 +1,12 @@
 //! Tests the committed-offset store without consumers: expiry under clock jumps, the minimum offset over all groups,
 //! and a comparison with an in-memory map across rewrites and restarts.
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use crate::broker::Broker;
 use crate::broker::group::offsets::{Commit, METADATA_BYTES_MAX, OffsetAndMetadata, Offsets};
 use crate::common::error::Result;
+use crate::common::sorted::{SortedMap, SortedSet};
 use crate::common::types::{Timestamp, TopicId};
 use crate::platform::fs::Simulated;
 use crate::platform::fs::simulated::OpKind;
@@ -206,8 +206,8 @@ fn removal_affects_only_named_offsets_and_is_durable() {
         let left = |group| world.offsets.of_group(group).len();
         assert_eq!(["a", "ab", "b"].map(left), [1, 0, 2]);
         assert_eq!((world.offset("a", 0), world.offset("b", 1)), (Some(1), Some(2)));
-        assert_eq!(world.offsets.topics(), BTreeSet::from([TOPIC]));
-        let groups = world.offsets.groups(&BTreeSet::from([TOPIC]));
+        assert_eq!(world.offsets.topics(), SortedSet::from([TOPIC]));
+        let groups = world.offsets.groups(&SortedSet::from([TOPIC]));
         assert_eq!(groups.iter().map(|group| &**group).collect::<Vec<_>>(), ["a", "b"]);
     }
 }
@@ -235,9 +235,9 @@ fn commit_persists_epoch_and_size_limited_metadata() {
 #[test]
 fn random_operations_match_model_across_rewrites_and_restarts() {
     // The table has more entries than a rewrite copies at once, so each rewrite takes several chunks.
-    type Table = BTreeMap<(String, u32), u64>;
+    type Table = SortedMap<(String, u32), u64>;
     fn table(world: &World) -> Table {
-        let groups = world.offsets.groups(&BTreeSet::from([TOPIC]));
+        let groups = world.offsets.groups(&SortedSet::from([TOPIC]));
         let of = |group: &str| {
             let offsets = world.offsets.of_group(group).into_iter();
             offsets.map(|(_, p, committed)| ((group.to_owned(), p), committed.offset)).collect::<Vec<_>>()

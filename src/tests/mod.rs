@@ -8,6 +8,7 @@ mod compressed_batches;
 mod fork;
 #[cfg(feature = "network")]
 mod kafka;
+mod sorted;
 mod changelog;
 mod deletion;
 mod state_store;

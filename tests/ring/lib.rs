@@ -5,6 +5,7 @@
 
 #[path = "../../src/common"]
 mod common {
+    pub(crate) mod sorted;
     pub(crate) mod types;
     pub(crate) mod error;
     pub(crate) mod config;

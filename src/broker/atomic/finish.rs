@@ -1,6 +1,5 @@
 //! Finishes the committed atomic batches: after their commit, after a failure, and when the broker opens.
 
-use std::collections::BTreeMap;
 use std::sync::{Arc, OnceLock};
 
 use crate::alert::Alert;
@@ -11,6 +10,7 @@ use crate::broker::partition::atomic_batch::PartitionBatch;
 use crate::broker::topic::maintenance::{HousekeepingReport, MaintenanceTask};
 use crate::broker::topic::registry::Registry;
 use crate::common::error::{Error, Result};
+use crate::common::sorted::{CompactSort, SortedMap};
 use crate::common::types::{Offset, Timestamp, TopicName};
 use crate::log::holds::HoldOwner;
 use crate::log::sync_many::sync_all;
@@ -97,7 +97,7 @@ impl RedoLog {
     /// Stores the outputs of `entries` durably, and records that. The first `unknown` of them may be partly stored, or
     /// not committed.
     fn apply(&self, entries: &[Arc<Entry>], unknown: usize) -> Result<()> {
-        let mut commits = BTreeMap::new();
+        let mut commits = SortedMap::new();
         let mut committed = Vec::new();
         for (entry, is_unknown) in entries.iter().zip((0..).map(|at| at < unknown)) {
             let partition = match entry.plan.changelog {
@@ -116,7 +116,7 @@ impl RedoLog {
         if !seeded_bug!("atomic_output_before_commit") {
             sync(commits.values())?; // REDO-1
         }
-        let (mut written, mut is_announced) = (BTreeMap::new(), false);
+        let (mut written, mut is_announced) = (SortedMap::new(), false);
         for (entry, is_unknown) in committed {
             for (target, batches) in &entry.plan.outputs {
                 let partition = self.registry.partition(target.partition);
@@ -128,7 +128,7 @@ impl RedoLog {
         }
         sync(written.values())?;
         let mut ids = Vec::from_iter(entries.iter().map(|entry| entry.id));
-        ids.sort_unstable();
+        ids.compact_sort();
         let end = self.append(&RedoRecord::Finished(ids.clone()))? + 1;
         self.holds().release(&ids, end);
         Ok(())

@@ -1,7 +1,7 @@
 //! The redo log of a broker, and the atomic batches in it that are not finished.
 
 use std::any::Any;
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::collections::VecDeque;
 use std::sync::{Arc, OnceLock, Weak};
 
 use crate::batch::BatchBuilder;
@@ -14,6 +14,7 @@ use crate::common::byte_reader::ByteReader;
 use crate::common::config::{OpenMode, TopicConfig};
 use crate::common::error::{Corruption, Error, Result};
 use crate::common::record::Record;
+use crate::common::sorted::{SortedMap, SortedSet};
 pub(crate) use crate::common::types::REDO_TOPIC;
 use crate::common::types::{Offset, TopicName};
 use crate::log::Cursor;
@@ -38,7 +39,7 @@ pub(crate) struct RedoLog {
     pub(super) registry: Arc<Registry>,
     pub(super) partition: OnceLock<Arc<Partition>>,
     /// The IDs of the batches that are neither finished nor given up. Locked while a new one is appended.
-    pub(super) unfinished: Mutex<BTreeSet<Offset>>,
+    pub(super) unfinished: Mutex<SortedSet<Offset>>,
     /// The batches to finish, in the order of their commits. No other lock is taken while this one is held.
     pub(super) committed: Mutex<VecDeque<Arc<Entry>>>,
     /// The number of batches at the front of `committed` whose progress only the tags can tell. Locked while batches are
@@ -99,7 +100,7 @@ impl RedoLog {
     /// the plans of finished batches.
     pub(super) fn replay(&self) -> Result<()> {
         let log = self.open_partition()?.log();
-        let (mut cursor, mut plans) = (Cursor::new(Arc::clone(log), log.start()), BTreeMap::new());
+        let (mut cursor, mut plans) = (Cursor::new(Arc::clone(log), log.start()), SortedMap::new());
         // The corrupt ranges, each with the number of its offsets that no `Finished` record has named.
         let mut corrupt: Vec<(Arc<Corruption>, u64)> = Vec::new();
         loop {

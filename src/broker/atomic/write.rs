@@ -1,6 +1,5 @@
 //! One atomic batch on its way through the redo log, as its sender sees it.
 
-use std::collections::BTreeMap;
 use std::sync::{Arc, OnceLock};
 
 use crate::broker::atomic::record::{Plan, RedoRecord, Target, tag};
@@ -8,6 +7,7 @@ use crate::broker::atomic::redo_log::{Entry, RedoLog};
 use crate::broker::partition::Partition;
 use crate::broker::partition::atomic_batch::PartitionBatch;
 use crate::common::error::Result;
+use crate::common::sorted::SortedMap;
 use crate::common::types::Offset;
 use crate::log::Log;
 use crate::log::writer::EncodedBatch;
@@ -53,7 +53,7 @@ impl RedoLog {
 
     fn append_plan(self: &Arc<Self>, changelog: Option<Target>, batches: Vec<PartitionBatch>) -> Result<PreparedBatch> {
         self.check_not_stalled()?;
-        let mut by_partition = BTreeMap::<_, Vec<_>>::new();
+        let mut by_partition = SortedMap::<_, Vec<_>>::new();
         batches.into_iter().for_each(|batch| by_partition.entry(batch.place).or_default().push(batch));
         let (mut outputs, mut unreserved) = (Vec::new(), 0);
         for (key, batches) in by_partition {

@@ -1,17 +1,17 @@
 //! A broker's ACLs, indexed by resource so that a lookup does not scan them all.
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::ops::Bound;
 
 use crate::broker::auth::acl::{Acl, Permission};
 use crate::broker::auth::principal::Principal;
 use crate::broker::auth::resource::{Operation, PatternType, Resource, ResourceKind, ResourcePattern};
+use crate::common::sorted::{SortedMap, SortedSet};
 
 /// A set of ACLs, indexed by resource type, pattern type and name, that evaluates access requests.
 #[derive(Debug, Default)]
 pub(crate) struct AclIndex {
-    by_name: BTreeMap<(ResourceKind, PatternType), BTreeMap<String, BTreeSet<Acl>>>,
+    by_name: SortedMap<(ResourceKind, PatternType), SortedMap<String, SortedSet<Acl>>>,
 }
 
 impl AclIndex {
@@ -40,12 +40,12 @@ impl AclIndex {
     }
 
     pub(crate) fn len(&self) -> usize {
-        self.by_name.values().flat_map(BTreeMap::values).map(BTreeSet::len).sum()
+        self.by_name.values().flat_map(SortedMap::values).map(SortedSet::len).sum()
     }
 
     /// Iterates over all ACLs, ordered by resource.
     pub(crate) fn iter(&self) -> impl Iterator<Item = &Acl> {
-        self.by_name.values().flat_map(BTreeMap::values).flatten()
+        self.by_name.values().flat_map(SortedMap::values).flatten()
     }
 
     /// Returns whether at least one ACL allows the principal the operation on `resource`, and none denies it.
@@ -97,13 +97,13 @@ impl AclIndex {
 }
 
 /// Iterates over the values whose keys are prefixes of `name`, longest prefix first.
-fn prefix_matches<'a, T>(table: &'a BTreeMap<String, T>, name: &'a str) -> impl Iterator<Item = &'a T> {
+fn prefix_matches<'a, T>(table: &'a SortedMap<String, T>, name: &'a str) -> impl Iterator<Item = &'a T> {
     // Invariant: every matching key that has not been returned yet is a prefix of `left`.
     let mut left = Some(name);
     std::iter::from_fn(move || {
         loop {
             let longest = left?;
-            let (found, under) = table.range::<str, _>((Bound::Unbounded, Bound::Included(longest))).next_back()?;
+            let (found, under) = table.range::<str>((Bound::Unbounded, Bound::Included(longest))).next_back()?;
             let shared: usize =
                 found.chars().zip(longest.chars()).take_while(|(a, b)| a == b).map(|(a, _)| a.len_utf8()).sum();
             if shared == found.len() {

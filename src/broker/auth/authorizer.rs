@@ -1,6 +1,5 @@
 //! Authorization decisions, based on super users and on either the ACLs or a custom [`Authorizer`].
 
-use std::collections::BTreeSet;
 use std::fmt;
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -9,6 +8,7 @@ use crate::broker::auth::acl_index::AclIndex;
 use crate::broker::auth::principal::Principal;
 use crate::broker::auth::resource::ResourceKind;
 use crate::broker::auth::resource::{Operation, Resource, ResourcePattern};
+use crate::common::sorted::SortedSet;
 use crate::platform::sync::plain::RwLock;
 use crate::platform::sync::{AtomicU64, Ordering};
 use crate::platform::time::Deadline;
@@ -74,7 +74,7 @@ pub trait Authorizer: Send + Sync + fmt::Debug + 'static {
 /// A broker's authorization state: super users, the optional custom authorizer, and the ACLs.
 #[derive(Debug)]
 pub(crate) struct AccessControl {
-    super_users: BTreeSet<Principal>,
+    super_users: SortedSet<Principal>,
     authorizer: Option<Arc<dyn Authorizer>>,
     strictness: Strictness,
     /// The ACLs. A thread that holds this lock must not take another lock or do I/O.
@@ -247,7 +247,7 @@ impl AccessControl {
 #[derive(Clone, Debug, Default)]
 pub(crate) struct AccessControlConfig {
     /// Principals that bypass authorization.
-    pub(crate) super_users: BTreeSet<Principal>,
+    pub(crate) super_users: SortedSet<Principal>,
     /// Custom authorizer that replaces the ACLs.
     pub(crate) authorizer: Option<Arc<dyn Authorizer>>,
     pub(crate) strictness: Strictness,
@@ -282,7 +282,7 @@ mod tests {
     #[test]
     fn allows_any_with_custom_authorizer_admits_only_super_users() {
         let (root, other) = (Principal::user("root"), Principal::user("other"));
-        let (super_users, authorizer) = (BTreeSet::from([root.clone()]), Some(Arc::new(DenyAll) as _));
+        let (super_users, authorizer) = (SortedSet::from([root.clone()]), Some(Arc::new(DenyAll) as _));
         let guard =
             AccessControl::new(AccessControlConfig { super_users, authorizer, ..AccessControlConfig::default() });
         let may = |who| guard.allows_any(who, [127, 0, 0, 1].into(), Operation::Write, ResourceKind::Topic);

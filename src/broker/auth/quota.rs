@@ -4,7 +4,7 @@
 //! Otherwise a record larger than one second's quota could never be sent. A [`RateLimiter`] stores the time at which
 //! its usage is paid off, and admits nothing before that time. An idle caller can burst up to one second's quota.
 
-use std::collections::{BTreeMap, HashMap};
+use std::collections::HashMap;
 use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
@@ -12,6 +12,7 @@ use std::time::Duration;
 use crate::broker::auth::principal::Principal;
 use crate::common::config::OnThrottle;
 use crate::common::error::{Error, Result};
+use crate::common::sorted::SortedMap;
 use crate::common::types::TopicName;
 use crate::platform::sync::plain::Mutex;
 use crate::platform::sync::{AtomicU64, Ordering};
@@ -132,7 +133,7 @@ pub(crate) struct QuotaManager {
 
 #[derive(Debug, Default)]
 struct State {
-    quotas: BTreeMap<QuotaEntity, Quota>,
+    quotas: SortedMap<QuotaEntity, Quota>,
     buckets: HashMap<(QuotaType, QuotaEntity), Arc<RateLimiter>>,
     /// Size of `buckets` at which the rate limiters that are neither in use nor throttling are removed.
     buckets_max: usize,
@@ -164,7 +165,7 @@ impl QuotaManager {
     }
 
     /// Changes the quotas atomically, resets all usage and wakes throttled callers.
-    pub(crate) fn change(&self, change: impl FnOnce(&mut BTreeMap<QuotaEntity, Quota>)) {
+    pub(crate) fn change(&self, change: impl FnOnce(&mut SortedMap<QuotaEntity, Quota>)) {
         {
             let mut state = self.state.lock();
             change(&mut state.quotas);
@@ -176,7 +177,7 @@ impl QuotaManager {
     }
 
     /// Calls `look` with the quotas, under the lock.
-    pub(crate) fn with_quotas<R>(&self, look: impl FnOnce(&BTreeMap<QuotaEntity, Quota>) -> R) -> R {
+    pub(crate) fn with_quotas<R>(&self, look: impl FnOnce(&SortedMap<QuotaEntity, Quota>) -> R) -> R {
         look(&self.state.lock().quotas)
     }
 
@@ -533,7 +534,7 @@ mod tests {
         let mut meter = meter(&limiter, "alice", "", "t");
         let refused = meter.pass(|| 1, OnThrottle::Wait, || Ok(())).expect_err("the quota is zero");
         assert!(matches!(refused, Error::NoQuota { .. }), "{refused}");
-        limiter.change(BTreeMap::clear);
+        limiter.change(SortedMap::clear);
         meter.pass(|| 1, OnThrottle::Refuse, || Ok(())).expect("there is no quota any more");
     }
 
@@ -560,7 +561,7 @@ mod tests {
         assert!(meter.pass(|| 1, OnThrottle::Wait, closed).is_err_and(|error| error.is_closed()));
         std::thread::scope(|scope| {
             let waiting = scope.spawn(|| meter.pass(|| 1, OnThrottle::Wait, || Ok(())));
-            limiter.change(BTreeMap::clear);
+            limiter.change(SortedMap::clear);
             waiting.join().expect("it does not panic").expect("there is no quota any more");
         });
     }

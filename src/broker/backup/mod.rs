@@ -18,7 +18,6 @@ mod files;
 mod segment;
 mod partition;
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
@@ -34,7 +33,7 @@ use crate::broker::topic::leader_epoch::EPOCH_MARKER;
 use crate::broker::topic::metadata::{INITIALIZED, META, MetadataStore};
 use crate::common::config::OnCorruption;
 use crate::common::error::{Corruption, Error, Result};
-use crate::common::ordered::CollectOrdered;
+use crate::common::sorted::{CompactSort, SortedMap, SortedSet};
 use crate::common::types::{JOB_STORE_TOPIC, TopicName, TopicPartition};
 use crate::log::isolation::TRANSACTION_TOPIC;
 use crate::platform::fs::Fs;
@@ -203,9 +202,9 @@ impl<'a> DirectoryCopy<'a> {
 
     /// Returns how often the backup had to resynchronize each partition with its source, because retention or compaction
     /// removed records that were not copied yet. Topics with state do not count.
-    fn resyncs(&self) -> BTreeMap<TopicPartition, u64> {
+    fn resyncs(&self) -> SortedMap<TopicPartition, u64> {
         let resynced = self.partitions.iter().filter(|copy| holds_records(copy) && copy.resync_count() > 0);
-        resynced.map(|copy| (copy.name().clone(), copy.resync_count())).collect_ordered()
+        resynced.map(|copy| (copy.name().clone(), copy.resync_count())).collect()
     }
 
     /// Chooses the offsets at which the backup of the internal topics and of the partitions with recent transactions
@@ -252,7 +251,7 @@ impl<'a> DirectoryCopy<'a> {
         is_selected: impl Fn(&PartitionCopy<'a>) -> bool,
         mut step: impl FnMut(&mut PartitionCopy<'a>) -> Result<()>,
     ) -> Result<()> {
-        let mut deleted = BTreeSet::new();
+        let mut deleted = SortedSet::new();
         for copy in self.partitions.iter_mut().filter(|copy| is_selected(copy)) {
             let topic = copy.owner().topic;
             if !deleted.contains(&topic)
@@ -286,7 +285,7 @@ impl<'a> DirectoryCopy<'a> {
     /// were any.
     fn add_new_partitions(&mut self) -> Result<bool> {
         let key = |owner: Owner| (owner.topic, owner.partition);
-        let known: BTreeSet<_> = self.partitions.iter().map(|copy| key(copy.owner())).collect_ordered();
+        let known: SortedSet<_> = self.partitions.iter().map(|copy| key(copy.owner())).collect();
         for (topic, entry) in self.meta.topics() {
             for partition in (0..entry.config.partitions).filter(|partition| !known.contains(&(entry.id, *partition))) {
                 let (name, owner) =
@@ -297,7 +296,7 @@ impl<'a> DirectoryCopy<'a> {
         if self.partitions.len() == known.len() {
             return Ok(false);
         }
-        self.partitions.sort_by(|one, other| one.name().cmp(other.name()));
+        self.partitions.compact_sort_by(|one, other| one.name().cmp(other.name()));
         self.for_each(|copy| !known.contains(&key(copy.owner())), PartitionCopy::begin)?;
         Ok(true)
     }
@@ -323,7 +322,7 @@ impl<'a> DirectoryCopy<'a> {
         self.discard(|owner| !listed.contains_key(&owner.topic))?;
 
         let mut report = BackupReport::default();
-        let mut topics = BTreeSet::new();
+        let mut topics = SortedSet::new();
         for copy in self.partitions {
             report.topics += usize::from(topics.insert(copy.owner().topic) && !copy.name().topic.is_internal());
             copy.finish(&mut report.bytes, &mut report.skipped)?;

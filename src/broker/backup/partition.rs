@@ -5,7 +5,6 @@
 //! those files that are unchanged. Segments from different moments are never mixed: compaction may have removed a
 //! record for one that the copy lacks, or a tombstone for a record that the copy still has.
 
-use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
@@ -15,7 +14,7 @@ use crate::broker::backup::segment::{BatchKinds, SegmentCopy};
 use crate::broker::partition::producer_state::snapshot;
 use crate::broker::topic::data_dir::{self, TOPICS};
 use crate::common::error::{Corruption, Error, Result};
-use crate::common::ordered::CollectOrdered;
+use crate::common::sorted::SortedMap;
 use crate::common::types::{Offset, TopicPartition};
 use crate::platform::time::Deadline;
 use crate::storage::control_file::{Control, ControlFile, Owner, RecoveryPoint, ShutdownState};
@@ -43,9 +42,9 @@ pub(super) struct PartitionCopy<'a> {
     target: PathBuf,
     start: Offset,
     end: Offset,
-    segments: BTreeMap<Offset, SegmentCopy>,
+    segments: SortedMap<Offset, SegmentCopy>,
     /// The contents of the partition's producer state snapshot files (format rule F-20), by offset.
-    snapshots: BTreeMap<Offset, Vec<u8>>,
+    snapshots: SortedMap<Offset, Vec<u8>>,
     /// Offset ranges that the backup lacks because their segments in the source partition are missing or unreadable.
     gaps: Vec<Corruption>,
     seen: BatchKinds,
@@ -255,13 +254,13 @@ impl<'a> PartitionCopy<'a> {
         let bases = Vec::from_iter(listed.iter().map(|segment| segment.base));
         let restored = restored_segments(&view, &source.path, &bases)?;
         listed.drain(..deleted.max(bases.partition_point(|base| Some(base) <= restored.last())));
-        view.set_segments(listed.iter().map(|segment| (segment.base, segment.path.clone())).collect_ordered());
+        view.set_segments(listed.iter().map(|segment| (segment.base, segment.path.clone())).collect());
 
         let is_listed = |copy: &SegmentCopy| {
             let at = listed.binary_search_by_key(&copy.header.base_offset, |segment| segment.base);
             at.is_ok_and(|at| listed[at].header == Ok(copy.header))
         };
-        let mut pinned = BTreeMap::new();
+        let mut pinned = SortedMap::new();
         let is_copied = |header: &Header| {
             self.segments.get(&header.base_offset).is_some_and(|copy| copy.is_sealed && copy.header == *header)
         };
@@ -283,7 +282,7 @@ impl<'a> PartitionCopy<'a> {
         &mut self,
         view: &PartitionView<'_>,
         listed: &[Listed],
-        mut pinned: BTreeMap<Offset, OpenSegment>,
+        mut pinned: SortedMap<Offset, OpenSegment>,
     ) -> Result<bool> {
         let mut listed = listed.iter().peekable();
         let tail = loop {
@@ -362,7 +361,7 @@ impl<'a> PartitionCopy<'a> {
 
     /// Reads the producer state snapshot files of the partition that is being backed up, by offset. Returns `None` if
     /// one disappears meanwhile.
-    fn read_snapshots(&self) -> Result<Option<BTreeMap<Offset, Vec<u8>>>> {
+    fn read_snapshots(&self) -> Result<Option<SortedMap<Offset, Vec<u8>>>> {
         let names = data_dir::list(self.files.from, &self.source.path)?.unwrap_or_default();
         let read = |name: &String| match FileName::parse(name)? {
             FileName::Producers(offset) => {

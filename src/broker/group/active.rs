@@ -4,7 +4,6 @@
 //! the group, and a member that blocks for records wakes up at the next timeout. Only members that wait asynchronously
 //! need the timer thread.
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -22,7 +21,7 @@ use crate::broker::topic::metadata::Entry;
 use crate::broker::topic::registry::Registry;
 use crate::common::config::Assignor;
 use crate::common::error::{Error, Result};
-use crate::common::ordered::CollectOrdered;
+use crate::common::sorted::{SortedMap, SortedSet};
 use crate::common::types::{Offset, TopicId, TopicIdPartition, TopicName};
 use crate::platform::sync::plain::Mutex;
 use crate::platform::sync::{AtomicU64, Ordering};
@@ -34,7 +33,7 @@ use crate::ring::Notify;
 pub(crate) struct GroupView {
     pub(crate) group: GroupDescription,
     /// The offset at which the group started consuming each partition that had no committed offset.
-    pub(crate) start_offsets: BTreeMap<TopicIdPartition, Offset>,
+    pub(crate) start_offsets: SortedMap<TopicIdPartition, Offset>,
 }
 
 /// A consumer group that is in memory because it has members.
@@ -61,17 +60,17 @@ struct State {
     coordinator: GroupStateMachine,
     /// Members that are waiting for records, each with its number of receive calls in progress. A waiting member is not
     /// evicted for failing to poll.
-    waiting: BTreeMap<MemberId, usize>,
+    waiting: SortedMap<MemberId, usize>,
     /// The offset at which the group started consuming each partition that had no committed offset. If the partition
     /// moves, its next owner starts at this offset too, instead of skipping to a newer log end.
-    start_offsets: BTreeMap<TopicIdPartition, Offset>,
+    start_offsets: SortedMap<TopicIdPartition, Offset>,
     topics: Topics,
     topics_version: Option<u64>,
     /// Evictions for which no alert has been raised yet.
     evicted: Vec<Evicted>,
     /// The ID of the session with the coordinator, for each member that is a Headwater `Consumer` in a cluster. Kafka
     /// clients have no entry.
-    session_ids: BTreeMap<MemberId, u64>,
+    session_ids: SortedMap<MemberId, u64>,
     /// The state machine's change counter at the time when the group's members were last persisted. `None` forces the
     /// next save to write.
     saved: Option<u64>,
@@ -94,12 +93,12 @@ impl ActiveGroup {
         coordinator.begin_at(generation);
         let state = State {
             coordinator,
-            waiting: BTreeMap::new(),
-            start_offsets: BTreeMap::new(),
+            waiting: SortedMap::new(),
+            start_offsets: SortedMap::new(),
             topics: Topics::default(),
             topics_version: None,
             evicted: Vec::new(),
-            session_ids: BTreeMap::new(),
+            session_ids: SortedMap::new(),
             saved: None,
             is_retired: false,
         };
@@ -212,7 +211,7 @@ impl ActiveGroup {
             coordinator.all_members().filter(|(id, member)| member.spec.is_kafka_client || sessions.contains_key(id));
         let members = members
             .map(|(id, member)| (id, Owner { session_id: sessions.get(&id).copied(), member: member.snapshot() }));
-        let ownership = Ownership { generation: coordinator.generation(), members: members.collect_ordered() };
+        let ownership = Ownership { generation: coordinator.generation(), members: members.collect() };
         self.store.put_ownership(&self.name, ownership)?;
         *saved = Some(coordinator.revision());
         Ok(())
@@ -274,15 +273,15 @@ impl ActiveGroup {
 
     /// Returns the offset at which the group started consuming each partition of its subscribed topics. Kafka clients
     /// choose a start offset without reporting it, so an unknown start offset is returned as 0.
-    pub(crate) fn start_offsets(&self) -> BTreeMap<TopicIdPartition, Offset> {
+    pub(crate) fn start_offsets(&self) -> SortedMap<TopicIdPartition, Offset> {
         self.with(|state, now| {
             self.refresh_topics(state, now);
             let members = state.coordinator.describe().members;
-            let topics: BTreeSet<TopicId> = members.into_iter().flat_map(|member| member.topics).collect_ordered();
+            let topics: SortedSet<TopicId> = members.into_iter().flat_map(|member| member.topics).collect();
             let theirs = state.topics.iter().filter(|(topic, _)| topics.contains(topic));
             let places =
                 theirs.flat_map(|(topic, shape)| (0..shape.partitions).map(move |partition| (topic, partition)));
-            places.map(|place| (place, state.start_offsets.get(&place).copied().unwrap_or(0))).collect_ordered()
+            places.map(|place| (place, state.start_offsets.get(&place).copied().unwrap_or(0))).collect()
         })
     }
 
@@ -486,7 +485,7 @@ impl LocalMember {
     ///
     /// # Errors
     /// [`Error::Evicted`].
-    pub(crate) fn subscribe(&self, topics: BTreeSet<TopicId>) -> Result<()> {
+    pub(crate) fn subscribe(&self, topics: SortedSet<TopicId>) -> Result<()> {
         self.group.with(|state, now| {
             self.group.refresh_topics(state, now);
             state.coordinator.subscribe(now, self.id, topics)
@@ -497,7 +496,7 @@ impl LocalMember {
     ///
     /// # Errors
     /// [`Error::Evicted`].
-    pub(crate) fn subscribe_with_assignor(&self, topics: BTreeSet<TopicId>, assignor: Assignor) -> Result<()> {
+    pub(crate) fn subscribe_with_assignor(&self, topics: SortedSet<TopicId>, assignor: Assignor) -> Result<()> {
         self.group.with(|state, now| {
             self.group.refresh_topics(state, now);
             state.coordinator.subscribe_with_assignor(now, self.id, topics, assignor)
@@ -513,7 +512,7 @@ impl LocalMember {
     ///
     /// # Errors
     /// [`Error::Evicted`].
-    pub(crate) fn claim(&self, partitions: &BTreeSet<TopicIdPartition>) -> Result<BTreeSet<TopicIdPartition>> {
+    pub(crate) fn claim(&self, partitions: &SortedSet<TopicIdPartition>) -> Result<SortedSet<TopicIdPartition>> {
         self.group.with(|state, now| state.coordinator.claim(now, self.id, partitions))
     }
 

@@ -5,11 +5,12 @@
 //! fewer does not subscribe to any topic of the member with more. Partitions move only to reach that balance.
 
 use std::cmp::Reverse;
-use std::collections::{BTreeMap, BTreeSet, BinaryHeap};
+use std::collections::BinaryHeap;
 
 use crate::broker::group::member::MemberId;
 use crate::broker::group::topic_metadata::{TopicShape, Topics};
 use crate::common::config::Assignor;
+use crate::common::sorted::{CompactSort, SortedMap, SortedSet};
 use crate::common::types::{TopicId, TopicIdPartition};
 
 /// One member's input to an assignor.
@@ -19,7 +20,7 @@ pub(crate) struct MemberSubscription<'a> {
     /// The static member name (`group.instance.id`).
     pub(crate) instance: Option<&'a str>,
     /// The subscribed topics. Topics that do not exist are ignored.
-    pub(crate) topics: &'a BTreeSet<TopicId>,
+    pub(crate) topics: &'a SortedSet<TopicId>,
     /// Partitions that the member owns and would prefer to keep.
     pub(crate) held: Vec<TopicIdPartition>,
     /// Partitions that the previous rebalance assigned to the member, but that the member does not own yet. The sticky
@@ -41,7 +42,7 @@ pub(crate) fn assign(
         Assignor::RoundRobin => round_robin(&table),
         Assignor::Sticky | Assignor::CooperativeSticky => sticky(&table),
     };
-    shares.iter_mut().for_each(|share| share.sort_unstable());
+    shares.iter_mut().for_each(|share| share.compact_sort());
     shares
 }
 
@@ -67,15 +68,15 @@ struct Row {
 impl<'a> Table<'a> {
     fn new(claims: &'a [MemberSubscription<'a>], topics: &Topics) -> Self {
         let mut order: Vec<usize> = (0..claims.len()).collect();
-        order.sort_by_key(|&at| (claims[at].instance.is_none(), claims[at].instance, claims[at].id));
-        let mut readers: BTreeMap<TopicId, Vec<usize>> = BTreeMap::new();
+        order.compact_sort_by_key(|&at| (claims[at].instance.is_none(), claims[at].instance, claims[at].id));
+        let mut readers: SortedMap<TopicId, Vec<usize>> = SortedMap::new();
         for &at in &order {
             for topic in claims[at].topics {
                 readers.entry(*topic).or_default().push(at);
             }
         }
         let mut shapes: Vec<_> = topics.iter().collect();
-        shapes.sort_by(|(_, a), (_, b)| a.name.cmp(&b.name));
+        shapes.compact_sort_by(|(_, a), (_, b)| a.name.cmp(&b.name));
         let row = |(id, shape): (TopicId, &TopicShape)| {
             Some(Row { id, partitions: shape.partitions, readers: readers.remove(&id)? })
         };
@@ -131,7 +132,7 @@ fn sticky(table: &Table<'_>) -> Vec<Vec<TopicIdPartition>> {
     let mut loads = vec![0; table.claims.len()];
     let mut pools = pools(table, &mut loads);
     // Assign the pools with the fewest subscribers first, so that later pools can correct the imbalance.
-    pools.sort_by_key(|pool| pool.readers.len());
+    pools.compact_sort_by_key(|pool| pool.readers.len());
     pools.iter_mut().for_each(|pool| pool.assign_free(&mut loads));
     // The loop ends because every move improves the balance. A single pool needs only one round. `any` would
     // short-circuit, but every pool must be balanced in each round.
@@ -170,9 +171,9 @@ struct Stack {
 /// partitions, which are added to its partition count in `loads`.
 fn pools(table: &Table<'_>, loads: &mut [usize]) -> Vec<Pool> {
     let mut pools: Vec<Pool> = Vec::new();
-    let mut by_readers: BTreeMap<&[usize], usize> = BTreeMap::new();
+    let mut by_readers: SortedMap<&[usize], usize> = SortedMap::new();
     // For each topic: its pool's index, and which partitions are already placed.
-    let mut rows: BTreeMap<TopicId, (usize, Vec<bool>)> = BTreeMap::new();
+    let mut rows: SortedMap<TopicId, (usize, Vec<bool>)> = SortedMap::new();
     for row in &table.rows {
         let pool = *by_readers.entry(&row.readers).or_insert_with(|| {
             let stacks = vec![Stack::default(); row.readers.len()];
@@ -186,7 +187,7 @@ fn pools(table: &Table<'_>, loads: &mut [usize]) -> Vec<Pool> {
         for (reader, claim) in table.claims.iter().enumerate() {
             // Balancing takes from the end, so this order spreads each topic over the members.
             let mut partitions: Vec<_> = if is_held { &claim.held } else { &claim.pending }.iter().collect();
-            partitions.sort_by_key(|(_, partition)| *partition);
+            partitions.compact_sort_by_key(|(_, partition)| *partition);
             for partition in partitions {
                 let Some((pool, taken)) = rows.get_mut(&partition.0) else { continue };
                 let (Some(place), Some(taken)) = (places[*pool][reader], taken.get_mut(partition.1 as usize)) else {
@@ -317,7 +318,7 @@ mod tests {
     struct Sketch {
         id: u64,
         instance: Option<&'static str>,
-        topics: BTreeSet<TopicId>,
+        topics: SortedSet<TopicId>,
         held: Vec<TopicIdPartition>,
         meant: Vec<TopicIdPartition>,
     }
@@ -465,7 +466,7 @@ mod tests {
         ) {
             scatter(&mut members, &partitions, &chance);
             let topics = topics(&partitions);
-            let wanted: BTreeSet<_> = members.iter().flat_map(|member| &member.topics).collect();
+            let wanted: SortedSet<_> = members.iter().flat_map(|member| &member.topics).collect();
             let expected: Vec<_> = topics
                 .iter()
                 .filter(|(id, _)| wanted.contains(id))

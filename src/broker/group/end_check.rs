@@ -6,7 +6,6 @@
 //! A standalone broker knows the log end. A cluster node may be behind the leader that the client has read from, so it
 //! only suspects such an offset. A thread of its own then asks the replicas, so that no commit waits for them.
 
-use std::collections::BTreeMap;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
@@ -15,6 +14,7 @@ use crate::broker::group::offset_record::Key;
 use crate::broker::partition::Partition;
 use crate::broker::topic::context::BrokerContext;
 use crate::common::config::{Start, Visibility};
+use crate::common::sorted::SortedMap;
 use crate::common::types::Offset;
 use crate::platform::blocking::Threads;
 use crate::platform::sync::plain::Mutex;
@@ -37,9 +37,9 @@ pub(crate) struct EndCheck {
 #[derive(Debug, Default)]
 struct State {
     /// The commits for which an alert was raised, with their latest offsets. One stays when its log grows past it.
-    reported: BTreeMap<Key, Offset>,
+    reported: SortedMap<Key, Offset>,
     /// The commits that are beyond the log end that this node knows.
-    suspects: BTreeMap<Key, (Offset, Weak<Partition>)>,
+    suspects: SortedMap<Key, (Offset, Weak<Partition>)>,
 }
 
 impl EndCheck {

@@ -1,12 +1,11 @@
 //! The state of one group member: its subscription, its assignment and its pending revocations.
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::time::Duration;
 
 use crate::common::config::Assignor;
 use crate::common::error::{Error, Result};
-use crate::common::ordered::CollectOrdered;
+use crate::common::sorted::{SortedMap, SortedSet};
 use crate::common::types::{TopicId, TopicIdPartition, check_name};
 
 /// A member's ID within its group. A group's state machine never reuses an ID.
@@ -38,7 +37,7 @@ impl fmt::Display for MemberId {
 pub(crate) struct JoinSpec {
     /// The static member name (`group.instance.id`), which identifies the member across restarts.
     pub(crate) instance: Option<String>,
-    pub(crate) topics: BTreeSet<TopicId>,
+    pub(crate) topics: SortedSet<TopicId>,
     /// Longest time between polls before the member is evicted (`max.poll.interval.ms`).
     pub(crate) poll_timeout: Duration,
     /// How long a static member's assignment is kept after it leaves (`session.timeout.ms`). Zero for a classic Kafka
@@ -59,7 +58,7 @@ impl JoinSpec {
         let never = Duration::MAX;
         Self {
             instance: None,
-            topics: BTreeSet::new(),
+            topics: SortedSet::new(),
             poll_timeout: never,
             session_timeout: never,
             rebalance_timeout: never,
@@ -108,9 +107,9 @@ pub(crate) struct Member {
     pub(crate) generation: u32,
     /// The partitions that the assignor chose for this member, sorted. The member may not own all of them yet.
     pub(crate) target: Vec<TopicIdPartition>,
-    pub(crate) owned: BTreeSet<TopicIdPartition>,
+    pub(crate) owned: SortedSet<TopicIdPartition>,
     /// Owned partitions that the member must release.
-    revoked: BTreeMap<TopicIdPartition, Revocation>,
+    revoked: SortedMap<TopicIdPartition, Revocation>,
     /// The group's change counter at the member's last poll. If the counter is unchanged, the next poll has nothing to
     /// report.
     pub(crate) seen_version: Option<u64>,
@@ -127,10 +126,10 @@ pub(crate) struct MemberSnapshot {
     /// Whether this is a static member that has left and whose assignment is being kept.
     pub(crate) is_away: bool,
     pub(crate) generation: u32,
-    pub(crate) target: BTreeSet<TopicIdPartition>,
-    pub(crate) owned: BTreeSet<TopicIdPartition>,
+    pub(crate) target: SortedSet<TopicIdPartition>,
+    pub(crate) owned: SortedSet<TopicIdPartition>,
     /// Revoked partitions that the member has been told to release but still owns.
-    pub(crate) revoking: BTreeSet<TopicIdPartition>,
+    pub(crate) revoking: SortedSet<TopicIdPartition>,
 }
 
 /// Whether a member is active, or is a static member that has left.
@@ -161,8 +160,8 @@ impl Member {
             presence: Presence::Here { last_poll: now },
             generation: 0,
             target,
-            owned: BTreeSet::new(),
-            revoked: BTreeMap::new(),
+            owned: SortedSet::new(),
+            revoked: SortedMap::new(),
             seen_version: None,
             lease_ends: None,
         }
@@ -172,7 +171,7 @@ impl Member {
     pub(crate) fn restore(now: Duration, snapshot: MemberSnapshot, lease: Duration) -> Self {
         let MemberSnapshot { spec, is_away, generation, target, owned, revoking } = snapshot;
         let notified = Revocation { since: now, is_notified: true };
-        let revoked = revoking.intersection(&owned).map(|partition| (*partition, notified)).collect_ordered();
+        let revoked = revoking.intersection(&owned).map(|partition| (*partition, notified)).collect();
         let until = now.saturating_add(lease);
         let presence = if is_away { Presence::Away { until } } else { Presence::Here { last_poll: now } };
         let target = target.into_iter().collect();
@@ -188,14 +187,14 @@ impl Member {
             spec: self.spec.clone(),
             is_away: !self.is_active(),
             generation: self.generation,
-            target: self.target.iter().copied().collect_ordered(),
+            target: self.target.iter().copied().collect(),
             owned: self.owned.clone(),
             revoking: self
                 .revoked
                 .keys()
                 .copied()
                 .filter(|partition| self.is_revocation_notified(*partition))
-                .collect_ordered(),
+                .collect(),
         }
     }
 
@@ -274,7 +273,7 @@ impl Member {
 
     /// Marks a static member as having left, keeping its target assignment until `until`. Returns the partitions that
     /// it owned.
-    pub(crate) fn mark_left(&mut self, until: Duration) -> BTreeSet<TopicIdPartition> {
+    pub(crate) fn mark_left(&mut self, until: Duration) -> SortedSet<TopicIdPartition> {
         self.presence = Presence::Away { until };
         self.revoked.clear();
         std::mem::take(&mut self.owned)

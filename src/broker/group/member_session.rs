@@ -1,6 +1,5 @@
 //! The coordinator's side of a remote member's session: deduplicates requests and repeats unacknowledged responses.
 
-use std::collections::BTreeMap;
 use std::future::pending;
 use std::sync::Arc;
 
@@ -13,6 +12,7 @@ use crate::broker::group::remote::member_messages::{
 };
 use crate::broker::group::state_machine::Heartbeat;
 use crate::common::error::{Error, Result};
+use crate::common::sorted::SortedMap;
 use crate::common::types::{Offset, TopicIdPartition};
 use crate::platform::sync::plain::Mutex;
 
@@ -39,11 +39,11 @@ struct State {
     /// lower sequence number are skipped.
     done: u64,
     /// Offset commits whose results the client has not acknowledged, by the sequence number of the commit operation.
-    commits: BTreeMap<u64, CommitStatus>,
+    commits: SortedMap<u64, CommitStatus>,
     /// The sequence number of the last heartbeat response sent to the client.
     number: u64,
     /// Assignment changes in responses that the client has not acknowledged, by response number.
-    unacknowledged: BTreeMap<u64, Heartbeat>,
+    unacknowledged: SortedMap<u64, Heartbeat>,
     /// The group's change counter at the time when the last heartbeat response was built.
     seen: u64,
     /// The last group generation sent to the client.

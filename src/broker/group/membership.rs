@@ -1,6 +1,5 @@
 //! A consumer's group membership, with one interface for a local and a remote coordinator.
 
-use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use crate::broker::group::active::{self, LocalMember};
@@ -10,6 +9,7 @@ use crate::broker::group::remote::client::{self, RemoteMember};
 use crate::broker::group::state_machine::Heartbeat;
 use crate::common::config::Acks;
 use crate::common::error::Result;
+use crate::common::sorted::SortedSet;
 use crate::common::types::{Offset, TopicId, TopicIdPartition};
 use crate::platform::time::Deadline;
 use crate::ring::Notify;
@@ -79,7 +79,7 @@ impl Membership {
     ///
     /// # Errors
     /// [`Error::Evicted`](crate::common::error::Error::Evicted).
-    pub(crate) fn subscribe(&self, topics: BTreeSet<TopicId>) -> Result<()> {
+    pub(crate) fn subscribe(&self, topics: SortedSet<TopicId>) -> Result<()> {
         match self {
             Self::Local(member) => member.subscribe(topics),
             Self::Remote(away) => away.subscribe(topics),

@@ -4,13 +4,12 @@
 //! on which member owns each partition. [`Clients`] holds the extra state of Kafka's two group protocols. After a crash
 //! the first half may be newer than the second, and restoring a group allows for that.
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use crate::broker::group::member::{JoinSpec, MemberId, MemberSnapshot};
 use crate::common::byte_reader::ByteReader;
 use crate::common::config::Assignor;
-use crate::common::ordered::CollectOrdered;
+use crate::common::sorted::{SortedMap, SortedSet};
 use crate::common::types::{TopicId, TopicIdPartition};
 
 /// Everything that is persisted about one group's members: partition ownership and Kafka protocol state.
@@ -25,7 +24,7 @@ pub(crate) struct StoredGroup {
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub(crate) struct Ownership {
     pub(crate) generation: u32,
-    pub(crate) members: BTreeMap<MemberId, Owner>,
+    pub(crate) members: SortedMap<MemberId, Owner>,
 }
 
 /// A persisted group member: a Kafka client, or a Headwater `Consumer` in a cluster.
@@ -40,8 +39,8 @@ pub(crate) struct Owner {
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub(crate) struct Clients {
     pub(crate) classic: ClassicGroup,
-    pub(crate) classic_members: BTreeMap<String, ClassicMember>,
-    pub(crate) consumer_members: BTreeMap<String, ConsumerMember>,
+    pub(crate) classic_members: SortedMap<String, ClassicMember>,
+    pub(crate) consumer_members: SortedMap<String, ConsumerMember>,
 }
 
 /// The group-wide state of Kafka's classic (JoinGroup and SyncGroup) protocol.
@@ -66,7 +65,7 @@ pub(crate) struct ClassicMember {
     pub(crate) session_timeout: Duration,
     pub(crate) rebalance_timeout: Duration,
     pub(crate) protocols: Vec<(String, Vec<u8>)>,
-    pub(crate) topics: BTreeSet<String>,
+    pub(crate) topics: SortedSet<String>,
     pub(crate) assignment: Vec<u8>,
     /// The client's member ID and partitions in the broker's own group state machine. Set once the client has been in a
     /// generation, unless the group is reserved for its clients.
@@ -79,9 +78,9 @@ pub(crate) struct ClassicMember {
 pub(crate) struct StoredAdaptedMember {
     pub(crate) owner: MemberId,
     /// The partitions of the member's last assignment.
-    pub(crate) assigned: BTreeSet<TopicIdPartition>,
+    pub(crate) assigned: SortedSet<TopicIdPartition>,
     /// The partitions that the client may still be processing.
-    pub(crate) in_use: BTreeSet<TopicIdPartition>,
+    pub(crate) in_use: SortedSet<TopicIdPartition>,
 }
 
 /// The persisted state of a Kafka client that uses the consumer group protocol (KIP-848).
@@ -96,13 +95,13 @@ pub(crate) struct ConsumerMember {
     pub(crate) epoch: i32,
     pub(crate) previous_epoch: i32,
     /// The partitions that the client may still be processing.
-    pub(crate) in_use: BTreeSet<TopicIdPartition>,
+    pub(crate) in_use: SortedSet<TopicIdPartition>,
 }
 
 /// What a KIP-848 client has subscribed to, and its preferences.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub(crate) struct ConsumerSubscription {
-    pub(crate) topics: BTreeSet<String>,
+    pub(crate) topics: SortedSet<String>,
     /// The regular expression for the names of further topics. Never empty.
     pub(crate) pattern: Option<String>,
     pub(crate) rack: Option<String>,
@@ -201,8 +200,8 @@ fn diff_value<T: Field + PartialEq>(operation: u8, old: &T, new: &T, update: &mu
 
 fn diff_entries<K: Field + Ord, V: Field + PartialEq>(
     operation: u8,
-    old: &BTreeMap<K, V>,
-    new: &BTreeMap<K, V>,
+    old: &SortedMap<K, V>,
+    new: &SortedMap<K, V>,
     update: &mut Vec<u8>,
 ) {
     let removed = old.keys().filter(|key| !new.contains_key(key)).map(|key| (key, None));
@@ -214,7 +213,7 @@ fn diff_entries<K: Field + Ord, V: Field + PartialEq>(
     }
 }
 
-fn apply_entry<K: Field + Ord, V: Field>(entries: &mut BTreeMap<K, V>, input: &mut ByteReader<'_>) -> Option<()> {
+fn apply_entry<K: Field + Ord, V: Field>(entries: &mut SortedMap<K, V>, input: &mut ByteReader<'_>) -> Option<()> {
     match Field::decode(input)? {
         (key, Some(value)) => entries.insert(key, value),
         (key, None) => entries.remove(&key),
@@ -279,11 +278,11 @@ impl Field for ConsumerSubscription {
         let settings = [(ASSIGNOR_PREFIX, &self.assignor), (PATTERN_PREFIX, &self.pattern), (RACK_PREFIX, &self.rack)];
         let settings = settings.into_iter().filter_map(|(prefix, value)| Some(format!("{prefix}{}", value.as_ref()?)));
         let topics = self.topics.iter().filter(|name| !name.starts_with('/')).cloned();
-        settings.chain(topics).collect_ordered::<BTreeSet<_>>().encode(output);
+        settings.chain(topics).collect::<SortedSet<_>>().encode(output);
     }
 
     fn decode(input: &mut ByteReader<'_>) -> Option<Self> {
-        let (settings, topics): (BTreeSet<String>, _) =
+        let (settings, topics): (SortedSet<String>, _) =
             Vec::<String>::decode(input)?.into_iter().partition(|name| name.starts_with('/'));
         let setting = |prefix| settings.iter().find_map(|entry| entry.strip_prefix(prefix)).map(str::to_owned);
         let (assignor, pattern, rack) = (setting(ASSIGNOR_PREFIX), setting(PATTERN_PREFIX), setting(RACK_PREFIX));
@@ -368,7 +367,7 @@ impl<T: Field> Field for Vec<T> {
     }
 }
 
-impl<T: Field + Ord> Field for BTreeSet<T> {
+impl<T: Field + Ord> Field for SortedSet<T> {
     fn encode(&self, output: &mut Vec<u8>) {
         encode_list(self.iter(), output);
     }

@@ -29,7 +29,6 @@ mod persistence;
 #[cfg(test)]
 mod tests;
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, OnceLock, Weak};
 use std::time::Duration;
 
@@ -50,7 +49,7 @@ use crate::broker::state_store::share_groups::ShareGroupNames;
 use crate::broker::topic::maintenance::{HousekeepingReport, MaintenanceTask};
 use crate::broker::topic::registry::Registry;
 use crate::common::error::{Error, Result};
-use crate::common::ordered::{CollectOrdered, ordered_set};
+use crate::common::sorted::{SortedMap, SortedSet};
 use crate::common::types::{Offset, TopicIdPartition, check_name};
 use crate::platform::sync::plain::Mutex;
 use crate::platform::timer::Timer;
@@ -111,10 +110,10 @@ const GENERATIONS_PER_TERM: u32 = 1 << 12;
 #[derive(Debug, Default)]
 struct State {
     /// The groups that have members, by name. The references are weak, so a group is dropped with its last member.
-    live: BTreeMap<String, Weak<ActiveGroup>>,
+    live: SortedMap<String, Weak<ActiveGroup>>,
     /// Groups that are reserved for exclusive use by one reader, such as a work queue. Each has the Raft term in which
     /// it was reserved.
-    reserved: BTreeMap<String, u64>,
+    reserved: SortedMap<String, u64>,
     /// Whether a Kafka listener has been opened. Without one, Kafka clients that were group members before a restart
     /// cannot reconnect.
     has_kafka_listener: bool,
@@ -440,7 +439,7 @@ impl GroupCoordinator {
 
     /// Returns all groups that are in memory because they have members, by name. Some may have just lost their last
     /// member.
-    pub(crate) fn all_live(&self) -> BTreeMap<String, Arc<ActiveGroup>> {
+    pub(crate) fn all_live(&self) -> SortedMap<String, Arc<ActiveGroup>> {
         self.state.lock().all_live()
     }
 
@@ -448,15 +447,15 @@ impl GroupCoordinator {
     ///
     /// The coordinator's lock is held for the whole call. Otherwise this call's temporary `Arc` could keep a group
     /// alive after its last member left, and a new member would join that stale group.
-    pub(crate) fn group_views(&self) -> BTreeMap<String, GroupView> {
+    pub(crate) fn group_views(&self) -> SortedMap<String, GroupView> {
         let state = self.state.lock();
         let live = state.live.iter().filter_map(|(name, group)| Some((name.clone(), group.upgrade()?.view())));
-        live.filter(|(_, look)| !look.group.members.is_empty()).collect_ordered()
+        live.filter(|(_, look)| !look.group.members.is_empty()).collect()
     }
 
     /// Returns the names of the groups that are reserved for exclusive use.
-    pub(crate) fn reserved_groups(&self) -> BTreeSet<String> {
-        self.state.lock().reserved.keys().cloned().collect_ordered()
+    pub(crate) fn reserved_groups(&self) -> SortedSet<String> {
+        self.state.lock().reserved.keys().cloned().collect()
     }
 
     /// Runs `act` if the group has no members, and blocks joins until it returns. `act` must not wait for the disk.
@@ -482,8 +481,8 @@ impl GroupCoordinator {
 }
 
 impl State {
-    fn all_live(&self) -> BTreeMap<String, Arc<ActiveGroup>> {
-        self.live.iter().filter_map(|(name, group)| Some((name.clone(), group.upgrade()?))).collect_ordered()
+    fn all_live(&self) -> SortedMap<String, Arc<ActiveGroup>> {
+        self.live.iter().filter_map(|(name, group)| Some((name.clone(), group.upgrade()?))).collect()
     }
 }
 
@@ -508,11 +507,11 @@ impl OffsetExpiry {
 impl MaintenanceTask for OffsetExpiry {
     /// Returns, for each partition, the offset below which every group has consumed all records. For an active group
     /// without a commit in a partition, the offset at which the group started consuming is used instead.
-    fn consumed_offsets(&self) -> BTreeMap<TopicIdPartition, Offset> {
+    fn consumed_offsets(&self) -> SortedMap<TopicIdPartition, Offset> {
         // Collect the uncommitted partitions before reading the commits, so that a concurrent first commit is in at
         // least one set.
         let partition_counts = self.registry.context().meta.partition_counts();
-        let mut uncommitted = BTreeMap::new();
+        let mut uncommitted = SortedMap::new();
         for (group, place, offset) in self.offsets.uncommitted(&partition_counts, |_| true) {
             uncommitted.insert((place, group), offset);
         }
@@ -532,7 +531,7 @@ impl MaintenanceTask for OffsetExpiry {
         // The table may hold commits that are not durable. Wait for them, so that retention cannot delete the input of an
         // atomic batch before its output is durable.
         if self.offsets.changelog().sync_atomic_batches().is_err() {
-            return BTreeMap::new();
+            return SortedMap::new();
         }
         // Other commits are synced too, or a power failure could leave a group before the log start, as if it had missed
         // records. A failure must not stop retention, which may be what frees the disk.
@@ -552,7 +551,7 @@ impl MaintenanceTask for OffsetExpiry {
         let committed = offsets.topics();
         let known = self.registry.ids();
         for topic in committed.difference(&known) {
-            let groups = offsets.groups(&ordered_set([*topic]));
+            let groups = offsets.groups(&SortedSet::from([*topic]));
             kept.offsets_expired += offsets.remove_topic(*topic)?.offsets as u64;
             for group in groups {
                 self.registry.context().alerts.raise(Alert::OffsetsDeleted { group: group.to_string() });
@@ -560,8 +559,7 @@ impl MaintenanceTask for OffsetExpiry {
         }
         offsets.check_ends();
         let topics = self.registry.context().meta.topics().into_iter().map(|(_, entry)| entry);
-        let awaited =
-            topics.filter(|entry| entry.config.retention.until_consumed).map(|entry| entry.id).collect_ordered();
+        let awaited = topics.filter(|entry| entry.config.retention.until_consumed).map(|entry| entry.id).collect();
         let lasting = offsets.lasting_groups(&awaited, self.retention.is_chosen);
         {
             // Hold the lock throughout, so that no member can join a group while its offsets expire.

@@ -13,7 +13,6 @@
 //! Kafka client, and stops being one at the first commit of a Headwater client. A lost or missing record therefore
 //! never makes an offset expire.
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::ops::{Bound, ControlFlow};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
@@ -31,7 +30,7 @@ use crate::broker::topic::context::BrokerContext;
 use crate::broker::topic::maintenance::Maintenance;
 use crate::broker::topic::registry::Registry;
 use crate::common::error::{Error, Result};
-use crate::common::ordered::CollectOrdered;
+use crate::common::sorted::{SortedMap, SortedSet};
 use crate::common::types::{LeaderEpoch, Offset, PartitionId, Timestamp, TopicId, TopicIdPartition};
 
 use crate::platform::sync::yield_now;
@@ -64,18 +63,18 @@ pub(crate) struct Offsets {
 
 #[derive(Debug, Default)]
 struct Table {
-    commits: BTreeMap<Key, Committed>,
+    commits: SortedMap<Key, Committed>,
     /// The number of entries in `commits` for each group that has any.
-    commit_counts: BTreeMap<Arc<str>, usize>,
+    commit_counts: SortedMap<Arc<str>, usize>,
     /// The groups for which only Kafka clients have committed.
-    kafka_groups: BTreeSet<Arc<str>>,
+    kafka_groups: SortedSet<Arc<str>>,
     /// The offsets that a standalone broker has loaded, until they are compared with their logs.
-    unchecked: BTreeMap<Key, Offset>,
+    unchecked: SortedMap<Key, Offset>,
     /// For each group that was seen with members, the time until which it counts as active for offset expiry.
-    alive_until: BTreeMap<Arc<str>, Timestamp>,
-    resumes: BTreeMap<Key, Resume>,
+    alive_until: SortedMap<Arc<str>, Timestamp>,
+    resumes: SortedMap<Key, Resume>,
     /// The rank of each pending offset among those of the same key, or [`SUPERSEDED`].
-    pending: BTreeMap<(Key, TransactionKey), u64>,
+    pending: SortedMap<(Key, TransactionKey), u64>,
     /// The latest commit timestamp so far, which is the lower bound for the timestamps of new commits. Without this
     /// bound, a commit made while the clock is set back would expire early once the clock is corrected.
     latest: Timestamp,
@@ -198,8 +197,8 @@ impl Offsets {
     /// beyond. An offset that was loaded from the disk is also compared with the end that its log had when it was
     /// opened, because new records may have passed it since.
     pub(crate) fn check_ends(&self) {
-        let open: BTreeMap<_, _> =
-            self.maintenance.open_partitions().into_iter().map(|it| (it.log().partition_key(), it)).collect_ordered();
+        let open: SortedMap<_, _> =
+            self.maintenance.open_partitions().into_iter().map(|it| (it.log().partition_key(), it)).collect();
         let partition_of = |key: &Key| open.get(&(key.topic, key.partition));
         let mut suspects = Vec::new();
         {
@@ -227,7 +226,7 @@ impl Offsets {
 
     /// Returns the groups whose offsets must not expire: those with a commit in one of `awaited_topics`, and, unless
     /// `all_expire`, those that are not Kafka groups.
-    pub(crate) fn lasting_groups(&self, awaited_topics: &BTreeSet<TopicId>, all_expire: bool) -> BTreeSet<Arc<str>> {
+    pub(crate) fn lasting_groups(&self, awaited_topics: &SortedSet<TopicId>, all_expire: bool) -> SortedSet<Arc<str>> {
         let mut lasting = self.groups(awaited_topics);
         if !all_expire {
             let table = self.store.table.lock();
@@ -303,10 +302,10 @@ impl Offsets {
     }
 
     /// Returns the groups that have a committed offset in at least one of `topics`.
-    pub(crate) fn groups(&self, topics: &BTreeSet<TopicId>) -> BTreeSet<Arc<str>> {
+    pub(crate) fn groups(&self, topics: &SortedSet<TopicId>) -> SortedSet<Arc<str>> {
         let table = self.store.table.lock();
         let there = table.commits.keys().filter(|key| topics.contains(&key.topic));
-        there.map(|key| Arc::clone(&key.group)).collect_ordered()
+        there.map(|key| Arc::clone(&key.group)).collect()
     }
 
     /// Returns every committed offset, with its group and partition.
@@ -323,11 +322,11 @@ impl Offsets {
     /// Covers the topics in `partition_counts` and the groups that `is_chosen` selects. Scans the entries of all groups.
     pub(crate) fn uncommitted(
         &self,
-        partition_counts: &BTreeMap<TopicId, PartitionId>,
+        partition_counts: &SortedMap<TopicId, PartitionId>,
         is_chosen: impl Fn(&str) -> bool,
     ) -> Vec<(Arc<str>, TopicIdPartition, Offset)> {
         let table = self.store.table.lock();
-        let mut commit_counts = BTreeMap::<_, PartitionId>::new();
+        let mut commit_counts = SortedMap::<_, PartitionId>::new();
         for (key, _) in table.commits.iter().filter(|(key, it)| it.negative.is_none() && is_chosen(&key.group)) {
             *commit_counts.entry((key.topic, &key.group)).or_default() += 1;
         }
@@ -345,9 +344,9 @@ impl Offsets {
 
     /// Returns the topics in which any group has a committed offset or a resume point (a saved position without a
     /// commit). Some of the topics may have been deleted.
-    pub(crate) fn topics(&self) -> BTreeSet<TopicId> {
+    pub(crate) fn topics(&self) -> SortedSet<TopicId> {
         let table = self.store.table.lock();
-        table.commits.keys().chain(table.resumes.keys()).map(|key| key.topic).collect_ordered()
+        table.commits.keys().chain(table.resumes.keys()).map(|key| key.topic).collect()
     }
 
     /// Returns all committed offsets of `group`. Scans the entries of all groups.
@@ -369,16 +368,16 @@ impl Offsets {
     /// In partitions with `until_consumed` retention, this first advances committed offsets past transaction markers
     /// and aborted records. Consumers never receive those records, so they would otherwise delay deletion. A commit
     /// beyond the end of such a partition counts as 0, because it does not show what the group has read.
-    pub(crate) fn min_committed(&self) -> BTreeMap<TopicIdPartition, Offset> {
+    pub(crate) fn min_committed(&self) -> SortedMap<TopicIdPartition, Offset> {
         let is_waiting = |it: &Arc<Partition>| it.log().settings().config().retention.until_consumed;
         let waiting = self.maintenance.open_partitions().into_iter().filter(is_waiting);
-        let waiting: BTreeMap<_, _> = waiting.map(|it| (it.log().partition_key(), it)).collect_ordered();
+        let waiting: SortedMap<_, _> = waiting.map(|it| (it.log().partition_key(), it)).collect();
         for partition in waiting.values() {
             if self.skip_unreadable(partition).is_err()
                 && self.store.changelog.sync_to(self.store.changelog.end()).is_err()
             {
                 // The table may be ahead of the disk.
-                return BTreeMap::new();
+                return SortedMap::new();
             }
         }
         // Retention runs before the pass's own check, which would then come too late for a loaded offset.
@@ -387,7 +386,7 @@ impl Offsets {
         }
         let commits: Vec<_> =
             self.store.table.lock().commits.iter().map(|(key, it)| (key.clone(), it.offset)).collect();
-        let mut passed = BTreeMap::new();
+        let mut passed = SortedMap::new();
         for (key, offset) in commits {
             let place = (key.topic, key.partition);
             let is_shown = waiting.get(&place).is_none_or(|it| self.end_check.shows_consumed(&key, it, offset));
@@ -569,10 +568,10 @@ impl Offsets {
     /// An append error. The committed offsets are unchanged in that case.
     pub(crate) fn remove(&self, group: &str, partitions: &[(TopicId, PartitionId)]) -> Result<Removed> {
         let mut table = self.store.table.lock();
-        let topics: BTreeSet<TopicId> = partitions.iter().map(|(topic, _)| *topic).collect_ordered();
+        let topics: SortedSet<TopicId> = partitions.iter().map(|(topic, _)| *topic).collect();
         self.remove_resumes(&mut table, |key| &*key.group == group && topics.contains(&key.topic))?;
-        let keys: BTreeSet<Key> =
-            partitions.iter().map(|(topic, partition)| Key::new(*topic, *partition, group)).collect_ordered();
+        let keys: SortedSet<Key> =
+            partitions.iter().map(|(topic, partition)| Key::new(*topic, *partition, group)).collect();
         self.cancel_pending(&mut table, |key| keys.contains(key))?;
         let there = keys.into_iter().filter(|key| table.commits.contains_key(key)).collect();
         self.remove_keys(&mut table, there)
@@ -610,8 +609,8 @@ impl Offsets {
         self.forget_pending(|transaction| now.0.saturating_sub(transaction.began.0) > PENDING_AGE_MAX_MS);
         let seen = self.store.table.lock().last_activity();
         let (live, silent): (Vec<_>, Vec<_>) = seen.into_iter().partition(|(group, _)| is_live(group));
-        let mut unused: BTreeSet<_> =
-            self.store.table.lock().resumes.keys().map(|key| Arc::clone(&key.group)).collect_ordered();
+        let mut unused: SortedSet<_> =
+            self.store.table.lock().resumes.keys().map(|key| Arc::clone(&key.group)).collect();
         unused.retain(|group| !is_live(group));
         let is_over = |sign: Timestamp| now.0.saturating_sub(sign.0) > retention_ms;
 
@@ -647,7 +646,7 @@ impl Offsets {
             expired.push((group.to_string(), self.remove_keys(&mut table, theirs)?.offsets));
         }
         // An aborted transaction leaves a Kafka group without commits.
-        let has_pending: BTreeSet<_> = table.pending.keys().map(|(key, _)| &key.group).collect_ordered();
+        let has_pending: SortedSet<_> = table.pending.keys().map(|(key, _)| &key.group).collect();
         let is_unused = |group: &&Arc<str>| !table.commit_counts.contains_key(*group) && !has_pending.contains(group);
         let unused = table.kafka_groups.iter().filter(is_unused);
         let unused = unused.map(|group| Entry::KafkaGroup { group: Arc::clone(group), is_set: false }).collect();
@@ -728,7 +727,7 @@ impl Offsets {
     /// of when it was last active and of its clients.
     fn remove_keys(&self, table: &mut Table, keys: Vec<Key>) -> Result<Removed> {
         let offsets = keys.len();
-        let mut removed = BTreeMap::<Arc<str>, usize>::new();
+        let mut removed = SortedMap::<Arc<str>, usize>::new();
         keys.iter().for_each(|key| *removed.entry(Arc::clone(&key.group)).or_default() += 1);
         let mut entries: Vec<_> = keys.into_iter().map(|key| Entry::Commit { key, committed: None }).collect();
         for (group, _) in removed.into_iter().filter(|(group, count)| table.commit_counts.get(group) == Some(count)) {
@@ -862,8 +861,8 @@ impl Table {
     }
 
     /// Returns the last known activity time of each group that has committed offsets.
-    fn last_activity(&self) -> BTreeMap<Arc<str>, Timestamp> {
-        let mut signs = BTreeMap::new();
+    fn last_activity(&self) -> SortedMap<Arc<str>, Timestamp> {
+        let mut signs = SortedMap::new();
         for (key, committed) in &self.commits {
             let sign = signs.entry(Arc::clone(&key.group)).or_insert(committed.committed_at);
             *sign = committed.committed_at.max(*sign);
@@ -927,7 +926,7 @@ impl OwnedTable for Table {
 
 /// Returns up to `limit` entries of `table` with keys after `last`, and sets `last` to the final key returned.
 fn next_chunk<'a, K: Ord + Clone, V>(
-    table: &'a BTreeMap<K, V>,
+    table: &'a SortedMap<K, V>,
     last: &mut Option<K>,
     limit: usize,
 ) -> Vec<(&'a K, &'a V)> {

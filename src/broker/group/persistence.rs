@@ -1,7 +1,6 @@
 //! The life cycle of persisted group members: restoring them, handing them to the Kafka listener or their sessions,
 //! saving them and expiring them.
 
-use std::collections::BTreeSet;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
@@ -12,6 +11,7 @@ use crate::broker::group::restored::{Restored, RestoredClients, is_predecessor};
 use crate::broker::group::store::MembershipStore;
 use crate::broker::group::{GroupCoordinator, OffsetExpiry};
 use crate::common::error::Result;
+use crate::common::sorted::SortedSet;
 use crate::common::types::TopicId;
 
 /// How long the stored state of a group is kept once the group has neither members nor committed offsets. The value is
@@ -177,7 +177,7 @@ impl OffsetExpiry {
 
     /// Deletes the stored state of idle groups that have no members and no committed offset in any of `topics`. Then
     /// rewrites the membership changelog if most of it is obsolete.
-    pub(super) fn expire_stored(&self, topics: &BTreeSet<TopicId>) -> Result<()> {
+    pub(super) fn expire_stored(&self, topics: &SortedSet<TopicId>) -> Result<()> {
         let mut keep = self.offsets.groups(topics);
         let live = self.state.lock().all_live();
         keep.extend(live.keys().map(|group| group.as_str().into()));

@@ -4,14 +4,13 @@
 //! Kafka listener then adopts the Kafka clients, and a Headwater consumer in a cluster resumes its session with its
 //! next heartbeat. Until then a member has a lease, and it is evicted when the lease ends.
 
-use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
 use crate::broker::group::active::{ActiveGroup, LocalMember};
 use crate::broker::group::member::MemberId;
 use crate::broker::group::membership_record::StoredGroup;
-use crate::common::ordered::CollectOrdered;
+use crate::common::sorted::SortedMap;
 
 /// Session timeout between a Headwater consumer in a cluster and its coordinator. The consumer sends a heartbeat every
 /// second.
@@ -33,15 +32,15 @@ pub(crate) fn is_predecessor(session: u64, current: u64) -> bool {
 #[derive(Debug, Default)]
 pub(crate) struct Restored {
     /// The Kafka clients that have not reconnected yet, by group name.
-    pub(crate) clients: BTreeMap<String, RestoredClients>,
+    pub(crate) clients: SortedMap<String, RestoredClients>,
     /// The Headwater consumers in a cluster that have not reconnected yet, by session ID.
-    pub(crate) sessions: BTreeMap<u64, Arc<LocalMember>>,
+    pub(crate) sessions: SortedMap<u64, Arc<LocalMember>>,
 }
 
 /// The Kafka clients of one group that were loaded after a restart or a change of coordinator.
 #[derive(Debug)]
 pub(crate) struct RestoredClients {
-    pub(crate) members: BTreeMap<MemberId, Arc<LocalMember>>,
+    pub(crate) members: SortedMap<MemberId, Arc<LocalMember>>,
     /// Whether the group's leader client computes assignments that the broker does not interpret. Such a group is
     /// reserved for Kafka clients.
     pub(crate) is_client_led: bool,
@@ -62,15 +61,15 @@ impl Restored {
     ) {
         let StoredGroup { ownership, clients } = stored;
         let classic = clients.classic_members.values();
-        let sessions: BTreeMap<MemberId, Duration> = classic
+        let sessions: SortedMap<MemberId, Duration> = classic
             .clone()
             .filter_map(|member| Some((member.adapted.as_ref()?.owner, member.session_timeout)))
-            .collect_ordered();
+            .collect();
         let mut longest = classic.map(|member| member.session_timeout).max().unwrap_or_default();
         let has_leader = clients.classic.leader.is_some() && !clients.classic_members.is_empty();
         // F-69: the members of a reserved group have no owner entries.
         let is_client_led = has_leader && sessions.is_empty();
-        let mut members = BTreeMap::new();
+        let mut members = SortedMap::new();
         if !is_client_led {
             let restored = make_live().restore(ownership, has_leader, |id, owner| {
                 if owner.session_id.is_some() {

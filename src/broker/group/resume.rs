@@ -4,11 +4,9 @@
 //! A group lacks a commit if its offsets expired, if it has not received a record from the partition yet, or if the
 //! partition was added while it was inactive. Resume points are not visible to Kafka clients or in group descriptions.
 
-use std::collections::BTreeMap;
-
 use crate::broker::group::offset_record::{Committed, Key, Resume};
 use crate::common::config::Start;
-use crate::common::ordered::CollectOrdered;
+use crate::common::sorted::SortedMap;
 use crate::common::types::{Offset, Timestamp, TopicId, TopicIdPartition};
 
 /// Maximum number of resume points (positions in partitions without a commit) of all groups together, about 10 MB.
@@ -23,18 +21,18 @@ pub(crate) const START_METADATA: &str = "headwater: start offset";
 #[derive(Debug, Default)]
 #[cfg_attr(feature = "network", derive(serde::Serialize, serde::Deserialize))]
 pub(crate) struct ResumePoints {
-    offsets: BTreeMap<TopicIdPartition, Offset>,
+    offsets: SortedMap<TopicIdPartition, Offset>,
     /// For each topic that the group has consumed, the start position in partitions that have no saved offset, such as
     /// newly added ones.
-    topics: BTreeMap<TopicId, Start>,
+    topics: SortedMap<TopicId, Start>,
 }
 
 impl ResumePoints {
     /// Collects where `group` should resume in the partitions for which it has no committed offset. The result is empty
     /// if the group has never committed, so such a group counts as new whenever its first member joins.
-    pub(crate) fn new(group: &str, commits: &BTreeMap<Key, Committed>, resumes: &BTreeMap<Key, Resume>) -> Self {
+    pub(crate) fn new(group: &str, commits: &SortedMap<Key, Committed>, resumes: &SortedMap<Key, Resume>) -> Self {
         let resumes: Vec<_> = resumes.iter().filter(|(key, _)| &*key.group == group).collect();
-        let mut oldest_commits: BTreeMap<TopicId, Timestamp> = BTreeMap::new();
+        let mut oldest_commits: SortedMap<TopicId, Timestamp> = SortedMap::new();
         let is_progress = |commit: &Committed| commit.negative.is_none() && commit.metadata != START_METADATA;
         for (key, committed) in commits.iter().filter(|(key, it)| &*key.group == group && is_progress(it)) {
             let oldest = oldest_commits.entry(key.topic).or_insert(committed.committed_at);
@@ -45,9 +43,8 @@ impl ResumePoints {
         }
         // If the group has commits, start at the time of the oldest. The log start could replay an old partition whose
         // member was merely slow to start.
-        let topics =
-            oldest_commits.into_iter().map(|(topic, since)| (topic, Start::Timestamp(since))).collect_ordered();
-        let mut points = Self { offsets: BTreeMap::new(), topics };
+        let topics = oldest_commits.into_iter().map(|(topic, since)| (topic, Start::Timestamp(since))).collect();
+        let mut points = Self { offsets: SortedMap::new(), topics };
         for (key, resume) in resumes {
             points.offsets.insert((key.topic, key.partition), resume.offset);
             if resume.is_expired {

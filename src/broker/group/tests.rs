@@ -6,7 +6,6 @@
 //! checked after each step. A failure prints its seed and a minimal sequence of steps; `HEADWATER_MODEL_SEED=n` reruns
 //! that seed.
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 use std::time::Duration;
 
@@ -20,6 +19,7 @@ use super::state_machine::{GroupState, GroupStateMachine};
 use super::topic_metadata::{TopicShape, Topics};
 use crate::common::config::Assignor;
 use crate::common::error::Error;
+use crate::common::sorted::{SortedMap, SortedSet};
 use crate::common::types::{TopicId, TopicIdPartition, TopicName};
 
 const CASES: u32 = 160;
@@ -78,7 +78,7 @@ fn live(seeds: Range<u64>, assignor: Assignor) {
 
 /// The number of times that each kind of event occurred, across all runs.
 #[derive(Clone, Default, Debug)]
-struct Counts(BTreeMap<&'static str, u64>);
+struct Counts(SortedMap<&'static str, u64>);
 
 impl Counts {
     fn count(&mut self, what: &'static str, times: usize) {
@@ -236,11 +236,11 @@ const BEAT: Duration = Duration::from_millis(150);
 #[derive(Clone, Debug)]
 struct Client {
     id: MemberId,
-    topics: BTreeSet<TopicId>,
+    topics: SortedSet<TopicId>,
     generation: u32,
-    held: BTreeSet<TopicIdPartition>,
+    held: SortedSet<TopicIdPartition>,
     /// The partitions that the consumer still holds although it has been told that they are revoked.
-    notified: BTreeSet<TopicIdPartition>,
+    notified: SortedSet<TopicIdPartition>,
     last_poll: Duration,
 }
 
@@ -248,7 +248,7 @@ struct World {
     coordinator: GroupStateMachine,
     assignor: Assignor,
     now: Duration,
-    topics: BTreeMap<TopicId, TopicShape>,
+    topics: SortedMap<TopicId, TopicShape>,
     topics_made: u128,
     seats: [Option<Client>; SEATS.len()],
     /// Members that have stopped polling but are not evicted yet.
@@ -258,7 +258,7 @@ struct World {
     generation: u32,
     /// The observed owner of each partition in each generation, for checking that no partition has two owners
     /// (guarantee P10).
-    witnesses: BTreeMap<(u32, TopicIdPartition), MemberId>,
+    witnesses: SortedMap<(u32, TopicIdPartition), MemberId>,
     counts: Counts,
 }
 
@@ -268,13 +268,13 @@ impl World {
             coordinator: GroupStateMachine::new("g"),
             assignor,
             now: Duration::from_secs(5),
-            topics: BTreeMap::new(),
+            topics: SortedMap::new(),
             topics_made: 0,
             seats: Default::default(),
             silent: Vec::new(),
             ghosts: Vec::new(),
             generation: 0,
-            witnesses: BTreeMap::new(),
+            witnesses: SortedMap::new(),
             counts: Counts::default(),
         };
         world.change_topics(TopicChange::Create { topic: 0, partitions: 5 });
@@ -307,7 +307,7 @@ impl World {
     }
 
     /// Returns the topics selected by `bits`. One bit selects a topic that does not exist.
-    fn chosen(&self, bits: u8) -> BTreeSet<TopicId> {
+    fn chosen(&self, bits: u8) -> SortedSet<TopicId> {
         let ids = self.topics.keys().copied().chain([TopicId(999)]);
         ids.enumerate().filter(|(at, _)| bits >> at & 1 == 1).map(|(_, id)| id).collect()
     }
@@ -316,7 +316,7 @@ impl World {
         self.topics.iter().map(|(id, shape)| (*id, shape.clone())).collect()
     }
 
-    fn spec(&self, session: usize, topics: BTreeSet<TopicId>, assignor: Assignor) -> JoinSpec {
+    fn spec(&self, session: usize, topics: SortedSet<TopicId>, assignor: Assignor) -> JoinSpec {
         JoinSpec {
             instance: SEATS[session].map(String::from),
             topics,
@@ -328,7 +328,7 @@ impl World {
         }
     }
 
-    fn join(&mut self, session: usize, topics: BTreeSet<TopicId>) {
+    fn join(&mut self, session: usize, topics: SortedSet<TopicId>) {
         let spec = self.spec(session, topics.clone(), self.assignor);
         let shapes = self.shapes();
         self.silent.extend(self.seats[session].take());
@@ -339,8 +339,14 @@ impl World {
             self.counts.count("takeovers", 1);
             self.bury(replaced);
         }
-        let client =
-            Client { id, topics, generation: 0, held: BTreeSet::new(), notified: BTreeSet::new(), last_poll: self.now };
+        let client = Client {
+            id,
+            topics,
+            generation: 0,
+            held: SortedSet::new(),
+            notified: SortedSet::new(),
+            last_poll: self.now,
+        };
         self.seats[session] = Some(client);
     }
 
@@ -359,7 +365,7 @@ impl World {
         {
             return;
         }
-        let spec = self.spec(session, BTreeSet::new(), other);
+        let spec = self.spec(session, SortedSet::new(), other);
         let rejection = self.coordinator.join(self.now, spec, &Topics::default()).expect_err("they do not agree");
         assert!(matches!(rejection, Error::InconsistentGroup { .. }), "{rejection}");
         assert_eq!(format!("{before:?}"), format!("{:?}", self.coordinator.describe()), "a refusal changed something");
@@ -413,7 +419,7 @@ impl World {
         self.coordinator.release(client.id, &some).expect("a live member");
     }
 
-    fn subscribe(&mut self, session: usize, topics: &BTreeSet<TopicId>) {
+    fn subscribe(&mut self, session: usize, topics: &SortedSet<TopicId>) {
         let Some(client) = &mut self.seats[session] else { return };
         client.topics.clone_from(topics);
         self.coordinator.subscribe(self.now, client.id, topics.clone()).expect("a live member");
@@ -447,7 +453,7 @@ impl World {
 
     fn change_topics(&mut self, change: TopicChange) {
         let named = |at: usize| TopicName::new(&format!("t{at}")).expect("a good name");
-        let existing = |topics: &BTreeMap<TopicId, TopicShape>, at: usize| {
+        let existing = |topics: &SortedMap<TopicId, TopicShape>, at: usize| {
             topics.iter().find(|(_, shape)| shape.name == named(at)).map(|(id, _)| *id)
         };
         match change {
@@ -492,7 +498,7 @@ impl World {
         assert!(group.generation >= self.generation, "from generation {} to {}", self.generation, group.generation);
         self.generation = group.generation;
         assert_eq!(self.coordinator.members(), self.live().count());
-        let mut all = BTreeSet::new();
+        let mut all = SortedSet::new();
         for client in self.live() {
             let member = group.members.iter().find(|member| member.id == client.id).expect("it is listed");
             assert!(member.owned.iter().eq(&client.held), "{client:?} is thought to have {:?}", member.owned);
@@ -515,7 +521,7 @@ impl World {
             let mut refusals = vec![
                 self.coordinator.poll(self.now, ghost.id).map(|_| ()),
                 self.coordinator.release(ghost.id, &some),
-                self.coordinator.subscribe(self.now, ghost.id, BTreeSet::new()),
+                self.coordinator.subscribe(self.now, ghost.id, SortedSet::new()),
             ];
             refusals.extend(some.iter().map(|partition| self.coordinator.may_commit(ghost.id, *partition)));
             for rejection in refusals {
@@ -573,7 +579,7 @@ impl World {
     fn change_and_compare(&mut self, change: Change) {
         let before = self.shares();
         let revocations = self.counts.0.get("revocations").copied().unwrap_or(0);
-        let everything = |world: &Self| world.topics.keys().copied().collect::<BTreeSet<_>>();
+        let everything = |world: &Self| world.topics.keys().copied().collect::<SortedSet<_>>();
         match change {
             // Skip a join that would also stall the slot's current member, because that would be two changes.
             Change::Join { seat } if SEATS[seat].is_none() && self.seats[seat].is_some() => {}
@@ -590,12 +596,12 @@ impl World {
         if after.is_empty() {
             return;
         }
-        let stayed = |(name, held): (&String, &BTreeSet<TopicIdPartition>)| {
+        let stayed = |(name, held): (&String, &SortedSet<TopicIdPartition>)| {
             let before: Vec<_> = before.get(name).into_iter().flatten().filter(|p| self.exists(**p)).collect();
             (before.len(), before.iter().filter(|partition| held.contains(**partition)).count())
         };
         let stayed: Vec<_> = after.iter().map(stayed).collect();
-        let total: usize = after.values().map(BTreeSet::len).sum();
+        let total: usize = after.values().map(SortedSet::len).sum();
         let (even, longer) = (total / after.len(), total % after.len());
         let above = stayed.iter().filter(|(had, _)| *had > even).count();
         let most = stayed.iter().map(|(had, _)| (*had).min(even)).sum::<usize>() + above.min(longer);
@@ -609,7 +615,7 @@ impl World {
     }
 
     /// Returns each member's partitions, keyed by static name or else by member ID.
-    fn shares(&self) -> BTreeMap<String, BTreeSet<TopicIdPartition>> {
+    fn shares(&self) -> SortedMap<String, SortedSet<TopicIdPartition>> {
         let name = |(session, client): (&Option<&str>, &Client)| {
             (session.map_or_else(|| client.id.to_string(), String::from), client.held.clone())
         };

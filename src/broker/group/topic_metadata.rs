@@ -1,14 +1,13 @@
 //! The topic metadata that partition assignment needs: names and partition counts.
 
-use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use crate::common::ordered::CollectOrdered;
+use crate::common::sorted::SortedMap;
 use crate::common::types::{TopicId, TopicIdPartition, TopicName, TopicPartition};
 
 /// A snapshot of all topics' names and partition counts. Cheap to clone.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
-pub(crate) struct Topics(Arc<BTreeMap<TopicId, TopicShape>>);
+pub(crate) struct Topics(Arc<SortedMap<TopicId, TopicShape>>);
 
 /// The name and partition count of one topic.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -19,7 +18,7 @@ pub(crate) struct TopicShape {
 
 impl FromIterator<(TopicId, TopicShape)> for Topics {
     fn from_iter<I: IntoIterator<Item = (TopicId, TopicShape)>>(topics: I) -> Self {
-        Self(Arc::new(topics.into_iter().collect_ordered()))
+        Self(Arc::new(topics.into_iter().collect()))
     }
 }
 

@@ -1,7 +1,6 @@
 //! Operations of a cluster node on its replica of a partition: applying committed entries, copying missing batches, and
 //! removing the replica.
 
-use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use crate::batch::header::{FILLER_OFFSETS_MAX, deletion_fillers};
@@ -11,6 +10,7 @@ use crate::broker::partition::appender::NO_RECORDS;
 use crate::broker::partition::producer_state::transactions::OpenTransactions;
 use crate::broker::partition::replication::ReplicaPoint;
 use crate::common::error::{Error, Result};
+use crate::common::sorted::SortedSet;
 use crate::common::types::{Offset, Timestamp};
 use crate::log::proxy::ProxyLog;
 use crate::log::staging::{SharedBatch, StagedSync, StagingOwner};
@@ -168,7 +168,7 @@ impl Partition {
     ///
     /// # Errors
     /// The errors of [`rewind_to`](Self::rewind_to), or a failure to write the first producer snapshot.
-    pub(crate) fn make_standalone(&self, point: &ReplicaPoint, forgotten: &BTreeSet<i64>) -> Result<()> {
+    pub(crate) fn make_standalone(&self, point: &ReplicaPoint, forgotten: &SortedSet<i64>) -> Result<()> {
         self.rewind_to(point)?;
         self.with_appender(|appender| {
             appender.replay_offset = None;

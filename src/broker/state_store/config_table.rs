@@ -1,11 +1,10 @@
 //! The tables of group and broker settings, and their changelog records (format rule F-40).
 
-use std::collections::BTreeMap;
-
 use crate::broker::state_store::changelog::{Change, RecordDecodeError, after_version};
 use crate::broker::state_store::table::{StateStore, Table};
 use crate::common::config::resource::{Overrides, ResourceConfig};
 use crate::common::error::{Error, Result};
+use crate::common::sorted::SortedMap;
 use crate::platform::sync::plain::RwLock;
 
 const VERSION: u16 = 1; // F-40
@@ -20,7 +19,7 @@ const ROW_BYTES_MAX: usize = 2048;
 #[derive(Debug)]
 pub(crate) struct ConfigTable<C> {
     /// The lock guards only this field.
-    rows: RwLock<BTreeMap<String, (Overrides, C)>>,
+    rows: RwLock<SortedMap<String, (Overrides, C)>>,
     default: C,
 }
 

@@ -4,18 +4,18 @@
 //! commits the gap in a task first, and then opens the changelog with that gap. Other threads are not affected.
 
 use std::cell::RefCell;
-use std::collections::BTreeMap;
 
 use crate::common::error::{Error, Result};
+use crate::common::sorted::SortedMap;
 use crate::common::types::Offset;
 
 thread_local! {
     /// The end offsets of the committed gaps, by topic. `None` unless this thread runs a simulation with groups.
-    static GAPS: RefCell<Option<BTreeMap<&'static str, Offset>>> = const { RefCell::new(None) };
+    static GAPS: RefCell<Option<SortedMap<&'static str, Offset>>> = const { RefCell::new(None) };
 }
 
 /// Replaces this thread's gaps. From now on, the thread can open only their changelogs as the writer.
-pub(crate) fn set(gaps: BTreeMap<&'static str, Offset>) {
+pub(crate) fn set(gaps: SortedMap<&'static str, Offset>) {
     GAPS.set(Some(gaps));
 }
 

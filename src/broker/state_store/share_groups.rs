@@ -7,7 +7,6 @@
 //!        2     group, UTF-8, to the end        A tombstone deletes the group.
 //! ```
 
-use std::collections::BTreeSet;
 use std::sync::{Arc, OnceLock, Weak};
 use std::time::Duration;
 
@@ -15,6 +14,7 @@ use crate::broker::state_store::changelog::{Change, RecordDecodeError, after_ver
 use crate::broker::state_store::table::{ReplicatedStore, StateStore, Table};
 use crate::broker::topic::registry::Registry;
 use crate::common::error::Result;
+use crate::common::sorted::SortedSet;
 use crate::platform::sync::plain::Mutex;
 
 const VERSION: u16 = 1; // F-42
@@ -82,7 +82,7 @@ impl ShareGroupNames {
 }
 
 #[derive(Debug, Default)]
-pub(crate) struct Names(Mutex<BTreeSet<String>>);
+pub(crate) struct Names(Mutex<SortedSet<String>>);
 
 impl Table for Names {
     /// A name, and whether the group exists.

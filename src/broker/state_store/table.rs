@@ -7,7 +7,6 @@
 //! In a cluster, any node can change the table by committing to the changelog. Every node applies the changes from its
 //! own replica.
 
-use std::collections::BTreeSet;
 use std::ops::ControlFlow;
 use std::sync::Arc;
 use std::time::Duration;
@@ -15,6 +14,7 @@ use std::time::Duration;
 use crate::broker::state_store::changelog::{Change, Changelog, RecordDecodeError, Replay};
 use crate::broker::topic::registry::Registry;
 use crate::common::error::{Error, Result};
+use crate::common::sorted::SortedSet;
 use crate::platform::sync::plain::Mutex;
 
 /// The in-memory table of a state store. Readers access it directly, without the store's lock.
@@ -182,7 +182,7 @@ impl<T: Table> StateStore<T> {
     /// Applies the changelog records that this node has not read yet to the in-memory table. The caller holds the
     /// changelog lock.
     fn apply_new_records(&self, changelog: &mut Option<Arc<Changelog>>) -> Result<()> {
-        let (mut keys, mut entries) = (BTreeSet::new(), Vec::new());
+        let (mut keys, mut entries) = (SortedSet::new(), Vec::new());
         let each = |key: &[u8], value: Option<&[u8]>| {
             entries.push(T::decode(key, value)?);
             keys.insert(key.to_vec());

@@ -1,6 +1,5 @@
 //! The state that all topics of a broker share.
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, OnceLock, Weak};
@@ -15,6 +14,7 @@ use crate::broker::topic::metadata::MetadataStore;
 use crate::broker::topic::refused::RefusedPartitions;
 use crate::common::config::{Acks, OnCorruption, PARTITIONS_MAX};
 use crate::common::error::{Error, Result};
+use crate::common::sorted::{SortedMap, SortedSet};
 use crate::common::types::{PartitionId, TopicId};
 use crate::log::Workers;
 use crate::log::isolation::TransactionCoordinator;
@@ -103,13 +103,13 @@ impl Drop for BrokerContext {
 pub(crate) struct PartitionDirs {
     /// For each topic, a number above those of all its directories. An unfinished partition increase leaves more
     /// directories than the topic has partitions.
-    ends: BTreeMap<TopicId, PartitionId>,
+    ends: SortedMap<TopicId, PartitionId>,
     /// Whether `ends` includes the directories of earlier runs.
     is_listed: bool,
     /// Deleted topics whose directories no thread is removing, because an earlier attempt failed or was interrupted.
-    leftovers: BTreeSet<TopicId>,
+    leftovers: SortedSet<TopicId>,
     /// The leftovers that the topic list lacks for certain, so that housekeeping may remove them at any time.
-    unremoved: BTreeSet<TopicId>,
+    unremoved: SortedSet<TopicId>,
 }
 
 impl BrokerContext {
@@ -209,7 +209,7 @@ impl BrokerContext {
     }
 
     /// Returns the deleted topics that still have files. The caller must remove them or add them again.
-    pub(crate) fn take_leftovers(&self) -> BTreeSet<TopicId> {
+    pub(crate) fn take_leftovers(&self) -> SortedSet<TopicId> {
         std::mem::take(&mut self.dirs.lock().leftovers)
     }
 

@@ -11,6 +11,7 @@ use crate::broker::partition::producer_state::ids::{self, NEXT_ID_MARKER, PRODUC
 use crate::broker::topic::context::{CLUSTER, IDENTITY, parse_partition_dir};
 use crate::broker::topic::metadata::{META, MetadataStore, proves_meta_existed};
 use crate::common::error::{Error, Result};
+use crate::common::sorted::CompactSort;
 use crate::platform::fs::Fs;
 use crate::storage::activity::layout::ACTIVITY;
 use crate::storage::activity::writer::has_activity_file;
@@ -163,7 +164,7 @@ pub(crate) fn check(fs: &Arc<dyn Fs>, dir: &Path) -> Result<MetadataStore> {
 pub(crate) fn partitions(fs: &dyn Fs, dir: &Path) -> Result<Option<Vec<Owner>>> {
     Ok(list(fs, &dir.join(TOPICS))?.map(|names| {
         let mut owners: Vec<Owner> = names.iter().filter_map(|name| parse_partition_dir(name)).collect();
-        owners.sort_unstable_by_key(|owner| (owner.topic, owner.partition));
+        owners.compact_sort_by_key(|owner| (owner.topic, owner.partition));
         owners
     }))
 }

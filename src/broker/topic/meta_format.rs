@@ -3,12 +3,12 @@
 //! The file has a version line, one line per topic and per deleted topic, and a line with the CRC-32 of all that. In
 //! version 3, changes follow, each as one line with a checksum of its own.
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use crate::common::config::TopicConfig;
 use crate::common::error::{Error, Result};
+use crate::common::sorted::{SortedMap, SortedSet};
 use crate::common::types::{TopicId, TopicName};
 
 /// Name of the file in the data directory that lists the topics with their IDs and configurations.
@@ -34,10 +34,10 @@ pub(super) struct List {
     /// The cluster ID reported to network clients, or `None` until it is first requested.
     pub(super) cluster: Option<u128>,
     /// Deleted topics whose directories may still exist.
-    pub(super) deleted: BTreeSet<TopicId>,
-    topics: BTreeMap<TopicName, Entry>,
+    pub(super) deleted: SortedSet<TopicId>,
+    topics: SortedMap<TopicName, Entry>,
     // The remaining fields are derived from `topics`.
-    names: BTreeMap<TopicId, TopicName>,
+    names: SortedMap<TopicId, TopicName>,
     user_topics: usize,
     partitions_with_cleanup: u64,
 }
@@ -63,7 +63,7 @@ pub(super) struct Extent {
 }
 
 impl List {
-    pub(super) fn topics(&self) -> &BTreeMap<TopicName, Entry> {
+    pub(super) fn topics(&self) -> &SortedMap<TopicName, Entry> {
         &self.topics
     }
 
@@ -81,7 +81,7 @@ impl List {
         self.partitions_with_cleanup
     }
 
-    pub(super) fn replace_topics(&mut self, topics: BTreeMap<TopicName, Entry>) {
+    pub(super) fn replace_topics(&mut self, topics: SortedMap<TopicName, Entry>) {
         *self = Self { cluster: self.cluster, deleted: std::mem::take(&mut self.deleted), ..Self::default() };
         topics.into_iter().for_each(|(name, entry)| self.apply(Change::Put(name, entry)));
     }

@@ -7,7 +7,6 @@
 //! Two kinds of empty files go with it. `initialized` shows that `meta` has existed, so that its loss is noticed. A
 //! tombstone, `deleted-<topic id>`, deletes a topic when the disk is too full to rewrite `meta`.
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::ops::Range;
 use std::path::PathBuf;
@@ -16,7 +15,7 @@ use std::sync::{Arc, OnceLock};
 use crate::broker::topic::leader_epoch;
 use crate::broker::topic::meta_format::{self, Change, Extent, List};
 use crate::common::error::{Error, Result, is_full};
-use crate::common::ordered::CollectOrdered;
+use crate::common::sorted::{SortedMap, SortedSet};
 use crate::common::types::{LeaderEpoch, PartitionId, Timestamp, TopicId, TopicName};
 use crate::platform::fs::Fs;
 use crate::platform::fs::replace::StagedFile;
@@ -62,7 +61,7 @@ struct Files {
     /// Whether this store has written `meta` and no write has failed since, so that `extent` is where the file ends.
     may_append: bool,
     /// Deleted topics that have a tombstone file (`deleted-<ID>`), because the `meta` file may still list them.
-    tombstones: BTreeSet<TopicId>,
+    tombstones: SortedSet<TopicId>,
     /// Whether the data directory has the empty file `initialized`, which shows that a `meta` file has been written.
     is_initialized: bool,
 }
@@ -112,7 +111,7 @@ impl MetadataStore {
             Err(error) => return Err(Error::io("read", &path, error)),
         };
         let is_initialized = names.iter().any(|name| name == INITIALIZED);
-        let tombstones: BTreeSet<_> = names.iter().filter_map(|name| parse_tombstone(name)).collect_ordered();
+        let tombstones: SortedSet<_> = names.iter().filter_map(|name| parse_tombstone(name)).collect();
         tombstones.iter().for_each(|id| list.apply(Change::Delete(*id)));
         let files = Mutex::new(Files { extent, may_append: false, tombstones, is_initialized });
         let (version, changed) = (AtomicU64::new(0), Notify::new());
@@ -179,8 +178,8 @@ impl MetadataStore {
     }
 
     /// Returns the number of partitions of each topic.
-    pub(crate) fn partition_counts(&self) -> BTreeMap<TopicId, PartitionId> {
-        self.list.read().topics().values().map(|entry| (entry.id, entry.config.partitions)).collect_ordered()
+    pub(crate) fn partition_counts(&self) -> SortedMap<TopicId, PartitionId> {
+        self.list.read().topics().values().map(|entry| (entry.id, entry.config.partitions)).collect()
     }
 
     /// Returns the text of a `meta` file that lists only the topics for which `keep` is true.
@@ -250,7 +249,7 @@ impl MetadataStore {
 
     /// Replaces the in-memory topic list with the topics of the cluster that this broker is a client of. Does not write
     /// the `meta` file.
-    pub(crate) fn mirror(&self, topics: BTreeMap<TopicName, Entry>) {
+    pub(crate) fn mirror(&self, topics: SortedMap<TopicName, Entry>) {
         let _files = self.files.lock();
         self.list.write().replace_topics(topics);
     }
@@ -354,7 +353,7 @@ impl MetadataStore {
     }
 
     /// Returns the IDs of deleted topics whose files may still exist.
-    pub(crate) fn deleted(&self) -> BTreeSet<TopicId> {
+    pub(crate) fn deleted(&self) -> SortedSet<TopicId> {
         self.list.read().deleted.clone()
     }
 

@@ -1,10 +1,8 @@
 //! The partitions that the broker refuses to open because of what their files contain.
 
-use std::collections::{BTreeMap, BTreeSet};
-
 use crate::broker::topic::metadata::MetadataStore;
 use crate::common::error::{Error, Result};
-use crate::common::ordered::ordered_set;
+use crate::common::sorted::{SortedMap, SortedSet};
 use crate::common::types::{TopicId, TopicIdPartition, TopicPartition};
 use crate::platform::sync::plain::Mutex;
 
@@ -13,7 +11,7 @@ use crate::platform::sync::plain::Mutex;
 /// Only corruption and an unsupported format version count. A broker that is not ready gets no requests, so
 /// housekeeping tries these partitions again.
 #[derive(Debug, Default)]
-pub(crate) struct RefusedPartitions(Mutex<BTreeMap<TopicIdPartition, String>>);
+pub(crate) struct RefusedPartitions(Mutex<SortedMap<TopicIdPartition, String>>);
 
 impl RefusedPartitions {
     /// Records the result of an attempt to open a partition. Returns whether the partition is newly refused.
@@ -29,9 +27,9 @@ impl RefusedPartitions {
     }
 
     /// Forgets the topics that `topics` no longer lists, and returns the others.
-    pub(crate) fn topics(&self, topics: &MetadataStore) -> BTreeSet<TopicId> {
-        let refused = ordered_set(self.0.lock().keys().map(|(id, _)| *id));
-        let (listed, deleted): (BTreeSet<_>, _) = refused.into_iter().partition(|id| topics.name_of(*id).is_some());
+    pub(crate) fn topics(&self, topics: &MetadataStore) -> SortedSet<TopicId> {
+        let refused = SortedSet::from_iter(self.0.lock().keys().map(|(id, _)| *id));
+        let (listed, deleted): (SortedSet<_>, _) = refused.into_iter().partition(|id| topics.name_of(*id).is_some());
         self.0.lock().retain(|(id, _), _| !deleted.contains(id));
         listed
     }

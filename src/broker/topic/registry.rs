@@ -3,7 +3,6 @@
 //! That work can take seconds for a topic with many partitions, so it runs without the registry's lock. A thread
 //! [claims](Claim) the topic's name instead, and only callers that need the same name wait for it.
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
@@ -16,8 +15,8 @@ use crate::broker::topic::handle::Topic;
 use crate::broker::topic::metadata::{Deletion, Entry, MetadataWriteError};
 use crate::common::config::{OpenMode, TopicConfig};
 use crate::common::error::{Error, Result};
-use crate::common::ordered::CollectOrdered;
 use crate::common::shard_layout::ShardKey;
+use crate::common::sorted::{SortedMap, SortedSet};
 use crate::common::types::{TopicId, TopicIdPartition, TopicName};
 use crate::platform::sync::plain::{Condvar, Mutex, MutexGuard};
 use crate::platform::timer::Timed;
@@ -33,7 +32,7 @@ pub(crate) struct Registry {
     /// Wakes the threads that wait for a claim to end.
     released: Condvar,
     /// The uptimes that [`wake_after`](Self::wake_after) was asked for. No other lock is taken while this one is held.
-    wake_times: Mutex<BTreeSet<Duration>>,
+    wake_times: Mutex<SortedSet<Duration>>,
     /// No observer is called and no other lock is taken while this lock is held.
     observers: Mutex<Vec<Weak<dyn TopicObserver>>>,
 }
@@ -56,10 +55,10 @@ pub(crate) struct Policy {
 
 #[derive(Debug, Default)]
 struct Topics {
-    open: BTreeMap<TopicName, Topic>,
-    claimed: BTreeMap<TopicName, Activity>,
+    open: SortedMap<TopicName, Topic>,
+    claimed: SortedMap<TopicName, Activity>,
     /// The unlisted topics that [`prepare`](Registry::prepare) has created, each with the clock's uptime at that moment.
-    prepared: BTreeMap<TopicName, (Topic, Duration)>,
+    prepared: SortedMap<TopicName, (Topic, Duration)>,
     is_closed: bool,
 }
 
@@ -143,8 +142,8 @@ impl Registry {
     }
 
     /// Returns the IDs of all topics.
-    pub(crate) fn ids(&self) -> BTreeSet<TopicId> {
-        self.context.meta.topics().into_iter().map(|(_, entry)| entry.id).collect_ordered()
+    pub(crate) fn ids(&self) -> SortedSet<TopicId> {
+        self.context.meta.topics().into_iter().map(|(_, entry)| entry.id).collect()
     }
 
     /// Returns a counter that increases whenever a topic is created, deleted or altered.
@@ -396,7 +395,7 @@ impl Registry {
     ///
     /// # Errors
     /// [`Error::Closed`] and the errors of [`Topic::alter_from`].
-    pub(crate) fn mirror(&self, listed: BTreeMap<TopicName, Entry>) -> Result<()> {
+    pub(crate) fn mirror(&self, listed: SortedMap<TopicName, Entry>) -> Result<()> {
         let open: Vec<Topic> = self.topics.lock().open.values().cloned().collect();
         for topic in open {
             let (before, entry) = (topic.config(), listed.get(topic.name()));
@@ -519,7 +518,7 @@ impl Registry {
 
     /// Closes every open topic, even if some fail, and returns the first error.
     pub(crate) fn close(&self) -> Result<()> {
-        let open: BTreeMap<TopicName, Topic> = {
+        let open: SortedMap<TopicName, Topic> = {
             let mut topics = self.topics.lock();
             topics.is_closed = true;
             self.released.wait_while(&mut topics, |topics| !topics.claimed.is_empty());

@@ -1,6 +1,5 @@
 //! Consumer configuration, and the `Broker` and `Topic` methods that create consumers.
 
-use std::collections::BTreeSet;
 use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
@@ -14,6 +13,7 @@ use crate::clients::consumer::subscription::{Named, Subscription, glob_matches};
 use crate::clients::reader::Limits;
 use crate::common::config::{Acks, Assignor, PARTITIONS_MAX, Start, Visibility};
 use crate::common::error::{Error, Result};
+use crate::common::sorted::SortedSet;
 use crate::common::types::{PartitionId, TopicId, TopicName};
 use crate::log::isolation::IsolationLevel;
 
@@ -47,7 +47,7 @@ pub(crate) struct GroupSpec {
 
 impl GroupSpec {
     /// Builds the join request for a consumer that subscribes to `topics`.
-    pub(crate) fn join(&self, topics: BTreeSet<TopicId>) -> JoinSpec {
+    pub(crate) fn join(&self, topics: SortedSet<TopicId>) -> JoinSpec {
         let Self { name: _, instance, assignor, poll_timeout, session_timeout, rebalance_timeout } = self.clone();
         let rebalance_timeout = rebalance_timeout.unwrap_or(poll_timeout);
         JoinSpec {
@@ -385,7 +385,7 @@ impl ConsumerBuilder {
         if self.subscription.is_empty() {
             return refuse("number of topics", "a consumer needs at least 1 topic; call `topics` or `topics_matching`");
         }
-        if self.subscription.assigned.values().any(BTreeSet::is_empty) {
+        if self.subscription.assigned.values().any(SortedSet::is_empty) {
             return refuse("number of partitions", "`assign` needs at least 1 partition");
         }
         if let Some(group) = self.group.as_ref().filter(|_| !self.subscription.assigned.is_empty()) {

@@ -5,6 +5,7 @@ use std::fmt;
 use crate::clients::consumer::batch::Batch;
 use crate::clients::consumer::commit::{Committer, PartitionOffset};
 use crate::common::error::{Error, Result};
+use crate::common::sorted::CompactSort;
 use crate::common::types::{Offset, TopicName, TopicPartition};
 
 /// An event returned by [`Consumer::poll_event`](crate::Consumer::poll_event).
@@ -74,7 +75,7 @@ pub struct Revoked {
 impl Revoked {
     pub(crate) fn new(committer: Committer, left: Vec<PartitionOffset>) -> Self {
         let mut by_name = Vec::from_iter(0..left.len());
-        by_name.sort_by_key(|at| left[*at].partition.name());
+        by_name.compact_sort_by_key(|at| left[*at].partition.name());
         Self { committer, left, by_name }
     }
 

@@ -1,6 +1,5 @@
 //! The fetcher: reads record batches at a consumer's positions and indexes the records in them.
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
@@ -14,8 +13,8 @@ use crate::clients::reader::runs::{MAPPED_MAX, READ_AHEAD_MAX, Run, RunBuffer};
 use crate::clients::reader::{Limits, PartitionReader};
 use crate::common::config::{Start, Visibility};
 use crate::common::error::{Corruption, Error, Result};
-use crate::common::ordered::CollectOrdered;
 use crate::common::record::RecordView;
+use crate::common::sorted::{SortedMap, SortedSet};
 use crate::common::types::{Offset, PartitionId, TopicId, TopicIdPartition, TopicPartition};
 use crate::log::isolation::IsolationLevel;
 use crate::log::isolation::TransactionCoordinator;
@@ -29,7 +28,7 @@ use crate::ring::Notify;
 pub(crate) struct Fetcher {
     assigned: Vec<Assigned>,
     /// Each partition's index in `assigned`.
-    indexes: BTreeMap<TopicPartition, usize>,
+    indexes: SortedMap<TopicPartition, usize>,
     /// The number of assigned partitions that have `keeps_map` set.
     mapped: usize,
     /// [`MAPPED_MAX`], except in tests.
@@ -133,7 +132,7 @@ impl Fetcher {
     pub(crate) fn new(visibility: Visibility, limits: Limits) -> Self {
         Self {
             assigned: Vec::new(),
-            indexes: BTreeMap::new(),
+            indexes: SortedMap::new(),
             mapped: 0,
             mapped_max: MAPPED_MAX,
             visibility,
@@ -215,7 +214,7 @@ impl Fetcher {
         });
         self.assigned = kept;
         let names = self.assigned.iter().map(|assigned| assigned.partition.name().clone());
-        self.indexes = names.zip(0..).collect_ordered();
+        self.indexes = names.zip(0..).collect();
         self.mapped = self.assigned.iter().filter(|assigned| assigned.keeps_map).count();
         self.next_partition = 0;
         let left = |Assigned { topic, partition, reader, .. }: Assigned| PartitionOffset {
@@ -496,11 +495,8 @@ impl Fetcher {
     }
 
     /// Returns the topic ID and partition number of each assigned partition.
-    pub(crate) fn partition_keys(&self) -> BTreeSet<TopicIdPartition> {
-        self.assigned
-            .iter()
-            .map(|assigned| (assigned.topic.id(), assigned.partition.name().partition))
-            .collect_ordered()
+    pub(crate) fn partition_keys(&self) -> SortedSet<TopicIdPartition> {
+        self.assigned.iter().map(|assigned| (assigned.topic.id(), assigned.partition.name().partition)).collect()
     }
 
     pub(crate) fn position(&self, partition: &TopicPartition) -> Option<Offset> {

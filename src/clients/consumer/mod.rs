@@ -18,10 +18,12 @@ pub(crate) mod stream;
 #[cfg(test)]
 mod tests;
 
-use std::collections::{BTreeSet, VecDeque};
+use std::collections::VecDeque;
 use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
+
+use crate::common::sorted::{CompactSort, SortedSet};
 
 pub use batch::{Batch, ConsumerRecord, Records};
 pub use builder::ConsumerBuilder;
@@ -46,7 +48,6 @@ use crate::clients::consumer::subscription::Subscription;
 use crate::clients::reader::Limits;
 use crate::common::config::Start;
 use crate::common::error::{Error, Result};
-use crate::common::ordered::CollectOrdered;
 use crate::common::types::{Offset, Timestamp, TopicIdPartition, TopicName, TopicPartition};
 use crate::log::isolation::IsolationLevel;
 use crate::platform::blocking::{BlockingTask, Threads};
@@ -455,11 +456,11 @@ impl Consumer {
         (joined.generation, joined.seen) = (generation, seen);
         self.granted.extend(assigned);
         // Sort in subscription order. Topic IDs are random, so their order would not be deterministic.
-        self.granted.sort_by_key(|(topic, partition)| (self.subscription.rank(*topic), *partition));
+        self.granted.compact_sort_by_key(|(topic, partition)| (self.subscription.rank(*topic), *partition));
         if revoke.is_empty() {
             return Ok(());
         }
-        let revoke: BTreeSet<TopicIdPartition> = revoke.into_iter().collect_ordered();
+        let revoke: SortedSet<TopicIdPartition> = revoke.into_iter().collect();
         let (never_read, granted) = std::mem::take(&mut self.granted).into_iter().partition(|at| revoke.contains(at));
         self.granted = granted;
         joined.member().release(&Vec::from_iter::<Vec<TopicIdPartition>>(never_read));
@@ -475,8 +476,7 @@ impl Consumer {
     fn rejoin(&mut self) -> Result<()> {
         let left = self.fetcher.unassign(|_, _| true);
         self.granted.clear();
-        let mut lost: BTreeSet<TopicPartition> =
-            left.iter().map(|left| left.partition.name().clone()).collect_ordered();
+        let mut lost: SortedSet<TopicPartition> = left.iter().map(|left| left.partition.name().clone()).collect();
         // Merge the pending events. A partition whose assignment was never reported is not reported as lost either.
         for change in std::mem::take(&mut self.changes) {
             match change {
@@ -833,7 +833,7 @@ impl Drop for Consumer {
             && Arc::strong_count(joined.member()) > 1
         {
             // This fails only for an evicted member, which has nothing to release.
-            let _ = joined.member().subscribe(BTreeSet::new());
+            let _ = joined.member().subscribe(SortedSet::new());
             let places: Vec<_> =
                 self.fetcher.partition_keys().into_iter().chain(self.granted.iter().copied()).collect();
             joined.member().release(&places);

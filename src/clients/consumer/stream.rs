@@ -1,6 +1,5 @@
 //! A consumer as a `Stream` of owned records, and the commits of what that stream has returned.
 
-use std::collections::BTreeMap;
 use std::fmt;
 use std::pin::Pin;
 use std::sync::{Arc, Weak};
@@ -13,6 +12,7 @@ use crate::clients::consumer::commit::{Committer, PartitionOffset};
 use crate::clients::consumer::event::Event;
 use crate::clients::consumer::owned_record::OwnedConsumerRecord;
 use crate::common::error::{Error, Result};
+use crate::common::sorted::SortedMap;
 use crate::common::types::TopicPartition;
 use crate::platform::blocking::Threads;
 use crate::platform::cooperative::poll_proceed;
@@ -72,7 +72,7 @@ struct Progress {
     committer: Option<Committer>,
     /// The assigned partitions from which the stream has fetched records, each with the offset after the last record
     /// that it has returned, or 0 if it has returned none.
-    returned: BTreeMap<TopicPartition, PartitionOffset>,
+    returned: SortedMap<TopicPartition, PartitionOffset>,
 }
 
 impl Consumer {

@@ -1,6 +1,5 @@
 //! A consumer's subscription: topics given by handle, by name, or by a pattern or predicate.
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
@@ -12,7 +11,7 @@ use crate::broker::topic::registry::Registry;
 use crate::common::config::OpenMode;
 use crate::common::config::TopicConfig;
 use crate::common::error::{Error, Result};
-use crate::common::ordered::CollectOrdered;
+use crate::common::sorted::{SortedMap, SortedSet};
 use crate::common::types::{PartitionId, TopicId, TopicIdPartition, TopicName};
 
 /// Delay before retrying a topic that cannot be opened. It is long because each attempt may scan the whole log.
@@ -24,7 +23,7 @@ pub(crate) struct Subscription {
     /// Topics given by name or by handle.
     pub(crate) named: Vec<Named>,
     /// The named topics of which only some partitions are read, with those partitions.
-    pub(crate) assigned: BTreeMap<String, BTreeSet<PartitionId>>,
+    pub(crate) assigned: SortedMap<String, SortedSet<PartitionId>>,
     /// Predicates that select topics by name, including topics created later.
     pub(crate) rules: Vec<Rule>,
     /// The consumer's identity. Predicates select only topics that this caller may read.
@@ -35,15 +34,15 @@ pub(crate) struct Subscription {
     /// The currently subscribed topics, in the order in which they were added.
     topics: Vec<Topic>,
     /// Each subscribed topic's index in `topics`.
-    ranks: BTreeMap<TopicId, usize>,
+    ranks: SortedMap<TopicId, usize>,
     /// The ID and partition count of each subscribed topic as of the last call to `refresh`, which compares them to
     /// detect added or removed partitions.
     shape: Vec<(TopicId, PartitionId)>,
     /// The ID and partition count of each subscribed topic when the consumer was created. Used to recognize partitions
     /// that were added later.
-    first_shape: Option<BTreeMap<TopicId, PartitionId>>,
+    first_shape: Option<SortedMap<TopicId, PartitionId>>,
     /// Topics that match a predicate but cannot be opened, with their errors.
-    unopened: BTreeMap<TopicName, Error>,
+    unopened: SortedMap<TopicName, Error>,
     /// Topics that match a predicate but cannot be opened, and whose error has not yet been reported to the application.
     unreported: Vec<(TopicName, Error)>,
     /// The time, as broker uptime, of the next attempt to open the unavailable topics.
@@ -92,7 +91,7 @@ impl Subscription {
                 }
             };
             topic.check_open()?;
-            if let Some(highest) = self.assigned.get(named.name()).and_then(BTreeSet::last) {
+            if let Some(highest) = self.assigned.get(named.name()).and_then(SortedSet::last) {
                 topic.partition(*highest)?;
             }
             self.add(topic);
@@ -132,7 +131,7 @@ impl Subscription {
         }
         // Build the new state separately. If an error left `self` half updated, the next refresh would miss the change.
         let mut found = Self::default();
-        let named: BTreeSet<&str> = self.named.iter().map(Named::name).collect_ordered();
+        let named: SortedSet<&str> = self.named.iter().map(Named::name).collect();
         let is_readable = |topic: &Topic| named.contains(topic.name().as_str()) || self.may_read(topic.name());
         self.topics.iter().filter(|topic| !is_gone(topic) && is_readable(topic)).for_each(|it| found.add(it.clone()));
         if self.has_rules() {
@@ -168,7 +167,7 @@ impl Subscription {
         if has_changed {
             self.shape = self.topics.iter().map(shape_of).collect();
         }
-        self.first_shape.get_or_insert_with(|| self.shape.iter().copied().collect_ordered());
+        self.first_shape.get_or_insert_with(|| self.shape.iter().copied().collect());
         has_changed
     }
 
@@ -216,8 +215,8 @@ impl Subscription {
     }
 
     /// Returns the IDs of the subscribed topics.
-    pub(crate) fn ids(&self) -> BTreeSet<TopicId> {
-        self.topics.iter().map(Topic::id).collect_ordered()
+    pub(crate) fn ids(&self) -> SortedSet<TopicId> {
+        self.topics.iter().map(Topic::id).collect()
     }
 
     /// Returns the subscribed topic with this ID, if any.

@@ -1,6 +1,6 @@
 //! Keeps a consumer's partitions in step with the topics of the directory.
 
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::collections::VecDeque;
 use std::sync::Arc;
 
 use crate::clients::follower::bookmark::Bookmark;
@@ -13,6 +13,7 @@ use crate::clients::follower::partition::{FileReader, Origin};
 use crate::clients::follower::subscription::Subscription;
 use crate::common::config::Start;
 use crate::common::error::{Error, Result};
+use crate::common::sorted::{SortedMap, SortedSet};
 use crate::common::types::{TopicName, TopicPartition};
 use crate::log::isolation::IsolationLevel;
 
@@ -44,7 +45,7 @@ impl Assignment {
         let mut assignment =
             Self { follower, subscription, start, isolation_level, topics, losses: VecDeque::new(), end: None };
         let Some(bookmark) = bookmark else {
-            return assignment.add_partitions(fetcher, start, &BTreeMap::new()).map_or(Ok(assignment), Err);
+            return assignment.add_partitions(fetcher, start, &SortedMap::new()).map_or(Ok(assignment), Err);
         };
         let marks = assignment.without_deleted(bookmark);
         // Polls report a position that is not valid, so that the caller has a consumer with which to seek.
@@ -66,7 +67,7 @@ impl Assignment {
             start => start,
         };
         // A reader that could not start tries again in each fetch, which reports the error.
-        self.add_partitions(fetcher, start, &BTreeMap::new());
+        self.add_partitions(fetcher, start, &SortedMap::new());
         self.end = self.subscription.end(&self.topics);
         Ok(true)
     }
@@ -90,8 +91,8 @@ impl Assignment {
     }
 
     /// Returns the positions of `bookmark` in topics that still exist, and notes the loss of the others.
-    fn without_deleted(&mut self, bookmark: Bookmark) -> BTreeMap<TopicPartition, Mark> {
-        let (mut marks, mut deleted) = (bookmark.marks, BTreeSet::new());
+    fn without_deleted(&mut self, bookmark: Bookmark) -> SortedMap<TopicPartition, Mark> {
+        let (mut marks, mut deleted) = (bookmark.marks, SortedSet::new());
         marks.retain(|TopicPartition { topic, .. }, mark| {
             let exists = self.topics.get(topic.as_str()).is_ok_and(|(_, entry)| entry.id == mark.topic_id());
             if !exists && self.subscription.covers(topic) {
@@ -105,7 +106,7 @@ impl Assignment {
 
     /// Removes the partitions of deleted topics, and notes which of the others the directory holds.
     fn remove_partitions(&mut self, fetcher: &mut Fetcher) {
-        let mut deleted = BTreeSet::new();
+        let mut deleted = SortedSet::new();
         fetcher.retain(|assigned| {
             let unavailable = check_listed(&self.topics, assigned.reader.files()).err();
             if matches!(unavailable, Some(Error::TopicDeleted { .. })) {
@@ -121,7 +122,7 @@ impl Assignment {
         self.note_deleted(deleted);
     }
 
-    fn note_deleted(&mut self, topics: BTreeSet<TopicName>) {
+    fn note_deleted(&mut self, topics: SortedSet<TopicName>) {
         self.losses.extend(topics.iter().map(|topic| Error::TopicDeleted { topic: topic.to_string() }));
     }
 
@@ -131,7 +132,7 @@ impl Assignment {
         &mut self,
         fetcher: &mut Fetcher,
         start: Start,
-        marks: &BTreeMap<TopicPartition, Mark>,
+        marks: &SortedMap<TopicPartition, Mark>,
     ) -> Option<Error> {
         let mut first_error = None;
         for (name, id) in self.subscription.select(&self.topics) {

@@ -1,11 +1,11 @@
 //! The stored form of a follower's positions.
 
-use std::collections::BTreeMap;
 use std::fmt;
 use std::str::FromStr;
 
 use crate::clients::follower::cursor::bookmark::Mark;
 use crate::common::error::{Error, Result};
+use crate::common::sorted::SortedMap;
 use crate::common::types::{Offset, TopicName, TopicPartition};
 
 /// The first field of the text form, which names its version.
@@ -40,7 +40,7 @@ const PREFIX: &str = "bookmark1";
 /// ```
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Bookmark {
-    pub(super) marks: BTreeMap<TopicPartition, Mark>,
+    pub(super) marks: SortedMap<TopicPartition, Mark>,
 }
 
 impl Bookmark {

@@ -9,7 +9,6 @@
 //! until it has copied the last record (F-27). A catalog that is refreshed *after* a read of a partition's files
 //! therefore tells whether those files were a replica.
 
-use std::collections::BTreeMap;
 use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -19,8 +18,8 @@ use crate::broker::topic::data_dir::{self, BACKUP_UNFINISHED};
 use crate::broker::topic::metadata::{Entry, META, MetadataStore};
 use crate::common::error::{Error, Result};
 use crate::common::node_identity::Identity;
-use crate::common::ordered::CollectOrdered;
 use crate::common::shard_layout::ShardKey;
+use crate::common::sorted::{CompactSort, SortedMap};
 use crate::common::types::{TopicName, TopicPartition};
 use crate::platform::fs::Fs;
 use crate::platform::sync::plain::Mutex;
@@ -40,7 +39,7 @@ pub(super) struct Catalog {
 /// The topics of a data directory at one moment.
 #[derive(PartialEq, Eq, Debug)]
 pub(super) struct Topics {
-    entries: BTreeMap<TopicName, Entry>,
+    entries: SortedMap<TopicName, Entry>,
     /// The identity of the cluster node that owns the directory, if one does.
     node: Option<Identity>,
 }
@@ -104,7 +103,7 @@ impl Topics {
         let meta =
             if is_suspect { data_dir::check(fs, dir)? } else { MetadataStore::open(Arc::clone(fs), dir.into())? };
         let node = version.identity.as_ref().map(|bytes| Identity::decode(&identity_path(dir), bytes)).transpose()?;
-        Ok(Self { entries: meta.topics().into_iter().collect_ordered(), node })
+        Ok(Self { entries: meta.topics().into_iter().collect(), node })
     }
 
     /// Returns whether the directory belongs to a cluster node.
@@ -180,7 +179,7 @@ impl Version {
     fn read(fs: &dyn Fs, dir: &Path) -> Result<Self> {
         let mut names = fs.list(dir).map_err(|e| Error::io("list", dir, e))?;
         names.retain(|name| name == CLUSTER || data_dir::is_broker_name(name));
-        names.sort_unstable();
+        names.compact_sort();
         let (meta, identity) = (dir.join(META), identity_path(dir));
         let has_cluster = names.iter().any(|name| name == CLUSTER);
         let identity = if has_cluster { if_found(&identity, fs.read(&identity))? } else { None };

@@ -1,6 +1,6 @@
 //! Reads a consumer's partitions in turn, and holds the records of its last poll.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::VecDeque;
 
 use crate::clients::consumer::batch::{CurrentRun, Runs};
 use crate::clients::follower::bookmark::Bookmark;
@@ -10,14 +10,14 @@ use crate::clients::follower::partition::FileReader;
 use crate::clients::reader::Limits;
 use crate::clients::reader::runs::{MAPPED_MAX, READ_AHEAD_MAX, Run, RunBuffer};
 use crate::common::error::{Error, Result};
-use crate::common::ordered::CollectOrdered;
+use crate::common::sorted::SortedMap;
 use crate::common::types::TopicPartition;
 
 /// One consumer's partitions, and the result of its last fetch.
 pub(super) struct Fetcher {
     assigned: Vec<Assigned>,
     /// Each partition's index in `assigned`. All other indexes here are of that kind.
-    indexes: BTreeMap<TopicPartition, usize>,
+    indexes: SortedMap<TopicPartition, usize>,
     /// The partitions that may have records, in the order in which they are read. A partition leaves the queue only when
     /// a read finds nothing, because a change is announced only once.
     queue: VecDeque<usize>,
@@ -56,7 +56,7 @@ impl Fetcher {
         self.assigned.retain_mut(keep);
         if self.assigned.len() < before {
             let all = || self.assigned.iter().zip(0..);
-            self.indexes = all().map(|(it, at)| (it.reader.name().clone(), at)).collect_ordered();
+            self.indexes = all().map(|(it, at)| (it.reader.name().clone(), at)).collect();
             self.queue = all().filter(|(it, _)| it.is_queued).map(|(_, at)| at).collect();
             self.mapped = all().filter(|(it, _)| it.keeps_map).map(|(_, at)| at).collect();
         }
@@ -181,7 +181,7 @@ impl Fetcher {
     }
 
     pub(super) fn bookmark(&self) -> Result<Bookmark> {
-        let mut marks = BTreeMap::new();
+        let mut marks = SortedMap::new();
         for Assigned { reader, .. } in &self.assigned {
             marks.extend(reader.mark().map_err(explain_permissions)?.map(|mark| (reader.name().clone(), mark)));
         }

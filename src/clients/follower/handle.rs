@@ -1,6 +1,5 @@
 //! The [`Follower`] handle: opens a data directory for reading, and answers questions about its topics.
 
-use std::collections::BTreeMap;
 use std::ops::Range;
 use std::path::Path;
 use std::sync::Arc;
@@ -12,6 +11,7 @@ use crate::clients::follower::catalog::{Catalog, Topics};
 use crate::clients::follower::cursor::files::{DataFiles, PartitionFiles};
 use crate::common::config::{Start, TopicConfig};
 use crate::common::error::{Error, Result};
+use crate::common::sorted::SortedMap;
 use crate::common::types::{Offset, PartitionId, TopicId, TopicName, TopicPartition};
 use crate::platform::fs::Fs;
 use crate::platform::fs::disk::Disk;
@@ -94,7 +94,7 @@ struct Shared {
 struct KnownPartitions {
     /// The topics against which `files` was last pruned.
     topics: Arc<Topics>,
-    files: BTreeMap<(TopicId, PartitionId), Arc<PartitionFiles>>,
+    files: SortedMap<(TopicId, PartitionId), Arc<PartitionFiles>>,
 }
 
 impl Follower {
@@ -113,7 +113,7 @@ impl Follower {
     #[doc(hidden)]
     pub fn open_on(fs: Arc<dyn Fs>, dir: &Path) -> Result<Self> {
         let catalog = Arc::new(Catalog::open(Arc::clone(&fs), dir).map_err(explain_permissions)?);
-        let partitions = Mutex::new(KnownPartitions { topics: catalog.current(), files: BTreeMap::new() });
+        let partitions = Mutex::new(KnownPartitions { topics: catalog.current(), files: SortedMap::new() });
         Ok(Self(Arc::new(Shared { files: DataFiles::new(fs, catalog.dir()), catalog, partitions })))
     }
 

@@ -18,6 +18,7 @@ use crate::clients::follower::catalog::Catalog;
 use crate::clients::follower::cursor::FileCursor;
 use crate::clients::follower::cursor::files::PartitionFiles;
 use crate::common::error::{Error, Result};
+use crate::common::sorted::CompactSort;
 use crate::common::types::Offset;
 use crate::log::batch_cursor::BatchCursor;
 use crate::log::isolation::TRANSACTION_TOPIC;
@@ -149,7 +150,7 @@ impl FileMarkers {
             _ => None,
         };
         let mut offsets: Vec<_> = data_dir::list(fs, dir)?.iter().flatten().filter_map(snapshot_offset).collect();
-        offsets.sort_unstable();
+        offsets.compact_sort();
         for offset in offsets.iter().rev().copied().take_while(|offset| *offset > known) {
             match snapshot::read(fs, dir, owner, offset) {
                 Ok(Some(states)) if self.omits_transactions(&states, known) => break,

@@ -1,12 +1,12 @@
 //! The partitions that a follower's consumer wants to read.
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 
 use crate::broker::topic::metadata::Entry;
 use crate::clients::consumer::subscription::Rule;
 use crate::clients::follower::catalog::Topics;
 use crate::common::error::{Error, Result};
+use crate::common::sorted::{SortedMap, SortedSet};
 use crate::common::types::{PartitionId, TopicId, TopicName, TopicPartition};
 
 /// Topics and partitions given by name, and predicates that select topics.
@@ -20,7 +20,7 @@ pub(super) struct Subscription {
     /// Whether a name may be that of an internal topic.
     pub(super) allows_internal: bool,
     /// The IDs that the named topics had when the consumer was built. A name does not select a later topic.
-    ids: BTreeMap<String, TopicId>,
+    ids: SortedMap<String, TopicId>,
 }
 
 impl Subscription {
@@ -46,7 +46,7 @@ impl Subscription {
     pub(super) fn select(&self, topics: &Topics) -> Vec<(TopicPartition, TopicId)> {
         let matching = topics.iter().filter(|(name, _)| self.matches(name));
         let matching = matching.flat_map(|(name, entry)| partitions_of(name, entry));
-        let mut seen = BTreeSet::new();
+        let mut seen = SortedSet::new();
         self.named(topics).chain(matching).filter(|(partition, _)| seen.insert(partition.clone())).collect()
     }
 

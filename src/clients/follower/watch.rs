@@ -12,6 +12,7 @@ use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
 use crate::common::config::WaitStrategy;
+use crate::common::sorted::CompactSort;
 use crate::common::types::{PartitionId, Timestamp};
 use crate::platform::blocking::{BlockingTask, Threads};
 use crate::platform::fs::Fs;
@@ -169,7 +170,7 @@ impl Watch {
             self.partitions.push((Slot::of(topic, partition), index));
             self.snapshot.channels.add(topic);
         }
-        self.partitions.sort_unstable();
+        self.partitions.compact_sort();
         self.snapshot.slots = self.partitions.chunk_by(|one, next| one.0 == next.0).map(|same| same[0].0).collect();
         self.values = vec![0; self.snapshot.slots.len()];
         (self.rechecked, self.sleeping) = (None, None);

@@ -39,7 +39,6 @@
 mod recovery_check;
 mod scan;
 
-use std::collections::BTreeMap;
 use std::ops::{ControlFlow, Range};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -50,8 +49,8 @@ use crate::broker::topic::metadata::{Entry, MetadataStore};
 use crate::clients::inspect::scan::PartitionScan;
 use crate::common::config::{PARTITIONS_MAX, TopicConfig};
 use crate::common::error::{Corruption, Error, Result};
-use crate::common::ordered::CollectOrdered;
 use crate::common::record::RecordView;
+use crate::common::sorted::SortedMap;
 use crate::common::types::{Offset, TopicName, TopicPartition};
 use crate::platform::fs::{Disk, Fs};
 use crate::storage::control_file::Owner;
@@ -69,7 +68,7 @@ pub use self::Item as Seen;
 pub struct Directory {
     fs: Arc<dyn Fs>,
     dir: PathBuf,
-    topics: BTreeMap<TopicName, Entry>,
+    topics: SortedMap<TopicName, Entry>,
     wal: Arc<WalView>,
 }
 
@@ -127,7 +126,7 @@ impl Directory {
             wal: WalView::open(&*fs, dir)?.into(),
             fs,
             dir: dir.into(),
-            topics: meta.topics().into_iter().collect_ordered(),
+            topics: meta.topics().into_iter().collect(),
         })
     }
 
@@ -146,7 +145,7 @@ impl Directory {
             Err(Error::NotADataDirectory { .. }) => None,
             opened => Some(opened?),
         };
-        let mut topics: BTreeMap<_, _> = meta.iter().flat_map(MetadataStore::topics).collect_ordered();
+        let mut topics: SortedMap<_, _> = meta.iter().flat_map(MetadataStore::topics).collect();
         for Owner { topic: id, partition } in data_dir::unlisted(&fs, dir, meta.as_ref(), &partitions, false)? {
             let listed = topics.iter().find(|(_, entry)| entry.id == id).map(|(name, _)| name.clone());
             let name = listed.map_or_else(|| TopicName::new(&format!("unlisted-{id}")), Ok)?;

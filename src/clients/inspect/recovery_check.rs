@@ -1,6 +1,5 @@
 //! Tells whether a broker should recover a data directory before it is read.
 
-use std::collections::BTreeSet;
 use std::path::Path;
 use std::sync::Arc;
 
@@ -8,7 +7,7 @@ use crate::broker::topic::data_dir::TOPICS;
 use crate::broker::topic::metadata::MetadataStore;
 use crate::clients::inspect::Directory;
 use crate::common::error::Result;
-use crate::common::ordered::CollectOrdered;
+use crate::common::sorted::SortedSet;
 use crate::common::types::{TopicName, TopicPartition};
 use crate::platform::fs::{Disk, Fs};
 use crate::storage::control_file::Owner;
@@ -28,7 +27,7 @@ impl Directory {
     #[doc(hidden)]
     pub fn unrecovered_topics(dir: &Path, topics: &[TopicName]) -> Result<Vec<TopicName>> {
         let fs: Arc<dyn Fs> = Arc::new(Disk);
-        let wanted: BTreeSet<_> = topics.iter().collect_ordered();
+        let wanted: SortedSet<_> = topics.iter().collect();
         let (mut unrecovered, parent) = (Vec::new(), dir.join(TOPICS));
         for (name, entry) in MetadataStore::open(Arc::clone(&fs), dir.into())?.topics() {
             if !wanted.contains(&name) {

@@ -5,7 +5,7 @@
 //! are submitted together, so that they share one fsync. A partition holds a buffer only while it has an open batch,
 //! and no call visits a partition that has had no record since the last flush.
 
-use std::collections::{BTreeMap, HashMap};
+use std::collections::HashMap;
 use std::hash::{BuildHasherDefault, Hasher};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
@@ -19,6 +19,7 @@ use crate::clients::producer::append::{batch_bytes_max, check_size, invalid, wai
 use crate::common::config::Acks;
 use crate::common::error::{Error, Result};
 use crate::common::record::Record;
+use crate::common::sorted::SortedMap;
 use crate::common::types::{Offset, PartitionId};
 use crate::log::sync_many::request_sync;
 use crate::log::until_durable::until_durable;
@@ -45,7 +46,7 @@ pub(crate) struct Accumulator {
     /// The partitions to which batches were submitted since the last flush. A thread holds this lock from before it
     /// takes a batch out of `filling` until it has submitted it, so batches arrive in order. Lock order: this lock, then
     /// `filling` or a partition's append lock.
-    unflushed: Mutex<BTreeMap<PartitionId, Unflushed>>,
+    unflushed: Mutex<SortedMap<PartitionId, Unflushed>>,
     /// The open batches. This lock is never held during I/O, so the producer goes on while the timer submits batches.
     filling: Mutex<Filling>,
     buffers: Arc<BufferPool>,

@@ -1,7 +1,6 @@
 //! Atomic batches: records for several partitions that are stored all or nothing. See
 //! [`atomic_batch`](crate::broker::partition::atomic_batch) for the invariants.
 
-use std::collections::BTreeMap;
 use std::fmt;
 use std::sync::Arc;
 
@@ -14,6 +13,7 @@ use crate::broker::topic::handle::Topic;
 use crate::clients::producer::Producer;
 use crate::common::error::{Error, Result};
 use crate::common::record::{OwnedRecord, Record, SendError};
+use crate::common::sorted::SortedMap;
 use crate::common::types::{PartitionId, TopicId, TopicIdPartition, TopicPartition};
 use crate::platform::time::Deadline;
 
@@ -52,11 +52,11 @@ use crate::platform::time::Deadline;
 #[must_use = "an atomic batch does nothing until it is sent"]
 pub struct AtomicBatch {
     /// The topics that the batch writes to. They all belong to one broker.
-    topics: BTreeMap<TopicId, Topic>,
+    topics: SortedMap<TopicId, Topic>,
     /// The completed record batches, each for one partition. Batches for the same partition are in send order.
     batches: Vec<PartitionBatch>,
     /// The record batch that is still being filled for each partition.
-    open: BTreeMap<TopicIdPartition, BatchBuilder>,
+    open: SortedMap<TopicIdPartition, BatchBuilder>,
     /// The total encoded size of all batches.
     bytes: usize,
 }

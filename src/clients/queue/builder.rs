@@ -1,6 +1,5 @@
 //! The queue builder, and the registry of a broker's open queues.
 
-use std::collections::BTreeMap;
 use std::sync::{Arc, OnceLock, Weak};
 use std::time::Duration;
 
@@ -23,6 +22,7 @@ use crate::clients::queue::suspects::Isolation;
 use crate::common::config::OpenMode;
 use crate::common::config::{Acks, TopicConfig};
 use crate::common::error::{Error, Result};
+use crate::common::sorted::{CompactSort, SortedMap};
 use crate::common::types::{TopicName, check_name};
 use crate::platform::sync::plain::Mutex;
 use crate::platform::time::Deadline;
@@ -85,7 +85,7 @@ pub(crate) struct QueueRegistry {
     opening: Mutex<Option<Arc<Table>>>,
     /// The queues by name; entries of closed queues may remain. They have their own lock, so that a lookup never waits
     /// for a queue to open. No other lock is taken while this one is held.
-    queues: Mutex<BTreeMap<String, Entry>>,
+    queues: Mutex<SortedMap<String, Entry>>,
     isolation: Arc<Isolation>,
     /// Set if the broker's queues are those of another process.
     pub(crate) connector: OnceLock<Arc<dyn QueueConnector>>,
@@ -418,7 +418,7 @@ impl QueueBuilder {
         }
         let mut topics =
             self.topics.iter().map(|name| TopicName::new_for_users(name)).collect::<Result<Vec<_>, _>>()?;
-        topics.sort();
+        topics.compact_sort();
         topics.dedup();
         let dead_letter = self.dead_letter.as_deref().map(TopicName::new_for_users).transpose()?;
         if let Some(topic) = dead_letter.as_ref().filter(|topic| topics.contains(topic)) {

@@ -4,7 +4,6 @@
 //! which any thread may collect. In a cluster only the node that has a queue open may write to its store, so the coordinator
 //! briefly opens a queue that nobody has used for a while, if its store needs that.
 
-use std::collections::BTreeMap;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
@@ -18,6 +17,7 @@ use crate::clients::queue::state_store::{QUEUE_TOPIC, SETTINGS_PARTITION, Table}
 use crate::clients::queue::stored_state::StoredState;
 use crate::common::config::{OpenMode, TopicConfig};
 use crate::common::error::Result;
+use crate::common::sorted::SortedMap;
 use crate::common::types::{JOB_STORE_TOPIC, Offset, TopicName};
 use crate::platform::sync::plain::Mutex;
 use crate::platform::sync::{AtomicBool, Ordering};
@@ -32,7 +32,7 @@ struct JobEraser {
     broker: Broker,
     is_node: bool,
     /// What the coordinator knows about the queues that are not open on it, by the suffix of their topics.
-    watched: Mutex<BTreeMap<String, Watch>>,
+    watched: Mutex<SortedMap<String, Watch>>,
     is_ended: AtomicBool,
 }
 

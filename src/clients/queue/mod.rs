@@ -57,12 +57,13 @@ pub(crate) mod stream;
 #[cfg(test)]
 mod tests;
 
-use std::collections::BTreeMap;
 use std::fmt;
 use std::future::poll_fn;
 use std::sync::Arc;
 use std::task::Poll;
 use std::time::Duration;
+
+use crate::common::sorted::SortedMap;
 
 pub use backoff::Backoff;
 pub use builder::QueueBuilder;
@@ -537,7 +538,7 @@ impl Queue {
 /// Writes the acks of `jobs`, which come from `shared`, to the queue's internal state topic without an fsync. Returns the
 /// offset up to which the caller must fsync that topic. `fail` gets the index and the error of each job that is not acked.
 pub(crate) fn append_acks(shared: &Shared, jobs: Vec<Delivery>, mut fail: impl FnMut(usize, Error)) -> Offset {
-    let mut by_line = BTreeMap::new();
+    let mut by_line = SortedMap::new();
     for (index, job) in jobs.into_iter().enumerate() {
         let Origin::Local { line, .. } = &job.origin else { continue };
         by_line.entry(line.row).or_insert_with(|| (Arc::clone(line), Vec::new())).1.push((index, job));

@@ -2,7 +2,6 @@
 //!
 //! Both are done in bounded rounds, so a worker that does one on its way to a job is not held up for long.
 
-use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -17,7 +16,7 @@ use crate::clients::queue::state_store::{Collector, Table};
 use crate::clients::queue::stored_state::RowId;
 use crate::common::config::Visibility;
 use crate::common::error::Result;
-use crate::common::ordered::CollectOrdered;
+use crate::common::sorted::SortedMap;
 use crate::common::types::{Offset, Timestamp};
 use crate::platform::time::{Clock, Deadline};
 
@@ -57,7 +56,7 @@ impl Round {
     /// Writes the copies, and then the references to them, and blocks until each is durable (JOBS-1, JOBS-2). Jobs that
     /// have finished meanwhile are left out.
     fn write(&self, table: &Table, store: &JobStore, now: Timestamp) -> Result<()> {
-        let mut by_row: BTreeMap<RowId, Vec<(Offset, StoredCopy)>> = BTreeMap::new();
+        let mut by_row: SortedMap<RowId, Vec<(Offset, StoredCopy)>> = SortedMap::new();
         for ((row, offset), copy) in self.jobs.iter().zip(store.append(&self.copies, now)?) {
             by_row.entry(*row).or_default().push((*offset, copy));
         }
@@ -123,7 +122,7 @@ impl QueuePartition {
         let room = if round.is_full() { 0 } else { ROUND_JOBS - round.jobs.len() };
         let offsets = Vec::from_iter(self.jobs.lock().parking.to_copy().iter().flatten().take(room));
         let mut loader = Loader::new(self.topic().context(), self.partition());
-        let mut gone: BTreeMap<_, Vec<Offset>> = BTreeMap::new();
+        let mut gone: SortedMap<_, Vec<Offset>> = SortedMap::new();
         for offset in offsets {
             let mut loaded = loader.read(offset)?;
             if matches!(loaded, Loaded::Pending) {
@@ -217,7 +216,7 @@ impl Table {
             if stored <= used || used > LARGE_CHUNKS && now < collector.erase_at {
                 return;
             }
-            collector.deleted = deleted.iter().map(|(id, _)| *id).collect_ordered();
+            collector.deleted = deleted.iter().map(|(id, _)| *id).collect();
             let kept = rows().filter(|(id, _)| !collector.deleted.contains(id)).flat_map(|(_, row)| row.parked.iter());
             let first = kept.filter_map(|job| Some(job.copy()?.position)).min().map_or(end, |first| first.min(end));
             // The store may overdraw the disk budget, which would then delete other topics' records or reject sends.

@@ -4,7 +4,6 @@
 //! reads, so the set of partitions grows while the queue is open.
 
 use std::cell::LazyCell;
-use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
@@ -26,7 +25,7 @@ use crate::clients::queue::state_store::{Table, WorkerSettings};
 use crate::clients::queue::stored_state::RowId;
 use crate::common::config::{Start, Visibility};
 use crate::common::error::{Error, Result};
-use crate::common::ordered::CollectOrdered;
+use crate::common::sorted::{SortedMap, SortedSet};
 use crate::common::types::{Offset, PartitionId, TopicIdPartition};
 use crate::platform::counter::Counter;
 use crate::platform::sync::plain::Mutex;
@@ -38,7 +37,7 @@ use crate::ring::Notify;
 const DEAD_LETTER_RETRY: Duration = Duration::from_secs(1);
 
 /// The open partitions of a queue. No other lock is taken while this one is held.
-type Partitions = Mutex<BTreeMap<TopicIdPartition, Arc<QueuePartition>>>;
+type Partitions = Mutex<SortedMap<TopicIdPartition, Arc<QueuePartition>>>;
 
 /// An open queue: the reservation of its group, its state store and its partitions.
 pub(crate) struct OpenQueue {
@@ -162,14 +161,12 @@ impl OpenQueue {
         let _one_at_a_time = self.opening.lock();
         let (name, table) = (self.membership.group(), &self.table);
         let committed = self.membership.committed().into_iter();
-        let committed: BTreeMap<_, _> =
-            committed.map(|(place, offset, metadata)| (place, (offset, metadata))).collect_ordered();
+        let committed: SortedMap<_, _> =
+            committed.map(|(place, offset, metadata)| (place, (offset, metadata))).collect();
         let own_commits = committed.iter().filter(|(_, (_, metadata))| metadata == BY_QUEUE);
         let open = self.partitions();
-        let read_before: BTreeSet<_> = own_commits
-            .map(|((topic, _), _)| *topic)
-            .chain(open.iter().map(|line| line.topic().id()))
-            .collect_ordered();
+        let read_before: SortedSet<_> =
+            own_commits.map(|((topic, _), _)| *topic).chain(open.iter().map(|line| line.topic().id())).collect();
         let resume_points = LazyCell::new(|| self.groups.resume_points(name, REPAIR_WAIT));
         let (mut taken_over, mut lines) = (Vec::new(), Vec::new());
         for topic in topics {

@@ -1,6 +1,8 @@
 //! A sorted set for millions of small values, with about half the memory of a `BTreeMap`.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::VecDeque;
+
+use crate::common::sorted::SortedMap;
 
 /// A value with a unique key.
 pub(crate) trait Paged: Copy {
@@ -17,13 +19,13 @@ pub(crate) trait Paged: Copy {
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(crate) struct PagedSet<T> {
     /// No page is empty.
-    pages: BTreeMap<u64, VecDeque<T>>,
+    pages: SortedMap<u64, VecDeque<T>>,
     len: usize,
 }
 
 impl<T> Default for PagedSet<T> {
     fn default() -> Self {
-        Self { pages: BTreeMap::new(), len: 0 }
+        Self { pages: SortedMap::new(), len: 0 }
     }
 }
 
@@ -113,7 +115,7 @@ mod tests {
     proptest! {
         #[test]
         fn paged_set_matches_btree_map(calls in vec((0..9_u8, 0..80_u8, any::<u8>()), 0..200)) {
-            let (mut set, mut map) = (PagedSet::default(), BTreeMap::new());
+            let (mut set, mut map) = (PagedSet::default(), SortedMap::new());
             for (call, key, value) in calls {
                 match call {
                     0..5 => prop_assert_eq!(set.insert((key, value)).map(|it| it.1), map.insert(key, value)),

@@ -1,6 +1,5 @@
 //! Finishes the ready or waiting jobs of one partition without running them, and frees their IDs.
 
-use std::collections::BTreeMap;
 use std::ops::Range;
 use std::sync::Arc;
 
@@ -14,6 +13,7 @@ use crate::clients::queue::reader::{Read, Reader};
 use crate::clients::queue::state_record::{StateUpdate, UPDATES_PER_RECORD};
 use crate::common::config::{Start, Visibility};
 use crate::common::error::Result;
+use crate::common::sorted::SortedMap;
 use crate::common::types::Offset;
 
 /// The number of jobs that one append finishes. With their IDs they fit into one record, which a crash keeps or loses as a
@@ -75,8 +75,8 @@ impl QueuePartition {
 
     /// Returns the IDs of the jobs at `offsets`. A record that cannot be read must not prevent its purge, so its ID stays
     /// until its window ends.
-    fn read_ids(&self, offsets: &[Offset]) -> Result<BTreeMap<Offset, JobId>> {
-        let (mut ids, mut loader) = (BTreeMap::new(), Loader::new(self.topic().context(), self.partition()));
+    fn read_ids(&self, offsets: &[Offset]) -> Result<SortedMap<Offset, JobId>> {
+        let (mut ids, mut loader) = (SortedMap::new(), Loader::new(self.topic().context(), self.partition()));
         if self.table.read(|state| state.ids(self.row).len()) == 0 {
             return Ok(ids);
         }

@@ -19,13 +19,13 @@
 //!
 //! The caller passes in the time, which must come from a monotonic clock.
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 use std::time::Duration;
 
 use crate::clients::queue::parked::ParkedJob;
 use crate::clients::queue::schedule::Rank;
 use crate::clients::queue::state_record::{Attempts, PersistedState, StateUpdate};
+use crate::common::sorted::{SortedMap, SortedSet};
 use crate::common::types::{Offset, Timestamp};
 
 /// The unfinished jobs of one partition. `R` is a handle to a job's record.
@@ -42,9 +42,9 @@ pub(crate) struct State<R> {
     /// is read from the log, so they matter only for offsets from `next` on.
     saved: PersistedState,
     /// The jobs that were read in the order of the log.
-    jobs: BTreeMap<Offset, Job<R>>,
+    jobs: SortedMap<Offset, Job<R>>,
     /// The parked jobs that are loaded for delivery. They keep their entries in the queue's state.
-    loaded: BTreeMap<Offset, Job<R>>,
+    loaded: SortedMap<Offset, Job<R>>,
     phase_index: PhaseIndex,
     expired: u64,
 }
@@ -53,11 +53,11 @@ pub(crate) struct State<R> {
 /// dead-letter topic. The sets make the next due job quick to find. Each job is in at most one set (invariant QUEUE-2).
 #[derive(Debug, Default)]
 struct PhaseIndex {
-    ready: BTreeSet<Rank>,
+    ready: SortedSet<Rank>,
     /// The ready jobs that have used half of their deliveries, and whose latest one a crash has interrupted.
-    suspects: BTreeSet<Offset>,
-    timers: BTreeSet<(Duration, Offset)>,
-    failed: BTreeSet<Offset>,
+    suspects: SortedSet<Offset>,
+    timers: SortedSet<(Duration, Offset)>,
+    failed: SortedSet<Offset>,
 }
 
 /// A work queue job that has been read from the log, and is not yet acked or dead-lettered.
@@ -175,8 +175,8 @@ impl<R> State<R> {
             delivered_end: 0,
             next: saved.base(),
             saved,
-            jobs: BTreeMap::new(),
-            loaded: BTreeMap::new(),
+            jobs: SortedMap::new(),
+            loaded: SortedMap::new(),
             phase_index: PhaseIndex::default(),
             expired: 0,
         }
@@ -321,7 +321,7 @@ impl<R> State<R> {
     }
 
     /// Returns the ready jobs that may have crashed the process, and have used half of their deliveries.
-    pub(crate) fn suspects(&self) -> &BTreeSet<Offset> {
+    pub(crate) fn suspects(&self) -> &SortedSet<Offset> {
         &self.phase_index.suspects
     }
 

@@ -3,7 +3,6 @@
 //! Each changelog record holds updates that are applied to the state in order. A full copy of the state can appear
 //! anywhere after the updates that it summarizes. `format.md` gives the bytes.
 
-use std::collections::BTreeMap;
 use std::ops::Range;
 
 use crate::broker::state_store::changelog::{RecordDecodeError, after_version};
@@ -11,6 +10,7 @@ use crate::clients::queue::job_ids::JobId;
 use crate::clients::queue::parked::{ParkedJob, RetryDelay, StoredCopy};
 use crate::clients::queue::ranges::Ranges;
 use crate::common::byte_reader::ByteReader;
+use crate::common::sorted::SortedMap;
 use crate::common::types::{Offset, PartitionId, Timestamp, TopicId};
 
 const KEY_VERSION: u16 = 1; // F-21
@@ -93,7 +93,7 @@ pub(crate) struct PersistedState {
     /// The offsets of jobs that finished out of order, while an earlier job is still unfinished.
     done: Ranges,
     /// The jobs that were delivered but are not finished.
-    attempts: BTreeMap<Offset, Attempts>,
+    attempts: SortedMap<Offset, Attempts>,
 }
 
 impl PersistedState {
@@ -287,15 +287,16 @@ mod tests {
     use super::*;
     use proptest::collection::vec;
     use proptest::prelude::*;
-    use std::collections::BTreeSet;
     use std::time::Duration;
+
+    use crate::common::sorted::SortedSet;
 
     /// Reference model of `PersistedState` that stores each offset separately.
     #[derive(Default)]
     struct Naive {
         base: Offset,
-        done: BTreeSet<Offset>,
-        tries: BTreeMap<Offset, Attempts>,
+        done: SortedSet<Offset>,
+        tries: SortedMap<Offset, Attempts>,
     }
 
     impl Naive {

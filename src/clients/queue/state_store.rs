@@ -11,7 +11,6 @@
 //! base   bits 0-31  max_in_flight         bits 32-63  max_deliveries, or 0         A base of 0 withdraws the row.
 //! ```
 
-use std::collections::BTreeSet;
 use std::ops::ControlFlow;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
@@ -24,6 +23,7 @@ use crate::clients::queue::job_store::JobStore;
 use crate::clients::queue::state_record::{Key, PersistedState, StateUpdate, encode_values};
 use crate::clients::queue::stored_state::{CopyCursor, RowId, StoredState};
 use crate::common::error::Result;
+use crate::common::sorted::SortedSet;
 use crate::common::types::{JOB_STORE_TOPIC, Offset, PartitionId, Timestamp, TopicId, TopicIdPartition, TopicName};
 use crate::log::disk_budget::Budget;
 use crate::platform::sync::plain::Mutex;
@@ -84,7 +84,7 @@ pub(super) struct Collector {
     /// The position before which the last collection has deleted the copies.
     pub(super) start: Offset,
     /// The rows whose topic has been deleted. Their copies are not moved.
-    pub(super) deleted: BTreeSet<RowId>,
+    pub(super) deleted: SortedSet<RowId>,
     /// The uptime before which a large store is not collected only to erase copies.
     pub(super) erase_at: Duration,
 }

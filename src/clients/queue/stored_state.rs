@@ -2,14 +2,13 @@
 //!
 //! This is plain data, so it can be replayed from an open changelog or from the files of a directory that is in use.
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 
 use crate::broker::state_store::changelog::RecordDecodeError;
 use crate::clients::queue::job_ids::JobIds;
 use crate::clients::queue::parked::{ParkedJob, ParkedJobs};
 use crate::clients::queue::state_record::{Key, PersistedState, StateUpdate, decode_key, decode_value, encode_key};
-use crate::common::ordered::ordered_map;
+use crate::common::sorted::{SortedMap, SortedSet};
 use crate::common::types::{Offset, TopicId};
 
 /// The number of parked jobs or job IDs that one step of a rewrite copies.
@@ -18,11 +17,11 @@ const ENTRIES_AT_ONCE: usize = 4096;
 /// The state of the queues that share a changelog.
 #[derive(Debug, Default)]
 pub(crate) struct StoredState {
-    by_key: BTreeMap<Key, RowId>,
+    by_key: SortedMap<Key, RowId>,
     rows: Vec<Row>,
     /// The job IDs of each queue and topic, and the index of each pair in that list.
     ids: Vec<JobIds>,
-    ids_by_topic: BTreeMap<(String, TopicId), usize>,
+    ids_by_topic: SortedMap<(String, TopicId), usize>,
     /// The number of parked jobs and job IDs in all rows.
     entries: usize,
     /// The number of records in the job store that parked jobs refer to.
@@ -173,14 +172,14 @@ impl StoredState {
 
     /// Discards the state for all topics but `topics`. This is safe for deleted topics, because topic IDs are never
     /// reused. The discarded state stays on disk until the next rewrite.
-    pub(crate) fn retain_topics(&mut self, topics: &BTreeSet<TopicId>) {
+    pub(crate) fn retain_topics(&mut self, topics: &SortedSet<TopicId>) {
         let deleted = Vec::from_iter(self.by_key.extract_if(.., |key, _| !topics.contains(&key.topic)));
         deleted.into_iter().for_each(|(_, row)| self.update(row, &StateUpdate::Begin(0)));
     }
 
     /// Returns the updates that rebuild the part of the state at `cursor`, by row, and the cursor of the next part.
-    pub(crate) fn copy(&self, cursor: CopyCursor) -> (BTreeMap<RowId, Vec<StateUpdate>>, Option<CopyCursor>) {
-        let mut updates: BTreeMap<RowId, Vec<StateUpdate>> = BTreeMap::new();
+    pub(crate) fn copy(&self, cursor: CopyCursor) -> (SortedMap<RowId, Vec<StateUpdate>>, Option<CopyCursor>) {
+        let mut updates: SortedMap<RowId, Vec<StateUpdate>> = SortedMap::new();
         let next = match cursor {
             CopyCursor::Row(at) if at >= self.rows.len() => Some(CopyCursor::Ids(0, (0, 0))),
             CopyCursor::Row(at) => {
@@ -200,7 +199,7 @@ impl StoredState {
             }
             CopyCursor::Ids(at, from) => self.ids.get(at).map(|ids| {
                 let rows = self.by_key.values().filter(|row| ids.len() > 0 && self.at(**row).ids == at);
-                let rows = ordered_map(rows.map(|row| (self.at(*row).key.partition, *row)));
+                let rows = SortedMap::from_iter(rows.map(|row| (self.at(*row).key.partition, *row)));
                 // The next part starts at a new hash, so a part may be longer than the limit.
                 let (mut next, mut last) = (CopyCursor::Ids(at + 1, (0, 0)), from);
                 for (count, (partition, id)) in ids.iter_from(from).enumerate() {

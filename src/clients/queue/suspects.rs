@@ -9,13 +9,13 @@
 //! A job can crash only the process that runs it. So each remote client takes its own turns, among the jobs of all its
 //! handles, and waits neither for the broker's workers nor for other clients.
 
-use std::collections::BTreeMap;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use crate::clients::queue::partition::{DeliveryId, QueuePartition, Taken};
 use crate::clients::queue::state_machine::Process;
 use crate::common::error::Result;
+use crate::common::sorted::SortedMap;
 use crate::platform::sync::plain::Mutex;
 use crate::platform::sync::{AtomicBool, Ordering};
 use crate::platform::time::Clock;
@@ -36,7 +36,7 @@ struct Common {
     /// The partitions that workers read, in all queues. Lock order: before any lock of a partition.
     watched: Mutex<Vec<Weak<QueuePartition>>>,
     /// The remote clients by their IDs, and the number of the newest one. No other lock is taken while this one is held.
-    clients: Mutex<(BTreeMap<u64, Weak<Isolation>>, u32)>,
+    clients: Mutex<(SortedMap<u64, Weak<Isolation>>, u32)>,
     /// Wakes the workers of all queues when a suspect starts, or a delivery ends while a suspect waits or runs.
     changed: Notify,
 }

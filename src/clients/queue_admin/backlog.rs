@@ -1,6 +1,5 @@
 //! The unfinished jobs of a queue, worked out from its committed offsets and its stored state.
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 use std::sync::Arc;
 
@@ -15,8 +14,8 @@ use crate::clients::queue_admin::duplicates::Duplicates;
 use crate::clients::queue_admin::job_log::{JobLog, ranges_from};
 use crate::clients::queue_admin::state::StateHandle;
 use crate::common::error::Result;
-use crate::common::ordered::CollectOrdered;
 use crate::common::record::RecordView;
+use crate::common::sorted::{SortedMap, SortedSet};
 use crate::common::types::{Offset, Timestamp, TopicId, TopicIdPartition, TopicName};
 use crate::platform::sync::plain::Mutex;
 
@@ -24,7 +23,7 @@ use crate::platform::sync::plain::Mutex;
 const PARKED_AT_ONCE: usize = 16 << 10;
 
 /// The committed offsets of one group.
-pub(crate) type Commits = BTreeMap<TopicIdPartition, Committed>;
+pub(crate) type Commits = SortedMap<TopicIdPartition, Committed>;
 
 /// What is stored about one queue.
 pub(crate) struct StoredQueue {
@@ -32,7 +31,7 @@ pub(crate) struct StoredQueue {
     pub(crate) commits: Commits,
     pub(crate) state: StateHandle,
     /// The topics that workers have opened, each with its dead-letter topic.
-    pub(crate) worker_topics: BTreeMap<TopicId, Option<TopicName>>,
+    pub(crate) worker_topics: SortedMap<TopicId, Option<TopicName>>,
     /// Whether the share group of this name reads with `read_committed`, as workers always do.
     is_share_read_committed: bool,
     duplicates: Mutex<Duplicates>,
@@ -43,7 +42,7 @@ impl StoredQueue {
     pub(crate) fn new(name: &str, commits: Commits, state: StateHandle, is_share_read_committed: bool) -> Self {
         let worker_topics = state.read(|state| {
             let settings = worker_settings(state, Some(name));
-            settings.map(|(_, topic, settings)| (topic, settings.dead_letter.map(|(_, name)| name))).collect_ordered()
+            settings.map(|(_, topic, settings)| (topic, settings.dead_letter.map(|(_, name)| name))).collect()
         });
         let duplicates = Mutex::new(Duplicates::new());
         Self { name: name.into(), commits, state, worker_topics, is_share_read_committed, duplicates }
@@ -64,11 +63,7 @@ impl StoredQueue {
     /// Any error from reading the committed offsets or the state.
     pub(crate) fn read(broker: &Broker, name: &str) -> Result<Self> {
         let commits = broker.all_groups().read_only_offsets()?.into_iter().flat_map(|offsets| offsets.of_group(name));
-        Self::with_commits(
-            broker,
-            name,
-            commits.map(|(topic, at, committed)| ((topic, at), committed)).collect_ordered(),
-        )
+        Self::with_commits(broker, name, commits.map(|(topic, at, committed)| ((topic, at), committed)).collect())
     }
 
     /// Returns whether workers or share consumers have read a topic under this name.
@@ -152,11 +147,11 @@ pub(crate) fn is_by_queue(committed: &Committed) -> bool {
 }
 
 /// Returns the groups for which a queue has committed, each with all its committed offsets.
-pub(crate) fn commits_of_queues(offsets: &Offsets) -> BTreeMap<Arc<str>, Commits> {
-    let (all, mut queues) = (offsets.all(), BTreeMap::<_, Commits>::new());
+pub(crate) fn commits_of_queues(offsets: &Offsets) -> SortedMap<Arc<str>, Commits> {
+    let (all, mut queues) = (offsets.all(), SortedMap::<_, Commits>::new());
     let commit = |(group, place, _): &(Arc<str>, _, _)| offsets.committed_with_metadata(group, *place);
-    let names: BTreeSet<_> =
-        all.iter().filter(|it| commit(it).as_ref().is_some_and(is_by_queue)).map(|it| &it.0).collect_ordered();
+    let names: SortedSet<_> =
+        all.iter().filter(|it| commit(it).as_ref().is_some_and(is_by_queue)).map(|it| &it.0).collect();
     for it in all.iter().filter(|it| names.contains(&it.0)) {
         queues.entry(Arc::clone(&it.0)).or_default().extend(commit(it).map(|committed| (it.1, committed)));
     }

@@ -1,6 +1,5 @@
 //! Reads the queues and groups of a data directory from its files, while a broker may be writing them.
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::ops::{ControlFlow, Range};
 use std::sync::Arc;
 use std::time::Duration;
@@ -23,7 +22,7 @@ use crate::clients::queue_admin::state::StateHandle;
 use crate::clients::queue_admin::view::{JobSource, QueueTopics, QueueView, partitions_of};
 use crate::common::config::Start;
 use crate::common::error::{Error, Result};
-use crate::common::ordered::CollectOrdered;
+use crate::common::sorted::{SortedMap, SortedSet};
 use crate::common::types::{Offset, Timestamp, TopicName, TopicPartition};
 use crate::log::isolation::IsolationLevel;
 use crate::log::isolation::index::LAG_SCAN_BYTES;
@@ -38,10 +37,10 @@ pub struct StoredGroups {
     follower: Follower,
     /// All topics, including the internal ones.
     topics: Vec<(TopicName, Entry)>,
-    commits: BTreeMap<String, Commits>,
+    commits: SortedMap<String, Commits>,
     /// The offsets at which groups continue in partitions without a commit.
-    resume_points: BTreeMap<OffsetKey, Offset>,
-    share_groups: BTreeSet<String>,
+    resume_points: SortedMap<OffsetKey, Offset>,
+    share_groups: SortedSet<String>,
     /// The changelog of queue state that was replayed last, with its name.
     state: Option<(String, StateHandle)>,
 }
@@ -68,9 +67,9 @@ impl StoredGroups {
     pub fn read(follower: Follower) -> Result<Self> {
         let topics = follower.all_topics()?;
         let (commits, resume_points) = Default::default();
-        let mut groups = Self { follower, topics, commits, resume_points, share_groups: BTreeSet::new(), state: None };
+        let mut groups = Self { follower, topics, commits, resume_points, share_groups: SortedSet::new(), state: None };
         let now = groups.now();
-        type Tables = (BTreeMap<String, Commits>, BTreeMap<OffsetKey, Offset>);
+        type Tables = (SortedMap<String, Commits>, SortedMap<OffsetKey, Offset>);
         (groups.commits, groups.resume_points) =
             groups.replay(OFFSETS_TOPIC, |(all, points): &mut Tables, key, value| {
                 match OffsetEntry::decode(key, value, now)? {
@@ -88,18 +87,18 @@ impl StoredGroups {
                 }
                 Ok(())
             })?;
-        let ids: BTreeSet<_> = groups.topics.iter().map(|(_, entry)| entry.id).collect_ordered();
+        let ids: SortedSet<_> = groups.topics.iter().map(|(_, entry)| entry.id).collect();
         groups.commits.retain(|_, commits| commits.keys().any(|(topic, _)| ids.contains(topic)));
         let names = groups.replay(Names::TOPIC, |names: &mut Names, key, value| {
             Names::decode(key, value).map(|entry| names.apply(vec![entry]))
         })?;
-        groups.share_groups = names.entries().into_iter().map(|(name, _)| name).collect_ordered();
+        groups.share_groups = names.entries().into_iter().map(|(name, _)| name).collect();
         Ok(groups)
     }
 
     /// Returns the names of the share groups and of the groups that have a committed offset, sorted.
     pub fn names(&self) -> Vec<String> {
-        self.commits.keys().chain(&self.share_groups).cloned().collect_ordered::<BTreeSet<_>>().into_iter().collect()
+        self.commits.keys().chain(&self.share_groups).cloned().collect::<SortedSet<_>>().into_iter().collect()
     }
 
     /// Returns the positions of a group or queue in the partitions of its topics that have a commit or records.
@@ -178,8 +177,7 @@ impl StoredGroups {
 
     fn queues(&mut self) -> Result<Vec<String>> {
         let committed = self.commits.iter().filter(|(_, commits)| commits.values().any(is_by_queue));
-        let mut names: BTreeSet<String> =
-            committed.map(|(name, _)| name).chain(&self.share_groups).cloned().collect_ordered();
+        let mut names: SortedSet<String> = committed.map(|(name, _)| name).chain(&self.share_groups).cloned().collect();
         // A queue whose offsets were reset or have expired still has the settings of its workers.
         for (topic, _) in self.topics.clone() {
             let Some(suffix) = topic.as_str().strip_prefix(QUEUE_TOPIC) else { continue };

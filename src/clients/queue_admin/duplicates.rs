@@ -1,6 +1,5 @@
 //! Finds the records that a queue will drop as duplicates when it reads them, so that they do not count as jobs.
 
-use std::collections::BTreeMap;
 use std::ops::{ControlFlow, Range};
 
 use crate::clients::queue::job_ids::{JobId, JobIds};
@@ -8,6 +7,7 @@ use crate::clients::queue::job_options::JobHeaders;
 use crate::clients::queue::state_record::Key;
 use crate::clients::queue_admin::job_log::{JobLog, ScanBudget};
 use crate::clients::queue_admin::state::StateHandle;
+use crate::common::sorted::SortedMap;
 use crate::common::types::{Offset, TopicId};
 use crate::log::isolation::index::LAG_SCAN_BYTES;
 
@@ -18,14 +18,14 @@ const IDS_AT_ONCE: usize = 4096;
 pub(super) struct Duplicates {
     budget: ScanBudget,
     /// The IDs of the unread jobs that are not duplicates.
-    unread_ids: BTreeMap<TopicId, JobIds>,
+    unread_ids: SortedMap<TopicId, JobIds>,
     /// The result for each partition. In a second search, every job would be a duplicate of itself.
-    found: BTreeMap<Key, Vec<Offset>>,
+    found: SortedMap<Key, Vec<Offset>>,
 }
 
 impl Duplicates {
     pub(super) fn new() -> Self {
-        Self { budget: ScanBudget(LAG_SCAN_BYTES), unread_ids: BTreeMap::new(), found: BTreeMap::new() }
+        Self { budget: ScanBudget(LAG_SCAN_BYTES), unread_ids: SortedMap::new(), found: SortedMap::new() }
     }
 
     /// Returns the offsets of the duplicates among the `unread` records of a partition, in order. The search ends when the

@@ -3,7 +3,6 @@
 //! [`positions`] decides in which partitions a group has a lag, and from which offset. [`Position::lag`] counts it, in a
 //! broker's log or in the files of a directory.
 
-use std::collections::BTreeMap;
 use std::ops::Range;
 use std::slice;
 use std::sync::Arc;
@@ -17,7 +16,7 @@ use crate::clients::queue_admin::job_log::{JobLog, PartitionLog};
 use crate::clients::queue_admin::lag::PartitionLag;
 use crate::common::config::Visibility;
 use crate::common::error::Result;
-use crate::common::ordered::CollectOrdered;
+use crate::common::sorted::SortedMap;
 use crate::common::types::{Offset, PartitionId, TopicId, TopicIdPartition};
 use crate::log::isolation::index::LAG_SCAN_BYTES;
 
@@ -32,13 +31,13 @@ pub(crate) enum Position {
 }
 
 /// The positions of groups, by group and partition.
-pub(crate) type Positions = BTreeMap<String, BTreeMap<TopicIdPartition, Position>>;
+pub(crate) type Positions = SortedMap<String, SortedMap<TopicIdPartition, Position>>;
 
 /// What the members of a group tell about the partitions without a commit.
 #[derive(Default)]
 pub(crate) struct Reading {
     /// The offsets at which Headwater's consumers have started.
-    pub(crate) started: BTreeMap<TopicIdPartition, Offset>,
+    pub(crate) started: SortedMap<TopicIdPartition, Offset>,
     /// The partitions of Kafka clients, which do not say where they have started.
     pub(crate) assigned: Vec<TopicIdPartition>,
 }
@@ -47,15 +46,15 @@ pub(crate) struct Reading {
 /// partitions of those topics, and in the partitions that their members are `reading`. Some topics may be deleted.
 pub(crate) fn positions(
     offsets: Option<&Offsets>,
-    partition_counts: &BTreeMap<TopicId, PartitionId>,
-    reading: BTreeMap<String, Reading>,
+    partition_counts: &SortedMap<TopicId, PartitionId>,
+    reading: SortedMap<String, Reading>,
     is_chosen: impl Fn(&str) -> bool,
 ) -> Positions {
     let mut all = Positions::new();
     for (group, Reading { assigned, .. }) in &reading {
         // A client's assignor may name any partition.
         let known = assigned.iter().filter(|(topic, at)| partition_counts.get(topic).is_some_and(|count| at < count));
-        all.insert(group.clone(), known.map(|place| (*place, Position::Uncommitted(0))).collect_ordered());
+        all.insert(group.clone(), known.map(|place| (*place, Position::Uncommitted(0))).collect());
     }
     // These are read before the commits, so that a concurrent first commit is in at least one list.
     for (group, place, offset) in offsets.into_iter().flat_map(|it| it.uncommitted(partition_counts, &is_chosen)) {

@@ -1,13 +1,12 @@
 //! The members of a group, as descriptions, metrics and the dashboard show them.
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use crate::broker::Broker;
 use crate::broker::group::membership_record::Clients;
 use crate::broker::group::state_machine::GroupDescription;
 use crate::clients::queue::builder::QueueRegistry;
-use crate::common::ordered::{CollectOrdered, ordered_map};
+use crate::common::sorted::{SortedMap, SortedSet};
 use crate::common::types::{PartitionId, TopicId, TopicIdPartition, TopicName, TopicPartition};
 
 /// A member of a consumer group.
@@ -45,7 +44,7 @@ impl GroupMembers {
         group: &str,
         live: Option<&GroupDescription>,
         is_reserved: bool,
-        names: &BTreeMap<TopicId, TopicName>,
+        names: &SortedMap<TopicId, TopicName>,
         now: Duration,
     ) -> Self {
         let mut all = Self::default();
@@ -54,7 +53,7 @@ impl GroupMembers {
                 let classic = clients.classic_members.iter();
                 let classic = classic.filter_map(|(id, member)| Some((member.adapted.as_ref()?.owner, id.clone())));
                 let others = clients.consumer_members.iter().map(|(id, member)| (member.owner, id.clone()));
-                ordered_map(classic.chain(others))
+                SortedMap::from_iter(classic.chain(others))
             });
             for member in &live.members {
                 let kafka_id = kafka_ids.remove(&member.id).filter(|_| member.is_kafka_client);
@@ -100,21 +99,20 @@ fn read_clients<R: Default>(broker: &Broker, group: &str, read: impl FnOnce(&Cli
     store.and_then(|store| store.read(group, |stored| read(&stored.clients))).unwrap_or_default()
 }
 
-fn named(places: &[TopicIdPartition], names: &BTreeMap<TopicId, TopicName>) -> Vec<TopicPartition> {
+fn named(places: &[TopicIdPartition], names: &SortedMap<TopicId, TopicName>) -> Vec<TopicPartition> {
     let named = |(topic, partition): &TopicIdPartition| {
         Some(TopicPartition { topic: names.get(topic)?.clone(), partition: *partition })
     };
-    places.iter().filter_map(named).collect_ordered::<BTreeSet<_>>().into_iter().collect()
+    places.iter().filter_map(named).collect::<SortedSet<_>>().into_iter().collect()
 }
 
 /// Returns the partitions in an assignment of Kafka's consumer protocol, or `None` if it is malformed. Every version
 /// starts with its number and a list of topics, each with a name and a list of partitions.
-fn read_assignment(mut bytes: &[u8], names: &BTreeMap<TopicId, TopicName>) -> Option<Vec<TopicIdPartition>> {
+fn read_assignment(mut bytes: &[u8], names: &SortedMap<TopicId, TopicName>) -> Option<Vec<TopicIdPartition>> {
     fn take<const N: usize>(bytes: &mut &[u8]) -> Option<[u8; N]> {
         bytes.split_off(..N)?.try_into().ok()
     }
-    let ids: BTreeMap<&[u8], TopicId> =
-        names.iter().map(|(id, name)| (name.as_str().as_bytes(), *id)).collect_ordered();
+    let ids: SortedMap<&[u8], TopicId> = names.iter().map(|(id, name)| (name.as_str().as_bytes(), *id)).collect();
     let (_version, mut places) = (take::<2>(&mut bytes)?, Vec::new());
     for _ in 0..u32::from_be_bytes(take(&mut bytes)?) {
         let len = u16::from_be_bytes(take(&mut bytes)?);

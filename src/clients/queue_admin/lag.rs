@@ -1,6 +1,5 @@
 //! The lag of a queue in one partition, and the time for which its oldest due job has been waiting.
 
-use std::collections::BTreeMap;
 use std::ops::{ControlFlow, Range};
 use std::sync::Arc;
 
@@ -11,6 +10,7 @@ use crate::clients::queue_admin::backlog::{Backlog, StoredQueue};
 use crate::clients::queue_admin::job_log::{JobLog, PartitionLog, ScanBudget, ranges_from, single_ranges};
 #[cfg(feature = "network")]
 use crate::common::error::Result;
+use crate::common::sorted::SortedMap;
 use crate::common::types::{Offset, Timestamp};
 use crate::log::isolation::index::LAG_SCAN_BYTES;
 use crate::platform::sync::plain::Mutex;
@@ -21,7 +21,7 @@ const RUN_OFFSETS_MIN: u64 = 1024;
 /// The runs of waiting jobs at the start of backlogs. A closed queue parks nothing, so it may have millions of scheduled
 /// jobs in its log. Each search for a due job continues after those that the last one has passed.
 #[derive(Default)]
-pub(super) struct WaitingRuns(Mutex<BTreeMap<Key, WaitingRun>>);
+pub(super) struct WaitingRuns(Mutex<SortedMap<Key, WaitingRun>>);
 
 struct WaitingRun {
     offsets: Range<Offset>,

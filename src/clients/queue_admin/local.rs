@@ -1,6 +1,5 @@
 //! Authorizes an operator's commands, and runs them on a broker in this process.
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
@@ -22,7 +21,7 @@ use crate::clients::queue_admin::state::StateHandle;
 use crate::clients::queue_admin::view::{Activity, JobSource, QueueTopics, QueueView};
 use crate::common::config::{OpenMode, Start, TopicConfig};
 use crate::common::error::{Error, Result};
-use crate::common::ordered::CollectOrdered;
+use crate::common::sorted::{CompactSort, SortedMap, SortedSet};
 use crate::common::types::{Timestamp, TopicId, TopicName, TopicPartition};
 
 impl JobSource for Broker {
@@ -47,8 +46,8 @@ impl JobSource for Broker {
 pub(crate) fn list(broker: &Broker) -> Result<Vec<String>> {
     let (groups, registry) = (broker.all_groups(), broker.registry());
     registry.context().check_open()?;
-    let mut names: BTreeSet<String> =
-        groups.share_groups.store()?.table().entries().into_iter().map(|it| it.0).collect_ordered();
+    let mut names: SortedSet<String> =
+        groups.share_groups.store()?.table().entries().into_iter().map(|it| it.0).collect();
     let committed = groups.read_only_offsets()?.map(|offsets| commits_of_queues(&offsets));
     names.extend(committed.unwrap_or_default().into_keys().map(|group| group.to_string()));
     // A queue whose offsets were reset or have expired still has the settings of its workers.
@@ -135,7 +134,7 @@ impl AuthorizedCommand {
         &self,
         broker: &Broker,
         name: &str,
-        share_members: &BTreeMap<Holder, String>,
+        share_members: &SortedMap<Holder, String>,
         is_elsewhere: bool,
     ) -> Result<QueueReply> {
         let queue = StoredQueue::read(broker, name)?;
@@ -175,7 +174,7 @@ fn change(broker: &Broker, name: &str, topics: &QueueTopics, command: QueueComma
     let (queue, mut jobs) = (registry.find_or_open(broker, name)?, 0);
     if registry.has_workers(name) {
         // A topic that the queue has read only in the past has no workers, and a purge would open it again.
-        let open: BTreeSet<_> = queue.partitions().iter().map(|partition| partition.topic().id()).collect_ordered();
+        let open: SortedSet<_> = queue.partitions().iter().map(|partition| partition.topic().id()).collect();
         sources.retain(|source| open.contains(&source.id()));
     }
     let state = match command {
@@ -214,10 +213,10 @@ fn change(broker: &Broker, name: &str, topics: &QueueTopics, command: QueueComma
 }
 
 /// Returns the running jobs and the workers of a queue, which has none unless it is open on this node.
-fn activity(broker: &Broker, name: &str, share_members: &BTreeMap<Holder, String>) -> Activity {
+fn activity(broker: &Broker, name: &str, share_members: &SortedMap<Holder, String>) -> Activity {
     let (registry, mut activity) = (broker.extension(QueueRegistry::default), Activity::default());
     let Some(queue) = registry.find(name) else { return activity };
-    let mut held: BTreeMap<Option<Holder>, u64> = BTreeMap::new();
+    let mut held: SortedMap<Option<Holder>, u64> = SortedMap::new();
     for partition in queue.partitions() {
         let jobs = activity.jobs.entry(partition.partition().log().partition_key()).or_default();
         jobs.extend(partition.backing_off().into_iter().map(|offset| (offset, JobStatus::Waiting)));
@@ -235,7 +234,7 @@ fn activity(broker: &Broker, name: &str, share_members: &BTreeMap<Holder, String
         add("application", "take", None, in_process);
     }
     let mut members = Vec::from_iter(share_members);
-    members.sort_by_key(|(_, member)| *member);
+    members.compact_sort_by_key(|(_, member)| *member);
     for (holder, member) in members {
         add(member, "share", None, held.get(&Some(*holder)).copied().unwrap_or(0));
     }

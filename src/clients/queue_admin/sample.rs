@@ -1,12 +1,12 @@
 //! Collects copies of the first jobs in one state, within a limit on their number and size.
 
 use std::cmp::Reverse;
-use std::collections::BTreeMap;
 
 use crate::clients::queue::dead_letter::{ERROR, REASON, header};
 use crate::clients::queue_admin::backlog::JobFacts;
 use crate::clients::queue_admin::messages::{JobStatus, PeekedJob};
 use crate::common::record::RecordView;
+use crate::common::sorted::SortedMap;
 use crate::common::types::{Offset, Timestamp, TopicPartition};
 
 /// How much of one record a peek copies.
@@ -21,7 +21,7 @@ pub(super) struct Sample {
     pub(super) status: JobStatus,
     pub(super) max: usize,
     /// The jobs in their order, each with its size.
-    jobs: BTreeMap<Rank, (PeekedJob, usize)>,
+    jobs: SortedMap<Rank, (PeekedJob, usize)>,
     bytes: usize,
     pub(super) is_full_by_size: bool,
 }
@@ -31,7 +31,7 @@ type Rank = (Reverse<i8>, Timestamp, TopicPartition, Offset);
 
 impl Sample {
     pub(super) fn new(status: JobStatus, max: usize) -> Self {
-        Self { status, max, jobs: BTreeMap::new(), bytes: 0, is_full_by_size: false }
+        Self { status, max, jobs: SortedMap::new(), bytes: 0, is_full_by_size: false }
     }
 
     /// Returns the part of a job's rank that its priority gives.

@@ -1,6 +1,5 @@
 //! Finds the stored state of a queue, without opening the queue or fencing the node that writes it.
 
-use std::collections::BTreeMap;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
@@ -12,6 +11,7 @@ use crate::clients::queue::builder::{QueueRegistry, table_if_any};
 use crate::clients::queue::state_store::{QUEUE_TOPIC, Table, topic_of};
 use crate::clients::queue::stored_state::StoredState;
 use crate::common::error::Result;
+use crate::common::sorted::SortedMap;
 use crate::platform::sync::plain::Mutex;
 use crate::platform::time::Deadline;
 
@@ -60,7 +60,7 @@ impl StateHandle {
 /// A node's copies of the state of queues that are not open on it. They are kept, so that the next use replays only what
 /// is new. The lock is held during a replay, and is taken before that of a copy.
 #[derive(Default)]
-struct Copies(Mutex<BTreeMap<String, StateCopy>>);
+struct Copies(Mutex<SortedMap<String, StateCopy>>);
 
 struct StateCopy {
     changelog: Changelog,

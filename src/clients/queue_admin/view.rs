@@ -1,6 +1,5 @@
 //! Describes a queue and lists its jobs, in the same way for a broker and for the files of a data directory.
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::ops::{ControlFlow, Range};
 
 use crate::broker::topic::metadata::Entry;
@@ -15,8 +14,8 @@ use crate::clients::queue_admin::messages::{
 };
 use crate::clients::queue_admin::sample::{PEEK_BYTES_MAX, Sample};
 use crate::common::error::{Error, Result};
-use crate::common::ordered::CollectOrdered;
 use crate::common::record::RecordView;
+use crate::common::sorted::{SortedMap, SortedSet};
 use crate::common::types::{JOB_STORE_TOPIC, Offset, Timestamp, TopicId, TopicIdPartition, TopicName, TopicPartition};
 
 /// How much of a queue's topics, and how much of its dead-letter topics, one command reads.
@@ -40,7 +39,7 @@ pub(super) struct QueueTopics {
     pub(super) sources: Vec<(TopicName, Entry)>,
     pub(super) dead_letters: Vec<(TopicName, Entry)>,
     /// The names of the dead-letter topics, including those that were deleted.
-    pub(super) dead_letter_names: BTreeSet<TopicName>,
+    pub(super) dead_letter_names: SortedSet<TopicName>,
 }
 
 impl QueueTopics {
@@ -48,7 +47,7 @@ impl QueueTopics {
     pub(super) fn new(queue: &StoredQueue, all: &[(TopicName, Entry)]) -> Self {
         let sources: Vec<_> = all.iter().filter(|(_, entry)| queue.reads(entry.id)).cloned().collect();
         let names = sources.iter().filter_map(|(_, entry)| queue.worker_topics.get(&entry.id)?.clone());
-        let dead_letter_names: BTreeSet<_> = names.collect_ordered();
+        let dead_letter_names: SortedSet<_> = names.collect();
         let dead_letters = all.iter().filter(|(name, _)| dead_letter_names.contains(name)).cloned().collect();
         Self { sources, dead_letters, dead_letter_names }
     }
@@ -71,7 +70,7 @@ pub(super) fn partitions_of(topics: &[(TopicName, Entry)]) -> impl Iterator<Item
 #[derive(Default)]
 pub(super) struct Activity {
     /// The jobs that are running, or are waiting for a reason that is not stored.
-    pub(super) jobs: BTreeMap<TopicIdPartition, BTreeMap<Offset, JobStatus>>,
+    pub(super) jobs: SortedMap<TopicIdPartition, SortedMap<Offset, JobStatus>>,
     pub(super) workers: Vec<WorkerDescription>,
 }
 
@@ -317,7 +316,7 @@ impl<'a> QueueView<'a> {
         sample: &mut Sample,
     ) -> Result<()> {
         let status = |job: &ParkedJob| self.status((backlog.key.topic, name.partition), job.offset, job.into());
-        let mut first = BTreeMap::new();
+        let mut first = SortedMap::new();
         backlog.for_each_parked(0, |job| {
             let rank = (sample.urgency(job.priority), job.wait.not_before, job.offset);
             let is_early = first.len() < sample.max || first.last_key_value().is_some_and(|(last, _)| rank < *last);
@@ -328,7 +327,7 @@ impl<'a> QueueView<'a> {
                 }
             }
         });
-        let (copied, in_log): (BTreeMap<_, _>, BTreeMap<_, _>) =
+        let (copied, in_log): (SortedMap<_, _>, SortedMap<_, _>) =
             first.into_values().map(|job| (job.offset, job)).partition(|(_, job)| job.copy().is_some());
         log.scan(&single_ranges(in_log.keys().copied(), log), &mut |record| {
             let job = &in_log[&record.offset()];

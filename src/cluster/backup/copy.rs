@@ -11,7 +11,6 @@
 //!   those that were open are aborted. That part is written only in the last round, because a later moment needs it whole.
 //! - BACKUP-4: the producer IDs are read last, so that they cover every producer and epoch in the records.
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 use std::sync::Arc;
 
@@ -34,8 +33,8 @@ use crate::cluster::raft::catalog::Catalog;
 use crate::cluster::raft::command::place;
 use crate::cluster::raft::snapshot::{ShardSnapshot, TopicEntry};
 use crate::common::error::{Error, Result};
-use crate::common::ordered::{CollectOrdered, ordered_set};
 use crate::common::shard_layout::{Layout, ShardKey};
+use crate::common::sorted::{SortedMap, SortedSet};
 use crate::common::types::{LeaderEpoch, Offset, Timestamp, TopicId, TopicIdPartition, TopicPartition};
 use crate::log::isolation::TRANSACTION_TOPIC;
 use crate::log::writer::EncodedBatch;
@@ -46,12 +45,12 @@ const ROUNDS_FOR_RECORDS: u32 = 8;
 const ROUNDS_MAX: u32 = 32;
 
 /// The offsets and producers of the partitions in some snapshots.
-struct Points(BTreeMap<TopicIdPartition, ReplicaPoint>);
+struct Points(SortedMap<TopicIdPartition, ReplicaPoint>);
 
 impl Points {
     fn of<'a>(snapshots: impl IntoIterator<Item = &'a ShardSnapshot>) -> Self {
         let partitions = snapshots.into_iter().flat_map(|snapshot| &snapshot.partitions);
-        Self(partitions.map(|partition| (place(partition.place), partition.replica())).collect_ordered())
+        Self(partitions.map(|partition| (place(partition.place), partition.replica())).collect())
     }
 
     /// Returns the offsets of a partition. A snapshot omits one that has never had a record.
@@ -99,7 +98,7 @@ impl Cut {
             (key, Points::of([&moment]).offsets(key).end..Points::of([&last]).offsets(key).end)
         });
         // A topic that was deleted after the moment may be missing from the later snapshots.
-        let remaining = ordered_set(last.topics.iter().map(|topic| topic.id));
+        let remaining = SortedSet::from_iter(last.topics.iter().map(|topic| topic.id));
         moment.topics.retain(|topic| remaining.contains(&topic.id) && is_copied_at_the_moment(topic));
         if let Some(producers) = find(PRODUCERS_TOPIC) {
             // BACKUP-4. Of two points for one partition, `Points` keeps the second.
@@ -243,7 +242,7 @@ impl ClusterCopy<'_> {
 
     /// Appends a partition's last batches, except those of undecided transactions (BACKUP-3), and its producer state.
     fn finish_partition(&mut self, cut: &Cut, undecided: &Undecided, Tail { partition, batches }: Tail) -> Result<()> {
-        let (key, mut left_out) = (partition.log().partition_key(), BTreeSet::new());
+        let (key, mut left_out) = (partition.log().partition_key(), SortedSet::new());
         for batch in batches {
             match undecided.producer_of(key, &batch) {
                 Some(producer) => {

@@ -1,6 +1,5 @@
 //! The reading side of a cluster's backup: RPCs that fetch shard snapshots and record batches.
 
-use std::collections::BTreeMap;
 use std::io::ErrorKind;
 use std::ops::Range;
 use std::sync::Arc;
@@ -23,6 +22,7 @@ use crate::cluster::rpc::transport::Sockets;
 use crate::cluster::rpc::{Failure, Hello, Lane, PeerSecurity, RpcClient};
 use crate::cluster::task_set;
 use crate::common::error::{Error, Result};
+use crate::common::sorted::{CompactSort, SortedMap};
 use crate::common::types::{Offset, TopicIdPartition};
 use crate::platform::sync::plain::Mutex;
 
@@ -33,7 +33,7 @@ const PAUSE: Duration = Duration::from_millis(50);
 struct Nodes {
     router: Arc<Router>,
     /// The reason why the last call to an address failed, if it did. The lock guards only this field.
-    failures: Mutex<BTreeMap<String, Failure>>,
+    failures: Mutex<SortedMap<String, Failure>>,
 }
 
 impl Nodes {
@@ -149,7 +149,7 @@ impl Source {
                 calls.spawn(async move { (shard, fetch_snapshot(&nodes, shard).await) });
             }
             let mut snapshots = calls.join_all().await;
-            snapshots.sort_unstable_by_key(|(shard, _)| *shard);
+            snapshots.compact_sort_by_key(|(shard, _)| *shard);
             snapshots.into_iter().map(|(_, snapshot)| snapshot).collect()
         })
     }

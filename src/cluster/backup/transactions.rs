@@ -1,6 +1,5 @@
 //! Tells which transactional batches were written after the moment of a backup (BACKUP-3).
 
-use std::collections::BTreeMap;
 use std::time::Duration;
 
 use crate::batch::BatchView;
@@ -8,6 +7,7 @@ use crate::broker::state_store::changelog::Changelog;
 use crate::broker::topic::registry::Registry;
 use crate::cluster::protocol::node::Batch;
 use crate::common::error::{Error, Result};
+use crate::common::sorted::SortedMap;
 use crate::common::types::{Offset, TopicIdPartition};
 use crate::kafka::txn::metadata::{TransactionMetadata, TransactionState};
 use crate::kafka::txn::state_store::{Table, TxnRecord};
@@ -18,7 +18,7 @@ use crate::log::isolation::TRANSACTION_TOPIC;
 /// For each partition and producer it has the offset at which the first of them starts. The coordinator has recorded that
 /// offset before the producer could write (TXN-1), and it lies after the marker of the producer's previous transaction.
 #[derive(Default)]
-pub(super) struct Undecided(BTreeMap<(TopicIdPartition, i64), Offset>);
+pub(super) struct Undecided(SortedMap<(TopicIdPartition, i64), Offset>);
 
 impl Undecided {
     /// Returns the transactions that are open in the backup's copy of the transaction changelog.

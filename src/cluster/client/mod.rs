@@ -36,7 +36,6 @@ use crate::cluster::router::{HOLD, Topology};
 use crate::cluster::rpc::{Failure, HandshakeError, Lane};
 use crate::cluster::task_set::TaskSet;
 use crate::common::error::{Error, Result};
-use crate::common::ordered::CollectOrdered;
 use crate::common::types::{TopicId, TopicName};
 use crate::platform::time::Deadline;
 
@@ -242,7 +241,7 @@ impl MetadataCache {
                 Ok((TopicName::new(&name)?, Entry { id: TopicId(id), config: config(&settings)? }))
             };
             // Skip topics whose settings only a later release understands.
-            let listed = topics.into_iter().filter_map(|topic| entry(topic).ok()).collect_ordered();
+            let listed = topics.into_iter().filter_map(|topic| entry(topic).ok()).collect();
             if self.registry.mirror(listed).is_err() {
                 return false;
             }

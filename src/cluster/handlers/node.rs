@@ -33,6 +33,7 @@ use crate::cluster::rpc::Lane;
 use crate::cluster::rpc::transport::BoxFuture;
 use crate::common::error::{Error, Result};
 use crate::common::node_identity::Identity;
+use crate::common::sorted::CompactSort;
 use crate::common::types::{Offset, Timestamp, TopicIdPartition};
 use crate::log::Cursor;
 use crate::log::writer::EncodedBatch;
@@ -397,7 +398,7 @@ impl RecordFetcher for Node {
             let info = partition.replicated().map(|it| self.proposals().layout().shard_of(it.shard));
             let info = info.filter(|shard| self.shard_ids().contains(shard)).map(|shard| self.shard_info(shard));
             let mut others = Vec::from_iter(self.members().into_iter().filter(|(id, _)| !self.is(*id)));
-            others.sort_by_key(|(id, _)| info.as_ref().map(|info| (info.leader != Some(*id), !info.has(*id))));
+            others.compact_sort_by_key(|(id, _)| info.as_ref().map(|info| (info.leader != Some(*id), !info.has(*id))));
             for (_, member) in others {
                 if self.catch_up(&partition, place, end, &member.address).await.is_ok() {
                     return true;

@@ -3,10 +3,8 @@
 //! The counters see every change. An alert needs a change that lasts, covers all shards at once, and is followed by a
 //! pause, so that an election or a flapping link does not flood the log. Time is counted in rounds, one per view.
 
-use std::collections::{BTreeMap, BTreeSet};
-
 use crate::alert::Alert;
-use crate::common::ordered::CollectOrdered;
+use crate::common::sorted::{SortedMap, SortedSet};
 use crate::monitoring::cluster::{ClusterSnapshot, ShardSnapshot};
 
 /// The number of rounds for which a change must last. An election takes fewer.
@@ -43,19 +41,19 @@ impl<T: PartialEq + Clone> Debounced<T> {
 pub(super) struct ChangeTracker {
     rounds: u32,
     /// Each shard as it was when it last had a leader.
-    last_led: BTreeMap<u32, ShardSnapshot>,
+    last_led: SortedMap<u32, ShardSnapshot>,
     /// The replicas, by shard and node, that have dropped out of the ISR and not returned.
-    dropped: BTreeSet<(u32, u64)>,
+    dropped: SortedSet<(u32, u64)>,
     isr_shrinks: u64,
     isr_expands: u64,
     leader_elections: u64,
     has_stopped: bool,
     /// The members' names by ID. `None` until the node has caught up, because it replays old changes before that.
-    members: Option<BTreeMap<u64, String>>,
-    is_down: BTreeMap<u64, Debounced<bool>>,
+    members: Option<SortedMap<u64, String>>,
+    is_down: SortedMap<u64, Debounced<bool>>,
     leaderless: Debounced<Vec<u32>>,
     out_of_sync: Debounced<Vec<u32>>,
-    leaders: Debounced<BTreeMap<u32, u64>>,
+    leaders: Debounced<SortedMap<u32, u64>>,
 }
 
 impl ChangeTracker {
@@ -105,9 +103,9 @@ impl ChangeTracker {
         if self.members.is_none() && !has_caught_up {
             return Vec::new();
         }
-        let now: BTreeMap<u64, String> = cluster.members.iter().map(|it| (it.id, it.name.clone())).collect_ordered();
+        let now: SortedMap<u64, String> = cluster.members.iter().map(|it| (it.id, it.name.clone())).collect();
         let Some(before) = self.members.replace(now.clone()) else { return Vec::new() };
-        let only_in = |one: &BTreeMap<u64, String>, other: &BTreeMap<u64, String>| {
+        let only_in = |one: &SortedMap<u64, String>, other: &SortedMap<u64, String>| {
             Vec::from_iter(one.clone().into_iter().filter(|(id, _)| !other.contains_key(id)))
         };
         let joined = only_in(&now, &before).into_iter().map(|(node, name)| Alert::NodeJoined { node, name });
@@ -132,8 +130,8 @@ impl ChangeTracker {
     }
 
     fn compare_leaders(&mut self, cluster: &ClusterSnapshot) -> Option<Alert> {
-        let now: BTreeMap<u32, u64> =
-            self.last_led.iter().filter_map(|(number, shard)| Some((*number, shard.leader?))).collect_ordered();
+        let now: SortedMap<u32, u64> =
+            self.last_led.iter().filter_map(|(number, shard)| Some((*number, shard.leader?))).collect();
         // The first leader that this node sees is no change.
         now.iter().for_each(|(shard, leader)| _ = self.leaders.reported.entry(*shard).or_insert(*leader));
         let before = self.leaders.update(&now, HOLD_ROUNDS)?;

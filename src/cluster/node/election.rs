@@ -12,7 +12,6 @@
 //!
 //! These rules affect only how soon a leader is elected. Safety rests on the real votes.
 
-use std::collections::BTreeSet;
 use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::Duration;
@@ -26,9 +25,9 @@ use tokio::time::{Instant, sleep};
 use crate::cluster::node::{LEASE, Node, STATUS_TIMEOUT};
 use crate::cluster::protocol::node::{Fault, PreVoteResponse, Replica, Request};
 use crate::cluster::raft::runtime::SeededRng;
-use crate::cluster::raft::{LogId, NodeId, Raft, ShardId, Vote};
+use crate::cluster::raft::{LogId, NodeId, Raft, ShardId, Vote, quorums_of};
 use crate::cluster::rpc::Lane;
-use crate::common::ordered::{CollectOrdered, ordered_set};
+use crate::common::sorted::SortedSet;
 
 /// The shortest silence of a leader after which a follower campaigns. It exceeds the lease, so that the leases of the
 /// other voters have usually ended too.
@@ -50,7 +49,7 @@ struct VoterState {
     heard_at: Option<Instant>,
     is_leader: bool,
     /// The sets of voters in each of which a candidate needs a majority. There are two during a membership change.
-    quorums: Vec<BTreeSet<NodeId>>,
+    quorums: Vec<SortedSet<NodeId>>,
 }
 
 impl VoterState {
@@ -60,7 +59,7 @@ impl VoterState {
             vote: *state.vote_ref(),
             heard_at: state.vote_last_modified(),
             is_leader: state.server_state == ServerState::Leader,
-            quorums: state.membership_state.effective().membership().get_joint_config().clone(),
+            quorums: quorums_of(state.membership_state.effective().membership()),
         })
         .await
     }
@@ -69,11 +68,11 @@ impl VoterState {
         self.heard_at.map_or(Duration::MAX, |at| at.elapsed())
     }
 
-    fn voters(&self) -> BTreeSet<NodeId> {
-        self.quorums.iter().flatten().copied().collect_ordered()
+    fn voters(&self) -> SortedSet<NodeId> {
+        self.quorums.iter().flatten().copied().collect()
     }
 
-    fn is_quorum(&self, nodes: &BTreeSet<NodeId>) -> bool {
+    fn is_quorum(&self, nodes: &SortedSet<NodeId>) -> bool {
         self.quorums.iter().all(|voters| voters.intersection(nodes).count() > voters.len() / 2)
     }
 }
@@ -153,7 +152,7 @@ impl Node {
                 Some((node, response))
             });
         }
-        let (mut granted, mut highest) = (ordered_set([own.node]), state.vote);
+        let (mut granted, mut highest) = (SortedSet::from([own.node]), state.vote);
         while !state.is_quorum(&granted) {
             match asking.join_next().await?.ok().flatten() {
                 Some((node, Ok(PreVoteResponse { is_granted, vote }))) => {

@@ -1,6 +1,5 @@
 //! Checks that the files in a node's `cluster/` directory are intact and belong together.
 
-use std::collections::BTreeMap;
 use std::ops::ControlFlow;
 use std::path::Path;
 use std::sync::Arc;
@@ -13,6 +12,7 @@ use crate::cluster::raft::{LogId, ShardId, Vote};
 use crate::common::error::{Error, Result};
 use crate::common::node_identity::Identity;
 use crate::common::shard_layout::Layout;
+use crate::common::sorted::SortedMap;
 use crate::common::types::{TopicId, TopicName, TopicPartition};
 use crate::platform::fs::Fs;
 use crate::storage::control_file::Owner;
@@ -68,7 +68,7 @@ impl Directory {
             return Ok(());
         };
         let name = TopicPartition { topic: TopicName::new(NAME)?, partition: 0 };
-        let (mut purged, mut damaged) = (BTreeMap::new(), None);
+        let (mut purged, mut damaged) = (SortedMap::new(), None);
         self.read_log(dir.join(CLUSTER).join("log"), &name, Owner { topic: TopicId(0), partition: 0 }, &mut |seen| {
             match seen {
                 Item::Record(record) => {

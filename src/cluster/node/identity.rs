@@ -4,7 +4,6 @@
 //! (F-27). It is first written before the node acts as a member, and again at each start with a higher incarnation, so
 //! that requests sent after a restart are distinguished from earlier ones.
 
-use std::collections::BTreeSet;
 use std::io;
 use std::path::Path;
 
@@ -15,6 +14,7 @@ use crate::cluster::protocol::node::BootstrapConfig;
 use crate::cluster::raft::ShardId;
 use crate::common::error::{Error, Result};
 use crate::common::node_identity::{Identity, print};
+use crate::common::sorted::SortedSet;
 use crate::common::types::{TopicId, TopicName};
 use crate::platform::fs::Fs;
 use crate::platform::fs::replace::replace_file;
@@ -46,7 +46,7 @@ impl Identity {
             incarnation: 0,
             is_recovering: false,
             is_retired: false,
-            remote: BTreeSet::new(),
+            remote: SortedSet::new(),
             initial_members: Vec::new(),
         }
     }

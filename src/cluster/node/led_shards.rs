@@ -3,7 +3,6 @@
 //! Each shard and each partition carries the version at which it last changed, so a response holds only what is new to
 //! its caller. An idle cluster sends no offsets, however many partitions it has.
 
-use std::collections::BTreeMap;
 use std::ops::Range;
 use std::time::Duration;
 
@@ -14,6 +13,7 @@ use crate::cluster::protocol::node::{Fault, ShardChanges, ShardInfo, Watch};
 use crate::cluster::raft::ShardId;
 use crate::cluster::raft::command::raw;
 use crate::cluster::router::HOLD;
+use crate::common::sorted::SortedMap;
 
 use crate::common::types::{Offset, TopicIdPartition};
 use crate::platform::sync::plain::Mutex;
@@ -34,7 +34,7 @@ struct State {
     version: u64,
     refreshed_at: Option<Instant>,
     offsets_refreshed_at: Option<Instant>,
-    shards: BTreeMap<ShardId, LedShard>,
+    shards: SortedMap<ShardId, LedShard>,
 }
 
 #[derive(Debug)]
@@ -44,7 +44,7 @@ struct LedShard {
     roles_version: u64,
     /// The version of the last change of any kind.
     version: u64,
-    offsets: BTreeMap<TopicIdPartition, (Range<Offset>, u64)>,
+    offsets: SortedMap<TopicIdPartition, (Range<Offset>, u64)>,
     /// Whether the offsets could not be read at the last change.
     lacks_offsets: bool,
 }
@@ -108,7 +108,7 @@ impl State {
                 info: ShardInfo { leader: None, applied: None, ..info.clone() },
                 roles_version: version,
                 version,
-                offsets: BTreeMap::new(),
+                offsets: SortedMap::new(),
                 lacks_offsets: true,
             });
             let has_new_roles = ShardInfo { applied: led.info.applied, ..info.clone() } != led.info;

@@ -2,14 +2,13 @@
 //!
 //! The result shapes the placement, and what Kafka clients and operators are told. Acks and elections do not depend on it.
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use tokio::time::Instant;
 
 use crate::cluster::protocol::node::StorageReport;
 use crate::cluster::raft::NodeId;
-use crate::common::ordered::CollectOrdered;
+use crate::common::sorted::{SortedMap, SortedSet};
 use crate::common::types::Timestamp;
 
 /// The number of checks in a row that a member must miss to be fenced. A check takes one to two seconds. Counting checks
@@ -19,16 +18,16 @@ const MISSED_CHECKS_MAX: u32 = 3;
 /// The state of each member at the last check.
 #[derive(Debug, Default)]
 pub(crate) struct Liveness {
-    members: BTreeMap<NodeId, MemberProgress>,
-    fenced: BTreeSet<NodeId>,
+    members: SortedMap<NodeId, MemberProgress>,
+    fenced: SortedSet<NodeId>,
     /// Whether every member is known to run a release that looks up the leader epochs in batches (format rule F-41).
     pub(crate) has_batch_epochs: bool,
     /// The last report of each member that has sent one. Earlier releases send none.
-    pub(crate) reports: BTreeMap<NodeId, StorageReport>,
+    pub(crate) reports: SortedMap<NodeId, StorageReport>,
     /// The release that each member ran when it last responded.
-    pub(crate) versions: BTreeMap<NodeId, String>,
+    pub(crate) versions: SortedMap<NodeId, String>,
     /// The time since which each fenced member has been fenced.
-    fenced_since: BTreeMap<NodeId, Instant>,
+    fenced_since: SortedMap<NodeId, Instant>,
 }
 
 /// The progress of one member in the metadata shard.
@@ -60,7 +59,7 @@ pub(crate) struct Check {
 
 impl Liveness {
     /// Records a check of all members.
-    pub(crate) fn record(&mut self, checks: &BTreeMap<NodeId, Check>, now: Timestamp) {
+    pub(crate) fn record(&mut self, checks: &SortedMap<NodeId, Check>, now: Timestamp) {
         self.members.retain(|id, _| checks.contains_key(id));
         for (id, check) in checks {
             let member = self.members.entry(*id).or_default();
@@ -72,13 +71,13 @@ impl Liveness {
             };
         }
         let down = self.members.iter().filter(|(_, member)| member.is_down());
-        self.fenced = down.map(|(id, _)| *id).collect_ordered();
+        self.fenced = down.map(|(id, _)| *id).collect();
         // A node that reaches no majority may be the one that is cut off. Its clients must not forget the other nodes.
         if 2 * self.fenced.len() >= self.members.len() {
             self.fenced.clear();
         }
         let since = |id: &NodeId| (*id, self.fenced_since.get(id).copied().unwrap_or_else(Instant::now));
-        self.fenced_since = self.fenced.iter().map(since).collect_ordered();
+        self.fenced_since = self.fenced.iter().map(since).collect();
     }
 
     /// Returns for how long a member has counted as down, if it does.
@@ -87,7 +86,7 @@ impl Liveness {
     }
 
     /// Returns the members that count as down.
-    pub(crate) fn fenced(&self) -> &BTreeSet<NodeId> {
+    pub(crate) fn fenced(&self) -> &SortedSet<NodeId> {
         &self.fenced
     }
 

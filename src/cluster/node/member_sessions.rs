@@ -5,8 +5,6 @@
 //! this with a heartbeat that acknowledges no response (`last_response` is 0). Releases that do not persist members
 //! never send such a heartbeat once they own partitions.
 
-use std::collections::BTreeMap;
-use std::collections::btree_map::Entry;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
@@ -23,13 +21,14 @@ use crate::broker::group::restored::{MEMBER_SESSION_TIMEOUT, NODE_SHIFT, PROCESS
 use crate::broker::group::state_machine::MOVED;
 use crate::cluster::raft::runtime::blocking;
 use crate::common::error::Result;
+use crate::common::sorted::{Entry, SortedMap};
 use crate::platform::sync::plain::Mutex;
 
 /// The sessions of the consumer group members that this node serves as the group coordinator.
 #[derive(Debug, Default)]
 pub(crate) struct MemberSessions {
     /// The open sessions of consumer group members, keyed by the session ID that each member generated.
-    sessions: Mutex<BTreeMap<u64, SessionEntry>>,
+    sessions: Mutex<SortedMap<u64, SessionEntry>>,
     /// The last session ID generated for a consumer of this process.
     last_id: OnceLock<Mutex<u64>>,
 }

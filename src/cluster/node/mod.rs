@@ -33,7 +33,6 @@ pub(crate) mod led_shards;
 pub(crate) mod leader_transfer;
 pub(crate) mod election;
 
-use std::collections::BTreeMap;
 use std::fmt;
 use std::io;
 use std::ops::Range;
@@ -59,6 +58,7 @@ use crate::cluster::node::liveness::Liveness;
 use crate::cluster::node::member_sessions::MemberSessions;
 use crate::cluster::node::peer_table::PeerTable;
 use crate::cluster::node::pending_deletions::PendingDeletions;
+use crate::common::sorted::SortedMap;
 
 use crate::cluster::node::shard::Shard;
 use crate::cluster::node::unsafe_recovery::force_single_member;
@@ -422,7 +422,7 @@ impl Node {
     }
 
     /// Returns the cluster's members, as last applied on this node. One that has moved has its new address.
-    pub(crate) fn members(&self) -> BTreeMap<NodeId, Member> {
+    pub(crate) fn members(&self) -> SortedMap<NodeId, Member> {
         let mut members = self.metadata_state().map(|metadata| metadata.members().all).unwrap_or_default();
         for (id, member) in &mut members {
             if let Some(address) = self.peer_table.address_of(*id) {

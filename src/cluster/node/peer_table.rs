@@ -3,10 +3,9 @@
 //! The member list has each node's address, but a node that has moved needs a quorum to change it, and the quorum may
 //! need that node. The addresses in this table therefore take precedence. They are not persisted.
 
-use std::collections::{BTreeMap, BTreeSet};
-
 use crate::cluster::protocol::node::{Condition, NodeInfo};
 use crate::cluster::raft::NodeId;
+use crate::common::sorted::{SortedMap, SortedSet};
 use crate::platform::sync::plain::Mutex;
 
 /// The most nodes whose incoming probes are remembered between two rounds.
@@ -19,11 +18,11 @@ pub(crate) struct PeerTable(Mutex<State>);
 #[derive(Debug, Default)]
 struct State {
     /// The address at which each node last responded under its ID.
-    addresses: BTreeMap<NodeId, String>,
+    addresses: SortedMap<NodeId, String>,
     /// The condition of each other node that responded in the last round.
-    conditions: BTreeMap<NodeId, Condition>,
+    conditions: SortedMap<NodeId, Condition>,
     /// The nodes that have probed this one since the last round, with the addresses that they claim.
-    callers: BTreeSet<(NodeId, String)>,
+    callers: SortedSet<(NodeId, String)>,
     /// Whether a member has called this node since the last round.
     is_called: bool,
     /// Whether this node has found another node with its own ID.
@@ -47,7 +46,7 @@ impl PeerTable {
     }
 
     /// Returns the condition of each other node that responded in the last round.
-    pub(crate) fn conditions(&self) -> BTreeMap<NodeId, Condition> {
+    pub(crate) fn conditions(&self) -> SortedMap<NodeId, Condition> {
         self.0.lock().conditions.clone()
     }
 
@@ -56,7 +55,7 @@ impl PeerTable {
         self.0.lock().conditions.values().any(|reported| *reported == condition)
     }
 
-    pub(crate) fn set_conditions(&self, conditions: BTreeMap<NodeId, Condition>) {
+    pub(crate) fn set_conditions(&self, conditions: SortedMap<NodeId, Condition>) {
         self.0.lock().conditions = conditions;
     }
 
@@ -89,7 +88,7 @@ impl PeerTable {
     }
 
     /// Returns the senders of the probes since the last call, with the addresses that they claim.
-    pub(crate) fn take_callers(&self) -> BTreeSet<(NodeId, String)> {
+    pub(crate) fn take_callers(&self) -> SortedSet<(NodeId, String)> {
         std::mem::take(&mut self.0.lock().callers)
     }
 }

@@ -1,6 +1,5 @@
 //! openraft's network interface, implemented on the node-to-node RPC connections.
 
-use std::collections::BTreeMap;
 use std::future::Future;
 use std::sync::Arc;
 use std::time::Duration;
@@ -22,6 +21,7 @@ use crate::cluster::raft::state_machine::ShardState;
 use crate::cluster::raft::wal::{Wal, lacks_records, weight};
 use crate::cluster::raft::{LogId, NodeId, ShardId, Types, Vote};
 use crate::cluster::rpc::{Lane, RpcClient};
+use crate::common::sorted::SortedMap;
 use crate::net::task::first;
 use crate::platform::sync::plain::Mutex;
 
@@ -50,7 +50,7 @@ pub(crate) struct NetworkFactory {
     pub(crate) peer_table: Arc<PeerTable>,
     pub(crate) wal: Arc<Wal>,
     pub(crate) proposals: Arc<Proposals>,
-    pub(crate) answered_at: Arc<Mutex<BTreeMap<NodeId, Instant>>>,
+    pub(crate) answered_at: Arc<Mutex<SortedMap<NodeId, Instant>>>,
 }
 
 /// One shard's Raft connection to one other node.

@@ -2,10 +2,9 @@
 //!
 //! A node runs a replica of every shard. One of which it is no member receives nothing, and stays idle.
 
-use std::collections::BTreeMap;
 use std::sync::{Arc, Weak};
 
-use openraft::{BasicNode, EntryPayload, SnapshotPolicy};
+use openraft::{EntryPayload, SnapshotPolicy};
 
 use crate::cluster::node::raft_network::NetworkFactory;
 use crate::cluster::node::shard::Shard;
@@ -14,10 +13,9 @@ use crate::cluster::raft::log_store::ShardLog;
 use crate::cluster::raft::runtime::blocking;
 use crate::cluster::raft::stager::Stager;
 use crate::cluster::raft::state_machine::{ShardState, StateMachine};
-use crate::cluster::raft::{Entry, LogId, NodeId, Raft, ShardId};
+use crate::cluster::raft::{Entry, LogId, Raft, ShardId, with_voters};
 use crate::common::error::{Error, Result};
 use crate::common::node_identity::Identity;
-use crate::common::ordered::CollectOrdered;
 
 /// Starts the replicas of the shards that the node has opened.
 pub(crate) async fn start_all(node: &Arc<Node>, identity: &Identity) -> Result<()> {
@@ -104,8 +102,6 @@ async fn start(node: &Arc<Node>, identity: &Identity, shard: ShardId) -> Result<
 /// Returns the first Raft log entry of a new cluster, which makes the initial members the voters (invariant NODE-4).
 /// `initial_members` holds their names and addresses; they get the node IDs 1, 2 and so on.
 fn first_entry(initial_members: &[(String, String)]) -> Entry {
-    let nodes: BTreeMap<NodeId, BasicNode> =
-        (1..).zip(initial_members).map(|(id, (_, address))| (id, BasicNode::new(address))).collect_ordered();
-    let membership = openraft::Membership::new(vec![nodes.keys().copied().collect_ordered()], nodes);
+    let membership = with_voters((1..).zip(initial_members.iter().map(|(_, address)| address)));
     Entry { log_id: LogId::default(), payload: EntryPayload::Membership(membership) }
 }

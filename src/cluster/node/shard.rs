@@ -1,6 +1,5 @@
 //! The state that a node keeps for each shard, in addition to the openraft replica.
 
-use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use tokio::sync::RwLock;
@@ -10,6 +9,7 @@ use crate::cluster::protocol::node::ShardInfo;
 use crate::cluster::protocol::snapshot_chunk::SnapshotAssembler;
 use crate::cluster::raft::NodeId;
 use crate::cluster::raft::state_machine::ShardState;
+use crate::common::sorted::SortedMap;
 use crate::platform::sync::plain::Mutex;
 
 /// The state that a node keeps for one shard (Raft group). Each lock guards only its own field.
@@ -26,7 +26,7 @@ pub(crate) struct Shard {
     /// The time when this replica last received a message from a Raft leader that was in contact with a quorum.
     pub(crate) led_at: Mutex<Option<Instant>>,
     /// The time at which each follower last acknowledged this node as its leader.
-    pub(crate) answered_at: Arc<Mutex<BTreeMap<NodeId, Instant>>>,
+    pub(crate) answered_at: Arc<Mutex<SortedMap<NodeId, Instant>>>,
     /// The in-sync replicas at the last [ISR check](crate::cluster::tasks::isr_monitor).
     pub(crate) in_sync: Mutex<Vec<NodeId>>,
     /// Whether this node is known to have none of the shard's records.

@@ -9,7 +9,6 @@ use crate::cluster::protocol::node::{ATTEMPT_TIMEOUT, Replica, Request, ShardInf
 use crate::cluster::raft::{NO_NODE, NodeId, ShardId};
 use crate::cluster::router::Topology;
 use crate::cluster::rpc::Lane;
-use crate::common::ordered::CollectOrdered;
 use crate::common::shard_layout::ShardKey;
 
 /// Returns the leader that a replica knows. The first vote of a shard that was split from another names no node.
@@ -93,7 +92,7 @@ impl Node {
     /// Copies the current member addresses and shard leaders to this node's router, which uses them to read partitions
     /// stored on other nodes.
     pub(crate) fn update_router(&self) {
-        let members = self.members().into_iter().map(|(id, member)| (id, member.address)).collect_ordered();
+        let members = self.members().into_iter().map(|(id, member)| (id, member.address)).collect();
         let leaders = self.shard_ids().map(|shard| self.leader_of(shard)).collect();
         self.router().set_topology(Topology {
             cluster: self.identity().map_or(0, |identity| identity.cluster),

@@ -16,7 +16,7 @@
 //! - RECOVERY-6: the topic list is the one stored on this node, which the Raft log need not match. The old metadata
 //!   entries are therefore purged, so that no node replays them.
 
-use openraft::{BasicNode, CommittedLeaderId, EntryPayload};
+use openraft::{CommittedLeaderId, EntryPayload};
 
 use crate::broker::topic::context::BrokerContext;
 use crate::cluster::config::ClusterConfig;
@@ -25,11 +25,11 @@ use crate::cluster::raft::log_store::REQUEST_BYTES;
 use crate::cluster::raft::placement::partitions_in;
 use crate::cluster::raft::snapshot::ShardSnapshot;
 use crate::cluster::raft::wal::{Extent, Wal};
-use crate::cluster::raft::{Entry, LogId, Membership, ShardId, Vote};
+use crate::cluster::raft::{Entry, LogId, Membership, ShardId, Vote, with_voters};
 use crate::common::error::{Error, Result};
 use crate::common::node_identity::Identity;
-use crate::common::ordered::{ordered_map, ordered_set};
 use crate::common::shard_layout::Layout;
+use crate::common::sorted::SortedSet;
 use crate::common::types::TopicPartition;
 use crate::storage::file_name::partition_dir;
 use crate::storage::quarantine::Quarantine;
@@ -70,8 +70,7 @@ pub(crate) fn force_single_member(
     settings: &ClusterConfig,
 ) -> Result<Membership> {
     let (node, layout) = (identity.node, identity.layout);
-    let nodes = ordered_map([(node, BasicNode::new(&settings.address))]);
-    let (membership, mut highest) = (openraft::Membership::new(vec![ordered_set([node])], nodes), None);
+    let (membership, mut highest) = (with_voters([(node, &settings.address)]), None);
     discard_shards(context, identity)?;
     for shard in 0..layout.shards {
         let last = last_of(context, wal, shard)?;
@@ -112,7 +111,7 @@ pub(crate) fn awaits_split(context: &BrokerContext, layout: Layout, shard: Shard
 fn discard_shards(context: &BrokerContext, Identity { layout, remote, .. }: &Identity) -> Result<()> {
     remote.iter().try_for_each(|shard| quarantine_shard(context, *shard, *layout))?;
     let lost = remote.iter().flat_map(|shard| partitions_in(&context.meta, *shard, *layout));
-    let lost = ordered_set(lost.map(|(_, at)| raw(at)));
+    let lost = SortedSet::from_iter(lost.map(|(_, at)| raw(at)));
     // A parent that has not split yet has the partitions of its children.
     for shard in 0..layout.shards {
         let (mut snapshot, mut is_changed) = (ShardSnapshot::read(context, shard)?, false);

@@ -1,7 +1,6 @@
 //! Node-to-node messages. They are encoded with postcard, so variants and fields may only be added at the end, as in
 //! [`command`](crate::cluster::raft::command).
 
-use std::collections::BTreeMap;
 use std::ops::Range;
 use std::time::Duration;
 
@@ -22,6 +21,7 @@ use crate::cluster::raft::placement::Profile;
 use crate::cluster::raft::shared_bytes::encode_into;
 use crate::cluster::raft::{LogId, NodeId, ShardId, Types, Vote};
 use crate::common::shard_layout::Layout;
+use crate::common::sorted::SortedMap;
 use crate::common::types::Offset;
 use crate::kafka::share::messages::QueueRequest;
 
@@ -367,7 +367,7 @@ pub(crate) enum Fault {
 pub(crate) type Installed = Result<Option<SnapshotResponse<NodeId>>, String>;
 
 /// The applied index of each shard that a node serves.
-pub(crate) type Applied = BTreeMap<ShardId, u64>;
+pub(crate) type Applied = SortedMap<ShardId, u64>;
 
 /// A Raft leader's response to a proposed command: the log ID of the committed entry, and the result of each operation
 /// in the command.

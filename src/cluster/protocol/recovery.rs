@@ -1,11 +1,10 @@
 //! The messages with which a node that forces a new cluster asks the other survivors for their shards.
 
-use std::collections::BTreeSet;
-
 use serde::{Deserialize, Serialize};
 
 use crate::cluster::raft::{LogId, NodeId, ShardId};
 use crate::common::shard_layout::Layout;
+use crate::common::sorted::SortedSet;
 
 /// A request to a survivor. Each variant's comment names the `T` of its response, `Result<T, Fault>`.
 #[derive(Clone, Debug, Serialize, Deserialize)]
@@ -28,7 +27,7 @@ pub(crate) struct Survey {
     pub(crate) node: NodeId,
     pub(crate) name: String,
     /// The addresses at which the node expects the members.
-    pub(crate) addresses: BTreeSet<String>,
+    pub(crate) addresses: SortedSet<String>,
     /// True if the node's replicas can vote.
     pub(crate) is_running: bool,
     /// True if the node sees a leader in every shard.
@@ -58,7 +57,7 @@ pub(crate) struct ReplicaSurvey {
     /// False if the node has none or only a part of the shard's records. Without `last`, the shard's parent has them.
     pub(crate) has_records: bool,
     /// The sets of voters in each of which a commit needs a majority. There are two during a membership change.
-    pub(crate) quorums: Vec<BTreeSet<NodeId>>,
+    pub(crate) quorums: Vec<SortedSet<NodeId>>,
 }
 
 /// A part of an encoded snapshot.

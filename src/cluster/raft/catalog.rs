@@ -10,7 +10,6 @@
 //! - PLACE-3: a snapshot of another shard names a metadata index by which the topics that it omits were deleted. Before
 //!   that index, later records of those topics would get different offsets.
 
-use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use crate::broker::partition::replication::ControlCommand;
@@ -21,11 +20,11 @@ use crate::cluster::raft::command::{config, settings};
 use crate::cluster::raft::snapshot::{ShardSnapshot, TopicEntry};
 use crate::common::config::{OpenMode, TopicConfig};
 use crate::common::error::{Error, Result};
-use crate::common::ordered::CollectOrdered;
+use crate::common::sorted::SortedMap;
 use crate::common::types::{TopicId, TopicName};
 use crate::platform::sync::plain::Mutex;
 
-type Topics = BTreeMap<TopicName, Entry>;
+type Topics = SortedMap<TopicName, Entry>;
 
 /// The replicated list of topics. The metadata shard's [state](crate::cluster::raft::state_machine::ShardState) updates
 /// it one entry at a time.
@@ -174,7 +173,7 @@ impl Catalog {
     /// Replaces the catalog with the broker's persisted topic list. Use this when the list has changes whose Raft
     /// entries this node will never apply.
     pub(crate) fn adopt_list(&self) {
-        let topics = self.registry.context().meta.topics().into_iter().collect_ordered();
+        let topics = self.registry.context().meta.topics().into_iter().collect();
         *self.topics.lock() = topics;
     }
 }

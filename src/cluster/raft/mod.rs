@@ -27,11 +27,14 @@ pub(crate) mod log_store;
 #[cfg(test)]
 mod tests;
 
+use std::collections::BTreeMap;
+
 use openraft::BasicNode;
 
 use crate::cluster::raft::command::{ApplyResult, Command};
 use crate::cluster::raft::runtime::Runtime;
 use crate::cluster::raft::snapshot::ShardSnapshot;
+use crate::common::sorted::SortedSet;
 
 /// The number of a shard (Raft group), from 0. Shard 0, the metadata shard, also holds the topic and member lists.
 pub(crate) type ShardId = u32;
@@ -60,3 +63,16 @@ pub(crate) type LogId = openraft::LogId<NodeId>;
 pub(crate) type Vote = openraft::Vote<NodeId>;
 pub(crate) type Membership = openraft::StoredMembership<NodeId, BasicNode>;
 pub(crate) type StorageError = openraft::StorageError<NodeId>;
+
+/// Returns a membership in which each of these nodes, given by ID and address, is a voter.
+pub(crate) fn with_voters<'a>(
+    nodes: impl IntoIterator<Item = (NodeId, &'a String)>,
+) -> openraft::Membership<NodeId, BasicNode> {
+    let nodes = BTreeMap::from_iter(nodes.into_iter().map(|(id, address)| (id, BasicNode::new(address))));
+    openraft::Membership::new(vec![nodes.keys().copied().collect()], nodes)
+}
+
+/// Returns the sets of voters in each of which a quorum needs a majority. There are two during a membership change.
+pub(crate) fn quorums_of(membership: &openraft::Membership<NodeId, BasicNode>) -> Vec<SortedSet<NodeId>> {
+    membership.get_joint_config().iter().map(|voters| voters.iter().copied().collect()).collect()
+}

@@ -3,13 +3,12 @@
 //! The metadata shard's leader computes each placement from the previous one and commits it, so nodes of different
 //! releases need not agree on the algorithm. Each shard's leader then moves its replicas to match.
 
-use std::collections::{BTreeMap, BTreeSet};
-
 use serde::{Deserialize, Serialize};
 
 use crate::broker::topic::metadata::MetadataStore;
 use crate::cluster::raft::{NodeId, ShardId};
 use crate::common::shard_layout::{Layout, ShardKey};
+use crate::common::sorted::{SortedMap, SortedSet};
 use crate::common::types::{TopicIdPartition, TopicName};
 
 /// The target assignment of shard replicas to nodes.
@@ -41,9 +40,9 @@ pub(crate) struct Profile {
 /// The members for which a placement was computed. Empty while any member runs an earlier release.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub(crate) struct Roster {
-    pub(crate) profiles: BTreeMap<NodeId, Profile>,
+    pub(crate) profiles: SortedMap<NodeId, Profile>,
     /// The members that have no replicas because they were down for too long.
-    pub(crate) absent: BTreeSet<NodeId>,
+    pub(crate) absent: SortedSet<NodeId>,
 }
 
 /// Returns the partitions that belong to `shard`, with the names of their topics.

@@ -4,13 +4,13 @@
 //! is down for less than that still finds its entries, and no record stays for more than twice as long. Only entries with
 //! record batches count. The purge marks and votes that the cleanup itself writes do not, so an idle node stays idle.
 
-use std::collections::BTreeMap;
 use std::time::Duration;
 
 use openraft::EntryPayload;
 
 use crate::cluster::raft::Entry;
 use crate::cluster::raft::command::Item;
+use crate::common::sorted::SortedMap;
 use crate::common::types::{Offset, Timestamp};
 use crate::log::retention::is_older;
 
@@ -19,7 +19,7 @@ const KEPT: Duration = Duration::from_secs(600);
 
 /// The times of the first and the last records of each segment that has any, by its base offset.
 #[derive(Debug, Default)]
-pub(super) struct RecordAges(BTreeMap<Offset, (Timestamp, Timestamp)>);
+pub(super) struct RecordAges(SortedMap<Offset, (Timestamp, Timestamp)>);
 
 /// Returns the time at which `entry` was proposed, if it has record batches.
 pub(super) fn time_of_records(entry: &Entry) -> Option<Timestamp> {

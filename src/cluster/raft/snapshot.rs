@@ -6,7 +6,6 @@
 //!
 //! The file consists of `HWSHARD`, a version byte, the CRC-32 of the body, and the body in postcard (F-28).
 
-use std::collections::BTreeMap;
 use std::io;
 use std::path::{Path, PathBuf};
 
@@ -19,7 +18,7 @@ use crate::cluster::raft::placement::{Placement, Roster};
 use crate::cluster::raft::shared_bytes::decode_extended;
 use crate::cluster::raft::{LogId, Membership, NodeId, ShardId};
 use crate::common::error::{Error, Result};
-use crate::common::ordered::CollectOrdered;
+use crate::common::sorted::SortedMap;
 use crate::common::types::Offset;
 use crate::platform::fs::Fs;
 use crate::platform::fs::replace::replace_file;
@@ -44,7 +43,7 @@ pub(crate) struct ShardSnapshot {
     pub(crate) partitions: Vec<PartitionSnapshot>,
     /// The request number and result of the last command that each node proposed, kept so that a retry is not applied
     /// twice.
-    pub(crate) last_commands: BTreeMap<NodeId, LastCommand>,
+    pub(crate) last_commands: SortedMap<NodeId, LastCommand>,
     /// The topics of the cluster. Empty except in the metadata shard.
     pub(crate) topics: Vec<TopicEntry>,
     /// The members of the cluster. Empty except in the metadata shard.
@@ -57,7 +56,7 @@ pub(crate) struct ShardSnapshot {
     /// The members for which the placement was computed.
     pub(crate) roster: Roster,
     /// The number of replicas that topics require, by topic ID. Empty except in the metadata shard.
-    pub(crate) required_replicas: BTreeMap<u128, u32>,
+    pub(crate) required_replicas: SortedMap<u128, u32>,
     /// The number of shards as of which this shard's partitions are determined, or 0 if it has taken part in no split.
     pub(crate) shards: u32,
     /// The initial state of each child whose split is not finished.
@@ -106,13 +105,13 @@ impl LastCommand {
 
 /// Predicts which commands the state machine will apply, for code that reads the Raft log ahead of it. A committed
 /// command has no effect if it repeats an earlier one, or if a later one of its sender has overtaken it (SM-2).
-pub(crate) struct CommandFilter(BTreeMap<NodeId, (u64, u64)>);
+pub(crate) struct CommandFilter(SortedMap<NodeId, (u64, u64)>);
 
 impl CommandFilter {
     /// Starts from the deduplication tables of a state machine or a snapshot.
-    pub(crate) fn new(nodes: &BTreeMap<NodeId, LastCommand>, clients: &ClientCommands) -> Self {
+    pub(crate) fn new(nodes: &SortedMap<NodeId, LastCommand>, clients: &ClientCommands) -> Self {
         let senders = nodes.iter().chain(clients.0.iter().map(|(id, last)| (id, last)));
-        Self(senders.map(|(id, last)| (*id, last.sequence())).collect_ordered())
+        Self(senders.map(|(id, last)| (*id, last.sequence())).collect())
     }
 
     /// Returns whether the next command in the log, which has the ID `origin`, will be applied.
@@ -158,10 +157,10 @@ pub(crate) struct TopicEntry {
 pub(crate) struct Members {
     /// The highest node ID assigned so far. Each new node gets a higher one.
     pub(crate) last_id: NodeId,
-    pub(crate) all: BTreeMap<NodeId, Member>,
+    pub(crate) all: SortedMap<NodeId, Member>,
     /// The nodes that have been assigned an ID but have not yet confirmed that they joined. They are not members yet,
     /// because a node that loses its disk before it receives its ID never confirms.
-    pub(crate) expected: BTreeMap<NodeId, Member>,
+    pub(crate) expected: SortedMap<NodeId, Member>,
 }
 
 /// A node of the cluster.

@@ -2,8 +2,6 @@
 //!
 //! The result is the state in which the source would restart. The entries after the snapshot are applied as usual.
 
-use std::collections::BTreeSet;
-
 use openraft::EntryPayload;
 
 use crate::broker::partition::Partition;
@@ -21,6 +19,7 @@ use crate::cluster::recovery::journal::Journal;
 use crate::cluster::recovery::survey::for_each_entry;
 use crate::cluster::recovery::survivors::Survivor;
 use crate::common::error::{Error, Result};
+use crate::common::sorted::{CompactSort, SortedSet};
 use crate::common::types::Timestamp;
 use crate::log::writer::EncodedBatch;
 
@@ -108,11 +107,11 @@ pub(super) async fn copy_records(
     node: &Node,
     shard: ShardId,
     survivors: &[Survivor],
-) -> Result<BTreeSet<RawPartitionKey>> {
+) -> Result<SortedSet<RawPartitionKey>> {
     let mut sources: Vec<&Survivor> = survivors.iter().collect();
     sources.retain(|source| source.survey.replica(shard).has_records);
-    sources.sort_by_key(|source| std::cmp::Reverse(source.survey.replica(shard).last));
-    let (points, mut gaps) = (ShardSnapshot::read(node.registry().context(), shard)?.partitions, BTreeSet::new());
+    sources.compact_sort_by_key(|source| std::cmp::Reverse(source.survey.replica(shard).last));
+    let (points, mut gaps) = (ShardSnapshot::read(node.registry().context(), shard)?.partitions, SortedSet::new());
     for point in points.iter().filter(|point| point.start < point.end) {
         let partition = match node.registry().partition(place(point.place)) {
             Err(Error::UnknownTopic { .. } | Error::TopicDeleted { .. } | Error::UnknownPartition { .. }) => continue,

@@ -1,6 +1,5 @@
 //! The file `cluster/recovery`, from which an interrupted recovery continues and reports its losses (F-57).
 
-use std::collections::BTreeSet;
 use std::io;
 
 use serde::{Deserialize, Serialize};
@@ -11,6 +10,7 @@ use crate::cluster::raft::command::RawPartitionKey;
 use crate::cluster::raft::{LogId, ShardId};
 use crate::common::error::{Error, Result};
 use crate::common::node_identity::Identity;
+use crate::common::sorted::SortedSet;
 use crate::platform::fs::replace::replace_file;
 
 const NAME: &str = "recovery";
@@ -29,13 +29,13 @@ pub(super) struct Journal {
     /// The last log entry that is to be kept in each shard.
     pub(super) logs: Vec<Option<LogId>>,
     /// The shards that come from another survivor.
-    pub(super) copied: BTreeSet<ShardId>,
+    pub(super) copied: SortedSet<ShardId>,
     /// The shards whose records no survivor has.
-    pub(super) lost: BTreeSet<ShardId>,
+    pub(super) lost: SortedSet<ShardId>,
     /// The shards in which the missing nodes may have committed entries that no survivor has.
-    pub(super) uncertain: BTreeSet<ShardId>,
+    pub(super) uncertain: SortedSet<ShardId>,
     /// The partitions of the other shards in which no survivor has some of the records.
-    pub(super) gaps: BTreeSet<RawPartitionKey>,
+    pub(super) gaps: SortedSet<RawPartitionKey>,
     /// The index of the metadata shard's snapshot, if it comes from another survivor.
     pub(super) metadata_snapshot: Option<u64>,
     /// True once the other survivors are no longer needed.

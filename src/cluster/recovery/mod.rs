@@ -23,7 +23,6 @@ mod survivors;
 pub(crate) mod plan;
 mod copy;
 
-use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -47,7 +46,7 @@ use crate::cluster::rpc::transport::Net;
 use crate::cluster::rpc::{Hello, RpcClient};
 use crate::common::error::{Error, Result};
 use crate::common::node_identity::Identity;
-use crate::common::ordered::ordered_set;
+use crate::common::sorted::{CompactSort, SortedSet};
 use crate::common::types::TopicPartition;
 
 /// The longest time that a recovery waits for survivors whose records it would otherwise lose.
@@ -155,7 +154,7 @@ impl<'a> Planner<'a> {
         let shorter =
             plan.shards.iter().zip(promised).filter(|(shard, last)| !shard.is_complete && shard.last < **last);
         let lost = lost.chain(shorter.flat_map(|(shard, _)| &shard.partitions));
-        let lost = Vec::from_iter(ordered_set(lost.cloned()));
+        let lost = Vec::from_iter(SortedSet::from_iter(lost.cloned()));
         if lost.is_empty() { Ok(()) } else { Err(unexpected_loss(&self.journal, &lost)) }
     }
 
@@ -244,7 +243,7 @@ impl Recovery {
         if !self.journal.copied.is_empty() {
             copy::update_topics(node, &self.journal)?;
         }
-        let mut gaps = BTreeSet::new();
+        let mut gaps = SortedSet::new();
         for shard in 0..node.open_shards().shards.len() as ShardId {
             gaps.extend(copy::copy_records(node, shard, &self.survivors).await?);
         }
@@ -267,7 +266,7 @@ fn partitions_where(node: &Node, is_selected: impl Fn(ShardId, RawPartitionKey) 
         let places = partitions_in(meta, shard, layout).filter(|(_, at)| is_selected(shard, raw(*at)));
         selected.extend(places.map(|(topic, (_, partition))| TopicPartition { topic, partition }));
     }
-    selected.sort();
+    selected.compact_sort();
     selected
 }
 

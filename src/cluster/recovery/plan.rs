@@ -1,6 +1,5 @@
 //! Chooses the best survivor of each shard, and works out what is lost.
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 
 use crate::alert::Partitions;
@@ -9,8 +8,8 @@ use crate::cluster::raft::{LogId, NodeId, ShardId};
 use crate::cluster::recovery::journal::Journal;
 use crate::cluster::recovery::survivors::Survivors;
 use crate::common::error::{Error, Result};
-use crate::common::ordered::{CollectOrdered, ordered_set};
 use crate::common::shard_layout::ShardKey;
+use crate::common::sorted::{CompactSort, SortedMap, SortedSet};
 use crate::common::types::{TopicId, TopicName, TopicPartition};
 
 /// What a recovery from a lost quorum would keep and lose; see
@@ -72,7 +71,7 @@ impl RecoveryPlan {
 
     fn partitions_where(&self, is_selected: impl Fn(&ShardRecovery) -> bool) -> Vec<TopicPartition> {
         let shards = self.shards.iter().filter(|shard| is_selected(shard));
-        Vec::from_iter(ordered_set(shards.flat_map(|shard| shard.partitions.iter().cloned())))
+        Vec::from_iter(SortedSet::from_iter(shards.flat_map(|shard| shard.partitions.iter().cloned())))
     }
 
     /// Returns the last log entry that is kept in each shard.
@@ -80,8 +79,8 @@ impl RecoveryPlan {
         self.shards.iter().map(|shard| shard.last).collect()
     }
 
-    pub(super) fn shards_where(&self, is_selected: impl Fn(&ShardRecovery) -> bool) -> BTreeSet<ShardId> {
-        (0..).zip(&self.shards).filter(|(_, shard)| is_selected(shard)).map(|(number, _)| number).collect_ordered()
+    pub(super) fn shards_where(&self, is_selected: impl Fn(&ShardRecovery) -> bool) -> SortedSet<ShardId> {
+        (0..).zip(&self.shards).filter(|(_, shard)| is_selected(shard)).map(|(number, _)| number).collect()
     }
 
     /// Makes the plan for the node that `own` describes. What an interrupted recovery has given up in `journal` stays so.
@@ -95,7 +94,7 @@ impl RecoveryPlan {
             shards.push(plan_shard(shard, parent, &all, journal));
         }
         let metadata_source = all.iter().filter(|survey| Some(survey.node) == shards[0].source_id);
-        let mut topics = BTreeMap::new();
+        let mut topics = SortedMap::new();
         for (name, id, count) in metadata_source.flat_map(|survey| &survey.topics).chain(&own.topics) {
             let (_, most) = topics.entry(*id).or_insert((name, 0));
             *most = (*most).max(*count);
@@ -107,7 +106,7 @@ impl RecoveryPlan {
                 shards[shard as usize].partitions.push(TopicPartition { topic: topic.clone(), partition });
             }
         }
-        shards.iter_mut().for_each(|shard| shard.partitions.sort());
+        shards.iter_mut().for_each(|shard| shard.partitions.compact_sort());
         let others_names = others.found.iter().map(|survivor| survivor.survey.name.clone());
         Self {
             cluster: journal.old_name.clone(),
@@ -133,7 +132,7 @@ fn plan_shard(shard: ShardId, parent: Option<&ShardRecovery>, all: &[&Survey], j
     let candidates = || all.iter().filter(is_usable);
     let best = candidates().max_by_key(|survey| survey.replica(shard).last);
     let is_missing = |id: &&NodeId| !candidates().any(|survey| survey.node == **id);
-    let is_covered = |voters: &BTreeSet<NodeId>| voters.iter().filter(is_missing).count() <= voters.len() / 2;
+    let is_covered = |voters: &SortedSet<NodeId>| voters.iter().filter(is_missing).count() <= voters.len() / 2;
     let is_complete = best.is_some_and(|best| best.replica(shard).quorums.iter().any(is_covered));
     ShardRecovery {
         source: best.map(|best| best.name.clone()),

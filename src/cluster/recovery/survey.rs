@@ -14,10 +14,10 @@ use crate::cluster::raft::log_store::REQUEST_BYTES;
 use crate::cluster::raft::runtime::blocking;
 use crate::cluster::raft::snapshot::ShardSnapshot;
 use crate::cluster::raft::wal::Wal;
-use crate::cluster::raft::{Entry, ShardId};
+use crate::cluster::raft::{Entry, ShardId, quorums_of};
 use crate::common::error::{Error, Result};
 use crate::common::node_identity::Identity;
-use crate::common::ordered::{CollectOrdered, ordered_set};
+use crate::common::sorted::SortedSet;
 
 /// Returns the error with which a retired node fails (F-58).
 pub(crate) fn retired_error() -> Error {
@@ -71,14 +71,14 @@ fn of_running(node: &Node) -> Result<Survey> {
         return of_files(context, &node.open_shards().wal, &identity, node.config());
     }
     let replicas = node.shard_ids().zip(node.rafts().iter()).map(|(shard, raft)| {
-        let quorums = raft.metrics().borrow().membership_config.membership().get_joint_config().clone();
+        let quorums = quorums_of(raft.metrics().borrow().membership_config.membership());
         let last = node.open_shards().wal.extent(shard).last.max(ShardSnapshot::read(context, shard)?.applied);
         Ok(ReplicaSurvey { last, has_records: has_records(context, &identity, shard)?, quorums })
     });
     Ok(Survey {
         node: identity.node,
         name: node.config().name.clone(),
-        addresses: node.members().into_values().map(|member| member.address).collect_ordered(),
+        addresses: node.members().into_values().map(|member| member.address).collect(),
         is_running: node.failure().is_none(),
         // A node that is still starting lists no shards.
         sees_all_leaders: !cluster.shards.is_empty() && cluster.shards.iter().all(|shard| shard.leader.is_some()),
@@ -95,7 +95,7 @@ pub(super) fn of_files(
     identity: &Identity,
     config: &ClusterConfig,
 ) -> Result<Survey> {
-    let (mut addresses, mut replicas) = (ordered_set(config.seeds.iter().cloned()), Vec::new());
+    let (mut addresses, mut replicas) = (SortedSet::from_iter(config.seeds.iter().cloned()), Vec::new());
     for shard in 0..identity.layout.shards {
         let snapshot = ShardSnapshot::read(context, shard)?;
         let (mut membership, mut members) = (snapshot.membership.membership().clone(), snapshot.members.all.clone());
@@ -120,7 +120,7 @@ pub(super) fn of_files(
         replicas.push(ReplicaSurvey {
             last: wal.extent(shard).last.max(snapshot.applied),
             has_records: has_records(context, identity, shard)?,
-            quorums: membership.get_joint_config().clone(),
+            quorums: quorums_of(&membership),
         });
     }
     let (node, name, topics) = (identity.node, config.name.clone(), topics(context));

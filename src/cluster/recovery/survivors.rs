@@ -1,6 +1,5 @@
 //! The recovering node's connections to the other survivors of the old cluster.
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use serde::de::DeserializeOwned;
@@ -14,7 +13,7 @@ use crate::cluster::raft::{NodeId, ShardId};
 use crate::cluster::rpc::{Lane, RpcClient};
 use crate::cluster::status::ClusterStatus;
 use crate::common::error::{Error, Result};
-use crate::common::ordered::ordered_set;
+use crate::common::sorted::{CompactSort, SortedMap, SortedSet};
 
 /// How long a member has to respond before it counts as missing.
 const SURVEY_TIMEOUT: Duration = Duration::from_secs(5);
@@ -57,9 +56,9 @@ pub(super) struct Survivors {
     /// The nodes that have responded, ordered by node ID.
     pub(super) found: Vec<Survivor>,
     /// The addresses at which no node of the old cluster has responded.
-    pub(super) silent: BTreeSet<String>,
+    pub(super) silent: SortedSet<String>,
     /// The nodes that are running but have refused the request, as earlier releases do, by address.
-    pub(super) unusable: BTreeMap<String, Unusable>,
+    pub(super) unusable: SortedMap<String, Unusable>,
 }
 
 /// A running node of the old cluster that can be neither read nor stopped.
@@ -68,7 +67,7 @@ pub(super) struct Unusable {
     /// Names the node, the cause and the remedy.
     pub(super) problem: String,
     /// The shards in which the node is in contact with a quorum.
-    led: BTreeSet<ShardId>,
+    led: SortedSet<ShardId>,
 }
 
 impl Unusable {
@@ -77,7 +76,7 @@ impl Unusable {
         let ask = |request: Request| peers.call(address, Lane::Control, encode(&request), SURVEY_TIMEOUT);
         let status = ask(Request::Client(ClientRequest::Status)).await.ok();
         let status: ClusterStatus = status.and_then(|response| decode_extended(&response)).unwrap_or_default();
-        let (node, mut led) = (status.node.unwrap_or(0), BTreeSet::new());
+        let (node, mut led) = (status.node.unwrap_or(0), SortedSet::new());
         for shard in 0..shards as ShardId {
             let Ok(response) = ask(Request::DescribeShard(Replica { shard, node })).await else { break };
             led.extend(decode::<Option<ShardInfo>>(&response).flatten().and_then(|info| info.leader).map(|_| shard));
@@ -94,7 +93,7 @@ impl Unusable {
 impl Survivors {
     /// Asks the members that `own` knows, and those that they know in turn. `here` is this node's address.
     pub(super) async fn find(peers: &RpcClient, own: &Survey, here: &str) -> Self {
-        let (mut all, mut asked) = (Self::default(), ordered_set([here.to_owned()]));
+        let (mut all, mut asked) = (Self::default(), SortedSet::from([here.to_owned()]));
         loop {
             let surveys = all.found.iter().map(|survivor| &survivor.survey).chain([own]);
             let new = surveys.flat_map(|survey| &survey.addresses).filter(|address| asked.insert((*address).clone()));
@@ -119,7 +118,7 @@ impl Survivors {
 
     fn sort(&mut self) {
         // A node may be known under several addresses.
-        self.found.sort_by_key(|survivor| survivor.survey.node);
+        self.found.compact_sort_by_key(|survivor| survivor.survey.node);
         self.found.dedup_by_key(|survivor| survivor.survey.node);
     }
 
@@ -164,7 +163,7 @@ impl Survivors {
         let is_running = |id: &&NodeId| surveys().any(|survey| survey.node == **id && survey.is_running);
         let has_quorum = |shard: usize| {
             let best = surveys().map(|survey| survey.replica(shard as ShardId)).max_by_key(|replica| replica.last);
-            let has_majority = |voters: &BTreeSet<NodeId>| voters.iter().filter(is_running).count() > voters.len() / 2;
+            let has_majority = |voters: &SortedSet<NodeId>| voters.iter().filter(is_running).count() > voters.len() / 2;
             best.is_some_and(|best| !best.quorums.is_empty() && best.quorums.iter().all(has_majority))
                 || self.unusable.values().any(|node| node.led.contains(&(shard as ShardId)))
         };

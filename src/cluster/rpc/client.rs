@@ -1,6 +1,5 @@
 //! The RPC client: a pool of connections to other nodes, opened on demand and reopened after a failure.
 
-use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -10,6 +9,7 @@ use crate::cluster::rpc::connection::{CallError, RpcConnection};
 use crate::cluster::rpc::handshake::Hello;
 use crate::cluster::rpc::security::PeerSecurity;
 use crate::cluster::rpc::transport::Net;
+use crate::common::sorted::SortedMap;
 use crate::platform::sync::plain::Mutex;
 
 /// The traffic class of a request. Each class (lane) has its own connection to a node, so a large request cannot delay
@@ -41,7 +41,7 @@ struct State {
     hello: Hello,
     /// The open connections, in one map by address for each traffic class (`Lane`). A closed connection stays until it
     /// is replaced.
-    links: [BTreeMap<String, PooledConnection>; 3],
+    links: [SortedMap<String, PooledConnection>; 3],
 }
 
 #[derive(Debug)]

@@ -1,6 +1,5 @@
 //! One outgoing RPC connection, from connect to close, and the calls in flight on it.
 
-use std::collections::BTreeMap;
 use std::convert::Infallible;
 use std::io;
 use std::sync::Arc;
@@ -15,6 +14,7 @@ use crate::cluster::rpc::frame::{self, FRAME_BYTES_MAX, Frame, FrameReader, Kind
 use crate::cluster::rpc::handshake::{HandshakeError, Hello, client_handshake};
 use crate::cluster::rpc::security::PeerSecurity;
 use crate::cluster::rpc::transport::{Net, Stream};
+use crate::common::sorted::SortedMap;
 use crate::net::task::first;
 use crate::platform::sync::plain::Mutex;
 
@@ -73,7 +73,7 @@ pub(super) struct RpcConnection {
 struct State {
     /// The correlation ID of the latest request.
     last: u64,
-    waiting: BTreeMap<u64, Waiting>,
+    waiting: SortedMap<u64, Waiting>,
     /// The failure that closed the connection, if it is closed.
     end: Option<Failure>,
 }

@@ -4,7 +4,6 @@
 //! If a client has too many requests in flight or does not read its responses, the server stops reading from that
 //! connection (backpressure).
 
-use std::collections::BTreeMap;
 use std::convert::Infallible;
 use std::io;
 use std::net::SocketAddr;
@@ -21,6 +20,7 @@ use crate::cluster::rpc::frame::{self, FRAME_BYTES_MAX, Frame, FrameReader, Kind
 use crate::cluster::rpc::handshake::{HandshakeError, Hello, server_handshake};
 use crate::cluster::rpc::security::PeerSecurity;
 use crate::cluster::rpc::transport::{Acceptor, BoxFuture, Stream};
+use crate::common::sorted::SortedMap;
 use crate::net::task::{Panicked, caught, first};
 
 /// The time that a new connection has to complete the TLS and RPC handshakes.
@@ -81,7 +81,7 @@ pub(crate) async fn serve(
     limits: Limits,
 ) {
     let mut connections = JoinSet::new();
-    let mut by_address = BTreeMap::new();
+    let mut by_address = SortedMap::new();
     let half = |connections: usize| Arc::new(Semaphore::new(connections.div_ceil(2)));
     let for_visitors = half(limits.connections);
     loop {
@@ -154,7 +154,7 @@ impl RequestPool {
     async fn read(&self, mut frames: FrameReader<ReadHalf<Box<dyn Stream>>>) -> io::Result<Infallible> {
         // Dropping this set with the connection aborts the requests in flight.
         let mut working = JoinSet::new();
-        let mut by_correlation = BTreeMap::new();
+        let mut by_correlation = SortedMap::new();
         loop {
             let frame = frames.next().await?;
             while let Some(done) = working.try_join_next() {

@@ -25,8 +25,8 @@ use crate::cluster::rpc::Lane;
 use crate::cluster::tasks::isr_monitor;
 use crate::common::error::Result;
 use crate::common::node_identity::Identity;
-use crate::common::ordered::CollectOrdered;
 use crate::common::shard_layout::Layout;
+use crate::common::sorted::CompactSort;
 
 /// The pause between two attempts of a new node to contact the other nodes, while it bootstraps or joins a cluster.
 const ROUND: Duration = Duration::from_millis(200);
@@ -65,7 +65,7 @@ pub(crate) async fn obtain_identity(node: &Node) -> Result<Identity> {
                         // The cluster may have ACLs or users that this node has not loaded yet.
                         node.access_cache().set_stale(true);
                         return node.accept(Identity {
-                            remote: (1..bootstrap.layout.shards).collect_ordered(),
+                            remote: (1..bootstrap.layout.shards).collect(),
                             ..Identity::new(bootstrap)
                         });
                     }
@@ -79,7 +79,7 @@ pub(crate) async fn obtain_identity(node: &Node) -> Result<Identity> {
         if let Some(identity) = node.identity() {
             return Ok(identity);
         }
-        new.sort();
+        new.compact_sort();
         new.dedup();
         let namesakes = new.windows(2).find(|pair| pair[0].0 == pair[1].0);
         if let Some([(name, one), (_, other)]) = namesakes {

@@ -11,7 +11,6 @@
 //! The address of another node does no harm, because each Raft request names its replica, and the handshake its cluster.
 //! A copy does: it has the same ID and an older log and vote. These rules catch that mistake, but cannot exclude it.
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -23,7 +22,7 @@ use crate::cluster::protocol::node::{Condition, NodeInfo, PeerReport, Request, d
 use crate::cluster::raft::NodeId;
 use crate::cluster::rpc::Lane;
 use crate::common::error::Error;
-use crate::common::ordered::CollectOrdered;
+use crate::common::sorted::{SortedMap, SortedSet};
 
 /// The pause between two rounds of probes, and the timeout of each probe.
 const INTERVAL: Duration = Duration::from_secs(1);
@@ -31,20 +30,20 @@ const INTERVAL: Duration = Duration::from_secs(1);
 const QUIET_ROUNDS: u32 = 5;
 
 /// The response from each probed address, or the reason why there was none.
-type Responses = BTreeMap<String, Result<(NodeInfo, PeerReport), String>>;
+type Responses = SortedMap<String, Result<(NodeInfo, PeerReport), String>>;
 
 /// Probes the other nodes for as long as the node `own` runs.
 pub(crate) async fn run(node: Arc<Node>, own: NodeId) {
     let (table, here) = (&node.peer_table, &node.config().address);
-    let (mut hints, mut missing) = (BTreeSet::<(NodeId, String)>::new(), BTreeSet::new());
+    let (mut hints, mut missing) = (SortedSet::<(NodeId, String)>::new(), SortedSet::new());
     let (mut round, mut has_rejoined, mut last_called) = (0_u32, false, None);
     loop {
         let recorded = recorded_addresses(&node);
         let current = |(id, address): (&NodeId, &String)| (*id, table.address_of(*id).unwrap_or(address.clone()));
-        let peers: BTreeMap<_, _> = recorded.iter().filter(|(id, _)| **id != own).map(current).collect();
+        let peers: SortedMap<_, _> = recorded.iter().filter(|(id, _)| **id != own).map(current).collect();
         let old_self = recorded.get(&own).filter(|address| *address != here);
 
-        let mut addresses: BTreeSet<String> = peers.values().chain(old_self).cloned().collect();
+        let mut addresses: SortedSet<String> = peers.values().chain(old_self).cloned().collect();
         let is_wanted = |id: &NodeId| peers.contains_key(id) && (round == 0 || missing.contains(id));
         addresses.extend(hints.into_iter().chain(recorded.clone()).filter(|(id, _)| is_wanted(id)).map(|it| it.1));
         if !has_rejoined || !missing.is_empty() {
@@ -53,7 +52,7 @@ pub(crate) async fn run(node: Arc<Node>, own: NodeId) {
         addresses.remove(here);
         let responses = probe_all(&node, addresses).await;
 
-        let mut conditions = BTreeMap::new();
+        let mut conditions = SortedMap::new();
         for (id, known) in &peers {
             // ADDRESS-1: the known address comes first. It may also be an alias that still leads to the node.
             let confirmed = [known].into_iter().chain(responses.keys()).find(|at| is_at(&responses, *id, at));
@@ -63,11 +62,8 @@ pub(crate) async fn run(node: Arc<Node>, own: NodeId) {
                 conditions.extend(responder(&responses, address).map(|(_, report)| (*id, report.condition)));
             }
         }
-        missing = peers
-            .keys()
-            .copied()
-            .filter(|id| !peers.get(id).is_some_and(|at| is_at(&responses, *id, at)))
-            .collect_ordered();
+        missing =
+            peers.keys().copied().filter(|id| !peers.get(id).is_some_and(|at| is_at(&responses, *id, at))).collect();
         table.set_conditions(conditions);
 
         // ADDRESS-2
@@ -107,15 +103,13 @@ pub(crate) async fn run(node: Arc<Node>, own: NodeId) {
 
 /// Returns the committed address of each member. Right after a start, the member list may be older than the membership
 /// of the metadata shard.
-fn recorded_addresses(node: &Node) -> BTreeMap<NodeId, String> {
+fn recorded_addresses(node: &Node) -> SortedMap<NodeId, String> {
     let membership = Arc::clone(&node.rafts()[0].metrics().borrow().membership_config);
     let replicas = membership.membership().nodes().map(|(id, replica)| (*id, replica.addr.clone()));
-    replicas
-        .chain(node.shard(0).state.members().all.into_iter().map(|(id, member)| (id, member.address)))
-        .collect_ordered()
+    replicas.chain(node.shard(0).state.members().all.into_iter().map(|(id, member)| (id, member.address))).collect()
 }
 
-async fn probe_all(node: &Arc<Node>, addresses: BTreeSet<String>) -> Responses {
+async fn probe_all(node: &Arc<Node>, addresses: SortedSet<String>) -> Responses {
     let (mut probes, request) = (JoinSet::new(), Request::Probe(node.greeting()));
     for address in addresses {
         let (node, request) = (Arc::clone(node), request.clone());
@@ -130,7 +124,7 @@ async fn probe_all(node: &Arc<Node>, addresses: BTreeSet<String>) -> Responses {
             (address, response)
         });
     }
-    probes.join_all().await.into_iter().collect_ordered()
+    probes.join_all().await.into_iter().collect()
 }
 
 fn responder<'a>(responses: &'a Responses, address: &str) -> Option<&'a (NodeInfo, PeerReport)> {

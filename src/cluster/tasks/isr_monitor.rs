@@ -5,7 +5,6 @@
 //! with it before a send. Commits and elections do not depend on it. As in Kafka, a replica is in sync by time and not by
 //! record count: it must have applied everything that any replica had applied at the previous check.
 
-use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -20,7 +19,7 @@ use crate::cluster::protocol::compat::decode_applied;
 use crate::cluster::protocol::node::{ATTEMPT_TIMEOUT, Applied, Request, ShardInfo, StorageReport};
 use crate::cluster::raft::{NodeId, ShardId};
 use crate::cluster::rpc::Lane;
-use crate::common::ordered::CollectOrdered;
+use crate::common::sorted::SortedMap;
 
 /// The interval between ISR checks, and the timeout for each member's response.
 pub(crate) const INTERVAL: Duration = Duration::from_secs(1);
@@ -29,7 +28,7 @@ pub(crate) const INTERVAL: Duration = Duration::from_secs(1);
 pub(crate) async fn run(node: Arc<Node>) {
     let mut marks = Vec::new();
     // A member that does not respond keeps its last known feature level.
-    let mut levels = BTreeMap::new();
+    let mut levels = SortedMap::new();
     loop {
         let (answers, reports) = ask_all(&node).await;
         marks.resize(node.rafts().len(), IsrThreshold::default());
@@ -41,8 +40,7 @@ pub(crate) async fn run(node: Arc<Node>) {
             node.proposals().levels.set_feature_levels_known();
         }
         for (shard, mark) in node.shard_ids().zip(&mut marks) {
-            let applied =
-                answers.iter().filter_map(|(id, applied, _)| Some((*id, *applied.get(&shard)?))).collect_ordered();
+            let applied = answers.iter().filter_map(|(id, applied, _)| Some((*id, *applied.get(&shard)?))).collect();
             let in_sync = mark.check_in_sync(&applied, node.leader_of(shard));
             let ShardInfo { voters, learners, .. } = node.shard_info(shard);
             let are_all_in_sync = !in_sync.is_empty() && voters.iter().chain(&learners).all(|id| in_sync.contains(id));
@@ -57,7 +55,7 @@ pub(crate) async fn run(node: Arc<Node>) {
             let is_up = applied.is_some() || has_raft_contact(&node, *id);
             (*id, Check { is_up, applied: applied.flatten(), is_in_sync: node.in_sync(0).contains(id) })
         };
-        let (checks, now) = (members.keys().map(check).collect_ordered(), node.registry().context().clock.now());
+        let (checks, now) = (members.keys().map(check).collect(), node.registry().context().clock.now());
         {
             let mut liveness = node.liveness();
             liveness.record(&checks, now);
@@ -67,7 +65,7 @@ pub(crate) async fn run(node: Arc<Node>) {
                 let reported = liveness.reports.get(id).map(|report| report.version.as_str());
                 Some((*id, reported.or(release_of(*level))?.to_owned()))
             };
-            liveness.versions = levels.iter().filter_map(version).collect_ordered();
+            liveness.versions = levels.iter().filter_map(version).collect();
             liveness.has_batch_epochs = levels.values().filter(|level| **level >= 1).count() == members.len().max(1);
         }
         sleep(INTERVAL).await;
@@ -111,7 +109,7 @@ impl Node {
     pub(crate) fn applied(&self, id: NodeId) -> Applied {
         let takes_part = self.is(id) && self.failure().is_none() && self.replica_failure().is_none();
         let served = self.shard_ids().filter(|shard| takes_part && self.can_serve(*shard));
-        served.map(|shard| (shard, self.shard(shard).state.applied().index())).collect_ordered()
+        served.map(|shard| (shard, self.shard(shard).state.applied().index())).collect()
     }
 
     /// Returns the shard's in-sync replicas as of the last ISR check.
@@ -129,7 +127,7 @@ struct IsrThreshold(Option<u64>);
 impl IsrThreshold {
     /// Returns the in-sync replicas: those whose applied Raft index in `applied` has reached this threshold. If the
     /// leader responded, also raises the threshold to the highest index in `applied`, for the next check.
-    fn check_in_sync(&mut self, applied: &BTreeMap<NodeId, u64>, leader: Option<NodeId>) -> Vec<NodeId> {
+    fn check_in_sync(&mut self, applied: &SortedMap<NodeId, u64>, leader: Option<NodeId>) -> Vec<NodeId> {
         let is_led = leader.is_some_and(|leader| applied.contains_key(&leader));
         let furthest = applied.values().copied().max().filter(|_| is_led);
         let Some(mark) = self.0.or(furthest) else { return Vec::new() };

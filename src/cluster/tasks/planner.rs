@@ -7,8 +7,6 @@
 //! - PLAN-2: such a member gets replicas again only after it has discarded its old records. The others may have removed a
 //!   tombstone meanwhile, and it would keep the deleted value.
 
-use std::collections::{BTreeMap, BTreeSet};
-
 use crate::cluster::balance::spread;
 use crate::cluster::config::slots_for;
 use crate::cluster::node::disk_space::DiskSpace;
@@ -17,12 +15,12 @@ use crate::cluster::protocol::node::Condition;
 use crate::cluster::raft::NodeId;
 use crate::cluster::raft::command::Item;
 use crate::cluster::raft::placement::{Placement, Profile, Roster};
-use crate::common::ordered::CollectOrdered;
 use crate::common::shard_layout::{Layout, ShardKey};
+use crate::common::sorted::{SortedMap, SortedSet};
 
 /// Returns the item that commits a new placement, or `None` if the current one still fits. `staying` holds the members that
 /// are not leaving.
-pub(super) fn next_placement(node: &Node, staying: &BTreeSet<NodeId>) -> Option<Item> {
+pub(super) fn next_placement(node: &Node, staying: &SortedSet<NodeId>) -> Option<Item> {
     let (state, layout) = (node.metadata_state()?, node.proposals().layout());
     let (before, mut placement) = (state.placement(), state.placement());
     staying.first()?;
@@ -32,7 +30,7 @@ pub(super) fn next_placement(node: &Node, staying: &BTreeSet<NodeId>) -> Option<
     let have_reported = node.members().keys().all(|id| node.liveness().reports.contains_key(id));
     if !have_reported && !is_upgraded(node) {
         let weights = Vec::from_iter((0..layout.shards).map(|shard| u64::from(shard > 0)));
-        spread(&mut placement, &staying.iter().map(|id| (*id, Profile::default())).collect_ordered(), &weights);
+        spread(&mut placement, &staying.iter().map(|id| (*id, Profile::default())).collect(), &weights);
         return (placement != before).then_some(Item::Place(placement));
     }
     let (known, factor) = (state.roster(), placement.replication_factor);
@@ -58,7 +56,7 @@ pub(super) fn next_placement(node: &Node, staying: &BTreeSet<NodeId>) -> Option<
 }
 
 /// Returns the members to plan for, given those for which `placement` was computed.
-fn next_roster(node: &Node, staying: &BTreeSet<NodeId>, known: &Roster, placement: &Placement) -> Roster {
+fn next_roster(node: &Node, staying: &SortedSet<NodeId>, known: &Roster, placement: &Placement) -> Roster {
     let liveness = node.liveness();
     let profile = |id: &NodeId| {
         let profile = match (liveness.reports.get(id), known.profiles.get(id)) {
@@ -76,7 +74,7 @@ fn next_roster(node: &Node, staying: &BTreeSet<NodeId>, known: &Roster, placemen
         };
         Some((*id, profile))
     };
-    let mut profiles: BTreeMap<_, _> = staying.iter().filter_map(profile).collect_ordered();
+    let mut profiles: SortedMap<_, _> = staying.iter().filter_map(profile).collect();
     if profiles.len() < staying.len().min(placement.replication_factor as usize) {
         staying.iter().for_each(|id| _ = profiles.entry(*id).or_default());
     }
@@ -89,7 +87,7 @@ fn next_roster(node: &Node, staying: &BTreeSet<NodeId>, known: &Roster, placemen
     let newly = profiles.keys().filter(|id| !known.absent.contains(id) && is_overdue(id));
     let spare = profiles.len().saturating_sub(placement.replication_factor as usize); // PLAN-1
     let count = spare.max(still.clone().count()).min(profiles.len().saturating_sub(1));
-    Roster { absent: still.chain(newly).take(count).copied().collect_ordered(), profiles }
+    Roster { absent: still.chain(newly).take(count).copied().collect(), profiles }
 }
 
 /// Returns whether two profiles have the same zone, and disk sizes that differ by at most a tenth.

@@ -15,7 +15,6 @@ use crate::cluster::raft::snapshot::Member;
 use crate::cluster::raft::{NodeId, ShardId};
 use crate::cluster::tasks::planner::next_placement;
 use crate::cluster::tasks::split::is_splitting;
-use crate::common::ordered::{CollectOrdered, ordered_set};
 
 /// Performs the next step of replica reassignment for each shard that this node leads.
 pub(crate) async fn move_replicas(node: &Node) {
@@ -42,7 +41,7 @@ pub(crate) async fn move_replicas(node: &Node) {
 /// Returns the next change that the metadata leader should commit: a replica assignment that matches the current
 /// members, or the final removal of a leaving member that has no replicas left. Returns `None` if neither is needed.
 fn next_metadata_change(node: &Node) -> Option<Item> {
-    if let Some(item) = next_placement(node, &staying(node).into_keys().collect_ordered()) {
+    if let Some(item) = next_placement(node, &staying(node).into_keys().collect()) {
         return Some(item);
     }
     let is_out = |id: &NodeId| node.shard_infos().all(|shard_info| shard_info.has_removed(*id));
@@ -53,7 +52,7 @@ fn next_metadata_change(node: &Node) -> Option<Item> {
 /// Returns the next Raft membership change for a shard. New replicas are added as learners and then replace the old
 /// voters, which are removed last. Every member is at least a learner of the metadata shard.
 fn next_change(node: &Node, shard: ShardId) -> Option<ChangeMembers<NodeId, BasicNode>> {
-    let (now, wanted) = (node.local_shard_info(shard), ordered_set(node.metadata_state()?.voters_for(shard)));
+    let (now, wanted) = (node.local_shard_info(shard), BTreeSet::from_iter(node.metadata_state()?.voters_for(shard)));
     let mut holders = staying(node);
     holders.retain(|id, _| shard == 0 || wanted.contains(id));
     if wanted.is_empty() || !wanted.iter().all(|id| holders.contains_key(id)) {
@@ -63,7 +62,7 @@ fn next_change(node: &Node, shard: ShardId) -> Option<ChangeMembers<NodeId, Basi
         return None;
     }
     let new = holders.iter().filter(|(id, _)| !now.has(**id));
-    let new: BTreeMap<_, _> = new.map(|(id, member)| (*id, BasicNode::new(&member.address))).collect_ordered();
+    let new: BTreeMap<_, _> = new.map(|(id, member)| (*id, BasicNode::new(&member.address))).collect();
     if !new.is_empty() {
         return Some(ChangeMembers::AddNodes(new));
     }
@@ -71,14 +70,14 @@ fn next_change(node: &Node, shard: ShardId) -> Option<ChangeMembers<NodeId, Basi
     let may_go = |id: &NodeId| {
         !holders.contains_key(id) && (shard != 0 || node.shard_infos().skip(1).all(|other| other.has_removed(*id)))
     };
-    let gone: BTreeSet<NodeId> = now.learners.iter().copied().filter(may_go).collect_ordered();
+    let gone: BTreeSet<NodeId> = now.learners.iter().copied().filter(may_go).collect();
     if !gone.is_empty() {
         return Some(ChangeMembers::RemoveNodes(gone));
     }
     let mut voters = wanted;
     // The leader stays a voter until it has transferred its leadership to one of the new voters.
     voters.insert(now.node);
-    (!now.is_settled || voters != ordered_set(now.voters)).then_some(ChangeMembers::ReplaceAllVoters(voters))
+    (!now.is_settled || voters != BTreeSet::from_iter(now.voters)).then_some(ChangeMembers::ReplaceAllVoters(voters))
 }
 
 /// Returns whether a change of voters is safe: every new voter, and a majority of the resulting set, must be caught up.
@@ -150,5 +149,5 @@ fn led(node: &Node) -> Vec<ShardId> {
 }
 
 fn staying(node: &Node) -> BTreeMap<NodeId, Member> {
-    node.members().into_iter().filter(|(_, member)| !member.is_leaving).collect_ordered()
+    node.members().into_iter().filter(|(_, member)| !member.is_leaving).collect()
 }

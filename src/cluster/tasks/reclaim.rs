@@ -12,7 +12,6 @@
 //!   does not have it.
 //! - RECLAIM-4: internal topics are left alone. Their old records may go only after their replacement has been applied.
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -31,6 +30,7 @@ use crate::cluster::raft::runtime::blocking;
 use crate::cluster::rpc::Lane;
 use crate::common::config::Retention;
 use crate::common::error::Result;
+use crate::common::sorted::{SortedMap, SortedSet};
 use crate::common::types::{Offset, TopicId, TopicIdPartition};
 use crate::log::retention::RetentionCheck;
 
@@ -62,7 +62,7 @@ pub(crate) async fn run(node: Arc<Node>) {
             context.maintenance.request_pass();
         }
         full_rounds += 1;
-        let mut plan = Plan { node: &node, log_starts: BTreeMap::new() };
+        let mut plan = Plan { node: &node, log_starts: SortedMap::new() };
         plan.ask_members().await;
         for shard in node.shard_ids() {
             plan.ask_leader(shard).await;
@@ -76,7 +76,7 @@ pub(crate) async fn run(node: Arc<Node>) {
 struct Plan<'a> {
     node: &'a Arc<Node>,
     /// The offset before which each partition's records may be deleted.
-    log_starts: BTreeMap<TopicIdPartition, Offset>,
+    log_starts: SortedMap<TopicIdPartition, Offset>,
 }
 
 impl Plan<'_> {
@@ -157,7 +157,7 @@ impl Plan<'_> {
         let mut pending = Vec::new();
         for deletions in asking.join_all().await.into_iter().flatten().flatten() {
             pending.extend(deletions.pending);
-            if let Some(topics) = deletions.topics.map(BTreeSet::from_iter) {
+            if let Some(topics) = deletions.topics.map(SortedSet::from_iter) {
                 known.iter().filter(|id| !topics.contains(&id.0)).for_each(|id| self.add_topic(*id));
             }
         }

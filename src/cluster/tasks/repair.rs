@@ -7,7 +7,6 @@
 //! removed a value and its tombstone while another still has both, and mixing the two could keep the value without the
 //! tombstone.
 
-use std::collections::BTreeMap;
 use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
@@ -22,6 +21,7 @@ use crate::cluster::raft::runtime::blocking;
 use crate::cluster::rpc::Lane;
 use crate::common::config::SEGMENT_BYTES_MAX;
 use crate::common::error::{Corruption, Error, Result};
+use crate::common::sorted::SortedMap;
 use crate::common::types::{Offset, TopicIdPartition};
 use crate::log::Log;
 use crate::log::repair::{Extent, Repair};
@@ -50,7 +50,7 @@ struct RepairState {
 /// Repairs the segments that reads report as corrupt, for as long as the node runs.
 pub(crate) async fn run(node: Arc<Node>) {
     let context = node.registry().context();
-    let (suspects, mut cases) = (&context.workers.repair_queue, BTreeMap::new());
+    let (suspects, mut cases) = (&context.workers.repair_queue, SortedMap::new());
     loop {
         for candidate in suspects.until_any().await {
             let now = Instant::now();

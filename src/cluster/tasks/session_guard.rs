@@ -4,7 +4,6 @@
 //! A full node only offers its queues and pipelines, and takes back those that no other node wants. Its worker may be
 //! the only one, and consuming the backlog may be what frees the disk.
 
-use std::collections::BTreeMap;
 use std::time::Duration;
 
 use tokio::time::{Instant, sleep};
@@ -14,6 +13,7 @@ use crate::broker::group::remote::member_messages::JoinKind;
 use crate::cluster::node::Node;
 use crate::cluster::protocol::node::Condition;
 use crate::common::error::Error;
+use crate::common::sorted::SortedMap;
 use crate::platform::sync::plain::Mutex;
 
 const ROUND: Duration = Duration::from_millis(500);
@@ -28,7 +28,7 @@ const TAKE_BACK: Duration = Duration::from_secs(30);
 
 /// The time at which this node last gave up each group for lack of space. The lock guards only this map.
 #[derive(Default)]
-struct Evictions(Mutex<BTreeMap<String, Instant>>);
+struct Evictions(Mutex<SortedMap<String, Instant>>);
 
 impl Evictions {
     fn record(&self, group: &str) {

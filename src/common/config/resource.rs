@@ -1,12 +1,11 @@
 //! The settings of groups and brokers, which Kafka clients change by name.
 
-use std::collections::BTreeMap;
-
 use crate::common::config::syntax::Syntax;
 use crate::common::error::Result;
+use crate::common::sorted::SortedMap;
 
 /// The settings that a group or broker overrides, by name, with their values in Kafka's notation.
-pub(crate) type Overrides = BTreeMap<&'static str, String>;
+pub(crate) type Overrides = SortedMap<&'static str, String>;
 
 /// One setting of a group or broker.
 #[derive(Debug)]

@@ -115,7 +115,7 @@ fn normalize(value_type: ValueType, text: &str) -> Option<String> {
         ValueType::Long => text.parse::<i64>().ok().map(|number| number.to_string()),
         ValueType::Double => text.strip_suffix(['d', 'D', 'f', 'F']).unwrap_or(text).parse().ok().map(java_double),
         ValueType::List => {
-            let mut seen = std::collections::BTreeSet::new();
+            let mut seen = crate::common::sorted::SortedSet::new();
             Some(list_items(text).into_iter().filter(|item| seen.insert(*item)).collect::<Vec<_>>().join(","))
         }
     }

@@ -1,9 +1,9 @@
 //! The configuration of a durable topic, with its defaults and limits.
 
-use std::collections::BTreeMap;
 use std::time::Duration;
 
 use crate::common::error::{Error, Result};
+use crate::common::sorted::SortedMap;
 use crate::common::types::{TopicId, TopicName};
 
 /// The settings of a durable topic. They are set at creation, persisted with the topic, and can be
@@ -109,7 +109,7 @@ pub struct TopicConfig {
 
 /// The values that were set by name and cannot be derived from the fields, in Kafka's notation.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Given(pub(super) BTreeMap<&'static str, String>);
+pub(crate) struct Given(pub(super) SortedMap<&'static str, String>);
 
 /// These values do not change how a topic behaves, so they do not make two configurations differ.
 impl PartialEq for Given {

@@ -3,16 +3,16 @@
 //! The file's metadata has it under the key `headwater.json`, as an object with `strings` and `nulls` for each column. Each
 //! is `true` for all rows in question, `false` for none, or a bitmap of the file's rows in base64, lowest bit first.
 
-use std::collections::BTreeMap;
-
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use serde::{Deserialize, Serialize};
 
+use crate::common::sorted::SortedMap;
+
 pub(super) const METADATA_KEY: &str = "headwater.json";
 
 /// The hints of each column of a file, by name.
-pub(super) type Hints = BTreeMap<String, ColumnHints>;
+pub(super) type Hints = SortedMap<String, ColumnHints>;
 
 #[derive(Serialize, Deserialize)]
 pub(super) struct ColumnHints {

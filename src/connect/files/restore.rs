@@ -5,7 +5,6 @@
 
 #![expect(clippy::disallowed_types, reason = "the files are the user's, not the log's")]
 
-use std::collections::BTreeMap;
 use std::fs::File;
 use std::io::{self, ErrorKind, Read};
 use std::panic::{AssertUnwindSafe, catch_unwind};
@@ -16,6 +15,7 @@ use parquet::record::{Field, Row};
 
 use crate::common::json_record::{Envelope, JsonHeader, ParsedHeader, Spelling};
 use crate::common::record::Header;
+use crate::common::sorted::SortedMap;
 use crate::common::types::Timestamp;
 use crate::connect::files::hints::{Hints, METADATA_KEY};
 use crate::connect::files::parquet::push_field;
@@ -58,7 +58,7 @@ impl ParquetLines {
     }
 
     fn encode(&self, index: usize, row: &Row) -> Option<Vec<u8>> {
-        let (mut own, mut object) = (BTreeMap::new(), String::new());
+        let (mut own, mut object) = (SortedMap::new(), String::new());
         for (name, field) in row.get_column_iter() {
             if let Some(name) = name.strip_prefix("_hw_") {
                 own.insert(name, field);

@@ -1,9 +1,8 @@
 //! What the file sink stores in the broker: its offsets, and the files that it is about to publish.
 
-use std::collections::BTreeMap;
-
 use serde::{Deserialize, Serialize};
 
+use crate::common::sorted::SortedMap;
 use crate::common::types::{Offset, PartitionId};
 #[cfg(feature = "parquet")]
 use crate::connect::files::schema::Schema;
@@ -18,7 +17,7 @@ const VERSION: u32 = 1;
 pub(super) struct State {
     version: u32,
     /// The topics by name. A re-created topic replaces the earlier one.
-    pub(super) topics: BTreeMap<String, TopicState>,
+    pub(super) topics: SortedMap<String, TopicState>,
 }
 
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
@@ -27,9 +26,9 @@ pub(super) struct TopicState {
     /// The start of the names of the topic's files. Within a series, no offset is in two files.
     pub(super) series: String,
     /// The offset in each partition below which all records are in published files.
-    pub(super) next: BTreeMap<PartitionId, Offset>,
+    pub(super) next: SortedMap<PartitionId, Offset>,
     /// The file that starts at `next`, if it may have been published.
-    pub(super) planned: BTreeMap<PartitionId, PlannedFile>,
+    pub(super) planned: SortedMap<PartitionId, PlannedFile>,
     #[cfg(feature = "parquet")]
     #[serde(default)]
     pub(super) schema: Schema,
@@ -76,7 +75,7 @@ impl State {
     pub(super) fn load(context: &Context) -> Result<Self, ConnectorError> {
         let saved = context.saved_state();
         if saved.is_empty() {
-            return Ok(Self { version: VERSION, topics: BTreeMap::new() });
+            return Ok(Self { version: VERSION, topics: SortedMap::new() });
         }
         let Ok(mut state @ Self { version: VERSION, .. }) = serde_json::from_slice(&saved) else {
             let message = "a newer version of Headwater wrote the file sink's state; upgrade, or drop the pipeline";

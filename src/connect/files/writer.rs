@@ -12,10 +12,9 @@
 //! A plan is given up only if the target shows that it can never be published: because its name is taken, which starts a new
 //! series, or because it is too large, which makes the files smaller.
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::hash::{BuildHasher, RandomState};
 
-use crate::common::ordered::CollectOrdered;
+use crate::common::sorted::{CompactSort, SortedMap, SortedSet};
 use crate::common::types::{Offset, PartitionId, TopicId, TopicName};
 use crate::connect::files::folders::DateFolders;
 use crate::connect::files::format::Encoder;
@@ -58,7 +57,7 @@ struct Buffer {
     first: Offset,
     last: Offset,
     /// The rows by the period of their folder.
-    parts: BTreeMap<i64, Vec<u8>>,
+    parts: SortedMap<i64, Vec<u8>>,
     bytes: u64,
 }
 
@@ -79,7 +78,7 @@ pub(super) struct Writer {
     options: Options,
     pub(super) limit: SizeLimit,
     state: State,
-    buffers: BTreeMap<Partition, Buffer>,
+    buffers: SortedMap<Partition, Buffer>,
     /// The total length of the buffers.
     buffered: u64,
     /// The record that is being added.
@@ -112,7 +111,7 @@ impl Writer {
         }
         target.clean(None);
         let context = context.clone();
-        Ok(Self { context, target, options, limit, state, buffers: BTreeMap::new(), buffered: 0, row: Vec::new() })
+        Ok(Self { context, target, options, limit, state, buffers: SortedMap::new(), buffered: 0, row: Vec::new() })
     }
 
     /// Returns the offsets at which the sink continues.
@@ -168,7 +167,7 @@ impl Writer {
         let buffer = match self.buffers.get_mut(partition) {
             Some(buffer) => buffer,
             None => {
-                let empty = Buffer { first: offset, last: offset, parts: BTreeMap::new(), bytes: 0 };
+                let empty = Buffer { first: offset, last: offset, parts: SortedMap::new(), bytes: 0 };
                 self.buffers.entry(partition.clone()).or_insert(empty)
             }
         };
@@ -183,7 +182,7 @@ impl Writer {
         let is_complete =
             |partition, buffer: &Buffer| self.planned(partition).is_none_or(|file| buffer.last == file.last);
         let mut complete: Vec<_> = self.buffers.iter().filter(|(at, buffer)| is_complete(at, buffer)).collect();
-        complete.sort_by_key(|(_, buffer)| buffer.bytes);
+        complete.compact_sort_by_key(|(_, buffer)| buffer.bytes);
         let (mut left, mut chosen) = (self.buffered, Vec::new());
         while left > self.options.buffer_limit() / 2
             && let Some((partition, buffer)) = complete.pop()
@@ -198,11 +197,9 @@ impl Writer {
     /// its partition keeps its offset.
     pub(super) fn commit(&mut self, next: &[SinkOffset]) -> Result<(), ConnectorError> {
         next.iter().for_each(|position| self.seek(position));
-        let next: BTreeMap<_, _> =
-            next.iter().map(|at| ((at.topic.clone(), at.partition), at.offset)).collect_ordered();
+        let next: SortedMap<_, _> = next.iter().map(|at| ((at.topic.clone(), at.partition), at.offset)).collect();
         let is_complete = |at: &&Partition| self.planned(at).is_none_or(|file| next.get(at) > Some(&file.last));
-        let complete: BTreeSet<_> =
-            next.keys().chain(self.buffers.keys()).filter(is_complete).cloned().collect_ordered();
+        let complete: SortedSet<_> = next.keys().chain(self.buffers.keys()).filter(is_complete).cloned().collect();
         self.publish(&Vec::from_iter(complete))?;
         for (partition, offset) in next.iter().filter(|(partition, _)| !self.buffers.contains_key(partition)) {
             topic_of(&mut self.state, partition).next.insert(partition.1, *offset);
@@ -324,7 +321,7 @@ impl Writer {
             |(period, rows)| Ok((folders.path(period), encoder.encode((at.0.as_str(), partition), topic, rows)?));
         let mut parts = parts.into_iter().map(encode).collect::<Result<Vec<_>, ConnectorError>>()?;
         // If the target refuses a part for its size, none is published yet.
-        parts.sort_by_key(|(_, content)| std::cmp::Reverse(content.len()));
+        parts.compact_sort_by_key(|(_, content)| std::cmp::Reverse(content.len()));
         let (folders, contents): (Vec<_>, _) = parts.into_iter().unzip();
         let (folders, earlier) = (Vec::from_iter(folders.into_iter().flatten()), topic.planned.get(&partition));
         let depth = |folders: &[String]| folders.first().map(|folder| folder.matches('/').count());

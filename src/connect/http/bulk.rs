@@ -1,6 +1,5 @@
 //! The bulk API of Elasticsearch and OpenSearch, which answers 200 and has a result for each document in its body.
 
-use std::collections::BTreeMap;
 use std::ops::Range;
 
 use serde::Deserialize;
@@ -8,6 +7,7 @@ use serde::de::IgnoredAny;
 use serde_json::value::RawValue;
 use serde_json::{Value, json};
 
+use crate::common::sorted::SortedMap;
 use crate::connect::http::options::HttpBody;
 use crate::connect::json_record::JsonFormat;
 use crate::connect::runtime::sink::SinkRecord;
@@ -58,7 +58,7 @@ pub(super) enum Verdict {
 #[derive(Deserialize)]
 struct Results<'a> {
     #[serde(borrow)]
-    items: Vec<BTreeMap<String, Item<'a>>>,
+    items: Vec<SortedMap<String, Item<'a>>>,
 }
 
 #[derive(Deserialize)]
@@ -85,7 +85,7 @@ pub(super) fn has_errors(response: &[u8]) -> bool {
 /// Returns the verdict on each action, or `None` if `response` is not that of a bulk request. With `owns_ids`, a document
 /// that exists already is a repeat.
 pub(super) fn verdicts(response: &[u8], owns_ids: bool) -> Option<Vec<Verdict>> {
-    let verdict = |mut item: BTreeMap<String, Item<'_>>| {
+    let verdict = |mut item: SortedMap<String, Item<'_>>| {
         let (action, Item { status, error }) = item.pop_first()?;
         let cause = error.and_then(|error| serde_json::from_str::<Value>(error.get()).ok()).unwrap_or_default();
         let text = match (cause["type"].as_str(), cause["reason"].as_str()) {
@@ -111,7 +111,7 @@ pub(super) fn verdicts(response: &[u8], owns_ids: bool) -> Option<Vec<Verdict>> 
 pub(super) fn actions(body: &[u8]) -> Option<Vec<Range<usize>>> {
     let (mut lines, mut actions, mut start) = (body.split_inclusive(|byte| *byte == b'\n'), Vec::new(), 0);
     while let Some(line) = lines.next() {
-        let action = serde_json::from_slice::<BTreeMap<String, IgnoredAny>>(line).ok()?.pop_first()?.0;
+        let action = serde_json::from_slice::<SortedMap<String, IgnoredAny>>(line).ok()?.pop_first()?.0;
         let document = match &*action {
             "delete" => 0,
             "index" | "create" | "update" => lines.next()?.len(),

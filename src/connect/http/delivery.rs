@@ -1,6 +1,5 @@
 //! Makes requests of records, and acts on the responses.
 
-use std::collections::BTreeSet;
 use std::io::Write;
 use std::ops::Range;
 use std::time::{Duration, SystemTime};
@@ -9,6 +8,7 @@ use flate2::write::GzEncoder;
 use ureq::http::header::{CONTENT_ENCODING, DATE, RETRY_AFTER};
 use ureq::http::{HeaderMap, HeaderValue, Request, Response, StatusCode};
 
+use crate::common::sorted::SortedSet;
 use crate::common::types::Offset;
 use crate::connect::http::bulk::{self, Verdict};
 use crate::connect::http::client::{HttpClient, Patience};
@@ -187,7 +187,7 @@ impl Delivery {
                 self.endpoint.describe(StatusCode::OK, error.as_bytes())
             )
         };
-        let (mut retry, mut stop, mut delayed_keys, mut has_progressed) = (None, None, BTreeSet::new(), false);
+        let (mut retry, mut stop, mut delayed_keys, mut has_progressed) = (None, None, SortedSet::new(), false);
         for (Encoded { record, .. }, span) in batch.iter().zip(spans) {
             let own = &verdicts
                 [actions.partition_point(|it| it.end <= span.start)..actions.partition_point(|it| it.start < span.end)];

@@ -3,11 +3,9 @@
 //! One write can take thousands of requests, and after a failure the runtime repeats all of its records. The sink
 //! therefore saves its progress when it closes, and continues with the request that failed.
 
-use std::collections::{BTreeMap, BTreeSet};
-
 use serde::{Deserialize, Serialize};
 
-use crate::common::ordered::CollectOrdered;
+use crate::common::sorted::{SortedMap, SortedSet};
 use crate::common::types::{Offset, PartitionId};
 use crate::connect::runtime::position::SinkOffset;
 use crate::connect::runtime::sink::SinkRecord;
@@ -21,7 +19,7 @@ pub(super) struct Sent {
     /// idempotency key, although more records may have arrived.
     pub(super) last_attempted: Option<Offset>,
     /// The offsets from `next` on that are done, because a bulk request has succeeded in part.
-    pub(super) done: BTreeSet<Offset>,
+    pub(super) done: SortedSet<Offset>,
 }
 
 impl Sent {
@@ -44,7 +42,7 @@ struct Row(
 );
 
 #[derive(Default)]
-pub(super) struct Progress(BTreeMap<(u128, PartitionId), Sent>);
+pub(super) struct Progress(SortedMap<(u128, PartitionId), Sent>);
 
 impl Progress {
     pub(super) fn of(&mut self, record: &SinkRecord<'_>) -> &mut Sent {
@@ -76,15 +74,8 @@ impl Progress {
     /// Decodes the progress. Ignoring what cannot be decoded is safe: it only repeats requests.
     pub(super) fn decode(bytes: &[u8]) -> Self {
         let sent = |Row(place, next, last_attempted, done)| {
-            (
-                place,
-                Sent {
-                    next,
-                    last_attempted,
-                    done: done.into_iter().map(|it| next.saturating_add(it)).collect_ordered(),
-                },
-            )
+            (place, Sent { next, last_attempted, done: done.into_iter().map(|it| next.saturating_add(it)).collect() })
         };
-        Self(serde_json::from_slice::<Vec<Row>>(bytes).unwrap_or_default().into_iter().map(sent).collect_ordered())
+        Self(serde_json::from_slice::<Vec<Row>>(bytes).unwrap_or_default().into_iter().map(sent).collect())
     }
 }

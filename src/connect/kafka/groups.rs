@@ -5,7 +5,6 @@
 //! search is in doubt, it errs towards an earlier offset: a consumer may repeat copied records, but skips none.
 //! It does skip what other producers have written to the copy before that place.
 
-use std::collections::BTreeMap;
 use std::ops::Range;
 use std::time::Duration;
 
@@ -13,8 +12,8 @@ use crate::broker::Broker;
 use crate::clients::consumer::subscription::glob_matches;
 use crate::common::config::Start;
 use crate::common::error::Error;
-use crate::common::ordered::ordered_map;
 use crate::common::record::RecordView;
+use crate::common::sorted::SortedMap;
 use crate::common::types::{Offset, TopicId, TopicName, TopicPartition};
 use crate::connect::kafka::remote::Remote;
 use crate::connect::kafka::via::Hop;
@@ -181,12 +180,12 @@ pub(super) struct GroupCarrier {
     patterns: Vec<String>,
     due: Deadline,
     /// The last translation for each group and partition of a copy, and the offset that the carrier has last committed.
-    known: BTreeMap<(String, TopicPartition), (Translation, Option<Offset>)>,
+    known: SortedMap<(String, TopicPartition), (Translation, Option<Offset>)>,
 }
 
 impl GroupCarrier {
     pub(super) fn new(patterns: &[String]) -> Self {
-        Self { patterns: patterns.into(), due: Deadline::after(Duration::ZERO), known: BTreeMap::new() }
+        Self { patterns: patterns.into(), due: Deadline::after(Duration::ZERO), known: SortedMap::new() }
     }
 
     /// Returns whether it is time for a round. Someone who waits for the pipeline to catch up waits for that too.
@@ -200,7 +199,7 @@ impl GroupCarrier {
         &mut self,
         context: &Context,
         (from, to): (&mut dyn Side, &mut dyn Side),
-        copies: &BTreeMap<TopicName, (TopicName, Hop)>,
+        copies: &SortedMap<TopicName, (TopicName, Hop)>,
     ) {
         let (patterns, names): (Vec<_>, Vec<_>) = self.patterns.iter().cloned().partition(|it| it.contains(['*', '?']));
         let mut problems = Vec::new();
@@ -225,14 +224,14 @@ impl GroupCarrier {
         &mut self,
         group: &str,
         (from, to): (&mut dyn Side, &mut dyn Side),
-        copies: &BTreeMap<TopicName, (TopicName, Hop)>,
+        copies: &SortedMap<TopicName, (TopicName, Hop)>,
     ) -> Outcome<()> {
         let mut originals = from.committed(group)?;
         originals.retain(|(place, _)| copies.contains_key(&place.topic));
         if originals.is_empty() {
             return Ok(());
         }
-        let (present, mut changes) = (ordered_map(to.committed(group)?), Vec::new());
+        let (present, mut changes) = (SortedMap::from_iter(to.committed(group)?), Vec::new());
         for (place, original) in originals {
             let (topic, hop) = &copies[&place.topic];
             let key = (group.to_owned(), TopicPartition { topic: topic.clone(), ..place });

@@ -4,13 +4,13 @@
 //! can be created again. Offsets alone do not show that once the log has grown back. The source therefore compares topic
 //! IDs, and after each interruption it reads its last record again and compares a checksum.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::VecDeque;
 use std::time::Duration;
 
 use crate::batch::encoded_len;
 use crate::common::config::Start;
-use crate::common::ordered::{CollectOrdered, ordered_map};
 use crate::common::record::Record;
+use crate::common::sorted::SortedMap;
 use crate::common::types::{Offset, PartitionId, TopicId, TopicName, TopicPartition};
 use crate::connect::kafka::groups::GroupCarrier;
 use crate::connect::kafka::mirror_state::{MirrorState, PartitionState, fingerprint};
@@ -100,7 +100,7 @@ impl Mirror {
         options: &Options,
         context: &Context,
         from: Option<&Checkpoint>,
-        troubles: &mut BTreeMap<TopicName, ConnectorError>,
+        troubles: &mut SortedMap<TopicName, ConnectorError>,
     ) -> Result<Self, ConnectorError> {
         let state = from.map(MirrorState::decode).transpose()?.unwrap_or_default();
         let mut remote = Remote::connect(&options.config, Some(context))?;
@@ -126,7 +126,7 @@ impl Mirror {
         })
     }
 
-    pub(super) fn into_troubles(self) -> BTreeMap<TopicName, ConnectorError> {
+    pub(super) fn into_troubles(self) -> SortedMap<TopicName, ConnectorError> {
         self.topics.troubles
     }
 
@@ -194,7 +194,7 @@ impl Mirror {
             self.next_second_opinion = Deadline::after(SECOND_OPINION_INTERVAL);
         }
         self.topics.discover((options, &mut self.remote), &mut self.state, out)?;
-        let mut earlier = ordered_map(self.readers.drain(..).map(|reader| (reader.place.clone(), reader)));
+        let mut earlier = SortedMap::from_iter(self.readers.drain(..).map(|reader| (reader.place.clone(), reader)));
         for topic in self.topics.mirrored.keys() {
             for partition in 0..self.state.topics[topic.as_str()].partitions.len() as PartitionId {
                 let place = TopicPartition { topic: topic.clone(), partition };
@@ -217,12 +217,8 @@ impl Mirror {
 
     fn carry_groups(&mut self, context: &Context) {
         if self.groups.is_due(context) {
-            let copies = self
-                .topics
-                .mirrored
-                .iter()
-                .map(|(name, it)| (name.clone(), (it.local.clone(), it.hop)))
-                .collect_ordered();
+            let copies =
+                self.topics.mirrored.iter().map(|(name, it)| (name.clone(), (it.local.clone(), it.hop))).collect();
             self.groups.run(context, (&mut self.remote, &mut context.ownership.broker().clone()), &copies);
         }
     }

@@ -2,11 +2,10 @@
 //!
 //! It is a version byte, followed by [`MirrorState`] in the encoding of `postcard`. Version 1 lacks its last field.
 
-use std::collections::BTreeMap;
-
 use serde::{Deserialize, Serialize};
 
 use crate::common::record::RecordView;
+use crate::common::sorted::SortedMap;
 use crate::common::types::{Offset, TopicPartition};
 use crate::connect::kafka::settings::Settings;
 use crate::connect::runtime::error::ConnectorError;
@@ -19,9 +18,9 @@ const VERSION: u8 = 2;
 pub(super) struct MirrorState {
     /// The number of streams that have been given out.
     pub(super) streams: u64,
-    pub(super) topics: BTreeMap<String, TopicState>,
+    pub(super) topics: SortedMap<String, TopicState>,
     /// The settings that were last copied from each remote topic whose local topic the source has created.
-    pub(super) settings: BTreeMap<String, Settings>,
+    pub(super) settings: SortedMap<String, Settings>,
 }
 
 /// The progress in one remote topic. A topic that has never existed has no partitions.
@@ -95,7 +94,7 @@ mod tests {
     #[test]
     fn checkpoint_format_is_stable() {
         let partition = PartitionState { stream: 1, next: 300, is_tentative: false, last: Some((299, 7)) };
-        let topics = BTreeMap::from([("ab".into(), TopicState { id: 5, partitions: vec![partition] })]);
+        let topics = SortedMap::from([("ab".into(), TopicState { id: 5, partitions: vec![partition] })]);
         let stored = Checkpoint(vec![1, 1, 1, 2, b'a', b'b', 5, 1, 1, 0xac, 2, 0, 1, 0xab, 2, 7]);
         let mut state = MirrorState { streams: 1, topics, ..MirrorState::default() };
         assert_eq!(MirrorState::decode(&stored).as_ref(), Ok(&state));

@@ -1,12 +1,11 @@
 //! Finds the remote topics of a mirror, and keeps their local topics in step with them.
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::time::Duration;
 
 use crate::clients::consumer::subscription::glob_matches;
 use crate::common::config::{Start, TopicConfig};
-use crate::common::ordered::{CollectOrdered, ordered_set};
+use crate::common::sorted::{SortedMap, SortedSet};
 use crate::common::types::{PartitionId, TopicId, TopicName};
 use crate::connect::kafka::config::{KafkaConfig, topic_name};
 use crate::connect::kafka::mirror_state::{MirrorState, PartitionState};
@@ -53,7 +52,7 @@ impl Options {
 
     /// Returns whether a pattern selects the remote topic `name`. A copy of one of the source's own local topics, which a
     /// pipeline in the other direction has made, would get ever longer names.
-    fn matches(&self, name: &str, local: &BTreeSet<String>) -> bool {
+    fn matches(&self, name: &str, local: &SortedSet<String>) -> bool {
         let is_own = |(at, _): (usize, _)| {
             let is_at_word = !name[..at].ends_with(char::is_alphanumeric);
             !self.topic_prefix.is_empty() && is_at_word && local.contains(&name[at..])
@@ -96,9 +95,9 @@ pub(super) struct Mirrored {
 /// The selected remote topics.
 #[derive(Default)]
 pub(super) struct MirrorTopics {
-    pub(super) mirrored: BTreeMap<TopicName, Mirrored>,
+    pub(super) mirrored: SortedMap<TopicName, Mirrored>,
     /// The topics that are not read. Those with a gap stay here until the pipeline is started again.
-    pub(super) troubles: BTreeMap<TopicName, ConnectorError>,
+    pub(super) troubles: SortedMap<TopicName, ConnectorError>,
     /// Whether the pipeline has looked at the remote topics before, also in an earlier run.
     pub(super) has_started: bool,
     /// Whether it has done so since it connected.
@@ -137,8 +136,9 @@ impl MirrorTopics {
         let gone = self.mirrored.extract_if(.., |name, _| !names.contains(name));
         let mut gone = Vec::from_iter(gone.map(|(name, _)| name.to_string()));
         if !std::mem::replace(&mut self.has_looked, true) {
-            let selected = ordered_set(names.iter().map(TopicName::as_str));
-            let is_gone = |name: &&String| !selected.contains(name.as_str()) && options.matches(name, &BTreeSet::new());
+            let selected = SortedSet::from_iter(names.iter().map(TopicName::as_str));
+            let is_gone =
+                |name: &&String| !selected.contains(name.as_str()) && options.matches(name, &SortedSet::new());
             gone.extend(state.topics.keys().filter(is_gone).cloned());
         }
         context.control.warn(gone.iter().map(|name| {
@@ -189,8 +189,8 @@ impl MirrorTopics {
         options: &Options,
         remote: &mut Remote,
         context: &Context,
-    ) -> Result<(BTreeSet<TopicName>, bool), ConnectorError> {
-        let mut names = options.topics.iter().map(|name| topic_name(name)).collect::<Result<BTreeSet<_>, _>>()?;
+    ) -> Result<(SortedSet<TopicName>, bool), ConnectorError> {
+        let mut names = options.topics.iter().map(|name| topic_name(name)).collect::<Result<SortedSet<_>, _>>()?;
         let mut is_cached = false;
         for attempt in 0..=STALE_ATTEMPTS {
             remote.client.forget_leaders();
@@ -200,7 +200,7 @@ impl MirrorTopics {
                     .iter()
                     .chain(self.mirrored.keys())
                     .filter(|it| !self.troubles.contains_key(*it))
-                    .collect_ordered::<BTreeSet<_>>(),
+                    .collect::<SortedSet<_>>(),
             );
             is_cached = remote.client.refresh_metadata(Some(&healthy)).is_ok();
             let mut is_stale = false;
@@ -218,7 +218,7 @@ impl MirrorTopics {
             remote.client.look_elsewhere();
         }
         if !options.patterns.is_empty() {
-            let local = context.ownership.broker().topics().iter().map(ToString::to_string).collect_ordered();
+            let local = context.ownership.broker().topics().iter().map(ToString::to_string).collect();
             let all = remote.retry(|client| client.topics())?;
             names.extend(all.into_iter().filter(|name| options.matches(name.as_str(), &local)));
             let notice = format!("no remote topic matches {}", options.patterns.join(", "));

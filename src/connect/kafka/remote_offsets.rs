@@ -7,8 +7,7 @@
 //! The metadata is `COUNT;` and then `TOPIC_ID:PARTITION:OFFSET;` for each partition. It is limited to 4096 bytes, so it
 //! can continue in the groups `ID.1`, `ID.2` and so on. `COUNT` is the number of groups.
 
-use std::collections::BTreeMap;
-
+use crate::common::sorted::SortedMap;
 use crate::common::types::{Offset, TopicId, TopicIdPartition, TopicName, TopicPartition};
 use crate::connect::kafka::remote::Remote;
 use crate::connect::runtime::error::ConnectorError;
@@ -23,7 +22,7 @@ pub(super) struct RemoteOffsets {
     /// The transactional ID, which is also the name of the first group.
     name: String,
     anchor: TopicPartition,
-    pub(super) offsets: BTreeMap<TopicIdPartition, Offset>,
+    pub(super) offsets: SortedMap<TopicIdPartition, Offset>,
 }
 
 impl RemoteOffsets {
@@ -36,7 +35,7 @@ impl RemoteOffsets {
         remote: &mut Remote,
         name: &str,
         topic: TopicName,
-        local: BTreeMap<TopicIdPartition, Offset>,
+        local: SortedMap<TopicIdPartition, Offset>,
     ) -> Result<Self, ConnectorError> {
         let mut this = Self { name: name.into(), anchor: TopicPartition { topic, partition: 0 }, offsets: local };
         let (mut index, mut count) = (0, 1);

@@ -1,9 +1,7 @@
 //! The topic settings that pass from an original to its copy.
 
-use std::collections::BTreeMap;
-
 use crate::common::config::TopicConfig;
-use crate::common::ordered::CollectOrdered;
+use crate::common::sorted::SortedMap;
 
 /// The settings without which a copy would refuse records or keep other ones.
 const ESSENTIAL: [&str; 2] = ["cleanup.policy", MESSAGE_BYTES];
@@ -22,7 +20,7 @@ const OPTIONAL: [&str; 9] = [
 const MESSAGE_BYTES: &str = "max.message.bytes";
 
 /// Settings by their names in Kafka.
-pub(super) type Settings = BTreeMap<String, String>;
+pub(super) type Settings = SortedMap<String, String>;
 
 /// Chooses among a topic's settings, each given with its value and whether the topic overrides it. As in MirrorMaker, a
 /// broker's defaults stay behind, unless they are essential.
@@ -38,7 +36,7 @@ pub(super) fn to_copy<S: Into<String>>(
         "cleanup.policy" => value != "delete",
         name => copies_optional && *is_own && OPTIONAL.contains(&name),
     };
-    all.filter(is_copied).map(|(name, value, _)| (name, value)).collect_ordered()
+    all.filter(is_copied).map(|(name, value, _)| (name, value)).collect()
 }
 
 /// Gives `config` the settings `now` in place of `before`. It leaves out a value that Headwater cannot have.

@@ -4,8 +4,6 @@
 //! its producer from one `open` to the next. It sends the unacknowledged batches again with their old sequence numbers,
 //! and skips the repeated records that the producer has already taken.
 
-use std::collections::BTreeMap;
-use std::collections::btree_map::Entry;
 use std::fmt::{self, Write};
 use std::time::Duration;
 
@@ -13,8 +11,8 @@ use crate::batch;
 use crate::broker::topic::handle::Topic;
 use crate::clients::producer::{KeyPartitioner, Partitioner};
 use crate::common::config::Start;
-use crate::common::ordered::{CollectOrdered, ordered_map};
 use crate::common::record::{Header, Record};
+use crate::common::sorted::{Entry, SortedMap};
 use crate::common::types::{Offset, PartitionId, TopicId, TopicIdPartition, TopicName};
 use crate::connect::kafka::config::{ID_LEN_MAX, KafkaConfig, topic_name};
 use crate::connect::kafka::groups::GroupCarrier;
@@ -115,9 +113,9 @@ struct Outbox {
     producer: Producer<Tag>,
     /// For each local partition, the offset before which all records are acknowledged, rejected or in the producer.
     taken: Vec<SinkOffset>,
-    indexes: BTreeMap<TopicIdPartition, usize>,
+    indexes: SortedMap<TopicIdPartition, usize>,
     /// The pipeline's offsets when the sink was last closed.
-    committed: BTreeMap<TopicIdPartition, Offset>,
+    committed: SortedMap<TopicIdPartition, Offset>,
     /// Whether a record was left out because it would circle.
     has_seen_circle: bool,
 }
@@ -126,7 +124,7 @@ struct Outbox {
 struct Session {
     context: Context,
     remote: Remote,
-    routes: BTreeMap<TopicId, Route>,
+    routes: SortedMap<TopicId, Route>,
     routes_expire: Deadline,
     /// The offsets of an exactly-once sink.
     offsets: Option<RemoteOffsets>,
@@ -326,7 +324,7 @@ impl KafkaSink {
         if !session.groups.is_due(&session.context) {
             return Ok(());
         }
-        let (mut copies, mut problems) = (BTreeMap::new(), Vec::new());
+        let (mut copies, mut problems) = (SortedMap::new(), Vec::new());
         let mut broker = session.context.ownership.broker().clone();
         for (name, id) in session.context.ownership.state().topics {
             let Ok(local) = open_by_id(&broker, &name, id) else { continue };
@@ -354,8 +352,7 @@ impl KafkaSink {
         if outbox.taken.is_empty() || outbox.committed.iter().any(has_moved) {
             *outbox = Outbox::new(self.options.compression, None);
         }
-        let highest: BTreeMap<_, _> =
-            outbox.producer.waiting().map(|it| (it.topic.clone(), it.partition)).collect_ordered();
+        let highest: SortedMap<_, _> = outbox.producer.waiting().map(|it| (it.topic.clone(), it.partition)).collect();
         for (topic, partition) in highest {
             // The remote topic was deleted, or created again with fewer partitions.
             match session.remote.describe(&topic) {
@@ -403,7 +400,7 @@ impl Options {
             Entry::Vacant(entry) => entry,
         };
         let (topic, config) = (self.remote_name(local.name().as_str())?, local.config());
-        let mut own = ordered_map(config.overrides());
+        let mut own = SortedMap::from_iter(config.overrides());
         // Kafka's default is a week.
         own.entry("retention.ms").or_insert("-1".into());
         let mut settings = to_copy(own.into_iter().map(|(name, value)| (name, value, true)), self.copies_settings);
@@ -454,8 +451,8 @@ impl Outbox {
         Self {
             producer,
             taken: Vec::new(),
-            indexes: BTreeMap::new(),
-            committed: BTreeMap::new(),
+            indexes: SortedMap::new(),
+            committed: SortedMap::new(),
             has_seen_circle: false,
         }
     }
@@ -544,7 +541,7 @@ impl Sink for KafkaSink {
     fn open(&mut self, context: &Context) -> Result<Option<Vec<SinkOffset>>, ConnectorError> {
         self.validate()?;
         let remote = Remote::connect(&self.options.config, Some(context))?;
-        let (routes, routes_expire) = (BTreeMap::new(), Deadline::after(ROUTE_AGE_MAX));
+        let (routes, routes_expire) = (SortedMap::new(), Deadline::after(ROUTE_AGE_MAX));
         let groups = GroupCarrier::new(&self.options.groups);
         let mut session = Session { context: context.clone(), remote, routes, routes_expire, offsets: None, groups };
         session.remote.client.set_isolation_level(IsolationLevel::ReadCommitted);
@@ -594,7 +591,7 @@ impl Sink for KafkaSink {
             self.transaction_size.committed(2 * self.options.config.timeout);
         }
         if session.routes_expire.left().is_none() {
-            (session.routes, session.routes_expire) = (BTreeMap::new(), Deadline::after(ROUTE_AGE_MAX));
+            (session.routes, session.routes_expire) = (SortedMap::new(), Deadline::after(ROUTE_AGE_MAX));
         }
         self.carry_groups()
     }

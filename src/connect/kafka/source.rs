@@ -1,10 +1,10 @@
 //! [`KafkaSource`] and its options.
 
-use std::collections::BTreeMap;
 use std::fmt;
 use std::time::Duration;
 
 use crate::common::config::Start;
+use crate::common::sorted::{CompactSort, SortedMap};
 use crate::common::types::{TopicId, TopicName, TopicPartition};
 use crate::connect::kafka::config::{KafkaConfig, topic_name};
 use crate::connect::kafka::mirror::Mirror;
@@ -48,14 +48,14 @@ pub struct KafkaSource {
     options: Options,
     mirror: Option<Mirror>,
     /// The topics that were not being read when the source was last closed.
-    troubles: BTreeMap<TopicName, ConnectorError>,
+    troubles: SortedMap<TopicName, ConnectorError>,
 }
 
 impl KafkaSource {
     /// Creates a source that mirrors the remote `topics`. It waits while one of them does not exist.
     pub fn new(config: KafkaConfig, topics: impl IntoIterator<Item: Into<String>>) -> Self {
         let mut topics: Vec<String> = topics.into_iter().map(Into::into).collect();
-        topics.sort();
+        topics.compact_sort();
         topics.dedup();
         let options = Options {
             config,
@@ -68,7 +68,7 @@ impl KafkaSource {
             has_via_header: true,
             copies_settings: true,
         };
-        Self { options, mirror: None, troubles: BTreeMap::new() }
+        Self { options, mirror: None, troubles: SortedMap::new() }
     }
 
     /// Adds all remote topics that match a pattern with `*` and `?`, including those created later. Names that begin

@@ -1,6 +1,5 @@
 //! The state that a pipeline's thread shares with its handle: the status, the request to stop, and alerts.
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
@@ -9,7 +8,7 @@ use crate::broker::pipeline_status::{PipelineState, PipelineStatus, ReportsStatu
 use crate::broker::topic::context::BrokerContext;
 use crate::broker::topic::handle::Topic;
 use crate::clients::queue_admin::group_lag::{OpenPosition, Position};
-use crate::common::ordered::{CollectOrdered, ordered_map};
+use crate::common::sorted::{SortedMap, SortedSet};
 use crate::common::types::{Offset, PartitionId};
 use crate::connect::runtime::error::ConnectorError;
 use crate::platform::sync::plain::{Condvar, Mutex};
@@ -57,16 +56,16 @@ struct State {
     answered: u64,
     /// A sink's topics, each with its committed offsets. The lag is computed from them on request, because
     /// the thread may be blocked while it grows.
-    delivered: Option<Vec<(Topic, BTreeMap<PartitionId, Offset>)>>,
+    delivered: Option<Vec<(Topic, SortedMap<PartitionId, Offset>)>>,
     /// A problem that does not keep the pipeline from running. The status shows it if there is no error.
     notice: Option<String>,
     /// The same, for a problem that has raised an alert.
     warning: Option<String>,
     /// The connector's problems that do not stop it, by kind.
-    problems: BTreeMap<&'static str, BTreeSet<String>>,
+    problems: SortedMap<&'static str, SortedSet<String>>,
     snapshot_requests: Vec<SnapshotRequest>,
     /// The reason for each table whose latest request the source has refused.
-    snapshot_refusals: BTreeMap<String, String>,
+    snapshot_refusals: SortedMap<String, String>,
     /// Whether the last known size of the retained data was above the threshold.
     retains_too_much: bool,
     /// The time before which dead letters raise no further alert.
@@ -114,9 +113,9 @@ impl Control {
             delivered: None,
             notice: None,
             warning: None,
-            problems: BTreeMap::new(),
+            problems: SortedMap::new(),
             snapshot_requests: Vec::new(),
-            snapshot_refusals: BTreeMap::new(),
+            snapshot_refusals: SortedMap::new(),
             retains_too_much: false,
             silent_until: None,
             circles_silent_until: None,
@@ -133,7 +132,7 @@ impl Control {
         change(&mut self.state.lock().status);
     }
 
-    pub(in crate::connect) fn set_delivered(&self, delivered: Vec<(Topic, BTreeMap<PartitionId, Offset>)>) {
+    pub(in crate::connect) fn set_delivered(&self, delivered: Vec<(Topic, SortedMap<PartitionId, Offset>)>) {
         let _previous = self.state.lock().delivered.replace(delivered);
     }
 
@@ -154,7 +153,7 @@ impl Control {
     /// Replaces the problems of one `kind` that do not stop the pipeline. The status shows them, and each new one raises
     /// an alert. They outlast a retry, so a connector reports each kind again after it has opened.
     pub(in crate::connect) fn set_problems(&self, kind: &'static str, problems: impl IntoIterator<Item = String>) {
-        let problems: BTreeSet<_> = problems.into_iter().collect_ordered();
+        let problems: SortedSet<_> = problems.into_iter().collect();
         let mut state = self.state.lock();
         let before = state.problems.remove(kind).unwrap_or_default();
         let new: Vec<_> = problems.difference(&before).cloned().collect();
@@ -204,7 +203,7 @@ impl Control {
             let reason = format!("cannot take a snapshot of {table}, which is not captured; check `tables`");
             (table, reason)
         };
-        let refusals = ordered_map(unknown.into_iter().map(refusal));
+        let refusals = SortedMap::from_iter(unknown.into_iter().map(refusal));
         self.warn(refusals.values().cloned());
         let mut state = self.state.lock();
         state.snapshot_refusals.extend(refusals);

@@ -1,6 +1,6 @@
 //! Bad records: they stop the pipeline, or go to a dead-letter topic.
 
-use std::collections::{BTreeSet, VecDeque};
+use std::collections::VecDeque;
 use std::sync::Arc;
 
 use crate::batch::encoded_len;
@@ -10,6 +10,7 @@ use crate::clients::producer::Producer;
 use crate::common::config::TopicConfig;
 use crate::common::error::Result;
 use crate::common::record::{Header, OwnedRecord, Record};
+use crate::common::sorted::SortedSet;
 use crate::common::types::Timestamp;
 use crate::connect::runtime::control::Control;
 use crate::connect::runtime::error::ConnectorError;
@@ -139,7 +140,7 @@ pub(in crate::connect) struct Rejects {
 struct DeadLetterWriter {
     producer: Producer,
     /// The origins of the latest dead letters.
-    written: BTreeSet<Arc<[u8]>>,
+    written: SortedSet<Arc<[u8]>>,
     /// The same origins, oldest first.
     order: VecDeque<Arc<[u8]>>,
 }
@@ -228,7 +229,7 @@ impl Rejects {
 impl DeadLetterWriter {
     fn open(broker: &Broker, topic: &str, pipeline: &str) -> Result<Self> {
         let topic = broker.topic(topic).open_or_create()?;
-        let mut this = Self { producer: topic.producer()?, written: BTreeSet::new(), order: VecDeque::new() };
+        let mut this = Self { producer: topic.producer()?, written: SortedSet::new(), order: VecDeque::new() };
         let log = Arc::clone(topic.partition(0)?.log());
         let offsets = topic.offsets(0)?;
         // A dead letter that is not written again must be durable too.

@@ -1,15 +1,13 @@
 //! One topic that a source writes to: its producer, and the batches that are not appended yet.
 
-use std::collections::{BTreeMap, BTreeSet};
-
 use crate::batch::numbering::SEQUENCE_HEADER;
 use crate::batch::{BatchBuilder, HEADER_LEN, encoded_len};
 use crate::broker::topic::handle::Topic;
 use crate::clients::producer::{IdempotentProducer, KeyPartitioner, Partitioner};
 use crate::common::config::Acks;
 use crate::common::error::{Error, Result};
-use crate::common::ordered::CollectOrdered;
 use crate::common::record::{OwnedRecord, Record};
+use crate::common::sorted::{SortedMap, SortedSet};
 use crate::common::types::{Offset, PartitionId, Timestamp};
 use crate::connect::runtime::position::{CONTINUES_HEADER, SourcePosition};
 use crate::connect::runtime::state::{Mark, Marks, PlannedBatch};
@@ -28,11 +26,11 @@ pub(in crate::connect) struct Destination {
     /// The sequence number of the next record. It is above every number that the topic has from this pipeline.
     next_number: u64,
     /// The batches that are not appended yet, by partition.
-    batches: BTreeMap<PartitionId, Vec<PendingBatch>>,
+    batches: SortedMap<PartitionId, Vec<PendingBatch>>,
     /// The latest record of the open source transaction in each partition. Only the next one shows whether it is the last.
-    held: BTreeMap<PartitionId, (Route, Option<SourcePosition>, OwnedRecord)>,
+    held: SortedMap<PartitionId, (Route, Option<SourcePosition>, OwnedRecord)>,
     /// The partitions with appended batches that may not be durable.
-    unsynced: BTreeSet<PartitionId>,
+    unsynced: SortedSet<PartitionId>,
     /// The topic's `max.message.bytes`, which is read again for the first record of each partition in a flush.
     limit: usize,
     /// Empty builders from the last flush. Fresh memory would cost a page fault for every few records.
@@ -50,7 +48,7 @@ struct PendingBatch {
     builder: BatchBuilder,
     last_number: u64,
     /// The position of the last record of each stream.
-    positions: BTreeMap<u64, u128>,
+    positions: SortedMap<u64, u128>,
 }
 
 impl PendingBatch {
@@ -175,7 +173,7 @@ impl Destination {
         let (limit, batches) = (self.limit.min(BATCH_BYTES), self.batches.entry(partition).or_default());
         if !batches.last().is_some_and(|batch| batch.has_room(size, limit)) {
             let builder = self.spare.pop().unwrap_or_else(BatchBuilder::new);
-            batches.push(PendingBatch { builder, last_number: 0, positions: BTreeMap::new() });
+            batches.push(PendingBatch { builder, last_number: 0, positions: SortedMap::new() });
         }
         (batches.last_mut().expect("the partition has a batch with room"), limit)
     }
@@ -216,7 +214,7 @@ impl Destination {
         self.batches.iter().flat_map(move |(partition, batches)| {
             batches.iter().map(move |batch| {
                 let mark = |(stream, at): (&u64, &u128)| ((topic, *stream, *partition), Mark { at: *at, partitions });
-                let marks = batch.positions.iter().map(mark).collect_ordered();
+                let marks = batch.positions.iter().map(mark).collect();
                 PlannedBatch { place: (topic, *partition), number: batch.last_number, marks }
             })
         })

@@ -14,14 +14,13 @@
 //! - OUTPUT-3: a mark is kept until a durable checkpoint covers it.
 //! - OUTPUT-4: an interrupted plan is replaced before the next append, which would reuse its sequence numbers.
 
-use std::collections::BTreeMap;
 use std::time::Duration;
 
 use crate::broker::topic::handle::Topic;
 use crate::common::config::TopicConfig;
 use crate::common::error::{Error, Result};
-use crate::common::ordered::{CollectOrdered, ordered_set};
 use crate::common::record::{OwnedRecord, Record};
+use crate::common::sorted::{SortedMap, SortedSet};
 use crate::common::types::{Timestamp, TopicId};
 use crate::connect::runtime::context::Context;
 use crate::connect::runtime::dead_letter::{OnBadRecord, dead_letter, has_circled, make_room, shorten, stopping_error};
@@ -53,17 +52,17 @@ pub(in crate::connect) struct Output {
     pub(in crate::connect) transforms: Transforms,
     destinations: Vec<Destination>,
     /// The index of each topic in `destinations`.
-    indexes: BTreeMap<String, usize>,
+    indexes: SortedMap<String, usize>,
     /// The checkpoint and marks of the last flush.
     durable: Progress,
     /// The latest checkpoint, if it is not durable.
     checkpoint: Option<Checkpoint>,
     /// The last position of each stream that `checkpoint` covers.
-    covered: BTreeMap<u64, u128>,
+    covered: SortedMap<u64, u128>,
     /// The last position of each stream since the latest checkpoint.
-    uncovered: BTreeMap<u64, u128>,
+    uncovered: SortedMap<u64, u128>,
     /// The topics of earlier sessions. They stay in the stored state, in which a sink finds the sources of its topic.
-    earlier_topics: BTreeMap<String, TopicId>,
+    earlier_topics: SortedMap<String, TopicId>,
     is_in_transaction: bool,
     buffered: Buffered,
     /// The last flush, if its fsync is still running: its size, and the checkpoint before it.
@@ -92,12 +91,12 @@ impl Output {
             topics,
             transforms,
             destinations: Vec::new(),
-            indexes: BTreeMap::new(),
+            indexes: SortedMap::new(),
             durable: Progress::default(),
             checkpoint: None,
-            covered: BTreeMap::new(),
-            uncovered: BTreeMap::new(),
-            earlier_topics: BTreeMap::new(),
+            covered: SortedMap::new(),
+            uncovered: SortedMap::new(),
+            earlier_topics: SortedMap::new(),
             is_in_transaction: false,
             buffered: Buffered::default(),
             syncing: None,
@@ -132,8 +131,9 @@ impl Output {
                 }
             }
         }
-        let names = ordered_set(self.context.ownership.broker().topics().into_iter().map(|name| name.to_string()));
-        self.earlier_topics = stored.topics.into_iter().filter(|(name, _)| names.contains(name)).collect_ordered();
+        let names =
+            SortedSet::from_iter(self.context.ownership.broker().topics().into_iter().map(|name| name.to_string()));
+        self.earlier_topics = stored.topics.into_iter().filter(|(name, _)| names.contains(name)).collect();
         // Changed settings must not wait for the topic's next record.
         if self.topics.configure.is_some() && self.earlier_topics.contains_key(&self.topics.default) {
             self.topics.open(self.context.ownership.broker(), &self.topics.default, |_| {})?;

@@ -4,7 +4,6 @@
 //! the reservation, so each new owner also writes a random number to the pipeline's row, and checks it
 //! at every write and before every read of records.
 
-use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use crate::broker::Broker;
@@ -13,7 +12,7 @@ use crate::broker::group::exclusive::ExclusiveGroup;
 use crate::broker::group::offsets::Commit;
 use crate::broker::pipeline_status::PipelineKind;
 use crate::common::error::{Error, Result};
-use crate::common::ordered::CollectOrdered;
+use crate::common::sorted::SortedMap;
 use crate::common::types::{Offset, TopicIdPartition};
 use crate::connect::runtime::state::{PipelineStore, SinkState, SourceState, StoredPipeline};
 use crate::platform::sync::plain::Mutex;
@@ -49,7 +48,7 @@ pub(in crate::connect) struct Ownership {
     /// The row as this owner last wrote it.
     row: Mutex<StoredPipeline>,
     /// The offsets of the group, as this owner last committed them.
-    committed: Mutex<BTreeMap<TopicIdPartition, Offset>>,
+    committed: Mutex<SortedMap<TopicIdPartition, Offset>>,
     /// Whether a write of the row has failed, so that `row` may be wrong.
     has_failed: Mutex<bool>,
 }
@@ -68,7 +67,7 @@ impl Ownership {
             kind,
             connector: connector.into(),
             failure: String::new(),
-            topics: BTreeMap::new(),
+            topics: SortedMap::new(),
             source: SourceState::default(),
             sink: SinkState::default(),
         };
@@ -84,8 +83,7 @@ impl Ownership {
             row = StoredPipeline { owner: new.owner, failure: String::new(), ..stored };
             Ok(Some(row.clone()))
         })?;
-        let committed =
-            Mutex::new(group.committed().into_iter().map(|(place, offset, _)| (place, offset)).collect_ordered());
+        let committed = Mutex::new(group.committed().into_iter().map(|(place, offset, _)| (place, offset)).collect());
         let (group, row, has_failed) = (Mutex::new(Some(Arc::new(group))), Mutex::new(row), Mutex::new(false));
         Ok(Self { broker: broker.clone(), name: name.into(), store, group, row, committed, has_failed })
     }
@@ -125,7 +123,7 @@ impl Ownership {
     }
 
     /// Returns the offsets of the pipeline's group.
-    pub(in crate::connect) fn committed(&self) -> BTreeMap<TopicIdPartition, Offset> {
+    pub(in crate::connect) fn committed(&self) -> SortedMap<TopicIdPartition, Offset> {
         self.committed.lock().clone()
     }
 
@@ -135,7 +133,7 @@ impl Ownership {
     /// Those of [`group`](Self::group), or an error of the log.
     pub(in crate::connect) fn commit(
         &self,
-        offsets: &BTreeMap<TopicIdPartition, Offset>,
+        offsets: &SortedMap<TopicIdPartition, Offset>,
         is_durable: bool,
     ) -> Result<()> {
         let commits = offsets.iter().map(|(&(topic, partition), &offset)| Commit { topic, partition, offset });

@@ -3,14 +3,13 @@
 //! A source writes a page before the checkpoint that refers to it, and deletes it after a durable checkpoint has stopped
 //! doing so. A page has a random ID and never changes, so an instance that has lost the pipeline can only leave garbage.
 
-use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use crate::broker::Broker;
 use crate::broker::state_store::changelog::{Change, RecordDecodeError, after_version};
 use crate::broker::state_store::table::{ReplicatedStore, StateStore, Table};
 use crate::common::error::Result;
-use crate::common::ordered::CollectOrdered;
+use crate::common::sorted::SortedMap;
 use crate::platform::sync::plain::Mutex;
 
 const VERSION: u16 = 1; // F-71
@@ -19,7 +18,7 @@ const VERSION: u16 = 1; // F-71
 type Key = (String, u64);
 
 #[derive(Debug, Default)]
-struct PageTable(Mutex<BTreeMap<Key, Arc<[u8]>>>);
+struct PageTable(Mutex<SortedMap<Key, Arc<[u8]>>>);
 
 impl Table for PageTable {
     type Entry = (Key, Option<Arc<[u8]>>);
@@ -82,10 +81,10 @@ impl Pages {
     ///
     /// # Errors
     /// An error from reading the changelog.
-    pub(in crate::connect) fn all(&self) -> Result<BTreeMap<u64, Arc<[u8]>>> {
+    pub(in crate::connect) fn all(&self) -> Result<SortedMap<u64, Arc<[u8]>>> {
         self.store.catch_up()?;
         let (pages, key) = (self.store.table().0.lock(), |id| (self.pipeline.clone(), id));
-        Ok(pages.range(key(0)..=key(u64::MAX)).map(|((_, id), page)| (*id, Arc::clone(page))).collect_ordered())
+        Ok(pages.range(key(0)..=key(u64::MAX)).map(|((_, id), page)| (*id, Arc::clone(page))).collect())
     }
 
     /// Stores a page of up to 192 KiB, and blocks until it is durable.

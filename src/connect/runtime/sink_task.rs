@@ -1,6 +1,5 @@
 //! The loop of a sink pipeline: read, fsync, transform, write, commit.
 
-use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -10,7 +9,7 @@ use crate::broker::pipeline_status::PipelineKind;
 use crate::broker::topic::handle::Topic;
 use crate::clients::consumer::fetcher::Fetcher;
 use crate::common::error::{Error, Result};
-use crate::common::ordered::CollectOrdered;
+use crate::common::sorted::SortedMap;
 use crate::common::types::{Offset, TopicId, TopicIdPartition, TopicPartition};
 use crate::connect::runtime::context::Context;
 use crate::connect::runtime::control::Control;
@@ -74,7 +73,7 @@ impl Unfinished {
 }
 
 /// The first bad record of each partition, with its message, for a pipeline that stops at bad records.
-type BadRecords = BTreeMap<TopicIdPartition, (Offset, String)>;
+type BadRecords = SortedMap<TopicIdPartition, (Offset, String)>;
 
 impl Task for SinkTask {
     const KIND: PipelineKind = PipelineKind::Sink;
@@ -152,7 +151,7 @@ impl SinkTask {
             committed: ownership.committed(),
             topics,
             topics_version,
-            partitions: BTreeMap::new(),
+            partitions: SortedMap::new(),
             stores_offsets: false,
             uncommitted: None,
             open_transaction: None,
@@ -175,10 +174,10 @@ struct Session<'a> {
     topics: Vec<Topic>,
     /// The version of the broker's topic list from which `topics` was taken.
     topics_version: u64,
-    partitions: BTreeMap<TopicPartition, (TopicIdPartition, Arc<Partition>)>,
+    partitions: SortedMap<TopicPartition, (TopicIdPartition, Arc<Partition>)>,
     fetcher: Fetcher,
     /// The offsets of the last commit.
-    committed: BTreeMap<TopicIdPartition, Offset>,
+    committed: SortedMap<TopicIdPartition, Offset>,
     /// Whether the target has the offsets, so that the group's are only a copy.
     stores_offsets: bool,
     /// What was read since the last commit, and since when.
@@ -242,7 +241,7 @@ impl Session<'_> {
         let stored = self.task.sink.open(self.context)?;
         self.stores_offsets = stored.is_some();
         let in_group = self.context.ownership.committed();
-        let stored = stored.map(|all| all.iter().map(|it| ((it.topic_id, it.partition), it.offset)).collect_ordered());
+        let stored = stored.map(|all| all.iter().map(|it| ((it.topic_id, it.partition), it.offset)).collect());
         let (stored, state) = (stored.unwrap_or_else(|| in_group.clone()), self.context.ownership.state().sink);
         self.committed.clear();
         for (topic, place) in places(&self.topics) {
@@ -255,7 +254,7 @@ impl Session<'_> {
             self.committed.extend((!state.resets.contains(&place)).then_some((place, offset)));
         }
         let differing = self.committed.iter().filter(|(place, offset)| in_group.get(place) != Some(offset));
-        self.context.ownership.commit(&differing.map(|(place, offset)| (*place, *offset)).collect_ordered(), false)?;
+        self.context.ownership.commit(&differing.map(|(place, offset)| (*place, *offset)).collect(), false)?;
         if !state.resets.is_empty() {
             self.commit()?;
             self.context.ownership.update(|row| row.sink.resets.clear())?;
@@ -506,7 +505,7 @@ impl Session<'_> {
 
     /// Commits the reader's positions to the sink and then to the group, if any has changed.
     fn commit(&mut self) -> Result<(), ConnectorError> {
-        let (mut next, mut changed, mut ends) = (Vec::new(), BTreeMap::new(), Vec::new());
+        let (mut next, mut changed, mut ends) = (Vec::new(), SortedMap::new(), Vec::new());
         for (name, offset) in self.fetcher.positions() {
             let (place, partition) = &self.partitions[&name];
             if self.committed.get(place) != Some(&offset) {
@@ -537,10 +536,10 @@ impl Session<'_> {
 }
 
 /// Gives the status the committed offsets, from which it computes the lag.
-fn publish_offsets(topics: &[Topic], committed: &BTreeMap<TopicIdPartition, Offset>, control: &Control) {
+fn publish_offsets(topics: &[Topic], committed: &SortedMap<TopicIdPartition, Offset>, control: &Control) {
     let delivered = |topic: &Topic| {
         let committed = committed.range((topic.id(), 0)..=(topic.id(), u32::MAX));
-        (topic.clone(), committed.map(|((_, partition), at)| (*partition, *at)).collect_ordered())
+        (topic.clone(), committed.map(|((_, partition), at)| (*partition, *at)).collect())
     };
     control.set_delivered(topics.iter().map(delivered).collect());
 }

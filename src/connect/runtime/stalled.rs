@@ -1,8 +1,8 @@
 //! The topics that a sink cannot deliver at present, while it goes on with its others.
 
-use std::collections::BTreeMap;
 use std::time::Duration;
 
+use crate::common::sorted::SortedMap;
 use crate::common::types::TopicId;
 use crate::connect::runtime::control::Control;
 use crate::platform::time::Deadline;
@@ -12,7 +12,7 @@ const RETRY_INTERVAL: Duration = Duration::from_secs(10);
 
 /// The reason for each stalled topic, and the time of its next attempt unless that has begun.
 #[derive(Default)]
-pub(in crate::connect) struct StalledTopics(BTreeMap<TopicId, (String, Option<Deadline>)>);
+pub(in crate::connect) struct StalledTopics(SortedMap<TopicId, (String, Option<Deadline>)>);
 
 impl StalledTopics {
     pub(in crate::connect) fn is_empty(&self) -> bool {

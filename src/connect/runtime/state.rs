@@ -1,6 +1,5 @@
 //! The durable state of pipelines: one row per pipeline in the internal topic `__pipelines` (format rule F-39).
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use crate::broker::Broker;
@@ -11,6 +10,7 @@ use crate::broker::topic::registry::Registry;
 use crate::common::byte_reader::ByteReader;
 use crate::common::config::TopicConfig;
 use crate::common::error::{Error, Result};
+use crate::common::sorted::{SortedMap, SortedSet};
 use crate::common::types::{Offset, PartitionId, TopicId, TopicIdPartition};
 use crate::connect::runtime::position::Checkpoint;
 use crate::platform::sync::plain::Mutex;
@@ -33,7 +33,7 @@ pub(in crate::connect) struct StoredPipeline {
     /// The error with which the pipeline has failed, or empty.
     pub(in crate::connect) failure: String,
     /// The ID of each topic that the pipeline uses, by name. It is zero for a sink's topic that did not exist yet.
-    pub(in crate::connect) topics: BTreeMap<String, TopicId>,
+    pub(in crate::connect) topics: SortedMap<String, TopicId>,
     pub(in crate::connect) source: SourceState,
     pub(in crate::connect) sink: SinkState,
 }
@@ -57,7 +57,7 @@ pub(in crate::connect) struct Progress {
 }
 
 /// The highest stored position of each stream in each partition, by topic, stream and partition.
-pub(in crate::connect) type Marks = BTreeMap<(TopicId, u64, PartitionId), Mark>;
+pub(in crate::connect) type Marks = SortedMap<(TopicId, u64, PartitionId), Mark>;
 
 /// The highest position of a stream that a partition has.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -82,9 +82,9 @@ pub(in crate::connect) struct SinkState {
     /// Whether the sink has resolved its start position.
     pub(in crate::connect) has_started: bool,
     /// The partitions in which `starts` overrides the offsets in the group and in the target, until both are overwritten.
-    pub(in crate::connect) resets: BTreeSet<TopicIdPartition>,
+    pub(in crate::connect) resets: SortedSet<TopicIdPartition>,
     /// The offset at which the sink started in each partition, unless it is zero.
-    pub(in crate::connect) starts: BTreeMap<TopicIdPartition, Offset>,
+    pub(in crate::connect) starts: SortedMap<TopicIdPartition, Offset>,
     /// The connector's own state.
     pub(in crate::connect) saved: Vec<u8>,
 }
@@ -97,7 +97,7 @@ impl SinkState {
 
 /// The rows of all pipelines, by name.
 #[derive(Debug, Default)]
-pub(in crate::connect) struct PipelineTable(Mutex<BTreeMap<String, StoredPipeline>>);
+pub(in crate::connect) struct PipelineTable(Mutex<SortedMap<String, StoredPipeline>>);
 
 impl PipelineTable {
     pub(in crate::connect) fn get(&self, name: &str) -> Option<StoredPipeline> {
@@ -171,7 +171,7 @@ impl PipelineStore {
     ///
     /// # Errors
     /// An error from reading the changelog.
-    pub(in crate::connect) fn rows(&self) -> Result<BTreeMap<String, StoredPipeline>> {
+    pub(in crate::connect) fn rows(&self) -> Result<SortedMap<String, StoredPipeline>> {
         self.store.catch_up()?;
         Ok(self.store.table().0.lock().clone())
     }

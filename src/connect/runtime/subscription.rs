@@ -1,7 +1,5 @@
 //! The topics of a sink, and the offset at which it starts in each partition.
 
-use std::collections::{BTreeMap, BTreeSet};
-
 use crate::broker::Broker;
 use crate::broker::topic::handle::Topic;
 use crate::clients::consumer::fetcher::Fetcher;
@@ -9,7 +7,7 @@ use crate::clients::consumer::subscription::glob_matches;
 use crate::clients::reader::Limits;
 use crate::common::config::{Start, Visibility};
 use crate::common::error::{Error, Result};
-use crate::common::ordered::CollectOrdered;
+use crate::common::sorted::{SortedMap, SortedSet};
 use crate::common::types::{Offset, TopicId, TopicIdPartition, TopicPartition};
 use crate::connect::runtime::ownership::{Ownership, group_of};
 use crate::connect::runtime::state::PipelineStore;
@@ -41,8 +39,8 @@ pub(in crate::connect) fn resolve<'t>(
     broker: &Broker,
     places: impl Iterator<Item = (&'t Topic, TopicIdPartition)>,
     start: Start,
-) -> Result<BTreeMap<TopicIdPartition, Offset>> {
-    let (fetcher, mut offsets, mut ends) = (new_fetcher(broker), BTreeMap::new(), Vec::new());
+) -> Result<SortedMap<TopicIdPartition, Offset>> {
+    let (fetcher, mut offsets, mut ends) = (new_fetcher(broker), SortedMap::new(), Vec::new());
     for (topic, place) in places {
         let partition = topic.partition(place.1)?;
         let offset = fetcher.offset_of(partition, start)?;
@@ -56,7 +54,7 @@ pub(in crate::connect) fn resolve<'t>(
 ///
 /// # Errors
 /// An error of the log.
-pub(in crate::connect) fn move_to(ownership: &Ownership, offsets: &BTreeMap<TopicIdPartition, Offset>) -> Result<()> {
+pub(in crate::connect) fn move_to(ownership: &Ownership, offsets: &SortedMap<TopicIdPartition, Offset>) -> Result<()> {
     ownership.update(|row| {
         row.sink.resets.extend(offsets.keys());
         row.sink.starts.extend(offsets);
@@ -67,7 +65,7 @@ pub(in crate::connect) fn move_to(ownership: &Ownership, offsets: &BTreeMap<Topi
 /// The topics that a sink reads.
 #[derive(Clone, Debug)]
 pub(in crate::connect) struct Subscription {
-    pub(in crate::connect) names: BTreeSet<String>,
+    pub(in crate::connect) names: SortedSet<String>,
     pub(in crate::connect) patterns: Vec<String>,
     /// The sink's dead-letter topic, which no pattern matches.
     pub(in crate::connect) excluded: Option<String>,
@@ -134,9 +132,9 @@ impl Subscription {
             };
             row.sink.starts.extend(resolve(broker, places(std::slice::from_ref(topic)), start)?);
         }
-        row.topics = topics.iter().map(|topic| (topic.name().to_string(), topic.id())).collect_ordered();
+        row.topics = topics.iter().map(|topic| (topic.name().to_string(), topic.id())).collect();
         row.topics.extend(self.missing(topics).map(|name| (name.into(), MISSING)));
-        let ids: BTreeSet<TopicId> = topics.iter().map(Topic::id).collect_ordered();
+        let ids: SortedSet<TopicId> = topics.iter().map(Topic::id).collect();
         row.sink.starts.retain(|(topic, _), offset| *offset > 0 && ids.contains(topic));
         row.sink.resets.retain(|(topic, _)| ids.contains(topic));
         row.sink.has_started = true;
@@ -147,7 +145,7 @@ impl Subscription {
         let is_set =
             |topic, place| is_known(topic) && committed.contains_key(&place) && !row.sink.resets.contains(&place);
         let unset = places(topics).filter(|(topic, place)| !is_set(topic, *place));
-        ownership.commit(&unset.map(|(_, place)| (place, row.sink.start_of(place))).collect_ordered(), true)?;
+        ownership.commit(&unset.map(|(_, place)| (place, row.sink.start_of(place))).collect(), true)?;
         if row != before {
             ownership.update(|stored| *stored = row)?;
         }

@@ -1,10 +1,9 @@
 //! Reports the tables that do not equal their sources, and asks the sources on the same broker for snapshots of them.
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use crate::broker::pipeline_status::PipelineKind;
-use crate::common::ordered::CollectOrdered;
+use crate::common::sorted::{SortedMap, SortedSet};
 use crate::common::types::Offset;
 use crate::connect::runtime::context::Context;
 use crate::connect::runtime::control::{Control, SnapshotRequest};
@@ -27,7 +26,7 @@ struct LateTopic {
     /// The end of each partition when the sink noticed that. Only a later snapshot can be the one of all tables.
     ends: Vec<Offset>,
     /// The sources that have accepted the request for that snapshot.
-    asked: BTreeSet<String>,
+    asked: SortedSet<String>,
     /// Whether the topic is no problem of its own, so that only its tables report their gaps.
     #[serde(default)]
     is_settled: bool,
@@ -44,9 +43,9 @@ pub(super) struct Jumps {
 pub(super) struct Repairs {
     context: Context,
     /// The late topics by name. They are the sink's [saved state](Context::save_state).
-    late: BTreeMap<String, LateTopic>,
+    late: SortedMap<String, LateTopic>,
     /// The requests that their sources have not accepted yet.
-    sent: BTreeMap<Request, Arc<Control>>,
+    sent: SortedMap<Request, Arc<Control>>,
 }
 
 impl Repairs {
@@ -54,10 +53,10 @@ impl Repairs {
     /// offsets. Each call returns the same jumps until the target has the new offsets.
     pub(super) fn open(context: &Context, stored: &[SinkOffset]) -> Result<(Self, Jumps), ConnectorError> {
         let row = context.ownership.state();
-        let mut late: BTreeMap<String, LateTopic> = serde_json::from_slice(&row.sink.saved).unwrap_or_default();
-        let mut repairs = Self { context: context.clone(), late: late.clone(), sent: BTreeMap::new() };
+        let mut late: SortedMap<String, LateTopic> = serde_json::from_slice(&row.sink.saved).unwrap_or_default();
+        let mut repairs = Self { context: context.clone(), late: late.clone(), sent: SortedMap::new() };
         late.retain(|name, _| row.topics.contains_key(name));
-        let stored: BTreeMap<_, _> = stored.iter().map(|at| ((at.topic_id, at.partition), at.offset)).collect_ordered();
+        let stored: SortedMap<_, _> = stored.iter().map(|at| ((at.topic_id, at.partition), at.offset)).collect();
         let mut jumps = Jumps::default();
         for (name, &id) in &row.topics {
             let places = (id, 0)..=(id, u32::MAX);
@@ -80,7 +79,7 @@ impl Repairs {
                 };
                 let is_settled = !is_reset && starts.clone().all(is_chosen);
                 let ends = logs.iter().map(|log| log.end).collect();
-                late.insert(name.clone(), LateTopic { ends, asked: BTreeSet::new(), is_settled });
+                late.insert(name.clone(), LateTopic { ends, asked: SortedSet::new(), is_settled });
             }
         }
         repairs.set_late(late)?;
@@ -120,7 +119,7 @@ impl Repairs {
         self.set_late(late)
     }
 
-    fn set_late(&mut self, late: BTreeMap<String, LateTopic>) -> Result<(), ConnectorError> {
+    fn set_late(&mut self, late: SortedMap<String, LateTopic>) -> Result<(), ConnectorError> {
         if late != self.late {
             self.context.save_state(serde_json::json!(late).to_string().as_bytes())?;
             self.late = late;
@@ -129,7 +128,7 @@ impl Repairs {
     }
 
     /// Returns the broker's pipelines that capture changes, running or not.
-    fn sources(&self) -> Result<BTreeMap<String, StoredPipeline>, ConnectorError> {
+    fn sources(&self) -> Result<SortedMap<String, StoredPipeline>, ConnectorError> {
         let mut rows = PipelineStore::of(self.context.ownership.broker())?.rows()?;
         rows.retain(|_, row| row.kind == PipelineKind::Source && matches!(&*row.connector, "postgres" | "sqlite"));
         Ok(rows)
@@ -166,7 +165,7 @@ impl Repairs {
     ) -> Result<Vec<String>, ConnectorError> {
         let pipeline = self.context.pipeline().to_owned();
         let unsettled = || self.late.iter().filter(|(_, topic)| !topic.is_settled);
-        let sources = if wants_all_rows && unsettled().next().is_some() { self.sources()? } else { BTreeMap::new() };
+        let sources = if wants_all_rows && unsettled().next().is_some() { self.sources()? } else { SortedMap::new() };
         let (mut late, mut for_topics, mut problems) = (self.late.clone(), Vec::new(), Vec::new());
         for (name, topic) in unsettled() {
             let tables = entries.clone().map(|entry| &entry.state);
@@ -208,8 +207,7 @@ impl Repairs {
                 .then(|| (target, (state.source_pipeline.clone(), table.to_owned())))
         });
         let for_tables: Vec<_> = for_tables.collect();
-        let accepted =
-            self.send(for_topics.iter().map(|it| &it.1).chain(for_tables.iter().map(|it| &it.1)).collect_ordered());
+        let accepted = self.send(for_topics.iter().map(|it| &it.1).chain(for_tables.iter().map(|it| &it.1)).collect());
         for (name, (source, _)) in for_topics.iter().filter(|(_, request)| accepted.contains(request)) {
             late.entry(name.clone()).and_modify(|topic| _ = topic.asked.insert(source.clone()));
         }
@@ -219,8 +217,8 @@ impl Repairs {
     }
 
     /// Sends each request whose source runs and does not have it. Returns those that have been accepted since the last call.
-    fn send<'a>(&mut self, wanted: BTreeSet<&'a Request>) -> BTreeSet<&'a Request> {
-        let (mut earlier, mut accepted) = (std::mem::take(&mut self.sent), BTreeSet::new());
+    fn send<'a>(&mut self, wanted: SortedSet<&'a Request>) -> SortedSet<&'a Request> {
+        let (mut earlier, mut accepted) = (std::mem::take(&mut self.sent), SortedSet::new());
         for request @ (source, table) in wanted {
             let message = SnapshotRequest { table: table.clone(), is_automatic: true };
             if earlier.remove(request).is_some_and(|control| !control.snapshot_requests().contains(&message)) {

@@ -4,10 +4,10 @@
 //! table's [`Entry`] from the target, and write it back in the transaction of the rows. The caches do not survive a
 //! rollback: a sink drops its router after any error other than a bad record.
 
-use std::collections::{BTreeMap, BTreeSet, HashMap};
+use std::collections::HashMap;
 
 use crate::common::config::Start;
-use crate::common::ordered::ordered_set;
+use crate::common::sorted::{SortedMap, SortedSet};
 use crate::common::types::{Offset, PartitionId, TopicId};
 use crate::connect::runtime::context::Context;
 use crate::connect::runtime::dead_letter::{ERROR_HEADER, ORIGIN_HEADER};
@@ -66,11 +66,11 @@ struct Registry {
     pipeline: String,
     renames: Renames,
     /// The rows by target, as they were last read or written.
-    entries: BTreeMap<String, Entry>,
+    entries: SortedMap<String, Entry>,
     /// Whether an entry has changed since the problems were reported.
     has_changed: bool,
     /// The targets whose dead letters have been replayed in this session.
-    replayed: BTreeSet<String>,
+    replayed: SortedSet<String>,
     repairs: Repairs,
 }
 
@@ -672,7 +672,7 @@ impl Registry {
         heirs: &[(String, String)],
     ) -> Result<(), ConnectorError> {
         let heirs = heirs.iter().map(|(schema, table)| S::label(&[db.clone(), schema.clone(), table.clone()]));
-        let heirs = ordered_set(heirs);
+        let heirs = SortedSet::from_iter(heirs);
         let is_gone = |child: &Entry| {
             child.state.parents.contains(target)
                 && child.state.topic_id == state.topic_id

@@ -8,11 +8,12 @@
 //! the application's transactions, so a row's last event always has its current values, whichever of them wrote it.
 //! The snapshot needs no long lock, and continues after a restart.
 
-use std::collections::{BTreeMap, HashMap};
+use std::collections::HashMap;
 
 use rusqlite::OptionalExtension;
 
 use crate::broker::pipeline_status::SnapshotProgress;
+use crate::common::sorted::SortedMap;
 use crate::connect::runtime::error::ConnectorError;
 use crate::connect::sql::identifier::Quoted;
 use crate::connect::sqlite::database::{Database, Failure};
@@ -51,7 +52,7 @@ pub(super) struct Capture {
     /// Whether the last check has run out of time.
     has_suspects: bool,
     /// The layouts whose snapshots are not complete.
-    copying: BTreeMap<i64, Layout>,
+    copying: SortedMap<i64, Layout>,
     copied_rows: u64,
 }
 
@@ -130,9 +131,9 @@ impl Capture {
     }
 
     /// Reads all layouts, and returns those that should have triggers.
-    fn load(&mut self, database: &Database) -> Result<BTreeMap<i64, Layout>, Failure> {
+    fn load(&mut self, database: &Database) -> Result<SortedMap<i64, Layout>, Failure> {
         let (connection, layouts) = (&database.connection, self.layouts());
-        let mut current = BTreeMap::new();
+        let mut current = SortedMap::new();
         let mut query = connection.prepare(&format!("SELECT id, layout, is_current FROM {layouts}"))?;
         for row in query.query_map([], |row| <(i64, String, bool)>::try_from(row))? {
             let (id, json, is_current) = row?;
@@ -150,7 +151,7 @@ impl Capture {
     pub(super) fn install(&mut self, database: &Database, requests: &[String]) -> Result<(), Failure> {
         let (current, connection, layouts) = (self.load(database)?, &database.connection, self.layouts());
         let triggers = OwnTriggers::read(database)?;
-        let mut wanted = BTreeMap::new();
+        let mut wanted = SortedMap::new();
         for name in &self.tables {
             let old = current.iter().find(|(_, old)| old.table.eq_ignore_ascii_case(name));
             let layout = Layout::read(database, name, &triggers)?.ok_or_else(|| match old {

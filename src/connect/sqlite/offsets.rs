@@ -1,13 +1,12 @@
 //! The table `headwater_offsets`, in which the sink commits its position together with the rows.
 
-use std::collections::BTreeMap;
-
+use crate::common::sorted::SortedMap;
 use crate::common::types::{PartitionId, TopicId, TopicName};
 use crate::connect::runtime::position::SinkOffset;
 use crate::connect::sqlite::database::{Database, Failure};
 
 /// The next offset of each partition.
-pub(super) type Offsets = BTreeMap<(TopicId, PartitionId), SinkOffset>;
+pub(super) type Offsets = SortedMap<(TopicId, PartitionId), SinkOffset>;
 
 pub(super) fn create_table(database: &Database) -> rusqlite::Result<()> {
     database.run(

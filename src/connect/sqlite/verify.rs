@@ -10,6 +10,7 @@ use base64::engine::general_purpose::STANDARD as BASE64;
 use rusqlite::types::{ToSql, ToSqlOutput, ValueRef};
 use rusqlite::{OptionalExtension, params_from_iter};
 
+use crate::common::sorted::CompactSort;
 use crate::connect::runtime::error::ConnectorError;
 use crate::connect::sql::identifier::Quoted;
 use crate::connect::sql::naming::Renames;
@@ -290,7 +291,9 @@ impl SourceDatabase for Original {
         let definition = definition.ok_or_else(missing)?;
         let mut columns =
             Vec::from_iter(definition.columns.iter().map(|(name, it)| (name.clone(), it.event_type().into())));
-        columns.sort_by_key(|(name, _)| definition.key.iter().position(|(key, _)| key == name).unwrap_or(usize::MAX));
+        columns.compact_sort_by_key(|(name, _)| {
+            definition.key.iter().position(|(key, _)| key == name).unwrap_or(usize::MAX)
+        });
         let shape = Shape { columns, key_len: definition.key.len(), is_from_sqlite: true };
         // VACUUM can change row IDs, so a scan goes by the key.
         let row_id = definition.row_id().filter(|_| shape.key_len == 0);

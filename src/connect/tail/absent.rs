@@ -1,8 +1,9 @@
 //! The positions in files that have gone, in case they come back, as they do when a volume is mounted late.
 
-use std::collections::{BTreeMap, BTreeSet, HashMap};
+use std::collections::HashMap;
 use std::path::PathBuf;
 
+use crate::common::sorted::{SortedMap, SortedSet};
 use crate::connect::tail::file::{FileId, Stat};
 use crate::connect::tail::followed::Followed;
 
@@ -12,13 +13,13 @@ const COUNT_MAX: usize = 100_000;
 
 #[derive(Default)]
 pub(super) struct Absent {
-    files: BTreeMap<u64, Followed>,
+    files: SortedMap<u64, Followed>,
     by_id: HashMap<FileId, u64>,
     /// The streams of the files that are the [latest](Followed::is_latest) at their origins.
     latest: HashMap<PathBuf, u64>,
     /// The origin of each file, the time at which it went, and its stream.
-    by_origin: BTreeSet<(PathBuf, u64, u64)>,
-    by_age: BTreeSet<(u64, u64)>,
+    by_origin: SortedSet<(PathBuf, u64, u64)>,
+    by_age: SortedSet<(u64, u64)>,
 }
 
 impl Absent {

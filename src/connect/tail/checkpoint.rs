@@ -12,10 +12,10 @@
 //! eight numbers, and flags: the index in [`EXPECTING`], and whether the position in an archive and the length of a CSV
 //! sample follow.
 
-use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
 use crate::common::byte_reader::ByteReader;
+use crate::common::sorted::SortedMap;
 use crate::connect::runtime::position::Checkpoint;
 use crate::connect::tail::file::{FileId, path_from_bytes};
 use crate::connect::tail::followed::{Expecting, Fingerprint, Followed, WINDOW};
@@ -36,7 +36,7 @@ const HAS_UNPACKED: u8 = 8;
 const HAS_SAMPLE: u8 = 16;
 
 /// The files by stream.
-pub(super) type Files = BTreeMap<u64, Followed>;
+pub(super) type Files = SortedMap<u64, Followed>;
 
 /// Returns what is stored of a file besides its paths. An optional number is one higher, or 0.
 pub(super) fn numbers_of(file: &Followed) -> [u64; 15] {

@@ -1,11 +1,11 @@
 //! Finds the time of an event in its record.
 
 use std::borrow::Cow;
-use std::collections::BTreeMap;
 
 use regex::bytes::Regex;
 use serde_json::value::RawValue;
 
+use crate::common::sorted::SortedMap;
 use crate::common::types::Timestamp;
 use crate::input::time::{ClockChange, TimeColumn, TimeFormat, TimeOptions};
 
@@ -63,7 +63,7 @@ impl EventTime {
 }
 
 fn find_field<'a>(object: &'a [u8], name: &str) -> Option<Cow<'a, str>> {
-    let fields: BTreeMap<String, &RawValue> = serde_json::from_slice(object).ok()?;
+    let fields: SortedMap<String, &RawValue> = serde_json::from_slice(object).ok()?;
     match fields.get(name).map(|value| value.get()) {
         Some(json) => Some(serde_json::from_str::<String>(json).map_or(json.into(), Cow::Owned)),
         None => name.split_once('.').and_then(|(outer, inner)| find_field(fields.get(outer)?.get().as_bytes(), inner)),

@@ -1,12 +1,11 @@
 //! The file system as the tail source sees it, with the differences between platforms.
 
-use std::collections::BTreeSet;
 use std::fs::{File, Metadata, OpenOptions};
 use std::io::{self, ErrorKind, Read, Seek, SeekFrom};
 use std::path::{Path, PathBuf};
 use std::time::{SystemTime, UNIX_EPOCH};
 
-use crate::common::ordered::ordered_set;
+use crate::common::sorted::SortedSet;
 use crate::connect::runtime::error::ConnectorError;
 
 /// What identifies a file across renames and reboots, together with its content.
@@ -130,7 +129,7 @@ pub(super) fn make_durable(files: &[Change<'_>]) {
     const MANY: usize = 32;
     #[cfg(target_os = "linux")]
     if files.len() >= MANY {
-        let mut synced = BTreeSet::new();
+        let mut synced = SortedSet::new();
         for change in files {
             let (device, _) = change.stat.key;
             if !synced.contains(&device) && change.open().is_ok_and(|file| rustix::fs::syncfs(file).is_ok()) {
@@ -141,7 +140,9 @@ pub(super) fn make_durable(files: &[Change<'_>]) {
     }
     files.iter().for_each(|change| _ = change.open().and_then(|file| file.sync_data()));
     let moved = files.iter().filter(|change| change.has_moved).filter_map(|change| change.stat.path.parent());
-    ordered_set(moved).into_iter().for_each(|path| _ = File::open(or_current(path)).and_then(|it| it.sync_all()));
+    SortedSet::from_iter(moved)
+        .into_iter()
+        .for_each(|path| _ = File::open(or_current(path)).and_then(|it| it.sync_all()));
 }
 
 /// Returns the path of the file that `path` links to, if it is a symbolic link.

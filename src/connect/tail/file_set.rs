@@ -8,6 +8,7 @@ use std::collections::{HashMap, HashSet};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use crate::common::sorted::CompactSort;
 use crate::connect::runtime::context::Context;
 use crate::connect::runtime::dead_letter::stopping_error;
 use crate::connect::runtime::emitter::Emitter;
@@ -230,13 +231,13 @@ impl FileSet {
         let returned = Vec::from_iter(view.unclaimed_matches().iter().flat_map(|stat| self.absent.take_for(stat)));
         if let Some(path) = returned.first().map(|file| file.path.clone()) {
             self.list.extend(returned.into_iter().map(|file| Followed { place: Place::Matched, ..file }));
-            self.list.sort_by_key(|file| file.stream);
+            self.list.compact_sort_by_key(|file| file.stream);
             return Err(Interruption::Changed(path));
         }
         // A file with only a header would take the copy of any later generation, so the longest choose first.
         let mut found =
             Vec::from_iter(found.into_iter().enumerate().filter_map(|(index, found)| Some((index, found?))));
-        found.sort_by_key(|(index, _)| std::cmp::Reverse((self.list[*index].fingerprint.offset, *index)));
+        found.compact_sort_by_key(|(index, _)| std::cmp::Reverse((self.list[*index].fingerprint.offset, *index)));
         let mut fates = Vec::from_iter(self.list.iter().map(|_| Fate::Offline));
         for (index, found) in found {
             let file = &self.list[index];
@@ -581,7 +582,7 @@ impl FileSet {
             .iter_mut()
             .filter(|file| !file.is_refused && !matches!(file.place, Place::Offline | Place::Gone { .. }))
             .collect();
-        files.sort_by_key(|file| (file.place != Place::Unlinked, std::cmp::Reverse(file.modified)));
+        files.compact_sort_by_key(|file| (file.place != Place::Unlinked, std::cmp::Reverse(file.modified)));
         files.iter_mut().skip(limit).for_each(|file| file.handle = None);
         for file in files.into_iter().take(limit).filter(|file| file.handle.is_none()) {
             // If this fails, so does reading, which reports it.

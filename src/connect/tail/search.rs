@@ -8,6 +8,7 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use crate::common::sorted::CompactSort;
 use crate::connect::tail::archive::{Unpacker, if_intact};
 use crate::connect::tail::file::{Interruption, Stat, at, checksum_of, link_target, read_at};
 use crate::connect::tail::followed::{Followed, Place, REREAD_BYTES_MAX, WINDOW, bytes_before};
@@ -108,7 +109,7 @@ pub(super) fn locate(
             _ => view.add_siblings(file)?,
         }
         let mut candidates = view.with_id(file.id);
-        candidates.sort_by_key(|stat| (stat.path != file.origin, stat.path != file.path));
+        candidates.compact_sort_by_key(|stat| (stat.path != file.origin, stat.path != file.path));
         for stat in candidates {
             if !rejected.contains(&stat.key) {
                 rejected.push(stat.key);

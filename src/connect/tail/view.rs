@@ -1,9 +1,10 @@
 //! The files that one scan has seen.
 
 use std::collections::hash_map::Entry;
-use std::collections::{BTreeSet, HashMap, HashSet};
+use std::collections::{HashMap, HashSet};
 use std::path::{Path, PathBuf};
 
+use crate::common::sorted::SortedSet;
 use crate::connect::runtime::error::ConnectorError;
 use crate::connect::tail::file::{self, FileId, FileKey, Interruption, Stat, at, read_at};
 use crate::connect::tail::followed::{Followed, Place, WINDOW};
@@ -23,7 +24,7 @@ pub(super) struct View<'a> {
     /// The files that belong to a stream. Links to one file have the same key.
     claimed: HashSet<FileKey>,
     /// The indexes of the other files, which are usually few.
-    unclaimed: BTreeSet<usize>,
+    unclaimed: SortedSet<usize>,
     heads: HashMap<FileKey, Vec<u8>>,
 }
 
@@ -39,7 +40,7 @@ impl<'a> View<'a> {
             by_path: HashMap::with_capacity(matches.files.len()),
             listed: HashSet::new(),
             claimed: HashSet::new(),
-            unclaimed: BTreeSet::new(),
+            unclaimed: SortedSet::new(),
             heads: HashMap::new(),
         };
         matches.files.into_iter().for_each(|stat| view.add(stat));

@@ -1,7 +1,6 @@
 //! Compares a table whose rows cannot be looked up. Rows are grouped by their hash, and each reading scans both tables.
 
-use std::collections::BTreeMap;
-
+use crate::common::sorted::SortedMap;
 use crate::connect::verify::database::{Datum, Result};
 use crate::connect::verify::recheck::{Reading, Recheck};
 use crate::connect::verify::report::{EXAMPLES_MAX, RowDifference, TableReport, describe};
@@ -56,7 +55,7 @@ fn add_examples(pair: &mut Pair<'_>, groups: &[usize], report: &mut TableReport)
     if groups.is_empty() {
         return Ok(());
     }
-    let (shape, mut surplus) = (pair.shape.clone(), BTreeMap::new());
+    let (shape, mut surplus) = (pair.shape.clone(), SortedMap::new());
     scan_both(pair, |is_source, hash, row| {
         if groups.contains(&group_of(hash)) && surplus.len() < CANDIDATES_MAX {
             surplus.entry(hash).or_insert_with(|| (0_i64, describe(&shape, row))).0 += if is_source { 1 } else { -1 };

@@ -1,12 +1,12 @@
 //! Detects the delimiter from the first rows of a file.
 
 use std::cmp::Reverse;
-use std::collections::BTreeMap;
 
 use super::cell::{filled, is_comment};
 use super::number::is_number;
 use super::options::NO_DELIMITER;
 use super::split::{Dialect, RawRow, split_row};
+use crate::common::sorted::SortedMap;
 use crate::input::error::InputError;
 
 /// The number of rows from which the layout is detected.
@@ -96,7 +96,7 @@ fn score(sample: &SplitSample, delimiter: u8) -> Option<(bool, usize, usize)> {
 
 /// Returns the most common width and its count. Of two that are equally common, the earlier wins.
 pub(super) fn most_common(widths: impl Iterator<Item = usize>) -> Option<(usize, usize)> {
-    let mut counts = BTreeMap::new();
+    let mut counts = SortedMap::new();
     for (index, width) in widths.enumerate() {
         counts.entry(width).or_insert((0, Reverse(index))).0 += 1;
     }

@@ -1,6 +1,6 @@
 //! The partition assignors that the client runs when it is the leader of a classic consumer group.
 
-use std::collections::{BTreeMap, BTreeSet};
+use crate::common::sorted::{SortedMap, SortedSet};
 
 /// The assignors that the client offers, best first. A group uses one that all its members offer.
 pub(super) const ASSIGNORS: [&str; 3] = ["range", ROUND_ROBIN, COOPERATIVE];
@@ -8,12 +8,12 @@ pub(super) const ROUND_ROBIN: &str = "roundrobin";
 const COOPERATIVE: &str = "cooperative-sticky";
 
 /// Partition numbers by topic.
-pub(super) type Partitions = BTreeMap<String, Vec<i32>>;
+pub(super) type Partitions = SortedMap<String, Vec<i32>>;
 
 /// What a member has told the leader.
 #[derive(Default)]
 pub(super) struct Subscription {
-    pub(super) topics: BTreeSet<String>,
+    pub(super) topics: SortedSet<String>,
     /// The partitions that the member goes on reading during a cooperative rebalance.
     pub(super) owned: Partitions,
 }
@@ -22,7 +22,7 @@ pub(super) struct Subscription {
 ///
 /// The result for `cooperative-sticky` is balanced but not sticky. It follows the rule of the cooperative protocol: a
 /// partition goes to nobody until its present owner has given it up, which starts another rebalance.
-pub(super) fn assign(assignor: &str, members: &[Subscription], counts: &BTreeMap<String, usize>) -> Vec<Partitions> {
+pub(super) fn assign(assignor: &str, members: &[Subscription], counts: &SortedMap<String, usize>) -> Vec<Partitions> {
     let mut assigned = vec![Partitions::new(); members.len()];
     let mut next = 0;
     for (topic, &count) in counts {
@@ -52,7 +52,7 @@ mod tests {
 
     /// Assigns the topics `t0` and `t1`, with three partitions each, to two members.
     fn assigned(assignor: &str, owned_by_first: &[i32]) -> Vec<Vec<Vec<i32>>> {
-        let counts = BTreeMap::from([("t0".to_owned(), 3), ("t1".to_owned(), 3)]);
+        let counts = SortedMap::from([("t0".to_owned(), 3), ("t1".to_owned(), 3)]);
         let member = |owned: &[i32]| Subscription {
             topics: counts.keys().cloned().collect(),
             owned: [("t0".to_owned(), owned.to_vec())].into(),

@@ -1,7 +1,6 @@
 //! Group membership with the classic protocol (JoinGroup, SyncGroup and Heartbeat), for the brokers and groups that do
 //! not accept KIP-848.
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use super::Client;
@@ -10,7 +9,7 @@ use super::error::ClientError;
 use super::groups::{CONSUMER, assigned_partitions, read_payload};
 use crate::broker::group::remote::kafka_member::{Beat, MemberSettings};
 use crate::common::config::Assignor;
-use crate::common::ordered::CollectOrdered;
+use crate::common::sorted::{CompactSort, SortedMap, SortedSet};
 use crate::common::types::{TopicName, TopicPartition};
 use crate::kafka::protocol::error_code;
 use crate::kafka::protocol::messages::consumer_protocol::{
@@ -47,7 +46,7 @@ pub(super) struct ClassicMember {
     /// Whether a rebalance is due. The member can commit in its generation until it joins again.
     pub(super) must_rejoin: bool,
     /// If this member is the leader: the partition counts of the group's topics when it assigned them.
-    assigned_counts: BTreeMap<String, usize>,
+    assigned_counts: SortedMap<String, usize>,
 }
 
 impl Client {
@@ -123,7 +122,7 @@ impl Client {
         };
         let mut assignors = ASSIGNORS;
         if settings.is_some_and(|settings| settings.assignor != Assignor::Range) {
-            assignors.sort_by_key(|name| *name != ROUND_ROBIN);
+            assignors.compact_sort_by_key(|name| *name != ROUND_ROBIN);
         }
         let instance = settings.and_then(|settings| settings.instance.as_deref());
         let session_timeout = settings.map(|it| it.session_timeout.clamp(SESSION_TIMEOUTS.0, SESSION_TIMEOUTS.1));
@@ -146,11 +145,11 @@ impl Client {
         ClientError::check(joined.error_code, None, || format!("group {group}"))?;
 
         // Only the leader gets the members. Kafka's assignors put the static ones first.
-        joined
-            .members
-            .sort_by_key(|it| (it.group_instance_id.is_none(), it.group_instance_id.clone(), it.member_id.clone()));
+        joined.members.compact_sort_by_key(|it| {
+            (it.group_instance_id.is_none(), it.group_instance_id.clone(), it.member_id.clone())
+        });
         let subscriptions: Vec<Subscription> = joined.members.iter().map(subscription_of).collect();
-        let subscribed: BTreeSet<&String> = subscriptions.iter().flat_map(|it| &it.topics).collect_ordered();
+        let subscribed: SortedSet<&String> = subscriptions.iter().flat_map(|it| &it.topics).collect();
         if joined.skip_assignment {
             // Partitions may have been added since the predecessor assigned them.
             member.assigned_counts = self.counts_in_assignment(node, group, subscribed.into_iter())?;
@@ -183,7 +182,7 @@ impl Client {
     fn partition_counts<'a>(
         &mut self,
         topics: impl Iterator<Item = &'a String>,
-    ) -> Result<BTreeMap<String, usize>, ClientError> {
+    ) -> Result<SortedMap<String, usize>, ClientError> {
         let count = |name: &String| match TopicName::new(name).map_or(Ok(0), |topic| self.partitions(&topic)) {
             Err(error) if error.code() == Some(error_code::UNKNOWN_TOPIC_OR_PARTITION) => Ok((name.clone(), 0)),
             count => Ok((name.clone(), count? as usize)),
@@ -197,9 +196,9 @@ impl Client {
         node: i32,
         group: &str,
         topics: impl Iterator<Item = &'a String>,
-    ) -> Result<BTreeMap<String, usize>, ClientError> {
+    ) -> Result<SortedMap<String, usize>, ClientError> {
         let members = self.classic_group(node, group)?.map(|(_, members)| members).unwrap_or_default();
-        let mut counts: BTreeMap<String, usize> = topics.map(|name| (name.clone(), 0)).collect_ordered();
+        let mut counts: SortedMap<String, usize> = topics.map(|name| (name.clone(), 0)).collect();
         for place in members.iter().flat_map(|member| &member.partitions) {
             if let Some(count) = counts.get_mut(place.topic.as_str()) {
                 *count += 1;
@@ -229,8 +228,8 @@ fn payload<'a>(fields: &impl Field<'a>) -> Vec<u8> {
 fn subscription_of(member: &JoinGroupResponseMember<'_>) -> Subscription {
     let parsed: ConsumerProtocolSubscription<'_> = read_payload(&member.metadata).unwrap_or_default();
     Subscription {
-        topics: parsed.topics.into_iter().map(Into::into).collect_ordered(),
-        owned: parsed.owned_partitions.into_iter().map(|it| (it.topic.into(), it.partitions)).collect_ordered(),
+        topics: parsed.topics.into_iter().map(Into::into).collect(),
+        owned: parsed.owned_partitions.into_iter().map(|it| (it.topic.into(), it.partitions)).collect(),
     }
 }
 

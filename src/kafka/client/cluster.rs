@@ -1,7 +1,5 @@
 //! Client calls that describe a cluster and remove its nodes.
 
-use std::collections::BTreeMap;
-
 use base64::Engine;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 
@@ -9,7 +7,7 @@ use super::Client;
 use super::error::ClientError;
 use super::topics::format_address;
 use crate::common::error::Error;
-use crate::common::ordered::CollectOrdered;
+use crate::common::sorted::{CompactSort, SortedMap};
 use crate::kafka::native::NativeRequest;
 use crate::kafka::native::topics::TopicRequest;
 use crate::kafka::protocol::error_code;
@@ -80,7 +78,7 @@ impl Client {
                 is_coordinator: controller == Some(id),
             });
         }
-        nodes.sort_by_key(|node| node.id);
+        nodes.compact_sort_by_key(|node| node.id);
         Ok(ClusterListing { id: in_hex(&cluster_id), nodes })
     }
 
@@ -162,8 +160,8 @@ impl Client {
     /// # Errors
     /// [`ClientError`], including for the last remaining node.
     pub fn dismiss(&mut self, node: i32) -> Result<(), ClientError> {
-        let others: BTreeMap<i32, String> =
-            self.nodes.iter().filter(|(id, _)| **id != node).map(|(id, at)| (*id, at.clone())).collect_ordered();
+        let others: SortedMap<i32, String> =
+            self.nodes.iter().filter(|(id, _)| **id != node).map(|(id, at)| (*id, at.clone())).collect();
         if let Some((_, address)) = others.into_iter().find(|(id, _)| self.is_reachable(*id)) {
             self.seed = address;
         }

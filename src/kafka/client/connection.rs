@@ -1,13 +1,13 @@
 //! A blocking connection to one broker, on which several requests can be in flight.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::VecDeque;
 use std::io::{self, Read, Write};
 use std::ops::RangeInclusive;
 use std::sync::Arc;
 use std::time::Duration;
 
 use super::error::{ClientError, Mismatch};
-use crate::common::ordered::CollectOrdered;
+use crate::common::sorted::SortedMap;
 use crate::kafka::protocol::error_code;
 use crate::kafka::protocol::messages::api_versions::{ApiVersionsRequest, ApiVersionsResponse};
 use crate::kafka::protocol::messages::header::{read_response, request_frame};
@@ -39,11 +39,11 @@ pub(super) struct BrokerConnection {
     /// The correlation IDs and API versions of the requests whose responses have not been read, oldest first.
     awaited: VecDeque<(i32, i16)>,
     /// The responses that were read before their senders asked for them, by correlation ID.
-    arrived: BTreeMap<i32, RawResponse>,
+    arrived: SortedMap<i32, RawResponse>,
     /// The buffer of an earlier response, for the next one.
     spare: Vec<u8>,
     /// The version range that the broker supports for each API key.
-    versions: BTreeMap<i16, RangeInclusive<i16>>,
+    versions: SortedMap<i16, RangeInclusive<i16>>,
     pub(super) access: Access,
     /// The cluster ID that the broker has reported on this connection, if it was asked.
     cluster_id: Option<String>,
@@ -77,9 +77,9 @@ impl BrokerConnection {
             client_id: CLI_CLIENT_ID.into(),
             last: 0,
             awaited: VecDeque::new(),
-            arrived: BTreeMap::new(),
+            arrived: SortedMap::new(),
             spare: Vec::new(),
-            versions: BTreeMap::new(),
+            versions: SortedMap::new(),
             access: Access::Untried,
             cluster_id: None,
             throttle: Arc::default(),
@@ -88,8 +88,7 @@ impl BrokerConnection {
         let answer = answer.map_err(|error| error.or_mismatch(Mismatch::WantsTls))?;
         let response: ApiVersionsResponse<'_> = answer.read()?;
         ClientError::check(response.error_code, None, || format!("requesting API versions from {address}"))?;
-        link.versions =
-            response.api_keys.iter().map(|api| (api.api_key, api.min_version..=api.max_version)).collect_ordered();
+        link.versions = response.api_keys.iter().map(|api| (api.api_key, api.min_version..=api.max_version)).collect();
         link.client_id = client_id.into();
         Ok(link)
     }

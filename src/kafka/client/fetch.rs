@@ -1,6 +1,5 @@
 //! Fetch requests to several leaders at once, and the decoding of the batches that they return.
 
-use std::collections::BTreeMap;
 use std::time::Duration;
 
 use super::Client;
@@ -10,6 +9,7 @@ use super::isolation::{AbortedBatches, wire_value};
 use crate::batch::header::{MAGIC, MAGIC_AT};
 use crate::batch::{BatchError, BatchView, Compression, compression};
 use crate::common::record::RecordView;
+use crate::common::sorted::SortedMap;
 use crate::common::types::{Offset, TopicId, TopicPartition};
 use crate::kafka::protocol::error_code;
 use crate::kafka::protocol::messages::fetch::{FetchPartition, FetchRequest, FetchResponse, FetchTopic};
@@ -62,8 +62,8 @@ impl Client {
         from: &[(TopicPartition, TopicId, Offset)],
         wait: Duration,
     ) -> Vec<Result<Fetched, ClientError>> {
-        let mut by_leader: BTreeMap<i32, Vec<Wanted<'_>>> = BTreeMap::new();
-        let mut results = BTreeMap::new();
+        let mut by_leader: SortedMap<i32, Vec<Wanted<'_>>> = SortedMap::new();
+        let mut results = SortedMap::new();
         for (index, (place, topic_id, offset)) in from.iter().enumerate() {
             match self.leader(place) {
                 Ok(leader) => {
@@ -111,11 +111,11 @@ fn topic_of<'a>(wanted: &[Wanted<'a>]) -> FetchTopic<'a> {
 fn read_response(
     answer: &RawResponse,
     wanted: &[Wanted<'_>],
-    results: &mut BTreeMap<usize, Result<Fetched, ClientError>>,
+    results: &mut SortedMap<usize, Result<Fetched, ClientError>>,
 ) -> Result<(), ClientError> {
     let response: FetchResponse<'_> = answer.read()?;
     ClientError::check(response.error_code, None, || "reading".into())?;
-    let mut returned = BTreeMap::new();
+    let mut returned = SortedMap::new();
     for topic in &response.responses {
         let key = if answer.version >= TOPIC_IDS_FROM { &topic.topic_id } else { topic.topic.as_bytes() };
         returned.extend(topic.partitions.iter().map(|data| ((key, data.partition_index.cast_unsigned()), data)));

@@ -2,6 +2,7 @@
 
 use super::Client;
 use super::error::{ClientError, MEMBERSHIP_ERRORS};
+use crate::common::sorted::CompactSort;
 use crate::common::types::{Offset, TopicName, TopicPartition};
 use crate::kafka::protocol::error_code;
 use crate::kafka::protocol::messages::group_offsets::{
@@ -57,7 +58,7 @@ impl Client {
                 }
             }
         }
-        offsets.sort_by(|a, b| a.partition.cmp(&b.partition));
+        offsets.compact_sort_by(|a, b| a.partition.cmp(&b.partition));
         Ok(Some(offsets))
     }
 
@@ -155,7 +156,7 @@ impl Client {
                 }
             }
         }
-        committed.sort();
+        committed.compact_sort();
         Ok(committed)
     }
 
@@ -216,7 +217,7 @@ impl Client {
         let results = response.topics.iter().flat_map(|topic| topic.partitions.iter().map(move |it| (topic, it)));
         let mut results: Vec<_> = results.collect();
         // A deleted topic must not hide the error of another one.
-        results.sort_by_key(|(_, partition)| partition.error_code == error_code::UNKNOWN_TOPIC_OR_PARTITION);
+        results.compact_sort_by_key(|(_, partition)| partition.error_code == error_code::UNKNOWN_TOPIC_OR_PARTITION);
         results.iter().try_for_each(|(topic, partition)| {
             let place = || format!("group {group} at {}-{}", topic.name, partition.partition_index);
             ClientError::check(partition.error_code, None, place)

@@ -6,6 +6,7 @@ use super::error::ClientError;
 use crate::broker::group::state_machine::GroupState;
 use crate::clients::admin::{GroupListing, GroupMember};
 use crate::common::config::Assignor;
+use crate::common::sorted::CompactSort;
 use crate::common::types::{TopicName, TopicPartition};
 use crate::kafka::protocol::error_code;
 use crate::kafka::protocol::messages::consumer_groups::{
@@ -92,7 +93,7 @@ impl Client {
                 listed.push(self.summarize(node, group)?);
             }
         }
-        listed.sort_by(|a, b| a.group.cmp(&b.group));
+        listed.compact_sort_by(|a, b| a.group.cmp(&b.group));
         listed.dedup_by(|a, b| a.group == b.group);
         Ok(listed)
     }
@@ -279,7 +280,7 @@ fn group_state(name: &str) -> GroupState {
 fn consumer_group_member(described: &consumer_groups::Member<'_>) -> GroupMember {
     let topics = described.assignment.topic_partitions.iter();
     let mut partitions: Vec<_> = topics.flat_map(|topic| places(&topic.topic_name, &topic.partitions)).collect();
-    partitions.sort();
+    partitions.compact_sort();
     let instance = described.instance_id.as_deref().map(Into::into);
     GroupMember { id: described.member_id.to_string(), instance, partitions, idle: None }
 }
@@ -287,7 +288,7 @@ fn consumer_group_member(described: &consumer_groups::Member<'_>) -> GroupMember
 fn share_group_member(described: &share_group_admin::Member<'_>) -> GroupMember {
     let topics = described.assignment.topic_partitions.iter();
     let mut partitions: Vec<_> = topics.flat_map(|topic| places(&topic.topic_name, &topic.partitions)).collect();
-    partitions.sort();
+    partitions.compact_sort();
     GroupMember { id: described.member_id.to_string(), instance: None, partitions, idle: None }
 }
 
@@ -310,7 +311,7 @@ fn streams_group_member(
             partitions.extend(topics.flat_map(|topic| places(topic, &tasks.partitions)));
         }
     }
-    partitions.sort();
+    partitions.compact_sort();
     let instance = described.instance_id.as_deref().map(Into::into);
     GroupMember { id: described.member_id.to_string(), instance, partitions, idle: None }
 }
@@ -325,7 +326,7 @@ fn classic_member(described: &DescribedGroupMember<'_>, has_partitions: bool) ->
 pub(super) fn assigned_partitions(assignment: &[u8]) -> Vec<TopicPartition> {
     let topics = read_payload::<ConsumerProtocolAssignment<'_>>(assignment).unwrap_or_default().assigned_partitions;
     let mut partitions: Vec<_> = topics.iter().flat_map(|topic| places(&topic.topic, &topic.partitions)).collect();
-    partitions.sort();
+    partitions.compact_sort();
     partitions
 }
 

@@ -1,13 +1,11 @@
 //! The client side of `read_committed`: the broker also sends aborted batches, with a list that the client uses to skip
 //! them.
 
-use std::collections::BTreeSet;
-
 use super::Client;
 use super::error::ClientError;
 use crate::batch::BatchView;
 use crate::batch::txn_marker::{Outcome, outcome_of};
-use crate::common::ordered::CollectOrdered;
+use crate::common::sorted::SortedSet;
 use crate::common::types::{Offset, TopicPartition};
 use crate::kafka::protocol::messages::fetch::{FetchPartition, FetchRequest, FetchResponse, FetchTopic, PartitionData};
 use crate::log::isolation::IsolationLevel;
@@ -64,18 +62,15 @@ pub(super) fn wire_value(level: IsolationLevel) -> i8 {
 pub(super) struct AbortedBatches {
     /// The first offset and producer ID of each aborted transaction that starts after the fetched batches examined so
     /// far.
-    ahead: BTreeSet<(i64, i64)>,
+    ahead: SortedSet<(i64, i64)>,
     /// The producers whose aborted transaction has started and whose abort marker has not been seen yet.
-    producers: BTreeSet<i64>,
+    producers: SortedSet<i64>,
 }
 
 impl AbortedBatches {
     pub(super) fn of(data: &PartitionData<'_>) -> Self {
         let aborted = data.aborted_transactions.iter().flatten();
-        Self {
-            ahead: aborted.map(|it| (it.first_offset, it.producer_id)).collect_ordered(),
-            producers: BTreeSet::new(),
-        }
+        Self { ahead: aborted.map(|it| (it.first_offset, it.producer_id)).collect(), producers: SortedSet::new() }
     }
 
     /// Returns whether `batch` belongs to an aborted transaction. Call it for every batch that the Fetch response has

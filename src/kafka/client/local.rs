@@ -1,8 +1,6 @@
 //! The descriptions that the client gets from a remote broker, made for a broker in this process. They let the CLI show
 //! a data directory as it shows a running broker.
 
-use std::collections::BTreeMap;
-
 use super::group_offsets::ShareOffset;
 use super::groups::{CONSUMER, GroupSummary, SHARE};
 use super::topic_settings::TopicSetting;
@@ -13,6 +11,7 @@ use crate::broker::group::state_machine::GroupState;
 use crate::common::config::TopicConfig;
 use crate::common::config::topic_settings::{PARTITIONS, SETTINGS, Setting};
 use crate::common::error::Result;
+use crate::common::sorted::{CompactSort, SortedMap};
 use crate::common::types::TopicPartition;
 use crate::kafka::cluster_view::NODE_ID;
 use crate::kafka::share::groups::ShareGroups;
@@ -31,7 +30,7 @@ impl GroupSummary {
             state: Some(GroupState::Empty),
             members: Some(0),
         };
-        let mut all = BTreeMap::new();
+        let mut all = SortedMap::new();
         for it in broker.groups()? {
             let summary = Self { state: Some(it.state), members: Some(it.members), ..empty(&it.group, CONSUMER) };
             all.insert(it.group, summary);
@@ -76,7 +75,7 @@ impl ShareOffset {
                 all.push(Self { partition: TopicPartition { topic, partition }, start, lag: Some(lag) });
             }
         }
-        all.sort_by(|a, b| a.partition.cmp(&b.partition));
+        all.compact_sort_by(|a, b| a.partition.cmp(&b.partition));
         Ok(Some(all))
     }
 }

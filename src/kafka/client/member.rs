@@ -2,7 +2,6 @@
 //! broker or the group does not accept that protocol, the member falls back to the classic one.
 
 use std::borrow::Cow;
-use std::collections::BTreeMap;
 use std::time::Duration;
 
 use super::Client;
@@ -10,6 +9,7 @@ use super::classic_member::{ClassicMember, HEARTBEAT_INTERVAL, millis};
 use super::error::ClientError;
 use crate::broker::group::remote::kafka_member::{Beat, MemberSettings};
 use crate::common::config::Assignor;
+use crate::common::sorted::{CompactSort, SortedMap};
 use crate::common::types::{Offset, PartitionId, TopicId, TopicName, TopicPartition};
 use crate::kafka::protocol::error_code;
 use crate::kafka::protocol::messages::groups::{
@@ -156,7 +156,7 @@ impl Client {
 
     fn consumer_beat(&mut self, member: &mut Member) -> Result<Beat, ClientError> {
         let node = self.coordinator(&member.group)?;
-        let mut names: BTreeMap<TopicId, TopicName> = BTreeMap::new();
+        let mut names: SortedMap<TopicId, TopicName> = SortedMap::new();
         for topic in &member.topics {
             match self.topic_metadata(topic) {
                 // A `Consumer` continues with its other topics.
@@ -180,7 +180,7 @@ impl Client {
         let rebalance_ms = settings.map_or(REBALANCE_MS, |settings| millis(settings.rebalance_timeout));
         let assignor = settings.filter(|settings| is_full && settings.assignor == Assignor::Range);
         let mut owned = [&member.owned[..], &member.in_use].concat();
-        owned.sort();
+        owned.compact_sort();
         owned.dedup();
         let request = ConsumerGroupHeartbeatRequest {
             group_id: member.group.as_str().into(),
@@ -229,7 +229,7 @@ impl Client {
             let place = |partition: &i32| TopicPartition { topic: name.clone(), partition: partition.cast_unsigned() };
             owned.extend(topic.partitions.iter().map(place));
         }
-        owned.sort();
+        owned.compact_sort();
         if owned == member.owned {
             return Ok(Beat::Unchanged);
         }
@@ -274,7 +274,7 @@ impl Client {
     }
 }
 
-fn by_topic(owned: &[TopicPartition], names: &BTreeMap<TopicId, TopicName>) -> Vec<TopicPartitions<'static>> {
+fn by_topic(owned: &[TopicPartition], names: &SortedMap<TopicId, TopicName>) -> Vec<TopicPartitions<'static>> {
     let numbers = |topic: &TopicName| {
         let theirs = owned.iter().filter(|place| place.topic == *topic);
         theirs.map(|place| PartitionId::cast_signed(place.partition)).collect::<Vec<i32>>()

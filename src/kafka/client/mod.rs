@@ -29,11 +29,11 @@ pub(crate) mod share;
 mod native;
 mod local;
 
-use std::collections::BTreeMap;
-use std::collections::btree_map::Entry;
 use std::io;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
+
+use crate::common::sorted::{Entry, SortedMap, SortedSet};
 
 #[cfg(feature = "kafka")]
 pub use crate::clients::queue_admin::directory::{StoredGroups, StoredPosition};
@@ -56,7 +56,6 @@ pub use tls::ClientTls;
 pub use topic_settings::TopicSetting;
 pub use topics::Replicas;
 
-use crate::common::ordered::ordered_set;
 use crate::common::types::TopicName;
 use crate::kafka::client::connection::{BrokerConnection, RawResponse};
 use crate::kafka::client::producer::Producer;
@@ -103,14 +102,14 @@ pub struct Client {
     /// The address of the broker that gets the requests that any node can serve, such as Metadata.
     seed: String,
     /// The advertised address of each node, by node ID.
-    nodes: BTreeMap<i32, String>,
+    nodes: SortedMap<i32, String>,
     controller: Option<i32>,
     cluster_id: String,
     expected_cluster: ExpectedCluster,
     /// The open connections by address, each with a number that no other connection of this client has.
-    links: BTreeMap<String, (u64, BrokerConnection)>,
+    links: SortedMap<String, (u64, BrokerConnection)>,
     links_opened: u64,
-    topics: BTreeMap<TopicName, CachedTopic>,
+    topics: SortedMap<TopicName, CachedTopic>,
     /// The number of record lists that this client has assigned to partitions. Records without a key go to this count
     /// modulo the partition count, so successive sends rotate through the partitions.
     sent: u32,
@@ -164,13 +163,13 @@ impl Client {
             timeout,
             seeds: addresses,
             seed: String::new(),
-            nodes: BTreeMap::new(),
+            nodes: SortedMap::new(),
             controller: None,
             cluster_id: String::new(),
             expected_cluster,
-            links: BTreeMap::new(),
+            links: SortedMap::new(),
             links_opened: 0,
-            topics: BTreeMap::new(),
+            topics: SortedMap::new(),
             sent: 0,
             producer: None,
             is_cluster: false,
@@ -228,7 +227,7 @@ impl Client {
         self.forget_leaders();
         // A standalone broker's advertised address may be unreachable from here.
         let others = self.nodes.values().filter(|_| self.nodes.len() > 1);
-        let mut known = Vec::from_iter(ordered_set(others.chain(&self.seeds).chain([&self.seed]).cloned()));
+        let mut known = Vec::from_iter(SortedSet::from_iter(others.chain(&self.seeds).chain([&self.seed]).cloned()));
         // Each node gets its turn, and the current one is last, because it may be the one that failed.
         let current = known.iter().position(|known| *known == self.seed).unwrap_or(0);
         known.rotate_left(current + 1);

@@ -3,7 +3,7 @@
 //! The producer has no thread and no connections: it works only within [`Producer::send`], with the caller's client. It
 //! can thus outlive a client, and send its unacknowledged batches again after an outage without duplicating them.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::VecDeque;
 
 use super::connection::RawResponse;
 use super::error::ClientError;
@@ -13,6 +13,7 @@ use super::{Client, Ticket};
 use crate::batch::Compression;
 use crate::common::error::Error;
 use crate::common::record::Record;
+use crate::common::sorted::SortedMap;
 use crate::common::types::{Offset, PartitionId, Timestamp, TopicName, TopicPartition};
 use crate::kafka::protocol::error_code;
 use crate::kafka::protocol::messages::produce::{
@@ -61,7 +62,7 @@ pub(crate) struct Producer<T> {
     /// The producer ID for the partitions that have none. No such partition has used it before.
     fresh: Option<ProducerId>,
     queues: Vec<SendQueue<T>>,
-    queue_ids: BTreeMap<TopicPartition, QueueId>,
+    queue_ids: SortedMap<TopicPartition, QueueId>,
     /// The requests in flight, oldest first, each with the indexes of the queues that it has a batch of.
     in_flight: VecDeque<(Ticket, Vec<usize>)>,
     /// The records that the broker will never accept. Nothing more is sent until the caller has removed them.
@@ -81,7 +82,7 @@ impl<T: Copy> Producer<T> {
             fresh: transactions.as_ref().map(|transactions| transactions.producer),
             transactions,
             queues: Vec::new(),
-            queue_ids: BTreeMap::new(),
+            queue_ids: SortedMap::new(),
             in_flight: VecDeque::new(),
             rejected: VecDeque::new(),
             refused_topic: None,
@@ -177,7 +178,7 @@ impl<T: Copy> Producer<T> {
     /// Submits requests until no queue has a batch that may be sent now.
     fn send_ready(&mut self, client: &mut Client) -> Result<(), ClientError> {
         loop {
-            let mut by_leader: BTreeMap<i32, Vec<usize>> = BTreeMap::new();
+            let mut by_leader: SortedMap<i32, Vec<usize>> = SortedMap::new();
             for index in 0..self.queues.len() {
                 if self.queues[index].ready().is_some() {
                     self.prepare(client, index)?;
@@ -322,7 +323,7 @@ impl<T: Copy> Producer<T> {
         let response: ProduceResponse<'_> = answer.read().inspect_err(|_| self.lose(queues))?;
         let is_throttled = response.throttle_time_ms > 0;
         self.lockstep = self.lockstep.map(|left| if is_throttled { CALM_RESPONSES.1 } else { left.saturating_sub(1) });
-        let mut results = BTreeMap::new();
+        let mut results = SortedMap::new();
         for topic in &response.responses {
             results.extend(topic.partition_responses.iter().map(|it| ((&*topic.name, it.index.cast_unsigned()), it)));
         }

@@ -11,6 +11,7 @@ use crate::batch::Compression;
 use crate::clients::producer::{KeyPartitioner, Partitioner, RecordMetadata};
 use crate::common::config::Acks;
 use crate::common::record::{Record, RecordView};
+use crate::common::sorted::SortedMap;
 use crate::common::types::{Offset, PartitionId, TopicId, TopicName, TopicPartition};
 use crate::kafka::protocol::error_code;
 use crate::platform::time::Clock;
@@ -84,7 +85,7 @@ impl Client {
                 self.refresh_metadata(Some(&[topic]))?;
             }
             let partitions = self.topic_metadata(topic)?.leaders.len().max(1) as PartitionId;
-            let (sticky, now, mut queues) = (self.sent % partitions, Clock::system().now(), BTreeMap::new());
+            let (sticky, now, mut queues) = (self.sent % partitions, Clock::system().now(), SortedMap::new());
             self.sent = self.sent.wrapping_add(1);
             for (index, record) in records.iter().enumerate() {
                 let chosen = record.partition.or_else(|| KeyPartitioner.partition(topic, record, partitions));

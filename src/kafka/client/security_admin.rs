@@ -4,6 +4,7 @@ use super::Client;
 use super::error::ClientError;
 use crate::broker::auth::acl::Acl;
 use crate::broker::auth::quota::{Quota, QuotaEntity};
+use crate::common::sorted::CompactSort;
 use crate::kafka::protocol::error_code;
 use crate::kafka::protocol::messages::acls::{
     AclCreation, AclDescription, CreateAclsRequest, CreateAclsResponse, DeleteAclsFilter, DeleteAclsRequest,
@@ -121,7 +122,7 @@ impl Client {
                 user.credential_infos.iter().filter_map(|info| ScramHash::from_number(info.mechanism.cast_unsigned()));
             users.push(User { name: user.user.into_owned(), mechanisms: hashes.map(Into::into).collect() });
         }
-        users.sort_by(|one, other| one.name.cmp(&other.name));
+        users.compact_sort_by(|one, other| one.name.cmp(&other.name));
         Ok(users)
     }
 
@@ -186,7 +187,7 @@ impl Client {
             (quota != Quota::default()).then_some((entity, quota))
         });
         let mut known: Vec<_> = known.collect();
-        known.sort_by(|(one, _), (other, _)| one.cmp(other));
+        known.compact_sort_by(|(one, _), (other, _)| one.cmp(other));
         Ok(known)
     }
 

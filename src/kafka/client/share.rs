@@ -1,6 +1,5 @@
 //! A member of a share group (KIP-932): joins, acquires records and acknowledges them. It needs Kafka 4.1 or later.
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use super::Client;
@@ -8,7 +7,7 @@ use super::error::{ClientError, MEMBERSHIP_ERRORS};
 use crate::batch::{BatchError, BatchView, Compression, compression};
 use crate::clients::queue::job_record::JobRecord;
 use crate::clients::queue::job_store::encode_copy;
-use crate::common::ordered::CollectOrdered;
+use crate::common::sorted::{SortedMap, SortedSet};
 use crate::common::types::{Offset, PartitionId, TopicName, TopicPartition};
 use crate::kafka::protocol::error_code;
 use crate::kafka::protocol::messages::configs::{
@@ -74,7 +73,7 @@ struct ShareSession {
     number: u64,
     /// The epoch of the next request.
     epoch: i32,
-    partitions: BTreeSet<WirePartition>,
+    partitions: SortedSet<WirePartition>,
 }
 
 pub(crate) struct ShareMember {
@@ -83,8 +82,8 @@ pub(crate) struct ShareMember {
     topics: Vec<TopicName>,
     epoch: i32,
     next_heartbeat: Deadline,
-    assignment: BTreeSet<WirePartition>,
-    sessions: BTreeMap<i32, ShareSession>,
+    assignment: SortedSet<WirePartition>,
+    sessions: SortedMap<i32, ShareSession>,
     sessions_opened: u64,
     /// The number of fetches, which selects the node that is asked first.
     fetches: usize,
@@ -100,8 +99,8 @@ impl ShareMember {
             topics,
             epoch: 0,
             next_heartbeat: Deadline::after(Duration::ZERO),
-            assignment: BTreeSet::new(),
-            sessions: BTreeMap::new(),
+            assignment: SortedSet::new(),
+            sessions: SortedMap::new(),
             sessions_opened: 0,
             fetches: 0,
             lock_duration: Duration::ZERO,
@@ -178,8 +177,7 @@ impl ShareMember {
         ClientError::check(response.error_code, response.error_message.as_deref(), || format!("group {}", self.group))?;
         if let Some(assignment) = &response.assignment {
             let topics = assignment.topic_partitions.iter();
-            self.assignment =
-                topics.flat_map(|it| it.partitions.iter().map(|index| (it.topic_id, *index))).collect_ordered();
+            self.assignment = topics.flat_map(|it| it.partitions.iter().map(|index| (it.topic_id, *index))).collect();
         }
         let interval = millis(response.heartbeat_interval_ms).max(UNASSIGNED_INTERVAL);
         self.next_heartbeat = Deadline::after(if self.assignment.is_empty() { UNASSIGNED_INTERVAL } else { interval });
@@ -198,7 +196,7 @@ impl ShareMember {
         max: usize,
         wait: Duration,
     ) -> Result<Option<Vec<AcquiredRecord>>, ClientError> {
-        let (mut by_leader, mut names, mut problem) = (BTreeMap::<_, BTreeSet<_>>::new(), BTreeMap::new(), None);
+        let (mut by_leader, mut names, mut problem) = (SortedMap::<_, SortedSet<_>>::new(), SortedMap::new(), None);
         for topic in &self.topics {
             let metadata = client.topic_metadata(topic)?;
             let id = metadata.id.0.to_be_bytes();
@@ -230,15 +228,15 @@ impl ShareMember {
         &mut self,
         client: &mut Client,
         leader: i32,
-        partitions: BTreeSet<WirePartition>,
-        names: &BTreeMap<[u8; 16], TopicName>,
+        partitions: SortedSet<WirePartition>,
+        names: &SortedMap<[u8; 16], TopicName>,
         max: usize,
         wait: Duration,
     ) -> Result<Vec<AcquiredRecord>, ClientError> {
         // The session is put back only after a response, because its epoch is unknown otherwise.
         let session = self.sessions.remove(&leader).unwrap_or_else(|| {
             self.sessions_opened += 1;
-            ShareSession { number: self.sessions_opened, epoch: 0, partitions: BTreeSet::new() }
+            ShareSession { number: self.sessions_opened, epoch: 0, partitions: SortedSet::new() }
         });
         let topic = |added: &[&WirePartition]| {
             let partition = |it: &&WirePartition| FetchPartition { partition_index: it.1, ..Default::default() };

@@ -1,13 +1,12 @@
 //! Client calls that read and change the settings of topics.
 
 use std::borrow::Cow;
-use std::collections::BTreeMap;
 
 use super::Client;
 use super::error::ClientError;
 use crate::common::config::TopicConfig;
 use crate::common::config::topic_settings::Setting;
-use crate::common::ordered::CollectOrdered;
+use crate::common::sorted::SortedMap;
 use crate::common::types::TopicName;
 use crate::kafka::protocol::messages::configs::{
     AlterConfigsRequest, AlterConfigsResource, AlterConfigsResourceResponse, AlterConfigsResponse, AlterableConfig,
@@ -138,7 +137,7 @@ impl Client {
         unset: &[String],
     ) -> Result<(), ClientError> {
         let kept = self.describe_settings(topic)?.into_iter().filter(|it| it.is_own && !unset.contains(&it.name));
-        let all: BTreeMap<_, _> = kept.map(|it| (it.name, it.value)).chain(settings.iter().cloned()).collect_ordered();
+        let all: SortedMap<_, _> = kept.map(|it| (it.name, it.value)).chain(settings.iter().cloned()).collect();
         let config = |(name, value): (String, String)| AlterableConfig {
             name: name.into(),
             value: Some(value.into()),

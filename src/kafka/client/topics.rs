@@ -1,6 +1,5 @@
 //! Client calls that create, alter and delete topics, and look up their metadata and offsets.
 
-use std::collections::BTreeMap;
 use std::time::Duration;
 
 use super::Client;
@@ -8,7 +7,7 @@ use super::connection::RawResponse;
 use super::error::ClientError;
 use super::isolation::wire_value;
 use crate::common::config::Start;
-use crate::common::ordered::CollectOrdered;
+use crate::common::sorted::SortedMap;
 use crate::common::types::{Offset, PartitionId, TopicId, TopicName, TopicPartition};
 use crate::kafka::protocol::error_code;
 use crate::kafka::protocol::messages::metadata::{MetadataRequest, MetadataRequestTopic, MetadataResponse};
@@ -266,7 +265,7 @@ impl Client {
             Start::Offset(offset) => return Ok(vec![offset; self.topic_metadata(topic)?.leaders.len()]),
         };
         let leaders = self.topic_metadata(topic)?.leaders.clone();
-        let mut by_leader: BTreeMap<i32, Vec<ListOffsetsPartition<'_>>> = BTreeMap::new();
+        let mut by_leader: SortedMap<i32, Vec<ListOffsetsPartition<'_>>> = SortedMap::new();
         for (partition_index, leader) in (0..).zip(&leaders) {
             let partition = ListOffsetsPartition { partition_index, timestamp: time, ..Default::default() };
             by_leader.entry(*leader).or_default().push(partition);
@@ -325,11 +324,8 @@ impl Client {
             let reason = Some("the broker has no metadata yet");
             return ClientError::check(error_code::LEADER_NOT_AVAILABLE, reason, || self.seed.clone());
         }
-        self.nodes = response
-            .brokers
-            .iter()
-            .map(|broker| (broker.node_id, format_address(&broker.host, broker.port)))
-            .collect_ordered();
+        self.nodes =
+            response.brokers.iter().map(|broker| (broker.node_id, format_address(&broker.host, broker.port))).collect();
         self.controller = Some(response.controller_id);
         self.cluster_id = response.cluster_id.as_deref().unwrap_or_default().into();
         for topic in response.topics.iter().filter(|topic| !topic.is_internal) {

@@ -1,11 +1,11 @@
 //! Producer IDs, and the requests of a transactional producer to its coordinators.
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use super::Client;
 use super::connection::RawResponse;
 use super::error::ClientError;
+use crate::common::sorted::{CompactSort, SortedMap, SortedSet};
 use crate::common::types::{Offset, TopicPartition};
 use crate::kafka::protocol::error_code::OPERATION_NOT_ATTEMPTED;
 use crate::kafka::protocol::messages::producers::{InitProducerIdRequest, InitProducerIdResponse};
@@ -57,9 +57,9 @@ pub(crate) struct Transactions {
     pub(super) producer: ProducerId,
     /// The coordinators of the transactional ID and of groups, as far as they are known. An error clears them.
     coordinator: Option<i32>,
-    group_coordinators: BTreeMap<String, i32>,
+    group_coordinators: SortedMap<String, i32>,
     /// The partitions of the open transaction.
-    added: BTreeSet<TopicPartition>,
+    added: SortedSet<TopicPartition>,
 }
 
 impl Transactions {
@@ -74,7 +74,8 @@ impl Transactions {
         };
         let answer = client.request(coordinator, &request, 4)?;
         let producer = read_producer_id(&answer, || format!("transactional ID {transactional_id}"))?;
-        let (transactional_id, group_coordinators, added) = (transactional_id.into(), BTreeMap::new(), BTreeSet::new());
+        let (transactional_id, group_coordinators, added) =
+            (transactional_id.into(), SortedMap::new(), SortedSet::new());
         Ok(Self { transactional_id, producer, coordinator, group_coordinators, added })
     }
 
@@ -88,7 +89,7 @@ impl Transactions {
         if new.is_empty() {
             return Ok(());
         }
-        new.sort();
+        new.compact_sort();
         let topic = |places: &[&'a TopicPartition]| AddPartitionsToTxnTopic {
             name: places[0].topic.as_str().into(),
             partitions: places.iter().map(|place| place.partition.cast_signed()).collect(),

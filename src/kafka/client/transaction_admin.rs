@@ -5,6 +5,7 @@ use std::time::Duration;
 use super::Client;
 use super::error::ClientError;
 use super::transaction::Transactions;
+use crate::common::sorted::CompactSort;
 use crate::common::types::{Timestamp, TopicName, TopicPartition};
 use crate::kafka::protocol::error_code;
 use crate::kafka::protocol::messages::transactions::{
@@ -36,7 +37,7 @@ impl Client {
                 all.extend(self.describe_transactions(node, names)?);
             }
         }
-        all.sort_by(|one, other| one.transactional_id.cmp(&other.transactional_id));
+        all.compact_sort_by(|one, other| one.transactional_id.cmp(&other.transactional_id));
         Ok(all)
     }
 
@@ -76,7 +77,7 @@ impl Client {
                 let place = |index: &i32| TopicPartition { topic: name.clone(), partition: index.cast_unsigned() };
                 partitions.extend(topic.partitions.iter().map(place));
             }
-            partitions.sort();
+            partitions.compact_sort();
             described.push(TransactionDescription {
                 transactional_id: it.transactional_id.into_owned(),
                 state: it.transaction_state.into_owned(),

@@ -31,6 +31,7 @@ use crate::broker::group::offsets::ClientKind;
 use crate::broker::topic::handle::Topic;
 use crate::broker::topic::registry::Registry;
 use crate::common::error::{Error, Result};
+use crate::common::sorted::CompactSort;
 use crate::common::types::{PartitionId, TopicId, TopicName};
 use crate::kafka::cluster_view::{ClusterView, FIRST_SHARD, Leadership, NODE_ID, Node};
 use crate::kafka::context::connection_state::ConnectionState;
@@ -189,7 +190,7 @@ impl RequestContext {
         if id >= 0 && all.iter().all(|node| node.id != id) {
             let (host, port) = self.advertised();
             all.push(Node { id, name: None, host: host.into(), port, is_fenced: false });
-            all.sort_by_key(|node| node.id);
+            all.compact_sort_by_key(|node| node.id);
         }
         all
     }

@@ -15,7 +15,6 @@
 //! - Assignments are delayed for a few seconds while an in-process consumer is releasing a partition that a client
 //!   should get. This saves the clients a second rebalance.
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -32,7 +31,7 @@ use crate::broker::partition::replication::GROUP_LEADER_LEVEL;
 use crate::broker::topic::registry::Registry;
 use crate::common::config::Assignor;
 use crate::common::error::Result;
-use crate::common::ordered::CollectOrdered;
+use crate::common::sorted::{SortedMap, SortedSet};
 use crate::common::types::{Offset, TopicId, TopicIdPartition};
 
 use super::classic::{Classic, Leader, Member, Phase};
@@ -63,23 +62,23 @@ pub(crate) struct ClassicAdapter {
     /// also assign in a restored generation, which is no reason for a rebalance.
     was_mixed: bool,
     /// The partition ownership of each classic-protocol member, by its [`Member::number`].
-    members: BTreeMap<u64, AdaptedMember>,
+    members: SortedMap<u64, AdaptedMember>,
 }
 
 #[derive(Debug)]
 struct AdaptedMember {
     membership: Arc<LocalMember>,
     assignor: Assignor,
-    topics: BTreeSet<String>,
+    topics: SortedSet<String>,
     /// The partitions that the member owns and is not asked to revoke.
-    share: BTreeSet<TopicIdPartition>,
+    share: SortedSet<TopicIdPartition>,
     /// The partitions in the last assignment that this member's client was sent, as far as they existed.
-    sent: BTreeSet<TopicIdPartition>,
+    sent: SortedSet<TopicIdPartition>,
     /// The partitions that the client may still be processing.
-    in_use: BTreeSet<TopicIdPartition>,
+    in_use: SortedSet<TopicIdPartition>,
     /// Partitions revoked from this member. Other members can get them once its client rejoins without listing them as
     /// owned.
-    leaving: BTreeSet<TopicIdPartition>,
+    leaving: SortedSet<TopicIdPartition>,
 }
 
 /// Maximum time that a rebalance waits for in-process consumers to release partitions. It is below the ten seconds that
@@ -135,7 +134,7 @@ impl ClassicAdapter {
             seen: None,
             deletion_deadline: None,
             was_mixed: false,
-            members: BTreeMap::new(),
+            members: SortedMap::new(),
         }
     }
 
@@ -161,8 +160,8 @@ impl ClassicAdapter {
     /// Forgets the static members whose `group.instance.id` a KIP-848 client or an in-process consumer has taken.
     /// Returns those that the caller must remove from `classic`, or `None` if there was no such member.
     pub(crate) fn remove_replaced(&mut self, classic: &Classic) -> Option<Vec<String>> {
-        let replaced: BTreeMap<_, _> =
-            self.members.extract_if(.., |_, adapted| !adapted.membership.is_active()).collect_ordered();
+        let replaced: SortedMap<_, _> =
+            self.members.extract_if(.., |_, adapted| !adapted.membership.is_active()).collect();
         let members = classic.members().filter(|(_, member)| replaced.contains_key(&member.number));
         (!replaced.is_empty()).then(|| members.map(|(id, _)| id.to_owned()).collect())
     }
@@ -180,8 +179,8 @@ impl ClassicAdapter {
     pub(crate) fn restore(
         &mut self,
         classic: &Classic,
-        stored: &BTreeMap<String, ClassicMember>,
-        owners: &mut BTreeMap<MemberId, Arc<LocalMember>>,
+        stored: &SortedMap<String, ClassicMember>,
+        owners: &mut SortedMap<MemberId, Arc<LocalMember>>,
     ) -> Vec<String> {
         let mut evicted = Vec::new();
         for (id, member) in classic.members() {
@@ -195,10 +194,10 @@ impl ClassicAdapter {
                 membership,
                 assignor: assignor(classic.protocol()).unwrap_or_default(),
                 topics: member.topics.clone(),
-                share: BTreeSet::new(),
+                share: SortedSet::new(),
                 sent: assigned,
                 in_use,
-                leaving: BTreeSet::new(),
+                leaving: SortedSet::new(),
             };
             adapted.apply(heard);
             self.members.insert(member.number, adapted);
@@ -248,7 +247,7 @@ impl ClassicAdapter {
 
     /// Records the assignments that the leader has sent, before any member learns of them. If another kind of member has
     /// joined in the meantime, the broker becomes the leader instead, and `classic` ignores them.
-    pub(crate) fn follow_leader(&mut self, classic: &mut Classic, shares: &BTreeMap<String, Vec<u8>>) {
+    pub(crate) fn follow_leader(&mut self, classic: &mut Classic, shares: &SortedMap<String, Vec<u8>>) {
         if !self.record(classic, |id, _| shares.get(id).map_or(&[], Vec::as_slice)) {
             self.replace_leader(classic);
         }
@@ -267,9 +266,8 @@ impl ClassicAdapter {
         let Some(owned) = self.active_group().and_then(|group| group.follow_leader(&assignments)) else { return false };
         for ((number, assignment), owned) in numbers.iter().zip(assignments).zip(owned) {
             let adapted = self.members.get_mut(number).expect("the member was just looked up");
-            adapted.leaving = owned.revoke.into_iter().collect_ordered();
-            adapted.share =
-                owned.assigned.into_iter().filter(|place| !adapted.leaving.contains(place)).collect_ordered();
+            adapted.leaving = owned.revoke.into_iter().collect();
+            adapted.share = owned.assigned.into_iter().filter(|place| !adapted.leaving.contains(place)).collect();
             adapted.in_use.extend(&adapted.share);
             adapted.sent = assignment.assigned;
         }
@@ -312,15 +310,15 @@ impl ClassicAdapter {
 
     /// Returns the encoded assignments of the current generation by member ID, or `None` while waiting for in-process
     /// consumers to release partitions.
-    fn assign(&mut self, now: Duration, classic: &Classic) -> Result<Option<BTreeMap<String, Vec<u8>>>> {
+    fn assign(&mut self, now: Duration, classic: &Classic) -> Result<Option<SortedMap<String, Vec<u8>>>> {
         while self.poll_assignments()? {}
         let waits = |adapted: &AdaptedMember| adapted.membership.waits_for_native_members();
         if now < self.release_deadline && self.members.values().any(waits) {
             return Ok(None);
         }
-        let names: BTreeMap<TopicId, String> =
-            self.registry.names_with_ids().into_iter().map(|(name, id)| (id, name.to_string())).collect_ordered();
-        let mut shares = BTreeMap::new();
+        let names: SortedMap<TopicId, String> =
+            self.registry.names_with_ids().into_iter().map(|(name, id)| (id, name.to_string())).collect();
+        let mut shares = SortedMap::new();
         self.deletion_deadline = None;
         for (id, member) in classic.members() {
             let Some(adapted) = self.members.get_mut(&member.number) else { continue };
@@ -350,8 +348,11 @@ impl ClassicAdapter {
         if self.was_mixed && !is_mixed {
             return Ok(true);
         }
-        let changes = self.members.values().flat_map(|adapted| adapted.share.symmetric_difference(&adapted.sent));
-        let changed: BTreeSet<TopicId> = changes.map(|(topic, _)| *topic).collect_ordered();
+        let changes = self
+            .members
+            .values()
+            .flat_map(|adapted| adapted.share.difference(&adapted.sent).chain(adapted.sent.difference(&adapted.share)));
+        let changed: SortedSet<TopicId> = changes.map(|(topic, _)| *topic).collect();
         if changed.is_empty() {
             return Ok(false);
         }
@@ -391,7 +392,7 @@ impl ClassicAdapter {
 
     /// Drops the partition ownership of the members that have left `classic` or were evicted from it.
     fn remove_departed(&mut self, classic: &Classic) {
-        let there: BTreeSet<u64> = classic.members().map(|(_, member)| member.number).collect_ordered();
+        let there: SortedSet<u64> = classic.members().map(|(_, member)| member.number).collect();
         self.members.retain(|number, _| there.contains(number));
     }
 
@@ -409,7 +410,7 @@ impl ClassicAdapter {
                 adapted.in_use = in_hand;
                 let (stays, given_up) = adapted.leaving.iter().partition(|place| adapted.in_use.contains(place));
                 adapted.leaving = stays;
-                adapted.membership.release(&Vec::<TopicIdPartition>::from_iter::<BTreeSet<_>>(given_up));
+                adapted.membership.release(&Vec::<TopicIdPartition>::from_iter::<SortedSet<_>>(given_up));
                 adapted.membership.subscribe_with_assignor(adapted.wanted(&ids), assignor)?;
             } else {
                 let membership = self.groups.admit(&self.group, join_spec(member, assignor, &ids), JoinKind::First)?;
@@ -431,19 +432,19 @@ impl ClassicAdapter {
 
     fn ids(&self) -> TopicIds {
         let topics = self.registry.context().meta.topics().into_iter();
-        topics.map(|(name, entry)| (name.to_string(), (entry.id, entry.config.partitions))).collect_ordered()
+        topics.map(|(name, entry)| (name.to_string(), (entry.id, entry.config.partitions))).collect()
     }
 }
 
 /// The ID and the number of partitions of each topic, by name.
-type TopicIds = BTreeMap<String, (TopicId, u32)>;
+type TopicIds = SortedMap<String, (TopicId, u32)>;
 
 impl AdaptedMember {
     fn new(
         membership: Arc<LocalMember>,
         member: &Member,
         assignor: Assignor,
-        in_use: BTreeSet<TopicIdPartition>,
+        in_use: SortedSet<TopicIdPartition>,
     ) -> Self {
         let (share, sent, leaving) = Default::default();
         Self { membership, assignor, topics: member.topics.clone(), share, sent, in_use, leaving }
@@ -470,7 +471,7 @@ impl AdaptedMember {
         self.membership.release(&given_up);
     }
 
-    fn wanted(&self, ids: &TopicIds) -> BTreeSet<TopicId> {
+    fn wanted(&self, ids: &TopicIds) -> SortedSet<TopicId> {
         wanted(&self.topics, ids)
     }
 }
@@ -490,27 +491,32 @@ fn join_spec(member: &Member, assignor: Assignor, ids: &TopicIds) -> JoinSpec {
 
 /// Returns the IDs of the subscribed `topics`, using the name-to-ID map `ids`. Topics that do not exist are skipped,
 /// and looked up again when the topic registry changes.
-fn wanted(topics: &BTreeSet<String>, ids: &TopicIds) -> BTreeSet<TopicId> {
-    topics.iter().filter_map(|name| Some(ids.get(name)?.0)).collect_ordered()
+fn wanted(topics: &SortedSet<String>, ids: &TopicIds) -> SortedSet<TopicId> {
+    topics.iter().filter_map(|name| Some(ids.get(name)?.0)).collect()
 }
 
 /// Returns the partitions that a client keeps processing during a rebalance: none with an eager assignor.
-fn owned_partitions(member: &Member, protocol: &str, assignor: Assignor, ids: &TopicIds) -> BTreeSet<TopicIdPartition> {
+fn owned_partitions(
+    member: &Member,
+    protocol: &str,
+    assignor: Assignor,
+    ids: &TopicIds,
+) -> SortedSet<TopicIdPartition> {
     if assignor.is_eager() {
-        return BTreeSet::new();
+        return SortedSet::new();
     }
     by_id(Subscription::read(member.metadata(protocol)).unwrap_or_default().owned, ids)
 }
 
 /// Returns the partitions in an encoded assignment. A malformed assignment has none.
-fn assigned_partitions(assignment: &[u8], ids: &TopicIds) -> BTreeSet<TopicIdPartition> {
+fn assigned_partitions(assignment: &[u8], ids: &TopicIds) -> SortedSet<TopicIdPartition> {
     by_id(places(read_assignment(assignment).map(|it| it.assigned_partitions).unwrap_or_default()), ids)
 }
 
 /// Resolves the partitions that a client has listed. Those that do not exist are left out, so that a client cannot make
 /// the broker keep and persist any number of them.
-fn by_id(places: Places, ids: &TopicIds) -> BTreeSet<TopicIdPartition> {
-    let mut found = BTreeSet::new();
+fn by_id(places: Places, ids: &TopicIds) -> SortedSet<TopicIdPartition> {
+    let mut found = SortedSet::new();
     for (topic, partitions) in places {
         let Some(&(id, count)) = ids.get(&topic) else { continue };
         let indexes = partitions.into_iter().filter_map(|index| u32::try_from(index).ok());
@@ -536,7 +542,7 @@ fn read_assignment(bytes: &[u8]) -> Result<ConsumerProtocolAssignment<'_>, WireE
 /// The subscription metadata in a consumer's JoinGroup request.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub(crate) struct Subscription {
-    pub(crate) topics: BTreeSet<String>,
+    pub(crate) topics: SortedSet<String>,
     pub(crate) owned: Places,
     pub(crate) rack: Option<String>,
 }
@@ -557,7 +563,7 @@ impl Subscription {
         let mut reader = Reader::new(metadata);
         let version = reader.i16()?.clamp(0, PROTOCOL_VERSION_MAX);
         let subscription = ConsumerProtocolSubscription::read_field(&mut reader, version)?;
-        let topics = subscription.topics.into_iter().map(|name| name.into_owned()).collect_ordered();
+        let topics = subscription.topics.into_iter().map(|name| name.into_owned()).collect();
         let rack = subscription.rack_id.map(|rack| rack.into_owned());
         Ok(Self { topics, owned: places(subscription.owned_partitions), rack })
     }
@@ -585,11 +591,11 @@ pub(crate) fn encode_topics<'a>(names: impl Iterator<Item = &'a String>) -> Vec<
 
 /// Encodes an assignment in the format of the SyncGroup response.
 pub(crate) fn encode_assignment(
-    share: &BTreeSet<TopicIdPartition>,
-    names: &BTreeMap<TopicId, String>,
+    share: &SortedSet<TopicIdPartition>,
+    names: &SortedMap<TopicId, String>,
     version: i16,
 ) -> Vec<u8> {
-    let mut by_topic: BTreeMap<&str, Vec<i32>> = BTreeMap::new();
+    let mut by_topic: SortedMap<&str, Vec<i32>> = SortedMap::new();
     for (topic, partition) in share {
         // Skip topics that have been deleted in the meantime.
         if let (Some(name), Ok(partition)) = (names.get(topic), i32::try_from(*partition)) {

@@ -3,7 +3,6 @@
 //! In-process consumers work in the same way, so each client is a [`LocalMember`], and its heartbeats take the place of
 //! polls. A member's epoch is the generation that it has reached plus one, because epoch 0 is a request to join.
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -16,7 +15,7 @@ use crate::broker::group::state_machine::{GroupState, Heartbeat};
 use crate::broker::topic::registry::Registry;
 use crate::common::config::Assignor;
 use crate::common::error::{Error, Result};
-use crate::common::ordered::CollectOrdered;
+use crate::common::sorted::{SortedMap, SortedSet};
 use crate::common::types::{TopicId, TopicIdPartition};
 
 use super::classic::{Client, ENTRY_BYTES, MEMBERS_MAX};
@@ -24,7 +23,7 @@ use super::classic::{Client, ENTRY_BYTES, MEMBERS_MAX};
 /// The KIP-848 members of one group, by member ID.
 #[derive(Debug, Default)]
 pub(crate) struct ConsumerProtocolGroup {
-    members: BTreeMap<String, Member>,
+    members: SortedMap<String, Member>,
     /// Whether the members may have changed, and need to be persisted, since the last
     /// [`take_changed`](Self::take_changed).
     is_changed: bool,
@@ -48,14 +47,14 @@ pub(crate) struct Member {
     /// new one.
     last_epoch: i32,
     /// The partitions that the member owns and is not asked to revoke.
-    share: BTreeSet<TopicIdPartition>,
+    share: SortedSet<TopicIdPartition>,
     /// The assignment last sent to the client, which may be processing these partitions.
-    sent: BTreeSet<TopicIdPartition>,
+    sent: SortedSet<TopicIdPartition>,
     /// Revoked partitions that the client has not released yet.
-    leaving: BTreeSet<TopicIdPartition>,
+    leaving: SortedSet<TopicIdPartition>,
     /// The epoch in which the client got each partition that it may be processing. It can commit with that epoch or a
     /// later one (KIP-1251), so a commit does not fail because it crossed a heartbeat.
-    assigned_at: BTreeMap<TopicIdPartition, i32>,
+    assigned_at: SortedMap<TopicIdPartition, i32>,
     /// Whether the client may have missed its last partition assignment, which the next heartbeat response then
     /// repeats.
     needs_assignment: bool,
@@ -66,7 +65,7 @@ pub(crate) struct Member {
 pub(crate) struct Matches {
     /// The change counters of the topic registry and of the ACLs, read before the expression was evaluated.
     pub(crate) versions: (u64, u64),
-    pub(crate) topics: BTreeSet<TopicId>,
+    pub(crate) topics: SortedSet<TopicId>,
 }
 
 /// The contents of a ConsumerGroupHeartbeat request. A client may omit fields that have not changed.
@@ -80,7 +79,7 @@ pub(crate) struct MemberHeartbeat {
     /// The group's `consumer.session.timeout.ms`, if it is set.
     pub(crate) session_timeout: Option<Duration>,
     pub(crate) rebalance_timeout: Option<Duration>,
-    pub(crate) topics: Option<BTreeSet<String>>,
+    pub(crate) topics: Option<SortedSet<String>>,
     /// The regular expression. An empty one removes the member's expression.
     pub(crate) pattern: Option<String>,
     /// The result of evaluating the member's regular expression, if [`ConsumerProtocolGroup::outdated_pattern`] asked
@@ -89,7 +88,7 @@ pub(crate) struct MemberHeartbeat {
     pub(crate) rack: Option<String>,
     /// One of the names in [`ASSIGNORS`].
     pub(crate) assignor: Option<String>,
-    pub(crate) owned: Option<BTreeSet<TopicIdPartition>>,
+    pub(crate) owned: Option<SortedSet<TopicIdPartition>>,
 }
 
 /// The response to a member's heartbeat.
@@ -97,7 +96,7 @@ pub(crate) struct MemberHeartbeat {
 pub(crate) struct HeartbeatResult {
     pub(crate) epoch: i32,
     /// The member's full assignment, or `None` if the client already has it.
-    pub(crate) share: Option<BTreeSet<TopicIdPartition>>,
+    pub(crate) share: Option<SortedSet<TopicIdPartition>>,
 }
 
 /// The reason for rejecting a KIP-848 member's request.
@@ -129,8 +128,8 @@ impl ConsumerProtocolGroup {
     /// Restores the persisted members, except those whose sessions have expired. Each member's entry is removed from
     /// `owners`, the restored members of the [`GroupCoordinator`].
     pub(crate) fn restore(
-        stored: BTreeMap<String, ConsumerMember>,
-        owners: &mut BTreeMap<MemberId, Arc<LocalMember>>,
+        stored: SortedMap<String, ConsumerMember>,
+        owners: &mut SortedMap<MemberId, Arc<LocalMember>>,
     ) -> Self {
         let restore = |(id, stored): (String, ConsumerMember)| {
             let membership = owners.remove(&stored.owner)?;
@@ -144,20 +143,20 @@ impl ConsumerProtocolGroup {
                 topics_version: None,
                 epoch: stored.epoch,
                 last_epoch: stored.previous_epoch,
-                share: BTreeSet::new(),
-                assigned_at: stored.in_use.iter().map(|place| (*place, stored.epoch)).collect_ordered(),
+                share: SortedSet::new(),
+                assigned_at: stored.in_use.iter().map(|place| (*place, stored.epoch)).collect(),
                 sent: stored.in_use,
-                leaving: BTreeSet::new(),
+                leaving: SortedSet::new(),
                 needs_assignment: true,
             };
             member.apply(heard);
             Some((id, member))
         };
-        Self { members: stored.into_iter().filter_map(restore).collect_ordered(), is_changed: true }
+        Self { members: stored.into_iter().filter_map(restore).collect(), is_changed: true }
     }
 
     /// Returns the members in the form that is persisted, by member ID.
-    pub(crate) fn snapshot(&self) -> BTreeMap<String, ConsumerMember> {
+    pub(crate) fn snapshot(&self) -> SortedMap<String, ConsumerMember> {
         let snapshot = |member: &Member| ConsumerMember {
             owner: member.membership.id(),
             instance: member.instance.clone(),
@@ -168,7 +167,7 @@ impl ConsumerProtocolGroup {
             previous_epoch: member.last_epoch,
             in_use: &member.sent | &member.leaving,
         };
-        self.members.iter().map(|(id, member)| (id.clone(), snapshot(member))).collect_ordered()
+        self.members.iter().map(|(id, member)| (id.clone(), snapshot(member))).collect()
     }
 
     /// Returns whether the members may have changed since the last call, and so need to be persisted.
@@ -318,10 +317,10 @@ impl ConsumerProtocolGroup {
             topics_version: None,
             epoch: 0,
             last_epoch: 0,
-            share: BTreeSet::new(),
-            sent: BTreeSet::new(),
-            leaving: BTreeSet::new(),
-            assigned_at: BTreeMap::new(),
+            share: SortedSet::new(),
+            sent: SortedSet::new(),
+            leaving: SortedSet::new(),
+            assigned_at: SortedMap::new(),
             needs_assignment: false,
         };
         self.members.extract_if(.., |id, _| is_replaced(id)).for_each(|(_, old)| old.membership.dismiss());
@@ -394,10 +393,10 @@ fn vote<'a>(subscriptions: impl Iterator<Item = &'a ConsumerSubscription>) -> (&
 }
 
 /// Returns the IDs of the existing topics that have one of the `names` or are among the `matches`.
-fn topic_ids(registry: &Registry, names: &BTreeSet<String>, matches: Option<&Matches>) -> BTreeSet<TopicId> {
+fn topic_ids(registry: &Registry, names: &SortedSet<String>, matches: Option<&Matches>) -> SortedSet<TopicId> {
     let is_matched = |id: &TopicId| matches.is_some_and(|matches| matches.topics.contains(id));
     let listed = registry.names_with_ids().into_iter();
-    listed.filter(|(name, id)| names.contains(name.as_str()) || is_matched(id)).map(|(_, id)| id).collect_ordered()
+    listed.filter(|(name, id)| names.contains(name.as_str()) || is_matched(id)).map(|(_, id)| id).collect()
 }
 
 impl MemberHeartbeat {
@@ -459,8 +458,8 @@ impl Member {
         let is_full = beat.rebalance_timeout.is_some() && beat.has_subscription() && beat.owned.is_some();
         let may_not_know = std::mem::take(&mut self.needs_assignment) || joins || beat.epoch != self.epoch || is_full;
         // A joining member owns no partitions.
-        if let Some(owned) = if joins { Some(BTreeSet::new()) } else { beat.owned.take() } {
-            let (stays, given_up): (BTreeSet<TopicIdPartition>, _) =
+        if let Some(owned) = if joins { Some(SortedSet::new()) } else { beat.owned.take() } {
+            let (stays, given_up): (SortedSet<TopicIdPartition>, _) =
                 self.leaving.iter().partition(|place| owned.contains(place));
             self.leaving = stays;
             given_up.iter().for_each(|place| _ = self.assigned_at.remove(place));

@@ -14,7 +14,6 @@
 //! A generation, epoch or assignment is sent to a client only after it is durable in the
 //! [store](crate::broker::group::store). Each coordinator term starts from the stored state.
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
@@ -31,7 +30,7 @@ use crate::broker::group::store::{MEMBERS_TOPIC, MembershipStore, not_coordinato
 use crate::broker::state_store::changelog::Changelog;
 use crate::broker::topic::registry::Registry;
 use crate::common::error::{Error, Result};
-use crate::common::ordered::CollectOrdered;
+use crate::common::sorted::{SortedMap, SortedSet};
 use crate::common::types::{Offset, TopicIdPartition};
 use crate::platform::blocking::Threads;
 use crate::platform::sync::plain::{Mutex, MutexGuard};
@@ -64,7 +63,7 @@ pub(crate) struct ClientGroups {
 
 #[derive(Debug, Default)]
 struct Table {
-    groups: BTreeMap<String, Arc<ClientGroup>>,
+    groups: SortedMap<String, Arc<ClientGroup>>,
     /// The persistent membership store from which `groups` was restored. Each time this node becomes the coordinator, a
     /// new store is loaded and `groups` is rebuilt.
     store: Option<Arc<MembershipStore>>,
@@ -209,7 +208,7 @@ impl ClientGroups {
     }
 
     /// Returns all groups that Kafka clients use, by name.
-    pub(crate) fn all(self: &Arc<Self>) -> BTreeMap<String, Arc<ClientGroup>> {
+    pub(crate) fn all(self: &Arc<Self>) -> SortedMap<String, Arc<ClientGroup>> {
         self.current_table().groups.clone()
     }
 
@@ -294,7 +293,7 @@ impl ClientGroup {
     fn new(name: &str, all: &ClientGroups, store: &Arc<MembershipStore>) -> Self {
         let stored = store.read(name, |stored| stored.clients.classic.clone()).unwrap_or_default();
         let state = State {
-            classic: Classic::restore(Duration::ZERO, &stored, &BTreeMap::new()),
+            classic: Classic::restore(Duration::ZERO, &stored, &SortedMap::new()),
             consumer_protocol: ConsumerProtocolGroup::default(),
             backing: Backing::Unused,
             backed_generation: None,
@@ -378,7 +377,7 @@ impl ClientGroup {
         &self,
         caller: Caller<'_>,
         protocol: Option<(&str, &str)>,
-        shares: BTreeMap<String, Vec<u8>>,
+        shares: SortedMap<String, Vec<u8>>,
     ) -> Result<Result<Vec<u8>, GroupError>> {
         let ticket = self.request(|state, now| state.sync(now, caller, protocol, shares))?;
         self.await_response(ticket, Classic::synced).await
@@ -473,13 +472,12 @@ impl ClientGroup {
     }
 
     /// Returns the names of the topics that the Kafka clients subscribe to, or `None` if the members are not consumers.
-    pub(crate) fn subscribed_topics(&self) -> Option<BTreeSet<String>> {
+    pub(crate) fn subscribed_topics(&self) -> Option<SortedSet<String>> {
         let State { classic, consumer_protocol, registry, .. } = &*self.state.lock();
         if classic.members().len() > 0 && classic.protocol_type() != CONSUMER_TYPE {
             return None;
         }
-        let mut topics: BTreeSet<String> =
-            classic.members().flat_map(|(_, member)| &member.topics).cloned().collect_ordered();
+        let mut topics: SortedSet<String> = classic.members().flat_map(|(_, member)| &member.topics).cloned().collect();
         for (_, member) in consumer_protocol.members() {
             topics.extend(member.subscription.topics.iter().cloned());
             let matched = member.matched_topics().filter_map(|id| registry.context().meta.name_of(id));
@@ -630,7 +628,7 @@ impl State {
         now: Duration,
         caller: Caller<'_>,
         protocol: Option<(&str, &str)>,
-        shares: BTreeMap<String, Vec<u8>>,
+        shares: SortedMap<String, Vec<u8>>,
     ) -> Result<Ticket, GroupError> {
         if let Backing::Adapted(adapter) = &mut self.backing
             && self.classic.takes_assignments(caller, protocol)

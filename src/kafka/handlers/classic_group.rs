@@ -9,7 +9,6 @@ use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 
 use crate::broker::auth::resource::{Operation, Resource};
 use crate::common::error::{Error, Result};
-use crate::common::ordered::CollectOrdered;
 
 use crate::kafka::authorize::check;
 use crate::kafka::cluster_view::Node;
@@ -165,7 +164,7 @@ pub(crate) async fn sync_group(
         if !request.assignments.is_empty() {
             ClientGroups::of(session).check_room().map_err(|rejection| rejection.code())?;
         }
-        outcome(group.sync(caller, kind.zip(name), shares.collect_ordered()).await)
+        outcome(group.sync(caller, kind.zip(name), shares.collect()).await)
     };
     let assignment = match synced.await {
         Ok(share) => share,

@@ -1,7 +1,6 @@
 //! Handlers for ConsumerGroupHeartbeat and ConsumerGroupDescribe (KIP-848).
 
 use std::borrow::Cow;
-use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -9,7 +8,7 @@ use crate::broker::auth::resource::{Operation, Resource};
 use crate::broker::group::state_machine::MemberDescription;
 use crate::broker::group::store::not_coordinator;
 use crate::common::error::Error;
-use crate::common::ordered::CollectOrdered;
+use crate::common::sorted::{CompactSort, SortedMap, SortedSet};
 use crate::common::types::{TopicId, TopicIdPartition};
 
 use super::classic_group::{client, code, fresh_id, prepare_join};
@@ -123,12 +122,12 @@ async fn heartbeat(
         client: client(session),
         session_timeout: config.consumer_session_timeout,
         rebalance_timeout: rebalance_timeout.map(|ms| Duration::from_millis(u64::try_from(ms).unwrap_or(0))),
-        topics: request.subscribed_topic_names.map(|names| names.into_iter().map(Cow::into_owned).collect_ordered()),
+        topics: request.subscribed_topic_names.map(|names| names.into_iter().map(Cow::into_owned).collect()),
         pattern: request.subscribed_topic_regex.map(Cow::into_owned),
         matches: None,
         rack: request.rack_id.map(Cow::into_owned),
         assignor: request.server_assignor.map(Cow::into_owned),
-        owned: request.topic_partitions.map(|owned| owned.iter().flat_map(places).collect_ordered()),
+        owned: request.topic_partitions.map(|owned| owned.iter().flat_map(places).collect()),
     };
     if beat.has_subscription() || beat.rack.is_some() {
         let why = "the memory limit for group members is reached; retry later";
@@ -159,11 +158,11 @@ async fn heartbeat(
 }
 
 /// Returns the topics whose whole name matches `pattern`, and that the client may describe.
-fn matching_topics(session: &RequestContext, pattern: &str) -> Result<BTreeSet<TopicId>, ApiError> {
+fn matching_topics(session: &RequestContext, pattern: &str) -> Result<SortedSet<TopicId>, ApiError> {
     let pattern = Pattern::new(pattern).map_err(|why| ApiError::new(error_code::INVALID_REGULAR_EXPRESSION, why))?;
     let topics = session.registry().names_with_ids().into_iter().filter(|(name, _)| !name.is_internal());
     let matching = topics.filter(|(name, _)| pattern.matches(name.as_str()) && may_describe(session, name.as_str()));
-    Ok(matching.map(|(_, id)| id).collect_ordered())
+    Ok(matching.map(|(_, id)| id).collect())
 }
 
 /// Returns the group for a heartbeat of a client that takes itself for a member. The store must be loaded.
@@ -226,7 +225,7 @@ fn places(topic: &TopicPartitions<'_>) -> impl Iterator<Item = TopicIdPartition>
     partitions.into_iter().map(move |partition| (id, partition))
 }
 
-fn by_topic(share: &BTreeSet<TopicIdPartition>) -> Vec<TopicPartitions<'static>> {
+fn by_topic(share: &SortedSet<TopicIdPartition>) -> Vec<TopicPartitions<'static>> {
     let topic = |(id, partitions): (TopicId, Vec<i32>)| TopicPartitions {
         topic_id: id.0.to_be_bytes(),
         partitions,
@@ -235,8 +234,8 @@ fn by_topic(share: &BTreeSet<TopicIdPartition>) -> Vec<TopicPartitions<'static>>
     grouped(share).into_iter().map(topic).collect()
 }
 
-fn grouped<'a>(places: impl IntoIterator<Item = &'a TopicIdPartition>) -> BTreeMap<TopicId, Vec<i32>> {
-    let mut topics: BTreeMap<TopicId, Vec<i32>> = BTreeMap::new();
+fn grouped<'a>(places: impl IntoIterator<Item = &'a TopicIdPartition>) -> SortedMap<TopicId, Vec<i32>> {
+    let mut topics: SortedMap<TopicId, Vec<i32>> = SortedMap::new();
     for (topic, partition) in places {
         topics.entry(*topic).or_default().extend(i32::try_from(*partition));
     }
@@ -264,7 +263,7 @@ pub(crate) async fn consumer_group_describe(
         DescribedGroup { group_id: name.to_string().into(), ..described }
     };
     let mut groups: Vec<_> = session.blocking(|| request.group_ids.into_iter().map(group).collect()).await;
-    groups.sort_by_key(|group| group.error_code != error_code::GROUP_AUTHORIZATION_FAILED);
+    groups.compact_sort_by_key(|group| group.error_code != error_code::GROUP_AUTHORIZATION_FAILED);
     Some(ConsumerGroupDescribeResponse { groups, ..Default::default() })
 }
 
@@ -272,7 +271,7 @@ fn describe(
     session: &RequestContext,
     groups: &Arc<ClientGroups>,
     name: &str,
-    names: &BTreeMap<TopicId, String>,
+    names: &SortedMap<TopicId, String>,
 ) -> Result<DescribedGroup<'static>, ApiError> {
     if name.is_empty() {
         return Err(ApiError::new(error_code::INVALID_GROUP_ID, "the group ID is empty"));
@@ -326,7 +325,7 @@ fn epoch(generation: u32) -> i32 {
 fn describe_members(
     state: &State,
     members: &[MemberDescription],
-    names: &BTreeMap<TopicId, String>,
+    names: &SortedMap<TopicId, String>,
 ) -> Vec<consumer_groups::Member<'static>> {
     let assignment = |places: &[TopicIdPartition]| {
         let topic = |(id, partitions): (TopicId, Vec<i32>)| {
@@ -342,7 +341,7 @@ fn describe_members(
     };
     let modern = state.consumer_protocol.members().map(|(id, member)| (member.membership.id(), (id, member)));
     let classic = state.classic.members().filter_map(|(id, member)| Some((state.owner(member)?, (id, member))));
-    let (modern, classic): (BTreeMap<_, _>, BTreeMap<_, _>) = (modern.collect_ordered(), classic.collect_ordered());
+    let (modern, classic): (SortedMap<_, _>, SortedMap<_, _>) = (modern.collect(), classic.collect());
     let describe = |described: &MemberDescription| {
         let subscribed = described.topics.iter().filter_map(|topic| names.get(topic)).cloned().map(Into::into);
         // A static member that is away keeps its partitions.
@@ -358,7 +357,7 @@ fn describe_members(
             ..Default::default()
         };
         let of_client =
-            |id: &str, client: &Client, topics: &BTreeSet<String>, rack: Option<String>| consumer_groups::Member {
+            |id: &str, client: &Client, topics: &SortedSet<String>, rack: Option<String>| consumer_groups::Member {
                 member_id: id.to_owned().into(),
                 client_id: client.id.clone().into(),
                 client_host: client.host.clone().into(),

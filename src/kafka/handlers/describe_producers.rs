@@ -1,12 +1,12 @@
 //! Handler for DescribeProducers, which lists the idempotent and transactional producers of partitions.
 
 use std::borrow::Cow;
-use std::collections::BTreeSet;
 
 use crate::broker::auth::resource::Operation;
 use crate::broker::partition::active_producers::ActiveProducer;
 use crate::broker::topic::handle::Topic;
 use crate::common::error::Error;
+use crate::common::sorted::SortedSet;
 use crate::common::types::TopicName;
 use crate::kafka::context::RequestContext;
 use crate::kafka::protocol::api_error::ApiError;
@@ -24,7 +24,7 @@ pub(crate) async fn describe_producers(
     request: DescribeProducersRequest<'_>,
     _version: i16,
 ) -> Option<DescribeProducersResponse<'static>> {
-    let (mut topics, mut answered) = (Vec::new(), BTreeSet::new());
+    let (mut topics, mut answered) = (Vec::new(), SortedSet::new());
     for asked in &request.topics {
         let (name, indexes) = (&*asked.name, asked.partition_indexes.iter().copied());
         let topic = match TopicName::new(name) {

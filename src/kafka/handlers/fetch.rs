@@ -10,7 +10,7 @@
 //! A request in a [fetch session](crate::kafka::fetch_session) is served as the full request that it stands for.
 
 use std::borrow::Cow;
-use std::collections::{BTreeSet, HashMap, HashSet};
+use std::collections::{HashMap, HashSet};
 use std::future::poll_fn;
 use std::sync::Arc;
 use std::task::{Poll, Wake, Waker};
@@ -23,7 +23,7 @@ use crate::broker::auth::resource::{Operation, Resource};
 use crate::broker::partition::Partition;
 use crate::broker::topic::handle::Topic;
 use crate::common::error::{Error, Result};
-use crate::common::ordered::CollectOrdered;
+use crate::common::sorted::SortedSet;
 use crate::common::types::{Offset, PartitionId, TopicId};
 use crate::kafka::authorize::check;
 use crate::kafka::context::RequestContext;
@@ -210,11 +210,11 @@ async fn read(session: &RequestContext, topics: &mut [RequestedTopic], room: &mu
     let mut waiting: Vec<Waiting<&Notify>> =
         partitions.iter().map(|partition| Waiting::new(partition.visibility_notify(VISIBILITY))).collect();
     let mut groups: Vec<_> = open.chunks_mut(WATCHED_TOGETHER).zip(waiting.chunks_mut(WATCHED_TOGETHER)).collect();
-    let changes = Arc::new(Mutex::new(Changes { groups: (0..groups.len()).collect_ordered(), task: None }));
+    let changes = Arc::new(Mutex::new(Changes { groups: (0..groups.len()).collect(), task: None }));
     let waker = |group| Waker::from(Arc::new(GroupWaker { group, changes: Arc::clone(&changes) }));
     let wakers: Vec<_> = (0..groups.len()).map(waker).collect();
     let enough = poll_fn(|cx| {
-        let armed = Changes { groups: BTreeSet::new(), task: Some(cx.waker().clone()) };
+        let armed = Changes { groups: SortedSet::new(), task: Some(cx.waker().clone()) };
         let changed = std::mem::replace(&mut *changes.lock(), armed);
         for group in changed.groups {
             let (open, waiting) = &mut groups[group];
@@ -240,7 +240,7 @@ fn read_on(partitions: &mut [&mut Open], room: &mut ResponseBudget) {
 
 /// The groups of partitions that have changed since a waiting fetch last read them, and the task to wake for them.
 struct Changes {
-    groups: BTreeSet<usize>,
+    groups: SortedSet<usize>,
     task: Option<Waker>,
 }
 
@@ -324,9 +324,9 @@ struct Open {
     /// watermark.
     stable_end: Offset,
     /// First offset and producer ID of each aborted transaction among the fetched batches.
-    aborted: BTreeSet<(Offset, i64)>,
+    aborted: SortedSet<(Offset, i64)>,
     /// Producer ID and base offset of each transactional batch that this fetch most recently read from the partition.
-    transactional: BTreeSet<(i64, Offset)>,
+    transactional: SortedSet<(i64, Offset)>,
     /// Whether other nodes have copies of the partition.
     is_replicated: bool,
     /// The partition's Kafka error code, if any.
@@ -420,8 +420,8 @@ impl Open {
             diverging_epoch,
             high_watermark: 0,
             stable_end: 0,
-            aborted: BTreeSet::new(),
-            transactional: BTreeSet::new(),
+            aborted: SortedSet::new(),
+            transactional: SortedSet::new(),
             is_replicated: session.registry().context().role().is_clustered(),
             error: None,
         })

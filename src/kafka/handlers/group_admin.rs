@@ -1,13 +1,12 @@
 //! Handlers for ListGroups, DescribeGroups and DeleteGroups.
 
 use std::borrow::Cow;
-use std::collections::{BTreeMap, BTreeSet};
 
 use crate::broker::auth::resource::{Operation, Resource};
 use crate::broker::group::membership_record::{Clients, StoredGroup};
 use crate::broker::group::state_machine::GroupState;
 use crate::common::error::{Error, Result};
-use crate::common::ordered::CollectOrdered;
+use crate::common::sorted::{CompactSort, SortedMap, SortedSet};
 
 use super::classic_group::code;
 use super::metadata::names;
@@ -125,15 +124,15 @@ pub(crate) async fn list_groups(
 }
 
 /// Summarizes all groups, by name. May block.
-fn summarize_all(session: &RequestContext) -> Result<BTreeMap<String, GroupSummary>> {
+fn summarize_all(session: &RequestContext) -> Result<SortedMap<String, GroupSummary>> {
     let listed = session.broker().groups()?;
     let stored = session.groups().store_if_loaded().map(|store| store.names()).unwrap_or_default();
     let others = stored.into_iter().chain(ClientGroups::of(session).all().into_keys());
-    let mut states: BTreeMap<String, Option<GroupState>> = others.map(|name| (name, None)).collect_ordered();
+    let mut states: SortedMap<String, Option<GroupState>> = others.map(|name| (name, None)).collect();
     states.extend(listed.into_iter().map(|group| (group.group, Some(group.state))));
     let summarize = |(name, state): (String, _)| GroupSummary::of(session, &name, state).map(|summary| (name, summary));
     let share = |(name, state)| (name, GroupSummary { protocol_type: SHARE.into(), state, kind: SHARE });
-    let mut summaries: BTreeMap<_, _> = states.into_iter().filter_map(summarize).collect_ordered();
+    let mut summaries: SortedMap<_, _> = states.into_iter().filter_map(summarize).collect();
     summaries.extend(share_group::listed(session)?.into_iter().map(share));
     Ok(summaries)
 }
@@ -154,7 +153,7 @@ pub(crate) async fn describe_groups(
         DescribedGroup { group_id: name.to_string().into(), ..group }
     };
     let mut groups: Vec<_> = session.blocking(|| request.groups.iter().map(group).collect()).await;
-    groups.sort_by_key(|group| group.error_code != error_code::GROUP_AUTHORIZATION_FAILED);
+    groups.compact_sort_by_key(|group| group.error_code != error_code::GROUP_AUTHORIZATION_FAILED);
     Some(DescribeGroupsResponse { groups, ..Default::default() })
 }
 
@@ -201,7 +200,7 @@ fn describe(session: &RequestContext, name: &str, version: i16) -> Result<Descri
         client_id: "headwater".into(),
         client_host: "/in-process".into(),
         member_metadata: encode_topics(member.topics.iter().filter_map(|topic| names.get(topic))).into(),
-        member_assignment: encode_assignment(&member.owned.iter().copied().collect_ordered(), &names, 0).into(),
+        member_assignment: encode_assignment(&member.owned.iter().copied().collect(), &names, 0).into(),
         ..Default::default()
     }));
     Ok(DescribedGroup {
@@ -229,7 +228,7 @@ pub(crate) async fn delete_groups(
     _: i16,
 ) -> Option<DeleteGroupsResponse<'static>> {
     let delete_all = || {
-        let mut seen = BTreeSet::new();
+        let mut seen = SortedSet::new();
         let result = |name: &Cow<'_, str>| DeletableGroupResult {
             error_code: delete(session, name).err().unwrap_or(0),
             group_id: name.to_string().into(),
@@ -238,7 +237,7 @@ pub(crate) async fn delete_groups(
         request.groups_names.iter().filter(|name| seen.insert(*name)).map(result).collect()
     };
     let mut results: Vec<_> = session.blocking(delete_all).await;
-    results.sort_by_key(|result| result.error_code == error_code::GROUP_AUTHORIZATION_FAILED);
+    results.compact_sort_by_key(|result| result.error_code == error_code::GROUP_AUTHORIZATION_FAILED);
     Some(DeleteGroupsResponse { results, ..Default::default() })
 }
 

@@ -1,11 +1,12 @@
 //! Handlers for ListOffsets, OffsetForLeaderEpoch and DeleteRecords.
 
 use std::borrow::Cow;
-use std::collections::{BTreeSet, HashMap};
+use std::collections::HashMap;
 
 use crate::broker::auth::resource::{Operation, Resource};
 use crate::broker::topic::handle::Topic;
 use crate::common::error::Result;
+use crate::common::sorted::SortedSet;
 use crate::common::types::{Offset, Timestamp};
 use crate::kafka::authorize::check;
 use crate::kafka::context::RequestContext;
@@ -148,7 +149,7 @@ pub(crate) async fn offset_for_leader_epoch(
 ) -> Option<OffsetForLeaderEpochResponse<'static>> {
     let mut topics = Vec::with_capacity(request.topics.len());
     // Each entry can cost a search of the log, so a request may ask about a partition only once.
-    let mut seen = BTreeSet::new();
+    let mut seen = SortedSet::new();
     for asked in request.topics {
         let indexes = asked.partitions.iter().map(|partition| partition.partition).collect();
         let topic = match open_named(session, Operation::Describe, &asked.topic, indexes).await {

@@ -1,11 +1,10 @@
 //! Handlers for DescribeLogDirs and AlterReplicaLogDirs. A broker has one log directory, its data directory.
 
 use std::borrow::Cow;
-use std::collections::{BTreeMap, BTreeSet};
 
 use crate::broker::auth::resource::{Operation, Resource};
 use crate::common::error::Error;
-use crate::common::ordered::CollectOrdered;
+use crate::common::sorted::{SortedMap, SortedSet};
 use crate::common::types::{PartitionId, TopicName};
 use crate::kafka::authorize::check;
 use crate::kafka::context::RequestContext;
@@ -28,7 +27,7 @@ pub(crate) async fn describe_log_dirs(
     }
     let requested = request.topics.as_ref().map(|topics| {
         let partitions = topics.iter().flat_map(|topic| topic.partitions.iter().map(|index| (&*topic.topic, *index)));
-        partitions.collect_ordered::<BTreeSet<_>>()
+        partitions.collect::<SortedSet<_>>()
     });
     let describe = || {
         let context = session.registry().context();
@@ -76,7 +75,7 @@ pub(crate) async fn alter_replica_log_dirs(
 ) -> Option<AlterReplicaLogDirsResponse<'static>> {
     let (allowed, own_dir) = (check(session, Operation::Alter, &Resource::CLUSTER), log_dir(session));
     // As in Kafka, the last entry for a partition counts.
-    let mut targets: BTreeMap<&str, BTreeMap<i32, &str>> = BTreeMap::new();
+    let mut targets: SortedMap<&str, SortedMap<i32, &str>> = SortedMap::new();
     for dir in &request.dirs {
         for topic in &dir.topics {
             targets.entry(&topic.name).or_default().extend(topic.partitions.iter().map(|index| (*index, &*dir.path)));
@@ -95,7 +94,7 @@ pub(crate) async fn alter_replica_log_dirs(
         let is_local = topic.partition(index.cast_unsigned()).map_err(code)?.log().remote().is_none();
         if is_local { Ok(()) } else { Err(error_code::REPLICA_NOT_AVAILABLE) }
     };
-    let result = |(name, partitions): (&str, BTreeMap<i32, &str>)| {
+    let result = |(name, partitions): (&str, SortedMap<i32, &str>)| {
         let partitions = partitions.into_iter().map(|(partition_index, target)| PartitionResult {
             partition_index,
             error_code: alter(name, partition_index, target).err().unwrap_or(0),

@@ -3,13 +3,12 @@
 //! Responses are built from the topic metadata alone, without opening any topic.
 
 use std::borrow::Cow;
-use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 
 use crate::broker::auth::resource::{Operation, Resource};
 use crate::broker::topic::metadata::Entry;
 use crate::common::error::Error;
-use crate::common::ordered::CollectOrdered;
+use crate::common::sorted::{SortedMap, SortedSet};
 use crate::common::types::{TopicId, TopicName};
 
 use super::APIS;
@@ -231,10 +230,10 @@ pub(crate) fn listed(session: &RequestContext) -> Vec<(TopicName, Entry)> {
 }
 
 /// Returns the names, by topic ID, of the topics that the client may describe.
-pub(crate) fn names(session: &RequestContext) -> BTreeMap<TopicId, String> {
+pub(crate) fn names(session: &RequestContext) -> SortedMap<TopicId, String> {
     let mut names = session.registry().names_with_ids();
     names.retain(|(name, _)| may_describe(session, name.as_str()));
-    names.into_iter().map(|(name, id)| (id, name.to_string())).collect_ordered()
+    names.into_iter().map(|(name, id)| (id, name.to_string())).collect()
 }
 
 pub(crate) fn may_describe(session: &RequestContext, name: &str) -> bool {
@@ -249,7 +248,7 @@ fn asked_for(
     may_create: bool,
 ) -> Vec<MetadataResponseTopic<'static>> {
     let is_by_id = asked.iter().any(|topic| topic.topic_id != [0; 16]);
-    let (mut listed, mut told_ids) = (BTreeSet::new(), BTreeSet::new());
+    let (mut listed, mut told_ids) = (SortedSet::new(), SortedSet::new());
     let mut topics = Vec::new();
     for topic in asked {
         let id = TopicId(u128::from_be_bytes(topic.topic_id));
@@ -385,7 +384,7 @@ pub(crate) async fn describe_topic_partitions(
     _version: i16,
 ) -> Option<DescribeTopicPartitionsResponse<'static>> {
     let mut left = request.response_partition_limit.clamp(1, PARTITIONS_MAX);
-    let mut names: BTreeSet<Cow<'_, str>> = request.topics.into_iter().map(|topic| topic.name).collect_ordered();
+    let mut names: SortedSet<Cow<'_, str>> = request.topics.into_iter().map(|topic| topic.name).collect();
     let is_for_all = names.is_empty();
     if request
         .cursor
@@ -400,7 +399,7 @@ pub(crate) async fn describe_topic_partitions(
         return Some(DescribeTopicPartitionsResponse { topics: topics.collect(), ..Default::default() });
     }
     if is_for_all {
-        names = listed(session).into_iter().map(|(name, _)| Cow::Owned(name.to_string())).collect_ordered();
+        names = listed(session).into_iter().map(|(name, _)| Cow::Owned(name.to_string())).collect();
     }
     let (from_topic, from_partition) =
         request.cursor.map_or_else(Default::default, |cursor| (cursor.topic_name, cursor.partition_index));
@@ -600,7 +599,7 @@ mod tests {
     fn api_versions_response_matches_api_table() {
         let session = RequestContext::for_test(&broker(&[]));
         let response = run(api_versions(&session, ApiVersionsRequest::default(), 2)).unwrap();
-        let keys: BTreeSet<i16> = response.api_keys.iter().map(|api| api.api_key).collect();
+        let keys: SortedSet<i16> = response.api_keys.iter().map(|api| api.api_key).collect();
         assert_eq!((keys.len(), response.api_keys.len()), (APIS.len(), APIS.len()));
         assert!(response.api_keys.iter().all(|api| api.min_version <= api.max_version));
     }

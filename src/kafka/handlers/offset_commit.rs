@@ -3,7 +3,7 @@
 //! Kafka clients and in-process consumers share the same committed offsets, with the same guarantee: the records are
 //! synced to disk before the offset that marks them as consumed.
 
-use std::collections::{BTreeMap, BTreeSet, HashMap};
+use std::collections::HashMap;
 use std::sync::Arc;
 
 use crate::broker::auth::resource::{Operation, Resource};
@@ -13,7 +13,7 @@ use crate::broker::partition::Partition;
 use crate::broker::topic::handle::Topic;
 use crate::clients::queue::builder::table_if_any;
 use crate::common::error::{Error, Result};
-use crate::common::ordered::CollectOrdered;
+use crate::common::sorted::{SortedMap, SortedSet};
 use crate::common::types::{PartitionId, TopicId, TopicIdPartition, TopicName};
 use crate::log::Log;
 use crate::log::sync_many::request_sync;
@@ -312,13 +312,13 @@ pub(crate) async fn offset_fetch(
 /// A snapshot of all topics, indexed by name and by ID.
 struct Listed {
     ids: HashMap<String, TopicId>,
-    names: BTreeMap<TopicId, TopicName>,
+    names: SortedMap<TopicId, TopicName>,
 }
 
 impl Listed {
     fn new(topics: Vec<(TopicName, TopicId)>) -> Self {
         let ids = topics.iter().map(|(name, id)| (name.to_string(), *id)).collect();
-        Self { ids, names: topics.into_iter().map(|(name, id)| (id, name)).collect_ordered() }
+        Self { ids, names: topics.into_iter().map(|(name, id)| (id, name)).collect() }
     }
 }
 
@@ -326,7 +326,7 @@ impl Listed {
 struct Reader<'a> {
     session: &'a RequestContext,
     listed: &'a Listed,
-    unstable: &'a dyn Fn(&str) -> BTreeSet<TopicIdPartition>,
+    unstable: &'a dyn Fn(&str) -> SortedSet<TopicIdPartition>,
     is_by_id: bool,
 }
 
@@ -471,10 +471,10 @@ fn delete(
     let subscribed_names = match with_clients(session, group) {
         Some(clients) => clients.subscribed_topics().ok_or(error_code::NON_EMPTY_GROUP)?,
         None if session.groups().reserved_groups().contains(group) => return Err(error_code::NON_EMPTY_GROUP),
-        None => BTreeSet::new(),
+        None => SortedSet::new(),
     };
     let members = session.groups().live(group).into_iter().flat_map(|live| live.describe().members);
-    let subscribed: BTreeSet<TopicId> = members.flat_map(|member| member.topics).collect_ordered();
+    let subscribed: SortedSet<TopicId> = members.flat_map(|member| member.topics).collect();
     let (mut places, mut topics) = (Vec::new(), Vec::new());
     for asked in &request.topics {
         let topic = find(session, &asked.name, [0; 16], false);

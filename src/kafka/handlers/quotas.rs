@@ -2,11 +2,10 @@
 //!
 //! In Kafka, a quota entity is a user, a client ID, or both. Headwater also accepts a topic.
 
-use std::collections::{BTreeMap, BTreeSet};
-
 use crate::broker::auth::quota::{Quota, QuotaEntity};
 use crate::broker::auth::resource::{Operation, Resource};
 use crate::common::error::Error;
+use crate::common::sorted::{SortedMap, SortedSet};
 use crate::kafka::authorize::check;
 use crate::kafka::context::RequestContext;
 use crate::kafka::protocol::api_error::{ApiError, denied, invalid, outcome};
@@ -39,7 +38,7 @@ fn describe(
     request: &DescribeClientQuotasRequest<'_>,
 ) -> Result<Vec<DescribedQuota<'static>>, ApiError> {
     check(session, Operation::DescribeConfigs, &Resource::CLUSTER).map_err(denied)?;
-    let mut wanted: BTreeMap<&str, Wanted<'_>> = BTreeMap::new();
+    let mut wanted: SortedMap<&str, Wanted<'_>> = SortedMap::new();
     for component in &request.components {
         let kind = &*component.entity_type;
         if kind.is_empty() {
@@ -95,7 +94,7 @@ pub(crate) async fn alter_client_quotas(
     request: AlterClientQuotasRequest<'_>,
     _version: i16,
 ) -> Option<AlterClientQuotasResponse<'static>> {
-    let mut altered = BTreeSet::new();
+    let mut altered = SortedSet::new();
     let alter = |asked: AlteredQuota<'_>| {
         let (error_code, error_message) = outcome(alter(session, &asked, request.validate_only, &mut altered));
         let part = |part: EntityData<'_>| EntityData {
@@ -115,14 +114,14 @@ fn alter(
     session: &RequestContext,
     asked: &AlteredQuota<'_>,
     is_trial: bool,
-    altered: &mut BTreeSet<QuotaEntity>,
+    altered: &mut SortedSet<QuotaEntity>,
 ) -> Result<(), ApiError> {
     check(session, Operation::AlterConfigs, &Resource::CLUSTER).map_err(denied)?;
     let entity = entity(&asked.entity)?;
     if !altered.insert(entity.clone()) {
         return Err(invalid("The request names the entity more than once."));
     }
-    let mut keys = BTreeSet::new();
+    let mut keys = SortedSet::new();
     if let Some(repeated) = asked.ops.iter().find(|op| !keys.insert(&op.key)) {
         return Err(invalid(format!("Duplicate quota key {:.255}", repeated.key)));
     }

@@ -4,10 +4,10 @@
 //! that placement and wait for it. They cannot give one partition a placement of its own.
 
 use std::borrow::Cow;
-use std::collections::BTreeSet;
 use std::time::Duration;
 
 use crate::broker::auth::resource::{Operation, Resource};
+use crate::common::sorted::SortedSet;
 use crate::common::types::TopicName;
 use crate::kafka::authorize::check;
 use crate::kafka::cluster_view::{FIRST_SHARD, Leadership, NODE_ID};
@@ -87,7 +87,7 @@ pub(crate) async fn elect_leaders(
     };
     let begun: Vec<Vec<_>> =
         topics.iter().map(|(topic, indexes)| indexes.iter().map(|index| begin(topic, *index)).collect()).collect();
-    let shards: BTreeSet<u32> = begun.iter().flatten().flatten().copied().collect();
+    let shards: SortedSet<u32> = begun.iter().flatten().flatten().copied().collect();
     let timeout = Duration::from_millis(request.timeout_ms.try_into().unwrap_or(0));
     session.poll_until(timeout, || shards.iter().all(|shard| election_result(session, *shard).is_some())).await;
 

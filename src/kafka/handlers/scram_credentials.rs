@@ -1,10 +1,8 @@
 //! Handlers for DescribeUserScramCredentials and AlterUserScramCredentials.
 
-use std::collections::{BTreeMap, BTreeSet};
-
 use crate::broker::auth::resource::{Operation, Resource};
 use crate::common::error::Error;
-use crate::common::ordered::CollectOrdered;
+use crate::common::sorted::{SortedMap, SortedSet};
 use crate::kafka::context::RequestContext;
 use crate::kafka::protocol::api_error::{ApiError, outcome};
 use crate::kafka::protocol::error_code;
@@ -29,19 +27,19 @@ pub(crate) async fn describe_user_scram_credentials(
 ) -> Option<DescribeUserScramCredentialsResponse<'static>> {
     let known = session.caller().check(Operation::Describe, &Resource::CLUSTER);
     let known = session.blocking(|| known.and_then(|()| users::credential_store(session.broker()))).await;
-    let known: BTreeMap<String, Vec<Credential>> = match known {
-        Ok(store) => store.table().list().into_iter().collect_ordered(),
+    let known: SortedMap<String, Vec<Credential>> = match known {
+        Ok(store) => store.table().list().into_iter().collect(),
         Err(error) => {
             let (error_code, error_message) = outcome(Err(refused(&error)));
             return Some(DescribeUserScramCredentialsResponse { error_code, error_message, ..Default::default() });
         }
     };
-    let mut asked: BTreeMap<String, usize> = BTreeMap::new();
+    let mut asked: SortedMap<String, usize> = SortedMap::new();
     for user in request.users.unwrap_or_default() {
         *asked.entry(user.name.into_owned()).or_default() += 1;
     }
     if asked.is_empty() {
-        asked = known.keys().map(|name| (name.clone(), 1)).collect_ordered();
+        asked = known.keys().map(|name| (name.clone(), 1)).collect();
     }
     let describe = |(name, times): (String, usize)| {
         let credentials = known.get(&name).filter(|_| times == 1);
@@ -73,7 +71,7 @@ pub(crate) async fn alter_user_scram_credentials(
     request: AlterUserScramCredentialsRequest<'_>,
     _version: i16,
 ) -> Option<AlterUserScramCredentialsResponse<'static>> {
-    let mut users: BTreeMap<String, CredentialChanges> = BTreeMap::new();
+    let mut users: SortedMap<String, CredentialChanges> = SortedMap::new();
     for deletion in request.deletions {
         let wishes = users.entry(deletion.name.into_owned()).or_default();
         wishes.add(hash(deletion.mechanism), |hash, wishes| {
@@ -108,7 +106,7 @@ fn refused(error: &Error) -> ApiError {
 /// The credential changes requested for one user. They are applied all or nothing.
 #[derive(Default)]
 struct CredentialChanges {
-    seen: BTreeSet<ScramHash>,
+    seen: SortedSet<ScramHash>,
     gone: Vec<ScramHash>,
     new: Vec<Credential>,
     refused: Option<ApiError>,

@@ -4,7 +4,6 @@
 //! A fetch that finds no job waits, and is answered as soon as it has acquired one.
 
 use std::borrow::Cow;
-use std::collections::{BTreeMap, BTreeSet};
 use std::future::pending;
 use std::sync::Arc;
 use std::time::Duration;
@@ -16,7 +15,7 @@ use crate::broker::topic::handle::Topic;
 use crate::clients::queue::acquire::{Acknowledgement, Verdict};
 use crate::clients::queue::take::Budget;
 use crate::common::error::Error;
-use crate::common::ordered::CollectOrdered;
+use crate::common::sorted::{SortedMap, SortedSet};
 use crate::common::types::{Offset, TopicId, TopicIdPartition};
 use crate::kafka::context::RequestContext;
 use crate::kafka::protocol::error_code;
@@ -55,9 +54,9 @@ struct MemberRequest<'a> {
 }
 
 /// The result of a fetch in each partition.
-type Fetched = BTreeMap<TopicIdPartition, Result<Acquired, Refusal>>;
+type Fetched = SortedMap<TopicIdPartition, Result<Acquired, Refusal>>;
 /// The result of the acknowledgements in each partition.
-type Acknowledged = BTreeMap<TopicIdPartition, Result<(), Refusal>>;
+type Acknowledged = SortedMap<TopicIdPartition, Result<(), Refusal>>;
 
 /// Handles ShareFetch: applies the acknowledgements, and then acquires records.
 pub(crate) async fn share_fetch(
@@ -86,8 +85,8 @@ async fn fetch(
     let named = request.topics.iter().flat_map(|topic| {
         topic.partitions.iter().map(|it| (place(topic.topic_id, it.partition_index), &it.acknowledgement_batches[..]))
     });
-    let mut batches: BTreeMap<_, _> = named.collect();
-    let named: BTreeSet<_> = batches.keys().copied().collect();
+    let mut batches: SortedMap<_, _> = named.collect();
+    let named: SortedSet<_> = batches.keys().copied().collect();
     batches.retain(|_, batches| !batches.is_empty());
     let wait = Duration::from_millis(request.max_wait_ms.try_into().unwrap_or(0)).min(session.limits().wait);
     let partitions = match member.update_session(request, &named, !batches.is_empty()).await {
@@ -170,7 +169,7 @@ async fn acknowledge(
     let batches = request.topics.iter().flat_map(|topic| {
         topic.partitions.iter().map(|it| (place(topic.topic_id, it.partition_index), &it.acknowledgement_batches[..]))
     });
-    let batches: BTreeMap<_, _> = batches.collect_ordered();
+    let batches: SortedMap<_, _> = batches.collect();
     let acknowledged = member.acknowledge(batches, version >= RENEW_FROM && request.is_renew_ack).await;
     if request.share_session_epoch == FINAL_EPOCH {
         member.close_session().await;
@@ -221,7 +220,7 @@ impl<'a> MemberRequest<'a> {
     async fn update_session(
         &self,
         request: &ShareFetchRequest<'_>,
-        named: &BTreeSet<TopicIdPartition>,
+        named: &SortedSet<TopicIdPartition>,
         has_acknowledgements: bool,
     ) -> Result<Vec<TopicIdPartition>, Refusal> {
         let (sessions, epoch) = (&self.service.sessions, request.share_session_epoch);
@@ -257,9 +256,9 @@ impl<'a> MemberRequest<'a> {
     }
 
     /// Opens the topics of `partitions`, if the client may read them.
-    async fn topics(&self, partitions: &[TopicIdPartition]) -> BTreeMap<TopicId, Result<Topic, i16>> {
-        let mut topics = BTreeMap::new();
-        for id in partitions.iter().map(|place| place.0).collect_ordered::<BTreeSet<_>>() {
+    async fn topics(&self, partitions: &[TopicIdPartition]) -> SortedMap<TopicId, Result<Topic, i16>> {
+        let mut topics = SortedMap::new();
+        for id in partitions.iter().map(|place| place.0).collect::<SortedSet<_>>() {
             topics.insert(id, open_topic(self.session, Operation::Read, "", id.0.to_be_bytes(), [0_i32; 0]).await);
         }
         topics
@@ -269,7 +268,7 @@ impl<'a> MemberRequest<'a> {
     /// depend on the leader.
     async fn acknowledge(
         &self,
-        batches: BTreeMap<TopicIdPartition, &[AcknowledgementBatch<'_>]>,
+        batches: SortedMap<TopicIdPartition, &[AcknowledgementBatch<'_>]>,
         may_renew: bool,
     ) -> Acknowledged {
         let topics = self.topics(&batches.keys().copied().collect::<Vec<_>>()).await;
@@ -308,11 +307,11 @@ impl<'a> MemberRequest<'a> {
         &self,
         request: &ShareFetchRequest<'_>,
         partitions: Vec<TopicIdPartition>,
-        named: &BTreeSet<TopicIdPartition>,
+        named: &SortedSet<TopicIdPartition>,
         wait: Duration,
     ) -> Fetched {
         let (session, mut topics) = (self.session, self.topics(&partitions).await);
-        let mut meters: BTreeMap<TopicId, Meter> = BTreeMap::new();
+        let mut meters: SortedMap<TopicId, Meter> = SortedMap::new();
         let mut throttle_time = Duration::ZERO;
         for (id, topic) in &mut topics {
             let Ok(name) = topic.as_ref().map(|topic| topic.name().clone()) else { continue };
@@ -472,15 +471,15 @@ fn outcome(result: Result<(), Refusal>) -> (i16, Option<Cow<'static, str>>) {
 }
 
 /// Groups the entries of partitions by topic ID.
-fn by_topic<T>(partitions: impl Iterator<Item = (TopicId, T)>) -> BTreeMap<[u8; 16], Vec<T>> {
-    let mut topics: BTreeMap<_, Vec<T>> = BTreeMap::new();
+fn by_topic<T>(partitions: impl Iterator<Item = (TopicId, T)>) -> SortedMap<[u8; 16], Vec<T>> {
+    let mut topics: SortedMap<_, Vec<T>> = SortedMap::new();
     partitions.for_each(|(topic, partition)| topics.entry(topic.0.to_be_bytes()).or_default().push(partition));
     topics
 }
 
 /// The nodes that a response sends the client to, by ID.
 #[derive(Default)]
-struct Redirects(BTreeMap<i32, NodeEndpoint<'static>>);
+struct Redirects(SortedMap<i32, NodeEndpoint<'static>>);
 
 impl Redirects {
     /// Returns the `current_leader` field of a partition whose error code is `code`.

@@ -5,7 +5,6 @@ use std::borrow::Cow;
 use crate::broker::auth::resource::{Operation, Resource};
 use crate::broker::group::remote::admin_messages::GroupAdminRequest;
 use crate::common::error::Result;
-use crate::common::ordered::CollectOrdered;
 use crate::common::types::{PartitionId, TopicName};
 use crate::kafka::authorize::{check, operations};
 use crate::kafka::context::RequestContext;
@@ -96,7 +95,7 @@ fn heartbeat(
         member: &member_id,
         epoch: member_epoch,
         rack: rack_id.map(Cow::into_owned),
-        topics: subscribed_topic_names.map(|topics| topics.into_iter().map(Cow::into_owned).collect_ordered()),
+        topics: subscribed_topic_names.map(|topics| topics.into_iter().map(Cow::into_owned).collect()),
         client_id: session.client_id().into(),
         client_host: format!("/{}", session.peer().ip()),
         session_timeout: config.share_session_timeout,

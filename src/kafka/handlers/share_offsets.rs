@@ -1,7 +1,6 @@
 //! Handlers for DescribeShareGroupOffsets, AlterShareGroupOffsets and DeleteShareGroupOffsets.
 
 use std::borrow::Cow;
-use std::collections::BTreeMap;
 
 use super::share_group::check_group_id;
 use crate::broker::auth::resource::{Operation, Resource};
@@ -9,6 +8,7 @@ use crate::broker::group::offsets::Commit;
 use crate::broker::group::remote::admin_messages::GroupAdminRequest;
 use crate::broker::topic::handle::Topic;
 use crate::common::error::Error;
+use crate::common::sorted::SortedMap;
 use crate::common::types::{Offset, TopicId, TopicIdPartition};
 use crate::kafka::authorize::check;
 use crate::kafka::context::RequestContext;
@@ -53,7 +53,7 @@ fn describe(
     let topics: Vec<(String, Vec<i32>)> = match &request.topics {
         Some(topics) => topics.iter().map(|topic| (topic.topic_name.to_string(), topic.partitions.clone())).collect(),
         None => {
-            let mut all: BTreeMap<String, Vec<i32>> = BTreeMap::new();
+            let mut all: SortedMap<String, Vec<i32>> = SortedMap::new();
             for (topic, partition) in positions.partitions() {
                 let Ok(name) = session.name_of(topic) else { continue };
                 all.entry(name.to_string()).or_default().push(partition.cast_signed());
@@ -177,7 +177,7 @@ fn delete(
     check_group_id(group)?;
     ShareGroups::of(session.broker()).check_exists(session, group)?;
     offsets::check_empty(session, group)?;
-    let mut known: BTreeMap<TopicId, Vec<TopicIdPartition>> = BTreeMap::new();
+    let mut known: SortedMap<TopicId, Vec<TopicIdPartition>> = SortedMap::new();
     Positions::read(session.broker(), group)?
         .partitions()
         .for_each(|place| known.entry(place.0).or_default().push(place));

@@ -1,6 +1,6 @@
 //! Handlers for CreateTopics, DeleteTopics and CreatePartitions.
 
-use std::collections::{BTreeMap, HashSet};
+use std::collections::HashSet;
 use std::future::pending;
 use std::time::Duration;
 
@@ -8,6 +8,7 @@ use crate::broker::auth::resource::{Operation, Resource};
 use crate::common::config::topic::PARTITIONS_MAX_IN_CLUSTER;
 use crate::common::config::{OpenMode, PARTITIONS_MAX, TopicConfig};
 use crate::common::error::Error;
+use crate::common::sorted::{CompactSort, SortedMap};
 use crate::common::types::{TopicId, TopicName};
 use crate::kafka::authorize::check;
 use crate::kafka::context::RequestContext;
@@ -122,7 +123,7 @@ fn create(
         return Err(ApiError::new(error_code::INVALID_TOPIC_EXCEPTION, message));
     }
     // The last value of a setting counts.
-    let mut changes = BTreeMap::new();
+    let mut changes = SortedMap::new();
     for config in &wanted.configs {
         let null = || format!("Null value not supported for topic configs: {:.100}", config.name);
         let value = config.value.as_deref().ok_or_else(|| ApiError::new(error_code::INVALID_CONFIG, null()))?;
@@ -209,7 +210,7 @@ fn assigned(session: &RequestContext, wanted: &CreatableTopic<'_>) -> Result<u32
         }
     }
     let mut numbers: Vec<i32> = wanted.assignments.iter().map(|partition| partition.partition_index).collect();
-    numbers.sort_unstable();
+    numbers.compact_sort();
     if !(0..).zip(&numbers).all(|(place, number)| place == *number) {
         return invalid("Partitions should be a consecutive 0-based integer sequence".into());
     }

@@ -4,14 +4,13 @@
 //! Kafka, EndTxn and TxnOffsetCommit nevertheless follow version 2 (KIP-890) if a client sends them in version 5.
 
 use std::borrow::Cow;
-use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use crate::batch::txn_marker::Outcome;
 use crate::broker::auth::resource::{Operation, Resource};
 use crate::broker::group::offsets::{METADATA_BYTES_MAX, is_metadata_too_long};
 use crate::broker::partition::Partition;
-use crate::common::ordered::CollectOrdered;
+use crate::common::sorted::SortedMap;
 use crate::common::types::TopicIdPartition;
 
 use super::commit_check::CommitCheck;
@@ -184,7 +183,7 @@ pub(crate) async fn txn_offset_commit(
 ) -> Option<TxnOffsetCommitResponse<'static>> {
     let is_allowed = authorize_offsets(session, &request.transactional_id, &request.group_id);
     // Keep only the last offset of a repeated partition, because each one is stored with a copy of the group's name.
-    let (mut commits, mut has_partition) = (BTreeMap::new(), false);
+    let (mut commits, mut has_partition) = (SortedMap::new(), false);
     // A coordinator of the first release may have to complete the transaction. It would read a negative offset as one
     // beyond the end of the log, and could never commit metadata that has more bytes than the limit.
     let is_mixed = session.registry().context().replication.get().is_some_and(|it| it.has_older_member());
@@ -237,7 +236,7 @@ pub(crate) async fn txn_offset_commit(
 async fn add_commits(
     session: &RequestContext,
     request: &TxnOffsetCommitRequest<'_>,
-    commits: BTreeMap<TopicIdPartition, (PendingCommit, Arc<Partition>)>,
+    commits: SortedMap<TopicIdPartition, (PendingCommit, Arc<Partition>)>,
     version: i16,
 ) -> Result<(), i16> {
     let (group, instance) = (&*request.group_id, request.group_instance_id.as_deref());
@@ -252,7 +251,7 @@ async fn add_commits(
         .values()
         .map(|(commit, partition)| (Arc::clone(partition), commit.offset.max(0).cast_unsigned()))
         .collect();
-    let commits = commits.into_iter().map(|(place, (commit, _))| (place, commit)).collect_ordered();
+    let commits = commits.into_iter().map(|(place, (commit, _))| (place, commit)).collect();
     let added = with(session, claim.name, |coordinator| {
         match coordinator.verify(claim, None) {
             // From version 5, a client sends no AddOffsetsToTxn.

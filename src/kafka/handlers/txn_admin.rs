@@ -1,12 +1,11 @@
 //! Handlers for WriteTxnMarkers, DescribeTransactions and ListTransactions.
 
 use std::borrow::Cow;
-use std::collections::{BTreeMap, BTreeSet};
 
 use crate::broker::auth::resource::{Operation, Resource};
 use crate::broker::group::remote::admin_messages::{GroupAdminRequest, GroupAdminResponse};
 use crate::common::error::Error;
-use crate::common::ordered::CollectOrdered;
+use crate::common::sorted::{SortedMap, SortedSet};
 use crate::common::types::TopicPartition;
 use crate::log::isolation::AbortResult;
 
@@ -107,14 +106,14 @@ pub(crate) async fn describe_transactions(
     request: DescribeTransactionsRequest<'_>,
     _version: i16,
 ) -> Option<DescribeTransactionsResponse<'static>> {
-    let mut seen = BTreeSet::new();
+    let mut seen = SortedSet::new();
     let names: Vec<&str> =
         request.transactional_ids.iter().map(|name| &**name).filter(|name| seen.insert(*name)).collect();
     let found = match session.coordinates() {
         true => session.blocking(|| describe(session.broker(), Some(&names))).await.map_err(failed),
         false => Err(error_code::NOT_COORDINATOR),
     };
-    let by_name: BTreeMap<_, _> = found.iter().flatten().map(|it| (it.transactional_id.as_str(), it)).collect_ordered();
+    let by_name: SortedMap<_, _> = found.iter().flatten().map(|it| (it.transactional_id.as_str(), it)).collect();
     let find = |name: &str| {
         check(session, Operation::Describe, &Resource::transactional_id(name))?;
         match &found {
@@ -167,8 +166,8 @@ pub(crate) async fn list_transactions(
     let Ok(pattern) = pattern.map(Pattern::new).transpose() else {
         return refused(error_code::INVALID_REGULAR_EXPRESSION);
     };
-    let states: BTreeSet<&str> = request.state_filters.iter().map(|state| &**state).collect();
-    let producers: BTreeSet<i64> = request.producer_id_filters.iter().copied().collect();
+    let states: SortedSet<&str> = request.state_filters.iter().map(|state| &**state).collect();
+    let producers: SortedSet<i64> = request.producer_id_filters.iter().copied().collect();
     let now = session.clock().now();
     let is_listed = |it: &TransactionDescription| {
         (producers.is_empty() || producers.contains(&it.producer_id))

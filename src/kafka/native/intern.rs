@@ -1,7 +1,6 @@
 //! Turns text from another process into the `&'static str` that some fields of [`Error`](crate::Error) need.
 
-use std::collections::BTreeSet;
-
+use crate::common::sorted::SortedSet;
 use crate::platform::sync::plain::Mutex;
 
 /// The most text that a pool ever keeps, in bytes. It is never freed.
@@ -9,11 +8,11 @@ const BYTES_MAX: usize = 256 << 10;
 const TEXT_BYTES_MAX: usize = 1 << 10;
 
 /// Texts and their total length. No other lock is taken while this one is held.
-pub(crate) struct TextPool(Mutex<(BTreeSet<&'static str>, usize)>);
+pub(crate) struct TextPool(Mutex<(SortedSet<&'static str>, usize)>);
 
 impl TextPool {
     pub(crate) const fn new() -> Self {
-        Self(Mutex::new((BTreeSet::new(), 0)))
+        Self(Mutex::new((SortedSet::new(), 0)))
     }
 
     /// Returns a copy of `text` that lives for ever, or `None` if it is too long or the pool is full.

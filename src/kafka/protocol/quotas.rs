@@ -1,10 +1,10 @@
 //! Converts quotas to and from their wire form, for the handlers and the client.
 
 use std::borrow::Cow;
-use std::collections::BTreeMap;
 
 use crate::broker::auth::principal::Principal;
 use crate::broker::auth::quota::{Quota, QuotaEntity};
+use crate::common::sorted::SortedMap;
 use crate::common::types::TopicName;
 use crate::kafka::protocol::api_error::{ApiError, invalid};
 use crate::kafka::protocol::messages::quotas::{EntityData, ValueData};
@@ -17,7 +17,7 @@ pub(crate) const FETCH: &str = "consumer_byte_rate";
 pub(crate) const REQUESTS: &str = "request_rate";
 
 /// The components of a quota entity, by entity type. A `None` name means the default entity of that type.
-pub(crate) type Parts<'a> = BTreeMap<Cow<'a, str>, Option<Cow<'a, str>>>;
+pub(crate) type Parts<'a> = SortedMap<Cow<'a, str>, Option<Cow<'a, str>>>;
 
 pub(crate) fn parts_of(entity: &QuotaEntity) -> Parts<'static> {
     let user = |who: &Option<Principal>| (USER.into(), who.as_ref().map(|who| who.name().to_owned().into()));

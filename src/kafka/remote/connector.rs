@@ -10,6 +10,7 @@ use serde::de::DeserializeOwned;
 use super::dial::Security;
 use crate::broker::auth::resource::{Operation, Resource};
 use crate::common::error::{Error, Result};
+use crate::common::sorted::CompactSort;
 use crate::kafka::client::error::{ClientError, Mismatch};
 use crate::kafka::client::{Client, Dial, ExpectedCluster};
 use crate::kafka::native::NativeRequest;
@@ -234,7 +235,7 @@ impl Connector {
         match &outcome {
             Err(ClientError::Io { address, .. } | ClientError::Mismatch { address, .. }) => {
                 // The stable sort moves the address to the end. The other pooled clients may use it too.
-                self.0.addresses.lock().sort_by_key(|known| known == address);
+                self.0.addresses.lock().compact_sort_by_key(|known| known == address);
                 self.0.pool.lock().clear();
                 return outcome;
             }
@@ -247,7 +248,7 @@ impl Connector {
             // The client's bootstrap node may be cut off from its cluster, so the next client starts with another.
             Err(error) if error.may_pass() => {
                 let seed = client.address_of(None);
-                self.0.addresses.lock().sort_by_key(|known| known == seed);
+                self.0.addresses.lock().compact_sort_by_key(|known| known == seed);
                 if self.0.addresses.lock().len() > 1 {
                     return outcome;
                 }

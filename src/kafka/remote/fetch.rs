@@ -1,6 +1,5 @@
 //! Fetch and ListOffsets requests, and the checks of what they return.
 
-use std::collections::BTreeMap;
 use std::ops::Range;
 use std::time::Duration;
 
@@ -8,6 +7,7 @@ use super::fetch_session::{Changes, FetchSession};
 use super::leaders::Place;
 use crate::batch::header::{MAGIC, MAGIC_AT, reseal};
 use crate::batch::{BatchError, BatchView};
+use crate::common::sorted::SortedMap;
 use crate::common::types::Offset;
 use crate::kafka::client::Client;
 use crate::kafka::client::error::ClientError;
@@ -101,7 +101,7 @@ fn fetch_once(
     let answer = client.request(node, &request, if has_ids { TOPIC_IDS_FROM } else { TOPIC_IDS_FROM - 1 })?;
     let response: FetchResponse<'_> = answer.read()?;
     ClientError::check(response.error_code, None, || "reading".into())?;
-    let (has_ids, mut returned) = (answer.version >= TOPIC_IDS_FROM, BTreeMap::new());
+    let (has_ids, mut returned) = (answer.version >= TOPIC_IDS_FROM, SortedMap::new());
     for topic in &response.responses {
         let key = if has_ids { &topic.topic_id } else { topic.topic.as_bytes() };
         returned.extend(topic.partitions.iter().map(|data| ((key, data.partition_index.cast_unsigned()), data)));

@@ -1,9 +1,9 @@
 //! The client's side of a fetch session (KIP-227), with which idle partitions cost no bytes.
 
-use std::collections::BTreeMap;
 use std::ops::Range;
 
 use super::leaders::Place;
+use crate::common::sorted::SortedMap;
 use crate::common::types::Offset;
 use crate::kafka::fetch_session::{FINAL_EPOCH, next_epoch};
 
@@ -19,7 +19,7 @@ pub(super) struct FetchSession {
     epoch: i32,
     has_ids: bool,
     /// Each partition's fetch offset, and the range of its log if the broker has reported one.
-    partitions: BTreeMap<Place, (Offset, Option<Range<Offset>>)>,
+    partitions: SortedMap<Place, (Offset, Option<Range<Offset>>)>,
 }
 
 /// The session's part of one request.

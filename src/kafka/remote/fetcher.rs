@@ -8,8 +8,6 @@
 //! A buffer whose request fails goes to the routing thread, which finds its leader again, and ends the retries at the
 //! request timeout.
 
-use std::collections::BTreeMap;
-use std::collections::btree_map::Entry;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -20,6 +18,7 @@ use super::leaders::{IDLE_MAX, Place, Route};
 use super::topics::TopicMirror;
 use crate::broker::auth::resource::{Operation, Resource};
 use crate::common::error::{Error, Result};
+use crate::common::sorted::{Entry, SortedMap};
 use crate::common::types::Offset;
 use crate::kafka::client::Client;
 use crate::kafka::client::error::ClientError;
@@ -43,12 +42,12 @@ pub(super) struct Fetcher {
 
 #[derive(Debug, Default)]
 struct State {
-    feeds: BTreeMap<u64, Feed>,
+    feeds: SortedMap<u64, Feed>,
     /// A counter of new feeds and of responses.
     clock: u64,
     /// The running threads, by their leader's address and their index in [`WAITS`]. The value says whether the thread has
     /// a request in flight.
-    threads: BTreeMap<(String, usize), bool>,
+    threads: SortedMap<(String, usize), bool>,
     has_router: bool,
     is_closed: bool,
 }
@@ -383,7 +382,7 @@ impl State {
         }
         // A request has one offset per partition: that of the reader that has waited longest.
         candidates.sort_by_key(|(served, _)| *served);
-        let (mut chosen, mut wanted) = (BTreeMap::new(), Vec::new());
+        let (mut chosen, mut wanted) = (SortedMap::new(), Vec::new());
         for (_, candidate) in candidates {
             let rank = chosen.len();
             match *chosen.entry(candidate.target.place.clone()).or_insert((rank, candidate.offset)) {

@@ -1,12 +1,11 @@
 //! Finds the addresses of partition leaders, for the sender and the fetcher.
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use super::listing::substitute_id;
 use super::topics::TopicMirror;
 use crate::common::error::Error;
-use crate::common::ordered::CollectOrdered;
+use crate::common::sorted::{SortedMap, SortedSet};
 use crate::common::types::{TopicId, TopicPartition};
 use crate::kafka::client::Client;
 use crate::kafka::client::error::ClientError;
@@ -47,8 +46,8 @@ impl TopicMirror {
     /// Asks once for the leaders of `places`, and returns a route for each.
     pub(super) fn find_leaders(&self, places: &[Place]) -> Vec<Route> {
         let found = self.connector.attempt(|client| {
-            let mut errors = BTreeMap::new();
-            for topic in places.iter().map(|place| &place.name.topic).collect_ordered::<BTreeSet<_>>() {
+            let mut errors = SortedMap::new();
+            for topic in places.iter().map(|place| &place.name.topic).collect::<SortedSet<_>>() {
                 match client.refresh_metadata(Some(&[topic])) {
                     Ok(()) => {}
                     Err(error) if error.code().is_some() => drop(errors.insert(topic, error)),

@@ -1,6 +1,5 @@
 //! Asks a remote broker for its topics and their settings.
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::hash::Hasher;
 use std::sync::Arc;
 
@@ -11,7 +10,7 @@ use crate::broker::topic::metadata::Entry;
 use crate::common::config::TopicConfig;
 use crate::common::config::topic_settings::Setting;
 use crate::common::error::Result;
-use crate::common::ordered::CollectOrdered;
+use crate::common::sorted::{SortedMap, SortedSet};
 use crate::common::types::{TopicId, TopicName};
 use crate::kafka::client::Client;
 use crate::kafka::client::error::ClientError;
@@ -23,9 +22,9 @@ use crate::kafka::protocol::messages::metadata::{MetadataRequest, MetadataReques
 /// The topics that a broker has described.
 #[derive(Default)]
 pub(super) struct Listing {
-    pub(super) topics: BTreeMap<TopicName, Entry>,
+    pub(super) topics: SortedMap<TopicName, Entry>,
     /// The requested names that the client may not describe.
-    pub(super) denied: BTreeSet<TopicName>,
+    pub(super) denied: SortedSet<TopicName>,
     pub(super) is_standalone: bool,
 }
 
@@ -48,8 +47,8 @@ pub(super) fn from_headwater(
         let topics = topics.into_iter().filter_map(|(name, id, config)| {
             Some((TopicName::new_for_users(&name).ok()?, Entry { id, config: Arc::new(config.load_known()) }))
         });
-        let denied = denied.iter().filter_map(|name| TopicName::new(name).ok()).collect_ordered();
-        Listing { topics: topics.collect_ordered(), denied, is_standalone: !is_cluster }
+        let denied = denied.iter().filter_map(|name| TopicName::new(name).ok()).collect();
+        Listing { topics: topics.collect(), denied, is_standalone: !is_cluster }
     }))
 }
 

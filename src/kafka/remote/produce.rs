@@ -1,7 +1,5 @@
 //! Turns batches into Produce requests, and the responses into a verdict for each batch.
 
-use std::collections::BTreeMap;
-
 use super::connector::Connector;
 use super::leaders::Place;
 use super::send_queue::{Batch, Verdict};
@@ -9,6 +7,7 @@ use crate::batch::header::BatchHeader;
 use crate::broker::auth::resource::{Operation, Resource};
 use crate::broker::partition::atomic_batch::PartitionBatch;
 use crate::common::error::Error;
+use crate::common::sorted::SortedMap;
 use crate::common::types::Offset;
 use crate::kafka::client::connection::RawResponse;
 use crate::kafka::client::error::ClientError;
@@ -65,7 +64,7 @@ impl Outgoing {
     pub(super) fn verdicts(&self, connector: &Connector, answer: &RawResponse) -> Result<Vec<Verdict>, ClientError> {
         let response: ProduceResponse<'_> = answer.read()?;
         let has_ids = answer.version >= TOPIC_IDS_FROM;
-        let mut results = BTreeMap::new();
+        let mut results = SortedMap::new();
         for topic in &response.responses {
             let key = if has_ids { &topic.topic_id } else { topic.name.as_bytes() };
             results.extend(topic.partition_responses.iter().map(|it| ((key, it.index.cast_unsigned()), it)));

@@ -5,7 +5,7 @@
 //! its leader again, gets producer IDs, and ends the retries at the request timeout.
 
 use std::cell::Cell;
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::collections::VecDeque;
 use std::io;
 use std::sync::Arc;
 
@@ -18,7 +18,7 @@ use crate::broker::auth::resource::{Operation, Resource};
 use crate::broker::partition::append_request::AppendRequest;
 use crate::broker::partition::close_failures::CloseFailures;
 use crate::common::error::{Error, Result};
-use crate::common::ordered::CollectOrdered;
+use crate::common::sorted::{SortedMap, SortedSet};
 use crate::common::types::{Offset, TopicId, TopicIdPartition, TopicPartition};
 use crate::kafka::client::error::ClientError;
 use crate::kafka::client::transaction::ProducerId;
@@ -55,13 +55,13 @@ pub(super) struct Sender {
 
 #[derive(Debug, Default)]
 struct State {
-    queues: BTreeMap<TopicIdPartition, SendQueue>,
+    queues: SortedMap<TopicIdPartition, SendQueue>,
     /// The queues that have batches.
-    active: BTreeSet<TopicIdPartition>,
+    active: SortedSet<TopicIdPartition>,
     /// The topics that have had a producer that waits for durability.
-    durable: BTreeSet<TopicId>,
+    durable: SortedSet<TopicId>,
     /// The addresses that have a thread.
-    leaders: BTreeSet<String>,
+    leaders: SortedSet<String>,
     has_router: bool,
     /// The size of the batches that have not finished.
     bytes: usize,
@@ -253,7 +253,7 @@ impl Sender {
 
     /// Removes the empty queues of deleted topics.
     fn forget_deleted(&self) {
-        let mut deleted: BTreeSet<_> = self.state.lock().queues.keys().map(|key| key.0).collect_ordered();
+        let mut deleted: SortedSet<_> = self.state.lock().queues.keys().map(|key| key.0).collect();
         deleted.retain(|id| self.mirror.name_of(*id).is_none());
         let mut state = self.state.lock();
         state.queues.retain(|key, queue| !queue.is_empty() || !deleted.contains(&key.0));
@@ -266,7 +266,7 @@ impl Sender {
         queue: &mut SendQueue,
         route: Route,
         producer: Option<&Result<ProducerId, ClientError>>,
-        leaders: &mut BTreeSet<String>,
+        leaders: &mut SortedSet<String>,
     ) -> Result<()> {
         match (route, producer.filter(|_| queue.producer.is_none())) {
             (Route::Failed(error), _) => return Err(error),

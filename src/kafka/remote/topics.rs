@@ -3,7 +3,6 @@
 //! Opening a topic asks the broker, so a program sees every change that preceded the call. In between, a thread follows
 //! the list for the handles that are already open: Headwater reports a change at once, and other brokers are polled.
 
-use std::collections::BTreeMap;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
@@ -14,7 +13,7 @@ use crate::broker::topic::metadata::Entry;
 use crate::broker::topic::registry::Registry;
 use crate::common::config::topic::PARTITIONS_MAX;
 use crate::common::error::{Error, Result};
-use crate::common::ordered::CollectOrdered;
+use crate::common::sorted::SortedMap;
 use crate::common::types::{Offset, TopicId, TopicIdPartition, TopicName};
 use crate::kafka::client::Client;
 use crate::kafka::client::error::ClientError;
@@ -41,7 +40,7 @@ pub(crate) struct TopicMirror {
     /// it is kept although a node does not list it.
     ///
     /// The lock is held from a request until its response is installed, so an older list never replaces a newer one.
-    fresh: Mutex<BTreeMap<TopicName, Deadline>>,
+    fresh: Mutex<SortedMap<TopicName, Deadline>>,
     is_standalone: AtomicBool,
 }
 
@@ -109,7 +108,7 @@ impl TopicMirror {
     pub(super) fn remove(&self, name: &TopicName, id: TopicId) -> Result<()> {
         let (_installing, registry) = (self.fresh.lock(), self.registry()?);
         let others = registry.context().meta.topics().into_iter().filter(|it| (&it.0, it.1.id) != (name, id));
-        registry.mirror(others.collect_ordered())
+        registry.mirror(others.collect())
     }
 
     fn registry(&self) -> Result<Arc<Registry>> {
@@ -156,7 +155,7 @@ impl TopicMirror {
     fn install(
         &self,
         registry: &Registry,
-        fresh: &mut BTreeMap<TopicName, Deadline>,
+        fresh: &mut SortedMap<TopicName, Deadline>,
         mut names: Vec<TopicName>,
         mut listing: Listing,
     ) -> Result<()> {
@@ -176,7 +175,7 @@ impl TopicMirror {
         if names.is_empty() && listing.topics.is_empty() {
             return Ok(());
         }
-        let mut topics: BTreeMap<_, _> = meta.topics().into_iter().collect_ordered();
+        let mut topics: SortedMap<_, _> = meta.topics().into_iter().collect();
         names.iter().for_each(|name| drop(topics.remove(name)));
         for (name, entry) in listing.topics {
             if topics.insert(name.clone(), entry).is_none() && !self.connector.is_headwater() {

@@ -2,7 +2,6 @@
 //!
 //! A queue stays open for share consumers until none of them has a session or holds a job.
 
-use std::collections::BTreeMap;
 use std::future::poll_fn;
 use std::hash::{BuildHasher, RandomState};
 use std::sync::Arc;
@@ -21,7 +20,7 @@ use crate::clients::queue::take::{Budget, by_priority};
 use crate::common::config::group::{GroupConfig, ShareOffsetReset};
 use crate::common::config::{Start, Visibility};
 use crate::common::error::{Error, Result};
-use crate::common::ordered::CollectOrdered;
+use crate::common::sorted::SortedMap;
 use crate::common::types::{Offset, Timestamp, TopicId, TopicIdPartition};
 use crate::kafka::protocol::error_code;
 use crate::kafka::share::groups::ShareGroups;
@@ -42,9 +41,9 @@ const HANDOVER_PAUSE: Duration = Duration::from_secs(2);
 #[derive(Default)]
 pub(crate) struct QueueHost {
     /// The queues by name. No other lock is taken and no queue is dropped while this one is held.
-    hosted: Mutex<BTreeMap<String, Hosted>>,
+    hosted: Mutex<SortedMap<String, Hosted>>,
     /// The queues that are being handed over, each with the time until which this node leaves it closed.
-    paused: Mutex<BTreeMap<String, Deadline>>,
+    paused: Mutex<SortedMap<String, Deadline>>,
     /// Turns a member ID into a [`Holder`]. Its key is random, so a client cannot choose an ID that collides.
     hasher: RandomState,
     pub(super) workers: WorkerHost,
@@ -53,7 +52,7 @@ pub(crate) struct QueueHost {
 struct Hosted {
     queue: Arc<OpenQueue>,
     /// The members that fetch, each with its ID and the time at which it counts as gone.
-    members: BTreeMap<Holder, (String, Deadline)>,
+    members: SortedMap<Holder, (String, Deadline)>,
 }
 
 impl QueueHost {
@@ -141,15 +140,15 @@ impl QueueHost {
     }
 
     /// Returns the IDs of the members that fetch from the queue of `group` on this node.
-    pub(crate) fn members(&self, group: &str) -> BTreeMap<Holder, String> {
+    pub(crate) fn members(&self, group: &str) -> SortedMap<Holder, String> {
         let hosted = self.hosted.lock();
         let members = hosted.get(group).into_iter().flat_map(|hosted| &hosted.members);
-        members.map(|(holder, (member, _))| (*holder, member.clone())).collect_ordered()
+        members.map(|(holder, (member, _))| (*holder, member.clone())).collect()
     }
 
     fn keep_open(&self, queue: &Arc<OpenQueue>, member: &str) -> Holder {
         let (holder, mut hosted) = (self.holder(member), self.hosted.lock());
-        let new = || Hosted { queue: Arc::clone(queue), members: BTreeMap::new() };
+        let new = || Hosted { queue: Arc::clone(queue), members: SortedMap::new() };
         let entry = hosted.entry(queue.membership.group().into()).or_insert_with(new);
         entry.members.insert(holder, (member.into(), Deadline::after(IDLE_MAX)));
         let replaced = std::mem::replace(&mut entry.queue, Arc::clone(queue));
@@ -284,7 +283,7 @@ fn acquire(
     let config = broker.group_config(queue.membership.group());
     let rules = Rules::of_share_group(&config);
     let (mut results, mut lines) = (Vec::new(), Vec::new());
-    let mut opened: BTreeMap<TopicId, Result<()>> = BTreeMap::new();
+    let mut opened: SortedMap<TopicId, Result<()>> = SortedMap::new();
     for &(topic, partition) in partitions {
         let line = queue.partition((topic, partition)).map(Ok).unwrap_or_else(|| {
             opened.entry(topic).or_insert_with(|| open_topic(broker, queue, topic, &rules, &config)).clone()?;

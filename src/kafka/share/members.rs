@@ -4,10 +4,9 @@
 //! and no job waits for a dead member's session to time out. Members are not stored: after a restart or a change of
 //! coordinator they get `UNKNOWN_MEMBER_ID` and join again.
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use crate::common::ordered::CollectOrdered;
+use crate::common::sorted::{SortedMap, SortedSet};
 use crate::common::types::{PartitionId, TopicId};
 use crate::kafka::protocol::error_code;
 use crate::kafka::share::messages::Refusal;
@@ -20,18 +19,18 @@ const BYTES_MAX: usize = 64 << 20;
 const ENTRY_BYTES: usize = 128;
 
 /// The number of partitions of each assigned topic.
-pub(crate) type Assignment = BTreeMap<TopicId, PartitionId>;
+pub(crate) type Assignment = SortedMap<TopicId, PartitionId>;
 
 #[derive(Debug, Default)]
 pub(crate) struct Members {
-    groups: BTreeMap<String, Group>,
+    groups: SortedMap<String, Group>,
     bytes: usize,
 }
 
 #[derive(Clone, Debug)]
 pub(crate) struct Group {
     pub(crate) epoch: i32,
-    pub(crate) members: BTreeMap<String, Member>,
+    pub(crate) members: SortedMap<String, Member>,
 }
 
 #[derive(Clone, Debug, Default)]
@@ -42,7 +41,7 @@ pub(crate) struct Member {
     pub(crate) rack: Option<String>,
     pub(crate) client_id: String,
     pub(crate) client_host: String,
-    pub(crate) topics: BTreeSet<String>,
+    pub(crate) topics: SortedSet<String>,
     pub(crate) assignment: Assignment,
     expires_at: Duration,
 }
@@ -54,7 +53,7 @@ pub(crate) struct Heartbeat<'a> {
     /// The member's epoch, or 0 to join.
     pub(crate) epoch: i32,
     pub(crate) rack: Option<String>,
-    pub(crate) topics: Option<BTreeSet<String>>,
+    pub(crate) topics: Option<SortedSet<String>>,
     pub(crate) client_id: String,
     pub(crate) client_host: String,
     pub(crate) session_timeout: Duration,
@@ -62,7 +61,7 @@ pub(crate) struct Heartbeat<'a> {
 
 impl Default for Group {
     fn default() -> Self {
-        Self { epoch: 1, members: BTreeMap::new() }
+        Self { epoch: 1, members: SortedMap::new() }
     }
 }
 
@@ -140,7 +139,7 @@ impl Members {
         (member.client_id, member.client_host) = (beat.client_id, beat.client_host);
         member.rack = beat.rack.or(member.rack);
         member.topics = beat.topics.unwrap_or(member.topics);
-        member.assignment = member.topics.iter().filter_map(|topic| find(topic)).collect_ordered();
+        member.assignment = member.topics.iter().filter_map(|topic| find(topic)).collect();
         member.expires_at = now.saturating_add(beat.session_timeout);
         let bytes = self.bytes - known.map_or(0, Member::bytes) + member.bytes();
         if bytes > BYTES_MAX {

@@ -1,6 +1,5 @@
 //! The share sessions and hosted queues of a node, their timer, and the route to the node that has a queue open.
 
-use std::collections::BTreeMap;
 use std::future::Future;
 use std::pin::Pin;
 use std::sync::{Arc, OnceLock, Weak};
@@ -10,6 +9,7 @@ use crate::broker::Broker;
 use crate::clients::queue_admin::local::{AuthorizedCommand, may_be_open};
 use crate::clients::queue_admin::messages::QueueReply;
 use crate::common::error::Result;
+use crate::common::sorted::SortedMap;
 use crate::kafka::context::RequestContext;
 use crate::kafka::context::connection_state::ConnectionState;
 use crate::kafka::native::queue::{SESSION_TIMEOUT, SessionId, WorkerOperation, WorkerReply, WorkerRequest};
@@ -42,7 +42,7 @@ pub(crate) struct ShareService {
     /// No other lock is taken while this one is held.
     pub(crate) sessions: Mutex<Sessions>,
     /// The worker sessions whose heartbeats arrive at this node. No other lock is taken while this one is held.
-    workers: Mutex<BTreeMap<SessionId, WorkerConnection>>,
+    workers: Mutex<SortedMap<SessionId, WorkerConnection>>,
     /// Set only on a cluster node.
     pub(crate) transport: OnceLock<Weak<dyn QueueTransport>>,
     /// Runs in real time while there are sessions or hosted queues.

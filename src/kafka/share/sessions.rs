@@ -3,9 +3,9 @@
 //! A session ends with its last request or with the connection that opened it. The member's jobs in its partitions are
 //! then released.
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Weak;
 
+use crate::common::sorted::{SortedMap, SortedSet};
 use crate::common::types::TopicIdPartition;
 use crate::kafka::context::connection_state::ConnectionState;
 use crate::kafka::protocol::error_code;
@@ -26,7 +26,7 @@ pub(crate) type SessionKey = (String, String);
 
 #[derive(Debug, Default)]
 pub(crate) struct Sessions {
-    open: BTreeMap<SessionKey, Session>,
+    open: SortedMap<SessionKey, Session>,
     /// The number of partitions in all sessions.
     partitions: usize,
 }
@@ -35,7 +35,7 @@ pub(crate) struct Sessions {
 struct Session {
     /// The epoch that the next request must have.
     epoch: i32,
-    partitions: BTreeSet<TopicIdPartition>,
+    partitions: SortedSet<TopicIdPartition>,
     connection: Weak<ConnectionState>,
 }
 
@@ -59,7 +59,7 @@ impl Sessions {
         if self.open.len() >= SESSIONS_MAX {
             return Err(limit_reached());
         }
-        self.open.insert(key.clone(), Session { epoch: 1, partitions: BTreeSet::new(), connection });
+        self.open.insert(key.clone(), Session { epoch: 1, partitions: SortedSet::new(), connection });
         Ok(())
     }
 
@@ -85,7 +85,7 @@ impl Sessions {
     pub(crate) fn update(
         &mut self,
         key: &SessionKey,
-        added: &BTreeSet<TopicIdPartition>,
+        added: &SortedSet<TopicIdPartition>,
         removed: impl Iterator<Item = TopicIdPartition>,
     ) -> Result<Vec<TopicIdPartition>, Refusal> {
         let partitions = &mut self.open.get_mut(key).ok_or_else(not_found)?.partitions;

@@ -1,6 +1,5 @@
 //! The [worker sessions](crate::kafka::native::queue) on this node. They keep their queues open.
 
-use std::collections::BTreeMap;
 use std::future::pending;
 use std::sync::Arc;
 use std::time::Duration;
@@ -8,6 +7,7 @@ use std::time::Duration;
 use crate::broker::Broker;
 use crate::clients::queue_admin::local::may_be_open;
 use crate::common::error::{Error, Result};
+use crate::common::sorted::SortedMap;
 use crate::kafka::native::queue::{CallError, SessionId, WorkerOperation, WorkerReply, WorkerRequest};
 use crate::kafka::share::task::TaskContext;
 use crate::kafka::share::worker_session::WorkerSession;
@@ -23,7 +23,7 @@ const END_POLL: Duration = Duration::from_millis(1);
 #[derive(Default)]
 pub(crate) struct WorkerHost {
     /// No session is dropped while this lock is held.
-    sessions: Mutex<BTreeMap<SessionId, Arc<WorkerSession>>>,
+    sessions: Mutex<SortedMap<SessionId, Arc<WorkerSession>>>,
 }
 
 impl WorkerHost {

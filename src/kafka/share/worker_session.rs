@@ -2,7 +2,6 @@
 //!
 //! The session holds an ordinary [`Delivery`] for each job of its client, so a remote call does what a local one does.
 
-use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::task::{Wake, Waker};
 use std::time::Duration;
@@ -17,6 +16,7 @@ use crate::clients::queue::shared::Shared;
 use crate::clients::queue::state_machine::Reason;
 use crate::clients::queue::suspects::Isolation;
 use crate::common::error::{Error, Result};
+use crate::common::sorted::SortedMap;
 use crate::common::types::Offset;
 use crate::kafka::native::queue::{
     CallError, DeliveredJob, HEARTBEAT_INTERVAL, LANES, MetricValues, RunningWorker, SESSION_TIMEOUT, WorkerAnswer,
@@ -47,7 +47,7 @@ pub(super) struct WorkerSession {
 
 struct State {
     /// The deliveries by number.
-    held: BTreeMap<u64, Delivery>,
+    held: SortedMap<u64, Delivery>,
     next_number: u64,
     /// The size of the last job that was taken, from which the next take estimates how many fit into a reply.
     job_bytes: usize,
@@ -89,7 +89,7 @@ impl Drop for WorkerSession {
 impl WorkerSession {
     pub(super) fn new(shared: Arc<Shared>, principal: &str, client: u64, settings: WorkerSettings) -> Self {
         let state = State {
-            held: BTreeMap::new(),
+            held: SortedMap::new(),
             next_number: 0,
             job_bytes: 1,
             lanes: Default::default(),

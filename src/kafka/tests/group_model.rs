@@ -4,7 +4,6 @@
 //! The test guards against two owners of a partition (P10), an unassigned partition, endless rebalances, and commits by
 //! an evicted member. A failure prints its seed and a minimal sequence of steps.
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -16,6 +15,7 @@ use crate::broker::Broker;
 use crate::broker::group::offsets::{Commit, OffsetAndMetadata};
 use crate::clients::consumer::Consumer;
 use crate::common::config::Start;
+use crate::common::sorted::{SortedMap, SortedSet};
 use crate::common::types::{Timestamp, TopicId};
 use crate::platform::time::Clock;
 
@@ -28,7 +28,7 @@ use crate::kafka::protocol::messages::consumer_protocol::{
 };
 use crate::kafka::protocol::wire::{Field, Reader, Writer};
 
-type Places = BTreeSet<(String, u32)>;
+type Places = SortedSet<(String, u32)>;
 
 /// Model of a classic-protocol client.
 struct Classic {
@@ -46,7 +46,7 @@ enum At {
     Out,
     Joining(Ticket),
     /// The client has yet to send SyncGroup, with these assignments if it is the leader.
-    Joined(BTreeMap<String, Vec<u8>>),
+    Joined(SortedMap<String, Vec<u8>>),
     Syncing(Ticket),
     Member,
 }
@@ -169,9 +169,9 @@ struct ConsumerProtocolClient {
     group: Arc<ClientGroup>,
     id: String,
     epoch: i32,
-    owned: BTreeSet<(TopicId, u32)>,
+    owned: SortedSet<(TopicId, u32)>,
     /// The assignment received, which the client applies in its next step.
-    assignment: Option<BTreeSet<(TopicId, u32)>>,
+    assignment: Option<SortedSet<(TopicId, u32)>>,
 }
 
 impl ConsumerProtocolClient {
@@ -202,7 +202,7 @@ impl ConsumerProtocolClient {
     }
 
     fn forget(&mut self) {
-        (self.epoch, self.owned, self.assignment) = (0, BTreeSet::new(), None);
+        (self.epoch, self.owned, self.assignment) = (0, SortedSet::new(), None);
     }
 }
 
@@ -253,7 +253,7 @@ struct World {
     consumers: Vec<Option<Consumer>>,
     given: u32,
     partitions: u32,
-    counts: BTreeMap<&'static str, u32>,
+    counts: SortedMap<&'static str, u32>,
 }
 
 impl World {
@@ -272,7 +272,7 @@ impl World {
             group: Arc::clone(&group),
             id: format!("m{seat}"),
             epoch: 0,
-            owned: BTreeSet::new(),
+            owned: SortedSet::new(),
             assignment: None,
         };
         let moderns = (0..MEMBER_SLOTS).map(modern).collect();
@@ -286,7 +286,7 @@ impl World {
             consumers,
             given: 0,
             partitions: 4,
-            counts: BTreeMap::new(),
+            counts: SortedMap::new(),
         }
     }
 
@@ -338,8 +338,8 @@ impl World {
         }
     }
 
-    fn owners(&self) -> BTreeMap<(String, u32), Vec<String>> {
-        let mut owners: BTreeMap<(String, u32), Vec<String>> = BTreeMap::new();
+    fn owners(&self) -> SortedMap<(String, u32), Vec<String>> {
+        let mut owners: SortedMap<(String, u32), Vec<String>> = SortedMap::new();
         let mut own = |places: Places, name: &str| {
             places.into_iter().for_each(|place| owners.entry(place).or_default().push(name.into()));
         };
@@ -414,8 +414,8 @@ impl World {
 
 /// Assigns as a leader client does, but unlike the broker's assignors. A partition that another member still owns goes to
 /// nobody.
-fn lead(members: &[JoinedMember], partitions: u32) -> BTreeMap<String, Vec<u8>> {
-    let names = BTreeMap::from([(TopicId(1), "orders".to_owned()), (TopicId(2), "bills".to_owned())]);
+fn lead(members: &[JoinedMember], partitions: u32) -> SortedMap<String, Vec<u8>> {
+    let names = SortedMap::from([(TopicId(1), "orders".to_owned()), (TopicId(2), "bills".to_owned())]);
     let owned = |member: &JoinedMember| Subscription::read(&member.metadata).expect("a subscription").owned;
     let share = |(rank, member): (usize, &JoinedMember)| {
         let all = (0..partitions).map(|partition| (TopicId(1), partition)).chain([(TopicId(2), 0)]);
@@ -447,7 +447,7 @@ fn live(seed: u64, protocols: [&'static str; MEMBER_SLOTS]) {
     bytes[..8].copy_from_slice(&u64::to_le_bytes(seed));
     let rng = TestRng::from_seed(RngAlgorithm::ChaCha, &bytes);
     let config = Config { cases: 25, failure_persistence: None, max_shrink_iters: 500, ..Config::default() };
-    let counts = std::cell::RefCell::new(BTreeMap::<&str, u32>::new());
+    let counts = std::cell::RefCell::new(SortedMap::<&str, u32>::new());
     let outcome = TestRunner::new_with_rng(config, rng).run(&vec(step(), 1..200), |steps| {
         let mut world = World::new(protocols);
         steps.into_iter().for_each(|step| world.take(step));

@@ -5,6 +5,7 @@ use std::time::Duration;
 use crate::broker::Broker;
 use crate::broker::auth::resource::{Operation, Resource};
 use crate::common::error::Result;
+use crate::common::sorted::CompactSort;
 use crate::common::types::{Timestamp, TopicIdPartition, TopicPartition};
 use crate::log::isolation::AbortResult;
 
@@ -92,7 +93,7 @@ pub(crate) fn describe(broker: &Broker, only: Option<&[&str]>) -> Result<Vec<Tra
         let named =
             |(topic, partition): TopicIdPartition| Some(TopicPartition { topic: topics.name_of(topic)?, partition });
         let mut partitions: Vec<_> = producer.partitions.into_keys().filter_map(named).collect();
-        partitions.sort();
+        partitions.compact_sort();
         TransactionDescription {
             transactional_id,
             state: producer.stage.name().into(),

@@ -19,7 +19,6 @@
 //! because the producer was admitted only after that entry. After a coordinator change, the changelog and the
 //! partitions reject the old coordinator's writes. The new coordinator completes any unfinished transactions.
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
@@ -32,7 +31,7 @@ use crate::broker::state_store::changelog::{Changelog, Replay};
 use crate::broker::state_store::owned::{Access, OwnedStore};
 use crate::broker::topic::registry::Registry;
 use crate::common::error::{Error, Result};
-use crate::common::ordered::CollectOrdered;
+use crate::common::sorted::{SortedMap, SortedSet};
 use crate::common::types::{Offset, Timestamp, TopicIdPartition};
 use crate::log::isolation::TRANSACTION_TOPIC as TOPIC;
 use crate::log::sync_many::sync_all;
@@ -69,7 +68,7 @@ pub(crate) struct TransactionCoordinator {
     term: Option<u64>,
     /// Partitions whose local replica is known to have every transaction marker that the previous transaction
     /// coordinator wrote. This lock guards no other data.
-    pub(super) caught_up: Mutex<BTreeSet<TopicIdPartition>>,
+    pub(super) caught_up: Mutex<SortedSet<TopicIdPartition>>,
 }
 
 /// The result of an attempt to complete a transaction.
@@ -522,7 +521,7 @@ impl TransactionCoordinator {
         self.commit(broker, name)?;
         let marked = self.mark(broker.registry(), &producer, outcome)?;
         let ended =
-            TransactionMetadata { stage, partitions: BTreeMap::new(), commits: BTreeMap::new(), ..producer.clone() };
+            TransactionMetadata { stage, partitions: SortedMap::new(), commits: SortedMap::new(), ..producer.clone() };
         let end = {
             let mut table = self.store.table.write();
             let mut changes = Vec::new();
@@ -562,7 +561,7 @@ impl TransactionCoordinator {
         }
         commit_offsets(broker, &producer)?;
         // The offsets are stable now, even if the remaining steps must be retried.
-        let committed = TransactionMetadata { commits: BTreeMap::new(), ..producer };
+        let committed = TransactionMetadata { commits: SortedMap::new(), ..producer };
         self.write_metadata(&mut self.store.table.write(), name, committed).map(drop)
     }
 
@@ -694,11 +693,11 @@ impl TransactionCoordinator {
     }
 
     /// Returns the partitions for which `group` has offset commits pending in an unfinished transaction.
-    pub(crate) fn unstable(&self, group: &str) -> BTreeSet<TopicIdPartition> {
+    pub(crate) fn unstable(&self, group: &str) -> SortedSet<TopicIdPartition> {
         let table = self.store.table.read();
         let under_way = table.producers.values().filter(|producer| producer.is_in_progress());
         let theirs = under_way.flat_map(|producer| producer.commits.keys()).filter(|(of, _)| of == group);
-        theirs.map(|(_, place)| *place).collect_ordered()
+        theirs.map(|(_, place)| *place).collect()
     }
 }
 

@@ -1,12 +1,12 @@
 //! The metadata of one transactional ID, and its changelog encoding (F-23).
 
-use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
 use crate::broker::group::offset_record::{Key, TransactionKey};
 use crate::broker::state_store::changelog::RecordDecodeError;
 use crate::common::byte_reader::ByteReader;
+use crate::common::sorted::SortedMap;
 use crate::common::types::{LeaderEpoch, Offset, Timestamp, TopicId, TopicIdPartition};
 use crate::platform::sync::plain::Mutex;
 
@@ -70,9 +70,9 @@ pub(crate) struct TransactionMetadata {
     pub(crate) stage: TransactionState,
     pub(crate) began: Timestamp,
     /// The transaction's partitions, each with a lower bound on the offsets that the transaction has written there.
-    pub(crate) partitions: BTreeMap<TopicIdPartition, Offset>,
+    pub(crate) partitions: SortedMap<TopicIdPartition, Offset>,
     /// Pending offset commits, by group and partition.
-    pub(crate) commits: BTreeMap<(String, TopicIdPartition), PendingCommit>,
+    pub(crate) commits: SortedMap<(String, TopicIdPartition), PendingCommit>,
     /// The producer ID and epoch from before the last epoch bump, kept until the next transaction starts. They identify
     /// a retried request whose first response was lost, and a producer that may continue after a timeout.
     pub(crate) before: Option<(i64, i16)>,
@@ -94,8 +94,8 @@ impl TransactionMetadata {
             timeout,
             stage: TransactionState::Fresh,
             began: Timestamp(0),
-            partitions: BTreeMap::new(),
-            commits: BTreeMap::new(),
+            partitions: SortedMap::new(),
+            commits: SortedMap::new(),
             before: None,
             ending: Arc::default(),
         }

@@ -1,7 +1,6 @@
 //! The coordinator's side of a producer's requests: starting an epoch, adding partitions and offsets to a transaction,
 //! and ending it. The [coordinator](super::coordinator) states the invariants TXN-1 to TXN-4.
 
-use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -12,6 +11,7 @@ use crate::broker::partition::Partition;
 use crate::broker::partition::replication;
 use crate::broker::state_store::writer_fence::catch_up;
 use crate::common::error::Result;
+use crate::common::sorted::SortedMap;
 use crate::common::types::TopicIdPartition;
 use crate::log::sync_many::sync_all;
 
@@ -179,7 +179,7 @@ impl TransactionCoordinator {
         broker: &Broker,
         claim: ProducerIdAndEpoch<'_>,
         group: &str,
-        commits: BTreeMap<TopicIdPartition, PendingCommit>,
+        commits: SortedMap<TopicIdPartition, PendingCommit>,
         check_member: impl FnOnce() -> Result<(), i16>,
     ) -> Result<(), i16> {
         // Sync the records first. If a power failure lost them but kept the offset, the group would skip new records.

@@ -1,6 +1,5 @@
 //! The in-memory table of all transactions, and the encoding of its changelog records (F-23).
 
-use std::collections::BTreeMap;
 use std::ops::{ControlFlow, Range};
 use std::time::Duration;
 
@@ -8,6 +7,7 @@ use crate::broker::state_store::changelog::{Change, RecordDecodeError};
 use crate::broker::state_store::owned::OwnedTable;
 use crate::broker::topic::registry::Registry;
 use crate::common::byte_reader::ByteReader;
+use crate::common::sorted::SortedMap;
 use crate::common::types::{Offset, Timestamp, TopicIdPartition};
 
 use super::metadata::{ProducerIdAndEpoch, TransactionMetadata, TransactionState, decode_place, put_place};
@@ -22,14 +22,14 @@ const EXPIRATION: Duration = Duration::from_secs(7 * 86_400);
 /// The metadata of every transactional ID, and the index of aborted transactions.
 #[derive(Debug, Default)]
 pub(crate) struct Table {
-    pub(crate) producers: BTreeMap<String, TransactionMetadata>,
+    pub(crate) producers: SortedMap<String, TransactionMetadata>,
     /// First offset of each unfinished transaction, by partition and producer ID.
-    open: BTreeMap<TopicIdPartition, BTreeMap<i64, Offset>>,
+    open: SortedMap<TopicIdPartition, SortedMap<i64, Offset>>,
     /// Producer ID and first offset of each aborted transaction, by partition and marker offset.
-    aborted: BTreeMap<TopicIdPartition, BTreeMap<Offset, (i64, Offset)>>,
+    aborted: SortedMap<TopicIdPartition, SortedMap<Offset, (i64, Offset)>>,
     /// The deadline of each unfinished transaction, by transactional ID. At the deadline, an open transaction is
     /// aborted, and an unfinished commit or abort is retried.
-    pub(crate) deadlines: BTreeMap<String, Timestamp>,
+    pub(crate) deadlines: SortedMap<String, Timestamp>,
 }
 
 /// A decoded record of the transaction changelog. A `None` value is a tombstone.
@@ -211,7 +211,7 @@ impl Table {
 
     /// Returns the number of transactional IDs plus the number of aborted transactions that are recorded.
     pub(crate) fn len(&self) -> usize {
-        self.producers.len() + self.aborted.values().map(BTreeMap::len).sum::<usize>()
+        self.producers.len() + self.aborted.values().map(SortedMap::len).sum::<usize>()
     }
 }
 

@@ -21,7 +21,7 @@ mod tests;
 mod transactions;
 pub(crate) mod erasure;
 
-use std::collections::{BTreeMap, HashMap, HashSet};
+use std::collections::{HashMap, HashSet};
 use std::io;
 use std::ops::Range;
 use std::sync::Arc;
@@ -31,6 +31,7 @@ use crate::batch::BatchView;
 use crate::batch::outcomes::Outcomes;
 use crate::common::config::TopicConfig;
 use crate::common::error::{Error, Result};
+use crate::common::sorted::SortedMap;
 use crate::common::types::{Offset, Timestamp};
 use crate::log::compaction::transactions::TransactionScan;
 use crate::log::failure::write_refusal;
@@ -132,7 +133,7 @@ impl Compactor {
 #[derive(Debug, Default)]
 struct CompactorState {
     /// Cached segment statistics by base offset, so that each segment header is read only once after opening.
-    known: BTreeMap<Offset, SegmentStats>,
+    known: SortedMap<Offset, SegmentStats>,
     /// The base offset of each producer ID's last batch. `None` until the already compacted segments have been scanned.
     producers: Option<HashMap<i64, Offset>>,
     transactions: TransactionScan,

@@ -7,13 +7,12 @@
 //!
 //! A file is durably listed before its first commit, and durably taken off the list before it is reused or removed.
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::path::PathBuf;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
-use crate::common::ordered::CollectOrdered;
+use crate::common::sorted::{CompactSort, SortedMap, SortedSet};
 use crate::common::types::{Offset, PartitionId, TopicId, TopicIdPartition};
 use crate::log::Log;
 use crate::log::disk_budget::Budget;
@@ -80,7 +79,7 @@ struct ListState {
 #[derive(Debug, Default)]
 struct State {
     /// The files that have entries.
-    used: BTreeMap<Name, UsedFile>,
+    used: SortedMap<Name, UsedFile>,
     /// The files that are ready for reuse.
     free: Vec<WalFile>,
     /// The number of files that this run has created and not removed.
@@ -91,7 +90,7 @@ struct State {
 
 #[derive(Debug, Default)]
 struct UsedFile {
-    pins: BTreeMap<TopicIdPartition, Pin>,
+    pins: SortedMap<TopicIdPartition, Pin>,
     /// The file's record in the list. A file of an earlier run may have none.
     listed: Option<Listed>,
     is_active: bool,
@@ -133,11 +132,11 @@ impl ActiveFile {
 impl Files {
     /// Takes over the files that an earlier run has left. `partitions` has the partition count of each topic, and the
     /// entries of other partitions are ignored.
-    pub(super) fn new(spec: WalSpec, inherited: Scan, partitions: &BTreeMap<TopicId, PartitionId>) -> Self {
+    pub(super) fn new(spec: WalSpec, inherited: Scan, partitions: &SortedMap<TopicId, PartitionId>) -> Self {
         let mut state = State { next_number: 1, ..State::default() };
         for ScannedFile { name, sequence, listed, entries, damage } in inherited.files {
             state.next_number = state.next_number.max(name.number.max(sequence).saturating_add(1));
-            let mut pins = BTreeMap::<TopicIdPartition, Pin>::new();
+            let mut pins = SortedMap::<TopicIdPartition, Pin>::new();
             let is_corrupt = damage.is_some_and(|damage| damage.lost_before.is_some());
             if listed.is_some() && is_corrupt {
                 let all = partitions.iter().flat_map(|(topic, count)| (0..*count).map(|number| (*topic, number)));
@@ -165,15 +164,15 @@ impl Files {
         let state = self.state.lock();
         let pins = state.used.values().filter_map(|used| used.pins.get(&partition));
         let mut entries: Vec<_> = pins.flat_map(|pin| pin.entries.clone()).collect();
-        entries.sort_by_key(Entry::place);
+        entries.compact_sort_by_key(Entry::place);
         PartitionEntries { entries, witness: Arc::clone(&self.witness) }
     }
 
     /// Returns the topics for which earlier runs have left entries that are still needed.
-    pub(super) fn inherited_topics(&self) -> BTreeSet<TopicId> {
+    pub(super) fn inherited_topics(&self) -> SortedSet<TopicId> {
         let state = self.state.lock();
         let inherited = state.used.values().filter(|used| used.is_inherited);
-        inherited.flat_map(|used| used.pins.keys().map(|(topic, _)| *topic)).collect_ordered()
+        inherited.flat_map(|used| used.pins.keys().map(|(topic, _)| *topic)).collect()
     }
 
     /// Connects the pins of a partition to its log, which has just been recovered. Returns whether it has pins.

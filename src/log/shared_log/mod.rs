@@ -10,12 +10,12 @@
 
 pub(crate) mod files;
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use crate::alert::{Alert, Alerts};
 use crate::common::error::Result;
+use crate::common::sorted::{SortedMap, SortedSet};
 use crate::common::types::{Offset, PartitionId, TopicId, TopicIdPartition};
 use crate::log::Log;
 use crate::log::failure::io_error;
@@ -124,7 +124,7 @@ impl SharedLog {
     pub(crate) fn open(
         spec: WalSpec,
         alerts: &Alerts,
-        partitions: &BTreeMap<TopicId, PartitionId>,
+        partitions: &SortedMap<TopicId, PartitionId>,
     ) -> Result<Arc<Self>> {
         let (inherited, clock) = (reader::scan(&*spec.fs, &spec.dir)?, spec.clock.clone());
         for Damage { path, position, .. } in inherited.files.iter().filter_map(|file| file.damage.clone()) {
@@ -160,7 +160,7 @@ impl SharedLog {
     }
 
     /// Returns the topics that must be opened before the files of earlier runs can be removed.
-    pub(crate) fn inherited_topics(&self) -> BTreeSet<TopicId> {
+    pub(crate) fn inherited_topics(&self) -> SortedSet<TopicId> {
         self.files.inherited_topics()
     }
 

@@ -1,6 +1,5 @@
 //! SASL users and their SCRAM credentials, persisted in the internal topic `__users` (format rule F-26).
 
-use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use crate::broker::Broker;
@@ -9,6 +8,7 @@ use crate::broker::state_store::changelog::{Change, RecordDecodeError, after_ver
 use crate::broker::state_store::table::{StateStore, Table};
 use crate::common::byte_reader::ByteReader;
 use crate::common::error::{Error, Result};
+use crate::common::sorted::SortedMap;
 use crate::net::security::random::random;
 use crate::net::security::sasl::SaslMechanism;
 use crate::net::security::scram::{Credential, ITERATIONS_MIN, ScramHash};
@@ -190,7 +190,7 @@ pub(crate) struct Credentials(Mutex<CredentialsInner>);
 /// other lock is taken while the lock around this struct is held.
 #[derive(Debug)]
 struct CredentialsInner {
-    by_name: BTreeMap<(String, ScramHash), Credential>,
+    by_name: SortedMap<(String, ScramHash), Credential>,
     /// The key from which fake credentials for unknown users are derived, so that a login attempt does not reveal
     /// whether a user exists.
     secret: Secret,
@@ -211,7 +211,7 @@ impl Credentials {
     /// Creates an empty credential table. `secret` is the key for deriving fake credentials for unknown users. If the
     /// topic `__users` already holds such a key, loading the topic replaces `secret` with it.
     fn new(secret: Secret) -> Self {
-        Self(Mutex::new(CredentialsInner { by_name: BTreeMap::new(), secret, is_secret_persisted: false }))
+        Self(Mutex::new(CredentialsInner { by_name: SortedMap::new(), secret, is_secret_persisted: false }))
     }
 
     /// Returns a user's credential. For an unknown user, returns a fake credential that matches no password. The fake

@@ -1,6 +1,5 @@
 //! Reads the files of the shared write-ahead log that an earlier run of the broker has left. Nothing here writes.
 
-use std::collections::BTreeSet;
 use std::io;
 use std::ops::Range;
 use std::path::{Path, PathBuf};
@@ -8,7 +7,7 @@ use std::sync::Arc;
 
 use crate::common::config::SEGMENT_BYTES_MAX;
 use crate::common::error::{Error, Result};
-use crate::common::ordered::CollectOrdered;
+use crate::common::sorted::{CompactSort, SortedSet};
 use crate::platform::fs::{File, Fs, is_zeros};
 use crate::storage::control_file::Control;
 use crate::storage::losses::LostTail;
@@ -137,7 +136,7 @@ pub(crate) fn scan(fs: &dyn Fs, dir: &Path) -> Result<Scan> {
     let list = FileList::read(fs, dir)?;
     let all_listed = list.as_ref().map_or(&[][..], |list| &list.files);
     let present = fs.list(dir).map_err(|e| Error::io("list", dir, e))?;
-    let mut names: BTreeSet<Name> = present.iter().filter_map(|name| Name::parse(name)).collect_ordered();
+    let mut names: SortedSet<Name> = present.iter().filter_map(|name| Name::parse(name)).collect();
     names.extend(all_listed.iter().map(|listed| Name::new(listed.number)));
     let mut files = Vec::new();
     for name in names {
@@ -157,7 +156,7 @@ pub(crate) fn scan(fs: &dyn Fs, dir: &Path) -> Result<Scan> {
         scanned.damage.take_if(|_| listed.is_none() && !name.predates_list);
         files.push(scanned);
     }
-    files.sort_unstable_by_key(|file| (file.sequence, file.name));
+    files.compact_sort_by_key(|file| (file.sequence, file.name));
     let witness = Witness {
         runs: list.as_ref().map_or(0..0, |list| list.runs.clone()),
         unlisted: Some(Damage { path: list::path(dir), position: 0, reason: UNLISTED, lost_before: None }),

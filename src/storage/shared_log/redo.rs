@@ -5,6 +5,7 @@ use std::path::Path;
 use std::sync::Arc;
 
 use crate::common::error::{Error, Result, is_full};
+use crate::common::sorted::CompactSort;
 use crate::common::types::Offset;
 use crate::platform::fs::{File, Fs};
 use crate::storage::control_file::RecoveryPoint;
@@ -31,7 +32,7 @@ impl<'a> Redo<'a> {
             end > (recovery_point.segment, recovery_point.position) || seeded_bug!("wal_stale_entries_replayed")
         };
         let mut entries: Vec<_> = entries.iter().filter(is_needed).collect();
-        entries.sort_by_key(|entry| entry.target.segment.base_offset);
+        entries.compact_sort_by_key(|entry| entry.target.segment.base_offset);
         Self { entries, recovery_point }
     }
 

@@ -4,14 +4,13 @@
 //! the shared log, and this view puts them back in memory. Under a running broker it changes nothing, because an entry
 //! equals the bytes that its segment already has.
 
-use std::collections::BTreeMap;
 use std::io;
 use std::ops::Range;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use crate::common::error::{Corruption, Error, Result};
-use crate::common::ordered::CollectOrdered;
+use crate::common::sorted::SortedMap;
 use crate::common::types::{Offset, PartitionId, TopicId, TopicName, TopicPartition};
 use crate::platform::fs::{File, Fs, Region};
 use crate::storage::control_file::{Control, Owner, RecoveryPoint};
@@ -28,7 +27,7 @@ const NAME: &str = "__wal";
 #[derive(Debug, Default)]
 pub(crate) struct WalView {
     /// The entries of each partition, oldest first.
-    entries: BTreeMap<(TopicId, PartitionId), Vec<Entry>>,
+    entries: SortedMap<(TopicId, PartitionId), Vec<Entry>>,
     corruption: Vec<Corruption>,
     witness: Arc<Witness>,
 }
@@ -76,9 +75,9 @@ impl WalView {
     }
 
     /// Returns the offset after the last record that the shared log has of each partition.
-    pub(crate) fn end_offsets(&self) -> BTreeMap<(TopicId, PartitionId), Offset> {
+    pub(crate) fn end_offsets(&self) -> SortedMap<(TopicId, PartitionId), Offset> {
         let end = |entries: &[Entry]| entries.iter().map(|entry| entry.target.end_offset).max().unwrap_or(0);
-        self.entries.iter().map(|(partition, entries)| (*partition, end(entries))).collect_ordered()
+        self.entries.iter().map(|(partition, entries)| (*partition, end(entries))).collect()
     }
 
     /// Adds the segments that replay would create to `segments`, a fresh listing of the partition directory `dir`.
@@ -87,7 +86,7 @@ impl WalView {
         fs: &dyn Fs,
         dir: &Path,
         owner: Owner,
-        segments: &mut BTreeMap<Offset, PathBuf>,
+        segments: &mut SortedMap<Offset, PathBuf>,
     ) -> Result<()> {
         let Some(redo) = self.redo(fs, dir, owner)? else { return Ok(()) };
         for (header, _) in redo.by_segment().filter(|(header, _)| !redo.was_synced(header)) {

@@ -1,10 +1,10 @@
 //! Admin requests to the group coordinator, which may be on this node or another, and their responses.
 
-use std::collections::BTreeMap;
 use std::time::Duration;
 
 use crate::broker::group::offsets::Commit;
 use crate::broker::group::state_machine::{GroupDescription, GroupState};
+use crate::common::sorted::SortedMap;
 use crate::common::types::TopicIdPartition;
 use crate::log::isolation::AbortResult;
 
@@ -28,7 +28,7 @@ rpc_messages!(
     #[derive(Clone, Debug)]
     pub(crate) enum GroupAdminResponse {
         /// The state and member count of each group, by name.
-        Listed(BTreeMap<String, (GroupState, usize)>),
+        Listed(SortedMap<String, (GroupState, usize)>),
         Described {
             live: Option<GroupDescription>,
             /// The coordinator's current uptime. The members' last poll times are uptimes on the same clock.

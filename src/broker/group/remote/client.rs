@@ -4,7 +4,7 @@
 //! for commits. A [`GroupTransport`] exchanges the mailbox's contents with the coordinator and reports whether the
 //! consumer is alive. A consumer that neither polls nor waits for records is evicted after its poll timeout.
 
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::collections::VecDeque;
 use std::fmt;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
@@ -17,7 +17,7 @@ use crate::broker::group::remote::member_messages::{HeartbeatRequest, HeartbeatR
 use crate::broker::group::resume::ResumePoints;
 use crate::broker::group::state_machine::Heartbeat;
 use crate::common::error::{Error, Result};
-use crate::common::ordered::{CollectOrdered, ordered_set};
+use crate::common::sorted::{SortedMap, SortedSet};
 use crate::common::types::{Offset, TopicId, TopicIdPartition};
 use crate::platform::sync::plain::Mutex;
 use crate::platform::sync::{AtomicU64, Ordering};
@@ -88,7 +88,7 @@ struct State {
     assigned: Vec<TopicIdPartition>,
     revoke: Vec<TopicIdPartition>,
     /// The cached committed and start offsets of the partitions that the member owns.
-    granted: BTreeMap<TopicIdPartition, Granted>,
+    granted: SortedMap<TopicIdPartition, Granted>,
     /// The sequence number of the last heartbeat response received from the coordinator.
     last_response: u64,
     /// Queued operations (commits, releases and so on) that the coordinator has not acknowledged.
@@ -96,7 +96,7 @@ struct State {
     /// The sequence number of the oldest queued operation that the coordinator has not acknowledged.
     first: u64,
     /// Handles for delivering the results of pending offset commits, by the sequence number of the commit operation.
-    commits: BTreeMap<u64, Arc<Outcome>>,
+    commits: SortedMap<u64, Arc<Outcome>>,
     has_polled: bool,
     /// Number of the consumer's receive calls that are currently waiting for records.
     waits: usize,
@@ -157,11 +157,11 @@ impl RemoteMember {
             generation: 0,
             assigned: Vec::new(),
             revoke: Vec::new(),
-            granted: BTreeMap::new(),
+            granted: SortedMap::new(),
             last_response: 0,
             operations: VecDeque::new(),
             first: 0,
-            commits: BTreeMap::new(),
+            commits: SortedMap::new(),
             has_polled: true,
             waits: 0,
             is_silent: false,
@@ -270,7 +270,7 @@ impl RemoteMember {
     ///
     /// # Errors
     /// The errors of [`sync`](Self::sync).
-    pub(crate) fn subscribe(&self, topics: BTreeSet<TopicId>) -> Result<()> {
+    pub(crate) fn subscribe(&self, topics: SortedSet<TopicId>) -> Result<()> {
         self.send(|_| MemberOp::Subscribe(topics)).map(drop)
     }
 
@@ -281,7 +281,7 @@ impl RemoteMember {
             let _ = self.send(|state| {
                 partitions.iter().for_each(|place| _ = state.granted.remove(place));
                 // A new coordinator may have repeated the revocation.
-                let released = ordered_set(partitions);
+                let released = SortedSet::from_iter(partitions);
                 state.revoke.retain(|place| !released.contains(place));
                 MemberOp::Release(partitions.to_vec())
             });
@@ -517,13 +517,13 @@ impl State {
     }
 
     /// Returns the partitions that are released by queued operations with a sequence number of at least `number`.
-    fn released_from(&self, number: u64) -> BTreeSet<TopicIdPartition> {
+    fn released_from(&self, number: u64) -> SortedSet<TopicIdPartition> {
         let pending = (self.first..).zip(&self.operations).filter(|(at, _)| *at >= number);
         let released = pending.filter_map(|(_, operation)| match operation {
             MemberOp::Release(places) => Some(places),
             _ => None,
         });
-        released.flatten().copied().collect_ordered()
+        released.flatten().copied().collect()
     }
 }
 

@@ -1,11 +1,10 @@
 //! The RPC messages between a consumer and the group coordinator of a cluster.
 
-use std::collections::BTreeSet;
-
 use crate::broker::group::offsets::Commit;
 use crate::broker::group::state_machine::{MOVED, reason};
 use crate::broker::partition::atomic_batch::PartitionBatch;
 use crate::common::error::{Error, Result};
+use crate::common::sorted::SortedSet;
 use crate::common::types::{Offset, PartitionId, TopicId, TopicIdPartition, TopicName, TopicPartition};
 
 rpc_messages!(
@@ -22,7 +21,7 @@ rpc_messages!(
     /// An operation that a member asks the coordinator to apply.
     #[derive(Clone, PartialEq, Eq, Debug)]
     pub(crate) enum MemberOp {
-        Subscribe(BTreeSet<TopicId>),
+        Subscribe(SortedSet<TopicId>),
         Release(Vec<TopicIdPartition>),
         /// Records the offset at which the group starts consuming a partition that has no committed offset.
         Begin(TopicIdPartition, Offset),

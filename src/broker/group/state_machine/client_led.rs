@@ -4,11 +4,10 @@
 //! that any other kind of member can join at any time. Such a join ends the mode under the group's lock. The state
 //! machine then assigns again, starting from the recorded owners, and refuses an assignment that the leader sends later.
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use crate::broker::group::member::MemberId;
-use crate::common::ordered::CollectOrdered;
+use crate::common::sorted::{SortedMap, SortedSet};
 use crate::common::types::TopicIdPartition;
 
 use super::{GroupStateMachine, Heartbeat};
@@ -17,9 +16,9 @@ use super::{GroupStateMachine, Heartbeat};
 #[derive(Debug)]
 pub(crate) struct LeaderAssignment {
     pub(crate) member: MemberId,
-    pub(crate) assigned: BTreeSet<TopicIdPartition>,
+    pub(crate) assigned: SortedSet<TopicIdPartition>,
     /// The partitions that the client was still processing when it joined the generation.
-    pub(crate) in_use: BTreeSet<TopicIdPartition>,
+    pub(crate) in_use: SortedSet<TopicIdPartition>,
 }
 
 impl GroupStateMachine {
@@ -62,7 +61,7 @@ impl GroupStateMachine {
         if !self.is_client_led {
             return None;
         }
-        let counts: BTreeMap<_, _> = self.topics.iter().map(|(id, shape)| (id, shape.partitions)).collect_ordered();
+        let counts: SortedMap<_, _> = self.topics.iter().map(|(id, shape)| (id, shape.partitions)).collect();
         let exists = |(topic, at): &&TopicIdPartition| counts.get(topic).is_some_and(|count| at < count);
         let assigned = assignments.iter().map(|it| (it.member, &it.assigned));
         let in_use = assignments.iter().map(|it| (it.member, &it.in_use));

@@ -21,7 +21,6 @@
 
 pub(crate) mod client_led;
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use crate::broker::group::assignor::{MemberSubscription, assign};
@@ -29,6 +28,7 @@ use crate::broker::group::member::{JoinSpec, Member, MemberId, MemberSnapshot, P
 use crate::broker::group::topic_metadata::Topics;
 use crate::common::config::Assignor;
 use crate::common::error::{Error, Result};
+use crate::common::sorted::{SortedMap, SortedSet};
 use crate::common::types::{TopicId, TopicIdPartition};
 
 /// The membership and assignment state of one group. Member IDs are unique only within one state machine, so it must
@@ -48,13 +48,13 @@ pub(crate) struct GroupStateMachine {
     /// detect that the group must be persisted again.
     member_changes: u64,
     /// Active members, and static members that have left but whose assignments are kept.
-    members: BTreeMap<MemberId, Member>,
+    members: SortedMap<MemberId, Member>,
     /// Member IDs by static name (`group.instance.id`).
-    names: BTreeMap<String, MemberId>,
-    owners: BTreeMap<TopicIdPartition, MemberId>,
+    names: SortedMap<String, MemberId>,
+    owners: SortedMap<TopicIdPartition, MemberId>,
     next_id: u64,
     /// The reason why each former member was removed from the group, for up to [`GONE_MAX`] members.
-    gone: BTreeMap<MemberId, &'static str>,
+    gone: SortedMap<MemberId, &'static str>,
     /// The broker uptime before which no member can time out, so that timeout checks can be skipped until then.
     tick_at: Duration,
     /// Whether a leader client computes the assignment. If so, all members are classic Kafka clients, and none polls.
@@ -104,7 +104,7 @@ pub(crate) struct GroupDescription {
 pub(crate) struct MemberDescription {
     pub(crate) id: MemberId,
     pub(crate) instance: Option<String>,
-    pub(crate) topics: BTreeSet<TopicId>,
+    pub(crate) topics: SortedSet<TopicId>,
     pub(crate) owned: Vec<TopicIdPartition>,
     /// The partitions that the assignor chose for this member. The member may not own all of them yet.
     pub(crate) target: Vec<TopicIdPartition>,
@@ -153,11 +153,11 @@ impl GroupStateMachine {
             version: 0,
             generation_floor: 0,
             member_changes: 0,
-            members: BTreeMap::new(),
-            names: BTreeMap::new(),
-            owners: BTreeMap::new(),
+            members: SortedMap::new(),
+            names: SortedMap::new(),
+            owners: SortedMap::new(),
             next_id: 1,
-            gone: BTreeMap::new(),
+            gone: SortedMap::new(),
             tick_at: Duration::MAX,
             is_client_led: false,
         }
@@ -182,7 +182,7 @@ impl GroupStateMachine {
         topics: &Topics,
     ) {
         self.generation_floor = std::mem::replace(&mut self.generation, generation);
-        let mut targeted = BTreeSet::new();
+        let mut targeted = SortedSet::new();
         for (id, mut snapshot, lease) in members {
             // Conflicts arise only if corrupt records of the store were skipped.
             snapshot.owned.retain(|partition| *self.owners.entry(*partition).or_insert(id) == id);
@@ -335,7 +335,7 @@ impl GroupStateMachine {
     ///
     /// # Errors
     /// [`Error::Evicted`] if the member is no longer in the group.
-    pub(crate) fn subscribe(&mut self, now: Duration, id: MemberId, topics: BTreeSet<TopicId>) -> Result<()> {
+    pub(crate) fn subscribe(&mut self, now: Duration, id: MemberId, topics: SortedSet<TopicId>) -> Result<()> {
         let member = self.active_member(id)?;
         if member.spec.topics != topics {
             member.spec.topics = topics;
@@ -352,7 +352,7 @@ impl GroupStateMachine {
         &mut self,
         now: Duration,
         id: MemberId,
-        topics: BTreeSet<TopicId>,
+        topics: SortedSet<TopicId>,
         assignor: Assignor,
     ) -> Result<()> {
         let member = self.active_member(id)?;
@@ -399,8 +399,8 @@ impl GroupStateMachine {
         &mut self,
         now: Duration,
         id: MemberId,
-        partitions: &BTreeSet<TopicIdPartition>,
-    ) -> Result<BTreeSet<TopicIdPartition>> {
+        partitions: &SortedSet<TopicIdPartition>,
+    ) -> Result<SortedSet<TopicIdPartition>> {
         self.active_member(id)?;
         let mut claimed = partitions.clone();
         claimed.retain(|partition| *self.owners.entry(*partition).or_insert(id) == id);

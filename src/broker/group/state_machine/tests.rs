@@ -24,7 +24,7 @@ impl Scene {
     fn spec(&self, instance: Option<&str>) -> JoinSpec {
         JoinSpec {
             instance: instance.map(String::from),
-            topics: BTreeSet::from([ORDERS, BILLS]),
+            topics: SortedSet::from([ORDERS, BILLS]),
             poll_timeout: Duration::from_secs(10),
             session_timeout: Duration::from_secs(5),
             rebalance_timeout: Duration::from_secs(3),
@@ -158,7 +158,7 @@ fn member_that_stops_polling_is_evicted_and_rejected() {
         scene.group.poll(scene.now, second).expect_err("evicted"),
         scene.group.release(second, &[(ORDERS, 0)]).expect_err("evicted"),
         scene.group.may_commit(second, (ORDERS, 1)).expect_err("evicted"),
-        scene.group.subscribe(scene.now, second, BTreeSet::new()).expect_err("evicted"),
+        scene.group.subscribe(scene.now, second, SortedSet::new()).expect_err("evicted"),
     ] {
         assert!(
             matches!(&rejection, Error::Evicted { group, reason: STALLED, .. } if group == "billing"),
@@ -334,8 +334,8 @@ fn subscription_change_reassigns_affected_partitions() {
     scene.topics = topics(&[(ORDERS, "orders", 4), (BILLS, "bills", 1)]);
     let (first, second) = (scene.join(), scene.join());
     scene.settle(&[first, second]);
-    scene.group.subscribe(scene.now, first, BTreeSet::from([BILLS])).expect("a member");
-    scene.group.subscribe(scene.now, second, BTreeSet::from([ORDERS, BILLS])).expect("a member");
+    scene.group.subscribe(scene.now, first, SortedSet::from([BILLS])).expect("a member");
+    scene.group.subscribe(scene.now, second, SortedSet::from([ORDERS, BILLS])).expect("a member");
     scene.settle(&[first, second]);
     assert_eq!(scene.group.owner_of((BILLS, 0)).map(|(owner, _)| owner), Some(first));
     assert_eq!(scene.owned(second), [0, 1, 2, 3]);

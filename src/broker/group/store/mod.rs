@@ -4,7 +4,6 @@
 //! A caller passes in the current state of a group, and the store appends only the difference. An update may need
 //! several records. A reader ignores an update whose last record is missing, so each update is atomic.
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::ops::{Bound, ControlFlow};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
@@ -14,6 +13,7 @@ use crate::broker::state_store::changelog::{Change, Changelog, RecordDecodeError
 use crate::broker::state_store::owned::{Access, OwnedStore, OwnedTable};
 use crate::broker::topic::registry::Registry;
 use crate::common::error::{Error, Result};
+use crate::common::sorted::{SortedMap, SortedSet};
 use crate::common::types::Offset;
 use crate::platform::sync::plain::MutexGuard;
 use crate::platform::sync::{AtomicBool, Ordering};
@@ -42,7 +42,7 @@ pub(crate) struct MembershipStore {
 
 #[derive(Debug, Default)]
 struct Table {
-    groups: BTreeMap<String, Entry>,
+    groups: SortedMap<String, Entry>,
     /// Approximate size of the changelog, in bytes.
     log_bytes: u64,
     /// The size in bytes above which the membership changelog is compacted by rewriting it.
@@ -195,7 +195,7 @@ impl MembershipStore {
     ///
     /// # Errors
     /// The errors of [`update`](Self::update).
-    pub(crate) fn expire(&self, idle: Duration, keep: &BTreeSet<Arc<str>>) -> Result<()> {
+    pub(crate) fn expire(&self, idle: Duration, keep: &SortedSet<Arc<str>>) -> Result<()> {
         self.check_open()?;
         let (Some(mut table), now) = (self.table(), self.now()) else { return Ok(()) };
         let is_idle = |entry: &Entry| !entry.group.has_members() && now.saturating_sub(entry.updated_at) >= idle;

@@ -17,7 +17,7 @@ fn golden_value() -> Vec<u8> {
 }
 
 fn golden_group() -> StoredGroup {
-    let partitions = |all: &[u32]| all.iter().map(|at| (TopicId(7), *at)).collect::<BTreeSet<TopicIdPartition>>();
+    let partitions = |all: &[u32]| all.iter().map(|at| (TopicId(7), *at)).collect::<SortedSet<TopicIdPartition>>();
     let spec = JoinSpec {
         instance: Some("i".into()),
         topics: [TopicId(7)].into(),

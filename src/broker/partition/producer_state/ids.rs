@@ -9,7 +9,6 @@
 //!
 //! In a cluster, a [`ProducerIdStore`] holds the shared table instead of the file.
 
-use std::collections::BTreeMap;
 use std::fmt;
 use std::io;
 use std::ops::Range;
@@ -18,6 +17,7 @@ use std::sync::{Arc, OnceLock, Weak};
 
 use crate::broker::partition::producer_state::state::NAMED_PRODUCER_ID_MIN;
 use crate::common::error::{Error, Result};
+use crate::common::sorted::SortedMap;
 use crate::common::types::{TopicId, check_name};
 use crate::platform::fs::Fs;
 use crate::platform::fs::replace::replace_file;
@@ -96,7 +96,7 @@ pub(crate) struct Table {
     /// The ID that the next new named producer gets. The next ID for an unnamed producer is this value minus
     /// [`NAMED_PRODUCER_ID_MIN`].
     pub(crate) next: i64,
-    pub(crate) names: BTreeMap<(TopicId, String), ProducerIdAndEpoch>,
+    pub(crate) names: SortedMap<(TopicId, String), ProducerIdAndEpoch>,
 }
 
 impl ProducerIds {
@@ -240,7 +240,7 @@ pub(crate) fn read_file(fs: &dyn Fs, dir: &Path) -> Result<Option<Table>> {
 impl Table {
     /// Creates a producer ID table without names, whose first ID is derived from `random`.
     pub(crate) fn new(random: u64) -> Self {
-        Self { next: NAMED_PRODUCER_ID_MIN + (random >> 3).cast_signed(), names: BTreeMap::new() }
+        Self { next: NAMED_PRODUCER_ID_MIN + (random >> 3).cast_signed(), names: SortedMap::new() }
     }
 
     fn open(&mut self, topic: TopicId, name: &str) -> Result<ProducerIdAndEpoch> {
@@ -387,7 +387,7 @@ mod tests {
 
     #[test]
     fn exhausted_epoch_allocates_new_id_and_keeps_old() {
-        let mut table = Table { next: NAMED_PRODUCER_ID_MIN, names: BTreeMap::new() };
+        let mut table = Table { next: NAMED_PRODUCER_ID_MIN, names: SortedMap::new() };
         let first = table.open(ORDERS, "loader").expect("opened").id();
         table.names.values_mut().for_each(|identity| identity.epoch = i16::MAX);
         let second = table.open(ORDERS, "loader").expect("opened");
@@ -396,7 +396,7 @@ mod tests {
 
     #[test]
     fn id_file_round_trips_and_detects_any_changed_byte() {
-        let mut table = Table { next: NAMED_PRODUCER_ID_MIN + 9, names: BTreeMap::new() };
+        let mut table = Table { next: NAMED_PRODUCER_ID_MIN + 9, names: SortedMap::new() };
         table.open(ORDERS, "a").expect("opened");
         table.open(TopicId(u128::MAX), "b.c").expect("opened");
         let text = print(&table);
@@ -410,7 +410,7 @@ mod tests {
 
     #[test]
     fn producer_names_per_topic_are_limited() {
-        let mut table = Table { next: NAMED_PRODUCER_ID_MIN, names: BTreeMap::new() };
+        let mut table = Table { next: NAMED_PRODUCER_ID_MIN, names: SortedMap::new() };
         let known =
             (0..NAMES_MAX).map(|number| ((ORDERS, number.to_string()), ProducerIdAndEpoch { ids: vec![0], epoch: 0 }));
         table.names.extend(known);

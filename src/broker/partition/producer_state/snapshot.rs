@@ -16,6 +16,7 @@ use crate::broker::partition::producer_state::state::{BATCHES_KEPT, Entry, Known
 use crate::broker::partition::producer_state::transactions::OpenTransactions;
 use crate::common::byte_reader::ByteReader;
 use crate::common::error::{Error, Result};
+use crate::common::sorted::CompactSort;
 use crate::common::types::{Offset, Timestamp, TopicId};
 use crate::platform::fs::Fs;
 use crate::platform::fs::replace::replace_file;
@@ -98,7 +99,7 @@ impl Snapshots {
                 offsets.push(offset);
             }
         }
-        offsets.sort_unstable();
+        offsets.compact_sort();
         let this = Self {
             fs: Arc::clone(fs),
             dir: dir.to_path_buf(),

@@ -11,9 +11,10 @@
 //! Headwater adds one rule: the records of a *named* producer carry the application's own sequence numbers, which must
 //! increase (see [`SEQUENCE_HEADER`]). These numbers persist across epochs and never expire.
 
-use std::collections::BTreeMap;
 use std::ops::Range;
 use std::time::Duration;
+
+use crate::common::sorted::SortedMap;
 
 pub use crate::batch::numbering::SEQUENCE_HEADER;
 use crate::batch::numbering::numbers;
@@ -87,7 +88,7 @@ pub(crate) struct ProducerEntry {
 /// The state of all idempotent producers of one partition.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub(crate) struct ProducerStates {
-    pub(crate) entries: BTreeMap<i64, Entry>,
+    pub(crate) entries: SortedMap<i64, Entry>,
     /// The open transactions. They are tracked only for replicated partitions.
     pub(crate) transactions: OpenTransactions,
 }

@@ -5,12 +5,11 @@
 //! accepted: an entry admits a producer, its marker ends the admission, and every replica rejects a batch without one.
 //! Admissions are not in the partition's log, so they are stored in the replica's Raft snapshot.
 
-use std::collections::BTreeMap;
-
 use crate::batch::BatchView;
 use crate::batch::header::TRANSACTIONAL_BIT;
 use crate::batch::txn_marker::coordinator_of;
 use crate::common::error::{Error, Result};
+use crate::common::sorted::SortedMap;
 use crate::common::types::TopicPartition;
 
 /// The producers that may currently write transactional batches to a partition.
@@ -20,7 +19,7 @@ pub(crate) struct OpenTransactions {
     /// rejected, because they may refer to a finished transaction while the producer's next one is open.
     pub(crate) coordinator: i32,
     /// The epoch of each producer that has an open transaction in this partition, by producer ID.
-    pub(crate) open: BTreeMap<i64, i16>,
+    pub(crate) open: SortedMap<i64, i16>,
 }
 
 impl OpenTransactions {

@@ -51,7 +51,7 @@ impl Quotas {
         if let Some(remote) = &self.remote {
             return remote.list();
         }
-        let all = |quotas: &std::collections::BTreeMap<QuotaEntity, Quota>| quotas.clone().into_iter().collect();
+        let all = |quotas: &crate::common::sorted::SortedMap<QuotaEntity, Quota>| quotas.clone().into_iter().collect();
         Ok(self.store.table_to_list()?.0.with_quotas(all))
     }
 
@@ -144,7 +144,7 @@ impl Table for QuotaTable {
     }
 
     fn len(&self) -> usize {
-        self.0.with_quotas(std::collections::BTreeMap::len)
+        self.0.with_quotas(crate::common::sorted::SortedMap::len)
     }
 }
 

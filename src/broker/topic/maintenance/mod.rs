@@ -10,7 +10,6 @@
 mod space;
 pub(crate) mod erasure;
 
-use std::collections::BTreeMap;
 use std::fmt;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Weak};
@@ -21,7 +20,7 @@ use crossbeam::channel::{self, Sender};
 use crate::broker::partition::Partition;
 use crate::common::config::TopicConfig;
 use crate::common::error::Result;
-use crate::common::ordered::CollectOrdered;
+use crate::common::sorted::SortedMap;
 use crate::common::types::{Offset, PartitionId, Timestamp, TopicId, TopicIdPartition};
 use crate::log::compaction::{Compacted, Compaction};
 use crate::log::disk_budget::{Budget, Reclaimer, WakeReason};
@@ -107,7 +106,7 @@ pub(crate) struct Maintenance {
 /// The partitions that are registered for maintenance.
 #[derive(Default)]
 struct PartitionIndex {
-    by_key: BTreeMap<TopicIdPartition, Weak<Partition>>,
+    by_key: SortedMap<TopicIdPartition, Weak<Partition>>,
     /// The size at which closed partitions are next pruned, which bounds it to twice the number of open ones.
     prune_at: usize,
 }
@@ -119,8 +118,8 @@ type CompactionWaiter = Option<Sender<Result<HousekeepingReport>>>;
 pub(crate) trait MaintenanceTask: Send + Sync {
     /// Returns the lowest offset that any group still needs, for each partition that has committed offsets. The default
     /// is empty, for tasks that do not manage groups.
-    fn consumed_offsets(&self) -> BTreeMap<(TopicId, PartitionId), Offset> {
-        BTreeMap::new()
+    fn consumed_offsets(&self) -> SortedMap<(TopicId, PartitionId), Offset> {
+        SortedMap::new()
     }
     /// Runs this task once as part of a maintenance pass, and adds the work done to the counts in `kept`.
     fn run_maintenance(&self, kept: &mut HousekeepingReport) -> Result<()>;
@@ -441,7 +440,7 @@ impl Maintenance {
         &self,
         partition: &Partition,
         now: Timestamp,
-        passed: &BTreeMap<(TopicId, PartitionId), Offset>,
+        passed: &SortedMap<(TopicId, PartitionId), Offset>,
         kept: &mut HousekeepingReport,
     ) -> Result<()> {
         let log = partition.log();
@@ -559,15 +558,15 @@ impl Maintenance {
 
     /// Returns the lowest offset that consumer groups still need in each partition, or an empty map if none of the
     /// partitions in `wards` uses `until_consumed` retention.
-    fn consumed_offsets_if_needed(&self, wards: &[Weak<Partition>]) -> BTreeMap<(TopicId, PartitionId), Offset> {
+    fn consumed_offsets_if_needed(&self, wards: &[Weak<Partition>]) -> SortedMap<(TopicId, PartitionId), Offset> {
         let is_asked = |config: Arc<TopicConfig>| config.retention.until_consumed && config.has_retention();
         let mut open = wards.iter().filter_map(Weak::upgrade);
         if !open.any(|partition| is_asked(partition.log().settings().config())) {
-            return BTreeMap::new();
+            return SortedMap::new();
         }
         let _running = self.task_run_lock.lock();
         let chores = self.tasks.lock().clone();
-        chores.iter().filter_map(Weak::upgrade).flat_map(|task| task.consumed_offsets()).collect_ordered()
+        chores.iter().filter_map(Weak::upgrade).flat_map(|task| task.consumed_offsets()).collect()
     }
 }
 

@@ -1,6 +1,5 @@
 //! The dispatcher of `for_each_key`: polls, passes records to the workers, commits, and releases revoked partitions.
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use crate::broker::group::membership::WaitGuard;
@@ -12,7 +11,7 @@ use crate::clients::consumer::keyed::pool::{Pool, State, Work};
 use crate::clients::consumer::keyed::schedule::TrackId;
 use crate::clients::consumer::{Change, Consumer};
 use crate::common::error::{Corruption, Error, Result};
-use crate::common::ordered::CollectOrdered;
+use crate::common::sorted::{SortedMap, SortedSet};
 use crate::common::types::{Offset, TopicId, TopicIdPartition, TopicPartition};
 use crate::platform::time::Deadline;
 
@@ -24,7 +23,7 @@ pub(crate) struct Dispatcher<'r, E> {
     /// gets a new ID and a new entry.
     progress: Vec<PartitionProgress>,
     /// The ID under which the scheduler tracks each currently assigned partition.
-    tracks: BTreeMap<TopicIdPartition, TrackId>,
+    tracks: SortedMap<TopicIdPartition, TrackId>,
     /// Revoked or lost partitions whose records are still being processed.
     draining: Vec<DrainingPartitions>,
     skipped: Vec<Corruption>,
@@ -57,7 +56,7 @@ struct PoolStatus {
 
 impl<'r, E> Dispatcher<'r, E> {
     pub(crate) fn new(consumer: &'r mut Consumer, settings: &'r Settings, pool: &'r Pool<E>) -> Self {
-        let (fed, tracks, leaving, skipped) = (Vec::new(), BTreeMap::new(), Vec::new(), Vec::new());
+        let (fed, tracks, leaving, skipped) = (Vec::new(), SortedMap::new(), Vec::new(), Vec::new());
         Self { consumer, settings, pool, progress: fed, tracks, draining: leaving, skipped }
     }
 
@@ -143,7 +142,7 @@ impl<'r, E> Dispatcher<'r, E> {
     /// Removes `partitions` from the map of assigned partitions, and returns the IDs under which the scheduler tracks
     /// their progress.
     fn tracks_of<'a>(&mut self, partitions: impl Iterator<Item = &'a TopicPartition>) -> Vec<TrackId> {
-        let gone: BTreeSet<_> = partitions.collect_ordered();
+        let gone: SortedSet<_> = partitions.collect();
         let fed = &self.progress;
         self.tracks.extract_if(.., |_, track| gone.contains(fed[*track].partition.name())).map(|gone| gone.1).collect()
     }

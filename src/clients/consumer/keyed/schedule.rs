@@ -273,11 +273,11 @@ impl Track {
 
 #[cfg(test)]
 mod tests {
-    use std::collections::BTreeSet;
 
     use proptest::prelude::*;
 
     use super::*;
+    use crate::common::sorted::SortedSet;
 
     const KEYS: [Option<&[u8]>; 3] = [Some(b"a"), Some(b"b"), None];
 
@@ -383,9 +383,9 @@ mod tests {
     #[derive(Default)]
     struct Model {
         added: Vec<(TrackId, Offset, Option<u8>)>,
-        begun: BTreeSet<(TrackId, Offset)>,
-        done: BTreeSet<(TrackId, Offset)>,
-        failed: BTreeSet<(TrackId, Offset)>,
+        begun: SortedSet<(TrackId, Offset)>,
+        done: SortedSet<(TrackId, Offset)>,
+        failed: SortedSet<(TrackId, Offset)>,
         next: [Offset; 2],
         /// For each ended track, the offset after the highest record started before it ended.
         ends: [Option<Offset>; 2],

@@ -1,6 +1,5 @@
 //! What the cursors of one data directory, and those of one partition, share.
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -10,7 +9,7 @@ use crate::broker::topic::data_dir::TOPICS;
 use crate::broker::topic::metadata::MetadataStore;
 use crate::clients::follower::cursor::fetched::Fetched;
 use crate::common::error::{Corruption, Error, Result};
-use crate::common::ordered::CollectOrdered;
+use crate::common::sorted::{SortedMap, SortedSet};
 use crate::common::types::{Offset, PartitionId, TopicId, TopicPartition};
 use crate::log::read_ahead::ReadAheadJob;
 use crate::platform::fs::Fs;
@@ -43,9 +42,9 @@ pub(crate) struct DataFiles {
 #[derive(Debug)]
 struct SharedLog {
     /// The end offset of each partition whose segments are not yet known to have all of its entries.
-    ends: BTreeMap<(TopicId, PartitionId), Offset>,
+    ends: SortedMap<(TopicId, PartitionId), Offset>,
     /// The partitions whose segments lack entries.
-    incomplete: BTreeSet<(TopicId, PartitionId)>,
+    incomplete: SortedSet<(TopicId, PartitionId)>,
     /// The entries, once a partition needs them. They keep the files of the shared log open.
     view: Option<Arc<WalView>>,
 }
@@ -54,7 +53,7 @@ struct SharedLog {
 #[derive(Debug)]
 struct LostTails {
     run: Option<u64>,
-    of_partitions: BTreeMap<(TopicId, PartitionId), Option<LostTail>>,
+    of_partitions: SortedMap<(TopicId, PartitionId), Option<LostTail>>,
     /// The answer for a partition that has no valid entry.
     of_others: Option<LostTail>,
 }
@@ -80,7 +79,7 @@ impl DataFiles {
                 let view = WalView::open(&*self.fs, &self.root)?;
                 let ends = view.end_offsets();
                 let end = ends.get(&key).copied();
-                *self.wal.lock() = Some(SharedLog { ends, incomplete: BTreeSet::new(), view: None });
+                *self.wal.lock() = Some(SharedLog { ends, incomplete: SortedSet::new(), view: None });
                 (end, Some(Arc::new(view)))
             }
         };
@@ -110,7 +109,7 @@ impl DataFiles {
             let of =
                 |(topic, partition)| ((topic, partition), wal.partition(Owner { topic, partition }).lost_tail(control));
             let of_others = PartitionEntries { entries: Vec::new(), ..wal.partition(owner) }.lost_tail(control);
-            let of_partitions = wal.end_offsets().into_keys().map(of).collect_ordered();
+            let of_partitions = wal.end_offsets().into_keys().map(of).collect();
             Ok(LostTails { run: control.shared_log_run, of_partitions, of_others })
         };
         let known = self.lost_tails.lock().clone().filter(|known| known.run == control.shared_log_run);

@@ -11,7 +11,6 @@
 mod conflict;
 mod send_async;
 
-use std::collections::BTreeMap;
 use std::fmt;
 use std::sync::Arc;
 
@@ -32,6 +31,7 @@ use crate::clients::producer::{ProducerBuilder, RecordMetadata};
 use crate::common::config::{Acks, OnThrottle, Visibility};
 use crate::common::error::{Error, Result};
 use crate::common::record::{Header, Record, SendError};
+use crate::common::sorted::SortedMap;
 use crate::common::types::{Offset, PartitionId, Timestamp};
 use crate::log::Cursor;
 use crate::platform::blocking::BlockingTask;
@@ -176,7 +176,7 @@ pub struct IdempotentProducer {
     partitions: PartitionId,
     /// For each partition, the lowest sequence number whose send failed and whose record has not been stored since.
     /// Higher numbers are rejected until that record is resent.
-    must_resend: BTreeMap<PartitionId, u64>,
+    must_resend: SortedMap<PartitionId, u64>,
     duplicate_check: DuplicateCheck,
     /// The async send that is running on the blocking pool, on a copy of this producer. It outlives a cancelled future,
     /// and the next send takes over the copy's state.
@@ -240,7 +240,7 @@ impl ProducerBuilder {
         for partition in 0..partitions {
             topic.partition(partition)?.raise_epoch(&identity)?;
         }
-        let (name, builder, owed) = (name.into(), BatchBuilder::new(), BTreeMap::new());
+        let (name, builder, owed) = (name.into(), BatchBuilder::new(), SortedMap::new());
         let meter = topic.meter(QuotaType::Produce);
         Ok(IdempotentProducer {
             topic,
@@ -626,9 +626,9 @@ fn with_number<'n>(record: &Record<'n>, number: &'n [u8; 8]) -> Record<'n> {
 
 /// Returns the offsets of the producer's most recent records, by sequence number. Batches that cannot be read are
 /// skipped. A resend of one of their records is still detected as a duplicate, but its original offset is unknown.
-fn recent_offsets(opened: &Partition, standing: &ProducerEntry) -> BTreeMap<u64, Offset> {
+fn recent_offsets(opened: &Partition, standing: &ProducerEntry) -> SortedMap<u64, Offset> {
     let log = opened.log();
-    let mut places = BTreeMap::new();
+    let mut places = SortedMap::new();
     for base in &standing.recent {
         let Ok(Some(mut fetched)) = Cursor::new(Arc::clone(log), *base).next(log.visible_end(Visibility::APPENDED))
         else {

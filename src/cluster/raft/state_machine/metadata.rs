@@ -1,13 +1,11 @@
 //! The part of the state machine that only the metadata shard has: the members, and the placement of the shards.
 
-use std::collections::BTreeMap;
-
 use crate::cluster::raft::command::Item;
 use crate::cluster::raft::placement::{Placement, Roster};
 use crate::cluster::raft::snapshot::{Member, Members, ShardSnapshot};
 use crate::cluster::raft::state_machine::ShardState;
 use crate::cluster::raft::{NodeId, ShardId};
-use crate::common::ordered::ordered_map;
+use crate::common::sorted::SortedMap;
 use crate::common::types::{TopicId, TopicName};
 
 /// The placement, and what it has to respect.
@@ -15,7 +13,7 @@ use crate::common::types::{TopicId, TopicName};
 pub(super) struct Assignment {
     pub(super) placement: Placement,
     pub(super) roster: Roster,
-    pub(super) required_replicas: BTreeMap<u128, u32>,
+    pub(super) required_replicas: SortedMap<u128, u32>,
 }
 
 impl Assignment {
@@ -154,7 +152,7 @@ impl Members {
     /// Makes `node` the only member of the cluster, during an unsafe recovery (`force_new_cluster`).
     pub(super) fn force_single_member(&mut self, node: NodeId, name: String, address: String) {
         self.last_id = self.last_id.max(node);
-        self.all = ordered_map([(node, Member { name, address, clients: None, is_leaving: false, attempt: 0 })]);
+        self.all = SortedMap::from([(node, Member { name, address, clients: None, is_leaving: false, attempt: 0 })]);
         self.expected.clear();
     }
 

@@ -16,7 +16,6 @@ mod split;
 mod snapshots;
 
 use std::cmp::Ordering;
-use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::ops::Range;
 use std::sync::{Arc, OnceLock, Weak};
@@ -24,6 +23,8 @@ use std::time::Duration;
 
 use openraft::EntryPayload;
 use tokio::sync::{RwLock, RwLockReadGuard};
+
+use crate::common::sorted::{SortedMap, SortedSet};
 
 pub(crate) use snapshots::{StateMachine, snapshot};
 pub(crate) use split::ShardCount;
@@ -43,7 +44,6 @@ use crate::cluster::raft::state_machine::metadata::Assignment;
 use crate::cluster::raft::{Entry, LogId, Membership, NodeId, ShardId};
 use crate::cluster::rpc::transport::BoxFuture;
 use crate::common::error::{Error, Result};
-use crate::common::ordered::CollectOrdered;
 use crate::common::types::{Offset, Timestamp, TopicIdPartition};
 use crate::log::Log;
 use crate::log::sync_many::sync_all_local;
@@ -101,7 +101,7 @@ pub(crate) struct ShardState {
     writing: RwLock<()>,
     /// The partitions whose local log may lack records of already applied Raft entries. Those records are fetched from
     /// other replicas before the next write (invariant SM-4). The lock guards only this field.
-    unchecked: Mutex<BTreeSet<TopicIdPartition>>,
+    unchecked: Mutex<SortedSet<TopicIdPartition>>,
     space: ShortageRetry,
 }
 
@@ -111,7 +111,7 @@ pub(crate) struct ShardState {
 #[derive(Debug)]
 pub(crate) struct ResumePoints {
     clock: Clock,
-    points: Mutex<BTreeMap<TopicIdPartition, ReplicaPoint>>,
+    points: Mutex<SortedMap<TopicIdPartition, ReplicaPoint>>,
 }
 
 #[derive(Debug)]
@@ -119,11 +119,11 @@ struct State {
     applied: Option<LogId>,
     membership: Membership,
     after: u64,
-    last_commands: BTreeMap<NodeId, LastCommand>,
+    last_commands: SortedMap<NodeId, LastCommand>,
     client_commands: ClientCommands,
-    open: BTreeMap<TopicIdPartition, Arc<Partition>>,
+    open: SortedMap<TopicIdPartition, Arc<Partition>>,
     /// The partitions that an entry has changed since the node started.
-    written: BTreeSet<TopicIdPartition>,
+    written: SortedSet<TopicIdPartition>,
     /// A reusable copy of the batch being appended, because the log writes the base offset into it.
     buffer: Vec<u8>,
     /// The progress of an atomic multi-partition write that is waiting for disk space: the number of its record batches
@@ -142,7 +142,7 @@ struct State {
 
 impl ResumePoints {
     pub(crate) fn new(checkpoint: &ShardSnapshot) -> Self {
-        let points = checkpoint.partitions.iter().map(|point| (place(point.place), point.replica())).collect_ordered();
+        let points = checkpoint.partitions.iter().map(|point| (place(point.place), point.replica())).collect();
         Self { clock: Clock::manual(Timestamp(checkpoint.now)), points: Mutex::new(points) }
     }
 
@@ -182,7 +182,7 @@ impl ShardState {
             None => Arc::new(Catalog::open(registry, &snapshot)?),
         };
         count.request(snapshot.placement.voters.len() as u32);
-        let unchecked = Mutex::new(places.points.lock().keys().copied().collect_ordered());
+        let unchecked = Mutex::new(places.points.lock().keys().copied().collect());
         let applied = Arc::new(AppliedIndex::new(index));
         Ok(Arc::new(Self {
             shard,
@@ -206,8 +206,8 @@ impl ShardState {
                 after: snapshot.after,
                 last_commands: snapshot.last_commands,
                 client_commands: snapshot.client_commands,
-                open: BTreeMap::new(),
-                written: BTreeSet::new(),
+                open: SortedMap::new(),
+                written: SortedSet::new(),
                 buffer: Vec::new(),
                 batches_done: 0,
                 entry: LogId::default(),
@@ -233,9 +233,9 @@ impl ShardState {
     }
 
     /// Returns the offsets of the partitions that have had records, or `None` while an entry is being applied.
-    pub(crate) fn try_offsets(&self) -> Option<BTreeMap<TopicIdPartition, Range<Offset>>> {
+    pub(crate) fn try_offsets(&self) -> Option<SortedMap<TopicIdPartition, Range<Offset>>> {
         let state = self.state.try_lock()?;
-        let mut all = BTreeMap::from_iter(self.places.points.lock().iter().map(|(at, it)| (*at, it.start..it.end)));
+        let mut all = SortedMap::from_iter(self.places.points.lock().iter().map(|(at, it)| (*at, it.start..it.end)));
         all.extend(state.open.iter().map(|(at, open)| (*at, open.log().start()..open.log().end())));
         all.retain(|_, offsets| offsets.end > 0);
         Some(all)

@@ -12,12 +12,14 @@
 
 mod staged;
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::VecDeque;
 use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
+
+use crate::common::sorted::SortedMap;
 
 pub(crate) use staged::{StagedBatch, lacks_records};
 
@@ -134,7 +136,7 @@ struct State {
     encoded: Vec<u8>,
     /// Whether entries were purged or moved since old segments were last deleted.
     has_garbage: bool,
-    shards: BTreeMap<ShardId, Shard>,
+    shards: SortedMap<ShardId, Shard>,
     ages: RecordAges,
     clock: Clock,
     /// The batches that are staged, but whose entries are not appended yet.
@@ -689,9 +691,9 @@ pub(crate) fn weight(entry: &Entry) -> usize {
 }
 
 /// Replays the WAL and returns the in-memory index of each shard, and the ages of its records.
-fn read(log: &Arc<Log>) -> Result<(BTreeMap<ShardId, Shard>, RecordAges)> {
+fn read(log: &Arc<Log>) -> Result<(SortedMap<ShardId, Shard>, RecordAges)> {
     let (mut ages, mut segment) = (RecordAges::default(), 0..0);
-    let mut shards: BTreeMap<ShardId, Shard> = BTreeMap::new();
+    let mut shards: SortedMap<ShardId, Shard> = SortedMap::new();
     let mut cursor = Cursor::new(Arc::clone(log), log.start());
     while let Some(fetched) = cursor.next(log.end())? {
         for record in fetched.batch()?.records_from(log.start()) {

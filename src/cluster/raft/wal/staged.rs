@@ -9,7 +9,6 @@
 //! - STAGED-4: an entry whose records are gone is sent and applied as a header only if it is committed. While a replica has
 //!   one that may not be, it must not lead, because no other replica may have the records.
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::path::PathBuf;
 use std::sync::{Arc, OnceLock, Weak};
@@ -21,6 +20,7 @@ use tokio::time::{Instant, sleep};
 
 use crate::batch::{BatchView, HEADER_LEN};
 use crate::broker::topic::context::BrokerContext;
+use crate::common::sorted::{SortedMap, SortedSet};
 use crate::common::types::TopicIdPartition;
 
 use crate::cluster::raft::applied_index::AppliedIndex;
@@ -54,9 +54,9 @@ pub(crate) struct StagedBatch {
 /// What a shard's log knows about its entries without records.
 #[derive(Debug, Default)]
 pub(super) struct StagedEntries {
-    by_index: BTreeMap<u64, StagedEntry>,
+    by_index: SortedMap<u64, StagedEntry>,
     /// The entries that have a batch header whose records are nowhere on this node.
-    lost: BTreeSet<u64>,
+    lost: SortedSet<u64>,
     /// The indexes up to which the WAL shows that entries are committed, and that staged records were fsynced.
     committed: u64,
     synced: u64,

@@ -2,8 +2,9 @@
 //!
 //! The number of queries does not depend on the number of tables, and none takes a lock on a table.
 
-use std::collections::{BTreeMap, HashMap, HashSet};
+use std::collections::{HashMap, HashSet};
 
+use crate::common::sorted::{CompactSort, SortedMap};
 use crate::connect::postgres::connection::{Connection, Row};
 use crate::connect::postgres::quote::identifier;
 use crate::connect::postgres::source::columns::{self, Attribute};
@@ -137,7 +138,7 @@ impl Catalog {
         for &(class, is_listed) in &selected {
             let (oid, name) = (class.member.oid, &class.member.name);
             let mut members = members.remove(&oid).unwrap_or_default();
-            members.sort_by_key(|member| member.member.oid != oid);
+            members.compact_sort_by_key(|member| member.member.oid != oid);
             let is_excluded = |(table, _): &&(TableName, String)| is_or_inherits(&classes, class, table);
             let excluded: Vec<_> = exclusions.iter().filter(is_excluded).map(|(_, column)| column.clone()).collect();
             let attributes = attributes.remove(&oid).unwrap_or_default();
@@ -194,7 +195,7 @@ impl Catalog {
         &mut self,
         sql: &mut Connection,
         selectors: &[Selector],
-        classes: &'a BTreeMap<u32, Class>,
+        classes: &'a SortedMap<u32, Class>,
         partitions: &HashMap<u32, u32>,
     ) -> Result<Vec<(&'a Class, bool)>, ConnectorError> {
         let by_name = HashMap::<_, _>::from_iter(classes.values().map(|class| (&class.member.name, class)));
@@ -390,7 +391,7 @@ impl Reader<'_> {
 }
 
 /// Reads the selected tables with their partitions and the tables that inherit from them, by OID.
-fn read_classes(sql: &mut Connection, selectors: &[Selector]) -> Result<BTreeMap<u32, Class>, ConnectorError> {
+fn read_classes(sql: &mut Connection, selectors: &[Selector]) -> Result<SortedMap<u32, Class>, ConnectorError> {
     let (mut tables, mut schemas) = (Vec::new(), Vec::new());
     for selector in selectors {
         match selector {
@@ -469,7 +470,7 @@ impl Class {
     }
 }
 
-fn is_or_inherits(classes: &BTreeMap<u32, Class>, class: &Class, name: &TableName) -> bool {
+fn is_or_inherits(classes: &SortedMap<u32, Class>, class: &Class, name: &TableName) -> bool {
     let mut parents = class.parents.iter().filter_map(|oid| classes.get(oid));
     class.member.name == *name || parents.any(|parent| is_or_inherits(classes, parent, name))
 }

@@ -3,7 +3,7 @@
 use std::collections::HashMap;
 use std::sync::Arc;
 
-use crate::common::ordered::ordered_set;
+use crate::common::sorted::SortedSet;
 use crate::connect::postgres::connection::{Connection, Row};
 use crate::connect::postgres::source::row::{Fields, oid_array};
 use crate::connect::postgres::source::table::{Column, Fill, UserType};
@@ -90,7 +90,7 @@ fn read_user_types(
     sql: &mut Connection,
     types: impl Iterator<Item = u32>,
 ) -> Result<HashMap<u32, Arc<UserType>>, ConnectorError> {
-    let (wanted, mut found) = (ordered_set(types.filter(|oid| *oid >= FIRST_USER_OID)), HashMap::new());
+    let (wanted, mut found) = (SortedSet::from_iter(types.filter(|oid| *oid >= FIRST_USER_OID)), HashMap::new());
     if wanted.is_empty() {
         return Ok(found);
     }

@@ -1,8 +1,6 @@
 //! Recognises a table that `schema.*` would capture with the values of another table's excluded column.
 
-use std::collections::BTreeSet;
-
-use crate::common::ordered::CollectOrdered;
+use crate::common::sorted::SortedSet;
 use crate::connect::postgres::source::columns::Attribute;
 use crate::connect::postgres::source::names::TableName;
 
@@ -11,7 +9,7 @@ pub(super) struct Suspect<'a> {
     table: &'a TableName,
     column: &'a str,
     /// The table's columns, by which a detached partition is recognised. It is `None` if the table is missing.
-    columns: Option<BTreeSet<String>>,
+    columns: Option<SortedSet<String>>,
 }
 
 impl<'a> Suspect<'a> {
@@ -38,6 +36,6 @@ impl<'a> Suspect<'a> {
     }
 }
 
-fn names(attributes: &[Attribute]) -> BTreeSet<String> {
-    attributes.iter().filter(|it| !it.is_dropped).map(|it| it.column.name.clone()).collect_ordered()
+fn names(attributes: &[Attribute]) -> SortedSet<String> {
+    attributes.iter().filter(|it| !it.is_dropped).map(|it| it.column.name.clone()).collect()
 }

@@ -137,15 +137,15 @@ fn make_unique(mut name: String, is_exact: bool, original: &str, length_max: usi
 
 #[cfg(test)]
 mod tests {
-    use std::collections::BTreeSet;
 
     use super::*;
+    use crate::common::sorted::SortedSet;
 
     #[test]
     fn similar_pipelines_get_different_valid_slots() {
         let long = "a".repeat(199);
         let pipelines = ["a_b", "a.b", "a-b", "A_b", &format!("{long}1"), &format!("{long}2")];
-        let slots = BTreeSet::from(pipelines.map(default_slot));
+        let slots = SortedSet::from(pipelines.map(default_slot));
         assert_eq!(slots.len(), pipelines.len());
         assert!(slots.iter().all(|slot| slot.len() <= 63 && slot.chars().all(is_plain)), "{slots:?}");
         assert!(slots.contains("headwater_a_b"));

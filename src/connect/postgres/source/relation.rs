@@ -5,6 +5,7 @@
 
 use std::collections::HashSet;
 
+use crate::common::sorted::CompactSort;
 use crate::connect::postgres::source::captured::Captured;
 use crate::connect::postgres::source::checkpoint::{Anchor, Phase};
 use crate::connect::postgres::source::event::{Encoder, Layout, Shape, ShapeColumn};
@@ -192,7 +193,7 @@ impl Described {
         }
         let mut known = Vec::from_iter(table.columns.iter().map(|column| (column, true)));
         known.extend(captured.dropped.iter().map(|column| (column, false)));
-        known.sort_by_key(|(column, _)| column.number);
+        known.compact_sort_by_key(|(column, _)| column.number);
         let (mut known, mut fit) = (known.into_iter(), Fit::Exact);
         for (name, sent) in self.columns.iter().filter(|(name, _)| !table.excluded.contains(name)) {
             // Only a dropped column can be absent from the middle.
@@ -222,7 +223,7 @@ impl Described {
         let (columns, key) = (&self.columns, &table.key.columns);
         if !self.is_full {
             let mut indexes = Vec::from_iter((0..columns.len()).filter(|index| columns[*index].1.is_key));
-            indexes.sort_by_key(|index| key.iter().position(|name| *name == columns[*index].0));
+            indexes.compact_sort_by_key(|index| key.iter().position(|name| *name == columns[*index].0));
             return Some(indexes);
         }
         // Only the catalog tells the key. A column of it is found by name, or by position and type if it was renamed.

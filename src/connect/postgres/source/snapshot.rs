@@ -8,6 +8,7 @@ use std::collections::HashSet;
 use std::time::Duration;
 
 use crate::broker::pipeline_status::SnapshotProgress;
+use crate::common::sorted::CompactSort;
 use crate::connect::postgres::connection::{Connection, CopyRead, Mode};
 use crate::connect::postgres::error::PostgresError;
 use crate::connect::postgres::quote::literal;
@@ -156,7 +157,7 @@ impl SnapshotReader {
             });
         }
         if !is_first {
-            tables.sort_by_key(|table| table.estimated_rows);
+            tables.compact_sort_by_key(|table| table.estimated_rows);
         }
         for table in parents_first(&mut self.connection, tables)?.into_iter().rev() {
             if let Some((known, sql)) = watch.with_sql(table.oid) {

@@ -1,8 +1,8 @@
 //! Reads the changes of a replication slot, and tells the server how far they are durable.
 
-use std::collections::BTreeMap;
 use std::time::Duration;
 
+use crate::common::sorted::SortedMap;
 use crate::connect::postgres::connection::{Connection, CopyRead, Mode};
 use crate::connect::postgres::quote::identifier;
 use crate::connect::postgres::source::checkpoint::{Anchor, Progress, SlotClaim};
@@ -56,7 +56,7 @@ pub(super) struct Stream {
 /// Turns the changes of a stream into events.
 #[derive(Default)]
 struct Changes {
-    relations: BTreeMap<u32, Relation>,
+    relations: SortedMap<u32, Relation>,
     /// The table that was described since the last change. Before a change of a partition, that is the partition.
     described: Option<u32>,
     /// The buffers for the old and the new row, if the database is not in UTF-8.
@@ -313,7 +313,7 @@ impl Changes {
     }
 }
 
-fn relation(relations: &mut BTreeMap<u32, Relation>, oid: u32) -> Result<&mut Relation, ConnectorError> {
+fn relation(relations: &mut SortedMap<u32, Relation>, oid: u32) -> Result<&mut Relation, ConnectorError> {
     relations.get_mut(&oid).ok_or_else(|| unexpected("a change without its table's columns"))
 }
 

@@ -4,10 +4,10 @@
 //! watch sees first makes the table due for a snapshot, which is taken at a later LSN. A change that the stream sees first
 //! makes it read the catalog at once.
 
-use std::collections::{BTreeMap, HashMap, HashSet};
+use std::collections::{HashMap, HashSet};
 use std::time::Duration;
 
-use crate::common::ordered::CollectOrdered;
+use crate::common::sorted::{CompactSort, SortedMap};
 use crate::connect::postgres::connection::Connection;
 use crate::connect::postgres::error::PostgresError;
 use crate::connect::postgres::source::captured::Captured;
@@ -43,7 +43,7 @@ pub(super) struct Watch {
     pub(super) context: Context,
     pub(super) sql: Connection,
     publication: u32,
-    tables: BTreeMap<u32, Captured>,
+    tables: SortedMap<u32, Captured>,
     /// The tables that have left the catalog, each with the LSN up to which the stream may still have their changes.
     leaving: HashMap<u32, (Captured, Lsn)>,
     /// A number that rises with each change of `tables`.
@@ -100,7 +100,7 @@ impl Watch {
             is_firsthand: false,
             is_first_read: progress.tables.is_empty(),
             publication: progress.publication,
-            tables: catalog.tables.iter().filter_map(restore).collect_ordered(),
+            tables: catalog.tables.iter().filter_map(restore).collect(),
             generation: 0,
             gone: progress.tables.iter().map(|table| table.name).collect(),
             heirs: heirs.map(|(ancestor, name)| (name, ancestor)).collect(),
@@ -371,7 +371,7 @@ impl Watch {
             HashMap::<_, _>::from_iter(self.heirs.iter().map(|(name, ancestor)| (name.checksum(), (*ancestor, name))));
         let heir = |name: u32| heirs.get(&name).map(|(ancestor, name)| (*ancestor, (*name).clone()));
         let mut gone = Vec::from_iter(self.gone.iter().copied());
-        gone.sort_unstable();
+        gone.compact_sort();
         let gone = gone.into_iter().map(|name| StoredTable {
             name,
             oid: 0,

@@ -2,11 +2,9 @@
 //!
 //! The session's `search_path` must be `pg_catalog`, so that the server qualifies every other name.
 
-use std::collections::BTreeMap;
-
 use serde_json::{Value, json};
 
-use crate::common::ordered::CollectOrdered;
+use crate::common::sorted::SortedMap;
 use crate::connect::postgres::connection::{Connection, texts};
 use crate::connect::postgres::error::PostgresError;
 use crate::connect::postgres::quote::{identifier, literal};
@@ -144,7 +142,7 @@ pub(super) struct Sequence {
 /// The definitions of some tables in one database.
 pub(super) struct Catalog<'a> {
     /// The tables that exist, by their OID.
-    pub(super) tables: BTreeMap<String, &'a CopiedTable>,
+    pub(super) tables: SortedMap<String, &'a CopiedTable>,
     pub(super) definitions: Definitions,
     pub(super) sequences: Vec<Sequence>,
     /// The reasons why definitions of the source were left out.
@@ -158,8 +156,7 @@ impl<'a> Catalog<'a> {
         let names: Vec<_> = all.iter().map(|table| if is_source { &table.source } else { &table.target }).collect();
         let oids = "SELECT to_regclass(value)::oid FROM jsonb_array_elements_text($1)";
         let oids = sql.query_with(oids, &[&json!(names).to_string()])?.into_iter().map(texts);
-        let tables: BTreeMap<_, _> =
-            oids.map(|[oid]| oid).zip(all).filter(|(oid, _)| !oid.is_empty()).collect_ordered();
+        let tables: SortedMap<_, _> = oids.map(|[oid]| oid).zip(all).filter(|(oid, _)| !oid.is_empty()).collect();
         let (mut definitions, mut problems) = (Definitions::new(), Vec::new());
         for oids in tables.keys().cloned().collect::<Vec<_>>().chunks(LOCKS_MAX) {
             let rows =

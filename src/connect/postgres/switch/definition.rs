@@ -1,8 +1,8 @@
 //! The definitions that the target gets from the source, and the statements that create and remove each.
 
-use std::collections::BTreeMap;
 use std::fmt;
 
+use crate::common::sorted::SortedMap;
 use crate::connect::postgres::quote::identifier;
 use crate::connect::sql::columns::Columns;
 
@@ -71,7 +71,7 @@ pub(super) struct Definition {
     pub(super) place: u32,
 }
 
-pub(super) type Definitions = BTreeMap<Id, Definition>;
+pub(super) type Definitions = SortedMap<Id, Definition>;
 
 impl Definition {
     pub(super) fn new(text: String) -> Self {

@@ -1,8 +1,6 @@
 //! The table `headwater_definitions`, which lists the definitions that the sink has created and may therefore remove.
 
-use std::collections::BTreeMap;
-
-use crate::common::ordered::CollectOrdered;
+use crate::common::sorted::SortedMap;
 use crate::connect::postgres::connection::{Connection, texts};
 use crate::connect::postgres::error::PostgresError;
 use crate::connect::postgres::quote::literal;
@@ -32,7 +30,7 @@ impl Ledger {
     }
 
     /// Returns the entries of some tables and the foreign keys that refer to them, or without tables all entries.
-    pub(super) fn read(&self, sql: &mut Connection, of: &[CopiedTable]) -> Result<BTreeMap<Id, Entry>, PostgresError> {
+    pub(super) fn read(&self, sql: &mut Connection, of: &[CopiedTable]) -> Result<SortedMap<Id, Entry>, PostgresError> {
         let (Self { table, pipeline }, names) = (self, of.iter().map(|it| literal(&it.target)).collect::<Vec<_>>());
         let of = (!of.is_empty()).then(|| format!("AND ARRAY[target, detail] && ARRAY[{}]", names.join(", ")));
         let rows = sql.query(&format!(
@@ -43,7 +41,7 @@ impl Ledger {
             let definition = Definition { text, detail, place: 0 };
             Some((Id { kind: Kind::parse(&kind)?, table, name }, Entry { definition, result }))
         };
-        Ok(rows.into_iter().map(texts).filter_map(parse).collect_ordered())
+        Ok(rows.into_iter().map(texts).filter_map(parse).collect())
     }
 
     pub(super) fn record(&self, id: &Id, definition: &Definition, result: &str) -> String {

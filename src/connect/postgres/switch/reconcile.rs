@@ -4,9 +4,7 @@
 //! through the stages. Once a stage has changed something, the next pass starts, because a change can affect any other
 //! definition.
 
-use std::collections::BTreeMap;
-
-use crate::common::ordered::CollectOrdered;
+use crate::common::sorted::SortedMap;
 use crate::connect::postgres::connection::Connection;
 use crate::connect::postgres::error::PostgresError;
 use crate::connect::postgres::quote::{identifier, literal};
@@ -22,17 +20,17 @@ const PASSES_MAX: usize = 32;
 /// The result of [`reconcile`].
 #[derive(Default)]
 pub(super) struct Outcome {
-    pub(super) problems: BTreeMap<Id, String>,
+    pub(super) problems: SortedMap<Id, String>,
     pub(super) has_changed: bool,
 }
 
 struct Pass<'a> {
     sql: &'a mut Connection,
     ledger: &'a Ledger,
-    tables: BTreeMap<String, &'a CopiedTable>,
+    tables: SortedMap<String, &'a CopiedTable>,
     wanted: &'a Definitions,
     present: Definitions,
-    owned: BTreeMap<Id, Entry>,
+    owned: SortedMap<Id, Entry>,
     outcome: &'a mut Outcome,
     has_changed: bool,
 }
@@ -51,7 +49,7 @@ pub(super) fn reconcile(
         let present = Catalog::read(sql, tables, false)?.with_types(sql)?.with_sequences(sql, None)?.definitions;
         sql.query("RESET search_path")?;
         let (owned, tables) =
-            (ledger.read(sql, &[])?, tables.iter().map(|table| (table.target.clone(), table)).collect_ordered());
+            (ledger.read(sql, &[])?, tables.iter().map(|table| (table.target.clone(), table)).collect());
         let mut pass = Pass { sql, ledger, tables, wanted, present, owned, outcome, has_changed: false };
         pass.update_ledger()?;
         let stages = [Pass::replace_types, Pass::create_types, Pass::convert_columns, Pass::remove, Pass::create];

@@ -3,6 +3,7 @@
 
 use std::fmt::Display;
 
+use crate::common::sorted::CompactSort;
 use crate::connect::postgres::connection::{Connection, texts};
 use crate::connect::postgres::error::PostgresError;
 use crate::connect::postgres::quote::identifier;
@@ -42,7 +43,7 @@ impl Switch {
         let Some(Catalog { definitions: wanted, .. }) = self.read_source(&table[0]) else { return Ok(None) };
         let is_column = |(id, _): &(&Id, _)| matches!(id.kind, Kind::ColumnType | Kind::GeneratedColumn);
         let mut columns: Vec<_> = wanted.iter().filter(is_column).collect();
-        columns.sort_by_key(|(_, column)| column.place);
+        columns.compact_sort_by_key(|(_, column)| column.place);
         let stored =
             columns.iter().filter(|(id, _)| id.kind == Kind::ColumnType).map(|(id, it)| (&id.name, &it.detail));
         let record = |&(id, it): &(&Id, &Definition)| {

@@ -4,6 +4,7 @@ use std::collections::HashSet;
 use std::sync::Arc;
 use std::time::Duration;
 
+use crate::common::sorted::CompactSort;
 use crate::connect::postgres::connection::{Connection, texts};
 use crate::connect::postgres::source::PostgresSource;
 use crate::connect::postgres::source::catalog::SINK_TABLES;
@@ -103,7 +104,7 @@ impl Original {
             let ancestor = TableName { schema, table };
             columns.retain(|column| !exclusions.iter().any(|(table, name)| *table == ancestor && *name == column.name));
         }
-        columns.sort_by_key(|column| key.iter().position(|name| *name == column.name).unwrap_or(usize::MAX));
+        columns.compact_sort_by_key(|column| key.iter().position(|name| *name == column.name).unwrap_or(usize::MAX));
         let has_key = key.iter().all(|name| columns.iter().any(|column| column.name == *name));
         Ok(Some(Relation {
             oid,

@@ -15,10 +15,10 @@ mod snapshot;
 #[cfg(test)]
 mod tests;
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use self::initial_delay::InitialDelay;
+use crate::common::sorted::{SortedMap, SortedSet};
 
 /// The party that computes a group's assignments: a member or the broker.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -80,7 +80,7 @@ pub(crate) struct Joining {
     /// Assignment protocols that the member supports, in order of preference, each with its subscription metadata.
     pub(crate) protocols: Vec<(String, Vec<u8>)>,
     /// The subscribed topics, if the member is a consumer.
-    pub(crate) topics: BTreeSet<String>,
+    pub(crate) topics: SortedSet<String>,
 }
 
 /// A member's client ID and host, as shown in group descriptions.
@@ -137,11 +137,11 @@ pub(crate) struct Classic {
     /// The leader's member ID, or `None` if the group is empty. While the broker computes the assignments, no member is
     /// told of it.
     leader: Option<String>,
-    members: BTreeMap<String, Member>,
+    members: SortedMap<String, Member>,
     /// The current member ID of each `group.instance.id`.
-    names: BTreeMap<String, String>,
+    names: SortedMap<String, String>,
     /// Pending members: IDs that were issued but have not joined yet, each with its expiry. A rebalance waits for them.
-    pending: BTreeMap<String, Duration>,
+    pending: SortedMap<String, Duration>,
     /// Deadline for the members to send their JoinGroup or SyncGroup requests in the current phase of a rebalance.
     step_ends: Duration,
     last_number: u64,
@@ -163,7 +163,7 @@ pub(crate) struct Member {
     pub(crate) instance: Option<String>,
     pub(crate) client: Client,
     pub(crate) protocols: Vec<(String, Vec<u8>)>,
-    pub(crate) topics: BTreeSet<String>,
+    pub(crate) topics: SortedSet<String>,
     pub(crate) assignment: Vec<u8>,
     session_timeout: Duration,
     rebalance_timeout: Duration,
@@ -200,9 +200,9 @@ impl Classic {
             protocol_type: String::new(),
             protocol: String::new(),
             leader: None,
-            members: BTreeMap::new(),
-            names: BTreeMap::new(),
-            pending: BTreeMap::new(),
+            members: SortedMap::new(),
+            names: SortedMap::new(),
+            pending: SortedMap::new(),
             step_ends: Duration::MAX,
             last_number: 0,
             is_assigned: false,
@@ -278,7 +278,7 @@ impl Classic {
         now: Duration,
         caller: Caller<'_>,
         protocol: Option<(&str, &str)>,
-        shares: BTreeMap<String, Vec<u8>>,
+        shares: SortedMap<String, Vec<u8>>,
     ) -> Result<Ticket, GroupError> {
         self.check_generation(caller)?;
         if !self.has_protocol(protocol) {
@@ -459,7 +459,7 @@ impl Classic {
 
     /// Sets every member's partition assignment from `shares`, the encoded assignments by member ID, and makes the
     /// group stable. Members missing from `shares` get an empty assignment.
-    pub(crate) fn set_assignments(&mut self, now: Duration, mut shares: BTreeMap<String, Vec<u8>>) {
+    pub(crate) fn set_assignments(&mut self, now: Duration, mut shares: SortedMap<String, Vec<u8>>) {
         for (id, member) in &mut self.members {
             member.assignment = shares.remove(id).unwrap_or_default();
             if member.syncing.take().is_some() {

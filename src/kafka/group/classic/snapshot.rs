@@ -1,17 +1,16 @@
 //! Conversion between a classic group and its stored state.
 
-use std::collections::BTreeMap;
 use std::time::Duration;
 
 use crate::broker::group::membership_record::{ClassicGroup, ClassicMember, StoredAdaptedMember};
-use crate::common::ordered::CollectOrdered;
+use crate::common::sorted::SortedMap;
 
 use super::{Classic, Client, Leader, Member, Phase};
 
 impl Classic {
     /// Rebuilds a classic-protocol group from its persisted state, after a restart or a coordinator change. Every
     /// member gets a fresh session timeout. A rebalance that was in progress starts again.
-    pub(crate) fn restore(now: Duration, group: &ClassicGroup, members: &BTreeMap<String, ClassicMember>) -> Self {
+    pub(crate) fn restore(now: Duration, group: &ClassicGroup, members: &SortedMap<String, ClassicMember>) -> Self {
         let leads = if group.leader.is_some() { Leader::Member } else { Leader::Server };
         let protocol_type = group.protocol_type.clone();
         let mut this = Self { generation: group.generation, protocol_type, ..Self::new(leads) };
@@ -52,7 +51,7 @@ impl Classic {
     pub(crate) fn snapshot(
         &self,
         guest: impl Fn(&Member) -> Option<StoredAdaptedMember>,
-    ) -> (ClassicGroup, BTreeMap<String, ClassicMember>) {
+    ) -> (ClassicGroup, SortedMap<String, ClassicMember>) {
         let member = |(id, member): (&String, &Member)| {
             let stored = ClassicMember {
                 instance: member.instance.clone(),
@@ -67,8 +66,7 @@ impl Classic {
             };
             (id.clone(), stored)
         };
-        let members: BTreeMap<_, _> =
-            self.members.iter().filter(|(_, member)| !member.is_new).map(member).collect_ordered();
+        let members: SortedMap<_, _> = self.members.iter().filter(|(_, member)| !member.is_new).map(member).collect();
         if members.is_empty() {
             let protocol_type = self.protocol_type.clone();
             return (ClassicGroup { generation: self.generation, protocol_type, ..ClassicGroup::default() }, members);

@@ -31,7 +31,7 @@ impl Scene {
             initial_delay: Duration::ZERO,
             protocol_type: "consumer".into(),
             protocols: vec![("range".into(), b"orders".to_vec())],
-            topics: BTreeSet::new(),
+            topics: SortedSet::new(),
         }
     }
 
@@ -271,7 +271,7 @@ fn most_preferred_common_protocol_is_selected() {
         assert_eq!(scene.group.join(scene.now, joining), Err(GroupError::InconsistentProtocol), "{kind} {name}");
     }
     let caller = Caller { member: &tickets[0].member, instance: None, generation: joined.generation };
-    let rejection = scene.group.sync(scene.now, caller, Some(("consumer", "sticky")), BTreeMap::new());
+    let rejection = scene.group.sync(scene.now, caller, Some(("consumer", "sticky")), SortedMap::new());
     assert_eq!(rejection, Err(GroupError::InconsistentProtocol));
 }
 
@@ -319,7 +319,7 @@ fn broker_side_assignment_elects_no_member_leader() {
     assert_eq!((&*joined.leader, joined.members.len()), ("", 0));
     let synced = scene.sync(&first, &[("m1", "mine")]).expect("a member");
     assert!(scene.group.synced(&synced).is_none() && scene.group.awaits_server());
-    scene.group.set_assignments(scene.now, BTreeMap::from([("m1".into(), b"yours".to_vec())]));
+    scene.group.set_assignments(scene.now, SortedMap::from([("m1".into(), b"yours".to_vec())]));
     assert_eq!(scene.group.synced(&synced), Some(Ok(b"yours".to_vec())));
     scene.group.rebalance(scene.now);
     assert_eq!(scene.beat(&first, 1), Err(GroupError::RebalanceInProgress));

@@ -5,6 +5,7 @@ use crate::common::config::group::GroupConfig;
 use crate::common::config::resource::{BrokerConfig, ResourceConfig, ResourceSetting};
 use crate::common::config::syntax::ValueType;
 use crate::common::config::topic_settings::{SETTINGS, Setting};
+use crate::common::sorted::CompactSort;
 use crate::kafka::context::RequestContext;
 use crate::kafka::handlers::configs::entries::{Entry, Source, broker_name, entry, synonym};
 use crate::kafka::txn::metadata::TRANSACTION_TIMEOUT_MAX;
@@ -33,7 +34,7 @@ pub(super) fn settings(session: &RequestContext) -> Vec<Entry> {
         ];
         entry((name, syntax.value_type(), doc), default, sources)
     }));
-    entries.sort_by(|a, b| a.name.cmp(&b.name));
+    entries.compact_sort_by(|a, b| a.name.cmp(&b.name));
     entries
 }
 

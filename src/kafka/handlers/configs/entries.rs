@@ -7,6 +7,7 @@ use crate::common::config::group::GroupConfig;
 use crate::common::config::resource::{Overrides, ResourceConfig, ResourceSetting};
 use crate::common::config::syntax::ValueType;
 use crate::common::config::topic_settings::{PARTITIONS, SETTINGS, Setting};
+use crate::common::sorted::CompactSort;
 use crate::kafka::protocol::messages::configs::{DescribeConfigsResourceResult, DescribeConfigsSynonym};
 
 pub(super) type Entry = DescribeConfigsResourceResult<'static>;
@@ -62,7 +63,7 @@ pub(super) fn of_topic(config: &TopicConfig) -> Vec<Entry> {
         Some(entry((setting.name, setting.syntax.value_type(), setting.doc), default, [own, inherited]))
     };
     let mut entries: Vec<_> = SETTINGS.iter().filter_map(describe).collect();
-    entries.sort_by(|a, b| a.name.cmp(&b.name));
+    entries.compact_sort_by(|a, b| a.name.cmp(&b.name));
     entries
 }
 

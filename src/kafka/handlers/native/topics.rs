@@ -1,12 +1,13 @@
 //! Native requests for the topic list.
 
-use std::collections::{BTreeSet, VecDeque};
+use std::collections::VecDeque;
 use std::time::Duration;
 
 use crate::broker::auth::resource::{Operation, Resource};
 use crate::broker::topic::metadata::Entry;
 use crate::common::config::{OpenMode, TopicConfig};
 use crate::common::error::{Error, Result};
+use crate::common::sorted::SortedSet;
 use crate::common::types::{TopicId, TopicName};
 use crate::kafka::context::RequestContext;
 use crate::kafka::native::encode;
@@ -56,7 +57,7 @@ fn list(session: &RequestContext, names: Vec<String>, all: bool) -> Result<Topic
     let context = session.registry().context();
     context.check_open()?;
     let may = |operation, name: &str| session.caller().may(operation, &Resource::topic(name));
-    let (allowed, denied): (BTreeSet<_>, BTreeSet<_>) =
+    let (allowed, denied): (SortedSet<_>, SortedSet<_>) =
         names.into_iter().partition(|name| may(Operation::Describe, name));
     let find =
         |name: &String| TopicName::new(name).ok().and_then(|name| Some((name.clone(), context.meta.find(&name)?)));

@@ -19,14 +19,13 @@ mod validation;
 mod store;
 
 use std::borrow::Cow;
-use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
 use crate::broker::auth::quota::{Meter, QuotaType};
 use crate::broker::topic::handle::Topic;
 use crate::common::error::Error;
-use crate::common::ordered::CollectOrdered;
+use crate::common::sorted::{SortedMap, SortedSet};
 use crate::common::types::{Offset, TopicName};
 use crate::kafka::context::RequestContext;
 use crate::kafka::context::connection_state::PreviousBatch;
@@ -110,15 +109,15 @@ impl PendingProduce {
 
     /// Blocks until the appended batches of all `requests` are durable or have failed.
     pub(crate) fn sync_all(requests: &mut [Self]) {
-        let mut ends = BTreeMap::new();
+        let mut ends = SortedMap::new();
         for Unsynced { log, end, .. } in requests.iter().flat_map(|request| &request.unsynced) {
             let (_, highest) = ends.entry(log.partition_key()).or_insert((log, *end));
             *highest = (*end).max(*highest);
         }
         let (partitions, ends): (Vec<_>, Vec<_>) = ends.into_iter().unzip();
         let results = partitions.into_iter().zip(sync_many::sync_all(&ends));
-        let failed: BTreeMap<_, _> =
-            results.filter_map(|(partition, result)| Some((partition, result.err()?))).collect_ordered();
+        let failed: SortedMap<_, _> =
+            results.filter_map(|(partition, result)| Some((partition, result.err()?))).collect();
         for request in requests {
             for Unsynced { log, end, place } in std::mem::take(&mut request.unsynced) {
                 // An earlier fsync may have covered this batch.
@@ -358,8 +357,7 @@ fn name_leaders(session: &RequestContext, topic: &Topic, answers: &mut [Partitio
 /// Returns the addresses of the leaders that `responses` name.
 fn leader_endpoints(session: &RequestContext, responses: &[TopicProduceResponse<'_>]) -> Vec<NodeEndpoint<'static>> {
     let answers = responses.iter().flat_map(|topic| &topic.partition_responses);
-    let leaders: BTreeSet<i32> =
-        answers.map(|answer| answer.current_leader.leader_id).filter(|id| *id >= 0).collect_ordered();
+    let leaders: SortedSet<i32> = answers.map(|answer| answer.current_leader.leader_id).filter(|id| *id >= 0).collect();
     let nodes = if leaders.is_empty() { Vec::new() } else { session.nodes() };
     let named = nodes.into_iter().filter(|node| leaders.contains(&node.id));
     let endpoints = named.map(|node| NodeEndpoint {

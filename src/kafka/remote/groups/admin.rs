@@ -1,6 +1,5 @@
 //! Group administration with Kafka's admin APIs.
 
-use std::collections::BTreeMap;
 use std::ops::Range;
 use std::sync::Arc;
 
@@ -9,7 +8,7 @@ use crate::clients::admin::{GroupDescription, GroupListing, GroupOffset, RemoteG
 use crate::clients::queue_admin::messages::{PartitionProgress, QueueReply, QueueRequest};
 use crate::common::config::Start;
 use crate::common::error::{Error, Result};
-use crate::common::ordered::{CollectOrdered, ordered_set};
+use crate::common::sorted::{SortedMap, SortedSet};
 use crate::common::types::{Offset, Timestamp, TopicName, TopicPartition};
 use crate::kafka::client::{Client, ClientError};
 use crate::kafka::protocol::error_code;
@@ -55,8 +54,8 @@ impl GroupAdmin {
                 committed.map(|(partition, offset, metadata)| (partition, offset, metadata, None)).collect()
             }
         };
-        let mut logs = BTreeMap::new();
-        for topic in ordered_set(committed.iter().map(|(partition, ..)| &partition.topic)) {
+        let mut logs = SortedMap::new();
+        for topic in SortedSet::from_iter(committed.iter().map(|(partition, ..)| &partition.topic)) {
             logs.extend(log_ranges(client, topic)?);
         }
         let mut counted = self.counted_lags(client, group)?;
@@ -79,14 +78,14 @@ impl GroupAdmin {
         &self,
         client: &mut Client,
         group: &str,
-    ) -> Result<BTreeMap<TopicPartition, PartitionProgress>, ClientError> {
+    ) -> Result<SortedMap<TopicPartition, PartitionProgress>, ClientError> {
         let named = |it: PartitionProgress| {
             Some((TopicPartition { topic: TopicName::new(&it.topic).ok()?, partition: it.partition }, it))
         };
         match self.connector.is_headwater().then(|| client.queue_admin(&QueueRequest::GroupLag(group.into()))) {
-            Some(Ok(QueueReply::Progress(all))) => Ok(all.into_iter().filter_map(named).collect_ordered()),
+            Some(Ok(QueueReply::Progress(all))) => Ok(all.into_iter().filter_map(named).collect()),
             Some(Err(error)) if error.may_pass() => Err(error),
-            _ => Ok(BTreeMap::new()),
+            _ => Ok(SortedMap::new()),
         }
     }
 }
@@ -149,7 +148,7 @@ impl RemoteGroups for GroupAdmin {
 
     fn delete_offsets(&self, group: &str, partitions: &[TopicPartition]) -> Result<usize> {
         let committed = self.call("fetching the group's offsets", |client| client.committed(group))?;
-        let meant = ordered_set(partitions);
+        let meant = SortedSet::from_iter(partitions);
         let deleted =
             self.change("deleting the group's offsets", group, |client| client.delete_offsets(group, partitions));
         Ok(deleted?.map_or(0, |()| committed.iter().filter(|(partition, _)| meant.contains(partition)).count()))

@@ -4,7 +4,6 @@
 //! reports a revoked partition as in use until the consumer has released it, so the coordinator cannot reassign it
 //! earlier. As in Kafka's clients, the poll timeout is enforced here, because the coordinator sees only heartbeats.
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::io::ErrorKind;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
@@ -19,7 +18,7 @@ use crate::broker::group::state_machine::{HELD_ON, REFUSED, REPLACED, STALLED, U
 use crate::broker::partition::atomic_batch::PartitionBatch;
 use crate::broker::topic::registry::Registry;
 use crate::common::error::{Error, Result};
-use crate::common::ordered::{CollectOrdered, ordered_map};
+use crate::common::sorted::{CompactSort, SortedMap, SortedSet};
 use crate::common::types::{Offset, TopicId, TopicIdPartition, TopicName, TopicPartition};
 use crate::kafka::client::error::MEMBERSHIP_ERRORS;
 use crate::kafka::client::{Client, ClientError, Member};
@@ -131,13 +130,13 @@ struct Session<'a> {
     id: MemberId,
     member: Member,
     /// The subscribed topics.
-    topics: BTreeMap<TopicId, TopicName>,
+    topics: SortedMap<TopicId, TopicName>,
     /// The coordinator's last assignment, or `None` before the first.
     target: Option<Vec<TopicPartition>>,
     /// The partitions that the consumer has been given and has not released.
-    owned: BTreeMap<TopicIdPartition, TopicPartition>,
+    owned: SortedMap<TopicIdPartition, TopicPartition>,
     /// The owned partitions that the consumer has been told to release, each with its deadline.
-    revoking: BTreeMap<TopicIdPartition, Deadline>,
+    revoking: SortedMap<TopicIdPartition, Deadline>,
     /// The number of responses that the consumer has been given.
     responses: u64,
     /// The number of the consumer's operations that have been applied.
@@ -169,10 +168,10 @@ impl<'a> Session<'a> {
             client,
             id,
             member: Member::with_settings(group, id.to_string(), settings),
-            topics: BTreeMap::new(),
+            topics: SortedMap::new(),
             target: None,
-            owned: BTreeMap::new(),
-            revoking: BTreeMap::new(),
+            owned: SortedMap::new(),
+            revoking: SortedMap::new(),
             responses: 0,
             done: 0,
             next_heartbeat: Deadline::never(),
@@ -290,9 +289,9 @@ impl<'a> Session<'a> {
     /// Tells the consumer how its partitions differ from the coordinator's assignment.
     fn reconcile(&mut self) -> Result<()> {
         let Some(target) = &self.target else { return Ok(()) };
-        let ids: BTreeMap<&TopicName, TopicId> = self.topics.iter().map(|(id, name)| (name, *id)).collect_ordered();
+        let ids: SortedMap<&TopicName, TopicId> = self.topics.iter().map(|(id, name)| (name, *id)).collect();
         let with_key = |name: &TopicPartition| Some(((*ids.get(&name.topic)?, name.partition), name.clone()));
-        let mut new: BTreeMap<TopicIdPartition, TopicPartition> = target.iter().filter_map(with_key).collect_ordered();
+        let mut new: SortedMap<TopicIdPartition, TopicPartition> = target.iter().filter_map(with_key).collect();
         let is_revoked = |place: &TopicIdPartition| !new.contains_key(place) && !self.revoking.contains_key(place);
         let revoke: Vec<_> = self.owned.keys().copied().filter(is_revoked).collect();
         new.retain(|place, _| !self.owned.contains_key(place));
@@ -308,13 +307,13 @@ impl<'a> Session<'a> {
 
     /// Fetches the committed offsets of newly assigned partitions, and marks the partitions as owned. A partition that
     /// the broker's topic list lacks is left for a later call.
-    fn grant(&mut self, mut new: BTreeMap<TopicIdPartition, TopicPartition>) -> Result<Vec<Granted>> {
+    fn grant(&mut self, mut new: SortedMap<TopicIdPartition, TopicPartition>) -> Result<Vec<Granted>> {
         if new.is_empty() {
             return Ok(Vec::new());
         }
         let partition_counts = || self.context.registry().map(|registry| registry.context().meta.partition_counts());
         let is_in =
-            |counts: &BTreeMap<_, _>, (topic, at): &TopicIdPartition| counts.get(topic).is_some_and(|it| at < it);
+            |counts: &SortedMap<_, _>, (topic, at): &TopicIdPartition| counts.get(topic).is_some_and(|it| at < it);
         let mut counts = partition_counts()?;
         if !new.keys().all(|place| is_in(&counts, place)) {
             self.context.mirror.refresh()?;
@@ -322,9 +321,9 @@ impl<'a> Session<'a> {
             new.retain(|place, _| is_in(&counts, place));
         }
         let (group, mut names) = (&self.mailbox.group, Vec::from_iter(new.values().cloned()));
-        names.sort();
+        names.compact_sort();
         let committed = self.request(|client, _| client.committed_in(group, &names))?;
-        let committed = ordered_map(committed.map_err(|error| self.error(error))?);
+        let committed = SortedMap::from_iter(committed.map_err(|error| self.error(error))?);
         let granted = new.iter().map(|(place, name)| Granted {
             place: *place,
             committed: committed.get(name).copied(),
@@ -378,8 +377,8 @@ impl<'a> Session<'a> {
         Ok(())
     }
 
-    fn subscribe(&mut self, topics: &BTreeSet<TopicId>) {
-        self.topics = topics.iter().filter_map(|id| Some((*id, self.context.mirror.name_of(*id)?))).collect_ordered();
+    fn subscribe(&mut self, topics: &SortedSet<TopicId>) {
+        self.topics = topics.iter().filter_map(|id| Some((*id, self.context.mirror.name_of(*id)?))).collect();
         // A topic may have been created again under its name, with another ID.
         self.client.forget_leaders();
         self.member.subscribe(self.topics.values().cloned().collect());

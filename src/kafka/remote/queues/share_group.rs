@@ -3,7 +3,7 @@
 //! A share group has no delays, dead letters or uncounted deliveries, and its lock duration and delivery limit are
 //! settings of the group. What needs more fails with [`Error::Unsupported`].
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::VecDeque;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
@@ -18,6 +18,7 @@ use crate::clients::queue::open_queue::WorkerStatus;
 use crate::clients::queue::remote_call::{Answer, Call, DeliveryKey, Pending, QueueLink, RemoteJob, Settlement};
 use crate::clients::queue::shared::Settings;
 use crate::common::error::{Error, Result};
+use crate::common::sorted::SortedMap;
 use crate::kafka::client::Client;
 use crate::kafka::client::error::ClientError;
 use crate::kafka::client::share::{Acknowledge, AcquiredRecord, RecordLock, ShareMember};
@@ -57,7 +58,7 @@ struct Consumer {
     /// The records that are acquired, and have not been taken.
     fetched: VecDeque<AcquiredRecord>,
     /// The locks of the deliveries by number, each with its end.
-    held: BTreeMap<u64, (RecordLock, Deadline)>,
+    held: SortedMap<u64, (RecordLock, Deadline)>,
     next_number: u64,
     /// The takes that have no answer yet, each with its `max` and its timeout.
     takes: VecDeque<(usize, Deadline, Arc<Pending>)>,
@@ -127,7 +128,7 @@ impl ShareLink {
             client,
             member,
             fetched: VecDeque::new(),
-            held: BTreeMap::new(),
+            held: SortedMap::new(),
             next_number: 0,
             takes: VecDeque::new(),
             watches: Vec::new(),

@@ -1,9 +1,8 @@
 //! Block accounting of the simulated disk: which parts of a file take space, and what a write costs.
 
-use std::collections::BTreeSet;
 use std::ops::Range;
 
-use crate::common::ordered::CollectOrdered;
+use crate::common::sorted::SortedSet;
 #[cfg(doc)]
 use crate::platform::fs::File;
 #[cfg(doc)]
@@ -32,10 +31,10 @@ pub enum Allocation {
 #[derive(Clone, Debug)]
 pub(super) struct Blocks {
     is_copy_on_write: bool,
-    allocated: BTreeSet<u64>,
+    allocated: SortedSet<u64>,
     /// The indexes of the blocks that were written since the last fsync, each of which occupies an extra block until
     /// the next fsync. Empty unless the file is copy-on-write.
-    copies: BTreeSet<u64>,
+    copies: SortedSet<u64>,
 }
 
 impl Blocks {
@@ -101,7 +100,7 @@ impl Blocks {
     /// allocated within that length, plus `with_data`, the indexes of the blocks that hold surviving data.
     pub(super) fn after_crash(&self, len: u64, with_data: impl Iterator<Item = u64>) -> Self {
         let kept = self.allocated.range(..len.div_ceil(BLOCK_BYTES)).copied();
-        Self { allocated: kept.chain(with_data).collect_ordered(), copies: [].into(), ..*self }
+        Self { allocated: kept.chain(with_data).collect(), copies: [].into(), ..*self }
     }
 }
 

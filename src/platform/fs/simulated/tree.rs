@@ -3,12 +3,11 @@
 //!
 //! Entries refer to directories and files by ID, so that forked machines can share the entry maps.
 
-use std::collections::BTreeMap;
 use std::io;
 use std::path::{Component, Path, PathBuf};
 use std::sync::Arc;
 
-use crate::common::ordered::{CollectOrdered, ordered_map};
+use crate::common::sorted::SortedMap;
 use crate::platform::fs::simulated::inode::{Content, FileId, Inode};
 
 /// The ID of a simulated directory.
@@ -17,9 +16,9 @@ pub(super) type DirId = u64;
 /// All directories and files of a simulated machine.
 #[derive(Debug)]
 pub(super) struct Tree {
-    dirs: BTreeMap<DirId, Dir>,
+    dirs: SortedMap<DirId, Dir>,
     /// Every file that has a directory entry, or may have one after a crash.
-    files: BTreeMap<FileId, Arc<Inode>>,
+    files: SortedMap<FileId, Arc<Inode>>,
     /// The next unused directory or file ID.
     next_id: u64,
     names: Durability,
@@ -41,7 +40,7 @@ struct Dir {
     pending: Vec<Change>,
 }
 
-type Names = Arc<BTreeMap<Arc<str>, Node>>;
+type Names = Arc<SortedMap<Arc<str>, Node>>;
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum Node {
@@ -67,8 +66,8 @@ pub(super) enum PendingName {
 
 impl Tree {
     pub(super) fn new(names: Durability) -> Self {
-        let dirs = ordered_map([(ROOT, Dir::default())]);
-        Self { dirs, files: BTreeMap::new(), next_id: ROOT + 1, names }
+        let dirs = SortedMap::from([(ROOT, Dir::default())]);
+        Self { dirs, files: SortedMap::new(), next_id: ROOT + 1, names }
     }
 
     pub(super) fn durability(&self) -> Durability {
@@ -234,8 +233,8 @@ impl Tree {
     }
 
     /// Maps the ID of every directory and file to its current path, or to a former path if it has been removed.
-    pub(super) fn all_paths(&self) -> BTreeMap<u64, PathBuf> {
-        let mut paths = ordered_map([(ROOT, PathBuf::from("/"))]);
+    pub(super) fn all_paths(&self) -> SortedMap<u64, PathBuf> {
+        let mut paths = SortedMap::from([(ROOT, PathBuf::from("/"))]);
         let mut open = vec![ROOT];
         while let Some(id) = open.pop() {
             let dir = &self.dirs[&id];
@@ -243,7 +242,7 @@ impl Tree {
             let past = dir.pending.iter().map(Change::target);
             let names = dir.live.iter().chain(&*dir.durable).map(|(name, node)| (name, *node)).chain(past);
             for (name, node) in names {
-                if let std::collections::btree_map::Entry::Vacant(entry) = paths.entry(node.key()) {
+                if let crate::common::sorted::Entry::Vacant(entry) = paths.entry(node.key()) {
                     entry.insert(at.join(&**name));
                     open.extend(node.dir());
                 }
@@ -256,7 +255,7 @@ impl Tree {
     /// [`pending_names`](Self::pending_names). `content` computes the content of each surviving file.
     pub(super) fn after_crash(&self, kept_names: &[bool], mut content: impl FnMut(&Inode) -> Content) -> Self {
         let mut kept = kept_names.iter();
-        let mut names: BTreeMap<DirId, Names> = BTreeMap::new();
+        let mut names: SortedMap<DirId, Names> = SortedMap::new();
         for (id, dir) in &self.dirs {
             let mut found = Arc::clone(&dir.durable);
             for (change, _) in dir.pending.iter().zip(kept.by_ref()).filter(|(_, is_kept)| **is_kept) {
@@ -287,7 +286,7 @@ impl Tree {
     pub(super) fn duplicate(&self) -> Self {
         let twin =
             |(id, inode): (&FileId, &Arc<Inode>)| (*id, Arc::new(Inode::new(*id, inode.content.lock().duplicate())));
-        let files = self.files.iter().map(twin).collect_ordered();
+        let files = self.files.iter().map(twin).collect();
         Self { dirs: self.dirs.clone(), files, next_id: self.next_id, names: self.names }
     }
 
@@ -346,7 +345,7 @@ impl Tree {
 impl Change {
     /// Applies this change to a directory's entries. It must work even if earlier changes were not applied, because a
     /// crash may lose any of them.
-    fn apply(&self, names: &mut BTreeMap<Arc<str>, Node>) {
+    fn apply(&self, names: &mut SortedMap<Arc<str>, Node>) {
         match self {
             Self::Add { name, node } => {
                 names.insert(Arc::clone(name), *node);

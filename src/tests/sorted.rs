@@ -1,0 +1,127 @@
+//! Compares the sorted collections and sorts with those of the standard library.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Bound;
+
+use proptest::collection::vec;
+use proptest::prelude::*;
+
+use crate::common::sorted::{CompactSort, Entry, SortedMap, SortedSet};
+
+/// Returns a range that is not reversed, with each kind of bound.
+fn bounds(one: u16, other: u16, kinds: u8) -> (Bound<u16>, Bound<u16>) {
+    let bound = |key, kind| [Bound::Included(key), Bound::Excluded(key), Bound::Unbounded][usize::from(kind % 3)];
+    (bound(one.min(other), kinds), bound(one.max(other) + 1, kinds / 3))
+}
+
+/// Takes the items from both ends, as the bits of `pattern` say, and notes the size hints if they are to be exact.
+fn from_both_ends<I: DoubleEndedIterator>(mut items: I, pattern: u8, is_exact: bool) -> Vec<(I::Item, usize)> {
+    let taken = (0..).map_while(|turn| {
+        let item = if pattern.rotate_right(turn) & 1 == 0 { items.next() } else { items.next_back() };
+        Some((item?, if is_exact { items.size_hint().0 } else { 0 }))
+    });
+    taken.collect()
+}
+
+proptest! {
+    #![proptest_config(ProptestConfig::with_cases(64))]
+
+    /// A chunk has up to 128 entries, so most calls work on runs of keys, which split chunks and empty them.
+    #[test]
+    fn map_matches_btree_map(calls in vec((0..16_u8, 0..1000_u16, 0..1000_u16, any::<u8>()), 0..60)) {
+        let (mut map, mut model) = (SortedMap::new(), BTreeMap::new());
+        for (call, key, other, value) in calls {
+            let (range, count) = (bounds(key, other, value), usize::from(other % 300));
+            let run = (key..1000).step_by(1 + usize::from(value % 3)).take(count);
+            macro_rules! both {
+                (|$it:ident| $call:expr) => {
+                    prop_assert_eq!({ let $it = &mut map; $call }, { let $it = &mut model; $call })
+                };
+            }
+            match call {
+                0..3 => both!(|it| Vec::from_iter(run.clone().map(|key| it.insert(key, value)))),
+                3..5 => both!(|it| Vec::from_iter(run.clone().rev().map(|key| it.insert(key, value)))),
+                5..8 => both!(|it| {
+                    Vec::from_iter(run.clone().map(|key| *it.entry(key).and_modify(|old| *old ^= 1).or_insert(value)))
+                }),
+                8 => both!(|it| Vec::from_iter(run.clone().map(|key| it.remove_entry(&key)))),
+                9 => both!(|it| Vec::from_iter((0..count).map(|_| it.pop_first()))),
+                10 => both!(|it| Vec::from_iter((0..count).map(|_| it.pop_last()))),
+                11 => both!(|it| it.retain(|_, old| *old > value / 2)),
+                12 => both!(|it| Vec::from_iter(it.extract_if(range, |_, old| *old > value / 2).take(count))),
+                13 | 14 => both!(|it| {
+                    let upper = it.split_off(&key);
+                    let halves = (it.len(), upper.len(), upper.get(&other).copied(), format!("{it:?} {upper:?}"));
+                    if call == 13 {
+                        it.extend(upper);
+                    } else {
+                        *it = upper;
+                    }
+                    halves
+                }),
+                _ => both!(|it| it.range_mut(range).rev().for_each(|(_, old)| *old ^= value)),
+            }
+            both!(|it| (it.len(), it.get(&other), it.first_key_value(), it.last_key_value()));
+            both!(|it| from_both_ends(it.iter(), value, true));
+            both!(|it| from_both_ends(it.range(range), value, false));
+        }
+        prop_assert!(map == model.clone().into_iter().rev().collect());
+        prop_assert_eq!(Vec::from_iter(map), Vec::from_iter(model));
+    }
+
+    #[test]
+    fn set_matches_btree_set(one in vec(0..20_u8, 0..20), other in vec(0..20_u8, 0..8)) {
+        macro_rules! results {
+            ($set:ident) => {{
+                let (one, other): ($set<u8>, $set<u8>) = (one.iter().copied().collect(), other.iter().copied().collect());
+                let parts = (Vec::from_iter(one.difference(&other)), Vec::from_iter(one.intersection(&other)));
+                format!("{parts:?} {:?}", (&one | &other, one.cmp(&other), one == other))
+            }};
+        }
+        prop_assert_eq!(results!(SortedSet), results!(BTreeSet));
+    }
+
+    #[test]
+    fn compact_sort_matches_the_stable_sort(mut items in vec((0..10_u8, any::<u16>()), 0..100)) {
+        let mut expected = items.clone();
+        expected.sort_by_key(|item| item.0);
+        items.compact_sort_by_key(|item| item.0);
+        prop_assert_eq!(items, expected);
+    }
+
+    #[cfg(all(feature = "network", feature = "json"))]
+    #[test]
+    fn serialised_form_matches_the_btree_collections(entries in vec(any::<(u32, u8)>(), 0..20)) {
+        let keys = entries.iter().map(|entry| entry.0);
+        let ours = (SortedMap::from_iter(entries.clone()), SortedSet::from_iter(keys.clone()));
+        let model = (BTreeMap::from_iter(entries.clone()), BTreeSet::from_iter(keys));
+        let (bytes, text) = (postcard::to_stdvec(&model).unwrap(), serde_json::to_string(&model).unwrap());
+        prop_assert_eq!(&postcard::to_stdvec(&ours).unwrap(), &bytes);
+        prop_assert_eq!(&serde_json::to_string(&ours).unwrap(), &text);
+        prop_assert!(ours == postcard::from_bytes(&bytes).unwrap() && ours == serde_json::from_str(&text).unwrap());
+    }
+}
+
+#[test]
+fn ranges_and_splits_work_at_every_key() {
+    // Keys in order fill whole chunks. The odd numbers fall between entries, and between chunks.
+    let model = BTreeMap::from_iter((0..300).map(|at| (2 * at, ())));
+    let map = SortedMap::from_iter(model.clone());
+    for key in -1..=600 {
+        let near = (Bound::Excluded(key), Bound::Included(key + 2));
+        assert!(map.range(near).eq(model.range(near)) && map.range(key..key).eq(model.range(key..key)), "{key}");
+        assert_eq!(map.range(..key).next_back(), model.range(..key).next_back());
+        assert_eq!(map.range((Bound::Included(key + 300), Bound::Included(key))).count(), 0, "a reversed range");
+        let mut lower = map.clone();
+        let mut upper = lower.split_off(&key);
+        assert_eq!(lower.pop_last().map(|last| last.0), model.range(..key).next_back().map(|last| *last.0));
+        assert_eq!(upper.pop_first().map(|first| first.0), model.range(key..).next().map(|first| *first.0));
+    }
+}
+
+#[test]
+fn entry_names_its_key() {
+    let mut map = SortedMap::from([(1, ())]);
+    assert!(matches!(map.entry(1), Entry::Occupied(entry) if *entry.key() == 1));
+    assert!(matches!(map.entry(2), Entry::Vacant(entry) if *entry.key() == 2));
+}
