@@ -1,8 +1,12 @@
 //! A background thread that runs jobs of one type. The first job starts it, and it exits when its `Worker` is dropped.
+//!
+//! The queue holds each job in a box, so the code of the channel and of the thread exists once, not once per type of job.
 
+use std::any::Any;
 use std::cmp::Reverse;
 use std::collections::BinaryHeap;
 use std::fmt;
+use std::marker::PhantomData;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::thread;
 
@@ -14,34 +18,39 @@ use crossbeam::channel::{self, RecvTimeoutError, Sender};
 /// A lazily started background thread and its job queue.
 pub(crate) struct Worker<T> {
     name: &'static str,
-    run: Run<T>,
+    run: Run,
     /// The sender of the job queue and the process that started the thread, or `None` until the first job. A forked
     /// child does not inherit the thread, so it must start its own. This lock guards nothing else.
-    jobs: Mutex<Option<(Process, Sender<Job<T>>)>>,
+    jobs: Jobs,
+    job_type: PhantomData<fn(T)>,
 }
 
-type Run<T> = std::sync::Arc<dyn Fn(T) + Send + Sync>;
+/// A job of the worker's type `T`.
+type Work = Box<dyn Any + Send>;
+type Run = std::sync::Arc<dyn Fn(Work) + Send + Sync>;
+type Jobs = Mutex<Option<(Process, Sender<Job>)>>;
 
 /// A job that runs as soon as possible, or after `due` if that is set.
-struct Job<T> {
+struct Job {
     due: Option<Deadline>,
-    work: T,
+    work: Work,
 }
 
 impl<T: Send + 'static> Worker<T> {
     /// Creates a worker that calls `run` for each job, on a thread named `name`.
     pub(crate) fn new(name: &'static str, run: impl Fn(T) + Send + Sync + 'static) -> Self {
-        Self { name, run: std::sync::Arc::new(run), jobs: Mutex::new(None) }
+        let run = std::sync::Arc::new(move |work| run(Self::unbox(work)));
+        Self { name, run, jobs: Mutex::new(None), job_type: PhantomData }
     }
 
     /// Queues a job to run as soon as possible. If the thread cannot be started, gives `work` back in `Err`.
     pub(crate) fn submit(&self, work: T) -> Result<(), T> {
-        self.enqueue(Job { due: None, work })
+        enqueue(self.name, &self.run, &self.jobs, Job { due: None, work: Box::new(work) }).map_err(Self::unbox)
     }
 
     /// Queues a job to run once `due` has passed. If the thread cannot be started, gives `work` back in `Err`.
     pub(crate) fn submit_at(&self, due: Deadline, work: T) -> Result<(), T> {
-        self.enqueue(Job { due: Some(due), work })
+        enqueue(self.name, &self.run, &self.jobs, Job { due: Some(due), work: Box::new(work) }).map_err(Self::unbox)
     }
 
     /// Asks the thread to exit, and returns immediately. The thread first runs the jobs that are due, and drops the
@@ -50,28 +59,33 @@ impl<T: Send + 'static> Worker<T> {
         *self.jobs.lock() = None;
     }
 
-    fn enqueue(&self, job: Job<T>) -> Result<(), T> {
-        let mut jobs = self.jobs.lock();
-        if jobs.as_ref().is_none_or(|(process, _)| !process.is_current()) {
-            let (sender, receiver) = channel::unbounded();
-            let run = std::sync::Arc::clone(&self.run);
-            let started = thread::Builder::new().name(self.name.into()).spawn(move || work(&receiver, &*run));
-            *jobs = started.is_ok().then_some((Process::current(), sender));
-        }
-        match &*jobs {
-            Some((_, sender)) => sender.send(job).map_err(|refused| refused.0.work),
-            None => Err(job.work),
-        }
+    fn unbox(work: Work) -> T {
+        *work.downcast().expect("a worker's queue should hold only its own type of job")
+    }
+}
+
+/// Queues `job`, and starts the thread first if this process does not have it.
+fn enqueue(name: &str, run: &Run, jobs: &Jobs, job: Job) -> Result<(), Work> {
+    let mut jobs = jobs.lock();
+    if jobs.as_ref().is_none_or(|(process, _)| !process.is_current()) {
+        let (sender, receiver) = channel::unbounded();
+        let run = std::sync::Arc::clone(run);
+        let started = thread::Builder::new().name(name.into()).spawn(move || work(&receiver, &*run));
+        *jobs = started.is_ok().then_some((Process::current(), sender));
+    }
+    match &*jobs {
+        Some((_, sender)) => sender.send(job).map_err(|refused| refused.0.work),
+        None => Err(job.work),
     }
 }
 
 /// Runs one job and catches its panic, so that later jobs still run. The panic hook has already reported the panic.
-fn run_one<T>(run: &dyn Fn(T), work: T) {
+fn run_one(run: &dyn Fn(Work), work: Work) {
     let _ = catch_unwind(AssertUnwindSafe(|| run(work)));
 }
 
-fn work<T>(jobs: &channel::Receiver<Job<T>>, run: &dyn Fn(T)) {
-    let mut later: BinaryHeap<Reverse<DelayedJob<T>>> = BinaryHeap::new();
+fn work(jobs: &channel::Receiver<Job>, run: &dyn Fn(Work)) {
+    let mut later: BinaryHeap<Reverse<DelayedJob>> = BinaryHeap::new();
     loop {
         while let Some(Reverse(next)) = later.peek() {
             if next.due.left().is_some() {
@@ -97,26 +111,26 @@ fn work<T>(jobs: &channel::Receiver<Job<T>>, run: &dyn Fn(T)) {
 }
 
 /// A delayed job, ordered by its deadline.
-struct DelayedJob<T> {
+struct DelayedJob {
     due: Deadline,
-    work: T,
+    work: Work,
 }
 
-impl<T> PartialEq for DelayedJob<T> {
+impl PartialEq for DelayedJob {
     fn eq(&self, other: &Self) -> bool {
         self.due == other.due
     }
 }
 
-impl<T> Eq for DelayedJob<T> {}
+impl Eq for DelayedJob {}
 
-impl<T> PartialOrd for DelayedJob<T> {
+impl PartialOrd for DelayedJob {
     fn partial_cmp(&self, other: &Self) -> Option<std::cmp::Ordering> {
         Some(self.cmp(other))
     }
 }
 
-impl<T> Ord for DelayedJob<T> {
+impl Ord for DelayedJob {
     fn cmp(&self, other: &Self) -> std::cmp::Ordering {
         self.due.cmp(&other.due)
     }

@@ -60,6 +60,9 @@ const REWRITE_SLACK_RECORDS: u64 = 4096;
 /// about 8 MiB, which takes about 10 ms to replay.
 const REWRITE_SLACK_RECORDS_MAX: u64 = 64 << 10;
 
+/// The receiver of each key and value of a replay. It is not generic, so that the code of the replay exists once.
+type OnRecord<'a> = dyn FnMut(&[u8], Option<&[u8]>) -> Result<(), RecordDecodeError> + 'a;
+
 /// An internal topic that persists the changes to one in-memory key-value table. The latest record of each key wins.
 #[derive(Debug)]
 pub(crate) struct Changelog {
@@ -167,11 +170,11 @@ impl Changelog {
     pub(crate) fn open(
         registry: &Registry,
         name: &str,
-        each: impl FnMut(&[u8], Option<&[u8]>) -> Result<(), RecordDecodeError>,
+        mut each: impl FnMut(&[u8], Option<&[u8]>) -> Result<(), RecordDecodeError>,
     ) -> Result<Self> {
         // Creating the topic can block too.
         prepared_gaps::get(name)?;
-        Self::load(registry, Self::ensure_topic(registry, name)?, true, REPAIR_WAIT, each)
+        Self::load(registry, Self::ensure_topic(registry, name)?, true, REPAIR_WAIT, &mut each)
     }
 
     /// Opens the changelog topic, creating it if it does not exist.
@@ -204,11 +207,11 @@ impl Changelog {
         registry: &Registry,
         name: &str,
         repair_timeout: Duration,
-        each: impl FnMut(&[u8], Option<&[u8]>) -> Result<(), RecordDecodeError>,
+        mut each: impl FnMut(&[u8], Option<&[u8]>) -> Result<(), RecordDecodeError>,
     ) -> Result<Self> {
         registry.context().check_not_cluster_client()?;
         let topic = registry.topic(&TopicName::new(name)?, OpenMode::Open, &TopicConfig::default())?;
-        Self::load(registry, topic, false, repair_timeout, each)
+        Self::load(registry, topic, false, repair_timeout, &mut each)
     }
 
     /// Opens a changelog on `topic` and calls `each` with every key and value. `is_writer` selects whether this node
@@ -218,12 +221,12 @@ impl Changelog {
         topic: Topic,
         is_writer: bool,
         repair_timeout: Duration,
-        mut each: impl FnMut(&[u8], Option<&[u8]>) -> Result<(), RecordDecodeError>,
+        each: &mut OnRecord<'_>,
     ) -> Result<Self> {
         let partition = Arc::clone(topic.partition(0)?);
         // Fence earlier writers before reading, so that the replay misses none of their records.
         let claim = (is_writer && partition.is_replicated()).then(|| WriterFence::new(&partition)).transpose()?;
-        let (records, end) = read(partition.log(), partition.log().start(), repair_timeout, &mut each)?;
+        let (records, end) = read(partition.log(), partition.log().start(), repair_timeout, each)?;
         let role = match claim {
             Some(claim) => Role::Writer(claim),
             None if is_writer => Role::Standalone,
@@ -573,12 +576,7 @@ pub(crate) const REPAIR_WAIT: Duration = Duration::from_secs(30);
 
 /// Calls `each` for every record from offset `from`, and returns the record count and the end offset. On a replica,
 /// waits up to `repair_timeout` for corrupt data to be repaired.
-fn read(
-    log: &Arc<Log>,
-    from: Offset,
-    repair_timeout: Duration,
-    each: &mut impl FnMut(&[u8], Option<&[u8]>) -> Result<(), RecordDecodeError>,
-) -> Result<(u64, Offset)> {
+fn read(log: &Arc<Log>, from: Offset, repair_timeout: Duration, each: &mut OnRecord<'_>) -> Result<(u64, Offset)> {
     let mut records = 0;
     let mut cursor = Cursor::new(Arc::clone(log), from);
     let end = log.visible_end(Visibility::APPENDED);

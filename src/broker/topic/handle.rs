@@ -202,6 +202,10 @@ impl Topic {
     /// - [`Error::TopicDeleted`], [`Error::Denied`] or [`Error::Closed`].
     /// - [`Error::StorageFull`] or [`Error::Io`]. The old configuration stays in effect.
     pub fn alter(&self, mut change: impl FnMut(&mut TopicConfig)) -> Result<()> {
+        self.alter_with(&mut change)
+    }
+
+    fn alter_with(&self, change: &mut dyn FnMut(&mut TopicConfig)) -> Result<()> {
         let Inner { name, id, context, .. } = &*self.inner;
         loop {
             // `change` is user code, so no lock is held while it runs.
