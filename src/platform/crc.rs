@@ -1,12 +1,17 @@
-//! Checksums of short inputs.
+//! The checksums of batches and frame headers.
 //!
 //! A record that is sent alone needs two checksums of a few dozen bytes on every append and read. The general libraries
-//! spend most of that time on choosing and setting up an algorithm for long inputs. On x86-64, these functions use the
-//! processor's instructions directly. Elsewhere, and for long inputs, they call the libraries.
+//! spend most of that time on choosing and setting up an algorithm for long inputs. `crc-fast` also links the tables of
+//! every CRC variant, which take 0.7 MB. On x86-64, these functions therefore use the processor's instructions directly.
+//! Other architectures call the libraries.
 #![allow(unsafe_code)] // Calling a function that needs a detected processor feature has no safe form.
 
 /// The number of bytes that [`crc32_of_words`] covers: five words, and the first five bytes of the sixth.
 const COVERED_LEN: usize = 45;
+
+/// The polynomial of CRC-32C without its highest term, with the bits reversed.
+#[cfg(target_arch = "x86_64")]
+const CASTAGNOLI: u32 = 0x82F6_3B78;
 
 /// Calls `work` in a context where the checksums of this module can be inlined into it. In a loop, the processor then
 /// overlaps one input's chain of dependent instructions with the next one's. `work` must be `#[inline(always)]`.
@@ -24,12 +29,50 @@ pub(crate) fn accelerated<R>(work: impl FnOnce() -> R) -> R {
 #[inline(always)]
 pub(crate) fn crc32c(bytes: &[u8]) -> u32 {
     #[cfg(all(target_arch = "x86_64", not(miri)))]
-    if (8..=x86::SHORT_MAX).contains(&bytes.len()) && x86::is_available() {
+    if bytes.len() >= 8 && x86::is_available() {
         // SAFETY: the processor has the features.
         return unsafe { x86::crc32c(bytes) };
     }
+    crc32c_anywhere(bytes)
+}
+
+#[cfg(not(target_arch = "x86_64"))]
+#[inline(always)]
+fn crc32c_anywhere(bytes: &[u8]) -> u32 {
     // Avoid `checksum(Crc32Iscsi, …)`, which looks up the algorithm on each call.
     crc_fast::crc32_iscsi(bytes)
+}
+
+/// Returns the CRC-32C by table lookups, eight bytes at a time. Besides processors from before 2010, virtual machines with
+/// a generic processor model, such as QEMU's `qemu64`, lack the instructions.
+#[cfg(target_arch = "x86_64")]
+#[inline(never)]
+fn crc32c_anywhere(bytes: &[u8]) -> u32 {
+    /// `TABLES[n][byte]` is the state after `byte` and `n` zero bytes.
+    static TABLES: [[u32; 256]; 8] = {
+        let (mut tables, mut at) = ([[0; 256]; 8], 0);
+        while at < 8 * 256 {
+            let before = if at < 256 { at as u32 } else { tables[at / 256 - 1][at % 256] };
+            tables[at / 256][at % 256] = times_power_of_x(before, 8, CASTAGNOLI);
+            at += 1;
+        }
+        tables
+    };
+    let (words, rest) = bytes.as_chunks::<8>();
+    let state = words.iter().fold(u32::MAX, |state, word| {
+        let word = (u64::from_le_bytes(*word) ^ u64::from(state)).to_be_bytes();
+        TABLES.iter().zip(word).fold(0, |sum, (table, byte)| sum ^ table[usize::from(byte)])
+    });
+    !rest.iter().fold(state, |state, byte| (state >> 8) ^ TABLES[0][usize::from(state as u8 ^ byte)])
+}
+
+/// Multiplies `value` by x to the power of `exponent`, modulo `polynomial`. All have their bits reversed.
+#[cfg(target_arch = "x86_64")]
+const fn times_power_of_x(mut value: u32, mut exponent: usize, polynomial: u32) -> u32 {
+    while exponent > 0 {
+        (value, exponent) = ((value >> 1) ^ ((value & 1) * polynomial), exponent - 1);
+    }
+    value
 }
 
 /// Returns the CRC-32 of the first 45 bytes of six little-endian words.
@@ -51,14 +94,20 @@ fn crc32_by_library(words: [u64; 6]) -> u32 {
 #[cfg(all(target_arch = "x86_64", not(miri)))]
 mod x86 {
     use std::arch::x86_64::{
-        __m128i, _mm_and_si128, _mm_clmulepi64_si128, _mm_crc32_u64, _mm_cvtsi64_si128, _mm_cvtsi128_si32,
-        _mm_srli_si128, _mm_xor_si128,
+        __m128i, _MM_HINT_T0, _mm_and_si128, _mm_clmulepi64_si128, _mm_crc32_u64, _mm_cvtsi64_si128, _mm_cvtsi128_si32,
+        _mm_cvtsi128_si64, _mm_prefetch, _mm_srli_si128, _mm_xor_si128,
     };
 
-    use super::COVERED_LEN;
+    use super::{CASTAGNOLI, COVERED_LEN, times_power_of_x};
 
-    /// The length up to which this module is faster than the library.
-    pub(super) const SHORT_MAX: usize = 256;
+    /// The number of words up to which one chain of instructions is faster than three.
+    const SHORT_WORDS_MAX: usize = 32;
+
+    /// The most steps of 32 bytes that each of the three chains takes before they are combined.
+    const STEPS_MAX: usize = 32;
+
+    /// The polynomial 1, with the bits reversed.
+    const ONE: u32 = 1 << 31;
 
     /// The polynomial of CRC-32 without its highest term, with the bits reversed.
     const POLYNOMIAL: u32 = 0xEDB8_8320;
@@ -76,7 +125,7 @@ mod x86 {
         work()
     }
 
-    /// Returns the CRC-32C of 8 to [`SHORT_MAX`] bytes.
+    /// Returns the CRC-32C of at least 8 bytes.
     #[inline]
     #[target_feature(enable = "sse4.2,pclmulqdq")]
     pub(super) fn crc32c(bytes: &[u8]) -> u32 {
@@ -87,9 +136,59 @@ mod x86 {
         // state that they do not use up carries over.
         let bits = 8 * odd.len() as u32;
         let state = _mm_crc32_u64(0, (first ^ INITIAL) << 1 << (63 - bits)) ^ (INITIAL >> bits);
-        let add = |state, word: &[u8; 8]| _mm_crc32_u64(state, u64::from_le_bytes(*word));
-        let (fours, rest) = words.as_chunks::<4>();
-        !rest.iter().fold(fours.iter().fold(state, |state, four| four.iter().fold(state, add)), add) as u32
+        let state = if words.len() <= SHORT_WORDS_MAX { add_words(state, words) } else { add_many_words(state, words) };
+        !state as u32
+    }
+
+    #[inline]
+    #[target_feature(enable = "sse4.2")]
+    fn add_words(state: u64, words: &[[u8; 8]]) -> u64 {
+        let (steps, rest) = words.as_chunks::<4>();
+        let state = steps.iter().fold(state, |state, step| add_step(state, step));
+        rest.iter().fold(state, |state, word| _mm_crc32_u64(state, u64::from_le_bytes(*word)))
+    }
+
+    #[inline]
+    #[target_feature(enable = "sse4.2")]
+    fn add_step(state: u64, [a, b, c, d]: &[[u8; 8]; 4]) -> u64 {
+        let state = _mm_crc32_u64(_mm_crc32_u64(state, u64::from_le_bytes(*a)), u64::from_le_bytes(*b));
+        _mm_crc32_u64(_mm_crc32_u64(state, u64::from_le_bytes(*c)), u64::from_le_bytes(*d))
+    }
+
+    /// Does what [`add_words`] does, about three times as fast for long inputs.
+    ///
+    /// The CRC instruction takes three cycles, and one can start in every cycle. Each block of the input is therefore cut
+    /// into thirds, with a chain of instructions each. A CRC is linear, so the state after the block is the sum of the three
+    /// states, each multiplied by the power of x for the bytes that follow its third.
+    #[inline(never)]
+    #[target_feature(enable = "sse4.2,pclmulqdq")]
+    fn add_many_words(mut state: u64, mut words: &[[u8; 8]]) -> u64 {
+        /// `POWERS[n]` moves a state past `n + 1` steps. The product has an extra factor x, and reducing it adds x^32.
+        static POWERS: [u32; 2 * STEPS_MAX] = {
+            let (mut powers, mut at) = ([times_power_of_x(ONE, 256 - 33, CASTAGNOLI); 2 * STEPS_MAX], 1);
+            while at < powers.len() {
+                powers[at] = times_power_of_x(powers[at - 1], 256, CASTAGNOLI);
+                at += 1;
+            }
+            powers
+        };
+        while let steps @ 1.. = (words.len() / 12).min(STEPS_MAX) {
+            let (block, rest) = words.split_at(12 * steps);
+            let (block, mut ahead) = (block.as_chunks::<4>().0, rest.as_ptr().cast::<i8>());
+            let (mut first, mut second, mut third) = (state, 0, 0);
+            for ((a, b), c) in block[..steps].iter().zip(&block[steps..2 * steps]).zip(&block[2 * steps..]) {
+                // The processor's prefetcher cannot follow three short streams, which halves the rate for data that is not
+                // in the cache. A prefetch beyond the end of the input is harmless.
+                _mm_prefetch::<_MM_HINT_T0>(ahead);
+                _mm_prefetch::<_MM_HINT_T0>(ahead.wrapping_add(48));
+                ahead = ahead.wrapping_add(96);
+                (first, second, third) = (add_step(first, a), add_step(second, b), add_step(third, c));
+            }
+            let past = |state, steps: usize| times(vector(state), POWERS[steps - 1].into());
+            let moved = _mm_xor_si128(past(first, 2 * steps), past(second, steps));
+            (state, words) = (_mm_crc32_u64(0, _mm_cvtsi128_si64(moved).cast_unsigned()) ^ third, rest);
+        }
+        add_words(state, words)
     }
 
     /// Computes [`super::crc32_of_words`].
@@ -133,13 +232,9 @@ mod x86 {
         _mm_clmulepi64_si128::<0>(value, vector(factor))
     }
 
-    /// Returns x to the power of `exponent`, modulo the polynomial, with the bits reversed.
-    const fn power_of_x(mut exponent: usize) -> u64 {
-        let mut power = 1_u32 << 31;
-        while exponent > 0 {
-            (power, exponent) = ((power >> 1) ^ ((power & 1) * POLYNOMIAL), exponent - 1);
-        }
-        power as u64
+    /// Returns x to the power of `exponent`, modulo the polynomial of CRC-32, with the bits reversed.
+    const fn power_of_x(exponent: usize) -> u64 {
+        times_power_of_x(ONE, exponent, POLYNOMIAL) as u64
     }
 }
 
@@ -153,6 +248,17 @@ mod tests {
         let bytes = Vec::from_iter((0..600_u32).map(|at| (at.wrapping_mul(0x9E37_79B9) >> 24) as u8));
         for len in 0..bytes.len() - 1 {
             assert_eq!(crc32c(&bytes[1..=len]), crc_fast::crc32_iscsi(&bytes[1..=len]), "{len} bytes");
+        }
+    }
+
+    #[test]
+    fn crc32c_of_long_inputs_equals_the_library_with_and_without_the_instructions() {
+        let bytes = Vec::from_iter((0..1_100_000_u32).map(|at| (at.wrapping_mul(0x9E37_79B9) >> 24) as u8));
+        // A block has at most 3,072 bytes, so these lengths have every size of a first and a second block.
+        for len in (0..6_400).step_by(7).chain([65_536, 1_000_003]) {
+            let input = &bytes[len % 5..][..len];
+            let expected = crc_fast::crc32_iscsi(input);
+            assert_eq!((crc32c(input), crc32c_anywhere(input)), (expected, expected), "{len} bytes");
         }
     }
 
