@@ -1,6 +1,8 @@
 //! Interfaces to the operating system and to executors: atomics and locks, the clock, files, threads and tracing.
 
 pub(crate) mod sync;
+#[cfg(target_os = "linux")]
+pub(crate) mod system_clock;
 pub mod time;
 pub mod fs;
 pub(crate) mod counter;

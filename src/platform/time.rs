@@ -135,8 +135,8 @@ impl Clock {
 #[cfg(target_os = "linux")]
 #[inline]
 fn system_now() -> Timestamp {
-    let now = rustix::time::clock_gettime(rustix::time::ClockId::RealtimeCoarse);
-    Timestamp(now.tv_sec.saturating_mul(1_000).saturating_add(now.tv_nsec / 1_000_000))
+    let (seconds, nanoseconds) = crate::platform::system_clock::realtime_coarse();
+    Timestamp(seconds.saturating_mul(1_000).saturating_add(nanoseconds / 1_000_000))
 }
 
 #[cfg(not(target_os = "linux"))]

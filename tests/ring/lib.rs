@@ -13,6 +13,8 @@ mod common {
 #[path = "../../src/platform"]
 mod platform {
     pub(crate) mod sync;
+    #[cfg(target_os = "linux")]
+    pub(crate) mod system_clock;
     pub(crate) mod time;
     pub(crate) mod counter;
 }

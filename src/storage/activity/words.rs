@@ -104,9 +104,9 @@ impl Words {
     /// Blocks until a wake with one of `bits`, for at most `timeout`, unless the word differs from `expected`.
     pub(super) fn sleep(&self, at: usize, expected: u32, bits: NonZeroU32, timeout: Duration) -> SleepEnd {
         use rustix::io::Errno;
-        use rustix::thread::futex::{Flags, wait_bitset};
-        use rustix::time::{ClockId, Timespec, clock_gettime};
-        let now = clock_gettime(ClockId::Monotonic);
+        use rustix::thread::futex::{Flags, Timespec, wait_bitset};
+        let (tv_sec, tv_nsec) = crate::platform::system_clock::monotonic();
+        let now = Timespec { tv_sec, tv_nsec };
         let Some(until) = Timespec::try_from(timeout).ok().and_then(|timeout| now.checked_add(timeout)) else {
             return SleepEnd::Failed;
         };
