@@ -2,12 +2,15 @@
 //! departure delay.
 //!
 //! ```text
-//! cargo run --example quickstart                # writes the flights, reads them and commits the offsets
-//! cargo run --example quickstart                # resumes at the committed offsets: nothing left to read
-//! cargo run --example quickstart -- --again     # appends the flights again and reads only the new records
+//! cd examples/quickstart
+//! cargo run                # writes the flights, reads them and commits the offsets
+//! cargo run                # resumes at the committed offsets: nothing left to read
+//! cargo run -- --again     # appends the flights again and reads only the new records
 //! ```
+//! `cargo run --example quickstart` runs it too, but first builds the dependencies of the tests.
+//!
 //! Options:
-//! - `--dir DIR`: the data directory (default: `target/quickstart` in this project).
+//! - `--dir DIR`: the data directory (default: `target/quickstart` beside the `Cargo.toml` that built it).
 //! - `--group NAME`: the consumer group (default: `delays`). A new group starts at the earliest offset.
 //! - `--stop-after N`: stop after about N records, as if interrupted.
 //! - `--again`: append the flights even if the topic already has records.
@@ -23,7 +26,7 @@ use std::time::{Duration, Instant};
 
 use headwater::{Broker, Record, Start, Timestamp, Topic};
 
-const FLIGHTS: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/examples/data/flights.csv");
+const FLIGHTS: &str = include_str!("data/flights.csv");
 const DEFAULT_DIR: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/target/quickstart");
 const TOPIC: &str = "flights";
 const PARTITIONS: u32 = 4;
@@ -45,15 +48,14 @@ fn run(options: &Options) -> Result<(), Box<dyn Error>> {
     println!("{} in {}", flights.name(), options.dir.display());
 
     if records(&flights)? == 0 || options.again {
-        let csv = std::fs::read_to_string(FLIGHTS).map_err(|error| format!("cannot read {FLIGHTS}: {error}"))?;
-        let departures: Vec<Flight> = csv.lines().skip(1).map(Flight::parse).collect::<Result<_, _>>()?;
+        let departures: Vec<Flight> = FLIGHTS.lines().skip(1).map(Flight::parse).collect::<Result<_, _>>()?;
         write(&flights, &departures)?;
     } else {
         println!("  already has {} records; pass `--again` to append the flights again", grouped(records(&flights)?));
     }
     read(&broker, options)?;
     if cfg!(debug_assertions) {
-        println!("This build is not optimised. For realistic rates, run it with `cargo run --release`.");
+        println!("This build is not optimised. For realistic rates, add `--release` to `cargo run`.");
     }
 
     broker.close(Duration::from_secs(10))?;
