@@ -120,6 +120,20 @@ fn ranges_and_splits_work_at_every_key() {
 }
 
 #[test]
+fn thinned_map_returns_its_memory() {
+    for is_backwards in [false, true] {
+        let mut map = SortedMap::from_iter((0..20_000).map(|key| (key, ())));
+        for key in (0..20_000).map(|key| if is_backwards { 19_999 - key } else { key }).filter(|key| key % 100 != 0) {
+            map.remove(&key);
+        }
+        assert!(map.keys().copied().eq((0..20_000).step_by(100)));
+        assert!(map.capacity() <= 8 * map.len(), "{} entries have a capacity of {}", map.len(), map.capacity());
+        map.retain(|_, ()| false);
+        assert_eq!(map.capacity(), 0);
+    }
+}
+
+#[test]
 fn entry_names_its_key() {
     let mut map = SortedMap::from([(1, ())]);
     assert!(matches!(map.entry(1), Entry::Occupied(entry) if *entry.key() == 1));

@@ -1,7 +1,7 @@
 //! A map in key order, stored as a list of short sorted vectors.
 //!
 //! One sorted vector would take linear time for each insertion, and clients control the size of many of these maps. Here an
-//! insertion or a removal moves at most [`CHUNK_LEN_MAX`] entries. Only when a chunk splits or becomes empty does the list
+//! insertion or a removal moves at most [`CHUNK_LEN_MAX`] entries. Only when a chunk splits or two merge does the list
 //! of chunks move too, which is 24 bytes per chunk. A small map is a single vector.
 
 use std::borrow::Borrow;
@@ -16,10 +16,13 @@ use crate::common::sorted::iter::{
 /// The number of entries at which a chunk splits.
 const CHUNK_LEN_MAX: usize = 128;
 
+/// The largest capacity that an empty map keeps, so that adding and removing a few entries does not allocate each time.
+const SPARE_MAX: usize = 16;
+
 /// A replacement for `BTreeMap`. Its methods behave as those of the same name there, but a reversed range is empty.
 #[derive(Clone)]
 pub(crate) struct SortedMap<K, V> {
-    /// The entries in key order. No chunk is empty, except the only one, which keeps its memory for the next entry.
+    /// The entries in key order. No chunk is empty, except the only one of an empty map.
     chunks: Vec<Vec<(K, V)>>,
     len: usize,
 }
@@ -94,7 +97,7 @@ impl<K, V> SortedMap<K, V> {
 
     pub(crate) fn pop_last(&mut self) -> Option<(K, V)> {
         let end = self.end();
-        Some(self.remove_at(Position { index: end.index.checked_sub(1)?, ..end }))
+        Some(self.remove_at(&mut Position { index: end.index.checked_sub(1)?, ..end }))
     }
 
     pub(crate) fn retain(&mut self, mut keep: impl FnMut(&K, &mut V) -> bool) {
@@ -103,9 +106,15 @@ impl<K, V> SortedMap<K, V> {
             if keep(key, value) {
                 at.index += 1;
             } else {
-                self.remove_at(at);
+                self.remove_at(&mut at);
             }
         }
+    }
+
+    /// Returns the number of entries for which the map has memory.
+    #[cfg(test)]
+    pub(crate) fn capacity(&self) -> usize {
+        self.chunks.iter().map(Vec::capacity).sum()
     }
 
     /// Returns the gap after the last entry.
@@ -139,19 +148,24 @@ impl<K, V> SortedMap<K, V> {
         &mut self.chunks[at.chunk].insert_mut(at.index, entry).1
     }
 
-    /// Removes an entry. Afterwards `at` is the gap before the next one.
+    /// Removes an entry, and moves `at` to the gap before the next one.
     #[inline(never)]
-    fn remove_at(&mut self, at: Position) -> (K, V) {
-        let has_others = self.chunks.len() > 1;
-        let chunk = &mut self.chunks[at.chunk];
-        let entry = chunk.remove(at.index);
+    fn remove_at(&mut self, at: &mut Position) -> (K, V) {
+        let entry = self.chunks[at.chunk].remove(at.index);
         self.len -= 1;
-        // Chunks are never merged, so each one returns the memory that it no longer needs.
-        if has_others && chunk.is_empty() {
-            self.chunks.remove(at.chunk);
-        } else if has_others && chunk.len() < chunk.capacity() / 4 {
-            chunk.shrink_to_fit();
+        // Merging keeps the list of chunks short, and their memory in use, when only scattered entries remain.
+        let len = self.chunks[at.chunk].len();
+        let merges = |other: Option<&Vec<_>>| other.is_some_and(|it| len == 0 || len + it.len() <= CHUNK_LEN_MAX / 2);
+        if merges(self.chunks.get(at.chunk.wrapping_sub(1))) {
+            *at = Position { chunk: at.chunk - 1, index: self.chunks[at.chunk - 1].len() + at.index };
+        } else if !merges(self.chunks.get(at.chunk + 1)) {
+            if self.len == 0 && self.chunks[0].capacity() > SPARE_MAX {
+                self.clear();
+            }
+            return entry;
         }
+        let mut upper = self.chunks.remove(at.chunk + 1);
+        self.chunks[at.chunk].append(&mut upper);
         entry
     }
 
@@ -277,8 +291,8 @@ impl<K, V> SortedMap<K, V> {
     where
         K: Borrow<Q>,
     {
-        let at = self.search(key).ok()?;
-        Some(self.remove_at(at))
+        let mut at = self.search(key).ok()?;
+        Some(self.remove_at(&mut at))
     }
 
     pub(crate) fn remove<Q: Ord + ?Sized>(&mut self, key: &Q) -> Option<V>
@@ -339,7 +353,7 @@ impl<K: Ord, V> SortedMap<K, V> {
                 if !range.contains(key) {
                     return None;
                 } else if extracts(key, value) {
-                    return Some(self.remove_at(at));
+                    return Some(self.remove_at(&mut at));
                 }
                 at.index += 1;
             }
@@ -427,8 +441,8 @@ impl<'a, K, V> OccupiedEntry<'a, K, V> {
         &mut self.map.chunks[self.at.chunk][self.at.index].1
     }
 
-    pub(crate) fn remove_entry(self) -> (K, V) {
-        self.map.remove_at(self.at)
+    pub(crate) fn remove_entry(mut self) -> (K, V) {
+        self.map.remove_at(&mut self.at)
     }
 
     pub(crate) fn remove(self) -> V {

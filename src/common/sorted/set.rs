@@ -94,6 +94,7 @@ impl<T: Ord> SortedSet<T> {
         self.iter().filter(|value| !other.contains(value))
     }
 
+    /// Takes time linear in the size of `self`, even if `other` is smaller.
     pub(crate) fn intersection<'a>(&'a self, other: &'a Self) -> impl Iterator<Item = &'a T> {
         self.iter().filter(|value| other.contains(value))
     }

@@ -168,8 +168,7 @@ impl Table {
     /// tombstones to append to the transaction changelog.
     pub(crate) fn prune_aborted(&mut self, place: TopicIdPartition, offset: Offset) -> Vec<Change> {
         let Some(aborted) = self.aborted.get_mut(&place) else { return Vec::new() };
-        let kept = aborted.split_off(&offset);
-        std::mem::replace(aborted, kept).into_keys().map(|last| aborted_record(place, last, None)).collect()
+        aborted.extract_if(..offset, |_, _| true).map(|(last, _)| aborted_record(place, last, None)).collect()
     }
 
     /// Returns the transactional IDs that have not started a transaction within the last [`EXPIRATION`].

@@ -12,6 +12,7 @@ use crate::broker::state_store::changelog::{Change, RecordDecodeError};
 use crate::broker::state_store::quotas::record::Entry;
 use crate::broker::state_store::table::{StateStore, Table};
 use crate::common::error::{Error, Result};
+use crate::common::sorted::SortedMap;
 
 /// A handle for managing a broker's quotas. See [`Broker::quotas`](crate::Broker::quotas).
 #[derive(Clone)]
@@ -51,7 +52,7 @@ impl Quotas {
         if let Some(remote) = &self.remote {
             return remote.list();
         }
-        let all = |quotas: &crate::common::sorted::SortedMap<QuotaEntity, Quota>| quotas.clone().into_iter().collect();
+        let all = |quotas: &SortedMap<QuotaEntity, Quota>| quotas.clone().into_iter().collect();
         Ok(self.store.table_to_list()?.0.with_quotas(all))
     }
 
@@ -144,7 +145,7 @@ impl Table for QuotaTable {
     }
 
     fn len(&self) -> usize {
-        self.0.with_quotas(crate::common::sorted::SortedMap::len)
+        self.0.with_quotas(SortedMap::len)
     }
 }
 

@@ -7,7 +7,7 @@ use std::io;
 use std::path::{Component, Path, PathBuf};
 use std::sync::Arc;
 
-use crate::common::sorted::SortedMap;
+use crate::common::sorted::{Entry, SortedMap};
 use crate::platform::fs::simulated::inode::{Content, FileId, Inode};
 
 /// The ID of a simulated directory.
@@ -242,7 +242,7 @@ impl Tree {
             let past = dir.pending.iter().map(Change::target);
             let names = dir.live.iter().chain(&*dir.durable).map(|(name, node)| (name, *node)).chain(past);
             for (name, node) in names {
-                if let crate::common::sorted::Entry::Vacant(entry) = paths.entry(node.key()) {
+                if let Entry::Vacant(entry) = paths.entry(node.key()) {
                     entry.insert(at.join(&**name));
                     open.extend(node.dir());
                 }
