@@ -3,7 +3,7 @@
 //! A record that is sent alone needs two checksums of a few dozen bytes on every append and read. The general libraries
 //! spend most of that time on choosing and setting up an algorithm for long inputs. `crc-fast` also links the tables of
 //! every CRC variant, which take 0.7 MB. On x86-64, these functions therefore use the processor's instructions directly.
-//! Other architectures call the libraries.
+//! Other architectures call the libraries, and so do the RPC frames of the feature `network`.
 #![allow(unsafe_code)] // Calling a function that needs a detected processor feature has no safe form.
 
 /// The number of bytes that [`crc32_of_words`] covers: five words, and the first five bytes of the sixth.

@@ -5,6 +5,7 @@
 #![allow(unsafe_code)] // A C function has no safe form.
 
 /// Returns the seconds and nanoseconds since the Unix epoch, as of the last timer tick.
+#[cfg(target_pointer_width = "64")]
 #[inline]
 pub(crate) fn realtime_coarse() -> (i64, i64) {
     read(libc::CLOCK_REALTIME_COARSE)

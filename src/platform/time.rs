@@ -132,14 +132,15 @@ impl Clock {
     }
 }
 
-#[cfg(target_os = "linux")]
+// On 32-bit targets, the C library's seconds can overflow in 2038.
+#[cfg(all(target_os = "linux", target_pointer_width = "64"))]
 #[inline]
 fn system_now() -> Timestamp {
     let (seconds, nanoseconds) = crate::platform::system_clock::realtime_coarse();
     Timestamp(seconds.saturating_mul(1_000).saturating_add(nanoseconds / 1_000_000))
 }
 
-#[cfg(not(target_os = "linux"))]
+#[cfg(not(all(target_os = "linux", target_pointer_width = "64")))]
 fn system_now() -> Timestamp {
     std::time::SystemTime::now().into()
 }
