@@ -26,8 +26,10 @@ from confluent_kafka.admin import AdminClient, AlterConfigOpType, ConfigEntry, C
 
 RELEASE, PROGRAMS, CURRENT = sys.argv[1:]
 RELEASED = f"{PROGRAMS}/headwater"
+# Each release's version, and the replication factor that its clusters have by default.
+VERSION, DEFAULT_REPLICAS = {"3560436": ("0.1.0", 5), "26413e4": ("0.1.1", 5), "2db6cf3": ("0.1.2", 3)}[RELEASE[:7]]
 # The first release has no share groups, and lacks some topic settings.
-IS_FIRST = RELEASE.startswith("3560436")
+IS_FIRST = VERSION == "0.1.0"
 TOPICS = {
     "plain": {"segment.bytes": "65536"},
     "compacted": {"cleanup.policy": "compact", "segment.bytes": "65536"},
@@ -280,7 +282,7 @@ def nodes_of(address):
 
 def check_versions(address, upgraded):
     current = subprocess.run([CURRENT, "--version"], capture_output=True, text=True, check=True).stdout.split()[1]
-    expected = {f"n{at}": current if at < upgraded else "0.1.0" if IS_FIRST else "0.1.1" for at in range(3)}
+    expected = {f"n{at}": current if at < upgraded else VERSION for at in range(3)}
     until(f"the versions {expected}", lambda: {it["name"]: it["version"] for it in nodes_of(address)} == expected)
 
 
@@ -337,11 +339,11 @@ def upgrade_cluster():
                     check_new_setting(clients[at], is_upgraded=at == 2)
         if sharers:
             sharers.check_job_options(clients[0])
-        # The upgraded cluster splits its shards for new nodes, and keeps the released default of five replicas.
+        # The upgraded cluster splits its shards for new nodes, and keeps its release's replication factor.
         nodes += [start(CURRENT, at) for at in (3, 4)]
-        for replicas in (5, 3):
-            if replicas == 3:
-                subprocess.run([CURRENT, "cluster", "replicas", "3", "--broker", clients[0]], check=True)
+        for replicas in (5, 3) if DEFAULT_REPLICAS == 5 else (3, 5):
+            if replicas != DEFAULT_REPLICAS:
+                subprocess.run([CURRENT, "cluster", "replicas", str(replicas), "--broker", clients[0]], check=True)
             workload.write()
             until(f"{replicas} replicas", lambda count=replicas: all(is_placed(it, count) for it in listeners))
             workload.check()
