@@ -1,5 +1,13 @@
 //! A seeded random number generator (splitmix64). A seed gives the same sequence on every machine.
 
+use std::io::Write;
+
+/// Prints a seed past the test harness, whose captured output is lost if a test hangs and is killed.
+#[allow(dead_code, reason = "only tests that choose a new seed in each run need it")]
+pub(crate) fn show_seed(line: &str) {
+    writeln!(std::io::stderr(), "\n{line}").expect("cannot write to standard error");
+}
+
 /// The generator's state.
 #[derive(Clone, Debug)]
 pub(crate) struct Random(u64);

@@ -15,7 +15,7 @@ use std::time::{Duration, Instant};
 use crate::client::{METADATA, metadata_v4};
 use crate::cluster::ask;
 use crate::daemon::Daemon;
-use crate::random::Random;
+use crate::random::{Random, show_seed};
 use crate::support::{directory, join_thread, wait_until};
 use crate::transactions::{Reader, TransactionalProducer, coordinator, leader};
 
@@ -146,7 +146,7 @@ fn run(loader: &mut TransactionalProducer, numbers: &[(&'static str, u32)], rand
 fn transactions_stay_atomic_while_nodes_are_killed() {
     let seed = setting("HEADWATER_SEED").unwrap_or_else(|| u64::from(std::process::id()));
     let lasts = Duration::from_secs(setting("HEADWATER_TRANSACTIONS_SECONDS").unwrap_or(12));
-    println!("HEADWATER_SEED={seed} HEADWATER_TRANSACTIONS_SECONDS={}", lasts.as_secs());
+    show_seed(&format!("HEADWATER_SEED={seed} HEADWATER_TRANSACTIONS_SECONDS={}", lasts.as_secs()));
     let mut random = Random::new(seed);
     let dir = memory();
     let (mut processes, nodes) = start(dir.path());

@@ -27,7 +27,8 @@ from confluent_kafka.admin import AdminClient, AlterConfigOpType, ConfigEntry, C
 RELEASE, PROGRAMS, CURRENT = sys.argv[1:]
 RELEASED = f"{PROGRAMS}/headwater"
 # Each release's version, and the replication factor that its clusters have by default.
-VERSION, DEFAULT_REPLICAS = {"3560436": ("0.1.0", 5), "26413e4": ("0.1.1", 5), "2db6cf3": ("0.1.2", 3)}[RELEASE[:7]]
+RELEASES = {"3560436": ("0.1.0", 5), "26413e4": ("0.1.1", 5), "2db6cf3": ("0.1.2", 3)}
+VERSION, DEFAULT_REPLICAS = RELEASES.get(RELEASE[:7]) or sys.exit(f"{RELEASE} is not one of the releases {list(RELEASES)}")
 # The first release has no share groups, and lacks some topic settings.
 IS_FIRST = VERSION == "0.1.0"
 TOPICS = {

@@ -28,7 +28,7 @@ use std::time::{Duration, Instant};
 use rustix::process::{Pid, Signal, kill_process};
 
 use crate::links::{LinkFault, Links};
-use crate::random::Random;
+use crate::random::{Random, show_seed};
 use crate::report::setting;
 use crate::simulation::history::{Client, Event, Value, violations};
 use crate::{addresses, until};
@@ -103,7 +103,10 @@ fn kill_leaders(count: usize) {
     let usual = if cfg!(debug_assertions) { 12 } else { 120 };
     let lasts = Duration::from_secs(setting("HEADWATER_CLUSTER_SECONDS").unwrap_or(usual));
     let seed = setting("HEADWATER_SEED").unwrap_or_else(|| u64::from(std::process::id()));
-    println!("HEADWATER_SEED={seed} HEADWATER_CLUSTER_NODES={count} HEADWATER_CLUSTER_SECONDS={}", lasts.as_secs());
+    show_seed(&format!(
+        "HEADWATER_SEED={seed} HEADWATER_CLUSTER_NODES={count} HEADWATER_CLUSTER_SECONDS={}",
+        lasts.as_secs()
+    ));
     let dir = tempfile::tempdir().expect("a directory");
     let (links, heard, mut random) = (Arc::new(Links::default()), Arc::default(), Random::new(seed));
     let mut nodes = prepare_nodes(count, dir.path(), &links);
