@@ -19,10 +19,9 @@ pub(crate) struct OffsetRanges(SortedMap<Offset, Offset>);
 
 impl OffsetRanges {
     fn insert(&mut self, range: Range<Offset>) {
-        match self.0.range_mut(..range.start).next_back() {
-            _ if range.is_empty() => {}
-            Some((_, end)) if *end == range.start => *end = range.end,
-            _ => _ = self.0.insert(range.start, range.end),
+        if !range.is_empty() {
+            let adjacent = self.0.range(..range.start).next_back().filter(|(_, end)| **end == range.start);
+            self.0.insert(adjacent.map_or(range.start, |(start, _)| *start), range.end);
         }
     }
 

@@ -165,7 +165,7 @@ impl Log {
         let durable = {
             let mut entries = times.entries.lock();
             // One entry for each segment: compaction merges segments, and never moves the log start.
-            for (base, entry) in std::mem::take(&mut *entries).split_off(&first) {
+            for (base, entry) in std::mem::take(&mut *entries).into_iter().filter(|(base, _)| *base >= first) {
                 // From the last known base on, a segment may have been rolled since the list was taken.
                 let next = bases.partition_point(|known| *known <= base);
                 let base = if (1..bases.len()).contains(&next) { bases[next - 1] } else { base };

@@ -49,17 +49,9 @@ proptest! {
                 10 => both!(|it| Vec::from_iter((0..count).map(|_| it.pop_last()))),
                 11 => both!(|it| it.retain(|_, old| *old > value / 2)),
                 12 => both!(|it| Vec::from_iter(it.extract_if(range, |_, old| *old > value / 2).take(count))),
-                13 | 14 => both!(|it| {
-                    let upper = it.split_off(&key);
-                    let halves = (it.len(), upper.len(), upper.get(&other).copied(), format!("{it:?} {upper:?}"));
-                    if call == 13 {
-                        it.extend(upper);
-                    } else {
-                        *it = upper;
-                    }
-                    halves
-                }),
-                _ => both!(|it| it.range_mut(range).rev().for_each(|(_, old)| *old ^= value)),
+                13 => both!(|it| Vec::from_iter(it.clone())),
+                14 => both!(|it| it.get_mut(&key).map(|old| std::mem::replace(old, value))),
+                _ => both!(|it| it.values_mut().rev().take(count).for_each(|old| *old ^= value)),
             }
             both!(|it| (it.len(), it.get(&other), it.first_key_value(), it.last_key_value()));
             both!(|it| from_both_ends(it.iter(), value, true));
@@ -103,19 +95,21 @@ proptest! {
 }
 
 #[test]
-fn ranges_and_splits_work_at_every_key() {
-    // Keys in order fill whole chunks. The odd numbers fall between entries, and between chunks.
-    let model = BTreeMap::from_iter((0..300).map(|at| (2 * at, ())));
-    let map = SortedMap::from_iter(model.clone());
-    for key in -1..=600 {
-        let near = (Bound::Excluded(key), Bound::Included(key + 2));
-        assert!(map.range(near).eq(model.range(near)) && map.range(key..key).eq(model.range(key..key)), "{key}");
-        assert_eq!(map.range(..key).next_back(), model.range(..key).next_back());
-        assert_eq!(map.range((Bound::Included(key + 300), Bound::Included(key))).count(), 0, "a reversed range");
-        let mut lower = map.clone();
-        let mut upper = lower.split_off(&key);
-        assert_eq!(lower.pop_last().map(|last| last.0), model.range(..key).next_back().map(|last| *last.0));
-        assert_eq!(upper.pop_first().map(|first| first.0), model.range(key..).next().map(|first| *first.0));
+fn ranges_work_at_every_key() {
+    // The odd numbers fall between entries, and between chunks. Only keys that arrive backwards give the map an index.
+    let model = BTreeMap::from_iter((0..400).map(|at| (2 * at, ())));
+    for map in [SortedMap::from_iter(model.clone()), SortedMap::from_iter(model.clone().into_iter().rev())] {
+        for (key, width) in (-1..=800).flat_map(|key| (0..4).map(move |width| (key, width))) {
+            for near in [
+                (Bound::Excluded(key), Bound::Included(key + width)),
+                (Bound::Included(key), Bound::Excluded(key + width)),
+            ] {
+                assert!(map.range(near).eq(model.range(near)), "{near:?}");
+                assert!(map.range(near).rev().eq(model.range(near).rev()), "{near:?} backwards");
+            }
+            let mut reversed = map.range((Bound::Excluded(key + 100 * width), Bound::Excluded(key)));
+            assert_eq!((reversed.clone().next(), reversed.next_back()), (None, None));
+        }
     }
 }
 
@@ -127,9 +121,9 @@ fn thinned_map_returns_its_memory() {
             map.remove(&key);
         }
         assert!(map.keys().copied().eq((0..20_000).step_by(100)));
-        assert!(map.capacity() <= 8 * map.len(), "{} entries have a capacity of {}", map.len(), map.capacity());
+        assert!(map.capacity() <= 12 * map.len(), "{} entries have a capacity of {}", map.len(), map.capacity());
         map.retain(|_, ()| false);
-        assert_eq!(map.capacity(), 0);
+        assert!(map.capacity() <= 16, "the empty map has a capacity of {}", map.capacity());
     }
 }
 

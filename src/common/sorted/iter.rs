@@ -2,74 +2,58 @@
 
 use std::{slice, vec};
 
-/// An iterator over the items of `front`, of each chunk in `middle`, and of `back`.
-///
-/// It does what `Flatten` does, with less generic code, and can start and end inside a chunk.
-#[derive(Clone)]
-pub(super) struct Chunked<Chunks, Items> {
-    pub(super) front: Items,
-    pub(super) middle: Chunks,
-    pub(super) back: Items,
-    /// The number of items left, if it is known.
-    pub(super) len: Option<usize>,
-}
+use crate::common::sorted::order::Slots;
 
-impl<Chunks, Items: Default> Chunked<Chunks, Items> {
-    /// Returns an iterator over whole chunks, which have `len` items together.
-    pub(super) fn new(chunks: Chunks, len: usize) -> Self {
-        Self { front: Items::default(), middle: chunks, back: Items::default(), len: Some(len) }
-    }
-}
+/// Defines iterators that yield a part of the entries in some slots.
+macro_rules! shared {
+    ($($name:ident -> $item:ty = |$entry:pat_param| $part:expr;)*) => {$(
+        pub(crate) struct $name<'a, K, V>(pub(super) &'a [(K, V)], pub(super) Slots<'a>);
 
-impl<Chunks: Iterator<Item: IntoIterator<IntoIter = Items>>, Items: Iterator> Iterator for Chunked<Chunks, Items> {
-    type Item = Items::Item;
+        impl<'a, K, V> Iterator for $name<'a, K, V> {
+            type Item = $item;
 
-    fn next(&mut self) -> Option<Items::Item> {
-        count_down(&mut self.len);
-        loop {
-            if let Some(item) = self.front.next() {
-                return Some(item);
+            fn next(&mut self) -> Option<$item> {
+                let $entry = &self.0[self.1.next()?];
+                Some($part)
             }
-            let Some(chunk) = self.middle.next() else { return self.back.next() };
-            self.front = chunk.into_iter();
-        }
-    }
 
-    fn size_hint(&self) -> (usize, Option<usize>) {
-        (self.len.unwrap_or(0), self.len)
-    }
-}
-
-impl<Chunks, Items> DoubleEndedIterator for Chunked<Chunks, Items>
-where
-    Chunks: DoubleEndedIterator<Item: IntoIterator<IntoIter = Items>>,
-    Items: DoubleEndedIterator,
-{
-    fn next_back(&mut self) -> Option<Items::Item> {
-        count_down(&mut self.len);
-        loop {
-            if let Some(item) = self.back.next_back() {
-                return Some(item);
+            fn size_hint(&self) -> (usize, Option<usize>) {
+                (self.1.len.unwrap_or(0), self.1.len)
             }
-            let Some(chunk) = self.middle.next_back() else { return self.front.next_back() };
-            self.back = chunk.into_iter();
         }
-    }
+
+        impl<'a, K, V> DoubleEndedIterator for $name<'a, K, V> {
+            fn next_back(&mut self) -> Option<$item> {
+                let $entry = &self.0[self.1.next_back()?];
+                Some($part)
+            }
+        }
+
+        // A derived `Clone` would require keys and values that can be cloned.
+        impl<K, V> Clone for $name<'_, K, V> {
+            fn clone(&self) -> Self {
+                Self(self.0, self.1.clone())
+            }
+        }
+    )*};
 }
 
-#[inline]
-fn count_down(len: &mut Option<usize>) {
-    if let Some(len) = len {
-        *len = len.saturating_sub(1);
-    }
+shared! {
+    Iter -> (&'a K, &'a V) = |(key, value)| (key, value);
+    Keys -> &'a K = |(key, _)| key;
+    Values -> &'a V = |(_, value)| value;
+    Range -> (&'a K, &'a V) = |(key, value)| (key, value);
+    KeyRange -> &'a K = |(key, _)| key;
 }
 
-pub(super) type Shared<'a, K, V> = Chunked<slice::Iter<'a, Vec<(K, V)>>, slice::Iter<'a, (K, V)>>;
-pub(super) type Mutable<'a, K, V> = Chunked<slice::IterMut<'a, Vec<(K, V)>>, slice::IterMut<'a, (K, V)>>;
-pub(super) type Owned<K, V> = Chunked<vec::IntoIter<Vec<(K, V)>>, vec::IntoIter<(K, V)>>;
+// Only the iterators over a range do not know their length.
+impl<K, V> ExactSizeIterator for Iter<'_, K, V> {}
+impl<K, V> ExactSizeIterator for Keys<'_, K, V> {}
+impl<K, V> ExactSizeIterator for Values<'_, K, V> {}
 
-/// Defines iterators that yield a part of each entry. `Iterator::map` would do too, but its type cannot be named.
-macro_rules! projections {
+/// Defines iterators that yield a part of each entry of a sorted vector. `Iterator::map` would do too, but its type cannot
+/// be named.
+macro_rules! exclusive {
     ($($name:ident<$($life:lifetime,)? K, V>($entries:ty) -> $item:ty = |$entry:pat_param| $part:expr;)*) => {$(
         pub(crate) struct $name<$($life,)? K, V>(pub(super) $entries);
 
@@ -95,46 +79,9 @@ macro_rules! projections {
     )*};
 }
 
-projections! {
-    Iter<'a, K, V>(Shared<'a, K, V>) -> (&'a K, &'a V) = |(key, value)| (key, value);
-    Keys<'a, K, V>(Shared<'a, K, V>) -> &'a K = |(key, _)| key;
-    Values<'a, K, V>(Shared<'a, K, V>) -> &'a V = |(_, value)| value;
-    IterMut<'a, K, V>(Mutable<'a, K, V>) -> (&'a K, &'a mut V) = |(key, value)| (&*key, value);
-    ValuesMut<'a, K, V>(Mutable<'a, K, V>) -> &'a mut V = |(_, value)| value;
-    Range<'a, K, V>(Shared<'a, K, V>) -> (&'a K, &'a V) = |(key, value)| (key, value);
-    RangeMut<'a, K, V>(Mutable<'a, K, V>) -> (&'a K, &'a mut V) = |(key, value)| (&*key, value);
-    KeyRange<'a, K, V>(Shared<'a, K, V>) -> &'a K = |(key, _)| key;
-    IntoIter<K, V>(Owned<K, V>) -> (K, V) = |entry| entry;
-    IntoKeys<K, V>(Owned<K, V>) -> K = |(key, _)| key;
-    IntoValues<K, V>(Owned<K, V>) -> V = |(_, value)| value;
-}
-
-// Only the iterators over a range do not know their length.
-impl<K, V> ExactSizeIterator for Iter<'_, K, V> {}
-impl<K, V> ExactSizeIterator for Keys<'_, K, V> {}
-impl<K, V> ExactSizeIterator for Values<'_, K, V> {}
-
-// A derived `Clone` would require keys and values that can be cloned.
-impl<K, V> Clone for Iter<'_, K, V> {
-    fn clone(&self) -> Self {
-        Self(self.0.clone())
-    }
-}
-
-impl<K, V> Clone for Range<'_, K, V> {
-    fn clone(&self) -> Self {
-        Self(self.0.clone())
-    }
-}
-
-impl<K, V> Clone for Keys<'_, K, V> {
-    fn clone(&self) -> Self {
-        Self(self.0.clone())
-    }
-}
-
-impl<K, V> Clone for Values<'_, K, V> {
-    fn clone(&self) -> Self {
-        Self(self.0.clone())
-    }
+exclusive! {
+    IterMut<'a, K, V>(slice::IterMut<'a, (K, V)>) -> (&'a K, &'a mut V) = |(key, value)| (&*key, value);
+    ValuesMut<'a, K, V>(slice::IterMut<'a, (K, V)>) -> &'a mut V = |(_, value)| value;
+    IntoKeys<K, V>(vec::IntoIter<(K, V)>) -> K = |(key, _)| key;
+    IntoValues<K, V>(vec::IntoIter<(K, V)>) -> V = |(_, value)| value;
 }

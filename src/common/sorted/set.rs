@@ -5,10 +5,10 @@ use std::cmp::Ordering;
 use std::fmt;
 use std::ops::{BitOr, RangeBounds};
 
-use crate::common::sorted::iter::{IntoKeys, KeyRange, Keys};
+use crate::common::sorted::iter::{IntoKeys, KeyRange, Keys, Range};
 use crate::common::sorted::map::SortedMap;
 
-/// A replacement for `BTreeSet`. Its methods behave as those of the same name there, but a reversed range is empty.
+/// A replacement for `BTreeSet`. It differs from that as [`SortedMap`] differs from `BTreeMap`.
 #[derive(Clone, PartialEq, Eq)]
 pub(crate) struct SortedSet<T>(SortedMap<T, ()>);
 
@@ -41,19 +41,12 @@ impl<T> SortedSet<T> {
         self.iter().next_back()
     }
 
-    pub(crate) fn pop_first(&mut self) -> Option<T> {
-        Some(self.0.pop_first()?.0)
-    }
-
-    pub(crate) fn retain(&mut self, mut keep: impl FnMut(&T) -> bool) {
-        self.0.retain(|value, ()| keep(value));
-    }
-
     pub(crate) fn range<Q: Ord + ?Sized>(&self, range: impl RangeBounds<Q>) -> KeyRange<'_, T, ()>
     where
         T: Borrow<Q>,
     {
-        KeyRange(self.0.range(range).0)
+        let Range(entries, slots) = self.0.range(range);
+        KeyRange(entries, slots)
     }
 
     pub(crate) fn contains<Q: Ord + ?Sized>(&self, value: &Q) -> bool
@@ -69,6 +62,12 @@ impl<T> SortedSet<T> {
     {
         Some(self.0.get_key_value(value)?.0)
     }
+}
+
+impl<T: Ord> SortedSet<T> {
+    pub(crate) fn insert(&mut self, value: T) -> bool {
+        self.0.insert(value, ()).is_none()
+    }
 
     pub(crate) fn remove<Q: Ord + ?Sized>(&mut self, value: &Q) -> bool
     where
@@ -77,17 +76,12 @@ impl<T> SortedSet<T> {
         self.0.remove(value).is_some()
     }
 
-    pub(crate) fn split_off<Q: Ord + ?Sized>(&mut self, value: &Q) -> Self
-    where
-        T: Borrow<Q>,
-    {
-        Self(self.0.split_off(value))
+    pub(crate) fn pop_first(&mut self) -> Option<T> {
+        Some(self.0.pop_first()?.0)
     }
-}
 
-impl<T: Ord> SortedSet<T> {
-    pub(crate) fn insert(&mut self, value: T) -> bool {
-        self.0.insert(value, ()).is_none()
+    pub(crate) fn retain(&mut self, mut keep: impl FnMut(&T) -> bool) {
+        self.0.retain(|value, ()| keep(value));
     }
 
     pub(crate) fn difference<'a>(&'a self, other: &'a Self) -> impl Iterator<Item = &'a T> + Clone {

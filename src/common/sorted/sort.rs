@@ -37,10 +37,15 @@ impl<T> CompactSort<T> for [T] {
 /// Returns, for each index in turn, the index to swap it with so that the items end up sorted.
 #[inline(never)]
 fn swaps_that_sort(len: usize, compare: &mut dyn FnMut(usize, usize) -> Ordering) -> Vec<usize> {
-    let mut swaps = Vec::from_iter(0..len);
-    swaps.sort_by(|one, other| compare(*one, *other));
-    // `swaps` now has the original index of the item that belongs at each place. Earlier swaps move that item, so
-    // `place_of` tracks where each item is, and `item_at` which item each place has.
+    let mut order = Vec::from_iter(0..len);
+    order.sort_by(|one, other| compare(*one, *other));
+    swaps_for(order)
+}
+
+/// Takes the original index of the item that belongs at each place, and returns the index to swap with each place in turn.
+pub(super) fn swaps_for(mut swaps: Vec<usize>) -> Vec<usize> {
+    // Earlier swaps move an item, so `place_of` tracks where each item is, and `item_at` which item each place has.
+    let len = swaps.len();
     let (mut place_of, mut item_at) = (Vec::from_iter(0..len), Vec::from_iter(0..len));
     for (at, swap) in swaps.iter_mut().enumerate() {
         let (from, displaced) = (place_of[*swap], item_at[at]);

@@ -28,7 +28,10 @@ impl Sent {
     }
 
     pub(super) fn advance(&mut self, next: Offset) {
-        (self.next, self.done) = (next, self.done.split_off(&next));
+        self.next = next;
+        while self.done.first().is_some_and(|first| *first < next) {
+            self.done.pop_first();
+        }
     }
 }
 

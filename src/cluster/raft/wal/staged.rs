@@ -10,6 +10,7 @@
 //!   one that may not be, it must not lead, because no other replica may have the records.
 
 use std::io;
+use std::ops::RangeInclusive;
 use std::path::PathBuf;
 use std::sync::{Arc, OnceLock, Weak};
 use std::time::Duration;
@@ -108,15 +109,18 @@ impl StagedEntries {
     }
 
     pub(super) fn cut(&mut self, index: u64) {
-        self.by_index.split_off(&index);
-        self.lost.split_off(&index);
+        self.remove(index..=u64::MAX);
         self.fsyncs.retain(|(of, _)| *of < index);
         self.synced = self.synced.min(index.saturating_sub(1));
     }
 
     pub(super) fn purge(&mut self, last: u64) {
-        self.by_index = self.by_index.split_off(&(last + 1));
-        self.lost = self.lost.split_off(&(last + 1));
+        self.remove(0..=last);
+    }
+
+    fn remove(&mut self, indexes: RangeInclusive<u64>) {
+        self.by_index.extract_if(indexes.clone(), |_, _| true).for_each(drop);
+        self.lost.retain(|index| !indexes.contains(index));
     }
 
     /// Returns the fsyncs that the entries up to `index` still need (STAGED-1).

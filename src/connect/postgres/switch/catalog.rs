@@ -233,9 +233,10 @@ impl<'a> Catalog<'a> {
             for table in tables.iter().filter(|_| schema != own_schema) {
                 let [from, to] = [&printed, &target].map(|name| format!("{}::regclass", literal(name)));
                 let first = Id::new(Kind::Default, &table.target, "");
-                let defaults = self.definitions.range_mut(first.clone()..);
-                for (_, default) in defaults.take_while(|(id, _)| (id.kind, &id.table) == (first.kind, &first.table)) {
-                    default.text = default.text.replace(&from, &to);
+                let ids = self.definitions.range(first.clone()..).map(|(id, _)| id);
+                let ids = ids.take_while(|id| (id.kind, &id.table) == (first.kind, &first.table));
+                for id in Vec::from_iter(ids.cloned()) {
+                    self.definitions.entry(id).and_modify(|default| default.text = default.text.replace(&from, &to));
                 }
             }
             let mut add = |kind, table: &str, name: &str, text| {
