@@ -10,8 +10,9 @@ use crate::common::sorted::order::{Order, Position};
 /// The capacity up to which a map keeps its memory, so that adding and removing a few entries does not allocate each time.
 const SPARE_MAX: usize = 16;
 
-/// A replacement for `BTreeMap`. Its methods behave as those of the same name there, with two differences. A reversed range
-/// is empty. Starting a mutable or owning iteration can take linear time, even if only one item is then taken.
+/// A replacement for `BTreeMap`. Its methods behave as those of the same name there, with three differences. A reversed range
+/// is empty. Starting a mutable or owning iteration can take linear time, even if only one item is then taken. Dropping or
+/// clearing a map drops its entries in no particular order.
 #[derive(Clone)]
 pub(crate) struct SortedMap<K, V> {
     entries: Vec<(K, V)>,
@@ -84,7 +85,8 @@ impl<K, V> SortedMap<K, V> {
         self.entries.capacity() + self.order.capacity()
     }
 
-    /// Puts the vector into key order. Safe code can only lend or move its entries in the vector's own order.
+    /// Puts the vector into key order. Mutable and owning iterators are the vector's own, because following the index
+    /// would need `unsafe`.
     fn sort(&mut self) {
         let entries = self.entries.as_mut_slice();
         self.order.sort(&mut |one, other| entries.swap(one, other));
@@ -222,7 +224,8 @@ impl<K: Ord, V> SortedMap<K, V> {
         std::iter::from_fn(move || self.extract_next(&mut at, &mut decide))
     }
 
-    /// Removes the first entry from `at` on for which `decide` is true, and moves `at` past it. Stops where it is `None`.
+    /// Removes the first entry from `at` on for which `decide` is true, and moves `at` past it. Returns `None` at the end
+    /// of the map, or as soon as `decide` does.
     #[inline(never)]
     fn extract_next(&mut self, at: &mut Position, decide: &mut Decide<'_, K, V>) -> Option<(K, V)> {
         loop {
@@ -252,7 +255,7 @@ impl<K: Ord, V> SortedMap<K, V> {
     }
 }
 
-/// The test of whether to remove an entry. It is not generic, so that the loop exists once for each type of map.
+/// The test of whether to remove an entry. As a trait object, it keeps the loop from being compiled for each closure.
 type Decide<'a, K, V> = dyn FnMut(&K, &mut V) -> Option<bool> + 'a;
 
 /// The place of one key in a map.

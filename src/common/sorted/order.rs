@@ -6,13 +6,14 @@
 //! entry fills the slot of a removed one.
 //!
 //! The index is a list of short chunks, so a change moves at most [`CHUNK_LEN_MAX`] slot numbers. Only when a chunk splits
-//! or two merge does the list move too, which is 24 bytes per chunk.
+//! or two merge does the list move too, which is 24 bytes per chunk. Building the index takes linear time. So does mutable
+//! iteration, which sorts the vector and drops the index.
 
 use std::cmp::Ordering;
 
 use crate::common::sorted::sort::swaps_for;
 
-/// The number of slots at which a chunk splits.
+/// The most slots that a chunk holds, and the most entries that a change moves in a map without an index.
 const CHUNK_LEN_MAX: usize = 128;
 
 /// The slots of a map in key order. The methods take the map's number of entries as `len`.
@@ -114,7 +115,7 @@ impl Order {
     }
 
     /// Removes the entry at `at` from the index, gives its slot to the entry at `moved`, and moves `at` to the gap before
-    /// the next entry.
+    /// the next entry. [`prepare`](Self::prepare) must have returned true.
     pub(super) fn remove(&mut self, at: &mut Position, moved: Position) {
         self.chunks[moved.chunk][moved.index] = self.slot(*at);
         self.chunks[at.chunk].remove(at.index);

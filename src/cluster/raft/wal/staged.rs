@@ -120,7 +120,9 @@ impl StagedEntries {
 
     fn remove(&mut self, indexes: RangeInclusive<u64>) {
         self.by_index.extract_if(indexes.clone(), |_, _| true).for_each(drop);
-        self.lost.retain(|index| !indexes.contains(index));
+        while let Some(&index) = self.lost.range(indexes.clone()).next_back() {
+            self.lost.remove(&index);
+        }
     }
 
     /// Returns the fsyncs that the entries up to `index` still need (STAGED-1).
