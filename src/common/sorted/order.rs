@@ -1,4 +1,5 @@
-//! The key order of a map's entries. Nothing here is generic, so this code exists once for all maps.
+//! The key order of a map's entries. Nothing here is generic, and the larger functions are never inlined, so this code exists
+//! once for all maps.
 //!
 //! A map keeps its entries in one vector, and an entry's place in that vector is its *slot*. While the map is small, or
 //! changes only near its end, the vector is sorted. A change that would move more than [`CHUNK_LEN_MAX`] entries builds an
@@ -55,6 +56,7 @@ impl Order {
     }
 
     /// Returns the slot of the first entry at or after `at`, and moves `at` to that entry.
+    #[inline(never)]
     pub(super) fn seek(&self, len: usize, at: &mut Position) -> Option<usize> {
         (*at < self.end(len)).then(|| self.seek_existing(at))
     }
@@ -68,6 +70,7 @@ impl Order {
 
     /// Returns the position and the slot of the entry that `compare` finds equal, or else the gap where it belongs.
     /// `compare` compares the key in a slot with the one that is sought.
+    #[inline(never)]
     pub(super) fn search(
         &self,
         len: usize,
@@ -90,6 +93,7 @@ impl Order {
 
     /// Prepares a change at `at`, and returns whether there is an index. Builds one, and adjusts `at`, if the change would
     /// otherwise move too many entries.
+    #[inline(never)]
     pub(super) fn prepare(&mut self, len: usize, at: &mut Position) -> bool {
         if self.chunks.is_empty() && len - at.index > CHUNK_LEN_MAX {
             let chunk = |start: usize| Vec::from_iter(start..len.min(start + CHUNK_LEN_MAX));
@@ -100,6 +104,7 @@ impl Order {
     }
 
     /// Adds an entry at the gap `at`, and returns the slot at which the map must insert it.
+    #[inline(never)]
     pub(super) fn insert(&mut self, len: usize, mut at: Position) -> usize {
         if !self.prepare(len, &mut at) {
             return at.index;
@@ -116,6 +121,7 @@ impl Order {
 
     /// Removes the entry at `at` from the index, gives its slot to the entry at `moved`, and moves `at` to the gap before
     /// the next entry. [`prepare`](Self::prepare) must have returned true.
+    #[inline(never)]
     pub(super) fn remove(&mut self, at: &mut Position, moved: Position) {
         self.chunks[moved.chunk][moved.index] = self.slot(*at);
         self.chunks[at.chunk].remove(at.index);
@@ -135,6 +141,7 @@ impl Order {
     }
 
     /// Drops the index, and calls `swap` with pairs of slots so that the map's vector is sorted again.
+    #[inline(never)]
     pub(super) fn sort(&mut self, swap: &mut dyn FnMut(usize, usize)) {
         if !self.chunks.is_empty() {
             let slots = std::mem::take(&mut self.chunks).concat();
@@ -170,6 +177,7 @@ pub(super) struct Slots<'a> {
 }
 
 impl Slots<'_> {
+    #[inline(never)]
     pub(super) fn next(&mut self) -> Option<usize> {
         if self.front >= self.back {
             return None;
@@ -183,6 +191,7 @@ impl Slots<'_> {
         Some(slot)
     }
 
+    #[inline(never)]
     pub(super) fn next_back(&mut self) -> Option<usize> {
         if self.back.index == 0 && self.front < self.back {
             let chunk = self.back.chunk - 1;
