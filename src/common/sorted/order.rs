@@ -20,8 +20,9 @@ const CHUNK_LEN_MAX: usize = 128;
 /// The slots of a map in key order. The methods take the map's number of entries as `len`.
 #[derive(Clone)]
 pub(super) struct Order {
-    /// The index, in which no chunk is empty. Without chunks, the map's vector is sorted, and counts as chunk 0.
-    chunks: Vec<Vec<usize>>,
+    /// The index, in which no chunk is empty. Without it, the map's vector is sorted, and counts as chunk 0.
+    #[allow(clippy::box_collection, reason = "each partition has several maps, and few of them have an index")]
+    index: Option<Box<Vec<Vec<usize>>>>,
 }
 
 /// The place of an entry in key order, or of the gap before it. `index` can be the length of the chunk.
@@ -42,17 +43,22 @@ impl Position {
 
 impl Order {
     pub(super) const fn new() -> Self {
-        Self { chunks: Vec::new() }
+        Self { index: None }
+    }
+
+    #[inline]
+    fn chunks(&self) -> &[Vec<usize>] {
+        self.index.as_deref().map_or(&[], Vec::as_slice)
     }
 
     #[inline]
     pub(super) fn slot(&self, at: Position) -> usize {
-        self.chunks.get(at.chunk).map_or(at.index, |chunk| chunk[at.index])
+        self.chunks().get(at.chunk).map_or(at.index, |chunk| chunk[at.index])
     }
 
     /// Returns the gap after the last entry.
     pub(super) fn end(&self, len: usize) -> Position {
-        Position { chunk: self.chunks.len().saturating_sub(1), index: self.chunks.last().map_or(len, Vec::len) }
+        Position { chunk: self.chunks().len().saturating_sub(1), index: self.chunks().last().map_or(len, Vec::len) }
     }
 
     /// Returns the slot of the first entry at or after `at`, and moves `at` to that entry.
@@ -62,7 +68,7 @@ impl Order {
     }
 
     fn seek_existing(&self, at: &mut Position) -> usize {
-        if self.chunks.get(at.chunk).is_some_and(|chunk| at.index == chunk.len()) {
+        if self.chunks().get(at.chunk).is_some_and(|chunk| at.index == chunk.len()) {
             *at = Position { chunk: at.chunk + 1, index: 0 };
         }
         self.slot(*at)
@@ -76,9 +82,9 @@ impl Order {
         len: usize,
         compare: &dyn Fn(usize) -> Ordering,
     ) -> Result<(Position, usize), Position> {
-        let later = self.chunks.get(1..).unwrap_or_default();
+        let later = self.chunks().get(1..).unwrap_or_default();
         let chunk = later.partition_point(|chunk| compare(chunk[0]).is_le());
-        let (mut index, mut end) = (0, self.chunks.get(chunk).map_or(len, Vec::len));
+        let (mut index, mut end) = (0, self.chunks().get(chunk).map_or(len, Vec::len));
         while index < end {
             let middle = Position { chunk, index: index.midpoint(end) };
             let slot = self.slot(middle);
@@ -95,26 +101,25 @@ impl Order {
     /// otherwise move too many entries.
     #[inline(never)]
     pub(super) fn prepare(&mut self, len: usize, at: &mut Position) -> bool {
-        if self.chunks.is_empty() && len - at.index > CHUNK_LEN_MAX {
+        if self.index.is_none() && len - at.index > CHUNK_LEN_MAX {
             let chunk = |start: usize| Vec::from_iter(start..len.min(start + CHUNK_LEN_MAX));
-            self.chunks = (0..len).step_by(CHUNK_LEN_MAX).map(chunk).collect();
+            self.index = Some(Box::new((0..len).step_by(CHUNK_LEN_MAX).map(chunk).collect()));
             *at = Position { chunk: at.index / CHUNK_LEN_MAX, index: at.index % CHUNK_LEN_MAX };
         }
-        !self.chunks.is_empty()
+        self.index.is_some()
     }
 
     /// Adds an entry at the gap `at`, and returns the slot at which the map must insert it.
     #[inline(never)]
     pub(super) fn insert(&mut self, len: usize, mut at: Position) -> usize {
-        if !self.prepare(len, &mut at) {
-            return at.index;
-        }
-        let chunk = &mut self.chunks[at.chunk];
+        self.prepare(len, &mut at);
+        let Some(chunks) = &mut self.index else { return at.index };
+        let chunk = &mut chunks[at.chunk];
         chunk.insert(at.index, len);
         if chunk.len() > CHUNK_LEN_MAX {
             let upper = chunk.split_off(CHUNK_LEN_MAX / 2);
             chunk.shrink_to(CHUNK_LEN_MAX);
-            self.chunks.insert(at.chunk + 1, upper);
+            chunks.insert(at.chunk + 1, upper);
         }
         len
     }
@@ -123,29 +128,29 @@ impl Order {
     /// the next entry. [`prepare`](Self::prepare) must have returned true.
     #[inline(never)]
     pub(super) fn remove(&mut self, at: &mut Position, moved: Position) {
-        self.chunks[moved.chunk][moved.index] = self.slot(*at);
-        self.chunks[at.chunk].remove(at.index);
+        let chunks = self.index.as_mut().expect("the map should have an index");
+        chunks[moved.chunk][moved.index] = chunks[at.chunk][at.index];
+        chunks[at.chunk].remove(at.index);
         // Merging keeps the list of chunks short when only scattered entries remain.
-        let len = self.chunks[at.chunk].len();
+        let len = chunks[at.chunk].len();
         let merges = |other: Option<&Vec<_>>| other.is_some_and(|it| len == 0 || len + it.len() <= CHUNK_LEN_MAX / 2);
-        if merges(self.chunks.get(at.chunk.wrapping_sub(1))) {
-            *at = Position { chunk: at.chunk - 1, index: self.chunks[at.chunk - 1].len() + at.index };
-        } else if !merges(self.chunks.get(at.chunk + 1)) {
+        if merges(chunks.get(at.chunk.wrapping_sub(1))) {
+            *at = Position { chunk: at.chunk - 1, index: chunks[at.chunk - 1].len() + at.index };
+        } else if !merges(chunks.get(at.chunk + 1)) {
             if len == 0 {
-                *self = Self::new();
+                self.index = None;
             }
             return;
         }
-        let mut upper = self.chunks.remove(at.chunk + 1);
-        self.chunks[at.chunk].append(&mut upper);
+        let mut upper = chunks.remove(at.chunk + 1);
+        chunks[at.chunk].append(&mut upper);
     }
 
     /// Drops the index, and calls `swap` with pairs of slots so that the map's vector is sorted again.
     #[inline(never)]
     pub(super) fn sort(&mut self, swap: &mut dyn FnMut(usize, usize)) {
-        if !self.chunks.is_empty() {
-            let slots = std::mem::take(&mut self.chunks).concat();
-            swaps_for(slots).into_iter().enumerate().for_each(|(at, other)| swap(at, other));
+        if let Some(chunks) = self.index.take() {
+            swaps_for(chunks.concat()).into_iter().enumerate().for_each(|(at, other)| swap(at, other));
         }
     }
 
@@ -162,7 +167,7 @@ impl Order {
     /// Returns the number of slots for which the index has memory.
     #[cfg(test)]
     pub(super) fn capacity(&self) -> usize {
-        self.chunks.iter().map(Vec::capacity).sum()
+        self.chunks().iter().map(Vec::capacity).sum()
     }
 }
 
@@ -195,7 +200,7 @@ impl Slots<'_> {
     pub(super) fn next_back(&mut self) -> Option<usize> {
         if self.back.index == 0 && self.front < self.back {
             let chunk = self.back.chunk - 1;
-            self.back = Position { chunk, index: self.order.chunks[chunk].len() };
+            self.back = Position { chunk, index: self.order.chunks()[chunk].len() };
         }
         if self.front >= self.back {
             return None;
