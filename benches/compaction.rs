@@ -12,8 +12,8 @@
 //!   data usually is. Compaction reads it twice, first to find each key's last offset and then to write the surviving
 //!   records. It verifies every checksum in both passes, and fsyncs its output.
 //! - For the second table, a producer sends 20,000 records of 100 B per second to the same partition with
-//!   `Acks::Appended`, and sleeps between sends. Latency is measured from each record's *scheduled* time (see the
-//!   `tail` benchmark).
+//!   `Acks::Appended`, and sleeps between sends. Latency is measured from each record's *scheduled* time, so a stall
+//!   counts against every record that was due during it.
 //! - The producer runs alone for 3 s, then for 3 s next to a thread that only keeps a core busy, then during
 //!   compaction. The difference between the last two is the cost of contention in the log. There are three rounds.
 //! - The last column times only the `send` call. Any further latency is scheduling delay: another thread or another

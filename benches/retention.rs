@@ -6,7 +6,7 @@
 //! # Method
 //! - A topic is filled with 10,000 segments of 64 KiB and fsynced. Its retention is then set to zero bytes.
 //! - A producer sends 20,000 records of 100 B per second to the same partition with `Acks::Appended`. Latency is
-//!   measured from each record's *scheduled* time (see the `tail` benchmark).
+//!   measured from each record's *scheduled* time, so a stall counts against every record that was due during it.
 //! - The producer first runs alone for 3 s. It then runs for the duration of `Broker::housekeep`, which does the
 //!   background maintenance on the calling thread.
 //! - The files are small, so this measures the cost per segment rather than per byte. Unlinking a 64 MiB file takes 14

@@ -1,7 +1,7 @@
 //! What a cluster gains from more nodes, and what each replica costs. Linux only.
 //!
 //! ```text
-//! cargo bench --features cli --bench grow -- [load] [throttled] [large] [idle] [small] [--rounds N]
+//! cargo bench --features cli --bench grow -- [load] [throttled] [large] [idle] [--rounds N]
 //! ```
 //! # Method
 //! Each node is a `headwater serve` with default settings. The cluster and its topic begin with three nodes. The nodes share
@@ -14,11 +14,9 @@
 //! - `large`: batches of 1 MB to 6 partitions. The peer is three standalone brokers on the same disk, which each get and fsync
 //!   a third of the batches. Its rate counts a third, because a cluster stores each batch three times.
 //! - `idle`: nine nodes with 1,800 partitions, for 10 s.
-//! - `small`: records of 100 B to 12 partitions of three nodes, one by one and in batches of 100. The peer is the program that
-//!   `HEADWATER_BASELINE` names, such as a build of an earlier commit. It must have `cluster health`.
 #![allow(clippy::print_stdout)]
 
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::thread::{scope, sleep};
 use std::time::{Duration, Instant};
 
@@ -154,21 +152,6 @@ fn idle() {
     print_figure("kB/s received per node", 1, received.iter().map(|bytes| bytes / 1000.0 / f64::from(SECONDS)));
 }
 
-fn small(options: &Options) {
-    let Some(baseline) = std::env::var_os("HEADWATER_BASELINE").map(PathBuf::from) else {
-        return println!("  skipped: set HEADWATER_BASELINE to the program to compare with");
-    };
-    let measure = |program: &Path| {
-        let nodes = Servers::cluster(program, None);
-        let target = Target::open(nodes.addresses(), 12);
-        [1, 100].map(|records| target.rate((records, 100), Duration::from_secs(2)))
-    };
-    let pairs = options.interleave(|| measure(Path::new(PROGRAM)), || measure(&baseline));
-    for (at, unit) in ["single records/s", "records/s in batches"].into_iter().enumerate() {
-        print_pairs(unit, "baseline", &Vec::from_iter(pairs.iter().map(|(ours, theirs)| (ours[at], theirs[at]))));
-    }
-}
-
 fn print_pairs(unit: &str, peer: &str, pairs: &[(f64, f64)]) {
     print_figure(&format!("cluster: {unit}"), 0, pairs.iter().map(|pair| pair.0));
     print_figure(&format!("{peer}: {unit}"), 0, pairs.iter().map(|pair| pair.1));
@@ -177,13 +160,7 @@ fn print_pairs(unit: &str, peer: &str, pairs: &[(f64, f64)]) {
 
 fn main() {
     type Row = (&'static str, fn(&Options));
-    let rows: [Row; 5] = [
-        ("load", |_| load()),
-        ("throttled", |_| throttled()),
-        ("large", large),
-        ("idle", |_| idle()),
-        ("small", small),
-    ];
+    let rows: [Row; 4] = [("load", |_| load()), ("throttled", |_| throttled()), ("large", large), ("idle", |_| idle())];
     let options = Options::parse(&rows.map(|(name, _)| name), &[]);
     // `cargo test` runs benchmarks too, without `--bench`.
     let is_measured = cfg!(target_os = "linux") && std::env::args().any(|word| word == "--bench");

@@ -14,7 +14,6 @@ use std::time::{Duration, Instant};
 
 use crate::harness::{Calls, Level, Log, Peer, Producer, Result, Source, Tally, Watch};
 use crate::memory;
-use crate::queue;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Cell {
@@ -28,8 +27,6 @@ pub(crate) enum Cell {
     Tail { record_bytes: usize, per_second: u64, run_ms: u64 },
     /// Workloads F to N: in-memory channels and rings.
     Memory(memory::Cell),
-    /// Workload O: a durable work queue.
-    Queue(queue::Cell),
 }
 
 /// The measurements of one cell, as pairs of name and value.
@@ -37,17 +34,16 @@ pub(crate) type Figures = Vec<(&'static str, f64)>;
 
 /// Name of the throughput measurement, in records per second.
 pub(crate) const RATE: &str = "rate";
-/// Name of the total count of records or jobs, including the warm-up. `README.md` compares it with the number of fsync
-/// calls.
-pub(crate) const RECORDS: &str = "records";
+/// Name of the total count of records, including the warm-up. `README.md` compares it with the number of fsync calls.
+const RECORDS: &str = "records";
 /// Name of the recovery time: seconds until the log was open and had accepted a record.
 pub(crate) const READY: &str = "ready_s";
 pub(crate) const P50: &str = "p50_s";
 pub(crate) const P99: &str = "p99_s";
 pub(crate) const P999: &str = "p99.9_s";
 
-/// Time that producers and workers run before the measurement starts.
-pub(crate) const WARM_UP: Duration = Duration::from_millis(100);
+/// Time that producers run before the measurement starts.
+const WARM_UP: Duration = Duration::from_millis(100);
 /// Time after the producer's scheduled end at which a following consumer gives up.
 const TAIL_PATIENCE: Duration = Duration::from_secs(30);
 
@@ -70,7 +66,7 @@ pub(crate) fn run<P: Peer>(peer: &P, cell: &Cell, dir: &Path) -> Result<Figures>
             let log = peer.open(dir, Level::Appended, Calls::Single)?;
             tail(&log, record_bytes, per_second, Duration::from_millis(run_ms))
         }
-        Cell::Memory(_) | Cell::Queue(_) => Err("a log peer cannot run a memory or queue workload".into()),
+        Cell::Memory(_) => Err("a log peer cannot run a memory workload".into()),
     }
 }
 
@@ -146,7 +142,7 @@ fn produce<L: Log>(log: &L, id: u64, work: &Work, start: &Barrier, finish: &Barr
 }
 
 /// Runs `work` and converts a panic into an error. The panic message goes to standard error.
-pub(crate) fn or_panicked<T>(work: impl FnOnce() -> Result<T>) -> Result<T> {
+fn or_panicked<T>(work: impl FnOnce() -> Result<T>) -> Result<T> {
     // Unwind safety does not matter: after a panic the cell has failed and its state is discarded.
     panic::catch_unwind(AssertUnwindSafe(work)).unwrap_or_else(|_| Err("a thread panicked".into()))
 }
@@ -259,7 +255,6 @@ impl fmt::Display for Cell {
             Cell::Reopen { record_bytes, records } => write!(f, "reopen {record_bytes} {records}"),
             Cell::Tail { record_bytes, per_second, run_ms } => write!(f, "tail {record_bytes} {per_second} {run_ms}"),
             Cell::Memory(cell) => write!(f, "memory {cell}"),
-            Cell::Queue(cell) => write!(f, "queue {cell}"),
         }
     }
 }
@@ -290,7 +285,6 @@ impl FromStr for Cell {
                 run_ms: run_ms.parse()?,
             },
             ["memory", ..] => Cell::Memory(memory::Cell::parse(&words[1..])?),
-            ["queue", ..] => Cell::Queue(queue::Cell::parse(&words[1..])?),
             _ => return Err(format!("cannot parse the cell `{text}`").into()),
         })
     }
@@ -301,7 +295,6 @@ mod tests {
     use super::{Cell, append, tail};
     use crate::harness::{Batch, Calls, Level, Log, Producer, Result, Tally, Watch};
     use crate::memory::{self, Pause, PayloadKind, Rally, Stream};
-    use crate::queue;
     use std::ops::ControlFlow;
     use std::sync::Mutex;
     use std::time::Duration;
@@ -427,7 +420,6 @@ mod tests {
                 run_ms: 300,
             })),
             Cell::Memory(memory::Cell::Rally(Rally { pause: Pause::Yield, run_ms: 300 })),
-            Cell::Queue(queue::Cell { level: Level::Synced, workers: 4, batch: 100, run_ms: 500, jobs: 7 }),
         ];
         for cell in cells {
             assert_eq!(cell.to_string().parse::<Cell>().expect("cannot parse a formatted cell"), cell);

@@ -1,7 +1,7 @@
 //! The `Contender` trait: a type-erased implementation under test, which gets one row in each table that applies to it.
 //!
-//! The runner (`run.rs`) and the report (`report.rs`) use only this trait. The logs are in `peers`, the channels and
-//! rings in `memory`, and the work queues in `queue`.
+//! The runner (`run.rs`) and the report (`report.rs`) use only this trait. The logs are in `peers`, and the channels and
+//! rings in `memory`.
 
 use std::path::Path;
 
@@ -18,7 +18,7 @@ pub(crate) trait Contender {
     /// Runs one cell in this process, with its files in `dir`. The contender must fit the cell's task.
     fn run(&self, cell: &Cell, dir: &Path) -> Result<Figures>;
 
-    /// Returns whether the contender handles this kind of cell (log, memory or queue). Contender names are unique only
+    /// Returns whether the contender handles this kind of cell (log or memory). Contender names are unique only
     /// within one kind.
     fn knows(&self, cell: &Cell) -> bool;
 }

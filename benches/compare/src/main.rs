@@ -9,7 +9,6 @@ mod machine;
 mod memory;
 mod peers;
 mod plan;
-mod queue;
 mod report;
 mod run;
 mod versions;
@@ -30,8 +29,7 @@ const USAGE: &str =
 
   --quick     Use short runs, which are less accurate
   --headline  Run only what the headline ratios of the logs need
-  --only      Workloads to run (default: all). A to E are logs, F to N channels and rings in
-              memory, O work queues
+  --only      Workloads to run (default: all). A to E are logs, F to N channels and rings in memory
   --rows      Run only the tables whose title contains TEXT, ignoring case
   --peers     Peers to run (default: all)
   --rounds    Runs per measurement, of which the median is reported (default: 3)
@@ -123,7 +121,6 @@ impl Options {
     fn contenders(&self) -> Result<Vec<Box<dyn Contender>>> {
         let mut contenders = peers::all();
         contenders.extend(memory::all());
-        contenders.extend(queue::all());
         let names: Vec<&str> = contenders.iter().map(|contender| contender.label().name).collect();
         if let Some(unknown) = self.peers.iter().find(|name| !names.contains(&name.as_str())) {
             return Err(format!("unknown peer {unknown}; choose from {}", names.join(", ")).into());

@@ -5,7 +5,6 @@ use std::collections::BTreeSet;
 use crate::cell::{Cell, P50, P99, P999, RATE, READY};
 use crate::harness::Level;
 use crate::memory;
-use crate::queue;
 
 /// The definition of one table. Its cells run in sequence for each peer.
 pub(crate) struct Task {
@@ -36,8 +35,6 @@ pub(crate) enum Topic {
     Log,
     /// Channels and rings between the threads of one process.
     Memory,
-    /// Durable work queues.
-    Queue,
 }
 
 impl Topic {
@@ -46,7 +43,6 @@ impl Topic {
         match self {
             Topic::Log => &["integrity check", "on return"],
             Topic::Memory => &["waits"],
-            Topic::Queue => &["ack on return"],
         }
     }
 }
@@ -85,8 +81,8 @@ impl Scale {
         Scale { run_ms: 500, append_bytes_max: 1 << 30, fill_bytes: 128 << 20, memory_ms: 300 };
 }
 
-/// The letters of all workloads. A to E are defined in this module, F to N in `memory::plan`, and O in `queue::plan`.
-pub(crate) const WORKLOADS: &str = "ABCDEFGHIJKLMNO";
+/// The letters of all workloads. A to E are defined in this module, and F to N in `memory::plan`.
+pub(crate) const WORKLOADS: &str = "ABCDEFGHIJKLMN";
 
 /// Send rate of workload E, in records per second. It is well below every peer's maximum.
 const TAIL_PER_SECOND: u64 = 20_000;
@@ -134,7 +130,6 @@ pub(crate) fn tasks(scale: &Scale, wanted: &BTreeSet<char>) -> Vec<Task> {
         ],
     });
     tasks.extend(memory::plan::tasks(scale));
-    tasks.extend(queue::plan::tasks(scale));
     for task in &mut tasks {
         task.columns.retain(|column| wanted.contains(&column.workload));
     }

@@ -121,7 +121,7 @@ impl Runner {
 fn patience(topic: Topic) -> Duration {
     match topic {
         // The slowest healthy cell needs a few minutes to write a gigabyte.
-        Topic::Log | Topic::Queue => Duration::from_secs(600),
+        Topic::Log => Duration::from_secs(600),
         // A cell runs for one second and then drains. Much longer means a deadlock or a lost wake-up.
         Topic::Memory => Duration::from_secs(20),
     }

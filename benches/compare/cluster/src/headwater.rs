@@ -136,46 +136,25 @@ impl Cluster {
         ))
     }
 
-    /// Returns the CPU time that all nodes have used, and the bytes that they have written to files.
-    pub(crate) fn usage(&self) -> Result<(Duration, u64)> {
+    /// Returns the CPU time that all nodes have used.
+    fn cpu_time(&self) -> Result<Duration> {
         const TICK: Duration = Duration::from_millis(10);
-        let (mut cpu, mut written) = (Duration::ZERO, 0);
+        let mut cpu = Duration::ZERO;
         for node in &self.nodes {
-            let read = |file| std::fs::read_to_string(format!("/proc/{}/{file}", node.child.id()));
-            let (stat, io) = (read("stat")?, read("io")?);
+            let stat = std::fs::read_to_string(format!("/proc/{}/stat", node.child.id()))?;
             let fields: Vec<&str> = stat.rsplit(')').next().unwrap_or_default().split_whitespace().collect();
             cpu += TICK * (fields[11].parse::<u32>()? + fields[12].parse::<u32>()?);
-            written += io.lines().find_map(|line| line.strip_prefix("write_bytes: ")).unwrap_or("0").parse::<u64>()?;
         }
-        Ok((cpu, written))
+        Ok(cpu)
     }
 
     /// Returns the mean CPU usage of an idle node, as a percentage of one core.
     pub(crate) fn idle(&mut self, time: Duration) -> Result<f64> {
         std::thread::sleep(Duration::from_secs(1));
-        let (before, _) = self.usage()?;
+        let before = self.cpu_time()?;
         std::thread::sleep(time);
-        Ok((self.usage()?.0 - before).div_duration_f64(time) / self.nodes.len() as f64 * 100.0)
+        Ok((self.cpu_time()? - before).div_duration_f64(time) / self.nodes.len() as f64 * 100.0)
     }
-}
-
-/// Runs the same load concurrently on several standalone brokers, and returns the rate of the first.
-pub(crate) fn apart(dir: &Path, brokers: usize, partitions: usize, load: Load) -> Result<Rate> {
-    let dir = &dir.join("apart");
-    std::fs::create_dir_all(dir)?;
-    let one = |at: usize| {
-        let broker = Broker::open(dir.join(at.to_string()))?;
-        let rate = send(&broker.topic(TOPIC).partitions(partitions as u32).open_or_create()?, Acks::Synced, load);
-        broker.close(PATIENCE)?;
-        rate
-    };
-    let rate = std::thread::scope(|scope| {
-        (1..brokers).for_each(|at| drop(scope.spawn(move || one(at))));
-        one(0)
-    });
-    // Removal can fail if a background thread is still preallocating a segment.
-    let _ = std::fs::remove_dir_all(dir);
-    rate
 }
 
 fn send(topic: &Topic, acks: Acks, load: Load) -> Result<Rate> {

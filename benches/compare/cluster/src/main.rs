@@ -9,11 +9,10 @@
 //!   Both settings are measured.
 //! - In each *round*, every system starts with an empty directory and runs alone. The tables show the median, minimum
 //!   and maximum.
-//! - `batches` compares the cluster with standalone brokers that fsync the same batches to the same disk.
 //! - `fail-over` kills a leader while 64 callers on another node send 1 KiB records to all partitions. It measures the
 //!   longest time that one of them waits for an ack. The load continues while the killed node restarts.
 //!
-//! `cargo run --release -- [--only callers,batches,fail-over,join,shards] [--seconds N] [--rounds N] [--partitions N]
+//! `cargo run --release -- [--only callers,fail-over,join,shards] [--seconds N] [--rounds N] [--partitions N]
 //! [--kills N] [--dir DIR] [--nats PROGRAM]`
 //!
 //! `sync_interval: always` needs nats-server 2.10 or later; see `benches/compare/README.md`.
@@ -41,7 +40,7 @@ const SHARDS_DEFAULT: u32 = 3;
 const SHARDS: [u32; 4] = [1, 2, 4, 8];
 
 /// The measurements that `--only` can select.
-const PARTS: [&str; 5] = ["callers", "batches", "fail-over", "join", "shards"];
+const PARTS: [&str; 4] = ["callers", "fail-over", "join", "shards"];
 
 struct Options {
     parts: Vec<String>,
@@ -119,9 +118,6 @@ fn compare(options: &Options) -> Result<()> {
     if does("callers") {
         callers(options, &dir)?;
     }
-    if does("batches") {
-        batches(options, &dir)?;
-    }
     if does("fail-over") && options.kills > 0 {
         fail_over(&mut start()?, options.kills)?;
     }
@@ -188,40 +184,6 @@ fn callers(options: &Options, dir: &Path) -> Result<()> {
         print!("| {callers} | {records} × {bytes} B | {} | {} ", ours.rate(), ours.latency());
         print!("| {} | {} | {:.1} ", synced.rate(), synced.latency(), ours.times(synced));
         println!("| {} | {:.1} |", lazy.rate(), ours.times(lazy));
-    }
-    Ok(())
-}
-
-fn batches(options: &Options, dir: &Path) -> Result<()> {
-    let (callers, records, bytes) = CELLS[CELLS.len() - 1];
-    let load = Load { callers, records, bytes, time: options.time };
-    let (mut ours, mut apart) = (Rounds::default(), [1, 3].map(|brokers| (brokers, Rounds::default())));
-    let (mut cpu, mut written, mut sent) = (Duration::ZERO, 0, 0);
-    for _ in 0..options.rounds {
-        let mut cluster = headwater::Cluster::start(dir, SHARDS_DEFAULT, options.partitions)?;
-        rustix::fs::sync();
-        let before = cluster.usage()?;
-        let rate = cluster.load(load)?;
-        let after = cluster.usage()?;
-        (cpu, written, sent) = (cpu + after.0 - before.0, written + after.1 - before.1, sent + rate.count);
-        ours.add(rate);
-        drop(cluster);
-        for (brokers, rounds) in &mut apart {
-            rustix::fs::sync();
-            rounds.add(headwater::apart(dir, *brokers, options.partitions, load)?);
-        }
-    }
-    println!("\n## Synced batches on standalone brokers\n");
-    println!(
-        "The cluster acks {} batches per second. Its three nodes together use {:.1?} of CPU time per batch, and write \
-         {:.1} bytes per payload byte.\n",
-        ours.rate(),
-        cpu.div_f64(sent.max(1) as f64),
-        written as f64 / (sent * records * bytes) as f64
-    );
-    println!("| brokers on this disk | sends per second, each | the cluster, × |\n|--:|--:|--:|");
-    for (brokers, rounds) in apart {
-        println!("| {brokers} | {} | {:.2} |", rounds.rate(), ours.times(&rounds));
     }
     Ok(())
 }

@@ -24,9 +24,6 @@ pub(crate) enum Kind {
     Headwater,
     /// The "plain sockets" baseline, which only responds to produce and fetch requests.
     Hollow,
-    Tansu {
-        program: PathBuf,
-    },
     JetStream {
         program: PathBuf,
         version: (u32, u32, u32),
@@ -38,7 +35,6 @@ impl Kind {
         match self {
             Kind::Headwater => "Headwater".into(),
             Kind::Hollow => "plain sockets".into(),
-            Kind::Tansu { .. } => "Tansu".into(),
             Kind::JetStream { version: (major, minor, patch), .. } => format!("JetStream {major}.{minor}.{patch}"),
         }
     }
@@ -59,7 +55,7 @@ impl Kind {
         match self {
             Kind::Headwater => true,
             Kind::JetStream { version, .. } => *version >= (2, 10, 0),
-            Kind::Hollow | Kind::Tansu { .. } => false,
+            Kind::Hollow => false,
         }
     }
 
@@ -104,13 +100,6 @@ impl Server {
                 command.arg(address.to_string()).arg(dir.join("data"));
                 command
             }
-            Kind::Tansu { program } => {
-                let mut command = Command::new(program);
-                let url = format!("tcp://{address}");
-                command.args(["broker", "--silent", "--storage-engine", "memory://tansu/"]);
-                command.args(["--listener-url", &url, "--advertised-listener-url", &url]);
-                command
-            }
             Kind::JetStream { program, .. } => {
                 let config = dir.join("nats.conf");
                 let sync = if setup.syncs { "sync_interval: always" } else { "" };
@@ -143,7 +132,7 @@ impl Server {
         let Setup { partitions, publishing, .. } = setup;
         match kind {
             Kind::Hollow => Ok(()),
-            Kind::Headwater | Kind::Tansu { .. } => kafka::Link::new(self.address)?.create_topic(partitions),
+            Kind::Headwater => kafka::Link::new(self.address)?.create_topic(partitions),
             Kind::JetStream { .. } => jetstream::Link::new(self.address)?.create_streams(partitions, publishing),
         }
     }

@@ -87,7 +87,7 @@ mod tests {
         for task in tasks(&Scale::QUICK, &BTreeSet::from_iter(WORKLOADS.chars())) {
             let rows = contenders.iter().filter(|contender| !matches!(contender.fit(&task), Fit::LeftOut)).count();
             match task.topic {
-                Topic::Log | Topic::Queue => assert_eq!(rows, 0, "{}", task.title),
+                Topic::Log => assert_eq!(rows, 0, "{}", task.title),
                 Topic::Memory => assert!(rows >= 3, "{} has {rows} rows", task.title),
             }
         }

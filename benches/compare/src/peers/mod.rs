@@ -32,7 +32,7 @@ impl<P: Peer> Contender for P {
     }
 
     fn knows(&self, cell: &Cell) -> bool {
-        !matches!(cell, Cell::Memory(_) | Cell::Queue(_))
+        !matches!(cell, Cell::Memory(_))
     }
 }
 
