@@ -124,7 +124,13 @@ pub fn request(mut input: &[u8]) {
             RequestContext::new(Arc::clone(&served_broker), Arc::clone(&port), Arc::clone(peer), "fuzzing".into());
         let mut reader = Reader::new(&body);
         // A request that would block on another client is dropped, as if its client had disconnected.
-        let answered = poll_once(answer(&session, &header, &mut reader));
+        let mut answering = pin!(answer(&session, &header, &mut reader));
+        let mut answered = poll_once(answering.as_mut());
+        // Produce waits only for its fsync, which another thread runs.
+        while answered.is_none() && *key == 0 {
+            std::thread::yield_now();
+            answered = poll_once(answering.as_mut());
+        }
         if let Some(Ok(Some(pieces))) = answered {
             fuzz_client::learn(*key, api_version, &pieces, &mut known);
         }
@@ -165,10 +171,6 @@ impl Executor for Simulation {
     fn block<'a>(&'a self, work: &'a mut (dyn FnMut() + Send)) -> Pin<Box<dyn Future<Output = ()> + Send + 'a>> {
         work();
         Box::pin(ready(()))
-    }
-
-    fn is_busy(&self) -> bool {
-        false
     }
 
     fn sleep(&self, time: Duration) -> Task {

@@ -19,6 +19,7 @@ use crate::common::types::Offset;
 use crate::log::failure::{LogFailure, io_error, write_refusal};
 use crate::log::group_commit::{GroupCommit, Turn};
 use crate::log::sync_retry::{self, SyncRetry};
+use crate::log::until_durable::WaitingTasks;
 use crate::log::{Log, LogSpec};
 use crate::platform::sync::plain::Mutex;
 use crate::platform::sync::{AtomicBool, AtomicU64, Barrier, Ordering};
@@ -43,7 +44,8 @@ pub(crate) struct Flush {
     /// The part of the log that needs an fsync. The lock is never held during I/O, and may be taken under that of `group`.
     state: Mutex<State>,
     group: GroupCommit,
-    /// Wakes async waiters, and readers that see only durable records.
+    tasks: WaitingTasks,
+    /// Wakes the readers that see only durable records.
     synced: Notify,
     /// The control file and its last written state. This lock is taken by the group commit leader, by the first append,
     /// and when the log is closed or dropped. It is held while the file is written, but not while the file is fsynced.
@@ -56,8 +58,10 @@ pub(crate) struct Flush {
     is_abandoned: AtomicBool,
     /// Whether the control file durably names this run of the shared log.
     is_in_shared_log: AtomicBool,
-    /// The number of times that a thread has blocked to wait for an fsync of this log, not counting background flushes.
+    /// The highest offset that a thread or a task has waited for.
     awaited: AtomicU64,
+    /// The durable offset when two callers first waited at the same time.
+    first_overlap: AtomicU64,
     /// Whether a background flush is scheduled for the end of the flush interval.
     is_scheduled: AtomicBool,
     /// The barrier that orders `is_scheduled` with appends. Every append reads the flag, and a flush rarely clears it.
@@ -151,7 +155,8 @@ impl Flush {
             retry: SyncRetry::default(),
             state: Mutex::new(State { durable, ..State::default() }),
             group: GroupCommit::default(),
-            synced: Notify::symmetric(),
+            tasks: WaitingTasks::default(),
+            synced: Notify::new(),
             control: Mutex::new(ControlFileState {
                 checkpoint,
                 log_start: 0,
@@ -170,6 +175,7 @@ impl Flush {
             is_abandoned: AtomicBool::new(false),
             is_in_shared_log: AtomicBool::new(false),
             awaited: AtomicU64::new(0),
+            first_overlap: AtomicU64::new(Offset::MAX),
             is_scheduled: AtomicBool::new(false),
             schedule_barrier: Barrier::new(),
             is_requested: AtomicBool::new(false),
@@ -188,7 +194,7 @@ impl Flush {
         self.flushed.load(Ordering::Acquire)
     }
 
-    /// Records that the log is durable up to `end`. The caller must then notify [`synced`](Self::synced).
+    /// Records that the log is durable up to `end`. The caller must then [wake the waiters](Self::wake_waiters).
     pub(super) fn advance_durable(&self, end: RecoveryPoint) {
         let mut state = self.state.lock();
         if (end.offset, end.segment) >= (state.durable.offset, state.durable.segment) {
@@ -258,15 +264,45 @@ impl Flush {
         Ok(())
     }
 
-    /// Returns how many times a thread has blocked to wait for an fsync of this log, not counting background flushes.
-    pub(crate) fn syncs_awaited(&self) -> u64 {
-        // Relaxed: only a hint for the writer's choice of write pattern.
-        self.awaited.load(Ordering::Relaxed)
+    /// Records that a caller is going to wait until the log is durable up to `end`. Returns whether another caller is
+    /// waiting for other records, and not for the first time. One overlap is not worth creating the shared log's files.
+    pub(super) fn add_waiter(&self, end: Offset) -> bool {
+        // Relaxed (both): only hints for the choice of an fsync.
+        let (other, durable) = (self.awaited.fetch_max(end, Ordering::Relaxed), self.durable());
+        other != end && other > durable && self.first_overlap.fetch_min(durable, Ordering::Relaxed) < durable
     }
 
-    /// Returns whether many threads shared the last fsync of the log's own files.
-    pub(super) fn has_large_group(&self) -> bool {
-        self.group.is_large()
+    /// Returns whether a caller has waited for a record from offset `from` on, and the shared log is not serving such callers.
+    pub(super) fn is_awaited_directly(&self, from: Offset) -> bool {
+        // Relaxed: only a hint for the writer.
+        self.awaited.load(Ordering::Relaxed) > from && !self.uses_shared_log()
+    }
+
+    /// Returns whether the newest durable records are fsynced only in the shared log.
+    pub(super) fn uses_shared_log(&self) -> bool {
+        self.durable() > self.flushed()
+    }
+
+    /// Returns the group commit of the log's own files.
+    pub(super) fn group(&self) -> &GroupCommit {
+        &self.group
+    }
+
+    /// Returns the tasks that wait for the durable offset.
+    pub(super) fn waiting_tasks(&self) -> &WaitingTasks {
+        &self.tasks
+    }
+
+    /// Wakes the readers, and the tasks whose records are durable. Wakers are user code, so the caller must hold no lock.
+    pub(super) fn wake_waiters(&self) {
+        self.tasks.wake_up_to(self.durable());
+        self.synced.notify_all();
+    }
+
+    /// Wakes the readers and all tasks, because an fsync has failed or the log is closed. The caller must hold no lock.
+    pub(crate) fn wake_all_waiters(&self) {
+        self.tasks.wake_up_to(Offset::MAX);
+        self.synced.notify_all();
     }
 
     /// Returns the active segment, or `None` if the log has none yet.
@@ -274,7 +310,7 @@ impl Flush {
         self.state.lock().unsynced.back().cloned()
     }
 
-    /// Returns the [`Notify`] that fires when the durable offset advances or the log fails.
+    /// Returns the [`Notify`] that tells readers when the durable offset advances or the log fails.
     pub(crate) fn synced(&self) -> &Notify {
         &self.synced
     }
@@ -317,22 +353,14 @@ impl Flush {
     /// Blocks until all records below `offset` are fsynced. If no other thread is leading a group commit, the calling
     /// thread runs the fsync.
     pub(crate) fn sync_to(&self, log: &Log, offset: Offset) -> Result<()> {
-        // Relaxed: only a hint for the writer's choice of write pattern.
-        self.awaited.fetch_add(1, Ordering::Relaxed);
-        self.sync_to_uncounted(log, offset)
-    }
-
-    /// Blocks until all records below `offset` are fsynced. Background flushes use this, because it does not count in
-    /// `syncs_awaited`, the number of fsyncs that producers waited for.
-    pub(crate) fn sync_to_uncounted(&self, log: &Log, offset: Offset) -> Result<()> {
         if self.flushed() >= offset {
             return Ok(());
         }
         self.lead_until(log, |_| self.flushed() >= offset)
     }
 
-    /// Fsyncs all appended records, without counting the call in `syncs_awaited`. After a process crash, this runs the
-    /// first fsync even if there are no unsynced records, because compaction cannot start before it.
+    /// Fsyncs all appended records. After a process crash, this runs the first fsync even if there are no unsynced
+    /// records, because compaction cannot start before it.
     pub(crate) fn catch_up(&self, log: &Log) -> Result<()> {
         self.catch_up_to(log, log.end())
     }
@@ -359,7 +387,11 @@ impl Flush {
             match self.group.join(&log.spec.clock, outcome, || self.lead(log)) {
                 Turn::Done(outcome) => return outcome,
                 Turn::Led(led) => {
-                    self.synced.notify_all();
+                    if led.is_ok() {
+                        self.wake_waiters()
+                    } else {
+                        self.wake_all_waiters()
+                    }
                     led?;
                 }
             }
@@ -682,7 +714,7 @@ impl Flush {
         self.failure.get_or_init(|| LogFailure::Deleted);
         self.abandon();
         self.group.wake_all();
-        self.synced.notify_all();
+        self.wake_all_waiters();
     }
 
     /// Releases the segments of a closed or deleted log, after waiting for any fsync in progress.
@@ -706,7 +738,7 @@ impl Flush {
             let _ = file_state.write(log, recovery_point, ShutdownState::Fenced);
         }
         self.group.wake_all();
-        self.synced.notify_all();
+        self.wake_all_waiters();
         if is_first {
             let partition = log.partition().clone();
             log.spec.alerts.raise(Alert::PartitionFenced { partition, durable_end, reason });

@@ -1,17 +1,19 @@
 //! Group commit: one fsync serves every thread that is waiting for it.
 //!
 //! One waiter becomes the leader and fsyncs everything appended so far. Threads that arrive during the fsync form the next
-//! group. No background thread is needed.
+//! group.
 //!
 //! The next fsync starts once the threads of the previous group have returned. Otherwise the writers would split into two
 //! alternating groups, each waiting for the other's fsync. The last thread to return leads, because it is already running.
 //! The first one is the *timekeeper*: it leads if the others do not return in time.
+//!
+//! A task cannot lead. It is counted like a thread, and a background thread joins the group on its behalf.
 
 use std::time::Duration;
 
 use crate::platform::broadcast::Broadcast;
 use crate::platform::sync::plain::{Mutex, MutexGuard};
-use crate::platform::sync::{AtomicBool, AtomicUsize, Ordering, yield_now};
+use crate::platform::sync::{AtomicUsize, Ordering, yield_now};
 use crate::platform::time::{Clock, Deadline};
 
 /// The maximum time for which an fsync waits for threads to join. This is enough for a thread that was just woken to append
@@ -20,6 +22,9 @@ const GATHERING_MAX: Duration = Duration::from_micros(500);
 /// The number of threads from which a group is large. The timekeeper of a smaller one yields instead of sleeping, because a
 /// timer is less precise than its wait is long.
 const LARGE_FROM: usize = 5;
+/// The shortest wait for which tasks are gathered. Waking their leader takes about this long, so on a faster disk two alternating
+/// groups of tasks do better.
+const TASKS_GATHERING_MIN: Duration = Duration::from_micros(150);
 
 /// The election of one leader at a time among the threads that wait for an fsync.
 #[derive(Debug, Default)]
@@ -30,8 +35,6 @@ pub(super) struct GroupCommit {
     stepped_down: Broadcast,
     /// The number of threads that have been woken and have not run yet.
     waking: AtomicUsize,
-    /// Whether the last group was large.
-    is_large: AtomicBool,
 }
 
 #[derive(Debug, Default)]
@@ -43,10 +46,10 @@ struct State {
     round: u64,
     /// The number of threads that sleep in `stepped_down`.
     sleeping: usize,
-    /// The number of threads that have started to wait since the last fsync began.
+    /// The number of threads and tasks that have started to wait since the last fsync began.
     waiting: usize,
-    /// The number of threads that the next fsync waits for. It is the number that were waiting when the last fsync ended,
-    /// including those whose records that fsync covered.
+    /// The number of threads and tasks that the next fsync waits for. It is the number that were waiting when the last fsync
+    /// ended, including those whose records that fsync covered.
     expected_waiters: usize,
     /// How long the next fsync waits for threads that may not return: half the duration of the last one.
     gather_timeout: Duration,
@@ -104,14 +107,24 @@ impl GroupCommit {
         let took = clock.uptime().saturating_sub(begun);
         let mut state = self.state.lock();
         (state.expected_waiters, state.gather_timeout) = (served + state.waiting, GATHERING_MAX.min(took / 2));
-        // Relaxed: only a hint.
-        self.is_large.store(state.expected_waiters >= LARGE_FROM, Ordering::Relaxed);
         Turn::Led(led)
+    }
+
+    /// Counts a task that waits for the next fsync. The caller must make sure that a thread joins the group.
+    pub(super) fn add_task(&self) {
+        let mut state = self.state.lock();
+        if state.gather_timeout >= TASKS_GATHERING_MIN {
+            state.waiting += 1;
+            if state.has_timekeeper && state.waiting == state.expected_waiters {
+                self.wake(state);
+            }
+        }
     }
 
     /// Waits until another thread has started the next fsync, or until it is due. Returns whether it is due.
     ///
-    /// It is due after `gather_timeout`, but not while threads of the previous group are still waiting for a core.
+    /// It is due when the last task has returned. It is also due after `gather_timeout`, but not while threads of the
+    /// previous group are still waiting for a core.
     fn keep_time<'a>(&'a self, mut state: MutexGuard<'a, State>) -> (MutexGuard<'a, State>, bool) {
         let (round, timeout) = (state.round, state.gather_timeout);
         // Use the system clock, because the log's clock may be a manual one.
@@ -120,7 +133,7 @@ impl GroupCommit {
         while state.round == round {
             // Relaxed: only a hint.
             let deadline = if self.waking.load(Ordering::Relaxed) > 0 && !timeout.is_zero() { latest } else { soon };
-            if deadline.left().is_none() {
+            if deadline.left().is_none() || state.waiting >= state.expected_waiters {
                 return (state, true);
             }
             if state.expected_waiters >= LARGE_FROM {
@@ -174,12 +187,6 @@ impl GroupCommit {
             self.sleep(state, None);
         }
     }
-
-    /// Returns whether many threads shared the last fsync.
-    pub(super) fn is_large(&self) -> bool {
-        // Relaxed: only a hint.
-        self.is_large.load(Ordering::Relaxed)
-    }
 }
 
 /// A guard that lets another thread lead when it is dropped, including during a panic.
@@ -216,6 +223,26 @@ mod tests {
             join();
         });
         assert_eq!((*syncs.lock(), group.state.lock().expected_waiters), (1, 2), "one sync for both");
+    }
+
+    #[test]
+    fn leader_waits_for_tasks_only_on_a_slow_disk() {
+        let (group, clock) = (GroupCommit::default(), Clock::manual(Timestamp(0)));
+        group.add_task();
+        let mut state = group.state.lock();
+        assert_eq!(state.waiting, 0);
+        (state.expected_waiters, state.gather_timeout) = (8, Duration::from_secs(600));
+        drop(state);
+        std::thread::scope(|scope| {
+            scope.spawn(|| group.join(&clock, || None::<()>, || ()));
+            while !group.state.lock().has_timekeeper {
+                yield_now();
+            }
+            (0..6).for_each(|_| group.add_task());
+            assert_eq!(group.state.lock().round, 0, "the leader did not wait for the last task");
+            group.add_task();
+        });
+        assert_eq!(group.state.lock().expected_waiters, 8);
     }
 
     #[test]

@@ -37,6 +37,7 @@ pub(crate) mod group_commit;
 pub(crate) mod flush;
 pub(crate) mod shared_log;
 pub(crate) mod sync_many;
+mod sync_threads;
 pub(crate) mod until_durable;
 mod write_pattern;
 pub(crate) mod staging;
@@ -77,6 +78,7 @@ use crate::log::read_ahead::ReadAheadJob;
 use crate::log::repair_queue::{RepairCandidate, RepairQueue, RepairStatus};
 use crate::log::segments::Segments;
 use crate::log::shared_log::SharedLog;
+use crate::log::sync_threads::SyncThreads;
 use crate::log::writer::LogWriter;
 use crate::platform::fs::Fs;
 use crate::platform::fs::cache::{FileCache, Pools};
@@ -96,9 +98,6 @@ pub(crate) use cursor::{Cursor, Fetched};
 
 /// The delay before the flush thread retries an fsync that failed for lack of disk space or file descriptors.
 const SYNC_RETRY_INTERVAL: Duration = Duration::from_secs(1);
-
-/// The number of threads that run requested fsyncs. A disk serves several fsyncs at once much faster than in turn.
-const SYNC_THREADS: usize = 4;
 
 /// The configuration of a log, and the shared services that it uses.
 #[derive(Clone, Debug)]
@@ -129,8 +128,6 @@ pub(crate) struct LogSpec {
     pub(crate) remote: Option<Arc<ProxyLog>>,
 }
 
-type FlushWorker = Worker<(Weak<Log>, FlushReason)>;
-
 /// The background threads that all logs of a broker share. Each thread starts with its first job.
 #[derive(Clone, Debug)]
 pub(crate) struct Workers {
@@ -139,9 +136,9 @@ pub(crate) struct Workers {
     /// The thread that maps and unmaps pages for consumers that replay a backlog.
     read_ahead: Arc<Worker<ReadAheadJob>>,
     /// The thread that runs the fsyncs that no caller waits for.
-    pub(crate) flush: Arc<FlushWorker>,
-    /// The threads that run the fsyncs that are needed at once. Each log always uses the same one.
-    sync: Arc<[FlushWorker; SYNC_THREADS]>,
+    pub(crate) flush: Arc<Worker<(Weak<Log>, FlushReason)>>,
+    /// The threads that run the fsyncs that are needed at once.
+    sync: Arc<SyncThreads>,
     /// The shared write-ahead log, from which logs are recovered.
     pub(crate) wal: Option<Arc<SharedLog>>,
     /// Whether new syncs may use the shared write-ahead log. On a cluster node the Raft log has that job, and in memory
@@ -172,7 +169,7 @@ impl Workers {
             prepare: Arc::new(Worker::new("headwater-prepare", prepare)),
             read_ahead: Arc::new(Worker::new("headwater-read", ReadAheadJob::run)),
             flush: Arc::new(Worker::new("headwater-flush", flush)),
-            sync: Arc::new(std::array::from_fn(|_| Worker::new("headwater-sync", flush))),
+            sync: Arc::new(SyncThreads::new()),
             wal: None,
             commits_to_wal: false,
             repair_queue: Arc::new(RepairQueue::new()),
@@ -202,7 +199,8 @@ impl Workers {
         self.prepare.stop();
         self.read_ahead.stop();
         self.checkpoint.stop();
-        self.sync.iter().chain([&*self.flush]).for_each(|worker| worker.stop());
+        self.sync.stop();
+        self.flush.stop();
     }
 
     fn wal_for_commits(&self) -> Option<&SharedLog> {
@@ -218,6 +216,8 @@ pub(crate) struct Log {
     segments: Segments,
     /// The log end offset: the offset after the last appended record.
     end: AtomicU64,
+    /// Whether the latest batch was small enough to be stored through the map.
+    has_small_batches: AtomicBool,
     /// Whether the writer is allocating space for an output of a committed atomic batch, beyond the disk budget.
     is_overdrawing: AtomicBool,
     /// The signal of appends to followers, or `None` if the broker has no `activity` file.
@@ -288,6 +288,7 @@ impl Log {
             this: Weak::clone(this),
             segments: Segments::new(recovered.log_start, &recovered.bases),
             end: AtomicU64::new(recovered.end_offset),
+            has_small_batches: AtomicBool::new(false),
             is_overdrawing: AtomicBool::new(false),
             signal: spec.workers.activity.as_ref().map(|file| AppendSignal::new(file, &spec.partition, &spec.clock)),
             flush: Flush::new(checkpoint, recovered.durable, found),
@@ -724,6 +725,11 @@ impl Log {
         if self.remote().is_some() { Ok(()) } else { self.flush.sync_to(self, offset) }
     }
 
+    fn has_small_batches(&self) -> bool {
+        // Relaxed: only a hint for the choice of an fsync.
+        self.has_small_batches.load(Ordering::Relaxed)
+    }
+
     /// Returns the log's group commit state.
     pub(crate) fn flush(&self) -> &Flush {
         &self.flush
@@ -765,18 +771,11 @@ impl Log {
         self.segments.abandon();
     }
 
-    /// Requests an immediate fsync of the log's own files on a sync thread. On a file system without threads, the fsync
+    /// Requests an immediate fsync of the log's own files on a sync thread. If none is allowed or can be started, the fsync
     /// runs in the calling thread.
     pub(crate) fn request_flush(self: &Arc<Self>) {
-        let Owner { topic, partition } = self.spec.owner;
-        let thread = ((topic.0 >> 64) as usize).wrapping_add(partition as usize) % SYNC_THREADS;
-        if !self.spec.fs.allows_threads() {
+        if !self.spec.fs.allows_threads() || self.flush.request() && !self.spec.workers.sync.submit(self) {
             self.flush_in_background(FlushReason::Requested);
-        } else if self.flush.request()
-            && self.spec.workers.sync[thread].submit((Arc::downgrade(self), FlushReason::Requested)).is_err()
-        {
-            // The thread could not be started. Clear the flag so that the next request tries again.
-            self.flush.begin_background(FlushReason::Requested);
         }
     }
 
@@ -812,7 +811,9 @@ impl Log {
         if why == FlushReason::Scheduled && self.flush.durable() >= self.end() && !self.flush.retry().is_failing() {
             return;
         }
-        let _ = self.flush.catch_up(self);
+        if self.flush.catch_up(self).is_err() && self.flush.is_abandoned() {
+            self.flush.wake_all_waiters();
+        }
         if self.flush.retry().is_failing() && self.failure().is_none() && self.flush.flushed() < self.end() {
             self.schedule_flush_after(Some(SYNC_RETRY_INTERVAL));
         }

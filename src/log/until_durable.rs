@@ -1,67 +1,132 @@
 //! The async wait for an offset to be fsynced.
 
-use std::future::poll_fn;
-use std::ops::Deref;
+use std::future::Future;
+use std::pin::Pin;
 use std::sync::{Arc, OnceLock};
-use std::task::{Context, Poll};
+use std::task::{Context, Poll, Waker};
 
 use crate::common::error::Result;
+use crate::common::sorted::SortedMap;
 use crate::common::types::Offset;
 use crate::log::Log;
-use crate::log::sync_many::request_sync;
-use crate::ring::{Notify, Waiting};
+use crate::log::failure::write_refusal;
+use crate::log::sync_many::request_sync_to;
+use crate::platform::sync::plain::Mutex;
+use crate::ring::wake_each;
 
-/// A task's wait for an offset to reach the disk.
-pub(crate) struct UntilDurable {
-    waiting: Waiting<Synced>,
-    /// The log's count of retriable fsync failures when this wait last checked it. Only newer failures are reported.
-    failures_seen: u64,
+/// The tasks that wait for one log's durable offset. An fsync wakes only those whose records it covers.
+#[derive(Debug, Default)]
+pub(super) struct WaitingTasks {
+    /// The wakers, and the number of registrations so far. No waker code runs while this lock is held.
+    wakers: Mutex<(SortedMap<TaskKey, Waker>, u64)>,
 }
 
-/// An owning handle to the [`Notify`] that fires when a log's durable offset advances.
-pub(crate) struct Synced(Arc<Log>);
+/// The offset for which a task waits, and the number of its registration.
+type TaskKey = (Offset, u64);
 
-impl Deref for Synced {
-    type Target = Notify;
-
-    fn deref(&self) -> &Notify {
-        self.0.flush().synced()
+impl WaitingTasks {
+    /// Registers `waker` for the offset `end`. The caller must then check again whether its wait is over.
+    fn register(&self, end: Offset, waker: Waker) -> TaskKey {
+        let (wakers, count) = &mut *self.wakers.lock();
+        *count += 1;
+        wakers.insert((end, *count), waker);
+        (end, *count)
     }
+
+    /// Removes a registration, and returns its waker unless that has been woken.
+    fn remove(&self, key: TaskKey) -> Option<Waker> {
+        self.wakers.lock().0.remove(&key)
+    }
+
+    /// Wakes the tasks that wait for an offset up to `end`.
+    pub(super) fn wake_up_to(&self, end: Offset) {
+        let mut wakers = self.wakers.lock();
+        let due = Vec::from_iter(wakers.0.extract_if(..=(end, u64::MAX), |_, _| true).map(|(_, waker)| waker));
+        drop(wakers);
+        wake_each(due);
+    }
+}
+
+/// A future that completes when all records below an offset are durable.
+///
+/// It fails if the log has failed, was deleted or is closed, or if an fsync fails with a retriable error.
+pub(crate) struct UntilDurable {
+    log: Arc<Log>,
+    end: Offset,
+    /// The log's count of retriable fsync failures when this wait last checked it. Only newer failures are reported.
+    failures_seen: u64,
+    key: Option<TaskKey>,
 }
 
 impl UntilDurable {
-    pub(crate) fn new(log: &Arc<Log>) -> Self {
-        Self { waiting: Waiting::new(Synced(Arc::clone(log))), failures_seen: log.flush().retry().failures() }
+    fn new(log: &Arc<Log>, end: Offset) -> Self {
+        Self { log: Arc::clone(log), end, failures_seen: log.flush.retry().failures(), key: None }
     }
 
-    /// Polls until all records below `end` are fsynced or the fsync fails. Requests a background flush if one is
-    /// needed.
-    pub(crate) fn poll(&mut self, cx: &mut Context<'_>, log: &Arc<Log>, end: Offset) -> Poll<Result<()>> {
-        if log.is_replica() {
-            // A quorum has already persisted the records, even if this node has not applied them yet.
-            return Poll::Ready(Ok(()));
+    fn outcome(&mut self) -> Option<Result<()>> {
+        // A quorum has already persisted the records of a replica, even if this node has not applied them yet.
+        if self.log.is_replica() || self.log.flush.durable() >= self.end {
+            return Some(Ok(()));
         }
-        let mut ask = || match log.failure() {
-            _ if log.durable_end() >= end => Some(Ok(())),
-            Some(fence) => Some(Err(fence.error(log.partition()))),
-            None => log.flush().retry().failure_since(&mut self.failures_seen).map(Err),
-        };
-        if let Poll::Ready(answer) = self.waiting.poll_ready(cx, &mut ask) {
-            return Poll::Ready(answer);
-        }
-        request_sync([log]);
-        // On a file system without threads, `request_sync` has just run the fsync inline.
-        self.waiting.poll_ready(cx, ask)
+        let error =
+            write_refusal(&self.log).or_else(|| self.log.flush.retry().failure_since(&mut self.failures_seen))?;
+        // The last fsync of a log that was closed or deleted in the meantime may have covered the records.
+        Some(if self.log.flush.durable() >= self.end { Ok(()) } else { Err(error) })
     }
 }
 
-/// Waits until all records below `end` are fsynced.
+impl Future for UntilDurable {
+    type Output = Result<()>;
+
+    fn poll(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Result<()>> {
+        let this = self.get_mut();
+        if let Some(outcome) = this.outcome() {
+            // The thread that has made the records durable removes the waker.
+            this.key = this.key.filter(|_| outcome.is_err());
+            return Poll::Ready(outcome);
+        }
+        let tasks = this.log.flush.waiting_tasks();
+        let was_woken = this.key.take().is_some_and(|key| tasks.remove(key).is_none());
+        this.key = Some(tasks.register(this.end, cx.waker().clone()));
+        if was_woken {
+            // Only a failed fsync wakes a task early. It is not this task's to report, so the task needs another one.
+            request_sync_to(&[(&this.log, this.end)]);
+        }
+        this.outcome().map_or(Poll::Pending, Poll::Ready)
+    }
+}
+
+impl Drop for UntilDurable {
+    fn drop(&mut self) {
+        drop(self.key.and_then(|key| self.log.flush.waiting_tasks().remove(key)));
+    }
+}
+
+/// Starts to make all records below `end` durable, and returns the future that waits for it.
+pub(crate) fn until_durable(log: &Arc<Log>, end: Offset) -> UntilDurable {
+    let durable = UntilDurable::new(log, end);
+    request_sync_to(&[(log, end)]);
+    durable
+}
+
+/// Starts to make each log durable below its offset, so that they share an fsync. Returns one future per log, in order. This is
+/// the async form of [`sync_all`](crate::log::sync_many::sync_all).
+pub(crate) fn until_each_durable(ends: &[(&Arc<Log>, Offset)]) -> Vec<UntilDurable> {
+    let durable = ends.iter().map(|(log, end)| UntilDurable::new(log, *end)).collect();
+    request_sync_to(ends);
+    durable
+}
+
+/// Waits for all futures of [`until_each_durable`].
 ///
 /// # Errors
-/// Fails if the log has failed or was deleted, or if an fsync fails with a retriable error.
-pub(crate) async fn until_durable(log: &Arc<Log>, end: Offset) -> Result<()> {
-    let mut durable = UntilDurable::new(log);
-    poll_fn(|cx| durable.poll(cx, log, end)).await
+/// The first error of an [`UntilDurable`].
+pub(crate) async fn until_all_durable(ends: &[(&Arc<Log>, Offset)]) -> Result<()> {
+    let mut synced = Ok(());
+    for durable in until_each_durable(ends) {
+        synced = synced.and(durable.await);
+    }
+    synced
 }
 
 /// Marks the log as open on the blocking pool, so that the caller's first append does not block on that fsync. Does

@@ -1,12 +1,16 @@
 //! Classifies a log's appends, which decides how they are written and how much of the file is prepared ahead of them.
+//!
+//! A store through the map dirties a whole folio, which can have 2 MiB, and the next fsync writes all of it. So the pattern
+//! follows the fsyncs that the log really gets, whoever asks for them: a thread, a task, `flush.ms` or a checkpoint.
 
-use crate::common::types::Timestamp;
+use crate::common::types::{Offset, Timestamp};
+use crate::log::flush::Flush;
 use crate::storage::segment::writer::WritePattern;
 
-/// The number of bytes appended without a blocking fsync after which the workload counts as streaming.
-const STREAM_BYTES: u64 = 1 << 20;
-/// The batch size from which the workload always counts as streaming.
-const STREAM_BATCH_BYTES: u64 = 256 << 10;
+/// The number of bytes between two fsyncs from which the workload counts as streaming.
+const STREAM_BYTES: u64 = 256 << 10;
+/// The number of consecutive small fsyncs that end a stream if no caller waits for them. A roll or a compaction causes one or two.
+const SMALL_SYNCS: u8 = 3;
 
 /// The period, in milliseconds, whose streaming appends get their pages prefaulted. All logs together therefore
 /// prefault no more than the broker appends in that time.
@@ -29,10 +33,11 @@ const ZEROS_MAX: u64 = 512 << 10;
 /// The recent history of one log's appends.
 #[derive(Debug)]
 pub(super) struct Workload {
-    /// The log's count of blocking fsync requests at the last append. A change means that a producer has waited for an
-    /// fsync, and resets `bytes_since`, the count of bytes appended without such a wait.
-    syncs_awaited: u64,
+    /// The log's flushed offset at the last append, and the bytes that have been appended since it changed.
+    flushed: Offset,
     bytes_since: u64,
+    /// The number of further small fsyncs after which the pattern is [`WritePattern::Synced`].
+    small_syncs_left: u8,
     /// The bytes appended since the log was opened.
     bytes_total: u64,
     /// The time at which the current measurement of the rate began, and `bytes_total` at that time.
@@ -42,40 +47,36 @@ pub(super) struct Workload {
 }
 
 impl Workload {
-    pub(super) fn new() -> Self {
-        Self { syncs_awaited: 0, bytes_since: STREAM_BYTES, bytes_total: 0, period: (Timestamp(0), 0), rate: 0 }
+    /// Creates the history of a log that is fsynced up to `flushed`.
+    pub(super) fn new(flushed: Offset) -> Self {
+        Self { flushed, bytes_since: 0, small_syncs_left: 1, bytes_total: 0, period: (Timestamp(0), 0), rate: 0 }
     }
 
-    /// Records an append of `bytes` bytes at time `now` and returns its pattern. `syncs_awaited` is the log's count of
-    /// blocking fsync requests. `uses_shared_log` returns whether the last fsync was of the shared log, and not of the segment.
+    /// Records an append of `bytes` bytes at time `now` and returns its pattern.
     #[inline]
-    pub(super) fn record(
-        &mut self,
-        bytes: u64,
-        syncs_awaited: u64,
-        uses_shared_log: impl FnOnce() -> bool,
-        now: Timestamp,
-    ) -> WritePattern {
+    pub(super) fn record(&mut self, bytes: u64, flush: &Flush, now: Timestamp) -> WritePattern {
         let elapsed = now.0.abs_diff(self.period.0.0);
         if elapsed >= AHEAD_MS {
             self.rate = (self.bytes_total - self.period.1) * AHEAD_MS / elapsed;
             self.period = (now, self.bytes_total);
         }
-        self.bytes_total += bytes;
-        if bytes >= STREAM_BATCH_BYTES {
-            self.bytes_since = STREAM_BYTES;
-        } else if syncs_awaited != self.syncs_awaited {
-            (self.syncs_awaited, self.bytes_since) = (syncs_awaited, 0);
-        } else if self.bytes_since < STREAM_BYTES && uses_shared_log() {
-            self.bytes_since = STREAM_BYTES;
+        let flushed = flush.flushed();
+        if flushed != self.flushed {
+            let left = self.small_syncs_left.saturating_sub(1);
+            self.small_syncs_left = if flush.is_awaited_directly(self.flushed) { 0 } else { left };
+            (self.flushed, self.bytes_since) = (flushed, 0);
         }
+        self.bytes_total += bytes;
         self.bytes_since += bytes;
-        if self.bytes_since > STREAM_BYTES { WritePattern::Stream } else { WritePattern::Synced }
+        if self.bytes_since >= STREAM_BYTES {
+            self.small_syncs_left = SMALL_SYNCS + 1; // the next fsync is not a small one
+        }
+        if self.small_syncs_left > 0 { WritePattern::Stream } else { WritePattern::Synced }
     }
 
     /// Returns whether the log has kept up a stream of about 2 MB/s or more.
     pub(super) fn is_busy(&self) -> bool {
-        self.bytes_since > STREAM_BYTES && self.rate >= BUSY_RATE && self.bytes_total >= BUSY_TOTAL
+        self.small_syncs_left > 0 && self.rate >= BUSY_RATE && self.bytes_total >= BUSY_TOTAL
     }
 
     /// Returns how many bytes to prefault ahead of streaming appends.

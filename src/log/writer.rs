@@ -23,7 +23,7 @@ use crate::storage::activity::writer::AppendSignal;
 use crate::storage::frame;
 use crate::storage::scanner::FrameScanner;
 use crate::storage::segment::header::Header;
-use crate::storage::segment::writer::{SegmentWriter, WritePattern, allocation_end};
+use crate::storage::segment::writer::{SegmentWriter, WRITE_FROM, WritePattern, allocation_end};
 use crate::storage::segment::{FIRST_FRAME, Span};
 
 /// The number of appended bytes that triggers a background fsync, regardless of the acks setting. This bounds the stall
@@ -81,6 +81,7 @@ impl LogWriter {
             log.segments.append_times().load(&log.spec, end);
         }
         let begun = current.as_ref().and_then(|current| first_time(&log, current));
+        let workload = Workload::new(log.flush.flushed());
         let records_times = current.as_ref().is_some_and(|current| log.has_append_time(current.segment()));
         Self {
             log,
@@ -91,7 +92,7 @@ impl LogWriter {
             is_marked_open: false,
             bytes_unflushed: 0,
             records_unflushed: 0,
-            workload: Workload::new(),
+            workload,
             staging: None,
         }
     }
@@ -115,10 +116,7 @@ impl LogWriter {
             false => self.log.spec.leader_epoch,
         };
         batch::patch(bytes, base_offset, epoch);
-        // No producer waits for the fsync of a replica.
-        let awaited = if self.log.is_replica() { 0 } else { self.log.flush.syncs_awaited() };
-        let uses_shared_log = || self.log.flush.durable() > self.log.flush.flushed();
-        let mut pace = self.workload.record(bytes.len() as u64, awaited, uses_shared_log, now);
+        let mut pace = self.workload.record(bytes.len() as u64, &self.log.flush, now);
         let mut is_staged = false;
         if self.staging.is_some() {
             // Zeros must not be written ahead.
@@ -135,19 +133,23 @@ impl LogWriter {
             // The records must stay, so only the head of a failed write is undone.
             current.append_head(bytes, span).map_err(|error| write_failed(log, current, 0, error))?;
             staging.waiting.pop_front();
-        } else if let Err(error) = current.append(bytes, span, pace) {
+        } else if let Err(error) = current.append(bytes, span, pace, log.flush.uses_shared_log()) {
             return Err(write_failed(log, current, bytes.len(), error));
         }
         match pace {
             WritePattern::Stream if current.wants_pages(bytes.len(), self.workload.pages_ahead()) => log.prepare_soon(),
             // A deterministic simulation has no use for the zeros, and would only have more operations to explore.
-            WritePattern::Synced if log.spec.fs.allows_threads() => {
+            WritePattern::Synced
+                if log.spec.fs.allows_threads() && log.flush.is_awaited_directly(current.segment().base_offset()) =>
+            {
                 current.write_zeros(self.workload.zeros_ahead(current.segment().bytes_per_sync()));
             }
             _ => {}
         }
         self.begun.get_or_insert(now);
         self.end = span.end_offset;
+        // Relaxed: only a hint for the choice of an fsync.
+        self.log.has_small_batches.store(bytes.len() < WRITE_FROM, Ordering::Relaxed);
         self.log.publish(self.end, now);
         self.ask_for_flush(bytes.len() as u64, count);
         Ok(base_offset)

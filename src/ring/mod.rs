@@ -20,4 +20,4 @@ pub(crate) mod multicast;
 pub(crate) mod tests;
 
 pub(crate) use combiner::{Combiner, Writer};
-pub(crate) use notify::{Notify, Waiting, arm_all, wait_any};
+pub(crate) use notify::{Notify, Waiting, arm_all, wait_any, wake_each};

@@ -1,4 +1,4 @@
-//! Wake-up notifications for both threads and async tasks. Notifying is almost free when there are no waiters.
+//! Wake-up notifications for both threads and async tasks. Notifying takes no lock when there are no waiters.
 //!
 //! This is an eventcount built on `std::task::Waker`. The caller owns the condition. A notifier changes the condition
 //! and then calls [`Notify::notify_all`]. A waiter registers its waker and then checks the condition once more before
@@ -50,8 +50,14 @@ struct WakerKey {
 }
 
 impl Notify {
-    /// Creates a `Notify` that is optimized for the case that there are usually no waiters.
+    /// Creates a `Notify` whose notifiers and waiters each run an ordinary fence.
     pub(crate) fn new() -> Self {
+        Self::with_barrier(Barrier::SYMMETRIC)
+    }
+
+    /// Creates a `Notify` for an event that happens millions of times a second, and usually has no waiter. The notifier runs
+    /// no fence. Instead, each wait calls `membarrier`, which interrupts all cores that run the process.
+    pub(crate) fn asymmetric() -> Self {
         Self::with_barrier(Barrier::new())
     }
 
@@ -65,14 +71,8 @@ impl Notify {
         if barrier.is_asymmetric() { count } else { count | NEEDS_FENCE }
     }
 
-    /// Creates a `Notify` for events that almost always have a waiter. Both sides use an ordinary fence, so waiting
-    /// does not interrupt other cores with `membarrier`.
-    pub(crate) fn symmetric() -> Self {
-        Self::with_barrier(Barrier::SYMMETRIC)
-    }
-
     /// Wakes all waiting threads and tasks. Call this after changing the condition that they wait for. Without waiters,
-    /// it costs one load and `Barrier::light`, which on Linux is only a compiler fence.
+    /// it costs one load and `Barrier::light`, which for an asymmetric `Notify` on Linux is only a compiler fence.
     ///
     /// If a waker panics, the other waiters are still woken. The panic is not propagated, because the notifying thread
     /// did not cause it and the panic hook has already reported it.
@@ -125,12 +125,7 @@ impl Notify {
             self.waiting.store(Self::waiting_word(self.barrier, 0), Ordering::Relaxed);
             std::mem::take(&mut registered.wakers)
         };
-        for waker in places.into_iter().flatten() {
-            if let Err(panic) = catch_unwind(AssertUnwindSafe(|| waker.wake())) {
-                // Leak the payload: its destructor is user code and could panic too.
-                std::mem::forget(panic);
-            }
-        }
+        wake_each(places.into_iter().flatten());
     }
 
     /// Blocks until `ready` returns `Some`, and returns that value. Returns `None` if the deadline passes first.
@@ -319,6 +314,16 @@ impl<N: Deref<Target = Notify>> fmt::Debug for Waiting<N> {
     }
 }
 
+/// Wakes all `wakers`, even if one of them panics. The panic hook has then reported it.
+pub(crate) fn wake_each(wakers: impl IntoIterator<Item = Waker>) {
+    for waker in wakers {
+        if let Err(panic) = catch_unwind(AssertUnwindSafe(|| waker.wake())) {
+            // Leak the payload: its destructor is user code and could panic too.
+            std::mem::forget(panic);
+        }
+    }
+}
+
 /// Registers `waker` with every entry of `waiting`, like [`Waiting::arm`], but runs the expensive memory barrier only
 /// once.
 pub(crate) fn arm_all<N: Deref<Target = Notify>>(waiting: &mut [Waiting<N>], waker: &Waker) {
@@ -504,7 +509,7 @@ mod tests {
 
     #[test]
     fn pending_future_is_woken_once_per_registration() {
-        let notify = Arc::new(Notify::new());
+        let notify = Arc::new(Notify::asymmetric());
         let woken = Arc::new(CountingWaker::default());
         let waker = Waker::from(Arc::clone(&woken));
         let mut cx = Context::from_waker(&waker);
@@ -522,7 +527,7 @@ mod tests {
 
     #[test]
     fn symmetric_notify_never_skips_its_fence() {
-        let notify = Notify::symmetric();
+        let notify = Notify::new();
         let woken = Arc::new(CountingWaker::default());
         let waker = Waker::from(Arc::clone(&woken));
         let mut waiting = Waiting::new(&notify);
@@ -537,7 +542,7 @@ mod tests {
 
     #[test]
     fn future_wakes_the_task_that_polled_last() {
-        let notify = Notify::new();
+        let notify = Notify::asymmetric();
         let tasks = [Arc::new(CountingWaker::default()), Arc::new(CountingWaker::default())];
         let mut waiting = Waiting::new(&notify);
         for task in &tasks {
@@ -550,7 +555,7 @@ mod tests {
 
     #[test]
     fn dropped_or_finished_future_frees_its_registration() {
-        let notify = Notify::new();
+        let notify = Notify::asymmetric();
         let woken = Arc::new(CountingWaker::default());
         let waker = Waker::from(Arc::clone(&woken));
         let mut many: Vec<_> = (0..5).map(|_| Waiting::new(&notify)).collect();
@@ -572,7 +577,7 @@ mod tests {
 
     #[test]
     fn stale_registration_does_not_remove_newer_waker() {
-        let notify = Notify::new();
+        let notify = Notify::asymmetric();
         let woken = Arc::new(CountingWaker::default());
         let waker = Waker::from(Arc::clone(&woken));
         let mut early = Waiting::new(&notify);
@@ -587,7 +592,7 @@ mod tests {
 
     #[test]
     fn panicking_waker_does_not_prevent_other_wakeups() {
-        let notify = Notify::new();
+        let notify = Notify::asymmetric();
         let tasks =
             [true, false].map(|is_fragile| Arc::new(CountingWaker { panics: is_fragile, ..CountingWaker::default() }));
         let mut many: Vec<_> = tasks.iter().map(|_| Waiting::new(&notify)).collect();
@@ -600,7 +605,7 @@ mod tests {
 
     #[test]
     fn wait_times_out_and_checks_once_if_already_expired() {
-        let notify = Notify::new();
+        let notify = Notify::asymmetric();
         let start = Instant::now();
         assert_eq!(notify.wait(Deadline::after(Duration::from_millis(20)), || None::<()>), None);
         assert!(start.elapsed() >= Duration::from_millis(20));
@@ -617,7 +622,7 @@ mod tests {
     #[test]
     fn wait_any_is_woken_by_each_notify() {
         for notified in 0..2 {
-            let notifies = [Notify::new(), Notify::new()];
+            let notifies = [Notify::asymmetric(), Notify::asymmetric()];
             let is_set = AtomicBool::new(false);
             std::thread::scope(|scope| {
                 let waiter = scope.spawn(|| {
@@ -640,7 +645,7 @@ mod tests {
     fn contended_round_robin_loses_no_wakeup() {
         const THREADS: usize = 6;
         const TURNS: usize = 3_000;
-        let notify = Notify::new();
+        let notify = Notify::asymmetric();
         let turn = AtomicUsize::new(0);
         std::thread::scope(|scope| {
             for thread in 0..THREADS {

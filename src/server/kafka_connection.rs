@@ -33,7 +33,7 @@ use crate::net::task::{first, unless};
 use crate::server::connection::{CloseReason, in_time, send, shutdown_signal};
 use crate::server::listener_state::{ListenerState, count};
 use crate::server::memory_pool::BUFFER_FREE;
-use crate::server::produce_pipeline::{PipelineEnd, ProducePipeline, Responses};
+use crate::server::produce_pipeline::{ProducePipeline, Responses};
 
 /// Time for which an idle connection keeps its read buffer. The next request usually arrives sooner.
 const BUFFER_KEPT: Duration = Duration::from_secs(1);
@@ -130,21 +130,17 @@ async fn respond(
     stream: &mut Stream<'_>,
     inbox: &mut ReadBuffer<'_>,
     pipeline: &mut ProducePipeline,
-    Responses { frames, reservation, end }: Responses,
+    Responses { frames, reservation, is_last }: Responses,
 ) -> Result<bool, CloseReason> {
     let written = async {
         let _memory = if reservation.is_some() { reservation } else { inbox.reserve_response(frames.len()).await? };
         send(stream, frames.into(), inbox.listener.limits.idle_timeout).await
     };
     let written = written.await;
-    if written.is_err() || end.is_some() {
+    if written.is_err() || is_last {
         *pipeline = ProducePipeline::default();
     }
-    match end {
-        Some(PipelineEnd::Panicked) => Err(CloseReason::Panicked),
-        Some(PipelineEnd::Rejected) => written.map(|()| false),
-        None => written.map(|()| true),
-    }
+    written.map(|()| !is_last)
 }
 
 /// Reads and handles one request. Returns `false` if the connection should close.

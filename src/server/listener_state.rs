@@ -62,8 +62,6 @@ pub(crate) struct ListenerState {
     pub(super) limits: ConnectionLimits,
     /// The memory budget for requests and responses, shared by all listeners of the broker.
     pub(super) memory: MemoryPool,
-    /// Permits for the threads that fsync Produce requests, shared by all listeners of the broker.
-    pub(super) sync_threads: Arc<Semaphore>,
     /// Permits that limit how many HTTP responses are generated concurrently.
     pub(super) http_permits: Semaphore,
     pub(super) is_shut: watch::Sender<bool>,

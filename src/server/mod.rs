@@ -3,7 +3,6 @@
 mod connection;
 mod memory_pool;
 mod listener_state;
-mod sync_queue;
 mod produce_pipeline;
 mod kafka_connection;
 mod http_connection;

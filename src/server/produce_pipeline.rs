@@ -7,7 +7,6 @@
 use std::collections::VecDeque;
 use std::future::{Future, poll_fn};
 use std::pin::Pin;
-use std::sync::Arc;
 use std::task::{Context, Poll};
 
 use tokio::sync::OwnedSemaphorePermit;
@@ -17,7 +16,6 @@ use crate::kafka::handlers::produce::{Outcome, PendingProduce};
 use crate::kafka::protocol::messages::header::{RequestHeader, response_frame};
 use crate::server::listener_state::ListenerState;
 use crate::server::memory_pool::BUFFER_FREE;
-use crate::server::sync_queue::SyncQueue;
 
 /// Maximum number of unanswered Produce requests of one connection.
 const REQUESTS_MAX: usize = 128;
@@ -33,8 +31,6 @@ pub(super) struct ProducePipeline {
     batch_bytes: usize,
     /// The memory of the requests that have no reservation from the request memory budget.
     unreserved: usize,
-    /// Created by the first request that needs an fsync.
-    sync_queue: Option<Arc<SyncQueue>>,
 }
 
 struct InFlight {
@@ -43,8 +39,8 @@ struct InFlight {
     batch_bytes: usize,
     memory: usize,
     reservation: Option<OwnedSemaphorePermit>,
-    /// Completes when the batches are durable or have failed, and with `None` if their fsync has panicked.
-    outcome: Pin<Box<dyn Future<Output = Option<Outcome>> + Send>>,
+    /// Completes when the batches are durable or have failed.
+    outcome: Pin<Box<dyn Future<Output = Outcome> + Send>>,
 }
 
 /// The responses to the oldest requests of a pipeline.
@@ -54,14 +50,9 @@ pub(super) struct Responses {
     /// The reservation that covers `frames`. A large response without one belongs to the pipeline's last request, so
     /// the connection can wait for memory without holding any.
     pub(super) reservation: Option<OwnedSemaphorePermit>,
-    /// The reason to close the connection after `frames`, if there is one. The later requests get no response.
-    pub(super) end: Option<PipelineEnd>,
-}
-
-pub(super) enum PipelineEnd {
-    /// A request with `acks=0` has failed, which only a disconnect can report.
-    Rejected,
-    Panicked,
+    /// Whether the connection must close after `frames`. A request with `acks=0` has failed, which only a disconnect can
+    /// report, and the later requests get no response.
+    pub(super) is_last: bool,
 }
 
 impl ProducePipeline {
@@ -84,23 +75,13 @@ impl ProducePipeline {
         self.batch_bytes += batch_bytes;
 
         let deadline = request.commit_timeout().map(|timeout| Instant::now() + timeout);
-        let submitted = match request.needs_sync() {
-            true => self.sync_queue.get_or_insert_default().submit(request, &listener.sync_threads),
-            false => Err(request),
-        };
-        if let Err(request) = &submitted {
-            request.request_sync();
-        }
+        let synced = request.synced();
         let outcome = Box::pin(async move {
-            let mut request = match submitted {
-                Ok(synced) => synced.await.ok()?,
-                Err(request) => request,
-            };
-            request.until_synced().await;
+            let mut request = synced.await;
             if let Some(deadline) = deadline {
                 let _ = timeout_at(deadline, request.until_committed()).await;
             }
-            Some(request.finish())
+            request.finish()
         });
         let (correlation_id, version) = (header.correlation_id, header.api_version);
         self.requests.push_back(InFlight { correlation_id, version, batch_bytes, memory, reservation, outcome });
@@ -127,15 +108,14 @@ impl ProducePipeline {
             let responses = ready.get_or_insert_default();
             responses.reservation = request.reservation;
             match outcome {
-                Some(Outcome::Respond(response)) => {
+                Outcome::Respond(response) => {
                     let frame = response_frame(request.correlation_id, &response, request.version);
                     frame.iter().for_each(|piece| responses.frames.extend_from_slice(piece));
                 }
-                Some(Outcome::Silent) => {}
-                Some(Outcome::Disconnect) => responses.end = Some(PipelineEnd::Rejected),
-                None => responses.end = Some(PipelineEnd::Panicked),
+                Outcome::Silent => {}
+                Outcome::Disconnect => responses.is_last = true,
             }
-            if responses.end.is_some() {
+            if responses.is_last {
                 break;
             }
         }

@@ -26,7 +26,6 @@ use crate::server::accept::{Listening, accept};
 use crate::server::http_connection::sample_periodically;
 use crate::server::listener_state::{ConnectionLimits, Counts, HTTP_RESPONSES_MAX, ListenerState};
 use crate::server::memory_pool::MemoryPool;
-use crate::server::sync_queue::SYNC_THREADS_MAX;
 
 /// The `listen` backlog: connections that the kernel queues until they are accepted.
 const BACKLOG: u32 = 1024;
@@ -42,7 +41,6 @@ const EXTRA_THREADS: usize = 32;
 pub(crate) struct Transport {
     runtime: Runtime,
     pub(super) memory: MemoryPool,
-    sync_threads: Arc<Semaphore>,
 }
 
 impl Transport {
@@ -55,9 +53,9 @@ impl Transport {
         let cores = std::thread::available_parallelism().map_or(1, usize::from);
         let builder = &mut Builder::new_multi_thread();
         let builder = builder.worker_threads(cores.clamp(2, 4));
-        let builder = builder.max_blocking_threads(BLOCKED_MAX + SYNC_THREADS_MAX + EXTRA_THREADS);
+        let builder = builder.max_blocking_threads(BLOCKED_MAX + EXTRA_THREADS);
         let runtime = builder.thread_name("headwater-network").enable_all().build()?;
-        Ok(Self { runtime, memory: MemoryPool::new(memory), sync_threads: Arc::new(Semaphore::new(SYNC_THREADS_MAX)) })
+        Ok(Self { runtime, memory: MemoryPool::new(memory) })
     }
 
     /// Creates the state for a new listener.
@@ -76,7 +74,6 @@ impl Transport {
             settings: Arc::new(settings),
             encryption,
             memory: self.memory.clone(),
-            sync_threads: Arc::clone(&self.sync_threads),
             http_permits: Semaphore::new(HTTP_RESPONSES_MAX),
             limits: caps,
             is_shut: watch::Sender::new(false),
@@ -154,10 +151,6 @@ impl Executor for Threads {
 
     fn compute<'a>(&'a self, work: &'a mut (dyn FnMut() + Send)) -> Pin<Box<dyn Future<Output = ()> + Send + 'a>> {
         Box::pin(self.run(&self.computing, work))
-    }
-
-    fn is_busy(&self) -> bool {
-        self.blocked.available_permits() == 0
     }
 
     fn sleep(&self, time: Duration) -> Task {

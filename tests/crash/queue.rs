@@ -18,7 +18,7 @@ use headwater::{Acks, Backoff, Broker, Delivery, Error, Queue, Record, Start, Ti
 
 use crate::model::Loss;
 use crate::random::Random;
-use crate::session::lock;
+use crate::session::{at_once, is_async, lock};
 
 const DELIVERIES_MAX: u32 = 3;
 const VISIBILITY: Duration = Duration::from_secs(30);
@@ -282,7 +282,9 @@ impl Session {
                 self.send(1 + random.index(4), acks).map_err(text("send"))
             }
             4..9 => self.take(1 + random.index(4)),
-            9..12 => self.settle(random, JobState::Acked, "ack", |_, job| job.ack()),
+            9..12 => self.settle(random, JobState::Acked, "ack", |_, job| {
+                if is_async(job.offset()) { at_once(job.ack_async()) } else { job.ack() }
+            }),
             12 => self.ack_all(),
             13 | 14 => {
                 let delay = random.pick(&[0, 0, 10, 40]);

@@ -1,8 +1,10 @@
 //! A simulated application: opens the broker, sends, reads and commits, and records every result in the model.
 
 use std::fmt;
+use std::pin::pin;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
+use std::task::{Context, Poll, Waker};
 use std::time::Duration;
 
 use headwater::fs::Simulated;
@@ -12,6 +14,19 @@ use crate::image::{self, DIR, GROUP, Recovered, TOPIC};
 use crate::model::{Loss, Model, Sent};
 use crate::random::Random;
 pub(crate) use crate::report::lock;
+
+/// Returns the result of an async call. The simulated disk has no threads, so the call does all its work at the first poll.
+pub(crate) fn at_once<T>(call: impl Future<Output = T>) -> T {
+    let Poll::Ready(result) = pin!(call).poll(&mut Context::from_waker(Waker::noop())) else {
+        panic!("an async call waits")
+    };
+    result
+}
+
+/// Returns whether the call for the record at `offset` uses the async API, as every other one does.
+pub(crate) fn is_async(offset: u64) -> bool {
+    offset % 2 == 1
+}
 
 /// Random settings that stay fixed for all sessions of one run.
 #[derive(Clone, Debug)]
@@ -249,10 +264,11 @@ impl Session {
         let partition = random.below(u64::from(self.settings.partitions)) as u32;
         let size = self.settings.sizes.one(random);
         let (first, sent) = self.model().send(partition, &[size], true);
-        let answer = self.producer(acks).send(record(&sent[0], partition)).map(|metadata| metadata.offset);
+        let (producer, record) = (self.producer(acks), record(&sent[0], partition));
+        let answer = if is_async(first) { at_once(producer.send_async(record)) } else { producer.produce(record) };
         Ok(match answer {
-            Ok(offset) => self.acked(partition, acks, first, &[offset]).map(Ok)?,
-            Err(refused) => Err(self.record_failure(partition, first, *refused.error)),
+            Ok(metadata) => self.acked(partition, acks, first, &[metadata.offset]).map(Ok)?,
+            Err(error) => Err(self.record_failure(partition, first, error)),
         })
     }
 
@@ -276,7 +292,7 @@ impl Session {
         let mut kept = Vec::new();
         let mut offsets = Vec::new();
         for (ticket, sent) in tickets.into_iter().zip(sent) {
-            match ticket.wait() {
+            match if is_async(first) { at_once(ticket) } else { ticket.wait() } {
                 Ok(offset) => {
                     if offset != first + kept.len() as u64 {
                         return Err(format!(
@@ -329,7 +345,12 @@ impl Session {
         }
         let records: Vec<Record<'_>> =
             all.iter().flat_map(|(partition, _, sent)| sent.iter().map(|sent| record(sent, *partition))).collect();
-        let answer = self.producer(acks).send_batch(&records);
+        let producer = self.producer(acks);
+        let answer = if is_async(all[0].1) {
+            at_once(producer.send_batch_async(&records))
+        } else {
+            producer.send_batch(&records)
+        };
         let (answers, error) = match answer {
             Ok(sent) => (sent.into_iter().map(Some).collect::<Vec<_>>(), None),
             Err(refused) => (refused.sent, Some(*refused.error)),

@@ -6,6 +6,7 @@ mod support;
 mod added_partitions;
 mod agreement;
 mod assignment;
+mod async_syncs;
 mod atomic_batch;
 #[cfg(unix)]
 mod backlog;

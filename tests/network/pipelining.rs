@@ -167,7 +167,7 @@ fn listener_close_answers_requests_in_flight() {
 }
 
 #[test]
-fn connections_without_a_sync_thread_also_wait_for_the_fsync() {
+fn duplicates_on_many_connections_wait_for_the_fsync() {
     let (broker, _) = Stalled::start();
     let mut clients: Vec<_> = (0..80).map(|_| Client::connect(broker.listener.addr())).collect();
     // All but the first are duplicates, which may be acknowledged only when the original is durable.

@@ -92,7 +92,7 @@ pub(crate) type Outcome = std::result::Result<Range<Offset>, (Error, Vec<u8>)>;
 
 impl Completion {
     pub(crate) fn new() -> Self {
-        Self { outcome: OnceLock::new(), done: Notify::symmetric(), pool: Weak::new(), latch: None }
+        Self { outcome: OnceLock::new(), done: Notify::new(), pool: Weak::new(), latch: None }
     }
 
     /// Creates the completion of a batch that shares `latch` with the neighbouring batches of its producer.

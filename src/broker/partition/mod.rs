@@ -118,7 +118,7 @@ impl Partition {
         let snapshots = Arc::new(snapshots);
         let producers = Producers::open(&log, Arc::clone(&snapshots), loaded, clock)?;
         let shared = Arc::new(Shared {
-            appended: Arc::new(if replicated.is_some() { Notify::symmetric() } else { Notify::new() }),
+            appended: Arc::new(if replicated.is_some() { Notify::new() } else { Notify::asymmetric() }),
             unnotified: crossbeam::queue::SegQueue::new(),
             batches: Counter::new(),
             records: Counter::new(),
@@ -530,7 +530,7 @@ impl Partition {
         let closed = log.close();
         // Wake all waiters so that they see that the partition is closed.
         self.visibility_notify(Visibility::APPENDED).notify_all();
-        self.log().flush().synced().notify_all();
+        self.log().flush().wake_all_waiters();
         closed
     }
 

@@ -452,9 +452,8 @@ impl Changelog {
         if !seeded_bug!("journal_trims_before_sync") {
             match &self.role {
                 Role::Writer(claim) => claim.wait(self.end())?,
-                // CHANGELOG-3. Avoid `sync_to`, which would make the log expect frequent fsyncs and switch from mapped
-                // stores to `pwrite`.
-                Role::Standalone => self.log().flush().sync_to_uncounted(self.log(), self.end())?,
+                // CHANGELOG-3. The trim needs the records in the log's own files.
+                Role::Standalone => self.log().sync_local(self.end())?,
                 // `append_at` has already waited for a quorum.
                 Role::Follower(_) => {}
             }

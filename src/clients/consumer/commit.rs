@@ -9,8 +9,8 @@ use crate::broker::partition::Partition;
 use crate::common::config::Acks;
 use crate::common::error::{Error, Result};
 use crate::common::types::{Offset, TopicId, TopicIdPartition};
-use crate::log::sync_many::{request_sync, sync_all};
-use crate::log::until_durable::{until_durable, until_marked_open};
+use crate::log::sync_many::sync_all;
+use crate::log::until_durable::{until_each_durable, until_marked_open};
 use crate::platform::blocking::Threads;
 
 /// An offset to commit for one partition.
@@ -78,10 +78,9 @@ impl Committer {
             until_marked_open(member.offsets().changelog().log(), &self.is_prepared).await;
         }
         let ends: Vec<_> = done.iter().map(|done| (done.partition.log(), done.offset)).collect();
-        request_sync(ends.iter().filter(|(log, end)| log.durable_end() < *end).map(|(log, _)| *log));
         let mut there = Vec::with_capacity(done.len());
-        for done in done {
-            if topic_exists(until_durable(done.partition.log(), done.offset).await)? {
+        for (done, durable) in done.iter().zip(until_each_durable(&ends)) {
+            if topic_exists(durable.await)? {
                 there.push(done);
             }
         }

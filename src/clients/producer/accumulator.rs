@@ -22,7 +22,7 @@ use crate::common::record::Record;
 use crate::common::sorted::SortedMap;
 use crate::common::types::{Offset, PartitionId};
 use crate::log::sync_many::request_sync;
-use crate::log::until_durable::until_durable;
+use crate::log::until_durable::until_all_durable;
 use crate::platform::blocking::Threads;
 use crate::platform::sync::plain::Mutex;
 use crate::platform::time::{Clock, Deadline};
@@ -270,10 +270,7 @@ impl Accumulator {
             (Arc::clone(some.partition.log()), some.end)
         };
         let ends: Vec<_> = self.unflushed.lock().values_mut().map(end_of).collect();
-        request_sync(ends.iter().map(|(log, _)| log));
-        for (log, end) in &ends {
-            let _ = until_durable(log, *end).await;
-        }
+        let _ = until_all_durable(&Vec::from_iter(ends.iter().map(|(log, end)| (log, *end)))).await;
     }
 
     fn in_flight(&self) -> Vec<Arc<Completion>> {

@@ -13,8 +13,7 @@ use crate::common::config::{Acks, OnThrottle};
 use crate::common::error::{Error, Result};
 use crate::common::record::Record;
 use crate::common::types::{Offset, PartitionId};
-use crate::log::sync_many::request_sync;
-use crate::log::until_durable::until_durable;
+use crate::log::until_durable::until_all_durable;
 use crate::platform::blocking::finish;
 
 impl Producer {
@@ -147,14 +146,10 @@ impl Producer {
             let (this, sent) = (self, sent);
             this.append_routed(records, routes, sent)
         });
-        let mut synced = Ok(());
         if acks != Acks::Appended {
-            request_sync(ends.iter().map(|(partition, _)| partition.log()));
-            for (partition, end) in ends {
-                synced = synced.and(until_durable(partition.log(), end).await);
-            }
+            until_all_durable(&Vec::from_iter(ends.iter().map(|(partition, end)| (partition.log(), *end)))).await?;
         }
-        synced.and(appended)
+        appended
     }
 
     /// Charges the records to the produce quota. If throttled, waits or fails according to `on_throttle`.

@@ -15,7 +15,7 @@ use crate::common::config::Acks;
 use crate::common::error::Error;
 use crate::common::record::DeliveryError;
 use crate::common::types::Offset;
-use crate::log::until_durable::UntilDurable;
+use crate::log::until_durable::{UntilDurable, until_durable};
 use crate::platform::cooperative::{poll_proceed, track};
 use crate::platform::time::Deadline;
 use crate::ring::{Notify, Waiting};
@@ -136,9 +136,8 @@ impl SendFuture {
         if receipt.acks == Acks::Appended {
             return Poll::Ready(Ok(offset));
         }
-        let log = receipt.partition.log();
-        let durable = durable.get_or_insert_with(|| UntilDurable::new(log));
-        durable.poll(cx, log, offset + 1).map(|synced| synced.map(|()| offset).map_err(not_durable))
+        let durable = durable.get_or_insert_with(|| until_durable(receipt.partition.log(), offset + 1));
+        Pin::new(durable).poll(cx).map(|synced| synced.map(|()| offset).map_err(not_durable))
     }
 }
 

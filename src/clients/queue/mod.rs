@@ -86,8 +86,7 @@ use crate::clients::queue::shared::{Settings, Shared, to_be_synced};
 use crate::common::error::{Error, Result};
 use crate::common::types::Offset;
 use crate::log::isolation::TransactionCoordinator;
-use crate::log::sync_many::request_sync;
-use crate::log::until_durable::until_durable;
+use crate::log::until_durable::until_all_durable;
 use crate::platform::cooperative::track;
 use crate::platform::time::Deadline;
 use crate::ring::{Waiting, arm_all, wait_any};
@@ -419,13 +418,7 @@ impl Queue {
     /// Waits asynchronously until the records that the queue will deliver next are on disk, so that taking a job
     /// afterwards does not block on an fsync.
     async fn until_durable(shared: &Shared) -> Result<()> {
-        let lines = shared.lines();
-        let ends = to_be_synced(&lines);
-        request_sync(ends.iter().map(|(log, _)| *log));
-        for (log, end) in ends {
-            until_durable(log, end).await?;
-        }
-        Ok(())
+        until_all_durable(&to_be_synced(&shared.lines())).await
     }
 
     /// Acks several jobs, and blocks once until all acks are as durable as the queue's

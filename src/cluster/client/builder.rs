@@ -364,7 +364,7 @@ fn detect(settings: &Settings) -> Result<Option<Connector>> {
         if deadline.left().is_none() {
             return Err(timed_out("connecting to the broker", settings.request_timeout, &cause));
         }
-        Notify::symmetric().wait_without_spinning(Deadline::after(backoff(round)).earlier(deadline), || None::<()>);
+        Notify::new().wait_without_spinning(Deadline::after(backoff(round)).earlier(deadline), || None::<()>);
     }
 }
 

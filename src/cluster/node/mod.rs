@@ -209,7 +209,7 @@ impl Node {
             broker: broker.detached(),
             sessions: MemberSessions::default(),
             liveness: Mutex::default(),
-            shard_changes: Notify::symmetric(),
+            shard_changes: Notify::new(),
             failure: Mutex::new(None),
             failed: Notify::new(),
             refusal: Mutex::new(None),

@@ -14,7 +14,7 @@ pub(crate) struct AppliedIndex {
 
 impl AppliedIndex {
     pub(crate) fn new(index: u64) -> Self {
-        Self { index: AtomicU64::new(index), advanced: Notify::symmetric() }
+        Self { index: AtomicU64::new(index), advanced: Notify::new() }
     }
 
     pub(crate) fn index(&self) -> u64 {

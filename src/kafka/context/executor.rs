@@ -15,9 +15,6 @@ pub(crate) trait Executor: Send + Sync {
     fn compute<'a>(&'a self, work: &'a mut (dyn FnMut() + Send)) -> Pin<Box<dyn Future<Output = ()> + Send + 'a>> {
         self.block(work)
     }
-    /// Returns whether all threads for blocking work are in use, so that a call of [`block`](Self::block) would have to
-    /// wait for one.
-    fn is_busy(&self) -> bool;
     /// Returns a future that completes after `time`.
     fn sleep(&self, time: Duration) -> Task;
 }

@@ -311,12 +311,6 @@ impl RequestContext {
         self.is_last.load(Ordering::Relaxed)
     }
 
-    /// Returns whether all threads for blocking work are in use, so that a call of [`blocking`](Self::blocking) would
-    /// have to wait for one.
-    pub(crate) fn is_busy(&self) -> bool {
-        self.served.host.is_busy()
-    }
-
     /// Yields once to the executor, so that other requests can run on this thread.
     pub(crate) async fn yield_now(&self) {
         let mut has_yielded = false;

@@ -1,7 +1,8 @@
-//! Runs handlers in tests without sockets or threads. A timeout expires as soon as nothing else is ready.
+//! Runs handlers in tests without sockets or a runtime. A timeout expires as soon as nothing else is ready.
 
 use super::*;
 use crate::kafka::context::executor::{Executor, Task};
+use crate::platform::time::Deadline;
 use std::pin::Pin;
 use std::task::{Context, Wake, Waker};
 
@@ -11,10 +12,6 @@ impl Executor for Inline {
     fn block<'a>(&'a self, work: &'a mut (dyn FnMut() + Send)) -> Pin<Box<dyn Future<Output = ()> + Send + 'a>> {
         work();
         Box::pin(std::future::ready(()))
-    }
-
-    fn is_busy(&self) -> bool {
-        false
     }
 
     fn sleep(&self, _: Duration) -> Task {
@@ -69,28 +66,26 @@ impl RequestContext {
     }
 }
 
-struct Woken(AtomicBool);
+struct Unpark(std::thread::Thread);
 
-impl Wake for Woken {
+impl Wake for Unpark {
     fn wake(self: Arc<Self>) {
-        self.0.store(true, Ordering::SeqCst); // SeqCst: pairs with the swap in `run`
+        self.0.unpark();
     }
 }
 
-/// Polls `future` to completion. The future may only yield or wait in [`RequestContext::timeout`].
+/// Polls `future` to completion on this thread.
 ///
 /// # Panics
-/// If the future waits for anything else.
+/// If that takes a minute.
 pub(crate) fn run<F: Future>(future: F) -> F::Output {
-    let woken = Arc::new(Woken(AtomicBool::new(false)));
-    let waker = Waker::from(Arc::clone(&woken));
-    let mut future = pin!(future);
+    let (waker, mut future) = (Waker::from(Arc::new(Unpark(std::thread::current()))), pin!(future));
+    let deadline = Deadline::after(Duration::from_secs(60));
     loop {
-        match future.as_mut().poll(&mut Context::from_waker(&waker)) {
-            Poll::Ready(output) => return output,
-            // The future yielded. SeqCst: pairs with the store in `wake`.
-            Poll::Pending if woken.0.swap(false, Ordering::SeqCst) => {}
-            Poll::Pending => panic!("the future is pending, and nothing in this test will wake it"),
+        if let Poll::Ready(output) = future.as_mut().poll(&mut Context::from_waker(&waker)) {
+            return output;
         }
+        std::thread::park_timeout(deadline.left().unwrap_or_default());
+        assert!(deadline.left().is_some(), "the future is pending, and nothing has woken it");
     }
 }

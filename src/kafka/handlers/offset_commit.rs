@@ -16,8 +16,7 @@ use crate::common::error::{Error, Result};
 use crate::common::sorted::{SortedMap, SortedSet};
 use crate::common::types::{PartitionId, TopicId, TopicIdPartition, TopicName};
 use crate::log::Log;
-use crate::log::sync_many::request_sync;
-use crate::log::until_durable::until_durable;
+use crate::log::until_durable::until_all_durable;
 
 use super::commit_check::CommitCheck;
 use crate::kafka::authorize;
@@ -190,11 +189,7 @@ async fn store(
     let failed = |error: Error| code(&error);
     // Clients may commit an offset beyond the end of the log.
     let ends = wanted.iter().map(|wanted| (&wanted.log, wanted.note.commit.offset.min(wanted.log.end())));
-    let unsynced: Vec<_> = ends.filter(|(log, end)| log.durable_end() < *end).collect();
-    request_sync(unsynced.iter().map(|(log, _)| *log));
-    for (log, end) in unsynced {
-        until_durable(log, end).await.map_err(failed)?;
-    }
+    until_all_durable(&Vec::from_iter(ends)).await.map_err(failed)?;
     let name = &*request.group_id;
     let opened = session.blocking(|| {
         // Loading the transactions ranks the pending offsets that have no rank, so that this commit supersedes them.

@@ -131,7 +131,7 @@ impl Connector {
             settings: settings.clone(),
             is_headwater: AtomicBool::new(false),
             cluster: ExpectedCluster::default(),
-            closing: Arc::new(Closing { is_closed: AtomicBool::new(false), closed: Notify::symmetric() }),
+            closing: Arc::new(Closing { is_closed: AtomicBool::new(false), closed: Notify::new() }),
             pool: Mutex::default(),
             addresses: Mutex::new(vec![seed.into()]),
         }));

@@ -98,7 +98,7 @@ enum Progress {
 
 impl Fetcher {
     pub(super) fn new(mirror: &Arc<TopicMirror>) -> Arc<Self> {
-        Arc::new(Self { mirror: Arc::clone(mirror), state: Mutex::default(), changed: Notify::symmetric() })
+        Arc::new(Self { mirror: Arc::clone(mirror), state: Mutex::default(), changed: Notify::new() })
     }
 
     fn connector(&self) -> &Connector {

@@ -72,7 +72,7 @@ struct State {
 
 impl Sender {
     pub(super) fn new(mirror: &Arc<TopicMirror>) -> Arc<Self> {
-        let (work, drained) = (Notify::symmetric(), Notify::symmetric());
+        let (work, drained) = (Notify::new(), Notify::new());
         Arc::new(Self {
             mirror: Arc::clone(mirror),
             state: Mutex::default(),

@@ -179,12 +179,12 @@ fn acks_controls_response_and_invalid_acks_stores_nothing() {
 }
 
 #[test]
-fn acks_all_syncs_without_free_blocking_thread() {
+fn acks_all_waits_for_the_fsync() {
     let broker = broker();
-    let session = on(&broker, Patient { is_busy: true });
+    let session = patient(&broker);
     let records = batch(&["a"]);
     let mut sending = pin!(produce(&session, produce_to("t", &[(0, &records)]), 9));
-    // The broker's flush thread performs the sync.
+    // A sync thread runs the fsync.
     while sending.as_mut().poll(&mut Context::from_waker(Waker::noop())).is_pending() {
         std::thread::yield_now();
     }
@@ -513,18 +513,12 @@ fn fetch_by_id_distinguishes_recreated_topic() {
 }
 
 /// An executor whose timers never fire.
-struct Patient {
-    is_busy: bool,
-}
+struct Patient;
 
 impl Executor for Patient {
     fn block<'a>(&'a self, work: &'a mut (dyn FnMut() + Send)) -> Pin<Box<dyn Future<Output = ()> + Send + 'a>> {
         work();
         Box::pin(std::future::ready(()))
-    }
-
-    fn is_busy(&self) -> bool {
-        self.is_busy
     }
 
     fn sleep(&self, _: Duration) -> Task {
@@ -533,7 +527,7 @@ impl Executor for Patient {
 }
 
 pub(crate) fn patient(broker: &Broker) -> RequestContext {
-    on(broker, Patient { is_busy: false })
+    on(broker, Patient)
 }
 
 fn on(broker: &Broker, machine: Patient) -> RequestContext {

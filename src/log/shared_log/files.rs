@@ -56,7 +56,7 @@ pub(super) struct Files {
     /// The lock is never held during I/O.
     state: Mutex<State>,
     /// Whether the broker still owns the data directory. A read lock is held while a file is created, written or removed,
-    /// but not during an fsync.
+    /// but not during an fsync. A write that bypasses the page cache does wait for the disk.
     is_owned: RwLock<bool>,
     /// Held while files are reset or removed, so that closing waits for a checkpoint that is doing so.
     reclaiming: Mutex<()>,
@@ -360,6 +360,11 @@ impl Files {
         if let Some(used) = self.state.lock().used.get_mut(&file.name) {
             (used.is_active, used.reusable) = (false, (!has_failed).then_some(file));
         }
+    }
+
+    /// Ends the commits to a file whose [`ActiveFile`] was dropped.
+    pub(super) fn deactivate_all(&self) {
+        self.state.lock().used.values_mut().for_each(|used| used.is_active = false);
     }
 
     /// Fsyncs the open partitions that pin a file other than the active one, and then reuses or removes the files that

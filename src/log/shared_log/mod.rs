@@ -6,10 +6,11 @@
 //! into them after a power loss.
 //!
 //! The shared log is only an optimisation. Whatever it does not take is fsynced directly: large appends, the appends of
-//! a few threads to a single partition, a log that has just rolled, and everything while the shared log is full or has failed.
+//! one caller or of large batches to a single partition, a log that has just rolled, and everything while the shared log is full or has failed.
 
 pub(crate) mod files;
 
+use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
@@ -35,11 +36,9 @@ use crate::storage::shared_log::writer::Commit;
 /// The number of unsynced bytes from which a partition is fsynced directly. Writing them twice would cost more than the
 /// extra fsync.
 const DIRECT_FROM: u64 = 256 << 10;
-/// The number of consecutive syncs of one partition after which it is fsynced directly.
+/// The number of consecutive syncs of one partition for one caller after which it is fsynced directly. A direct fsync writes the
+/// records only once, but costs each waiter a `pwrite` instead of a store through the map.
 const ALONE_AFTER: u32 = 32;
-/// The bytes per fsync below which many threads use the shared log even for one partition. Their appends then go through the
-/// map, whereas a segment that is fsynced directly takes one system call for each.
-const CROWDED_BELOW: u64 = 32 << 10;
 /// The number of commits that are skipped after the shared log has failed or was unavailable.
 const PAUSE_COMMITS: u32 = 16;
 /// The time after its first commit at which a file is checkpointed even if it is not full. This bounds the work of
@@ -82,7 +81,6 @@ struct Queue {
     /// The partition that last waited for a small sync, and how many more times it may do so before it counts as alone.
     last_waiter: Option<TopicIdPartition>,
     shared_turns: u32,
-    last_commit_bytes: u64,
     /// Whether a job for the committer or the checkpointer has been submitted and has not started yet.
     is_commit_requested: bool,
     is_checkpoint_requested: bool,
@@ -185,17 +183,16 @@ impl SharedLog {
     }
 
     /// Adds those of `logs` to the next commit that gain from it. Returns that commit, if there are any, and the logs
-    /// that the caller must fsync directly.
-    pub(super) fn enqueue<'a>(&self, logs: Vec<&'a Arc<Log>>) -> (Option<CommitNumber>, Vec<&'a Arc<Log>>) {
+    /// that the caller must fsync directly. `has_company` means that several callers wait for small batches of one log.
+    pub(super) fn enqueue<'a>(
+        &self,
+        logs: Vec<&'a Arc<Log>>,
+        has_company: bool,
+    ) -> (Option<CommitNumber>, Vec<&'a Arc<Log>>) {
         let is_small = |log: &&Arc<Log>| log.flush.unsynced().is_some_and(|unsynced| unsynced.bytes() < DIRECT_FROM);
         let (small, mut direct): (Vec<_>, Vec<_>) = logs.into_iter().partition(is_small);
-        let is_crowded = |log: &&Arc<Log>| {
-            let bytes_per_sync = || log.flush.last_segment()?.bytes_per_sync();
-            log.flush.has_large_group() && bytes_per_sync().is_some_and(|bytes| bytes < CROWDED_BELOW)
-        };
-        let was_crowded = small.iter().any(is_crowded);
         let mut queue = self.queue.lock();
-        if was_crowded || self.group.is_large() && queue.last_commit_bytes < CROWDED_BELOW {
+        if has_company && !small.is_empty() {
             queue.shared_turns = ALONE_AFTER;
         }
         for log in &small {
@@ -212,6 +209,11 @@ impl SharedLog {
         (Some(CommitNumber(queue.begun + 1)), direct)
     }
 
+    /// Returns the group commit of the shared log.
+    pub(super) fn group(&self) -> &GroupCommit {
+        &self.group
+    }
+
     /// Blocks until `commit` has ended or `is_durable` returns true. If no other thread is leading a commit, this thread
     /// runs it. A log that the commit could not take is not durable yet, and the caller must fsync it directly.
     pub(super) fn wait_for(&self, CommitNumber(commit): CommitNumber, is_durable: impl Fn() -> bool) {
@@ -220,7 +222,7 @@ impl SharedLog {
             // Wakers are user code, so they run after the leader has stepped down.
             for (log, covered) in served {
                 match covered {
-                    Some(_) => log.flush.synced().notify_all(),
+                    Some(_) => log.flush.wake_waiters(),
                     None => log.request_flush(),
                 }
             }
@@ -261,7 +263,8 @@ impl SharedLog {
         logs.dedup_by_key(|log| log.partition_key());
         logs.retain(|log| log.flush.durable() < log.end());
         let mut served: Vec<Served> = logs.into_iter().map(|log| (log, None)).collect();
-        let (is_durable, needs_checkpoint) = self.commit(&mut served);
+        let (is_durable, needs_checkpoint) =
+            catch_unwind(AssertUnwindSafe(|| self.commit(&mut served))).unwrap_or_else(|_| self.recover_from_panic());
         for (log, covered) in &mut served {
             let is_acked = is_durable && log.failure().is_none();
             *covered = covered.filter(|_| is_acked).inspect(|end| log.flush.advance_durable(*end));
@@ -290,7 +293,6 @@ impl SharedLog {
         for (log, covered) in logs.iter_mut() {
             *covered = copy_unsynced(log, &active, &mut writer.frames, &mut writer.commit);
         }
-        self.queue.lock().last_commit_bytes = writer.commit.len();
         let is_full = !self.files.has_room(&active, &writer.commit) || self.files.is_worth_reusing(&active);
         if is_full {
             self.files.deactivate(active, false);
@@ -322,6 +324,15 @@ impl SharedLog {
             }
         }
         (true, is_full)
+    }
+
+    /// Gives up the file of a commit that has panicked. Returns the result of a failed [`commit`](Self::commit), so that its
+    /// waiters get direct fsyncs.
+    fn recover_from_panic(&self) -> (bool, bool) {
+        let mut writer = self.writer.lock();
+        (writer.active, writer.pause) = (None, PAUSE_COMMITS);
+        self.files.deactivate_all();
+        (false, true)
     }
 
     /// Returns a file for the next commits, or `None` if the partitions must be fsynced directly for now.
@@ -447,8 +458,7 @@ fn copy_unsynced(log: &Log, active: &ActiveFile, frames: &mut Vec<u8>, commit: &
     if frames.len() < len {
         *frames = vec![0; len.next_power_of_two()];
     }
-    // Not through the map, where a page that the disk cannot deliver would raise SIGBUS.
-    let read = segment.descriptor().ok()?.file.read_at(&mut frames[..len], from.position).ok()?;
+    let read = segment.read_recent(&mut frames[..len], from.position).ok()?;
     let (header, mut to) = (*segment.header(), from);
     // Check each frame. If its write-back has failed, the kernel may have dropped the page, and only an fsync of the
     // segment would report that.

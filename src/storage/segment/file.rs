@@ -29,6 +29,7 @@ use crate::storage::index::Index;
 use crate::storage::mmap::{Map, MapWriter};
 use crate::storage::segment::header::Header;
 use crate::storage::segment::preallocated::parent;
+use crate::storage::segment::recent::RecentFrames;
 use crate::storage::segment::{FIRST_FRAME, PAGE, Segment};
 
 /// The lengths of the maps of a young segment, in bytes. A segment that needs more is mapped whole, unless the
@@ -63,6 +64,8 @@ pub(crate) struct SegmentFile {
     bytes_per_sync: AtomicU64,
     /// The byte position up to which [`make_ready`](Self::make_ready) should prefault pages.
     pub(super) wanted: AtomicU64,
+    /// No other lock is taken while this one is held.
+    pub(super) recent: Mutex<RecentFrames>,
 }
 
 #[derive(Debug)]
@@ -124,6 +127,7 @@ impl SegmentFile {
             synced: Mutex::default(),
             bytes_per_sync: AtomicU64::new(0),
             wanted: AtomicU64::new(0),
+            recent: Mutex::default(),
         }
     }
 
@@ -223,6 +227,13 @@ impl SegmentFile {
         self.writer()?.file.get(|| self.written())
     }
 
+    /// Reads appended bytes from `position` on, and returns their number. It uses the copy of the newest frames or else the file,
+    /// but not the map, where a page that the disk cannot deliver would raise SIGBUS.
+    pub(crate) fn read_recent(&self, buffer: &mut [u8], position: u64) -> io::Result<usize> {
+        let is_copied = self.recent.lock().read(buffer, position);
+        if is_copied { Ok(buffer.len()) } else { self.descriptor()?.file.read_at(buffer, position) }
+    }
+
     fn writer(&self) -> io::Result<&Writable> {
         self.writable.as_ref().ok_or_else(|| io::Error::other("the segment is not open for writing"))
     }
@@ -315,6 +326,7 @@ impl SegmentFile {
             Err(_) if self.is_closed() => return Ok(()),
             result => result?,
         }
+        *self.recent.lock() = RecentFrames::default();
         let bytes = written - std::mem::replace(&mut synced.end, written);
         let average = self.bytes_per_sync().map_or(bytes, |average| (3 * average + bytes) / 4);
         // Relaxed: only a hint for the writer's choice of write pattern.

@@ -10,6 +10,7 @@
 pub(crate) mod header;
 pub(crate) mod preallocated;
 pub(crate) mod file;
+mod recent;
 pub(crate) mod writer;
 
 use std::io;

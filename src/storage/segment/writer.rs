@@ -29,8 +29,8 @@ const UNMAPPED_BYTES: u64 = 1 << 20;
 const PREFETCH_AHEAD: u64 = 2 << 10;
 
 /// The batch size from which `pwrite` is used instead of the memory map. From this size on, `pwrite` is faster than
-/// faulting in new pages (see `benches/append.rs`).
-const WRITE_FROM: usize = 4 << 10;
+/// faulting in new pages.
+pub(crate) const WRITE_FROM: usize = 4 << 10;
 /// The largest batch that is copied together with its frame head and written in one call. Larger batches take two
 /// calls.
 const WRITE_WHOLE: usize = 64 << 10;
@@ -214,9 +214,10 @@ impl SegmentWriter {
     /// reserved its blocks.
     ///
     /// Small streaming batches are stored through the map. A batch that is about to be fsynced uses `write_at`, because
-    /// an fsync write-protects mapped pages and the next store would cause a page fault.
+    /// an fsync write-protects mapped pages and the next store would cause a page fault. With `keeps_copy`,
+    /// the frame also stays in memory for [`SegmentFile::read_recent`].
     #[inline]
-    pub(crate) fn append(&mut self, batch: &[u8], span: Span, pace: WritePattern) -> io::Result<()> {
+    pub(crate) fn append(&mut self, batch: &[u8], span: Span, pace: WritePattern, keeps_copy: bool) -> io::Result<()> {
         let place = FrameLocation { generation: self.segment.header.generation, position: self.position };
         let len = u32::try_from(batch.len()).expect("a batch fits into its segment, which is smaller than 4 GiB");
         let head = Head::new(place, Kind::Batch, len, batch);
@@ -228,6 +229,9 @@ impl SegmentWriter {
         if !is_stored {
             write_frame(&*self.segment.descriptor()?.file, place, head, batch)?;
             self.publish(&mut self.segment.appended.write(), end, span);
+        }
+        if keeps_copy {
+            self.segment.recent.lock().push(self.position, end, head.encode(place), batch);
         }
         self.position = end;
         Ok(())
@@ -380,8 +384,8 @@ fn write_frame(file: &dyn File, place: FrameLocation, head: Head, batch: &[u8]) 
 /// The current pattern of appends, which determines how batches are written.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum WritePattern {
-    /// Continuous appends, with no producer waiting for an fsync.
+    /// Continuous appends, with many bytes between two fsyncs of the segment.
     Stream,
-    /// Appends separated by fsyncs that producers wait for.
+    /// Appends with few bytes between two fsyncs of the segment.
     Synced,
 }

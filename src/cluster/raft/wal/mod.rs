@@ -226,7 +226,7 @@ impl Wal {
             space: ShortageRetry::default(),
             syncer,
             segments: SegmentReader::new(context),
-            staged_synced: Arc::new(Notify::symmetric()),
+            staged_synced: Arc::new(Notify::new()),
         })
     }
 

@@ -25,7 +25,7 @@ use std::time::Duration;
 use crate::broker::auth::quota::{Meter, QuotaType};
 use crate::broker::topic::handle::Topic;
 use crate::common::error::Error;
-use crate::common::sorted::{SortedMap, SortedSet};
+use crate::common::sorted::SortedSet;
 use crate::common::types::{Offset, TopicName};
 use crate::kafka::context::RequestContext;
 use crate::kafka::context::connection_state::PreviousBatch;
@@ -38,8 +38,8 @@ use crate::kafka::protocol::messages::produce::{
     TopicProduceData, TopicProduceResponse,
 };
 use crate::kafka::resolve::{check_leader, open_for_appends};
-use crate::log::until_durable::until_durable;
-use crate::log::{Log, sync_many};
+use crate::log::Log;
+use crate::log::until_durable::{UntilDurable, until_each_durable};
 
 /// A batch that has been appended to a partition's log and must be fsynced before the Produce response is sent.
 struct Unsynced {
@@ -99,49 +99,21 @@ impl PendingProduce {
             size_of_val(topic) + topic.name.len() + topic.partition_responses.iter().map(of_partition).sum::<usize>()
         };
         let proposed = if self.undecided.is_empty() { 0 } else { self.batch_bytes };
-        self.response.responses.iter().map(of_topic).sum::<usize>() + size_of_val(&*self.unsynced) + proposed
+        let waits = self.unsynced.len() * size_of::<(Unsynced, UntilDurable)>();
+        self.response.responses.iter().map(of_topic).sum::<usize>() + waits + proposed
     }
 
-    /// Returns whether the response has to wait for an fsync.
-    pub(crate) fn needs_sync(&self) -> bool {
-        !self.unsynced.is_empty()
-    }
-
-    /// Blocks until the appended batches of all `requests` are durable or have failed.
-    pub(crate) fn sync_all(requests: &mut [Self]) {
-        let mut ends = SortedMap::new();
-        for Unsynced { log, end, .. } in requests.iter().flat_map(|request| &request.unsynced) {
-            let (_, highest) = ends.entry(log.partition_key()).or_insert((log, *end));
-            *highest = (*end).max(*highest);
-        }
-        let (partitions, ends): (Vec<_>, Vec<_>) = ends.into_iter().unzip();
-        let results = partitions.into_iter().zip(sync_many::sync_all(&ends));
-        let failed: SortedMap<_, _> =
-            results.filter_map(|(partition, result)| Some((partition, result.err()?))).collect();
-        for request in requests {
-            for Unsynced { log, end, place } in std::mem::take(&mut request.unsynced) {
-                // An earlier fsync may have covered this batch.
-                if let Some(error) = failed.get(&log.partition_key()).filter(|_| log.durable_end() < end) {
-                    reject(&mut request.response, place, error.clone());
+    /// Starts to fsync the appended batches at once. The future gives the request back when they are durable or have failed.
+    pub(crate) fn synced(mut self) -> impl Future<Output = Self> + Send {
+        let unsynced = std::mem::take(&mut self.unsynced);
+        let durable = until_each_durable(&Vec::from_iter(unsynced.iter().map(|batch| (&batch.log, batch.end))));
+        async move {
+            for (Unsynced { place, .. }, durable) in unsynced.into_iter().zip(durable) {
+                if let Err(error) = durable.await {
+                    reject(&mut self.response, place, error);
                 }
             }
-        }
-    }
-
-    /// Starts to fsync the appended batches in the background, for a task that has no thread to block.
-    pub(crate) fn request_sync(&self) {
-        if self.needs_sync() {
-            sync_many::request_sync(self.unsynced.iter().map(|batch| &batch.log));
-        }
-    }
-
-    /// Waits asynchronously until the appended batches are durable or have failed. Call
-    /// [`request_sync`](Self::request_sync) first, so that they share an fsync.
-    pub(crate) async fn until_synced(&mut self) {
-        for Unsynced { log, end, place } in std::mem::take(&mut self.unsynced) {
-            if let Err(error) = until_durable(&log, end).await {
-                reject(&mut self.response, place, error);
-            }
+            self
         }
     }
 
@@ -166,7 +138,7 @@ impl PendingProduce {
     /// # Panics
     /// If the caller has not waited for the fsync.
     pub(crate) fn finish(self) -> Outcome {
-        assert!(!self.needs_sync(), "{} batches would be acknowledged before their fsync", self.unsynced.len());
+        assert!(self.unsynced.is_empty(), "{} batches would be acknowledged before their fsync", self.unsynced.len());
         let mut answers = self.response.responses.iter().flat_map(|topic| &topic.partition_responses);
         match self.wants_response {
             true => Outcome::Respond(self.response),
@@ -182,12 +154,7 @@ pub(crate) async fn produce(
     request: ProduceRequest<'_>,
     version: i16,
 ) -> Option<ProduceResponse<'static>> {
-    let mut pending = append(session, request, version).await;
-    if pending.needs_sync() && !session.is_busy() {
-        session.blocking(|| PendingProduce::sync_all(std::slice::from_mut(&mut pending))).await;
-    }
-    pending.request_sync();
-    pending.until_synced().await;
+    let mut pending = append(session, request, version).await.synced().await;
     if let Some(timeout) = pending.commit_timeout() {
         session.timeout(timeout, pending.until_committed()).await;
     }
