@@ -34,6 +34,8 @@ use crate::ring::Waiting;
 /// The most jobs that one worker runs at a time, as threads and as futures.
 const THREADS_MAX: usize = 4096;
 const FUTURES_MAX: usize = 1_000_000;
+/// The most jobs that an async worker takes in one call, which stores their delivery counts with one append.
+const TAKE_MAX: usize = 256;
 /// The time for which a worker locks a job. The lock ends with the delivery, which cannot outlive the process. A remote
 /// worker's lock also ends with its session.
 const WHILE_HELD: Duration = Duration::MAX;
@@ -258,7 +260,7 @@ impl<T, C: Codec<T>> Worker<T, C> {
                     return Poll::Pending;
                 }
                 if taking.is_none() {
-                    taking.set(Some(take_or_pause(run)));
+                    taking.set(Some(take_or_pause(run, this.concurrency - running.len())));
                 }
                 let Some(Poll::Ready(jobs)) = Pin::as_mut(&mut taking).as_pin_mut().map(|take| take.poll(cx)) else {
                     return Poll::Pending;
@@ -305,14 +307,17 @@ impl<T, C> fmt::Debug for Worker<T, C> {
     }
 }
 
-/// Waits for the next job. Returns none after an error, or an attempt to reopen the queue. Cancel-safe.
-async fn take_or_pause(run: &Arc<Run>) -> Vec<(Delivery, Running)> {
+/// Waits for the next jobs. Returns none after an error, or an attempt to reopen the queue. Cancel-safe.
+async fn take_or_pause(run: &Arc<Run>, free_slots: usize) -> Vec<(Delivery, Running)> {
     let served = run.served();
     let must_pause = if served.is_lost() {
         let run = Arc::clone(run);
         !served.queue.context().fs.threads().unblock(move || run.reopen()).await
     } else {
-        let (take, lost) = (pin!(served.queue.take_locked_async(1, WHILE_HELD)), pin!(until_lost(&served)));
+        let (take, lost) = (
+            pin!(served.queue.take_locked_async(take_size(&served.queue, free_slots), WHILE_HELD)),
+            pin!(until_lost(&served)),
+        );
         match select(take, lost).await {
             // The jobs of a lost queue may have been finished elsewhere.
             Either::Left((Ok(jobs), _)) if !served.is_lost() => {
@@ -329,6 +334,16 @@ async fn take_or_pause(run: &Arc<Run>) -> Vec<(Delivery, Running)> {
         pause_async(&served).await;
     }
     Vec::new()
+}
+
+/// Returns how many jobs an async worker takes at once.
+fn take_size(queue: &Queue, free_slots: usize) -> usize {
+    match &queue.backend {
+        // A take serves one partition first, so each gets its share of the slots.
+        Backend::Local(shared) if !shared.is_last(1) => free_slots.div_ceil(shared.lines().len()).min(TAKE_MAX),
+        // A job must not use up its only delivery before it has started, and remote workers share a burst of jobs.
+        _ => 1,
+    }
 }
 
 async fn until_lost(served: &Served) {
