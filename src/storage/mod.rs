@@ -6,10 +6,11 @@
 //! # Design decisions
 //!
 //! - **There are two write paths**, which use the same page cache. Streams of small batches go through the memory map.
-//!   Large batches, and those whose segment is fsynced at once, use `pwrite`, because an fsync write-protects mapped
-//!   pages and every later store would fault.
-//! - **The map is written only on ext4 and tmpfs**, where allocation reserves blocks, so a full disk never raises
-//!   SIGBUS. A failing disk does, and `guarded_store` turns that store into a `pwrite`, which returns the error.
+//!   Large batches, and those whose segment is fsynced often, use `pwrite`. A store dirties a whole folio, and
+//!   faults again after each fsync.
+//! - **The map is written only on tmpfs and ext4**, also below overlayfs. Allocation reserves blocks there, so a full
+//!   disk never raises SIGBUS. A failing disk does, and `guarded_store` turns that store into a `pwrite`, which returns
+//!   the error.
 //! - **A torn tail is cleared by zeroing**, not by a new generation, because the tags of all earlier frames depend on
 //!   the generation.
 //! - **Followers borrow from the map only below the recovery point.** Above it, they copy a frame and then check it.

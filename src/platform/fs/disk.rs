@@ -9,7 +9,7 @@ use std::hash::BuildHasher;
 use std::io;
 use std::ops::Range;
 use std::path::{Component, Path, PathBuf};
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
 
 use crate::platform::fs::fork::{HeldLock, Process, check_not_inherited};
@@ -173,6 +173,8 @@ struct DiskFile {
     access: Access,
     /// The process that opened the file. A forked child inherits the descriptor, but may not modify the file.
     owner: Process,
+    /// Whether the file is open for direct I/O.
+    is_direct: AtomicBool,
     _lock: Option<HeldLock>,
 }
 
@@ -226,16 +228,8 @@ impl File for DiskFile {
 
     fn write_at(&self, bytes: &[u8], at: u64) -> io::Result<()> {
         self.owner.check_current()?;
-        let mut done = 0;
-        while done < bytes.len() {
-            match write_some(&self.file, &bytes[done..], at.saturating_add(done as u64)) {
-                Ok(0) => return Err(io::ErrorKind::WriteZero.into()),
-                Ok(written) => done += written,
-                Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
-                Err(error) => return Err(error),
-            }
-        }
-        Ok(())
+        // Relaxed: the file has one writer at a time.
+        if self.is_direct.load(Ordering::Relaxed) { self.write_direct(bytes, at) } else { self.write_all_at(bytes, at) }
     }
 
     fn allocate(&self, range: Range<u64>) -> io::Result<()> {
@@ -278,6 +272,11 @@ impl File for DiskFile {
         self.owner.check_current()?;
         // fdatasync on Linux, F_FULLFSYNC on Apple's systems, FlushFileBuffers on Windows.
         self.file.sync_data()
+    }
+
+    fn bypass_cache(&self) -> bool {
+        // Other file systems emulate direct I/O, or have to do more work for it.
+        file_system(&self.file) == FileSystem::Ext && self.set_direct(true)
     }
 
     #[cfg(target_os = "linux")]
@@ -343,7 +342,50 @@ impl File for DiskFile {
 
 impl DiskFile {
     fn new(file: std::fs::File, access: Access) -> Self {
-        Self { file, access, owner: Process::current(), _lock: None }
+        Self { file, access, owner: Process::current(), is_direct: AtomicBool::new(false), _lock: None }
+    }
+
+    fn write_all_at(&self, bytes: &[u8], at: u64) -> io::Result<()> {
+        let mut done = 0;
+        while done < bytes.len() {
+            match write_some(&self.file, &bytes[done..], at.saturating_add(done as u64)) {
+                Ok(0) => return Err(io::ErrorKind::WriteZero.into()),
+                Ok(written) => done += written,
+                Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
+                Err(error) => return Err(error),
+            }
+        }
+        Ok(())
+    }
+
+    /// Writes a copy of `bytes` that is aligned in memory, as direct I/O requires. If the disk needs a coarser alignment, the
+    /// file goes back to the page cache.
+    fn write_direct(&self, bytes: &[u8], at: u64) -> io::Result<()> {
+        let mut copy = Vec::<u8>::with_capacity(BLOCK_BYTES + bytes.len());
+        let start = copy.as_ptr().addr().wrapping_neg() % BLOCK_BYTES;
+        copy.resize(start, 0);
+        copy.extend_from_slice(bytes);
+        match self.write_all_at(&copy[start..], at) {
+            Err(error) if error.kind() == io::ErrorKind::InvalidInput && self.set_direct(false) => {
+                self.write_all_at(bytes, at)
+            }
+            written => written,
+        }
+    }
+
+    /// Turns direct I/O on or off, and returns whether that succeeded.
+    #[cfg(target_os = "linux")]
+    fn set_direct(&self, is_on: bool) -> bool {
+        use rustix::fs::{OFlags, fcntl_setfl};
+        // `open` sets none of the other flags that this call replaces.
+        let flags = if is_on { OFlags::DIRECT } else { OFlags::empty() };
+        // Relaxed: the file has one writer at a time.
+        fcntl_setfl(&self.file, flags).inspect(|()| self.is_direct.store(is_on, Ordering::Relaxed)).is_ok()
+    }
+
+    #[cfg(not(target_os = "linux"))]
+    fn set_direct(&self, _: bool) -> bool {
+        false
     }
 
     /// Allocates blocks for a range within the file by writing, on systems that have no `fallocate`.
@@ -470,13 +512,13 @@ fn punch_hole(_: &std::fs::File, _: &Range<u64>) -> io::Result<bool> {
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 #[cfg_attr(not(target_os = "linux"), allow(dead_code, reason = "the file system type is detected only on Linux"))]
 enum FileSystem {
-    /// ext2, ext3 or ext4, which overwrite blocks in place.
+    /// ext2, ext3 or ext4, which overwrite blocks in place, also as the upper layer of overlayfs.
     Ext,
     /// tmpfs, where an allocated page is the storage itself.
     Tmpfs,
     /// Any other file system, where overwriting allocated space may need a new block. btrfs, ZFS, bcachefs and F2FS are
     /// copy-on-write. XFS copies a block that is shared with another file, which a plain `cp` can cause at any time.
-    /// With overlayfs, FUSE and network file systems, the underlying file system is unknown.
+    /// With FUSE, network file systems and other overlays, the underlying file system is unknown.
     Other,
 }
 
@@ -499,8 +541,24 @@ fn file_system(file: &std::fs::File) -> FileSystem {
     match rustix::io::retry_on_intr(|| rustix::fs::fstatfs(file)).map(|stat| stat.f_type) {
         Ok(0xEF53) => FileSystem::Ext,
         Ok(0x0102_1994) => FileSystem::Tmpfs,
+        Ok(0x794C_7630) if has_size_limit_of_ext4(file) => FileSystem::Ext,
         _ => FileSystem::Other,
     }
+}
+
+/// Returns whether the largest possible size of `file` is that of ext4 with its usual blocks of 4 KiB.
+///
+/// overlayfs hides the type of the file system that stores a file, and a container cannot see its upper directory.
+/// But it passes a seek on to that file system. The others that it can use have other limits: XFS, btrfs, ZFS and tmpfs
+/// allow 8 EiB, and F2FS less than 4 TiB.
+#[cfg(target_os = "linux")]
+fn has_size_limit_of_ext4(file: &std::fs::File) -> bool {
+    use rustix::fs::{SeekFrom, seek};
+    const LIMIT: u64 = (1 << 44) - 4096;
+    // A 32-bit kernel has this limit for every file system. Moving the cursor is harmless, because all I/O is positional.
+    cfg!(target_pointer_width = "64")
+        && seek(file, SeekFrom::Start(LIMIT)).is_ok()
+        && seek(file, SeekFrom::Start(LIMIT + 1)) == Err(rustix::io::Errno::INVAL)
 }
 
 #[cfg(not(target_os = "linux"))]

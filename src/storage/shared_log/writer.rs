@@ -63,6 +63,8 @@ pub(crate) struct WalFile {
     /// The uptime of the broker's clock when the file was created.
     pub(crate) created_at: Duration,
     file: Arc<dyn File>,
+    /// Whether writes bypass the page cache. This process never reads the entries, except for a backup.
+    is_direct: bool,
     header: FileHeader,
     /// The byte position of the next commit.
     position: u64,
@@ -74,7 +76,7 @@ impl WalFile {
     /// Creates an empty file in the data directory `dir`. It must be [reset](Self::reset) before use.
     pub(crate) fn create(fs: &dyn Fs, dir: &Path, name: Name, created_at: Duration) -> io::Result<Self> {
         let (file, header) = (fs.create(&name.path(dir))?, FileHeader { generation: 0, sequence: 0 });
-        Ok(Self { name, size: 0, created_at, file, header, position: PAGE, written: 0 })
+        Ok(Self { name, size: 0, created_at, is_direct: file.bypass_cache(), file, header, position: PAGE, written: 0 })
     }
 
     /// Writes a new header, which invalidates all entries. The file must be fsynced before the next commit. Otherwise a
@@ -135,10 +137,11 @@ impl WalFile {
         self.grow(written, capacity)?;
         self.file.write_at(commit.encode(self.header.generation, self.position), self.position)?;
         (self.position, self.written) = (end, self.written.max(end));
-        // One page at a time: a large write creates a large folio, which each later commit would dirty as a whole.
+        // In the page cache, a large write creates a large folio, which each later commit would dirty as a whole.
+        let step = if self.is_direct { written - self.written } else { PAGE };
         while self.written < written {
-            self.file.write_at(&[0; PAGE as usize], self.written)?;
-            self.written += PAGE;
+            self.file.write_at(&vec![0; step as usize], self.written)?;
+            self.written += step;
         }
         Ok(())
     }
