@@ -1,23 +1,25 @@
 //! Appends records to the topic `check` and prints each ack. Crash tests kill this program, then check with
 //! `durable_dump` that every acked record survived.
 //!
-//! `durable_writer DIR --acks appended|synced --seed S [--records N] [--segment-bytes N] [--value-bytes N] [--partitions N]`
+//! `durable_writer DIR --acks appended|synced --seed S [--records N] [--segment-bytes N] [--value-bytes N] [--partitions N]
+//! [--tasks N]`
 //!
 //! Prints `ack <offset> <crc32 of value>` after each ack and before the next append, so every printed line stands for
 //! an acked record. On an error it prints `error <kind> <message>` and exits with status 3. Each value is derived from
 //! the seed and the record's number.
 //!
 //! With `--partitions` above 1, each send is a batch with one record for every partition, and an offset is printed as
-//! `<partition>:<offset>`.
+//! `<partition>:<offset>`. With `--tasks`, that many tokio tasks send to one partition at once, so acks can be out of order.
 
 use std::io::Write;
 use std::process::ExitCode;
 
-use headwater::{Acks, Broker, Error, Record};
+use headwater::{Acks, Broker, Error, Producer, Record};
 
 const USAGE: &str = "usage: durable_writer DIR --acks appended|synced --seed S [--records N] [--segment-bytes N] \
-                     [--value-bytes N] [--partitions N]";
+                     [--value-bytes N] [--partitions N] [--tasks N]";
 
+#[derive(Clone)]
 struct Options {
     dir: String,
     acks: Acks,
@@ -26,11 +28,12 @@ struct Options {
     segment_bytes: u64,
     value_bytes: usize,
     partitions: u32,
+    tasks: usize,
 }
 
 impl Options {
     fn parse(mut words: impl Iterator<Item = String>) -> Option<Self> {
-        let (mut dir, mut acks, mut seed) = (None, None, None);
+        let (mut dir, mut acks, mut seed, mut tasks) = (None, None, None, 0);
         let (mut records, mut segment_bytes, mut value_bytes, mut partitions) = (100_000, 64 << 20, 100, 1);
         while let Some(word) = words.next() {
             match &*word {
@@ -46,11 +49,13 @@ impl Options {
                 "--segment-bytes" => segment_bytes = words.next()?.parse().ok()?,
                 "--value-bytes" => value_bytes = words.next()?.parse().ok()?,
                 "--partitions" => partitions = words.next()?.parse().ok()?,
+                "--tasks" => tasks = words.next()?.parse().ok()?,
                 word if word.starts_with("--") || dir.is_some() => return None,
                 _ => dir = Some(word),
             }
         }
-        Some(Self { dir: dir?, acks: acks?, seed: seed?, records, segment_bytes, value_bytes, partitions })
+        Some(Self { dir: dir?, acks: acks?, seed: seed?, records, segment_bytes, value_bytes, partitions, tasks })
+            .filter(|_| tasks == 0 || partitions == 1)
     }
 }
 
@@ -75,7 +80,12 @@ fn write(options: &Options) -> Result<(), Error> {
         topic = topic.partitions(options.partitions);
     }
     let topic = topic.open_or_create()?;
-    let mut producer = topic.producer_builder().acks(options.acks).build()?;
+    let producer = topic.producer_builder().acks(options.acks).build()?;
+    if options.tasks > 0 { send_from_tasks(producer, options) } else { send(producer, options) }?;
+    broker.close(std::time::Duration::from_secs(60))
+}
+
+fn send(mut producer: Producer, options: &Options) -> Result<(), Error> {
     // Standard output is line-buffered, so each ack is written out before the next append starts.
     let mut stdout = std::io::stdout().lock();
     let mut values = vec![Vec::new(); options.partitions as usize];
@@ -95,7 +105,26 @@ fn write(options: &Options) -> Result<(), Error> {
             break; // Standard output was closed.
         }
     }
-    broker.close(std::time::Duration::from_secs(60))
+    Ok(())
+}
+
+#[tokio::main]
+async fn send_from_tasks(producer: Producer, options: &Options) -> Result<(), Error> {
+    let mut tasks = tokio::task::JoinSet::new();
+    for first in 0..options.tasks as u64 {
+        let (mut producer, options, mut value) = (producer.clone(), options.clone(), Vec::new());
+        tasks.spawn(async move {
+            for number in (first..options.records).step_by(options.tasks) {
+                fill(&mut value, &options, number);
+                let sent = producer.send_async(Record::new(&value)).await?;
+                if writeln!(std::io::stdout(), "ack {} {:08x}", sent.offset, crc32fast::hash(&value)).is_err() {
+                    break; // Standard output was closed.
+                }
+            }
+            Ok(())
+        });
+    }
+    tasks.join_all().await.into_iter().collect()
 }
 
 /// Fills `value` with pseudo-random bytes (SplitMix64) derived from the seed and the record's number.
