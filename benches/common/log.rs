@@ -5,21 +5,6 @@ use std::path::Path;
 use headwater::{Acks, Broker, Producer, Topic};
 use tempfile::TempDir;
 
-/// An open topic with its broker and directory. Fields drop in declaration order, so the directory is removed last.
-pub(crate) struct ScratchLog {
-    pub(crate) topic: Topic,
-    _broker: Broker,
-    _dir: TempDir,
-}
-
-impl ScratchLog {
-    /// Opens the topic in `dir`, creating it if necessary.
-    pub(crate) fn open(dir: TempDir) -> Self {
-        let (broker, topic) = open(dir.path());
-        Self { topic, _broker: broker, _dir: dir }
-    }
-}
-
 pub(crate) fn open(dir: &Path) -> (Broker, Topic) {
     let broker = Broker::open(dir).expect("cannot open the broker");
     let topic = broker.topic("log").open_or_create().expect("cannot open or create the topic");

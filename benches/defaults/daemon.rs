@@ -23,7 +23,10 @@ const TIMEOUT: Duration = Duration::from_secs(120);
 pub(crate) fn binary() -> PathBuf {
     let built = || {
         let build = ["build", "--release", "--features", "cli", "--target-dir", "target"];
-        assert!(Command::new("cargo").args(build).current_dir(ROOT).status().is_ok_and(|it| it.success()), "build failed");
+        assert!(
+            Command::new("cargo").args(build).current_dir(ROOT).status().is_ok_and(|it| it.success()),
+            "build failed"
+        );
         "target/release/headwater".into()
     };
     Path::new(ROOT).join(std::env::var_os("HEADWATER").unwrap_or_else(built))

@@ -24,7 +24,8 @@ pub(crate) fn print_from_child() {
 pub(crate) fn print() {
     let (dir, resident_before) = (scratch_dir(), resident_kib());
     let broker = Broker::open(dir.path()).expect("cannot open the broker");
-    let mut producer = broker.topic("log").create().and_then(|topic| topic.producer()).expect("cannot create a producer");
+    let mut producer =
+        broker.topic("log").create().and_then(|topic| topic.producer()).expect("cannot create a producer");
     producer.produce(Record::new("v")).expect("send failed");
     let mut consumer = broker.consumer("g", Start::Earliest).topics(["log"]).build().expect("cannot join");
     consumer.poll(SETTLE).expect("poll failed").expect("no record").commit().expect("commit failed");

@@ -15,6 +15,7 @@ use tempfile::TempDir;
 use crate::rounds::{Options, remove, spread};
 
 mod append;
+mod bytes;
 mod daemon;
 #[path = "../common/fill.rs"]
 mod fill;
@@ -29,6 +30,7 @@ mod replay;
 #[allow(dead_code, reason = "this benchmark uses only part of the shared module")]
 mod rounds;
 mod synced;
+mod tasks;
 mod threads;
 
 const VALUE_BYTES: usize = 100;
@@ -42,7 +44,7 @@ type Row = (&'static str, &'static str, &'static str, &'static str, fn(&Options)
 const MAPPED: &str = "a mapped file with CRC-32C";
 const DISK: &str = "the disk's fastest synced write";
 
-const ROWS: [Row; 14] = [
+const ROWS: [Row; 18] = [
     ("loop", "Poll a backlog, read every byte, commit", MAPPED, "M/s", replay::with_commits),
     ("pipeline", "`send_nowait`, fsync, consume and commit", "`write` and one fsync", "M/s", pipeline::compare),
     ("append", "Single sends to the page cache", "khata-rs with checksums", "M/s", append::compare),
@@ -50,6 +52,10 @@ const ROWS: [Row; 14] = [
     ("batches", "Replay of batches", MAPPED, "M/s", replay::batches),
     ("sync1", "Fsynced sends, 1 thread", DISK, "k/s", |options| synced::sends(options, 1)),
     ("sync16", "Fsynced sends, 16 threads", DISK, "k/s", |options| synced::sends(options, 16)),
+    ("spread", "Fsynced sends, 16 threads on 64 partitions", "1 partition", "k/s", synced::spread),
+    ("tasks", "Fsynced sends, 64 tasks", DISK, "k/s", tasks::sends),
+    ("remote", "Fsynced sends to a remote broker, 64 tasks", DISK, "k/s", tasks::remote),
+    ("worker", "Async typed worker, 64 slots, a backlog", DISK, "k/s", tasks::worker),
     ("jobs", "Jobs, 4 senders and 4 workers", DISK, "k/s", synced::jobs),
     ("keyed", "Fsynced keyed batches, 64 partitions", "1 partition", "k/s", synced::keyed),
     ("java", "Java producer, `acks=all`", "`acks=1`", "MB/s", java::compare),
@@ -63,7 +69,7 @@ fn main() {
     if std::env::var_os(idle::CHILD).is_some() {
         return idle::print();
     }
-    let options = Options::parse(&[&ROWS.map(|row| row.0)[..], &["idle"]].concat(), &["--scale"]);
+    let options = Options::parse(&[&ROWS.map(|row| row.0)[..], &["bytes", "idle"]].concat(), &["--scale"]);
     println!("| Row | Work | Headwater | Against | Baseline | Ratio |\n|---|---|--:|---|--:|--:|");
     for (name, work, against, unit, measure) in ROWS.into_iter().filter(|row| options.wants(row.0)) {
         let rounds = measure(&options);
@@ -71,6 +77,9 @@ fn main() {
         let theirs = spread(1, rounds.iter().map(|round| round.1));
         let ratio = spread(2, rounds.iter().map(|round| round.0 / round.1));
         println!("| `{name}` | {work} | {ours} {unit} | {against} | {theirs} {unit} | {ratio} |");
+    }
+    if options.wants("bytes") {
+        bytes::print(&options);
     }
     if options.wants("idle") {
         idle::print_from_child();

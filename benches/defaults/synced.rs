@@ -4,6 +4,7 @@
 //! - The disk's fastest synced write is the better of `pwrite` with `fdatasync`, and `O_DIRECT | O_DSYNC`. Both write
 //!   4 KiB at a time to blocks that are already written.
 //! - `sync1` and `sync16`: each thread calls `produce` on one partition.
+//! - `spread`: 16 such threads, whose records have no key and go to 64 partitions in turn.
 //! - `jobs`: four threads send jobs one by one, and four take and ack them. The figure is the acked jobs.
 //! - `keyed`: one thread calls `send_batch` with 1,000 records, each with a key of 8 B.
 
@@ -23,9 +24,16 @@ use crate::{Rounds, VALUE_BYTES, close, scaled};
 type Step<'a> = Box<dyn FnMut() -> u64 + Send + 'a>;
 
 pub(crate) fn sends(options: &Options, threads: usize) -> Rounds {
+    options.interleave(|| send(options, threads, 1), || disk(options))
+}
+
+pub(crate) fn spread(options: &Options) -> Rounds {
+    options.interleave(|| send(options, 16, 64), || send(options, 16, 1))
+}
+
+fn send(options: &Options, threads: usize, partitions: u32) -> f64 {
     let value = value(VALUE_BYTES);
-    let ours = || with_topic(1, |_, topic| run(options, (0..threads).map(|_| sender(topic, &value, 1)).collect()));
-    options.interleave(ours, || disk(options))
+    with_topic(partitions, |_, topic| run(options, (0..threads).map(|_| sender(topic, &value, 1)).collect()))
 }
 
 pub(crate) fn jobs(options: &Options) -> Rounds {
@@ -58,7 +66,7 @@ fn sender<'a>(topic: &Topic, value: &'a [u8], weight: u64) -> Step<'a> {
     Box::new(move || producer.produce(Record::new(value)).map(|_| weight).expect("send failed"))
 }
 
-fn with_topic(partitions: u32, work: impl Fn(&Broker, &Topic) -> f64) -> f64 {
+pub(crate) fn with_topic(partitions: u32, work: impl Fn(&Broker, &Topic) -> f64) -> f64 {
     let dir = scratch_dir();
     let broker = Broker::open(dir.path()).expect("cannot open the broker");
     let topic = broker.topic("log").partitions(partitions).create().expect("cannot create the topic");
@@ -68,7 +76,7 @@ fn with_topic(partitions: u32, work: impl Fn(&Broker, &Topic) -> f64) -> f64 {
     rate
 }
 
-fn disk(options: &Options) -> f64 {
+pub(crate) fn disk(options: &Options) -> f64 {
     const PAGES: u64 = 4096;
     #[repr(align(4096))]
     struct Page([u8; 4096]);

@@ -58,12 +58,12 @@ fn p99(
         });
         for number in 0..records as u32 {
             let due = PERIOD * (number + 100);
- while start.elapsed() < due {
+            while start.elapsed() < due {
                 spin_loop();
             }
             let mut value = [1; VALUE_BYTES];
             // Counting from the due time includes the wait behind a send that has stalled.
- value[..8].copy_from_slice(&(due.as_nanos() as u64).to_le_bytes());
+            value[..8].copy_from_slice(&(due.as_nanos() as u64).to_le_bytes());
             send(value);
         }
     });
