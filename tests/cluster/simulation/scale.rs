@@ -180,7 +180,7 @@ fn busiest(hosts: &[Rc<Host>], work: impl FnOnce()) -> [f64; 3] {
 }
 
 #[test]
-#[allow(clippy::print_stdout, reason = "the manual cites these figures")]
+#[allow(clippy::print_stdout, reason = "`benches/AREAS.md` cites these figures")]
 fn busiest_node_does_less_as_the_cluster_grows() {
     let last = setting("HEADWATER_NODES").unwrap_or(if cfg!(debug_assertions) { 6 } else { 30 }) as usize;
     load_dice(0);
