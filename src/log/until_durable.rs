@@ -123,6 +123,9 @@ pub(crate) fn until_each_durable(ends: &[(&Arc<Log>, Offset)]) -> Vec<UntilDurab
 /// The first error of an [`UntilDurable`].
 pub(crate) async fn until_all_durable(ends: &[(&Arc<Log>, Offset)]) -> Result<()> {
     let mut synced = Ok(());
+    if seeded_bug!("task_acked_before_sync") {
+        return synced;
+    }
     for durable in until_each_durable(ends) {
         synced = synced.and(durable.await);
     }
