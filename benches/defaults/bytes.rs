@@ -1,8 +1,9 @@
 //! The bytes that reach the disk for each byte of a record, for each way of sending, acking and committing.
 //!
 //! Each way runs in its blocking and its async form, on a new broker. After two seconds at full speed, in which the log
-//! grows large enough for the kernel's large folios, it makes 100 calls a second for three seconds, and then runs at full
-//! speed for one. Acks and commits work off a backlog, and count the bytes of the records that they finish.
+//! grows large enough for the kernel's large folios, it slows to 100 calls a second. Once the log has adapted to that,
+//! three seconds are measured, and then one at full speed.
+//! Acks and commits work off a backlog, and count the bytes of the records that they finish.
 //!
 //! The bytes are those that the block device has written, so they include the file system's journal, and the machine must be
 //! otherwise idle. Where the device is unknown, as on overlayfs, they are the bytes that the process has made dirty.
@@ -31,26 +32,27 @@ const PERIOD: Duration = Duration::from_millis(10);
 const TIMEOUT: Duration = Duration::from_secs(60);
 const BATCH: usize = 10;
 
-/// A way's name, its number of callers, the size of its backlog, and the loop of one caller.
-type Way = (&'static str, usize, f64, fn(Arc<Run>) -> Pin<Box<dyn Future<Output = Result<()>> + Send>>);
+/// A way's name, its number of callers, the size of its backlog, the milliseconds in which its log gets a few fsyncs
+/// at the slow rate, and the loop of one caller.
+type Way = (&'static str, usize, f64, f64, fn(Arc<Run>) -> Pin<Box<dyn Future<Output = Result<()>> + Send>>);
 
 const WAYS: [Way; 16] = [
-    ("Send", 1, 0.0, |run| Box::pin(send(run, Acks::Synced))),
-    ("Send, 16 callers", 16, 0.0, |run| Box::pin(send(run, Acks::Synced))),
-    ("Send, `Acks::Appended`", 1, 0.0, |run| Box::pin(send(run, Acks::Appended))),
-    ("Send to a remote broker", 1, 0.0, |run| Box::pin(send_remote(run))),
-    ("Batch of 10", 1, 0.0, |run| Box::pin(send_batch(run))),
-    ("`send_nowait`, then its future", 1, 0.0, |run| Box::pin(send_nowait(run, false))),
-    ("`send_nowait`, then a flush", 1, 0.0, |run| Box::pin(send_nowait(run, true))),
-    ("Send with an expected offset", 1, 0.0, |run| Box::pin(send_if(run))),
-    ("Idempotent send", 1, 0.0, |run| Box::pin(send_idempotent(run))),
-    ("Atomic batch", 1, 0.0, |run| Box::pin(send_atomic(run))),
-    ("Ack", 1, 2e5, |run| Box::pin(ack(run, false))),
-    ("Ack with an output", 1, 2e5, |run| Box::pin(ack(run, true))),
-    ("Ack of 10", 1, 1e6, |run| Box::pin(ack_all(run))),
-    ("Worker, 16 slots", 1, 2e6, |run| Box::pin(work(run))),
-    ("Commit", 1, 2e5, |run| Box::pin(commit(run, false))),
-    ("Commit with an output", 1, 2e5, |run| Box::pin(commit(run, true))),
+    ("Send", 1, 0.0, 1.5e3, |run| Box::pin(send(run, Acks::Synced))),
+    ("Send, 16 callers", 16, 0.0, 1.5e3, |run| Box::pin(send(run, Acks::Synced))),
+    ("Send, `Acks::Appended`", 1, 0.0, 22e3, |run| Box::pin(send(run, Acks::Appended))),
+    ("Send to a remote broker", 1, 0.0, 1.5e3, |run| Box::pin(send_remote(run))),
+    ("Batch of 10", 1, 0.0, 1.5e3, |run| Box::pin(send_batch(run))),
+    ("`send_nowait`, then its future", 1, 0.0, 1.5e3, |run| Box::pin(send_nowait(run, false))),
+    ("`send_nowait`, then a flush", 1, 0.0, 1.5e3, |run| Box::pin(send_nowait(run, true))),
+    ("Send with an expected offset", 1, 0.0, 1.5e3, |run| Box::pin(send_if(run))),
+    ("Idempotent send", 1, 0.0, 1.5e3, |run| Box::pin(send_idempotent(run))),
+    ("Atomic batch", 1, 0.0, 1.5e3, |run| Box::pin(send_atomic(run))),
+    ("Ack", 1, 2e5, 1.5e3, |run| Box::pin(ack(run, false))),
+    ("Ack with an output", 1, 2e5, 1.5e3, |run| Box::pin(ack(run, true))),
+    ("Ack of 10", 1, 1e6, 1.5e3, |run| Box::pin(ack_all(run))),
+    ("Worker, 16 slots", 1, 2e6, 1.5e3, |run| Box::pin(work(run))),
+    ("Commit", 1, 2e5, 1.5e3, |run| Box::pin(commit(run, false))),
+    ("Commit with an output", 1, 2e5, 1.5e3, |run| Box::pin(commit(run, true))),
 ];
 
 /// What the callers of one measurement share.
@@ -115,7 +117,7 @@ pub(crate) fn print(options: &Options) {
 }
 
 /// Returns the disk bytes per record byte at 100 calls a second and at full speed.
-fn measure(options: &Options, (_, callers, backlog, call): Way, is_async: bool) -> [f64; 2] {
+fn measure(options: &Options, (_, callers, backlog, settling, call): Way, is_async: bool) -> [f64; 2] {
     let (dir, runtime) = (scratch_dir(), Runtime::new().expect("cannot start tokio"));
     let (broker, topic) = open(dir.path());
     if backlog > 0.0 {
@@ -144,7 +146,7 @@ fn measure(options: &Options, (_, callers, backlog, call): Way, is_async: bool) 
         }
         wait(2e3);
         *run.next_call.lock().expect("a caller panicked") = Some(Instant::now());
-        wait(300.0);
+        wait(settling);
         let slow = bytes_during(3e3);
         *run.next_call.lock().expect("a caller panicked") = None;
         let fast = bytes_during(1e3);
