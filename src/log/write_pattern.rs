@@ -68,7 +68,9 @@ impl Workload {
         }
         self.bytes_total += bytes;
         self.bytes_since += bytes;
-        if self.bytes_since >= STREAM_BYTES {
+        // The fsync after a roll is a direct one, and must not end the stream of a busy log that uses the shared log.
+        let is_shared = || self.small_syncs_left == 0 && self.rate >= BUSY_RATE && flush.uses_shared_log();
+        if self.bytes_since >= STREAM_BYTES || is_shared() {
             self.small_syncs_left = SMALL_SYNCS + 1; // the next fsync is not a small one
         }
         if self.small_syncs_left > 0 { WritePattern::Stream } else { WritePattern::Synced }
