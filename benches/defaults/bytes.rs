@@ -2,8 +2,8 @@
 //!
 //! Each way runs in its blocking and its async form, on a new broker. After two seconds at full speed, in which the log
 //! grows large enough for the kernel's large folios, it slows to 100 calls a second. Once the log has adapted to that,
-//! three seconds are measured, and then one at full speed.
-//! Acks and commits work off a backlog, and count the bytes of the records that they finish.
+//! three seconds are measured, and then one at full speed. Acks and commits work off a backlog, and count the bytes of the
+//! records that they finish.
 //!
 //! The bytes are those that the block device has written, so they include the file system's journal, and the machine must be
 //! otherwise idle. Where the device is unknown, as on overlayfs, they are the bytes that the process has made dirty.

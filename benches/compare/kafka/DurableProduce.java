@@ -151,7 +151,8 @@ public class DurableProduce {
             Callback check = (metadata, error) -> {
                 if (error != null) failure.set(error);
             };
-            long records = 0, writtenBefore, nanoseconds;
+            long records = 0, nanoseconds;
+            double writtenBefore;
             try (var producer = producer(listening.replace("listening ", ""), row, isDurable)) {
                 for (int partition = 0; partition < row.partitions; partition++) {
                     producer.send(new ProducerRecord<>(TOPIC, partition, null, value), check);
@@ -190,11 +191,11 @@ public class DurableProduce {
     }
 
     /** Returns the number of bytes that the block device under `dir` has written since the machine started. */
-    static long bytesWritten(Path dir) throws IOException {
+    static double bytesWritten(Path dir) throws IOException {
         long device = (Long) Files.getAttribute(dir, "unix:dev");
         long major = device >> 8 & 0xfff, minor = device & 0xff | device >> 12 & 0xfff00;
         Path statistics = Path.of("/sys/dev/block/" + major + ":" + minor + "/stat");
-        if (!Files.exists(statistics)) throw new IOException(dir + " is not on a block device; pass another --dir");
+        if (!Files.exists(statistics)) return Double.NaN; // overlayfs hides its device
         return 512 * Long.parseLong(Files.readString(statistics).trim().split(" +")[6]);
     }
 }
