@@ -293,13 +293,13 @@ impl Flush {
         &self.tasks
     }
 
-    /// Wakes the readers, and the tasks whose records are durable. Wakers are user code, so the caller must hold no lock.
+    /// Wakes the readers, and the tasks whose records are durable. Wakers are user code, so no lock of `Flush` may be held.
     pub(super) fn wake_waiters(&self) {
         self.tasks.wake_up_to(self.durable());
         self.synced.notify_all();
     }
 
-    /// Wakes the readers and all tasks, because an fsync has failed or the log is closed. The caller must hold no lock.
+    /// Wakes the readers and all tasks, because an fsync has failed or the log is closed.
     pub(crate) fn wake_all_waiters(&self) {
         self.tasks.wake_up_to(Offset::MAX);
         self.synced.notify_all();

@@ -57,7 +57,7 @@ fn is_durable((log, end): &(&Arc<Log>, Offset)) -> bool {
 fn route_waiter<'a>(ends: &[(&'a Arc<Log>, Offset)]) -> Route<'a> {
     let (mut logs, mut has_company) = (Vec::new(), false);
     for (log, end) in ends.iter().filter(|one| !is_durable(one) && write_refusal(one.0).is_none()) {
-        // Larger batches take a `pwrite` each anyway, and would only be written twice.
+        // For larger batches, writing everything twice costs as much time as the shared log saves.
         has_company |= log.flush.add_waiter(*end) && log.has_small_batches();
         logs.push(*log);
     }

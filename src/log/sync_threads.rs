@@ -1,12 +1,13 @@
 //! The threads that run the fsyncs that are needed at once, and that no blocked caller runs itself.
 
+use std::cmp::Reverse;
 use std::io;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::{Arc, Weak};
 
 use crate::log::Log;
 use crate::log::flush::FlushReason;
-use crate::platform::sync::{AtomicUsize, Ordering};
+use crate::platform::sync::{AtomicU64, AtomicUsize, Ordering};
 use crate::platform::worker::Worker;
 
 /// The number of threads. A disk serves several fsyncs at once much faster than in turn.
@@ -23,6 +24,8 @@ struct Load {
     jobs: AtomicUsize,
     /// The address of the log of the latest job.
     latest: AtomicUsize,
+    /// The number of the latest job, among those of all threads.
+    number: AtomicU64,
 }
 
 /// A requested fsync, which counts towards its thread's load until it is dropped.
@@ -42,15 +45,25 @@ impl SyncThreads {
     }
 
     /// Queues an fsync of `log` on the thread that is already fsyncing it, or else on the least busy one. So a slow fsync
-    /// delays another log only if no thread is free. Returns `false` if the thread could not be started.
-    pub(super) fn submit(&self, log: &Arc<Log>) -> bool {
+    /// delays another log only if no thread is free. If the thread cannot be started, the caller runs the fsync.
+    pub(super) fn submit(&self, log: &Arc<Log>) {
         let address = Arc::as_ptr(log).addr();
-        // Relaxed (all four): hints.
-        let cost = |load: &Load| (load.latest.load(Ordering::Relaxed) != address, load.jobs.load(Ordering::Relaxed));
+        // Relaxed: a hint.
+        let number = |load: &Load| load.number.load(Ordering::Relaxed);
+        // Of equally busy threads, the one with the oldest job may be stuck.
+        let cost = |load: &Load| {
+            // Relaxed (both): hints.
+            (load.latest.load(Ordering::Relaxed) != address, load.jobs.load(Ordering::Relaxed), Reverse(number(load)))
+        };
         let (worker, load) = self.0.iter().min_by_key(|(_, load)| cost(load)).expect("there is a thread");
+        let next = self.0.iter().map(|(_, load)| number(load) + 1).max().unwrap_or(0);
+        // Relaxed (all three): hints.
+        load.number.store(next, Ordering::Relaxed);
         load.latest.store(address, Ordering::Relaxed);
         load.jobs.fetch_add(1, Ordering::Relaxed);
-        worker.submit(Job(Arc::downgrade(log), Arc::clone(load))).is_ok()
+        if worker.submit(Job(Arc::downgrade(log), Arc::clone(load))).is_err() {
+            flush(log);
+        }
     }
 
     /// Lets the threads exit after their queued jobs.

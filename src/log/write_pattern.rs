@@ -36,6 +36,8 @@ pub(super) struct Workload {
     /// The log's flushed offset at the last append, and the bytes that have been appended since it changed.
     flushed: Offset,
     bytes_since: u64,
+    /// The moving average of `bytes_since` at an fsync.
+    bytes_per_sync: u64,
     /// The number of further small fsyncs after which the pattern is [`WritePattern::Synced`].
     small_syncs_left: u8,
     /// The bytes appended since the log was opened.
@@ -49,7 +51,15 @@ pub(super) struct Workload {
 impl Workload {
     /// Creates the history of a log that is fsynced up to `flushed`.
     pub(super) fn new(flushed: Offset) -> Self {
-        Self { flushed, bytes_since: 0, small_syncs_left: 1, bytes_total: 0, period: (Timestamp(0), 0), rate: 0 }
+        Self {
+            flushed,
+            bytes_since: 0,
+            bytes_per_sync: 0,
+            small_syncs_left: 1,
+            bytes_total: 0,
+            period: (Timestamp(0), 0),
+            rate: 0,
+        }
     }
 
     /// Records an append of `bytes` bytes at time `now` and returns its pattern.
@@ -64,12 +74,19 @@ impl Workload {
         if flushed != self.flushed {
             let left = self.small_syncs_left.saturating_sub(1);
             self.small_syncs_left = if flush.is_awaited_directly(self.flushed) { 0 } else { left };
+            self.bytes_per_sync = (3 * self.bytes_per_sync + self.bytes_since.min(STREAM_BYTES)) / 4;
             (self.flushed, self.bytes_since) = (flushed, 0);
         }
         self.bytes_total += bytes;
         self.bytes_since += bytes;
         // The fsync after a roll is a direct one, and must not end the stream of a busy log that uses the shared log.
-        let is_shared = || self.small_syncs_left == 0 && self.rate >= BUSY_RATE && flush.uses_shared_log();
+        // Frequent fsyncs for `flush.messages` or `flush.ms` must.
+        let is_shared = || {
+            self.small_syncs_left == 0
+                && self.rate >= BUSY_RATE
+                && self.bytes_per_sync >= STREAM_BYTES / 4
+                && flush.uses_shared_log()
+        };
         if self.bytes_since >= STREAM_BYTES || is_shared() {
             self.small_syncs_left = SMALL_SYNCS + 1; // the next fsync is not a small one
         }

@@ -8,7 +8,7 @@
 //! - **There are two write paths**, which use the same page cache. Streams of small batches go through the memory map.
 //!   Large batches, and those whose segment is fsynced often, use `pwrite`. A store dirties a whole folio, and
 //!   faults again after each fsync.
-//! - **The map is written only on tmpfs and ext4**, also below overlayfs. Allocation reserves blocks there, so a full
+//! - **The map is written only on tmpfs, ext4, and overlayfs over ext4.** Allocation reserves blocks there, so a full
 //!   disk never raises SIGBUS. A failing disk does, and `guarded_store` turns that store into a `pwrite`, which returns
 //!   the error.
 //! - **A torn tail is cleared by zeroing**, not by a new generation, because the tags of all earlier frames depend on

@@ -11,7 +11,7 @@ use headwater::fs::Simulated;
 use headwater::fs::simulated::OpKind;
 use headwater::{Acks, Broker, Producer, Record, Topic};
 
-use crate::support::{CountingWaker, Gate, block_on, open_on, segments, values, wait_until};
+use crate::support::{CountingWaker, Gate, block_on, lingering_producer, open_on, segments, values, wait_until};
 
 fn is_segment(path: &Path) -> bool {
     path.extension().is_some_and(|extension| extension == "log")
@@ -158,7 +158,7 @@ fn task_gets_an_error_if_its_fsync_panics() {
 fn task_is_woken_if_the_broker_is_dropped_before_its_fsync() {
     let (fs, broker, topic) = open(1);
     let gate = Gate::hold(&fs, OpKind::SyncData, has_records);
-    let mut producer = producer(&topic);
+    let mut producer = lingering_producer(&topic, Acks::Synced);
     let mut early = pin!(producer.produce_nowait(Record::new("early")).expect("taken"));
     start(&topic, early.as_mut());
     gate.wait_until_blocked();

@@ -6,7 +6,8 @@
 //! into them after a power loss.
 //!
 //! The shared log is only an optimisation. Whatever it does not take is fsynced directly: large appends, the appends of
-//! one caller or of large batches to a single partition, a log that has just rolled, and everything while the shared log is full or has failed.
+//! one caller or of large batches to a single partition, a log that has just rolled, and everything while the shared log
+//! is full or has failed.
 
 pub(crate) mod files;
 
@@ -460,8 +461,8 @@ fn copy_unsynced(log: &Log, active: &ActiveFile, frames: &mut Vec<u8>, commit: &
     }
     let read = segment.read_recent(&mut frames[..len], from.position).ok()?;
     let (header, mut to) = (*segment.header(), from);
-    // Check each frame. If its write-back has failed, the kernel may have dropped the page, and only an fsync of the
-    // segment would report that.
+    // Check each frame, which may come from the file. If its write-back has failed, the kernel may have dropped the page,
+    // and only an fsync of the segment would report that.
     while to.offset < end {
         let place = FrameLocation { generation: header.generation, position: to.position };
         match frame::decode(place, frames[..read].get((to.position - from.position) as usize..)?) {
