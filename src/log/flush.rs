@@ -19,7 +19,7 @@ use crate::common::types::Offset;
 use crate::log::failure::{LogFailure, io_error, write_refusal};
 use crate::log::group_commit::{GroupCommit, Turn};
 use crate::log::sync_retry::{self, SyncRetry};
-use crate::log::until_durable::WaitingTasks;
+use crate::log::waiting_tasks::WaitingTasks;
 use crate::log::{Log, LogSpec};
 use crate::platform::sync::plain::Mutex;
 use crate::platform::sync::{AtomicBool, AtomicU64, Barrier, Ordering};

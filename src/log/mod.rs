@@ -34,6 +34,7 @@ pub(crate) mod append_times;
 pub(crate) mod segments;
 pub(crate) mod sync_retry;
 pub(crate) mod group_commit;
+mod waiting_tasks;
 pub(crate) mod flush;
 pub(crate) mod shared_log;
 pub(crate) mod sync_many;

@@ -9,8 +9,8 @@
 
 pub(crate) mod header;
 pub(crate) mod preallocated;
-pub(crate) mod file;
 mod recent;
+pub(crate) mod file;
 pub(crate) mod writer;
 
 use std::io;
