@@ -448,7 +448,7 @@ impl BrokerBuilder {
             maintenance,
             alerts,
             producer_ids: ProducerIds::new(Arc::clone(&fs), dir.clone()),
-            replication: OnceLock::new(),
+            role: OnceLock::new(),
             transaction_coordinator: OnceLock::new(),
             parallel,
             dirs: Mutex::default(),

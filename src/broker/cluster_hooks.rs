@@ -1,17 +1,17 @@
 //! The interface between the core and the cluster.
 
-use std::sync::{Arc, OnceLock, Weak};
+use std::sync::{OnceLock, Weak};
 
 use crate::broker::group::remote::client::GroupTransport;
 use crate::broker::partition::producer_state::ids::ProducerIdStore;
-use crate::broker::partition::replication::Replication;
+use crate::broker::partition::replication::Role;
 
 /// The three places where a cluster node, or a cluster client, takes over work from a standalone broker.
 ///
-/// The core knows the cluster only through these three traits. Each hook is set once, while the broker opens and before
+/// The core knows the cluster only through these three hooks. Each hook is set once, while the broker opens and before
 /// the application gets its handle. They become available in this order:
 ///
-/// 1. [`Replication`], before any topic is opened. From then on, appends and topic changes are proposed to Raft instead
+/// 1. The [`Role`], before any topic is opened. From then on, appends and topic changes are proposed to Raft instead
 ///    of being applied directly.
 /// 2. [`ProducerIdStore`], before the node's tasks start. It keeps the producer ID table in a replicated topic, so it
 ///    needs replication.
@@ -20,18 +20,18 @@ use crate::broker::partition::replication::Replication;
 ///
 /// The last two are weak references, because their owners hold the broker's topic registry.
 pub(crate) struct ClusterHooks<'a> {
-    pub(super) replication: &'a OnceLock<Arc<dyn Replication>>,
+    pub(super) role: &'a OnceLock<Role>,
     pub(super) producer_ids: &'a OnceLock<Weak<dyn ProducerIdStore>>,
     pub(super) group_transport: &'a OnceLock<Weak<dyn GroupTransport>>,
 }
 
 impl ClusterHooks<'_> {
-    pub(crate) fn set_replication(&self, replication: Arc<dyn Replication>) {
-        assert!(self.replication.set(replication).is_ok(), "the replication hook was set twice");
+    pub(crate) fn set_role(&self, role: Role) {
+        assert!(self.role.set(role).is_ok(), "the role was set twice");
     }
 
     pub(crate) fn set_producer_ids(&self, store: Weak<dyn ProducerIdStore>) {
-        assert!(self.replication.get().is_some(), "the producer ID hook was set before the replication hook");
+        assert!(self.role.get().is_some(), "the producer ID hook was set before the role");
         assert!(self.producer_ids.set(store).is_ok(), "the producer ID hook was set twice");
     }
 

@@ -10,7 +10,6 @@ use crate::broker::handle::Broker;
 use crate::broker::topic::context::BrokerContext;
 use crate::broker::topic::maintenance::erasure::Eraser;
 use crate::broker::topic::registry::Registry;
-use crate::broker::topic::role::Role;
 use crate::common::error::{Error, Result};
 use crate::platform::sync::plain::Mutex;
 use crate::platform::sync::{AtomicBool, Ordering};
@@ -49,11 +48,7 @@ impl Broker {
 impl BrokerContext {
     /// Returns whether an eraser may open and change topics. A node needs a quorum for that.
     pub(crate) fn may_erase(&self, is_node: bool) -> bool {
-        match self.role() {
-            Role::Standalone => !is_node,
-            Role::Node => self.replication.get().is_some_and(|others| others.has_majority()),
-            Role::ClusterClient => false,
-        }
+        self.role().node().map_or(self.role().is_standalone() && !is_node, |node| node.has_majority())
     }
 }
 

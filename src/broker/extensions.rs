@@ -103,6 +103,12 @@ fn find<T: Any + Send + Sync>(all: &[Extension]) -> Option<Arc<T>> {
     Arc::clone(&extension.value).downcast().ok()
 }
 
+impl std::fmt::Debug for Extensions {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("Extensions").finish_non_exhaustive()
+    }
+}
+
 impl Drop for Extensions {
     /// Stops the background services and waits briefly for them, so that an application can drop a broker and reopen
     /// its directory without finding it locked.

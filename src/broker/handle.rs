@@ -17,7 +17,8 @@ use crate::broker::cluster_hooks::ClusterHooks;
 use crate::broker::extensions::{BrokerService, Extensions};
 use crate::broker::group::GroupCoordinator;
 use crate::broker::listener_stats::ListenerStats;
-use crate::broker::state_store::acls::{AclTable, Acls, RemoteAcls};
+use crate::broker::partition::replication::Role;
+use crate::broker::state_store::acls::{AclTable, Acls};
 use crate::broker::state_store::config_table::ConfigTable;
 use crate::broker::state_store::quotas::{QuotaTable, Quotas};
 use crate::broker::state_store::table::{ReplicatedStore, StateStore};
@@ -155,7 +156,7 @@ impl Broker {
             let (is, resource) = (is.to_string(), format!("the identity of {principal}"));
             return Err(Error::Denied { principal: is, operation: Operation::All.as_str(), resource });
         }
-        if self.remote_admin::<dyn RemoteAcls>().is_some() {
+        if self.role().remote().is_some_and(|remote| remote.has_login()) {
             let what = "a remote broker checks permissions by connection; connect with that principal's credentials";
             return Err(Error::Unsupported { what: what.into() });
         }
@@ -202,7 +203,7 @@ impl Broker {
     /// # }
     /// ```
     pub fn acls(&self) -> Acls {
-        Acls::new(&self.acls, &self.caller, self.remote_admin())
+        Acls::new(&self.acls, &self.caller, self.role())
     }
 
     /// Returns a handle for listing and changing the quotas at run time. A quota is a per-second limit for a principal,
@@ -225,7 +226,7 @@ impl Broker {
     /// # }
     /// ```
     pub fn quotas(&self) -> Quotas {
-        Quotas::new(&self.quotas, &self.caller, self.remote_admin())
+        Quotas::new(&self.quotas, &self.caller, self.role())
     }
 
     /// Returns a builder that opens or creates the topic `name`.
@@ -419,7 +420,7 @@ impl Broker {
         self.caller.check(Operation::Alter, &Resource::CLUSTER)?;
         let context = self.registry.context();
         context.check_open()?;
-        if self.remote_admin::<dyn RemoteAcls>().is_some() {
+        if self.role().remote().is_some_and(|remote| remote.has_login()) {
             let what = "cannot back up a broker through its listener; run the backup on the host that has the data, or \
                         use `ClusterBackup` for a cluster";
             return Err(Error::Unsupported { what: what.into() });
@@ -515,7 +516,7 @@ impl Broker {
     pub(crate) fn cluster_hooks(&self) -> ClusterHooks<'_> {
         let context = self.registry.context();
         ClusterHooks {
-            replication: &context.replication,
+            role: &context.role,
             producer_ids: &context.producer_ids.store,
             group_transport: &self.groups.transport,
         }
@@ -537,14 +538,8 @@ impl Broker {
         service
     }
 
-    /// Makes `admin` serve the admin calls of its trait `T`, because their state is on another host.
-    pub(crate) fn set_remote_admin<T: ?Sized + Send + Sync + 'static>(&self, admin: Arc<T>) {
-        self.services.get_or_insert(|| admin);
-    }
-
-    /// Returns the implementation of the trait `T` that [`set_remote_admin`](Self::set_remote_admin) has set.
-    pub(crate) fn remote_admin<T: ?Sized + Send + Sync + 'static>(&self) -> Option<Arc<T>> {
-        self.services.get::<Arc<T>>().as_deref().cloned()
+    pub(crate) fn role(&self) -> &Role {
+        self.registry.context().role()
     }
 
     /// Returns this broker's service of type `T`, if it has been started.

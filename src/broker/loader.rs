@@ -84,7 +84,7 @@ impl Loader for BrokerLoader {
     fn load(&self) -> Result<bool> {
         let context = self.registry.context();
         // A node cannot open partitions until it has joined the cluster and has a quorum.
-        if self.is_node && !context.replication.get().is_some_and(|others| others.has_majority()) {
+        if self.is_node && !context.role().node().is_some_and(|node| node.has_majority()) {
             return Ok(false);
         }
         if self.is_ended() {

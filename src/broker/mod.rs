@@ -1,5 +1,6 @@
 //! The [`Broker`] handle and everything that it owns: partitions, topics, state stores, consumer groups and access control.
 
+pub(crate) mod extensions;
 pub(crate) mod auth;
 pub(crate) mod partition;
 pub(crate) mod topic;
@@ -7,7 +8,6 @@ pub(crate) mod atomic;
 pub(crate) mod backup;
 pub(crate) mod state_store;
 pub(crate) mod group;
-pub(crate) mod extensions;
 pub(crate) mod listener_stats;
 pub(crate) mod cluster_hooks;
 mod handle;

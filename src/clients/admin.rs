@@ -177,7 +177,7 @@ impl Broker {
     #[doc(alias = "listGroups")]
     pub fn groups(&self) -> Result<Vec<GroupListing>> {
         self.registry().context().check_open()?;
-        if let Some(remote) = self.remote_admin::<dyn RemoteGroups>() {
+        if let Some(remote) = self.role().service::<dyn RemoteGroups>()? {
             return remote.list();
         }
         let GroupAdminResponse::Listed(mut listed) = self.send_group_admin(GroupAdminRequest::List)? else {
@@ -198,9 +198,7 @@ impl Broker {
         self.registry().context().check_not_cluster_client()?;
         self.all_groups().wait_for_leaving(request.group());
         match self.handle_group_admin(&request) {
-            Err(Error::NotCoordinator { .. }) if self.registry().context().replication.get().is_some() => {
-                self.all_groups().ask(request)
-            }
+            Err(Error::NotCoordinator { .. }) if self.role().is_clustered() => self.all_groups().ask(request),
             found => found,
         }
     }
@@ -684,7 +682,7 @@ impl GroupHandle {
 
     /// Checks like [`check`](Self::check), and returns the remote broker's groups if the broker is connected to one.
     fn remote(&self, operation: Operation) -> Result<Option<Arc<dyn RemoteGroups>>> {
-        self.check(operation).map(|()| self.broker.remote_admin())
+        self.check(operation).and_then(|()| self.broker.role().service())
     }
 
     /// Returns whether a Kafka client has committed a negative offset, which [`offsets`](Self::offsets) omits.

@@ -4,6 +4,7 @@
 use std::sync::OnceLock;
 use std::time::Duration;
 
+use crate::broker::partition::replication::Capability;
 use crate::common::config::PAGE;
 use crate::common::config::topic_settings::{Effect, FIRST_RELEASE_COUNT, SETTINGS, Setting};
 use crate::common::config::{CleanupPolicy, TopicConfig};
@@ -90,6 +91,16 @@ impl FeatureLevels {
             plain if self.has_older_member() => plain,
             Ok(plain) if is_in_doubt => Ok(plain),
             _ => Ok(wanted.clone()),
+        }
+    }
+
+    /// Returns whether every member has `capability`, or `None` while that is unknown.
+    pub(crate) fn supports(&self, capability: Capability) -> Option<bool> {
+        match capability {
+            Capability::StoredMembers | Capability::ForwardedTransactions => Some(!self.has_older_member()),
+            Capability::ParkedJobs | Capability::ClientRecords | Capability::GroupLeaders => {
+                self.feature_level().map(|level| level >= 2)
+            }
         }
     }
 

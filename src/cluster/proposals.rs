@@ -18,7 +18,9 @@ use crate::batch::HEADER_LEN;
 use crate::broker::partition::append_request::{AppendRequest, Completion, FailureLatch};
 use crate::broker::partition::atomic_batch::PartitionBatch;
 use crate::broker::partition::close_failures::CloseFailures;
-use crate::broker::partition::replication::{ControlCommand, Replica, ReplicaCounts, Replication};
+use crate::broker::partition::replication::{
+    Capability, ControlCommand, NodeHooks, Replica, ReplicaCounts, Replication,
+};
 use crate::cluster::append_only::AppendOnly;
 use crate::cluster::compat::FeatureLevels;
 use crate::cluster::protocol::node::Request;
@@ -565,6 +567,21 @@ impl Replication for Proposals {
         asked.iter().try_for_each(|answer| answer.wait_blocking().map(drop))
     }
 
+    fn replica(&self, partition: &TopicPartition, place: TopicIdPartition) -> Replica {
+        let key = ShardKey::of(partition.topic.as_str(), place);
+        // An ancestor has the partition until this node has applied the split.
+        let points = self.layout().lineage(key).filter_map(|shard| self.queue(shard).places.find(place));
+        let (queue, others) = (self.queue_of(key), self.routes.to(partition, place));
+        Replica {
+            clock: queue.places.clock().clone(),
+            point: points.last().unwrap_or_default(),
+            others,
+            is_remote: queue.is_remote(),
+        }
+    }
+}
+
+impl NodeHooks for Proposals {
     fn term(&self) -> Option<u64> {
         self.queues.get(0)?.term()
     }
@@ -578,12 +595,8 @@ impl Replication for Proposals {
         self.queue_of(shard).are_all_in_sync.load(Ordering::Relaxed)
     }
 
-    fn has_older_member(&self) -> bool {
-        self.levels.has_older_member()
-    }
-
-    fn feature_level(&self) -> Option<u32> {
-        self.levels.feature_level()
+    fn supports(&self, capability: Capability) -> Option<bool> {
+        self.levels.supports(capability)
     }
 
     fn replica_counts(&self, shard: ShardKey) -> ReplicaCounts {
@@ -602,19 +615,6 @@ impl Replication for Proposals {
         self.queues.iter().next().is_some_and(|metadata| {
             metadata.has_majority() || (is_electing(metadata) && self.queues.iter().any(ProposalQueue::has_majority))
         })
-    }
-
-    fn replica(&self, partition: &TopicPartition, place: TopicIdPartition) -> Replica {
-        let key = ShardKey::of(partition.topic.as_str(), place);
-        // An ancestor has the partition until this node has applied the split.
-        let points = self.layout().lineage(key).filter_map(|shard| self.queue(shard).places.find(place));
-        let (queue, others) = (self.queue_of(key), self.routes.to(partition, place));
-        Replica {
-            clock: queue.places.clock().clone(),
-            point: points.last().unwrap_or_default(),
-            others,
-            is_remote: queue.is_remote(),
-        }
     }
 }
 

@@ -296,6 +296,10 @@ impl ReplicaFetcher for RemotePartition {
     fn producer_entry(&self, ids: &[i64], epoch: i16) -> Result<Result<ProducerEntry, i16>> {
         self.query(Request::ProducerState { place: self.place, ids: ids.to_vec(), epoch })
     }
+
+    fn wait_for_room(&self) -> Result<()> {
+        Ok(())
+    }
 }
 
 /// A guard for a reader's prefetch buffer. When the guard is dropped, the reader gets [`Error::Closed`].

@@ -387,7 +387,7 @@ impl Broker {
         let wanted_bytes = context.maintenance.budget().last_rejected();
         let is_full = wanted_bytes > 0 && !disk.has_room(wanted_bytes);
         let full = is_full.then_some(NotReadyReason::DiskFull { wanted_bytes });
-        let is_alone = context.replication.get().is_some_and(|others| !others.has_majority());
+        let is_alone = context.role().node().is_some_and(|node| !node.has_majority());
         let alone = is_alone.then_some(NotReadyReason::NoMajority);
         opening.chain(fenced).chain(refused).chain(full).chain(alone).collect()
     }

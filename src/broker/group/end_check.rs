@@ -110,7 +110,7 @@ impl EndCheck {
 /// Returns whether the partition lacks a quorum of in-sync replicas. After a restart, a replica has applied its last Raft
 /// entries only once it has had a leader.
 fn may_be_behind(partition: &Partition) -> bool {
-    let counts = partition.replicated().map(|replicated| replicated.by.replica_counts(replicated.shard));
+    let counts = partition.replicated().map(|replicated| replicated.replica_counts());
     counts.is_some_and(|counts| counts.in_sync <= counts.voters / 2)
 }
 

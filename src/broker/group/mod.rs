@@ -165,7 +165,7 @@ impl GroupCoordinator {
     /// Returns the committed offsets and persisted members of all groups without blocking on other nodes. In a cluster,
     /// the caller must first load them by calling [`offsets`](Self::offsets).
     fn cached_state(&self) -> Result<Arc<OffsetExpiry>> {
-        if self.registry.context().replication.get().is_none() {
+        if self.registry.context().role().is_standalone() {
             return self.load();
         }
         self.unload_if_term_changed();
@@ -184,13 +184,13 @@ impl GroupCoordinator {
     /// Returns the Raft term in which this node became the coordinator, 0 on a standalone broker, or `None` if this
     /// node is not the coordinator.
     fn term(&self) -> Option<u64> {
-        self.registry.context().replication.get().map_or(Some(0), |replication| replication.term())
+        self.registry.context().role().term()
     }
 
     /// Evicts the members of all groups and unloads the offsets if this node's Raft term as coordinator has ended, or
     /// if the node can no longer write the offsets or membership changelog.
     pub(crate) fn unload_if_term_changed(&self) {
-        if self.registry.context().replication.get().is_none() {
+        if self.registry.context().role().is_standalone() {
             return;
         }
         let (_caretaker, ended) = {

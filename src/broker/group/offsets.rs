@@ -23,7 +23,7 @@ use crate::broker::group::end_check::EndCheck;
 use crate::broker::group::offset_record::{Entry, Key, Resume, TransactionKey, is_reserved_name};
 use crate::broker::group::resume::{RESUME_POINTS_MAX, ResumePoints};
 use crate::broker::partition::Partition;
-use crate::broker::partition::replication::CLIENT_RECORD_LEVEL;
+use crate::broker::partition::replication::Capability;
 use crate::broker::state_store::changelog::{Change, Changelog, RecordDecodeError};
 use crate::broker::state_store::owned::{Access, OwnedStore, OwnedTable};
 use crate::broker::topic::context::BrokerContext;
@@ -180,9 +180,8 @@ impl Offsets {
     /// Returns the entry that must accompany a commit of `client`. A group becomes a Kafka group only if every node can
     /// read that record and keeps it up to date.
     fn client_entry(&self, table: &Table, group: &Arc<str>, client: ClientKind) -> Option<Entry> {
-        let is_understood = |context: Arc<BrokerContext>| {
-            context.replication.get().is_none_or(|cluster| cluster.feature_level() >= Some(CLIENT_RECORD_LEVEL))
-        };
+        let is_understood =
+            |context: Arc<BrokerContext>| context.role().supports(Capability::ClientRecords) == Some(true);
         let is_allowed =
             |_: &Entry| client == ClientKind::Headwater || self.context.upgrade().is_some_and(is_understood);
         table.client_entry(group, client).filter(is_allowed)

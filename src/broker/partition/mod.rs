@@ -27,7 +27,7 @@ use crate::broker::partition::pending_batch::PendingBatch;
 use crate::broker::partition::producer_state::ids::ProducerIdAndEpoch;
 use crate::broker::partition::producer_state::snapshot::Snapshots;
 use crate::broker::partition::producer_state::state::{ProducerEntry, ProducerStates};
-use crate::broker::partition::replication::{Replica, ReplicaCounts, ReplicaPoint, Replicated, Replication};
+use crate::broker::partition::replication::{Replica, ReplicaCounts, ReplicaPoint, Replicated, Role};
 use crate::common::config::{Acks, Visibility};
 use crate::common::error::{Corruption, Error, Result};
 use crate::common::metrics::PartitionMetrics;
@@ -100,16 +100,15 @@ impl Partition {
     ///
     /// # Errors
     /// The errors of [`Log::open`] and [`rewind_to`](Self::rewind_to).
-    pub(crate) fn open(spec: LogSpec, clock: Clock, replication: Option<Arc<dyn Replication>>) -> Result<Arc<Self>> {
+    pub(crate) fn open(spec: LogSpec, clock: Clock, role: &Role) -> Result<Arc<Self>> {
         let (fs, dir, owner) = (Arc::clone(&spec.fs), spec.dir.clone(), spec.owner);
         let place = (owner.topic, owner.partition);
-        let replica = replication.as_ref().map(|by| by.replica(&spec.partition, place));
-        let replicated = replication.zip(replica.clone());
+        let replica = role.replication().map(|by| by.replica(&spec.partition, place));
         let shard = ShardKey::of(spec.partition.topic.as_str(), place);
-        let replicated = replicated.map(|(by, Replica { others, .. })| Replicated { by, shard, place, others });
+        let replicated =
+            replica.clone().map(|Replica { others, .. }| Replicated { role: role.clone(), shard, place, others });
         let clock = replica.as_ref().map_or(clock, |replica| replica.clock.clone());
-        let is_client = replicated.as_ref().is_some_and(|replicated| replicated.by.is_cluster_client());
-        let spec = LogSpec { is_new: spec.is_new || is_client, ..spec };
+        let spec = LogSpec { is_new: spec.is_new || role.is_remote(), ..spec };
         let (log, writer) = match Log::open(spec.clone()) {
             Err(Error::Damaged(_)) if let Some(replica) = &replica => open_shortened(spec, replica.point.start)?,
             opened => opened?,
@@ -224,7 +223,7 @@ impl Partition {
     pub(crate) fn check_in_sync(&self, acks: Acks) -> Result<()> {
         match &self.replicated {
             Some(replicated) if acks != Acks::Appended && self.log().settings().min_in_sync() > 1 => {
-                self.check_replica_counts(replicated.by.replica_counts(replicated.shard))
+                self.check_replica_counts(replicated.replica_counts())
             }
             _ => Ok(()),
         }
@@ -349,12 +348,12 @@ impl Partition {
     /// group, and the group coordinator, which knows the committed offsets.
     pub(crate) fn decides_on_retention(&self) -> bool {
         self.is_coordinated_here()
-            || self.replicated.as_ref().is_some_and(|replicated| replicated.by.leads(replicated.shard))
+            || self.replicated.as_ref().is_some_and(|it| it.role.node().is_some_and(|node| node.leads(it.shard)))
     }
 
     /// Returns whether this node coordinates the consumer groups that read the partition.
     pub(crate) fn is_coordinated_here(&self) -> bool {
-        self.replicated.as_ref().is_none_or(|replicated| replicated.by.term().is_some())
+        self.replicated.as_ref().is_none_or(|replicated| replicated.role.term().is_some())
     }
 
     /// Advances the log start offset to `offset` on all replicas, as [`Log::delete_before`] does for one log.

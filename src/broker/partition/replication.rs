@@ -10,6 +10,7 @@
 use std::fmt;
 use std::sync::Arc;
 
+use crate::broker::extensions::Extensions;
 use crate::broker::partition::append_request::{AppendRequest, Completion};
 use crate::broker::partition::atomic_batch::PartitionBatch;
 use crate::broker::partition::producer_state::state::ProducerEntry;
@@ -20,14 +21,7 @@ use crate::common::types::{Offset, TopicId, TopicIdPartition, TopicName, TopicPa
 use crate::log::proxy::RemoteFetcher;
 use crate::platform::time::Clock;
 
-/// The feature level from which nodes can read the state of parked jobs (F-51).
-pub(crate) const PARKING_LEVEL: u32 = 2;
-/// The feature level from which nodes can read the record that marks a group of Kafka clients (F-67).
-pub(crate) const CLIENT_RECORD_LEVEL: u32 = 2;
-/// The feature level from which nodes can restore a group that has both a leader and owner entries (F-69).
-pub(crate) const GROUP_LEADER_LEVEL: u32 = 2;
-
-/// The cluster as the broker sees it: replicates writes to partitions and changes to the topic list.
+/// The destination of the writes and topic changes of a broker that is not standalone.
 pub(crate) trait Replication: Send + Sync + fmt::Debug {
     /// Proposes a batch for the partition `place` to the Raft group of `shard`. If `expected` is given, the batch is
     /// appended only at that offset. Does not block: the result is delivered through `submission.completion`.
@@ -56,83 +50,152 @@ pub(crate) trait Replication: Send + Sync + fmt::Debug {
     /// The errors of [`change`](Self::change).
     fn change_all(&self, changes: Vec<(ShardKey, ControlCommand)>) -> Result<()>;
 
+    /// Returns what this broker needs to open `partition`, such as its state in the last Raft snapshot. `place`
+    /// identifies the same partition by topic ID.
+    fn replica(&self, partition: &TopicPartition, place: TopicIdPartition) -> Replica;
+}
+
+/// What a member of a cluster knows about it.
+pub(crate) trait NodeHooks: Replication {
     /// Returns the Raft term in which this node became the coordinator of groups, committed offsets and producer names.
     /// Returns `None` if this node is not the coordinator.
     fn term(&self) -> Option<u64>;
 
     /// Returns whether this node believes that it leads the Raft group of `shard`.
-    fn leads(&self, _shard: ShardKey) -> bool {
-        false
-    }
+    fn leads(&self, shard: ShardKey) -> bool;
 
     /// Returns whether every replica in the Raft group of `shard` was in sync with the leader when the node last checked.
-    fn are_all_in_sync(&self, _shard: ShardKey) -> bool {
-        false
-    }
+    fn are_all_in_sync(&self, shard: ShardKey) -> bool;
 
     /// Returns the replica counts of the Raft group of `shard` as of the node's last check, or zeros if they are unknown.
-    fn replica_counts(&self, _shard: ShardKey) -> ReplicaCounts {
-        ReplicaCounts::default()
-    }
+    fn replica_counts(&self, shard: ShardKey) -> ReplicaCounts;
 
-    /// Returns whether a member runs Headwater's first release, which does not know the newer messages and Raft items.
-    fn has_older_member(&self) -> bool {
-        false
-    }
-
-    /// Returns the lowest feature level that a member is known to have, or `None` while a node that has just started
-    /// waits for the members to report theirs.
-    fn feature_level(&self) -> Option<u32> {
-        Some(u32::MAX)
-    }
+    /// Returns whether every member has `capability`, or `None` while a node that has just started waits for their reports.
+    fn supports(&self, capability: Capability) -> Option<bool>;
 
     /// Returns whether this node's disk was full at the last check. Its replicas then fall behind until space is freed.
-    fn is_disk_full(&self) -> bool {
-        false
-    }
+    fn is_disk_full(&self) -> bool;
 
     /// Returns whether this node can reach a quorum. Without one, its proposals cannot be committed.
-    fn has_majority(&self) -> bool {
-        true
-    }
+    fn has_majority(&self) -> bool;
+}
 
-    /// Returns what this node needs to open `partition` as a replica, such as its Raft group and its state in the last
-    /// Raft snapshot. `place` identifies the same partition by topic ID.
-    fn replica(&self, partition: &TopicPartition, place: TopicIdPartition) -> Replica;
+/// Something that the nodes of an earlier release cannot do.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) enum Capability {
+    /// Storing the members of groups.
+    StoredMembers,
+    /// The messages between nodes that serve transactions on behalf of the coordinator.
+    ForwardedTransactions,
+    /// Reading the state of parked jobs (F-51).
+    ParkedJobs,
+    /// Reading the record that marks a group of Kafka clients (F-67).
+    ClientRecords,
+    /// Restoring a group that has both a leader and owner entries (F-69).
+    GroupLeaders,
+}
 
-    /// Returns whether this broker is a cluster client, which stores no data and is not a cluster member.
-    fn is_cluster_client(&self) -> bool {
-        false
-    }
-
-    /// Blocks until the topic `only`, or the whole topic list, shows every change that preceded the call. Only the client
-    /// of a remote broker does this.
+/// The connection of a broker without data of its own to the broker or cluster that has it.
+pub(crate) trait RemoteHooks: Replication {
+    /// Blocks until the topic `only`, or the whole topic list, shows every change that preceded the call.
     ///
     /// # Errors
     /// [`Error::Denied`](crate::Error::Denied), or a timeout if the broker does not respond.
-    fn refresh_topics(&self, _only: Option<&TopicName>) -> Result<()> {
-        Ok(())
-    }
+    fn refresh_topics(&self, only: Option<&TopicName>) -> Result<()>;
 
-    /// Returns whether records are replicated. They are not if this is the client of a standalone broker.
-    fn has_replicas(&self) -> bool {
-        true
-    }
+    /// Returns whether records are replicated. They are not on a standalone broker.
+    fn has_replicas(&self) -> bool;
 
-    /// Notes that a producer of `topic` waits for `acks`. A batch that Raft has committed meets every level.
-    fn expect_acks(&self, _topic: TopicId, _acks: Acks) {}
+    /// Notes that a producer of `topic` waits for `acks`.
+    fn expect_acks(&self, topic: TopicId, acks: Acks);
 
     /// Returns the default size of a producer's batches, if it differs from that of a local broker.
-    fn batch_bytes(&self) -> Option<u32> {
-        None
-    }
+    fn batch_bytes(&self) -> Option<u32>;
 
     /// Returns whether an atomic batch may have records for `topic`.
     ///
     /// # Errors
     /// [`Error::Unsupported`](crate::Error::Unsupported) if the broker has no atomic batches.
-    fn accepts_atomic_batches(&self, topic: TopicId) -> Result<bool> {
-        Ok(topic.is_in_first_shard())
+    fn accepts_atomic_batches(&self, topic: TopicId) -> Result<bool>;
+
+    /// Returns whether the other broker checks permissions, by the login of the connection.
+    fn has_login(&self) -> bool;
+
+    /// Returns the implementations of the groups, queues, ACLs, quotas and users. The layers above this one define their
+    /// traits, and get them through [`Role::service`].
+    ///
+    /// # Errors
+    /// [`Error::Unsupported`](crate::Error::Unsupported) if the connection offers none of them.
+    fn services(&self) -> Result<&Extensions>;
+}
+
+/// Where a broker's data is, with the interface through which the broker reaches it.
+#[derive(Clone, Debug)]
+pub(crate) enum Role {
+    /// The broker owns its partitions, and writes to them directly.
+    Standalone,
+    /// The broker is a member of a cluster.
+    #[cfg(feature = "network")]
+    Node(Arc<dyn NodeHooks>),
+    /// The broker stores no data, and uses another broker or a cluster.
+    #[cfg(feature = "network")]
+    Remote(Arc<dyn RemoteHooks>),
+}
+
+impl Role {
+    pub(crate) fn is_standalone(&self) -> bool {
+        matches!(self, Self::Standalone)
+    }
+
+    /// Returns whether writes go through Raft or to another broker.
+    pub(crate) fn is_clustered(&self) -> bool {
+        !self.is_standalone()
+    }
+
+    pub(crate) fn is_remote(&self) -> bool {
+        self.remote().is_some()
+    }
+
+    pub(crate) fn node(&self) -> Option<&dyn NodeHooks> {
+        match self {
+            #[cfg(feature = "network")]
+            Self::Node(node) => Some(&**node),
+            _ => None,
+        }
+    }
+
+    pub(crate) fn remote(&self) -> Option<&dyn RemoteHooks> {
+        match self {
+            #[cfg(feature = "network")]
+            Self::Remote(remote) => Some(&**remote),
+            _ => None,
+        }
+    }
+
+    /// Returns the interface for writes, unless the broker applies them itself.
+    pub(crate) fn replication(&self) -> Option<&dyn Replication> {
+        self.node().map(|node| node as _).or_else(|| self.remote().map(|remote| remote as _))
+    }
+
+    /// Returns the term in which this broker became the coordinator, which is 0 on a standalone broker. Returns `None` if
+    /// it is not the coordinator.
+    pub(crate) fn term(&self) -> Option<u64> {
+        if self.is_standalone() { Some(0) } else { self.node()?.term() }
+    }
+
+    /// Returns [`NodeHooks::supports`] on a node. Any other broker shares no state with an earlier release.
+    pub(crate) fn supports(&self, capability: Capability) -> Option<bool> {
+        self.node().map_or(Some(true), |node| node.supports(capability))
+    }
+
+    /// Returns a remote broker's implementation of the trait `T`, or `None` if this broker has the data.
+    ///
+    /// # Errors
+    /// The errors of [`RemoteHooks::services`].
+    pub(crate) fn service<T: ?Sized + Send + Sync + 'static>(&self) -> Result<Option<Arc<T>>> {
+        let Some(remote) = self.remote() else { return Ok(None) };
+        let service = remote.services()?.get::<Arc<T>>().expect("a connection has all services or none");
+        Ok(Some(Arc::clone(&service)))
     }
 }
 
@@ -146,7 +209,8 @@ pub(crate) struct ReplicaCounts {
 /// A replicated partition's handle for proposing writes to the Raft group that replicates it.
 #[derive(Clone, Debug)]
 pub(crate) struct Replicated {
-    pub(crate) by: Arc<dyn Replication>,
+    /// The broker's role, which is not `Standalone`.
+    pub(crate) role: Role,
     /// The key of the shard (Raft group) that replicates the partition.
     pub(crate) shard: ShardKey,
     pub(crate) place: TopicIdPartition,
@@ -154,9 +218,18 @@ pub(crate) struct Replicated {
 }
 
 impl Replicated {
+    pub(crate) fn by(&self) -> &dyn Replication {
+        self.role.replication().expect("a standalone broker has no replicated partition")
+    }
+
+    /// Returns the replica counts of the partition's Raft group, or zeros if this broker does not know them.
+    pub(crate) fn replica_counts(&self) -> ReplicaCounts {
+        self.role.node().map(|node| node.replica_counts(self.shard)).unwrap_or_default()
+    }
+
     /// Proposes a batch for this partition without blocking; see [`Replication::submit`].
     pub(crate) fn submit(&self, expected: Option<Offset>, submission: AppendRequest) {
-        self.by.submit(self.shard, self.place, expected, submission);
+        self.by().submit(self.shard, self.place, expected, submission);
     }
 
     /// Deletes the records before offset `before` on all replicas.
@@ -164,7 +237,7 @@ impl Replicated {
     /// # Errors
     /// The errors of [`Replication::change`].
     pub(crate) fn trim(&self, before: Offset) -> Result<()> {
-        self.by.change(self.shard, ControlCommand::Trim { place: self.place, before }).map(drop)
+        self.by().change(self.shard, ControlCommand::Trim { place: self.place, before }).map(drop)
     }
 
     /// Fences all epochs of a producer before `epoch` on all replicas.
@@ -172,7 +245,7 @@ impl Replicated {
     /// # Errors
     /// The errors of [`Replication::change`].
     pub(crate) fn raise_epoch(&self, producer_id: i64, epoch: i16) -> Result<()> {
-        self.by.change(self.shard, ControlCommand::RaiseEpoch { place: self.place, producer_id, epoch }).map(drop)
+        self.by().change(self.shard, ControlCommand::RaiseEpoch { place: self.place, producer_id, epoch }).map(drop)
     }
 }
 
@@ -186,7 +259,7 @@ pub(crate) fn admit(partitions: &[&Replicated], producer_id: i64, epoch: i16, co
         (partition.shard, ControlCommand::Admit { place: partition.place, producer_id, epoch, coordinator })
     };
     let admissions = partitions.iter().map(admission).collect();
-    partitions.first().map_or(Ok(()), |first| first.by.change_all(admissions))
+    partitions.first().map_or(Ok(()), |first| first.by().change_all(admissions))
 }
 
 /// A replicated command other than an append.
@@ -253,9 +326,7 @@ pub(crate) trait ReplicaFetcher: RemoteFetcher {
     ///
     /// # Errors
     /// [`Error::Timeout`](crate::common::error::Error::Timeout).
-    fn wait_for_room(&self) -> Result<()> {
-        Ok(())
-    }
+    fn wait_for_room(&self) -> Result<()>;
 }
 
 /// A partition's offsets and producer state as of one applied Raft entry.

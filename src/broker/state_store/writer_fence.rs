@@ -152,7 +152,7 @@ impl WriterFence {
                 }
                 Payload::Atomic(batches) => {
                     let replicated = self.partition.replicated().expect("only a replicated log has a writer fence");
-                    replicated.by.submit_atomic(Some(at), batches, completion);
+                    replicated.by().submit_atomic(Some(at), batches, completion);
                 }
             }
         }

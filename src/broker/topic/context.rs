@@ -8,7 +8,7 @@ use crate::alert::Alerts;
 use crate::broker::auth::authorizer::AccessControl;
 use crate::broker::auth::quota::QuotaManager;
 use crate::broker::partition::producer_state::ids::ProducerIds;
-use crate::broker::partition::replication::Replication;
+use crate::broker::partition::replication::Role;
 use crate::broker::topic::maintenance::Maintenance;
 use crate::broker::topic::metadata::MetadataStore;
 use crate::broker::topic::refused::RefusedPartitions;
@@ -46,6 +46,13 @@ pub(crate) fn is_node_dir(fs: &dyn Fs, dir: &Path) -> Result<bool> {
     }
 }
 
+/// Returns the error for a call that a remote broker cannot serve.
+pub(crate) fn needs_the_data() -> Error {
+    let what = "this broker is a cluster client or is connected to a listener; make this call on the broker that has the \
+                data, or on one of the cluster's nodes";
+    Error::Unsupported { what: what.into() }
+}
+
 /// State shared by all topics of a broker. It holds the data directory lock until the broker is closed or the last
 /// reference is dropped.
 #[derive(Debug)]
@@ -73,8 +80,8 @@ pub(crate) struct BrokerContext {
     /// The source of the broker's timers, whose threads end when it closes.
     pub(crate) timers: Timers,
     pub(crate) producer_ids: ProducerIds,
-    /// Interface to the cluster; unset on a standalone broker. Set before any topic is opened.
-    pub(crate) replication: OnceLock<Arc<dyn Replication>>,
+    /// Unset on a standalone broker. It is set before any topic is opened.
+    pub(crate) role: OnceLock<Role>,
     /// The transaction coordinator. It is set while the broker opens, and only if the `network` feature is enabled.
     pub(crate) transaction_coordinator: OnceLock<Weak<dyn TransactionCoordinator>>,
     /// Background thread that closes the broker, because the final disk I/O can take arbitrarily long.
@@ -113,6 +120,11 @@ pub(crate) struct PartitionDirs {
 }
 
 impl BrokerContext {
+    pub(crate) fn role(&self) -> &Role {
+        static STANDALONE: Role = Role::Standalone;
+        self.role.get().unwrap_or(&STANDALONE)
+    }
+
     /// Lets the threads of a closed broker exit, although some of its handles may still exist.
     pub(crate) fn end_threads(&self) {
         self.timers.close();
@@ -132,12 +144,7 @@ impl BrokerContext {
     /// # Errors
     /// [`Error::Unsupported`].
     pub(crate) fn check_not_cluster_client(&self) -> Result<()> {
-        if !self.replication.get().is_some_and(|others| others.is_cluster_client()) {
-            return Ok(());
-        }
-        let what = "this broker is a cluster client or is connected to a listener; make this call on the broker that \
-                    has the data, or on one of the cluster's nodes";
-        Err(Error::Unsupported { what: what.into() })
+        if self.role().is_remote() { Err(needs_the_data()) } else { Ok(()) }
     }
 
     /// Checks the `acks` of a new producer of `topic`, and tells a remote broker's sender about them.
@@ -146,7 +153,7 @@ impl BrokerContext {
     /// The errors of [`check_acks`](Self::check_acks).
     pub(crate) fn admit_producer(&self, topic: TopicId, acks: Acks) -> Result<()> {
         self.check_acks(acks)?;
-        self.replication.get().inspect(|others| others.expect_acks(topic, acks));
+        self.role().remote().inspect(|remote| remote.expect_acks(topic, acks));
         Ok(())
     }
 
@@ -155,7 +162,8 @@ impl BrokerContext {
     /// # Errors
     /// [`Error::NoCluster`].
     pub(crate) fn check_acks(&self, acks: Acks) -> Result<()> {
-        if acks != Acks::Replicated || self.replication.get().is_some_and(|others| others.has_replicas()) {
+        let has_replicas = self.role().remote().map_or(self.role().is_clustered(), |remote| remote.has_replicas());
+        if acks != Acks::Replicated || has_replicas {
             return Ok(());
         }
         Err(Error::NoCluster {
@@ -169,7 +177,7 @@ impl BrokerContext {
     /// # Errors
     /// [`Error::Io`].
     pub(crate) fn is_node(&self) -> Result<bool> {
-        Ok(self.replication.get().is_some() || is_node_dir(&*self.fs, &self.dir)?)
+        Ok(self.role().is_clustered() || is_node_dir(&*self.fs, &self.dir)?)
     }
 
     /// Returns the transaction coordinator, or `None` if the `network` feature is disabled or the coordinator has been

@@ -223,7 +223,7 @@ impl Topic {
             after.check_after(&before, name)?;
             self.check_open()?;
             let after = Arc::new(after);
-            let is_altered = match context.replication.get() {
+            let is_altered = match context.role().replication() {
                 None => self.alter_from(&before, after)?,
                 Some(replication) => {
                     after.check_for_cluster()?;

@@ -6,7 +6,6 @@ pub(crate) mod metadata;
 pub(crate) mod maintenance;
 mod refused;
 pub(crate) mod context;
-pub(crate) mod role;
 pub(crate) mod partitions;
 pub(crate) mod handle;
 pub(crate) mod data_dir;

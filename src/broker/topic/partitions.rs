@@ -5,7 +5,6 @@ use std::sync::{Arc, OnceLock, Weak};
 
 use crate::broker::partition::Partition;
 use crate::broker::topic::context::BrokerContext;
-use crate::broker::topic::role::Role;
 use crate::common::config::OnCorruption;
 use crate::common::error::{Error, Result};
 use crate::common::types::{PartitionId, TopicId, TopicName, TopicPartition};
@@ -208,7 +207,7 @@ impl Partitions {
     }
 
     fn recover(&self, context: &BrokerContext, number: PartitionId, is_new: bool) -> Result<Arc<Partition>> {
-        let replication = context.replication.get();
+        let role = context.role();
         let had_transactions = context.meta.find(&TopicName::new(TRANSACTION_TOPIC)?).is_some();
         let dir = partition_dir(&context.topics_dir(), self.id, number);
         context.fs.create_subdir(&dir).map_err(|e| Error::io("create", &dir, e))?;
@@ -221,9 +220,9 @@ impl Partitions {
             settings: Arc::clone(&self.settings),
             clock: context.clock.clone(),
             // A replica that skipped corrupt data would diverge and could replicate the gap to other nodes.
-            on_damage: if replication.is_some() { OnCorruption::Refuse } else { context.on_damage },
+            on_damage: if role.is_clustered() { OnCorruption::Refuse } else { context.on_damage },
             // Offset commits can free space, and an entry that waits for space holds up its whole shard.
-            min_free: if replication.is_some() && self.name.is_internal() {
+            min_free: if role.is_clustered() && self.name.is_internal() {
                 context.min_free / 2
             } else {
                 context.min_free
@@ -232,17 +231,17 @@ impl Partitions {
             alerts: Arc::clone(&context.alerts),
             workers: context.workers.clone(),
             is_new,
-            is_replica: replication.is_some(),
+            is_replica: role.is_clustered(),
             leader_epoch: context.meta.leader_epoch(),
             remote: None,
             dir,
         };
-        let partition = Partition::open(spec, context.clock.clone(), replication.cloned())?;
+        let partition = Partition::open(spec, context.clock.clone(), role)?;
         // A directory that was lost has just been created again. Its entry must be durable before a record is acked.
         if !is_new && partition.local_log().report().ended == ShutdownKind::New {
             context.sync_topics_dir().inspect_err(|_| partition.abandon())?;
         }
-        if context.role() != Role::ClusterClient {
+        if !role.is_remote() {
             context.maintenance.register_partition(&partition);
         }
         if had_transactions {

@@ -181,9 +181,9 @@ impl Registry {
     /// Updates the topic `only`, or the whole list, if it is the copy of a remote broker's.
     ///
     /// # Errors
-    /// The errors of [`Replication::refresh_topics`](crate::broker::partition::replication::Replication::refresh_topics).
+    /// The errors of [`refresh_topics`](crate::broker::partition::replication::RemoteHooks::refresh_topics).
     pub(crate) fn refresh(&self, only: Option<&TopicName>) -> Result<()> {
-        self.context.replication.get().map_or(Ok(()), |remote| remote.refresh_topics(only))
+        self.context.role().remote().map_or(Ok(()), |remote| remote.refresh_topics(only))
     }
 
     /// Opens or creates a topic.
@@ -228,7 +228,7 @@ impl Registry {
             id.0 &= !TopicId::SHARD_BITS;
         }
         let config = Arc::new(config.clone());
-        if let Some(replication) = self.context.replication.get() {
+        if let Some(replication) = self.context.role().replication() {
             drop(topics);
             config.check_for_cluster()?;
             match replication.change(
@@ -314,7 +314,7 @@ impl Registry {
     fn take_prepared(&self, name: &TopicName, entry: &Entry) -> Option<Topic> {
         let is_it = |(topic, _): &(Topic, Duration)| topic.id() == entry.id;
         let (topic, _) = self.topics.lock().prepared.extract_if(name..=name, |_, found| is_it(found)).next()?.1;
-        let replication = self.context.replication.get()?;
+        let replication = self.context.role().replication()?;
         // A shard may have moved to or from this node since its partitions were opened.
         let is_current = |partition: &Arc<Partition>| {
             let log = partition.log();
@@ -464,7 +464,7 @@ impl Registry {
     /// directory settles the outcome.
     pub(crate) fn delete(&self, name: &TopicName) -> Result<()> {
         self.refresh(Some(name))?;
-        match (self.context.replication.get(), self.context.meta.find(name)) {
+        match (self.context.role().replication(), self.context.meta.find(name)) {
             (Some(replication), Some(Entry { id, .. })) => {
                 replication.change(ShardKey::METADATA, ControlCommand::Delete { name: name.clone(), id }).map(drop)
             }

@@ -37,7 +37,6 @@ use crate::broker::group::membership::Membership;
 use crate::broker::group::state_machine::Heartbeat;
 use crate::broker::topic::handle::Topic;
 use crate::broker::topic::registry::Registry;
-use crate::broker::topic::role::Role;
 use crate::clients::consumer::builder::GroupSpec;
 use crate::clients::consumer::commit::{Committer, PartitionOffset};
 use crate::clients::consumer::fetcher::Fetcher;
@@ -233,7 +232,7 @@ impl Consumer {
             consumer.assign_all_partitions();
         }
         consumer.update_assignment()?;
-        if consumer.registry.as_ref().is_some_and(|it| it.context().role() == Role::ClusterClient) {
+        if consumer.registry.as_ref().is_some_and(|it| it.context().role().is_remote()) {
             // In the other partitions, resolving `start` has found the end.
             consumer.fetcher.look_up_ends(|partition| consumer.committed(partition).is_some());
         }
@@ -554,7 +553,7 @@ impl Consumer {
     /// not look like the end of the log. Returns `false` if nothing is expected. The background tasks limit the wait,
     /// because they fail after the request timeout.
     fn wait_for_remote(&self) -> bool {
-        let is_client = || self.registry.as_ref().is_some_and(|it| it.context().role() == Role::ClusterClient);
+        let is_client = || self.registry.as_ref().is_some_and(|it| it.context().role().is_remote());
         if let Some(joined) = self.joined.as_ref().filter(|joined| joined.is_joining && is_client()) {
             return joined.member().join_deadline().is_none_or(|deadline| self.wait(deadline));
         }

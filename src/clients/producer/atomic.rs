@@ -113,7 +113,9 @@ impl AtomicBatch {
         }
         let topic = &producer.topic;
         self.check_same_broker(topic.context())?;
-        if !topic.context().replication.get().map_or(Ok(true), |others| others.accepts_atomic_batches(id))? {
+        let role = topic.context().role();
+        let is_accepted_here = || Ok(role.is_standalone() || id.is_in_first_shard());
+        if !role.remote().map_or_else(is_accepted_here, |remote| remote.accepts_atomic_batches(id))? {
             return Err(Error::NotAtomic { topic: topic.name().to_string() });
         }
         let partition = producer.choose_partition(record)?;
@@ -181,7 +183,7 @@ impl AtomicBatch {
             return Ok(Submitted::Nothing);
         };
         let batches = self.partition_batches(&context)?;
-        let Some(cluster) = context.replication.get() else {
+        let Some(cluster) = context.role().replication() else {
             let redo = RedoLog::of(&context).ok_or(Error::Closed { what: "the broker" })?;
             return Ok(Submitted::Local(redo, batches));
         };

@@ -1,6 +1,6 @@
 //! The queue builder, and the registry of a broker's open queues.
 
-use std::sync::{Arc, OnceLock, Weak};
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use crate::broker::Broker;
@@ -87,8 +87,6 @@ pub(crate) struct QueueRegistry {
     /// for a queue to open. No other lock is taken while this one is held.
     queues: Mutex<SortedMap<String, Entry>>,
     isolation: Arc<Isolation>,
-    /// Set if the broker's queues are those of another process.
-    pub(crate) connector: OnceLock<Arc<dyn QueueConnector>>,
 }
 
 #[derive(Clone)]
@@ -138,7 +136,7 @@ impl QueueRegistry {
     fn table(opened: &mut Option<Arc<Table>>, broker: &Broker, queue: &str) -> Result<Arc<Table>> {
         let open = || Table::open(broker.registry(), queue).map(Arc::new);
         match opened {
-            _ if broker.registry().context().replication.get().is_some() => open(),
+            _ if broker.role().is_clustered() => open(),
             Some(table) => Ok(Arc::clone(table)),
             None => Ok(Arc::clone(opened.insert(open()?))),
         }
@@ -347,7 +345,7 @@ impl QueueBuilder {
 
     /// Opens the queue in another process, or returns `None` if the broker has queues of its own.
     pub(super) fn open_remote(&self) -> Result<Option<RemoteQueue>> {
-        let Some(connector) = self.broker.extension(QueueRegistry::default).connector.get().cloned() else {
+        let Some(connector) = self.broker.role().service::<dyn QueueConnector>()? else {
             return Ok(None);
         };
         let (settings, context) = (self.settings()?, self.broker.registry().context());

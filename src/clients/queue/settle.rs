@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use crate::broker::partition::replication::PARKING_LEVEL;
+use crate::broker::partition::replication::Capability;
 use crate::clients::queue::dead_letter::{DeadLetter, DeadLetters};
 use crate::clients::queue::parked::{ParkedJob, RetryDelay};
 use crate::clients::queue::parking::PARK_AFTER;
@@ -160,8 +160,7 @@ impl QueuePartition {
     /// Returns whether every node that may open the queue next can read the entries of parked jobs, or `None` while that
     /// is unknown.
     pub(super) fn all_nodes_can_park(&self) -> Option<bool> {
-        let Some(cluster) = self.topic().context().replication.get() else { return Some(true) };
-        cluster.feature_level().map(|level| level >= PARKING_LEVEL)
+        self.topic().context().role().supports(Capability::ParkedJobs)
     }
 
     pub(super) fn may_park(&self) -> bool {

@@ -378,10 +378,7 @@ pub(crate) fn changes(state: &StoredState, row: RowId, updates: &[StateUpdate]) 
 
 /// Returns the name of the internal topic `base` for `queue`.
 pub(crate) fn topic_of(registry: &Registry, base: &str, queue: &str) -> String {
-    match registry.context().replication.get() {
-        None => base.into(),
-        Some(_) => replicated_topic_of(base, queue),
-    }
+    if registry.context().role().is_standalone() { base.into() } else { replicated_topic_of(base, queue) }
 }
 
 /// Returns the name of the internal topic `base` for `queue` in a cluster. A share group can have any name, so a

@@ -5,9 +5,11 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
+use crate::broker::extensions::Extensions;
 use crate::broker::partition::append_request::{AppendRequest, Completion};
 use crate::broker::partition::atomic_batch::PartitionBatch;
-use crate::broker::partition::replication::{ControlCommand, Replica, Replication};
+use crate::broker::partition::replication::{ControlCommand, RemoteHooks, Replica, Replication};
+use crate::broker::topic::context::needs_the_data;
 use crate::cluster::group_forwarder::CoordinatorClient;
 use crate::cluster::proposals::Proposals;
 use crate::cluster::protocol::client::ClientRequest;
@@ -17,9 +19,10 @@ use crate::cluster::raft::command::RequestId;
 use crate::cluster::router::Router;
 use crate::cluster::rpc::Lane;
 use crate::cluster::status::ClusterStatus;
+use crate::common::config::Acks;
 use crate::common::error::Result;
 use crate::common::shard_layout::ShardKey;
-use crate::common::types::{Offset, TopicIdPartition, TopicPartition};
+use crate::common::types::{Offset, TopicId, TopicIdPartition, TopicName, TopicPartition};
 use crate::platform::fs::Fs;
 
 /// A cluster client's connection to the cluster. The client's broker sends its writes and consumer group requests
@@ -80,17 +83,38 @@ impl Replication for ClusterConnection {
         self.proposals.change_all(changes)
     }
 
-    /// Returns `None`, because a cluster client is never a leader or coordinator.
-    fn term(&self) -> Option<u64> {
-        None
-    }
-
     fn replica(&self, partition: &TopicPartition, place: TopicIdPartition) -> Replica {
         self.proposals.replica(partition, place)
     }
+}
 
-    fn is_cluster_client(&self) -> bool {
+impl RemoteHooks for ClusterConnection {
+    /// Does nothing, because a task follows the whole list.
+    fn refresh_topics(&self, _: Option<&TopicName>) -> Result<()> {
+        Ok(())
+    }
+
+    fn has_replicas(&self) -> bool {
         true
+    }
+
+    /// Does nothing, because a batch that Raft has committed meets every level.
+    fn expect_acks(&self, _: TopicId, _: Acks) {}
+
+    fn batch_bytes(&self) -> Option<u32> {
+        None
+    }
+
+    fn accepts_atomic_batches(&self, topic: TopicId) -> Result<bool> {
+        Ok(topic.is_in_first_shard())
+    }
+
+    fn has_login(&self) -> bool {
+        false
+    }
+
+    fn services(&self) -> Result<&Extensions> {
+        Err(needs_the_data())
     }
 }
 

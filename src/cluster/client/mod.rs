@@ -19,6 +19,7 @@ use crate::broker::extensions::BrokerService;
 use crate::broker::group::remote::admin_messages::{GroupAdminRequest, GroupAdminResponse};
 use crate::broker::group::remote::client::{GroupTransport, Mailbox};
 use crate::broker::partition::producer_state::ids::{ProducerIdStore, Table};
+use crate::broker::partition::replication::Role;
 use crate::broker::topic::metadata::Entry;
 use crate::broker::topic::registry::Registry;
 use crate::cluster::client::connection::ClusterConnection;
@@ -57,7 +58,7 @@ pub(crate) struct ClusterClient {
 impl ClusterClient {
     /// Loads the topic list through `guide`, and starts the client's tasks on the current runtime.
     pub(super) async fn start(broker: &Broker, guide: Arc<ClusterConnection>) -> Result<Self> {
-        broker.cluster_hooks().set_replication(Arc::clone(&guide) as _);
+        broker.cluster_hooks().set_role(Role::Remote(Arc::clone(&guide) as _));
         let nobody = Arc::new(NoProducerIds);
         let store: Weak<NoProducerIds> = Arc::downgrade(&nobody);
         broker.cluster_hooks().set_producer_ids(store);

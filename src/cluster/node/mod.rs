@@ -182,7 +182,7 @@ impl Node {
                     .into(),
             });
         }
-        broker.cluster_hooks().set_replication(Arc::clone(&proposals) as _);
+        broker.cluster_hooks().set_role(crate::broker::partition::replication::Role::Node(Arc::clone(&proposals) as _));
         let rules = AccessCache::of(broker)?;
         let (registry, identity, taken_up, rafts) =
             (Arc::clone(registry), Mutex::new(None), OnceLock::new(), AppendOnly::default());

@@ -70,7 +70,7 @@ fn coordinator(nodes: &[Broker]) -> usize {
     let mut found = None;
     until("a coordinator", || {
         found = nodes.iter().position(|node| {
-            let replication = node.registry().context().replication.get();
+            let replication = node.registry().context().role().node();
             replication.expect("it is a node").term().is_some()
         });
         found.is_some()

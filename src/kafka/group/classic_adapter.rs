@@ -27,7 +27,7 @@ use crate::broker::group::offsets::OffsetAndMetadata;
 use crate::broker::group::remote::member_messages::JoinKind;
 use crate::broker::group::state_machine::Heartbeat;
 use crate::broker::group::state_machine::client_led::LeaderAssignment;
-use crate::broker::partition::replication::GROUP_LEADER_LEVEL;
+use crate::broker::partition::replication::Capability;
 use crate::broker::topic::registry::Registry;
 use crate::common::config::Assignor;
 use crate::common::error::Result;
@@ -289,8 +289,7 @@ impl ClassicAdapter {
     /// Returns whether no node is known to be too old for F-69. As the next coordinator, such a node would reserve a group
     /// that has a leader, and so lock out in-process consumers.
     fn all_nodes_can_restore_a_leader(&self) -> bool {
-        let level = self.registry.context().replication.get().and_then(|cluster| cluster.feature_level());
-        level.is_none_or(|level| level >= GROUP_LEADER_LEVEL)
+        self.registry.context().role().supports(Capability::GroupLeaders) != Some(false)
     }
 
     fn replace_leader(&mut self, classic: &mut Classic) {

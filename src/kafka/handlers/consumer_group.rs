@@ -7,6 +7,7 @@ use std::time::Duration;
 use crate::broker::auth::resource::{Operation, Resource};
 use crate::broker::group::state_machine::MemberDescription;
 use crate::broker::group::store::not_coordinator;
+use crate::broker::partition::replication::Capability;
 use crate::common::error::Error;
 use crate::common::sorted::{CompactSort, SortedMap, SortedSet};
 use crate::common::types::{TopicId, TopicIdPartition};
@@ -187,8 +188,7 @@ fn existing_group(session: &RequestContext, name: &str) -> Result<Arc<ClientGrou
 /// Returns whether a group that the store lacks may have had members under the first release, which stored none. They
 /// must be told to rejoin, because clients stop for good at `GROUP_ID_NOT_FOUND`.
 fn may_have_unstored_members(session: &RequestContext, name: &str) -> bool {
-    let replication = session.registry().context().replication.get();
-    replication.is_some_and(|replication| replication.has_older_member())
+    session.registry().context().role().supports(Capability::StoredMembers) == Some(false)
         || session.groups().offsets_if_open().is_some_and(|offsets| offsets.has_group(name))
 }
 

@@ -10,6 +10,7 @@ use crate::batch::txn_marker::Outcome;
 use crate::broker::auth::resource::{Operation, Resource};
 use crate::broker::group::offsets::{METADATA_BYTES_MAX, is_metadata_too_long};
 use crate::broker::partition::Partition;
+use crate::broker::partition::replication::Capability;
 use crate::common::sorted::SortedMap;
 use crate::common::types::TopicIdPartition;
 
@@ -186,7 +187,7 @@ pub(crate) async fn txn_offset_commit(
     let (mut commits, mut has_partition) = (SortedMap::new(), false);
     // A coordinator of the first release may have to complete the transaction. It would read a negative offset as one
     // beyond the end of the log, and could never commit metadata that has more bytes than the limit.
-    let is_mixed = session.registry().context().replication.get().is_some_and(|it| it.has_older_member());
+    let is_mixed = session.registry().context().role().supports(Capability::ForwardedTransactions) == Some(false);
     let mut topics = Vec::with_capacity(request.topics.len());
     for asked in &request.topics {
         if is_allowed.is_ok() {

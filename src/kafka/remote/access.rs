@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use crate::broker::Broker;
+use super::replication::RemoteBroker;
 use crate::broker::auth::acl::Acl;
 use crate::broker::auth::quota::{Quota, QuotaEntity};
 use crate::broker::state_store::acls::RemoteAcls;
@@ -14,12 +14,12 @@ use crate::net::security::users::{RemoteUsers, User};
 
 struct AccessAdmin(Connector);
 
-/// Makes the ACL, quota and user handles of `broker` send their calls to the remote broker.
-pub(super) fn install(broker: &Broker, connector: &Connector) {
+/// Makes the ACL, quota and user handles send their calls to the remote broker.
+pub(super) fn install(remote: &RemoteBroker, connector: &Connector) {
     let admin = Arc::new(AccessAdmin(connector.clone()));
-    broker.set_remote_admin::<dyn RemoteAcls>(Arc::clone(&admin) as _);
-    broker.set_remote_admin::<dyn RemoteQuotas>(Arc::clone(&admin) as _);
-    broker.set_remote_admin::<dyn RemoteUsers>(admin);
+    remote.offer::<dyn RemoteAcls>(Arc::clone(&admin) as _);
+    remote.offer::<dyn RemoteQuotas>(Arc::clone(&admin) as _);
+    remote.offer::<dyn RemoteUsers>(admin);
 }
 
 impl RemoteAcls for AccessAdmin {

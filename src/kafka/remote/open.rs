@@ -24,9 +24,9 @@ pub(crate) fn open(connector: Connector) -> Result<Broker> {
     let parts = &mut connection.parts;
     let remote = RemoteBroker::install(&broker, &mirror)?;
     mirror.load()?;
-    parts.push(queues::install(&broker, &connector));
-    access::install(&broker, &connector);
-    parts.push(groups::install(&broker, &connector, &mirror));
+    parts.push(queues::install(&broker, &remote, &connector));
+    access::install(&remote, &connector);
+    parts.push(groups::install(&broker, &remote, &connector, &mirror));
     // The sender comes last, because the other parts may still send while they stop.
     parts.push(Arc::new(RemoteShutdown { remote, context: Arc::clone(broker.registry().context()) }));
     super::spawn("headwater-topics", move || mirror.follow())?;

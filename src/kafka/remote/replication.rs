@@ -11,11 +11,11 @@ use super::sender::Sender;
 use super::topics::TopicMirror;
 use crate::alert::Alert;
 use crate::broker::Broker;
-use crate::broker::extensions::BrokerService;
+use crate::broker::extensions::{BrokerService, Extensions};
 use crate::broker::partition::append_request::{AppendRequest, Completion};
 use crate::broker::partition::atomic_batch::PartitionBatch;
 use crate::broker::partition::producer_state::ids::{ProducerIdAndEpoch, ProducerIdStore, Table};
-use crate::broker::partition::replication::{ControlCommand, Replica, ReplicaPoint, Replication};
+use crate::broker::partition::replication::{ControlCommand, RemoteHooks, Replica, ReplicaPoint, Replication, Role};
 use crate::broker::topic::context::BrokerContext;
 use crate::common::config::Acks;
 use crate::common::error::{Error, Result};
@@ -40,16 +40,26 @@ pub(super) struct RemoteBroker {
     mirror: Arc<TopicMirror>,
     sender: Arc<Sender>,
     fetcher: Arc<Fetcher>,
+    services: Extensions,
 }
 
 impl RemoteBroker {
     pub(super) fn install(broker: &Broker, mirror: &Arc<TopicMirror>) -> Result<Arc<Self>> {
-        let this =
-            Arc::new(Self { mirror: Arc::clone(mirror), sender: Sender::new(mirror), fetcher: Fetcher::new(mirror) });
-        broker.cluster_hooks().set_replication(Arc::clone(&this) as _);
+        let this = Arc::new(Self {
+            mirror: Arc::clone(mirror),
+            sender: Sender::new(mirror),
+            fetcher: Fetcher::new(mirror),
+            services: Extensions::default(),
+        });
+        broker.cluster_hooks().set_role(Role::Remote(Arc::clone(&this) as _));
         let store: Weak<Self> = Arc::downgrade(&this);
         broker.cluster_hooks().set_producer_ids(store);
         Ok(this)
+    }
+
+    /// Adds the implementation of the trait `T` to the [services](RemoteHooks::services).
+    pub(super) fn offer<T: ?Sized + Send + Sync + 'static>(&self, service: Arc<T>) {
+        self.services.get_or_insert(|| service);
     }
 
     fn connector(&self) -> &Connector {
@@ -117,10 +127,6 @@ impl Replication for RemoteBroker {
         changes.into_iter().try_for_each(|(shard, change)| Replication::change(self, shard, change).map(drop))
     }
 
-    fn term(&self) -> Option<u64> {
-        None
-    }
-
     fn replica(&self, partition: &TopicPartition, (topic_id, _): TopicIdPartition) -> Replica {
         let others = Arc::new(RemotePartition {
             place: Place { topic_id, name: partition.clone() },
@@ -130,11 +136,9 @@ impl Replication for RemoteBroker {
         });
         Replica { clock: Clock::system(), point: ReplicaPoint::default(), others, is_remote: true }
     }
+}
 
-    fn is_cluster_client(&self) -> bool {
-        true
-    }
-
+impl RemoteHooks for RemoteBroker {
     fn refresh_topics(&self, only: Option<&TopicName>) -> Result<()> {
         only.map_or_else(|| self.mirror.refresh(), |name| self.mirror.refresh_topic(name))
     }
@@ -156,6 +160,14 @@ impl Replication for RemoteBroker {
     fn accepts_atomic_batches(&self, topic: TopicId) -> Result<bool> {
         self.connector().require_headwater("an atomic batch")?;
         Ok(self.mirror.is_standalone() || topic.is_in_first_shard())
+    }
+
+    fn has_login(&self) -> bool {
+        true
+    }
+
+    fn services(&self) -> Result<&Extensions> {
+        Ok(&self.services)
     }
 }
 

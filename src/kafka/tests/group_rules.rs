@@ -15,7 +15,9 @@ use crate::broker::group::offsets::{Commit, OffsetAndMetadata};
 use crate::broker::group::state_machine::GroupState;
 use crate::broker::partition::append_request::{AppendRequest, Completion};
 use crate::broker::partition::atomic_batch::PartitionBatch;
-use crate::broker::partition::replication::{ControlCommand, Replica, Replication};
+use crate::broker::partition::replication::{
+    Capability, ControlCommand, NodeHooks, Replica, ReplicaCounts, Replication, Role,
+};
 use crate::clients::consumer::Consumer;
 use crate::common::config::{Assignor, Start};
 use crate::common::error::Result;
@@ -497,15 +499,38 @@ fn assignment_of_a_leader_is_kept_across_a_restart_and_a_recreated_topic() {
 #[derive(Debug)]
 struct FeatureLevel(AtomicU32);
 
-impl Replication for FeatureLevel {
-    fn feature_level(&self) -> Option<u32> {
-        Some(self.0.load(Ordering::SeqCst)) // SeqCst: a test's setting
+impl NodeHooks for FeatureLevel {
+    fn supports(&self, capability: Capability) -> Option<bool> {
+        let is_old = matches!(capability, Capability::StoredMembers | Capability::ForwardedTransactions);
+        Some(is_old || self.0.load(Ordering::SeqCst) >= 2) // SeqCst: a test's setting
     }
 
     fn term(&self) -> Option<u64> {
         Some(0)
     }
 
+    fn leads(&self, _: ShardKey) -> bool {
+        false
+    }
+
+    fn are_all_in_sync(&self, _: ShardKey) -> bool {
+        false
+    }
+
+    fn replica_counts(&self, _: ShardKey) -> ReplicaCounts {
+        ReplicaCounts::default()
+    }
+
+    fn is_disk_full(&self) -> bool {
+        false
+    }
+
+    fn has_majority(&self) -> bool {
+        true
+    }
+}
+
+impl Replication for FeatureLevel {
     fn submit(&self, _: ShardKey, _: TopicIdPartition, _: Option<Offset>, _: AppendRequest) {
         unreachable!("nothing is replicated")
     }
@@ -535,7 +560,7 @@ fn group_gets_no_client_record_while_a_node_cannot_read_it() {
     let commit = Commit { topic: broker.topic("other").create().unwrap().id(), partition: 0, offset: 0 };
     let offsets = broker.all_groups().offsets().unwrap();
     let level = Arc::new(FeatureLevel(AtomicU32::new(1)));
-    broker.registry().context().replication.set(Arc::clone(&level) as _).unwrap();
+    broker.cluster_hooks().set_role(Role::Node(Arc::clone(&level) as _));
     let records_of_first_commit = |group| {
         let (before, note) =
             (offsets.changelog().end(), OffsetAndMetadata { client: ClientKind::Kafka, ..commit.into() });
@@ -554,7 +579,7 @@ fn broker_assigns_while_a_node_cannot_restore_a_leader() {
     let a = join(&session, joining("", "range"));
     sync(&session, &a, &[(&a, &[1])]);
     let level = Arc::new(FeatureLevel(AtomicU32::new(1)));
-    broker.registry().context().replication.set(Arc::clone(&level) as _).unwrap();
+    broker.cluster_hooks().set_role(Role::Node(Arc::clone(&level) as _));
     let a = join(&session, joining(&a.member_id, "range"));
     assert_eq!((&*a.leader, sync(&session, &a, &[]), beat(&session, &a)), ("", vec![0, 1], 0));
     level.0.store(2, Ordering::SeqCst); // SeqCst: a test's setting

@@ -261,7 +261,7 @@ fn is_cluster_node(registry: &Registry) -> bool {
 /// Returns the Raft term in which this node became coordinator: 0 on a standalone broker, `None` if another node
 /// coordinates.
 fn term(registry: &Registry) -> Option<u64> {
-    registry.context().replication.get().map_or(Some(0), |replication| replication.term())
+    registry.context().role().term()
 }
 
 /// Maps a coordinator error to a Kafka error code. The code is retriable unless a retry cannot succeed.

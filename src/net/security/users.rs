@@ -97,7 +97,7 @@ impl Users {
             return refuse("password", "nothing".into(), "must not be empty");
         }
         self.broker.caller().check_alter_user(name)?;
-        if let Some(remote) = self.broker.remote_admin::<dyn RemoteUsers>() {
+        if let Some(remote) = self.broker.role().service::<dyn RemoteUsers>()? {
             return remote.add(name, password);
         }
         let credential = |hash| Ok(Credential::new(hash, password, random::<SALT_LEN>()?.to_vec(), ITERATIONS_MIN));
@@ -111,7 +111,7 @@ impl Users {
     /// As [`add`](Self::add).
     pub fn remove(&self, name: &str) -> Result<bool> {
         self.broker.caller().check_alter_user(name)?;
-        if let Some(remote) = self.broker.remote_admin::<dyn RemoteUsers>() {
+        if let Some(remote) = self.broker.role().service::<dyn RemoteUsers>()? {
             return remote.remove(name);
         }
         alter(&self.broker, name, &ScramHash::ALL, Vec::new())
@@ -124,7 +124,7 @@ impl Users {
     /// stored users. [`Error::Unsupported`] in a client of a cluster port.
     pub fn list(&self) -> Result<Vec<User>> {
         self.broker.caller().check(Operation::Describe, &Resource::CLUSTER)?;
-        if let Some(remote) = self.broker.remote_admin::<dyn RemoteUsers>() {
+        if let Some(remote) = self.broker.role().service::<dyn RemoteUsers>()? {
             return remote.list();
         }
         let user = |(name, credentials): (String, Vec<Credential>)| User {

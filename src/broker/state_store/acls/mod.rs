@@ -10,6 +10,7 @@ use crate::broker::auth::acl_index::AclIndex;
 use crate::broker::auth::authorizer::AccessControl;
 use crate::broker::auth::caller::Caller;
 use crate::broker::auth::resource::{Operation, Resource};
+use crate::broker::partition::replication::Role;
 use crate::broker::state_store::acls::record::Entry;
 use crate::broker::state_store::changelog::{Change, RecordDecodeError};
 use crate::broker::state_store::table::{StateStore, Table};
@@ -20,7 +21,7 @@ use crate::common::error::{Error, Result};
 pub struct Acls {
     store: Arc<StateStore<AclTable>>,
     caller: Caller,
-    remote: Option<Arc<dyn RemoteAcls>>,
+    role: Role,
 }
 
 /// The ACLs of a broker on another host.
@@ -35,12 +36,8 @@ pub(crate) trait RemoteAcls: Send + Sync {
 pub(crate) struct AclTable(pub(crate) Arc<AccessControl>);
 
 impl Acls {
-    pub(crate) fn new(
-        state_store: &Arc<StateStore<AclTable>>,
-        caller: &Caller,
-        remote: Option<Arc<dyn RemoteAcls>>,
-    ) -> Self {
-        Self { store: Arc::clone(state_store), caller: caller.clone(), remote }
+    pub(crate) fn new(state_store: &Arc<StateStore<AclTable>>, caller: &Caller, role: &Role) -> Self {
+        Self { store: Arc::clone(state_store), caller: caller.clone(), role: role.clone() }
     }
 
     /// Returns all ACLs, ordered by resource.
@@ -55,7 +52,7 @@ impl Acls {
     }
 
     fn all(&self) -> Result<Vec<Acl>> {
-        match &self.remote {
+        match self.role.service::<dyn RemoteAcls>()? {
             Some(remote) => remote.list(),
             None => Ok(self.store.table_to_list()?.0.with_rules(|rules| rules.iter().cloned().collect())),
         }
@@ -77,7 +74,7 @@ impl Acls {
         self.check_may_change()?;
         let acls: Vec<Acl> = acls.into_iter().collect();
         acls.iter().try_for_each(Acl::check)?;
-        if let Some(remote) = &self.remote {
+        if let Some(remote) = self.role.service::<dyn RemoteAcls>()? {
             return remote.add(&acls);
         }
         self.store.change(|_| Ok(acls.iter().cloned().map(Entry::Added).collect()))
@@ -96,7 +93,7 @@ impl Acls {
         // `which` is user code, so run it on a copy with no lock held.
         let mut meant = self.all()?;
         meant.retain(|acl| which(acl));
-        if let Some(remote) = &self.remote {
+        if let Some(remote) = self.role.service::<dyn RemoteAcls>()? {
             return remote.remove(&meant).map(|()| meant);
         }
         let mut gone = Vec::new();

@@ -8,6 +8,7 @@ use std::sync::Arc;
 use crate::broker::auth::caller::Caller;
 use crate::broker::auth::quota::{Quota, QuotaEntity, QuotaManager};
 use crate::broker::auth::resource::{Operation, Resource};
+use crate::broker::partition::replication::Role;
 use crate::broker::state_store::changelog::{Change, RecordDecodeError};
 use crate::broker::state_store::quotas::record::Entry;
 use crate::broker::state_store::table::{StateStore, Table};
@@ -19,7 +20,7 @@ use crate::common::sorted::SortedMap;
 pub struct Quotas {
     store: Arc<StateStore<QuotaTable>>,
     caller: Caller,
-    remote: Option<Arc<dyn RemoteQuotas>>,
+    role: Role,
 }
 
 /// The quotas of a broker on another host.
@@ -33,12 +34,8 @@ pub(crate) trait RemoteQuotas: Send + Sync {
 pub(crate) struct QuotaTable(pub(crate) Arc<QuotaManager>);
 
 impl Quotas {
-    pub(crate) fn new(
-        state_store: &Arc<StateStore<QuotaTable>>,
-        caller: &Caller,
-        remote: Option<Arc<dyn RemoteQuotas>>,
-    ) -> Self {
-        Self { store: Arc::clone(state_store), caller: caller.clone(), remote }
+    pub(crate) fn new(state_store: &Arc<StateStore<QuotaTable>>, caller: &Caller, role: &Role) -> Self {
+        Self { store: Arc::clone(state_store), caller: caller.clone(), role: role.clone() }
     }
 
     /// Returns all configured quotas.
@@ -49,7 +46,7 @@ impl Quotas {
     #[doc(alias = "describeClientQuotas")]
     pub fn list(&self) -> Result<Vec<(QuotaEntity, Quota)>> {
         self.caller.check(Operation::DescribeConfigs, &Resource::CLUSTER)?;
-        if let Some(remote) = &self.remote {
+        if let Some(remote) = self.role.service::<dyn RemoteQuotas>()? {
             return remote.list();
         }
         let all = |quotas: &SortedMap<QuotaEntity, Quota>| quotas.clone().into_iter().collect();
@@ -71,7 +68,7 @@ impl Quotas {
     /// - [`Error::Timeout`] if the cluster has no quorum. The quota may still take effect.
     #[doc(alias = "alterClientQuotas")]
     pub fn set(&self, entity: QuotaEntity, quota: Quota) -> Result<()> {
-        if let Some(remote) = &self.remote {
+        if let Some(remote) = self.role.service::<dyn RemoteQuotas>()? {
             self.caller.check(Operation::AlterConfigs, &Resource::CLUSTER)?;
             return check(&entity, &quota).and_then(|()| remote.set(&entity, quota));
         }

@@ -536,7 +536,9 @@ impl Maintenance {
             if !config.cleanup_policy.compacts() || partition.log().remote().is_some() {
                 continue;
             }
-            let keeps_tombstones = partition.replicated().is_some_and(|its| !its.by.are_all_in_sync(its.shard));
+            let keeps_tombstones = partition
+                .replicated()
+                .is_some_and(|its| !its.role.node().is_some_and(|node| node.are_all_in_sync(its.shard)));
             let policy = Compaction { keeps_tombstones, ..Compaction::of(&config, self.compaction_memory) };
             match partition.log().compact(&policy, now) {
                 Ok(compacted) => kept.count_compacted(&compacted.unwrap_or_default()),

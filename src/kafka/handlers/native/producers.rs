@@ -189,7 +189,7 @@ fn admit_parts(
 fn send_atomic(session: &RequestContext, batches: Vec<PartitionBatch>) -> Result<()> {
     admit_atomic(session, &batches)?;
     let context = session.registry().context();
-    match context.replication.get() {
+    match context.role().replication() {
         _ if batches.is_empty() => Ok(()),
         None => RedoLog::of(context).ok_or(Error::Closed { what: "the broker" })?.send(batches),
         Some(cluster) => {

@@ -18,6 +18,7 @@ use crate::kafka::native::groups::GroupRequest;
 use crate::kafka::remote::connector::{Connector, Target};
 use crate::kafka::remote::groups::admin::GroupAdmin;
 use crate::kafka::remote::groups::session::SessionContext;
+use crate::kafka::remote::replication::RemoteBroker;
 use crate::kafka::remote::topics::TopicMirror;
 use crate::platform::time::Deadline;
 
@@ -28,13 +29,18 @@ struct KafkaGroups {
 }
 
 /// Makes the consumers and group handles of `broker` use the Kafka protocol.
-pub(super) fn install(broker: &Broker, connector: &Connector, mirror: &Arc<TopicMirror>) -> Arc<dyn BrokerService> {
+pub(super) fn install(
+    broker: &Broker,
+    remote: &RemoteBroker,
+    connector: &Connector,
+    mirror: &Arc<TopicMirror>,
+) -> Arc<dyn BrokerService> {
     let context = Arc::new(SessionContext::new(connector, mirror, broker.registry()));
     let groups = Arc::new(KafkaGroups { context, mailboxes: Arc::default() });
     let transport: Weak<KafkaGroups> = Arc::downgrade(&groups);
     broker.cluster_hooks().set_group_transport(transport);
     let admin = GroupAdmin { connector: connector.clone(), mailboxes: Arc::clone(&groups.mailboxes) };
-    broker.set_remote_admin::<dyn RemoteGroups>(Arc::new(admin));
+    remote.offer::<dyn RemoteGroups>(Arc::new(admin));
     groups
 }
 

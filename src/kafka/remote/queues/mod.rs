@@ -17,13 +17,13 @@ use std::sync::{Arc, Weak};
 use crate::broker::Broker;
 use crate::broker::extensions::BrokerService;
 use crate::broker::topic::context::BrokerContext;
-use crate::clients::queue::builder::QueueRegistry;
 use crate::clients::queue::remote_call::{QueueConnector, QueueLink};
 use crate::clients::queue::shared::Settings;
 use crate::common::error::Result;
 use crate::kafka::remote::connector::Connector;
 use crate::kafka::remote::queues::link::SessionLink;
 use crate::kafka::remote::queues::share_group::ShareLink;
+use crate::kafka::remote::replication::RemoteBroker;
 use crate::platform::sync::plain::Mutex;
 
 struct RemoteQueues {
@@ -35,10 +35,10 @@ struct RemoteQueues {
 }
 
 /// Makes `broker` open its queues through `connector`, and returns the service that closes them with the broker.
-pub(super) fn install(broker: &Broker, connector: &Connector) -> Arc<dyn BrokerService> {
+pub(super) fn install(broker: &Broker, remote: &RemoteBroker, connector: &Connector) -> Arc<dyn BrokerService> {
     let client = broker.registry().context().fs.random();
     let queues = Arc::new(RemoteQueues { connector: connector.clone(), client, links: Mutex::default() });
-    broker.extension(QueueRegistry::default).connector.get_or_init(|| Arc::clone(&queues) as _);
+    remote.offer::<dyn QueueConnector>(Arc::clone(&queues) as _);
     queues
 }
 
