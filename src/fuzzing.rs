@@ -26,14 +26,14 @@ use crate::kafka::context::server_state::ServerState;
 use crate::kafka::context::settings::{Limits, ListenerSettings};
 use crate::kafka::framing::{Connection, FrameError};
 use crate::kafka::handlers::{answer, served};
-use crate::kafka::protocol::messages::arbitrary::Known;
-use crate::kafka::protocol::messages::fuzz_client;
-use crate::kafka::protocol::messages::header::RequestHeader;
-use crate::kafka::protocol::wire::Reader;
 use crate::log::writer::EncodedBatch;
 use crate::net::security::auth_state::AuthState;
 use crate::platform::fs::Simulated;
 use crate::platform::time::Clock;
+use crate::wire::protocol::messages::arbitrary::Known;
+use crate::wire::protocol::messages::fuzz_client;
+use crate::wire::protocol::messages::header::RequestHeader;
+use crate::wire::protocol::wire::Reader;
 
 /// The name of a fuzz target and the function that runs one input.
 pub type Target = (&'static str, fn(&[u8]));

@@ -522,17 +522,23 @@ pub(crate) mod alert;
 pub(crate) mod log;
 pub(crate) mod broker;
 pub(crate) mod clients;
+pub(crate) mod queue;
+pub(crate) mod admin;
 pub(crate) mod monitoring;
 #[cfg(any(feature = "network", feature = "postgres", feature = "http"))]
 pub(crate) mod outbound;
 #[cfg(feature = "network")]
 pub(crate) mod net;
 #[cfg(feature = "network")]
+pub(crate) mod wire;
+#[cfg(feature = "network")]
 pub(crate) mod kafka;
 #[cfg(feature = "network")]
 pub(crate) mod server;
 #[cfg(feature = "network")]
 pub(crate) mod cluster;
+#[cfg(feature = "network")]
+pub(crate) mod remote;
 pub mod connect;
 #[cfg(feature = "dashboard")]
 pub(crate) mod dashboard;
@@ -544,6 +550,7 @@ mod tests;
 #[doc(hidden)]
 pub mod fuzzing;
 
+pub use admin::groups::{GroupDescription, GroupHandle, GroupListing, GroupMember, GroupOffset};
 pub use alert::{Alert, LagThreshold};
 pub use batch::Headers;
 pub use broker::auth::{
@@ -555,7 +562,6 @@ pub use broker::listener_stats::ClientSnapshot;
 pub use broker::state_store::acls::Acls;
 pub use broker::topic::maintenance::HousekeepingReport;
 pub use broker::{Broker, BrokerBuilder};
-pub use clients::admin::{GroupDescription, GroupHandle, GroupListing, GroupMember, GroupOffset};
 pub use clients::consumer::owned_record::OwnedConsumerRecord;
 pub use clients::consumer::{Batch, Consumer, ConsumerBuilder, ConsumerRecord, Event, Records, Revoked};
 pub use clients::consumer::{FailedRecord, ForEachKey, ForEachKeyError, KeyedReport, StopHandle};
@@ -571,7 +577,6 @@ pub use clients::inspect;
 pub use clients::{
     consumer::stream::{ConsumerStream, StreamCommitter},
     follower::stream::FollowerStream,
-    queue::stream::QueueStream,
     typed::stream::{OwnedTypedRecord, TypedStream, TypedStreamError},
 };
 pub use common::config::{
@@ -581,10 +586,12 @@ pub use common::config::{
 pub use common::error::{Corruption, Error, Result};
 pub use common::metrics::{ListenerMetrics, PartitionMetrics};
 pub use log::isolation::IsolationLevel;
+#[cfg(feature = "stream")]
+pub use queue::stream::QueueStream;
 #[cfg(feature = "tls")]
 pub use {
-    cluster::client::builder::TlsSettings,
     net::security::tls::{ClientAuth, Tls},
+    remote::builder::TlsSettings,
 };
 
 // Used by the CLI. Not a stable API.
@@ -597,7 +604,7 @@ pub use common::{codec, config};
 // Used by the CLI. Not a stable API.
 #[cfg(feature = "kafka")]
 #[doc(hidden)]
-pub use kafka::client;
+pub use remote::client;
 
 // Used by the CLI. Not a stable API.
 #[cfg(feature = "dashboard")]
@@ -614,13 +621,13 @@ pub use clients::producer::{
     IdempotentProducer, KeyPartitioner, Partitioner, Producer, ProducerBuilder, RecordMetadata, SendBatchError,
     SendFuture, SendOutcome,
 };
-pub use clients::queue::worker::job::JobResult;
-pub use clients::queue::{Backoff, Delivery, Job, JobError, JobOptions, Queue, QueueBuilder, QueueMetrics, Worker};
 pub use clients::typed::{
     DecodeError, TypedBatch, TypedConsumer, TypedConsumerRecord, TypedEvent, TypedProducer, TypedRecord, TypedRecords,
     TypedTopic,
 };
 pub use platform::{fs, time};
+pub use queue::worker::job::JobResult;
+pub use queue::{Backoff, Delivery, Job, JobError, JobOptions, Queue, QueueBuilder, QueueMetrics, Worker};
 
 // Used by tests/cluster to run simulated nodes. Not a stable API.
 #[cfg(feature = "network")]
@@ -640,12 +647,13 @@ pub use storage::truncation::QuarantinedTail;
 #[cfg(feature = "network")]
 pub use {
     cluster::{
-        ClusterBackup, ClusterClientBuilder, ClusterConfig, ClusterHandle, ClusterStatus, MemberStatus, NodeBuilder,
-        RecoveryPlan, ShardRecovery, ShardStatus,
+        ClusterBackup, ClusterConfig, ClusterHandle, ClusterStatus, MemberStatus, NodeBuilder, RecoveryPlan,
+        ShardRecovery, ShardStatus,
     },
     kafka::fault,
     net::security::sasl::{Sasl, SaslMechanism},
     net::security::users::{User, Users},
+    remote::builder::ClusterClientBuilder,
     server::{Listener, ListenerBuilder, MetricsListener},
 };
 

@@ -64,7 +64,7 @@ const B_TREE_PATHS: [&str; 4] = [
     "src/cluster/raft/mod.rs",
     "src/cluster/status.rs",
     "src/cluster/tasks/reassignment.rs",
-    "src/kafka/client/records.rs",
+    "src/remote/client/records.rs",
 ];
 
 /// Locks of `std`, which are forbidden because a panic poisons them.

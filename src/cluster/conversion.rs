@@ -28,7 +28,6 @@ use crate::broker::topic::data_dir;
 use crate::broker::topic::leader_epoch::EPOCH_MARKER;
 use crate::broker::topic::registry::Registry;
 use crate::broker::{Broker, BrokerBuilder};
-use crate::clients::queue_layout;
 use crate::cluster::config::ClusterConfig;
 use crate::cluster::node::identity::PUBLIC_ID_TOPIC;
 use crate::cluster::node::producer_ids::{self, PRODUCERS_TOPIC};
@@ -48,6 +47,7 @@ use crate::kafka::txn::coordinator::Transactions;
 use crate::log::holds::HoldOwner;
 use crate::log::{Cursor, skipped};
 use crate::platform::fs::replace::replace_file;
+use crate::queue::layout as queue_layout;
 
 /// The file in `cluster/` that holds the [`Plan`] until the Raft state is written.
 const PLAN: &str = "conversion"; // F-54

@@ -60,19 +60,18 @@ use tokio::sync::oneshot;
 use tokio::time::timeout;
 
 pub use backup::ClusterBackup;
-pub use client::ClusterClientBuilder;
 pub use config::ClusterConfig;
 pub use recovery::plan::{RecoveryPlan, ShardRecovery};
 pub use status::{ClusterStatus, MemberStatus, ShardStatus};
 
+use crate::admin::queues::local::AuthorizedCommand;
+use crate::admin::queues::messages::QueueReply;
 use crate::broker::auth::caller::Caller as BrokerCaller;
 use crate::broker::extensions::BrokerService;
 use crate::broker::group::remote::admin_messages::{GroupAdminRequest, GroupAdminResponse};
 use crate::broker::group::remote::client::{GroupTransport, Mailbox};
 use crate::broker::topic::handle::Topic;
 use crate::broker::{Broker, BrokerBuilder};
-use crate::clients::queue_admin::local::AuthorizedCommand;
-use crate::clients::queue_admin::messages::QueueReply;
 use crate::cluster::client::ClusterClient;
 use crate::cluster::client::connection::ClusterConnection;
 use crate::cluster::health::HealthMonitor;

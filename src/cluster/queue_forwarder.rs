@@ -10,18 +10,18 @@ use std::time::Duration;
 use tokio::task::JoinSet;
 use tokio::time::timeout;
 
-use crate::clients::queue_admin::local::AuthorizedCommand;
-use crate::clients::queue_admin::messages::QueueReply;
+use crate::admin::queues::local::AuthorizedCommand;
+use crate::admin::queues::messages::QueueReply;
 use crate::cluster::node::Node;
 use crate::cluster::protocol::node::{ATTEMPT_TIMEOUT, BULK_TIMEOUT, Fault, Request};
 use crate::cluster::rpc::Lane;
 use crate::common::error::Error;
 use crate::common::sorted::SortedMap;
-use crate::kafka::native::queue::WorkerOperation;
 use crate::kafka::share::messages::{QueueOperation, QueueRequest, QueueResponse};
 use crate::kafka::share::service::ShareService;
 use crate::kafka::share::task::TaskContext;
 use crate::platform::sync::plain::Mutex;
+use crate::wire::native::queue::WorkerOperation;
 
 /// The maximum size of the batches in a forwarded fetch, so that the response fits into an RPC frame.
 const FETCH_BYTES_MAX: usize = 4 << 20;

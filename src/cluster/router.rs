@@ -28,8 +28,6 @@ use crate::log::proxy::{FetchResult, PrefetchBuffer, Received, RemoteFetcher};
 use crate::net::task::{Tasks, unless};
 use crate::platform::sync::plain::Mutex;
 
-/// The default number of bytes prefetched per partition for a reader.
-pub(crate) const READ_AHEAD_DEFAULT: u32 = 1 << 20;
 /// The delay before the nodes are tried again after all of them have failed.
 const PAUSE: Duration = Duration::from_millis(50);
 /// The longest time a node may hold a long poll before it responds.

@@ -24,7 +24,7 @@ use crate::cluster::client::connection::ClusterConnection;
 use crate::cluster::config::ClusterConfig;
 use crate::cluster::raft::command::Item;
 use crate::cluster::raft::runtime;
-use crate::cluster::router::{READ_AHEAD_DEFAULT, Router};
+use crate::cluster::router::Router;
 pub use crate::cluster::rpc::transport::{Acceptor, BoxFuture, Net, Stream};
 use crate::cluster::rpc::{Hello, PeerSecurity, RpcClient};
 use crate::cluster::{ClusterHandle, RunningNode};
@@ -33,6 +33,7 @@ use crate::common::error::Result;
 use crate::common::shard_layout::ShardKey;
 use crate::common::sorted::SortedMap;
 use crate::common::types::{Offset, Timestamp, TopicName};
+use crate::log::proxy::READ_AHEAD_DEFAULT;
 
 /// Seeds this thread's RNG, which determines the Raft election timeouts.
 pub fn load_dice(seed: u64) {

@@ -5,9 +5,9 @@ use std::time::Duration;
 
 use serde::Serialize;
 
+use crate::admin::groups::GroupMember;
 use crate::broker::Broker;
 use crate::broker::group::state_machine::GroupState;
-use crate::clients::admin::GroupMember;
 use crate::common::error::{Error, Result};
 use crate::common::sorted::{SortedMap, SortedSet};
 use crate::common::types::{TopicName, TopicPartition};

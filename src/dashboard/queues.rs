@@ -5,11 +5,11 @@ use std::time::Duration;
 
 use serde::Serialize;
 
-use crate::broker::Broker;
-use crate::clients::queue_admin::local::{self, AuthorizedCommand};
-use crate::clients::queue_admin::messages::{
+use crate::admin::queues::local::{self, AuthorizedCommand};
+use crate::admin::queues::messages::{
     JobCounts, JobStatus, PeekedJob, QueueCommand, QueueDescription, QueueReply, QueueRequest, WorkerDescription,
 };
+use crate::broker::Broker;
 use crate::common::error::{Error, Result};
 use crate::common::sorted::SortedMap;
 use crate::common::types::{Offset, PartitionId};

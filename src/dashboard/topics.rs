@@ -193,7 +193,7 @@ impl Dashboard {
                     lag += partition.lag.unwrap_or(0);
                     oldest = oldest.max(partition.oldest_unread_age);
                 }
-                let reads = |member: &&crate::clients::admin::GroupMember| {
+                let reads = |member: &&crate::admin::groups::GroupMember| {
                     member.partitions.iter().any(|partition| partition.topic == topic.topic)
                 };
                 Some(TopicGroup {

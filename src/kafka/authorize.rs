@@ -2,7 +2,7 @@
 
 use crate::broker::auth::resource::{Operation, Resource, ResourceKind};
 use crate::kafka::context::RequestContext;
-use crate::kafka::protocol::error_code;
+use crate::wire::protocol::error_code;
 
 /// Operations that Kafka reports in a topic's `authorized_operations` field.
 const FOR_TOPIC: &[Operation] = &[

@@ -42,25 +42,25 @@ use crate::kafka::handlers::{
     classic_group, consumer_group, fetch, framed, init_producer_id, list_offsets, metadata, not_coordinator,
     offset_commit, produce, topics, transactions,
 };
-use crate::kafka::protocol::messages::api_versions::ApiVersionsRequest;
-use crate::kafka::protocol::messages::fetch::FetchRequest;
-use crate::kafka::protocol::messages::group_offsets::{OffsetCommitRequest, OffsetFetchRequest};
-use crate::kafka::protocol::messages::groups::{
+use crate::wire::protocol::messages::api_versions::ApiVersionsRequest;
+use crate::wire::protocol::messages::fetch::FetchRequest;
+use crate::wire::protocol::messages::group_offsets::{OffsetCommitRequest, OffsetFetchRequest};
+use crate::wire::protocol::messages::groups::{
     ConsumerGroupHeartbeatRequest, FindCoordinatorRequest, HeartbeatRequest, JoinGroupRequest, LeaveGroupRequest,
     SyncGroupRequest,
 };
-use crate::kafka::protocol::messages::header::{RequestHeader, read_request};
-use crate::kafka::protocol::messages::metadata::MetadataRequest;
-use crate::kafka::protocol::messages::offsets::ListOffsetsRequest;
-use crate::kafka::protocol::messages::produce::ProduceRequest;
-use crate::kafka::protocol::messages::producers::InitProducerIdRequest;
-use crate::kafka::protocol::messages::topics::CreateTopicsRequest;
-use crate::kafka::protocol::messages::transactions::{
+use crate::wire::protocol::messages::header::{RequestHeader, read_request};
+use crate::wire::protocol::messages::metadata::MetadataRequest;
+use crate::wire::protocol::messages::offsets::ListOffsetsRequest;
+use crate::wire::protocol::messages::produce::ProduceRequest;
+use crate::wire::protocol::messages::producers::InitProducerIdRequest;
+use crate::wire::protocol::messages::topics::CreateTopicsRequest;
+use crate::wire::protocol::messages::transactions::{
     AddOffsetsToTxnRequest, AddPartitionsToTxnRequest, EndTxnRequest, TxnOffsetCommitRequest,
 };
-use crate::kafka::protocol::wire::{Message, Pieces, Reader, WireError};
+use crate::wire::protocol::wire::{Message, Pieces, Reader, WireError};
 
-pub use crate::kafka::protocol::error_code::ErrorCode;
+pub use crate::wire::protocol::error_code::ErrorCode;
 
 // Former names, which keep working.
 #[doc(hidden)]

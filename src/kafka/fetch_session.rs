@@ -14,11 +14,11 @@ use crate::broker::auth::principal::Principal;
 use crate::common::sorted::{CompactSort, SortedMap};
 use crate::kafka::context::RequestContext;
 use crate::kafka::context::connection_state::ConnectionState;
-use crate::kafka::protocol::error_code;
-use crate::kafka::protocol::messages::fetch::{
+use crate::platform::sync::plain::Mutex;
+use crate::wire::protocol::error_code;
+use crate::wire::protocol::messages::fetch::{
     FetchPartition, FetchRequest, FetchResponse, FetchTopic, FetchableTopicResponse, PartitionData,
 };
-use crate::platform::sync::plain::Mutex;
 
 /// Maximum number of sessions. Kafka's `max.incremental.fetch.session.cache.slots`.
 pub(crate) const SESSIONS_MAX: usize = if cfg!(test) { 8 } else { 1000 };

@@ -7,8 +7,8 @@
 use std::ops::Range;
 use std::sync::Arc;
 
-use crate::kafka::protocol::messages::header::RequestHeader;
-use crate::kafka::protocol::wire::{Reader, WireError};
+use crate::wire::protocol::messages::header::RequestHeader;
+use crate::wire::protocol::wire::{Reader, WireError};
 
 /// Size in bytes of the length prefix that precedes each Kafka request on a connection.
 const LENGTH_BYTES: usize = 4;
@@ -152,8 +152,8 @@ impl Connection {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::kafka::protocol::messages::header::request_frame;
-    use crate::kafka::protocol::messages::metadata::MetadataRequest;
+    use crate::wire::protocol::messages::header::request_frame;
+    use crate::wire::protocol::messages::metadata::MetadataRequest;
     use proptest::prelude::*;
 
     fn frame(correlation_id: i32, client_id: &str) -> Vec<u8> {

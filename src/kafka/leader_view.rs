@@ -11,11 +11,11 @@ use std::sync::Arc;
 use crate::common::sorted::SortedMap;
 use crate::common::types::{Offset, PartitionId, TopicId};
 use crate::kafka::cluster_view::{ClusterView, Leadership};
-use crate::kafka::protocol::error_code;
 use crate::log::Log;
 use crate::platform::sync::plain::Mutex;
 use crate::platform::sync::{AtomicBool, AtomicU64, Ordering};
 use crate::ring::Notify;
+use crate::wire::protocol::error_code;
 
 /// The partition leaders that a broker reports to Kafka clients, including the leader changes that fault injection
 /// simulates.

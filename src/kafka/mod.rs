@@ -1,10 +1,8 @@
-//! Kafka's protocol, without sockets: decodes a request, runs it against the broker and encodes the response.
+//! The server's side of Kafka's protocol, without sockets: decodes a request, runs it against the broker and encodes the response.
 //!
 //! A request becomes the same broker calls that an in-process client makes, so both kinds of client share topics,
 //! offsets and groups. [`docs::kafka`](crate::docs::kafka) describes the Kafka listener for users.
 
-pub(crate) mod protocol;
-pub(crate) mod native;
 pub(crate) mod cluster_view;
 pub(crate) mod leader_view;
 pub(crate) mod context;
@@ -20,9 +18,3 @@ pub mod fault;
 #[cfg(test)]
 mod tests;
 pub(crate) mod framing;
-#[cfg_attr(
-    not(feature = "kafka"),
-    allow(dead_code, unreachable_pub, unused_imports, reason = "only the feature `kafka` exports the client")
-)]
-pub mod client;
-pub(crate) mod remote;

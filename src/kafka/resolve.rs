@@ -9,7 +9,7 @@ use crate::common::error::Error;
 use crate::common::types::{TopicId, TopicName};
 use crate::kafka::authorize::check;
 use crate::kafka::context::RequestContext;
-use crate::kafka::protocol::error_code;
+use crate::wire::protocol::error_code;
 
 /// The point at which Kafka clients can read a record: as soon as it is appended, even before fsync. In-process
 /// consumers have the same default.

@@ -17,6 +17,9 @@ use crate::platform::sync::plain::Mutex;
 use crate::platform::sync::{AtomicBool, AtomicU64, Ordering};
 use crate::ring::Notify;
 
+/// The default number of bytes prefetched per partition for a reader.
+pub(crate) const READ_AHEAD_DEFAULT: u32 = 1 << 20;
+
 /// The interface for reading a log from the nodes that store it.
 pub(crate) trait RemoteFetcher: Send + Sync + fmt::Debug {
     /// Returns the number of buffered bytes per reader at which prefetching pauses.

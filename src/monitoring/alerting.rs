@@ -3,12 +3,12 @@
 
 use std::sync::{Arc, Weak};
 
+use crate::admin::groups::GroupHandle;
 use crate::alert::{Alert, LagThreshold};
 use crate::broker::Broker;
 use crate::broker::auth::resource::Operation;
 use crate::broker::extensions::BrokerService;
 use crate::broker::topic::maintenance::{HousekeepingReport, MaintenanceTask};
-use crate::clients::admin::GroupHandle;
 use crate::common::error::Result;
 use crate::common::sorted::{SortedMap, SortedSet};
 use crate::log::disk_budget::Budget;

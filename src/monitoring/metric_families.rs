@@ -5,11 +5,11 @@
 //! reopened.
 
 use crate::broker::pipeline_status::{PipelineKind, PipelineState, PipelineStatus, SnapshotProgress};
-use crate::clients::queue::metrics::QueueMetrics;
 use crate::common::metrics::{ListenerMetrics, PartitionMetrics};
 use crate::memory;
 use crate::monitoring::cluster::{ClusterSnapshot, MemberSnapshot, ShardSnapshot};
 use crate::monitoring::{GroupPartition, GroupSnapshot, MetricsSnapshot, PartitionSnapshot};
+use crate::queue::metrics::QueueMetrics;
 
 /// A Prometheus metric family: all samples that share a metric name.
 pub(super) struct MetricFamily {

@@ -16,6 +16,9 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
+use crate::admin::queues::backlog::{StoredQueue, commits_of_queues};
+use crate::admin::queues::group_lag::{self, OpenPosition, Position, Reading};
+use crate::admin::queues::group_members::{GroupMember, GroupMembers, count_workers};
 use crate::broker::Broker;
 use crate::broker::auth::resource::{Operation, Resource};
 use crate::broker::group::PIPELINE_GROUP_PREFIX;
@@ -25,11 +28,6 @@ use crate::broker::listener_stats::{ClientSnapshot, ListenerStats};
 use crate::broker::partition::Partition;
 use crate::broker::pipeline_status::{PipelineKind, PipelineStatus};
 use crate::broker::topic::metadata::Entry;
-use crate::clients::queue::builder;
-use crate::clients::queue::metrics::QueueMetrics;
-use crate::clients::queue_admin::backlog::{StoredQueue, commits_of_queues};
-use crate::clients::queue_admin::group_lag::{self, OpenPosition, Position, Reading};
-use crate::clients::queue_admin::group_members::{GroupMember, GroupMembers, count_workers};
 use crate::common::config::TopicConfig;
 use crate::common::error::Result;
 use crate::common::metrics::{ListenerMetrics, PartitionMetrics};
@@ -38,6 +36,8 @@ use crate::common::types::{Offset, PartitionId, Timestamp, TopicId, TopicIdParti
 use crate::log::failure::LogFailure;
 use crate::memory;
 use crate::monitoring::cluster::ClusterSnapshot;
+use crate::queue::builder;
+use crate::queue::metrics::QueueMetrics;
 
 /// The metrics of a broker at one moment: see [`Broker::snapshot`]. With the feature `json` it implements `Serialize`,
 /// with durations in seconds.

@@ -9,9 +9,9 @@ use tokio::sync::watch;
 use tokio::time::{Instant, timeout, timeout_at};
 
 use crate::kafka::framing::FrameError;
-use crate::kafka::protocol::wire::Pieces;
 use crate::net::stream::Stream;
 use crate::net::task::Panicked;
+use crate::wire::protocol::wire::Pieces;
 
 /// Maximum number of buffers in one vectored write.
 const SLICES: usize = 64;

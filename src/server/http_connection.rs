@@ -11,7 +11,6 @@ use crate::kafka::context::RequestContext;
 use crate::kafka::context::connection_state::ConnectionState;
 use crate::kafka::context::server_state::ServerState;
 use crate::kafka::handlers::sasl;
-use crate::kafka::protocol::wire::Pieces;
 use crate::net::http::endpoints::HttpHandler;
 use crate::net::http::{self, Request, Response};
 use crate::net::stream::Stream;
@@ -20,6 +19,7 @@ use crate::server::connection::{CloseReason, send, shutdown_signal};
 use crate::server::listener_state::{ConnectionPermit, ListenerState, count};
 use crate::server::memory_pool::BUFFER_FREE;
 use crate::server::memory_pool::HTTP_RESPONSE_BYTES;
+use crate::wire::protocol::wire::Pieces;
 
 /// Response header that makes a browser prompt for a user name and password.
 const ASK_LOGIN: &str = "WWW-Authenticate: Basic realm=\"Headwater\", charset=\"UTF-8\"\r\n";

@@ -25,15 +25,15 @@ use crate::kafka::context::connection_state::ConnectionState;
 use crate::kafka::fault::{self, Disconnect};
 use crate::kafka::framing::{Connection, FrameError};
 use crate::kafka::handlers::{FETCH, PRODUCE, UNAUTHENTICATED_APIS, produce, sasl};
-use crate::kafka::protocol::messages::header::read_request;
-use crate::kafka::protocol::messages::produce::ProduceRequest;
-use crate::kafka::protocol::wire::Message;
 use crate::net::stream::Stream;
 use crate::net::task::{first, unless};
 use crate::server::connection::{CloseReason, in_time, send, shutdown_signal};
 use crate::server::listener_state::{ListenerState, count};
 use crate::server::memory_pool::BUFFER_FREE;
 use crate::server::produce_pipeline::{ProducePipeline, Responses};
+use crate::wire::protocol::messages::header::read_request;
+use crate::wire::protocol::messages::produce::ProduceRequest;
+use crate::wire::protocol::wire::Message;
 
 /// Time for which an idle connection keeps its read buffer. The next request usually arrives sooner.
 const BUFFER_KEPT: Duration = Duration::from_secs(1);

@@ -13,9 +13,9 @@ use tokio::sync::OwnedSemaphorePermit;
 use tokio::time::{Instant, timeout_at};
 
 use crate::kafka::handlers::produce::{Outcome, PendingProduce};
-use crate::kafka::protocol::messages::header::{RequestHeader, response_frame};
 use crate::server::listener_state::ListenerState;
 use crate::server::memory_pool::BUFFER_FREE;
+use crate::wire::protocol::messages::header::{RequestHeader, response_frame};
 
 /// Maximum number of unanswered Produce requests of one connection.
 const REQUESTS_MAX: usize = 128;

@@ -10,7 +10,7 @@ const CONFIGS: [&str; 3] = ["TopicConfig", "Retention", "Quota"];
 const EXEMPT_PATHS: [&str; 7] = [
     "src/bin/",
     "src/input/",
-    "src/kafka/client/",
+    "src/remote/client/",
     "src/outbound/",
     "src/cluster/simulation.rs",
     "src/platform/fs/",

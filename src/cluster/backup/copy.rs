@@ -22,7 +22,6 @@ use crate::broker::partition::Partition;
 use crate::broker::partition::replication::ReplicaPoint;
 use crate::broker::topic::leader_epoch::EPOCH_MARKER;
 use crate::broker::topic::registry::Registry;
-use crate::clients::queue_layout;
 use crate::cluster::backup::source::Source;
 use crate::cluster::backup::transactions::Undecided;
 use crate::cluster::node::identity::{PUBLIC_ID_TOPIC, public_cluster_id};
@@ -38,6 +37,7 @@ use crate::common::sorted::{SortedMap, SortedSet};
 use crate::common::types::{LeaderEpoch, Offset, Timestamp, TopicId, TopicIdPartition, TopicPartition};
 use crate::log::isolation::TRANSACTION_TOPIC;
 use crate::log::writer::EncodedBatch;
+use crate::queue::layout as queue_layout;
 
 /// The pass over the records from which a backup goes without the records that retention or compaction removed meanwhile.
 const ROUNDS_FOR_RECORDS: u32 = 8;

@@ -17,13 +17,14 @@ use crate::cluster::raft::ShardId;
 use crate::cluster::raft::command::raw;
 use crate::cluster::raft::shared_bytes::decode_extended;
 use crate::cluster::raft::snapshot::ShardSnapshot;
-use crate::cluster::router::{READ_AHEAD_DEFAULT, Router, Topology};
+use crate::cluster::router::{Router, Topology};
 use crate::cluster::rpc::transport::Sockets;
 use crate::cluster::rpc::{Failure, Hello, Lane, PeerSecurity, RpcClient};
 use crate::cluster::task_set;
 use crate::common::error::{Error, Result};
 use crate::common::sorted::{CompactSort, SortedMap};
 use crate::common::types::{Offset, TopicIdPartition};
+use crate::log::proxy::READ_AHEAD_DEFAULT;
 use crate::platform::sync::plain::Mutex;
 
 /// The delay before the nodes are tried again after none of them has given a usable response.

@@ -3,7 +3,6 @@
 //! This file has the metadata cache. `connection` sends the client's proposals and group RPCs.
 
 pub(crate) mod connection;
-pub(crate) mod builder;
 
 use std::sync::{Arc, Weak};
 use std::time::Duration;
@@ -11,8 +10,6 @@ use std::time::Duration;
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, timeout_at};
-
-pub use builder::ClusterClientBuilder;
 
 use crate::broker::Broker;
 use crate::broker::extensions::BrokerService;
@@ -33,9 +30,10 @@ use crate::cluster::raft::runtime::blocking;
 use crate::cluster::raft::shared_bytes::decode_extended;
 use crate::cluster::raft::snapshot::{ShardSnapshot, TopicEntry};
 use crate::cluster::raft::state_machine::ResumePoints;
-use crate::cluster::router::{HOLD, Topology};
-use crate::cluster::rpc::{Failure, HandshakeError, Lane};
-use crate::cluster::task_set::TaskSet;
+use crate::cluster::router::{HOLD, Router, Topology};
+use crate::cluster::rpc::transport::Sockets;
+use crate::cluster::rpc::{Failure, HandshakeError, Hello, Lane, PeerSecurity, RpcClient};
+use crate::cluster::task_set::{self, TaskSet};
 use crate::common::error::{Error, Result};
 use crate::common::types::{TopicId, TopicName};
 use crate::platform::time::Deadline;
@@ -44,6 +42,28 @@ use crate::platform::time::Deadline;
 const PAUSE: Duration = Duration::from_millis(100);
 /// How long a closing broker waits for its threads.
 const END_WAIT: Duration = Duration::from_secs(1);
+
+/// Returns a broker that uses the cluster whose node-to-node addresses are `seeds`.
+///
+/// # Errors
+/// [`Error::Timeout`] if no seed responds, or [`Error::Unsupported`] if a node rejects the connection.
+pub(crate) fn open_client(
+    seeds: Vec<String>,
+    security: PeerSecurity,
+    timeout: Duration,
+    read_ahead: usize,
+) -> Result<Broker> {
+    let first = seeds[0].clone();
+    let mut broker = Broker::builder().in_memory().max_topics(usize::MAX).open()?;
+    let (client, runtime) = task_set::start(&first, async {
+        let peers = RpcClient::new(Arc::new(Sockets), Hello { cluster: 0, node: Hello::CLIENT }, security);
+        let fs = Arc::clone(&broker.registry().context().fs);
+        ClusterClient::start(&broker, ClusterConnection::new(fs, Router::new(peers, seeds, timeout, read_ahead))).await
+    })?;
+    client.tasks.own(runtime);
+    client.attach_to(&mut broker);
+    Ok(broker)
+}
 
 /// The connection and background tasks of a broker that was opened with [`Broker::connect`].
 #[derive(Debug)]
@@ -357,9 +377,6 @@ mod tests {
     use crate::cluster::protocol::node::{Replica, decode, encode};
     use crate::cluster::raft::Vote;
     use crate::cluster::raft::command::ApplyError;
-    use crate::cluster::router::Router;
-    use crate::cluster::rpc::transport::Sockets;
-    use crate::cluster::rpc::{Hello, PeerSecurity, RpcClient};
     use crate::common::config::Start;
     use crate::common::record::Record;
     use crate::common::shard_layout::{Layout, ShardKey};

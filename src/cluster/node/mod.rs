@@ -59,6 +59,7 @@ use crate::cluster::node::member_sessions::MemberSessions;
 use crate::cluster::node::peer_table::PeerTable;
 use crate::cluster::node::pending_deletions::PendingDeletions;
 use crate::common::sorted::SortedMap;
+use crate::log::proxy::READ_AHEAD_DEFAULT;
 
 use crate::cluster::node::shard::Shard;
 use crate::cluster::node::unsafe_recovery::force_single_member;
@@ -71,7 +72,7 @@ use crate::cluster::raft::snapshot::Member;
 use crate::cluster::raft::state_machine::{ShardCount, ShardState};
 use crate::cluster::raft::wal::Wal;
 use crate::cluster::raft::{NodeId, Raft, ShardId};
-use crate::cluster::router::{READ_AHEAD_DEFAULT, Router};
+use crate::cluster::router::Router;
 use crate::cluster::rpc::{CallError, Failure, HandshakeError, Hello, Lane, RpcClient};
 use crate::common::error::{Error, Result};
 use crate::common::node_identity::Identity;

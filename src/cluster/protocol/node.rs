@@ -9,10 +9,10 @@ use openraft::raft::{AppendEntriesRequest, SnapshotResponse, VoteRequest};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
+use crate::admin::queues::local::AuthorizedCommand;
 use crate::broker::group::member::JoinSpec;
 use crate::broker::group::remote::admin_messages::GroupAdminRequest;
 use crate::broker::group::remote::member_messages::{HeartbeatRequest, JoinKind};
-use crate::clients::queue_admin::local::AuthorizedCommand;
 use crate::cluster::protocol::client::ClientRequest;
 use crate::cluster::protocol::recovery::RecoveryRequest;
 use crate::cluster::protocol::snapshot_chunk::SnapshotChunk;

@@ -20,11 +20,11 @@ use crate::common::config::Visibility;
 use crate::common::error::Result;
 use crate::common::record::Record;
 use crate::common::types::{Offset, Timestamp};
-use crate::kafka::protocol::error_code;
 use crate::kafka::txn::coordinator::{TransactionCoordinator, Transactions};
 use crate::kafka::txn::metadata::{PendingCommit, ProducerIdAndEpoch, TransactionState};
 use crate::log::writer::EncodedBatch;
 use crate::net::test_ports::free_address;
+use crate::wire::protocol::error_code;
 
 const TIMEOUT: Duration = Duration::from_secs(60);
 

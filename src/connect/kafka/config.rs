@@ -5,9 +5,9 @@ use std::time::Duration;
 use crate::common::types::TopicName;
 use crate::connect::runtime::error::ConnectorError;
 use crate::connect::runtime::secret::Secret;
-use crate::kafka::client::CLIENT_ID;
 use crate::net::security::sasl::SaslMechanism;
 use crate::outbound::config::TlsConfig;
+use crate::remote::client::CLIENT_ID;
 
 /// The default of Kafka's `request.timeout.ms`.
 const TIMEOUT: Duration = Duration::from_secs(30);

@@ -20,10 +20,10 @@ use crate::connect::kafka::via::Hop;
 use crate::connect::runtime::context::Context;
 use crate::connect::runtime::error::ConnectorError;
 use crate::connect::runtime::reader::read_range;
-use crate::kafka::client::error::ClientError;
-use crate::kafka::client::fetch::VisitError;
-use crate::kafka::protocol::error_code;
 use crate::platform::time::Deadline;
+use crate::remote::client::error::ClientError;
+use crate::remote::client::fetch::VisitError;
+use crate::wire::protocol::error_code;
 
 /// The time between two rounds.
 const INTERVAL: Duration = Duration::from_secs(5);

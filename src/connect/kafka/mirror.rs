@@ -22,11 +22,11 @@ use crate::connect::runtime::context::Context;
 use crate::connect::runtime::emitter::Emitter;
 use crate::connect::runtime::error::ConnectorError;
 use crate::connect::runtime::position::{Checkpoint, SourcePosition};
-use crate::kafka::client::error::ClientError;
-use crate::kafka::client::fetch::{Fetched, VisitError};
-use crate::kafka::protocol::error_code;
 use crate::log::isolation::IsolationLevel;
 use crate::platform::time::Deadline;
+use crate::remote::client::error::ClientError;
+use crate::remote::client::fetch::{Fetched, VisitError};
+use crate::wire::protocol::error_code;
 
 /// The interval at which the source looks for new topics and partitions.
 const DISCOVERY_INTERVAL: Duration = Duration::from_secs(5);

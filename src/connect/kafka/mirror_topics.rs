@@ -15,8 +15,8 @@ use crate::connect::kafka::via::Hop;
 use crate::connect::runtime::context::Context;
 use crate::connect::runtime::emitter::Emitter;
 use crate::connect::runtime::error::ConnectorError;
-use crate::kafka::client::error::ClientError;
 use crate::platform::time::Deadline;
+use crate::remote::client::error::ClientError;
 
 /// The interval at which the settings of the remote topics are read again.
 const SETTINGS_INTERVAL: Duration = Duration::from_secs(30);

@@ -7,10 +7,10 @@ use crate::connect::kafka::config::KafkaConfig;
 use crate::connect::kafka::socket::dial;
 use crate::connect::runtime::context::Context;
 use crate::connect::runtime::error::ConnectorError;
-use crate::kafka::client::Client;
-use crate::kafka::client::error::{ClientError, Mismatch};
-use crate::kafka::client::sasl::Login;
-use crate::kafka::protocol::error_code;
+use crate::remote::client::Client;
+use crate::remote::client::error::{ClientError, Mismatch};
+use crate::remote::client::sasl::Login;
+use crate::wire::protocol::error_code;
 
 /// The pauses before the retries that bridge a leader change or a closed connection, in milliseconds. After the last,
 /// the runtime gets the error, shows it, and retries with its own backoff.

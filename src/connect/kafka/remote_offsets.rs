@@ -12,7 +12,7 @@ use crate::common::types::{Offset, TopicId, TopicIdPartition, TopicName, TopicPa
 use crate::connect::kafka::remote::Remote;
 use crate::connect::runtime::error::ConnectorError;
 use crate::connect::runtime::position::SinkOffset;
-use crate::kafka::client::transaction::Transactions;
+use crate::remote::client::transaction::Transactions;
 
 /// The most partitions in one group's metadata. An entry has at most 65 bytes.
 const ENTRIES_MAX: usize = 60;

@@ -27,12 +27,12 @@ use crate::connect::runtime::error::ConnectorError;
 use crate::connect::runtime::position::{CONTINUES_HEADER, SinkOffset};
 use crate::connect::runtime::reader::open_by_id;
 use crate::connect::runtime::sink::{Sink, SinkRecord, Uncommitted};
-use crate::kafka::client::error::ClientError;
-use crate::kafka::client::producer::{Producer, QueueId, Until};
-use crate::kafka::client::transaction::Transactions;
-use crate::kafka::protocol::error_code;
 use crate::log::isolation::IsolationLevel;
 use crate::platform::time::Deadline;
+use crate::remote::client::error::ClientError;
+use crate::remote::client::producer::{Producer, QueueId, Until};
+use crate::remote::client::transaction::Transactions;
+use crate::wire::protocol::error_code;
 
 /// How long the sink relies on a remote topic's partition count.
 const ROUTE_AGE_MAX: Duration = Duration::from_secs(60);

@@ -7,10 +7,10 @@ use crate::connect::dial::{connect, secure, tls_client, until_stopped};
 use crate::connect::kafka::config::{KafkaConfig, host_and_port};
 use crate::connect::runtime::context::Context;
 use crate::connect::runtime::error::ConnectorError;
-use crate::kafka::client::Dial;
 use crate::net::security::sasl::SaslMechanism;
 use crate::outbound::config::Verify;
 use crate::outbound::connection::{STOP_TIMEOUT, Stream};
+use crate::remote::client::Dial;
 
 /// The longest wait for a TCP connection or a step of the TLS handshake. A stop cannot interrupt it.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);

@@ -3,11 +3,11 @@
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
+use crate::admin::queues::group_lag::{OpenPosition, Position};
 use crate::alert::Alert;
 use crate::broker::pipeline_status::{PipelineState, PipelineStatus, ReportsStatus};
 use crate::broker::topic::context::BrokerContext;
 use crate::broker::topic::handle::Topic;
-use crate::clients::queue_admin::group_lag::{OpenPosition, Position};
 use crate::common::sorted::{SortedMap, SortedSet};
 use crate::common::types::{Offset, PartitionId};
 use crate::connect::runtime::error::ConnectorError;

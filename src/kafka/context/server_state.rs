@@ -9,11 +9,11 @@ use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 
 use crate::broker::Broker;
 use crate::broker::extensions::Extensions;
-use crate::clients::queue::builder::QueueRegistry;
 use crate::kafka::cluster_view::{ClusterView, Membership};
 use crate::kafka::context::executor::Executor;
 use crate::kafka::leader_view::Leaders;
 use crate::platform::time::ClockObserver;
+use crate::queue::builder::QueueRegistry;
 use crate::ring::Notify;
 
 /// State shared by all listeners of a broker.

@@ -35,10 +35,10 @@ use crate::common::sorted::{SortedMap, SortedSet};
 use crate::common::types::{Offset, TopicId, TopicIdPartition};
 
 use super::classic::{Classic, Leader, Member, Phase};
-use crate::kafka::protocol::messages::consumer_protocol::{
+use crate::wire::protocol::messages::consumer_protocol::{
     ConsumerProtocolAssignment, ConsumerProtocolSubscription, TopicPartition as OfTopic,
 };
-use crate::kafka::protocol::wire::{Field, Reader, WireError, Writer};
+use crate::wire::protocol::wire::{Field, Reader, WireError, Writer};
 
 /// Adapter that registers the classic-protocol clients of one group with the [`GroupCoordinator`], which tracks the
 /// partitions of these clients and of in-process consumers alike.

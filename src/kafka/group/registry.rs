@@ -44,7 +44,7 @@ use super::classic_adapter::{CONSUMER_TYPE, ClassicAdapter, assignor, broker_can
 use super::consumer_protocol::{ConsumerProtocolGroup, HeartbeatResult, MemberError, MemberHeartbeat};
 use crate::kafka::context::RequestContext;
 use crate::kafka::context::server_state::ServerState;
-use crate::kafka::protocol::error_code;
+use crate::wire::protocol::error_code;
 
 /// All groups of a broker that have Kafka clients as members.
 #[derive(Debug)]

@@ -4,10 +4,10 @@ use crate::broker::auth::acl::{Acl, Permission};
 use crate::broker::auth::resource::{Operation, PatternType, Resource, ResourceKind, ResourcePattern};
 use crate::kafka::authorize::check;
 use crate::kafka::context::RequestContext;
-use crate::kafka::protocol::acls::{described, host_of, known, read, refused};
-use crate::kafka::protocol::api_error::{ApiError, denied, outcome};
-use crate::kafka::protocol::error_code;
-use crate::kafka::protocol::messages::acls::{
+use crate::wire::protocol::acls::{described, host_of, known, read, refused};
+use crate::wire::protocol::api_error::{ApiError, denied, outcome};
+use crate::wire::protocol::error_code;
+use crate::wire::protocol::messages::acls::{
     AclCreationResult, AclDescription, CreateAclsRequest, CreateAclsResponse, DeleteAclsFilter, DeleteAclsFilterResult,
     DeleteAclsMatchingAcl, DeleteAclsRequest, DeleteAclsResponse, DescribeAclsRequest, DescribeAclsResource,
     DescribeAclsResponse,

@@ -17,13 +17,13 @@ use crate::kafka::group::classic::{Caller, Client, GroupError, Joined, Joining};
 use crate::kafka::group::classic_adapter::Subscription;
 use crate::kafka::group::consumer_protocol::MemberError;
 use crate::kafka::group::registry::{ClientGroup, ClientGroups, State};
-use crate::kafka::protocol::error_code;
-use crate::kafka::protocol::messages::groups::{
+use crate::kafka::share::groups::ShareGroups;
+use crate::wire::protocol::error_code;
+use crate::wire::protocol::messages::groups::{
     Coordinator, FindCoordinatorRequest, FindCoordinatorResponse, HeartbeatRequest, HeartbeatResponse,
     JoinGroupRequest, JoinGroupResponse, JoinGroupResponseMember, LeaveGroupRequest, LeaveGroupResponse,
     MemberIdentity, MemberResponse, SyncGroupRequest, SyncGroupResponse,
 };
-use crate::kafka::share::groups::ShareGroups;
 
 /// Handles FindCoordinator. A single node coordinates all groups and transactions.
 pub(crate) async fn find_coordinator(

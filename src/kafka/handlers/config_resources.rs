@@ -4,8 +4,8 @@ use crate::broker::auth::resource::{Operation, Resource};
 use crate::kafka::authorize::check;
 use crate::kafka::context::RequestContext;
 use crate::kafka::handlers::configs::{BROKER, BROKER_LOGGER, CLIENT_METRICS, GROUP, RESOURCE_TYPES, TOPIC};
-use crate::kafka::protocol::error_code;
-use crate::kafka::protocol::messages::config_resources::{
+use crate::wire::protocol::error_code;
+use crate::wire::protocol::messages::config_resources::{
     ListConfigResourcesRequest, ListConfigResourcesResponse, ListConfigResourcesResponseConfigResource,
 };
 

@@ -22,12 +22,12 @@ use crate::kafka::group::classic_adapter::Subscription;
 use crate::kafka::group::consumer_protocol::{ASSIGNORS, AWAY, HeartbeatResult, Matches, MemberError, MemberHeartbeat};
 use crate::kafka::group::registry::{ClientGroup, ClientGroups, State};
 use crate::kafka::pattern::Pattern;
-use crate::kafka::protocol::api_error::{ApiError, denied};
-use crate::kafka::protocol::error_code;
-use crate::kafka::protocol::messages::consumer_groups::{
+use crate::wire::protocol::api_error::{ApiError, denied};
+use crate::wire::protocol::error_code;
+use crate::wire::protocol::messages::consumer_groups::{
     self, ConsumerGroupDescribeRequest, ConsumerGroupDescribeResponse, DescribedGroup,
 };
-use crate::kafka::protocol::messages::groups::{
+use crate::wire::protocol::messages::groups::{
     Assignment, ConsumerGroupHeartbeatRequest, ConsumerGroupHeartbeatResponse, TopicPartitions,
 };
 

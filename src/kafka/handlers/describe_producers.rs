@@ -9,12 +9,12 @@ use crate::common::error::Error;
 use crate::common::sorted::SortedSet;
 use crate::common::types::TopicName;
 use crate::kafka::context::RequestContext;
-use crate::kafka::protocol::api_error::ApiError;
-use crate::kafka::protocol::error_code;
-use crate::kafka::protocol::messages::producers::{
+use crate::kafka::resolve::open_topic;
+use crate::wire::protocol::api_error::ApiError;
+use crate::wire::protocol::error_code;
+use crate::wire::protocol::messages::producers::{
     DescribeProducersRequest, DescribeProducersResponse, PartitionResponse, ProducerState, TopicResponse,
 };
-use crate::kafka::resolve::open_topic;
 
 /// Handles DescribeProducers. As in Kafka, every replica answers, not only the leader.
 ///

@@ -10,47 +10,47 @@ use crate::common::types::{TopicId, TopicName};
 use super::metadata;
 use crate::kafka::context::RequestContext;
 use crate::kafka::fetch_session::{FINAL_EPOCH, is_full};
-use crate::kafka::protocol::error_code::FETCH_SESSION_ID_NOT_FOUND;
-use crate::kafka::protocol::messages::api_versions::{ApiVersionsRequest, ApiVersionsResponse};
-use crate::kafka::protocol::messages::consumer_groups::{
+use crate::wire::protocol::error_code::FETCH_SESSION_ID_NOT_FOUND;
+use crate::wire::protocol::messages::api_versions::{ApiVersionsRequest, ApiVersionsResponse};
+use crate::wire::protocol::messages::consumer_groups::{
     ConsumerGroupDescribeRequest, ConsumerGroupDescribeResponse, DescribedGroup as DescribedConsumerGroup,
 };
-use crate::kafka::protocol::messages::fetch::{
+use crate::wire::protocol::messages::fetch::{
     FetchPartition, FetchRequest, FetchResponse, FetchableTopicResponse, PartitionData,
 };
-use crate::kafka::protocol::messages::group_admin::{
+use crate::wire::protocol::messages::group_admin::{
     DeletableGroupResult, DeleteGroupsRequest, DeleteGroupsResponse, DescribeGroupsRequest, DescribeGroupsResponse,
     DescribedGroup,
 };
-use crate::kafka::protocol::messages::group_offsets::{
+use crate::wire::protocol::messages::group_offsets::{
     OffsetCommitRequest, OffsetCommitRequestPartition, OffsetCommitResponse, OffsetCommitResponsePartition,
     OffsetCommitResponseTopic, OffsetDeleteRequest, OffsetDeleteResponse, OffsetFetchRequest, OffsetFetchResponse,
     OffsetFetchResponseGroup, OffsetFetchResponsePartition, OffsetFetchResponseTopic,
 };
-use crate::kafka::protocol::messages::groups::{
+use crate::wire::protocol::messages::groups::{
     ConsumerGroupHeartbeatRequest, ConsumerGroupHeartbeatResponse, Coordinator, FindCoordinatorRequest,
     FindCoordinatorResponse, HeartbeatRequest, HeartbeatResponse, JoinGroupRequest, JoinGroupResponse,
     LeaveGroupRequest, LeaveGroupResponse, SyncGroupRequest, SyncGroupResponse,
 };
-use crate::kafka::protocol::messages::metadata::{
+use crate::wire::protocol::messages::metadata::{
     MetadataRequest, MetadataRequestTopic, MetadataResponse, MetadataResponseTopic,
 };
-use crate::kafka::protocol::messages::offsets::{
+use crate::wire::protocol::messages::offsets::{
     ListOffsetsPartition, ListOffsetsPartitionResponse, ListOffsetsRequest, ListOffsetsResponse,
     ListOffsetsTopicResponse,
 };
-use crate::kafka::protocol::messages::produce::{
+use crate::wire::protocol::messages::produce::{
     PartitionProduceData, PartitionProduceResponse, ProduceRequest, ProduceResponse, TopicProduceResponse,
 };
-use crate::kafka::protocol::messages::producers::{InitProducerIdRequest, InitProducerIdResponse};
-use crate::kafka::protocol::messages::topics::{CreatableTopicResult, CreateTopicsRequest, CreateTopicsResponse};
-use crate::kafka::protocol::messages::transactions::{
+use crate::wire::protocol::messages::producers::{InitProducerIdRequest, InitProducerIdResponse};
+use crate::wire::protocol::messages::topics::{CreatableTopicResult, CreateTopicsRequest, CreateTopicsResponse};
+use crate::wire::protocol::messages::transactions::{
     AddOffsetsToTxnRequest, AddOffsetsToTxnResponse, AddPartitionsToTxnPartitionResult, AddPartitionsToTxnRequest,
     AddPartitionsToTxnResponse, AddPartitionsToTxnResult, AddPartitionsToTxnTopic, AddPartitionsToTxnTopicResult,
     EndTxnRequest, EndTxnResponse, TxnOffsetCommitRequest, TxnOffsetCommitRequestPartition, TxnOffsetCommitResponse,
     TxnOffsetCommitResponsePartition, TxnOffsetCommitResponseTopic,
 };
-use crate::kafka::protocol::wire::Message;
+use crate::wire::protocol::wire::Message;
 
 /// The topics that an injected fault applies to.
 #[derive(Debug)]
@@ -479,8 +479,8 @@ fn owned(name: Cow<'_, str>) -> Cow<'static, str> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::kafka::protocol::messages::arbitrary::{Entropy, Sample};
-    use crate::kafka::protocol::messages::header::response_frame;
+    use crate::wire::protocol::messages::arbitrary::{Entropy, Sample};
+    use crate::wire::protocol::messages::header::response_frame;
 
     /// Asserts that the error code is encoded in every supported version.
     fn check<'a, R: Refuse<'a> + Sample<'a>>(bytes: &'a [u8]) {

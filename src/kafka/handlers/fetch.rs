@@ -28,18 +28,18 @@ use crate::common::types::{Offset, PartitionId, TopicId};
 use crate::kafka::authorize::check;
 use crate::kafka::context::RequestContext;
 use crate::kafka::fetch_session::FetchContext;
-use crate::kafka::protocol::error_code;
-use crate::kafka::protocol::messages::fetch::{
-    AbortedTransaction, EpochEndOffset, FetchPartition, FetchRequest, FetchResponse, FetchTopic,
-    FetchableTopicResponse, LeaderIdAndEpoch, NodeEndpoint, PartitionData,
-};
-use crate::kafka::protocol::wire::{Lender, Records};
 use crate::kafka::resolve::{VISIBILITY, open_topic};
 use crate::kafka::txn::coordinator::Transactions;
 use crate::log::cursor::Committed;
 use crate::log::{Cursor, Fetched, skipped};
 use crate::platform::sync::plain::Mutex;
 use crate::ring::{Notify, Waiting, arm_all};
+use crate::wire::protocol::error_code;
+use crate::wire::protocol::messages::fetch::{
+    AbortedTransaction, EpochEndOffset, FetchPartition, FetchRequest, FetchResponse, FetchTopic,
+    FetchableTopicResponse, LeaderIdAndEpoch, NodeEndpoint, PartitionData,
+};
+use crate::wire::protocol::wire::{Lender, Records};
 
 /// Maximum number of record batches in a Fetch response. It bounds the per-batch memory held for a client that is slow
 /// to read.

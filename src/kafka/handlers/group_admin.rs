@@ -16,8 +16,8 @@ use crate::kafka::context::RequestContext;
 use crate::kafka::group::classic::Phase;
 use crate::kafka::group::classic_adapter::{CONSUMER_TYPE, encode_assignment, encode_topics};
 use crate::kafka::group::registry::{ClientGroups, State};
-use crate::kafka::protocol::error_code;
-use crate::kafka::protocol::messages::group_admin::{
+use crate::wire::protocol::error_code;
+use crate::wire::protocol::messages::group_admin::{
     DeletableGroupResult, DeleteGroupsRequest, DeleteGroupsResponse, DescribeGroupsRequest, DescribeGroupsResponse,
     DescribedGroup, DescribedGroupMember, ListGroupsRequest, ListGroupsResponse, ListedGroup,
 };

@@ -5,10 +5,10 @@ use std::time::Duration;
 use crate::broker::auth::resource::{Operation, Resource, ResourceKind};
 use crate::kafka::authorize::check;
 use crate::kafka::context::RequestContext;
-use crate::kafka::protocol::error_code;
-use crate::kafka::protocol::messages::producers::{InitProducerIdRequest, InitProducerIdResponse};
 use crate::kafka::txn::coordinator::{Transactions, failed};
 use crate::kafka::txn::metadata::{ProducerIdAndEpoch, TRANSACTION_TIMEOUT_MAX};
+use crate::wire::protocol::error_code;
+use crate::wire::protocol::messages::producers::{InitProducerIdRequest, InitProducerIdResponse};
 
 /// Handles InitProducerId. An idempotent producer gets an ID that was never used before. A transactional producer gets
 /// the producer ID of its transactional ID, with a new epoch.

@@ -10,16 +10,16 @@ use crate::common::sorted::SortedSet;
 use crate::common::types::{Offset, Timestamp};
 use crate::kafka::authorize::check;
 use crate::kafka::context::RequestContext;
-use crate::kafka::protocol::error_code;
-use crate::kafka::protocol::messages::offsets::{
+use crate::kafka::resolve::{VISIBILITY, check_leader, open_topic};
+use crate::kafka::txn::coordinator::Transactions;
+use crate::log::skipped;
+use crate::wire::protocol::error_code;
+use crate::wire::protocol::messages::offsets::{
     DeleteRecordsPartition, DeleteRecordsPartitionResult, DeleteRecordsRequest, DeleteRecordsResponse,
     DeleteRecordsTopicResult, EpochEndOffset, ListOffsetsPartition, ListOffsetsPartitionResponse, ListOffsetsRequest,
     ListOffsetsResponse, ListOffsetsTopicResponse, OffsetForLeaderEpochRequest, OffsetForLeaderEpochResponse,
     OffsetForLeaderPartition, OffsetForLeaderTopicResult,
 };
-use crate::kafka::resolve::{VISIBILITY, check_leader, open_topic};
-use crate::kafka::txn::coordinator::Transactions;
-use crate::log::skipped;
 
 /// Opens the topic `name` for `operation`. As in Kafka, a topic with an invalid name is merely unknown.
 async fn open_named(

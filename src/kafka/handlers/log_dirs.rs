@@ -8,8 +8,8 @@ use crate::common::sorted::{SortedMap, SortedSet};
 use crate::common::types::{PartitionId, TopicName};
 use crate::kafka::authorize::check;
 use crate::kafka::context::RequestContext;
-use crate::kafka::protocol::error_code;
-use crate::kafka::protocol::messages::log_dirs::{
+use crate::wire::protocol::error_code;
+use crate::wire::protocol::messages::log_dirs::{
     AlterReplicaLogDirsRequest, AlterReplicaLogDirsResponse,
     AlterReplicaLogDirsResponseAlterReplicaLogDirPartitionResult as PartitionResult,
     AlterReplicaLogDirsResponseAlterReplicaLogDirTopicResult as TopicResult, DescribeLogDirsPartition,

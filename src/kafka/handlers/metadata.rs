@@ -15,20 +15,20 @@ use super::APIS;
 use crate::kafka::authorize::operations;
 use crate::kafka::cluster_view::{Leadership, Node};
 use crate::kafka::context::RequestContext;
-use crate::kafka::protocol::error_code;
-use crate::kafka::protocol::messages::api_versions::{
+use crate::wire::protocol::error_code;
+use crate::wire::protocol::messages::api_versions::{
     ApiVersion, ApiVersionsRequest, ApiVersionsResponse, FinalizedFeatureKey, SupportedFeatureKey,
 };
-use crate::kafka::protocol::messages::header::response_frame;
-use crate::kafka::protocol::messages::metadata::{
+use crate::wire::protocol::messages::header::response_frame;
+use crate::wire::protocol::messages::metadata::{
     Cursor, DescribeClusterBroker, DescribeClusterRequest, DescribeClusterResponse, DescribeTopicPartitionsRequest,
     DescribeTopicPartitionsResponse, DescribeTopicPartitionsResponsePartition, DescribeTopicPartitionsResponseTopic,
     MetadataRequest, MetadataRequestTopic, MetadataResponse, MetadataResponseBroker, MetadataResponsePartition,
     MetadataResponseTopic,
 };
-use crate::kafka::protocol::messages::native::NATIVE;
-use crate::kafka::protocol::messages::queue_admin::{CLI_CLIENT_ID, QUEUE_ADMIN};
-use crate::kafka::protocol::wire::Pieces;
+use crate::wire::protocol::messages::native::NATIVE;
+use crate::wire::protocol::messages::queue_admin::{CLI_CLIENT_ID, QUEUE_ADMIN};
+use crate::wire::protocol::wire::Pieces;
 
 /// Maximum number of partitions in a DescribeTopicPartitions response. Kafka's `max.request.partition.size.limit`.
 const PARTITIONS_MAX: i32 = 2000;
@@ -464,8 +464,8 @@ mod tests {
     use crate::broker::Broker;
     use crate::common::config::{Start, TopicConfig};
     use crate::kafka::context::testing::run;
-    use crate::kafka::protocol::messages::metadata::TopicRequest;
     use crate::platform::fs::Simulated;
+    use crate::wire::protocol::messages::metadata::TopicRequest;
 
     fn broker(topics: &[(&str, u32)]) -> Broker {
         let broker = Broker::in_memory().unwrap();

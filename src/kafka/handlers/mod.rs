@@ -6,7 +6,7 @@
 //!
 //! To add an API:
 //!
-//! 1. Define its request and response in [`messages`](crate::kafka::protocol::messages), if they are not there yet.
+//! 1. Define its request and response in [`messages`](crate::wire::protocol::messages), if they are not there yet.
 //! 2. Write the handler in the module for its area: an `async fn` that takes `&RequestContext`, the request and the
 //!    `i16` version, and returns `Some(response)`, or `None` if the client expects no response. The handler must
 //!    authorize the request itself.
@@ -47,10 +47,10 @@ pub(super) mod not_coordinator;
 use std::future::Future;
 
 use crate::kafka::context::RequestContext;
-use crate::kafka::protocol::messages::header::{RequestHeader, read_request, response_frame};
-use crate::kafka::protocol::messages::native::NATIVE;
-use crate::kafka::protocol::messages::queue_admin::QUEUE_ADMIN;
-use crate::kafka::protocol::wire::{Message, Pieces, Reader, WireError};
+use crate::wire::protocol::messages::header::{RequestHeader, read_request, response_frame};
+use crate::wire::protocol::messages::native::NATIVE;
+use crate::wire::protocol::messages::queue_admin::QUEUE_ADMIN;
+use crate::wire::protocol::wire::{Message, Pieces, Reader, WireError};
 
 /// A supported API and the version range that ApiVersions advertises for it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -5,18 +5,18 @@
 
 use super::error_response::{Refuse, TopicFilter};
 use crate::kafka::context::RequestContext;
-use crate::kafka::protocol::error_code;
-use crate::kafka::protocol::messages::consumer_groups::ConsumerGroupDescribeRequest;
-use crate::kafka::protocol::messages::group_admin::{DeleteGroupsRequest, DescribeGroupsRequest};
-use crate::kafka::protocol::messages::group_offsets::{OffsetCommitRequest, OffsetDeleteRequest, OffsetFetchRequest};
-use crate::kafka::protocol::messages::groups::{
+use crate::wire::protocol::error_code;
+use crate::wire::protocol::messages::consumer_groups::ConsumerGroupDescribeRequest;
+use crate::wire::protocol::messages::group_admin::{DeleteGroupsRequest, DescribeGroupsRequest};
+use crate::wire::protocol::messages::group_offsets::{OffsetCommitRequest, OffsetDeleteRequest, OffsetFetchRequest};
+use crate::wire::protocol::messages::groups::{
     ConsumerGroupHeartbeatRequest, HeartbeatRequest, JoinGroupRequest, LeaveGroupRequest, SyncGroupRequest,
 };
-use crate::kafka::protocol::messages::header::{RequestHeader, read_request, response_frame};
-use crate::kafka::protocol::messages::transactions::{
+use crate::wire::protocol::messages::header::{RequestHeader, read_request, response_frame};
+use crate::wire::protocol::messages::transactions::{
     AddOffsetsToTxnRequest, AddPartitionsToTxnRequest, EndTxnRequest, TxnOffsetCommitRequest,
 };
-use crate::kafka::protocol::wire::{Message, Pieces, Reader, WireError};
+use crate::wire::protocol::wire::{Message, Pieces, Reader, WireError};
 
 /// Generates [`refuse`] for the coordinator-only APIs. Each line is `key: Request;`.
 macro_rules! for_the_coordinator {

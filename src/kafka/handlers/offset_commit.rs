@@ -11,29 +11,29 @@ use crate::broker::group::membership_record::Clients;
 use crate::broker::group::offsets::{Commit, Committed, OffsetAndMetadata, Offsets, is_metadata_too_long};
 use crate::broker::partition::Partition;
 use crate::broker::topic::handle::Topic;
-use crate::clients::queue::builder::table_if_any;
 use crate::common::error::{Error, Result};
 use crate::common::sorted::{SortedMap, SortedSet};
 use crate::common::types::{PartitionId, TopicId, TopicIdPartition, TopicName};
 use crate::log::Log;
 use crate::log::until_durable::until_all_durable;
+use crate::queue::builder::table_if_any;
 
 use super::commit_check::CommitCheck;
 use crate::kafka::authorize;
 use crate::kafka::context::RequestContext;
 use crate::kafka::group::classic::Caller;
 use crate::kafka::group::registry::{ClientGroup, ClientGroups};
-use crate::kafka::protocol::error_code::{self, coordinator_code as code};
-use crate::kafka::protocol::messages::group_offsets::{
+use crate::kafka::resolve::open_topic;
+use crate::kafka::share::groups::ShareGroups;
+use crate::kafka::txn::coordinator::{TransactionCoordinator, Transactions};
+use crate::wire::protocol::error_code::{self, coordinator_code as code};
+use crate::wire::protocol::messages::group_offsets::{
     OffsetCommitRequest, OffsetCommitResponse, OffsetCommitResponsePartition, OffsetCommitResponseTopic,
     OffsetDeleteRequest, OffsetDeleteResponse, OffsetDeleteResponsePartition, OffsetDeleteResponseTopic,
     OffsetFetchRequest, OffsetFetchRequestGroup, OffsetFetchRequestTopic, OffsetFetchRequestTopics,
     OffsetFetchResponse, OffsetFetchResponseGroup, OffsetFetchResponsePartition, OffsetFetchResponsePartitions,
     OffsetFetchResponseTopic, OffsetFetchResponseTopics,
 };
-use crate::kafka::resolve::open_topic;
-use crate::kafka::share::groups::ShareGroups;
-use crate::kafka::txn::coordinator::{TransactionCoordinator, Transactions};
 
 /// One partition's validated offset from an OffsetCommit request, with the topic and partition index of its entry in
 /// the response.

@@ -1,12 +1,12 @@
 //! Handler for QueueAdmin, Headwater's own API for the `headwater queues` commands.
 
+use crate::admin::queues::messages::{QueueReply, QueueRequest};
 use crate::broker::auth::quota::QuotaType;
-use crate::clients::queue_admin::messages::{QueueReply, QueueRequest};
 use crate::kafka::context::RequestContext;
-use crate::kafka::protocol::api_error::{ApiError, outcome};
-use crate::kafka::protocol::error_code;
-use crate::kafka::protocol::messages::native::decode_payload;
-use crate::kafka::protocol::messages::queue_admin::{QueueAdminRequest, QueueAdminResponse};
+use crate::wire::protocol::api_error::{ApiError, outcome};
+use crate::wire::protocol::error_code;
+use crate::wire::protocol::messages::native::decode_payload;
+use crate::wire::protocol::messages::queue_admin::{QueueAdminRequest, QueueAdminResponse};
 
 /// Handles QueueAdmin on any node. [`QueueRequest::run`] authorizes the request.
 pub(crate) async fn queue_admin(

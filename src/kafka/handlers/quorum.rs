@@ -9,15 +9,15 @@ use crate::broker::auth::resource::{Operation, Resource};
 use crate::kafka::authorize::check;
 use crate::kafka::cluster_view::{FIRST_SHARD, Leadership, NODE_ID, QuorumMember};
 use crate::kafka::context::RequestContext;
-use crate::kafka::protocol::api_error::{ApiError, denied, outcome};
-use crate::kafka::protocol::error_code;
-use crate::kafka::protocol::messages::quorum::{
+use crate::monitoring::NotReadyReason;
+use crate::wire::protocol::api_error::{ApiError, denied, outcome};
+use crate::wire::protocol::error_code;
+use crate::wire::protocol::messages::quorum::{
     DescribeQuorumRequest, DescribeQuorumResponse, DescribeQuorumResponseListener, DescribeQuorumResponseNode,
     DescribeQuorumResponsePartitionData, DescribeQuorumResponseReplicaState, DescribeQuorumResponseTopicData,
     UpdateFeaturesRequest, UpdateFeaturesRequestFeatureUpdateKey, UpdateFeaturesResponse,
     UpdateFeaturesResponseUpdatableFeatureResult,
 };
-use crate::monitoring::NotReadyReason;
 
 /// The name under which clients ask for the metadata log.
 const METADATA_TOPIC: &str = "__cluster_metadata";

@@ -8,13 +8,13 @@ use crate::common::error::Error;
 use crate::common::sorted::{SortedMap, SortedSet};
 use crate::kafka::authorize::check;
 use crate::kafka::context::RequestContext;
-use crate::kafka::protocol::api_error::{ApiError, denied, invalid, outcome};
-use crate::kafka::protocol::error_code;
-use crate::kafka::protocol::messages::quotas::{
+use crate::wire::protocol::api_error::{ApiError, denied, invalid, outcome};
+use crate::wire::protocol::error_code;
+use crate::wire::protocol::messages::quotas::{
     AlterClientQuotasRequest, AlterClientQuotasResponse, AlteredQuota, AlteredQuotaResult, DescribeClientQuotasRequest,
     DescribeClientQuotasResponse, DescribedQuota, EntityData, OpData,
 };
-use crate::kafka::protocol::quotas::{
+use crate::wire::protocol::quotas::{
     CLIENT_ID, FETCH, PRODUCE, Parts, REQUESTS, TOPIC, USER, entity, entity_data, parts_of, values,
 };
 

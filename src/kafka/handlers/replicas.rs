@@ -12,9 +12,9 @@ use crate::common::types::TopicName;
 use crate::kafka::authorize::check;
 use crate::kafka::cluster_view::{FIRST_SHARD, Leadership, NODE_ID};
 use crate::kafka::context::RequestContext;
-use crate::kafka::protocol::api_error::{ApiError, denied, outcome};
-use crate::kafka::protocol::error_code;
-use crate::kafka::protocol::messages::replicas::{
+use crate::wire::protocol::api_error::{ApiError, denied, outcome};
+use crate::wire::protocol::error_code;
+use crate::wire::protocol::messages::replicas::{
     AlterPartitionReassignmentsRequest, AlterPartitionReassignmentsResponse,
     AlterPartitionReassignmentsResponseReassignablePartitionResponse as ReassignedPartition,
     AlterPartitionReassignmentsResponseReassignableTopicResponse as ReassignedTopic, ElectLeadersRequest,

@@ -10,16 +10,16 @@ use base64::Engine;
 use base64::engine::general_purpose::STANDARD_NO_PAD;
 
 use crate::kafka::context::RequestContext;
-use crate::kafka::protocol::error_code;
-use crate::kafka::protocol::messages::sasl::{
-    SaslAuthenticateRequest, SaslAuthenticateResponse, SaslHandshakeRequest, SaslHandshakeResponse,
-};
-use crate::kafka::protocol::wire::{Pieces, Writer};
 use crate::net::security::auth_state::SaslExchange;
 use crate::net::security::random::random;
 use crate::net::security::sasl::SaslMechanism;
 use crate::net::security::scram::{ClientFirst, Exchange};
 use crate::net::security::users;
+use crate::wire::protocol::error_code;
+use crate::wire::protocol::messages::sasl::{
+    SaslAuthenticateRequest, SaslAuthenticateResponse, SaslHandshakeRequest, SaslHandshakeResponse,
+};
+use crate::wire::protocol::wire::{Pieces, Writer};
 
 /// Minimum time before the broker reports a failed login, which slows down password guessing. Kafka's
 /// `connection.failed.authentication.delay.ms`.

@@ -4,15 +4,15 @@ use crate::broker::auth::resource::{Operation, Resource};
 use crate::common::error::Error;
 use crate::common::sorted::{SortedMap, SortedSet};
 use crate::kafka::context::RequestContext;
-use crate::kafka::protocol::api_error::{ApiError, outcome};
-use crate::kafka::protocol::error_code;
-use crate::kafka::protocol::messages::scram::{
+use crate::net::security::scram::{Credential, ITERATIONS_MIN, ScramHash};
+use crate::net::security::users;
+use crate::wire::protocol::api_error::{ApiError, outcome};
+use crate::wire::protocol::error_code;
+use crate::wire::protocol::messages::scram::{
     AlterUserScramCredentialsRequest, AlterUserScramCredentialsResponse, AlterUserScramCredentialsResult,
     CredentialInfo, DescribeUserScramCredentialsRequest, DescribeUserScramCredentialsResponse,
     DescribeUserScramCredentialsResult, ScramCredentialUpsertion,
 };
-use crate::net::security::scram::{Credential, ITERATIONS_MIN, ScramHash};
-use crate::net::security::users;
 
 /// Kafka's maximum SCRAM iteration count. It bounds the hashing that the broker does for a PLAIN login.
 const ITERATIONS_MAX: u32 = 16_384;
@@ -174,7 +174,7 @@ mod tests {
     use crate::broker::auth::acl::Acl;
     use crate::broker::auth::principal::Principal;
     use crate::kafka::context::testing::run;
-    use crate::kafka::protocol::messages::scram::{ScramCredentialDeletion, UserName};
+    use crate::wire::protocol::messages::scram::{ScramCredentialDeletion, UserName};
 
     fn upsertion(name: &'static str, mechanism: i8, iterations: i32) -> ScramCredentialUpsertion<'static> {
         let salted = ScramHash::Sha256.salted(b"open sesame", b"salt", 4096);

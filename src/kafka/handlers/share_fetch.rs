@@ -12,23 +12,23 @@ use super::share_group::check_member;
 use crate::broker::auth::quota::{Meter, QuotaType};
 use crate::broker::auth::resource::{Operation, Resource};
 use crate::broker::topic::handle::Topic;
-use crate::clients::queue::acquire::{Acknowledgement, Verdict};
-use crate::clients::queue::take::Budget;
 use crate::common::error::Error;
 use crate::common::sorted::{SortedMap, SortedSet};
 use crate::common::types::{Offset, TopicId, TopicIdPartition};
 use crate::kafka::context::RequestContext;
-use crate::kafka::protocol::error_code;
-use crate::kafka::protocol::messages::share_fetch::{
-    AcknowledgedPartitionData, AcknowledgementBatch, AcquiredRecords, LeaderIdAndEpoch, NodeEndpoint, PartitionData,
-    ShareAcknowledgeRequest, ShareAcknowledgeResponse, ShareAcknowledgeTopicResponse, ShareFetchRequest,
-    ShareFetchResponse, ShareFetchableTopicResponse,
-};
 use crate::kafka::resolve::{check_leader, open_topic};
 use crate::kafka::share::groups::NAME_BYTES_MAX;
 use crate::kafka::share::messages::{Acquired, QueueOperation, QueueRequest, QueueResponse, Refusal};
 use crate::kafka::share::service::ShareService;
 use crate::kafka::share::sessions::{FINAL_EPOCH, INITIAL_EPOCH, SessionKey};
+use crate::queue::partition::acquire::{Acknowledgement, Verdict};
+use crate::queue::partition::take::Budget;
+use crate::wire::protocol::error_code;
+use crate::wire::protocol::messages::share_fetch::{
+    AcknowledgedPartitionData, AcknowledgementBatch, AcquiredRecords, LeaderIdAndEpoch, NodeEndpoint, PartitionData,
+    ShareAcknowledgeRequest, ShareAcknowledgeResponse, ShareAcknowledgeTopicResponse, ShareFetchRequest,
+    ShareFetchResponse, ShareFetchableTopicResponse,
+};
 
 /// The first version in which a member can renew a lock.
 const RENEW_FROM: i16 = 2;

@@ -8,17 +8,17 @@ use crate::common::error::Result;
 use crate::common::types::{PartitionId, TopicName};
 use crate::kafka::authorize::{check, operations};
 use crate::kafka::context::RequestContext;
-use crate::kafka::protocol::error_code;
-use crate::kafka::protocol::messages::share_group_admin::{
-    self, DescribedGroup, ShareGroupDescribeRequest, ShareGroupDescribeResponse,
-};
-use crate::kafka::protocol::messages::share_groups::{
-    Assignment, ShareGroupHeartbeatRequest, ShareGroupHeartbeatResponse, TopicPartitions,
-};
 use crate::kafka::share::groups::ShareGroups;
 use crate::kafka::share::members::{Group, Heartbeat, Member};
 use crate::kafka::share::messages::Refusal;
 use crate::kafka::share::offsets;
+use crate::wire::protocol::error_code;
+use crate::wire::protocol::messages::share_group_admin::{
+    self, DescribedGroup, ShareGroupDescribeRequest, ShareGroupDescribeResponse,
+};
+use crate::wire::protocol::messages::share_groups::{
+    Assignment, ShareGroupHeartbeatRequest, ShareGroupHeartbeatResponse, TopicPartitions,
+};
 
 /// The member epoch with which a member leaves.
 const LEAVES: i32 = -1;

@@ -12,17 +12,17 @@ use crate::common::sorted::SortedMap;
 use crate::common::types::{Offset, TopicId, TopicIdPartition};
 use crate::kafka::authorize::check;
 use crate::kafka::context::RequestContext;
-use crate::kafka::protocol::error_code;
-use crate::kafka::protocol::messages::share_groups::{
+use crate::kafka::share::groups::{NameUse, ShareGroups};
+use crate::kafka::share::messages::Refusal;
+use crate::kafka::share::offsets::{self, Positions};
+use crate::wire::protocol::error_code;
+use crate::wire::protocol::messages::share_groups::{
     AlterShareGroupOffsetsRequest, AlterShareGroupOffsetsResponse, AlterShareGroupOffsetsResponsePartition,
     AlterShareGroupOffsetsResponseTopic, DeleteShareGroupOffsetsRequest, DeleteShareGroupOffsetsResponse,
     DeleteShareGroupOffsetsResponseTopic, DescribeShareGroupOffsetsRequest, DescribeShareGroupOffsetsRequestGroup,
     DescribeShareGroupOffsetsResponse, DescribeShareGroupOffsetsResponseGroup,
     DescribeShareGroupOffsetsResponsePartition, DescribeShareGroupOffsetsResponseTopic,
 };
-use crate::kafka::share::groups::{NameUse, ShareGroups};
-use crate::kafka::share::messages::Refusal;
-use crate::kafka::share::offsets::{self, Positions};
 
 /// Handles DescribeShareGroupOffsets. As in Kafka, an unknown group or partition has no offset, and is not an error.
 pub(crate) async fn describe_share_group_offsets(

@@ -14,9 +14,9 @@ use crate::kafka::authorize::check;
 use crate::kafka::context::RequestContext;
 use crate::kafka::handlers::configs;
 use crate::kafka::handlers::configs::change::{Change, changed, repeated};
-use crate::kafka::protocol::api_error::{ApiError, denied, outcome};
-use crate::kafka::protocol::error_code;
-use crate::kafka::protocol::messages::topics::{
+use crate::wire::protocol::api_error::{ApiError, denied, outcome};
+use crate::wire::protocol::error_code;
+use crate::wire::protocol::messages::topics::{
     CreatableTopic, CreatableTopicResult, CreatePartitionsRequest, CreatePartitionsResponse, CreatePartitionsTopic,
     CreatePartitionsTopicResult, CreateTopicsRequest, CreateTopicsResponse, DeletableTopicResult, DeleteTopicState,
     DeleteTopicsRequest, DeleteTopicsResponse,
@@ -410,7 +410,7 @@ mod tests {
     use crate::broker::auth::principal::Principal;
     use crate::kafka::context::settings::Limits;
     use crate::kafka::context::testing::run;
-    use crate::kafka::protocol::messages::topics::{
+    use crate::wire::protocol::messages::topics::{
         CreatableReplicaAssignment, CreatableTopicConfig, CreatePartitionsAssignment,
     };
 

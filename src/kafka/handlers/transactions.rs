@@ -21,16 +21,16 @@ use super::offset_commit::{
 use crate::kafka::authorize::check;
 use crate::kafka::context::RequestContext;
 use crate::kafka::group::classic::Caller;
-use crate::kafka::protocol::error_code::{self, coordinator_code};
-use crate::kafka::protocol::messages::transactions::{
+use crate::kafka::resolve::open_topic;
+use crate::kafka::txn::coordinator::{TransactionCoordinator, Transactions, failed};
+use crate::kafka::txn::metadata::{PendingCommit, ProducerIdAndEpoch};
+use crate::wire::protocol::error_code::{self, coordinator_code};
+use crate::wire::protocol::messages::transactions::{
     AddOffsetsToTxnRequest, AddOffsetsToTxnResponse, AddPartitionsToTxnPartitionResult, AddPartitionsToTxnRequest,
     AddPartitionsToTxnResponse, AddPartitionsToTxnResult, AddPartitionsToTxnTopic, AddPartitionsToTxnTopicResult,
     EndTxnRequest, EndTxnResponse, TxnOffsetCommitRequest, TxnOffsetCommitResponse, TxnOffsetCommitResponsePartition,
     TxnOffsetCommitResponseTopic,
 };
-use crate::kafka::resolve::open_topic;
-use crate::kafka::txn::coordinator::{TransactionCoordinator, Transactions, failed};
-use crate::kafka::txn::metadata::{PendingCommit, ProducerIdAndEpoch};
 
 /// Kafka's internal topics, which no client may add to a transaction.
 const KAFKA_INTERNAL_TOPICS: [&str; 3] = ["__consumer_offsets", "__transaction_state", "__share_group_state"];

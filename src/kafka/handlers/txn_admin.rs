@@ -13,21 +13,21 @@ use crate::log::isolation::AbortResult;
 use crate::kafka::authorize::check;
 use crate::kafka::context::RequestContext;
 use crate::kafka::pattern::Pattern;
-use crate::kafka::protocol::error_code;
-use crate::kafka::protocol::messages::transactions::{
+use crate::kafka::resolve::check_leader;
+use crate::kafka::txn::admin::{TransactionDescription, describe};
+use crate::kafka::txn::coordinator::failed;
+use crate::kafka::txn::metadata::TransactionState;
+use crate::wire::protocol::error_code;
+use crate::wire::protocol::messages::transactions::{
     DescribeTransactionsRequest, DescribeTransactionsResponse, ListTransactionsRequest, ListTransactionsResponse,
     ListedTransactionState, TopicData, TransactionState as DescribedTransaction,
 };
-use crate::kafka::protocol::messages::txn_markers::{
+use crate::wire::protocol::messages::txn_markers::{
     WriteTxnMarkersRequest, WriteTxnMarkersRequestWritableTxnMarker as Marker, WriteTxnMarkersResponse,
     WriteTxnMarkersResponseWritableTxnMarkerPartitionResult as PartitionResult,
     WriteTxnMarkersResponseWritableTxnMarkerResult as MarkerResult,
     WriteTxnMarkersResponseWritableTxnMarkerTopicResult as TopicResult,
 };
-use crate::kafka::resolve::check_leader;
-use crate::kafka::txn::admin::{TransactionDescription, describe};
-use crate::kafka::txn::coordinator::failed;
-use crate::kafka::txn::metadata::TransactionState;
 
 /// Handles WriteTxnMarkers, with which an operator aborts a transaction at the leader of one of its partitions.
 pub(crate) async fn write_txn_markers(

@@ -4,9 +4,9 @@ use crate::broker::auth::resource::{Operation, Resource};
 
 use crate::kafka::authorize::check;
 use crate::kafka::context::RequestContext;
-use crate::kafka::protocol::api_error::{ApiError, denied, outcome};
-use crate::kafka::protocol::error_code;
-use crate::kafka::protocol::messages::metadata::{UnregisterBrokerRequest, UnregisterBrokerResponse};
+use crate::wire::protocol::api_error::{ApiError, denied, outcome};
+use crate::wire::protocol::error_code;
+use crate::wire::protocol::messages::metadata::{UnregisterBrokerRequest, UnregisterBrokerResponse};
 
 /// Handles UnregisterBroker: moves a node's leaderships and replicas to other nodes, and removes it from the cluster.
 /// The node may already be down.

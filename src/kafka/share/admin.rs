@@ -2,12 +2,12 @@
 
 use std::sync::Weak;
 
+use crate::admin::queues::local::{self, AuthorizedCommand};
+use crate::admin::queues::messages::{QueueCommand, QueueReply, QueueRequest};
 use crate::broker::Broker;
-use crate::clients::queue::builder::QueueRegistry;
-use crate::clients::queue_admin::local::{self, AuthorizedCommand};
-use crate::clients::queue_admin::messages::{QueueCommand, QueueReply, QueueRequest};
 use crate::common::error::Result;
 use crate::kafka::share::service::ShareService;
+use crate::queue::builder::QueueRegistry;
 
 impl QueueRequest {
     /// Runs the request with the permissions of `broker`'s caller. Blocks.

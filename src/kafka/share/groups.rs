@@ -8,14 +8,14 @@ use crate::broker::group::PIPELINE_GROUP_PREFIX;
 use crate::broker::group::membership_record::Clients;
 use crate::broker::state_store::share_groups::{ShareGroupNames, ShareMembers};
 use crate::broker::state_store::table::Table;
-use crate::clients::queue::partition::BY_QUEUE;
 use crate::common::error::Result;
 use crate::kafka::context::RequestContext;
 use crate::kafka::group::registry::ClientGroups;
-use crate::kafka::protocol::error_code;
 use crate::kafka::share::members::Members;
 use crate::kafka::share::messages::Refusal;
 use crate::platform::sync::plain::Mutex;
+use crate::queue::partition::state::BY_QUEUE;
+use crate::wire::protocol::error_code;
 
 /// The maximum number of share groups.
 const GROUPS_MAX: usize = 10_000;

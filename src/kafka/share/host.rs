@@ -9,20 +9,11 @@ use std::task::Poll;
 use std::time::Duration;
 
 use crate::broker::Broker;
-use crate::clients::queue::acquire::{Acknowledged, Acknowledgement, Verdict};
-use crate::clients::queue::builder::QueueRegistry;
-use crate::clients::queue::job_record::JobRecord;
-use crate::clients::queue::job_store::encode_copy;
-use crate::clients::queue::open_queue::OpenQueue;
-use crate::clients::queue::partition::{Blocking, QueuePartition, Rules, Taken};
-use crate::clients::queue::state_machine::Holder;
-use crate::clients::queue::take::{Budget, by_priority};
 use crate::common::config::group::{GroupConfig, ShareOffsetReset};
 use crate::common::config::{Start, Visibility};
 use crate::common::error::{Error, Result};
 use crate::common::sorted::SortedMap;
 use crate::common::types::{Offset, Timestamp, TopicId, TopicIdPartition};
-use crate::kafka::protocol::error_code;
 use crate::kafka::share::groups::ShareGroups;
 use crate::kafka::share::messages::{Acquired, AcquiredRange, QueueOperation, QueueRequest, QueueResponse, Refusal};
 use crate::kafka::share::task::TaskContext;
@@ -30,7 +21,16 @@ use crate::kafka::share::worker_host::WorkerHost;
 use crate::log::sync_many::sync_all;
 use crate::platform::sync::plain::Mutex;
 use crate::platform::time::Deadline;
+use crate::queue::builder::QueueRegistry;
+use crate::queue::open_queue::OpenQueue;
+use crate::queue::partition::acquire::{Acknowledged, Acknowledgement, Verdict};
+use crate::queue::partition::state::{Blocking, QueuePartition, Rules, Taken};
+use crate::queue::partition::state_machine::Holder;
+use crate::queue::partition::take::{Budget, by_priority};
+use crate::queue::store::job_record::JobRecord;
+use crate::queue::store::job_store::encode_copy;
 use crate::ring::{Waiting, arm_all};
+use crate::wire::protocol::error_code;
 
 /// How long a member keeps a queue open without fetching. It matters if the end of its session is never reported.
 const IDLE_MAX: Duration = Duration::from_secs(60);

@@ -8,8 +8,8 @@ use std::time::Duration;
 
 use crate::common::sorted::{SortedMap, SortedSet};
 use crate::common::types::{PartitionId, TopicId};
-use crate::kafka::protocol::error_code;
 use crate::kafka::share::messages::Refusal;
+use crate::wire::protocol::error_code;
 
 /// The maximum number of members of a group. Kafka's `group.share.max.size`.
 const MEMBERS_MAX: usize = 200;

@@ -5,13 +5,13 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
-use crate::clients::queue::acquire::Acknowledgement;
-use crate::clients::queue::take::Budget;
 use crate::common::error::Error;
 use crate::common::types::{Offset, TopicIdPartition};
-use crate::kafka::native::queue::{WorkerReply, WorkerRequest};
-use crate::kafka::protocol::error_code;
-use crate::kafka::protocol::wire::Records;
+use crate::queue::partition::acquire::Acknowledgement;
+use crate::queue::partition::take::Budget;
+use crate::wire::native::queue::{WorkerReply, WorkerRequest};
+use crate::wire::protocol::error_code;
+use crate::wire::protocol::wire::Records;
 
 /// An operation on the queue of a share group. The sender has authorized it.
 #[derive(Clone, Debug, Serialize, Deserialize)]
@@ -115,7 +115,7 @@ mod records {
     use bytes::Bytes;
     use serde::{Deserialize, Deserializer, Serializer};
 
-    use crate::kafka::protocol::wire::Records;
+    use crate::wire::protocol::wire::Records;
 
     pub(super) fn serialize<S: Serializer>(records: &Records, serializer: S) -> Result<S::Ok, S::Error> {
         serializer.serialize_bytes(&records.to_vec())

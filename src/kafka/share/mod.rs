@@ -1,4 +1,4 @@
-//! Share groups (KIP-932) on top of the work queues: a share group is the [queue](crate::clients::queue) of its name.
+//! Share groups (KIP-932) on top of the work queues: a share group is the [queue](crate::queue) of its name.
 //!
 //! Three nodes can take part in serving a member, and they may be the same one:
 //!

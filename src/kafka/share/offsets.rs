@@ -5,21 +5,21 @@
 
 use std::time::Duration;
 
+use crate::admin::queues::backlog::StoredQueue;
+use crate::admin::queues::lag::PartitionLag;
 use crate::broker::Broker;
 use crate::broker::group::remote::admin_messages::GroupAdminRequest;
 use crate::broker::topic::handle::Topic;
-use crate::clients::queue::builder::{QueueRegistry, pause};
-use crate::clients::queue_admin::backlog::StoredQueue;
-use crate::clients::queue_admin::lag::PartitionLag;
 use crate::common::config::{Start, Visibility};
 use crate::common::error::{Error, Result};
 use crate::common::types::{Offset, PartitionId, TopicIdPartition};
 use crate::kafka::context::RequestContext;
-use crate::kafka::protocol::error_code;
 use crate::kafka::share::groups::ShareGroups;
 use crate::kafka::share::messages::Refusal;
 use crate::kafka::share::service::ShareService;
 use crate::platform::time::Deadline;
+use crate::queue::builder::{QueueRegistry, pause};
+use crate::wire::protocol::error_code;
 
 /// How long a change waits for the group's queue to close. It covers the session timeout of a node that has died.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(10);

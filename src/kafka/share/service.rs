@@ -5,14 +5,13 @@ use std::pin::Pin;
 use std::sync::{Arc, OnceLock, Weak};
 use std::time::Duration;
 
+use crate::admin::queues::local::{AuthorizedCommand, may_be_open};
+use crate::admin::queues::messages::QueueReply;
 use crate::broker::Broker;
-use crate::clients::queue_admin::local::{AuthorizedCommand, may_be_open};
-use crate::clients::queue_admin::messages::QueueReply;
 use crate::common::error::Result;
 use crate::common::sorted::SortedMap;
 use crate::kafka::context::RequestContext;
 use crate::kafka::context::connection_state::ConnectionState;
-use crate::kafka::native::queue::{SESSION_TIMEOUT, SessionId, WorkerOperation, WorkerReply, WorkerRequest};
 use crate::kafka::share::host::QueueHost;
 use crate::kafka::share::messages::{QueueOperation, QueueRequest, QueueResponse};
 use crate::kafka::share::sessions::Sessions;
@@ -20,6 +19,7 @@ use crate::platform::sync::plain::Mutex;
 use crate::platform::sync::{AtomicU64, Ordering};
 use crate::platform::time::{Clock, Deadline};
 use crate::platform::timer::{Timed, Timer};
+use crate::wire::native::queue::{SESSION_TIMEOUT, SessionId, WorkerOperation, WorkerReply, WorkerRequest};
 
 /// The interval at which the timer looks for closed connections.
 const TICK: Duration = Duration::from_millis(100);

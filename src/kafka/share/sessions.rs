@@ -8,8 +8,8 @@ use std::sync::Weak;
 use crate::common::sorted::{SortedMap, SortedSet};
 use crate::common::types::TopicIdPartition;
 use crate::kafka::context::connection_state::ConnectionState;
-use crate::kafka::protocol::error_code;
 use crate::kafka::share::messages::{QueueOperation, QueueRequest, Refusal};
+use crate::wire::protocol::error_code;
 
 /// The epoch of the request that opens a session.
 pub(crate) const INITIAL_EPOCH: i32 = 0;

@@ -1,9 +1,9 @@
 //! Builds the requests of the share group `g` for tests.
 
-use crate::kafka::protocol::messages::share_fetch::{
+use crate::wire::protocol::messages::share_fetch::{
     AcknowledgementBatch, FetchPartition, FetchTopic, ShareFetchRequest, ShareFetchResponse,
 };
-use crate::kafka::protocol::messages::share_groups::{
+use crate::wire::protocol::messages::share_groups::{
     AlterShareGroupOffsetsRequest, AlterShareGroupOffsetsRequestPartition, AlterShareGroupOffsetsRequestTopic,
     DescribeShareGroupOffsetsRequest, DescribeShareGroupOffsetsRequestGroup, ShareGroupHeartbeatRequest,
 };

@@ -1,18 +1,18 @@
-//! The [worker sessions](crate::kafka::native::queue) on this node. They keep their queues open.
+//! The [worker sessions](crate::wire::native::queue) on this node. They keep their queues open.
 
 use std::future::pending;
 use std::sync::Arc;
 use std::time::Duration;
 
+use crate::admin::queues::local::may_be_open;
 use crate::broker::Broker;
-use crate::clients::queue_admin::local::may_be_open;
 use crate::common::error::{Error, Result};
 use crate::common::sorted::SortedMap;
-use crate::kafka::native::queue::{CallError, SessionId, WorkerOperation, WorkerReply, WorkerRequest};
 use crate::kafka::share::task::TaskContext;
 use crate::kafka::share::worker_session::WorkerSession;
 use crate::platform::sync::plain::Mutex;
 use crate::platform::time::Deadline;
+use crate::wire::native::queue::{CallError, SessionId, WorkerOperation, WorkerReply, WorkerRequest};
 
 /// The most sessions on a node.
 const SESSIONS_MAX: usize = 10_000;

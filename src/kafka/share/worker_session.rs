@@ -1,4 +1,4 @@
-//! One [worker session](crate::kafka::native::queue), on the node that has its queue open.
+//! One [worker session](crate::wire::native::queue), on the node that has its queue open.
 //!
 //! The session holds an ordinary [`Delivery`] for each job of its client, so a remote call does what a local one does.
 
@@ -7,25 +7,25 @@ use std::task::{Wake, Waker};
 use std::time::Duration;
 
 use crate::clients::consumer::keyed::stop::StopHandle;
-use crate::clients::queue::append_acks;
-use crate::clients::queue::delivery::Delivery;
-use crate::clients::queue::job_store::encode_copy;
-use crate::clients::queue::open_queue::WorkerStatus;
-use crate::clients::queue::remote_call::Settlement;
-use crate::clients::queue::shared::Shared;
-use crate::clients::queue::state_machine::Reason;
-use crate::clients::queue::suspects::Isolation;
 use crate::common::error::{Error, Result};
 use crate::common::sorted::SortedMap;
 use crate::common::types::Offset;
-use crate::kafka::native::queue::{
-    CallError, DeliveredJob, HEARTBEAT_INTERVAL, LANES, MetricValues, RunningWorker, SESSION_TIMEOUT, WorkerAnswer,
-    WorkerCall, WorkerReply, WorkerSettings,
-};
 use crate::kafka::share::task::TaskContext;
 use crate::platform::sync::plain::Mutex;
 use crate::platform::time::Deadline;
+use crate::queue::append_acks;
+use crate::queue::delivery::Delivery;
+use crate::queue::open_queue::WorkerStatus;
+use crate::queue::partition::state_machine::Reason;
+use crate::queue::remote::call::Settlement;
+use crate::queue::shared::Shared;
+use crate::queue::store::job_store::encode_copy;
+use crate::queue::suspects::Isolation;
 use crate::ring::{Waiting, arm_all};
+use crate::wire::native::queue::{
+    CallError, DeliveredJob, HEARTBEAT_INTERVAL, LANES, MetricValues, RunningWorker, SESSION_TIMEOUT, WorkerAnswer,
+    WorkerCall, WorkerReply, WorkerSettings,
+};
 
 /// The size of the jobs in one reply, so that it fits into an RPC frame. A larger job comes alone.
 const REPLY_BYTES_MAX: usize = 4 << 20;

@@ -21,7 +21,7 @@ use crate::kafka::handlers::{
     list_offsets as offset_handlers, metadata as metadata_handlers, offset_commit, produce as produce_handlers,
     topics as topic_handlers, transactions as transaction_handlers, unregister_broker,
 };
-use crate::kafka::protocol::messages::{
+use crate::wire::protocol::messages::{
     acls, configs, consumer_groups, fetch, group_admin, group_offsets, groups, metadata, offsets, produce, producers,
     topics, transactions,
 };

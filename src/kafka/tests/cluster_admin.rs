@@ -17,10 +17,10 @@ use crate::kafka::handlers::log_dirs::{alter_replica_log_dirs, describe_log_dirs
 use crate::kafka::handlers::metadata::{api_versions, describe_topic_partitions, metadata};
 use crate::kafka::handlers::quorum::{describe_quorum, update_features};
 use crate::kafka::handlers::replicas::{alter_partition_reassignments, elect_leaders, list_partition_reassignments};
-use crate::kafka::protocol::messages::api_versions::ApiVersionsRequest;
-use crate::kafka::protocol::messages::fetch::FetchRequest;
-use crate::kafka::protocol::messages::{acls, log_dirs as dirs, metadata as meta, offsets, quorum, replicas};
 use crate::platform::fs::Simulated;
+use crate::wire::protocol::messages::api_versions::ApiVersionsRequest;
+use crate::wire::protocol::messages::fetch::FetchRequest;
+use crate::wire::protocol::messages::{acls, log_dirs as dirs, metadata as meta, offsets, quorum, replicas};
 
 /// Builds a message from the given fields and the defaults of the others.
 macro_rules! message {

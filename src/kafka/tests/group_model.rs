@@ -23,10 +23,10 @@ use crate::kafka::group::classic::{Caller, Client, GroupError, JoinedMember, Joi
 use crate::kafka::group::classic_adapter::{Subscription, encode_assignment};
 use crate::kafka::group::consumer_protocol::{MemberError, MemberHeartbeat};
 use crate::kafka::group::registry::{ClientGroup, ClientGroups};
-use crate::kafka::protocol::messages::consumer_protocol::{
+use crate::wire::protocol::messages::consumer_protocol::{
     ConsumerProtocolAssignment, ConsumerProtocolSubscription, TopicPartition as OfTopic,
 };
-use crate::kafka::protocol::wire::{Field, Reader, Writer};
+use crate::wire::protocol::wire::{Field, Reader, Writer};
 
 type Places = SortedSet<(String, u32)>;
 

@@ -27,19 +27,19 @@ use crate::kafka::context::RequestContext;
 use crate::kafka::group::classic::Caller;
 use crate::kafka::group::classic_adapter::{Subscription, encode_assignment};
 use crate::kafka::group::registry::ClientGroups;
-use crate::kafka::protocol::error_code as code;
-use crate::kafka::protocol::messages::consumer_groups::{
-    ConsumerGroupDescribeRequest, ConsumerGroupDescribeResponse, DescribedGroup as ConsumerGroup,
-};
-use crate::kafka::protocol::messages::consumer_protocol::{
-    ConsumerProtocolAssignment, ConsumerProtocolSubscription, TopicPartition,
-};
-use crate::kafka::protocol::messages::group_admin::*;
-use crate::kafka::protocol::messages::groups::*;
-use crate::kafka::protocol::messages::share_groups::{ShareGroupHeartbeatRequest, ShareGroupHeartbeatResponse};
-use crate::kafka::protocol::wire::{Field, Reader, Writer};
 use crate::platform::fs::Simulated;
 use crate::platform::time::Clock;
+use crate::wire::protocol::error_code as code;
+use crate::wire::protocol::messages::consumer_groups::{
+    ConsumerGroupDescribeRequest, ConsumerGroupDescribeResponse, DescribedGroup as ConsumerGroup,
+};
+use crate::wire::protocol::messages::consumer_protocol::{
+    ConsumerProtocolAssignment, ConsumerProtocolSubscription, TopicPartition,
+};
+use crate::wire::protocol::messages::group_admin::*;
+use crate::wire::protocol::messages::groups::*;
+use crate::wire::protocol::messages::share_groups::{ShareGroupHeartbeatRequest, ShareGroupHeartbeatResponse};
+use crate::wire::protocol::wire::{Field, Reader, Writer};
 
 type Beat = ConsumerGroupHeartbeatRequest<'static>;
 type Joined = JoinGroupResponse<'static>;

@@ -22,13 +22,13 @@ use crate::kafka::group::classic::MEMBERS_MAX;
 use crate::kafka::group::classic_adapter::{encode_assignment, encode_topics};
 use crate::kafka::group::registry::ClientGroups;
 use crate::kafka::handlers::answer;
-use crate::kafka::protocol::error_code as code;
-use crate::kafka::protocol::messages::consumer_groups::{ConsumerGroupDescribeRequest, ConsumerGroupDescribeResponse};
-use crate::kafka::protocol::messages::group_admin::*;
-use crate::kafka::protocol::messages::group_offsets::*;
-use crate::kafka::protocol::messages::groups::*;
-use crate::kafka::protocol::messages::header::{RequestHeader, read_response, request_frame};
-use crate::kafka::protocol::wire::{Message, Reader};
+use crate::wire::protocol::error_code as code;
+use crate::wire::protocol::messages::consumer_groups::{ConsumerGroupDescribeRequest, ConsumerGroupDescribeResponse};
+use crate::wire::protocol::messages::group_admin::*;
+use crate::wire::protocol::messages::group_offsets::*;
+use crate::wire::protocol::messages::groups::*;
+use crate::wire::protocol::messages::header::{RequestHeader, read_response, request_frame};
+use crate::wire::protocol::wire::{Message, Reader};
 
 /// Encodes a request, dispatches it, and decodes the response.
 pub(super) async fn ask<Request, Response>(session: &RequestContext, request: Request, version: i16) -> Response

@@ -18,13 +18,13 @@ use crate::kafka::context::RequestContext;
 use crate::kafka::context::testing::run;
 use crate::kafka::handlers::offset_commit::{offset_commit, offset_delete, offset_fetch};
 use crate::kafka::handlers::transactions::txn_offset_commit;
-use crate::kafka::protocol::error_code as code;
-use crate::kafka::protocol::messages::group_offsets::*;
-use crate::kafka::protocol::messages::transactions::{
-    TxnOffsetCommitRequest, TxnOffsetCommitRequestPartition, TxnOffsetCommitRequestTopic,
-};
 use crate::kafka::txn::coordinator::Transactions;
 use crate::kafka::txn::metadata::TransactionState;
+use crate::wire::protocol::error_code as code;
+use crate::wire::protocol::messages::group_offsets::*;
+use crate::wire::protocol::messages::transactions::{
+    TxnOffsetCommitRequest, TxnOffsetCommitRequestPartition, TxnOffsetCommitRequestTopic,
+};
 
 /// A broker with the topic `t`, and a client that commits for the group `g`.
 struct World {

@@ -34,24 +34,24 @@ use crate::kafka::handlers::fetch::fetch;
 use crate::kafka::handlers::init_producer_id::init_producer_id;
 use crate::kafka::handlers::list_offsets::{delete_records, list_offsets, offset_for_leader_epoch};
 use crate::kafka::handlers::produce::produce;
-use crate::kafka::protocol::error_code;
-use crate::kafka::protocol::messages::fetch::{
-    FetchPartition, FetchRequest, FetchResponse, FetchTopic, PartitionData, ReplicaState,
-};
-use crate::kafka::protocol::messages::offsets::{
-    DeleteRecordsPartition, DeleteRecordsRequest, DeleteRecordsTopic, ListOffsetsPartition, ListOffsetsRequest,
-    ListOffsetsTopic, OffsetForLeaderEpochRequest, OffsetForLeaderPartition, OffsetForLeaderTopic,
-};
-use crate::kafka::protocol::messages::produce::{
-    PartitionProduceData, PartitionProduceResponse, ProduceRequest, TopicProduceData,
-};
-use crate::kafka::protocol::messages::producers::InitProducerIdRequest;
-use crate::kafka::protocol::wire::{Message, Writer};
 use crate::log::cursor::Committed;
 use crate::log::writer::EncodedBatch;
 use crate::net::security::auth_state::AuthState;
 use crate::platform::fs::{Fs, Simulated};
 use crate::platform::time::Clock;
+use crate::wire::protocol::error_code;
+use crate::wire::protocol::messages::fetch::{
+    FetchPartition, FetchRequest, FetchResponse, FetchTopic, PartitionData, ReplicaState,
+};
+use crate::wire::protocol::messages::offsets::{
+    DeleteRecordsPartition, DeleteRecordsRequest, DeleteRecordsTopic, ListOffsetsPartition, ListOffsetsRequest,
+    ListOffsetsTopic, OffsetForLeaderEpochRequest, OffsetForLeaderPartition, OffsetForLeaderTopic,
+};
+use crate::wire::protocol::messages::produce::{
+    PartitionProduceData, PartitionProduceResponse, ProduceRequest, TopicProduceData,
+};
+use crate::wire::protocol::messages::producers::InitProducerIdRequest;
+use crate::wire::protocol::wire::{Message, Writer};
 
 pub(crate) fn broker() -> Broker {
     let broker = Broker::in_memory().expect("opens");

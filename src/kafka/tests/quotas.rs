@@ -16,9 +16,9 @@ use crate::kafka::context::testing::run;
 use crate::kafka::handlers::fetch::fetch;
 use crate::kafka::handlers::produce::produce;
 use crate::kafka::handlers::quotas::{alter_client_quotas, describe_client_quotas};
-use crate::kafka::protocol::error_code;
-use crate::kafka::protocol::messages::fetch::FetchResponse;
-use crate::kafka::protocol::messages::quotas::{
+use crate::wire::protocol::error_code;
+use crate::wire::protocol::messages::fetch::FetchResponse;
+use crate::wire::protocol::messages::quotas::{
     AlterClientQuotasRequest, AlteredQuota, ComponentData, DescribeClientQuotasRequest, EntityData, OpData,
 };
 

@@ -12,11 +12,11 @@ use crate::kafka::handlers::config_resources::list_config_resources;
 use crate::kafka::handlers::configs::{
     BROKER, BROKER_LOGGER, CLIENT_METRICS, GROUP, TOPIC, alter_configs, describe_configs, incremental_alter_configs,
 };
-use crate::kafka::protocol::error_code::{
+use crate::wire::protocol::error_code::{
     INVALID_CONFIG, INVALID_REQUEST, INVALID_TOPIC_EXCEPTION, UNKNOWN_TOPIC_OR_PARTITION, UNSUPPORTED_VERSION,
 };
-use crate::kafka::protocol::messages::config_resources::ListConfigResourcesRequest;
-use crate::kafka::protocol::messages::configs::{
+use crate::wire::protocol::messages::config_resources::ListConfigResourcesRequest;
+use crate::wire::protocol::messages::configs::{
     AlterConfigsRequest, AlterConfigsResource, AlterableConfig, DescribeConfigsRequest, DescribeConfigsResource,
     DescribeConfigsResourceResult, DescribeConfigsResult, IncrementalAlterConfigsRequest,
     IncrementalAlterConfigsResource, IncrementalAlterableConfig,

@@ -12,7 +12,6 @@ use crate::broker::auth::acl::Acl;
 use crate::broker::auth::principal::Principal;
 use crate::broker::auth::quota::{Quota, QuotaEntity};
 use crate::broker::auth::resource::{Operation, Resource};
-use crate::clients::queue::builder::metrics;
 use crate::common::config::{CleanupPolicy, Start, TopicConfig};
 use crate::common::record::Record;
 use crate::common::types::Timestamp;
@@ -25,17 +24,18 @@ use crate::kafka::handlers::share_group::{self, share_group_describe, share_grou
 use crate::kafka::handlers::share_offsets::{
     alter_share_group_offsets, delete_share_group_offsets, describe_share_group_offsets,
 };
-use crate::kafka::protocol::error_code::*;
-use crate::kafka::protocol::messages::group_admin::{DeleteGroupsRequest, ListGroupsRequest};
-use crate::kafka::protocol::messages::groups::ConsumerGroupHeartbeatRequest;
-use crate::kafka::protocol::messages::share_fetch::*;
-use crate::kafka::protocol::messages::share_group_admin::{DescribedGroup, ShareGroupDescribeRequest};
-use crate::kafka::protocol::messages::share_groups::*;
 use crate::kafka::share::service::ShareService;
 use crate::kafka::share::testing::*;
 use crate::log::writer::EncodedBatch;
 use crate::platform::fs::Simulated;
 use crate::platform::time::Clock;
+use crate::queue::builder::metrics;
+use crate::wire::protocol::error_code::*;
+use crate::wire::protocol::messages::group_admin::{DeleteGroupsRequest, ListGroupsRequest};
+use crate::wire::protocol::messages::groups::ConsumerGroupHeartbeatRequest;
+use crate::wire::protocol::messages::share_fetch::*;
+use crate::wire::protocol::messages::share_group_admin::{DescribedGroup, ShareGroupDescribeRequest};
+use crate::wire::protocol::messages::share_groups::*;
 
 /// A broker with the topic `t`, whose share group `g` starts at the earliest record.
 struct Setup {

@@ -35,18 +35,18 @@ use crate::kafka::handlers::list_offsets::list_offsets;
 use crate::kafka::handlers::offset_commit::offset_fetch;
 use crate::kafka::handlers::produce::produce;
 use crate::kafka::handlers::transactions::{add_offsets_to_txn, add_partitions_to_txn, end_txn, txn_offset_commit};
-use crate::kafka::protocol::error_code;
-use crate::kafka::protocol::messages::fetch::FetchRequest;
-use crate::kafka::protocol::messages::group_offsets::{OffsetFetchRequest, OffsetFetchRequestTopic};
-use crate::kafka::protocol::messages::offsets::{ListOffsetsPartition, ListOffsetsRequest, ListOffsetsTopic};
-use crate::kafka::protocol::messages::produce::ProduceRequest;
-use crate::kafka::protocol::messages::producers::InitProducerIdRequest;
-use crate::kafka::protocol::messages::transactions::{
+use crate::kafka::txn::coordinator::Transactions;
+use crate::kafka::txn::metadata::TransactionState;
+use crate::wire::protocol::error_code;
+use crate::wire::protocol::messages::fetch::FetchRequest;
+use crate::wire::protocol::messages::group_offsets::{OffsetFetchRequest, OffsetFetchRequestTopic};
+use crate::wire::protocol::messages::offsets::{ListOffsetsPartition, ListOffsetsRequest, ListOffsetsTopic};
+use crate::wire::protocol::messages::produce::ProduceRequest;
+use crate::wire::protocol::messages::producers::InitProducerIdRequest;
+use crate::wire::protocol::messages::transactions::{
     AddOffsetsToTxnRequest, AddPartitionsToTxnRequest, AddPartitionsToTxnTopic, AddPartitionsToTxnTransaction,
     EndTxnRequest, TxnOffsetCommitRequest, TxnOffsetCommitRequestPartition, TxnOffsetCommitRequestTopic,
 };
-use crate::kafka::txn::coordinator::Transactions;
-use crate::kafka::txn::metadata::TransactionState;
 
 const NAME: &str = "loader";
 

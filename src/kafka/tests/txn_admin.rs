@@ -15,16 +15,16 @@ use super::transactions::{COMMITTED, Loader, read};
 use crate::kafka::context::RequestContext;
 use crate::kafka::context::testing::run;
 use crate::kafka::handlers::txn_admin::{describe_transactions, list_transactions, write_txn_markers};
-use crate::kafka::protocol::error_code as code;
-use crate::kafka::protocol::messages::transactions::{
+use crate::kafka::txn::coordinator::Transactions;
+use crate::kafka::txn::metadata::TransactionState;
+use crate::wire::protocol::error_code as code;
+use crate::wire::protocol::messages::transactions::{
     DescribeTransactionsRequest, ListTransactionsRequest, TransactionState as Described,
 };
-use crate::kafka::protocol::messages::txn_markers::{
+use crate::wire::protocol::messages::txn_markers::{
     WriteTxnMarkersRequest, WriteTxnMarkersRequestWritableTxnMarker as Marker,
     WriteTxnMarkersRequestWritableTxnMarkerTopic as MarkerTopic,
 };
-use crate::kafka::txn::coordinator::Transactions;
-use crate::kafka::txn::metadata::TransactionState;
 
 const START: i64 = 1_000_000;
 

@@ -29,18 +29,18 @@ use crate::kafka::handlers::describe_producers::describe_producers;
 use crate::kafka::handlers::fetch::fetch;
 use crate::kafka::handlers::produce::produce;
 use crate::kafka::leader_view::FaultHits;
-use crate::kafka::protocol::error_code::{
+use crate::log::writer::EncodedBatch;
+use crate::platform::fs::Simulated;
+use crate::platform::time::Clock;
+use crate::ring::Notify;
+use crate::wire::protocol::error_code::{
     CORRUPT_MESSAGE, INVALID_PRODUCER_EPOCH, INVALID_PRODUCER_ID_MAPPING, INVALID_RECORD, INVALID_TIMESTAMP,
     INVALID_TOPIC_EXCEPTION, INVALID_TXN_STATE, MESSAGE_TOO_LARGE, NOT_LEADER_OR_FOLLOWER,
     OUT_OF_ORDER_SEQUENCE_NUMBER, RECORD_LIST_TOO_LARGE, TOPIC_AUTHORIZATION_FAILED, TRANSACTION_ABORTABLE,
     TRANSACTIONAL_ID_AUTHORIZATION_FAILED, UNKNOWN_TOPIC_OR_PARTITION,
 };
-use crate::kafka::protocol::messages::produce::{PartitionProduceResponse, ProduceRequest};
-use crate::kafka::protocol::messages::producers::{DescribeProducersRequest, DescribeProducersTopicRequest};
-use crate::log::writer::EncodedBatch;
-use crate::platform::fs::Simulated;
-use crate::platform::time::Clock;
-use crate::ring::Notify;
+use crate::wire::protocol::messages::produce::{PartitionProduceResponse, ProduceRequest};
+use crate::wire::protocol::messages::producers::{DescribeProducersRequest, DescribeProducersTopicRequest};
 
 const NOW: i64 = 1_700_000_000_000;
 const APPEND_TIME: (&str, &str) = ("message.timestamp.type", "LogAppendTime");

@@ -41,7 +41,7 @@ use crate::platform::sync::plain::{Mutex, RwLock};
 
 use super::metadata::{TransactionMetadata, TransactionState};
 use super::state_store::{Table, TxnRecord, metadata_record};
-use crate::kafka::protocol::error_code;
+use crate::wire::protocol::error_code;
 
 /// Lazily loaded holder of a broker's [`TransactionCoordinator`].
 #[derive(Debug)]

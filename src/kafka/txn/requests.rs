@@ -17,7 +17,7 @@ use crate::log::sync_many::sync_all;
 
 use super::coordinator::{CompletionResult, TransactionCoordinator, failed};
 use super::metadata::{PendingCommit, ProducerIdAndEpoch, TransactionMetadata, TransactionState};
-use crate::kafka::protocol::error_code;
+use crate::wire::protocol::error_code;
 
 impl TransactionCoordinator {
     /// Handles InitProducerId for a transactional ID: fences any previous producer, aborts its open transaction, and

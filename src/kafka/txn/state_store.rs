@@ -11,7 +11,7 @@ use crate::common::sorted::SortedMap;
 use crate::common::types::{Offset, Timestamp, TopicIdPartition};
 
 use super::metadata::{ProducerIdAndEpoch, TransactionMetadata, TransactionState, decode_place, put_place};
-use crate::kafka::protocol::error_code;
+use crate::wire::protocol::error_code;
 
 const PRODUCER_KEY: u16 = 1; // F-23
 const ABORTED_KEY: u16 = 2; // F-23

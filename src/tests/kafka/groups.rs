@@ -1,9 +1,9 @@
 //! Tests of Kafka's group protocols across a change of coordinator.
 
 use super::support::{Cluster, until};
-use crate::kafka::protocol::error_code as code;
-use crate::kafka::protocol::messages::group_admin::{ListGroupsRequest, ListGroupsResponse};
-use crate::kafka::protocol::messages::groups::{ConsumerGroupHeartbeatRequest, ConsumerGroupHeartbeatResponse};
+use crate::wire::protocol::error_code as code;
+use crate::wire::protocol::messages::group_admin::{ListGroupsRequest, ListGroupsResponse};
+use crate::wire::protocol::messages::groups::{ConsumerGroupHeartbeatRequest, ConsumerGroupHeartbeatResponse};
 
 /// Sends the heartbeat to each node until the coordinator accepts it. Returns that node and its response.
 fn send(

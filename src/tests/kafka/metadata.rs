@@ -10,23 +10,23 @@ use crate::broker::Broker;
 use crate::common::config::Acks;
 use crate::common::record::Record;
 use crate::common::types::Timestamp;
-use crate::kafka::client::{Client, Dial, Sending, Stream};
-use crate::kafka::protocol::messages::fetch::{FetchPartition, FetchRequest, FetchResponse, FetchTopic};
-use crate::kafka::protocol::messages::metadata::{
+use crate::platform::fs::Simulated;
+use crate::platform::time::{Clock, Deadline};
+use crate::remote::client::{Client, Dial, Sending, Stream};
+use crate::wire::protocol::messages::fetch::{FetchPartition, FetchRequest, FetchResponse, FetchTopic};
+use crate::wire::protocol::messages::metadata::{
     DescribeClusterRequest, DescribeClusterResponse, MetadataRequest, MetadataResponse, MetadataResponsePartition,
 };
-use crate::kafka::protocol::messages::offsets::{
+use crate::wire::protocol::messages::offsets::{
     ListOffsetsPartition, ListOffsetsRequest, ListOffsetsResponse, ListOffsetsTopic, OffsetForLeaderEpochRequest,
     OffsetForLeaderEpochResponse, OffsetForLeaderPartition, OffsetForLeaderTopic,
 };
-use crate::kafka::protocol::messages::quorum::{
+use crate::wire::protocol::messages::quorum::{
     DescribeQuorumRequest, DescribeQuorumRequestTopicData, DescribeQuorumResponse,
 };
-use crate::kafka::protocol::messages::replicas::{
+use crate::wire::protocol::messages::replicas::{
     ElectLeadersRequest, ElectLeadersRequestTopicPartitions, ElectLeadersResponse,
 };
-use crate::platform::fs::Simulated;
-use crate::platform::time::{Clock, Deadline};
 
 /// Returns the metadata of all topics, after checking that it names no leader or controller that it does not list.
 fn metadata(connection: &mut Connection) -> MetadataResponse<'static> {

@@ -11,13 +11,13 @@ use crate::common::config::{Acks, TopicConfig};
 use crate::common::error::Error;
 use crate::common::record::Record;
 use crate::common::types::Timestamp;
-use crate::kafka::protocol::error_code::{
+use crate::log::Cursor;
+use crate::wire::protocol::error_code::{
     NOT_ENOUGH_REPLICAS, NOT_LEADER_OR_FOLLOWER, REQUEST_TIMED_OUT, UNKNOWN_TOPIC_OR_PARTITION,
 };
-use crate::kafka::protocol::messages::produce::{
+use crate::wire::protocol::messages::produce::{
     PartitionProduceData, PartitionProduceResponse, ProduceRequest, ProduceResponse, TopicProduceData,
 };
-use crate::log::Cursor;
 
 /// Creates the topic `u` with one partition, and returns it as each node has it.
 fn create(cluster: &Cluster, settings: &[(&str, &str)]) -> [Topic; 3] {

@@ -5,7 +5,7 @@ use std::net::SocketAddr;
 use super::support::{Cluster, Connection, TIMEOUT, until};
 use crate::broker::Broker;
 use crate::common::record::Record;
-use crate::kafka::protocol::messages::configs::{
+use crate::wire::protocol::messages::configs::{
     DescribeConfigsRequest, DescribeConfigsResource, DescribeConfigsResponse, IncrementalAlterConfigsRequest,
     IncrementalAlterConfigsResource, IncrementalAlterConfigsResponse, IncrementalAlterableConfig,
 };

@@ -5,15 +5,15 @@ use std::time::Duration;
 
 use super::support::{Cluster, Connection, TIMEOUT, until};
 use crate::broker::Broker;
-use crate::clients::queue::builder::metrics;
 use crate::common::config::Start;
 use crate::common::record::Record;
-use crate::kafka::protocol::messages::share_fetch::{ShareFetchRequest, ShareFetchResponse};
-use crate::kafka::protocol::messages::share_groups::{
-    AlterShareGroupOffsetsResponse, DescribeShareGroupOffsetsResponse, ShareGroupHeartbeatResponse,
-};
 use crate::kafka::share::testing::{
     ACCEPT, RELEASE, RENEW, alter_request, fetch_of, heartbeat_of, offsets_request, ranges,
+};
+use crate::queue::builder::metrics;
+use crate::wire::protocol::messages::share_fetch::{ShareFetchRequest, ShareFetchResponse};
+use crate::wire::protocol::messages::share_groups::{
+    AlterShareGroupOffsetsResponse, DescribeShareGroupOffsetsResponse, ShareGroupHeartbeatResponse,
 };
 
 #[test]
@@ -166,7 +166,7 @@ fn listing_groups_fails_while_a_node_in_the_metadata_is_unreachable() {
     use std::io::ErrorKind;
     use std::net::TcpStream;
 
-    use crate::kafka::client::{Client, ClientError, Dial, Stream};
+    use crate::remote::client::{Client, ClientError, Dial, Stream};
 
     let cluster = Cluster::start(1);
     let unreachable = cluster.address(1).to_string();

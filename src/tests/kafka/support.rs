@@ -8,10 +8,10 @@ use tempfile::TempDir;
 
 use crate::broker::Broker;
 use crate::cluster::config::ClusterConfig;
-use crate::kafka::protocol::messages::header::{read_response, request_frame};
-use crate::kafka::protocol::wire::{Message, Reader};
 use crate::net::test_ports::free_address;
 use crate::server::Listener;
+use crate::wire::protocol::messages::header::{read_response, request_frame};
+use crate::wire::protocol::wire::{Message, Reader};
 
 /// The deadline of every wait. Only a failing test reaches it.
 pub(super) const TIMEOUT: Duration = Duration::from_secs(60);

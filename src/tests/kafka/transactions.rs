@@ -1,11 +1,11 @@
 //! Tests of transactions on three nodes: the order of offsets across a coordinator change, and the admin APIs.
 
 use super::support::{Cluster, Connection, until};
-use crate::kafka::protocol::error_code as code;
-use crate::kafka::protocol::messages::group_offsets::*;
-use crate::kafka::protocol::messages::producers::{InitProducerIdRequest, InitProducerIdResponse};
-use crate::kafka::protocol::messages::transactions::*;
-use crate::kafka::protocol::messages::txn_markers::*;
+use crate::wire::protocol::error_code as code;
+use crate::wire::protocol::messages::group_offsets::*;
+use crate::wire::protocol::messages::producers::{InitProducerIdRequest, InitProducerIdResponse};
+use crate::wire::protocol::messages::transactions::*;
+use crate::wire::protocol::messages::txn_markers::*;
 
 /// The codes after which a client tries again, perhaps at another node.
 const RETRIABLE: [i16; 8] = [3, 5, 6, 7, 14, 15, 16, 51];

@@ -8,8 +8,8 @@ use crate::common::config::resource::{Overrides, ResourceConfig};
 use crate::common::config::syntax::{ValueType, list_items};
 use crate::common::config::topic_settings::{PARTITIONS, Setting};
 use crate::common::error::{Error, Result};
-use crate::kafka::protocol::api_error::ApiError;
-use crate::kafka::protocol::error_code;
+use crate::wire::protocol::api_error::ApiError;
+use crate::wire::protocol::error_code;
 
 /// Kafka's codes for the operations of IncrementalAlterConfigs.
 pub(crate) const SET: i8 = 0;

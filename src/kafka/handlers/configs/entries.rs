@@ -8,7 +8,7 @@ use crate::common::config::resource::{Overrides, ResourceConfig, ResourceSetting
 use crate::common::config::syntax::ValueType;
 use crate::common::config::topic_settings::{PARTITIONS, SETTINGS, Setting};
 use crate::common::sorted::CompactSort;
-use crate::kafka::protocol::messages::configs::{DescribeConfigsResourceResult, DescribeConfigsSynonym};
+use crate::wire::protocol::messages::configs::{DescribeConfigsResourceResult, DescribeConfigsSynonym};
 
 pub(super) type Entry = DescribeConfigsResourceResult<'static>;
 

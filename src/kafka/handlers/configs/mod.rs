@@ -20,13 +20,13 @@ use crate::kafka::authorize::check;
 use crate::kafka::context::RequestContext;
 use crate::kafka::handlers::configs::change::{Change, change_overrides, changed, repeated};
 use crate::kafka::handlers::configs::entries::Entry;
-use crate::kafka::protocol::api_error::{ApiError, denied, outcome};
-use crate::kafka::protocol::error_code;
-use crate::kafka::protocol::messages::configs::{
+use crate::wire::protocol::api_error::{ApiError, denied, outcome};
+use crate::wire::protocol::error_code;
+use crate::wire::protocol::messages::configs::{
     AlterConfigsRequest, AlterConfigsResourceResponse, AlterConfigsResponse, DescribeConfigsRequest,
     DescribeConfigsResponse, DescribeConfigsResult, IncrementalAlterConfigsRequest, IncrementalAlterConfigsResponse,
 };
-use crate::kafka::protocol::messages::topics::CreatableTopicConfigs;
+use crate::wire::protocol::messages::topics::CreatableTopicConfigs;
 
 /// Kafka's codes for the types of config resources.
 pub(crate) const TOPIC: i8 = 2;

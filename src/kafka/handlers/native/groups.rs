@@ -5,8 +5,8 @@ use crate::broker::group::offsets::Commit;
 use crate::common::error::{Error, Result};
 use crate::common::types::check_name;
 use crate::kafka::context::RequestContext;
-use crate::kafka::native::encode;
-use crate::kafka::native::groups::GroupRequest;
+use crate::wire::native::encode;
+use crate::wire::native::groups::GroupRequest;
 
 /// Runs a request. This blocks.
 pub(super) fn run(session: &RequestContext, request: GroupRequest) -> Result<Vec<u8>> {

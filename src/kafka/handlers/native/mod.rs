@@ -7,10 +7,10 @@ mod groups;
 
 use crate::common::error::Result;
 use crate::kafka::context::RequestContext;
-use crate::kafka::native::error::RemoteError;
-use crate::kafka::native::{NativeRequest, encode};
-use crate::kafka::protocol::error_code;
-use crate::kafka::protocol::messages::native::{NativeApiRequest, NativeApiResponse, decode_payload};
+use crate::wire::native::error::RemoteError;
+use crate::wire::native::{NativeRequest, encode};
+use crate::wire::protocol::error_code;
+use crate::wire::protocol::messages::native::{NativeApiRequest, NativeApiResponse, decode_payload};
 
 /// Handles Native on any node.
 pub(crate) async fn native(

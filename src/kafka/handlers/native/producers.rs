@@ -20,12 +20,12 @@ use crate::common::types::{Offset, Timestamp, TopicId, TopicIdPartition};
 use crate::kafka::context::RequestContext;
 use crate::kafka::group::classic::Caller;
 use crate::kafka::group::registry::ClientGroups;
-use crate::kafka::native::encode;
-use crate::kafka::native::producers::{AtomicCommit, ProducerRequest};
 use crate::kafka::resolve::check_leader;
 use crate::log::sync_many::sync_all;
 use crate::log::writer::EncodedBatch;
 use crate::platform::time::Deadline;
+use crate::wire::native::encode;
+use crate::wire::native::producers::{AtomicCommit, ProducerRequest};
 
 /// Runs a request. This blocks.
 pub(super) fn run(session: &RequestContext, request: ProducerRequest) -> Result<Vec<u8>> {

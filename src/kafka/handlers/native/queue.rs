@@ -1,4 +1,4 @@
-//! Authorizes the requests of [worker sessions](crate::kafka::native::queue), and charges their quotas.
+//! Authorizes the requests of [worker sessions](crate::wire::native::queue), and charges their quotas.
 
 use std::time::Duration;
 
@@ -6,14 +6,14 @@ use super::producers::admit_output;
 use crate::broker::auth::quota::QuotaType;
 use crate::broker::auth::resource::{Operation, Resource};
 use crate::broker::partition::atomic_batch::PartitionBatch;
-use crate::clients::queue::remote_call::Settlement;
 use crate::common::error::{Error, Result};
 use crate::common::types::TopicName;
 use crate::kafka::context::RequestContext;
-use crate::kafka::native::queue::{
+use crate::kafka::share::service::ShareService;
+use crate::queue::remote::call::Settlement;
+use crate::wire::native::queue::{
     CALLS_MAX, CallError, WorkerAnswer, WorkerCall, WorkerOperation, WorkerReply, WorkerRequest,
 };
-use crate::kafka::share::service::ShareService;
 
 /// How long a node waits for a topic that the client names. Another node may just have created it.
 const NEW_TOPIC_WAIT: Duration = Duration::from_secs(2);

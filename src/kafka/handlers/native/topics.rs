@@ -10,9 +10,9 @@ use crate::common::error::{Error, Result};
 use crate::common::sorted::SortedSet;
 use crate::common::types::{TopicId, TopicName};
 use crate::kafka::context::RequestContext;
-use crate::kafka::native::encode;
-use crate::kafka::native::topics::{ListVersion, StoredConfig, TopicList, TopicRequest};
 use crate::platform::sync::plain::Mutex;
+use crate::wire::native::encode;
+use crate::wire::native::topics::{ListVersion, StoredConfig, TopicList, TopicRequest};
 
 /// The longest wait of a `Watch`. It is short, because a listener that closes waits for its requests.
 const WATCH_WAIT: Duration = Duration::from_millis(500);

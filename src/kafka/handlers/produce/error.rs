@@ -5,8 +5,8 @@ use std::borrow::Cow;
 use crate::batch::BatchError;
 use crate::broker::partition::Partition;
 use crate::common::error::Error;
-use crate::kafka::protocol::error_code;
-use crate::kafka::protocol::messages::produce::{BatchIndexAndErrorMessage, PartitionProduceResponse};
+use crate::wire::protocol::error_code;
+use crate::wire::protocol::messages::produce::{BatchIndexAndErrorMessage, PartitionProduceResponse};
 
 /// First Produce version that has the error `TRANSACTION_ABORTABLE`.
 const ABORTABLE_FROM: i16 = 11;

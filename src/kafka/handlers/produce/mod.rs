@@ -32,14 +32,14 @@ use crate::kafka::context::connection_state::PreviousBatch;
 use crate::kafka::handlers::produce::error::ProduceError;
 use crate::kafka::handlers::produce::store::{ACKS_ALL, ProposedBatch, Stored, Storing};
 use crate::kafka::handlers::produce::validation::{RawBatch, check_request};
-use crate::kafka::protocol::error_code;
-use crate::kafka::protocol::messages::produce::{
-    LeaderIdAndEpoch, NodeEndpoint, PartitionProduceData, PartitionProduceResponse, ProduceRequest, ProduceResponse,
-    TopicProduceData, TopicProduceResponse,
-};
 use crate::kafka::resolve::{check_leader, open_for_appends};
 use crate::log::Log;
 use crate::log::until_durable::{UntilDurable, until_each_durable};
+use crate::wire::protocol::error_code;
+use crate::wire::protocol::messages::produce::{
+    LeaderIdAndEpoch, NodeEndpoint, PartitionProduceData, PartitionProduceResponse, ProduceRequest, ProduceResponse,
+    TopicProduceData, TopicProduceResponse,
+};
 
 /// A batch that has been appended to a partition's log and must be fsynced before the Produce response is sent.
 struct Unsynced {

@@ -15,11 +15,11 @@ use crate::common::types::Offset;
 use crate::kafka::context::RequestContext;
 use crate::kafka::handlers::produce::error::ProduceError;
 use crate::kafka::handlers::produce::validation::{RawBatch, check_content, check_stored_size};
-use crate::kafka::protocol::error_code;
-use crate::kafka::protocol::messages::produce::{PartitionProduceResponse, ProduceRequest};
 use crate::kafka::txn::coordinator::{TransactionCoordinator, Transactions};
 use crate::kafka::txn::metadata::ProducerIdAndEpoch;
 use crate::log::writer::EncodedBatch;
+use crate::wire::protocol::error_code;
+use crate::wire::protocol::messages::produce::{PartitionProduceResponse, ProduceRequest};
 
 /// The value of `acks` with which a client asks for durability.
 pub(super) const ACKS_ALL: i16 = -1;

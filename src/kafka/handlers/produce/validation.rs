@@ -19,9 +19,9 @@ use crate::common::error::Error;
 use crate::common::record::RecordView;
 use crate::kafka::context::RequestContext;
 use crate::kafka::handlers::produce::error::ProduceError;
-use crate::kafka::protocol::error_code;
-use crate::kafka::protocol::messages::produce::ProduceRequest;
 use crate::log::config::Settings;
+use crate::wire::protocol::error_code;
+use crate::wire::protocol::messages::produce::ProduceRequest;
 
 /// First Produce version that supports zstd.
 const ZSTD_FROM: i16 = 7;

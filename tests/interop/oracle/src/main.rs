@@ -17,10 +17,10 @@ compile_error!("run this package with `cargo test`: it needs sample messages tha
 
 #[allow(unused, reason = "only part of the included module is used")]
 #[macro_use]
-#[path = "../../../../src/kafka/protocol/messages/mod.rs"]
+#[path = "../../../../src/wire/protocol/messages/mod.rs"]
 mod messages;
 #[allow(unused, reason = "only part of the included module is used")]
-#[path = "../../../../src/kafka/protocol/wire.rs"]
+#[path = "../../../../src/wire/protocol/wire.rs"]
 mod wire;
 
 use std::collections::BTreeMap;

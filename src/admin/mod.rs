@@ -1,0 +1,4 @@
+//! The administration of consumer groups and queues, and the computation of their lag.
+
+pub(crate) mod queues;
+pub(crate) mod groups;

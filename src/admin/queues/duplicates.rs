@@ -1,0 +1,69 @@
+//! Finds the records that a queue will drop as duplicates when it reads them, so that they do not count as jobs.
+
+use std::ops::{ControlFlow, Range};
+
+use crate::admin::queues::job_log::{JobLog, ScanBudget};
+use crate::admin::queues::state::StateHandle;
+use crate::common::sorted::SortedMap;
+use crate::common::types::{Offset, TopicId};
+use crate::log::isolation::index::LAG_SCAN_BYTES;
+use crate::queue::job_options::JobHeaders;
+use crate::queue::store::job_ids::{JobId, JobIds};
+use crate::queue::store::state_record::Key;
+
+/// The number of IDs that are looked up under one hold of the lock of the state.
+const IDS_AT_ONCE: usize = 4096;
+
+/// The search for the unread duplicates of one queue. All its partitions share the budget, and those of a topic the IDs.
+pub(super) struct Duplicates {
+    budget: ScanBudget,
+    /// The IDs of the unread jobs that are not duplicates.
+    unread_ids: SortedMap<TopicId, JobIds>,
+    /// The result for each partition. In a second search, every job would be a duplicate of itself.
+    found: SortedMap<Key, Vec<Offset>>,
+}
+
+impl Duplicates {
+    pub(super) fn new() -> Self {
+        Self { budget: ScanBudget(LAG_SCAN_BYTES), unread_ids: SortedMap::new(), found: SortedMap::new() }
+    }
+
+    /// Returns the offsets of the duplicates among the `unread` records of a partition, in order. The search ends when the
+    /// budget is spent, or at a read error, which workers receive.
+    pub(super) fn find(
+        &mut self,
+        key: &Key,
+        state: &StateHandle,
+        log: &dyn JobLog,
+        unread: &[Range<Offset>],
+    ) -> &[Offset] {
+        self.found.entry(key.clone()).or_insert_with(|| {
+            let (mut jobs, mut found) = (Vec::new(), Vec::new());
+            let _ = log.scan(if self.budget.0 > 0 { unread } else { &[] }, &mut |record| {
+                self.budget.spend(record)?;
+                if let Ok(JobHeaders { id: Some((id, until)), .. }) = JobHeaders::parse(record) {
+                    jobs.push((record.offset(), JobId::new(key.topic, id, record.timestamp(), until)));
+                }
+                ControlFlow::Continue(())
+            });
+            let unread_ids = self.unread_ids.entry(key.topic).or_default();
+            for jobs in jobs.chunks(IDS_AT_ONCE) {
+                state.read(|state| {
+                    let (row, stored_ids) = (state.row(key), state.ids_of(key));
+                    for (offset, id) in jobs {
+                        if let Some(row) = row.filter(|row| *offset < row.scanned) {
+                            // The queue has read the record meanwhile, and may have stored the ID for this very job.
+                            let is_dropped = row.saved.is_done(*offset) && row.parked.get(*offset).is_none();
+                            found.extend(is_dropped.then_some(*offset));
+                        } else if unread_ids.is_duplicate(id) || stored_ids.is_some_and(|ids| ids.is_duplicate(id)) {
+                            found.push(*offset);
+                        } else {
+                            unread_ids.insert(key.partition, *id);
+                        }
+                    }
+                });
+            }
+            found
+        })
+    }
+}

@@ -1,0 +1,170 @@
+//! The lag of a group, as descriptions, metrics, alerts, pipelines, the dashboard and the CLI all show it.
+//!
+//! [`positions`] decides in which partitions a group has a lag, and from which offset. [`Position::lag`] counts it, in a
+//! broker's log or in the files of a directory.
+
+use std::ops::Range;
+use std::slice;
+use std::sync::Arc;
+use std::time::Duration;
+
+use crate::admin::queues::backlog::{Backlog, StoredQueue};
+use crate::admin::queues::job_log::{JobLog, PartitionLog};
+use crate::admin::queues::lag::PartitionLag;
+use crate::broker::Broker;
+use crate::broker::group::offsets::Offsets;
+use crate::broker::partition::Partition;
+use crate::common::config::Visibility;
+use crate::common::error::Result;
+use crate::common::sorted::SortedMap;
+use crate::common::types::{Offset, PartitionId, TopicId, TopicIdPartition};
+use crate::log::isolation::index::LAG_SCAN_BYTES;
+
+/// Where a group stands in one partition.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) enum Position {
+    Committed(Offset),
+    /// A committed offset that is known to be beyond the log end.
+    BeyondEnd(Offset),
+    /// The group has no commit, and has not read the records from this offset on.
+    Uncommitted(Offset),
+}
+
+/// The positions of groups, by group and partition.
+pub(crate) type Positions = SortedMap<String, SortedMap<TopicIdPartition, Position>>;
+
+/// What the members of a group tell about the partitions without a commit.
+#[derive(Default)]
+pub(crate) struct Reading {
+    /// The offsets at which Headwater's consumers have started.
+    pub(crate) started: SortedMap<TopicIdPartition, Offset>,
+    /// The partitions of Kafka clients, which do not say where they have started.
+    pub(crate) assigned: Vec<TopicIdPartition>,
+}
+
+/// Returns the positions of the groups that `is_chosen` selects: in the partitions where they have a commit, in the other
+/// partitions of those topics, and in the partitions that their members are `reading`. Some topics may be deleted.
+pub(crate) fn positions(
+    offsets: Option<&Offsets>,
+    partition_counts: &SortedMap<TopicId, PartitionId>,
+    reading: SortedMap<String, Reading>,
+    is_chosen: impl Fn(&str) -> bool,
+) -> Positions {
+    let mut all = Positions::new();
+    for (group, Reading { assigned, .. }) in &reading {
+        // A client's assignor may name any partition.
+        let known = assigned.iter().filter(|(topic, at)| partition_counts.get(topic).is_some_and(|count| at < count));
+        all.insert(group.clone(), known.map(|place| (*place, Position::Uncommitted(0))).collect());
+    }
+    // These are read before the commits, so that a concurrent first commit is in at least one list.
+    for (group, place, offset) in offsets.into_iter().flat_map(|it| it.uncommitted(partition_counts, &is_chosen)) {
+        all.entry(group.to_string()).or_default().insert(place, Position::Uncommitted(offset));
+    }
+    for (group, Reading { started, .. }) in reading {
+        all.entry(group).or_default().extend(started.into_iter().map(|(place, at)| (place, Position::Uncommitted(at))));
+    }
+    for (group, place, offset) in offsets.into_iter().flat_map(Offsets::all) {
+        if is_chosen(&group) && partition_counts.contains_key(&place.0) {
+            all.entry(group.to_string()).or_default().insert(place, Position::Committed(offset));
+        }
+    }
+    all
+}
+
+impl Position {
+    /// Returns the committed offset, or else the first unread one in a log that starts at `log_start`.
+    pub(crate) fn offset(self, log_start: Offset) -> Offset {
+        match self {
+            Self::Committed(offset) | Self::BeyondEnd(offset) => offset,
+            Self::Uncommitted(offset) => offset.max(log_start),
+        }
+    }
+
+    /// Returns the first offset that counts as unread in a log that starts at `log_start`.
+    pub(crate) fn first_unread(self, log_start: Offset) -> Offset {
+        if self.is_beyond_end() { log_start } else { self.offset(log_start).max(log_start) }
+    }
+
+    /// Turns a commit into one beyond the log end if `is_beyond_end` says so of its offset.
+    pub(crate) fn checked(self, is_beyond_end: impl FnOnce(Offset) -> bool) -> Self {
+        match self {
+            Self::Committed(offset) if is_beyond_end(offset) => Self::BeyondEnd(offset),
+            position => position,
+        }
+    }
+
+    pub(crate) fn is_beyond_end(self) -> bool {
+        matches!(self, Self::BeyondEnd(_))
+    }
+
+    /// Counts the offsets from this position to the end of `log`, without transaction markers and aborted records. For a
+    /// queue, whose unfinished `jobs` are given, it counts those.
+    ///
+    /// As in Kafka, the offsets that retention has deleted after a commit count, and so do those that compaction has
+    /// emptied. A commit beyond the end does not show what the group has read, so the whole log counts, and at least 1.
+    ///
+    /// # Errors
+    /// As [`JobLog::count`].
+    pub(crate) fn lag(self, log: &dyn JobLog, jobs: Option<&Backlog>) -> Result<u64> {
+        let offsets = log.offsets();
+        match (self, jobs) {
+            (Self::BeyondEnd(_), _) => Ok(log.count(slice::from_ref(&offsets))?.max(1)),
+            (_, Some(jobs)) => jobs.lag(log),
+            (_, None) => log.count(slice::from_ref(&(self.offset(offsets.start).min(offsets.end)..offsets.end))),
+        }
+    }
+}
+
+/// A group's position in a partition that is open in this broker. It never waits for another node.
+pub(crate) struct OpenPosition<'a> {
+    pub(crate) position: Position,
+    pub(crate) partition: &'a Arc<Partition>,
+    jobs: Option<PartitionLag>,
+}
+
+impl<'a> OpenPosition<'a> {
+    /// `queue` is the group's state if a queue has committed for it.
+    pub(crate) fn new(position: Position, partition: &'a Arc<Partition>, queue: Option<&StoredQueue>) -> Self {
+        let queue = queue.filter(|queue| queue.owns(partition.log().partition_key()));
+        Self { position, partition, jobs: queue.map(|queue| PartitionLag::new(queue, partition)) }
+    }
+
+    /// Returns the committed offset, or else the first unread one.
+    pub(crate) fn offset(&self) -> Offset {
+        self.position.offset(self.partition.log().start())
+    }
+
+    /// Returns whether the lag is that of a queue.
+    #[cfg(feature = "network")]
+    pub(crate) fn is_queue(&self) -> bool {
+        self.jobs.is_some()
+    }
+
+    /// Returns the lag, with the log that it was counted in.
+    ///
+    /// # Errors
+    /// As [`Position::lag`].
+    pub(crate) fn lag(&self) -> Result<(u64, Range<Offset>)> {
+        let count = |log: &PartitionLog, jobs| Ok((self.position.lag(log, jobs)?, log.offsets()));
+        match &self.jobs {
+            Some(jobs) => count(&jobs.log, Some(&jobs.backlog)),
+            None => count(&PartitionLog::cached(self.partition, false), None),
+        }
+    }
+
+    /// Returns the age of the oldest record that the group has not committed, or of a queue's oldest job that is due.
+    /// Ignores read errors, which consumers receive.
+    pub(crate) fn oldest_unread_age(&self, broker: &Broker) -> Option<Duration> {
+        let (log, clock) = (self.partition.log(), &broker.registry().context().clock);
+        let since = match &self.jobs {
+            Some(jobs) => jobs.due_since(broker, clock.now()),
+            None if log.remote().is_some() => None,
+            None => {
+                let from = self.position.first_unread(log.start());
+                let next = self.partition.transactions().next_readable(log, from, LAG_SCAN_BYTES);
+                log.time_of_next(next, log.visible_end(Visibility::APPENDED)).ok().flatten()
+            }
+        };
+        since.map(|time| clock.since(time))
+    }
+}

@@ -1,0 +1,268 @@
+//! An operator's commands for work queues, and their replies.
+//!
+//! They are encoded with postcard, between the CLI and a broker and between nodes. Variants may therefore only be added
+//! at the end, and a struct cannot change. The field names of the descriptions are keys of the JSON output.
+#![cfg_attr(not(feature = "kafka"), allow(dead_code, unreachable_pub, reason = "only the Kafka client exports these"))]
+
+use std::ops::Range;
+use std::time::Duration;
+
+use serde::{Deserialize, Serialize};
+
+use crate::admin::queues::group_lag::Position;
+use crate::admin::queues::job_log::{JobLog, Visit, offsets_in};
+use crate::common::error::{Error, Result};
+use crate::common::types::{Offset, PartitionId, TopicPartition};
+
+/// The maximum number of jobs that one [`QueueCommand::Peek`] returns.
+pub(crate) const PEEK_JOBS_MAX: usize = 1000;
+
+/// A command for one queue.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub enum QueueCommand {
+    /// Counts the unfinished jobs in each partition. Reply: `Lag`.
+    Lag,
+    /// Counts the jobs in each state, and lists the workers. Reply: `Description`.
+    Describe,
+    /// Reads up to this many jobs in a state, without delivering them. Reply: `Jobs`.
+    Peek(JobStatus, u32),
+    /// Sends up to this many dead letters back to their topics. Reply: `Changed`.
+    Redrive(u64),
+    /// Drops the jobs in a state, which cannot be `Running`. Reply: `Changed`.
+    Purge(JobStatus),
+    /// Lists the workers, without reading any job. Reply: `Workers`.
+    Workers,
+}
+
+/// A request to a broker or a data directory.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub enum QueueRequest {
+    /// Lists the queues and share groups. Reply: `Names`.
+    List,
+    /// Runs a command for the queue with this name.
+    Queue(String, QueueCommand),
+    /// Counts the lag of any group, as the coordinator's metrics do. Kafka's protocol does not tell where a group would
+    /// continue in a partition without a commit, nor which offsets are transaction markers. Reply: `Progress`.
+    GroupLag(String),
+}
+
+/// The reply to a [`QueueRequest`].
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub enum QueueReply {
+    /// The names of the queues, sorted.
+    Names(Vec<String>),
+    /// Each topic and partition, with its number of unfinished jobs.
+    Lag(Vec<(String, PartitionId, u64)>),
+    /// The queue's figures.
+    Description(QueueDescription),
+    /// Jobs, and sentences that say why some may be missing.
+    Jobs(Vec<PeekedJob>, Vec<String>),
+    /// The number of jobs that were redriven or purged.
+    Changed(u64),
+    /// The workers, or `None` if they are unknown.
+    Workers(Option<Vec<WorkerDescription>>),
+    /// A group's position and lag in each partition.
+    Progress(Vec<PartitionProgress>),
+}
+
+/// A group's position and lag in one partition.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct PartitionProgress {
+    /// The topic's name.
+    pub topic: String,
+    /// The partition's number.
+    pub partition: PartitionId,
+    /// The committed offset, if there is one.
+    pub committed: Option<Offset>,
+    /// The committed offset, or else the first unread one.
+    pub offset: Offset,
+    /// The log end offset up to which the lag was counted.
+    pub end: Offset,
+    /// The number of unread records, or of a queue's unfinished jobs.
+    pub lag: u64,
+    /// Whether the committed offset is beyond the log end. All records then count as unread, and the lag is at least 1.
+    pub is_beyond_end: bool,
+    /// Whether the lag includes transaction markers and aborted records, because it was counted without the log.
+    pub is_upper_bound: bool,
+    /// As [`GroupPartition::oldest_unread_age`](crate::GroupPartition::oldest_unread_age). Only Headwater tells it.
+    pub oldest_unread_age: Option<Duration>,
+    /// The [`idle`](crate::GroupMember::idle) time of the member that owns the partition. Only Headwater tells it.
+    pub member_idle: Option<Duration>,
+}
+
+impl PartitionProgress {
+    /// Returns a group's progress in a partition whose leader has the offsets `log`, which must have been read after
+    /// `committed`.
+    ///
+    /// `counted` is the reply of a Headwater coordinator, whose replica may be behind the leader. Without it, as with
+    /// other brokers, the lag follows from the offsets alone, and a group without a commit has read nothing.
+    pub fn at_leader(
+        place: &TopicPartition,
+        committed: Option<Offset>,
+        log: Range<Offset>,
+        counted: Option<Self>,
+    ) -> Self {
+        let position = committed.map_or(Position::Uncommitted(0), Position::Committed).checked(|at| at > log.end);
+        if let Some(counted) = counted.filter(|it| it.is_beyond_end || !position.is_beyond_end()) {
+            let newer = log.end.saturating_sub(counted.end.max(counted.offset));
+            return Self { end: counted.end.max(log.end), lag: counted.lag.saturating_add(newer), ..counted };
+        }
+        Self {
+            topic: place.topic.to_string(),
+            partition: place.partition,
+            committed,
+            offset: position.offset(log.start),
+            end: log.end,
+            lag: position.lag(&OffsetsOnly(log), None).unwrap_or_default(),
+            is_beyond_end: position.is_beyond_end(),
+            is_upper_bound: true,
+            oldest_unread_age: None,
+            member_idle: None,
+        }
+    }
+}
+
+/// A log of which only the offsets are known, so that each of them counts as a record.
+struct OffsetsOnly(Range<Offset>);
+
+impl JobLog for OffsetsOnly {
+    fn offsets(&self) -> Range<Offset> {
+        self.0.clone()
+    }
+
+    fn count(&self, ranges: &[Range<Offset>]) -> Result<u64> {
+        Ok(offsets_in(ranges))
+    }
+
+    fn scan(&self, _: &[Range<Offset>], _: &mut Visit<'_>) -> Result<()> {
+        Err(Error::Unsupported { what: "the records of this partition are on another host".into() })
+    }
+}
+
+/// The state of a job, as an operator sees it.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum JobStatus {
+    /// The job can be delivered now.
+    Ready,
+    /// A worker holds the job.
+    Running,
+    /// The job is scheduled for later, or waits for a retry.
+    Waiting,
+    /// The job is a dead letter that has been neither redriven nor purged.
+    Dead,
+}
+
+impl JobStatus {
+    /// All states.
+    pub const ALL: [Self; 4] = [Self::Ready, Self::Running, Self::Waiting, Self::Dead];
+
+    /// Returns the state's name in commands and output.
+    pub fn as_str(self) -> &'static str {
+        match self {
+            Self::Ready => "ready",
+            Self::Running => "running",
+            Self::Waiting => "waiting",
+            Self::Dead => "dead",
+        }
+    }
+}
+
+/// The numbers of unfinished jobs. `None` means that a number is unknown.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+pub struct JobCounts {
+    /// All unfinished jobs.
+    pub lag: Option<u64>,
+    /// The jobs that can be delivered now.
+    pub ready: Option<u64>,
+    /// The jobs that workers hold.
+    pub running: Option<u64>,
+    /// The jobs that are scheduled for later, or wait for a retry.
+    pub waiting: Option<u64>,
+}
+
+/// The figures of a queue.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct QueueDescription {
+    /// The queue's name.
+    pub queue: String,
+    /// The topics that the queue reads, sorted.
+    pub topics: Vec<String>,
+    /// The topics that receive the queue's dead letters.
+    pub dead_letter_topics: Vec<String>,
+    /// The unfinished jobs in all partitions.
+    pub jobs: JobCounts,
+    /// The dead letters that have been neither redriven nor purged, or `None` if that is unknown.
+    pub dead: Option<u64>,
+    /// Each topic and partition, with its unfinished jobs.
+    pub partitions: Vec<(String, PartitionId, JobCounts)>,
+    /// The workers, or `None` if they are unknown.
+    pub workers: Option<Vec<WorkerDescription>>,
+    /// As [`QueueMetrics::oldest_age`](crate::QueueMetrics::oldest_age). Only an open queue has it.
+    pub oldest_age: Option<Duration>,
+    /// Sentences that say why a figure is unknown or inexact.
+    pub warnings: Vec<String>,
+}
+
+/// A worker of a queue.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct WorkerDescription {
+    /// The name of a typed worker, or the member ID of a share consumer.
+    pub name: String,
+    /// `typed`, `share`, or `take` for all the application's own calls of `Queue::take`.
+    #[serde(rename = "type")]
+    pub kind: String,
+    /// The number of jobs that a typed worker runs at a time.
+    pub concurrency: Option<u64>,
+    /// The number of jobs that the worker holds.
+    pub running: u64,
+}
+
+/// A copy of a job or a dead letter.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct PeekedJob {
+    /// The job's state, or `None` if it was delivered and it is unknown whether a worker still holds it.
+    pub status: Option<JobStatus>,
+    /// The topic of the record. For a dead letter, this is the dead-letter topic.
+    pub topic: String,
+    /// The record's partition.
+    pub partition: PartitionId,
+    /// The record's offset.
+    pub offset: Offset,
+    /// The record's timestamp, in Unix milliseconds.
+    pub timestamp: i64,
+    /// The number of deliveries so far.
+    pub deliveries: u32,
+    /// The job's priority.
+    pub priority: i8,
+    /// The time at which a waiting job becomes ready, in Unix milliseconds, if that is known.
+    pub due: Option<i64>,
+    /// The reason why a job became a dead letter, as in its header.
+    pub reason: Option<String>,
+    /// The text of the error with which a dead letter's last delivery failed.
+    pub error: Option<String>,
+    /// The record's key.
+    pub key: Option<Vec<u8>>,
+    /// The record's value.
+    pub value: Option<Vec<u8>>,
+    /// The names and values of the record's headers.
+    pub headers: Vec<(String, Option<Vec<u8>>)>,
+    /// Whether the record was too large to be copied whole.
+    pub is_truncated: bool,
+}
+
+impl PeekedJob {
+    /// Returns the [`reason`](Self::reason) in words for a table or a page. An unknown reason is returned as it is.
+    pub fn reason_text(&self) -> Option<&str> {
+        Some(match self.reason.as_deref()? {
+            "rejected" => "rejected by a worker",
+            "retried" => "no deliveries left (failed)",
+            "timed-out" => "no deliveries left (timed out)",
+            "dropped" => "no deliveries left (dropped or panicked)",
+            "interrupted" => "no deliveries left (the process ended)",
+            "undecodable" => "cannot be decoded",
+            "invalid-header" => "invalid job option",
+            other => other,
+        })
+    }
+}

@@ -1,0 +1,115 @@
+//! Collects copies of the first jobs in one state, within a limit on their number and size.
+
+use std::cmp::Reverse;
+
+use crate::admin::queues::backlog::JobFacts;
+use crate::admin::queues::messages::{JobStatus, PeekedJob};
+use crate::common::record::RecordView;
+use crate::common::sorted::SortedMap;
+use crate::common::types::{Offset, Timestamp, TopicPartition};
+use crate::queue::partition::dead_letter::{ERROR, REASON, header};
+
+/// How much of one record a peek copies.
+const JOB_BYTES_MAX: usize = 1 << 20;
+/// The maximum size of the jobs that a peek returns, so that they fit into an RPC frame.
+pub(super) const PEEK_BYTES_MAX: usize = 4 << 20;
+/// The size that a peek is charged for a job or a header, besides its contents.
+const ENTRY_BYTES: usize = 64;
+
+/// The first jobs in one state: the waiting ones by due time, the ready ones by priority and age, and the others by age.
+pub(super) struct Sample {
+    pub(super) status: JobStatus,
+    pub(super) max: usize,
+    /// The jobs in their order, each with its size.
+    jobs: SortedMap<Rank, (PeekedJob, usize)>,
+    bytes: usize,
+    pub(super) is_full_by_size: bool,
+}
+
+/// A job's place in a [`Sample`].
+type Rank = (Reverse<i8>, Timestamp, TopicPartition, Offset);
+
+impl Sample {
+    pub(super) fn new(status: JobStatus, max: usize) -> Self {
+        Self { status, max, jobs: SortedMap::new(), bytes: 0, is_full_by_size: false }
+    }
+
+    /// Returns the part of a job's rank that its priority gives.
+    pub(super) fn urgency(&self, priority: i8) -> Reverse<i8> {
+        Reverse(if self.status == JobStatus::Ready { priority } else { 0 })
+    }
+
+    pub(super) fn into_jobs(self) -> Vec<PeekedJob> {
+        self.jobs.into_values().map(|(job, _)| job).collect()
+    }
+
+    /// Adds a copy of a job if it is among the first. `status` is `None` for a job that may be running.
+    pub(super) fn offer(
+        &mut self,
+        name: &TopicPartition,
+        record: &RecordView<'_>,
+        facts: JobFacts,
+        status: Option<JobStatus>,
+    ) {
+        let due = facts.due.filter(|_| self.status == JobStatus::Waiting);
+        let rank = (self.urgency(facts.priority), due.unwrap_or(record.timestamp()), name.clone(), record.offset());
+        let is_full = self.jobs.len() >= self.max || self.is_full_by_size;
+        if is_full && self.jobs.last_key_value().is_none_or(|(last, _)| rank > *last) {
+            return;
+        }
+        let (job, bytes) = copy(name, record, JobFacts { due, ..facts }, status);
+        self.bytes += bytes;
+        self.bytes -= self.jobs.insert(rank, (job, bytes)).map_or(0, |(_, bytes)| bytes);
+        while self.jobs.len() > self.max || self.bytes > PEEK_BYTES_MAX {
+            self.is_full_by_size |= self.jobs.len() <= self.max;
+            self.bytes -= self.jobs.pop_last().map_or(0, |(_, (_, bytes))| bytes);
+        }
+    }
+}
+
+/// Copies up to [`JOB_BYTES_MAX`] of a record, and returns the copy with its size.
+fn copy(
+    name: &TopicPartition,
+    record: &RecordView<'_>,
+    facts: JobFacts,
+    status: Option<JobStatus>,
+) -> (PeekedJob, usize) {
+    let (mut room, mut is_truncated) = (JOB_BYTES_MAX, false);
+    let mut cut = |bytes: &[u8]| {
+        let kept = bytes.len().min(room);
+        (room, is_truncated) = (room - kept, is_truncated || kept < bytes.len());
+        bytes[..kept].to_vec()
+    };
+    let mut text = |name| {
+        let text = header(record, name).filter(|_| status == Some(JobStatus::Dead))?;
+        Some(String::from_utf8_lossy(&cut(text.as_bytes())).into_owned())
+    };
+    let (reason, error) = (text(REASON), text(ERROR));
+    let (key, value) = (record.key().map(&mut cut), record.value.map(&mut cut));
+    let mut headers = Vec::new();
+    for header in record.headers() {
+        let Some(rest) = room.checked_sub(ENTRY_BYTES + header.name.len() + header.value.map_or(0, <[u8]>::len)) else {
+            is_truncated = true;
+            break;
+        };
+        room = rest;
+        headers.push((header.name.into(), header.value.map(<[u8]>::to_vec)));
+    }
+    let job = PeekedJob {
+        status,
+        topic: name.topic.to_string(),
+        partition: name.partition,
+        offset: record.offset(),
+        timestamp: record.timestamp().0,
+        deliveries: facts.deliveries,
+        priority: facts.priority,
+        due: facts.due.map(|due| due.0),
+        reason,
+        error,
+        key,
+        value,
+        headers,
+        is_truncated,
+    };
+    (job, JOB_BYTES_MAX - room + ENTRY_BYTES + name.topic.as_str().len())
+}

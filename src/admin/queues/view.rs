@@ -1,0 +1,368 @@
+//! Describes a queue and lists its jobs, in the same way for a broker and for the files of a data directory.
+
+use std::ops::{ControlFlow, Range};
+
+use crate::admin::queues::backlog::{Backlog, JobFacts, StoredQueue};
+use crate::admin::queues::job_log::{JobLog, ScanBudget, single_ranges};
+use crate::admin::queues::messages::{
+    JobCounts, JobStatus, PEEK_JOBS_MAX, QueueDescription, QueueReply, WorkerDescription,
+};
+use crate::admin::queues::sample::{PEEK_BYTES_MAX, Sample};
+use crate::broker::topic::metadata::Entry;
+use crate::common::error::{Error, Result};
+use crate::common::record::RecordView;
+use crate::common::sorted::{SortedMap, SortedSet};
+use crate::common::types::{JOB_STORE_TOPIC, Offset, Timestamp, TopicId, TopicIdPartition, TopicName, TopicPartition};
+use crate::queue::job_options::PRIORITY;
+use crate::queue::partition::dead_letter::{DELIVERIES, header, is_from};
+use crate::queue::store::job_store::{assemble, is_whole};
+use crate::queue::store::parked::ParkedJob;
+
+/// How much of a queue's topics, and how much of its dead-letter topics, one command reads.
+const SCAN_BYTES_MAX: usize = 128 << 20;
+/// The maximum number of warnings in a reply.
+const WARNINGS_MAX: usize = 10;
+
+/// A broker, or the files of a data directory.
+pub(super) trait JobSource {
+    fn now(&self) -> Timestamp;
+
+    /// Returns the name of the internal topic `base` for `queue`.
+    fn internal_topic(&self, base: &str, queue: &str) -> String;
+
+    /// Opens a partition, which may belong to an internal topic.
+    fn log(&self, partition: &TopicPartition, is_read_committed: bool) -> Result<Box<dyn JobLog + '_>>;
+}
+
+/// The topics of a queue that exist, sorted by name.
+pub(super) struct QueueTopics {
+    pub(super) sources: Vec<(TopicName, Entry)>,
+    pub(super) dead_letters: Vec<(TopicName, Entry)>,
+    /// The names of the dead-letter topics, including those that were deleted.
+    pub(super) dead_letter_names: SortedSet<TopicName>,
+}
+
+impl QueueTopics {
+    /// Selects the topics of `queue` from `all`.
+    pub(super) fn new(queue: &StoredQueue, all: &[(TopicName, Entry)]) -> Self {
+        let sources: Vec<_> = all.iter().filter(|(_, entry)| queue.reads(entry.id)).cloned().collect();
+        let names = sources.iter().filter_map(|(_, entry)| queue.worker_topics.get(&entry.id)?.clone());
+        let dead_letter_names: SortedSet<_> = names.collect();
+        let dead_letters = all.iter().filter(|(name, _)| dead_letter_names.contains(name)).cloned().collect();
+        Self { sources, dead_letters, dead_letter_names }
+    }
+
+    pub(super) fn retain(&mut self, ids: &[TopicId]) {
+        self.sources.retain(|(_, entry)| ids.contains(&entry.id));
+        self.dead_letters.retain(|(_, entry)| ids.contains(&entry.id));
+    }
+}
+
+/// Returns each partition of `topics`, by name and by ID.
+pub(super) fn partitions_of(topics: &[(TopicName, Entry)]) -> impl Iterator<Item = (TopicPartition, TopicIdPartition)> {
+    topics.iter().flat_map(|(topic, entry)| {
+        let named = |partition| (TopicPartition { topic: topic.clone(), partition }, (entry.id, partition));
+        (0..entry.config.partitions).map(named)
+    })
+}
+
+/// What only an open queue knows. A closed queue has the default.
+#[derive(Default)]
+pub(super) struct Activity {
+    /// The jobs that are running, or are waiting for a reason that is not stored.
+    pub(super) jobs: SortedMap<TopicIdPartition, SortedMap<Offset, JobStatus>>,
+    pub(super) workers: Vec<WorkerDescription>,
+}
+
+/// One queue, as an operator sees it.
+pub(super) struct QueueView<'a> {
+    source: &'a dyn JobSource,
+    queue: &'a StoredQueue,
+    topics: &'a QueueTopics,
+    /// `None` if the queue may be open where it cannot be asked.
+    activity: Option<Activity>,
+    now: Timestamp,
+    budget: ScanBudget,
+    /// Whether a scan has ended because the budget was spent.
+    is_cut_short: bool,
+    warnings: Vec<String>,
+}
+
+/// The callback for a job's record, with its state unless that is unknown.
+type VisitJob<'a> = dyn FnMut(&RecordView<'_>, JobFacts, Option<JobStatus>) -> ControlFlow<()> + 'a;
+
+impl<'a> QueueView<'a> {
+    pub(super) fn new(
+        source: &'a dyn JobSource,
+        queue: &'a StoredQueue,
+        topics: &'a QueueTopics,
+        activity: Option<Activity>,
+    ) -> Self {
+        let (now, budget) = (source.now(), ScanBudget(SCAN_BYTES_MAX));
+        Self { source, queue, topics, activity, now, budget, is_cut_short: false, warnings: Vec::new() }
+    }
+
+    /// Counts the unfinished jobs in each partition in which the group's position is that of the queue.
+    ///
+    /// # Errors
+    /// Any error from reading a partition.
+    pub(super) fn lag(&self) -> Result<QueueReply> {
+        let mut lags = Vec::new();
+        for (name, place) in partitions_of(&self.topics.sources).filter(|(_, place)| self.queue.owns(*place)) {
+            let log = self.source.log(&name, self.queue.is_read_committed(place.0))?;
+            lags.push((name.topic.to_string(), name.partition, self.queue.backlog(place, &*log).lag(&*log)?));
+        }
+        Ok(QueueReply::Lag(lags))
+    }
+
+    /// Counts the jobs in each state. The figures of a partition that cannot be read are unknown, with a warning.
+    pub(super) fn describe(mut self) -> QueueDescription {
+        let mut partitions = Vec::new();
+        for (name, place) in partitions_of(&self.topics.sources) {
+            let counts = self.count(&name, place);
+            partitions.push((name.topic.to_string(), name.partition, self.or_warn(&name, counts).unwrap_or_default()));
+        }
+        self.end_scans("the topics", "the later jobs count as ready, even if they are scheduled");
+        let mut dead = Some(0);
+        for (name, place) in partitions_of(&self.topics.dead_letters) {
+            let letters = self.count_dead(&name, place);
+            dead = dead.zip(self.or_warn(&name, letters)).map(|(sum, letters)| sum + letters);
+        }
+        self.end_scans("the dead letters", "the later ones count as this queue's, even if another queue wrote them");
+        let sum = |count: fn(&JobCounts) -> Option<u64>| partitions.iter().map(|(.., counts)| count(counts)).sum();
+        let jobs = JobCounts {
+            lag: sum(|counts| counts.lag),
+            ready: sum(|counts| counts.ready),
+            running: self.activity.as_ref().and(sum(|counts| counts.running)),
+            waiting: sum(|counts| counts.waiting),
+        };
+        QueueDescription {
+            queue: self.queue.name.clone(),
+            topics: self.topics.sources.iter().map(|(name, _)| name.to_string()).collect(),
+            dead_letter_topics: self.topics.dead_letter_names.iter().map(ToString::to_string).collect(),
+            jobs,
+            dead,
+            partitions,
+            workers: self.activity.map(|activity| activity.workers),
+            oldest_age: None,
+            warnings: self.warnings,
+        }
+    }
+
+    fn count(&mut self, name: &TopicPartition, place: TopicIdPartition) -> Result<JobCounts> {
+        let log = self.source.log(name, self.queue.is_read_committed(place.0))?;
+        let backlog = self.queue.backlog(place, &*log);
+        let lag = backlog.lag(&*log)?;
+        let (mut running, mut waiting) = (0, 0);
+        let mut add = |status: Option<JobStatus>| {
+            running += u64::from(matches!(status, None | Some(JobStatus::Running)));
+            waiting += u64::from(status == Some(JobStatus::Waiting));
+        };
+        backlog.for_each_parked(0, |job| add(self.status(place, job.offset, job.into())));
+        backlog.tried.iter().for_each(|(offset, facts)| add(self.status(place, *offset, *facts)));
+        // Only the headers of the records that the queue has not looked at can make further jobs wait.
+        self.scan(&*log, &backlog, &backlog.unparked(backlog.scanned), &mut |_, facts, status| {
+            if facts.deliveries == 0 {
+                add(status);
+            }
+            ControlFlow::Continue(())
+        })?;
+        // The queue keeps working meanwhile, so a job may have been seen twice, or be newer than the lag.
+        let running = running.min(lag);
+        let waiting = waiting.min(lag - running);
+        let ready = lag - running - waiting;
+        let running = self.activity.as_ref().map(|_| running);
+        Ok(JobCounts { lag: Some(lag), ready: Some(ready), running, waiting: Some(waiting) })
+    }
+
+    /// Returns a job's state, or `None` if it is unknown whether a worker holds it.
+    fn status(&self, place: TopicIdPartition, offset: Offset, facts: JobFacts) -> Option<JobStatus> {
+        let live = self.activity.as_ref().and_then(|activity| activity.jobs.get(&place)?.get(&offset));
+        match live {
+            Some(status) => Some(*status),
+            None if facts.due.is_some_and(|due| due > self.now) => Some(JobStatus::Waiting),
+            None => (self.activity.is_some() || !facts.may_be_running).then_some(JobStatus::Ready),
+        }
+    }
+
+    /// Visits the jobs in `ranges` while the budget lasts.
+    fn scan(
+        &mut self,
+        log: &dyn JobLog,
+        backlog: &Backlog,
+        ranges: &[Range<Offset>],
+        visit: &mut VisitJob<'_>,
+    ) -> Result<()> {
+        let place = (backlog.key.topic, backlog.key.partition);
+        log.scan(ranges, &mut |record| {
+            self.spend(record)?;
+            let facts = backlog.facts(record);
+            visit(record, facts, self.status(place, record.offset(), facts))
+        })
+    }
+
+    fn spend(&mut self, record: &RecordView<'_>) -> ControlFlow<()> {
+        let spent = self.budget.spend(record);
+        self.is_cut_short |= spent.is_break();
+        spent
+    }
+
+    /// Warns if the scans of `what` have spent the budget, and renews the budget.
+    fn end_scans(&mut self, what: &str, consequence: &str) {
+        if std::mem::take(&mut self.is_cut_short) {
+            self.warnings.push(format!("only {} MiB of {what} were read; {consequence}", SCAN_BYTES_MAX >> 20));
+        }
+        self.budget = ScanBudget(SCAN_BYTES_MAX);
+    }
+
+    fn or_warn<T>(&mut self, partition: &TopicPartition, read: Result<T>) -> Option<T> {
+        let error = match read {
+            Ok(found) => return Some(found),
+            Err(error) => error,
+        };
+        if self.warnings.len() < WARNINGS_MAX {
+            self.warnings.push(format!("cannot read {partition}: {error}"));
+        }
+        None
+    }
+
+    /// Visits the queue's dead letters in a partition of a dead-letter topic, which other queues may use too. Returns the
+    /// number of records that are left because the budget is spent.
+    fn scan_dead(
+        &mut self,
+        name: &TopicPartition,
+        place: TopicIdPartition,
+        visit: &mut dyn FnMut(&RecordView<'_>) -> ControlFlow<()>,
+    ) -> Result<u64> {
+        let (log, key) = (self.source.log(name, true)?, self.queue.key(place));
+        let redriven = self.queue.state.read(|state| state.row(&key).map_or(0, |row| row.saved.base()));
+        let Range { start, end } = log.offsets();
+        let mut unread = end;
+        log.scan(std::slice::from_ref(&(redriven.clamp(start, end)..end)), &mut |letter| {
+            if self.spend(letter).is_break() {
+                unread = letter.offset();
+                return ControlFlow::Break(());
+            }
+            if is_from(letter, &self.queue.name) { visit(letter) } else { ControlFlow::Continue(()) }
+        })?;
+        Ok(end - unread)
+    }
+
+    fn count_dead(&mut self, name: &TopicPartition, place: TopicIdPartition) -> Result<u64> {
+        let mut letters = 0;
+        let unread = self.scan_dead(name, place, &mut |_| {
+            letters += 1;
+            ControlFlow::Continue(())
+        })?;
+        Ok(letters + unread)
+    }
+
+    /// Copies the first `max` jobs in a state. Jobs that may be running count as running.
+    ///
+    /// # Errors
+    /// Any error from reading a partition.
+    pub(super) fn peek(mut self, wanted: JobStatus, max: u32) -> Result<QueueReply> {
+        let mut sample = Sample::new(wanted, (max as usize).min(PEEK_JOBS_MAX));
+        let topics = if wanted == JobStatus::Dead { &self.topics.dead_letters } else { &self.topics.sources };
+        for (name, place) in partitions_of(topics) {
+            let peeked = match wanted {
+                JobStatus::Dead => self.peek_dead(&name, place, &mut sample),
+                _ => self.peek_unfinished(&name, place, &mut sample),
+            };
+            match peeked {
+                Err(error @ Error::NotOnThisNode { .. }) => _ = self.or_warn::<()>(&name, Err(error)),
+                peeked => peeked?,
+            }
+        }
+        self.end_scans("the topics", &format!("there may be more {} jobs", wanted.as_str()));
+        if sample.is_full_by_size {
+            self.warnings.push(format!("the list of {} jobs ends at {} MiB", wanted.as_str(), PEEK_BYTES_MAX >> 20));
+        }
+        Ok(QueueReply::Jobs(sample.into_jobs(), self.warnings))
+    }
+
+    fn peek_unfinished(&mut self, name: &TopicPartition, place: TopicIdPartition, sample: &mut Sample) -> Result<()> {
+        let log = self.source.log(name, self.queue.is_read_committed(place.0))?;
+        let backlog = self.queue.backlog(place, &*log);
+        self.peek_parked(name, &*log, &backlog, sample)?;
+        let wanted = sample.status;
+        let is_wanted = |status: Option<JobStatus>| status.unwrap_or(JobStatus::Running) == wanted;
+        // A job that the queue has looked at and never delivered is ready.
+        let from = match wanted {
+            JobStatus::Ready => 0,
+            JobStatus::Waiting => backlog.scanned,
+            JobStatus::Running | JobStatus::Dead => Offset::MAX,
+        };
+        let tried = backlog.tried.iter().filter(|(at, facts)| *at < from && is_wanted(self.status(place, *at, *facts)));
+        let mut ranges = single_ranges(tried.map(|(offset, _)| *offset), &*log);
+        ranges.extend(backlog.unparked(from));
+        // The waiting job that is due first may be anywhere.
+        let mut left = if wanted == JobStatus::Waiting { usize::MAX } else { sample.max };
+        self.scan(&*log, &backlog, &ranges, &mut |record, facts, status| {
+            if is_wanted(status) {
+                sample.offer(name, record, facts, status);
+                left = left.saturating_sub(1);
+            }
+            if left == 0 { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
+        })
+    }
+
+    /// Offers the first parked jobs of a partition. Leaves out those that are finished or moved while they are read.
+    fn peek_parked(
+        &self,
+        name: &TopicPartition,
+        log: &dyn JobLog,
+        backlog: &Backlog,
+        sample: &mut Sample,
+    ) -> Result<()> {
+        let status = |job: &ParkedJob| self.status((backlog.key.topic, name.partition), job.offset, job.into());
+        let mut first = SortedMap::new();
+        backlog.for_each_parked(0, |job| {
+            let rank = (sample.urgency(job.priority), job.wait.not_before, job.offset);
+            let is_early = first.len() < sample.max || first.last_key_value().is_some_and(|(last, _)| rank < *last);
+            if is_early && status(job).unwrap_or(JobStatus::Running) == sample.status {
+                first.insert(rank, *job);
+                if first.len() > sample.max {
+                    first.pop_last();
+                }
+            }
+        });
+        let (copied, in_log): (SortedMap<_, _>, SortedMap<_, _>) =
+            first.into_values().map(|job| (job.offset, job)).partition(|(_, job)| job.copy().is_some());
+        log.scan(&single_ranges(in_log.keys().copied(), log), &mut |record| {
+            let job = &in_log[&record.offset()];
+            sample.offer(name, record, job.into(), status(job));
+            ControlFlow::Continue(())
+        })?;
+        if copied.is_empty() {
+            return Ok(());
+        }
+        let topic = TopicName::new(&self.source.internal_topic(JOB_STORE_TOPIC, &self.queue.name))?;
+        let store = self.source.log(&TopicPartition { topic, partition: 0 }, true)?;
+        for job in copied.values() {
+            let Some(copy) = job.copy().filter(|copy| store.offsets().contains(&copy.position)) else { continue };
+            let mut bytes = Vec::new();
+            store.scan(std::slice::from_ref(&(copy.position..store.offsets().end)), &mut |chunk| {
+                bytes.extend_from_slice(chunk.value());
+                if is_whole(&bytes) { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
+            })?;
+            if let Some(record) = assemble(bytes, job.offset) {
+                sample.offer(name, &record.view(), job.into(), status(job));
+            }
+        }
+        Ok(())
+    }
+
+    fn peek_dead(&mut self, name: &TopicPartition, place: TopicIdPartition, sample: &mut Sample) -> Result<()> {
+        let mut left = sample.max;
+        let scanned = self.scan_dead(name, place, &mut |letter| {
+            let deliveries = header(letter, DELIVERIES).and_then(|text| text.parse().ok()).unwrap_or(0);
+            let priority = header(letter, PRIORITY).and_then(|text| text.trim().parse().ok()).unwrap_or(0);
+            let facts = JobFacts { deliveries, priority, ..JobFacts::default() };
+            sample.offer(name, letter, facts, Some(JobStatus::Dead));
+            left = left.saturating_sub(1);
+            if left == 0 { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
+        });
+        scanned.map(drop)
+    }
+}

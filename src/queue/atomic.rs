@@ -1,0 +1,95 @@
+//! Exactly-once jobs: stores a job's ack and its output records in one atomic step.
+//!
+//! The ack is the change that [commits](crate::broker::atomic) the atomic batch. Until it is durable, the queue does not
+//! commit its group's offset past the job. That commit is in another log, so it could survive a crash that loses the ack
+//! and the output, and the job would count as finished.
+
+use crate::broker::atomic::write::AtomicWrite;
+use crate::broker::partition::atomic_batch::PartitionBatch;
+use crate::clients::producer::atomic::{AtomicBatch, AtomicBatchError};
+use crate::common::error::Result;
+use crate::common::types::Offset;
+use crate::queue::delivery::{Delivery, Origin};
+use crate::queue::partition::state::{CommitPolicy, DeliveryId, QueuePartition};
+use crate::queue::remote::call::Settlement;
+
+impl Delivery {
+    /// Acks the job and appends `output` atomically: either both take effect or neither does. A job's output is therefore
+    /// stored exactly once, however often the job runs. Blocks until the result is on disk, in a cluster on a quorum of
+    /// nodes, whatever the queue's [`ack_durability`](crate::QueueBuilder::ack_durability). `output` may be empty.
+    ///
+    /// ```
+    /// use headwater::{AtomicBatch, Broker, Record};
+    /// use std::time::Duration;
+    /// # fn main() -> headwater::Result<()> {
+    /// # let broker = Broker::in_memory()?;
+    /// # broker.topic("claims").create()?.producer()?.produce(Record::new("250 EUR"))?;
+    /// let payments = broker.topic("payments").atomic_batches().create()?;
+    /// let mut producer = payments.producer()?;
+    /// let claims = broker.queue("payers").topic("claims").build()?;
+    /// while let Some(job) = claims.take(Duration::ZERO)? {
+    ///     let mut output = AtomicBatch::new();
+    ///     output.produce(&mut producer, Record::new(job.record().value()))?;
+    ///     job.ack_with(output)?;
+    /// }
+    /// assert_eq!(payments.offsets(0)?, 0..1);
+    /// # Ok(())
+    /// # }
+    /// ```
+    ///
+    /// # Errors
+    /// [`AtomicBatchError`] contains the output records. **Do not resend them**: unless both have taken effect, the job
+    /// is delivered again.
+    ///
+    /// - After [`Error::DeliveryExpired`](crate::Error::DeliveryExpired) (see [`ack`](Self::ack)),
+    ///   [`Error::TopicDeleted`](crate::Error::TopicDeleted) or [`Error::InvalidRecord`](crate::Error::InvalidRecord),
+    ///   neither has. `InvalidRecord` means that `output` belongs to another broker.
+    /// - After a failed write or fsync, a timeout, a change of coordinator or a shutdown, both may have.
+    pub fn ack_with(mut self, mut output: AtomicBatch) -> Result<(), AtomicBatchError> {
+        let batches = output.partition_batches(self.context());
+        batches.and_then(|batches| self.ack_with_batches(batches)).map_err(|error| output.fail_with(error))
+    }
+
+    /// Async version of [`ack_with`](Self::ack_with). It continues if the future is cancelled after its first poll.
+    /// Dropping the future earlier is the same as dropping the delivery.
+    ///
+    /// # Errors
+    /// As [`ack_with`](Self::ack_with).
+    pub async fn ack_with_async(self, output: AtomicBatch) -> Result<(), AtomicBatchError> {
+        self.threads().unblock(move || self.ack_with(output)).await
+    }
+
+    pub(crate) fn ack_with_batches(&mut self, batches: Vec<PartitionBatch>) -> Result<()> {
+        let (queue, line) = match &self.origin {
+            Origin::Local { shared, line } => (&shared.queue, line),
+            Origin::Remote(remote) => {
+                return remote.settle(Settlement::AckWith(batches)).map(|()| self.is_settled = true);
+            }
+        };
+        let write = line.table.changelog().prepare(batches)?;
+        let end = line.append_ack_with(self.taken.id(), &write)?;
+        self.is_settled = true;
+        queue.counters.acked.add(1);
+        queue.changed.notify_all();
+        line.table.changelog().finish(write, end)?;
+        line.jobs.lock().unsynced_acks.retain(|(_, its_end)| *its_end > end);
+        line.commit(&queue.membership, CommitPolicy::AfterEnoughProgress);
+        Ok(())
+    }
+}
+
+impl QueuePartition {
+    /// Appends the ack that commits `write`, without an fsync. Returns the end offset of the queue's state topic.
+    fn append_ack_with(&self, answer: DeliveryId, write: &AtomicWrite) -> Result<Offset> {
+        let (mut jobs, now) = self.lock_and_tick();
+        if !self.accepts_ack(&mut jobs, &answer, now) {
+            return Err(self.expired(answer.offset));
+        }
+        let end = self.table.append_with(self.row, &jobs.finishing(&[answer.offset]), write)?;
+        jobs.remove_finished(&[answer.offset]);
+        if !seeded_bug!("atomic_queue_commits_before_ack") {
+            jobs.unsynced_acks.push((answer.offset, end));
+        }
+        Ok(end)
+    }
+}

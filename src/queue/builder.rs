@@ -1,0 +1,475 @@
+//! The queue builder, and the registry of a broker's open queues.
+
+use std::sync::{Arc, Weak};
+use std::time::Duration;
+
+use crate::broker::Broker;
+use crate::broker::auth::caller::Caller;
+use crate::broker::auth::resource::{Operation, Resource};
+use crate::broker::extensions::BrokerService;
+use crate::broker::group::restored::MEMBER_SESSION_TIMEOUT;
+use crate::broker::topic::handle::Topic;
+use crate::common::config::OpenMode;
+use crate::common::config::{Acks, TopicConfig};
+use crate::common::error::{Error, Result};
+use crate::common::sorted::{CompactSort, SortedMap};
+use crate::common::types::{TopicName, check_name};
+use crate::platform::sync::plain::Mutex;
+use crate::platform::time::Deadline;
+use crate::queue::backoff::Backoff;
+use crate::queue::metrics::QueueMetrics;
+use crate::queue::open_queue::{Gauge, OpenQueue};
+use crate::queue::partition::dead_letter::DeadLetters;
+use crate::queue::partition::state::Rules;
+use crate::queue::remote::call::QueueConnector;
+use crate::queue::remote::handle::RemoteQueue;
+use crate::queue::shared::{Settings, Shared};
+use crate::queue::store::state_store::Table;
+use crate::queue::suspects::Isolation;
+use crate::ring::Notify;
+
+/// How long workers wait for a node that keeps their queue open for share consumers. If that node has died, its
+/// reservation ends after one session timeout.
+const HANDOVER_TIMEOUT: Duration = MEMBER_SESSION_TIMEOUT.saturating_mul(3);
+/// The delay between two attempts to reserve the name of a queue that is being closed.
+const RETRY_DELAY: Duration = Duration::from_millis(20);
+/// Upper limit for `max_in_flight`.
+const IN_FLIGHT_MAX: usize = 1_000_000;
+pub(crate) const IN_FLIGHT_DEFAULT: usize = 10_000;
+pub(crate) const VISIBILITY_TIMEOUT_DEFAULT: Duration = Duration::from_secs(30);
+/// Default `max_deliveries` of a queue that has a dead-letter topic.
+const DELIVERIES_DEFAULT: u32 = 5;
+
+/// Builder for a [`Queue`](crate::Queue).
+///
+/// ```
+/// use headwater::{Backoff, Broker};
+/// use std::time::Duration;
+/// # fn main() -> headwater::Result<()> {
+/// let broker = Broker::in_memory()?;
+/// broker.topic("orders").partitions(4).create()?;
+/// let mailers = broker
+///     .queue("mailers")
+///     .topic("orders")
+///     .max_deliveries(5)
+///     .dead_letter("orders.dead")
+///     .visibility_timeout(Duration::from_secs(30))
+///     .backoff(Backoff::exponential(Duration::from_secs(1), Duration::from_secs(60)))
+///     .build()?;
+/// assert_eq!(mailers.name(), "mailers");
+///
+/// let refusal = broker.queue("mailers").topic("orders").build().unwrap_err(); // already open with other settings
+/// assert_eq!(refusal.kind(), "inconsistent_group");
+/// # Ok(())
+/// # }
+/// ```
+#[derive(Clone, Debug)]
+#[must_use = "a builder does nothing until `build`"]
+pub struct QueueBuilder {
+    pub(super) broker: Broker,
+    name: String,
+    topics: Vec<String>,
+    dead_letter: Option<String>,
+    max_deliveries: Option<u32>,
+    visibility_timeout: Duration,
+    backoff: Backoff,
+    ack_acks: Acks,
+    max_in_flight: usize,
+}
+
+/// Registry of a broker's open work queues, and the shared store for their acks and delivery counts.
+#[derive(Default)]
+pub(crate) struct QueueRegistry {
+    /// The store of a standalone broker. This lock is held while a queue opens its topics and that store, so two threads
+    /// cannot open the same queue twice.
+    opening: Mutex<Option<Arc<Table>>>,
+    /// The queues by name; entries of closed queues may remain. They have their own lock, so that a lookup never waits
+    /// for a queue to open. No other lock is taken while this one is held.
+    queues: Mutex<SortedMap<String, Entry>>,
+    isolation: Arc<Isolation>,
+}
+
+#[derive(Clone)]
+struct Entry {
+    queue: Weak<OpenQueue>,
+    table: Weak<Table>,
+    workers: Weak<Shared>,
+    gauge: Gauge,
+}
+
+/// The service that takes back the running deliveries of all queues when the broker is closed, so that they do not count.
+struct ReleaseOnClose {
+    queues: Weak<QueueRegistry>,
+    /// The queues whose releases have yet to reach the other nodes.
+    released: Mutex<Vec<Arc<Table>>>,
+}
+
+impl BrokerService for ReleaseOnClose {
+    fn end(&self) {
+        let Some(registry) = self.queues.upgrade() else { return };
+        let queues = Vec::from_iter(registry.queues.lock().values().map(|entry| entry.queue.clone()));
+        // A queue outlives a broker that is only dropped.
+        for queue in queues.iter().filter_map(Weak::upgrade).filter(|queue| queue.context.check_open().is_err()) {
+            if queue.partitions().iter().filter(|line| line.release_taken()).count() > 0 {
+                self.released.lock().push(Arc::clone(&queue.table));
+            }
+        }
+    }
+
+    fn settle(&self) {
+        let tables = std::mem::take(&mut *self.released.lock());
+        // Without a quorum the deliveries count, as after a crash.
+        tables.iter().for_each(|table| drop(table.changelog().sync_to(table.changelog().end())));
+    }
+
+    fn wait_ended(&self) {
+        self.released.lock().clear();
+    }
+}
+
+impl QueueRegistry {
+    /// Returns the store for the acks and delivery counts of `queue`, opening it on first use. A standalone broker has
+    /// one store for all queues; a cluster has one per queue.
+    ///
+    /// # Errors
+    /// As [`Table::open`].
+    fn table(opened: &mut Option<Arc<Table>>, broker: &Broker, queue: &str) -> Result<Arc<Table>> {
+        let open = || Table::open(broker.registry(), queue).map(Arc::new);
+        match opened {
+            _ if broker.role().is_clustered() => open(),
+            Some(table) => Ok(Arc::clone(table)),
+            None => Ok(Arc::clone(opened.insert(open()?))),
+        }
+    }
+
+    /// Makes closing `broker` take back the running deliveries. This has no effect on a detached handle, whose services
+    /// are its own.
+    pub(crate) fn release_on_close(broker: &Broker) {
+        let queues = Arc::downgrade(&broker.extension(Self::default));
+        broker.service(|| ReleaseOnClose { queues, released: Mutex::default() });
+    }
+
+    fn entry(&self, name: &str) -> Option<Entry> {
+        self.queues.lock().get(name).cloned()
+    }
+
+    /// Returns the queue if it is open in this broker. Never blocks.
+    pub(crate) fn find(&self, name: &str) -> Option<Arc<OpenQueue>> {
+        self.entry(name)?.queue.upgrade().filter(|queue| !queue.is_lost())
+    }
+
+    /// Returns the store of a queue that is open in this broker. Never blocks, and does not keep the queue open.
+    pub(crate) fn open_table(&self, name: &str) -> Option<Arc<Table>> {
+        let entry = self.entry(name).filter(|entry| entry.gauge.is_open())?;
+        entry.table.upgrade().filter(|table| !table.changelog().is_lost())
+    }
+
+    /// Returns the stores of all queues that are open in this broker.
+    pub(super) fn open_tables(&self) -> Vec<Arc<Table>> {
+        let names = Vec::from_iter(self.queues.lock().keys().cloned());
+        names.iter().filter_map(|name| self.open_table(name)).collect()
+    }
+
+    /// Returns whether the application in this process has a handle to the queue.
+    pub(crate) fn has_handles(&self, name: &str) -> bool {
+        self.entry(name).and_then(|entry| entry.workers.upgrade()).is_some_and(|workers| workers.has_handles())
+    }
+
+    /// Returns whether workers have the queue open in this broker, in this process or through a session.
+    pub(crate) fn has_workers(&self, name: &str) -> bool {
+        self.entry(name).is_some_and(|entry| entry.workers.strong_count() > 0) && self.find(name).is_some()
+    }
+
+    /// Counts the queue's workers in this broker, without keeping the queue open. If there is no typed worker, the
+    /// application's own calls of `take` count as one. Share consumers do not count.
+    pub(crate) fn count_workers(&self, name: &str) -> usize {
+        let entry = self.entry(name).filter(|_| self.open_table(name).is_some());
+        entry.map_or(0, |entry| entry.gauge.typed_workers().max(usize::from(entry.workers.strong_count() > 0)))
+    }
+
+    /// Returns the queue, and opens it without any partition if it is not open in this broker. Any name is accepted.
+    ///
+    /// # Errors
+    /// [`Error::GroupInUse`] if the group has members or another node has the queue open. As [`Table::open`].
+    pub(crate) fn find_or_open(&self, broker: &Broker, name: &str) -> Result<Arc<OpenQueue>> {
+        self.find_or_open_locked(&mut self.opening.lock(), broker, name)
+    }
+
+    fn find_or_open_locked(
+        &self,
+        opened: &mut Option<Arc<Table>>,
+        broker: &Broker,
+        name: &str,
+    ) -> Result<Arc<OpenQueue>> {
+        if let Some(queue) = self.find(name) {
+            return Ok(queue);
+        }
+        // Another thread may be dropping the queue, and has not released its name yet.
+        while self.entry(name).is_some_and(|entry| entry.queue.strong_count() == 0 && entry.gauge.is_open()) {
+            pause();
+        }
+        // Reserve the group before opening the state store, which another node may still be writing.
+        let membership = broker.all_groups().take_any_name(name)?;
+        let queue = Arc::new(OpenQueue::new(broker, membership, Self::table(opened, broker, name)?));
+        Self::release_on_close(broker);
+        let mut queues = self.queues.lock();
+        queues.retain(|_, entry| entry.gauge.is_open());
+        queues.insert(
+            name.into(),
+            Entry {
+                queue: Arc::downgrade(&queue),
+                table: Arc::downgrade(&queue.table),
+                workers: Weak::new(),
+                gauge: queue.gauge(),
+            },
+        );
+        Ok(queue)
+    }
+}
+
+/// Blocks until it is worth trying again to use the name of a queue that is being closed.
+pub(crate) fn pause() {
+    Notify::new().wait_without_spinning(Deadline::after(RETRY_DELAY), || None::<()>);
+}
+
+/// Returns the metrics of all open queues, sorted by name.
+pub(crate) fn metrics(broker: &Broker) -> Vec<(String, QueueMetrics)> {
+    let queues = broker.extension(QueueRegistry::default).queues.lock().clone();
+    queues.into_iter().filter_map(|(name, entry)| Some((name, entry.gauge.read()?))).collect()
+}
+
+/// Returns the store for the acks and delivery counts of `queue`, or `None` if the internal topic behind the store does
+/// not exist. Never creates that topic.
+///
+/// # Errors
+/// Any error from reading the internal topic.
+pub(crate) fn table_if_any(broker: &Broker, queue: &str) -> Result<Option<Arc<Table>>> {
+    if !Table::exists(broker.registry(), queue) {
+        return Ok(None);
+    }
+    let directory = broker.extension(QueueRegistry::default);
+    let mut opened = directory.opening.lock();
+    QueueRegistry::table(&mut opened, broker, queue).map(Some)
+}
+
+impl QueueBuilder {
+    pub(crate) fn new(broker: Broker, name: &str) -> Self {
+        Self {
+            broker,
+            name: name.into(),
+            topics: Vec::new(),
+            dead_letter: None,
+            max_deliveries: None,
+            visibility_timeout: VISIBILITY_TIMEOUT_DEFAULT,
+            backoff: Backoff::default(),
+            ack_acks: Acks::default(),
+            max_in_flight: IN_FLIGHT_DEFAULT,
+        }
+    }
+
+    /// Adds a topic whose records are the queue's jobs. The topic must exist. With several topics, their partitions are
+    /// read round-robin. Transactional records become jobs when the transaction commits, and never if it aborts.
+    ///
+    /// A new queue starts at the earliest record, and one that share consumers have used continues where they are. If a
+    /// consumer group has used the queue's name, or the group was
+    /// [reset](crate::GroupHandle::reset), the queue starts at the group's committed offsets and forgets any later
+    /// acks. Earlier jobs that wait and were moved out of the topic stay, unless the reset is to the log end. Partitions that
+    /// are added to a topic are read from their first record, also while the queue is open.
+    pub fn topic(mut self, name: &str) -> Self {
+        self.topics.push(name.into());
+        self
+    }
+
+    /// Sets the dead-letter topic, which receives the jobs that are rejected or reach `max_deliveries`. Headers give
+    /// each job's origin and the reason: `headwater.dead.queue`, `.topic`, `.partition`, `.offset`, `.timestamp`,
+    /// `.deliveries`, `.reason` and, if a worker gave one, `.error`. The topic is created with one partition if it does not
+    /// exist or is deleted later. Its `max.message.bytes` is raised if a dead letter needs more.
+    pub fn dead_letter(mut self, topic: &str) -> Self {
+        self.dead_letter = Some(topic.into());
+        self
+    }
+
+    /// Sets how many times a job is delivered before it is dead-lettered. Must be at least 1, and requires a
+    /// [`dead_letter`](Self::dead_letter) topic. Default: 5 with a dead-letter topic, otherwise unlimited.
+    ///
+    /// A delivery is counted before the worker receives the job, so a job that crashes the process also reaches the
+    /// limit. The jobs that ran beside it do not. Once a job has used half of its deliveries, it is taken in ever smaller
+    /// batches, and after a crash it runs alone. The other jobs of all the broker's queues wait for it for at most one
+    /// visibility timeout before it starts, and one after. A limit of 1 leaves no delivery for that.
+    ///
+    /// A delivery does not count if the worker [releases](crate::Delivery::release) the job, or the broker is
+    /// [closed](Broker::close) during it.
+    pub fn max_deliveries(mut self, deliveries: u32) -> Self {
+        self.max_deliveries = Some(deliveries);
+        self
+    }
+
+    /// Sets how long a worker may hold a job before it is redelivered, unless the worker
+    /// [extends](crate::Delivery::extend) the time. Must be at least 1 ms. Default: 30 s.
+    pub fn visibility_timeout(mut self, timeout: Duration) -> Self {
+        self.visibility_timeout = timeout;
+        self
+    }
+
+    /// Sets the delay before redelivering a job that was dropped, or retried without an explicit delay. Default:
+    /// exponential from 1 s to 5 min, with up to 20% jitter.
+    pub fn backoff(mut self, backoff: Backoff) -> Self {
+        self.backoff = backoff;
+        self
+    }
+
+    /// Sets how durable an ack must be before the call returns. Default: [`Acks::Synced`]. With [`Acks::Appended`], a
+    /// power failure can lose acks, and those jobs are redelivered. [`Acks::Replicated`] fails with
+    /// [`Error::NoCluster`] outside a cluster.
+    #[doc(alias = "ack_acks")]
+    pub fn ack_durability(mut self, acks: Acks) -> Self {
+        self.ack_acks = acks;
+        self
+    }
+
+    /// The former name of [`ack_durability`](Self::ack_durability).
+    #[doc(hidden)]
+    pub fn ack_acks(self, acks: Acks) -> Self {
+        self.ack_durability(acks)
+    }
+
+    /// Sets the maximum number of jobs per partition that are held by workers, prefetched, or waiting for a retry within
+    /// 1 s. At the limit the queue stops reading the partition until a job finishes, and [`take`](crate::Queue::take)
+    /// waits. Jobs that wait longer do not count, and neither do finished ones. Range: 1 to 1,000,000. Default: 10,000.
+    ///
+    /// With a limit of 1, a retried job keeps its place however long it waits, so each partition is processed in order.
+    pub fn max_in_flight(mut self, jobs: usize) -> Self {
+        self.max_in_flight = jobs;
+        self
+    }
+
+    /// Opens the queue in another process, or returns `None` if the broker has queues of its own.
+    pub(super) fn open_remote(&self) -> Result<Option<RemoteQueue>> {
+        let Some(connector) = self.broker.role().service::<dyn QueueConnector>()? else {
+            return Ok(None);
+        };
+        let (settings, context) = (self.settings()?, self.broker.registry().context());
+        check_name("group name", &self.name)?;
+        context.check_open()?;
+        let link = connector.open(context, &self.name, &settings)?;
+        Ok(Some(RemoteQueue::new(self.name.clone(), settings, Arc::clone(context), link, self.caller().clone())))
+    }
+
+    /// Returns the queue if it is already open in this broker, and otherwise opens it.
+    pub(crate) fn find_or_open(self) -> Result<Arc<Shared>> {
+        let settings = self.settings()?;
+        self.broker.registry().context().check_acks(self.ack_acks)?;
+        self.broker.registry().context().check_open()?;
+        let deadline = Deadline::after(HANDOVER_TIMEOUT);
+        loop {
+            match self.attach(&settings) {
+                Err(Error::GroupInUse { .. })
+                    if deadline.left().is_some() && self.broker.all_groups().request_handover(&self.name) =>
+                {
+                    pause();
+                }
+                attached => return attached,
+            }
+        }
+    }
+
+    /// Opens the queue for a handle in another process. Unlike [`find_or_open`](Self::find_or_open), this asks no other
+    /// node to hand the queue over, because that node can serve the handle too.
+    pub(crate) fn open_for_session(self) -> Result<Arc<Shared>> {
+        let settings = self.settings()?;
+        self.broker.registry().context().check_acks(self.ack_acks)?;
+        self.broker.registry().context().check_open()?;
+        self.attach(&settings)
+    }
+
+    /// Returns the identity against which access to the queue's topics and group is authorized.
+    pub(crate) fn caller(&self) -> &Caller {
+        self.broker.caller()
+    }
+
+    /// Returns the permissions that a worker of this queue needs.
+    pub(crate) fn required_permissions(&self) -> impl Iterator<Item = (Operation, Resource<'_>)> {
+        let topics = self.topics.iter().map(|name| (Operation::Read, Resource::topic(name.as_str())));
+        let dead = self.dead_letter.iter().map(|name| (Operation::Write, Resource::topic(name.as_str())));
+        topics.chain(dead).chain([(Operation::Read, Resource::group(self.name.as_str()))])
+    }
+
+    /// Validates the builder's values and returns them as settings.
+    fn settings(&self) -> Result<Settings> {
+        let refuse = |setting, value: &dyn std::fmt::Debug, limit: &str| {
+            Err(Error::InvalidConfig { setting, value: format!("{value:?}"), limit: limit.into() })
+        };
+        if self.topics.is_empty() {
+            return refuse("number of topics", &0, "a queue needs at least 1 topic; call `topic`");
+        }
+        if self.max_deliveries == Some(0) {
+            return refuse("max_deliveries", &0, "must be at least 1");
+        }
+        if let (Some(deliveries), None) = (self.max_deliveries, &self.dead_letter) {
+            return refuse("max_deliveries", &deliveries, "a delivery limit needs a `dead_letter` topic; set one");
+        }
+        if self.visibility_timeout < Duration::from_millis(1) {
+            return refuse("visibility_timeout", &self.visibility_timeout, "must be at least 1 ms");
+        }
+        if !(1..=IN_FLIGHT_MAX).contains(&self.max_in_flight) {
+            return refuse("max_in_flight", &self.max_in_flight, &format!("must be from 1 to {IN_FLIGHT_MAX}"));
+        }
+        let mut topics =
+            self.topics.iter().map(|name| TopicName::new_for_users(name)).collect::<Result<Vec<_>, _>>()?;
+        topics.compact_sort();
+        topics.dedup();
+        let dead_letter = self.dead_letter.as_deref().map(TopicName::new_for_users).transpose()?;
+        if let Some(topic) = dead_letter.as_ref().filter(|topic| topics.contains(topic)) {
+            return refuse("dead_letter", topic, "must not be one of the queue's source topics");
+        }
+        Ok(Settings {
+            topics,
+            max_deliveries: self.max_deliveries.or(dead_letter.is_some().then_some(DELIVERIES_DEFAULT)),
+            dead_letter,
+            visibility_timeout: self.visibility_timeout,
+            backoff: self.backoff,
+            ack_acks: self.ack_acks,
+            max_in_flight: self.max_in_flight,
+        })
+    }
+
+    fn check_same(&self, open: &Settings, wanted: &Settings) -> Result<()> {
+        if open == wanted {
+            return Ok(());
+        }
+        let reason = format!("the queue is already open with {open:?}, not {wanted:?}; clone the existing handle");
+        Err(Error::InconsistentGroup { group: self.name.clone(), reason })
+    }
+
+    /// Returns the state of the queue's workers, and creates it if this is the first handle.
+    fn attach(&self, settings: &Settings) -> Result<Arc<Shared>> {
+        let (registry, directory) = (self.broker.registry(), self.broker.extension(QueueRegistry::default));
+        let mut opened = directory.opening.lock();
+        let workers = directory.entry(&self.name).and_then(|entry| entry.workers.upgrade());
+        if let Some(workers) = workers.filter(|workers| !workers.queue.is_lost()) {
+            self.check_same(&workers.settings, settings)?;
+            return Ok(workers);
+        }
+        registry.context().check_not_cluster_client().map_err(|_| Error::Unsupported {
+            what: "a cluster client on a cluster port has no queues; pass the address of a node's Kafka listener to \
+                   `Broker::connect`, or open the queue on a node"
+                .into(),
+        })?;
+        let open = |name: &TopicName| registry.topic(name, OpenMode::Open, &TopicConfig::default());
+        let sources = settings.topics.iter().map(open).collect::<Result<Vec<Topic>>>()?;
+        check_name("group name", &self.name)?;
+        let queue = directory.find_or_open_locked(&mut opened, &self.broker, &self.name)?;
+        let open_letters = |name: &TopicName| {
+            DeadLetters::open(registry, name.clone(), &self.name, sources.clone(), Arc::clone(&queue.table))
+        };
+        let dead = settings.dead_letter.as_ref().map(open_letters).transpose()?.map(Arc::new);
+        let dead_letters = settings.max_deliveries.zip(dead.clone());
+        let rules = Rules::Workers { max_in_flight: settings.max_in_flight, dead_letters };
+        let workers =
+            Arc::new(Shared::open(settings.clone(), queue, sources, rules, Arc::clone(&directory.isolation))?);
+        if let Some(entry) = directory.queues.lock().get_mut(&self.name) {
+            entry.workers = Arc::downgrade(&workers);
+        }
+        Ok(workers)
+    }
+}

@@ -1,0 +1,377 @@
+//! A job that a worker holds: its record, and the methods to ack, retry or reject it.
+
+use std::fmt;
+use std::sync::Arc;
+use std::time::Duration;
+
+use crate::broker::topic::context::BrokerContext;
+use crate::clients::consumer::batch::ConsumerRecord;
+use crate::clients::consumer::owned_record::OwnedConsumerRecord;
+use crate::common::error::{Error, Result};
+use crate::common::record::RecordView;
+use crate::common::types::{Offset, PartitionId, TopicName, TopicPartition};
+use crate::platform::blocking::Threads;
+use crate::queue::partition::state::{QueuePartition, Taken};
+use crate::queue::partition::state_machine::Reason;
+use crate::queue::remote::call::{Answer, Call, DeliveryKey, Pending, RemoteJob, Settlement};
+use crate::queue::remote::handle::RemoteQueue;
+use crate::queue::shared::{Job, Shared};
+
+/// The most bytes of an error's text that are sent to another process. A dead letter keeps no more.
+const ERROR_BYTES_SENT: usize = 1024;
+
+/// A job from a [`Queue`](crate::Queue): a record that one worker holds until the visibility timeout.
+///
+/// Finish it with [`ack`](Self::ack), [`ack_with`](Self::ack_with), [`retry`](Self::retry), [`retry_after`](Self::retry_after),
+/// [`release`](Self::release) or [`reject`](Self::reject). If it is dropped, including by a panic, the job is
+/// redelivered after the queue's backoff. If it is held past the visibility timeout, the job is redelivered and those
+/// methods fail with [`Error::DeliveryExpired`], except for an ack while no other worker
+/// has the job. A delivery can move to another thread and can outlive its `Queue`.
+///
+/// ```
+/// use headwater::{Broker, Record};
+/// use std::time::Duration;
+/// # fn main() -> headwater::Result<()> {
+/// # let broker = Broker::in_memory()?;
+/// # let orders = broker.topic("orders").open_or_create()?;
+/// # orders.producer()?.produce(Record::new(b"paid 19.90").key(b"customer-9"))?;
+/// let mailers = broker.queue("mailers").topic("orders").build()?;
+/// let job = mailers.take(Duration::ZERO)?.expect("a job is ready");
+/// assert_eq!((job.record().value(), job.delivery_count()), (&b"paid 19.90"[..], 1));
+/// job.retry_after(Duration::ZERO)?;
+///
+/// let job = mailers.take(Duration::ZERO)?.expect("the job is redelivered");
+/// assert_eq!(job.delivery_count(), 2);
+/// job.ack()?;
+/// assert!(mailers.take(Duration::ZERO)?.is_none());
+/// # Ok(())
+/// # }
+/// ```
+#[must_use = "a dropped job is redelivered"]
+pub struct Delivery {
+    pub(super) origin: Origin,
+    pub(super) taken: Taken,
+    error: Option<String>,
+    pub(super) is_settled: bool,
+}
+
+/// The queue that has made a delivery.
+pub(super) enum Origin {
+    Local { shared: Arc<Shared>, line: Arc<QueuePartition> },
+    Remote(Box<RemoteOrigin>),
+}
+
+pub(super) struct RemoteOrigin {
+    pub(super) queue: Arc<RemoteQueue>,
+    pub(super) key: DeliveryKey,
+    partition: TopicPartition,
+    offset: Offset,
+}
+
+impl RemoteOrigin {
+    fn start(&self, settlement: Settlement) -> Arc<Pending> {
+        self.queue.start(Call::Settle(self.key, settlement))
+    }
+
+    /// Converts the broker's answer to a settlement of this delivery.
+    pub(super) fn outcome(&self, answer: Result<Answer>) -> Result<()> {
+        let Answer::Expired = answer? else { return Ok(()) };
+        let (queue, partition) = (self.queue.name.clone(), self.partition.clone());
+        Err(Error::DeliveryExpired { queue, partition, offset: self.offset })
+    }
+
+    pub(super) fn settle(&self, settlement: Settlement) -> Result<()> {
+        self.outcome(self.start(settlement).wait())
+    }
+}
+
+impl Delivery {
+    pub(crate) fn new(shared: &Arc<Shared>, Job { line, taken }: Job) -> Self {
+        Self { origin: Origin::Local { shared: Arc::clone(shared), line }, taken, error: None, is_settled: false }
+    }
+
+    pub(super) fn remote(queue: &Arc<RemoteQueue>, RemoteJob { key, partition, record, delivery }: RemoteJob) -> Self {
+        let origin = RemoteOrigin { queue: Arc::clone(queue), key, partition, offset: record.offset() };
+        let taken = Taken { record, delivery, since: Duration::ZERO };
+        Self { origin: Origin::Remote(Box::new(origin)), taken, error: None, is_settled: false }
+    }
+
+    pub(super) fn context(&self) -> &Arc<BrokerContext> {
+        match &self.origin {
+            Origin::Local { shared, .. } => &shared.queue.context,
+            Origin::Remote(remote) => &remote.queue.context,
+        }
+    }
+
+    pub(super) fn threads(&self) -> Threads {
+        self.context().fs.threads()
+    }
+
+    fn topic_partition(&self) -> &TopicPartition {
+        match &self.origin {
+            Origin::Local { line, .. } => line.partition().name(),
+            Origin::Remote(remote) => &remote.partition,
+        }
+    }
+
+    /// Returns the error's text for a broker in another process.
+    fn error_to_send(&self) -> Option<String> {
+        self.error.as_ref().map(|error| error[..error.floor_char_boundary(ERROR_BYTES_SENT)].into())
+    }
+
+    /// Returns the job's record, borrowed from the log.
+    pub fn record(&self) -> RecordView<'_> {
+        self.taken.record.view()
+    }
+
+    /// Copies the job's record together with its topic, partition and offset, so that it can outlive the delivery.
+    pub fn detach_record(&self) -> OwnedConsumerRecord {
+        ConsumerRecord::new(self.record(), self.topic(), self.partition()).detach()
+    }
+
+    /// Returns the topic of the job's record.
+    pub fn topic(&self) -> &TopicName {
+        &self.topic_partition().topic
+    }
+
+    /// Returns the partition of the job's record.
+    pub fn partition(&self) -> PartitionId {
+        self.topic_partition().partition
+    }
+
+    /// Returns the offset of the job's record.
+    pub fn offset(&self) -> Offset {
+        self.taken.record.offset()
+    }
+
+    /// Returns how many times the job has been delivered, including this delivery, so the first is 1. After a crash the
+    /// count can miss deliveries that had not reached the disk, but it is never too high. Released deliveries do not count.
+    #[doc(alias = "deliveries")]
+    pub fn delivery_count(&self) -> u32 {
+        self.taken.delivery
+    }
+
+    /// The former name of [`delivery_count`](Self::delivery_count).
+    #[doc(hidden)]
+    pub fn deliveries(&self) -> u32 {
+        self.delivery_count()
+    }
+
+    /// Marks the job as finished, so that it is not redelivered. Blocks until the ack is as durable as the queue's
+    /// [`ack_durability`](crate::QueueBuilder::ack_durability) requires. Concurrent acks share one fsync.
+    ///
+    /// # Errors
+    /// [`Error::DeliveryExpired`] if the visibility timeout has passed and another
+    /// worker holds or has finished the job, or it is a dead letter; the ack is not recorded. A worker that holds the job
+    /// then gets at least twice the time that this delivery took.
+    /// [`Error::StorageFull`] or another write error if the ack cannot be written;
+    /// the job is redelivered. If only the fsync fails, the job may or may not be redelivered.
+    pub fn ack(mut self) -> Result<()> {
+        match &self.origin {
+            Origin::Local { shared, line } => {
+                let end = shared.ack(line, self.taken.id())?;
+                self.is_settled = true;
+                shared.wait_for(end)
+            }
+            Origin::Remote(remote) => remote.settle(Settlement::Ack).map(|()| self.is_settled = true),
+        }
+    }
+
+    /// Async version of [`ack`](Self::ack). If the future is cancelled, the ack may or may not be recorded.
+    ///
+    /// # Errors
+    /// As [`ack`](Self::ack).
+    pub async fn ack_async(mut self) -> Result<()> {
+        match &self.origin {
+            Origin::Local { shared, line } => {
+                let end = shared.ack(line, self.taken.id())?;
+                self.is_settled = true;
+                shared.wait_for_async(end).await
+            }
+            Origin::Remote(remote) => {
+                // If this future is cancelled, the drop must not overtake the ack.
+                self.is_settled = true;
+                let answer = remote.start(Settlement::Ack).until_answered().await;
+                remote.outcome(answer)
+            }
+        }
+    }
+
+    /// Returns the job to the queue, for redelivery after the queue's [`backoff`](crate::QueueBuilder::backoff). If
+    /// this was the last allowed delivery, the job is written to the dead-letter topic before the call returns.
+    ///
+    /// # Errors
+    /// [`Error::DeliveryExpired`] if the job has already timed out. A write error if the
+    /// retry or the dead letter cannot be written; the job is then redelivered after the backoff, or dead-lettered
+    /// later.
+    pub fn retry(self) -> Result<()> {
+        self.retry_with(None)
+    }
+
+    fn retry_with(mut self, delay: Option<Duration>) -> Result<()> {
+        match &self.origin {
+            Origin::Local { shared, line } => shared.retry(line, self.taken.id(), delay, self.error.as_deref()),
+            Origin::Remote(remote) => remote.settle(Settlement::Retry { delay, error: self.error_to_send() }),
+        }?;
+        self.is_settled = true;
+        Ok(())
+    }
+
+    /// Returns the job to the queue like [`retry`](Self::retry), for redelivery after `delay`. The delay survives a
+    /// restart. It is then measured by the wall clock, but a clock change never makes the remaining wait longer than
+    /// `delay`.
+    ///
+    /// # Errors
+    /// As [`retry`](Self::retry).
+    pub fn retry_after(self, delay: Duration) -> Result<()> {
+        self.retry_with(Some(delay))
+    }
+
+    /// Returns the job to the queue for redelivery after `delay`, without counting this delivery. Use it for a job that
+    /// has not failed: it is deferred, or the worker is shutting down. Does not wait for the disk.
+    ///
+    /// ```
+    /// # use headwater::{Broker, Record};
+    /// # use std::time::Duration;
+    /// # fn main() -> headwater::Result<()> {
+    /// # let broker = Broker::in_memory()?;
+    /// # broker.topic("exports").create()?.producer()?.produce(Record::new("all orders"))?;
+    /// let queue = broker.queue("exporters").topic("exports").build()?;
+    /// queue.take(Duration::ZERO)?.expect("a job").release(Duration::ZERO)?;
+    /// assert_eq!(queue.take(Duration::ZERO)?.expect("the same job").delivery_count(), 1);
+    /// # Ok(())
+    /// # }
+    /// ```
+    ///
+    /// # Errors
+    /// [`Error::DeliveryExpired`] if the job has already timed out. A write error if the
+    /// release cannot be written; the delivery then counts, and the job is redelivered after the backoff.
+    #[doc(alias = "snooze", alias = "defer")]
+    pub fn release(mut self, delay: Duration) -> Result<()> {
+        match &self.origin {
+            Origin::Local { shared, line } => shared.release(line, self.taken.id(), delay),
+            Origin::Remote(remote) => remote.settle(Settlement::Release(delay)),
+        }?;
+        self.is_settled = true;
+        Ok(())
+    }
+
+    /// Sets the text that says why the job has failed. If the job is now rejected, or retried after its last delivery,
+    /// the first 1,024 bytes become the header `headwater.dead.error` of its dead letter.
+    pub fn with_error(mut self, error: impl fmt::Display) -> Self {
+        self.error = Some(format!("{error:#}"));
+        self
+    }
+
+    /// Rejects the job permanently. The job is written to the dead-letter topic before the call returns.
+    ///
+    /// # Errors
+    /// [`Error::InvalidConfig`] if the queue has no dead-letter topic; the job is
+    /// redelivered. [`Error::DeliveryExpired`] if the job has timed out. A write error
+    /// if the dead letter cannot be written; the job is not redelivered, and later `take` calls retry the write.
+    pub fn reject(self) -> Result<()> {
+        self.reject_for(Reason::Rejected)
+    }
+
+    pub(crate) fn reject_for(mut self, reason: Reason) -> Result<()> {
+        match &self.origin {
+            Origin::Local { shared, line } => shared.reject(line, self.taken.id(), reason, self.error.as_deref()),
+            Origin::Remote(remote) => {
+                let is_undecodable = reason == Reason::Undecodable;
+                remote.settle(Settlement::Reject { is_undecodable, error: self.error_to_send() })
+            }
+        }?;
+        self.is_settled = true;
+        Ok(())
+    }
+
+    /// Async version of [`retry`](Self::retry). The retry takes effect even if the future is cancelled after its first
+    /// poll. Dropping the future earlier is the same as dropping the delivery.
+    ///
+    /// # Errors
+    /// As [`retry`](Self::retry).
+    pub async fn retry_async(self) -> Result<()> {
+        self.retry_without_blocking(Self::retry).await
+    }
+
+    /// Async version of [`retry_after`](Self::retry_after). Cancelling it has the same effect as for
+    /// [`retry_async`](Self::retry_async).
+    ///
+    /// # Errors
+    /// As [`retry`](Self::retry).
+    pub async fn retry_after_async(self, delay: Duration) -> Result<()> {
+        self.retry_without_blocking(move |job| job.retry_after(delay)).await
+    }
+
+    /// Calls `retry`, on the blocking pool if it is going to write a dead letter or to wait for another process.
+    async fn retry_without_blocking(self, retry: impl FnOnce(Self) -> Result<()> + Send + 'static) -> Result<()> {
+        let threads = self.threads();
+        if !matches!(&self.origin, Origin::Local { shared, .. } if !shared.is_last(self.delivery_count())) {
+            return threads.unblock(move || retry(self)).await;
+        }
+        threads.cooperate(std::future::ready(retry(self))).await
+    }
+
+    /// Async version of [`reject`](Self::reject). The job is rejected even if the future is cancelled after its first
+    /// poll. Dropping the future earlier is the same as dropping the delivery.
+    ///
+    /// # Errors
+    /// As [`reject`](Self::reject).
+    pub async fn reject_async(self) -> Result<()> {
+        self.threads().unblock(move || self.reject()).await
+    }
+
+    /// Resets the job's visibility timeout to `by` from now, whatever time was left. The extension is not persisted,
+    /// because no worker survives a crash.
+    ///
+    /// # Errors
+    /// [`Error::DeliveryExpired`] if the job has already timed out. Stop working on it.
+    pub fn extend(&mut self, by: Duration) -> Result<()> {
+        match &self.origin {
+            Origin::Local { shared, line } => shared.extend(line, self.taken.id(), by),
+            Origin::Remote(remote) => remote.settle(Settlement::Extend(by)),
+        }
+    }
+
+    /// Ends the delivery like a crash of the process does. It stands for one in another process, which has died.
+    pub(crate) fn interrupt(mut self) {
+        if let Origin::Local { shared, line } = &self.origin {
+            shared.interrupt(line, self.taken.id());
+            self.is_settled = true;
+        }
+    }
+
+    pub(crate) fn is_settled(&self) -> bool {
+        self.is_settled
+    }
+
+    /// Records that `Queue::ack_all` has handled this delivery, so that dropping the delivery does not retry the job.
+    pub(crate) fn set_settled(&mut self) {
+        self.is_settled = true;
+    }
+}
+
+impl Drop for Delivery {
+    fn drop(&mut self) {
+        match &self.origin {
+            Origin::Local { shared, line } => {
+                if !self.is_settled {
+                    shared.drop_job(line, self.taken.id(), self.error.as_deref());
+                }
+                shared.isolation.note_delivery_end();
+            }
+            Origin::Remote(_) if self.is_settled => {}
+            Origin::Remote(remote) => drop(remote.start(Settlement::Drop { error: self.error_to_send() })),
+        }
+    }
+}
+
+impl fmt::Debug for Delivery {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Delivery")
+            .field("partition", self.topic_partition())
+            .field("offset", &self.offset())
+            .field("deliveries", &self.delivery_count())
+            .finish_non_exhaustive()
+    }
+}

@@ -1,0 +1,138 @@
+//! Has housekeeping delete the job store's copies of finished jobs and of deleted topics, whether or not a queue is open.
+//!
+//! A broker with a job store has committed offsets, so its housekeeping passes run anyway. A standalone broker has one store,
+//! which any thread may collect. In a cluster only the node that has a queue open may write to its store, so the coordinator
+//! briefly opens a queue that nobody has used for a while, if its store needs that.
+
+use std::sync::{Arc, Weak};
+use std::time::Duration;
+
+use crate::broker::Broker;
+use crate::broker::extensions::BrokerService;
+use crate::broker::partition::Partition;
+use crate::broker::state_store::changelog::Changelog;
+use crate::broker::topic::maintenance::erasure::Eraser;
+use crate::common::config::{OpenMode, TopicConfig};
+use crate::common::error::Result;
+use crate::common::sorted::SortedMap;
+use crate::common::types::{JOB_STORE_TOPIC, Offset, TopicName};
+use crate::platform::sync::plain::Mutex;
+use crate::platform::sync::{AtomicBool, Ordering};
+use crate::queue::builder::{QueueRegistry, table_if_any};
+use crate::queue::store::state_store::{QUEUE_TOPIC, SETTINGS_PARTITION, Table};
+use crate::queue::store::stored_state::StoredState;
+
+/// How long the state of a queue must stay unchanged before the coordinator opens it. An application that opens the queue
+/// on another node at that moment is refused, so this must not happen at each restart of a worker.
+const UNUSED_FOR: Duration = Duration::from_secs(600);
+
+/// The service that erases in the job stores. It stops when the last `Broker` handle is dropped.
+struct JobEraser {
+    /// A detached handle.
+    broker: Broker,
+    is_node: bool,
+    /// What the coordinator knows about the queues that are not open on it, by the suffix of their topics.
+    watched: Mutex<SortedMap<String, Watch>>,
+    is_ended: AtomicBool,
+}
+
+/// The last change that the coordinator has seen in the state of a queue.
+struct Watch {
+    changelog_end: Offset,
+    /// The uptime of that change, or of the last check.
+    since: Duration,
+    /// The version of the topic list with which this state was found to need every copy.
+    checked_with: Option<u64>,
+}
+
+impl Broker {
+    /// Registers the eraser of the job stores with a newly opened broker.
+    pub(crate) fn start_job_eraser(&self, is_node: bool) {
+        let (broker, watched, is_ended) = (self.detached(), Mutex::default(), AtomicBool::new(false));
+        let eraser: Weak<JobEraser> =
+            Arc::downgrade(&self.service(|| JobEraser { broker, is_node, watched, is_ended }));
+        self.registry().context().maintenance.add_eraser(eraser);
+    }
+}
+
+impl JobEraser {
+    fn is_ended(&self) -> bool {
+        // Relaxed: it only shortens the wait in `wait_ended`, whose lock orders everything else.
+        self.is_ended.load(Ordering::Relaxed)
+    }
+
+    fn erase_in(&self, table: &Table) -> Result<()> {
+        table.erase_copies(self.broker.registry().context(), || self.is_ended())
+    }
+
+    /// Opens the partition of the internal topic `name`, if that exists and has records.
+    fn partition_if_used(&self, name: &str) -> Result<Option<Arc<Partition>>> {
+        let registry = self.broker.registry();
+        if self.is_ended() || !Changelog::exists(registry, name) {
+            return Ok(None);
+        }
+        let topic = registry.topic(&TopicName::new(name)?, OpenMode::Open, &TopicConfig::default())?;
+        Ok(Some(Arc::clone(topic.partition(0)?)).filter(|partition| partition.log().start() < partition.log().end()))
+    }
+
+    /// Erases in the store of the cluster's queue whose topics end with `suffix`, if nobody has used that queue for a while.
+    fn erase_if_unused(&self, suffix: &str) -> Result<()> {
+        let (registry, state_topic) = (self.broker.registry(), format!("{QUEUE_TOPIC}{suffix}"));
+        let Some(store) = self.partition_if_used(&format!("{JOB_STORE_TOPIC}{suffix}"))? else { return Ok(()) };
+        let Some(changelog) = self.partition_if_used(&state_topic)? else { return Ok(()) };
+        let (changelog_end, now) = (changelog.log().end(), registry.context().clock.uptime());
+        let (mut watched, version) = (self.watched.lock(), registry.version());
+        let changed = || Watch { changelog_end, since: now, checked_with: None };
+        let watch = watched.entry(suffix.into()).or_insert_with(changed);
+        if watch.changelog_end != changelog_end {
+            *watch = changed();
+        }
+        let is_due = watch.checked_with != Some(version) && now.saturating_sub(watch.since) >= UNUSED_FOR;
+        if !is_due || !store.is_coordinated_here() {
+            return Ok(());
+        }
+        watch.since = now;
+        let mut state = StoredState::default();
+        Changelog::follow(registry, &state_topic, Duration::ZERO, |key, value| state.apply(key, value).map(drop))?;
+        // A name that does not fit into a topic name is hashed there, but the rows have it whole.
+        let row = state.rows_from("").map(|(_, row)| &row.key).find(|key| key.partition != SETTINGS_PARTITION);
+        let name = row.map_or_else(|| suffix[1..].to_owned(), |key| key.queue.clone());
+        state.retain_topics(&registry.ids());
+        if store.log().end().saturating_sub(store.log().start()) <= state.chunks() {
+            watch.checked_with = Some(version);
+            return Ok(());
+        }
+        let queue = self.broker.extension(QueueRegistry::default).find_or_open(&self.broker, &name)?;
+        self.erase_in(&queue.table)
+    }
+}
+
+impl Eraser for JobEraser {
+    fn erase(&self) -> Result<()> {
+        let registry = self.broker.registry();
+        if !registry.context().may_erase(self.is_node) {
+            return Ok(());
+        }
+        if !self.is_node {
+            let table = self.partition_if_used(JOB_STORE_TOPIC)?.map(|_| table_if_any(&self.broker, "")).transpose()?;
+            return table.flatten().map_or(Ok(()), |table| self.erase_in(&table));
+        }
+        let tables = self.broker.extension(QueueRegistry::default).open_tables();
+        let mut results = Vec::from_iter(tables.into_iter().map(|table| self.erase_in(&table)));
+        let names = registry.names();
+        let suffixes = names.iter().filter_map(|name| name.as_str().strip_prefix(JOB_STORE_TOPIC));
+        results.extend(suffixes.filter(|suffix| suffix.starts_with('.')).map(|suffix| self.erase_if_unused(suffix)));
+        results.into_iter().collect()
+    }
+}
+
+impl BrokerService for JobEraser {
+    fn end(&self) {
+        // Relaxed: see `is_ended`.
+        self.is_ended.store(true, Ordering::Relaxed);
+    }
+
+    fn wait_ended(&self) {
+        self.broker.registry().context().maintenance.stop_erasers();
+    }
+}

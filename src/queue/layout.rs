@@ -1,0 +1,126 @@
+//! Moves the stored state of queues between its two layouts (F-21, F-52).
+//!
+//! A standalone broker has one changelog and one job store for all queues, and a cluster has one of each per queue. Both
+//! functions work on a standalone broker that has no queue open. Neither changes its source or fsyncs the changelogs.
+//! Both stop the broker's erasers, which would take copies that no state refers to yet for those of finished jobs.
+
+use std::time::Duration;
+
+use crate::broker::state_store::changelog::Changelog;
+use crate::broker::topic::registry::Registry;
+use crate::common::error::Result;
+use crate::common::sorted::SortedMap;
+use crate::common::types::{JOB_STORE_TOPIC, Timestamp, TopicName};
+use crate::queue::store::job_store::JobStore;
+use crate::queue::store::state_record::{Key, StateUpdate};
+use crate::queue::store::state_store::{QUEUE_TOPIC, SETTINGS_PARTITION, changes, replicated_topic_of};
+use crate::queue::store::stored_state::{CopyCursor, StoredState};
+
+/// The size of the copies of parked jobs that are read before they are written.
+const ROUND_BYTES: usize = 4 << 20;
+/// What stands for a copy that the source has lost: a batch of length 0, which the queue treats as lost too.
+const LOST_COPY: [u8; 12] = [0; 12];
+
+/// A function that returns the name of a queue's topic, given the topic's base name and the queue.
+type Layout = fn(&str, &str) -> String;
+
+fn shared_topic_of(base: &str, _queue: &str) -> String {
+    base.into()
+}
+
+/// Returns whether `topic` is the changelog or the job store of all queues of a standalone broker.
+pub(crate) fn is_shared(topic: &TopicName) -> bool {
+    [QUEUE_TOPIC, JOB_STORE_TOPIC].contains(&topic.as_str())
+}
+
+/// Returns whether `topic` is the changelog or the job store of one queue in a cluster.
+pub(crate) fn is_per_queue(topic: &TopicName) -> bool {
+    let has_suffix = |base: &&str| topic.as_str().strip_prefix(base).is_some_and(|rest| rest.starts_with('.'));
+    [QUEUE_TOPIC, JOB_STORE_TOPIC].iter().any(has_suffix)
+}
+
+/// Gives each queue a changelog and a job store of its own, replacing those of an earlier call.
+///
+/// # Errors
+/// Any error from reading, creating or writing these topics.
+pub(crate) fn split(registry: &Registry) -> Result<()> {
+    registry.context().maintenance.stop_erasers();
+    if !Changelog::exists(registry, QUEUE_TOPIC) {
+        return Ok(());
+    }
+    delete_per_queue(registry)?;
+    copy_state(registry, QUEUE_TOPIC, shared_topic_of, replicated_topic_of)
+}
+
+/// Moves the state of all queues into one changelog and one job store, which must not exist yet.
+///
+/// # Errors
+/// Any error from reading, creating, writing or deleting these topics.
+pub(crate) fn merge(registry: &Registry) -> Result<()> {
+    registry.context().maintenance.stop_erasers();
+    for topic in registry.names().iter().filter(|topic| is_per_queue(topic)) {
+        if topic.as_str().starts_with(QUEUE_TOPIC) {
+            copy_state(registry, topic.as_str(), replicated_topic_of, shared_topic_of)?;
+        }
+    }
+    delete_per_queue(registry)
+}
+
+fn delete_per_queue(registry: &Registry) -> Result<()> {
+    registry.names().iter().filter(|topic| is_per_queue(topic)).try_for_each(|topic| registry.delete(topic))
+}
+
+/// Copies the state in the changelog `source`, with the copies of its parked jobs, from one layout to the other.
+fn copy_state(registry: &Registry, source: &str, from: Layout, to: Layout) -> Result<()> {
+    let mut state = StoredState::default();
+    Changelog::follow(registry, source, Duration::ZERO, |key, value| state.apply(key, value).map(drop))?;
+    state.retain_topics(&registry.ids());
+    let (mut changelogs, mut next) = (SortedMap::new(), Some(CopyCursor::Row(0)));
+    while let Some(cursor) = next {
+        let part;
+        (part, next) = state.copy(cursor);
+        for (row, mut updates) in part.into_iter().filter(|(_, updates)| !updates.is_empty()) {
+            let queue = queue_of(&state.at(row).key);
+            if updates.iter().any(|update| matches!(update, StateUpdate::Parked(job) if job.copy().is_some())) {
+                let store = |layout: Layout| JobStore::open(registry, &layout(JOB_STORE_TOPIC, queue));
+                move_copies(&store(from)?, &store(to)?, &mut updates, registry.context().clock.now())?;
+            }
+            let target = to(QUEUE_TOPIC, queue);
+            if !changelogs.contains_key(&target) {
+                changelogs.insert(target.clone(), Changelog::open(registry, &target, |_, _| Ok(()))?);
+            }
+            changelogs[&target].append(changes(&state, row, &updates))?;
+        }
+    }
+    Ok(())
+}
+
+/// Returns the queue that a row belongs to. The key of a row with worker settings also names a dead-letter topic.
+fn queue_of(key: &Key) -> &str {
+    let of_settings = key.queue.rsplit_once('/').filter(|_| key.partition == SETTINGS_PARTITION);
+    of_settings.map_or(&key.queue, |(queue, _)| queue)
+}
+
+/// Appends the copies of the parked jobs in `updates` to the store `to`, and makes the jobs refer to them.
+fn move_copies(from: &JobStore, to: &JobStore, updates: &mut [StateUpdate], now: Timestamp) -> Result<()> {
+    let copied = updates.iter_mut().filter_map(|update| match update {
+        StateUpdate::Parked(job) => Some((job.copy()?.position, job)),
+        _ => None,
+    });
+    let mut copied = copied.peekable();
+    while copied.peek().is_some() {
+        let (mut jobs, mut copies, mut bytes) = (Vec::new(), Vec::new(), 0);
+        while bytes < ROUND_BYTES
+            && let Some((position, job)) = copied.next()
+        {
+            let copy = from.read(position)?.unwrap_or_else(|| LOST_COPY.into());
+            bytes += copy.len();
+            copies.push(copy);
+            jobs.push(job);
+        }
+        for (job, copy) in jobs.into_iter().zip(to.append(&copies, now)?) {
+            *job = job.with_copy(copy);
+        }
+    }
+    Ok(())
+}

@@ -1,0 +1,548 @@
+//! Work queues on durable topics: each record is a job that is acked, retried or rejected individually.
+//!
+//! The queue stores which jobs are finished, and the delivery count and retry time of the others, in the changelog
+//! `__queue_state` (F-21). It reads each partition in order into a bounded *window*. A job that waits or has a priority is
+//! *parked* instead: it becomes a small entry of that state, and its record is copied to the job store if it would keep
+//! finished jobs on disk. The consumer group with the queue's name commits the first offset that the queue still needs,
+//! which retention uses.
+//!
+//! - `store` has the stored state, and `partition` the operations on one partition.
+//! - The whole queue: `open_queue` (shared by all consumers), `suspects` and `shared` (in-process handles).
+//! - `remote` is a queue in another process.
+//! - Public types: `job_options`, `delivery`, `builder`, `worker`.
+
+pub(crate) mod job_options;
+pub(crate) mod store;
+pub(crate) mod partition;
+pub(crate) mod backoff;
+pub(crate) mod metrics;
+pub(crate) mod open_queue;
+pub(crate) mod suspects;
+pub(crate) mod shared;
+pub(crate) mod remote;
+pub(crate) mod delivery;
+mod atomic;
+pub(crate) mod builder;
+mod eraser;
+pub(crate) mod worker;
+#[cfg(feature = "stream")]
+pub(crate) mod stream;
+#[cfg(feature = "network")]
+pub(crate) mod layout;
+#[cfg(test)]
+mod tests;
+
+use std::fmt;
+use std::future::poll_fn;
+use std::sync::Arc;
+use std::task::Poll;
+use std::time::Duration;
+
+use crate::common::sorted::SortedMap;
+
+pub use backoff::Backoff;
+pub use builder::QueueBuilder;
+pub use delivery::Delivery;
+pub use job_options::JobOptions;
+pub use metrics::QueueMetrics;
+pub use worker::Worker;
+pub use worker::job::{Job, JobError};
+
+use crate::broker::Broker;
+use crate::broker::auth::caller::{CachedAuthorization, Caller};
+use crate::broker::auth::resource::{Operation, Resource};
+use crate::broker::topic::context::BrokerContext;
+use crate::clients::consumer::keyed::stop::StopHandle;
+use crate::common::error::{Error, Result};
+use crate::common::types::Offset;
+use crate::log::isolation::TransactionCoordinator;
+use crate::log::until_durable::until_all_durable;
+use crate::platform::cooperative::track;
+use crate::platform::time::Deadline;
+use crate::queue::delivery::Origin;
+use crate::queue::partition::state::DeliveryId;
+use crate::queue::remote::call::{Call, Pending, Settlement};
+use crate::queue::remote::handle::RemoteQueue;
+use crate::queue::shared::{Settings, Shared, to_be_synced};
+use crate::ring::{Waiting, arm_all, wait_any};
+
+/// A work queue whose jobs are the records of durable topics.
+///
+/// The simplest way to process them is a typed [`worker`](Self::worker). For full control,
+/// workers [`take`](Self::take) jobs and [`ack`](Delivery::ack), [`retry`](Delivery::retry) or
+/// [`reject`](Delivery::reject) each one individually. A clone is another handle to the same queue; workers can share a
+/// handle or have one each. Other groups and queues read the same records independently.
+///
+/// Delivery is at least once. With the default [`ack_durability`](QueueBuilder::ack_durability), an acked job is not
+/// redelivered, even after a crash, unless the queue's group is reset or deleted. Any other job is redelivered until
+/// it is acked or moves to the [dead-letter topic](QueueBuilder::dead_letter). A record is on disk before it is
+/// delivered. [`JobOptions`] give a job a due time, a priority or an ID. Among equal priorities, partitions are read
+/// round-robin and oldest first, but a job that waits returns when it is due, so jobs have no guaranteed order.
+///
+/// Kafka's share consumers take jobs from the same queue if their group has its name. The queue's `max_deliveries`,
+/// `dead_letter` and `max_in_flight` then apply to them too, even while no worker has the queue open, until workers
+/// open it with other settings or its group is deleted. A job that share consumers reject is dropped and
+/// [counted](QueueMetrics::archived) if the queue has no dead-letter topic.
+///
+/// On a broker from [`Broker::connect`], the queue is open on the other side; see
+/// [workers on other hosts](#workers-on-other-hosts).
+///
+/// Timeouts and retry delays are processed by the next `take`. A queue starts a timer thread only to write dead letters
+/// and move waiting jobs while no worker calls `take`.
+///
+/// ```
+/// use headwater::{Broker, Record};
+/// use std::time::Duration;
+/// # fn main() -> headwater::Result<()> {
+/// # let broker = Broker::in_memory()?;
+/// let orders = broker.topic("orders").open_or_create()?;
+/// orders.producer()?.send_batch(&[Record::new(b"good"), Record::new(b"bad")])?;
+///
+/// let mailers = broker.queue("mailers").topic("orders").dead_letter("orders.dead").build()?;
+/// while let Some(job) = mailers.take(Duration::ZERO)? {
+///     if job.record().value() == b"good" { job.ack()? } else { job.reject()? }
+/// }
+/// assert_eq!(broker.topic("orders.dead").open()?.offsets(0)?, 0..1);
+/// assert_eq!(mailers.redrive(u64::MAX)?, 1); // back into `orders`, to be tried once more
+/// assert_eq!(mailers.take(Duration::ZERO)?.expect("again").record().value(), b"bad");
+///
+/// let refusal = broker.consumer("mailers", headwater::Start::Earliest).topics(["orders"]).build();
+/// assert_eq!(refusal.unwrap_err().kind(), "group_in_use"); // queues and groups share their names
+/// # Ok(())
+/// # }
+/// ```
+///
+/// # Waiting jobs
+///
+/// A job that has a priority or waits longer than a second is *parked*: it takes about 60 bytes of memory, and blocks
+/// no other job. If it would keep finished jobs on disk, or waits for a minute or more, the queue copies its record to
+/// an internal topic within about a second. It then outlives any retention.
+///
+/// The committed offset of the queue's group is the first one that the queue still needs, and passes a copied job only
+/// once the copy is durable. Deleting the group deletes the copies. Purging a ready or waiting job with `headwater
+/// queues purge` frees its ID.
+///
+/// # In a cluster
+///
+/// A queue can be open on one node at a time, which also serves its remote workers. Any node or client can send jobs.
+/// If that node does not store a partition, a priority applies once the node has fetched the job, so a few other jobs
+/// may run first.
+///
+/// Set job options only once every node runs a release that knows them. An older node ignores them, and a newer one
+/// stops the partition with an error until then.
+///
+/// Until a node notices that it is cut off from its cluster, its in-process workers and share consumers may get jobs
+/// that were acked on another node, and cannot ack them. The workers of `Broker::connect` get none.
+///
+/// # Workers on other hosts
+///
+/// Pass the address of a listener to `Broker::connect`; a cluster port has no queues. Each `build` opens a *session* on
+/// the broker, which holds the jobs of that handle and its clones. Heartbeats keep it alive, however long a handler
+/// runs. In a cluster, any node forwards to the one that has the queue open. A take that finds jobs waits there for a
+/// quorum, so that a node that is cut off delivers no job that was acked elsewhere. `take_batch` waits once for all its
+/// jobs.
+///
+/// | Event | Effect |
+/// |---|---|
+/// | The client closes its broker | The jobs that it holds are released, and their deliveries do not count |
+/// | The client dies, or the connection of its heartbeats breaks | Its jobs are delivered again as after a crash: within about a second, or after 15 s of silence |
+/// | A job keeps crashing its worker | Once it has used half of its deliveries, it runs alone among the jobs that its `Broker::connect` has from that node. Other processes do not wait for it, so a job that crashes the broker also interrupts theirs |
+/// | The broker restarts, or the queue moves to another node | The handle raises [`Alert::QueueProblem`](crate::Alert::QueueProblem) and opens a new session. Jobs that were running are delivered again, and settling them fails with [`Error::DeliveryExpired`] |
+/// | The broker does not respond | The handle raises that alert. Calls fail with [`Error::Timeout`] after the request timeout, even a `take` with a shorter one. An ack that has timed out may have taken effect. A worker keeps trying |
+/// | An application opens the queue on another node | The queue moves there, unless the application on the current node has it open too |
+///
+/// A user needs `Read` on the group and the topics, and `Write` on the dead-letter topic. If that topic does not exist,
+/// `build` also needs `Create`. `redrive` and `ack_with` need `Write` on the topics that they append to.
+///
+/// Taken jobs count against the fetch quota. One take returns about 4 MiB at most, and `ack_all` accepts only the jobs
+/// of one handle and its clones. A handle has two to seven threads, each with a connection, and a node serves 10,000
+/// handles, so clone a handle instead of building another. Dropping the last clone blocks for a round trip, and for 5 s
+/// at most.
+///
+/// # On Apache Kafka
+///
+/// On a broker other than Headwater, a queue is the share group of its name, which needs Kafka 4.1. `take`, `ack`,
+/// `ack_all`, `retry` and `reject` work, and `extend` with Kafka 4.2. The differences:
+///
+/// - The group's `share.*` settings give the lock duration and the delivery limit. `build` makes a new group start at
+///   the first record and read only committed ones, which needs `AlterConfigs` on the group.
+/// - A retried or dropped job returns at once, a rejected one is discarded, and job options have no effect. Every
+///   delivery counts.
+/// - Kafka 4.1 locks whole batches. The jobs beyond those that a take has asked for wait in the handle while their
+///   locks run.
+/// - `dead_letter`, and so the typed worker, `visibility_timeout`, `backoff`, `max_in_flight`, `retry_after`,
+///   `release`, `ack_with` and `redrive` fail with [`Error::Unsupported`]. `metrics` returns zeros and raises an alert.
+#[derive(Clone)]
+pub struct Queue {
+    backend: Backend,
+    _local: Option<LocalHandle>,
+    /// Cached authorization to take jobs.
+    permit: CachedAuthorization,
+    /// The identity whose write permission [`Queue::redrive`] checks.
+    redriving: Caller,
+    /// In a cluster, the builder with which a worker opens the queue again after this node has lost it.
+    reopener: Option<Arc<QueueBuilder>>,
+}
+
+/// What a handle in the broker's process holds, and the session of a remote handle does not.
+#[derive(Clone)]
+struct LocalHandle {
+    /// Counts the handle in [`Shared::has_handles`].
+    _count: Arc<()>,
+    /// Keeps transactions timing out after the broker is dropped, so that an open one cannot block the workers for ever.
+    /// The coordinator holds the broker's extensions, and those hold the sessions.
+    _transaction_coordinator: Option<Arc<dyn TransactionCoordinator>>,
+}
+
+/// The place where a queue is open.
+#[derive(Clone)]
+enum Backend {
+    Local(Arc<Shared>),
+    Remote(Arc<RemoteQueue>),
+}
+
+impl Broker {
+    /// Returns a builder for the work queue called `name`: see [`Queue`].
+    pub fn queue(&self, name: &str) -> QueueBuilder {
+        QueueBuilder::new(self.clone(), name)
+    }
+}
+
+impl QueueBuilder {
+    /// Opens the queue, or returns another handle if it is already open in this broker.
+    ///
+    /// # Errors
+    /// - [`Error::InvalidConfig`] or [`Error::InvalidName`] for an invalid setting or name; [`Error::UnknownTopic`].
+    /// - [`Error::GroupInUse`] if a consumer group with the queue's name has members, or workers on another node of the
+    ///   cluster have the queue open.
+    /// - [`Error::InconsistentGroup`] if the queue is already open with other settings.
+    /// - [`Error::Denied`], [`Error::Closed`], and any error from opening a topic or the queue's changelog.
+    pub fn build(self) -> Result<Queue> {
+        let redriving = self.caller().clone();
+        let permit = redriving.permit(self.required_permissions())?;
+        if let Some(remote) = self.open_remote()? {
+            return Ok(Queue {
+                backend: Backend::Remote(Arc::new(remote)),
+                _local: None,
+                permit,
+                redriving,
+                reopener: None,
+            });
+        }
+        let reopener = self.broker.registry().context().role().is_clustered().then(|| {
+            let mut builder = self.clone();
+            // A queue does not keep its node running.
+            builder.broker = self.broker.detached().for_caller(redriving.clone());
+            Arc::new(builder)
+        });
+        let shared = self.find_or_open()?;
+        let local = LocalHandle {
+            _count: Arc::clone(&shared.handles),
+            _transaction_coordinator: shared.queue.context.transaction_coordinator(),
+        };
+        Ok(Queue { _local: Some(local), backend: Backend::Local(shared), permit, redriving, reopener })
+    }
+
+    /// Async version of [`build`](Self::build). If the future is cancelled, the queue may be opened and closed again.
+    ///
+    /// # Errors
+    /// As [`build`](Self::build).
+    pub async fn build_async(self) -> Result<Queue> {
+        self.broker.registry().context().fs.threads().unblock(move || self.build()).await
+    }
+}
+
+impl Queue {
+    /// Returns the queue's name.
+    pub fn name(&self) -> &str {
+        match &self.backend {
+            Backend::Local(shared) => shared.name(),
+            Backend::Remote(remote) => &remote.name,
+        }
+    }
+
+    fn settings(&self) -> &Settings {
+        match &self.backend {
+            Backend::Local(shared) => &shared.settings,
+            Backend::Remote(remote) => &remote.settings,
+        }
+    }
+
+    fn context(&self) -> &BrokerContext {
+        match &self.backend {
+            Backend::Local(shared) => &shared.queue.context,
+            Backend::Remote(remote) => &remote.context,
+        }
+    }
+
+    /// Takes the next job, blocking for up to `timeout` if none is ready. Returns `None` on timeout.
+    ///
+    /// The call also blocks while every partition with unread jobs has reached
+    /// [`max_in_flight`](QueueBuilder::max_in_flight).
+    ///
+    /// # Errors
+    /// - [`Error::Closed`] once the broker is closed, also during the wait.
+    /// - [`Error::Denied`] once the caller loses permission. Jobs that were already taken can still be finished.
+    /// - [`Error::Damaged`] and other read errors; [`Error::Fenced`]; [`Error::Io`].
+    /// - [`Error::StorageFull`] if a delivery or a dead letter cannot be written. It is returned only when no other job
+    ///   can be delivered, and no job is lost.
+    /// - [`Error::Timeout`] if a remote broker does not respond within its request timeout. The call waits for that even
+    ///   if `timeout` is shorter.
+    pub fn take(&self, timeout: Duration) -> Result<Option<Delivery>> {
+        Ok(self.take_batch(1, timeout)?.pop())
+    }
+
+    /// Takes up to `max` ready jobs, blocking for up to `timeout` if none is ready. Each job is finished individually,
+    /// or use [`ack_all`](Self::ack_all) to ack many with one fsync. Returns an empty list if `max` is 0.
+    ///
+    /// # Errors
+    /// As [`take`](Self::take).
+    pub fn take_batch(&self, max: usize, timeout: Duration) -> Result<Vec<Delivery>> {
+        self.take_until(max, self.settings().visibility_timeout, Deadline::after(timeout), &[])
+    }
+
+    /// Takes up to `max` jobs for the time `lock`. Blocks until there is one, `deadline` passes, or one of `stops` is used.
+    fn take_until(
+        &self,
+        max: usize,
+        lock: Duration,
+        deadline: Deadline,
+        stops: &[&StopHandle],
+    ) -> Result<Vec<Delivery>> {
+        let shared = match &self.backend {
+            Backend::Local(shared) => shared,
+            Backend::Remote(remote) => {
+                self.permit.check()?;
+                let jobs = remote.take_until(max, lock, deadline, stops)?;
+                return Ok(jobs.into_iter().map(|job| Delivery::remote(remote, job)).collect());
+            }
+        };
+        let is_stopped = || stops.iter().any(|stop| stop.is_stopped());
+        while !is_stopped() {
+            self.permit.check()?;
+            let jobs = shared.take_now(max, lock)?;
+            if !jobs.is_empty() || max == 0 || deadline.left().is_none() {
+                return Ok(jobs.into_iter().map(|job| Delivery::new(shared, job)).collect());
+            }
+            let lines = shared.lines();
+            let tick = shared.next_tick(&lines);
+            let until_tick = tick.map_or(Deadline::never(), |tick| Deadline::after(shared.time_until(tick)));
+            // Another worker may retry a job with an earlier deadline than `tick`.
+            let is_earlier = || shared.next_tick(&lines).is_some_and(|next| tick.is_none_or(|tick| next < tick));
+            let has_news = || (shared.has_work(&lines) || is_earlier() || is_stopped()).then_some(());
+            let mut notifications = shared.notifications(&lines);
+            notifications.extend(stops.iter().map(|stop| stop.notifier()));
+            wait_any(&notifications, deadline.earlier(until_tick), has_news);
+        }
+        Ok(Vec::new())
+    }
+
+    /// Async version of [`take`](Self::take), without a timeout. It works with any runtime.
+    ///
+    /// Cancel-safe: a job is taken only when the future returns it. The thread `headwater-wake` wakes the task when a
+    /// delayed job becomes due.
+    ///
+    /// # Errors
+    /// As [`take`](Self::take).
+    pub async fn take_async(&self) -> Result<Delivery> {
+        Ok(self.take_batch_async(1).await?.pop().expect("a take without a timeout returns a job"))
+    }
+
+    /// Async version of [`take_batch`](Self::take_batch), without a timeout. It waits for at least one job, unless `max`
+    /// is 0. Cancel-safe: jobs are taken only when the future returns them.
+    ///
+    /// # Errors
+    /// As [`take`](Self::take).
+    pub async fn take_batch_async(&self, max: usize) -> Result<Vec<Delivery>> {
+        self.take_locked_async(max, self.settings().visibility_timeout).await
+    }
+
+    /// Takes up to `max` jobs for the time `lock`, and waits for at least one.
+    async fn take_locked_async(&self, max: usize, lock: Duration) -> Result<Vec<Delivery>> {
+        let shared = match &self.backend {
+            Backend::Local(shared) => shared,
+            Backend::Remote(remote) => {
+                self.permit.check()?;
+                let jobs = remote.take_async(max, lock).await?;
+                return Ok(jobs.into_iter().map(|job| Delivery::remote(remote, job)).collect());
+            }
+        };
+        loop {
+            self.permit.check()?;
+            shared.threads().cooperate(Self::until_durable(shared)).await?;
+            let jobs = shared.take_now_async(max, lock).await?;
+            if !jobs.is_empty() || max == 0 {
+                return Ok(jobs.into_iter().map(|job| Delivery::new(shared, job)).collect());
+            }
+            let lines = shared.lines();
+            let mut waiting = Vec::from_iter(shared.notifications(&lines).into_iter().map(Waiting::new));
+            let mut is_first = true;
+            poll_fn(|cx| {
+                if !std::mem::take(&mut is_first) {
+                    // Check again after any wake-up; that is cheap.
+                    return Poll::Ready(());
+                }
+                arm_all(&mut waiting, cx.waker());
+                shared.wake_at_next_tick(&lines);
+                if shared.has_work(&lines) { Poll::Ready(()) } else { track(Poll::Pending) }
+            })
+            .await;
+        }
+    }
+
+    /// Waits asynchronously until the records that the queue will deliver next are on disk, so that taking a job
+    /// afterwards does not block on an fsync.
+    async fn until_durable(shared: &Shared) -> Result<()> {
+        until_all_durable(&to_be_synced(&shared.lines())).await
+    }
+
+    /// Acks several jobs, and blocks once until all acks are as durable as the queue's
+    /// [`ack_durability`](QueueBuilder::ack_durability) requires.
+    ///
+    /// # Errors
+    /// [`Error::DeliveryExpired`] for the first job that has timed out and gone to another worker; the other jobs are still acked. Write errors as
+    /// for [`Delivery::ack`]; jobs whose ack was not written are redelivered. [`Error::InvalidConfig`] if any job
+    /// belongs to another queue; then no job is acked.
+    pub fn ack_all(&self, jobs: impl IntoIterator<Item = Delivery>) -> Result<()> {
+        let (mut jobs, mut problem) = (self.own_jobs(jobs)?, None);
+        match &self.backend {
+            Backend::Local(shared) => {
+                shared.wait_for(append_acks(shared, jobs, |_, error| _ = problem.get_or_insert(error)))?;
+            }
+            Backend::Remote(remote) => {
+                let answers = start_acks(remote, &mut jobs);
+                for (job, answer) in jobs.iter().zip(answers) {
+                    let Origin::Remote(origin) = &job.origin else { continue };
+                    problem = problem.or(origin.outcome(answer.wait()).err());
+                }
+            }
+        }
+        problem.map_or(Ok(()), Err)
+    }
+
+    /// Async version of [`ack_all`](Self::ack_all). If the future is cancelled, the acks may or may not be recorded.
+    ///
+    /// # Errors
+    /// As [`ack_all`](Self::ack_all).
+    pub async fn ack_all_async(&self, jobs: impl IntoIterator<Item = Delivery>) -> Result<()> {
+        let (mut jobs, mut problem) = (self.own_jobs(jobs)?, None);
+        match &self.backend {
+            Backend::Local(shared) => {
+                let end = append_acks(shared, jobs, |_, error| _ = problem.get_or_insert(error));
+                shared.wait_for_async(end).await?;
+            }
+            Backend::Remote(remote) => {
+                let answers = start_acks(remote, &mut jobs);
+                for (job, answer) in jobs.iter().zip(answers) {
+                    let Origin::Remote(origin) = &job.origin else { continue };
+                    let answer = answer.until_answered().await;
+                    problem = problem.or(origin.outcome(answer).err());
+                }
+            }
+        }
+        problem.map_or(Ok(()), Err)
+    }
+
+    /// Collects `jobs`, and checks that they all come from this queue.
+    fn own_jobs(&self, jobs: impl IntoIterator<Item = Delivery>) -> Result<Vec<Delivery>> {
+        let is_own = |job: &Delivery| match (&self.backend, &job.origin) {
+            (Backend::Local(own), Origin::Local { shared, .. }) => Arc::ptr_eq(own, shared),
+            (Backend::Remote(own), Origin::Remote(origin)) => Arc::ptr_eq(own, &origin.queue),
+            _ => false,
+        };
+        let jobs = Vec::from_iter(jobs);
+        if jobs.iter().all(is_own) {
+            return Ok(jobs);
+        }
+        let limit = format!("every job must come from this queue, {:?}", self.name());
+        Err(Error::InvalidConfig { setting: "jobs", value: "a job from another queue".into(), limit })
+    }
+
+    /// Sends up to `max` of this queue's dead letters back to their source topics, oldest first, and returns the count.
+    /// They become new records with the current timestamp and without the dead-letter headers. Of their
+    /// [options](JobOptions), only the priority stays. Other groups see them too, and their delivery count starts again.
+    /// A job with an invalid option keeps all its options, so it does not run and becomes a dead letter again. A job from
+    /// a topic that the queue no longer reads goes to the queue's first topic.
+    ///
+    /// The queue remembers which dead letters it has redriven. They stay in the dead-letter topic until its retention
+    /// deletes them. A crash during the call can send some twice, but loses none.
+    ///
+    /// # Errors
+    /// [`Error::InvalidConfig`] if the queue has no dead-letter topic. Any error from reading or sending the records.
+    pub fn redrive(&self, max: u64) -> Result<u64> {
+        self.permit.check()?;
+        let topics = self.settings().topics.iter();
+        topics
+            .map(|name| Resource::topic(name.as_str()))
+            .try_for_each(|to| self.redriving.check(Operation::Write, &to))?;
+        match &self.backend {
+            Backend::Local(shared) => shared.redrive(max),
+            Backend::Remote(remote) => remote.redrive(max),
+        }
+    }
+
+    /// Async version of [`redrive`](Self::redrive). If the future is cancelled, the redrive continues in the background.
+    ///
+    /// # Errors
+    /// As [`redrive`](Self::redrive).
+    pub async fn redrive_async(&self, max: u64) -> Result<u64> {
+        let queue = self.clone();
+        self.context().fs.threads().unblock(move || queue.redrive(max)).await
+    }
+
+    /// Returns the queue's current metrics. Takes time proportional to the number of jobs in its windows, and to the
+    /// number of records that were sent since the last take. In a cluster, a job that was just sent may not count yet.
+    ///
+    /// A remote handle asks its broker, and blocks. If that fails, it raises
+    /// [`Alert::QueueProblem`](crate::Alert::QueueProblem) and returns the previous metrics, or zeros.
+    pub fn metrics(&self) -> QueueMetrics {
+        match &self.backend {
+            Backend::Local(shared) => shared.metrics(),
+            Backend::Remote(remote) => remote.metrics(),
+        }
+    }
+}
+
+/// Writes the acks of `jobs`, which come from `shared`, to the queue's internal state topic without an fsync. Returns the
+/// offset up to which the caller must fsync that topic. `fail` gets the index and the error of each job that is not acked.
+pub(crate) fn append_acks(shared: &Shared, jobs: Vec<Delivery>, mut fail: impl FnMut(usize, Error)) -> Offset {
+    let mut by_line = SortedMap::new();
+    for (index, job) in jobs.into_iter().enumerate() {
+        let Origin::Local { line, .. } = &job.origin else { continue };
+        by_line.entry(line.row).or_insert_with(|| (Arc::clone(line), Vec::new())).1.push((index, job));
+    }
+    let mut noted_to = 0;
+    for (line, jobs) in by_line.into_values() {
+        let answers: Vec<DeliveryId> = jobs.iter().map(|(_, job)| job.taken.id()).collect();
+        match shared.ack_partition(&line, &answers) {
+            Ok((end, expired)) => {
+                noted_to = end.max(noted_to);
+                // The expired deliveries are in the order of `answers`.
+                let mut expired = expired.into_iter().peekable();
+                for (index, mut job) in jobs {
+                    job.set_settled();
+                    if expired.next_if_eq(&job.taken.id()).is_some() {
+                        fail(index, line.expired(job.offset()));
+                    }
+                }
+            }
+            Err(error) => jobs.into_iter().for_each(|(index, _)| fail(index, error.clone())),
+        }
+    }
+    noted_to
+}
+
+/// Sends the acks of `jobs`, which come from `remote`, and returns their pending answers.
+fn start_acks(remote: &RemoteQueue, jobs: &mut [Delivery]) -> Vec<Arc<Pending>> {
+    jobs.iter_mut().for_each(Delivery::set_settled);
+    remote.start_all(jobs.iter().filter_map(|job| match &job.origin {
+        Origin::Remote(origin) => Some(Call::Settle(origin.key, Settlement::Ack)),
+        Origin::Local { .. } => None,
+    }))
+}
+
+impl fmt::Debug for Queue {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Queue").field("name", &self.name()).field("settings", self.settings()).finish()
+    }
+}

@@ -1,0 +1,504 @@
+//! The state of an open queue that all its consumers share: in-process workers and Kafka's share consumers.
+//!
+//! Either kind can open the queue, and it stays open until the last of them has left. Each opens the topics that it
+//! reads, so the set of partitions grows while the queue is open.
+
+use std::cell::LazyCell;
+use std::sync::{Arc, Weak};
+use std::time::Duration;
+
+use crate::alert::Alert;
+use crate::broker::Broker;
+use crate::broker::group::GroupCoordinator;
+use crate::broker::group::exclusive::ExclusiveGroup;
+use crate::broker::group::offsets::Commit;
+use crate::broker::state_store::changelog::REPAIR_WAIT;
+use crate::broker::topic::context::BrokerContext;
+use crate::broker::topic::handle::Topic;
+use crate::broker::topic::registry::Registry;
+use crate::common::config::{Start, Visibility};
+use crate::common::error::{Error, Result};
+use crate::common::sorted::{SortedMap, SortedSet};
+use crate::common::types::{Offset, PartitionId, TopicIdPartition};
+use crate::platform::counter::Counter;
+use crate::platform::sync::plain::Mutex;
+use crate::platform::sync::{AtomicBool, AtomicUsize, Ordering};
+use crate::platform::time::Clock;
+use crate::queue::metrics::QueueMetrics;
+use crate::queue::partition::dead_letter::DeadLetters;
+use crate::queue::partition::mover::copy_jobs;
+use crate::queue::partition::state::{BY_QUEUE, Blocking, CommitPolicy, QueuePartition, QueuePartitionSpec, Rules};
+use crate::queue::store::state_record::{Key, PersistedState};
+use crate::queue::store::state_store::{Table, WorkerSettings};
+use crate::queue::store::stored_state::RowId;
+use crate::ring::Notify;
+
+/// Delay before a failed write to the dead-letter topic is retried.
+const DEAD_LETTER_RETRY: Duration = Duration::from_secs(1);
+
+/// The open partitions of a queue. No other lock is taken while this one is held.
+type Partitions = Mutex<SortedMap<TopicIdPartition, Arc<QueuePartition>>>;
+
+/// An open queue: the reservation of its group, its state store and its partitions.
+pub(crate) struct OpenQueue {
+    pub(crate) membership: ExclusiveGroup,
+    /// Declared after `membership`, so that the group is free once a [`Gauge`] finds the queue closed.
+    partitions: Arc<Partitions>,
+    /// Held while partitions are opened, so that none is opened twice. It is the outermost lock of the queue.
+    opening: Mutex<()>,
+    groups: Arc<GroupCoordinator>,
+    pub(super) registry: Arc<Registry>,
+    pub(crate) context: Arc<BrokerContext>,
+    pub(crate) table: Arc<Table>,
+    /// Notifier that wakes waiting consumers when a job is put back for redelivery, or a partition drops below
+    /// `max_in_flight`.
+    pub(crate) changed: Arc<Notify>,
+    pub(crate) counters: Arc<Counters>,
+    /// The typed workers that have been started. No other lock is taken while this one is held.
+    workers: Arc<Mutex<Vec<Weak<WorkerStatus>>>>,
+    /// Whether the last attempt to write to the job store has failed.
+    is_store_failing: AtomicBool,
+}
+
+/// A typed worker that is running.
+#[derive(Debug)]
+pub(crate) struct WorkerStatus {
+    pub(crate) name: String,
+    pub(crate) concurrency: usize,
+    pub(super) running: AtomicUsize,
+}
+
+impl WorkerStatus {
+    pub(crate) fn new(name: String, concurrency: usize) -> Self {
+        Self { name, concurrency, running: AtomicUsize::new(0) }
+    }
+
+    /// Creates the status that a worker in another process has reported.
+    pub(crate) fn remote(name: &str, concurrency: usize, running: usize) -> Self {
+        Self { name: name.into(), concurrency, running: AtomicUsize::new(running) }
+    }
+
+    /// Returns the number of jobs whose handlers are running.
+    pub(crate) fn running(&self) -> usize {
+        // Relaxed: a statistic.
+        self.running.load(Ordering::Relaxed)
+    }
+}
+
+pub(crate) struct Counters {
+    pub(crate) delivered: Counter,
+    pub(crate) acked: Counter,
+    pub(crate) archived: Counter,
+    dead_lettered: Counter,
+    dead_letters_refused: Counter,
+}
+
+impl OpenQueue {
+    /// Creates a queue without partitions.
+    pub(crate) fn new(broker: &Broker, membership: ExclusiveGroup, table: Arc<Table>) -> Self {
+        Self {
+            membership,
+            partitions: Arc::default(),
+            opening: Mutex::new(()),
+            groups: Arc::clone(broker.all_groups()),
+            registry: Arc::clone(broker.registry()),
+            context: Arc::clone(broker.registry().context()),
+            table,
+            changed: Arc::new(Notify::new()),
+            workers: Arc::default(),
+            is_store_failing: AtomicBool::new(false),
+            counters: Arc::new(Counters {
+                delivered: Counter::new(),
+                acked: Counter::new(),
+                archived: Counter::new(),
+                dead_lettered: Counter::new(),
+                dead_letters_refused: Counter::new(),
+            }),
+        }
+    }
+
+    /// Returns whether this node can no longer store the queue's state, for example because another has opened it.
+    pub(crate) fn is_lost(&self) -> bool {
+        // A queue that has lost its reservation commits no offsets, which would block retention even if no other node
+        // takes it over. It gives up its store, so that it can be opened again while its old handles exist.
+        if let Err(error @ (Error::Evicted { .. } | Error::Timeout { .. })) = self.membership.check() {
+            self.table.changelog().give_up(error);
+        }
+        self.table.changelog().is_lost()
+    }
+
+    /// Returns a partition if it is open.
+    pub(crate) fn partition(&self, place: TopicIdPartition) -> Option<Arc<QueuePartition>> {
+        self.partitions.lock().get(&place).cloned()
+    }
+
+    /// Returns all open partitions, after closing those whose topic was deleted.
+    pub(crate) fn partitions(&self) -> Vec<Arc<QueuePartition>> {
+        let all = self.partitions.lock().clone();
+        let (deleted, kept): (Vec<_>, Vec<_>) =
+            all.into_iter().partition(|(_, line)| matches!(line.topic().check_open(), Err(Error::TopicDeleted { .. })));
+        for (place, _) in &deleted {
+            self.partitions.lock().remove(place);
+        }
+        kept.into_iter().map(|(_, line)| line).collect()
+    }
+
+    /// Opens all partitions of `topics` that are not open yet, applies `rules` to all, and returns them in order.
+    ///
+    /// The rules of workers are stored, and prevail over those of a share group.
+    ///
+    /// `start` applies to a topic that the queue has never read. A partition that was added to a topic later starts at
+    /// its first record, because the queue would otherwise miss jobs.
+    ///
+    /// # Errors
+    /// Any error from opening a partition or the dead-letter topic, or from storing the rules or a start offset.
+    pub(crate) fn open_topics(
+        &self,
+        topics: &[Topic],
+        rules: &Rules,
+        start: Start,
+    ) -> Result<Vec<Arc<QueuePartition>>> {
+        let _one_at_a_time = self.opening.lock();
+        let (name, table) = (self.membership.group(), &self.table);
+        let committed = self.membership.committed().into_iter();
+        let committed: SortedMap<_, _> =
+            committed.map(|(place, offset, metadata)| (place, (offset, metadata))).collect();
+        let own_commits = committed.iter().filter(|(_, (_, metadata))| metadata == BY_QUEUE);
+        let open = self.partitions();
+        let read_before: SortedSet<_> =
+            own_commits.map(|((topic, _), _)| *topic).chain(open.iter().map(|line| line.topic().id())).collect();
+        let resume_points = LazyCell::new(|| self.groups.resume_points(name, REPAIR_WAIT));
+        let (mut taken_over, mut lines) = (Vec::new(), Vec::new());
+        for topic in topics {
+            // A new partition keeps the settings that workers have given to its topic.
+            let rules = match (rules, self.partition((topic.id(), 0)).map(|first| first.rules())) {
+                (Rules::Share { .. }, Some(inherited @ Rules::Workers { .. })) => inherited,
+                (Rules::Share { .. }, None) => self.stored_rules(topic)?.unwrap_or_else(|| rules.clone()),
+                _ => rules.clone(),
+            };
+            // Workers start at the first record, even if the group has no commit that says so.
+            let start = if matches!(rules, Rules::Workers { .. }) { Start::Earliest } else { start };
+            for partition in 0..topic.partition_count() {
+                let place = (topic.id(), partition);
+                if let Some(line) = self.partition(place) {
+                    lines.push((place, line));
+                    continue;
+                }
+                let row = table.row(&Key { queue: name.into(), topic: topic.id(), partition });
+                let found = committed.get(&place);
+                let points = found.is_none().then(|| resume_points.as_ref().map_err(Error::clone)).transpose()?;
+                let resume_point = points.and_then(|points| points.of(place));
+                let is_new = || {
+                    // A time only says that the group has a commit in the topic, which may be a reset.
+                    let is_known = resume_point.is_some_and(|it| !matches!(it, Start::Timestamp(_)))
+                        || read_before.contains(&topic.id());
+                    !is_known && table.saved(row) == PersistedState::default()
+                };
+                let reset = match found {
+                    Some((offset, metadata)) => (metadata != BY_QUEUE).then_some(*offset),
+                    None if start != Start::Earliest && is_new() => {
+                        let log = topic.partition(partition)?.log();
+                        let offset = log.offset_of(start, Visibility::APPENDED)?;
+                        // After a power failure, new records could otherwise get offsets before the start.
+                        log.sync_to(offset)?;
+                        Some(offset)
+                    }
+                    None => None,
+                };
+                if let Some(offset) = reset {
+                    self.restart(topic, partition, row, offset)?;
+                    taken_over.push(Commit { topic: topic.id(), partition, offset });
+                }
+                let spec = QueuePartitionSpec {
+                    queue: name.into(),
+                    topic: topic.clone(),
+                    partition,
+                    table: Arc::clone(table),
+                    row,
+                    committed: reset.or(found.map(|(offset, _)| *offset)),
+                    expired: if let Some(Start::Offset(offset)) = resume_point { Some(offset) } else { None },
+                    rules: rules.clone(),
+                    changed: Arc::clone(&self.changed),
+                };
+                lines.push((place, Arc::new(QueuePartition::open(spec)?)));
+            }
+        }
+        self.store_rules(topics, rules)?;
+        if !taken_over.is_empty() {
+            // Persist the reset before marking the commits as the queue's own. In the other order, a crash would
+            // restore the old state.
+            table.changelog().sync_to(table.changelog().end())?;
+            self.membership.commit_durably(&taken_over, BY_QUEUE)?;
+        }
+        // Retention waits only for groups that have an offset, so a power failure must not lose the first one.
+        let first_commits: Vec<_> = lines.iter().filter_map(|(_, line)| line.first_commit()).collect();
+        if !first_commits.is_empty() {
+            match self.membership.commit_durably(&first_commits, BY_QUEUE) {
+                // Workers must be able to drain a full disk. The queue commits again as it advances.
+                Err(error) if error.is_full() => {}
+                committed => committed?,
+            }
+        }
+        for (_, line) in &lines {
+            line.set_rules(rules);
+            line.commit(&self.membership, CommitPolicy::Now);
+        }
+        self.partitions.lock().extend(lines.iter().cloned());
+        self.changed.notify_all();
+        Ok(lines.into_iter().map(|(_, line)| line).collect())
+    }
+
+    /// Discards the state of a partition whose group was reset to `offset`.
+    ///
+    /// The jobs before `offset` that have left the topic would be lost for good, so they stay. Only a reset that skips
+    /// to the end of the log drops them, with an alert.
+    fn restart(&self, topic: &Topic, partition: PartitionId, row: RowId, offset: Offset) -> Result<()> {
+        let (partition, count) = (topic.partition(partition)?, self.table.read(|state| state.at(row).parked.len()));
+        let (start, end) = (partition.log().start(), partition.log().end());
+        let skips_all = offset > start && offset >= end;
+        self.table.restart(row, offset, if skips_all { 0 } else { offset.max(start) })?;
+        if skips_all && count > 0 {
+            let (group, partition) = (self.membership.group().into(), partition.name().clone());
+            let reason = "they were waiting when the queue was reset to the end of the log";
+            self.context.alerts.raise(Alert::RecordsSkipped {
+                group,
+                partition,
+                offsets: 0..offset,
+                count: count as u64,
+                reason,
+            });
+        }
+        Ok(())
+    }
+
+    /// Stores `rules` for `topics` if they are those of workers, and waits until a change is durable.
+    fn store_rules(&self, topics: &[Topic], rules: &Rules) -> Result<()> {
+        let Rules::Workers { max_in_flight, dead_letters } = rules else { return Ok(()) };
+        let dead_letter = dead_letters.as_ref().map(|(max, topic)| (*max, topic.name().clone()));
+        let settings = WorkerSettings { max_in_flight: *max_in_flight, dead_letter };
+        let mut is_changed = false;
+        for topic in topics {
+            is_changed |= self.table.store_worker_settings(self.membership.group(), topic.id(), &settings)?;
+        }
+        let changelog = self.table.changelog();
+        if is_changed { changelog.sync_to(changelog.end()) } else { Ok(()) }
+    }
+
+    /// Returns the rules with which workers last opened `topic`, after opening their dead-letter topic.
+    fn stored_rules(&self, topic: &Topic) -> Result<Option<Rules>> {
+        let queue = self.membership.group();
+        let Some(settings) = self.table.worker_settings(queue, topic.id()) else { return Ok(None) };
+        let dead_letters = match settings.dead_letter {
+            Some((max, name)) => {
+                let (sources, table) = (vec![topic.clone()], Arc::clone(&self.table));
+                Some((max, Arc::new(DeadLetters::open(&self.registry, name, queue, sources, table)?)))
+            }
+            None => None,
+        };
+        Ok(Some(Rules::Workers { max_in_flight: settings.max_in_flight, dead_letters }))
+    }
+
+    /// Writes a failed job of the partition `line` to the dead-letter topic, and marks the job as finished once the
+    /// copy is on disk. Picks the job at offset `wanted`, or the oldest if that is `None`. Returns the offset up to
+    /// which to fsync the queue's state topic, or `None` if no such job is due.
+    pub(crate) fn write_dead_letter(&self, line: &QueuePartition, wanted: Option<Offset>) -> Result<Option<Offset>> {
+        let Some((topic, letter)) = line.begin_dead_letter(wanted) else { return Ok(None) };
+        let ended = line.end_dead_letter(letter.record.offset(), topic.send(&letter), DEAD_LETTER_RETRY);
+        match &ended {
+            Ok(_) => self.counters.dead_lettered.add(1),
+            Err(_) => self.counters.dead_letters_refused.add(1),
+        }
+        line.commit(&self.membership, CommitPolicy::AfterEnoughProgress);
+        self.changed.notify_all();
+        ended.map(Some)
+    }
+
+    /// Writes all failed jobs of the partition `line` to the dead-letter topic, or archives them if there is none, and
+    /// commits the progress. Returns the offset up to which to fsync the queue's state topic.
+    ///
+    /// # Errors
+    /// The first write error. The remaining jobs stay failed, and a later call retries them.
+    #[cfg(feature = "network")]
+    pub(crate) fn remove_failed(&self, line: &QueuePartition) -> Result<Offset> {
+        let (mut end, archived) = line.archive_failed()?;
+        if archived > 0 {
+            self.counters.archived.add(archived);
+            self.changed.notify_all();
+        }
+        while let Some(written) = self.write_dead_letter(line, None)? {
+            end = written;
+        }
+        line.commit(&self.membership, CommitPolicy::AfterEnoughProgress);
+        Ok(end)
+    }
+
+    /// Returns the uptime at which [`maintain`](Self::maintain) has to copy records, commit or free space, if it has to.
+    pub(crate) fn next_maintenance(&self, lines: &[Arc<QueuePartition>]) -> Option<Duration> {
+        let collection = self.table.needs_collection(&self.context.clock).then_some(Duration::ZERO);
+        lines.iter().flat_map(|line| [line.next_copy(), line.next_ids_sync()]).flatten().chain(collection).min()
+    }
+
+    /// Does a bounded amount of the work that keeps the queue's files and memory small, as far as it is due. Blocks, so
+    /// call it without a lock. A failure loses nothing; it raises an alert, and a later call tries again.
+    ///
+    /// A large state is compacted only if the caller `has_time`, as a background thread has.
+    pub(crate) fn maintain(&self, lines: &[Arc<QueuePartition>], has_time: bool) {
+        let clock = &self.context.clock;
+        if self.next_maintenance(lines).is_some_and(|at| at <= clock.uptime()) {
+            let is_due = lines.iter().any(|line| line.next_copy().is_some_and(|at| at <= clock.uptime()));
+            let copied = if is_due { copy_jobs(&self.table, &self.registry, lines) } else { Ok(()) };
+            let synced = lines.iter().try_for_each(|line| line.sync_ids());
+            lines.iter().for_each(|line| line.commit(&self.membership, CommitPolicy::Now));
+            let moved = copied.and(self.table.collect(clock.uptime(), clock.now()));
+            let outcome = moved.map_err(|error| ("move waiting jobs", error));
+            let outcome = outcome.and(synced.map_err(|error| ("fsync job IDs", error)));
+            let problem = outcome.err().filter(|(_, error)| !error.is_closed());
+            // Relaxed: the flag only limits the alerts to one per outage.
+            let was_failing = self.is_store_failing.swap(problem.is_some(), Ordering::Relaxed);
+            if let Some((action, error)) = problem.filter(|_| !was_failing) {
+                self.report_problem(format!("cannot {action}, so finished jobs stay on disk: {error}"));
+            }
+        }
+        self.sweep_ids(lines);
+        if self.should_compact(has_time) {
+            self.table.compact_if_needed();
+        }
+    }
+
+    fn should_compact(&self, has_time: bool) -> bool {
+        self.table.needs_compaction() && (has_time || !self.table.is_large())
+    }
+
+    /// Returns whether [`maintain`](Self::maintain) has work now.
+    pub(crate) fn needs_maintenance(&self, lines: &[Arc<QueuePartition>], has_time: bool) -> bool {
+        self.next_maintenance(lines).is_some_and(|at| at <= self.context.clock.uptime())
+            || self.should_compact(has_time)
+            || self.to_be_swept(lines).next().is_some()
+    }
+
+    /// Returns the first partition of each topic whose job IDs are due for a sweep.
+    fn to_be_swept<'a>(&'a self, lines: &'a [Arc<QueuePartition>]) -> impl Iterator<Item = &'a Arc<QueuePartition>> {
+        let firsts = lines.iter().filter(|line| line.partition().name().partition == 0);
+        firsts.filter(|line| self.table.needs_sweep(line.row, || self.context.clock.now()))
+    }
+
+    /// Forgets the job IDs whose windows have ended, if that is due.
+    fn sweep_ids(&self, lines: &[Arc<QueuePartition>]) {
+        for line in self.to_be_swept(lines) {
+            let now = self.context.clock.now();
+            let read_to = |other: &Arc<QueuePartition>| {
+                let jobs = other.jobs.lock();
+                if jobs.scanned >= other.partition().log().end() { now } else { jobs.scanned_at }
+            };
+            // `lines` may be only those of one fetch.
+            let same_topic = self.partitions().into_iter().filter(|other| other.topic().id() == line.topic().id());
+            self.table.sweep_ids(line.row, same_topic.map(|other| read_to(&other)).min().unwrap_or(now), now);
+        }
+    }
+
+    /// Raises [`Alert::QueueProblem`].
+    pub(crate) fn report_problem(&self, problem: String) {
+        self.context.alerts.raise(Alert::QueueProblem { queue: self.membership.group().into(), problem });
+    }
+
+    /// Lists a typed worker for as long as the result lives.
+    pub(crate) fn add_worker(&self, name: String, concurrency: usize) -> Arc<WorkerStatus> {
+        let status = Arc::new(WorkerStatus::new(name, concurrency));
+        let mut workers = self.workers.lock();
+        workers.retain(|worker| worker.strong_count() > 0);
+        workers.push(Arc::downgrade(&status));
+        status
+    }
+
+    /// Lists the workers `new` in place of `old`, for as long as they live.
+    pub(crate) fn replace_workers(&self, old: &[Arc<WorkerStatus>], new: &[Arc<WorkerStatus>]) {
+        if old.is_empty() && new.is_empty() {
+            return;
+        }
+        let is_old = |worker: &Weak<WorkerStatus>| old.iter().any(|it| Arc::as_ptr(it) == worker.as_ptr());
+        let mut workers = self.workers.lock();
+        let at = workers.iter().position(is_old).unwrap_or(workers.len());
+        workers.splice(at..at, new.iter().map(Arc::downgrade));
+        workers.retain(|worker| worker.strong_count() > 0 && !is_old(worker));
+    }
+
+    /// Returns the typed workers that are running.
+    pub(crate) fn workers(&self) -> Vec<Arc<WorkerStatus>> {
+        self.workers.lock().iter().filter_map(Weak::upgrade).collect()
+    }
+
+    /// Returns a handle that reads the queue's metrics without keeping the queue open.
+    pub(crate) fn gauge(&self) -> Gauge {
+        Gauge {
+            partitions: Arc::downgrade(&self.partitions),
+            counters: Arc::clone(&self.counters),
+            workers: Arc::clone(&self.workers),
+            clock: self.context.clock.clone(),
+        }
+    }
+}
+
+impl Drop for OpenQueue {
+    /// Commits each partition's progress as a consumer group offset, so that lag metrics are current. The queue's acks
+    /// are stored separately, so recovery does not depend on this commit.
+    fn drop(&mut self) {
+        for line in self.partitions() {
+            line.jobs.lock().is_closed = true;
+            line.commit(&self.membership, CommitPolicy::Now);
+        }
+    }
+}
+
+/// Weak handle for reading a queue's metrics. It does not keep the queue open, so the queue's name can be reused once
+/// the last `Queue` is dropped.
+#[derive(Clone)]
+pub(crate) struct Gauge {
+    partitions: Weak<Partitions>,
+    counters: Arc<Counters>,
+    workers: Arc<Mutex<Vec<Weak<WorkerStatus>>>>,
+    clock: Clock,
+}
+
+impl Gauge {
+    /// Returns the number of typed workers that are running.
+    pub(crate) fn typed_workers(&self) -> usize {
+        self.workers.lock().iter().filter(|worker| worker.strong_count() > 0).count()
+    }
+
+    /// Returns `false` once the queue has closed and released its group.
+    pub(crate) fn is_open(&self) -> bool {
+        self.partitions.strong_count() > 0
+    }
+
+    /// Returns the metrics, or `None` if the queue has closed. May read the log for the oldest record's timestamp.
+    pub(crate) fn read(&self) -> Option<QueueMetrics> {
+        let mut metrics = QueueMetrics {
+            delivered: self.counters.delivered.value(),
+            acked: self.counters.acked.value(),
+            dead_lettered: self.counters.dead_lettered.value(),
+            dead_letters_refused: self.counters.dead_letters_refused.value(),
+            archived: self.counters.archived.value(),
+            ..QueueMetrics::default()
+        };
+        let mut oldest = None;
+        let lines = self.partitions.upgrade()?.lock().clone();
+        for line in lines.values() {
+            // Until their options are applied, waiting jobs and duplicates would count as ready.
+            line.scan(if line.partition().log().remote().is_some() { Blocking::Forbidden } else { Blocking::Allowed });
+            let (count, unread) = line.count();
+            metrics.duplicates += line.duplicates.value();
+            metrics.ready += count.ready + unread;
+            metrics.in_flight += count.taken;
+            metrics.delayed += count.delayed;
+            metrics.dead_waiting += count.failed;
+            metrics.done_beyond_prefix += count.done_beyond;
+            metrics.expired += count.expired;
+            metrics.skipped += line.skipped();
+            metrics.partitions_full += usize::from(line.is_full());
+            // Ignore read errors here; `take` reports them.
+            oldest = oldest.into_iter().chain(line.oldest().ok().flatten()).min();
+        }
+        metrics.oldest_age = oldest.map(|at| self.clock.since(at));
+        Some(metrics)
+    }
+}

@@ -1,0 +1,208 @@
+//! Delivers the jobs of a partition to the members of a share group (KIP-932).
+//!
+//! A member *acquires* jobs, usually whole record batches, and later acknowledges ranges of offsets. Kafka calls the
+//! visibility timeout the *acquisition lock*. A job that fails is *archived*, which means dropped, unless in-process
+//! workers have given the queue a dead-letter topic.
+
+use std::time::Duration;
+
+use crate::common::config::group::GroupConfig;
+use crate::common::error::Result;
+use crate::common::types::Offset;
+use crate::queue::partition::reader::DELETED;
+use crate::queue::partition::state::{Blocking, QueuePartition, Rules, Taken};
+use crate::queue::partition::state_machine::{Holder, Reason};
+use crate::queue::partition::take::{Budget, select};
+
+/// The alert reason for jobs that are archived.
+const EXHAUSTED: &str = "they reached the share group's delivery limit, and the queue has no dead-letter topic";
+
+/// A member's verdict on a job.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+#[cfg_attr(feature = "network", derive(serde::Serialize, serde::Deserialize))]
+pub(crate) enum Verdict {
+    Accept,
+    /// Makes the job available again at once.
+    Release,
+    Reject,
+    /// Restarts the acquisition lock.
+    Renew,
+}
+
+/// One verdict for the jobs from `first` to `last`, inclusive.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+#[cfg_attr(feature = "network", derive(serde::Serialize, serde::Deserialize))]
+pub(crate) struct Acknowledgement {
+    pub(crate) first: Offset,
+    pub(crate) last: Offset,
+    pub(crate) verdict: Verdict,
+}
+
+/// The result of applying a member's acknowledgements to a partition.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) enum Acknowledged {
+    /// All were applied, and are durable once the queue's state topic is fsynced up to `end`.
+    Applied { end: Offset, accepted: u64, archived: u64 },
+    /// None was applied, because the member does not hold the job at this offset.
+    NotHeld(Offset),
+    /// None was applied, because this offset is after all jobs that were delivered.
+    NeverDelivered(Offset),
+}
+
+impl Rules {
+    pub(crate) fn of_share_group(config: &GroupConfig) -> Self {
+        Self::Share {
+            max_in_flight: config.share_partition_max_record_locks as usize,
+            delivery_limit: config.share_delivery_count_limit,
+            is_read_committed: config.share_read_committed,
+        }
+    }
+}
+
+impl QueuePartition {
+    /// Delivers ready jobs of at least the priority `floor` to `holder` for the time `lock`, and subtracts them from
+    /// `budget`.
+    ///
+    /// # Errors
+    /// As [`take`](Self::take).
+    pub(crate) fn acquire(&self, holder: Holder, budget: &mut Budget, floor: i8, lock: Duration) -> Result<Vec<Taken>> {
+        self.topic().check_open()?;
+        let problem = self.load(budget).err().or(self.load_parked(budget.records, floor).err());
+        let (mut jobs, now) = self.lock_and_tick();
+        let mut left = *budget;
+        let chosen = select(&jobs, &mut left, floor, |_| true);
+        let taken = self.deliver(&mut jobs, chosen, now, lock, problem)?;
+        taken.iter().for_each(|job| jobs.state.set_holder(job.record.offset(), holder));
+        *budget = left;
+        Ok(taken)
+    }
+
+    /// Reads from the log until the ready jobs can fill `budget`.
+    fn load(&self, budget: &Budget) -> Result<()> {
+        let bytes_before = self.reader.lock().bytes_read();
+        loop {
+            self.skip_deleted()?;
+            let (bytes, is_inside_batch) = {
+                let reader = self.reader.lock();
+                (reader.bytes_read().wrapping_sub(bytes_before), reader.is_inside_batch())
+            };
+            let wanted = if is_inside_batch && !budget.is_exact { usize::MAX } else { budget.records };
+            let has_enough = {
+                let (mut jobs, now) = self.lock_and_tick();
+                self.park_stragglers(&mut jobs, now);
+                let has_enough_bytes = bytes > budget.bytes && jobs.state.has_ready(1) && !is_inside_batch;
+                jobs.room() == 0 || jobs.state.has_ready(wanted) || has_enough_bytes
+            };
+            if has_enough || !self.read_more(wanted, Blocking::Allowed)? {
+                return Ok(());
+            }
+        }
+    }
+
+    /// Drops the ready jobs that are before the log start, as Kafka does. Workers get them, because they are loaded.
+    fn skip_deleted(&self) -> Result<()> {
+        let start = self.partition().log().start();
+        let (mut jobs, _) = self.lock_and_tick();
+        if matches!(jobs.rules, Rules::Workers { .. }) {
+            return Ok(());
+        }
+        let ready = jobs.state.ready().map(|(rank, _)| rank.offset).filter(|offset| jobs.state.is_in_order(*offset));
+        let deleted: Vec<Offset> = ready.take_while(|offset| *offset < start).collect();
+        let Some(first) = deleted.first() else { return Ok(()) };
+        self.finish(&mut jobs, &deleted)?;
+        drop(jobs);
+        self.report_skip(*first..start, deleted.len() as u64, DELETED);
+        Ok(())
+    }
+
+    /// Applies all of `acknowledgements` or none. Finished offsets before the window are ignored. With the settings of
+    /// workers, a member can still accept a job that has timed out, as a worker can. A renewed lock lasts for `lock`.
+    /// Jobs may fail here, so call `OpenQueue::remove_failed` afterwards.
+    ///
+    /// # Errors
+    /// Any error from appending to the queue's state topic. Nothing is applied then.
+    pub(crate) fn acknowledge(
+        &self,
+        holder: Holder,
+        acknowledgements: &[Acknowledgement],
+        lock: Duration,
+    ) -> Result<Acknowledged> {
+        let (mut jobs, now) = self.lock_and_tick();
+        let (start, delivered_end) = (jobs.state.first_unfinished(), jobs.state.delivered_end());
+        let (mut verdicts, accepts_late) =
+            (Vec::<(Offset, Verdict)>::new(), matches!(jobs.rules, Rules::Workers { .. }));
+        for &Acknowledgement { first, last, verdict } in acknowledgements {
+            if start < delivered_end && last >= delivered_end {
+                return Ok(Acknowledged::NeverDelivered(last));
+            }
+            // A parked job can wait before the window. Its answer must not be ignored as if it were finished.
+            let waiting = self.read_row(|row| {
+                let mut parked = row.parked.iter_from(first).map(|job| job.offset).take_while(|offset| *offset <= last);
+                parked.find(|offset| jobs.state.job(*offset).is_none())
+            });
+            if let Some(offset) = waiting {
+                return Ok(Acknowledged::NotHeld(offset));
+            }
+            // The loop ends at the first offset that is not a job, however wide the range is.
+            for offset in jobs.state.loaded_in(first..start.min(last.saturating_add(1))).chain(first.max(start)..=last)
+            {
+                let is_repeated = verdicts.last().is_some_and(|(previous, _)| *previous >= offset);
+                let is_late =
+                    || verdict == Verdict::Accept && accepts_late && jobs.state.late_holder(offset) == Some(holder);
+                if is_repeated || (jobs.state.holder(offset) != Some(holder) && !is_late()) {
+                    return Ok(Acknowledged::NotHeld(offset));
+                }
+                verdicts.push((offset, verdict));
+            }
+        }
+        let archives = jobs.rules.dead_letters().is_none();
+        let is_final = |verdict| verdict == Verdict::Accept || (verdict == Verdict::Reject && archives);
+        let finished = verdicts.iter().filter(|(_, verdict)| is_final(*verdict)).map(|(offset, _)| *offset);
+        let end = self.finish(&mut jobs, &Vec::from_iter(finished))?;
+        // An ignored offset may come from a resent request, whose first copy is applied but not yet durable.
+        let has_ignored = acknowledgements.iter().any(|it| it.first < start);
+        let end = if has_ignored { self.table.changelog().end() } else { end };
+        let (mut accepted, mut archived) = (0, 0);
+        for (offset, verdict) in verdicts {
+            match verdict {
+                Verdict::Accept => accepted += 1,
+                Verdict::Reject if archives => archived += 1,
+                Verdict::Reject => jobs.state.mark_failed(offset, Reason::Rejected),
+                Verdict::Release => jobs.state.release(offset, Reason::Retried),
+                Verdict::Renew => jobs.state.extend(offset, now.saturating_add(lock)),
+            }
+        }
+        Ok(Acknowledged::Applied { end, accepted, archived })
+    }
+
+    /// Releases all jobs that `holder` has. Jobs may fail here, so call `OpenQueue::remove_failed` afterwards.
+    pub(crate) fn release_all(&self, holder: Holder) {
+        let (mut jobs, _) = self.lock_and_tick();
+        let held: Vec<_> = jobs.state.acquired().filter(|(_, theirs)| *theirs == holder).collect();
+        held.into_iter().for_each(|(offset, _)| jobs.state.release(offset, Reason::Dropped));
+    }
+
+    /// Returns whether a share group member holds a job, or a failed job has yet to be removed.
+    pub(crate) fn has_pending_jobs(&self) -> bool {
+        let (jobs, _) = self.lock_and_tick();
+        jobs.state.acquired().next().is_some() || jobs.state.failed().next().is_some()
+    }
+
+    /// Drops the failed jobs and raises an alert for them, unless there is a dead-letter topic. Returns the offset up to
+    /// which to fsync the queue's state topic, and the number of jobs.
+    ///
+    /// # Errors
+    /// Any error from appending to the state topic. The jobs stay failed then.
+    pub(crate) fn archive_failed(&self) -> Result<(Offset, u64)> {
+        let (mut jobs, _) = self.lock_and_tick();
+        if jobs.rules.dead_letters().is_some() {
+            return Ok((0, 0));
+        }
+        let failed: Vec<Offset> = jobs.state.failed().collect();
+        let Some((first, last)) = failed.first().zip(failed.last()) else { return Ok((0, 0)) };
+        let end = self.finish(&mut jobs, &failed)?;
+        drop(jobs);
+        self.alert(*first..*last + 1, failed.len() as u64, EXHAUSTED);
+        Ok((end, failed.len() as u64))
+    }
+}

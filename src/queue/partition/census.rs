@@ -1,0 +1,103 @@
+//! Counts the jobs of one partition, and finds the oldest.
+
+use crate::common::error::Result;
+use crate::common::types::{Offset, Timestamp};
+use crate::log::isolation::index::{Counted, LAG_SCAN_BYTES};
+use crate::queue::partition::loader::Loaded;
+use crate::queue::partition::state::QueuePartition;
+use crate::queue::partition::state_machine::{Count, Holder};
+use crate::queue::store::stored_state::Row;
+
+/// The state of a job that can be purged.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) enum JobState {
+    Ready,
+    /// The job waits for its due time or for a retry.
+    Waiting,
+}
+
+impl QueuePartition {
+    /// Returns the counts of ready, taken, delayed and failed jobs, and the number of records that have not been read
+    /// from the log and are not known to be parked or finished.
+    pub(crate) fn count(&self) -> (Count, u64) {
+        let (jobs, _) = self.lock_and_tick();
+        let (mut count, first, next) = (jobs.state.count(), jobs.state.first_unfinished(), jobs.state.next());
+        count.ready += jobs.parking.schedule.ready_len() as u64;
+        count.delayed += jobs.parking.schedule.waiting_len() as u64;
+        let log = self.partition().log();
+        let unread = next.max(log.start())..log.visible_end(Default::default());
+        let (passed, ahead) = self.read_row(|row| (row.parked.count_in(&(first..next)), row.parked.count_in(&unread)));
+        count.done_beyond = count.done_beyond.saturating_sub(passed);
+        let known = unread.end.saturating_sub(unread.start) - jobs.state.undone_in(&unread) + ahead;
+        drop(jobs);
+        (count, self.committed_from(next).saturating_sub(known))
+    }
+
+    /// Returns the offsets of the jobs that are held, each with the share group member that holds it.
+    pub(crate) fn running(&self) -> Vec<(Offset, Option<Holder>)> {
+        self.lock_and_tick().0.state.taken().collect()
+    }
+
+    /// Returns the offsets of the jobs that wait although their stored state does not say so: those that a worker has
+    /// dropped, for example.
+    pub(crate) fn backing_off(&self) -> Vec<Offset> {
+        let ((jobs, _), now) = (self.lock_and_tick(), self.clock.now());
+        let mut offsets = Vec::from_iter(jobs.state.delayed().map(|(offset, _)| offset));
+        self.read_row(|row| {
+            let is_stored = |offset: &Offset| row.parked.get(*offset).is_some_and(|job| job.is_waiting(now));
+            offsets.extend(jobs.parking.schedule.retries().filter(|offset| !is_stored(offset)));
+        });
+        offsets
+    }
+
+    /// Counts the records from `offset` on that a `read_committed` reader would see. This may read the log, so do not
+    /// call it while holding the `jobs` lock.
+    fn committed_from(&self, offset: Offset) -> u64 {
+        let log = self.partition().log();
+        let offsets = offset.max(log.start())..log.visible_end(Default::default());
+        self.partition().transactions().lag(log, offsets, Counted::Committed)
+    }
+
+    /// Returns the time since which the oldest unfinished job has been due: its record's timestamp, or the time that it
+    /// was scheduled for. Of the parked jobs, it looks at the first one, the next ready one and the next retry.
+    ///
+    /// # Errors
+    /// Any error from reading the log.
+    pub(crate) fn oldest(&self) -> Result<Option<Timestamp>> {
+        let (in_window, next, parked) = {
+            let jobs = self.jobs.lock();
+            let schedule = &jobs.parking.schedule;
+            let others = [schedule.first_ready().map(|rank| rank.offset), schedule.first_retry()];
+            let look = |row: &Row| {
+                let mut ahead = row.parked.iter_from(jobs.state.next()).peekable();
+                let is_unread = |offset: &Offset| {
+                    ahead.next_if(|job| job.offset == *offset).is_none() && !jobs.state.is_done(*offset)
+                };
+                let next = (jobs.state.next()..).find(is_unread);
+                let others = others.into_iter().flatten().filter_map(|offset| row.parked.get(offset));
+                (next, Vec::from_iter(row.parked.iter().take(1).chain(others).copied()))
+            };
+            let (next, parked) = self.read_row(look);
+            (jobs.state.oldest().map(|record| record.timestamp()), next, parked)
+        };
+        let log = self.partition().log();
+        let mut times = Vec::from_iter(in_window);
+        for job in parked {
+            // Metrics must not wait for another node.
+            let loader = self.loader.try_lock().filter(|_| log.remote().is_none() || job.copy().is_some());
+            let sent =
+                match loader.map(|mut loader| self.read_parked(&mut loader, job.offset, job.copy())).transpose()? {
+                    Some(Loaded::Record(record)) => record.timestamp(),
+                    _ => job.wait.not_before,
+                };
+            times.push(if job.wait.follows_wall_clock() { job.wait.not_before.max(sent) } else { sent });
+        }
+        if let Some(next) =
+            next.filter(|next| in_window.is_none() && log.remote().is_none() && self.committed_from(*next) > 0)
+        {
+            let next = self.partition().transactions().next_readable(log, next.max(log.start()), LAG_SCAN_BYTES);
+            times.extend(log.time_of_next(next, log.visible_end(Default::default()))?);
+        }
+        Ok(times.into_iter().min())
+    }
+}

@@ -1,0 +1,150 @@
+//! Finishes the ready or waiting jobs of one partition without running them, and frees their IDs.
+
+use std::ops::Range;
+use std::sync::Arc;
+
+use crate::common::config::{Start, Visibility};
+use crate::common::error::Result;
+use crate::common::sorted::SortedMap;
+use crate::common::types::Offset;
+use crate::queue::job_options::JobHeaders;
+use crate::queue::partition::census::JobState;
+use crate::queue::partition::loader::{Loaded, Loader};
+use crate::queue::partition::reader::{Read, Reader};
+use crate::queue::partition::state::{Blocking, Jobs, QueuePartition};
+use crate::queue::store::job_ids::JobId;
+use crate::queue::store::job_record::JobRecord;
+use crate::queue::store::state_record::{StateUpdate, UPDATES_PER_RECORD};
+
+/// The number of jobs that one append finishes. With their IDs they fit into one record, which a crash keeps or loses as a
+/// whole.
+const JOBS_PER_APPEND: usize = UPDATES_PER_RECORD / 2;
+
+impl QueuePartition {
+    /// Finishes the jobs in `state` without running them, among those that were sent before the call. Running jobs are
+    /// never purged. Returns their number, and the offset up to which to fsync the queue's state topic.
+    ///
+    /// # Errors
+    /// Any error from reading the log or appending to the state topic. Some jobs may have been purged.
+    pub(crate) fn purge(&self, state: JobState) -> Result<(u64, Offset)> {
+        let log = self.partition().log();
+        let end = log.offset_of(Start::Latest, Visibility::APPENDED)?;
+        log.sync_to(end)?;
+        loop {
+            let before = self.jobs.lock().scanned;
+            self.scan(Blocking::Allowed);
+            let is_stuck = before < end && self.jobs.lock().scanned == before;
+            if before >= end || (is_stuck && !self.wait_for_scanner(end)?) {
+                break;
+            }
+        }
+        let (mut count, mut synced) = (0, 0);
+        loop {
+            let mut offsets = self.lock_and_tick().0.in_state(state, end);
+            let ids = self.read_ids(&offsets)?;
+            let (mut jobs, _) = self.lock_and_tick();
+            // Workers may have taken some of the jobs meanwhile, and read others into the window.
+            let current = jobs.in_state(state, end);
+            offsets.retain(|offset| current.binary_search(offset).is_ok());
+            let mut stored = 0;
+            let appended: Result<()> = offsets.chunks(JOBS_PER_APPEND).try_for_each(|offsets| {
+                let freed = offsets.iter().filter_map(|offset| ids.get(offset).copied()).map(StateUpdate::Unclaimed);
+                let updates = Vec::from_iter(jobs.finishing(offsets).into_iter().chain(freed));
+                (synced, stored) = (self.table.append(self.row, &updates)?, stored + offsets.len());
+                Ok(())
+            });
+            jobs.remove_finished(&offsets[..stored]);
+            count += appended.map(|()| stored as u64)?;
+            if current.len() > offsets.len() {
+                continue;
+            }
+            let (next, is_full) = (jobs.state.next(), jobs.room() == 0);
+            drop(jobs);
+            if state != JobState::Ready || next >= end {
+                return Ok((count, synced));
+            }
+            if is_full {
+                let (unread, unread_synced) = self.purge_unread(next..end)?;
+                return Ok((count + unread, synced.max(unread_synced)));
+            }
+            if !self.read_more(usize::MAX, Blocking::Allowed)? && !self.reader.lock().wait_for_remote(end)? {
+                return Ok((count, synced));
+            }
+        }
+    }
+
+    /// Returns the IDs of the jobs at `offsets`. A record that cannot be read must not prevent its purge, so its ID stays
+    /// until its window ends.
+    fn read_ids(&self, offsets: &[Offset]) -> Result<SortedMap<Offset, JobId>> {
+        let (mut ids, mut loader) = (SortedMap::new(), Loader::new(self.topic().context(), self.partition()));
+        if self.table.read(|state| state.ids(self.row).len()) == 0 {
+            return Ok(ids);
+        }
+        for &offset in offsets {
+            let loaded = loop {
+                let loaded = self.read_parked(&mut loader, offset, self.copy_of(offset));
+                if !matches!(loaded, Ok(Loaded::Pending)) || !loader.wait_for_remote(offset)? {
+                    break loaded;
+                }
+            };
+            if let Ok(Loaded::Record(record)) = loaded {
+                ids.extend(self.id_of(&record).map(|id| (offset, id)));
+            }
+        }
+        Ok(ids)
+    }
+
+    fn id_of(&self, record: &JobRecord) -> Option<JobId> {
+        let (id, until) = JobHeaders::parse(&record.view()).ok()?.id?;
+        Some(JobId::new(self.topic().id(), id, record.timestamp(), until))
+    }
+
+    /// Waits until another node has sent the scanner's next batch. Returns `false` if there is nothing to wait for.
+    fn wait_for_scanner(&self, end: Offset) -> Result<bool> {
+        let scanner = self.scanner.lock();
+        Ok(scanner.1 <= self.clock.uptime() && scanner.0.wait_for_remote(end)?)
+    }
+
+    /// Finishes the ready jobs in `offsets` that do not fit into the window, because running jobs fill it.
+    fn purge_unread(&self, offsets: Range<Offset>) -> Result<(u64, Offset)> {
+        let mut reader = Reader::new(self.topic().context(), Arc::clone(self.partition()), offsets.start).uncounted();
+        let (mut count, mut synced) = (0, 0);
+        while reader.position() < offsets.end {
+            let before = reader.position();
+            let Read { mut records, position } = reader.read(JOBS_PER_APPEND)?;
+            if position == before && !reader.wait_for_remote(offsets.end)? {
+                break;
+            }
+            let mut jobs = self.jobs.lock();
+            let unread = jobs.state.next()..offsets.end.min(jobs.scanned);
+            self.read_row(|row| {
+                let is_ready = |at| unread.contains(&at) && !jobs.state.is_done(at) && row.parked.get(at).is_none();
+                records.retain(|record| is_ready(record.offset()));
+            });
+            let ready = Vec::from_iter(records.iter().map(JobRecord::offset));
+            if !ready.is_empty() {
+                let runs = ready.chunk_by(|one, next| one + 1 == *next);
+                let done = runs.map(|run| StateUpdate::Done(run[0]..run[0] + run.len() as u64));
+                let freed = records.iter().filter_map(|record| self.id_of(record)).map(StateUpdate::Unclaimed);
+                synced = self.table.append(self.row, &Vec::from_iter(done.chain(freed)))?;
+                ready.iter().for_each(|offset| jobs.state.mark_done(*offset));
+                count += ready.len() as u64;
+            }
+        }
+        Ok((count, synced))
+    }
+}
+
+impl Jobs {
+    /// Returns the sorted offsets of the jobs before `end` that are in `state`, except for the unread ones.
+    fn in_state(&self, state: JobState, end: Offset) -> Vec<Offset> {
+        let (window, schedule) = (&self.state, &self.parking.schedule);
+        let mut offsets = match state {
+            JobState::Ready => Vec::from_iter(window.ready().map(|(rank, _)| rank.offset).chain(schedule.ready())),
+            JobState::Waiting => Vec::from_iter(window.delayed().map(|(offset, _)| offset).chain(schedule.waiting())),
+        };
+        offsets.retain(|offset| *offset < end);
+        offsets.sort_unstable();
+        offsets
+    }
+}

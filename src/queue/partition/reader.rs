@@ -1,0 +1,175 @@
+//! Reads a partition's durable records in order, as jobs that borrow from the log's segments.
+
+use std::ops::Range;
+use std::sync::Arc;
+use std::time::Duration;
+
+use crate::batch::locate::RecordLocation;
+use crate::broker::partition::Partition;
+use crate::broker::topic::context::BrokerContext;
+use crate::clients::reader::PartitionReader;
+use crate::common::error::{Error, Result};
+use crate::common::types::Offset;
+use crate::log::isolation::log_markers::LogMarkers;
+use crate::log::{Cursor, Log};
+use crate::platform::time::Deadline;
+use crate::queue::store::job_record::{JobRecord, is_transactional};
+
+/// A read position in a partition's log.
+pub(crate) struct Reader {
+    partition: Arc<Partition>,
+    /// It is `read_committed` by default. Only a share group can read without the filter.
+    reader: PartitionReader<LogMarkers>,
+    /// The total size of the batches that were read, after decompression.
+    bytes_read: usize,
+    /// The offset ranges skipped since the last call to [`take_skipped`](Self::take_skipped), each with the reason.
+    skipped: Vec<(Range<Offset>, &'static str)>,
+    /// A buffer for the locations of one read.
+    found: Vec<RecordLocation>,
+    /// Whether the partition's metrics count what this reader reads and skips.
+    is_counted: bool,
+}
+
+/// How long an operation waits for a batch from another node.
+pub(crate) const REMOTE_TIMEOUT: Duration = Duration::from_secs(10);
+/// The alert reason for jobs that are skipped because they are before the log start.
+pub(crate) const DELETED: &str = "they were deleted before the queue delivered them";
+
+/// The records that one `Reader::read` call returned, and the offset at which reading continues.
+pub(crate) struct Read {
+    pub(crate) records: Vec<JobRecord>,
+    /// The next offset to read. All records before it have been returned or skipped.
+    pub(crate) position: Offset,
+}
+
+impl Reader {
+    pub(crate) fn new(context: &BrokerContext, partition: Arc<Partition>, position: Offset) -> Self {
+        let mut cursor = Cursor::new(Arc::clone(partition.log()), position);
+        cursor.resume();
+        let reader = PartitionReader::new(cursor, Some(LogMarkers::filter(context.transaction_coordinator().as_ref())));
+        Self { partition, reader, bytes_read: 0, skipped: Vec::new(), found: Vec::new(), is_counted: true }
+    }
+
+    /// Keeps the reader out of the partition's metrics, because another one reads the same records.
+    pub(crate) fn uncounted(self) -> Self {
+        Self { is_counted: false, ..self }
+    }
+
+    /// Selects `read_committed` or `read_uncommitted` for the batches that are fetched from now on.
+    pub(crate) fn set_read_committed(&mut self, context: &BrokerContext, is_on: bool) {
+        if is_on != self.reader.filter.is_some() {
+            self.reader.filter = is_on.then(|| LogMarkers::filter(context.transaction_coordinator().as_ref()));
+        }
+    }
+
+    pub(crate) fn is_read_committed(&self) -> bool {
+        self.reader.filter.is_some()
+    }
+
+    /// Returns a wrapping counter of the bytes that were read, after decompression.
+    pub(crate) fn bytes_read(&self) -> usize {
+        self.bytes_read
+    }
+
+    /// Returns whether the last read stopped before the end of a batch.
+    pub(crate) fn is_inside_batch(&self) -> bool {
+        self.reader.rest().is_some()
+    }
+
+    /// Returns whether the last read stopped before the end of a transactional batch.
+    pub(crate) fn is_inside_transactional_batch(&self) -> bool {
+        self.reader.rest().is_some_and(is_transactional)
+    }
+
+    /// Returns the next offset to read.
+    pub(crate) fn position(&self) -> Offset {
+        self.reader.position()
+    }
+
+    /// Moves the reader to `offset`, unless it is there.
+    pub(crate) fn seek(&mut self, offset: Offset) {
+        if offset != self.position() {
+            self.reader.seek(offset);
+            self.reader.cursor.resume();
+        }
+    }
+
+    /// Returns whether the next records are still being fetched from another node, or are blocked by an open
+    /// transaction.
+    pub(crate) fn is_waiting(&self) -> bool {
+        let has_arrived = || self.partition.log().remote().is_none() || self.reader.cursor.has_received();
+        !self.is_inside_batch() && !self.reader.can_unblock().unwrap_or_else(has_arrived)
+    }
+
+    /// Blocks until another node has sent the next batch, after a read that has found nothing. Returns `false` at once if
+    /// the log is on this node, or has no more to read before `end`.
+    ///
+    /// # Errors
+    /// [`Error::Timeout`].
+    pub(crate) fn wait_for_remote(&self, end: Offset) -> Result<bool> {
+        if self.partition.log().remote().is_none() || self.position() >= end {
+            return Ok(false);
+        }
+        let (arrived, after) = (self.partition.visibility_notify(Default::default()), REMOTE_TIMEOUT);
+        let way_out =
+            "check that the partition's nodes are running and that no transaction is open in it, and try again";
+        let ready = arrived.wait_without_spinning(Deadline::after(after), || (!self.is_waiting()).then_some(true));
+        ready.ok_or(Error::Timeout { what: "reading jobs from another node", after, way_out })
+    }
+
+    /// Returns the offsets that reads have skipped since the last call, each range with the reason.
+    pub(crate) fn take_skipped(&mut self) -> Vec<(Range<Offset>, &'static str)> {
+        std::mem::take(&mut self.skipped)
+    }
+
+    /// Reads up to `max` durable records, all from one batch.
+    ///
+    /// Skips records that retention has deleted, and corrupt ranges if the broker is configured to skip them.
+    ///
+    /// # Errors
+    /// As [`Cursor::next`]. The position is then at the first unread record.
+    pub(crate) fn read(&mut self, max: usize) -> Result<Read> {
+        let (log, is_new_batch) = (self.partition.log(), !self.is_inside_batch());
+        let (position, start) = (self.position(), log.start());
+        if is_new_batch && position < start {
+            self.skipped.push((self.partition.transactions().skip_released(position)..start, DELETED));
+            self.reader.seek(start);
+        }
+        self.found.clear();
+        let fetched = self.reader.read_batch(log.durable_end(), max, &mut self.found);
+        let corrupt =
+            if self.is_counted { self.reader.take_skipped(&self.partition) } else { self.reader.take_corrupt() };
+        self.skipped
+            .extend(corrupt.iter().map(|damage| (damage.from..damage.to, "the log is corrupt at these offsets")));
+        let stored_bytes = self.reader.take_bytes_read();
+        let records = match fetched {
+            // Retention deleted the records during the fetch.
+            Err(Error::OffsetOutOfRange { .. }) if self.position() < log.start() => return self.read(max),
+            // Retention deleted them on another node. The next call starts at the new log start.
+            Err(Error::OffsetOutOfRange { first, .. }) if self.position() < first => Vec::new(),
+            Err(error) => return Err(error),
+            Ok(None) => Vec::new(),
+            Ok(Some(fetched)) => {
+                if is_new_batch {
+                    self.partition.count_read(if self.is_counted { stored_bytes } else { 0 });
+                    self.bytes_read = self.bytes_read.wrapping_add(fetched.len());
+                }
+                let fetched = Arc::new(fetched);
+                self.found.iter().map(|location| JobRecord::new(&fetched, *location)).collect()
+            }
+        };
+        Ok(Read { records, position: self.position() })
+    }
+
+    /// Returns whether the log must be fsynced before this reader can continue: it has read all durable records, and
+    /// more have been appended.
+    pub(crate) fn wants_sync(&self) -> bool {
+        wants_sync(self.partition.log(), self.position())
+    }
+}
+
+/// Returns whether the record at offset `position` is appended but not yet fsynced. Returns `false` if the log has
+/// failed, because an fsync is then impossible.
+pub(crate) fn wants_sync(log: &Log, position: Offset) -> bool {
+    position >= log.durable_end() && position < log.end() && log.failure().is_none()
+}

@@ -1,0 +1,507 @@
+//! One partition of a queue: its log reader, its jobs and its row in the state store.
+//!
+//! Lock order, outermost first: `reader`, `scanner`, `loader` or `committing`, then `jobs`, then the state store. No
+//! fsync runs under the `jobs` lock: state changes go to the page cache, and callers that need durability sync
+//! afterwards without a lock.
+
+use std::collections::VecDeque;
+use std::ops::Range;
+use std::sync::Arc;
+use std::time::Duration;
+
+use crate::alert::Alert;
+use crate::broker::group::exclusive::ExclusiveGroup;
+use crate::broker::group::offsets::Commit;
+use crate::broker::partition::Partition;
+use crate::broker::topic::handle::Topic;
+use crate::common::error::{Error, Result};
+use crate::common::types::{Offset, PartitionId, Timestamp};
+use crate::log::Log;
+use crate::platform::counter::Counter;
+use crate::platform::sync::plain::{Mutex, MutexGuard};
+use crate::platform::time::Clock;
+use crate::queue::partition::dead_letter::DeadLetters;
+use crate::queue::partition::loader::Loader;
+use crate::queue::partition::parking::Parking;
+use crate::queue::partition::reader::{DELETED, Reader, wants_sync};
+use crate::queue::partition::state_machine::State;
+use crate::queue::store::job_record::JobRecord;
+use crate::queue::store::state_record::StateUpdate;
+use crate::queue::store::state_store::Table;
+use crate::queue::store::stored_state::{Row, RowId};
+use crate::ring::Notify;
+
+/// The number of offsets by which a partition's oldest unfinished job must advance before the queue commits its
+/// consumer group offset again.
+const COMMIT_EVERY: u64 = 64;
+
+/// The time after which maintenance fsyncs job IDs that hold back the commit, or tries that again.
+pub(in crate::queue) const IDS_SYNC_DELAY: Duration = Duration::from_secs(1);
+/// The metadata string that a queue stores with its offset commits. It distinguishes them from a consumer's commit or
+/// an offset reset in the group of the same name.
+pub(crate) const BY_QUEUE: &str = "headwater.queue";
+
+/// The jobs of one partition of a queue.
+pub(crate) struct QueuePartition {
+    pub(in crate::queue) queue: String,
+    topic: Topic,
+    partition: Arc<Partition>,
+    pub(in crate::queue) table: Arc<Table>,
+    pub(in crate::queue) row: RowId,
+    pub(in crate::queue) clock: Clock,
+    /// The queue's notifier for consumers that wait for a job.
+    pub(in crate::queue) changed: Arc<Notify>,
+    /// Serializes offset commits, so that an older offset cannot overwrite a newer one. Lock order: take this lock
+    /// before the lock of the committed-offsets table.
+    committing: Mutex<()>,
+    /// The reader that fills the window.
+    pub(in crate::queue) reader: Mutex<Reader>,
+    /// The reader that runs ahead of the window to find job options, and the uptime until which it pauses after an error.
+    pub(in crate::queue) scanner: Mutex<(Reader, Duration)>,
+    /// The reader for the records of parked jobs.
+    pub(in crate::queue) loader: Mutex<Loader>,
+    pub(in crate::queue) jobs: Mutex<Jobs>,
+    skipped: Counter,
+    pub(in crate::queue) duplicates: Counter,
+}
+
+/// The settings that apply to the jobs of a partition.
+#[derive(Clone)]
+pub(crate) enum Rules {
+    /// The settings of in-process workers. They apply to share consumers too, and are stored, so that a job that
+    /// fails while no worker has the queue open still reaches the dead-letter topic.
+    Workers {
+        max_in_flight: usize,
+        /// The delivery limit, and the topic for the jobs that reach it.
+        dead_letters: Option<(u32, Arc<DeadLetters>)>,
+    },
+    /// The settings of a share group whose topic no in-process worker has opened.
+    Share { max_in_flight: usize, delivery_limit: u32, is_read_committed: bool },
+}
+
+impl Rules {
+    fn is_read_committed(&self) -> bool {
+        !matches!(self, Self::Share { is_read_committed: false, .. })
+    }
+
+    fn apply_limit(&self, state: &mut State<JobRecord>) {
+        match self {
+            Self::Workers { dead_letters, .. } => state.set_worker_limit(dead_letters.as_ref().map(|(max, _)| *max)),
+            Self::Share { delivery_limit, .. } => state.set_share_limit(*delivery_limit),
+        }
+    }
+
+    pub(in crate::queue) fn dead_letters(&self) -> Option<&Arc<DeadLetters>> {
+        if let Self::Workers { dead_letters: Some((_, topic)), .. } = self { Some(topic) } else { None }
+    }
+}
+
+pub(in crate::queue) struct Jobs {
+    pub(in crate::queue) state: State<JobRecord>,
+    pub(in crate::queue) rules: Rules,
+    /// The committed offset in this partition of the consumer group that has the queue's name, if there is one.
+    pub(in crate::queue) committed: Option<Offset>,
+    pub(in crate::queue) parking: Parking,
+    /// The offset before which the job options of all records have been applied.
+    pub(in crate::queue) scanned: Offset,
+    /// The last time at which `scanned` was at the end of the log.
+    pub(in crate::queue) scanned_at: Timestamp,
+    /// Whether the queue has closed. A reader of its metrics may still have this partition, and must change nothing.
+    pub(in crate::queue) is_closed: bool,
+    /// The jobs whose [atomic acks](crate::queue::atomic) may not be durable yet, each with its ack's end in the state topic.
+    pub(in crate::queue) unsynced_acks: Vec<(Offset, Offset)>,
+    /// The first job of each read whose job IDs may not be durable yet, with their end in the state topic. Jobs before the
+    /// commit are not read again, so a power cut must not keep a commit after these jobs and lose their IDs.
+    pub(in crate::queue) unsynced_ids: VecDeque<(Offset, Offset)>,
+    /// The uptime at which maintenance fsyncs `unsynced_ids` and commits, because an idle queue would not try again.
+    pub(in crate::queue) ids_sync_at: Duration,
+}
+
+/// Parameters for opening one partition of a queue.
+pub(crate) struct QueuePartitionSpec {
+    pub(crate) queue: String,
+    pub(crate) topic: Topic,
+    pub(crate) partition: PartitionId,
+    pub(crate) table: Arc<Table>,
+    pub(crate) row: RowId,
+    /// The committed offset in this partition of the consumer group that has the queue's name, if there is one.
+    pub(crate) committed: Option<Offset>,
+    /// The last known position of the queue's consumer group in this partition, if its committed offset has expired.
+    pub(crate) expired: Option<Offset>,
+    pub(crate) rules: Rules,
+    pub(crate) changed: Arc<Notify>,
+}
+
+/// A job that was delivered to a worker.
+pub(crate) struct Taken {
+    pub(crate) record: JobRecord,
+    /// The job's delivery count, including this delivery. The count also distinguishes this delivery from other
+    /// deliveries of the same job.
+    pub(crate) delivery: u32,
+    /// The broker's uptime at the delivery.
+    pub(crate) since: Duration,
+}
+
+impl Taken {
+    pub(crate) fn id(&self) -> DeliveryId {
+        DeliveryId { offset: self.record.offset(), delivery: self.delivery, since: self.since }
+    }
+}
+
+/// Identifies one delivery of a job within a partition.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) struct DeliveryId {
+    pub(crate) offset: Offset,
+    pub(crate) delivery: u32,
+    /// The broker's uptime at the delivery.
+    pub(crate) since: Duration,
+}
+
+impl QueuePartition {
+    /// Opens one partition of a queue, resuming from its stored acks and delivery counts and from the committed offset
+    /// of the queue's consumer group.
+    pub(crate) fn open(spec: QueuePartitionSpec) -> Result<Self> {
+        let QueuePartitionSpec { queue, topic, partition, table, row, committed, expired, rules, changed } = spec;
+        let partition = Arc::clone(topic.partition(partition)?);
+        // These jobs must not run again, because retention no longer keeps their records. If the append fails, they are
+        // given up later, without an alert.
+        let finished = table.read(|state| {
+            let passed = state.at(row).parked.iter().take_while(|job| job.offset < committed.unwrap_or(0));
+            Vec::from_iter(
+                passed.filter(|job| job.has_lost_its_ack(committed)).map(|job| StateUpdate::Unparked(job.offset)),
+            )
+        });
+        if !finished.is_empty() {
+            let _ = table.append(row, &finished);
+        }
+        let mut saved = table.saved(row);
+        let start = partition.log().start();
+        // A new queue has missed nothing.
+        let was = committed.or(expired).or((saved.base() > 0).then_some(0)).map_or(start, |was| was.max(saved.base()));
+        let deleted = partition.transactions().skip_released(was)..start;
+        let missed = table.read(|state| state.at(row).unparked_in(&deleted));
+        saved.add(&StateUpdate::Base(committed.unwrap_or(0).max(start)));
+        let mut state = State::new(saved, u32::MAX);
+        rules.apply_limit(&mut state);
+        // After a crash of the process, IDs may be only in the page cache.
+        let has_ids = table.read(|state| state.ids(row).len() > 0);
+        let unsynced_ids = VecDeque::from_iter(has_ids.then(|| (state.first_unfinished(), table.changelog().end())));
+        let mut reader = Reader::new(topic.context(), Arc::clone(&partition), state.next());
+        reader.set_read_committed(topic.context(), rules.is_read_committed());
+        let clock = topic.context().clock.clone();
+        let (parking, scanned) = table.read(|stored| {
+            (Parking::restore(&stored.at(row).parked, &clock), stored.at(row).scanned.max(state.next()))
+        });
+        let line = Self {
+            reader: Mutex::new(reader),
+            scanner: Mutex::new((
+                Reader::new(topic.context(), Arc::clone(&partition), scanned).uncounted(),
+                Duration::ZERO,
+            )),
+            loader: Mutex::new(Loader::new(topic.context(), &partition)),
+            jobs: Mutex::new(Jobs {
+                state,
+                rules,
+                committed,
+                parking,
+                scanned,
+                scanned_at: Timestamp(i64::MIN),
+                is_closed: false,
+                unsynced_acks: Vec::new(),
+                unsynced_ids,
+                ids_sync_at: Duration::ZERO,
+            }),
+            committing: Mutex::new(()),
+            skipped: Counter::new(),
+            duplicates: Counter::new(),
+            queue,
+            topic,
+            partition,
+            table,
+            row,
+            clock,
+            changed,
+        };
+        line.report_skip(deleted, missed, DELETED);
+        Ok(line)
+    }
+
+    pub(crate) fn rules(&self) -> Rules {
+        self.jobs.lock().rules.clone()
+    }
+
+    /// Replaces the partition's settings, unless that would replace those of workers with those of a share group.
+    ///
+    /// A change to `read_committed` forgets the loaded jobs if any of them belongs to a transaction, because that may
+    /// be open or aborted. They are read again with their delivery counts, and share consumers lose their locks.
+    pub(crate) fn set_rules(&self, rules: &Rules) {
+        let is_kept = |jobs: &Jobs| match (&jobs.rules, rules) {
+            (_, Rules::Workers { .. }) => false,
+            (Rules::Workers { .. }, Rules::Share { .. }) => true,
+            (
+                Rules::Share { max_in_flight, delivery_limit, is_read_committed },
+                Rules::Share { max_in_flight: locks, delivery_limit: limit, is_read_committed: isolation },
+            ) => (max_in_flight, delivery_limit, is_read_committed) == (locks, limit, isolation),
+        };
+        if is_kept(&self.jobs.lock()) {
+            return;
+        }
+        let (mut reader, mut jobs) = (self.reader.lock(), self.jobs.lock());
+        // Check again, because workers may have opened the queue while no lock was held.
+        if is_kept(&jobs) {
+            return;
+        }
+        if rules.is_read_committed()
+            && !jobs.rules.is_read_committed()
+            && (reader.is_inside_transactional_batch() || jobs.state.records().any(JobRecord::is_transactional))
+        {
+            self.forget_jobs(&mut reader, &mut jobs);
+        }
+        reader.set_read_committed(self.topic.context(), rules.is_read_committed());
+        rules.apply_limit(&mut jobs.state);
+        jobs.rules = rules.clone();
+    }
+
+    /// Drops the jobs that are in memory. They would be read again from the log and the stored state.
+    fn forget_jobs(&self, reader: &mut Reader, jobs: &mut Jobs) {
+        let mut saved = self.table.saved(self.row);
+        saved.add(&StateUpdate::Base(jobs.state.first_unfinished()));
+        let Jobs { state, parking, .. } = jobs;
+        let loaded =
+            |row: &Row| Vec::from_iter(state.loaded_in(0..Offset::MAX).filter_map(|at| row.parked.get(at).copied()));
+        self.read_row(loaded).iter().for_each(|job| parking.unload(job));
+        jobs.state = State::new(saved, u32::MAX);
+        *reader = Reader::new(self.topic.context(), Arc::clone(&self.partition), jobs.state.next());
+    }
+
+    /// Drops every record of a topic that is deleted or closed, because each keeps its segment mapped.
+    pub(in crate::queue) fn release_records(&self) {
+        self.loader.lock().clear();
+        self.scanner.lock().0 = Reader::new(self.topic.context(), Arc::clone(&self.partition), 0).uncounted();
+        let (mut reader, mut jobs) = (self.reader.lock(), self.jobs.lock());
+        self.forget_jobs(&mut reader, &mut jobs);
+    }
+
+    /// Adds `count` to the metric of jobs that will never be delivered, and raises an alert for them. `offsets` is the
+    /// deleted or corrupt range that held those jobs.
+    pub(in crate::queue) fn report_skip(&self, offsets: Range<Offset>, count: u64, reason: &'static str) {
+        if count > 0 {
+            self.skipped.add(count);
+            self.alert(offsets, count, reason);
+        }
+    }
+
+    /// Raises an alert for `count` jobs in `offsets` that the queue has given up.
+    pub(in crate::queue) fn alert(&self, offsets: Range<Offset>, count: u64, reason: &'static str) {
+        let (group, partition) = (self.queue.clone(), self.partition.name().clone());
+        self.topic.context().alerts.raise(Alert::RecordsSkipped { group, partition, offsets, count, reason });
+    }
+
+    /// Calls `read` with the partition's stored state.
+    pub(in crate::queue) fn read_row<R>(&self, read: impl FnOnce(&Row) -> R) -> R {
+        self.table.read(|state| read(state.at(self.row)))
+    }
+
+    /// Returns how many jobs were never delivered because retention deleted them or they were corrupt.
+    pub(crate) fn skipped(&self) -> u64 {
+        self.skipped.value()
+    }
+
+    pub(crate) fn topic(&self) -> &Topic {
+        &self.topic
+    }
+
+    pub(crate) fn partition(&self) -> &Arc<Partition> {
+        &self.partition
+    }
+
+    /// Returns whether a worker may find a job or an error, or a failed job is due to be written to the dead-letter
+    /// topic. Suspects do not count.
+    pub(crate) fn has_work(&self) -> bool {
+        let is_waiting = match self.partition.log().remote() {
+            Some(_) => self.reader.lock().is_waiting(),
+            None => self.reader.try_lock().is_some_and(|reader| reader.is_waiting()),
+        };
+        let jobs = self.jobs.lock();
+        self.has_work_if(&jobs, is_waiting, jobs.state.ready_len() > jobs.state.suspects().len())
+    }
+
+    /// Returns whether a share consumer may find work, as in [`has_work`](Self::has_work). It errs on the side of `true`
+    /// instead of waiting for the reader's lock, whose holder may be waiting for an RPC that needs the calling thread.
+    pub(crate) fn may_have_work(&self) -> bool {
+        let is_waiting = self.reader.try_lock().is_some_and(|reader| reader.is_waiting());
+        let jobs = self.jobs.lock();
+        self.has_work_if(&jobs, is_waiting, jobs.state.ready_len() > 0)
+    }
+
+    fn has_work_if(&self, jobs: &Jobs, is_waiting: bool, has_ready: bool) -> bool {
+        let now = self.clock.uptime();
+        let is_due = jobs.next_tick(now, &self.clock).is_some_and(|due| due <= now);
+        let is_gone = self.topic.check_open().is_err();
+        let can_deliver = (has_ready || jobs.parking.can_load()) && jobs.deliverable() > 0;
+        let can_read = || {
+            !is_waiting
+                && !jobs.parking.is_paused()
+                && self.unread(jobs) > 0
+                && !self.partition.log().awaits_repair(jobs.state.next())
+        };
+        is_gone || is_due || can_deliver || jobs.state.failed().next().is_some() || (jobs.room() > 0 && can_read())
+    }
+
+    /// Returns the broker uptime at which the next visibility timeout or wait of a job in this partition ends.
+    pub(crate) fn next_tick(&self) -> Option<Duration> {
+        self.jobs.lock().next_tick(self.clock.uptime(), &self.clock)
+    }
+
+    /// Returns the earliest time at which a job may have to be dead-lettered: see [`State::next_dead_letter`].
+    pub(crate) fn next_dead_letter(&self) -> Option<Duration> {
+        let jobs = self.jobs.lock();
+        jobs.rules.dead_letters().and_then(|_| jobs.state.next_dead_letter())
+    }
+
+    /// Returns the partition's log and the offset up to which it must be fsynced before the next jobs can be delivered,
+    /// or `None` if no fsync is needed. An async caller awaits that fsync first, so that taking a job does not block.
+    pub(crate) fn to_be_synced(&self) -> Option<(&Arc<Log>, Offset)> {
+        let log = self.partition.log();
+        if log.durable_end() >= log.end() {
+            return None;
+        }
+        let jobs = self.jobs.lock();
+        let is_waited_for = !jobs.state.has_ready(1) && jobs.room() > 0;
+        (is_waited_for && wants_sync(log, jobs.state.next())).then(|| (log, log.end()))
+    }
+
+    fn unread(&self, jobs: &Jobs) -> u64 {
+        self.partition.log().visible_end(Default::default()).saturating_sub(jobs.state.next())
+    }
+
+    /// Commits the offset of the oldest job that needs its record in the topic as the offset of the queue's consumer group, if the given
+    /// [`CommitPolicy`] calls for a commit.
+    ///
+    /// Only lag metrics and retention use this offset; the queue's internal state topic is the authoritative record of
+    /// finished jobs. The commit is therefore not fsynced, and a later call retries it if it fails.
+    pub(crate) fn commit(&self, membership: &ExclusiveGroup, eagerness: CommitPolicy) {
+        if eagerness == CommitPolicy::Now {
+            // If this fails, the commit stays before those jobs, and maintenance reports it.
+            let _ = self.sync_ids();
+        }
+        let to_be_committed = || self.to_be_committed(&mut self.jobs.lock(), eagerness);
+        if to_be_committed().is_none() {
+            return;
+        }
+        let _in_order = self.committing.lock();
+        let Some(offset) = to_be_committed() else { return };
+        let commit = Commit { topic: self.topic.id(), partition: self.partition.name().partition, offset };
+        if membership.commit(&[commit], BY_QUEUE).is_ok() {
+            self.jobs.lock().committed = Some(offset);
+            self.table.advance_to(self.row, offset);
+        }
+    }
+
+    /// Fsyncs the job IDs that hold back the commit.
+    pub(crate) fn sync_ids(&self) -> Result<()> {
+        let mut jobs = self.jobs.lock();
+        jobs.ids_sync_at = self.clock.uptime().saturating_add(IDS_SYNC_DELAY);
+        let ids_end = jobs.unsynced_ids.back().map(|(_, end)| *end);
+        drop(jobs);
+        ids_end.map_or(Ok(()), |end| self.table.changelog().sync_to(end))
+    }
+
+    /// Returns the uptime at which the queue should commit with [`CommitPolicy::Now`], if job IDs may hold back its commit.
+    pub(crate) fn next_ids_sync(&self) -> Option<Duration> {
+        let jobs = self.jobs.lock();
+        (!jobs.unsynced_ids.is_empty()).then_some(jobs.ids_sync_at)
+    }
+
+    /// Returns the offset to commit, if `eagerness` calls for a commit now.
+    pub(in crate::queue) fn to_be_committed(&self, jobs: &mut Jobs, eagerness: CommitPolicy) -> Option<Offset> {
+        let is_synced = |(_, end): &mut (Offset, Offset)| *end <= self.table.changelog().log().durable_end();
+        while jobs.unsynced_ids.pop_front_if(is_synced).is_some() {}
+        jobs.due_commit(eagerness)
+    }
+
+    /// Returns the commit that registers the queue in this partition, or `None` if its group has an offset there.
+    pub(crate) fn first_commit(&self) -> Option<Commit> {
+        let jobs = self.jobs.lock();
+        let offset = jobs.committed.is_none().then(|| jobs.first_needed())?;
+        Some(Commit { topic: self.topic.id(), partition: self.partition.name().partition, offset })
+    }
+
+    /// Returns whether the partition's number of unfinished jobs has reached `max_in_flight`.
+    pub(crate) fn is_full(&self) -> bool {
+        self.jobs.lock().room() == 0
+    }
+
+    /// Locks `jobs` and applies the visibility timeouts and retry delays that have ended. Returns the lock guard and
+    /// the broker's current uptime.
+    pub(in crate::queue) fn lock_and_tick(&self) -> (MutexGuard<'_, Jobs>, Duration) {
+        let mut jobs = self.jobs.lock();
+        let now = self.clock.uptime();
+        jobs.state.tick(now);
+        jobs.parking.tick(now, &self.clock);
+        (jobs, now)
+    }
+
+    pub(crate) fn expired(&self, offset: Offset) -> Error {
+        Error::DeliveryExpired { queue: self.queue.clone(), partition: self.partition.name().clone(), offset }
+    }
+}
+
+impl Jobs {
+    pub(in crate::queue) fn max_in_flight(&self) -> usize {
+        let (Rules::Workers { max_in_flight, .. } | Rules::Share { max_in_flight, .. }) = self.rules;
+        max_in_flight
+    }
+
+    /// Returns how many more jobs may be read from the log before `max_in_flight` is reached.
+    pub(in crate::queue) fn room(&self) -> usize {
+        self.max_in_flight().saturating_sub(self.state.len() + self.blocking_retries())
+    }
+
+    /// Returns how many more jobs may be delivered. Ready jobs do not count, so a parked job can overtake a full window.
+    pub(in crate::queue) fn deliverable(&self) -> usize {
+        self.max_in_flight().saturating_sub(self.state.len() - self.state.ready_len() + self.blocking_retries())
+    }
+
+    /// Returns 1 if a parked retry takes up a window of one job, which keeps the partition's order.
+    fn blocking_retries(&self) -> usize {
+        usize::from(self.max_in_flight() == 1 && self.parking.schedule.first_retry().is_some())
+    }
+
+    fn next_tick(&self, now: Duration, clock: &Clock) -> Option<Duration> {
+        self.state.next_tick().into_iter().chain(self.parking.next_tick(now, clock)).min()
+    }
+
+    /// Returns the first offset whose record the queue still needs: all earlier jobs are finished or have a durable copy.
+    fn first_needed(&self) -> Offset {
+        let uncopied = self.parking.first_uncopied().filter(|_| !seeded_bug!("queue_commits_past_uncopied_job"));
+        let unsynced = self.unsynced_acks.iter().chain(self.unsynced_ids.front()).map(|(job, _)| *job);
+        unsynced.chain(uncopied).fold(self.state.first_unfinished(), Offset::min)
+    }
+
+    /// Returns the first offset that is still needed if the queue should now commit it for its consumer group, or
+    /// `None` if the policy `eagerness` calls for no commit yet.
+    fn due_commit(&self, eagerness: CommitPolicy) -> Option<Offset> {
+        let prefix = self.first_needed();
+        // Always make the first commit: it creates the group, which retention may have to wait for.
+        let Some(committed) = self.committed else { return Some(prefix) };
+        let behind = prefix.saturating_sub(committed);
+        let is_worth_it = behind >= COMMIT_EVERY || self.state.len() == 0;
+        (behind > 0 && (is_worth_it || eagerness == CommitPolicy::Now)).then_some(prefix)
+    }
+}
+
+/// Whether a queue commits its consumer group's offset after any progress, or only after `COMMIT_EVERY` offsets or when
+/// no job is left.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) enum CommitPolicy {
+    Now,
+    AfterEnoughProgress,
+}
+
+/// Whether a take may wait for an fsync. An async take must not, and sees only the records that are already durable.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) enum Blocking {
+    Allowed,
+    Forbidden,
+}

@@ -1,0 +1,217 @@
+//! Chooses and delivers ready jobs. In-process workers and share consumers use the same rules.
+
+use std::cmp::Reverse;
+use std::collections::BinaryHeap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use crate::common::error::{Error, Result};
+use crate::common::types::Offset;
+use crate::queue::partition::intake::READ_WITHOUT_BLOCKING;
+use crate::queue::partition::state::{Blocking, Jobs, QueuePartition, Taken};
+use crate::queue::store::parked::ParkedJob;
+use crate::queue::store::state_record::{Attempts, StateUpdate};
+
+/// What one take or fetch may still deliver.
+#[derive(Clone, Copy, Debug)]
+#[cfg_attr(feature = "network", derive(serde::Serialize, serde::Deserialize))]
+pub(crate) struct Budget {
+    pub(crate) records: usize,
+    /// The size of the stored batches.
+    pub(crate) bytes: usize,
+    /// Whether `records` is exact. Otherwise the last batch is acquired to its end.
+    pub(crate) is_exact: bool,
+    /// Whether nothing is acquired yet. The first batch may exceed `bytes`, or a large one would block the partition.
+    pub(crate) is_untouched: bool,
+}
+
+impl Budget {
+    pub(crate) fn of_records(records: usize) -> Self {
+        Self { records, bytes: usize::MAX, is_exact: true, is_untouched: true }
+    }
+
+    pub(crate) fn is_spent(&self) -> bool {
+        self.records == 0 || self.bytes == 0
+    }
+}
+
+/// Visits partitions so that higher priorities are delivered first, and equal ones in the order of `lines`.
+///
+/// `visit` gets a partition's index and the lowest priority that it may deliver now, and returns whether to go on. A
+/// partition is visited again for its lower priorities.
+pub(crate) fn by_priority(lines: &[&Arc<QueuePartition>], mut visit: impl FnMut(usize, i8) -> bool) {
+    if let [_] = lines {
+        visit(0, i8::MIN);
+        return;
+    }
+    // Unread records have priority 0, and every partition gets a turn to report its errors.
+    let turn = |(at, line): (usize, &&Arc<QueuePartition>)| (line.top_priority().unwrap_or(0).max(0), Reverse(at));
+    let mut turns = BinaryHeap::from_iter(lines.iter().enumerate().map(turn));
+    while let Some((_, Reverse(at))) = turns.pop() {
+        let floor = turns.peek().map_or(i8::MIN, |(priority, _)| *priority);
+        if !visit(at, floor) {
+            return;
+        }
+        let top = lines[at].top_priority();
+        let next = if floor > 0 { top.max(Some(0)) } else { top };
+        turns.extend(next.filter(|priority| *priority < floor).map(|priority| (priority, Reverse(at))));
+    }
+}
+
+impl QueuePartition {
+    /// Returns the highest priority of a job that is known to be ready. Workers pass over suspects, so those count only
+    /// if there is no other job.
+    fn top_priority(&self) -> Option<i8> {
+        let (jobs, _) = self.lock_and_tick();
+        let ready = || jobs.state.ready().map(|(rank, _)| rank);
+        let loaded = ready().find(|rank| !jobs.state.suspects().contains(&rank.offset));
+        let first = loaded.into_iter().chain(jobs.parking.schedule.first_ready()).min();
+        first.or_else(|| ready().next()).map(|rank| rank.priority())
+    }
+
+    /// Delivers ready jobs of at least the priority `floor` to an in-process worker for the time `lock`, and subtracts
+    /// them from `budget`. Suspects are left out. Reads more from the partition's log if too few jobs are ready, and
+    /// fsyncs it first if needed, so that a power failure cannot remove a delivered record.
+    ///
+    /// # Errors
+    /// Any error from reading or fsyncing the log, or from storing the delivery counts. No job is delivered then.
+    pub(crate) fn take(
+        &self,
+        budget: &mut Budget,
+        floor: i8,
+        lock: Duration,
+        blocking: Blocking,
+    ) -> Result<Vec<Taken>> {
+        self.topic().check_open()?;
+        let (mut problem, mut floor, mut start) = (None, floor, None);
+        let locked = loop {
+            let (mut jobs, now) = self.lock_and_tick();
+            self.park_stragglers(&mut jobs, now);
+            if jobs.state.has_ready(budget.records) || jobs.room() == 0 {
+                // Without a parked job to load, the usual take needs no second lock.
+                break (jobs.parking.schedule.ready_len() == 0).then_some((jobs, now));
+            }
+            let next = jobs.state.next();
+            if blocking == Blocking::Forbidden && next > *start.get_or_insert(next) + READ_WITHOUT_BLOCKING {
+                // The unread records come before jobs with a negative priority.
+                floor = floor.max(0);
+                break None;
+            }
+            drop(jobs);
+            // The jobs that are already loaded are delivered before an error is reported.
+            if !self.read_more(budget.records, blocking).unwrap_or_else(|error| problem.replace(error).is_some()) {
+                break None;
+            }
+        };
+        let (mut jobs, now) = locked.unwrap_or_else(|| {
+            problem = problem.take().or(self.load_parked(budget.records, floor).err());
+            self.lock_and_tick()
+        });
+        let mut left = *budget;
+        let chosen = select(&jobs, &mut left, floor, |offset| !jobs.state.suspects().contains(&offset));
+        let taken = self.deliver(&mut jobs, chosen, now, lock, problem)?;
+        *budget = left;
+        Ok(taken)
+    }
+
+    /// Delivers the first suspect for the time `lock`, if there is one.
+    ///
+    /// # Errors
+    /// Any error from storing the delivery count.
+    pub(crate) fn take_suspect(&self, lock: Duration) -> Result<Option<Taken>> {
+        self.topic().check_open()?;
+        let (mut jobs, now) = self.lock_and_tick();
+        let first = jobs.state.suspects().first().and_then(|offset| Some((*offset, jobs.state.job(*offset)?.1 + 1)));
+        Ok(self.deliver(&mut jobs, Vec::from_iter(first), now, lock, None)?.pop())
+    }
+
+    /// Stores the new delivery counts of the `chosen` jobs, and then returns the jobs, which time out `lock` after `now`.
+    /// Storing first ensures that a delivery is counted even if processing the job crashes the process. `problem` is an
+    /// earlier read error, returned only if no job is chosen.
+    pub(in crate::queue) fn deliver(
+        &self,
+        jobs: &mut Jobs,
+        chosen: Vec<(Offset, u32)>,
+        now: Duration,
+        lock: Duration,
+        problem: Option<Error>,
+    ) -> Result<Vec<Taken>> {
+        if chosen.is_empty() {
+            return problem.map_or(Ok(Vec::new()), Err);
+        }
+        self.table.update(self.row, |state| {
+            let tried = |&(offset, deliveries): &(Offset, u32)| {
+                let parked = (!jobs.state.is_in_order(offset)).then(|| state.at(self.row).parked.get(offset)).flatten();
+                match parked {
+                    Some(job) => StateUpdate::Parked(ParkedJob::delivered(*job, deliveries)),
+                    None => StateUpdate::Tried(offset, Attempts { deliveries, retry_delay: None }),
+                }
+            };
+            chosen.iter().map(tried).collect()
+        })?;
+        let taken = chosen.into_iter().map(|(offset, delivery)| {
+            let record = jobs.state.take(offset, now.saturating_add(lock)).clone();
+            jobs.parking.count_delivery(offset, record.view().value().len());
+            Taken { record, delivery, since: now }
+        });
+        Ok(taken.collect())
+    }
+}
+
+/// Chooses the first ready jobs that fit into `budget`, have at least the priority `floor` and pass `is_eligible`.
+/// Subtracts them from the budget, and returns each with the number of its next delivery.
+///
+/// A consumer that crashes on one record fails all others that it holds. As in Kafka, jobs that have used half of their
+/// deliveries are therefore handed out in ever smaller numbers, and the last delivery of a job comes alone. Kafka applies
+/// that to each partition, and only with a limit above 2. With the settings of workers it applies to the whole take.
+pub(in crate::queue) fn select(
+    jobs: &Jobs,
+    budget: &mut Budget,
+    floor: i8,
+    is_eligible: impl Fn(Offset) -> bool,
+) -> Vec<(Offset, u32)> {
+    let (state, is_kafka) = (&jobs.state, jobs.state.is_lenient());
+    let limit = state.deliveries_max();
+    let shrink_after = limit.div_ceil(2).max(2);
+    let (mut chosen, mut count_max, mut batch) = (Vec::new(), None, None);
+    let ready = state.ready().take_while(|(rank, _)| rank.priority() >= floor);
+    for (rank, delivery) in ready.filter(|(rank, _)| is_eligible(rank.offset)).take(jobs.deliverable()) {
+        let (record, _) = state.job(rank.offset).expect("a ready job exists");
+        let is_new_batch = batch != Some(record.batch_offset());
+        // Only as many parked jobs were loaded as the budget asked for, and the rest of a batch must not overtake the others.
+        let is_outranked = || jobs.parking.schedule.first_ready().is_some_and(|it| it.priority() > rank.priority());
+        if budget.records == 0 && (is_new_batch || budget.is_exact || is_outranked()) {
+            break;
+        }
+        let is_last = delivery >= limit && limit > 1 + u32::from(is_kafka);
+        let starts_shrinking = delivery > shrink_after && count_max.is_none();
+        if count_max.is_some_and(|max| chosen.len() >= max)
+            || ((is_last || starts_shrinking) && !chosen.is_empty())
+            || (is_last && !is_kafka && !budget.is_untouched)
+        {
+            // Other partitions must not fill the take with jobs that come after this one.
+            if !is_kafka || rank.priority() > floor {
+                budget.records = 0;
+            }
+            break;
+        }
+        if is_last {
+            count_max = Some(1);
+        } else if starts_shrinking {
+            let usual = state.ready_len().min(budget.records);
+            count_max = Some(usual.checked_shr(delivery - shrink_after).unwrap_or(0).max(1));
+        }
+        if is_new_batch && budget.bytes != usize::MAX {
+            let bytes = record.stored_batch().1.len();
+            if bytes > budget.bytes && !budget.is_untouched {
+                break;
+            }
+            budget.bytes = budget.bytes.saturating_sub(bytes);
+        }
+        batch = Some(record.batch_offset());
+        let spent = if is_last && !is_kafka { usize::MAX } else { 1 };
+        (budget.records, budget.is_untouched) = (budget.records.saturating_sub(spent), false);
+        chosen.push((rank.offset, delivery));
+    }
+    chosen
+}

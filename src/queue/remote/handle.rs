@@ -1,0 +1,240 @@
+//! The state behind the handles of a queue that is open in another process.
+//!
+//! A take never waits on the broker. It asks for the jobs that are ready, and if there are none, it waits for a *watch*,
+//! which has no effect on the queue. So only a take that is cancelled within its round trip can leave jobs behind. The
+//! next take gets those, or they are released.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use crate::alert::Alert;
+use crate::broker::auth::caller::Caller;
+use crate::broker::topic::context::BrokerContext;
+use crate::clients::consumer::keyed::stop::StopHandle;
+use crate::common::error::{Error, Result};
+use crate::platform::sync::plain::Mutex;
+use crate::platform::time::{Clock, Deadline};
+use crate::platform::timer::{Timed, Timer};
+use crate::queue::metrics::QueueMetrics;
+use crate::queue::open_queue::WorkerStatus;
+use crate::queue::remote::call::{Answer, Call, Pending, QueueLink, RemoteJob, Settlement};
+use crate::queue::shared::Settings;
+use crate::ring::wait_any;
+
+/// How long the jobs of a cancelled take wait for the next take. Without that, a loop that cancels its takes within one
+/// round trip would never get a job.
+const ABANDONED_KEPT: Duration = Duration::from_millis(50);
+
+pub(crate) struct RemoteQueue {
+    pub(in crate::queue) name: String,
+    pub(in crate::queue) settings: Settings,
+    pub(in crate::queue) context: Arc<BrokerContext>,
+    link: Arc<dyn QueueLink>,
+    /// The latest watch, which all waiting takes share.
+    watch: Mutex<Option<Arc<Pending>>>,
+    /// The takes whose callers have gone. No other lock is taken while this one is held, except that of a `Pending`.
+    abandoned: Mutex<Vec<StartedTake>>,
+    /// The last metrics that the broker has sent.
+    metrics: Mutex<QueueMetrics>,
+    timer: Timer,
+    /// Keeps the broker connected.
+    _caller: Caller,
+}
+
+struct StartedTake {
+    max: usize,
+    lock: Duration,
+    pending: Arc<Pending>,
+}
+
+/// A take in flight. Dropping it before it has returned its answer abandons it.
+struct Taking<'a> {
+    queue: &'a Arc<RemoteQueue>,
+    take: Option<StartedTake>,
+    /// Whether an earlier caller has started the take, so that its lack of jobs says nothing about the present.
+    is_adopted: bool,
+}
+
+impl Taking<'_> {
+    /// Returns the answer once it has arrived. It is `Ok(None)` if the caller has to take again.
+    fn answer(&mut self) -> Option<Result<Option<Vec<RemoteJob>>>> {
+        let answer = self.take.as_ref()?.pending.take()?;
+        self.take = None;
+        Some(match answer {
+            Ok(Answer::Jobs(jobs)) if !jobs.is_empty() => Ok(Some(jobs)),
+            _ if self.is_adopted => Ok(None),
+            answer => answer.map(|_| Some(Vec::new())),
+        })
+    }
+}
+
+impl Drop for Taking<'_> {
+    fn drop(&mut self) {
+        if let Some(take) = self.take.take() {
+            self.queue.abandoned.lock().push(take);
+            self.queue.timer.after(ABANDONED_KEPT, self.queue);
+        }
+    }
+}
+
+impl Timed for RemoteQueue {
+    /// Releases the jobs of abandoned takes.
+    fn fire(self: Arc<Self>) -> Option<Duration> {
+        let mut abandoned = self.abandoned.lock();
+        let answered = Vec::from_iter(abandoned.extract_if(.., |take| take.pending.is_complete()));
+        let next = (!abandoned.is_empty()).then(|| self.timer.due_in(ABANDONED_KEPT));
+        drop(abandoned);
+        for take in answered {
+            if let Some(Ok(Answer::Jobs(jobs))) = take.pending.take() {
+                self.start_all(jobs.iter().map(|job| Call::Settle(job.key, Settlement::Release(Duration::ZERO))));
+            }
+        }
+        next
+    }
+}
+
+/// The timer target that ends a [pause](RemoteQueue::pause).
+struct Alarm(StopHandle);
+
+impl Timed for Alarm {
+    fn fire(self: Arc<Self>) -> Option<Duration> {
+        self.0.stop();
+        None
+    }
+}
+
+impl Drop for RemoteQueue {
+    fn drop(&mut self) {
+        self.link.close();
+    }
+}
+
+impl RemoteQueue {
+    pub(in crate::queue) fn new(
+        name: String,
+        settings: Settings,
+        context: Arc<BrokerContext>,
+        link: Arc<dyn QueueLink>,
+        caller: Caller,
+    ) -> Self {
+        let timer = context.timers.create("headwater-queue", &Clock::system());
+        let (watch, abandoned, metrics) = Default::default();
+        Self { name, settings, context, link, watch, abandoned, metrics, timer, _caller: caller }
+    }
+
+    pub(in crate::queue) fn start(&self, call: Call) -> Arc<Pending> {
+        let pending = Pending::new();
+        self.link.submit(vec![(call, Arc::clone(&pending))]);
+        pending
+    }
+
+    /// Starts several calls, which the link can then send in one request.
+    pub(in crate::queue) fn start_all(&self, calls: impl Iterator<Item = Call>) -> Vec<Arc<Pending>> {
+        let calls = Vec::from_iter(calls.map(|call| (call, Pending::new())));
+        let pending = calls.iter().map(|(_, pending)| Arc::clone(pending)).collect();
+        self.link.submit(calls);
+        pending
+    }
+
+    fn start_take(self: &Arc<Self>, max: usize, lock: Duration) -> (Taking<'_>, Arc<Pending>) {
+        let adopted = self.abandoned.lock().extract_if(.., |take| take.max <= max && take.lock == lock).next();
+        let is_adopted = adopted.is_some();
+        let take = adopted.unwrap_or_else(|| StartedTake { max, lock, pending: self.start(Call::Take { max, lock }) });
+        let pending = Arc::clone(&take.pending);
+        (Taking { queue: self, take: Some(take), is_adopted }, pending)
+    }
+
+    /// Returns a watch that is not complete yet, or has only just completed.
+    fn watch(&self) -> Arc<Pending> {
+        let mut latest = self.watch.lock();
+        if let Some(watch) = latest.as_ref().filter(|watch| !watch.is_complete()) {
+            return Arc::clone(watch);
+        }
+        let watch = Arc::clone(latest.insert(Pending::new()));
+        drop(latest);
+        self.link.submit(vec![(Call::Watch, Arc::clone(&watch))]);
+        watch
+    }
+
+    /// Takes up to `max` jobs for the time `lock`. Blocks until there is one, `deadline` passes, or one of `stops` is
+    /// used. It waits for the broker's answer even after the deadline, so an outage cannot look like an empty queue.
+    pub(in crate::queue) fn take_until(
+        self: &Arc<Self>,
+        max: usize,
+        lock: Duration,
+        deadline: Deadline,
+        stops: &[&StopHandle],
+    ) -> Result<Vec<RemoteJob>> {
+        let is_stopped = || stops.iter().any(|stop| stop.is_stopped());
+        let wait = |pending: &Pending, deadline| {
+            let notifiers = Vec::from_iter(stops.iter().map(|stop| stop.notifier()).chain([&pending.arrived]));
+            wait_any(&notifiers, deadline, || (pending.is_complete() || is_stopped()).then_some(())).is_some()
+        };
+        self.context.check_open()?;
+        while max > 0 && !is_stopped() {
+            let (mut taking, pending) = self.start_take(max, lock);
+            wait(&pending, Deadline::never());
+            let Some(jobs) = taking.answer().transpose()?.flatten() else { continue };
+            if !jobs.is_empty() || deadline.left().is_none() || !wait(&self.watch(), deadline) {
+                return Ok(jobs);
+            }
+        }
+        Ok(Vec::new())
+    }
+
+    /// Takes up to `max` jobs for the time `lock`, and waits for at least one. Cancel-safe.
+    pub(in crate::queue) async fn take_async(self: &Arc<Self>, max: usize, lock: Duration) -> Result<Vec<RemoteJob>> {
+        self.context.check_open()?;
+        if max == 0 {
+            return Ok(Vec::new());
+        }
+        loop {
+            let (mut taking, pending) = self.start_take(max, lock);
+            match pending.arrived.until(|| taking.answer()).await? {
+                Some(jobs) if jobs.is_empty() => {
+                    let watch = self.watch();
+                    watch.arrived.until(|| watch.is_complete().then_some(())).await;
+                }
+                Some(jobs) => return Ok(jobs),
+                None => {}
+            }
+        }
+    }
+
+    pub(in crate::queue) fn redrive(&self, max: u64) -> Result<u64> {
+        match self.start(Call::Redrive(max)).wait()? {
+            Answer::Redriven(count) => Ok(count),
+            _ => Err(Error::Unsupported { what: "the broker has not said how many jobs it has redriven".into() }),
+        }
+    }
+
+    /// Returns the broker's metrics. If that fails, raises an alert and returns the previous ones.
+    pub(in crate::queue) fn metrics(&self) -> QueueMetrics {
+        match self.start(Call::Metrics).wait() {
+            Ok(Answer::Metrics(metrics)) => *self.metrics.lock() = *metrics,
+            Err(error) if !error.is_closed() => self.report_problem(format!("its metrics are out of date: {error}")),
+            _ => {}
+        }
+        *self.metrics.lock()
+    }
+
+    /// Raises [`Alert::QueueProblem`].
+    pub(in crate::queue) fn report_problem(&self, problem: String) {
+        self.context.alerts.raise(Alert::QueueProblem { queue: self.name.clone(), problem });
+    }
+
+    /// Lists a typed worker for as long as the result lives.
+    pub(in crate::queue) fn add_worker(&self, name: String, concurrency: usize) -> Arc<WorkerStatus> {
+        let status = Arc::new(WorkerStatus::new(name, concurrency));
+        self.link.add_worker(Arc::downgrade(&status));
+        status
+    }
+
+    /// Waits asynchronously for `time`.
+    pub(in crate::queue) async fn pause(&self, time: Duration) {
+        let alarm = Arc::new(Alarm(StopHandle::new()));
+        if self.timer.after(time, &alarm) {
+            alarm.0.notifier().until(|| alarm.0.is_stopped().then_some(())).await;
+        }
+    }
+}

@@ -1,0 +1,4 @@
+//! A queue in another process: the interface of its connection, and the state behind its handles.
+
+pub(crate) mod call;
+pub(crate) mod handle;

@@ -1,0 +1,651 @@
+//! The state behind all in-process handles of one queue. Its work runs on the threads of the workers that call it.
+
+use std::sync::{Arc, OnceLock, Weak};
+use std::time::Duration;
+
+use crate::broker::topic::handle::Topic;
+use crate::broker::topic::registry::TopicObserver;
+use crate::common::config::{Acks, Start};
+use crate::common::error::{Error, Result};
+use crate::common::types::TopicId;
+use crate::common::types::{Offset, TopicName};
+use crate::log::Log;
+use crate::log::sync_many::sync_all;
+use crate::log::until_durable::until_marked_open;
+use crate::platform::blocking::Threads;
+use crate::platform::sync::plain::Mutex;
+use crate::platform::sync::{AtomicUsize, Ordering};
+use crate::platform::time::Clock;
+use crate::platform::timer::{Timed, Timer};
+use crate::queue::backoff::Backoff;
+use crate::queue::metrics::QueueMetrics;
+use crate::queue::open_queue::OpenQueue;
+use crate::queue::partition::intake::READ_WITHOUT_BLOCKING;
+use crate::queue::partition::settle::Acked;
+use crate::queue::partition::state::{Blocking, CommitPolicy, DeliveryId, QueuePartition, Rules, Taken};
+use crate::queue::partition::state_machine::{Reason, RetryOutcome};
+use crate::queue::partition::take::{Budget, by_priority};
+use crate::queue::suspects::{Isolation, Turn};
+use crate::ring::Notify;
+
+/// Extra time that the queue's background timer waits before it moves a failed job to the dead-letter topic. It gives a
+/// worker that calls `take` the chance to move the job first.
+const TIMER_DELAY: Duration = Duration::from_millis(250);
+/// Maximum number of dead letters that one call of `write_due_dead_letters` writes per partition.
+const DEAD_LETTERS_PER_PASS: usize = 16;
+
+/// The settings of a queue. All handles of one queue must use equal settings.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub(crate) struct Settings {
+    pub(crate) topics: Vec<TopicName>,
+    pub(crate) dead_letter: Option<TopicName>,
+    /// The delivery limit, or `None` for unlimited deliveries.
+    pub(crate) max_deliveries: Option<u32>,
+    pub(crate) visibility_timeout: Duration,
+    pub(crate) backoff: Backoff,
+    pub(crate) ack_acks: Acks,
+    pub(crate) max_in_flight: usize,
+}
+
+/// The state of one open queue, shared by all its handles and deliveries.
+pub(crate) struct Shared {
+    pub(crate) settings: Settings,
+    pub(crate) queue: Arc<OpenQueue>,
+    topics: Vec<Topic>,
+    rules: Rules,
+    /// The partitions that the workers read. Share consumers may have opened more. No other lock is taken while this
+    /// one is held.
+    lines: Mutex<Lines>,
+    /// Round-robin counter that selects the partition to read first.
+    next_partition: AtomicUsize,
+    /// The turn of suspects in this process.
+    pub(crate) isolation: Arc<Isolation>,
+    /// The background timer that writes dead letters and moves waiting jobs while no worker calls `take`. Its thread is
+    /// started only once there is such work.
+    timer: Arc<Timer>,
+    background: Arc<Background>,
+    cleanup: Arc<Cleanup>,
+    waker: Arc<WakeTasks>,
+    /// Each handle in this process has a clone. The sessions of remote handles have none.
+    pub(super) handles: Arc<()>,
+    /// Set once a take has prepared the queue's state topic for appends.
+    is_prepared: Arc<OnceLock<()>>,
+}
+
+/// The open partitions of a queue's workers. The list is replaced when a topic gains partitions.
+pub(crate) type Lines = Arc<[Arc<QueuePartition>]>;
+
+/// A delivered job, with its partition.
+pub(crate) struct Job {
+    pub(crate) line: Arc<QueuePartition>,
+    pub(crate) taken: Taken,
+}
+
+/// The timer target that wakes the tasks in `take_async`, which have no timers of their own.
+struct WakeTasks(Arc<Notify>);
+
+impl Timed for WakeTasks {
+    fn fire(self: Arc<Self>) -> Option<Duration> {
+        self.0.notify_all();
+        None
+    }
+}
+
+/// The timer target that writes dead letters and moves waiting jobs. It holds its lock while it works, and loses the
+/// queue when the last handle is dropped. So it cannot keep a queue, or the broker's directory, open behind the user's back.
+struct Background(Mutex<Option<Arc<OpenQueue>>>);
+
+impl Timed for Background {
+    fn fire(self: Arc<Self>) -> Option<Duration> {
+        let queue = self.0.lock();
+        // A lost queue cannot record that it has written a dead letter, and would write it again and again.
+        let queue = queue.as_ref().filter(|queue| queue.context.check_open().is_ok() && !queue.is_lost())?;
+        let lines = queue.partitions();
+        // A failure is counted, and retried later.
+        let _ = write_due_dead_letters(queue, &lines);
+        queue.maintain(&lines, true);
+        next_timer(queue, &lines)
+    }
+}
+
+/// The timer target that releases the records of deleted topics and of a closed broker while no worker calls `take`. Like
+/// [`Background`], it holds its lock while it works, and loses the partitions when the last handle is dropped.
+struct Cleanup {
+    this: Weak<Self>,
+    topics: Vec<TopicId>,
+    timer: Arc<Timer>,
+    lines: Mutex<Lines>,
+}
+
+impl TopicObserver for Cleanup {
+    fn on_topic_ended(&self, id: TopicId) {
+        if let Some(this) = self.this.upgrade().filter(|_| self.topics.contains(&id)) {
+            self.timer.at(Duration::ZERO, &this);
+        }
+    }
+}
+
+impl Timed for Cleanup {
+    fn fire(self: Arc<Self>) -> Option<Duration> {
+        let lines = self.lines.lock();
+        lines.iter().filter(|line| line.topic().check_open().is_err()).for_each(|line| line.release_records());
+        None
+    }
+}
+
+impl Drop for Shared {
+    fn drop(&mut self) {
+        *self.cleanup.lines.lock() = Lines::default();
+        self.timer.stop();
+        self.background.0.lock().take();
+    }
+}
+
+impl Shared {
+    /// Opens the partitions of `topics` for workers with these `rules`.
+    ///
+    /// # Errors
+    /// As [`OpenQueue::open_topics`].
+    pub(crate) fn open(
+        settings: Settings,
+        queue: Arc<OpenQueue>,
+        topics: Vec<Topic>,
+        rules: Rules,
+        isolation: Arc<Isolation>,
+    ) -> Result<Self> {
+        let lines = queue.open_topics(&topics, &rules, Start::Earliest)?;
+        isolation.watch(&lines);
+        let timer = Arc::new(queue.context.timers.create("headwater-queue", &queue.context.clock));
+        let lines = Lines::from(lines);
+        let cleanup = Arc::new_cyclic(|this| Cleanup {
+            this: Weak::clone(this),
+            topics: topics.iter().map(Topic::id).collect(),
+            timer: Arc::clone(&timer),
+            lines: Mutex::new(Arc::clone(&lines)),
+        });
+        queue.registry.observe(Arc::<Cleanup>::downgrade(&cleanup));
+        Ok(Self {
+            lines: Mutex::new(lines),
+            next_partition: AtomicUsize::new(0),
+            isolation,
+            timer,
+            cleanup,
+            background: Arc::new(Background(Mutex::new(Some(Arc::clone(&queue))))),
+            waker: Arc::new(WakeTasks(Arc::clone(&queue.changed))),
+            handles: Arc::default(),
+            is_prepared: Arc::default(),
+            settings,
+            queue,
+            topics,
+            rules,
+        })
+    }
+
+    pub(crate) fn name(&self) -> &str {
+        self.queue.membership.group()
+    }
+
+    /// Returns whether the application in this process has a handle to the queue.
+    pub(crate) fn has_handles(&self) -> bool {
+        Arc::strong_count(&self.handles) > 1
+    }
+
+    fn clock(&self) -> &Clock {
+        &self.queue.context.clock
+    }
+
+    pub(crate) fn threads(&self) -> Threads {
+        self.queue.context.fs.threads()
+    }
+
+    pub(crate) fn lines(&self) -> Lines {
+        Arc::clone(&self.lines.lock())
+    }
+
+    /// Returns whether a topic has partitions that are not in `lines`.
+    fn has_grown(&self, lines: &Lines) -> bool {
+        let count = |topic: &Topic| topic.partition_count() as usize;
+        self.topics.iter().map(count).sum::<usize>() > lines.len() && self.added_topics(lines).next().is_some()
+    }
+
+    /// Returns the topics that still exist, and have partitions that are not in `lines`.
+    fn added_topics(&self, lines: &Lines) -> impl Iterator<Item = &Topic> {
+        let open = |topic: &Topic| lines.iter().filter(|line| line.topic().id() == topic.id()).count();
+        self.topics
+            .iter()
+            .filter(move |topic| topic.partition_count() as usize > open(topic) && topic.check_open().is_ok())
+    }
+
+    /// Opens the partitions that were added to the queue's topics, if there are any. Blocks.
+    ///
+    /// # Errors
+    /// As [`OpenQueue::open_topics`].
+    pub(crate) fn open_added_partitions(&self) -> Result<()> {
+        let lines = self.lines();
+        if self.has_grown(&lines) {
+            let grown = Vec::from_iter(self.added_topics(&lines).cloned());
+            let opened = self.queue.open_topics(&grown, &self.rules, Start::Earliest)?;
+            self.isolation.watch(&opened);
+            let (mut to_clean_up, mut lines) = (self.cleanup.lines.lock(), self.lines.lock());
+            let added = opened.into_iter().filter(|line| !lines.iter().any(|old| Arc::ptr_eq(old, line)));
+            *lines = lines.iter().cloned().chain(added).collect();
+            to_clean_up.clone_from(&lines);
+            drop((to_clean_up, lines));
+            self.queue.changed.notify_all();
+        }
+        Ok(())
+    }
+
+    /// Does the steps before a take that may wait for the disk. Returns the first error, which the take reports if it
+    /// finds no job.
+    fn prepare(&self) -> Option<Error> {
+        let opened = self.open_added_partitions();
+        let lines = self.lines();
+        lines.iter().for_each(|line| line.scan(Blocking::Allowed));
+        let written = write_due_dead_letters(&self.queue, &lines);
+        // Maintaining here also covers acks and retries, because a take follows them.
+        self.queue.maintain(&lines, self.lacks_timer());
+        opened.and(written).err()
+    }
+
+    /// Returns whether the background timer never fires, so that takes have to do all its work.
+    fn lacks_timer(&self) -> bool {
+        self.clock().is_manual() || !self.threads().are_allowed()
+    }
+
+    /// Delivers up to `max` jobs that are ready now, each for the time `lock`. An error from reading one partition, or
+    /// from writing a dead letter, is returned only if no job can be delivered.
+    pub(crate) fn take_now(&self, max: usize, lock: Duration) -> Result<Vec<Job>> {
+        self.take_in_turn(&self.isolation, max, lock)
+    }
+
+    /// Delivers jobs like [`take_now`](Self::take_now), to the remote client that has the turn `client`.
+    pub(crate) fn take_for(&self, client: &Isolation, max: usize, lock: Duration) -> Result<Vec<Job>> {
+        let jobs = self.take_in_turn(client, max, lock)?;
+        if !jobs.is_empty() {
+            jobs.iter().for_each(|job| client.adopt(&job.line, &job.taken));
+            // A suspect in this process may have begun to wait for these jobs.
+            self.isolation.note_delivery_end();
+        }
+        Ok(jobs)
+    }
+
+    fn take_in_turn(&self, isolation: &Isolation, max: usize, lock: Duration) -> Result<Vec<Job>> {
+        self.queue.context.check_open()?;
+        let jobs = self.deliver(isolation, max, lock, self.prepare(), Blocking::Allowed);
+        if jobs.as_ref().is_ok_and(|jobs| !jobs.is_empty()) {
+            self.is_prepared.get_or_init(|| ());
+        }
+        jobs
+    }
+
+    /// Delivers jobs like [`take_now`](Self::take_now), but leaves the steps that wait for an fsync to the blocking pool.
+    /// It takes the jobs after its last await, so it is cancel-safe.
+    pub(crate) async fn take_now_async(self: &Arc<Self>, max: usize, lock: Duration) -> Result<Vec<Job>> {
+        self.queue.context.check_open()?;
+        until_marked_open(self.queue.table.changelog().log(), &self.is_prepared).await;
+        let lines = self.lines();
+        let has_dead_letter = |line: &QueuePartition| line.lock_and_tick().0.state.failed().next().is_some();
+        let may_block = self.has_grown(&lines)
+            || lines.iter().any(|line| has_dead_letter(line) || line.unscanned() > READ_WITHOUT_BLOCKING)
+            || self.queue.needs_maintenance(&lines, self.lacks_timer());
+        let mut problem = None;
+        if may_block {
+            let this = Arc::clone(self);
+            problem = self.threads().if_task_has_waker().await.unblock(move || this.prepare()).await;
+        }
+        lines.iter().for_each(|line| line.scan(Blocking::Forbidden));
+        self.deliver(&self.isolation, max, lock, problem, Blocking::Forbidden)
+    }
+
+    /// Delivers up to `max` ready jobs. If there are none, returns `problem` or else the first error.
+    fn deliver(
+        &self,
+        isolation: &Isolation,
+        max: usize,
+        lock: Duration,
+        mut problem: Option<Error>,
+        blocking: Blocking,
+    ) -> Result<Vec<Job>> {
+        let (lines, mut jobs) = (self.lines(), Vec::new());
+        // Reading can turn up suspects, so they get a second look if there is no other job.
+        for is_first in [true, false].into_iter().filter(|_| max > 0) {
+            match isolation.take(&lines, self.clock(), self.settings.visibility_timeout, lock)? {
+                Turn::Others if is_first => jobs = self.take_in_order(&lines, max, lock, &mut problem, blocking),
+                Turn::Others | Turn::Wait(_) => break,
+                Turn::Suspect((line, taken)) => {
+                    jobs.push(Job { line, taken });
+                    // Other processes may be holding back their jobs for this suspect.
+                    isolation.changed().notify_all();
+                }
+            }
+            if !jobs.is_empty() {
+                break;
+            }
+        }
+        if jobs.is_empty() {
+            if blocking == Blocking::Allowed {
+                // Also write the dead letters that became due during this call.
+                problem = problem.or(write_due_dead_letters(&self.queue, &lines).err());
+            }
+            // The window may have passed records without delivering any.
+            lines.iter().for_each(|line| line.commit(&self.queue.membership, CommitPolicy::AfterEnoughProgress));
+        }
+        if problem.is_some() || jobs.iter().any(|job| self.is_last(job.taken.delivery)) {
+            self.set_timer();
+        }
+        let compaction = (self.queue.table.needs_compaction() && self.queue.table.is_large()).then_some(Duration::ZERO);
+        if let Some(at) = compaction.or_else(|| self.queue.next_maintenance(&lines)) {
+            self.set_timer_at(at);
+        }
+        self.queue.counters.delivered.add(jobs.len() as u64);
+        match problem {
+            Some(error) if jobs.is_empty() => Err(error),
+            _ => Ok(jobs),
+        }
+    }
+
+    /// Takes up to `max` jobs by priority, and round-robin among partitions. Puts the first error into `problem`.
+    fn take_in_order(
+        &self,
+        lines: &Lines,
+        max: usize,
+        lock: Duration,
+        problem: &mut Option<Error>,
+        blocking: Blocking,
+    ) -> Vec<Job> {
+        // Relaxed: the counter only affects fairness.
+        let turn = self.next_partition.fetch_add(1, Ordering::Relaxed) % lines.len();
+        let rotated = Vec::from_iter(lines[turn..].iter().chain(&lines[..turn]));
+        let (mut jobs, mut budget) = (Vec::new(), Budget::of_records(max));
+        let mut may_share_sync = lines.len() > 1 && blocking == Blocking::Allowed;
+        by_priority(&rotated, |at, floor| {
+            let line = rotated[at];
+            if may_share_sync && floor <= 0 && line.to_be_synced().is_some() {
+                // This call has to wait for an fsync, so it makes that one serve all partitions. `take` reports a
+                // partition that has failed.
+                may_share_sync = false;
+                sync_all(&to_be_synced(lines));
+            }
+            match line.take(&mut budget, floor, lock, blocking) {
+                Ok(taken) => jobs.extend(taken.into_iter().map(|taken| Job { line: Arc::clone(line), taken })),
+                Err(error) => drop(problem.get_or_insert(error)),
+            }
+            !budget.is_spent()
+        });
+        jobs
+    }
+
+    /// Returns whether a job is dead-lettered if its delivery with this number fails.
+    pub(crate) fn is_last(&self, delivery: u32) -> bool {
+        self.settings.max_deliveries.is_some_and(|max| delivery >= max)
+    }
+
+    /// Sets the background timer, so that its work is done even if no worker calls `take`.
+    fn set_timer(&self) {
+        next_timer(&self.queue, &self.lines()).into_iter().for_each(|at| self.set_timer_at(at));
+    }
+
+    fn set_timer_at(&self, at: Duration) {
+        // With a manual clock, or if no thread can be started, the next `take` does the work.
+        if !self.clock().is_manual() {
+            self.timer.at(at, &self.background);
+        }
+    }
+
+    /// Returns whether [`take_now`](Self::take_now) has work to do, or would fail because the broker is closed. A caller
+    /// that waits on the notifiers of `lines` must also start again if partitions have been added since.
+    pub(crate) fn has_work(&self, lines: &Lines) -> bool {
+        self.has_work_for(&self.isolation, lines)
+    }
+
+    /// Returns [`has_work`](Self::has_work) for the process that has the turn `isolation`.
+    pub(crate) fn has_work_for(&self, isolation: &Isolation, lines: &Lines) -> bool {
+        if self.queue.context.check_open().is_err() || self.has_grown(lines) {
+            return true;
+        }
+        match isolation.turn(lines, self.clock(), self.settings.visibility_timeout) {
+            Turn::Others => lines.iter().any(|line| line.has_work()),
+            Turn::Wait(_) => false,
+            Turn::Suspect(_) => true,
+        }
+    }
+
+    /// Returns the broker uptime at which the next visibility timeout or wait ends in any partition of the queue.
+    pub(crate) fn next_tick(&self, lines: &Lines) -> Option<Duration> {
+        self.next_tick_for(&self.isolation, lines)
+    }
+
+    /// Returns [`next_tick`](Self::next_tick) for the process that has the turn `isolation`.
+    pub(crate) fn next_tick_for(&self, isolation: &Isolation, lines: &Lines) -> Option<Duration> {
+        let isolated = match isolation.turn(lines, self.clock(), self.settings.visibility_timeout) {
+            Turn::Wait(until) => Some(until),
+            Turn::Others | Turn::Suspect(_) => None,
+        };
+        lines.iter().filter_map(|line| line.next_tick()).chain(isolated).min().filter(|at| *at < Duration::MAX)
+    }
+
+    /// Returns the time from now until the uptime `tick`.
+    pub(crate) fn time_until(&self, tick: Duration) -> Duration {
+        tick.saturating_sub(self.clock().uptime())
+    }
+
+    /// Returns the notifiers on which a worker waits for a job: one per partition for new records, one for retried jobs
+    /// and freed `max_in_flight` capacity, one for added partitions, and one for the turn of suspects.
+    pub(crate) fn notifications<'a>(&'a self, lines: &'a Lines) -> Vec<&'a Notify> {
+        let appended = lines.iter().map(|line| line.partition().visibility_notify(Default::default()));
+        appended.chain([&*self.queue.changed, self.queue.context.meta.changed(), self.isolation.changed()]).collect()
+    }
+
+    /// Schedules a timer that wakes the tasks waiting in `take_async` when the next visibility timeout or wait ends.
+    pub(crate) fn wake_at_next_tick(&self, lines: &Lines) {
+        // If no thread can be started, the next notification wakes the task.
+        self.next_tick(lines).into_iter().for_each(|next| _ = self.queue.context.wake_timer.at(next, &self.waker));
+    }
+
+    /// Schedules a timer that wakes the waiting tasks after `delay`.
+    pub(crate) fn wake_after(&self, delay: Duration) {
+        self.queue.context.wake_timer.after(delay, &self.waker);
+    }
+
+    /// Writes one job's ack to the queue's changelog (its internal state topic) without an fsync. Returns the offset up
+    /// to which the changelog must be fsynced to make the ack durable.
+    ///
+    /// # Errors
+    /// [`Error::DeliveryExpired`], or any error from the changelog append.
+    pub(crate) fn ack(&self, line: &QueuePartition, answered: DeliveryId) -> Result<Offset> {
+        let (end, expired) = self.ack_partition(line, &[answered])?;
+        if expired.is_empty() { Ok(end) } else { Err(line.expired(answered.offset)) }
+    }
+
+    /// Acks the deliveries in `answers`, which belong to the partition `line`, without an fsync. Returns the offset up
+    /// to which the queue's state topic must be fsynced, and the deliveries that had timed out.
+    pub(crate) fn ack_partition(
+        &self,
+        line: &QueuePartition,
+        answers: &[DeliveryId],
+    ) -> Result<(Offset, Vec<DeliveryId>)> {
+        let Acked { end, expired, has_made_room, wants_commit } = line.ack(answers)?;
+        self.queue.counters.acked.add((answers.len() - expired.len()) as u64);
+        if wants_commit {
+            line.commit(&self.queue.membership, CommitPolicy::AfterEnoughProgress);
+        }
+        if has_made_room {
+            self.queue.changed.notify_all();
+        }
+        Ok((end, expired))
+    }
+
+    /// Blocks until the acks written to the queue's internal state topic before offset `end` are as durable as
+    /// `ack_durability` requires.
+    pub(crate) fn wait_for(&self, end: Offset) -> Result<()> {
+        self.required_sync_offset(end).map_or(Ok(()), |end| self.queue.table.changelog().sync_to(end))
+    }
+
+    /// Waits asynchronously until the acks before offset `end` of the queue's state topic are as durable as
+    /// `ack_durability` requires. This is the async form of [`wait_for`](Self::wait_for).
+    pub(crate) async fn wait_for_async(&self, end: Offset) -> Result<()> {
+        self.threads()
+            .cooperate(async {
+                let Some(end) = self.required_sync_offset(end) else { return Ok(()) };
+                self.queue.table.changelog().until_synced(end).await
+            })
+            .await
+    }
+
+    /// Returns the offset up to which the queue's internal state topic must be fsynced before an ack call may return,
+    /// or `None` if the call need not wait. `end` is the offset just after the ack in that topic.
+    fn required_sync_offset(&self, end: Offset) -> Option<Offset> {
+        match self.settings.ack_acks {
+            Acks::Synced | Acks::Replicated if !seeded_bug!("queue_acks_before_sync") => Some(end),
+            _ => self.queue.table.changelog().backlog_before(end),
+        }
+    }
+
+    /// Returns a job to the queue, for redelivery after `delay` or the queue's backoff. A job that has reached
+    /// `max_deliveries` is dead-lettered immediately.
+    ///
+    /// # Errors
+    /// [`Error::DeliveryExpired`], or any error from appending to the changelog or the dead-letter topic.
+    pub(crate) fn retry(
+        &self,
+        line: &QueuePartition,
+        answered: DeliveryId,
+        delay: Option<Duration>,
+        error: Option<&str>,
+    ) -> Result<()> {
+        let delay = delay.unwrap_or_else(|| self.backoff(answered.delivery));
+        let fate = line.schedule_retry(answered, delay, Reason::Retried, error)?;
+        self.announce_return(line);
+        match fate {
+            None => Err(line.expired(answered.offset)),
+            Some(RetryOutcome::Again) => Ok(()),
+            Some(RetryOutcome::Exhausted) => self.queue.write_dead_letter(line, Some(answered.offset)).map(drop),
+        }
+    }
+
+    /// Returns a job to the queue without counting its delivery.
+    ///
+    /// # Errors
+    /// [`Error::DeliveryExpired`], or any error from appending to the changelog.
+    pub(crate) fn release(&self, line: &QueuePartition, answered: DeliveryId, delay: Duration) -> Result<()> {
+        let is_held = line.release(answered, delay)?;
+        self.announce_return(line);
+        if is_held { Ok(()) } else { Err(line.expired(answered.offset)) }
+    }
+
+    /// Tells the waiting workers and the timer that a job has been given back to `line`.
+    fn announce_return(&self, line: &QueuePartition) {
+        line.next_copy().into_iter().for_each(|at| self.set_timer_at(at));
+        self.queue.changed.notify_all();
+    }
+
+    /// Schedules the retry of a job whose `Delivery` was dropped without an ack, retry or reject. The delivery count was
+    /// stored when the job was taken.
+    pub(crate) fn drop_job(&self, line: &QueuePartition, answered: DeliveryId, error: Option<&str>) {
+        // Apply the backoff, so that a job that makes workers panic does not keep them busy.
+        let rested = line.schedule_retry(answered, self.backoff(answered.delivery), Reason::Dropped, error);
+        debug_assert!(rested.is_ok(), "a dropped job stays in memory if it cannot be parked: {rested:?}");
+        if self.is_last(answered.delivery) {
+            self.set_timer();
+        }
+        self.announce_return(line);
+    }
+
+    /// Ends a delivery whose worker, in another process, has died.
+    pub(crate) fn interrupt(&self, line: &QueuePartition, answered: DeliveryId) {
+        line.interrupt(answered);
+        if self.is_last(answered.delivery) {
+            self.set_timer();
+        }
+        self.announce_return(line);
+    }
+
+    fn backoff(&self, delivery: u32) -> Duration {
+        self.settings.backoff.delay(delivery, self.queue.context.fs.random())
+    }
+
+    /// Moves a job to the dead-letter topic, and waits until the job's removal from the queue is as durable as
+    /// `ack_durability` requires.
+    ///
+    /// # Errors
+    /// [`Error::InvalidConfig`] without a dead-letter topic, [`Error::DeliveryExpired`], or any error from appending to
+    /// the changelog or the dead-letter topic.
+    pub(crate) fn reject(
+        &self,
+        line: &QueuePartition,
+        answered: DeliveryId,
+        reason: Reason,
+        error: Option<&str>,
+    ) -> Result<()> {
+        if self.rules.dead_letters().is_none() {
+            let limit =
+                "`reject` needs a dead-letter topic, so the job will be redelivered; set one on the queue".into();
+            return Err(Error::InvalidConfig { setting: "dead_letter", value: "nothing".into(), limit });
+        }
+        if !line.reject(answered, reason, error) {
+            return Err(line.expired(answered.offset));
+        }
+        // `None` means that another worker is already writing this dead letter.
+        self.queue.write_dead_letter(line, Some(answered.offset))?.map_or(Ok(()), |end| self.wait_for(end))
+    }
+
+    pub(crate) fn extend(&self, line: &QueuePartition, answered: DeliveryId, by: Duration) -> Result<()> {
+        if !line.extend(answered, by) {
+            return Err(line.expired(answered.offset));
+        }
+        if self.is_last(answered.delivery) {
+            self.set_timer();
+        }
+        // Waiters may be sleeping until a later deadline.
+        self.queue.changed.notify_all();
+        Ok(())
+    }
+
+    pub(crate) fn metrics(&self) -> QueueMetrics {
+        // `take` reports a partition that cannot be opened.
+        let _ = self.open_added_partitions();
+        self.queue.gauge().read().expect("this handle keeps the queue open")
+    }
+
+    /// Sends up to `max` dead letters back to their source topics.
+    pub(crate) fn redrive(&self, max: u64) -> Result<u64> {
+        self.queue.context.check_open()?;
+        let Some(dead) = self.rules.dead_letters() else {
+            let limit = "`redrive` needs a dead-letter topic; set one on the queue".into();
+            return Err(Error::InvalidConfig { setting: "dead_letter", value: "nothing".into(), limit });
+        };
+        let sent = dead.redrive(max);
+        self.queue.table.compact_if_needed();
+        sent
+    }
+}
+
+/// Returns the logs that must be fsynced before their next jobs can be delivered, each with its end offset.
+pub(crate) fn to_be_synced(lines: &Lines) -> Vec<(&Arc<Log>, Offset)> {
+    lines.iter().filter_map(|line| line.to_be_synced()).collect()
+}
+
+/// Writes failed jobs to the dead-letter topic, at most `DEAD_LETTERS_PER_PASS` per partition. Continues after a
+/// failed write, and returns the first error.
+fn write_due_dead_letters(queue: &OpenQueue, lines: &[Arc<QueuePartition>]) -> Result<()> {
+    let mut problem = None;
+    for line in lines {
+        for _ in 0..DEAD_LETTERS_PER_PASS {
+            match queue.write_dead_letter(line, None) {
+                Ok(Some(_)) => {}
+                Ok(None) => break,
+                Err(error) => problem = problem.or(Some(error)),
+            }
+        }
+    }
+    problem.map_or(Ok(()), Err)
+}
+
+/// Returns the uptime at which the background timer has work: a job may have to be dead-lettered, for example because
+/// its last allowed delivery times out, or waiting jobs have to be moved.
+fn next_timer(queue: &OpenQueue, lines: &[Arc<QueuePartition>]) -> Option<Duration> {
+    let failure = lines.iter().filter_map(|line| line.next_dead_letter()).min();
+    let dead_letter = failure.and_then(|at| at.max(queue.context.clock.uptime()).checked_add(TIMER_DELAY));
+    dead_letter.into_iter().chain(queue.next_maintenance(lines)).min()
+}

@@ -1,0 +1,172 @@
+//! The job store: an internal topic with copies of the records of parked jobs (F-52).
+//!
+//! A copy is a record batch with the job's one record at its original offset. It is split into chunks, which are
+//! consecutive records of the store. A job of any size therefore fits, and a count of offsets measures space.
+//!
+//! - JOBS-1: a copy is durable before the queue's state refers to it.
+//! - JOBS-2: that reference is durable before the queue's committed offset passes the job, or an older copy is deleted.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use crate::batch::{BatchBuilder, BatchView};
+use crate::broker::partition::Partition;
+use crate::broker::state_store::changelog::Changelog;
+use crate::broker::topic::handle::Topic;
+use crate::broker::topic::registry::Registry;
+use crate::common::error::{Error, Result};
+use crate::common::record::{Record, RecordView};
+use crate::common::types::{Offset, Timestamp};
+use crate::log::writer::EncodedBatch;
+use crate::log::{Cursor, Fetched, Log};
+use crate::platform::sync::plain::Mutex;
+use crate::queue::store::job_record::JobRecord;
+use crate::queue::store::parked::StoredCopy;
+
+/// The size of every chunk of a copy but the last.
+pub(in crate::queue) const CHUNK_BYTES: usize = 1024; // F-52
+/// The size at which a batch of a standalone store is complete. Reading a copy verifies its whole batch.
+const BATCH_BYTES: usize = 16 << 10;
+/// The size at which a batch of a replicated store is complete. Each takes a round trip to a quorum.
+const REPLICATED_BATCH_BYTES: usize = 256 << 10;
+
+/// An open job store.
+#[derive(Debug)]
+pub(crate) struct JobStore {
+    /// Keeps the topic open.
+    _topic: Topic,
+    partition: Arc<Partition>,
+    /// The batch that was read last. Jobs that are due together are usually stored together.
+    last_read: Mutex<Option<Fetched>>,
+}
+
+/// Encodes `record` as a batch of its own, at its original offset.
+///
+/// # Errors
+/// [`Error::InvalidRecord`] if the record is too large for a batch.
+pub(crate) fn encode_copy(record: &RecordView<'_>) -> Result<Vec<u8>> {
+    let (key, value, headers) = (record.key, record.value, record.headers().collect());
+    let mut builder = BatchBuilder::new();
+    let pushed = builder.push(&Record { key, value, headers, timestamp: None, partition: None }, record.timestamp());
+    pushed.map_err(|error| Error::InvalidRecord { what: error.to_string() })?;
+    let mut bytes = builder.take();
+    // The base offset is the first field of a batch, and the checksum does not cover it.
+    bytes[..8].copy_from_slice(&record.offset().to_be_bytes());
+    Ok(bytes)
+}
+
+/// Returns whether `bytes`, the first chunks of a copy, are all of it.
+pub(crate) fn is_whole(bytes: &[u8]) -> bool {
+    // A batch starts with its base offset and the length of the rest.
+    let length = bytes.get(8..12).and_then(|length| length.try_into().ok()).map(u32::from_be_bytes);
+    length.is_some_and(|length| bytes.len() - 12 >= length as usize)
+}
+
+/// Turns the chunks of a copy into the record of the job at `offset`. Returns `None` if they hold anything else, which
+/// happens if a forced recovery has reused the store's offsets.
+pub(crate) fn assemble(bytes: Vec<u8>, offset: Offset) -> Option<JobRecord> {
+    BatchView::parse(&bytes).ok()?.verify().ok()?;
+    JobRecord::of_single_batch(bytes).filter(|record| record.offset() == offset)
+}
+
+impl JobStore {
+    /// Opens the store in the topic `name`, and creates that if needed.
+    ///
+    /// # Errors
+    /// Any error from opening or creating the topic.
+    pub(crate) fn open(registry: &Registry, name: &str) -> Result<Self> {
+        let topic = Changelog::ensure_topic(registry, name)?;
+        Ok(Self { partition: Arc::clone(topic.partition(0)?), _topic: topic, last_read: Mutex::new(None) })
+    }
+
+    pub(crate) fn log(&self) -> &Arc<Log> {
+        self.partition.log()
+    }
+
+    /// Appends `copies`, blocks until they are durable, and returns their places. The caller must be the only writer.
+    ///
+    /// # Errors
+    /// Any error from the append or the fsync. [`Error::NotCoordinator`] if another node has written in between.
+    pub(crate) fn append(&self, copies: &[Vec<u8>], now: Timestamp) -> Result<Vec<StoredCopy>> {
+        let batch_bytes = if self.partition.is_replicated() { REPLICATED_BATCH_BYTES } else { BATCH_BYTES };
+        let mut chunks = copies.iter().flat_map(|copy| copy.chunks(CHUNK_BYTES)).peekable();
+        let (mut builder, mut written) = (BatchBuilder::new(), None);
+        while let Some(chunk) = chunks.next() {
+            builder.push(&Record::new(chunk), now).expect("a chunk fits into a batch");
+            if builder.len() >= batch_bytes || chunks.peek().is_none() {
+                let count = builder.count();
+                let base = self.partition.append(EncodedBatch { bytes: builder.seal(), count, max_timestamp: now })?;
+                builder.clear();
+                let written = written.get_or_insert(base..base);
+                if std::mem::replace(&mut written.end, base + u64::from(count)) != base {
+                    return Err(Error::NotCoordinator { what: self.partition.name().topic.to_string() });
+                }
+            }
+        }
+        let mut written = written.unwrap_or_default();
+        if !seeded_bug!("queue_parks_before_copy_is_synced") {
+            self.log().sync_to(written.end)?;
+        }
+        let place = |copy: &Vec<u8>| {
+            let (position, chunks) = (written.start, copy.len().div_ceil(CHUNK_BYTES));
+            written.start += chunks as u64;
+            StoredCopy { position, chunks: u16::try_from(chunks).unwrap_or(u16::MAX) }
+        };
+        Ok(copies.iter().map(place).collect())
+    }
+
+    /// Reads the copy at `position`. Returns `None` if it has been deleted, or is corrupt and the broker skips corruption.
+    ///
+    /// # Errors
+    /// As [`Cursor::next`]. [`Error::Timeout`] while the copy is being repaired, because this never waits.
+    pub(crate) fn read(&self, position: Offset) -> Result<Option<Vec<u8>>> {
+        let (mut bytes, mut next) = (Vec::new(), position);
+        while !is_whole(&bytes) {
+            let Some(fetched) = self.fetch(next)? else { return Ok(None) };
+            for chunk in fetched.batch()?.records_from(next) {
+                bytes.extend_from_slice(chunk.map_err(|error| self.log().unreadable(&fetched, error))?.value());
+                if is_whole(&bytes) {
+                    break;
+                }
+            }
+            next = fetched.end_offset();
+        }
+        Ok(Some(bytes))
+    }
+
+    /// Returns the batch that holds `offset`.
+    fn fetch(&self, offset: Offset) -> Result<Option<Fetched>> {
+        let holds = |fetched: &Fetched| (fetched.base_offset()..fetched.end_offset()).contains(&offset);
+        if let Some(fetched) = self.last_read.lock().as_ref().filter(|fetched| holds(fetched)) {
+            return Ok(Some(fetched.clone()));
+        }
+        let log = self.log();
+        let mut cursor = Cursor::new(Arc::clone(log), offset);
+        let fetched = match cursor.next_when_repaired(log.end()) {
+            Ok(None) if cursor.awaits_repair() => {
+                let way_out = "the job is delivered once another node has supplied the data";
+                return Err(Error::Timeout {
+                    what: "repairing the copy of a waiting job",
+                    after: Duration::ZERO,
+                    way_out,
+                });
+            }
+            Err(Error::OffsetOutOfRange { .. }) => None,
+            fetched => fetched?.filter(holds),
+        };
+        self.last_read.lock().clone_from(&fetched);
+        Ok(fetched)
+    }
+
+    /// Deletes the copies before `position`.
+    ///
+    /// # Errors
+    /// As [`Partition::delete_before`].
+    pub(crate) fn trim_to(&self, position: Offset) -> Result<()> {
+        *self.last_read.lock() = None;
+        match self.partition.is_replicated() {
+            true => self.partition.trim_to(position).map(drop),
+            false => self.partition.delete_before(position).map(drop),
+        }
+    }
+}

@@ -1,0 +1,448 @@
+//! The delivery state of all queues, persisted in the changelog `__queue_state` (F-21).
+//!
+//! Each row holds the state of one queue in one partition. An update is appended and applied to its row under one lock,
+//! as the changelog requires. Only the changelog's append lock is taken under that lock.
+//!
+//! The settings of a queue's workers for one topic are stored as a row too, which older releases keep and ignore:
+//!
+//! ```text
+//! key    partition  0xffffffff
+//!        queue      the queue's name, `/`, and the name of its dead-letter topic if it has one
+//! base   bits 0-31  max_in_flight         bits 32-63  max_deliveries, or 0         A base of 0 withdraws the row.
+//! ```
+
+use std::ops::ControlFlow;
+use std::sync::{Arc, OnceLock};
+use std::time::Duration;
+
+use crate::broker::atomic::write::AtomicWrite;
+use crate::broker::state_store::changelog::{Change, Changelog, RecordDecodeError};
+use crate::broker::state_store::owned::{Access, OwnedStore, OwnedTable};
+use crate::broker::topic::registry::Registry;
+use crate::common::error::Result;
+use crate::common::sorted::SortedSet;
+use crate::common::types::{JOB_STORE_TOPIC, Offset, PartitionId, Timestamp, TopicId, TopicIdPartition, TopicName};
+use crate::log::disk_budget::Budget;
+use crate::platform::sync::plain::Mutex;
+use crate::queue::store::job_store::JobStore;
+use crate::queue::store::state_record::{Key, PersistedState, StateUpdate, encode_values};
+use crate::queue::store::stored_state::{CopyCursor, RowId, StoredState};
+
+/// Name of the internal topic (the changelog) that stores the work queues' acks and delivery counts. In a cluster each
+/// queue has its own topic, `__queue_state.<queue>`, because queues can be open on different nodes.
+pub(crate) const QUEUE_TOPIC: &str = "__queue_state";
+/// The number of updates that the changelog may hold beyond three per parked job or job ID. One record can have a
+/// thousand updates, so a count of records alone would not bound the time of a replay.
+const UPDATES_SLACK: usize = 512 << 10;
+/// The number of updates after which a rewrite releases the table's lock.
+const UPDATES_AT_ONCE: usize = 256;
+/// The number of parked jobs and job IDs that a rewrite copies within a few milliseconds.
+const ENTRIES_QUICK: usize = 16 << 10;
+/// The partition in the key of a row that holds [`WorkerSettings`].
+pub(crate) const SETTINGS_PARTITION: PartitionId = PartitionId::MAX; // F-21
+
+/// The settings of in-process workers that also apply to share consumers.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub(crate) struct WorkerSettings {
+    pub(crate) max_in_flight: usize,
+    /// The delivery limit, and the topic for the jobs that reach it.
+    pub(crate) dead_letter: Option<(u32, TopicName)>,
+}
+
+/// The store for work queues' acks and delivery counts. It keeps one row in memory per queue partition, and appends
+/// every update to an internal topic, the changelog.
+#[derive(Debug)]
+pub(crate) struct Table {
+    store: OwnedStore<Rows>,
+    budget: Arc<Budget>,
+    job_store_name: String,
+    /// Set once the store's topic exists, unless this table only follows the changelog.
+    job_store: OnceLock<JobStore>,
+    /// Held while the job store is written. Lock order: before any lock of a queue's partition.
+    pub(in crate::queue) collector: Mutex<Collector>,
+    /// Held while dead letters are redriven or purged, so that none is sent twice. Lock order: before the rows and any
+    /// partition's append lock.
+    pub(in crate::queue) redriving: Mutex<()>,
+}
+
+#[derive(Debug, Default)]
+struct Rows {
+    state: StoredState,
+    /// The number of updates that were appended since the last rewrite began.
+    updates: usize,
+}
+
+/// The progress of freeing the space of finished jobs in the job store.
+#[derive(Debug, Default)]
+pub(in crate::queue) struct Collector {
+    /// The number of the store's offsets that were unused after the last collection.
+    pub(in crate::queue) unused: u64,
+    /// During a collection: the position before which all copies are moved, and the next job to look at.
+    pub(in crate::queue) running: Option<(Offset, (RowId, Offset))>,
+    /// The uptime before which a failed collection is not retried.
+    pub(in crate::queue) retry_at: Duration,
+    /// The position before which the last collection has deleted the copies.
+    pub(in crate::queue) start: Offset,
+    /// The rows whose topic has been deleted. Their copies are not moved.
+    pub(in crate::queue) deleted: SortedSet<RowId>,
+    /// The uptime before which a large store is not collected only to erase copies.
+    pub(in crate::queue) erase_at: Duration,
+}
+
+impl Rows {
+    /// Applies updates that have been appended to the changelog.
+    fn apply(&mut self, row: RowId, updates: &[StateUpdate]) {
+        updates.iter().for_each(|update| self.state.update(row, update));
+        self.updates += updates.len();
+    }
+
+    /// Returns the rows that hold settings of the workers of `queue`, each with its key and base.
+    fn settings(&self, queue: &str) -> Vec<(Key, RowId, Offset)> {
+        let prefix = format!("{queue}/");
+        let rows = self.state.rows_from(&prefix).take_while(|(_, row)| row.key.queue.starts_with(&prefix));
+        let rows = rows.map(|(id, row)| (row.key.clone(), id, row.saved.base()));
+        rows.filter(|(key, _, base)| key.partition == SETTINGS_PARTITION && *base > 0).collect()
+    }
+}
+
+impl OwnedTable for Rows {
+    type Cursor = Option<CopyCursor>;
+
+    fn apply_record(&mut self, key: &[u8], value: Option<&[u8]>) -> Result<(), RecordDecodeError> {
+        self.state.apply(key, value).map(|updates| self.updates += updates)
+    }
+
+    fn next_chunk(&mut self, next: &mut Option<CopyCursor>) -> (Vec<Change>, ControlFlow<()>) {
+        let (mut copied, mut count) = (Vec::new(), 0);
+        next.get_or_insert(CopyCursor::Row(0));
+        while let Some(at) = next.filter(|_| count < UPDATES_AT_ONCE) {
+            let updates;
+            (updates, *next) = self.state.copy(at);
+            count += updates.values().map(Vec::len).sum::<usize>();
+            copied.extend(updates.iter().flat_map(|(row, updates)| changes(&self.state, *row, updates)));
+        }
+        (copied, next.map_or(ControlFlow::Break(()), |_| ControlFlow::Continue(())))
+    }
+}
+
+/// Returns the stored settings of the workers of `queue`, or of all queues, each with its queue and topic.
+pub(crate) fn worker_settings<'a>(
+    state: &'a StoredState,
+    queue: Option<&str>,
+) -> impl Iterator<Item = (&'a str, TopicId, WorkerSettings)> {
+    let prefix = queue.map(|queue| format!("{queue}/")).unwrap_or_default();
+    let rows = state.rows_from(&prefix);
+    let rows = rows.take_while(move |(_, row)| row.key.queue.starts_with(&prefix));
+    rows.filter(|(_, row)| row.key.partition == SETTINGS_PARTITION && row.saved.base() > 0).filter_map(|(_, row)| {
+        let ((queue, dead_letter), base) = (row.key.queue.rsplit_once('/')?, row.saved.base());
+        let settings = WorkerSettings {
+            max_in_flight: usize::try_from(base & u64::from(u32::MAX)).ok()?,
+            dead_letter: u32::try_from(base >> 32).ok().zip(TopicName::new(dead_letter).ok()),
+        };
+        Some((queue, row.key.topic, settings))
+    })
+}
+
+impl Table {
+    /// Opens the internal topic (changelog) that stores the state of `queue`, and replays it into memory.
+    ///
+    /// # Errors
+    /// As [`Changelog::open`].
+    pub(crate) fn open(registry: &Registry, queue: &str) -> Result<Self> {
+        let store = OwnedStore::<Rows>::open(
+            registry,
+            &topic_of(registry, QUEUE_TOPIC, queue),
+            Access::Write,
+            Rows::default(),
+        )?;
+        store.table.lock().state.retain_topics(&registry.ids());
+        let (job_store_name, budget) =
+            (topic_of(registry, JOB_STORE_TOPIC, queue), Arc::clone(registry.context().maintenance.budget()));
+        let (job_store, collector, redriving) = Default::default();
+        let table = Self { store, budget, job_store_name, job_store, collector, redriving };
+        table.store.changelog.sync_atomic_batches()?;
+        if Changelog::exists(registry, &table.job_store_name) {
+            table.collector.lock().unused = table.open_job_store(registry)?.log().start();
+            // After a process crash, references to copies may not be on disk yet (JOBS-2).
+            table.store.changelog.sync_to(table.store.changelog.end())?;
+        }
+        Ok(table)
+    }
+
+    /// Returns the job store, if any job has ever been copied to it.
+    pub(crate) fn job_store(&self) -> Option<&JobStore> {
+        self.job_store.get()
+    }
+
+    /// Returns the job store, and creates it if needed.
+    ///
+    /// # Errors
+    /// As [`JobStore::open`].
+    pub(in crate::queue) fn open_job_store(&self, registry: &Registry) -> Result<&JobStore> {
+        self.job_store().map(Ok).unwrap_or_else(|| {
+            let store = JobStore::open(registry, &self.job_store_name)?;
+            Ok(self.job_store.get_or_init(|| store))
+        })
+    }
+
+    /// Returns whether the internal topic that stores the state of `queue` exists. [`open`](Self::open) creates it
+    /// otherwise.
+    pub(crate) fn exists(registry: &Registry, queue: &str) -> bool {
+        Changelog::exists(registry, &topic_of(registry, QUEUE_TOPIC, queue))
+    }
+
+    /// Discards the state that `queue` has for the partitions in `places`, but keeps the parked jobs before each
+    /// partition's offset that have a copy, because the topic may no longer have their records. Returns the offset up to
+    /// which the caller must fsync the [changelog](Self::changelog) to make that durable.
+    ///
+    /// # Errors
+    /// As [`append`](Self::append). Some partitions may have been reset.
+    pub(crate) fn rewind_partitions(
+        &self,
+        queue: &str,
+        places: impl IntoIterator<Item = (TopicIdPartition, Offset)>,
+    ) -> Result<Offset> {
+        let mut end = 0;
+        for ((topic, partition), kept_before) in places {
+            let key = Key { queue: queue.into(), topic, partition };
+            if self.read(|state| state.row(&key).is_some()) {
+                end = self.restart(self.row(&key), 0, kept_before)?;
+            }
+        }
+        Ok(end)
+    }
+
+    /// Discards a row's state, except for the copied jobs before `kept_before`, and restarts delivery at `offset`.
+    ///
+    /// # Errors
+    /// As [`append`](Self::append).
+    pub(crate) fn restart(&self, row: RowId, offset: Offset, kept_before: Offset) -> Result<Offset> {
+        let restart = |state: &StoredState| match state.at(row).parked.count_in(&(0..kept_before)) {
+            0 => vec![StateUpdate::Begin(offset)],
+            _ => vec![StateUpdate::Rewind(kept_before), StateUpdate::Base(offset)],
+        };
+        self.update(row, restart).map(|(end, _)| end)
+    }
+
+    /// Returns the partitions for which `queue` has a row.
+    pub(crate) fn partitions_of(&self, queue: &str) -> Vec<TopicIdPartition> {
+        self.read(|state| {
+            let keys = state.rows_from(queue).map(|(_, row)| &row.key);
+            keys.take_while(|key| key.queue == queue).map(|key| (key.topic, key.partition)).collect()
+        })
+    }
+
+    /// Calls `read` with the state of all rows, which stays locked meanwhile.
+    pub(crate) fn read<R>(&self, read: impl FnOnce(&StoredState) -> R) -> R {
+        read(&self.store.table.lock().state)
+    }
+
+    /// Returns the settings with which workers of `queue` last opened `topic`.
+    pub(crate) fn worker_settings(&self, queue: &str, topic: TopicId) -> Option<WorkerSettings> {
+        self.read(|state| worker_settings(state, Some(queue)).find(|it| it.1 == topic).map(|(.., settings)| settings))
+    }
+
+    /// Stores the settings with which workers of `queue` open `topic`, without an fsync, unless they are unchanged.
+    /// Returns whether it has appended anything.
+    ///
+    /// # Errors
+    /// As [`append`](Self::append).
+    pub(crate) fn store_worker_settings(&self, queue: &str, topic: TopicId, settings: &WorkerSettings) -> Result<bool> {
+        let (deliveries, dead) = settings.dead_letter.as_ref().map_or((0, ""), |(max, name)| (*max, name.as_str()));
+        let row = self.row(&Key { queue: format!("{queue}/{dead}"), topic, partition: SETTINGS_PARTITION });
+        let base = (u64::from(deliveries) << 32) | settings.max_in_flight as u64;
+        // The new row comes first, so that a crash cannot leave the topic without settings.
+        let mut changes = if self.saved(row).base() == base { Vec::new() } else { vec![(row, base)] };
+        let stored = self.store.table.lock().settings(queue);
+        let replaced = stored.into_iter().filter(|(key, other, _)| key.topic == topic && *other != row);
+        changes.extend(replaced.map(|(_, other, _)| (other, 0)));
+        for &(row, base) in &changes {
+            self.append(row, &[StateUpdate::Begin(base)])?;
+        }
+        Ok(!changes.is_empty())
+    }
+
+    /// Discards the stored settings of the workers of `queue`. Returns the offset up to which the caller must fsync the
+    /// [changelog](Self::changelog) to make that durable.
+    ///
+    /// # Errors
+    /// As [`append`](Self::append).
+    pub(crate) fn forget_worker_settings(&self, queue: &str) -> Result<Offset> {
+        let stored = self.store.table.lock().settings(queue);
+        stored.into_iter().try_fold(0, |_, (_, row, _)| self.append(row, &[StateUpdate::Begin(0)]))
+    }
+
+    /// Returns the ID of the row that holds the state of the queue partition `key`. Creates an empty row if needed.
+    pub(crate) fn row(&self, key: &Key) -> RowId {
+        self.store.table.lock().state.row_id(key)
+    }
+
+    /// Returns a copy of the acks and delivery counts of the queue partition that `row` identifies.
+    pub(crate) fn saved(&self, row: RowId) -> PersistedState {
+        self.read(|state| state.at(row).saved.clone())
+    }
+
+    /// Appends the updates in `notes` to the [changelog](Self::changelog) without an fsync, and applies them to the
+    /// queue partition's state in memory. Returns the offset up to which the caller must fsync the changelog.
+    ///
+    /// # Errors
+    /// Any error from the append. The state in memory is unchanged then.
+    pub(crate) fn append(&self, row: RowId, notes: &[StateUpdate]) -> Result<Offset> {
+        self.append_locked(&mut self.store.table.lock(), row, notes)
+    }
+
+    /// Appends updates like [`append`](Self::append), as the commit of `write`.
+    ///
+    /// # Errors
+    /// As [`Changelog::append_with`].
+    pub(crate) fn append_with(&self, row: RowId, updates: &[StateUpdate], write: &AtomicWrite) -> Result<Offset> {
+        let mut rows = self.store.table.lock();
+        let end = self.store.changelog.append_with(changes(&rows.state, row, updates), write)?;
+        rows.apply(row, updates);
+        Ok(end)
+    }
+
+    /// Appends the updates that `decide` derives from the current state, which cannot change in between. Returns the
+    /// offset up to which to fsync the changelog, and the updates.
+    ///
+    /// # Errors
+    /// As [`append`](Self::append).
+    pub(crate) fn update(
+        &self,
+        row: RowId,
+        decide: impl FnOnce(&StoredState) -> Vec<StateUpdate>,
+    ) -> Result<(Offset, Vec<StateUpdate>)> {
+        let mut rows = self.store.table.lock();
+        let updates = decide(&rows.state);
+        Ok((self.append_locked(&mut rows, row, &updates)?, updates))
+    }
+
+    fn append_locked(&self, rows: &mut Rows, row: RowId, updates: &[StateUpdate]) -> Result<Offset> {
+        let end = self.store.changelog.append(changes(&rows.state, row, updates))?;
+        rows.apply(row, updates);
+        Ok(end)
+    }
+
+    /// Returns whether the job IDs of the row's topic are due for [`sweep_ids`](Self::sweep_ids).
+    pub(crate) fn needs_sweep(&self, row: RowId, now: impl FnOnce() -> Timestamp) -> bool {
+        self.read(|state| state.ids(row).needs_sweep(now))
+    }
+
+    /// Forgets the expired job IDs of the row's topic. The queue must have read all of its records before `read_to`.
+    pub(crate) fn sweep_ids(&self, row: RowId, read_to: Timestamp, now: Timestamp) {
+        self.store.table.lock().state.change_ids(row, |ids| ids.sweep(read_to, now));
+    }
+
+    /// Drops a queue partition's acks and delivery counts before `offset` from memory. The committed offset of the
+    /// queue's consumer group already records those jobs as finished.
+    pub(crate) fn advance_to(&self, row: RowId, offset: Offset) {
+        self.store.table.lock().state.update(row, &StateUpdate::Base(offset));
+    }
+
+    /// Compacts the internal topic that stores the queue state, if most of its records are obsolete. Compaction waits
+    /// for the disk, so call this without holding a lock.
+    pub(crate) fn compact_if_needed(&self) {
+        if self.needs_compaction() {
+            self.store.table.lock().updates = 0;
+            // A failed rewrite is harmless, and a later call retries it.
+            let _ = self.store.rewrite(|| ());
+        }
+    }
+
+    /// Returns whether the state is so large that a compaction would hold up a worker noticeably.
+    pub(crate) fn is_large(&self) -> bool {
+        self.read(StoredState::size).1 > ENTRIES_QUICK
+    }
+
+    pub(crate) fn needs_compaction(&self) -> bool {
+        let ((rows, entries), updates) = {
+            let rows = self.store.table.lock();
+            (rows.state.size(), rows.updates)
+        };
+        // Rewriting many entries must be rare beside the acks that cause it, unless that lets the log fill the budget.
+        let weight = if entries > ENTRIES_QUICK && self.budget.is_below_mark(0) { entries / 2 } else { entries / 16 };
+        updates > 3 * (rows + entries) + UPDATES_SLACK || self.store.changelog.needs_rewrite(rows + weight)
+    }
+
+    /// Returns the internal topic to which this store appends its updates, so that callers can fsync it.
+    pub(crate) fn changelog(&self) -> &Changelog {
+        &self.store.changelog
+    }
+}
+
+/// Encodes updates of a row as records of the changelog.
+pub(crate) fn changes(state: &StoredState, row: RowId, updates: &[StateUpdate]) -> impl Iterator<Item = Change> {
+    let key = &state.at(row).encoded_key;
+    encode_values(updates).map(|value| Change { key: key.clone(), value: Some(value) })
+}
+
+/// Returns the name of the internal topic `base` for `queue`.
+pub(crate) fn topic_of(registry: &Registry, base: &str, queue: &str) -> String {
+    if registry.context().role().is_standalone() { base.into() } else { replicated_topic_of(base, queue) }
+}
+
+/// Returns the name of the internal topic `base` for `queue` in a cluster. A share group can have any name, so a
+/// name that does not fit into a topic name is replaced by its 128-bit FNV-1a hash (F-42).
+pub(crate) fn replicated_topic_of(base: &str, queue: &str) -> String {
+    const BASIS: u128 = 0x6c62_272e_07bb_0142_62b8_2175_6295_c58d;
+    const PRIME: u128 = (1 << 88) + 0x13b;
+    let plain = format!("{base}.{queue}");
+    if TopicName::new(&plain).is_ok() {
+        return plain;
+    }
+    let hash = queue.bytes().fold(BASIS, |hash, byte| (hash ^ u128::from(byte)).wrapping_mul(PRIME));
+    format!("{base}.{hash:032x}")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::broker::Broker;
+    use crate::platform::fs::Simulated;
+
+    #[test]
+    fn name_that_is_no_topic_name_is_hashed() {
+        // F-42
+        assert_eq!(replicated_topic_of(QUEUE_TOPIC, "mailers"), "__queue_state.mailers");
+        assert_eq!(replicated_topic_of(QUEUE_TOPIC, "my group"), "__queue_state.0886d54feb659b11008972c765cec4b0");
+    }
+
+    #[test]
+    fn reopening_drops_rows_of_deleted_topics() {
+        let fs = Simulated::new(1);
+        let open = || Broker::builder().fs(fs.clone()).data_dir("/data").min_free_bytes(0).open().expect("it opens");
+        let broker = open();
+        for name in ["a", "b"] {
+            broker.topic(name).create().expect("a topic");
+        }
+        for topic in ["a", "b"] {
+            let record = crate::common::record::Record::new("v");
+            broker.topic(topic).open().expect("there").producer().expect("a producer").send(record).expect("sent");
+        }
+        let queue = broker.queue("q").topic("a").topic("b").build().expect("a queue");
+        queue.ack_all(queue.take_batch(2, std::time::Duration::ZERO).expect("two jobs")).expect("done");
+        drop(queue);
+        broker.delete_topic("a").expect("deleted");
+        drop(broker);
+        let table = Table::open(open().registry(), "q").expect("the changelog exists");
+        assert_eq!(table.read(StoredState::size).0, 2, "the partition of b, and the settings for b");
+    }
+
+    #[test]
+    fn worker_settings_match_documented_format() {
+        // F-21
+        let broker = Broker::in_memory().unwrap();
+        let (table, topic) = (Table::open(broker.registry(), "q").unwrap(), TopicId(7));
+        let base =
+            |queue: &str| table.saved(table.row(&Key { queue: queue.into(), topic, partition: u32::MAX })).base();
+        let limited = WorkerSettings { max_in_flight: 3, dead_letter: Some((5, TopicName::new("dead").unwrap())) };
+        assert!(table.store_worker_settings("q", topic, &limited).unwrap());
+        assert!(!table.store_worker_settings("q", topic, &limited).unwrap());
+        assert_eq!((base("q/dead"), table.worker_settings("q", topic)), (0x5_0000_0003, Some(limited)));
+        let unlimited = WorkerSettings { max_in_flight: 4, dead_letter: None };
+        assert!(table.store_worker_settings("q", topic, &unlimited).unwrap());
+        assert_eq!((base("q/dead"), base("q/"), table.worker_settings("q", topic)), (0, 4, Some(unlimited)));
+        table.forget_worker_settings("q").unwrap();
+        assert_eq!(table.worker_settings("q", topic), None);
+    }
+}

@@ -1,0 +1,172 @@
+//! What a worker's handler receives and returns.
+
+use std::error::Error as StdError;
+use std::fmt;
+use std::iter::successors;
+use std::ops::{Deref, DerefMut};
+use std::time::Duration;
+
+use crate::clients::consumer::keyed::stop::StopHandle;
+use crate::clients::producer::atomic::AtomicBatch;
+use crate::common::record::RecordView;
+use crate::queue::job_options::JobHeaders;
+use crate::queue::store::job_record::JobRecord;
+
+/// The most causes of a handler's error that are looked at. A chain of sources can be a cycle.
+const CAUSES_MAX: usize = 64;
+
+/// A decoded job, as a [`Worker`](crate::Worker) passes it to its handler. It dereferences to the value.
+pub struct Job<T> {
+    pub(super) value: T,
+    pub(super) record: JobRecord,
+    pub(super) delivery_count: u32,
+    pub(super) stop: StopHandle,
+}
+
+impl<T> Job<T> {
+    /// Returns the decoded value.
+    pub fn into_value(self) -> T {
+        self.value
+    }
+
+    /// Returns the job's record, for its key, headers, offset and timestamp.
+    pub fn record(&self) -> RecordView<'_> {
+        self.record.view()
+    }
+
+    /// Returns the job's [ID](crate::JobOptions::id), if it has one.
+    pub fn id(&self) -> Option<&[u8]> {
+        JobHeaders::parse(&self.record()).ok()?.id.map(|(id, _)| id)
+    }
+
+    /// Returns how many times the job has been delivered, including this time; see
+    /// [`Delivery::delivery_count`](crate::Delivery::delivery_count).
+    pub fn delivery_count(&self) -> u32 {
+        self.delivery_count
+    }
+
+    /// Returns whether the worker has been asked to stop. It waits for running handlers, so a long one should check this
+    /// now and then, and return [`JobError::defer`].
+    pub fn is_stopping(&self) -> bool {
+        self.stop.is_stopped()
+    }
+}
+
+impl<T> Deref for Job<T> {
+    type Target = T;
+
+    fn deref(&self) -> &T {
+        &self.value
+    }
+}
+
+impl<T> DerefMut for Job<T> {
+    fn deref_mut(&mut self) -> &mut T {
+        &mut self.value
+    }
+}
+
+impl<T: fmt::Debug> fmt::Debug for Job<T> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let mut job = f.debug_struct("Job");
+        job.field("value", &self.value).field("delivery_count", &self.delivery_count).finish_non_exhaustive()
+    }
+}
+
+/// The result of a handler that has no error type of its own. End a closure with `JobResult::Ok(())` to name the type.
+pub type JobResult<T = ()> = Result<T, JobError>;
+
+/// Creates an empty batch. It is the output of a [`Worker`](crate::Worker)'s handler that returns `Ok(())`.
+impl From<()> for AtomicBatch {
+    fn from((): ()) -> Self {
+        Self::new()
+    }
+}
+
+/// The reason why a handler has not finished its job.
+///
+/// `?` and `.into()` convert text and any `Send + Sync` error, including `anyhow::Error`. The job is then retried after the
+/// queue's backoff, and after its last delivery the text of the error and its causes goes into its dead letter.
+///
+/// [`reject`](Self::reject) and [`defer`](Self::defer) keep their effect inside another error, such as an `anyhow::Error`
+/// with context, if that error gives them as its [`source`](StdError::source).
+///
+/// ```
+/// use anyhow::{Context, ensure};
+/// use headwater::{Job, JobError};
+/// use std::time::Duration;
+///
+/// fn resize(job: Job<String>) -> anyhow::Result<()> {
+///     let width: u32 = job.parse().map_err(JobError::reject).context("invalid width")?; // a dead letter at once
+///     ensure!(!job.is_stopping(), JobError::defer(Duration::ZERO));
+///     ensure!(width < 10_000, "not enough memory"); // retried
+///     Ok(())
+/// }
+/// ```
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct JobError {
+    pub(super) text: String,
+    pub(super) verdict: Verdict,
+}
+
+/// What happens to a job that has failed. It is the source of its [`JobError`], because some wrappers, such as a boxed
+/// `anyhow::Error`, hide the type of the error inside them and pass on only its source.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
+pub(super) enum Verdict {
+    #[error("the job can be retried")]
+    Retry,
+    #[error("the job is rejected")]
+    Reject,
+    #[error("the job runs again in {0:?}")]
+    Defer(Duration),
+}
+
+impl JobError {
+    /// Makes the job a dead letter at once, because a retry would fail too.
+    pub fn reject(error: impl fmt::Display) -> Self {
+        Self { text: format!("{error:#}"), verdict: Verdict::Reject }
+    }
+
+    /// Runs the job again after `delay`, and does not count this delivery.
+    #[doc(alias = "snooze")]
+    pub fn defer(delay: Duration) -> Self {
+        Self { text: "deferred".into(), verdict: Verdict::Defer(delay) }
+    }
+}
+
+impl fmt::Display for JobError {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(&self.text)
+    }
+}
+
+impl StdError for JobError {
+    fn source(&self) -> Option<&(dyn StdError + 'static)> {
+        (self.verdict != Verdict::Retry).then_some(&self.verdict)
+    }
+}
+
+// A type that is an error cannot also convert from every error, because that overlaps with `From<T> for T`. The conversion
+// below therefore asks for `Unpin`, which errors have in practice, and this bound, which never holds, takes `Unpin` from
+// `JobError`. The compiler does not accept a `PhantomPinned` field as proof that the two do not overlap.
+#[doc(hidden)]
+impl Unpin for JobError where for<'a> Self: Copy {}
+
+impl<'a, E: Into<Box<dyn StdError + Send + Sync + 'a>> + Unpin> From<E> for JobError {
+    fn from(error: E) -> Self {
+        let error = error.into();
+        let (mut text, mut verdict) = (error.to_string(), None);
+        for cause in successors(error.source(), |&cause| cause.source()).take(CAUSES_MAX) {
+            verdict = cause.downcast_ref::<Verdict>().copied();
+            if verdict.is_some() {
+                break;
+            }
+            // Many errors already end with the text of their source.
+            let cause = cause.to_string();
+            if !text.ends_with(&cause) {
+                text = format!("{text}: {cause}");
+            }
+        }
+        Self { text, verdict: verdict.unwrap_or(Verdict::Retry) }
+    }
+}

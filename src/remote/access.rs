@@ -1,0 +1,61 @@
+//! The administration of a remote broker's ACLs, quotas and users, with Kafka's admin APIs.
+
+use std::sync::Arc;
+
+use super::replication::RemoteBroker;
+use crate::broker::auth::acl::Acl;
+use crate::broker::auth::quota::{Quota, QuotaEntity};
+use crate::broker::state_store::acls::RemoteAcls;
+use crate::broker::state_store::quotas::RemoteQuotas;
+use crate::common::error::Result;
+use crate::net::security::users::{RemoteUsers, User};
+use crate::remote::client::Client;
+use crate::remote::connector::Connector;
+
+struct AccessAdmin(Connector);
+
+/// Makes the ACL, quota and user handles send their calls to the remote broker.
+pub(super) fn install(remote: &RemoteBroker, connector: &Connector) {
+    let admin = Arc::new(AccessAdmin(connector.clone()));
+    remote.offer::<dyn RemoteAcls>(Arc::clone(&admin) as _);
+    remote.offer::<dyn RemoteQuotas>(Arc::clone(&admin) as _);
+    remote.offer::<dyn RemoteUsers>(admin);
+}
+
+impl RemoteAcls for AccessAdmin {
+    fn list(&self) -> Result<Vec<Acl>> {
+        self.0.call("listing the ACLs", Client::acls)
+    }
+
+    fn add(&self, acls: &[Acl]) -> Result<()> {
+        self.0.call("adding ACLs", |client| client.add_acls(acls))
+    }
+
+    fn remove(&self, acls: &[Acl]) -> Result<()> {
+        self.0.call("removing ACLs", |client| client.remove_acls(acls))
+    }
+}
+
+impl RemoteQuotas for AccessAdmin {
+    fn list(&self) -> Result<Vec<(QuotaEntity, Quota)>> {
+        self.0.call("listing the quotas", Client::quotas)
+    }
+
+    fn set(&self, entity: &QuotaEntity, quota: Quota) -> Result<()> {
+        self.0.call("setting the quota", |client| client.set_quota(entity, quota))
+    }
+}
+
+impl RemoteUsers for AccessAdmin {
+    fn list(&self) -> Result<Vec<User>> {
+        self.0.call("listing the users", Client::users)
+    }
+
+    fn add(&self, name: &str, password: &[u8]) -> Result<()> {
+        self.0.call("adding the user", |client| client.set_password(name, password))
+    }
+
+    fn remove(&self, name: &str) -> Result<bool> {
+        self.0.call("removing the user", |client| client.remove_user(name))
+    }
+}

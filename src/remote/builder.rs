@@ -1,0 +1,374 @@
+//! [`Broker::connect`]: the builder, and the detection of the protocol that a seed speaks.
+
+use std::io::{Read, Write};
+#[cfg(feature = "tls")]
+use std::sync::Arc;
+use std::time::Duration;
+
+use crate::broker::Broker;
+use crate::cluster::client::open_client;
+use crate::cluster::rpc::PeerSecurity;
+use crate::common::error::{Error, Result};
+use crate::log::proxy::READ_AHEAD_DEFAULT;
+use crate::net::security::sasl::SaslMechanism;
+#[cfg(feature = "tls")]
+use crate::net::security::tls::Tls;
+#[cfg(feature = "tls")]
+use crate::outbound::config::TlsConfig;
+use crate::platform::blocking::Threads;
+use crate::platform::time::{Deadline, usable_timeout};
+use crate::remote::client::error::{ClientError, Mismatch};
+use crate::remote::client::sasl::Login;
+#[cfg(feature = "tls")]
+use crate::remote::client::tls::ClientTls;
+use crate::remote::connector::{Connector, Settings, backoff, timed_out};
+use crate::remote::dial::Security;
+use crate::remote::open::open;
+use crate::ring::Notify;
+
+const READ_AHEAD_MAX: u32 = 64 << 20;
+const CLIENT_ID_BYTES_MAX: usize = 255;
+/// The first wait for a seed's response. It doubles with each round, so a hung seed delays the others only briefly.
+const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
+/// How long seeds that close the connection are tried again. A proxy does that while its broker starts, but so does a
+/// broker with other security settings.
+const MISMATCH_WAIT: Duration = Duration::from_secs(1);
+/// The start of a handshake on a cluster port, with a version that no node has. Every release answers it with the same
+/// first four bytes.
+const CLUSTER_GREETING: &[u8; 8] = b"HWPR\0\0\0\0";
+
+impl Broker {
+    /// Returns a builder for a broker that has no data of its own, and uses the broker or cluster at `seeds` instead. One
+    /// reachable seed is enough to discover the rest. A seed is one of these:
+    ///
+    /// - The address of a [listener](Self::listen), on a single broker or a cluster node. Users, ACLs and quotas apply.
+    /// - The address of Apache Kafka, Redpanda or another Kafka broker. What needs Headwater then fails with
+    ///   [`Error::Unsupported`].
+    /// - The node-to-node address of a cluster node, for a trusted client.
+    ///
+    /// The result is an ordinary [`Broker`]. Producers retry without creating duplicates, and consumers prefetch records
+    /// and follow the partition leaders. [`docs::kafka`](crate::docs::kafka) shows both sides, with TLS and a user.
+    ///
+    /// The connection lasts until the broker is closed, or until it and all its topics, producers and consumers are
+    /// dropped.
+    ///
+    /// ```
+    /// use headwater::{Broker, Record};
+    /// # fn main() -> headwater::Result<()> {
+    /// let server = Broker::in_memory()?;
+    /// let listener = server.listen("127.0.0.1:0")?;
+    ///
+    /// let remote = Broker::connect([listener.addr().to_string()]).insecure().open()?;
+    /// remote.topic("orders").create()?.producer()?.produce(Record::new("paid 19.90"))?;
+    /// assert_eq!(server.topic("orders").open()?.offsets(0)?, 0..1);
+    /// # Ok(())
+    /// # }
+    /// ```
+    ///
+    /// # Differences from a local broker
+    ///
+    /// - **Topics.** Opening, listing or deleting asks the broker, in a cluster its coordinator. Open handles follow
+    ///   changes: at once with Headwater, otherwise within 5 s.
+    /// - **Sends.** They are retried without duplicates, with five batches per partition in flight. While 32 MiB are
+    ///   unacknowledged, even `send_nowait` waits.
+    /// - **Acks.** Once one producer of a topic asks for more than `Acks::Appended`, all of that handle's sends to the
+    ///   topic wait for the fsync. Other brokers always get `acks=all`.
+    /// - **Reads.** Up to [`ClusterClientBuilder::read_ahead`] bytes per partition are prefetched and checksummed. A
+    ///   `read_committed` consumer does not wait for a transaction that began before its start.
+    /// - **Outages.** A call or poll that makes no progress for [`ClusterClientBuilder::request_timeout`] fails with
+    ///   [`Error::Timeout`], which names the last cause. So does a send to a cluster with full disks that was under way
+    ///   or has no producer ID yet; other sends fail at once, as full. The handle stays usable. A send that has timed
+    ///   out may still be stored.
+    /// - **Closing.** `close` waits for the pending sends, and returns the error of the first one that fails.
+    /// - **Cluster ID.** A handle stays with the cluster that it first met, and treats an address that leads to another
+    ///   as an outage. A conversion and a restore keep the ID. After a forced recovery, or the restart of an in-memory
+    ///   broker, connect again.
+    /// - **ACLs and quotas.** [`Error::Denied`] comes from the first send or poll, not from `build`. A throttled client
+    ///   waits, also with `OnThrottle::Refuse`.
+    /// - **Named producers.** Each send first asks the leader for the last sequence number, so send batches. A
+    ///   duplicate comes without its offset.
+    /// - **Atomic batches.** One is not sent again after a lost response. It fails with a timeout, and may have been
+    ///   stored.
+    /// - **Other brokers.** Named producers, expected offsets, atomic batches and Headwater's own topic settings fail
+    ///   with [`Error::Unsupported`]. So they do with Headwater's earlier releases.
+    /// - **Local only.** Listeners, pipelines and backups need the broker that has the data. Memory topics stay in the
+    ///   client's process.
+    /// - **Queues on other brokers.** A queue is a share group there. Setting its `dead_letter`, `visibility_timeout`,
+    ///   `max_in_flight` or a `backoff` fails with [`Error::Unsupported`].
+    ///
+    /// # On a cluster port
+    ///
+    /// A client of a cluster port has no user and no vote, and the cluster never waits for it. It differs from a
+    /// listener's client in these ways:
+    ///
+    /// - **Sends** go to the leader, directly or through another node. A send without a response is retried and
+    ///   deduplicated. Each shard remembers its last 1,000 clients, so a retry can be stored twice only if that many
+    ///   others wrote in between.
+    /// - **Reads** prefetch up to [`ClusterClientBuilder::read_ahead`] bytes per partition from a replica. If that node
+    ///   stops or lags, the client switches to another one, without gaps or duplicates.
+    /// - **Timeouts.** If no node responds within [`ClusterClientBuilder::request_timeout`], sends, admin calls and
+    ///   polls fail with [`Error::Timeout`]. They can be retried.
+    /// - **Cluster ID.** After a forced recovery, and also after a restore, calls time out until you connect again.
+    /// - **Not available** are queues, named producers, listeners, and the administration of groups, ACLs, quotas and
+    ///   users. They fail with [`Error::Unsupported`]. Memory topics are local to the client's process.
+    ///
+    /// A cluster client declares that it is not a node. The nodes then do not let it vote, join, remove a member or
+    /// access internal topics. It has full access to all other topics, and **its certificate is also valid for a
+    /// node**. Give less trusted applications a user and the address of a listener instead.
+    pub fn connect(seeds: impl IntoIterator<Item = impl Into<String>>) -> ClusterClientBuilder {
+        ClusterClientBuilder {
+            seeds: seeds.into_iter().map(Into::into).collect(),
+            encryption: None,
+            user: None,
+            mechanism: SaslMechanism::ScramSha256,
+            client_id: "headwater-rust".into(),
+            request_timeout: Duration::from_secs(30),
+            read_ahead: READ_AHEAD_DEFAULT,
+        }
+    }
+}
+
+/// A builder for a broker that uses another broker or a cluster. Created by [`Broker::connect`].
+#[derive(Clone, Debug)]
+#[must_use = "a builder does nothing until `open`"]
+#[doc(alias = "VisitorBuilder")]
+pub struct ClusterClientBuilder {
+    seeds: Vec<String>,
+    encryption: Option<Encryption>,
+    user: Option<Login>,
+    mechanism: SaslMechanism,
+    client_id: String,
+    request_timeout: Duration,
+    read_ahead: u32,
+}
+
+#[derive(Clone, Debug)]
+enum Encryption {
+    None,
+    #[cfg(feature = "tls")]
+    Identity(Tls),
+    #[cfg(feature = "tls")]
+    Files(TlsConfig),
+}
+
+/// The argument of [`ClusterClientBuilder::tls`].
+#[cfg(feature = "tls")]
+#[derive(Debug)]
+pub struct TlsSettings(Encryption);
+
+#[cfg(feature = "tls")]
+impl From<Tls> for TlsSettings {
+    fn from(tls: Tls) -> Self {
+        Self(Encryption::Identity(tls))
+    }
+}
+
+#[cfg(feature = "tls")]
+impl From<TlsConfig> for TlsSettings {
+    fn from(tls: TlsConfig) -> Self {
+        Self(Encryption::Files(tls))
+    }
+}
+
+impl ClusterClientBuilder {
+    /// Connects with TLS, and verifies that the broker's certificate names its host. `tls` is one of these:
+    ///
+    /// - A [`TlsConfig`], which trusts the system's certificate authorities or a file, and may have a client certificate.
+    ///   It is exported as `connect::TlsConfig`.
+    /// - A [`Tls`], for mutual TLS with certificates that can be reloaded. A cluster port needs this one.
+    #[cfg(feature = "tls")]
+    pub fn tls(mut self, tls: impl Into<TlsSettings>) -> Self {
+        self.encryption = Some(tls.into().0);
+        self
+    }
+
+    /// Connects without encryption. Use this on a trusted network.
+    pub fn insecure(mut self) -> Self {
+        self.encryption = Some(Encryption::None);
+        self
+    }
+
+    /// Logs in as a user, with SCRAM-SHA-256 unless [`sasl_mechanism`](Self::sasl_mechanism) chooses another.
+    #[doc(alias = "sasl.username", alias = "login", alias = "password")]
+    pub fn user(mut self, name: impl Into<String>, password: impl Into<String>) -> Self {
+        self.user = Some(Login { user: name.into(), password: password.into(), mechanism: self.mechanism });
+        self
+    }
+
+    /// Sets the mechanism with which the [user](Self::user) logs in. PLAIN needs TLS, except on a loopback address.
+    #[doc(alias = "sasl.mechanism")]
+    pub fn sasl_mechanism(mut self, mechanism: SaslMechanism) -> Self {
+        self.mechanism = mechanism;
+        self
+    }
+
+    /// Sets the name by which quotas and metrics know this client. Default: `headwater-rust`; at most 255 bytes.
+    #[doc(alias = "client.id")]
+    pub fn client_id(mut self, id: impl Into<String>) -> Self {
+        self.client_id = id.into();
+        self
+    }
+
+    /// Sets how long an operation is retried before it times out. Applies to opening, sends, administrative changes, and
+    /// consumers whose partition is unavailable. Default: 30 seconds.
+    ///
+    /// The minimum is 1 ms.
+    #[doc(alias = "delivery.timeout.ms")]
+    pub fn request_timeout(mut self, timeout: Duration) -> Self {
+        self.request_timeout = timeout;
+        self
+    }
+
+    /// Sets how many bytes are prefetched per partition for a consumer. The same amount may also be in flight, and a
+    /// larger batch is always fetched whole. Default: 1 MiB; maximum: 64 MiB.
+    #[doc(alias = "max.partition.fetch.bytes")]
+    pub fn read_ahead(mut self, bytes: u32) -> Self {
+        self.read_ahead = bytes;
+        self
+    }
+
+    /// Connects to the broker and loads its topic list.
+    ///
+    /// # Errors
+    /// - [`Error::Timeout`], with the cause, if no seed responds.
+    /// - [`Error::Authentication`] if the broker needs other TLS or SASL settings, or rejects the password.
+    /// - [`Error::Unsupported`], with the node's reason, if a cluster port rejects the connection.
+    /// - [`Error::InvalidConfig`] if there are no seeds, neither `tls` nor `insecure` was called, or a setting is out of
+    ///   range. [`Error::Io`] if a certificate cannot be read.
+    pub fn open(mut self) -> Result<Broker> {
+        self.request_timeout = usable_timeout("request_timeout", self.request_timeout)?;
+        let settings = self.settings()?;
+        match detect(&settings)? {
+            Some(connector) => open(connector),
+            None => self.open_cluster_port(),
+        }
+    }
+
+    /// Connects to the cluster asynchronously; see [`open`](Self::open). This method is cancel-safe.
+    ///
+    /// # Errors
+    /// Returns the same errors as [`open`](Self::open).
+    pub async fn open_async(self) -> Result<Broker> {
+        Threads::ALLOWED.unblock(move || self.open()).await
+    }
+
+    fn settings(&self) -> Result<Settings> {
+        let Some(first) = self.seeds.first() else {
+            return Err(refusal("seeds", "none", "give the address of at least one broker"));
+        };
+        let Some(_encryption) = &self.encryption else {
+            let limit = "no security is configured for the connection; call `tls`, or `insecure` on a trusted network";
+            return Err(refusal("cluster", first, limit));
+        };
+        if !(1..=READ_AHEAD_MAX).contains(&self.read_ahead) {
+            return Err(refusal("read_ahead", &self.read_ahead.to_string(), "must be from 1 byte to 64 MiB"));
+        }
+        if self.client_id.len() > CLIENT_ID_BYTES_MAX {
+            return Err(refusal("client_id", &format!("{:.40}…", self.client_id), "must have at most 255 bytes"));
+        }
+        let security = Security {
+            #[cfg(feature = "tls")]
+            tls: match _encryption {
+                Encryption::None => None,
+                Encryption::Identity(tls) => Some(Arc::new({
+                    let tls = tls.clone();
+                    move || ClientTls::from_config(tls.client_config())
+                })),
+                Encryption::Files(config) => Some(Arc::new({
+                    let tls = ClientTls::load(config)?;
+                    move || tls.clone()
+                })),
+            },
+            login: self.user.clone().map(|login| Login { mechanism: self.mechanism, ..login }),
+        };
+        let (seeds, client_id, request_timeout) = (self.seeds.clone(), self.client_id.clone(), self.request_timeout);
+        Ok(Settings { seeds, security, client_id, request_timeout, read_ahead: self.read_ahead as usize })
+    }
+
+    fn open_cluster_port(self) -> Result<Broker> {
+        let Self { seeds, encryption, user, request_timeout: timeout, read_ahead, .. } = self;
+        let first = seeds[0].clone();
+        let security = match encryption {
+            _ if user.is_some() => {
+                return Err(refusal(
+                    "seeds",
+                    &first,
+                    "a cluster port has no users; give the address of a Kafka listener",
+                ));
+            }
+            #[cfg(feature = "tls")]
+            Some(Encryption::Files(_)) => {
+                return Err(refusal(
+                    "seeds",
+                    &first,
+                    "a cluster port needs mutual TLS; pass a `Tls`, not a `TlsConfig`",
+                ));
+            }
+            #[cfg(feature = "tls")]
+            Some(Encryption::Identity(tls)) => PeerSecurity::Tls(tls),
+            Some(Encryption::None) | None => PeerSecurity::Insecure,
+        };
+        open_client(seeds, security, timeout, read_ahead as usize)
+    }
+}
+
+fn refusal(setting: &'static str, value: &str, limit: &str) -> Error {
+    Error::InvalidConfig { setting, value: value.into(), limit: limit.into() }
+}
+
+/// Tries the seeds until one responds. Returns a connector if it is a Kafka listener, and `None` if it is a cluster port.
+fn detect(settings: &Settings) -> Result<Option<Connector>> {
+    let deadline = Deadline::after(settings.request_timeout);
+    let (mut mismatch_deadline, mut round) = (Deadline::never(), 0);
+    loop {
+        let mut cause = None;
+        for seed in &settings.seeds {
+            let left = deadline.left().unwrap_or_default();
+            if left.is_zero() && cause.is_some() {
+                break;
+            }
+            let timeout = left.min(PROBE_TIMEOUT * (1 << round.min(4))).max(Duration::from_millis(100));
+            match Connector::probe(settings, seed, timeout) {
+                Ok(connector) => return Ok(Some(connector)),
+                // A cluster port closes the connection at a Kafka request, which looks like one of these.
+                Err(ClientError::Mismatch { mismatch: Mismatch::WantsTls | Mismatch::WantsCertificate, .. })
+                    if is_cluster_port(settings, seed, timeout) =>
+                {
+                    return Ok(None);
+                }
+                // An error from a seed that has responded says more than a connection error.
+                Err(error @ ClientError::Io { .. }) => cause = cause.or(Some(error)),
+                Err(error) => cause = Some(error),
+            }
+        }
+        let cause = cause.expect("there is a seed");
+        round += 1;
+        if matches!(cause, ClientError::Mismatch { .. }) {
+            mismatch_deadline = mismatch_deadline.earlier(Deadline::after(MISMATCH_WAIT)).earlier(deadline);
+        } else {
+            mismatch_deadline = Deadline::never();
+        }
+        if let ClientError::Io { address, source } = &cause
+            && source.kind() == std::io::ErrorKind::InvalidInput
+        {
+            return Err(refusal("seeds", address, &format!("{source}; give a host and a port")));
+        }
+        if !cause.may_pass() || mismatch_deadline.left().is_none() {
+            return Err(settings.error(cause));
+        }
+        if deadline.left().is_none() {
+            return Err(timed_out("connecting to the broker", settings.request_timeout, &cause));
+        }
+        Notify::new().wait_without_spinning(Deadline::after(backoff(round)).earlier(deadline), || None::<()>);
+    }
+}
+
+fn is_cluster_port(settings: &Settings, seed: &str, timeout: Duration) -> bool {
+    let mut magic = [0; 4];
+    let answered = settings.security.dial(seed, timeout, || false).and_then(|mut stream| {
+        stream.write_all(CLUSTER_GREETING)?;
+        stream.flush()?;
+        stream.read_exact(&mut magic)
+    });
+    answered.is_ok() && CLUSTER_GREETING.starts_with(&magic)
+}

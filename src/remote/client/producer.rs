@@ -1,0 +1,405 @@
+//! An idempotent or transactional producer that pipelines its requests.
+//!
+//! The producer has no thread and no connections: it works only within [`Producer::send`], with the caller's client. It
+//! can thus outlive a client, and send its unacknowledged batches again after an outage without duplicating them.
+
+use std::collections::VecDeque;
+
+use super::connection::RawResponse;
+use super::error::ClientError;
+use super::send_queue::{BATCH_BYTES, SendQueue};
+use super::transaction::{ProducerId, Transactions};
+use super::{Client, Ticket};
+use crate::batch::Compression;
+use crate::common::error::Error;
+use crate::common::record::Record;
+use crate::common::sorted::SortedMap;
+use crate::common::types::{Offset, PartitionId, Timestamp, TopicName, TopicPartition};
+use crate::wire::protocol::error_code;
+use crate::wire::protocol::messages::produce::{
+    PartitionProduceData, PartitionProduceResponse, ProduceRequest, ProduceResponse, TopicProduceData,
+};
+
+/// The size beyond which a request takes no further batches. It is below the 1 MiB of Kafka's `max.request.size`.
+const REQUEST_BYTES: usize = BATCH_BYTES;
+/// The largest batch for a topic whose `max.message.bytes` is unknown. A broker with Kafka's default
+/// `socket.request.max.bytes` closes the connection without an error code if a request exceeds 100 MiB.
+const BATCH_BYTES_MAX: usize = 98 << 20;
+/// The first version of Produce that has the error `INVALID_RECORD`. Earlier brokers answer `CORRUPT_MESSAGE` to a record
+/// without a key for a compacted topic.
+const INVALID_RECORD_FROM: i16 = 8;
+
+/// How many responses in a row must be free of throttling before a [paced](Producer::paced) producer pipelines: at its
+/// start, and after it was throttled.
+const CALM_RESPONSES: (u32, u32) = (1, 64);
+
+/// The point at which [`Producer::send`] returns.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) enum Until {
+    /// Every batch is at least in flight.
+    Sent,
+    /// Every batch is stored.
+    Acknowledged,
+}
+
+/// The handle of a partition's queue in one producer.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct QueueId(usize);
+
+/// A function that gets the partition, the base offset and the tags of each stored batch.
+pub(crate) type OnStored<'a, T> = &'a mut dyn FnMut(PartitionId, Offset, &[T]);
+
+/// A producer that keeps the order of each partition. `T` is the tag by which the caller recognises a record.
+#[derive(Debug)]
+pub(crate) struct Producer<T> {
+    /// The `acks` of Produce requests: -1 for all in-sync replicas, or 1 for the leader.
+    pub(super) acks: i16,
+    /// Whether the producer goes on without idempotence if the broker denies it a producer ID. Before Kafka 2.8, that
+    /// needs the `IdempotentWrite` permission on the cluster. A batch whose outcome is unknown is then not sent again.
+    pub(super) is_idempotence_optional: bool,
+    codec: Compression,
+    pub(crate) transactions: Option<Transactions>,
+    /// The producer ID for the partitions that have none. No such partition has used it before.
+    fresh: Option<ProducerId>,
+    queues: Vec<SendQueue<T>>,
+    queue_ids: SortedMap<TopicPartition, QueueId>,
+    /// The requests in flight, oldest first, each with the indexes of the queues that it has a batch of.
+    in_flight: VecDeque<(Ticket, Vec<usize>)>,
+    /// The records that the broker will never accept. Nothing more is sent until the caller has removed them.
+    pub(crate) rejected: VecDeque<(T, ClientError)>,
+    /// The topic of the last batch that the broker has refused for a reason other than its records.
+    pub(crate) refused_topic: Option<TopicName>,
+    /// For a paced producer, the number of responses that it still awaits one at a time.
+    lockstep: Option<u32>,
+}
+
+impl<T: Copy> Producer<T> {
+    pub(crate) fn new(codec: Compression, transactions: Option<Transactions>) -> Self {
+        Self {
+            acks: -1,
+            is_idempotence_optional: false,
+            codec,
+            fresh: transactions.as_ref().map(|transactions| transactions.producer),
+            transactions,
+            queues: Vec::new(),
+            queue_ids: SortedMap::new(),
+            in_flight: VecDeque::new(),
+            rejected: VecDeque::new(),
+            refused_topic: None,
+            lockstep: None,
+        }
+    }
+
+    /// Makes the producer send one request at a time while the broker throttles it. A broker reads nothing during the
+    /// throttle time (KIP-219), so a second request could time out while it is being written.
+    #[cfg(feature = "kafka")]
+    pub(crate) fn paced(self) -> Self {
+        Self { lockstep: Some(CALM_RESPONSES.0), ..self }
+    }
+
+    /// Sets whether the batches for `topic` are kept back. No request may be in flight when that begins.
+    #[cfg(feature = "kafka")]
+    pub(crate) fn hold(&mut self, topic: &TopicName, is_held: bool) {
+        self.queues.iter_mut().filter(|queue| queue.place.topic == *topic).for_each(|queue| queue.is_held = is_held);
+    }
+
+    fn must_await_response(&self) -> bool {
+        self.lockstep > Some(0) && !self.in_flight.is_empty()
+    }
+
+    /// Returns the queue of a partition.
+    pub(crate) fn queue(&mut self, topic: &TopicName, partition: PartitionId) -> QueueId {
+        *self.queue_ids.entry(TopicPartition { topic: topic.clone(), partition }).or_insert_with_key(|place| {
+            self.queues.push(SendQueue::new(place.clone(), self.codec));
+            QueueId(self.queues.len() - 1)
+        })
+    }
+
+    /// Adds a record to a queue, without I/O. A record without a timestamp gets `now`.
+    #[inline]
+    pub(crate) fn push(&mut self, queue: QueueId, record: &Record<'_>, now: Timestamp, tag: T) {
+        if let Err(error) = self.queues[queue.0].push(record, now, tag) {
+            let (reason, what) = (error.to_string(), "a record cannot be sent".into());
+            self.rejected.push_back((tag, ClientError::refused(error_code::MESSAGE_TOO_LARGE, Some(&reason), what)));
+        }
+    }
+
+    /// Returns the partitions that have unacknowledged batches, unless those are held.
+    pub(crate) fn waiting(&self) -> impl Iterator<Item = &TopicPartition> {
+        self.queues.iter().filter(|queue| !queue.batches.is_empty() && !queue.is_held).map(|queue| &queue.place)
+    }
+
+    /// Sends the queued records. Returns early if a record is [rejected](Self::rejected).
+    ///
+    /// # Errors
+    /// The first error, once no request is in flight. The records stay queued, so the call can be repeated.
+    pub(crate) fn send(
+        &mut self,
+        client: &mut Client,
+        until: Until,
+        stored: OnStored<'_, T>,
+    ) -> Result<(), ClientError> {
+        self.queues.iter_mut().for_each(SendQueue::seal);
+        let mut outcome = Ok(());
+        loop {
+            if outcome.is_ok() && self.rejected.is_empty() {
+                outcome = self.send_ready(client);
+                let is_sent = self.rejected.is_empty() && !self.queues.iter().any(SendQueue::has_unsent);
+                if until == Until::Sent && outcome.is_ok() && is_sent {
+                    return outcome;
+                }
+            }
+            let Some((ticket, queues)) = self.in_flight.pop_front() else { return outcome };
+            outcome = outcome.and(self.receive(client.collect(ticket), &queues, stored));
+        }
+    }
+
+    /// Gives up the requests in flight, because their client is dropped. Their batches will be sent again.
+    pub(crate) fn disconnect(&mut self) {
+        while let Some((_, queues)) = self.in_flight.pop_front() {
+            self.lose(&queues);
+        }
+    }
+
+    /// Returns whether the outcome of every request is known, so that none can still reach a log.
+    pub(crate) fn is_settled(&self) -> bool {
+        self.in_flight.is_empty() && !self.queues.iter().any(|queue| queue.is_in_doubt)
+    }
+
+    /// Removes the rejected records, and the unacknowledged ones of `topic` or of all topics, and passes their tags to
+    /// `see`. The broker may have stored some of them.
+    pub(crate) fn discard(&mut self, topic: Option<&TopicName>, mut see: impl FnMut(T)) {
+        self.disconnect();
+        self.rejected.drain(..).for_each(|(tag, _)| see(tag));
+        let queues = self.queues.iter_mut().filter(|queue| topic.is_none_or(|topic| *topic == queue.place.topic));
+        queues.for_each(|queue| queue.discard(&mut see));
+    }
+
+    /// Submits requests until no queue has a batch that may be sent now.
+    fn send_ready(&mut self, client: &mut Client) -> Result<(), ClientError> {
+        loop {
+            let mut by_leader: SortedMap<i32, Vec<usize>> = SortedMap::new();
+            for index in 0..self.queues.len() {
+                if self.queues[index].ready().is_some() {
+                    self.prepare(client, index)?;
+                    by_leader.entry(client.leader(&self.queues[index].place)?).or_default().push(index);
+                }
+            }
+            if by_leader.is_empty() || !self.rejected.is_empty() || self.must_await_response() {
+                return Ok(());
+            }
+            if let Some(transactions) = &mut self.transactions {
+                transactions.add(client, by_leader.values().flatten().map(|index| &self.queues[*index].place))?;
+            }
+            for (leader, mut queues) in by_leader {
+                queues.sort_by_key(|index| &self.queues[*index].place);
+                let (mut request, mut bytes) = (Vec::new(), 0);
+                for index in queues {
+                    let Some(batch) = self.queues[index].ready() else { continue };
+                    let len = batch.bytes.len();
+                    if bytes > 0 && bytes + len > REQUEST_BYTES {
+                        self.submit(client, leader, std::mem::take(&mut request))?;
+                        bytes = 0;
+                    }
+                    request.push(index);
+                    bytes += len;
+                }
+                self.submit(client, leader, request)?;
+            }
+        }
+    }
+
+    /// Gives a queue with a ready batch a producer ID, and rejects a record that is too large even for a request.
+    fn prepare(&mut self, client: &mut Client, index: usize) -> Result<(), ClientError> {
+        use error_code::CLUSTER_AUTHORIZATION_FAILED as DENIED;
+        if self.queues[index].needs_new_producer() {
+            self.renew_producer(index)?;
+        }
+        let queue = &mut self.queues[index];
+        if queue.producer.is_none() {
+            self.fresh = Some(match self.fresh.map_or_else(|| client.new_producer_id(), Ok) {
+                Err(error) if self.is_idempotence_optional && error.code() == Some(DENIED) => ProducerId::NONE,
+                producer => producer?,
+            });
+            queue.producer = self.fresh;
+        }
+        if queue.is_in_doubt && queue.producer.is_some_and(ProducerId::is_none) {
+            let reason =
+                "a request failed, and repeating it without the IdempotentWrite permission could store them twice";
+            return Err(ClientError::refused(
+                DENIED,
+                Some(reason),
+                format!("records for {} may be missing", queue.place),
+            ));
+        }
+        let (topic, size) = (&queue.place.topic, queue.ready().map_or(0, |batch| batch.bytes.len()));
+        if size > BATCH_BYTES && size > client.topic_metadata(topic)?.batch_bytes {
+            let limit = client.setting(topic, "max.message.bytes")?.and_then(|bytes| bytes.parse().ok());
+            let limit = limit.unwrap_or(BATCH_BYTES_MAX);
+            client.topic_metadata(topic)?.batch_bytes = limit;
+            if size > limit {
+                let reason = Error::RecordTooLarge { topic: topic.to_string(), size, limit }.to_string();
+                let error = refusal(&queue.place, error_code::MESSAGE_TOO_LARGE, Some(&reason));
+                self.reject(index, &error, &[]);
+            }
+        }
+        Ok(())
+    }
+
+    /// Makes a queue start again with a new producer ID.
+    ///
+    /// # Errors
+    /// If the producer is transactional. Its transaction must be aborted.
+    fn renew_producer(&mut self, index: usize) -> Result<(), ClientError> {
+        let queue = &mut self.queues[index];
+        if self.transactions.is_some() {
+            let reason = "it is unknown which of them the broker has stored, so the transaction is aborted";
+            return Err(refusal(&queue.place, error_code::OUT_OF_ORDER_SEQUENCE_NUMBER, Some(reason)));
+        }
+        queue.forget_producer();
+        self.fresh = None;
+        Ok(())
+    }
+
+    /// Sends one request with the ready batches of `queues`, which are sorted by topic.
+    fn submit(&mut self, client: &mut Client, leader: i32, mut queues: Vec<usize>) -> Result<(), ClientError> {
+        if self.must_await_response() {
+            return Ok(());
+        }
+        // A queue stops pipelining when its last acknowledgement gets too old, which may have happened just now.
+        queues.retain(|index| {
+            let queue = &mut self.queues[*index];
+            let producer = queue.ready().and(queue.producer);
+            producer.inspect(|producer| queue.start_sending(*producer, self.transactions.is_some())).is_some()
+        });
+        if queues.is_empty() {
+            return Ok(());
+        }
+        let partition = |index: &usize| PartitionProduceData {
+            index: self.queues[*index].place.partition.cast_signed(),
+            records: Some(self.queues[*index].last_sent()),
+            ..Default::default()
+        };
+        let name = |index: &usize| self.queues[*index].place.topic.as_str();
+        let topic = |queues: &[usize]| TopicProduceData {
+            name: name(&queues[0]).into(),
+            partition_data: queues.iter().map(partition).collect(),
+            ..Default::default()
+        };
+        let request = ProduceRequest {
+            transactional_id: self.transactions.as_ref().map(|it| it.transactional_id.as_str().into()),
+            acks: self.acks,
+            timeout_ms: client.broker_timeout_ms(),
+            topic_data: queues.chunk_by(|one, next| name(one) == name(next)).map(topic).collect(),
+            ..Default::default()
+        };
+        match client.submit(leader, &request, 9) {
+            Ok(ticket) => self.in_flight.push_back((ticket, queues)),
+            Err(error) => {
+                self.lose(&queues);
+                return Err(error);
+            }
+        }
+        Ok(())
+    }
+
+    /// Notes that a request with batches of `queues` will get no response.
+    fn lose(&mut self, queues: &[usize]) {
+        self.lockstep = self.lockstep.map(|_| CALM_RESPONSES.1);
+        for index in queues {
+            self.queues[*index].answered(true);
+            self.queues[*index].fail(true);
+        }
+    }
+
+    /// Applies the response to a request with batches of `queues`, and returns its first error.
+    fn receive(
+        &mut self,
+        answer: Result<RawResponse, ClientError>,
+        queues: &[usize],
+        stored: OnStored<'_, T>,
+    ) -> Result<(), ClientError> {
+        let answer = answer.inspect_err(|_| self.lose(queues))?;
+        let response: ProduceResponse<'_> = answer.read().inspect_err(|_| self.lose(queues))?;
+        let is_throttled = response.throttle_time_ms > 0;
+        self.lockstep = self.lockstep.map(|left| if is_throttled { CALM_RESPONSES.1 } else { left.saturating_sub(1) });
+        let mut results = SortedMap::new();
+        for topic in &response.responses {
+            results.extend(topic.partition_responses.iter().map(|it| ((&*topic.name, it.index.cast_unsigned()), it)));
+        }
+        let mut outcome = Ok(());
+        for &index in queues {
+            let place = &self.queues[index].place;
+            outcome = outcome.and(match results.get(&(place.topic.as_str(), place.partition)) {
+                Some(result) => self.apply(index, result, answer.version, stored),
+                None => {
+                    let error = answer.unexpected(format!("no result for {place}"));
+                    self.lose(&[index]);
+                    Err(error)
+                }
+            });
+        }
+        outcome
+    }
+
+    /// Applies the result for the oldest batch in flight of one queue.
+    fn apply(
+        &mut self,
+        index: usize,
+        result: &PartitionProduceResponse<'_>,
+        version: i16,
+        stored: OnStored<'_, T>,
+    ) -> Result<(), ClientError> {
+        use error_code::{
+            CORRUPT_MESSAGE, DUPLICATE_SEQUENCE_NUMBER, INVALID_PRODUCER_EPOCH, INVALID_RECORD, INVALID_TIMESTAMP,
+            MESSAGE_TOO_LARGE, NONE, OUT_OF_ORDER_SEQUENCE_NUMBER, RECORD_LIST_TOO_LARGE, UNKNOWN_PRODUCER_ID,
+        };
+        let (queue, code) = (&mut self.queues[index], result.error_code);
+        let is_out_of_sequence =
+            matches!(code, OUT_OF_ORDER_SEQUENCE_NUMBER | UNKNOWN_PRODUCER_ID | INVALID_PRODUCER_EPOCH);
+        let is_invalid = matches!(code, MESSAGE_TOO_LARGE | RECORD_LIST_TOO_LARGE | INVALID_TIMESTAMP | INVALID_RECORD);
+        let is_refused = is_out_of_sequence
+            || is_invalid
+            || matches!(code, CORRUPT_MESSAGE | error_code::TOPIC_AUTHORIZATION_FAILED);
+        if !queue.answered(!is_refused) {
+            return Ok(());
+        }
+        if matches!(code, NONE | DUPLICATE_SEQUENCE_NUMBER) {
+            stored(queue.place.partition, result.base_offset.try_into().unwrap_or(0), &queue.acknowledge().tags);
+            return Ok(());
+        }
+        queue.fail(!is_refused);
+        let mut lacks_key = false;
+        if code == CORRUPT_MESSAGE && version < INVALID_RECORD_FROM {
+            queue.batches[0].visit(|record| lacks_key |= record.key.is_none());
+        }
+        let hint = lacks_key
+            .then_some("CORRUPT_MESSAGE, with which this broker refuses a record without a key for a compacted topic");
+        let error = refusal(&queue.place, code, result.error_message.as_deref().or(hint));
+        if is_invalid || lacks_key {
+            let named: Vec<i32> = result.record_errors.iter().map(|record| record.batch_index).collect();
+            self.reject(index, &error, &named);
+            return Ok(());
+        }
+        self.refused_topic = Some(queue.place.topic.clone());
+        if is_out_of_sequence && self.transactions.is_none() {
+            // The broker has lost the producer's state, for example with a deleted topic. If it refuses a new producer
+            // too, the caller must back off.
+            let has_progressed = queue.has_progressed();
+            self.renew_producer(index)?;
+            if has_progressed {
+                return Ok(());
+            }
+        }
+        Err(error)
+    }
+
+    fn reject(&mut self, index: usize, error: &ClientError, named: &[i32]) {
+        let tags = self.queues[index].reject(error, named);
+        self.rejected.extend(tags.into_iter().map(|tag| (tag, error.duplicate())));
+    }
+}
+
+fn refusal(place: &TopicPartition, code: i16, reason: Option<&str>) -> ClientError {
+    ClientError::refused(code, reason, format!("records for {place} were rejected"))
+}

@@ -1,0 +1,143 @@
+//! The client side of SASL authentication, with SCRAM or PLAIN.
+
+use std::fmt;
+use std::time::Duration;
+
+use base64::Engine;
+use base64::engine::general_purpose::STANDARD_NO_PAD;
+
+use super::connection::{Access, BrokerConnection};
+use super::error::{ClientError, Mismatch};
+use crate::net::security::random::random;
+use crate::net::security::sasl::SaslMechanism;
+use crate::net::security::scram::client;
+use crate::platform::time::Deadline;
+use crate::wire::protocol::error_code;
+use crate::wire::protocol::messages::sasl::{
+    SaslAuthenticateRequest, SaslAuthenticateResponse, SaslHandshakeRequest, SaslHandshakeResponse,
+};
+
+/// Number of random bytes in the client's SCRAM nonce.
+const NONCE_LEN: usize = 24;
+
+/// The SASL credentials of a client.
+#[derive(Clone)]
+pub struct Login {
+    /// The user name.
+    pub user: String,
+    /// The password.
+    pub password: String,
+    /// The SASL mechanism. [`SaslMechanism::Plain`] sends the password in clear text, so use it only with TLS.
+    pub mechanism: SaslMechanism,
+}
+
+/// Formats the credentials without the password, so that it cannot end up in logs.
+impl fmt::Debug for Login {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Login").field("user", &self.user).field("mechanism", &self.mechanism).finish_non_exhaustive()
+    }
+}
+
+impl BrokerConnection {
+    /// Logs in or re-authenticates, if that is due.
+    ///
+    /// # Errors
+    /// [`ClientError`]. The connection is unusable afterwards.
+    pub(super) fn authenticate(&mut self, login: Option<&Login>) -> Result<(), ClientError> {
+        let is_in = match self.access {
+            Access::Untried => false,
+            Access::Answered => true,
+            Access::Until(end) => end.left().is_some(),
+        };
+        if let Some(login) = login.filter(|_| !is_in) {
+            self.access = Access::Until(self.log_in(login)?);
+        }
+        Ok(())
+    }
+
+    /// Explains the failure of the first request after ApiVersions: a broker that requires a login closes the connection.
+    pub(super) fn explain_first<T>(&mut self, answer: Result<T, ClientError>) -> Result<T, ClientError> {
+        if matches!(self.access, Access::Untried) {
+            self.access = Access::Answered;
+            return answer.map_err(|error| error.or_mismatch(Mismatch::WantsLogin));
+        }
+        answer
+    }
+
+    /// Authenticates or re-authenticates, and returns the deadline for the next re-authentication.
+    ///
+    /// # Errors
+    /// [`ClientError`]. The connection is unusable afterwards.
+    fn log_in(&mut self, login: &Login) -> Result<Deadline, ClientError> {
+        let mechanism = login.mechanism.as_str();
+        let answer = self.request(&SaslHandshakeRequest { mechanism: mechanism.into(), ..Default::default() }, 1)?;
+        let response: SaslHandshakeResponse<'_> = answer.read()?;
+        match response.error_code {
+            error_code::ILLEGAL_SASL_STATE => return Err(answer.mismatch(Mismatch::KnowsNoLogins)),
+            error_code::UNSUPPORTED_SASL_MECHANISM => {
+                return Err(answer.mismatch(Mismatch::Mechanism { known: response.mechanisms.join(", ") }));
+            }
+            code => ClientError::check(code, None, || format!("logging in with {mechanism}"))?,
+        }
+        let lifetime = match login.mechanism.scram_hash() {
+            None => self.send_token(login, &format!("\0{}\0{}", login.user, login.password))?.1,
+            Some(hash) => {
+                let random = random::<NONCE_LEN>().map_err(|error| answer.unexpected(error.to_string()))?;
+                let first = client::first(&login.user, &STANDARD_NO_PAD.encode(random));
+                let (theirs, _) = self.send_token(login, &first)?;
+                let proof = client::last(hash, login.password.as_bytes(), &first, &theirs);
+                let proof = proof.ok_or_else(|| answer.unexpected(format!("invalid {mechanism} challenge")))?;
+                let (theirs, lifetime) = self.send_token(login, &proof.message)?;
+                if theirs != proof.expected {
+                    return Err(answer.unexpected("invalid SCRAM server signature; the peer may be an impostor".into()));
+                }
+                lifetime
+            }
+        };
+        // Re-authenticate 10% early, because the broker closes the connection at the first request after expiry.
+        Ok(lifetime.map_or(Deadline::never(), |lifetime| Deadline::after(lifetime - lifetime / 10)))
+    }
+
+    /// Sends one message of the SASL exchange in a SaslAuthenticate request. Returns the broker's reply, and the time
+    /// for which the login stays valid, if the broker limits it.
+    fn send_token(&mut self, login: &Login, token: &str) -> Result<(String, Option<Duration>), ClientError> {
+        let request = SaslAuthenticateRequest { auth_bytes: token.as_bytes().into(), ..Default::default() };
+        let answer = self.request(&request, 2)?;
+        let response: SaslAuthenticateResponse<'_> = answer.read()?;
+        let what = || format!("logging in as {}", login.user);
+        ClientError::check(response.error_code, response.error_message.as_deref(), what)?;
+        let lifetime = u64::try_from(response.session_lifetime_ms).ok().filter(|ms| *ms > 0);
+        let theirs =
+            String::from_utf8(response.auth_bytes.into_owned()).map_err(|e| answer.unexpected(e.to_string()))?;
+        Ok((theirs, lifetime.map(Duration::from_millis)))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::net::TcpStream;
+
+    use super::*;
+    use crate::broker::Broker;
+    use crate::broker::auth::principal::Principal;
+    use crate::net::security::sasl::Sasl;
+    use crate::remote::client::Client;
+
+    /// A super user must be able to log in while the ACLs are stale, in order to repair the cluster.
+    #[test]
+    fn super_user_logs_in_while_access_settings_are_stale() {
+        let broker = Broker::builder().in_memory().super_users([Principal::user("root")]).open().expect("opened");
+        let port = broker.port().sasl(Sasl::scram()).allow_insecure().listen("127.0.0.1:0").expect("a port");
+        let names = ["root", "shop"];
+        names.iter().for_each(|name| broker.users().add(name, "open sesame").expect("added"));
+        broker.registry().context().guard.set_stale(true);
+        let is_served = names.map(|name| {
+            let dial = |address: &str, _| Ok(Box::new(TcpStream::connect(address)?) as _);
+            let mechanism = SaslMechanism::ScramSha256;
+            let login = Login { user: name.into(), password: "open sesame".into(), mechanism };
+            Client::connect(vec![port.addr().to_string()], Box::new(dial), Some(login)).is_ok()
+        });
+        assert_eq!(is_served, [true, false]);
+        broker.as_principal(Principal::user("root")).expect("a super user is not blocked");
+    }
+}

@@ -1,0 +1,91 @@
+//! Consumer groups over the Kafka protocol: a session thread for each member, and group administration.
+
+mod session;
+mod admin;
+
+use std::sync::{Arc, Weak};
+
+use crate::admin::groups::RemoteGroups;
+use crate::broker::Broker;
+use crate::broker::extensions::BrokerService;
+use crate::broker::group::remote::admin_messages::{GroupAdminRequest, GroupAdminResponse};
+use crate::broker::group::remote::client::{GroupTransport, Mailbox};
+use crate::broker::group::remote::mailboxes::Mailboxes;
+use crate::broker::group::resume::ResumePoints;
+use crate::common::error::{Error, Result};
+use crate::platform::time::Deadline;
+use crate::remote::connector::{Connector, Target};
+use crate::remote::groups::admin::GroupAdmin;
+use crate::remote::groups::session::SessionContext;
+use crate::remote::replication::RemoteBroker;
+use crate::remote::topics::TopicMirror;
+use crate::wire::native::NativeRequest;
+use crate::wire::native::groups::GroupRequest;
+
+/// The transport that connects a remote broker's consumers to their coordinators.
+struct KafkaGroups {
+    context: Arc<SessionContext>,
+    mailboxes: Arc<Mailboxes>,
+}
+
+/// Makes the consumers and group handles of `broker` use the Kafka protocol.
+pub(super) fn install(
+    broker: &Broker,
+    remote: &RemoteBroker,
+    connector: &Connector,
+    mirror: &Arc<TopicMirror>,
+) -> Arc<dyn BrokerService> {
+    let context = Arc::new(SessionContext::new(connector, mirror, broker.registry()));
+    let groups = Arc::new(KafkaGroups { context, mailboxes: Arc::default() });
+    let transport: Weak<KafkaGroups> = Arc::downgrade(&groups);
+    broker.cluster_hooks().set_group_transport(transport);
+    let admin = GroupAdmin { connector: connector.clone(), mailboxes: Arc::clone(&groups.mailboxes) };
+    remote.offer::<dyn RemoteGroups>(Arc::new(admin));
+    groups
+}
+
+impl GroupTransport for KafkaGroups {
+    fn start_session(&self, mailbox: Arc<Mailbox>) {
+        self.mailboxes.add(&mailbox);
+        session::spawn(Arc::clone(&self.context), &mailbox);
+    }
+
+    /// Always fails, because group handles use [`RemoteGroups`] instead.
+    fn ask(&self, _: GroupAdminRequest) -> Result<GroupAdminResponse> {
+        Err(Error::NotCoordinator { what: "the groups".into() })
+    }
+
+    fn resume_points(&self, group: &str) -> Option<Result<ResumePoints>> {
+        let connector = &self.context.connector;
+        let request = NativeRequest::Group(GroupRequest::ResumePoints { group: group.into() });
+        connector
+            .is_headwater()
+            .then(|| connector.native("looking up the group's position", Target::Coordinator, &request))
+    }
+
+    fn wait_for_leaving(&self, group: &str) {
+        self.mailboxes.wait_for_leaving_of(group);
+    }
+}
+
+impl BrokerService for KafkaGroups {
+    fn end(&self) {
+        self.mailboxes.leave_all();
+    }
+
+    fn settle(&self) {
+        // A member finishes its current request, and then sends the one with which it leaves.
+        let timeout = self.context.connector.request_timeout().saturating_mul(2);
+        self.mailboxes.wait_for_leaving_until(Deadline::after(timeout));
+    }
+
+    fn wait_ended(&self) {
+        self.mailboxes.wait_for_leaving();
+    }
+}
+
+impl std::fmt::Debug for KafkaGroups {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("KafkaGroups").field("mailboxes", &self.mailboxes).finish_non_exhaustive()
+    }
+}

@@ -1,0 +1,109 @@
+//! Finds the addresses of partition leaders, for the sender and the fetcher.
+
+use std::time::Duration;
+
+use super::listing::substitute_id;
+use super::topics::TopicMirror;
+use crate::common::error::Error;
+use crate::common::sorted::{SortedMap, SortedSet};
+use crate::common::types::{TopicId, TopicPartition};
+use crate::remote::client::Client;
+use crate::remote::client::error::ClientError;
+use crate::wire::protocol::error_code;
+
+/// The time without work after which a thread for one leader ends and closes its connection.
+pub(super) const IDLE_MAX: Duration = Duration::from_secs(60);
+
+/// A partition of one incarnation of a topic.
+#[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Debug)]
+pub(super) struct Place {
+    pub(super) topic_id: TopicId,
+    pub(super) name: TopicPartition,
+}
+
+impl Place {
+    /// Returns whether the broker knows the topic by its ID.
+    pub(super) fn has_id(&self) -> bool {
+        self.topic_id != substitute_id(&self.name.topic)
+    }
+
+    pub(super) fn deleted(&self) -> Error {
+        Error::TopicDeleted { topic: self.name.topic.to_string() }
+    }
+}
+
+/// The result of looking for a partition's leader.
+pub(super) enum Route {
+    /// The leader's address.
+    Leader(String),
+    /// There is no leader now, for this reason.
+    Unknown(ClientError),
+    /// Requests for the partition cannot succeed.
+    Failed(Error),
+}
+
+impl TopicMirror {
+    /// Asks once for the leaders of `places`, and returns a route for each.
+    pub(super) fn find_leaders(&self, places: &[Place]) -> Vec<Route> {
+        let found = self.connector.attempt(|client| {
+            let mut errors = SortedMap::new();
+            for topic in places.iter().map(|place| &place.name.topic).collect::<SortedSet<_>>() {
+                match client.refresh_metadata(Some(&[topic])) {
+                    Ok(()) => {}
+                    Err(error) if error.code().is_some() => drop(errors.insert(topic, error)),
+                    Err(error) => return Err(error),
+                }
+            }
+            let mut routes = Vec::new();
+            for place in places {
+                let leader = match errors.get(&place.name.topic) {
+                    Some(error) => Err(error.duplicate()),
+                    None => leader_of(client, place),
+                };
+                routes.push(match leader {
+                    Ok(node) => Route::Leader(client.address_of(Some(node)).into()),
+                    Err(error) => self.explain(client, place, error)?,
+                });
+            }
+            // A node that is cut off from its cluster knows no leaders, so the next attempt should ask another.
+            match routes.iter().all(|route| matches!(route, Route::Unknown(error) if error.may_pass())) {
+                true if let Some(Route::Unknown(error)) = routes.first() => Err(error.duplicate()),
+                _ => Ok(routes),
+            }
+        });
+        found.unwrap_or_else(|error| {
+            let route = |_| match error.may_pass() && !self.connector.is_closed() {
+                true => Route::Unknown(error.duplicate()),
+                false => Route::Failed(self.connector.error(error.duplicate())),
+            };
+            places.iter().map(route).collect()
+        })
+    }
+
+    /// Decides whether the reason for which a partition has no leader will pass.
+    fn explain(&self, client: &mut Client, place: &Place, error: ClientError) -> Result<Route, ClientError> {
+        if error.may_pass() {
+            return Ok(Route::Unknown(error));
+        }
+        // The topic is deleted, or this node has not heard of it yet.
+        let topic = &place.name.topic;
+        let is_listed = || self.id_of(topic) == Some(place.topic_id);
+        let reloaded = if is_listed() { self.reload(client, Some(topic))? } else { Ok(()) };
+        Ok(match reloaded {
+            Err(failure) => Route::Failed(failure),
+            Ok(()) if is_listed() => Route::Unknown(error),
+            Ok(()) => Route::Failed(place.deleted()),
+        })
+    }
+}
+
+/// Returns the node ID of a partition's leader, from the client's cache if that has the topic.
+pub(super) fn leader_of(client: &mut Client, place: &Place) -> Result<i32, ClientError> {
+    let refusal = |code| ClientError::refused(code, None, place.name.to_string());
+    let topic = client.topic_metadata(&place.name.topic)?;
+    match topic.leaders.get(place.name.partition as usize) {
+        _ if topic.id.0 != 0 && topic.id != place.topic_id => Err(refusal(error_code::UNKNOWN_TOPIC_ID)),
+        Some(leader) if *leader >= 0 => Ok(*leader),
+        _ => Err(refusal(error_code::LEADER_NOT_AVAILABLE)),
+    }
+}

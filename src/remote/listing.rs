@@ -1,0 +1,107 @@
+//! Asks a remote broker for its topics and their settings.
+
+use std::hash::Hasher;
+use std::sync::Arc;
+
+use siphasher::sip128::{Hasher128, SipHasher13};
+
+use super::connector::{Target, ask};
+use crate::broker::topic::metadata::Entry;
+use crate::common::config::TopicConfig;
+use crate::common::config::topic_settings::Setting;
+use crate::common::error::Result;
+use crate::common::sorted::{SortedMap, SortedSet};
+use crate::common::types::{TopicId, TopicName};
+use crate::remote::client::Client;
+use crate::remote::client::error::ClientError;
+use crate::wire::native::NativeRequest;
+use crate::wire::native::topics::{TopicList, TopicRequest};
+use crate::wire::protocol::error_code;
+use crate::wire::protocol::messages::metadata::{MetadataRequest, MetadataRequestTopic, MetadataResponse};
+
+/// The topics that a broker has described.
+#[derive(Default)]
+pub(super) struct Listing {
+    pub(super) topics: SortedMap<TopicName, Entry>,
+    /// The requested names that the client may not describe.
+    pub(super) denied: SortedSet<TopicName>,
+    pub(super) is_standalone: bool,
+}
+
+/// Returns the ID that stands for a topic of a broker without topic IDs.
+pub(super) fn substitute_id(name: &TopicName) -> TopicId {
+    let mut hasher = SipHasher13::new();
+    hasher.write(name.as_str().as_bytes());
+    TopicId(hasher.finish128().as_u128())
+}
+
+/// Asks a Headwater broker for the topics `names` and, with `all`, for the others too.
+pub(super) fn from_headwater(
+    client: &mut Client,
+    names: &[TopicName],
+    all: bool,
+) -> Result<Result<Listing>, ClientError> {
+    let request = TopicRequest::List { names: names.iter().map(TopicName::to_string).collect(), all };
+    let list = ask::<TopicList>(client, Target::Coordinator, &NativeRequest::Topic(request))?;
+    Ok(list.map(|TopicList { is_cluster, topics, denied }| {
+        let topics = topics.into_iter().filter_map(|(name, id, config)| {
+            Some((TopicName::new_for_users(&name).ok()?, Entry { id, config: Arc::new(config.load_known()) }))
+        });
+        let denied = denied.iter().filter_map(|name| TopicName::new(name).ok()).collect();
+        Listing { topics: topics.collect(), denied, is_standalone: !is_cluster }
+    }))
+}
+
+/// Asks any Kafka broker for the topics `names`, or for all if that is `None`. Their settings are those that `known`
+/// returns, or the defaults.
+pub(super) fn from_kafka(
+    client: &mut Client,
+    names: Option<&[TopicName]>,
+    known: impl Fn(&TopicName) -> Option<Entry>,
+) -> Result<Listing, ClientError> {
+    let topic = |name: &TopicName| MetadataRequestTopic { name: Some(name.to_string().into()), ..Default::default() };
+    let topics = names.map(|names| names.iter().map(topic).collect());
+    let request = MetadataRequest { topics, allow_auto_topic_creation: false, ..Default::default() };
+    let answer = client.request(None, &request, 12)?;
+    let response: MetadataResponse<'_> = answer.read()?;
+    if response.brokers.is_empty() {
+        let reason = Some("the broker has no metadata yet");
+        return Err(ClientError::refused(error_code::LEADER_NOT_AVAILABLE, reason, client.address_of(None).into()));
+    }
+    let mut listing = Listing::default();
+    for topic in response.topics.iter().filter(|topic| !topic.is_internal) {
+        let Ok(name) = TopicName::new_for_users(topic.name.as_deref().unwrap_or_default()) else { continue };
+        match topic.error_code {
+            error_code::NONE if !topic.partitions.is_empty() => {
+                let id = Some(TopicId(u128::from_be_bytes(topic.topic_id))).filter(|id| id.0 != 0);
+                let id = id.unwrap_or_else(|| substitute_id(&name));
+                let known = known(&name).filter(|known| known.id == id);
+                let mut config = known.map(|known| TopicConfig::clone(&known.config)).unwrap_or_default();
+                // A broker may not have heard of new partitions yet.
+                config.partitions = config.partitions.max(topic.partitions.len().try_into().unwrap_or(u32::MAX));
+                listing.topics.insert(name, Entry { id, config: Arc::new(config) });
+            }
+            error_code::NONE | error_code::UNKNOWN_TOPIC_OR_PARTITION | error_code::INVALID_TOPIC_EXCEPTION => {}
+            error_code::TOPIC_AUTHORIZATION_FAILED => drop(listing.denied.insert(name)),
+            code if names.is_some() => return Err(ClientError::refused(code, None, format!("topic {name}"))),
+            _ => listing.topics.extend(known(&name).map(|known| (name, known))),
+        }
+    }
+    Ok(listing)
+}
+
+/// Replaces the settings in `entry` with those of the broker, if it tells them to this client.
+pub(super) fn load_settings(client: &mut Client, name: &TopicName, entry: &mut Entry) -> Result<(), ClientError> {
+    let settings = match client.describe_settings(name.as_str()) {
+        Err(error) if !error.may_pass() => return Ok(()),
+        settings => settings?,
+    };
+    let mut config = TopicConfig { partitions: entry.config.partitions, ..TopicConfig::default() };
+    for described in settings {
+        let differs = |setting: &&Setting| described.is_own || setting.default_value() != described.value;
+        // Apache Kafka may report settings and values that Headwater does not know.
+        let _ = Setting::find(&described.name).filter(differs).map(|it| it.set(&mut config, &described.value));
+    }
+    entry.config = Arc::new(config);
+    Ok(())
+}

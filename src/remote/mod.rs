@@ -1,0 +1,41 @@
+//! A [`Broker`](crate::Broker) without data of its own, which uses another broker over the Kafka protocol.
+//!
+//! It is a broker in memory whose topic list mirrors that of the other broker. The hooks through which a cluster takes
+//! over appends, reads and groups (see [`cluster_hooks`](crate::broker::cluster_hooks)) send Kafka requests instead, so
+//! producers and consumers work unchanged. What Kafka has no form for goes through [Native](crate::wire::native).
+//!
+//! Everything here blocks, on the caller's thread or on threads that end when the [`Connector`](connector::Connector)
+//! closes.
+
+#[cfg_attr(
+    not(feature = "kafka"),
+    allow(dead_code, unreachable_pub, unused_imports, reason = "only the feature `kafka` exports the client")
+)]
+pub mod client;
+pub(crate) mod dial;
+pub(crate) mod connector;
+mod listing;
+pub(crate) mod topics;
+mod topic_changes;
+mod leaders;
+mod send_queue;
+mod produce;
+mod sender;
+mod fetch_session;
+mod fetch;
+mod fetcher;
+mod partition;
+mod replication;
+mod queues;
+mod groups;
+mod access;
+mod open;
+pub(crate) mod builder;
+
+use crate::common::error::{Error, Result};
+
+/// Starts a thread of a remote broker. Nothing waits for it, so it must end by itself once the connector is closed.
+fn spawn(name: &str, work: impl FnOnce() + Send + 'static) -> Result<()> {
+    let started = std::thread::Builder::new().name(name.into()).spawn(work);
+    started.map(drop).map_err(|error| Error::io("start the thread", name, error))
+}

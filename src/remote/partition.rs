@@ -1,0 +1,135 @@
+//! One partition of a remote broker, as its local proxy log sees it.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use super::connector::{Target, ask};
+use super::fetch::{fetch, list_offset, log_range};
+use super::fetch_session::FetchSession;
+use super::fetcher::Fetcher;
+use super::leaders::{Place, leader_of};
+use super::sender::Sender;
+use super::topics::TopicMirror;
+use crate::batch::{BatchView, compression};
+use crate::broker::auth::resource::Operation;
+use crate::broker::partition::producer_state::state::ProducerEntry;
+use crate::broker::partition::replication::ReplicaFetcher;
+use crate::common::config::Start;
+use crate::common::error::{Error, Result};
+use crate::common::types::{Offset, Timestamp};
+use crate::log::proxy::{FetchResult, PrefetchBuffer, Received, RemoteFetcher};
+use crate::remote::client::Client;
+use crate::remote::client::error::ClientError;
+use crate::wire::native::NativeRequest;
+use crate::wire::native::producers::ProducerRequest;
+use crate::wire::protocol::error_code;
+
+/// The size of a fetch that looks for one record.
+const PEEK_BYTES: usize = 16 << 10;
+
+#[derive(Debug)]
+pub(super) struct RemotePartition {
+    pub(super) place: Place,
+    pub(super) mirror: Arc<TopicMirror>,
+    pub(super) fetcher: Arc<Fetcher>,
+    pub(super) sender: Arc<Sender>,
+}
+
+impl RemotePartition {
+    /// Calls `ask` with a client and the partition's leader, and retries until the request timeout.
+    fn ask_leader<T>(
+        &self,
+        what: &'static str,
+        operation: Operation,
+        mut ask: impl FnMut(&mut Client, i32) -> Result<T, ClientError>,
+    ) -> Result<T> {
+        let (place, topic) = (&self.place, &self.place.name.topic);
+        self.mirror.connector.call(what, |client| {
+            // The client's cache may have an earlier topic of this name.
+            let leader = leader_of(client, place).or_else(|_| {
+                client.forget_leaders();
+                leader_of(client, place)
+            });
+            let outcome = leader.and_then(|leader| ask(client, leader));
+            match self.mirror.typed(operation, topic, outcome)? {
+                Err(Error::UnknownTopic { .. }) => match self.mirror.reload(client, Some(topic))? {
+                    Err(error) => Ok(Err(error)),
+                    Ok(()) if self.mirror.id_of(topic) != Some(place.topic_id) => Ok(Err(place.deleted())),
+                    // The node has not heard of the topic yet.
+                    Ok(()) => Err(ClientError::refused(error_code::LEADER_NOT_AVAILABLE, None, place.name.to_string())),
+                },
+                outcome => Ok(outcome),
+            }
+        })?
+    }
+}
+
+impl RemoteFetcher for RemotePartition {
+    fn read_ahead(&self) -> usize {
+        self.mirror.connector.settings().read_ahead
+    }
+
+    fn start_prefetch(&self, feed: Arc<PrefetchBuffer>) {
+        self.fetcher.start(self.place.clone(), feed);
+    }
+
+    fn offset_of(&self, start: Start) -> Result<FetchResult<Offset>> {
+        let (log, found) = self.ask_leader("looking up an offset", Operation::Describe, |client, leader| {
+            let log = log_range(client, Some(leader), &self.place)?;
+            let Start::Timestamp(time) = start else { return Ok((log, None)) };
+            Ok((log, list_offset(client, Some(leader), &self.place, time.0.max(0))?))
+        })?;
+        let answer = match start {
+            Start::Earliest => log.start,
+            Start::Latest | Start::Timestamp(_) => found.unwrap_or(log.end),
+            Start::Offset(offset) if (log.start..=log.end).contains(&offset) => offset,
+            Start::Offset(offset) => {
+                let partition = self.place.name.clone();
+                return Err(Error::OffsetOutOfRange { partition, offset, first: log.start, end: log.end });
+            }
+        };
+        Ok(FetchResult { log, answer })
+    }
+
+    fn time_of_next(&self, from: Offset) -> Result<FetchResult<Option<Timestamp>>> {
+        let FetchResult { log, .. } = self.offset_of(Start::Offset(from))?;
+        let (mut next, mut answer) = (from, None);
+        while answer.is_none() && next < log.end {
+            let fetched = self.ask_leader("reading a timestamp", Operation::Read, |client, leader| {
+                let (session, wanted) = (&mut FetchSession::default(), [(&self.place, next)]);
+                fetch(client, session, Some(leader), &wanted, PEEK_BYTES, Duration::ZERO)?.remove(0).transpose()
+            })?;
+            let Some(fetched) = fetched.filter(|fetched| fetched.next > next) else { break };
+            (answer, next) = (fetched.batches.iter().find_map(|batch| first_time(batch, from)), fetched.next);
+        }
+        Ok(FetchResult { log, answer })
+    }
+}
+
+/// Returns the timestamp of the first record of `batch` at or after `from`. A reader reports undecodable batches.
+fn first_time(batch: &Received, from: Offset) -> Option<Timestamp> {
+    let view = BatchView::parse(&batch.bytes).ok()?;
+    let inflated = if batch.is_compressed { Some(compression::inflate(&view).ok()?) } else { None };
+    let view = inflated.as_deref().map_or(Ok(view), BatchView::parse).ok()?;
+    Some(view.records_from(from).next()?.ok()?.timestamp)
+}
+
+impl ReplicaFetcher for RemotePartition {
+    fn wait_for_room(&self) -> Result<()> {
+        self.sender.wait_for_room()
+    }
+
+    fn producer_entry(&self, ids: &[i64], epoch: i16) -> Result<Result<ProducerEntry, i16>> {
+        let (place, is_durable) =
+            ((self.place.topic_id, self.place.name.partition), self.sender.is_durable(self.place.topic_id));
+        let request = NativeRequest::Producer(ProducerRequest::Entry { place, ids: ids.to_vec(), epoch, is_durable });
+        self.ask_leader("looking up a producer's sequence", Operation::Write, |client, leader| {
+            match ask(client, Target::Node(leader), &request)? {
+                Err(Error::UnknownTopic { topic }) => {
+                    Err(ClientError::refused(error_code::UNKNOWN_TOPIC_ID, None, topic))
+                }
+                reply => Ok(reply),
+            }
+        })?
+    }
+}

@@ -1,0 +1,183 @@
+//! The threads that send the calls of a worker session. Calls that are submitted during a request share the next one.
+
+use crate::common::error::{Error, Result};
+use crate::common::types::TopicPartition;
+use crate::platform::time::Deadline;
+use crate::queue::remote::call::{Answer, Call, DeliveryKey, RemoteJob};
+use crate::queue::store::job_record::JobRecord;
+use crate::remote::queues::channel::{CLOSED, Channel, Failure, RETRY_DELAY};
+use crate::remote::queues::session::{Kind, Session, Stage, Submitted};
+use crate::wire::native::queue::{
+    CALLS_MAX, DeliveredJob, SessionId, WorkerAnswer, WorkerCall, WorkerOperation, WorkerReply,
+};
+
+/// The most quick calls in a request. Each may have the text of an error, and all must fit into an RPC frame.
+const QUICK_CALLS_MAX: usize = CALLS_MAX / 2;
+
+struct Lane<'a> {
+    session: &'a Session,
+    index: usize,
+    sequence: u64,
+    channel: Channel,
+}
+
+/// The result of a request, after any retries.
+enum Outcome {
+    Answers(Vec<WorkerAnswer>),
+    /// The session has ended. Unless that `is_certain` to have happened first, the calls may have taken effect.
+    Lost {
+        is_certain: bool,
+    },
+}
+
+/// Sends the calls of `kind` in the lane `index`, until the link closes.
+pub(super) fn run(session: &Session, kind: Kind, index: usize) {
+    let mut lane = Lane { session, index, sequence: 0, channel: Channel::new(session.connector.attempt_timeout()) };
+    let calls_max = match kind {
+        Kind::Quick => QUICK_CALLS_MAX,
+        Kind::Ack => CALLS_MAX,
+        Kind::Slow => 1,
+    };
+    let mut state = session.state.lock();
+    while state.stage < Stage::Ending {
+        let backlog = &mut state.backlogs[kind as usize];
+        if backlog.calls.is_empty() {
+            session.submitted[kind as usize].wait(&mut state);
+            continue;
+        }
+        let calls = Vec::from_iter(backlog.calls.drain(..calls_max.min(backlog.calls.len())));
+        backlog.busy += 1;
+        drop(state);
+        lane.answer(calls);
+        state = session.state.lock();
+        state.backlogs[kind as usize].busy -= 1;
+        state.received[index] = lane.sequence;
+        if state.stage > Stage::Open {
+            session.changed.notify_all();
+        }
+    }
+    let id = state.id;
+    drop(state);
+    if kind == Kind::Quick {
+        if let Some(id) = id {
+            // If this fails, the session ends with the connection of its heartbeats.
+            let end = session.request(WorkerOperation::End { session: id, is_orderly: true });
+            let _ = lane.channel.send(&session.connector, &end);
+        }
+        session.state.lock().stage = Stage::Closed;
+        session.changed.notify_all();
+    }
+}
+
+impl Lane<'_> {
+    /// Sends `calls` until each has an answer or an error.
+    fn answer(&mut self, mut calls: Vec<Submitted>) {
+        let session = self.session;
+        let deadline = calls.last().map_or_else(Deadline::never, |latest| latest.deadline);
+        let fail =
+            |calls: Vec<Submitted>, error: Error| calls.iter().for_each(|it| it.pending.complete(Err(error.clone())));
+        loop {
+            let current = session.state.lock().id;
+            let is_stale = |it: &mut Submitted| matches!(it.call, Call::Settle(key, _) if Some(key.session) != current);
+            calls.extract_if(.., is_stale).for_each(|it| it.pending.complete(Ok(Answer::Expired)));
+            if calls.is_empty() {
+                return;
+            }
+            let Some(id) = current else {
+                match session.wait_open(deadline) {
+                    Ok(_) => continue,
+                    Err(error) => return fail(calls, error),
+                }
+            };
+            match self.exchange(id, &calls, deadline) {
+                Ok(Outcome::Answers(answers)) => {
+                    let answered = std::mem::take(&mut calls).into_iter().zip(answers);
+                    for (submitted, answer) in answered {
+                        match self.convert(id, answer) {
+                            Some(answer) => submitted.pending.complete(answer),
+                            None => calls.push(submitted),
+                        }
+                    }
+                }
+                Ok(Outcome::Lost { is_certain }) => {
+                    session.give_up(id, "its session with the broker has ended");
+                    // The jobs of a take return with the session, so it can be repeated.
+                    let is_unknown = |it: &mut Submitted| matches!(it.call, Call::Settle(..) | Call::Redrive(_));
+                    if !is_certain {
+                        fail(calls.extract_if(.., is_unknown).collect(), session.timed_out());
+                    }
+                    if !is_certain && deadline.left().is_none() {
+                        return fail(calls, session.timed_out());
+                    }
+                }
+                Err(error) => {
+                    // The broker may hold jobs that no caller knows of, or that no caller will settle.
+                    session.give_up(id, &format!("a call has failed: {error}"));
+                    return fail(calls, error);
+                }
+            }
+        }
+    }
+
+    /// Sends one request, and repeats it until it has a reply or `deadline` passes.
+    fn exchange(&mut self, id: SessionId, calls: &[Submitted], deadline: Deadline) -> Result<Outcome> {
+        let session = self.session;
+        let encode = |it: &Submitted| match &it.call {
+            Call::Take { max, lock } => WorkerCall::Take { max: *max as u64, lock: *lock },
+            Call::Settle(key, settlement) => WorkerCall::Settle(key.number, settlement.clone()),
+            Call::Redrive(max) => WorkerCall::Redrive(*max),
+            Call::Metrics => WorkerCall::Metrics,
+            Call::Watch => unreachable!("the heartbeats serve watches"),
+        };
+        self.sequence += 1;
+        let (lane, sequence, count, calls) = (self.index as u8, self.sequence, calls.len(), calls.iter().map(encode));
+        let request = session.request(WorkerOperation::Calls { session: id, lane, sequence, calls: calls.collect() });
+        let mut is_first_arrival = true;
+        loop {
+            match self.channel.send(&session.connector, &request) {
+                Ok(WorkerReply::Answers(answers)) if answers.len() == count => return Ok(Outcome::Answers(answers)),
+                Ok(WorkerReply::Lost { is_certain }) => {
+                    return Ok(Outcome::Lost { is_certain: is_certain && is_first_arrival });
+                }
+                Ok(_) => return Err(unreadable("a reply that does not match the request")),
+                Err(Failure::Final(error)) => return Err(error),
+                Err(Failure::Passing { may_have_arrived, .. }) => is_first_arrival &= !may_have_arrived,
+            }
+            let pause = Deadline::after(RETRY_DELAY).earlier(deadline);
+            let state = session.wait(pause, |it| it.id != Some(id) || it.stage == Stage::Closed);
+            match state.stage {
+                Stage::Closed => return Err(CLOSED),
+                _ if state.id != Some(id) => return Ok(Outcome::Lost { is_certain: is_first_arrival }),
+                _ if deadline.left().is_none() => return Err(session.timed_out()),
+                _ => {}
+            }
+        }
+    }
+
+    /// Converts an answer of the session `id`, or returns `None` if the call has to be sent again.
+    fn convert(&self, id: SessionId, answer: WorkerAnswer) -> Option<Result<Answer>> {
+        let job = |DeliveredJob { number, topic, partition, delivery, batch }| {
+            let partition = TopicPartition { topic: self.session.topics.get(topic)?.clone(), partition };
+            let record = JobRecord::of_single_batch(Vec::from(batch))?;
+            Some(RemoteJob { key: DeliveryKey { session: id, number }, partition, record, delivery })
+        };
+        Some(match answer {
+            WorkerAnswer::Done => Ok(Answer::Done),
+            WorkerAnswer::Expired => Ok(Answer::Expired),
+            WorkerAnswer::Jobs(jobs) => {
+                jobs.into_iter().map(job).collect::<Option<_>>().map(Answer::Jobs).ok_or_else(|| {
+                    self.session.give_up(id, "the broker has sent a job that cannot be decoded");
+                    unreadable("a job that cannot be decoded")
+                })
+            }
+            WorkerAnswer::Redriven(count) => Ok(Answer::Redriven(count)),
+            WorkerAnswer::Metrics(values) => Ok(Answer::Metrics(Box::new(values.metrics()))),
+            WorkerAnswer::Postponed => return None,
+            WorkerAnswer::Failed(error) => Err(error.into_error()),
+        })
+    }
+}
+
+fn unreadable(what: &str) -> Error {
+    Error::Unsupported { what: format!("the broker has sent {what}; use the same release of Headwater on both sides") }
+}

@@ -1,0 +1,445 @@
+//! Sends the batches of all producers of a remote broker, with one thread and one connection per leader.
+//!
+//! Each partition has a [`SendQueue`]. The thread of its leader takes the ready batches of all its queues into one
+//! request, and keeps up to five requests in flight. A queue whose request fails goes to the routing thread, which finds
+//! its leader again, gets producer IDs, and ends the retries at the request timeout.
+
+use std::cell::Cell;
+use std::collections::VecDeque;
+use std::io;
+use std::sync::Arc;
+
+use super::connector::{Connector, timed_out};
+use super::leaders::{IDLE_MAX, Place, Route};
+use super::produce::{Outgoing, full_disk, new_producer_id};
+use super::send_queue::{Batch, Finished, SendQueue, Verdict};
+use super::topics::TopicMirror;
+use crate::broker::auth::resource::{Operation, Resource};
+use crate::broker::partition::append_request::AppendRequest;
+use crate::broker::partition::close_failures::CloseFailures;
+use crate::common::error::{Error, Result};
+use crate::common::sorted::{SortedMap, SortedSet};
+use crate::common::types::{Offset, TopicId, TopicIdPartition, TopicPartition};
+use crate::platform::sync::plain::Mutex;
+use crate::platform::sync::{AtomicBool, Ordering};
+use crate::platform::time::Deadline;
+use crate::remote::client::error::ClientError;
+use crate::remote::client::transaction::ProducerId;
+use crate::remote::client::{Client, IN_FLIGHT_MAX, Ticket};
+use crate::ring::Notify;
+use crate::wire::protocol::error_code;
+
+/// The size beyond which a request takes no further batches.
+const REQUEST_BYTES: usize = 1 << 20;
+/// The size of the unacknowledged batches from which a send waits (backpressure), like Kafka's `buffer.memory`.
+const BUFFER_BYTES: usize = 32 << 20;
+
+thread_local! {
+    /// Whether this is one of the sender's threads. A waker that sends on it must not wait for that very thread.
+    static IS_SENDING: Cell<bool> = const { Cell::new(false) };
+}
+
+#[derive(Debug)]
+pub(super) struct Sender {
+    mirror: Arc<TopicMirror>,
+    /// No other lock is taken while this one is held, and no batch is finished.
+    state: Mutex<State>,
+    /// Wakes the threads when a queue may have work for them.
+    work: Notify,
+    /// Wakes the producers that wait for room, and a close, when batches have finished.
+    drained: Notify,
+    /// Whether the buffer is full, for a look without the lock.
+    is_full: AtomicBool,
+    pub(super) close_failures: CloseFailures,
+}
+
+#[derive(Debug, Default)]
+struct State {
+    queues: SortedMap<TopicIdPartition, SendQueue>,
+    /// The queues that have batches.
+    active: SortedSet<TopicIdPartition>,
+    /// The topics that have had a producer that waits for durability.
+    durable: SortedSet<TopicId>,
+    /// The addresses that have a thread.
+    leaders: SortedSet<String>,
+    has_router: bool,
+    /// The size of the batches that have not finished.
+    bytes: usize,
+    /// The number of records in those batches.
+    records: u64,
+    is_closed: bool,
+}
+
+impl Sender {
+    pub(super) fn new(mirror: &Arc<TopicMirror>) -> Arc<Self> {
+        let (work, drained) = (Notify::new(), Notify::new());
+        Arc::new(Self {
+            mirror: Arc::clone(mirror),
+            state: Mutex::default(),
+            work,
+            drained,
+            is_full: AtomicBool::new(false),
+            close_failures: CloseFailures::default(),
+        })
+    }
+
+    fn connector(&self) -> &Connector {
+        &self.mirror.connector
+    }
+
+    /// Makes all later sends to a topic wait until the broker has made them durable.
+    pub(super) fn require_durability(&self, topic: TopicId) {
+        self.state.lock().durable.insert(topic);
+    }
+
+    pub(super) fn is_durable(&self, topic: TopicId) -> bool {
+        self.state.lock().durable.contains(&topic)
+    }
+
+    /// Blocks while the buffer is full. The caller must hold no lock.
+    ///
+    /// # Errors
+    /// [`Error::Timeout`] after the request timeout.
+    #[inline]
+    pub(super) fn wait_for_room(&self) -> Result<()> {
+        // Relaxed: the flag is only a hint, and the wait looks at the state.
+        if !self.is_full.load(Ordering::Relaxed) || IS_SENDING.get() {
+            return Ok(());
+        }
+        let (what, after) = ("waiting for room in the send buffer", self.connector().request_timeout());
+        let has_room = || (self.state.lock().bytes < BUFFER_BYTES).then_some(());
+        let way_out = "the broker takes records more slowly than they are sent; the record was not sent";
+        self.drained.wait_without_spinning(Deadline::after(after), has_room).ok_or(Error::Timeout {
+            what,
+            after,
+            way_out,
+        })
+    }
+
+    fn note_size(&self, bytes: usize) {
+        // Relaxed: the state's lock orders the stores.
+        self.is_full.store(bytes >= BUFFER_BYTES, Ordering::Relaxed);
+    }
+
+    /// Queues a batch. Does not block.
+    pub(super) fn submit(self: &Arc<Self>, key: TopicIdPartition, expected: Option<Offset>, request: AppendRequest) {
+        let deadline = Deadline::after(self.connector().request_timeout());
+        let (len, batch) = (request.bytes.len(), Batch::new(request, expected, deadline));
+        let Some(topic) = self.mirror.name_of(key.0) else {
+            return batch.finish(Err(Error::TopicDeleted { topic: key.0.to_string() }));
+        };
+        let mut state = self.state.lock();
+        if state.is_closed {
+            drop(state);
+            return batch.finish(Err(Error::Closed { what: "the broker" }));
+        }
+        if !state.has_router {
+            let this = Arc::clone(self);
+            if let Err(error) = super::spawn("headwater-route", move || this.route()) {
+                drop(state);
+                return batch.finish(Err(error));
+            }
+            state.has_router = true;
+        }
+        let place = || Place { topic_id: key.0, name: TopicPartition { topic, partition: key.1 } };
+        state.records += u64::from(batch.request.count);
+        state.queues.entry(key).or_insert_with(|| SendQueue::new(place())).push(batch);
+        state.active.insert(key);
+        state.bytes += len;
+        self.note_size(state.bytes);
+        drop(state);
+        self.work.notify_all();
+    }
+
+    /// Waits until every batch has finished. After `deadline`, it waits only for the partitions whose sends succeed,
+    /// however slowly.
+    pub(super) fn wait_until_idle(&self, deadline: Deadline) {
+        if !IS_SENDING.get() {
+            self.drained.wait_without_spinning(deadline, || self.state.lock().active.is_empty().then_some(()));
+            let are_failing = |state: &State| state.active.iter().all(|key| state.queues[key].is_failing());
+            self.drained.wait_without_spinning(Deadline::never(), || are_failing(&self.state.lock()).then_some(()));
+        }
+    }
+
+    /// Fails the batches that are not in flight, and ends the threads. The first call returns the number of records
+    /// that have failed since the close began or are still unacknowledged, and later calls return 0.
+    pub(super) fn close(&self) -> u64 {
+        let (what, after) = ("sending the pending records, which may be lost,", self.connector().request_timeout());
+        self.update(|state, _| {
+            if std::mem::replace(&mut state.is_closed, true) {
+                return 0;
+            }
+            if state.records > 0 {
+                let unexplained = Error::Timeout { what, after, way_out: "flush the producers before the close" };
+                let cause = state.active.iter().find_map(|key| state.queues[key].cause());
+                self.close_failures
+                    .add(state.records, &cause.map_or(unexplained, |cause| timed_out(what, after, cause)));
+            }
+            self.close_failures.records()
+        })
+    }
+
+    /// Changes the state, and then finishes the batches that have ended and wakes the threads.
+    fn update<R>(&self, change: impl FnOnce(&mut State, &mut Finished) -> R) -> R {
+        let (mut finished, mut state) = (Vec::new(), self.state.lock());
+        let result = change(&mut state, &mut finished);
+        let State { queues, active, bytes, records, is_closed, .. } = &mut *state;
+        if *is_closed {
+            let closed = Error::Closed { what: "the broker" };
+            queues.values_mut().for_each(|queue| queue.fail_waiting(&closed, &mut finished));
+        }
+        *bytes -= finished.iter().map(|(batch, _)| batch.request.bytes.len()).sum::<usize>();
+        for (batch, result) in &finished {
+            *records -= u64::from(batch.request.count);
+            // `close` has counted the records that were pending then.
+            if let (false, Err(error)) = (*is_closed, result) {
+                self.close_failures.add(batch.request.count.into(), error);
+            }
+        }
+        self.note_size(*bytes);
+        active.retain(|key| queues.get(key).is_some_and(|queue| !queue.is_empty()));
+        drop(state);
+        finished.into_iter().for_each(|(batch, result)| batch.finish(result));
+        self.drained.notify_all();
+        self.work.notify_all();
+        result
+    }
+
+    /// Runs the routing thread.
+    fn route(self: Arc<Self>) {
+        IS_SENDING.set(true);
+        let timeout = self.connector().request_timeout();
+        while let Some(places) = self.wait_for_unrouted() {
+            let routes = self.mirror.find_leaders(&places);
+            let lacks_producer = |place: &Place| self.state.lock().queues[&key_of(place)].producer.is_none();
+            let mut routed = places.iter().zip(&routes).filter(|(_, route)| matches!(route, Route::Leader(_)));
+            // One new ID serves all queues, because none of them has used it.
+            let producer = routed.any(|(place, _)| lacks_producer(place));
+            let producer = producer
+                .then(|| self.connector().attempt(|client| new_producer_id(client, self.mirror.is_standalone())));
+            self.update(|state, finished| {
+                for (place, route) in places.iter().zip(routes) {
+                    let queue = state.queues.get_mut(&key_of(place)).expect("only this thread removes queues");
+                    match self.assign(queue, route, producer.as_ref(), &mut state.leaders) {
+                        Ok(()) => queue.expire(timeout, finished),
+                        Err(error) => queue.fail_waiting(&error, finished),
+                    }
+                }
+            });
+        }
+    }
+
+    /// Waits until queues need a route, and returns their partitions. Returns `None` once the sender is closed.
+    fn wait_for_unrouted(&self) -> Option<Vec<Place>> {
+        loop {
+            let next_retry = |state: &State| state.unrouted().map(|queue| queue.retry_at).min();
+            let due = next_retry(&self.state.lock());
+            let ready = || {
+                let state = self.state.lock();
+                (state.is_closed || next_retry(&state) != due).then_some(())
+            };
+            let is_idle = self.work.wait_without_spinning(due.unwrap_or(Deadline::after(IDLE_MAX)), ready).is_none();
+            if is_idle && due.is_none() {
+                self.forget_deleted();
+            }
+            let state = self.state.lock();
+            let due = state.unrouted().filter(|queue| queue.retry_at.left().is_none());
+            let places: Vec<_> = due.map(|queue| queue.place.clone()).collect();
+            if state.is_closed || !places.is_empty() {
+                return (!state.is_closed).then_some(places);
+            }
+        }
+    }
+
+    /// Removes the empty queues of deleted topics.
+    fn forget_deleted(&self) {
+        let mut deleted: SortedSet<_> = self.state.lock().queues.keys().map(|key| key.0).collect();
+        deleted.retain(|id| self.mirror.name_of(*id).is_none());
+        let mut state = self.state.lock();
+        state.queues.retain(|key, queue| !queue.is_empty() || !deleted.contains(&key.0));
+        state.durable.retain(|id| !deleted.contains(id));
+    }
+
+    /// Gives a queue its leader and a producer ID, and starts the leader's thread.
+    fn assign(
+        self: &Arc<Self>,
+        queue: &mut SendQueue,
+        route: Route,
+        producer: Option<&Result<ProducerId, ClientError>>,
+        leaders: &mut SortedSet<String>,
+    ) -> Result<()> {
+        match (route, producer.filter(|_| queue.producer.is_none())) {
+            (Route::Failed(error), _) => return Err(error),
+            (Route::Unknown(cause), _) => queue.fail_over(cause),
+            (Route::Leader(_), Some(Err(cause))) if cause.may_pass() => queue.fail_over(cause.duplicate()),
+            // Permission to write to any topic is enough for an ID.
+            (Route::Leader(_), Some(Err(error))) if error.code() == Some(error_code::CLUSTER_AUTHORIZATION_FAILED) => {
+                let topic = Resource::topic(queue.place.name.topic.as_str());
+                return Err(self.connector().denied(Operation::Write, &topic));
+            }
+            (Route::Leader(_), Some(Err(error))) => {
+                return Err(full_disk(&queue.place, error).unwrap_or_else(|| self.connector().error(error.duplicate())));
+            }
+            (Route::Leader(address), producer) => {
+                if !leaders.contains(&address) {
+                    let (this, leader) = (Arc::clone(self), address.clone());
+                    super::spawn("headwater-send", move || this.send_to(&leader))?;
+                    leaders.insert(address.clone());
+                }
+                queue.producer = queue.producer.or(producer.and_then(|producer| producer.as_ref().ok().copied()));
+                queue.leader = queue.producer.map(|_| address);
+            }
+        }
+        Ok(())
+    }
+
+    /// Runs the thread of the leader at `address`, until it is idle or the sender is closed.
+    fn send_to(&self, address: &str) {
+        IS_SENDING.set(true);
+        let mut link = Link { sender: self, address, client: None, in_flight: VecDeque::new(), turn: None };
+        loop {
+            if link.in_flight.is_empty() {
+                let has_work = || self.state.lock().has_work_for(address).then_some(());
+                self.work.wait_without_spinning(Deadline::after(IDLE_MAX), has_work);
+                let mut state = self.state.lock();
+                if state.is_closed || !state.has_work_for(address) {
+                    state.leaders.remove(address);
+                    state.led_by(address).for_each(|queue| queue.leader = None);
+                    return;
+                }
+            }
+            if let Err(error) = link.step() {
+                link.fail(&error);
+            }
+        }
+    }
+}
+
+fn key_of(place: &Place) -> TopicIdPartition {
+    (place.topic_id, place.name.partition)
+}
+
+impl State {
+    fn unrouted(&self) -> impl Iterator<Item = &SendQueue> {
+        self.active.iter().map(|key| &self.queues[key]).filter(|queue| queue.needs_route())
+    }
+
+    fn led_by(&mut self, address: &str) -> impl Iterator<Item = &mut SendQueue> {
+        self.queues.values_mut().filter(move |queue| queue.leader.as_deref() == Some(address))
+    }
+
+    fn ready_for(&self, address: &str, key: &TopicIdPartition) -> Option<&Batch> {
+        Some(&self.queues[key]).filter(|queue| queue.leader.as_deref() == Some(address))?.ready()
+    }
+
+    fn has_work_for(&self, address: &str) -> bool {
+        self.is_closed || self.active.iter().any(|key| self.ready_for(address, key).is_some())
+    }
+}
+
+/// The connection to one leader, with its requests in flight.
+struct Link<'a> {
+    sender: &'a Sender,
+    address: &'a str,
+    client: Option<Client>,
+    /// The requests, oldest first. Only the newest can lack a ticket, if writing it has failed.
+    in_flight: VecDeque<(Option<Ticket>, Outgoing)>,
+    /// The partition with which the next request starts, so that each gets its turn.
+    turn: Option<TopicIdPartition>,
+}
+
+impl Link<'_> {
+    /// Sends one request if there are ready batches, and otherwise waits for the oldest response.
+    fn step(&mut self) -> Result<(), ClientError> {
+        let connector = self.sender.connector();
+        let mut client = match self.client.take() {
+            Some(client) => client,
+            None => connector.try_client_at(self.address, connector.attempt_timeout())?,
+        };
+        let outgoing = if self.in_flight.len() < IN_FLIGHT_MAX { self.take_ready() } else { Outgoing::default() };
+        if let Some((_, first)) = outgoing.batches.first() {
+            let expected = first.expected;
+            let (ticket, outgoing) = self.in_flight.push_back_mut((None, outgoing));
+            match expected {
+                None => *ticket = Some(outgoing.submit(connector, &mut client)?),
+                Some(expected) => {
+                    let verdict = outgoing.append_at(&mut client, expected)?;
+                    let (_, outgoing) = self.in_flight.pop_back().expect("it was just added");
+                    self.settle(outgoing, vec![verdict]);
+                }
+            }
+        } else if let Some((ticket, outgoing)) = self.in_flight.front_mut() {
+            let unsent = || ClientError::io(self.address, io::ErrorKind::NotConnected.into());
+            let verdicts = outgoing.verdicts(connector, &client.collect(ticket.take().ok_or_else(unsent)?)?)?;
+            let (_, outgoing) = self.in_flight.pop_front().expect("it was just read");
+            self.settle(outgoing, verdicts);
+        }
+        self.client = Some(client);
+        Ok(())
+    }
+
+    /// Takes the batches of the next request. A batch with an expected offset gets a request of its own.
+    fn take_ready(&mut self) -> Outgoing {
+        let (mut taken, mut bytes, mut is_durable) = (Vec::new(), 0, !self.sender.connector().is_headwater());
+        let mut state = self.sender.state.lock();
+        let turn = self.turn.take().unwrap_or((TopicId(0), 0));
+        let keys = state.active.range(turn..).chain(state.active.range(..turn));
+        let keys: Vec<_> = keys.filter(|key| state.ready_for(self.address, key).is_some()).copied().collect();
+        for key in keys {
+            let Some(batch) = state.ready_for(self.address, &key) else { continue };
+            let (len, is_conditional) = (batch.request.bytes.len(), batch.expected.is_some());
+            if bytes > 0 && (bytes + len > REQUEST_BYTES || is_conditional) {
+                self.turn = Some(key);
+                break;
+            }
+            bytes += if is_conditional { REQUEST_BYTES } else { len };
+            is_durable |= state.durable.contains(&key.0);
+            let queue = state.queues.get_mut(&key).expect("an active queue exists");
+            taken.extend(queue.take().map(|(batch, producer)| (queue.place.clone(), batch, producer)));
+        }
+        drop(state);
+        let stamp = |(place, mut batch, producer): (Place, Batch, ProducerId)| {
+            batch.stamp(producer);
+            (place, batch)
+        };
+        let mut batches: Vec<_> = taken.into_iter().map(stamp).collect();
+        batches.sort_by_key(|(place, _)| key_of(place));
+        Outgoing { batches, is_durable }
+    }
+
+    fn settle(&self, outgoing: Outgoing, verdicts: Vec<Verdict>) {
+        let timeout = self.sender.connector().request_timeout();
+        for ((place, batch), verdict) in outgoing.batches.iter().zip(&verdicts) {
+            if let Verdict::Stored(base) = verdict {
+                self.sender.mirror.advance_end(key_of(place), base.saturating_add(batch.request.count.into()));
+            }
+        }
+        self.sender.update(|state, finished| {
+            for ((place, batch), verdict) in outgoing.batches.into_iter().zip(verdicts) {
+                let queue = state.queues.get_mut(&key_of(&place)).expect("a queue with a batch in flight exists");
+                queue.settle(batch, verdict, timeout, finished);
+            }
+        });
+    }
+
+    /// Gives up the connection, and hands all queues of its leader to the routing thread.
+    fn fail(&mut self, error: &ClientError) {
+        let is_final = !error.may_pass() && !error.is_retriable();
+        let verdict = || match is_final {
+            true => Verdict::Refused(self.sender.connector().error(error.duplicate())),
+            false => Verdict::Failed(error.duplicate()),
+        };
+        for (_, mut outgoing) in std::mem::take(&mut self.in_flight) {
+            outgoing.batches.iter_mut().for_each(|(_, batch)| batch.is_in_doubt = true);
+            let verdicts = outgoing.batches.iter().map(|_| verdict()).collect();
+            self.settle(outgoing, verdicts);
+        }
+        let failure = is_final.then(|| self.sender.connector().error(error.duplicate()));
+        self.sender.update(|state, finished| {
+            state.led_by(self.address).for_each(|queue| match &failure {
+                Some(failure) => queue.fail_waiting(failure, finished),
+                None => queue.fail_over(error.duplicate()),
+            });
+        });
+    }
+}

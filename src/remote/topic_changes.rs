@@ -1,0 +1,159 @@
+//! Creates, alters and deletes the topics of a remote broker. A change is in the local topic list when its call returns.
+
+use std::time::Duration;
+
+use super::connector::{Target, ask};
+use super::topics::TopicMirror;
+use crate::broker::auth::resource::{Operation, Resource};
+use crate::broker::topic::metadata::Entry;
+use crate::common::config::TopicConfig;
+use crate::common::error::{Error, Result};
+use crate::common::types::{Offset, TopicId, TopicIdPartition, TopicName, TopicPartition};
+use crate::platform::time::Deadline;
+use crate::remote::client::Client;
+use crate::remote::client::error::ClientError;
+use crate::wire::native::NativeRequest;
+use crate::wire::native::topics::{StoredConfig, TopicRequest};
+use crate::wire::protocol::error_code;
+
+/// The topic settings that Apache Kafka does not have.
+const HEADWATER_SETTINGS: [&str; 4] = ["retention.records", "retention.consumed", "disk.priority", "atomic.batches"];
+/// The longest wait for a Kafka cluster to show a change of settings. It may describe them differently, and never does.
+const SETTINGS_WAIT: Duration = Duration::from_secs(2);
+const LOOKUP_PAUSE: Duration = Duration::from_millis(20);
+
+impl TopicMirror {
+    /// Creates a topic. `token` is a random number.
+    pub(super) fn create(&self, name: &TopicName, token: u128, config: &TopicConfig) -> Result<()> {
+        const WHAT: &str = "creating the topic";
+        let created = if self.connector.is_headwater() {
+            let request = TopicRequest::Create { name: name.to_string(), token, config: StoredConfig::of(config) };
+            self.connector.native(WHAT, Target::Coordinator, &NativeRequest::Topic(request))
+        } else {
+            let settings = self.kafka_settings(config.overrides())?;
+            self.change(WHAT, Operation::Create, name, |client| {
+                client.create_topic(name.as_str(), Some(config.partitions), &settings)
+            })
+        };
+        if matches!(created, Ok(()) | Err(Error::TopicExists { .. })) {
+            let found = self.await_topic(name, self.connector.request_timeout(), |_| true);
+            return created.and(found);
+        }
+        created
+    }
+
+    /// Changes the settings of a topic that differ between `before` and `after`.
+    pub(super) fn alter(&self, name: &TopicName, id: TopicId, before: &TopicConfig, after: &TopicConfig) -> Result<()> {
+        const WHAT: &str = "altering the topic";
+        let deleted = |error| match error {
+            Error::UnknownTopic { .. } => Error::TopicDeleted { topic: name.to_string() },
+            error => error,
+        };
+        if self.connector.is_headwater() {
+            let request = TopicRequest::Alter { id, before: StoredConfig::of(before), after: StoredConfig::of(after) };
+            self.connector.native::<()>(WHAT, Target::Coordinator, &NativeRequest::Topic(request)).map_err(deleted)?;
+            return self.refresh_topic(name);
+        }
+        let (old, new) = (before.overrides(), after.overrides());
+        let is_unset = |name: &&str| new.iter().all(|(kept, _)| kept != name);
+        let unset: Vec<String> = old.iter().map(|(name, _)| *name).filter(is_unset).map(Into::into).collect();
+        let set = self.kafka_settings(new.into_iter().filter(|setting| !old.contains(setting)))?;
+        if !set.is_empty() || !unset.is_empty() {
+            let change = |client: &mut Client| client.change_settings(name.as_str(), &set, &unset);
+            self.change(WHAT, Operation::AlterConfigs, name, change).map_err(deleted)?;
+        }
+        if after.partitions > before.partitions {
+            let change = |client: &mut Client| client.add_partitions(name.as_str(), after.partitions);
+            self.change(WHAT, Operation::Alter, name, change).map_err(deleted)?;
+            self.await_topic(name, self.connector.request_timeout(), |it| it.config.partitions >= after.partitions)?;
+        }
+        self.await_topic(name, SETTINGS_WAIT, |entry| *entry.config == *after)
+    }
+
+    pub(super) fn delete(&self, name: &TopicName, id: TopicId) -> Result<()> {
+        let (request, mut attempts) = (NativeRequest::Topic(TopicRequest::Delete { name: name.to_string(), id }), 0);
+        let deleted = self.connector.call("deleting the topic", |client| {
+            attempts += 1;
+            match self.connector.is_headwater() {
+                true => ask(client, Target::Coordinator, &request),
+                false => self.typed(Operation::Delete, name, client.delete_topic(name.as_str())),
+            }
+        })?;
+        match deleted {
+            // An attempt whose response was lost has deleted it.
+            Err(Error::UnknownTopic { .. }) if attempts > 1 => self.remove(name, id),
+            Ok(()) | Err(Error::UnknownTopic { .. }) => self.remove(name, id).and(deleted),
+            failed => failed,
+        }
+    }
+
+    /// Deletes the records of a partition before an offset.
+    pub(super) fn delete_records(&self, (id, partition): TopicIdPartition, before: Offset) -> Result<()> {
+        let topic = self.name_of(id).ok_or_else(|| Error::TopicDeleted { topic: id.to_string() })?;
+        let partition = TopicPartition { topic: topic.clone(), partition };
+        self.change("deleting records", Operation::Delete, &topic, |client| client.delete_records(&partition, before))
+    }
+
+    /// Returns `settings` for a request to a broker other than Headwater.
+    fn kafka_settings(
+        &self,
+        settings: impl IntoIterator<Item = (&'static str, String)>,
+    ) -> Result<Vec<(String, String)>> {
+        let convert = |(name, value): (&str, String)| {
+            if HEADWATER_SETTINGS.contains(&name) {
+                self.connector.require_headwater(&format!("the topic setting {name}"))?;
+            }
+            Ok((name.into(), value))
+        };
+        settings.into_iter().map(convert).collect()
+    }
+
+    /// Sends a Kafka request that needs `operation` on the topic `name`.
+    fn change(
+        &self,
+        what: &'static str,
+        operation: Operation,
+        name: &TopicName,
+        mut send: impl FnMut(&mut Client) -> Result<(), ClientError>,
+    ) -> Result<()> {
+        self.connector.call(what, |client| self.typed(operation, name, send(client)))?
+    }
+
+    /// Gives the errors of a request about the topic `name` the types that a local broker would return.
+    pub(super) fn typed<T>(
+        &self,
+        operation: Operation,
+        name: &TopicName,
+        outcome: Result<T, ClientError>,
+    ) -> Result<Result<T>, ClientError> {
+        let error = match outcome {
+            Ok(done) => return Ok(Ok(done)),
+            Err(error) => error,
+        };
+        let topic = name.to_string();
+        Ok(Err(match error.code() {
+            Some(error_code::TOPIC_ALREADY_EXISTS) => Error::TopicExists { topic },
+            Some(error_code::UNKNOWN_TOPIC_OR_PARTITION | error_code::UNKNOWN_TOPIC_ID) => {
+                Error::UnknownTopic { topic }
+            }
+            Some(error_code::TOPIC_AUTHORIZATION_FAILED) => self.connector.denied(operation, &Resource::topic(topic)),
+            Some(error_code::INVALID_CONFIG | error_code::INVALID_PARTITIONS) => {
+                Error::InvalidConfig { setting: "topic", value: topic, limit: error.to_string() }
+            }
+            _ => return Err(error),
+        }))
+    }
+
+    /// Reloads a topic until it exists and `is_done` accepts it, or for `timeout`. The nodes of a Kafka cluster learn of a
+    /// change one by one.
+    fn await_topic(&self, name: &TopicName, timeout: Duration, is_done: impl Fn(&Entry) -> bool) -> Result<()> {
+        let deadline = Deadline::after(timeout);
+        loop {
+            self.refresh_topic(name)?;
+            let is_final = self.connector.is_headwater() || self.find(name).is_some_and(|entry| is_done(&entry));
+            if is_final || deadline.left().is_none() || !self.connector.pause(LOOKUP_PAUSE) {
+                return Ok(());
+            }
+        }
+    }
+}

@@ -1,0 +1,220 @@
+//! The copy of a remote broker's topic list.
+//!
+//! Opening a topic asks the broker, so a program sees every change that preceded the call. In between, a thread follows
+//! the list for the handles that are already open: Headwater reports a change at once, and other brokers are polled.
+
+use std::sync::{Arc, Weak};
+use std::time::Duration;
+
+use super::connector::{Connector, Target, ask, backoff};
+use super::listing::{self, Listing};
+use crate::broker::auth::resource::{Operation, Resource};
+use crate::broker::topic::metadata::Entry;
+use crate::broker::topic::registry::Registry;
+use crate::common::config::topic::PARTITIONS_MAX;
+use crate::common::error::{Error, Result};
+use crate::common::sorted::SortedMap;
+use crate::common::types::{Offset, TopicId, TopicIdPartition, TopicName};
+use crate::platform::sync::plain::Mutex;
+use crate::platform::sync::{AtomicBool, Ordering};
+use crate::platform::time::Deadline;
+use crate::remote::client::Client;
+use crate::remote::client::error::ClientError;
+use crate::wire::native::NativeRequest;
+use crate::wire::native::topics::{ListVersion, TopicRequest};
+
+/// The interval at which the topic list of a broker other than Headwater is reloaded.
+const POLL_INTERVAL: Duration = Duration::from_secs(5);
+/// How long a node of a Kafka cluster may take to learn of a topic that another node has listed.
+const PROPAGATION: Duration = Duration::from_secs(3);
+/// The shortest wait for the response to a `Watch`, which the broker holds back while nothing changes.
+const WATCH_TIMEOUT_MIN: Duration = Duration::from_secs(3);
+
+/// Keeps the topic list of a local broker equal to that of a remote one.
+#[derive(Debug)]
+pub(crate) struct TopicMirror {
+    pub(super) connector: Connector,
+    /// The local broker's topics. The reference is weak, because the registry's hooks own the mirror.
+    registry: Weak<Registry>,
+    /// The topics that a broker other than Headwater has just listed for the first time, each with the time until which
+    /// it is kept although a node does not list it.
+    ///
+    /// The lock is held from a request until its response is installed, so an older list never replaces a newer one.
+    fresh: Mutex<SortedMap<TopicName, Deadline>>,
+    is_standalone: AtomicBool,
+}
+
+impl TopicMirror {
+    pub(super) fn new(connector: &Connector, registry: &Arc<Registry>) -> Arc<Self> {
+        let (connector, registry) = (connector.clone(), Arc::downgrade(registry));
+        Arc::new(Self { connector, registry, fresh: Mutex::default(), is_standalone: AtomicBool::new(false) })
+    }
+
+    pub(crate) fn name_of(&self, id: TopicId) -> Option<TopicName> {
+        self.registry.upgrade()?.context().meta.name_of(id)
+    }
+
+    pub(crate) fn id_of(&self, name: &TopicName) -> Option<TopicId> {
+        self.find(name).map(|entry| entry.id)
+    }
+
+    pub(super) fn find(&self, name: &TopicName) -> Option<Entry> {
+        self.registry.upgrade()?.context().meta.find(name)
+    }
+
+    /// Returns whether the broker is a Headwater broker that is not in a cluster.
+    pub(crate) fn is_standalone(&self) -> bool {
+        // Relaxed: the flag publishes no other memory.
+        self.is_standalone.load(Ordering::Relaxed)
+    }
+
+    /// Loads the first list, and binds the connector to the cluster that it comes from. A Headwater node that has not
+    /// joined its cluster yet reports another ID, so the ID is that of the coordinator, which has served the list.
+    ///
+    /// # Errors
+    /// The errors of [`Connector::call`].
+    pub(super) fn load(&self) -> Result<()> {
+        self.connector.call("listing the topics", |client| {
+            let loaded = self.reload(client, None)?;
+            client.expect_cluster_of(client.controller().filter(|_| self.connector.is_headwater()))?;
+            Ok(loaded)
+        })?
+    }
+
+    /// Reloads the whole list.
+    ///
+    /// # Errors
+    /// The errors of [`Connector::call`].
+    pub(crate) fn refresh(&self) -> Result<()> {
+        self.connector.call("listing the topics", |client| self.reload(client, None))?
+    }
+
+    /// Reloads one topic, which may not exist.
+    ///
+    /// # Errors
+    /// [`Error::Denied`], or the errors of [`Connector::call`].
+    pub(crate) fn refresh_topic(&self, name: &TopicName) -> Result<()> {
+        self.connector.call("looking up the topic", |client| self.reload(client, Some(name)))?
+    }
+
+    /// Tells the local readers of a partition that its log reaches at least to `end`.
+    pub(super) fn advance_end(&self, partition: TopicIdPartition, end: Offset) {
+        if let Ok(partition) = self.registry().and_then(|registry| registry.partition(partition)) {
+            partition.log().remote().inspect(|proxy| proxy.advance_offsets(0..end));
+        }
+    }
+
+    /// Removes a topic that this client has deleted.
+    pub(super) fn remove(&self, name: &TopicName, id: TopicId) -> Result<()> {
+        let (_installing, registry) = (self.fresh.lock(), self.registry()?);
+        let others = registry.context().meta.topics().into_iter().filter(|it| (&it.0, it.1.id) != (name, id));
+        registry.mirror(others.collect())
+    }
+
+    fn registry(&self) -> Result<Arc<Registry>> {
+        self.registry.upgrade().ok_or(Error::Closed { what: "the broker" })
+    }
+
+    /// Asks once for the topic `only`, or for all topics, and installs the response.
+    pub(super) fn reload(&self, client: &mut Client, only: Option<&TopicName>) -> Result<Result<()>, ClientError> {
+        let mut fresh = self.fresh.lock();
+        let registry = match self.registry() {
+            Ok(registry) => registry,
+            Err(closed) => return Ok(Err(closed)),
+        };
+        let names = only.map_or_else(|| registry.names(), |name| vec![name.clone()]);
+        let listing = match self.connector.is_headwater() {
+            true => listing::from_headwater(client, &names, only.is_none())?,
+            false => Ok(self.list_kafka(client, &names, only.is_none())?),
+        };
+        Ok(listing.and_then(|listing| {
+            let denied = only.filter(|name| listing.denied.contains(name));
+            self.install(&registry, &mut fresh, names, listing)?;
+            denied
+                .map_or(Ok(()), |name| Err(self.connector.denied(Operation::Describe, &Resource::topic(name.as_str()))))
+        }))
+    }
+
+    fn list_kafka(&self, client: &mut Client, names: &[TopicName], all: bool) -> Result<Listing, ClientError> {
+        let mut listing = listing::from_kafka(client, Some(names).filter(|_| !all), |name| self.find(name))?;
+        if !all {
+            listing.topics.iter_mut().try_for_each(|(name, entry)| listing::load_settings(client, name, entry))?;
+            return Ok(listing);
+        }
+        // The full list also lacks the topics that the client may no longer describe.
+        let missing: Vec<_> = names.iter().filter(|name| !listing.topics.contains_key(name)).cloned().collect();
+        if !missing.is_empty() {
+            let Listing { topics, denied, .. } = listing::from_kafka(client, Some(&missing), |name| self.find(name))?;
+            listing.topics.extend(topics);
+            listing.denied = denied;
+        }
+        Ok(listing)
+    }
+
+    /// Installs the response to a request for `names`.
+    fn install(
+        &self,
+        registry: &Registry,
+        fresh: &mut SortedMap<TopicName, Deadline>,
+        mut names: Vec<TopicName>,
+        mut listing: Listing,
+    ) -> Result<()> {
+        // Relaxed: the flag publishes no other memory.
+        self.is_standalone.store(listing.is_standalone, Ordering::Relaxed);
+        let meta = &registry.context().meta;
+        fresh.retain(|_, until| until.left().is_some());
+        listing.topics.retain(|_, entry| (1..=PARTITIONS_MAX).contains(&entry.config.partitions));
+        // A topic that the client may not describe stays, so that its handles report the denial and not a deletion.
+        names.retain(|name| {
+            let is_kept =
+                listing.topics.contains_key(name) || listing.denied.contains(name) || fresh.contains_key(name);
+            !is_kept && meta.find(name).is_some()
+        });
+        let is_same = |known: Entry, entry: &Entry| known.id == entry.id && known.config.is_identical(&entry.config);
+        listing.topics.retain(|name, entry| !meta.find(name).is_some_and(|known| is_same(known, entry)));
+        if names.is_empty() && listing.topics.is_empty() {
+            return Ok(());
+        }
+        let mut topics: SortedMap<_, _> = meta.topics().into_iter().collect();
+        names.iter().for_each(|name| drop(topics.remove(name)));
+        for (name, entry) in listing.topics {
+            if topics.insert(name.clone(), entry).is_none() && !self.connector.is_headwater() {
+                fresh.insert(name, Deadline::after(PROPAGATION));
+            }
+        }
+        registry.mirror(topics)
+    }
+
+    /// Follows the topic list and the cluster's nodes until the connector closes. Failures are not reported here: the
+    /// calls of the application meet them too.
+    pub(super) fn follow(&self) {
+        let mut failures = 0;
+        while self.connector.pause(if failures == 0 { Duration::ZERO } else { 2 * backoff(failures) }) {
+            failures += 1;
+            let timeout = self.connector.attempt_timeout().max(WATCH_TIMEOUT_MIN);
+            let Ok(mut client) = self.connector.try_client(timeout) else { continue };
+            let mut seen = None;
+            while let Ok(has_changed) = self.wait_for_change(&mut client, &mut seen) {
+                if client.refresh_metadata(Some(&[])).is_err() {
+                    break;
+                }
+                self.connector.learn_addresses(&client);
+                if self.connector.is_closed() || has_changed && self.refresh().is_err() {
+                    break;
+                }
+                failures = 1;
+            }
+        }
+    }
+
+    /// Waits for a while, and returns whether the topic list may have changed.
+    fn wait_for_change(&self, client: &mut Client, seen: &mut Option<ListVersion>) -> Result<bool, ClientError> {
+        if self.connector.is_headwater() {
+            let request = NativeRequest::Topic(TopicRequest::Watch { seen: *seen });
+            if let Ok(version) = ask(client, Target::Any, &request)? {
+                return Ok(seen.replace(version) != Some(version));
+            }
+        }
+        Ok(self.connector.pause(POLL_INTERVAL))
+    }
+}

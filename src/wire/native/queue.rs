@@ -1,0 +1,286 @@
+//! The messages of a *worker session*, through which a queue's handle in another process takes and settles jobs.
+//!
+//! The session lives on the node that has the queue open, and any other node forwards to it. The client keeps it alive
+//! with heartbeats, which also wait for jobs. It sends its calls in *lanes*. A lane has one request in flight, and the
+//! session remembers the lane's last answers, so a request that is sent again takes effect once.
+//!
+//! The messages are encoded with postcard, so variants may only be added at the end.
+
+use std::time::Duration;
+
+use bytes::Bytes;
+use serde::{Deserialize, Deserializer, Serialize};
+
+use crate::broker::Broker;
+use crate::common::config::Acks;
+use crate::common::error::Error;
+use crate::common::types::PartitionId;
+use crate::queue::backoff::Backoff;
+use crate::queue::builder::QueueBuilder;
+use crate::queue::metrics::QueueMetrics;
+use crate::queue::remote::call::{Settlement, bounded};
+use crate::queue::shared::Settings;
+use crate::wire::native::error::RemoteError;
+use crate::wire::native::intern::TextPool;
+use crate::wire::protocol::error_code;
+
+/// The number of lanes in a session.
+pub(crate) const LANES: usize = 6;
+/// The most calls in one request.
+pub(crate) const CALLS_MAX: usize = 4096;
+/// The most typed workers that a session lists.
+pub(crate) const WORKERS_MAX: usize = 256;
+/// The most topics of a queue.
+const TOPICS_MAX: usize = 100_000;
+/// How long a session lasts without a heartbeat.
+pub(crate) const SESSION_TIMEOUT: Duration = Duration::from_secs(15);
+/// The interval between heartbeats, and the longest time for which one waits for a job.
+pub(crate) const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(1);
+
+/// A random number that identifies a session.
+pub(crate) type SessionId = u128;
+
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub(crate) struct WorkerRequest {
+    pub(crate) queue: String,
+    /// The settings of the session. The node that gets the request authorizes it against their topics.
+    pub(crate) settings: WorkerSettings,
+    pub(crate) operation: WorkerOperation,
+}
+
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub(crate) enum WorkerOperation {
+    /// Opens the queue if needed, and starts a session that ends with this connection. Reply: `Opened`.
+    Open {
+        /// A random number that the sessions of one `Broker::connect` share. Suspects run alone among their jobs.
+        client: u64,
+    },
+    /// Keeps a session alive, and moves it to this connection. Reply: `Alive`.
+    Heartbeat {
+        session: SessionId,
+        /// Whether to delay the reply until a take may find a job.
+        waits: bool,
+        #[serde(deserialize_with = "workers")]
+        workers: Vec<RunningWorker>,
+        /// The last sequence number in each lane whose answers have arrived.
+        received: [u64; LANES],
+    },
+    /// Runs calls in their order, unless the lane has seen this sequence number. Reply: `Answers`.
+    Calls {
+        session: SessionId,
+        lane: u8,
+        sequence: u64,
+        #[serde(deserialize_with = "calls")]
+        calls: Vec<WorkerCall>,
+    },
+    /// Ends a session. The deliveries that it holds count unless the end `is_orderly`. Reply: `Ended`.
+    End { session: SessionId, is_orderly: bool },
+}
+
+#[derive(Debug, Serialize, Deserialize)]
+pub(crate) enum WorkerReply {
+    Opened(SessionId),
+    Alive {
+        has_work: bool,
+    },
+    Answers(Vec<WorkerAnswer>),
+    Ended,
+    /// The session has ended. Unless that `is_certain` to have happened earlier, the request may have taken effect.
+    Lost {
+        is_certain: bool,
+    },
+    /// The request should be sent again, preferably to another node. The text gives the reason.
+    Unavailable(String),
+    Failed(CallError),
+}
+
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub(crate) enum WorkerCall {
+    Take {
+        max: u64,
+        lock: Duration,
+    },
+    /// Settles the delivery with this number.
+    Settle(u64, Settlement),
+    Redrive(u64),
+    Metrics,
+    /// Stands for a call that the client may not make. Its answer is the error.
+    Refused(CallError),
+}
+
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub(crate) enum WorkerAnswer {
+    Done,
+    Expired,
+    Jobs(Vec<DeliveredJob>),
+    Redriven(u64),
+    Metrics(Box<MetricValues>),
+    /// The take was not run, because the reply is full.
+    Postponed,
+    Failed(CallError),
+}
+
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub(crate) struct DeliveredJob {
+    /// The number of the delivery in its session.
+    pub(crate) number: u64,
+    /// The index of the job's topic in [`WorkerSettings::topics`].
+    pub(crate) topic: usize,
+    pub(crate) partition: PartitionId,
+    pub(crate) delivery: u32,
+    /// A record batch with only the job's record.
+    pub(crate) batch: Bytes,
+}
+
+/// An error of the broker.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub(crate) struct CallError {
+    /// The error, if it has a form that can travel.
+    typed: Option<Box<RemoteError>>,
+    code: i16,
+    message: String,
+    /// Whether a later call may succeed, here or on another node.
+    may_pass: bool,
+}
+
+impl From<Error> for CallError {
+    fn from(error: Error) -> Self {
+        Self {
+            typed: RemoteError::of(&error).map(Box::new),
+            code: error_code::code(&error),
+            message: error.to_string(),
+            may_pass: error.is_retriable() || error.is_closed() || matches!(error, Error::NotAMember),
+        }
+    }
+}
+
+impl CallError {
+    pub(crate) fn into_error(self) -> Error {
+        self.typed.and_then(|typed| typed.into_error()).unwrap_or_else(|| {
+            if !self.may_pass {
+                return Error::Rejected { code: self.code, what: self.message };
+            }
+            static CAUSES: TextPool = TextPool::new();
+            let way_out = CAUSES.intern(&format!("the broker has reported: {}", self.message)).unwrap_or("try again");
+            Error::Timeout { what: "a call to a remote queue", after: Duration::ZERO, way_out }
+        })
+    }
+}
+
+/// A typed worker, for `headwater queues describe`.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub(crate) struct RunningWorker {
+    pub(crate) name: String,
+    pub(crate) concurrency: usize,
+    pub(crate) running: usize,
+}
+
+/// The arguments of a [`QueueBuilder`]. The broker validates them like those of its own application.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub(crate) struct WorkerSettings {
+    #[serde(deserialize_with = "topics")]
+    pub(crate) topics: Vec<String>,
+    pub(crate) dead_letter: Option<String>,
+    max_deliveries: Option<u32>,
+    visibility_timeout: Duration,
+    /// The first delay, the longest delay and the jitter.
+    backoff: (Duration, Duration, u8),
+    ack_durability: AckDurability,
+    max_in_flight: usize,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+enum AckDurability {
+    Appended,
+    Synced,
+    Replicated,
+}
+
+impl WorkerSettings {
+    pub(crate) fn new(settings: &Settings) -> Self {
+        Self {
+            topics: settings.topics.iter().map(ToString::to_string).collect(),
+            dead_letter: settings.dead_letter.as_ref().map(ToString::to_string),
+            max_deliveries: settings.max_deliveries,
+            visibility_timeout: settings.visibility_timeout,
+            backoff: settings.backoff.parts(),
+            ack_durability: match settings.ack_acks {
+                Acks::Appended => AckDurability::Appended,
+                Acks::Synced => AckDurability::Synced,
+                Acks::Replicated => AckDurability::Replicated,
+            },
+            max_in_flight: settings.max_in_flight,
+        }
+    }
+
+    pub(crate) fn builder(&self, broker: &Broker, queue: &str) -> QueueBuilder {
+        let (first, max, jitter) = self.backoff;
+        let builder = broker
+            .queue(queue)
+            .visibility_timeout(self.visibility_timeout)
+            .backoff(Backoff::exponential(first, max).jitter(jitter))
+            .max_in_flight(self.max_in_flight)
+            .ack_durability(match self.ack_durability {
+                AckDurability::Appended => Acks::Appended,
+                AckDurability::Synced => Acks::Synced,
+                AckDurability::Replicated => Acks::Replicated,
+            });
+        let builder = self.topics.iter().fold(builder, |builder, topic| builder.topic(topic));
+        let builder = self.dead_letter.iter().fold(builder, |builder, topic| builder.dead_letter(topic));
+        self.max_deliveries.into_iter().fold(builder, QueueBuilder::max_deliveries)
+    }
+}
+
+fn topics<'de, D: Deserializer<'de>>(from: D) -> Result<Vec<String>, D::Error> {
+    bounded::list(from, TOPICS_MAX, |_| 1)
+}
+
+fn workers<'de, D: Deserializer<'de>>(from: D) -> Result<Vec<RunningWorker>, D::Error> {
+    bounded::list(from, WORKERS_MAX, |_| 1)
+}
+
+fn calls<'de, D: Deserializer<'de>>(from: D) -> Result<Vec<WorkerCall>, D::Error> {
+    bounded::list(from, CALLS_MAX + bounded::BATCHES_MAX, |call| match call {
+        WorkerCall::Settle(_, Settlement::AckWith(batches)) => 1 + batches.len(),
+        _ => 1,
+    })
+}
+
+/// Defines [`MetricValues`] with the given fields of [`QueueMetrics`], and the conversions between the two.
+macro_rules! metric_values {
+    ($($field:ident: $type:ty),* $(,)?) => {
+        /// [`QueueMetrics`] in a layout that stays the same when that type gains fields.
+        #[derive(Clone, Debug, Serialize, Deserialize)]
+        pub(crate) struct MetricValues {
+            $($field: $type),*
+        }
+
+        impl MetricValues {
+            pub(crate) fn new(metrics: &QueueMetrics) -> Self {
+                Self { $($field: metrics.$field),* }
+            }
+
+            pub(crate) fn metrics(&self) -> QueueMetrics {
+                QueueMetrics { $($field: self.$field),* }
+            }
+        }
+    };
+}
+
+metric_values! {
+    ready: u64,
+    in_flight: u64,
+    delayed: u64,
+    dead_waiting: u64,
+    done_beyond_prefix: u64,
+    oldest_age: Option<Duration>,
+    partitions_full: usize,
+    delivered: u64,
+    acked: u64,
+    expired: u64,
+    skipped: u64,
+    dead_lettered: u64,
+    dead_letters_refused: u64,
+    archived: u64,
+    duplicates: u64,
+}
