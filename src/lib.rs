@@ -525,11 +525,11 @@ pub(crate) mod clients;
 pub(crate) mod queue;
 pub(crate) mod admin;
 pub(crate) mod monitoring;
-#[cfg(any(feature = "network", feature = "postgres", feature = "http"))]
+#[cfg(any(feature = "client", feature = "postgres", feature = "http"))]
 pub(crate) mod outbound;
-#[cfg(feature = "network")]
+#[cfg(feature = "client")]
 pub(crate) mod net;
-#[cfg(feature = "network")]
+#[cfg(feature = "client")]
 pub(crate) mod wire;
 #[cfg(feature = "network")]
 pub(crate) mod kafka;
@@ -537,7 +537,7 @@ pub(crate) mod kafka;
 pub(crate) mod server;
 #[cfg(feature = "network")]
 pub(crate) mod cluster;
-#[cfg(feature = "network")]
+#[cfg(feature = "client")]
 pub(crate) mod remote;
 pub mod connect;
 #[cfg(feature = "dashboard")]
@@ -586,13 +586,12 @@ pub use common::config::{
 pub use common::error::{Corruption, Error, Result};
 pub use common::metrics::{ListenerMetrics, PartitionMetrics};
 pub use log::isolation::IsolationLevel;
+#[cfg(feature = "tls")]
+pub use net::security::tls::{ClientAuth, Tls};
 #[cfg(feature = "stream")]
 pub use queue::stream::QueueStream;
-#[cfg(feature = "tls")]
-pub use {
-    net::security::tls::{ClientAuth, Tls},
-    remote::builder::TlsSettings,
-};
+#[cfg(all(feature = "client", feature = "client-tls"))]
+pub use remote::builder::TlsSettings;
 
 // Used by the CLI. Not a stable API.
 #[cfg(any(feature = "http", feature = "files"))]
@@ -651,10 +650,15 @@ pub use {
         ShardRecovery, ShardStatus,
     },
     kafka::fault,
-    net::security::sasl::{Sasl, SaslMechanism},
+    net::security::sasl::Sasl,
+    server::{Listener, ListenerBuilder, MetricsListener},
+};
+
+#[cfg(feature = "client")]
+pub use {
+    net::security::sasl::SaslMechanism,
     net::security::users::{User, Users},
     remote::builder::ClusterClientBuilder,
-    server::{Listener, ListenerBuilder, MetricsListener},
 };
 
 // Former names, which keep working.

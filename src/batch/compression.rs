@@ -169,7 +169,7 @@ pub(crate) mod codecs {
     }
 
     /// Compresses a batch without verifying the result.
-    #[cfg(feature = "network")]
+    #[cfg(feature = "client")]
     pub(crate) fn deflate_at(plain: &[u8], codec: Compression, levels: Levels) -> io::Result<Vec<u8>> {
         deflate_with(plain, codec, levels, Blocks::Default)
     }

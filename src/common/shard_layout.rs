@@ -35,7 +35,7 @@ impl ShardKey {
 
 /// The shards of a cluster. Only `shards` changes, and it only grows.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-#[cfg_attr(feature = "network", derive(serde::Serialize, serde::Deserialize))]
+#[cfg_attr(feature = "client", derive(serde::Serialize, serde::Deserialize))]
 pub(crate) struct Layout {
     /// The number of slots before the first split.
     pub(crate) buckets: u32,

@@ -138,7 +138,7 @@ impl serde::Serialize for TopicName {
 
 /// The unique ID of a topic. It is never reused, even by a later topic with the same name.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
-#[cfg_attr(feature = "network", derive(serde::Serialize, serde::Deserialize))]
+#[cfg_attr(feature = "client", derive(serde::Serialize, serde::Deserialize))]
 pub struct TopicId(pub u128);
 
 impl TopicId {
@@ -196,7 +196,7 @@ pub type Offset = u64;
 
 /// A time in milliseconds since 1970-01-01 UTC, as in Kafka.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Default)]
-#[cfg_attr(any(feature = "json", feature = "network"), derive(serde::Serialize, serde::Deserialize))]
+#[cfg_attr(any(feature = "json", feature = "client"), derive(serde::Serialize, serde::Deserialize))]
 pub struct Timestamp(pub i64);
 
 impl Timestamp {

@@ -91,7 +91,7 @@ pub mod tail;
 pub mod files;
 mod builder;
 
-#[cfg(any(feature = "postgres", feature = "http", feature = "network"))]
+#[cfg(any(feature = "postgres", feature = "http", feature = "client"))]
 pub use crate::outbound::config::TlsConfig;
 pub use builder::{SinkBuilder, SourceBuilder};
 #[cfg(any(feature = "http", feature = "files"))]

@@ -16,6 +16,7 @@ use crate::kafka::context::RequestContext;
 use crate::kafka::context::connection_state::ConnectionState;
 use crate::platform::sync::plain::Mutex;
 use crate::wire::protocol::error_code;
+use crate::wire::protocol::fetch_session::{FINAL_EPOCH, next_epoch};
 use crate::wire::protocol::messages::fetch::{
     FetchPartition, FetchRequest, FetchResponse, FetchTopic, FetchableTopicResponse, PartitionData,
 };
@@ -33,8 +34,6 @@ pub(crate) const EVICTION_AGE: Duration = Duration::from_secs(120);
 const NAME_BYTES_MAX: usize = 249;
 /// The epoch of a full request that asks for a session.
 const INITIAL_EPOCH: i32 = 0;
-/// The epoch of a full request that asks for no session.
-pub(crate) const FINAL_EPOCH: i32 = -1;
 /// The first version of Fetch that names topics by ID.
 const TOPIC_IDS_FROM: i16 = 13;
 
@@ -140,11 +139,6 @@ impl FetchContext {
         }
         response
     }
-}
-
-/// Returns the epoch that follows `epoch`. It wraps around to 1.
-pub(crate) fn next_epoch(epoch: i32) -> i32 {
-    epoch.checked_add(1).unwrap_or(1)
 }
 
 /// The partitions that one client fetches.

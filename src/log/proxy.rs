@@ -43,7 +43,7 @@ pub(crate) trait RemoteFetcher: Send + Sync + fmt::Debug {
 
 /// A replica's response, together with the offset range of its log at that time.
 #[derive(Clone, Debug)]
-#[cfg_attr(feature = "network", derive(serde::Serialize, serde::Deserialize))]
+#[cfg_attr(feature = "client", derive(serde::Serialize, serde::Deserialize))]
 pub(crate) struct FetchResult<T> {
     pub(crate) log: Range<Offset>,
     pub(crate) answer: T,

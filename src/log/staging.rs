@@ -33,7 +33,7 @@ pub(crate) trait StagingOwner: Send + Sync {
 
 /// The place of a staged batch.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-#[cfg_attr(feature = "network", derive(serde::Serialize, serde::Deserialize))]
+#[cfg_attr(feature = "client", derive(serde::Serialize, serde::Deserialize))]
 pub(crate) struct Location {
     /// The base offset of the segment.
     pub(crate) segment: Offset,

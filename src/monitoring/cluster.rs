@@ -22,7 +22,7 @@ use crate::broker::Broker;
 // `cluster health` receives this type and its parts as postcard. A new field would break that between releases, so it
 // has to travel after the snapshot.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
-#[cfg_attr(any(feature = "json", feature = "network"), derive(serde::Serialize, serde::Deserialize))]
+#[cfg_attr(any(feature = "json", feature = "client"), derive(serde::Serialize, serde::Deserialize))]
 #[non_exhaustive]
 pub struct ClusterSnapshot {
     /// The cluster's ID. `None` until the node has joined a cluster.
@@ -47,7 +47,7 @@ pub struct ClusterSnapshot {
 
 /// A member of a cluster in a metrics snapshot.
 #[derive(Clone, PartialEq, Eq, Debug)]
-#[cfg_attr(any(feature = "json", feature = "network"), derive(serde::Serialize, serde::Deserialize))]
+#[cfg_attr(any(feature = "json", feature = "client"), derive(serde::Serialize, serde::Deserialize))]
 #[non_exhaustive]
 pub struct MemberSnapshot {
     /// The node ID.
@@ -68,7 +68,7 @@ pub struct MemberSnapshot {
 
 /// A shard of a cluster in a metrics snapshot. All its partitions have the same leader and replicas.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
-#[cfg_attr(any(feature = "json", feature = "network"), derive(serde::Serialize, serde::Deserialize))]
+#[cfg_attr(any(feature = "json", feature = "client"), derive(serde::Serialize, serde::Deserialize))]
 #[non_exhaustive]
 pub struct ShardSnapshot {
     /// The leader's node ID, or `None` if the reporting node is not in contact with a leader that has a quorum.

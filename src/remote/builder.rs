@@ -1,25 +1,25 @@
 //! [`Broker::connect`]: the builder, and the detection of the protocol that a seed speaks.
 
 use std::io::{Read, Write};
-#[cfg(feature = "tls")]
+#[cfg(feature = "client-tls")]
 use std::sync::Arc;
 use std::time::Duration;
 
 use crate::broker::Broker;
-use crate::cluster::client::open_client;
-use crate::cluster::rpc::PeerSecurity;
+#[cfg(feature = "network")]
+use crate::cluster::{client::open_client, rpc::PeerSecurity};
 use crate::common::error::{Error, Result};
 use crate::log::proxy::READ_AHEAD_DEFAULT;
 use crate::net::security::sasl::SaslMechanism;
 #[cfg(feature = "tls")]
 use crate::net::security::tls::Tls;
-#[cfg(feature = "tls")]
+#[cfg(feature = "client-tls")]
 use crate::outbound::config::TlsConfig;
 use crate::platform::blocking::Threads;
 use crate::platform::time::{Deadline, usable_timeout};
 use crate::remote::client::error::{ClientError, Mismatch};
 use crate::remote::client::sasl::Login;
-#[cfg(feature = "tls")]
+#[cfg(feature = "client-tls")]
 use crate::remote::client::tls::ClientTls;
 use crate::remote::connector::{Connector, Settings, backoff, timed_out};
 use crate::remote::dial::Security;
@@ -44,7 +44,8 @@ impl Broker {
     /// - The address of a [listener](Self::listen), on a single broker or a cluster node. Users, ACLs and quotas apply.
     /// - The address of Apache Kafka, Redpanda or another Kafka broker. What needs Headwater then fails with
     ///   [`Error::Unsupported`].
-    /// - The node-to-node address of a cluster node, for a trusted client.
+    /// - The node-to-node address of a cluster node, for a trusted client. This needs the feature `network`, whereas
+    ///   `client` is enough for the others.
     ///
     /// The result is an ordinary [`Broker`]. Producers retry without creating duplicates, and consumers prefetch records
     /// and follow the partition leaders. [`docs::kafka`](crate::docs::kafka) shows both sides, with TLS and a user.
@@ -147,12 +148,12 @@ enum Encryption {
     None,
     #[cfg(feature = "tls")]
     Identity(Tls),
-    #[cfg(feature = "tls")]
+    #[cfg(feature = "client-tls")]
     Files(TlsConfig),
 }
 
 /// The argument of [`ClusterClientBuilder::tls`].
-#[cfg(feature = "tls")]
+#[cfg(feature = "client-tls")]
 #[derive(Debug)]
 pub struct TlsSettings(Encryption);
 
@@ -163,7 +164,7 @@ impl From<Tls> for TlsSettings {
     }
 }
 
-#[cfg(feature = "tls")]
+#[cfg(feature = "client-tls")]
 impl From<TlsConfig> for TlsSettings {
     fn from(tls: TlsConfig) -> Self {
         Self(Encryption::Files(tls))
@@ -176,7 +177,7 @@ impl ClusterClientBuilder {
     /// - A [`TlsConfig`], which trusts the system's certificate authorities or a file, and may have a client certificate.
     ///   It is exported as `connect::TlsConfig`.
     /// - A [`Tls`], for mutual TLS with certificates that can be reloaded. A cluster port needs this one.
-    #[cfg(feature = "tls")]
+    #[cfg(feature = "client-tls")]
     pub fn tls(mut self, tls: impl Into<TlsSettings>) -> Self {
         self.encryption = Some(tls.into().0);
         self
@@ -267,9 +268,10 @@ impl ClusterClientBuilder {
             return Err(refusal("client_id", &format!("{:.40}…", self.client_id), "must have at most 255 bytes"));
         }
         let security = Security {
-            #[cfg(feature = "tls")]
+            #[cfg(feature = "client-tls")]
             tls: match _encryption {
                 Encryption::None => None,
+                #[cfg(feature = "tls")]
                 Encryption::Identity(tls) => Some(Arc::new({
                     let tls = tls.clone();
                     move || ClientTls::from_config(tls.client_config())
@@ -285,6 +287,13 @@ impl ClusterClientBuilder {
         Ok(Settings { seeds, security, client_id, request_timeout, read_ahead: self.read_ahead as usize })
     }
 
+    #[cfg(not(feature = "network"))]
+    fn open_cluster_port(self) -> Result<Broker> {
+        let limit = "a cluster port needs the feature `network`; give the address of a Kafka listener";
+        Err(refusal("seeds", &self.seeds[0], limit))
+    }
+
+    #[cfg(feature = "network")]
     fn open_cluster_port(self) -> Result<Broker> {
         let Self { seeds, encryption, user, request_timeout: timeout, read_ahead, .. } = self;
         let first = seeds[0].clone();
@@ -296,7 +305,7 @@ impl ClusterClientBuilder {
                     "a cluster port has no users; give the address of a Kafka listener",
                 ));
             }
-            #[cfg(feature = "tls")]
+            #[cfg(feature = "client-tls")]
             Some(Encryption::Files(_)) => {
                 return Err(refusal(
                     "seeds",

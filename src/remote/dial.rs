@@ -9,7 +9,7 @@ use crate::outbound::tcp;
 use crate::remote::client::connection::Stream;
 use crate::remote::client::error::Mismatch;
 use crate::remote::client::sasl::Login;
-#[cfg(feature = "tls")]
+#[cfg(feature = "client-tls")]
 use crate::remote::client::tls::ClientTls;
 
 /// The longest wait for a TCP connection.
@@ -19,7 +19,7 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 #[derive(Clone)]
 pub(crate) struct Security {
     /// Returns the current TLS configuration, whose certificates may have been reloaded.
-    #[cfg(feature = "tls")]
+    #[cfg(feature = "client-tls")]
     pub(crate) tls: Option<std::sync::Arc<dyn Fn() -> ClientTls + Send + Sync>>,
     pub(crate) login: Option<Login>,
 }
@@ -39,7 +39,7 @@ impl Security {
         let tcp = tcp::connect(address, timeout.min(CONNECT_TIMEOUT))?;
         let is_local = tcp.peer_addr()?.ip().to_canonical().is_loopback();
         let stream = Connection::new(connection::Stream::Plain(tcp), timeout, is_closed);
-        #[cfg(feature = "tls")]
+        #[cfg(feature = "client-tls")]
         if let Some(tls) = &self.tls {
             let host = address.rsplit_once(':').map_or(address, |(host, _)| host);
             return tls().wrap(tcp::without_brackets(host), stream);

@@ -5,7 +5,7 @@ use std::ops::Range;
 use super::leaders::Place;
 use crate::common::sorted::SortedMap;
 use crate::common::types::Offset;
-use crate::kafka::fetch_session::{FINAL_EPOCH, next_epoch};
+use crate::wire::protocol::fetch_session::{FINAL_EPOCH, next_epoch};
 
 /// The number of partitions from which a session is worth one of the broker's slots.
 const PARTITIONS_MIN: usize = 16;

@@ -17,7 +17,7 @@ pub(crate) mod backlog;
 pub(crate) mod lag;
 pub(crate) mod group_lag;
 pub(crate) mod group_members;
-#[cfg(feature = "network")]
+#[cfg(feature = "client")]
 pub(crate) mod messages;
 #[cfg(feature = "network")]
 mod sample;

@@ -10,7 +10,7 @@ use crate::common::types::{TopicId, TopicIdPartition, check_name};
 
 /// A member's ID within its group. A group's state machine never reuses an ID.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
-#[cfg_attr(feature = "network", derive(serde::Serialize, serde::Deserialize))]
+#[cfg_attr(feature = "client", derive(serde::Serialize, serde::Deserialize))]
 pub(crate) struct MemberId(pub(crate) u64);
 
 impl MemberId {
@@ -33,7 +33,7 @@ impl fmt::Display for MemberId {
 
 /// The settings with which a consumer joins a group.
 #[derive(Clone, PartialEq, Eq, Debug)]
-#[cfg_attr(feature = "network", derive(serde::Serialize, serde::Deserialize))]
+#[cfg_attr(feature = "client", derive(serde::Serialize, serde::Deserialize))]
 pub(crate) struct JoinSpec {
     /// The static member name (`group.instance.id`), which identifies the member across restarts.
     pub(crate) instance: Option<String>,

@@ -96,7 +96,7 @@ struct Copied {
 
 /// An offset to commit for one partition: the next offset that the group will process.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-#[cfg_attr(feature = "network", derive(serde::Serialize, serde::Deserialize))]
+#[cfg_attr(feature = "client", derive(serde::Serialize, serde::Deserialize))]
 pub(crate) struct Commit {
     pub(crate) topic: TopicId,
     pub(crate) partition: PartitionId,

@@ -19,7 +19,7 @@ pub(crate) const START_METADATA: &str = "headwater: start offset";
 
 /// The positions at which one group continues in partitions where it has no committed offset.
 #[derive(Debug, Default)]
-#[cfg_attr(feature = "network", derive(serde::Serialize, serde::Deserialize))]
+#[cfg_attr(feature = "client", derive(serde::Serialize, serde::Deserialize))]
 pub(crate) struct ResumePoints {
     offsets: SortedMap<TopicIdPartition, Offset>,
     /// For each topic that the group has consumed, the start position in partitions that have no saved offset, such as

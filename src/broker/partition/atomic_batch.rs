@@ -29,15 +29,15 @@ pub(crate) const ATOMIC_COMMIT_BYTES_MAX: usize = 2 << 20;
 /// name.
 pub(crate) const ATOMIC_COMMITS_MAX: usize = 4000;
 
-#[cfg(feature = "network")]
+#[cfg(feature = "client")]
 type Bytes = bytes::Bytes;
-#[cfg(not(feature = "network"))]
+#[cfg(not(feature = "client"))]
 type Bytes = std::sync::Arc<[u8]>;
 
 /// An encoded and checksummed record batch with its target partition. Several of them form an atomic batch, which is
 /// committed in one Raft entry.
 #[derive(Clone, PartialEq, Eq, Debug)]
-#[cfg_attr(feature = "network", derive(serde::Serialize, serde::Deserialize))]
+#[cfg_attr(feature = "client", derive(serde::Serialize, serde::Deserialize))]
 pub(crate) struct PartitionBatch {
     pub(crate) place: (TopicId, PartitionId),
     pub(crate) count: u32,

@@ -9,7 +9,7 @@ pub(crate) mod append_request;
 pub(crate) mod atomic_batch;
 pub(crate) mod replication;
 pub(crate) mod pending_batch;
-#[cfg(feature = "network")]
+#[cfg(feature = "client")]
 pub(crate) mod close_failures;
 mod appender;
 pub(crate) mod append;

@@ -138,7 +138,7 @@ pub(crate) enum Role {
     #[cfg(feature = "network")]
     Node(Arc<dyn NodeHooks>),
     /// The broker stores no data, and uses another broker or a cluster.
-    #[cfg(feature = "network")]
+    #[cfg(feature = "client")]
     Remote(Arc<dyn RemoteHooks>),
 }
 
@@ -166,7 +166,7 @@ impl Role {
 
     pub(crate) fn remote(&self) -> Option<&dyn RemoteHooks> {
         match self {
-            #[cfg(feature = "network")]
+            #[cfg(feature = "client")]
             Self::Remote(remote) => Some(&**remote),
             _ => None,
         }

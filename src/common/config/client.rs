@@ -101,7 +101,7 @@ pub enum Acks {
 /// `client.id` and IP address, so give each group on a host its own ID. It reports nothing if it restarts in between,
 /// or if the fetch and the commit go to different nodes of a cluster.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-#[cfg_attr(feature = "network", derive(serde::Serialize, serde::Deserialize))]
+#[cfg_attr(feature = "client", derive(serde::Serialize, serde::Deserialize))]
 #[non_exhaustive]
 #[doc(alias = "auto.offset.reset")]
 pub enum Start {
@@ -125,7 +125,7 @@ pub enum Start {
 /// assert!(Assignor::Range.is_eager() && !Assignor::CooperativeSticky.is_eager());
 /// ```
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Hash)]
-#[cfg_attr(feature = "network", derive(serde::Serialize, serde::Deserialize))]
+#[cfg_attr(feature = "client", derive(serde::Serialize, serde::Deserialize))]
 #[non_exhaustive]
 #[doc(alias = "partition.assignment.strategy")]
 pub enum Assignor {

@@ -11,7 +11,7 @@ mod order;
 mod iter;
 mod map;
 mod set;
-#[cfg(any(feature = "network", feature = "json"))]
+#[cfg(any(feature = "client", feature = "json"))]
 mod serialization;
 
 pub(crate) use map::Entry;

@@ -9,8 +9,9 @@ use crate::common::types::{TopicId, TopicName};
 
 use super::metadata;
 use crate::kafka::context::RequestContext;
-use crate::kafka::fetch_session::{FINAL_EPOCH, is_full};
+use crate::kafka::fetch_session::is_full;
 use crate::wire::protocol::error_code::FETCH_SESSION_ID_NOT_FOUND;
+use crate::wire::protocol::fetch_session::FINAL_EPOCH;
 use crate::wire::protocol::messages::api_versions::{ApiVersionsRequest, ApiVersionsResponse};
 use crate::wire::protocol::messages::consumer_groups::{
     ConsumerGroupDescribeRequest, ConsumerGroupDescribeResponse, DescribedGroup as DescribedConsumerGroup,

@@ -14,7 +14,7 @@ use crate::kafka::authorize::check;
 use crate::kafka::context::RequestContext;
 use crate::kafka::pattern::Pattern;
 use crate::kafka::resolve::check_leader;
-use crate::kafka::txn::admin::{TransactionDescription, describe};
+use crate::kafka::txn::admin::describe;
 use crate::kafka::txn::coordinator::failed;
 use crate::kafka::txn::metadata::TransactionState;
 use crate::wire::protocol::error_code;
@@ -28,6 +28,7 @@ use crate::wire::protocol::messages::txn_markers::{
     WriteTxnMarkersResponseWritableTxnMarkerResult as MarkerResult,
     WriteTxnMarkersResponseWritableTxnMarkerTopicResult as TopicResult,
 };
+use crate::wire::protocol::transactions::TransactionDescription;
 
 /// Handles WriteTxnMarkers, with which an operator aborts a transaction at the leader of one of its partitions.
 pub(crate) async fn write_txn_markers(

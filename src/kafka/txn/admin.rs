@@ -8,29 +8,10 @@ use crate::common::error::Result;
 use crate::common::sorted::CompactSort;
 use crate::common::types::{Timestamp, TopicIdPartition, TopicPartition};
 use crate::log::isolation::AbortResult;
+use crate::wire::protocol::transactions::TransactionDescription;
 
 use super::coordinator::{TransactionCoordinator, Transactions};
 use super::metadata::{TransactionMetadata, TransactionState};
-
-/// A transactional ID and its latest transaction.
-#[derive(Clone, PartialEq, Eq, Debug)]
-#[non_exhaustive]
-pub struct TransactionDescription {
-    /// The producer's `transactional.id`.
-    pub transactional_id: String,
-    /// Kafka's name of the state, such as `Ongoing` or `CompleteCommit`.
-    pub state: String,
-    /// The current producer ID.
-    pub producer_id: i64,
-    /// The current producer epoch.
-    pub producer_epoch: i16,
-    /// The time after which the coordinator aborts an open transaction.
-    pub timeout: Duration,
-    /// The start of the latest transaction, or `None` if the producer has not begun one.
-    pub started: Option<Timestamp>,
-    /// The partitions of an unfinished transaction, sorted.
-    pub partitions: Vec<TopicPartition>,
-}
 
 impl Broker {
     /// Describes the transactional IDs that the caller may describe, sorted. Used by the CLI; not a stable API.

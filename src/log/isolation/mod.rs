@@ -31,7 +31,7 @@ pub enum IsolationLevel {
 
 /// The result of an operator's request to abort a producer's transaction in a partition.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-#[cfg_attr(feature = "network", derive(serde::Serialize, serde::Deserialize))]
+#[cfg_attr(feature = "client", derive(serde::Serialize, serde::Deserialize))]
 pub(crate) enum AbortResult {
     /// This request or an earlier one has aborted the transaction.
     Aborted,

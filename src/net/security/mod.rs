@@ -2,7 +2,9 @@
 
 pub(crate) mod random;
 pub(crate) mod scram;
+#[cfg_attr(not(feature = "network"), allow(unreachable_pub, reason = "only the listener exports these items"))]
 pub(crate) mod sasl;
+#[cfg(feature = "network")]
 pub(crate) mod auth_state;
 pub(crate) mod users;
 #[cfg(feature = "tls")]

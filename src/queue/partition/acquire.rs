@@ -19,7 +19,7 @@ const EXHAUSTED: &str = "they reached the share group's delivery limit, and the 
 
 /// A member's verdict on a job.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-#[cfg_attr(feature = "network", derive(serde::Serialize, serde::Deserialize))]
+#[cfg_attr(feature = "client", derive(serde::Serialize, serde::Deserialize))]
 pub(crate) enum Verdict {
     Accept,
     /// Makes the job available again at once.
@@ -31,7 +31,7 @@ pub(crate) enum Verdict {
 
 /// One verdict for the jobs from `first` to `last`, inclusive.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-#[cfg_attr(feature = "network", derive(serde::Serialize, serde::Deserialize))]
+#[cfg_attr(feature = "client", derive(serde::Serialize, serde::Deserialize))]
 pub(crate) struct Acknowledgement {
     pub(crate) first: Offset,
     pub(crate) last: Offset,

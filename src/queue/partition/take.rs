@@ -14,7 +14,7 @@ use crate::queue::store::state_record::{Attempts, StateUpdate};
 
 /// What one take or fetch may still deliver.
 #[derive(Clone, Copy, Debug)]
-#[cfg_attr(feature = "network", derive(serde::Serialize, serde::Deserialize))]
+#[cfg_attr(feature = "client", derive(serde::Serialize, serde::Deserialize))]
 pub(crate) struct Budget {
     pub(crate) records: usize,
     /// The size of the stored batches.

@@ -74,11 +74,11 @@ pub(crate) enum Call {
 /// A method of [`Delivery`](crate::Delivery) with its arguments. It is encoded with postcard, so variants may only be
 /// added at the end.
 #[derive(Clone, Debug)]
-#[cfg_attr(feature = "network", derive(serde::Serialize, serde::Deserialize))]
+#[cfg_attr(feature = "client", derive(serde::Serialize, serde::Deserialize))]
 pub(crate) enum Settlement {
     Ack,
     /// The worker still holds the job if this fails before the ack is written.
-    AckWith(#[cfg_attr(feature = "network", serde(deserialize_with = "bounded::batches"))] Vec<PartitionBatch>),
+    AckWith(#[cfg_attr(feature = "client", serde(deserialize_with = "bounded::batches"))] Vec<PartitionBatch>),
     /// Without a `delay`, the queue's backoff applies.
     Retry {
         delay: Option<Duration>,
@@ -143,7 +143,7 @@ impl Pending {
 }
 
 /// Decodes the lists of a request with a limit, because an element can take much more memory than bytes on the wire.
-#[cfg(feature = "network")]
+#[cfg(feature = "client")]
 pub(crate) mod bounded {
     use std::fmt;
 

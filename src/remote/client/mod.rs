@@ -6,7 +6,7 @@
 pub(crate) mod error;
 pub(crate) mod connection;
 pub(crate) mod sasl;
-#[cfg(feature = "tls")]
+#[cfg(feature = "client-tls")]
 pub(crate) mod tls;
 mod isolation;
 pub(crate) mod topics;
@@ -27,6 +27,7 @@ mod security_admin;
 mod queue_admin;
 pub(crate) mod share;
 mod native;
+#[cfg(feature = "network")]
 mod local;
 
 use std::io;
@@ -41,8 +42,8 @@ pub use crate::admin::queues::messages::{
     JobCounts, JobStatus, PartitionProgress, PeekedJob, QueueCommand, QueueDescription, QueueReply, QueueRequest,
     WorkerDescription,
 };
-pub use crate::kafka::txn::admin::TransactionDescription;
 pub use crate::outbound::tcp::connect as connect_tcp;
+pub use crate::wire::protocol::transactions::TransactionDescription;
 pub use cluster::{ClusterListing, ClusterNode};
 pub use connection::Stream;
 pub use error::{ClientError, Mismatch};
@@ -51,7 +52,7 @@ pub use groups::GroupSummary;
 pub use member::Member;
 pub use records::{Positions, Sending};
 pub use sasl::Login;
-#[cfg(feature = "tls")]
+#[cfg(feature = "client-tls")]
 pub use tls::ClientTls;
 pub use topic_settings::TopicSetting;
 pub use topics::Replicas;

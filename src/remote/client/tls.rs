@@ -11,7 +11,7 @@ use crate::common::error::Result;
 use crate::outbound::config::{TlsConfig, Verify};
 use crate::outbound::tls::{Refusal, TlsClient, refusal};
 
-/// The TLS configuration of a client. Needs the feature `tls`.
+/// The TLS configuration of a client. Needs the feature `client-tls`.
 #[derive(Clone, Debug)]
 pub struct ClientTls(TlsClient);
 
@@ -41,6 +41,7 @@ impl ClientTls {
         Self::load(&TlsConfig::new().ca_file(authorities).client_certificate(certificate, key))
     }
 
+    #[cfg(feature = "tls")]
     pub(crate) fn from_config(config: std::sync::Arc<rustls::ClientConfig>) -> Self {
         Self(config.into())
     }

@@ -7,11 +7,11 @@ use super::error::ClientError;
 use super::transaction::Transactions;
 use crate::common::sorted::CompactSort;
 use crate::common::types::{Timestamp, TopicName, TopicPartition};
-use crate::kafka::txn::admin::TransactionDescription;
 use crate::wire::protocol::error_code;
 use crate::wire::protocol::messages::transactions::{
     DescribeTransactionsRequest, DescribeTransactionsResponse, ListTransactionsRequest, ListTransactionsResponse,
 };
+use crate::wire::protocol::transactions::TransactionDescription;
 
 /// The most transactional IDs that the client describes in one request.
 const IDS_PER_REQUEST: usize = 1000;

@@ -4,7 +4,7 @@
 /// and variants is part of the protocol between nodes.
 macro_rules! rpc_messages {
     ($($item:item)*) => {$(
-        #[cfg_attr(feature = "network", derive(serde::Serialize, serde::Deserialize))]
+        #[cfg_attr(feature = "client", derive(serde::Serialize, serde::Deserialize))]
         $item
     )*};
 }
@@ -12,7 +12,7 @@ macro_rules! rpc_messages {
 pub(crate) mod member_messages;
 pub(crate) mod admin_messages;
 pub(crate) mod client;
-#[cfg(feature = "network")]
+#[cfg(feature = "client")]
 pub(crate) mod mailboxes;
-#[cfg(feature = "network")]
+#[cfg(feature = "client")]
 pub(crate) mod kafka_member;

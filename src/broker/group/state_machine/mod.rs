@@ -76,7 +76,7 @@ pub(crate) struct Heartbeat {
 
 /// The rebalance state of a consumer group.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-#[cfg_attr(any(feature = "json", feature = "network"), derive(serde::Serialize, serde::Deserialize))]
+#[cfg_attr(any(feature = "json", feature = "client"), derive(serde::Serialize, serde::Deserialize))]
 #[non_exhaustive]
 pub enum GroupState {
     /// The group has no members.
@@ -89,7 +89,7 @@ pub enum GroupState {
 
 /// A group's state and members, as returned to admin requests.
 #[derive(Clone, Debug)]
-#[cfg_attr(feature = "network", derive(serde::Serialize, serde::Deserialize))]
+#[cfg_attr(feature = "client", derive(serde::Serialize, serde::Deserialize))]
 pub(crate) struct GroupDescription {
     pub(crate) state: GroupState,
     pub(crate) generation: u32,
@@ -100,7 +100,7 @@ pub(crate) struct GroupDescription {
 
 /// A member's subscription and assignment, as returned to admin requests.
 #[derive(Clone, Debug)]
-#[cfg_attr(feature = "network", derive(serde::Serialize, serde::Deserialize))]
+#[cfg_attr(feature = "client", derive(serde::Serialize, serde::Deserialize))]
 pub(crate) struct MemberDescription {
     pub(crate) id: MemberId,
     pub(crate) instance: Option<String>,

@@ -73,7 +73,7 @@ pub(crate) enum SequenceError {
 
 /// The sequence state with which an idempotent producer that the application has named resumes writing to a partition.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
-#[cfg_attr(feature = "network", derive(serde::Serialize, serde::Deserialize))]
+#[cfg_attr(feature = "client", derive(serde::Serialize, serde::Deserialize))]
 pub(crate) struct ProducerEntry {
     /// The base sequence that the producer's next batch must have.
     pub(crate) next: i32,
