@@ -22,7 +22,7 @@ impl QueuePartition {
     pub(crate) fn count(&self) -> (Count, u64) {
         let (jobs, _) = self.lock_and_tick();
         let (mut count, first, next) = (jobs.state.count(), jobs.state.first_unfinished(), jobs.state.next());
-        count.ready += jobs.parking.schedule.ready_len() as u64;
+        count.ready += (jobs.parking.schedule.ready_len() + jobs.parking.schedule.loading_len()) as u64;
         count.delayed += jobs.parking.schedule.waiting_len() as u64;
         let log = self.partition().log();
         let unread = next.max(log.start())..log.visible_end(Default::default());

@@ -278,6 +278,7 @@ impl QueuePartition {
                 let loaded =
                     if is_pending { Ok(Loaded::Pending) } else { self.read_parked(&mut loader, rank.offset, copy) };
                 let (mut jobs, now) = self.lock_and_tick();
+                jobs.parking.schedule.end_load(rank.offset);
                 // A late ack or a purge may have finished the job meanwhile.
                 let Some(job) = self.read_row(|row| row.parked.get(rank.offset).copied()) else { continue };
                 let deliverable = |jobs: &Jobs| jobs.state.ready_len() - jobs.state.suspects().len();
@@ -322,7 +323,7 @@ impl QueuePartition {
         }
         drop(loader);
         if has_picked {
-            // Another consumer may have found nothing while the jobs were neither scheduled nor loaded.
+            // Another consumer may have found nothing while the jobs were being loaded.
             self.changed.notify_all();
         }
         problem.map_or(Ok(()), Err)
@@ -384,7 +385,7 @@ impl Jobs {
         for _ in 0..wanted {
             let Some(first) = parking.schedule.first_ready().filter(|rank| rank.priority() >= floor) else { break };
             if ready.next_if(|rank| *rank < first).is_none() {
-                picked.extend(parking.schedule.pop_ready());
+                picked.extend(parking.schedule.begin_load());
             }
         }
         picked

@@ -1,7 +1,7 @@
 //! The order in which the parked jobs of one partition are delivered. It takes 16 bytes per job.
 
 use std::cmp::Reverse;
-use std::collections::BinaryHeap;
+use std::collections::{BinaryHeap, VecDeque};
 use std::time::Duration;
 
 use crate::common::types::{Offset, Timestamp};
@@ -77,6 +77,8 @@ pub(crate) struct Schedule {
     by_uptime: Timers,
     by_wall_clock: Timers,
     ready: BinaryHeap<Reverse<Rank>>,
+    /// The ready jobs whose records are being read, without the partition's lock. They still count as ready.
+    loading: VecDeque<Offset>,
 }
 
 impl Schedule {
@@ -117,10 +119,25 @@ impl Schedule {
         self.by_uptime.first().map(|(_, rank)| rank.offset)
     }
 
-    pub(crate) fn pop_ready(&mut self) -> Option<Rank> {
-        pop(&mut self.ready).map(|rank| rank.0)
+    /// Picks the first ready job. Call [`end_load`](Self::end_load) when its record has been read.
+    pub(crate) fn begin_load(&mut self) -> Option<Rank> {
+        let Reverse(rank) = pop(&mut self.ready)?;
+        self.loading.push_back(rank.offset);
+        Some(rank)
     }
 
+    pub(crate) fn end_load(&mut self, offset: Offset) {
+        // Jobs are loaded in the order in which they were picked.
+        if self.loading.front() == Some(&offset) {
+            self.loading.pop_front();
+        }
+    }
+
+    pub(crate) fn loading_len(&self) -> usize {
+        self.loading.len()
+    }
+
+    /// Returns the number of ready jobs that can be picked.
     pub(crate) fn ready_len(&self) -> usize {
         self.ready.len()
     }
@@ -130,7 +147,7 @@ impl Schedule {
     }
 
     pub(crate) fn ready(&self) -> impl Iterator<Item = Offset> {
-        self.ready.iter().map(|rank| rank.0.offset)
+        self.ready.iter().map(|rank| rank.0.offset).chain(self.loading.iter().copied())
     }
 
     /// Returns the jobs that wait for a retry.
@@ -146,6 +163,7 @@ impl Schedule {
     pub(crate) fn remove(&mut self, offsets: &[Offset]) {
         let is_kept = |offset| offsets.binary_search(&offset).is_err();
         self.ready.retain(|rank| is_kept(rank.0.offset));
+        self.loading.retain(|offset| is_kept(*offset));
         for timers in [&mut self.by_uptime, &mut self.by_wall_clock] {
             timers.0.retain(|Reverse((_, offset))| is_kept(*offset));
         }

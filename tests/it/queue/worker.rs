@@ -229,3 +229,17 @@ fn output_that_finds_no_space_uses_up_no_delivery() {
     });
     assert_eq!((runs.into_inner(), queue.metrics().acked, queue.metrics().dead_lettered), (2, 1, 0));
 }
+
+/// A program that stops its workers at `unfinished() == 0` would leave the job behind.
+#[test]
+fn deferred_job_is_unfinished_at_every_moment() {
+    let broker = open_on(&simulated_fs());
+    let queue = with_jobs(&broker, 1);
+    thread::scope(|scope| {
+        let worker = scope.spawn(|| (0..3000).try_for_each(|_| take(&queue).release(Duration::ZERO)));
+        while !worker.is_finished() {
+            assert_eq!(queue.metrics().unfinished(), 1);
+        }
+        worker.join().expect("no panic").expect("the job is released");
+    });
+}
