@@ -113,7 +113,7 @@ impl ProducerIds {
         check_name("producer name", name)?;
         // If the write fails, the epoch is neither used nor issued again.
         let remotely = self.store.get().and_then(Weak::upgrade).and_then(|store| store.open_name(topic, name));
-        remotely.unwrap_or_else(|| self.change(|table| table.open(topic, name)))
+        remotely.unwrap_or_else(|| self.change(|table| table.leave_gap(self.fs.random()).open(topic, name)))
     }
 
     /// Allocates a fresh producer ID for a producer without a name, such as a Kafka client. IDs are reserved 1,000 at a
@@ -125,7 +125,7 @@ impl ProducerIds {
         let mut unnamed = self.unnamed.lock();
         if unnamed.is_empty() {
             *unnamed = self.change(|table| {
-                let first = table.next - NAMED_PRODUCER_ID_MIN;
+                let first = table.leave_gap(self.fs.random()).next - NAMED_PRODUCER_ID_MIN;
                 table.next += UNNAMED_AT_ONCE;
                 Ok(first..first + UNNAMED_AT_ONCE)
             })?;
@@ -241,6 +241,16 @@ impl Table {
     /// Creates a producer ID table without names, whose first ID is derived from `random`.
     pub(crate) fn new(random: u64) -> Self {
         Self { next: NAMED_PRODUCER_ID_MIN + (random >> 3).cast_signed(), names: SortedMap::new() }
+    }
+
+    /// Skips a random number of IDs. A restored table would otherwise issue the IDs again that were issued after its backup.
+    /// Their producers may still run, and the batches of one would be dropped as duplicates of the other's.
+    fn leave_gap(&mut self, random: u64) -> &mut Self {
+        // A table starts in the lower half of the IDs, and the last quarter is issued without gaps.
+        if self.next - NAMED_PRODUCER_ID_MIN < 3 << 60 {
+            self.next += (random >> 32).cast_signed();
+        }
+        self
     }
 
     fn open(&mut self, topic: TopicId, name: &str) -> Result<ProducerIdAndEpoch> {
@@ -372,6 +382,19 @@ mod tests {
         given.sort_unstable();
         given.dedup();
         assert_eq!(given.len(), count, "an id was given twice");
+    }
+
+    #[test]
+    fn restored_table_does_not_repeat_ids_issued_after_its_backup() {
+        let machine = Simulated::memory();
+        ids(&machine).unnamed().expect("given");
+        let backup = read_file(&machine, Path::new("/data")).expect("read").expect("a table");
+        let [before, after] = [(); 2].map(|()| {
+            let ids = ids(&machine);
+            ids.replace(&backup).expect("restored");
+            [ids.open(ORDERS, "new").expect("opened").id(), ids.unnamed().expect("given")]
+        });
+        assert!(before.iter().all(|id| !after.contains(id)), "{before:?}, {after:?}");
     }
 
     #[test]
