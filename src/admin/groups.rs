@@ -14,15 +14,17 @@ use crate::broker::auth::resource::{Operation, Resource};
 use crate::broker::group::offsets::{Commit, Committed, OffsetAndMetadata, Offsets};
 use crate::broker::group::remote::admin_messages::{GroupAdminRequest, GroupAdminResponse};
 use crate::broker::group::state_machine::GroupState;
+use crate::broker::partition::offset_lookups::OffsetLookups;
 use crate::broker::topic::handle::Topic;
 use crate::common::config::OpenMode;
 use crate::common::config::{Assignor, Start, TopicConfig, Visibility};
 use crate::common::error::{Error, Result};
-use crate::common::sorted::{CompactSort, SortedMap};
+use crate::common::sorted::{CompactSort, SortedMap, SortedSet};
 use crate::common::types::{
-    LeaderEpoch, Offset, PartitionId, Timestamp, TopicId, TopicIdPartition, TopicName, TopicPartition, check_name,
+    LeaderEpoch, Offset, PartitionId, Timestamp, TopicId, TopicIdPartition, TopicName, TopicPartition, check_group_name,
 };
 use crate::log::Log;
+use crate::log::isolation::IsolationLevel;
 use crate::queue::builder::table_if_any;
 
 pub use crate::admin::queues::group_members::GroupMember;
@@ -587,15 +589,12 @@ impl GroupHandle {
         topics: I,
     ) -> Result<Vec<(TopicPartition, Offset)>> {
         self.check(Operation::Read)?;
-        let mut targets = Vec::new();
+        let mut wanted = Vec::new();
         for name in topics {
             let topic = self.topic(&TopicName::new_for_users(name.as_ref())?)?;
-            for partition in 0..topic.config().partitions {
-                let log = topic.partition(partition)?.log();
-                let offset = log.offset_of(to, Visibility::APPENDED)?;
-                targets.push(Target::new(&topic, partition, offset)?);
-            }
+            wanted.extend((0..topic.config().partitions).map(|partition| (topic.clone(), partition, to)));
         }
+        let targets = Target::all(&self.broker, to, &wanted)?;
         self.set(&targets, "")?;
         Ok(targets.into_iter().map(|target| (target.partition, target.commit.offset)).collect())
     }
@@ -611,10 +610,10 @@ impl GroupHandle {
     pub fn set_offsets(&self, offsets: &[(TopicPartition, Offset)], note: &str) -> Result<()> {
         self.check(Operation::Read)?;
         let target = |(partition, offset): &(TopicPartition, Offset)| {
-            Target::new(&self.topic(&partition.topic)?, partition.partition, *offset)
+            Ok((self.topic(&partition.topic)?, partition.partition, Start::Offset(*offset)))
         };
-        let targets: Vec<_> = offsets.iter().map(target).collect::<Result<_>>()?;
-        self.set(&targets, note)
+        let wanted: Vec<_> = offsets.iter().map(target).collect::<Result<_>>()?;
+        self.set(&Target::all(&self.broker, Start::Earliest, &wanted)?, note)
     }
 
     /// Adjusts the group after logs have been truncated, so that it does not skip new records that reuse the truncated
@@ -632,7 +631,6 @@ impl GroupHandle {
             queues.changelog().sync_to(queues.rewind_partitions(&self.name, places)?)?;
         }
         for at in offsets.into_iter().filter(|at| at.offset > at.log.end) {
-            // Skip the group name check, because Kafka clients may use any name.
             let (topic, partition) = self.partition_key(&at.partition)?;
             let commits = vec![Commit { topic, partition, offset: at.log.end }];
             self.broker.send_group_admin(GroupAdminRequest::Set {
@@ -645,7 +643,7 @@ impl GroupHandle {
     }
 
     fn set(&self, targets: &[Target], metadata: &str) -> Result<()> {
-        check_name("group name", &self.name)?;
+        check_group_name(&self.name)?;
         if let Some(remote) = self.remote(Operation::Read)? {
             let offsets = targets.iter().map(|target| (target.partition.clone(), target.commit.offset));
             return remote.set_offsets(&self.name, &offsets.collect::<Vec<_>>(), metadata);
@@ -695,6 +693,7 @@ impl GroupHandle {
     /// Opens a topic after checking that the caller may read it.
     fn topic(&self, name: &TopicName) -> Result<Topic> {
         self.broker.caller().check(Operation::Read, &Resource::topic(name.as_str()))?;
+        self.broker.registry().refresh_unless_open(name)?;
         self.broker.registry().topic(name, OpenMode::Open, &TopicConfig::default())
     }
 
@@ -733,20 +732,32 @@ impl fmt::Debug for GroupHandle {
 }
 
 impl Target {
-    /// Checks that `offset` is within the partition's log, and returns it as an offset to commit for that partition.
+    /// Resolves and checks the position in each partition. It is an offset, or else `start`. A remote broker is asked about all
+    /// partitions at once.
     ///
     /// # Errors
-    /// Returns [`Error::UnknownPartition`] or [`Error::OffsetOutOfRange`].
-    fn new(topic: &Topic, partition: PartitionId, offset: Offset) -> Result<Self> {
-        let open = topic.partition(partition)?;
-        let (name, log) = (open.name().clone(), Arc::clone(open.log()));
-        // For a log on another host, this also updates the start.
-        let end = log.offset_of(Start::Latest, Visibility::APPENDED)?;
-        let first = log.start();
-        if !(first..=end.max(first)).contains(&offset) {
-            return Err(Error::OffsetOutOfRange { partition: name, offset, first, end });
+    /// Returns [`Error::UnknownPartition`], [`Error::OffsetOutOfRange`] or the error of a lookup.
+    fn all(broker: &Broker, start: Start, wanted: &[(Topic, PartitionId, Start)]) -> Result<Vec<Self>> {
+        let logs = wanted.iter().map(|(topic, partition, _)| Ok(topic.partition(*partition)?.log()));
+        let logs: Vec<_> = logs.collect::<Result<_>>()?;
+        let (lookups, mut found) = (OffsetLookups::new(start, IsolationLevel::ReadUncommitted), SortedMap::new());
+        broker.role().look_up(&lookups, logs.iter().copied());
+        for place in
+            SortedSet::from_iter(logs.iter().filter(|_| broker.role().is_remote()).map(|log| log.partition_key()))
+        {
+            found.insert(place, lookups.wait_for(place)?.0);
         }
-        Ok(Self { commit: Commit { topic: topic.id(), partition, offset }, partition: name, log })
+        let target = |((topic, partition, start), log): (&(Topic, PartitionId, Start), &Arc<Log>)| {
+            let offset = match (*start, found.get(&log.partition_key())) {
+                (Start::Offset(offset), Some(_)) => offset,
+                (_, Some(offset)) => *offset,
+                // For a log on another node, this also updates the start.
+                (start, None) => log.offset_of(start, Visibility::APPENDED)?,
+            };
+            let commit = Commit { topic: topic.id(), partition: *partition, offset: log.check_offset(offset)? };
+            Ok(Self { commit, partition: log.partition().clone(), log: Arc::clone(log) })
+        };
+        wanted.iter().zip(logs).map(target).collect()
     }
 }
 

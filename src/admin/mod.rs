@@ -2,3 +2,4 @@
 
 pub(crate) mod queues;
 pub(crate) mod groups;
+mod groups_async;

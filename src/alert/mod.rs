@@ -332,6 +332,16 @@ pub enum Alert {
         /// The number of records that were not acknowledged.
         records: u64,
     },
+    /// A remote broker no longer has records that a consumer has read, after a restore, a power loss or an unclean election.
+    /// The consumer has gone back, so that it reads the records that take their offsets.
+    LogDiverged {
+        /// The consumer's group, if it has one.
+        group: Option<String>,
+        /// The partition that has lost records.
+        partition: TopicPartition,
+        /// The offsets from the consumer's new position to its old one.
+        offsets: Range<Offset>,
+    },
 }
 
 /// Displays sorted numbers after a noun, as in `shard 3` or `shards 0-2, 5`.
@@ -463,6 +473,13 @@ impl fmt::Display for Alert {
             }
             Self::SendsAbandoned { records } => {
                 write!(f, "the connection has closed with {records} records unacknowledged, which may be lost")
+            }
+            Self::LogDiverged { group, partition, offsets: Range { start, end } } => {
+                let reader = group.as_ref().map_or_else(|| "a consumer".into(), |group| format!("group {group:?}"));
+                write!(
+                    f,
+                    "{partition} has lost the records {start}..{end} that {reader} had read; it continues at {start}"
+                )
             }
             Self::QuorumRestored => f.write_str("every shard has a quorum again"),
             Self::LeadersChanged { leaders } => {

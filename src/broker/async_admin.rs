@@ -1,16 +1,21 @@
-//! The async methods that open a broker and administer its topics. Each runs its blocking form on the blocking pool.
+//! The async methods that open a broker and administer its topics, ACLs and quotas. Each runs its blocking form on the blocking pool.
 
+use std::ops::Range;
 use std::path::Path;
 
+use crate::broker::auth::acl::Acl;
+use crate::broker::auth::quota::{Quota, QuotaEntity};
 use crate::broker::backup::BackupReport;
 use crate::broker::builder::BrokerBuilder;
 use crate::broker::handle::Broker;
+use crate::broker::state_store::acls::Acls;
+use crate::broker::state_store::quotas::Quotas;
 use crate::broker::topic::builder::TopicBuilder;
 use crate::broker::topic::handle::Topic;
 use crate::broker::topic::maintenance::HousekeepingReport;
 use crate::common::config::TopicConfig;
 use crate::common::error::Result;
-use crate::common::types::{Offset, PartitionId};
+use crate::common::types::{Offset, PartitionId, TopicName};
 use crate::platform::blocking::Threads;
 
 impl BrokerBuilder {
@@ -25,6 +30,14 @@ impl BrokerBuilder {
 }
 
 impl Broker {
+    /// Async form of [`try_topics`](Self::try_topics).
+    ///
+    /// # Errors
+    /// Returns the same errors as that method.
+    pub async fn try_topics_async(&self) -> Result<Vec<TopicName>> {
+        Threads::ALLOWED.unblock_with(self, Self::try_topics).await
+    }
+
     /// Opens the broker in the directory `path` asynchronously; see [`open`](Self::open). If the future is cancelled,
     /// opening continues in the background and the broker is then dropped. Until then, the directory stays locked.
     ///
@@ -128,6 +141,14 @@ impl TopicBuilder {
 }
 
 impl Topic {
+    /// Async form of [`offsets`](Self::offsets).
+    ///
+    /// # Errors
+    /// Returns the same errors as that method.
+    pub async fn offsets_async(&self, partition: PartitionId) -> Result<Range<Offset>> {
+        Threads::ALLOWED.unblock_with(self, move |topic| topic.offsets(partition)).await
+    }
+
     /// Changes the topic's configuration asynchronously; see [`alter`](Self::alter). `change` runs on another thread.
     /// If the future is cancelled, the call continues in the background.
     ///
@@ -146,5 +167,52 @@ impl Topic {
     pub async fn delete_records_before_async(&self, partition: PartitionId, offset: Offset) -> Result<Offset> {
         let topic = self.clone();
         Threads::ALLOWED.unblock(move || topic.delete_records_before(partition, offset)).await
+    }
+}
+
+/// The async forms. A change goes on in the background if its future is cancelled.
+impl Acls {
+    /// Async form of [`list`](Self::list).
+    ///
+    /// # Errors
+    /// Returns the same errors as that method.
+    pub async fn list_async(&self) -> Result<Vec<Acl>> {
+        Threads::ALLOWED.unblock_with(self, Self::list).await
+    }
+
+    /// Async form of [`add`](Self::add).
+    ///
+    /// # Errors
+    /// Returns the same errors as that method.
+    pub async fn add_async(&self, acls: impl IntoIterator<Item = Acl>) -> Result<()> {
+        let acls = Vec::from_iter(acls);
+        Threads::ALLOWED.unblock_with(self, move |this| this.add(acls)).await
+    }
+
+    /// Async form of [`remove`](Self::remove).
+    ///
+    /// # Errors
+    /// Returns the same errors as that method.
+    pub async fn remove_async(&self, which: impl Fn(&Acl) -> bool + Send + 'static) -> Result<Vec<Acl>> {
+        Threads::ALLOWED.unblock_with(self, move |this| this.remove(which)).await
+    }
+}
+
+/// The async forms. A change goes on in the background if its future is cancelled.
+impl Quotas {
+    /// Async form of [`list`](Self::list).
+    ///
+    /// # Errors
+    /// Returns the same errors as that method.
+    pub async fn list_async(&self) -> Result<Vec<(QuotaEntity, Quota)>> {
+        Threads::ALLOWED.unblock_with(self, Self::list).await
+    }
+
+    /// Async form of [`set`](Self::set).
+    ///
+    /// # Errors
+    /// Returns the same errors as that method.
+    pub async fn set_async(&self, entity: QuotaEntity, quota: Quota) -> Result<()> {
+        Threads::ALLOWED.unblock_with(self, move |this| this.set(entity, quota)).await
     }
 }

@@ -4,6 +4,7 @@ use std::any::Any;
 use std::sync::Arc;
 
 use crate::common::error::Result;
+use crate::platform::blocking::Threads;
 use crate::platform::sync::plain::Mutex;
 use crate::platform::time::Deadline;
 
@@ -41,12 +42,13 @@ struct Extension {
 }
 
 /// A guard that stops a service when it is dropped.
-pub(crate) struct ServiceGuard(Arc<dyn BrokerService>);
+pub(crate) struct ServiceGuard(Arc<dyn BrokerService>, Threads);
 
 impl Drop for ServiceGuard {
     fn drop(&mut self) {
         self.0.end();
-        self.0.wait_ended();
+        let service = Arc::clone(&self.0);
+        self.1.finish_drop(move || service.wait_ended());
     }
 }
 
@@ -62,9 +64,9 @@ impl Extensions {
     }
 
     /// Adds a service that keeps running until both the map and the returned guard are dropped.
-    pub(crate) fn insert_guarded<T: BrokerService>(&self, service: T) -> (Arc<T>, Arc<ServiceGuard>) {
+    pub(crate) fn insert_guarded<T: BrokerService>(&self, service: T, threads: Threads) -> (Arc<T>, Arc<ServiceGuard>) {
         let value = Arc::new(service);
-        let guard = Arc::new(ServiceGuard(Arc::clone(&value) as _));
+        let guard = Arc::new(ServiceGuard(Arc::clone(&value) as _, threads));
         let service = Some(Arc::clone(&guard.0));
         self.0.lock().push(Extension { value: Arc::clone(&value) as _, service, guard: Some(Arc::clone(&guard)) });
         (value, guard)

@@ -280,6 +280,15 @@ impl Broker {
         self.describable(self.registry.names())
     }
 
+    /// Returns the same names as [`topics`](Self::topics), which falls back to the last known ones if a remote broker does not
+    /// respond.
+    ///
+    /// # Errors
+    /// [`Error::Timeout`] if a remote broker does not respond.
+    pub fn try_topics(&self) -> Result<Vec<TopicName>> {
+        self.registry.refresh(None).map(|()| self.describable(self.registry.names()))
+    }
+
     /// Removes the topics on which the caller lacks `Describe`.
     fn describable(&self, mut names: Vec<TopicName>) -> Vec<TopicName> {
         names.retain(|name| self.caller.may(Operation::Describe, &Resource::topic(name.as_str())));
@@ -533,7 +542,7 @@ impl Broker {
     /// Starts `service` as this broker's connection to a cluster. Unlike other services, it runs until the broker closes
     /// or the last handle made from it is dropped.
     pub(crate) fn attach_connection<T: BrokerService>(&mut self, service: T) -> Arc<T> {
-        let (service, guard) = self.services.insert_guarded(service);
+        let (service, guard) = self.services.insert_guarded(service, self.registry.context().fs.threads());
         self.caller.hold_connection(guard);
         service
     }

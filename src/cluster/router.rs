@@ -24,6 +24,7 @@ use crate::common::error::{Error, Result};
 use crate::common::shard_layout::{Layout, ShardKey};
 use crate::common::sorted::{SortedMap, SortedSet};
 use crate::common::types::{Offset, Timestamp, TopicIdPartition, TopicPartition};
+use crate::log::prefetch_budget::PrefetchBudget;
 use crate::log::proxy::{FetchResult, PrefetchBuffer, Received, RemoteFetcher};
 use crate::net::task::{Tasks, unless};
 use crate::platform::sync::plain::Mutex;
@@ -276,6 +277,14 @@ impl RemoteFetcher for RemotePartition {
         self.routes.ahead
     }
 
+    fn budget(&self) -> Option<Arc<PrefetchBudget>> {
+        None
+    }
+
+    fn asks_leader(&self) -> bool {
+        false
+    }
+
     fn start_prefetch(&self, feed: Arc<PrefetchBuffer>) {
         let fed = PrefetchGuard(feed);
         self.routes.tasks.spawn(self.clone().fetch(fed));
@@ -297,6 +306,14 @@ impl ReplicaFetcher for RemotePartition {
 
     fn wait_for_room(&self) -> Result<()> {
         Ok(())
+    }
+
+    fn has_room(&self) -> bool {
+        false
+    }
+
+    fn has_leader(&self) -> bool {
+        true
     }
 }
 

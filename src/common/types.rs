@@ -87,7 +87,18 @@ pub(crate) fn is_internal(topic: &str) -> bool {
     topic.strip_prefix("__").is_some_and(is_reserved)
 }
 
-/// Validates a topic or consumer group name. `what` is the kind of name, for the error message.
+/// Validates the name of a group or queue. As in Kafka, it may have any characters.
+pub(crate) fn check_group_name(name: &str) -> Result<(), InvalidName> {
+    let reason = match name.len() {
+        0 => "it is empty",
+        // The limit of a string in Kafka's protocol.
+        32_768.. => "it is longer than 32,767 bytes",
+        _ => return Ok(()),
+    };
+    Err(InvalidName { what: "group name", name: name.chars().take(300).collect(), reason })
+}
+
+/// Validates a name by the rules for topics. `what` is the kind of name, for the error message.
 pub(crate) fn check_name(what: &'static str, name: &str) -> Result<(), InvalidName> {
     let refuse = |reason| Err(InvalidName { what, name: name.chars().take(300).collect(), reason });
     if name.is_empty() {

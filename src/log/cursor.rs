@@ -12,7 +12,7 @@ use crate::common::error::{Corruption, Error, Result};
 use crate::common::types::Offset;
 use crate::log::Log;
 use crate::log::batch_cursor::{self, BatchBody, BatchCursor};
-use crate::log::proxy::{ProxyLog, Reader, Received};
+use crate::log::proxy::{ReadContext, Reader, Received, Taken};
 use crate::log::read_ahead::ReadAhead;
 use crate::log::repair_queue::RepairCandidate;
 use crate::platform::time::Deadline;
@@ -36,6 +36,8 @@ pub(crate) struct Cursor {
     /// The reader that prefetches batches if the log is stored on other nodes. `None` until the first read, and after a
     /// seek.
     reader: Option<Reader>,
+    /// What that reader shares with its consumer.
+    pub(crate) context: ReadContext,
     skipped: Vec<Corruption>,
     /// The segment whose repair the cursor last had to wait for.
     awaited: Option<RepairCandidate>,
@@ -128,8 +130,8 @@ impl AsRef<[u8]> for Committed {
 impl Cursor {
     /// Creates a cursor whose next read starts at `offset`.
     pub(crate) fn new(log: Arc<Log>, offset: Offset) -> Self {
-        let (place, parked, reader, skipped, awaited, read_ahead) = Default::default();
-        Self { log, next: offset, resumed_at: 0, place, parked, reader, skipped, awaited, read_ahead }
+        let (place, parked, reader, context, skipped, awaited, read_ahead) = Default::default();
+        Self { log, next: offset, resumed_at: 0, place, parked, reader, context, skipped, awaited, read_ahead }
     }
 
     /// Creates a cursor at the frame at byte `position` of `segment`. The position must come from the segment's index.
@@ -240,9 +242,47 @@ impl Cursor {
         self.next(visible.min(self.log.end()))
     }
 
+    /// Stops prefetching a log on other nodes until the next read, and frees the batches that have arrived.
+    pub(crate) fn stop_prefetch(&mut self) {
+        self.reader = None;
+    }
+
+    /// Returns the next batch of a log on other nodes, if it has arrived. Starts the prefetching if necessary.
+    ///
+    /// # Errors
+    /// [`Error::Diverged`] with the offset from which the records that were read are no longer those of the log.
+    fn receive(&mut self) -> Result<Option<Fetched>> {
+        let Self { log, reader, context, next, .. } = self;
+        let Some(remote) = log.remote() else { return Ok(None) };
+        let taken = reader.get_or_insert_with(|| remote.read_from(*next, context)).take();
+        // After an error, the next read restarts the prefetching.
+        match taken.inspect_err(|_| *reader = None)? {
+            Taken::Batch(Received { bytes, offsets, leader_epoch, is_compressed }) => {
+                context.epochs.iter().for_each(|epochs| epochs.add(leader_epoch, offsets.start));
+                *next = offsets.end;
+                return Ok(Some(Fetched::new(Body::Received(bytes), offsets, is_compressed)));
+            }
+            // Compaction may have removed all records before that offset.
+            Taken::Awaiting(awaited) => *next = awaited.max(*next),
+            Taken::Diverged(divergence) => {
+                *reader = None;
+                let offset = context.epochs.as_ref().map_or(divergence.end, |epochs| epochs.common_end(divergence));
+                if offset < *next {
+                    return Err(Error::Diverged { partition: log.partition().clone(), offset });
+                }
+                // Only prefetched records were lost, or the epoch of the position has never had a record.
+                if let Some(epochs) = context.epochs.as_ref().filter(|it| it.epoch_at(*next) > Some(divergence.epoch)) {
+                    epochs.restart(*next, Some(divergence.epoch));
+                }
+                *reader = Some(remote.read_from(*next, context));
+            }
+        }
+        Ok(None)
+    }
+
     fn read(&mut self, visible: Offset) -> Result<Option<Fetched>> {
-        if let Some(remote) = self.log.remote() {
-            return receive(remote, &mut self.reader, &mut self.next);
+        if self.log.remote().is_some() {
+            return self.receive();
         }
         loop {
             if self.next < self.log.start() || self.next > self.log.known_end().max(self.resumed_at) {
@@ -478,25 +518,6 @@ impl BatchCursor for Cursor {
     fn unreadable(&self, fetched: &Fetched, error: BatchError) -> Error {
         self.log.unreadable(fetched, error)
     }
-}
-
-/// Returns the next batch of a log that is stored on other nodes, if it has arrived, and advances the offset `next`.
-/// Starts prefetching if `reader` is `None`.
-fn receive(remote: &Arc<ProxyLog>, reader: &mut Option<Reader>, next: &mut Offset) -> Result<Option<Fetched>> {
-    let taken = reader.get_or_insert_with(|| remote.read_from(*next)).take();
-    // After an error, the next read restarts the prefetching.
-    let taken = taken.inspect_err(|_| *reader = None)?;
-    Ok(match taken {
-        Ok(Received { bytes, offsets, is_compressed }) => {
-            *next = offsets.end;
-            Some(Fetched::new(Body::Received(bytes), offsets, is_compressed))
-        }
-        // Compaction may have removed all records before that offset.
-        Err(awaited) => {
-            *next = awaited.max(*next);
-            None
-        }
-    })
 }
 
 #[cfg(test)]

@@ -43,6 +43,8 @@ pub(crate) mod until_durable;
 mod write_pattern;
 pub(crate) mod staging;
 pub(crate) mod writer;
+pub(crate) mod epoch_history;
+pub(crate) mod prefetch_budget;
 pub(crate) mod proxy;
 pub(crate) mod following;
 pub(crate) mod read_ahead;

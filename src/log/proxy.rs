@@ -12,7 +12,9 @@ use std::sync::Arc;
 use crate::batch::{BatchError, BatchView, Compression};
 use crate::common::config::Start;
 use crate::common::error::{Error, Result};
-use crate::common::types::{Offset, Timestamp};
+use crate::common::types::{LeaderEpoch, Offset, Timestamp};
+use crate::log::epoch_history::{Divergence, EpochHistory};
+use crate::log::prefetch_budget::{Demand, PrefetchBudget};
 use crate::platform::sync::plain::Mutex;
 use crate::platform::sync::{AtomicBool, AtomicU64, Ordering};
 use crate::ring::Notify;
@@ -24,6 +26,12 @@ pub(crate) const READ_AHEAD_DEFAULT: u32 = 1 << 20;
 pub(crate) trait RemoteFetcher: Send + Sync + fmt::Debug {
     /// Returns the number of buffered bytes per reader at which prefetching pauses.
     fn read_ahead(&self) -> usize;
+
+    /// Returns the limit that the readers of all partitions share, if there is one.
+    fn budget(&self) -> Option<Arc<PrefetchBudget>>;
+
+    /// Returns whether responses come from the leader. Another replica may lag, so its offsets only raise the cached ones.
+    fn asks_leader(&self) -> bool;
 
     /// Starts a background task that fills the buffer `feed` until the buffer's reader is dropped. Does not block.
     fn start_prefetch(&self, feed: Arc<PrefetchBuffer>);
@@ -55,9 +63,12 @@ pub(crate) struct ProxyLog {
     source: Arc<dyn RemoteFetcher>,
     /// The number of buffered bytes per reader at which prefetching pauses.
     ahead: usize,
-    /// The last known log start offset. Neither `start` nor `end` ever decreases.
+    budget: Option<Arc<PrefetchBudget>>,
+    /// The last known log start offset.
     start: AtomicU64,
     end: AtomicU64,
+    /// The number of times that `start` or `end` has changed. They change only under this lock, which guards nothing else.
+    version: Mutex<u64>,
     /// Whether the last attempt to fetch has reached no replica, so that `end` may be outdated.
     is_unreachable: AtomicBool,
     /// Wakes readers when batches or an error have arrived.
@@ -68,7 +79,9 @@ impl ProxyLog {
     pub(crate) fn new(source: Arc<dyn RemoteFetcher>, news: Arc<Notify>) -> Self {
         Self {
             ahead: source.read_ahead(),
+            budget: source.budget(),
             source,
+            version: Mutex::new(0),
             start: AtomicU64::new(0),
             end: AtomicU64::new(0),
             is_unreachable: AtomicBool::new(false),
@@ -101,10 +114,37 @@ impl ProxyLog {
 
     /// Advances the cached start and end offsets to at least those of `log`.
     pub(crate) fn advance_offsets(&self, log: Range<Offset>) {
-        // Relaxed: the offset publishes no local data.
-        self.start.fetch_max(log.start, Ordering::Relaxed);
-        // Relaxed: the offset publishes no local data.
-        self.end.fetch_max(log.end, Ordering::Relaxed);
+        if log.start > self.start() || log.end > self.end() {
+            self.store_offsets(log, None);
+        }
+    }
+
+    /// Returns a number to take before a request to the leader, and to pass to [`set_offsets`](Self::set_offsets).
+    pub(crate) fn version(&self) -> u64 {
+        *self.version.lock()
+    }
+
+    /// Caches the offsets that the leader has reported. They can be lower than before, after a restore or an unclean
+    /// election. If the cache has changed since `version`, the response may be the older news, and only raises them.
+    pub(crate) fn set_offsets(&self, log: Range<Offset>, version: u64) {
+        self.store_offsets(log, Some(version));
+    }
+
+    fn store_offsets(&self, log: Range<Offset>, seen: Option<u64>) {
+        let mut version = self.version.lock();
+        let old = self.start()..self.end();
+        let new = if seen == Some(*version) { log } else { old.start.max(log.start)..old.end.max(log.end) };
+        if new != old {
+            *version += 1;
+            // Relaxed: the offset publishes no local data.
+            self.start.store(new.start, Ordering::Relaxed);
+            // Relaxed: the offset publishes no local data.
+            self.end.store(new.end, Ordering::Relaxed);
+        }
+    }
+
+    pub(crate) fn budget(&self) -> Option<&Arc<PrefetchBudget>> {
+        self.budget.as_ref()
     }
 
     /// Resolves the start position `start` by asking a replica, and updates the cached offsets.
@@ -112,8 +152,9 @@ impl ProxyLog {
     /// # Errors
     /// The errors of [`RemoteFetcher::offset_of`].
     pub(crate) fn offset_of(&self, start: Start) -> Result<Offset> {
+        let version = self.version();
         let FetchResult { log, answer } = self.source.offset_of(start)?;
-        self.advance_offsets(log);
+        self.store_offsets(log, self.source.asks_leader().then_some(version));
         Ok(answer)
     }
 
@@ -128,10 +169,13 @@ impl ProxyLog {
     }
 
     /// Starts prefetching at offset `next` and returns the reader of the fetched batches.
-    pub(crate) fn read_from(self: &Arc<Self>, next: Offset) -> Reader {
-        let state = State { next, ready: VecDeque::new(), bytes: 0, exhausted: None, failure: None, has_left: false };
+    pub(crate) fn read_from(self: &Arc<Self>, next: Offset, context: &ReadContext) -> Reader {
+        let epoch = context.epochs.as_ref().and_then(|epochs| epochs.epoch_at(next));
+        let (ready, bytes, exhausted, divergence, failure, has_left) = Default::default();
+        let state = State { next, epoch, ready, bytes, exhausted, divergence, failure, has_left };
         let feed = Arc::new(PrefetchBuffer {
             remote: Arc::clone(self),
+            demand: context.demand.clone(),
             state: Mutex::new(state),
             wake_fetcher: Notify::new(),
         });
@@ -140,11 +184,19 @@ impl ProxyLog {
     }
 }
 
+/// What a consumer shares with its successive readers of one partition.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct ReadContext {
+    pub(crate) epochs: Option<Arc<EpochHistory>>,
+    pub(crate) demand: Option<Arc<Demand>>,
+}
+
 /// A batch that was received from another node and has passed its checksum.
 #[derive(Clone, Debug)]
 pub(crate) struct Received {
     pub(crate) bytes: Arc<Vec<u8>>,
     pub(crate) offsets: Range<Offset>,
+    pub(crate) leader_epoch: LeaderEpoch,
     pub(crate) is_compressed: bool,
 }
 
@@ -159,7 +211,8 @@ impl Received {
         let header = batch.header();
         let offsets = header.base_offset..header.end_offset();
         let is_compressed = header.compression() != Compression::None;
-        Ok(Self { bytes: Arc::new(bytes), offsets, is_compressed })
+        let leader_epoch = header.leader_epoch;
+        Ok(Self { bytes: Arc::new(bytes), offsets, leader_epoch, is_compressed })
     }
 }
 
@@ -167,6 +220,7 @@ impl Received {
 #[derive(Debug)]
 pub(crate) struct PrefetchBuffer {
     remote: Arc<ProxyLog>,
+    demand: Option<Arc<Demand>>,
     state: Mutex<State>,
     /// Wakes the fetch task when the buffer has capacity again or the reader is dropped.
     wake_fetcher: Notify,
@@ -176,14 +230,34 @@ pub(crate) struct PrefetchBuffer {
 struct State {
     /// The next offset to fetch.
     next: Offset,
+    /// The leader epoch of the record before `next`, if it is known.
+    epoch: Option<LeaderEpoch>,
     ready: VecDeque<Received>,
     bytes: usize,
     /// The highest log end offset that came with a response without progress: nothing more can be fetched below it. It
     /// is 0 if every response has made progress, and `None` before the first response.
     exhausted: Option<Offset>,
+    /// Set if the prefetching has ended because the leader's log lacks the position.
+    divergence: Option<Divergence>,
     /// The error that ended the prefetching. The reader gets it after the buffered batches.
     failure: Option<Error>,
     has_left: bool,
+}
+
+impl State {
+    fn is_ready(&self) -> bool {
+        !self.ready.is_empty() || self.failure.is_some() || self.divergence.is_some()
+    }
+}
+
+/// What a reader finds in its buffer.
+#[derive(Debug)]
+pub(crate) enum Taken {
+    Batch(Received),
+    /// The buffer is empty, and this offset is being fetched.
+    Awaiting(Offset),
+    /// The leader's log lacks the position. No batch follows.
+    Diverged(Divergence),
 }
 
 /// The reading end of a prefetch buffer. Dropping it stops the prefetching.
@@ -193,47 +267,65 @@ pub(crate) struct Reader(Arc<PrefetchBuffer>);
 impl Reader {
     /// Returns whether a batch or an error is ready to be taken.
     pub(crate) fn is_ready(&self) -> bool {
-        let state = self.0.state.lock();
-        !state.ready.is_empty() || state.failure.is_some()
+        self.0.state.lock().is_ready()
     }
 
     /// Returns whether a batch or an error is ready or on its way, so that the reader is not known to be at the end.
     pub(crate) fn expects_more(&self) -> bool {
         let state = self.0.state.lock();
         let is_behind = state.exhausted.is_none_or(|exhausted| state.next.max(exhausted) < self.0.remote.end());
-        is_behind || !state.ready.is_empty() || state.failure.is_some()
+        is_behind || state.is_ready()
     }
 
-    /// Takes the next buffered batch. If the buffer is empty, returns `Ok(Err(offset))` with the offset that is being
-    /// fetched.
+    /// Takes the next buffered batch.
     ///
     /// # Errors
     /// Returns the error that ended the prefetching. No batch follows it.
-    pub(crate) fn take(&self) -> Result<Result<Received, Offset>> {
+    pub(crate) fn take(&self) -> Result<Taken> {
         let mut state = self.0.state.lock();
         let Some(received) = state.ready.pop_front() else {
-            return state.failure.take().map_or(Ok(Err(state.next)), Err);
+            let taken = state.divergence.map_or(Taken::Awaiting(state.next), Taken::Diverged);
+            return state.failure.take().map_or(Ok(taken), Err);
         };
         let had_room = state.bytes < self.0.remote.ahead;
         state.bytes -= received.bytes.len();
         let has_room = state.bytes < self.0.remote.ahead;
         drop(state);
+        self.0.release(received.bytes.len());
         if has_room && !had_room {
             self.0.wake_fetcher.notify_all();
         }
-        Ok(Ok(received))
+        Ok(Taken::Batch(received))
     }
 }
 
 impl Drop for Reader {
     fn drop(&mut self) {
-        self.0.state.lock().has_left = true;
+        self.0.discard(|state| state.has_left = true);
         self.0.wake_fetcher.notify_all();
     }
 }
 
 /// The methods that the fetch task uses.
 impl PrefetchBuffer {
+    fn release(&self, bytes: usize) {
+        self.remote.budget.iter().for_each(|budget| budget.release(bytes));
+    }
+
+    /// Empties the buffer, and makes the change that ends the prefetching.
+    fn discard(&self, end: impl FnOnce(&mut State)) {
+        let mut state = self.state.lock();
+        end(&mut state);
+        let (bytes, _batches) = (std::mem::take(&mut state.bytes), std::mem::take(&mut state.ready));
+        drop(state);
+        self.release(bytes);
+    }
+
+    /// Returns the proxy whose offsets a response should update.
+    pub(crate) fn proxy(&self) -> &ProxyLog {
+        &self.remote
+    }
+
     /// Waits until the buffer has capacity, and returns the next offset to fetch. Returns `None` once the reader is
     /// dropped.
     pub(crate) async fn until_capacity(&self) -> Option<Offset> {
@@ -250,10 +342,13 @@ impl PrefetchBuffer {
         self.state.lock().next
     }
 
-    /// Returns the next offset to fetch, if the buffer has capacity and a reader.
-    pub(crate) fn wanted(&self) -> Option<Offset> {
+    /// Returns the next offset to fetch with its epoch, if the buffer has a reader, and it and the budget have room.
+    pub(crate) fn wanted(&self) -> Option<(Offset, Option<LeaderEpoch>)> {
         let state = self.state.lock();
-        (state.bytes < self.remote.ahead && !state.has_left).then_some(state.next)
+        let is_starved = || state.bytes == 0 && self.demand.as_ref().is_none_or(|demand| demand.is_starved());
+        let is_in_budget = self.remote.budget.as_ref().is_none_or(|budget| budget.room() > 0 || is_starved());
+        let is_read = !state.has_left && state.divergence.is_none();
+        (state.bytes < self.remote.ahead && is_in_budget && is_read).then_some((state.next, state.epoch))
     }
 
     /// Returns whether the reader is dropped.
@@ -294,16 +389,35 @@ impl PrefetchBuffer {
     /// Adds fetched batches to the buffer and wakes the reader. `log` is the replica's offset range, and `next` is the
     /// next offset to fetch.
     pub(crate) fn put(&self, log: Range<Offset>, next: Offset, batches: Vec<Received>) {
-        let end = log.end;
-        self.remote.advance_offsets(log);
+        self.remote.advance_offsets(log.clone());
+        self.add(log.end, next, batches);
+    }
+
+    /// Adds batches like [`put`](Self::put), but leaves the cached offsets to the caller. `end` is the log end offset.
+    pub(crate) fn add(&self, end: Offset, next: Offset, batches: Vec<Received>) {
         self.remote.set_unreachable(false);
         {
             let mut state = self.state.lock();
+            if state.has_left || state.divergence.is_some() {
+                return;
+            }
+            let bytes = batches.iter().map(|batch| batch.bytes.len()).sum();
+            self.remote.budget.iter().for_each(|budget| budget.add(bytes));
+            if let Some(last) = batches.last() {
+                state.epoch = Some(last.leader_epoch).filter(|epoch| *epoch >= 0);
+                self.demand.iter().for_each(|demand| demand.satisfy());
+            }
             state.exhausted = state.exhausted.max(Some(if next > state.next { 0 } else { end }));
             state.next = next.max(state.next);
-            state.bytes += batches.iter().map(|batch| batch.bytes.len()).sum::<usize>();
+            state.bytes += bytes;
             state.ready.extend(batches);
         }
+        self.remote.data_arrived.notify_all();
+    }
+
+    /// Ends the prefetching, because the leader's log lacks the position. The buffered batches may be lost too.
+    pub(crate) fn diverge(&self, divergence: Divergence) {
+        self.discard(|state| state.divergence = Some(divergence));
         self.remote.data_arrived.notify_all();
     }
 
@@ -335,6 +449,14 @@ mod tests {
     impl RemoteFetcher for Idle {
         fn read_ahead(&self) -> usize {
             300
+        }
+
+        fn budget(&self) -> Option<Arc<PrefetchBudget>> {
+            None
+        }
+
+        fn asks_leader(&self) -> bool {
+            false
         }
 
         fn start_prefetch(&self, feed: Arc<PrefetchBuffer>) {
@@ -369,15 +491,18 @@ mod tests {
     fn prefetch_pauses_when_full_and_resumes_after_read() {
         let source = Arc::new(Idle::default());
         let remote = Arc::new(ProxyLog::new(Arc::clone(&source) as _, Arc::new(Notify::new())));
-        let reader = remote.read_from(5);
+        let reader = remote.read_from(5, &ReadContext::default());
         let feed = source.0.lock().take().expect("prefetching has started");
         assert_eq!(now(feed.until_capacity()), Some(Some(5)));
         feed.put(0..9, 7, vec![batch(5), batch(6)]);
         assert_eq!(now(feed.until_capacity()), None, "the buffer is full");
-        assert_eq!(reader.take().expect("no failure").expect("a batch").offsets, 5..6);
+        assert!(matches!(reader.take(), Ok(Taken::Batch(batch)) if batch.offsets == (5..6)));
         assert_eq!(now(feed.until_capacity()), Some(Some(7)));
         feed.fail(Error::Closed { what: "the broker" });
-        assert_eq!(reader.take().expect("buffered batches precede the error").expect("a batch").offsets, 6..7);
+        assert!(
+            matches!(reader.take(), Ok(Taken::Batch(batch)) if batch.offsets == (6..7)),
+            "batches precede the error"
+        );
         reader.take().expect_err("the error follows the last batch");
         assert_eq!(now(feed.until_reader_dropped()), None);
         drop(reader);

@@ -3,7 +3,7 @@
 //! A thread starts when a job finds none idle, and exits when it has been idle for [`KEEP_ALIVE`]. A program that makes
 //! no async calls has no such threads.
 
-use std::cell::Cell;
+use std::cell::{Cell, RefCell};
 use std::collections::VecDeque;
 use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
 use std::pin::{Pin, pin};
@@ -12,7 +12,7 @@ use std::task::{Context, Poll, Waker};
 use std::thread;
 use std::time::Duration;
 
-use crate::platform::cooperative::{cooperate, has_waker, track};
+use crate::platform::cooperative::{cooperate, has_waker, runs_tasks, track};
 use crate::platform::fs::Fs;
 use crate::platform::fs::fork::Process;
 use crate::platform::sync::plain::{Condvar, Mutex};
@@ -62,6 +62,33 @@ impl Threads {
         self.cooperate(task).await
     }
 
+    /// Calls `work` with a clone of `handle`, like [`unblock`](Self::unblock).
+    pub(crate) async fn unblock_with<H: Clone + Send + 'static, R: Send + 'static>(
+        self,
+        handle: &H,
+        work: impl FnOnce(&H) -> R + Send + 'static,
+    ) -> R {
+        let handle = handle.clone();
+        self.unblock(move || work(&handle)).await
+    }
+
+    /// Runs the part of a `Drop` that waits for another host, and that must end by itself.
+    ///
+    /// On a thread that runs async tasks, the pool does the work, and the thread waits for it only when it exits. A program
+    /// that returns from an async `main` therefore still sends its last records.
+    pub(crate) fn finish_drop(self, work: impl FnOnce() + Send + 'static) {
+        // During the exit of a thread, its list may already be gone.
+        if self.are_allowed && runs_tasks() && UNFINISHED_DROPS.try_with(|_| ()).is_ok() {
+            let task = self.spawn(work);
+            UNFINISHED_DROPS.with_borrow_mut(|drops| {
+                drops.0.retain(|earlier| earlier.0.state.lock().0.is_none());
+                drops.0.push(task);
+            });
+        } else {
+            work();
+        }
+    }
+
     /// Runs `future` like [`cooperate`], but never yields if threads are forbidden.
     #[inline]
     pub(crate) async fn cooperate<F: Future>(self, future: F) -> F::Output {
@@ -79,6 +106,24 @@ impl Threads {
         }
         let _restore = Restore(IS_ON_EXECUTOR.replace(self.are_allowed));
         work()
+    }
+}
+
+thread_local! {
+    static UNFINISHED_DROPS: RefCell<UnfinishedDrops> = const { RefCell::new(UnfinishedDrops(Vec::new())) };
+}
+
+/// The work that [`Threads::finish_drop`] has started for this thread.
+struct UnfinishedDrops(Vec<BlockingTask<()>>);
+
+impl Drop for UnfinishedDrops {
+    fn drop(&mut self) {
+        // A forked child has none of the pool's threads.
+        if POOL.lock().as_ref().is_some_and(|(process, _)| process.is_current()) {
+            for task in &self.0 {
+                task.0.finished.wait_while(&mut task.0.state.lock(), |(result, _)| result.is_none());
+            }
+        }
     }
 }
 

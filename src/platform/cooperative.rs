@@ -39,6 +39,7 @@ struct Budget {
 thread_local! {
     /// The calls that may proceed before `BUDGET` is checked again.
     static UNCHECKED_CALLS: Cell<u32> = const { Cell::new(0) };
+    static HAS_POLLED: Cell<bool> = const { Cell::new(false) };
     static BUDGET: Cell<Budget> =
         const { Cell::new(Budget { since_reading: None, used: 0, stride: 0, pause: 0, random: 0 }) };
 }
@@ -75,6 +76,7 @@ fn poll_budget(cx: &mut Context<'_>) -> Poll<()> {
     if is_noop(cx.waker()) {
         return Poll::Ready(());
     }
+    HAS_POLLED.set(true);
     let mut budget = BUDGET.get();
     if budget.pause == 0 {
         budget.charge();
@@ -88,6 +90,15 @@ fn poll_budget(cx: &mut Context<'_>) -> Poll<()> {
         return Poll::Pending;
     }
     Poll::Ready(())
+}
+
+/// Returns whether this thread is known to run async tasks. Without tokio, only an earlier async call on it shows that.
+pub(crate) fn runs_tasks() -> bool {
+    #[cfg(feature = "network")]
+    if tokio::runtime::Handle::try_current().is_ok() {
+        return true;
+    }
+    HAS_POLLED.get()
 }
 
 /// Returns whether `waker` is a no-op waker, which has no data. Its user, such as `now_or_never`, takes `Pending` to mean

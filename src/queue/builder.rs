@@ -13,7 +13,7 @@ use crate::common::config::OpenMode;
 use crate::common::config::{Acks, TopicConfig};
 use crate::common::error::{Error, Result};
 use crate::common::sorted::{CompactSort, SortedMap};
-use crate::common::types::{TopicName, check_name};
+use crate::common::types::{TopicName, check_group_name};
 use crate::platform::sync::plain::Mutex;
 use crate::platform::time::Deadline;
 use crate::queue::backoff::Backoff;
@@ -349,7 +349,7 @@ impl QueueBuilder {
             return Ok(None);
         };
         let (settings, context) = (self.settings()?, self.broker.registry().context());
-        check_name("group name", &self.name)?;
+        check_group_name(&self.name)?;
         context.check_open()?;
         let link = connector.open(context, &self.name, &settings)?;
         Ok(Some(RemoteQueue::new(self.name.clone(), settings, Arc::clone(context), link, self.caller().clone())))
@@ -457,7 +457,7 @@ impl QueueBuilder {
         })?;
         let open = |name: &TopicName| registry.topic(name, OpenMode::Open, &TopicConfig::default());
         let sources = settings.topics.iter().map(open).collect::<Result<Vec<Topic>>>()?;
-        check_name("group name", &self.name)?;
+        check_group_name(&self.name)?;
         let queue = directory.find_or_open_locked(&mut opened, &self.broker, &self.name)?;
         let open_letters = |name: &TopicName| {
             DeadLetters::open(registry, name.clone(), &self.name, sources.clone(), Arc::clone(&queue.table))

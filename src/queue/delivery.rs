@@ -303,6 +303,14 @@ impl Delivery {
         self.retry_without_blocking(move |job| job.retry_after(delay)).await
     }
 
+    /// Async form of [`release`](Self::release).
+    ///
+    /// # Errors
+    /// Returns the same errors as that method.
+    pub async fn release_async(self, delay: Duration) -> Result<()> {
+        self.retry_without_blocking(move |job| job.release(delay)).await
+    }
+
     /// Calls `retry`, on the blocking pool if it is going to write a dead letter or to wait for another process.
     async fn retry_without_blocking(self, retry: impl FnOnce(Self) -> Result<()> + Send + 'static) -> Result<()> {
         let threads = self.threads();
@@ -330,6 +338,17 @@ impl Delivery {
         match &self.origin {
             Origin::Local { shared, line } => shared.extend(line, self.taken.id(), by),
             Origin::Remote(remote) => remote.settle(Settlement::Extend(by)),
+        }
+    }
+
+    /// Async form of [`extend`](Self::extend).
+    ///
+    /// # Errors
+    /// Returns the same errors as that method.
+    pub async fn extend_async(&mut self, by: Duration) -> Result<()> {
+        match &self.origin {
+            Origin::Local { .. } => self.extend(by),
+            Origin::Remote(remote) => remote.outcome(remote.start(Settlement::Extend(by)).until_answered().await),
         }
     }
 

@@ -494,12 +494,33 @@ impl Queue {
     /// number of records that were sent since the last take. In a cluster, a job that was just sent may not count yet.
     ///
     /// A remote handle asks its broker, and blocks. If that fails, it raises
-    /// [`Alert::QueueProblem`](crate::Alert::QueueProblem) and returns the previous metrics, or zeros.
+    /// [`Alert::QueueProblem`](crate::Alert::QueueProblem) and returns the previous metrics, with at least one ready or
+    /// unfinished job. [`try_metrics`](Self::try_metrics) returns the error instead.
     pub fn metrics(&self) -> QueueMetrics {
         match &self.backend {
             Backend::Local(shared) => shared.metrics(),
             Backend::Remote(remote) => remote.metrics(),
         }
+    }
+
+    /// Returns the queue's current [`metrics`](Self::metrics), or the reason why they are unknown.
+    ///
+    /// # Errors
+    /// On a remote broker, [`Error::Timeout`] if it does not respond, [`Error::Unsupported`] if it is not Headwater, or
+    /// [`Error::Closed`].
+    pub fn try_metrics(&self) -> Result<QueueMetrics> {
+        match &self.backend {
+            Backend::Local(shared) => Ok(shared.metrics()),
+            Backend::Remote(remote) => remote.try_metrics(),
+        }
+    }
+
+    /// Async form of [`try_metrics`](Self::try_metrics).
+    ///
+    /// # Errors
+    /// Returns the same errors as that method.
+    pub async fn try_metrics_async(&self) -> Result<QueueMetrics> {
+        self.context().fs.threads().unblock_with(self, Self::try_metrics).await
     }
 }
 

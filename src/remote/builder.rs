@@ -1,13 +1,15 @@
 //! [`Broker::connect`]: the builder, and the detection of the protocol that a seed speaks.
 
-use std::io::{Read, Write};
-#[cfg(feature = "client-tls")]
+use std::fmt::Display;
+use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
+use crate::batch::rewrite::Compressor;
 use crate::broker::Broker;
 #[cfg(feature = "network")]
 use crate::cluster::{client::open_client, rpc::PeerSecurity};
+use crate::common::config::{TopicCompression, TopicConfig};
 use crate::common::error::{Error, Result};
 use crate::log::proxy::READ_AHEAD_DEFAULT;
 use crate::net::security::sasl::SaslMechanism;
@@ -18,20 +20,20 @@ use crate::outbound::config::TlsConfig;
 use crate::platform::blocking::Threads;
 use crate::platform::time::{Deadline, usable_timeout};
 use crate::remote::client::error::{ClientError, Mismatch};
-use crate::remote::client::sasl::Login;
+use crate::remote::client::sasl::{Credentials, Login};
 #[cfg(feature = "client-tls")]
 use crate::remote::client::tls::ClientTls;
 use crate::remote::connector::{Connector, Settings, backoff, timed_out};
-use crate::remote::dial::Security;
+use crate::remote::dial::{API_VERSIONS_FRAME, Security, greet};
 use crate::remote::open::open;
 use crate::ring::Notify;
 
 const READ_AHEAD_MAX: u32 = 64 << 20;
+const READ_AHEAD_TOTAL_DEFAULT: u64 = 64 << 20;
 const CLIENT_ID_BYTES_MAX: usize = 255;
 /// The first wait for a seed's response. It doubles with each round, so a hung seed delays the others only briefly.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
-/// How long seeds that close the connection are tried again. A proxy does that while its broker starts, but so does a
-/// broker with other security settings.
+/// How long seeds that seem to have other security settings are tried again. A broker that is starting can look like that.
 const MISMATCH_WAIT: Duration = Duration::from_secs(1);
 /// The start of a handshake on a cluster port, with a version that no node has. Every release answers it with the same
 /// first four bytes.
@@ -125,6 +127,8 @@ impl Broker {
             client_id: "headwater-rust".into(),
             request_timeout: Duration::from_secs(30),
             read_ahead: READ_AHEAD_DEFAULT,
+            read_ahead_total: READ_AHEAD_TOTAL_DEFAULT,
+            compression: TopicCompression::Producer,
         }
     }
 }
@@ -136,11 +140,13 @@ impl Broker {
 pub struct ClusterClientBuilder {
     seeds: Vec<String>,
     encryption: Option<Encryption>,
-    user: Option<Login>,
+    user: Option<Credentials>,
     mechanism: SaslMechanism,
     client_id: String,
     request_timeout: Duration,
     read_ahead: u32,
+    read_ahead_total: u64,
+    compression: TopicCompression,
 }
 
 #[derive(Clone, Debug)]
@@ -192,7 +198,33 @@ impl ClusterClientBuilder {
     /// Logs in as a user, with SCRAM-SHA-256 unless [`sasl_mechanism`](Self::sasl_mechanism) chooses another.
     #[doc(alias = "sasl.username", alias = "login", alias = "password")]
     pub fn user(mut self, name: impl Into<String>, password: impl Into<String>) -> Self {
-        self.user = Some(Login { user: name.into(), password: password.into(), mechanism: self.mechanism });
+        let login = Login { user: name.into(), password: password.into(), mechanism: self.mechanism };
+        self.user = Some(Credentials::Password(login));
+        self
+    }
+
+    /// Logs in with a bearer token (SASL OAUTHBEARER) instead of a [user](Self::user). That needs TLS, except on a loopback
+    /// address. Kafka brokers can accept tokens; Headwater's listener does not.
+    ///
+    /// `token` is called for each new connection, and again before a login expires, on any thread. It should cache its token,
+    /// and must not use this broker. If it fails, it is called again until the [request timeout](Self::request_timeout).
+    ///
+    /// ```no_run
+    /// let token = || std::fs::read_to_string("/var/run/secrets/kafka/token");
+    /// let broker = headwater::Broker::connect(["127.0.0.1:9092"]).insecure().bearer_token(token).open()?;
+    /// # Ok::<(), headwater::Error>(())
+    /// ```
+    #[doc(alias = "OAUTHBEARER", alias = "oauth")]
+    pub fn bearer_token<E: Display>(mut self, token: impl Fn() -> Result<String, E> + Send + Sync + 'static) -> Self {
+        self.user = Some(Credentials::Token(Arc::new(move || token().map_err(|error| error.to_string()))));
+        self
+    }
+
+    /// Compresses the batches of all producers with this codec before they are sent to a listener. A batch that would not get
+    /// smaller is sent as it is, and so are those of named producers and conditional sends. Default: no compression.
+    #[doc(alias = "compression.type")]
+    pub fn compression(mut self, codec: TopicCompression) -> Self {
+        self.compression = codec;
         self
     }
 
@@ -228,7 +260,17 @@ impl ClusterClientBuilder {
         self
     }
 
-    /// Connects to the broker and loads its topic list.
+    /// Sets how many bytes are prefetched from a listener for all consumers together. Default: 64 MiB; minimum: 1 byte.
+    ///
+    /// A consumer that has nothing left to read may exceed the limit by one response of each broker, so it is never starved by
+    /// the others.
+    #[doc(alias = "fetch.max.bytes", alias = "queued.max.messages.kbytes")]
+    pub fn read_ahead_total(mut self, bytes: u64) -> Self {
+        self.read_ahead_total = bytes;
+        self
+    }
+
+    /// Connects to the broker.
     ///
     /// # Errors
     /// - [`Error::Timeout`], with the cause, if no seed responds.
@@ -264,6 +306,9 @@ impl ClusterClientBuilder {
         if !(1..=READ_AHEAD_MAX).contains(&self.read_ahead) {
             return Err(refusal("read_ahead", &self.read_ahead.to_string(), "must be from 1 byte to 64 MiB"));
         }
+        if self.read_ahead_total == 0 {
+            return Err(refusal("read_ahead_total", "0", "must be at least 1 byte"));
+        }
         if self.client_id.len() > CLIENT_ID_BYTES_MAX {
             return Err(refusal("client_id", &format!("{:.40}…", self.client_id), "must have at most 255 bytes"));
         }
@@ -281,10 +326,15 @@ impl ClusterClientBuilder {
                     move || tls.clone()
                 })),
             },
-            login: self.user.clone().map(|login| Login { mechanism: self.mechanism, ..login }),
+            login: self.user.clone().map(|credentials| match credentials {
+                Credentials::Password(login) => Credentials::Password(Login { mechanism: self.mechanism, ..login }),
+                token @ Credentials::Token(_) => token,
+            }),
         };
         let (seeds, client_id, request_timeout) = (self.seeds.clone(), self.client_id.clone(), self.request_timeout);
-        Ok(Settings { seeds, security, client_id, request_timeout, read_ahead: self.read_ahead as usize })
+        let (read_ahead, read_ahead_total) = (self.read_ahead as usize, self.read_ahead_total);
+        let compressor = Compressor::of(&TopicConfig { compression: self.compression, ..TopicConfig::default() });
+        Ok(Settings { seeds, security, client_id, request_timeout, read_ahead, read_ahead_total, compressor })
     }
 
     #[cfg(not(feature = "network"))]
@@ -345,6 +395,13 @@ fn detect(settings: &Settings) -> Result<Option<Connector>> {
                 {
                     return Ok(None);
                 }
+                Err(ClientError::Mismatch { address, mismatch: Mismatch::WantsTls | Mismatch::SpeaksNoTls })
+                    if !has_server(seed, timeout) =>
+                {
+                    let closed =
+                        io::Error::other("it was closed without a response, as by a proxy or for other TLS settings");
+                    cause = cause.or(Some(ClientError::io(&address, closed)));
+                }
                 // An error from a seed that has responded says more than a connection error.
                 Err(error @ ClientError::Io { .. }) => cause = cause.or(Some(error)),
                 Err(error) => cause = Some(error),
@@ -358,7 +415,7 @@ fn detect(settings: &Settings) -> Result<Option<Connector>> {
             mismatch_deadline = Deadline::never();
         }
         if let ClientError::Io { address, source } = &cause
-            && source.kind() == std::io::ErrorKind::InvalidInput
+            && source.kind() == io::ErrorKind::InvalidInput
         {
             return Err(refusal("seeds", address, &format!("{source}; give a host and a port")));
         }
@@ -373,11 +430,13 @@ fn detect(settings: &Settings) -> Result<Option<Connector>> {
 }
 
 fn is_cluster_port(settings: &Settings, seed: &str, timeout: Duration) -> bool {
-    let mut magic = [0; 4];
-    let answered = settings.security.dial(seed, timeout, || false).and_then(|mut stream| {
-        stream.write_all(CLUSTER_GREETING)?;
-        stream.flush()?;
-        stream.read_exact(&mut magic)
-    });
-    answered.is_ok() && CLUSTER_GREETING.starts_with(&magic)
+    let answer = settings.security.dial(seed, timeout, || false).and_then(|mut it| greet(&mut it, CLUSTER_GREETING));
+    answer.is_ok_and(|magic| CLUSTER_GREETING.starts_with(&magic))
+}
+
+/// Returns whether a server is behind `seed`: a broker or a cluster port without TLS answers, and one with TLS sends an alert.
+/// A port forwarder whose broker is starting closes the connection without a byte.
+fn has_server(seed: &str, timeout: Duration) -> bool {
+    let dial = || Security::default().dial(seed, timeout, || false);
+    [API_VERSIONS_FRAME, CLUSTER_GREETING].iter().any(|it| dial().and_then(|mut stream| greet(&mut stream, it)).is_ok())
 }

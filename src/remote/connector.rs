@@ -8,6 +8,8 @@ use std::time::Duration;
 use serde::de::DeserializeOwned;
 
 use super::dial::Security;
+use super::health::NodeHealth;
+use crate::batch::rewrite::Compressor;
 use crate::broker::auth::resource::{Operation, Resource};
 use crate::common::error::{Error, Result};
 use crate::common::sorted::CompactSort;
@@ -15,6 +17,7 @@ use crate::platform::sync::plain::Mutex;
 use crate::platform::sync::{AtomicBool, Ordering};
 use crate::platform::time::Deadline;
 use crate::remote::client::error::{ClientError, Mismatch};
+use crate::remote::client::sasl::Credentials;
 use crate::remote::client::{Client, Dial, ExpectedCluster};
 use crate::ring::Notify;
 use crate::wire::native::NativeRequest;
@@ -37,6 +40,9 @@ pub(crate) struct Settings {
     pub(crate) request_timeout: Duration,
     /// The number of bytes that are prefetched per partition for a reader.
     pub(crate) read_ahead: usize,
+    /// The number of bytes that are prefetched for all readers together.
+    pub(crate) read_ahead_total: u64,
+    pub(crate) compressor: Option<Compressor>,
 }
 
 impl Settings {
@@ -69,8 +75,10 @@ impl Settings {
     }
 
     fn principal(&self) -> String {
-        let login = self.security.login.as_ref();
-        login.map_or_else(|| "this client".into(), |login| format!("User:{}", login.user))
+        match &self.security.login {
+            Some(Credentials::Password(login)) => format!("User:{}", login.user),
+            Some(Credentials::Token(_)) | None => "this client".into(),
+        }
     }
 }
 
@@ -93,6 +101,7 @@ struct Inner {
     is_headwater: AtomicBool,
     cluster: ExpectedCluster,
     closing: Arc<Closing>,
+    health: Arc<NodeHealth>,
     /// The addresses at which a new client looks for a broker, the most promising first. No other lock is taken while
     /// this one or the next is held.
     addresses: Mutex<Vec<String>>,
@@ -132,6 +141,7 @@ impl Connector {
             is_headwater: AtomicBool::new(false),
             cluster: ExpectedCluster::default(),
             closing: Arc::new(Closing { is_closed: AtomicBool::new(false), closed: Notify::new() }),
+            health: NodeHealth::new(&settings.security),
             pool: Mutex::default(),
             addresses: Mutex::new(vec![seed.into()]),
         }));
@@ -197,7 +207,8 @@ impl Connector {
 
     /// Tries once to connect a new client to any node. The client waits `timeout` for each response.
     pub(crate) fn try_client(&self, timeout: Duration) -> Result<Client, ClientError> {
-        let addresses = self.0.addresses.lock().clone();
+        let mut addresses = self.0.addresses.lock().clone();
+        addresses.compact_sort_by_key(|address| self.0.health.is_avoided(address));
         let mut client = self.0.connect(addresses, timeout)?;
         // Relaxed: the flag publishes no other memory.
         self.0.is_headwater.store(client.is_headwater()?, Ordering::Relaxed);
@@ -213,6 +224,9 @@ impl Connector {
     /// Notes the nodes that `client` knows, so that new clients find the cluster after its seeds are gone.
     pub(crate) fn learn_addresses(&self, client: &Client) {
         let mut addresses = client.addresses();
+        if addresses.len() > 1 {
+            self.0.health.allow_giving_up();
+        }
         let mut known = self.0.addresses.lock();
         // A cluster lists only its running nodes. Keep the others while it lists a single one, which may be the next to go.
         let earlier = if addresses.len() > 1 { &[][..] } else { &known[..] };
@@ -229,7 +243,7 @@ impl Connector {
         &self,
         work: impl FnOnce(&mut Client) -> Result<T, ClientError>,
     ) -> Result<T, ClientError> {
-        let pooled = self.0.pool.lock().pop();
+        let pooled = self.0.pool.lock().pop().filter(|client| !self.0.health.is_avoided(client.address_of(None)));
         let mut client = pooled.map_or_else(|| self.try_client(self.attempt_timeout()), Ok)?;
         let outcome = work(&mut client);
         match &outcome {
@@ -384,13 +398,13 @@ pub(crate) fn ask<R: DeserializeOwned>(
 impl Inner {
     fn connect(&self, addresses: Vec<String>, timeout: Duration) -> Result<Client, ClientError> {
         let Settings { security, client_id, .. } = &self.settings;
-        let (dialer, closing) = (security.clone(), Arc::clone(&self.closing));
+        let (dialer, closing, health) = (security.clone(), Arc::clone(&self.closing), Arc::clone(&self.health));
         let dial: Dial = Box::new(move |address, timeout| {
             if closing.is_closed() {
                 return Err(io::ErrorKind::ConnectionAborted.into());
             }
-            let closing = Arc::clone(&closing);
-            dialer.dial(address, timeout, move || closing.is_closed())
+            let (closing, health, node) = (Arc::clone(&closing), Arc::clone(&health), address.to_owned());
+            dialer.dial(address, timeout, move || closing.is_closed() || health.is_hung(&node))
         });
         let mut client =
             Client::connect_to(Arc::clone(&self.cluster), client_id, timeout, addresses, dial, security.login.clone())?;

@@ -1,34 +1,44 @@
 //! Opens the sockets to a remote broker.
 
-use std::io;
+use std::io::{self, Read, Write};
 use std::time::Duration;
 
-use crate::net::security::sasl::SaslMechanism;
 use crate::outbound::connection::{self, Connection};
 use crate::outbound::tcp;
 use crate::remote::client::connection::Stream;
 use crate::remote::client::error::Mismatch;
-use crate::remote::client::sasl::Login;
+use crate::remote::client::sasl::Credentials;
 #[cfg(feature = "client-tls")]
 use crate::remote::client::tls::ClientTls;
 
 /// The longest wait for a TCP connection.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 
+/// An ApiVersions request of version 0 without a client ID, which every Kafka broker answers before a login.
+pub(super) const API_VERSIONS_FRAME: &[u8] = &[0, 0, 0, 10, 0, 18, 0, 0, 0, 0, 0, 0, 0xff, 0xff];
+
+/// Writes `greeting`, and returns the first bytes of the answer.
+pub(super) fn greet(stream: &mut Box<dyn Stream>, greeting: &[u8]) -> io::Result<[u8; 4]> {
+    let mut answer = [0; 4];
+    stream.write_all(greeting)?;
+    stream.flush()?;
+    stream.read_exact(&mut answer).map(|()| answer)
+}
+
 /// The way in which a client encrypts its connections and proves its identity.
-#[derive(Clone)]
+#[derive(Clone, Default)]
 pub(crate) struct Security {
     /// Returns the current TLS configuration, whose certificates may have been reloaded.
     #[cfg(feature = "client-tls")]
     pub(crate) tls: Option<std::sync::Arc<dyn Fn() -> ClientTls + Send + Sync>>,
-    pub(crate) login: Option<Login>,
+    pub(crate) login: Option<Credentials>,
 }
 
 impl Security {
-    /// Connects to `address`. A read or write ends after `timeout`, and earlier once `is_closed` returns true.
+    /// Connects to `address`. A read or write ends after `timeout`, or after two silent seconds once `is_closed` returns true.
     ///
     /// # Errors
-    /// The error of the connection or the TLS handshake. A [`Mismatch`] if the password would be readable on the
+    /// The error of the connection or the TLS handshake. A [`Mismatch`] if the password or token would be readable on the
     /// network.
     pub(crate) fn dial(
         &self,
@@ -44,7 +54,7 @@ impl Security {
             let host = address.rsplit_once(':').map_or(address, |(host, _)| host);
             return tls().wrap(tcp::without_brackets(host), stream);
         }
-        if !is_local && self.login.as_ref().is_some_and(|login| login.mechanism == SaslMechanism::Plain) {
+        if !is_local && self.login.as_ref().is_some_and(Credentials::are_readable) {
             return Err(io::Error::other(Mismatch::PlainPassword));
         }
         Ok(Box::new(stream))

@@ -1,14 +1,15 @@
-//! Fetch and ListOffsets requests, and the checks of what they return.
+//! Fetch requests, and the checks of what they return.
 
 use std::ops::Range;
 use std::time::Duration;
 
-use super::fetch_session::{Changes, FetchSession};
+use super::fetch_session::{Changes, FetchSession, Wanted};
 use super::leaders::Place;
 use crate::batch::header::{MAGIC, MAGIC_AT, reseal};
 use crate::batch::{BatchError, BatchView};
 use crate::common::sorted::SortedMap;
 use crate::common::types::Offset;
+use crate::log::epoch_history::Divergence;
 use crate::log::proxy::Received;
 use crate::remote::client::Client;
 use crate::remote::client::error::ClientError;
@@ -16,17 +17,16 @@ use crate::wire::protocol::error_code;
 use crate::wire::protocol::messages::fetch::{
     FetchPartition, FetchRequest, FetchResponse, FetchTopic, ForgottenTopic, PartitionData,
 };
-use crate::wire::protocol::messages::offsets::{
-    ListOffsetsPartition, ListOffsetsRequest, ListOffsetsResponse, ListOffsetsTopic,
-};
 
-/// The size limit of a response. A broker exceeds it for a first batch that is larger.
-const RESPONSE_BYTES: i32 = 8 << 20;
 /// The first version of Fetch that names topics by ID.
 const TOPIC_IDS_FROM: i16 = 13;
-/// The timestamps with which ListOffsets asks for the log start offset and the log end offset.
-const EARLIEST: i64 = -2;
-const LATEST: i64 = -1;
+
+/// The size limits of a response. A broker exceeds both for a first batch that is larger.
+#[derive(Clone, Copy)]
+pub(super) struct Sizes {
+    pub(super) partition: usize,
+    pub(super) total: usize,
+}
 
 /// What a broker has returned for one partition.
 #[derive(Clone)]
@@ -35,12 +35,14 @@ pub(super) struct Fetched {
     /// The offset after the last batch, or the requested offset if there is none.
     pub(super) next: Offset,
     pub(super) batches: Vec<Received>,
+    /// Set if the log lacks the requested position. Brokers tell that from Kafka 2.7 on.
+    pub(super) divergence: Option<Divergence>,
 }
 
 /// The result for one partition. It is `None` if the broker has left the partition out, because it throttles the client.
 pub(super) type Outcome = Option<Result<Fetched, ClientError>>;
 
-/// Fetches up to `bytes` from each of `wanted`, which are different partitions of the leader `node`. The leader waits up
+/// Fetches `wanted`, which are different partitions of the leader `node`. The leader waits up
 /// to `wait` if it has no records.
 ///
 /// The records of open and aborted transactions are included, because the reader's own filter needs their markers.
@@ -48,8 +50,8 @@ pub(super) fn fetch(
     client: &mut Client,
     session: &mut FetchSession,
     node: Option<i32>,
-    wanted: &[(&Place, Offset)],
-    bytes: usize,
+    wanted: &[Wanted<'_>],
+    bytes: Sizes,
     wait: Duration,
 ) -> Result<Vec<Outcome>, ClientError> {
     use error_code::{FETCH_SESSION_ID_NOT_FOUND, FETCH_SESSION_TOPIC_ID_ERROR, INVALID_FETCH_SESSION_EPOCH};
@@ -66,16 +68,17 @@ fn fetch_once(
     client: &mut Client,
     session: &mut FetchSession,
     node: Option<i32>,
-    wanted: &[(&Place, Offset)],
-    bytes: usize,
+    wanted: &[Wanted<'_>],
+    bytes: Sizes,
     wait: Duration,
 ) -> Result<Vec<Outcome>, ClientError> {
     let has_ids = wanted.iter().all(|(place, _)| place.has_id());
     let Changes { id, epoch, changed, forgotten } = session.change_to(wanted, has_ids);
-    let partition = |(place, offset): &(&Place, Offset)| FetchPartition {
+    let partition = |(place, (offset, epoch)): &Wanted<'_>| FetchPartition {
+        last_fetched_epoch: epoch.filter(|_| !seeded_bug!("remote_fetch_without_epoch")).unwrap_or(-1),
         partition: place.name.partition.cast_signed(),
         fetch_offset: offset.cast_signed(),
-        partition_max_bytes: bytes.try_into().unwrap_or(i32::MAX),
+        partition_max_bytes: bytes.partition.try_into().unwrap_or(i32::MAX),
         ..Default::default()
     };
     let topics = changed.chunk_by(|one, next| one.0.topic_id == next.0.topic_id).map(|wanted| {
@@ -94,7 +97,7 @@ fn fetch_once(
         forgotten_topics_data: forgotten.collect(),
         max_wait_ms: i32::try_from(wait.as_millis()).unwrap_or(i32::MAX).min(client.broker_timeout_ms() / 2),
         min_bytes: 1,
-        max_bytes: RESPONSE_BYTES.max(bytes.try_into().unwrap_or(i32::MAX)),
+        max_bytes: bytes.total.try_into().unwrap_or(i32::MAX),
         topics: topics.collect(),
         ..Default::default()
     };
@@ -107,13 +110,13 @@ fn fetch_once(
         returned.extend(topic.partitions.iter().map(|data| ((key, data.partition_index.cast_unsigned()), data)));
     }
     let is_throttled = response.throttle_time_ms > 0 && returned.is_empty();
-    let outcome = |(place, offset): &(&Place, Offset)| {
+    let outcome = |(place, (offset, _)): &Wanted<'_>| {
         let id = place.topic_id.0.to_be_bytes();
         let key = if has_ids { &id } else { place.name.topic.as_str().as_bytes() };
         let Some(data) = returned.get(&(key, place.name.partition)) else {
             // A session leaves out the partitions in which nothing has changed.
             let log = session.log(place).filter(|_| !is_throttled)?;
-            return Some(Ok(Fetched { log, next: *offset, batches: Vec::new() }));
+            return Some(Ok(Fetched { log, next: *offset, batches: Vec::new(), divergence: None }));
         };
         let fetched = split(place, *offset, data);
         session.set_log(place, fetched.as_ref().ok().map(|fetched| fetched.log.clone()));
@@ -135,7 +138,9 @@ fn fetch_once(
 fn split(place: &Place, from: Offset, data: &PartitionData<'_>) -> Result<Fetched, ClientError> {
     ClientError::check(data.error_code, None, || place.name.to_string())?;
     let log = data.log_start_offset.try_into().unwrap_or(0)..data.high_watermark.try_into().unwrap_or(0);
-    let mut fetched = Fetched { log, next: from, batches: Vec::new() };
+    let (epoch, end) = (data.diverging_epoch.epoch, data.diverging_epoch.end_offset.try_into().ok());
+    let divergence = end.filter(|_| epoch >= 0).map(|end| Divergence { epoch, end });
+    let mut fetched = Fetched { log, next: from, batches: Vec::new(), divergence };
     // The decoder puts all batches of a partition into one piece.
     let mut rest = data.records.iter().next().unwrap_or_default();
     while !rest.is_empty() {
@@ -172,28 +177,4 @@ fn first_batch(bytes: &[u8]) -> Result<Received, BatchError> {
         reseal(&mut bytes);
     }
     Received::check(bytes)
-}
-
-/// Returns the range from the log start offset to the log end offset of a partition of the leader `node`.
-pub(super) fn log_range(client: &mut Client, node: Option<i32>, place: &Place) -> Result<Range<Offset>, ClientError> {
-    let start = list_offset(client, node, place, EARLIEST)?.unwrap_or(0);
-    Ok(start..list_offset(client, node, place, LATEST)?.unwrap_or(0).max(start))
-}
-
-/// Returns the offset of the first record whose timestamp is at least `timestamp`, if there is one.
-pub(super) fn list_offset(
-    client: &mut Client,
-    node: Option<i32>,
-    place: &Place,
-    timestamp: i64,
-) -> Result<Option<Offset>, ClientError> {
-    let partition_index = place.name.partition.cast_signed();
-    let partitions = vec![ListOffsetsPartition { partition_index, timestamp, ..Default::default() }];
-    let topics = vec![ListOffsetsTopic { name: place.name.topic.as_str().into(), partitions, ..Default::default() }];
-    let answer = client.request(node, &ListOffsetsRequest { replica_id: -1, topics, ..Default::default() }, 8)?;
-    let response: ListOffsetsResponse<'_> = answer.read()?;
-    let found = response.topics.iter().flat_map(|topic| &topic.partitions).next();
-    let found = found.ok_or_else(|| answer.unexpected(format!("no offset for {}", place.name)))?;
-    ClientError::check(found.error_code, None, || place.name.to_string())?;
-    Ok(found.offset.try_into().ok())
 }

@@ -3,12 +3,16 @@
 use std::ops::Range;
 
 use super::leaders::Place;
+use crate::broker::partition::offset_lookups::Position;
 use crate::common::sorted::SortedMap;
 use crate::common::types::Offset;
 use crate::wire::protocol::fetch_session::{FINAL_EPOCH, next_epoch};
 
 /// The number of partitions from which a session is worth one of the broker's slots.
 const PARTITIONS_MIN: usize = 16;
+
+/// A partition with the position from which to fetch it.
+pub(super) type Wanted<'a> = (&'a Place, Position);
 
 /// What a broker remembers of the Fetch requests on one connection. The size limit of a partition must not change.
 #[derive(Default)]
@@ -18,8 +22,8 @@ pub(super) struct FetchSession {
     /// The epoch of the next request. It is 0 if that must be a full request.
     epoch: i32,
     has_ids: bool,
-    /// Each partition's fetch offset, and the range of its log if the broker has reported one.
-    partitions: SortedMap<Place, (Offset, Option<Range<Offset>>)>,
+    /// Each partition's position, and the range of its log if the broker has reported one.
+    partitions: SortedMap<Place, (Position, Option<Range<Offset>>)>,
 }
 
 /// The session's part of one request.
@@ -27,14 +31,14 @@ pub(super) struct Changes<'a> {
     pub(super) id: i32,
     pub(super) epoch: i32,
     /// The partitions that the request must name.
-    pub(super) changed: Vec<(&'a Place, Offset)>,
+    pub(super) changed: Vec<Wanted<'a>>,
     pub(super) forgotten: Vec<Place>,
 }
 
 impl FetchSession {
     /// Makes `wanted` the session's partitions, and returns what the broker must be told. Call
     /// [`advance`](Self::advance) or [`restart`](Self::restart) before the next request.
-    pub(super) fn change_to<'a>(&mut self, wanted: &[(&'a Place, Offset)], has_ids: bool) -> Changes<'a> {
+    pub(super) fn change_to<'a>(&mut self, wanted: &[Wanted<'a>], has_ids: bool) -> Changes<'a> {
         if std::mem::replace(&mut self.has_ids, has_ids) != has_ids {
             self.restart();
         }

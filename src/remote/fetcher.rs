@@ -12,14 +12,19 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use super::connector::{Connector, backoff};
-use super::fetch::{Fetched, Outcome, fetch, log_range};
+use super::fetch::{Fetched, Outcome, Sizes, fetch};
 use super::fetch_session::FetchSession;
 use super::leaders::{IDLE_MAX, Place, Route};
+use super::offsets;
 use super::topics::TopicMirror;
 use crate::broker::auth::resource::{Operation, Resource};
+use crate::broker::partition::offset_lookups::Position;
+use crate::common::config::Start;
 use crate::common::error::{Error, Result};
 use crate::common::sorted::{Entry, SortedMap};
 use crate::common::types::Offset;
+use crate::log::isolation::IsolationLevel;
+use crate::log::prefetch_budget::PrefetchBudget;
 use crate::log::proxy::PrefetchBuffer;
 use crate::platform::sync::plain::Mutex;
 use crate::platform::time::Deadline;
@@ -30,6 +35,8 @@ use crate::wire::protocol::error_code;
 
 /// How long the broker may hold a request of a leader's first and second thread.
 const WAITS: [Duration; 2] = [Duration::from_millis(500), Duration::from_millis(20)];
+/// The size limit of a response while the budget is used up, and while it has room.
+const RESPONSE_BYTES: (u64, u64) = (1 << 20, 8 << 20);
 
 #[derive(Debug)]
 pub(super) struct Fetcher {
@@ -38,6 +45,7 @@ pub(super) struct Fetcher {
     state: Mutex<State>,
     /// Wakes the threads when the state has changed.
     changed: Notify,
+    pub(super) budget: Arc<PrefetchBudget>,
 }
 
 #[derive(Debug, Default)]
@@ -58,8 +66,8 @@ struct Feed {
     target: Arc<Target>,
     /// The address of the leader. It is `None` while the leader has to be looked up.
     leader: Option<String>,
-    /// The offset in the request of each of the leader's threads.
-    requested: [Option<Offset>; 2],
+    /// The position in the request of each of the leader's threads.
+    requested: [Option<Position>; 2],
     /// The value of the [clock](State::clock) when the feed was last served. A broker fills its response in the order of
     /// the request, so the feed that has waited longest goes first.
     served: u64,
@@ -81,7 +89,7 @@ struct Target {
 struct Wanted {
     id: u64,
     target: Arc<Target>,
-    offset: Offset,
+    position: Position,
 }
 
 /// What a response or a lookup means for a feed.
@@ -90,6 +98,8 @@ enum Progress {
     Served,
     /// The broker throttles the client, or its response had no room left.
     Skipped,
+    /// The log lacks the reader's position, so the reader starts again.
+    Diverged,
     /// The attempt has failed, and may be repeated.
     Failed(ClientError),
     /// The reader gets this error.
@@ -98,7 +108,8 @@ enum Progress {
 
 impl Fetcher {
     pub(super) fn new(mirror: &Arc<TopicMirror>) -> Arc<Self> {
-        Arc::new(Self { mirror: Arc::clone(mirror), state: Mutex::default(), changed: Notify::new() })
+        let budget = PrefetchBudget::new(mirror.connector.settings().read_ahead_total);
+        Arc::new(Self { mirror: Arc::clone(mirror), state: Mutex::default(), changed: Notify::new(), budget })
     }
 
     fn connector(&self) -> &Connector {
@@ -223,7 +234,8 @@ impl Fetcher {
         };
         loop {
             let watched = full(&self.state.lock());
-            let notifies: Vec<_> = watched.iter().map(|it| it.buffer.room_changed()).chain([&self.changed]).collect();
+            let shared = [&self.changed, &self.budget.changed];
+            let notifies: Vec<_> = watched.iter().map(|it| it.buffer.room_changed()).chain(shared).collect();
             let request = wait_any(&notifies, Deadline::after(IDLE_MAX), || {
                 let mut state = self.state.lock();
                 state.feeds.retain(|_, feed| !feed.target.buffer.is_abandoned());
@@ -252,16 +264,29 @@ impl Fetcher {
         wanted: &[Wanted],
         wait: Duration,
     ) -> Result<Vec<(u64, Progress)>, ClientError> {
-        // Readers at the same offset of a partition share a response.
+        // Readers at the same position of a partition share a response.
         let readers: Vec<_> = wanted.chunk_by(|one, next| one.target.place == next.target.place).collect();
-        let from: Vec<_> = readers.iter().map(|readers| (&readers[0].target.place, readers[0].offset)).collect();
-        let outcomes = fetch(client, session, None, &from, self.connector().settings().read_ahead, wait)?;
+        let from: Vec<_> = readers.iter().map(|readers| (&readers[0].target.place, readers[0].position)).collect();
+        let versions = Vec::from_iter(readers.iter().map(|readers| readers[0].target.buffer.proxy().version()));
+        let (partition, total) = (self.connector().settings().read_ahead, self.budget.room());
+        let total = total.clamp(RESPONSE_BYTES.0, RESPONSE_BYTES.1.max(partition as u64)) as usize;
+        let outcomes = fetch(client, session, None, &from, Sizes { partition, total }, wait)?;
         let has_records = |outcome: &Outcome| matches!(outcome, Some(Ok(fetched)) if !fetched.batches.is_empty());
         let (is_empty, mut progress) = (!outcomes.iter().any(has_records), Vec::new());
-        for (readers, outcome) in readers.into_iter().zip(outcomes) {
-            for Wanted { id, target, offset } in readers {
+        for ((readers, outcome), version) in readers.into_iter().zip(outcomes).zip(versions) {
+            if let Some(Ok(fetched)) = &outcome {
+                // The offsets that come with a divergence may be missing.
+                let log =
+                    fetched.divergence.map_or(fetched.log.clone(), |it| fetched.log.start..it.end.max(fetched.log.end));
+                readers[0].target.buffer.proxy().set_offsets(log, version);
+            }
+            for Wanted { id, target, position: (offset, epoch) } in readers {
                 let result = match &outcome {
                     None => Progress::Skipped,
+                    Some(Ok(Fetched { divergence: Some(divergence), .. })) => {
+                        target.buffer.diverge(*divergence);
+                        Progress::Diverged
+                    }
                     // With room in the response, a broker returns at least one batch of a log that has more. The log may
                     // have grown just now, but if this goes on, the reader is told.
                     Some(Ok(fetched)) if is_empty && fetched.log.end > *offset => {
@@ -276,7 +301,7 @@ impl Fetcher {
                         Progress::Served
                     }
                     Some(Err(error)) if error.code() == Some(error_code::OFFSET_OUT_OF_RANGE) => {
-                        out_of_range(client, &target.place, *offset, error)
+                        out_of_range(client, target, (*offset, *epoch), error)
                     }
                     Some(Err(error)) => self.classify(&target.place, error.duplicate()),
                 };
@@ -317,6 +342,10 @@ impl Fetcher {
                     continue;
                 }
                 Progress::Skipped => continue,
+                Progress::Diverged => {
+                    feeds.remove(&id);
+                    continue;
+                }
                 Progress::Failed(cause) => {
                     feed.failures += 1;
                     (feed.leader, feed.retry_at) = (None, Deadline::after(backoff(feed.failures)));
@@ -338,16 +367,30 @@ impl Fetcher {
 }
 
 /// Finds out why the broker has refused an offset. A new leader may do so before it has caught up.
-fn out_of_range(client: &mut Client, place: &Place, offset: Offset, refusal: &ClientError) -> Progress {
-    match log_range(client, None, place) {
-        Ok(log) if (log.start..=log.end).contains(&offset) => Progress::Failed(refusal.duplicate()),
-        Ok(log) => Progress::Ended(Error::OffsetOutOfRange {
-            partition: place.name.clone(),
-            offset,
-            first: log.start,
-            end: log.end,
-        }),
-        Err(error) => Progress::Failed(error),
+fn out_of_range(client: &mut Client, target: &Target, (offset, epoch): Position, refusal: &ClientError) -> Progress {
+    let (place, proxy, address) = (&target.place, target.buffer.proxy(), client.address_of(None).to_owned());
+    let version = proxy.version();
+    let found = offsets::find(client, &address, &[(place, Start::Earliest)], IsolationLevel::ReadUncommitted);
+    let log = match found.and_then(|mut found| found.remove(0)) {
+        Ok((log, _)) => log,
+        Err(error) => return Progress::Failed(error),
+    };
+    proxy.set_offsets(log.clone(), version);
+    let partition = place.name.clone();
+    match epoch {
+        _ if !(log.start..=log.end).contains(&offset) => {
+            Progress::Ended(Error::OffsetOutOfRange { partition, offset, first: log.start, end: log.end })
+        }
+        None => Progress::Failed(refusal.duplicate()),
+        Some(epoch) => {
+            let reason =
+                format!("the leader has never had the epoch {epoch}; if its log was replaced, seek or reset the group");
+            Progress::Failed(ClientError::refused(
+                error_code::UNKNOWN_LEADER_EPOCH,
+                Some(&reason),
+                partition.to_string(),
+            ))
+        }
     }
 }
 
@@ -356,7 +399,7 @@ impl Target {
     fn fill(&self, offset: Offset, fetched: &Fetched) {
         let _filling = self.filling.lock();
         if self.buffer.next() == offset {
-            self.buffer.put(fetched.log.clone(), fetched.next, fetched.batches.clone());
+            self.buffer.add(fetched.log.end, fetched.next, fetched.batches.clone());
         }
     }
 }
@@ -371,29 +414,29 @@ impl State {
         let (mut candidates, mut is_urgent) = (Vec::new(), false);
         for (id, feed) in self.feeds.iter().filter(|(_, feed)| feed.leader.as_ref() == Some(address)) {
             let buffer = &feed.target.buffer;
-            let Some(offset) = buffer.wanted() else { continue };
+            let Some(position) = buffer.wanted() else { continue };
             // A poll waits for the first response, and a feed that lags gets its records at once.
             let is_eager = !buffer.has_response() || buffer.is_behind();
-            let is_covered = feed.requested[1 - index] == Some(offset) && (index > 0 || is_eager);
+            let is_covered = feed.requested[1 - index] == Some(position) && (index > 0 || is_eager);
             if !is_covered {
                 is_urgent |= is_eager;
-                candidates.push((feed.served, Wanted { id: *id, target: Arc::clone(&feed.target), offset }));
+                candidates.push((feed.served, Wanted { id: *id, target: Arc::clone(&feed.target), position }));
             }
         }
-        // A request has one offset per partition: that of the reader that has waited longest.
+        // A request has one position per partition: that of the reader that has waited longest.
         candidates.sort_by_key(|(served, _)| *served);
         let (mut chosen, mut wanted) = (SortedMap::new(), Vec::new());
         for (_, candidate) in candidates {
             let rank = chosen.len();
-            match *chosen.entry(candidate.target.place.clone()).or_insert((rank, candidate.offset)) {
-                (rank, offset) if offset == candidate.offset => wanted.push((rank, candidate)),
+            match *chosen.entry(candidate.target.place.clone()).or_insert((rank, candidate.position)) {
+                (rank, position) if position == candidate.position => wanted.push((rank, candidate)),
                 _ => is_urgent = true,
             }
         }
         wanted.sort_by_key(|(rank, _)| *rank);
         let wanted: Vec<_> = wanted.into_iter().map(|(_, wanted)| wanted).collect();
-        for Wanted { id, offset, .. } in &wanted {
-            self.feeds.entry(*id).and_modify(|feed| feed.requested[index] = Some(*offset));
+        for Wanted { id, position, .. } in &wanted {
+            self.feeds.entry(*id).and_modify(|feed| feed.requested[index] = Some(*position));
         }
         self.threads.insert(thread.clone(), !wanted.is_empty());
         (!wanted.is_empty()).then_some((wanted, if is_urgent { Duration::ZERO } else { WAITS[index] }))

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use super::listing::substitute_id;
-use super::topics::TopicMirror;
+use super::topics::{Scope, TopicMirror};
 use crate::common::error::Error;
 use crate::common::sorted::{SortedMap, SortedSet};
 use crate::common::types::{TopicId, TopicPartition};
@@ -47,12 +47,19 @@ impl TopicMirror {
     pub(super) fn find_leaders(&self, places: &[Place]) -> Vec<Route> {
         let found = self.connector.attempt(|client| {
             let mut errors = SortedMap::new();
-            for topic in places.iter().map(|place| &place.name.topic).collect::<SortedSet<_>>() {
-                match client.refresh_metadata(Some(&[topic])) {
-                    Ok(()) => {}
-                    Err(error) if error.code().is_some() => drop(errors.insert(topic, error)),
-                    Err(error) => return Err(error),
+            let topics = Vec::from_iter(SortedSet::from_iter(places.iter().map(|place| &place.name.topic)));
+            match self.refresh_leaders(client, &topics) {
+                Ok(()) => {}
+                // The response stops at the first topic that has an error, so each gets a request of its own.
+                Err(error) if error.code().is_some() => {
+                    for topic in topics {
+                        match self.refresh_leaders(client, &[topic]) {
+                            Err(error) if error.code().is_some() => drop(errors.insert(topic, error)),
+                            refreshed => refreshed?,
+                        }
+                    }
                 }
+                Err(error) => return Err(error),
             }
             let mut routes = Vec::new();
             for place in places {
@@ -88,7 +95,7 @@ impl TopicMirror {
         // The topic is deleted, or this node has not heard of it yet.
         let topic = &place.name.topic;
         let is_listed = || self.id_of(topic) == Some(place.topic_id);
-        let reloaded = if is_listed() { self.reload(client, Some(topic))? } else { Ok(()) };
+        let reloaded = if is_listed() { self.reload(client, Scope::One(topic))? } else { Ok(()) };
         Ok(match reloaded {
             Err(failure) => Route::Failed(failure),
             Ok(()) if is_listed() => Route::Unknown(error),

@@ -7,13 +7,14 @@ use siphasher::sip128::{Hasher128, SipHasher13};
 
 use super::connector::{Target, ask};
 use crate::broker::topic::metadata::Entry;
-use crate::common::config::TopicConfig;
 use crate::common::config::topic_settings::Setting;
+use crate::common::config::{Retention, TopicConfig};
 use crate::common::error::Result;
 use crate::common::sorted::{SortedMap, SortedSet};
-use crate::common::types::{TopicId, TopicName};
+use crate::common::types::{PartitionId, TopicId, TopicName};
 use crate::remote::client::Client;
 use crate::remote::client::error::ClientError;
+use crate::remote::client::producer::BATCH_BYTES_MAX;
 use crate::wire::native::NativeRequest;
 use crate::wire::native::topics::{TopicList, TopicRequest};
 use crate::wire::protocol::error_code;
@@ -25,6 +26,8 @@ pub(super) struct Listing {
     pub(super) topics: SortedMap<TopicName, Entry>,
     /// The requested names that the client may not describe.
     pub(super) denied: SortedSet<TopicName>,
+    /// The partitions without a leader, for each topic whose leaders the broker has told.
+    pub(super) leaderless: Vec<(TopicId, Vec<PartitionId>)>,
     pub(super) is_standalone: bool,
 }
 
@@ -48,12 +51,12 @@ pub(super) fn from_headwater(
             Some((TopicName::new_for_users(&name).ok()?, Entry { id, config: Arc::new(config.load_known()) }))
         });
         let denied = denied.iter().filter_map(|name| TopicName::new(name).ok()).collect();
-        Listing { topics: topics.collect(), denied, is_standalone: !is_cluster }
+        Listing { topics: topics.collect(), denied, leaderless: Vec::new(), is_standalone: !is_cluster }
     }))
 }
 
 /// Asks any Kafka broker for the topics `names`, or for all if that is `None`. Their settings are those that `known`
-/// returns, or the defaults.
+/// returns, or assumed ones.
 pub(super) fn from_kafka(
     client: &mut Client,
     names: Option<&[TopicName]>,
@@ -76,32 +79,53 @@ pub(super) fn from_kafka(
                 let id = Some(TopicId(u128::from_be_bytes(topic.topic_id))).filter(|id| id.0 != 0);
                 let id = id.unwrap_or_else(|| substitute_id(&name));
                 let known = known(&name).filter(|known| known.id == id);
-                let mut config = known.map(|known| TopicConfig::clone(&known.config)).unwrap_or_default();
+                let mut config = known.map_or_else(assumed_config, |known| TopicConfig::clone(&known.config));
                 // A broker may not have heard of new partitions yet.
                 config.partitions = config.partitions.max(topic.partitions.len().try_into().unwrap_or(u32::MAX));
                 listing.topics.insert(name, Entry { id, config: Arc::new(config) });
+                let leaderless = topic.partitions.iter().filter(|partition| partition.leader_id < 0);
+                listing.leaderless.push((id, leaderless.map(|it| it.partition_index.cast_unsigned()).collect()));
             }
             error_code::NONE | error_code::UNKNOWN_TOPIC_OR_PARTITION | error_code::INVALID_TOPIC_EXCEPTION => {}
             error_code::TOPIC_AUTHORIZATION_FAILED => drop(listing.denied.insert(name)),
-            code if names.is_some() => return Err(ClientError::refused(code, None, format!("topic {name}"))),
+            code if names.is_some_and(|names| names.len() == 1) => {
+                return Err(ClientError::refused(code, None, format!("topic {name}")));
+            }
             _ => listing.topics.extend(known(&name).map(|known| (name, known))),
         }
     }
     Ok(listing)
 }
 
-/// Replaces the settings in `entry` with those of the broker, if it tells them to this client.
-pub(super) fn load_settings(client: &mut Client, name: &TopicName, entry: &mut Entry) -> Result<(), ClientError> {
-    let settings = match client.describe_settings(name.as_str()) {
-        Err(error) if !error.may_pass() => return Ok(()),
-        settings => settings?,
-    };
-    let mut config = TopicConfig { partitions: entry.config.partitions, ..TopicConfig::default() };
-    for described in settings {
-        let differs = |setting: &&Setting| described.is_own || setting.default_value() != described.value;
-        // Apache Kafka may report settings and values that Headwater does not know.
-        let _ = Setting::find(&described.name).filter(differs).map(|it| it.set(&mut config, &described.value));
+/// Returns the settings of a topic whose broker has not told them. They promise no more than Kafka's default retention, and
+/// leave it to the broker to refuse a large record.
+fn assumed_config() -> TopicConfig {
+    TopicConfig { retention: Retention::days(7), max_message_bytes: BATCH_BYTES_MAX as u32, ..TopicConfig::default() }
+}
+
+/// Replaces the settings of the listed topics `names` with those of the broker, where it tells them to this client.
+pub(super) fn load_settings(
+    client: &mut Client,
+    listing: &mut Listing,
+    names: &[TopicName],
+) -> Result<(), ClientError> {
+    let names = Vec::from_iter(names.iter().filter(|name| listing.topics.contains_key(name)));
+    if names.is_empty() {
+        return Ok(());
     }
-    entry.config = Arc::new(config);
+    let described = match client.describe_each(&Vec::from_iter(names.iter().map(|name| name.as_str()))) {
+        Err(error) if !error.may_pass() => return Ok(()),
+        described => described?,
+    };
+    for (name, settings) in names.into_iter().zip(described) {
+        let (Ok(settings), Some(entry)) = (settings, listing.topics.get_mut(name)) else { continue };
+        let mut config = TopicConfig { partitions: entry.config.partitions, ..TopicConfig::default() };
+        for described in settings {
+            let differs = |setting: &&Setting| described.is_own || setting.default_value() != described.value;
+            // Apache Kafka may report settings and values that Headwater does not know.
+            let _ = Setting::find(&described.name).filter(differs).map(|it| it.set(&mut config, &described.value));
+        }
+        entry.config = Arc::new(config);
+    }
     Ok(())
 }

@@ -13,11 +13,14 @@
 )]
 pub mod client;
 pub(crate) mod dial;
+mod health;
 pub(crate) mod connector;
 mod listing;
 pub(crate) mod topics;
 mod topic_changes;
 mod leaders;
+mod offsets;
+mod batch;
 mod send_queue;
 mod produce;
 mod sender;

@@ -4,12 +4,13 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use super::connector::{Target, ask};
-use super::fetch::{fetch, list_offset, log_range};
+use super::fetch::{Sizes, fetch};
 use super::fetch_session::FetchSession;
 use super::fetcher::Fetcher;
 use super::leaders::{Place, leader_of};
+use super::offsets;
 use super::sender::Sender;
-use super::topics::TopicMirror;
+use super::topics::{Scope, TopicMirror};
 use crate::batch::{BatchView, compression};
 use crate::broker::auth::resource::Operation;
 use crate::broker::partition::producer_state::state::ProducerEntry;
@@ -17,6 +18,8 @@ use crate::broker::partition::replication::ReplicaFetcher;
 use crate::common::config::Start;
 use crate::common::error::{Error, Result};
 use crate::common::types::{Offset, Timestamp};
+use crate::log::isolation::IsolationLevel;
+use crate::log::prefetch_budget::PrefetchBudget;
 use crate::log::proxy::{FetchResult, PrefetchBuffer, Received, RemoteFetcher};
 use crate::remote::client::Client;
 use crate::remote::client::error::ClientError;
@@ -25,7 +28,7 @@ use crate::wire::native::producers::ProducerRequest;
 use crate::wire::protocol::error_code;
 
 /// The size of a fetch that looks for one record.
-const PEEK_BYTES: usize = 16 << 10;
+const PEEK_BYTES: Sizes = Sizes { partition: 16 << 10, total: 16 << 10 };
 
 #[derive(Debug)]
 pub(super) struct RemotePartition {
@@ -52,7 +55,7 @@ impl RemotePartition {
             });
             let outcome = leader.and_then(|leader| ask(client, leader));
             match self.mirror.typed(operation, topic, outcome)? {
-                Err(Error::UnknownTopic { .. }) => match self.mirror.reload(client, Some(topic))? {
+                Err(Error::UnknownTopic { .. }) => match self.mirror.reload(client, Scope::One(topic))? {
                     Err(error) => Ok(Err(error)),
                     Ok(()) if self.mirror.id_of(topic) != Some(place.topic_id) => Ok(Err(place.deleted())),
                     // The node has not heard of the topic yet.
@@ -69,19 +72,25 @@ impl RemoteFetcher for RemotePartition {
         self.mirror.connector.settings().read_ahead
     }
 
+    fn budget(&self) -> Option<Arc<PrefetchBudget>> {
+        Some(Arc::clone(&self.fetcher.budget))
+    }
+
+    fn asks_leader(&self) -> bool {
+        true
+    }
+
     fn start_prefetch(&self, feed: Arc<PrefetchBuffer>) {
         self.fetcher.start(self.place.clone(), feed);
     }
 
     fn offset_of(&self, start: Start) -> Result<FetchResult<Offset>> {
-        let (log, found) = self.ask_leader("looking up an offset", Operation::Describe, |client, leader| {
-            let log = log_range(client, Some(leader), &self.place)?;
-            let Start::Timestamp(time) = start else { return Ok((log, None)) };
-            Ok((log, list_offset(client, Some(leader), &self.place, time.0.max(0))?))
+        let (log, (found, _)) = self.ask_leader("looking up an offset", Operation::Describe, |client, leader| {
+            let address = client.address_of(Some(leader)).to_owned();
+            offsets::find(client, &address, &[(&self.place, start)], IsolationLevel::ReadUncommitted)?.remove(0)
         })?;
         let answer = match start {
-            Start::Earliest => log.start,
-            Start::Latest | Start::Timestamp(_) => found.unwrap_or(log.end),
+            Start::Earliest | Start::Latest | Start::Timestamp(_) => found,
             Start::Offset(offset) if (log.start..=log.end).contains(&offset) => offset,
             Start::Offset(offset) => {
                 let partition = self.place.name.clone();
@@ -96,7 +105,7 @@ impl RemoteFetcher for RemotePartition {
         let (mut next, mut answer) = (from, None);
         while answer.is_none() && next < log.end {
             let fetched = self.ask_leader("reading a timestamp", Operation::Read, |client, leader| {
-                let (session, wanted) = (&mut FetchSession::default(), [(&self.place, next)]);
+                let (session, wanted) = (&mut FetchSession::default(), [(&self.place, (next, None))]);
                 fetch(client, session, Some(leader), &wanted, PEEK_BYTES, Duration::ZERO)?.remove(0).transpose()
             })?;
             let Some(fetched) = fetched.filter(|fetched| fetched.next > next) else { break };
@@ -117,6 +126,14 @@ fn first_time(batch: &Received, from: Offset) -> Option<Timestamp> {
 impl ReplicaFetcher for RemotePartition {
     fn wait_for_room(&self) -> Result<()> {
         self.sender.wait_for_room()
+    }
+
+    fn has_room(&self) -> bool {
+        self.sender.has_room()
+    }
+
+    fn has_leader(&self) -> bool {
+        self.mirror.has_leader((self.place.topic_id, self.place.name.partition))
     }
 
     fn producer_entry(&self, ids: &[i64], epoch: i16) -> Result<Result<ProducerEntry, i16>> {

@@ -1,8 +1,9 @@
 //! Turns batches into Produce requests, and the responses into a verdict for each batch.
 
+use super::batch::Batch;
 use super::connector::Connector;
 use super::leaders::Place;
-use super::send_queue::{Batch, Verdict};
+use super::send_queue::Verdict;
 use crate::batch::header::BatchHeader;
 use crate::broker::auth::resource::{Operation, Resource};
 use crate::broker::partition::atomic_batch::PartitionBatch;
@@ -39,7 +40,7 @@ impl Outgoing {
     /// Writes the request to the client's bootstrap node.
     pub(super) fn submit(&self, connector: &Connector, client: &mut Client) -> Result<Ticket, ClientError> {
         fn partition((place, batch): &(Place, Batch)) -> PartitionProduceData<'_> {
-            let (index, records) = (place.name.partition.cast_signed(), Some(&batch.request.bytes[..]));
+            let (index, records) = (place.name.partition.cast_signed(), Some(batch.bytes()));
             PartitionProduceData { index, records, ..Default::default() }
         }
         let topics = self.batches.chunk_by(|one, next| one.0.topic_id == next.0.topic_id).map(|batches| {
@@ -82,8 +83,9 @@ impl Outgoing {
     /// Sends the only batch, which must start at `expected`, and waits for its verdict.
     pub(super) fn append_at(&self, client: &mut Client, expected: Offset) -> Result<Verdict, ClientError> {
         let (place, batch) = &self.batches[0];
-        let (count, max_timestamp) = (batch.request.count, batch.request.max_timestamp.0);
-        let (place, bytes) = ((place.topic_id, place.name.partition), batch.request.bytes.clone().into());
+        let (count, max_timestamp) =
+            (batch.count, BatchHeader::parse(batch.bytes()).map_or(0, |header| header.max_timestamp.0));
+        let (place, bytes) = ((place.topic_id, place.name.partition), batch.bytes().to_vec().into());
         let batch = PartitionBatch { place, count, max_timestamp, batch: bytes };
         let request = ProducerRequest::AppendAt { batch, expected, is_durable: self.is_durable };
         let passing = |code, error: Error| ClientError::refused(code, Some(&error.to_string()), "the append".into());
@@ -143,9 +145,7 @@ fn verdict(connector: &Connector, place: &Place, batch: &Batch, result: &Partiti
         return Verdict::Refused(full);
     }
     Verdict::Refused(match code {
-        INVALID_PRODUCER_EPOCH
-            if let (true, Ok(header)) = (batch.is_named, BatchHeader::parse(&batch.request.bytes)) =>
-        {
+        INVALID_PRODUCER_EPOCH if let (true, Ok(header)) = (batch.is_named, BatchHeader::parse(batch.bytes())) => {
             // The response does not tell the current epoch. It is at least the next one.
             let (producer_id, epoch) = (header.producer_id, header.producer_epoch);
             Error::ProducerFenced { producer_id, epoch, current: epoch.saturating_add(1) }
@@ -154,9 +154,10 @@ fn verdict(connector: &Connector, place: &Place, batch: &Batch, result: &Partiti
             return Verdict::OutOfSequence(error);
         }
         TOPIC_AUTHORIZATION_FAILED => connector.denied(Operation::Write, &Resource::topic(place.name.topic.as_str())),
-        CORRUPT_MESSAGE | INVALID_RECORD | INVALID_TIMESTAMP | MESSAGE_TOO_LARGE | RECORD_LIST_TOO_LARGE => {
-            Error::InvalidRecord { what: error.to_string() }
+        MESSAGE_TOO_LARGE | RECORD_LIST_TOO_LARGE => {
+            return Verdict::TooLarge(Error::InvalidRecord { what: error.to_string() });
         }
+        CORRUPT_MESSAGE | INVALID_RECORD | INVALID_TIMESTAMP => Error::InvalidRecord { what: error.to_string() },
         _ if error.is_retriable() => return Verdict::Failed(error),
         _ => connector.error(error),
     })

@@ -8,12 +8,13 @@ use super::fetcher::Fetcher;
 use super::leaders::Place;
 use super::partition::RemotePartition;
 use super::sender::Sender;
-use super::topics::TopicMirror;
+use super::topics::{Scope, TopicMirror};
 use crate::alert::Alert;
 use crate::broker::Broker;
 use crate::broker::extensions::{BrokerService, Extensions};
 use crate::broker::partition::append_request::{AppendRequest, Completion};
 use crate::broker::partition::atomic_batch::PartitionBatch;
+use crate::broker::partition::offset_lookups::{Lookup, OffsetLookups};
 use crate::broker::partition::producer_state::ids::{ProducerIdAndEpoch, ProducerIdStore, Table};
 use crate::broker::partition::replication::{ControlCommand, RemoteHooks, Replica, ReplicaPoint, Replication, Role};
 use crate::broker::topic::context::BrokerContext;
@@ -140,7 +141,19 @@ impl Replication for RemoteBroker {
 
 impl RemoteHooks for RemoteBroker {
     fn refresh_topics(&self, only: Option<&TopicName>) -> Result<()> {
-        only.map_or_else(|| self.mirror.refresh(), |name| self.mirror.refresh_topic(name))
+        self.mirror.refresh(only.map_or(Scope::All, Scope::One))
+    }
+
+    fn follow_all_topics(&self) -> Result<()> {
+        self.mirror.follow_all()
+    }
+
+    fn has_own_defaults(&self) -> bool {
+        !self.connector().is_headwater()
+    }
+
+    fn look_up_offsets(&self, lookups: &Arc<OffsetLookups>, wanted: Vec<Lookup>) {
+        super::offsets::start(&self.mirror, lookups, wanted);
     }
 
     fn has_replicas(&self) -> bool {

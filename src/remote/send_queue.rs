@@ -6,14 +6,14 @@
 //!   it would store the second. Batches are therefore pipelined only after a recent acknowledgement.
 //! - Giving up a numbered batch leaves a gap, so the queue goes on with a new producer ID. The batches that the broker
 //!   may have stored under the old one fail too, because sending them again could store them twice.
+//! - Only batches without sequence numbers are merged or split. One that the broker has certainly refused loses its numbers.
 
 use std::collections::VecDeque;
 use std::time::Duration;
 
+use super::batch::Batch;
 use super::connector::{backoff, timed_out};
 use super::leaders::Place;
-use crate::batch::header::{BASE_SEQUENCE_AT, PRODUCER_EPOCH_AT, PRODUCER_ID_AT, has_producer, put_field, reseal};
-use crate::broker::partition::append_request::AppendRequest;
 use crate::broker::partition::producer_state::state::sequence_after;
 use crate::common::error::{Error, Result};
 use crate::common::types::Offset;
@@ -24,61 +24,18 @@ use crate::remote::client::transaction::ProducerId;
 
 /// How long after an acknowledgement the broker is assumed to know the producer.
 const KNOWN_FOR: Duration = Duration::from_secs(60);
-
-/// An encoded batch on its way to the broker.
-#[derive(Debug)]
-pub(super) struct Batch {
-    pub(super) request: AppendRequest,
-    /// The offset at which the batch must start.
-    pub(super) expected: Option<Offset>,
-    /// Whether the batch came with the ID and sequence of a named producer.
-    pub(super) is_named: bool,
-    /// The first sequence number, once the queue has given it one.
-    sequence: Option<i32>,
-    /// Whether an attempt may have stored the batch.
-    pub(super) is_in_doubt: bool,
-    deadline: Deadline,
-}
-
-impl Batch {
-    pub(super) fn new(request: AppendRequest, expected: Option<Offset>, deadline: Deadline) -> Self {
-        let is_named = has_producer(&request.bytes);
-        Self { request, expected, is_named, sequence: None, is_in_doubt: false, deadline }
-    }
-
-    /// Returns whether the batch must be the only one of its partition in flight.
-    fn goes_alone(&self) -> bool {
-        self.is_named || self.expected.is_some()
-    }
-
-    /// Writes the producer and the sequence into the header, and renews the checksum. The records stay as they are.
-    pub(super) fn stamp(&mut self, producer: ProducerId) {
-        let (Some(sequence), bytes) = (self.sequence, &mut self.request.bytes) else { return };
-        put_field(bytes, PRODUCER_ID_AT, producer.id.to_be_bytes());
-        put_field(bytes, PRODUCER_EPOCH_AT, producer.epoch.to_be_bytes());
-        put_field(bytes, BASE_SEQUENCE_AT, sequence.to_be_bytes());
-        reseal(bytes);
-    }
-
-    /// Tells the sender the batch's base offset, or why it failed. This wakes tasks, so no lock may be held.
-    pub(super) fn finish(self, result: Result<Offset>) {
-        let AppendRequest { bytes, count, completion, .. } = self.request;
-        match result {
-            Ok(base) => {
-                completion.recycle(bytes);
-                completion.complete(Ok(base..base.saturating_add(count.into())));
-            }
-            Err(error) => completion.complete(Err((error, bytes))),
-        }
-        completion.done().notify_all();
-    }
-}
+/// The size up to which waiting batches are merged. Copying larger ones would cost more than their requests.
+const MERGED_BYTES_MAX: usize = 128 << 10;
+/// How long batches are kept below a size that the broker has refused. Its limit may rise again.
+const SIZE_LIMIT_FOR: Duration = Duration::from_secs(60);
 
 /// The outcome of one attempt to send a batch.
 pub(super) enum Verdict {
     Stored(Offset),
     /// The broker will never accept the batch.
     Refused(Error),
+    /// The broker finds the batch too large.
+    TooLarge(Error),
     /// The broker has lost the producer's state, or has missed an earlier batch.
     OutOfSequence(ClientError),
     /// The attempt has failed, and may have stored the batch.
@@ -105,6 +62,10 @@ pub(super) struct SendQueue {
     pipelines_until: Deadline,
     /// No batch times out before this, so a slow or throttled broker that makes progress causes no timeouts.
     patience: Deadline,
+    /// Whether the last batch was sent while others waited or were in flight. A batch that finds the queue idle goes alone.
+    is_busy: bool,
+    /// The size above which batches are split, and the time until which that applies.
+    size_limit: (usize, Deadline),
     failures: u32,
     pub(super) retry_at: Deadline,
     cause: Option<ClientError>,
@@ -124,6 +85,8 @@ impl SendQueue {
             refusal: None,
             pipelines_until: now,
             patience: now,
+            is_busy: false,
+            size_limit: (usize::MAX, now),
             failures: 0,
             retry_at: now,
             cause: None,
@@ -161,18 +124,39 @@ impl SendQueue {
         (self.in_flight == 0 || may_follow()).then_some(batch)
     }
 
-    /// Takes the [ready](Self::ready) batch for a request. The caller [stamps](Batch::stamp) it with the producer.
+    /// Takes the [ready](Self::ready) batch for a request. The caller [prepares](Batch::prepare) it with the producer.
     pub(super) fn take(&mut self) -> Option<(Batch, ProducerId)> {
-        let (producer, mut batch) = (self.producer?, self.waiting.pop_front()?);
+        let (producer, mut batch) = (self.producer?, self.next_batch()?);
+        self.is_busy = !self.waiting.is_empty() || self.in_flight > 0;
         if batch.sequence.is_none() && !batch.is_named {
             batch.sequence = Some(self.next_sequence);
-            self.next_sequence = sequence_after(self.next_sequence, batch.request.count);
+            self.next_sequence = sequence_after(self.next_sequence, batch.count);
         }
         if batch.goes_alone() {
             self.pipelines_until = Deadline::after(Duration::ZERO);
         }
         self.in_flight += 1;
         Some((batch, producer))
+    }
+
+    /// Removes the first batch. Splits it if it is too large, and merges it with the next ones if they are small.
+    fn next_batch(&mut self) -> Option<Batch> {
+        let limit = if self.size_limit.1.left().is_some() { self.size_limit.0 } else { usize::MAX };
+        let is_too_large = |batch: &mut Batch| batch.sequence.is_none() && batch.weight > limit && batch.can_divide();
+        while let Some(batch) = self.waiting.pop_front_if(is_too_large) {
+            batch.divide().into_iter().rev().for_each(|part| self.waiting.push_front(part));
+        }
+        let mut room = limit.min(MERGED_BYTES_MAX);
+        let fits = |batch: &&Batch| {
+            let left = room.checked_sub(batch.weight).filter(|_| batch.may_merge && batch.sequence.is_none());
+            left.inspect(|left| room = *left).is_some()
+        };
+        match self.waiting.iter().take_while(fits).count() {
+            count @ 2.. if self.is_busy || self.in_flight > 0 => {
+                Some(Batch::merged(self.waiting.drain(..count).collect()))
+            }
+            _ => self.waiting.pop_front(),
+        }
     }
 
     /// Applies the outcome for the oldest batch in flight.
@@ -187,7 +171,22 @@ impl SendQueue {
                 (self.patience, self.failures) = (Deadline::after(timeout), 0);
                 finished.push((batch, Ok(base)));
             }
-            Verdict::Refused(error) if is_first_failure => {
+            // A broker checks the size before it looks for a duplicate, so a batch in doubt must keep its numbers.
+            Verdict::TooLarge(error) if is_first_failure && batch.can_divide() && !batch.is_in_doubt => {
+                self.size_limit = (batch.weight / 2, Deadline::after(SIZE_LIMIT_FOR));
+                self.returned.extend(batch.divide());
+                self.refusal = Some(error);
+            }
+            // One sender's record must not fail those of the others.
+            Verdict::Refused(error @ Error::InvalidRecord { .. })
+                if is_first_failure && batch.is_merged() && !batch.is_in_doubt =>
+            {
+                self.returned.extend(batch.divide());
+                self.returned.iter_mut().for_each(|batch| batch.may_merge = false);
+                self.refusal = Some(error);
+            }
+            Verdict::Refused(error) | Verdict::TooLarge(error) if is_first_failure => {
+                batch.abandon_rest(&error);
                 let is_last_numbered = self.in_flight == 0 && self.waiting.iter().all(|it| it.sequence.is_none());
                 // Other errors do not prove that nothing was appended, and a reused sequence would then hide a batch.
                 let is_conflict = matches!(error, Error::UnexpectedOffset { .. }) && !batch.is_in_doubt;
@@ -214,7 +213,7 @@ impl SendQueue {
                 }
             }
             // The batch followed one that has failed, so its own verdict comes with the next attempt.
-            Verdict::Refused(_) | Verdict::OutOfSequence(_) => self.returned.push(batch),
+            Verdict::Refused(_) | Verdict::TooLarge(_) | Verdict::OutOfSequence(_) => self.returned.push(batch),
         }
         if self.in_flight == 0 {
             self.returned.drain(..).rev().for_each(|batch| self.waiting.push_front(batch));
@@ -234,9 +233,10 @@ impl SendQueue {
 
     fn renew_producer(&mut self, error: &Error, finished: &mut Finished) {
         for mut batch in std::mem::take(&mut self.waiting) {
-            match batch.sequence.take() {
-                Some(_) if batch.is_in_doubt => finished.push((batch, Err(error.clone()))),
-                _ => self.waiting.push_back(batch),
+            let may_be_stored = batch.sequence.take().is_some() && batch.is_in_doubt;
+            match batch.abandoned().or_else(|| may_be_stored.then(|| error.clone())) {
+                Some(error) => finished.push((batch, Err(error))),
+                None => self.waiting.push_back(batch),
             }
         }
         (self.leader, self.producer, self.next_sequence) = (None, None, 0);

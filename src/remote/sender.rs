@@ -9,11 +9,12 @@ use std::collections::VecDeque;
 use std::io;
 use std::sync::Arc;
 
+use super::batch::Batch;
 use super::connector::{Connector, timed_out};
 use super::leaders::{IDLE_MAX, Place, Route};
 use super::produce::{Outgoing, full_disk, new_producer_id};
-use super::send_queue::{Batch, Finished, SendQueue, Verdict};
-use super::topics::TopicMirror;
+use super::send_queue::{Finished, SendQueue, Verdict};
+use super::topics::{Scope, TopicMirror};
 use crate::broker::auth::resource::{Operation, Resource};
 use crate::broker::partition::append_request::AppendRequest;
 use crate::broker::partition::close_failures::CloseFailures;
@@ -96,14 +97,19 @@ impl Sender {
         self.state.lock().durable.contains(&topic)
     }
 
+    /// Returns whether the buffer had room a moment ago.
+    pub(super) fn has_room(&self) -> bool {
+        // Relaxed: the flag is only a hint, and a wait looks at the state.
+        !self.is_full.load(Ordering::Relaxed)
+    }
+
     /// Blocks while the buffer is full. The caller must hold no lock.
     ///
     /// # Errors
     /// [`Error::Timeout`] after the request timeout.
     #[inline]
     pub(super) fn wait_for_room(&self) -> Result<()> {
-        // Relaxed: the flag is only a hint, and the wait looks at the state.
-        if !self.is_full.load(Ordering::Relaxed) || IS_SENDING.get() {
+        if self.has_room() || IS_SENDING.get() {
             return Ok(());
         }
         let (what, after) = ("waiting for room in the send buffer", self.connector().request_timeout());
@@ -142,7 +148,7 @@ impl Sender {
             state.has_router = true;
         }
         let place = || Place { topic_id: key.0, name: TopicPartition { topic, partition: key.1 } };
-        state.records += u64::from(batch.request.count);
+        state.records += u64::from(batch.count);
         state.queues.entry(key).or_insert_with(|| SendQueue::new(place())).push(batch);
         state.active.insert(key);
         state.bytes += len;
@@ -188,12 +194,12 @@ impl Sender {
             let closed = Error::Closed { what: "the broker" };
             queues.values_mut().for_each(|queue| queue.fail_waiting(&closed, &mut finished));
         }
-        *bytes -= finished.iter().map(|(batch, _)| batch.request.bytes.len()).sum::<usize>();
+        *bytes -= finished.iter().map(|(batch, _)| batch.weight).sum::<usize>();
         for (batch, result) in &finished {
-            *records -= u64::from(batch.request.count);
+            *records -= u64::from(batch.count);
             // `close` has counted the records that were pending then.
             if let (false, Err(error)) = (*is_closed, result) {
-                self.close_failures.add(batch.request.count.into(), error);
+                self.close_failures.add(batch.count.into(), error);
             }
         }
         self.note_size(*bytes);
@@ -387,19 +393,20 @@ impl Link<'_> {
         let keys: Vec<_> = keys.filter(|key| state.ready_for(self.address, key).is_some()).copied().collect();
         for key in keys {
             let Some(batch) = state.ready_for(self.address, &key) else { continue };
-            let (len, is_conditional) = (batch.request.bytes.len(), batch.expected.is_some());
+            let (len, is_conditional) = (batch.weight, batch.expected.is_some());
             if bytes > 0 && (bytes + len > REQUEST_BYTES || is_conditional) {
                 self.turn = Some(key);
                 break;
             }
-            bytes += if is_conditional { REQUEST_BYTES } else { len };
             is_durable |= state.durable.contains(&key.0);
             let queue = state.queues.get_mut(&key).expect("an active queue exists");
-            taken.extend(queue.take().map(|(batch, producer)| (queue.place.clone(), batch, producer)));
+            let Some((batch, producer)) = queue.take() else { continue };
+            bytes += if is_conditional { REQUEST_BYTES } else { batch.weight };
+            taken.push((queue.place.clone(), batch, producer));
         }
         drop(state);
         let stamp = |(place, mut batch, producer): (Place, Batch, ProducerId)| {
-            batch.stamp(producer);
+            batch.prepare(producer, self.sender.connector().settings().compressor);
             (place, batch)
         };
         let mut batches: Vec<_> = taken.into_iter().map(stamp).collect();
@@ -407,11 +414,26 @@ impl Link<'_> {
         Outgoing { batches, is_durable }
     }
 
-    fn settle(&self, outgoing: Outgoing, verdicts: Vec<Verdict>) {
+    /// Returns the error that a local broker has for a batch of `size` bytes, if the topic's current limit explains the refusal.
+    fn too_large(&self, place: &Place, size: usize) -> Option<Error> {
+        let (mirror, topic) = (&self.sender.mirror, &place.name.topic);
+        let limit = || Some(mirror.find(topic)?.config.max_message_bytes as usize).filter(|limit| *limit < size);
+        let reload = || self.sender.connector().attempt(|client| mirror.reload(client, Scope::One(topic))).ok();
+        let limit = limit().or_else(|| reload().and_then(|_| limit()))?;
+        Some(Error::RecordTooLarge { topic: topic.to_string(), size, limit })
+    }
+
+    fn settle(&self, outgoing: Outgoing, mut verdicts: Vec<Verdict>) {
         let timeout = self.sender.connector().request_timeout();
-        for ((place, batch), verdict) in outgoing.batches.iter().zip(&verdicts) {
-            if let Verdict::Stored(base) = verdict {
-                self.sender.mirror.advance_end(key_of(place), base.saturating_add(batch.request.count.into()));
+        for ((place, batch), verdict) in outgoing.batches.iter().zip(&mut verdicts) {
+            match verdict {
+                Verdict::Stored(base) => {
+                    self.sender.mirror.advance_end(key_of(place), base.saturating_add(batch.count.into()));
+                }
+                Verdict::TooLarge(error) if let Some(typed) = self.too_large(place, batch.bytes().len()) => {
+                    *error = typed
+                }
+                _ => {}
             }
         }
         self.sender.update(|state, finished| {

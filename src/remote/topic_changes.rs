@@ -3,10 +3,11 @@
 use std::time::Duration;
 
 use super::connector::{Target, ask};
-use super::topics::TopicMirror;
+use super::topics::{Scope, TopicMirror};
 use crate::broker::auth::resource::{Operation, Resource};
 use crate::broker::topic::metadata::Entry;
 use crate::common::config::TopicConfig;
+use crate::common::config::topic_settings::{DELETION_SETTINGS, PARTITIONS, SETTINGS};
 use crate::common::error::{Error, Result};
 use crate::common::types::{Offset, TopicId, TopicIdPartition, TopicName, TopicPartition};
 use crate::platform::time::Deadline;
@@ -52,12 +53,21 @@ impl TopicMirror {
         if self.connector.is_headwater() {
             let request = TopicRequest::Alter { id, before: StoredConfig::of(before), after: StoredConfig::of(after) };
             self.connector.native::<()>(WHAT, Target::Coordinator, &NativeRequest::Topic(request)).map_err(deleted)?;
-            return self.refresh_topic(name);
+            return self.refresh(Scope::One(name));
         }
-        let (old, new) = (before.overrides(), after.overrides());
-        let is_unset = |name: &&str| new.iter().all(|(kept, _)| kept != name);
-        let unset: Vec<String> = old.iter().map(|(name, _)| *name).filter(is_unset).map(Into::into).collect();
-        let set = self.kafka_settings(new.into_iter().filter(|setting| !old.contains(setting)))?;
+        let (mut set, mut unset) = (Vec::new(), Vec::new());
+        for setting in
+            SETTINGS.iter().filter(|it| it.name != PARTITIONS && it.override_in(before) != it.override_in(after))
+        {
+            // Without a value of its own, the topic would get the other broker's default, and not the one that `after` has.
+            let value = setting.field_value(after);
+            let is_chosen = value != setting.field_value(before) || DELETION_SETTINGS.contains(&setting.name);
+            match setting.override_in(after).or(is_chosen.then_some(value)) {
+                Some(value) => set.push((setting.name, value)),
+                None => unset.push(setting.name.to_owned()),
+            }
+        }
+        let set = self.kafka_settings(set)?;
         if !set.is_empty() || !unset.is_empty() {
             let change = |client: &mut Client| client.change_settings(name.as_str(), &set, &unset);
             self.change(WHAT, Operation::AlterConfigs, name, change).map_err(deleted)?;
@@ -149,7 +159,7 @@ impl TopicMirror {
     fn await_topic(&self, name: &TopicName, timeout: Duration, is_done: impl Fn(&Entry) -> bool) -> Result<()> {
         let deadline = Deadline::after(timeout);
         loop {
-            self.refresh_topic(name)?;
+            self.refresh(Scope::One(name))?;
             let is_final = self.connector.is_headwater() || self.find(name).is_some_and(|entry| is_done(&entry));
             if is_final || deadline.left().is_none() || !self.connector.pause(LOOKUP_PAUSE) {
                 return Ok(());

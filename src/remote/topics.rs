@@ -1,7 +1,8 @@
 //! The copy of a remote broker's topic list.
 //!
 //! Opening a topic asks the broker, so a program sees every change that preceded the call. In between, a thread follows
-//! the list for the handles that are already open: Headwater reports a change at once, and other brokers are polled.
+//! the open topics: Headwater reports a change at once, and other brokers are polled. The other topics of a cluster are
+//! followed only for a consumer that subscribes by pattern.
 
 use std::sync::{Arc, Weak};
 use std::time::Duration;
@@ -13,8 +14,8 @@ use crate::broker::topic::metadata::Entry;
 use crate::broker::topic::registry::Registry;
 use crate::common::config::topic::PARTITIONS_MAX;
 use crate::common::error::{Error, Result};
-use crate::common::sorted::SortedMap;
-use crate::common::types::{Offset, TopicId, TopicIdPartition, TopicName};
+use crate::common::sorted::{SortedMap, SortedSet};
+use crate::common::types::{Offset, PartitionId, TopicId, TopicIdPartition, TopicName};
 use crate::platform::sync::plain::Mutex;
 use crate::platform::sync::{AtomicBool, Ordering};
 use crate::platform::time::Deadline;
@@ -30,6 +31,14 @@ const PROPAGATION: Duration = Duration::from_secs(3);
 /// The shortest wait for the response to a `Watch`, which the broker holds back while nothing changes.
 const WATCH_TIMEOUT_MIN: Duration = Duration::from_secs(3);
 
+/// The topics that a request asks for.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) enum Scope<'a> {
+    One(&'a TopicName),
+    Open,
+    All,
+}
+
 /// Keeps the topic list of a local broker equal to that of a remote one.
 #[derive(Debug)]
 pub(crate) struct TopicMirror {
@@ -42,12 +51,19 @@ pub(crate) struct TopicMirror {
     /// The lock is held from a request until its response is installed, so an older list never replaces a newer one.
     fresh: Mutex<SortedMap<TopicName, Deadline>>,
     is_standalone: AtomicBool,
+    follows_all: AtomicBool,
+    /// The partitions that had no leader when the broker last told. No other lock is taken while this one is held.
+    leaderless: Mutex<SortedSet<TopicIdPartition>>,
+    /// Whether there are any, for a look without the lock.
+    has_leaderless: AtomicBool,
 }
 
 impl TopicMirror {
     pub(super) fn new(connector: &Connector, registry: &Arc<Registry>) -> Arc<Self> {
         let (connector, registry) = (connector.clone(), Arc::downgrade(registry));
-        Arc::new(Self { connector, registry, fresh: Mutex::default(), is_standalone: AtomicBool::new(false) })
+        let (fresh, leaderless) = Default::default();
+        let [is_standalone, follows_all, has_leaderless] = [false; 3].map(AtomicBool::new);
+        Arc::new(Self { connector, registry, fresh, is_standalone, follows_all, leaderless, has_leaderless })
     }
 
     pub(crate) fn name_of(&self, id: TopicId) -> Option<TopicName> {
@@ -68,33 +84,62 @@ impl TopicMirror {
         self.is_standalone.load(Ordering::Relaxed)
     }
 
-    /// Loads the first list, and binds the connector to the cluster that it comes from. A Headwater node that has not
-    /// joined its cluster yet reports another ID, so the ID is that of the coordinator, which has served the list.
+    /// Sends the first request, and binds the connector to the cluster that answers. A Headwater node that has not
+    /// joined its cluster yet reports another ID, so the ID is that of the coordinator, which has served the request.
     ///
     /// # Errors
     /// The errors of [`Connector::call`].
     pub(super) fn load(&self) -> Result<()> {
         self.connector.call("listing the topics", |client| {
-            let loaded = self.reload(client, None)?;
+            let loaded = self.reload(client, Scope::Open)?;
             client.expect_cluster_of(client.controller().filter(|_| self.connector.is_headwater()))?;
             Ok(loaded)
         })?
     }
 
-    /// Reloads the whole list.
+    /// Reloads some topics, which may not exist.
+    ///
+    /// # Errors
+    /// [`Error::Denied`] for a single topic, or the errors of [`Connector::call`].
+    pub(crate) fn refresh(&self, scope: Scope<'_>) -> Result<()> {
+        let what = if let Scope::One(_) = scope { "looking up the topic" } else { "listing the topics" };
+        self.connector.call(what, |client| self.reload(client, scope))?
+    }
+
+    /// Reloads the whole list, and keeps it up to date from now on.
     ///
     /// # Errors
     /// The errors of [`Connector::call`].
-    pub(crate) fn refresh(&self) -> Result<()> {
-        self.connector.call("listing the topics", |client| self.reload(client, None))?
+    pub(super) fn follow_all(&self) -> Result<()> {
+        // Relaxed: the flag publishes no other memory.
+        self.follows_all.store(true, Ordering::Relaxed);
+        self.refresh(Scope::All)
     }
 
-    /// Reloads one topic, which may not exist.
-    ///
-    /// # Errors
-    /// [`Error::Denied`], or the errors of [`Connector::call`].
-    pub(crate) fn refresh_topic(&self, name: &TopicName) -> Result<()> {
-        self.connector.call("looking up the topic", |client| self.reload(client, Some(name)))?
+    /// Returns `false` if the partition had no leader when the broker last told.
+    pub(super) fn has_leader(&self, partition: TopicIdPartition) -> bool {
+        // Relaxed: the flag is only a hint.
+        !self.has_leaderless.load(Ordering::Relaxed) || !self.leaderless.lock().contains(&partition)
+    }
+
+    /// Notes which partitions of a topic have no leader.
+    pub(super) fn set_leaderless(&self, topic: TopicId, partitions: impl IntoIterator<Item = PartitionId>) {
+        let mut leaderless = self.leaderless.lock();
+        leaderless.retain(|(id, _)| *id != topic);
+        leaderless.extend(partitions.into_iter().map(|partition| (topic, partition)));
+        // Relaxed: the lock orders the stores.
+        self.has_leaderless.store(!leaderless.is_empty(), Ordering::Relaxed);
+    }
+
+    /// Asks for the leaders of `topics`, and notes the partitions that have none.
+    pub(super) fn refresh_leaders(&self, client: &mut Client, topics: &[&TopicName]) -> Result<(), ClientError> {
+        client.refresh_metadata(Some(topics))?;
+        for name in topics {
+            let leaders = &client.topic_metadata(name)?.leaders;
+            let leaderless = (0..).zip(leaders).filter(|(_, leader)| **leader < 0).map(|(partition, _)| partition);
+            self.id_of(name).into_iter().for_each(|id| self.set_leaderless(id, leaderless.clone()));
+        }
+        Ok(())
     }
 
     /// Tells the local readers of a partition that its log reaches at least to `end`.
@@ -115,40 +160,51 @@ impl TopicMirror {
         self.registry.upgrade().ok_or(Error::Closed { what: "the broker" })
     }
 
-    /// Asks once for the topic `only`, or for all topics, and installs the response.
-    pub(super) fn reload(&self, client: &mut Client, only: Option<&TopicName>) -> Result<Result<()>, ClientError> {
+    /// Asks once for some topics, and installs the response.
+    pub(super) fn reload(&self, client: &mut Client, scope: Scope<'_>) -> Result<Result<()>, ClientError> {
         let mut fresh = self.fresh.lock();
         let registry = match self.registry() {
             Ok(registry) => registry,
             Err(closed) => return Ok(Err(closed)),
         };
-        let names = only.map_or_else(|| registry.names(), |name| vec![name.clone()]);
-        let listing = match self.connector.is_headwater() {
-            true => listing::from_headwater(client, &names, only.is_none())?,
-            false => Ok(self.list_kafka(client, &names, only.is_none())?),
+        let names = match scope {
+            Scope::One(name) => vec![name.clone()],
+            Scope::Open => registry.open_names(),
+            Scope::All => registry.names(),
+        };
+        let listing = match (self.connector.is_headwater(), scope) {
+            (true, _) => listing::from_headwater(client, &names, scope == Scope::All)?,
+            (false, Scope::All) => Ok(self.list_all_of_kafka(client, &names, &registry.open_names())?),
+            (false, _) => {
+                let mut listing = listing::from_kafka(client, Some(&names), |name| self.find(name))?;
+                listing::load_settings(client, &mut listing, &names).map(|()| Ok(listing))?
+            }
         };
         Ok(listing.and_then(|listing| {
-            let denied = only.filter(|name| listing.denied.contains(name));
+            let is_denied = matches!(scope, Scope::One(name) if listing.denied.contains(name));
+            let denial =
+                is_denied.then(|| self.connector.denied(Operation::Describe, &Resource::topic(names[0].as_str())));
             self.install(&registry, &mut fresh, names, listing)?;
-            denied
-                .map_or(Ok(()), |name| Err(self.connector.denied(Operation::Describe, &Resource::topic(name.as_str()))))
+            denial.map_or(Ok(()), Err)
         }))
     }
 
-    fn list_kafka(&self, client: &mut Client, names: &[TopicName], all: bool) -> Result<Listing, ClientError> {
-        let mut listing = listing::from_kafka(client, Some(names).filter(|_| !all), |name| self.find(name))?;
-        if !all {
-            listing.topics.iter_mut().try_for_each(|(name, entry)| listing::load_settings(client, name, entry))?;
-            return Ok(listing);
-        }
+    /// Lists all topics, with the settings of the `open` ones. `known` are those of the last list.
+    fn list_all_of_kafka(
+        &self,
+        client: &mut Client,
+        known: &[TopicName],
+        open: &[TopicName],
+    ) -> Result<Listing, ClientError> {
+        let mut listing = listing::from_kafka(client, None, |name| self.find(name))?;
         // The full list also lacks the topics that the client may no longer describe.
-        let missing: Vec<_> = names.iter().filter(|name| !listing.topics.contains_key(name)).cloned().collect();
+        let missing: Vec<_> = known.iter().filter(|name| !listing.topics.contains_key(name)).cloned().collect();
         if !missing.is_empty() {
             let Listing { topics, denied, .. } = listing::from_kafka(client, Some(&missing), |name| self.find(name))?;
             listing.topics.extend(topics);
             listing.denied = denied;
         }
-        Ok(listing)
+        listing::load_settings(client, &mut listing, open).map(|()| listing)
     }
 
     /// Installs the response to a request for `names`.
@@ -161,6 +217,7 @@ impl TopicMirror {
     ) -> Result<()> {
         // Relaxed: the flag publishes no other memory.
         self.is_standalone.store(listing.is_standalone, Ordering::Relaxed);
+        listing.leaderless.drain(..).for_each(|(topic, partitions)| self.set_leaderless(topic, partitions));
         let meta = &registry.context().meta;
         fresh.retain(|_, until| until.left().is_some());
         listing.topics.retain(|_, entry| (1..=PARTITIONS_MAX).contains(&entry.config.partitions));
@@ -195,16 +252,35 @@ impl TopicMirror {
             let Ok(mut client) = self.connector.try_client(timeout) else { continue };
             let mut seen = None;
             while let Ok(has_changed) = self.wait_for_change(&mut client, &mut seen) {
-                if client.refresh_metadata(Some(&[])).is_err() {
+                let waiting = self.topics_without_leaders();
+                if self
+                    .refresh_leaders(&mut client, &Vec::from_iter(&waiting))
+                    .is_err_and(|error| error.code().is_none())
+                {
                     break;
                 }
+                // Relaxed: the flag publishes no other memory.
+                let scope = if self.follows_all.load(Ordering::Relaxed) { Scope::All } else { Scope::Open };
                 self.connector.learn_addresses(&client);
-                if self.connector.is_closed() || has_changed && self.refresh().is_err() {
+                if self.connector.is_closed() || has_changed && self.refresh(scope).is_err() {
                     break;
                 }
                 failures = 1;
             }
         }
+    }
+
+    /// Returns the topics that have partitions without a leader, and forgets the deleted ones.
+    fn topics_without_leaders(&self) -> Vec<TopicName> {
+        let (ids, mut names) =
+            (SortedSet::from_iter(self.leaderless.lock().iter().map(|(topic, _)| *topic)), Vec::new());
+        for id in ids {
+            match self.name_of(id) {
+                Some(name) => names.push(name),
+                None => self.set_leaderless(id, []),
+            }
+        }
+        names
     }
 
     /// Waits for a while, and returns whether the topic list may have changed.

@@ -232,7 +232,7 @@ fn rejected_reset_changes_nothing() {
     let kind = |refused: Result<_, Error>| refused.map(drop).expect_err("rejected").kind();
     assert_eq!(kind(group.reset(Start::Earliest, ["t", "u"])), "unknown_topic");
     assert_eq!(kind(group.reset(Start::Earliest, ["t", "__consumer_offsets"])), "invalid_name");
-    assert_eq!(kind(broker.group("no/name").reset(Start::Earliest, ["t"])), "invalid_name");
+    assert_eq!(kind(broker.group("").reset(Start::Earliest, ["t"])), "invalid_name");
     let beyond = [(partition_of("t", 1), 7), (partition_of("t", 0), 7)];
     assert_eq!(group.set_offsets(&beyond, "").expect_err("past the end").kind(), "offset_out_of_range");
     let wrong = [(partition_of("t", 1), 7), (partition_of("t", 2), 0)];

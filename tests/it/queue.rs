@@ -425,7 +425,7 @@ fn invalid_queue_settings_are_rejected_with_limit() {
         assert_eq!(refusal.kind(), kind, "{refusal}");
         assert!(refusal.to_string().contains(text), "{refusal}");
     }
-    assert_eq!(broker.queue("no/name").topic("orders").build().expect_err("a name").kind(), "invalid_name");
+    assert_eq!(broker.queue("").topic("orders").build().expect_err("a name").kind(), "invalid_name");
     queue().build().expect("the failed builds left no state");
 }
 

@@ -119,7 +119,7 @@ fn topic_names_follow_kafka_rules_and_internal_prefix_is_rejected() {
             assert!(matches!(&refusal, Error::InvalidName(_)) && refusal.is_invalid_input(), "{bad:?}: {refusal}");
         }
     }
-    for bad in ["", "..", "a/b"] {
+    for bad in ["", &"x".repeat(32_768)] {
         let refusal = broker.consumer(bad, Start::Earliest).topics(["a"]).build().expect_err(bad);
         assert!(refusal.to_string().contains("group name"), "{refusal}");
     }

@@ -197,8 +197,8 @@ fn shared_rows(mode: Mode) -> Vec<Row> {
             queue(mode, |q| q.backoff(backoff), Delivery::retry)
         }),
         row("Delivery::retry_after, Delivery::retry_after_async", Works, Works, move |v| queue(mode, |q| q, |job| job.retry_after(v))),
-        row("Delivery::release", Works, Works, move |v| queue(mode, |q| q, |job| job.release(v))),
-        row("Delivery::extend", MayFail("expired"), Works, move |v| queue(mode, |q| q, |mut job| job.extend(v).and_then(|()| job.ack()))),
+        row("Delivery::release, Delivery::release_async", Works, Works, move |v| queue(mode, |q| q, |job| job.release(v))),
+        row("Delivery::extend, Delivery::extend_async", MayFail("expired"), Works, move |v| queue(mode, |q| q, |mut job| job.extend(v).and_then(|()| job.ack()))),
         row("JobOptions::delay", Works, Works, move |level| {
             deliveries(mode, &JobOptions::new().delay(Value::at(level)), if level == Level::Zero { 2 } else { 0 })
         }),

@@ -122,6 +122,9 @@ fn listener_settings() {
         row("ClusterClientBuilder::request_timeout", Fails("request_timeout"), Works, |v| {
             with_listener(|listener| use_and_close(client(listener.addr()).request_timeout(v).open()?))
         }),
+        row("ClusterClientBuilder::read_ahead_total", Fails("read_ahead_total"), Works, |v| {
+            with_listener(|listener| use_and_close(client(listener.addr()).read_ahead_total(v).open()?))
+        }),
         row("ClusterClientBuilder::read_ahead", Fails("read_ahead"), Fails("read_ahead"), |v| {
             with_listener(|listener| use_and_close(client(listener.addr()).read_ahead(v).open()?))
         }),

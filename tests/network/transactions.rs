@@ -84,11 +84,21 @@ impl TransactionalProducer {
         this
     }
 
+    /// Asks the nodes for the coordinator of this transactional ID.
+    fn coordinator(&self) -> Option<SocketAddr> {
+        self.nodes.iter().find_map(|node| {
+            let mut found = ask(*node, FIND_COORDINATOR, 1, &[text(&self.name), vec![1]].concat()).ok()?;
+            let (_throttle_time, error, _message, _id) =
+                (found.number::<4>(), found.number::<2>(), found.text(), found.number::<4>());
+            format!("{}:{}", found.text(), found.number::<4>()).parse().ok().filter(|_| error == 0)
+        })
+    }
+
     /// Sends a request to the coordinator until the error code is not retriable. Returns the code and the rest of the
     /// response.
     fn ask(&self, key: i16, body: &[u8], skip: impl Fn(&mut Response)) -> (i64, Response) {
         retry_until_some("a final response from the coordinator", || {
-            let mut answer = ask(coordinator(&self.nodes), key, 0, body).ok()?;
+            let mut answer = ask(self.coordinator()?, key, 0, body).ok()?;
             answer.number::<4>(); // throttle time
             skip(&mut answer);
             let code = answer.number::<2>();

@@ -206,9 +206,8 @@ Groups:
   A group cannot be combined with -p, --last or a relative offset. If its committed offset is outside the log, the \
   command fails. With --from, it continues there instead and prints a warning.
 
-  With --dir, a group name may contain only ASCII letters, digits, `.`, `_` and `-`, and the command first evicts the \
-  Kafka clients that were members when the broker stopped. With --broker, any name works, and the command uses the \
-  KIP-848 protocol, or the classic one if the broker or the group needs it.
+  With --dir, the command first evicts the Kafka clients that were members when the broker stopped. With --broker, it \
+  uses the KIP-848 protocol, or the classic one if the broker or the group needs it.
 
 Failures:
   Retries after a node failure print each record once. With --group, records can be printed again if a commit got no \
@@ -257,8 +256,7 @@ JSON fields:
   and member_idle (since the member's last poll) are in seconds, and null with another broker than Headwater.";
 
 pub(crate) const GROUPS_RESET: &str = "\
-Resetting a share group discards its acknowledgements. With --dir, the group name may contain only ASCII letters, \
-digits, `.`, `_` and `-`.
+Resetting a share group discards its acknowledgements.
 
 Permissions:
   Read on the group and its topics.

@@ -11,6 +11,7 @@ use crate::common::config::Acks;
 use crate::common::error::Result;
 use crate::common::sorted::SortedSet;
 use crate::common::types::{Offset, TopicId, TopicIdPartition};
+use crate::log::epoch_history::EpochHistory;
 use crate::platform::time::Deadline;
 use crate::ring::Notify;
 
@@ -100,6 +101,11 @@ impl Membership {
             Self::Local(member) => member.committed(place),
             Self::Remote(away) => away.committed(place),
         }
+    }
+
+    /// Returns the history from which the commits of a partition take their leader epoch, if they have one.
+    pub(crate) fn epochs(&self, place: TopicIdPartition) -> Option<Arc<EpochHistory>> {
+        if let Self::Remote(away) = self { away.epochs(place) } else { None }
     }
 
     /// Returns the offset at which to start consuming a partition. This is the committed offset, or else the offset at

@@ -50,7 +50,7 @@ use crate::broker::topic::maintenance::{HousekeepingReport, MaintenanceTask};
 use crate::broker::topic::registry::Registry;
 use crate::common::error::{Error, Result};
 use crate::common::sorted::{SortedMap, SortedSet};
-use crate::common::types::{Offset, TopicIdPartition, check_name};
+use crate::common::types::{Offset, TopicIdPartition, check_group_name};
 use crate::platform::sync::plain::Mutex;
 use crate::platform::timer::Timer;
 
@@ -268,7 +268,7 @@ impl GroupCoordinator {
     /// [`Error::InconsistentGroup`] if the members use another assignor or the group is a share group,
     /// [`Error::InvalidName`], or the error from loading the committed offsets.
     pub(crate) fn join(&self, group: &str, spec: JoinSpec) -> Result<Arc<Membership>> {
-        check_name("group name", group)?;
+        check_group_name(group)?;
         let Some(transport) = self.transport.get() else {
             return self.admit(group, spec, JoinKind::First).map(|member| Arc::new(Membership::Local(member)));
         };
@@ -378,7 +378,7 @@ impl GroupCoordinator {
     /// [`Error::GroupInUse`] if the group has members or is reserved, [`Error::InvalidName`], or the error from loading
     /// the committed offsets.
     pub(crate) fn take(self: &Arc<Self>, group: &str) -> Result<ExclusiveGroup> {
-        check_name("group name", group)?;
+        check_group_name(group)?;
         self.take_any_name(group)
     }
 

@@ -48,6 +48,11 @@ pub(crate) enum Append {
 }
 
 impl Append {
+    /// Returns the completion of a batch that has been proposed.
+    pub(crate) fn completion(&self) -> Option<Arc<Completion>> {
+        if let Self::Proposed { completion, .. } = self { Some(Arc::clone(completion)) } else { None }
+    }
+
     /// Blocks until the batch can be read on this node, and returns its base offset.
     ///
     /// # Errors
@@ -74,7 +79,7 @@ impl Append {
         match self {
             Self::Done(base) => Ok(base),
             Self::Proposed { completion, count } => {
-                wait_for_commit(&completion, partition, &gives_up).map(|end| end - u64::from(count))
+                wait_for_commit(&completion, partition, &gives_up).map(|end| end.saturating_sub(count.into()))
             }
         }
     }

@@ -31,7 +31,12 @@ pub(crate) struct Completion {
     /// The pool that gets the batch's buffer back after the append.
     pool: Weak<BufferPool>,
     latch: Option<FailureLatch>,
+    /// The result of each range of records, if a remote broker has made the sender split the batch.
+    pieces: OnceLock<Box<[Piece]>>,
 }
+
+/// The indexes of consecutive records of a batch, with their base offset or their error.
+type Piece = (Range<u32>, Result<Offset>);
 
 /// The first failure among consecutive batches that an idempotent producer has in flight for one partition. The batches
 /// that are still queued then fail with it and are not proposed, because they would leave a gap in the sequences.
@@ -92,7 +97,7 @@ pub(crate) type Outcome = std::result::Result<Range<Offset>, (Error, Vec<u8>)>;
 
 impl Completion {
     pub(crate) fn new() -> Self {
-        Self { outcome: OnceLock::new(), done: Notify::new(), pool: Weak::new(), latch: None }
+        Self { outcome: OnceLock::new(), done: Notify::new(), pool: Weak::new(), latch: None, pieces: OnceLock::new() }
     }
 
     /// Creates the completion of a batch that shares `latch` with the neighbouring batches of its producer.
@@ -129,12 +134,31 @@ impl Completion {
     /// Returns the offset of the batch's record at `index`, or the error together with that record. Returns `None`
     /// while the append is pending.
     pub(crate) fn outcome(&self, index: u32) -> Option<std::result::Result<Offset, DeliveryError>> {
-        Some(match self.outcome.get()? {
-            Ok(offsets) => Ok(offsets.start + u64::from(index)),
-            Err((error, batch)) => {
+        let outcome = self.outcome.get()?;
+        let piece = self.pieces.get().and_then(|pieces| pieces.iter().find(|(records, _)| records.contains(&index)));
+        Some(match (outcome, piece) {
+            (_, Some((records, Ok(base)))) => Ok(base + u64::from(index - records.start)),
+            (Ok(offsets), _) => Ok(offsets.start + u64::from(index)),
+            (Err((_, batch)), Some((_, Err(error)))) | (Err((error, batch)), None) => {
                 Err(DeliveryError { record: record_of(batch, index).map(Box::new), error: Box::new(error.clone()) })
             }
         })
+    }
+
+    /// Returns whether the batch was sent in pieces, so that its offsets need not be consecutive.
+    pub(crate) fn has_pieces(&self) -> bool {
+        self.pieces.get().is_some()
+    }
+
+    /// Stores the results of the pieces of the batch `bytes`, like [`complete`](Self::complete). The batch as a whole has
+    /// the error of the first piece that has failed.
+    pub(crate) fn complete_in_pieces(&self, bytes: Vec<u8>, mut pieces: Vec<Piece>) {
+        pieces.sort_by_key(|(records, _)| records.start);
+        let ends = pieces.iter().map(|(records, base)| Ok(base.clone()?.saturating_add(records.len() as u64)));
+        let end = ends.collect::<Result<Vec<_>>>().map(|ends| ends.into_iter().max().unwrap_or(0));
+        let start = pieces.first().and_then(|(_, base)| base.clone().ok()).unwrap_or(0);
+        self.pieces.get_or_init(|| pieces.into());
+        self.complete(end.map(|end| start..end).map_err(|error| (error, bytes)));
     }
 
     /// Returns whether the append has finished, with either outcome.

@@ -7,6 +7,7 @@
 pub(crate) mod producer_state;
 pub(crate) mod append_request;
 pub(crate) mod atomic_batch;
+pub(crate) mod offset_lookups;
 pub(crate) mod replication;
 pub(crate) mod pending_batch;
 #[cfg(feature = "client")]

@@ -13,11 +13,13 @@ use std::sync::Arc;
 use crate::broker::extensions::Extensions;
 use crate::broker::partition::append_request::{AppendRequest, Completion};
 use crate::broker::partition::atomic_batch::PartitionBatch;
+use crate::broker::partition::offset_lookups::{Lookup, OffsetLookups};
 use crate::broker::partition::producer_state::state::ProducerEntry;
 use crate::common::config::{Acks, TopicConfig};
 use crate::common::error::Result;
 use crate::common::shard_layout::ShardKey;
 use crate::common::types::{Offset, TopicId, TopicIdPartition, TopicName, TopicPartition};
+use crate::log::Log;
 use crate::log::proxy::RemoteFetcher;
 use crate::platform::time::Clock;
 
@@ -103,6 +105,18 @@ pub(crate) trait RemoteHooks: Replication {
     /// [`Error::Denied`](crate::Error::Denied), or a timeout if the broker does not respond.
     fn refresh_topics(&self, only: Option<&TopicName>) -> Result<()>;
 
+    /// Keeps the whole topic list up to date from now on, and not only the open topics.
+    ///
+    /// # Errors
+    /// The errors of [`refresh_topics`](Self::refresh_topics).
+    fn follow_all_topics(&self) -> Result<()>;
+
+    /// Returns whether the other broker's default settings may differ from Headwater's.
+    fn has_own_defaults(&self) -> bool;
+
+    /// Starts the lookups `wanted`, which have [begun](OffsetLookups::begin). Each ends within the request timeout.
+    fn look_up_offsets(&self, lookups: &Arc<OffsetLookups>, wanted: Vec<Lookup>);
+
     /// Returns whether records are replicated. They are not on a standalone broker.
     fn has_replicas(&self) -> bool;
 
@@ -186,6 +200,16 @@ impl Role {
     /// Returns [`NodeHooks::supports`] on a node. Any other broker shares no state with an earlier release.
     pub(crate) fn supports(&self, capability: Capability) -> Option<bool> {
         self.node().map_or(Some(true), |node| node.supports(capability))
+    }
+
+    /// Starts to look up those of `logs` that have no lookup yet. Does nothing unless the broker is remote.
+    pub(crate) fn look_up<'a>(&self, lookups: &Arc<OffsetLookups>, logs: impl IntoIterator<Item = &'a Arc<Log>>) {
+        let Some(remote) = self.remote() else { return };
+        let lookup = |log: &Arc<Log>| Some(Lookup { place: log.partition_key(), proxy: Arc::clone(log.remote()?) });
+        let wanted = Vec::from_iter(logs.into_iter().filter_map(lookup).filter(|it| lookups.begin(it.place)));
+        if !wanted.is_empty() {
+            remote.look_up_offsets(lookups, wanted);
+        }
     }
 
     /// Returns a remote broker's implementation of the trait `T`, or `None` if this broker has the data.
@@ -327,6 +351,12 @@ pub(crate) trait ReplicaFetcher: RemoteFetcher {
     /// # Errors
     /// [`Error::Timeout`](crate::common::error::Error::Timeout).
     fn wait_for_room(&self) -> Result<()>;
+
+    /// Returns whether the connection bounds the batches that wait to be sent, and has room for more.
+    fn has_room(&self) -> bool;
+
+    /// Returns `false` if the partition had no leader when the broker last told.
+    fn has_leader(&self) -> bool;
 }
 
 /// A partition's offsets and producer state as of one applied Raft entry.

@@ -6,6 +6,7 @@ use std::time::Duration;
 use crate::broker::auth::caller::Caller;
 use crate::broker::topic::handle::Topic;
 use crate::broker::topic::registry::Registry;
+use crate::common::config::topic_settings::DELETION_SETTINGS;
 use crate::common::config::{CleanupPolicy, OpenMode, Retention, TopicConfig};
 use crate::common::error::{Error, Result};
 use crate::common::types::TopicName;
@@ -39,6 +40,8 @@ pub struct TopicBuilder {
     config: TopicConfig,
     /// The settings that the caller has chosen. The others in `config` are defaults.
     chosen: Vec<CopySetting>,
+    /// The names of those that a Kafka broker must be told, even if they have Headwater's default.
+    names: Vec<&'static str>,
 }
 
 /// A function that copies one setting from the first configuration to the second.
@@ -52,10 +55,12 @@ impl TopicBuilder {
             name: name.into(),
             config: TopicConfig::default(),
             chosen: Vec::new(),
+            names: Vec::new(),
         }
     }
 
-    fn choosing(mut self, setting: CopySetting) -> Self {
+    fn choosing(mut self, names: &[&'static str], setting: CopySetting) -> Self {
+        self.names.extend(names);
         self.chosen.push(setting);
         self
     }
@@ -64,7 +69,7 @@ impl TopicBuilder {
     #[doc(alias = "num.partitions")]
     pub fn partitions(mut self, partitions: u32) -> Self {
         self.config.partitions = partitions;
-        self.choosing(|from, to| to.partitions = from.partitions)
+        self.choosing(&[], |from, to| to.partitions = from.partitions)
     }
 
     /// Sets the segment file size in bytes, from 64 KiB to 1 GiB. This does not limit the batch size. Default: 64 MiB, or
@@ -72,7 +77,7 @@ impl TopicBuilder {
     #[doc(alias = "segment.bytes")]
     pub fn segment_bytes(mut self, bytes: u64) -> Self {
         self.config.segment_bytes = bytes;
-        self.choosing(|from, to| to.segment_bytes = from.segment_bytes)
+        self.choosing(&["segment.bytes"], |from, to| to.segment_bytes = from.segment_bytes)
     }
 
     /// Sets the maximum encoded size of a batch in bytes, from 1 KiB to 256 MiB minus 64 bytes. Default: 1 MiB. The
@@ -80,14 +85,14 @@ impl TopicBuilder {
     #[doc(alias = "max.message.bytes")]
     pub fn max_message_bytes(mut self, bytes: u32) -> Self {
         self.config.max_message_bytes = bytes;
-        self.choosing(|from, to| to.max_message_bytes = from.max_message_bytes)
+        self.choosing(&["max.message.bytes"], |from, to| to.max_message_bytes = from.max_message_bytes)
     }
 
     /// Triggers an fsync when a partition has this many unsynced records, regardless of the producers' `acks`.
     #[doc(alias = "flush.messages")]
     pub fn flush_messages(mut self, records: u64) -> Self {
         self.config.flush_messages = Some(records);
-        self.choosing(|from, to| to.flush_messages = from.flush_messages)
+        self.choosing(&["flush.messages"], |from, to| to.flush_messages = from.flush_messages)
     }
 
     /// Triggers an fsync when a record has been unsynced for this long, regardless of the producer's `acks`. `None`
@@ -95,20 +100,21 @@ impl TopicBuilder {
     #[doc(alias = "flush.ms")]
     pub fn flush_interval(mut self, interval: impl Into<Option<Duration>>) -> Self {
         self.config.flush_interval = interval.into();
-        self.choosing(|from, to| to.flush_interval = from.flush_interval)
+        self.choosing(&["flush.ms"], |from, to| to.flush_interval = from.flush_interval)
     }
 
-    /// Sets when old records are deleted. By default, records are kept forever. See [`Retention`].
+    /// Sets when old records are deleted. By default, records are kept forever, but Apache Kafka applies its own
+    /// default, usually seven days, unless you call this. See [`Retention`].
     pub fn retention(mut self, retention: Retention) -> Self {
         self.config.retention = retention;
-        self.choosing(|from, to| to.retention = from.retention)
+        self.choosing(&["retention.ms", "retention.bytes"], |from, to| to.retention = from.retention)
     }
 
     /// Deletes records once they are older than `age`. The other [retention](Self::retention) limits stay as they are.
     #[doc(alias = "retention.ms")]
     pub fn retention_age(mut self, age: Duration) -> Self {
         self.config.retention.age = Some(age);
-        self.choosing(|from, to| to.retention.age = from.retention.age)
+        self.choosing(&["retention.ms"], |from, to| to.retention.age = from.retention.age)
     }
 
     /// Sets whether the topic is compacted, which removes superseded records of each key. Default:
@@ -116,7 +122,7 @@ impl TopicBuilder {
     #[doc(alias = "cleanup.policy")]
     pub fn cleanup_policy(mut self, policy: CleanupPolicy) -> Self {
         self.config.cleanup_policy = policy;
-        self.choosing(|from, to| to.cleanup_policy = from.cleanup_policy)
+        self.choosing(&["cleanup.policy"], |from, to| to.cleanup_policy = from.cleanup_policy)
     }
 
     /// Rolls a new segment when the first record of the active segment reaches this age. Minimum: 1 ms. Default: 7
@@ -124,48 +130,50 @@ impl TopicBuilder {
     #[doc(alias = "segment.ms")]
     pub fn segment_age(mut self, age: Duration) -> Self {
         self.config.segment_age = age;
-        self.choosing(|from, to| to.segment_age = from.segment_age)
+        self.choosing(&["segment.ms"], |from, to| to.segment_age = from.segment_age)
     }
 
     /// Limits how long a record of a compacted topic waits for compaction: see [`TopicConfig::max_compaction_lag`].
     #[doc(alias = "max.compaction.lag.ms")]
     pub fn max_compaction_lag(mut self, lag: Duration) -> Self {
         self.config.max_compaction_lag = Some(lag);
-        self.choosing(|from, to| to.max_compaction_lag = from.max_compaction_lag)
+        self.choosing(&["max.compaction.lag.ms"], |from, to| to.max_compaction_lag = from.max_compaction_lag)
     }
 
     /// Rejects records whose timestamp is more than `limit` behind the broker's clock. Default: no limit.
     #[doc(alias = "message.timestamp.before.max.ms")]
     pub fn timestamp_before_max(mut self, limit: Duration) -> Self {
         self.config.timestamp_before_max = Some(limit);
-        self.choosing(|from, to| to.timestamp_before_max = from.timestamp_before_max)
+        self.choosing(&["message.timestamp.before.max.ms"], |from, to| {
+            to.timestamp_before_max = from.timestamp_before_max
+        })
     }
 
     /// Rejects records whose timestamp is more than `limit` ahead of the broker's clock. Default: no limit.
     #[doc(alias = "message.timestamp.after.max.ms")]
     pub fn timestamp_after_max(mut self, limit: Duration) -> Self {
         self.config.timestamp_after_max = Some(limit);
-        self.choosing(|from, to| to.timestamp_after_max = from.timestamp_after_max)
+        self.choosing(&["message.timestamp.after.max.ms"], |from, to| to.timestamp_after_max = from.timestamp_after_max)
     }
 
     /// Sets the topic's priority for the [disk budget](crate::BrokerBuilder::disk_budget). When the budget is
     /// exhausted, topics with a lower number lose their old segments first. Default: 0.
     pub fn disk_priority(mut self, priority: u8) -> Self {
         self.config.disk_priority = priority;
-        self.choosing(|from, to| to.disk_priority = from.disk_priority)
+        self.choosing(&[], |from, to| to.disk_priority = from.disk_priority)
     }
 
     /// Enables atomic batches; see [`TopicConfig::atomic_batches`]. This setting cannot be changed after creation.
     #[doc(alias = "atomic.batches")]
     pub fn atomic_batches(mut self) -> Self {
         self.config.atomic_batches = true;
-        self.choosing(|from, to| to.atomic_batches = from.atomic_batches)
+        self.choosing(&[], |from, to| to.atomic_batches = from.atomic_batches)
     }
 
     /// Replaces the whole configuration, for example with one that was parsed from text.
     pub fn config(mut self, config: TopicConfig) -> Self {
         self.config = config;
-        self.choosing(|from, to| to.clone_from(from))
+        self.choosing(&DELETION_SETTINGS, |from, to| to.clone_from(from))
     }
 
     /// Creates the topic.
@@ -264,6 +272,9 @@ impl TopicBuilder {
     fn get(&self, want: OpenMode) -> Result<Topic> {
         let name = TopicName::new_for_users(&self.name)?;
         self.registry.refresh(Some(&name))?;
+        if self.registry.context().role().remote().is_some_and(|remote| remote.has_own_defaults()) {
+            return self.registry.topic_for(&self.caller, &name, want, &self.config.with_explicit(&self.names));
+        }
         self.registry.topic_for(&self.caller, &name, want, &self.config)
     }
 }

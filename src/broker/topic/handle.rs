@@ -207,6 +207,8 @@ impl Topic {
 
     fn alter_with(&self, change: &mut dyn FnMut(&mut TopicConfig)) -> Result<()> {
         let Inner { name, id, context, .. } = &*self.inner;
+        // Only a difference is sent to a remote broker, so it must be one from the current settings.
+        context.role().remote().map_or(Ok(()), |remote| remote.refresh_topics(Some(name)))?;
         loop {
             // `change` is user code, so no lock is held while it runs.
             let before = self.config();

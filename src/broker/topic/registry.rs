@@ -186,6 +186,20 @@ impl Registry {
         self.context.role().remote().map_or(Ok(()), |remote| remote.refresh_topics(only))
     }
 
+    /// Updates a topic like [`refresh`](Self::refresh), unless it is open. A remote broker follows the open topics anyway.
+    ///
+    /// # Errors
+    /// The errors of [`refresh`](Self::refresh).
+    pub(crate) fn refresh_unless_open(&self, name: &TopicName) -> Result<()> {
+        let is_open = self.topics.lock().open.contains_key(name);
+        if is_open { Ok(()) } else { self.refresh(Some(name)) }
+    }
+
+    /// Returns the names of the open topics.
+    pub(crate) fn open_names(&self) -> Vec<TopicName> {
+        self.topics.lock().open.keys().cloned().collect()
+    }
+
     /// Opens or creates a topic.
     pub(crate) fn topic(&self, name: &TopicName, want: OpenMode, config: &TopicConfig) -> Result<Topic> {
         let mut topics = self.topics.lock();
@@ -442,9 +456,7 @@ impl Registry {
     /// [`topic_for`](Self::topic_for).
     pub(crate) fn topic_on_demand(&self, caller: &Caller, name: &str) -> Result<Topic> {
         let name = TopicName::new_for_users(name)?;
-        if self.context.meta.find(&name).is_none() {
-            self.refresh(Some(&name))?;
-        }
+        self.refresh_unless_open(&name)?;
         match &self.policy.on_demand {
             Some(config) => self.topic_for(caller, &name, OpenMode::OpenOrCreate, config),
             None => self.topic_for(caller, &name, OpenMode::Open, &TopicConfig::default()),

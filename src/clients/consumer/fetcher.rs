@@ -7,6 +7,7 @@ use std::time::Duration;
 use crate::batch::locate::RecordLocation;
 use crate::broker::auth::quota::{Meter, QuotaManager, QuotaType};
 use crate::broker::partition::Partition;
+use crate::broker::partition::offset_lookups::{OffsetLookups, Position};
 use crate::broker::topic::handle::Topic;
 use crate::clients::consumer::commit::PartitionOffset;
 use crate::clients::reader::runs::{MAPPED_MAX, READ_AHEAD_MAX, Run, RunBuffer};
@@ -16,10 +17,13 @@ use crate::common::error::{Corruption, Error, Result};
 use crate::common::record::RecordView;
 use crate::common::sorted::{SortedMap, SortedSet};
 use crate::common::types::{Offset, PartitionId, TopicId, TopicIdPartition, TopicPartition};
+use crate::log::epoch_history::EpochHistory;
 use crate::log::isolation::IsolationLevel;
 use crate::log::isolation::TransactionCoordinator;
 use crate::log::isolation::index::{Counted, LAG_SCAN_BYTES};
 use crate::log::isolation::log_markers::LogMarkers;
+use crate::log::prefetch_budget::Demand;
+use crate::log::proxy::ReadContext;
 use crate::log::sync_many::sync_all;
 use crate::log::{Cursor, Fetched, skipped};
 use crate::ring::Notify;
@@ -46,6 +50,9 @@ pub(crate) struct Fetcher {
     skipped: Vec<Corruption>,
     /// Indexes in `assigned` of the partitions in which the last fetch returned or skipped records.
     touched: Vec<usize>,
+    /// The demand of the partitions on a remote broker, from the first one on.
+    demand: Option<Arc<Demand>>,
+    rewound: Vec<(Arc<Partition>, Range<Offset>)>,
 }
 
 /// An assigned partition and the consumer's read state in it.
@@ -143,6 +150,8 @@ impl Fetcher {
             limits,
             skipped: Vec::new(),
             touched: Vec::new(),
+            demand: None,
+            rewound: Vec::new(),
         }
     }
 
@@ -173,14 +182,39 @@ impl Fetcher {
     /// Adds a partition to read from `position`. The next fetch checks that the position is in range.
     pub(crate) fn assign(&mut self, topic: &Topic, partition: PartitionId, position: Offset) -> Result<()> {
         let partition = Arc::clone(topic.partition(partition)?);
-        let cursor = Cursor::new(Arc::clone(partition.log()), position);
+        if let Some(budget) = partition.log().remote().and_then(|remote| remote.budget()) {
+            self.demand.get_or_insert_with(|| Demand::new(budget));
+        }
+        let reader = self.reader_at(&partition, position, ReadContext { epochs: None, demand: self.demand.clone() });
         let (topic, meter) = (topic.clone(), topic.meter(QuotaType::Fetch));
-        let is_filtered = self.isolation_level == IsolationLevel::ReadCommitted;
-        let reader = PartitionReader::new(cursor, is_filtered.then(|| LogMarkers::filter(self.coordinator.as_ref())));
         self.indexes.entry(partition.name().clone()).or_insert(self.assigned.len());
         let (keeps_map, is_paused, lost_start) = (false, false, 0..0);
         self.assigned.push(Assigned { topic, meter, partition, reader, keeps_map, is_paused, lost_start });
         Ok(())
+    }
+
+    fn reader_at(&self, partition: &Partition, position: Offset, context: ReadContext) -> PartitionReader<LogMarkers> {
+        let mut cursor = Cursor::new(Arc::clone(partition.log()), position);
+        cursor.context = context;
+        let is_filtered = self.isolation_level == IsolationLevel::ReadCommitted;
+        PartitionReader::new(cursor, is_filtered.then(|| LogMarkers::filter(self.coordinator.as_ref())))
+    }
+
+    /// Makes the last assigned partition, which is on a remote broker, check its position against the leader's epochs.
+    pub(crate) fn track_epochs(&mut self, epochs: Arc<EpochHistory>) {
+        self.assigned.last_mut().expect("the partition was just assigned").reader.cursor.context.epochs = Some(epochs);
+    }
+
+    /// Starts the partition at index `at` again where its log differs from the records that were read.
+    #[cold]
+    fn rewind_diverged(&mut self, at: usize, offset: Offset) {
+        let Assigned { partition, reader, .. } = &self.assigned[at];
+        let offsets = offset.min(reader.position())..reader.position();
+        let reader = self.reader_at(partition, offsets.start, reader.cursor.context.clone());
+        if !offsets.is_empty() {
+            self.rewound.push((Arc::clone(partition), offsets));
+        }
+        self.assigned[at].reader = reader;
     }
 
     /// Makes fetches from the last assigned partition fail inside a skipped loss with which its log starts, as those of
@@ -238,6 +272,10 @@ impl Fetcher {
         self.mapped = 0;
     }
 
+    pub(crate) fn has_partitions(&self) -> bool {
+        !self.assigned.is_empty()
+    }
+
     pub(crate) fn visibility(&self) -> Visibility {
         self.visibility
     }
@@ -256,11 +294,15 @@ impl Fetcher {
                 assigned.reader.position() < log.visible_end(self.visibility) && !assigned.reader.cursor.awaits_repair()
             }
         };
-        self.assigned.iter().any(|assigned| {
+        let is_ready = self.assigned.iter().any(|assigned| {
             let is_closed = || assigned.topic.check_open().is_err();
             let may_be_read = || !assigned.is_paused && assigned.meter.cached_throttle_time().is_zero();
             (has_next(assigned) && may_be_read()) || is_closed()
-        })
+        });
+        if !is_ready {
+            self.starve();
+        }
+        is_ready
     }
 
     /// Returns whether records of a readable partition on another node may be on their way.
@@ -273,12 +315,14 @@ impl Fetcher {
         remote.filter(|it| !it.is_paused && it.meter.cached_throttle_time().is_zero()).any(expects_more)
     }
 
-    /// Looks up the end offsets of the partitions on other nodes for which `is_meant` returns `true`, so that their lag
-    /// is known before the first fetch. Stops at the first failure, which a fetch then reports.
-    pub(crate) fn look_up_ends(&self, is_meant: impl Fn(&TopicPartition) -> bool) {
-        let partitions = self.assigned.iter().map(|assigned| &assigned.partition);
-        let mut remote = partitions.filter(|it| is_meant(it.name())).filter_map(|it| it.log().remote());
-        let _ = remote.try_for_each(|remote| remote.offset_of(Start::Latest).map(drop));
+    /// Returns the partitions that have gone back because their log has lost records, with the offsets to read again.
+    pub(crate) fn take_rewound(&mut self) -> Vec<(Arc<Partition>, Range<Offset>)> {
+        std::mem::take(&mut self.rewound)
+    }
+
+    /// Lets the partitions on another host fetch beyond the memory budget, because none of them has anything to read.
+    fn starve(&self) {
+        self.demand.iter().for_each(|demand| demand.starve());
     }
 
     /// Schedules a timer that wakes the tasks waiting on the quota manager `limiter` when the remaining throttle time,
@@ -335,7 +379,11 @@ impl Fetcher {
                 break;
             }
         }
-        Ok(!self.fetched.records.is_empty() || !self.skipped.is_empty())
+        let has_found = !self.fetched.records.is_empty() || !self.skipped.is_empty();
+        if !has_found {
+            self.starve();
+        }
+        Ok(has_found)
     }
 
     fn fetch_from(&mut self, at: usize) -> Result<()> {
@@ -367,7 +415,15 @@ impl Fetcher {
             assigned.meter.charge(bytes);
             assigned.partition.count_read(bytes);
         }
-        filled
+        match filled {
+            // The records of this fetch go first. The next one meets the divergence again.
+            Err(Error::Diverged { .. }) if self.fetched.records.len() > before => Ok(()),
+            Err(Error::Diverged { offset, .. }) => {
+                self.rewind_diverged(at, offset);
+                Ok(())
+            }
+            filled => filled,
+        }
     }
 
     /// Returns the number of records in the last fetch.
@@ -420,9 +476,8 @@ impl Fetcher {
     }
 
     pub(crate) fn seek(&mut self, partition: &TopicPartition, offset: Offset) -> Result<()> {
-        let assigned = self.find_mut(partition)?;
-        assigned.reader.seek(assigned.partition.log().check_offset(offset)?);
-        Ok(())
+        let offset = self.find_mut(partition)?.partition.log().check_offset(offset)?;
+        self.move_to(partition, (offset, None)).map(drop)
     }
 
     /// Rewinds a partition to an offset that was read earlier. If retention has deleted that offset, the next fetch
@@ -437,15 +492,50 @@ impl Fetcher {
 
     /// Resolves `start` to an offset, seeks to it and returns it.
     pub(crate) fn seek_to(&mut self, partition: &TopicPartition, start: Start) -> Result<Offset> {
-        let assigned = self.find(partition).ok_or_else(|| not_assigned(partition))?;
-        let position = self.offset_of(&assigned.partition, start)?;
-        self.seek(partition, position)?;
-        Ok(position)
+        let position = self.resolve(partition, start)?;
+        self.move_to(partition, position)
+    }
+
+    /// Resolves `start` to a position in an assigned partition's log.
+    pub(crate) fn resolve(&self, partition: &TopicPartition, start: Start) -> Result<Position> {
+        let Assigned { topic, partition, .. } = self.find(partition).ok_or_else(|| not_assigned(partition))?;
+        let (role, log) = (topic.context().role(), partition.log());
+        if !role.is_remote() || matches!(start, Start::Offset(_)) {
+            return Ok((log.check_offset(self.offset_of(partition, start)?)?, None));
+        }
+        let lookups = OffsetLookups::new(start, self.isolation_level);
+        role.look_up(&lookups, [log]);
+        lookups.wait_for(log.partition_key())
+    }
+
+    /// Moves to a position that the application has chosen, and returns its offset.
+    pub(crate) fn move_to(&mut self, partition: &TopicPartition, (offset, epoch): Position) -> Result<Offset> {
+        let reader = &mut self.find_mut(partition)?.reader;
+        reader.seek(offset);
+        // The application may be answering a divergence, so the earlier epochs no longer count.
+        if let Some(epochs) = reader.cursor.context.epochs.as_ref().filter(|it| it.epoch_at(offset) != epoch) {
+            epochs.restart(offset, epoch);
+            reader.cursor.stop_prefetch();
+        }
+        Ok(offset)
+    }
+
+    /// Returns a fetcher that has only `partition`, at the same position, for a lookup on another thread.
+    pub(crate) fn copy_of(&self, partition: &TopicPartition) -> Result<Self> {
+        let (assigned, mut copy) =
+            (self.find(partition).ok_or_else(|| not_assigned(partition))?, self.without_partitions());
+        copy.assign(&assigned.topic, partition.partition, assigned.reader.position())?;
+        Ok(copy)
     }
 
     /// Pauses or resumes a partition.
     pub(crate) fn pause(&mut self, partition: &TopicPartition, is_paused: bool) -> Result<()> {
-        self.find_mut(partition)?.is_paused = is_paused;
+        let has_no_budget = self.demand.as_ref().is_some_and(|demand| demand.is_over_budget());
+        let assigned = self.find_mut(partition)?;
+        assigned.is_paused = is_paused;
+        if is_paused && has_no_budget {
+            assigned.reader.cursor.stop_prefetch();
+        }
         Ok(())
     }
 

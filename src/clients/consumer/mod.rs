@@ -23,6 +23,8 @@ use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
 
+use crate::alert::Alert;
+use crate::broker::partition::offset_lookups::OffsetLookups;
 use crate::common::sorted::{CompactSort, SortedSet};
 
 pub use batch::{Batch, ConsumerRecord, Records};
@@ -42,7 +44,7 @@ use crate::clients::consumer::commit::{Committer, PartitionOffset};
 use crate::clients::consumer::fetcher::Fetcher;
 use crate::clients::consumer::poll_async::Prepared;
 use crate::clients::consumer::poll_size::PollSize;
-use crate::clients::consumer::start_offsets::StartOffsets;
+use crate::clients::consumer::start_offsets::{Resolved, StartOffsets};
 use crate::clients::consumer::subscription::Subscription;
 use crate::clients::reader::Limits;
 use crate::common::config::Start;
@@ -127,6 +129,8 @@ pub struct Consumer {
     joined: Option<JoinedGroup>,
     /// Partitions that are assigned to this consumer, but whose start offsets have not been determined yet.
     granted: Vec<TopicIdPartition>,
+    /// The lookups for those partitions, if the broker is remote.
+    lookups: Option<Arc<OffsetLookups>>,
     /// Assignment changes that have not been returned as events yet.
     changes: VecDeque<Change>,
     /// The blocking step of an assignment update that an async poll has started. It outlives a cancelled poll.
@@ -188,6 +192,11 @@ impl Consumer {
         let permit =
             subscription.caller.permit(group_read.chain(topics_read).map(|resource| (Operation::Read, resource)))?;
         subscription.open(registry.as_deref())?;
+        let context =
+            registry.as_deref().map(Registry::context).or(subscription.topics().next().map(Topic::context)).cloned();
+        let remote = context.as_ref().and_then(|context| context.role().remote());
+        remote.filter(|_| subscription.has_rules()).map_or(Ok(()), |remote| remote.follow_all_topics())?;
+        let lookups = remote.map(|_| OffsetLookups::new(start, isolation_level));
         if let Some(registry) = &registry {
             registry.context().check_open()?;
             subscription.refresh(registry)?;
@@ -210,8 +219,6 @@ impl Consumer {
             growing.map(|(joined, registry)| PollSize::new(registry.context().clock.clone(), joined.spec.poll_timeout));
         let mut fetcher = Fetcher::new(visibility, limits.unwrap_or(Limits::DEFAULT));
         if isolation_level == IsolationLevel::ReadCommitted {
-            let context =
-                registry.as_deref().map(Registry::context).or(subscription.topics().next().map(Topic::context));
             fetcher.read_committed(context.and_then(|context| context.transaction_coordinator()));
         }
         let mut consumer = Self {
@@ -222,6 +229,7 @@ impl Consumer {
             registry,
             joined,
             granted: Vec::new(),
+            lookups,
             changes: VecDeque::new(),
             preparing: None,
             threads,
@@ -232,9 +240,12 @@ impl Consumer {
             consumer.assign_all_partitions();
         }
         consumer.update_assignment()?;
-        if consumer.registry.as_ref().is_some_and(|it| it.context().role().is_remote()) {
-            // In the other partitions, resolving `start` has found the end.
-            consumer.fetcher.look_up_ends(|partition| consumer.committed(partition).is_some());
+        // With no partition to read, the outage is an error of this call.
+        while let Some(lookups) = consumer.lookups.clone().filter(|_| consumer.is_looking_up())
+            && !consumer.fetcher.has_partitions()
+        {
+            lookups.changed.wait_without_spinning(Deadline::never(), || lookups.has_result().then_some(()));
+            consumer.update_assignment()?;
         }
         if matches!(start, Start::Offset(_)) {
             // Where the group has committed, `start` does not count.
@@ -406,8 +417,21 @@ impl Consumer {
     fn sync_assignment(&mut self) -> Result<()> {
         let unopened = self.subscription.take_unreported().into_iter();
         self.changes.extend(unopened.map(|(topic, error)| Change::Unopened(topic, error)));
+        self.report_rewinds();
         self.subscription.check_topics_remain()?;
         self.sync_with_group()
+    }
+
+    /// Reports each partition that has gone back as lost and assigned again, because the work in progress is void.
+    fn report_rewinds(&mut self) {
+        for (partition, offsets) in self.fetcher.take_rewound() {
+            let (name, group) = (partition.name().clone(), self.group().map(Into::into));
+            self.changes.push_back(Change::Lost(vec![name.clone()]));
+            self.changes.push_back(Change::Assigned(vec![(name.clone(), offsets.start)]));
+            if let Some(topic) = self.subscription.topic(partition.log().partition_key().0) {
+                topic.context().alerts.raise(Alert::LogDiverged { group, partition: name, offsets });
+            }
+        }
     }
 
     /// Checks the result of sending the consumer's new subscription to its group. Ignores an eviction error,
@@ -497,11 +521,24 @@ impl Consumer {
     /// Determines the start offset of each newly assigned partition, and starts reading there. After an error, the
     /// remaining partitions are retried at the next poll.
     fn init_positions(&mut self) -> Result<()> {
-        if self.granted.is_empty() {
+        if !self.needs_start_offsets() {
             return Ok(());
         }
         let starts = self.start_offsets().resolve();
         self.start_reading(starts)
+    }
+
+    /// Returns whether a partition in `granted` has a start offset to take, or no lookup yet.
+    fn needs_start_offsets(&self) -> bool {
+        let Some(lookups) = &self.lookups else { return !self.granted.is_empty() };
+        let granted = SortedSet::from_iter(&self.granted);
+        lookups.retain(|place| granted.contains(&place));
+        lookups.running() < granted.len()
+    }
+
+    /// Returns whether the start offset of a partition is on its way from another host.
+    fn is_looking_up(&self) -> bool {
+        self.lookups.as_ref().is_some_and(|lookups| lookups.running() > 0 || lookups.has_result())
     }
 
     fn start_offsets(&self) -> StartOffsets {
@@ -511,15 +548,16 @@ impl Consumer {
             joined: self.joined.clone(),
             start: self.start,
             fetcher: self.fetcher.without_partitions(),
+            lookups: self.lookups.clone(),
         }
     }
 
     /// Starts reading the first partitions of `granted` at the offsets in `starts`, up to the first error.
-    fn start_reading(&mut self, starts: Vec<Result<Option<Offset>>>) -> Result<()> {
-        let (mut assigned, mut count) = (Vec::new(), 0);
-        let placed = self.granted.iter().zip(starts).try_for_each(|(place, position)| {
-            match self.subscription.topic(place.0).zip(position?) {
-                Some((topic, position)) => {
+    fn start_reading(&mut self, starts: Vec<Result<Resolved>>) -> Result<()> {
+        let (mut assigned, mut pending, mut count) = (Vec::new(), Vec::new(), 0);
+        let placed = self.granted.iter().zip(starts).try_for_each(|(place, start)| {
+            match (self.subscription.topic(place.0), start?) {
+                (Some(topic), Resolved::At((position, epoch))) => {
                     let name = topic.partition(place.1)?.name().clone();
                     match self.joined.is_some() && self.start != Start::Offset(position) {
                         true => self.fetcher.resume(topic, place.1, position)?,
@@ -528,15 +566,22 @@ impl Consumer {
                     if self.joined.is_some() {
                         self.fetcher.reject_lost_start();
                     }
+                    if self.lookups.is_some() {
+                        let epochs = self.joined.as_ref().and_then(|it| it.member().epochs(*place)).unwrap_or_default();
+                        if self.joined.as_ref().is_none_or(|joined| joined.member().committed(*place).is_none()) {
+                            epochs.restart(position, epoch);
+                        }
+                        self.fetcher.track_epochs(epochs);
+                    }
                     assigned.push((name, position));
                 }
-                // The topic was deleted after the partition was assigned.
-                None => self.joined.iter().for_each(|joined| joined.member().release(&[*place])),
+                (Some(_), Resolved::Pending) => pending.push(*place),
+                (None, _) | (_, Resolved::Deleted) => self.joined.iter().for_each(|it| it.member().release(&[*place])),
             }
             count += 1;
             Ok(())
         });
-        self.granted.drain(..count);
+        self.granted.splice(..count, pending);
         if !assigned.is_empty() {
             self.changes.push_back(Change::Assigned(assigned));
         }
@@ -557,7 +602,8 @@ impl Consumer {
         if let Some(joined) = self.joined.as_ref().filter(|joined| joined.is_joining && is_client()) {
             return joined.member().join_deadline().is_none_or(|deadline| self.wait(deadline));
         }
-        self.fetcher.expects_more() && self.wait_or(Deadline::never(), true, &[], || !self.fetcher.expects_more())
+        let expects_more = || self.fetcher.expects_more() || self.is_looking_up();
+        expects_more() && self.wait_or(Deadline::never(), true, &[], || !expects_more())
     }
 
     /// Blocks like [`wait`](Self::wait), but also until `is_done` returns `true`, which the notifiers `others` signal. New
@@ -579,13 +625,14 @@ impl Consumer {
         let of_topic = || self.subscription.topics().next().map(|topic| topic.context().meta.changed());
         let registry = self.registry.as_deref().map(Registry::changed).or_else(of_topic);
         let quota = self.fetcher.throttled().into_iter().map(|(limiter, _)| limiter.wakeup());
-        partitions.chain(group).chain(registry).chain(quota)
+        partitions.chain(group).chain(registry).chain(quota).chain(self.lookups.iter().map(|it| &it.changed))
     }
 
     /// Returns whether the consumer's group or the broker's set of topics has changed since the consumer last updated
     /// its assignment, or the broker has closed.
     fn has_changes(&self) -> bool {
         self.joined.as_ref().is_some_and(|joined| joined.member().version() != joined.seen)
+            || self.lookups.as_ref().is_some_and(|lookups| lookups.has_result())
             || match &self.registry {
                 Some(registry) => self.subscription.needs_refresh(registry) || registry.context().check_open().is_err(),
                 None => self.subscription.has_shape_changed(),

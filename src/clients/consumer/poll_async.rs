@@ -3,14 +3,17 @@
 use std::future::{poll_fn, ready};
 use std::sync::Arc;
 use std::task::Poll;
+use std::time::Duration;
 
 use crate::clients::consumer::Consumer;
 use crate::clients::consumer::batch::Batch;
 use crate::clients::consumer::builder::ConsumerBuilder;
 use crate::clients::consumer::event::Event;
+use crate::clients::consumer::start_offsets::Resolved;
 use crate::clients::consumer::subscription::{Named, Subscription};
+use crate::common::config::Start;
 use crate::common::error::Result;
-use crate::common::types::Offset;
+use crate::common::types::{Offset, TopicPartition};
 use crate::platform::blocking::{Threads, finish};
 use crate::platform::cooperative::track;
 use crate::ring::{Waiting, arm_all};
@@ -20,7 +23,7 @@ pub(super) enum Prepared {
     /// The refreshed subscription, and whether its topics or partitions have changed.
     Subscription(Box<Subscription>, Result<bool>),
     /// The start offsets of the newly assigned partitions.
-    Starts(Vec<Result<Option<Offset>>>),
+    Starts(Vec<Result<Resolved>>),
 }
 
 impl ConsumerBuilder {
@@ -91,6 +94,26 @@ impl Consumer {
         Ok(Event::Records(Batch::new(self)))
     }
 
+    /// Seeks asynchronously, to an offset, a time or an end of the log; see [`seek_to`](Self::seek_to). If the future is
+    /// cancelled, the position stays.
+    ///
+    /// # Errors
+    /// Returns the same errors as [`seek_to`](Self::seek_to).
+    pub async fn seek_to_async(&mut self, partition: &TopicPartition, start: Start) -> Result<Offset> {
+        let (fetcher, name) = (self.fetcher.copy_of(partition)?, partition.clone());
+        let position = self.threads.unblock(move || fetcher.resolve(&name, start)).await?;
+        self.fetcher.move_to(partition, position)
+    }
+
+    /// Async form of [`oldest_unread_age`](Self::oldest_unread_age).
+    ///
+    /// # Errors
+    /// Returns the same errors as that method.
+    pub async fn oldest_unread_age_async(&self, partition: &TopicPartition) -> Result<Option<Duration>> {
+        let (fetcher, name) = (self.fetcher.copy_of(partition)?, partition.clone());
+        self.threads.unblock(move || fetcher.age_of_next(&name)).await
+    }
+
     /// Does the work of `update_assignment` without blocking.
     async fn update_assignment_async(&mut self) -> Result<()> {
         self.fetcher.release_fetched();
@@ -110,7 +133,7 @@ impl Consumer {
             Some(_) => {}
         }
         self.sync_assignment()?;
-        if !self.granted.is_empty() {
+        if self.needs_start_offsets() {
             let starts = self.start_offsets();
             self.prepare(|| Prepared::Starts(starts.resolve())).await?;
         }

@@ -2,19 +2,30 @@
 
 use std::cell::OnceCell;
 use std::ops::Range;
+use std::sync::Arc;
 use std::time::Duration;
 
 use crate::alert::Alert;
 use crate::broker::group::membership::Membership;
 use crate::broker::group::resume::ResumePoints;
+use crate::broker::partition::offset_lookups::{OffsetLookups, Position};
 use crate::broker::topic::handle::Topic;
 use crate::clients::consumer::JoinedGroup;
 use crate::clients::consumer::fetcher::Fetcher;
 use crate::clients::consumer::subscription::Subscription;
 use crate::common::config::Start;
-use crate::common::error::Result;
+use crate::common::error::{Error, Result};
 use crate::common::types::{Offset, TopicIdPartition, TopicPartition};
 use crate::log::sync_many::sync_all;
+
+/// Where a consumer starts in one partition.
+pub(super) enum Resolved {
+    At(Position),
+    /// The partition's leader has not responded yet.
+    Pending,
+    /// The topic was deleted after the partition was assigned.
+    Deleted,
+}
 
 /// A request for start offsets. Resolving it can wait for the disk or for other nodes, so it borrows nothing from the
 /// consumer, and an async poll can hand it to another thread.
@@ -25,22 +36,43 @@ pub(super) struct StartOffsets {
     pub(super) start: Start,
     /// A fetcher with the consumer's visibility and isolation level.
     pub(super) fetcher: Fetcher,
+    pub(super) lookups: Option<Arc<OffsetLookups>>,
 }
 
 impl StartOffsets {
-    /// Returns the start offset of each partition in `granted`, or `None` if its topic has been deleted. The list ends
-    /// with the first error.
-    pub(super) fn resolve(self) -> Vec<Result<Option<Offset>>> {
+    /// Returns the start of each partition in `granted`. The list ends with the first error.
+    pub(super) fn resolve(self) -> Vec<Result<Resolved>> {
         self.sync_latest_starts();
+        self.look_up();
         let (mut starts, resume_points) = (Vec::new(), OnceCell::new());
         for place in &self.granted {
-            let topic = self.subscription.topic(place.0);
-            starts.push(topic.map(|topic| self.start_of(topic, *place, &resume_points)).transpose());
+            starts.push(self.resolve_one(*place, &resume_points));
             if starts.last().is_some_and(Result::is_err) {
                 break;
             }
         }
         starts
+    }
+
+    /// Asks a remote broker about all partitions at once. That also gives the ends, so the lag is known before the first fetch.
+    fn look_up(&self) {
+        let (Some(lookups), Some(topic)) = (&self.lookups, self.subscription.topics().next()) else { return };
+        let partitions =
+            self.granted.iter().filter_map(|(topic, at)| self.subscription.topic(*topic)?.partition(*at).ok());
+        topic.context().role().look_up(lookups, partitions.map(|partition| partition.log()));
+        lookups.wait_for_punctual();
+    }
+
+    fn resolve_one(&self, place: TopicIdPartition, resume_points: &OnceCell<Result<ResumePoints>>) -> Result<Resolved> {
+        let Some(topic) = self.subscription.topic(place.0) else { return Ok(Resolved::Deleted) };
+        topic.partition(place.1)?;
+        let found = match self.lookups.as_ref().map(|lookups| lookups.take(place)) {
+            Some(None) => return Ok(Resolved::Pending),
+            Some(Some(Err(Error::TopicDeleted { .. }))) if topic.check_open().is_err() => return Ok(Resolved::Deleted),
+            found => found.flatten().transpose()?,
+        };
+        let offset = self.start_of(topic, place, found.map(|(offset, _)| offset), resume_points)?;
+        Ok(Resolved::At((offset, found.filter(|found| found.0 == offset).and_then(|found| found.1))))
     }
 
     /// Makes the records durable in all newly assigned partitions in which the group is going to start at the end.
@@ -61,6 +93,7 @@ impl StartOffsets {
         &self,
         topic: &Topic,
         place: TopicIdPartition,
+        looked_up: Option<Offset>,
         resume_points: &OnceCell<Result<ResumePoints>>,
     ) -> Result<Offset> {
         let partition = topic.partition(place.1)?;
@@ -75,7 +108,7 @@ impl StartOffsets {
             Start::Offset(offset) => Ok(offset),
             // The partition is newer than the consumer, so all of its records count as new.
             Start::Latest if self.subscription.is_new_partition(place) => Ok(log.start()),
-            start => self.fetcher.offset_of(partition, start),
+            start => looked_up.map_or_else(|| self.fetcher.offset_of(partition, start), Ok),
         };
         Ok(match &self.joined {
             None => start()?,

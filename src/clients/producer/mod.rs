@@ -81,6 +81,10 @@ pub struct Producer {
     builder: BatchBuilder,
     /// The current partition for records without a key (sticky partitioning).
     sticky: PartitionId,
+    /// Whether `send_nowait` has opened a batch in the sticky partition.
+    has_sticky_batch: bool,
+    /// Whether the topic is on a remote broker, where a partition may have no leader.
+    is_remote: bool,
     /// The async send that is running on the blocking pool, with its records' locations. It outlives a cancelled future,
     /// and later calls wait for it so that they cannot overtake it.
     in_flight: Option<BlockingTask<PoolSend>>,
@@ -207,9 +211,7 @@ impl ProducerBuilder {
             timer: Arc::clone(&context.linger_timer),
             threads: context.fs.threads(),
         };
-        let partitions = self.topic.partition_count();
-        // Start at a random partition, so that many short-lived producers do not all write to partition 0.
-        let sticky = (context.fs.random() % u64::from(partitions)) as PartitionId;
+        let (sticky, is_remote) = (random_partition(&self.topic), context.role().is_remote());
         let (accumulator, builder) = (None, BatchBuilder::new());
         let meter = self.topic.meter(QuotaType::Produce);
         let Self { topic, partitioner, on_throttle, .. } = self;
@@ -223,6 +225,8 @@ impl ProducerBuilder {
             accumulator,
             builder,
             sticky,
+            has_sticky_batch: false,
+            is_remote,
             in_flight: None,
         })
     }
@@ -250,7 +254,7 @@ impl Producer {
     #[inline]
     pub fn send<'a>(&mut self, record: Record<'a>) -> Result<RecordMetadata, SendError<'a>> {
         let sent = self.try_send(&record);
-        if record.key.is_none() {
+        if record.key.is_none() && record.partition.is_none() {
             self.advance_sticky_partition();
         }
         sent.map_err(|error| SendError::new(record, error))
@@ -329,7 +333,9 @@ impl Producer {
         }
         let accumulator = self.accumulator.get_or_insert_with(|| Accumulator::new(self.collecting.clone()));
         let Collected { receipt, index, has_sent } = accumulator.collect(id, partition, record)?;
-        if has_sent && record.key.is_none() {
+        // The producer moves on when its batch has been sent, because it was full or its linger time was over (KIP-480).
+        let opens_sticky_batch = index == 0 && record.key.is_none() && record.partition.is_none();
+        if opens_sticky_batch && (has_sent || std::mem::replace(&mut self.has_sticky_batch, true)) {
             self.advance_sticky_partition();
         }
         Ok(SendFuture::new(receipt, index))
@@ -404,6 +410,18 @@ impl Producer {
         routes: &'a [Route],
         sent: &'a mut [Option<RecordMetadata>],
     ) -> (Vec<(&'a Partition, Offset)>, Result<()>) {
+        let (mut batches, started) = self.start_routed(records, routes, sent);
+        let finished = batches.finish_from(0);
+        (batches.ends, finished.and(started))
+    }
+
+    /// Starts the appends of [`append_routed`](Self::append_routed). It waits only between two batches of one partition.
+    fn start_routed<'a, 'r>(
+        &'a mut self,
+        records: &'a [Record<'r>],
+        routes: &'a [Route],
+        sent: &'a mut [Option<RecordMetadata>],
+    ) -> (Batches<'a, 'r>, Result<()>) {
         let Self { topic, accumulator, collecting, builder, .. } = self;
         let (topic, now) = (&*topic, collecting.clock.now());
         let mut batches = Batches { records, sent, now, started: Vec::new(), ends: Vec::new() };
@@ -414,8 +432,7 @@ impl Producer {
             partition.check_in_sync(collecting.acks)?;
             batches.start(partition, routes, builder)
         });
-        let finished = batches.finish_from(0);
-        (batches.ends, finished.and(started))
+        (batches, started)
     }
 
     /// Appends one record to `partition` only if the log end offset equals `expected`. Blocks until the record is as
@@ -560,7 +577,19 @@ impl Producer {
         self.permit.check()?;
         self.topic.check_open()?;
         self.topic.check_record(record)?;
-        Ok(partition_for(self.partitioner.as_deref(), &self.topic, record)?.unwrap_or(self.sticky))
+        Ok(partition_for(self.partitioner.as_deref(), &self.topic, record)?.unwrap_or_else(|| self.sticky_partition()))
+    }
+
+    /// Returns the sticky partition or, if that has no leader, the next one that has.
+    #[inline]
+    fn sticky_partition(&self) -> PartitionId {
+        if !self.is_remote {
+            return self.sticky;
+        }
+        let has_leader = |id: &PartitionId| {
+            self.topic.partition(*id).is_ok_and(|it| it.replicated().is_some_and(|it| it.others.has_leader()))
+        };
+        (self.sticky..self.topic.partition_count()).chain(0..self.sticky).find(has_leader).unwrap_or(self.sticky)
     }
 
     /// Blocks until an async send whose future was dropped has ended. Nobody is left to receive its result.
@@ -582,7 +611,8 @@ impl Producer {
     /// Switches to the next sticky partition for records without a key.
     #[inline]
     fn advance_sticky_partition(&mut self) {
-        let next = self.sticky + 1;
+        let next = self.sticky_partition() + 1;
+        self.has_sticky_batch = false;
         self.sticky = if next < self.topic.partition_count() { next } else { 0 };
     }
 
@@ -593,6 +623,11 @@ impl Producer {
             accumulator.submit_partition(id);
         }
     }
+}
+
+/// Returns the first sticky partition of a producer or a clone. It is random, so that short-lived ones spread their records.
+fn random_partition(topic: &Topic) -> PartitionId {
+    (topic.context().fs.random() % u64::from(topic.partition_count())) as PartitionId
 }
 
 /// Builds the result of a batch send from the locations of its records and its first error.
@@ -651,7 +686,16 @@ impl<'a> Batches<'a, '_> {
     fn finish_from(&mut self, first: usize) -> Result<()> {
         let mut finished = Ok(());
         for (partition, routes, append) in self.started.drain(first..) {
-            finished = finished.and(append.wait_for_ack(partition).map(|base| {
+            let (completion, appended) = (append.completion(), append.wait_for_ack(partition));
+            if let Some(completion) = completion.filter(|completion| completion.has_pieces()) {
+                for (route, index) in routes.iter().zip(0..) {
+                    let offset = completion.outcome(index).and_then(Result::ok);
+                    self.sent[route.at] = offset.map(|offset| RecordMetadata { partition: route.partition, offset });
+                }
+                finished = finished.and(appended.map(drop));
+                continue;
+            }
+            finished = finished.and(appended.map(|base| {
                 for (route, offset) in routes.iter().zip(base..) {
                     self.sent[route.at] = Some(RecordMetadata { partition: route.partition, offset });
                 }
@@ -700,7 +744,9 @@ impl Clone for Producer {
             collecting: self.collecting.clone(),
             accumulator: None,
             builder: BatchBuilder::new(),
-            sticky: self.sticky,
+            sticky: random_partition(&self.topic),
+            has_sticky_batch: false,
+            is_remote: self.is_remote,
             in_flight: None,
         }
     }

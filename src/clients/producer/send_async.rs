@@ -1,14 +1,15 @@
 //! The producer's async methods.
 //!
-//! On a standalone broker, the task appends to the page cache itself and awaits the fsync. In a cluster, an append waits
-//! for other nodes, so it runs on the blocking pool.
+//! On a standalone broker, the task appends to the page cache itself and awaits the fsync. On a remote broker, it
+//! submits the batches and awaits their responses. In a cluster, an append waits for other nodes, so it runs on the blocking pool.
 
 use std::ops::Range;
 use std::sync::Arc;
 
 use crate::batch::encoded_len;
+use crate::clients::producer::append::batch_bytes_max;
 use crate::clients::producer::async_support::{DetachedRecord, until_unthrottled};
-use crate::clients::producer::{Producer, RecordMetadata, SendBatchError, batch_result};
+use crate::clients::producer::{Producer, RecordMetadata, Route, SendBatchError, batch_result};
 use crate::common::config::{Acks, OnThrottle};
 use crate::common::error::{Error, Result};
 use crate::common::record::Record;
@@ -133,6 +134,13 @@ impl Producer {
         self.check_partitions(&routes)?;
         self.charge_quota_async(records).await?;
         self.advance_sticky_partition();
+        if self.can_submit_at_once(records, &routes) {
+            let (mut batches, started) = self.start_routed(records, &routes, sent);
+            for completion in Vec::from_iter(batches.started.iter().filter_map(|(.., append)| append.completion())) {
+                completion.done().until(|| completion.is_known().then_some(())).await;
+            }
+            return batches.finish_from(0).and(started);
+        }
         if self.topic.context().role().is_clustered() {
             let send = move |producer: &mut Self, records: &[Record<'_>], sent: &mut [_]| {
                 producer.append_and_wait(records, &routes, sent)
@@ -150,6 +158,18 @@ impl Producer {
             until_all_durable(&Vec::from_iter(ends.iter().map(|(partition, end)| (partition.log(), *end)))).await?;
         }
         appended
+    }
+
+    /// Returns whether a remote broker's sender takes the records without a wait: it has room, and each partition gets one
+    /// batch. Its queues keep the order, also if the send is cancelled.
+    fn can_submit_at_once(&self, records: &[Record<'_>], routes: &[Route]) -> bool {
+        let fits = |routes: &[Route]| {
+            let size = routes.iter().map(|route| encoded_len(&records[route.at])).fold(0, usize::saturating_add);
+            self.topic.partition(routes[0].partition).is_ok_and(|partition| {
+                size <= batch_bytes_max(partition) && partition.replicated().is_some_and(|it| it.others.has_room())
+            })
+        };
+        self.is_remote && routes.chunk_by(|one, next| one.partition == next.partition).all(fits)
     }
 
     /// Charges the records to the produce quota. If throttled, waits or fails according to `on_throttle`.

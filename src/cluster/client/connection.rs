@@ -8,6 +8,7 @@ use tokio::time::Instant;
 use crate::broker::extensions::Extensions;
 use crate::broker::partition::append_request::{AppendRequest, Completion};
 use crate::broker::partition::atomic_batch::PartitionBatch;
+use crate::broker::partition::offset_lookups::{Lookup, OffsetLookups};
 use crate::broker::partition::replication::{ControlCommand, RemoteHooks, Replica, Replication};
 use crate::broker::topic::context::needs_the_data;
 use crate::cluster::group_forwarder::CoordinatorClient;
@@ -92,6 +93,24 @@ impl RemoteHooks for ClusterConnection {
     /// Does nothing, because a task follows the whole list.
     fn refresh_topics(&self, _: Option<&TopicName>) -> Result<()> {
         Ok(())
+    }
+
+    fn follow_all_topics(&self) -> Result<()> {
+        Ok(())
+    }
+
+    fn has_own_defaults(&self) -> bool {
+        false
+    }
+
+    /// Asks for one partition after another, on this thread. After an error, the remaining ones fail with it.
+    fn look_up_offsets(&self, lookups: &Arc<OffsetLookups>, wanted: Vec<Lookup>) {
+        let mut found = Ok(0);
+        for Lookup { place, proxy } in wanted {
+            let Some(start) = lookups.target(place) else { continue };
+            found = found.and_then(|_| proxy.offset_of(start));
+            lookups.end(place, found.clone().map(|offset| (offset, None)));
+        }
     }
 
     fn has_replicas(&self) -> bool {

@@ -40,6 +40,8 @@ pub(crate) enum Effect {
 pub(super) const NEVER: &str = "never";
 pub(super) const LONG_MAX: &str = "9223372036854775807";
 pub(crate) const PARTITIONS: &str = "partitions";
+/// The settings that decide whether a broker deletes records. Kafka's defaults do, and Headwater's do not.
+pub(crate) const DELETION_SETTINGS: [&str; 3] = ["retention.ms", "retention.bytes", "cleanup.policy"];
 pub(super) const ATOMIC_BATCHES: &str = "atomic.batches";
 
 impl Setting {

@@ -72,7 +72,7 @@ impl Setting {
     }
 
     /// Returns the value of the setting's field in Kafka's notation.
-    fn field_value(&self, config: &TopicConfig) -> String {
+    pub(crate) fn field_value(&self, config: &TopicConfig) -> String {
         let text = self.field_text(config);
         match (self.syntax, self.unlimited) {
             (_, Some(unlimited)) if text == NEVER => unlimited.into(),
@@ -161,6 +161,15 @@ impl TopicConfig {
     pub fn overrides(&self) -> Vec<(&'static str, String)> {
         let settings = SETTINGS.iter().filter(|setting| setting.name != PARTITIONS);
         settings.filter_map(|setting| Some((setting.name, setting.override_in(self)?))).collect()
+    }
+
+    /// Returns a copy that overrides the settings `names`, even where they have their default.
+    pub(crate) fn with_explicit(&self, names: &[&str]) -> Self {
+        let mut config = self.clone();
+        for setting in SETTINGS.iter().filter(|it| names.contains(&it.name) && it.override_in(self).is_none()) {
+            config.given.0.insert(setting.name, setting.field_value(self));
+        }
+        config
     }
 
     /// Takes from `after` every setting in which it differs from `before`. The partition count never decreases.

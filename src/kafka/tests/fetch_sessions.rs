@@ -14,10 +14,11 @@ use crate::common::record::Record;
 use crate::common::types::Timestamp;
 use crate::kafka::context::RequestContext;
 use crate::kafka::context::testing::run;
-use crate::kafka::fetch_session::{EVICTION_AGE, PARTITIONS_MAX, SESSION_PARTITIONS_MAX, SESSIONS_MAX, next_epoch};
+use crate::kafka::fetch_session::{EVICTION_AGE, PARTITIONS_MAX, SESSION_PARTITIONS_MAX, SESSIONS_MAX};
 use crate::kafka::handlers::fetch::fetch;
 use crate::platform::time::Clock;
 use crate::wire::protocol::error_code as code;
+use crate::wire::protocol::fetch_session::next_epoch;
 use crate::wire::protocol::messages::fetch::{FetchRequest, FetchResponse, ForgottenTopic};
 
 /// Creates a broker with topic `t`, which has three partitions.

@@ -1,12 +1,10 @@
 //! Describes transactions, and aborts them for an operator.
 
-use std::time::Duration;
-
 use crate::broker::Broker;
 use crate::broker::auth::resource::{Operation, Resource};
 use crate::common::error::Result;
 use crate::common::sorted::CompactSort;
-use crate::common::types::{Timestamp, TopicIdPartition, TopicPartition};
+use crate::common::types::{TopicIdPartition, TopicPartition};
 use crate::log::isolation::AbortResult;
 use crate::wire::protocol::transactions::TransactionDescription;
 

@@ -82,7 +82,7 @@ impl MarkerSource for LogMarkers {
         // gets none of that transaction's records before the marker.
         let stable = self.coordinator().and_then(|it| it.last_stable_offset(log.partition_key(), position).ok());
         let stable = stable.map(|stable| stable.max(log.start())).filter(|stable| *stable < position);
-        (self.start, self.scan) = (position, stable.map(TransactionScan::new));
+        (self.start, self.scan) = (position, stable.map(|stable| TransactionScan::beside(cursor, stable)));
     }
 
     fn is_clear(&self) -> bool {
@@ -107,7 +107,7 @@ impl MarkerSource for LogMarkers {
             return Ok(Scanned::NoOutcome);
         }
         let log = cursor.log();
-        self.scan.get_or_insert_with(|| TransactionScan::new(position)).outcomes.forget_before(position);
+        self.scan.get_or_insert_with(|| TransactionScan::beside(cursor, position)).outcomes.forget_before(position);
         if !self.scan_to(log, end)? {
             return Ok(Scanned::WaitFor(end));
         }

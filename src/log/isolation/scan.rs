@@ -9,6 +9,7 @@ use crate::common::error::{Corruption, Error, Result};
 use crate::common::types::Offset;
 use crate::log::Log;
 use crate::log::cursor::Cursor;
+use crate::log::prefetch_budget::Demand;
 
 /// A scan for transaction outcomes, with those that it has found.
 #[derive(Debug)]
@@ -17,11 +18,18 @@ pub(super) struct TransactionScan {
     /// The scan's cursor. It is kept between calls only while it waits for another node or a repair, because it could
     /// keep a deleted segment mapped.
     cursor: Option<Cursor>,
+    /// The demand of the consumer for which the scan reads from another node.
+    demand: Option<Arc<Demand>>,
 }
 
 impl TransactionScan {
     pub(super) fn new(from: Offset) -> Self {
-        Self { outcomes: Outcomes::new(from), cursor: None }
+        Self { outcomes: Outcomes::new(from), cursor: None, demand: None }
+    }
+
+    /// Creates a scan on behalf of the reader that has `cursor`.
+    pub(super) fn beside(cursor: &Cursor, from: Offset) -> Self {
+        Self { demand: cursor.context.demand.clone(), ..Self::new(from) }
     }
 
     /// Returns whether [`advance`](Self::advance) would find another batch.
@@ -48,9 +56,10 @@ impl TransactionScan {
     /// The errors of [`Cursor::next`]. Corruption is an error only on a replica, which is going to repair it.
     pub(super) fn advance(&mut self, log: &Arc<Log>, bytes: usize) -> Result<bool> {
         if self.outcomes.next < log.start() {
-            *self = Self::new(log.start());
+            *self = Self { demand: self.demand.take(), ..Self::new(log.start()) };
         }
         let mut cursor = self.cursor.take().unwrap_or_else(|| Cursor::new(Arc::clone(log), self.outcomes.next));
+        cursor.context.demand.clone_from(&self.demand);
         let (end, mut read) = (log.visible_end(Visibility::APPENDED), 0);
         while read < bytes {
             let fetched = cursor.next_when_repaired(end);

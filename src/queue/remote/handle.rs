@@ -38,7 +38,7 @@ pub(crate) struct RemoteQueue {
     metrics: Mutex<QueueMetrics>,
     timer: Timer,
     /// Keeps the broker connected.
-    _caller: Caller,
+    caller: Caller,
 }
 
 struct StartedTake {
@@ -105,7 +105,12 @@ impl Timed for Alarm {
 
 impl Drop for RemoteQueue {
     fn drop(&mut self) {
-        self.link.close();
+        // The caller keeps the connection until the link has closed.
+        let (link, caller) = (Arc::clone(&self.link), std::mem::take(&mut self.caller));
+        self.context.fs.threads().finish_drop(move || {
+            link.close();
+            drop(caller);
+        });
     }
 }
 
@@ -119,7 +124,7 @@ impl RemoteQueue {
     ) -> Self {
         let timer = context.timers.create("headwater-queue", &Clock::system());
         let (watch, abandoned, metrics) = Default::default();
-        Self { name, settings, context, link, watch, abandoned, metrics, timer, _caller: caller }
+        Self { name, settings, context, link, watch, abandoned, metrics, timer, caller }
     }
 
     pub(in crate::queue) fn start(&self, call: Call) -> Arc<Pending> {
@@ -208,14 +213,27 @@ impl RemoteQueue {
         }
     }
 
-    /// Returns the broker's metrics. If that fails, raises an alert and returns the previous ones.
-    pub(in crate::queue) fn metrics(&self) -> QueueMetrics {
-        match self.start(Call::Metrics).wait() {
-            Ok(Answer::Metrics(metrics)) => *self.metrics.lock() = *metrics,
-            Err(error) if !error.is_closed() => self.report_problem(format!("its metrics are out of date: {error}")),
-            _ => {}
+    /// Asks the broker for the queue's metrics.
+    pub(in crate::queue) fn try_metrics(&self) -> Result<QueueMetrics> {
+        match self.start(Call::Metrics).wait()? {
+            Answer::Metrics(metrics) => {
+                *self.metrics.lock() = *metrics;
+                Ok(*metrics)
+            }
+            _ => Err(Error::Unsupported { what: "the broker has not sent the queue's metrics".into() }),
         }
-        *self.metrics.lock()
+    }
+
+    /// Returns the broker's metrics. If that fails, raises an alert and returns the previous ones, with at least one
+    /// unfinished job.
+    pub(in crate::queue) fn metrics(&self) -> QueueMetrics {
+        self.try_metrics().unwrap_or_else(|error| {
+            if !error.is_closed() {
+                self.report_problem(format!("its metrics are out of date: {error}"));
+            }
+            let previous = *self.metrics.lock();
+            QueueMetrics { ready: previous.ready + u64::from(previous.unfinished() == 0), ..previous }
+        })
     }
 
     /// Raises [`Alert::QueueProblem`].

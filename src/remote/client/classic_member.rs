@@ -54,6 +54,7 @@ impl Client {
     /// loses all its partitions, and joins in the first later call with `may_join`.
     pub(super) fn classic_beat(
         &mut self,
+        node: i32,
         group: &str,
         topics: &[TopicName],
         settings: Option<&MemberSettings>,
@@ -61,7 +62,6 @@ impl Client {
         member: &mut ClassicMember,
     ) -> Result<Beat, ClientError> {
         use error_code::{ILLEGAL_GENERATION, MEMBER_ID_REQUIRED, REBALANCE_IN_PROGRESS, UNKNOWN_MEMBER_ID};
-        let node = self.coordinator(group)?;
         if member.must_rejoin && may_join {
             (member.generation, member.must_rejoin) = (None, false);
         }

@@ -31,7 +31,7 @@ impl<S: Read + Write + Send> Stream for S {}
 
 /// A blocking connection to one broker.
 pub(super) struct BrokerConnection {
-    address: String,
+    pub(super) address: String,
     stream: Box<dyn Stream>,
     client_id: String,
     /// The correlation ID of the last request.

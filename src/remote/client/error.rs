@@ -92,7 +92,7 @@ pub enum Mismatch {
         known: String,
     },
     /// The client would have to send its password unencrypted over the network.
-    #[error("would get the password unencrypted with SASL PLAIN; use TLS or SCRAM")]
+    #[error("would get the password or token unencrypted with SASL PLAIN or OAUTHBEARER; use TLS or SCRAM")]
     PlainPassword,
     /// The broker is not in the cluster to which the client has first connected.
     #[error("belongs to the cluster {found}, not to {expected}; connect again if the cluster has been replaced")]

@@ -3,7 +3,7 @@
 use super::Client;
 use super::error::{ClientError, MEMBERSHIP_ERRORS};
 use crate::common::sorted::CompactSort;
-use crate::common::types::{Offset, TopicName, TopicPartition};
+use crate::common::types::{LeaderEpoch, Offset, TopicName, TopicPartition};
 use crate::wire::protocol::error_code;
 use crate::wire::protocol::messages::group_offsets::{
     OffsetCommitRequest, OffsetCommitRequestPartition, OffsetCommitRequestTopic, OffsetCommitResponse,
@@ -25,6 +25,24 @@ pub struct ShareOffset {
     pub start: Offset,
     /// The number of unfinished jobs, if the broker reports it.
     pub lag: Option<u64>,
+}
+
+/// A consumer group's offset in one partition.
+#[derive(Clone, Debug)]
+pub(crate) struct CommittedOffset {
+    pub(crate) partition: TopicPartition,
+    pub(crate) offset: Offset,
+    /// The leader epoch of the record before the offset, if it is known.
+    pub(crate) leader_epoch: Option<LeaderEpoch>,
+    pub(crate) metadata: String,
+}
+
+impl CommittedOffset {
+    pub(super) fn all(places: &[(TopicPartition, Offset)], metadata: &str) -> Vec<Self> {
+        let one =
+            |(partition, offset): (_, _)| Self { partition, offset, leader_epoch: None, metadata: metadata.into() };
+        places.iter().cloned().map(one).collect()
+    }
 }
 
 impl Client {
@@ -112,8 +130,7 @@ impl Client {
         group: &str,
         places: &[TopicPartition],
     ) -> Result<Vec<(TopicPartition, Offset)>, ClientError> {
-        let committed = self.fetch_offsets(group, Some(places))?;
-        Ok(committed.into_iter().map(|(place, offset, _)| (place, offset)).collect())
+        Ok(self.fetch_offsets(group, Some(places))?.into_iter().map(|it| (it.partition, it.offset)).collect())
     }
 
     /// Returns a group's committed offsets with their metadata, sorted by topic and partition. A call for `only` one
@@ -123,15 +140,25 @@ impl Client {
         group: &str,
         only: Option<&TopicPartition>,
     ) -> Result<Vec<(TopicPartition, Offset, String)>, ClientError> {
-        self.fetch_offsets(group, only.map(std::slice::from_ref))
+        let committed = self.fetch_offsets(group, only.map(std::slice::from_ref))?;
+        Ok(committed.into_iter().map(|it| (it.partition, it.offset, it.metadata)).collect())
     }
 
-    fn fetch_offsets(
+    /// Returns a group's offsets in the sorted partitions `only`, or in all.
+    pub(crate) fn fetch_offsets(
         &mut self,
         group: &str,
         only: Option<&[TopicPartition]>,
-    ) -> Result<Vec<(TopicPartition, Offset, String)>, ClientError> {
-        let node = self.coordinator(group)?;
+    ) -> Result<Vec<CommittedOffset>, ClientError> {
+        self.with_coordinator(group, |client, node| client.fetch_offsets_from(node, group, only))
+    }
+
+    fn fetch_offsets_from(
+        &mut self,
+        node: i32,
+        group: &str,
+        only: Option<&[TopicPartition]>,
+    ) -> Result<Vec<CommittedOffset>, ClientError> {
         let topic = |places: &[TopicPartition]| OffsetFetchRequestTopic {
             name: places[0].topic.to_string().into(),
             partition_indexes: places.iter().map(|place| place.partition.cast_signed()).collect(),
@@ -152,11 +179,13 @@ impl Client {
                     TopicPartition { topic: name.clone(), partition: partition.partition_index.cast_unsigned() };
                 ClientError::check(partition.error_code, None, || format!("group {group} at {place}"))?;
                 if let Ok(offset) = Offset::try_from(partition.committed_offset) {
-                    committed.push((place, offset, partition.metadata.unwrap_or_default().into_owned()));
+                    let leader_epoch = Some(partition.committed_leader_epoch).filter(|epoch| *epoch >= 0);
+                    let metadata = partition.metadata.unwrap_or_default().into_owned();
+                    committed.push(CommittedOffset { partition: place, offset, leader_epoch, metadata });
                 }
             }
         }
-        committed.compact_sort();
+        committed.compact_sort_by(|one, other| one.partition.cmp(&other.partition));
         Ok(committed)
     }
 
@@ -175,7 +204,7 @@ impl Client {
         places: &[(TopicPartition, Offset)],
         metadata: &str,
     ) -> Result<(), ClientError> {
-        self.commit_as(group, ("", -1), places, metadata).map_err(|error| match error {
+        self.commit_as(group, ("", -1), &CommittedOffset::all(places, metadata)).map_err(|error| match error {
             // The coordinator refuses a commit from outside with one of these codes while the group has members.
             ClientError::Refused { code, .. } if MEMBERSHIP_ERRORS.contains(&code.0) => {
                 ClientError::refused(error_code::NON_EMPTY_GROUP, None, format!("group {group}"))
@@ -189,19 +218,28 @@ impl Client {
     pub(super) fn commit_as(
         &mut self,
         group: &str,
-        (member, epoch): (&str, i32),
-        places: &[(TopicPartition, Offset)],
-        metadata: &str,
+        member: (&str, i32),
+        places: &[CommittedOffset],
     ) -> Result<(), ClientError> {
-        let node = self.coordinator(group)?;
-        let partition = |(place, offset): &(TopicPartition, Offset)| OffsetCommitRequestPartition {
-            partition_index: place.partition.cast_signed(),
-            committed_offset: offset.cast_signed(),
-            committed_metadata: Some(metadata.into()),
+        self.with_coordinator(group, |client, node| client.commit_at(node, group, member, places))
+    }
+
+    fn commit_at(
+        &mut self,
+        node: i32,
+        group: &str,
+        (member, epoch): (&str, i32),
+        places: &[CommittedOffset],
+    ) -> Result<(), ClientError> {
+        let partition = |it: &CommittedOffset| OffsetCommitRequestPartition {
+            partition_index: it.partition.partition.cast_signed(),
+            committed_offset: it.offset.cast_signed(),
+            committed_leader_epoch: it.leader_epoch.unwrap_or(-1),
+            committed_metadata: Some(it.metadata.clone().into()),
             ..Default::default()
         };
-        let topic = |places: &[(TopicPartition, Offset)]| OffsetCommitRequestTopic {
-            name: places[0].0.topic.to_string().into(),
+        let topic = |places: &[CommittedOffset]| OffsetCommitRequestTopic {
+            name: places[0].partition.topic.to_string().into(),
             partitions: places.iter().map(partition).collect(),
             ..Default::default()
         };
@@ -209,7 +247,7 @@ impl Client {
             group_id: group.into(),
             generation_id_or_member_epoch: epoch,
             member_id: member.into(),
-            topics: places.chunk_by(|(one, _), (next, _)| one.topic == next.topic).map(topic).collect(),
+            topics: places.chunk_by(|one, next| one.partition.topic == next.partition.topic).map(topic).collect(),
             ..Default::default()
         };
         let answer = self.request(Some(node), &request, 9)?;

@@ -28,6 +28,8 @@ use crate::wire::protocol::wire::{Field, Message, Reader};
 pub(super) const CONSUMER: &str = "consumer";
 pub(super) const SHARE: &str = "share";
 const STREAMS: &str = "streams";
+/// The most groups whose coordinator one client remembers.
+const COORDINATORS_MAX: usize = 64;
 
 /// A group of any type, as far as the client may describe it.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -238,6 +240,24 @@ impl Client {
     /// Returns the node ID of a group's coordinator.
     pub(crate) fn coordinator(&mut self, group: &str) -> Result<i32, ClientError> {
         self.find_coordinator(0, "group", group)
+    }
+
+    /// Calls `send` with the node ID of a group's coordinator. That is looked up only if the last such call has failed.
+    pub(super) fn with_coordinator<T>(
+        &mut self,
+        group: &str,
+        mut send: impl FnMut(&mut Self, i32) -> Result<T, ClientError>,
+    ) -> Result<T, ClientError> {
+        let cached = self.coordinators.remove(group).map(|node| (node, send(self, node)));
+        let has_moved = |error: &ClientError| error.code() == Some(error_code::NOT_COORDINATOR);
+        let (node, sent) = match cached.filter(|(_, sent)| !sent.as_ref().is_err_and(has_moved)) {
+            Some(cached) => cached,
+            None => self.coordinator(group).map(|node| (node, send(self, node)))?,
+        };
+        if sent.is_ok() && self.coordinators.len() < COORDINATORS_MAX {
+            self.coordinators.insert(group.into(), node);
+        }
+        sent
     }
 
     /// Returns the node ID of a transactional ID's coordinator.

@@ -7,6 +7,7 @@ use std::time::Duration;
 use super::Client;
 use super::classic_member::{ClassicMember, HEARTBEAT_INTERVAL, millis};
 use super::error::ClientError;
+use super::group_offsets::CommittedOffset;
 use crate::broker::group::remote::kafka_member::{Beat, MemberSettings};
 use crate::common::config::Assignor;
 use crate::common::sorted::{CompactSort, SortedMap};
@@ -134,7 +135,8 @@ impl Client {
     pub(crate) fn heartbeat(&mut self, member: &mut Member) -> Result<Beat, ClientError> {
         use error_code::{GROUP_ID_NOT_FOUND, INCONSISTENT_GROUP_PROTOCOL, UNSUPPORTED_VERSION};
         if member.classic.is_none() {
-            let outcome = self.consumer_beat(member);
+            let group = member.group.clone();
+            let outcome = self.with_coordinator(&group, |client, node| client.consumer_beat(node, member));
             // Kafka answers GROUP_ID_NOT_FOUND if it cannot convert a group that has classic members.
             let code = outcome.as_ref().err().and_then(ClientError::code).filter(|_| member.epoch == 0);
             if !matches!(code, Some(UNSUPPORTED_VERSION | GROUP_ID_NOT_FOUND | INCONSISTENT_GROUP_PROTOCOL)) {
@@ -148,14 +150,15 @@ impl Client {
         }
         let classic = member.classic.get_or_insert_default();
         let (settings, may_join) = (member.settings.as_ref(), member.in_use.is_empty());
-        let beat = self.classic_beat(&member.group, &member.topics, settings, may_join, classic)?;
+        let beat = self.with_coordinator(&member.group, |client, node| {
+            client.classic_beat(node, &member.group, &member.topics, settings, may_join, classic)
+        })?;
         let is_due = may_join && (classic.generation.is_none() || classic.must_rejoin);
         member.interval = if is_due { Duration::ZERO } else { HEARTBEAT_INTERVAL };
         Ok(beat)
     }
 
-    fn consumer_beat(&mut self, member: &mut Member) -> Result<Beat, ClientError> {
-        let node = self.coordinator(&member.group)?;
+    fn consumer_beat(&mut self, node: i32, member: &mut Member) -> Result<Beat, ClientError> {
         let mut names: SortedMap<TopicId, TopicName> = SortedMap::new();
         for topic in &member.topics {
             match self.topic_metadata(topic) {
@@ -242,17 +245,12 @@ impl Client {
     /// # Errors
     /// [`ClientError`].
     pub fn commit(&mut self, member: &Member, places: &[(TopicPartition, Offset)]) -> Result<(), ClientError> {
-        self.commit_with_metadata(member, places, "")
+        self.commit_offsets(member, &CommittedOffset::all(places, ""))
     }
 
-    /// Commits offsets like [`commit`](Self::commit), each with the text `metadata`.
-    pub(crate) fn commit_with_metadata(
-        &mut self,
-        member: &Member,
-        places: &[(TopicPartition, Offset)],
-        metadata: &str,
-    ) -> Result<(), ClientError> {
-        self.commit_as(&member.group, member.identity(), places, metadata)
+    /// Commits offsets like [`commit`](Self::commit), with their leader epochs and metadata.
+    pub(crate) fn commit_offsets(&mut self, member: &Member, offsets: &[CommittedOffset]) -> Result<(), ClientError> {
+        self.commit_as(&member.group, member.identity(), offsets)
     }
 
     /// Leaves the group, so that the member's partitions are reassigned immediately.

@@ -12,7 +12,7 @@ mod isolation;
 pub(crate) mod topics;
 mod topic_settings;
 mod groups;
-mod group_offsets;
+pub(crate) mod group_offsets;
 pub(crate) mod transaction;
 mod transaction_admin;
 pub(crate) mod send_queue;
@@ -35,6 +35,8 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use crate::common::sorted::{Entry, SortedMap, SortedSet};
+use crate::net::security::random::random;
+use crate::remote::client::sasl::Credentials;
 
 #[cfg(feature = "kafka")]
 pub use crate::admin::queues::directory::{StoredGroups, StoredPosition};
@@ -94,7 +96,7 @@ pub(crate) struct Ticket {
 pub struct Client {
     dial: Dial,
     /// The SASL credentials, if the broker requires a login.
-    login: Option<Login>,
+    login: Option<Credentials>,
     client_id: String,
     /// How long the client waits for a response.
     timeout: Duration,
@@ -111,8 +113,10 @@ pub struct Client {
     links: SortedMap<String, (u64, BrokerConnection)>,
     links_opened: u64,
     topics: SortedMap<TopicName, CachedTopic>,
+    /// The coordinators whose last request has succeeded, by group.
+    coordinators: SortedMap<String, i32>,
     /// The number of record lists that this client has assigned to partitions. Records without a key go to this count
-    /// modulo the partition count, so successive sends rotate through the partitions.
+    /// modulo the partition count, so successive sends rotate through the partitions. It starts at a random number.
     sent: u32,
     /// The producer behind [`send`](Self::send). A record's tag is its index in the caller's list.
     producer: Option<Producer<usize>>,
@@ -144,7 +148,14 @@ impl Client {
         dial: Dial,
         login: Option<Login>,
     ) -> Result<Self, ClientError> {
-        Self::connect_to(ExpectedCluster::default(), client_id, timeout, addresses, dial, login)
+        Self::connect_to(
+            ExpectedCluster::default(),
+            client_id,
+            timeout,
+            addresses,
+            dial,
+            login.map(Credentials::Password),
+        )
     }
 
     /// Connects like [`connect_as`](Self::connect_as). The client checks the cluster ID once on each connection, before
@@ -155,7 +166,7 @@ impl Client {
         timeout: Duration,
         addresses: Vec<String>,
         dial: Dial,
-        login: Option<Login>,
+        login: Option<Credentials>,
     ) -> Result<Self, ClientError> {
         let mut client = Self {
             dial,
@@ -171,7 +182,8 @@ impl Client {
             links: SortedMap::new(),
             links_opened: 0,
             topics: SortedMap::new(),
-            sent: 0,
+            coordinators: SortedMap::new(),
+            sent: random().map_or(0, u32::from_ne_bytes),
             producer: None,
             is_cluster: false,
             isolation_level: IsolationLevel::default(),
@@ -226,6 +238,7 @@ impl Client {
     /// node, if there is one. That node can come from the cluster's metadata instead of the bootstrap list.
     pub fn look_elsewhere(&mut self) {
         self.forget_leaders();
+        self.coordinators.clear();
         // A standalone broker's advertised address may be unreachable from here.
         let others = self.nodes.values().filter(|_| self.nodes.len() > 1);
         let mut known = Vec::from_iter(SortedSet::from_iter(others.chain(&self.seeds).chain([&self.seed]).cloned()));
@@ -279,7 +292,14 @@ impl Client {
         node: Option<i32>,
         exchange: impl FnOnce(&mut BrokerConnection) -> Result<T, ClientError>,
     ) -> Result<T, ClientError> {
-        let address = self.address_of(node).to_owned();
+        self.with_link_at(self.address_of(node).to_owned(), exchange)
+    }
+
+    fn with_link_at<T>(
+        &mut self,
+        address: String,
+        exchange: impl FnOnce(&mut BrokerConnection) -> Result<T, ClientError>,
+    ) -> Result<T, ClientError> {
         let (number, mut link) = match self.links.remove(&address) {
             Some(open) => open,
             None => {
@@ -306,7 +326,18 @@ impl Client {
         request: &Q,
         highest: i16,
     ) -> Result<RawResponse, ClientError> {
-        self.with_link(node, |link| {
+        let address = self.address_of(node).to_owned();
+        self.request_at(&address, request, highest)
+    }
+
+    /// Sends a request like [`request`](Self::request), to the node at `address`.
+    pub(crate) fn request_at<'a, Q: Message<'a>>(
+        &mut self,
+        address: &str,
+        request: &Q,
+        highest: i16,
+    ) -> Result<RawResponse, ClientError> {
+        self.with_link_at(address.into(), |link| {
             let answer = link.request(request, highest);
             link.explain_first(answer)
         })

@@ -24,7 +24,7 @@ use crate::wire::protocol::messages::produce::{
 const REQUEST_BYTES: usize = BATCH_BYTES;
 /// The largest batch for a topic whose `max.message.bytes` is unknown. A broker with Kafka's default
 /// `socket.request.max.bytes` closes the connection without an error code if a request exceeds 100 MiB.
-const BATCH_BYTES_MAX: usize = 98 << 20;
+pub(crate) const BATCH_BYTES_MAX: usize = 98 << 20;
 /// The first version of Produce that has the error `INVALID_RECORD`. Earlier brokers answer `CORRUPT_MESSAGE` to a record
 /// without a key for a compacted topic.
 const INVALID_RECORD_FROM: i16 = 8;

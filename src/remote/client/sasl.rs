@@ -1,6 +1,9 @@
-//! The client side of SASL authentication, with SCRAM or PLAIN.
+//! The client side of SASL authentication, with SCRAM, PLAIN or OAUTHBEARER.
 
 use std::fmt;
+use std::io;
+use std::panic::{AssertUnwindSafe, catch_unwind};
+use std::sync::Arc;
 use std::time::Duration;
 
 use base64::Engine;
@@ -38,12 +41,38 @@ impl fmt::Debug for Login {
     }
 }
 
+/// A function that returns a current bearer token, or the text of its error.
+pub(crate) type TokenSource = Arc<dyn Fn() -> Result<String, String> + Send + Sync>;
+
+/// What a client proves its identity with.
+#[derive(Clone)]
+pub(crate) enum Credentials {
+    Password(Login),
+    Token(TokenSource),
+}
+
+impl Credentials {
+    /// Returns whether an observer of an unencrypted connection could use them.
+    pub(crate) fn are_readable(&self) -> bool {
+        !matches!(self, Self::Password(login) if login.mechanism.scram_hash().is_some())
+    }
+}
+
+impl fmt::Debug for Credentials {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Password(login) => login.fmt(f),
+            Self::Token(_) => f.write_str("Token"),
+        }
+    }
+}
+
 impl BrokerConnection {
     /// Logs in or re-authenticates, if that is due.
     ///
     /// # Errors
     /// [`ClientError`]. The connection is unusable afterwards.
-    pub(super) fn authenticate(&mut self, login: Option<&Login>) -> Result<(), ClientError> {
+    pub(super) fn authenticate(&mut self, login: Option<&Credentials>) -> Result<(), ClientError> {
         let is_in = match self.access {
             Access::Untried => false,
             Access::Answered => true,
@@ -68,8 +97,11 @@ impl BrokerConnection {
     ///
     /// # Errors
     /// [`ClientError`]. The connection is unusable afterwards.
-    fn log_in(&mut self, login: &Login) -> Result<Deadline, ClientError> {
-        let mechanism = login.mechanism.as_str();
+    fn log_in(&mut self, credentials: &Credentials) -> Result<Deadline, ClientError> {
+        let mechanism = match credentials {
+            Credentials::Password(login) => login.mechanism.as_str(),
+            Credentials::Token(_) => "OAUTHBEARER",
+        };
         let answer = self.request(&SaslHandshakeRequest { mechanism: mechanism.into(), ..Default::default() }, 1)?;
         let response: SaslHandshakeResponse<'_> = answer.read()?;
         match response.error_code {
@@ -79,32 +111,62 @@ impl BrokerConnection {
             }
             code => ClientError::check(code, None, || format!("logging in with {mechanism}"))?,
         }
-        let lifetime = match login.mechanism.scram_hash() {
-            None => self.send_token(login, &format!("\0{}\0{}", login.user, login.password))?.1,
-            Some(hash) => {
-                let random = random::<NONCE_LEN>().map_err(|error| answer.unexpected(error.to_string()))?;
-                let first = client::first(&login.user, &STANDARD_NO_PAD.encode(random));
-                let (theirs, _) = self.send_token(login, &first)?;
-                let proof = client::last(hash, login.password.as_bytes(), &first, &theirs);
-                let proof = proof.ok_or_else(|| answer.unexpected(format!("invalid {mechanism} challenge")))?;
-                let (theirs, lifetime) = self.send_token(login, &proof.message)?;
-                if theirs != proof.expected {
-                    return Err(answer.unexpected("invalid SCRAM server signature; the peer may be an impostor".into()));
-                }
-                lifetime
-            }
+        let lifetime = match credentials {
+            Credentials::Password(login) => self.send_password(login)?,
+            Credentials::Token(source) => self.send_bearer_token(source)?,
         };
         // Re-authenticate 10% early, because the broker closes the connection at the first request after expiry.
         Ok(lifetime.map_or(Deadline::never(), |lifetime| Deadline::after(lifetime - lifetime / 10)))
     }
 
+    /// Runs the exchange of PLAIN or SCRAM, and returns the time for which the login stays valid.
+    fn send_password(&mut self, login: &Login) -> Result<Option<Duration>, ClientError> {
+        let (who, address) = (format!("as {}", login.user), self.address.clone());
+        let unexpected = |what: String| ClientError::Strange { address: address.clone(), what };
+        let Some(hash) = login.mechanism.scram_hash() else {
+            return Ok(self.send_token(&who, &format!("\0{}\0{}", login.user, login.password))?.1);
+        };
+        let random = random::<NONCE_LEN>().map_err(|error| unexpected(error.to_string()))?;
+        let first = client::first(&login.user, &STANDARD_NO_PAD.encode(random));
+        let (theirs, _) = self.send_token(&who, &first)?;
+        let proof = client::last(hash, login.password.as_bytes(), &first, &theirs);
+        let proof = proof.ok_or_else(|| unexpected(format!("invalid {} challenge", login.mechanism)))?;
+        let (theirs, lifetime) = self.send_token(&who, &proof.message)?;
+        if theirs != proof.expected {
+            return Err(unexpected("invalid SCRAM server signature; the peer may be an impostor".into()));
+        }
+        Ok(lifetime)
+    }
+
+    /// Runs the exchange of OAUTHBEARER (RFC 7628), and returns the time for which the login stays valid.
+    fn send_bearer_token(&mut self, source: &TokenSource) -> Result<Option<Duration>, ClientError> {
+        const WHO: &str = "with a token";
+        let refusal = |reason: &str| {
+            ClientError::refused(error_code::SASL_AUTHENTICATION_FAILED, Some(reason), format!("logging in {WHO}"))
+        };
+        // The issuer of the tokens may have an outage, so its error is retried like that of a connection.
+        let token =
+            catch_unwind(AssertUnwindSafe(|| source())).map_err(|_| refusal("the token callback has panicked"))?;
+        let failure = |error| io::Error::other(format!("the token callback has failed: {error}"));
+        let token = token.map_err(|error| ClientError::io(&self.address, failure(error)))?;
+        let token = token.trim();
+        if token.is_empty() || !token.bytes().all(|byte| byte.is_ascii_graphic()) {
+            return Err(refusal("the token is empty, or has spaces or characters that are not printable ASCII"));
+        }
+        match self.send_token(WHO, &format!("n,,\x01auth=Bearer {token}\x01\x01"))? {
+            (challenge, lifetime) if challenge.is_empty() => Ok(lifetime),
+            // A challenge describes why the token is rejected.
+            (challenge, _) => Err(refusal(&format!("the broker has rejected it: {}", challenge.escape_debug()))),
+        }
+    }
+
     /// Sends one message of the SASL exchange in a SaslAuthenticate request. Returns the broker's reply, and the time
     /// for which the login stays valid, if the broker limits it.
-    fn send_token(&mut self, login: &Login, token: &str) -> Result<(String, Option<Duration>), ClientError> {
+    fn send_token(&mut self, who: &str, token: &str) -> Result<(String, Option<Duration>), ClientError> {
         let request = SaslAuthenticateRequest { auth_bytes: token.as_bytes().into(), ..Default::default() };
         let answer = self.request(&request, 2)?;
         let response: SaslAuthenticateResponse<'_> = answer.read()?;
-        let what = || format!("logging in as {}", login.user);
+        let what = || format!("logging in {who}");
         ClientError::check(response.error_code, response.error_message.as_deref(), what)?;
         let lifetime = u64::try_from(response.session_lifetime_ms).ok().filter(|ms| *ms > 0);
         let theirs =

@@ -144,7 +144,10 @@ impl Client {
                 ..Default::default()
             });
         }
-        self.alter_users(&AlterUserScramCredentialsRequest { upsertions, ..Default::default() })
+        let per_request = self.mechanisms_per_request()?;
+        upsertions.chunks(per_request).try_for_each(|some| {
+            self.alter_users(&AlterUserScramCredentialsRequest { upsertions: some.to_vec(), ..Default::default() })
+        })
     }
 
     /// Removes a user, and returns `false` if there is no such user.
@@ -160,9 +163,15 @@ impl Client {
             mechanism: hash.number().cast_signed(),
             ..Default::default()
         };
-        let deletions = hashes.map(deletion).collect();
-        self.alter_users(&AlterUserScramCredentialsRequest { deletions, ..Default::default() })?;
+        for some in Vec::from_iter(hashes.map(deletion)).chunks(self.mechanisms_per_request()?) {
+            self.alter_users(&AlterUserScramCredentialsRequest { deletions: some.to_vec(), ..Default::default() })?;
+        }
         Ok(true)
+    }
+
+    /// Kafka refuses a request that names a user twice (KIP-554). Headwater changes all mechanisms atomically.
+    fn mechanisms_per_request(&mut self) -> Result<usize, ClientError> {
+        Ok(if self.is_headwater()? { ScramHash::ALL.len() } else { 1 })
     }
 
     fn alter_users(&mut self, request: &AlterUserScramCredentialsRequest<'_>) -> Result<(), ClientError> {

@@ -11,6 +11,7 @@ use crate::platform::time::Deadline;
 use crate::queue::store::job_record::JobRecord;
 use crate::queue::store::job_store::encode_copy;
 use crate::wire::protocol::error_code;
+use crate::wire::protocol::fetch_session::next_epoch;
 use crate::wire::protocol::messages::configs::{
     IncrementalAlterConfigsRequest, IncrementalAlterConfigsResource, IncrementalAlterConfigsResponse,
     IncrementalAlterableConfig,
@@ -366,10 +367,6 @@ impl ShareMember {
 
 fn millis(ms: i32) -> Duration {
     Duration::from_millis(u64::try_from(ms).unwrap_or(0))
-}
-
-fn next_epoch(epoch: i32) -> i32 {
-    epoch.checked_add(1).unwrap_or(1)
 }
 
 fn batch(first_offset: i64, last_offset: i64, kind: Acknowledge) -> AcknowledgementBatch<'static> {

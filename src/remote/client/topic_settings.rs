@@ -62,27 +62,35 @@ impl Client {
     /// # Errors
     /// [`ClientError`].
     pub fn describe_settings(&mut self, topic: &str) -> Result<Vec<TopicSetting>, ClientError> {
-        let resource = DescribeConfigsResource {
+        self.describe_each(&[topic])?.remove(0)
+    }
+
+    /// Describes the settings of several topics with one request, and returns a result for each.
+    pub(crate) fn describe_each(
+        &mut self,
+        topics: &[&str],
+    ) -> Result<Vec<Result<Vec<TopicSetting>, ClientError>>, ClientError> {
+        let resource = |topic: &&str| DescribeConfigsResource {
             resource_type: TOPIC,
-            resource_name: topic.into(),
+            resource_name: (*topic).to_owned().into(),
             configuration_keys: None,
             ..Default::default()
         };
-        let request = DescribeConfigsRequest { resources: vec![resource], ..Default::default() };
+        let request = DescribeConfigsRequest { resources: topics.iter().map(resource).collect(), ..Default::default() };
         let answer = self.request(None, &request, 4)?;
         let response: DescribeConfigsResponse<'_> = answer.read()?;
-        let mut settings = Vec::new();
-        for described in response.results {
-            let reason = described.error_message.as_deref();
-            ClientError::check(described.error_code, reason, || format!("topic {topic}"))?;
-            let entry = |config: DescribeConfigsResourceResult<'_>| TopicSetting {
-                name: config.name.into_owned(),
-                value: config.value.map_or_else(String::new, Cow::into_owned),
-                is_own: config.config_source == SET_ON_TOPIC,
-            };
-            settings.extend(described.configs.into_iter().map(entry));
-        }
-        Ok(settings)
+        let results = SortedMap::from_iter(response.results.iter().map(|it| (&*it.resource_name, it)));
+        let entry = |config: &DescribeConfigsResourceResult<'_>| TopicSetting {
+            name: config.name.to_string(),
+            value: config.value.clone().map_or_else(String::new, Cow::into_owned),
+            is_own: config.config_source == SET_ON_TOPIC,
+        };
+        let settings = |topic: &&str| {
+            let described = results.get(topic).ok_or_else(|| answer.unexpected(format!("no settings for {topic}")))?;
+            ClientError::check(described.error_code, described.error_message.as_deref(), || format!("topic {topic}"))?;
+            Ok(described.configs.iter().map(entry).collect())
+        };
+        Ok(topics.iter().map(settings).collect())
     }
 
     /// Changes some of a topic's settings.

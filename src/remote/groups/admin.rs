@@ -10,6 +10,7 @@ use crate::common::config::Start;
 use crate::common::error::{Error, Result};
 use crate::common::sorted::{SortedMap, SortedSet};
 use crate::common::types::{Offset, Timestamp, TopicName, TopicPartition};
+use crate::remote::client::group_offsets::CommittedOffset;
 use crate::remote::client::{Client, ClientError};
 use crate::remote::connector::Connector;
 use crate::wire::protocol::error_code;
@@ -48,22 +49,32 @@ impl GroupAdmin {
     /// Returns the group's offsets, and its lag in the partitions that have no commit.
     fn offsets_and_lag(&self, client: &mut Client, group: &str) -> Result<(Vec<GroupOffset>, u64), ClientError> {
         let committed: Vec<_> = match client.share_offsets(group).or_else(none_if_unsupported)? {
-            Some(offsets) => offsets.into_iter().map(|it| (it.partition, it.start, String::new(), it.lag)).collect(),
-            None => {
-                let committed = client.committed_with_metadata(group, None)?.into_iter();
-                committed.map(|(partition, offset, metadata)| (partition, offset, metadata, None)).collect()
-            }
+            Some(offsets) => offsets
+                .into_iter()
+                .map(|it| {
+                    (
+                        CommittedOffset {
+                            partition: it.partition,
+                            offset: it.start,
+                            leader_epoch: None,
+                            metadata: String::new(),
+                        },
+                        it.lag,
+                    )
+                })
+                .collect(),
+            None => client.fetch_offsets(group, None)?.into_iter().map(|committed| (committed, None)).collect(),
         };
         let mut logs = SortedMap::new();
-        for topic in SortedSet::from_iter(committed.iter().map(|(partition, ..)| &partition.topic)) {
+        for topic in SortedSet::from_iter(committed.iter().map(|(it, _)| &it.partition.topic)) {
             logs.extend(log_ranges(client, topic)?);
         }
         let mut counted = self.counted_lags(client, group)?;
-        let offset = |(partition, offset, metadata, lag): (TopicPartition, Offset, String, Option<u64>)| {
+        let offset = |(CommittedOffset { partition, offset, leader_epoch, metadata }, lag): (_, Option<u64>)| {
             let log: Range<Offset> = logs.remove(&partition)?;
             let at = PartitionProgress::at_leader(&partition, Some(offset), log.clone(), counted.remove(&partition));
             let lag = lag.filter(|_| !at.is_beyond_end).unwrap_or(at.lag);
-            Some(GroupOffset { partition, offset, leader_epoch: None, metadata, committed_at: Timestamp(0), log, lag })
+            Some(GroupOffset { partition, offset, leader_epoch, metadata, committed_at: Timestamp(0), log, lag })
         };
         let offsets = committed.into_iter().filter_map(offset).collect();
         let mut uncommitted = 0;

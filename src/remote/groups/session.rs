@@ -19,13 +19,15 @@ use crate::broker::partition::atomic_batch::PartitionBatch;
 use crate::broker::topic::registry::Registry;
 use crate::common::error::{Error, Result};
 use crate::common::sorted::{CompactSort, SortedMap, SortedSet};
-use crate::common::types::{Offset, TopicId, TopicIdPartition, TopicName, TopicPartition};
+use crate::common::types::{TopicId, TopicIdPartition, TopicName, TopicPartition};
+use crate::log::epoch_history::EpochHistory;
 use crate::platform::sync::plain::Mutex;
 use crate::platform::time::Deadline;
 use crate::remote::client::error::MEMBERSHIP_ERRORS;
+use crate::remote::client::group_offsets::CommittedOffset;
 use crate::remote::client::{Client, ClientError, Member};
 use crate::remote::connector::{Connector, Target};
-use crate::remote::topics::TopicMirror;
+use crate::remote::topics::{Scope, TopicMirror};
 use crate::wire::native::NativeRequest;
 use crate::wire::native::groups::GroupRequest;
 use crate::wire::native::producers::{AtomicCommit, ProducerRequest};
@@ -135,6 +137,8 @@ struct Session<'a> {
     target: Option<Vec<TopicPartition>>,
     /// The partitions that the consumer has been given and has not released.
     owned: SortedMap<TopicIdPartition, TopicPartition>,
+    /// The leader epochs of the consumer's positions in those partitions.
+    epochs: SortedMap<TopicIdPartition, Arc<EpochHistory>>,
     /// The owned partitions that the consumer has been told to release, each with its deadline.
     revoking: SortedMap<TopicIdPartition, Deadline>,
     /// The number of responses that the consumer has been given.
@@ -171,6 +175,7 @@ impl<'a> Session<'a> {
             topics: SortedMap::new(),
             target: None,
             owned: SortedMap::new(),
+            epochs: SortedMap::new(),
             revoking: SortedMap::new(),
             responses: 0,
             done: 0,
@@ -316,17 +321,24 @@ impl<'a> Session<'a> {
             |counts: &SortedMap<_, _>, (topic, at): &TopicIdPartition| counts.get(topic).is_some_and(|it| at < it);
         let mut counts = partition_counts()?;
         if !new.keys().all(|place| is_in(&counts, place)) {
-            self.context.mirror.refresh()?;
+            self.context.mirror.refresh(Scope::Open)?;
             counts = partition_counts()?;
             new.retain(|place, _| is_in(&counts, place));
         }
         let (group, mut names) = (&self.mailbox.group, Vec::from_iter(new.values().cloned()));
         names.compact_sort();
-        let committed = self.request(|client, _| client.committed_in(group, &names))?;
-        let committed = SortedMap::from_iter(committed.map_err(|error| self.error(error))?);
+        let committed = self.request(|client, _| client.fetch_offsets(group, Some(&names)))?;
+        let committed = committed.map_err(|error| self.error(error))?;
+        let committed = SortedMap::from_iter(committed.iter().map(|it| (&it.partition, it)));
+        for (place, name) in &new {
+            let epochs = Arc::new(EpochHistory::default());
+            committed.get(&name).inspect(|committed| epochs.restart(committed.offset, committed.leader_epoch));
+            self.mailbox.share_epochs(*place, &epochs);
+            self.epochs.insert(*place, epochs);
+        }
         let granted = new.iter().map(|(place, name)| Granted {
             place: *place,
-            committed: committed.get(name).copied(),
+            committed: committed.get(&name).map(|committed| committed.offset),
             start_offset: None,
             metadata: String::new(),
         });
@@ -358,6 +370,7 @@ impl<'a> Session<'a> {
                 }
                 MemberOp::Release(places) => {
                     places.iter().for_each(|place| _ = (self.owned.remove(place), self.revoking.remove(place)));
+                    self.epochs.retain(|place, _| self.owned.contains_key(place));
                     self.expect_rebalance();
                     None
                 }
@@ -408,14 +421,18 @@ impl<'a> Session<'a> {
     /// Commits the offsets of the partitions that the member owns. The outer error ends the membership, and the inner
     /// one fails only this commit.
     fn commit(&mut self, commits: &[Commit], metadata: &str) -> Result<Result<()>> {
-        let named = |commit: &Commit| Some((self.owned.get(&(commit.topic, commit.partition))?.clone(), commit.offset));
-        let offsets: Vec<(TopicPartition, Offset)> = commits.iter().filter_map(named).collect();
+        let named = |&Commit { topic, partition, offset }: &Commit| {
+            let leader_epoch = self.epochs.get(&(topic, partition)).and_then(|epochs| epochs.epoch_at(offset));
+            let partition = self.owned.get(&(topic, partition))?.clone();
+            Some(CommittedOffset { partition, offset, leader_epoch, metadata: metadata.into() })
+        };
+        let offsets: Vec<_> = commits.iter().filter_map(named).collect();
         let rejection = commits.iter().filter(|commit| named(commit).is_none()).find_map(|it| self.revoked(it));
         if offsets.is_empty() {
             return Ok(rejection.map_or(Ok(()), Err));
         }
         for _ in 0..COMMIT_ATTEMPTS {
-            match self.request(|client, member| client.commit_with_metadata(member, &offsets, metadata))? {
+            match self.request(|client, member| client.commit_offsets(member, &offsets))? {
                 // A heartbeat either brings the current epoch, or shows that the membership has ended.
                 Err(error) if is_about_membership(&error) => self.heartbeat()?,
                 // A deleted topic needs no commit, and the other offsets have been stored.
@@ -425,7 +442,7 @@ impl<'a> Session<'a> {
                 _ => return Ok(rejection.map_or(Ok(()), Err)),
             }
         }
-        Ok(Err(Error::Revoked { group: self.mailbox.group.clone(), partition: offsets[0].0.clone() }))
+        Ok(Err(Error::Revoked { group: self.mailbox.group.clone(), partition: offsets[0].partition.clone() }))
     }
 
     /// Commits offsets and appends `batches` atomically. The request is sent only once, because it is not idempotent.

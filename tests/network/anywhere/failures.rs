@@ -227,7 +227,7 @@ fn handle_does_not_follow_its_address_into_another_cluster() -> Result<()> {
 
 #[test]
 fn client_outlives_its_only_seed() -> Result<()> {
-    let Site { broker, server, mut nodes } = Site::cluster();
+    let Site { broker, server, mut nodes, .. } = Site::cluster();
     let topic = broker.topic("t").partitions(6).create()?;
     let (mut producer, mut consumer) = (topic.producer()?, reader(&topic));
     let mut round = |numbers| -> Result<()> {

@@ -1,15 +1,21 @@
 //! One suite of API tests that runs against an embedded broker, a remote single broker and a remote cluster of three
 //! nodes. Its basic part also runs against librdkafka's mock cluster.
 //!
+//! To run it against a Kafka cluster, set `HEADWATER_KAFKA` to the comma-separated addresses of its plaintext listeners, and run
+//! `cargo test --features network --test network ::kafka -- --ignored`. **Each test deletes all topics and groups there.** The
+//! cluster must therefore have no topics at first. A test that needs Headwater ends at that point, and says so.
+//!
 //! A test is a function that takes a [`Site`]. Listing it in `anywhere!` makes one test for each kind of site.
 
+use std::net::{SocketAddr, ToSocketAddrs};
+use std::sync::{Condvar, Mutex};
 use std::time::Duration;
 
 use headwater::{Broker, Consumer, Listener};
 
-use crate::support::TEST_TIMEOUT;
+use crate::support::{TEST_TIMEOUT, wait_until};
 
-/// Defines the tests `embedded`, `single` and `cluster` for each function.
+/// Defines the tests `embedded`, `single`, `cluster` and `kafka` for each function.
 macro_rules! anywhere {
     ($($test:ident),* $(,)?) => {$(
         mod $test {
@@ -29,16 +35,26 @@ macro_rules! anywhere {
             fn cluster() -> anyhow::Result<()> {
                 super::$test(&Site::cluster())
             }
+
+            #[test]
+            #[ignore = "needs HEADWATER_KAFKA"]
+            fn kafka() -> anyhow::Result<()> {
+                crate::anywhere::on_kafka(stringify!($test), super::$test)
+            }
         }
     )*};
 }
 
 mod admin;
 mod basic;
+mod differential;
 mod failures;
 mod groups;
 mod mock;
+mod other_broker;
+mod positions;
 mod producers;
+mod proxy;
 mod queue_failures;
 mod queues;
 mod security;
@@ -51,12 +67,77 @@ pub(crate) struct Site {
     /// The broker that has the data, or the first node.
     pub(crate) server: Broker,
     pub(crate) nodes: Vec<(Listener, Broker)>,
+    /// The addresses of the listeners, if the site is remote.
+    pub(crate) addresses: Vec<SocketAddr>,
+    /// Set if the site is a Kafka cluster, which one test uses at a time.
+    kafka: Option<KafkaTurn>,
+}
+
+/// Whether a test is using the Kafka cluster.
+static IS_KAFKA_IN_USE: (Mutex<bool>, Condvar) = (Mutex::new(false), Condvar::new());
+
+/// The right to use the Kafka cluster. Unlike a `MutexGuard`, it can move to another thread.
+struct KafkaTurn;
+
+impl KafkaTurn {
+    fn wait() -> Self {
+        let (is_in_use, released) = &IS_KAFKA_IN_USE;
+        *released.wait_while(is_in_use.lock().expect("not poisoned"), |is_in_use| *is_in_use).expect("not poisoned") =
+            true;
+        Self
+    }
+}
+
+impl Drop for KafkaTurn {
+    fn drop(&mut self) {
+        *IS_KAFKA_IN_USE.0.lock().expect("not poisoned") = false;
+        IS_KAFKA_IN_USE.1.notify_one();
+    }
+}
+
+/// The topic that marks a Kafka cluster as one whose contents the tests may delete.
+const SCRATCH_MARKER: &str = "headwater-test-cluster";
+
+/// Runs a test against Kafka, as far as it does not need Headwater.
+#[expect(clippy::print_stdout, reason = "the test's output")]
+fn on_kafka(name: &str, test: fn(&Site) -> anyhow::Result<()>) -> anyhow::Result<()> {
+    let Some(site) = Site::kafka() else { return Ok(()) };
+    match test(&site) {
+        Err(error) if matches!(error.downcast_ref(), Some(headwater::Error::Unsupported { .. })) => {
+            println!("{name} ends early: {error}");
+            Ok(())
+        }
+        outcome => outcome,
+    }
 }
 
 impl Site {
     pub(crate) fn embedded() -> Self {
         let broker = Broker::in_memory().expect("a broker");
-        Self { server: broker.clone(), broker, nodes: Vec::new() }
+        Self { server: broker.clone(), broker, nodes: Vec::new(), addresses: Vec::new(), kafka: None }
+    }
+
+    /// Returns the emptied Kafka cluster that `HEADWATER_KAFKA` names, if that is set.
+    pub(crate) fn kafka() -> Option<Self> {
+        let seeds = std::env::var("HEADWATER_KAFKA").ok()?;
+        let addresses = Vec::from_iter(
+            seeds.split(',').map(|seed| seed.to_socket_addrs().expect("an address").next().expect("a host")),
+        );
+        let kafka = Some(KafkaTurn::wait());
+        let [broker, server] = [0; 2].map(|_| connect_to(addresses[0], TEST_TIMEOUT));
+        let mut topics = server.try_topics().expect("the topics");
+        let is_scratch = topics.is_empty() || topics.extract_if(.., |name| name.as_str() == SCRATCH_MARKER).count() > 0;
+        assert!(is_scratch, "the tests would delete the topics of this cluster; give one without topics");
+        server.topic(SCRATCH_MARKER).open_or_create().expect("the marker");
+        topics.iter().for_each(|name| drop(server.delete_topic(name.as_str())));
+        wait_until("the groups to be deleted", || {
+            server
+                .groups()
+                .is_ok_and(|groups| groups.iter().filter(|it| server.group(&it.group).delete().is_err()).count() == 0)
+        });
+        let is_empty = |address: &SocketAddr| connect_to(*address, TEST_TIMEOUT).topics().len() == 1;
+        wait_until("the topics to be deleted", || addresses.iter().all(is_empty));
+        Some(Self { broker, server: connect_to(addresses[0], TEST_TIMEOUT), nodes: Vec::new(), addresses, kafka })
     }
 
     pub(crate) fn single() -> Self {
@@ -71,20 +152,31 @@ impl Site {
     }
 
     fn remote(nodes: Vec<(Listener, Broker)>) -> Self {
-        Self { broker: connect(&nodes[0].0), server: nodes[0].1.clone(), nodes }
+        let addresses = nodes.iter().map(|(listener, _)| listener.addr()).collect();
+        Self { broker: connect(&nodes[0].0), server: nodes[0].1.clone(), nodes, addresses, kafka: None }
     }
 
     /// Returns a second handle, which has connections of its own if the site is remote.
     pub(crate) fn connect(&self) -> Broker {
-        self.nodes.last().map_or_else(|| self.broker.clone(), |(listener, _)| connect(listener))
+        self.addresses.last().map_or_else(|| self.broker.clone(), |address| connect_to(*address, TEST_TIMEOUT))
+    }
+
+    /// Returns the addresses for a Kafka client. An embedded broker gets a listener, which the caller must keep.
+    pub(crate) fn ports(&self) -> headwater::Result<(Vec<SocketAddr>, Option<Listener>)> {
+        let own = if self.is_remote() { None } else { Some(self.server.listen("127.0.0.1:0")?) };
+        Ok((self.addresses.iter().copied().chain(own.as_ref().map(Listener::addr)).collect(), own))
+    }
+
+    pub(crate) fn is_kafka(&self) -> bool {
+        self.kafka.is_some()
     }
 
     pub(crate) fn is_remote(&self) -> bool {
-        !self.nodes.is_empty()
+        !self.addresses.is_empty()
     }
 
     pub(crate) fn is_cluster(&self) -> bool {
-        self.nodes.len() > 1
+        self.addresses.len() > 1
     }
 }
 
@@ -93,7 +185,11 @@ pub(crate) fn connect(listener: &Listener) -> Broker {
 }
 
 pub(crate) fn connect_within(listener: &Listener, timeout: Duration) -> Broker {
-    Broker::connect([listener.addr().to_string()]).insecure().request_timeout(timeout).open().expect("connected")
+    connect_to(listener.addr(), timeout)
+}
+
+fn connect_to(address: SocketAddr, timeout: Duration) -> Broker {
+    Broker::connect([address.to_string()]).insecure().request_timeout(timeout).open().expect("connected")
 }
 
 /// Waits for at least `count` records, and returns their values.

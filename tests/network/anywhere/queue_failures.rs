@@ -1,9 +1,8 @@
 //! What only a remote queue meets: broken connections, restarts, lost nodes, ACLs, and brokers other than Headwater.
 
 use std::collections::BTreeSet;
-use std::io::{Read, Write};
-use std::net::{Shutdown, SocketAddr, TcpListener, TcpStream};
-use std::sync::{Arc, Mutex};
+use std::net::{Shutdown, SocketAddr};
+use std::sync::Mutex;
 use std::thread;
 use std::time::Duration;
 
@@ -14,6 +13,7 @@ use headwater::{
     Record, Resource, Sasl, StopHandle,
 };
 
+use super::proxy::Proxy;
 use super::queues::StopOnDrop;
 use crate::ports::addresses;
 use crate::support::{TEST_TIMEOUT, wait_until};
@@ -38,97 +38,6 @@ fn take(queue: &Queue) -> Result<Delivery> {
 
 fn kind<T>(result: headwater::Result<T>) -> &'static str {
     result.map_or_else(|error| error.kind(), |_| "ok")
-}
-
-/// A proxy in front of a listener, through which a test breaks connections.
-struct Proxy {
-    address: SocketAddr,
-    state: Arc<Mutex<ProxyState>>,
-}
-
-#[derive(Default)]
-struct ProxyState {
-    clients: Vec<TcpStream>,
-    is_down: bool,
-    /// Whether requests vanish, and the broker does not learn of closed connections, as after the loss of a host.
-    is_frozen: bool,
-    /// The connections to the broker that stay open for that.
-    frozen: Vec<TcpStream>,
-    /// Whether the broker appears to lack Headwater's own API.
-    hides_native_api: bool,
-    /// The next response that contains these bytes is lost with its connection.
-    loses: Option<&'static [u8]>,
-}
-
-impl Proxy {
-    fn start(target: SocketAddr) -> Result<Self> {
-        let (listener, state) =
-            (TcpListener::bind(addresses(1).remove(0))?, Arc::new(Mutex::new(ProxyState::default())));
-        let proxy = Self { address: listener.local_addr()?, state: Arc::clone(&state) };
-        thread::spawn(move || {
-            for client in listener.incoming().flatten() {
-                let mut locked = state.lock().expect("not poisoned");
-                let Some(server) = TcpStream::connect(target).ok().filter(|_| !locked.is_down) else { return };
-                let copy = |stream: &TcpStream| stream.try_clone().expect("a descriptor");
-                locked.clients.push(copy(&client));
-                let (from, to, for_requests, state) =
-                    (copy(&client), copy(&server), Arc::clone(&state), Arc::clone(&state));
-                thread::spawn(move || Self::request(&for_requests, &from, to));
-                thread::spawn(move || (Self::respond(&state, &server, &client), client.shutdown(Shutdown::Both)));
-            }
-        });
-        Ok(proxy)
-    }
-
-    fn request(state: &Mutex<ProxyState>, mut client: &TcpStream, mut server: TcpStream) {
-        let mut buffer = [0; 4096];
-        loop {
-            let count = client.read(&mut buffer).unwrap_or(0);
-            let mut state = state.lock().expect("not poisoned");
-            if state.is_frozen {
-                return state.frozen.push(server);
-            }
-            drop(state);
-            if count == 0 || server.write_all(&buffer[..count]).is_err() {
-                return drop(server.shutdown(Shutdown::Both));
-            }
-        }
-    }
-
-    fn respond(state: &Mutex<ProxyState>, mut server: &TcpStream, mut client: &TcpStream) -> std::io::Result<()> {
-        /// The entry of API 0x4858, with versions 0 to 0, in the first response of a connection.
-        const NATIVE_API: &[u8] = b"HX\0\0\0\0";
-        let mut is_first = true;
-        loop {
-            let mut length = [0; 4];
-            server.read_exact(&mut length)?;
-            let mut frame = vec![0; u32::from_be_bytes(length) as usize];
-            server.read_exact(&mut frame)?;
-            let find = |frame: &[u8], part: &[u8]| frame.windows(part.len()).position(|window| window == part);
-            let mut state = state.lock().expect("not poisoned");
-            if state.loses.take_if(|part| find(&frame, part).is_some()).is_some() {
-                return Ok(());
-            }
-            if let Some(at) = find(&frame, NATIVE_API).filter(|_| state.hides_native_api && is_first) {
-                frame[at] = b'Z';
-            }
-            drop(state);
-            is_first = false;
-            client.write_all(&[&length[..], &frame].concat())?;
-        }
-    }
-
-    fn set(&self, change: impl FnOnce(&mut ProxyState)) {
-        change(&mut self.state.lock().expect("not poisoned"));
-    }
-
-    /// Closes all connections, and accepts no more.
-    fn cut(&self) {
-        self.set(|state| {
-            state.is_down = true;
-            state.clients.iter().for_each(|client| drop(client.shutdown(Shutdown::Both)));
-        });
-    }
 }
 
 #[test]

@@ -93,8 +93,7 @@ fn consumer_starts_at_a_timestamp(site: &Site) -> Result<()> {
 
 fn read_committed_hides_aborted_and_open_transactions(site: &Site) -> Result<()> {
     let topic = site.broker.topic("t").create()?;
-    let own = if site.is_remote() { None } else { Some(site.server.listen("127.0.0.1:0")?) };
-    let ports: Vec<_> = site.nodes.iter().map(|(port, _)| port).chain(&own).map(|port| port.addr()).collect();
+    let (ports, _listener) = site.ports()?;
     wait_until("the topic", || site.nodes.iter().all(|(_, node)| node.topic("t").open().is_ok()));
     let mut loader = TransactionalProducer::new(&ports, "loader", TEST_TIMEOUT);
     for (letter, is_committed) in [(b'a', Some(false)), (b'b', Some(true)), (b'c', None)] {

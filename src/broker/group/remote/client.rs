@@ -19,6 +19,7 @@ use crate::broker::group::state_machine::Heartbeat;
 use crate::common::error::{Error, Result};
 use crate::common::sorted::{SortedMap, SortedSet};
 use crate::common::types::{Offset, TopicId, TopicIdPartition};
+use crate::log::epoch_history::EpochHistory;
 use crate::platform::sync::plain::Mutex;
 use crate::platform::sync::{AtomicU64, Ordering};
 use crate::platform::time::Deadline;
@@ -89,6 +90,8 @@ struct State {
     revoke: Vec<TopicIdPartition>,
     /// The cached committed and start offsets of the partitions that the member owns.
     granted: SortedMap<TopicIdPartition, Granted>,
+    /// The leader epochs of the positions in those partitions, if the transport commits them.
+    epochs: SortedMap<TopicIdPartition, Arc<EpochHistory>>,
     /// The sequence number of the last heartbeat response received from the coordinator.
     last_response: u64,
     /// Queued operations (commits, releases and so on) that the coordinator has not acknowledged.
@@ -158,6 +161,7 @@ impl RemoteMember {
             assigned: Vec::new(),
             revoke: Vec::new(),
             granted: SortedMap::new(),
+            epochs: SortedMap::new(),
             last_response: 0,
             operations: VecDeque::new(),
             first: 0,
@@ -279,7 +283,7 @@ impl RemoteMember {
         if !partitions.is_empty() {
             // The error is ignored, because an evicted member owns no partitions.
             let _ = self.send(|state| {
-                partitions.iter().for_each(|place| _ = state.granted.remove(place));
+                partitions.iter().for_each(|place| _ = (state.granted.remove(place), state.epochs.remove(place)));
                 // A new coordinator may have repeated the revocation.
                 let released = SortedSet::from_iter(partitions);
                 state.revoke.retain(|place| !released.contains(place));
@@ -291,6 +295,11 @@ impl RemoteMember {
     /// Returns the cached committed offset of a partition that this member owns, if there is one.
     pub(crate) fn committed(&self, place: TopicIdPartition) -> Option<Offset> {
         self.0.state.lock().granted.get(&place)?.committed
+    }
+
+    /// Returns the history from which the commits of a partition take their leader epoch.
+    pub(crate) fn epochs(&self, place: TopicIdPartition) -> Option<Arc<EpochHistory>> {
+        self.0.state.lock().epochs.get(&place).cloned()
     }
 
     /// Returns the committed offset or recorded start offset of a partition. If neither exists, calls `start` and
@@ -438,6 +447,11 @@ impl Mailbox {
     /// Returns whether the start offsets that the consumer reports depend on the time at which it has started.
     pub(crate) fn starts_at_latest(&self) -> bool {
         self.state.lock().starts_at_latest
+    }
+
+    /// Gives the consumer the epoch history of a partition that is about to be assigned to it.
+    pub(crate) fn share_epochs(&self, place: TopicIdPartition, epochs: &Arc<EpochHistory>) {
+        self.state.lock().epochs.insert(place, Arc::clone(epochs));
     }
 
     /// Fails the commit with the sequence number `number`. The membership continues.

@@ -3,7 +3,7 @@
 use crate::broker::auth::resource::{Operation, Resource};
 use crate::broker::group::offsets::Commit;
 use crate::common::error::{Error, Result};
-use crate::common::types::check_name;
+use crate::common::types::check_group_name;
 use crate::kafka::context::RequestContext;
 use crate::wire::native::encode;
 use crate::wire::native::groups::GroupRequest;
@@ -11,7 +11,7 @@ use crate::wire::native::groups::GroupRequest;
 /// Runs a request. This blocks.
 pub(super) fn run(session: &RequestContext, request: GroupRequest) -> Result<Vec<u8>> {
     let (GroupRequest::ResumePoints { group } | GroupRequest::RecordStarts { group, .. }) = &request;
-    check_name("group name", group)?;
+    check_group_name(group)?;
     session.caller().check(Operation::Read, &Resource::group(group.as_str()))?;
     if !session.coordinates() {
         return Err(Error::NotCoordinator { what: "the groups".into() });

@@ -1,0 +1,344 @@
+//! A broker that owns its settings and limits, as Apache Kafka does, and the ways in which a client meets it.
+
+use std::io::Read;
+use std::net::TcpListener;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::time::Duration;
+
+use anyhow::Result;
+use headwater::fault::{Api, ErrorCode, Fault};
+use headwater::{
+    Broker, CleanupPolicy, ClusterConfig, Principal, Record, Retention, Start, TopicCompression, TopicConfig,
+};
+
+use super::proxy::Proxy;
+use super::{Site, read};
+use crate::client::{METADATA, PRODUCE, SASL_AUTHENTICATE, SASL_HANDSHAKE};
+use crate::ports::addresses;
+use crate::support::{FOREVER, TEST_TIMEOUT, numbered, reader, values, wait_until};
+use crate::wire::string;
+
+const ALTER_USER_SCRAM_CREDENTIALS: i16 = 51;
+
+anywhere! {
+    chosen_retention_is_kept,
+    short_lived_and_slow_producers_spread_their_records,
+    concurrent_async_sends_get_their_own_offsets,
+}
+
+/// Returns a site whose broker looks like Apache Kafka.
+fn behind_proxy(server: Broker) -> Result<(Broker, Proxy, headwater::Listener, Broker)> {
+    let listener = server.listen("127.0.0.1:0")?;
+    let proxy = Proxy::start(listener.addr())?;
+    proxy.set(|state| state.hides_native_api = true);
+    Ok((proxy.connect()?, proxy, listener, server))
+}
+
+fn chosen_retention_is_kept(site: &Site) -> Result<()> {
+    site.broker.topic("created").retention(Retention::forever()).create()?;
+    site.broker.topic("whole").config(TopicConfig::default()).create()?;
+    let altered = site.broker.topic("altered").retention(Retention::days(90)).create()?;
+    altered.alter(|config| config.retention = Retention::forever())?;
+    site.broker.topic("ensured").create()?;
+    site.broker.topic("ensured").retention(Retention::forever()).create_or_alter()?;
+    for name in ["created", "whole", "altered", "ensured"] {
+        wait_until(name, || {
+            site.connect().topic(name).open().is_ok_and(|it| it.config().retention == Retention::forever())
+        });
+    }
+    Ok(())
+}
+
+#[test]
+fn settings_that_the_program_chose_are_sent_and_no_others() -> Result<()> {
+    let (kafka, _proxy, _listener, server) = behind_proxy(Broker::in_memory()?)?;
+    let own = |name| server.topic(name).open().expect("a topic").config().overrides();
+    let expected =
+        |pairs: &[(&'static str, &str)]| Vec::from_iter(pairs.iter().map(|(name, value)| (*name, (*value).to_owned())));
+    kafka.topic("plain").create()?;
+    assert_eq!(own("plain"), []);
+    kafka.topic("chosen").retention(Retention::forever()).max_message_bytes(1 << 20).create()?;
+    assert_eq!(
+        own("chosen"),
+        expected(&[("max.message.bytes", "1048576"), ("retention.bytes", "-1"), ("retention.ms", "-1")])
+    );
+    let topic = kafka.topic("altered").retention(Retention::days(1)).cleanup_policy(CleanupPolicy::Compact).create()?;
+    topic.alter(|config| (config.retention, config.cleanup_policy) = (Retention::forever(), CleanupPolicy::Delete))?;
+    assert_eq!(
+        own("altered"),
+        expected(&[("retention.bytes", "-1"), ("retention.ms", "-1"), ("cleanup.policy", "delete")])
+    );
+    Ok(())
+}
+
+/// KIP-126.
+#[test]
+fn batch_that_is_too_large_is_split_and_only_a_large_record_fails() -> Result<()> {
+    let site = Site::single();
+    let (stored, proxy) = (site.server.topic("t").create()?, Proxy::start(site.addresses[0])?);
+    // The client cannot learn the limit.
+    proxy.set(|state| (state.hides_native_api, state.hides_settings) = (true, true));
+    let kafka = proxy.connect()?;
+    let mut producer = kafka.topic("t").open()?.producer_builder().linger(FOREVER).build()?;
+    stored.alter(|config| config.max_message_bytes = 1024)?;
+    let (sent, large) = (numbered(0..2000), "x".repeat(2000));
+    let mixed = sent[..1000].iter().chain([&large]).chain(&sent[1000..]);
+    let futures: Result<Vec<_>, _> = mixed.map(|value| producer.produce_nowait(Record::new(value))).collect();
+    let outcomes =
+        futures?.into_iter().map(|future| future.wait().map_err(|it| it.record.and_then(|record| record.value)));
+    let expected = (0..1000).map(Ok).chain([Err(Some(large.clone().into_bytes()))]).chain((1000..2000).map(Ok));
+    assert_eq!(Vec::from_iter(outcomes), Vec::from_iter(expected));
+    assert_eq!(values(&stored), sent);
+
+    // The records of one call keep their order, so none follows the refused one.
+    let records = Vec::from_iter(sent[..300].iter().chain([&large]).chain(&sent[300..600]).map(Record::new));
+    let refusal = producer.send_batch(&records).expect_err("one record is too large");
+    let offsets = Vec::from_iter(refusal.sent.iter().map(|sent| sent.map(|sent| sent.offset)));
+    assert_eq!(offsets, Vec::from_iter((2000..2300).map(Some).chain([None; 301])));
+    assert_eq!(values(&stored)[2000..], sent[..300]);
+    Ok(())
+}
+
+#[test]
+fn open_handles_follow_the_settings_of_their_own_topics_only() -> Result<()> {
+    let (kafka, proxy, _listener, server) = behind_proxy(Broker::in_memory()?)?;
+    let [stored, _] = ["mine", "theirs"].map(|name| server.topic(name).create().expect("a topic"));
+    let topic = kafka.topic("mine").open()?;
+    stored.alter(|config| config.max_message_bytes = 5000)?;
+    wait_until("the new limit", || topic.config().max_message_bytes == 5000);
+    assert_eq!(topic.producer()?.produce(Record::new(&[0; 5000])).expect_err("refused").kind(), "record_too_large");
+    assert!(proxy.requests(PRODUCE).is_empty() && !proxy.requests(METADATA).is_empty());
+    assert!(!proxy.has_received(b"theirs"));
+    assert_eq!(kafka.try_topics()?.len(), 2);
+    Ok(())
+}
+
+/// Kafka answers DUPLICATE_RESOURCE if a request names a user twice (KIP-554).
+#[test]
+fn user_is_changed_with_one_request_per_mechanism() -> Result<()> {
+    let server = Broker::builder().in_memory().super_users([Principal::user("ANONYMOUS")]).open()?;
+    let (kafka, proxy, _listener, server) = behind_proxy(server)?;
+    kafka.users().add("shop", "open sesame")?;
+    assert_eq!(server.users().list()?[0].mechanisms.len(), 2);
+    assert!(kafka.users().remove("shop")? && server.users().list()?.is_empty());
+    let mentions = |request: &Vec<u8>| request.windows(4).filter(|bytes| bytes == b"shop").count();
+    assert_eq!(Vec::from_iter(proxy.requests(ALTER_USER_SCRAM_CREDENTIALS).iter().map(mentions)), [1; 4]);
+    Ok(())
+}
+
+#[test]
+fn compressed_batches_are_smaller_and_read_back_equal() -> Result<()> {
+    let (site, sent) = (Site::single(), vec!["a value that repeats itself".to_owned(); 1000]);
+    for codec in [TopicCompression::Gzip, TopicCompression::Snappy, TopicCompression::Lz4, TopicCompression::Zstd] {
+        let remote = Broker::connect([site.addresses[0].to_string()]).insecure().compression(codec).open()?;
+        let name = format!("{codec:?}");
+        remote.topic(&name).create()?.producer()?.send_batch(&Vec::from_iter(sent.iter().map(Record::new)))?;
+        let stored = site.server.topic(&name).open()?;
+        assert!(stored.metrics()[0].bytes_appended < 10_000, "{name}");
+        assert_eq!(values(&stored), sent);
+    }
+    Ok(())
+}
+
+/// Answers the SASL requests like a broker that accepts the bearer token `good` (RFC 7628, section 3).
+fn accept_token(key: i16, request: &[u8]) -> Option<Vec<u8>> {
+    let is_good = request.windows(21).any(|bytes| bytes == b"n,,\x01auth=Bearer good\x01");
+    let challenge: &[u8] = if is_good { b"" } else { br#"{"status":"invalid_token"}"# };
+    match key {
+        SASL_HANDSHAKE => Some([&[0, 0, 0, 0, 0, 1][..], &string(Some("OAUTHBEARER"))].concat()),
+        // The header's tags, no error, no message, the challenge, no lifetime and no tags.
+        SASL_AUTHENTICATE => Some([&[0, 0, 0, 0, challenge.len() as u8 + 1][..], challenge, &[0; 9]].concat()),
+        _ => None,
+    }
+}
+
+#[test]
+fn bearer_token_comes_from_a_callback_that_may_fail() -> Result<()> {
+    let site = Site::single();
+    let proxy = Proxy::start(site.addresses[0])?;
+    proxy.set(|state| state.answers = Some(accept_token));
+    let (builder, calls) = (|| Broker::connect([proxy.address.to_string()]).insecure(), Arc::new(AtomicUsize::new(0)));
+    let flaky =
+        move || if calls.fetch_add(1, Ordering::Relaxed) < 2 { Err("no issuer") } else { Ok("good\n".to_owned()) };
+    builder().bearer_token(flaky).open()?.topic("t").create()?.producer()?.produce(Record::new("v"))?;
+    for (token, reason) in [("bad", "invalid_token"), ("a\x01b", "printable")] {
+        let error = builder().bearer_token(move || Ok::<_, String>(token.into())).open().expect_err("refused");
+        assert!(error.kind() == "authentication" && error.to_string().contains(reason), "{error}");
+    }
+    let error = builder()
+        .request_timeout(Duration::from_secs(2))
+        .bearer_token(|| Err("no issuer"))
+        .open()
+        .expect_err("refused");
+    assert!(error.to_string().contains("no issuer"), "{error}");
+    Ok(())
+}
+
+/// `HEADWATER_KAFKA_SASL` is a listener with SCRAM and Kafka's unsecured OAUTHBEARER validator.
+#[test]
+#[ignore = "needs HEADWATER_KAFKA and HEADWATER_KAFKA_SASL"]
+fn kafka() -> Result<()> {
+    let (Some(site), Ok(address)) = (Site::kafka(), std::env::var("HEADWATER_KAFKA_SASL")) else { return Ok(()) };
+    let builder = || Broker::connect([&address]).insecure();
+    site.broker.users().add("shop", "open sesame")?;
+    wait_until("the user", || builder().user("shop", "open sesame").open().is_ok());
+    assert!(site.broker.users().remove("shop")?);
+    // {"alg":"none"} and {"sub":"shop","iat":1,"exp":4102444800}
+    let token = "eyJhbGciOiJub25lIn0.eyJzdWIiOiJzaG9wIiwiaWF0IjoxLCJleHAiOjQxMDI0NDQ4MDB9.";
+    let remote =
+        builder().bearer_token(move || Ok::<_, String>(token.into())).compression(TopicCompression::Zstd).open()?;
+    let (topic, sent) = (remote.topic("t").create()?, numbered(0..5000));
+    topic.producer()?.send_batch(&Vec::from_iter(sent.iter().map(Record::new)))?;
+    assert_eq!(read(&mut reader(&topic), 5000), sent);
+    let error = builder().bearer_token(|| Ok::<_, String>("a.b.".into())).open().expect_err("refused");
+    assert_eq!(error.kind(), "authentication", "{error}");
+
+    let (topic, mut producer) = (site.broker.topic("t").open()?, site.broker.topic("t").open()?.producer()?);
+    site.connect().topic("t").open()?.alter(|config| config.max_message_bytes = 2000)?;
+    let offsets = producer.send_batch(&Vec::from_iter(sent.iter().map(Record::new)))?;
+    assert!(offsets.iter().map(|sent| sent.offset).eq(5000..10_000));
+    assert_eq!(producer.produce(Record::new(&[0; 3000])).expect_err("refused").kind(), "record_too_large");
+    assert_eq!(read(&mut topic.consumer(Start::Offset(5000)).build()?, 5000), sent);
+    Ok(())
+}
+
+#[test]
+fn open_waits_behind_a_forwarder_whose_broker_is_starting() -> Result<()> {
+    let address = addresses(1).remove(0);
+    let forwarder = TcpListener::bind(&address)?;
+    let builder = Broker::connect([&address]).insecure().request_timeout(TEST_TIMEOUT);
+    let opening = std::thread::spawn(move || builder.open().map(drop));
+    // These are more attempts than fit into the time for which other security settings are retried.
+    forwarder.set_nonblocking(true)?;
+    let mut closed = 0;
+    wait_until("the attempts", || {
+        closed += forwarder.accept().map_or(0, |(mut client, _)| (client.read(&mut [0; 64]), 1).1);
+        closed >= 50 || opening.is_finished()
+    });
+    drop(forwarder);
+    let server = Broker::in_memory()?;
+    let _listener = server.listen(&address)?;
+    Ok(opening.join().expect("no panic")?)
+}
+
+/// KIP-480.
+fn short_lived_and_slow_producers_spread_their_records(site: &Site) -> Result<()> {
+    for name in ["cloned", "slow"] {
+        let topic = site.broker.topic(name).partitions(4).create()?;
+        let mut shared = topic.producer()?;
+        for _ in 0..120 {
+            match name {
+                "cloned" => drop(shared.clone().produce(Record::new("click"))?),
+                _ => drop(shared.produce_nowait(Record::new("click"))?.wait()?),
+            }
+        }
+        let counts: Vec<_> =
+            (0..4).map(|partition| topic.offsets(partition).map(|log| log.end)).collect::<Result<_, _>>()?;
+        assert!(counts.iter().all(|count| *count >= 5), "{name}: {counts:?}");
+    }
+    Ok(())
+}
+
+fn concurrent_async_sends_get_their_own_offsets(site: &Site) -> Result<()> {
+    let topic = site.broker.topic("t").create()?;
+    let (producer, runtime) = (topic.producer()?, tokio::runtime::Builder::new_current_thread().build()?);
+    let send = |value: String| {
+        let mut producer = producer.clone();
+        runtime
+            .spawn(async move { (producer.send_async(Record::new(&value).key(&value).header("h", "v")).await, value) })
+    };
+    let mut sent = Vec::new();
+    for task in Vec::from_iter(numbered(0..500).into_iter().map(send)) {
+        let (stored, value) = runtime.block_on(task)?;
+        sent.push((stored?.offset, value));
+    }
+    sent.sort();
+    assert_eq!(Vec::from_iter((0..).zip(read(&mut reader(&topic), 500))), sent);
+    Ok(())
+}
+
+#[test]
+fn waiting_sends_share_a_request_and_fail_alone() -> Result<()> {
+    let site = Site::single();
+    let (stored, proxy) = (site.server.topic("t").create()?, Proxy::start(site.addresses[0])?);
+    proxy.set(|state| (state.hides_native_api, state.hides_settings) = (true, true));
+    let mut producer = proxy.connect()?.topic("t").open()?.producer_builder().linger(Duration::ZERO).build()?;
+    stored.alter(|config| config.cleanup_policy = CleanupPolicy::Compact)?;
+    let mut round = |keyless: usize| -> Result<Vec<_>> {
+        site.nodes[0].0.inject_fault(Fault::error(Api::Produce, ErrorCode::NOT_ENOUGH_REPLICAS).always())?;
+        let record = |index| if index == keyless { Record::new("v") } else { Record::new("v").key("k") };
+        let futures: Result<Vec<_>, _> = (0..100).map(|index| producer.produce_nowait(record(index))).collect();
+        site.nodes[0].0.clear_faults();
+        Ok(futures?.into_iter().map(|future| future.wait().map_err(|it| it.error.kind())).collect())
+    };
+    assert_eq!(round(100)?, Vec::from_iter((0..100).map(Ok)));
+    assert!(stored.metrics()[0].batches_appended < 10, "{:?}", stored.metrics());
+    assert_eq!(round(50)?, Vec::from_iter((100..150).map(Ok).chain([Err("invalid_record")]).chain((150..199).map(Ok))));
+    Ok(())
+}
+
+#[test]
+fn hung_node_fails_no_send_and_no_commit() -> Result<()> {
+    let (peers, mut nodes, mut proxies) = (addresses(3), Vec::new(), Vec::new());
+    for (name, peer) in ["a", "b", "c"].into_iter().zip(&peers) {
+        let cluster = ClusterConfig::new(name, peer).seeds(&peers).bootstrap_expect(3).insecure();
+        let (node, address) = (Broker::builder().in_memory().cluster(cluster).open()?, addresses(1).remove(0));
+        let proxy = Proxy::start(address.parse()?)?;
+        nodes.push((node.port().advertised("127.0.0.1", proxy.address.port()).listen(&address)?, node));
+        proxies.push(proxy);
+    }
+    nodes[0].1.topic("t").partitions(6).create()?;
+    // Without the probes, the first attempt alone would wait for half of this time.
+    let remote = Broker::connect([proxies[0].address.to_string()]).insecure().request_timeout(FOREVER).open()?;
+    let mut producer = remote.topic("t").open()?.producer()?;
+    let records = Vec::from_iter((0..6).map(|partition| Record::new("v").partition(partition)));
+    producer.send_batch(&records)?;
+    let mut consumer = remote.consumer("g", Start::Earliest).topics(["t"]).build()?;
+    read(&mut consumer, 6);
+    proxies[0].set(|state| state.is_frozen = true);
+    drop(nodes.remove(0));
+    let client = std::thread::spawn(move || -> Result<()> {
+        producer.send_batch(&records)?;
+        read(&mut consumer, 6);
+        consumer.commit_offsets(consumer.positions())?;
+        Ok(remote.topic("later").create().map(drop)?)
+    });
+    crate::support::join_thread("the client", client)
+}
+
+#[test]
+fn unreachable_queue_is_not_shown_as_empty() -> Result<()> {
+    let site = Site::single();
+    site.server.topic("t").create()?;
+    let proxy = Proxy::start(site.addresses[0])?;
+    let remote =
+        Broker::connect([proxy.address.to_string()]).insecure().request_timeout(Duration::from_secs(5)).open()?;
+    let queue = remote.queue("q").topic("t").build()?;
+    assert_eq!(queue.try_metrics()?.unfinished(), 0);
+    proxy.set(|state| state.is_frozen = true);
+    assert_eq!((queue.try_metrics().expect_err("no response").kind(), queue.metrics().unfinished()), ("timeout", 1));
+    Ok(())
+}
+
+#[test]
+fn drop_does_not_block_a_runtime_and_still_sends() -> Result<()> {
+    // The broker holds the response until this task has gone on after the drop.
+    let clock = headwater::time::Clock::manual(headwater::Timestamp(0));
+    let server = Broker::builder().in_memory().clock(clock.clone()).open()?;
+    let listener = server.listen("127.0.0.1:0")?;
+    listener.inject_fault(Fault::delay(Api::Produce, Duration::from_secs(1)))?;
+    let (remote, stored) = (super::connect(&listener), server.topic("t").create()?);
+    let executor = std::thread::spawn(move || {
+        tokio::runtime::Builder::new_current_thread().build()?.block_on(async move {
+            drop(remote.topic("t").open_async().await?.producer()?.produce_nowait(Record::new("last"))?);
+            drop(remote);
+            listener.wait_for_faults(TEST_TIMEOUT)?;
+            clock.advance(Duration::from_secs(1));
+            anyhow::Ok(listener)
+        })
+    });
+    let _listener = crate::support::join_thread("the executor", executor)?;
+    assert_eq!(values(&stored), ["last"], "the thread's exit waits for the send");
+    Ok(())
+}
