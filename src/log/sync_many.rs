@@ -55,22 +55,22 @@ fn is_durable((log, end): &(&Arc<Log>, Offset)) -> bool {
 
 /// Routes the logs for which a thread or a task is going to wait.
 fn route_waiter<'a>(ends: &[(&'a Arc<Log>, Offset)]) -> Route<'a> {
-    let (mut logs, mut has_company) = (Vec::new(), false);
+    let (mut logs, mut has_concurrent_waiters) = (Vec::new(), false);
     for (log, end) in ends.iter().filter(|one| !is_durable(one) && write_refusal(one.0).is_none()) {
         // For larger batches, writing everything twice costs as much time as the shared log saves.
-        has_company |= log.flush.add_waiter(*end) && log.has_small_batches();
+        has_concurrent_waiters |= log.flush.add_waiter(*end) && log.has_small_batches();
         logs.push(*log);
     }
-    route(logs, has_company)
+    route(logs, has_concurrent_waiters)
 }
 
-/// Adds the logs that gain from it to the next commit of the shared log. `has_company` means that another caller is waiting for
-/// one of them too, and its batches are small.
-fn route(logs: Vec<&Arc<Log>>, has_company: bool) -> Route<'_> {
+/// Adds the logs that gain from it to the next commit of the shared log. `has_concurrent_waiters` means that another caller
+/// is waiting for one of them too, and its batches are small.
+fn route(logs: Vec<&Arc<Log>>, has_concurrent_waiters: bool) -> Route<'_> {
     let Some(wal) = logs.first().copied().and_then(|log| log.spec.workers.wal_for_commits()) else {
         return (None, logs);
     };
-    let (commit, direct) = wal.enqueue(logs, has_company);
+    let (commit, direct) = wal.enqueue(logs, has_concurrent_waiters);
     (commit.map(|commit| (wal, commit)), direct)
 }
 

@@ -155,6 +155,23 @@ fn task_gets_an_error_if_its_fsync_panics() {
 }
 
 #[test]
+fn panics_while_shared_files_are_created_do_not_use_up_their_number() {
+    let (fs, _broker, topic) = open(2);
+    let syncs = Arc::new(AtomicUsize::new(0));
+    let counted = Arc::clone(&syncs);
+    fs.on_operation(move |_, it| {
+        let is_shared = it.kind == OpKind::SyncData && it.path.extension().is_some_and(|it| it == "redo");
+        assert!(!is_shared || counted.fetch_add(1, Ordering::Relaxed) >= 5, "a bug in the file system");
+    });
+    let mut producer = producer(&topic);
+    wait_until("a commit to the shared log", || {
+        block_on(producer.send_batch_async(&[0, 1].map(|at| Record::new("v").partition(at))))
+            .expect("fsynced directly");
+        syncs.load(Ordering::Relaxed) > 5
+    });
+}
+
+#[test]
 fn task_is_woken_if_the_broker_is_dropped_before_its_fsync() {
     let (fs, broker, topic) = open(1);
     let gate = Gate::hold(&fs, OpKind::SyncData, has_records);

@@ -282,9 +282,16 @@ impl Files {
         }
         let name = Name::new(self.next_number());
         let mut file = self.change(|| WalFile::create(&**fs, dir, name, clock.uptime()))?;
-        self.state.lock().created += 1;
+        let mut state = self.state.lock();
+        state.created += 1;
+        // After a panic, a checkpoint finds the file here, and removes it.
+        state.used.insert(name, UsedFile { is_active: true, ..UsedFile::default() });
+        drop(state);
         let sync_name = || if seeded_bug!("wal_name_not_synced") { Ok(()) } else { fs.sync_dir(dir) };
-        self.reset(&mut file).and_then(|()| sync_name()).inspect_err(|_| self.remove(name, false))?;
+        self.reset(&mut file).and_then(|()| sync_name()).inspect_err(|_| {
+            self.state.lock().used.remove(&name);
+            self.remove(name, false);
+        })?;
         Ok(Some(file))
     }
 

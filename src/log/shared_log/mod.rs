@@ -184,16 +184,17 @@ impl SharedLog {
     }
 
     /// Adds those of `logs` to the next commit that gain from it. Returns that commit, if there are any, and the logs
-    /// that the caller must fsync directly. `has_company` means that several callers wait for small batches of one log.
+    /// that the caller must fsync directly. `has_concurrent_waiters` means that several callers wait for small batches of
+    /// one log.
     pub(super) fn enqueue<'a>(
         &self,
         logs: Vec<&'a Arc<Log>>,
-        has_company: bool,
+        has_concurrent_waiters: bool,
     ) -> (Option<CommitNumber>, Vec<&'a Arc<Log>>) {
         let is_small = |log: &&Arc<Log>| log.flush.unsynced().is_some_and(|unsynced| unsynced.bytes() < DIRECT_FROM);
         let (small, mut direct): (Vec<_>, Vec<_>) = logs.into_iter().partition(is_small);
         let mut queue = self.queue.lock();
-        if has_company && !small.is_empty() {
+        if has_concurrent_waiters && !small.is_empty() {
             queue.shared_turns = ALONE_AFTER;
         }
         for log in &small {
