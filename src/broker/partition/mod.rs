@@ -658,7 +658,8 @@ mod tests {
     }
 
     fn partition() -> Arc<Partition> {
-        Partition::open(LogSpec::in_memory(TopicConfig::default()), Clock::manual(Timestamp(0)), None).expect("opened")
+        Partition::open(LogSpec::in_memory(TopicConfig::default()), Clock::manual(Timestamp(0)), &Role::Standalone)
+            .expect("opened")
     }
 
     #[test]

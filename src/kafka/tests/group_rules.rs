@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::Duration;
 
-use super::groups::{ask, beat, broker, consumer, joining, poll, run, syncing};
+use super::groups::{ask, beat, broker, consumer, joining, poll, syncing};
 use crate::broker::Broker;
 use crate::broker::auth::acl::Acl;
 use crate::broker::auth::principal::Principal;
@@ -24,6 +24,7 @@ use crate::common::error::Result;
 use crate::common::shard_layout::ShardKey;
 use crate::common::types::{self, Offset, Timestamp, TopicIdPartition};
 use crate::kafka::context::RequestContext;
+use crate::kafka::context::testing::run;
 use crate::kafka::group::classic::Caller;
 use crate::kafka::group::classic_adapter::{Subscription, encode_assignment};
 use crate::kafka::group::registry::ClientGroups;

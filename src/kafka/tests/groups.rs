@@ -5,8 +5,7 @@
 
 use std::future::Future;
 use std::pin::Pin;
-use std::sync::Arc;
-use std::task::{Context, Poll, Wake, Waker};
+use std::task::{Context, Poll, Waker};
 use std::time::{Duration, Instant};
 
 use crate::broker::Broker;
@@ -18,6 +17,7 @@ use crate::platform::fs::Simulated;
 use crate::platform::time::Clock;
 
 use crate::kafka::context::RequestContext;
+use crate::kafka::context::testing::run;
 use crate::kafka::group::classic::MEMBERS_MAX;
 use crate::kafka::group::classic_adapter::{encode_assignment, encode_topics};
 use crate::kafka::group::registry::ClientGroups;
@@ -50,25 +50,6 @@ pub(super) fn poll<T>(waiting: &mut Pin<Box<impl Future<Output = T>>>) -> Option
     match waiting.as_mut().poll(&mut Context::from_waker(Waker::noop())) {
         Poll::Ready(answer) => Some(answer),
         Poll::Pending => None,
-    }
-}
-
-/// Runs a request that waits only for disk I/O, and returns its response.
-pub(super) fn run<T>(asking: impl Future<Output = T>) -> T {
-    struct Thread(std::thread::Thread);
-    impl Wake for Thread {
-        fn wake(self: Arc<Self>) {
-            self.0.unpark();
-        }
-    }
-    let waker = Arc::new(Thread(std::thread::current())).into();
-    let (mut asking, since) = (Box::pin(asking), Instant::now());
-    loop {
-        if let Poll::Ready(answer) = asking.as_mut().poll(&mut Context::from_waker(&waker)) {
-            return answer;
-        }
-        std::thread::park_timeout(TIMEOUT);
-        assert!(since.elapsed() < TIMEOUT, "the request did not complete");
     }
 }
 
