@@ -101,6 +101,8 @@ impl Rows {
         let prefix = format!("{queue}/");
         let rows = self.state.rows_from(&prefix).take_while(|(_, row)| row.key.queue.starts_with(&prefix));
         let rows = rows.map(|(id, row)| (row.key.clone(), id, row.saved.base()));
+        // A queue's name can contain `/`, but that of its dead-letter topic cannot.
+        let rows = rows.filter(|(key, ..)| !key.queue[prefix.len()..].contains('/'));
         rows.filter(|(key, _, base)| key.partition == SETTINGS_PARTITION && *base > 0).collect()
     }
 }
@@ -131,10 +133,12 @@ pub(crate) fn worker_settings<'a>(
     queue: Option<&str>,
 ) -> impl Iterator<Item = (&'a str, TopicId, WorkerSettings)> {
     let prefix = queue.map(|queue| format!("{queue}/")).unwrap_or_default();
-    let rows = state.rows_from(&prefix);
+    let (rows, name_len) = (state.rows_from(&prefix), queue.map(str::len));
     let rows = rows.take_while(move |(_, row)| row.key.queue.starts_with(&prefix));
-    rows.filter(|(_, row)| row.key.partition == SETTINGS_PARTITION && row.saved.base() > 0).filter_map(|(_, row)| {
-        let ((queue, dead_letter), base) = (row.key.queue.rsplit_once('/')?, row.saved.base());
+    let rows = rows.filter(|(_, row)| row.key.partition == SETTINGS_PARTITION && row.saved.base() > 0);
+    rows.filter_map(move |(_, row)| {
+        let parts = row.key.queue.rsplit_once('/').filter(|(queue, _)| name_len.is_none_or(|len| queue.len() == len));
+        let ((queue, dead_letter), base) = (parts?, row.saved.base());
         let settings = WorkerSettings {
             max_in_flight: usize::try_from(base & u64::from(u32::MAX)).ok()?,
             dead_letter: u32::try_from(base >> 32).ok().zip(TopicName::new(dead_letter).ok()),
@@ -444,5 +448,17 @@ mod tests {
         assert_eq!((base("q/dead"), base("q/"), table.worker_settings("q", topic)), (0, 4, Some(unlimited)));
         table.forget_worker_settings("q").unwrap();
         assert_eq!(table.worker_settings("q", topic), None);
+    }
+
+    #[test]
+    fn queue_whose_name_starts_with_anothers_keeps_its_own_settings() {
+        let broker = Broker::in_memory().unwrap();
+        let (table, topic) = (Table::open(broker.registry(), "mail").unwrap(), TopicId(7));
+        let settings = |max_in_flight| WorkerSettings { max_in_flight, dead_letter: None };
+        table.store_worker_settings("mail/eu", topic, &settings(1)).unwrap();
+        assert_eq!(table.worker_settings("mail", topic), None);
+        table.store_worker_settings("mail", topic, &settings(2)).unwrap();
+        table.forget_worker_settings("mail").unwrap();
+        assert_eq!(table.worker_settings("mail/eu", topic), Some(settings(1)));
     }
 }
