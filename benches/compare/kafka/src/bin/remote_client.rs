@@ -1,13 +1,15 @@
-//! Compares the producer and consumer of `Broker::connect` with librdkafka's, against the same listener.
+//! Compares the producer and consumer of `Broker::connect` with librdkafka's, against the same broker.
 //!
 //! ```text
-//! cargo run --release --bin remote_client -- [ROUNDS]
+//! cargo run --release --bin remote_client -- [ROUNDS [ADDRESS]]
 //! ```
-//! The broker runs in a child process, on a directory under `target/`. Each measurement sends 200 MB to a new topic with
-//! one partition and reads them back. Both clients have their default settings, except that librdkafka's producer is
-//! idempotent, as ours is, and its consumer does not pause when its queue is full. Both wait for the fsync (`acks=all`).
-//! Only our consumer verifies checksums. The time of a send lasts until the last ack, and that of a read from the first
-//! record to the last, so librdkafka's slower start does not count. The clients take turns to go first.
+//! `ADDRESS` is that of a Kafka broker. Without it, a listener runs in a child process, on a directory under `target/`.
+//! Each measurement sends 200 MB to a new topic with one partition, reads them back, and deletes the topic.
+//!
+//! Both clients have their default settings, except that librdkafka's producer is idempotent, as ours is, and its
+//! consumer does not pause when its queue is full. Both wait for the fsync (`acks=all`). Only our consumer verifies
+//! checksums. The time of a send lasts until the last ack, and that of a read from the first record to the last, so
+//! librdkafka's slower start does not count. The clients take turns to go first.
 #![allow(clippy::print_stdout, reason = "benchmarks print their results")]
 
 use std::io::{BufRead, BufReader};
@@ -27,7 +29,6 @@ type Result<T> = std::result::Result<T, Box<dyn std::error::Error>>;
 const BYTES: usize = 200_000_000;
 const TIMEOUT: Duration = Duration::from_secs(60);
 const DIR: &str = "target/remote-client";
-const TOPIC: &str = "bench";
 
 /// A client's records per second: sent, and read.
 type Rates = [f64; 2];
@@ -38,21 +39,32 @@ fn main() -> Result<()> {
         return serve();
     }
     let rounds: usize = argument.map_or(Ok(7), |rounds| rounds.parse())?;
+    if let Some(address) = std::env::args().nth(2) {
+        return compare(&address, rounds);
+    }
     let _ = std::fs::remove_dir_all(DIR);
     let mut command = Command::new(std::env::current_exe()?);
     let mut server = command.arg("serve").stdin(Stdio::piped()).stdout(Stdio::piped()).spawn()?;
     let address = BufReader::new(server.stdout.take().ok_or("no output")?).lines().next().ok_or("no address")??;
-    let remote = Broker::connect([&address]).insecure().open()?;
+    compare(&address, rounds)?;
+    drop(server.stdin.take());
+    server.wait()?;
+    Ok(std::fs::remove_dir_all(DIR)?)
+}
+
+fn compare(address: &str, rounds: usize) -> Result<()> {
+    let remote = Broker::connect([address]).insecure().open()?;
     for size in [100, 1024] {
         let (value, count) = (vec![b'x'; size], BYTES / size);
         let mut results: [Vec<Rates>; 2] = Default::default();
         for side in (0..rounds).flat_map(|round| [round % 2, 1 - round % 2]) {
-            let topic = remote.topic(TOPIC).create()?;
+            let name = format!("bench-{}-{size}-{side}-{}", std::process::id(), results[side].len());
+            let topic = remote.topic(&name).create()?;
             results[side].push(match side {
                 0 => with_headwater(&topic, &value, count)?,
-                _ => with_librdkafka(&address, &value, count)?,
+                _ => with_librdkafka(address, &name, &value, count)?,
             });
-            remote.delete_topic(TOPIC)?;
+            remote.delete_topic(&name)?;
         }
         let [ours, theirs] = &results;
         for (at, work) in ["send", "read"].into_iter().enumerate() {
@@ -61,9 +73,7 @@ fn main() -> Result<()> {
             println!("{work} {size} B: {} against {} M records/s, ratio {ratio}", millions(ours), millions(theirs));
         }
     }
-    drop(server.stdin.take());
-    server.wait()?;
-    Ok(std::fs::remove_dir_all(DIR)?)
+    Ok(())
 }
 
 /// Serves until the parent closes standard input.
@@ -113,11 +123,11 @@ fn with_headwater(topic: &headwater::Topic, value: &[u8], count: usize) -> Resul
     Ok([sent, read])
 }
 
-fn with_librdkafka(address: &str, value: &[u8], count: usize) -> Result<Rates> {
+fn with_librdkafka(address: &str, topic: &str, value: &[u8], count: usize) -> Result<Rates> {
     let config = || ClientConfig::from_iter([("bootstrap.servers".to_owned(), address.to_owned())]);
     let producer: BaseProducer = config().set("enable.idempotence", "true").create()?;
     let send = || loop {
-        match producer.send(BaseRecord::<(), [u8]>::to(TOPIC).payload(value)) {
+        match producer.send(BaseRecord::<(), [u8]>::to(topic).payload(value)) {
             Err((KafkaError::MessageProduction(RDKafkaErrorCode::QueueFull), _)) => {
                 producer.poll(Duration::from_millis(1));
             }
@@ -148,7 +158,7 @@ fn with_librdkafka(address: &str, value: &[u8], count: usize) -> Result<Rates> {
         .set("fetch.queue.backoff.ms", "1")
         .create()?;
     let mut partitions = TopicPartitionList::new();
-    partitions.add_partition_offset(TOPIC, 0, Offset::Beginning)?;
+    partitions.add_partition_offset(topic, 0, Offset::Beginning)?;
     consumer.assign(&partitions)?;
     let read = read_all(count, value.len(), || {
         let message = consumer.poll(TIMEOUT).ok_or("no record has arrived")??;
