@@ -65,6 +65,7 @@ impl Extensions {
 
     /// Adds a service that keeps running until both the map and the returned guard are dropped.
     pub(crate) fn insert_guarded<T: BrokerService>(&self, service: T, threads: Threads) -> (Arc<T>, Arc<ServiceGuard>) {
+        crate::storage::mmap::wait_for_drops_at_exit();
         let value = Arc::new(service);
         let guard = Arc::new(ServiceGuard(Arc::clone(&value) as _, threads));
         let service = Some(Arc::clone(&guard.0));

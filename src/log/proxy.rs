@@ -289,10 +289,11 @@ impl Reader {
         };
         let had_room = state.bytes < self.0.remote.ahead;
         state.bytes -= received.bytes.len();
-        let has_room = state.bytes < self.0.remote.ahead;
+        let (has_room, is_empty) = (state.bytes < self.0.remote.ahead, state.bytes == 0);
         drop(state);
         self.0.release(received.bytes.len());
-        if has_room && !had_room {
+        // The consumer may already count as starved, so that its next empty poll wakes nobody.
+        if has_room && !had_room || is_empty && self.0.demand.as_ref().is_some_and(|demand| demand.is_starved()) {
             self.0.wake_fetcher.notify_all();
         }
         Ok(Taken::Batch(received))

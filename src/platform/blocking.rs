@@ -3,7 +3,7 @@
 //! A thread starts when a job finds none idle, and exits when it has been idle for [`KEEP_ALIVE`]. A program that makes
 //! no async calls has no such threads.
 
-use std::cell::{Cell, RefCell};
+use std::cell::Cell;
 use std::collections::VecDeque;
 use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
 use std::pin::{Pin, pin};
@@ -74,19 +74,15 @@ impl Threads {
 
     /// Runs the part of a `Drop` that waits for another host, and that must end by itself.
     ///
-    /// On a thread that runs async tasks, the pool does the work, and the thread waits for it only when it exits. A program
-    /// that returns from an async `main` therefore still sends its last records.
+    /// On a thread that runs async tasks, the pool does the work, and the process [waits](wait_for_drops) for it when it
+    /// exits. A program that returns from an async `main` therefore still sends its last records.
     pub(crate) fn finish_drop(self, work: impl FnOnce() + Send + 'static) {
-        // During the exit of a thread, its list may already be gone.
-        if self.are_allowed && runs_tasks() && UNFINISHED_DROPS.try_with(|_| ()).is_ok() {
-            let task = self.spawn(work);
-            UNFINISHED_DROPS.with_borrow_mut(|drops| {
-                drops.0.retain(|earlier| earlier.0.state.lock().0.is_none());
-                drops.0.push(task);
-            });
-        } else {
-            work();
+        if !(self.are_allowed && runs_tasks()) {
+            return work();
         }
+        let (task, mut drops) = (self.spawn(work), UNFINISHED_DROPS.lock());
+        drops.retain(|(process, earlier)| process.is_current() && earlier.0.state.lock().0.is_none());
+        drops.push((Process::current(), task));
     }
 
     /// Runs `future` like [`cooperate`], but never yields if threads are forbidden.
@@ -109,21 +105,15 @@ impl Threads {
     }
 }
 
-thread_local! {
-    static UNFINISHED_DROPS: RefCell<UnfinishedDrops> = const { RefCell::new(UnfinishedDrops(Vec::new())) };
-}
+/// The work that [`Threads::finish_drop`] has started, each with its process. Lock order: before a task's state.
+static UNFINISHED_DROPS: Mutex<Vec<(Process, BlockingTask<()>)>> = Mutex::new(Vec::new());
 
-/// The work that [`Threads::finish_drop`] has started for this thread.
-struct UnfinishedDrops(Vec<BlockingTask<()>>);
-
-impl Drop for UnfinishedDrops {
-    fn drop(&mut self) {
-        // A forked child has none of the pool's threads.
-        if POOL.lock().as_ref().is_some_and(|(process, _)| process.is_current()) {
-            for task in &self.0 {
-                task.0.finished.wait_while(&mut task.0.state.lock(), |(result, _)| result.is_none());
-            }
-        }
+/// Waits for the work of [`Threads::finish_drop`]. A remote broker registers this with `atexit`.
+pub(crate) extern "C" fn wait_for_drops() {
+    // A forked child has none of its parent's threads, which may have held the lock.
+    let drops = UNFINISHED_DROPS.try_lock_for(Duration::from_secs(1)).map(|mut drops| std::mem::take(&mut *drops));
+    for (_, task) in drops.iter().flatten().filter(|(process, _)| process.is_current()) {
+        task.0.finished.wait_while(&mut task.0.state.lock(), |(result, _)| result.is_none());
     }
 }
 

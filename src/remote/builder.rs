@@ -20,10 +20,11 @@ use crate::outbound::config::TlsConfig;
 use crate::platform::blocking::Threads;
 use crate::platform::time::{Deadline, usable_timeout};
 use crate::remote::client::error::{ClientError, Mismatch};
+use crate::remote::client::retry::backoff;
 use crate::remote::client::sasl::{Credentials, Login};
 #[cfg(feature = "client-tls")]
 use crate::remote::client::tls::ClientTls;
-use crate::remote::connector::{Connector, Settings, backoff, timed_out};
+use crate::remote::connector::{Connector, Settings, timed_out};
 use crate::remote::dial::{API_VERSIONS_FRAME, Security, greet};
 use crate::remote::open::open;
 use crate::ring::Notify;
@@ -71,13 +72,15 @@ impl Broker {
     /// # Differences from a local broker
     ///
     /// - **Topics.** Opening, listing or deleting asks the broker, in a cluster its coordinator. Open handles follow
-    ///   changes: at once with Headwater, otherwise within 5 s.
+    ///   changes: at once with Headwater, otherwise within 5 s. Another broker has its own defaults for the settings that
+    ///   the program does not choose.
     /// - **Sends.** They are retried without duplicates, with five batches per partition in flight. While 32 MiB are
-    ///   unacknowledged, even `send_nowait` waits.
+    ///   unacknowledged, even `send_nowait` waits. A batch that the broker finds too large is split.
     /// - **Acks.** Once one producer of a topic asks for more than `Acks::Appended`, all of that handle's sends to the
     ///   topic wait for the fsync. Other brokers always get `acks=all`.
-    /// - **Reads.** Up to [`ClusterClientBuilder::read_ahead`] bytes per partition are prefetched and checksummed. A
-    ///   `read_committed` consumer does not wait for a transaction that began before its start.
+    /// - **Reads.** Records are prefetched, up to [`ClusterClientBuilder::read_ahead_total`], and checksummed. If the broker
+    ///   has lost records that a consumer has read, as in a restore, the consumer goes back to the first record that
+    ///   differs, with [`Alert::LogDiverged`](crate::Alert::LogDiverged).
     /// - **Outages.** A call or poll that makes no progress for [`ClusterClientBuilder::request_timeout`] fails with
     ///   [`Error::Timeout`], which names the last cause. So does a send to a cluster with full disks that was under way
     ///   or has no producer ID yet; other sends fail at once, as full. The handle stays usable. A send that has timed

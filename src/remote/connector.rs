@@ -18,7 +18,7 @@ use crate::platform::sync::{AtomicBool, Ordering};
 use crate::platform::time::Deadline;
 use crate::remote::client::error::{ClientError, Mismatch};
 use crate::remote::client::sasl::Credentials;
-use crate::remote::client::{Client, Dial, ExpectedCluster};
+use crate::remote::client::{Client, Dial, ExpectedCluster, Retry, RetryEnd};
 use crate::ring::Notify;
 use crate::wire::native::NativeRequest;
 use crate::wire::native::intern::TextPool;
@@ -26,8 +26,8 @@ use crate::wire::protocol::error_code;
 
 /// The shortest wait for one response, unless the whole request has less time.
 const ATTEMPT_MIN: Duration = Duration::from_secs(5);
-const BACKOFF_MIN: Duration = Duration::from_millis(10);
-const BACKOFF_MAX: Duration = Duration::from_millis(250);
+/// The longest wait for the nodes of a Kafka cluster to show a change.
+const PROPAGATION_WAIT: Duration = Duration::from_secs(2);
 /// The most idle clients that are kept for later calls.
 const POOLED_MAX: usize = 4;
 
@@ -123,11 +123,6 @@ impl Closing {
     fn pause(&self, time: Duration) -> bool {
         self.closed.wait_without_spinning(Deadline::after(time), || self.is_closed().then_some(())).is_none()
     }
-}
-
-/// Returns the pause before the next attempt, after `failures` consecutive ones have failed.
-pub(crate) fn backoff(failures: u32) -> Duration {
-    BACKOFF_MAX.min(BACKOFF_MIN * (1 << failures.saturating_sub(1).min(8)))
 }
 
 impl Connector {
@@ -320,20 +315,33 @@ impl Connector {
         deadline: Deadline,
         mut attempt: impl FnMut() -> Result<T, ClientError>,
     ) -> Result<T> {
-        let mut failures = 0;
+        let mut retry = Retry::until(deadline);
         while !self.is_closed() {
             let error = match attempt() {
                 Ok(done) => return Ok(done),
                 Err(error) if !error.may_pass() => return Err(self.error(error)),
                 Err(error) => error,
             };
-            failures += 1;
-            let is_open = self.pause(backoff(failures).min(deadline.left().unwrap_or_default()));
-            if is_open && deadline.left().is_none() {
+            if retry.back_off(|time| self.pause(time)) == Err(RetryEnd::Exhausted) {
                 return Err(self.timed_out(what, &error));
             }
         }
         Err(Error::Closed { what: "the broker" })
+    }
+
+    /// Waits up to 2 s until each node of a Kafka cluster `shows` a change that its controller has acknowledged. The nodes learn
+    /// of it one by one, so the next call could otherwise miss it. A node that fails is not waited for.
+    pub(super) fn await_nodes(&self, mut shows: impl FnMut(&mut Client) -> Result<bool, ClientError>) {
+        if self.is_headwater() {
+            return;
+        }
+        let deadline = Deadline::after(PROPAGATION_WAIT);
+        let addresses = self.attempt(|client| client.refresh_metadata(Some(&[])).map(|()| client.addresses()));
+        for address in addresses.iter().flatten().filter(|address| !self.0.health.is_avoided(address)) {
+            let Some(Ok(mut client)) = deadline.left().map(|left| self.try_client_at(address, left)) else { continue };
+            let mut retry = Retry::until(deadline);
+            while matches!(shows(&mut client), Ok(false)) && retry.back_off(|time| self.pause(time)).is_ok() {}
+        }
     }
 
     /// Sends a Native request, and repeats it like [`call`](Self::call).

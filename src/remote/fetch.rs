@@ -1,32 +1,21 @@
-//! Fetch requests, and the checks of what they return.
+//! Fetch requests within a session, and the checks of what they return.
 
 use std::ops::Range;
 use std::time::Duration;
 
 use super::fetch_session::{Changes, FetchSession, Wanted};
 use super::leaders::Place;
-use crate::batch::header::{MAGIC, MAGIC_AT, reseal};
+use crate::batch::header::reseal;
 use crate::batch::{BatchError, BatchView};
-use crate::common::sorted::SortedMap;
 use crate::common::types::Offset;
 use crate::log::epoch_history::Divergence;
+use crate::log::isolation::IsolationLevel;
 use crate::log::proxy::Received;
 use crate::remote::client::Client;
 use crate::remote::client::error::ClientError;
+use crate::remote::client::fetch_message::{self, FetchPosition, Returned, Sizes, first_batch, lacks_checksum};
 use crate::wire::protocol::error_code;
-use crate::wire::protocol::messages::fetch::{
-    FetchPartition, FetchRequest, FetchResponse, FetchTopic, ForgottenTopic, PartitionData,
-};
-
-/// The first version of Fetch that names topics by ID.
-const TOPIC_IDS_FROM: i16 = 13;
-
-/// The size limits of a response. A broker exceeds both for a first batch that is larger.
-#[derive(Clone, Copy)]
-pub(super) struct Sizes {
-    pub(super) partition: usize,
-    pub(super) total: usize,
-}
+use crate::wire::protocol::messages::fetch::{FetchResponse, ForgottenTopic, PartitionData};
 
 /// What a broker has returned for one partition.
 #[derive(Clone)]
@@ -74,51 +63,32 @@ fn fetch_once(
 ) -> Result<Vec<Outcome>, ClientError> {
     let has_ids = wanted.iter().all(|(place, _)| place.has_id());
     let Changes { id, epoch, changed, forgotten } = session.change_to(wanted, has_ids);
-    let partition = |(place, (offset, epoch)): &Wanted<'_>| FetchPartition {
-        last_fetched_epoch: epoch.filter(|_| !seeded_bug!("remote_fetch_without_epoch")).unwrap_or(-1),
-        partition: place.name.partition.cast_signed(),
-        fetch_offset: offset.cast_signed(),
-        partition_max_bytes: bytes.partition.try_into().unwrap_or(i32::MAX),
-        ..Default::default()
-    };
-    let topics = changed.chunk_by(|one, next| one.0.topic_id == next.0.topic_id).map(|wanted| {
-        let (topic, topic_id) = (wanted[0].0.name.topic.as_str().into(), wanted[0].0.topic_id.0.to_be_bytes());
-        FetchTopic { topic, topic_id, partitions: wanted.iter().map(partition).collect(), ..Default::default() }
-    });
+    let positions = Vec::from_iter(changed.iter().map(|(place, (offset, epoch))| FetchPosition {
+        name: &place.name,
+        topic_id: place.topic_id,
+        offset: *offset,
+        epoch: epoch.filter(|_| !seeded_bug!("remote_fetch_without_epoch")),
+    }));
     let forgotten = forgotten.chunk_by(|one, next| one.topic_id == next.topic_id).map(|places| ForgottenTopic {
         topic: places[0].name.topic.as_str().into(),
         topic_id: places[0].topic_id.0.to_be_bytes(),
         partitions: places.iter().map(|place| place.name.partition.cast_signed()).collect(),
         ..Default::default()
     });
-    let request = FetchRequest {
-        session_id: id,
-        session_epoch: epoch,
-        forgotten_topics_data: forgotten.collect(),
-        max_wait_ms: i32::try_from(wait.as_millis()).unwrap_or(i32::MAX).min(client.broker_timeout_ms() / 2),
-        min_bytes: 1,
-        max_bytes: bytes.total.try_into().unwrap_or(i32::MAX),
-        topics: topics.collect(),
-        ..Default::default()
-    };
-    let answer = client.request(node, &request, if has_ids { TOPIC_IDS_FROM } else { TOPIC_IDS_FROM - 1 })?;
+    let mut request = fetch_message::request(&positions, bytes, wait, IsolationLevel::ReadUncommitted);
+    (request.session_id, request.session_epoch, request.forgotten_topics_data) = (id, epoch, forgotten.collect());
+    request.max_wait_ms = request.max_wait_ms.min(client.broker_timeout_ms() / 2);
+    let answer = client.request(node, &request, fetch_message::version(has_ids))?;
     let response: FetchResponse<'_> = answer.read()?;
-    ClientError::check(response.error_code, None, || "reading".into())?;
-    let (has_ids, mut returned) = (answer.version >= TOPIC_IDS_FROM, SortedMap::new());
-    for topic in &response.responses {
-        let key = if has_ids { &topic.topic_id } else { topic.topic.as_bytes() };
-        returned.extend(topic.partitions.iter().map(|data| ((key, data.partition_index.cast_unsigned()), data)));
-    }
+    let returned = Returned::new(&answer, &response)?;
     let is_throttled = response.throttle_time_ms > 0 && returned.is_empty();
     let outcome = |(place, (offset, _)): &Wanted<'_>| {
-        let id = place.topic_id.0.to_be_bytes();
-        let key = if has_ids { &id } else { place.name.topic.as_str().as_bytes() };
-        let Some(data) = returned.get(&(key, place.name.partition)) else {
+        let Some(data) = returned.get(&place.name, place.topic_id) else {
             // A session leaves out the partitions in which nothing has changed.
             let log = session.log(place).filter(|_| !is_throttled)?;
             return Some(Ok(Fetched { log, next: *offset, batches: Vec::new(), divergence: None }));
         };
-        let fetched = split(place, *offset, data);
+        let fetched = data.and_then(|data| split(place, *offset, data));
         session.set_log(place, fetched.as_ref().ok().map(|fetched| fetched.log.clone()));
         Some(fetched)
     };
@@ -128,6 +98,7 @@ fn fetch_once(
         // The broker has left out a partition of which it has never told this session.
         session.restart();
     }
+    drop(returned);
     drop(response);
     client.recycle(node, answer);
     Ok(outcomes)
@@ -136,24 +107,22 @@ fn fetch_once(
 /// Splits the records of one partition into batches, and verifies their checksums. The batches before a corrupt one are
 /// returned, so the error comes when the reader has reached it.
 fn split(place: &Place, from: Offset, data: &PartitionData<'_>) -> Result<Fetched, ClientError> {
-    ClientError::check(data.error_code, None, || place.name.to_string())?;
     let log = data.log_start_offset.try_into().unwrap_or(0)..data.high_watermark.try_into().unwrap_or(0);
     let (epoch, end) = (data.diverging_epoch.epoch, data.diverging_epoch.end_offset.try_into().ok());
     let divergence = end.filter(|_| epoch >= 0).map(|end| Divergence { epoch, end });
     let mut fetched = Fetched { log, next: from, batches: Vec::new(), divergence };
     // The decoder puts all batches of a partition into one piece.
     let mut rest = data.records.iter().next().unwrap_or_default();
-    while !rest.is_empty() {
-        match first_batch(rest) {
-            Ok(batch) => {
+    loop {
+        match first_batch(rest).and_then(|batch| batch.map(verified).transpose()) {
+            Ok(Some(batch)) => {
                 rest = &rest[batch.bytes.len()..];
                 if batch.offsets.end > fetched.next {
                     fetched.next = batch.offsets.end;
                     fetched.batches.push(batch);
                 }
             }
-            // The last batch may be truncated. The next fetch returns it again.
-            Err(BatchError::Truncated { .. }) => break,
+            Ok(None) => break,
             Err(_) if !fetched.batches.is_empty() => break,
             Err(error) => {
                 let what = format!("cannot read {} from offset {from}", place.name);
@@ -165,15 +134,9 @@ fn split(place: &Place, from: Offset, data: &PartitionData<'_>) -> Result<Fetche
     Ok(fetched)
 }
 
-fn first_batch(bytes: &[u8]) -> Result<Received, BatchError> {
-    // A message in the format of Kafka 0.10 can be shorter than a batch header.
-    if let Some(magic) = bytes.get(MAGIC_AT).map(|magic| magic.cast_signed()).filter(|magic| *magic != MAGIC) {
-        return Err(BatchError::UnknownMagic(magic));
-    }
-    let batch = BatchView::parse(bytes)?;
+fn verified(batch: BatchView<'_>) -> Result<Received, BatchError> {
     let mut bytes = batch.bytes().to_vec();
-    // librdkafka's mock cluster writes transaction markers without a checksum.
-    if batch.header().is_control() && batch.header().crc == 0 {
+    if lacks_checksum(&batch) {
         reseal(&mut bytes);
     }
     Received::check(bytes)

@@ -11,8 +11,10 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use super::connector::{Connector, backoff};
-use super::fetch::{Fetched, Outcome, Sizes, fetch};
+use super::client::fetch_message::Sizes;
+use super::client::retry::backoff;
+use super::connector::Connector;
+use super::fetch::{Fetched, Outcome, fetch};
 use super::fetch_session::FetchSession;
 use super::leaders::{IDLE_MAX, Place, Route};
 use super::offsets;

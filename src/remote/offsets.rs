@@ -4,7 +4,6 @@ use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
 
-use super::connector::backoff;
 use super::leaders::{Place, Route};
 use super::topics::TopicMirror;
 use crate::broker::auth::resource::{Operation, Resource};
@@ -15,8 +14,9 @@ use crate::common::sorted::SortedMap;
 use crate::common::types::{Offset, TopicPartition};
 use crate::log::isolation::IsolationLevel;
 use crate::platform::time::Deadline;
-use crate::remote::client::Client;
 use crate::remote::client::error::ClientError;
+use crate::remote::client::fetch_message::wire_value;
+use crate::remote::client::{Client, Retry, RetryEnd};
 use crate::wire::protocol::error_code;
 use crate::wire::protocol::messages::offsets::{
     ListOffsetsPartition, ListOffsetsRequest, ListOffsetsResponse, ListOffsetsTopic,
@@ -90,7 +90,7 @@ fn list_offsets(
         partitions: asked.iter().map(partition).collect(),
         ..Default::default()
     });
-    let isolation_level = i8::from(level == IsolationLevel::ReadCommitted);
+    let isolation_level = wire_value(level);
     let request =
         ListOffsetsRequest { replica_id: -1, isolation_level, topics: topics.collect(), ..Default::default() };
     let answer = client.request_at(address, &request, 8)?;
@@ -146,9 +146,10 @@ impl Task {
     /// Asks `leader`, if it is known, and then retries the partitions that have failed.
     fn run(&self, leader: Option<String>, mut wanted: Wanted) {
         let mut failed = leader.map_or_else(Vec::new, |leader| self.ask(&leader, std::mem::take(&mut wanted)));
-        for failures in 1.. {
+        let mut retry = Retry::until(self.deadline);
+        loop {
             if !failed.is_empty() {
-                wanted = self.back_off(failed, failures);
+                wanted = self.back_off(failed, &mut retry);
             }
             if wanted.is_empty() {
                 return;
@@ -209,14 +210,14 @@ impl Task {
     }
 
     /// Pauses after a failure, and returns the lookups that are still wanted and have time left.
-    fn back_off(&self, failed: Vec<(Place, Lookup, ClientError)>, failures: u32) -> Wanted {
+    fn back_off(&self, failed: Vec<(Place, Lookup, ClientError)>, retry: &mut Retry) -> Wanted {
         let connector = &self.mirror.connector;
-        let is_open = connector.pause(backoff(failures).min(self.deadline.left().unwrap_or_default()));
+        let end = retry.back_off(|time| connector.pause(time)).err();
         let mut wanted = Wanted::new();
         for (place, lookup, cause) in failed {
-            if !is_open {
+            if end == Some(RetryEnd::Stopped) {
                 self.lookups.end(lookup.place, Err(connector.error(cause)));
-            } else if self.deadline.left().is_none() {
+            } else if end.is_some() {
                 self.lookups.end(lookup.place, Err(connector.timed_out("looking up an offset", &cause)));
             } else if self.lookups.target(lookup.place).is_some() {
                 if self.late_at.left().is_none() {

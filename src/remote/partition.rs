@@ -3,8 +3,9 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use super::client::fetch_message::Sizes;
 use super::connector::{Target, ask};
-use super::fetch::{Sizes, fetch};
+use super::fetch::fetch;
 use super::fetch_session::FetchSession;
 use super::fetcher::Fetcher;
 use super::leaders::{Place, leader_of};

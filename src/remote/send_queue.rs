@@ -12,7 +12,8 @@ use std::collections::VecDeque;
 use std::time::Duration;
 
 use super::batch::Batch;
-use super::connector::{backoff, timed_out};
+use super::client::retry::backoff;
+use super::connector::timed_out;
 use super::leaders::Place;
 use crate::broker::partition::producer_state::state::sequence_after;
 use crate::common::error::{Error, Result};
@@ -51,6 +52,8 @@ pub(super) struct SendQueue {
     /// The address of the leader. It is `None` while the leader has to be looked up.
     pub(super) leader: Option<String>,
     pub(super) producer: Option<ProducerId>,
+    /// The topic's `max.message.bytes` when the leader was looked up. No merged batch is larger.
+    pub(super) batch_bytes_max: usize,
     next_sequence: i32,
     waiting: VecDeque<Batch>,
     in_flight: usize,
@@ -78,6 +81,7 @@ impl SendQueue {
             place,
             leader: None,
             producer: None,
+            batch_bytes_max: usize::MAX,
             next_sequence: 0,
             waiting: VecDeque::new(),
             in_flight: 0,
@@ -146,7 +150,7 @@ impl SendQueue {
         while let Some(batch) = self.waiting.pop_front_if(is_too_large) {
             batch.divide().into_iter().rev().for_each(|part| self.waiting.push_front(part));
         }
-        let mut room = limit.min(MERGED_BYTES_MAX);
+        let mut room = limit.min(self.batch_bytes_max).min(MERGED_BYTES_MAX);
         let fits = |batch: &&Batch| {
             let left = room.checked_sub(batch.weight).filter(|_| batch.may_merge && batch.sequence.is_none());
             left.inspect(|left| room = *left).is_some()

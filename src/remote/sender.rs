@@ -223,9 +223,12 @@ impl Sender {
             let producer = routed.any(|(place, _)| lacks_producer(place));
             let producer = producer
                 .then(|| self.connector().attempt(|client| new_producer_id(client, self.mirror.is_standalone())));
+            let limit = |place: &Place| Some(self.mirror.find(&place.name.topic)?.config.max_message_bytes as usize);
+            let limits = Vec::from_iter(places.iter().map(limit));
             self.update(|state, finished| {
-                for (place, route) in places.iter().zip(routes) {
+                for ((place, route), limit) in places.iter().zip(routes).zip(limits) {
                     let queue = state.queues.get_mut(&key_of(place)).expect("only this thread removes queues");
+                    queue.batch_bytes_max = limit.unwrap_or(queue.batch_bytes_max);
                     match self.assign(queue, route, producer.as_ref(), &mut state.leaders) {
                         Ok(()) => queue.expire(timeout, finished),
                         Err(error) => queue.fail_waiting(&error, finished),

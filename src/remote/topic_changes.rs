@@ -37,6 +37,7 @@ impl TopicMirror {
             })
         };
         if matches!(created, Ok(()) | Err(Error::TopicExists { .. })) {
+            self.connector.await_nodes(|client| Ok(partitions_of(client, name)? > 0));
             let found = self.await_topic(name, self.connector.request_timeout(), |_| true);
             return created.and(found);
         }
@@ -75,6 +76,7 @@ impl TopicMirror {
         if after.partitions > before.partitions {
             let change = |client: &mut Client| client.add_partitions(name.as_str(), after.partitions);
             self.change(WHAT, Operation::Alter, name, change).map_err(deleted)?;
+            self.connector.await_nodes(|client| Ok(partitions_of(client, name)? >= after.partitions));
             self.await_topic(name, self.connector.request_timeout(), |it| it.config.partitions >= after.partitions)?;
         }
         self.await_topic(name, SETTINGS_WAIT, |entry| *entry.config == *after)
@@ -89,6 +91,7 @@ impl TopicMirror {
                 false => self.typed(Operation::Delete, name, client.delete_topic(name.as_str())),
             }
         })?;
+        self.connector.await_nodes(|client| Ok(deleted.is_err() || partitions_of(client, name)? == 0));
         match deleted {
             // An attempt whose response was lost has deleted it.
             Err(Error::UnknownTopic { .. }) if attempts > 1 => self.remove(name, id),
@@ -165,5 +168,13 @@ impl TopicMirror {
                 return Ok(());
             }
         }
+    }
+}
+
+/// Returns the number of partitions that the client's node lists for a topic, which is 0 if it does not know the topic.
+fn partitions_of(client: &mut Client, name: &TopicName) -> Result<u32, ClientError> {
+    match client.partitions(name) {
+        Err(error) if error.code() == Some(error_code::UNKNOWN_TOPIC_OR_PARTITION) => Ok(0),
+        counted => counted,
     }
 }

@@ -7,7 +7,8 @@
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
-use super::connector::{Connector, Target, ask, backoff};
+use super::client::retry::backoff;
+use super::connector::{Connector, Target, ask};
 use super::listing::{self, Listing};
 use crate::broker::auth::resource::{Operation, Resource};
 use crate::broker::topic::metadata::Entry;

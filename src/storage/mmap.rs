@@ -284,6 +284,21 @@ pub(crate) fn watch_forks() {
     }
 }
 
+/// Makes the process wait at its exit for the drops that [finish in the background](crate::platform::blocking::wait_for_drops).
+/// Thread-local destructors would not do: some C libraries skip those of the main thread.
+pub(crate) fn wait_for_drops_at_exit() {
+    #[cfg(not(miri))]
+    {
+        // SAFETY: this is the signature of ISO C, and any function is a valid handler.
+        unsafe extern "C" {
+            safe fn atexit(handler: extern "C" fn()) -> std::ffi::c_int;
+        }
+        static REGISTER: std::sync::Once = std::sync::Once::new();
+        // It fails only when the process is out of memory.
+        REGISTER.call_once(|| _ = atexit(crate::platform::blocking::wait_for_drops));
+    }
+}
+
 /// Forks the process, for tests that run in a process of their own. Returns the child's PID in the parent and 0 in the
 /// child.
 #[cfg(all(test, target_os = "linux", not(miri)))]

@@ -69,9 +69,14 @@ impl Metadata {
         assert_eq!(answer.number::<4>(), 1, "the response must have exactly one topic");
         let (_error, _name, _is_internal) = (answer.number::<2>(), answer.text(), answer.number::<1>());
         let partitions = answer.number::<4>();
-        let leader = (partitions > 0).then(|| {
-            let (_error, _index) = (answer.number::<2>(), answer.number::<4>());
-            answer.number::<4>()
+        // Kafka lists the partitions in any order.
+        let leader = (0..partitions).find_map(|_| {
+            let (_error, index, leader) = (answer.number::<2>(), answer.number::<4>(), answer.number::<4>());
+            for _replicas_and_isr in 0..2 {
+                let count = answer.number::<4>();
+                answer.bytes(4 * count as usize);
+            }
+            (index == 0).then_some(leader)
         });
         let leader = nodes.iter().find(|(id, _)| Some(*id) == leader).map(|(_, address)| *address);
         Ok(Self { nodes: nodes.into_iter().map(|(_, address)| address).collect(), cluster, leader })

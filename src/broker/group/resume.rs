@@ -54,6 +54,12 @@ impl ResumePoints {
         points
     }
 
+    /// Returns the points of a group that starts at the beginning of `partitions`, because they were added in its absence.
+    #[cfg(feature = "client")]
+    pub(crate) fn of_added(partitions: impl IntoIterator<Item = TopicIdPartition>) -> Self {
+        Self { offsets: partitions.into_iter().map(|place| (place, 0)).collect(), topics: SortedMap::new() }
+    }
+
     /// Removes the positions in the topics for which `is_kept` returns `false`.
     pub(crate) fn retain_topics(&mut self, is_kept: impl Fn(TopicId) -> bool) {
         self.offsets.retain(|(topic, _), _| is_kept(*topic));

@@ -15,7 +15,7 @@ use crate::common::types::{Offset, PartitionId, TopicId, TopicName, TopicPartiti
 use crate::connect::kafka::groups::GroupCarrier;
 use crate::connect::kafka::mirror_state::{MirrorState, PartitionState, fingerprint};
 use crate::connect::kafka::mirror_topics::{MirrorTopics, Options, Trouble, missing};
-use crate::connect::kafka::remote::Remote;
+use crate::connect::kafka::remote::{Remote, quick_retries};
 use crate::connect::kafka::settings::raise_message_bytes;
 use crate::connect::kafka::via::{VIA_HEADER, circle_warning};
 use crate::connect::runtime::context::Context;
@@ -24,6 +24,7 @@ use crate::connect::runtime::error::ConnectorError;
 use crate::connect::runtime::position::{Checkpoint, SourcePosition};
 use crate::log::isolation::IsolationLevel;
 use crate::platform::time::Deadline;
+use crate::remote::client::Retry;
 use crate::remote::client::error::ClientError;
 use crate::remote::client::fetch::{Fetched, VisitError};
 use crate::wire::protocol::error_code;
@@ -59,7 +60,7 @@ pub(super) struct Mirror {
     next_discovery: Deadline,
     next_second_opinion: Deadline,
     /// The number of fetches in a row in which all partitions have failed.
-    failures: usize,
+    retry: Retry,
 }
 
 /// A remote partition that is being read.
@@ -122,7 +123,7 @@ impl Mirror {
             is_clean: false,
             next_discovery: Deadline::after(Duration::ZERO),
             next_second_opinion: Deadline::after(SECOND_OPINION_INTERVAL),
-            failures: 0,
+            retry: quick_retries(),
         })
     }
 
@@ -173,10 +174,10 @@ impl Mirror {
             .filter(|_| self.has_only_failures())
             .map(ClientError::duplicate)
         {
-            Some(error) => self.remote.back_off(error, &mut self.failures)?,
-            None => self.failures = 0,
+            Some(error) => self.remote.back_off(error, &mut self.retry)?,
+            None => self.retry = quick_retries(),
         }
-        if self.failures > 0 {
+        if self.retry.failures() > 0 {
             self.readers
                 .iter_mut()
                 .flat_map(|reader| &mut reader.failure)
@@ -189,7 +190,9 @@ impl Mirror {
     fn discover(&mut self, options: &Options, out: &mut Emitter<'_>) -> Result<(), ConnectorError> {
         let is_lasting =
             |reader: &Reader| reader.is_due() && reader.failure.as_ref().is_some_and(|(_, count, _)| *count > 1);
-        if self.next_second_opinion.left().is_none() || self.failures == 0 && self.readers.iter().any(is_lasting) {
+        if self.next_second_opinion.left().is_none()
+            || self.retry.failures() == 0 && self.readers.iter().any(is_lasting)
+        {
             self.remote.client.look_elsewhere();
             self.next_second_opinion = Deadline::after(SECOND_OPINION_INTERVAL);
         }

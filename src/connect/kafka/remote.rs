@@ -1,20 +1,20 @@
 //! A connector's client of the remote cluster: quick retries, and errors that say what to do.
 
-use std::time::Duration;
-
 use crate::common::types::{PartitionId, TopicId, TopicName};
 use crate::connect::kafka::config::KafkaConfig;
 use crate::connect::kafka::socket::dial;
 use crate::connect::runtime::context::Context;
 use crate::connect::runtime::error::ConnectorError;
-use crate::remote::client::Client;
 use crate::remote::client::error::{ClientError, Mismatch};
 use crate::remote::client::sasl::Login;
+use crate::remote::client::{Client, Retry};
 use crate::wire::protocol::error_code;
 
-/// The pauses before the retries that bridge a leader change or a closed connection, in milliseconds. After the last,
-/// the runtime gets the error, shows it, and retries with its own backoff.
-const PAUSES_MS: [u64; 7] = [5, 20, 50, 100, 200, 400, 800];
+/// Returns a new series of the retries that bridge a leader change or a closed connection, which takes about 1.5 s. After the
+/// last, the runtime gets the error, shows it, and retries with its own backoff.
+pub(super) fn quick_retries() -> Retry {
+    Retry::times(10)
+}
 
 /// The error for a call outside `open` and `close`.
 pub(super) fn not_open() -> ConnectorError {
@@ -60,10 +60,10 @@ impl Remote {
         &mut self,
         mut call: impl FnMut(&mut Client) -> Result<T, ClientError>,
     ) -> Result<T, ClientError> {
-        let mut failures = 0;
+        let mut retry = quick_retries();
         loop {
             match call(&mut self.client) {
-                Err(error) => self.back_off(error, &mut failures)?,
+                Err(error) => self.back_off(error, &mut retry)?,
                 done => return done,
             }
         }
@@ -72,19 +72,18 @@ impl Remote {
     /// Counts a failure, and prepares the next attempt.
     ///
     /// # Errors
-    /// `error`, if it is not retriable, there have been too many `failures`, or the pipeline is stopping.
-    pub(super) fn back_off(&mut self, error: ClientError, failures: &mut usize) -> Result<(), ClientError> {
-        let is_disconnected = error.code().is_none();
+    /// `error`, if it is not retriable, there have been too many failures, or the pipeline is stopping.
+    pub(super) fn back_off(&mut self, error: ClientError, retry: &mut Retry) -> Result<(), ClientError> {
+        let (is_disconnected, failures) = (error.code().is_none(), retry.failures());
         // A broker that cannot be reached twice in a row may take a whole timeout for each further attempt.
-        let pause = PAUSES_MS.get(*failures).filter(|_| error.is_retriable() && !(is_disconnected && *failures > 1));
-        let (Some(pause), Some(context)) = (pause, &self.context) else { return Err(error) };
+        let may_retry = error.is_retriable() && !(is_disconnected && failures > 1);
+        let Some(context) = self.context.as_ref().filter(|_| may_retry) else { return Err(error) };
         // A stopping pipeline does not pause, but one more attempt can save its last commit.
-        if !context.wait(Duration::from_millis(*pause)) && *failures > 0 {
+        if retry.back_off(|time| context.wait(time) || failures == 0).is_err() {
             return Err(error);
         }
         // A broker that has lost its controller goes on naming the old leaders, so another one is asked.
-        let may_be_stale = *failures > 0 || error.code() == Some(error_code::REQUEST_TIMED_OUT);
-        *failures += 1;
+        let may_be_stale = failures > 0 || error.code() == Some(error_code::REQUEST_TIMED_OUT);
         if (is_disconnected || may_be_stale) && !context.is_stopping() {
             self.client.look_elsewhere()
         } else {

@@ -16,7 +16,7 @@ use crate::common::sorted::{Entry, SortedMap};
 use crate::common::types::{Offset, PartitionId, TopicId, TopicIdPartition, TopicName};
 use crate::connect::kafka::config::{ID_LEN_MAX, KafkaConfig, topic_name};
 use crate::connect::kafka::groups::GroupCarrier;
-use crate::connect::kafka::remote::{Remote, check_distinct, not_open};
+use crate::connect::kafka::remote::{Remote, check_distinct, not_open, quick_retries};
 use crate::connect::kafka::remote_offsets::RemoteOffsets;
 use crate::connect::kafka::settings::to_copy;
 use crate::connect::kafka::transaction_size::TransactionSize;
@@ -502,9 +502,9 @@ impl Outbox {
     /// Sends the producer's records, and reports those that the broker refuses as bad records. An error comes with
     /// the remote topic, if it concerns only that.
     fn send(&mut self, session: &mut Session, until: Until) -> Result<(), (ConnectorError, Option<TopicName>)> {
-        let mut failures = 0;
+        let mut retry = quick_retries();
         loop {
-            let sent = self.producer.send(&mut session.remote.client, until, &mut |_, _, _| failures = 0);
+            let sent = self.producer.send(&mut session.remote.client, until, &mut |_, _, _| retry = quick_retries());
             let is_done = self.producer.rejected.is_empty();
             while let Some(((index, offset), error)) = self.producer.rejected.front() {
                 let position = SinkOffset { offset: *offset, ..self.taken[*index].clone() };
@@ -521,7 +521,7 @@ impl Outbox {
                 Ok(()) => {}
                 Err(error) => {
                     let topic = self.producer.refused_topic.take().filter(|_| concerns_one_topic(&error));
-                    session.remote.back_off(error, &mut failures).map_err(|error| (error.into(), topic))?;
+                    session.remote.back_off(error, &mut retry).map_err(|error| (error.into(), topic))?;
                 }
             }
         }

@@ -5,22 +5,17 @@ use std::time::Duration;
 use super::Client;
 use super::connection::RawResponse;
 use super::error::ClientError;
-use super::isolation::{AbortedBatches, wire_value};
-use crate::batch::header::{MAGIC, MAGIC_AT};
+use super::fetch_message::{self, FetchPosition, Returned, Sizes, first_batch, lacks_checksum};
+use super::isolation::AbortedBatches;
 use crate::batch::{BatchError, BatchView, Compression, compression};
 use crate::common::record::RecordView;
 use crate::common::sorted::SortedMap;
 use crate::common::types::{Offset, TopicId, TopicPartition};
 use crate::wire::protocol::error_code;
-use crate::wire::protocol::messages::fetch::{FetchPartition, FetchRequest, FetchResponse, FetchTopic};
+use crate::wire::protocol::messages::fetch::FetchResponse;
 use crate::wire::protocol::wire::Records;
 
-/// Maximum size of a Fetch response in bytes. `PARTITION_BYTES` is the limit per partition. A broker exceeds both for a
-/// first batch that is larger.
-const FETCH_BYTES: i32 = 16 << 20;
-const PARTITION_BYTES: i32 = 1 << 20;
-/// The first version of Fetch that names topics by ID.
-const TOPIC_IDS_FROM: i16 = 13;
+const SIZES: Sizes = Sizes { partition: 1 << 20, total: 16 << 20 };
 
 /// The batches that a broker has returned for one partition.
 pub(crate) struct Fetched {
@@ -43,15 +38,6 @@ pub(crate) enum VisitError<E> {
     Visitor(E),
 }
 
-/// A partition in a Fetch request.
-struct Wanted<'a> {
-    /// The position in the caller's list.
-    index: usize,
-    place: &'a TopicPartition,
-    topic_id: [u8; 16],
-    offset: Offset,
-}
-
 impl Client {
     /// Fetches the partitions `from` at their offsets, and returns a result for each, in the same order. Each leader waits
     /// up to `wait` if it has no records. It fills its response in the order of `from`.
@@ -62,82 +48,48 @@ impl Client {
         from: &[(TopicPartition, TopicId, Offset)],
         wait: Duration,
     ) -> Vec<Result<Fetched, ClientError>> {
-        let mut by_leader: SortedMap<i32, Vec<Wanted<'_>>> = SortedMap::new();
-        let mut results = SortedMap::new();
-        for (index, (place, topic_id, offset)) in from.iter().enumerate() {
-            match self.leader(place) {
-                Ok(leader) => {
-                    let topic_id = topic_id.0.to_be_bytes();
-                    by_leader.entry(leader).or_default().push(Wanted { index, place, topic_id, offset: *offset });
-                }
+        let mut by_leader: SortedMap<i32, (Vec<usize>, Vec<FetchPosition<'_>>)> = SortedMap::new();
+        for (index, (name, topic_id, offset)) in from.iter().enumerate() {
+            let (indexes, positions) = match self.leader(name) {
+                Ok(leader) => by_leader.entry(leader).or_default(),
                 Err(error) => return from.iter().map(|_| Err(error.duplicate())).collect(),
-            }
-        }
-        let mut tickets = Vec::new();
-        for (leader, wanted) in &by_leader {
-            let request = FetchRequest {
-                max_wait_ms: i32::try_from(wait.as_millis()).unwrap_or(i32::MAX).min(self.broker_timeout_ms()),
-                min_bytes: 1,
-                max_bytes: FETCH_BYTES,
-                isolation_level: wire_value(self.isolation_level),
-                topics: wanted.chunk_by(|one, next| one.place.topic == next.place.topic).map(topic_of).collect(),
-                ..Default::default()
             };
-            let has_ids = wanted.iter().all(|wanted| wanted.topic_id != [0; 16]);
-            tickets.push(self.submit(*leader, &request, if has_ids { TOPIC_IDS_FROM } else { TOPIC_IDS_FROM - 1 }));
+            indexes.push(index);
+            positions.push(FetchPosition { name, topic_id: *topic_id, offset: *offset, epoch: None });
         }
-        for (ticket, wanted) in tickets.into_iter().zip(by_leader.values()) {
+        let (mut tickets, mut results) = (Vec::new(), SortedMap::new());
+        for (leader, (_, positions)) in &by_leader {
+            let mut request = fetch_message::request(positions, SIZES, wait, self.isolation_level);
+            request.max_wait_ms = request.max_wait_ms.min(self.broker_timeout_ms());
+            let has_ids = positions.iter().all(|at| at.topic_id != TopicId(0));
+            tickets.push(self.submit(*leader, &request, fetch_message::version(has_ids)));
+        }
+        for (ticket, (indexes, positions)) in tickets.into_iter().zip(by_leader.values()) {
             let answer = ticket.and_then(|ticket| self.collect(ticket));
-            if let Err(error) = answer.and_then(|answer| read_response(&answer, wanted, &mut results)) {
-                results.extend(wanted.iter().map(|wanted| (wanted.index, Err(error.duplicate()))));
+            match answer.and_then(|answer| read_response(&answer, positions)) {
+                Ok(fetched) => results.extend(indexes.iter().copied().zip(fetched)),
+                Err(error) => results.extend(indexes.iter().map(|index| (*index, Err(error.duplicate())))),
             }
         }
         results.into_values().collect()
     }
 }
 
-fn topic_of<'a>(wanted: &[Wanted<'a>]) -> FetchTopic<'a> {
-    let partition = |wanted: &Wanted<'_>| FetchPartition {
-        partition: wanted.place.partition.cast_signed(),
-        fetch_offset: wanted.offset.cast_signed(),
-        partition_max_bytes: PARTITION_BYTES,
-        ..Default::default()
-    };
-    let (topic, topic_id) = (wanted[0].place.topic.as_str().into(), wanted[0].topic_id);
-    FetchTopic { topic, topic_id, partitions: wanted.iter().map(partition).collect(), ..Default::default() }
-}
-
-/// Adds the result of each partition in `wanted` to `results`.
+/// Returns the result for each of `positions`.
 fn read_response(
     answer: &RawResponse,
-    wanted: &[Wanted<'_>],
-    results: &mut SortedMap<usize, Result<Fetched, ClientError>>,
-) -> Result<(), ClientError> {
+    positions: &[FetchPosition<'_>],
+) -> Result<Vec<Result<Fetched, ClientError>>, ClientError> {
     let response: FetchResponse<'_> = answer.read()?;
-    ClientError::check(response.error_code, None, || "reading".into())?;
-    let mut returned = SortedMap::new();
-    for topic in &response.responses {
-        let key = if answer.version >= TOPIC_IDS_FROM { &topic.topic_id } else { topic.topic.as_bytes() };
-        returned.extend(topic.partitions.iter().map(|data| ((key, data.partition_index.cast_unsigned()), data)));
-    }
-    for Wanted { index, place, topic_id, .. } in wanted {
-        let key = if answer.version >= TOPIC_IDS_FROM { topic_id } else { place.topic.as_str().as_bytes() };
-        let fetched = match returned.get(&(key, place.partition)) {
-            Some(data) => ClientError::check(data.error_code, None, || place.to_string()).map(|()| {
-                let end = if data.last_stable_offset >= 0 { data.last_stable_offset } else { data.high_watermark };
-                let (stable_end, batches) = (end.try_into().ok(), data.records.clone());
-                let (high_watermark, aborted) = (data.high_watermark.try_into().ok(), AbortedBatches::of(data));
-                Fetched { place: (*place).clone(), stable_end, high_watermark, batches, aborted }
-            }),
-            // A broker that throttles a client responds without any partitions.
-            None => {
-                let (stable_end, high_watermark, batches, aborted) = Default::default();
-                Ok(Fetched { place: (*place).clone(), stable_end, high_watermark, batches, aborted })
-            }
-        };
-        results.insert(*index, fetched);
-    }
-    Ok(())
+    let returned = Returned::new(answer, &response)?;
+    let fetched = |at: &FetchPosition<'_>| {
+        let (place, data) = (at.name.clone(), returned.get(at.name, at.topic_id).transpose()?);
+        let high_watermark = data.and_then(|data| data.high_watermark.try_into().ok());
+        let stable_end = data.and_then(|data| data.last_stable_offset.try_into().ok()).or(high_watermark);
+        let (batches, aborted) = data.map(|data| (data.records.clone(), AbortedBatches::of(data))).unwrap_or_default();
+        Ok(Fetched { place, stable_end, high_watermark, batches, aborted })
+    };
+    Ok(positions.iter().map(fetched).collect())
 }
 
 impl Fetched {
@@ -160,15 +112,8 @@ impl Fetched {
         let unreadable = |error| refuse(error_code::INVALID_RECORD, error);
         // The decoder puts all batches of a partition into one piece.
         let bytes = self.batches.iter().next().unwrap_or_default();
-        let batch = match (BatchView::parse(bytes), bytes.get(MAGIC_AT).map(|magic| magic.cast_signed())) {
-            // A message in the format of Kafka 0.10 can be shorter than a batch header.
-            (_, Some(magic)) if magic != MAGIC => return Err(unsupported(BatchError::UnknownMagic(magic))),
-            // The last batch may be truncated. The next fetch returns it again.
-            (Err(BatchError::Truncated { .. }), _) => return Ok(false),
-            (batch, _) => batch.map_err(unsupported)?,
-        };
-        // librdkafka's mock cluster writes transaction markers without a checksum.
-        if !(batch.header().is_control() && batch.header().crc == 0) {
+        let Some(batch) = first_batch(bytes).map_err(unsupported)? else { return Ok(false) };
+        if !lacks_checksum(&batch) {
             batch.verify().map_err(|error| refuse(error_code::CORRUPT_MESSAGE, error))?;
         }
         if !self.aborted.contains(&batch) {

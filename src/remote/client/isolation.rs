@@ -1,15 +1,18 @@
 //! The client side of `read_committed`: the broker also sends aborted batches, with a list that the client uses to skip
 //! them.
 
+use std::time::Duration;
+
 use super::Client;
 use super::error::ClientError;
+use super::fetch_message::{self, FetchPosition, Returned, Sizes, first_batch};
 use crate::batch::BatchView;
 use crate::batch::txn_marker::{Outcome, outcome_of};
 use crate::common::sorted::SortedSet;
-use crate::common::types::{Offset, TopicPartition};
+use crate::common::types::{Offset, TopicId, TopicPartition};
 use crate::log::isolation::IsolationLevel;
 use crate::log::isolation::index::LAG_SCAN_BYTES;
-use crate::wire::protocol::messages::fetch::{FetchPartition, FetchRequest, FetchResponse, FetchTopic, PartitionData};
+use crate::wire::protocol::messages::fetch::{FetchResponse, PartitionData};
 
 impl Client {
     /// Sets the isolation level of later fetches and offset lookups.
@@ -22,39 +25,24 @@ impl Client {
     /// # Errors
     /// [`ClientError`].
     pub fn count_unreadable(&mut self, place: &TopicPartition, offset: Offset) -> Result<u64, ClientError> {
-        let leader = self.leader(place)?;
-        let max_bytes = LAG_SCAN_BYTES as i32;
-        let partitions = vec![FetchPartition {
-            partition: place.partition.cast_signed(),
-            fetch_offset: offset.cast_signed(),
-            partition_max_bytes: max_bytes,
-            ..Default::default()
-        }];
-        let topics = vec![FetchTopic { topic: place.topic.to_string().into(), partitions, ..Default::default() }];
-        let isolation_level = wire_value(IsolationLevel::ReadCommitted);
-        let request = FetchRequest { max_bytes, isolation_level, topics, ..Default::default() };
-        let answer = self.request(Some(leader), &request, 12)?;
+        let (leader, topic_id) = (self.leader(place)?, TopicId(0));
+        let bytes = Sizes { partition: LAG_SCAN_BYTES, total: LAG_SCAN_BYTES };
+        let position = [FetchPosition { name: place, topic_id, offset, epoch: None }];
+        let request = fetch_message::request(&position, bytes, Duration::ZERO, IsolationLevel::ReadCommitted);
+        let answer = self.request(Some(leader), &request, fetch_message::version(false))?;
         let response: FetchResponse<'_> = answer.read()?;
-        let mut count = 0;
-        for data in response.responses.iter().flat_map(|topic| &topic.partitions) {
-            ClientError::check(data.error_code, None, || place.to_string())?;
-            let (mut aborted, bytes) = (AbortedBatches::of(data), data.records.to_vec());
-            let mut rest = &bytes[..];
-            while let Ok(batch) = BatchView::parse(rest) {
-                rest = &rest[batch.bytes().len()..];
-                let header = batch.header();
-                if aborted.contains(&batch) || header.is_control() {
-                    count += header.end_offset().saturating_sub(header.base_offset.max(offset));
-                }
+        let Some(data) = Returned::new(&answer, &response)?.get(place, topic_id).transpose()? else { return Ok(0) };
+        let (mut aborted, mut rest, mut count) =
+            (AbortedBatches::of(data), data.records.iter().next().unwrap_or_default(), 0);
+        while let Ok(Some(batch)) = first_batch(rest) {
+            rest = &rest[batch.bytes().len()..];
+            let header = batch.header();
+            if aborted.contains(&batch) || header.is_control() {
+                count += header.end_offset().saturating_sub(header.base_offset.max(offset));
             }
         }
         Ok(count)
     }
-}
-
-/// Returns the isolation level's code in Fetch and ListOffsets requests.
-pub(super) fn wire_value(level: IsolationLevel) -> i8 {
-    i8::from(level == IsolationLevel::ReadCommitted)
 }
 
 /// The aborted transactions in one partition of a Fetch response.

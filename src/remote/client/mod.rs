@@ -4,10 +4,12 @@
 //! a function that connects and adds TLS if needed. The client has no stability guarantee.
 
 pub(crate) mod error;
+pub(crate) mod retry;
 pub(crate) mod connection;
 pub(crate) mod sasl;
 #[cfg(feature = "client-tls")]
 pub(crate) mod tls;
+pub(crate) mod fetch_message;
 mod isolation;
 pub(crate) mod topics;
 mod topic_settings;
@@ -53,6 +55,7 @@ pub use group_offsets::ShareOffset;
 pub use groups::GroupSummary;
 pub use member::Member;
 pub use records::{Positions, Sending};
+pub use retry::{Retry, RetryEnd};
 pub use sasl::Login;
 #[cfg(feature = "client-tls")]
 pub use tls::ClientTls;

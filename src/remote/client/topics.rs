@@ -5,7 +5,7 @@ use std::time::Duration;
 use super::Client;
 use super::connection::RawResponse;
 use super::error::ClientError;
-use super::isolation::wire_value;
+use super::fetch_message::wire_value;
 use crate::common::config::Start;
 use crate::common::sorted::SortedMap;
 use crate::common::types::{Offset, PartitionId, TopicId, TopicName, TopicPartition};

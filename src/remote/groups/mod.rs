@@ -13,7 +13,9 @@ use crate::broker::group::remote::client::{GroupTransport, Mailbox};
 use crate::broker::group::remote::mailboxes::Mailboxes;
 use crate::broker::group::resume::ResumePoints;
 use crate::common::error::{Error, Result};
+use crate::common::sorted::SortedSet;
 use crate::platform::time::Deadline;
+use crate::remote::client::group_offsets::CommittedOffset;
 use crate::remote::connector::{Connector, Target};
 use crate::remote::groups::admin::GroupAdmin;
 use crate::remote::groups::session::SessionContext;
@@ -21,6 +23,10 @@ use crate::remote::replication::RemoteBroker;
 use crate::remote::topics::TopicMirror;
 use crate::wire::native::NativeRequest;
 use crate::wire::native::groups::GroupRequest;
+
+/// The start of a commit's metadata on a broker other than Headwater. The topic's partition count follows. It tells a returning
+/// group with `Start::Latest` which partitions were added later, and have to be read from their beginning.
+const PARTITIONS_METADATA: &str = "headwater: partitions=";
 
 /// The transport that connects a remote broker's consumers to their coordinators.
 struct KafkaGroups {
@@ -56,11 +62,21 @@ impl GroupTransport for KafkaGroups {
     }
 
     fn resume_points(&self, group: &str) -> Option<Result<ResumePoints>> {
-        let connector = &self.context.connector;
-        let request = NativeRequest::Group(GroupRequest::ResumePoints { group: group.into() });
-        connector
-            .is_headwater()
-            .then(|| connector.native("looking up the group's position", Target::Coordinator, &request))
+        const WHAT: &str = "looking up the group's position";
+        let (connector, mirror) = (&self.context.connector, &self.context.mirror);
+        if connector.is_headwater() {
+            let request = NativeRequest::Group(GroupRequest::ResumePoints { group: group.into() });
+            return Some(connector.native(WHAT, Target::Coordinator, &request));
+        }
+        let added = |commit: &CommittedOffset| {
+            let known: u32 = commit.metadata.strip_prefix(PARTITIONS_METADATA)?.parse().ok()?;
+            let topic = mirror.find(&commit.partition.topic)?;
+            Some((topic.id, known, topic.config.partitions))
+        };
+        Some(connector.call(WHAT, |client| client.fetch_offsets(group, None)).map(|commits| {
+            let added = SortedSet::from_iter(commits.iter().filter_map(added));
+            ResumePoints::of_added(added.into_iter().flat_map(|(id, from, to)| (from..to).map(move |at| (id, at))))
+        }))
     }
 
     fn wait_for_leaving(&self, group: &str) {

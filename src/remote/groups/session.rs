@@ -8,6 +8,7 @@ use std::io::ErrorKind;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
+use super::PARTITIONS_METADATA;
 use crate::broker::group::member::{JoinSpec, MemberId};
 use crate::broker::group::offsets::Commit;
 use crate::broker::group::remote::client::Mailbox;
@@ -19,7 +20,7 @@ use crate::broker::partition::atomic_batch::PartitionBatch;
 use crate::broker::topic::registry::Registry;
 use crate::common::error::{Error, Result};
 use crate::common::sorted::{CompactSort, SortedMap, SortedSet};
-use crate::common::types::{TopicId, TopicIdPartition, TopicName, TopicPartition};
+use crate::common::types::{LeaderEpoch, TopicId, TopicIdPartition, TopicName, TopicPartition};
 use crate::log::epoch_history::EpochHistory;
 use crate::platform::sync::plain::Mutex;
 use crate::platform::time::Deadline;
@@ -54,7 +55,7 @@ const COMMIT_ATTEMPTS: usize = 3;
 /// What the sessions of one broker share.
 pub(super) struct SessionContext {
     pub(super) connector: Connector,
-    mirror: Arc<TopicMirror>,
+    pub(super) mirror: Arc<TopicMirror>,
     registry: Weak<Registry>,
     /// Members that could not leave, by group. They would keep their partitions for a session timeout, so the next
     /// session of the group removes them first.
@@ -137,8 +138,6 @@ struct Session<'a> {
     target: Option<Vec<TopicPartition>>,
     /// The partitions that the consumer has been given and has not released.
     owned: SortedMap<TopicIdPartition, TopicPartition>,
-    /// The leader epochs of the consumer's positions in those partitions.
-    epochs: SortedMap<TopicIdPartition, Arc<EpochHistory>>,
     /// The owned partitions that the consumer has been told to release, each with its deadline.
     revoking: SortedMap<TopicIdPartition, Deadline>,
     /// The number of responses that the consumer has been given.
@@ -175,7 +174,6 @@ impl<'a> Session<'a> {
             topics: SortedMap::new(),
             target: None,
             owned: SortedMap::new(),
-            epochs: SortedMap::new(),
             revoking: SortedMap::new(),
             responses: 0,
             done: 0,
@@ -334,7 +332,6 @@ impl<'a> Session<'a> {
             let epochs = Arc::new(EpochHistory::default());
             committed.get(&name).inspect(|committed| epochs.restart(committed.offset, committed.leader_epoch));
             self.mailbox.share_epochs(*place, &epochs);
-            self.epochs.insert(*place, epochs);
         }
         let granted = new.iter().map(|(place, name)| Granted {
             place: *place,
@@ -370,12 +367,13 @@ impl<'a> Session<'a> {
                 }
                 MemberOp::Release(places) => {
                     places.iter().for_each(|place| _ = (self.owned.remove(place), self.revoking.remove(place)));
-                    self.epochs.retain(|place, _| self.owned.contains_key(place));
                     self.expect_rebalance();
                     None
                 }
                 MemberOp::Begin(..) => self.store_starts(run).map(|()| None)?,
-                MemberOp::Commit(commits, _) => Some(self.commit(commits, "")?),
+                MemberOp::Commit(commits, _) => {
+                    Some(self.commit(commits, &self.mailbox.epochs_of_commit(self.done), "")?)
+                }
                 MemberOp::CommitWith(commits, batches) => Some(Ok(self.commit_with(commits, batches)?)),
             };
             let mut commits = Vec::new();
@@ -412,7 +410,7 @@ impl<'a> Session<'a> {
             let request = GroupRequest::RecordStarts { group: self.mailbox.group.clone(), starts: starts.clone() };
             connector.native::<()>(WAITING, Target::Coordinator, &NativeRequest::Group(request))?;
         }
-        match self.commit(&starts, START_METADATA)? {
+        match self.commit(&starts, &self.mailbox.epochs_at(&starts), START_METADATA)? {
             Ok(()) | Err(Error::Revoked { .. }) => Ok(()),
             Err(error) => Err(error),
         }
@@ -420,14 +418,19 @@ impl<'a> Session<'a> {
 
     /// Commits the offsets of the partitions that the member owns. The outer error ends the membership, and the inner
     /// one fails only this commit.
-    fn commit(&mut self, commits: &[Commit], metadata: &str) -> Result<Result<()>> {
-        let named = |&Commit { topic, partition, offset }: &Commit| {
-            let leader_epoch = self.epochs.get(&(topic, partition)).and_then(|epochs| epochs.epoch_at(offset));
+    fn commit(&mut self, commits: &[Commit], epochs: &[Option<LeaderEpoch>], metadata: &str) -> Result<Result<()>> {
+        let named = |(at, &Commit { topic, partition, offset }): (usize, &Commit)| {
+            let leader_epoch = epochs.get(at).copied().flatten();
             let partition = self.owned.get(&(topic, partition))?.clone();
-            Some(CommittedOffset { partition, offset, leader_epoch, metadata: metadata.into() })
+            let is_counted = metadata.is_empty() && !self.context.connector.is_headwater();
+            let count =
+                is_counted.then(|| self.context.mirror.find(&partition.topic)).flatten().map(|it| it.config.partitions);
+            let metadata = count.map_or_else(|| metadata.into(), |count| format!("{PARTITIONS_METADATA}{count}"));
+            Some(CommittedOffset { partition, offset, leader_epoch, metadata })
         };
-        let offsets: Vec<_> = commits.iter().filter_map(named).collect();
-        let rejection = commits.iter().filter(|commit| named(commit).is_none()).find_map(|it| self.revoked(it));
+        let offsets: Vec<_> = commits.iter().enumerate().filter_map(named).collect();
+        let is_foreign = |it: &&Commit| !self.owned.contains_key(&(it.topic, it.partition));
+        let rejection = commits.iter().filter(is_foreign).find_map(|it| self.revoked(it));
         if offsets.is_empty() {
             return Ok(rejection.map_or(Ok(()), Err));
         }

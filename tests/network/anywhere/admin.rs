@@ -66,13 +66,17 @@ fn acls_are_added_and_removed(site: &Site) -> Result<()> {
     site.broker.acls().add([read, shop.clone()])?;
     assert!(site.broker.acls().list()?.contains(&shop));
     until("the server to have the ACL", || Ok(site.server.acls().list()?.contains(&shop)))?;
-    if site.is_remote() {
+    // On Kafka the tests run as a super user.
+    if site.is_remote() && !site.is_kafka() {
         let refused = billing(&site.broker, Start::Earliest).build().expect_err("no ACL allows the group");
         assert!(matches!(refused, Error::Denied { .. }), "{refused}");
         assert!(matches!(site.broker.group("billing").describe(), Err(Error::Denied { .. })));
     }
     assert_eq!(site.broker.acls().remove(|acl| acl.principal.name() == "shop")?, [shop]);
     assert_eq!(site.broker.acls().list()?.len(), 2);
+    if site.is_kafka() {
+        site.broker.acls().remove(|_| true)?;
+    }
     Ok(())
 }
 

@@ -1,7 +1,8 @@
 //! A broker that owns its settings and limits, as Apache Kafka does, and the ways in which a client meets it.
 
-use std::io::Read;
+use std::io::{Read, Write};
 use std::net::TcpListener;
+use std::process::{Command, Stdio};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
@@ -15,6 +16,7 @@ use headwater::{
 use super::proxy::Proxy;
 use super::{Site, read};
 use crate::client::{METADATA, PRODUCE, SASL_AUTHENTICATE, SASL_HANDSHAKE};
+use crate::cluster::INIT_PRODUCER_ID;
 use crate::ports::addresses;
 use crate::support::{FOREVER, TEST_TIMEOUT, numbered, reader, values, wait_until};
 use crate::wire::string;
@@ -115,6 +117,21 @@ fn open_handles_follow_the_settings_of_their_own_topics_only() -> Result<()> {
 }
 
 /// Kafka answers DUPLICATE_RESOURCE if a request names a user twice (KIP-554).
+#[test]
+fn latest_group_finds_added_partitions_from_its_commits_alone() -> Result<()> {
+    let (remote, _proxy, _listener, _server) = behind_proxy(Broker::in_memory()?)?;
+    let (topic, join) = (remote.topic("t").create()?, || remote.consumer("g", Start::Latest).topics(["t"]).build());
+    let mut consumer = join()?;
+    wait_until("the start", || consumer.poll(Duration::ZERO).is_ok() && !consumer.positions().is_empty());
+    consumer.commit_offsets(consumer.positions())?;
+    drop(consumer);
+    topic.alter(|config| config.partitions = 2)?;
+    topic.producer()?.produce(Record::new("added").partition(1))?;
+    assert_eq!(read(&mut join()?, 1), ["added"]);
+    assert_eq!(remote.group("g").offsets()?[0].metadata, "");
+    Ok(())
+}
+
 #[test]
 fn user_is_changed_with_one_request_per_mechanism() -> Result<()> {
     let server = Broker::builder().in_memory().super_users([Principal::user("ANONYMOUS")]).open()?;
@@ -265,16 +282,39 @@ fn waiting_sends_share_a_request_and_fail_alone() -> Result<()> {
     proxy.set(|state| (state.hides_native_api, state.hides_settings) = (true, true));
     let mut producer = proxy.connect()?.topic("t").open()?.producer_builder().linger(Duration::ZERO).build()?;
     stored.alter(|config| config.cleanup_policy = CleanupPolicy::Compact)?;
-    let mut round = |keyless: usize| -> Result<Vec<_>> {
-        site.nodes[0].0.inject_fault(Fault::error(Api::Produce, ErrorCode::NOT_ENOUGH_REPLICAS).always())?;
+    let mut round = |keyless: usize, fault: Fault| -> Result<Vec<_>> {
+        site.nodes[0].0.inject_fault(fault.always())?;
         let record = |index| if index == keyless { Record::new("v") } else { Record::new("v").key("k") };
         let futures: Result<Vec<_>, _> = (0..100).map(|index| producer.produce_nowait(record(index))).collect();
         site.nodes[0].0.clear_faults();
         Ok(futures?.into_iter().map(|future| future.wait().map_err(|it| it.error.kind())).collect())
     };
-    assert_eq!(round(100)?, Vec::from_iter((0..100).map(Ok)));
+    assert_eq!(
+        round(100, Fault::error(Api::Produce, ErrorCode::NOT_ENOUGH_REPLICAS))?,
+        Vec::from_iter((0..100).map(Ok))
+    );
     assert!(stored.metrics()[0].batches_appended < 10, "{:?}", stored.metrics());
-    assert_eq!(round(50)?, Vec::from_iter((100..150).map(Ok).chain([Err("invalid_record")]).chain((150..199).map(Ok))));
+    // After an error the batch might be stored, and could not be split.
+    let delay = Fault::delay(Api::Produce, Duration::from_millis(100));
+    assert_eq!(
+        round(50, delay)?,
+        Vec::from_iter((100..150).map(Ok).chain([Err("invalid_record")]).chain((150..199).map(Ok)))
+    );
+    Ok(())
+}
+
+#[test]
+fn merged_sends_stay_within_the_topics_limit() -> Result<()> {
+    let site = Site::single();
+    let stored = site.server.topic("t").max_message_bytes(2000).create()?;
+    let (listener, proxy) = (&site.nodes[0].0, Proxy::start(site.addresses[0])?);
+    let mut producer = proxy.connect()?.topic("t").open()?.producer_builder().linger(Duration::ZERO).build()?;
+    listener.inject_fault(Fault::error(Api::Produce, ErrorCode::NOT_LEADER_OR_FOLLOWER).always())?;
+    let futures: Result<Vec<_>, _> = (0..100).map(|_| producer.produce_nowait(Record::new(&[7; 100]))).collect();
+    listener.clear_faults();
+    futures?.into_iter().try_for_each(|future| future.wait().map(drop))?;
+    // A refusal would cost a producer ID. After a lost response it would fail the sends, because the batch cannot be split.
+    assert_eq!((stored.offsets(0)?, proxy.requests(INIT_PRODUCER_ID).len()), (0..100, 1));
     Ok(())
 }
 
@@ -322,23 +362,36 @@ fn unreachable_queue_is_not_shown_as_empty() -> Result<()> {
 }
 
 #[test]
-fn drop_does_not_block_a_runtime_and_still_sends() -> Result<()> {
-    // The broker holds the response until this task has gone on after the drop.
-    let clock = headwater::time::Clock::manual(headwater::Timestamp(0));
-    let server = Broker::builder().in_memory().clock(clock.clone()).open()?;
-    let listener = server.listen("127.0.0.1:0")?;
-    listener.inject_fault(Fault::delay(Api::Produce, Duration::from_secs(1)))?;
-    let (remote, stored) = (super::connect(&listener), server.topic("t").create()?);
-    let executor = std::thread::spawn(move || {
+fn drop_does_not_block_a_runtime_and_the_exit_waits_for_it() -> Result<()> {
+    const ADDRESS: &str = "HEADWATER_TEST_BROKER";
+    if let Ok(address) = std::env::var(ADDRESS) {
+        let remote = Broker::connect([address]).insecure().request_timeout(FOREVER).open()?;
         tokio::runtime::Builder::new_current_thread().build()?.block_on(async move {
             drop(remote.topic("t").open_async().await?.producer()?.produce_nowait(Record::new("last"))?);
-            drop(remote);
-            listener.wait_for_faults(TEST_TIMEOUT)?;
-            clock.advance(Duration::from_secs(1));
-            anyhow::Ok(listener)
-        })
+            anyhow::Ok(())
+        })?;
+        writeln!(std::io::stderr(), "dropped")?;
+        std::process::exit(0);
+    }
+    // The child cannot send its record before it has gone on after the drop.
+    let clock = headwater::time::Clock::manual(headwater::Timestamp(0));
+    let server = Broker::builder().in_memory().clock(clock.clone()).open()?;
+    let (listener, stored) = (server.listen("127.0.0.1:0")?, server.topic("t").create()?);
+    listener.inject_fault(Fault::delay(Api::InitProducerId, Duration::from_secs(1)))?;
+    let mut command = Command::new(std::env::current_exe()?);
+    command.arg("drop_does_not_block_a_runtime").env(ADDRESS, listener.addr().to_string());
+    let mut child = command.stdout(Stdio::null()).stderr(Stdio::piped()).spawn()?;
+    let mut stderr = child.stderr.take().expect("a pipe");
+    let said = std::thread::spawn(move || {
+        let mut said = [0; 7];
+        stderr.read_exact(&mut said).map(|()| (said, stderr))
     });
-    let _listener = crate::support::join_thread("the executor", executor)?;
-    assert_eq!(values(&stored), ["last"], "the thread's exit waits for the send");
+    let (said, _stderr) = crate::support::join_thread("the child's drop", said)?;
+    assert_eq!(&said, b"dropped");
+    wait_until("the child's exit", || {
+        clock.advance(Duration::from_secs(1));
+        child.try_wait().is_ok_and(|status| status.is_some())
+    });
+    assert_eq!(values(&stored), ["last"]);
     Ok(())
 }

@@ -20,6 +20,7 @@ const HOUR: Duration = Duration::from_secs(3600);
 
 anywhere! {
     new_queue_starts_at_the_first_record_and_acks_last,
+    queue_with_default_settings_finishes_each_job_once,
     deleting_offsets_delivers_finished_jobs_again,
     failed_job_becomes_a_dead_letter_and_is_redriven,
     release_is_not_counted_and_delays_apply,
@@ -91,6 +92,31 @@ fn new_queue_starts_at_the_first_record_and_acks_last(site: &Site) -> Result<()>
     drop(queue);
     let queue = builder(&site.broker).max_deliveries(9).build()?;
     assert_eq!((queue.take(Duration::ZERO)?.is_none(), queue.metrics().unfinished()), (true, 0));
+    Ok(())
+}
+
+/// This queue needs nothing that a share group of Kafka lacks.
+fn queue_with_default_settings_finishes_each_job_once(site: &Site) -> Result<()> {
+    let mut values = Vec::from_iter((0..40).map(|number| format!("{number:02}")));
+    values.push("x".repeat(900_000));
+    values.iter().zip(0..).try_for_each(|(value, at)| send(site, [Record::new(value).partition(at % 2)]))?;
+    let open = || site.broker.queue("plain").topic("jobs").build();
+    let (queue, mut done) = (open()?, Vec::new());
+    while done.len() < values.len() {
+        let job = take(&queue)?;
+        if text(&job) == "07" && job.delivery_count() == 1 {
+            job.retry()?;
+        } else {
+            assert_eq!(job.delivery_count(), 1 + u32::from(text(&job) == "07"));
+            done.push(text(&job));
+            job.ack()?;
+        }
+    }
+    done.sort();
+    assert!(done == values, "{} jobs", done.len());
+    drop(queue);
+    send(site, [Record::new("later")])?;
+    assert_eq!(text(&take(&open()?)?), "later");
     Ok(())
 }
 
@@ -180,6 +206,10 @@ fn builder_errors_are_typed(site: &Site) -> Result<()> {
     assert_eq!(kind(site.broker.queue("readers").topic("jobs")), Err("group_in_use"));
 
     let plain = site.broker.queue("mailers").topic("jobs").build()?;
+    if site.is_kafka() {
+        assert_eq!(kind(builder(&site.connect())), Err("unsupported"));
+        return Ok(());
+    }
     assert_eq!(kind(builder(&site.connect())), Err("inconsistent_group"));
     assert_eq!(take(&plain)?.reject().map_err(|error| error.kind()), Err("invalid_config"));
     assert_eq!(plain.redrive(1).map_err(|error| error.kind()), Err("invalid_config"));

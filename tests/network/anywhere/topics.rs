@@ -42,6 +42,10 @@ fn changes_of_another_handle_are_seen_at_once(site: &Site) -> Result<()> {
         let id = other.topic("t").create()?.id();
         assert_eq!(site.broker.topic("t").open()?.id(), id);
         other.delete_topic("t")?;
+        if site.is_kafka() {
+            assert!(!other.topics().contains(&name));
+            wait_until("the deletion", || !site.broker.topics().contains(&name));
+        }
         assert!(!site.broker.topics().contains(&name));
     }
     Ok(())

@@ -8,7 +8,7 @@ use headwater::client::{Client, ClientError, Member, Positions};
 use headwater::fault::ErrorCode;
 use headwater::{Error, Offset, PartitionId, RecordView, Start, TopicName, TopicPartition};
 
-use crate::backend::retry::{RETRY_DELAY, Retry};
+use crate::backend::retry::Retry;
 use crate::backend::{Reader, RecordCallback};
 use crate::exit::{Failure, print_stderr};
 
@@ -147,7 +147,7 @@ impl<'a> RemoteReader<'a> {
         self.heartbeat()?;
         self.add_new_partitions()?;
         if self.positions.is_empty() {
-            sleep(wait.min(RETRY_DELAY));
+            sleep(wait.min(Duration::from_millis(100)));
             return Ok(());
         }
         let see = &mut |place: &TopicPartition, record: RecordView<'_>| {

@@ -1,23 +1,25 @@
 //! Retries of broker requests during a node failure or leader election.
 
 use std::thread::sleep;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
-use headwater::client::{Client, ClientError};
+use headwater::client::{self, Client, ClientError, RetryEnd};
 use headwater::fault::ErrorCode;
 
 use crate::exit::Failure;
 use crate::signal;
 
-/// The delay before a failed broker request is retried.
-pub(crate) const RETRY_DELAY: Duration = Duration::from_millis(100);
-
 /// The time for which retriable errors are retried before the command fails.
 const RETRY_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// The time of the first in a series of retriable errors.
-#[derive(Default)]
-pub(crate) struct Retry(Option<Instant>);
+/// A series of retriable errors.
+pub(crate) struct Retry(client::Retry);
+
+impl Default for Retry {
+    fn default() -> Self {
+        Self(client::Retry::within(RETRY_TIMEOUT))
+    }
+}
 
 impl Retry {
     /// Prepares a retry after `error`: sleeps briefly, then makes the client look for a reachable node.
@@ -29,15 +31,16 @@ impl Retry {
         if !error.may_pass() {
             return Err(to_failure(error));
         }
-        if self.0.get_or_insert_with(Instant::now).elapsed() > RETRY_TIMEOUT {
-            return Err(
+        let pause = |time| {
+            sleep(time);
+            !signal::is_stop_requested()
+        };
+        self.0.back_off(pause).map_err(|end| match end {
+            RetryEnd::Exhausted => {
                 to_failure(error).with_detail(format_args!("gave up after {} seconds", RETRY_TIMEOUT.as_secs()))
-            );
-        }
-        sleep(RETRY_DELAY);
-        if signal::is_stop_requested() {
-            return Err(Failure::interrupted());
-        }
+            }
+            RetryEnd::Stopped => Failure::interrupted(),
+        })?;
         client.look_elsewhere();
         Ok(())
     }

@@ -18,7 +18,7 @@ use crate::broker::group::resume::ResumePoints;
 use crate::broker::group::state_machine::Heartbeat;
 use crate::common::error::{Error, Result};
 use crate::common::sorted::{SortedMap, SortedSet};
-use crate::common::types::{Offset, TopicId, TopicIdPartition};
+use crate::common::types::{LeaderEpoch, Offset, TopicId, TopicIdPartition};
 use crate::log::epoch_history::EpochHistory;
 use crate::platform::sync::plain::Mutex;
 use crate::platform::sync::{AtomicU64, Ordering};
@@ -125,6 +125,8 @@ enum MemberStatus {
 pub(crate) struct Outcome {
     result: OnceLock<Result<()>>,
     completed: Notify,
+    /// The leader epoch of each offset when the commit was made. The consumer may go back in the log before it is sent.
+    epochs: Vec<Option<LeaderEpoch>>,
 }
 
 impl Outcome {
@@ -341,7 +343,8 @@ impl RemoteMember {
     /// # Errors
     /// The errors of [`sync`](Self::sync).
     pub(crate) fn send_commit(&self, operation: MemberOp) -> Result<Arc<Outcome>> {
-        let outcome = Arc::new(Outcome { result: OnceLock::new(), completed: Notify::new() });
+        let epochs = if let MemberOp::Commit(commits, _) = &operation { self.0.epochs_at(commits) } else { Vec::new() };
+        let outcome = Arc::new(Outcome { result: OnceLock::new(), completed: Notify::new(), epochs });
         let theirs = Arc::clone(&outcome);
         self.send(|state| {
             let number = state.first + state.operations.len() as u64;
@@ -452,6 +455,17 @@ impl Mailbox {
     /// Gives the consumer the epoch history of a partition that is about to be assigned to it.
     pub(crate) fn share_epochs(&self, place: TopicIdPartition, epochs: &Arc<EpochHistory>) {
         self.state.lock().epochs.insert(place, Arc::clone(epochs));
+    }
+
+    /// Returns the leader epoch of each offset, as far as the consumer has read now.
+    pub(crate) fn epochs_at(&self, commits: &[Commit]) -> Vec<Option<LeaderEpoch>> {
+        let state = self.state.lock();
+        commits.iter().map(|it| state.epochs.get(&(it.topic, it.partition))?.epoch_at(it.offset)).collect()
+    }
+
+    /// Returns the leader epochs of the queued commit with the sequence number `number`.
+    pub(crate) fn epochs_of_commit(&self, number: u64) -> Vec<Option<LeaderEpoch>> {
+        self.state.lock().commits.get(&number).map(|outcome| outcome.epochs.clone()).unwrap_or_default()
     }
 
     /// Fails the commit with the sequence number `number`. The membership continues.
