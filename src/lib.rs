@@ -478,11 +478,12 @@
 //! | `json`, `postcard` | `codec::Json` and `codec::Postcard`, for [typed topics](TypedTopic) | `serde`, and `serde_json` or `postcard` |
 //! | `metrics` | `Broker::record_metrics`, which reports to the application's `metrics` recorder | `metrics` |
 //! | `tracing` | Diagnostic events and spans | `tracing` |
-//! | `network` | The Kafka listener (`Broker::listen`), Prometheus metrics (`Broker::serve_metrics`) and clusters (`ClusterConfig`). Enables `compression` | `tokio`, `openraft`, hashes for SCRAM |
+//! | `client` | `Broker::connect`, to a listener or Apache Kafka. Enables `compression` | Hashes for SCRAM |
+//! | `network` | The Kafka listener (`Broker::listen`), Prometheus metrics (`Broker::serve_metrics`) and clusters (`ClusterConfig`). Enables `client` | `tokio`, `openraft` |
 //! | `dashboard` | A web dashboard (`Broker::dashboard`). Enables `network` and `json` | `form_urlencoded` |
 //! | `tls` | TLS for listeners and clusters (`Tls`). Enables `network` and `client-tls` | `tokio-rustls`, `ring` |
 //! | `postgres`, `sqlite`, `kafka`, `http`, `files`, `parquet`, `s3` | One [connector](docs::connectors) each. `connectors` enables them all, and `tls` | `postgres-protocol`, `rusqlite`, `ureq`, `parquet`, `rusty-s3` |
-//! | `client-tls` | TLS for connectors, without tokio | `rustls`, `ring` |
+//! | `client-tls` | TLS for `Broker::connect` and connectors, without tokio | `rustls`, `ring` |
 //! | `cli` | The `headwater` command. Enables `dashboard`, `postgres`, `kafka`, `http` and `files` | `clap` and others that only the command uses |
 //!
 //! With `network`, the first listener or cluster node starts a tokio runtime on its own threads. Only TLS (for

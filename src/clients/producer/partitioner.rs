@@ -42,9 +42,9 @@ use crate::common::types::{PartitionId, TopicName};
 pub trait Partitioner: Send + Sync + fmt::Debug + 'static {
     /// Returns the partition for `record`, in `0..partitions`. `partitions` is at least 1.
     ///
-    /// Return `None` to use sticky partitioning: the producer fills a batch for one partition and then moves to the
-    /// next, which spreads records evenly and keeps batches large. An out-of-range result fails the send with
-    /// `Error::UnknownPartition`.
+    /// Return `None` to use sticky partitioning: each producer and clone starts at a random partition, and moves to the
+    /// next after each batch. That spreads records evenly and keeps batches large. An out-of-range result fails the send
+    /// with `Error::UnknownPartition`.
     fn partition(&self, topic: &TopicName, record: &Record<'_>, partitions: u32) -> Option<PartitionId>;
 }
 
