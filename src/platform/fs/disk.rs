@@ -361,6 +361,11 @@ impl DiskFile {
     /// Writes a copy of `bytes` that is aligned in memory, as direct I/O requires. If the disk needs a coarser alignment, the
     /// file goes back to the page cache.
     fn write_direct(&self, bytes: &[u8], at: u64) -> io::Result<()> {
+        if bytes.len() > DIRECT_BYTES_MAX && self.set_direct(false) {
+            let written = self.write_all_at(bytes, at);
+            self.set_direct(true);
+            return written;
+        }
         let mut copy = Vec::<u8>::with_capacity(BLOCK_BYTES + bytes.len());
         let start = copy.as_ptr().addr().wrapping_neg() % BLOCK_BYTES;
         copy.resize(start, 0);
@@ -477,6 +482,8 @@ impl DiskFile {
     }
 }
 
+/// The largest write that bypasses the page cache. A larger one reaches the disk sooner through the cache.
+pub(crate) const DIRECT_BYTES_MAX: usize = 256 << 10;
 /// The chunk size for allocating or zeroing a range by writing. It is the page size of most machines.
 const BLOCK_BYTES: usize = 4096;
 
@@ -822,6 +829,20 @@ mod tests {
         assert_eq!(parse_boot_id(id), Some(0x0123_4567_89ab_cdef_0123_4567_89ab_cdef));
         for wrong in ["", "x", "0123", "00000000-0000-0000-0000-000000000000", "+1234567-89ab-cdef-0123-456789abcdef"] {
             assert_eq!(parse_boot_id(wrong), None, "{wrong:?}");
+        }
+    }
+
+    #[test]
+    fn direct_and_cached_writes_overwrite_each_other() {
+        let dir = scratch();
+        let (path, mut expected) = (dir.path().join("file"), vec![0; 4 * DIRECT_BYTES_MAX]);
+        let file = Disk.create(&path).expect("created");
+        file.bypass_cache();
+        let (large, small) = (2 * DIRECT_BYTES_MAX, BLOCK_BYTES);
+        for (byte, (at, len)) in (1..).zip([(0, 2 * large), (small, small), (0, large), (large - small, 2 * small)]) {
+            expected[at..at + len].fill(byte);
+            file.write_at(&expected[at..at + len], at as u64).expect("written");
+            assert!(Disk.read(&path).expect("read") == expected, "write {byte}");
         }
     }
 

@@ -147,7 +147,7 @@ pub trait File: Send + Sync + fmt::Debug {
     /// Makes all bytes written so far durable, with the metadata needed to read them (`fdatasync`). This includes
     /// writes through a memory map if [`Fs::has_unified_cache`] is true.
     fn sync_data(&self) -> io::Result<()>;
-    /// Asks that later writes go to the disk without passing through the page cache, and returns whether they will. That makes
+    /// Asks that small writes go to the disk without passing through the page cache, and returns whether they will. That makes
     /// a write of whole 4 KiB pages and its fsync faster. The writes still need [`sync_data`](Self::sync_data). The default
     /// returns `false`.
     fn bypass_cache(&self) -> bool {

@@ -5,6 +5,7 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
+use crate::platform::fs::disk::DIRECT_BYTES_MAX;
 use crate::platform::fs::{File, Fs};
 use crate::storage::shared_log::format::{ENTRY_HEAD_LEN, EntryHead, FILE_MIN, FileHeader, Name, PAGE, Target};
 
@@ -63,7 +64,7 @@ pub(crate) struct WalFile {
     /// The uptime of the broker's clock when the file was created.
     pub(crate) created_at: Duration,
     file: Arc<dyn File>,
-    /// Whether writes bypass the page cache. This process never reads the entries, except for a backup.
+    /// Whether small writes bypass the page cache. This process never reads the entries, except for a backup.
     is_direct: bool,
     header: FileHeader,
     /// The byte position of the next commit.
@@ -138,8 +139,8 @@ impl WalFile {
         self.file.write_at(commit.encode(self.header.generation, self.position), self.position)?;
         (self.position, self.written) = (end, self.written.max(end));
         // In the page cache, a large write creates a large folio, which each later commit would dirty as a whole.
-        let step = if self.is_direct { written - self.written } else { PAGE };
         while self.written < written {
+            let step = (written - self.written).min(if self.is_direct { DIRECT_BYTES_MAX as u64 } else { PAGE });
             self.file.write_at(&vec![0; step as usize], self.written)?;
             self.written += step;
         }
