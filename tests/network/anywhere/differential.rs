@@ -210,8 +210,11 @@ impl Program<'_> {
 
     fn read(&mut self, at: usize) {
         let Handles { topic, reader, .. } = &mut self.handles[at];
-        let read = (outcome(read_all(reader, topic)), reader.lag());
-        self.note("read", read);
+        let read = outcome(read_all(reader, topic));
+        // After a restart, a remote consumer's lag is unknown until its next fetch has returned.
+        wait_until("no lag", || read.is_err() || reader.lag() == 0);
+        let lag = reader.lag();
+        self.note("read", (read, lag));
     }
 
     fn seek(&mut self, at: usize) {
