@@ -329,16 +329,16 @@ impl Connector {
         Err(Error::Closed { what: "the broker" })
     }
 
-    /// Waits up to 2 s until each node of a Kafka cluster `shows` a change that its controller has acknowledged. The nodes learn
+    /// Waits for about 2 s at most until each known node of a Kafka cluster `shows` an acknowledged change. The nodes learn
     /// of it one by one, so the next call could otherwise miss it. A node that fails is not waited for.
     pub(super) fn await_nodes(&self, mut shows: impl FnMut(&mut Client) -> Result<bool, ClientError>) {
         if self.is_headwater() {
             return;
         }
         let deadline = Deadline::after(PROPAGATION_WAIT);
-        let addresses = self.attempt(|client| client.refresh_metadata(Some(&[])).map(|()| client.addresses()));
-        for address in addresses.iter().flatten().filter(|address| !self.0.health.is_avoided(address)) {
-            let Some(Ok(mut client)) = deadline.left().map(|left| self.try_client_at(address, left)) else { continue };
+        let (addresses, timeout) = (self.0.addresses.lock().clone(), PROPAGATION_WAIT / 2);
+        for address in addresses.iter().filter(|address| !self.0.health.is_avoided(address)) {
+            let Some(Ok(mut client)) = deadline.left().map(|_| self.try_client_at(address, timeout)) else { continue };
             let mut retry = Retry::until(deadline);
             while matches!(shows(&mut client), Ok(false)) && retry.back_off(|time| self.pause(time)).is_ok() {}
         }

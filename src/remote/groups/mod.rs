@@ -24,8 +24,9 @@ use crate::remote::topics::TopicMirror;
 use crate::wire::native::NativeRequest;
 use crate::wire::native::groups::GroupRequest;
 
-/// The start of a commit's metadata on a broker other than Headwater. The topic's partition count follows. It tells a returning
-/// group with `Start::Latest` which partitions were added later, and have to be read from their beginning.
+/// The start of a commit's metadata on a broker other than Headwater. The topic's partition count at the first commit follows. It
+/// tells a returning group with `Start::Latest` which partitions were added later, and have to be read from their
+/// beginning.
 const PARTITIONS_METADATA: &str = "headwater: partitions=";
 
 /// The transport that connects a remote broker's consumers to their coordinators.

@@ -138,6 +138,8 @@ struct Session<'a> {
     target: Option<Vec<TopicPartition>>,
     /// The partitions that the consumer has been given and has not released.
     owned: SortedMap<TopicIdPartition, TopicPartition>,
+    /// The [metadata](PARTITIONS_METADATA) for the commits in those partitions, on a broker other than Headwater.
+    commit_metadata: SortedMap<TopicIdPartition, String>,
     /// The owned partitions that the consumer has been told to release, each with its deadline.
     revoking: SortedMap<TopicIdPartition, Deadline>,
     /// The number of responses that the consumer has been given.
@@ -174,6 +176,7 @@ impl<'a> Session<'a> {
             topics: SortedMap::new(),
             target: None,
             owned: SortedMap::new(),
+            commit_metadata: SortedMap::new(),
             revoking: SortedMap::new(),
             responses: 0,
             done: 0,
@@ -332,6 +335,15 @@ impl<'a> Session<'a> {
             let epochs = Arc::new(EpochHistory::default());
             committed.get(&name).inspect(|committed| epochs.restart(committed.offset, committed.leader_epoch));
             self.mailbox.share_epochs(*place, &epochs);
+            if let Some(topic) =
+                self.context.mirror.find(&name.topic).filter(|_| !self.context.connector.is_headwater())
+            {
+                // A higher count would hide an added partition from a member that has not started to read it yet.
+                let kept =
+                    committed.get(&name).map(|it| it.metadata.clone()).filter(|it| it.starts_with(PARTITIONS_METADATA));
+                let current = || format!("{PARTITIONS_METADATA}{}", topic.config.partitions);
+                self.commit_metadata.insert(*place, kept.unwrap_or_else(current));
+            }
         }
         let granted = new.iter().map(|(place, name)| Granted {
             place: *place,
@@ -367,6 +379,7 @@ impl<'a> Session<'a> {
                 }
                 MemberOp::Release(places) => {
                     places.iter().for_each(|place| _ = (self.owned.remove(place), self.revoking.remove(place)));
+                    self.commit_metadata.retain(|place, _| self.owned.contains_key(place));
                     self.expect_rebalance();
                     None
                 }
@@ -421,11 +434,9 @@ impl<'a> Session<'a> {
     fn commit(&mut self, commits: &[Commit], epochs: &[Option<LeaderEpoch>], metadata: &str) -> Result<Result<()>> {
         let named = |(at, &Commit { topic, partition, offset }): (usize, &Commit)| {
             let leader_epoch = epochs.get(at).copied().flatten();
+            let own = self.commit_metadata.get(&(topic, partition)).filter(|_| metadata.is_empty());
+            let metadata = own.map_or(metadata, String::as_str).into();
             let partition = self.owned.get(&(topic, partition))?.clone();
-            let is_counted = metadata.is_empty() && !self.context.connector.is_headwater();
-            let count =
-                is_counted.then(|| self.context.mirror.find(&partition.topic)).flatten().map(|it| it.config.partitions);
-            let metadata = count.map_or_else(|| metadata.into(), |count| format!("{PARTITIONS_METADATA}{count}"));
             Some(CommittedOffset { partition, offset, leader_epoch, metadata })
         };
         let offsets: Vec<_> = commits.iter().enumerate().filter_map(named).collect();

@@ -119,7 +119,7 @@ fn open_handles_follow_the_settings_of_their_own_topics_only() -> Result<()> {
 /// Kafka answers DUPLICATE_RESOURCE if a request names a user twice (KIP-554).
 #[test]
 fn latest_group_finds_added_partitions_from_its_commits_alone() -> Result<()> {
-    let (remote, _proxy, _listener, _server) = behind_proxy(Broker::in_memory()?)?;
+    let (remote, _proxy, _listener, server) = behind_proxy(Broker::in_memory()?)?;
     let (topic, join) = (remote.topic("t").create()?, || remote.consumer("g", Start::Latest).topics(["t"]).build());
     let mut consumer = join()?;
     wait_until("the start", || consumer.poll(Duration::ZERO).is_ok() && !consumer.positions().is_empty());
@@ -127,7 +127,11 @@ fn latest_group_finds_added_partitions_from_its_commits_alone() -> Result<()> {
     drop(consumer);
     topic.alter(|config| config.partitions = 2)?;
     topic.producer()?.produce(Record::new("added").partition(1))?;
-    assert_eq!(read(&mut join()?, 1), ["added"]);
+    let mut consumer = join()?;
+    assert_eq!(read(&mut consumer, 1), ["added"]);
+    consumer.commit_offsets(consumer.positions())?;
+    // Another member may have yet to start in the added partition.
+    assert_eq!(server.group("g").offsets()?[0].metadata, "headwater: partitions=1");
     assert_eq!(remote.group("g").offsets()?[0].metadata, "");
     Ok(())
 }
