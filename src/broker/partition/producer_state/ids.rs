@@ -34,6 +34,8 @@ const VERSION: u32 = 1; // F-18
 /// The number of IDs that one write reserves for unnamed producers, such as Kafka clients. Reserved IDs that are unused
 /// when the process exits are never issued.
 const UNNAMED_AT_ONCE: i64 = 1000;
+/// The limit of the IDs that a broker skips once. It is far below the 2^32 by which the marker file may lag after a crash.
+const GAP_MAX: u64 = 1 << 24; // F-19
 /// The maximum number of distinct names under which applications can open idempotent producers for one topic. Names
 /// never expire.
 const NAMES_MAX: usize = 10_000;
@@ -65,6 +67,7 @@ pub(crate) struct ProducerIds {
     /// The IDs that are reserved for unnamed producers, such as Kafka clients, and not yet issued. The lock is held
     /// while a new block of IDs is reserved. Lock order: this lock, then `table`.
     unnamed: Mutex<Range<i64>>,
+    has_allocated: OnceLock<()>,
     /// In a cluster, the replicated store that holds the producer IDs and epochs instead of the local `producers` file.
     pub(in crate::broker) store: OnceLock<Weak<dyn ProducerIdStore>>,
 }
@@ -101,7 +104,14 @@ pub(crate) struct Table {
 
 impl ProducerIds {
     pub(crate) fn new(fs: Arc<dyn Fs>, dir: PathBuf) -> Self {
-        Self { fs, dir, table: Mutex::new(None), unnamed: Mutex::new(0..0), store: OnceLock::new() }
+        Self {
+            fs,
+            dir,
+            table: Mutex::new(None),
+            unnamed: Mutex::new(0..0),
+            has_allocated: OnceLock::new(),
+            store: OnceLock::new(),
+        }
     }
 
     /// Returns the producer ID registered under `name`, allocating one if needed, with a new epoch.
@@ -113,7 +123,7 @@ impl ProducerIds {
         check_name("producer name", name)?;
         // If the write fails, the epoch is neither used nor issued again.
         let remotely = self.store.get().and_then(Weak::upgrade).and_then(|store| store.open_name(topic, name));
-        remotely.unwrap_or_else(|| self.change(|table| table.leave_gap(self.fs.random()).open(topic, name)))
+        remotely.unwrap_or_else(|| self.allocate(|table| table.open(topic, name)))
     }
 
     /// Allocates a fresh producer ID for a producer without a name, such as a Kafka client. IDs are reserved 1,000 at a
@@ -124,13 +134,29 @@ impl ProducerIds {
     pub(crate) fn unnamed(&self) -> Result<i64> {
         let mut unnamed = self.unnamed.lock();
         if unnamed.is_empty() {
-            *unnamed = self.change(|table| {
-                let first = table.leave_gap(self.fs.random()).next - NAMED_PRODUCER_ID_MIN;
+            *unnamed = self.allocate(|table| {
+                let first = table.next - NAMED_PRODUCER_ID_MIN;
                 table.next += UNNAMED_AT_ONCE;
                 Ok(first..first + UNNAMED_AT_ONCE)
             })?;
         }
         Ok(unnamed.next().expect("a block of IDs is reserved"))
+    }
+
+    /// Changes the table like [`change`](Self::change). The broker's first allocation skips a random number of IDs. A restored
+    /// table would otherwise issue the IDs again that were issued after its backup. Their producers may still run, and the
+    /// batches of one would be dropped as duplicates of the other's.
+    fn allocate<R>(&self, change: impl Fn(&mut Table) -> Result<R>) -> Result<R> {
+        let gap = if self.has_allocated.get().is_some() { 0 } else { self.fs.random() % GAP_MAX };
+        let allocated = self.change(|table| {
+            table.next += gap.cast_signed();
+            change(table)
+        });
+        // The file's table keeps the gap even if its write has failed.
+        if allocated.is_ok() || self.table.lock().is_some() {
+            self.has_allocated.get_or_init(|| ());
+        }
+        allocated
     }
 
     /// Replaces the table of a new directory, which continues the data of another.
@@ -241,16 +267,6 @@ impl Table {
     /// Creates a producer ID table without names, whose first ID is derived from `random`.
     pub(crate) fn new(random: u64) -> Self {
         Self { next: NAMED_PRODUCER_ID_MIN + (random >> 3).cast_signed(), names: SortedMap::new() }
-    }
-
-    /// Skips a random number of IDs. A restored table would otherwise issue the IDs again that were issued after its backup.
-    /// Their producers may still run, and the batches of one would be dropped as duplicates of the other's.
-    fn leave_gap(&mut self, random: u64) -> &mut Self {
-        // A table starts in the lower half of the IDs, and the last quarter is issued without gaps.
-        if self.next - NAMED_PRODUCER_ID_MIN < 3 << 60 {
-            self.next += (random >> 32).cast_signed();
-        }
-        self
     }
 
     fn open(&mut self, topic: TopicId, name: &str) -> Result<ProducerIdAndEpoch> {
