@@ -152,6 +152,10 @@ impl RemoteHooks for RemoteBroker {
         !self.connector().is_headwater()
     }
 
+    fn looks_up_in_background(&self) -> bool {
+        true
+    }
+
     fn look_up_offsets(&self, lookups: &Arc<OffsetLookups>, wanted: Vec<Lookup>) {
         super::offsets::start(&self.mirror, lookups, wanted);
     }

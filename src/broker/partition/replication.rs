@@ -114,6 +114,10 @@ pub(crate) trait RemoteHooks: Replication {
     /// Returns whether the other broker's default settings may differ from Headwater's.
     fn has_own_defaults(&self) -> bool;
 
+    /// Returns whether [`look_up_offsets`](Self::look_up_offsets) returns without waiting. A consumer then looks up all its
+    /// partitions when it starts.
+    fn looks_up_in_background(&self) -> bool;
+
     /// Starts the lookups `wanted`, which have [begun](OffsetLookups::begin). Each ends within the request timeout.
     fn look_up_offsets(&self, lookups: &Arc<OffsetLookups>, wanted: Vec<Lookup>);
 

@@ -103,6 +103,10 @@ impl RemoteHooks for ClusterConnection {
         false
     }
 
+    fn looks_up_in_background(&self) -> bool {
+        false
+    }
+
     /// Asks for one partition after another, on this thread. After an error, the remaining ones fail with it.
     fn look_up_offsets(&self, lookups: &Arc<OffsetLookups>, wanted: Vec<Lookup>) {
         let mut found = Ok(0);
