@@ -7,6 +7,7 @@
 //!
 //! A file is durably listed before its first commit, and durably taken off the list before it is reused or removed.
 
+use std::collections::VecDeque;
 use std::io;
 use std::path::PathBuf;
 use std::sync::{Arc, Weak};
@@ -110,6 +111,19 @@ struct Pin {
     log: Weak<Log>,
     /// The partition's entries, if the file is inherited.
     entries: Vec<Entry>,
+}
+
+/// Files that are about to be reused or removed. Those that an error or a panic leaves here go back to the used files, where the
+/// next checkpoint finds them.
+struct Obsolete<'a> {
+    state: &'a Mutex<State>,
+    files: VecDeque<(Name, UsedFile)>,
+}
+
+impl Drop for Obsolete<'_> {
+    fn drop(&mut self) {
+        self.state.lock().used.extend(self.files.drain(..));
+    }
 }
 
 /// The file that takes the next commit.
@@ -421,31 +435,37 @@ impl Files {
         let _reclaiming = self.reclaiming.lock();
         self.remove_free(|file| !self.is_young(file));
         let is_obsolete = |_: &Name, used: &mut UsedFile| !used.is_active && used.pins.is_empty();
-        let obsolete: Vec<_> = self.state.lock().used.extract_if(.., is_obsolete).collect();
+        let files = self.state.lock().used.extract_if(.., is_obsolete).collect();
+        let obsolete = Obsolete { state: &self.state, files };
         // Also for a file that looks unlisted: a killed process may have left that version of the list in the page cache.
-        if !obsolete.is_empty() && !seeded_bug!("wal_reused_while_listed") && self.write_list().is_err() {
-            self.state.lock().used.extend(obsolete);
+        if !obsolete.files.is_empty() && !seeded_bug!("wal_reused_while_listed") && self.write_list().is_err() {
             return !*self.is_owned.read();
         }
-        for (name, UsedFile { reusable, is_inherited, is_corrupt, .. }) in obsolete {
-            let suits = |file: &WalFile| self.capacity().is_ok_and(|now| file.size <= 2 * now);
-            let reusable = reusable.filter(|file| may_reuse && self.is_young(file) && suits(file));
-            match reusable.and_then(|mut file| self.reset(&mut file).ok().map(|()| file)) {
-                Some(file) => self.state.lock().free.push(file),
-                None if is_corrupt => self.set_aside(name),
-                None => self.remove(name, is_inherited),
-            }
-        }
+        self.reuse_or_remove(obsolete, may_reuse);
         let is_any_left = self.state.lock().used.iter_mut().any(|(name, used)| is_obsolete(name, used));
         !is_any_left || !*self.is_owned.read()
+    }
+
+    /// Frees files that the list on disk no longer has.
+    fn reuse_or_remove(&self, mut obsolete: Obsolete<'_>, may_reuse: bool) {
+        obsolete.files.iter_mut().for_each(|(_, used)| used.listed = None);
+        while let Some((name, used)) = obsolete.files.front_mut() {
+            let suits = |file: &WalFile| self.capacity().is_ok_and(|now| file.size <= 2 * now);
+            let reusable = used.reusable.take().filter(|file| may_reuse && self.is_young(file) && suits(file));
+            match reusable.and_then(|mut file| self.reset(&mut file).ok().map(|()| file)) {
+                Some(file) => self.state.lock().free.push(file),
+                None if used.is_corrupt => self.set_aside(*name),
+                None => self.remove(*name, used.is_inherited),
+            }
+            obsolete.files.pop_front();
+        }
     }
 
     /// Removes those of the files that are ready for reuse for which `is_meant` returns true.
     pub(super) fn remove_free(&self, is_meant: impl Fn(&WalFile) -> bool) {
         let free: Vec<_> = self.state.lock().free.extract_if(.., |file| is_meant(file)).collect();
-        for name in free.into_iter().map(|file| file.name) {
-            self.remove(name, false);
-        }
+        let files = free.into_iter().map(|file| (file.name, UsedFile::default())).collect();
+        self.reuse_or_remove(Obsolete { state: &self.state, files }, false);
     }
 
     /// Removes a file, or leaves that to the next checkpoint if it fails. If a power loss undoes the removal, the next run
