@@ -6,7 +6,7 @@
 use std::ops::Range;
 use std::sync::{Arc, OnceLock};
 
-use crate::batch::header::{BASE_SEQUENCE_AT, PRODUCER_EPOCH_AT, PRODUCER_ID_AT, has_producer, put_field, reseal};
+use crate::batch::header::has_producer;
 use crate::batch::rewrite::Compressor;
 use crate::batch::{BatchBuilder, BatchView};
 use crate::broker::partition::append_request::{AppendRequest, Completion};
@@ -15,7 +15,7 @@ use crate::common::record::Record;
 use crate::common::types::Offset;
 use crate::platform::sync::plain::Mutex;
 use crate::platform::time::Deadline;
-use crate::remote::client::transaction::ProducerId;
+use crate::remote::client::send_queue::{Sequence, Sequenced};
 
 /// An encoded batch that has no result yet.
 #[derive(Debug)]
@@ -32,10 +32,6 @@ pub(super) struct Batch {
     /// Whether the batch came with the ID and sequence of a named producer.
     pub(super) is_named: bool,
     pub(super) may_merge: bool,
-    /// The first sequence number, once the queue has given it one.
-    pub(super) sequence: Option<i32>,
-    /// Whether an attempt may have stored the batch.
-    pub(super) is_in_doubt: bool,
     pub(super) deadline: Deadline,
 }
 
@@ -70,21 +66,9 @@ impl Batch {
     }
 
     fn of(plain: Vec<u8>, count: u32, origin: Origin, deadline: Deadline) -> Self {
-        let (compressed, expected, is_named, may_merge, sequence, is_in_doubt) = Default::default();
+        let (compressed, expected, is_named, may_merge) = Default::default();
         let weight = plain.len();
-        Self {
-            plain,
-            compressed,
-            count,
-            weight,
-            origin,
-            expected,
-            is_named,
-            may_merge,
-            sequence,
-            is_in_doubt,
-            deadline,
-        }
+        Self { plain, compressed, count, weight, origin, expected, is_named, may_merge, deadline }
     }
 
     /// Returns one batch with the records of `batches`, of which there is at least one.
@@ -98,16 +82,11 @@ impl Batch {
         matches!(self.origin, Origin::Merged(_))
     }
 
-    /// Returns whether the batch must be the only one of its partition in flight. Such a batch is sent as it was submitted.
-    pub(super) fn goes_alone(&self) -> bool {
-        self.is_named || self.expected.is_some()
-    }
-
     pub(super) fn can_divide(&self) -> bool {
         self.count > 1 && !self.goes_alone()
     }
 
-    /// Returns the batches that were merged into this one, or else its two halves. They have no sequence numbers.
+    /// Returns the batches that were merged into this one, or else its two halves.
     pub(super) fn divide(self) -> Vec<Self> {
         let Self { plain, count, weight, origin, deadline, .. } = self;
         let halves = [0..count / 2, count / 2..count];
@@ -148,7 +127,7 @@ impl Batch {
     }
 
     /// Encodes and compresses the batch if that is still to do, and writes the producer and the sequence into its header.
-    pub(super) fn prepare(&mut self, producer: ProducerId, compressor: Option<Compressor>) {
+    pub(super) fn prepare(&mut self, sequence: Option<Sequence>, compressor: Option<Compressor>) {
         if let Origin::Merged(batches) = &self.origin
             && self.plain.is_empty()
         {
@@ -159,13 +138,9 @@ impl Batch {
         if let Some(compressor) = compressor.filter(|_| self.compressed.is_none() && !self.goes_alone()) {
             self.compressed = compressor.compress_within(&self.plain, self.plain.len());
         }
-        let (Some(sequence), bytes) = (self.sequence, self.compressed.as_mut().unwrap_or(&mut self.plain)) else {
-            return;
-        };
-        put_field(bytes, PRODUCER_ID_AT, producer.id.to_be_bytes());
-        put_field(bytes, PRODUCER_EPOCH_AT, producer.epoch.to_be_bytes());
-        put_field(bytes, BASE_SEQUENCE_AT, sequence.to_be_bytes());
-        reseal(bytes);
+        if let Some(sequence) = sequence {
+            sequence.write_to(self.compressed.as_mut().unwrap_or(&mut self.plain));
+        }
     }
 
     /// Returns the bytes to send, once the batch is [prepared](Self::prepare).
@@ -205,6 +180,21 @@ impl Batch {
                 }
             }
         }
+    }
+}
+
+impl Sequenced for Batch {
+    fn count(&self) -> u32 {
+        self.count
+    }
+
+    /// Such a batch is sent as it was submitted.
+    fn goes_alone(&self) -> bool {
+        self.is_named || self.expected.is_some()
+    }
+
+    fn has_producer(&self) -> bool {
+        self.is_named
     }
 }
 

@@ -21,7 +21,7 @@ mod topic_changes;
 mod leaders;
 mod offsets;
 mod batch;
-mod send_queue;
+mod partition_queue;
 mod produce;
 mod sender;
 mod fetch_session;

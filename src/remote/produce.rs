@@ -3,7 +3,7 @@
 use super::batch::Batch;
 use super::connector::Connector;
 use super::leaders::Place;
-use super::send_queue::Verdict;
+use super::partition_queue::Verdict;
 use crate::batch::header::BatchHeader;
 use crate::broker::auth::resource::{Operation, Resource};
 use crate::broker::partition::atomic_batch::PartitionBatch;
@@ -12,6 +12,7 @@ use crate::common::sorted::SortedMap;
 use crate::common::types::Offset;
 use crate::remote::client::connection::RawResponse;
 use crate::remote::client::error::ClientError;
+use crate::remote::client::send_queue::Queued;
 use crate::remote::client::transaction::ProducerId;
 use crate::remote::client::{Client, Ticket};
 use crate::wire::native::NativeRequest;
@@ -31,7 +32,7 @@ const STORAGE_FULL: &str = "no space left for ";
 /// The batches of one request, at most one per partition.
 #[derive(Default)]
 pub(super) struct Outgoing {
-    pub(super) batches: Vec<(Place, Batch)>,
+    pub(super) batches: Vec<(Place, Queued<Batch>)>,
     /// Whether the broker responds only when the batches are durable.
     pub(super) is_durable: bool,
 }
@@ -39,7 +40,7 @@ pub(super) struct Outgoing {
 impl Outgoing {
     /// Writes the request to the client's bootstrap node.
     pub(super) fn submit(&self, connector: &Connector, client: &mut Client) -> Result<Ticket, ClientError> {
-        fn partition((place, batch): &(Place, Batch)) -> PartitionProduceData<'_> {
+        fn partition((place, batch): &(Place, Queued<Batch>)) -> PartitionProduceData<'_> {
             let (index, records) = (place.name.partition.cast_signed(), Some(batch.bytes()));
             PartitionProduceData { index, records, ..Default::default() }
         }
@@ -70,7 +71,7 @@ impl Outgoing {
             let key = if has_ids { &topic.topic_id } else { topic.name.as_bytes() };
             results.extend(topic.partition_responses.iter().map(|it| ((key, it.index.cast_unsigned()), it)));
         }
-        let verdict = |(place, batch): &(Place, Batch)| {
+        let verdict = |(place, batch): &(Place, Queued<Batch>)| {
             let id = place.topic_id.0.to_be_bytes();
             let key = if has_ids { &id } else { place.name.topic.as_str().as_bytes() };
             let result = results.get(&(key, place.name.partition));
@@ -129,7 +130,12 @@ pub(super) fn full_disk(place: &Place, refusal: &ClientError) -> Option<Error> {
         .then(|| Error::io("append", format!("{} on the broker", place.name), std::io::ErrorKind::StorageFull.into()))
 }
 
-fn verdict(connector: &Connector, place: &Place, batch: &Batch, result: &PartitionProduceResponse<'_>) -> Verdict {
+fn verdict(
+    connector: &Connector,
+    place: &Place,
+    batch: &Queued<Batch>,
+    result: &PartitionProduceResponse<'_>,
+) -> Verdict {
     use error_code::{
         CORRUPT_MESSAGE, DUPLICATE_SEQUENCE_NUMBER, INVALID_PRODUCER_EPOCH, INVALID_RECORD, INVALID_TIMESTAMP,
         MESSAGE_TOO_LARGE, NONE, OUT_OF_ORDER_SEQUENCE_NUMBER, RECORD_LIST_TOO_LARGE, TOPIC_AUTHORIZATION_FAILED,

@@ -1,6 +1,6 @@
 //! Sends the batches of all producers of a remote broker, with one thread and one connection per leader.
 //!
-//! Each partition has a [`SendQueue`]. The thread of its leader takes the ready batches of all its queues into one
+//! Each partition has a [`PartitionQueue`]. The thread of its leader takes the ready batches of all its queues into one
 //! request, and keeps up to five requests in flight. A queue whose request fails goes to the routing thread, which finds
 //! its leader again, gets producer IDs, and ends the retries at the request timeout.
 
@@ -12,8 +12,8 @@ use std::sync::Arc;
 use super::batch::Batch;
 use super::connector::{Connector, timed_out};
 use super::leaders::{IDLE_MAX, Place, Route};
+use super::partition_queue::{Finished, PartitionQueue, Verdict};
 use super::produce::{Outgoing, full_disk, new_producer_id};
-use super::send_queue::{Finished, SendQueue, Verdict};
 use super::topics::{Scope, TopicMirror};
 use crate::broker::auth::resource::{Operation, Resource};
 use crate::broker::partition::append_request::AppendRequest;
@@ -56,7 +56,7 @@ pub(super) struct Sender {
 
 #[derive(Debug, Default)]
 struct State {
-    queues: SortedMap<TopicIdPartition, SendQueue>,
+    queues: SortedMap<TopicIdPartition, PartitionQueue>,
     /// The queues that have batches.
     active: SortedSet<TopicIdPartition>,
     /// The topics that have had a producer that waits for durability.
@@ -149,7 +149,7 @@ impl Sender {
         }
         let place = || Place { topic_id: key.0, name: TopicPartition { topic, partition: key.1 } };
         state.records += u64::from(batch.count);
-        state.queues.entry(key).or_insert_with(|| SendQueue::new(place())).push(batch);
+        state.queues.entry(key).or_insert_with(|| PartitionQueue::new(place())).batches.push(batch);
         state.active.insert(key);
         state.bytes += len;
         self.note_size(state.bytes);
@@ -203,7 +203,7 @@ impl Sender {
             }
         }
         self.note_size(*bytes);
-        active.retain(|key| queues.get(key).is_some_and(|queue| !queue.is_empty()));
+        active.retain(|key| queues.get(key).is_some_and(|queue| !queue.batches.is_empty()));
         drop(state);
         finished.into_iter().for_each(|(batch, result)| batch.finish(result));
         self.drained.notify_all();
@@ -217,7 +217,7 @@ impl Sender {
         let timeout = self.connector().request_timeout();
         while let Some(places) = self.wait_for_unrouted() {
             let routes = self.mirror.find_leaders(&places);
-            let lacks_producer = |place: &Place| self.state.lock().queues[&key_of(place)].producer.is_none();
+            let lacks_producer = |place: &Place| self.state.lock().queues[&key_of(place)].batches.producer.is_none();
             let mut routed = places.iter().zip(&routes).filter(|(_, route)| matches!(route, Route::Leader(_)));
             // One new ID serves all queues, because none of them has used it.
             let producer = routed.any(|(place, _)| lacks_producer(place));
@@ -265,19 +265,19 @@ impl Sender {
         let mut deleted: SortedSet<_> = self.state.lock().queues.keys().map(|key| key.0).collect();
         deleted.retain(|id| self.mirror.name_of(*id).is_none());
         let mut state = self.state.lock();
-        state.queues.retain(|key, queue| !queue.is_empty() || !deleted.contains(&key.0));
+        state.queues.retain(|key, queue| !queue.batches.is_empty() || !deleted.contains(&key.0));
         state.durable.retain(|id| !deleted.contains(id));
     }
 
     /// Gives a queue its leader and a producer ID, and starts the leader's thread.
     fn assign(
         self: &Arc<Self>,
-        queue: &mut SendQueue,
+        queue: &mut PartitionQueue,
         route: Route,
         producer: Option<&Result<ProducerId, ClientError>>,
         leaders: &mut SortedSet<String>,
     ) -> Result<()> {
-        match (route, producer.filter(|_| queue.producer.is_none())) {
+        match (route, producer.filter(|_| queue.batches.producer.is_none())) {
             (Route::Failed(error), _) => return Err(error),
             (Route::Unknown(cause), _) => queue.fail_over(cause),
             (Route::Leader(_), Some(Err(cause))) if cause.may_pass() => queue.fail_over(cause.duplicate()),
@@ -295,8 +295,9 @@ impl Sender {
                     super::spawn("headwater-send", move || this.send_to(&leader))?;
                     leaders.insert(address.clone());
                 }
-                queue.producer = queue.producer.or(producer.and_then(|producer| producer.as_ref().ok().copied()));
-                queue.leader = queue.producer.map(|_| address);
+                queue.batches.producer =
+                    queue.batches.producer.or(producer.and_then(|producer| producer.as_ref().ok().copied()));
+                queue.leader = queue.batches.producer.map(|_| address);
             }
         }
         Ok(())
@@ -329,11 +330,11 @@ fn key_of(place: &Place) -> TopicIdPartition {
 }
 
 impl State {
-    fn unrouted(&self) -> impl Iterator<Item = &SendQueue> {
+    fn unrouted(&self) -> impl Iterator<Item = &PartitionQueue> {
         self.active.iter().map(|key| &self.queues[key]).filter(|queue| queue.needs_route())
     }
 
-    fn led_by(&mut self, address: &str) -> impl Iterator<Item = &mut SendQueue> {
+    fn led_by(&mut self, address: &str) -> impl Iterator<Item = &mut PartitionQueue> {
         self.queues.values_mut().filter(move |queue| queue.leader.as_deref() == Some(address))
     }
 
@@ -389,7 +390,7 @@ impl Link<'_> {
 
     /// Takes the batches of the next request. A batch with an expected offset gets a request of its own.
     fn take_ready(&mut self) -> Outgoing {
-        let (mut taken, mut bytes, mut is_durable) = (Vec::new(), 0, !self.sender.connector().is_headwater());
+        let (mut batches, mut bytes, mut is_durable) = (Vec::new(), 0, !self.sender.connector().is_headwater());
         let mut state = self.sender.state.lock();
         let turn = self.turn.take().unwrap_or((TopicId(0), 0));
         let keys = state.active.range(turn..).chain(state.active.range(..turn));
@@ -403,16 +404,14 @@ impl Link<'_> {
             }
             is_durable |= state.durable.contains(&key.0);
             let queue = state.queues.get_mut(&key).expect("an active queue exists");
-            let Some((batch, producer)) = queue.take() else { continue };
+            let Some(batch) = queue.take() else { continue };
             bytes += if is_conditional { REQUEST_BYTES } else { batch.weight };
-            taken.push((queue.place.clone(), batch, producer));
+            batches.push((queue.place.clone(), batch));
         }
         drop(state);
-        let stamp = |(place, mut batch, producer): (Place, Batch, ProducerId)| {
-            batch.prepare(producer, self.sender.connector().settings().compressor);
-            (place, batch)
-        };
-        let mut batches: Vec<_> = taken.into_iter().map(stamp).collect();
+        for (_, queued) in &mut batches {
+            queued.batch.prepare(queued.sequence, self.sender.connector().settings().compressor);
+        }
         batches.sort_by_key(|(place, _)| key_of(place));
         Outgoing { batches, is_durable }
     }

@@ -18,6 +18,7 @@ pub(crate) mod group_offsets;
 pub(crate) mod transaction;
 mod transaction_admin;
 pub(crate) mod send_queue;
+mod record_queue;
 pub(crate) mod producer;
 pub(crate) mod fetch;
 mod records;

@@ -7,7 +7,8 @@ use std::collections::VecDeque;
 
 use super::connection::RawResponse;
 use super::error::ClientError;
-use super::send_queue::{BATCH_BYTES, SendQueue};
+use super::record_queue::{BATCH_BYTES, Batch, RecordQueue};
+use super::send_queue::Queued;
 use super::transaction::{ProducerId, Transactions};
 use super::{Client, Ticket};
 use crate::batch::Compression;
@@ -49,6 +50,9 @@ pub(crate) struct QueueId(usize);
 /// A function that gets the partition, the base offset and the tags of each stored batch.
 pub(crate) type OnStored<'a, T> = &'a mut dyn FnMut(PartitionId, Offset, &[T]);
 
+/// The batches of one request, each with the index of its queue.
+type Batches<T> = Vec<(usize, Queued<Batch<T>>)>;
+
 /// A producer that keeps the order of each partition. `T` is the tag by which the caller recognises a record.
 #[derive(Debug)]
 pub(crate) struct Producer<T> {
@@ -61,10 +65,10 @@ pub(crate) struct Producer<T> {
     pub(crate) transactions: Option<Transactions>,
     /// The producer ID for the partitions that have none. No such partition has used it before.
     fresh: Option<ProducerId>,
-    queues: Vec<SendQueue<T>>,
+    queues: Vec<RecordQueue<T>>,
     queue_ids: SortedMap<TopicPartition, QueueId>,
-    /// The requests in flight, oldest first, each with the indexes of the queues that it has a batch of.
-    in_flight: VecDeque<(Ticket, Vec<usize>)>,
+    /// The requests in flight, oldest first. One that could not be written waits for its turn too.
+    in_flight: VecDeque<(Result<Ticket, ClientError>, Batches<T>)>,
     /// The records that the broker will never accept. Nothing more is sent until the caller has removed them.
     pub(crate) rejected: VecDeque<(T, ClientError)>,
     /// The topic of the last batch that the broker has refused for a reason other than its records.
@@ -110,7 +114,7 @@ impl<T: Copy> Producer<T> {
     /// Returns the queue of a partition.
     pub(crate) fn queue(&mut self, topic: &TopicName, partition: PartitionId) -> QueueId {
         *self.queue_ids.entry(TopicPartition { topic: topic.clone(), partition }).or_insert_with_key(|place| {
-            self.queues.push(SendQueue::new(place.clone(), self.codec));
+            self.queues.push(RecordQueue::new(place.clone(), self.codec));
             QueueId(self.queues.len() - 1)
         })
     }
@@ -139,31 +143,31 @@ impl<T: Copy> Producer<T> {
         until: Until,
         stored: OnStored<'_, T>,
     ) -> Result<(), ClientError> {
-        self.queues.iter_mut().for_each(SendQueue::seal);
+        self.queues.iter_mut().for_each(RecordQueue::seal);
         let mut outcome = Ok(());
         loop {
             if outcome.is_ok() && self.rejected.is_empty() {
                 outcome = self.send_ready(client);
-                let is_sent = self.rejected.is_empty() && !self.queues.iter().any(SendQueue::has_unsent);
+                let is_sent = self.rejected.is_empty() && !self.queues.iter().any(RecordQueue::has_unsent);
                 if until == Until::Sent && outcome.is_ok() && is_sent {
                     return outcome;
                 }
             }
-            let Some((ticket, queues)) = self.in_flight.pop_front() else { return outcome };
-            outcome = outcome.and(self.receive(client.collect(ticket), &queues, stored));
+            let Some((ticket, batches)) = self.in_flight.pop_front() else { return outcome };
+            outcome = outcome.and(self.receive(ticket.and_then(|ticket| client.collect(ticket)), batches, stored));
         }
     }
 
     /// Gives up the requests in flight, because their client is dropped. Their batches will be sent again.
     pub(crate) fn disconnect(&mut self) {
-        while let Some((_, queues)) = self.in_flight.pop_front() {
-            self.lose(&queues);
+        while let Some((_, batches)) = self.in_flight.pop_front() {
+            self.lose(batches);
         }
     }
 
     /// Returns whether the outcome of every request is known, so that none can still reach a log.
     pub(crate) fn is_settled(&self) -> bool {
-        self.in_flight.is_empty() && !self.queues.iter().any(|queue| queue.is_in_doubt)
+        self.in_flight.is_empty() && !self.queues.iter().any(|queue| queue.batches.is_in_doubt())
     }
 
     /// Removes the rejected records, and the unacknowledged ones of `topic` or of all topics, and passes their tags to
@@ -178,6 +182,12 @@ impl<T: Copy> Producer<T> {
     /// Submits requests until no queue has a batch that may be sent now.
     fn send_ready(&mut self, client: &mut Client) -> Result<(), ClientError> {
         loop {
+            // This comes first, so that one new ID serves all of these queues.
+            for index in 0..self.queues.len() {
+                if self.queues[index].batches.needs_new_producer() && self.queues[index].ready().is_some() {
+                    self.renew_producer(index)?;
+                }
+            }
             let mut by_leader: SortedMap<i32, Vec<usize>> = SortedMap::new();
             for index in 0..self.queues.len() {
                 if self.queues[index].ready().is_some() {
@@ -212,18 +222,15 @@ impl<T: Copy> Producer<T> {
     /// Gives a queue with a ready batch a producer ID, and rejects a record that is too large even for a request.
     fn prepare(&mut self, client: &mut Client, index: usize) -> Result<(), ClientError> {
         use error_code::CLUSTER_AUTHORIZATION_FAILED as DENIED;
-        if self.queues[index].needs_new_producer() {
-            self.renew_producer(index)?;
-        }
         let queue = &mut self.queues[index];
-        if queue.producer.is_none() {
+        if queue.batches.producer.is_none() {
             self.fresh = Some(match self.fresh.map_or_else(|| client.new_producer_id(), Ok) {
                 Err(error) if self.is_idempotence_optional && error.code() == Some(DENIED) => ProducerId::NONE,
                 producer => producer?,
             });
-            queue.producer = self.fresh;
+            queue.batches.producer = self.fresh;
         }
-        if queue.is_in_doubt && queue.producer.is_some_and(ProducerId::is_none) {
+        if queue.batches.producer.is_some_and(ProducerId::is_none) && queue.batches.is_in_doubt() {
             let reason =
                 "a request failed, and repeating it without the IdempotentWrite permission could store them twice";
             return Err(ClientError::refused(
@@ -232,15 +239,18 @@ impl<T: Copy> Producer<T> {
                 format!("records for {} may be missing", queue.place),
             ));
         }
+        queue.split_if_too_large();
         let (topic, size) = (&queue.place.topic, queue.ready().map_or(0, |batch| batch.bytes.len()));
         if size > BATCH_BYTES && size > client.topic_metadata(topic)?.batch_bytes {
             let limit = client.setting(topic, "max.message.bytes")?.and_then(|bytes| bytes.parse().ok());
             let limit = limit.unwrap_or(BATCH_BYTES_MAX);
             client.topic_metadata(topic)?.batch_bytes = limit;
-            if size > limit {
+            if size > limit
+                && let Some(batch) = queue.batches.take()
+            {
                 let reason = Error::RecordTooLarge { topic: topic.to_string(), size, limit }.to_string();
                 let error = refusal(&queue.place, error_code::MESSAGE_TOO_LARGE, Some(&reason));
-                self.reject(index, &error, &[]);
+                self.reject(index, batch, &error, &[]);
             }
         }
         Ok(())
@@ -256,71 +266,67 @@ impl<T: Copy> Producer<T> {
             let reason = "it is unknown which of them the broker has stored, so the transaction is aborted";
             return Err(refusal(&queue.place, error_code::OUT_OF_ORDER_SEQUENCE_NUMBER, Some(reason)));
         }
-        queue.forget_producer();
-        self.fresh = None;
+        // The callers deliver at least once, so a batch in doubt is sent again.
+        queue.batches.restart(|batch, _| Some(batch));
+        (self.fresh, queue.has_progressed) = (None, false);
         Ok(())
     }
 
     /// Sends one request with the ready batches of `queues`, which are sorted by topic.
-    fn submit(&mut self, client: &mut Client, leader: i32, mut queues: Vec<usize>) -> Result<(), ClientError> {
+    fn submit(&mut self, client: &mut Client, leader: i32, queues: Vec<usize>) -> Result<(), ClientError> {
         if self.must_await_response() {
             return Ok(());
         }
         // A queue stops pipelining when its last acknowledgement gets too old, which may have happened just now.
-        queues.retain(|index| {
-            let queue = &mut self.queues[*index];
-            let producer = queue.ready().and(queue.producer);
-            producer.inspect(|producer| queue.start_sending(*producer, self.transactions.is_some())).is_some()
-        });
-        if queues.is_empty() {
+        let take = |index: usize| Some((index, self.queues[index].take(self.transactions.is_some())?));
+        let batches: Batches<T> = queues.into_iter().filter_map(take).collect();
+        if batches.is_empty() {
             return Ok(());
         }
-        let partition = |index: &usize| PartitionProduceData {
-            index: self.queues[*index].place.partition.cast_signed(),
-            records: Some(self.queues[*index].last_sent()),
-            ..Default::default()
-        };
-        let name = |index: &usize| self.queues[*index].place.topic.as_str();
-        let topic = |queues: &[usize]| TopicProduceData {
-            name: name(&queues[0]).into(),
-            partition_data: queues.iter().map(partition).collect(),
-            ..Default::default()
-        };
+        let name = |(index, _): &(usize, _)| self.queues[*index].place.topic.as_str();
+        let topics = batches.chunk_by(|one, next| name(one) == name(next)).map(|batches| {
+            let partitions = batches.iter().map(|(index, batch)| PartitionProduceData {
+                index: self.queues[*index].place.partition.cast_signed(),
+                records: Some(&batch.bytes),
+                ..Default::default()
+            });
+            TopicProduceData {
+                name: name(&batches[0]).into(),
+                partition_data: partitions.collect(),
+                ..Default::default()
+            }
+        });
         let request = ProduceRequest {
             transactional_id: self.transactions.as_ref().map(|it| it.transactional_id.as_str().into()),
             acks: self.acks,
             timeout_ms: client.broker_timeout_ms(),
-            topic_data: queues.chunk_by(|one, next| name(one) == name(next)).map(topic).collect(),
+            topic_data: topics.collect(),
             ..Default::default()
         };
-        match client.submit(leader, &request, 9) {
-            Ok(ticket) => self.in_flight.push_back((ticket, queues)),
-            Err(error) => {
-                self.lose(&queues);
-                return Err(error);
-            }
-        }
-        Ok(())
+        let ticket = client.submit(leader, &request, 9);
+        let outcome = ticket.as_ref().map(drop).map_err(ClientError::duplicate);
+        self.in_flight.push_back((ticket, batches));
+        outcome
     }
 
-    /// Notes that a request with batches of `queues` will get no response.
-    fn lose(&mut self, queues: &[usize]) {
+    /// Notes that `batches` will get no response.
+    fn lose(&mut self, batches: Batches<T>) {
         self.lockstep = self.lockstep.map(|_| CALM_RESPONSES.1);
-        for index in queues {
-            self.queues[*index].answered(true);
-            self.queues[*index].fail(true);
+        for (index, batch) in batches {
+            self.queues[index].batches.retry(Queued { is_in_doubt: true, ..batch });
+            self.queues[index].is_recovering = true;
         }
     }
 
-    /// Applies the response to a request with batches of `queues`, and returns its first error.
+    /// Applies the response to a request with `batches`, and returns its first error.
     fn receive(
         &mut self,
         answer: Result<RawResponse, ClientError>,
-        queues: &[usize],
+        mut batches: Batches<T>,
         stored: OnStored<'_, T>,
     ) -> Result<(), ClientError> {
-        let answer = answer.inspect_err(|_| self.lose(queues))?;
-        let response: ProduceResponse<'_> = answer.read().inspect_err(|_| self.lose(queues))?;
+        let answer = answer.inspect_err(|_| self.lose(std::mem::take(&mut batches)))?;
+        let response: ProduceResponse<'_> = answer.read().inspect_err(|_| self.lose(std::mem::take(&mut batches)))?;
         let is_throttled = response.throttle_time_ms > 0;
         self.lockstep = self.lockstep.map(|left| if is_throttled { CALM_RESPONSES.1 } else { left.saturating_sub(1) });
         let mut results = SortedMap::new();
@@ -328,13 +334,13 @@ impl<T: Copy> Producer<T> {
             results.extend(topic.partition_responses.iter().map(|it| ((&*topic.name, it.index.cast_unsigned()), it)));
         }
         let mut outcome = Ok(());
-        for &index in queues {
+        for (index, batch) in batches {
             let place = &self.queues[index].place;
             outcome = outcome.and(match results.get(&(place.topic.as_str(), place.partition)) {
-                Some(result) => self.apply(index, result, answer.version, stored),
+                Some(result) => self.apply(index, batch, result, answer.version, stored),
                 None => {
                     let error = answer.unexpected(format!("no result for {place}"));
-                    self.lose(&[index]);
+                    self.lose(vec![(index, batch)]);
                     Err(error)
                 }
             });
@@ -346,6 +352,7 @@ impl<T: Copy> Producer<T> {
     fn apply(
         &mut self,
         index: usize,
+        mut batch: Queued<Batch<T>>,
         result: &PartitionProduceResponse<'_>,
         version: i16,
         stored: OnStored<'_, T>,
@@ -361,41 +368,42 @@ impl<T: Copy> Producer<T> {
         let is_refused = is_out_of_sequence
             || is_invalid
             || matches!(code, CORRUPT_MESSAGE | error_code::TOPIC_AUTHORIZATION_FAILED);
-        if !queue.answered(!is_refused) {
+        batch.is_in_doubt |= !is_refused;
+        // A stored batch that follows a failed one is sent again too, because the callers need the acknowledgements in order.
+        if queue.batches.has_failed() {
+            queue.batches.retry(batch);
             return Ok(());
         }
         if matches!(code, NONE | DUPLICATE_SEQUENCE_NUMBER) {
-            stored(queue.place.partition, result.base_offset.try_into().unwrap_or(0), &queue.acknowledge().tags);
+            stored(queue.place.partition, result.base_offset.try_into().unwrap_or(0), &queue.acknowledge(batch));
             return Ok(());
         }
-        queue.fail(!is_refused);
+        queue.is_recovering = true;
         let mut lacks_key = false;
         if code == CORRUPT_MESSAGE && version < INVALID_RECORD_FROM {
-            queue.batches[0].visit(|record| lacks_key |= record.key.is_none());
+            batch.visit(|record| lacks_key |= record.key.is_none());
         }
         let hint = lacks_key
             .then_some("CORRUPT_MESSAGE, with which this broker refuses a record without a key for a compacted topic");
         let error = refusal(&queue.place, code, result.error_message.as_deref().or(hint));
         if is_invalid || lacks_key {
             let named: Vec<i32> = result.record_errors.iter().map(|record| record.batch_index).collect();
-            self.reject(index, &error, &named);
+            self.reject(index, batch, &error, &named);
             return Ok(());
         }
         self.refused_topic = Some(queue.place.topic.clone());
         if is_out_of_sequence && self.transactions.is_none() {
             // The broker has lost the producer's state, for example with a deleted topic. If it refuses a new producer
             // too, the caller must back off.
-            let has_progressed = queue.has_progressed();
-            self.renew_producer(index)?;
-            if has_progressed {
-                return Ok(());
-            }
+            queue.batches.renumber(batch);
+            return if queue.has_progressed { Ok(()) } else { Err(error) };
         }
+        queue.batches.retry(batch);
         Err(error)
     }
 
-    fn reject(&mut self, index: usize, error: &ClientError, named: &[i32]) {
-        let tags = self.queues[index].reject(error, named);
+    fn reject(&mut self, index: usize, batch: Queued<Batch<T>>, error: &ClientError, named: &[i32]) {
+        let tags = self.queues[index].reject(batch, error, named);
         self.rejected.extend(tags.into_iter().map(|tag| (tag, error.duplicate())));
     }
 }

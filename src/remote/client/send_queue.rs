@@ -1,279 +1,406 @@
 //! The unacknowledged batches of one partition, and the rules that keep them in order and free of duplicates.
 //!
-//! A batch keeps its sequence numbers until it is acknowledged, so the broker recognises it when it is sent again. After
-//! a failure the results of the batches behind it are ignored, and all of them are sent again in order.
+//! This state machine does no I/O. It serves remote producers, the Kafka sink and the CLI, which split batches, run transactions
+//! and give up in their own ways.
 //!
-//! A broker accepts any sequence number from a producer that it does not know. If it refused a producer's first batch, it
-//! would thus store the second. Batches are therefore pipelined only after a recent acknowledgement.
+//! - A batch gets its sequence numbers when it is first sent, and keeps them, so the broker recognises it in a retry.
+//! - After a failure nothing is sent until every request in flight has ended. The failed batches then go first, in order.
+//! - A broker accepts any sequence number from a producer that it does not know. If it refused a producer's first batch,
+//!   it would store the second. Batches are therefore pipelined only after a recent acknowledgement.
+//! - A batch is *in doubt* if an attempt may have stored it, or may still do so. Its numbers never go to other records, which
+//!   the broker would drop as duplicates. If they would have to, the queue needs a new producer ID.
 
 use std::collections::VecDeque;
+use std::ops::Deref;
 use std::time::Duration;
 
 use super::IN_FLIGHT_MAX;
-use super::error::ClientError;
 use super::transaction::ProducerId;
-use crate::batch::header::{
-    ATTRIBUTES_AT, BASE_SEQUENCE_AT, PRODUCER_EPOCH_AT, PRODUCER_ID_AT, TRANSACTIONAL_BIT, put_field, reseal,
-};
-use crate::batch::{BatchBuilder, BatchError, BatchView, Compression, HEADER_LEN, compression, encoded_len};
-use crate::common::record::{Record, RecordView};
-use crate::common::types::{Timestamp, TopicPartition};
+use crate::batch::header::{BASE_SEQUENCE_AT, PRODUCER_EPOCH_AT, PRODUCER_ID_AT, put_field, reseal};
+use crate::broker::partition::producer_state::state::sequence_after;
 use crate::platform::time::Deadline;
-use crate::wire::protocol::error_code;
 
-/// The most bytes that records are batched up to, before compression. Kafka 2.1 accepts 1,000,012 by default.
-pub(super) const BATCH_BYTES: usize = 1_000_000;
 /// How long after an acknowledgement the broker is assumed to know the producer.
 const KNOWN_FOR: Duration = Duration::from_secs(60);
 
-/// An encoded batch, with the caller's tag for each record.
-#[derive(Debug)]
-pub(super) struct Batch<T> {
-    pub(super) bytes: Vec<u8>,
-    /// The length before compression.
-    plain_len: usize,
-    pub(super) tags: Vec<T>,
+/// A batch that a [`SendQueue`] can number.
+pub(crate) trait Sequenced {
+    /// Returns the number of records.
+    fn count(&self) -> u32;
+
+    /// Returns whether the batch must be the only one of its partition in flight.
+    fn goes_alone(&self) -> bool;
+
+    /// Returns whether the batch brings a producer ID and sequence numbers of its own.
+    fn has_producer(&self) -> bool;
 }
 
-impl<T> Batch<T> {
-    /// Calls `see` for each record.
-    pub(super) fn visit(&self, mut see: impl FnMut(RecordView<'_>)) {
-        let visited = BatchView::parse(&self.bytes).and_then(|batch| {
-            let is_compressed = batch.header().compression() != Compression::None;
-            let inflated = is_compressed.then(|| compression::inflate(&batch)).transpose()?;
-            let plain = inflated.as_deref().map_or(Ok(batch), BatchView::parse)?;
-            plain.records().try_for_each(|record| record.map(&mut see))
-        });
-        visited.expect("the producer can decode its own batches");
+/// The producer and the first sequence number of a batch.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Sequence {
+    producer: ProducerId,
+    first: i32,
+}
+
+impl Sequence {
+    /// What a batch without idempotence has in its header.
+    pub(crate) const NONE: Self = Self { producer: ProducerId::NONE, first: -1 };
+
+    /// Writes the numbers into an encoded batch, and renews its checksum.
+    pub(crate) fn write_to(self, batch: &mut [u8]) {
+        put_field(batch, PRODUCER_ID_AT, self.producer.id.to_be_bytes());
+        put_field(batch, PRODUCER_EPOCH_AT, self.producer.epoch.to_be_bytes());
+        put_field(batch, BASE_SEQUENCE_AT, self.first.to_be_bytes());
+        reseal(batch);
     }
 }
 
-/// The records for one partition that the broker has not acknowledged.
+/// A batch, with what its earlier attempts have left.
 #[derive(Debug)]
-pub(super) struct SendQueue<T> {
-    pub(super) place: TopicPartition,
-    codec: Compression,
-    /// The size up to which records are batched. It falls when the broker finds a batch too large.
-    batch_bytes: usize,
-    /// The batch that takes new records, and their tags.
-    open: (BatchBuilder, Vec<T>),
-    /// The complete batches, oldest first.
-    pub(super) batches: VecDeque<Batch<T>>,
-    /// The number of batches at the front that have sequence numbers.
-    numbered: usize,
-    /// The number of unanswered requests for this partition. Unless `has_failed`, they carry the batches at the front.
+pub(crate) struct Queued<B> {
+    pub(crate) batch: B,
+    pub(crate) sequence: Option<Sequence>,
+    /// Whether an attempt may have stored the batch. The caller sets this before it returns the batch to the queue.
+    pub(crate) is_in_doubt: bool,
+}
+
+impl<B> Queued<B> {
+    fn new(batch: B) -> Self {
+        Self { batch, sequence: None, is_in_doubt: false }
+    }
+
+    /// Returns whether the batch may be merged or split.
+    pub(crate) fn is_new(&self) -> bool {
+        self.sequence.is_none() && !self.is_in_doubt
+    }
+}
+
+impl<B> Deref for Queued<B> {
+    type Target = B;
+
+    fn deref(&self) -> &B {
+        &self.batch
+    }
+}
+
+/// The queue of one partition. Each batch that the caller [takes](Self::take) comes back, in the same order, through
+/// [`acknowledge`](Self::acknowledge), [`retry`](Self::retry), [`renumber`](Self::renumber) or [`replace`](Self::replace).
+#[derive(Debug)]
+pub(crate) struct SendQueue<B> {
+    /// The producer ID, which the caller sets whenever it is `None`. The partition must not have used it before.
+    pub(crate) producer: Option<ProducerId>,
+    next_sequence: i32,
+    waiting: VecDeque<Queued<B>>,
     in_flight: usize,
-    /// Whether a request has failed, so that the results of those still in flight are ignored.
-    has_failed: bool,
-    /// Whether the broker may have stored one of the numbered batches.
-    pub(super) is_in_doubt: bool,
-    /// Whether a batch has failed since the queue was last empty. More failures are likely, so nothing is pipelined.
-    is_recovering: bool,
-    /// Whether the batches are kept back, so that the other partitions need not wait for them.
-    pub(super) is_held: bool,
-    /// The producer ID of this partition's batches.
-    pub(super) producer: Option<ProducerId>,
-    /// The sequence number that follows the acknowledged batches.
-    sequence: i32,
+    /// From a failure until no request is in flight: the batches that have come back, in order.
+    returned: Option<Vec<Queued<B>>>,
+    /// The first sequence number of the batch that was replaced during that time.
+    gap: Option<i32>,
+    /// Whether the broker may have other records under the sequence numbers that come next.
+    is_sequence_in_doubt: bool,
+    /// Whether the broker has refused the producer's sequence numbers.
+    is_out_of_sequence: bool,
     /// The time until which batches may be pipelined.
-    known_until: Option<Deadline>,
+    pipelines_until: Option<Deadline>,
 }
 
-impl<T: Copy> SendQueue<T> {
-    pub(super) fn new(place: TopicPartition, codec: Compression) -> Self {
+impl<B: Sequenced> SendQueue<B> {
+    pub(crate) fn new() -> Self {
         Self {
-            place,
-            codec,
-            batch_bytes: BATCH_BYTES,
-            open: (BatchBuilder::new(), Vec::new()),
-            batches: VecDeque::new(),
-            numbered: 0,
-            in_flight: 0,
-            has_failed: false,
-            is_in_doubt: false,
-            is_recovering: false,
-            is_held: false,
             producer: None,
-            sequence: 0,
-            known_until: None,
+            next_sequence: 0,
+            waiting: VecDeque::new(),
+            in_flight: 0,
+            returned: None,
+            gap: None,
+            is_sequence_in_doubt: false,
+            is_out_of_sequence: false,
+            pipelines_until: None,
         }
     }
 
-    /// Adds a record.
-    ///
-    /// # Errors
-    /// [`BatchError::TooLarge`] if it does not fit into any batch.
-    #[inline]
-    pub(super) fn push(&mut self, record: &Record<'_>, now: Timestamp, tag: T) -> Result<(), BatchError> {
-        if self.open.0.len().saturating_add(encoded_len(record) - HEADER_LEN) > self.batch_bytes {
-            self.seal();
+    pub(crate) fn push(&mut self, batch: B) {
+        self.waiting.push_back(Queued::new(batch));
+    }
+
+    pub(crate) fn waiting(&self) -> &VecDeque<Queued<B>> {
+        &self.waiting
+    }
+
+    pub(crate) fn in_flight(&self) -> usize {
+        self.in_flight
+    }
+
+    pub(crate) fn is_empty(&self) -> bool {
+        self.waiting.is_empty() && self.in_flight == 0
+    }
+
+    /// Returns whether the batches in flight follow one that has failed. Their own errors then mean nothing.
+    pub(crate) fn has_failed(&self) -> bool {
+        self.returned.is_some()
+    }
+
+    /// Returns whether the broker may have stored a batch that is waiting, or one that has been given up.
+    pub(crate) fn is_in_doubt(&self) -> bool {
+        self.is_sequence_in_doubt || self.waiting.iter().any(|batch| batch.is_in_doubt)
+    }
+
+    /// Returns whether nothing can be sent before a [restart](Self::restart).
+    pub(crate) fn needs_new_producer(&self) -> bool {
+        self.in_flight == 0 && (self.is_sequence_in_doubt || self.is_out_of_sequence)
+    }
+
+    /// Returns the batch whose turn it is, if it need not wait for a response.
+    pub(crate) fn ready(&self) -> Option<&Queued<B>> {
+        let batch = self.waiting.front()?;
+        let is_known = || self.pipelines_until.is_some_and(|until| until.left().is_some());
+        (self.in_flight == 0 || self.in_flight < IN_FLIGHT_MAX && !batch.goes_alone() && is_known()).then_some(batch)
+    }
+
+    /// Sends one batch at a time until the next acknowledgement.
+    pub(crate) fn stop_pipelining(&mut self) {
+        self.pipelines_until = None;
+    }
+
+    /// Merges or splits the first `count` batches, which must be [new](Queued::is_new).
+    pub(crate) fn regroup(&mut self, count: usize, regroup: impl FnOnce(Vec<B>) -> Vec<B>) {
+        debug_assert!(self.waiting.iter().take(count).all(Queued::is_new), "a batch that was sent is regrouped");
+        let batches = regroup(self.waiting.drain(..count).map(|queued| queued.batch).collect());
+        batches.into_iter().rev().for_each(|batch| self.waiting.push_front(Queued::new(batch)));
+    }
+
+    /// Takes the [ready](Self::ready) batch for a request, and gives it sequence numbers if it has none.
+    pub(crate) fn take(&mut self) -> Option<Queued<B>> {
+        let producer = self.ready().and(self.producer).filter(|_| !self.needs_new_producer())?;
+        let mut batch = self.waiting.pop_front()?;
+        if batch.sequence.is_none() && !batch.has_producer() && !producer.is_none() {
+            batch.sequence = Some(Sequence { producer, first: self.next_sequence });
+            self.next_sequence = sequence_after(self.next_sequence, batch.count());
         }
-        self.open.0.push(record, now)?;
-        self.open.1.push(tag);
-        Ok(())
-    }
-
-    /// Completes the open batch, and compresses it if that makes it smaller.
-    pub(super) fn seal(&mut self) {
-        if self.open.0.is_empty() {
-            return;
-        }
-        let (plain, tags) = (self.open.0.take(), std::mem::take(&mut self.open.1));
-        let compressed = match self.codec {
-            Compression::None => None,
-            // This encoder is young, so its output is verified. It must also be within the decoder's limits.
-            codec if codec == Compression::Zstd || plain.len() > BATCH_BYTES => {
-                compression::deflate_at(&plain, codec, compression::Levels::DEFAULT).ok()
-            }
-            codec => compression::codecs::deflate_at(&plain, codec, compression::Levels::DEFAULT).ok(),
-        };
-        let plain_len = plain.len();
-        let bytes = compressed.filter(|compressed| compressed.len() < plain_len).unwrap_or(plain);
-        self.batches.push_back(Batch { bytes, plain_len, tags });
-    }
-
-    /// Returns whether a complete batch still has to be sent, or sent again.
-    pub(super) fn has_unsent(&self) -> bool {
-        !self.is_held && (self.has_failed || self.batches.len() > self.in_flight)
-    }
-
-    /// Returns the batch that may be sent now.
-    pub(super) fn ready(&self) -> Option<&Batch<T>> {
-        let batch = self.batches.get(self.in_flight).filter(|_| !self.has_failed && !self.is_held)?;
-        let is_known = || self.known_until.is_some_and(|until| until.left().is_some());
-        // A huge record goes alone, after its size has been checked.
-        let may_follow = || self.in_flight < IN_FLIGHT_MAX && batch.bytes.len() <= BATCH_BYTES && is_known();
-        (self.in_flight == 0 || may_follow()).then_some(batch)
-    }
-
-    /// Counts the [ready](Self::ready) batch as sent, and gives it sequence numbers if it has none.
-    pub(super) fn start_sending(&mut self, producer: ProducerId, is_transactional: bool) {
-        if self.in_flight == self.numbered {
-            let before = self.batches.iter().take(self.numbered).map(|batch| batch.tags.len()).sum();
-            let bytes = &mut self.batches[self.numbered].bytes;
-            put_field(bytes, PRODUCER_ID_AT, producer.id.to_be_bytes());
-            put_field(bytes, PRODUCER_EPOCH_AT, producer.epoch.to_be_bytes());
-            let sequence = if producer.is_none() { -1 } else { sequence_after(self.sequence, before) };
-            put_field(bytes, BASE_SEQUENCE_AT, sequence.to_be_bytes());
-            if is_transactional {
-                bytes[ATTRIBUTES_AT + 1] |= TRANSACTIONAL_BIT as u8; // the low byte
-            }
-            reseal(bytes);
-            self.numbered += 1;
+        if batch.goes_alone() {
+            self.stop_pipelining();
         }
         self.in_flight += 1;
+        Some(batch)
     }
 
-    /// Returns the batch that was last counted as sent.
-    pub(super) fn last_sent(&self) -> &[u8] {
-        &self.batches[self.in_flight - 1].bytes
-    }
-
-    /// Counts the oldest request as answered. Returns `false` if its result is to be ignored.
-    pub(super) fn answered(&mut self, may_be_stored: bool) -> bool {
-        let counts = !self.has_failed;
-        self.in_flight -= 1;
-        self.is_in_doubt |= may_be_stored && !counts;
-        self.has_failed &= self.in_flight > 0;
-        counts
-    }
-
-    /// Removes and returns the first batch, which the broker has stored.
-    pub(super) fn acknowledge(&mut self) -> Batch<T> {
-        let batch = self.batches.pop_front().expect("an acknowledged batch is in the queue");
-        self.sequence = sequence_after(self.sequence, batch.tags.len());
-        self.numbered -= 1;
-        self.is_in_doubt &= self.numbered > 0;
-        self.is_recovering &= !self.batches.is_empty();
+    /// Notes that the broker has stored `batch`.
+    pub(crate) fn acknowledge(&mut self, batch: Queued<B>) -> B {
         // Without sequence numbers, the broker would store a batch that follows a failed one.
-        let may_pipeline = !self.is_recovering && !self.producer.is_some_and(ProducerId::is_none);
-        self.known_until = may_pipeline.then(|| Deadline::after(KNOWN_FOR));
-        batch
-    }
-
-    /// Notes that the first batch has failed. It is sent again once no request is in flight.
-    pub(super) fn fail(&mut self, may_be_stored: bool) {
-        (self.has_failed, self.is_recovering, self.known_until) = (self.in_flight > 0, true, None);
-        self.is_in_doubt |= may_be_stored;
-    }
-
-    /// Returns whether the broker has acknowledged a batch with the current producer ID.
-    pub(super) fn has_progressed(&self) -> bool {
-        self.sequence != 0
-    }
-
-    /// Returns whether batches have been rebuilt although the broker may have stored one. Their sequence numbers must not
-    /// be used again, or the broker could drop other records as duplicates.
-    pub(super) fn needs_new_producer(&self) -> bool {
-        self.is_in_doubt && self.numbered == 0
-    }
-
-    /// Starts the sequence numbers again, for a producer ID that this partition has never used.
-    pub(super) fn forget_producer(&mut self) {
-        (self.producer, self.sequence, self.numbered, self.is_in_doubt, self.known_until) = (None, 0, 0, false, None);
-    }
-
-    /// Handles the rejection of the first batch because of its size or content. Returns the tags of the records that are
-    /// known to be the cause: the only record, or those with the indexes `named`. If there are none, the batch is split.
-    pub(super) fn reject(&mut self, error: &ClientError, named: &[i32]) -> Vec<T> {
-        self.seal();
-        let (first, mut rest) = (self.batches.pop_front(), std::mem::take(&mut self.batches));
-        let first = first.expect("a rejected batch is in the queue");
-        let (count, mut rejected) = (first.tags.len(), Vec::new());
-        self.numbered = 0;
-        let is_named = |index: usize| named.contains(&(index as i32));
-        if count == 1 {
-            rejected = first.tags;
-        } else if (0..count).any(is_named) {
-            rejected.extend((0..count).filter(|index| is_named(*index)).map(|index| first.tags[index]));
-            self.rebuild(&first, |index| !is_named(index));
-        } else if matches!(error.code(), Some(error_code::MESSAGE_TOO_LARGE | error_code::RECORD_LIST_TOO_LARGE)) {
-            self.batch_bytes = self.batch_bytes.min(first.plain_len / 2);
-            self.rebuild(&first, |_| true);
-            while let Some(batch) = rest.pop_front() {
-                if batch.plain_len > self.batch_bytes && batch.tags.len() > 1 {
-                    self.rebuild(&batch, |_| true);
-                } else {
-                    self.batches.push_back(batch);
-                }
-            }
-        } else {
-            self.rebuild(&first, |index| index < count / 2);
-            self.rebuild(&first, |index| index >= count / 2);
+        if !self.has_failed() && batch.sequence.is_some() {
+            self.pipelines_until = Some(Deadline::after(KNOWN_FOR));
         }
-        self.batches.append(&mut rest);
-        rejected
+        self.is_sequence_in_doubt |= self.gap.is_some();
+        self.end_request();
+        batch.batch
     }
 
-    /// Adds those records of `batch` whose index is wanted, as new batches.
-    fn rebuild(&mut self, batch: &Batch<T>, is_wanted: impl Fn(usize) -> bool) {
-        let mut index = 0;
-        batch.visit(|view| {
-            if is_wanted(index) {
-                let record = Record {
-                    key: view.key,
-                    value: view.value,
-                    headers: view.headers().collect(),
-                    timestamp: None,
-                    partition: None,
-                };
-                self.push(&record, view.timestamp, batch.tags[index]).expect("the record has been in a batch before");
-            }
-            index += 1;
-        });
-        self.seal();
+    /// Keeps `batch` for another attempt with the same numbers.
+    pub(crate) fn retry(&mut self, batch: Queued<B>) {
+        self.fail([batch]);
     }
 
-    /// Removes all records, and passes their tags to `see`. The caller must have forgotten the requests in flight.
-    pub(super) fn discard(&mut self, see: &mut impl FnMut(T)) {
-        self.open.0.clear();
-        self.batches.drain(..).flat_map(|batch| batch.tags).chain(self.open.1.drain(..)).for_each(see);
-        self.is_in_doubt |= self.numbered > 0;
-        (self.numbered, self.in_flight, self.has_failed) = (0, 0, false);
+    /// Keeps `batch` for a new producer ID, because the broker has lost the producer's state or has missed an earlier batch.
+    pub(crate) fn renumber(&mut self, mut batch: Queued<B>) {
+        // The broker would have recognised these batches if it had them.
+        self.waiting.iter_mut().chain([&mut batch]).for_each(|batch| batch.is_in_doubt = false);
+        self.is_out_of_sequence = true;
+        self.retry(batch);
+    }
+
+    /// Gives up `batch`, which is the first to have failed, and queues its `parts` in its place.
+    pub(crate) fn replace(&mut self, batch: Queued<B>, parts: impl FnOnce(B) -> Vec<B>) {
+        self.gap = batch.sequence.map(|sequence| sequence.first);
+        self.is_sequence_in_doubt |= batch.is_in_doubt && !batch.has_producer();
+        self.fail(parts(batch.batch).into_iter().map(Queued::new));
+    }
+
+    fn fail(&mut self, batches: impl IntoIterator<Item = Queued<B>>) {
+        self.returned.get_or_insert_default().extend(batches);
+        self.stop_pipelining();
+        self.end_request();
+    }
+
+    fn end_request(&mut self) {
+        self.in_flight -= 1;
+        let Some(returned) = self.returned.take_if(|_| self.in_flight == 0) else { return };
+        returned.into_iter().rev().for_each(|batch| self.waiting.push_front(batch));
+        let Some(gap) = self.gap.take() else { return };
+        self.is_sequence_in_doubt = self.is_in_doubt();
+        if !self.is_sequence_in_doubt {
+            self.next_sequence = gap;
+            self.waiting.iter_mut().for_each(|batch| batch.sequence = None);
+        }
+    }
+
+    /// Gives up the first `count` waiting batches.
+    pub(crate) fn remove(&mut self, count: usize) -> impl Iterator<Item = B> {
+        self.is_sequence_in_doubt |= !self.waiting.iter().take(count).all(Queued::is_new);
+        self.waiting.drain(..count).map(|queued| queued.batch)
+    }
+
+    /// Starts the sequence numbers again, for a new producer ID. `keep` gets each waiting batch, and whether sending it again
+    /// could store it twice.
+    pub(crate) fn restart(&mut self, mut keep: impl FnMut(B, bool) -> Option<B>) {
+        for Queued { batch, is_in_doubt, .. } in std::mem::take(&mut self.waiting) {
+            let has_producer = batch.has_producer();
+            let kept = keep(batch, is_in_doubt && !has_producer);
+            self.waiting
+                .extend(kept.map(|batch| Queued { is_in_doubt: is_in_doubt && has_producer, ..Queued::new(batch) }));
+        }
+        (self.producer, self.next_sequence, self.pipelines_until) = (None, 0, None);
+        (self.is_sequence_in_doubt, self.is_out_of_sequence) = (false, false);
     }
 }
 
-/// Returns the sequence number `records` after `sequence`. It wraps from `i32::MAX` to 0.
-fn sequence_after(sequence: i32, records: usize) -> i32 {
-    sequence.wrapping_add(records as i32) & i32::MAX
+#[cfg(test)]
+mod tests {
+    //! A model test against the sequence check of Kafka's `ProducerAppendInfo` and `ProducerStateEntry`.
+
+    use std::collections::HashMap;
+    use std::ops::Range;
+
+    use proptest::prelude::*;
+
+    use super::*;
+
+    /// A batch is the range of its records' numbers.
+    type Batch = Range<u32>;
+
+    impl Sequenced for Batch {
+        fn count(&self) -> u32 {
+            self.end - self.start
+        }
+
+        fn goes_alone(&self) -> bool {
+            self.start.is_multiple_of(17)
+        }
+
+        fn has_producer(&self) -> bool {
+            false
+        }
+    }
+
+    #[derive(Clone, Copy, Debug)]
+    enum Response {
+        Stored(usize),
+        OutOfOrder,
+        Refused,
+        Lost,
+    }
+
+    #[derive(Default)]
+    struct Partition {
+        log: Vec<u32>,
+        /// The sequence numbers and the offset of each producer's batches.
+        producers: HashMap<i64, Vec<(Range<i32>, usize)>>,
+    }
+
+    impl Partition {
+        fn append(&mut self, (Sequence { producer, first }, batch): (Sequence, Batch)) -> Response {
+            let (known, numbers) = (self.producers.entry(producer.id).or_default(), first..first + batch.len() as i32);
+            if let Some((_, offset)) = known.iter().rev().take(5).find(|(theirs, _)| *theirs == numbers) {
+                return Response::Stored(*offset);
+            }
+            if known.last().is_some_and(|(last, _)| last.end != first) {
+                return Response::OutOfOrder;
+            }
+            let offset = self.log.len();
+            known.push((numbers, offset));
+            self.log.extend(batch);
+            Response::Stored(offset)
+        }
+    }
+
+    struct Model {
+        queue: SendQueue<Batch>,
+        partition: Partition,
+        in_flight: VecDeque<(Queued<Batch>, Response)>,
+        /// The requests that the client has given up, and that have yet to arrive.
+        late: Vec<(Sequence, Batch)>,
+        ids: Range<i64>,
+        acknowledged: Vec<u32>,
+        refused: Vec<u32>,
+        unknown: Vec<u32>,
+    }
+
+    impl Model {
+        fn send(&mut self, fate: u8) {
+            if self.queue.needs_new_producer() {
+                self.queue.restart(|batch, may_be_stored| {
+                    self.unknown.extend(batch.clone().filter(|_| may_be_stored));
+                    (!may_be_stored).then_some(batch)
+                });
+            }
+            self.queue.producer = self.queue.producer.or_else(|| self.ids.next().map(|id| ProducerId { id, epoch: 0 }));
+            let Some(batch) = self.queue.take() else { return };
+            let request = (batch.sequence.expect("a sequence"), batch.batch.clone());
+            let response = match fate {
+                0 => Response::Refused,
+                1 => {
+                    self.late.push(request);
+                    Response::Lost
+                }
+                2 => (self.partition.append(request), Response::Lost).1,
+                _ => self.partition.append(request),
+            };
+            self.in_flight.push_back((batch, response));
+        }
+
+        fn receive(&mut self) {
+            let Some((mut batch, response)) = self.in_flight.pop_front() else { return };
+            batch.is_in_doubt |= matches!(response, Response::Lost);
+            match response {
+                Response::Stored(offset) => {
+                    let records = Vec::from_iter(self.queue.acknowledge(batch));
+                    assert_eq!(self.partition.log[offset..][..records.len()], records);
+                    self.acknowledged.extend(records);
+                }
+                _ if self.queue.has_failed() => self.queue.retry(batch),
+                Response::Lost => self.queue.retry(batch),
+                Response::OutOfOrder => panic!("{batch:?} leaves a gap"),
+                Response::Refused if batch.len() > 1 && !batch.is_in_doubt => {
+                    self.queue.replace(batch, |it| vec![it.start..it.start + 1, it.start + 1..it.end]);
+                }
+                Response::Refused => {
+                    if batch.is_in_doubt { &mut self.unknown } else { &mut self.refused }.extend(batch.batch.clone());
+                    self.queue.replace(batch, |_| Vec::new());
+                }
+            }
+        }
+    }
+
+    proptest! {
+        #[test]
+        fn acknowledged_records_are_stored_once_and_in_order(steps in prop::collection::vec((0..20_u8, 0..12_u8), 0..400)) {
+            let (partition, in_flight, late, acknowledged, refused, unknown) = Default::default();
+            let (queue, ids, mut pushed) = (SendQueue::new(), 0..i64::MAX, 0);
+            let mut model = Model { queue, partition, in_flight, late, ids, acknowledged, refused, unknown };
+            for (step, choice) in steps {
+                match step {
+                    0..5 => {
+                        let first = pushed;
+                        pushed += 1 + u32::from(choice % 3);
+                        model.queue.push(first..pushed);
+                    }
+                    5..13 => model.send(choice),
+                    13..18 => model.receive(),
+                    18 => _ = model.late.pop().map(|request| model.partition.append(request)),
+                    _ if model.queue.in_flight() == 0 && !model.queue.is_empty() => model.unknown.extend(model.queue.remove(1).flatten()),
+                    _ => {}
+                }
+            }
+            while !model.queue.is_empty() {
+                model.send(u8::MAX);
+                model.receive();
+            }
+            let Model { mut partition, late, mut acknowledged, refused, unknown, .. } = model;
+            late.into_iter().for_each(|request| _ = partition.append(request));
+            prop_assert_eq!(acknowledged.len() + refused.len() + unknown.len(), pushed as usize);
+            prop_assert!(unknown.iter().all(|record| partition.log.iter().filter(|it| *it == record).count() <= 1));
+            partition.log.retain(|record| !unknown.contains(record));
+            acknowledged.sort_unstable();
+            prop_assert_eq!(partition.log, acknowledged);
+        }
+    }
 }

@@ -1,0 +1,218 @@
+//! What a remote broker's producers have for one partition: its [`SendQueue`], its leader, and the time left for retries.
+//!
+//! Small batches are merged, and large ones split. When the queue goes on with a new producer ID, the batches that the broker may
+//! have stored under the old one fail, because sending them again could store them twice.
+
+use std::time::Duration;
+
+use super::batch::Batch;
+use super::client::retry::backoff;
+use super::connector::timed_out;
+use super::leaders::Place;
+use crate::common::error::{Error, Result};
+use crate::common::types::Offset;
+use crate::platform::time::Deadline;
+use crate::remote::client::error::ClientError;
+use crate::remote::client::send_queue::{Queued, SendQueue};
+
+/// The size up to which waiting batches are merged. Copying larger ones would cost more than their requests.
+const MERGED_BYTES_MAX: usize = 128 << 10;
+/// How long batches are kept below a size that the broker has refused. Its limit may rise again.
+const SIZE_LIMIT_FOR: Duration = Duration::from_secs(60);
+
+/// The outcome of one attempt to send a batch.
+pub(super) enum Verdict {
+    Stored(Offset),
+    /// The broker will never accept the batch.
+    Refused(Error),
+    /// The broker finds the batch too large.
+    TooLarge(Error),
+    /// The broker has lost the producer's state, or has missed an earlier batch.
+    OutOfSequence(ClientError),
+    /// The attempt has failed, and may have stored the batch.
+    Failed(ClientError),
+}
+
+/// Batches that have ended, with their results.
+pub(super) type Finished = Vec<(Batch, Result<Offset>)>;
+
+#[derive(Debug)]
+pub(super) struct PartitionQueue {
+    pub(super) place: Place,
+    /// The address of the leader. It is `None` while the leader has to be looked up.
+    pub(super) leader: Option<String>,
+    pub(super) batches: SendQueue<Batch>,
+    /// The topic's `max.message.bytes` when the leader was looked up. No merged batch is larger.
+    pub(super) batch_bytes_max: usize,
+    /// The error of a batch that the broker has refused while others were still in flight.
+    refusal: Option<Error>,
+    /// No batch times out before this, so a slow or throttled broker that makes progress causes no timeouts.
+    patience: Deadline,
+    /// Whether the last batch was sent while others waited or were in flight. A batch that finds the queue idle goes alone.
+    is_busy: bool,
+    /// The size above which batches are split, and the time until which that applies.
+    size_limit: (usize, Deadline),
+    failures: u32,
+    pub(super) retry_at: Deadline,
+    cause: Option<ClientError>,
+}
+
+impl PartitionQueue {
+    pub(super) fn new(place: Place) -> Self {
+        let now = Deadline::after(Duration::ZERO);
+        Self {
+            place,
+            leader: None,
+            batches: SendQueue::new(),
+            batch_bytes_max: usize::MAX,
+            refusal: None,
+            patience: now,
+            is_busy: false,
+            size_limit: (usize::MAX, now),
+            failures: 0,
+            retry_at: now,
+            cause: None,
+        }
+    }
+
+    /// Returns whether an attempt has failed since the last acknowledgement.
+    pub(super) fn is_failing(&self) -> bool {
+        self.failures > 0
+    }
+
+    /// Returns the reason why the last attempt has failed, unless an acknowledgement has followed.
+    pub(super) fn cause(&self) -> Option<&ClientError> {
+        self.cause.as_ref().filter(|_| self.is_failing())
+    }
+
+    /// Returns whether the queue waits for a leader or a producer ID.
+    pub(super) fn needs_route(&self) -> bool {
+        self.leader.is_none() && self.batches.in_flight() == 0 && !self.batches.is_empty()
+    }
+
+    /// Returns the batch that may be sent to the leader now.
+    pub(super) fn ready(&self) -> Option<&Batch> {
+        self.batches.ready().filter(|_| self.leader.is_some()).map(|queued| &queued.batch)
+    }
+
+    /// Takes the [ready](Self::ready) batch for a request. The caller [prepares](Batch::prepare) it.
+    pub(super) fn take(&mut self) -> Option<Queued<Batch>> {
+        self.resize_first();
+        let batch = self.batches.take()?;
+        self.is_busy = !self.batches.waiting().is_empty() || self.batches.in_flight() > 1;
+        Some(batch)
+    }
+
+    /// Splits the first batch if it is too large, and merges it with the next ones if they are small.
+    fn resize_first(&mut self) {
+        let limit = if self.size_limit.1.left().is_some() { self.size_limit.0 } else { usize::MAX };
+        while self.batches.waiting().front().is_some_and(|it| it.is_new() && it.weight > limit && it.can_divide()) {
+            self.batches.regroup(1, |mut batches| batches.remove(0).divide());
+        }
+        let mut room = limit.min(self.batch_bytes_max).min(MERGED_BYTES_MAX);
+        let fits = |batch: &&Queued<Batch>| {
+            let left = room.checked_sub(batch.weight).filter(|_| batch.may_merge && batch.is_new());
+            left.inspect(|left| room = *left).is_some()
+        };
+        let count = self.batches.waiting().iter().take_while(fits).count();
+        if count > 1 && (self.is_busy || self.batches.in_flight() > 0) {
+            self.batches.regroup(count, |batches| vec![Batch::merged(batches)]);
+        }
+    }
+
+    /// Applies the outcome for the oldest batch in flight.
+    pub(super) fn settle(
+        &mut self,
+        mut batch: Queued<Batch>,
+        verdict: Verdict,
+        timeout: Duration,
+        finished: &mut Finished,
+    ) {
+        batch.is_in_doubt |= matches!(verdict, Verdict::Failed(_));
+        match verdict {
+            Verdict::Stored(base) => {
+                (self.patience, self.failures) = (Deadline::after(timeout), 0);
+                finished.push((self.batches.acknowledge(batch), Ok(base)));
+            }
+            // The batch followed one that has failed, so its own verdict comes with the next attempt.
+            _ if self.batches.has_failed() => self.batches.retry(batch),
+            // A broker checks the size before it looks for a duplicate, so a batch in doubt must keep its numbers.
+            Verdict::TooLarge(error) if batch.can_divide() && !batch.is_in_doubt => {
+                self.size_limit = (batch.weight / 2, Deadline::after(SIZE_LIMIT_FOR));
+                self.batches.replace(batch, Batch::divide);
+                // The next lookup brings the topic's current limit.
+                (self.leader, self.refusal) = (None, Some(error));
+            }
+            // One sender's record must not fail those of the others.
+            Verdict::Refused(error @ Error::InvalidRecord { .. }) if batch.is_merged() && !batch.is_in_doubt => {
+                self.batches.replace(batch, |merged| {
+                    let mut batches = merged.divide();
+                    batches.iter_mut().for_each(|batch| batch.may_merge = false);
+                    batches
+                });
+                self.refusal = Some(error);
+            }
+            Verdict::Refused(error) | Verdict::TooLarge(error) => {
+                batch.abandon_rest(&error);
+                // Only the conflict of a conditional send proves that nothing was appended.
+                batch.is_in_doubt |= !matches!(error, Error::UnexpectedOffset { .. });
+                self.refusal = Some(error.clone());
+                self.batches.replace(batch, |batch| {
+                    finished.push((batch, Err(error)));
+                    Vec::new()
+                });
+            }
+            Verdict::OutOfSequence(cause) => {
+                self.refusal = Some(timed_out("the send", timeout, &cause));
+                self.batches.renumber(batch);
+                self.fail_over(cause);
+            }
+            Verdict::Failed(cause) => {
+                self.batches.retry(batch);
+                self.fail_over(cause);
+            }
+        }
+        if let Some(error) = self.refusal.take_if(|_| self.batches.in_flight() == 0)
+            && self.batches.needs_new_producer()
+        {
+            self.renew_producer(&error, finished);
+        }
+    }
+
+    /// Notes that the leader cannot be reached or found, so that it is looked up again after a pause.
+    pub(super) fn fail_over(&mut self, cause: ClientError) {
+        self.failures += 1;
+        (self.leader, self.cause, self.retry_at) = (None, Some(cause), Deadline::after(backoff(self.failures)));
+        self.batches.stop_pipelining();
+    }
+
+    fn renew_producer(&mut self, error: &Error, finished: &mut Finished) {
+        self.leader = None;
+        self.batches.restart(|batch, may_be_stored| {
+            let Some(error) = batch.abandoned().or_else(|| may_be_stored.then(|| error.clone())) else {
+                return Some(batch);
+            };
+            finished.push((batch, Err(error)));
+            None
+        });
+    }
+
+    /// Fails the batches that have waited for `timeout` without progress. No batch may be in flight.
+    pub(super) fn expire(&mut self, timeout: Duration, finished: &mut Finished) {
+        let is_late = |batch: &Batch| batch.deadline.left().is_none() && self.patience.left().is_none();
+        let late = self.batches.waiting().iter().take_while(|batch| is_late(batch)).count();
+        let Some(cause) = self.cause().filter(|_| late > 0) else { return };
+        let what = if self.batches.is_in_doubt() { "the send, whose records may still be stored," } else { "the send" };
+        self.fail_first(late, &timed_out(what, timeout, cause), finished);
+    }
+
+    /// Fails the batches that are not in flight.
+    pub(super) fn fail_waiting(&mut self, error: &Error, finished: &mut Finished) {
+        self.fail_first(self.batches.waiting().len(), error, finished);
+    }
+
+    fn fail_first(&mut self, count: usize, error: &Error, finished: &mut Finished) {
+        finished.extend(self.batches.remove(count).map(|batch| (batch, Err(error.clone()))));
+        self.renew_producer(error, finished);
+    }
+}
