@@ -19,6 +19,7 @@ use crate::remote::client::send_queue::{Queued, SendQueue};
 const MERGED_BYTES_MAX: usize = 128 << 10;
 /// How long batches are kept below a size that the broker has refused. Its limit may rise again.
 const SIZE_LIMIT_FOR: Duration = Duration::from_secs(60);
+const SEND_IN_DOUBT: &str = "the send, whose records may still be stored,";
 
 /// The outcome of one attempt to send a batch.
 pub(super) enum Verdict {
@@ -153,6 +154,7 @@ impl PartitionQueue {
                 self.refusal = Some(error);
             }
             Verdict::Refused(error) | Verdict::TooLarge(error) => {
+                let error = if batch.is_merged() { for_other_senders(error, timeout) } else { error };
                 batch.abandon_rest(&error);
                 // Only the conflict of a conditional send proves that nothing was appended.
                 batch.is_in_doubt |= !matches!(error, Error::UnexpectedOffset { .. });
@@ -175,7 +177,7 @@ impl PartitionQueue {
         if let Some(error) = self.refusal.take_if(|_| self.batches.in_flight() == 0)
             && self.batches.needs_new_producer()
         {
-            self.renew_producer(&error, finished);
+            self.renew_producer(&for_other_senders(error, timeout), finished);
         }
     }
 
@@ -202,7 +204,7 @@ impl PartitionQueue {
         let is_late = |batch: &Batch| batch.deadline.left().is_none() && self.patience.left().is_none();
         let late = self.batches.waiting().iter().take_while(|batch| is_late(batch)).count();
         let Some(cause) = self.cause().filter(|_| late > 0) else { return };
-        let what = if self.batches.is_in_doubt() { "the send, whose records may still be stored," } else { "the send" };
+        let what = if self.batches.is_in_doubt() { SEND_IN_DOUBT } else { "the send" };
         self.fail_first(late, &timed_out(what, timeout, cause), finished);
     }
 
@@ -214,5 +216,18 @@ impl PartitionQueue {
     fn fail_first(&mut self, count: usize, error: &Error, finished: &mut Finished) {
         finished.extend(self.batches.remove(count).map(|batch| (batch, Err(error.clone()))));
         self.renew_producer(error, finished);
+    }
+}
+
+/// Returns the error for sends in doubt that cannot be repeated after `refusal`. It must not blame their records, which the
+/// application would then discard.
+fn for_other_senders(refusal: Error, after: Duration) -> Error {
+    match refusal {
+        Error::InvalidRecord { .. } | Error::RecordTooLarge { .. } => {
+            let way_out =
+                "an attempt had no result, and the broker refused a record that shared the retry; send it again";
+            Error::Timeout { what: SEND_IN_DOUBT, after, way_out }
+        }
+        refusal => refusal,
     }
 }
