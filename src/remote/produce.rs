@@ -22,10 +22,10 @@ use crate::wire::protocol::messages::produce::{
     PartitionProduceData, PartitionProduceResponse, ProduceRequest, ProduceResponse, TopicProduceData,
 };
 
-/// The first version of Produce that names topics by ID, so that no batch reaches a recreated topic.
+/// The first version of Produce that names topics by ID, so that no batch reaches a recreated topic. Kafka has it from 4.1.
 const TOPIC_IDS_FROM: i16 = 13;
-/// The version for brokers other than Headwater.
-const KAFKA_VERSION: i16 = 9;
+/// The version for other brokers. The later ones add nothing that this client uses.
+const TOPIC_NAMES_VERSION: i16 = 9;
 /// The start of the message of [`Error::StorageFull`], which a Headwater broker puts into its response.
 const STORAGE_FULL: &str = "no space left for ";
 
@@ -39,7 +39,7 @@ pub(super) struct Outgoing {
 
 impl Outgoing {
     /// Writes the request to the client's bootstrap node.
-    pub(super) fn submit(&self, connector: &Connector, client: &mut Client) -> Result<Ticket, ClientError> {
+    pub(super) fn submit(&self, client: &mut Client) -> Result<Ticket, ClientError> {
         fn partition((place, batch): &(Place, Queued<Batch>)) -> PartitionProduceData<'_> {
             let (index, records) = (place.name.partition.cast_signed(), Some(batch.bytes()));
             PartitionProduceData { index, records, ..Default::default() }
@@ -59,7 +59,9 @@ impl Outgoing {
             topic_data: topics.collect(),
             ..Default::default()
         };
-        client.submit(-1, &request, if connector.is_headwater() { TOPIC_IDS_FROM } else { KAFKA_VERSION })
+        let has_ids = self.batches.iter().all(|(place, _)| place.has_id());
+        let version = client.version_at::<ProduceRequest<'_>>(None, TOPIC_IDS_FROM)?;
+        client.submit(-1, &request, if has_ids && version == TOPIC_IDS_FROM { version } else { TOPIC_NAMES_VERSION })
     }
 
     /// Returns the verdict of a Produce response for each batch.

@@ -371,7 +371,7 @@ impl Link<'_> {
             let expected = first.expected;
             let (ticket, outgoing) = self.in_flight.push_back_mut((None, outgoing));
             match expected {
-                None => *ticket = Some(outgoing.submit(connector, &mut client)?),
+                None => *ticket = Some(outgoing.submit(&mut client)?),
                 Some(expected) => {
                     let verdict = outgoing.append_at(&mut client, expected)?;
                     let (_, outgoing) = self.in_flight.pop_back().expect("it was just added");

@@ -103,6 +103,11 @@ impl TopicMirror {
     /// Deletes the records of a partition before an offset.
     pub(super) fn delete_records(&self, (id, partition): TopicIdPartition, before: Offset) -> Result<()> {
         let topic = self.name_of(id).ok_or_else(|| Error::TopicDeleted { topic: id.to_string() })?;
+        // DeleteRecords has only the name, which another client may have given to a new topic.
+        self.refresh(Scope::One(&topic))?;
+        if self.id_of(&topic) != Some(id) {
+            return Err(Error::TopicDeleted { topic: topic.to_string() });
+        }
         let partition = TopicPartition { topic: topic.clone(), partition };
         self.change("deleting records", Operation::Delete, &topic, |client| client.delete_records(&partition, before))
     }

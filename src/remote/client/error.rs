@@ -19,6 +19,10 @@ pub(crate) const MEMBERSHIP_ERRORS: [i16; 5] = [
     error_code::STALE_MEMBER_EPOCH,
 ];
 
+/// The error codes for a topic that does not exist, in requests with names and with IDs.
+pub(crate) const UNKNOWN_TOPIC_ERRORS: [i16; 2] =
+    [error_code::UNKNOWN_TOPIC_OR_PARTITION, error_code::UNKNOWN_TOPIC_ID];
+
 /// An error from a request to a broker.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]

@@ -1,9 +1,9 @@
 //! Client calls that read and set the offsets of consumer groups and share groups.
 
 use super::Client;
-use super::error::{ClientError, MEMBERSHIP_ERRORS};
+use super::error::{ClientError, MEMBERSHIP_ERRORS, UNKNOWN_TOPIC_ERRORS};
 use crate::common::sorted::CompactSort;
-use crate::common::types::{LeaderEpoch, Offset, TopicName, TopicPartition};
+use crate::common::types::{LeaderEpoch, Offset, TopicId, TopicName, TopicPartition};
 use crate::wire::protocol::error_code;
 use crate::wire::protocol::messages::group_offsets::{
     OffsetCommitRequest, OffsetCommitRequestPartition, OffsetCommitRequestTopic, OffsetCommitResponse,
@@ -31,6 +31,8 @@ pub struct ShareOffset {
 #[derive(Clone, Debug)]
 pub(crate) struct CommittedOffset {
     pub(crate) partition: TopicPartition,
+    /// The topic's ID, with which a commit cannot reach a topic that has been created again.
+    pub(crate) topic_id: Option<TopicId>,
     pub(crate) offset: Offset,
     /// The leader epoch of the record before the offset, if it is known.
     pub(crate) leader_epoch: Option<LeaderEpoch>,
@@ -39,8 +41,13 @@ pub(crate) struct CommittedOffset {
 
 impl CommittedOffset {
     pub(super) fn all(places: &[(TopicPartition, Offset)], metadata: &str) -> Vec<Self> {
-        let one =
-            |(partition, offset): (_, _)| Self { partition, offset, leader_epoch: None, metadata: metadata.into() };
+        let one = |(partition, offset): (_, _)| Self {
+            partition,
+            topic_id: None,
+            offset,
+            leader_epoch: None,
+            metadata: metadata.into(),
+        };
         places.iter().cloned().map(one).collect()
     }
 }
@@ -181,7 +188,13 @@ impl Client {
                 if let Ok(offset) = Offset::try_from(partition.committed_offset) {
                     let leader_epoch = Some(partition.committed_leader_epoch).filter(|epoch| *epoch >= 0);
                     let metadata = partition.metadata.unwrap_or_default().into_owned();
-                    committed.push(CommittedOffset { partition: place, offset, leader_epoch, metadata });
+                    committed.push(CommittedOffset {
+                        partition: place,
+                        topic_id: None,
+                        offset,
+                        leader_epoch,
+                        metadata,
+                    });
                 }
             }
         }
@@ -238,8 +251,10 @@ impl Client {
             committed_metadata: Some(it.metadata.clone().into()),
             ..Default::default()
         };
+        let wire_id = |it: &CommittedOffset| it.topic_id.map_or([0; 16], |id| id.0.to_be_bytes());
         let topic = |places: &[CommittedOffset]| OffsetCommitRequestTopic {
             name: places[0].partition.topic.to_string().into(),
+            topic_id: wire_id(&places[0]),
             partitions: places.iter().map(partition).collect(),
             ..Default::default()
         };
@@ -250,15 +265,20 @@ impl Client {
             topics: places.chunk_by(|one, next| one.partition.topic == next.partition.topic).map(topic).collect(),
             ..Default::default()
         };
-        let answer = self.request(Some(node), &request, 9)?;
+        // Version 10, from Kafka 4.2 on, has IDs instead of names.
+        let version = if places.iter().all(|it| it.topic_id.is_some()) { 10 } else { 9 };
+        let answer = self.request(Some(node), &request, version)?;
         let response: OffsetCommitResponse<'_> = answer.read()?;
         let results = response.topics.iter().flat_map(|topic| topic.partitions.iter().map(move |it| (topic, it)));
         let mut results: Vec<_> = results.collect();
         // A deleted topic must not hide the error of another one.
-        results.compact_sort_by_key(|(_, partition)| partition.error_code == error_code::UNKNOWN_TOPIC_OR_PARTITION);
+        results.compact_sort_by_key(|(_, partition)| UNKNOWN_TOPIC_ERRORS.contains(&partition.error_code));
         results.iter().try_for_each(|(topic, partition)| {
-            let place = || format!("group {group} at {}-{}", topic.name, partition.partition_index);
-            ClientError::check(partition.error_code, None, place)
+            ClientError::check(partition.error_code, None, || {
+                let by_id = places.iter().find(|it| topic.name.is_empty() && wire_id(it) == topic.topic_id);
+                let name = by_id.map_or(&*topic.name, |it| it.partition.topic.as_str());
+                format!("group {group} at {name}-{}", partition.partition_index)
+            })
         })
     }
 

@@ -322,6 +322,15 @@ impl Client {
         result
     }
 
+    /// Returns the newest version of a request, up to `highest`, that `node` or the bootstrap node supports.
+    pub(crate) fn version_at<'a, Q: Message<'a>>(
+        &mut self,
+        node: Option<i32>,
+        highest: i16,
+    ) -> Result<i16, ClientError> {
+        self.with_link(node, |link| link.version::<Q>(highest))
+    }
+
     /// Sends a request to `node`, or to the bootstrap node if it is `None`. `highest` is the API version that the
     /// request was written for. An older broker gets the highest version that it supports.
     pub(crate) fn request<'a, Q: Message<'a>>(

@@ -55,6 +55,7 @@ impl GroupAdmin {
                     (
                         CommittedOffset {
                             partition: it.partition,
+                            topic_id: None,
                             offset: it.start,
                             leader_epoch: None,
                             metadata: String::new(),
@@ -70,7 +71,7 @@ impl GroupAdmin {
             logs.extend(log_ranges(client, topic)?);
         }
         let mut counted = self.counted_lags(client, group)?;
-        let offset = |(CommittedOffset { partition, offset, leader_epoch, metadata }, lag): (_, Option<u64>)| {
+        let offset = |(CommittedOffset { partition, offset, leader_epoch, metadata, .. }, lag): (_, Option<u64>)| {
             let log: Range<Offset> = logs.remove(&partition)?;
             let at = PartitionProgress::at_leader(&partition, Some(offset), log.clone(), counted.remove(&partition));
             let lag = lag.filter(|_| !at.is_beyond_end).unwrap_or(at.lag);

@@ -24,10 +24,11 @@ use crate::common::types::{LeaderEpoch, TopicId, TopicIdPartition, TopicName, To
 use crate::log::epoch_history::EpochHistory;
 use crate::platform::sync::plain::Mutex;
 use crate::platform::time::Deadline;
-use crate::remote::client::error::MEMBERSHIP_ERRORS;
+use crate::remote::client::error::{MEMBERSHIP_ERRORS, UNKNOWN_TOPIC_ERRORS};
 use crate::remote::client::group_offsets::CommittedOffset;
 use crate::remote::client::{Client, ClientError, Member};
 use crate::remote::connector::{Connector, Target};
+use crate::remote::listing::substitute_id;
 use crate::remote::topics::{Scope, TopicMirror};
 use crate::wire::native::NativeRequest;
 use crate::wire::native::groups::GroupRequest;
@@ -437,7 +438,8 @@ impl<'a> Session<'a> {
             let own = self.commit_metadata.get(&(topic, partition)).filter(|_| metadata.is_empty());
             let metadata = own.map_or(metadata, String::as_str).into();
             let partition = self.owned.get(&(topic, partition))?.clone();
-            Some(CommittedOffset { partition, offset, leader_epoch, metadata })
+            let topic_id = Some(topic).filter(|id| *id != substitute_id(&partition.topic));
+            Some(CommittedOffset { partition, topic_id, offset, leader_epoch, metadata })
         };
         let offsets: Vec<_> = commits.iter().enumerate().filter_map(named).collect();
         let is_foreign = |it: &&Commit| !self.owned.contains_key(&(it.topic, it.partition));
@@ -450,7 +452,7 @@ impl<'a> Session<'a> {
                 // A heartbeat either brings the current epoch, or shows that the membership has ended.
                 Err(error) if is_about_membership(&error) => self.heartbeat()?,
                 // A deleted topic needs no commit, and the other offsets have been stored.
-                Err(error) if error.code() != Some(error_code::UNKNOWN_TOPIC_OR_PARTITION) => {
+                Err(error) if error.code().is_none_or(|code| !UNKNOWN_TOPIC_ERRORS.contains(&code)) => {
                     return Ok(Err(self.error(error)));
                 }
                 _ => return Ok(rejection.map_or(Ok(()), Err)),
