@@ -159,6 +159,14 @@ impl Topic {
         Threads::ALLOWED.unblock(move || topic.alter(change)).await
     }
 
+    /// Async form of [`try_config`](Self::try_config).
+    ///
+    /// # Errors
+    /// Returns the same errors as that method.
+    pub async fn try_config_async(&self) -> Result<std::sync::Arc<TopicConfig>> {
+        Threads::ALLOWED.unblock_with(self, Self::try_config).await
+    }
+
     /// Deletes a partition's oldest records asynchronously; see [`delete_records_before`](Self::delete_records_before).
     /// If the future is cancelled, the call continues in the background.
     ///

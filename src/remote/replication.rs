@@ -3,6 +3,7 @@
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
+use super::client::Client;
 use super::connector::{Connector, Target, ask};
 use super::fetcher::Fetcher;
 use super::leaders::Place;
@@ -11,6 +12,7 @@ use super::sender::Sender;
 use super::topics::{Scope, TopicMirror};
 use crate::alert::Alert;
 use crate::broker::Broker;
+use crate::broker::auth::resource::Operation;
 use crate::broker::extensions::{BrokerService, Extensions};
 use crate::broker::partition::append_request::{AppendRequest, Completion};
 use crate::broker::partition::atomic_batch::PartitionBatch;
@@ -150,6 +152,14 @@ impl RemoteHooks for RemoteBroker {
 
     fn has_own_defaults(&self) -> bool {
         !self.connector().is_headwater()
+    }
+
+    fn check_settings_known(&self, topic: &TopicName) -> Result<()> {
+        if self.connector().is_headwater() {
+            return Ok(());
+        }
+        let describe = |client: &mut Client| client.describe_settings(topic.as_str()).map(drop);
+        self.mirror.request("describing the topic", Operation::DescribeConfigs, topic, describe)
     }
 
     fn looks_up_in_background(&self) -> bool {

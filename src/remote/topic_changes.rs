@@ -19,8 +19,6 @@ use crate::wire::protocol::error_code;
 
 /// The topic settings that Apache Kafka does not have.
 const HEADWATER_SETTINGS: [&str; 4] = ["retention.records", "retention.consumed", "disk.priority", "atomic.batches"];
-/// The longest wait for a Kafka cluster to show a change of settings. It may describe them differently, and never does.
-const SETTINGS_WAIT: Duration = Duration::from_secs(2);
 const LOOKUP_PAUSE: Duration = Duration::from_millis(20);
 
 impl TopicMirror {
@@ -32,13 +30,13 @@ impl TopicMirror {
             self.connector.native(WHAT, Target::Coordinator, &NativeRequest::Topic(request))
         } else {
             let settings = self.kafka_settings(config.overrides())?;
-            self.change(WHAT, Operation::Create, name, |client| {
+            self.request(WHAT, Operation::Create, name, |client| {
                 client.create_topic(name.as_str(), Some(config.partitions), &settings)
             })
         };
         if matches!(created, Ok(()) | Err(Error::TopicExists { .. })) {
             self.connector.await_nodes(|client| Ok(partitions_of(client, name)? > 0));
-            let found = self.await_topic(name, self.connector.request_timeout(), |_| true);
+            let found = self.await_topic(name, |_| true);
             return created.and(found);
         }
         created
@@ -71,15 +69,21 @@ impl TopicMirror {
         let set = self.kafka_settings(set)?;
         if !set.is_empty() || !unset.is_empty() {
             let change = |client: &mut Client| client.change_settings(name.as_str(), &set, &unset);
-            self.change(WHAT, Operation::AlterConfigs, name, change).map_err(deleted)?;
+            self.request(WHAT, Operation::AlterConfigs, name, change).map_err(deleted)?;
+            self.connector.await_nodes(|client| {
+                let described = client.describe_settings(name.as_str())?;
+                let own = |name: &String| described.iter().find(|it| it.is_own && it.name == *name).map(|it| &it.value);
+                Ok(set.iter().all(|(name, value)| own(name) == Some(value))
+                    && unset.iter().all(|name| own(name).is_none()))
+            });
         }
         if after.partitions > before.partitions {
             let change = |client: &mut Client| client.add_partitions(name.as_str(), after.partitions);
-            self.change(WHAT, Operation::Alter, name, change).map_err(deleted)?;
+            self.request(WHAT, Operation::Alter, name, change).map_err(deleted)?;
             self.connector.await_nodes(|client| Ok(partitions_of(client, name)? >= after.partitions));
-            self.await_topic(name, self.connector.request_timeout(), |it| it.config.partitions >= after.partitions)?;
+            self.await_topic(name, |it| it.config.partitions >= after.partitions)?;
         }
-        self.await_topic(name, SETTINGS_WAIT, |entry| *entry.config == *after)
+        self.refresh(Scope::One(name))
     }
 
     pub(super) fn delete(&self, name: &TopicName, id: TopicId) -> Result<()> {
@@ -109,7 +113,7 @@ impl TopicMirror {
             return Err(Error::TopicDeleted { topic: topic.to_string() });
         }
         let partition = TopicPartition { topic: topic.clone(), partition };
-        self.change("deleting records", Operation::Delete, &topic, |client| client.delete_records(&partition, before))
+        self.request("deleting records", Operation::Delete, &topic, |client| client.delete_records(&partition, before))
     }
 
     /// Returns `settings` for a request to a broker other than Headwater.
@@ -127,7 +131,7 @@ impl TopicMirror {
     }
 
     /// Sends a Kafka request that needs `operation` on the topic `name`.
-    fn change(
+    pub(super) fn request(
         &self,
         what: &'static str,
         operation: Operation,
@@ -162,10 +166,10 @@ impl TopicMirror {
         }))
     }
 
-    /// Reloads a topic until it exists and `is_done` accepts it, or for `timeout`. The nodes of a Kafka cluster learn of a
-    /// change one by one.
-    fn await_topic(&self, name: &TopicName, timeout: Duration, is_done: impl Fn(&Entry) -> bool) -> Result<()> {
-        let deadline = Deadline::after(timeout);
+    /// Reloads a topic until it exists and `is_done` accepts it, or for the request timeout. The nodes of a Kafka cluster
+    /// learn of a change one by one.
+    fn await_topic(&self, name: &TopicName, is_done: impl Fn(&Entry) -> bool) -> Result<()> {
+        let deadline = Deadline::after(self.connector.request_timeout());
         loop {
             self.refresh(Scope::One(name))?;
             let is_final = self.connector.is_headwater() || self.find(name).is_some_and(|entry| is_done(&entry));

@@ -114,6 +114,12 @@ pub(crate) trait RemoteHooks: Replication {
     /// Returns whether the other broker's default settings may differ from Headwater's.
     fn has_own_defaults(&self) -> bool;
 
+    /// Checks that the other broker tells this client the settings of `topic`. They are assumed otherwise.
+    ///
+    /// # Errors
+    /// The errors of [`refresh_topics`](Self::refresh_topics).
+    fn check_settings_known(&self, topic: &TopicName) -> Result<()>;
+
     /// Returns whether [`look_up_offsets`](Self::look_up_offsets) returns without waiting. A consumer then looks up all its
     /// partitions when it starts.
     fn looks_up_in_background(&self) -> bool;

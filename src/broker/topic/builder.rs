@@ -228,7 +228,7 @@ impl TopicBuilder {
     /// [`open_or_create`](Self::open_or_create).
     pub fn open_or_create_strict(self) -> Result<Topic> {
         let topic = self.get(OpenMode::OpenOrCreate)?;
-        let Some((setting, value, stored)) = self.difference(&topic.config()) else { return Ok(topic) };
+        let Some((setting, value, stored)) = self.difference(&topic)? else { return Ok(topic) };
         let limit = format!("the topic {} exists with {setting} = {stored}; alter the topic to change that", self.name);
         Err(Error::InvalidConfig { setting, value, limit })
     }
@@ -252,7 +252,7 @@ impl TopicBuilder {
     /// [`InvalidConfig`](Error::InvalidConfig) if the topic has more partitions than this builder asks for.
     pub fn create_or_alter(self) -> Result<Topic> {
         let topic = self.get(OpenMode::OpenOrCreate)?;
-        if self.difference(&topic.config()).is_some() {
+        if self.difference(&topic)?.is_some() {
             topic.alter(|config| self.apply_chosen(config))?;
         }
         Ok(topic)
@@ -263,10 +263,12 @@ impl TopicBuilder {
     }
 
     /// Returns the first chosen setting that differs from `stored`, with its chosen and its stored value.
-    fn difference(&self, stored: &TopicConfig) -> Option<(&'static str, String, String)> {
-        let mut wanted = stored.clone();
+    fn difference(&self, topic: &Topic) -> Result<Option<(&'static str, String, String)>> {
+        // Every client may see the partition count.
+        let stored = if self.names.is_empty() { topic.config() } else { topic.try_config()? };
+        let mut wanted = TopicConfig::clone(&stored);
         self.apply_chosen(&mut wanted);
-        wanted.first_difference(stored)
+        Ok(wanted.first_difference(&stored))
     }
 
     fn get(&self, want: OpenMode) -> Result<Topic> {

@@ -169,8 +169,32 @@ impl Topic {
     }
 
     /// Returns the topic's current configuration, including changes made with [`alter`](Self::alter).
+    ///
+    /// A remote handle returns the last settings that it has seen, or Kafka's default retention if it may not see them. Use
+    /// [`try_config`](Self::try_config) where the values must be certain.
     pub fn config(&self) -> Arc<TopicConfig> {
         self.inner.settings.config()
+    }
+
+    /// Returns the configuration like [`config`](Self::config), but first asks a remote broker for it.
+    ///
+    /// ```
+    /// # fn main() -> headwater::Result<()> {
+    /// let orders = headwater::Broker::in_memory()?.topic("orders").create()?;
+    /// assert_eq!(orders.try_config()?.retention, headwater::Retention::forever());
+    /// # Ok(())
+    /// # }
+    /// ```
+    ///
+    /// # Errors
+    /// - [`Error::Denied`] on Apache Kafka without the permission `DescribeConfigs`.
+    /// - [`Error::Timeout`], [`Error::TopicDeleted`] or [`Error::Closed`].
+    pub fn try_config(&self) -> Result<Arc<TopicConfig>> {
+        let remote = self.context().role().remote();
+        remote.map_or(Ok(()), |remote| remote.refresh_topics(Some(self.name())))?;
+        self.check_open()?;
+        remote.map_or(Ok(()), |remote| remote.check_settings_known(self.name()))?;
+        Ok(self.config())
     }
 
     /// Changes the topic's configuration while the topic is in use.

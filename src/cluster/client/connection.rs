@@ -103,6 +103,10 @@ impl RemoteHooks for ClusterConnection {
         false
     }
 
+    fn check_settings_known(&self, _: &TopicName) -> Result<()> {
+        Ok(())
+    }
+
     fn looks_up_in_background(&self) -> bool {
         false
     }
