@@ -90,6 +90,18 @@ impl Failure {
         Self::new(Exit::Interrupted, "stopped", "stopped by a signal before the command finished")
     }
 
+    /// Converts the error of a handle from `Broker::connect`, with the kind that the same failure has in other requests.
+    pub(crate) fn remote(error: Error) -> Self {
+        let kind = match &error {
+            Error::Timeout { .. } => "unreachable",
+            Error::Authentication { .. } => "denied",
+            Error::TopicDeleted { .. } => "unknown_topic",
+            Error::Rejected { code, .. } => kind_of(ErrorCode(*code)),
+            _ => return error.into(),
+        };
+        Self::new(exit_of(kind), kind, with_cli_names(error.to_string()))
+    }
+
     /// Appends `more` to the error message, after a semicolon.
     pub(crate) fn with_detail(self, more: impl Display) -> Self {
         match self {

@@ -455,7 +455,9 @@ impl Registry {
     /// [`Error::InvalidName`], [`Error::UnknownTopic`] if auto-creation is disabled, and the errors of
     /// [`topic_for`](Self::topic_for).
     pub(crate) fn topic_on_demand(&self, caller: &Caller, name: &str) -> Result<Topic> {
-        let name = TopicName::new_for_users(name)?;
+        // Kafka lets clients read its internal topics, such as `__consumer_offsets`.
+        let is_other_broker = self.context.role().remote().is_some_and(|remote| remote.has_own_defaults());
+        let name = if is_other_broker { TopicName::new(name) } else { TopicName::new_for_users(name) }?;
         self.refresh_unless_open(&name)?;
         match &self.policy.on_demand {
             Some(config) => self.topic_for(caller, &name, OpenMode::OpenOrCreate, config),

@@ -39,7 +39,7 @@ pub struct Member {
     interval: Duration,
     /// The member's state in the classic protocol, if it has fallen back to that.
     classic: Option<ClassicMember>,
-    /// The settings of a `Consumer`. The CLI's members have none.
+    /// The settings of a `Consumer`. A member from [`new`](Self::new) has none.
     settings: Option<MemberSettings>,
     /// The partitions that the caller is still processing. The member does not give them up, even if they are revoked.
     in_use: Vec<TopicPartition>,

@@ -80,7 +80,7 @@ const RESPONSE_TIMEOUT: Duration = Duration::from_secs(40);
 /// The timeout for probing whether a broker is reachable.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(5);
 /// The `client.id` that the client sends by default.
-pub(crate) const CLIENT_ID: &str = CLI_CLIENT_ID;
+pub const CLIENT_ID: &str = CLI_CLIENT_ID;
 /// The most requests in flight on a connection. A broker remembers this many batches of a producer to detect duplicates.
 pub(crate) const IN_FLIGHT_MAX: usize = 5;
 

@@ -9,8 +9,8 @@ use std::time::Duration;
 
 use clap::{Args, ValueEnum};
 use console::Term;
-use headwater::SaslMechanism;
-use headwater::client::{Client, Dial, Login, Stream, connect_tcp};
+use headwater::client::{CLIENT_ID, Client, Dial, Login, Stream, connect_tcp};
+use headwater::{Broker, ClusterClientBuilder, SaslMechanism};
 
 use crate::exit::Failure;
 
@@ -67,13 +67,26 @@ type Wrap = Box<dyn Fn(&str, TcpStream) -> io::Result<Box<dyn Stream>> + Send>;
 impl SecurityOptions {
     /// Connects to the first reachable broker in `addresses`, a list that [`parse_brokers`] returned.
     pub(crate) fn connect(&self, addresses: &str) -> Result<Client, Failure> {
+        self.connect_with_builder(addresses).map(|(client, _)| client)
+    }
+
+    /// Connects like [`connect`](Self::connect), and also returns the same settings for `Broker::connect`.
+    pub(crate) fn connect_with_builder(&self, addresses: &str) -> Result<(Client, ClusterClientBuilder), Failure> {
         let addresses: Vec<String> = addresses.split(',').map(str::to_owned).collect();
         let wrap = self.wrap()?;
         let dial: Dial = Box::new(move |address, timeout| {
             let host = address.rsplit_once(':').map_or(address, |(host, _)| host);
             wrap(host.trim_start_matches('[').trim_end_matches(']'), dial(address, timeout)?)
         });
-        Ok(Client::connect(addresses, dial, self.login()?)?)
+        let (mut builder, login) = (Broker::connect(&addresses).client_id(CLIENT_ID).insecure(), self.login()?);
+        #[cfg(feature = "tls")]
+        if self.uses_tls() {
+            builder = builder.tls(self.tls_config());
+        }
+        if let Some(Login { user, password, mechanism }) = &login {
+            builder = builder.user(user, password).sasl_mechanism(*mechanism);
+        }
+        Ok((Client::connect(addresses, dial, login)?, builder))
     }
 
     /// Returns whether `--user` or a TLS option was given.
@@ -98,6 +111,12 @@ impl SecurityOptions {
         if !self.uses_tls() {
             return Ok(Box::new(|_, socket| Ok(Box::new(socket))));
         }
+        let tls = ClientTls::load(&self.tls_config())?;
+        Ok(Box::new(move |host, socket| tls.wrap(host, socket)))
+    }
+
+    #[cfg(feature = "tls")]
+    fn tls_config(&self) -> headwater::connect::TlsConfig {
         let mut config = headwater::connect::TlsConfig::new();
         if let Some(authorities) = &self.tls_ca {
             config = config.ca_file(authorities);
@@ -105,8 +124,7 @@ impl SecurityOptions {
         if let (Some(certificate), Some(key)) = (&self.tls_cert, &self.tls_key) {
             config = config.client_certificate(certificate, key);
         }
-        let tls = ClientTls::load(&config)?;
-        Ok(Box::new(move |host, socket| tls.wrap(host, socket)))
+        config
     }
 
     #[cfg(not(feature = "tls"))]

@@ -1,6 +1,5 @@
 //! The `--dir` backend of the commands that need a broker: opens the data directory, and locks it, in this process.
 
-use std::collections::BTreeSet;
 use std::time::Duration;
 
 use headwater::client::{
@@ -8,12 +7,12 @@ use headwater::client::{
 };
 use headwater::memory;
 use headwater::{
-    Acks, Acl, Alert, Broker, BrokerBuilder, Consumer, Error, GroupMember, IsolationLevel, Offset, PartitionId,
-    Producer, Quota, QuotaEntity, Record, RecordMetadata, Start, TopicConfig, TopicName, TopicPartition, User,
-    Visibility,
+    Acks, Acl, Alert, Broker, BrokerBuilder, Error, GroupMember, IsolationLevel, Offset, PartitionId, Producer, Quota,
+    QuotaEntity, Record, RecordMetadata, Start, TopicConfig, TopicName, TopicPartition, User,
 };
 
-use crate::backend::{Backend, PartialSend, ReadBackend, Reader, RecordCallback, Settings, invalid_replicas};
+use crate::backend::reader::{ConsumerReader, of_partitions};
+use crate::backend::{Backend, PartialSend, ReadBackend, Reader, Settings, invalid_replicas};
 use crate::exit::{Exit, Failure, escape_control_chars, print_stderr};
 
 /// The timeout for closing the broker. Acknowledged records are safe even if it expires.
@@ -114,17 +113,8 @@ impl ReadBackend for Embedded {
     }
 
     fn reader(&mut self, from: Positions) -> Result<Box<dyn Reader + '_>, Failure> {
-        let topics: BTreeSet<String> = from.keys().map(|place| place.topic.to_string()).collect();
-        // The CLI stores no positions, so asking for them need not wait for an fsync.
-        let reader = self.broker.reader(Start::Earliest).visibility(Visibility::APPENDED);
-        let mut consumer = reader.topics(topics).isolation_level(self.isolation_level).build()?;
-        for (place, _) in consumer.positions() {
-            match from.get(&place) {
-                Some(offset) => consumer.seek(&place, *offset)?,
-                None => consumer.pause(&place)?,
-            }
-        }
-        Ok(Box::new(EmbeddedReader(consumer)))
+        let builder = of_partitions(&self.broker, &from).isolation_level(self.isolation_level);
+        ConsumerReader::open(&self.broker, builder, from, Failure::from)
     }
 
     fn close(self: Box<Self>) -> Result<(), Failure> {
@@ -221,7 +211,12 @@ impl Backend for Embedded {
             }
         }
         let member = self.broker.consumer(group, start).topics(topics.iter().map(TopicName::as_str));
-        Ok(Box::new(EmbeddedReader(member.isolation_level(self.isolation_level).build()?)))
+        ConsumerReader::open(
+            &self.broker,
+            member.isolation_level(self.isolation_level),
+            Positions::new(),
+            Failure::from,
+        )
     }
 
     fn groups(&mut self) -> Result<Vec<GroupSummary>, Failure> {
@@ -314,27 +309,4 @@ impl Backend for Embedded {
 fn set(config: &mut TopicConfig, partitions: Option<PartitionId>, settings: &Settings) -> Result<(), Error> {
     config.partitions = partitions.unwrap_or(config.partitions);
     settings.iter().try_for_each(|(name, value)| config.set(name, value))
-}
-
-/// A [`Reader`] backed by an in-process consumer.
-struct EmbeddedReader(Consumer);
-
-impl Reader for EmbeddedReader {
-    fn poll(&mut self, wait: Duration, see: &mut RecordCallback<'_>) -> Result<(), Failure> {
-        let Some(batch) = self.0.poll(wait)? else { return Ok(()) };
-        batch.iter().try_for_each(|record| see(record.topic(), record.partition(), *record))
-    }
-
-    fn positions(&self) -> Positions {
-        let paused = self.0.paused();
-        self.0.positions().into_iter().filter(|(place, _)| !paused.contains(place)).collect()
-    }
-
-    fn commit(&mut self, done: &Positions) -> Result<(), Failure> {
-        Ok(self.0.commit_offsets(done.iter().map(|(place, offset)| (place.clone(), *offset)))?)
-    }
-
-    fn leave(self: Box<Self>) -> Result<(), Failure> {
-        Ok(())
-    }
 }

@@ -204,8 +204,4 @@ impl Reader for FollowerReader<'_> {
     fn commit(&mut self, _: &Positions) -> Result<(), Failure> {
         Err(Error::NoGroup.into())
     }
-
-    fn leave(self: Box<Self>) -> Result<(), Failure> {
-        Ok(())
-    }
 }

@@ -1,10 +1,10 @@
 //! The interface that lets a command work on either a data directory (`--dir`) or a running broker (`--broker`).
 
 pub(crate) mod connection;
+mod reader;
 pub(crate) mod embedded;
 mod follower;
 mod retry;
-mod remote_reader;
 pub(crate) mod remote;
 pub(crate) mod target;
 
@@ -213,7 +213,7 @@ fn invalid_replicas(replicas: i16) -> Failure {
     Failure::new(Exit::Usage, "invalid_config", words)
 }
 
-/// A source of records, which are in offset order within each partition.
+/// A source of records, which are in offset order within each partition. Dropping it leaves its consumer group.
 pub(crate) trait Reader {
     /// Calls `see` on each newly fetched record. Blocks for up to `wait` if none are available.
     fn poll(&mut self, wait: Duration, see: &mut RecordCallback<'_>) -> Result<(), Failure>;
@@ -222,6 +222,4 @@ pub(crate) trait Reader {
     /// Commits the offsets in `done` for this reader's consumer group. Each is the offset of the next record to
     /// process.
     fn commit(&mut self, done: &Positions) -> Result<(), Failure>;
-    /// Leaves the consumer group, if the reader is a member of one.
-    fn leave(self: Box<Self>) -> Result<(), Failure>;
 }

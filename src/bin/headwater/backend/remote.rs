@@ -3,7 +3,8 @@
 //! Every operation is retried during a node failure or leader election. The usual errors are converted to those of an
 //! in-process broker, so that a command says the same as with `--dir`.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
 
 use headwater::client::{
     Client, ClientError, GroupSummary, Positions, QueueCommand, QueueReply, QueueRequest, Replicas, Sending,
@@ -11,19 +12,51 @@ use headwater::client::{
 };
 use headwater::fault::ErrorCode;
 use headwater::{
-    Acks, Acl, Error, GroupMember, InvalidName, IsolationLevel, Offset, PartitionId, Quota, QuotaEntity, Record,
-    RecordMetadata, Start, TopicConfig, TopicName, TopicPartition, User,
+    Acks, Acl, Broker, ClusterClientBuilder, ConsumerBuilder, Error, GroupMember, InvalidName, IsolationLevel, Offset,
+    PartitionId, Quota, QuotaEntity, Record, RecordMetadata, Start, TopicConfig, TopicName, TopicPartition, User,
 };
 
-use crate::backend::remote_reader::RemoteReader;
+use crate::backend::embedded::Warnings;
+use crate::backend::reader::{ConsumerReader, of_partitions};
 use crate::backend::retry::{retrying, retrying_change};
 use crate::backend::{Backend, PartialSend, ReadBackend, Reader, Settings, invalid_replicas};
 use crate::exit::Failure;
 
+/// The limits of one poll in records and bytes. They are large, because a group commits after each poll.
+const POLL_SIZE: (usize, usize) = (50_000, 4 << 20);
+/// How long a group waits for a member whose output blocks, when it needs that member's partitions.
+const REBALANCE_TIMEOUT: Duration = Duration::from_secs(30);
+
 /// The `--broker` implementation of the commands' operations: it sends Kafka requests to a running broker.
-pub(crate) struct Remote(pub(crate) Client);
+pub(crate) struct Remote {
+    client: Client,
+    builder: ClusterClientBuilder,
+    /// The handle through which records are read, from the first reader on.
+    broker: Option<(Broker, Warnings)>,
+    isolation_level: IsolationLevel,
+}
 
 impl Remote {
+    pub(crate) fn new(client: Client, builder: ClusterClientBuilder) -> Self {
+        Self { client, builder, broker: None, isolation_level: IsolationLevel::default() }
+    }
+
+    fn open_reader(
+        &mut self,
+        starts: Positions,
+        consumer: impl FnOnce(&Broker, &Positions) -> ConsumerBuilder,
+    ) -> Result<Box<dyn Reader>, Failure> {
+        let (broker, _) = match &mut self.broker {
+            Some(open) => open,
+            closed => {
+                let broker = self.builder.clone().open().map_err(Failure::remote)?;
+                closed.insert((broker.clone(), Warnings(broker.alerts()?)))
+            }
+        };
+        let builder = consumer(broker, &starts).max_poll_records(POLL_SIZE.0).max_poll_bytes(POLL_SIZE.1);
+        ConsumerReader::open(broker, builder.isolation_level(self.isolation_level), starts, Failure::remote)
+    }
+
     /// Explains a failed send. A broker has one error code for a missing topic and a missing partition.
     fn about_send(&mut self, topic: &TopicName, sending: &Sending<'_>, failure: Failure) -> Failure {
         let (Failure::Error { kind: "unknown_topic", .. }, Some(partition)) = (&failure, sending.highest_partition())
@@ -77,39 +110,41 @@ fn committed(client: &mut Client, group: &str) -> Result<Vec<(TopicPartition, Of
 
 impl ReadBackend for Remote {
     fn topics(&mut self) -> Result<Vec<TopicName>, Failure> {
-        retrying(&mut self.0, Client::topics)
+        retrying(&mut self.client, Client::topics)
     }
 
     fn partitions(&mut self, topic: &TopicName) -> Result<PartitionId, Failure> {
-        retrying(&mut self.0, |client| client.partitions(topic)).map_err(about(topic))
+        retrying(&mut self.client, |client| client.partitions(topic)).map_err(about(topic))
     }
 
     fn config(&mut self, topic: &TopicName) -> Result<TopicConfig, Failure> {
-        retrying(&mut self.0, |client| client.topic_config(topic)).map_err(about(topic))
+        retrying(&mut self.client, |client| client.topic_config(topic)).map_err(about(topic))
     }
 
     fn settings(&mut self, topic: &TopicName) -> Result<Vec<TopicSetting>, Failure> {
-        retrying(&mut self.0, |client| client.describe_settings(topic.as_str())).map_err(about(topic))
+        retrying(&mut self.client, |client| client.describe_settings(topic.as_str())).map_err(about(topic))
     }
 
     fn replicas(&mut self, topic: &TopicName) -> Result<Vec<Replicas>, Failure> {
-        retrying(&mut self.0, |client| client.replicas(topic)).map_err(about(topic))
+        retrying(&mut self.client, |client| client.replicas(topic)).map_err(about(topic))
     }
 
     fn offsets(&mut self, topic: &TopicName, place: Start) -> Result<Vec<Offset>, Failure> {
-        retrying(&mut self.0, |client| client.offsets(topic, place)).map_err(about(topic))
+        retrying(&mut self.client, |client| client.offsets(topic, place)).map_err(about(topic))
     }
 
     fn set_isolation_level(&mut self, level: IsolationLevel) {
-        self.0.set_isolation_level(level);
+        self.client.set_isolation_level(level);
+        self.isolation_level = level;
     }
 
     fn reader(&mut self, from: Positions) -> Result<Box<dyn Reader + '_>, Failure> {
-        Ok(Box::new(RemoteReader::new(&mut self.0, from)))
+        self.open_reader(from, of_partitions)
     }
 
     fn topic_reader(&mut self, from: Positions) -> Result<Box<dyn Reader + '_>, Failure> {
-        Ok(Box::new(RemoteReader::of_topics(&mut self.0, from)))
+        let topics = BTreeSet::from_iter(from.keys().map(|place| place.topic.to_string()));
+        self.open_reader(from, |broker, _| broker.reader(Start::Earliest).topics(topics))
     }
 
     fn close(self: Box<Self>) -> Result<(), Failure> {
@@ -129,14 +164,14 @@ impl Backend for Remote {
             client.request_creation(topic.as_str(), (partitions, replicas), settings, validate_only)
         };
         // Find out first whether the topic exists, because the response to a retry cannot tell who created it.
-        let validated = retrying(&mut self.0, |client| match (request(client, true), replicas) {
+        let validated = retrying(&mut self.client, |client| match (request(client, true), replicas) {
             (Err(ClientError::Refused { code: ErrorCode::INVALID_REPLICATION_FACTOR, .. }), Some(replicas)) => {
                 Ok(Err(invalid_replicas(replicas)))
             }
             (validated, _) => validated.map(Ok),
         });
         validated.map_err(about(topic))??;
-        retrying_change(&mut self.0, ErrorCode::TOPIC_ALREADY_EXISTS, |client| request(client, false))
+        retrying_change(&mut self.client, ErrorCode::TOPIC_ALREADY_EXISTS, |client| request(client, false))
             .map_err(about(topic))
     }
 
@@ -155,14 +190,16 @@ impl Backend for Remote {
         }
         let partitions = partitions.filter(|_| partitions != current);
         if let Some(partitions) = partitions {
-            retrying(&mut self.0, |client| client.validate_partitions(name, partitions))?;
+            retrying(&mut self.client, |client| client.validate_partitions(name, partitions))?;
         }
         let has_settings = !settings.is_empty() || !unset.is_empty();
         if has_settings {
-            retrying(&mut self.0, |client| client.change_settings(name, settings, unset)).map_err(about(topic))?;
+            retrying(&mut self.client, |client| client.change_settings(name, settings, unset)).map_err(about(topic))?;
         }
         let Some(count) = partitions else { return Ok(()) };
-        match retrying_change(&mut self.0, ErrorCode::INVALID_PARTITIONS, |client| client.add_partitions(name, count)) {
+        match retrying_change(&mut self.client, ErrorCode::INVALID_PARTITIONS, |client| {
+            client.add_partitions(name, count)
+        }) {
             Err(failure) if has_settings => Err(failure.with_detail("the settings were changed")),
             added => added,
         }
@@ -175,11 +212,11 @@ impl Backend for Remote {
             return Err(failure);
         }
         let delete = |client: &mut Client| client.delete_topic(topic.as_str());
-        retrying_change(&mut self.0, ErrorCode::UNKNOWN_TOPIC_OR_PARTITION, delete).map_err(about(topic))
+        retrying_change(&mut self.client, ErrorCode::UNKNOWN_TOPIC_OR_PARTITION, delete).map_err(about(topic))
     }
 
     fn delete_records(&mut self, partition: &TopicPartition, offset: Offset) -> Result<(), Failure> {
-        retrying(&mut self.0, |client| client.delete_records(partition, offset)).map_err(about(&partition.topic))
+        retrying(&mut self.client, |client| client.delete_records(partition, offset)).map_err(about(&partition.topic))
     }
 
     fn send_tracked(
@@ -189,7 +226,7 @@ impl Backend for Remote {
         records: &[Record<'_>],
     ) -> Result<Vec<RecordMetadata>, PartialSend> {
         let mut sending = Sending::new(topic, acks, records);
-        match retrying(&mut self.0, |client| client.send(&mut sending)) {
+        match retrying(&mut self.client, |client| client.send(&mut sending)) {
             Ok(()) => Ok(sending.into_metadata()),
             Err(failure) => Err(PartialSend {
                 failure: self.about_send(topic, &sending, failure),
@@ -200,21 +237,27 @@ impl Backend for Remote {
     }
 
     fn join(&mut self, group: &str, topics: &[TopicName], start: Start) -> Result<Box<dyn Reader + '_>, Failure> {
-        let counts = topics.iter().map(|topic| Ok((topic.clone(), self.partitions(topic)?)));
-        let counts = counts.collect::<Result<_, Failure>>()?;
-        Ok(Box::new(RemoteReader::in_group(&mut self.0, group, counts, start)))
+        // A consumer has one start offset for all partitions, so the reader seeks to the clamped ones.
+        let (mut starts, is_offset) = (Positions::new(), matches!(start, Start::Offset(_)));
+        for topic in topics.iter().filter(|_| is_offset) {
+            starts.extend(self.positions(topic, start)?);
+        }
+        self.open_reader(starts, |broker, _| {
+            let member = broker.consumer(group, if is_offset { Start::Earliest } else { start });
+            member.topics(topics.iter().map(TopicName::as_str)).rebalance_timeout(REBALANCE_TIMEOUT)
+        })
     }
 
     fn groups(&mut self) -> Result<Vec<GroupSummary>, Failure> {
-        retrying(&mut self.0, Client::group_summaries)
+        retrying(&mut self.client, Client::group_summaries)
     }
 
     fn members(&mut self, group: &str) -> Result<Vec<GroupMember>, Failure> {
-        retrying(&mut self.0, |client| client.members(group))
+        retrying(&mut self.client, |client| client.members(group))
     }
 
     fn committed(&mut self, group: &str) -> Result<Vec<(TopicPartition, Offset)>, Failure> {
-        match retrying(&mut self.0, |client| committed(client, group)) {
+        match retrying(&mut self.client, |client| committed(client, group)) {
             Err(Failure::Error { kind: "unknown_group", .. }) => Ok(Vec::new()),
             committed => committed,
         }
@@ -223,21 +266,21 @@ impl Backend for Remote {
     fn count_unreadable(&mut self, group: &str) -> Result<BTreeMap<TopicPartition, u64>, Failure> {
         let committed = self.committed(group)?.into_iter();
         // Counting needs the Read permission, which describing a group does not, so skip partitions that fail.
-        let count = |(place, offset)| self.0.count_unreadable(&place, offset).ok().map(|count| (place, count));
+        let count = |(place, offset)| self.client.count_unreadable(&place, offset).ok().map(|count| (place, count));
         Ok(committed.filter_map(count).collect())
     }
 
     fn share_offsets(&mut self, group: &str) -> Result<Option<Vec<ShareOffset>>, Failure> {
-        retrying(&mut self.0, |client| client.share_offsets(group))
+        retrying(&mut self.client, |client| client.share_offsets(group))
     }
 
     fn set_offsets(&mut self, group: &str, places: &[(TopicPartition, Offset)]) -> Result<(), Failure> {
         let set = if self.share_offsets(group)?.is_some() { Client::set_share_offsets } else { Client::set_offsets };
-        retrying(&mut self.0, |client| set(client, group, places))
+        retrying(&mut self.client, |client| set(client, group, places))
     }
 
     fn delete_group(&mut self, group: &str) -> Result<(), Failure> {
-        match retrying_change(&mut self.0, ErrorCode::GROUP_ID_NOT_FOUND, |client| client.delete_group(group)) {
+        match retrying_change(&mut self.client, ErrorCode::GROUP_ID_NOT_FOUND, |client| client.delete_group(group)) {
             Err(Failure::Error { kind: "unknown_group", .. }) => {
                 Err(Error::UnknownGroup { group: group.into() }.into())
             }
@@ -246,62 +289,62 @@ impl Backend for Remote {
     }
 
     fn delete_offsets(&mut self, group: &str, partitions: &[TopicPartition]) -> Result<(), Failure> {
-        retrying(&mut self.0, |client| client.delete_offsets(group, partitions))
+        retrying(&mut self.client, |client| client.delete_offsets(group, partitions))
     }
 
     fn queue_admin(&mut self, request: &QueueRequest) -> Result<QueueReply, Failure> {
         match request {
             // A repeated change would also affect jobs that the first attempt has left alone.
             QueueRequest::Queue(_, QueueCommand::Redrive(_) | QueueCommand::Purge(_)) => {
-                Ok(self.0.queue_admin(request)?)
+                Ok(self.client.queue_admin(request)?)
             }
-            _ => retrying(&mut self.0, |client| client.queue_admin(request)),
+            _ => retrying(&mut self.client, |client| client.queue_admin(request)),
         }
     }
 
     fn transactions(&mut self) -> Result<Vec<TransactionDescription>, Failure> {
-        retrying(&mut self.0, Client::transactions)
+        retrying(&mut self.client, Client::transactions)
     }
 
     fn transaction(&mut self, id: &str) -> Result<Option<TransactionDescription>, Failure> {
-        retrying(&mut self.0, |client| client.transaction(id))
+        retrying(&mut self.client, |client| client.transaction(id))
     }
 
     fn abort_transaction(&mut self, open: &TransactionDescription) -> Result<bool, Failure> {
-        retrying(&mut self.0, |client| client.abort_transaction(open))
+        retrying(&mut self.client, |client| client.abort_transaction(open))
     }
 
     fn acls(&mut self) -> Result<Vec<Acl>, Failure> {
-        retrying(&mut self.0, Client::acls)
+        retrying(&mut self.client, Client::acls)
     }
 
     fn add_acls(&mut self, acls: &[Acl]) -> Result<(), Failure> {
-        retrying(&mut self.0, |client| client.add_acls(acls))
+        retrying(&mut self.client, |client| client.add_acls(acls))
     }
 
     fn remove_acls(&mut self, acls: &[Acl]) -> Result<(), Failure> {
-        retrying(&mut self.0, |client| client.remove_acls(acls))
+        retrying(&mut self.client, |client| client.remove_acls(acls))
     }
 
     fn users(&mut self) -> Result<Vec<User>, Failure> {
-        retrying(&mut self.0, Client::users)
+        retrying(&mut self.client, Client::users)
     }
 
     fn set_password(&mut self, user: &str, password: &str) -> Result<(), Failure> {
-        retrying(&mut self.0, |client| client.set_password(user, password))
+        retrying(&mut self.client, |client| client.set_password(user, password))
     }
 
     fn remove_user(&mut self, user: &str) -> Result<bool, Failure> {
         // Find out first whether the user exists, because a retry cannot tell.
         let exists = self.users()?.iter().any(|known| known.name == user);
-        retrying(&mut self.0, |client| client.remove_user(user)).map(|was_there| was_there || exists)
+        retrying(&mut self.client, |client| client.remove_user(user)).map(|was_there| was_there || exists)
     }
 
     fn quotas(&mut self) -> Result<Vec<(QuotaEntity, Quota)>, Failure> {
-        retrying(&mut self.0, Client::quotas)
+        retrying(&mut self.client, Client::quotas)
     }
 
     fn set_quota(&mut self, entity: &QuotaEntity, quota: Quota) -> Result<(), Failure> {
-        retrying(&mut self.0, |client| client.set_quota(entity, quota))
+        retrying(&mut self.client, |client| client.set_quota(entity, quota))
     }
 }

@@ -92,7 +92,8 @@ impl Target {
                 let words = "--on-damage and --min-free-bytes apply to a directory; pass them to `headwater serve`, or with --dir";
                 return Err(Failure::usage(words));
             }
-            return Ok(Box::new(Remote(self.secured.connect(address)?)));
+            let (client, builder) = self.secured.connect_with_builder(address)?;
+            return Ok(Box::new(Remote::new(client, builder)));
         }
         let dir = self.directory(missing)?;
         let mut builder = self.storage.builder(&dir);

@@ -74,7 +74,6 @@ fn read_backwards(
                 return Err(Failure::interrupted());
             }
         }
-        reading.end()?;
         found.extend(window);
         (end, width) = (start, width.saturating_mul(2));
     }

@@ -298,9 +298,7 @@ pub(crate) fn consume(options: &Consume, output: &mut Output) -> Result<(), Fail
     let print = |reader: Box<dyn Reader + '_>, ends| {
         let mut reading = BoundedReader::new(reader, (!follows).then_some(ends), options.range.limit);
         reading.search = Some(search);
-        // Leave the group after a failure too, such as a closed pipe. Otherwise the member keeps its partitions.
-        let (printed, left) = (print_records(options, &mut reading, &mut printer, &mut stop, output), reading.end());
-        printed.and_then(|is_interrupted| left.map(|()| is_interrupted))
+        print_records(options, &mut reading, &mut printer, &mut stop, output)
     };
     let is_interrupted;
     if let Some(group) = &options.group {
@@ -522,10 +520,5 @@ impl<'a> BoundedReader<'a> {
             self.last_assigned = Instant::now();
         }
         Ok(())
-    }
-
-    /// Leaves the consumer group, if the reader is a member of one.
-    pub(crate) fn end(self) -> Result<(), Failure> {
-        self.reader.leave()
     }
 }

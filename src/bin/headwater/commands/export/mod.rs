@@ -254,7 +254,7 @@ impl Records {
                 format!("{count} records were read, and the export is incomplete; no regular file was changed");
             return Err(Failure::interrupted().with_detail(detail));
         }
-        reader.end()
+        Ok(())
     }
 
     fn progress_bar(&self) -> ProgressBar {
