@@ -55,6 +55,7 @@ pub(crate) mod skipped;
 pub(crate) mod retention;
 pub(crate) mod compaction;
 pub(crate) mod replacement;
+#[cfg(feature = "network")]
 pub(crate) mod repair;
 pub(crate) mod isolation;
 
@@ -490,6 +491,19 @@ impl Log {
             return Ok(offset);
         }
         Err(Error::OffsetOutOfRange { partition: self.partition().clone(), offset, first, end })
+    }
+
+    /// Returns whether `offset` is in the active segment, which cannot be replaced.
+    pub(crate) fn is_in_active_segment(&self, offset: Offset) -> bool {
+        self.segment_around(offset).end == Offset::MAX
+    }
+
+    /// Returns the offset range of the segment that covers `offset`, including any missing files that follow it. For an
+    /// offset before the first segment, returns the missing range at the log start.
+    pub(crate) fn segment_around(&self, offset: Offset) -> Range<Offset> {
+        let bases = self.segments.bases();
+        let (before, behind) = bases.split_at(bases.partition_point(|base| *base <= offset));
+        before.last().copied().unwrap_or_else(|| self.start())..behind.first().copied().unwrap_or(Offset::MAX)
     }
 
     /// Resolves the start position `start` to an offset.
