@@ -1,17 +1,22 @@
 //! Tests of the fsyncs that tasks wait for, and of the way in which the records before them are written.
 
 use std::future::Future;
+use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::path::Path;
 use std::pin::{Pin, pin};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::task::{Context, Waker};
+use std::time::Duration;
 
 use headwater::fs::Simulated;
 use headwater::fs::simulated::OpKind;
-use headwater::{Acks, Broker, Producer, Record, Topic};
+use headwater::time::Clock;
+use headwater::{Acks, Broker, Producer, Record, Timestamp, Topic};
 
-use crate::support::{CountingWaker, Gate, block_on, lingering_producer, open_on, segments, values, wait_until};
+use crate::support::{
+    CountingWaker, Gate, block_on, builder_on, lingering_producer, open_on, segments, values, wait_until,
+};
 
 fn is_segment(path: &Path) -> bool {
     path.extension().is_some_and(|extension| extension == "log")
@@ -169,6 +174,28 @@ fn panics_while_shared_files_are_created_do_not_use_up_their_number() {
             .expect("fsynced directly");
         syncs.load(Ordering::Relaxed) > 5
     });
+}
+
+#[test]
+fn shared_file_is_removed_later_after_a_panic() {
+    let (fs, clock) = (Simulated::new(1), Clock::manual(Timestamp(0)));
+    let broker = builder_on(&fs).clock(clock.clone()).open().expect("a broker");
+    let mut producer = producer(&broker.topic("t").partitions(2).create().expect("created"));
+    let is_shared = |path: &Path| path.extension().is_some_and(|it| it == "redo");
+    let has_shared_file = || fs.files().iter().any(|path| is_shared(path));
+    wait_until("a commit to the shared log", || {
+        producer.send_batch(&[0, 1].map(|at| Record::new("v").partition(at))).expect("sent");
+        has_shared_file()
+    });
+    let removals = AtomicUsize::new(0);
+    fs.on_operation(move |_, it| {
+        let is_removal = it.kind == OpKind::Remove && is_shared(it.path);
+        assert!(!is_removal || removals.fetch_add(1, Ordering::Relaxed) > 0, "a bug in the file system");
+    });
+    let checkpoint = || clock.advance(Duration::from_secs(31));
+    catch_unwind(AssertUnwindSafe(checkpoint)).expect_err("the removal panics");
+    checkpoint();
+    assert!(!has_shared_file());
 }
 
 #[test]

@@ -55,6 +55,8 @@ mod port;
 #[cfg(feature = "cli")]
 mod queues;
 #[cfg(feature = "cli")]
+mod retries;
+#[cfg(feature = "cli")]
 mod share_groups;
 mod share_jobs;
 mod siege;

@@ -18,7 +18,7 @@ use super::{Site, read};
 use crate::client::{METADATA, PRODUCE, SASL_AUTHENTICATE, SASL_HANDSHAKE};
 use crate::cluster::INIT_PRODUCER_ID;
 use crate::ports::addresses;
-use crate::support::{FOREVER, TEST_TIMEOUT, numbered, reader, values, wait_until};
+use crate::support::{FOREVER, TEST_TIMEOUT, numbered, partition_of, reader, values, wait_until};
 use crate::wire::string;
 
 const ALTER_USER_SCRAM_CREDENTIALS: i16 = 51;
@@ -116,7 +116,47 @@ fn open_handles_follow_the_settings_of_their_own_topics_only() -> Result<()> {
     Ok(())
 }
 
-/// Kafka answers DUPLICATE_RESOURCE if a request names a user twice (KIP-554).
+#[test]
+fn old_handles_do_not_reach_a_topic_that_was_created_again() -> Result<()> {
+    let mut results = Vec::new();
+    for call in ["send", "commit", "delete"] {
+        let (kafka, _proxy, _listener, server) = behind_proxy(Broker::in_memory()?)?;
+        let (old, records) = (kafka.topic("t").create()?, vec![Record::new("v"); 3]);
+        let mut producer = old.producer()?;
+        producer.send_batch(&records)?;
+        let mut consumer = kafka.consumer("g", Start::Earliest).topics(["t"]).build()?;
+        read(&mut consumer, 3);
+        // A fetch would tell the handle of the deletion.
+        consumer.seek(&partition_of("t", 0), 2)?;
+        server.delete_topic("t")?;
+        let new = server.topic("t").create()?;
+        new.producer()?.send_batch(&records)?;
+        match call {
+            "send" => drop(producer.produce(Record::new("stale"))),
+            "commit" => drop(consumer.commit_offsets(consumer.positions())),
+            _ => drop(old.delete_records_before(0, 2)),
+        }
+        results.push((new.offsets(0)?, server.group("g").offsets()?.len()));
+    }
+    assert_eq!(results, vec![(0..3, 0); 3]);
+    Ok(())
+}
+
+#[test]
+fn settings_that_the_broker_withholds_confirm_nothing() -> Result<()> {
+    let site = Site::single();
+    site.server.topic("t").retention(Retention::days(1)).create()?;
+    let proxy = Proxy::start(site.addresses[0])?;
+    proxy.set(|state| (state.hides_native_api, state.hides_settings) = (true, true));
+    let kafka = proxy.connect()?;
+    let week = || kafka.topic("t").retention(Retention::days(7));
+    for opened in [week().open_or_create_strict(), week().create_or_alter()] {
+        assert_eq!(opened.expect_err("the retention is unknown").kind(), "unsupported");
+    }
+    kafka.topic("t").partitions(1).open_or_create_strict()?;
+    Ok(())
+}
+
 #[test]
 fn latest_group_finds_added_partitions_from_its_commits_alone() -> Result<()> {
     let (remote, _proxy, _listener, server) = behind_proxy(Broker::in_memory()?)?;
@@ -136,6 +176,7 @@ fn latest_group_finds_added_partitions_from_its_commits_alone() -> Result<()> {
     Ok(())
 }
 
+/// Kafka answers DUPLICATE_RESOURCE if a request names a user twice (KIP-554).
 #[test]
 fn user_is_changed_with_one_request_per_mechanism() -> Result<()> {
     let server = Broker::builder().in_memory().super_users([Principal::user("ANONYMOUS")]).open()?;
@@ -304,6 +345,22 @@ fn waiting_sends_share_a_request_and_fail_alone() -> Result<()> {
         round(50, delay)?,
         Vec::from_iter((100..150).map(Ok).chain([Err("invalid_record")]).chain((150..199).map(Ok)))
     );
+    Ok(())
+}
+
+#[test]
+fn valid_send_is_not_blamed_for_a_record_that_shared_its_retry() -> Result<()> {
+    let site = Site::single();
+    let mut producer = site.broker.topic("t").create()?.producer_builder().linger(Duration::ZERO).build()?;
+    let listener = &site.nodes[0].0;
+    // The first send goes alone, and the others are merged behind it.
+    listener.inject_fault(Fault::delay(Api::Produce, Duration::from_secs(2)))?;
+    listener.inject_fault(Fault::disconnect(Api::Produce))?;
+    listener.inject_fault(Fault::error(Api::Produce, ErrorCode::INVALID_RECORD))?;
+    listener.inject_fault(Fault::delay(Api::InitProducerId, Duration::from_secs(2)))?;
+    let futures: Result<Vec<_>, _> = (0..3).map(|_| producer.produce_nowait(Record::new("v"))).collect();
+    let results = Vec::from_iter(futures?.into_iter().map(|future| future.wait().map_err(|it| it.error.kind())));
+    assert_eq!(results, [Ok(0), Err("timeout"), Err("timeout")]);
     Ok(())
 }
 

@@ -93,6 +93,22 @@ fn reader_goes_back_to_where_a_restored_log_differs() -> Result<()> {
 }
 
 #[test]
+#[cfg(feature = "cli")]
+fn consume_command_goes_back_to_where_a_restored_log_differs() -> Result<()> {
+    use std::io::{BufRead, BufReader};
+    let (mut server, _remote) = Restorable::start()?;
+    let mut command =
+        crate::cli::program(&["consume", "t", "-n", "350", "--timeout-ms", "30000", "--broker", &server.address]);
+    let mut child = command.stdout(std::process::Stdio::piped()).spawn()?;
+    let mut lines = BufReader::new(child.stdout.take().expect("a pipe")).lines();
+    assert_eq!(lines.by_ref().take(200).count(), 200);
+    server.restore(150)?;
+    assert_eq!(lines.collect::<Result<Vec<_>, _>>()?, ["new"; 150]);
+    assert!(child.wait()?.success());
+    Ok(())
+}
+
+#[test]
 fn handle_learns_that_a_log_has_become_shorter() -> Result<()> {
     let (mut server, remote) = Restorable::start()?;
     let topic = remote.topic("t").open()?;
