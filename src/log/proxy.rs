@@ -141,6 +141,10 @@ impl ProxyLog {
             // Relaxed: the offset publishes no local data.
             self.end.store(new.end, Ordering::Relaxed);
         }
+        // No fetch may follow that would clear the flag, as when a reader has gone back to the very end of a restored log.
+        if seen.is_some() {
+            self.set_unreachable(false);
+        }
     }
 
     pub(crate) fn budget(&self) -> Option<&Arc<PrefetchBudget>> {

@@ -258,7 +258,8 @@ impl Program<'_> {
         (0..count).for_each(|_| assert_eq!(producer.send(&name, self.random.next() as u32), 0));
         let mut late = topic.consumer(Start::Latest).isolation_level(self.isolation).build()?;
         assert_eq!(producer.end(self.random.one_in(2)), 0);
-        wait_until("the marker", || topic.offsets(0).is_ok_and(|log| log.end == before + count + 1));
+        wait_until("the marker", || topic.offsets(0).is_ok_and(|log| log.end > before + count));
+        assert_eq!(topic.offsets(0)?.end, before + count + 1, "after {:#?}", self.results);
         self.note("transaction", outcome(read_all(&mut late, &topic)));
         Ok(())
     }
@@ -313,6 +314,7 @@ impl Program<'_> {
             self.stage.stop(node);
             self.stage.start(node, |_| Ok(()))?;
         }
+        self.note("restart", ());
         self.reopen(positions)
     }
 
@@ -353,7 +355,10 @@ fn compare(kinds: &[Kind], has_restores: bool) -> Result<()> {
     for seed in first..first + count {
         show_seed(&format!("HEADWATER_SEED={seed}"));
         let results = std::thread::scope(|scope| {
-            let runs = stages.iter_mut().map(|stage| scope.spawn(move || Program::run(stage, seed, has_restores)));
+            let runs = stages.iter_mut().map(|stage| {
+                let thread = std::thread::Builder::new().name(format!("{:?}, seed {seed}", stage.kind));
+                thread.spawn_scoped(scope, move || Program::run(stage, seed, has_restores)).expect("a thread")
+            });
             Vec::from_iter(Vec::from_iter(runs).into_iter().map(|run| run.join().expect("the program does not panic")))
         });
         let results = results
