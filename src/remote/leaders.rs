@@ -1,10 +1,11 @@
-//! Finds the addresses of partition leaders, for the sender and the fetcher.
+//! Finds the addresses of partition leaders, and asks them.
 
 use std::time::Duration;
 
 use super::listing::substitute_id;
 use super::topics::{Scope, TopicMirror};
-use crate::common::error::Error;
+use crate::broker::auth::resource::Operation;
+use crate::common::error::{Error, Result};
 use crate::common::sorted::{SortedMap, SortedSet};
 use crate::common::types::{TopicId, TopicPartition};
 use crate::remote::client::Client;
@@ -87,6 +88,34 @@ impl TopicMirror {
         })
     }
 
+    /// Calls `ask` with a client and the partition's leader, and retries until the request timeout.
+    pub(super) fn ask_leader<T>(
+        &self,
+        place: &Place,
+        what: &'static str,
+        operation: Operation,
+        mut ask: impl FnMut(&mut Client, i32) -> Result<T, ClientError>,
+    ) -> Result<T> {
+        let topic = &place.name.topic;
+        self.connector.call(what, |client| {
+            // The client's cache may have an earlier topic of this name.
+            let leader = leader_of(client, place).or_else(|_| {
+                client.forget_leaders();
+                leader_of(client, place)
+            });
+            let outcome = leader.and_then(|leader| ask(client, leader));
+            match self.typed(operation, topic, outcome)? {
+                Err(Error::UnknownTopic { .. }) => match self.reload(client, Scope::One(topic))? {
+                    Err(error) => Ok(Err(error)),
+                    Ok(()) if self.id_of(topic) != Some(place.topic_id) => Ok(Err(place.deleted())),
+                    // The node has not heard of the topic yet.
+                    Ok(()) => Err(ClientError::refused(error_code::LEADER_NOT_AVAILABLE, None, place.name.to_string())),
+                },
+                outcome => Ok(outcome),
+            }
+        })?
+    }
+
     /// Decides whether the reason for which a partition has no leader will pass.
     fn explain(&self, client: &mut Client, place: &Place, error: ClientError) -> Result<Route, ClientError> {
         if error.may_pass() {
@@ -105,7 +134,7 @@ impl TopicMirror {
 }
 
 /// Returns the node ID of a partition's leader, from the client's cache if that has the topic.
-pub(super) fn leader_of(client: &mut Client, place: &Place) -> Result<i32, ClientError> {
+fn leader_of(client: &mut Client, place: &Place) -> Result<i32, ClientError> {
     let refusal = |code| ClientError::refused(code, None, place.name.to_string());
     let topic = client.topic_metadata(&place.name.topic)?;
     match topic.leaders.get(place.name.partition as usize) {

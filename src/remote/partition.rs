@@ -8,10 +8,10 @@ use super::connector::{Target, ask};
 use super::fetch::fetch;
 use super::fetch_session::FetchSession;
 use super::fetcher::Fetcher;
-use super::leaders::{Place, leader_of};
+use super::leaders::Place;
 use super::offsets;
 use super::sender::Sender;
-use super::topics::{Scope, TopicMirror};
+use super::topics::TopicMirror;
 use crate::batch::{BatchView, compression};
 use crate::broker::auth::resource::Operation;
 use crate::broker::partition::producer_state::state::ProducerEntry;
@@ -22,7 +22,6 @@ use crate::common::types::{Offset, Timestamp};
 use crate::log::isolation::IsolationLevel;
 use crate::log::prefetch_budget::PrefetchBudget;
 use crate::log::proxy::{FetchResult, PrefetchBuffer, Received, RemoteFetcher};
-use crate::remote::client::Client;
 use crate::remote::client::error::ClientError;
 use crate::wire::native::NativeRequest;
 use crate::wire::native::producers::ProducerRequest;
@@ -37,35 +36,6 @@ pub(super) struct RemotePartition {
     pub(super) mirror: Arc<TopicMirror>,
     pub(super) fetcher: Arc<Fetcher>,
     pub(super) sender: Arc<Sender>,
-}
-
-impl RemotePartition {
-    /// Calls `ask` with a client and the partition's leader, and retries until the request timeout.
-    fn ask_leader<T>(
-        &self,
-        what: &'static str,
-        operation: Operation,
-        mut ask: impl FnMut(&mut Client, i32) -> Result<T, ClientError>,
-    ) -> Result<T> {
-        let (place, topic) = (&self.place, &self.place.name.topic);
-        self.mirror.connector.call(what, |client| {
-            // The client's cache may have an earlier topic of this name.
-            let leader = leader_of(client, place).or_else(|_| {
-                client.forget_leaders();
-                leader_of(client, place)
-            });
-            let outcome = leader.and_then(|leader| ask(client, leader));
-            match self.mirror.typed(operation, topic, outcome)? {
-                Err(Error::UnknownTopic { .. }) => match self.mirror.reload(client, Scope::One(topic))? {
-                    Err(error) => Ok(Err(error)),
-                    Ok(()) if self.mirror.id_of(topic) != Some(place.topic_id) => Ok(Err(place.deleted())),
-                    // The node has not heard of the topic yet.
-                    Ok(()) => Err(ClientError::refused(error_code::LEADER_NOT_AVAILABLE, None, place.name.to_string())),
-                },
-                outcome => Ok(outcome),
-            }
-        })?
-    }
 }
 
 impl RemoteFetcher for RemotePartition {
@@ -86,10 +56,11 @@ impl RemoteFetcher for RemotePartition {
     }
 
     fn offset_of(&self, start: Start) -> Result<FetchResult<Offset>> {
-        let (log, (found, _)) = self.ask_leader("looking up an offset", Operation::Describe, |client, leader| {
-            let address = client.address_of(Some(leader)).to_owned();
-            offsets::find(client, &address, &[(&self.place, start)], IsolationLevel::ReadUncommitted)?.remove(0)
-        })?;
+        let (log, (found, _)) =
+            self.mirror.ask_leader(&self.place, "looking up an offset", Operation::Describe, |client, leader| {
+                let address = client.address_of(Some(leader)).to_owned();
+                offsets::find(client, &address, &[(&self.place, start)], IsolationLevel::ReadUncommitted)?.remove(0)
+            })?;
         let answer = match start {
             Start::Earliest | Start::Latest | Start::Timestamp(_) => found,
             Start::Offset(offset) if (log.start..=log.end).contains(&offset) => offset,
@@ -105,10 +76,11 @@ impl RemoteFetcher for RemotePartition {
         let FetchResult { log, .. } = self.offset_of(Start::Offset(from))?;
         let (mut next, mut answer) = (from, None);
         while answer.is_none() && next < log.end {
-            let fetched = self.ask_leader("reading a timestamp", Operation::Read, |client, leader| {
-                let (session, wanted) = (&mut FetchSession::default(), [(&self.place, (next, None))]);
-                fetch(client, session, Some(leader), &wanted, PEEK_BYTES, Duration::ZERO)?.remove(0).transpose()
-            })?;
+            let fetched =
+                self.mirror.ask_leader(&self.place, "reading a timestamp", Operation::Read, |client, leader| {
+                    let (session, wanted) = (&mut FetchSession::default(), [(&self.place, (next, None))]);
+                    fetch(client, session, Some(leader), &wanted, PEEK_BYTES, Duration::ZERO)?.remove(0).transpose()
+                })?;
             let Some(fetched) = fetched.filter(|fetched| fetched.next > next) else { break };
             (answer, next) = (fetched.batches.iter().find_map(|batch| first_time(batch, from)), fetched.next);
         }
@@ -141,13 +113,16 @@ impl ReplicaFetcher for RemotePartition {
         let (place, is_durable) =
             ((self.place.topic_id, self.place.name.partition), self.sender.is_durable(self.place.topic_id));
         let request = NativeRequest::Producer(ProducerRequest::Entry { place, ids: ids.to_vec(), epoch, is_durable });
-        self.ask_leader("looking up a producer's sequence", Operation::Write, |client, leader| {
-            match ask(client, Target::Node(leader), &request)? {
+        self.mirror.ask_leader(
+            &self.place,
+            "looking up a producer's sequence",
+            Operation::Write,
+            |client, leader| match ask(client, Target::Node(leader), &request)? {
                 Err(Error::UnknownTopic { topic }) => {
                     Err(ClientError::refused(error_code::UNKNOWN_TOPIC_ID, None, topic))
                 }
                 reply => Ok(reply),
-            }
-        })?
+            },
+        )?
     }
 }

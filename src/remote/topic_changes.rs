@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use super::connector::{Target, ask};
+use super::leaders::Place;
 use super::topics::{Scope, TopicMirror};
 use crate::broker::auth::resource::{Operation, Resource};
 use crate::broker::topic::metadata::Entry;
@@ -109,11 +110,13 @@ impl TopicMirror {
         let topic = self.name_of(id).ok_or_else(|| Error::TopicDeleted { topic: id.to_string() })?;
         // DeleteRecords has only the name, which another client may have given to a new topic.
         self.refresh(Scope::One(&topic))?;
-        if self.id_of(&topic) != Some(id) {
-            return Err(Error::TopicDeleted { topic: topic.to_string() });
+        let place = Place { topic_id: id, name: TopicPartition { topic, partition } };
+        if self.id_of(&place.name.topic) != Some(id) {
+            return Err(place.deleted());
         }
-        let partition = TopicPartition { topic: topic.clone(), partition };
-        self.request("deleting records", Operation::Delete, &topic, |client| client.delete_records(&partition, before))
+        self.ask_leader(&place, "deleting records", Operation::Delete, |client, _| {
+            client.delete_records(&place.name, before)
+        })
     }
 
     /// Returns `settings` for a request to a broker other than Headwater.

@@ -9,15 +9,20 @@ use crate::broker::group::remote::mailboxes::Mailboxes;
 use crate::common::config::Start;
 use crate::common::error::{Error, Result};
 use crate::common::sorted::{SortedMap, SortedSet};
-use crate::common::types::{Offset, Timestamp, TopicName, TopicPartition};
+use crate::common::types::{Offset, PartitionId, Timestamp, TopicName, TopicPartition};
+use crate::remote::client::error::UNKNOWN_TOPIC_ERRORS;
 use crate::remote::client::group_offsets::CommittedOffset;
 use crate::remote::client::{Client, ClientError};
 use crate::remote::connector::Connector;
+use crate::remote::topics::{Scope, TopicMirror};
 use crate::wire::protocol::error_code;
+
+type LogRanges = Vec<(TopicPartition, Range<Offset>)>;
 
 /// The administration of a remote broker's groups.
 pub(super) struct GroupAdmin {
     pub(super) connector: Connector,
+    pub(super) mirror: Arc<TopicMirror>,
     pub(super) mailboxes: Arc<Mailboxes>,
 }
 
@@ -67,8 +72,9 @@ impl GroupAdmin {
             None => client.fetch_offsets(group, None)?.into_iter().map(|committed| (committed, None)).collect(),
         };
         let mut logs = SortedMap::new();
-        for topic in SortedSet::from_iter(committed.iter().map(|(it, _)| &it.partition.topic)) {
-            logs.extend(log_ranges(client, topic)?);
+        for offsets in committed.chunk_by(|one, next| one.0.partition.topic == next.0.partition.topic) {
+            let highest = offsets.iter().map(|(it, _)| it.partition.partition).max().unwrap_or(0);
+            logs.extend(self.committed_logs(client, &offsets[0].0.partition.topic, highest)?);
         }
         let mut counted = self.counted_lags(client, group)?;
         let offset = |(CommittedOffset { partition, offset, leader_epoch, metadata, .. }, lag): (_, Option<u64>)| {
@@ -84,6 +90,25 @@ impl GroupAdmin {
             uncommitted += PartitionProgress::at_leader(&partition, None, log, counted.remove(&partition)).lag;
         }
         Ok((offsets, uncommitted + counted.values().map(|it| it.lag).sum::<u64>()))
+    }
+
+    /// Returns the [ranges](log_ranges) of a topic that has commits up to the partition `highest`, or nothing if it is deleted.
+    fn committed_logs(
+        &self,
+        client: &mut Client,
+        topic: &TopicName,
+        highest: PartitionId,
+    ) -> Result<LogRanges, ClientError> {
+        let ranges = match log_ranges(client, topic) {
+            Err(error) if error.code().is_some_and(|code| UNKNOWN_TOPIC_ERRORS.contains(&code)) => Vec::new(),
+            ranges => ranges?,
+        };
+        let is_listed = || self.mirror.find(topic).is_some_and(|listed| listed.config.partitions > highest);
+        if ranges.len() <= highest as usize && self.mirror.reload(client, Scope::One(topic))?.is_ok() && is_listed() {
+            let reason = Some("a node has not heard of it yet");
+            return Err(ClientError::refused(error_code::LEADER_NOT_AVAILABLE, reason, format!("{topic}-{highest}")));
+        }
+        Ok(ranges)
     }
 
     /// Asks a Headwater broker for the lag, which offsets alone do not show. Other brokers count none.
@@ -108,13 +133,10 @@ fn none_if_unsupported<T>(error: ClientError) -> Result<Option<T>, ClientError> 
     if error.code() == Some(error_code::UNSUPPORTED_VERSION) { Ok(None) } else { Err(error) }
 }
 
-/// Returns the offset range of each partition of a topic, or nothing if the topic has been deleted.
-fn log_ranges(client: &mut Client, topic: &TopicName) -> Result<Vec<(TopicPartition, Range<Offset>)>, ClientError> {
+/// Returns the offset range of each partition of a topic.
+fn log_ranges(client: &mut Client, topic: &TopicName) -> Result<LogRanges, ClientError> {
     // This also refreshes the client's cached partitions.
-    match client.partitions(topic) {
-        Err(error) if error.code() == Some(error_code::UNKNOWN_TOPIC_OR_PARTITION) => return Ok(Vec::new()),
-        counted => counted?,
-    };
+    client.partitions(topic)?;
     let ranges = client.offsets(topic, Start::Earliest)?.into_iter().zip(client.offsets(topic, Start::Latest)?);
     let range = |(partition, (start, end)): (_, (Offset, Offset))| {
         (TopicPartition { topic: topic.clone(), partition }, start..end.max(start))

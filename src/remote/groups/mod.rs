@@ -46,7 +46,11 @@ pub(super) fn install(
     let groups = Arc::new(KafkaGroups { context, mailboxes: Arc::default() });
     let transport: Weak<KafkaGroups> = Arc::downgrade(&groups);
     broker.cluster_hooks().set_group_transport(transport);
-    let admin = GroupAdmin { connector: connector.clone(), mailboxes: Arc::clone(&groups.mailboxes) };
+    let admin = GroupAdmin {
+        connector: connector.clone(),
+        mirror: Arc::clone(mirror),
+        mailboxes: Arc::clone(&groups.mailboxes),
+    };
     remote.offer::<dyn RemoteGroups>(Arc::new(admin));
     groups
 }

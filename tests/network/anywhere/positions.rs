@@ -145,6 +145,18 @@ fn commit_has_its_leader_epoch_and_is_checked_against_the_log() -> Result<()> {
 }
 
 #[test]
+fn node_that_has_not_heard_of_a_topic_hides_no_commit() -> Result<()> {
+    let site = Site::single();
+    site.server.topic("t").create()?.producer()?.produce(Record::new("v"))?;
+    site.server.group("g").reset(Start::Earliest, ["t"])?;
+    for api in [Api::Metadata, Api::ListOffsets] {
+        site.nodes[0].0.inject_fault(Fault::error(api, ErrorCode::UNKNOWN_TOPIC_OR_PARTITION).topic("t").times(2))?;
+        assert_eq!(Vec::from_iter(site.broker.group("g").offsets()?.iter().map(|it| it.lag())), [1], "{api:?}");
+    }
+    Ok(())
+}
+
+#[test]
 fn requests_of_a_group_do_not_grow_with_its_partitions_or_commits() -> Result<()> {
     let site = Site::single();
     site.server.topic("t").partitions(100).create()?;
