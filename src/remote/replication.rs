@@ -155,11 +155,12 @@ impl RemoteHooks for RemoteBroker {
     }
 
     fn check_settings_known(&self, topic: &TopicName) -> Result<()> {
-        if self.connector().is_headwater() {
-            return Ok(());
-        }
         let describe = |client: &mut Client| client.describe_settings(topic.as_str()).map(drop);
-        self.mirror.request("describing the topic", Operation::DescribeConfigs, topic, describe)
+        match self.mirror.request("describing the topic", Operation::DescribeConfigs, topic, describe) {
+            // The settings have come from the coordinator. This node lags, but it has checked the permission.
+            Err(Error::UnknownTopic { .. }) if self.connector().is_headwater() => Ok(()),
+            described => described,
+        }
     }
 
     fn looks_up_in_background(&self) -> bool {

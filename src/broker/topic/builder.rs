@@ -225,7 +225,7 @@ impl TopicBuilder {
     ///
     /// # Errors
     /// [`InvalidConfig`](Error::InvalidConfig), which names the first setting that differs, and the errors of
-    /// [`open_or_create`](Self::open_or_create).
+    /// [`open_or_create`](Self::open_or_create) and [`Topic::try_config`].
     pub fn open_or_create_strict(self) -> Result<Topic> {
         let topic = self.get(OpenMode::OpenOrCreate)?;
         let Some((setting, value, stored)) = self.difference(&topic)? else { return Ok(topic) };
@@ -248,7 +248,7 @@ impl TopicBuilder {
     /// ```
     ///
     /// # Errors
-    /// The errors of [`open_or_create`](Self::open_or_create) and [`Topic::alter`]. In particular,
+    /// The errors of [`open_or_create`](Self::open_or_create), [`Topic::try_config`] and [`Topic::alter`]. In particular,
     /// [`InvalidConfig`](Error::InvalidConfig) if the topic has more partitions than this builder asks for.
     pub fn create_or_alter(self) -> Result<Topic> {
         let topic = self.get(OpenMode::OpenOrCreate)?;
@@ -264,8 +264,10 @@ impl TopicBuilder {
 
     /// Returns the first chosen setting that differs from `stored`, with its chosen and its stored value.
     fn difference(&self, topic: &Topic) -> Result<Option<(&'static str, String, String)>> {
-        // Every client may see the partition count.
-        let stored = if self.names.is_empty() { topic.config() } else { topic.try_config()? };
+        // Every client may see the partition count, and Headwater also tells it what a producer must obey.
+        let is_told =
+            |name| matches!(name, &"max.message.bytes" | &"cleanup.policy") && !self.registry.is_of_other_broker();
+        let stored = if self.names.iter().all(is_told) { topic.config() } else { topic.try_config()? };
         let mut wanted = TopicConfig::clone(&stored);
         self.apply_chosen(&mut wanted);
         Ok(wanted.first_difference(&stored))
@@ -274,7 +276,7 @@ impl TopicBuilder {
     fn get(&self, want: OpenMode) -> Result<Topic> {
         let name = TopicName::new_for_users(&self.name)?;
         self.registry.refresh(Some(&name))?;
-        if self.registry.context().role().remote().is_some_and(|remote| remote.has_own_defaults()) {
+        if self.registry.is_of_other_broker() {
             return self.registry.topic_for(&self.caller, &name, want, &self.config.with_explicit(&self.names));
         }
         self.registry.topic_for(&self.caller, &name, want, &self.config)

@@ -170,7 +170,7 @@ impl Topic {
 
     /// Returns the topic's current configuration, including changes made with [`alter`](Self::alter).
     ///
-    /// A remote handle returns the last settings that it has seen, or Kafka's default retention if it may not see them. Use
+    /// A remote handle returns the last settings that it has seen, and defaults for those that it may not see. Use
     /// [`try_config`](Self::try_config) where the values must be certain.
     pub fn config(&self) -> Arc<TopicConfig> {
         self.inner.settings.config()
@@ -187,14 +187,17 @@ impl Topic {
     /// ```
     ///
     /// # Errors
-    /// - [`Error::Denied`] on Apache Kafka without the permission `DescribeConfigs`.
+    /// - [`Error::Denied`] on a remote broker without the permission `DescribeConfigs`.
     /// - [`Error::Timeout`], [`Error::TopicDeleted`] or [`Error::Closed`].
     pub fn try_config(&self) -> Result<Arc<TopicConfig>> {
         let remote = self.context().role().remote();
-        remote.map_or(Ok(()), |remote| remote.refresh_topics(Some(self.name())))?;
+        // The check comes first, so that a permission that is just being granted has applied to the refresh too.
+        let known = remote.map_or(Ok(()), |remote| remote.check_settings_known(self.name()));
+        if !matches!(known, Err(Error::Timeout { .. })) {
+            remote.map_or(Ok(()), |remote| remote.refresh_topics(Some(self.name())))?;
+        }
         self.check_open()?;
-        remote.map_or(Ok(()), |remote| remote.check_settings_known(self.name()))?;
-        Ok(self.config())
+        known.map(|()| self.config())
     }
 
     /// Changes the topic's configuration while the topic is in use.

@@ -456,13 +456,17 @@ impl Registry {
     /// [`topic_for`](Self::topic_for).
     pub(crate) fn topic_on_demand(&self, caller: &Caller, name: &str) -> Result<Topic> {
         // Kafka lets clients read its internal topics, such as `__consumer_offsets`.
-        let is_other_broker = self.context.role().remote().is_some_and(|remote| remote.has_own_defaults());
-        let name = if is_other_broker { TopicName::new(name) } else { TopicName::new_for_users(name) }?;
+        let name = if self.is_of_other_broker() { TopicName::new(name) } else { TopicName::new_for_users(name) }?;
         self.refresh_unless_open(&name)?;
         match &self.policy.on_demand {
             Some(config) => self.topic_for(caller, &name, OpenMode::OpenOrCreate, config),
             None => self.topic_for(caller, &name, OpenMode::Open, &TopicConfig::default()),
         }
+    }
+
+    /// Returns whether the topics are those of a remote broker that is not Headwater.
+    pub(crate) fn is_of_other_broker(&self) -> bool {
+        self.context.role().remote().is_some_and(|remote| remote.has_own_defaults())
     }
 
     /// Returns the limits and defaults for topic creation.

@@ -10,7 +10,8 @@ use std::time::Duration;
 use anyhow::Result;
 use headwater::fault::{Api, ErrorCode, Fault};
 use headwater::{
-    Broker, CleanupPolicy, ClusterConfig, Principal, Record, Retention, Start, TopicCompression, TopicConfig,
+    Acl, Broker, CleanupPolicy, ClusterConfig, Operation, Principal, Record, Resource, Retention, Start,
+    TopicCompression, TopicConfig,
 };
 
 use super::proxy::Proxy;
@@ -154,6 +155,12 @@ fn settings_that_the_broker_withholds_confirm_nothing() -> Result<()> {
         assert_eq!(opened.expect_err("the retention is unknown").kind(), "unsupported");
     }
     kafka.topic("t").partitions(1).open_or_create_strict()?;
+
+    let (topic, resource) = (site.broker.topic("t").open()?, Resource::topic("t"));
+    assert_eq!(topic.try_config()?.retention, Retention::days(1));
+    site.server.acls().add([Acl::allow(Principal::anonymous(), Operation::Write, resource)])?;
+    assert_eq!(topic.try_config().expect_err("the permission is missing").kind(), "denied");
+    site.broker.topic("t").cleanup_policy(CleanupPolicy::Delete).open_or_create_strict()?;
     Ok(())
 }
 
