@@ -159,6 +159,9 @@ enum Encryption {
     Identity(Tls),
     #[cfg(feature = "client-tls")]
     Files(TlsConfig),
+    /// Files that have been read already. A pipe can be read only once.
+    #[cfg(feature = "client-tls")]
+    Loaded(ClientTls),
 }
 
 /// The argument of [`ClusterClientBuilder::tls`].
@@ -177,6 +180,14 @@ impl From<Tls> for TlsSettings {
 impl From<TlsConfig> for TlsSettings {
     fn from(tls: TlsConfig) -> Self {
         Self(Encryption::Files(tls))
+    }
+}
+
+#[cfg(feature = "client-tls")]
+#[doc(hidden)]
+impl From<ClientTls> for TlsSettings {
+    fn from(tls: ClientTls) -> Self {
+        Self(Encryption::Loaded(tls))
     }
 }
 
@@ -324,6 +335,10 @@ impl ClusterClientBuilder {
                     let tls = tls.clone();
                     move || ClientTls::from_config(tls.client_config())
                 })),
+                Encryption::Loaded(tls) => Some(Arc::new({
+                    let tls = tls.clone();
+                    move || tls.clone()
+                })),
                 Encryption::Files(config) => Some(Arc::new({
                     let tls = ClientTls::load(config)?;
                     move || tls.clone()
@@ -359,7 +374,7 @@ impl ClusterClientBuilder {
                 ));
             }
             #[cfg(feature = "client-tls")]
-            Some(Encryption::Files(_)) => {
+            Some(Encryption::Files(_) | Encryption::Loaded(_)) => {
                 return Err(refusal(
                     "seeds",
                     &first,

@@ -687,6 +687,34 @@ impl Consumer {
         self.fetcher.pause(partition, false)
     }
 
+    /// Returns the consumer's partitions. Unlike [`positions`](Self::positions), it includes those of a remote broker whose
+    /// start offset is still being looked up.
+    ///
+    /// ```
+    /// # fn main() -> headwater::Result<()> {
+    /// let orders = headwater::Broker::in_memory()?.topic("orders").partitions(3).create()?;
+    /// let consumer = orders.consumer(headwater::Start::Earliest).build()?;
+    /// assert_eq!((consumer.assignment().len(), consumer.subscription()), (3, vec![orders.name().clone()]));
+    /// # Ok(())
+    /// # }
+    /// ```
+    pub fn assignment(&self) -> Vec<TopicPartition> {
+        let named = |&(topic, partition): &TopicIdPartition| {
+            Some(TopicPartition { topic: self.subscription.topic(topic)?.name().clone(), partition })
+        };
+        self.fetcher
+            .positions()
+            .into_iter()
+            .map(|(name, _)| name)
+            .chain(self.granted.iter().filter_map(named))
+            .collect()
+    }
+
+    /// Returns the topics that the consumer subscribes to. A poll removes those that have been deleted.
+    pub fn subscription(&self) -> Vec<TopicName> {
+        self.subscription.topics().map(|topic| topic.name().clone()).collect()
+    }
+
     /// Returns the paused partitions.
     pub fn paused(&self) -> Vec<TopicPartition> {
         self.fetcher.paused()

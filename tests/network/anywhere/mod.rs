@@ -47,6 +47,8 @@ macro_rules! anywhere {
 
 mod admin;
 mod basic;
+#[cfg(feature = "cli")]
+mod consume_command;
 mod differential;
 mod failures;
 mod groups;

@@ -46,27 +46,33 @@ fn group_may_have_any_name(site: &Site) -> Result<()> {
 }
 
 /// A server with 100 records that a backup has, and 100 that it lacks.
-struct Restorable {
+pub(super) struct Restorable {
     root: tempfile::TempDir,
-    address: String,
+    pub(super) address: String,
     running: Option<(Listener, Broker)>,
 }
 
 impl Restorable {
-    fn start() -> Result<(Self, Broker)> {
+    pub(super) fn start() -> Result<(Self, Broker)> {
+        Self::start_with(|_| Ok(()))
+    }
+
+    /// Calls `prepare` with the remote handle before the backup.
+    pub(super) fn start_with(prepare: impl FnOnce(&Broker) -> Result<()>) -> Result<(Self, Broker)> {
         let (root, address) = (directory(), addresses(1).remove(0));
         let server = Broker::open(root.path().join("data"))?;
         let listener = server.listen(&address)?;
         let remote = connect(&listener);
         let mut producer = remote.topic("t").create()?.producer()?;
         producer.send_batch(&vec![Record::new("kept"); 100])?;
+        prepare(&remote)?;
         server.backup(root.path().join("backup"))?;
         producer.send_batch(&vec![Record::new("lost"); 100])?;
         Ok((Self { root, address, running: Some((listener, server)) }, remote))
     }
 
     /// Replaces the server with its backup, to which `count` records are added first.
-    fn restore(&mut self, count: usize) -> Result<&Broker> {
+    pub(super) fn restore(&mut self, count: usize) -> Result<&Broker> {
         close(self.running.take().expect("the server runs").1);
         let server = Broker::open(self.root.path().join("backup"))?;
         server.topic("t").open()?.producer()?.send_batch(&vec![Record::new("new"); count])?;
@@ -89,22 +95,6 @@ fn reader_goes_back_to_where_a_restored_log_differs() -> Result<()> {
     let alert = alerts.try_recv()?.expect("an alert");
     assert!(matches!(&alert, Alert::LogDiverged { offsets, .. } if *offsets == (100..200)), "{alert:?}");
     assert_eq!([read(&mut consumer, 150), read(&mut idle, 150)], [["new"; 150]; 2]);
-    Ok(())
-}
-
-#[test]
-#[cfg(feature = "cli")]
-fn consume_command_goes_back_to_where_a_restored_log_differs() -> Result<()> {
-    use std::io::{BufRead, BufReader};
-    let (mut server, _remote) = Restorable::start()?;
-    let mut command =
-        crate::cli::program(&["consume", "t", "-n", "350", "--timeout-ms", "30000", "--broker", &server.address]);
-    let mut child = command.stdout(std::process::Stdio::piped()).spawn()?;
-    let mut lines = BufReader::new(child.stdout.take().expect("a pipe")).lines();
-    assert_eq!(lines.by_ref().take(200).count(), 200);
-    server.restore(150)?;
-    assert_eq!(lines.collect::<Result<Vec<_>, _>>()?, ["new"; 150]);
-    assert!(child.wait()?.success());
     Ok(())
 }
 

@@ -73,16 +73,12 @@ impl SecurityOptions {
     /// Connects like [`connect`](Self::connect), and also returns the same settings for `Broker::connect`.
     pub(crate) fn connect_with_builder(&self, addresses: &str) -> Result<(Client, ClusterClientBuilder), Failure> {
         let addresses: Vec<String> = addresses.split(',').map(str::to_owned).collect();
-        let wrap = self.wrap()?;
+        let (wrap, mut builder) = self.encrypt(Broker::connect(&addresses).client_id(CLIENT_ID))?;
         let dial: Dial = Box::new(move |address, timeout| {
             let host = address.rsplit_once(':').map_or(address, |(host, _)| host);
             wrap(host.trim_start_matches('[').trim_end_matches(']'), dial(address, timeout)?)
         });
-        let (mut builder, login) = (Broker::connect(&addresses).client_id(CLIENT_ID).insecure(), self.login()?);
-        #[cfg(feature = "tls")]
-        if self.uses_tls() {
-            builder = builder.tls(self.tls_config());
-        }
+        let login = self.login()?;
         if let Some(Login { user, password, mechanism }) = &login {
             builder = builder.user(user, password).sasl_mechanism(*mechanism);
         }
@@ -106,17 +102,11 @@ impl SecurityOptions {
     }
 
     #[cfg(feature = "tls")]
-    fn wrap(&self) -> Result<Wrap, Failure> {
+    fn encrypt(&self, builder: ClusterClientBuilder) -> Result<(Wrap, ClusterClientBuilder), Failure> {
         use headwater::client::ClientTls;
         if !self.uses_tls() {
-            return Ok(Box::new(|_, socket| Ok(Box::new(socket))));
+            return Ok((Box::new(|_, socket| Ok(Box::new(socket))), builder.insecure()));
         }
-        let tls = ClientTls::load(&self.tls_config())?;
-        Ok(Box::new(move |host, socket| tls.wrap(host, socket)))
-    }
-
-    #[cfg(feature = "tls")]
-    fn tls_config(&self) -> headwater::connect::TlsConfig {
         let mut config = headwater::connect::TlsConfig::new();
         if let Some(authorities) = &self.tls_ca {
             config = config.ca_file(authorities);
@@ -124,15 +114,17 @@ impl SecurityOptions {
         if let (Some(certificate), Some(key)) = (&self.tls_cert, &self.tls_key) {
             config = config.client_certificate(certificate, key);
         }
-        config
+        let tls = ClientTls::load(&config)?;
+        let builder = builder.tls(tls.clone());
+        Ok((Box::new(move |host, socket| tls.wrap(host, socket)), builder))
     }
 
     #[cfg(not(feature = "tls"))]
-    fn wrap(&self) -> Result<Wrap, Failure> {
+    fn encrypt(&self, builder: ClusterClientBuilder) -> Result<(Wrap, ClusterClientBuilder), Failure> {
         if self.uses_tls() {
             return Err(Failure::usage(crate::exit::NO_TLS));
         }
-        Ok(Box::new(|_, socket| Ok(Box::new(socket))))
+        Ok((Box::new(|_, socket| Ok(Box::new(socket))), builder.insecure()))
     }
 
     fn login(&self) -> Result<Option<Login>, Failure> {

@@ -11,9 +11,9 @@ use headwater::{
     QuotaEntity, Record, RecordMetadata, Start, TopicConfig, TopicName, TopicPartition, User,
 };
 
-use crate::backend::reader::{ConsumerReader, of_partitions};
+use crate::backend::reader::{ConsumerReader, of_partitions, print_alert};
 use crate::backend::{Backend, PartialSend, ReadBackend, Reader, Settings, invalid_replicas};
-use crate::exit::{Exit, Failure, escape_control_chars, print_stderr};
+use crate::exit::{Exit, Failure, print_stderr};
 
 /// The timeout for closing the broker. Acknowledged records are safe even if it expires.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(30);
@@ -43,10 +43,6 @@ impl Drop for Warnings {
             }
         }
     }
-}
-
-pub(crate) fn print_alert(alert: &Alert) {
-    print_stderr(format_args!("alert {}", escape_control_chars(&alert.to_string())));
 }
 
 impl Embedded {
@@ -114,7 +110,7 @@ impl ReadBackend for Embedded {
 
     fn reader(&mut self, from: Positions) -> Result<Box<dyn Reader + '_>, Failure> {
         let builder = of_partitions(&self.broker, &from).isolation_level(self.isolation_level);
-        ConsumerReader::open(&self.broker, builder, from, Failure::from)
+        Ok(ConsumerReader::open(builder.build()?, from, None)?)
     }
 
     fn close(self: Box<Self>) -> Result<(), Failure> {
@@ -211,12 +207,7 @@ impl Backend for Embedded {
             }
         }
         let member = self.broker.consumer(group, start).topics(topics.iter().map(TopicName::as_str));
-        ConsumerReader::open(
-            &self.broker,
-            member.isolation_level(self.isolation_level),
-            Positions::new(),
-            Failure::from,
-        )
+        Ok(ConsumerReader::open(member.isolation_level(self.isolation_level).build()?, Positions::new(), None)?)
     }
 
     fn groups(&mut self) -> Result<Vec<GroupSummary>, Failure> {

@@ -10,7 +10,7 @@ use headwater::{
     TopicConfig, TopicName, TopicPartition,
 };
 
-use crate::backend::embedded::print_alert;
+use crate::backend::reader::print_alert;
 use crate::backend::{ReadBackend, Reader, RecordCallback};
 use crate::exit::{Exit, Failure};
 

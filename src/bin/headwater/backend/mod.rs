@@ -1,10 +1,10 @@
 //! The interface that lets a command work on either a data directory (`--dir`) or a running broker (`--broker`).
 
 pub(crate) mod connection;
-mod reader;
+mod retry;
+pub(crate) mod reader;
 pub(crate) mod embedded;
 mod follower;
-mod retry;
 pub(crate) mod remote;
 pub(crate) mod target;
 
@@ -215,6 +215,8 @@ fn invalid_replicas(replicas: i16) -> Failure {
 
 /// A source of records, which are in offset order within each partition. Dropping it leaves its consumer group.
 pub(crate) trait Reader {
+    /// Makes the reader fail instead of going back if a log loses records that it has returned.
+    fn set_bounded(&mut self) {}
     /// Calls `see` on each newly fetched record. Blocks for up to `wait` if none are available.
     fn poll(&mut self, wait: Duration, see: &mut RecordCallback<'_>) -> Result<(), Failure>;
     /// Returns the next offset to read in each partition that is assigned to this reader.

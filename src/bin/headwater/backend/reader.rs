@@ -1,52 +1,114 @@
 //! Reads records with the library's consumer, from a directory or a running broker, alone or in a consumer group.
 
-use std::time::Duration;
+use std::collections::BTreeSet;
+use std::time::{Duration, Instant};
 
 use headwater::client::Positions;
-use headwater::{Broker, Consumer, ConsumerBuilder, Error, Event, Start, Visibility};
+use headwater::{Alert, Broker, Consumer, ConsumerBuilder, Error, Event, Start, TopicPartition, Visibility, memory};
 
+use crate::backend::retry::RETRY_TIMEOUT;
 use crate::backend::{Reader, RecordCallback};
-use crate::exit::{Failure, print_stderr};
+use crate::exit::{Exit, Failure, escape_control_chars, print_stderr};
 
 /// How long a member that has joined again waits for the partitions that it had.
 const REJOIN_WAIT: Duration = Duration::from_secs(1);
+/// The time between two calls of the consumer from which the output counts as having blocked.
+const BLOCKED_FROM: Duration = Duration::from_secs(1);
 
 /// A [`Reader`] backed by a [`Consumer`].
 pub(crate) struct ConsumerReader {
     consumer: Consumer,
-    broker: Broker,
-    /// The start offsets of the partitions that have not been assigned yet. A group's committed offset takes precedence.
+    /// The start offsets of the partitions that have no position yet. A group's committed offset takes precedence.
     starts: Positions,
-    to_failure: fn(Error) -> Failure,
+    /// The first position in each partition.
+    started: Positions,
+    /// The alerts of a remote broker's handle, or `None` for a directory.
+    alerts: Option<memory::Consumer<Alert>>,
+    is_bounded: bool,
+    last_poll: Instant,
+    /// The time until which a timeout may stem from an outage that ended while the output blocked.
+    retries_until: Instant,
 }
 
-/// Returns a builder for a consumer without a group that reads only the partitions in `from`.
+/// Returns a builder for a consumer without a group.
+pub(crate) fn without_group(broker: &Broker) -> ConsumerBuilder {
+    // A reader that stays at the end has the leader epoch there, which a seek to that offset would not give it. The CLI stores
+    // no positions, so asking for them need not wait for an fsync.
+    broker.reader(Start::Latest).visibility(Visibility::APPENDED)
+}
+
+/// Returns a builder for a consumer of only the partitions in `from`.
 pub(crate) fn of_partitions(broker: &Broker, from: &Positions) -> ConsumerBuilder {
-    // The CLI stores no positions, so asking for them need not wait for an fsync.
-    let builder = broker.reader(Start::Earliest).visibility(Visibility::APPENDED);
-    from.keys().fold(builder, |builder, place| builder.assign(place.topic.as_str(), [place.partition]))
+    from.keys().fold(without_group(broker), |builder, place| builder.assign(place.topic.as_str(), [place.partition]))
+}
+
+pub(crate) fn print_alert(alert: &Alert) {
+    print_stderr(format_args!("alert {}", escape_control_chars(&alert.to_string())));
 }
 
 impl ConsumerReader {
     pub(crate) fn open(
-        broker: &Broker,
-        builder: ConsumerBuilder,
-        starts: Positions,
-        to_failure: fn(Error) -> Failure,
-    ) -> Result<Box<dyn Reader>, Failure> {
+        consumer: Consumer,
+        mut starts: Positions,
+        alerts: Option<memory::Consumer<Alert>>,
+    ) -> Result<Box<dyn Reader>, Error> {
+        if consumer.group().is_none() {
+            // A partition without a start has just been added.
+            consumer.assignment().into_iter().for_each(|place| _ = starts.entry(place).or_insert(0));
+        }
+        let (started, now) = (Positions::new(), Instant::now());
         let mut reader =
-            Self { consumer: builder.build().map_err(to_failure)?, broker: broker.clone(), starts, to_failure };
-        reader.seek_to_starts().map_err(to_failure)?;
+            Self { consumer, starts, started, alerts, is_bounded: false, last_poll: now, retries_until: now };
+        reader.seek_to_starts()?;
         Ok(Box::new(reader))
     }
 
     fn seek_to_starts(&mut self) -> Result<(), Error> {
-        for (place, _) in self.consumer.positions() {
-            if let Some(start) = self.starts.remove(&place).filter(|_| self.consumer.committed(&place).is_none()) {
+        for (place, position) in self.consumer.positions() {
+            let start =
+                self.starts.remove(&place).filter(|_| self.consumer.committed(&place).is_none()).unwrap_or(position);
+            if start != position {
                 self.consumer.seek(&place, start)?;
+            }
+            self.started.entry(place).or_insert(start);
+        }
+        Ok(())
+    }
+
+    fn failure(&self, error: Error) -> Failure {
+        if self.alerts.is_some() { Failure::remote(error) } else { error.into() }
+    }
+
+    fn note_blocked_output(&mut self) {
+        if self.last_poll.elapsed() >= BLOCKED_FROM {
+            // A request that starts now times out after this.
+            self.retries_until = Instant::now() + RETRY_TIMEOUT / 2;
+        }
+    }
+
+    /// Prints the alerts. Fails if a bounded read has lost records that it has returned, because its end may never come.
+    fn report_alerts(&mut self) -> Result<(), Failure> {
+        while let Some(Ok(Some(alert))) = self.alerts.as_mut().map(memory::Consumer::try_recv) {
+            match &alert {
+                Alert::LogDiverged { partition, offsets, .. }
+                    if self.is_bounded && self.started.get(partition) != Some(&offsets.end) =>
+                {
+                    let message = format!(
+                        "{partition} lost the records {offsets:?} while it was being read; run the command again"
+                    );
+                    return Err(Failure::new(Exit::Failed, "offset_out_of_range", message));
+                }
+                alert => print_alert(alert),
             }
         }
         Ok(())
+    }
+
+    /// Fails if one of the partitions was `lost` with its topic. The consumer would go on, and the output would look complete.
+    fn check_topics(&self, lost: &[TopicPartition]) -> Result<(), Error> {
+        let topics = BTreeSet::from_iter(self.consumer.subscription());
+        let deleted = lost.iter().find(|place| !topics.contains(&place.topic));
+        deleted.map_or(Ok(()), |place| Err(Error::TopicDeleted { topic: place.topic.to_string() }))
     }
 
     /// Commits `done` in the partitions that the member owns.
@@ -62,6 +124,7 @@ impl ConsumerReader {
         let before = Vec::from_iter(done.keys().map(|place| consumer.committed(place)));
         match consumer.commit_offsets(done.clone()) {
             Err(Error::Evicted { may_rejoin: true, .. }) => self.rejoin()?,
+            Err(Error::Timeout { .. }) if Instant::now() < self.retries_until => self.rejoin()?,
             Err(Error::Revoked { .. }) => {}
             committed => return committed,
         }
@@ -91,51 +154,59 @@ impl ConsumerReader {
     fn rejoin(&mut self) -> Result<(), Error> {
         loop {
             let positions = self.consumer.positions();
-            let has_read = match self.consumer.poll_event(REJOIN_WAIT)? {
-                None | Some(Event::Assigned(_)) => false,
-                Some(Event::Records(_)) => true,
-                Some(_) => continue,
-            };
-            return match has_read {
-                true => positions.iter().try_for_each(|(place, offset)| self.consumer.seek(place, *offset)),
-                false => self.seek_to_starts(),
-            };
+            let (mut lost, mut has_read) = (Vec::new(), None);
+            match self.consumer.poll_event(REJOIN_WAIT) {
+                Ok(None | Some(Event::Assigned(_))) => has_read = Some(false),
+                Ok(Some(Event::Records(_))) => has_read = Some(true),
+                Ok(Some(Event::Lost(partitions))) => lost = partitions,
+                Err(Error::Timeout { .. }) if Instant::now() < self.retries_until => {}
+                other => drop(other?),
+            }
+            match has_read {
+                Some(true) => {
+                    return positions.iter().try_for_each(|(place, offset)| self.consumer.seek(place, *offset));
+                }
+                Some(false) => return self.seek_to_starts(),
+                None => self.check_topics(&lost)?,
+            }
         }
     }
 }
 
 impl Reader for ConsumerReader {
+    fn set_bounded(&mut self) {
+        self.is_bounded = true;
+    }
+
     fn poll(&mut self, wait: Duration, see: &mut RecordCallback<'_>) -> Result<(), Failure> {
+        self.note_blocked_output();
         loop {
-            match self.consumer.poll_event(wait).map_err(self.to_failure)? {
-                None => return Ok(()),
-                Some(Event::Records(batch)) => {
+            let lost = match self.consumer.poll_event(wait).inspect(|_| self.last_poll = Instant::now()) {
+                Ok(None) => return Ok(()),
+                Ok(Some(Event::Records(batch))) => {
                     return batch.iter().try_for_each(|record| see(record.topic(), record.partition(), *record));
                 }
-                // The consumer would go on without a deleted topic, and the output would look complete.
-                Some(Event::Lost(lost)) => {
-                    for places in lost.chunk_by(|one, next| one.topic == next.topic) {
-                        if let Err(error @ Error::UnknownTopic { .. }) =
-                            self.broker.topic(places[0].topic.as_str()).open()
-                        {
-                            return Err(error.into());
-                        }
-                    }
-                }
-                Some(_) => {}
-            }
-            self.seek_to_starts().map_err(self.to_failure)?;
+                Ok(Some(Event::Lost(partitions))) => Ok(partitions),
+                Err(Error::Timeout { .. }) if Instant::now() < self.retries_until => Ok(Vec::new()),
+                other => other.map(|_| Vec::new()),
+            };
+            let handled = lost.and_then(|lost| self.check_topics(&lost)).and_then(|()| self.seek_to_starts());
+            handled.map_err(|error| self.failure(error))?;
+            self.report_alerts()?;
         }
     }
 
     fn positions(&self) -> Positions {
         // A partition whose leader has not responded yet is still to be read.
-        let mut positions = if self.consumer.group().is_none() { self.starts.clone() } else { Positions::new() };
+        let unread = self.consumer.assignment().into_iter().map(|place| (place, 0));
+        let mut positions = Positions::from_iter(unread);
         positions.extend(self.consumer.positions());
         positions
     }
 
     fn commit(&mut self, done: &Positions) -> Result<(), Failure> {
-        self.commit_or_rejoin(done).map_err(self.to_failure)
+        self.note_blocked_output();
+        self.commit_or_rejoin(done).map_err(|error| self.failure(error))?;
+        self.report_alerts()
     }
 }

@@ -16,9 +16,8 @@ use headwater::{
     PartitionId, Quota, QuotaEntity, Record, RecordMetadata, Start, TopicConfig, TopicName, TopicPartition, User,
 };
 
-use crate::backend::embedded::Warnings;
-use crate::backend::reader::{ConsumerReader, of_partitions};
-use crate::backend::retry::{retrying, retrying_change};
+use crate::backend::reader::{ConsumerReader, of_partitions, without_group};
+use crate::backend::retry::{RETRY_TIMEOUT, retrying, retrying_change};
 use crate::backend::{Backend, PartialSend, ReadBackend, Reader, Settings, invalid_replicas};
 use crate::exit::Failure;
 
@@ -32,7 +31,7 @@ pub(crate) struct Remote {
     client: Client,
     builder: ClusterClientBuilder,
     /// The handle through which records are read, from the first reader on.
-    broker: Option<(Broker, Warnings)>,
+    broker: Option<Broker>,
     isolation_level: IsolationLevel,
 }
 
@@ -46,15 +45,15 @@ impl Remote {
         starts: Positions,
         consumer: impl FnOnce(&Broker, &Positions) -> ConsumerBuilder,
     ) -> Result<Box<dyn Reader>, Failure> {
-        let (broker, _) = match &mut self.broker {
+        let broker = match &mut self.broker {
             Some(open) => open,
             closed => {
-                let broker = self.builder.clone().open().map_err(Failure::remote)?;
-                closed.insert((broker.clone(), Warnings(broker.alerts()?)))
+                closed.insert(self.builder.clone().request_timeout(RETRY_TIMEOUT).open().map_err(Failure::remote)?)
             }
         };
         let builder = consumer(broker, &starts).max_poll_records(POLL_SIZE.0).max_poll_bytes(POLL_SIZE.1);
-        ConsumerReader::open(broker, builder.isolation_level(self.isolation_level), starts, Failure::remote)
+        let (alerts, built) = (broker.alerts()?, builder.isolation_level(self.isolation_level).build());
+        built.and_then(|consumer| ConsumerReader::open(consumer, starts, Some(alerts))).map_err(Failure::remote)
     }
 
     /// Explains a failed send. A broker has one error code for a missing topic and a missing partition.
@@ -144,7 +143,7 @@ impl ReadBackend for Remote {
 
     fn topic_reader(&mut self, from: Positions) -> Result<Box<dyn Reader + '_>, Failure> {
         let topics = BTreeSet::from_iter(from.keys().map(|place| place.topic.to_string()));
-        self.open_reader(from, |broker, _| broker.reader(Start::Earliest).topics(topics))
+        self.open_reader(from, |broker, _| without_group(broker).topics(topics))
     }
 
     fn close(self: Box<Self>) -> Result<(), Failure> {

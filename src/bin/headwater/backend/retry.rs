@@ -10,7 +10,7 @@ use crate::exit::Failure;
 use crate::signal;
 
 /// The time for which retriable errors are retried before the command fails.
-const RETRY_TIMEOUT: Duration = Duration::from_secs(30);
+pub(crate) const RETRY_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// A series of retriable errors.
 pub(crate) struct Retry(client::Retry);

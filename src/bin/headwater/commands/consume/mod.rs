@@ -446,7 +446,10 @@ pub(crate) struct BoundedReader<'a> {
 }
 
 impl<'a> BoundedReader<'a> {
-    pub(crate) fn new(reader: Box<dyn Reader + 'a>, ends: Option<Positions>, limit: Option<u64>) -> Self {
+    pub(crate) fn new(mut reader: Box<dyn Reader + 'a>, ends: Option<Positions>, limit: Option<u64>) -> Self {
+        if ends.is_some() {
+            reader.set_bounded();
+        }
         Self {
             reader,
             ends,
