@@ -72,8 +72,8 @@ pub(super) fn from_kafka(
         return Err(ClientError::refused(error_code::LEADER_NOT_AVAILABLE, reason, client.address_of(None).into()));
     }
     let mut listing = Listing::default();
-    for topic in &response.topics {
-        let is_wanted = |name: &TopicName| names.is_some() || !topic.is_internal && !name.is_internal();
+    for topic in response.topics.iter().filter(|topic| !topic.is_internal) {
+        let is_wanted = |name: &TopicName| names.is_some() || !name.is_internal();
         let Some(name) = TopicName::new(topic.name.as_deref().unwrap_or_default()).ok().filter(is_wanted) else {
             continue;
         };

@@ -455,7 +455,7 @@ impl Registry {
     /// [`Error::InvalidName`], [`Error::UnknownTopic`] if auto-creation is disabled, and the errors of
     /// [`topic_for`](Self::topic_for).
     pub(crate) fn topic_on_demand(&self, caller: &Caller, name: &str) -> Result<Topic> {
-        // Kafka lets clients read its internal topics, such as `__consumer_offsets`.
+        // A name that Headwater reserves, such as `__users`, can be an ordinary topic there.
         let name = if self.is_of_other_broker() { TopicName::new(name) } else { TopicName::new_for_users(name) }?;
         self.refresh_unless_open(&name)?;
         match &self.policy.on_demand {

@@ -245,7 +245,7 @@ impl Accumulator {
         let mut flushed = Ok(());
         for ((id, mut some), synced) in unflushed.into_iter().zip(synced) {
             let (is_appended, is_synced) = (some.in_flight.is_empty(), synced.is_ok());
-            let way_out = "records in flight may still be appended; flush again";
+            let way_out = "records in flight may still be appended; flush again, or give a close more time";
             let late = || (!is_appended).then_some(Error::Timeout { what: "the flush", after: timeout, way_out });
             flushed = flushed.and(synced).and(some.first_error.take().or_else(late).map_or(Ok(()), Err));
             if !is_appended || !is_synced {

@@ -243,7 +243,7 @@ pub(crate) fn acls(options: &WithTarget<Command>, output: &mut Output) -> Result
             if is_first && !output.is_json() {
                 print_stderr(
                     "the broker now has ACLs: operations that none of them allows are denied, except for super users \
-                     and with --allow-if-no-acl-found",
+                     and with --allow-if-no-acl-found (on Kafka: allow.everyone.if.no.acl.found)",
                 );
             }
             store.close()
