@@ -4,7 +4,7 @@
 //! which has no effect on the queue. So only a take that is cancelled within its round trip can leave jobs behind. The
 //! next take gets those, or they are released.
 
-use std::sync::Arc;
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use crate::alert::Alert;
@@ -30,8 +30,8 @@ pub(crate) struct RemoteQueue {
     pub(in crate::queue) settings: Settings,
     pub(in crate::queue) context: Arc<BrokerContext>,
     link: Arc<dyn QueueLink>,
-    /// The latest watch, which all waiting takes share.
-    watch: Mutex<Option<Arc<Pending>>>,
+    /// The latest watch, which all waiting takes share. It is weak, so that the link can tell when none waits any more.
+    watch: Mutex<Weak<Pending>>,
     /// The takes whose callers have gone. No other lock is taken while this one is held, except that of a `Pending`.
     abandoned: Mutex<Vec<StartedTake>>,
     /// The last metrics that the broker has sent.
@@ -152,10 +152,11 @@ impl RemoteQueue {
     /// Returns a watch that is not complete yet, or has only just completed.
     fn watch(&self) -> Arc<Pending> {
         let mut latest = self.watch.lock();
-        if let Some(watch) = latest.as_ref().filter(|watch| !watch.is_complete()) {
-            return Arc::clone(watch);
+        if let Some(watch) = latest.upgrade().filter(|watch| !watch.is_complete()) {
+            return watch;
         }
-        let watch = Arc::clone(latest.insert(Pending::new()));
+        let watch = Pending::new();
+        *latest = Arc::downgrade(&watch);
         drop(latest);
         self.link.submit(vec![(Call::Watch, Arc::clone(&watch))]);
         watch

@@ -113,6 +113,10 @@ impl ShareMember {
         client.with_link(None, |link| Ok(link.version::<ShareFetchRequest<'_>>(2).is_ok()))
     }
 
+    pub(crate) fn has_partitions(&self) -> bool {
+        !self.assignment.is_empty()
+    }
+
     pub(crate) fn next_heartbeat(&self) -> Deadline {
         self.next_heartbeat
     }
@@ -355,13 +359,15 @@ impl ShareMember {
         ShareAcknowledgeRequest { group_id, member_id, share_session_epoch, ..Default::default() }
     }
 
-    /// Closes the share sessions, which releases their records, and leaves the group. After a failure, both time out.
+    /// Closes the share sessions, which releases their records, and leaves the group. After a failure, both time out. The
+    /// next heartbeat joins again.
     pub(crate) fn leave(&mut self, client: &mut Client) {
         for node in std::mem::take(&mut self.sessions).into_keys() {
             let _ = client.request(Some(node), &self.acknowledge_request(FINAL_EPOCH), 2);
         }
         self.epoch = FINAL_EPOCH;
         let _ = self.send_heartbeat(client);
+        (self.epoch, self.assignment, self.next_heartbeat) = (0, SortedSet::new(), Deadline::after(Duration::ZERO));
     }
 }
 

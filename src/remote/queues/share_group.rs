@@ -32,6 +32,10 @@ use crate::wire::protocol::error_code;
 
 /// How long a fetch waits for jobs. A member's requests go one by one, so an ack can wait this long too.
 const FETCH_WAIT: Duration = Duration::from_millis(50);
+/// The time without takes or held jobs after which a member leaves. Kafka may assign its partitions to no other member.
+const IDLE_MAX: Duration = Duration::from_secs(5);
+/// How long the takes of a new member wait for its partitions, so that the queue does not look empty.
+const ASSIGNMENT_WAIT: Duration = Duration::from_secs(3);
 
 pub(super) struct ShareLink(Arc<Mailbox>);
 
@@ -64,6 +68,10 @@ struct Consumer {
     takes: VecDeque<(usize, Deadline, Arc<Pending>)>,
     watches: Vec<Arc<Pending>>,
     is_failing: bool,
+    /// The time at which the member leaves if it stays idle, or `None` if it has left.
+    leaves_at: Option<Deadline>,
+    /// The time until which takes wait for a first partition.
+    assignment_due: Deadline,
 }
 
 fn unsupported(what: &str) -> Error {
@@ -133,6 +141,8 @@ impl ShareLink {
             takes: VecDeque::new(),
             watches: Vec::new(),
             is_failing: false,
+            leaves_at: Some(Deadline::after(IDLE_MAX)),
+            assignment_due: Deadline::after(ASSIGNMENT_WAIT),
         };
         let mailbox = Arc::new(Mailbox { state: Mutex::default(), changed: Notify::new() });
         let link = Self(Arc::clone(&mailbox));
@@ -178,10 +188,14 @@ impl Consumer {
             if is_closing {
                 break;
             }
+            let Some(leaves_at) = self.leave_if_idle() else {
+                wake_at = Deadline::never();
+                continue;
+            };
             wake_at = match self.member.heartbeat(&mut self.client).and_then(|()| self.serve_takes()) {
                 Ok(wake_at) => {
                     self.is_failing = false;
-                    wake_at
+                    wake_at.earlier(leaves_at)
                 }
                 Err(error) => {
                     self.fail_takes(&error);
@@ -190,9 +204,26 @@ impl Consumer {
             };
         }
         self.takes.iter().map(|take| &take.2).chain(&self.watches).for_each(|pending| pending.complete(Err(CLOSED)));
-        self.member.leave(&mut self.client);
+        if self.leaves_at.is_some() {
+            self.member.leave(&mut self.client);
+        }
         mailbox.state.lock().has_left = true;
         mailbox.changed.notify_all();
+    }
+
+    /// Leaves the group if the handle has been idle for a while. Otherwise, returns the time at which that may be so.
+    fn leave_if_idle(&mut self) -> Option<Deadline> {
+        // A fetch for a watch that nobody waits for would lock a job, and use up one of its deliveries.
+        self.watches = self.watches.drain(..).filter_map(|watch| Arc::try_unwrap(watch).err()).collect();
+        let holds_jobs = self.held.values().any(|(_, expires)| expires.left().is_some());
+        if holds_jobs || !self.takes.is_empty() || !self.watches.is_empty() {
+            if self.leaves_at.replace(Deadline::after(IDLE_MAX)).is_none() {
+                self.assignment_due = Deadline::after(ASSIGNMENT_WAIT);
+            }
+        } else if self.leaves_at.take_if(|at| at.left().is_none()).is_some() {
+            self.member.leave(&mut self.client);
+        }
+        self.leaves_at
     }
 
     /// Answers the settlements among `calls`, and notes the takes and watches.
@@ -259,6 +290,9 @@ impl Consumer {
     /// Answers the takes, and fetches for the watches. Returns the time at which to be called again.
     fn serve_takes(&mut self) -> Result<Deadline, ClientError> {
         self.fetched.retain(|it| it.expires.left().is_some() && self.member.has_session_of(&it.lock));
+        if !self.member.has_partitions() && self.assignment_due.left().is_some() {
+            return Ok(self.member.next_heartbeat());
+        }
         let mut is_assigned = true;
         while let Some(&(max, ..)) = self.takes.front() {
             if self.fetched.is_empty() {

@@ -395,3 +395,21 @@ fn queue_on_another_kind_of_broker_is_a_share_group() -> Result<()> {
     assert_eq!(server.queue("mailers").topic("jobs").build()?.metrics().unfinished(), 0);
     Ok(())
 }
+
+/// Kafka divides the partitions among the members of a share group, whether or not they fetch.
+#[test]
+fn idle_handle_leaves_its_share_group_and_locks_no_job() -> Result<()> {
+    let server = Broker::in_memory()?;
+    send(&server, "first")?;
+    let listener = server.listen("127.0.0.1:0")?;
+    let proxy = Proxy::start(listener.addr())?;
+    proxy.set(|state| state.hides_native_api = true);
+    let client = connect(proxy.address)?;
+    let queue = client.queue("mailers").topic("jobs").build()?;
+    take(&queue)?.ack()?;
+    assert!(queue.take(Duration::from_millis(200))?.is_none());
+    wait_until("the member to leave", || client.group("mailers").describe().is_ok_and(|it| it.members.is_empty()));
+    send(&server, "second")?;
+    assert_eq!(queue.take(Duration::ZERO)?.map(|job| (job.offset(), job.delivery_count())), Some((1, 1)));
+    Ok(())
+}
