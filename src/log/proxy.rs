@@ -8,6 +8,7 @@ use std::collections::VecDeque;
 use std::fmt;
 use std::ops::Range;
 use std::sync::Arc;
+use std::time::Duration;
 
 use crate::batch::{BatchError, BatchView, Compression};
 use crate::common::config::Start;
@@ -17,10 +18,14 @@ use crate::log::epoch_history::{Divergence, EpochHistory};
 use crate::log::prefetch_budget::{Demand, PrefetchBudget};
 use crate::platform::sync::plain::Mutex;
 use crate::platform::sync::{AtomicBool, AtomicU64, Ordering};
+use crate::platform::time::Deadline;
 use crate::ring::Notify;
 
 /// The default number of bytes prefetched per partition for a reader.
 pub(crate) const READ_AHEAD_DEFAULT: u32 = 1 << 20;
+/// The time without a response of the leader after which a consumer's log end is looked up, and after which it is unknown.
+const LOOKUP_AFTER: Duration = Duration::from_secs(3);
+const UNKNOWN_AFTER: Duration = Duration::from_secs(15);
 
 /// The interface for reading a log from the nodes that store it.
 pub(crate) trait RemoteFetcher: Send + Sync + fmt::Debug {
@@ -71,6 +76,10 @@ pub(crate) struct ProxyLog {
     version: Mutex<u64>,
     /// Whether the last attempt to fetch has reached no replica, so that `end` may be outdated.
     is_unreachable: AtomicBool,
+    /// [`UNKNOWN_AFTER`] from the leader's last response. No other lock is taken while this one is held.
+    known_until: Mutex<Option<Deadline>>,
+    /// Each consumer of the partition holds a clone.
+    pub(crate) consumers: Arc<()>,
     /// Wakes readers when batches or an error have arrived.
     data_arrived: Arc<Notify>,
 }
@@ -85,6 +94,8 @@ impl ProxyLog {
             start: AtomicU64::new(0),
             end: AtomicU64::new(0),
             is_unreachable: AtomicBool::new(false),
+            known_until: Mutex::new(None),
+            consumers: Arc::new(()),
             data_arrived: news,
         }
     }
@@ -101,10 +112,17 @@ impl ProxyLog {
         self.end.load(Ordering::Relaxed)
     }
 
-    /// Returns whether the last attempt to fetch has reached no replica.
-    pub(crate) fn is_unreachable(&self) -> bool {
+    /// Returns whether the partition has a consumer, and no fetch has reported the log end lately.
+    pub(crate) fn needs_lookup(&self) -> bool {
+        let is_due = |until: Deadline| until.left() < Some(UNKNOWN_AFTER - LOOKUP_AFTER);
+        Arc::strong_count(&self.consumers) > 1 && self.known_until.lock().is_some_and(is_due)
+    }
+
+    /// Returns whether the last attempt to fetch has reached no replica, or the leader has not responded for a while.
+    pub(crate) fn is_end_unknown(&self) -> bool {
         // Relaxed: the flag publishes no local data.
         self.is_unreachable.load(Ordering::Relaxed)
+            || self.known_until.lock().is_some_and(|until| until.left().is_none())
     }
 
     fn set_unreachable(&self, is_unreachable: bool) {
@@ -141,8 +159,9 @@ impl ProxyLog {
             // Relaxed: the offset publishes no local data.
             self.end.store(new.end, Ordering::Relaxed);
         }
-        // No fetch may follow that would clear the flag, as when a reader has gone back to the very end of a restored log.
         if seen.is_some() {
+            *self.known_until.lock() = Some(Deadline::after(UNKNOWN_AFTER));
+            // No fetch may follow that would clear the flag, as when a reader has gone back to the very end of a restored log.
             self.set_unreachable(false);
         }
     }

@@ -20,6 +20,7 @@ pub(crate) mod topics;
 mod leaders;
 mod topic_changes;
 mod offsets;
+mod log_ends;
 mod batch;
 mod partition_queue;
 mod produce;

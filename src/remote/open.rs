@@ -6,7 +6,7 @@ use super::connector::Connector;
 use super::queues;
 use super::replication::{RemoteBroker, RemoteShutdown};
 use super::topics::TopicMirror;
-use super::{access, groups};
+use super::{access, groups, log_ends};
 use crate::broker::Broker;
 use crate::broker::extensions::BrokerService;
 use crate::common::error::Result;
@@ -30,6 +30,8 @@ pub(crate) fn open(connector: Connector) -> Result<Broker> {
     // The sender comes last, because the other parts may still send while they stop.
     parts.push(Arc::new(RemoteShutdown { remote, context: Arc::clone(broker.registry().context()) }));
     super::spawn("headwater-topics", move || mirror.follow())?;
+    let registry = Arc::downgrade(broker.registry());
+    super::spawn("headwater-lookup", move || log_ends::follow(&connector, &registry))?;
     broker.attach_connection(connection);
     Ok(broker)
 }

@@ -103,6 +103,11 @@ impl OffsetLookups {
         self.entries.lock().retain(|place, _| is_wanted(place));
     }
 
+    /// Forgets the results, so that their partitions can be looked up again.
+    pub(crate) fn forget_ended(&self) {
+        self.entries.lock().retain(|_, entry| matches!(entry.state, State::Running));
+    }
+
     pub(crate) fn has_result(&self) -> bool {
         self.entries.lock().values().any(|entry| matches!(entry.state, State::Ended(_)))
     }

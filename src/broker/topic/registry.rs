@@ -200,6 +200,10 @@ impl Registry {
         self.topics.lock().open.keys().cloned().collect()
     }
 
+    pub(crate) fn open_topics(&self) -> Vec<Topic> {
+        self.topics.lock().open.values().cloned().collect()
+    }
+
     /// Opens or creates a topic.
     pub(crate) fn topic(&self, name: &TopicName, want: OpenMode, config: &TopicConfig) -> Result<Topic> {
         let mut topics = self.topics.lock();
@@ -410,8 +414,7 @@ impl Registry {
     /// # Errors
     /// [`Error::Closed`] and the errors of [`Topic::alter_from`].
     pub(crate) fn mirror(&self, listed: SortedMap<TopicName, Entry>) -> Result<()> {
-        let open: Vec<Topic> = self.topics.lock().open.values().cloned().collect();
-        for topic in open {
+        for topic in self.open_topics() {
             let (before, entry) = (topic.config(), listed.get(topic.name()));
             if let Some(entry) = entry.filter(|entry| entry.id == topic.id() && entry.config != before) {
                 topic.alter_from(&before, Arc::clone(&entry.config))?;

@@ -16,7 +16,7 @@ use crate::common::config::{Start, Visibility};
 use crate::common::error::{Corruption, Error, Result};
 use crate::common::record::RecordView;
 use crate::common::sorted::{SortedMap, SortedSet};
-use crate::common::types::{Offset, PartitionId, TopicId, TopicIdPartition, TopicPartition};
+use crate::common::types::{Offset, PartitionId, Timestamp, TopicId, TopicIdPartition, TopicPartition};
 use crate::log::epoch_history::EpochHistory;
 use crate::log::isolation::IsolationLevel;
 use crate::log::isolation::TransactionCoordinator;
@@ -26,7 +26,8 @@ use crate::log::prefetch_budget::Demand;
 use crate::log::proxy::ReadContext;
 use crate::log::sync_many::sync_all;
 use crate::log::{Cursor, Fetched, skipped};
-use crate::ring::Notify;
+use crate::platform::time::Deadline;
+use crate::ring::{Notify, wait_any};
 
 /// One consumer's assigned partitions, and the result of its last fetch.
 pub(crate) struct Fetcher {
@@ -67,6 +68,8 @@ struct Assigned {
     /// For a group member, the lost offsets at the start of the log. A position inside this range is out of range. The
     /// first offset is not: a reader there skips the loss and reports it.
     lost_start: Range<Offset>,
+    /// Makes a remote broker keep the log end current.
+    _interest: Option<Arc<()>>,
 }
 
 /// Consecutive records of one partition in the last fetch.
@@ -189,7 +192,8 @@ impl Fetcher {
         let (topic, meter) = (topic.clone(), topic.meter(QuotaType::Fetch));
         self.indexes.entry(partition.name().clone()).or_insert(self.assigned.len());
         let (keeps_map, is_paused, lost_start) = (false, false, 0..0);
-        self.assigned.push(Assigned { topic, meter, partition, reader, keeps_map, is_paused, lost_start });
+        let _interest = partition.log().remote().map(|remote| Arc::clone(&remote.consumers));
+        self.assigned.push(Assigned { topic, meter, partition, reader, keeps_map, is_paused, lost_start, _interest });
         Ok(())
     }
 
@@ -550,12 +554,32 @@ impl Fetcher {
         let assigned = self.find(partition).ok_or_else(|| not_assigned(partition))?;
         let log = assigned.partition.log();
         let position = match assigned.reader.filter {
+            Some(_) if assigned.topic.context().role().is_remote() => {
+                let next = self.copy_of(partition)?.read_next_time()?;
+                return Ok(next.map(|time| assigned.topic.context().clock.since(time)));
+            }
             Some(_) if log.remote().is_none() && self.lag_of(assigned) == 0 => return Ok(None),
             Some(_) => assigned.partition.transactions().next_readable(log, assigned.reader.position(), LAG_SCAN_BYTES),
             None => assigned.partition.transactions().skip_released(assigned.reader.position()),
         };
         let next = log.time_of_next(position, log.visible_end(self.visibility))?;
         Ok(next.map(|time| assigned.topic.context().clock.since(time)))
+    }
+
+    /// Reads the next record from a remote broker, and returns its timestamp. Only reading shows which records are committed.
+    fn read_next_time(mut self) -> Result<Option<Timestamp>> {
+        loop {
+            self.fetch_at_most(1)?;
+            if let Some(run) = self.run(0) {
+                return Ok(run.records.first().map(|record| record.view(run.buffer).timestamp()));
+            }
+            if !self.expects_more() {
+                return Ok(None);
+            }
+            // The prefetching fails after the request timeout.
+            let has_news = || (self.is_ready() || !self.expects_more()).then_some(());
+            wait_any(&Vec::from_iter(self.notifiers()), Deadline::never(), has_news);
+        }
     }
 
     /// Validates `offset` for a commit. It must be in the log and must not exceed the partition's position.
@@ -624,7 +648,7 @@ impl Fetcher {
     }
 
     fn lag_of(&self, assigned: &Assigned) -> u64 {
-        let is_unknown = assigned.partition.log().remote().is_some_and(|remote| remote.is_unreachable());
+        let is_unknown = assigned.partition.log().remote().is_some_and(|remote| remote.is_end_unknown());
         self.known_lag(assigned).max(is_unknown.into())
     }
 

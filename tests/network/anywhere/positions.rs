@@ -20,6 +20,31 @@ const FIND_COORDINATOR: i16 = 10;
 anywhere! {
     read_committed_starts_at_the_last_stable_offset,
     group_may_have_any_name,
+    lag_of_a_paused_partition_follows_the_log,
+    aborted_records_have_no_unread_age,
+}
+
+fn lag_of_a_paused_partition_follows_the_log(site: &Site) -> Result<()> {
+    let mut consumer = reader(&site.broker.topic("t").create()?);
+    consumer.pause(&partition_of("t", 0))?;
+    let mut producer = site.connect().topic("t").open()?.producer()?;
+    for expected in [10, 20] {
+        producer.send_batch(&vec![Record::new("v"); 10])?;
+        wait_until("the lag", || consumer.lag() == expected);
+    }
+    Ok(())
+}
+
+fn aborted_records_have_no_unread_age(site: &Site) -> Result<()> {
+    let (topic, (ports, _listener)) = (site.broker.topic("t").create()?, site.ports()?);
+    let mut loader = TransactionalProducer::new(&ports, "loader", TEST_TIMEOUT);
+    assert_eq!((loader.add("t"), loader.send("t", 1), loader.end(false)), (0, 0, 0));
+    let consumer = topic.consumer(Start::Earliest).isolation_level(IsolationLevel::ReadCommitted).build()?;
+    let age = || consumer.oldest_unread_age(&partition_of("t", 0)).expect("an age");
+    assert_eq!(age(), None);
+    topic.producer()?.produce(Record::new("v"))?;
+    wait_until("the record's age", || age().is_some());
+    Ok(())
 }
 
 fn read_committed_starts_at_the_last_stable_offset(site: &Site) -> Result<()> {
