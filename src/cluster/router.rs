@@ -312,6 +312,10 @@ impl ReplicaFetcher for RemotePartition {
         false
     }
 
+    fn compresses(&self) -> bool {
+        false
+    }
+
     fn has_leader(&self) -> bool {
         true
     }

@@ -236,6 +236,8 @@ impl ClusterClientBuilder {
 
     /// Compresses the batches of all producers with this codec before they are sent to a listener. A batch that would not get
     /// smaller is sent as it is, and so are those of named producers and conditional sends. Default: no compression.
+    ///
+    /// The topic's `max.message.bytes` then applies to the compressed size of a record of up to 32 MiB.
     #[doc(alias = "compression.type")]
     pub fn compression(mut self, codec: TopicCompression) -> Self {
         self.compression = codec;

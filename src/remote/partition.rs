@@ -105,6 +105,10 @@ impl ReplicaFetcher for RemotePartition {
         self.sender.has_room()
     }
 
+    fn compresses(&self) -> bool {
+        self.mirror.connector.settings().compressor.is_some()
+    }
+
     fn has_leader(&self) -> bool {
         self.mirror.has_leader((self.place.topic_id, self.place.name.partition))
     }

@@ -367,6 +367,9 @@ pub(crate) trait ReplicaFetcher: RemoteFetcher {
 
     /// Returns `false` if the partition had no leader when the broker last told.
     fn has_leader(&self) -> bool;
+
+    /// Returns whether batches are compressed on their way, before the broker checks their size.
+    fn compresses(&self) -> bool;
 }
 
 /// A partition's offsets and producer state as of one applied Raft entry.

@@ -15,7 +15,7 @@ use crate::broker::partition::Partition;
 use crate::broker::partition::append::Submissions;
 use crate::broker::partition::append_request::{AppendRequest, BufferPool, Completion};
 use crate::broker::partition::pending_batch::PendingBatch;
-use crate::clients::producer::append::{batch_bytes_max, check_size, invalid, wait_for_all};
+use crate::clients::producer::append::{batch_bytes_max, check_record_size, invalid, wait_for_all};
 use crate::common::config::Acks;
 use crate::common::error::{Error, Result};
 use crate::common::record::Record;
@@ -115,7 +115,7 @@ impl Accumulator {
         record: &Record<'_>,
     ) -> Result<Collected> {
         let (size, size_max) = (encoded_len(record), batch_bytes_max(partition));
-        check_size(partition, size_max, size)?;
+        check_record_size(partition, size_max, size)?;
         let (limit, now) = (self.config.batch_bytes.min(size_max), self.config.clock.now());
         let mut filling = self.filling.lock();
         let has_no_room = match filling.open.get_mut(&id) {

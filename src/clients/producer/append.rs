@@ -34,6 +34,17 @@ pub(super) fn check_size(partition: &Partition, limit: usize, size: usize) -> Re
     if size > limit { Err(too_large(partition, limit, size)) } else { Ok(()) }
 }
 
+/// Checks a record like [`check_size`], but leaves the verdict to a remote broker that will see it compressed.
+#[inline]
+pub(super) fn check_record_size(partition: &Partition, limit: usize, size: usize) -> Result<()> {
+    /// Less than a consumer decompresses, and than a broker takes in one request.
+    const COMPRESSIBLE_MAX: usize = 32 << 20;
+    check_size(partition, limit, size).or_else(|error| {
+        let may_fit = size <= COMPRESSIBLE_MAX && partition.replicated().is_some_and(|it| it.others.compresses());
+        if may_fit { Ok(()) } else { Err(error) }
+    })
+}
+
 #[cold]
 fn too_large(partition: &Partition, limit: usize, size: usize) -> Error {
     Error::RecordTooLarge { topic: partition.name().topic.to_string(), size, limit }

@@ -26,7 +26,7 @@ use crate::broker::partition::append::Append;
 use crate::broker::topic::handle::Topic;
 use crate::broker::topic::partitions::FirstAppend;
 use crate::clients::producer::accumulator::{Accumulator, BatchingConfig, Collected};
-use crate::clients::producer::append::{batch_bytes_max, check_size, invalid, wait_for_all};
+use crate::clients::producer::append::{batch_bytes_max, check_record_size, check_size, invalid, wait_for_all};
 use crate::clients::producer::partitioner::partition_for;
 use crate::common::config::{Acks, OnThrottle};
 use crate::common::error::{Error, Result};
@@ -295,7 +295,7 @@ impl Producer {
         let id = self.choose_partition(record)?;
         self.charge_quota(std::slice::from_ref(record))?;
         let partition = self.topic.partition(id)?;
-        check_size(partition, batch_bytes_max(partition), encoded_len(record))?;
+        check_record_size(partition, batch_bytes_max(partition), encoded_len(record))?;
         partition.check_in_sync(self.collecting.acks)?;
         self.submit_buffered(id);
         self.builder.clear();
@@ -667,8 +667,8 @@ impl<'a> Batches<'a, '_> {
             for route in routes {
                 let record = &self.records[route.at];
                 let size = encoded_len(record);
-                check_size(partition, limit, size)?;
-                if builder.len() + size - HEADER_LEN > limit {
+                check_record_size(partition, limit, size)?;
+                if builder.len() + size - HEADER_LEN > limit && !builder.is_empty() {
                     break;
                 }
                 builder.push(record, self.now).map_err(invalid)?;

@@ -210,6 +210,23 @@ fn compressed_batches_are_smaller_and_read_back_equal() -> Result<()> {
     Ok(())
 }
 
+/// Kafka applies `max.message.bytes` after compression.
+#[test]
+fn record_that_fits_once_it_is_compressed_is_stored() -> Result<()> {
+    let (site, value) = (Site::single(), "x".repeat(50_000));
+    let remote =
+        Broker::connect([site.addresses[0].to_string()]).insecure().compression(TopicCompression::Gzip).open()?;
+    let mut producer = remote.topic("t").max_message_bytes(5000).create()?.producer()?;
+    producer.produce(Record::new(&value))?;
+    producer.produce_nowait(Record::new(&value))?.wait()?;
+    producer.send_batch(&[Record::new(&value), Record::new(&value)])?;
+    let mut random = crate::random::Random::new(1);
+    let noise = Vec::from_iter((0..50_000).map(|_| random.next() as u8));
+    assert_eq!(producer.produce(Record::new(&noise)).expect_err("refused").kind(), "record_too_large");
+    assert!(values(&site.server.topic("t").open()?) == vec![value; 4]);
+    Ok(())
+}
+
 /// Answers the SASL requests like a broker that accepts the bearer token `good` (RFC 7628, section 3).
 fn accept_token(key: i16, request: &[u8]) -> Option<Vec<u8>> {
     let is_good = request.windows(21).any(|bytes| bytes == b"n,,\x01auth=Bearer good\x01");
