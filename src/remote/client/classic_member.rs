@@ -99,7 +99,9 @@ impl Client {
         let answer = self.request(Some(node), &request, 3)?;
         let mut code = answer.read::<HeartbeatResponse<'_>>()?.error_code;
         // The coordinator does not watch the topics of a classic group, so the leader must notice new partitions.
-        if code == error_code::NONE && self.partition_counts(member.assigned_counts.keys())? != member.assigned_counts {
+        if code == error_code::NONE
+            && self.partition_counts(member.assigned_counts.keys(), &member.assigned_counts)? != member.assigned_counts
+        {
             code = error_code::REBALANCE_IN_PROGRESS;
         }
         ClientError::check(code, None, || format!("group {group}"))
@@ -155,7 +157,9 @@ impl Client {
             member.assigned_counts = self.counts_in_assignment(node, group, subscribed.into_iter())?;
             joined.members.clear();
         } else {
-            member.assigned_counts = self.partition_counts(subscribed.into_iter())?;
+            let mut known = settings.map(|settings| settings.partition_counts.clone()).unwrap_or_default();
+            known.extend(member.assigned_counts.clone());
+            member.assigned_counts = self.partition_counts(subscribed.into_iter(), &known)?;
         }
         let assignor = joined.protocol_name.as_deref().unwrap_or_default();
         let assigned = joined.members.iter().zip(assign(assignor, &subscriptions, &member.assigned_counts));
@@ -174,7 +178,8 @@ impl Client {
         Ok(assigned_partitions(&synced.assignment))
     }
 
-    /// Returns the current partition count of each topic. It is 0 for a topic that does not exist.
+    /// Returns the current partition count of each topic. It is 0 for a topic that does not exist, and the `known` one for a topic
+    /// that this client may no longer describe.
     ///
     /// # Errors
     /// As in Kafka's consumer, also if another member reads a topic that this client may not describe. Leaving that
@@ -182,9 +187,13 @@ impl Client {
     fn partition_counts<'a>(
         &mut self,
         topics: impl Iterator<Item = &'a String>,
+        known: &SortedMap<String, usize>,
     ) -> Result<SortedMap<String, usize>, ClientError> {
         let count = |name: &String| match TopicName::new(name).map_or(Ok(0), |topic| self.partitions(&topic)) {
             Err(error) if error.code() == Some(error_code::UNKNOWN_TOPIC_OR_PARTITION) => Ok((name.clone(), 0)),
+            Err(error) if error.code() == Some(error_code::TOPIC_AUTHORIZATION_FAILED) => {
+                known.get(name).map(|count| (name.clone(), *count)).ok_or(error)
+            }
             count => Ok((name.clone(), count? as usize)),
         };
         topics.map(count).collect()

@@ -76,7 +76,10 @@ impl Member {
     }
 
     /// Replaces the subscription with the next heartbeat.
-    pub(crate) fn subscribe(&mut self, topics: Vec<TopicName>) {
+    pub(crate) fn subscribe(&mut self, topics: Vec<TopicName>, partition_counts: SortedMap<String, usize>) {
+        if let Some(settings) = &mut self.settings {
+            settings.partition_counts = partition_counts;
+        }
         (self.topics, self.is_current) = (topics, false);
         self.classic.iter_mut().for_each(|classic| classic.must_rejoin = true);
     }

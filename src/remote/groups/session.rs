@@ -9,6 +9,7 @@ use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use super::PARTITIONS_METADATA;
+use crate::broker::auth::resource::{Operation, Resource};
 use crate::broker::group::member::{JoinSpec, MemberId};
 use crate::broker::group::offsets::Commit;
 use crate::broker::group::remote::client::Mailbox;
@@ -50,6 +51,8 @@ const CLASSIC_JOIN_WAIT: Duration = Duration::from_secs(7);
 const ASSIGNMENT_WAIT: Duration = Duration::from_secs(3);
 /// How long a failed member tries to leave before it reports its failure.
 const LEAVE_TIMEOUT: Duration = Duration::from_secs(2);
+/// The time before a refused member joins again, or asks again for a denied topic.
+const FAILURE_PAUSE: Duration = Duration::from_secs(3);
 /// How often a commit is sent with an epoch that the coordinator rejects although it knows the member.
 const COMMIT_ATTEMPTS: usize = 3;
 
@@ -61,12 +64,21 @@ pub(super) struct SessionContext {
     /// Members that could not leave, by group. They would keep their partitions for a session timeout, so the next
     /// session of the group removes them first.
     abandoned: Mutex<Vec<(String, Member)>>,
+    /// The groups that a member has left after a refusal, each with the time of the next join. The refusal is likely to recur,
+    /// and each join rebalances the other members.
+    refused: Mutex<SortedMap<String, Deadline>>,
 }
 
 impl SessionContext {
     pub(super) fn new(connector: &Connector, mirror: &Arc<TopicMirror>, registry: &Arc<Registry>) -> Self {
         let (connector, mirror) = (connector.clone(), Arc::clone(mirror));
-        Self { connector, mirror, registry: Arc::downgrade(registry), abandoned: Mutex::default() }
+        Self {
+            connector,
+            mirror,
+            registry: Arc::downgrade(registry),
+            abandoned: Mutex::default(),
+            refused: Mutex::default(),
+        }
     }
 
     fn registry(&self) -> Result<Arc<Registry>> {
@@ -143,6 +155,8 @@ struct Session<'a> {
     commit_metadata: SortedMap<TopicIdPartition, String>,
     /// The owned partitions that the consumer has been told to release, each with its deadline.
     revoking: SortedMap<TopicIdPartition, Deadline>,
+    /// The assigned topics that the member may not describe, each with the time of the next attempt.
+    denied: SortedMap<TopicName, Deadline>,
     /// The number of responses that the consumer has been given.
     responses: u64,
     /// The number of the consumer's operations that have been applied.
@@ -158,6 +172,10 @@ struct Session<'a> {
 
 impl<'a> Session<'a> {
     fn open(context: &'a SessionContext, mailbox: &'a Mailbox) -> Result<Self> {
+        let refused_until = context.refused.lock().remove(&mailbox.group);
+        if let Some(pause) = refused_until.and_then(|until| until.left()) {
+            context.connector.pause(pause);
+        }
         let (connector, group, deadline) = (&context.connector, &mailbox.group, context.deadline());
         connector.call(WAITING, |client| client.coordinator(group))?;
         let mut client = connector.client()?;
@@ -166,7 +184,13 @@ impl<'a> Session<'a> {
             context.leave(&mut client, group, member, deadline)?;
         }
         let JoinSpec { instance, assignor, session_timeout, rebalance_timeout, topics, .. } = mailbox.spec.clone();
-        let settings = MemberSettings { instance, assignor, session_timeout, rebalance_timeout };
+        let settings = MemberSettings {
+            instance,
+            assignor,
+            session_timeout,
+            rebalance_timeout,
+            partition_counts: SortedMap::new(),
+        };
         let id = MemberId(context.registry()?.context().fs.random());
         let mut session = Self {
             context,
@@ -179,6 +203,7 @@ impl<'a> Session<'a> {
             owned: SortedMap::new(),
             commit_metadata: SortedMap::new(),
             revoking: SortedMap::new(),
+            denied: SortedMap::new(),
             responses: 0,
             done: 0,
             next_heartbeat: Deadline::never(),
@@ -202,7 +227,11 @@ impl<'a> Session<'a> {
                 self.context.abandoned.lock().push((self.mailbox.group.clone(), self.member));
                 return served;
             }
-            Err(_) => LEAVE_TIMEOUT,
+            Err(Error::Evicted { .. }) => LEAVE_TIMEOUT,
+            Err(_) => {
+                self.context.refused.lock().insert(self.mailbox.group.clone(), Deadline::after(FAILURE_PAUSE));
+                LEAVE_TIMEOUT
+            }
         };
         served.and(self.context.leave(&mut self.client, &self.mailbox.group, self.member, Deadline::after(timeout)))
     }
@@ -327,10 +356,7 @@ impl<'a> Session<'a> {
             counts = partition_counts()?;
             new.retain(|place, _| is_in(&counts, place));
         }
-        let (group, mut names) = (&self.mailbox.group, Vec::from_iter(new.values().cloned()));
-        names.compact_sort();
-        let committed = self.request(|client, _| client.fetch_offsets(group, Some(&names)))?;
-        let committed = committed.map_err(|error| self.error(error))?;
+        let committed = self.fetch_offsets(&mut new)?;
         let committed = SortedMap::from_iter(committed.iter().map(|it| (&it.partition, it)));
         for (place, name) in &new {
             let epochs = Arc::new(EpochHistory::default());
@@ -355,6 +381,37 @@ impl<'a> Session<'a> {
         let granted = granted.collect();
         self.owned.extend(new);
         Ok(granted)
+    }
+
+    /// Returns the committed offsets in `places`. Removes the topics that the member may not describe, and tells the consumer,
+    /// which goes on with the others. Leaving instead would make the whole group rebalance at each of its polls.
+    fn fetch_offsets(
+        &mut self,
+        places: &mut SortedMap<TopicIdPartition, TopicPartition>,
+    ) -> Result<Vec<CommittedOffset>> {
+        self.denied.retain(|_, until| !has_passed(*until));
+        let allowed = places.values().filter(|place| !self.denied.contains_key(&place.topic));
+        let (group, mut names, mut committed) = (&self.mailbox.group, Vec::from_iter(allowed.cloned()), Vec::new());
+        names.compact_sort();
+        let mut requests = vec![&names[..]];
+        while let Some(names @ [first, ..]) = requests.pop() {
+            match self.request(|client, _| client.fetch_offsets(group, Some(names)))? {
+                Ok(found) => committed.extend(found),
+                Err(error) if error.code() != Some(error_code::TOPIC_AUTHORIZATION_FAILED) => {
+                    return Err(self.error(error));
+                }
+                Err(_) if names.iter().any(|name| name.topic != first.topic) => {
+                    requests.extend(names.chunk_by(|one, next| one.topic == next.topic));
+                }
+                Err(_) => {
+                    self.denied.insert(first.topic.clone(), Deadline::after(FAILURE_PAUSE));
+                    self.mailbox
+                        .report(self.context.connector.denied(Operation::Read, &Resource::topic(first.topic.as_str())));
+                }
+            }
+        }
+        places.retain(|_, place| !self.denied.contains_key(&place.topic));
+        Ok(committed)
     }
 
     /// Returns the next response for the consumer, without changes or results.
@@ -406,7 +463,10 @@ impl<'a> Session<'a> {
         self.topics = topics.iter().filter_map(|id| Some((*id, self.context.mirror.name_of(*id)?))).collect();
         // A topic may have been created again under its name, with another ID.
         self.client.forget_leaders();
-        self.member.subscribe(self.topics.values().cloned().collect());
+        let count =
+            |name: &TopicName| Some((name.to_string(), self.context.mirror.find(name)?.config.partitions as usize));
+        self.member
+            .subscribe(self.topics.values().cloned().collect(), self.topics.values().filter_map(count).collect());
         self.expect_rebalance();
     }
 

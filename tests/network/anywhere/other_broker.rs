@@ -10,7 +10,7 @@ use std::time::Duration;
 use anyhow::Result;
 use headwater::fault::{Api, ErrorCode, Fault};
 use headwater::{
-    Acl, Broker, CleanupPolicy, ClusterConfig, Operation, Principal, Record, Resource, Retention, Start,
+    Acl, Assignor, Broker, CleanupPolicy, ClusterConfig, Operation, Principal, Record, Resource, Retention, Start,
     TopicCompression, TopicConfig,
 };
 
@@ -180,6 +180,39 @@ fn latest_group_finds_added_partitions_from_its_commits_alone() -> Result<()> {
     // Another member may have yet to start in the added partition.
     assert_eq!(server.group("g").offsets()?[0].metadata, "headwater: partitions=1");
     assert_eq!(remote.group("g").offsets()?[0].metadata, "");
+    Ok(())
+}
+
+/// librdkafka also stays in its group, and reads the other topic.
+#[test]
+fn classic_member_stays_in_its_group_while_one_topic_is_denied() -> Result<()> {
+    let (kafka, _proxy, _listener, server) = behind_proxy(Broker::in_memory()?)?;
+    let [mut open, mut secret] =
+        ["open", "secret"].map(|name| server.topic(name).create().and_then(|it| it.producer()).expect("a producer"));
+    let allow = |resource| Acl::allow(Principal::anonymous(), Operation::Read, resource);
+    server.acls().add([Resource::group("g"), Resource::topic("open"), Resource::topic("secret")].map(allow))?;
+    let join = |topics: &[&str]| {
+        kafka.consumer("g", Start::Earliest).assignor(Assignor::RoundRobin).topics(topics.to_vec()).build()
+    };
+    let mut consumer = join(&["open", "secret"])?;
+    let member = consumer.member_id();
+    server.acls().remove(|acl| *acl == allow(Resource::topic("secret")))?;
+    // The new partition makes the group rebalance.
+    server.topic("open").open()?.alter(|config| config.partitions = 2)?;
+    open.produce(Record::new("open").partition(1))?;
+    let mut errors = Vec::new();
+    let mut wait_for = |value: &str| {
+        wait_until(value, || match consumer.poll(Duration::from_millis(50)) {
+            Ok(batch) => batch.is_some_and(|batch| batch.iter().any(|record| record.value() == value.as_bytes())),
+            Err(error) => (errors.push(error.to_string()), false).1,
+        });
+    };
+    wait_for("open");
+    server.acls().add([allow(Resource::topic("secret"))])?;
+    secret.produce(Record::new("secret"))?;
+    wait_for("secret");
+    assert!(!errors.is_empty() && errors.iter().all(|error| error.contains("secret")), "{errors:?}");
+    assert_eq!(consumer.member_id(), member);
     Ok(())
 }
 

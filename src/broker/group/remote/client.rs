@@ -110,6 +110,8 @@ struct State {
     join_deadline: Deadline,
     /// Whether the consumer has started at the end of a partition, where a later owner would find another offset.
     starts_at_latest: bool,
+    /// An error for the next poll that does not end the membership.
+    problem: Option<Error>,
 }
 
 #[derive(Debug)]
@@ -174,6 +176,7 @@ impl RemoteMember {
             has_left: false,
             join_deadline: Deadline::never(),
             starts_at_latest: false,
+            problem: None,
         };
         let (version, news, calls) = (AtomicU64::new(0), Notify::new(), Notify::new());
         let mailbox = Mailbox {
@@ -262,6 +265,7 @@ impl RemoteMember {
             return Err(error);
         }
         state.has_polled = true;
+        state.problem.take().map_or(Ok(()), Err)?;
         let was_silent = std::mem::take(&mut state.is_silent);
         let (assigned, revoke) = (std::mem::take(&mut state.assigned), std::mem::take(&mut state.revoke));
         let heartbeat = Heartbeat { generation: state.generation, assigned, revoke };
@@ -528,6 +532,12 @@ impl Mailbox {
             std::mem::take(&mut state.commits)
         };
         commits.into_values().for_each(|waits| waits.complete(Err(error.clone())));
+        self.notify_consumer();
+    }
+
+    /// Fails the consumer's next poll with `error`, and keeps the membership.
+    pub(crate) fn report(&self, error: Error) {
+        self.state.lock().problem = Some(error);
         self.notify_consumer();
     }
 

@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use crate::common::config::Assignor;
+use crate::common::sorted::SortedMap;
 use crate::common::types::TopicPartition;
 
 /// The settings with which a `Consumer` joins its group, in either protocol.
@@ -12,6 +13,8 @@ pub(crate) struct MemberSettings {
     pub(crate) assignor: Assignor,
     pub(crate) session_timeout: Duration,
     pub(crate) rebalance_timeout: Duration,
+    /// The partition counts of the member's topics when it subscribed.
+    pub(crate) partition_counts: SortedMap<String, usize>,
 }
 
 /// The result of a heartbeat, in either protocol.
