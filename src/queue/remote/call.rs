@@ -33,6 +33,9 @@ pub(crate) trait QueueLink: Send + Sync {
     /// of every drop and release that was submitted before it.
     fn submit(&self, calls: Vec<(Call, Arc<Pending>)>);
 
+    /// Returns jobs that no caller has seen, without blocking and without using up a delivery.
+    fn give_back(&self, jobs: Vec<RemoteJob>);
+
     /// Lists a typed worker on the broker for as long as `worker` lives.
     fn add_worker(&self, worker: Weak<WorkerStatus>);
 
@@ -113,7 +116,7 @@ pub(crate) struct Pending {
 }
 
 impl Pending {
-    pub(in crate::queue) fn new() -> Arc<Self> {
+    pub(crate) fn new() -> Arc<Self> {
         Arc::new(Self { answer: Mutex::new(None), arrived: Notify::new() })
     }
 

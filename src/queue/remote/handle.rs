@@ -17,7 +17,7 @@ use crate::platform::time::{Clock, Deadline};
 use crate::platform::timer::{Timed, Timer};
 use crate::queue::metrics::QueueMetrics;
 use crate::queue::open_queue::WorkerStatus;
-use crate::queue::remote::call::{Answer, Call, Pending, QueueLink, RemoteJob, Settlement};
+use crate::queue::remote::call::{Answer, Call, Pending, QueueLink, RemoteJob};
 use crate::queue::shared::Settings;
 use crate::ring::wait_any;
 
@@ -86,7 +86,7 @@ impl Timed for RemoteQueue {
         drop(abandoned);
         for take in answered {
             if let Some(Ok(Answer::Jobs(jobs))) = take.pending.take() {
-                self.start_all(jobs.iter().map(|job| Call::Settle(job.key, Settlement::Release(Duration::ZERO))));
+                self.link.give_back(jobs);
             }
         }
         next

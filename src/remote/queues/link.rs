@@ -1,12 +1,13 @@
 //! The link of a handle to a Headwater broker: opens its worker session, starts the threads, and closes it.
 
 use std::sync::{Arc, Weak};
+use std::time::Duration;
 
 use crate::broker::topic::context::BrokerContext;
 use crate::common::error::Result;
 use crate::platform::time::Deadline;
 use crate::queue::open_queue::WorkerStatus;
-use crate::queue::remote::call::{Call, Pending, QueueLink};
+use crate::queue::remote::call::{Call, Pending, QueueLink, RemoteJob, Settlement};
 use crate::queue::shared::Settings;
 use crate::remote::connector::Connector;
 use crate::remote::queues::channel::{CLOSE_WAIT, CLOSED, Failure, RETRY_DELAY, THREAD};
@@ -112,6 +113,14 @@ impl QueueLink for SessionLink {
         }
         drop(state);
         failed.into_iter().for_each(|(pending, error)| pending.complete(Err(error)));
+    }
+
+    fn give_back(&self, jobs: Vec<RemoteJob>) {
+        self.submit(
+            jobs.iter()
+                .map(|job| (Call::Settle(job.key, Settlement::Release(Duration::ZERO)), Pending::new()))
+                .collect(),
+        );
     }
 
     fn add_worker(&self, worker: Weak<WorkerStatus>) {

@@ -48,6 +48,7 @@ struct Mailbox {
 #[derive(Default)]
 struct MailboxState {
     calls: Vec<(Call, Arc<Pending>)>,
+    returned: Vec<RemoteJob>,
     is_closing: bool,
     has_left: bool,
 }
@@ -163,6 +164,12 @@ impl QueueLink for ShareLink {
         self.0.changed.notify_all();
     }
 
+    /// Keeps the jobs for the next take, because a share group counts every release as a delivery.
+    fn give_back(&self, jobs: Vec<RemoteJob>) {
+        self.0.state.lock().returned.extend(jobs);
+        self.0.changed.notify_all();
+    }
+
     /// Does nothing. A typed worker needs a dead-letter topic, so it never starts on this link.
     fn add_worker(&self, _: Weak<WorkerStatus>) {}
 
@@ -179,10 +186,19 @@ impl Consumer {
     fn run(mut self, mailbox: &Mailbox) {
         let mut wake_at = Deadline::after(Duration::ZERO);
         loop {
-            let has_mail = || Some(mailbox.state.lock()).filter(|it| it.is_closing || !it.calls.is_empty()).map(drop);
+            let has_mail = || {
+                Some(mailbox.state.lock())
+                    .filter(|it| it.is_closing || !it.calls.is_empty() || !it.returned.is_empty())
+                    .map(drop)
+            };
             mailbox.changed.wait_without_spinning(wake_at, has_mail);
             let mut state = mailbox.state.lock();
             let (calls, is_closing) = (std::mem::take(&mut state.calls), state.is_closing);
+            for RemoteJob { key, partition, record, delivery } in state.returned.drain(..).rev() {
+                if let Some((lock, expires)) = self.held.remove(&key.number) {
+                    self.fetched.push_front(AcquiredRecord { lock, expires, partition, record, delivery });
+                }
+            }
             drop(state);
             self.accept(calls);
             if is_closing {

@@ -156,6 +156,12 @@ impl Proxy {
         change(&mut self.state.lock().expect("not poisoned"));
     }
 
+    /// Forwards nothing during `work`.
+    pub(super) fn while_paused<T>(&self, work: impl FnOnce() -> T) -> T {
+        let _state = self.state.lock().expect("not poisoned");
+        work()
+    }
+
     /// Closes all connections, and accepts no more.
     pub(super) fn cut(&self) {
         self.set(|state| {

@@ -413,3 +413,22 @@ fn idle_handle_leaves_its_share_group_and_locks_no_job() -> Result<()> {
     assert_eq!(queue.take(Duration::ZERO)?.map(|job| (job.offset(), job.delivery_count())), Some((1, 1)));
     Ok(())
 }
+
+#[test]
+fn cancelled_take_in_a_share_group_uses_up_no_delivery() -> Result<()> {
+    let server = Broker::in_memory()?;
+    send(&server, "job")?;
+    let listener = server.listen("127.0.0.1:0")?;
+    let proxy = Proxy::start(listener.addr())?;
+    proxy.set(|state| state.hides_native_api = true);
+    let client = connect(proxy.address)?;
+    let queue = client.queue("mailers").topic("jobs").build()?;
+    // The next take asks for fewer jobs, so it does not adopt this one.
+    let mut cancelled = Box::pin(queue.take_batch_async(2));
+    let waker = std::task::Waker::from(std::sync::Arc::new(crate::support::CountingWaker::default()));
+    let polled = proxy.while_paused(|| cancelled.as_mut().poll(&mut std::task::Context::from_waker(&waker)));
+    assert!(polled.is_pending());
+    drop(cancelled);
+    assert_eq!(take(&queue)?.delivery_count(), 1);
+    Ok(())
+}
