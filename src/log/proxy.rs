@@ -26,6 +26,8 @@ pub(crate) const READ_AHEAD_DEFAULT: u32 = 1 << 20;
 /// The time without a response of the leader after which a consumer's log end is looked up, and after which it is unknown.
 const LOOKUP_AFTER: Duration = Duration::from_secs(3);
 const UNKNOWN_AFTER: Duration = Duration::from_secs(15);
+/// The age from which a timeout in the background is retried before a poll reports it, because the outage may be over.
+pub(crate) const TIMEOUT_STALE_AFTER: Duration = Duration::from_secs(1);
 
 /// The interface for reading a log from the nodes that store it.
 pub(crate) trait RemoteFetcher: Send + Sync + fmt::Debug {
@@ -194,8 +196,9 @@ impl ProxyLog {
     /// Starts prefetching at offset `next` and returns the reader of the fetched batches.
     pub(crate) fn read_from(self: &Arc<Self>, next: Offset, context: &ReadContext) -> Reader {
         let epoch = context.epochs.as_ref().and_then(|epochs| epochs.epoch_at(next));
-        let (ready, bytes, exhausted, divergence, failure, has_left) = Default::default();
-        let state = State { next, epoch, ready, bytes, exhausted, divergence, failure, has_left };
+        let (ready, bytes, exhausted, divergence, failure, stale_at, is_retrying, has_left) = Default::default();
+        let state =
+            State { next, epoch, ready, bytes, exhausted, divergence, failure, stale_at, is_retrying, has_left };
         let feed = Arc::new(PrefetchBuffer {
             remote: Arc::clone(self),
             demand: context.demand.clone(),
@@ -264,6 +267,10 @@ struct State {
     divergence: Option<Divergence>,
     /// The error that ended the prefetching. The reader gets it after the buffered batches.
     failure: Option<Error>,
+    /// The time at which that error goes stale, if it is a remote broker's timeout.
+    stale_at: Option<Deadline>,
+    /// Whether no response has arrived since a stale timeout.
+    is_retrying: bool,
     has_left: bool,
 }
 
@@ -307,6 +314,17 @@ impl Reader {
     pub(crate) fn take(&self) -> Result<Taken> {
         let mut state = self.0.state.lock();
         let Some(received) = state.ready.pop_front() else {
+            // Each stale timeout is followed by one that is reported, so that a busy consumer learns of a lasting outage too.
+            if let Some(stale_at) = state.stale_at.filter(|_| matches!(state.failure, Some(Error::Timeout { .. }))) {
+                state.is_retrying = !state.is_retrying && stale_at.left().is_none();
+                if state.is_retrying {
+                    (state.failure, state.exhausted) = (None, None);
+                    let next = state.next;
+                    drop(state);
+                    self.0.remote.source.start_prefetch(Arc::clone(&self.0));
+                    return Ok(Taken::Awaiting(next));
+                }
+            }
             let taken = state.divergence.map_or(Taken::Awaiting(state.next), Taken::Diverged);
             return state.failure.take().map_or(Ok(taken), Err);
         };
@@ -434,6 +452,7 @@ impl PrefetchBuffer {
             state.exhausted = state.exhausted.max(Some(if next > state.next { 0 } else { end }));
             state.next = next.max(state.next);
             state.bytes += bytes;
+            state.is_retrying = false;
             state.ready.extend(batches);
         }
         self.remote.data_arrived.notify_all();
@@ -449,6 +468,7 @@ impl PrefetchBuffer {
     pub(crate) fn fail(&self, error: Error) {
         if matches!(error, Error::Timeout { .. }) {
             self.report_unreachable();
+            self.state.lock().stale_at = self.remote.source.asks_leader().then(|| Deadline::after(TIMEOUT_STALE_AFTER));
         }
         self.state.lock().failure.get_or_insert(error);
         self.remote.data_arrived.notify_all();

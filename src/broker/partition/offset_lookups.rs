@@ -6,11 +6,11 @@
 use std::sync::Arc;
 
 use crate::common::config::Start;
-use crate::common::error::Result;
+use crate::common::error::{Error, Result};
 use crate::common::sorted::SortedMap;
 use crate::common::types::{LeaderEpoch, Offset, Timestamp, TopicIdPartition};
 use crate::log::isolation::IsolationLevel;
-use crate::log::proxy::ProxyLog;
+use crate::log::proxy::{ProxyLog, TIMEOUT_STALE_AFTER};
 use crate::platform::sync::plain::Mutex;
 use crate::platform::time::{Clock, Deadline};
 use crate::ring::Notify;
@@ -35,6 +35,8 @@ struct Entry {
     /// The time of the first attempt.
     since: Timestamp,
     is_late: bool,
+    /// The time from which the result, if it is a timeout, is retried instead of reported. Every second result has none.
+    stale_at: Option<Deadline>,
     state: State,
 }
 
@@ -63,10 +65,14 @@ impl OffsetLookups {
 
     /// Marks a partition as running. Returns `false` if it already has a lookup, or a result.
     pub(crate) fn begin(&self, place: TopicIdPartition) -> bool {
-        let new = || Entry { since: Clock::system().now(), is_late: false, state: State::Failed };
+        let new = || Entry { since: Clock::system().now(), is_late: false, stale_at: None, state: State::Failed };
         let mut entries = self.entries.lock();
         let entry = entries.entry(place).or_insert_with(new);
-        let is_new = matches!(entry.state, State::Failed);
+        let is_new = match entry.state {
+            State::Ended(Err(Error::Timeout { .. })) => entry.stale_at.is_some_and(|at| at.left().is_none()),
+            State::Ended(_) | State::Running => false,
+            State::Failed => true,
+        };
         if is_new {
             entry.state = State::Running;
         }
@@ -136,7 +142,10 @@ impl OffsetLookups {
     }
 
     pub(crate) fn end(&self, place: TopicIdPartition, result: Result<Position>) {
-        self.update(place, |entry| entry.state = State::Ended(result));
+        self.update(place, |entry| {
+            entry.state = State::Ended(result);
+            entry.stale_at = entry.stale_at.is_none().then(|| Deadline::after(TIMEOUT_STALE_AFTER));
+        });
     }
 
     fn update(&self, place: TopicIdPartition, change: impl FnOnce(&mut Entry)) {

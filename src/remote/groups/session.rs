@@ -23,6 +23,7 @@ use crate::common::error::{Error, Result};
 use crate::common::sorted::{CompactSort, SortedMap, SortedSet};
 use crate::common::types::{LeaderEpoch, TopicId, TopicIdPartition, TopicName, TopicPartition};
 use crate::log::epoch_history::EpochHistory;
+use crate::log::proxy::TIMEOUT_STALE_AFTER;
 use crate::platform::sync::plain::Mutex;
 use crate::platform::time::Deadline;
 use crate::remote::client::error::{MEMBERSHIP_ERRORS, UNKNOWN_TOPIC_ERRORS};
@@ -111,7 +112,12 @@ pub(super) fn spawn(context: Arc<SessionContext>, mailbox: &Arc<Mailbox>) {
     let run = move || {
         let guard = EndGuard(theirs);
         if let Err(error) = Session::open(&context, &guard.0).and_then(Session::run) {
+            // The timeout of a join is always reported, so that a lasting outage is too.
+            let may_go_stale = matches!(error, Error::Timeout { .. }) && guard.0.has_joined();
             guard.0.end(error);
+            if may_go_stale && context.connector.pause(TIMEOUT_STALE_AFTER) {
+                guard.0.forget_timeout();
+            }
         }
     };
     if let Err(error) = crate::remote::spawn("headwater-member", run) {

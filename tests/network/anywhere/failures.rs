@@ -208,6 +208,25 @@ fn outage_is_reported_with_its_cause_and_handles_recover() -> Result<()> {
 }
 
 #[test]
+fn outage_that_ends_between_two_polls_fails_neither() -> Result<()> {
+    let site = Site::single();
+    let (mut producer, listener) = (site.server.topic("t").create()?.producer()?, &site.nodes[0].0);
+    let remote = super::connect_within(listener, Duration::from_secs(5));
+    let builders = [remote.reader(Start::Earliest), remote.consumer("g", Start::Earliest)];
+    let mut consumers = builders.map(|builder| builder.topics(["t"]).build().expect("a consumer"));
+    consumers.iter_mut().for_each(|consumer| assert!(consumer.poll(Duration::ZERO).expect("a poll").is_none()));
+    for api in [Api::Fetch, Api::ConsumerGroupHeartbeat, Api::OffsetFetch] {
+        listener.inject_fault(Fault::disconnect(api).always())?;
+    }
+    // The outage lasts for two request timeouts.
+    (0..2).for_each(|_| drop(remote.group("other").offsets().expect_err("a timeout")));
+    listener.clear_faults();
+    producer.produce(Record::new("after"))?;
+    assert_eq!(consumers.each_mut().map(|consumer| read(consumer, 1)), [["after"]; 2]);
+    Ok(())
+}
+
+#[test]
 fn handle_does_not_follow_its_address_into_another_cluster() -> Result<()> {
     let (own, other, address) = (Broker::in_memory()?, Broker::in_memory()?, addresses(1).remove(0));
     let listener = own.listen(&address)?;

@@ -1,19 +1,16 @@
 //! Reads records with the library's consumer, from a directory or a running broker, alone or in a consumer group.
 
 use std::collections::BTreeSet;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use headwater::client::Positions;
 use headwater::{Alert, Broker, Consumer, ConsumerBuilder, Error, Event, Start, TopicPartition, Visibility, memory};
 
-use crate::backend::retry::RETRY_TIMEOUT;
 use crate::backend::{Reader, RecordCallback};
 use crate::exit::{Exit, Failure, escape_control_chars, print_stderr};
 
 /// How long a member that has joined again waits for the partitions that it had.
 const REJOIN_WAIT: Duration = Duration::from_secs(1);
-/// The time between two calls of the consumer from which the output counts as having blocked.
-const BLOCKED_FROM: Duration = Duration::from_secs(1);
 
 /// A [`Reader`] backed by a [`Consumer`].
 pub(crate) struct ConsumerReader {
@@ -25,9 +22,6 @@ pub(crate) struct ConsumerReader {
     /// The alerts of a remote broker's handle, or `None` for a directory.
     alerts: Option<memory::Consumer<Alert>>,
     is_bounded: bool,
-    last_poll: Instant,
-    /// The time until which a timeout may stem from an outage that ended while the output blocked.
-    retries_until: Instant,
 }
 
 /// Returns a builder for a consumer without a group.
@@ -56,9 +50,7 @@ impl ConsumerReader {
             // A partition without a start has just been added.
             consumer.assignment().into_iter().for_each(|place| _ = starts.entry(place).or_insert(0));
         }
-        let (started, now) = (Positions::new(), Instant::now());
-        let mut reader =
-            Self { consumer, starts, started, alerts, is_bounded: false, last_poll: now, retries_until: now };
+        let mut reader = Self { consumer, starts, started: Positions::new(), alerts, is_bounded: false };
         reader.seek_to_starts()?;
         Ok(Box::new(reader))
     }
@@ -77,13 +69,6 @@ impl ConsumerReader {
 
     fn failure(&self, error: Error) -> Failure {
         if self.alerts.is_some() { Failure::remote(error) } else { error.into() }
-    }
-
-    fn note_blocked_output(&mut self) {
-        if self.last_poll.elapsed() >= BLOCKED_FROM {
-            // A request that starts now times out after this.
-            self.retries_until = Instant::now() + RETRY_TIMEOUT / 2;
-        }
     }
 
     /// Prints the alerts. Fails if a bounded read has lost records that it has returned, because its end may never come.
@@ -124,7 +109,6 @@ impl ConsumerReader {
         let before = Vec::from_iter(done.keys().map(|place| consumer.committed(place)));
         match consumer.commit_offsets(done.clone()) {
             Err(Error::Evicted { may_rejoin: true, .. }) => self.rejoin()?,
-            Err(Error::Timeout { .. }) if Instant::now() < self.retries_until => self.rejoin()?,
             Err(Error::Revoked { .. }) => {}
             committed => return committed,
         }
@@ -159,7 +143,6 @@ impl ConsumerReader {
                 Ok(None | Some(Event::Assigned(_))) => has_read = Some(false),
                 Ok(Some(Event::Records(_))) => has_read = Some(true),
                 Ok(Some(Event::Lost(partitions))) => lost = partitions,
-                Err(Error::Timeout { .. }) if Instant::now() < self.retries_until => {}
                 other => drop(other?),
             }
             match has_read {
@@ -179,15 +162,13 @@ impl Reader for ConsumerReader {
     }
 
     fn poll(&mut self, wait: Duration, see: &mut RecordCallback<'_>) -> Result<(), Failure> {
-        self.note_blocked_output();
         loop {
-            let lost = match self.consumer.poll_event(wait).inspect(|_| self.last_poll = Instant::now()) {
+            let lost = match self.consumer.poll_event(wait) {
                 Ok(None) => return Ok(()),
                 Ok(Some(Event::Records(batch))) => {
                     return batch.iter().try_for_each(|record| see(record.topic(), record.partition(), *record));
                 }
                 Ok(Some(Event::Lost(partitions))) => Ok(partitions),
-                Err(Error::Timeout { .. }) if Instant::now() < self.retries_until => Ok(Vec::new()),
                 other => other.map(|_| Vec::new()),
             };
             let handled = lost.and_then(|lost| self.check_topics(&lost)).and_then(|()| self.seek_to_starts());
@@ -205,7 +186,6 @@ impl Reader for ConsumerReader {
     }
 
     fn commit(&mut self, done: &Positions) -> Result<(), Failure> {
-        self.note_blocked_output();
         self.commit_or_rejoin(done).map_err(|error| self.failure(error))?;
         self.report_alerts()
     }

@@ -535,6 +535,17 @@ impl Mailbox {
         self.notify_consumer();
     }
 
+    pub(crate) fn has_joined(&self) -> bool {
+        matches!(self.state.lock().status, MemberStatus::Member(_))
+    }
+
+    /// Makes the consumer's next poll join again, instead of reporting the timeout that has ended the membership.
+    pub(crate) fn forget_timeout(&self) {
+        if let MemberStatus::Ended(error @ Error::Timeout { .. }) = &mut self.state.lock().status {
+            *error = Error::Evicted { group: self.group.clone(), reason: FAILED, may_rejoin: true };
+        }
+    }
+
     /// Fails the consumer's next poll with `error`, and keeps the membership.
     pub(crate) fn report(&self, error: Error) {
         self.state.lock().problem = Some(error);
