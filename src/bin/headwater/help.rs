@@ -132,7 +132,8 @@ Permissions:
   Describe on the topics.
 
 JSON fields:
-  topic, partitions, records (the number of offsets, including transaction markers and compacted records).";
+  topic, partitions, records (the number of offsets, including transaction markers and compacted records; null if a
+  partition has no leader).";
 
 pub(crate) const TOPICS_DESCRIBE: &str = "\
 Permissions:

@@ -231,7 +231,7 @@ fn default_message(code: i16) -> Option<&'static str> {
             "the records are corrupt; check the broker's log, or run `headwater verify` on its directory"
         }
         error_code::LEADER_NOT_AVAILABLE | error_code::NOT_LEADER_OR_FOLLOWER | error_code::OFFSET_NOT_AVAILABLE => {
-            "the partition has no reachable leader; check that a majority of the cluster's nodes is running"
+            "the partition has no reachable leader; check that the nodes with its replicas are running"
         }
         error_code::COORDINATOR_NOT_AVAILABLE | error_code::NOT_COORDINATOR => {
             "no coordinator is available; check that a majority of the cluster's nodes is running"

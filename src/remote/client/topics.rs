@@ -81,6 +81,14 @@ impl Client {
         Ok(self.topic_metadata(topic)?.leaders.len() as PartitionId)
     }
 
+    /// Returns whether each partition of a topic has a leader, from the cache if that has the topic.
+    ///
+    /// # Errors
+    /// [`ClientError`].
+    pub fn has_leaders(&mut self, topic: &TopicName) -> Result<Vec<bool>, ClientError> {
+        Ok(self.topic_metadata(topic)?.leaders.iter().map(|leader| *leader >= 0).collect())
+    }
+
     /// Returns the current replicas of each partition of a topic.
     ///
     /// # Errors
@@ -258,19 +266,34 @@ impl Client {
     /// # Errors
     /// [`ClientError`].
     pub fn offsets(&mut self, topic: &TopicName, place: Start) -> Result<Vec<Offset>, ClientError> {
+        let all = Vec::from_iter(0..self.topic_metadata(topic)?.leaders.len() as PartitionId);
+        self.offsets_in(topic, &all, place)
+    }
+
+    /// Resolves `place` like [`offsets`](Self::offsets), in only the sorted partitions `wanted`.
+    ///
+    /// # Errors
+    /// [`ClientError`].
+    pub fn offsets_in(
+        &mut self,
+        topic: &TopicName,
+        wanted: &[PartitionId],
+        place: Start,
+    ) -> Result<Vec<Offset>, ClientError> {
         let time = match place {
             Start::Latest => -1,
             Start::Earliest => -2,
             Start::Timestamp(time) => time.0.max(0),
-            Start::Offset(offset) => return Ok(vec![offset; self.topic_metadata(topic)?.leaders.len()]),
+            Start::Offset(offset) => return Ok(vec![offset; wanted.len()]),
         };
         let leaders = self.topic_metadata(topic)?.leaders.clone();
         let mut by_leader: SortedMap<i32, Vec<ListOffsetsPartition<'_>>> = SortedMap::new();
-        for (partition_index, leader) in (0..).zip(&leaders) {
+        for index in wanted {
+            let (partition_index, leader) = (index.cast_signed(), leaders.get(*index as usize).unwrap_or(&-1));
             let partition = ListOffsetsPartition { partition_index, timestamp: time, ..Default::default() };
             by_leader.entry(*leader).or_default().push(partition);
         }
-        let mut found = vec![None; leaders.len()];
+        let mut found = vec![None; wanted.len()];
         for (leader, partitions) in by_leader {
             let topics = vec![ListOffsetsTopic { name: topic.as_str().into(), partitions, ..Default::default() }];
             let isolation_level = wire_value(self.isolation_level);
@@ -280,13 +303,13 @@ impl Client {
             for partition in response.topics.iter().flat_map(|topic| &topic.partitions) {
                 let index = partition.partition_index;
                 ClientError::check(partition.error_code, None, || format!("{topic}-{index}"))?;
-                let slot = usize::try_from(index).ok().and_then(|index| found.get_mut(index));
+                let slot = wanted.binary_search(&index.cast_unsigned()).ok().and_then(|index| found.get_mut(index));
                 let slot = slot.ok_or_else(|| answer.unexpected(format!("unrequested {topic}-{index}")))?;
                 *slot = Offset::try_from(partition.offset).ok();
             }
         }
         if found.contains(&None) && place != Start::Latest {
-            let ends = self.offsets(topic, Start::Latest)?;
+            let ends = self.offsets_in(topic, wanted, Start::Latest)?;
             return Ok(found.into_iter().zip(ends).map(|(found, end)| found.unwrap_or(end)).collect());
         }
         Ok(found.into_iter().map(Option::unwrap_or_default).collect())

@@ -8,7 +8,8 @@ use headwater::Record;
 
 use super::Site;
 use super::positions::Restorable;
-use crate::cli::{decode_output, program};
+use super::proxy::Proxy;
+use crate::cli::{decode_output, program, run};
 use crate::support::join_thread;
 
 /// Runs the command, and calls `change` after `lines` of its output. Returns the exit code, the later lines and stderr.
@@ -65,5 +66,37 @@ fn read_fails_if_one_of_its_topics_is_created_again() -> Result<()> {
     let recreate = || Ok(site.server.delete_topic("t").and_then(|()| site.server.topic("t").create()).map(drop)?);
     let (code, _, errors) = consume(&format!("t u --broker {}", site.addresses[0]), 1, recreate)?;
     assert!(code == 3 && errors.contains("deleted"), "{code}: {errors}");
+    Ok(())
+}
+
+#[test]
+fn partition_without_a_leader_keeps_no_command_from_the_others() -> Result<()> {
+    let site = Site::single();
+    site.server.topic("t").partitions(78).create()?.producer()?.produce(Record::new("healthy").partition(0))?;
+    site.server.topic("u").create()?;
+    let proxy = Proxy::start(site.addresses[0])?;
+    let address = proxy.address.to_string();
+    let command = |words: &str| run(&Vec::from_iter(words.split(' ').chain(["--broker", &address])));
+    let leader =
+        serde_json::from_str::<serde_json::Value>(&command("topics describe u --json").1)?["partitions"][0]["leader"]
+            .as_u64();
+    // Partition 77 gets LEADER_NOT_AVAILABLE in ListOffsets, and the leader -1 in Metadata.
+    let entry = |fields: [u8; 4]| [[0, 0, 0, 77], fields].concat();
+    let leader = u32::try_from(leader.expect("a leader"))?.to_be_bytes();
+    proxy.set(|state| {
+        state.replaces = vec![(entry([0, 0, 255, 255]), entry([0, 5, 255, 255])), (entry(leader), entry([255; 4]))]
+    });
+    assert_eq!(command("consume t -p 0"), (0, "healthy\n".into(), String::new()));
+    std::thread::scope(|scope| {
+        for (words, expected) in [("consume t", "healthy"), ("topics list --json", r#""records":null"#)] {
+            scope.spawn(move || {
+                let (code, out, errors) = command(words);
+                assert!(
+                    code == 6 && out.contains(expected) && errors.contains("t-77"),
+                    "{words}: {code}: {out}{errors}"
+                );
+            });
+        }
+    });
     Ok(())
 }

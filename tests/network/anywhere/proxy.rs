@@ -31,6 +31,8 @@ pub(super) struct ProxyState {
     pub(super) loses: Option<&'static [u8]>,
     /// Whether the broker appears to lack DescribeConfigs.
     pub(super) hides_settings: bool,
+    /// Each response has the first bytes replaced with the second, which are as long.
+    pub(super) replaces: Vec<(Vec<u8>, Vec<u8>)>,
     pub(super) answers: Option<Answers>,
     /// The start of each request and of each response.
     requests: Vec<Vec<u8>>,
@@ -123,6 +125,11 @@ impl Proxy {
             let describe_configs = || (10..frame.len()).step_by(6).find(|at| frame[*at..].starts_with(&[0, 32]));
             if let Some(at) = (state.hides_settings && is_first).then(describe_configs).flatten() {
                 frame[at] = b'Z';
+            }
+            for (old, new) in &state.replaces {
+                if let Some(at) = find(&frame, old) {
+                    frame[at..][..new.len()].copy_from_slice(new);
+                }
             }
             state.received += frame.len();
             state.responses.push(frame[..frame.len().min(KEPT_BYTES)].to_vec());

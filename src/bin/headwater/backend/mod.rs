@@ -43,6 +43,10 @@ pub(crate) trait ReadBackend {
     fn topics(&mut self) -> Result<Vec<TopicName>, Failure>;
     /// Returns the number of partitions. Any permission on the topic is enough for this.
     fn partitions(&mut self, topic: &TopicName) -> Result<PartitionId, Failure>;
+    /// Returns the number of partitions, without asking a broker that has told it already.
+    fn cached_partitions(&mut self, topic: &TopicName) -> Result<PartitionId, Failure> {
+        self.partitions(topic)
+    }
     /// Returns the topic's settings, which needs the `DescribeConfigs` permission.
     fn config(&mut self, topic: &TopicName) -> Result<TopicConfig, Failure>;
     /// Returns the topic's settings, or `None` if the broker does not tell them to this user.
@@ -73,7 +77,14 @@ pub(crate) trait ReadBackend {
 
     /// Returns the range from log start offset to log end offset for each partition.
     fn ranges(&mut self, topic: &TopicName) -> Result<Vec<Range<Offset>>, Failure> {
-        let (starts, ends) = (self.offsets(topic, Start::Earliest)?, self.offsets(topic, Start::Latest)?);
+        let all = self.select_partitions(topic, &[])?;
+        self.ranges_in(topic, &all)
+    }
+
+    /// Returns the [`ranges`](Self::ranges) of the sorted `partitions`.
+    fn ranges_in(&mut self, topic: &TopicName, partitions: &[PartitionId]) -> Result<Vec<Range<Offset>>, Failure> {
+        let starts = self.offsets_in(topic, partitions, Start::Earliest)?;
+        let ends = self.offsets_in(topic, partitions, Start::Latest)?;
         Ok(starts.into_iter().zip(ends).map(|(start, end)| start..end.max(start)).collect())
     }
 
@@ -85,14 +96,53 @@ pub(crate) trait ReadBackend {
     /// Resolves `place` (earliest, latest, a time or an offset) to an offset for each partition of `topic`. An explicit
     /// offset is clamped between each partition's log start offset and log end offset.
     fn positions(&mut self, topic: &TopicName, place: Start) -> Result<Positions, Failure> {
-        let mut offsets = self.offsets(topic, place)?;
-        if matches!(place, Start::Offset(_)) {
-            for (offset, range) in offsets.iter_mut().zip(self.ranges(topic)?) {
-                *offset = (*offset).clamp(range.start, range.end);
+        let all = self.select_partitions(topic, &[])?;
+        self.positions_in(topic, &all, place)
+    }
+
+    /// Returns the [`positions`](Self::positions) in the sorted `partitions`. The others need no leader.
+    fn positions_in(
+        &mut self,
+        topic: &TopicName,
+        partitions: &[PartitionId],
+        place: Start,
+    ) -> Result<Positions, Failure> {
+        let offsets = match place {
+            Start::Offset(offset) => {
+                self.ranges_in(topic, partitions)?.iter().map(|log| offset.clamp(log.start, log.end)).collect()
             }
+            place => self.offsets_in(topic, partitions, place)?,
+        };
+        let named = |&partition| TopicPartition { topic: topic.clone(), partition };
+        Ok(partitions.iter().map(named).zip(offsets).collect())
+    }
+
+    /// Returns the [`offsets`](Self::offsets) in the sorted `partitions`.
+    fn offsets_in(
+        &mut self,
+        topic: &TopicName,
+        partitions: &[PartitionId],
+        place: Start,
+    ) -> Result<Vec<Offset>, Failure> {
+        let all = self.offsets(topic, place)?;
+        Ok(partitions.iter().filter_map(|partition| all.get(*partition as usize).copied()).collect())
+    }
+
+    /// Returns the `chosen` partitions in order, or all if there are none. Fails if one does not exist.
+    fn select_partitions(&mut self, topic: &TopicName, chosen: &[PartitionId]) -> Result<Vec<PartitionId>, Failure> {
+        let count = self.cached_partitions(topic)?;
+        if let Some(partition) = chosen.iter().find(|partition| **partition >= count) {
+            let last = count.saturating_sub(1);
+            let message = format!("partition {partition} does not exist; topic {topic} has partitions 0 to {last}");
+            return Err(Failure::new(Exit::NotFound, "unknown_partition", message));
         }
-        let named = |partition| TopicPartition { topic: topic.clone(), partition };
-        Ok((0..).map(named).zip(offsets).collect())
+        Ok((0..count).filter(|partition| chosen.is_empty() || chosen.contains(partition)).collect())
+    }
+
+    /// Selects partitions like [`select_partitions`](Self::select_partitions), but skips those that stay without a leader, with a
+    /// warning. [`close`](Self::close) then fails, so the command does the rest of its work and still reports the outage.
+    fn select_reachable(&mut self, topic: &TopicName, chosen: &[PartitionId]) -> Result<Vec<PartitionId>, Failure> {
+        self.select_partitions(topic, chosen)
     }
 }
 
@@ -179,21 +229,6 @@ pub(crate) trait Backend: ReadBackend {
     /// Replaces the quota of `entity`, which is a principal, client ID or topic. Passing a quota with no limits removes
     /// the entity's quota.
     fn set_quota(&mut self, entity: &QuotaEntity, quota: Quota) -> Result<(), Failure>;
-}
-
-/// Keeps the partitions of `topic` that are `chosen`, or all if none is. `all` has every partition of that topic.
-pub(crate) fn select_partitions(
-    mut all: Positions,
-    topic: &TopicName,
-    chosen: &[PartitionId],
-) -> Result<Positions, Failure> {
-    if let Some(partition) = chosen.iter().find(|partition| **partition as usize >= all.len()) {
-        let last = all.len().saturating_sub(1);
-        let message = format!("partition {partition} does not exist; topic {topic} has partitions 0 to {last}");
-        return Err(Failure::new(Exit::NotFound, "unknown_partition", message));
-    }
-    all.retain(|it, _| chosen.is_empty() || chosen.contains(&it.partition));
-    Ok(all)
 }
 
 /// Returns `None` in place of the failure if the broker does not permit or support a request.

@@ -19,7 +19,7 @@ use headwater::{
 use crate::backend::reader::{ConsumerReader, of_partitions, without_group};
 use crate::backend::retry::{RETRY_TIMEOUT, retrying, retrying_change};
 use crate::backend::{Backend, PartialSend, ReadBackend, Reader, Settings, invalid_replicas};
-use crate::exit::Failure;
+use crate::exit::{Exit, Failure, print_stderr};
 
 /// The limits of one poll in records and bytes. They are large, because a group commits after each poll.
 const POLL_SIZE: (usize, usize) = (50_000, 4 << 20);
@@ -33,11 +33,17 @@ pub(crate) struct Remote {
     /// The handle through which records are read, from the first reader on.
     broker: Option<Broker>,
     isolation_level: IsolationLevel,
+    /// The partitions that the command has skipped, because they have no leader.
+    skipped: BTreeSet<TopicPartition>,
 }
 
 impl Remote {
     pub(crate) fn new(client: Client, builder: ClusterClientBuilder) -> Self {
-        Self { client, builder, broker: None, isolation_level: IsolationLevel::default() }
+        Self { client, builder, broker: None, isolation_level: IsolationLevel::default(), skipped: BTreeSet::new() }
+    }
+
+    fn has_leaders(&mut self, topic: &TopicName) -> Result<Vec<bool>, Failure> {
+        retrying(&mut self.client, |client| client.has_leaders(topic)).map_err(about(topic))
     }
 
     fn open_reader(
@@ -116,6 +122,10 @@ impl ReadBackend for Remote {
         retrying(&mut self.client, |client| client.partitions(topic)).map_err(about(topic))
     }
 
+    fn cached_partitions(&mut self, topic: &TopicName) -> Result<PartitionId, Failure> {
+        Ok(self.has_leaders(topic)?.len() as PartitionId)
+    }
+
     fn config(&mut self, topic: &TopicName) -> Result<TopicConfig, Failure> {
         retrying(&mut self.client, |client| client.topic_config(topic)).map_err(about(topic))
     }
@@ -130,6 +140,34 @@ impl ReadBackend for Remote {
 
     fn offsets(&mut self, topic: &TopicName, place: Start) -> Result<Vec<Offset>, Failure> {
         retrying(&mut self.client, |client| client.offsets(topic, place)).map_err(about(topic))
+    }
+
+    fn offsets_in(
+        &mut self,
+        topic: &TopicName,
+        partitions: &[PartitionId],
+        place: Start,
+    ) -> Result<Vec<Offset>, Failure> {
+        retrying(&mut self.client, |client| client.offsets_in(topic, partitions, place)).map_err(about(topic))
+    }
+
+    fn select_reachable(&mut self, topic: &TopicName, chosen: &[PartitionId]) -> Result<Vec<PartitionId>, Failure> {
+        let mut selected = self.select_partitions(topic, chosen)?;
+        let lacks_leader = |has_leaders: &[bool], at: PartitionId| has_leaders.get(at as usize) == Some(&false);
+        let mut has_leaders = self.has_leaders(topic)?;
+        // A lookup waits for an election, which a command does only once.
+        if self.skipped.is_empty() && selected.iter().any(|at| lacks_leader(&has_leaders, *at)) {
+            match self.offsets_in(topic, &selected, Start::Earliest) {
+                Err(Failure::Error { kind: "unreachable", .. }) => has_leaders = self.has_leaders(topic)?,
+                found => return found.map(|_| selected),
+            }
+        }
+        for partition in selected.extract_if(.., |at| lacks_leader(&has_leaders, *at)) {
+            if self.skipped.insert(TopicPartition { topic: topic.clone(), partition }) {
+                print_stderr(format_args!("warning: skipping {topic}-{partition}, which has no leader"));
+            }
+        }
+        Ok(selected)
     }
 
     fn set_isolation_level(&mut self, level: IsolationLevel) {
@@ -147,7 +185,13 @@ impl ReadBackend for Remote {
     }
 
     fn close(self: Box<Self>) -> Result<(), Failure> {
-        Ok(())
+        let Some(first) = self.skipped.first() else { return Ok(()) };
+        let message = format!(
+            "the output lacks {} partition(s) without a leader, such as {first}; see `headwater topics describe {}`",
+            self.skipped.len(),
+            first.topic
+        );
+        Err(Failure::new(Exit::Unreachable, "unreachable", message))
     }
 }
 

@@ -7,7 +7,7 @@ use serde::Serialize;
 
 use crate::args::position::parse_position;
 use crate::args::topic::{TopicArg, parse_topic};
-use crate::backend::{Backend, if_permitted, select_partitions};
+use crate::backend::{Backend, if_permitted};
 use crate::confirm::Confirmation;
 use crate::exit::{Exit, Failure};
 use crate::output::Output;
@@ -62,7 +62,8 @@ impl DeleteRecords {
     /// Checks every partition before it deletes in any, and prints each partition as it is done.
     pub(crate) fn run(&self, store: &mut dyn Backend, output: &mut Output) -> Result<(), Failure> {
         let topic = self.topic.name()?;
-        let starts = select_partitions(store.positions(&topic, self.before)?, &topic, &self.scope.partition)?;
+        let chosen = store.select_partitions(&topic, &self.scope.partition)?;
+        let starts = store.positions_in(&topic, &chosen, self.before)?;
         // As in Kafka. An old record of such a topic may be the only value of its key.
         if store.config_if_permitted(&topic)?.is_some_and(|config| config.cleanup_policy == CleanupPolicy::Compact) {
             let message = format!(
@@ -71,8 +72,10 @@ impl DeleteRecords {
             );
             return Err(Failure::new(Exit::Usage, "invalid_config", message));
         }
-        let ranges = store.ranges(&topic)?;
-        let first_of = |partition: PartitionId| ranges.get(partition as usize).map_or(0, |range| range.start);
+        let ranges = store.ranges_in(&topic, &chosen)?;
+        let first_of = |partition: PartitionId| {
+            chosen.binary_search(&partition).ok().and_then(|at| ranges.get(at)).map_or(0, |range| range.start)
+        };
         // An offset beyond the end is probably meant for another partition, and would delete all of this one.
         if let Start::Offset(wanted) = self.before
             && let Some((partition, end)) = starts.iter().find(|(_, start)| **start < wanted)
@@ -99,7 +102,7 @@ impl DeleteRecords {
 impl DeleteOffsets {
     pub(crate) fn run(&self, group: &str, store: &mut dyn Backend, output: &mut Output) -> Result<(), Failure> {
         let topic = parse_topic(&self.topic)?;
-        let chosen = select_partitions(store.positions(&topic, Start::Offset(0))?, &topic, &self.scope.partition)?;
+        let chosen = store.select_partitions(&topic, &self.scope.partition)?;
         let is_queue = match if_permitted(store.queue_admin(&QueueRequest::List))? {
             Some(QueueReply::Names(queues)) => queues.iter().any(|queue| queue == group),
             _ => false,
@@ -112,7 +115,7 @@ impl DeleteOffsets {
             return Err(Failure::new(Exit::Conflict, "inconsistent_group", message));
         }
         let mut committed = store.committed(group)?;
-        committed.retain(|(partition, _)| chosen.contains_key(partition));
+        committed.retain(|(place, _)| place.topic == topic && chosen.contains(&place.partition));
         if committed.is_empty() {
             let message = format!(
                 "group {group:?} has no committed offsets in these partitions of topic {topic}; see `headwater groups describe`"

@@ -400,11 +400,14 @@ fn describe(store: &mut dyn Backend, group: &str) -> Result<Vec<Progress>, Failu
     let mut ranges = Vec::new();
     for topic in partitions.iter().map(|place| &place.topic).collect::<BTreeSet<_>>() {
         let place = |partition| TopicPartition { topic: topic.clone(), partition };
-        match store.ranges(topic) {
+        match store
+            .select_reachable(topic, &[])
+            .and_then(|partitions| Ok(store.ranges_in(topic, &partitions)?.into_iter().zip(partitions)))
+        {
             Err(Failure::Error { kind: "denied" | "unknown_topic", message, .. }) => {
                 warn(&format!("skipped a topic of group {group:?}: {message}"));
             }
-            found => ranges.extend((0..).map(place).zip(found?)),
+            found => ranges.extend(found?.map(|(log, partition)| (place(partition), log))),
         }
     }
     let mut counted = counted_lags(store, group)?;

@@ -153,15 +153,20 @@ struct TopicRow {
     topic: String,
     partitions: PartitionId,
     /// The sum of log end offset minus log start offset over all partitions. It includes offsets removed by compaction
-    /// and transaction markers, so the table does not call it a number of records.
-    records: u64,
+    /// and transaction markers, so the table does not call it a number of records. It is unknown if a partition
+    /// has no leader.
+    records: Option<u64>,
 }
 
 impl Row for TopicRow {
     const HEAD: &'static [&'static str] = &["TOPIC", "PARTITIONS", "OFFSETS"];
 
     fn cells(&self) -> Vec<String> {
-        vec![self.topic.clone(), self.partitions.to_string(), self.records.to_string()]
+        vec![
+            self.topic.clone(),
+            self.partitions.to_string(),
+            self.records.map_or_else(|| "unknown".into(), |records| records.to_string()),
+        ]
     }
 }
 
@@ -278,22 +283,30 @@ pub(crate) fn topics(options: &Topics, output: &mut Output) -> Result<(), Failur
 fn list(store: &mut dyn ReadBackend) -> Result<Vec<TopicRow>, Failure> {
     let mut listed = Vec::new();
     for topic in store.topics()? {
-        let ranges = match store.stored_ranges(&topic) {
+        match topic_row(store, &topic) {
             // The topic was deleted after it was listed.
-            Err(Failure::Error { kind: "unknown_topic" | "topic_deleted", .. }) => continue,
-            ranges => ranges?,
-        };
-        let missing = ranges.iter().filter(|range| range.is_none()).count();
-        if missing > 0 {
-            print_stderr(format_args!(
-                "warning: the offsets of topic {topic} exclude {missing} partition(s) that this node does not store; \
-                 pass `--broker HOST:PORT` to count all"
-            ));
+            Err(Failure::Error { kind: "unknown_topic" | "topic_deleted", .. }) => {}
+            row => listed.push(row?),
         }
-        let records = ranges.iter().flatten().map(|range| range.end - range.start).sum();
-        listed.push(TopicRow { topic: topic.to_string(), partitions: ranges.len() as PartitionId, records });
     }
     Ok(listed)
+}
+
+fn topic_row(store: &mut dyn ReadBackend, topic: &TopicName) -> Result<TopicRow, Failure> {
+    let partitions = store.cached_partitions(topic)?;
+    if store.select_reachable(topic, &[])?.len() < partitions as usize {
+        return Ok(TopicRow { topic: topic.to_string(), partitions, records: None });
+    }
+    let ranges = store.stored_ranges(topic)?;
+    let missing = ranges.iter().filter(|range| range.is_none()).count();
+    if missing > 0 {
+        print_stderr(format_args!(
+            "warning: the offsets of topic {topic} exclude {missing} partition(s) that this node does not store; \
+             pass `--broker HOST:PORT` to count all"
+        ));
+    }
+    let records = Some(ranges.iter().flatten().map(|range| range.end - range.start).sum());
+    Ok(TopicRow { topic: topic.to_string(), partitions, records })
 }
 
 /// Returns the partition count after a change that has succeeded, or `None` if the broker does not tell it. Neither

@@ -14,7 +14,7 @@ use crate::args::offset::{OffsetRange, Origin, parse_offset_range, parse_origin}
 use crate::args::position::parse_position;
 use crate::args::topic::TopicsArg;
 use crate::backend::target::{IfMissing, Target};
-use crate::backend::{Backend, ReadBackend, Reader, RecordCallback, select_partitions};
+use crate::backend::{Backend, ReadBackend, Reader, RecordCallback};
 use crate::commands::produce::{pair, parse_switch};
 use crate::exit::{Exit, Failure, print_stderr};
 use crate::format::{Format, Layout, PrintOptions, Printer};
@@ -173,10 +173,14 @@ impl RangeOptions {
         let origin = self.bounds()?.from.unwrap_or(Origin::At(Start::Earliest));
         let mut starts = Positions::new();
         for topic in ends.keys().map(|place| &place.topic).collect::<BTreeSet<_>>() {
-            starts
-                .extend(store.positions(topic, if let Origin::At(start) = origin { start } else { Start::Earliest })?);
+            let partitions =
+                Vec::from_iter(ends.keys().filter(|place| place.topic == *topic).map(|place| place.partition));
+            starts.extend(store.positions_in(
+                topic,
+                &partitions,
+                if let Origin::At(start) = origin { start } else { Start::Earliest },
+            )?);
         }
-        starts.retain(|place, _| ends.contains_key(place));
         if let Some(place) = ends.keys().find(|place| !starts.contains_key(place)) {
             let message = format!("partition {place} was deleted while the command was starting");
             return Err(Failure::new(Exit::NotFound, "unknown_partition", message));
@@ -202,11 +206,17 @@ impl RangeOptions {
 
     /// Returns the exclusive end offset of each selected partition of `topic`.
     pub(crate) fn ends(&self, store: &mut dyn ReadBackend, topic: &TopicName) -> Result<Positions, Failure> {
-        select_partitions(
-            store.positions(topic, self.bounds()?.until.unwrap_or(Start::Latest))?,
-            topic,
-            &self.partition,
-        )
+        let partitions = store.select_partitions(topic, &self.partition)?;
+        self.ends_in(store, topic, &partitions)
+    }
+
+    fn ends_in(
+        &self,
+        store: &mut dyn ReadBackend,
+        topic: &TopicName,
+        partitions: &[PartitionId],
+    ) -> Result<Positions, Failure> {
+        store.positions_in(topic, partitions, self.bounds()?.until.unwrap_or(Start::Latest))
     }
 }
 
@@ -234,7 +244,12 @@ impl Consume {
         store.set_isolation_level(self.range.isolation_level());
         let mut ends = Positions::new();
         for topic in topics {
-            ends.extend(self.range.ends(store, topic)?);
+            // A read without an end, or in a group, would never report what it has skipped.
+            let partitions = match self.follows() || self.group.is_some() {
+                true => store.select_partitions(topic, &self.range.partition)?,
+                false => store.select_reachable(topic, &self.range.partition)?,
+            };
+            ends.extend(self.range.ends_in(store, topic, &partitions)?);
         }
         Ok(ends)
     }
@@ -315,6 +330,9 @@ pub(crate) fn consume(options: &Consume, output: &mut Output) -> Result<(), Fail
     } else {
         let mut store = if follows { options.target.open_to_follow() } else { options.target.open_to_read(&topics) }?;
         let ends = options.ends(&mut *store, &topics)?;
+        if ends.is_empty() {
+            return store.close();
+        }
         let starts = options.range.starts_before(&mut *store, &ends)?;
         let follows_topics = follows && options.range.partition.is_empty();
         is_interrupted = print(if follows_topics { store.topic_reader(starts) } else { store.reader(starts) }?, ends)?;
