@@ -128,7 +128,12 @@ impl Appender {
         // After a failed copy, the replay offset can equal the log end, and then the batch has to be written.
         if let Some(base) = self.replay_offset.take().filter(|base| *base != self.log.end()) {
             let end = base + u64::from(count);
-            assert!(end <= self.log.end(), "replayed batch ends at {end}, past the log end {}", self.log.end());
+            assert!(
+                end <= self.log.end(),
+                "replayed batch {base}..{end} of {} passes the log end {}",
+                self.log.partition(),
+                self.log.end()
+            );
             self.replay_offset = Some(end).filter(|end| *end < self.log.end());
             return Ok(base);
         }

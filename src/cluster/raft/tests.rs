@@ -22,6 +22,7 @@ use crate::cluster::raft::snapshot::ShardSnapshot;
 use crate::cluster::raft::state_machine::{ShardCount, ShardState, StateMachine};
 use crate::cluster::raft::wal::{Extent, Wal};
 use crate::cluster::raft::{Entry, LogId, ShardId, StorageError, Types, Vote};
+use crate::common::record::Record;
 use crate::common::shard_layout::Layout;
 use crate::platform::fs::Simulated;
 use crate::platform::fs::replace::replace_file;
@@ -108,6 +109,36 @@ fn command_filter_predicts_which_commands_are_applied() {
     let expected = [false, false, true, false, true, true, false];
     assert_eq!(ahead.map(|origin| filter.admits(origin)), expected);
     assert_eq!(ahead.map(is_applied), expected);
+}
+
+/// Without its admission, a transaction's batches are rejected, so the later ones would not match those in the log.
+#[test]
+fn replay_ends_where_a_deleted_topic_misses_an_admission() {
+    let (broker, count) = (broker(&Simulated::memory()), ShardCount::new(Layout::plain(2)));
+    let topic = broker.topic("t").create().expect("created");
+    topic.producer().expect("a producer").send_batch(&vec![Record::new("v"); 3]).expect("sent");
+    let first = ShardState::open(broker.registry(), &count, 0, None).expect("the state opens");
+    let mut machine =
+        StateMachine(ShardState::open(broker.registry(), &count, 1, Some(&first)).expect("the state opens"));
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_time().build().expect("a runtime");
+    let mut is_applied = |number, item| {
+        let origin = RequestId { node: 1, incarnation: 1, number };
+        let payload = EntryPayload::Normal(Command { origin, at: 0, after: 0, items: vec![item] });
+        runtime.block_on(machine.apply([Entry { log_id: log_id(1, 1, number), payload }])).expect("applied")[0].0[0]
+            .is_ok()
+    };
+    let place = (topic.id().0, 0);
+    let append = |count| Item::Append {
+        place,
+        expected: None,
+        count,
+        max_timestamp: 0,
+        batch: crate::batch::filler(count).to_vec().into(),
+    };
+    assert!(is_applied(1, append(1)));
+    broker.delete_topic("t").expect("deleted");
+    assert!(!is_applied(2, Item::Admit { place, producer_id: 1, epoch: 0, coordinator: 1 }));
+    assert!(!is_applied(3, append(5)));
 }
 
 // ── Model test of the WAL ──

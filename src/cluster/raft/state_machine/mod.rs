@@ -634,7 +634,15 @@ impl ShardState {
                 self.assignment.lock().required_replicas.remove(&id.0);
             }
             let explain = |error| item.needs().into_iter().fold(error, |error, at| self.explain(at, error));
-            return self.catalog.apply(&change).map(u64::from).map_err(explain);
+            let applied = self.catalog.apply(&change).map(u64::from).map_err(explain);
+            // The metadata shard has deleted the topic ahead of this shard. The open partition must not replay the later batches
+            // without this item: it would reject a transaction's, and take the others for those at the wrong offsets.
+            if let (Err(Error::UnknownTopic { .. } | Error::TopicDeleted { .. }), Some(at)) =
+                (&applied, item.partition())
+            {
+                state.open.remove(&at);
+            }
+            return applied;
         }
         match item {
             Item::Append { place: at, expected, count, max_timestamp, batch } => {
