@@ -59,6 +59,15 @@ fn read_up_to_an_end_fails_if_the_log_is_restored() -> Result<()> {
 }
 
 #[test]
+fn read_up_to_an_end_fails_if_a_restore_loses_records_ahead_of_it() -> Result<()> {
+    let (mut server, remote) = Restorable::start_with(|remote| add_backlog(&remote.topic("t").open()?))?;
+    drop(remote);
+    let (code, _, errors) = consume(&format!("t --broker {}", server.address), 1, || server.restore(0).map(drop))?;
+    assert!(code == 1 && errors.contains("t-0 lost the records 1600..1700"), "{code}: {errors}");
+    Ok(())
+}
+
+#[test]
 fn read_fails_if_one_of_its_topics_is_created_again() -> Result<()> {
     let site = Site::single();
     add_backlog(&site.server.topic("t").create()?)?;

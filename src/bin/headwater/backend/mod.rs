@@ -250,8 +250,8 @@ fn invalid_replicas(replicas: i16) -> Failure {
 
 /// A source of records, which are in offset order within each partition. Dropping it leaves its consumer group.
 pub(crate) trait Reader {
-    /// Makes the reader fail instead of going back if a log loses records that it has returned.
-    fn set_bounded(&mut self) {}
+    /// Makes the reader fail, instead of waiting or going back, if a log loses records before its offset in `ends`.
+    fn set_ends(&mut self, _ends: &Positions) {}
     /// Calls `see` on each newly fetched record. Blocks for up to `wait` if none are available.
     fn poll(&mut self, wait: Duration, see: &mut RecordCallback<'_>) -> Result<(), Failure>;
     /// Returns the next offset to read in each partition that is assigned to this reader.

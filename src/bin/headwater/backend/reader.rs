@@ -1,10 +1,14 @@
 //! Reads records with the library's consumer, from a directory or a running broker, alone or in a consumer group.
 
 use std::collections::BTreeSet;
+use std::ops::Range;
 use std::time::Duration;
 
 use headwater::client::Positions;
-use headwater::{Alert, Broker, Consumer, ConsumerBuilder, Error, Event, Start, TopicPartition, Visibility, memory};
+use headwater::{
+    Alert, Broker, Consumer, ConsumerBuilder, Error, Event, Offset, Start, TopicName, TopicPartition, Visibility,
+    memory,
+};
 
 use crate::backend::{Reader, RecordCallback};
 use crate::exit::{Exit, Failure, escape_control_chars, print_stderr};
@@ -21,7 +25,9 @@ pub(crate) struct ConsumerReader {
     started: Positions,
     /// The alerts of a remote broker's handle, or `None` for a directory.
     alerts: Option<memory::Consumer<Alert>>,
-    is_bounded: bool,
+    topics: Vec<TopicName>,
+    /// The offsets at which the read ends, if it does.
+    ends: Option<Positions>,
 }
 
 /// Returns a builder for a consumer without a group.
@@ -40,6 +46,11 @@ pub(crate) fn print_alert(alert: &Alert) {
     print_stderr(format_args!("alert {}", escape_control_chars(&alert.to_string())));
 }
 
+fn lost_records(partition: &TopicPartition, offsets: &Range<Offset>) -> Failure {
+    let message = format!("{partition} lost the records {offsets:?} while it was being read; run the command again");
+    Failure::new(Exit::Failed, "offset_out_of_range", message)
+}
+
 impl ConsumerReader {
     pub(crate) fn open(
         consumer: Consumer,
@@ -50,7 +61,8 @@ impl ConsumerReader {
             // A partition without a start has just been added.
             consumer.assignment().into_iter().for_each(|place| _ = starts.entry(place).or_insert(0));
         }
-        let mut reader = Self { consumer, starts, started: Positions::new(), alerts, is_bounded: false };
+        let topics = consumer.subscription();
+        let mut reader = Self { consumer, starts, started: Positions::new(), alerts, topics, ends: None };
         reader.seek_to_starts()?;
         Ok(Box::new(reader))
     }
@@ -67,21 +79,20 @@ impl ConsumerReader {
         Ok(())
     }
 
-    fn failure(&self, error: Error) -> Failure {
-        if self.alerts.is_some() { Failure::remote(error) } else { error.into() }
+    fn to_failure(&self) -> fn(Error) -> Failure {
+        if self.alerts.is_some() { Failure::remote } else { Failure::from }
     }
 
     /// Prints the alerts. Fails if a bounded read has lost records that it has returned, because its end may never come.
     fn report_alerts(&mut self) -> Result<(), Failure> {
         while let Some(Ok(Some(alert))) = self.alerts.as_mut().map(memory::Consumer::try_recv) {
             match &alert {
+                // A group's commit may have diverged before the command started.
                 Alert::LogDiverged { partition, offsets, .. }
-                    if self.is_bounded && self.started.get(partition) != Some(&offsets.end) =>
+                    if self.ends.is_some()
+                        && (self.consumer.group().is_none() || self.started.get(partition) != Some(&offsets.end)) =>
                 {
-                    let message = format!(
-                        "{partition} lost the records {offsets:?} while it was being read; run the command again"
-                    );
-                    return Err(Failure::new(Exit::Failed, "offset_out_of_range", message));
+                    return Err(lost_records(partition, offsets));
                 }
                 alert => print_alert(alert),
             }
@@ -89,11 +100,23 @@ impl ConsumerReader {
         Ok(())
     }
 
-    /// Fails if one of the partitions was `lost` with its topic. The consumer would go on, and the output would look complete.
-    fn check_topics(&self, lost: &[TopicPartition]) -> Result<(), Error> {
-        let topics = BTreeSet::from_iter(self.consumer.subscription());
-        let deleted = lost.iter().find(|place| !topics.contains(&place.topic));
-        deleted.map_or(Ok(()), |place| Err(Error::TopicDeleted { topic: place.topic.to_string() }))
+    /// Fails if a topic has been deleted. The consumer would go on, and the output would look complete.
+    fn check_topics(&self) -> Result<(), Error> {
+        let left = BTreeSet::from_iter(self.consumer.subscription());
+        let deleted = self.topics.iter().find(|topic| !left.contains(*topic));
+        deleted.map_or(Ok(()), |topic| Err(Error::TopicDeleted { topic: topic.to_string() }))
+    }
+
+    /// Fails if a remote log ends before the read does. Call it after a poll that has found nothing.
+    fn check_ends(&self) -> Result<(), Failure> {
+        for (place, end) in self.ends.iter().flatten().filter(|_| self.alerts.is_some()) {
+            if let (Some(position), Some(0)) = (self.consumer.position(place), self.consumer.partition_lag(place))
+                && position < *end
+            {
+                return Err(lost_records(place, &(position..*end)));
+            }
+        }
+        Ok(())
     }
 
     /// Commits `done` in the partitions that the member owns.
@@ -138,42 +161,41 @@ impl ConsumerReader {
     fn rejoin(&mut self) -> Result<(), Error> {
         loop {
             let positions = self.consumer.positions();
-            let (mut lost, mut has_read) = (Vec::new(), None);
-            match self.consumer.poll_event(REJOIN_WAIT) {
-                Ok(None | Some(Event::Assigned(_))) => has_read = Some(false),
-                Ok(Some(Event::Records(_))) => has_read = Some(true),
-                Ok(Some(Event::Lost(partitions))) => lost = partitions,
-                other => drop(other?),
-            }
-            match has_read {
-                Some(true) => {
-                    return positions.iter().try_for_each(|(place, offset)| self.consumer.seek(place, *offset));
-                }
-                Some(false) => return self.seek_to_starts(),
-                None => self.check_topics(&lost)?,
-            }
+            let has_read = match self.consumer.poll_event(REJOIN_WAIT)? {
+                None | Some(Event::Assigned(_)) => false,
+                Some(Event::Records(_)) => true,
+                Some(_) => continue,
+            };
+            return match has_read {
+                true => positions.iter().try_for_each(|(place, offset)| self.consumer.seek(place, *offset)),
+                false => self.check_topics().and_then(|()| self.seek_to_starts()),
+            };
         }
     }
 }
 
 impl Reader for ConsumerReader {
-    fn set_bounded(&mut self) {
-        self.is_bounded = true;
+    fn set_ends(&mut self, ends: &Positions) {
+        self.ends = Some(ends.clone());
     }
 
     fn poll(&mut self, wait: Duration, see: &mut RecordCallback<'_>) -> Result<(), Failure> {
+        let to_failure = self.to_failure();
         loop {
-            let lost = match self.consumer.poll_event(wait) {
-                Ok(None) => return Ok(()),
-                Ok(Some(Event::Records(batch))) => {
-                    return batch.iter().try_for_each(|record| see(record.topic(), record.partition(), *record));
+            let has_records = match self.consumer.poll_event(wait).map_err(to_failure)? {
+                Some(Event::Records(batch)) => {
+                    batch.iter().try_for_each(|record| see(record.topic(), record.partition(), *record))?;
+                    Some(true)
                 }
-                Ok(Some(Event::Lost(partitions))) => Ok(partitions),
-                other => other.map(|_| Vec::new()),
+                event => event.map(|_| false),
             };
-            let handled = lost.and_then(|lost| self.check_topics(&lost)).and_then(|()| self.seek_to_starts());
-            handled.map_err(|error| self.failure(error))?;
+            self.check_topics().map_err(to_failure)?;
             self.report_alerts()?;
+            match has_records {
+                None => return self.check_ends(),
+                Some(true) => return Ok(()),
+                Some(false) => self.seek_to_starts().map_err(to_failure)?,
+            }
         }
     }
 
@@ -186,7 +208,7 @@ impl Reader for ConsumerReader {
     }
 
     fn commit(&mut self, done: &Positions) -> Result<(), Failure> {
-        self.commit_or_rejoin(done).map_err(|error| self.failure(error))?;
+        self.commit_or_rejoin(done).map_err(self.to_failure())?;
         self.report_alerts()
     }
 }

@@ -376,7 +376,8 @@ fn describe_all(store: &mut dyn Backend) -> Result<Vec<Progress>, Failure> {
 /// Describes a group that the user has named, which must exist.
 fn describe_named(store: &mut dyn Backend, group: &str) -> Result<Vec<Progress>, Failure> {
     let progress = describe(store, group)?;
-    if progress.is_empty() {
+    // The partitions of its offsets may all have been skipped.
+    if progress.is_empty() && store.committed(group).unwrap_or_default().is_empty() {
         let listed = if_permitted(store.groups())?.into_iter().flatten().find(|it| it.group == group);
         let GroupRow { kind, members, .. } = listed.ok_or_else(|| Error::UnknownGroup { group: group.into() })?.into();
         let members = members.map(|count| format!("; members: {count}")).unwrap_or_default();

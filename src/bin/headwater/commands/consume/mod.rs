@@ -465,8 +465,8 @@ pub(crate) struct BoundedReader<'a> {
 
 impl<'a> BoundedReader<'a> {
     pub(crate) fn new(mut reader: Box<dyn Reader + 'a>, ends: Option<Positions>, limit: Option<u64>) -> Self {
-        if ends.is_some() {
-            reader.set_bounded();
+        if let Some(ends) = &ends {
+            reader.set_ends(ends);
         }
         Self {
             reader,
