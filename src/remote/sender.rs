@@ -130,10 +130,21 @@ impl Sender {
     /// Queues a batch. Does not block.
     pub(super) fn submit(self: &Arc<Self>, key: TopicIdPartition, expected: Option<Offset>, request: AppendRequest) {
         let deadline = Deadline::after(self.connector().request_timeout());
-        let (len, batch) = (request.bytes.len(), Batch::new(request, expected, deadline));
+        let (len, mut batch) = (request.bytes.len(), Batch::new(request, expected, deadline));
         let Some(topic) = self.mirror.name_of(key.0) else {
             return batch.finish(Err(Error::TopicDeleted { topic: key.0.to_string() }));
         };
+        // The producer lets a large record through if it may fit once it is compressed.
+        if let Some(compressor) = self.connector().settings().compressor.filter(|_| batch.count == 1)
+            && let Some(limit) =
+                self.mirror.find(&topic).map(|it| it.config.max_message_bytes as usize).filter(|limit| len > *limit)
+        {
+            batch.prepare(None, Some(compressor));
+            let size = batch.bytes().len();
+            if size > limit {
+                return batch.finish(Err(Error::RecordTooLarge { topic: topic.to_string(), size, limit }));
+            }
+        }
         let mut state = self.state.lock();
         if state.is_closed {
             drop(state);

@@ -35,7 +35,7 @@ struct Entry {
     /// The time of the first attempt.
     since: Timestamp,
     is_late: bool,
-    /// The time from which the result, if it is a timeout, is retried instead of reported. Every second result has none.
+    /// The time from which the result, if it is a timeout, is retried instead of reported. That of the retry has none.
     stale_at: Option<Deadline>,
     state: State,
 }
@@ -99,7 +99,7 @@ impl OffsetLookups {
         let result = result.clone();
         match result {
             Ok(_) => drop(entries.remove(&place)),
-            Err(_) => entry.state = State::Failed,
+            Err(_) => (entry.state, entry.stale_at) = (State::Failed, None),
         }
         Some(result)
     }

@@ -178,7 +178,8 @@ struct Session<'a> {
 
 impl<'a> Session<'a> {
     fn open(context: &'a SessionContext, mailbox: &'a Mailbox) -> Result<Self> {
-        let refused_until = context.refused.lock().remove(&mailbox.group);
+        context.refused.lock().retain(|_, until| !has_passed(*until));
+        let refused_until = context.refused.lock().get(&mailbox.group).copied();
         if let Some(pause) = refused_until.and_then(|until| until.left()) {
             context.connector.pause(pause);
         }

@@ -330,7 +330,17 @@ impl Consumer {
         Ok(if fetches_again { Deadline::after(Duration::ZERO) } else { self.member.next_heartbeat() })
     }
 
-    fn deliver(&mut self, AcquiredRecord { lock, expires, partition, record, delivery }: AcquiredRecord) -> RemoteJob {
+    fn deliver(
+        &mut self,
+        AcquiredRecord { lock, mut expires, partition, record, delivery }: AcquiredRecord,
+    ) -> RemoteJob {
+        // A record that has waited here gets its full time again, if the broker can renew locks.
+        let (duration, renewed) = (self.member.lock_duration, Deadline::after(self.member.lock_duration));
+        if expires.left() < Some(duration * 9 / 10)
+            && self.member.acknowledge(&mut self.client, &[(lock, Acknowledge::Renew)]).is_ok()
+        {
+            expires = renewed;
+        }
         self.next_number += 1;
         self.held.insert(self.next_number, (lock, expires));
         RemoteJob { key: DeliveryKey { session: 0, number: self.next_number }, partition, record, delivery }

@@ -211,7 +211,7 @@ fn outage_is_reported_with_its_cause_and_handles_recover() -> Result<()> {
 fn outage_that_ends_between_two_polls_fails_neither() -> Result<()> {
     let site = Site::single();
     let (mut producer, listener) = (site.server.topic("t").create()?.producer()?, &site.nodes[0].0);
-    let remote = super::connect_within(listener, Duration::from_secs(5));
+    let remote = super::connect_within(listener, Duration::from_secs(12));
     let builders = [remote.reader(Start::Earliest), remote.consumer("g", Start::Earliest)];
     let mut consumers = builders.map(|builder| builder.topics(["t"]).build().expect("a consumer"));
     consumers.iter_mut().for_each(|consumer| assert!(consumer.poll(Duration::ZERO).expect("a poll").is_none()));

@@ -112,6 +112,8 @@ struct State {
     starts_at_latest: bool,
     /// An error for the next poll that does not end the membership.
     problem: Option<Error>,
+    /// Whether the last poll has returned such an error.
+    has_reported: bool,
 }
 
 #[derive(Debug)]
@@ -177,6 +179,7 @@ impl RemoteMember {
             join_deadline: Deadline::never(),
             starts_at_latest: false,
             problem: None,
+            has_reported: false,
         };
         let (version, news, calls) = (AtomicU64::new(0), Notify::new(), Notify::new());
         let mailbox = Mailbox {
@@ -265,7 +268,10 @@ impl RemoteMember {
             return Err(error);
         }
         state.has_polled = true;
-        state.problem.take().map_or(Ok(()), Err)?;
+        // A consumer that pauses after errors would find a new one at each poll, and never read its other topics.
+        let problem = state.problem.take().filter(|_| !state.has_reported);
+        state.has_reported = problem.is_some();
+        problem.map_or(Ok(()), Err)?;
         let was_silent = std::mem::take(&mut state.is_silent);
         let (assigned, revoke) = (std::mem::take(&mut state.assigned), std::mem::take(&mut state.revoke));
         let heartbeat = Heartbeat { generation: state.generation, assigned, revoke };
