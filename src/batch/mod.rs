@@ -92,7 +92,9 @@ impl BatchError {
             Self::CrcMismatch { .. } => "the CRC-32C does not match the bytes",
             Self::Compressed(_) => "the records are compressed",
             #[cfg(feature = "compression")]
-            Self::Bomb { .. } => "the records are too large when decompressed",
+            Self::Bomb { .. } => {
+                "the records are too large when decompressed; the limit is 64 MiB, or four times the batch's size up to 512 MiB"
+            }
         }
     }
 }

@@ -595,6 +595,15 @@ pub struct Corruption {
 }
 
 impl Corruption {
+    /// What stands in for the path of a batch that has come from another host.
+    pub(crate) const RECEIVED: &str = "another node's log";
+
+    /// Returns whether the batch has come from another host with a valid checksum, so that no file needs a repair.
+    #[doc(hidden)]
+    pub fn is_received(&self) -> bool {
+        self.path == Path::new(Self::RECEIVED)
+    }
+
     /// The reason for offsets that the partition's `losses` file lists.
     pub(crate) const RECORDED_LOSS: &str = "the records were lost, and an earlier recovery has skipped their offsets";
 
@@ -614,6 +623,11 @@ impl fmt::Display for Corruption {
                 f,
                 "offsets {from}..{to} of {partition} were lost, and an earlier recovery has skipped them (listed in \
                  {path}); continue at offset {to}, or {skip} to do that automatically"
+            )
+        } else if self.is_received() {
+            write!(
+                f,
+                "the batch at offsets {from}..{to} of {partition} cannot be decoded ({reason}); seek to offset {to} to skip it"
             )
         } else if from == to {
             write!(f, "{path} is corrupt at byte {position} ({reason}); restore the file, or {skip}")

@@ -105,7 +105,7 @@ impl Fetched {
     pub(crate) fn path(&self) -> &Path {
         match &self.body {
             Body::Mapped(segment, _) => segment.path(),
-            Body::Received(_) => Path::new("another node's log"),
+            Body::Received(_) => Path::new(Corruption::RECEIVED),
         }
     }
 

@@ -198,6 +198,9 @@ impl From<Error> for Failure {
                     path.display()
                 )
             }
+            Error::Damaged(damage) if damage.is_received() => {
+                damage.to_string().replace("seek to offset", "pass --from")
+            }
             Error::Damaged(damage) if damage.partition.topic.as_str() == "__cluster" => format!(
                 "{} of this node's Raft log cannot be read at byte {} ({}); if a newer release wrote it, run that release. \
                  Otherwise, if the other nodes have a quorum, move this directory aside and start the node with the same \

@@ -513,3 +513,21 @@ fn drop_does_not_block_a_runtime_and_the_exit_waits_for_it() -> Result<()> {
     assert_eq!(values(&stored), ["last"]);
     Ok(())
 }
+
+/// Kafka stores batches that this client cannot decode, such as one that decompresses to more than its limit.
+#[test]
+fn undecodable_batch_is_not_blamed_on_a_file() -> Result<()> {
+    let (kafka, proxy, _listener, server) = behind_proxy(Broker::in_memory()?)?;
+    server.topic("t").create()?;
+    // These are the positions of the checksum and the codec. The batch claims gzip, and has plain records.
+    let valid = crate::cluster::batch(1, 0);
+    let mut invalid = valid.clone();
+    invalid[22] |= 1;
+    let checksum = crate::client::crc(&invalid[21..]);
+    invalid[17..21].copy_from_slice(&checksum.to_be_bytes());
+    crate::cluster::ask(proxy.address, PRODUCE, 3, &crate::client::produce_v3("t", -1, &valid))?;
+    proxy.set(|state| state.replaces = vec![(valid[17..].to_vec(), invalid[17..].to_vec())]);
+    let error = reader(&kafka.topic("t").open()?).poll(TEST_TIMEOUT).expect_err("undecodable").to_string();
+    assert!(error.contains("offsets 0..1 of t-0 cannot be decoded") && !error.contains("file"), "{error}");
+    Ok(())
+}
