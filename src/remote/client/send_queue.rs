@@ -9,6 +9,8 @@
 //!   it would store the second. Batches are therefore pipelined only after a recent acknowledgement.
 //! - A batch is *in doubt* if an attempt may have stored it, or may still do so. Its numbers never go to other records, which
 //!   the broker would drop as duplicates. If they would have to, the queue needs a new producer ID.
+//! - A broker recognises only a producer's last five batches. A batch in doubt therefore goes alone: batches that were stored
+//!   behind it would displace it, and its next retry would look like a gap.
 
 use std::collections::VecDeque;
 use std::ops::Deref;
@@ -72,6 +74,12 @@ impl<B> Queued<B> {
     /// Returns whether the batch may be merged or split.
     pub(crate) fn is_new(&self) -> bool {
         self.sequence.is_none() && !self.is_in_doubt
+    }
+}
+
+impl<B: Sequenced> Queued<B> {
+    fn goes_alone(&self) -> bool {
+        self.is_in_doubt || self.batch.goes_alone()
     }
 }
 
@@ -325,6 +333,12 @@ mod tests {
     }
 
     impl Model {
+        fn new() -> Self {
+            let (partition, in_flight, late, acknowledged, refused, unknown) = Default::default();
+            let (queue, ids) = (SendQueue::new(), 0..i64::MAX);
+            Self { queue, partition, in_flight, late, ids, acknowledged, refused, unknown }
+        }
+
         fn send(&mut self, fate: u8) {
             if self.queue.needs_new_producer() {
                 self.queue.restart(|batch, may_be_stored| {
@@ -370,12 +384,27 @@ mod tests {
         }
     }
 
+    #[test]
+    fn batch_in_doubt_stays_among_the_five_that_the_broker_remembers() {
+        let (mut model, lost, stored) = (Model::new(), 2, u8::MAX);
+        (1..16).for_each(|record| model.queue.push(record..record + 1));
+        // The responses for the second batch and the third are lost, and the third's again in its retry.
+        for fates in [&[stored][..], &[lost, lost, stored, stored, stored], &[stored], &[lost, stored, stored, stored]]
+        {
+            fates.iter().for_each(|fate| model.send(*fate));
+            fates.iter().for_each(|_| model.receive());
+        }
+        while !model.queue.is_empty() {
+            model.send(stored);
+            model.receive();
+        }
+        assert_eq!(model.partition.log, Vec::from_iter(1..16));
+    }
+
     proptest! {
         #[test]
         fn acknowledged_records_are_stored_once_and_in_order(steps in prop::collection::vec((0..20_u8, 0..12_u8), 0..400)) {
-            let (partition, in_flight, late, acknowledged, refused, unknown) = Default::default();
-            let (queue, ids, mut pushed) = (SendQueue::new(), 0..i64::MAX, 0);
-            let mut model = Model { queue, partition, in_flight, late, ids, acknowledged, refused, unknown };
+            let (mut model, mut pushed) = (Model::new(), 0);
             for (step, choice) in steps {
                 match step {
                     0..5 => {
