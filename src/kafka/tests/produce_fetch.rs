@@ -302,6 +302,32 @@ fn decompression_budget_spans_all_partitions() {
 }
 
 #[test]
+fn only_a_batch_that_expands_far_leaves_the_threads_of_the_connections() {
+    struct Counting(Arc<AtomicUsize>);
+    impl Executor for Counting {
+        fn block<'a>(&'a self, work: &'a mut (dyn FnMut() + Send)) -> Pin<Box<dyn Future<Output = ()> + Send + 'a>> {
+            Patient.block(work)
+        }
+
+        fn compute<'a>(&'a self, work: &'a mut (dyn FnMut() + Send)) -> Pin<Box<dyn Future<Output = ()> + Send + 'a>> {
+            self.0.fetch_add(1, Ordering::Relaxed);
+            self.block(work)
+        }
+
+        fn sleep(&self, time: Duration) -> Task {
+            Patient.sleep(time)
+        }
+    }
+    let (broker, computed) = (broker(), Arc::new(AtomicUsize::new(0)));
+    let session = on(&broker, Counting(Arc::clone(&computed)));
+    for (offset, bytes) in [(0, 1 << 20), (1, 5 << 20)] {
+        let packed = pack(&batch(&["x".repeat(bytes).as_str()]), Compression::Gzip);
+        assert_eq!(sent(&session, "t", &packed), Ok(offset));
+        assert_eq!(computed.load(Ordering::Relaxed), offset as usize);
+    }
+}
+
+#[test]
 fn duplicate_fetch_partition_is_read_once() {
     let broker = broker();
     let session = RequestContext::for_test(&broker);
@@ -530,7 +556,7 @@ pub(crate) fn patient(broker: &Broker) -> RequestContext {
     on(broker, Patient)
 }
 
-fn on(broker: &Broker, machine: Patient) -> RequestContext {
+fn on(broker: &Broker, machine: impl Executor + 'static) -> RequestContext {
     let port = ListenerSettings::default();
     let local = |port| SocketAddr::from(([127, 0, 0, 1], port));
     let peer = ConnectionState::new(local(50_000), local(9092), AuthState::known(Principal::anonymous()));

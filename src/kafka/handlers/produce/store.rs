@@ -17,6 +17,7 @@ use crate::kafka::handlers::produce::error::ProduceError;
 use crate::kafka::handlers::produce::validation::{RawBatch, check_content, check_stored_size};
 use crate::kafka::txn::coordinator::{TransactionCoordinator, Transactions};
 use crate::kafka::txn::metadata::ProducerIdAndEpoch;
+use crate::log::config::Settings;
 use crate::log::writer::EncodedBatch;
 use crate::wire::protocol::error_code;
 use crate::wire::protocol::messages::produce::{PartitionProduceResponse, ProduceRequest};
@@ -27,6 +28,8 @@ pub(super) const ACKS_ALL: i16 = -1;
 /// buffer.
 const BUFFERS_KEPT: usize = 8;
 const BUFFER_KEPT_BYTES: usize = 4 << 20;
+/// The most bytes of one batch that are decompressed on a thread that also serves other connections.
+const UNPACKED_INLINE_MAX: usize = 4 << 20;
 
 /// The state of a produced batch that passed validation: appended to the local log, or proposed to its partition's Raft
 /// group.
@@ -134,7 +137,7 @@ impl<'a> Storing<'a> {
     ) -> Result<Stored, ProduceError> {
         partition.check_in_sync(self.acks)?;
         let settings = partition.log().settings();
-        let checked = check_content(topic, settings, batch, &mut self.buffer, &mut self.unpacked_left)?;
+        let checked = self.check(topic, settings, batch).await?;
         let producers = || BatchHeader::parse(batch.0).map(|header| Compressor::new(header.compression()));
         let compressor = settings.compressor().map_or_else(producers, Ok)?;
         if compressor.codec != checked.compression {
@@ -155,6 +158,25 @@ impl<'a> Storing<'a> {
         }
         let latch = producer.filter(|_| partition.is_replicated()).map(|_| latch.unwrap_or_default());
         self.submit(partition, &checked, latch).map_err(|error| error.for_version(self.version))
+    }
+
+    /// Validates `batch`, and copies it into the buffer. A few kilobytes can take a core for a long time to decompress, so
+    /// a batch that exceeds [`UNPACKED_INLINE_MAX`] starts again where it delays only others of its kind.
+    async fn check(
+        &mut self,
+        topic: &Topic,
+        settings: &Settings,
+        batch: RawBatch<'_>,
+    ) -> Result<ValidatedBatch, ProduceError> {
+        let Self { session, buffer, unpacked_left, .. } = self;
+        let deferred = unpacked_left.saturating_sub(UNPACKED_INLINE_MAX);
+        let mut inline_left = *unpacked_left - deferred;
+        let checked = check_content(topic, settings, batch, buffer, &mut inline_left);
+        if checked.is_err() && inline_left == 0 && deferred > 0 {
+            return session.compute(|| check_content(topic, settings, batch, buffer, unpacked_left)).await;
+        }
+        *unpacked_left = deferred + inline_left;
+        checked
     }
 
     /// Appends or proposes the batch in the buffer.
