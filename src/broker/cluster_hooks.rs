@@ -14,7 +14,7 @@ use crate::broker::partition::replication::Role;
 /// 1. The [`Role`], before any topic is opened. From then on, appends and topic changes are proposed to Raft instead
 ///    of being applied directly.
 /// 2. [`ProducerIdStore`], before the node's tasks start. It keeps the producer ID table in a replicated topic, so it
-///    needs replication.
+///    needs replication. A remote broker has no table, and leaves it unset.
 /// 3. [`GroupTransport`], once the tasks run, because it spawns tasks of its own. It forwards group operations to the
 ///    coordinator node. Simulated nodes have no consumers, and leave it unset.
 ///
@@ -36,7 +36,7 @@ impl ClusterHooks<'_> {
     }
 
     pub(crate) fn set_group_transport(&self, transport: Weak<dyn GroupTransport>) {
-        assert!(self.producer_ids.get().is_some(), "the group hook was set before the producer ID hook");
+        assert!(self.role.get().is_some(), "the group hook was set before the role");
         assert!(self.group_transport.set(transport).is_ok(), "the group hook was set twice");
     }
 }

@@ -1,6 +1,6 @@
 //! The hooks through which the local broker hands its appends, reads and topic changes to a remote one.
 
-use std::sync::{Arc, Weak};
+use std::sync::Arc;
 use std::time::Duration;
 
 use super::client::Client;
@@ -17,7 +17,7 @@ use crate::broker::extensions::{BrokerService, Extensions};
 use crate::broker::partition::append_request::{AppendRequest, Completion};
 use crate::broker::partition::atomic_batch::PartitionBatch;
 use crate::broker::partition::offset_lookups::{Lookup, OffsetLookups};
-use crate::broker::partition::producer_state::ids::{ProducerIdAndEpoch, ProducerIdStore, Table};
+use crate::broker::partition::producer_state::ids::ProducerIdAndEpoch;
 use crate::broker::partition::replication::{ControlCommand, RemoteHooks, Replica, ReplicaPoint, Replication, Role};
 use crate::broker::topic::context::BrokerContext;
 use crate::common::config::Acks;
@@ -55,8 +55,6 @@ impl RemoteBroker {
             services: Extensions::default(),
         });
         broker.cluster_hooks().set_role(Role::Remote(Arc::clone(&this) as _));
-        let store: Weak<Self> = Arc::downgrade(&this);
-        broker.cluster_hooks().set_producer_ids(store);
         Ok(this)
     }
 
@@ -190,31 +188,25 @@ impl RemoteHooks for RemoteBroker {
         Ok(self.mirror.is_standalone() || topic.is_in_first_shard())
     }
 
+    fn open_producer_name(&self, topic: TopicId, name: &str) -> Result<ProducerIdAndEpoch> {
+        let (ids, epoch): (Vec<i64>, i16) = self.ask_for_name(ProducerRequest::Open { topic, name: name.into() })?;
+        if ids.is_empty() {
+            return Err(Error::Rejected { code: -1, what: format!("the broker has given the producer {name} no ID") });
+        }
+        Ok(ProducerIdAndEpoch { ids, epoch })
+    }
+
+    fn check_producer_name(&self, topic: TopicId, name: &str, identity: &ProducerIdAndEpoch) -> Result<()> {
+        let ProducerIdAndEpoch { ids, epoch } = identity.clone();
+        self.ask_for_name(ProducerRequest::Check { topic, name: name.into(), ids, epoch })
+    }
+
     fn has_login(&self) -> bool {
         true
     }
 
     fn services(&self) -> Result<&Extensions> {
         Ok(&self.services)
-    }
-}
-
-impl ProducerIdStore for RemoteBroker {
-    fn change(&self, _: &mut dyn FnMut(&mut Table) -> Result<()>) -> Result<()> {
-        Err(Error::Unsupported { what: "a client cannot allocate producer IDs".into() })
-    }
-
-    fn open_name(&self, topic: TopicId, name: &str) -> Option<Result<ProducerIdAndEpoch>> {
-        let opened = self.ask_for_name(ProducerRequest::Open { topic, name: name.into() });
-        Some(opened.and_then(|(ids, epoch): (Vec<i64>, i16)| match ids.is_empty() {
-            true => Err(Error::Rejected { code: -1, what: format!("the broker has given the producer {name} no ID") }),
-            false => Ok(ProducerIdAndEpoch { ids, epoch }),
-        }))
-    }
-
-    fn check_name(&self, topic: TopicId, name: &str, identity: &ProducerIdAndEpoch) -> Option<Result<()>> {
-        let ProducerIdAndEpoch { ids, epoch } = identity.clone();
-        Some(self.ask_for_name(ProducerRequest::Check { topic, name: name.into(), ids, epoch }))
     }
 }
 

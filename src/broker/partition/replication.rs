@@ -14,6 +14,7 @@ use crate::broker::extensions::Extensions;
 use crate::broker::partition::append_request::{AppendRequest, Completion};
 use crate::broker::partition::atomic_batch::PartitionBatch;
 use crate::broker::partition::offset_lookups::{Lookup, OffsetLookups};
+use crate::broker::partition::producer_state::ids::ProducerIdAndEpoch;
 use crate::broker::partition::producer_state::state::ProducerEntry;
 use crate::common::config::{Acks, TopicConfig};
 use crate::common::error::Result;
@@ -141,6 +142,18 @@ pub(crate) trait RemoteHooks: Replication {
     /// # Errors
     /// [`Error::Unsupported`](crate::Error::Unsupported) if the broker has no atomic batches.
     fn accepts_atomic_batches(&self, topic: TopicId) -> Result<bool>;
+
+    /// Returns the ID of the producer `name` with a new epoch, from the other broker's table.
+    ///
+    /// # Errors
+    /// That broker's error, a timeout, or [`Error::Unsupported`](crate::Error::Unsupported) if it has no named producers.
+    fn open_producer_name(&self, topic: TopicId, name: &str) -> Result<ProducerIdAndEpoch>;
+
+    /// Checks that `identity` is still the current ID and epoch of the producer `name`.
+    ///
+    /// # Errors
+    /// The errors of [`open_producer_name`](Self::open_producer_name).
+    fn check_producer_name(&self, topic: TopicId, name: &str, identity: &ProducerIdAndEpoch) -> Result<()>;
 
     /// Returns whether the other broker checks permissions, by the login of the connection.
     fn has_login(&self) -> bool;

@@ -9,6 +9,7 @@ use crate::broker::extensions::Extensions;
 use crate::broker::partition::append_request::{AppendRequest, Completion};
 use crate::broker::partition::atomic_batch::PartitionBatch;
 use crate::broker::partition::offset_lookups::{Lookup, OffsetLookups};
+use crate::broker::partition::producer_state::ids::ProducerIdAndEpoch;
 use crate::broker::partition::replication::{ControlCommand, RemoteHooks, Replica, Replication};
 use crate::broker::topic::context::needs_the_data;
 use crate::cluster::group_forwarder::CoordinatorClient;
@@ -21,7 +22,7 @@ use crate::cluster::router::Router;
 use crate::cluster::rpc::Lane;
 use crate::cluster::status::ClusterStatus;
 use crate::common::config::Acks;
-use crate::common::error::Result;
+use crate::common::error::{Error, Result};
 use crate::common::shard_layout::ShardKey;
 use crate::common::types::{Offset, TopicId, TopicIdPartition, TopicName, TopicPartition};
 use crate::platform::fs::Fs;
@@ -136,6 +137,14 @@ impl RemoteHooks for ClusterConnection {
         Ok(topic.is_in_first_shard())
     }
 
+    fn open_producer_name(&self, _: TopicId, _: &str) -> Result<ProducerIdAndEpoch> {
+        Err(no_named_producers())
+    }
+
+    fn check_producer_name(&self, _: TopicId, _: &str, _: &ProducerIdAndEpoch) -> Result<()> {
+        Err(no_named_producers())
+    }
+
     fn has_login(&self) -> bool {
         false
     }
@@ -143,6 +152,11 @@ impl RemoteHooks for ClusterConnection {
     fn services(&self) -> Result<&Extensions> {
         Err(needs_the_data())
     }
+}
+
+fn no_named_producers() -> Error {
+    let what = "named producers are only supported on cluster members; omit the name, because a cluster client already deduplicates retries";
+    Error::Unsupported { what: what.into() }
 }
 
 impl CoordinatorClient for ClusterConnection {

@@ -15,7 +15,6 @@ use crate::broker::Broker;
 use crate::broker::extensions::BrokerService;
 use crate::broker::group::remote::admin_messages::{GroupAdminRequest, GroupAdminResponse};
 use crate::broker::group::remote::client::{GroupTransport, Mailbox};
-use crate::broker::partition::producer_state::ids::{ProducerIdStore, Table};
 use crate::broker::partition::replication::Role;
 use crate::broker::topic::metadata::Entry;
 use crate::broker::topic::registry::Registry;
@@ -70,18 +69,12 @@ pub(crate) fn open_client(
 pub(crate) struct ClusterClient {
     pub(crate) connection: Arc<ClusterConnection>,
     tasks: TaskSet,
-    /// A strong reference that keeps alive the stub producer ID store, which rejects named producers. The broker holds
-    /// only a weak reference.
-    _producer_ids: Arc<NoProducerIds>,
 }
 
 impl ClusterClient {
     /// Loads the topic list through `guide`, and starts the client's tasks on the current runtime.
     pub(super) async fn start(broker: &Broker, guide: Arc<ClusterConnection>) -> Result<Self> {
         broker.cluster_hooks().set_role(Role::Remote(Arc::clone(&guide) as _));
-        let nobody = Arc::new(NoProducerIds);
-        let store: Weak<NoProducerIds> = Arc::downgrade(&nobody);
-        broker.cluster_hooks().set_producer_ids(store);
         let (mirror, mut seen) = (MetadataCache::new(&guide, broker.registry()), None);
         mirror.begin(&mut seen).await?;
         guide.routes.stay_with_cluster();
@@ -89,7 +82,7 @@ impl ClusterClient {
         let crew = TaskSet::new();
         crew.spawn(Arc::clone(&mirror).follow(seen));
         crew.spawn(mirror.propose_all());
-        Ok(Self { connection: guide, tasks: crew, _producer_ids: nobody })
+        Ok(Self { connection: guide, tasks: crew })
     }
 
     /// Ties the client's life to `broker` and its handles, and makes it serve their consumers.
@@ -142,17 +135,6 @@ impl BrokerService for ClusterClient {
 
     fn outcome(&self) -> Result<()> {
         self.connection.proposals().close_failures().outcome()
-    }
-}
-
-/// A producer ID store that rejects every change, because cluster clients do not support named producers.
-#[derive(Debug)]
-struct NoProducerIds;
-
-impl ProducerIdStore for NoProducerIds {
-    fn change(&self, _: &mut dyn FnMut(&mut Table) -> Result<()>) -> Result<()> {
-        let what = "named producers are only supported on cluster members; omit the name, because a cluster client already deduplicates retries";
-        Err(Error::Unsupported { what: what.into() })
     }
 }
 

@@ -80,17 +80,6 @@ pub(crate) trait ProducerIdStore: Send + Sync + fmt::Debug {
     /// # Errors
     /// The error of `change`, in which case the table is unchanged, or [`Error::Timeout`] without a quorum.
     fn change(&self, change: &mut dyn FnMut(&mut Table) -> Result<()>) -> Result<()>;
-
-    /// Opens a name in a table that this process cannot read, because a remote broker has it. Returns `None` if
-    /// [`change`](Self::change) is to be used.
-    fn open_name(&self, _topic: TopicId, _name: &str) -> Option<Result<ProducerIdAndEpoch>> {
-        None
-    }
-
-    /// Checks that `identity` is current, in a table like that of [`open_name`](Self::open_name).
-    fn check_name(&self, _topic: TopicId, _name: &str, _identity: &ProducerIdAndEpoch) -> Option<Result<()>> {
-        None
-    }
 }
 
 /// The producer ID table: the next free ID, and the ID and epoch of every producer name.
@@ -122,8 +111,7 @@ impl ProducerIds {
     pub(crate) fn open(&self, topic: TopicId, name: &str) -> Result<ProducerIdAndEpoch> {
         check_name("producer name", name)?;
         // If the write fails, the epoch is neither used nor issued again.
-        let remotely = self.store.get().and_then(Weak::upgrade).and_then(|store| store.open_name(topic, name));
-        remotely.unwrap_or_else(|| self.allocate(|table| table.open(topic, name)))
+        self.allocate(|table| table.open(topic, name))
     }
 
     /// Allocates a fresh producer ID for a producer without a name, such as a Kafka client. IDs are reserved 1,000 at a
@@ -238,10 +226,7 @@ impl ProducerIds {
             _ => Ok(()),
         };
         match self.store.get() {
-            Some(store) => {
-                let remotely = store.upgrade().and_then(|store| store.check_name(topic, name, identity));
-                remotely.unwrap_or_else(|| self.change(|table| compare(table)))
-            }
+            Some(_) => self.change(|table| compare(table)),
             None => self.table.lock().as_ref().map_or(Ok(()), compare),
         }
     }

@@ -32,7 +32,7 @@ use crate::common::config::{Acks, OnThrottle, Visibility};
 use crate::common::error::{Error, Result};
 use crate::common::record::{Header, Record, SendError};
 use crate::common::sorted::SortedMap;
-use crate::common::types::{Offset, PartitionId, Timestamp};
+use crate::common::types::{Offset, PartitionId, Timestamp, check_name};
 use crate::log::Cursor;
 use crate::platform::blocking::BlockingTask;
 
@@ -235,7 +235,13 @@ impl ProducerBuilder {
         context.admit_producer(topic.id(), acks)?;
         let permit = topic.caller().permit([(Operation::Write, topic.resource())])?;
         context.check_open()?;
-        let identity = context.producer_ids.open(topic.id(), name)?;
+        let identity = match context.role().remote() {
+            Some(remote) => {
+                check_name("producer name", name)?;
+                remote.open_producer_name(topic.id(), name)?
+            }
+            None => context.producer_ids.open(topic.id(), name)?,
+        };
         let partitions = topic.partition_count();
         for partition in 0..partitions {
             topic.partition(partition)?.raise_epoch(&identity)?;
@@ -549,7 +555,11 @@ impl IdempotentProducer {
     /// epoch in every partition counted here.
     fn check_epoch_for_new_partitions(&mut self) -> Result<()> {
         let partitions = self.topic.partition_count();
-        self.topic.context().producer_ids.check(self.topic.id(), &self.name, &self.identity)?;
+        let (context, topic) = (self.topic.context(), self.topic.id());
+        match context.role().remote() {
+            Some(remote) => remote.check_producer_name(topic, &self.name, &self.identity)?,
+            None => context.producer_ids.check(topic, &self.name, &self.identity)?,
+        }
         self.partitions = partitions;
         Ok(())
     }
