@@ -107,6 +107,12 @@ pub enum NotReadyReason {
         /// The message of the error, which names the file and the remedy.
         error: String,
     },
+    /// The broker uses the listeners of another one, and none of them accepts a connection. It can take the request timeout
+    /// to notice that.
+    Unreachable {
+        /// The message of the last attempt's error.
+        error: String,
+    },
 }
 
 impl fmt::Display for NotReadyReason {
@@ -115,6 +121,7 @@ impl fmt::Display for NotReadyReason {
             Self::Opening(topic) => write!(f, "{topic} is being opened"),
             Self::Fenced(partition) => write!(f, "{partition} rejects writes because a write or fsync failed"),
             Self::Refused { partition, error } => write!(f, "{partition} cannot be opened: {error}"),
+            Self::Unreachable { error } => write!(f, "the remote broker cannot be reached: {error}"),
             Self::DiskFull { wanted_bytes } => {
                 write!(f, "not enough disk space for the last request of {wanted_bytes} bytes")
             }
@@ -389,7 +396,9 @@ impl Broker {
         let full = is_full.then_some(NotReadyReason::DiskFull { wanted_bytes });
         let is_alone = context.role().node().is_some_and(|node| !node.has_majority());
         let alone = is_alone.then_some(NotReadyReason::NoMajority);
-        opening.chain(fenced).chain(refused).chain(full).chain(alone).collect()
+        let outage = context.role().remote().and_then(|remote| remote.outage());
+        let unreachable = outage.map(|error| NotReadyReason::Unreachable { error });
+        opening.chain(fenced).chain(refused).chain(full).chain(alone).chain(unreachable).collect()
     }
 
     fn disk(&self) -> DiskSnapshot {

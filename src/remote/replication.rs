@@ -169,6 +169,10 @@ impl RemoteHooks for RemoteBroker {
         super::offsets::start(&self.mirror, lookups, wanted);
     }
 
+    fn outage(&self) -> Option<String> {
+        self.mirror.outage.lock().clone()
+    }
+
     fn has_replicas(&self) -> bool {
         !self.mirror.is_standalone()
     }

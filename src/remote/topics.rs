@@ -57,14 +57,16 @@ pub(crate) struct TopicMirror {
     leaderless: Mutex<SortedSet<TopicIdPartition>>,
     /// Whether there are any, for a look without the lock.
     has_leaderless: AtomicBool,
+    /// Why the last attempt of [`follow`](Self::follow) has reached no node. No other lock is taken while this one is held.
+    pub(super) outage: Mutex<Option<String>>,
 }
 
 impl TopicMirror {
     pub(super) fn new(connector: &Connector, registry: &Arc<Registry>) -> Arc<Self> {
         let (connector, registry) = (connector.clone(), Arc::downgrade(registry));
-        let (fresh, leaderless) = Default::default();
+        let (fresh, leaderless, outage) = Default::default();
         let [is_standalone, follows_all, has_leaderless] = [false; 3].map(AtomicBool::new);
-        Arc::new(Self { connector, registry, fresh, is_standalone, follows_all, leaderless, has_leaderless })
+        Arc::new(Self { connector, registry, fresh, is_standalone, follows_all, leaderless, has_leaderless, outage })
     }
 
     pub(crate) fn name_of(&self, id: TopicId) -> Option<TopicName> {
@@ -243,14 +245,16 @@ impl TopicMirror {
         registry.mirror(topics)
     }
 
-    /// Follows the topic list and the cluster's nodes until the connector closes. Failures are not reported here: the
+    /// Follows the topic list and the cluster's nodes until the connector closes. Failures raise no alert: the
     /// calls of the application meet them too.
     pub(super) fn follow(&self) {
         let mut failures = 0;
         while self.connector.pause(if failures == 0 { Duration::ZERO } else { 2 * backoff(failures) }) {
             failures += 1;
             let timeout = self.connector.attempt_timeout().max(WATCH_TIMEOUT_MIN);
-            let Ok(mut client) = self.connector.try_client(timeout) else { continue };
+            let connected = self.connector.try_client(timeout);
+            *self.outage.lock() = connected.as_ref().err().map(ToString::to_string);
+            let Ok(mut client) = connected else { continue };
             let mut seen = None;
             while let Ok(has_changed) = self.wait_for_change(&mut client, &mut seen) {
                 let waiting = self.topics_without_leaders();

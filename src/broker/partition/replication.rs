@@ -128,6 +128,9 @@ pub(crate) trait RemoteHooks: Replication {
     /// Starts the lookups `wanted`, which have [begun](OffsetLookups::begin). Each ends within the request timeout.
     fn look_up_offsets(&self, lookups: &Arc<OffsetLookups>, wanted: Vec<Lookup>);
 
+    /// Returns the reason why no node could be reached at the last attempt. Does not block.
+    fn outage(&self) -> Option<String>;
+
     /// Returns whether records are replicated. They are not on a standalone broker.
     fn has_replicas(&self) -> bool;
 

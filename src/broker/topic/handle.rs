@@ -306,6 +306,9 @@ impl Topic {
     ///
     /// In a [wide topic](crate::TopicBuilder::open), this blocks until all partitions are recovered. One that cannot be
     /// opened has zeros.
+    ///
+    /// On a remote broker, the metrics are those of this handle, with the offsets that it has last seen.
+    /// [`offsets`](Self::offsets) asks the broker.
     pub fn metrics(&self) -> Vec<PartitionMetrics> {
         let _ = self.recover_all();
         self.inner.partitions.iter().map(|partition| partition.map(|open| open.metrics()).unwrap_or_default()).collect()

@@ -122,6 +122,11 @@ impl RemoteHooks for ClusterConnection {
         }
     }
 
+    /// This client reports an outage in its [`status`](Self::status).
+    fn outage(&self) -> Option<String> {
+        None
+    }
+
     fn has_replicas(&self) -> bool {
         true
     }

@@ -208,6 +208,21 @@ fn outage_is_reported_with_its_cause_and_handles_recover() -> Result<()> {
 }
 
 #[test]
+fn handle_is_not_ready_while_its_broker_is_away() -> Result<()> {
+    let (server, address) = (Broker::in_memory()?, addresses(1).remove(0));
+    let listener = server.listen(&address)?;
+    let (remote, ()) = open_impatiently(&address, |_| Ok(()));
+    let problems = || remote.readiness_problems().expect("the handle is open");
+    wait_until("readiness", || problems().is_empty());
+    listener.close(TEST_TIMEOUT)?;
+    wait_until("the outage", || problems().iter().any(|problem| problem.to_string().contains(&address)));
+    assert!(matches!(remote.snapshot()?.unready[..], [headwater::NotReadyReason::Unreachable { .. }]));
+    let _listener = server.listen(&address)?;
+    wait_until("readiness", || problems().is_empty());
+    Ok(())
+}
+
+#[test]
 fn outage_that_ends_between_two_polls_fails_neither() -> Result<()> {
     let site = Site::single();
     let (mut producer, listener) = (site.server.topic("t").create()?.producer()?, &site.nodes[0].0);
