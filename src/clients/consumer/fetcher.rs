@@ -582,6 +582,12 @@ impl Fetcher {
         }
     }
 
+    /// Returns whether [`prepare_commit`](Self::prepare_commit) would ask another host about `offset`.
+    pub(crate) fn must_look_up(&self, partition: &TopicPartition, offset: Offset) -> bool {
+        let log = self.find(partition).map(|assigned| assigned.partition.log());
+        log.is_some_and(|log| log.remote().is_some() && !(log.start()..=log.end()).contains(&offset))
+    }
+
     /// Validates `offset` for a commit. It must be in the log and must not exceed the partition's position.
     ///
     /// # Errors

@@ -797,8 +797,10 @@ impl Consumer {
     ///
     /// Also returns the errors of [`Batch::commit`].
     pub fn commit_offsets(&self, offsets: impl IntoIterator<Item = (TopicPartition, Offset)>) -> Result<()> {
-        let (committer, done) = self.prepare_commit(offsets)?;
-        committer.commit(&done)
+        let joined = self.joined.as_ref().ok_or(Error::NoGroup)?;
+        let done: Result<Vec<_>> =
+            offsets.into_iter().map(|(name, offset)| self.fetcher.prepare_commit(&name, offset)).collect();
+        joined.committer.commit(&done?)
     }
 
     /// Commits the given offsets asynchronously; see [`commit_offsets`](Self::commit_offsets). If the future is
@@ -810,18 +812,16 @@ impl Consumer {
         &self,
         offsets: impl IntoIterator<Item = (TopicPartition, Offset)>,
     ) -> Result<()> {
-        let (committer, done) = self.prepare_commit(offsets)?;
-        committer.commit_async(&done).await
-    }
-
-    fn prepare_commit(
-        &self,
-        offsets: impl IntoIterator<Item = (TopicPartition, Offset)>,
-    ) -> Result<(&Committer, Vec<PartitionOffset>)> {
-        let joined = self.joined.as_ref().ok_or(Error::NoGroup)?;
-        let done: Result<_> =
-            offsets.into_iter().map(|(name, offset)| self.fetcher.prepare_commit(&name, offset)).collect();
-        Ok((&joined.committer, done?))
+        let (joined, mut done) = (self.joined.as_ref().ok_or(Error::NoGroup)?, Vec::new());
+        for (name, offset) in Vec::from_iter(offsets) {
+            done.push(if self.fetcher.must_look_up(&name, offset) {
+                let fetcher = self.fetcher.copy_of(&name)?;
+                self.threads.unblock(move || fetcher.prepare_commit(&name, offset)).await?
+            } else {
+                self.fetcher.prepare_commit(&name, offset)?
+            });
+        }
+        joined.committer.commit_async(&done).await
     }
 
     /// Returns the number of records between the consumer's positions and the ends of the logs, summed over its

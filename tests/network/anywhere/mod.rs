@@ -46,6 +46,7 @@ macro_rules! anywhere {
 }
 
 mod admin;
+mod async_forms;
 mod basic;
 #[cfg(feature = "cli")]
 mod consume_command;
