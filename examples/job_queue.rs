@@ -164,7 +164,7 @@ impl Processor {
 
     fn serve(&self, number: usize, queue: &Queue) -> headwater::Result<()> {
         let mut producer = self.payments.producer()?;
-        while !self.is_done(queue) {
+        while !self.is_done(queue)? {
             let jobs = queue.take_batch(BATCH, Duration::from_millis(20))?;
             if number == 1 && !jobs.is_empty() && self.panics.load(Ordering::Relaxed) == 0 {
                 panic!("simulated worker panic while holding {} jobs", jobs.len());
@@ -199,9 +199,9 @@ impl Processor {
         }
     }
 
-    fn is_done(&self, queue: &Queue) -> bool {
-        let metrics = queue.metrics();
-        metrics.acked + metrics.dead_lettered == self.jobs
+    fn is_done(&self, queue: &Queue) -> headwater::Result<bool> {
+        let metrics = queue.try_metrics()?;
+        Ok(metrics.acked + metrics.dead_lettered == self.jobs)
     }
 }
 

@@ -389,21 +389,22 @@
 //!
 //! | Type | Async calls |
 //! |---|---|
-//! | [`Broker`] | `open_async`, `delete_topic_async`, `housekeep_async`, `backup_async`, `close_async` |
+//! | [`Broker`] | `open_async`, `try_topics_async`, `groups_async`, `delete_topic_async`, `housekeep_async`, `backup_async`, `close_async` |
 //! | [`BrokerBuilder`], `NodeBuilder`, `ClusterClientBuilder` | `open_async` |
 //! | [`TopicBuilder`] | `create_async`, `open_async`, `open_or_create_async`, `open_or_create_strict_async`, `create_or_alter_async` |
-//! | [`Topic`] | `alter_async`, `delete_records_before_async` |
+//! | [`Topic`] | `offsets_async`, `try_config_async`, `alter_async`, `delete_records_before_async` |
 //! | [`ConsumerBuilder`], [`FollowerConsumerBuilder`], [`QueueBuilder`]; [`ProducerBuilder`]; [`TypedTopic`] | `build_async`; `build_idempotent_async`; `consumer_async` |
 //! | [`Producer`] | `send_async`, `send_batch_async`, `send_if_next_offset_async`, `send_batch_if_next_offset_async`, `flush_async`, `close_async`, [`SendFuture`] |
 //! | [`TypedProducer`] | `send_async`, `send_keyed_async`, `send_batch_async`, `flush_async`, `close_async` |
 //! | [`IdempotentProducer`] | `send_async`, `send_batch_async`, `last_sequence_async`, `stored_up_to_async` |
-//! | [`Consumer`] | `poll_async`, `poll_event_async`, `commit_offsets_async`, `into_stream` (feature `stream`) |
+//! | [`Consumer`] | `poll_async`, `poll_event_async`, `commit_offsets_async`, `seek_to_async`, `oldest_unread_age_async`, `into_stream` (feature `stream`) |
 //! | [`TypedConsumer`] | `poll_async`, `poll_event_async`, `into_stream` (feature `stream`) |
 //! | [`FollowerConsumer`] | `poll_async`, `into_stream` (feature `stream`) |
 //! | [`Batch`], [`TypedBatch`] | `commit_async` |
 //! | [`Revoked`] | `commit_async`, `commit_positions_async` |
-//! | [`Queue`] | `take_async`, `take_batch_async`, `ack_all_async`, `redrive_async`, `stream` (feature `stream`) |
-//! | [`Delivery`] | `ack_async`, `retry_async`, `retry_after_async`, `reject_async` |
+//! | [`Queue`] | `take_async`, `take_batch_async`, `ack_all_async`, `redrive_async`, `try_metrics_async`, `stream` (feature `stream`) |
+//! | [`Delivery`] | `ack_async`, `retry_async`, `retry_after_async`, `release_async`, `extend_async`, `reject_async` |
+//! | [`GroupHandle`], and the handles for ACLs, quotas and users | Each call that reads or changes them, with the suffix `_async` |
 //! | [`AtomicBatch`] | `send_async`, `Batch::commit_with_async`, `Delivery::ack_with_async` |
 //! | [`memory::Producer`] | `send_async`, `send_batch_async`, `send_slice_async`, `reserve_async` |
 //! | [`memory::Consumer`] | `recv_async`, `recv_batch_async`, `poll_async`, `poll_recv` |
@@ -417,9 +418,9 @@
 //! that to a pool of up to 512 threads, which start on demand and exit after 2 s without work.
 //!
 //! Creating a plain producer never blocks. Every other call that waits blocks its thread, so run it in your runtime's
-//! `spawn_blocking`. That includes the administration of groups, ACLs and quotas, seeking by time, [`Consumer::for_each_key`],
-//! and dropping the last handle of a broker that is not closed. [`Producer::send_nowait`] blocks while the producer exceeds a
-//! quota, and for one fsync before the first append to a partition.
+//! `spawn_blocking`. That includes [`Consumer::for_each_key`], and dropping the last handle of a local broker that is not
+//! closed. [`Producer::send_nowait`] blocks while the producer exceeds a quota, and for one fsync before the first append to a
+//! partition.
 //!
 //! ## Errors
 //!

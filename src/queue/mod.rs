@@ -171,7 +171,8 @@ use crate::ring::{Waiting, arm_all, wait_any};
 /// - Kafka 4.1 locks whole batches. The jobs beyond those that a take has asked for wait in the handle while their
 ///   locks run.
 /// - `dead_letter`, and so the typed worker, `visibility_timeout`, `backoff`, `max_in_flight`, `retry_after`,
-///   `release`, `ack_with` and `redrive` fail with [`Error::Unsupported`]. `metrics` returns zeros and raises an alert.
+///   `release`, `ack_with`, `redrive` and `try_metrics` fail with [`Error::Unsupported`]. `metrics` reports one unfinished
+///   job and raises an alert.
 #[derive(Clone)]
 pub struct Queue {
     backend: Backend,

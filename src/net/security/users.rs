@@ -28,7 +28,7 @@ pub(crate) const SALT_LEN: usize = 16;
 
 impl Broker {
     /// Returns a handle to manage the users that can log in to this broker's listeners: see [`Sasl`](crate::Sasl).
-    /// Needs the feature `network`.
+    /// Needs the feature `client` or `network`.
     pub fn users(&self) -> Users {
         Users { broker: self.clone() }
     }
