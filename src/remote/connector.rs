@@ -379,7 +379,7 @@ impl Connector {
 }
 
 /// Returns the error for an operation whose retries have failed for the time `after`, the last one with `cause`.
-pub(crate) fn timed_out(what: &'static str, after: Duration, cause: &ClientError) -> Error {
+pub(crate) fn timed_out(what: &'static str, after: Duration, cause: &dyn fmt::Display) -> Error {
     // Causes name addresses and partitions, so they can fill a pool. The errors of a broker must not share it.
     static CAUSES: TextPool = TextPool::new();
     let way_out = CAUSES.intern(&format!("the last attempt failed: {cause}"));

@@ -154,7 +154,7 @@ impl PartitionQueue {
                 self.refusal = Some(error);
             }
             Verdict::Refused(error) | Verdict::TooLarge(error) => {
-                let error = if batch.is_merged() { for_other_senders(error, timeout) } else { error };
+                let error = if batch.is_in_doubt { for_sends_in_doubt(error, timeout) } else { error };
                 batch.abandon_rest(&error);
                 // Only the conflict of a conditional send proves that nothing was appended.
                 batch.is_in_doubt |= !matches!(error, Error::UnexpectedOffset { .. });
@@ -165,7 +165,7 @@ impl PartitionQueue {
                 });
             }
             Verdict::OutOfSequence(cause) => {
-                self.refusal = Some(timed_out("the send", timeout, &cause));
+                self.refusal = Some(timed_out(SEND_IN_DOUBT, timeout, &cause));
                 self.batches.renumber(batch);
                 self.fail_over(cause);
             }
@@ -174,10 +174,10 @@ impl PartitionQueue {
                 self.fail_over(cause);
             }
         }
-        if let Some(error) = self.refusal.take_if(|_| self.batches.in_flight() == 0)
+        if let Some(error) = self.refusal.take_if(|_| self.batches.in_flight() == 0 && !self.batches.is_probing())
             && self.batches.needs_new_producer()
         {
-            self.renew_producer(&for_other_senders(error, timeout), finished);
+            self.renew_producer(&for_sends_in_doubt(error, timeout), finished);
         }
     }
 
@@ -219,14 +219,12 @@ impl PartitionQueue {
     }
 }
 
-/// Returns the error for sends in doubt that cannot be repeated after `refusal`. It must not blame their records, which the
-/// application would then discard.
-fn for_other_senders(refusal: Error, after: Duration) -> Error {
+/// Returns the error for sends in doubt that cannot be repeated after `refusal`. It must neither blame their records, which the
+/// application would then discard, nor say that they were not stored.
+fn for_sends_in_doubt(refusal: Error, after: Duration) -> Error {
     match refusal {
-        Error::InvalidRecord { .. } | Error::RecordTooLarge { .. } => {
-            let way_out =
-                "an attempt had no result, and the broker refused a record that shared the retry; send it again";
-            Error::Timeout { what: SEND_IN_DOUBT, after, way_out }
+        Error::InvalidRecord { .. } | Error::RecordTooLarge { .. } | Error::Denied { .. } => {
+            timed_out(SEND_IN_DOUBT, after, &refusal)
         }
         refusal => refusal,
     }

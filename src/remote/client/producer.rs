@@ -394,8 +394,8 @@ impl<T: Copy> Producer<T> {
         self.refused_topic = Some(queue.place.topic.clone());
         if is_out_of_sequence && self.transactions.is_none() {
             // The broker has lost the producer's state, for example with a deleted topic. If it refuses a new producer
-            // too, the caller must back off.
-            queue.batches.renumber(batch);
+            // too, the caller must back off. The callers deliver at least once, so they need not know whether it has the batch.
+            queue.batches.renumber(Queued { is_in_doubt: false, ..batch });
             return if queue.has_progressed { Ok(()) } else { Err(error) };
         }
         queue.batches.retry(batch);

@@ -99,6 +99,8 @@ pub(crate) struct SendQueue<B> {
     pub(crate) producer: Option<ProducerId>,
     next_sequence: i32,
     waiting: VecDeque<Queued<B>>,
+    /// The number of waiting batches in doubt that the broker has not recognised, and that the next attempt passes over.
+    unrecognised: usize,
     in_flight: usize,
     /// From a failure until no request is in flight: the batches that have come back, in order.
     returned: Option<Vec<Queued<B>>>,
@@ -118,6 +120,7 @@ impl<B: Sequenced> SendQueue<B> {
             producer: None,
             next_sequence: 0,
             waiting: VecDeque::new(),
+            unrecognised: 0,
             in_flight: 0,
             returned: None,
             gap: None,
@@ -160,7 +163,7 @@ impl<B: Sequenced> SendQueue<B> {
 
     /// Returns the batch whose turn it is, if it need not wait for a response.
     pub(crate) fn ready(&self) -> Option<&Queued<B>> {
-        let batch = self.waiting.front()?;
+        let batch = self.waiting.get(self.unrecognised)?;
         let is_known = || self.pipelines_until.is_some_and(|until| until.left().is_some());
         (self.in_flight == 0 || self.in_flight < IN_FLIGHT_MAX && !batch.goes_alone() && is_known()).then_some(batch)
     }
@@ -180,7 +183,7 @@ impl<B: Sequenced> SendQueue<B> {
     /// Takes the [ready](Self::ready) batch for a request, and gives it sequence numbers if it has none.
     pub(crate) fn take(&mut self) -> Option<Queued<B>> {
         let producer = self.ready().and(self.producer).filter(|_| !self.needs_new_producer())?;
-        let mut batch = self.waiting.pop_front()?;
+        let mut batch = self.waiting.remove(self.unrecognised)?;
         if batch.sequence.is_none() && !batch.has_producer() && !producer.is_none() {
             batch.sequence = Some(Sequence { producer, first: self.next_sequence });
             self.next_sequence = sequence_after(self.next_sequence, batch.count());
@@ -199,6 +202,7 @@ impl<B: Sequenced> SendQueue<B> {
             self.pipelines_until = Some(Deadline::after(KNOWN_FOR));
         }
         self.is_sequence_in_doubt |= self.gap.is_some();
+        self.is_out_of_sequence |= self.is_probing();
         self.end_request();
         batch.batch
     }
@@ -208,12 +212,30 @@ impl<B: Sequenced> SendQueue<B> {
         self.fail([batch]);
     }
 
-    /// Keeps `batch` for a new producer ID, because the broker has lost the producer's state or has missed an earlier batch.
-    pub(crate) fn renumber(&mut self, mut batch: Queued<B>) {
-        // The broker would have recognised these batches if it had them.
-        self.waiting.iter_mut().chain([&mut batch]).for_each(|batch| batch.is_in_doubt = false);
-        self.is_out_of_sequence = true;
+    /// Keeps `batch` after the broker has refused its sequence numbers, usually for a new producer ID.
+    ///
+    /// The broker has lost records or the producer's state, or it has `batch` and does not recognise it: a restarted Kafka
+    /// remembers only a producer's last batch. The next batches in doubt tell which, so they are tried first. If the broker has
+    /// one of them, it is acknowledged out of turn, and the earlier ones stay in doubt.
+    pub(crate) fn renumber(&mut self, batch: Queued<B>) {
+        let (next, is_in_doubt) = (self.unrecognised + 1, batch.is_in_doubt);
         self.retry(batch);
+        if is_in_doubt && self.waiting.get(next).is_some_and(|batch| batch.is_in_doubt) {
+            self.unrecognised = next;
+            return;
+        }
+        let count = self.waiting.iter().filter(|batch| batch.sequence.is_some()).map(|batch| batch.count()).sum();
+        let first = self.waiting.front().and_then(|batch| batch.sequence);
+        let has_stored_later = first.is_some_and(|it| sequence_after(it.first, count) != self.next_sequence);
+        if !(is_in_doubt && has_stored_later) {
+            self.waiting.iter_mut().for_each(|batch| batch.is_in_doubt = false);
+        }
+        self.is_out_of_sequence = true;
+    }
+
+    /// Returns whether the batches in doubt are being tried for [`renumber`](Self::renumber).
+    pub(crate) fn is_probing(&self) -> bool {
+        self.unrecognised > 0
     }
 
     /// Gives up `batch`, which is the first to have failed, and queues its `parts` in its place.
@@ -231,8 +253,9 @@ impl<B: Sequenced> SendQueue<B> {
 
     fn end_request(&mut self) {
         self.in_flight -= 1;
+        let place = std::mem::take(&mut self.unrecognised);
         let Some(returned) = self.returned.take_if(|_| self.in_flight == 0) else { return };
-        returned.into_iter().rev().for_each(|batch| self.waiting.push_front(batch));
+        returned.into_iter().rev().for_each(|batch| self.waiting.insert(place, batch));
         let Some(gap) = self.gap.take() else { return };
         self.is_sequence_in_doubt = self.is_in_doubt();
         if !self.is_sequence_in_doubt {
@@ -243,6 +266,7 @@ impl<B: Sequenced> SendQueue<B> {
 
     /// Gives up the first `count` waiting batches.
     pub(crate) fn remove(&mut self, count: usize) -> impl Iterator<Item = B> {
+        self.unrecognised = 0;
         self.is_sequence_in_doubt |= !self.waiting.iter().take(count).all(Queued::is_new);
         self.waiting.drain(..count).map(|queued| queued.batch)
     }
@@ -257,7 +281,7 @@ impl<B: Sequenced> SendQueue<B> {
                 .extend(kept.map(|batch| Queued { is_in_doubt: is_in_doubt && has_producer, ..Queued::new(batch) }));
         }
         (self.producer, self.next_sequence, self.pipelines_until) = (None, 0, None);
-        (self.is_sequence_in_doubt, self.is_out_of_sequence) = (false, false);
+        (self.is_sequence_in_doubt, self.is_out_of_sequence, self.unrecognised) = (false, false, 0);
     }
 }
 
@@ -300,11 +324,18 @@ mod tests {
     #[derive(Default)]
     struct Partition {
         log: Vec<u32>,
+        has_restarted: bool,
         /// The sequence numbers and the offset of each producer's batches.
         producers: HashMap<i64, Vec<(Range<i32>, usize)>>,
     }
 
     impl Partition {
+        /// Kafka's snapshot of the producer state has one batch for each producer.
+        fn restart(&mut self) {
+            self.producers.values_mut().for_each(|known| drop(known.drain(..known.len().saturating_sub(1))));
+            self.has_restarted = true;
+        }
+
         fn append(&mut self, (Sequence { producer, first }, batch): (Sequence, Batch)) -> Response {
             let (known, numbers) = (self.producers.entry(producer.id).or_default(), first..first + batch.len() as i32);
             if let Some((_, offset)) = known.iter().rev().take(5).find(|(theirs, _)| *theirs == numbers) {
@@ -372,6 +403,7 @@ mod tests {
                 }
                 _ if self.queue.has_failed() => self.queue.retry(batch),
                 Response::Lost => self.queue.retry(batch),
+                Response::OutOfOrder if self.partition.has_restarted && batch.is_in_doubt => self.queue.renumber(batch),
                 Response::OutOfOrder => panic!("{batch:?} leaves a gap"),
                 Response::Refused if batch.len() > 1 && !batch.is_in_doubt => {
                     self.queue.replace(batch, |it| vec![it.start..it.start + 1, it.start + 1..it.end]);
@@ -401,6 +433,37 @@ mod tests {
         assert_eq!(model.partition.log, Vec::from_iter(1..16));
     }
 
+    /// Returns the log and the records in doubt, after the responses for the third and the fourth record were lost.
+    fn after_two_lost_responses(change_broker: impl FnOnce(&mut Partition)) -> (Vec<u32>, Vec<u32>) {
+        let (mut model, lost, stored) = (Model::new(), 2, u8::MAX);
+        (1..6).for_each(|record| model.queue.push(record..record + 1));
+        for fates in [&[stored][..], &[stored], &[lost, lost]] {
+            fates.iter().for_each(|fate| model.send(*fate));
+            fates.iter().for_each(|_| model.receive());
+        }
+        change_broker(&mut model.partition);
+        model.partition.restart();
+        while !model.queue.is_empty() {
+            model.send(stored);
+            model.receive();
+        }
+        (model.partition.log, model.unknown)
+    }
+
+    #[test]
+    fn batch_that_a_restarted_broker_has_forgotten_is_not_stored_again() {
+        assert_eq!(after_two_lost_responses(|_| ()), (vec![1, 2, 3, 4, 5], vec![3]));
+    }
+
+    #[test]
+    fn batches_that_a_restored_broker_lacks_are_stored() {
+        let restore = |partition: &mut Partition| {
+            partition.log.truncate(1);
+            partition.producers.values_mut().for_each(|known| known.truncate(1));
+        };
+        assert_eq!(after_two_lost_responses(restore), (vec![1, 3, 4, 5], vec![]));
+    }
+
     proptest! {
         #[test]
         fn acknowledged_records_are_stored_once_and_in_order(steps in prop::collection::vec((0..20_u8, 0..12_u8), 0..400)) {
@@ -414,6 +477,7 @@ mod tests {
                     }
                     5..13 => model.send(choice),
                     13..18 => model.receive(),
+                    18 if choice == 0 => model.partition.restart(),
                     18 => _ = model.late.pop().map(|request| model.partition.append(request)),
                     _ if model.queue.in_flight() == 0 && !model.queue.is_empty() => model.unknown.extend(model.queue.remove(1).flatten()),
                     _ => {}

@@ -421,6 +421,22 @@ fn valid_send_is_not_blamed_for_a_record_that_shared_its_retry() -> Result<()> {
     Ok(())
 }
 
+/// Kafka checks the permission and the size before it looks for a duplicate.
+#[test]
+fn refused_retry_does_not_say_that_a_stored_record_is_missing() -> Result<()> {
+    let site = Site::single();
+    let (topic, listener) = (site.broker.topic("t").create()?, &site.nodes[0].0);
+    let mut producer = topic.producer()?;
+    for code in [ErrorCode::TOPIC_AUTHORIZATION_FAILED, ErrorCode::MESSAGE_TOO_LARGE] {
+        listener.inject_fault(Fault::drop_response(Api::Produce))?;
+        listener.inject_fault(Fault::error(Api::Produce, code))?;
+        let error = producer.produce(Record::new("v")).expect_err("the retry is refused");
+        assert!(error.kind() == "timeout" && error.to_string().contains("may still be stored"), "{error}");
+    }
+    assert_eq!(topic.offsets(0)?, 0..2);
+    Ok(())
+}
+
 #[test]
 fn merged_sends_stay_within_the_topics_limit() -> Result<()> {
     let site = Site::single();
