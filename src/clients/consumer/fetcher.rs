@@ -553,11 +553,15 @@ impl Fetcher {
     pub(crate) fn age_of_next(&self, partition: &TopicPartition) -> Result<Option<Duration>> {
         let assigned = self.find(partition).ok_or_else(|| not_assigned(partition))?;
         let log = assigned.partition.log();
+        let is_remote = assigned.topic.context().role().is_remote();
+        if is_remote
+            && assigned.reader.filter.is_some()
+            && let Some(next) = self.copy_of(partition)?.read_next_time()?
+        {
+            return Ok(next.map(|time| assigned.topic.context().clock.since(time)));
+        }
         let position = match assigned.reader.filter {
-            Some(_) if assigned.topic.context().role().is_remote() => {
-                let next = self.copy_of(partition)?.read_next_time()?;
-                return Ok(next.map(|time| assigned.topic.context().clock.since(time)));
-            }
+            Some(_) if is_remote => assigned.reader.position(),
             Some(_) if log.remote().is_none() && self.lag_of(assigned) == 0 => return Ok(None),
             Some(_) => assigned.partition.transactions().next_readable(log, assigned.reader.position(), LAG_SCAN_BYTES),
             None => assigned.partition.transactions().skip_released(assigned.reader.position()),
@@ -567,19 +571,23 @@ impl Fetcher {
     }
 
     /// Reads the next record from a remote broker, and returns its timestamp. Only reading shows which records are committed.
-    fn read_next_time(mut self) -> Result<Option<Timestamp>> {
-        loop {
+    ///
+    /// Returns `None` if that takes too long, because much has been written behind an open transaction.
+    fn read_next_time(mut self) -> Result<Option<Option<Timestamp>>> {
+        const SEARCH_TIME_MAX: Duration = Duration::from_secs(10);
+        let deadline = Deadline::after(SEARCH_TIME_MAX);
+        while deadline.left().is_some() {
             self.fetch_at_most(1)?;
             if let Some(run) = self.run(0) {
-                return Ok(run.records.first().map(|record| record.view(run.buffer).timestamp()));
+                return Ok(Some(run.records.first().map(|record| record.view(run.buffer).timestamp())));
             }
             if !self.expects_more() {
-                return Ok(None);
+                return Ok(Some(None));
             }
-            // The prefetching fails after the request timeout.
             let has_news = || (self.is_ready() || !self.expects_more()).then_some(());
-            wait_any(&Vec::from_iter(self.notifiers()), Deadline::never(), has_news);
+            wait_any(&Vec::from_iter(self.notifiers()), deadline, has_news);
         }
+        Ok(None)
     }
 
     /// Returns whether [`prepare_commit`](Self::prepare_commit) would ask another host about `offset`.

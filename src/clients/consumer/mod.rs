@@ -831,12 +831,15 @@ impl Consumer {
     /// after the last stable offset do not count either. To find them, each call scans up to 16 MiB more of every
     /// partition that has transactions.
     ///
-    /// The lag is unknown while a partition on another host is unreachable, or the consumer is waiting to rejoin its
+    /// The lag is unknown while a partition on another host is unreachable or denied, or the consumer waits to rejoin its
     /// group. It is then at least 1, so that a stalled consumer does not appear to have caught up.
     ///
     /// The result is an upper bound until that scan has finished, and on a node that has no replica of the partition.
     pub fn lag(&self) -> u64 {
-        let is_unknown = !self.granted.is_empty() || self.joined.as_ref().is_some_and(|joined| joined.is_joining);
+        let lacks_partitions = |joined: &JoinedGroup| {
+            joined.is_joining || matches!(&**joined.member(), Membership::Remote(it) if it.has_denied_partitions())
+        };
+        let is_unknown = !self.granted.is_empty() || self.joined.as_ref().is_some_and(lacks_partitions);
         self.fetcher.lag().max(is_unknown.into())
     }
 

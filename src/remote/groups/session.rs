@@ -338,7 +338,8 @@ impl<'a> Session<'a> {
         let is_revoked = |place: &TopicIdPartition| !new.contains_key(place) && !self.revoking.contains_key(place);
         let revoke: Vec<_> = self.owned.keys().copied().filter(is_revoked).collect();
         new.retain(|place, _| !self.owned.contains_key(place));
-        let assigned = self.grant(new)?;
+        let (wanted, assigned) = (new.len(), self.grant(new)?);
+        self.mailbox.set_has_denied_partitions(assigned.len() < wanted && !self.denied.is_empty());
         let release_by = Deadline::after(self.mailbox.spec.rebalance_timeout);
         self.revoking.extend(revoke.iter().map(|place| (*place, release_by)));
         let is_first = self.responses == 0 && (self.topics.is_empty() || has_passed(self.assignment_due));

@@ -201,16 +201,17 @@ fn classic_member_stays_in_its_group_while_one_topic_is_denied() -> Result<()> {
     server.topic("open").open()?.alter(|config| config.partitions = 2)?;
     open.produce(Record::new("open").partition(1))?;
     let mut errors = Vec::new();
-    let mut wait_for = |value: &str| {
+    let mut wait_for = |consumer: &mut headwater::Consumer, value: &str| {
         wait_until(value, || match consumer.poll(Duration::from_millis(50)) {
             Ok(batch) => batch.is_some_and(|batch| batch.iter().any(|record| record.value() == value.as_bytes())),
             Err(error) => (errors.push(error.to_string()), false).1,
         });
     };
-    wait_for("open");
+    wait_for(&mut consumer, "open");
+    assert!(consumer.lag() > 0, "the lag of the denied topic is unknown");
     server.acls().add([allow(Resource::topic("secret"))])?;
     secret.produce(Record::new("secret"))?;
-    wait_for("secret");
+    wait_for(&mut consumer, "secret");
     assert!(!errors.is_empty() && errors.iter().all(|error| error.contains("secret")), "{errors:?}");
     assert_eq!(consumer.member_id(), member);
     Ok(())

@@ -179,7 +179,9 @@ fn requests_of_a_group_do_not_grow_with_its_partitions_or_commits() -> Result<()
     let remote = proxy.connect()?;
     remote.group("g").reset(Start::Earliest, ["t"])?;
     let consumer = remote.consumer("g", Start::Latest).topics(["t"]).build()?;
-    assert_eq!((consumer.positions().len(), proxy.requests(LIST_OFFSETS).len()), (100, 4));
+    // The reset and the start take two each. So does each refresh of the lag, which is due every few seconds.
+    let lookups = proxy.requests(LIST_OFFSETS).len();
+    assert!(consumer.positions().len() == 100 && (4..=20).contains(&lookups), "{lookups} lookups");
     let before = proxy.requests(FIND_COORDINATOR).len();
     (0..20).try_for_each(|partition| consumer.commit_offsets([(partition_of("t", partition), 0)]))?;
     assert_eq!(proxy.requests(FIND_COORDINATOR).len(), before);

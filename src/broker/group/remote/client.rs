@@ -114,6 +114,8 @@ struct State {
     problem: Option<Error>,
     /// Whether the last poll has returned such an error.
     has_reported: bool,
+    /// Whether the member has been assigned partitions that it may not read.
+    has_denied_partitions: bool,
 }
 
 #[derive(Debug)]
@@ -180,6 +182,7 @@ impl RemoteMember {
             starts_at_latest: false,
             problem: None,
             has_reported: false,
+            has_denied_partitions: false,
         };
         let (version, news, calls) = (AtomicU64::new(0), Notify::new(), Notify::new());
         let mailbox = Mailbox {
@@ -215,6 +218,11 @@ impl RemoteMember {
     pub(crate) fn join_deadline(&self) -> Option<Deadline> {
         let state = self.0.state.lock();
         matches!(state.status, MemberStatus::Joining).then_some(state.join_deadline)
+    }
+
+    /// Returns whether the member has been assigned partitions that it may not read.
+    pub(crate) fn has_denied_partitions(&self) -> bool {
+        self.0.state.lock().has_denied_partitions
     }
 
     /// Tells the transport that the consumer starts at the end of partitions that have no committed offset.
@@ -556,6 +564,10 @@ impl Mailbox {
     pub(crate) fn report(&self, error: Error) {
         self.state.lock().problem = Some(error);
         self.notify_consumer();
+    }
+
+    pub(crate) fn set_has_denied_partitions(&self, has_denied: bool) {
+        self.state.lock().has_denied_partitions = has_denied;
     }
 
     fn notify_consumer(&self) {
