@@ -711,8 +711,8 @@ impl Consumer {
     }
 
     /// Returns the topics that the consumer subscribes to. A poll removes those that have been deleted.
-    pub fn subscription(&self) -> Vec<TopicName> {
-        self.subscription.topics().map(|topic| topic.name().clone()).collect()
+    pub fn subscription(&self) -> Vec<Topic> {
+        self.subscription.topics().cloned().collect()
     }
 
     /// Returns the paused partitions.
@@ -861,10 +861,10 @@ impl Consumer {
     }
 
     /// Returns the topics that match the consumer's patterns or predicates but could not be opened as of the last poll,
-    /// each with its error.
+    /// each with its error. A named topic is listed while it is deleted.
     ///
     /// The consumer keeps reading its other topics and retries these every 10 s. [`poll_event`](Self::poll_event)
-    /// reports each one once.
+    /// reports each one once: a deleted topic as [`Event::Lost`], and the others as [`Event::Unopened`].
     #[doc(alias = "unopened")]
     pub fn unavailable_topics(&self) -> impl Iterator<Item = (&TopicName, &Error)> {
         self.subscription.unopened()

@@ -119,8 +119,7 @@ impl Consumer {
         self.fetcher.release_fetched();
         self.permit.check()?;
         self.finish_preparing().await?;
-        match self.registry.as_ref().filter(|_| self.subscription.has_rules()) {
-            // Only patterns and predicates make a refresh open topics.
+        match self.registry.as_ref().filter(|_| self.subscription.may_open_topics()) {
             None => self.refresh_subscription()?,
             Some(registry) if self.subscription.is_stale(registry) => {
                 let (registry, mut subscription) = (Arc::clone(registry), Box::new(self.subscription.clone()));

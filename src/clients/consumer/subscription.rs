@@ -41,7 +41,7 @@ pub(crate) struct Subscription {
     /// The ID and partition count of each subscribed topic when the consumer was created. Used to recognize partitions
     /// that were added later.
     first_shape: Option<SortedMap<TopicId, PartitionId>>,
-    /// Topics that match a predicate but cannot be opened, with their errors.
+    /// Topics that match a predicate but cannot be opened, and named ones that have been deleted, with their errors.
     unopened: SortedMap<TopicName, Error>,
     /// Topics that match a predicate but cannot be opened, and whose error has not yet been reported to the application.
     unreported: Vec<(TopicName, Error)>,
@@ -73,6 +73,11 @@ impl Subscription {
     /// Returns `true` if the subscription has predicates, and so can match topics created later.
     pub(crate) fn has_rules(&self) -> bool {
         !self.rules.is_empty()
+    }
+
+    /// Returns whether a [refresh](Self::refresh) can open topics, which blocks.
+    pub(crate) fn may_open_topics(&self) -> bool {
+        self.has_rules() || self.named.len() > 1
     }
 
     /// Opens the explicitly named topics.
@@ -134,6 +139,13 @@ impl Subscription {
         let named: SortedSet<&str> = self.named.iter().map(Named::name).collect();
         let is_readable = |topic: &Topic| named.contains(topic.name().as_str()) || self.may_read(topic.name());
         self.topics.iter().filter(|topic| !is_gone(topic) && is_readable(topic)).for_each(|it| found.add(it.clone()));
+        // Without any topic the consumer fails. With others it goes on, so it must not ignore the name from now on.
+        if self.has_rules() || !found.topics.is_empty() {
+            let present = SortedSet::from_iter(found.topics.iter().map(|topic| topic.name().as_str()));
+            for name in Vec::from_iter(named.iter().filter(|name| !present.contains(*name))) {
+                found.reopen(registry, TopicName::new(name)?, &self.caller)?;
+            }
+        }
         if self.has_rules() {
             for name in registry.names() {
                 let is_theirs = !name.is_internal() && self.may_read(&name);
@@ -151,6 +163,8 @@ impl Subscription {
         self.seen = Some(version);
         (self.topics, self.ranks) = (found.topics, found.ranks);
         let news = found.unopened.iter().filter(|(name, _)| !self.unopened.contains_key(*name));
+        // The deletion of a named topic is reported as the loss of its partitions.
+        let news = news.filter(|(name, _)| !named.contains(name.as_str()));
         self.unreported.extend(news.map(|(name, error)| (name.clone(), error.clone())));
         self.unopened = found.unopened;
         self.retry_at = (!self.unopened.is_empty()).then(|| {
@@ -159,6 +173,18 @@ impl Subscription {
             retry_at
         });
         Ok(self.refresh_partitions())
+    }
+
+    /// Adds the topic that has taken the name of a deleted one, or notes why there is none.
+    fn reopen(&mut self, registry: &Registry, name: TopicName, caller: &Caller) -> Result<()> {
+        let open = |()| registry.topic(&name, OpenMode::Open, &TopicConfig::default());
+        match registry.refresh_unless_open(&name).and_then(open).and_then(|topic| topic.check_open().map(|()| topic)) {
+            Ok(topic) => self.add(topic.for_caller(caller)),
+            Err(Error::UnknownTopic { topic }) => _ = self.unopened.insert(name, Error::TopicDeleted { topic }),
+            Err(error @ Error::Closed { .. }) => return Err(error),
+            Err(error) => _ = self.unopened.insert(name, error),
+        }
+        Ok(())
     }
 
     /// Returns whether topics or partitions were added or removed since the last call.
@@ -199,7 +225,7 @@ impl Subscription {
         Err(Error::TopicDeleted { topic: self.named.iter().map(Named::name).collect::<Vec<_>>().join(", ") })
     }
 
-    /// Returns the topics that match a predicate but cannot be opened, with their errors.
+    /// Returns the topics that cannot be opened, with their errors.
     pub(crate) fn unopened(&self) -> impl Iterator<Item = (&TopicName, &Error)> {
         self.unopened.iter()
     }

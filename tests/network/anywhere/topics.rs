@@ -14,6 +14,7 @@ anywhere! {
     changes_of_another_handle_are_seen_at_once,
     open_handles_follow_new_partitions_and_new_topics,
     recreated_topic_gets_nothing_from_old_handles,
+    consumer_of_several_topics_reads_one_that_is_created_again,
     deleted_records_are_out_of_range,
     consumer_starts_at_a_timestamp,
     read_committed_hides_aborted_and_open_transactions,
@@ -73,6 +74,23 @@ fn recreated_topic_gets_nothing_from_old_handles(site: &Site) -> Result<()> {
     // A node of a cluster may take the record before it learns of the deletion, but only into the old topic.
     wait_until("the deletion", || matches!(producer.produce(Record::new("late")), Err(Error::TopicDeleted { .. })));
     assert_eq!((old.offsets(0).expect_err("refused").kind(), new.offsets(0)?), ("topic_deleted", 0..0));
+    Ok(())
+}
+
+/// librdkafka also goes on with the new topic.
+fn consumer_of_several_topics_reads_one_that_is_created_again(site: &Site) -> Result<()> {
+    site.broker.topic("t").create()?.producer()?.produce(Record::new("old"))?;
+    site.broker.topic("u").create()?;
+    let mut consumer = site.broker.consumer("g", headwater::Start::Earliest).topics(["t", "u"]).build()?;
+    assert_eq!(read(&mut consumer, 1), ["old"]);
+    site.broker.delete_topic("t")?;
+    wait_until("the deletion", || {
+        assert!(consumer.poll(std::time::Duration::ZERO).expect("a poll").is_none());
+        consumer.unavailable_topics().map(|(topic, error)| (topic.as_str(), error.kind())).eq([("t", "topic_deleted")])
+    });
+    site.connect().topic("t").create()?.producer()?.produce(Record::new("new"))?;
+    assert_eq!(read(&mut consumer, 1), ["new"]);
+    assert_eq!((consumer.unavailable_topics().count(), consumer.subscription().len()), (0, 2));
     Ok(())
 }
 

@@ -6,8 +6,7 @@ use std::time::Duration;
 
 use headwater::client::Positions;
 use headwater::{
-    Alert, Broker, Consumer, ConsumerBuilder, Error, Event, Offset, Start, TopicName, TopicPartition, Visibility,
-    memory,
+    Alert, Broker, Consumer, ConsumerBuilder, Error, Event, Offset, Start, Topic, TopicPartition, Visibility, memory,
 };
 
 use crate::backend::{Reader, RecordCallback};
@@ -25,7 +24,7 @@ pub(crate) struct ConsumerReader {
     started: Positions,
     /// The alerts of a remote broker's handle, or `None` for a directory.
     alerts: Option<memory::Consumer<Alert>>,
-    topics: Vec<TopicName>,
+    topics: Vec<Topic>,
     /// The offsets at which the read ends, if it does.
     ends: Option<Positions>,
 }
@@ -102,9 +101,9 @@ impl ConsumerReader {
 
     /// Fails if a topic has been deleted. The consumer would go on, and the output would look complete.
     fn check_topics(&self) -> Result<(), Error> {
-        let left = BTreeSet::from_iter(self.consumer.subscription());
-        let deleted = self.topics.iter().find(|topic| !left.contains(*topic));
-        deleted.map_or(Ok(()), |topic| Err(Error::TopicDeleted { topic: topic.to_string() }))
+        let left = BTreeSet::from_iter(self.consumer.subscription().iter().map(Topic::id));
+        let deleted = self.topics.iter().find(|topic| !left.contains(&topic.id()));
+        deleted.map_or(Ok(()), |topic| Err(Error::TopicDeleted { topic: topic.name().to_string() }))
     }
 
     /// Fails if a remote log ends before the read does. Call it after a poll that has found nothing.
