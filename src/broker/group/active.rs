@@ -4,6 +4,7 @@
 //! the group, and a member that blocks for records wakes up at the next timeout. Only members that wait asynchronously
 //! need the timer thread.
 
+use std::cell::LazyCell;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -22,7 +23,7 @@ use crate::broker::topic::registry::Registry;
 use crate::common::config::Assignor;
 use crate::common::error::{Error, Result};
 use crate::common::sorted::{SortedMap, SortedSet};
-use crate::common::types::{Offset, TopicId, TopicIdPartition, TopicName};
+use crate::common::types::{Offset, PartitionId, TopicId, TopicIdPartition, TopicName};
 use crate::platform::sync::plain::Mutex;
 use crate::platform::sync::{AtomicU64, Ordering};
 use crate::platform::time::Deadline;
@@ -64,6 +65,9 @@ struct State {
     /// The offset at which the group started consuming each partition that had no committed offset. If the partition
     /// moves, its next owner starts at this offset too, instead of skipping to a newer log end.
     start_offsets: SortedMap<TopicIdPartition, Offset>,
+    /// The first partition that was added to each topic while members subscribed to it. The group reads it and the later ones
+    /// from their beginning, even if they go to a member that has joined since.
+    first_added: SortedMap<TopicId, PartitionId>,
     topics: Topics,
     topics_version: Option<u64>,
     /// Evictions for which no alert has been raised yet.
@@ -95,6 +99,7 @@ impl ActiveGroup {
             coordinator,
             waiting: SortedMap::new(),
             start_offsets: SortedMap::new(),
+            first_added: SortedMap::new(),
             topics: Topics::default(),
             topics_version: None,
             evicted: Vec::new(),
@@ -141,6 +146,9 @@ impl ActiveGroup {
             // Evict timed-out members first, so that they cannot make the join fail.
             state.tick(now);
             self.refresh_topics(state, now);
+            if state.coordinator.members() == 0 {
+                state.first_added.clear();
+            }
             join(&mut state.coordinator, now, &state.topics)
         })?;
         Ok(Arc::new(LocalMember { group: Arc::clone(self), id }))
@@ -276,13 +284,20 @@ impl ActiveGroup {
     pub(crate) fn start_offsets(&self) -> SortedMap<TopicIdPartition, Offset> {
         self.with(|state, now| {
             self.refresh_topics(state, now);
-            let members = state.coordinator.describe().members;
-            let topics: SortedSet<TopicId> = members.into_iter().flat_map(|member| member.topics).collect();
+            let topics = state.coordinator.subscribed_topics();
             let theirs = state.topics.iter().filter(|(topic, _)| topics.contains(topic));
             let places =
                 theirs.flat_map(|(topic, shape)| (0..shape.partitions).map(move |partition| (topic, partition)));
             places.map(|place| (place, state.start_offsets.get(&place).copied().unwrap_or(0))).collect()
         })
+    }
+
+    /// Returns the partitions that were added while members subscribed to their topics.
+    #[cfg(feature = "network")]
+    pub(crate) fn added_partitions(&self) -> Vec<TopicIdPartition> {
+        let state = self.state.lock();
+        let of_topic = |(&topic, &first)| (first..state.topics.partitions_of(topic)).map(move |at| (topic, at));
+        state.first_added.iter().flat_map(of_topic).collect()
     }
 
     /// Returns a snapshot of the group, without evicting or waking any member.
@@ -362,7 +377,15 @@ impl ActiveGroup {
         }
         let shape =
             |(name, entry): (TopicName, Entry)| (entry.id, TopicShape { name, partitions: entry.config.partitions });
-        state.topics = self.registry.context().meta.topics().into_iter().map(shape).collect();
+        let topics = self.registry.context().meta.topics().into_iter().map(shape).collect();
+        let before = std::mem::replace(&mut state.topics, topics);
+        let subscribed = LazyCell::new(|| state.coordinator.subscribed_topics());
+        for (topic, shape) in before.iter() {
+            if state.topics.partitions_of(topic) > shape.partitions && subscribed.contains(&topic) {
+                state.first_added.entry(topic).or_insert(shape.partitions);
+            }
+        }
+        drop(subscribed);
         state.topics_version = Some(version);
         state.coordinator.topics_changed(now, &state.topics);
     }
@@ -549,9 +572,15 @@ impl LocalMember {
     }
 
     /// Returns the offset at which the group started consuming a partition that had no committed offset, if one was
-    /// recorded.
+    /// recorded. It is 0 in a partition that was added while the group was running.
     pub(crate) fn start_offset(&self, place: TopicIdPartition) -> Option<Offset> {
-        self.group.state.lock().start_offsets.get(&place).copied()
+        let mut state = self.group.state.lock();
+        let is_added = state.first_added.get(&place.0).is_some_and(|first| place.1 >= *first);
+        if is_added && !state.start_offsets.contains_key(&place) {
+            state.start_offsets.insert(place, 0);
+            self.group.offsets.record_start(&self.group.name, place, 0);
+        }
+        state.start_offsets.get(&place).copied()
     }
 
     /// Appends offset commits for the partitions that this member owns to the offsets topic, without an fsync. Returns

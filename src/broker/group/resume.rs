@@ -54,10 +54,11 @@ impl ResumePoints {
         points
     }
 
-    /// Returns the points of a group that starts at the beginning of `partitions`, because they were added in its absence.
+    /// Makes the group start at the beginning of those `partitions` in which it has no position, because they are new to it.
     #[cfg(feature = "client")]
-    pub(crate) fn of_added(partitions: impl IntoIterator<Item = TopicIdPartition>) -> Self {
-        Self { offsets: partitions.into_iter().map(|place| (place, 0)).collect(), topics: SortedMap::new() }
+    pub(crate) fn with_added(mut self, partitions: impl IntoIterator<Item = TopicIdPartition>) -> Self {
+        partitions.into_iter().for_each(|place| _ = self.offsets.entry(place).or_insert(0));
+        self
     }
 
     /// Removes the positions in the topics for which `is_kept` returns `false`.

@@ -28,6 +28,11 @@ impl Topics {
         self.0.iter().map(|(id, shape)| (*id, shape))
     }
 
+    /// Returns the partition count of a topic, or 0 if it was deleted.
+    pub(crate) fn partitions_of(&self, topic: TopicId) -> u32 {
+        self.0.get(&topic).map_or(0, |shape| shape.partitions)
+    }
+
     /// Returns the partition with its topic's name. If the topic was deleted, its ID is used as the name.
     pub(crate) fn name_of(&self, (topic, partition): TopicIdPartition) -> TopicPartition {
         let gone = || TopicName::new(&topic.to_string()).expect("a hex topic ID is a valid topic name");

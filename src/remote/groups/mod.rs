@@ -28,6 +28,13 @@ use crate::wire::native::groups::GroupRequest;
 /// tells a returning group with `Start::Latest` which partitions were added later, and have to be read from their
 /// beginning.
 const PARTITIONS_METADATA: &str = "headwater: partitions=";
+/// The same for a commit that only stores where a consumer has started. It counts only while the group keeps running.
+const START_PARTITIONS_METADATA: &str = "headwater: start offset, partitions=";
+
+/// Returns the partition count in a commit's `metadata`.
+fn partition_count_in(metadata: &str) -> Option<u32> {
+    metadata.strip_prefix(PARTITIONS_METADATA).or(metadata.strip_prefix(START_PARTITIONS_METADATA))?.parse().ok()
+}
 
 /// The transport that connects a remote broker's consumers to their coordinators.
 struct KafkaGroups {
@@ -74,13 +81,18 @@ impl GroupTransport for KafkaGroups {
             return Some(connector.native(WHAT, Target::Coordinator, &request));
         }
         let added = |commit: &CommittedOffset| {
-            let known: u32 = commit.metadata.strip_prefix(PARTITIONS_METADATA)?.parse().ok()?;
-            let topic = mirror.find(&commit.partition.topic)?;
-            Some((topic.id, known, topic.config.partitions))
+            let (known, topic) = (partition_count_in(&commit.metadata)?, mirror.find(&commit.partition.topic)?);
+            (known < topic.config.partitions).then_some((topic.id, known, topic.config.partitions))
         };
-        Some(connector.call(WHAT, |client| client.fetch_offsets(group, None)).map(|commits| {
+        let is_start = |commit: &CommittedOffset| commit.metadata.starts_with(START_PARTITIONS_METADATA);
+        Some(connector.call(WHAT, |client| {
+            let mut commits = client.fetch_offsets(group, None)?;
+            if commits.iter().any(|it| is_start(it) && added(it).is_some()) && client.members(group)?.len() < 2 {
+                commits.retain(|commit| !is_start(commit));
+            }
             let added = SortedSet::from_iter(commits.iter().filter_map(added));
-            ResumePoints::of_added(added.into_iter().flat_map(|(id, from, to)| (from..to).map(move |at| (id, at))))
+            let places = added.into_iter().flat_map(|(id, from, to)| (from..to).map(move |at| (id, at)));
+            Ok(ResumePoints::default().with_added(places))
         }))
     }
 

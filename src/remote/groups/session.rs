@@ -8,7 +8,7 @@ use std::io::ErrorKind;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
-use super::PARTITIONS_METADATA;
+use super::{PARTITIONS_METADATA, START_PARTITIONS_METADATA, partition_count_in};
 use crate::broker::auth::resource::{Operation, Resource};
 use crate::broker::group::member::{JoinSpec, MemberId};
 use crate::broker::group::offsets::Commit;
@@ -157,8 +157,8 @@ struct Session<'a> {
     target: Option<Vec<TopicPartition>>,
     /// The partitions that the consumer has been given and has not released.
     owned: SortedMap<TopicIdPartition, TopicPartition>,
-    /// The [metadata](PARTITIONS_METADATA) for the commits in those partitions, on a broker other than Headwater.
-    commit_metadata: SortedMap<TopicIdPartition, String>,
+    /// The [partition count](PARTITIONS_METADATA) for the commits in those partitions, on a broker other than Headwater.
+    partition_counts: SortedMap<TopicIdPartition, u32>,
     /// The owned partitions that the consumer has been told to release, each with its deadline.
     revoking: SortedMap<TopicIdPartition, Deadline>,
     /// The assigned topics that the member may not describe, each with the time of the next attempt.
@@ -208,7 +208,7 @@ impl<'a> Session<'a> {
             topics: SortedMap::new(),
             target: None,
             owned: SortedMap::new(),
-            commit_metadata: SortedMap::new(),
+            partition_counts: SortedMap::new(),
             revoking: SortedMap::new(),
             denied: SortedMap::new(),
             responses: 0,
@@ -374,10 +374,8 @@ impl<'a> Session<'a> {
                 self.context.mirror.find(&name.topic).filter(|_| !self.context.connector.is_headwater())
             {
                 // A higher count would hide an added partition from a member that has not started to read it yet.
-                let kept =
-                    committed.get(&name).map(|it| it.metadata.clone()).filter(|it| it.starts_with(PARTITIONS_METADATA));
-                let current = || format!("{PARTITIONS_METADATA}{}", topic.config.partitions);
-                self.commit_metadata.insert(*place, kept.unwrap_or_else(current));
+                let kept = committed.get(&name).and_then(|it| partition_count_in(&it.metadata));
+                self.partition_counts.insert(*place, kept.unwrap_or(topic.config.partitions));
             }
         }
         let granted = new.iter().map(|(place, name)| Granted {
@@ -445,7 +443,7 @@ impl<'a> Session<'a> {
                 }
                 MemberOp::Release(places) => {
                     places.iter().for_each(|place| _ = (self.owned.remove(place), self.revoking.remove(place)));
-                    self.commit_metadata.retain(|place, _| self.owned.contains_key(place));
+                    self.partition_counts.retain(|place, _| self.owned.contains_key(place));
                     self.expect_rebalance();
                     None
                 }
@@ -503,8 +501,11 @@ impl<'a> Session<'a> {
     fn commit(&mut self, commits: &[Commit], epochs: &[Option<LeaderEpoch>], metadata: &str) -> Result<Result<()>> {
         let named = |(at, &Commit { topic, partition, offset }): (usize, &Commit)| {
             let leader_epoch = epochs.get(at).copied().flatten();
-            let own = self.commit_metadata.get(&(topic, partition)).filter(|_| metadata.is_empty());
-            let metadata = own.map_or(metadata, String::as_str).into();
+            let metadata = match (self.partition_counts.get(&(topic, partition)), metadata) {
+                (Some(count), "") => format!("{PARTITIONS_METADATA}{count}"),
+                (Some(count), START_METADATA) => format!("{START_PARTITIONS_METADATA}{count}"),
+                _ => metadata.into(),
+            };
             let partition = self.owned.get(&(topic, partition))?.clone();
             let topic_id = Some(topic).filter(|id| *id != substitute_id(&partition.topic));
             Some(CommittedOffset { partition, topic_id, offset, leader_epoch, metadata })

@@ -15,6 +15,7 @@ anywhere! {
     revoked_partition_moves_only_after_its_commit,
     classic_member_commits_before_its_partition_moves,
     latest_start_survives_a_rebalance,
+    running_latest_group_reads_partitions_that_go_to_a_new_member,
     latest_group_reads_a_partition_that_was_added_in_its_absence,
     member_that_stops_polling_is_evicted_and_fenced,
     static_member_replaces_its_predecessor,
@@ -162,6 +163,22 @@ fn latest_start_survives_a_rebalance(site: &Site) -> Result<()> {
     drop(first);
     assert_eq!(receive(&mut second, 4)?, [4, 5, 6, 7]);
     Ok(())
+}
+
+fn running_latest_group_reads_partitions_that_go_to_a_new_member(site: &Site) -> Result<()> {
+    let orders = site.broker.topic("orders").create()?;
+    let mut first = billing(&site.broker, Start::Latest).build()?;
+    until("the start", || Ok(poll(&mut first)?.is_empty() && first.positions().len() == 1))?;
+    // A commit is applied after the start offset. This one is empty, so the group has made no progress.
+    first.commit_offsets([])?;
+    orders.alter(|config| config.partitions = 4)?;
+    send(&orders, 1..4)?;
+    let (mut second, mut numbers) =
+        (billing(&site.connect(), Start::Latest).build()?, std::collections::BTreeSet::new());
+    until("the records of the added partitions", || {
+        numbers.extend(poll(&mut second)?.into_iter().chain(poll(&mut first)?));
+        Ok(numbers.len() == 3)
+    })
 }
 
 fn latest_group_reads_a_partition_that_was_added_in_its_absence(site: &Site) -> Result<()> {

@@ -567,6 +567,11 @@ impl GroupStateMachine {
         self.members.values().filter(|member| member.is_active()).count()
     }
 
+    /// Returns the topics to which any member subscribes.
+    pub(crate) fn subscribed_topics(&self) -> SortedSet<TopicId> {
+        self.describe().members.into_iter().flat_map(|member| member.topics).collect()
+    }
+
     /// Returns the group's rebalance state. Takes O(members).
     pub(crate) fn state(&self) -> GroupState {
         if self.members.is_empty() {

@@ -22,7 +22,8 @@ pub(super) fn run(session: &RequestContext, request: GroupRequest) -> Result<Vec
     match &request {
         GroupRequest::ResumePoints { .. } => {
             let offsets = session.groups().offsets_if_any()?;
-            let mut points = offsets.map(|offsets| offsets.resume_points(group)).unwrap_or_default();
+            let added = session.groups().live(group).map(|live| live.added_partitions()).unwrap_or_default();
+            let mut points = offsets.map(|offsets| offsets.resume_points(group)).unwrap_or_default().with_added(added);
             points.retain_topics(may_read);
             Ok(encode(&points))
         }
