@@ -694,7 +694,7 @@ impl Consumer {
     /// # fn main() -> headwater::Result<()> {
     /// let orders = headwater::Broker::in_memory()?.topic("orders").partitions(3).create()?;
     /// let consumer = orders.consumer(headwater::Start::Earliest).build()?;
-    /// assert_eq!((consumer.assignment().len(), consumer.subscription()), (3, vec![orders.name().clone()]));
+    /// assert_eq!((consumer.assignment().len(), consumer.subscription()[0].id()), (3, orders.id()));
     /// # Ok(())
     /// # }
     /// ```

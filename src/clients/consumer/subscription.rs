@@ -162,9 +162,10 @@ impl Subscription {
         }
         self.seen = Some(version);
         (self.topics, self.ranks) = (found.topics, found.ranks);
-        let news = found.unopened.iter().filter(|(name, _)| !self.unopened.contains_key(*name));
         // The deletion of a named topic is reported as the loss of its partitions.
-        let news = news.filter(|(name, _)| !named.contains(name.as_str()));
+        let is_deletion = |error: &Error| matches!(error, Error::TopicDeleted { .. });
+        let is_reported = |name| self.unopened.get(name).is_some_and(|error| !is_deletion(error));
+        let news = found.unopened.iter().filter(|(name, error)| !is_deletion(error) && !is_reported(*name));
         self.unreported.extend(news.map(|(name, error)| (name.clone(), error.clone())));
         self.unopened = found.unopened;
         self.retry_at = (!self.unopened.is_empty()).then(|| {
@@ -176,11 +177,18 @@ impl Subscription {
     }
 
     /// Adds the topic that has taken the name of a deleted one, or notes why there is none.
-    fn reopen(&mut self, registry: &Registry, name: TopicName, caller: &Caller) -> Result<()> {
-        let open = |()| registry.topic(&name, OpenMode::Open, &TopicConfig::default());
-        match registry.refresh_unless_open(&name).and_then(open).and_then(|topic| topic.check_open().map(|()| topic)) {
+    fn reopen(&mut self, registry: &Arc<Registry>, name: TopicName, caller: &Caller) -> Result<()> {
+        let opened = registry.topic(&name, OpenMode::Open, &TopicConfig::default());
+        match opened.and_then(|topic| topic.check_open().map(|()| topic)) {
             Ok(topic) => self.add(topic.for_caller(caller)),
-            Err(Error::UnknownTopic { topic }) => _ = self.unopened.insert(name, Error::TopicDeleted { topic }),
+            Err(Error::UnknownTopic { topic }) => {
+                self.unopened.insert(name.clone(), Error::TopicDeleted { topic });
+                // A remote broker follows only open topics. If it finds this one, the registry changes and wakes the consumer.
+                if registry.context().role().is_remote() {
+                    let (threads, registry) = (registry.context().fs.threads(), Arc::clone(registry));
+                    drop(threads.spawn(move || registry.refresh(Some(&name))));
+                }
+            }
             Err(error @ Error::Closed { .. }) => return Err(error),
             Err(error) => _ = self.unopened.insert(name, error),
         }
