@@ -214,6 +214,30 @@ fn latest_start_skips_nothing_on_rebalance_before_first_commit() {
 }
 
 #[test]
+fn running_latest_group_reads_a_recreated_topic_that_goes_to_a_new_member() {
+    let (broker, _) = broker_with(1, 0);
+    broker.topic("u").create().expect("created");
+    let latest = || broker.consumer("g", Start::Latest).topics(["t", "u"]).build().expect("a consumer");
+    let first = latest();
+    broker.delete_topic("t").expect("deleted");
+    broker.topic("t").create().expect("created").producer().expect("a producer").send(Record::new("v")).expect("sent");
+    let mut second = latest();
+    drop(first);
+    assert_eq!(drain(&mut second).len(), 1, "the record was sent after the group started");
+}
+
+#[test]
+fn start_time_applies_to_an_added_partition() {
+    let (broker, _) = broker_with(1, 0);
+    let mut consumer = broker.consumer("g", Start::Timestamp(Timestamp(50))).topics(["t"]).build().expect("a consumer");
+    let topic = broker.topic("t").open().expect("opened");
+    topic.alter(|config| config.partitions = 2).expect("altered");
+    let records = [49, 50].map(|time| Record::new("v").partition(1).timestamp(Timestamp(time)));
+    topic.producer().expect("a producer").send_batch(&records).expect("sent");
+    assert_eq!(drain(&mut consumer).len(), 1);
+}
+
+#[test]
 fn static_member_keeps_partitions_until_session_timeout_or_replacement() {
     let (broker, clock) = broker_with(2, 0);
     let named =

@@ -68,6 +68,8 @@ struct State {
     /// The first partition that was added to each topic while members subscribed to it. The group reads it and the later ones
     /// from their beginning, even if they go to a member that has joined since.
     first_added: SortedMap<TopicId, PartitionId>,
+    /// The subscribed topics that have been deleted. All partitions of a new topic of such a name count as added.
+    deleted: SortedSet<TopicName>,
     topics: Topics,
     topics_version: Option<u64>,
     /// Evictions for which no alert has been raised yet.
@@ -100,6 +102,7 @@ impl ActiveGroup {
             waiting: SortedMap::new(),
             start_offsets: SortedMap::new(),
             first_added: SortedMap::new(),
+            deleted: SortedSet::new(),
             topics: Topics::default(),
             topics_version: None,
             evicted: Vec::new(),
@@ -147,7 +150,7 @@ impl ActiveGroup {
             state.tick(now);
             self.refresh_topics(state, now);
             if state.coordinator.members() == 0 {
-                state.first_added.clear();
+                (state.first_added, state.deleted) = Default::default();
             }
             join(&mut state.coordinator, now, &state.topics)
         })?;
@@ -379,13 +382,7 @@ impl ActiveGroup {
             |(name, entry): (TopicName, Entry)| (entry.id, TopicShape { name, partitions: entry.config.partitions });
         let topics = self.registry.context().meta.topics().into_iter().map(shape).collect();
         let before = std::mem::replace(&mut state.topics, topics);
-        let subscribed = LazyCell::new(|| state.coordinator.subscribed_topics());
-        for (topic, shape) in before.iter() {
-            if state.topics.partitions_of(topic) > shape.partitions && subscribed.contains(&topic) {
-                state.first_added.entry(topic).or_insert(shape.partitions);
-            }
-        }
-        drop(subscribed);
+        state.note_added_partitions(&before);
         state.topics_version = Some(version);
         state.coordinator.topics_changed(now, &state.topics);
     }
@@ -420,6 +417,20 @@ impl Timed for ActiveGroup {
 }
 
 impl State {
+    /// Updates `first_added` after the topics have changed.
+    fn note_added_partitions(&mut self, before: &Topics) {
+        let subscribed = LazyCell::new(|| self.coordinator.subscribed_topics());
+        for (topic, shape) in before.iter() {
+            match self.topics.partitions_of(topic) {
+                count if count == shape.partitions || !subscribed.contains(&topic) => {}
+                0 => _ = (self.first_added.remove(&topic), self.deleted.insert(shape.name.clone())),
+                _ => _ = self.first_added.entry(topic).or_insert(shape.partitions),
+            }
+        }
+        let successors = self.topics.iter().filter(|(_, shape)| self.deleted.remove(&shape.name));
+        self.first_added.extend(successors.map(|(topic, _)| (topic, 0)));
+    }
+
     /// Evicts timed-out members. Members that are waiting for records count as having just polled.
     fn tick(&mut self, now: Duration) {
         if !self.coordinator.is_due(now) {

@@ -139,8 +139,8 @@ impl ConsumerBuilder {
     /// Subscribes to topics by name. The topics must exist, unless the broker [creates topics on
     /// demand](crate::BrokerBuilder::create_topics_on_demand).
     ///
-    /// If one of several topics is deleted, the consumer goes on with the others. It reads a new topic of that name from its
-    /// beginning, on a remote broker within 10 s. Once all are deleted, its polls fail.
+    /// If one of several topics is deleted, the consumer goes on with the others. It also reads a new topic of that name,
+    /// on a remote broker within 10 s. Once all are deleted, its polls fail.
     pub fn topics<I: IntoIterator<Item: Into<String>>>(mut self, names: I) -> Self {
         self.subscription.named.extend(names.into_iter().map(|name| Named::Name(name.into())));
         self

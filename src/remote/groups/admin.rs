@@ -81,7 +81,7 @@ impl GroupAdmin {
             let log: Range<Offset> = logs.remove(&partition)?;
             let at = PartitionProgress::at_leader(&partition, Some(offset), log.clone(), counted.remove(&partition));
             let lag = lag.filter(|_| !at.is_beyond_end).unwrap_or(at.lag);
-            let metadata = if metadata.starts_with(super::PARTITIONS_METADATA) { String::new() } else { metadata };
+            let metadata = if super::partition_count_in(&metadata).is_some() { String::new() } else { metadata };
             Some(GroupOffset { partition, offset, leader_epoch, metadata, committed_at: Timestamp(0), log, lag })
         };
         let offsets = committed.into_iter().filter_map(offset).collect();
