@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use super::Client;
-use super::error::{ClientError, MEMBERSHIP_ERRORS};
+use super::error::{ClientError, MEMBERSHIP_ERRORS, UNKNOWN_TOPIC_ERRORS};
 use crate::batch::{BatchError, BatchView, Compression, compression};
 use crate::common::sorted::{SortedMap, SortedSet};
 use crate::common::types::{Offset, PartitionId, TopicName, TopicPartition};
@@ -81,6 +81,8 @@ pub(crate) struct ShareMember {
     group: String,
     id: String,
     topics: Vec<TopicName>,
+    /// The topics that are deleted or denied, with their errors. Each heartbeat asks for them again.
+    unavailable: SortedMap<TopicName, ClientError>,
     epoch: i32,
     next_heartbeat: Deadline,
     assignment: SortedSet<WirePartition>,
@@ -98,6 +100,7 @@ impl ShareMember {
             group: group.into(),
             id,
             topics,
+            unavailable: SortedMap::new(),
             epoch: 0,
             next_heartbeat: Deadline::after(Duration::ZERO),
             assignment: SortedSet::new(),
@@ -159,21 +162,45 @@ impl ShareMember {
         if self.next_heartbeat.left().is_some() {
             return Ok(());
         }
+        self.unavailable.clear();
+        match client.refresh_metadata(Some(&Vec::from_iter(&self.topics))) {
+            Err(error) if is_unknown_topic(&error) || is_denied_topic(&error) => client.forget_leaders(),
+            refreshed => refreshed?,
+        }
+        self.look_up_topics(client)?;
         self.send_heartbeat(client).inspect_err(|error| {
             if error.code().is_some_and(|code| MEMBERSHIP_ERRORS.contains(&code)) {
                 self.epoch = 0;
             }
-        })?;
-        client.refresh_metadata(Some(&Vec::from_iter(&self.topics)))
+        })
+    }
+
+    /// Asks for the metadata that `client` lacks, one topic at a time, and notes the topics that are unavailable.
+    ///
+    /// # Errors
+    /// The error of such a topic, if no other is left.
+    fn look_up_topics(&mut self, client: &mut Client) -> Result<(), ClientError> {
+        for topic in &self.topics {
+            match (!self.unavailable.contains_key(topic)).then(|| client.topic_metadata(topic)) {
+                Some(Err(error)) if is_unknown_topic(&error) || is_denied_topic(&error) => {
+                    self.unavailable.insert(topic.clone(), error);
+                }
+                found => _ = found.transpose()?,
+            }
+        }
+        let is_any_left = self.topics.iter().any(|topic| !self.unavailable.contains_key(topic));
+        self.unavailable.values().next().filter(|_| !is_any_left).map_or(Ok(()), |error| Err(error.duplicate()))
     }
 
     fn send_heartbeat(&mut self, client: &mut Client) -> Result<(), ClientError> {
+        // Kafka refuses the whole heartbeat for one denied topic.
+        let topics = self.topics.iter().filter(|topic| !self.unavailable.get(*topic).is_some_and(is_denied_topic));
         let request = ShareGroupHeartbeatRequest {
             group_id: self.group.as_str().into(),
             member_id: self.id.as_str().into(),
             member_epoch: self.epoch,
             // With the full subscription, the response has the assignment even if an earlier one was lost.
-            subscribed_topic_names: Some(self.topics.iter().map(|topic| topic.as_str().into()).collect()),
+            subscribed_topic_names: Some(topics.map(|topic| topic.as_str().into()).collect()),
             ..Default::default()
         };
         let coordinator = client.coordinator(&self.group)?;
@@ -194,15 +221,17 @@ impl ShareMember {
     /// `None` if the member has no partitions.
     ///
     /// # Errors
-    /// The first error, unless another leader has records.
+    /// The first error, unless another leader has records. A deleted topic is an error only if no other is left.
     pub(crate) fn fetch(
         &mut self,
         client: &mut Client,
         max: usize,
         wait: Duration,
     ) -> Result<Option<Vec<AcquiredRecord>>, ClientError> {
-        let (mut by_leader, mut names, mut problem) = (SortedMap::<_, SortedSet<_>>::new(), SortedMap::new(), None);
-        for topic in &self.topics {
+        self.look_up_topics(client)?;
+        let (mut by_leader, mut names) = (SortedMap::<_, SortedSet<_>>::new(), SortedMap::new());
+        let mut problem = self.unavailable.values().find(|error| is_denied_topic(error)).map(ClientError::duplicate);
+        for topic in self.topics.iter().filter(|topic| !self.unavailable.contains_key(*topic)) {
             let metadata = client.topic_metadata(topic)?;
             let id = metadata.id.0.to_be_bytes();
             names.insert(id, topic.clone());
@@ -284,6 +313,10 @@ impl ShareMember {
             };
             let found = match checked.and_then(|()| acquired_records(data).map_err(unreadable)) {
                 Ok(found) => found,
+                Err(error) if is_unknown_topic(&error) => {
+                    client.forget_leaders();
+                    continue;
+                }
                 Err(error) => {
                     problem = problem.or(Some(error));
                     continue;
@@ -369,6 +402,14 @@ impl ShareMember {
         let _ = self.send_heartbeat(client);
         (self.epoch, self.assignment, self.next_heartbeat) = (0, SortedSet::new(), Deadline::after(Duration::ZERO));
     }
+}
+
+fn is_unknown_topic(error: &ClientError) -> bool {
+    error.code().is_some_and(|code| UNKNOWN_TOPIC_ERRORS.contains(&code))
+}
+
+fn is_denied_topic(error: &ClientError) -> bool {
+    error.code() == Some(error_code::TOPIC_AUTHORIZATION_FAILED)
 }
 
 fn millis(ms: i32) -> Duration {

@@ -432,3 +432,44 @@ fn cancelled_take_in_a_share_group_uses_up_no_delivery() -> Result<()> {
     assert_eq!(take(&queue)?.delivery_count(), 1);
     Ok(())
 }
+
+#[test]
+fn share_group_goes_on_without_a_deleted_topic() -> Result<()> {
+    let server = Broker::in_memory()?;
+    send(&server, "first")?;
+    server.topic("gone").create()?;
+    let listener = server.listen("127.0.0.1:0")?;
+    let proxy = Proxy::start(listener.addr())?;
+    proxy.set(|state| state.hides_native_api = true);
+    let queue = connect(proxy.address)?.queue("mailers").topic("gone").topic("jobs").build()?;
+    take(&queue)?.ack()?;
+    server.delete_topic("gone")?;
+    assert!(queue.take(Duration::from_millis(200))?.is_none());
+    send(&server, "second")?;
+    assert_eq!(take(&queue)?.offset(), 1);
+    server.delete_topic("jobs")?;
+    wait_until("an error, once no topic is left", || queue.take(Duration::ZERO).is_err());
+    Ok(())
+}
+
+/// librdkafka's share consumer also names the topic, and goes on with the others.
+#[test]
+fn share_group_names_a_denied_topic_and_goes_on() -> Result<()> {
+    use headwater::{Acl, Operation, Principal, Resource};
+    let server = Broker::in_memory()?;
+    send(&server, "first")?;
+    server.topic("secret").create()?;
+    let listener = server.listen("127.0.0.1:0")?;
+    let proxy = Proxy::start(listener.addr())?;
+    proxy.set(|state| state.hides_native_api = true);
+    let queue = connect(proxy.address)?.queue("mailers").topic("secret").topic("jobs").build()?;
+    take(&queue)?.ack()?;
+    let allow = |resource| Acl::allow(Principal::anonymous(), Operation::Read, resource);
+    server.acls().add([Resource::group("mailers"), Resource::topic("jobs")].map(allow))?;
+    wait_until("the denial", || {
+        queue.take(Duration::ZERO).is_err_and(|error| error.to_string().contains("topic secret"))
+    });
+    send(&server, "second")?;
+    wait_until("the job", || queue.take(Duration::ZERO).is_ok_and(|job| job.is_some_and(|job| job.offset() == 1)));
+    Ok(())
+}
