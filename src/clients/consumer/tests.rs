@@ -14,10 +14,10 @@ use crate::platform::fs::simulated::{Fault, FaultKind, OpKind};
 fn group_does_not_start_at_the_end_while_its_earlier_positions_are_unreadable() {
     let consume = |broker: &Broker| {
         let topic = broker.topic("t").create().expect("a topic");
-        let mut consumer = broker.consumer("g", Start::Latest).topics(["t"]).build().expect("a consumer");
+        let mut consumer = broker.consumer("g", Start::Latest).topics_matching("t*").build().expect("a consumer");
         topic.producer().expect("a producer").send(Record::new("v")).expect("sent");
         consumer.poll(Duration::ZERO).expect("a poll").expect("a record").commit().expect("committed");
-        (topic, consumer)
+        consumer
     };
     // Like a node that does not coordinate the group, a reopened broker has to read the offsets from their log.
     let fs = Simulated::new(1);
@@ -30,9 +30,9 @@ fn group_does_not_start_at_the_end_while_its_earlier_positions_are_unreadable() 
     assert!(matches!(unreadable.all_groups().resume_points("g", Duration::ZERO), Err(Error::Io { .. })));
 
     let broker = Broker::in_memory().expect("a broker");
-    let (topic, mut consumer) = consume(&broker);
+    let mut consumer = consume(&broker);
     consumer.joined.as_mut().expect("a member").groups = Arc::clone(unreadable.all_groups());
-    topic.alter(|config| config.partitions = 2).expect("a partition was added");
+    broker.topic("t2").create().expect("a second topic");
     assert!(matches!(consumer.poll(Duration::ZERO), Err(Error::Io { .. })));
     assert_eq!(consumer.positions().len(), 1, "the new partition got a position");
 }
