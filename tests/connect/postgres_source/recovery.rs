@@ -153,7 +153,12 @@ fn changes_to_the_role_and_the_databases() {
         pair.assert_heals();
     }
     for (fault, error, repair) in [
-        ("ALTER TABLE events RENAME TO away", "events", "ALTER TABLE away RENAME TO events"),
+        // With the permission, a retry before the repair would create the table again.
+        (
+            "REVOKE CREATE ON SCHEMA public FROM public, pg_database_owner; ALTER TABLE events RENAME TO away",
+            "events",
+            "ALTER TABLE away RENAME TO events; GRANT CREATE ON SCHEMA public TO pg_database_owner",
+        ),
         ("REVOKE INSERT ON events FROM cdc", "42501", "GRANT INSERT ON events TO cdc"),
     ] {
         pair.in_copy(fault);
