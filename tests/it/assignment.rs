@@ -227,14 +227,16 @@ fn running_latest_group_reads_a_recreated_topic_that_goes_to_a_new_member() {
 }
 
 #[test]
-fn start_time_applies_to_an_added_partition() {
+fn later_start_time_skips_nothing_on_rebalance_before_first_commit() {
     let (broker, _) = broker_with(1, 0);
-    let mut consumer = broker.consumer("g", Start::Timestamp(Timestamp(50))).topics(["t"]).build().expect("a consumer");
+    let since = |time| broker.consumer("g", Start::Timestamp(Timestamp(time))).topics(["t"]).build().expect("built");
+    let first = since(10);
+    assert_eq!(first.position(&partition_of("t", 0)), Some(0));
     let topic = broker.topic("t").open().expect("opened");
-    topic.alter(|config| config.partitions = 2).expect("altered");
-    let records = [49, 50].map(|time| Record::new("v").partition(1).timestamp(Timestamp(time)));
-    topic.producer().expect("a producer").send_batch(&records).expect("sent");
-    assert_eq!(drain(&mut consumer).len(), 1);
+    topic.producer().expect("a producer").send(Record::new("v").timestamp(Timestamp(20))).expect("sent");
+    let mut second = since(30);
+    drop(first);
+    assert_eq!(drain(&mut second).len(), 1, "the record was sent after the group started");
 }
 
 #[test]

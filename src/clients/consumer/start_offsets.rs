@@ -127,11 +127,7 @@ impl StartOffsets {
                         };
                         joined.begin_at(topic, place, (wanted, start()?), resume)
                     };
-                    let begun = match joined.member().begin(place, begin)? {
-                        // The group starts an added partition at 0, without knowing that older records are unwanted.
-                        0 if matches!(wanted, Start::Timestamp(_)) => start()?,
-                        begun => begun,
-                    };
+                    let begun = joined.member().begin(place, begin)?;
                     let deleted = partition.transactions().skip_released(begun)..log.start();
                     joined.report_skip(topic, place, deleted, "they were deleted before the group read them");
                     begun.max(log.start())

@@ -113,7 +113,7 @@ pub enum Start {
     /// Start at this offset in every partition.
     Offset(crate::common::types::Offset),
     /// Start at the first record with this timestamp or a later one, or at the end of the log if there is no such
-    /// record.
+    /// record. A running group may also receive older records from a partition that is added later.
     Timestamp(crate::common::types::Timestamp),
 }
 
