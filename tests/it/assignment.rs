@@ -227,6 +227,22 @@ fn running_latest_group_reads_a_recreated_topic_that_goes_to_a_new_member() {
 }
 
 #[test]
+fn running_latest_group_reads_a_topic_that_is_recreated_twice() {
+    let (broker, _) = broker_with(1, 0);
+    broker.topic("u").create().expect("created");
+    let latest = |topics: &[&str]| broker.consumer("g", Start::Latest).topics(topics.to_vec()).build().expect("built");
+    let recreate = || broker.delete_topic("t").and_then(|()| broker.topic("t").create()).expect("created again");
+    let first = latest(&["t", "u"]);
+    recreate();
+    // A join shows the group the second topic, to which no member subscribes.
+    drop(latest(&["u"]));
+    recreate().producer().expect("a producer").send(Record::new("v")).expect("sent");
+    let mut second = latest(&["t", "u"]);
+    drop(first);
+    assert_eq!(drain(&mut second).len(), 1, "the record was sent after the group started");
+}
+
+#[test]
 fn later_start_time_skips_nothing_on_rebalance_before_first_commit() {
     let (broker, _) = broker_with(1, 0);
     let since = |time| broker.consumer("g", Start::Timestamp(Timestamp(time))).topics(["t"]).build().expect("built");

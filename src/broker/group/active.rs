@@ -421,10 +421,15 @@ impl State {
     fn note_added_partitions(&mut self, before: &Topics) {
         let subscribed = LazyCell::new(|| self.coordinator.subscribed_topics());
         for (topic, shape) in before.iter() {
-            match self.topics.partitions_of(topic) {
-                count if count == shape.partitions || !subscribed.contains(&topic) => {}
-                0 => _ = (self.first_added.remove(&topic), self.deleted.insert(shape.name.clone())),
-                _ => _ = self.first_added.entry(topic).or_insert(shape.partitions),
+            let count = self.topics.partitions_of(topic);
+            if count == 0 {
+                // A successor can be deleted before any member has subscribed to it.
+                let is_successor = self.first_added.remove(&topic) == Some(0);
+                if is_successor || subscribed.contains(&topic) {
+                    self.deleted.insert(shape.name.clone());
+                }
+            } else if count > shape.partitions && subscribed.contains(&topic) {
+                self.first_added.entry(topic).or_insert(shape.partitions);
             }
         }
         let successors = self.topics.iter().filter(|(_, shape)| self.deleted.remove(&shape.name));
@@ -521,6 +526,11 @@ impl LocalMember {
     /// [`Error::Evicted`].
     pub(crate) fn subscribe(&self, topics: SortedSet<TopicId>) -> Result<()> {
         self.group.with(|state, now| {
+            // A member can see a deletion before the registry's version changes. The group must note the deletion while
+            // the member still subscribes to the topic.
+            if state.coordinator.all_members().any(|(id, it)| id == self.id && it.spec.topics != topics) {
+                state.topics_version = None;
+            }
             self.group.refresh_topics(state, now);
             state.coordinator.subscribe(now, self.id, topics)
         })
