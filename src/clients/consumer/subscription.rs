@@ -13,6 +13,7 @@ use crate::common::config::TopicConfig;
 use crate::common::error::{Error, Result};
 use crate::common::sorted::{SortedMap, SortedSet};
 use crate::common::types::{PartitionId, TopicId, TopicIdPartition, TopicName};
+use crate::platform::sync::plain::Mutex;
 
 /// Delay before retrying a topic that cannot be opened. It is long because each attempt may scan the whole log.
 const RETRY_AFTER: Duration = Duration::from_secs(10);
@@ -47,6 +48,36 @@ pub(crate) struct Subscription {
     unreported: Vec<(TopicName, Error)>,
     /// The time, as broker uptime, of the next attempt to open the unavailable topics.
     retry_at: Option<Duration>,
+    /// The lookups for the named topics that have been deleted, on a remote broker.
+    lookups: SortedMap<TopicName, Arc<SuccessorLookup>>,
+}
+
+/// The background search of a remote broker for a new topic with the name of a deleted one.
+#[derive(Default)]
+struct SuccessorLookup(Mutex<LookupState>);
+
+#[derive(Default)]
+struct LookupState {
+    is_running: bool,
+    /// The error of the last request that has finished.
+    error: Option<Error>,
+}
+
+impl SuccessorLookup {
+    /// Starts a request unless one is running, and returns the error of the last one. If the request finds the topic, the
+    /// registry changes and wakes the consumer.
+    fn renew(self: &Arc<Self>, registry: &Arc<Registry>, name: &TopicName) -> Option<Error> {
+        if !std::mem::replace(&mut self.0.lock().is_running, true) {
+            let threads = registry.context().fs.threads();
+            let (this, registry, name) = (Arc::clone(self), Arc::clone(registry), name.clone());
+            drop(threads.spawn(move || {
+                // An outage says nothing about the topic.
+                let error = registry.refresh(Some(&name)).err().filter(|error| !matches!(error, Error::Timeout { .. }));
+                *this.0.lock() = LookupState { is_running: false, error };
+            }));
+        }
+        self.0.lock().error.clone()
+    }
 }
 
 /// An explicitly subscribed topic, given by name or by handle.
@@ -143,7 +174,7 @@ impl Subscription {
         if self.has_rules() || !found.topics.is_empty() {
             let present = SortedSet::from_iter(found.topics.iter().map(|topic| topic.name().as_str()));
             for name in Vec::from_iter(named.iter().filter(|name| !present.contains(*name))) {
-                found.reopen(registry, TopicName::new(name)?, &self.caller)?;
+                found.reopen(registry, TopicName::new(name)?, self)?;
             }
         }
         if self.has_rules() {
@@ -161,7 +192,7 @@ impl Subscription {
             }
         }
         self.seen = Some(version);
-        (self.topics, self.ranks) = (found.topics, found.ranks);
+        (self.topics, self.ranks, self.lookups) = (found.topics, found.ranks, found.lookups);
         // The deletion of a named topic is reported as the loss of its partitions.
         let is_deletion = |error: &Error| matches!(error, Error::TopicDeleted { .. });
         let is_reported = |name| self.unopened.get(name).is_some_and(|error| !is_deletion(error));
@@ -176,18 +207,21 @@ impl Subscription {
         Ok(self.refresh_partitions())
     }
 
-    /// Adds the topic that has taken the name of a deleted one, or notes why there is none.
-    fn reopen(&mut self, registry: &Arc<Registry>, name: TopicName, caller: &Caller) -> Result<()> {
+    /// Adds the topic that has taken the name of a deleted one, or notes why there is none. `before` is the
+    /// subscription that is being refreshed.
+    fn reopen(&mut self, registry: &Arc<Registry>, name: TopicName, before: &Self) -> Result<()> {
         let opened = registry.topic(&name, OpenMode::Open, &TopicConfig::default());
         match opened.and_then(|topic| topic.check_open().map(|()| topic)) {
-            Ok(topic) => self.add(topic.for_caller(caller)),
+            Ok(topic) => self.add(topic.for_caller(&before.caller)),
             Err(Error::UnknownTopic { topic }) => {
-                self.unopened.insert(name.clone(), Error::TopicDeleted { topic });
-                // A remote broker follows only open topics. If it finds this one, the registry changes and wakes the consumer.
+                let mut error = Error::TopicDeleted { topic };
+                // A remote broker follows only open topics.
                 if registry.context().role().is_remote() {
-                    let (threads, registry) = (registry.context().fs.threads(), Arc::clone(registry));
-                    drop(threads.spawn(move || registry.refresh(Some(&name))));
+                    let lookup = before.lookups.get(&name).cloned().unwrap_or_default();
+                    error = lookup.renew(registry, &name).unwrap_or(error);
+                    self.lookups.insert(name.clone(), lookup);
                 }
+                self.unopened.insert(name, error);
             }
             Err(error @ Error::Closed { .. }) => return Err(error),
             Err(error) => _ = self.unopened.insert(name, error),

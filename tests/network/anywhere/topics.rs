@@ -94,6 +94,29 @@ fn consumer_of_several_topics_reads_one_that_is_created_again(site: &Site) -> Re
     Ok(())
 }
 
+#[test]
+fn remote_consumer_reports_a_recreated_topic_that_is_denied() -> Result<()> {
+    use headwater::{Acl, Broker, Event, Operation, Principal, Resource};
+    let server = Broker::in_memory()?;
+    ["t", "u"].iter().try_for_each(|name| server.topic(*name).create().map(drop))?;
+    let listener = server.listen("127.0.0.1:0")?;
+    let client = Broker::connect([listener.addr().to_string()]).insecure().open()?;
+    let mut consumer = client.consumer("g", Start::Earliest).topics(["t", "u"]).build()?;
+    client.delete_topic("t")?;
+    wait_until("the deletion", || consumer.poll(Duration::ZERO).is_ok() && consumer.unavailable_topics().count() == 1);
+    let allow = |resource| Acl::allow(Principal::anonymous(), Operation::All, resource);
+    server.acls().add([Resource::group("g"), Resource::topic("u"), Resource::topic("other")].map(allow))?;
+    server.topic("t").create()?;
+    wait_until("the denial", || {
+        // A change of the topics saves the 10 s until the consumer's next attempt.
+        client.topic("other").create().and_then(|_| client.delete_topic("other")).expect("created and deleted");
+        let event = consumer.poll_event(Duration::from_millis(10)).expect("a poll");
+        matches!(event, Some(Event::Unopened { topic, error }) if (topic.as_str(), error.kind()) == ("t", "denied"))
+    });
+    assert!(consumer.unavailable_topics().map(|(_, error)| error.kind()).eq(["denied"]));
+    Ok(())
+}
+
 fn deleted_records_are_out_of_range(site: &Site) -> Result<()> {
     let topic = site.broker.topic("t").create()?;
     numbered(0..5).iter().try_for_each(|value| topic.producer()?.produce(Record::new(value)).map(drop))?;
