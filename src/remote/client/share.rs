@@ -83,6 +83,8 @@ pub(crate) struct ShareMember {
     topics: Vec<TopicName>,
     /// The topics that are deleted or denied, with their errors. Each heartbeat asks for them again.
     unavailable: SortedMap<TopicName, ClientError>,
+    /// The topics whose denial has been [reported](Self::take_denial), and has lasted since.
+    reported: SortedSet<TopicName>,
     epoch: i32,
     next_heartbeat: Deadline,
     assignment: SortedSet<WirePartition>,
@@ -101,6 +103,7 @@ impl ShareMember {
             id,
             topics,
             unavailable: SortedMap::new(),
+            reported: SortedSet::new(),
             epoch: 0,
             next_heartbeat: Deadline::after(Duration::ZERO),
             assignment: SortedSet::new(),
@@ -127,6 +130,18 @@ impl ShareMember {
     /// Returns whether the share session that has granted `lock` is still open.
     pub(crate) fn has_session_of(&self, lock: &RecordLock) -> bool {
         self.sessions.get(&lock.session.0).is_some_and(|session| session.number == lock.session.1)
+    }
+
+    /// Returns a topic that is denied and has not been reported, with its error.
+    pub(crate) fn new_denial(&self) -> Option<(&TopicName, &ClientError)> {
+        self.unavailable.iter().find(|(topic, error)| is_denied_topic(error) && !self.reported.contains(*topic))
+    }
+
+    /// Returns the error of a [new denial](Self::new_denial), which then counts as reported.
+    pub(crate) fn take_denial(&mut self) -> Option<ClientError> {
+        let (topic, error) = self.new_denial().map(|(topic, error)| (topic.clone(), error.duplicate()))?;
+        self.reported.insert(topic);
+        Some(error)
     }
 
     /// Makes a group that does not exist yet start at the first record, and skip aborted transactions.
@@ -162,6 +177,7 @@ impl ShareMember {
         if self.next_heartbeat.left().is_some() {
             return Ok(());
         }
+        self.reported.retain(|topic| self.unavailable.get(topic).is_some_and(is_denied_topic));
         self.unavailable.clear();
         match client.refresh_metadata(Some(&Vec::from_iter(&self.topics))) {
             Err(error) if is_unknown_topic(&error) || is_denied_topic(&error) => client.forget_leaders(),
@@ -188,8 +204,15 @@ impl ShareMember {
                 found => _ = found.transpose()?,
             }
         }
-        let is_any_left = self.topics.iter().any(|topic| !self.unavailable.contains_key(topic));
-        self.unavailable.values().next().filter(|_| !is_any_left).map_or(Ok(()), |error| Err(error.duplicate()))
+        self.check_topics_remain()
+    }
+
+    /// Fails with the error of a topic if all are unavailable. The next call then asks the broker for all of them again.
+    fn check_topics_remain(&mut self) -> Result<(), ClientError> {
+        if self.topics.iter().any(|topic| !self.unavailable.contains_key(topic)) {
+            return Ok(());
+        }
+        std::mem::take(&mut self.unavailable).into_values().next().map_or(Ok(()), Err)
     }
 
     fn send_heartbeat(&mut self, client: &mut Client) -> Result<(), ClientError> {
@@ -221,7 +244,7 @@ impl ShareMember {
     /// `None` if the member has no partitions.
     ///
     /// # Errors
-    /// The first error, unless another leader has records. A deleted topic is an error only if no other is left.
+    /// The first error, unless another leader has records. A deleted or denied topic is an error only if no other is left.
     pub(crate) fn fetch(
         &mut self,
         client: &mut Client,
@@ -230,7 +253,7 @@ impl ShareMember {
     ) -> Result<Option<Vec<AcquiredRecord>>, ClientError> {
         self.look_up_topics(client)?;
         let (mut by_leader, mut names) = (SortedMap::<_, SortedSet<_>>::new(), SortedMap::new());
-        let mut problem = self.unavailable.values().find(|error| is_denied_topic(error)).map(ClientError::duplicate);
+        let mut problem = None;
         for topic in self.topics.iter().filter(|topic| !self.unavailable.contains_key(*topic)) {
             let metadata = client.topic_metadata(topic)?;
             let id = metadata.id.0.to_be_bytes();
@@ -255,6 +278,7 @@ impl ShareMember {
                 Err(error) => problem = problem.or(Some(error)),
             }
         }
+        self.check_topics_remain()?;
         problem.map_or(Ok(is_assigned.then(Vec::new)), Err)
     }
 
@@ -315,6 +339,12 @@ impl ShareMember {
                 Ok(found) => found,
                 Err(error) if is_unknown_topic(&error) => {
                     client.forget_leaders();
+                    continue;
+                }
+                // Metadata needs only the permission Describe, so it may not show this denial.
+                Err(error) if is_denied_topic(&error) => {
+                    let (reason, what) = (data.error_message.as_deref(), format!("topic {name}"));
+                    self.unavailable.insert(name.clone(), ClientError::refused(data.error_code, reason, what));
                     continue;
                 }
                 Err(error) => {
@@ -408,7 +438,7 @@ fn is_unknown_topic(error: &ClientError) -> bool {
     error.code().is_some_and(|code| UNKNOWN_TOPIC_ERRORS.contains(&code))
 }
 
-fn is_denied_topic(error: &ClientError) -> bool {
+pub(crate) fn is_denied_topic(error: &ClientError) -> bool {
     error.code() == Some(error_code::TOPIC_AUTHORIZATION_FAILED)
 }
 

@@ -23,7 +23,7 @@ use crate::queue::remote::call::{Answer, Call, DeliveryKey, Pending, QueueLink, 
 use crate::queue::shared::Settings;
 use crate::remote::client::Client;
 use crate::remote::client::error::ClientError;
-use crate::remote::client::share::{Acknowledge, AcquiredRecord, RecordLock, ShareMember};
+use crate::remote::client::share::{Acknowledge, AcquiredRecord, RecordLock, ShareMember, is_denied_topic};
 use crate::remote::connector::Connector;
 use crate::remote::queues::channel::{CLOSE_WAIT, CLOSED, RETRY_DELAY, THREAD};
 use crate::remote::spawn;
@@ -311,23 +311,33 @@ impl Consumer {
         }
         let mut is_assigned = true;
         while let Some(&(max, ..)) = self.takes.front() {
-            if self.fetched.is_empty() {
+            if self.fetched.is_empty() && self.member.new_denial().is_none() {
                 self.fetched.extend(self.member.fetch(&mut self.client, max, Duration::ZERO)?.unwrap_or_default());
+            }
+            if self.fetched.is_empty()
+                && let Some(denial) = self.member.take_denial()
+            {
+                let problem = format!("this process takes jobs only from the queue's other topics: {denial}");
+                self.context.alerts.raise(Alert::QueueProblem { queue: self.queue.clone(), problem });
+                self.takes.pop_front().expect("the take is the first").2.complete(Err(self.connector.error(denial)));
+                continue;
             }
             let records = Vec::from_iter(self.fetched.drain(..max.min(self.fetched.len())));
             let jobs = records.into_iter().map(|record| self.deliver(record)).collect();
             self.takes.pop_front().expect("the take is the first").2.complete(Ok(Answer::Jobs(jobs)));
         }
+        // A leader answers at once if it does not know a topic that Metadata lists.
+        let next_fetch = Deadline::after(FETCH_WAIT);
         if !self.watches.is_empty() && self.fetched.is_empty() {
             let records = self.member.fetch(&mut self.client, 1, FETCH_WAIT)?;
             is_assigned = records.is_some();
             self.fetched.extend(records.unwrap_or_default());
         }
-        if !self.fetched.is_empty() {
+        if !self.fetched.is_empty() || self.member.new_denial().is_some() {
             self.watches.drain(..).for_each(|watch| watch.complete(Ok(Answer::Done)));
         }
         let fetches_again = is_assigned && !self.watches.is_empty();
-        Ok(if fetches_again { Deadline::after(Duration::ZERO) } else { self.member.next_heartbeat() })
+        Ok(if fetches_again { next_fetch } else { self.member.next_heartbeat() })
     }
 
     fn deliver(
@@ -357,6 +367,8 @@ impl Consumer {
         while let Some(take) = self.takes.pop_front_if(|take| !error.may_pass() || take.1.left().is_none()) {
             take.2.complete(Err(self.connector.error(error.duplicate())));
         }
-        self.connector.redirect(&mut self.client);
+        if !is_denied_topic(error) {
+            self.connector.redirect(&mut self.client);
+        }
     }
 }

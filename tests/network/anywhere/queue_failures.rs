@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::net::{Shutdown, SocketAddr};
 use std::sync::Mutex;
 use std::thread;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result};
 use headwater::codec::Utf8;
@@ -17,6 +17,9 @@ use super::proxy::Proxy;
 use super::queues::StopOnDrop;
 use crate::ports::addresses;
 use crate::support::{TEST_TIMEOUT, wait_until};
+
+const SHARE_GROUP_HEARTBEAT: i16 = 76;
+const SHARE_FETCH: i16 = 78;
 
 fn connect(address: impl ToString) -> Result<Broker> {
     Ok(Broker::connect([address.to_string()]).insecure().open()?)
@@ -471,5 +474,75 @@ fn share_group_names_a_denied_topic_and_goes_on() -> Result<()> {
     });
     send(&server, "second")?;
     wait_until("the job", || queue.take(Duration::ZERO).is_ok_and(|job| job.is_some_and(|job| job.offset() == 1)));
+    Ok(())
+}
+
+#[test]
+fn share_group_reports_a_denied_topic_once_and_then_waits_for_jobs() -> Result<()> {
+    for may_describe in [false, true] {
+        let server = Broker::in_memory()?;
+        send(&server, "first")?;
+        server.topic("secret").create()?;
+        let listener = server.listen("127.0.0.1:0")?;
+        let proxy = Proxy::start(listener.addr())?;
+        proxy.set(|state| state.hides_native_api = true);
+        let client = connect(proxy.address)?;
+        let (queue, mut alerts) = (client.queue("mailers").topic("secret").topic("jobs").build()?, client.alerts()?);
+        take(&queue)?.ack()?;
+        let allow = |operation, resource| Acl::allow(Principal::anonymous(), operation, resource);
+        let reads = [Resource::group("mailers"), Resource::topic("jobs")].map(|it| allow(Operation::Read, it));
+        let describe = may_describe.then(|| allow(Operation::Describe, Resource::topic("secret")));
+        server.acls().add(reads.into_iter().chain(describe))?;
+        assert_eq!(kind(queue.take(TEST_TIMEOUT)), "denied");
+        let heartbeats = proxy.requests(SHARE_GROUP_HEARTBEAT).len();
+        assert!(queue.take(Duration::from_millis(200))?.is_none());
+        // A heartbeat asks for the topic again.
+        wait_until("a heartbeat", || {
+            assert!(queue.take(Duration::from_millis(200)).expect("no second denial").is_none());
+            proxy.requests(SHARE_GROUP_HEARTBEAT).len() > heartbeats
+        });
+        send(&server, "second")?;
+        assert_eq!(take(&queue)?.offset(), 1);
+        let raised = std::iter::from_fn(|| alerts.recv_timeout(Duration::ZERO).ok().flatten());
+        assert_eq!(raised.filter(|alert| matches!(alert, Alert::QueueProblem { .. })).count(), 1);
+    }
+    Ok(())
+}
+
+#[test]
+fn share_group_asks_for_its_only_topic_again_at_the_next_take() -> Result<()> {
+    let server = Broker::in_memory()?;
+    send(&server, "first")?;
+    let listener = server.listen("127.0.0.1:0")?;
+    let proxy = Proxy::start(listener.addr())?;
+    proxy.set(|state| state.hides_native_api = true);
+    let queue = connect(proxy.address)?.queue("mailers").topic("jobs").build()?;
+    take(&queue)?.ack()?;
+    let allow = |resource| server.acls().add([Acl::allow(Principal::anonymous(), Operation::Read, resource)]);
+    allow(Resource::group("mailers"))?;
+    assert_eq!([kind(queue.take(Duration::ZERO)), kind(queue.take(Duration::ZERO))], ["denied"; 2]);
+    allow(Resource::topic("jobs"))?;
+    send(&server, "second")?;
+    assert_eq!(take(&queue)?.offset(), 1);
+    Ok(())
+}
+
+#[test]
+fn share_group_pauses_while_a_leader_does_not_know_a_listed_topic() -> Result<()> {
+    let server = Broker::in_memory()?;
+    let id = server.topic("jobs").create()?.id().0;
+    let listener = server.listen("127.0.0.1:0")?;
+    let proxy = Proxy::start(listener.addr())?;
+    proxy.set(|state| {
+        state.hides_native_api = true;
+        // Metadata and the assignment have an ID that the leader does not know.
+        state.replaces = vec![(id.to_be_bytes().into(), (id ^ 1).to_be_bytes().into())];
+    });
+    let queue = connect(proxy.address)?.queue("mailers").topic("jobs").build()?;
+    let since = Instant::now();
+    assert!(queue.take(Duration::from_millis(500))?.is_none());
+    let (fetches, elapsed) = (proxy.requests(SHARE_FETCH).len() as u128, since.elapsed());
+    // One fetch is the take's, and one starts each wait of 50 ms.
+    assert!((1..=3 + elapsed.as_millis() / 50).contains(&fetches), "{fetches} fetches in {elapsed:?}");
     Ok(())
 }
