@@ -10,7 +10,9 @@ use crate::clients::producer::atomic::{AtomicBatch, AtomicBatchError};
 use crate::common::error::Result;
 use crate::common::types::Offset;
 use crate::queue::delivery::{Delivery, Origin};
-use crate::queue::partition::state::{CommitPolicy, DeliveryId, QueuePartition};
+use crate::queue::partition::commit::CommitPolicy;
+use crate::queue::partition::settle::Outcomes;
+use crate::queue::partition::state::DeliveryId;
 use crate::queue::remote::call::Settlement;
 
 impl Delivery {
@@ -67,18 +69,18 @@ impl Delivery {
             }
         };
         let write = line.table.changelog().prepare(batches)?;
-        let end = line.append_ack_with(self.taken.id(), &write)?;
+        let end = line.outcomes().append_ack_with(self.taken.id(), &write)?;
         self.is_settled = true;
         queue.counters.acked.add(1);
         queue.changed.notify_all();
         line.table.changelog().finish(write, end)?;
         line.jobs.lock().unsynced_acks.retain(|(_, its_end)| *its_end > end);
-        line.commit(&queue.membership, CommitPolicy::AfterEnoughProgress);
+        line.committer().commit(&queue.membership, CommitPolicy::AfterEnoughProgress);
         Ok(())
     }
 }
 
-impl QueuePartition {
+impl Outcomes<'_> {
     /// Appends the ack that commits `write`, without an fsync. Returns the end offset of the queue's state topic.
     fn append_ack_with(&self, answer: DeliveryId, write: &AtomicWrite) -> Result<Offset> {
         let (mut jobs, now) = self.lock_and_tick();

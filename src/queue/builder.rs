@@ -110,7 +110,7 @@ impl BrokerService for ReleaseOnClose {
         let queues = Vec::from_iter(registry.queues.lock().values().map(|entry| entry.queue.clone()));
         // A queue outlives a broker that is only dropped.
         for queue in queues.iter().filter_map(Weak::upgrade).filter(|queue| queue.context.check_open().is_err()) {
-            if queue.partitions().iter().filter(|line| line.release_taken()).count() > 0 {
+            if queue.partitions().iter().filter(|line| line.outcomes().release_taken()).count() > 0 {
                 self.released.lock().push(Arc::clone(&queue.table));
             }
         }

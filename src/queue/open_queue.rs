@@ -25,9 +25,10 @@ use crate::platform::sync::plain::Mutex;
 use crate::platform::sync::{AtomicBool, AtomicUsize, Ordering};
 use crate::platform::time::Clock;
 use crate::queue::metrics::QueueMetrics;
+use crate::queue::partition::commit::{BY_QUEUE, CommitPolicy};
 use crate::queue::partition::dead_letter::DeadLetters;
 use crate::queue::partition::mover::copy_jobs;
-use crate::queue::partition::state::{BY_QUEUE, Blocking, CommitPolicy, QueuePartition, QueuePartitionSpec, Rules};
+use crate::queue::partition::state::{Blocking, QueuePartition, QueuePartitionSpec, Rules};
 use crate::queue::store::state_record::{Key, PersistedState};
 use crate::queue::store::state_store::{Table, WorkerSettings};
 use crate::queue::store::stored_state::RowId;
@@ -231,7 +232,7 @@ impl OpenQueue {
             self.membership.commit_durably(&taken_over, BY_QUEUE)?;
         }
         // Retention waits only for groups that have an offset, so a power failure must not lose the first one.
-        let first_commits: Vec<_> = lines.iter().filter_map(|(_, line)| line.first_commit()).collect();
+        let first_commits: Vec<_> = lines.iter().filter_map(|(_, line)| line.committer().first_commit()).collect();
         if !first_commits.is_empty() {
             match self.membership.commit_durably(&first_commits, BY_QUEUE) {
                 // Workers must be able to drain a full disk. The queue commits again as it advances.
@@ -241,7 +242,7 @@ impl OpenQueue {
         }
         for (_, line) in &lines {
             line.set_rules(rules);
-            line.commit(&self.membership, CommitPolicy::Now);
+            line.committer().commit(&self.membership, CommitPolicy::Now);
         }
         self.partitions.lock().extend(lines.iter().cloned());
         self.changed.notify_all();
@@ -302,13 +303,13 @@ impl OpenQueue {
     /// copy is on disk. Picks the job at offset `wanted`, or the oldest if that is `None`. Returns the offset up to
     /// which to fsync the queue's state topic, or `None` if no such job is due.
     pub(crate) fn write_dead_letter(&self, line: &QueuePartition, wanted: Option<Offset>) -> Result<Option<Offset>> {
-        let Some((topic, letter)) = line.begin_dead_letter(wanted) else { return Ok(None) };
-        let ended = line.end_dead_letter(letter.record.offset(), topic.send(&letter), DEAD_LETTER_RETRY);
+        let Some((topic, letter)) = line.outcomes().begin_dead_letter(wanted) else { return Ok(None) };
+        let ended = line.outcomes().end_dead_letter(letter.record.offset(), topic.send(&letter), DEAD_LETTER_RETRY);
         match &ended {
             Ok(_) => self.counters.dead_lettered.add(1),
             Err(_) => self.counters.dead_letters_refused.add(1),
         }
-        line.commit(&self.membership, CommitPolicy::AfterEnoughProgress);
+        line.committer().commit(&self.membership, CommitPolicy::AfterEnoughProgress);
         self.changed.notify_all();
         ended.map(Some)
     }
@@ -320,7 +321,7 @@ impl OpenQueue {
     /// The first write error. The remaining jobs stay failed, and a later call retries them.
     #[cfg(feature = "network")]
     pub(crate) fn remove_failed(&self, line: &QueuePartition) -> Result<Offset> {
-        let (mut end, archived) = line.archive_failed()?;
+        let (mut end, archived) = line.share_locks().archive_failed()?;
         if archived > 0 {
             self.counters.archived.add(archived);
             self.changed.notify_all();
@@ -328,14 +329,19 @@ impl OpenQueue {
         while let Some(written) = self.write_dead_letter(line, None)? {
             end = written;
         }
-        line.commit(&self.membership, CommitPolicy::AfterEnoughProgress);
+        line.committer().commit(&self.membership, CommitPolicy::AfterEnoughProgress);
         Ok(end)
     }
 
     /// Returns the uptime at which [`maintain`](Self::maintain) has to copy records, commit or free space, if it has to.
     pub(crate) fn next_maintenance(&self, lines: &[Arc<QueuePartition>]) -> Option<Duration> {
         let collection = self.table.needs_collection(&self.context.clock).then_some(Duration::ZERO);
-        lines.iter().flat_map(|line| [line.next_copy(), line.next_ids_sync()]).flatten().chain(collection).min()
+        lines
+            .iter()
+            .flat_map(|line| [line.rows().next_copy(), line.committer().next_ids_sync()])
+            .flatten()
+            .chain(collection)
+            .min()
     }
 
     /// Does a bounded amount of the work that keeps the queue's files and memory small, as far as it is due. Blocks, so
@@ -345,10 +351,10 @@ impl OpenQueue {
     pub(crate) fn maintain(&self, lines: &[Arc<QueuePartition>], has_time: bool) {
         let clock = &self.context.clock;
         if self.next_maintenance(lines).is_some_and(|at| at <= clock.uptime()) {
-            let is_due = lines.iter().any(|line| line.next_copy().is_some_and(|at| at <= clock.uptime()));
+            let is_due = lines.iter().any(|line| line.rows().next_copy().is_some_and(|at| at <= clock.uptime()));
             let copied = if is_due { copy_jobs(&self.table, &self.registry, lines) } else { Ok(()) };
-            let synced = lines.iter().try_for_each(|line| line.sync_ids());
-            lines.iter().for_each(|line| line.commit(&self.membership, CommitPolicy::Now));
+            let synced = lines.iter().try_for_each(|line| line.committer().sync_ids());
+            lines.iter().for_each(|line| line.committer().commit(&self.membership, CommitPolicy::Now));
             let moved = copied.and(self.table.collect(clock.uptime(), clock.now()));
             let outcome = moved.map_err(|error| ("move waiting jobs", error));
             let outcome = outcome.and(synced.map_err(|error| ("fsync job IDs", error)));
@@ -444,7 +450,7 @@ impl Drop for OpenQueue {
     fn drop(&mut self) {
         for line in self.partitions() {
             line.jobs.lock().is_closed = true;
-            line.commit(&self.membership, CommitPolicy::Now);
+            line.committer().commit(&self.membership, CommitPolicy::Now);
         }
     }
 }
@@ -484,8 +490,12 @@ impl Gauge {
         let lines = self.partitions.upgrade()?.lock().clone();
         for line in lines.values() {
             // Until their options are applied, waiting jobs and duplicates would count as ready.
-            line.scan(if line.partition().log().remote().is_some() { Blocking::Forbidden } else { Blocking::Allowed });
-            let (count, unread) = line.count();
+            line.intake().scan(if line.partition().log().remote().is_some() {
+                Blocking::Forbidden
+            } else {
+                Blocking::Allowed
+            });
+            let (count, unread) = line.census().count();
             metrics.duplicates += line.duplicates.value();
             metrics.ready += count.ready + unread;
             metrics.in_flight += count.taken;
@@ -496,7 +506,7 @@ impl Gauge {
             metrics.skipped += line.skipped();
             metrics.partitions_full += usize::from(line.is_full());
             // Ignore read errors here; `take` reports them.
-            oldest = oldest.into_iter().chain(line.oldest().ok().flatten()).min();
+            oldest = oldest.into_iter().chain(line.census().oldest().ok().flatten()).min();
         }
         metrics.oldest_age = oldest.map(|at| self.clock.since(at));
         Some(metrics)

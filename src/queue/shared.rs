@@ -20,9 +20,10 @@ use crate::platform::timer::{Timed, Timer};
 use crate::queue::backoff::Backoff;
 use crate::queue::metrics::QueueMetrics;
 use crate::queue::open_queue::OpenQueue;
+use crate::queue::partition::commit::CommitPolicy;
 use crate::queue::partition::intake::READ_WITHOUT_BLOCKING;
 use crate::queue::partition::settle::Acked;
-use crate::queue::partition::state::{Blocking, CommitPolicy, DeliveryId, QueuePartition, Rules, Taken};
+use crate::queue::partition::state::{Blocking, DeliveryId, QueuePartition, Rules, Taken};
 use crate::queue::partition::state_machine::{Reason, RetryOutcome};
 use crate::queue::partition::take::{Budget, by_priority};
 use crate::queue::suspects::{Isolation, Turn};
@@ -241,7 +242,7 @@ impl Shared {
     fn prepare(&self) -> Option<Error> {
         let opened = self.open_added_partitions();
         let lines = self.lines();
-        lines.iter().for_each(|line| line.scan(Blocking::Allowed));
+        lines.iter().for_each(|line| line.intake().scan(Blocking::Allowed));
         let written = write_due_dead_letters(&self.queue, &lines);
         // Maintaining here also covers acks and retries, because a take follows them.
         self.queue.maintain(&lines, self.lacks_timer());
@@ -287,14 +288,14 @@ impl Shared {
         let lines = self.lines();
         let has_dead_letter = |line: &QueuePartition| line.lock_and_tick().0.state.failed().next().is_some();
         let may_block = self.has_grown(&lines)
-            || lines.iter().any(|line| has_dead_letter(line) || line.unscanned() > READ_WITHOUT_BLOCKING)
+            || lines.iter().any(|line| has_dead_letter(line) || line.intake().unscanned() > READ_WITHOUT_BLOCKING)
             || self.queue.needs_maintenance(&lines, self.lacks_timer());
         let mut problem = None;
         if may_block {
             let this = Arc::clone(self);
             problem = self.threads().if_task_has_waker().await.unblock(move || this.prepare()).await;
         }
-        lines.iter().for_each(|line| line.scan(Blocking::Forbidden));
+        lines.iter().for_each(|line| line.intake().scan(Blocking::Forbidden));
         self.deliver(&self.isolation, max, lock, problem, Blocking::Forbidden)
     }
 
@@ -329,7 +330,9 @@ impl Shared {
                 problem = problem.or(write_due_dead_letters(&self.queue, &lines).err());
             }
             // The window may have passed records without delivering any.
-            lines.iter().for_each(|line| line.commit(&self.queue.membership, CommitPolicy::AfterEnoughProgress));
+            lines
+                .iter()
+                .for_each(|line| line.committer().commit(&self.queue.membership, CommitPolicy::AfterEnoughProgress));
         }
         if problem.is_some() || jobs.iter().any(|job| self.is_last(job.taken.delivery)) {
             self.set_timer();
@@ -361,13 +364,13 @@ impl Shared {
         let mut may_share_sync = lines.len() > 1 && blocking == Blocking::Allowed;
         by_priority(&rotated, |at, floor| {
             let line = rotated[at];
-            if may_share_sync && floor <= 0 && line.to_be_synced().is_some() {
+            if may_share_sync && floor <= 0 && line.dispatch().to_be_synced().is_some() {
                 // This call has to wait for an fsync, so it makes that one serve all partitions. `take` reports a
                 // partition that has failed.
                 may_share_sync = false;
                 sync_all(&to_be_synced(lines));
             }
-            match line.take(&mut budget, floor, lock, blocking) {
+            match line.dispatch().take(&mut budget, floor, lock, blocking) {
                 Ok(taken) => jobs.extend(taken.into_iter().map(|taken| Job { line: Arc::clone(line), taken })),
                 Err(error) => drop(problem.get_or_insert(error)),
             }
@@ -405,7 +408,7 @@ impl Shared {
             return true;
         }
         match isolation.turn(lines, self.clock(), self.settings.visibility_timeout) {
-            Turn::Others => lines.iter().any(|line| line.has_work()),
+            Turn::Others => lines.iter().any(|line| line.dispatch().has_work()),
             Turn::Wait(_) => false,
             Turn::Suspect(_) => true,
         }
@@ -422,7 +425,12 @@ impl Shared {
             Turn::Wait(until) => Some(until),
             Turn::Others | Turn::Suspect(_) => None,
         };
-        lines.iter().filter_map(|line| line.next_tick()).chain(isolated).min().filter(|at| *at < Duration::MAX)
+        lines
+            .iter()
+            .filter_map(|line| line.dispatch().next_tick())
+            .chain(isolated)
+            .min()
+            .filter(|at| *at < Duration::MAX)
     }
 
     /// Returns the time from now until the uptime `tick`.
@@ -465,10 +473,10 @@ impl Shared {
         line: &QueuePartition,
         answers: &[DeliveryId],
     ) -> Result<(Offset, Vec<DeliveryId>)> {
-        let Acked { end, expired, has_made_room, wants_commit } = line.ack(answers)?;
+        let Acked { end, expired, has_made_room, wants_commit } = line.outcomes().ack(answers)?;
         self.queue.counters.acked.add((answers.len() - expired.len()) as u64);
         if wants_commit {
-            line.commit(&self.queue.membership, CommitPolicy::AfterEnoughProgress);
+            line.committer().commit(&self.queue.membership, CommitPolicy::AfterEnoughProgress);
         }
         if has_made_room {
             self.queue.changed.notify_all();
@@ -515,7 +523,7 @@ impl Shared {
         error: Option<&str>,
     ) -> Result<()> {
         let delay = delay.unwrap_or_else(|| self.backoff(answered.delivery));
-        let fate = line.schedule_retry(answered, delay, Reason::Retried, error)?;
+        let fate = line.outcomes().schedule_retry(answered, delay, Reason::Retried, error)?;
         self.announce_return(line);
         match fate {
             None => Err(line.expired(answered.offset)),
@@ -529,14 +537,14 @@ impl Shared {
     /// # Errors
     /// [`Error::DeliveryExpired`], or any error from appending to the changelog.
     pub(crate) fn release(&self, line: &QueuePartition, answered: DeliveryId, delay: Duration) -> Result<()> {
-        let is_held = line.release(answered, delay)?;
+        let is_held = line.outcomes().release(answered, delay)?;
         self.announce_return(line);
         if is_held { Ok(()) } else { Err(line.expired(answered.offset)) }
     }
 
     /// Tells the waiting workers and the timer that a job has been given back to `line`.
     fn announce_return(&self, line: &QueuePartition) {
-        line.next_copy().into_iter().for_each(|at| self.set_timer_at(at));
+        line.rows().next_copy().into_iter().for_each(|at| self.set_timer_at(at));
         self.queue.changed.notify_all();
     }
 
@@ -544,7 +552,7 @@ impl Shared {
     /// stored when the job was taken.
     pub(crate) fn drop_job(&self, line: &QueuePartition, answered: DeliveryId, error: Option<&str>) {
         // Apply the backoff, so that a job that makes workers panic does not keep them busy.
-        let rested = line.schedule_retry(answered, self.backoff(answered.delivery), Reason::Dropped, error);
+        let rested = line.outcomes().schedule_retry(answered, self.backoff(answered.delivery), Reason::Dropped, error);
         debug_assert!(rested.is_ok(), "a dropped job stays in memory if it cannot be parked: {rested:?}");
         if self.is_last(answered.delivery) {
             self.set_timer();
@@ -554,7 +562,7 @@ impl Shared {
 
     /// Ends a delivery whose worker, in another process, has died.
     pub(crate) fn interrupt(&self, line: &QueuePartition, answered: DeliveryId) {
-        line.interrupt(answered);
+        line.outcomes().interrupt(answered);
         if self.is_last(answered.delivery) {
             self.set_timer();
         }
@@ -583,7 +591,7 @@ impl Shared {
                 "`reject` needs a dead-letter topic, so the job will be redelivered; set one on the queue".into();
             return Err(Error::InvalidConfig { setting: "dead_letter", value: "nothing".into(), limit });
         }
-        if !line.reject(answered, reason, error) {
+        if !line.outcomes().reject(answered, reason, error) {
             return Err(line.expired(answered.offset));
         }
         // `None` means that another worker is already writing this dead letter.
@@ -591,7 +599,7 @@ impl Shared {
     }
 
     pub(crate) fn extend(&self, line: &QueuePartition, answered: DeliveryId, by: Duration) -> Result<()> {
-        if !line.extend(answered, by) {
+        if !line.outcomes().extend(answered, by) {
             return Err(line.expired(answered.offset));
         }
         if self.is_last(answered.delivery) {
@@ -623,7 +631,7 @@ impl Shared {
 
 /// Returns the logs that must be fsynced before their next jobs can be delivered, each with its end offset.
 pub(crate) fn to_be_synced(lines: &Lines) -> Vec<(&Arc<Log>, Offset)> {
-    lines.iter().filter_map(|line| line.to_be_synced()).collect()
+    lines.iter().filter_map(|line| line.dispatch().to_be_synced()).collect()
 }
 
 /// Writes failed jobs to the dead-letter topic, at most `DEAD_LETTERS_PER_PASS` per partition. Continues after a
@@ -645,7 +653,7 @@ fn write_due_dead_letters(queue: &OpenQueue, lines: &[Arc<QueuePartition>]) -> R
 /// Returns the uptime at which the background timer has work: a job may have to be dead-lettered, for example because
 /// its last allowed delivery times out, or waiting jobs have to be moved.
 fn next_timer(queue: &OpenQueue, lines: &[Arc<QueuePartition>]) -> Option<Duration> {
-    let failure = lines.iter().filter_map(|line| line.next_dead_letter()).min();
+    let failure = lines.iter().filter_map(|line| line.dispatch().next_dead_letter()).min();
     let dead_letter = failure.and_then(|at| at.max(queue.context.clock.uptime()).checked_add(TIMER_DELAY));
     dead_letter.into_iter().chain(queue.next_maintenance(lines)).min()
 }

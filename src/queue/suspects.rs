@@ -19,6 +19,7 @@ use crate::platform::sync::{AtomicBool, Ordering};
 use crate::platform::time::Clock;
 use crate::queue::partition::state::{DeliveryId, QueuePartition, Taken};
 use crate::queue::partition::state_machine::Process;
+use crate::queue::partition::take::Dispatch;
 use crate::ring::Notify;
 
 /// The suspects' turn among the workers of one process: the broker's own, or a remote client.
@@ -119,7 +120,7 @@ impl Isolation {
     }
 
     fn is_needed(&self, lines: &[Arc<QueuePartition>]) -> bool {
-        self.is_active() || lines.iter().any(|line| line.has_suspect())
+        self.is_active() || lines.iter().any(|line| line.dispatch().has_suspect())
     }
 
     /// Returns whose turn it is, for the queue with the partitions `lines` and the visibility timeout `patience`.
@@ -155,7 +156,7 @@ impl Isolation {
             Turn::Others => Turn::Others,
             Turn::Wait(until) => Turn::Wait(until),
             // A share consumer may have taken the job.
-            Turn::Suspect(line) => line.take_suspect(lock)?.map_or(Turn::Others, |taken| {
+            Turn::Suspect(line) => line.dispatch().take_suspect(lock)?.map_or(Turn::Others, |taken| {
                 let until = taken.since.saturating_add(patience);
                 (state.running, state.draining) = (Some((Arc::downgrade(&line), taken.id(), until)), None);
                 Turn::Suspect((line, taken))
@@ -177,8 +178,8 @@ impl Isolation {
         if let Some((.., until)) = state.running {
             return wait_until(until);
         }
-        state.draining.take_if(|(line, _)| line.upgrade().is_none_or(|line| !line.has_suspect()));
-        let suspect = lines.iter().find(|line| line.has_suspect());
+        state.draining.take_if(|(line, _)| line.upgrade().is_none_or(|line| !line.dispatch().has_suspect()));
+        let suspect = lines.iter().find(|line| line.dispatch().has_suspect());
         // Relaxed: see `is_active`.
         self.is_active.store(suspect.is_some() || state.draining.is_some(), Ordering::Relaxed);
         let Some(line) = suspect else {
@@ -193,7 +194,7 @@ impl Isolation {
     }
 }
 
-impl QueuePartition {
+impl Dispatch<'_> {
     fn has_suspect(&self) -> bool {
         let has_suspect = !self.jobs.lock().state.suspects().is_empty();
         has_suspect && self.topic().check_open().is_ok()

@@ -14,7 +14,7 @@ use crate::common::sorted::{SortedMap, SortedSet};
 use crate::common::types::{Offset, Timestamp, TopicId, TopicIdPartition, TopicName};
 use crate::platform::sync::plain::Mutex;
 use crate::queue::job_options::JobHeaders;
-use crate::queue::partition::state::BY_QUEUE;
+use crate::queue::partition::commit::BY_QUEUE;
 use crate::queue::store::parked::ParkedJob;
 use crate::queue::store::state_record::{Attempts, Key, PersistedState, StateUpdate};
 use crate::queue::store::state_store::worker_settings;

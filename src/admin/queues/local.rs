@@ -19,8 +19,9 @@ use crate::common::sorted::{CompactSort, SortedMap, SortedSet};
 use crate::common::types::{Timestamp, TopicId, TopicName, TopicPartition};
 use crate::queue::builder::QueueRegistry;
 use crate::queue::partition::census::JobState;
+use crate::queue::partition::commit::CommitPolicy;
 use crate::queue::partition::dead_letter::DeadLetters;
-use crate::queue::partition::state::{CommitPolicy, Rules};
+use crate::queue::partition::state::Rules;
 use crate::queue::partition::state_machine::Holder;
 use crate::queue::store::state_store::{QUEUE_TOPIC, topic_of, worker_settings};
 
@@ -190,11 +191,11 @@ fn change(broker: &Broker, name: &str, topics: &QueueTopics, command: QueueComma
         // The stored settings of workers take precedence over these.
         let rules = Rules::of_share_group(&broker.group_config(name));
         for partition in queue.open_topics(&sources, &rules, Start::Earliest)? {
-            let purged = partition.purge(state);
+            let purged = partition.purge().jobs(state);
             queue.changed.notify_all();
             let (count, end) = purged?;
             queue.table.changelog().sync_to(end)?;
-            partition.commit(&queue.membership, CommitPolicy::Now);
+            partition.committer().commit(&queue.membership, CommitPolicy::Now);
             jobs += count;
         }
     } else if !sources.is_empty() {
@@ -219,8 +220,8 @@ fn activity(broker: &Broker, name: &str, share_members: &SortedMap<Holder, Strin
     let mut held: SortedMap<Option<Holder>, u64> = SortedMap::new();
     for partition in queue.partitions() {
         let jobs = activity.jobs.entry(partition.partition().log().partition_key()).or_default();
-        jobs.extend(partition.backing_off().into_iter().map(|offset| (offset, JobStatus::Waiting)));
-        for (offset, holder) in partition.running() {
+        jobs.extend(partition.census().backing_off().into_iter().map(|offset| (offset, JobStatus::Waiting)));
+        for (offset, holder) in partition.census().running() {
             jobs.insert(offset, JobStatus::Running);
             *held.entry(holder).or_default() += 1;
         }

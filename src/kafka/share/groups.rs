@@ -14,7 +14,7 @@ use crate::kafka::group::registry::ClientGroups;
 use crate::kafka::share::members::Members;
 use crate::kafka::share::messages::Refusal;
 use crate::platform::sync::plain::Mutex;
-use crate::queue::partition::state::BY_QUEUE;
+use crate::queue::partition::commit::BY_QUEUE;
 use crate::wire::protocol::error_code;
 
 /// The maximum number of share groups.

@@ -200,7 +200,7 @@ impl QueueHost {
         let Some(queue) = self.queue(group) else { return false };
         let holder = self.holder(member);
         for line in partitions.iter().filter_map(|place| queue.partition(*place)) {
-            line.release_all(holder);
+            line.share_locks().release_all(holder);
             // `sweep` retries after a failure.
             let _ = queue.remove_failed(&line);
         }
@@ -236,7 +236,7 @@ impl QueueHost {
             !hosted.members.is_empty()
         };
         let is_fetched = self.hosted.lock().get_mut(group).is_some_and(has_members);
-        if is_fetched || queue.partitions().iter().any(|line| line.has_pending_jobs()) {
+        if is_fetched || queue.partitions().iter().any(|line| line.share_locks().has_pending_jobs()) {
             return;
         }
         let mut hosted = self.hosted.lock();
@@ -256,7 +256,7 @@ impl QueueHost {
         timeout: Duration,
     ) -> Duration {
         let lines: Vec<_> = partitions.iter().filter_map(|place| queue.partition(*place)).collect();
-        let next_tick = || lines.iter().filter_map(|line| line.next_tick()).min().unwrap_or(Duration::MAX);
+        let next_tick = || lines.iter().filter_map(|line| line.dispatch().next_tick()).min().unwrap_or(Duration::MAX);
         let tick = next_tick();
         let timeout = timeout.min(tick.saturating_sub(queue.context.clock.uptime()));
         let appended = lines.iter().map(|line| line.partition().visibility_notify(Visibility::APPENDED));
@@ -264,7 +264,7 @@ impl QueueHost {
         let news = poll_fn(|cx| {
             arm_all(&mut waiting, cx.waker());
             let is_closing = !self.hosted.lock().contains_key(queue.membership.group());
-            let has_news = is_closing || next_tick() < tick || lines.iter().any(|line| line.may_have_work());
+            let has_news = is_closing || next_tick() < tick || lines.iter().any(|line| line.dispatch().may_have_work());
             if has_news { Poll::Ready(()) } else { Poll::Pending }
         });
         if task.completes(timeout, news).await { Duration::ZERO } else { timeout }
@@ -295,7 +295,7 @@ fn acquire(
             Err(error) => results.push(((topic, partition), Err(Refusal::in_partition(&error)))),
         }
     }
-    let unsynced: Vec<_> = lines.iter().filter_map(|(_, line)| line.to_be_synced()).collect();
+    let unsynced: Vec<_> = lines.iter().filter_map(|(_, line)| line.dispatch().to_be_synced()).collect();
     if unsynced.len() > 1 {
         // One fsync can serve all partitions. `acquire` reports a partition that has failed.
         sync_all(&unsynced);
@@ -303,7 +303,7 @@ fn acquire(
     let (places, lines): (Vec<_>, Vec<_>) = lines.into_iter().unzip();
     for line in &lines {
         line.set_rules(&rules);
-        line.scan(Blocking::Allowed);
+        line.intake().scan(Blocking::Allowed);
     }
     queue.maintain(&lines, false);
     let mut acquired: Vec<Result<Vec<Taken>>> = lines.iter().map(|_| Ok(Vec::new())).collect();
@@ -314,7 +314,10 @@ fn acquire(
         let line = &lines[at];
         // Failed jobs count against the partition's limit. They are retried after an error, and delay no others.
         let _ = queue.remove_failed(line);
-        match (line.acquire(holder, &mut budget, floor, config.share_record_lock_duration), &mut acquired[at]) {
+        match (
+            line.share_locks().acquire(holder, &mut budget, floor, config.share_record_lock_duration),
+            &mut acquired[at],
+        ) {
             (Ok(taken), _) if taken.is_empty() => drop(queue.remove_failed(line)),
             (Ok(taken), Ok(earlier)) => earlier.extend(taken),
             (Ok(taken), failed) => *failed = Ok(taken),
@@ -418,7 +421,7 @@ fn acknowledge_partition(
         let message = "share.renew.acknowledge.enable is false for this group, so a lock cannot be renewed";
         return Err(Refusal::new(error_code::INVALID_RECORD_STATE, message));
     }
-    let acknowledged = line.acknowledge(holder, acknowledgements, config.share_record_lock_duration);
+    let acknowledged = line.share_locks().acknowledge(holder, acknowledgements, config.share_record_lock_duration);
     match acknowledged.map_err(|error| Refusal::in_partition(&error))? {
         Acknowledged::Applied { end, accepted, archived } => {
             queue.counters.acked.add(accepted);

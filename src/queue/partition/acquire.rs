@@ -59,7 +59,12 @@ impl Rules {
     }
 }
 
-impl QueuePartition {
+part! {
+    /// Serves the members of a share group from a partition.
+    ShareLocks, share_locks
+}
+
+impl ShareLocks<'_> {
     /// Delivers ready jobs of at least the priority `floor` to `holder` for the time `lock`, and subtracts them from
     /// `budget`.
     ///
@@ -67,11 +72,11 @@ impl QueuePartition {
     /// As [`take`](Self::take).
     pub(crate) fn acquire(&self, holder: Holder, budget: &mut Budget, floor: i8, lock: Duration) -> Result<Vec<Taken>> {
         self.topic().check_open()?;
-        let problem = self.load(budget).err().or(self.load_parked(budget.records, floor).err());
+        let problem = self.load(budget).err().or(self.rows().load_parked(budget.records, floor).err());
         let (mut jobs, now) = self.lock_and_tick();
         let mut left = *budget;
         let chosen = select(&jobs, &mut left, floor, |_| true);
-        let taken = self.deliver(&mut jobs, chosen, now, lock, problem)?;
+        let taken = self.dispatch().deliver(&mut jobs, chosen, now, lock, problem)?;
         taken.iter().for_each(|job| jobs.state.set_holder(job.record.offset(), holder));
         *budget = left;
         Ok(taken)
@@ -89,11 +94,11 @@ impl QueuePartition {
             let wanted = if is_inside_batch && !budget.is_exact { usize::MAX } else { budget.records };
             let has_enough = {
                 let (mut jobs, now) = self.lock_and_tick();
-                self.park_stragglers(&mut jobs, now);
+                self.outcomes().park_stragglers(&mut jobs, now);
                 let has_enough_bytes = bytes > budget.bytes && jobs.state.has_ready(1) && !is_inside_batch;
                 jobs.room() == 0 || jobs.state.has_ready(wanted) || has_enough_bytes
             };
-            if has_enough || !self.read_more(wanted, Blocking::Allowed)? {
+            if has_enough || !self.intake().read_more(wanted, Blocking::Allowed)? {
                 return Ok(());
             }
         }

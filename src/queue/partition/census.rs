@@ -16,7 +16,12 @@ pub(crate) enum JobState {
     Waiting,
 }
 
-impl QueuePartition {
+part! {
+    /// Counts the jobs of a partition.
+    Census, census
+}
+
+impl Census<'_> {
     /// Returns the counts of ready, taken, delayed and failed jobs, and the number of records that have not been read
     /// from the log and are not known to be parked or finished.
     pub(crate) fn count(&self) -> (Count, u64) {
@@ -85,11 +90,13 @@ impl QueuePartition {
         for job in parked {
             // Metrics must not wait for another node.
             let loader = self.loader.try_lock().filter(|_| log.remote().is_none() || job.copy().is_some());
-            let sent =
-                match loader.map(|mut loader| self.read_parked(&mut loader, job.offset, job.copy())).transpose()? {
-                    Some(Loaded::Record(record)) => record.timestamp(),
-                    _ => job.wait.not_before,
-                };
+            let sent = match loader
+                .map(|mut loader| self.rows().read_parked(&mut loader, job.offset, job.copy()))
+                .transpose()?
+            {
+                Some(Loaded::Record(record)) => record.timestamp(),
+                _ => job.wait.not_before,
+            };
             times.push(if job.wait.follows_wall_clock() { job.wait.not_before.max(sent) } else { sent });
         }
         if let Some(next) =

@@ -1,7 +1,30 @@
 //! One partition of a queue.
 //!
 //! `state_machine` is the window, without clock or disk. `schedule` and `parking` have the parked jobs, and `reader` and
-//! `loader` the records. `state` combines them, and the modules after it are its operations.
+//! `loader` the records. `state` combines them under their locks. Each module after it has a type for one kind of operation.
+
+/// Defines a type for one kind of operation on a partition, and the partition's method that returns it. The type
+/// dereferences to the partition, whose state and locks all operations share.
+macro_rules! part {
+    ($(#[$doc:meta])* $name:ident, $method:ident) => {
+        $(#[$doc])*
+        pub(crate) struct $name<'a>(&'a QueuePartition);
+
+        impl std::ops::Deref for $name<'_> {
+            type Target = QueuePartition;
+
+            fn deref(&self) -> &QueuePartition {
+                self.0
+            }
+        }
+
+        impl QueuePartition {
+            pub(crate) fn $method(&self) -> $name<'_> {
+                $name(self)
+            }
+        }
+    };
+}
 
 pub(crate) mod schedule;
 pub(crate) mod state_machine;
@@ -10,8 +33,10 @@ pub(crate) mod reader;
 pub(crate) mod loader;
 pub(crate) mod dead_letter;
 pub(crate) mod state;
+pub(crate) mod commit;
 pub(crate) mod settle;
 pub(crate) mod intake;
+pub(crate) mod rows;
 pub(crate) mod take;
 #[cfg(feature = "network")]
 pub(crate) mod acquire;

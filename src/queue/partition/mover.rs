@@ -13,6 +13,7 @@ use crate::common::sorted::SortedMap;
 use crate::common::types::{Offset, Timestamp};
 use crate::platform::time::{Clock, Deadline};
 use crate::queue::partition::loader::{Loaded, Loader};
+use crate::queue::partition::rows::Rows;
 use crate::queue::partition::state::QueuePartition;
 use crate::queue::store::job_store::{CHUNK_BYTES, JobStore, encode_copy};
 use crate::queue::store::parked::StoredCopy;
@@ -89,7 +90,7 @@ pub(in crate::queue) fn copy_jobs(table: &Table, registry: &Registry, lines: &[A
     let (mut round, mut problem) = (Round::default(), None);
     for line in lines {
         // A record that cannot be read holds back only the later ones of its partition.
-        problem = problem.or(line.gather(&mut round).err());
+        problem = problem.or(line.rows().gather(&mut round).err());
     }
     if !round.jobs.is_empty() {
         let written = table.open_job_store(registry).and_then(|store| round.write(table, store, clock.now()));
@@ -110,7 +111,7 @@ pub(in crate::queue) fn copy_jobs(table: &Table, registry: &Registry, lines: &[A
     problem.map_or(Ok(()), Err)
 }
 
-impl QueuePartition {
+impl Rows<'_> {
     /// Returns the uptime of the next round of copying, or `None` if this partition has nothing to copy.
     pub(crate) fn next_copy(&self) -> Option<Duration> {
         self.jobs.lock().parking.next_copy()

@@ -20,19 +20,24 @@ use crate::queue::store::state_record::{StateUpdate, UPDATES_PER_RECORD};
 /// whole.
 const JOBS_PER_APPEND: usize = UPDATES_PER_RECORD / 2;
 
-impl QueuePartition {
+part! {
+    /// Drops jobs of a partition without running them.
+    Purge, purge
+}
+
+impl Purge<'_> {
     /// Finishes the jobs in `state` without running them, among those that were sent before the call. Running jobs are
     /// never purged. Returns their number, and the offset up to which to fsync the queue's state topic.
     ///
     /// # Errors
     /// Any error from reading the log or appending to the state topic. Some jobs may have been purged.
-    pub(crate) fn purge(&self, state: JobState) -> Result<(u64, Offset)> {
+    pub(crate) fn jobs(&self, state: JobState) -> Result<(u64, Offset)> {
         let log = self.partition().log();
         let end = log.offset_of(Start::Latest, Visibility::APPENDED)?;
         log.sync_to(end)?;
         loop {
             let before = self.jobs.lock().scanned;
-            self.scan(Blocking::Allowed);
+            self.intake().scan(Blocking::Allowed);
             let is_stuck = before < end && self.jobs.lock().scanned == before;
             if before >= end || (is_stuck && !self.wait_for_scanner(end)?) {
                 break;
@@ -67,7 +72,7 @@ impl QueuePartition {
                 let (unread, unread_synced) = self.purge_unread(next..end)?;
                 return Ok((count + unread, synced.max(unread_synced)));
             }
-            if !self.read_more(usize::MAX, Blocking::Allowed)? && !self.reader.lock().wait_for_remote(end)? {
+            if !self.intake().read_more(usize::MAX, Blocking::Allowed)? && !self.reader.lock().wait_for_remote(end)? {
                 return Ok((count, synced));
             }
         }
@@ -82,7 +87,7 @@ impl QueuePartition {
         }
         for &offset in offsets {
             let loaded = loop {
-                let loaded = self.read_parked(&mut loader, offset, self.copy_of(offset));
+                let loaded = self.rows().read_parked(&mut loader, offset, self.rows().copy_of(offset));
                 if !matches!(loaded, Ok(Loaded::Pending)) || !loader.wait_for_remote(offset)? {
                     break loaded;
                 }

@@ -3,12 +3,12 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use crate::broker::partition::replication::Capability;
 use crate::common::error::Result;
 use crate::common::types::Offset;
+use crate::queue::partition::commit::CommitPolicy;
 use crate::queue::partition::dead_letter::{DeadLetter, DeadLetters};
 use crate::queue::partition::parking::PARK_AFTER;
-use crate::queue::partition::state::{CommitPolicy, DeliveryId, Jobs, QueuePartition};
+use crate::queue::partition::state::{DeliveryId, Jobs, QueuePartition};
 use crate::queue::partition::state_machine::{Reason, RetryOutcome};
 use crate::queue::store::parked::{ParkedJob, RetryDelay};
 use crate::queue::store::state_record::{Attempts, StateUpdate};
@@ -37,7 +37,12 @@ struct Wait {
     is_counted: bool,
 }
 
-impl QueuePartition {
+part! {
+    /// Records the outcomes of a partition's deliveries.
+    Outcomes, outcomes
+}
+
+impl<'a> Outcomes<'a> {
     /// Marks the jobs delivered as `answers` as finished, and appends the acks to the queue's internal state topic
     /// without an fsync.
     ///
@@ -56,7 +61,7 @@ impl QueuePartition {
             end: self.finish(&mut jobs, &offsets)?,
             expired,
             has_made_room: was_full && jobs.deliverable() > 0,
-            wants_commit: self.to_be_committed(&mut jobs, CommitPolicy::AfterEnoughProgress).is_some(),
+            wants_commit: self.committer().to_be_committed(&mut jobs, CommitPolicy::AfterEnoughProgress).is_some(),
         })
     }
 
@@ -71,17 +76,6 @@ impl QueuePartition {
             jobs.state.prolong(answer.offset, now.saturating_add(now.saturating_sub(answer.since).saturating_mul(2)));
         }
         is_accepted
-    }
-
-    /// Removes the jobs at `offsets`, which are in the window or parked, after storing that they are finished. Returns
-    /// the offset up to which the queue's state topic must be fsynced, which is 0 if there are none.
-    ///
-    /// # Errors
-    /// Any error from the append. No job is removed then.
-    pub(in crate::queue) fn finish(&self, jobs: &mut Jobs, offsets: &[Offset]) -> Result<Offset> {
-        let end = if offsets.is_empty() { 0 } else { self.table.append(self.row, &jobs.finishing(offsets))? };
-        jobs.remove_finished(offsets);
-        Ok(end)
     }
 
     /// Schedules a job for redelivery after `delay`. The delay is stored on disk only if the worker asked for the
@@ -157,16 +151,6 @@ impl QueuePartition {
         Ok(())
     }
 
-    /// Returns whether every node that may open the queue next can read the entries of parked jobs, or `None` while that
-    /// is unknown.
-    pub(in crate::queue) fn all_nodes_can_park(&self) -> Option<bool> {
-        self.topic().context().role().supports(Capability::ParkedJobs)
-    }
-
-    pub(in crate::queue) fn may_park(&self) -> bool {
-        self.all_nodes_can_park() == Some(true)
-    }
-
     /// Parks the jobs that wait long in the window, because they could not be parked when they were retried.
     pub(in crate::queue) fn park_stragglers(&self, jobs: &mut Jobs, now: Duration) {
         if jobs.parking.has_stragglers && self.may_park() {
@@ -232,13 +216,14 @@ impl QueuePartition {
 
     /// Claims a failed job for writing to the dead-letter topic: the job at offset `wanted`, or the oldest if `wanted`
     /// is `None`. The caller must report the result of the write with [`end_dead_letter`](Self::end_dead_letter).
-    pub(crate) fn begin_dead_letter(&self, wanted: Option<Offset>) -> Option<(Arc<DeadLetters>, DeadLetter<'_>)> {
+    pub(crate) fn begin_dead_letter(&self, wanted: Option<Offset>) -> Option<(Arc<DeadLetters>, DeadLetter<'a>)> {
         let (mut jobs, _) = self.lock_and_tick();
         // Without a dead-letter topic, only a share group fails jobs, and it archives them itself.
         jobs.rules.dead_letters()?;
         let (offset, reason) = jobs.state.begin_dead_letter(wanted)?;
         let (record, deliveries) = jobs.state.job(offset).expect("the claimed job exists");
-        let (from, record, error) = (self.partition().name(), record.clone(), jobs.state.error(offset).map(Into::into));
+        let (from, record, error) =
+            (self.0.partition().name(), record.clone(), jobs.state.error(offset).map(Into::into));
         Some((Arc::clone(jobs.rules.dead_letters()?), DeadLetter { from, record, deliveries, reason, error }))
     }
 

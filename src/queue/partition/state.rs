@@ -10,36 +10,24 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use crate::alert::Alert;
-use crate::broker::group::exclusive::ExclusiveGroup;
-use crate::broker::group::offsets::Commit;
 use crate::broker::partition::Partition;
+use crate::broker::partition::replication::Capability;
 use crate::broker::topic::handle::Topic;
 use crate::common::error::{Error, Result};
 use crate::common::types::{Offset, PartitionId, Timestamp};
-use crate::log::Log;
 use crate::platform::counter::Counter;
 use crate::platform::sync::plain::{Mutex, MutexGuard};
 use crate::platform::time::Clock;
 use crate::queue::partition::dead_letter::DeadLetters;
 use crate::queue::partition::loader::Loader;
 use crate::queue::partition::parking::Parking;
-use crate::queue::partition::reader::{DELETED, Reader, wants_sync};
+use crate::queue::partition::reader::{DELETED, Reader};
 use crate::queue::partition::state_machine::State;
 use crate::queue::store::job_record::JobRecord;
 use crate::queue::store::state_record::StateUpdate;
 use crate::queue::store::state_store::Table;
 use crate::queue::store::stored_state::{Row, RowId};
 use crate::ring::Notify;
-
-/// The number of offsets by which a partition's oldest unfinished job must advance before the queue commits its
-/// consumer group offset again.
-const COMMIT_EVERY: u64 = 64;
-
-/// The time after which maintenance fsyncs job IDs that hold back the commit, or tries that again.
-pub(in crate::queue) const IDS_SYNC_DELAY: Duration = Duration::from_secs(1);
-/// The metadata string that a queue stores with its offset commits. It distinguishes them from a consumer's commit or
-/// an offset reset in the group of the same name.
-pub(crate) const BY_QUEUE: &str = "headwater.queue";
 
 /// The jobs of one partition of a queue.
 pub(crate) struct QueuePartition {
@@ -53,7 +41,7 @@ pub(crate) struct QueuePartition {
     pub(in crate::queue) changed: Arc<Notify>,
     /// Serializes offset commits, so that an older offset cannot overwrite a newer one. Lock order: take this lock
     /// before the lock of the committed-offsets table.
-    committing: Mutex<()>,
+    pub(super) committing: Mutex<()>,
     /// The reader that fills the window.
     pub(in crate::queue) reader: Mutex<Reader>,
     /// The reader that runs ahead of the window to find job options, and the uptime until which it pauses after an error.
@@ -315,118 +303,6 @@ impl QueuePartition {
         &self.partition
     }
 
-    /// Returns whether a worker may find a job or an error, or a failed job is due to be written to the dead-letter
-    /// topic. Suspects do not count.
-    pub(crate) fn has_work(&self) -> bool {
-        let is_waiting = match self.partition.log().remote() {
-            Some(_) => self.reader.lock().is_waiting(),
-            None => self.reader.try_lock().is_some_and(|reader| reader.is_waiting()),
-        };
-        let jobs = self.jobs.lock();
-        self.has_work_if(&jobs, is_waiting, jobs.state.ready_len() > jobs.state.suspects().len())
-    }
-
-    /// Returns whether a share consumer may find work, as in [`has_work`](Self::has_work). It errs on the side of `true`
-    /// instead of waiting for the reader's lock, whose holder may be waiting for an RPC that needs the calling thread.
-    pub(crate) fn may_have_work(&self) -> bool {
-        let is_waiting = self.reader.try_lock().is_some_and(|reader| reader.is_waiting());
-        let jobs = self.jobs.lock();
-        self.has_work_if(&jobs, is_waiting, jobs.state.ready_len() > 0)
-    }
-
-    fn has_work_if(&self, jobs: &Jobs, is_waiting: bool, has_ready: bool) -> bool {
-        let now = self.clock.uptime();
-        let is_due = jobs.next_tick(now, &self.clock).is_some_and(|due| due <= now);
-        let is_gone = self.topic.check_open().is_err();
-        let can_deliver = (has_ready || jobs.parking.can_load()) && jobs.deliverable() > 0;
-        let can_read = || {
-            !is_waiting
-                && !jobs.parking.is_paused()
-                && self.unread(jobs) > 0
-                && !self.partition.log().awaits_repair(jobs.state.next())
-        };
-        is_gone || is_due || can_deliver || jobs.state.failed().next().is_some() || (jobs.room() > 0 && can_read())
-    }
-
-    /// Returns the broker uptime at which the next visibility timeout or wait of a job in this partition ends.
-    pub(crate) fn next_tick(&self) -> Option<Duration> {
-        self.jobs.lock().next_tick(self.clock.uptime(), &self.clock)
-    }
-
-    /// Returns the earliest time at which a job may have to be dead-lettered: see [`State::next_dead_letter`].
-    pub(crate) fn next_dead_letter(&self) -> Option<Duration> {
-        let jobs = self.jobs.lock();
-        jobs.rules.dead_letters().and_then(|_| jobs.state.next_dead_letter())
-    }
-
-    /// Returns the partition's log and the offset up to which it must be fsynced before the next jobs can be delivered,
-    /// or `None` if no fsync is needed. An async caller awaits that fsync first, so that taking a job does not block.
-    pub(crate) fn to_be_synced(&self) -> Option<(&Arc<Log>, Offset)> {
-        let log = self.partition.log();
-        if log.durable_end() >= log.end() {
-            return None;
-        }
-        let jobs = self.jobs.lock();
-        let is_waited_for = !jobs.state.has_ready(1) && jobs.room() > 0;
-        (is_waited_for && wants_sync(log, jobs.state.next())).then(|| (log, log.end()))
-    }
-
-    fn unread(&self, jobs: &Jobs) -> u64 {
-        self.partition.log().visible_end(Default::default()).saturating_sub(jobs.state.next())
-    }
-
-    /// Commits the offset of the oldest job that needs its record in the topic as the offset of the queue's consumer group, if the given
-    /// [`CommitPolicy`] calls for a commit.
-    ///
-    /// Only lag metrics and retention use this offset; the queue's internal state topic is the authoritative record of
-    /// finished jobs. The commit is therefore not fsynced, and a later call retries it if it fails.
-    pub(crate) fn commit(&self, membership: &ExclusiveGroup, eagerness: CommitPolicy) {
-        if eagerness == CommitPolicy::Now {
-            // If this fails, the commit stays before those jobs, and maintenance reports it.
-            let _ = self.sync_ids();
-        }
-        let to_be_committed = || self.to_be_committed(&mut self.jobs.lock(), eagerness);
-        if to_be_committed().is_none() {
-            return;
-        }
-        let _in_order = self.committing.lock();
-        let Some(offset) = to_be_committed() else { return };
-        let commit = Commit { topic: self.topic.id(), partition: self.partition.name().partition, offset };
-        if membership.commit(&[commit], BY_QUEUE).is_ok() {
-            self.jobs.lock().committed = Some(offset);
-            self.table.advance_to(self.row, offset);
-        }
-    }
-
-    /// Fsyncs the job IDs that hold back the commit.
-    pub(crate) fn sync_ids(&self) -> Result<()> {
-        let mut jobs = self.jobs.lock();
-        jobs.ids_sync_at = self.clock.uptime().saturating_add(IDS_SYNC_DELAY);
-        let ids_end = jobs.unsynced_ids.back().map(|(_, end)| *end);
-        drop(jobs);
-        ids_end.map_or(Ok(()), |end| self.table.changelog().sync_to(end))
-    }
-
-    /// Returns the uptime at which the queue should commit with [`CommitPolicy::Now`], if job IDs may hold back its commit.
-    pub(crate) fn next_ids_sync(&self) -> Option<Duration> {
-        let jobs = self.jobs.lock();
-        (!jobs.unsynced_ids.is_empty()).then_some(jobs.ids_sync_at)
-    }
-
-    /// Returns the offset to commit, if `eagerness` calls for a commit now.
-    pub(in crate::queue) fn to_be_committed(&self, jobs: &mut Jobs, eagerness: CommitPolicy) -> Option<Offset> {
-        let is_synced = |(_, end): &mut (Offset, Offset)| *end <= self.table.changelog().log().durable_end();
-        while jobs.unsynced_ids.pop_front_if(is_synced).is_some() {}
-        jobs.due_commit(eagerness)
-    }
-
-    /// Returns the commit that registers the queue in this partition, or `None` if its group has an offset there.
-    pub(crate) fn first_commit(&self) -> Option<Commit> {
-        let jobs = self.jobs.lock();
-        let offset = jobs.committed.is_none().then(|| jobs.first_needed())?;
-        Some(Commit { topic: self.topic.id(), partition: self.partition.name().partition, offset })
-    }
-
     /// Returns whether the partition's number of unfinished jobs has reached `max_in_flight`.
     pub(crate) fn is_full(&self) -> bool {
         self.jobs.lock().room() == 0
@@ -440,6 +316,27 @@ impl QueuePartition {
         jobs.state.tick(now);
         jobs.parking.tick(now, &self.clock);
         (jobs, now)
+    }
+
+    /// Removes the jobs at `offsets`, which are in the window or parked, after storing that they are finished. Returns
+    /// the offset up to which the queue's state topic must be fsynced, which is 0 if there are none.
+    ///
+    /// # Errors
+    /// Any error from the append. No job is removed then.
+    pub(in crate::queue) fn finish(&self, jobs: &mut Jobs, offsets: &[Offset]) -> Result<Offset> {
+        let end = if offsets.is_empty() { 0 } else { self.table.append(self.row, &jobs.finishing(offsets))? };
+        jobs.remove_finished(offsets);
+        Ok(end)
+    }
+
+    /// Returns whether every node that may open the queue next can read the entries of parked jobs, or `None` while that
+    /// is unknown.
+    pub(in crate::queue) fn all_nodes_can_park(&self) -> Option<bool> {
+        self.topic().context().role().supports(Capability::ParkedJobs)
+    }
+
+    pub(in crate::queue) fn may_park(&self) -> bool {
+        self.all_nodes_can_park() == Some(true)
     }
 
     pub(crate) fn expired(&self, offset: Offset) -> Error {
@@ -468,35 +365,9 @@ impl Jobs {
         usize::from(self.max_in_flight() == 1 && self.parking.schedule.first_retry().is_some())
     }
 
-    fn next_tick(&self, now: Duration, clock: &Clock) -> Option<Duration> {
+    pub(super) fn next_tick(&self, now: Duration, clock: &Clock) -> Option<Duration> {
         self.state.next_tick().into_iter().chain(self.parking.next_tick(now, clock)).min()
     }
-
-    /// Returns the first offset whose record the queue still needs: all earlier jobs are finished or have a durable copy.
-    fn first_needed(&self) -> Offset {
-        let uncopied = self.parking.first_uncopied().filter(|_| !seeded_bug!("queue_commits_past_uncopied_job"));
-        let unsynced = self.unsynced_acks.iter().chain(self.unsynced_ids.front()).map(|(job, _)| *job);
-        unsynced.chain(uncopied).fold(self.state.first_unfinished(), Offset::min)
-    }
-
-    /// Returns the first offset that is still needed if the queue should now commit it for its consumer group, or
-    /// `None` if the policy `eagerness` calls for no commit yet.
-    fn due_commit(&self, eagerness: CommitPolicy) -> Option<Offset> {
-        let prefix = self.first_needed();
-        // Always make the first commit: it creates the group, which retention may have to wait for.
-        let Some(committed) = self.committed else { return Some(prefix) };
-        let behind = prefix.saturating_sub(committed);
-        let is_worth_it = behind >= COMMIT_EVERY || self.state.len() == 0;
-        (behind > 0 && (is_worth_it || eagerness == CommitPolicy::Now)).then_some(prefix)
-    }
-}
-
-/// Whether a queue commits its consumer group's offset after any progress, or only after `COMMIT_EVERY` offsets or when
-/// no job is left.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) enum CommitPolicy {
-    Now,
-    AfterEnoughProgress,
 }
 
 /// Whether a take may wait for an fsync. An async take must not, and sees only the records that are already durable.

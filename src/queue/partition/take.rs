@@ -7,7 +7,9 @@ use std::time::Duration;
 
 use crate::common::error::{Error, Result};
 use crate::common::types::Offset;
+use crate::log::Log;
 use crate::queue::partition::intake::READ_WITHOUT_BLOCKING;
+use crate::queue::partition::reader::wants_sync;
 use crate::queue::partition::state::{Blocking, Jobs, QueuePartition, Taken};
 use crate::queue::store::parked::ParkedJob;
 use crate::queue::store::state_record::{Attempts, StateUpdate};
@@ -45,20 +47,86 @@ pub(crate) fn by_priority(lines: &[&Arc<QueuePartition>], mut visit: impl FnMut(
         return;
     }
     // Unread records have priority 0, and every partition gets a turn to report its errors.
-    let turn = |(at, line): (usize, &&Arc<QueuePartition>)| (line.top_priority().unwrap_or(0).max(0), Reverse(at));
+    let turn =
+        |(at, line): (usize, &&Arc<QueuePartition>)| (line.dispatch().top_priority().unwrap_or(0).max(0), Reverse(at));
     let mut turns = BinaryHeap::from_iter(lines.iter().enumerate().map(turn));
     while let Some((_, Reverse(at))) = turns.pop() {
         let floor = turns.peek().map_or(i8::MIN, |(priority, _)| *priority);
         if !visit(at, floor) {
             return;
         }
-        let top = lines[at].top_priority();
+        let top = lines[at].dispatch().top_priority();
         let next = if floor > 0 { top.max(Some(0)) } else { top };
         turns.extend(next.filter(|priority| *priority < floor).map(|priority| (priority, Reverse(at))));
     }
 }
 
-impl QueuePartition {
+part! {
+    /// Delivers the ready jobs of a partition.
+    Dispatch, dispatch
+}
+
+impl<'a> Dispatch<'a> {
+    /// Returns whether a worker may find a job or an error, or a failed job is due to be written to the dead-letter
+    /// topic. Suspects do not count.
+    pub(crate) fn has_work(&self) -> bool {
+        let is_waiting = match self.partition().log().remote() {
+            Some(_) => self.reader.lock().is_waiting(),
+            None => self.reader.try_lock().is_some_and(|reader| reader.is_waiting()),
+        };
+        let jobs = self.jobs.lock();
+        self.has_work_if(&jobs, is_waiting, jobs.state.ready_len() > jobs.state.suspects().len())
+    }
+
+    /// Returns whether a share consumer may find work, as in [`has_work`](Self::has_work). It errs on the side of `true`
+    /// instead of waiting for the reader's lock, whose holder may be waiting for an RPC that needs the calling thread.
+    pub(crate) fn may_have_work(&self) -> bool {
+        let is_waiting = self.reader.try_lock().is_some_and(|reader| reader.is_waiting());
+        let jobs = self.jobs.lock();
+        self.has_work_if(&jobs, is_waiting, jobs.state.ready_len() > 0)
+    }
+
+    fn has_work_if(&self, jobs: &Jobs, is_waiting: bool, has_ready: bool) -> bool {
+        let now = self.clock.uptime();
+        let is_due = jobs.next_tick(now, &self.clock).is_some_and(|due| due <= now);
+        let is_gone = self.topic().check_open().is_err();
+        let can_deliver = (has_ready || jobs.parking.can_load()) && jobs.deliverable() > 0;
+        let can_read = || {
+            !is_waiting
+                && !jobs.parking.is_paused()
+                && self.unread(jobs) > 0
+                && !self.partition().log().awaits_repair(jobs.state.next())
+        };
+        is_gone || is_due || can_deliver || jobs.state.failed().next().is_some() || (jobs.room() > 0 && can_read())
+    }
+
+    /// Returns the broker uptime at which the next visibility timeout or wait of a job in this partition ends.
+    pub(crate) fn next_tick(&self) -> Option<Duration> {
+        self.jobs.lock().next_tick(self.clock.uptime(), &self.clock)
+    }
+
+    /// Returns the earliest time at which a job may have to be dead-lettered: see [`State::next_dead_letter`].
+    pub(crate) fn next_dead_letter(&self) -> Option<Duration> {
+        let jobs = self.jobs.lock();
+        jobs.rules.dead_letters().and_then(|_| jobs.state.next_dead_letter())
+    }
+
+    /// Returns the partition's log and the offset up to which it must be fsynced before the next jobs can be delivered,
+    /// or `None` if no fsync is needed. An async caller awaits that fsync first, so that taking a job does not block.
+    pub(crate) fn to_be_synced(&self) -> Option<(&'a Arc<Log>, Offset)> {
+        let log = self.0.partition().log();
+        if log.durable_end() >= log.end() {
+            return None;
+        }
+        let jobs = self.jobs.lock();
+        let is_waited_for = !jobs.state.has_ready(1) && jobs.room() > 0;
+        (is_waited_for && wants_sync(log, jobs.state.next())).then(|| (log, log.end()))
+    }
+
+    fn unread(&self, jobs: &Jobs) -> u64 {
+        self.partition().log().visible_end(Default::default()).saturating_sub(jobs.state.next())
+    }
+
     /// Returns the highest priority of a job that is known to be ready. Workers pass over suspects, so those count only
     /// if there is no other job.
     fn top_priority(&self) -> Option<i8> {
@@ -86,7 +154,7 @@ impl QueuePartition {
         let (mut problem, mut floor, mut start) = (None, floor, None);
         let locked = loop {
             let (mut jobs, now) = self.lock_and_tick();
-            self.park_stragglers(&mut jobs, now);
+            self.outcomes().park_stragglers(&mut jobs, now);
             if jobs.state.has_ready(budget.records) || jobs.room() == 0 {
                 // Without a parked job to load, the usual take needs no second lock.
                 break (jobs.parking.schedule.ready_len() == 0).then_some((jobs, now));
@@ -99,12 +167,16 @@ impl QueuePartition {
             }
             drop(jobs);
             // The jobs that are already loaded are delivered before an error is reported.
-            if !self.read_more(budget.records, blocking).unwrap_or_else(|error| problem.replace(error).is_some()) {
+            if !self
+                .intake()
+                .read_more(budget.records, blocking)
+                .unwrap_or_else(|error| problem.replace(error).is_some())
+            {
                 break None;
             }
         };
         let (mut jobs, now) = locked.unwrap_or_else(|| {
-            problem = problem.take().or(self.load_parked(budget.records, floor).err());
+            problem = problem.take().or(self.rows().load_parked(budget.records, floor).err());
             self.lock_and_tick()
         });
         let mut left = *budget;

@@ -1,0 +1,106 @@
+//! The committed offset of one partition of a queue, which retention and lag metrics use.
+
+use std::time::Duration;
+
+use crate::broker::group::exclusive::ExclusiveGroup;
+use crate::broker::group::offsets::Commit;
+use crate::common::error::Result;
+use crate::common::types::Offset;
+use crate::queue::partition::state::{Jobs, QueuePartition};
+
+/// The number of offsets by which a partition's oldest unfinished job must advance before the queue commits its
+/// consumer group offset again.
+const COMMIT_EVERY: u64 = 64;
+
+/// The time after which maintenance fsyncs job IDs that hold back the commit, or tries that again.
+pub(in crate::queue) const IDS_SYNC_DELAY: Duration = Duration::from_secs(1);
+/// The metadata string that a queue stores with its offset commits. It distinguishes them from a consumer's commit or
+/// an offset reset in the group of the same name.
+pub(crate) const BY_QUEUE: &str = "headwater.queue";
+
+/// Whether a queue commits its consumer group's offset after any progress, or only after `COMMIT_EVERY` offsets or when
+/// no job is left.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) enum CommitPolicy {
+    Now,
+    AfterEnoughProgress,
+}
+
+part! {
+    /// Commits a partition's progress as the offset of the queue's consumer group.
+    Committer, committer
+}
+
+impl Committer<'_> {
+    /// Commits the offset of the oldest job that needs its record in the topic as the offset of the queue's consumer group, if the given
+    /// [`CommitPolicy`] calls for a commit.
+    ///
+    /// Only lag metrics and retention use this offset; the queue's internal state topic is the authoritative record of
+    /// finished jobs. The commit is therefore not fsynced, and a later call retries it if it fails.
+    pub(crate) fn commit(&self, membership: &ExclusiveGroup, eagerness: CommitPolicy) {
+        if eagerness == CommitPolicy::Now {
+            // If this fails, the commit stays before those jobs, and maintenance reports it.
+            let _ = self.sync_ids();
+        }
+        let to_be_committed = || self.to_be_committed(&mut self.jobs.lock(), eagerness);
+        if to_be_committed().is_none() {
+            return;
+        }
+        let _in_order = self.committing.lock();
+        let Some(offset) = to_be_committed() else { return };
+        let commit = Commit { topic: self.topic().id(), partition: self.partition().name().partition, offset };
+        if membership.commit(&[commit], BY_QUEUE).is_ok() {
+            self.jobs.lock().committed = Some(offset);
+            self.table.advance_to(self.row, offset);
+        }
+    }
+
+    /// Fsyncs the job IDs that hold back the commit.
+    pub(crate) fn sync_ids(&self) -> Result<()> {
+        let mut jobs = self.jobs.lock();
+        jobs.ids_sync_at = self.clock.uptime().saturating_add(IDS_SYNC_DELAY);
+        let ids_end = jobs.unsynced_ids.back().map(|(_, end)| *end);
+        drop(jobs);
+        ids_end.map_or(Ok(()), |end| self.table.changelog().sync_to(end))
+    }
+
+    /// Returns the uptime at which the queue should commit with [`CommitPolicy::Now`], if job IDs may hold back its commit.
+    pub(crate) fn next_ids_sync(&self) -> Option<Duration> {
+        let jobs = self.jobs.lock();
+        (!jobs.unsynced_ids.is_empty()).then_some(jobs.ids_sync_at)
+    }
+
+    /// Returns the offset to commit, if `eagerness` calls for a commit now.
+    pub(in crate::queue) fn to_be_committed(&self, jobs: &mut Jobs, eagerness: CommitPolicy) -> Option<Offset> {
+        let is_synced = |(_, end): &mut (Offset, Offset)| *end <= self.table.changelog().log().durable_end();
+        while jobs.unsynced_ids.pop_front_if(is_synced).is_some() {}
+        jobs.due_commit(eagerness)
+    }
+
+    /// Returns the commit that registers the queue in this partition, or `None` if its group has an offset there.
+    pub(crate) fn first_commit(&self) -> Option<Commit> {
+        let jobs = self.jobs.lock();
+        let offset = jobs.committed.is_none().then(|| jobs.first_needed())?;
+        Some(Commit { topic: self.topic().id(), partition: self.partition().name().partition, offset })
+    }
+}
+
+impl Jobs {
+    /// Returns the first offset whose record the queue still needs: all earlier jobs are finished or have a durable copy.
+    fn first_needed(&self) -> Offset {
+        let uncopied = self.parking.first_uncopied().filter(|_| !seeded_bug!("queue_commits_past_uncopied_job"));
+        let unsynced = self.unsynced_acks.iter().chain(self.unsynced_ids.front()).map(|(job, _)| *job);
+        unsynced.chain(uncopied).fold(self.state.first_unfinished(), Offset::min)
+    }
+
+    /// Returns the first offset that is still needed if the queue should now commit it for its consumer group, or
+    /// `None` if the policy `eagerness` calls for no commit yet.
+    fn due_commit(&self, eagerness: CommitPolicy) -> Option<Offset> {
+        let prefix = self.first_needed();
+        // Always make the first commit: it creates the group, which retention may have to wait for.
+        let Some(committed) = self.committed else { return Some(prefix) };
+        let behind = prefix.saturating_sub(committed);
+        let is_worth_it = behind >= COMMIT_EVERY || self.state.len() == 0;
+        (behind > 0 && (is_worth_it || eagerness == CommitPolicy::Now)).then_some(prefix)
+    }
+}
