@@ -1,4 +1,4 @@
-//! The timer: calls its targets at their deadlines, on a thread that starts with the first deadline.
+//! The timer: calls its targets at their deadlines, on a thread that runs only while there are deadlines.
 //!
 //! Deadlines are uptimes of the timer's [`Clock`]. A thread cannot sleep until a manual clock reaches some time, so
 //! [`Clock::advance`] fires every scheduled target instead, on the caller's thread. That also works in a simulation,
@@ -16,7 +16,10 @@ use crate::common::sorted::SortedMap;
 use crate::platform::blocking::Threads;
 use crate::platform::fs::fork::Process;
 use crate::platform::sync::plain::Mutex;
-use crate::platform::time::{Clock, ClockObserver};
+use crate::platform::time::{Clock, ClockObserver, Deadline};
+
+/// How long a thread without deadlines waits for one before it exits.
+const IDLE_MAX: Duration = Duration::from_secs(2);
 
 /// The target of a [`Timer`].
 pub(crate) trait Timed: Send + Sync {
@@ -114,6 +117,14 @@ impl Timer {
         self.at(self.due_in(delay), target)
     }
 
+    /// Removes the deadline of `target`, if it has one.
+    pub(crate) fn cancel<T: Timed>(&self, target: &Arc<T>) {
+        let mut schedule = self.0.schedule.lock();
+        if let Some(slot) = schedule.slots.remove(&Arc::as_ptr(target).addr()) {
+            schedule.targets.remove(&slot);
+        }
+    }
+
     /// Returns the uptime of the timer's clock.
     pub(crate) fn now(&self) -> Duration {
         self.0.clock.uptime()
@@ -163,13 +174,14 @@ impl Shared {
     }
 
     fn run(self: &Arc<Self>) {
-        let id = thread::current().id();
+        let (id, mut idle_until) = (thread::current().id(), None);
         loop {
             let mut schedule = self.schedule.lock();
             if schedule.thread.as_ref().is_none_or(|(_, thread)| thread.id() != id) {
                 return;
             }
-            if schedule.is_closed && schedule.targets.is_empty() {
+            idle_until = schedule.targets.is_empty().then(|| idle_until.unwrap_or_else(|| Deadline::after(IDLE_MAX)));
+            if idle_until.is_some_and(|until| schedule.is_closed || until.left().is_none()) {
                 schedule.thread = None;
                 return;
             }
@@ -180,7 +192,8 @@ impl Shared {
                 // The panic hook has reported a panic, and the other targets must still be called.
                 (Some(target), _) => _ = catch_unwind(AssertUnwindSafe(|| self.fire(target))),
                 (None, Some(left)) if !self.clock.is_manual() => thread::park_timeout(left),
-                (None, _) => thread::park(),
+                (None, Some(_)) => thread::park(),
+                (None, None) => thread::park_timeout(IDLE_MAX),
             }
         }
     }
