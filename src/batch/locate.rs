@@ -50,6 +50,17 @@ impl RecordLocation {
             headers: get(self.value.end, self.end).unwrap_or_default(),
         }
     }
+
+    /// Returns the part of `buffer` that holds the record's fields, and the record's location in that part.
+    pub(crate) fn extract<'a>(&self, buffer: &'a [u8]) -> (Self, &'a [u8]) {
+        let first = self.key.start.min(self.value.start).min(self.value.end);
+        let shift = |Field { start, end }| Field {
+            start: if start == NULL { NULL } else { start - first },
+            end: end.saturating_sub(first),
+        };
+        let location = Self { key: shift(self.key), value: shift(self.value), end: self.end - first, ..*self };
+        (location, &buffer[first as usize..self.end as usize])
+    }
 }
 
 impl BatchView<'_> {

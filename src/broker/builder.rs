@@ -39,6 +39,8 @@ use crate::platform::timer::Timers;
 use crate::platform::worker::Worker;
 use crate::storage::activity::writer::ActivityWriter;
 
+/// The default of [`BrokerBuilder::queue_state_limit`].
+const QUEUE_STATE_LIMIT_DEFAULT: usize = 20_000_000;
 /// Default free space that the broker leaves on the file system, in bytes.
 const MIN_FREE_DEFAULT: u64 = 64 << 20;
 /// The default free space is at most one in this many bytes of the file system.
@@ -64,6 +66,7 @@ impl Broker {
             clock: Clock::system(),
             on_damage: OnCorruption::default(),
             min_free: None,
+            queue_state_limit: QUEUE_STATE_LIMIT_DEFAULT,
             disk_budget: None,
             housekeeping_interval: HOUSEKEEPING_INTERVAL_DEFAULT,
             offsets_retention: OffsetsRetention { time: OFFSETS_RETENTION_DEFAULT, is_chosen: false },
@@ -96,6 +99,7 @@ pub struct BrokerBuilder {
     offsets_retention: OffsetsRetention,
     compaction_memory: usize,
     request_memory: usize,
+    queue_state_limit: usize,
     policy: Policy,
     guard: AccessControlConfig,
     /// Whether the broker will run as a cluster node.
@@ -165,6 +169,18 @@ impl BrokerBuilder {
     /// power of two, and is at least 64 KiB. Creating partitions does not check the reserve.
     pub fn min_free_bytes(mut self, bytes: u64) -> Self {
         self.min_free = Some(bytes);
+        self
+    }
+
+    /// Limits the memory of a [`Queue`](crate::Queue): the number of waiting jobs and job IDs that it keeps for each of its
+    /// topics. A waiting job takes about 60 bytes, and an ID 40. Default: 20,000,000, and at least 1.
+    ///
+    /// The queue raises [`Alert::QueueProblem`](crate::Alert::QueueProblem) at 80% of the limit. At the limit, a new job
+    /// with an ID or a future due time becomes a dead letter with the reason `state-limit`, and a redrive brings it back
+    /// with its due time. Without a dead-letter topic, takes fail at that job until there is room. Retries are never
+    /// refused, but a partition with that many reads no new jobs.
+    pub fn queue_state_limit(mut self, entries: usize) -> Self {
+        self.queue_state_limit = entries.max(1);
         self
     }
 
@@ -377,6 +393,7 @@ impl BrokerBuilder {
             offsets_retention,
             compaction_memory,
             request_memory,
+            queue_state_limit,
             policy,
             guard,
             is_node,
@@ -462,6 +479,7 @@ impl BrokerBuilder {
             on_damage,
             min_free,
             request_memory,
+            queue_state_limit,
             guard: Arc::new(AccessControl::new(guard)),
             limiter,
             workers: Workers::with_wal(wal, !is_node && !is_in_memory && !is_backup, activity),

@@ -150,14 +150,14 @@ impl Broker {
     ///
     /// # Errors
     /// [`Error::Denied`] if this handle already has a principal. [`Error::OutOfTouch`] if the wait for a quorum times
-    /// out. [`Error::Unsupported`] if the broker is connected to a listener.
+    /// out. [`Error::Unsupported`] if the broker is connected to a listener or a cluster port.
     pub fn as_principal(&self, principal: Principal) -> Result<Self> {
         if let Some(is) = self.principal() {
             let (is, resource) = (is.to_string(), format!("the identity of {principal}"));
             return Err(Error::Denied { principal: is, operation: Operation::All.as_str(), resource });
         }
-        if self.role().remote().is_some_and(|remote| remote.has_login()) {
-            let what = "a remote broker checks permissions by connection; connect with that principal's credentials";
+        if self.role().remote().is_some() {
+            let what = "a remote broker checks permissions by connection; connect to a listener with that principal's credentials";
             return Err(Error::Unsupported { what: what.into() });
         }
         let guard = &self.registry.context().guard;

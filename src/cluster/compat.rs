@@ -16,8 +16,8 @@ use crate::ring::Notify;
 /// The feature level of this release, which nodes exchange so that they use a feature only if every member supports it.
 /// Headwater's first release has level 0. Level 1 adds `max.compaction.lag.ms` and the timestamp limits. Level 2 adds
 /// parked jobs, the client records of groups, and leaders in the groups whose partitions the broker tracks. Level 3
-/// adds splits, zones and staged batches.
-pub(crate) const FEATURE_LEVEL: u32 = 3;
+/// adds splits, zones and staged batches. Level 4 adds the steering of jobs.
+pub(crate) const FEATURE_LEVEL: u32 = 4;
 /// The feature level from which nodes can split shards, place them by zone, and stage batches.
 pub(crate) const SPLIT_LEVEL: u32 = 3;
 /// The time after a node's start during which a topic change may wait for all members to report their feature level.
@@ -101,6 +101,7 @@ impl FeatureLevels {
             Capability::ParkedJobs | Capability::ClientRecords | Capability::GroupLeaders => {
                 self.feature_level().map(|level| level >= 2)
             }
+            Capability::SteeredJobs => self.feature_level().map(|level| level >= 4),
         }
     }
 

@@ -40,7 +40,7 @@ impl QueueCache {
         self.0.lock().retain(|_, (expires, _)| began < *expires);
         let cached = self.0.lock().get(&key).cloned();
         if let Some((_, reply)) = cached {
-            return AuthorizedCommand::new(broker, queue, command).map(|_| reply);
+            return AuthorizedCommand::new(broker, queue, command.into()).map(|_| reply);
         }
         let reply = Arc::new(QueueRequest::Queue(queue.into(), command).run(broker)?);
         let now = clock.uptime();
@@ -74,6 +74,7 @@ struct Row {
     #[serde(flatten)]
     jobs: JobCounts,
     dead: Option<u64>,
+    paused: bool,
     worker_count: Option<usize>,
     topics: Vec<String>,
     warnings: Vec<String>,
@@ -85,6 +86,7 @@ impl Row {
             name: queue.queue.clone(),
             jobs: queue.jobs,
             dead: queue.dead,
+            paused: queue.is_paused(),
             worker_count: queue.workers.as_ref().map(Vec::len),
             topics: queue.topics.clone(),
             warnings: queue.warnings.clone(),
@@ -129,6 +131,7 @@ struct Job {
     reason: Option<String>,
     reason_text: Option<String>,
     error: Option<String>,
+    id: Option<String>,
     value: Option<Bytes>,
 }
 
@@ -150,6 +153,7 @@ impl Job {
             reason,
             reason_text,
             error,
+            id: job.id().map(|id| String::from_utf8_lossy(id).into_owned()),
             value,
         }
     }

@@ -257,6 +257,9 @@ pub(super) const FAMILIES: &[MetricFamily] = &[
         Queue(|it| Some(float(it.duplicates))),
     ),
     counter("headwater_queue_acked_total", "Jobs acked", Queue(|it| Some(float(it.acked)))),
+    counter("headwater_queue_failed_total", "Deliveries that failed", Queue(|it| Some(float(it.failed)))),
+    counter("headwater_queue_cancelled_total", "Jobs cancelled", Queue(|it| Some(float(it.cancelled)))),
+    gauge("headwater_queue_paused", "1 if the queue is paused", Queue(|it| Some(float(it.is_paused.into())))),
     counter("headwater_queue_expired_total", "Deliveries that timed out", Queue(|it| Some(float(it.expired)))),
     counter(
         "headwater_queue_skipped_total",

@@ -87,8 +87,9 @@ impl Outcomes<'_> {
         if !self.accepts_ack(&mut jobs, &answer, now) {
             return Err(self.expired(answer.offset));
         }
+        let scheduled = self.scheduled(&jobs, &[answer.offset]);
         let end = self.table.append_with(self.row, &jobs.finishing(&[answer.offset]), write)?;
-        jobs.remove_finished(&[answer.offset]);
+        jobs.remove_finished(&[answer.offset], &scheduled);
         if !seeded_bug!("atomic_queue_commits_before_ack") {
             jobs.unsynced_acks.push((answer.offset, end));
         }

@@ -16,10 +16,10 @@ use crate::common::sorted::{CompactSort, SortedMap};
 use crate::common::types::{TopicName, check_group_name};
 use crate::platform::sync::plain::Mutex;
 use crate::platform::time::Deadline;
+use crate::queue::access::Access;
 use crate::queue::backoff::Backoff;
 use crate::queue::metrics::QueueMetrics;
 use crate::queue::open_queue::{Gauge, OpenQueue};
-use crate::queue::partition::dead_letter::DeadLetters;
 use crate::queue::partition::state::Rules;
 use crate::queue::remote::call::QueueConnector;
 use crate::queue::remote::handle::RemoteQueue;
@@ -42,6 +42,10 @@ const DELIVERIES_DEFAULT: u32 = 5;
 
 /// Builder for a [`Queue`](crate::Queue).
 ///
+/// Handles of one queue can have different settings, as they do during a rolling deploy. Each has its own topics, backoff,
+/// visibility timeout and ack durability. Among the open handles that read a topic, the highest `max_deliveries`, the
+/// lowest `max_in_flight` and the newest `dead_letter` topic apply to all.
+///
 /// ```
 /// use headwater::{Backoff, Broker};
 /// use std::time::Duration;
@@ -57,9 +61,6 @@ const DELIVERIES_DEFAULT: u32 = 5;
 ///     .backoff(Backoff::exponential(Duration::from_secs(1), Duration::from_secs(60)))
 ///     .build()?;
 /// assert_eq!(mailers.name(), "mailers");
-///
-/// let refusal = broker.queue("mailers").topic("orders").build().unwrap_err(); // already open with other settings
-/// assert_eq!(refusal.kind(), "inconsistent_group");
 /// # Ok(())
 /// # }
 /// ```
@@ -93,8 +94,15 @@ pub(crate) struct QueueRegistry {
 struct Entry {
     queue: Weak<OpenQueue>,
     table: Weak<Table>,
-    workers: Weak<Shared>,
+    /// The handles, grouped by their settings and identity.
+    workers: Vec<Weak<Shared>>,
     gauge: Gauge,
+}
+
+impl Entry {
+    fn has_workers(&self) -> bool {
+        self.workers.iter().any(|workers| workers.strong_count() > 0)
+    }
 }
 
 /// The service that takes back the running deliveries of all queues when the broker is closed, so that they do not count.
@@ -172,19 +180,19 @@ impl QueueRegistry {
 
     /// Returns whether the application in this process has a handle to the queue.
     pub(crate) fn has_handles(&self, name: &str) -> bool {
-        self.entry(name).and_then(|entry| entry.workers.upgrade()).is_some_and(|workers| workers.has_handles())
+        self.entry(name).is_some_and(|entry| entry.workers.iter().filter_map(Weak::upgrade).any(|it| it.has_handles()))
     }
 
     /// Returns whether workers have the queue open in this broker, in this process or through a session.
     pub(crate) fn has_workers(&self, name: &str) -> bool {
-        self.entry(name).is_some_and(|entry| entry.workers.strong_count() > 0) && self.find(name).is_some()
+        self.entry(name).is_some_and(|entry| entry.has_workers()) && self.find(name).is_some()
     }
 
     /// Counts the queue's workers in this broker, without keeping the queue open. If there is no typed worker, the
     /// application's own calls of `take` count as one. Share consumers do not count.
     pub(crate) fn count_workers(&self, name: &str) -> usize {
         let entry = self.entry(name).filter(|_| self.open_table(name).is_some());
-        entry.map_or(0, |entry| entry.gauge.typed_workers().max(usize::from(entry.workers.strong_count() > 0)))
+        entry.map_or(0, |entry| entry.gauge.typed_workers().max(usize::from(entry.has_workers())))
     }
 
     /// Returns the queue, and opens it without any partition if it is not open in this broker. Any name is accepted.
@@ -219,7 +227,7 @@ impl QueueRegistry {
             Entry {
                 queue: Arc::downgrade(&queue),
                 table: Arc::downgrade(&queue.table),
-                workers: Weak::new(),
+                workers: Vec::new(),
                 gauge: queue.gauge(),
             },
         );
@@ -283,7 +291,8 @@ impl QueueBuilder {
     /// Sets the dead-letter topic, which receives the jobs that are rejected or reach `max_deliveries`. Headers give
     /// each job's origin and the reason: `headwater.dead.queue`, `.topic`, `.partition`, `.offset`, `.timestamp`,
     /// `.deliveries`, `.reason` and, if a worker gave one, `.error`. The topic is created with one partition if it does not
-    /// exist or is deleted later. Its `max.message.bytes` is raised if a dead letter needs more.
+    /// exist or is deleted later. Its `max.message.bytes` is raised if a dead letter needs more. A principal needs
+    /// `Create` and `AlterConfigs` for that. A job whose dead letter cannot be written stays in the queue as a dead job.
     pub fn dead_letter(mut self, topic: &str) -> Self {
         self.dead_letter = Some(topic.into());
         self
@@ -294,8 +303,8 @@ impl QueueBuilder {
     ///
     /// A delivery is counted before the worker receives the job, so a job that crashes the process also reaches the
     /// limit. The jobs that ran beside it do not. Once a job has used half of its deliveries, it is taken in ever smaller
-    /// batches, and after a crash it runs alone. The other jobs of all the broker's queues wait for it for at most one
-    /// visibility timeout before it starts, and one after. A limit of 1 leaves no delivery for that.
+    /// batches. After a second crash, the interrupted jobs run one by one, and the queue's other jobs wait. That lasts for
+    /// one visibility timeout in all, and slows no other queue. A limit of 1 leaves no delivery for it.
     ///
     /// A delivery does not count if the worker [releases](crate::Delivery::release) the job, or the broker is
     /// [closed](Broker::close) during it.
@@ -333,9 +342,9 @@ impl QueueBuilder {
         self.ack_durability(acks)
     }
 
-    /// Sets the maximum number of jobs per partition that are held by workers, prefetched, or waiting for a retry within
-    /// 1 s. At the limit the queue stops reading the partition until a job finishes, and [`take`](crate::Queue::take)
-    /// waits. Jobs that wait longer do not count, and neither do finished ones. Range: 1 to 1,000,000. Default: 10,000.
+    /// Sets the maximum number of jobs per partition that are held by workers or prefetched. At the limit the queue stops
+    /// reading the partition until a job finishes, and [`take`](crate::Queue::take) waits. Jobs that wait for a retry do not
+    /// count, and neither do finished ones. Range: 1 to 1,000,000. Default: 10,000.
     ///
     /// With a limit of 1, a retried job keeps its place however long it waits, so each partition is processed in order.
     pub fn max_in_flight(mut self, jobs: usize) -> Self {
@@ -387,11 +396,10 @@ impl QueueBuilder {
         self.broker.caller()
     }
 
-    /// Returns the permissions that a worker of this queue needs.
-    pub(crate) fn required_permissions(&self) -> impl Iterator<Item = (Operation, Resource<'_>)> {
-        let topics = self.topics.iter().map(|name| (Operation::Read, Resource::topic(name.as_str())));
-        let dead = self.dead_letter.iter().map(|name| (Operation::Write, Resource::topic(name.as_str())));
-        topics.chain(dead).chain([(Operation::Read, Resource::group(self.name.as_str()))])
+    /// Returns the permissions that `access` needs on this queue.
+    pub(crate) fn needs(&self, access: Access) -> Vec<(Operation, Resource<'_>)> {
+        let topics = Vec::from_iter(self.topics.iter().map(String::as_str));
+        access.needs(&self.name, &topics, self.dead_letter.as_deref().as_slice())
     }
 
     /// Validates the builder's values and returns them as settings.
@@ -433,21 +441,17 @@ impl QueueBuilder {
         })
     }
 
-    fn check_same(&self, open: &Settings, wanted: &Settings) -> Result<()> {
-        if open == wanted {
-            return Ok(());
-        }
-        let reason = format!("the queue is already open with {open:?}, not {wanted:?}; clone the existing handle");
-        Err(Error::InconsistentGroup { group: self.name.clone(), reason })
-    }
-
-    /// Returns the state of the queue's workers, and creates it if this is the first handle.
+    /// Returns the state of the handles with these settings, and creates it if this is the first one.
     fn attach(&self, settings: &Settings) -> Result<Arc<Shared>> {
         let (registry, directory) = (self.broker.registry(), self.broker.extension(QueueRegistry::default));
         let mut opened = directory.opening.lock();
-        let workers = directory.entry(&self.name).and_then(|entry| entry.workers.upgrade());
-        if let Some(workers) = workers.filter(|workers| !workers.queue.is_lost()) {
-            self.check_same(&workers.settings, settings)?;
+        let is_equal = |workers: &Arc<Shared>| {
+            workers.settings == *settings
+                && workers.caller.principal() == self.caller().principal()
+                && !workers.queue.is_lost()
+        };
+        let known = directory.entry(&self.name).map(|entry| entry.workers).unwrap_or_default();
+        if let Some(workers) = known.iter().filter_map(Weak::upgrade).find(is_equal) {
             return Ok(workers);
         }
         registry.context().check_not_cluster_client().map_err(|_| Error::Unsupported {
@@ -459,16 +463,15 @@ impl QueueBuilder {
         let sources = settings.topics.iter().map(open).collect::<Result<Vec<Topic>>>()?;
         check_group_name(&self.name)?;
         let queue = directory.find_or_open_locked(&mut opened, &self.broker, &self.name)?;
-        let open_letters = |name: &TopicName| {
-            DeadLetters::open(registry, name.clone(), &self.name, sources.clone(), Arc::clone(&queue.table))
-        };
-        let dead = settings.dead_letter.as_ref().map(open_letters).transpose()?.map(Arc::new);
-        let dead_letters = settings.max_deliveries.zip(dead.clone());
-        let rules = Rules::Workers { max_in_flight: settings.max_in_flight, dead_letters };
-        let workers =
-            Arc::new(Shared::open(settings.clone(), queue, sources, rules, Arc::clone(&directory.isolation))?);
+        let dead = settings.dead_letter.clone().map(|name| queue.dead_letters(name, &sources, self.caller().clone()));
+        dead.iter().try_for_each(|dead| dead.check(&sources))?;
+        let rules =
+            Rules::Workers { max_in_flight: settings.max_in_flight, dead_letters: settings.max_deliveries.zip(dead) };
+        let (isolation, caller) = (Arc::clone(&directory.isolation), self.caller().clone());
+        let workers = Arc::new(Shared::open(settings.clone(), queue, &sources, rules, isolation, caller)?);
         if let Some(entry) = directory.queues.lock().get_mut(&self.name) {
-            entry.workers = Arc::downgrade(&workers);
+            entry.workers.retain(|workers| workers.strong_count() > 0);
+            entry.workers.push(Arc::downgrade(&workers));
         }
         Ok(workers)
     }

@@ -6,19 +6,17 @@ use std::time::Duration;
 
 use crate::broker::topic::context::BrokerContext;
 use crate::clients::consumer::batch::ConsumerRecord;
+use crate::clients::consumer::keyed::stop::StopHandle;
 use crate::clients::consumer::owned_record::OwnedConsumerRecord;
 use crate::common::error::{Error, Result};
 use crate::common::record::RecordView;
 use crate::common::types::{Offset, PartitionId, TopicName, TopicPartition};
 use crate::platform::blocking::Threads;
 use crate::queue::partition::state::{QueuePartition, Taken};
-use crate::queue::partition::state_machine::Reason;
 use crate::queue::remote::call::{Answer, Call, DeliveryKey, Pending, RemoteJob, Settlement};
 use crate::queue::remote::handle::RemoteQueue;
 use crate::queue::shared::{Job, Shared};
-
-/// The most bytes of an error's text that are sent to another process. A dead letter keeps no more.
-const ERROR_BYTES_SENT: usize = 1024;
+use crate::queue::store::failure::{Reason, shorten};
 
 /// A job from a [`Queue`](crate::Queue): a record that one worker holds until the visibility timeout.
 ///
@@ -90,9 +88,12 @@ impl Delivery {
         Self { origin: Origin::Local { shared: Arc::clone(shared), line }, taken, error: None, is_settled: false }
     }
 
-    pub(super) fn remote(queue: &Arc<RemoteQueue>, RemoteJob { key, partition, record, delivery }: RemoteJob) -> Self {
+    pub(super) fn remote(queue: &Arc<RemoteQueue>, job: RemoteJob) -> Self {
+        let RemoteJob { key, partition, mut record, delivery, cancellation } = job;
+        record.detach();
+        let is_last = queue.settings.max_deliveries.is_some_and(|max| delivery >= max);
         let origin = RemoteOrigin { queue: Arc::clone(queue), key, partition, offset: record.offset() };
-        let taken = Taken { record, delivery, since: Duration::ZERO };
+        let taken = Taken { record, delivery, since: Duration::ZERO, is_last, cancellation };
         Self { origin: Origin::Remote(Box::new(origin)), taken, error: None, is_settled: false }
     }
 
@@ -116,10 +117,10 @@ impl Delivery {
 
     /// Returns the error's text for a broker in another process.
     fn error_to_send(&self) -> Option<String> {
-        self.error.as_ref().map(|error| error[..error.floor_char_boundary(ERROR_BYTES_SENT)].into())
+        self.error.as_ref().map(|error| shorten(error).into())
     }
 
-    /// Returns the job's record, borrowed from the log.
+    /// Returns the job's record.
     pub fn record(&self) -> RecordView<'_> {
         self.taken.record.view()
     }
@@ -155,6 +156,34 @@ impl Delivery {
     #[doc(hidden)]
     pub fn deliveries(&self) -> u32 {
         self.delivery_count()
+    }
+
+    /// Returns whether the job has been [cancelled](crate::JobAction::Cancel), so that the work on it should stop. Settling
+    /// it then fails with [`Error::DeliveryExpired`]. A remote handle learns of it within about a second.
+    pub fn is_cancelled(&self) -> bool {
+        self.taken.cancellation.as_ref().is_some_and(StopHandle::is_stopped)
+    }
+
+    /// Emits the event for a delivery that has failed. `outcome` says how.
+    fn trace_failure(&self, outcome: &'static str) {
+        event!(
+            target: "headwater::queue",
+            WARN,
+            "a job has failed",
+            queue = self.queue_name(),
+            partition = self.topic_partition(),
+            offset = self.offset(),
+            delivery = self.delivery_count(),
+            outcome = outcome,
+            error = shorten(self.error.as_deref().unwrap_or_default()).escape_debug(),
+        );
+    }
+
+    fn queue_name(&self) -> &str {
+        match &self.origin {
+            Origin::Local { shared, .. } => shared.name(),
+            Origin::Remote(remote) => &remote.queue.name,
+        }
     }
 
     /// Marks the job as finished, so that it is not redelivered. Blocks until the ack is as durable as the queue's
@@ -205,15 +234,21 @@ impl Delivery {
     /// retry or the dead letter cannot be written; the job is then redelivered after the backoff, or dead-lettered
     /// later.
     pub fn retry(self) -> Result<()> {
-        self.retry_with(None)
+        self.retry_with(None, Reason::Retried)
     }
 
-    fn retry_with(mut self, delay: Option<Duration>) -> Result<()> {
+    /// Retries the job. `reason` goes into its dead letter if this was the last delivery.
+    pub(crate) fn retry_with(mut self, delay: Option<Duration>, reason: Reason) -> Result<()> {
         match &self.origin {
-            Origin::Local { shared, line } => shared.retry(line, self.taken.id(), delay, self.error.as_deref()),
+            Origin::Local { shared, line } => shared.retry(line, self.taken.id(), delay, reason, self.error.as_deref()),
+            // Release 0.1.2 makes such a job a dead letter at once.
+            Origin::Remote(remote) if reason == Reason::Undecodable && self.taken.is_last => {
+                remote.settle(Settlement::Reject { is_undecodable: true, error: self.error_to_send() })
+            }
             Origin::Remote(remote) => remote.settle(Settlement::Retry { delay, error: self.error_to_send() }),
         }?;
         self.is_settled = true;
+        self.trace_failure(if self.taken.is_last { "dead" } else { "retried" });
         Ok(())
     }
 
@@ -224,7 +259,7 @@ impl Delivery {
     /// # Errors
     /// As [`retry`](Self::retry).
     pub fn retry_after(self, delay: Duration) -> Result<()> {
-        self.retry_with(Some(delay))
+        self.retry_with(Some(delay), Reason::Retried)
     }
 
     /// Returns the job to the queue for redelivery after `delay`, without counting this delivery. Use it for a job that
@@ -249,15 +284,27 @@ impl Delivery {
     #[doc(alias = "snooze", alias = "defer")]
     pub fn release(mut self, delay: Duration) -> Result<()> {
         match &self.origin {
-            Origin::Local { shared, line } => shared.release(line, self.taken.id(), delay),
+            Origin::Local { shared, line } => shared.release(line, self.taken.id(), Some(delay)),
             Origin::Remote(remote) => remote.settle(Settlement::Release(delay)),
         }?;
         self.is_settled = true;
         Ok(())
     }
 
-    /// Sets the text that says why the job has failed. If the job is now rejected, or retried after its last delivery,
-    /// the first 1,024 bytes become the header `headwater.dead.error` of its dead letter.
+    /// Returns a job that has not failed, without counting its delivery and without blocking. It keeps its place, unless
+    /// the handle is remote. If that cannot be stored, the job is dropped.
+    pub(crate) fn give_back(mut self) {
+        self.is_settled = match &self.origin {
+            Origin::Local { shared, line } => shared.release(line, self.taken.id(), None).is_ok(),
+            Origin::Remote(remote) => {
+                remote.start(Settlement::Release(Duration::ZERO));
+                true
+            }
+        };
+    }
+
+    /// Sets the text that says why the job has failed. If the job is now retried, rejected or dropped, the first 1,024
+    /// bytes stay with it as its [last error](crate::JobInfo::error), and in the header `headwater.dead.error` of its dead letter.
     pub fn with_error(mut self, error: impl fmt::Display) -> Self {
         self.error = Some(format!("{error:#}"));
         self
@@ -269,19 +316,15 @@ impl Delivery {
     /// [`Error::InvalidConfig`] if the queue has no dead-letter topic; the job is
     /// redelivered. [`Error::DeliveryExpired`] if the job has timed out. A write error
     /// if the dead letter cannot be written; the job is not redelivered, and later `take` calls retry the write.
-    pub fn reject(self) -> Result<()> {
-        self.reject_for(Reason::Rejected)
-    }
-
-    pub(crate) fn reject_for(mut self, reason: Reason) -> Result<()> {
+    pub fn reject(mut self) -> Result<()> {
         match &self.origin {
-            Origin::Local { shared, line } => shared.reject(line, self.taken.id(), reason, self.error.as_deref()),
+            Origin::Local { shared, line } => shared.reject(line, self.taken.id(), self.error.as_deref()),
             Origin::Remote(remote) => {
-                let is_undecodable = reason == Reason::Undecodable;
-                remote.settle(Settlement::Reject { is_undecodable, error: self.error_to_send() })
+                remote.settle(Settlement::Reject { is_undecodable: false, error: self.error_to_send() })
             }
         }?;
         self.is_settled = true;
+        self.trace_failure("dead");
         Ok(())
     }
 
@@ -314,7 +357,7 @@ impl Delivery {
     /// Calls `retry`, on the blocking pool if it is going to write a dead letter or to wait for another process.
     async fn retry_without_blocking(self, retry: impl FnOnce(Self) -> Result<()> + Send + 'static) -> Result<()> {
         let threads = self.threads();
-        if !matches!(&self.origin, Origin::Local { shared, .. } if !shared.is_last(self.delivery_count())) {
+        if self.taken.is_last || matches!(self.origin, Origin::Remote(_)) {
             return threads.unblock(move || retry(self)).await;
         }
         threads.cooperate(std::future::ready(retry(self))).await
@@ -372,6 +415,9 @@ impl Delivery {
 
 impl Drop for Delivery {
     fn drop(&mut self) {
+        if !self.is_settled && !self.is_cancelled() {
+            self.trace_failure("dropped");
+        }
         match &self.origin {
             Origin::Local { shared, line } => {
                 if !self.is_settled {

@@ -5,18 +5,28 @@ use std::time::Duration;
 
 use crate::clients::typed::producer::TypedRecord;
 use crate::common::record::{Record, RecordView};
-use crate::common::types::Timestamp;
+use crate::common::types::{Timestamp, TopicId};
+use crate::queue::store::job_ids::{Claim, JobId};
 
 /// The common prefix of the headers.
 pub(crate) const PREFIX: &str = "headwater.job.";
 const AT: &str = "headwater.job.at"; // F-53
 const DELAY: &str = "headwater.job.delay"; // F-53
 pub(crate) const PRIORITY: &str = "headwater.job.priority"; // F-53
-const ID: &str = "headwater.job.id"; // F-53
+pub(crate) const ID: &str = "headwater.job.id"; // F-53
 const UNIQUE_FOR: &str = "headwater.job.unique_for"; // F-53
+const UNIQUE_UNTIL: &str = "headwater.job.unique_until"; // F-53
+/// The header of a record that only the named queue runs, whatever its ID. A redrive writes it.
+pub(crate) const QUEUE: &str = "headwater.job.queue"; // F-53
+const FINISHED: &str = "finished"; // F-53
 
 /// How long an ID drops duplicates after its job is due, unless the job says otherwise.
 const UNIQUE_FOR_DEFAULT_MS: i64 = 3_600_000;
+
+/// Returns whether the header `name` gives a job's ID, or how long that is unique.
+pub(crate) fn is_about_id(name: &str) -> bool {
+    [ID, UNIQUE_FOR, UNIQUE_UNTIL].contains(&name)
+}
 
 /// The due time, priority and ID of a job. Attach them with [`Record::job`] or [`TypedRecord::job`], and send the record
 /// as usual.
@@ -31,6 +41,7 @@ const UNIQUE_FOR_DEFAULT_MS: i64 = 3_600_000;
 /// | `headwater.job.priority` | The [priority](Self::priority), from -128 to 127 |
 /// | `headwater.job.id` | The [ID](Self::id): any bytes, but not none |
 /// | `headwater.job.unique_for` | The ID's [window](Self::unique_for), in milliseconds |
+/// | `headwater.job.unique_until` | `finished`; see [`unique_until_finished`](Self::unique_until_finished) |
 ///
 /// A record borrows its options, as it does its key and value. To keep a record in a variable, keep its options in one too.
 ///
@@ -143,6 +154,15 @@ impl JobOptions {
         self.set(UNIQUE_FOR, window.as_millis().to_string())
     }
 
+    /// Makes the job's [`id`](Self::id) drop duplicates until the job is acked, dead or cancelled, however long that
+    /// takes. The ID is free from then on, unless [`unique_for`](Self::unique_for) is set too.
+    ///
+    /// The queue decides when it reads a record, which is at its next take. A record that it reads after the job has
+    /// finished therefore runs, even if it was sent earlier.
+    pub fn unique_until_finished(self) -> Self {
+        self.set(UNIQUE_UNTIL, FINISHED)
+    }
+
     fn set(mut self, name: &'static str, value: impl Into<Vec<u8>>) -> Self {
         self.headers.retain(|(other, _)| *other != name);
         self.headers.push((name, value.into()));
@@ -171,6 +191,10 @@ pub(crate) struct JobHeaders<'a> {
     pub(crate) priority: i8,
     /// The job's ID, and the time until which it drops duplicates.
     pub(crate) id: Option<(&'a [u8], Timestamp)>,
+    /// Whether the ID also drops duplicates until the job has finished.
+    pub(crate) until_finished: bool,
+    /// The only queue that runs the job.
+    pub(crate) queue: Option<&'a [u8]>,
 }
 
 impl<'a> JobHeaders<'a> {
@@ -179,7 +203,8 @@ impl<'a> JobHeaders<'a> {
     /// # Errors
     /// A message that names the header with an invalid value.
     pub(crate) fn parse(record: &RecordView<'a>) -> Result<Self, String> {
-        let (mut at, mut delay, mut priority, mut id, mut unique_for) = (None, None, 0, None, UNIQUE_FOR_DEFAULT_MS);
+        let (mut at, mut delay, mut priority, mut id, mut unique_for) = (None, None, 0, None, None);
+        let (mut until_finished, mut queue) = (false, None);
         for header in record.headers() {
             let value = header.value.unwrap_or_default();
             let invalid = |expected: &str| {
@@ -192,7 +217,10 @@ impl<'a> JobHeaders<'a> {
             match header.name {
                 AT => at = Some(millis()?),
                 DELAY => delay = Some(millis()?),
-                UNIQUE_FOR => unique_for = millis()?,
+                UNIQUE_FOR => unique_for = Some(millis()?),
+                UNIQUE_UNTIL if value.trim_ascii() == FINISHED.as_bytes() => until_finished = true,
+                UNIQUE_UNTIL => return Err(invalid(FINISHED)),
+                QUEUE => queue = Some(value),
                 PRIORITY => {
                     let valid = number().and_then(|number| i8::try_from(number).ok());
                     priority = valid.ok_or_else(|| invalid("a whole number from -128 to 127"))?;
@@ -204,7 +232,15 @@ impl<'a> JobHeaders<'a> {
         }
         let sent = record.timestamp().0;
         let due = at.max(delay.map(|delay| sent.saturating_add(delay)));
-        let until = Timestamp(due.unwrap_or(sent).max(sent).saturating_add(unique_for.max(0)));
-        Ok(Self { due: due.map(Timestamp), priority, id: id.map(|id| (id, until)) })
+        let window = unique_for.or((!until_finished).then_some(UNIQUE_FOR_DEFAULT_MS));
+        let until =
+            Timestamp(window.map_or(sent, |window| due.unwrap_or(sent).max(sent).saturating_add(window.max(0))));
+        Ok(Self { due: due.map(Timestamp), priority, id: id.map(|id| (id, until)), until_finished, queue })
+    }
+
+    /// Returns the ID of `record`, which has these options and is in `topic`.
+    pub(crate) fn claim(&self, topic: TopicId, record: &RecordView<'_>) -> Option<Claim> {
+        let id = self.id.map(|(id, until)| JobId::new(topic, id, record.timestamp(), until))?;
+        Some(Claim { id, offset: Some(record.offset()), until_finished: self.until_finished })
     }
 }

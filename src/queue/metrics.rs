@@ -43,6 +43,12 @@ pub struct QueueMetrics {
     pub archived: u64,
     /// Records that were skipped since the queue was opened, because another job has their [ID](crate::JobOptions::id).
     pub duplicates: u64,
+    /// Deliveries that a worker has retried, rejected or dropped since the queue was opened.
+    pub failed: u64,
+    /// Jobs that were cancelled since the queue was opened.
+    pub cancelled: u64,
+    /// Whether the queue is [paused](crate::Queue::set_paused).
+    pub is_paused: bool,
 }
 
 impl QueueMetrics {

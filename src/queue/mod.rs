@@ -11,12 +11,17 @@
 //! - `remote` is a queue in another process.
 //! - Public types: `job_options`, `delivery`, `builder`, `worker`.
 
-pub(crate) mod job_options;
 pub(crate) mod store;
+pub(crate) mod job_options;
+pub(crate) mod job_info;
+pub(crate) mod access;
 pub(crate) mod partition;
 pub(crate) mod backoff;
 pub(crate) mod metrics;
+mod wishes;
 pub(crate) mod open_queue;
+mod missed;
+pub(crate) mod control;
 pub(crate) mod suspects;
 pub(crate) mod shared;
 pub(crate) mod remote;
@@ -24,6 +29,7 @@ pub(crate) mod delivery;
 mod atomic;
 pub(crate) mod builder;
 mod eraser;
+mod steering;
 pub(crate) mod worker;
 #[cfg(feature = "stream")]
 pub(crate) mod stream;
@@ -43,14 +49,15 @@ use crate::common::sorted::SortedMap;
 pub use backoff::Backoff;
 pub use builder::QueueBuilder;
 pub use delivery::Delivery;
+pub use job_info::{JobAction, JobFilter, JobInfo, JobKey, JobState};
 pub use job_options::JobOptions;
 pub use metrics::QueueMetrics;
 pub use worker::Worker;
+pub use worker::handle::WorkerHandle;
 pub use worker::job::{Job, JobError};
 
 use crate::broker::Broker;
-use crate::broker::auth::caller::{CachedAuthorization, Caller};
-use crate::broker::auth::resource::{Operation, Resource};
+use crate::broker::auth::caller::CachedAuthorization;
 use crate::broker::topic::context::BrokerContext;
 use crate::clients::consumer::keyed::stop::StopHandle;
 use crate::common::error::{Error, Result};
@@ -59,12 +66,16 @@ use crate::log::isolation::TransactionCoordinator;
 use crate::log::until_durable::until_all_durable;
 use crate::platform::cooperative::track;
 use crate::platform::time::Deadline;
+use crate::queue::access::Access;
 use crate::queue::delivery::Origin;
 use crate::queue::partition::state::DeliveryId;
 use crate::queue::remote::call::{Call, Pending, Settlement};
 use crate::queue::remote::handle::RemoteQueue;
 use crate::queue::shared::{Settings, Shared, to_be_synced};
 use crate::ring::{Waiting, arm_all, wait_any};
+
+/// The interval at which a throttled call checks whether its quota has changed.
+const THROTTLE_CHECK: Duration = Duration::from_secs(1);
 
 /// A work queue whose jobs are the records of durable topics.
 ///
@@ -179,8 +190,8 @@ pub struct Queue {
     _local: Option<LocalHandle>,
     /// Cached authorization to take jobs.
     permit: CachedAuthorization,
-    /// The identity whose write permission [`Queue::redrive`] checks.
-    redriving: Caller,
+    /// A detached handle with the identity that has built this one. A queue does not keep its node running.
+    pub(crate) broker: Broker,
     /// In a cluster, the builder with which a worker opens the queue again after this node has lost it.
     reopener: Option<Arc<QueueBuilder>>,
 }
@@ -216,24 +227,22 @@ impl QueueBuilder {
     /// - [`Error::InvalidConfig`] or [`Error::InvalidName`] for an invalid setting or name; [`Error::UnknownTopic`].
     /// - [`Error::GroupInUse`] if a consumer group with the queue's name has members, or workers on another node of the
     ///   cluster have the queue open.
-    /// - [`Error::InconsistentGroup`] if the queue is already open with other settings.
     /// - [`Error::Denied`], [`Error::Closed`], and any error from opening a topic or the queue's changelog.
     pub fn build(self) -> Result<Queue> {
-        let redriving = self.caller().clone();
-        let permit = redriving.permit(self.required_permissions())?;
+        let permit = self.caller().permit(self.needs(Access::Work))?;
+        let broker = self.broker.detached().for_caller(self.caller().clone());
         if let Some(remote) = self.open_remote()? {
             return Ok(Queue {
                 backend: Backend::Remote(Arc::new(remote)),
                 _local: None,
                 permit,
-                redriving,
+                broker,
                 reopener: None,
             });
         }
         let reopener = self.broker.registry().context().role().is_clustered().then(|| {
             let mut builder = self.clone();
-            // A queue does not keep its node running.
-            builder.broker = self.broker.detached().for_caller(redriving.clone());
+            builder.broker = broker.clone();
             Arc::new(builder)
         });
         let shared = self.find_or_open()?;
@@ -241,7 +250,7 @@ impl QueueBuilder {
             _count: Arc::clone(&shared.handles),
             _transaction_coordinator: shared.queue.context.transaction_coordinator(),
         };
-        Ok(Queue { _local: Some(local), backend: Backend::Local(shared), permit, redriving, reopener })
+        Ok(Queue { _local: Some(local), backend: Backend::Local(shared), permit, broker, reopener })
     }
 
     /// Async version of [`build`](Self::build). If the future is cancelled, the queue may be opened and closed again.
@@ -321,9 +330,16 @@ impl Queue {
         let is_stopped = || stops.iter().any(|stop| stop.is_stopped());
         while !is_stopped() {
             self.permit.check()?;
-            let jobs = shared.take_now(max, lock)?;
+            let throttle = self.throttle_time(Access::Work)?;
+            let jobs = if throttle.is_zero() { shared.take_now(max, lock)? } else { Vec::new() };
             if !jobs.is_empty() || max == 0 || deadline.left().is_none() {
-                return Ok(jobs.into_iter().map(|job| Delivery::new(shared, job)).collect());
+                return Ok(self.hand_out(shared, jobs));
+            }
+            if !throttle.is_zero() {
+                let notifiers = Vec::from_iter(stops.iter().map(|stop| stop.notifier()));
+                let until = deadline.earlier(Deadline::after(throttle.min(THROTTLE_CHECK)));
+                wait_any(&notifiers, until, || is_stopped().then_some(()));
+                continue;
             }
             let lines = shared.lines();
             let tick = shared.next_tick(&lines);
@@ -370,10 +386,15 @@ impl Queue {
         };
         loop {
             self.permit.check()?;
+            let throttle = self.throttle_time(Access::Work)?;
+            if !throttle.is_zero() {
+                shared.pause(throttle.min(THROTTLE_CHECK)).await;
+                continue;
+            }
             shared.threads().cooperate(Self::until_durable(shared)).await?;
             let jobs = shared.take_now_async(max, lock).await?;
             if !jobs.is_empty() || max == 0 {
-                return Ok(jobs.into_iter().map(|job| Delivery::new(shared, job)).collect());
+                return Ok(self.hand_out(shared, jobs));
             }
             let lines = shared.lines();
             let mut waiting = Vec::from_iter(shared.notifications(&lines).into_iter().map(Waiting::new));
@@ -389,6 +410,28 @@ impl Queue {
             })
             .await;
         }
+    }
+
+    /// Returns how long this handle has to wait before its quotas admit `access`.
+    ///
+    /// # Errors
+    /// [`Error::NoQuota`] if one of them is zero, or [`Error::Closed`] instead of a wait.
+    fn throttle_time(&self, access: Access) -> Result<Duration> {
+        let meter = |topic| access.meter(self.context(), self.broker.caller(), topic);
+        let mut meters = self.settings().topics.iter().map_while(meter);
+        meters.try_fold(Duration::ZERO, |longest, mut meter| {
+            self.context().check_open()?;
+            Ok(longest.max(meter.throttle_time()?))
+        })
+    }
+
+    /// Charges the quota for `jobs`, and makes them deliveries.
+    fn hand_out(&self, shared: &Arc<Shared>, jobs: Vec<shared::Job>) -> Vec<Delivery> {
+        let deliver = |job: shared::Job| {
+            Access::Work.charge(self.context(), self.broker.caller(), job.line.topic().name(), job.taken.record.size());
+            Delivery::new(shared, job)
+        };
+        jobs.into_iter().map(deliver).collect()
     }
 
     /// Waits asynchronously until the records that the queue will deliver next are on disk, so that taking a job
@@ -457,38 +500,6 @@ impl Queue {
         }
         let limit = format!("every job must come from this queue, {:?}", self.name());
         Err(Error::InvalidConfig { setting: "jobs", value: "a job from another queue".into(), limit })
-    }
-
-    /// Sends up to `max` of this queue's dead letters back to their source topics, oldest first, and returns the count.
-    /// They become new records with the current timestamp and without the dead-letter headers. Of their
-    /// [options](JobOptions), only the priority stays. Other groups see them too, and their delivery count starts again.
-    /// A job with an invalid option keeps all its options, so it does not run and becomes a dead letter again. A job from
-    /// a topic that the queue no longer reads goes to the queue's first topic.
-    ///
-    /// The queue remembers which dead letters it has redriven. They stay in the dead-letter topic until its retention
-    /// deletes them. A crash during the call can send some twice, but loses none.
-    ///
-    /// # Errors
-    /// [`Error::InvalidConfig`] if the queue has no dead-letter topic. Any error from reading or sending the records.
-    pub fn redrive(&self, max: u64) -> Result<u64> {
-        self.permit.check()?;
-        let topics = self.settings().topics.iter();
-        topics
-            .map(|name| Resource::topic(name.as_str()))
-            .try_for_each(|to| self.redriving.check(Operation::Write, &to))?;
-        match &self.backend {
-            Backend::Local(shared) => shared.redrive(max),
-            Backend::Remote(remote) => remote.redrive(max),
-        }
-    }
-
-    /// Async version of [`redrive`](Self::redrive). If the future is cancelled, the redrive continues in the background.
-    ///
-    /// # Errors
-    /// As [`redrive`](Self::redrive).
-    pub async fn redrive_async(&self, max: u64) -> Result<u64> {
-        let queue = self.clone();
-        self.context().fs.threads().unblock(move || queue.redrive(max)).await
     }
 
     /// Returns the queue's current metrics. Takes time proportional to the number of jobs in its windows, and to the

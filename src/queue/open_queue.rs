@@ -9,6 +9,8 @@ use std::time::Duration;
 
 use crate::alert::Alert;
 use crate::broker::Broker;
+use crate::broker::auth::caller::Caller;
+use crate::broker::auth::principal::Principal;
 use crate::broker::group::GroupCoordinator;
 use crate::broker::group::exclusive::ExclusiveGroup;
 use crate::broker::group::offsets::Commit;
@@ -19,11 +21,11 @@ use crate::broker::topic::registry::Registry;
 use crate::common::config::{Start, Visibility};
 use crate::common::error::{Error, Result};
 use crate::common::sorted::{SortedMap, SortedSet};
-use crate::common::types::{Offset, PartitionId, TopicIdPartition};
+use crate::common::types::{Offset, PartitionId, TopicIdPartition, TopicName};
 use crate::platform::counter::Counter;
 use crate::platform::sync::plain::Mutex;
 use crate::platform::sync::{AtomicBool, AtomicUsize, Ordering};
-use crate::platform::time::Clock;
+use crate::platform::time::{Clock, ClockObserver};
 use crate::queue::metrics::QueueMetrics;
 use crate::queue::partition::commit::{BY_QUEUE, CommitPolicy};
 use crate::queue::partition::dead_letter::DeadLetters;
@@ -32,10 +34,8 @@ use crate::queue::partition::state::{Blocking, QueuePartition, QueuePartitionSpe
 use crate::queue::store::state_record::{Key, PersistedState};
 use crate::queue::store::state_store::{Table, WorkerSettings};
 use crate::queue::store::stored_state::RowId;
+use crate::queue::wishes::{Wish, Wishes};
 use crate::ring::Notify;
-
-/// Delay before a failed write to the dead-letter topic is retried.
-const DEAD_LETTER_RETRY: Duration = Duration::from_secs(1);
 
 /// The open partitions of a queue. No other lock is taken while this one is held.
 type Partitions = Mutex<SortedMap<TopicIdPartition, Arc<QueuePartition>>>;
@@ -55,10 +55,13 @@ pub(crate) struct OpenQueue {
     /// `max_in_flight`.
     pub(crate) changed: Arc<Notify>,
     pub(crate) counters: Arc<Counters>,
+    pub(super) wishes: Wishes,
     /// The typed workers that have been started. No other lock is taken while this one is held.
     workers: Arc<Mutex<Vec<Weak<WorkerStatus>>>>,
     /// Whether the last attempt to write to the job store has failed.
     is_store_failing: AtomicBool,
+    /// Whether an alert has said that the queue may not create or enlarge its dead-letter topic.
+    is_denial_reported: AtomicBool,
 }
 
 /// A typed worker that is running.
@@ -79,6 +82,12 @@ impl WorkerStatus {
         Self { name: name.into(), concurrency, running: AtomicUsize::new(running) }
     }
 
+    /// Returns whether no handler is running. All that the handlers have done is visible then.
+    pub(super) fn is_idle(&self) -> bool {
+        // Acquire: pairs with the Release in `Running::drop`.
+        self.running.load(Ordering::Acquire) == 0
+    }
+
     /// Returns the number of jobs whose handlers are running.
     pub(crate) fn running(&self) -> usize {
         // Relaxed: a statistic.
@@ -90,13 +99,24 @@ pub(crate) struct Counters {
     pub(crate) delivered: Counter,
     pub(crate) acked: Counter,
     pub(crate) archived: Counter,
+    pub(crate) failed: Counter,
+    pub(crate) cancelled: Counter,
     dead_lettered: Counter,
     dead_letters_refused: Counter,
+}
+
+/// A manual clock wakes the workers when it moves, because a job may be due then.
+impl ClockObserver for Notify {
+    fn on_advance(&self) {
+        self.notify_all();
+    }
 }
 
 impl OpenQueue {
     /// Creates a queue without partitions.
     pub(crate) fn new(broker: &Broker, membership: ExclusiveGroup, table: Arc<Table>) -> Self {
+        let changed = Arc::new(Notify::new());
+        broker.registry().context().clock.watch(Arc::<Notify>::downgrade(&changed));
         Self {
             membership,
             partitions: Arc::default(),
@@ -105,13 +125,17 @@ impl OpenQueue {
             registry: Arc::clone(broker.registry()),
             context: Arc::clone(broker.registry().context()),
             table,
-            changed: Arc::new(Notify::new()),
+            changed,
+            wishes: Wishes::default(),
             workers: Arc::default(),
             is_store_failing: AtomicBool::new(false),
+            is_denial_reported: AtomicBool::new(false),
             counters: Arc::new(Counters {
                 delivered: Counter::new(),
                 acked: Counter::new(),
                 archived: Counter::new(),
+                failed: Counter::new(),
+                cancelled: Counter::new(),
                 dead_lettered: Counter::new(),
                 dead_letters_refused: Counter::new(),
             }),
@@ -146,7 +170,7 @@ impl OpenQueue {
 
     /// Opens all partitions of `topics` that are not open yet, applies `rules` to all, and returns them in order.
     ///
-    /// The rules of workers are stored, and prevail over those of a share group.
+    /// The rules of workers are [combined](Wishes::combine) and stored, and prevail over those of a share group.
     ///
     /// `start` applies to a topic that the queue has never read. A partition that was added to a topic later starts at
     /// its first record, because the queue would otherwise miss jobs.
@@ -169,16 +193,20 @@ impl OpenQueue {
         let read_before: SortedSet<_> =
             own_commits.map(|((topic, _), _)| *topic).chain(open.iter().map(|line| line.topic().id())).collect();
         let resume_points = LazyCell::new(|| self.groups.resume_points(name, REPAIR_WAIT));
-        let (mut taken_over, mut lines) = (Vec::new(), Vec::new());
+        let (mut taken_over, mut lines, mut new_topics) = (Vec::new(), Vec::new(), Vec::new());
         for topic in topics {
             // A new partition keeps the settings that workers have given to its topic.
             let rules = match (rules, self.partition((topic.id(), 0)).map(|first| first.rules())) {
                 (Rules::Share { .. }, Some(inherited @ Rules::Workers { .. })) => inherited,
-                (Rules::Share { .. }, None) => self.stored_rules(topic)?.unwrap_or_else(|| rules.clone()),
-                _ => rules.clone(),
+                (Rules::Share { .. }, None) => self.stored_rules(topic).unwrap_or_else(|| rules.clone()),
+                _ => self.effective_rules(topic, rules),
             };
             // Workers start at the first record, even if the group has no commit that says so.
             let start = if matches!(rules, Rules::Workers { .. }) { Start::Earliest } else { start };
+            let first_row = table.row(&Key { queue: name.into(), topic: topic.id(), partition: 0 });
+            let is_first_use =
+                !read_before.contains(&topic.id()) && table.saved(first_row) == PersistedState::default();
+            new_topics.extend((is_first_use && start == Start::Earliest).then_some(topic));
             for partition in 0..topic.partition_count() {
                 let place = (topic.id(), partition);
                 if let Some(line) = self.partition(place) {
@@ -224,7 +252,13 @@ impl OpenQueue {
                 lines.push((place, Arc::new(QueuePartition::open(spec)?)));
             }
         }
-        self.store_rules(topics, rules)?;
+        let mut is_changed = false;
+        for topic in topics {
+            is_changed |= self.store_rules(topic, &self.effective_rules(topic, rules))?;
+        }
+        if is_changed {
+            table.changelog().sync_to(table.changelog().end())?;
+        }
         if !taken_over.is_empty() {
             // Persist the reset before marking the commits as the queue's own. In the other order, a crash would
             // restore the old state.
@@ -241,12 +275,47 @@ impl OpenQueue {
             }
         }
         for (_, line) in &lines {
-            line.set_rules(rules);
+            line.set_rules(&self.effective_rules(line.topic(), rules));
             line.committer().commit(&self.membership, CommitPolicy::Now);
         }
         self.partitions.lock().extend(lines.iter().cloned());
         self.changed.notify_all();
+        new_topics.into_iter().for_each(|topic| self.report_missed_jobs(topic));
         Ok(lines.into_iter().map(|(_, line)| line).collect())
+    }
+
+    /// Returns the rules for `topic` if a share group or workers open it with `rules`.
+    fn effective_rules(&self, topic: &Topic, rules: &Rules) -> Rules {
+        let combined = matches!(rules, Rules::Workers { .. }).then(|| self.wishes.combine(topic.name()));
+        combined.flatten().unwrap_or_else(|| rules.clone())
+    }
+
+    /// Withdraws the settings of handles that have closed, and applies those of the others.
+    pub(super) fn withdraw(&self, wish: &Arc<Wish>) {
+        if !self.wishes.remove(wish) || self.context.check_open().is_err() {
+            return;
+        }
+        let _one_at_a_time = self.opening.lock();
+        for line in self.partitions() {
+            let Some(rules) = self.wishes.combine(line.topic().name()) else { continue };
+            line.set_rules(&rules);
+            // The next handle that opens the topic stores them if this fails.
+            let _ = self.store_rules(line.topic(), &rules);
+        }
+        self.changed.notify_all();
+    }
+
+    /// Stops or resumes the delivery of jobs, and blocks until that is durable.
+    ///
+    /// # Errors
+    /// As [`check_steering`](Self::check_steering), or any error from writing the queue's state topic.
+    pub(crate) fn set_paused(&self, is_paused: bool) -> Result<()> {
+        self.check_steering()?;
+        let _no_new_partition = self.opening.lock();
+        let end = self.table.set_paused(self.membership.group(), is_paused)?;
+        self.partitions().iter().for_each(|line| line.jobs.lock().is_paused = is_paused);
+        self.changed.notify_all();
+        self.table.changelog().sync_to(end)
     }
 
     /// Discards the state of a partition whose group was reset to `offset`.
@@ -272,31 +341,33 @@ impl OpenQueue {
         Ok(())
     }
 
-    /// Stores `rules` for `topics` if they are those of workers, and waits until a change is durable.
-    fn store_rules(&self, topics: &[Topic], rules: &Rules) -> Result<()> {
-        let Rules::Workers { max_in_flight, dead_letters } = rules else { return Ok(()) };
+    /// Stores `rules` for `topic` without an fsync, if they are those of workers. Returns whether they have changed.
+    fn store_rules(&self, topic: &Topic, rules: &Rules) -> Result<bool> {
+        let Rules::Workers { max_in_flight, dead_letters } = rules else { return Ok(false) };
         let dead_letter = dead_letters.as_ref().map(|(max, topic)| (*max, topic.name().clone()));
         let settings = WorkerSettings { max_in_flight: *max_in_flight, dead_letter };
-        let mut is_changed = false;
-        for topic in topics {
-            is_changed |= self.table.store_worker_settings(self.membership.group(), topic.id(), &settings)?;
-        }
-        let changelog = self.table.changelog();
-        if is_changed { changelog.sync_to(changelog.end()) } else { Ok(()) }
+        self.table.store_worker_settings(self.membership.group(), topic.id(), &settings)
     }
 
-    /// Returns the rules with which workers last opened `topic`, after opening their dead-letter topic.
-    fn stored_rules(&self, topic: &Topic) -> Result<Option<Rules>> {
-        let queue = self.membership.group();
-        let Some(settings) = self.table.worker_settings(queue, topic.id()) else { return Ok(None) };
-        let dead_letters = match settings.dead_letter {
-            Some((max, name)) => {
-                let (sources, table) = (vec![topic.clone()], Arc::clone(&self.table));
-                Some((max, Arc::new(DeadLetters::open(&self.registry, name, queue, sources, table)?)))
-            }
-            None => None,
-        };
-        Ok(Some(Rules::Workers { max_in_flight: settings.max_in_flight, dead_letters }))
+    /// Returns the rules with which workers last opened `topic`.
+    fn stored_rules(&self, topic: &Topic) -> Option<Rules> {
+        let settings = self.table.worker_settings(self.membership.group(), topic.id())?;
+        // The workers' identity is not stored, so their dead-letter topic is created or changed only if anyone may do that.
+        let anyone = Caller::from_anywhere(Principal::anonymous(), Arc::clone(&self.context.guard));
+        let open = |(max, name)| (max, self.dead_letters(name, std::slice::from_ref(topic), anyone));
+        Some(Rules::Workers { max_in_flight: settings.max_in_flight, dead_letters: settings.dead_letter.map(open) })
+    }
+
+    /// Returns access to the dead-letter topic `name` for the jobs of `sources`, with the permissions of `caller`.
+    pub(crate) fn dead_letters(&self, name: TopicName, sources: &[Topic], caller: Caller) -> Arc<DeadLetters> {
+        Arc::new(DeadLetters::new(
+            &self.registry,
+            name,
+            self.membership.group(),
+            sources,
+            Arc::clone(&self.table),
+            caller,
+        ))
     }
 
     /// Writes a failed job of the partition `line` to the dead-letter topic, and marks the job as finished once the
@@ -304,10 +375,18 @@ impl OpenQueue {
     /// which to fsync the queue's state topic, or `None` if no such job is due.
     pub(crate) fn write_dead_letter(&self, line: &QueuePartition, wanted: Option<Offset>) -> Result<Option<Offset>> {
         let Some((topic, letter)) = line.outcomes().begin_dead_letter(wanted) else { return Ok(None) };
-        let ended = line.outcomes().end_dead_letter(letter.record.offset(), topic.send(&letter), DEAD_LETTER_RETRY);
+        let ended = line.outcomes().end_dead_letter(letter.record.offset(), topic.send(&letter));
         match &ended {
             Ok(_) => self.counters.dead_lettered.add(1),
             Err(_) => self.counters.dead_letters_refused.add(1),
+        }
+        let denial = ended.as_ref().err().filter(|error| matches!(error, Error::Denied { .. }));
+        // Relaxed: the flag only limits the alerts.
+        if let Some(denial) = denial.filter(|_| !self.is_denial_reported.swap(true, Ordering::Relaxed)) {
+            let topic = topic.name();
+            self.report_problem(format!(
+                "failed jobs wait until {topic} exists and is large enough for them: {denial}"
+            ));
         }
         line.committer().commit(&self.membership, CommitPolicy::AfterEnoughProgress);
         self.changed.notify_all();
@@ -484,6 +563,8 @@ impl Gauge {
             dead_lettered: self.counters.dead_lettered.value(),
             dead_letters_refused: self.counters.dead_letters_refused.value(),
             archived: self.counters.archived.value(),
+            failed: self.counters.failed.value(),
+            cancelled: self.counters.cancelled.value(),
             ..QueueMetrics::default()
         };
         let mut oldest = None;
@@ -503,6 +584,7 @@ impl Gauge {
             metrics.dead_waiting += count.failed;
             metrics.done_beyond_prefix += count.done_beyond;
             metrics.expired += count.expired;
+            metrics.is_paused |= line.jobs.lock().is_paused;
             metrics.skipped += line.skipped();
             metrics.partitions_full += usize::from(line.is_full());
             // Ignore read errors here; `take` reports them.

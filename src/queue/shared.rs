@@ -1,11 +1,14 @@
-//! The state behind all in-process handles of one queue. Its work runs on the threads of the workers that call it.
+//! The state behind the handles of one queue that have the same settings and identity. Its work runs on the threads of the workers that call it.
 
+use std::future::poll_fn;
 use std::sync::{Arc, OnceLock, Weak};
+use std::task::Poll;
 use std::time::Duration;
 
+use crate::broker::auth::caller::Caller;
 use crate::broker::topic::handle::Topic;
 use crate::broker::topic::registry::TopicObserver;
-use crate::common::config::{Acks, Start};
+use crate::common::config::{Acks, OpenMode, Start, TopicConfig};
 use crate::common::error::{Error, Result};
 use crate::common::types::TopicId;
 use crate::common::types::{Offset, TopicName};
@@ -18,16 +21,19 @@ use crate::platform::sync::{AtomicUsize, Ordering};
 use crate::platform::time::Clock;
 use crate::platform::timer::{Timed, Timer};
 use crate::queue::backoff::Backoff;
+use crate::queue::control::Control;
 use crate::queue::metrics::QueueMetrics;
 use crate::queue::open_queue::OpenQueue;
 use crate::queue::partition::commit::CommitPolicy;
 use crate::queue::partition::intake::READ_WITHOUT_BLOCKING;
 use crate::queue::partition::settle::Acked;
 use crate::queue::partition::state::{Blocking, DeliveryId, QueuePartition, Rules, Taken};
-use crate::queue::partition::state_machine::{Reason, RetryOutcome};
+use crate::queue::partition::state_machine::RetryOutcome;
 use crate::queue::partition::take::{Budget, by_priority};
+use crate::queue::store::failure::Reason;
 use crate::queue::suspects::{Isolation, Turn};
-use crate::ring::Notify;
+use crate::queue::wishes::Wish;
+use crate::ring::{Notify, Waiting};
 
 /// Extra time that the queue's background timer waits before it moves a failed job to the dead-letter topic. It gives a
 /// worker that calls `take` the chance to move the job first.
@@ -35,7 +41,7 @@ const TIMER_DELAY: Duration = Duration::from_millis(250);
 /// Maximum number of dead letters that one call of `write_due_dead_letters` writes per partition.
 const DEAD_LETTERS_PER_PASS: usize = 16;
 
-/// The settings of a queue. All handles of one queue must use equal settings.
+/// The settings of a queue's handle.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(crate) struct Settings {
     pub(crate) topics: Vec<TopicName>,
@@ -48,12 +54,13 @@ pub(crate) struct Settings {
     pub(crate) max_in_flight: usize,
 }
 
-/// The state of one open queue, shared by all its handles and deliveries.
+/// The state that the equal handles of an open queue share with their deliveries.
 pub(crate) struct Shared {
     pub(crate) settings: Settings,
     pub(crate) queue: Arc<OpenQueue>,
-    topics: Vec<Topic>,
-    rules: Rules,
+    /// The identity that has opened the first of the handles.
+    pub(crate) caller: Caller,
+    wish: Arc<Wish>,
     /// The partitions that the workers read. Share consumers may have opened more. No other lock is taken while this
     /// one is held.
     lines: Mutex<Lines>,
@@ -73,7 +80,8 @@ pub(crate) struct Shared {
     is_prepared: Arc<OnceLock<()>>,
 }
 
-/// The open partitions of a queue's workers. The list is replaced when a topic gains partitions.
+/// The open partitions of a queue's workers. The list is replaced when a topic gains partitions, or is created
+/// again.
 pub(crate) type Lines = Arc<[Arc<QueuePartition>]>;
 
 /// A delivered job, with its partition.
@@ -113,14 +121,15 @@ impl Timed for Background {
 /// [`Background`], it holds its lock while it works, and loses the partitions when the last handle is dropped.
 struct Cleanup {
     this: Weak<Self>,
-    topics: Vec<TopicId>,
+    /// No other lock is taken while this one is held.
+    topics: Mutex<Vec<TopicId>>,
     timer: Arc<Timer>,
     lines: Mutex<Lines>,
 }
 
 impl TopicObserver for Cleanup {
     fn on_topic_ended(&self, id: TopicId) {
-        if let Some(this) = self.this.upgrade().filter(|_| self.topics.contains(&id)) {
+        if let Some(this) = self.this.upgrade().filter(|_| self.topics.lock().contains(&id)) {
             self.timer.at(Duration::ZERO, &this);
         }
     }
@@ -139,6 +148,7 @@ impl Drop for Shared {
         *self.cleanup.lines.lock() = Lines::default();
         self.timer.stop();
         self.background.0.lock().take();
+        self.queue.withdraw(&self.wish);
     }
 }
 
@@ -150,17 +160,19 @@ impl Shared {
     pub(crate) fn open(
         settings: Settings,
         queue: Arc<OpenQueue>,
-        topics: Vec<Topic>,
+        topics: &[Topic],
         rules: Rules,
         isolation: Arc<Isolation>,
+        caller: Caller,
     ) -> Result<Self> {
-        let lines = queue.open_topics(&topics, &rules, Start::Earliest)?;
-        isolation.watch(&lines);
+        let wish = Arc::new(Wish { topics: settings.topics.clone(), rules });
+        queue.wishes.add(&wish);
+        let lines = queue.open_topics(topics, &wish.rules, Start::Earliest).inspect_err(|_| queue.withdraw(&wish))?;
         let timer = Arc::new(queue.context.timers.create("headwater-queue", &queue.context.clock));
         let lines = Lines::from(lines);
         let cleanup = Arc::new_cyclic(|this| Cleanup {
             this: Weak::clone(this),
-            topics: topics.iter().map(Topic::id).collect(),
+            topics: Mutex::new(topics.iter().map(Topic::id).collect()),
             timer: Arc::clone(&timer),
             lines: Mutex::new(Arc::clone(&lines)),
         });
@@ -177,8 +189,8 @@ impl Shared {
             is_prepared: Arc::default(),
             settings,
             queue,
-            topics,
-            rules,
+            caller,
+            wish,
         })
     }
 
@@ -203,35 +215,49 @@ impl Shared {
         Arc::clone(&self.lines.lock())
     }
 
-    /// Returns whether a topic has partitions that are not in `lines`.
-    fn has_grown(&self, lines: &Lines) -> bool {
-        let count = |topic: &Topic| topic.partition_count() as usize;
-        self.topics.iter().map(count).sum::<usize>() > lines.len() && self.added_topics(lines).next().is_some()
+    /// Returns whether a topic has partitions that are not in `lines`, or has been deleted and created again.
+    fn has_changed_topics(&self, lines: &Lines) -> bool {
+        self.changed_topics(lines).next().is_some()
     }
 
-    /// Returns the topics that still exist, and have partitions that are not in `lines`.
-    fn added_topics(&self, lines: &Lines) -> impl Iterator<Item = &Topic> {
-        let open = |topic: &Topic| lines.iter().filter(|line| line.topic().id() == topic.id()).count();
-        self.topics
-            .iter()
-            .filter(move |topic| topic.partition_count() as usize > open(topic) && topic.check_open().is_ok())
+    fn changed_topics<'a>(&'a self, lines: &'a Lines) -> impl Iterator<Item = &'a Topic> {
+        // The partitions of a topic are next to each other.
+        let by_topic = lines.chunk_by(|one, next| one.topic().id() == next.topic().id());
+        by_topic.map(|lines| (lines[0].topic(), lines.len())).filter_map(|(topic, open)| match topic.check_open() {
+            Ok(()) => (topic.partition_count() as usize > open).then_some(topic),
+            Err(Error::TopicDeleted { .. }) => {
+                self.queue.context.meta.find(topic.name()).filter(|entry| entry.id != topic.id()).map(|_| topic)
+            }
+            Err(_) => None,
+        })
     }
 
-    /// Opens the partitions that were added to the queue's topics, if there are any. Blocks.
+    /// Opens the partitions that were added to the queue's topics, and the successors of deleted topics. Blocks.
     ///
     /// # Errors
     /// As [`OpenQueue::open_topics`].
-    pub(crate) fn open_added_partitions(&self) -> Result<()> {
-        let lines = self.lines();
-        if self.has_grown(&lines) {
-            let grown = Vec::from_iter(self.added_topics(&lines).cloned());
-            let opened = self.queue.open_topics(&grown, &self.rules, Start::Earliest)?;
-            self.isolation.watch(&opened);
+    pub(crate) fn follow_topics(&self) -> Result<()> {
+        for old in self.changed_topics(&self.lines()) {
+            let topic = self.queue.registry.topic(old.name(), OpenMode::Open, &TopicConfig::default())?;
+            let opened = self.queue.open_topics(std::slice::from_ref(&topic), &self.wish.rules, Start::Earliest)?;
             let (mut to_clean_up, mut lines) = (self.cleanup.lines.lock(), self.lines.lock());
-            let added = opened.into_iter().filter(|line| !lines.iter().any(|old| Arc::ptr_eq(old, line)));
-            *lines = lines.iter().cloned().chain(added).collect();
+            let is_old = |line: &Arc<QueuePartition>| line.topic().id() == old.id();
+            let (at, count) = (lines.iter().position(is_old), lines.iter().filter(|line| is_old(line)).count());
+            // Another thread may have been quicker.
+            let Some(at) = at.filter(|_| topic.id() != old.id() || count < opened.len()) else { continue };
+            let mut all = lines.to_vec();
+            let replaced = Vec::from_iter(all.splice(at..at + count, opened));
+            *lines = all.into();
             to_clean_up.clone_from(&lines);
             drop((to_clean_up, lines));
+            if topic.id() != old.id() {
+                self.cleanup.topics.lock().iter_mut().filter(|id| **id == old.id()).for_each(|id| *id = topic.id());
+                let lost: u64 = replaced.iter().map(|line| line.census().stored_unfinished()).sum();
+                let name = topic.name();
+                self.queue.report_problem(format!(
+                    "{name} was deleted with {lost} unfinished jobs; reading the new topic of that name"
+                ));
+            }
             self.queue.changed.notify_all();
         }
         Ok(())
@@ -240,7 +266,7 @@ impl Shared {
     /// Does the steps before a take that may wait for the disk. Returns the first error, which the take reports if it
     /// finds no job.
     fn prepare(&self) -> Option<Error> {
-        let opened = self.open_added_partitions();
+        let opened = self.follow_topics();
         let lines = self.lines();
         lines.iter().for_each(|line| line.intake().scan(Blocking::Allowed));
         let written = write_due_dead_letters(&self.queue, &lines);
@@ -286,8 +312,11 @@ impl Shared {
         self.queue.context.check_open()?;
         until_marked_open(self.queue.table.changelog().log(), &self.is_prepared).await;
         let lines = self.lines();
-        let has_dead_letter = |line: &QueuePartition| line.lock_and_tick().0.state.failed().next().is_some();
-        let may_block = self.has_grown(&lines)
+        let has_dead_letter = |line: &QueuePartition| {
+            let (jobs, now) = line.lock_and_tick();
+            jobs.state.failed().next().is_some() || jobs.parking.due_failed(now).is_some()
+        };
+        let may_block = self.has_changed_topics(&lines)
             || lines.iter().any(|line| has_dead_letter(line) || line.intake().unscanned() > READ_WITHOUT_BLOCKING)
             || self.queue.needs_maintenance(&lines, self.lacks_timer());
         let mut problem = None;
@@ -296,6 +325,10 @@ impl Shared {
             problem = self.threads().if_task_has_waker().await.unblock(move || this.prepare()).await;
         }
         lines.iter().for_each(|line| line.intake().scan(Blocking::Forbidden));
+        if let Some(end) = lines.iter().filter_map(|line| line.committer().unsynced_ids_end()).max() {
+            self.queue.table.changelog().until_synced(end).await?;
+            lines.iter().for_each(|line| line.committer().note_synced(end));
+        }
         self.deliver(&self.isolation, max, lock, problem, Blocking::Forbidden)
     }
 
@@ -313,7 +346,7 @@ impl Shared {
         for is_first in [true, false].into_iter().filter(|_| max > 0) {
             match isolation.take(&lines, self.clock(), self.settings.visibility_timeout, lock)? {
                 Turn::Others if is_first => jobs = self.take_in_order(&lines, max, lock, &mut problem, blocking),
-                Turn::Others | Turn::Wait(_) => break,
+                Turn::Others | Turn::Wait => break,
                 Turn::Suspect((line, taken)) => {
                     jobs.push(Job { line, taken });
                     // Other processes may be holding back their jobs for this suspect.
@@ -334,7 +367,7 @@ impl Shared {
                 .iter()
                 .for_each(|line| line.committer().commit(&self.queue.membership, CommitPolicy::AfterEnoughProgress));
         }
-        if problem.is_some() || jobs.iter().any(|job| self.is_last(job.taken.delivery)) {
+        if problem.is_some() || jobs.iter().any(|job| job.taken.is_last) {
             self.set_timer();
         }
         let compaction = (self.queue.table.needs_compaction() && self.queue.table.is_large()).then_some(Duration::ZERO);
@@ -379,11 +412,6 @@ impl Shared {
         jobs
     }
 
-    /// Returns whether a job is dead-lettered if its delivery with this number fails.
-    pub(crate) fn is_last(&self, delivery: u32) -> bool {
-        self.settings.max_deliveries.is_some_and(|max| delivery >= max)
-    }
-
     /// Sets the background timer, so that its work is done even if no worker calls `take`.
     fn set_timer(&self) {
         next_timer(&self.queue, &self.lines()).into_iter().for_each(|at| self.set_timer_at(at));
@@ -404,12 +432,12 @@ impl Shared {
 
     /// Returns [`has_work`](Self::has_work) for the process that has the turn `isolation`.
     pub(crate) fn has_work_for(&self, isolation: &Isolation, lines: &Lines) -> bool {
-        if self.queue.context.check_open().is_err() || self.has_grown(lines) {
+        if self.queue.context.check_open().is_err() || self.has_changed_topics(lines) {
             return true;
         }
         match isolation.turn(lines, self.clock(), self.settings.visibility_timeout) {
             Turn::Others => lines.iter().any(|line| line.dispatch().has_work()),
-            Turn::Wait(_) => false,
+            Turn::Wait => false,
             Turn::Suspect(_) => true,
         }
     }
@@ -421,10 +449,7 @@ impl Shared {
 
     /// Returns [`next_tick`](Self::next_tick) for the process that has the turn `isolation`.
     pub(crate) fn next_tick_for(&self, isolation: &Isolation, lines: &Lines) -> Option<Duration> {
-        let isolated = match isolation.turn(lines, self.clock(), self.settings.visibility_timeout) {
-            Turn::Wait(until) => Some(until),
-            Turn::Others | Turn::Suspect(_) => None,
-        };
+        let isolated = isolation.next_change(self.clock().uptime());
         lines
             .iter()
             .filter_map(|line| line.dispatch().next_tick())
@@ -451,9 +476,18 @@ impl Shared {
         self.next_tick(lines).into_iter().for_each(|next| _ = self.queue.context.wake_timer.at(next, &self.waker));
     }
 
-    /// Schedules a timer that wakes the waiting tasks after `delay`.
-    pub(crate) fn wake_after(&self, delay: Duration) {
-        self.queue.context.wake_timer.after(delay, &self.waker);
+    /// Waits asynchronously until the queue changes, or for `time`.
+    pub(crate) async fn pause(&self, time: Duration) {
+        let (mut changed, mut is_first) = (Waiting::new(&*self.queue.changed), true);
+        poll_fn(|cx| {
+            if !std::mem::take(&mut is_first) {
+                return Poll::Ready(());
+            }
+            changed.arm(cx.waker());
+            self.queue.context.wake_timer.after(time, &self.waker);
+            Poll::Pending
+        })
+        .await;
     }
 
     /// Writes one job's ack to the queue's changelog (its internal state topic) without an fsync. Returns the offset up
@@ -520,23 +554,30 @@ impl Shared {
         line: &QueuePartition,
         answered: DeliveryId,
         delay: Option<Duration>,
+        reason: Reason,
         error: Option<&str>,
     ) -> Result<()> {
         let delay = delay.unwrap_or_else(|| self.backoff(answered.delivery));
-        let fate = line.outcomes().schedule_retry(answered, delay, Reason::Retried, error)?;
+        let fate = line.outcomes().schedule_retry(answered, delay, reason, error)?;
+        self.queue.counters.failed.add(u64::from(fate.is_some()));
         self.announce_return(line);
         match fate {
             None => Err(line.expired(answered.offset)),
             Some(RetryOutcome::Again) => Ok(()),
-            Some(RetryOutcome::Exhausted) => self.queue.write_dead_letter(line, Some(answered.offset)).map(drop),
+            Some(RetryOutcome::Exhausted) => self.write_dead_letter(line, answered).map(drop),
         }
     }
 
-    /// Returns a job to the queue without counting its delivery.
+    /// Writes the dead letter of a job that has just failed. If that fails, the background timer tries again.
+    fn write_dead_letter(&self, line: &QueuePartition, answered: DeliveryId) -> Result<Option<Offset>> {
+        self.queue.write_dead_letter(line, Some(answered.offset)).inspect_err(|_| self.set_timer())
+    }
+
+    /// Returns a job to the queue without counting its delivery. Without a `delay`, it keeps its place.
     ///
     /// # Errors
     /// [`Error::DeliveryExpired`], or any error from appending to the changelog.
-    pub(crate) fn release(&self, line: &QueuePartition, answered: DeliveryId, delay: Duration) -> Result<()> {
+    pub(crate) fn release(&self, line: &QueuePartition, answered: DeliveryId, delay: Option<Duration>) -> Result<()> {
         let is_held = line.outcomes().release(answered, delay)?;
         self.announce_return(line);
         if is_held { Ok(()) } else { Err(line.expired(answered.offset)) }
@@ -554,7 +595,8 @@ impl Shared {
         // Apply the backoff, so that a job that makes workers panic does not keep them busy.
         let rested = line.outcomes().schedule_retry(answered, self.backoff(answered.delivery), Reason::Dropped, error);
         debug_assert!(rested.is_ok(), "a dropped job stays in memory if it cannot be parked: {rested:?}");
-        if self.is_last(answered.delivery) {
+        self.queue.counters.failed.add(u64::from(matches!(rested, Ok(Some(_)))));
+        if answered.is_last {
             self.set_timer();
         }
         self.announce_return(line);
@@ -563,7 +605,7 @@ impl Shared {
     /// Ends a delivery whose worker, in another process, has died.
     pub(crate) fn interrupt(&self, line: &QueuePartition, answered: DeliveryId) {
         line.outcomes().interrupt(answered);
-        if self.is_last(answered.delivery) {
+        if answered.is_last {
             self.set_timer();
         }
         self.announce_return(line);
@@ -579,30 +621,25 @@ impl Shared {
     /// # Errors
     /// [`Error::InvalidConfig`] without a dead-letter topic, [`Error::DeliveryExpired`], or any error from appending to
     /// the changelog or the dead-letter topic.
-    pub(crate) fn reject(
-        &self,
-        line: &QueuePartition,
-        answered: DeliveryId,
-        reason: Reason,
-        error: Option<&str>,
-    ) -> Result<()> {
-        if self.rules.dead_letters().is_none() {
+    pub(crate) fn reject(&self, line: &QueuePartition, answered: DeliveryId, error: Option<&str>) -> Result<()> {
+        if self.wish.rules.dead_letters().is_none() {
             let limit =
                 "`reject` needs a dead-letter topic, so the job will be redelivered; set one on the queue".into();
             return Err(Error::InvalidConfig { setting: "dead_letter", value: "nothing".into(), limit });
         }
-        if !line.outcomes().reject(answered, reason, error) {
+        if !line.outcomes().reject(answered, Reason::Rejected, error) {
             return Err(line.expired(answered.offset));
         }
+        self.queue.counters.failed.add(1);
         // `None` means that another worker is already writing this dead letter.
-        self.queue.write_dead_letter(line, Some(answered.offset))?.map_or(Ok(()), |end| self.wait_for(end))
+        self.write_dead_letter(line, answered)?.map_or(Ok(()), |end| self.wait_for(end))
     }
 
     pub(crate) fn extend(&self, line: &QueuePartition, answered: DeliveryId, by: Duration) -> Result<()> {
         if !line.outcomes().extend(answered, by) {
             return Err(line.expired(answered.offset));
         }
-        if self.is_last(answered.delivery) {
+        if answered.is_last {
             self.set_timer();
         }
         // Waiters may be sleeping until a later deadline.
@@ -612,20 +649,36 @@ impl Shared {
 
     pub(crate) fn metrics(&self) -> QueueMetrics {
         // `take` reports a partition that cannot be opened.
-        let _ = self.open_added_partitions();
+        let _ = self.follow_topics();
         self.queue.gauge().read().expect("this handle keeps the queue open")
     }
 
-    /// Sends up to `max` dead letters back to their source topics.
-    pub(crate) fn redrive(&self, max: u64) -> Result<u64> {
-        self.queue.context.check_open()?;
-        let Some(dead) = self.rules.dead_letters() else {
+    /// Brings back up to `max` dead jobs.
+    pub(crate) fn redrive(&self, max: u64, caller: &Caller) -> Result<u64> {
+        let Some(own) = self.wish.rules.dead_letters() else {
             let limit = "`redrive` needs a dead-letter topic; set one on the queue".into();
             return Err(Error::InvalidConfig { setting: "dead_letter", value: "nothing".into(), limit });
         };
-        let sent = dead.redrive(max);
+        let sent =
+            self.control(caller, |control| Control { dead_letters: vec![Arc::clone(own)], ..control }.redrive(max));
         self.queue.table.compact_if_needed();
         sent
+    }
+
+    /// Calls `steer` with the handle's partitions, and with the dead-letter topics that they or the handle use.
+    pub(crate) fn control<R>(&self, caller: &Caller, steer: impl FnOnce(Control<'_>) -> Result<R>) -> Result<R> {
+        self.queue.context.check_open()?;
+        self.follow_topics()?;
+        let (lines, mut dead_letters) = (self.lines(), Vec::from_iter(self.wish.rules.dead_letters().cloned()));
+        for line in lines.iter().filter(|line| line.partition().name().partition == 0) {
+            let used = line.rules().dead_letters().cloned();
+            dead_letters.extend(used.filter(|used| dead_letters.iter().all(|known| known.name() != used.name())));
+        }
+        let open = Vec::from_iter(lines.iter().filter(|line| line.topic().check_open().is_ok()).cloned());
+        if open.is_empty() {
+            lines[0].topic().check_open()?;
+        }
+        steer(Control { queue: &self.queue, lines: &open, dead_letters, caller })
     }
 }
 

@@ -1,10 +1,12 @@
 //! Finds the job that crashes the process, so that it alone becomes a dead letter.
 //!
-//! A crash interrupts every job that in-process workers hold, and each of those deliveries counts. A *suspect* is a job
-//! that has used half of its deliveries, and whose latest one was interrupted. It gets the next one while no other job
-//! of the broker's queues runs, so a healthy job keeps the other half for its own errors. So that a long job cannot stall
-//! the queues, other jobs wait for at most one of the suspect's visibility timeouts before it starts, and one after. Two
-//! suspects never run together.
+//! A crash interrupts every job that the process holds, and each of those deliveries counts. A *suspect* is a job whose
+//! latest delivery was interrupted, and was not its first of several. When a queue finds suspects, it starts a *search*,
+//! which lasts for one visibility timeout. During the search, its suspects run one by one, and its other jobs wait.
+//! Afterwards only a suspect's last delivery still runs apart from other suspects.
+//!
+//! The ordinary jobs of other queues never wait. If a suspect keeps interrupting them, they become suspects too, and
+//! suspects of different queues keep apart by the same rules.
 //!
 //! A job can crash only the process that runs it. So each remote client takes its own turns, among the jobs of all its
 //! handles, and waits neither for the broker's workers nor for other clients.
@@ -14,6 +16,7 @@ use std::time::Duration;
 
 use crate::common::error::Result;
 use crate::common::sorted::SortedMap;
+use crate::common::types::Offset;
 use crate::platform::sync::plain::Mutex;
 use crate::platform::sync::{AtomicBool, Ordering};
 use crate::platform::time::Clock;
@@ -25,7 +28,7 @@ use crate::ring::Notify;
 /// The suspects' turn among the workers of one process: the broker's own, or a remote client.
 pub(crate) struct Isolation {
     process: Process,
-    /// Lock order: before `watched`, and before any lock of a partition.
+    /// Lock order: before any lock of a partition.
     state: Mutex<State>,
     /// Whether a suspect waits or runs. It changes only under the lock.
     is_active: AtomicBool,
@@ -34,8 +37,6 @@ pub(crate) struct Isolation {
 
 /// What the processes of one broker share.
 struct Common {
-    /// The partitions that workers read, in all queues. Lock order: before any lock of a partition.
-    watched: Mutex<Vec<Weak<QueuePartition>>>,
     /// The remote clients by their IDs, and the number of the newest one. No other lock is taken while this one is held.
     clients: Mutex<(SortedMap<u64, Weak<Isolation>>, u32)>,
     /// Wakes the workers of all queues when a suspect starts, or a delivery ends while a suspect waits or runs.
@@ -44,23 +45,37 @@ struct Common {
 
 #[derive(Default)]
 struct State {
-    /// The suspect that runs, and the uptime until which other jobs wait for it.
-    running: Option<(Weak<QueuePartition>, DeliveryId, Duration)>,
-    /// The partition of the suspect that waits for the running jobs to finish, and the uptime until which it does.
-    draining: Option<(Weak<QueuePartition>, Duration)>,
+    running: Vec<RunningSuspect>,
+    /// The queues that have suspects, each with the uptime at which its search ends, and a partition that shows whether it
+    /// is still open.
+    searches: SortedMap<String, (Duration, Weak<QueuePartition>)>,
+}
+
+struct RunningSuspect {
+    line: Weak<QueuePartition>,
+    id: DeliveryId,
+    /// The uptime until which no other suspect starts.
+    alone_until: Duration,
 }
 
 /// What a worker may take.
 pub(super) enum Turn<T> {
     Others,
-    /// Nothing, until a job finishes or this uptime is reached.
-    Wait(Duration),
+    /// Nothing, until a job finishes or the search ends.
+    Wait,
     Suspect(T),
+}
+
+/// A suspect that may start, and the uptime until which it is going to run alone.
+pub(super) struct Candidate {
+    line: Arc<QueuePartition>,
+    offset: Offset,
+    alone_until: Duration,
 }
 
 impl Default for Common {
     fn default() -> Self {
-        Self { watched: Mutex::default(), clients: Mutex::default(), changed: Notify::new() }
+        Self { clients: Mutex::default(), changed: Notify::new() }
     }
 }
 
@@ -93,18 +108,10 @@ impl Isolation {
 
     /// Notes that this process runs a job that has just been taken. Until then, the job counts as the broker's.
     pub(super) fn adopt(&self, line: &QueuePartition, taken: &Taken) {
-        let DeliveryId { offset, delivery, since } = taken.id();
-        let state = &mut line.jobs.lock().state;
-        if state.is_held(offset, delivery, since) {
-            state.set_process(offset, self.process);
+        let mut jobs = line.jobs.lock();
+        if jobs.holds(taken.id(), taken.since) {
+            jobs.state.set_process(taken.record.offset(), self.process);
         }
-    }
-
-    /// Adds partitions whose running jobs a suspect has to wait for.
-    pub(super) fn watch(&self, lines: &[Arc<QueuePartition>]) {
-        let watched = &mut *self.common.watched.lock();
-        watched.retain(|old| old.strong_count() > 0 && !lines.iter().any(|line| old.as_ptr() == Arc::as_ptr(line)));
-        watched.extend(lines.iter().map(Arc::downgrade));
     }
 
     /// Wakes the workers if the end of a delivery can change the turn.
@@ -120,16 +127,17 @@ impl Isolation {
     }
 
     fn is_needed(&self, lines: &[Arc<QueuePartition>]) -> bool {
-        self.is_active() || lines.iter().any(|line| line.dispatch().has_suspect())
+        self.is_active() || lines.iter().any(|line| line.dispatch().next_suspect().is_some())
+    }
+
+    /// Returns the uptime after `now` at which the next search ends, which can change the turn.
+    pub(super) fn next_change(&self, now: Duration) -> Option<Duration> {
+        let state = self.is_active().then(|| self.state.lock())?;
+        state.searches.values().map(|(until, _)| *until).filter(|until| *until > now).min()
     }
 
     /// Returns whose turn it is, for the queue with the partitions `lines` and the visibility timeout `patience`.
-    pub(super) fn turn(
-        &self,
-        lines: &[Arc<QueuePartition>],
-        clock: &Clock,
-        patience: Duration,
-    ) -> Turn<Arc<QueuePartition>> {
+    pub(super) fn turn(&self, lines: &[Arc<QueuePartition>], clock: &Clock, patience: Duration) -> Turn<Candidate> {
         if self.is_needed(lines) {
             self.decide(&mut self.state.lock(), lines, clock.uptime(), patience)
         } else {
@@ -154,13 +162,14 @@ impl Isolation {
         let mut state = self.state.lock();
         Ok(match self.decide(&mut state, lines, clock.uptime(), patience) {
             Turn::Others => Turn::Others,
-            Turn::Wait(until) => Turn::Wait(until),
+            Turn::Wait => Turn::Wait,
             // A share consumer may have taken the job.
-            Turn::Suspect(line) => line.dispatch().take_suspect(lock)?.map_or(Turn::Others, |taken| {
-                let until = taken.since.saturating_add(patience);
-                (state.running, state.draining) = (Some((Arc::downgrade(&line), taken.id(), until)), None);
-                Turn::Suspect((line, taken))
-            }),
+            Turn::Suspect(Candidate { line, offset, alone_until }) => {
+                line.dispatch().take_suspect(offset, lock)?.map_or(Turn::Others, |taken| {
+                    state.running.push(RunningSuspect { line: Arc::downgrade(&line), id: taken.id(), alone_until });
+                    Turn::Suspect((line, taken))
+                })
+            }
         })
     }
 
@@ -170,33 +179,50 @@ impl Isolation {
         lines: &[Arc<QueuePartition>],
         now: Duration,
         patience: Duration,
-    ) -> Turn<Arc<QueuePartition>> {
-        let wait_until = |until| if now < until { Turn::Wait(until) } else { Turn::Others };
-        state.running.take_if(|(line, id, _)| {
-            line.upgrade().is_none_or(|line| !line.lock_and_tick().0.state.is_held(id.offset, id.delivery, now))
-        });
-        if let Some((.., until)) = state.running {
-            return wait_until(until);
-        }
-        state.draining.take_if(|(line, _)| line.upgrade().is_none_or(|line| !line.dispatch().has_suspect()));
-        let suspect = lines.iter().find(|line| line.dispatch().has_suspect());
-        // Relaxed: see `is_active`.
-        self.is_active.store(suspect.is_some() || state.draining.is_some(), Ordering::Relaxed);
-        let Some(line) = suspect else {
-            return state.draining.as_ref().map_or(Turn::Others, |(_, until)| wait_until(*until));
+    ) -> Turn<Candidate> {
+        let State { running, searches } = state;
+        let queue = &lines[0].queue;
+        running.retain(|it| it.line.upgrade().is_some_and(|line| line.lock_and_tick().0.holds(it.id, now)));
+        searches.retain(|_, (_, line)| line.strong_count() > 0);
+        let runs_own = running.iter().any(|it| it.line.upgrade().is_some_and(|line| line.queue == *queue));
+        let suspects = lines.iter().filter_map(|line| Some((line, line.dispatch().next_suspect()?)));
+        let suspect = suspects.min_by_key(|(_, (_, is_last))| *is_last);
+        let until = if suspect.is_some() || runs_own {
+            searches.entry(queue.clone()).or_insert_with(|| (now.saturating_add(patience), Arc::downgrade(&lines[0]))).0
+        } else {
+            // A parked suspect is found only when its turn comes, and must not start another search right away.
+            searches
+                .extract_if(queue.clone()..=queue.clone(), |_, (until, _)| until.saturating_add(patience) <= now)
+                .count();
+            Duration::ZERO
         };
-        let until = state.draining.get_or_insert_with(|| (Arc::downgrade(line), now.saturating_add(patience))).1;
-        let is_running = |line: Arc<QueuePartition>| line.lock_and_tick().0.state.runs_in(self.process);
-        if now < until && self.common.watched.lock().iter().filter_map(Weak::upgrade).any(is_running) {
-            return Turn::Wait(until);
+        // Relaxed: see `is_active`.
+        self.is_active.store(!searches.is_empty(), Ordering::Relaxed);
+        let is_searching = now < until;
+        if is_searching && runs_own {
+            return Turn::Wait;
         }
-        Turn::Suspect(Arc::clone(line))
+        let Some((line, (offset, is_last))) = suspect else { return Turn::Others };
+        let alone_until = if is_last { Duration::MAX } else { until };
+        if running.iter().any(|other| now < other.alone_until.max(alone_until)) {
+            return Turn::Others;
+        }
+        if is_searching && lines.iter().any(|line| line.lock_and_tick().0.state.runs_in(self.process)) {
+            return Turn::Wait;
+        }
+        Turn::Suspect(Candidate { line: Arc::clone(line), offset, alone_until })
     }
 }
 
 impl Dispatch<'_> {
-    fn has_suspect(&self) -> bool {
-        let has_suspect = !self.jobs.lock().state.suspects().is_empty();
-        has_suspect && self.topic().check_open().is_ok()
+    /// Returns the offset of the suspect that goes first, and whether its next delivery is its last. Those go last.
+    fn next_suspect(&self) -> Option<(Offset, bool)> {
+        let jobs = self.jobs.lock();
+        let (state, first) = (&jobs.state, *jobs.state.suspects().first().filter(|_| !jobs.is_paused)?);
+        let is_last =
+            |offset| state.job(offset).is_some_and(|(_, deliveries)| deliveries + 1 >= state.deliveries_max());
+        let other = state.suspects().iter().copied().find(|offset| !is_last(*offset));
+        drop(jobs);
+        self.topic().check_open().ok().map(|()| (other.unwrap_or(first), other.is_none()))
     }
 }

@@ -6,7 +6,8 @@ use proptest::collection::vec;
 use proptest::prelude::*;
 
 use crate::common::types::{Offset, Timestamp};
-use crate::queue::partition::state_machine::{Reason, RetryOutcome, State};
+use crate::queue::partition::state_machine::{RetryOutcome, State};
+use crate::queue::store::failure::Reason;
 use crate::queue::store::parked::RetryDelay;
 use crate::queue::store::state_record::{Attempts, PersistedState, StateUpdate};
 
@@ -191,7 +192,7 @@ impl Harness {
             offset
         });
         self.state.advance_to(offset);
-        self.state.admit(offset, offset, self.time(), Timestamp(self.wall));
+        self.state.admit(offset, offset, Timestamp(self.wall), self.time(), Timestamp(self.wall));
         if self.done.contains(&offset) {
             return;
         }
@@ -215,7 +216,7 @@ impl Harness {
         assert_eq!(taken, expected, "the oldest jobs that are ready");
         for (offset, deliveries) in taken {
             self.note(StateUpdate::Tried(offset, Attempts { deliveries, retry_delay: None }));
-            self.state.take(offset, self.until(VISIBILITY));
+            self.state.take(offset, self.time()..self.until(VISIBILITY), None);
             let until = self.now + VISIBILITY;
             let job = self.job(offset);
             (job.deliveries, job.wait) = (deliveries, Wait::Worker(until));

@@ -15,6 +15,7 @@ use crate::common::types::{Offset, Timestamp, TopicId, TopicIdPartition, TopicNa
 use crate::platform::sync::plain::Mutex;
 use crate::queue::job_options::JobHeaders;
 use crate::queue::partition::commit::BY_QUEUE;
+use crate::queue::store::failure::Failure;
 use crate::queue::store::parked::ParkedJob;
 use crate::queue::store::state_record::{Attempts, Key, PersistedState, StateUpdate};
 use crate::queue::store::state_store::worker_settings;
@@ -186,19 +187,22 @@ pub(crate) struct JobFacts {
     pub(crate) due: Option<Timestamp>,
     /// Whether the job was delivered, and nothing says that the delivery has ended.
     pub(crate) may_be_running: bool,
+    /// Whether the job has failed for good, and its dead letter has yet to be written.
+    pub(crate) is_dead: bool,
 }
 
 impl From<Attempts> for JobFacts {
     fn from(Attempts { deliveries, retry_delay }: Attempts) -> Self {
         let due = retry_delay.map(|delay| delay.not_before);
-        Self { deliveries, priority: 0, due, may_be_running: due.is_none() }
+        Self { deliveries, priority: 0, due, may_be_running: due.is_none(), is_dead: false }
     }
 }
 
-impl From<&ParkedJob> for JobFacts {
-    fn from(job: &ParkedJob) -> Self {
-        let (deliveries, priority) = (job.deliveries, job.priority);
-        Self { deliveries, priority, due: Some(job.wait.not_before), may_be_running: job.is_delivered }
+impl JobFacts {
+    pub(crate) fn of_parked(job: &ParkedJob, failure: Option<&Failure>) -> Self {
+        let (deliveries, priority, is_dead) =
+            (job.deliveries, job.priority, failure.is_some_and(|it| it.verdict.is_some()));
+        Self { deliveries, priority, due: Some(job.wait.not_before), may_be_running: job.is_delivered, is_dead }
     }
 }
 
@@ -227,29 +231,41 @@ impl Backlog {
     pub(crate) fn lag(&self, log: &dyn JobLog) -> Result<u64> {
         let mut parked = self.parked;
         if self.reset.is_some() {
-            self.for_each_parked(0, |_| parked += 1);
+            self.for_each_parked(0, |_, _| parked += 1);
         }
         Ok(log.count(&self.ranges)?.saturating_sub(self.parked_in_ranges) + parked)
     }
 
-    /// Visits the parked jobs from the offset `from` on, in order. `visit` runs under the lock of the state.
-    pub(crate) fn for_each_parked(&self, from: Offset, mut visit: impl FnMut(&ParkedJob)) {
+    /// Visits the parked jobs from the offset `from` on, in order, each with its failure. `visit` runs under the lock of the state.
+    pub(crate) fn for_each_parked(&self, from: Offset, mut visit: impl FnMut(&ParkedJob, Option<&Failure>)) {
         let is_kept = |job: &&ParkedJob| self.reset.is_none_or(|reset| job.offset < reset && job.copy().is_some());
         let mut next = Some(from);
         while let Some(from) = next {
             next = self.state.read(|state| {
-                let mut jobs = state.row(&self.key)?.parked.iter_from(from);
-                jobs.by_ref().take(PARKED_AT_ONCE).filter(is_kept).for_each(&mut visit);
+                let row = state.row(&self.key)?;
+                let mut jobs = row.parked.iter_from(from);
+                jobs.by_ref()
+                    .take(PARKED_AT_ONCE)
+                    .filter(is_kept)
+                    .for_each(|job| visit(job, row.failures.get(&job.offset)));
                 jobs.next().map(|job| job.offset)
             });
         }
+    }
+
+    /// Returns the parked job at `offset`, with its failure.
+    pub(crate) fn parked(&self, offset: Offset) -> Option<(ParkedJob, Failure)> {
+        self.state.read(|state| {
+            let row = state.row(&self.key)?;
+            Some((*row.parked.get(offset)?, row.failures.get(&offset).cloned().unwrap_or_default()))
+        })
     }
 
     /// Returns the offsets from `from` on that are neither finished nor parked.
     pub(crate) fn unparked(&self, from: Offset) -> Vec<Range<Offset>> {
         let (mut ranges, mut unparked) = (ranges_from(&self.ranges, from).into_iter().peekable(), Vec::new());
         if let Some(first) = ranges.peek().filter(|_| self.parked_in_ranges > 0) {
-            self.for_each_parked(first.start, |job| {
+            self.for_each_parked(first.start, |job, _| {
                 while let Some(before) = ranges.next_if(|range| range.end <= job.offset) {
                     unparked.push(before);
                 }

@@ -8,7 +8,8 @@ use crate::admin::queues::backlog::{Commits, StoredQueue, is_by_queue};
 use crate::admin::queues::group_lag::Position;
 use crate::admin::queues::job_log::{JobLog, Visit, next_in, ranges_from};
 use crate::admin::queues::lag::WaitingRuns;
-use crate::admin::queues::messages::{QueueCommand, QueueReply, QueueRequest};
+use crate::admin::queues::local::Command;
+use crate::admin::queues::messages::{QueueReply, QueueRequest};
 use crate::admin::queues::state::StateHandle;
 use crate::admin::queues::view::{JobSource, QueueTopics, QueueView, partitions_of};
 use crate::broker::group::offset_record::{Entry as OffsetEntry, Key as OffsetKey};
@@ -26,6 +27,7 @@ use crate::log::isolation::IsolationLevel;
 use crate::log::isolation::index::LAG_SCAN_BYTES;
 use crate::platform::sync::plain::Mutex;
 use crate::platform::time::Clock;
+use crate::queue::job_info::{JobFilter, Steering};
 use crate::queue::store::state_store::{QUEUE_TOPIC, replicated_topic_of, worker_settings};
 use crate::queue::store::stored_state::StoredState;
 
@@ -155,7 +157,8 @@ impl StoredGroups {
                     what: "this request needs a broker; call `positions` instead".into(),
                 });
             }
-            QueueRequest::Queue(name, command) => (name, command),
+            QueueRequest::Queue(name, command) => (name, Command::from(*command)),
+            QueueRequest::Steer(name, steering) => (name, Command::Steer(steering.clone())),
         };
         let state = self.state(name)?;
         let queue = self.queue(name, state);
@@ -164,12 +167,13 @@ impl StoredGroups {
         }
         let topics = QueueTopics::new(&queue, &self.topics);
         let view = QueueView::new(self, &queue, &topics, None);
-        match *command {
-            QueueCommand::Lag => view.lag(),
-            QueueCommand::Describe => Ok(QueueReply::Description(view.describe())),
-            QueueCommand::Workers => Ok(QueueReply::Workers(None)),
-            QueueCommand::Peek(status, max) => view.peek(status, max),
-            QueueCommand::Redrive(_) | QueueCommand::Purge(_) => {
+        match command {
+            Command::Lag => view.lag(),
+            Command::Describe => Ok(QueueReply::Description(view.describe())),
+            Command::Workers => Ok(QueueReply::Workers(None)),
+            Command::Peek(status, max) => view.peek(&JobFilter::new(status.state()).limit(max)),
+            Command::Steer(Steering::Peek(filter)) => view.peek(&filter),
+            Command::Redrive(_) | Command::Purge(_) | Command::Steer(_) => {
                 Err(Error::Unsupported { what: "changing a queue needs a broker; send the request to one".into() })
             }
         }

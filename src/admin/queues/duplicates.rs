@@ -8,7 +8,7 @@ use crate::common::sorted::SortedMap;
 use crate::common::types::{Offset, TopicId};
 use crate::log::isolation::index::LAG_SCAN_BYTES;
 use crate::queue::job_options::JobHeaders;
-use crate::queue::store::job_ids::{JobId, JobIds};
+use crate::queue::store::job_ids::{Claim, JobIds};
 use crate::queue::store::state_record::Key;
 
 /// The number of IDs that are looked up under one hold of the lock of the state.
@@ -41,24 +41,33 @@ impl Duplicates {
             let (mut jobs, mut found) = (Vec::new(), Vec::new());
             let _ = log.scan(if self.budget.0 > 0 { unread } else { &[] }, &mut |record| {
                 self.budget.spend(record)?;
-                if let Ok(JobHeaders { id: Some((id, until)), .. }) = JobHeaders::parse(record) {
-                    jobs.push((record.offset(), JobId::new(key.topic, id, record.timestamp(), until)));
+                match JobHeaders::parse(record) {
+                    Ok(JobHeaders { queue: Some(queue), .. }) if queue != key.queue.as_bytes() => {
+                        jobs.push((record.offset(), None))
+                    }
+                    Ok(options) if options.queue.is_none() => {
+                        jobs.extend(options.claim(key.topic, record).map(|claim| (record.offset(), Some(claim))));
+                    }
+                    _ => {}
                 }
                 ControlFlow::Continue(())
             });
             let unread_ids = self.unread_ids.entry(key.topic).or_default();
             for jobs in jobs.chunks(IDS_AT_ONCE) {
                 state.read(|state| {
-                    let (row, stored_ids) = (state.row(key), state.ids_of(key));
-                    for (offset, id) in jobs {
+                    let row = state.row(key);
+                    for (offset, claim) in jobs {
+                        let is_new = |claim: &Claim| {
+                            !unread_ids.is_duplicate(claim, |_, _| true) && !state.is_duplicate(key, claim)
+                        };
                         if let Some(row) = row.filter(|row| *offset < row.scanned) {
                             // The queue has read the record meanwhile, and may have stored the ID for this very job.
                             let is_dropped = row.saved.is_done(*offset) && row.parked.get(*offset).is_none();
                             found.extend(is_dropped.then_some(*offset));
-                        } else if unread_ids.is_duplicate(id) || stored_ids.is_some_and(|ids| ids.is_duplicate(id)) {
-                            found.push(*offset);
+                        } else if let Some(claim) = claim.filter(is_new) {
+                            unread_ids.insert(key.partition, claim);
                         } else {
-                            unread_ids.insert(key.partition, *id);
+                            found.push(*offset);
                         }
                     }
                 });

@@ -1,44 +1,29 @@
 //! Authorizes an operator's commands, and runs them on a broker in this process.
 
-use std::sync::Arc;
-
 use serde::{Deserialize, Serialize};
 
 use crate::admin::queues::backlog::{StoredQueue, commits_of_queues};
-use crate::admin::queues::job_log::{JobLog, PartitionLog};
-use crate::admin::queues::messages::{JobStatus, QueueCommand, QueueReply, WorkerDescription};
+use crate::admin::queues::messages::{JobStatus, QueueCommand, QueueReply};
+use crate::admin::queues::peek::activity;
 use crate::admin::queues::state::StateHandle;
-use crate::admin::queues::view::{Activity, JobSource, QueueTopics, QueueView};
+use crate::admin::queues::view::{QueueTopics, QueueView};
 use crate::broker::Broker;
+use crate::broker::auth::caller::Caller;
 use crate::broker::auth::resource::{Operation, Resource};
 use crate::broker::group::remote::admin_messages::{GroupAdminRequest, GroupAdminResponse};
 use crate::broker::state_store::table::Table as _;
-use crate::common::config::{OpenMode, Start, TopicConfig};
+use crate::common::config::Start;
 use crate::common::error::{Error, Result};
-use crate::common::sorted::{CompactSort, SortedMap, SortedSet};
-use crate::common::types::{Timestamp, TopicId, TopicName, TopicPartition};
+use crate::common::sorted::{SortedMap, SortedSet};
+use crate::common::types::{TopicId, TopicName};
+use crate::queue::access::Access;
 use crate::queue::builder::QueueRegistry;
-use crate::queue::partition::census::JobState;
+use crate::queue::control::Control;
+use crate::queue::job_info::{JobAction, JobFilter, Steering};
 use crate::queue::partition::commit::CommitPolicy;
-use crate::queue::partition::dead_letter::DeadLetters;
 use crate::queue::partition::state::Rules;
 use crate::queue::partition::state_machine::Holder;
-use crate::queue::store::state_store::{QUEUE_TOPIC, topic_of, worker_settings};
-
-impl JobSource for Broker {
-    fn now(&self) -> Timestamp {
-        self.registry().context().clock.now()
-    }
-
-    fn internal_topic(&self, base: &str, queue: &str) -> String {
-        topic_of(self.registry(), base, queue)
-    }
-
-    fn log(&self, partition: &TopicPartition, is_read_committed: bool) -> Result<Box<dyn JobLog + '_>> {
-        let topic = self.registry().topic(&partition.topic, OpenMode::Open, &TopicConfig::default())?;
-        Ok(Box::new(PartitionLog::current(topic.partition(partition.partition)?, is_read_committed)?))
-    }
-}
+use crate::queue::store::state_store::{QUEUE_TOPIC, worker_settings};
 
 /// Returns the names of the queues and share groups that the caller may `Describe`, sorted.
 ///
@@ -70,14 +55,57 @@ pub(crate) fn may_be_open(broker: &Broker, queue: &str) -> bool {
     !matches!(described, Ok(GroupAdminResponse::Described { is_reserved: false, .. }))
 }
 
-fn is_change(command: QueueCommand) -> bool {
-    matches!(command, QueueCommand::Redrive(_) | QueueCommand::Purge(_))
+/// A [`QueueCommand`], with the same encoding, or a [`Steering`].
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub(crate) enum Command {
+    Lag,
+    Describe,
+    Peek(JobStatus, u32),
+    Redrive(u64),
+    Purge(JobStatus),
+    Workers,
+    Steer(Steering),
+}
+
+impl From<QueueCommand> for Command {
+    fn from(command: QueueCommand) -> Self {
+        match command {
+            QueueCommand::Lag => Self::Lag,
+            QueueCommand::Describe => Self::Describe,
+            QueueCommand::Peek(status, max) => Self::Peek(status, max),
+            QueueCommand::Redrive(max) => Self::Redrive(max),
+            QueueCommand::Purge(status) => Self::Purge(status),
+            QueueCommand::Workers => Self::Workers,
+        }
+    }
+}
+
+impl Command {
+    /// Returns the operations of which the command consists. The first gives the quota for its reply.
+    pub(crate) fn accesses(&self) -> Vec<Access> {
+        vec![match self {
+            Self::Lag | Self::Workers => Access::Count,
+            Self::Describe => Access::Describe,
+            Self::Peek(status, _) => Access::of_peek(status.state()),
+            Self::Redrive(_) => Access::Redrive,
+            Self::Purge(JobStatus::Dead) => Access::PurgeDead,
+            Self::Purge(_) => Access::Purge,
+            Self::Steer(Steering::Job(_, action)) => return Access::of_action(*action).to_vec(),
+            Self::Steer(Steering::SetPaused(_)) => Access::Pause,
+            Self::Steer(Steering::Peek(filter)) => Access::of_peek(filter.state),
+        }]
+    }
+
+    /// Returns whether the command needs the queue to be open.
+    fn opens_queue(&self) -> bool {
+        matches!(self, Self::Redrive(_) | Self::Purge(_) | Self::Steer(Steering::Job(..) | Steering::SetPaused(_)))
+    }
 }
 
 /// A command that its sender may run. It travels between nodes.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(crate) struct AuthorizedCommand {
-    command: QueueCommand,
+    command: Command,
     /// The topics for which the sender was authorized. The command leaves out any that the queue has gained since.
     topics: Vec<TopicId>,
 }
@@ -87,19 +115,10 @@ impl AuthorizedCommand {
     ///
     /// # Errors
     /// [`Error::Denied`], [`Error::UnknownGroup`], [`Error::Closed`], or any error from reading the queue's state.
-    pub(crate) fn new(broker: &Broker, name: &str, command: QueueCommand) -> Result<Self> {
-        use Operation::{Delete, Describe, Read, Write};
-        let (on_group, on_sources, on_dead_letters) = match command {
-            QueueCommand::Lag | QueueCommand::Workers => (Describe, None, None),
-            QueueCommand::Describe => (Describe, Some(Describe), None),
-            QueueCommand::Peek(JobStatus::Dead, _) => (Describe, Some(Describe), Some(Read)),
-            QueueCommand::Peek(..) => (Describe, Some(Read), None),
-            QueueCommand::Redrive(_) => (Read, Some(Write), Some(Read)),
-            QueueCommand::Purge(JobStatus::Dead) => (Delete, Some(Describe), Some(Read)),
-            QueueCommand::Purge(_) => (Delete, Some(Read), None),
-        };
-        let (caller, context) = (broker.caller(), broker.registry().context());
-        caller.check(on_group, &Resource::group(name))?;
+    pub(crate) fn new(broker: &Broker, name: &str, command: Command) -> Result<Self> {
+        let (caller, context, accesses) = (broker.caller(), broker.registry().context(), command.accesses());
+        // A user without access to the group must not learn whether it exists.
+        accesses.iter().try_for_each(|access| access.check(caller, name, &[], &[]))?;
         context.check_open()?;
         let queue = StoredQueue::read(broker, name)?;
         let is_share_group = broker.all_groups().share_groups.contains(name)?;
@@ -107,26 +126,23 @@ impl AuthorizedCommand {
             return Err(Error::UnknownGroup { group: name.into() });
         }
         let mut topics = QueueTopics::new(&queue, &context.meta.topics());
-        if is_change(command) && !is_share_group {
+        if command.opens_queue() && !is_share_group {
             // The name may now belong to a consumer group, whose topics and offsets a change must leave alone.
             topics.sources.retain(|(_, entry)| queue.has_jobs_in(entry.id));
         }
-        let check = |operation: Option<Operation>, topic: &TopicName| {
-            operation.map_or(Ok(()), |operation| caller.check(operation, &Resource::topic(topic.as_str())))
-        };
-        topics.sources.iter().try_for_each(|(topic, _)| check(on_sources, topic))?;
-        topics.dead_letter_names.iter().try_for_each(|topic| check(on_dead_letters, topic))?;
+        accesses.iter().try_for_each(|access| topics.authorize(caller, name, *access))?;
         // Like any description of a group, the lag omits the topics that the caller may not see.
-        topics.sources.retain(|(topic, _)| on_sources.is_some() || check(Some(Describe), topic).is_ok());
+        let may_see = |topic: &str| caller.may(Operation::Describe, &Resource::topic(topic));
+        topics.sources.retain(|(topic, _)| accesses != [Access::Count] || may_see(topic.as_str()));
         Ok(Self { command, topics: topics.sources.iter().chain(&topics.dead_letters).map(|(_, it)| it.id).collect() })
     }
 
     /// Returns whether the command changes the queue, so that it must not be repeated.
     pub(crate) fn is_change(&self) -> bool {
-        is_change(self.command)
+        self.command.opens_queue() && !matches!(self.command, Command::Steer(Steering::Job(_, JobAction::LookUp)))
     }
 
-    /// Runs the command on this node. `share_members` names the share consumers that fetch from the queue here.
+    /// Runs the command on this node. A redrive uses the quota of `broker`'s caller. `share_members` names the share consumers that fetch from the queue here.
     /// `is_elsewhere` says that another node may have the queue open, and has not responded.
     ///
     /// # Errors
@@ -138,6 +154,7 @@ impl AuthorizedCommand {
         share_members: &SortedMap<Holder, String>,
         is_elsewhere: bool,
     ) -> Result<QueueReply> {
+        let (payer, broker) = (broker.caller(), &broker.detached());
         let queue = StoredQueue::read(broker, name)?;
         let mut topics = QueueTopics::new(&queue, &broker.registry().context().meta.topics());
         topics.retain(&self.topics);
@@ -145,9 +162,9 @@ impl AuthorizedCommand {
             let activity = (!is_elsewhere).then(|| activity(broker, name, share_members));
             QueueView::new(broker, &queue, &topics, activity)
         };
-        match self.command {
-            QueueCommand::Lag => QueueView::new(broker, &queue, &topics, None).lag(),
-            QueueCommand::Describe => {
+        match &self.command {
+            Command::Lag => QueueView::new(broker, &queue, &topics, None).lag(),
+            Command::Describe => {
                 let mut description = view().describe();
                 let open = broker.extension(QueueRegistry::default).find(name);
                 description.oldest_age = open.and_then(|open| open.gauge().read()?.oldest_age);
@@ -157,87 +174,74 @@ impl AuthorizedCommand {
                 }
                 Ok(QueueReply::Description(description))
             }
-            QueueCommand::Workers => {
+            Command::Workers => {
                 Ok(QueueReply::Workers((!is_elsewhere).then(|| activity(broker, name, share_members).workers)))
             }
-            QueueCommand::Peek(status, max) => view().peek(status, max),
-            QueueCommand::Redrive(_) | QueueCommand::Purge(_) => {
-                change(broker, name, &topics, self.command).map(QueueReply::Changed)
+            Command::Peek(status, max) => view().peek(&JobFilter::new(status.state()).limit(*max)),
+            Command::Steer(Steering::Peek(filter)) => view().peek(filter),
+            Command::Steer(Steering::SetPaused(is_paused)) => {
+                let queue = broker.extension(QueueRegistry::default).find_or_open(broker, name)?;
+                queue.set_paused(*is_paused).map(|()| QueueReply::Changed(0))
             }
+            Command::Steer(Steering::Job(key, action)) => {
+                with_open_queue(broker, name, &topics, payer, |control| control.job(key, *action)).map(QueueReply::Job)
+            }
+            Command::Redrive(max) => {
+                with_open_queue(broker, name, &topics, payer, |control| control.redrive(*max)).map(QueueReply::Changed)
+            }
+            Command::Purge(JobStatus::Running) => {
+                let limit = "only ready, waiting and dead jobs can be purged".into();
+                Err(Error::InvalidConfig { setting: "state", value: "running".into(), limit })
+            }
+            Command::Purge(status) => with_open_queue(broker, name, &topics, payer, |control| purge(control, *status))
+                .map(QueueReply::Changed),
         }
     }
 }
 
-/// Redrives or purges jobs, and returns their number once the change is durable. A closed queue is open meanwhile.
-fn change(broker: &Broker, name: &str, topics: &QueueTopics, command: QueueCommand) -> Result<u64> {
+/// Calls `act` with the `topics` of the queue `name`. A closed queue is open meanwhile.
+fn with_open_queue<R: Default>(
+    broker: &Broker,
+    name: &str,
+    topics: &QueueTopics,
+    caller: &Caller,
+    act: impl FnOnce(&Control<'_>) -> Result<R>,
+) -> Result<R> {
     let sources = topics.sources.iter().map(|(topic, _)| broker.topic(topic.as_str()).open());
     let (mut sources, registry) = (sources.collect::<Result<Vec<_>>>()?, broker.extension(QueueRegistry::default));
-    let (queue, mut jobs) = (registry.find_or_open(broker, name)?, 0);
+    let queue = registry.find_or_open(broker, name)?;
     if registry.has_workers(name) {
-        // A topic that the queue has read only in the past has no workers, and a purge would open it again.
+        // A topic that the queue has read only in the past has no workers, and this would open it again.
         let open: SortedSet<_> = queue.partitions().iter().map(|partition| partition.topic().id()).collect();
         sources.retain(|source| open.contains(&source.id()));
     }
-    let state = match command {
-        QueueCommand::Purge(JobStatus::Ready) => Some(JobState::Ready),
-        QueueCommand::Purge(JobStatus::Waiting) => Some(JobState::Waiting),
-        QueueCommand::Purge(JobStatus::Running) => {
-            let limit = "only ready, waiting and dead jobs can be purged".into();
-            return Err(Error::InvalidConfig { setting: "state", value: "running".into(), limit });
-        }
-        _ => None,
-    };
-    if let Some(state) = state {
-        // The stored settings of workers take precedence over these.
-        let rules = Rules::of_share_group(&broker.group_config(name));
-        for partition in queue.open_topics(&sources, &rules, Start::Earliest)? {
-            let purged = partition.purge().jobs(state);
-            queue.changed.notify_all();
-            let (count, end) = purged?;
-            queue.table.changelog().sync_to(end)?;
-            partition.committer().commit(&queue.membership, CommitPolicy::Now);
-            jobs += count;
-        }
-    } else if !sources.is_empty() {
-        for (topic, _) in &topics.dead_letters {
-            let (sources, table) = (sources.clone(), Arc::clone(&queue.table));
-            let letters = DeadLetters::open(broker.registry(), topic.clone(), name, sources, table)?;
-            jobs += if let QueueCommand::Redrive(max) = command {
-                letters.redrive(max - jobs)?
-            } else {
-                letters.purge()?
-            };
-        }
+    if sources.is_empty() {
+        return Ok(R::default());
     }
+    // The stored settings of workers take precedence over these.
+    let lines = queue.open_topics(&sources, &Rules::of_share_group(&broker.group_config(name)), Start::Earliest)?;
+    let open = |(topic, _): &(TopicName, _)| queue.dead_letters(topic.clone(), &sources, caller.clone());
+    let result = act(&Control {
+        queue: &queue,
+        lines: &lines,
+        dead_letters: topics.dead_letters.iter().map(open).collect(),
+        caller,
+    });
     queue.table.compact_if_needed();
-    Ok(jobs)
+    result
 }
 
-/// Returns the running jobs and the workers of a queue, which has none unless it is open on this node.
-fn activity(broker: &Broker, name: &str, share_members: &SortedMap<Holder, String>) -> Activity {
-    let (registry, mut activity) = (broker.extension(QueueRegistry::default), Activity::default());
-    let Some(queue) = registry.find(name) else { return activity };
-    let mut held: SortedMap<Option<Holder>, u64> = SortedMap::new();
-    for partition in queue.partitions() {
-        let jobs = activity.jobs.entry(partition.partition().log().partition_key()).or_default();
-        jobs.extend(partition.census().backing_off().into_iter().map(|offset| (offset, JobStatus::Waiting)));
-        for (offset, holder) in partition.census().running() {
-            jobs.insert(offset, JobStatus::Running);
-            *held.entry(holder).or_default() += 1;
-        }
+/// Drops the jobs in a state, and returns their number once that is durable.
+fn purge(control: &Control<'_>, status: JobStatus) -> Result<u64> {
+    let (queue, mut jobs) = (control.queue, 0);
+    for partition in control.lines {
+        let purged = partition.purge().jobs(status.state());
+        queue.changed.notify_all();
+        let (count, end) = purged?;
+        queue.table.changelog().sync_to(end)?;
+        partition.committer().commit(&queue.membership, CommitPolicy::Now);
+        jobs += count;
     }
-    let mut add = |name: &str, kind: &str, concurrency, running| {
-        activity.workers.push(WorkerDescription { name: name.into(), kind: kind.into(), concurrency, running });
-    };
-    let (typed, in_process) = (queue.workers(), held.get(&None).copied().unwrap_or(0));
-    typed.iter().for_each(|it| add(&it.name, "typed", Some(it.concurrency as u64), it.running() as u64));
-    if typed.is_empty() && registry.count_workers(name) > 0 {
-        add("application", "take", None, in_process);
-    }
-    let mut members = Vec::from_iter(share_members);
-    members.compact_sort_by_key(|(_, member)| *member);
-    for (holder, member) in members {
-        add(member, "share", None, held.get(&Some(*holder)).copied().unwrap_or(0));
-    }
-    activity
+    // The letters go last, so that no job escapes by becoming one in between.
+    Ok(jobs + if status == JobStatus::Dead { control.purge_letters()? } else { 0 })
 }

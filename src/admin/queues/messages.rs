@@ -7,18 +7,23 @@
 use std::ops::Range;
 use std::time::Duration;
 
+#[cfg(feature = "client")]
 use serde::{Deserialize, Serialize};
 
 use crate::admin::queues::group_lag::Position;
 use crate::admin::queues::job_log::{JobLog, Visit, offsets_in};
 use crate::common::error::{Error, Result};
-use crate::common::types::{Offset, PartitionId, TopicPartition};
+use crate::common::types::{Offset, PartitionId, Timestamp, TopicPartition};
+use crate::queue::job_info::{JobInfo, JobState, Steering};
+use crate::queue::job_options::ID;
+use crate::queue::partition::dead_letter::origin_in;
 
 /// The maximum number of jobs that one [`QueueCommand::Peek`] returns.
 pub(crate) const PEEK_JOBS_MAX: usize = 1000;
 
 /// A command for one queue.
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+#[cfg_attr(feature = "client", derive(Serialize, Deserialize))]
 pub enum QueueCommand {
     /// Counts the unfinished jobs in each partition. Reply: `Lag`.
     Lag,
@@ -35,7 +40,8 @@ pub enum QueueCommand {
 }
 
 /// A request to a broker or a data directory.
-#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[derive(Clone, PartialEq, Eq, Debug)]
+#[cfg_attr(feature = "client", derive(Serialize, Deserialize))]
 pub enum QueueRequest {
     /// Lists the queues and share groups. Reply: `Names`.
     List,
@@ -44,10 +50,13 @@ pub enum QueueRequest {
     /// Counts the lag of any group, as the coordinator's metrics do. Kafka's protocol does not tell where a group would
     /// continue in a partition without a commit, nor which offsets are transaction markers. Reply: `Progress`.
     GroupLag(String),
+    /// Sees or steers jobs of the queue with this name. Reply: `Job`, `Changed` with 0, or `Jobs`.
+    Steer(String, Steering),
 }
 
 /// The reply to a [`QueueRequest`].
-#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[derive(Clone, PartialEq, Eq, Debug)]
+#[cfg_attr(feature = "client", derive(Serialize, Deserialize))]
 pub enum QueueReply {
     /// The names of the queues, sorted.
     Names(Vec<String>),
@@ -63,10 +72,24 @@ pub enum QueueReply {
     Workers(Option<Vec<WorkerDescription>>),
     /// A group's position and lag in each partition.
     Progress(Vec<PartitionProgress>),
+    /// One job after an action, or `None` if it is not known.
+    Job(Option<JobInfo>),
+}
+
+impl QueueReply {
+    /// Returns the jobs that this reply describes. A dead letter is described as the job that it was.
+    pub(crate) fn into_jobs(self) -> Vec<JobInfo> {
+        match self {
+            Self::Job(job) => Vec::from_iter(job),
+            Self::Jobs(jobs, _) => jobs.into_iter().map(PeekedJob::into_info).collect(),
+            _ => Vec::new(),
+        }
+    }
 }
 
 /// A group's position and lag in one partition.
-#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[derive(Clone, PartialEq, Eq, Debug)]
+#[cfg_attr(feature = "client", derive(Serialize, Deserialize))]
 pub struct PartitionProgress {
     /// The topic's name.
     pub topic: String,
@@ -140,8 +163,9 @@ impl JobLog for OffsetsOnly {
 }
 
 /// The state of a job, as an operator sees it.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize)]
-#[serde(rename_all = "lowercase")]
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
+#[cfg_attr(feature = "client", derive(Serialize, Deserialize))]
+#[cfg_attr(feature = "client", serde(rename_all = "lowercase"))]
 pub enum JobStatus {
     /// The job can be delivered now.
     Ready,
@@ -157,19 +181,25 @@ impl JobStatus {
     /// All states.
     pub const ALL: [Self; 4] = [Self::Ready, Self::Running, Self::Waiting, Self::Dead];
 
+    /// Returns the state of the public API that has the same name.
+    pub fn state(self) -> JobState {
+        match self {
+            Self::Ready => JobState::Ready,
+            Self::Running => JobState::Running,
+            Self::Waiting => JobState::Waiting,
+            Self::Dead => JobState::Dead,
+        }
+    }
+
     /// Returns the state's name in commands and output.
     pub fn as_str(self) -> &'static str {
-        match self {
-            Self::Ready => "ready",
-            Self::Running => "running",
-            Self::Waiting => "waiting",
-            Self::Dead => "dead",
-        }
+        self.state().as_str()
     }
 }
 
 /// The numbers of unfinished jobs. `None` means that a number is unknown.
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+#[cfg_attr(feature = "client", derive(Serialize, Deserialize))]
 pub struct JobCounts {
     /// All unfinished jobs.
     pub lag: Option<u64>,
@@ -182,7 +212,8 @@ pub struct JobCounts {
 }
 
 /// The figures of a queue.
-#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[derive(Clone, PartialEq, Eq, Debug)]
+#[cfg_attr(feature = "client", derive(Serialize, Deserialize))]
 pub struct QueueDescription {
     /// The queue's name.
     pub queue: String,
@@ -204,13 +235,24 @@ pub struct QueueDescription {
     pub warnings: Vec<String>,
 }
 
+/// The warning in the description of a paused queue. The description's layout is fixed, so it has no field for that.
+pub(super) const PAUSED: &str = "the queue is paused, and delivers no jobs until it is resumed";
+
+impl QueueDescription {
+    /// Returns whether the queue is paused.
+    pub fn is_paused(&self) -> bool {
+        self.warnings.iter().any(|warning| warning == PAUSED)
+    }
+}
+
 /// A worker of a queue.
-#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[derive(Clone, PartialEq, Eq, Debug)]
+#[cfg_attr(feature = "client", derive(Serialize, Deserialize))]
 pub struct WorkerDescription {
     /// The name of a typed worker, or the member ID of a share consumer.
     pub name: String,
     /// `typed`, `share`, or `take` for all the application's own calls of `Queue::take`.
-    #[serde(rename = "type")]
+    #[cfg_attr(feature = "client", serde(rename = "type"))]
     pub kind: String,
     /// The number of jobs that a typed worker runs at a time.
     pub concurrency: Option<u64>,
@@ -219,7 +261,8 @@ pub struct WorkerDescription {
 }
 
 /// A copy of a job or a dead letter.
-#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[derive(Clone, PartialEq, Eq, Debug)]
+#[cfg_attr(feature = "client", derive(Serialize, Deserialize))]
 pub struct PeekedJob {
     /// The job's state, or `None` if it was delivered and it is unknown whether a worker still holds it.
     pub status: Option<JobStatus>,
@@ -239,7 +282,7 @@ pub struct PeekedJob {
     pub due: Option<i64>,
     /// The reason why a job became a dead letter, as in its header.
     pub reason: Option<String>,
-    /// The text of the error with which a dead letter's last delivery failed.
+    /// The text of the error with which the job has last failed.
     pub error: Option<String>,
     /// The record's key.
     pub key: Option<Vec<u8>>,
@@ -252,6 +295,36 @@ pub struct PeekedJob {
 }
 
 impl PeekedJob {
+    fn header(&self, name: &str) -> Option<&[u8]> {
+        self.headers.iter().rfind(|(other, _)| other == name)?.1.as_deref()
+    }
+
+    /// Returns the job's ID, if it has one.
+    pub fn id(&self) -> Option<&[u8]> {
+        self.header(ID)
+    }
+
+    fn into_info(self) -> JobInfo {
+        let text = |name: &str| str::from_utf8(self.header(name)?).ok();
+        let origin = origin_in(text).filter(|_| self.status == Some(JobStatus::Dead));
+        let (topic, partition, offset) = origin.unwrap_or((&self.topic, self.partition, self.offset));
+        let job = JobInfo::new(self.status.map_or(JobState::Running, JobStatus::state), topic, partition, offset);
+        let (id, due) = (self.id().map(Into::into), self.due.map(Timestamp));
+        let Self { deliveries, priority, error, reason, key, value, is_truncated, .. } = self;
+        JobInfo {
+            id,
+            deliveries: Some(deliveries),
+            priority: Some(priority),
+            due,
+            error,
+            reason,
+            key,
+            value,
+            is_truncated,
+            ..job
+        }
+    }
+
     /// Returns the [`reason`](Self::reason) in words for a table or a page. An unknown reason is returned as it is.
     pub fn reason_text(&self) -> Option<&str> {
         Some(match self.reason.as_deref()? {
@@ -262,6 +335,7 @@ impl PeekedJob {
             "interrupted" => "no deliveries left (the process ended)",
             "undecodable" => "cannot be decoded",
             "invalid-header" => "invalid job option",
+            "state-limit" => "too many waiting jobs and IDs",
             other => other,
         })
     }

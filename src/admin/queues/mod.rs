@@ -8,7 +8,7 @@
 //!   `duplicates` finds the unread records that are not jobs, because another job has their ID.
 //! - `group_lag` and `group_members`: the lag and the members of any group, whether it is a queue or not.
 //! - `messages`: the operator's commands and their replies. `view` describes a queue, and lists its jobs in a `sample`.
-//! - `local` runs commands on a broker, and `directory` on the files of a data directory.
+//! - `peek` lists the jobs of a queue on a broker. `local` runs commands on a broker, and `directory` on the files of a data directory.
 
 pub(crate) mod job_log;
 pub(crate) mod state;
@@ -17,12 +17,10 @@ pub(crate) mod backlog;
 pub(crate) mod lag;
 pub(crate) mod group_lag;
 pub(crate) mod group_members;
-#[cfg(feature = "client")]
 pub(crate) mod messages;
-#[cfg(feature = "network")]
 mod sample;
-#[cfg(feature = "network")]
 mod view;
+mod peek;
 #[cfg(feature = "network")]
 pub(crate) mod local;
 #[cfg(feature = "kafka")]

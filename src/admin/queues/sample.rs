@@ -3,21 +3,23 @@
 use std::cmp::Reverse;
 
 use crate::admin::queues::backlog::JobFacts;
-use crate::admin::queues::messages::{JobStatus, PeekedJob};
+use crate::admin::queues::messages::{JobStatus, PEEK_JOBS_MAX, PeekedJob};
 use crate::common::record::RecordView;
 use crate::common::sorted::SortedMap;
 use crate::common::types::{Offset, Timestamp, TopicPartition};
-use crate::queue::partition::dead_letter::{ERROR, REASON, header};
+use crate::queue::job_info::JobFilter;
 
 /// How much of one record a peek copies.
 const JOB_BYTES_MAX: usize = 1 << 20;
+const HEADER_BYTES_MIN: usize = 8 << 10;
 /// The maximum size of the jobs that a peek returns, so that they fit into an RPC frame.
 pub(super) const PEEK_BYTES_MAX: usize = 4 << 20;
 /// The size that a peek is charged for a job or a header, besides its contents.
 const ENTRY_BYTES: usize = 64;
 
 /// The first jobs in one state: the waiting ones by due time, the ready ones by priority and age, and the others by age.
-pub(super) struct Sample {
+pub(super) struct Sample<'a> {
+    pub(super) filter: &'a JobFilter,
     pub(super) status: JobStatus,
     pub(super) max: usize,
     /// The jobs in their order, each with its size.
@@ -29,9 +31,13 @@ pub(super) struct Sample {
 /// A job's place in a [`Sample`].
 type Rank = (Reverse<i8>, Timestamp, TopicPartition, Offset);
 
-impl Sample {
-    pub(super) fn new(status: JobStatus, max: usize) -> Self {
-        Self { status, max, jobs: SortedMap::new(), bytes: 0, is_full_by_size: false }
+/// Why a job has failed: the reason if it is dead, and its last error.
+pub(super) type Cause<'a> = (Option<&'a str>, Option<&'a str>);
+
+impl<'a> Sample<'a> {
+    pub(super) fn new(status: JobStatus, filter: &'a JobFilter) -> Self {
+        let max = (filter.limit as usize).min(PEEK_JOBS_MAX);
+        Self { filter, status, max, jobs: SortedMap::new(), bytes: 0, is_full_by_size: false }
     }
 
     /// Returns the part of a job's rank that its priority gives.
@@ -43,27 +49,33 @@ impl Sample {
         self.jobs.into_values().map(|(job, _)| job).collect()
     }
 
-    /// Adds a copy of a job if it is among the first. `status` is `None` for a job that may be running.
+    /// Adds a copy of a job if it is among the first. `status` is `None` for a job that may be running. Returns whether the
+    /// job passes the filter.
     pub(super) fn offer(
         &mut self,
         name: &TopicPartition,
         record: &RecordView<'_>,
         facts: JobFacts,
         status: Option<JobStatus>,
-    ) {
+        cause: Cause<'_>,
+    ) -> bool {
+        if !self.filter.accepts_error(cause.1) || !self.filter.accepts_record(record) {
+            return false;
+        }
         let due = facts.due.filter(|_| self.status == JobStatus::Waiting);
         let rank = (self.urgency(facts.priority), due.unwrap_or(record.timestamp()), name.clone(), record.offset());
         let is_full = self.jobs.len() >= self.max || self.is_full_by_size;
         if is_full && self.jobs.last_key_value().is_none_or(|(last, _)| rank > *last) {
-            return;
+            return true;
         }
-        let (job, bytes) = copy(name, record, JobFacts { due, ..facts }, status);
+        let (job, bytes) = copy(name, record, JobFacts { due, ..facts }, status, cause);
         self.bytes += bytes;
         self.bytes -= self.jobs.insert(rank, (job, bytes)).map_or(0, |(_, bytes)| bytes);
         while self.jobs.len() > self.max || self.bytes > PEEK_BYTES_MAX {
             self.is_full_by_size |= self.jobs.len() <= self.max;
             self.bytes -= self.jobs.pop_last().map_or(0, |(_, (_, bytes))| bytes);
         }
+        true
     }
 }
 
@@ -73,6 +85,7 @@ fn copy(
     record: &RecordView<'_>,
     facts: JobFacts,
     status: Option<JobStatus>,
+    (reason, error): Cause<'_>,
 ) -> (PeekedJob, usize) {
     let (mut room, mut is_truncated) = (JOB_BYTES_MAX, false);
     let mut cut = |bytes: &[u8]| {
@@ -80,12 +93,13 @@ fn copy(
         (room, is_truncated) = (room - kept, is_truncated || kept < bytes.len());
         bytes[..kept].to_vec()
     };
-    let mut text = |name| {
-        let text = header(record, name).filter(|_| status == Some(JobStatus::Dead))?;
-        Some(String::from_utf8_lossy(&cut(text.as_bytes())).into_owned())
-    };
-    let (reason, error) = (text(REASON), text(ERROR));
+    let [reason, error] =
+        [reason, error].map(|text| Some(String::from_utf8_lossy(&cut(text?.as_bytes())).into_owned()));
     let (key, value) = (record.key().map(&mut cut), record.value.map(&mut cut));
+    // The headers have the job's ID and origin, so a large value leaves some room for them.
+    let used = JOB_BYTES_MAX - room;
+    room = room.max(HEADER_BYTES_MIN);
+    let allowed = used + room;
     let mut headers = Vec::new();
     for header in record.headers() {
         let Some(rest) = room.checked_sub(ENTRY_BYTES + header.name.len() + header.value.map_or(0, <[u8]>::len)) else {
@@ -111,5 +125,5 @@ fn copy(
         headers,
         is_truncated,
     };
-    (job, JOB_BYTES_MAX - room + ENTRY_BYTES + name.topic.as_str().len())
+    (job, allowed - room + ENTRY_BYTES + name.topic.as_str().len())
 }

@@ -1,25 +1,30 @@
 //! Describes a queue and lists its jobs, in the same way for a broker and for the files of a data directory.
 
+use std::collections::BinaryHeap;
 use std::ops::{ControlFlow, Range};
 
 use crate::admin::queues::backlog::{Backlog, JobFacts, StoredQueue};
 use crate::admin::queues::job_log::{JobLog, ScanBudget, single_ranges};
-use crate::admin::queues::messages::{
-    JobCounts, JobStatus, PEEK_JOBS_MAX, QueueDescription, QueueReply, WorkerDescription,
-};
+use crate::admin::queues::messages::{JobCounts, JobStatus, PAUSED, QueueDescription, QueueReply, WorkerDescription};
 use crate::admin::queues::sample::{PEEK_BYTES_MAX, Sample};
+use crate::broker::auth::caller::Caller;
 use crate::broker::topic::metadata::Entry;
 use crate::common::error::{Error, Result};
 use crate::common::record::RecordView;
 use crate::common::sorted::{SortedMap, SortedSet};
 use crate::common::types::{JOB_STORE_TOPIC, Offset, Timestamp, TopicId, TopicIdPartition, TopicName, TopicPartition};
+use crate::queue::access::Access;
+use crate::queue::job_info::JobFilter;
 use crate::queue::job_options::PRIORITY;
-use crate::queue::partition::dead_letter::{DELIVERIES, header, is_from};
+use crate::queue::partition::dead_letter::{DELIVERIES, ERROR, REASON, header, is_from};
+use crate::queue::store::failure::{Failure, Reason};
 use crate::queue::store::job_store::{assemble, is_whole};
 use crate::queue::store::parked::ParkedJob;
 
 /// How much of a queue's topics, and how much of its dead-letter topics, one command reads.
 const SCAN_BYTES_MAX: usize = 128 << 20;
+/// The number of parked jobs whose records a filtered peek reads at once.
+const FILTERED_AT_ONCE: usize = 1024;
 /// The maximum number of warnings in a reply.
 const WARNINGS_MAX: usize = 10;
 
@@ -50,6 +55,15 @@ impl QueueTopics {
         let dead_letter_names: SortedSet<_> = names.collect();
         let dead_letters = all.iter().filter(|(name, _)| dead_letter_names.contains(name)).cloned().collect();
         Self { sources, dead_letters, dead_letter_names }
+    }
+
+    /// Checks that `caller` may do `access` with the queue `name`, which has these topics.
+    ///
+    /// # Errors
+    /// As [`Access::check`].
+    pub(super) fn authorize(&self, caller: &Caller, name: &str, access: Access) -> Result<()> {
+        let sources = Vec::from_iter(self.sources.iter().map(|(topic, _)| topic.as_str()));
+        access.check(caller, name, &sources, &Vec::from_iter(self.dead_letter_names.iter().map(TopicName::as_str)))
     }
 
     pub(super) fn retain(&mut self, ids: &[TopicId]) {
@@ -117,13 +131,18 @@ impl<'a> QueueView<'a> {
 
     /// Counts the jobs in each state. The figures of a partition that cannot be read are unknown, with a warning.
     pub(super) fn describe(mut self) -> QueueDescription {
-        let mut partitions = Vec::new();
+        if self.queue.state.read(|state| state.is_paused(&self.queue.name)) {
+            self.warnings.push(PAUSED.into());
+        }
+        let (mut partitions, mut dead) = (Vec::new(), Some(0));
         for (name, place) in partitions_of(&self.topics.sources) {
-            let counts = self.count(&name, place);
+            let counts = self.count(&name, place).map(|(counts, unwritten)| {
+                dead = dead.map(|dead| dead + unwritten);
+                counts
+            });
             partitions.push((name.topic.to_string(), name.partition, self.or_warn(&name, counts).unwrap_or_default()));
         }
         self.end_scans("the topics", "the later jobs count as ready, even if they are scheduled");
-        let mut dead = Some(0);
         for (name, place) in partitions_of(&self.topics.dead_letters) {
             let letters = self.count_dead(&name, place);
             dead = dead.zip(self.or_warn(&name, letters)).map(|(sum, letters)| sum + letters);
@@ -149,16 +168,19 @@ impl<'a> QueueView<'a> {
         }
     }
 
-    fn count(&mut self, name: &TopicPartition, place: TopicIdPartition) -> Result<JobCounts> {
+    /// Counts the unfinished jobs of a partition, and those among them whose dead letters have yet to be written.
+    fn count(&mut self, name: &TopicPartition, place: TopicIdPartition) -> Result<(JobCounts, u64)> {
         let log = self.source.log(name, self.queue.is_read_committed(place.0))?;
         let backlog = self.queue.backlog(place, &*log);
         let lag = backlog.lag(&*log)?;
-        let (mut running, mut waiting) = (0, 0);
+        let (mut running, mut waiting, mut dead) = (0, 0, 0);
         let mut add = |status: Option<JobStatus>| {
             running += u64::from(matches!(status, None | Some(JobStatus::Running)));
             waiting += u64::from(status == Some(JobStatus::Waiting));
+            dead += u64::from(status == Some(JobStatus::Dead));
         };
-        backlog.for_each_parked(0, |job| add(self.status(place, job.offset, job.into())));
+        backlog
+            .for_each_parked(0, |job, failure| add(self.status(place, job.offset, JobFacts::of_parked(job, failure))));
         backlog.tried.iter().for_each(|(offset, facts)| add(self.status(place, *offset, *facts)));
         // Only the headers of the records that the queue has not looked at can make further jobs wait.
         self.scan(&*log, &backlog, &backlog.unparked(backlog.scanned), &mut |_, facts, status| {
@@ -170,9 +192,9 @@ impl<'a> QueueView<'a> {
         // The queue keeps working meanwhile, so a job may have been seen twice, or be newer than the lag.
         let running = running.min(lag);
         let waiting = waiting.min(lag - running);
-        let ready = lag - running - waiting;
+        let ready = (lag - running - waiting).saturating_sub(dead);
         let running = self.activity.as_ref().map(|_| running);
-        Ok(JobCounts { lag: Some(lag), ready: Some(ready), running, waiting: Some(waiting) })
+        Ok((JobCounts { lag: Some(lag), ready: Some(ready), running, waiting: Some(waiting) }, dead))
     }
 
     /// Returns a job's state, or `None` if it is unknown whether a worker holds it.
@@ -180,6 +202,7 @@ impl<'a> QueueView<'a> {
         let live = self.activity.as_ref().and_then(|activity| activity.jobs.get(&place)?.get(&offset));
         match live {
             Some(status) => Some(*status),
+            None if facts.is_dead => Some(JobStatus::Dead),
             None if facts.due.is_some_and(|due| due > self.now) => Some(JobStatus::Waiting),
             None => (self.activity.is_some() || !facts.may_be_running).then_some(JobStatus::Ready),
         }
@@ -235,15 +258,19 @@ impl<'a> QueueView<'a> {
         visit: &mut dyn FnMut(&RecordView<'_>) -> ControlFlow<()>,
     ) -> Result<u64> {
         let (log, key) = (self.source.log(name, true)?, self.queue.key(place));
-        let redriven = self.queue.state.read(|state| state.row(&key).map_or(0, |row| row.saved.base()));
+        let removed = self.queue.state.read(|state| state.row(&key).map(|row| row.saved.clone())).unwrap_or_default();
         let Range { start, end } = log.offsets();
         let mut unread = end;
-        log.scan(std::slice::from_ref(&(redriven.clamp(start, end)..end)), &mut |letter| {
+        log.scan(std::slice::from_ref(&(removed.base().clamp(start, end)..end)), &mut |letter| {
             if self.spend(letter).is_break() {
                 unread = letter.offset();
                 return ControlFlow::Break(());
             }
-            if is_from(letter, &self.queue.name) { visit(letter) } else { ControlFlow::Continue(()) }
+            if is_from(letter, &self.queue.name) && !removed.is_done(letter.offset()) {
+                visit(letter)
+            } else {
+                ControlFlow::Continue(())
+            }
         })?;
         Ok(end - unread)
     }
@@ -257,17 +284,21 @@ impl<'a> QueueView<'a> {
         Ok(letters + unread)
     }
 
-    /// Copies the first `max` jobs in a state. Jobs that may be running count as running.
+    /// Copies the first jobs that pass `filter`. Jobs that may be running count as running.
     ///
     /// # Errors
-    /// Any error from reading a partition.
-    pub(super) fn peek(mut self, wanted: JobStatus, max: u32) -> Result<QueueReply> {
-        let mut sample = Sample::new(wanted, (max as usize).min(PEEK_JOBS_MAX));
-        let topics = if wanted == JobStatus::Dead { &self.topics.dead_letters } else { &self.topics.sources };
-        for (name, place) in partitions_of(topics) {
-            let peeked = match wanted {
-                JobStatus::Dead => self.peek_dead(&name, place, &mut sample),
-                _ => self.peek_unfinished(&name, place, &mut sample),
+    /// [`Error::InvalidConfig`] for a state whose jobs are not stored. Any error from reading a partition.
+    pub(super) fn peek(mut self, filter: &JobFilter) -> Result<QueueReply> {
+        let Some(wanted) = JobStatus::ALL.into_iter().find(|status| status.state() == filter.state) else {
+            let limit = "only ready, running, waiting and dead jobs can be listed".into();
+            return Err(Error::InvalidConfig { setting: "state", value: filter.state.as_str().into(), limit });
+        };
+        let (mut sample, QueueTopics { sources, dead_letters, .. }) = (Sample::new(wanted, filter), self.topics);
+        let letters = partitions_of(dead_letters).filter(|_| wanted == JobStatus::Dead).map(|it| (it, true));
+        for ((name, place), is_letter) in letters.chain(partitions_of(sources).map(|it| (it, false))) {
+            let peeked = match is_letter {
+                true => self.peek_dead(&name, place, &mut sample),
+                false => self.peek_unfinished(&name, place, &mut sample),
             };
             match peeked {
                 Err(error @ Error::NotOnThisNode { .. }) => _ = self.or_warn::<()>(&name, Err(error)),
@@ -281,11 +312,20 @@ impl<'a> QueueView<'a> {
         Ok(QueueReply::Jobs(sample.into_jobs(), self.warnings))
     }
 
-    fn peek_unfinished(&mut self, name: &TopicPartition, place: TopicIdPartition, sample: &mut Sample) -> Result<()> {
+    fn peek_unfinished(
+        &mut self,
+        name: &TopicPartition,
+        place: TopicIdPartition,
+        sample: &mut Sample<'_>,
+    ) -> Result<()> {
         let log = self.source.log(name, self.queue.is_read_committed(place.0))?;
         let backlog = self.queue.backlog(place, &*log);
         self.peek_parked(name, &*log, &backlog, sample)?;
         let wanted = sample.status;
+        // Only parked jobs have errors.
+        if wanted == JobStatus::Dead || !sample.filter.accepts_error(None) {
+            return Ok(());
+        }
         let is_wanted = |status: Option<JobStatus>| status.unwrap_or(JobStatus::Running) == wanted;
         // A job that the queue has looked at and never delivered is ready.
         let from = match wanted {
@@ -299,8 +339,7 @@ impl<'a> QueueView<'a> {
         // The waiting job that is due first may be anywhere.
         let mut left = if wanted == JobStatus::Waiting { usize::MAX } else { sample.max };
         self.scan(&*log, &backlog, &ranges, &mut |record, facts, status| {
-            if is_wanted(status) {
-                sample.offer(name, record, facts, status);
+            if is_wanted(status) && sample.offer(name, record, facts, status, (None, None)) {
                 left = left.saturating_sub(1);
             }
             if left == 0 { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
@@ -309,29 +348,55 @@ impl<'a> QueueView<'a> {
 
     /// Offers the first parked jobs of a partition. Leaves out those that are finished or moved while they are read.
     fn peek_parked(
-        &self,
+        &mut self,
         name: &TopicPartition,
         log: &dyn JobLog,
         backlog: &Backlog,
-        sample: &mut Sample,
+        sample: &mut Sample<'_>,
     ) -> Result<()> {
-        let status = |job: &ParkedJob| self.status((backlog.key.topic, name.partition), job.offset, job.into());
-        let mut first = SortedMap::new();
-        backlog.for_each_parked(0, |job| {
+        let most = if sample.filter.reads_records() { usize::MAX } else { sample.max };
+        let (place, mut first, mut left) = ((backlog.key.topic, name.partition), BinaryHeap::new(), sample.max);
+        backlog.for_each_parked(0, |job, failure| {
             let rank = (sample.urgency(job.priority), job.wait.not_before, job.offset);
-            let is_early = first.len() < sample.max || first.last_key_value().is_some_and(|(last, _)| rank < *last);
-            if is_early && status(job).unwrap_or(JobStatus::Running) == sample.status {
-                first.insert(rank, *job);
-                if first.len() > sample.max {
-                    first.pop_last();
+            let is_early = first.len() < most || first.peek().is_some_and(|last| rank < *last);
+            let status =
+                || self.status(place, job.offset, JobFacts::of_parked(job, failure)).unwrap_or(JobStatus::Running);
+            if is_early && sample.filter.accepts_error(failure.and_then(Failure::error)) && status() == sample.status {
+                first.push(rank);
+                if first.len() > most {
+                    first.pop();
                 }
             }
         });
+        for ranks in first.into_sorted_vec().chunks(FILTERED_AT_ONCE) {
+            let jobs = ranks.iter().filter_map(|(.., offset)| backlog.parked(*offset));
+            self.read_parked(log, jobs.map(|(job, _)| job), |this, job, record| {
+                let failure = backlog.parked(job.offset).map(|(_, failure)| failure).unwrap_or_default();
+                let (facts, cause) =
+                    (JobFacts::of_parked(job, Some(&failure)), (failure.verdict.map(Reason::as_str), failure.error()));
+                _ = this.spend(record);
+                left = left.saturating_sub(
+                    sample.offer(name, record, facts, this.status(place, job.offset, facts), cause).into(),
+                );
+            })?;
+            if left == 0 || self.is_cut_short {
+                break;
+            }
+        }
+        Ok(())
+    }
+
+    /// Visits the records of parked `jobs`, from the topic's `log` or from the job store.
+    fn read_parked(
+        &mut self,
+        log: &dyn JobLog,
+        jobs: impl Iterator<Item = ParkedJob>,
+        mut visit: impl FnMut(&mut Self, &ParkedJob, &RecordView<'_>),
+    ) -> Result<()> {
         let (copied, in_log): (SortedMap<_, _>, SortedMap<_, _>) =
-            first.into_values().map(|job| (job.offset, job)).partition(|(_, job)| job.copy().is_some());
+            jobs.map(|job| (job.offset, job)).partition(|(_, job)| job.copy().is_some());
         log.scan(&single_ranges(in_log.keys().copied(), log), &mut |record| {
-            let job = &in_log[&record.offset()];
-            sample.offer(name, record, job.into(), status(job));
+            visit(self, &in_log[&record.offset()], record);
             ControlFlow::Continue(())
         })?;
         if copied.is_empty() {
@@ -347,20 +412,20 @@ impl<'a> QueueView<'a> {
                 if is_whole(&bytes) { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
             })?;
             if let Some(record) = assemble(bytes, job.offset) {
-                sample.offer(name, &record.view(), job.into(), status(job));
+                visit(self, job, &record.view());
             }
         }
         Ok(())
     }
 
-    fn peek_dead(&mut self, name: &TopicPartition, place: TopicIdPartition, sample: &mut Sample) -> Result<()> {
+    fn peek_dead(&mut self, name: &TopicPartition, place: TopicIdPartition, sample: &mut Sample<'_>) -> Result<()> {
         let mut left = sample.max;
         let scanned = self.scan_dead(name, place, &mut |letter| {
             let deliveries = header(letter, DELIVERIES).and_then(|text| text.parse().ok()).unwrap_or(0);
             let priority = header(letter, PRIORITY).and_then(|text| text.trim().parse().ok()).unwrap_or(0);
             let facts = JobFacts { deliveries, priority, ..JobFacts::default() };
-            sample.offer(name, letter, facts, Some(JobStatus::Dead));
-            left = left.saturating_sub(1);
+            let cause = (header(letter, REASON), header(letter, ERROR));
+            left = left.saturating_sub(sample.offer(name, letter, facts, Some(JobStatus::Dead), cause).into());
             if left == 0 { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
         });
         scanned.map(drop)

@@ -307,7 +307,7 @@ Permissions:
 
 JSON fields:
   queue, lag, ready, running, waiting, dead, workers (a number), topics, oldest_age (in seconds; null unless the \
-  queue is open).";
+  queue is open), paused.";
 
 pub(crate) const QUEUES_DESCRIBE: &str = "\
 A worker's type is typed, share for a share consumer that has fetched, or take for the application's own calls of \
@@ -321,18 +321,39 @@ JSON fields:
   warnings, and partitions (topic, partition, lag, ready, running, waiting).";
 
 pub(crate) const QUEUES_PEEK: &str = "\
-The command prints up to 4 MiB per state, and 1 MiB of each job.
+The command prints up to 4 MiB per state, and 1 MiB of each job. A filter reads at most 128 MiB of jobs.
 
 Permissions:
   Describe on the group, and Read on its topics. Dead jobs need Describe on the group and its topics, and Read on the \
   dead-letter topic.
 
 JSON fields:
-  state, deliveries, priority, due, reason, error, truncated, and the fields of a record as in `consume`. reason is \
-  the value of the header headwater.dead.reason, where retried means that the job's last allowed delivery has failed.";
+  state, deliveries, priority, due, reason, error, id, truncated, and the fields of a record as in `consume`. reason \
+  is the value of the header headwater.dead.reason, where retried means that the job's last allowed delivery has failed.";
+
+pub(crate) const QUEUES_JOB: &str = "\
+An ID names the unfinished job that has it, or else the newest dead or finished one. The command exits with 3 if \
+there is no such job, and with 4 if the job's state leaves nothing to change. It needs --broker or a directory that \
+is not in use.
+
+Permissions:
+  Read on the queue's topics and its dead-letter topic. Describe on the group for `show`, and otherwise Read.
+
+JSON fields:
+  state (ready, running, waiting, dead, finished or cancelled), topic, partition, offset, deliveries, priority, due, \
+  reason, error, id, key, value, truncated.";
+
+pub(crate) const QUEUES_PAUSE: &str = "\
+Permissions:
+  Read on the group and its topics.
+
+JSON fields:
+  queue, done (paused or resumed).";
 
 pub(crate) const QUEUES_REDRIVE: &str = "\
-A redriven job keeps its priority. The command warns of a job with an invalid option, such as a mistyped delay: send \
+With --id or --position, the command prints the job and needs permissions as `queues show` does, besides those below.
+
+A redriven job keeps its position, ID and priority. The command warns of a job with an invalid option, such as a mistyped delay: send \
 a corrected job, and purge the dead letter.
 
 Permissions:

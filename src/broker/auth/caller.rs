@@ -34,6 +34,11 @@ impl Caller {
         Self::at(principal, Ipv4Addr::LOCALHOST.into(), guard)
     }
 
+    /// Creates a caller whose address is unknown, so that only the ACLs for all hosts apply.
+    pub(crate) fn from_anywhere(principal: Principal, guard: Arc<AccessControl>) -> Self {
+        Self::at(principal, Ipv4Addr::UNSPECIFIED.into(), guard)
+    }
+
     /// Creates a caller that connects from `host`.
     pub(crate) fn at(principal: Principal, host: IpAddr, guard: Arc<AccessControl>) -> Self {
         let identity = Some(Arc::new(AuthenticatedCaller { principal, host: host.to_canonical(), guard }));

@@ -96,6 +96,8 @@ pub(crate) enum Capability {
     ClientRecords,
     /// Restoring a group that has both a leader and owner entries (F-69).
     GroupLeaders,
+    /// Reading the failures of jobs, the offsets of their IDs and the pause of a queue (F-74), and their messages.
+    SteeredJobs,
 }
 
 /// The connection of a broker without data of its own to the broker or cluster that has it.

@@ -62,6 +62,7 @@ pub(crate) struct BrokerContext {
     pub(crate) clock: Clock,
     pub(crate) on_damage: OnCorruption,
     pub(crate) min_free: u64,
+    pub(crate) queue_state_limit: usize,
     /// Memory limit for requests from network clients, in bytes.
     pub(crate) request_memory: usize,
     /// The ACLs, super users and custom authorizer that decide which operations a principal may perform.

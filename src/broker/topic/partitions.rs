@@ -7,7 +7,7 @@ use crate::broker::partition::Partition;
 use crate::broker::topic::context::BrokerContext;
 use crate::common::config::OnCorruption;
 use crate::common::error::{Error, Result};
-use crate::common::types::{PartitionId, TopicId, TopicName, TopicPartition};
+use crate::common::types::{JOB_STORE_TOPIC, PartitionId, TopicId, TopicName, TopicPartition};
 use crate::log::LogSpec;
 use crate::log::config::Settings;
 use crate::log::isolation::TRANSACTION_TOPIC;
@@ -221,11 +221,12 @@ impl Partitions {
             clock: context.clock.clone(),
             // A replica that skipped corrupt data would diverge and could replicate the gap to other nodes.
             on_damage: if role.is_clustered() { OnCorruption::Refuse } else { context.on_damage },
-            // Offset commits can free space, and an entry that waits for space holds up its whole shard.
-            min_free: if role.is_clustered() && self.name.is_internal() {
-                context.min_free / 2
-            } else {
-                context.min_free
+            // Commits, acks and copies of jobs can free space, and an entry that waits for space holds up its whole shard.
+            min_free: match self.name.as_str() {
+                // Copies must leave room for the acks.
+                name if name.starts_with(JOB_STORE_TOPIC) && !role.is_clustered() => context.min_free / 4 * 3,
+                _ if self.name.is_internal() => context.min_free / 2,
+                _ => context.min_free,
             },
             budget: Arc::clone(context.maintenance.budget()),
             alerts: Arc::clone(&context.alerts),

@@ -491,5 +491,9 @@ const jobTable = (jobs, state) =>
     state === "dead"
       ? { head: "Reason", cell: ({ reason_text, error }) => [reason_text, error !== null && h("small", { class: "detail error" }, error.slice(0, 300))] }
       : { head: "Priority", is: "number minor", cell: ({ priority }) => count(priority) },
+    ...(jobs.some(({ id }) => id !== null) ? [{ head: "ID", is: "id", cell: ({ id }) => id?.slice(0, 100) ?? "" }] : []),
+    ...(state !== "dead" && jobs.some(({ error }) => error !== null)
+      ? [{ head: "Last error", cell: ({ error }) => (error === null ? "" : h("small", { class: "detail error" }, error.slice(0, 300))) }]
+      : []),
     { head: "Value", is: "wide", cell: ({ value }) => cut(value, "tombstone") },
   ], jobs, `There are no ${state} jobs.`);

@@ -1,7 +1,8 @@
 //! Handler for QueueAdmin, Headwater's own API for the `headwater queues` commands.
 
+use crate::admin::queues::local::Command;
 use crate::admin::queues::messages::{QueueReply, QueueRequest};
-use crate::broker::auth::quota::QuotaType;
+use crate::common::error::Error;
 use crate::kafka::context::RequestContext;
 use crate::wire::protocol::api_error::{ApiError, outcome};
 use crate::wire::protocol::error_code;
@@ -24,10 +25,20 @@ fn reply(session: &RequestContext, request: &[u8]) -> Result<Vec<u8>, ApiError> 
     let request: QueueRequest = decode_payload(request).map_err(|_| {
         ApiError::new(error_code::INVALID_REQUEST, "cannot decode the request; use the command of the broker's release")
     })?;
+    Ok(run(session, &request)?)
+}
+
+/// Runs `request` with the permissions of the session's user, charges its quota, and returns the encoded reply. Blocks.
+pub(super) fn run(session: &RequestContext, request: &QueueRequest) -> Result<Vec<u8>, Error> {
     let reply = request.run(&session.broker().for_caller(session.caller().clone()))?;
     let bytes = postcard::to_stdvec(&reply).expect("a reply has only strings, numbers and lists");
-    if matches!(reply, QueueReply::Jobs(..)) {
-        session.charge(&mut session.meter(QuotaType::Fetch, None), bytes.len());
+    let command = match request {
+        QueueRequest::Queue(_, command) => Command::from(*command),
+        QueueRequest::Steer(_, steering) => Command::Steer(steering.clone()),
+        QueueRequest::List | QueueRequest::GroupLag(_) => return Ok(bytes),
+    };
+    if let (QueueReply::Jobs(..) | QueueReply::Job(_), Some(quota)) = (reply, command.accesses()[0].quota()) {
+        session.charge(&mut session.meter(quota, None), bytes.len());
     }
     Ok(bytes)
 }

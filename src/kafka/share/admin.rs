@@ -2,8 +2,8 @@
 
 use std::sync::Weak;
 
-use crate::admin::queues::local::{self, AuthorizedCommand};
-use crate::admin::queues::messages::{QueueCommand, QueueReply, QueueRequest};
+use crate::admin::queues::local::{self, AuthorizedCommand, Command};
+use crate::admin::queues::messages::{QueueReply, QueueRequest};
 use crate::broker::Broker;
 use crate::common::error::Result;
 use crate::kafka::share::service::ShareService;
@@ -22,18 +22,19 @@ impl QueueRequest {
         let (queue, command) = match self {
             Self::List => return local::list(broker).map(QueueReply::Names),
             Self::GroupLag(group) => return broker.group(group).progress().map(QueueReply::Progress),
-            Self::Queue(queue, command) => (queue, command),
+            Self::Queue(queue, command) => (queue, Command::from(*command)),
+            Self::Steer(queue, steering) => (queue, Command::Steer(steering.clone())),
         };
-        let authorized = AuthorizedCommand::new(broker, queue, *command)?;
-        let (broker, service) = (&broker.detached(), ShareService::of(broker));
+        let (is_lag, authorized) = (command == Command::Lag, AuthorizedCommand::new(broker, queue, command)?);
+        let (sender, broker, service) = (broker, &broker.detached(), ShareService::of(broker));
         let transport = service.transport.get().and_then(Weak::upgrade);
-        let is_elsewhere = *command != QueueCommand::Lag
+        let is_elsewhere = !is_lag
             && transport.is_some()
             && broker.extension(QueueRegistry::default).find(queue).is_none()
             && local::may_be_open(broker, queue);
         match transport.filter(|_| is_elsewhere).and_then(|transport| transport.administer(queue, &authorized)) {
             Some(reply) => reply,
-            None => authorized.run(broker, queue, &service.host.members(queue), is_elsewhere),
+            None => authorized.run(sender, queue, &service.host.members(queue), is_elsewhere),
         }
     }
 }

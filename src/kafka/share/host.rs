@@ -361,8 +361,10 @@ fn open_topic(broker: &Broker, queue: &OpenQueue, id: TopicId, rules: &Rules, co
 /// [`Error::InvalidRecord`] if a record is too large for a batch of its own.
 fn lend(mut jobs: Vec<Taken>, batch_size: u64) -> Result<Acquired> {
     jobs.sort_unstable_by_key(|job| job.record.offset());
-    // The copy of a parked job is a batch of its own, and its original batch may hold other jobs.
-    if jobs.array_windows().any(|[one, next]| one.record.overlaps(&next.record)) {
+    // The copy of a parked job is a batch of its own, and its original batch may hold other jobs. A job that a
+    // worker has had has no batch.
+    let is_detached = |job: &Taken| job.record.is_detached();
+    if jobs.iter().any(is_detached) || jobs.array_windows().any(|[one, next]| one.record.overlaps(&next.record)) {
         for job in &mut jobs {
             job.record =
                 JobRecord::of_single_batch(encode_copy(&job.record.view())?).expect("the batch was just encoded");
@@ -370,9 +372,9 @@ fn lend(mut jobs: Vec<Taken>, batch_size: u64) -> Result<Acquired> {
     }
     let (mut acquired, mut batch) = (Acquired::default(), None);
     for Taken { record, delivery, .. } in &jobs {
-        let is_new_batch = batch.replace(record.batch_offset()) != Some(record.batch_offset());
+        let is_new_batch = batch.replace(record.batch_offsets()) != Some(record.batch_offsets());
         if is_new_batch {
-            let (buffer, range) = record.stored_batch();
+            let (buffer, range) = record.stored_batch().expect("detached records were encoded above");
             acquired.records.push_range(Arc::new(buffer), range);
         }
         let offset = record.offset();

@@ -142,7 +142,7 @@ impl ShareService {
         };
         let alive = match reply {
             WorkerReply::Opened(id) => Some(id),
-            WorkerReply::Alive { .. } => beating,
+            WorkerReply::Alive { .. } | WorkerReply::Cancelled { .. } => beating,
             _ => None,
         };
         if let Some(id) = alive {

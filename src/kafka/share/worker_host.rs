@@ -46,7 +46,8 @@ impl WorkerHost {
     ) -> WorkerReply {
         let id = match &request.operation {
             WorkerOperation::Open { client } => {
-                return task.block_on_work(|| self.open(broker, principal, *client, request)).await;
+                let broker = broker.for_caller(task.identity(broker, principal));
+                return task.block_on_work(|| self.open(&broker, principal, *client, request)).await;
             }
             WorkerOperation::Heartbeat { session, .. }
             | WorkerOperation::Calls { session, .. }
@@ -90,7 +91,7 @@ impl WorkerHost {
         let is_clustered = broker.registry().context().role().is_clustered();
         match self.try_open(broker, principal, client, request) {
             Ok(id) => WorkerReply::Opened(id),
-            Err(Error::GroupInUse { .. }) if is_clustered && may_be_open(broker, &request.queue) => {
+            Err(Error::GroupInUse { .. }) if is_clustered && may_be_open(&broker.detached(), &request.queue) => {
                 WorkerReply::Unavailable("the queue is open on a node that does not respond, or is moving".into())
             }
             Err(error @ Error::GroupInUse { .. }) => WorkerReply::Failed(CallError::from(error)),
@@ -114,7 +115,8 @@ impl WorkerHost {
             return Err(Error::InvalidConfig { setting: "remote queue handles", value: count.to_string(), limit });
         }
         let shared = request.settings.builder(broker, &request.queue).open_for_session()?;
-        let session = Arc::new(WorkerSession::new(shared, principal, client, request.settings.clone()));
+        let session =
+            Arc::new(WorkerSession::new(shared, principal, broker.caller().clone(), client, request.settings.clone()));
         let fs = &broker.registry().context().fs;
         let id = SessionId::from(fs.random()) << 64 | SessionId::from(fs.random());
         let replaced = self.sessions.lock().insert(id, session);

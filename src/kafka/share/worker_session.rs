@@ -6,6 +6,8 @@ use std::sync::Arc;
 use std::task::{Wake, Waker};
 use std::time::Duration;
 
+use crate::broker::auth::caller::Caller;
+use crate::broker::partition::replication::Capability;
 use crate::clients::consumer::keyed::stop::StopHandle;
 use crate::common::error::{Error, Result};
 use crate::common::sorted::SortedMap;
@@ -15,16 +17,17 @@ use crate::platform::sync::plain::Mutex;
 use crate::platform::time::Deadline;
 use crate::queue::append_acks;
 use crate::queue::delivery::Delivery;
+use crate::queue::metrics::QueueMetrics;
 use crate::queue::open_queue::WorkerStatus;
-use crate::queue::partition::state_machine::Reason;
 use crate::queue::remote::call::Settlement;
 use crate::queue::shared::Shared;
+use crate::queue::store::failure::Reason;
 use crate::queue::store::job_store::encode_copy;
 use crate::queue::suspects::Isolation;
 use crate::ring::{Waiting, arm_all};
 use crate::wire::native::queue::{
-    CallError, DeliveredJob, HEARTBEAT_INTERVAL, LANES, MetricValues, RunningWorker, SESSION_TIMEOUT, WorkerAnswer,
-    WorkerCall, WorkerReply, WorkerSettings,
+    CALLS_MAX, CallError, DeliveredJob, HEARTBEAT_INTERVAL, LANES, MetricValues, RunningWorker, SESSION_TIMEOUT,
+    WorkerAnswer, WorkerCall, WorkerReply, WorkerSettings, knows_steering,
 };
 
 /// The size of the jobs in one reply, so that it fits into an RPC frame. A larger job comes alone.
@@ -38,6 +41,8 @@ pub(super) struct WorkerSession {
     pub(super) shared: Arc<Shared>,
     pub(super) principal: String,
     pub(super) settings: WorkerSettings,
+    caller: Caller,
+    knows_steering: bool,
     /// The turn of suspects in the client's process.
     isolation: Arc<Isolation>,
     /// No delivery is settled or dropped while this lock is held.
@@ -56,6 +61,19 @@ struct State {
     expires: Deadline,
     /// Whether the session has ended for a reason that is no fault of its jobs.
     is_released: bool,
+    /// The numbers of the held deliveries whose jobs are cancelled, and the queue's count of cancellations when they were
+    /// looked for.
+    cancelled: (Vec<u64>, u64),
+}
+
+impl State {
+    fn hold(&mut self, number: u64, job: Delivery) {
+        // A heartbeat may have looked for cancelled jobs while this one was not listed.
+        if job.is_cancelled() {
+            self.cancelled.1 = u64::MAX;
+        }
+        self.held.insert(number, job);
+    }
 }
 
 #[derive(Default)]
@@ -80,14 +98,19 @@ impl Drop for WorkerSession {
         let state = self.state.get_mut();
         let is_released = state.is_released || self.shared.queue.context.check_open().is_err();
         for job in std::mem::take(&mut state.held).into_values() {
-            // A job that cannot be released has timed out, or is dropped.
-            if is_released { drop(job.release(Duration::ZERO)) } else { job.interrupt() }
+            if is_released { job.give_back() } else { job.interrupt() }
         }
     }
 }
 
 impl WorkerSession {
-    pub(super) fn new(shared: Arc<Shared>, principal: &str, client: u64, settings: WorkerSettings) -> Self {
+    pub(super) fn new(
+        shared: Arc<Shared>,
+        principal: &str,
+        caller: Caller,
+        client: u64,
+        settings: WorkerSettings,
+    ) -> Self {
         let state = State {
             held: SortedMap::new(),
             next_number: 0,
@@ -96,12 +119,15 @@ impl WorkerSession {
             workers: Vec::new(),
             expires: Deadline::after(SESSION_TIMEOUT),
             is_released: false,
+            cancelled: (Vec::new(), 0),
         };
         let isolation = shared.isolation.of_client(client);
         Self {
             shared,
             principal: principal.into(),
             settings,
+            caller,
+            knows_steering: knows_steering(client),
             isolation,
             state: Mutex::new(state),
             ended: StopHandle::new(),
@@ -138,7 +164,33 @@ impl WorkerSession {
             delivered.for_each(|(lane, _)| lane.answers = None);
         }
         let has_work = waits && self.until_work(task).await;
-        if self.ended.is_stopped() { WorkerReply::Lost { is_certain: true } } else { WorkerReply::Alive { has_work } }
+        match self.cancelled_numbers() {
+            _ if self.ended.is_stopped() => WorkerReply::Lost { is_certain: true },
+            numbers if numbers.is_empty() => WorkerReply::Alive { has_work },
+            numbers => WorkerReply::Cancelled { has_work, numbers },
+        }
+    }
+
+    /// Returns the deliveries that the client should be told are cancelled. They are repeated until it settles them, because
+    /// a reply can be lost, or overtake that of the take.
+    fn cancelled_numbers(&self) -> Vec<u64> {
+        let (count, mut state) = (self.shared.queue.counters.cancelled.value(), self.state.lock());
+        let State { held, cancelled: (numbers, seen), .. } = &mut *state;
+        if self.knows_steering && std::mem::replace(seen, count) != count {
+            *numbers = held.iter().filter(|(_, job)| job.is_cancelled()).map(|(number, _)| *number).collect();
+        }
+        numbers.retain(|number| held.contains_key(number));
+        numbers.iter().copied().take(CALLS_MAX).collect()
+    }
+
+    fn metrics(&self) -> WorkerAnswer {
+        let metrics @ QueueMetrics { failed, cancelled, is_paused, .. } = self.shared.metrics();
+        let values = Box::new(MetricValues::new(&metrics));
+        // The answer may pass through another node.
+        match self.knows_steering && self.shared.queue.context.role().supports(Capability::SteeredJobs) == Some(true) {
+            true => WorkerAnswer::AllMetrics { values, failed, cancelled, is_paused },
+            false => WorkerAnswer::Metrics(values),
+        }
     }
 
     /// Waits for at most one heartbeat interval, and returns whether a take may find a job or an error.
@@ -235,8 +287,8 @@ impl WorkerSession {
                     }
                     (Some(job), settlement) => self.settle(*number, job, settlement).map(|()| WorkerAnswer::Done),
                 },
-                WorkerCall::Redrive(max) => self.shared.redrive(*max).map(WorkerAnswer::Redriven),
-                WorkerCall::Metrics => Ok(WorkerAnswer::Metrics(Box::new(MetricValues::new(&self.shared.metrics())))),
+                WorkerCall::Redrive(max) => self.shared.redrive(*max, &self.caller).map(WorkerAnswer::Redriven),
+                WorkerCall::Metrics => Ok(self.metrics()),
                 WorkerCall::Refused(error) => Ok(WorkerAnswer::Failed(error.clone())),
             };
             answers.push(answer.unwrap_or_else(failure));
@@ -274,8 +326,7 @@ impl WorkerSession {
                 Ok(batch) => {
                     batch.into_iter().for_each(|batch| self.state.lock().job_bytes = batch.len());
                     *bytes = REPLY_BYTES_MAX;
-                    // If this fails, the job is delivered again after the backoff.
-                    let _ = job.release(Duration::ZERO);
+                    job.give_back();
                     continue;
                 }
                 Err(error) => {
@@ -290,7 +341,7 @@ impl WorkerSession {
             let (partition, delivery, mut state) = (job.partition(), job.delivery_count(), self.state.lock());
             let number = state.next_number;
             (state.next_number, state.job_bytes) = (number + 1, batch.len());
-            state.held.insert(number, job);
+            state.hold(number, job);
             jobs.push(DeliveredJob { number, topic, partition, delivery, batch: batch.into() });
         }
         if !was_empty && lock < HEARTBEAT_INTERVAL {
@@ -311,10 +362,10 @@ impl WorkerSession {
             Settlement::Retry { delay: None, error } => return with(job, error).retry(),
             Settlement::Retry { delay: Some(delay), error } => return with(job, error).retry_after(*delay),
             Settlement::Release(delay) => return job.release(*delay),
-            Settlement::Reject { is_undecodable, error } => {
-                let reason = if *is_undecodable { Reason::Undecodable } else { Reason::Rejected };
-                return with(job, error).reject_for(reason);
+            Settlement::Reject { is_undecodable: true, error } => {
+                return with(job, error).retry_with(None, Reason::Undecodable);
             }
+            Settlement::Reject { is_undecodable: false, error } => return with(job, error).reject(),
             Settlement::Drop { error } => {
                 drop(with(job, error));
                 return Ok(());
@@ -323,7 +374,7 @@ impl WorkerSession {
             Settlement::Extend(by) => job.extend(*by),
         };
         if !job.is_settled() {
-            self.state.lock().held.insert(number, job);
+            self.state.lock().hold(number, job);
         }
         result
     }

@@ -11,8 +11,9 @@ use crate::common::error::Result;
 use crate::common::types::Offset;
 use crate::queue::partition::reader::DELETED;
 use crate::queue::partition::state::{Blocking, QueuePartition, Rules, Taken};
-use crate::queue::partition::state_machine::{Holder, Reason};
+use crate::queue::partition::state_machine::Holder;
 use crate::queue::partition::take::{Budget, select};
+use crate::queue::store::failure::Reason;
 
 /// The alert reason for jobs that are archived.
 const EXHAUSTED: &str = "they reached the share group's delivery limit, and the queue has no dead-letter topic";
@@ -72,12 +73,19 @@ impl ShareLocks<'_> {
     /// As [`take`](Self::take).
     pub(crate) fn acquire(&self, holder: Holder, budget: &mut Budget, floor: i8, lock: Duration) -> Result<Vec<Taken>> {
         self.topic().check_open()?;
+        if self.jobs.lock().is_paused {
+            return Ok(Vec::new());
+        }
         let problem = self.load(budget).err().or(self.rows().load_parked(budget.records, floor).err());
         let (mut jobs, now) = self.lock_and_tick();
         let mut left = *budget;
         let chosen = select(&jobs, &mut left, floor, |_| true);
-        let taken = self.dispatch().deliver(&mut jobs, chosen, now, lock, problem)?;
-        taken.iter().for_each(|job| jobs.state.set_holder(job.record.offset(), holder));
+        if self.dispatch().must_sync_ids(&mut jobs, &chosen) {
+            drop(jobs);
+            self.committer().sync_ids()?;
+            return self.acquire(holder, budget, floor, lock);
+        }
+        let taken = self.dispatch().deliver(&mut jobs, chosen, now..now.saturating_add(lock), Some(holder), problem)?;
         *budget = left;
         Ok(taken)
     }

@@ -8,14 +8,6 @@ use crate::queue::partition::state::QueuePartition;
 use crate::queue::partition::state_machine::{Count, Holder};
 use crate::queue::store::stored_state::Row;
 
-/// The state of a job that can be purged.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) enum JobState {
-    Ready,
-    /// The job waits for its due time or for a retry.
-    Waiting,
-}
-
 part! {
     /// Counts the jobs of a partition.
     Census, census
@@ -29,13 +21,21 @@ impl Census<'_> {
         let (mut count, first, next) = (jobs.state.count(), jobs.state.first_unfinished(), jobs.state.next());
         count.ready += (jobs.parking.schedule.ready_len() + jobs.parking.schedule.loading_len()) as u64;
         count.delayed += jobs.parking.schedule.waiting_len() as u64;
+        count.failed += jobs.parking.failed().len();
         let log = self.partition().log();
         let unread = next.max(log.start())..log.visible_end(Default::default());
-        let (passed, ahead) = self.read_row(|row| (row.parked.count_in(&(first..next)), row.parked.count_in(&unread)));
+        let undone = unread.start.max(jobs.state.unread_base())..unread.end;
+        let (passed, ahead) = self.read_row(|row| (row.parked.count_in(&(first..next)), row.parked.count_in(&undone)));
         count.done_beyond = count.done_beyond.saturating_sub(passed);
         let known = unread.end.saturating_sub(unread.start) - jobs.state.undone_in(&unread) + ahead;
         drop(jobs);
         (count, self.committed_from(next).saturating_sub(known))
+    }
+
+    /// Returns the number of unfinished jobs without reading the log, so transaction markers count too.
+    pub(crate) fn stored_unfinished(&self) -> u64 {
+        let offsets = self.jobs.lock().state.first_unfinished()..self.partition().log().end();
+        self.read_row(|row| row.unparked_in(&offsets) + row.parked.len() as u64)
     }
 
     /// Returns the offsets of the jobs that are held, each with the share group member that holds it.

@@ -57,11 +57,19 @@ impl Committer<'_> {
 
     /// Fsyncs the job IDs that hold back the commit.
     pub(crate) fn sync_ids(&self) -> Result<()> {
-        let mut jobs = self.jobs.lock();
-        jobs.ids_sync_at = self.clock.uptime().saturating_add(IDS_SYNC_DELAY);
-        let ids_end = jobs.unsynced_ids.back().map(|(_, end)| *end);
-        drop(jobs);
-        ids_end.map_or(Ok(()), |end| self.table.changelog().sync_to(end))
+        self.jobs.lock().ids_sync_at = self.clock.uptime().saturating_add(IDS_SYNC_DELAY);
+        let Some(end) = self.unsynced_ids_end() else { return Ok(()) };
+        self.table.changelog().sync_to(end).map(|()| self.note_synced(end))
+    }
+
+    /// Returns the offset up to which the queue's state topic must be fsynced to make all job IDs durable.
+    pub(crate) fn unsynced_ids_end(&self) -> Option<Offset> {
+        self.jobs.lock().unsynced_ids.back().map(|(_, end)| *end)
+    }
+
+    /// Notes that the queue's state topic is durable up to `end`.
+    pub(crate) fn note_synced(&self, end: Offset) {
+        self.jobs.lock().unsynced_ids.retain(|(_, its_end)| *its_end > end);
     }
 
     /// Returns the uptime at which the queue should commit with [`CommitPolicy::Now`], if job IDs may hold back its commit.
@@ -72,9 +80,14 @@ impl Committer<'_> {
 
     /// Returns the offset to commit, if `eagerness` calls for a commit now.
     pub(in crate::queue) fn to_be_committed(&self, jobs: &mut Jobs, eagerness: CommitPolicy) -> Option<Offset> {
+        self.forget_synced_ids(jobs);
+        jobs.due_commit(eagerness)
+    }
+
+    /// Notes the job IDs that some other fsync has made durable.
+    pub(super) fn forget_synced_ids(&self, jobs: &mut Jobs) {
         let is_synced = |(_, end): &mut (Offset, Offset)| *end <= self.table.changelog().log().durable_end();
         while jobs.unsynced_ids.pop_front_if(is_synced).is_some() {}
-        jobs.due_commit(eagerness)
     }
 
     /// Returns the commit that registers the queue in this partition, or `None` if its group has an offset there.

@@ -1,24 +1,27 @@
-//! The dead-letter topic of a queue: writing failed jobs to it, and redriving them to their source topics.
+//! The dead-letter topic of a queue: writing failed jobs to it, and reading them back.
 
 use std::sync::Arc;
 
 use crate::batch::encoded_len;
+use crate::broker::auth::caller::Caller;
 use crate::broker::topic::handle::Topic;
 use crate::broker::topic::registry::Registry;
 use crate::clients::producer::Producer;
 use crate::common::config::{Acks, OpenMode, SEGMENT_BYTES_MAX, Start, TopicConfig, Visibility};
 use crate::common::error::{Error, Result};
 use crate::common::record::{Header, Record, RecordView};
-use crate::common::types::{PartitionId, TopicName, TopicPartition};
+use crate::common::types::{Offset, PartitionId, Timestamp, TopicName, TopicPartition};
 use crate::log::Log;
 use crate::log::sync_many::sync_all;
 use crate::platform::sync::plain::Mutex;
-use crate::queue::job_options::{JobHeaders, PREFIX as JOB_PREFIX, PRIORITY};
+use crate::queue::access::{check_create, check_enlarge};
 use crate::queue::partition::reader::{Read, Reader};
-use crate::queue::partition::state_machine::Reason;
+use crate::queue::store::failure::{Reason, shorten};
 use crate::queue::store::job_record::JobRecord;
-use crate::queue::store::state_record::{Key, StateUpdate};
+use crate::queue::store::job_store::encode_at;
+use crate::queue::store::state_record::Key;
 use crate::queue::store::state_store::Table;
+use crate::queue::store::stored_state::RowId;
 
 /// Header with the name of the queue that dead-lettered the job.
 const QUEUE: &str = "headwater.dead.queue";
@@ -32,26 +35,23 @@ pub(crate) const ERROR: &str = "headwater.dead.error";
 /// Common prefix of all dead-letter headers.
 const PREFIX: &str = "headwater.dead.";
 
-/// Maximum number of records that `Queue::redrive` copies from the dead-letter topic back to their source topics in one
-/// append.
-const REDRIVE_BATCH_MAX: usize = 256;
-
-/// The maximum length of the error text in a dead letter, in bytes.
-const ERROR_BYTES_MAX: usize = 1024;
+/// The size of the letters after which a scan visits them.
+const VISIT_BYTES: usize = 4 << 20;
 /// Size allowance for the headers that a dead letter adds to a record, in bytes.
 const DEAD_LETTER_HEADER_BYTES: u32 = 2 << 10;
 
-/// Access to one queue's dead-letter topic: writes failed jobs to it, and sends them back to their source topics
-/// (redrive).
+/// Access to one queue's dead-letter topic.
 pub(crate) struct DeadLetters {
     registry: Arc<Registry>,
     name: TopicName,
     queue: String,
-    /// The topics from which the queue reads its jobs. `Queue::redrive` sends dead letters back to them.
-    sources: Vec<Topic>,
     table: Arc<Table>,
-    /// The open dead-letter topic. The lock is also held while the topic is reopened.
-    opened: Mutex<Arc<Opened>>,
+    /// The identity that creates the topic and raises its size limit.
+    caller: Caller,
+    /// The settings with which the topic is created.
+    config: TopicConfig,
+    /// The open dead-letter topic. The lock is also held while the topic is opened.
+    opened: Mutex<Option<Arc<Opened>>>,
 }
 
 /// The open dead-letter topic and its producer. Replaced if the topic is deleted.
@@ -69,22 +69,52 @@ pub(crate) struct DeadLetter<'a> {
     pub(crate) error: Option<String>,
 }
 
+/// Some dead letters of a queue in one partition of the dead-letter topic.
+pub(crate) struct Letters {
+    /// The row that records which letters of that partition have been redriven or dropped.
+    pub(crate) row: RowId,
+    pub(crate) records: Vec<JobRecord>,
+    /// The offset before which there are no others.
+    pub(crate) end: Offset,
+}
+
 impl DeadLetters {
-    /// Opens the dead-letter topic, creating it if needed.
-    ///
-    /// # Errors
-    /// [`Error::InvalidConfig`] if its `max.message.bytes` is below that of a source topic. Any error from opening the
-    /// topic.
-    pub(crate) fn open(
+    /// Prepares for the dead letters of the topics `sources`, without opening the topic `name`.
+    pub(crate) fn new(
         registry: &Arc<Registry>,
         name: TopicName,
         queue: &str,
-        sources: Vec<Topic>,
+        sources: &[Topic],
         table: Arc<Table>,
-    ) -> Result<Self> {
-        let opened = Mutex::new(Arc::new(Opened::new(registry, &name, &sources)?));
-        let (registry, queue) = (Arc::clone(registry), queue.into());
-        Ok(Self { registry, name, queue, sources, table, opened })
+        caller: Caller,
+    ) -> Self {
+        let segment_bytes = sources.iter().map(|source| source.config().segment_bytes).max().unwrap_or(0);
+        let mut config = TopicConfig { segment_bytes, ..TopicConfig::default() };
+        allow_size(&mut config, largest_record(sources).saturating_add(DEAD_LETTER_HEADER_BYTES));
+        Self {
+            registry: Arc::clone(registry),
+            name,
+            queue: queue.into(),
+            table,
+            caller,
+            config,
+            opened: Mutex::default(),
+        }
+    }
+
+    /// Opens the topic, creating it if needed, and checks that it suits the jobs of `sources`.
+    ///
+    /// # Errors
+    /// [`Error::InvalidConfig`] if its `max.message.bytes` is below that of a source topic. [`Error::Denied`], or any error
+    /// from opening the topic.
+    pub(crate) fn check(&self, sources: &[Topic]) -> Result<()> {
+        let (takes, largest) = (self.opened()?.topic.config().max_message_bytes, largest_record(sources));
+        if takes < largest {
+            let limit =
+                format!("its max.message.bytes is {takes}, but a source topic allows {largest}; raise the limit");
+            return Err(Error::InvalidConfig { setting: "dead_letter", value: self.name.to_string(), limit });
+        }
+        Ok(())
     }
 
     pub(crate) fn name(&self) -> &TopicName {
@@ -94,10 +124,23 @@ impl DeadLetters {
     /// Returns the dead-letter topic. Recreates it if it was deleted, because failed jobs would otherwise wait forever.
     fn opened(&self) -> Result<Arc<Opened>> {
         let mut opened = self.opened.lock();
-        if matches!(opened.topic.check_open(), Err(Error::TopicDeleted { .. })) {
-            *opened = Arc::new(Opened::new(&self.registry, &self.name, &self.sources)?);
+        let exists = |opened: &&Arc<Opened>| !matches!(opened.topic.check_open(), Err(Error::TopicDeleted { .. }));
+        if let Some(opened) = opened.as_ref().filter(exists) {
+            return Ok(Arc::clone(opened));
         }
-        Ok(Arc::clone(&opened))
+        let topic = match check_create(&self.caller, &self.name) {
+            Ok(()) => self.registry.topic(&self.name, OpenMode::OpenOrCreate, &self.config)?,
+            Err(denied) => self.existing()?.ok_or(denied)?,
+        };
+        let producer = topic.producer_builder().acks(Acks::Synced).build()?;
+        Ok(Arc::clone(opened.insert(Arc::new(Opened { topic, producer }))))
+    }
+
+    fn existing(&self) -> Result<Option<Topic>> {
+        match self.registry.topic(&self.name, OpenMode::Open, &TopicConfig::default()) {
+            Err(Error::UnknownTopic { .. }) => Ok(None),
+            opened => opened.map(Some),
+        }
     }
 
     /// Copies a job to the dead-letter topic and waits until the copy is on disk. The copy gets the current time as its
@@ -117,94 +160,69 @@ impl DeadLetters {
         copy.headers.push(Header { name: QUEUE, value: Some(self.queue.as_bytes()) });
         copy.headers.extend(texts.iter().map(|(name, text)| Header { name, value: Some(text.as_bytes()) }));
         copy.headers.push(Header { name: REASON, value: Some(reason.as_str().as_bytes()) });
-        let error = error.as_deref().map(|text| &text.as_bytes()[..text.floor_char_boundary(ERROR_BYTES_MAX)]);
+        let error = error.as_deref().map(|text| shorten(text).as_bytes());
         copy.headers.extend(error.map(|text| Header { name: ERROR, value: Some(text) }));
-        opened.make_room(encoded_len(&copy))?;
+        self.make_room(&opened.topic, encoded_len(&copy))?;
         copy.partition = Some(from.partition % opened.topic.partition_count());
         opened.producer.clone().send(copy).map_err(Error::from)?;
         Ok(())
     }
 
-    /// Sends up to `max` of this queue's dead letters back to their source topics, oldest first, and returns the count.
+    /// Raises the size limit of `topic` if a dead letter of `size` bytes exceeds it. The limit of a source topic can grow
+    /// while the queue is open, and a compressed record can be larger than any limit.
+    fn make_room(&self, topic: &Topic, size: usize) -> Result<()> {
+        let size = u32::try_from(size).unwrap_or(u32::MAX);
+        if size <= topic.config().max_message_bytes {
+            return Ok(());
+        }
+        check_enlarge(&self.caller, &self.name)?;
+        topic.alter(|config| allow_size(config, size.max(config.max_message_bytes)))
+    }
+
+    /// Visits this queue's dead letters that have been neither redriven nor dropped, oldest first in each partition. The
+    /// first call of `visit` gets at most `most` letters, and each returns that limit for the next. A limit of 0 ends the scan.
     ///
-    /// The copies are fsynced in the source topic before the queue stores how far it has read the dead-letter topic.
-    /// After a crash in between, the next call sends them again.
-    pub(crate) fn redrive(&self, max: u64) -> Result<u64> {
-        self.remove(max, |letters| send_back(&self.sources, letters))
-    }
-
-    /// Passes over this queue's dead letters, so that no redrive sends them, and returns their number.
-    pub(crate) fn purge(&self) -> Result<u64> {
-        self.remove(u64::MAX, |letters| Ok(letters.len() as u64))
-    }
-
-    /// Calls `handle` with up to `max` of this queue's dead letters, and stores that they are dealt with.
-    fn remove(&self, max: u64, handle: impl Fn(&[RecordView<'_>]) -> Result<u64>) -> Result<u64> {
-        let _one_at_a_time = self.table.redriving.lock();
-        let (opened, table) = (self.opened()?, &self.table);
-        let partitions = (0..opened.topic.partition_count()).map(|partition| opened.topic.partition(partition));
+    /// # Errors
+    /// Any error from reading the topic, or from `visit`.
+    pub(crate) fn scan(&self, mut most: usize, mut visit: impl FnMut(Letters) -> Result<usize>) -> Result<()> {
+        let Some(topic) = self.existing()? else { return Ok(()) };
+        let partitions = (0..topic.partition_count()).map(|partition| topic.partition(partition));
         let partitions = partitions.collect::<Result<Vec<_>>>()?;
         // Sync first: only durable dead letters may be redriven.
         let end_of = |log: &Arc<Log>| log.offset_of(Start::Latest, Visibility::APPENDED);
         let ends = partitions.iter().map(|partition| Ok((partition.log(), end_of(partition.log())?)));
         let ends = ends.collect::<Result<Vec<_>>>()?;
-        let mut sent = 0;
         for ((partition, (_, until)), synced) in partitions.into_iter().zip(&ends).zip(sync_all(&ends)) {
             synced?;
-            // This row records which dead letters have been sent back.
-            let row = table.row(&Key {
-                queue: self.queue.clone(),
-                topic: opened.topic.id(),
-                partition: partition.name().partition,
-            });
-            let mut reader = Reader::new(self.registry.context(), Arc::clone(partition), table.saved(row).base());
-            while sent < max && reader.position() < *until {
-                let most = usize::try_from(max - sent).unwrap_or(usize::MAX).min(REDRIVE_BATCH_MAX);
-                let before = reader.position();
-                let Read { records, position } = reader.read(most)?;
-                if position == before {
-                    if reader.wait_for_remote(*until)? {
-                        continue;
+            let key = Key { queue: self.queue.clone(), topic: topic.id(), partition: partition.name().partition };
+            let row = self.table.row(&key);
+            let removed = self.table.saved(row);
+            let mut reader = Reader::new(self.registry.context(), Arc::clone(partition), removed.base());
+            while most > 0 && reader.position() < *until {
+                let (mut records, mut bytes, start) = (Vec::new(), 0, reader.position());
+                // Each letter is a batch of its own, and a redrive needs fsyncs for each visit.
+                while records.len() < most && bytes < VISIT_BYTES && reader.position() < *until {
+                    let before = reader.position();
+                    let Read { records: mut read, position } = reader.read(most - records.len())?;
+                    if position == before && !reader.wait_for_remote(*until)? {
+                        break;
                     }
+                    read.retain(|letter| !removed.is_done(letter.offset()) && is_from(&letter.view(), &self.queue));
+                    bytes += read.iter().map(JobRecord::size).sum::<usize>();
+                    records.extend(read);
+                }
+                if reader.position() == start {
                     break;
                 }
-                let ours = records.iter().map(JobRecord::view).filter(|letter| is_from(letter, &self.queue));
-                sent += handle(&ours.collect::<Vec<_>>())?;
-                let end = table.append(row, &[StateUpdate::Base(position)])?;
-                table.changelog().sync_to(end)?;
+                most = visit(Letters { row, records, end: reader.position() })?;
             }
         }
-        Ok(sent)
+        Ok(())
     }
 }
 
-impl Opened {
-    /// Opens the dead-letter topic, or creates it with room for the largest source record plus the dead-letter headers.
-    fn new(registry: &Registry, name: &TopicName, sources: &[Topic]) -> Result<Self> {
-        let largest = sources.iter().map(|source| source.config().max_message_bytes).max().unwrap_or(0);
-        let segment_bytes = sources.iter().map(|source| source.config().segment_bytes).max().unwrap_or(0);
-        let mut config = TopicConfig { segment_bytes, ..TopicConfig::default() };
-        allow_size(&mut config, largest.saturating_add(DEAD_LETTER_HEADER_BYTES));
-        let topic = registry.topic(name, OpenMode::OpenOrCreate, &config)?;
-        let takes = topic.config().max_message_bytes;
-        if takes < largest {
-            let limit =
-                format!("its max.message.bytes is {takes}, but a source topic allows {largest}; raise the limit");
-            return Err(Error::InvalidConfig { setting: "dead_letter", value: name.to_string(), limit });
-        }
-        let producer = topic.producer_builder().acks(Acks::Synced).build()?;
-        Ok(Self { topic, producer })
-    }
-
-    /// Raises the topic's size limit if a dead letter of `size` bytes exceeds it. The limit of a source topic can grow
-    /// while the queue is open, and a compressed record can be larger than any limit.
-    fn make_room(&self, size: usize) -> Result<()> {
-        let size = u32::try_from(size).unwrap_or(u32::MAX);
-        if size <= self.topic.config().max_message_bytes {
-            return Ok(());
-        }
-        self.topic.alter(|config| allow_size(config, size.max(config.max_message_bytes)))
-    }
+fn largest_record(sources: &[Topic]) -> u32 {
+    sources.iter().map(|source| source.config().max_message_bytes).max().unwrap_or(0)
 }
 
 /// Sets `max.message.bytes` to `size`, as far as possible, and enlarges the segments to match.
@@ -220,33 +238,26 @@ pub(crate) fn is_from(letter: &RecordView<'_>, queue: &str) -> bool {
     header(letter, QUEUE) == Some(queue)
 }
 
-/// Sends each dead letter to its source topic, or to the queue's first topic if the queue no longer reads that source.
-fn send_back(sources: &[Topic], letters: &[RecordView<'_>]) -> Result<u64> {
-    let source_of = |letter: &RecordView<'_>| {
-        let name = header(letter, TOPIC).unwrap_or_default();
-        sources.iter().position(|source| source.name().as_str() == name).unwrap_or(0)
-    };
-    for (at, source) in sources.iter().enumerate() {
-        let back: Vec<Record<'_>> = letters
-            .iter()
-            .filter(|letter| source_of(letter) == at)
-            .map(|letter| {
-                let mut record = copy_of(letter);
-                // With its ID the job would be a duplicate of itself, and with its delay it would wait again.
-                // Invalid options all stay: the job has never waited, and would run too early without them.
-                let is_valid = JobHeaders::parse(letter).is_ok();
-                let is_dropped = |name: &str| is_valid && name.starts_with(JOB_PREFIX) && name != PRIORITY;
-                record.headers.retain(|header| !header.name.starts_with(PREFIX) && !is_dropped(header.name));
-                let partition = header(letter, PARTITION).and_then(|text| text.parse().ok());
-                record.partition = partition.filter(|partition: &PartitionId| *partition < source.partition_count());
-                record
-            })
-            .collect();
-        if !back.is_empty() {
-            source.producer_builder().acks(Acks::Synced).build()?.send_batch(&back).map_err(Error::from)?;
-        }
-    }
-    Ok(letters.len() as u64)
+/// Returns the topic, the partition and the offset of the job of a dead letter.
+pub(crate) fn origin<'a>(letter: &RecordView<'a>) -> Option<(&'a str, PartitionId, Offset)> {
+    origin_in(|name| header(letter, name))
+}
+
+/// Returns the [`origin`] of a dead letter, given the values of its headers.
+pub(crate) fn origin_in<'a>(header: impl Fn(&str) -> Option<&'a str>) -> Option<(&'a str, PartitionId, Offset)> {
+    Some((header(TOPIC)?, header(PARTITION)?.parse().ok()?, header(OFFSET)?.parse().ok()?))
+}
+
+/// Returns the job of a dead letter as it was sent, as a batch of its own at its original offset.
+///
+/// # Errors
+/// [`Error::InvalidRecord`] if the record is too large for a batch.
+pub(crate) fn encode_job(letter: &RecordView<'_>) -> Result<Vec<u8>> {
+    let mut job = copy_of(letter);
+    job.headers.retain(|header| !header.name.starts_with(PREFIX));
+    let sent = header(letter, TIMESTAMP).and_then(|text| text.parse().ok()).map_or(letter.timestamp(), Timestamp);
+    // Anyone who may write to the topic can make up an offset.
+    encode_at(&job, origin(letter).map_or(0, |(.., offset)| offset).min(i64::MAX as u64 / 2), sent)
 }
 
 /// Returns the last header called `name`. A job that was dead-lettered twice has several, and the last is the newest.
@@ -255,6 +266,6 @@ pub(crate) fn header<'a>(letter: &RecordView<'a>, name: &str) -> Option<&'a str>
     std::str::from_utf8(value).ok()
 }
 
-fn copy_of<'a>(view: &RecordView<'a>) -> Record<'a> {
+pub(crate) fn copy_of<'a>(view: &RecordView<'a>) -> Record<'a> {
     Record { key: view.key, value: view.value, headers: view.headers().collect(), timestamp: None, partition: None }
 }

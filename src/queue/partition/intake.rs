@@ -6,21 +6,23 @@
 use std::time::Duration;
 
 use crate::alert::Alert;
+use crate::broker::partition::replication::Capability;
+use crate::common::config::{Start, Visibility};
 use crate::common::error::{Error, Result};
-use crate::common::types::{Offset, Timestamp};
+use crate::common::types::{Offset, Timestamp, TopicName};
 use crate::queue::job_options::JobHeaders;
 use crate::queue::partition::commit::IDS_SYNC_DELAY;
 use crate::queue::partition::reader::Read;
 use crate::queue::partition::state::{Blocking, Jobs, QueuePartition};
-use crate::queue::partition::state_machine::Reason;
-use crate::queue::store::job_ids::JobId;
+use crate::queue::store::failure::{Failure, Reason};
+use crate::queue::store::job_ids::Claim;
 use crate::queue::store::job_record::JobRecord;
 use crate::queue::store::parked::{ParkedJob, RetryDelay};
 use crate::queue::store::state_record::StateUpdate;
 use crate::queue::store::stored_state::StoredState;
 
 /// Maximum number of records in one read. Their updates fit into one record of the changelog, which a crash keeps or
-/// loses as a whole.
+/// loses as a whole. That also holds if all are refused.
 const READ_MAX: usize = 256;
 /// The number of offsets that a call which must not block reads at most.
 pub(in crate::queue) const READ_WITHOUT_BLOCKING: u64 = 4096;
@@ -28,6 +30,8 @@ pub(in crate::queue) const READ_WITHOUT_BLOCKING: u64 = 4096;
 const SCAN_BYTES_MAX: usize = 256 << 20;
 /// The distance at which the scanner's position is stored although it has found nothing.
 const SCAN_CHECKPOINT: u64 = 1 << 16;
+/// The number of refused jobs whose dead letters have to be written before more records are read.
+const REFUSED_MAX: u64 = 1024;
 /// The delay before a record is read again after an error.
 pub(super) const LOAD_RETRY: Duration = Duration::from_secs(1);
 
@@ -80,7 +84,9 @@ impl Intake<'_> {
             reader.seek(jobs.state.next());
             return Ok(true);
         }
-        let applied = self.apply_options(&mut jobs, &records, position);
+        // At the limit, the jobs that are ready make room.
+        let may_refuse = jobs.parking.schedule.ready_len() == 0 && jobs.parking.failed().len() < REFUSED_MAX;
+        let applied = self.apply_options(&mut jobs, &records, position, may_refuse);
         if !matches!(applied, Ok(true)) {
             reader.seek(jobs.state.next());
             return applied;
@@ -91,7 +97,21 @@ impl Intake<'_> {
         if let Some(problem) = invalid {
             self.topic().context().alerts.raise(Alert::QueueProblem { queue: self.queue.clone(), problem });
         }
+        self.report_size();
         Ok(position > before)
+    }
+
+    /// Raises an alert if the queue's state for the topic is close to its limit.
+    fn report_size(&self) {
+        let (context, topic) = (self.topic().context(), self.topic().name());
+        if let Some(entries) = self.table.take_size_warning(self.row, context.queue_state_limit) {
+            let problem = format!(
+                "it has {entries} waiting jobs and job IDs for {topic}, and refuses new ones at {}; purge some, shorten \
+                 `unique_for`, or raise `queue_state_limit`",
+                context.queue_state_limit
+            );
+            context.alerts.raise(Alert::QueueProblem { queue: self.queue.clone(), problem });
+        }
     }
 
     /// Adds the records that are not parked to the window. Returns the text of an alert if a record has invalid options
@@ -105,13 +125,11 @@ impl Intake<'_> {
         let (now, wall, mut alert) = (self.clock.uptime(), self.clock.now(), None);
         let timers = jobs.state.timer_count();
         for record in records {
-            let (offset, invalid) = (record.offset(), JobHeaders::parse(&record.view()).err());
-            jobs.state.admit(offset, record, now, wall);
+            let (offset, sent, invalid) =
+                (record.offset(), record.timestamp(), JobHeaders::parse(&record.view()).err());
+            jobs.state.admit(offset, record, sent, now, wall);
             let Some(invalid) = invalid.filter(|_| jobs.state.is_in_order(offset)) else { continue };
-            if jobs.rules.dead_letters().is_some() {
-                jobs.state.mark_failed(offset, Reason::InvalidHeader);
-                jobs.state.set_error(offset, Some(&invalid));
-            } else {
+            if !jobs.fail_invalid(offset, &invalid) {
                 let partition = self.partition().name();
                 alert = Some(format!("the job at offset {offset} of {partition} runs without its options: {invalid}"));
             }
@@ -149,23 +167,61 @@ impl Intake<'_> {
             reader.seek(scanned);
             let applied = reader.read(READ_MAX).and_then(|Read { records, position }| {
                 let mut jobs = self.jobs.lock();
-                self.apply_options(&mut jobs, &records, position).map(|_| jobs.scanned)
+                self.apply_options(&mut jobs, &records, position, false).map(|_| jobs.scanned)
             });
             reader.take_skipped();
             match applied {
                 Ok(next) if next > scanned => scanned = next,
-                Ok(_) => return,
-                Err(_) => return *paused_until = self.clock.uptime().saturating_add(LOAD_RETRY),
+                Ok(_) => break,
+                Err(_) => {
+                    *paused_until = self.clock.uptime().saturating_add(LOAD_RETRY);
+                    break;
+                }
+            }
+        }
+        drop(scanner);
+        self.report_size();
+    }
+
+    /// Applies the options of all records that were sent before the call, as far as that is possible. Returns the offset
+    /// after them.
+    ///
+    /// # Errors
+    /// Any error from fsyncing the log, or from waiting for another node.
+    pub(crate) fn catch_up(&self) -> Result<Offset> {
+        let log = self.partition().log();
+        let end = log.offset_of(Start::Latest, Visibility::APPENDED)?;
+        log.sync_to(end)?;
+        loop {
+            let before = self.jobs.lock().scanned;
+            self.scan(Blocking::Allowed);
+            let is_stuck = before < end && self.jobs.lock().scanned == before;
+            if before >= end || (is_stuck && !self.wait_for_scanner(end)?) {
+                return Ok(end);
             }
         }
     }
 
+    /// Waits until another node has sent the scanner's next batch. Returns `false` if there is nothing to wait for.
+    fn wait_for_scanner(&self, end: Offset) -> Result<bool> {
+        let scanner = self.scanner.lock();
+        Ok(scanner.1 <= self.clock.uptime() && scanner.0.wait_for_remote(end)?)
+    }
+
     /// Drops the duplicates among `records`, and parks those that wait or have a priority. The records are the next ones
-    /// of the log, and end before `position`. Returns `false` if that has to wait until this node knows the others' releases.
+    /// of the log, and end before `position`. Returns `false` if that has to wait: until this node knows the others'
+    /// releases, or until the state has room. If the caller `may_refuse` them, jobs without room are failed instead.
     ///
     /// # Errors
     /// Any error from appending to the state topic. [`Error::Unsupported`] while a node is too old to obey the options.
-    fn apply_options(&self, jobs: &mut Jobs, records: &[JobRecord], position: Offset) -> Result<bool> {
+    /// [`Error::InvalidConfig`] if a job has to be refused, and cannot become a dead letter.
+    fn apply_options(
+        &self,
+        jobs: &mut Jobs,
+        records: &[JobRecord],
+        position: Offset,
+        may_refuse: bool,
+    ) -> Result<bool> {
         if position <= jobs.scanned || jobs.is_closed {
             return Ok(!jobs.is_closed);
         }
@@ -179,11 +235,25 @@ impl Intake<'_> {
             && self.may_park();
         let wall = self.clock.now();
         if !options.is_empty() || is_checkpoint {
-            if !self.nodes_obey_options()? {
+            let needs = |(_, options): &(_, JobHeaders<'_>)| options.until_finished || options.queue.is_some();
+            let capability = if options.iter().any(needs) { Capability::SteeredJobs } else { Capability::ParkedJobs };
+            if !self.nodes_obey_options(capability)? {
                 jobs.parking.pause_loading(self.clock.uptime());
                 return Ok(false);
             }
-            let (end, updates) = self.table.update(self.row, |state| self.decide(state, &options, position, wall))?;
+            let can_refuse = may_refuse && jobs.rules.dead_letters().is_some() && self.may_steer();
+            let (end, updates) = self.table.update(self.row, |state| {
+                let updates = self.decide(state, &options, position, wall);
+                let refuses = updates.iter().any(|update| matches!(update, StateUpdate::Failed(..)));
+                if refuses && !can_refuse { Vec::new() } else { updates }
+            })?;
+            if updates.is_empty() && !seeded_bug!("queue_forgets_scanned_offset") {
+                if may_refuse {
+                    return Err(state_limit_error(jobs.state_limit, self.topic().name()));
+                }
+                jobs.parking.pause_loading(self.clock.uptime());
+                return Ok(false);
+            }
             if let Some((first, _)) = options.iter().find(|(_, options)| options.id.is_some()) {
                 if jobs.unsynced_ids.is_empty() {
                     jobs.ids_sync_at = self.clock.uptime().saturating_add(IDS_SYNC_DELAY);
@@ -194,6 +264,10 @@ impl Intake<'_> {
             for update in updates {
                 match update {
                     StateUpdate::Parked(job) => jobs.parking.add(&job, true, job.wait.left(wall), now),
+                    StateUpdate::Failed(offset, _) => {
+                        self.scheduled(jobs, &[offset]).iter().for_each(|job| jobs.parking.remove(job));
+                        jobs.parking.add_failed(offset, true);
+                    }
                     StateUpdate::Done(duplicate) => {
                         jobs.state.mark_done(duplicate.start);
                         self.duplicates.add(1);
@@ -217,28 +291,50 @@ impl Intake<'_> {
         position: Offset,
         now: Timestamp,
     ) -> Vec<StateUpdate> {
-        let (row, mut updates, mut claimed) = (state.at(self.row), Vec::new(), Vec::<JobId>::new());
-        for (record, JobHeaders { due, priority, id }) in options {
-            let offset = record.offset();
-            if let Some((id, until)) = id {
-                let id = JobId::new(row.key.topic, id, record.timestamp(), *until);
-                if state.ids(self.row).is_duplicate(&id) || claimed.iter().any(|other| other.conflicts_with(&id)) {
-                    if row.parked.get(offset).is_none() {
-                        updates.push(StateUpdate::Done(offset..offset + 1));
-                    }
-                    continue;
-                }
-                claimed.push(id);
-            }
+        let (row, mut updates, mut claimed) = (state.at(self.row), Vec::new(), Vec::<Claim>::new());
+        let (limit, may_steer) = (self.topic().context().queue_state_limit, self.may_steer());
+        let mut room = limit.saturating_sub(state.entries_in_topic(self.row));
+        for (record, options) in options {
+            let (offset, sent) = (record.offset(), record.timestamp().min(now));
             // A job can be parked already if the queue has been reset.
-            if (*priority != 0 || due.is_some_and(|due| due > now)) && row.parked.get(offset).is_none() {
-                let wait = due.map_or(RetryDelay::new(record.timestamp(), Duration::ZERO), RetryDelay::until);
-                let mut job = ParkedJob::new(offset, *priority, wait);
+            let is_parked = row.parked.get(offset).is_some();
+            let claim = options.claim(row.key.topic, &record.view());
+            let is_duplicate = match options.queue {
+                Some(queue) => queue != self.queue.as_bytes(),
+                None => claim.is_some_and(|claim| {
+                    state.is_duplicate(&row.key, &claim) || claimed.iter().any(|other| other.excludes(&claim))
+                }),
+            };
+            if is_duplicate {
+                updates.extend((!is_parked).then(|| StateUpdate::Done(offset..offset + 1)));
+                continue;
+            }
+            let due = options.due.map_or(sent, |due| due.max(sent));
+            let needs = usize::from(claim.is_some()) + usize::from(due > now && !is_parked);
+            let is_refused = needs > room && !is_parked;
+            // A job that is due can do without an entry if there is no room for it. It then runs in the order of the log.
+            let leaves_order = due > now || ((options.priority != 0 || due > sent) && room > needs);
+            if is_refused || (leaves_order && !is_parked) {
+                let wait =
+                    if options.due.is_some() { RetryDelay::until(due) } else { RetryDelay::new(due, Duration::ZERO) };
+                let mut job = ParkedJob::new(offset, options.priority, wait);
                 job.deliveries = row.saved.attempts(offset).map_or(0, |attempts| attempts.deliveries);
                 updates.push(StateUpdate::Parked(job));
+                room = room.saturating_sub(1);
+            }
+            if is_refused {
+                let error = format!("the queue had {limit} waiting jobs and job IDs, which is its `queue_state_limit`");
+                updates.push(StateUpdate::Failed(
+                    offset,
+                    Failure::new(Some(Reason::StateLimit), Some(&error), usize::MAX),
+                ));
+            } else if let Some(claim) = claim {
+                claimed.push(claim);
+                room = room.saturating_sub(1);
             }
         }
-        updates.extend(claimed.into_iter().map(StateUpdate::Claimed));
+        let stored = |claim: Claim| if may_steer { claim } else { Claim::plain(claim.id) };
+        updates.extend(claimed.into_iter().map(stored).map(StateUpdate::claim));
         if !seeded_bug!("queue_forgets_scanned_offset") {
             updates.push(StateUpdate::Scanned(position));
         }
@@ -246,8 +342,8 @@ impl Intake<'_> {
     }
 
     /// Returns whether all nodes are known to obey job options, and fails if one is known not to.
-    fn nodes_obey_options(&self) -> Result<bool> {
-        let can_park = self.all_nodes_can_park();
+    fn nodes_obey_options(&self, capability: Capability) -> Result<bool> {
+        let can_park = self.topic().context().role().supports(capability);
         if can_park != Some(false) {
             return Ok(can_park.is_some());
         }
@@ -258,6 +354,12 @@ impl Intake<'_> {
         );
         Err(Error::Unsupported { what })
     }
+}
+
+/// Returns the error for a job that would take a queue's state for `topic` beyond `limit`.
+pub(in crate::queue) fn state_limit_error(limit: usize, topic: &TopicName) -> Error {
+    let cause = format!("the queue has that many waiting jobs and job IDs for {topic}; purge some, or raise the limit");
+    Error::InvalidConfig { setting: "queue_state_limit", value: limit.to_string(), limit: cause }
 }
 
 /// Returns the offset of the first record that a read has returned, or the maximum if it has none.

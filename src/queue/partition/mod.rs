@@ -44,3 +44,4 @@ pub(crate) mod census;
 #[cfg(feature = "network")]
 pub(crate) mod purge;
 pub(crate) mod mover;
+pub(crate) mod steering;

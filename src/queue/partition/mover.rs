@@ -114,11 +114,13 @@ pub(in crate::queue) fn copy_jobs(table: &Table, registry: &Registry, lines: &[A
 impl Rows<'_> {
     /// Returns the uptime of the next round of copying, or `None` if this partition has nothing to copy.
     pub(crate) fn next_copy(&self) -> Option<Duration> {
-        self.jobs.lock().parking.next_copy()
+        let jobs = self.jobs.lock();
+        jobs.parking.next_copy().into_iter().chain(jobs.next_long_run()).min()
     }
 
     /// Adds the records that are worth copying to `round`, until that is full.
     fn gather(&self, round: &mut Round) -> Result<()> {
+        self.outcomes().park_long_runs()?;
         self.give_up_deleted()?;
         let room = if round.is_full() { 0 } else { ROUND_JOBS - round.jobs.len() };
         let offsets = Vec::from_iter(self.jobs.lock().parking.to_copy().iter().flatten().take(room));

@@ -5,11 +5,10 @@ use std::time::Duration;
 use crate::common::types::Offset;
 use crate::platform::time::Clock;
 use crate::queue::partition::schedule::{Due, Rank, Schedule};
-use crate::queue::store::parked::{ParkedJob, ParkedJobs};
+use crate::queue::store::parked::ParkedJob;
 use crate::queue::store::ranges::Ranges;
+use crate::queue::store::stored_state::Row;
 
-/// A retry with a longer delay leaves the window.
-pub(in crate::queue) const PARK_AFTER: Duration = Duration::from_secs(1);
 /// A job with at least this wait is always copied, because retention by age might delete its record.
 const LONG_WAIT: Duration = Duration::from_secs(60);
 /// The time between two rounds of copying, each of which takes two fsyncs.
@@ -19,14 +18,27 @@ const COPY_EARLY_JOBS: u64 = 8192;
 const COPY_EARLY_BYTES: usize = 1 << 20;
 /// The time until the next attempt to load a record that is being fetched from another node.
 const LOAD_PAUSE: Duration = Duration::from_millis(2);
+/// The delay before a failed write to the dead-letter topic is retried.
+pub(in crate::queue) const DEAD_LETTER_RETRY: Duration = Duration::from_secs(1);
+
+/// Returns the place of a parked job in the order of delivery.
+pub(in crate::queue) fn rank_of(job: &ParkedJob) -> Rank {
+    Rank::new(job.priority, job.wait.not_before, job.offset)
+}
 
 /// The in-memory state of the parked jobs of one partition.
 #[derive(Debug, Default)]
 pub(in crate::queue) struct Parking {
     pub(in crate::queue) schedule: Schedule,
+    /// Whether a retried job comes before all later ones, because the partition is processed in order.
+    pub(in crate::queue) keeps_order: bool,
+    /// The jobs whose dead letters could not be written. They are not in the schedule.
+    failed: Ranges,
+    /// The uptime of the next attempt to write one, and the offset from which to pick it.
+    next_failed: (Duration, Offset),
     /// The jobs without a durable copy, loaded or not. The first one holds back the committed offset (JOBS-2).
     uncopied: Ranges,
-    /// The uncopied jobs with a long wait.
+    /// The uncopied jobs that wait or run for long.
     long: Ranges,
     /// The offset after the newest job that was delivered, and the bytes that were delivered since the last round of copying.
     delivered_end: Offset,
@@ -42,12 +54,24 @@ pub(in crate::queue) struct Parking {
 
 impl Parking {
     /// Creates the state for the jobs that were parked when the queue was last open.
-    pub(in crate::queue) fn restore(parked: &ParkedJobs, clock: &Clock) -> Self {
-        let (mut parking, now, wall) = (Self::default(), clock.uptime(), clock.now());
-        for job in parked.iter() {
-            parking.add(job, job.copy().is_none(), job.left(wall), now);
+    pub(in crate::queue) fn restore(row: &Row, clock: &Clock, keeps_order: bool) -> Self {
+        let (mut parking, now, wall) = (Self { keeps_order, ..Self::default() }, clock.uptime(), clock.now());
+        for job in row.parked.iter() {
+            match row.failures.get(&job.offset).and_then(|failure| failure.verdict) {
+                Some(_) => parking.add_failed(job.offset, job.copy().is_none()),
+                None => parking.add(job, job.copy().is_none(), job.left(wall), now),
+            }
         }
         parking
+    }
+
+    fn rank(&self, job: &ParkedJob) -> Rank {
+        let is_retry = job.priority == 0 && !job.wait.follows_wall_clock();
+        if (self.keeps_order || seeded_bug!("queue_runs_retries_before_older_jobs")) && is_retry {
+            rank_of(job).foremost()
+        } else {
+            rank_of(job)
+        }
     }
 
     /// Schedules a job that is due `left` after the uptime `now`. `is_new` says that it starts to hold back the commit.
@@ -61,15 +85,69 @@ impl Parking {
         }
         let due = match left {
             Duration::ZERO => Due::Now,
-            _ if job.wait.follows_wall_clock() => Due::WallClock(job.wait.not_before),
+            _ if job.wait.follows_wall_clock() => Due::WallClock,
             _ => Due::Uptime(now.saturating_add(left)),
         };
-        self.schedule.add(Rank::new(job.priority, job.offset), due);
+        self.schedule.add(self.rank(job), due);
     }
 
     /// Puts a job that was loaded back into the schedule, as ready.
     pub(in crate::queue) fn unload(&mut self, job: &ParkedJob) {
-        self.schedule.add(Rank::new(job.priority, job.offset), Due::Now);
+        self.schedule.add(self.rank(job), Due::Now);
+    }
+
+    /// Removes a job that is not loaded from the schedule, or from the failed jobs.
+    pub(in crate::queue) fn remove(&mut self, job: &ParkedJob) {
+        self.failed.remove(job.offset);
+        self.schedule.remove(rank_of(job));
+    }
+
+    /// Notes that a job holds back the commit from now on, and has to be copied soon.
+    pub(in crate::queue) fn add_long(&mut self, offset: Offset) {
+        self.uncopied.insert(offset..offset + 1);
+        self.long.insert(offset..offset + 1);
+    }
+
+    /// Adds a job that waits for its dead letter to be written. `is_new` says that it starts to hold back the commit.
+    pub(in crate::queue) fn add_failed(&mut self, offset: Offset, is_new: bool) {
+        self.failed.insert(offset..offset + 1);
+        if is_new || self.uncopied.contains(offset) {
+            self.add_long(offset);
+        }
+    }
+
+    pub(in crate::queue) fn failed(&self) -> &Ranges {
+        &self.failed
+    }
+
+    pub(in crate::queue) fn is_failed(&self, offset: Offset) -> bool {
+        self.failed.contains(offset)
+    }
+
+    /// Removes all failed jobs.
+    pub(in crate::queue) fn take_failed(&mut self) -> Ranges {
+        std::mem::take(&mut self.failed)
+    }
+
+    /// Returns the uptime of the next attempt to write the dead letter of a failed job, if there is such a job.
+    pub(in crate::queue) fn next_dead_letter(&self) -> Option<Duration> {
+        (self.failed.len() > 0).then_some(self.next_failed.0)
+    }
+
+    /// Returns the failed job whose dead letter is to be written at the uptime `now`.
+    pub(in crate::queue) fn due_failed(&self, now: Duration) -> Option<Offset> {
+        self.next_dead_letter().filter(|at| *at <= now)?;
+        self.failed.first_from(self.next_failed.1).or(self.failed.first())
+    }
+
+    /// Puts off the dead letters after the one for `offset` has failed. Another job is tried next, in case this one is the cause.
+    pub(in crate::queue) fn postpone_failed(&mut self, offset: Offset, now: Duration) {
+        self.next_failed = (now.saturating_add(DEAD_LETTER_RETRY), offset + 1);
+    }
+
+    /// Returns the uptime before which no round of copying starts.
+    pub(in crate::queue) fn copy_at(&self) -> Duration {
+        self.copy_at
     }
 
     /// Notes that a job no longer needs its record in the topic, because it is finished or has a durable copy.
@@ -139,8 +217,9 @@ impl Parking {
         self.schedule.tick(now, || clock.now());
     }
 
-    /// Returns the uptime at which a job becomes ready or can be loaded, or a round of copying is due.
+    /// Returns the uptime at which a job becomes ready or can be loaded, or a dead letter or a round of copying is due.
     pub(in crate::queue) fn next_tick(&self, now: Duration, clock: &Clock) -> Option<Duration> {
-        [self.schedule.next_tick(now, || clock.now()), self.load_at, self.next_copy()].into_iter().flatten().min()
+        let others = [self.load_at, self.next_copy(), self.next_dead_letter()];
+        others.into_iter().flatten().chain(self.schedule.next_tick(now, || clock.now())).min()
     }
 }

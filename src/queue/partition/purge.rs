@@ -1,15 +1,13 @@
-//! Finishes the ready or waiting jobs of one partition without running them, and frees their IDs.
+//! Finishes the ready, waiting or failed jobs of one partition without running them, and frees their IDs.
 
 use std::ops::Range;
 use std::sync::Arc;
 
-use crate::common::config::{Start, Visibility};
-use crate::common::error::Result;
+use crate::common::error::{Error, Result};
 use crate::common::sorted::SortedMap;
 use crate::common::types::Offset;
-use crate::queue::job_options::JobHeaders;
-use crate::queue::partition::census::JobState;
-use crate::queue::partition::loader::{Loaded, Loader};
+use crate::queue::job_info::JobState;
+use crate::queue::partition::loader::Loader;
 use crate::queue::partition::reader::{Read, Reader};
 use crate::queue::partition::state::{Blocking, Jobs, QueuePartition};
 use crate::queue::store::job_ids::JobId;
@@ -32,17 +30,7 @@ impl Purge<'_> {
     /// # Errors
     /// Any error from reading the log or appending to the state topic. Some jobs may have been purged.
     pub(crate) fn jobs(&self, state: JobState) -> Result<(u64, Offset)> {
-        let log = self.partition().log();
-        let end = log.offset_of(Start::Latest, Visibility::APPENDED)?;
-        log.sync_to(end)?;
-        loop {
-            let before = self.jobs.lock().scanned;
-            self.intake().scan(Blocking::Allowed);
-            let is_stuck = before < end && self.jobs.lock().scanned == before;
-            if before >= end || (is_stuck && !self.wait_for_scanner(end)?) {
-                break;
-            }
-        }
+        let end = self.intake().catch_up()?;
         let (mut count, mut synced) = (0, 0);
         loop {
             let mut offsets = self.lock_and_tick().0.in_state(state, end);
@@ -51,15 +39,11 @@ impl Purge<'_> {
             // Workers may have taken some of the jobs meanwhile, and read others into the window.
             let current = jobs.in_state(state, end);
             offsets.retain(|offset| current.binary_search(offset).is_ok());
-            let mut stored = 0;
-            let appended: Result<()> = offsets.chunks(JOBS_PER_APPEND).try_for_each(|offsets| {
+            for offsets in offsets.chunks(JOBS_PER_APPEND) {
                 let freed = offsets.iter().filter_map(|offset| ids.get(offset).copied()).map(StateUpdate::Unclaimed);
-                let updates = Vec::from_iter(jobs.finishing(offsets).into_iter().chain(freed));
-                (synced, stored) = (self.table.append(self.row, &updates)?, stored + offsets.len());
-                Ok(())
-            });
-            jobs.remove_finished(&offsets[..stored]);
-            count += appended.map(|()| stored as u64)?;
+                synced = self.finish_with(&mut jobs, offsets, freed)?;
+                count += offsets.len() as u64;
+            }
             if current.len() > offsets.len() {
                 continue;
             }
@@ -86,28 +70,18 @@ impl Purge<'_> {
             return Ok(ids);
         }
         for &offset in offsets {
-            let loaded = loop {
-                let loaded = self.rows().read_parked(&mut loader, offset, self.rows().copy_of(offset));
-                if !matches!(loaded, Ok(Loaded::Pending)) || !loader.wait_for_remote(offset)? {
-                    break loaded;
-                }
-            };
-            if let Ok(Loaded::Record(record)) = loaded {
-                ids.extend(self.id_of(&record).map(|id| (offset, id)));
+            match self.rows().wait_for_parked(&mut loader, offset) {
+                Ok(record) => ids.extend(record.and_then(|record| self.id_of(&record)).map(|id| (offset, id))),
+                // Every other record would take as long.
+                Err(error @ Error::Timeout { .. }) if self.partition().log().remote().is_some() => return Err(error),
+                Err(_) => {}
             }
         }
         Ok(ids)
     }
 
     fn id_of(&self, record: &JobRecord) -> Option<JobId> {
-        let (id, until) = JobHeaders::parse(&record.view()).ok()?.id?;
-        Some(JobId::new(self.topic().id(), id, record.timestamp(), until))
-    }
-
-    /// Waits until another node has sent the scanner's next batch. Returns `false` if there is nothing to wait for.
-    fn wait_for_scanner(&self, end: Offset) -> Result<bool> {
-        let scanner = self.scanner.lock();
-        Ok(scanner.1 <= self.clock.uptime() && scanner.0.wait_for_remote(end)?)
+        self.claim_of(record).map(|claim| claim.id)
     }
 
     /// Finishes the ready jobs in `offsets` that do not fit into the window, because running jobs fill it.
@@ -147,6 +121,8 @@ impl Jobs {
         let mut offsets = match state {
             JobState::Ready => Vec::from_iter(window.ready().map(|(rank, _)| rank.offset).chain(schedule.ready())),
             JobState::Waiting => Vec::from_iter(window.delayed().map(|(offset, _)| offset).chain(schedule.waiting())),
+            JobState::Dead => Vec::from_iter(window.failed().chain(self.parking.failed().iter().flatten())),
+            JobState::Running | JobState::Finished | JobState::Cancelled => Vec::new(),
         };
         offsets.retain(|offset| *offset < end);
         offsets.sort_unstable();

@@ -1,12 +1,18 @@
 //! Loads the parked jobs of one partition for delivery, from the topic or from the job store.
 
-use crate::common::error::Result;
+use std::time::Duration;
+
+use crate::common::error::{Error, Result};
 use crate::common::types::Offset;
+use crate::queue::job_options::JobHeaders;
 use crate::queue::partition::intake::LOAD_RETRY;
 use crate::queue::partition::loader::{Loaded, Loader};
+use crate::queue::partition::parking::rank_of;
 use crate::queue::partition::reader::DELETED;
 use crate::queue::partition::schedule::{Due, Rank};
 use crate::queue::partition::state::{Jobs, QueuePartition};
+use crate::queue::store::failure::Reason;
+use crate::queue::store::job_record::JobRecord;
 use crate::queue::store::job_store::assemble;
 use crate::queue::store::parked::{ParkedJob, StoredCopy};
 use crate::queue::store::state_record::StateUpdate;
@@ -40,14 +46,21 @@ impl Rows<'_> {
                 let loaded =
                     if is_pending { Ok(Loaded::Pending) } else { self.read_parked(&mut loader, rank.offset, copy) };
                 let (mut jobs, now) = self.lock_and_tick();
-                jobs.parking.schedule.end_load(rank.offset);
                 // A late ack or a purge may have finished the job meanwhile.
+                if !jobs.parking.schedule.end_load(rank.offset) {
+                    continue;
+                }
                 let Some(job) = self.read_row(|row| row.parked.get(rank.offset).copied()) else { continue };
                 let deliverable = |jobs: &Jobs| jobs.state.ready_len() - jobs.state.suspects().len();
                 let before = deliverable(&jobs);
                 let handled = loaded.and_then(|loaded| {
                     match loaded {
-                        Loaded::Record(record) => jobs.state.load(&job, record),
+                        Loaded::Record(record) => {
+                            let invalid = JobHeaders::parse(&record.view()).err();
+                            jobs.state.load(&job, rank, record);
+                            // A redrive has brought back a job that would run too early without its options.
+                            invalid.inspect(|invalid| _ = jobs.fail_invalid(job.offset, invalid));
+                        }
                         Loaded::Pending => {
                             is_pending = true;
                             jobs.parking.unload(&job);
@@ -89,6 +102,52 @@ impl Rows<'_> {
             self.changed.notify_all();
         }
         problem.map_or(Ok(()), Err)
+    }
+
+    /// Loads a parked job whose dead letter is due, as a failed job of the window. After a read error it stays parked.
+    pub(in crate::queue) fn load_failed(&self) {
+        let mut loader = self.loader.lock();
+        let Some(offset) = self.jobs.lock().parking.due_failed(self.clock.uptime()) else { return };
+        let copy = self.copy_of(offset);
+        let loaded = self.read_parked(&mut loader, offset, copy);
+        let (mut jobs, now) = self.lock_and_tick();
+        let stored = self.read_row(|row| Some((*row.parked.get(offset)?, row.failures.get(&offset)?.clone())));
+        let Some((job, failure)) = stored.filter(|_| jobs.parking.is_failed(offset)) else { return };
+        match loaded {
+            Ok(Loaded::Record(record)) => {
+                jobs.parking.remove(&job);
+                jobs.state.load(&job, rank_of(&job), record);
+                jobs.state.mark_failed(offset, failure.verdict.unwrap_or(Reason::Retried));
+                jobs.state.set_error(offset, failure.error());
+            }
+            Ok(Loaded::Gone(reason)) if job.copy() == copy && self.finish(&mut jobs, &[offset]).is_ok() => {
+                drop(jobs);
+                reason.into_iter().for_each(|reason| self.report_skip(offset..offset + 1, 1, reason));
+            }
+            _ => jobs.parking.postpone_failed(offset, now),
+        }
+    }
+
+    /// Reads the record at `offset`, from its copy if it is parked and has one. Waits for another node if necessary, and
+    /// returns `None` if the record no longer exists.
+    ///
+    /// # Errors
+    /// Any error from reading the record, or [`Error::Timeout`] while it is being repaired.
+    pub(in crate::queue) fn wait_for_parked(&self, loader: &mut Loader, offset: Offset) -> Result<Option<JobRecord>> {
+        loop {
+            let copy = self.copy_of(offset);
+            match self.read_parked(loader, offset, copy)? {
+                Loaded::Record(record) => return Ok(Some(record)),
+                // The record has moved during the read.
+                Loaded::Gone(_) if self.copy_of(offset) != copy => {}
+                Loaded::Gone(_) => return Ok(None),
+                Loaded::Pending if loader.wait_for_remote(offset)? => {}
+                Loaded::Pending => {
+                    let (what, way_out) = ("reading a job", "its record is being repaired; try again");
+                    return Err(Error::Timeout { what, after: Duration::ZERO, way_out });
+                }
+            }
+        }
     }
 
     pub(in crate::queue) fn copy_of(&self, offset: Offset) -> Option<StoredCopy> {
@@ -134,6 +193,16 @@ impl Rows<'_> {
 }
 
 impl Jobs {
+    /// Fails the window's job at `offset`, which has an invalid option. Returns `false` if there is no dead-letter topic.
+    pub(super) fn fail_invalid(&mut self, offset: Offset, invalid: &str) -> bool {
+        let can_fail = self.rules.dead_letters().is_some();
+        if can_fail {
+            self.state.mark_failed(offset, Reason::InvalidHeader);
+            self.state.set_error(offset, Some(invalid));
+        }
+        can_fail
+    }
+
     /// Removes the jobs from the schedule that are among the next `wanted` to be delivered.
     fn pick_parked(&mut self, wanted: usize, floor: i8) -> Vec<Rank> {
         let (wanted, Self { state, parking, .. }) = (wanted.min(self.deliverable()), self);

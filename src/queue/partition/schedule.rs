@@ -1,28 +1,49 @@
-//! The order in which the parked jobs of one partition are delivered. It takes 16 bytes per job.
+//! The order in which the parked jobs of one partition are delivered. It takes 16 bytes per job, and 40 per retry.
 
-use std::cmp::Reverse;
-use std::collections::{BinaryHeap, VecDeque};
+use std::collections::VecDeque;
 use std::time::Duration;
 
 use crate::common::types::{Offset, Timestamp};
+use crate::queue::store::paged_set::{Paged, PagedSet};
 
 /// The longest sleep until a job that follows the wall clock is due. The clock may be set, or the machine suspended.
 const WALL_CLOCK_CHECK: Duration = Duration::from_secs(1);
+/// The largest due time that keeps its order. It is a million years away.
+const DUE_MAX: i64 = i64::MAX >> 8;
 
-/// A ready job's place in the order of delivery: the highest priority comes first, and then the lowest offset.
+/// A ready job's place in the order of delivery: the highest priority comes first, then the earliest due time, and then
+/// the lowest offset.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub(crate) struct Rank {
-    priority: Reverse<i8>,
+    /// The inverted priority in the highest byte, and the due time in the others.
+    order: i64,
     pub(crate) offset: Offset,
 }
 
 impl Rank {
-    pub(crate) fn new(priority: i8, offset: Offset) -> Self {
-        Self { priority: Reverse(priority), offset }
+    pub(crate) fn new(priority: i8, due: Timestamp, offset: Offset) -> Self {
+        Self { order: (i64::from(!priority) << 56) + due.0.clamp(-DUE_MAX, DUE_MAX) + DUE_MAX, offset }
     }
 
     pub(crate) fn priority(self) -> i8 {
-        self.priority.0
+        !((self.order >> 56) as i8)
+    }
+
+    pub(crate) fn due(self) -> Timestamp {
+        Timestamp((self.order & ((1 << 56) - 1)) - DUE_MAX)
+    }
+
+    /// Returns the rank that puts this job before all others of its priority.
+    pub(crate) fn foremost(self) -> Self {
+        Self::new(self.priority(), Timestamp(i64::MIN), self.offset)
+    }
+}
+
+impl Paged for Rank {
+    type Key = Self;
+
+    fn key(&self) -> Self {
+        *self
     }
 }
 
@@ -31,52 +52,59 @@ impl Rank {
 pub(crate) enum Due {
     Now,
     Uptime(Duration),
-    WallClock(Timestamp),
+    /// The due time in the job's rank.
+    WallClock,
 }
 
-/// Waiting jobs by due time. The first number is that time in milliseconds, with the priority in its lowest byte.
-#[derive(Debug, Default)]
-struct Timers(BinaryHeap<Reverse<(i64, Offset)>>);
+/// A waiting job, ordered by the time at which it becomes ready.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
+struct Timer {
+    /// For a retry, the uptime in milliseconds. Otherwise the due time, with the priority in its lowest byte.
+    time: i64,
+    offset: Offset,
+}
 
-impl Timers {
-    fn push(&mut self, due_ms: i64, rank: Rank) {
-        let packed = due_ms.clamp(i64::MIN >> 8, i64::MAX >> 8) << 8 | i64::from(rank.priority().cast_unsigned());
-        push(&mut self.0, Reverse((packed, rank.offset)));
+impl Timer {
+    fn by_wall_clock(rank: Rank) -> Self {
+        Self { time: rank.due().0 << 8 | i64::from(rank.priority().cast_unsigned()), offset: rank.offset }
     }
 
-    fn first(&self) -> Option<(i64, Rank)> {
-        self.0.peek().map(|Reverse((packed, offset))| (packed >> 8, Rank::new(*packed as i8, *offset)))
-    }
-
-    fn pop_due(&mut self, now_ms: i64) -> Option<Rank> {
-        let (_, rank) = self.first().filter(|(due_ms, _)| *due_ms <= now_ms)?;
-        pop(&mut self.0);
-        Some(rank)
+    fn rank(self) -> Rank {
+        Rank::new(self.time as i8, Timestamp(self.time >> 8), self.offset)
     }
 }
 
-/// Pushes onto a heap that grows by an eighth instead of doubling.
-fn push<T: Ord>(heap: &mut BinaryHeap<T>, value: T) {
-    if heap.len() == heap.capacity() {
-        heap.reserve_exact(heap.len() / 8 + 16);
+impl Paged for Timer {
+    type Key = Self;
+
+    fn key(&self) -> Self {
+        *self
     }
-    heap.push(value);
 }
 
-/// Pops from a heap, and frees its memory as it empties.
-fn pop<T: Ord>(heap: &mut BinaryHeap<T>) -> Option<T> {
-    if heap.len() + 64 < heap.capacity() / 2 {
-        heap.shrink_to_fit();
+/// A job that waits for an uptime.
+#[derive(Clone, Copy, Debug)]
+struct Retry {
+    rank: Rank,
+    due_ms: i64,
+}
+
+impl Paged for Retry {
+    type Key = Offset;
+
+    fn key(&self) -> Offset {
+        self.rank.offset
     }
-    heap.pop()
 }
 
 /// The parked jobs of one partition that are not loaded: those that wait, and those that are ready.
 #[derive(Debug, Default)]
 pub(crate) struct Schedule {
-    by_uptime: Timers,
-    by_wall_clock: Timers,
-    ready: BinaryHeap<Reverse<Rank>>,
+    by_uptime: PagedSet<Timer>,
+    /// The jobs of `by_uptime`, by offset.
+    retries: PagedSet<Retry>,
+    by_wall_clock: PagedSet<Timer>,
+    ready: PagedSet<Rank>,
     /// The ready jobs whose records are being read, without the partition's lock. They still count as ready.
     loading: VecDeque<Offset>,
 }
@@ -85,52 +113,82 @@ impl Schedule {
     /// Adds a job, which must not be in the schedule.
     pub(crate) fn add(&mut self, rank: Rank, due: Due) {
         match due {
-            Due::Now => push(&mut self.ready, Reverse(rank)),
-            Due::Uptime(due) => self.by_uptime.push(saturate(due.as_nanos().div_ceil(1_000_000)), rank),
-            Due::WallClock(due) => self.by_wall_clock.push(due.0, rank),
+            Due::Now => _ = self.ready.insert(rank),
+            Due::Uptime(due) => {
+                let due_ms = saturate(due.as_nanos().div_ceil(1_000_000));
+                self.by_uptime.insert(Timer { time: due_ms, offset: rank.offset });
+                self.retries.insert(Retry { rank, due_ms });
+            }
+            Due::WallClock => _ = self.by_wall_clock.insert(Timer::by_wall_clock(rank)),
         }
+    }
+
+    /// Removes the job that was added with `rank` or its [foremost](Rank::foremost) form, if it is in the schedule.
+    pub(crate) fn remove(&mut self, rank: Rank) {
+        let is_removed = self.by_wall_clock.remove(Timer::by_wall_clock(rank)).is_some()
+            || self.remove_retry(rank.offset).is_some()
+            || self.ready.remove(rank).or_else(|| self.ready.remove(rank.foremost())).is_some();
+        if !is_removed {
+            self.loading.retain(|offset| *offset != rank.offset);
+        }
+    }
+
+    fn remove_retry(&mut self, offset: Offset) -> Option<Rank> {
+        let Retry { rank, due_ms } = self.retries.remove(offset)?;
+        self.by_uptime.remove(Timer { time: due_ms, offset });
+        Some(rank)
+    }
+
+    /// Returns whether the job that was added with `rank` has yet to become ready.
+    pub(crate) fn is_waiting(&self, rank: Rank) -> bool {
+        self.retries.get(rank.offset).is_some() || self.by_wall_clock.get(Timer::by_wall_clock(rank)).is_some()
+    }
+
+    /// Returns the uptime at which the retry delay of the job at `offset` ends, if it has one.
+    pub(crate) fn retry_at(&self, offset: Offset) -> Option<Duration> {
+        self.retries.get(offset).map(|retry| millis(retry.due_ms))
     }
 
     /// Makes the jobs ready that are due at the uptime `now`. Calls `wall` only if a job follows the wall clock.
     pub(crate) fn tick(&mut self, now: Duration, wall: impl FnOnce() -> Timestamp) {
-        let wall = if self.by_wall_clock.0.is_empty() { 0 } else { wall().0 };
-        let now = saturate(now.as_millis());
-        while let Some(rank) = self.by_uptime.pop_due(now).or_else(|| self.by_wall_clock.pop_due(wall)) {
-            self.add(rank, Due::Now);
+        while let Some(timer) = self.by_uptime.first().filter(|timer| timer.time <= saturate(now.as_millis())) {
+            let rank = self.remove_retry(timer.offset).expect("a timer has its retry");
+            self.ready.insert(rank);
+        }
+        let wall = self.by_wall_clock.first().map(|_| wall());
+        while let Some(timer) = self.by_wall_clock.first().copied().filter(|timer| Some(timer.rank().due()) <= wall) {
+            self.by_wall_clock.remove(timer);
+            self.ready.insert(timer.rank());
         }
     }
 
     /// Returns the uptime at which to call [`tick`](Self::tick) again.
     pub(crate) fn next_tick(&self, now: Duration, wall: impl FnOnce() -> Timestamp) -> Option<Duration> {
-        let millis = |ms: i64| Duration::from_millis(ms.max(0).unsigned_abs());
-        let by_wall_clock = self
-            .by_wall_clock
-            .first()
-            .map(|(due_ms, _)| now.saturating_add(millis(due_ms.saturating_sub(wall().0)).min(WALL_CLOCK_CHECK)));
-        self.by_uptime.first().map(|(due_ms, _)| millis(due_ms)).into_iter().chain(by_wall_clock).min()
+        let left = self.by_wall_clock.first().map(|timer| millis(timer.rank().due().0.saturating_sub(wall().0)));
+        let by_wall_clock = left.map(|left| now.saturating_add(left.min(WALL_CLOCK_CHECK)));
+        self.by_uptime.first().map(|timer| millis(timer.time)).into_iter().chain(by_wall_clock).min()
     }
 
     pub(crate) fn first_ready(&self) -> Option<Rank> {
-        self.ready.peek().map(|rank| rank.0)
+        self.ready.first().copied()
     }
 
     /// Returns the job whose retry delay ends first.
     pub(crate) fn first_retry(&self) -> Option<Offset> {
-        self.by_uptime.first().map(|(_, rank)| rank.offset)
+        self.by_uptime.first().map(|timer| timer.offset)
     }
 
     /// Picks the first ready job. Call [`end_load`](Self::end_load) when its record has been read.
     pub(crate) fn begin_load(&mut self) -> Option<Rank> {
-        let Reverse(rank) = pop(&mut self.ready)?;
+        let rank = self.ready.remove(self.first_ready()?)?;
         self.loading.push_back(rank.offset);
         Some(rank)
     }
 
-    pub(crate) fn end_load(&mut self, offset: Offset) {
+    /// Returns whether the job is still wanted, and has not been removed meanwhile.
+    pub(crate) fn end_load(&mut self, offset: Offset) -> bool {
         // Jobs are loaded in the order in which they were picked.
-        if self.loading.front() == Some(&offset) {
-            self.loading.pop_front();
-        }
+        self.loading.pop_front_if(|first| *first == offset).is_some()
     }
 
     pub(crate) fn loading_len(&self) -> usize {
@@ -142,34 +200,52 @@ impl Schedule {
         self.ready.len()
     }
 
+    pub(crate) fn retry_len(&self) -> usize {
+        self.retries.len()
+    }
+
     pub(crate) fn waiting_len(&self) -> usize {
-        self.by_uptime.0.len() + self.by_wall_clock.0.len()
+        self.retries.len() + self.by_wall_clock.len()
     }
 
     pub(crate) fn ready(&self) -> impl Iterator<Item = Offset> {
-        self.ready.iter().map(|rank| rank.0.offset).chain(self.loading.iter().copied())
+        self.ready.iter().map(|rank| rank.offset).chain(self.loading.iter().copied())
     }
 
     /// Returns the jobs that wait for a retry.
     pub(crate) fn retries(&self) -> impl Iterator<Item = Offset> {
-        self.by_uptime.0.iter().map(|Reverse((_, offset))| *offset)
+        self.by_uptime.iter().map(|timer| timer.offset)
     }
 
     pub(crate) fn waiting(&self) -> impl Iterator<Item = Offset> {
-        self.by_uptime.0.iter().chain(&self.by_wall_clock.0).map(|Reverse((_, offset))| *offset)
-    }
-
-    /// Removes the jobs at `offsets`, which are sorted. Takes time linear in the size of the schedule.
-    pub(crate) fn remove(&mut self, offsets: &[Offset]) {
-        let is_kept = |offset| offsets.binary_search(&offset).is_err();
-        self.ready.retain(|rank| is_kept(rank.0.offset));
-        self.loading.retain(|offset| is_kept(*offset));
-        for timers in [&mut self.by_uptime, &mut self.by_wall_clock] {
-            timers.0.retain(|Reverse((_, offset))| is_kept(*offset));
-        }
+        self.by_uptime.iter().chain(self.by_wall_clock.iter()).map(|timer| timer.offset)
     }
 }
 
 fn saturate(millis: u128) -> i64 {
     i64::try_from(millis).unwrap_or(i64::MAX)
+}
+
+fn millis(millis: i64) -> Duration {
+    Duration::from_millis(millis.max(0).unsigned_abs())
+}
+
+#[cfg(test)]
+mod tests {
+    use std::cmp::Reverse;
+
+    use proptest::prelude::*;
+
+    use super::*;
+
+    proptest! {
+        #[test]
+        fn ranks_compare_by_priority_due_time_and_offset(jobs in [(any::<i8>(), -DUE_MAX..=DUE_MAX, 0..2_u64), (-1..=1_i8, -DUE_MAX..=DUE_MAX, 0..2_u64)]) {
+            let [one, other] = jobs.map(|(priority, due, offset)| Rank::new(priority, Timestamp(due), offset));
+            let [first, second] = jobs.map(|(priority, due, offset)| (Reverse(priority), due, offset));
+            prop_assert_eq!(one.cmp(&other), first.cmp(&second));
+            prop_assert_eq!((one.priority(), one.due().0, one.offset), jobs[0]);
+            prop_assert_eq!(Timer::by_wall_clock(one).rank(), one);
+        }
+    }
 }

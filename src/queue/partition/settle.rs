@@ -7,9 +7,10 @@ use crate::common::error::Result;
 use crate::common::types::Offset;
 use crate::queue::partition::commit::CommitPolicy;
 use crate::queue::partition::dead_letter::{DeadLetter, DeadLetters};
-use crate::queue::partition::parking::PARK_AFTER;
-use crate::queue::partition::state::{DeliveryId, Jobs, QueuePartition};
-use crate::queue::partition::state_machine::{Reason, RetryOutcome};
+use crate::queue::partition::parking::DEAD_LETTER_RETRY;
+use crate::queue::partition::state::{DeliveryId, Jobs, LONG_RUN, LONG_RUN_BYTES, QueuePartition};
+use crate::queue::partition::state_machine::{Phase, RetryOutcome};
+use crate::queue::store::failure::{Failure, Reason};
 use crate::queue::store::parked::{ParkedJob, RetryDelay};
 use crate::queue::store::state_record::{Attempts, StateUpdate};
 
@@ -26,15 +27,27 @@ pub(crate) struct Acked {
     pub(crate) wants_commit: bool,
 }
 
+/// The size that a finished job takes on disk, besides its key, value and headers.
+const RECORD_OVERHEAD_BYTES: usize = 64;
+
 /// How a job leaves the window to be parked.
 #[derive(Clone, Copy)]
-struct Wait {
+struct Wait<'a> {
     offset: Offset,
-    delay: Duration,
+    /// The time until the job is due, or `None` if it keeps its place among the due jobs.
+    delay: Option<Duration>,
     /// Whether the delay survives a restart.
     is_stored: bool,
     /// Whether the latest delivery counts.
     is_counted: bool,
+    /// The verdict and the error to store in place of the job's last ones.
+    failure: Option<(Option<Reason>, Option<&'a str>)>,
+}
+
+impl Wait<'_> {
+    fn new(offset: Offset, delay: Option<Duration>) -> Self {
+        Self { offset, delay, is_stored: true, is_counted: true, failure: None }
+    }
 }
 
 part! {
@@ -70,8 +83,11 @@ impl<'a> Outcomes<'a> {
     /// If another worker holds the job, that worker gets twice the time that this one has needed. Two workers would
     /// otherwise keep taking a slow job from each other, and neither could ever ack it.
     pub(in crate::queue) fn accepts_ack(&self, jobs: &mut Jobs, answer: &DeliveryId, now: Duration) -> bool {
-        let is_parked = || self.read_row(|row| row.parked.get(answer.offset).is_some());
-        let is_accepted = jobs.state.accepts_ack(answer.offset, answer.delivery).unwrap_or_else(is_parked);
+        let is_parked =
+            || !jobs.parking.is_failed(answer.offset) && self.read_row(|row| row.parked.get(answer.offset).is_some());
+        let is_taken = matches!(jobs.state.phase_of(answer.offset), Some(Phase::Taken { .. }));
+        let is_accepted = jobs.state.accepts_ack(answer.offset, answer.delivery).unwrap_or_else(is_parked)
+            && (!is_taken || jobs.holds(*answer, now));
         if !is_accepted {
             jobs.state.prolong(answer.offset, now.saturating_add(now.saturating_sub(answer.since).saturating_mul(2)));
         }
@@ -79,7 +95,7 @@ impl<'a> Outcomes<'a> {
     }
 
     /// Schedules a job for redelivery after `delay`. The delay is stored on disk only if the worker asked for the
-    /// retry, not if it dropped the job. `error` goes into the dead letter if this was the last delivery. Returns `None`
+    /// retry, not if it dropped the job. `error` stays with the job, or goes into its dead letter. Returns `None`
     /// if the delivery `answered` has timed out.
     ///
     /// # Errors
@@ -93,16 +109,14 @@ impl<'a> Outcomes<'a> {
     ) -> Result<Option<RetryOutcome>> {
         let (mut jobs, now) = self.lock_and_tick();
         let DeliveryId { offset, delivery, .. } = answered;
-        if !jobs.state.is_held(offset, delivery, now) {
+        if !jobs.holds(answered, now) {
             return Ok(None);
         }
-        let is_stored = reason == Reason::Retried;
-        if jobs.state.is_used_up(offset) {
-            jobs.state.set_error(offset, error);
-        } else {
-            let is_long = delay > PARK_AFTER;
-            if !jobs.state.is_in_order(offset) || (is_long && self.may_park()) {
-                match self.park(&mut jobs, &[Wait { offset, delay, is_stored, is_counted: true }], now) {
+        let is_stored = reason != Reason::Dropped;
+        if !jobs.state.is_used_up(offset) {
+            if !jobs.state.is_in_order(offset) || self.may_park() {
+                let wait = Wait { is_stored, failure: error.map(|_| (None, error)), ..Wait::new(offset, Some(delay)) };
+                match self.park(&mut jobs, &[wait], now) {
                     Ok(()) => return Ok(Some(RetryOutcome::Again)),
                     Err(error) if is_stored => return Err(error),
                     Err(_) => {}
@@ -112,19 +126,21 @@ impl<'a> Outcomes<'a> {
                 self.table
                     .append(self.row, &[StateUpdate::Tried(offset, Attempts { deliveries: delivery, retry_delay })])?;
             }
-            jobs.parking.has_stragglers |= is_long;
+            jobs.parking.has_stragglers = true;
         }
+        jobs.state.set_error(offset, error);
         Ok(Some(jobs.state.schedule_retry(offset, now.saturating_add(delay), reason)))
     }
 
-    /// Takes a delivery back without counting it, and schedules the next one after `delay`. Returns `false` if the
+    /// Takes a delivery back without counting it, and schedules the next one after `delay`. Without a delay, the job keeps its
+    /// place among the due jobs. Returns `false` if the
     /// delivery has timed out.
     ///
     /// # Errors
     /// Any error from appending to the state topic.
-    pub(crate) fn release(&self, answered: DeliveryId, delay: Duration) -> Result<bool> {
+    pub(crate) fn release(&self, answered: DeliveryId, delay: Option<Duration>) -> Result<bool> {
         let (mut jobs, now) = self.lock_and_tick();
-        let is_held = jobs.state.is_held(answered.offset, answered.delivery, now);
+        let is_held = jobs.holds(answered, now);
         if is_held {
             self.give_back(&mut jobs, &[answered.offset], delay, now)?;
         }
@@ -137,50 +153,79 @@ impl<'a> Outcomes<'a> {
         let (mut jobs, now) = self.lock_and_tick();
         let taken = Vec::from_iter(jobs.state.taken().map(|(offset, _)| offset));
         // If this cannot be stored, the deliveries count, as after a crash.
-        !taken.is_empty() && self.give_back(&mut jobs, &taken, Duration::ZERO, now).is_ok()
+        !taken.is_empty() && self.give_back(&mut jobs, &taken, None, now).is_ok()
     }
 
-    fn give_back(&self, jobs: &mut Jobs, offsets: &[Offset], delay: Duration, now: Duration) -> Result<()> {
+    fn give_back(&self, jobs: &mut Jobs, offsets: &[Offset], delay: Option<Duration>, now: Duration) -> Result<()> {
         if self.may_park() {
-            let waits = offsets.iter().map(|&offset| Wait { offset, delay, is_stored: true, is_counted: false });
+            let waits = offsets.iter().map(|&offset| Wait { is_counted: false, ..Wait::new(offset, delay) });
             return self.park(jobs, &Vec::from_iter(waits), now);
         }
         // The state format of older nodes cannot lower a count, so this lasts only while the queue stays open.
-        offsets.iter().for_each(|offset| jobs.state.give_back(*offset, now.saturating_add(delay)));
-        jobs.parking.has_stragglers |= delay > PARK_AFTER;
+        offsets.iter().for_each(|offset| jobs.state.give_back(*offset, now.saturating_add(delay.unwrap_or_default())));
+        jobs.parking.has_stragglers = true;
         Ok(())
     }
 
-    /// Parks the jobs that wait long in the window, because they could not be parked when they were retried.
+    /// Parks the jobs that wait in the window, because they could not be parked when they were retried.
     pub(in crate::queue) fn park_stragglers(&self, jobs: &mut Jobs, now: Duration) {
         if jobs.parking.has_stragglers && self.may_park() {
-            let waits = jobs.state.delayed().map(|(offset, due)| (offset, due.saturating_sub(now)));
-            let waits = waits.filter(|(_, delay)| *delay > PARK_AFTER);
-            let waits =
-                Vec::from_iter(waits.map(|(offset, delay)| Wait { offset, delay, is_stored: true, is_counted: true }));
+            let waits = jobs.state.delayed().map(|(offset, due)| Wait::new(offset, Some(due.saturating_sub(now))));
+            let waits = Vec::from_iter(waits);
             jobs.parking.has_stragglers = self.park(jobs, &waits, now).is_err();
         }
     }
 
     /// Moves jobs out of the window, after storing their entries.
-    fn park(&self, jobs: &mut Jobs, waits: &[Wait], now: Duration) -> Result<()> {
-        let wall = self.clock.now();
-        let (_, updates) = self.table.update(self.row, |state| {
-            let entry = |&Wait { offset, delay, is_stored, is_counted }: &Wait| {
-                let wait = RetryDelay::new(wall, if is_stored { delay } else { Duration::ZERO });
-                let mut job = state.at(self.row).parked.get(offset).copied().unwrap_or(ParkedJob::new(offset, 0, wait));
-                let (_, deliveries) = jobs.state.job(offset).expect("a job is parked from the window");
-                (job.wait, job.deliveries, job.is_delivered) = (wait, deliveries - u32::from(!is_counted), false);
-                StateUpdate::Parked(job)
-            };
-            waits.iter().map(entry).collect()
-        })?;
-        for (wait, update) in waits.iter().zip(updates) {
-            if let StateUpdate::Parked(job) = update {
-                let is_new = jobs.state.is_in_order(job.offset);
-                jobs.state.finish(job.offset);
-                jobs.parking.add(&job, is_new, wait.delay, now);
+    fn park(&self, jobs: &mut Jobs, waits: &[Wait<'_>], now: Duration) -> Result<()> {
+        let (wall, may_steer, mut rows) = (self.clock.now(), self.may_steer(), Vec::new());
+        self.table.update(self.row, |state| {
+            let (stored, mut updates) = (state.at(self.row), Vec::new());
+            for &Wait { offset, delay, is_stored, is_counted, failure } in waits {
+                let mut job = jobs.entry_of(offset, stored.parked.get(offset));
+                job.deliveries -= u32::from(!is_counted);
+                if let Some(delay) = delay {
+                    job.wait = RetryDelay::new(wall, if is_stored { delay } else { Duration::ZERO });
+                }
+                let failure =
+                    failure.map(|(verdict, error)| Failure::new(verdict, error, state.room_for_errors(self.row)));
+                let last = stored.failures.get(&offset).cloned().unwrap_or_default();
+                // A dead letter that keeps failing must not fill the state topic.
+                updates.extend((stored.parked.get(offset) != Some(&job)).then_some(StateUpdate::Parked(job)));
+                updates
+                    .extend(failure.filter(|new| may_steer && *new != last).map(|it| StateUpdate::Failed(offset, it)));
+                rows.push(job);
             }
+            updates
+        })?;
+        for (wait, job) in waits.iter().zip(rows) {
+            let is_new = jobs.state.is_in_order(job.offset);
+            jobs.state.finish(job.offset);
+            match wait.failure {
+                Some((Some(_), _)) => jobs.parking.add_failed(job.offset, is_new),
+                _ => jobs.parking.add(&job, is_new, wait.delay.unwrap_or_default(), now),
+            }
+        }
+        Ok(())
+    }
+
+    /// Parks the running jobs that keep finished ones on disk, so that their records can be copied. They stay in the window.
+    ///
+    /// # Errors
+    /// Any error from appending to the state topic.
+    pub(in crate::queue) fn park_long_runs(&self) -> Result<()> {
+        let (mut jobs, now) = self.lock_and_tick();
+        let long = jobs.state.overtaken(LONG_RUN_BYTES).take_while(|(_, since)| since.saturating_add(LONG_RUN) <= now);
+        let offsets = Vec::from_iter(long.map(|(offset, _)| offset));
+        if offsets.is_empty() || !self.may_park() {
+            return Ok(());
+        }
+        let rows = offsets.iter().map(|offset| jobs.entry_of(*offset, None));
+        self.table
+            .append(self.row, &Vec::from_iter(rows.map(|row| StateUpdate::Parked(row.delivered(row.deliveries)))))?;
+        for offset in offsets {
+            jobs.state.turn_into_loaded(offset).detach();
+            jobs.parking.add_long(offset);
         }
         Ok(())
     }
@@ -188,7 +233,7 @@ impl<'a> Outcomes<'a> {
     /// Marks a job for the dead-letter topic. Returns `false` if the delivery has timed out.
     pub(crate) fn reject(&self, answered: DeliveryId, reason: Reason, error: Option<&str>) -> bool {
         let (mut jobs, now) = self.lock_and_tick();
-        let is_held = jobs.state.is_held(answered.offset, answered.delivery, now);
+        let is_held = jobs.holds(answered, now);
         if is_held {
             jobs.state.mark_failed(answered.offset, reason);
             jobs.state.set_error(answered.offset, error);
@@ -199,7 +244,7 @@ impl<'a> Outcomes<'a> {
     /// Ends a delivery whose worker has died, unless it has timed out. The job is ready again at once.
     pub(crate) fn interrupt(&self, answered: DeliveryId) {
         let (mut jobs, now) = self.lock_and_tick();
-        if jobs.state.is_held(answered.offset, answered.delivery, now) {
+        if jobs.holds(answered, now) {
             jobs.state.interrupt(answered.offset);
         }
     }
@@ -207,7 +252,7 @@ impl<'a> Outcomes<'a> {
     /// Resets a delivery's visibility timeout to `by` from now. Returns `false` if the delivery has timed out.
     pub(crate) fn extend(&self, answered: DeliveryId, by: Duration) -> bool {
         let (mut jobs, now) = self.lock_and_tick();
-        let is_held = jobs.state.is_held(answered.offset, answered.delivery, now);
+        let is_held = jobs.holds(answered, now);
         if is_held {
             jobs.state.extend(answered.offset, now.saturating_add(by));
         }
@@ -217,23 +262,30 @@ impl<'a> Outcomes<'a> {
     /// Claims a failed job for writing to the dead-letter topic: the job at offset `wanted`, or the oldest if `wanted`
     /// is `None`. The caller must report the result of the write with [`end_dead_letter`](Self::end_dead_letter).
     pub(crate) fn begin_dead_letter(&self, wanted: Option<Offset>) -> Option<(Arc<DeadLetters>, DeadLetter<'a>)> {
-        let (mut jobs, _) = self.lock_and_tick();
+        let (mut jobs, now) = self.lock_and_tick();
+        if wanted.is_none() && jobs.state.failed().next().is_none() && jobs.parking.due_failed(now).is_some() {
+            drop(jobs);
+            self.rows().load_failed();
+            jobs = self.jobs.lock();
+        }
         // Without a dead-letter topic, only a share group fails jobs, and it archives them itself.
         jobs.rules.dead_letters()?;
         let (offset, reason) = jobs.state.begin_dead_letter(wanted)?;
         let (record, deliveries) = jobs.state.job(offset).expect("the claimed job exists");
         let (from, record, error) =
             (self.0.partition().name(), record.clone(), jobs.state.error(offset).map(Into::into));
+        // A delivery that has timed out has no error, but an earlier one may.
+        let error = error.or_else(|| self.read_row(|row| row.failures.get(&offset)?.error().map(Into::into)));
         Some((Arc::clone(jobs.rules.dead_letters()?), DeadLetter { from, record, deliveries, reason, error }))
     }
 
     /// Records `copied`, the result of writing the job at `offset` to the dead-letter topic. On success, marks the job
-    /// as finished and returns the offset up to which to fsync the queue's state topic. On failure, schedules another
-    /// attempt after the delay `postponed`.
+    /// as finished and returns the offset up to which to fsync the queue's state topic. On failure, parks the job
+    /// until the next attempt, so that it keeps neither the window nor the disk full.
     ///
     /// # Errors
     /// The error in `copied`, or any error from appending to the state topic.
-    pub(crate) fn end_dead_letter(&self, offset: Offset, copied: Result<()>, postponed: Duration) -> Result<Offset> {
+    pub(crate) fn end_dead_letter(&self, offset: Offset, copied: Result<()>) -> Result<Offset> {
         let mut jobs = self.jobs.lock();
         let ended = copied.and_then(|()| self.finish(&mut jobs, &[offset]));
         match ended {
@@ -242,13 +294,33 @@ impl<'a> Outcomes<'a> {
             Err(_) if jobs.state.job(offset).is_none() => {}
             // Workers without a dead-letter topic have opened the queue during the write.
             Err(_) if jobs.rules.dead_letters().is_none() => jobs.state.release(offset, Reason::Retried),
-            Err(_) => jobs.state.postpone_dead_letter(offset, self.clock.uptime().saturating_add(postponed)),
+            Err(_) => self.postpone_dead_letter(&mut jobs, offset),
         }
         ended
+    }
+
+    fn postpone_dead_letter(&self, jobs: &mut Jobs, offset: Offset) {
+        let (now, error) = (self.clock.uptime(), jobs.state.error(offset).map(String::from));
+        let Some(Phase::DeadLettering { reason }) = jobs.state.phase_of(offset) else { return };
+        let wait = Wait { failure: Some((Some(reason), error.as_deref())), ..Wait::new(offset, None) };
+        jobs.parking.postpone_failed(offset, now);
+        if !self.may_steer() || self.park(jobs, &[wait], now).is_err() {
+            jobs.state.postpone_dead_letter(offset, now.saturating_add(DEAD_LETTER_RETRY));
+        }
     }
 }
 
 impl Jobs {
+    /// Returns the entry that parks the window's job at `offset` in its present place. `stored` is its entry so far.
+    fn entry_of(&self, offset: Offset, stored: Option<&ParkedJob>) -> ParkedJob {
+        let ((_, deliveries), rank) =
+            self.state.job(offset).zip(self.state.rank(offset)).expect("the job is in the window");
+        let mut job = stored.copied().unwrap_or(ParkedJob::new(offset, 0, RetryDelay::new(rank.due(), Duration::ZERO)));
+        job.wait = RetryDelay::new(job.wait.not_before, Duration::ZERO);
+        (job.deliveries, job.is_delivered) = (deliveries, false);
+        job
+    }
+
     /// Returns the updates that finish the jobs at `offsets`.
     pub(in crate::queue) fn finishing(&self, offsets: &[Offset]) -> Vec<StateUpdate> {
         let mut updates = Vec::new();
@@ -263,13 +335,10 @@ impl Jobs {
     }
 
     /// Removes the jobs at `offsets` from memory, once the updates that [finish](Self::finishing) them are stored.
-    pub(in crate::queue) fn remove_finished(&mut self, offsets: &[Offset]) {
-        let mut scheduled = Vec::from_iter(offsets.iter().copied().filter(|offset| self.state.job(*offset).is_none()));
+    /// `scheduled` has the former entries of those that were parked and not loaded.
+    pub(in crate::queue) fn remove_finished(&mut self, offsets: &[Offset], scheduled: &[ParkedJob]) {
+        scheduled.iter().for_each(|job| self.parking.remove(job));
         offsets.iter().for_each(|offset| self.forget(*offset));
-        if !scheduled.is_empty() {
-            scheduled.sort_unstable();
-            self.parking.schedule.remove(&scheduled);
-        }
     }
 
     /// Removes a finished job that is not in the schedule from memory.
@@ -278,7 +347,8 @@ impl Jobs {
             self.parking.release_record(offset);
             self.state.mark_done(offset);
         }
-        if self.state.job(offset).is_some() {
+        if let Some((record, _)) = self.state.job(offset) {
+            self.state.count_finished(record.size() + RECORD_OVERHEAD_BYTES);
             self.state.finish(offset);
         }
     }

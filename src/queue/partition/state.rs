@@ -13,21 +13,29 @@ use crate::alert::Alert;
 use crate::broker::partition::Partition;
 use crate::broker::partition::replication::Capability;
 use crate::broker::topic::handle::Topic;
+use crate::clients::consumer::keyed::stop::StopHandle;
 use crate::common::error::{Error, Result};
 use crate::common::types::{Offset, PartitionId, Timestamp};
 use crate::platform::counter::Counter;
 use crate::platform::sync::plain::{Mutex, MutexGuard};
 use crate::platform::time::Clock;
+use crate::queue::job_options::JobHeaders;
 use crate::queue::partition::dead_letter::DeadLetters;
 use crate::queue::partition::loader::Loader;
 use crate::queue::partition::parking::Parking;
 use crate::queue::partition::reader::{DELETED, Reader};
 use crate::queue::partition::state_machine::State;
+use crate::queue::store::job_ids::Claim;
 use crate::queue::store::job_record::JobRecord;
+use crate::queue::store::parked::ParkedJob;
 use crate::queue::store::state_record::StateUpdate;
 use crate::queue::store::state_store::Table;
 use crate::queue::store::stored_state::{Row, RowId};
 use crate::ring::Notify;
+
+/// A running job is parked once it has run for this long, and this many bytes of later jobs have finished.
+pub(super) const LONG_RUN: Duration = Duration::from_secs(1);
+pub(super) const LONG_RUN_BYTES: u64 = 64 << 10;
 
 /// The jobs of one partition of a queue.
 pub(crate) struct QueuePartition {
@@ -72,11 +80,9 @@ impl Rules {
         !matches!(self, Self::Share { is_read_committed: false, .. })
     }
 
-    fn apply_limit(&self, state: &mut State<JobRecord>) {
-        match self {
-            Self::Workers { dead_letters, .. } => state.set_worker_limit(dead_letters.as_ref().map(|(max, _)| *max)),
-            Self::Share { delivery_limit, .. } => state.set_share_limit(*delivery_limit),
-        }
+    fn max_in_flight(&self) -> usize {
+        let (Self::Workers { max_in_flight, .. } | Self::Share { max_in_flight, .. }) = self;
+        *max_in_flight
     }
 
     pub(in crate::queue) fn dead_letters(&self) -> Option<&Arc<DeadLetters>> {
@@ -96,6 +102,11 @@ pub(in crate::queue) struct Jobs {
     pub(in crate::queue) scanned_at: Timestamp,
     /// Whether the queue has closed. A reader of its metrics may still have this partition, and must change nothing.
     pub(in crate::queue) is_closed: bool,
+    pub(in crate::queue) is_paused: bool,
+    /// The most parked jobs and job IDs that the queue keeps for the topic.
+    pub(super) state_limit: usize,
+    /// Whether the offsets of all IDs of unfinished jobs are known to be stored.
+    pub(super) has_located_ids: bool,
     /// The jobs whose [atomic acks](crate::queue::atomic) may not be durable yet, each with its ack's end in the state topic.
     pub(in crate::queue) unsynced_acks: Vec<(Offset, Offset)>,
     /// The first job of each read whose job IDs may not be durable yet, with their end in the state topic. Jobs before the
@@ -128,11 +139,15 @@ pub(crate) struct Taken {
     pub(crate) delivery: u32,
     /// The broker's uptime at the delivery.
     pub(crate) since: Duration,
+    /// Whether the job becomes a dead letter if this delivery fails, by the limit at the time of the delivery.
+    pub(crate) is_last: bool,
+    /// Used when the job is cancelled. Share consumers have none.
+    pub(crate) cancellation: Option<StopHandle>,
 }
 
 impl Taken {
     pub(crate) fn id(&self) -> DeliveryId {
-        DeliveryId { offset: self.record.offset(), delivery: self.delivery, since: self.since }
+        DeliveryId { offset: self.record.offset(), delivery: self.delivery, since: self.since, is_last: self.is_last }
     }
 }
 
@@ -143,6 +158,7 @@ pub(crate) struct DeliveryId {
     pub(crate) delivery: u32,
     /// The broker's uptime at the delivery.
     pub(crate) since: Duration,
+    pub(crate) is_last: bool,
 }
 
 impl QueuePartition {
@@ -169,16 +185,18 @@ impl QueuePartition {
         let deleted = partition.transactions().skip_released(was)..start;
         let missed = table.read(|state| state.at(row).unparked_in(&deleted));
         saved.add(&StateUpdate::Base(committed.unwrap_or(0).max(start)));
-        let mut state = State::new(saved, u32::MAX);
-        rules.apply_limit(&mut state);
+        // A power failure may have lost acks that the commit has passed.
+        table.advance_to(row, committed.unwrap_or(0));
+        let state = State::new(saved, u32::MAX);
         // After a crash of the process, IDs may be only in the page cache.
         let has_ids = table.read(|state| state.ids(row).len() > 0);
         let unsynced_ids = VecDeque::from_iter(has_ids.then(|| (state.first_unfinished(), table.changelog().end())));
         let mut reader = Reader::new(topic.context(), Arc::clone(&partition), state.next());
         reader.set_read_committed(topic.context(), rules.is_read_committed());
         let clock = topic.context().clock.clone();
-        let (parking, scanned) = table.read(|stored| {
-            (Parking::restore(&stored.at(row).parked, &clock), stored.at(row).scanned.max(state.next()))
+        let (parking, scanned, is_paused) = table.read(|stored| {
+            let parking = Parking::restore(stored.at(row), &clock, rules.max_in_flight() == 1);
+            (parking, stored.at(row).scanned.max(state.next()), stored.is_paused(&queue))
         });
         let line = Self {
             reader: Mutex::new(reader),
@@ -195,6 +213,9 @@ impl QueuePartition {
                 scanned,
                 scanned_at: Timestamp(i64::MIN),
                 is_closed: false,
+                is_paused,
+                state_limit: topic.context().queue_state_limit,
+                has_located_ids: false,
                 unsynced_acks: Vec::new(),
                 unsynced_ids,
                 ids_sync_at: Duration::ZERO,
@@ -210,6 +231,7 @@ impl QueuePartition {
             clock,
             changed,
         };
+        line.apply_rules(&mut line.jobs.lock());
         line.report_skip(deleted, missed, DELETED);
         Ok(line)
     }
@@ -246,8 +268,24 @@ impl QueuePartition {
             self.forget_jobs(&mut reader, &mut jobs);
         }
         reader.set_read_committed(self.topic.context(), rules.is_read_committed());
-        rules.apply_limit(&mut jobs.state);
         jobs.rules = rules.clone();
+        self.apply_rules(&mut jobs);
+    }
+
+    /// Applies the partition's settings to the jobs that are in memory.
+    fn apply_rules(&self, jobs: &mut Jobs) {
+        match &jobs.rules {
+            Rules::Workers { dead_letters, .. } => {
+                jobs.state.set_worker_limit(dead_letters.as_ref().map(|(max, _)| *max))
+            }
+            Rules::Share { delivery_limit, .. } => jobs.state.set_share_limit(*delivery_limit),
+        }
+        jobs.parking.keeps_order = jobs.max_in_flight() == 1;
+        if jobs.rules.dead_letters().is_none() {
+            // The jobs that wait for their dead letters have nowhere to go, so they run again.
+            let failed = Vec::from_iter(jobs.parking.take_failed().iter().flatten());
+            self.scheduled(jobs, &failed).iter().for_each(|job| jobs.parking.unload(job));
+        }
     }
 
     /// Drops the jobs that are in memory. They would be read again from the log and the stored state.
@@ -324,19 +362,42 @@ impl QueuePartition {
     /// # Errors
     /// Any error from the append. No job is removed then.
     pub(in crate::queue) fn finish(&self, jobs: &mut Jobs, offsets: &[Offset]) -> Result<Offset> {
-        let end = if offsets.is_empty() { 0 } else { self.table.append(self.row, &jobs.finishing(offsets))? };
-        jobs.remove_finished(offsets);
+        self.finish_with(jobs, offsets, None)
+    }
+
+    /// Finishes jobs like [`finish`](Self::finish), and stores `others` with them.
+    pub(in crate::queue) fn finish_with(
+        &self,
+        jobs: &mut Jobs,
+        offsets: &[Offset],
+        others: impl IntoIterator<Item = StateUpdate>,
+    ) -> Result<Offset> {
+        let (scheduled, mut updates) = (self.scheduled(jobs, offsets), jobs.finishing(offsets));
+        updates.extend(others);
+        let end = if offsets.is_empty() { 0 } else { self.table.append(self.row, &updates)? };
+        jobs.remove_finished(offsets, &scheduled);
         Ok(end)
     }
 
-    /// Returns whether every node that may open the queue next can read the entries of parked jobs, or `None` while that
-    /// is unknown.
-    pub(in crate::queue) fn all_nodes_can_park(&self) -> Option<bool> {
-        self.topic().context().role().supports(Capability::ParkedJobs)
+    /// Returns the entries of the parked jobs among `offsets` that are not in the window.
+    pub(in crate::queue) fn scheduled(&self, jobs: &Jobs, offsets: &[Offset]) -> Vec<ParkedJob> {
+        let outside = offsets.iter().filter(|offset| jobs.state.job(**offset).is_none());
+        outside.filter_map(|offset| self.read_row(|row| row.parked.get(*offset).copied())).collect()
     }
 
+    /// Returns the ID of the job of `record`, if it has one.
+    pub(in crate::queue) fn claim_of(&self, record: &JobRecord) -> Option<Claim> {
+        JobHeaders::parse(&record.view()).ok()?.claim(self.topic.id(), &record.view())
+    }
+
+    /// Returns whether every node that may open the queue next can read failures, and the offsets of IDs (F-74).
+    pub(in crate::queue) fn may_steer(&self) -> bool {
+        self.topic.context().role().supports(Capability::SteeredJobs) == Some(true)
+    }
+
+    /// Returns whether every node that may open the queue next can read the entries of parked jobs.
     pub(in crate::queue) fn may_park(&self) -> bool {
-        self.all_nodes_can_park() == Some(true)
+        self.topic.context().role().supports(Capability::ParkedJobs) == Some(true)
     }
 
     pub(crate) fn expired(&self, offset: Offset) -> Error {
@@ -346,12 +407,15 @@ impl QueuePartition {
 
 impl Jobs {
     pub(in crate::queue) fn max_in_flight(&self) -> usize {
-        let (Rules::Workers { max_in_flight, .. } | Rules::Share { max_in_flight, .. }) = self.rules;
-        max_in_flight
+        self.rules.max_in_flight()
     }
 
     /// Returns how many more jobs may be read from the log before `max_in_flight` is reached.
     pub(in crate::queue) fn room(&self) -> usize {
+        // During an outage, every job that is read fails and is parked.
+        if self.parking.schedule.retry_len() + self.parking.failed().len() as usize >= self.state_limit {
+            return 0;
+        }
         self.max_in_flight().saturating_sub(self.state.len() + self.blocking_retries())
     }
 
@@ -366,7 +430,19 @@ impl Jobs {
     }
 
     pub(super) fn next_tick(&self, now: Duration, clock: &Clock) -> Option<Duration> {
-        self.state.next_tick().into_iter().chain(self.parking.next_tick(now, clock)).min()
+        [self.state.next_tick(), self.parking.next_tick(now, clock), self.next_long_run()].into_iter().flatten().min()
+    }
+
+    /// Returns the uptime at which the oldest job has to be parked, if it keeps running and others have overtaken it.
+    pub(super) fn next_long_run(&self) -> Option<Duration> {
+        let (_, since) = self.state.overtaken(LONG_RUN_BYTES).next()?;
+        Some(since.saturating_add(LONG_RUN).max(self.parking.copy_at()))
+    }
+
+    /// Returns whether the delivery `id` still holds its job at the uptime `now`. A redrive restarts the delivery count, so
+    /// that alone does not tell.
+    pub(in crate::queue) fn holds(&self, id: DeliveryId, now: Duration) -> bool {
+        self.state.is_held(id.offset, id.delivery, now) && self.state.since(id.offset) == Some(id.since)
     }
 }
 

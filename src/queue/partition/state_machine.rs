@@ -10,7 +10,8 @@
 //!                                                                  ▲           │ postpone
 //!                                                                  └── due ────┘
 //! ```
-//! These jobs are the *window*. A job that waits long leaves it to be parked, and is loaded again when it is due.
+//! These jobs are the *window*. A job that has to wait leaves it to be parked, and is loaded again when it is due. It waits
+//! here only if it cannot be parked: in a cluster with old nodes, or after a failed write.
 //!
 //! - QUEUE-1: an offset below `next` that is not in `jobs` is finished, parked or has no record.
 //! - QUEUE-2: a job's phase determines whether it is in `ready`, `timers` or `failed`. It is in at most one of them.
@@ -22,9 +23,11 @@
 use std::ops::Range;
 use std::time::Duration;
 
+use crate::clients::consumer::keyed::stop::StopHandle;
 use crate::common::sorted::{SortedMap, SortedSet};
 use crate::common::types::{Offset, Timestamp};
 use crate::queue::partition::schedule::Rank;
+use crate::queue::store::failure::Reason;
 use crate::queue::store::parked::ParkedJob;
 use crate::queue::store::state_record::{Attempts, PersistedState, StateUpdate};
 
@@ -38,6 +41,10 @@ pub(crate) struct State<R> {
     delivered_end: Offset,
     /// The next offset to read from the log. Every earlier record has been added as a job or skipped.
     next: Offset,
+    /// The due time of the newest job that was read. No unread job is due earlier.
+    next_due: Timestamp,
+    /// The total size of the jobs that were read in the order of the log, and have finished.
+    finished_bytes: u64,
     /// The acks and delivery counts that were on disk when the queue was opened. They are applied to each record as it
     /// is read from the log, so they matter only for offsets from `next` on.
     saved: PersistedState,
@@ -54,7 +61,7 @@ pub(crate) struct State<R> {
 #[derive(Debug, Default)]
 struct PhaseIndex {
     ready: SortedSet<Rank>,
-    /// The ready jobs that have used half of their deliveries, and whose latest one a crash has interrupted.
+    /// The ready jobs whose latest delivery a crash has interrupted, unless that was their first of several.
     suspects: SortedSet<Offset>,
     timers: SortedSet<(Duration, Offset)>,
     failed: SortedSet<Offset>,
@@ -70,11 +77,36 @@ struct Job<R> {
     holder: Option<Holder>,
     /// The process of the worker that got the latest delivery.
     process: Process,
-    priority: i8,
+    rank: Rank,
+    /// The uptime at the latest delivery, and the state's `finished_bytes` at that time.
+    since: Duration,
+    finished_before: u64,
+    /// Tells the worker that got the latest delivery that the job is cancelled.
+    cancellation: Option<StopHandle>,
     /// Whether the latest delivery was made before the queue was opened, and has no outcome.
     is_interrupted: bool,
     /// The text for the job's dead letter.
     error: Option<Box<str>>,
+}
+
+impl<R> Job<R> {
+    fn new(record: R, rank: Rank, deliveries: u32, phase: Phase, is_interrupted: bool) -> Self {
+        let (holder, since, finished_before, cancellation, error) = Default::default();
+        let process = Process::BROKER;
+        Self {
+            record,
+            deliveries,
+            phase,
+            holder,
+            process,
+            rank,
+            since,
+            finished_before,
+            cancellation,
+            is_interrupted,
+            error,
+        }
+    }
 }
 
 /// Identifies a share group member, which names its jobs by offset alone.
@@ -90,7 +122,7 @@ impl Process {
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-enum Phase {
+pub(super) enum Phase {
     Ready,
     /// A worker holds the job until its visibility timeout ends at `until` (broker uptime).
     Taken {
@@ -109,40 +141,6 @@ enum Phase {
     DeadLettering {
         reason: Reason,
     },
-}
-
-/// The reason why a job was dead-lettered.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) enum Reason {
-    /// A worker rejected the job.
-    Rejected,
-    /// A worker retried the job on its last allowed delivery.
-    Retried,
-    /// The last allowed delivery exceeded the visibility timeout.
-    TimedOut,
-    /// The worker dropped the last allowed delivery, or panicked.
-    Dropped,
-    /// The process crashed or exited while a worker held the job's last allowed delivery.
-    Interrupted,
-    /// The codec of a typed worker refused the record's value.
-    Undecodable,
-    /// A header with a job option has an invalid value.
-    InvalidHeader,
-}
-
-impl Reason {
-    /// Returns the value for the dead letter's reason header. These strings are stable.
-    pub(crate) fn as_str(self) -> &'static str {
-        match self {
-            Self::Rejected => "rejected",
-            Self::Retried => "retried",
-            Self::TimedOut => "timed-out",
-            Self::Dropped => "dropped",
-            Self::Interrupted => "interrupted",
-            Self::Undecodable => "undecodable",
-            Self::InvalidHeader => "invalid-header",
-        }
-    }
 }
 
 /// The outcome of retrying a job: it is either redelivered or dead-lettered.
@@ -174,6 +172,8 @@ impl<R> State<R> {
             is_lenient: false,
             delivered_end: 0,
             next: saved.base(),
+            next_due: Timestamp(i64::MIN),
+            finished_bytes: 0,
             saved,
             jobs: SortedMap::new(),
             loaded: SortedMap::new(),
@@ -199,6 +199,11 @@ impl<R> State<R> {
         }
     }
 
+    /// Returns the offset before which all unread jobs are finished or parked.
+    pub(crate) fn unread_base(&self) -> Offset {
+        self.saved.base()
+    }
+
     /// Counts the offsets in `offsets` whose jobs were unfinished when the queue was opened. The range must not have
     /// been read yet, so it starts at or after `next`.
     pub(crate) fn undone_in(&self, offsets: &Range<Offset>) -> u64 {
@@ -218,7 +223,9 @@ impl<R> State<R> {
 
     /// Adds a record from the log as a job, unless the job was finished before the queue was opened. `now` (broker
     /// uptime) and `wall` (wall-clock time) are used to resume a stored retry delay.
-    pub(crate) fn admit(&mut self, offset: Offset, record: R, now: Duration, wall: Timestamp) {
+    ///
+    /// The job is due since it was `sent`, but not before the jobs with lower offsets, whatever its producer's clock says.
+    pub(crate) fn admit(&mut self, offset: Offset, record: R, sent: Timestamp, now: Duration, wall: Timestamp) {
         assert!(offset >= self.next, "offset {offset} was admitted out of order; the next offset is {}", self.next);
         self.next = offset + 1;
         if self.saved.is_done(offset) {
@@ -229,37 +236,45 @@ impl<R> State<R> {
         let left = retry_delay.map_or(Duration::ZERO, |delay| delay.left(wall));
         let is_interrupted = deliveries > 0 && retry_delay.is_none();
         let phase = if left.is_zero() { Phase::Ready } else { Phase::Delayed { due: now.saturating_add(left) } };
-        let job = self.index(
-            offset,
-            Job {
-                record,
-                deliveries,
-                phase,
-                holder: None,
-                process: Process::BROKER,
-                priority: 0,
-                is_interrupted,
-                error: None,
-            },
-        );
+        self.next_due = self.next_due.max(sent.min(wall));
+        let job = self
+            .index(offset, Job::new(record, Rank::new(0, self.next_due, offset), deliveries, phase, is_interrupted));
         self.jobs.insert(offset, job);
     }
 
     /// Adds a parked job that is due, with its record.
-    pub(crate) fn load(&mut self, parked: &ParkedJob, record: R) {
-        let ParkedJob { offset, deliveries, priority, is_delivered: is_interrupted, .. } = *parked;
-        let job = Job {
-            record,
-            deliveries,
-            phase: Phase::Ready,
-            holder: None,
-            process: Process::BROKER,
-            priority,
-            is_interrupted,
-            error: None,
-        };
-        let job = self.index(offset, job);
-        self.loaded.insert(offset, job);
+    pub(crate) fn load(&mut self, parked: &ParkedJob, rank: Rank, record: R) {
+        let job =
+            self.index(parked.offset, Job::new(record, rank, parked.deliveries, Phase::Ready, parked.is_delivered));
+        self.loaded.insert(parked.offset, job);
+    }
+
+    /// Removes the job that has just been parked as `row`, if it is in the window. It may also be unread or finished.
+    pub(crate) fn leave_for_row(&mut self, row: &ParkedJob) {
+        self.saved.add(&StateUpdate::Parked(*row));
+        if self.get(row.offset).is_some() {
+            self.finish(row.offset);
+        }
+    }
+
+    /// Counts the `bytes` of a finished job, which stay on disk until all earlier jobs are finished or parked.
+    pub(crate) fn count_finished(&mut self, bytes: usize) {
+        self.finished_bytes += bytes as u64;
+    }
+
+    /// Returns the first jobs in the order of the log, as far as they are running and `bytes` of others have finished
+    /// meanwhile. Each comes with the uptime at its delivery.
+    pub(crate) fn overtaken(&self, bytes: u64) -> impl Iterator<Item = (Offset, Duration)> {
+        self.jobs.iter().map_while(move |(offset, job)| {
+            let is_running = matches!(job.phase, Phase::Taken { .. });
+            (is_running && self.finished_bytes - job.finished_before >= bytes).then_some((*offset, job.since))
+        })
+    }
+
+    /// Notes that the job at `offset` has been parked while it stays in the window, and returns its record.
+    pub(crate) fn turn_into_loaded(&mut self, offset: Offset) -> &mut R {
+        let job = self.jobs.remove(&offset).unwrap_or_else(|| no_job(offset));
+        &mut self.loaded.entry(offset).or_insert(job).record
     }
 
     /// Enters a new job into the phase index, as failed if its stored count has reached the delivery limit.
@@ -320,7 +335,7 @@ impl<R> State<R> {
         self.phase_index.ready.iter().map(move |rank| (*rank, next(rank)))
     }
 
-    /// Returns the ready jobs that may have crashed the process, and have used half of their deliveries.
+    /// Returns the ready jobs that may have crashed the process.
     pub(crate) fn suspects(&self) -> &SortedSet<Offset> {
         &self.phase_index.suspects
     }
@@ -329,8 +344,8 @@ impl<R> State<R> {
     /// count, because they may have to wait.
     pub(crate) fn has_ready(&self, wanted: usize) -> bool {
         let PhaseIndex { ready, suspects, .. } = &self.phase_index;
-        let low = if self.loaded.is_empty() { 0 } else { ready.range(Rank::new(-1, 0)..).count() };
-        ready.len().saturating_sub(suspects.len() + low) >= wanted
+        let (needed, unread) = (wanted.saturating_add(suspects.len()), Rank::new(0, self.next_due, self.next));
+        ready.len() >= needed && (self.loaded.is_empty() || ready.range(..unread).take(needed).count() == needed)
     }
 
     /// Returns the number of ready jobs.
@@ -338,14 +353,34 @@ impl<R> State<R> {
         self.phase_index.ready.len()
     }
 
-    /// Marks a ready job as held by a worker until `until`, and returns its record.
-    pub(crate) fn take(&mut self, offset: Offset, until: Duration) -> &R {
+    /// Marks a ready job as held by a worker for the uptimes `lock`, and returns its record.
+    pub(crate) fn take(&mut self, offset: Offset, lock: Range<Duration>, cancellation: Option<StopHandle>) -> &mut R {
         debug_assert_eq!(self.phase(offset), Phase::Ready, "offset {offset} must be ready to be taken");
         self.delivered_end = self.delivered_end.max(offset + 1);
-        let job = self.enter(offset, Phase::Taken { until });
+        let finished_bytes = self.finished_bytes;
+        let job = self.enter(offset, Phase::Taken { until: lock.end });
+        (job.since, job.finished_before, job.cancellation) = (lock.start, finished_bytes, cancellation);
         (job.holder, job.process, job.is_interrupted, job.error) = (None, Process::BROKER, false, None);
         job.deliveries = job.deliveries.saturating_add(1);
-        &job.record
+        &mut job.record
+    }
+
+    /// Returns the uptime at the latest delivery of the job at `offset`.
+    pub(crate) fn since(&self, offset: Offset) -> Option<Duration> {
+        self.get(offset).map(|job| job.since)
+    }
+
+    pub(crate) fn rank(&self, offset: Offset) -> Option<Rank> {
+        self.get(offset).map(|job| job.rank)
+    }
+
+    pub(super) fn phase_of(&self, offset: Offset) -> Option<Phase> {
+        self.get(offset).map(|job| job.phase)
+    }
+
+    /// Returns the signal for the worker that got the latest delivery of the job at `offset`.
+    pub(crate) fn cancellation(&self, offset: Offset) -> Option<StopHandle> {
+        self.get(offset)?.cancellation.clone()
     }
 
     /// Returns whether a worker still holds the job at `offset`: `delivery` equals the job's current delivery count,
@@ -361,7 +396,7 @@ impl<R> State<R> {
     pub(crate) fn accepts_ack(&self, offset: Offset, delivery: u32) -> Option<bool> {
         self.get(offset).map(|job| match job.phase {
             Phase::Taken { .. } => job.deliveries == delivery,
-            Phase::Failed { reason: Reason::Rejected | Reason::Undecodable, .. } | Phase::DeadLettering { .. } => false,
+            Phase::Failed { reason: Reason::Rejected, .. } | Phase::DeadLettering { .. } => false,
             Phase::Ready | Phase::Delayed { .. } | Phase::Failed { .. } => true,
         })
     }
@@ -615,10 +650,10 @@ impl PhaseIndex {
     fn enter<R>(&mut self, offset: Offset, job: &Job<R>, deliveries_max: u32) {
         match job.phase {
             Phase::Ready => {
-                self.ready.insert(Rank::new(job.priority, offset));
+                self.ready.insert(job.rank);
                 // One crash alone makes no suspects, unless it leaves only one delivery.
-                let tolerated = (deliveries_max / 2).max(2).min(deliveries_max.saturating_sub(1));
-                if job.is_interrupted && job.deliveries >= tolerated {
+                let tolerated = deliveries_max.saturating_sub(1).min(2);
+                if job.is_interrupted && job.deliveries >= tolerated && deliveries_max < u32::MAX {
                     self.suspects.insert(offset);
                 }
             }
@@ -635,7 +670,7 @@ impl PhaseIndex {
     fn leave<R>(&mut self, offset: Offset, job: &Job<R>) {
         match job.phase {
             Phase::Ready => {
-                self.ready.remove(&Rank::new(job.priority, offset));
+                self.ready.remove(&job.rank);
                 self.suspects.remove(&offset);
             }
             Phase::Taken { until: time } | Phase::Delayed { due: time } | Phase::Failed { due: Some(time), .. } => {
@@ -657,7 +692,7 @@ impl<R> State<R> {
         let PhaseIndex { ready, timers, failed: doomed, .. } = &self.phase_index;
         for (offset, job) in &self.jobs {
             let timed = timers.iter().filter(|(_, timed)| timed == offset).count();
-            let places = (ready.contains(&Rank::new(job.priority, *offset)), timed, doomed.contains(offset));
+            let places = (ready.contains(&job.rank), timed, doomed.contains(offset));
             let expected = match job.phase {
                 Phase::Ready => (true, 0, false),
                 Phase::Taken { .. } | Phase::Delayed { .. } | Phase::Failed { due: Some(_), .. } => (false, 1, false),

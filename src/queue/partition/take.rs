@@ -2,15 +2,18 @@
 
 use std::cmp::Reverse;
 use std::collections::BinaryHeap;
+use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
 
+use crate::clients::consumer::keyed::stop::StopHandle;
 use crate::common::error::{Error, Result};
 use crate::common::types::Offset;
 use crate::log::Log;
 use crate::queue::partition::intake::READ_WITHOUT_BLOCKING;
 use crate::queue::partition::reader::wants_sync;
 use crate::queue::partition::state::{Blocking, Jobs, QueuePartition, Taken};
+use crate::queue::partition::state_machine::Holder;
 use crate::queue::store::parked::ParkedJob;
 use crate::queue::store::state_record::{Attempts, StateUpdate};
 
@@ -97,7 +100,8 @@ impl<'a> Dispatch<'a> {
                 && self.unread(jobs) > 0
                 && !self.partition().log().awaits_repair(jobs.state.next())
         };
-        is_gone || is_due || can_deliver || jobs.state.failed().next().is_some() || (jobs.room() > 0 && can_read())
+        let has_job = || !jobs.is_paused && (can_deliver || (jobs.room() > 0 && can_read()));
+        is_gone || is_due || jobs.state.failed().next().is_some() || has_job()
     }
 
     /// Returns the broker uptime at which the next visibility timeout or wait of a job in this partition ends.
@@ -108,7 +112,8 @@ impl<'a> Dispatch<'a> {
     /// Returns the earliest time at which a job may have to be dead-lettered: see [`State::next_dead_letter`].
     pub(crate) fn next_dead_letter(&self) -> Option<Duration> {
         let jobs = self.jobs.lock();
-        jobs.rules.dead_letters().and_then(|_| jobs.state.next_dead_letter())
+        jobs.rules.dead_letters()?;
+        jobs.state.next_dead_letter().into_iter().chain(jobs.parking.next_dead_letter()).min()
     }
 
     /// Returns the partition's log and the offset up to which it must be fsynced before the next jobs can be delivered,
@@ -155,6 +160,9 @@ impl<'a> Dispatch<'a> {
         let locked = loop {
             let (mut jobs, now) = self.lock_and_tick();
             self.outcomes().park_stragglers(&mut jobs, now);
+            if jobs.is_paused {
+                return Ok(Vec::new());
+            }
             if jobs.state.has_ready(budget.records) || jobs.room() == 0 {
                 // Without a parked job to load, the usual take needs no second lock.
                 break (jobs.parking.schedule.ready_len() == 0).then_some((jobs, now));
@@ -181,34 +189,53 @@ impl<'a> Dispatch<'a> {
         });
         let mut left = *budget;
         let chosen = select(&jobs, &mut left, floor, |offset| !jobs.state.suspects().contains(&offset));
-        let taken = self.deliver(&mut jobs, chosen, now, lock, problem)?;
+        if self.must_sync_ids(&mut jobs, &chosen) {
+            drop(jobs);
+            if blocking == Blocking::Forbidden {
+                return Ok(Vec::new());
+            }
+            self.committer().sync_ids()?;
+            return self.take(budget, floor, lock, blocking);
+        }
+        let taken = self.deliver(&mut jobs, chosen, now..now.saturating_add(lock), None, problem)?;
         *budget = left;
         Ok(taken)
     }
 
-    /// Delivers the first suspect for the time `lock`, if there is one.
+    /// Returns whether one of the `chosen` jobs has an ID that is not durable. It must not run yet: after a power failure,
+    /// the queue might read one of its duplicates first, and run that too.
+    pub(super) fn must_sync_ids(&self, jobs: &mut Jobs, chosen: &[(Offset, u32)]) -> bool {
+        self.committer().forget_synced_ids(jobs);
+        let Some(&(first, _)) = jobs.unsynced_ids.front() else { return false };
+        let has_id = |offset| jobs.state.job(offset).is_some_and(|(record, _)| self.claim_of(record).is_some());
+        chosen.iter().any(|(offset, _)| *offset >= first && has_id(*offset))
+            && !seeded_bug!("queue_runs_job_before_its_id_is_synced")
+    }
+
+    /// Delivers the suspect at `offset` for the time `lock`, unless it has ceased to be one.
     ///
     /// # Errors
     /// Any error from storing the delivery count.
-    pub(crate) fn take_suspect(&self, lock: Duration) -> Result<Option<Taken>> {
+    pub(crate) fn take_suspect(&self, offset: Offset, lock: Duration) -> Result<Option<Taken>> {
         self.topic().check_open()?;
         let (mut jobs, now) = self.lock_and_tick();
-        let first = jobs.state.suspects().first().and_then(|offset| Some((*offset, jobs.state.job(*offset)?.1 + 1)));
-        Ok(self.deliver(&mut jobs, Vec::from_iter(first), now, lock, None)?.pop())
+        let suspect = jobs.state.job(offset).filter(|_| jobs.state.suspects().contains(&offset));
+        let chosen = Vec::from_iter(suspect.map(|(_, deliveries)| (offset, deliveries + 1)));
+        Ok(self.deliver(&mut jobs, chosen, now..now.saturating_add(lock), None, None)?.pop())
     }
 
-    /// Stores the new delivery counts of the `chosen` jobs, and then returns the jobs, which time out `lock` after `now`.
-    /// Storing first ensures that a delivery is counted even if processing the job crashes the process. `problem` is an
-    /// earlier read error, returned only if no job is chosen.
+    /// Stores the new delivery counts of the `chosen` jobs, and then returns the jobs, which are held for the uptimes
+    /// `lock` by the share consumer `holder`, or else by a worker. Storing first ensures that a delivery is counted even
+    /// if processing the job crashes the process. `problem` is an earlier read error, returned only if no job is chosen.
     pub(in crate::queue) fn deliver(
         &self,
         jobs: &mut Jobs,
         chosen: Vec<(Offset, u32)>,
-        now: Duration,
-        lock: Duration,
+        lock: Range<Duration>,
+        holder: Option<Holder>,
         problem: Option<Error>,
     ) -> Result<Vec<Taken>> {
-        if chosen.is_empty() {
+        if chosen.is_empty() || jobs.is_paused {
             return problem.map_or(Ok(Vec::new()), Err);
         }
         self.table.update(self.row, |state| {
@@ -222,9 +249,16 @@ impl<'a> Dispatch<'a> {
             chosen.iter().map(tried).collect()
         })?;
         let taken = chosen.into_iter().map(|(offset, delivery)| {
-            let record = jobs.state.take(offset, now.saturating_add(lock)).clone();
+            let cancellation = holder.is_none().then(StopHandle::new);
+            let record = jobs.state.take(offset, lock.clone(), cancellation.clone());
+            // A worker may keep its job for hours. A share consumer is sent the stored batch instead.
+            if holder.is_none() {
+                record.detach();
+            }
+            let record = record.clone();
+            holder.into_iter().for_each(|holder| jobs.state.set_holder(offset, holder));
             jobs.parking.count_delivery(offset, record.view().value().len());
-            Taken { record, delivery, since: now }
+            Taken { record, delivery, since: lock.start, is_last: jobs.state.is_used_up(offset), cancellation }
         });
         Ok(taken.collect())
     }
@@ -249,9 +283,9 @@ pub(in crate::queue) fn select(
     let ready = state.ready().take_while(|(rank, _)| rank.priority() >= floor);
     for (rank, delivery) in ready.filter(|(rank, _)| is_eligible(rank.offset)).take(jobs.deliverable()) {
         let (record, _) = state.job(rank.offset).expect("a ready job exists");
-        let is_new_batch = batch != Some(record.batch_offset());
+        let is_new_batch = batch != Some(record.batch_offsets().start);
         // Only as many parked jobs were loaded as the budget asked for, and the rest of a batch must not overtake the others.
-        let is_outranked = || jobs.parking.schedule.first_ready().is_some_and(|it| it.priority() > rank.priority());
+        let is_outranked = || jobs.parking.schedule.first_ready().is_some_and(|first| first < rank);
         if budget.records == 0 && (is_new_batch || budget.is_exact || is_outranked()) {
             break;
         }
@@ -274,13 +308,13 @@ pub(in crate::queue) fn select(
             count_max = Some(usual.checked_shr(delivery - shrink_after).unwrap_or(0).max(1));
         }
         if is_new_batch && budget.bytes != usize::MAX {
-            let bytes = record.stored_batch().1.len();
+            let bytes = record.stored_batch().map_or(record.size(), |(_, range)| range.len());
             if bytes > budget.bytes && !budget.is_untouched {
                 break;
             }
             budget.bytes = budget.bytes.saturating_sub(bytes);
         }
-        batch = Some(record.batch_offset());
+        batch = Some(record.batch_offsets().start);
         let spent = if is_last && !is_kafka { usize::MAX } else { 1 };
         (budget.records, budget.is_untouched) = (budget.records.saturating_sub(spent), false);
         chosen.push((rank.offset, delivery));

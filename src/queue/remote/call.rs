@@ -8,10 +8,12 @@ use std::time::Duration;
 
 use crate::broker::partition::atomic_batch::PartitionBatch;
 use crate::broker::topic::context::BrokerContext;
+use crate::clients::consumer::keyed::stop::StopHandle;
 use crate::common::error::Result;
 use crate::common::types::TopicPartition;
 use crate::platform::sync::plain::Mutex;
 use crate::platform::time::Deadline;
+use crate::queue::job_info::{JobInfo, Steering};
 use crate::queue::metrics::QueueMetrics;
 use crate::queue::open_queue::WorkerStatus;
 use crate::queue::shared::Settings;
@@ -32,6 +34,12 @@ pub(crate) trait QueueLink: Send + Sync {
     /// Starts the calls without blocking. Each gets an answer, at the latest when the link closes. A take sees the effect
     /// of every drop and release that was submitted before it.
     fn submit(&self, calls: Vec<(Call, Arc<Pending>)>);
+
+    /// Runs `steering` on the broker, and returns the jobs that it describes. Blocks.
+    ///
+    /// # Errors
+    /// The broker's error, [`Error::Timeout`](crate::Error::Timeout) or [`Error::Unsupported`](crate::Error::Unsupported).
+    fn steer(&self, steering: Steering) -> Result<Vec<JobInfo>>;
 
     /// Returns jobs that no caller has seen, without blocking and without using up a delivery.
     fn give_back(&self, jobs: Vec<RemoteJob>);
@@ -58,6 +66,8 @@ pub(crate) struct RemoteJob {
     pub(crate) partition: TopicPartition,
     pub(crate) record: JobRecord,
     pub(crate) delivery: u32,
+    /// Used when the broker reports that the job is cancelled.
+    pub(crate) cancellation: Option<StopHandle>,
 }
 
 #[derive(Debug)]

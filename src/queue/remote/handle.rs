@@ -29,7 +29,7 @@ pub(crate) struct RemoteQueue {
     pub(in crate::queue) name: String,
     pub(in crate::queue) settings: Settings,
     pub(in crate::queue) context: Arc<BrokerContext>,
-    link: Arc<dyn QueueLink>,
+    pub(crate) link: Arc<dyn QueueLink>,
     /// The latest watch, which all waiting takes share. It is weak, so that the link can tell when none waits any more.
     watch: Mutex<Weak<Pending>>,
     /// The takes whose callers have gone. No other lock is taken while this one is held, except that of a `Pending`.

@@ -1,8 +1,8 @@
-//! The job IDs that a queue has seen in one topic, for dropping duplicates.
+//! The job IDs that a queue has seen in one topic, for dropping duplicates and finding jobs.
 
 use siphasher::sip128::SipHasher24;
 
-use crate::common::types::{PartitionId, Timestamp, TopicId};
+use crate::common::types::{Offset, PartitionId, Timestamp, TopicId};
 use crate::queue::store::paged_set::{Paged, PagedSet};
 
 /// The number of IDs below which expired ones are not worth removing.
@@ -33,19 +33,68 @@ impl JobId {
     }
 }
 
-/// A [`JobId`] and the partition of its job, in 32 bytes.
+/// The ID of an accepted job, and the job's place in its partition.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) struct Claim {
+    pub(crate) id: JobId,
+    /// The job's offset. Release 0.1.2 did not store it.
+    pub(crate) offset: Option<Offset>,
+    /// Whether the ID also drops duplicates until the job has finished.
+    pub(crate) until_finished: bool,
+}
+
+impl Claim {
+    /// Creates a claim in the form that every release reads.
+    pub(crate) fn plain(id: JobId) -> Self {
+        Self { id, offset: None, until_finished: false }
+    }
+
+    /// Returns whether only one of two unfinished jobs may run.
+    pub(crate) fn excludes(&self, other: &Self) -> bool {
+        self.id.conflicts_with(&other.id)
+            || (self.id.hash == other.id.hash && (self.until_finished || other.until_finished))
+    }
+}
+
+/// A [`Claim`] and the partition of its job, in 36 bytes.
+#[derive(Clone, Copy, Debug)]
+#[repr(C, packed(4))]
 struct Entry {
     high: u64,
     low: u32,
-    partition: PartitionId,
+    /// The partition, with `until_finished` in the highest bit.
+    partition: u32,
     sent: Timestamp,
-    until: Timestamp,
+    /// The offset, and in the lowest byte the highest one of the window.
+    offset: u64,
+    /// The other bytes of the window: the milliseconds from `sent` to `until`.
+    window: u32,
 }
 
+/// Stands for an offset that is unknown or too large.
+const NO_OFFSET: u64 = u64::MAX >> 8;
+/// Stands for a window of 34 years or more, which never ends.
+const ENDLESS: u64 = u64::MAX >> 24;
+const UNTIL_FINISHED: u32 = 1 << 31;
+
 impl Entry {
-    fn id(&self) -> JobId {
-        JobId { hash: (self.high, self.low), sent: self.sent, until: self.until }
+    fn new(partition: PartitionId, Claim { id, offset, until_finished }: Claim) -> Self {
+        let JobId { hash: (high, low), sent, until } = id;
+        let window = until.max(sent).0.abs_diff(sent.0).min(ENDLESS);
+        let offset = offset.map_or(NO_OFFSET, |offset| offset.min(NO_OFFSET)) << 8 | window >> 32;
+        let partition = partition | if until_finished { UNTIL_FINISHED } else { 0 };
+        Self { high, low, partition, sent, offset, window: window as u32 }
+    }
+
+    fn unpack(&self) -> (PartitionId, Claim) {
+        let Self { high, low, partition, sent, offset, window } = *self;
+        let until = match (offset & 0xff) << 32 | u64::from(window) {
+            ENDLESS => i64::MAX,
+            window => sent.0.saturating_add_unsigned(window),
+        };
+        let id = JobId { hash: (high, low), sent, until: Timestamp(until) };
+        let offset = Some(offset >> 8).filter(|offset| *offset != NO_OFFSET);
+        (partition & !UNTIL_FINISHED, Claim { id, offset, until_finished: partition & UNTIL_FINISHED != 0 })
     }
 }
 
@@ -54,10 +103,6 @@ impl Paged for Entry {
 
     fn key(&self) -> Self::Key {
         ((self.high, self.low), self.sent)
-    }
-
-    fn page(((high, _), _): Self::Key) -> u64 {
-        high >> 51
     }
 }
 
@@ -77,13 +122,21 @@ impl JobIds {
         self.entries.len()
     }
 
-    pub(crate) fn is_duplicate(&self, id: &JobId) -> bool {
-        let same = self.iter_from(id.hash).take_while(|(_, other)| other.hash == id.hash);
-        same.into_iter().any(|(_, other)| other.conflicts_with(id))
+    /// Returns whether the job of `claim` must not run. `is_unfinished` tells that about the job at a place.
+    pub(crate) fn is_duplicate(&self, claim: &Claim, is_unfinished: impl Fn(PartitionId, Offset) -> bool) -> bool {
+        self.with_hash(claim.id.hash).any(|(partition, other)| {
+            other.id.conflicts_with(&claim.id)
+                || (other.excludes(claim) && other.offset.is_some_and(|offset| is_unfinished(partition, offset)))
+        })
     }
 
-    pub(crate) fn insert(&mut self, partition: PartitionId, JobId { hash: (high, low), sent, until }: JobId) {
-        self.entries.insert(Entry { high, low, partition, sent, until });
+    /// Returns the claims of one ID, oldest first, each with its partition.
+    pub(crate) fn with_hash(&self, hash: (u64, u32)) -> impl Iterator<Item = (PartitionId, Claim)> {
+        self.iter_from(hash).take_while(move |(_, claim)| claim.id.hash == hash)
+    }
+
+    pub(crate) fn insert(&mut self, partition: PartitionId, claim: Claim) {
+        self.entries.insert(Entry::new(partition, claim));
     }
 
     pub(crate) fn remove(&mut self, id: &JobId) {
@@ -91,13 +144,17 @@ impl JobIds {
     }
 
     /// Returns the IDs whose hash is at least `hash`, in the order of their hashes, each with its partition.
-    pub(crate) fn iter_from(&self, hash: (u64, u32)) -> impl Iterator<Item = (PartitionId, JobId)> {
-        self.entries.iter_from((hash, Timestamp(i64::MIN))).map(|entry| (entry.partition, entry.id()))
+    pub(crate) fn iter_from(&self, hash: (u64, u32)) -> impl Iterator<Item = (PartitionId, Claim)> {
+        self.entries.iter_from((hash, Timestamp(i64::MIN))).map(Entry::unpack)
     }
 
-    /// Forgets the IDs of a partition that is read again. Its jobs would otherwise be duplicates of themselves.
-    pub(crate) fn forget_partition(&mut self, partition: PartitionId) {
-        self.entries.retain(|entry| entry.partition != partition);
+    /// Forgets the IDs of a partition that is read again. Its jobs would otherwise be duplicates of themselves. The
+    /// jobs that are not read again, because they `stay` in the queue, keep theirs.
+    pub(crate) fn forget_partition(&mut self, partition: PartitionId, stay: impl Fn(Offset) -> bool) {
+        self.entries.retain(|entry| {
+            let (its_partition, claim) = entry.unpack();
+            its_partition != partition || claim.offset.is_some_and(&stay)
+        });
     }
 
     /// Returns whether a [`sweep`](Self::sweep) is due. Calls `now` only if there are many IDs.
@@ -108,13 +165,21 @@ impl JobIds {
 
     /// Forgets the IDs that no later record can conflict with. The queue must have read all records that were sent before
     /// `read_to`. Time counts from the newest record with an ID, so producers whose timestamps lag behind the broker's
-    /// clock keep their windows.
-    pub(crate) fn sweep(&mut self, read_to: Timestamp, now: Timestamp) {
+    /// clock keep their windows. The IDs of unfinished jobs stay, so that those can be found.
+    pub(crate) fn sweep(
+        &mut self,
+        read_to: Timestamp,
+        now: Timestamp,
+        is_unfinished: impl Fn(PartitionId, Offset) -> bool,
+    ) {
         let newest = self.entries.iter().map(|entry| entry.sent).max().unwrap_or(now);
         let (newest, seen_at) =
             *self.newest.insert(self.newest.filter(|(seen, _)| *seen >= newest).unwrap_or((newest, now)));
         let expired = read_to.min(Timestamp(newest.0.saturating_add(now.0.saturating_sub(seen_at.0))));
-        self.entries.retain(|entry| entry.until > expired);
+        self.entries.retain(|entry| {
+            let (partition, claim) = entry.unpack();
+            claim.id.until > expired || claim.offset.is_some_and(|offset| is_unfinished(partition, offset))
+        });
         (self.kept, self.swept_at) = (self.len(), now.0);
     }
 }
@@ -127,13 +192,26 @@ mod tests {
     fn burst_of_ids_is_freed_after_its_window_even_if_its_timestamps_lag() {
         let (mut ids, now) = (JobIds::default(), Timestamp(1_000_000_000));
         let id = |number: usize| JobId::new(TopicId(1), &number.to_le_bytes(), Timestamp(0), Timestamp(3_600_000));
-        (0..2000).for_each(|number| ids.insert(0, id(number)));
+        (0..2000).for_each(|number| ids.insert(0, Claim::plain(id(number))));
         for (minutes, left) in [(0, 2000), (50, 2000), (60, 0)] {
             let now = Timestamp(now.0 + minutes * 60_000);
             assert!(ids.needs_sweep(|| now), "after {minutes} minutes");
-            ids.sweep(now, now);
+            ids.sweep(now, now, |_, _| true);
             assert_eq!((ids.len(), ids.needs_sweep(|| now)), (left, false), "after {minutes} minutes");
         }
+    }
+
+    #[test]
+    fn entry_keeps_its_claim() {
+        let id = |sent, until| JobId { hash: (1, 2), sent: Timestamp(sent), until: Timestamp(until) };
+        let claims = [
+            Claim::plain(id(-5, -5)),
+            Claim { id: id(i64::MAX - 9, i64::MAX), offset: Some(0), until_finished: true },
+            Claim { id: id(7, 7 + (1 << 39)), offset: Some(1 << 55), until_finished: false },
+            Claim::plain(id(7, i64::MAX)),
+        ];
+        claims.into_iter().for_each(|claim| assert_eq!(Entry::new(99_999, claim).unpack(), (99_999, claim)));
+        assert_eq!(size_of::<Entry>(), 36);
     }
 
     #[test]

@@ -1,4 +1,4 @@
-//! The record of a job, borrowed from the batch that holds it.
+//! The record of a job, in the batch that holds it or on its own.
 
 use std::ops::Range;
 use std::sync::Arc;
@@ -11,18 +11,25 @@ use crate::common::types::{Offset, Timestamp};
 use crate::log::Fetched;
 use crate::log::cursor::Committed;
 
-/// A zero-copy handle to a job's record. It keeps the log segment that contains the record memory-mapped.
+/// A handle to a job's record.
 #[derive(Clone, Debug)]
 pub(crate) struct JobRecord {
-    /// The record batch that contains this record, shared with the batch's other records.
-    fetched: Arc<Fetched>,
+    buffer: Buffer,
     location: RecordLocation,
+}
+
+#[derive(Clone, Debug)]
+enum Buffer {
+    /// The record's batch, shared with its other records. It keeps its segment mapped, or its decompressed bytes in memory.
+    Batch(Arc<Fetched>),
+    /// A copy of only this record.
+    Own { bytes: Arc<[u8]>, is_transactional: bool },
 }
 
 impl JobRecord {
     /// Creates a handle to the record that was located at `location` in the bytes of `fetched`.
     pub(crate) fn new(fetched: &Arc<Fetched>, location: RecordLocation) -> Self {
-        Self { fetched: Arc::clone(fetched), location }
+        Self { buffer: Buffer::Batch(Arc::clone(fetched)), location }
     }
 
     /// Creates a handle to the first record of the uncompressed batch in `bytes`, or returns `None` if that is invalid.
@@ -30,12 +37,27 @@ impl JobRecord {
         let (batch, mut found) = (BatchView::parse(&bytes).ok()?, Vec::new());
         batch.locate(batch.start(), Wanted { from: 0, max: 1, shift: 0 }, &mut found, |_| ()).ok()?;
         let offsets = batch.header().base_offset..batch.header().end_offset();
-        Some(Self { fetched: Arc::new(Fetched::in_memory(bytes, offsets)), location: found.pop()? })
+        Some(Self { buffer: Buffer::Batch(Arc::new(Fetched::in_memory(bytes, offsets))), location: found.pop()? })
     }
 
-    /// Returns the record, borrowed from its batch.
+    /// Copies the record out of its batch, so that it keeps no other record on disk or in memory.
+    pub(crate) fn detach(&mut self) {
+        if let Buffer::Batch(fetched) = &self.buffer {
+            let (location, bytes) = self.location.extract(fetched.bytes());
+            let buffer = Buffer::Own { bytes: bytes.into(), is_transactional: is_transactional(fetched) };
+            *self = Self { buffer, location };
+        }
+    }
+
+    pub(crate) fn is_detached(&self) -> bool {
+        matches!(self.buffer, Buffer::Own { .. })
+    }
+
     pub(crate) fn view(&self) -> RecordView<'_> {
-        self.location.view(self.fetched.bytes())
+        self.location.view(match &self.buffer {
+            Buffer::Batch(fetched) => fetched.bytes(),
+            Buffer::Own { bytes, .. } => bytes,
+        })
     }
 
     pub(crate) fn offset(&self) -> Offset {
@@ -46,26 +68,40 @@ impl JobRecord {
         self.location.timestamp
     }
 
-    /// Returns the first offset of the record's batch.
-    pub(crate) fn batch_offset(&self) -> Offset {
-        self.fetched.base_offset()
+    /// Returns the size of the record's key, value and headers.
+    pub(crate) fn size(&self) -> usize {
+        let view = self.view();
+        view.key().map_or(0, <[u8]>::len) + view.value().len() + view.headers.len()
+    }
+
+    /// Returns the offsets of the record's batch.
+    pub(crate) fn batch_offsets(&self) -> Range<Offset> {
+        match &self.buffer {
+            Buffer::Batch(fetched) => fetched.offsets.clone(),
+            Buffer::Own { .. } => self.offset()..self.offset() + 1,
+        }
     }
 
     /// Returns whether the batches of two records differ, but have offsets in common.
     pub(crate) fn overlaps(&self, other: &Self) -> bool {
-        let (ours, theirs) = (&self.fetched.offsets, &other.fetched.offsets);
+        let (ours, theirs) = (self.batch_offsets(), other.batch_offsets());
         ours != theirs && ours.start < theirs.end && theirs.start < ours.end
     }
 
-    /// Returns a buffer and the range in it that holds the record's batch as it is stored, so possibly compressed.
-    pub(crate) fn stored_batch(&self) -> (Committed, Range<usize>) {
-        let buffer = self.fetched.committed();
-        let range = self.fetched.range_in(&buffer).expect("a fetched batch is within the segment's appended bytes");
-        (buffer, range)
+    /// Returns a buffer and the range in it that holds the record's batch as it is stored, so possibly compressed. A
+    /// [detached](Self::detach) record has none.
+    pub(crate) fn stored_batch(&self) -> Option<(Committed, Range<usize>)> {
+        let Buffer::Batch(fetched) = &self.buffer else { return None };
+        let buffer = fetched.committed();
+        let range = fetched.range_in(&buffer).expect("a fetched batch is within the segment's appended bytes");
+        Some((buffer, range))
     }
 
     pub(crate) fn is_transactional(&self) -> bool {
-        is_transactional(&self.fetched)
+        match &self.buffer {
+            Buffer::Batch(fetched) => is_transactional(fetched),
+            Buffer::Own { is_transactional, .. } => *is_transactional,
+        }
     }
 }
 

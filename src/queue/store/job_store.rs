@@ -46,12 +46,17 @@ pub(crate) struct JobStore {
 /// [`Error::InvalidRecord`] if the record is too large for a batch.
 pub(crate) fn encode_copy(record: &RecordView<'_>) -> Result<Vec<u8>> {
     let (key, value, headers) = (record.key, record.value, record.headers().collect());
+    encode_at(&Record { key, value, headers, timestamp: None, partition: None }, record.offset(), record.timestamp())
+}
+
+/// Encodes `record` like [`encode_copy`], with this offset and timestamp.
+pub(crate) fn encode_at(record: &Record<'_>, offset: Offset, timestamp: Timestamp) -> Result<Vec<u8>> {
     let mut builder = BatchBuilder::new();
-    let pushed = builder.push(&Record { key, value, headers, timestamp: None, partition: None }, record.timestamp());
+    let pushed = builder.push(record, timestamp);
     pushed.map_err(|error| Error::InvalidRecord { what: error.to_string() })?;
     let mut bytes = builder.take();
     // The base offset is the first field of a batch, and the checksum does not cover it.
-    bytes[..8].copy_from_slice(&record.offset().to_be_bytes());
+    bytes[..8].copy_from_slice(&offset.to_be_bytes());
     Ok(bytes)
 }
 

@@ -5,6 +5,7 @@ pub(crate) mod ranges;
 pub(crate) mod paged_set;
 pub(crate) mod job_ids;
 pub(crate) mod parked;
+pub(crate) mod failure;
 pub(crate) mod state_record;
 pub(crate) mod stored_state;
 pub(crate) mod job_record;

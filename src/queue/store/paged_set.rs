@@ -2,30 +2,28 @@
 
 use std::collections::VecDeque;
 
-use crate::common::sorted::SortedMap;
+/// The most values in a page. An insertion moves up to half of them.
+const PAGE_MAX: usize = if cfg!(test) { 8 } else { 256 };
 
 /// A value with a unique key.
 pub(crate) trait Paged: Copy {
-    type Key: Ord + Copy;
+    type Key: Ord + Copy + std::fmt::Debug;
 
     fn key(&self) -> Self::Key;
-
-    /// Returns the page of a key. The result must not decrease as keys grow, and should be the same for at most a few
-    /// thousand keys.
-    fn page(key: Self::Key) -> u64;
 }
 
-/// A set of values in key order, stored as sorted arrays. An array grows by an eighth, so little of it is unused.
-#[derive(Clone, PartialEq, Eq, Debug)]
-pub(crate) struct PagedSet<T> {
-    /// No page is empty.
-    pages: SortedMap<u64, VecDeque<T>>,
+/// A set of values in key order, stored as sorted arrays. An array grows by a sixteenth, so little of it is unused.
+#[derive(Debug)]
+pub(crate) struct PagedSet<T: Paged> {
+    /// The pages, none of which is empty. Each has a key that is greater than all keys in the earlier pages, and not
+    /// greater than its own.
+    pages: VecDeque<(T::Key, VecDeque<T>)>,
     len: usize,
 }
 
-impl<T> Default for PagedSet<T> {
+impl<T: Paged> Default for PagedSet<T> {
     fn default() -> Self {
-        Self { pages: SortedMap::new(), len: 0 }
+        Self { pages: VecDeque::new(), len: 0 }
     }
 }
 
@@ -34,32 +32,51 @@ impl<T: Paged> PagedSet<T> {
         self.len
     }
 
+    /// Returns the index of the page in which `key` belongs, and its place there as a binary search does.
+    fn find(&self, key: T::Key) -> (usize, Result<usize, usize>) {
+        let index = self.pages.partition_point(|(first, _)| *first <= key).saturating_sub(1);
+        (index, self.pages.get(index).map_or(Err(0), |(_, page)| page.binary_search_by_key(&key, T::key)))
+    }
+
     pub(crate) fn get(&self, key: T::Key) -> Option<&T> {
-        let page = self.pages.get(&T::page(key))?;
-        page.get(page.binary_search_by_key(&key, T::key).ok()?)
+        let (index, place) = self.find(key);
+        self.pages.get(index)?.1.get(place.ok()?)
+    }
+
+    pub(crate) fn first(&self) -> Option<&T> {
+        self.pages.front()?.1.front()
     }
 
     /// Adds `value`, and returns the value with the same key that it replaces.
     pub(crate) fn insert(&mut self, value: T) -> Option<T> {
-        let page = self.pages.entry(T::page(value.key())).or_default();
-        match page.binary_search_by_key(&value.key(), T::key) {
-            Ok(at) => Some(std::mem::replace(&mut page[at], value)),
-            Err(at) => {
-                if page.len() == page.capacity() {
-                    page.reserve_exact(page.len() / 8 + 1);
-                }
-                page.insert(at, value);
-                self.len += 1;
-                None
-            }
+        let (index, at) = match self.find(value.key()) {
+            (index, Ok(at)) => return Some(std::mem::replace(&mut self.pages[index].1[at], value)),
+            (index, Err(at)) => (index, at),
+        };
+        self.len += 1;
+        let Some((first, page)) = self.pages.get_mut(index) else {
+            self.pages.push_back((value.key(), VecDeque::from([value])));
+            return None;
+        };
+        if page.len() == page.capacity() {
+            page.reserve_exact(page.len() / 16 + 1);
         }
+        page.insert(at, value);
+        *first = value.key().min(*first);
+        if page.len() > PAGE_MAX {
+            let rest = page.split_off(PAGE_MAX / 2);
+            page.shrink_to_fit();
+            self.pages.insert(index + 1, (rest[0].key(), rest));
+        }
+        None
     }
 
     pub(crate) fn remove(&mut self, key: T::Key) -> Option<T> {
-        let page = self.pages.get_mut(&T::page(key))?;
-        let removed = page.remove(page.binary_search_by_key(&key, T::key).ok()?);
+        let (index, place) = self.find(key);
+        let (_, page) = self.pages.get_mut(index)?;
+        let removed = page.remove(place.ok()?);
         if page.is_empty() {
-            self.pages.remove(&T::page(key));
+            self.pages.remove(index);
         } else if page.len() < page.capacity() / 2 {
             page.shrink_to_fit();
         }
@@ -68,35 +85,36 @@ impl<T: Paged> PagedSet<T> {
     }
 
     pub(crate) fn retain(&mut self, mut keep: impl FnMut(&T) -> bool) {
-        self.pages.retain(|_, page| {
+        self.pages.retain_mut(|(_, page)| {
             page.retain(&mut keep);
             page.shrink_to_fit();
             !page.is_empty()
         });
-        self.len = self.pages.values().map(VecDeque::len).sum();
+        self.len = self.pages.iter().map(|(_, page)| page.len()).sum();
     }
 
     pub(crate) fn iter(&self) -> impl Iterator<Item = &T> {
-        self.pages.values().flatten()
+        self.pages.iter().flat_map(|(_, page)| page)
     }
 
     /// Returns the values whose key is at least `key`, in order.
     pub(crate) fn iter_from(&self, key: T::Key) -> impl Iterator<Item = &T> {
-        let pages = self.pages.range(T::page(key)..);
-        pages.flat_map(move |(_, page)| page.range(page.partition_point(|value| value.key() < key)..))
+        let (index, Ok(at) | Err(at)) = self.find(key);
+        let pages = self.pages.range(index..).enumerate();
+        pages.flat_map(move |(number, (_, page))| page.range(if number == 0 { at } else { 0 }..))
     }
 
     /// Counts the values whose key is at least `key`. Takes time linear in the number of pages.
     pub(crate) fn count_from(&self, key: T::Key) -> usize {
-        let mut pages = self.pages.range(T::page(key)..).map(|(_, page)| page);
-        let first = pages.next().map_or(0, |page| page.len() - page.partition_point(|value| value.key() < key));
-        first + pages.map(VecDeque::len).sum::<usize>()
+        let (index, Ok(at) | Err(at)) = self.find(key);
+        self.pages.range(index..).map(|(_, page)| page.len()).sum::<usize>() - at
     }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::common::sorted::SortedMap;
     use proptest::collection::vec;
     use proptest::prelude::*;
 
@@ -105,10 +123,6 @@ mod tests {
 
         fn key(&self) -> u8 {
             self.0
-        }
-
-        fn page(key: u8) -> u64 {
-            u64::from(key / 16)
         }
     }
 

@@ -1,4 +1,5 @@
-//! Parked jobs: those that have left the order of their partition, because they wait or have a priority.
+//! Parked jobs: those that have left the order of their partition, because they wait, have a priority, run long or
+//! have failed.
 //!
 //! A parked job is one small entry in the queue's state. Its record stays in the topic, and is read again when the job
 //! is delivered. If the job would keep later records on disk for long, its record is copied to the job store.
@@ -104,10 +105,6 @@ impl Paged for ParkedJob {
 
     fn key(&self) -> Offset {
         self.offset
-    }
-
-    fn page(offset: Offset) -> u64 {
-        offset >> 10
     }
 }
 

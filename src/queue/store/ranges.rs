@@ -46,6 +46,11 @@ impl Ranges {
         self.by_start.keys().next().copied()
     }
 
+    /// Returns the lowest offset that is at least `offset`.
+    pub(crate) fn first_from(&self, offset: Offset) -> Option<Offset> {
+        self.end_of(offset).map(|_| offset).or_else(|| self.by_start.range(offset..).next().map(|(start, _)| *start))
+    }
+
     pub(crate) fn contains(&self, offset: Offset) -> bool {
         self.end_of(offset).is_some()
     }

@@ -1,4 +1,4 @@
-//! The persisted delivery state of one queue partition, and its encoding (F-21, F-51).
+//! The persisted delivery state of one queue partition, and its encoding (F-21, F-51, F-74).
 //!
 //! Each changelog record holds updates that are applied to the state in order. A full copy of the state can appear
 //! anywhere after the updates that it summarizes. `format.md` gives the bytes.
@@ -9,14 +9,17 @@ use crate::broker::state_store::changelog::{RecordDecodeError, after_version};
 use crate::common::byte_reader::ByteReader;
 use crate::common::sorted::SortedMap;
 use crate::common::types::{Offset, PartitionId, Timestamp, TopicId};
-use crate::queue::store::job_ids::JobId;
+use crate::queue::store::failure::{Failure, Reason};
+use crate::queue::store::job_ids::{Claim, JobId};
 use crate::queue::store::parked::{ParkedJob, RetryDelay, StoredCopy};
 use crate::queue::store::ranges::Ranges;
 
 const KEY_VERSION: u16 = 1; // F-21
 const VALUE_VERSION: u16 = 1; // F-21
-/// The version of a value that has an update of kind 5 or higher.
+/// The version of a value that has an update of kind 5 to 10.
 const VALUE_VERSION_PARKING: u16 = 2; // F-51
+/// The version of a value that has an update of a higher kind.
+const VALUE_VERSION_STEERING: u16 = 3; // F-74
 
 const KIND_BEGIN: u8 = 0; // F-21
 const KIND_BASE: u8 = 1; // F-21
@@ -29,9 +32,14 @@ const KIND_SCANNED: u8 = 7; // F-51
 const KIND_CLAIMED: u8 = 8; // F-51
 const KIND_REWIND: u8 = 9; // F-51
 const KIND_UNCLAIMED: u8 = 10; // F-51
+const KIND_NAMED: u8 = 11; // F-74
+const KIND_FAILED: u8 = 12; // F-74
+const KIND_PAUSED: u8 = 13; // F-74
 
-/// Size in bytes of the largest encoded `StateUpdate`: a parked job.
+/// Size in bytes of the largest encoded `StateUpdate` without a text: a parked job.
 const UPDATE_LEN_MAX: usize = 41;
+/// The size at which a stored record ends although it has room for more updates. Only texts make it that large.
+const VALUE_BYTES_MAX: usize = 48 << 10;
 
 const MALFORMED: RecordDecodeError = RecordDecodeError::Malformed("it is not a valid queue state record");
 
@@ -44,6 +52,17 @@ pub(crate) struct Key {
     pub(crate) queue: String,
     pub(crate) topic: TopicId,
     pub(crate) partition: PartitionId,
+}
+
+impl Key {
+    /// Returns the key of the row that describes the queue as a whole (F-74).
+    pub(crate) fn of_queue(queue: &str) -> Self {
+        Self { queue: queue.into(), topic: TopicId(0), partition: 0 }
+    }
+
+    pub(crate) fn is_of_queue(&self) -> bool {
+        self.topic == TopicId(0)
+    }
 }
 
 /// One update to the persisted state of a queue partition.
@@ -65,15 +84,31 @@ pub(crate) enum StateUpdate {
     Scanned(Offset),
     /// A job of this partition has this ID.
     Claimed(JobId),
-    /// The job with this ID was purged, so the ID is free again.
+    /// The job with this ID was purged or cancelled, so the ID is free again.
     Unclaimed(JobId),
     /// Discards the partition's state like `Begin(0)`, but keeps the parked jobs before this offset that have a copy.
     Rewind(Offset),
+    /// As `Claimed`, with the job's offset.
+    Named(Claim),
+    /// The last delivery of the parked job at this offset has failed like this.
+    Failed(Offset, Failure),
+    /// The queue delivers no jobs, or delivers them again.
+    Paused(bool),
 }
 
 impl StateUpdate {
-    fn is_in_version_1(&self) -> bool {
-        matches!(self, Self::Begin(_) | Self::Base(_) | Self::Done(_) | Self::Tried(..))
+    /// Returns the update that stores `claim`.
+    pub(crate) fn claim(claim: Claim) -> Self {
+        if claim.offset.is_some() { Self::Named(claim) } else { Self::Claimed(claim.id) }
+    }
+
+    /// Returns the lowest version of a value that can hold this update.
+    fn version(&self) -> u16 {
+        match self {
+            Self::Begin(_) | Self::Base(_) | Self::Done(_) | Self::Tried(..) => VALUE_VERSION,
+            Self::Named(_) | Self::Failed(..) | Self::Paused(_) => VALUE_VERSION_STEERING,
+            _ => VALUE_VERSION_PARKING,
+        }
     }
 }
 
@@ -132,8 +167,12 @@ impl PersistedState {
             StateUpdate::Done(range) => self.add_done(range.clone()),
             StateUpdate::Unparked(offset) => self.add_done(*offset..offset.saturating_add(1)),
             StateUpdate::Tried(offset, tries) if !self.is_done(*offset) => self.add_tries(*offset, *tries),
-            StateUpdate::Parked(job) => drop(self.attempts.remove(&job.offset)),
-            StateUpdate::Tried(..) | StateUpdate::Scanned(_) | StateUpdate::Claimed(_) | StateUpdate::Unclaimed(_) => {}
+            StateUpdate::Parked(job) => {
+                self.attempts.remove(&job.offset);
+                // A redrive brings back a finished job.
+                self.done.remove(job.offset);
+            }
+            _ => {}
         }
     }
 
@@ -188,13 +227,20 @@ pub(crate) fn encode_key(key: &Key) -> Vec<u8> {
 /// Encodes the updates in `notes` as record values for the internal topic that stores queue state. Each value holds a
 /// version and up to `UPDATES_PER_RECORD` updates.
 pub(crate) fn encode_values(notes: &[StateUpdate]) -> impl Iterator<Item = Vec<u8>> {
-    notes.chunks(UPDATES_PER_RECORD).map(|notes| {
-        let mut bytes = Vec::with_capacity(2 + UPDATE_LEN_MAX * notes.len());
-        let version =
-            if notes.iter().all(StateUpdate::is_in_version_1) { VALUE_VERSION } else { VALUE_VERSION_PARKING };
-        bytes.extend_from_slice(&version.to_le_bytes());
-        notes.iter().for_each(|note| encode_note(note, &mut bytes));
-        bytes
+    let mut notes = notes.iter();
+    std::iter::from_fn(move || {
+        let (mut bytes, mut version) =
+            (Vec::with_capacity(2 + UPDATE_LEN_MAX * notes.len().min(UPDATES_PER_RECORD)), None);
+        bytes.extend_from_slice(&[0; 2]);
+        for note in notes.by_ref().take(UPDATES_PER_RECORD) {
+            encode_note(note, &mut bytes);
+            version = version.max(Some(note.version()));
+            if bytes.len() >= VALUE_BYTES_MAX {
+                break;
+            }
+        }
+        bytes[..2].copy_from_slice(&version?.to_le_bytes());
+        Some(bytes)
     })
 }
 
@@ -234,6 +280,18 @@ fn encode_note(note: &StateUpdate, bytes: &mut Vec<u8>) {
             put(kind, hash.0, &[&hash.1.to_le_bytes(), &sent.0.to_le_bytes(), &until.0.to_le_bytes()]);
         }
         StateUpdate::Rewind(offset) => put(KIND_REWIND, *offset, &[]),
+        StateUpdate::Named(Claim { id: JobId { hash, sent, until }, offset, until_finished }) => {
+            let id: [&[u8]; _] =
+                [&hash.0.to_le_bytes(), &hash.1.to_le_bytes(), &sent.0.to_le_bytes(), &until.0.to_le_bytes()];
+            put(KIND_NAMED, offset.unwrap_or(Offset::MAX), &id);
+            bytes.push(u8::from(*until_finished));
+        }
+        StateUpdate::Failed(offset, Failure { verdict, error }) => {
+            let (verdict, text) = (verdict.map_or(0, |reason| reason as u8), error.as_deref().unwrap_or_default());
+            let len = if error.is_some() { text.len() as u16 } else { u16::MAX };
+            put(KIND_FAILED, *offset, &[&[verdict], &len.to_le_bytes(), text.as_bytes()]);
+        }
+        StateUpdate::Paused(is_paused) => put(KIND_PAUSED, u64::from(*is_paused), &[]),
     }
 }
 
@@ -245,7 +303,8 @@ pub(crate) fn decode_key(bytes: &[u8]) -> Result<Key, RecordDecodeError> {
 
 pub(crate) fn decode_value(bytes: &[u8]) -> Result<Vec<StateUpdate>, RecordDecodeError> {
     let mut reader = after_version(bytes, VALUE_VERSION, MALFORMED)
-        .or_else(|_| after_version(bytes, VALUE_VERSION_PARKING, MALFORMED))?;
+        .or_else(|_| after_version(bytes, VALUE_VERSION_PARKING, MALFORMED))
+        .or_else(|_| after_version(bytes, VALUE_VERSION_STEERING, MALFORMED))?;
     let mut notes = Vec::new();
     while !reader.is_empty() {
         notes.push(decode_note(&mut reader).ok_or(MALFORMED)?);
@@ -278,6 +337,26 @@ fn decode_note(reader: &mut ByteReader<'_>) -> Option<StateUpdate> {
             if kind == KIND_CLAIMED { StateUpdate::Claimed(id) } else { StateUpdate::Unclaimed(id) }
         }
         KIND_REWIND => StateUpdate::Rewind(offset),
+        KIND_NAMED => {
+            let id = JobId {
+                hash: (reader.u64()?, reader.u32()?),
+                sent: Timestamp(reader.i64()?),
+                until: Timestamp(reader.i64()?),
+            };
+            StateUpdate::Named(Claim { id, offset: Some(offset), until_finished: reader.u8()? != 0 })
+        }
+        KIND_FAILED => {
+            let verdict = match reader.u8()? {
+                0 => None,
+                number => Some(Reason::from_number(number)?),
+            };
+            let error = match reader.u16()? {
+                u16::MAX => None,
+                len => Some(reader.text(len.into())?.into()),
+            };
+            StateUpdate::Failed(offset, Failure { verdict, error })
+        }
+        KIND_PAUSED => StateUpdate::Paused(offset != 0),
         _ => return None,
     })
 }
@@ -430,8 +509,8 @@ mod tests {
         .concat();
         let written: Vec<Vec<u8>> = encode_values(&notes).collect();
         assert_eq!(written, [expected]);
-        assert_eq!(decode_value(&[3, 0]), Err(RecordDecodeError::Version { found: 3, supported: 2 }));
-        assert_eq!(decode_value(&[1, 0, 11, 0, 0, 0, 0, 0, 0, 0, 0]), Err(MALFORMED));
+        assert_eq!(decode_value(&[4, 0]), Err(RecordDecodeError::Version { found: 4, supported: 3 }));
+        assert_eq!(decode_value(&[1, 0, 14, 0, 0, 0, 0, 0, 0, 0, 0]), Err(MALFORMED));
     }
 
     #[test]
@@ -466,6 +545,34 @@ mod tests {
         ];
         assert_eq!(Vec::from_iter(encode_values(&notes)), [expected.concat()]);
         assert_eq!(decode_value(&expected.concat()), Ok(notes.to_vec()));
+    }
+
+    #[test]
+    fn steering_updates_match_documented_format() {
+        // F-74
+        let id = JobId { hash: (2, 3), sent: Timestamp(4), until: Timestamp(5) };
+        let notes = [
+            StateUpdate::Named(Claim { id, offset: Some(1), until_finished: true }),
+            StateUpdate::Failed(6, Failure::new(Some(Reason::StateLimit), Some("é"), 2)),
+            StateUpdate::Failed(7, Failure::new(None, Some("too long"), 2)),
+            StateUpdate::Failed(8, Failure::default()),
+            StateUpdate::Paused(true),
+        ];
+        let number = |n: u64| n.to_le_bytes();
+        let named = [&[11][..], &number(1), &number(2), &[3, 0, 0, 0], &number(4), &number(5), &[1]].concat();
+        let failed = [(6, &[8, 2, 0, 0xc3, 0xa9][..]), (7, &[0, 0, 0]), (8, &[0, 0xff, 0xff])];
+        let failed = failed.map(|(offset, rest)| [&[12][..], &number(offset), rest].concat()).concat();
+        let expected = [&[3, 0][..], &named, &failed, &[13], &number(1)].concat();
+        assert_eq!(decode_value(&expected), Ok(notes.to_vec()));
+        assert_eq!(Vec::from_iter(encode_values(&notes)), [expected]);
+    }
+
+    #[test]
+    fn long_errors_are_spread_over_records() {
+        let notes = vec![StateUpdate::Failed(0, Failure::new(None, Some(&"x".repeat(5000)), usize::MAX)); 1000];
+        let values = Vec::from_iter(encode_values(&notes));
+        assert!(values.iter().all(|value| value.len() < 50 << 10));
+        assert_eq!(Vec::from_iter(values.iter().flat_map(|value| decode_value(value).expect("as written"))), notes);
     }
 
     #[test]

@@ -232,7 +232,10 @@ impl Table {
     pub(crate) fn partitions_of(&self, queue: &str) -> Vec<TopicIdPartition> {
         self.read(|state| {
             let keys = state.rows_from(queue).map(|(_, row)| &row.key);
-            keys.take_while(|key| key.queue == queue).map(|key| (key.topic, key.partition)).collect()
+            keys.take_while(|key| key.queue == queue)
+                .filter(|key| !key.is_of_queue())
+                .map(|key| (key.topic, key.partition))
+                .collect()
         })
     }
 
@@ -266,14 +269,16 @@ impl Table {
         Ok(!changes.is_empty())
     }
 
-    /// Discards the stored settings of the workers of `queue`. Returns the offset up to which the caller must fsync the
+    /// Discards the stored settings of the workers of `queue`, and its pause. Returns the offset up to which the caller must fsync the
     /// [changelog](Self::changelog) to make that durable.
     ///
     /// # Errors
     /// As [`append`](Self::append).
     pub(crate) fn forget_worker_settings(&self, queue: &str) -> Result<Offset> {
         let stored = self.store.table.lock().settings(queue);
-        stored.into_iter().try_fold(0, |_, (_, row, _)| self.append(row, &[StateUpdate::Begin(0)]))
+        stored
+            .into_iter()
+            .try_fold(self.set_paused(queue, false)?, |_, (_, row, _)| self.append(row, &[StateUpdate::Begin(0)]))
     }
 
     /// Returns the ID of the row that holds the state of the queue partition `key`. Creates an empty row if needed.
@@ -334,7 +339,23 @@ impl Table {
 
     /// Forgets the expired job IDs of the row's topic. The queue must have read all of its records before `read_to`.
     pub(crate) fn sweep_ids(&self, row: RowId, read_to: Timestamp, now: Timestamp) {
-        self.store.table.lock().state.change_ids(row, |ids| ids.sweep(read_to, now));
+        self.store.table.lock().state.sweep_ids(row, read_to, now);
+    }
+
+    /// Calls [`StoredState::take_size_warning`].
+    pub(crate) fn take_size_warning(&self, row: RowId, limit: usize) -> Option<usize> {
+        self.store.table.lock().state.take_size_warning(row, limit)
+    }
+
+    /// Stores whether `queue` is paused, without an fsync. Returns the offset up to which to fsync the changelog.
+    ///
+    /// # Errors
+    /// As [`append`](Self::append).
+    pub(crate) fn set_paused(&self, queue: &str, is_paused: bool) -> Result<Offset> {
+        if self.read(|state| state.is_paused(queue)) == is_paused {
+            return Ok(self.changelog().end());
+        }
+        self.append(self.row(&Key::of_queue(queue)), &[StateUpdate::Paused(is_paused)])
     }
 
     /// Drops a queue partition's acks and delivery counts before `offset` from memory. The committed offset of the

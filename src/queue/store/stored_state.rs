@@ -6,8 +6,9 @@ use std::ops::Range;
 
 use crate::broker::state_store::changelog::RecordDecodeError;
 use crate::common::sorted::{SortedMap, SortedSet};
-use crate::common::types::{Offset, TopicId};
-use crate::queue::store::job_ids::JobIds;
+use crate::common::types::{Offset, PartitionId, Timestamp, TopicId};
+use crate::queue::store::failure::{ERRORS_BYTES_MAX, Failure};
+use crate::queue::store::job_ids::{Claim, JobIds};
 use crate::queue::store::parked::{ParkedJob, ParkedJobs};
 use crate::queue::store::state_record::{Key, PersistedState, StateUpdate, decode_key, decode_value, encode_key};
 
@@ -19,13 +20,32 @@ const ENTRIES_AT_ONCE: usize = 4096;
 pub(crate) struct StoredState {
     by_key: SortedMap<Key, RowId>,
     rows: Vec<Row>,
-    /// The job IDs of each queue and topic, and the index of each pair in that list.
-    ids: Vec<JobIds>,
-    ids_by_topic: SortedMap<(String, TopicId), usize>,
+    /// The state of each queue in each topic, and the index of each pair in that list.
+    topics: Vec<TopicState>,
+    by_topic: SortedMap<(String, TopicId), usize>,
     /// The number of parked jobs and job IDs in all rows.
     entries: usize,
     /// The number of records in the job store that parked jobs refer to.
     chunks: u64,
+}
+
+/// What the partitions of one queue in one topic share.
+#[derive(Debug, Default)]
+struct TopicState {
+    rows: SortedMap<PartitionId, RowId>,
+    ids: JobIds,
+    parked: usize,
+    error_bytes: usize,
+    /// Whether the size has been reported as close to its limit.
+    is_reported: bool,
+}
+
+/// Returns whether the job at an offset is unfinished. `topic` has the index in `rows` of each partition.
+fn is_unfinished<'a>(
+    rows: &'a [Row],
+    topic: &'a SortedMap<PartitionId, RowId>,
+) -> impl Fn(PartitionId, Offset) -> bool {
+    |partition, offset| topic.get(&partition).is_some_and(|row| rows[row.0].is_unfinished(offset))
 }
 
 /// The state of one queue in one partition.
@@ -37,8 +57,12 @@ pub(crate) struct Row {
     pub(crate) parked: ParkedJobs,
     /// The offset before which the job options of all records have been applied. It lags if records have none.
     pub(crate) scanned: Offset,
-    /// The index of the topic's job IDs.
-    ids: usize,
+    /// The failures of parked jobs.
+    pub(crate) failures: SortedMap<Offset, Failure>,
+    /// Only the row with the key [`Key::of_queue`] has this set.
+    pub(crate) is_paused: bool,
+    /// The index of the topic's state.
+    topic: usize,
 }
 
 /// The index of a [`Row`]. It is valid while the store is open.
@@ -54,6 +78,10 @@ pub(crate) enum CopyCursor {
 }
 
 impl Row {
+    pub(crate) fn is_unfinished(&self, offset: Offset) -> bool {
+        !self.saved.is_done(offset) || self.parked.get(offset).is_some()
+    }
+
     /// Counts the offsets in `offsets` that are neither finished nor parked.
     pub(crate) fn unparked_in(&self, offsets: &Range<Offset>) -> u64 {
         let parked = self.parked.count_in(&(offsets.start.max(self.saved.base())..offsets.end));
@@ -80,31 +108,48 @@ impl StoredState {
 
     pub(in crate::queue) fn update(&mut self, id: RowId, update: &StateUpdate) {
         let row = &mut self.rows[id.0];
-        let ids = &mut self.ids[row.ids];
-        let before = row.parked.len() + ids.len();
+        let TopicState { ids, parked, error_bytes, .. } = &mut self.topics[row.topic];
+        let (parked_before, ids_before) = (row.parked.len(), ids.len());
+        let bytes_of = |failure: Option<Failure>| failure.map_or(0, |failure| failure.error_bytes());
         row.saved.add(update);
         match *update {
             StateUpdate::Parked(job) => {
                 self.chunks += chunks_of(Some(&job));
                 self.chunks -= chunks_of(row.parked.insert(job).as_ref());
             }
-            StateUpdate::Unparked(offset) => self.chunks -= chunks_of(row.parked.remove(offset).as_ref()),
+            StateUpdate::Unparked(offset) => {
+                self.chunks -= chunks_of(row.parked.remove(offset).as_ref());
+                *error_bytes -= bytes_of(row.failures.remove(&offset));
+            }
+            StateUpdate::Failed(offset, ref failure) => {
+                *error_bytes -= bytes_of(row.failures.remove(&offset));
+                if *failure != Failure::default() && row.parked.get(offset).is_some() {
+                    *error_bytes += failure.error_bytes();
+                    row.failures.insert(offset, failure.clone());
+                }
+            }
             StateUpdate::Scanned(offset) => row.scanned = row.scanned.max(offset),
-            StateUpdate::Claimed(id) => ids.insert(row.key.partition, id),
+            StateUpdate::Claimed(id) => ids.insert(row.key.partition, Claim::plain(id)),
+            StateUpdate::Named(claim) => ids.insert(row.key.partition, claim),
             StateUpdate::Unclaimed(id) => ids.remove(&id),
+            StateUpdate::Paused(is_paused) => row.is_paused = is_paused,
             StateUpdate::Begin(_) | StateUpdate::Rewind(_) => {
                 let kept_before = if let StateUpdate::Rewind(offset) = *update { offset } else { 0 };
                 row.parked.retain(|job| {
                     let is_kept = job.offset < kept_before && job.copy().is_some();
-                    self.chunks -= chunks_of(Some(job).filter(|_| !is_kept));
+                    if !is_kept {
+                        self.chunks -= chunks_of(Some(job));
+                        *error_bytes -= bytes_of(row.failures.remove(&job.offset));
+                    }
                     is_kept
                 });
-                ids.forget_partition(row.key.partition);
+                ids.forget_partition(row.key.partition, |offset| row.parked.get(offset).is_some());
                 row.scanned = 0;
             }
             StateUpdate::Base(_) | StateUpdate::Done(_) | StateUpdate::Tried(..) => {}
         }
-        self.entries = self.entries + row.parked.len() + ids.len() - before;
+        *parked = *parked + row.parked.len() - parked_before;
+        self.entries = self.entries + row.parked.len() + ids.len() - parked_before - ids_before;
     }
 
     /// Returns the ID of the row for `key`, and creates an empty row if needed.
@@ -112,14 +157,20 @@ impl StoredState {
         if let Some(id) = self.by_key.get(key) {
             return *id;
         }
-        let ids = *self.ids_by_topic.entry((key.queue.clone(), key.topic)).or_insert_with(|| {
-            self.ids.push(JobIds::default());
-            self.ids.len() - 1
+        let topic = *self.by_topic.entry((key.queue.clone(), key.topic)).or_insert_with(|| {
+            self.topics.push(TopicState::default());
+            self.topics.len() - 1
         });
-        let (id, encoded_key, (saved, parked, scanned)) = (RowId(self.rows.len()), encode_key(key), Default::default());
-        self.rows.push(Row { key: key.clone(), encoded_key, saved, parked, scanned, ids });
+        let (id, encoded_key) = (RowId(self.rows.len()), encode_key(key));
+        let (saved, parked, scanned, failures, is_paused) = Default::default();
+        self.rows.push(Row { key: key.clone(), encoded_key, saved, parked, scanned, failures, is_paused, topic });
         self.by_key.insert(key.clone(), id);
+        self.topics[topic].rows.insert(key.partition, id);
         id
+    }
+
+    pub(crate) fn is_paused(&self, queue: &str) -> bool {
+        self.row(&Key::of_queue(queue)).is_some_and(|row| row.is_paused)
     }
 
     pub(crate) fn row(&self, key: &Key) -> Option<&Row> {
@@ -146,22 +197,49 @@ impl StoredState {
         })
     }
 
-    /// Returns the job IDs of the queue and topic of `key`, which need not have a row.
-    pub(crate) fn ids_of(&self, key: &Key) -> Option<&JobIds> {
-        self.ids_by_topic.get(&(key.queue.clone(), key.topic)).map(|at| &self.ids[*at])
+    /// Returns whether an earlier job in the queue and topic of `key`, which need not have a row, excludes `claim`.
+    pub(crate) fn is_duplicate(&self, key: &Key, claim: &Claim) -> bool {
+        let topic = match self.row(key) {
+            Some(row) => Some(row.topic),
+            None => self.by_topic.get(&(key.queue.clone(), key.topic)).copied(),
+        };
+        let topic = topic.map(|at| &self.topics[at]);
+        topic.is_some_and(|topic| topic.ids.is_duplicate(claim, is_unfinished(&self.rows, &topic.rows)))
+    }
+
+    fn topic(&self, row: RowId) -> &TopicState {
+        &self.topics[self.at(row).topic]
     }
 
     /// Returns the job IDs of the row's queue and topic.
     pub(in crate::queue) fn ids(&self, row: RowId) -> &JobIds {
-        &self.ids[self.at(row).ids]
+        &self.topic(row).ids
     }
 
-    /// Calls `change` on the job IDs of the row's queue and topic.
-    pub(in crate::queue) fn change_ids(&mut self, row: RowId, change: impl FnOnce(&mut JobIds)) {
-        let ids = &mut self.ids[self.rows[row.0].ids];
+    /// Forgets the job IDs of the row's queue and topic that are no longer needed; see [`JobIds::sweep`].
+    pub(in crate::queue) fn sweep_ids(&mut self, row: RowId, read_to: Timestamp, now: Timestamp) {
+        let TopicState { rows, ids, .. } = &mut self.topics[self.rows[row.0].topic];
         self.entries -= ids.len();
-        change(ids);
+        ids.sweep(read_to, now, is_unfinished(&self.rows, rows));
         self.entries += ids.len();
+    }
+
+    /// Returns the number of parked jobs and job IDs in the row's queue and topic.
+    pub(in crate::queue) fn entries_in_topic(&self, row: RowId) -> usize {
+        self.topic(row).parked + self.ids(row).len()
+    }
+
+    /// Returns that number if it has reached 80% of `limit`, once until it has fallen below 70% again.
+    pub(in crate::queue) fn take_size_warning(&mut self, row: RowId, limit: usize) -> Option<usize> {
+        let entries = self.entries_in_topic(row);
+        let is_reported = &mut self.topics[self.rows[row.0].topic].is_reported;
+        let is_large = entries >= limit - limit / 10 * if *is_reported { 3 } else { 2 };
+        (!std::mem::replace(is_reported, is_large) && is_large).then_some(entries)
+    }
+
+    /// Returns how many more bytes of error texts the row's queue and topic may keep.
+    pub(in crate::queue) fn room_for_errors(&self, row: RowId) -> usize {
+        ERRORS_BYTES_MAX.saturating_sub(self.topic(row).error_bytes)
     }
 
     /// Returns the number of rows, and the number of parked jobs and job IDs.
@@ -176,7 +254,8 @@ impl StoredState {
     /// Discards the state for all topics but `topics`. This is safe for deleted topics, because topic IDs are never
     /// reused. The discarded state stays on disk until the next rewrite.
     pub(crate) fn retain_topics(&mut self, topics: &SortedSet<TopicId>) {
-        let deleted = Vec::from_iter(self.by_key.extract_if(.., |key, _| !topics.contains(&key.topic)));
+        let deleted =
+            Vec::from_iter(self.by_key.extract_if(.., |key, _| !topics.contains(&key.topic) && !key.is_of_queue()));
         deleted.into_iter().for_each(|(_, row)| self.update(row, &StateUpdate::Begin(0)));
     }
 
@@ -189,7 +268,9 @@ impl StoredState {
                 let row = &self.rows[at];
                 if self.by_key.get(&row.key) == Some(&RowId(at)) {
                     let scanned = (row.scanned > row.saved.base()).then_some(StateUpdate::Scanned(row.scanned));
-                    updates.insert(RowId(at), row.saved.to_updates().into_iter().chain(scanned).collect());
+                    let paused = row.is_paused.then_some(StateUpdate::Paused(true));
+                    updates
+                        .insert(RowId(at), row.saved.to_updates().into_iter().chain(scanned).chain(paused).collect());
                 }
                 Some(CopyCursor::Parked(at, 0))
             }
@@ -197,21 +278,22 @@ impl StoredState {
                 let mut jobs = self.rows[at].parked.iter_from(from).copied();
                 let copied = jobs.by_ref().take(ENTRIES_AT_ONCE);
                 let copied = copied.filter(|_| !seeded_bug!("queue_rewrite_forgets_parked_jobs"));
-                updates.insert(RowId(at), copied.map(StateUpdate::Parked).collect());
+                let failure = |offset| Some(StateUpdate::Failed(offset, self.rows[at].failures.get(&offset)?.clone()));
+                let entries =
+                    copied.flat_map(|job| std::iter::once(StateUpdate::Parked(job)).chain(failure(job.offset)));
+                updates.insert(RowId(at), entries.collect());
                 Some(jobs.next().map_or(CopyCursor::Row(at + 1), |job| CopyCursor::Parked(at, job.offset)))
             }
-            CopyCursor::Ids(at, from) => self.ids.get(at).map(|ids| {
-                let rows = self.by_key.values().filter(|row| ids.len() > 0 && self.at(**row).ids == at);
-                let rows = SortedMap::from_iter(rows.map(|row| (self.at(*row).key.partition, *row)));
+            CopyCursor::Ids(at, from) => self.topics.get(at).map(|TopicState { rows, ids, .. }| {
                 // The next part starts at a new hash, so a part may be longer than the limit.
                 let (mut next, mut last) = (CopyCursor::Ids(at + 1, (0, 0)), from);
-                for (count, (partition, id)) in ids.iter_from(from).enumerate() {
+                for (count, (partition, claim @ Claim { id, .. })) in ids.iter_from(from).enumerate() {
                     if count >= ENTRIES_AT_ONCE && id.hash != last {
                         next = CopyCursor::Ids(at, id.hash);
                         break;
                     }
                     last = id.hash;
-                    updates.entry(rows[&partition]).or_default().push(StateUpdate::Claimed(id));
+                    updates.entry(rows[&partition]).or_default().push(StateUpdate::claim(claim));
                 }
                 next
             }),

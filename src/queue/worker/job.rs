@@ -8,22 +8,72 @@ use std::time::Duration;
 
 use crate::clients::consumer::keyed::stop::StopHandle;
 use crate::clients::producer::atomic::AtomicBatch;
-use crate::common::record::RecordView;
+use crate::common::error::Result as QueueResult;
+use crate::common::record::{Record, RecordView};
+use crate::common::types::Timestamp;
 use crate::queue::job_options::JobHeaders;
 use crate::queue::store::job_record::JobRecord;
+use crate::queue::store::job_store::encode_at;
 
 /// The most causes of a handler's error that are looked at. A chain of sources can be a cycle.
 const CAUSES_MAX: usize = 64;
 
 /// A decoded job, as a [`Worker`](crate::Worker) passes it to its handler. It dereferences to the value.
+///
+/// To test a handler without a broker, build its job by hand:
+///
+/// ```
+/// use headwater::{Job, JobError, JobResult, StopHandle};
+/// use std::time::Duration;
+///
+/// fn export(job: Job<u32>) -> JobResult {
+///     if job.is_stopping() { Err(JobError::defer(Duration::ZERO)) } else { Ok(()) }
+/// }
+///
+/// let stop = StopHandle::new();
+/// stop.stop();
+/// assert_eq!(export(Job::new(7)), Ok(()));
+/// assert_eq!(export(Job::new(7).with_stop(&stop)), Err(JobError::defer(Duration::ZERO)));
+/// ```
 pub struct Job<T> {
     pub(super) value: T,
     pub(super) record: JobRecord,
     pub(super) delivery_count: u32,
-    pub(super) stop: StopHandle,
+    /// The signals that stop the worker.
+    pub(super) stops: [StopHandle; 2],
+    pub(super) cancellation: StopHandle,
 }
 
 impl<T> Job<T> {
+    /// Creates a job for a test. It is on its first delivery, and has an empty record at offset 0.
+    pub fn new(value: T) -> Self {
+        let record = own_record(&Record::new(b"")).expect("an empty record is valid");
+        Self { value, record, delivery_count: 1, stops: Default::default(), cancellation: StopHandle::new() }
+    }
+
+    /// Sets the job's [record](Self::record), which also gives its [ID](Self::id). The value stays as it is.
+    ///
+    /// # Errors
+    /// [`Error::InvalidRecord`](crate::Error::InvalidRecord) if the record is too large to be stored.
+    pub fn with_record(self, record: &Record<'_>) -> QueueResult<Self> {
+        Ok(Self { record: own_record(record)?, ..self })
+    }
+
+    /// Sets the job's [delivery count](Self::delivery_count).
+    pub fn with_delivery_count(self, delivery_count: u32) -> Self {
+        Self { delivery_count, ..self }
+    }
+
+    /// Makes `stop` stand for the worker's stop signal; see [`is_stopping`](Self::is_stopping).
+    pub fn with_stop(self, stop: &StopHandle) -> Self {
+        Self { stops: [stop.clone(), stop.clone()], ..self }
+    }
+
+    /// Makes `cancel` stand for the job's cancellation; see [`is_cancelled`](Self::is_cancelled).
+    pub fn with_cancellation(self, cancel: &StopHandle) -> Self {
+        Self { cancellation: cancel.clone(), ..self }
+    }
+
     /// Returns the decoded value.
     pub fn into_value(self) -> T {
         self.value
@@ -48,8 +98,25 @@ impl<T> Job<T> {
     /// Returns whether the worker has been asked to stop. It waits for running handlers, so a long one should check this
     /// now and then, and return [`JobError::defer`].
     pub fn is_stopping(&self) -> bool {
-        self.stop.is_stopped()
+        self.stops.iter().any(StopHandle::is_stopped)
     }
+
+    /// Returns whether the job has been [cancelled](crate::JobAction::Cancel). A long handler should then return, and its
+    /// result is ignored. A remote worker learns of it within about a second.
+    pub fn is_cancelled(&self) -> bool {
+        self.cancellation.is_stopped()
+    }
+
+    /// Returns a future that completes when the job is [cancelled](Self::is_cancelled). It does not borrow the job.
+    pub fn cancelled(&self) -> impl Future<Output = ()> + Send + use<T> {
+        let cancellation = self.cancellation.clone();
+        async move { cancellation.stopped().await }
+    }
+}
+
+fn own_record(record: &Record<'_>) -> QueueResult<JobRecord> {
+    let bytes = encode_at(record, 0, record.timestamp.unwrap_or(Timestamp(0)))?;
+    Ok(JobRecord::of_single_batch(bytes).expect("the batch was just encoded"))
 }
 
 impl<T> Deref for Job<T> {

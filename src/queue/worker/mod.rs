@@ -1,11 +1,15 @@
 //! The typed worker: runs a handler for each job of a queue, on threads or as futures.
 
 pub(crate) mod job;
+mod alarm;
 mod run;
+mod outcome;
+mod take;
+mod threads;
+pub(crate) mod handle;
 
-use std::any::Any;
 use std::fmt;
-use std::future::{pending, poll_fn};
+use std::future::poll_fn;
 use std::marker::PhantomData;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::pin::{Pin, pin};
@@ -18,30 +22,25 @@ use futures_util::future::{Either, select};
 use futures_util::stream::FuturesUnordered;
 use futures_util::{FutureExt, StreamExt};
 
-use crate::broker::partition::atomic_batch::PartitionBatch;
 use crate::clients::consumer::keyed::stop::StopHandle;
 use crate::clients::producer::atomic::AtomicBatch;
 use crate::common::codec::Codec;
 use crate::common::error::{Error, Result};
-use crate::platform::time::Deadline;
+use crate::platform::time::usable_timeout;
+use crate::queue::Queue;
 use crate::queue::delivery::Delivery;
-use crate::queue::partition::state_machine::Reason;
-use crate::queue::worker::job::{Job, JobError, Verdict};
-use crate::queue::worker::run::{Run, Running, Served, may_pass};
-use crate::queue::{Backend, Queue};
+use crate::queue::worker::handle::WorkerHandle;
+use crate::queue::worker::job::{Job, JobError};
+use crate::queue::worker::outcome::{Unfinished, convert, outcome, panic_text, settle, settle_async};
+use crate::queue::worker::run::{Held, Run, Running};
+use crate::queue::worker::take::{take, take_async};
+use crate::queue::worker::threads::IdleThreads;
 use crate::ring::Waiting;
 
 /// The most jobs that one worker runs at a time, as threads and as futures.
 const THREADS_MAX: usize = 4096;
 const FUTURES_MAX: usize = 1_000_000;
-/// The most jobs that an async worker takes in one call, which stores their delivery counts with one append.
-const TAKE_MAX: usize = 256;
-/// The time for which a worker locks a job. The lock ends with the delivery, which cannot outlive the process. A remote
-/// worker's lock also ends with its session.
-const WHILE_HELD: Duration = Duration::MAX;
-/// The pause after a take has failed for a reason that may pass, such as a full disk. In a cluster, it is also the
-/// interval at which an idle worker checks that its node still has the queue.
-const PAUSE: Duration = Duration::from_secs(1);
+const THREAD: &str = "headwater-job";
 
 /// A pool that runs a handler for each job of a queue. Create it with [`Queue::worker`].
 ///
@@ -54,14 +53,16 @@ const PAUSE: Duration = Duration::from_secs(1);
 /// | Returns an error, or panics | Is retried after the queue's [backoff](crate::QueueBuilder::backoff). After its [last delivery](crate::QueueBuilder::max_deliveries) it becomes a dead letter with the error's text |
 /// | Returns [`JobError::reject`] | Becomes a dead letter at once |
 /// | Returns [`JobError::defer`] | Runs again later, and this delivery does not count |
-/// | Is not called, because the codec refuses the value | Becomes a dead letter with the codec's error |
+/// | Exceeds its [time limit](Self::timeout) | Is retried if the handler is async, and reported if it blocks |
+/// | Is not called, because the codec refuses the value | Is retried with the codec's error, so that another release of the worker can run it |
 ///
 /// The handler's error can be of any type that converts into a [`JobError`], such as `anyhow::Error`, `std::io::Error` or
 /// `Box<dyn Error + Send + Sync>`. A closure names the type by ending in `anyhow::Ok(())` or
 /// [`JobResult::Ok(())`](crate::JobResult).
 ///
-/// Delivery is at least once: a job runs again if the process crashes before its ack is on disk. A handler that never
-/// returns keeps its job, so give its I/O a timeout. Several workers and share consumers can serve one queue.
+/// Delivery is at least once: a job runs again if the process crashes before its ack is on disk. Several workers and
+/// share consumers can serve one queue. Each failure counts in [`QueueMetrics::failed`](crate::QueueMetrics::failed), and
+/// with the feature `tracing` it is an event with the target `headwater::queue`.
 ///
 /// ```
 /// use headwater::{Broker, Job, Record, StopHandle, codec::Utf8};
@@ -86,6 +87,9 @@ pub struct Worker<T, C> {
     name: String,
     concurrency: usize,
     stop: StopHandle,
+    timeout: Option<Duration>,
+    stop_timeout: Option<Duration>,
+    stops_when_empty: bool,
     values: PhantomData<fn() -> T>,
 }
 
@@ -94,7 +98,18 @@ impl Queue {
     /// [dead-letter topic](crate::QueueBuilder::dead_letter).
     pub fn worker<T, C: Codec<T>>(&self, codec: C) -> Worker<T, C> {
         let (name, stop) = (format!("pid {}", std::process::id()), StopHandle::new());
-        Worker { queue: self.clone(), codec, name, concurrency: 1, stop, values: PhantomData }
+        let (timeout, stop_timeout, stops_when_empty, values) = Default::default();
+        Worker {
+            queue: self.clone(),
+            codec,
+            name,
+            concurrency: 1,
+            stop,
+            timeout,
+            stop_timeout,
+            stops_when_empty,
+            values,
+        }
     }
 }
 
@@ -120,11 +135,38 @@ impl<T, C: Codec<T>> Worker<T, C> {
         self
     }
 
+    /// Also stops the worker once it runs no job and none is ready. Jobs that wait for a retry or a due time stay in the
+    /// queue. In a test, advance a [manual clock](crate::time::Clock::manual) and run a worker again.
+    pub fn until_empty(mut self) -> Self {
+        self.stops_when_empty = true;
+        self
+    }
+
+    /// Sets the time limit of each job, on the broker's clock. It must be at least 1 ms. Default: none.
+    ///
+    /// At the limit, the future of an async handler is dropped, and the job fails like after an error. A blocking handler
+    /// cannot be interrupted, so the worker raises [`Alert::QueueProblem`](crate::Alert::QueueProblem), and the job runs on.
+    #[doc(alias = "time_limit")]
+    pub fn timeout(mut self, limit: Duration) -> Self {
+        self.timeout = Some(limit);
+        self
+    }
+
+    /// Sets how long stopping waits for running handlers. Default: for as long as they run.
+    ///
+    /// [`run_async`](Self::run_async) then drops the handlers, and their deliveries do not count. For blocking handlers,
+    /// use [`spawn`](Self::spawn), because [`run`](Self::run) cannot return while they borrow from its caller.
+    pub fn stop_timeout(mut self, timeout: Duration) -> Self {
+        self.stop_timeout = Some(timeout);
+        self
+    }
+
     /// Runs `handler` for each job, on this thread and as many more as the concurrency needs. Blocks until the worker is
     /// [stopped](Self::until) or the broker is closed, and then returns `Ok`.
     ///
     /// After a failure that may pass, such as a full disk, the worker raises
-    /// [`Alert::QueueProblem`](crate::Alert::QueueProblem) and keeps trying.
+    /// [`Alert::QueueProblem`](crate::Alert::QueueProblem) and keeps trying. If a topic is deleted, the worker waits
+    /// 10 s for a new one of that name.
     ///
     /// In a cluster, a node can lose the queue, for example after a time without a quorum. The worker then raises that
     /// alert and opens the queue again, as soon as there is a quorum and no other node has workers for it. The jobs that
@@ -159,7 +201,8 @@ impl<T, C: Codec<T>> Worker<T, C> {
     /// ```
     ///
     /// # Errors
-    /// - [`Error::InvalidConfig`] for an invalid concurrency, or if the queue has no dead-letter topic.
+    /// - [`Error::InvalidConfig`] for an invalid concurrency or time limit, a [`stop_timeout`](Self::stop_timeout), or if
+    ///   the queue has no dead-letter topic.
     /// - Any other error of [`Queue::take`], after the running handlers have ended. No job is lost.
     /// - Any other error of [`QueueBuilder::build`](crate::QueueBuilder::build), when the queue is opened again.
     pub fn run<O, E>(self, handler: impl Fn(Job<T>) -> Result<O, E> + Sync) -> Result<()>
@@ -167,64 +210,95 @@ impl<T, C: Codec<T>> Worker<T, C> {
         O: Into<AtomicBatch>,
         E: Into<JobError>,
     {
+        if let Some(timeout) = self.stop_timeout {
+            let limit = "`run` cannot leave its handlers behind; use `spawn` or `run_async`".into();
+            return Err(Error::InvalidConfig { setting: "stop_timeout", value: format!("{timeout:?}"), limit });
+        }
         let run = self.start(THREADS_MAX)?;
-        let is_over = || run.ended.is_stopped() || self.stop.is_stopped();
-        let pause = || self.stop.notifier().wait_without_spinning(Deadline::after(PAUSE), || is_over().then_some(()));
+        self.run_on_threads(&run, handler);
+        run.finish()
+    }
+
+    /// Starts the worker like [`run`](Self::run), but on threads of its own, and returns a handle that stops it.
+    ///
+    /// ```
+    /// use headwater::{Broker, Job, JobResult, codec::Utf8};
+    /// use std::time::Duration;
+    /// # fn main() -> headwater::Result<()> {
+    /// # let broker = Broker::in_memory()?;
+    /// # broker.topic("mails").create()?;
+    /// let queue = broker.queue("mailers").topic("mails").dead_letter("mails.dead").build()?;
+    /// let worker = queue.worker(Utf8).stop_timeout(Duration::from_secs(20)).spawn(|_: Job<String>| JobResult::Ok(()))?;
+    /// let stopped = worker.stop(); // at shutdown
+    /// broker.close(Duration::from_secs(5)).and(stopped)
+    /// # }
+    /// ```
+    ///
+    /// # Errors
+    /// [`Error::InvalidConfig`] for an invalid concurrency or time limit, if the queue has no dead-letter topic, or if no
+    /// thread can be started.
+    pub fn spawn<O, E>(self, handler: impl Fn(Job<T>) -> Result<O, E> + Send + Sync + 'static) -> Result<WorkerHandle>
+    where
+        T: 'static,
+        C: Send + 'static,
+        O: Into<AtomicBatch>,
+        E: Into<JobError>,
+    {
+        let (run, exited) = (Arc::new(self.start(THREADS_MAX)?), StopHandle::new());
+        let handle = WorkerHandle { run: Arc::clone(&run), exited: exited.clone(), stop_timeout: self.stop_timeout };
+        let concurrency = self.concurrency;
+        let work = move || {
+            // The hook has reported a panic, and the handle must not wait for ever.
+            let _ = catch_unwind(AssertUnwindSafe(|| self.run_on_threads(&run, handler)));
+            drop((self, run));
+            exited.stop();
+        };
+        thread::Builder::new().name(THREAD.into()).spawn(work).map_err(|error| no_threads(concurrency, &error))?;
+        Ok(handle)
+    }
+
+    fn run_on_threads<O, E>(&self, run: &Run, handler: impl Fn(Job<T>) -> Result<O, E> + Sync)
+    where
+        O: Into<AtomicBatch>,
+        E: Into<JobError>,
+    {
+        let idle = IdleThreads::new();
         let work = || {
-            while !is_over() {
-                let served = run.served();
-                if served.is_lost() {
-                    if !run.reopen() {
-                        pause();
-                    }
-                    continue;
-                }
-                let deadline = if served.can_be_lost() { Deadline::after(PAUSE) } else { Deadline::never() };
-                match served.queue.take_until(1, WHILE_HELD, deadline, &[&self.stop, &run.ended]) {
-                    // The jobs of a lost queue may have been finished elsewhere.
-                    Ok(_) if served.is_lost() => {}
-                    Ok(jobs) => {
-                        for delivery in jobs {
-                            let _running = served.begin_job();
-                            let handle = |job| catch_unwind(AssertUnwindSafe(|| convert(handler(job))));
-                            let outcome = self.decode(&delivery).and_then(|job| outcome(&delivery, handle(job)));
-                            let settled = settle(delivery, outcome);
-                            let must_pause = settled.is_err();
-                            run.note(&served, settled);
-                            if must_pause {
-                                pause();
-                            }
-                        }
-                    }
-                    Err(error) => {
-                        run.note(&served, Err(error));
-                        pause();
-                    }
+            while let Some((delivery, running)) = idle.next(|free_slots| take(run, free_slots)) {
+                let limit = self.timeout.map(|limit| run.report_at(limit, &delivery));
+                let handle = |job| catch_unwind(AssertUnwindSafe(|| convert(handler(job))));
+                let outcome = self.decode(run, &delivery).and_then(|job| outcome(&delivery, handle(job)));
+                drop(limit);
+                let is_done = outcome.is_ok();
+                let settled = settle(delivery, outcome);
+                // A job that has failed waits by itself. One that could not be acked would be repeated in vain.
+                let must_pause = is_done && !matches!(settled, Ok(()) | Err(Error::DeliveryExpired { .. }));
+                run.note(&running.0, settled);
+                drop(running);
+                if must_pause {
+                    run.pause();
                 }
             }
         };
         thread::scope(|scope| {
             for _ in 1..self.concurrency {
-                if let Err(error) = thread::Builder::new().name("headwater-job".into()).spawn_scoped(scope, work) {
-                    let (value, limit) =
-                        (self.concurrency.to_string(), format!("cannot start that many threads: {error}"));
-                    run.fail(Error::InvalidConfig { setting: "concurrency", value, limit });
+                if let Err(error) = thread::Builder::new().name(THREAD.into()).spawn_scoped(scope, work) {
+                    run.fail(no_threads(self.concurrency, &error));
                     break;
                 }
             }
             work();
         });
-        run.finish()
     }
 
     /// Async version of [`run`](Self::run), for any runtime. The handlers' futures run concurrently within this future,
     /// so they must not block. To use several cores, a handler can spawn a task and await it.
     ///
     /// Dropping the future drops the running handlers, and their deliveries count as failed. Prefer
-    /// [`until`](Self::until).
+    /// [`until`](Self::until), with a [`stop_timeout`](Self::stop_timeout) if stopping must not take long.
     ///
     /// # Errors
-    /// As [`run`](Self::run).
+    /// As [`run`](Self::run), which does not accept a `stop_timeout`.
     pub async fn run_async<F, O, E>(self, handler: impl Fn(Job<T>) -> F) -> Result<()>
     where
         F: Future<Output = Result<O, E>>,
@@ -233,34 +307,45 @@ impl<T, C: Codec<T>> Worker<T, C> {
     {
         let (run, this) = (&Arc::new(self.start(FUTURES_MAX)?), &self);
         let start = |(delivery, running): (Delivery, Running)| {
-            let started = this.decode(&delivery).map(|job| catch_unwind(AssertUnwindSafe(|| handler(job))));
+            let started = this.decode(run, &delivery).map(|job| catch_unwind(AssertUnwindSafe(|| handler(job))));
+            let mut held = Held::new(run, delivery);
             async move {
                 let outcome = match started {
                     Ok(Ok(future)) => {
-                        let handled = AssertUnwindSafe(future.map(convert)).catch_unwind().await;
-                        outcome(&delivery, handled)
+                        let handled = AssertUnwindSafe(future.map(convert)).catch_unwind();
+                        let handled = this.within_limit(run, handled).await;
+                        outcome(held.delivery(), handled)
                     }
-                    Ok(Err(panic)) => outcome(&delivery, Err(panic)),
+                    Ok(Err(panic)) => outcome(held.delivery(), Err(panic)),
                     Err(unfinished) => Err(unfinished),
                 };
-                run.note(&running.0, settle_async(delivery, outcome).await);
+                run.note(&running.0, settle_async(held.take(), outcome).await);
                 drop(running);
             }
         };
         let (mut running, mut stopped) = (FuturesUnordered::new(), Waiting::new(self.stop.notifier()));
-        let mut taking = pin!(None);
+        let (mut taking, mut is_idle, mut stop_deadline) = (pin!(None), false, pin!(None));
         poll_fn(|cx| {
             loop {
                 while running.poll_next_unpin(cx) == Poll::Ready(Some(())) {}
                 if run.ended.is_stopped() || stopped.poll_ready(cx, || this.stop.is_stopped().then_some(())).is_ready()
                 {
-                    return if running.is_empty() { Poll::Ready(()) } else { Poll::Pending };
+                    taking.set(None);
+                    if let Some(timeout) = this.stop_timeout.filter(|_| stop_deadline.is_none()) {
+                        stop_deadline.set(Some(run.abandon_after(timeout)));
+                    }
+                    let deadline = Pin::as_mut(&mut stop_deadline).as_pin_mut();
+                    let is_over = running.is_empty() || deadline.is_some_and(|deadline| deadline.poll(cx).is_ready());
+                    return if is_over { Poll::Ready(()) } else { Poll::Pending };
                 }
                 if running.len() >= this.concurrency {
                     return Poll::Pending;
                 }
-                if taking.is_none() {
-                    taking.set(Some(take_or_pause(run, this.concurrency - running.len())));
+                // The last take of a worker that stops when the queue is empty must not wait.
+                let is_last = this.stops_when_empty && running.is_empty();
+                if taking.is_none() || (is_last && !is_idle) {
+                    taking.set(Some(take_async(run, this.concurrency - running.len(), is_last)));
+                    is_idle = is_last;
                 }
                 let Some(Poll::Ready(jobs)) = Pin::as_mut(&mut taking).as_pin_mut().map(|take| take.poll(cx)) else {
                     return Poll::Pending;
@@ -270,7 +355,21 @@ impl<T, C: Codec<T>> Worker<T, C> {
             }
         })
         .await;
+        drop(running);
         run.finish()
+    }
+
+    /// Awaits a handler, and drops it at the time limit.
+    async fn within_limit<F>(&self, run: &Run, handler: F) -> F::Output
+    where
+        F: Future<Output = thread::Result<Result<AtomicBatch, JobError>>>,
+    {
+        let Some(limit) = self.timeout else { return handler.await };
+        let alarm = run.alarm(limit, || ());
+        match select(pin!(handler), pin!(alarm.signal().stopped())).await {
+            Either::Left((handled, _)) => handled,
+            Either::Right(_) => Ok(Err(format!("the handler has exceeded its time limit of {limit:?}").into())),
+        }
     }
 
     fn start(&self, concurrency_max: usize) -> Result<Run> {
@@ -283,10 +382,11 @@ impl<T, C: Codec<T>> Worker<T, C> {
                 "a worker needs a topic for the jobs that keep failing; call `dead_letter` on the queue's builder";
             return Err(Error::InvalidConfig { setting: "dead_letter", value: "nothing".into(), limit: limit.into() });
         }
-        Ok(Run::new(self.queue.clone(), &self.name, self.concurrency))
+        self.timeout.map(|limit| usable_timeout("timeout", limit)).transpose()?;
+        Ok(Run::new(self.queue.clone(), &self.name, self.concurrency, self.stop.clone(), self.stops_when_empty))
     }
 
-    fn decode(&self, delivery: &Delivery) -> Result<Job<T>, Unfinished> {
+    fn decode(&self, run: &Run, delivery: &Delivery) -> Result<Job<T>, Unfinished> {
         let decoded = catch_unwind(AssertUnwindSafe(|| self.codec.decode(delivery.record().value())));
         let decoded = decoded
             .map_err(|panic| panic_text("the codec", &*panic))
@@ -295,7 +395,8 @@ impl<T, C: Codec<T>> Worker<T, C> {
             value: decoded.map_err(Unfinished::Undecodable)?,
             record: delivery.taken.record.clone(),
             delivery_count: delivery.delivery_count(),
-            stop: self.stop.clone(),
+            stops: [self.stop.clone(), run.ended.clone()],
+            cancellation: delivery.taken.cancellation.clone().unwrap_or_default(),
         })
     }
 }
@@ -307,124 +408,7 @@ impl<T, C> fmt::Debug for Worker<T, C> {
     }
 }
 
-/// Waits for the next jobs. Returns none after an error, or an attempt to reopen the queue. Cancel-safe.
-async fn take_or_pause(run: &Arc<Run>, free_slots: usize) -> Vec<(Delivery, Running)> {
-    let served = run.served();
-    let must_pause = if served.is_lost() {
-        let run = Arc::clone(run);
-        !served.queue.context().fs.threads().unblock(move || run.reopen()).await
-    } else {
-        let (take, lost) = (
-            pin!(served.queue.take_locked_async(take_size(&served.queue, free_slots), WHILE_HELD)),
-            pin!(until_lost(&served)),
-        );
-        match select(take, lost).await {
-            // The jobs of a lost queue may have been finished elsewhere.
-            Either::Left((Ok(jobs), _)) if !served.is_lost() => {
-                return jobs.into_iter().map(|job| (job, served.begin_job())).collect();
-            }
-            Either::Left((Err(error), _)) => {
-                run.note(&served, Err(error));
-                true
-            }
-            _ => false,
-        }
-    };
-    if must_pause && !run.ended.is_stopped() {
-        pause_async(&served).await;
-    }
-    Vec::new()
-}
-
-/// Returns how many jobs an async worker takes at once.
-fn take_size(queue: &Queue, free_slots: usize) -> usize {
-    match &queue.backend {
-        // A take serves one partition first, so each gets its share of the slots.
-        Backend::Local(shared) if !shared.is_last(1) => free_slots.div_ceil(shared.lines().len()).min(TAKE_MAX),
-        // A job must not use up its only delivery before it has started, and remote workers share a burst of jobs.
-        _ => 1,
-    }
-}
-
-async fn until_lost(served: &Served) {
-    if !served.can_be_lost() {
-        return pending().await;
-    }
-    while !served.is_lost() {
-        pause_async(served).await;
-    }
-}
-
-/// Waits until the queue changes, or for the pause.
-async fn pause_async(served: &Served) {
-    let shared = match &served.queue.backend {
-        Backend::Local(shared) => shared,
-        Backend::Remote(remote) => return remote.pause(PAUSE).await,
-    };
-    let (mut changed, mut is_first) = (Waiting::new(&*shared.queue.changed), true);
-    poll_fn(|cx| {
-        if !std::mem::take(&mut is_first) {
-            return Poll::Ready(());
-        }
-        changed.arm(cx.waker());
-        shared.wake_after(PAUSE);
-        Poll::Pending
-    })
-    .await;
-}
-
-/// The reason why a job is not acked.
-enum Unfinished {
-    Failed(JobError),
-    Undecodable(String),
-}
-
-/// The records to store with a job's ack, or the reason not to ack it.
-type Outcome = Result<Vec<PartitionBatch>, Unfinished>;
-
-/// Converts a handler's result. That runs the application's code, which may panic.
-fn convert(handled: Result<impl Into<AtomicBatch>, impl Into<JobError>>) -> Result<AtomicBatch, JobError> {
-    handled.map(Into::into).map_err(Into::into)
-}
-
-fn outcome(delivery: &Delivery, handled: thread::Result<Result<AtomicBatch, JobError>>) -> Outcome {
-    let handled = handled.unwrap_or_else(|panic| Err(panic_text("the handler", &*panic).into()));
-    // Output for a deleted topic or another broker is a failure of the job, and must not end the worker.
-    let output = handled.and_then(|mut output| Ok(output.partition_batches(delivery.context())?));
-    output.map_err(Unfinished::Failed)
-}
-
-fn panic_text(what: &str, panic: &(dyn Any + Send)) -> String {
-    let text = panic.downcast_ref::<&str>().copied().or(panic.downcast_ref::<String>().map(String::as_str));
-    format!("{what} panicked: {}", text.unwrap_or("the panic has no message"))
-}
-
-fn settle(mut delivery: Delivery, outcome: Outcome) -> Result<()> {
-    match outcome {
-        Ok(output) if output.is_empty() => delivery.ack(),
-        Ok(output) => match delivery.ack_with_batches(output) {
-            Err(error) if !delivery.is_settled && may_pass(&error) => {
-                // The job is not at fault, so an outage must not use up its deliveries.
-                let _ = delivery.release(PAUSE);
-                Err(error)
-            }
-            // If the cause is in the queue's own topic or state, the next take reports it.
-            Err(error) if !delivery.is_settled => delivery.with_error(error).retry(),
-            acked => acked,
-        },
-        Err(Unfinished::Failed(JobError { text, verdict })) => match verdict {
-            Verdict::Retry => delivery.with_error(text).retry(),
-            Verdict::Reject => delivery.with_error(text).reject(),
-            Verdict::Defer(delay) => delivery.release(delay),
-        },
-        Err(Unfinished::Undecodable(error)) => delivery.with_error(error).reject_for(Reason::Undecodable),
-    }
-}
-
-async fn settle_async(delivery: Delivery, outcome: Outcome) -> Result<()> {
-    match outcome {
-        Ok(output) if output.is_empty() => delivery.ack_async().await,
-        // These wait for the output, or may write a dead letter.
-        _ => delivery.threads().unblock(move || settle(delivery, outcome)).await,
-    }
+fn no_threads(concurrency: usize, error: &std::io::Error) -> Error {
+    let limit = format!("cannot start that many threads: {error}");
+    Error::InvalidConfig { setting: "concurrency", value: concurrency.to_string(), limit }
 }

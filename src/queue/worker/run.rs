@@ -4,14 +4,27 @@
 //! may then differ from the stored one, so the worker opens the queue again.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use crate::alert::Alert;
 use crate::clients::consumer::keyed::stop::StopHandle;
 use crate::common::error::{Error, Result};
 use crate::platform::sync::plain::Mutex;
 use crate::platform::sync::{AtomicBool, Ordering};
+use crate::platform::time::{Clock, Deadline};
+use crate::platform::timer::Timer;
+use crate::queue::access::is_about_dead_letters;
+use crate::queue::delivery::Delivery;
 use crate::queue::open_queue::WorkerStatus;
+use crate::queue::worker::alarm::Alarm;
 use crate::queue::{Backend, Queue};
+use crate::ring::wait_any;
+
+/// The pause after a take has failed for a reason that may pass, such as a full disk. In a cluster, it is also the
+/// interval at which an idle worker checks that its node still has the queue.
+pub(super) const PAUSE: Duration = Duration::from_secs(1);
+/// How long a worker waits for a deleted topic to be created again.
+const TOPIC_WAIT: Duration = Duration::from_secs(10);
 
 /// The state that the threads or futures of a running worker share.
 pub(super) struct Run {
@@ -19,10 +32,46 @@ pub(super) struct Run {
     served: Mutex<Arc<Served>>,
     /// Held while the queue is reopened. Contains the kind of the last error that was reported for that.
     reopening: Mutex<Option<&'static str>>,
-    /// Used when the broker is closed, or an error ends the worker. The caller's handle may also stop other workers.
+    /// The caller's stop signal, which may also stop other workers.
+    pub(super) stop: StopHandle,
+    pub(super) stops_when_empty: bool,
+    /// Used when the worker ends for any other reason, such as an error or the close of the broker.
     pub(super) ended: StopHandle,
     error: Mutex<Option<Error>>,
     is_failing: AtomicBool,
+    /// The end of the wait for a deleted topic, and the time at which it counts as back if no take has missed it again.
+    missing_topic: Mutex<Option<(Deadline, Deadline)>>,
+    /// Used when stopping has taken too long, so that the running jobs are given back.
+    abandoned: StopHandle,
+    /// The timer of the worker's deadlines. It keeps running after the broker is closed.
+    timer: Timer,
+    clock: Clock,
+}
+
+/// The delivery of an async handler. It does not count if the worker abandons the handler.
+pub(super) struct Held<'a> {
+    run: &'a Run,
+    delivery: Option<Delivery>,
+}
+
+impl<'a> Held<'a> {
+    pub(super) fn new(run: &'a Run, delivery: Delivery) -> Self {
+        Self { run, delivery: Some(delivery) }
+    }
+
+    pub(super) fn delivery(&self) -> &Delivery {
+        self.delivery.as_ref().expect("the job is not settled yet")
+    }
+
+    pub(super) fn take(&mut self) -> Delivery {
+        self.delivery.take().expect("the job is settled once")
+    }
+}
+
+impl Drop for Held<'_> {
+    fn drop(&mut self) {
+        self.delivery.take_if(|_| self.run.abandoned.is_stopped()).into_iter().for_each(Delivery::give_back);
+    }
 }
 
 /// An open queue, and the worker's entry in its list of workers.
@@ -57,6 +106,11 @@ impl Served {
         self.queue.reopener.is_some()
     }
 
+    /// Returns whether the worker has no job of this queue.
+    pub(super) fn is_idle(&self) -> bool {
+        self.status.is_idle()
+    }
+
     pub(super) fn begin_job(self: &Arc<Self>) -> Running {
         // Relaxed: a statistic.
         self.status.running.fetch_add(1, Ordering::Relaxed);
@@ -69,20 +123,61 @@ pub(super) struct Running(pub(super) Arc<Served>);
 
 impl Drop for Running {
     fn drop(&mut self) {
-        // Relaxed: a statistic.
-        self.0.status.running.fetch_sub(1, Ordering::Relaxed);
+        // Release: pairs with the Acquire in `WorkerStatus::is_idle`.
+        self.0.status.running.fetch_sub(1, Ordering::Release);
     }
 }
 
 impl Run {
-    pub(super) fn new(queue: Queue, name: &str, concurrency: usize) -> Self {
+    pub(super) fn new(queue: Queue, name: &str, concurrency: usize, stop: StopHandle, stops_when_empty: bool) -> Self {
+        let (clock, threads) = (queue.context().clock.clone(), queue.context().fs.threads());
         Self {
             served: Mutex::new(Served::new(queue, name, concurrency)),
             reopening: Mutex::new(None),
+            stop,
+            stops_when_empty,
             ended: StopHandle::new(),
             error: Mutex::new(None),
             is_failing: AtomicBool::new(false),
+            missing_topic: Mutex::new(None),
+            abandoned: StopHandle::new(),
+            timer: Timer::new("headwater-limit", &clock, threads),
+            clock,
         }
+    }
+
+    pub(super) fn is_over(&self) -> bool {
+        self.ended.is_stopped() || self.stop.is_stopped()
+    }
+
+    /// Blocks for the pause after an error, or until the worker ends.
+    pub(super) fn pause(&self) {
+        wait_any(&[self.stop.notifier(), self.ended.notifier()], Deadline::after(PAUSE), || {
+            self.is_over().then_some(())
+        });
+    }
+
+    pub(super) fn alarm(&self, delay: Duration, report: impl Fn() + Send + Sync + 'static) -> Alarm<'_> {
+        Alarm::set(&self.timer, &self.clock, delay, report)
+    }
+
+    /// Reports the job of `delivery` if the result is not dropped within `limit`.
+    pub(super) fn report_at(&self, limit: Duration, delivery: &Delivery) -> Alarm<'_> {
+        let (alerts, queue) = (Arc::clone(&delivery.context().alerts), self.served().queue.name().to_owned());
+        let (topic, partition, offset) = (delivery.topic().clone(), delivery.partition(), delivery.offset());
+        self.alarm(limit, move || {
+            let problem = format!(
+                "the job at offset {offset} of {topic}-{partition} has exceeded its time limit of {limit:?}, and its \
+                 blocking handler is still running"
+            );
+            alerts.raise(Alert::QueueProblem { queue: queue.clone(), problem });
+        })
+    }
+
+    /// Waits for `timeout`, and then makes the jobs of dropped handlers return without counting their deliveries.
+    pub(super) async fn abandon_after(&self, timeout: Duration) {
+        self.alarm(timeout, || ()).signal().stopped().await;
+        self.abandoned.stop();
     }
 
     pub(super) fn served(&self) -> Arc<Served> {
@@ -99,6 +194,9 @@ impl Run {
             Err(_) if served.is_lost() => {}
             // A worker's lock has no timeout, so it has ended with the connection to the broker, which reports that.
             Err(Error::DeliveryExpired { .. }) => {}
+            Err(error @ Error::TopicDeleted { .. }) if self.awaits_topic(served, &error) => {}
+            // The job stays in the queue, which has raised an alert.
+            Err(Error::Denied { operation, .. }) if is_about_dead_letters(operation) => {}
             Err(error) if may_pass(&error) => {
                 // Relaxed: as above.
                 if !self.is_failing.swap(true, Ordering::Relaxed) {
@@ -107,6 +205,19 @@ impl Run {
             }
             Err(error) => self.fail(error),
         }
+    }
+
+    /// Returns whether to keep waiting for the topic that `error` names to be created again.
+    fn awaits_topic(&self, served: &Served, error: &Error) -> bool {
+        let mut missing = self.missing_topic.lock();
+        let known = missing.filter(|(_, is_back_at)| is_back_at.left().is_some()).map(|(until, _)| until);
+        let (until, _) =
+            *missing.insert((known.unwrap_or_else(|| Deadline::after(TOPIC_WAIT)), Deadline::after(TOPIC_WAIT)));
+        drop(missing);
+        if known.is_none() {
+            served.report_problem(format!("a worker waits {TOPIC_WAIT:?} for a new topic: {error}"));
+        }
+        until.left().is_some()
     }
 
     /// Opens the queue again if it is lost, and returns whether the worker can go on. Blocks, unless another thread is

@@ -48,6 +48,7 @@ pub use crate::admin::queues::messages::{
     WorkerDescription,
 };
 pub use crate::outbound::tcp::connect as connect_tcp;
+pub use crate::queue::job_info::Steering;
 pub use crate::wire::protocol::transactions::TransactionDescription;
 pub use cluster::{ClusterListing, ClusterNode};
 pub use connection::Stream;

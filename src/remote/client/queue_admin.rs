@@ -27,7 +27,7 @@ impl Client {
         ClientError::check(response.error_code, response.error_message.as_deref(), || match request {
             QueueRequest::List => "listing queues".into(),
             QueueRequest::GroupLag(group) => format!("group {group}"),
-            QueueRequest::Queue(queue, _) => format!("queue {queue}"),
+            QueueRequest::Queue(queue, _) | QueueRequest::Steer(queue, _) => format!("queue {queue}"),
         })?;
         postcard::from_bytes(&response.reply).map_err(|error| answer.unexpected(format!("{error} in a queue's reply")))
     }

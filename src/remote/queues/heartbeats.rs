@@ -8,7 +8,7 @@ use std::time::Duration;
 use crate::common::error::Error;
 use crate::platform::time::Deadline;
 use crate::queue::open_queue::WorkerStatus;
-use crate::queue::remote::call::Answer;
+use crate::queue::remote::call::{Answer, DeliveryKey};
 use crate::remote::queues::channel::{Channel, Failure, RETRY_DELAY};
 use crate::remote::queues::session::{Session, Stage, State};
 use crate::wire::native::queue::{
@@ -101,7 +101,12 @@ fn beat(session: &Session, channel: &mut Channel, id: SessionId) -> Result<bool,
     let (waits, received) = (!state.watches.is_empty() && !state.is_failing, state.received);
     drop(state);
     let request = session.request(WorkerOperation::Heartbeat { session: id, waits, workers, received });
-    let reply = channel.send(&session.connector, &request)?;
+    let mut reply = channel.send(&session.connector, &request)?;
+    if let WorkerReply::Cancelled { has_work, numbers } = reply {
+        let signal = |number| session.state.lock().cancellations.remove(&DeliveryKey { session: id, number });
+        numbers.into_iter().filter_map(signal).for_each(|signal| signal.stop());
+        reply = WorkerReply::Alive { has_work };
+    }
     let is_alive = matches!(reply, WorkerReply::Alive { .. });
     if !is_alive {
         session

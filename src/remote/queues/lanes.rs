@@ -1,8 +1,10 @@
 //! The threads that send the calls of a worker session. Calls that are submitted during a request share the next one.
 
+use crate::clients::consumer::keyed::stop::StopHandle;
 use crate::common::error::{Error, Result};
 use crate::common::types::TopicPartition;
 use crate::platform::time::Deadline;
+use crate::queue::metrics::QueueMetrics;
 use crate::queue::remote::call::{Answer, Call, DeliveryKey, RemoteJob};
 use crate::queue::store::job_record::JobRecord;
 use crate::remote::queues::channel::{CLOSED, Channel, Failure, RETRY_DELAY};
@@ -159,7 +161,9 @@ impl Lane<'_> {
         let job = |DeliveredJob { number, topic, partition, delivery, batch }| {
             let partition = TopicPartition { topic: self.session.topics.get(topic)?.clone(), partition };
             let record = JobRecord::of_single_batch(Vec::from(batch))?;
-            Some(RemoteJob { key: DeliveryKey { session: id, number }, partition, record, delivery })
+            let (key, signal) = (DeliveryKey { session: id, number }, StopHandle::new());
+            self.session.state.lock().cancellations.insert(key, signal.clone());
+            Some(RemoteJob { key, partition, record, delivery, cancellation: Some(signal) })
         };
         Some(match answer {
             WorkerAnswer::Done => Ok(Answer::Done),
@@ -172,6 +176,9 @@ impl Lane<'_> {
             }
             WorkerAnswer::Redriven(count) => Ok(Answer::Redriven(count)),
             WorkerAnswer::Metrics(values) => Ok(Answer::Metrics(Box::new(values.metrics()))),
+            WorkerAnswer::AllMetrics { values, failed, cancelled, is_paused } => {
+                Ok(Answer::Metrics(Box::new(QueueMetrics { failed, cancelled, is_paused, ..values.metrics() })))
+            }
             WorkerAnswer::Postponed => return None,
             WorkerAnswer::Failed(error) => Err(error.into_error()),
         })

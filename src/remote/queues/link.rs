@@ -3,17 +3,20 @@
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
+use crate::admin::queues::messages::QueueReply;
 use crate::broker::topic::context::BrokerContext;
 use crate::common::error::Result;
 use crate::platform::time::Deadline;
+use crate::queue::job_info::{JobAction, JobInfo, Steering};
 use crate::queue::open_queue::WorkerStatus;
 use crate::queue::remote::call::{Call, Pending, QueueLink, RemoteJob, Settlement};
 use crate::queue::shared::Settings;
-use crate::remote::connector::Connector;
+use crate::remote::connector::{Connector, Target, ask};
 use crate::remote::queues::channel::{CLOSE_WAIT, CLOSED, Failure, RETRY_DELAY, THREAD};
 use crate::remote::queues::session::{Kind, Session, Stage, State, Submitted};
 use crate::remote::queues::{heartbeats, lanes};
 use crate::remote::spawn;
+use crate::wire::native::NativeRequest;
 use crate::wire::native::queue::WorkerSettings;
 
 pub(super) struct SessionLink(Arc<Session>);
@@ -96,6 +99,11 @@ impl QueueLink for SessionLink {
         let mut state = session.state.lock();
         for (call, pending) in calls {
             let kind = Kind::of(&call);
+            if let Call::Settle(key, settlement) = &call
+                && !matches!(settlement, Settlement::Extend(_))
+            {
+                state.cancellations.remove(key);
+            }
             if state.stage > Stage::Open {
                 failed.push((pending, CLOSED));
             } else if matches!(call, Call::Watch) {
@@ -113,6 +121,22 @@ impl QueueLink for SessionLink {
         }
         drop(state);
         failed.into_iter().for_each(|(pending, error)| pending.complete(Err(error)));
+    }
+
+    /// Uses a request of its own. In the session, a broker that does not know it would cost the handle its jobs.
+    fn steer(&self, steering: Steering) -> Result<Vec<JobInfo>> {
+        let Session { connector, context, queue, .. } = &*self.0;
+        context.check_open()?;
+        // A repeated change could hit a later job with the same ID, or one that has failed again.
+        let may_repeat = !matches!(steering, Steering::Job(_, action) if action != JobAction::LookUp);
+        let (what, request, mut is_sent) = ("steering a job", NativeRequest::Steer(queue.clone(), steering), false);
+        let reply: QueueReply = connector.call(what, |client| {
+            if std::mem::replace(&mut is_sent, true) && !may_repeat {
+                return Ok(Err(self.0.timed_out()));
+            }
+            ask(client, Target::Any, &request)
+        })??;
+        Ok(reply.into_jobs())
     }
 
     fn give_back(&self, jobs: Vec<RemoteJob>) {

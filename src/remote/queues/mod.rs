@@ -25,6 +25,7 @@ use crate::remote::connector::Connector;
 use crate::remote::queues::link::SessionLink;
 use crate::remote::queues::share_group::ShareLink;
 use crate::remote::replication::RemoteBroker;
+use crate::wire::native::queue::client_number;
 
 struct RemoteQueues {
     connector: Connector,
@@ -36,7 +37,7 @@ struct RemoteQueues {
 
 /// Makes `broker` open its queues through `connector`, and returns the service that closes them with the broker.
 pub(super) fn install(broker: &Broker, remote: &RemoteBroker, connector: &Connector) -> Arc<dyn BrokerService> {
-    let client = broker.registry().context().fs.random();
+    let client = client_number(broker.registry().context().fs.random());
     let queues = Arc::new(RemoteQueues { connector: connector.clone(), client, links: Mutex::default() });
     remote.offer::<dyn QueueConnector>(Arc::clone(&queues) as _);
     queues

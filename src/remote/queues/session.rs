@@ -5,12 +5,14 @@ use std::sync::{Arc, Weak};
 
 use crate::alert::Alert;
 use crate::broker::topic::context::BrokerContext;
+use crate::clients::consumer::keyed::stop::StopHandle;
 use crate::common::error::{Error, Result};
+use crate::common::sorted::SortedMap;
 use crate::common::types::TopicName;
 use crate::platform::sync::plain::{Condvar, Mutex, MutexGuard};
 use crate::platform::time::Deadline;
 use crate::queue::open_queue::WorkerStatus;
-use crate::queue::remote::call::{Call, Pending, Settlement};
+use crate::queue::remote::call::{Call, DeliveryKey, Pending, Settlement};
 use crate::remote::connector::Connector;
 use crate::remote::queues::channel::CLOSED;
 use crate::wire::native::NativeRequest;
@@ -83,6 +85,8 @@ pub(super) struct State {
     pub(super) is_failing: bool,
     /// The backlog of each [`Kind`].
     pub(super) backlogs: [Backlog; 3],
+    /// The signals of the deliveries that have not been settled, which are used when their jobs are cancelled.
+    pub(super) cancellations: SortedMap<DeliveryKey, StopHandle>,
     pub(super) watches: Vec<Arc<Pending>>,
     pub(super) workers: Vec<Weak<WorkerStatus>>,
     /// Whether a worker was added since the last heartbeat.

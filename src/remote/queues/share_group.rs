@@ -18,6 +18,7 @@ use crate::platform::sync::plain::Mutex;
 use crate::platform::time::Deadline;
 use crate::queue::backoff::Backoff;
 use crate::queue::builder::{IN_FLIGHT_DEFAULT, VISIBILITY_TIMEOUT_DEFAULT};
+use crate::queue::job_info::{JobInfo, Steering};
 use crate::queue::open_queue::WorkerStatus;
 use crate::queue::remote::call::{Answer, Call, DeliveryKey, Pending, QueueLink, RemoteJob, Settlement};
 use crate::queue::shared::Settings;
@@ -164,6 +165,10 @@ impl QueueLink for ShareLink {
         self.0.changed.notify_all();
     }
 
+    fn steer(&self, _: Steering) -> Result<Vec<JobInfo>> {
+        Err(unsupported("`job`, `peek` or `set_paused`"))
+    }
+
     /// Keeps the jobs for the next take, because a share group counts every release as a delivery.
     fn give_back(&self, jobs: Vec<RemoteJob>) {
         self.0.state.lock().returned.extend(jobs);
@@ -194,7 +199,7 @@ impl Consumer {
             mailbox.changed.wait_without_spinning(wake_at, has_mail);
             let mut state = mailbox.state.lock();
             let (calls, is_closing) = (std::mem::take(&mut state.calls), state.is_closing);
-            for RemoteJob { key, partition, record, delivery } in state.returned.drain(..).rev() {
+            for RemoteJob { key, partition, record, delivery, .. } in state.returned.drain(..).rev() {
                 if let Some((lock, expires)) = self.held.remove(&key.number) {
                     self.fetched.push_front(AcquiredRecord { lock, expires, partition, record, delivery });
                 }
@@ -353,7 +358,13 @@ impl Consumer {
         }
         self.next_number += 1;
         self.held.insert(self.next_number, (lock, expires));
-        RemoteJob { key: DeliveryKey { session: 0, number: self.next_number }, partition, record, delivery }
+        RemoteJob {
+            key: DeliveryKey { session: 0, number: self.next_number },
+            partition,
+            record,
+            delivery,
+            cancellation: None,
+        }
     }
 
     /// Reports an error, and fails the takes for which it is final or has lasted too long.

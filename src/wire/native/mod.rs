@@ -12,6 +12,8 @@ pub(crate) mod groups;
 
 use serde::{Deserialize, Serialize};
 
+use crate::queue::job_info::Steering;
+
 /// A request to a Headwater broker. Each variant's documentation names the type of its reply.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(crate) enum NativeRequest {
@@ -20,6 +22,8 @@ pub(crate) enum NativeRequest {
     /// Reply: [`WorkerReply`](queue::WorkerReply).
     Queue(queue::WorkerRequest),
     Group(groups::GroupRequest),
+    /// Sees or steers jobs of the queue with this name. Reply: [`QueueReply`](crate::admin::queues::messages::QueueReply).
+    Steer(String, Steering),
 }
 
 /// Encodes a request or a reply.

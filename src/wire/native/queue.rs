@@ -37,6 +37,19 @@ pub(crate) const SESSION_TIMEOUT: Duration = Duration::from_secs(15);
 /// The interval between heartbeats, and the longest time for which one waits for a job.
 pub(crate) const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(1);
 
+/// The upper half of the number of a client that knows [`WorkerReply::Cancelled`] and [`WorkerAnswer::AllMetrics`]. An
+/// older broker would refuse any new field or request, but takes this for part of a random number.
+const STEERING_MARK: u64 = 0x4857_0003 << 32;
+
+/// Returns the number of a client of this release, given a random one.
+pub(crate) fn client_number(random: u64) -> u64 {
+    STEERING_MARK | (random >> 32)
+}
+
+pub(crate) fn knows_steering(client: u64) -> bool {
+    client >> 32 << 32 == STEERING_MARK
+}
+
 /// A random number that identifies a session.
 pub(crate) type SessionId = u128;
 
@@ -92,6 +105,11 @@ pub(crate) enum WorkerReply {
     /// The request should be sent again, preferably to another node. The text gives the reason.
     Unavailable(String),
     Failed(CallError),
+    /// As `Alive`, while the session holds deliveries whose jobs are cancelled.
+    Cancelled {
+        has_work: bool,
+        numbers: Vec<u64>,
+    },
 }
 
 #[derive(Clone, Debug, Serialize, Deserialize)]
@@ -118,6 +136,13 @@ pub(crate) enum WorkerAnswer {
     /// The take was not run, because the reply is full.
     Postponed,
     Failed(CallError),
+    /// As `Metrics`, with the figures that [`MetricValues`] lacks.
+    AllMetrics {
+        values: Box<MetricValues>,
+        failed: u64,
+        cancelled: u64,
+        is_paused: bool,
+    },
 }
 
 #[derive(Clone, Debug, Serialize, Deserialize)]
@@ -261,7 +286,7 @@ macro_rules! metric_values {
             }
 
             pub(crate) fn metrics(&self) -> QueueMetrics {
-                QueueMetrics { $($field: self.$field),* }
+                QueueMetrics { $($field: self.$field,)* ..QueueMetrics::default() }
             }
         }
     };

@@ -6,9 +6,10 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
+use headwater::JobAction;
 use headwater::client::{
     Client, ClientError, GroupSummary, Positions, QueueCommand, QueueReply, QueueRequest, Replicas, Sending,
-    ShareOffset, TopicSetting, TransactionDescription,
+    ShareOffset, Steering, TopicSetting, TransactionDescription,
 };
 use headwater::fault::ErrorCode;
 use headwater::{
@@ -339,6 +340,9 @@ impl Backend for Remote {
         match request {
             // A repeated change would also affect jobs that the first attempt has left alone.
             QueueRequest::Queue(_, QueueCommand::Redrive(_) | QueueCommand::Purge(_)) => {
+                Ok(self.client.queue_admin(request)?)
+            }
+            QueueRequest::Steer(_, Steering::Job(_, action)) if *action != JobAction::LookUp => {
                 Ok(self.client.queue_admin(request)?)
             }
             _ => retrying(&mut self.client, |client| client.queue_admin(request)),

@@ -7,6 +7,7 @@ pub(crate) mod topics;
 pub(crate) mod consume;
 pub(crate) mod groups;
 pub(crate) mod queues;
+mod job;
 pub(crate) mod transactions;
 pub(crate) mod acls;
 pub(crate) mod users;

@@ -1,19 +1,23 @@
-//! `headwater queues`: shows the jobs and workers of work queues, and redrives or purges their jobs.
+//! `headwater queues`: shows the jobs and workers of work queues, and steers their jobs.
 
 use std::io::Write;
+use std::time::{Duration, SystemTime};
 
 use clap::builder::{PossibleValuesParser, TypedValueParser};
-use clap::{Subcommand, value_parser};
+use clap::{Args, Subcommand, value_parser};
 use headwater::client::{
-    JobCounts, JobStatus, PeekedJob, QueueCommand, QueueDescription, QueueReply, QueueRequest, WorkerDescription,
+    JobCounts, JobStatus, PeekedJob, QueueCommand, QueueDescription, QueueReply, QueueRequest, Steering,
+    WorkerDescription,
 };
 use headwater::json_record::{Embed, JsonHeader, write_bytes};
-use headwater::{PartitionId, Timestamp};
+use headwater::{JobAction, JobFilter, PartitionId, Timestamp};
 use serde::Serialize;
 use serde::ser::{SerializeMap, Serializer};
 
-use crate::args::position::format_time;
+use crate::args::position::{format_time, time};
+use crate::args::units::parse_duration;
 use crate::backend::target::{IfMissing, Opened, WithTarget};
+use crate::commands::job::{self, JobName};
 use crate::confirm::Confirmation;
 use crate::exit::{Exit, Failure, escape_control_chars, warn};
 
@@ -49,18 +53,61 @@ pub(crate) enum Command {
         /// Print at most this many jobs in each state, up to 1000
         #[arg(long, short = 'n', value_name = "N", default_value_t = 10, value_parser = value_parser!(u32).range(1..=1000))]
         limit: u32,
+        /// Print only jobs whose ID starts with this text
+        #[arg(long, value_name = "TEXT")]
+        id_prefix: Option<String>,
+        /// Print only jobs whose last error contains this text
+        #[arg(long, value_name = "TEXT")]
+        error: Option<String>,
+        /// Print only jobs whose value contains this text
+        #[arg(long, value_name = "TEXT")]
+        value: Option<String>,
     },
-    /// Send the dead letters of a queue back to their topics, oldest first
+    /// Print the state and the last error of one job
+    #[command(after_long_help = help::QUEUES_JOB)]
+    Show(OneJob),
+    /// Drop one job, and tell its worker if it is running
+    #[command(after_long_help = help::QUEUES_JOB)]
+    Cancel(OneJob),
+    /// Make one waiting job due now, or a ready or waiting job due at another time
+    #[command(after_long_help = help::QUEUES_JOB)]
+    Run {
+        #[command(flatten)]
+        job: OneJob,
+        /// Due time, such as 2030-06-01T08:30, in UTC unless it has an offset
+        #[arg(long, value_name = "TIME", value_parser = time, conflicts_with = "delay")]
+        at: Option<Timestamp>,
+        /// Time from now until the job is due, such as 10m
+        #[arg(long, value_name = "DURATION", value_parser = parse_duration)]
+        delay: Option<Duration>,
+    },
+    /// Stop delivering the jobs of a queue, also after a restart
     ///
-    /// They become new records, which other groups of those topics read too. They are due at once, except that a job
-    /// with an invalid option keeps it, and becomes a dead letter again.
+    /// Running jobs finish, and jobs can still be sent.
+    #[command(after_long_help = help::QUEUES_PAUSE)]
+    Pause {
+        /// Queue name
+        queue: String,
+    },
+    /// Deliver the jobs of a paused queue again
+    #[command(after_long_help = help::QUEUES_PAUSE)]
+    Resume {
+        /// Queue name
+        queue: String,
+    },
+    /// Run the dead jobs of a queue again, oldest first, or one of them
+    ///
+    /// Only this queue runs them. They are due at once, except that a job with an invalid option becomes a dead letter
+    /// again.
     #[command(after_long_help = [help::QUEUES_REDRIVE, help::QUEUES_CHANGE].join("\n\n"))]
     Redrive {
         /// Queue name
         queue: String,
-        /// Send at most this many [default: all]
-        #[arg(long, short = 'n', value_name = "N", value_parser = value_parser!(u64).range(1..))]
+        /// Redrive at most this many [default: all]
+        #[arg(long, short = 'n', value_name = "N", value_parser = value_parser!(u64).range(1..), conflicts_with = "job")]
         limit: Option<u64>,
+        #[command(flatten)]
+        job: JobName,
     },
     /// Drop the jobs of a queue that are in the given states
     ///
@@ -78,6 +125,15 @@ pub(crate) enum Command {
     },
 }
 
+#[derive(Args)]
+#[command(mut_group("job", |group| group.required(true)))]
+pub(crate) struct OneJob {
+    /// Queue name
+    queue: String,
+    #[command(flatten)]
+    name: JobName,
+}
+
 fn states(allowed: &'static [JobStatus]) -> impl TypedValueParser<Value = JobStatus> {
     let named = |name: String| JobStatus::ALL.into_iter().find(|status| status.as_str() == name).ok_or("unknown state");
     PossibleValuesParser::new(allowed.iter().map(|status| status.as_str())).try_map(named)
@@ -85,8 +141,8 @@ fn states(allowed: &'static [JobStatus]) -> impl TypedValueParser<Value = JobSta
 
 pub(crate) fn queues(options: &WithTarget<Command>, output: &mut Output) -> Result<(), Failure> {
     let mut store = match options.command {
-        Command::Redrive { .. } | Command::Purge { .. } => Opened::Broker(options.target.open(IfMissing::Fail)?),
-        _ => options.target.open_or_read_files()?,
+        Command::List | Command::Describe { .. } | Command::Peek { .. } => options.target.open_or_read_files()?,
+        _ => Opened::Broker(options.target.open(IfMissing::Fail)?),
     };
     match &options.command {
         Command::List => {
@@ -98,19 +154,40 @@ pub(crate) fn queues(options: &WithTarget<Command>, output: &mut Output) -> Resu
                 print_description(queue, index == 0, output)?;
             }
         }
-        Command::Peek { queue, states, limit } => {
+        Command::Peek { queue, states, limit, id_prefix, error, value } => {
             let mut rows = Vec::new();
             for status in JobStatus::ALL.into_iter().filter(|status| states.is_empty() || states.contains(status)) {
-                let QueueReply::Jobs(jobs, warnings) = run(&mut store, queue, QueueCommand::Peek(status, *limit))?
-                else {
-                    return Err(unexpected_reply());
+                let all = JobFilter::new(status.state()).limit(*limit);
+                let filter = id_prefix.iter().fold(all.clone(), JobFilter::id_prefix);
+                let filter = error.iter().fold(filter, |filter, text| filter.error_contains(text));
+                let reply = match value.iter().fold(filter, JobFilter::value_contains) {
+                    // Earlier releases know this request.
+                    filter if filter == all => run(&mut store, queue, QueueCommand::Peek(status, *limit))?,
+                    filter => steer(&mut store, queue, Steering::Peek(filter))?,
                 };
+                let QueueReply::Jobs(jobs, warnings) = reply else { return Err(unexpected_reply()) };
                 warnings.iter().for_each(|warning| warn(warning));
                 rows.extend(jobs.into_iter().map(JobRow));
             }
             output.table(&rows)?;
         }
-        Command::Redrive { queue, limit } => {
+        Command::Show(OneJob { queue, name }) => job::act(&mut store, queue, name, JobAction::LookUp, output)?,
+        Command::Cancel(OneJob { queue, name }) => job::act(&mut store, queue, name, JobAction::Cancel, output)?,
+        Command::Run { job: OneJob { queue, name }, at, delay } => {
+            let after = |delay| SystemTime::now().checked_add(delay).map_or(Timestamp(i64::MAX), Timestamp::from);
+            let action = at.or(delay.map(after)).map_or(JobAction::RunNow, JobAction::RunAt);
+            job::act(&mut store, queue, name, action, output)?;
+        }
+        Command::Pause { queue } | Command::Resume { queue } => {
+            let is_paused = matches!(options.command, Command::Pause { .. });
+            steer(&mut store, queue, Steering::SetPaused(is_paused))?;
+            let done = if is_paused { "paused" } else { "resumed" };
+            output.print(&Toggled { queue, done }, format!("queue {} {done}", escape_control_chars(queue)))?;
+        }
+        Command::Redrive { queue, job, .. } if job.key().is_some() => {
+            job::act(&mut store, queue, job, JobAction::Redrive, output)?
+        }
+        Command::Redrive { queue, limit, .. } => {
             let jobs = redrive(&mut store, queue, *limit)?;
             let words = format!("dead letters of queue {} redriven: {jobs}", escape_control_chars(queue));
             output.print(&Changed { queue, done: "redriven", state: JobStatus::Dead, jobs }, words)?;
@@ -133,7 +210,15 @@ pub(crate) fn queues(options: &WithTarget<Command>, output: &mut Output) -> Resu
 }
 
 fn run(store: &mut Opened, queue: &str, command: QueueCommand) -> Result<QueueReply, Failure> {
-    store.queue_admin(&QueueRequest::Queue(queue.into(), command)).map_err(|failure| match failure {
+    send(store, queue, &QueueRequest::Queue(queue.into(), command))
+}
+
+pub(super) fn steer(store: &mut Opened, queue: &str, steering: Steering) -> Result<QueueReply, Failure> {
+    send(store, queue, &QueueRequest::Steer(queue.into(), steering))
+}
+
+fn send(store: &mut Opened, queue: &str, request: &QueueRequest) -> Result<QueueReply, Failure> {
+    store.queue_admin(request).map_err(|failure| match failure {
         Failure::Error { kind: "unknown_group", .. } => {
             let words = format!("queue {queue:?} does not exist; see `headwater queues list`");
             Failure::new(Exit::NotFound, "unknown_queue", words)
@@ -149,7 +234,7 @@ fn run(store: &mut Opened, queue: &str, command: QueueCommand) -> Result<QueueRe
     })
 }
 
-fn unexpected_reply() -> Failure {
+pub(super) fn unexpected_reply() -> Failure {
     Failure::new(Exit::Unreachable, "unreachable", "the broker's reply does not match the request")
 }
 
@@ -238,6 +323,7 @@ fn print_description(queue: &QueueDescription, is_first: bool, output: &mut Outp
         workers: queue.workers.as_deref(),
         warnings: &queue.warnings,
         oldest_age: queue.oldest_age.map(|age| age.as_secs_f64()),
+        paused: queue.is_paused(),
     };
     if output.is_json() {
         return output.print(&described, "");
@@ -251,6 +337,12 @@ fn print_description(queue: &QueueDescription, is_first: bool, output: &mut Outp
     let Some(workers) = described.workers.filter(|workers| !workers.is_empty()) else { return Ok(()) };
     writeln!(output)?;
     output.table(workers)
+}
+
+/// Returns as much of a job's value or error as a table shows.
+pub(super) fn start(text: Option<&str>) -> String {
+    let text = text.unwrap_or("-");
+    text.char_indices().nth(CELL_CHARS_MAX).map_or_else(|| text.into(), |(end, _)| format!("{}…", &text[..end]))
 }
 
 fn list(names: &[String]) -> String {
@@ -274,6 +366,12 @@ struct Changed<'a> {
 }
 
 #[derive(Serialize)]
+struct Toggled<'a> {
+    queue: &'a str,
+    done: &'static str,
+}
+
+#[derive(Serialize)]
 struct Described<'a> {
     queue: &'a str,
     #[serde(flatten)]
@@ -285,6 +383,7 @@ struct Described<'a> {
     workers: Option<&'a [WorkerDescription]>,
     warnings: &'a [String],
     oldest_age: Option<f64>,
+    paused: bool,
 }
 
 #[derive(Serialize)]
@@ -297,13 +396,22 @@ struct QueueRow {
     topics: Vec<String>,
     /// The age in seconds of the oldest unfinished job, if the queue is open.
     oldest_age: Option<f64>,
+    paused: bool,
 }
 
 impl From<&QueueDescription> for QueueRow {
     fn from(it: &QueueDescription) -> Self {
         let workers = it.workers.as_ref().map(|workers| workers.len() as u64);
         let oldest_age = it.oldest_age.map(|age| age.as_secs_f64());
-        Self { queue: it.queue.clone(), jobs: it.jobs, dead: it.dead, workers, topics: it.topics.clone(), oldest_age }
+        Self {
+            queue: it.queue.clone(),
+            jobs: it.jobs,
+            dead: it.dead,
+            workers,
+            topics: it.topics.clone(),
+            oldest_age,
+            paused: it.is_paused(),
+        }
     }
 }
 
@@ -360,6 +468,7 @@ impl Serialize for JobRow {
         map.serialize_entry("due", &job.due.map(time))?;
         map.serialize_entry("reason", &job.reason)?;
         map.serialize_entry("error", &job.error)?;
+        write_bytes(&mut map, "id", job.id(), Embed::Nothing)?;
         write_bytes(&mut map, "key", job.key.as_deref(), Embed::Nothing)?;
         write_bytes(&mut map, "value", job.value.as_deref(), Embed::Containers)?;
         let headers = Vec::from_iter(
@@ -377,10 +486,6 @@ impl Row for JobRow {
 
     fn cells(&self) -> Vec<String> {
         let job = &self.0;
-        let start = |text: Option<&str>| {
-            let text = text.unwrap_or("-");
-            text.char_indices().nth(CELL_CHARS_MAX).map_or_else(|| text.into(), |(end, _)| format!("{}…", &text[..end]))
-        };
         vec![
             job.status.map_or(UNKNOWN, JobStatus::as_str).into(),
             job.topic.clone(),

@@ -30,6 +30,12 @@ impl StopHandle {
         self.0.notify.notify_all();
     }
 
+    /// Waits until [`stop`](Self::stop) has been called on this handle or a clone. It works with any runtime, and is
+    /// cancel-safe.
+    pub async fn stopped(&self) {
+        self.0.notify.until(|| self.is_stopped().then_some(())).await;
+    }
+
     /// Returns the notifier that `stop` signals to wake a waiting `ForEachKey::run`.
     pub(crate) fn notifier(&self) -> &Notify {
         &self.0.notify

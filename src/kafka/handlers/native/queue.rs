@@ -3,13 +3,13 @@
 use std::time::Duration;
 
 use super::producers::admit_output;
-use crate::broker::auth::quota::QuotaType;
-use crate::broker::auth::resource::{Operation, Resource};
+use crate::broker::auth::quota::Meter;
 use crate::broker::partition::atomic_batch::PartitionBatch;
 use crate::common::error::{Error, Result};
 use crate::common::types::TopicName;
 use crate::kafka::context::RequestContext;
 use crate::kafka::share::service::ShareService;
+use crate::queue::access::{Access, check_create};
 use crate::queue::remote::call::Settlement;
 use crate::wire::native::queue::{
     CALLS_MAX, CallError, WorkerAnswer, WorkerCall, WorkerOperation, WorkerReply, WorkerRequest,
@@ -23,7 +23,8 @@ const NEW_TOPIC_WAIT: Duration = Duration::from_secs(2);
 /// A client that loses its permissions keeps its session, so that it can finish the jobs that it holds.
 pub(super) async fn serve(session: &RequestContext, mut request: WorkerRequest) -> Result<WorkerReply> {
     let builder = request.settings.builder(session.broker(), &request.queue);
-    let may_take = session.caller().permit(builder.required_permissions()).map(drop);
+    let may = |access| session.caller().permit(builder.needs(access)).map(drop);
+    let may_take = may(Access::Work);
     let topics = request.settings.topics.iter().map(|topic| TopicName::new_for_users(topic));
     let topics = topics.collect::<Result<Vec<_>, _>>()?;
     let (meta, mut is_denied) = (&session.registry().context().meta, false);
@@ -35,8 +36,7 @@ pub(super) async fn serve(session: &RequestContext, mut request: WorkerRequest) 
                 let (name, caller) = (TopicName::new_for_users(name)?, session.caller());
                 // Opening the queue creates a missing dead-letter topic.
                 if meta.find(&name).is_none()
-                    && !caller.may(Operation::Create, &Resource::CLUSTER)
-                    && let Err(denied) = caller.check(Operation::Create, &Resource::topic(name.as_str()))
+                    && let Err(denied) = check_create(caller, &name)
                 {
                     session.poll_until(topic_wait, || meta.find(&name).is_some()).await;
                     meta.find(&name).ok_or(denied)?;
@@ -52,10 +52,10 @@ pub(super) async fn serve(session: &RequestContext, mut request: WorkerRequest) 
         WorkerOperation::Calls { calls, .. } => {
             let output_topics = Vec::from_iter(calls.iter().flat_map(output_of).map(|batch| batch.place.0));
             if output_topics.is_empty() {
-                authorize(session, &topics, &may_take, calls);
+                authorize(session, &topics, &may_take, || may(Access::Redrive), calls);
             } else {
                 session.poll_until(topic_wait, || output_topics.iter().all(|id| meta.name_of(*id).is_some())).await;
-                session.blocking(|| authorize(session, &topics, &may_take, calls)).await;
+                session.blocking(|| authorize(session, &topics, &may_take, || may(Access::Redrive), calls)).await;
             }
         }
         WorkerOperation::End { .. } => {}
@@ -76,16 +76,21 @@ fn output_of(call: &WorkerCall) -> &[PartitionBatch] {
 }
 
 /// Replaces the calls that the client may not make with their errors.
-fn authorize(session: &RequestContext, topics: &[TopicName], may_take: &Result<()>, calls: &mut [WorkerCall]) {
-    let has_quota = |topic| session.meter(QuotaType::Fetch, Some(topic)).throttle_time().map(drop);
-    let may_write = |topic: &TopicName| session.caller().check(Operation::Write, &Resource::topic(topic.as_str()));
+fn authorize(
+    session: &RequestContext,
+    topics: &[TopicName],
+    may_take: &Result<()>,
+    may_redrive: impl Fn() -> Result<()>,
+    calls: &mut [WorkerCall],
+) {
+    let has_quota = |topic| take_meter(session, topic).map_or(Ok(()), |mut meter| meter.throttle_time().map(drop));
     let has_take = calls.iter().any(|call| matches!(call, WorkerCall::Take { .. }));
     let may_fetch = may_take.clone().and_then(|()| topics.iter().filter(|_| has_take).try_for_each(has_quota));
     for call in calls {
         let allowed = match call {
             WorkerCall::Take { .. } => may_fetch.clone(),
             WorkerCall::Metrics => may_take.clone(),
-            WorkerCall::Redrive(_) => may_take.clone().and_then(|()| topics.iter().try_for_each(may_write)),
+            WorkerCall::Redrive(_) => may_take.clone().and_then(|()| may_redrive()),
             WorkerCall::Settle(_, Settlement::AckWith(batches)) => admit_output(session, batches),
             WorkerCall::Settle(..) | WorkerCall::Refused(_) => Ok(()),
         };
@@ -102,6 +107,10 @@ fn charge_fetches(session: &RequestContext, topics: &[TopicName], answers: &[Wor
         jobs.iter().for_each(|job| bytes.get_mut(job.topic).into_iter().for_each(|sum| *sum += job.batch.len()));
     }
     for (topic, bytes) in topics.iter().zip(bytes).filter(|(_, bytes)| *bytes > 0) {
-        session.charge(&mut session.meter(QuotaType::Fetch, Some(topic)), bytes);
+        take_meter(session, topic).into_iter().for_each(|mut meter| session.charge(&mut meter, bytes));
     }
+}
+
+fn take_meter(session: &RequestContext, topic: &TopicName) -> Option<Meter> {
+    Access::Work.quota().map(|quota| session.meter(quota, Some(topic)))
 }

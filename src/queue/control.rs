@@ -1,0 +1,373 @@
+//! Steers the jobs of an open queue: finds one job and acts on it, and redrives or drops dead letters.
+//!
+//! A redriven job returns as a parked job at its own offset, with a copy of its record. The topic does not change, so no
+//! other reader sees the job again. Only if that offset is not the job's any more, it is sent as a new record.
+
+use std::sync::Arc;
+
+use crate::broker::auth::caller::Caller;
+use crate::broker::partition::replication::Capability;
+use crate::common::config::{Acks, OnThrottle};
+use crate::common::error::{Error, Result};
+use crate::common::record::{Header, RecordView};
+use crate::common::sorted::SortedMap;
+use crate::common::types::{Offset, PartitionId, Timestamp};
+use crate::queue::access::Access;
+use crate::queue::builder::pause;
+use crate::queue::job_info::{JobAction, JobInfo, JobKey, JobState};
+use crate::queue::job_options::{self, JobHeaders};
+use crate::queue::open_queue::OpenQueue;
+use crate::queue::partition::dead_letter::{
+    DELIVERIES, DeadLetters, ERROR, Letters, REASON, copy_of, encode_job, header, origin,
+};
+use crate::queue::partition::intake::state_limit_error;
+use crate::queue::partition::loader::Loader;
+use crate::queue::partition::state::QueuePartition;
+use crate::queue::partition::steering::{Returning, due_after_redrive};
+use crate::queue::store::job_ids::JobId;
+use crate::queue::store::job_record::JobRecord;
+use crate::queue::store::state_record::StateUpdate;
+use crate::queue::store::stored_state::RowId;
+
+/// The most dead letters that are redriven with one fsync.
+const REDRIVE_BATCH_MAX: usize = 256;
+
+/// The partitions and dead-letter topics of a queue that `caller` has been authorized to steer.
+pub(crate) struct Control<'a> {
+    pub(crate) queue: &'a OpenQueue,
+    pub(crate) lines: &'a [Arc<QueuePartition>],
+    pub(crate) dead_letters: Vec<Arc<DeadLetters>>,
+    /// The identity whose quota a redrive uses.
+    pub(crate) caller: &'a Caller,
+}
+
+/// The partition and the offset of a job.
+type Place<'a> = (&'a QueuePartition, Offset);
+
+impl OpenQueue {
+    /// Checks that every node knows the state that steering writes. Waits for their reports if this node has just started.
+    ///
+    /// # Errors
+    /// [`Error::Unsupported`] or [`Error::Closed`].
+    pub(crate) fn check_steering(&self) -> Result<()> {
+        loop {
+            self.context.check_open()?;
+            match self.context.role().supports(Capability::SteeredJobs) {
+                Some(true) => return Ok(()),
+                Some(false) => {
+                    let what =
+                        "a node of the cluster is too old to steer jobs or pause a queue; upgrade every node first";
+                    return Err(Error::Unsupported { what: what.into() });
+                }
+                None => pause(),
+            }
+        }
+    }
+}
+
+impl Control<'_> {
+    /// Applies `action` to the job `key`, and describes the result once it is durable. Returns `None` if no such job is known.
+    ///
+    /// # Errors
+    /// [`Error::InvalidConfig`] if `key` is ambiguous, or names another topic. Any error from reading or writing the queue.
+    pub(crate) fn job(&self, key: &JobKey, action: JobAction) -> Result<Option<JobInfo>> {
+        self.queue.check_steering()?;
+        let mut job = self.act_on_unfinished(key, action)?.ok();
+        if job.is_none() {
+            if action == JobAction::Redrive {
+                self.wait_for_quota()?;
+            }
+            let _no_redrive = self.queue.table.redriving.lock();
+            // A redrive may have brought the job back meanwhile.
+            job = match self.act_on_unfinished(key, action)? {
+                Ok(job) => Some(job),
+                Err(finished) => self.act_on_dead(key, action)?.or(finished),
+            };
+        }
+        if job.as_ref().is_some_and(|job| job.was_changed) {
+            self.queue.counters.cancelled.add(u64::from(action == JobAction::Cancel));
+            self.queue.changed.notify_all();
+            if !seeded_bug!("queue_steers_without_sync") {
+                self.sync()?;
+            }
+        }
+        Ok(job)
+    }
+
+    fn sync(&self) -> Result<()> {
+        let changelog = self.queue.table.changelog();
+        changelog.sync_to(changelog.end())
+    }
+
+    /// Applies `action` to the job `key` if that is unfinished. The inner error has its description as a finished job.
+    fn act_on_unfinished(&self, key: &JobKey, action: JobAction) -> Result<Result<JobInfo, Option<JobInfo>>> {
+        let place = match key {
+            JobKey::Id(id) => self.find_id(id)?,
+            JobKey::Position { topic, partition, offset } => match self.line(topic.as_deref(), *partition)? {
+                Some(line) if *offset < line.intake().catch_up()? => Some((line, *offset)),
+                _ => None,
+            },
+        };
+        let Some((line, offset)) = place else { return Ok(Err(None)) };
+        Ok(line.single_jobs().apply(offset, action)?.ok_or_else(|| {
+            // A record behind an open transaction is not a job yet.
+            let (name, is_read) = (line.partition().name(), offset < line.jobs.lock().scanned);
+            is_read.then(|| JobInfo::new(JobState::Finished, name.topic.as_str(), name.partition, offset))
+        }))
+    }
+
+    /// Returns one partition of each topic.
+    fn firsts(&self) -> impl Iterator<Item = &QueuePartition> {
+        self.lines.iter().map(|line| &**line).filter(|line| line.partition().name().partition == 0)
+    }
+
+    fn find_line(&self, topic: &str, partition: PartitionId) -> Option<&QueuePartition> {
+        let is_meant = |line: &&QueuePartition| {
+            line.partition().name().partition == partition && line.topic().name().as_str() == topic
+        };
+        self.lines.iter().map(|line| &**line).find(is_meant)
+    }
+
+    /// Returns the partition that a position names, if it exists.
+    fn line(&self, topic: Option<&str>, partition: PartitionId) -> Result<Option<&QueuePartition>> {
+        let names = Vec::from_iter(self.firsts().map(|line| line.topic().name().as_str()));
+        match (topic, &names[..]) {
+            (Some(topic), _) if names.contains(&topic) => Ok(self.find_line(topic, partition)),
+            (None, [only]) => Ok(self.find_line(only, partition)),
+            _ => {
+                let limit = format!("a job's position must name one of the queue's topics: {}", names.join(", "));
+                Err(Error::InvalidConfig { setting: "topic", value: topic.unwrap_or("nothing").into(), limit })
+            }
+        }
+    }
+
+    /// Returns the place of the unfinished job with `id`, or else of the newest finished one.
+    fn find_id(&self, id: &[u8]) -> Result<Option<Place<'_>>> {
+        self.lines.iter().try_for_each(|line| line.intake().catch_up().map(drop))?;
+        let (mut unfinished, mut finished) = (Vec::new(), None::<(Timestamp, Place<'_>)>);
+        for first in self.firsts() {
+            let hash = JobId::new(first.topic().id(), id, Timestamp(0), Timestamp(0)).hash;
+            let read = || self.queue.table.read(|state| Vec::from_iter(state.ids(first.row).with_hash(hash)));
+            let line_of = |partition| self.find_line(first.topic().name().as_str(), partition);
+            let mut claims = read();
+            if claims.iter().any(|(_, claim)| claim.offset.is_none()) {
+                let mut lines = claims.iter().filter_map(|(partition, _)| line_of(*partition));
+                lines.try_for_each(|line| line.single_jobs().locate_old_ids())?;
+                claims = read();
+            }
+            for (partition, claim) in claims {
+                let Some((line, offset)) = line_of(partition).zip(claim.offset) else { continue };
+                if line.read_row(|row| row.is_unfinished(offset)) {
+                    unfinished.push((line, offset));
+                } else if finished.is_none_or(|(sent, _)| sent <= claim.id.sent) {
+                    finished = Some((claim.id.sent, (line, offset)));
+                }
+            }
+        }
+        if let [_, _, ..] = unfinished[..] {
+            let shown =
+                unfinished.iter().take(10).map(|(line, offset)| format!("{} at {offset}", line.partition().name()));
+            let (count, shown) = (unfinished.len(), Vec::from_iter(shown).join(", "));
+            let limit = format!("{count} unfinished jobs have this ID ({shown}); name one by its position");
+            return Err(Error::InvalidConfig { setting: "job ID", value: id.escape_ascii().to_string(), limit });
+        }
+        Ok(unfinished.pop().or(finished.map(|(_, place)| place)))
+    }
+
+    /// Applies `action` to the newest dead job that `key` names. That takes a scan of the dead letters.
+    fn act_on_dead(&self, key: &JobKey, action: JobAction) -> Result<Option<JobInfo>> {
+        let only_topic = self.firsts().next().map(|line| line.topic().name().as_str());
+        let is_meant = |letter: &RecordView<'_>| match key {
+            JobKey::Id(id) => JobHeaders::parse(letter).is_ok_and(|options| options.id.is_some_and(|it| it.0 == id)),
+            JobKey::Position { topic, partition, offset } => {
+                origin(letter) == topic.as_deref().or(only_topic).map(|topic| (topic, *partition, *offset))
+            }
+        };
+        // A crash can leave several letters of one job.
+        let mut found: Vec<(RowId, JobRecord)> = Vec::new();
+        for topic in &self.dead_letters {
+            topic.scan(REDRIVE_BATCH_MAX, |Letters { row, records, .. }| {
+                for letter in records.into_iter().filter(|letter| is_meant(&letter.view())) {
+                    match found.last() {
+                        Some((_, last)) if origin(&last.view()) == origin(&letter.view()) => {}
+                        Some((_, last)) if last.timestamp() > letter.timestamp() => continue,
+                        _ => found.clear(),
+                    }
+                    found.push((row, letter));
+                }
+                Ok(REDRIVE_BATCH_MAX)
+            })?;
+        }
+        let Some((_, letter)) = found.last() else { return Ok(None) };
+        let Some(dead) = describe_letter(&letter.view()) else { return Ok(None) };
+        let line = self.find_line(&dead.topic, dead.partition);
+        let job = match action {
+            JobAction::Cancel => {
+                // The letter has the time at which it was written, and the ID has that of the job.
+                let record = JobRecord::of_single_batch(encode_job(&letter.view())?);
+                if let Some((line, claim)) = line.and_then(|line| Some((line, line.claim_of(record.as_ref()?)?))) {
+                    line.table.append(line.row, &[StateUpdate::Unclaimed(claim.id)])?;
+                }
+                JobInfo { state: JobState::Cancelled, ..dead }
+            }
+            JobAction::Redrive => {
+                let is_in_place = self.send_back(std::slice::from_ref(letter))? == 0;
+                let back =
+                    line.filter(|_| is_in_place).map(|line| line.single_jobs().apply(dead.offset, JobAction::LookUp));
+                let ready = JobInfo { state: JobState::Ready, deliveries: Some(0), error: None, reason: None, ..dead };
+                back.transpose()?.flatten().unwrap_or(ready)
+            }
+            _ => return Ok(Some(dead)),
+        };
+        for (row, letter) in &found {
+            self.queue.table.append(*row, &[StateUpdate::Done(letter.offset()..letter.offset() + 1)])?;
+        }
+        Ok(Some(JobInfo { was_changed: true, ..job }))
+    }
+
+    /// Blocks while the caller has used up its quota for redrives.
+    fn wait_for_quota(&self) -> Result<()> {
+        let context = &self.queue.context;
+        let mut meters =
+            self.firsts().filter_map(|line| Access::Redrive.meter(context, self.caller, line.topic().name()));
+        meters.try_for_each(|mut meter| meter.pass(|| 0, OnThrottle::Wait, || context.check_open()))
+    }
+
+    /// Brings back up to `max` dead jobs, oldest first, and returns their number once that is durable.
+    ///
+    /// The jobs are stored before the queue stores how far it has read the dead-letter topic. After a crash in between, the
+    /// next call brings them back again.
+    pub(crate) fn redrive(&self, max: u64) -> Result<u64> {
+        self.wait_for_quota()?;
+        let mut count = self.remove_letters(max, |letters| self.send_back(letters).map(drop))?;
+        for line in self.lines {
+            let most = usize::try_from(max - count).unwrap_or(usize::MAX);
+            let failed = Vec::from_iter(line.jobs.lock().parking.failed().iter().flatten().take(most));
+            for offset in failed {
+                count +=
+                    u64::from(line.single_jobs().apply(offset, JobAction::Redrive)?.is_some_and(|job| job.was_changed));
+            }
+        }
+        self.queue.changed.notify_all();
+        self.sync().map(|()| count)
+    }
+
+    /// Passes over all dead letters, so that no redrive brings them back, and returns their number.
+    #[cfg(feature = "network")]
+    pub(crate) fn purge_letters(&self) -> Result<u64> {
+        self.remove_letters(u64::MAX, |_| Ok(()))
+    }
+
+    /// Calls `handle` with up to `max` dead letters, and stores that they are dealt with. Returns their number.
+    fn remove_letters(&self, max: u64, handle: impl Fn(&[JobRecord]) -> Result<()>) -> Result<u64> {
+        let (table, mut count) = (&self.queue.table, 0);
+        let _one_at_a_time = table.redriving.lock();
+        let most = |count: u64| usize::try_from(max - count).unwrap_or(usize::MAX).min(REDRIVE_BATCH_MAX);
+        for topic in &self.dead_letters {
+            topic.scan(most(count), |Letters { row, records, end }| {
+                handle(&records)?;
+                count += records.len() as u64;
+                table.changelog().sync_to(table.append(row, &[StateUpdate::Base(end)])?)?;
+                Ok(most(count))
+            })?;
+        }
+        Ok(count)
+    }
+
+    /// Returns the jobs of `letters` to the queue, without an fsync of its state. Returns how many of them had to be sent as
+    /// new records.
+    fn send_back(&self, letters: &[JobRecord]) -> Result<usize> {
+        let (context, mut resent) = (&self.queue.context, Vec::new());
+        let mut by_line: SortedMap<RowId, (&QueuePartition, Loader, Vec<ReturningJob>)> = SortedMap::new();
+        for letter in letters.iter().map(JobRecord::view) {
+            let bytes = encode_job(&letter)?;
+            let record = JobRecord::of_single_batch(bytes.clone()).expect("the batch was just encoded");
+            let (topic, partition, _) = origin(&letter).unwrap_or_default();
+            let due = due_after_redrive(&record, header(&letter, REASON), context.clock.now());
+            if let Some(line) = self.find_line(topic, partition) {
+                let new = || (line, Loader::new(context, line.partition()), Vec::new());
+                let (_, loader, jobs) = by_line.entry(line.row).or_insert_with(new);
+                if line.single_jobs().can_take_back(loader, &record)? {
+                    jobs.push(ReturningJob { record, bytes, due });
+                    continue;
+                }
+            }
+            resent.push((topic, partition, record));
+        }
+        for (line, _, jobs) in by_line.into_values().filter(|(.., jobs)| !jobs.is_empty()) {
+            let name = line.partition().name();
+            resent
+                .extend(self.park(line, jobs)?.into_iter().map(|record| (name.topic.as_str(), name.partition, record)));
+        }
+        self.resend(&resent).map(|()| resent.len())
+    }
+
+    /// Copies `jobs` to the job store, and parks them in `line`. Returns those that cannot return there now.
+    fn park(&self, line: &QueuePartition, mut jobs: Vec<ReturningJob>) -> Result<Vec<JobRecord>> {
+        let OpenQueue { table, context, .. } = self.queue;
+        if table.read(|state| state.entries_in_topic(line.row)) + jobs.len() > context.queue_state_limit {
+            return Err(state_limit_error(context.queue_state_limit, line.topic().name()));
+        }
+        let copies = Vec::from_iter(jobs.iter_mut().map(|job| std::mem::take(&mut job.bytes)));
+        let (store, bytes) = (table.open_job_store(&self.queue.registry)?, copies.iter().map(Vec::len).sum());
+        // The store may overdraw the disk budget to free other space, which a redrive does not.
+        store.log().admit(bytes as u64)?;
+        Access::Redrive.charge(context, self.caller, line.topic().name(), bytes);
+        let only_writer = table.collector.lock();
+        let copies = store.append(&copies, context.clock.now())?;
+        let returning =
+            jobs.iter().zip(copies).map(|(job, copy)| Returning { record: &job.record, copy, due: job.due });
+        let refused = line.single_jobs().take_back(&Vec::from_iter(returning))?;
+        drop(only_writer);
+        self.queue.changed.notify_all();
+        Ok(jobs.into_iter().map(|job| job.record).filter(|record| refused.contains(&record.offset())).collect())
+    }
+
+    /// Sends jobs as new records to their topics and partitions, or to the queue's first topic if it no longer reads theirs.
+    /// A header keeps other queues from running them.
+    fn resend(&self, jobs: &[(&str, PartitionId, JobRecord)]) -> Result<()> {
+        let queue = self.queue.membership.group();
+        for (at, first) in self.firsts().enumerate() {
+            let (topic, may_steer) = (first.topic(), first.may_steer());
+            let is_for_topic = |name| name == topic.name().as_str() || (at == 0 && self.find_line(name, 0).is_none());
+            let (mut records, mut bytes) = (Vec::new(), 0);
+            for (_, partition, job) in jobs.iter().filter(|(name, ..)| is_for_topic(name)) {
+                let mut record = copy_of(&job.view());
+                // With its delay, the job would wait again. An older node would drop it as a duplicate of itself. Invalid
+                // options all stay: the job has never waited, and would run too early without them.
+                let is_valid = JobHeaders::parse(&job.view()).is_ok();
+                let is_kept = |name| name == job_options::PRIORITY || (may_steer && job_options::is_about_id(name));
+                record.headers.retain(|it| !is_valid || !it.name.starts_with(job_options::PREFIX) || is_kept(it.name));
+                record
+                    .headers
+                    .extend(may_steer.then_some(Header { name: job_options::QUEUE, value: Some(queue.as_bytes()) }));
+                record.partition = Some(*partition).filter(|partition| *partition < topic.partition_count());
+                records.push(record);
+                bytes += job.size();
+            }
+            if !records.is_empty() {
+                topic.producer_builder().acks(Acks::Synced).build()?.send_batch(&records).map_err(Error::from)?;
+                Access::Redrive.charge(&self.queue.context, self.caller, topic.name(), bytes);
+            }
+        }
+        Ok(())
+    }
+}
+
+/// A dead job as it was sent, as a record and as an encoded copy.
+struct ReturningJob {
+    record: JobRecord,
+    bytes: Vec<u8>,
+    due: Timestamp,
+}
+
+/// Describes the job of a dead letter, unless the letter does not say where that was.
+pub(crate) fn describe_letter(letter: &RecordView<'_>) -> Option<JobInfo> {
+    let (topic, partition, offset) = origin(letter)?;
+    Some(JobInfo {
+        deliveries: header(letter, DELIVERIES).and_then(|text| text.parse().ok()),
+        error: header(letter, ERROR).map(Into::into),
+        reason: header(letter, REASON).map(Into::into),
+        ..JobInfo::new(JobState::Dead, topic, partition, offset).with_record(letter)
+    })
+}

@@ -1,0 +1,256 @@
+//! Finds, cancels, reschedules and brings back single jobs of one partition.
+//!
+//! Each operation holds the `loader` lock, so that no parked job is on its way into the window meanwhile.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use crate::common::error::Result;
+use crate::common::types::{Offset, Timestamp};
+use crate::queue::job_info::{JobAction, JobInfo, JobState};
+use crate::queue::job_options::JobHeaders;
+use crate::queue::partition::loader::Loader;
+use crate::queue::partition::parking::rank_of;
+use crate::queue::partition::reader::{Read, Reader};
+use crate::queue::partition::state::{Jobs, QueuePartition};
+use crate::queue::partition::state_machine::Phase;
+use crate::queue::store::failure::{Failure, Reason};
+use crate::queue::store::job_ids::Claim;
+use crate::queue::store::job_record::JobRecord;
+use crate::queue::store::parked::{ParkedJob, RetryDelay, StoredCopy};
+use crate::queue::store::state_record::{StateUpdate, UPDATES_PER_RECORD};
+
+/// A dead job that returns to the queue at its own offset.
+pub(crate) struct Returning<'a> {
+    /// The job as it was sent.
+    pub(crate) record: &'a JobRecord,
+    /// The durable copy of that record.
+    pub(crate) copy: StoredCopy,
+    pub(crate) due: Timestamp,
+}
+
+part! {
+    /// Acts on single jobs of a partition.
+    SingleJobs, single_jobs
+}
+
+impl SingleJobs<'_> {
+    /// Applies `action` to the unfinished job at `offset`, without an fsync, and describes the result. Returns `None` if
+    /// there is no such job.
+    ///
+    /// # Errors
+    /// Any error from reading the job's record or appending to the state topic.
+    pub(crate) fn apply(&self, offset: Offset, action: JobAction) -> Result<Option<JobInfo>> {
+        let mut loader = self.loader.lock();
+        let Some(record) = self.read(&mut loader, offset)? else { return Ok(None) };
+        let (mut jobs, now) = self.lock_and_tick();
+        let Some(job) = self.describe(&jobs, &record, now) else { return Ok(None) };
+        // A job whose dead letter is being written is about to be that letter.
+        let is_free = !matches!(jobs.state.phase_of(offset), Some(Phase::DeadLettering { .. }));
+        let (wall, mut deliveries, mut updates) = (self.clock.now(), job.deliveries.unwrap_or(0), Vec::new());
+        let due = match (action, job.state) {
+            (JobAction::Cancel, _) if is_free => {
+                let signal = jobs.state.cancellation(offset);
+                let freed = self.claim_of(&record).map(|claim| StateUpdate::Unclaimed(claim.id));
+                self.finish_with(&mut jobs, &[offset], freed)?;
+                drop((jobs, loader));
+                signal.inspect(|signal| signal.stop());
+                return Ok(Some(JobInfo { state: JobState::Cancelled, was_changed: true, due: None, ..job }));
+            }
+            (JobAction::RunNow, JobState::Waiting) => wall,
+            (JobAction::RunAt(time), JobState::Ready | JobState::Waiting) => time.max(wall),
+            (JobAction::Redrive, JobState::Dead) if is_free => {
+                updates.push(StateUpdate::Failed(offset, Failure::default()));
+                deliveries = 0;
+                due_after_redrive(&record, job.reason.as_deref(), wall)
+            }
+            _ => return Ok(Some(job)),
+        };
+        let new = ParkedJob::new(offset, job.priority.unwrap_or(0), RetryDelay::until(due));
+        let mut row = self.rows().copy_of(offset).map_or(new, |copy| new.with_copy(copy));
+        row.deliveries = deliveries;
+        self.repark(&mut jobs, &[row], updates, now)?;
+        Ok(self.describe(&jobs, &record, now).map(|job| JobInfo { was_changed: true, ..job }))
+    }
+
+    /// Reads the record of the job at `offset`, unless the job is known to be finished.
+    fn read(&self, loader: &mut Loader, offset: Offset) -> Result<Option<JobRecord>> {
+        let jobs = self.jobs.lock();
+        if let Some((record, _)) = jobs.state.job(offset) {
+            return Ok(Some(record.clone()));
+        }
+        let is_parked = self.read_row(|row| row.parked.get(offset).is_some());
+        let is_unread = offset >= jobs.state.next() && !jobs.state.is_done(offset);
+        drop(jobs);
+        if is_parked {
+            return self.rows().wait_for_parked(loader, offset);
+        }
+        let mut found = None;
+        if is_unread && offset < self.partition().log().durable_end() {
+            self.read_log(offset, offset + 1, |record| found = Some(record))?;
+        }
+        Ok(found)
+    }
+
+    /// Visits the committed records from `start` up to `end`.
+    fn read_log(&self, start: Offset, end: Offset, mut visit: impl FnMut(JobRecord)) -> Result<()> {
+        let mut reader = Reader::new(self.topic().context(), Arc::clone(self.partition()), start).uncounted();
+        while reader.position() < end {
+            let before = reader.position();
+            let Read { records, position } = reader.read(usize::try_from(end - before).unwrap_or(usize::MAX))?;
+            records.into_iter().filter(|record| record.offset() < end).for_each(&mut visit);
+            if position == before && !reader.wait_for_remote(end)? {
+                break;
+            }
+        }
+        Ok(())
+    }
+
+    /// Describes the job of `record` at the uptime `now`, or returns `None` if it is finished.
+    fn describe(&self, jobs: &Jobs, record: &JobRecord, now: Duration) -> Option<JobInfo> {
+        let (offset, wall) = (record.offset(), self.clock.now());
+        let (row, failure, tried) = self.read_row(|row| {
+            let failure = row.failures.get(&offset).cloned().unwrap_or_default();
+            (row.parked.get(offset).copied(), failure, row.saved.attempts(offset))
+        });
+        let at_uptime = |due: Duration| RetryDelay::new(wall, due.saturating_sub(now)).not_before;
+        let waiting = |due: Option<Timestamp>| (due.map_or(JobState::Ready, |_| JobState::Waiting), due, None);
+        let (state, due, reason) = match (jobs.state.phase_of(offset), row) {
+            (Some(Phase::Ready), _) => waiting(None),
+            (Some(Phase::Delayed { due }), _) => waiting(Some(at_uptime(due))),
+            (Some(Phase::Taken { .. }), _) => (JobState::Running, None, None),
+            (Some(Phase::Failed { reason, .. } | Phase::DeadLettering { reason }), _) => {
+                (JobState::Dead, None, Some(reason))
+            }
+            (None, Some(_)) if jobs.parking.is_failed(offset) => (JobState::Dead, None, failure.verdict),
+            (None, Some(row)) => {
+                let schedule = &jobs.parking.schedule;
+                // The delay of a dropped job is not stored.
+                let unstored = schedule.retry_at(offset).filter(|_| !row.is_waiting(wall)).map(at_uptime);
+                waiting(schedule.is_waiting(rank_of(&row)).then(|| unstored.unwrap_or(row.wait.not_before)))
+            }
+            (None, None) if offset < jobs.state.next() || jobs.state.is_done(offset) => return None,
+            (None, None) => {
+                let scheduled = || JobHeaders::parse(&record.view()).ok()?.due;
+                let retry = tried.and_then(|tried| tried.retry_delay).map(|delay| delay.not_before);
+                waiting(retry.or_else(scheduled).filter(|due| *due > wall))
+            }
+        };
+        let in_window = jobs.state.job(offset).map(|(_, deliveries)| deliveries);
+        let deliveries = in_window.or(row.map(|row| row.deliveries)).or(tried.map(|tried| tried.deliveries));
+        let name = self.partition().name();
+        Some(JobInfo {
+            deliveries: deliveries.or(Some(0)),
+            due,
+            error: jobs.state.error(offset).or(failure.error()).map(Into::into),
+            reason: reason.map(|reason| reason.as_str().into()),
+            ..JobInfo::new(state, name.topic.as_str(), name.partition, offset).with_record(&record.view())
+        })
+    }
+
+    /// Stores `rows` and then `updates`, and schedules the jobs in place of whatever they were.
+    fn repark(&self, jobs: &mut Jobs, rows: &[ParkedJob], updates: Vec<StateUpdate>, now: Duration) -> Result<()> {
+        let scheduled = self.scheduled(jobs, &Vec::from_iter(rows.iter().map(|row| row.offset)));
+        let all = Vec::from_iter(rows.iter().copied().map(StateUpdate::Parked).chain(updates));
+        self.table.append(self.row, &all)?;
+        scheduled.iter().for_each(|old| jobs.parking.remove(old));
+        let wall = self.clock.now();
+        for row in rows {
+            jobs.state.leave_for_row(row);
+            jobs.parking.add(row, row.copy().is_none(), row.left(wall), now);
+        }
+        Ok(())
+    }
+
+    /// Returns whether the dead job `record` can return at its own offset. It cannot if the topic has been replaced, and
+    /// another record has or will get that offset.
+    ///
+    /// # Errors
+    /// Any error from reading the topic.
+    pub(crate) fn can_take_back(&self, loader: &mut Loader, record: &JobRecord) -> Result<bool> {
+        if record.offset() >= self.partition().log().durable_end() || !self.may_park() {
+            return Ok(false);
+        }
+        let parked = self.rows().wait_for_parked(loader, record.offset())?;
+        Ok(parked.is_none_or(|other| {
+            let (ours, theirs) = (record.view(), other.view());
+            (ours.timestamp(), ours.key, ours.value) == (theirs.timestamp(), theirs.key, theirs.value)
+        }))
+    }
+
+    /// Parks dead jobs again without any delivery, and without an fsync. A job that is running already is left alone.
+    /// Returns the offsets of the jobs that cannot return now, because their dead letters are still being written.
+    ///
+    /// # Errors
+    /// Any error from appending to the state topic.
+    pub(crate) fn take_back(&self, returning: &[Returning<'_>]) -> Result<Vec<Offset>> {
+        let _no_load = self.loader.lock();
+        let (mut jobs, now) = self.lock_and_tick();
+        let (mut rows, mut updates, mut refused) = (Vec::<ParkedJob>::new(), Vec::new(), Vec::new());
+        for Returning { record, copy, due } in returning {
+            let offset = record.offset();
+            match jobs.state.phase_of(offset) {
+                Some(Phase::Taken { .. }) => continue,
+                Some(Phase::DeadLettering { .. }) => {
+                    refused.push(offset);
+                    continue;
+                }
+                // A crash can leave two letters of one job.
+                _ if rows.iter().any(|row| row.offset == offset) => continue,
+                _ => {}
+            }
+            let priority = JobHeaders::parse(&record.view()).map_or(0, |options| options.priority);
+            rows.push(ParkedJob::new(offset, priority, RetryDelay::until(*due)).with_copy(*copy));
+            if self.may_steer() {
+                let has_failure = self.read_row(|row| row.failures.contains_key(&offset));
+                updates.extend(has_failure.then(|| StateUpdate::Failed(offset, Failure::default())));
+                updates.extend(self.claim_of(record).map(StateUpdate::Named));
+            }
+        }
+        self.repark(&mut jobs, &rows, updates, now)?;
+        // If a crash loses an entry, the job is still a dead letter.
+        rows.iter().for_each(|row| jobs.parking.release_record(row.offset));
+        Ok(refused)
+    }
+
+    /// Stores the offsets of the unfinished jobs whose IDs an earlier release has stored without them. That reads each of
+    /// their records, so it is done once.
+    ///
+    /// # Errors
+    /// Any error from reading the records or appending to the state topic.
+    pub(crate) fn locate_old_ids(&self) -> Result<()> {
+        let (first, scanned) = match &*self.jobs.lock() {
+            jobs if jobs.has_located_ids => return Ok(()),
+            jobs => (jobs.state.first_unfinished(), jobs.scanned),
+        };
+        let mut claims = Vec::new();
+        self.read_log(first, scanned, |record| claims.extend(self.claim_of(&record)))?;
+        let start = self.partition().log().start();
+        let mut loader = Loader::new(self.topic().context(), self.partition());
+        let earlier = |job: &&ParkedJob| job.offset < first.max(start);
+        for offset in self.read_row(|row| Vec::from_iter(row.parked.iter().take_while(earlier).map(|job| job.offset))) {
+            let record = self.rows().wait_for_parked(&mut loader, offset)?;
+            claims.extend(record.and_then(|record| self.claim_of(&record)));
+        }
+        for claims in claims.chunks(UPDATES_PER_RECORD) {
+            self.table.update(self.row, |state| {
+                let is_old = |claim: &&Claim| {
+                    let mut stored = state.ids(self.row).with_hash(claim.id.hash);
+                    claim.offset.is_some_and(|offset| state.at(self.row).is_unfinished(offset))
+                        && stored.any(|(_, old)| old.offset.is_none() && old.id.sent == claim.id.sent)
+                };
+                claims.iter().filter(is_old).copied().map(StateUpdate::Named).collect()
+            })?;
+        }
+        self.jobs.lock().has_located_ids = true;
+        Ok(())
+    }
+}
+
+/// Returns the time at which a job that has died for `reason` is due again, if it is redriven at `now`.
+pub(crate) fn due_after_redrive(record: &JobRecord, reason: Option<&str>, now: Timestamp) -> Timestamp {
+    // Such a job has never waited.
+    let is_refused = reason == Some(Reason::StateLimit.as_str());
+    let scheduled = JobHeaders::parse(&record.view()).ok().and_then(|options| options.due);
+    scheduled.filter(|_| is_refused).map_or(now, |due| due.max(now))
+}

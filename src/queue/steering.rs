@@ -1,0 +1,149 @@
+//! The methods of a queue's handle that steer its jobs.
+
+use crate::common::config::OnThrottle;
+use crate::common::error::Result;
+use crate::common::types::TopicName;
+use crate::queue::access::Access;
+use crate::queue::job_info::{JobAction, JobInfo, JobKey, Steering};
+use crate::queue::{Backend, Queue};
+
+impl Queue {
+    /// Looks up, cancels, reschedules or redrives one job, which `key` names by its ID or by the position that its send
+    /// returned. Returns the job as it is afterwards, once any change is durable. Returns `None` if no such job is known.
+    /// The ID of a finished job is forgotten some time after its [window](crate::JobOptions::unique_for).
+    ///
+    /// The time to find an unfinished job hardly depends on the size of the queue. For any other job, the call reads the
+    /// dead letters that have been neither redriven nor purged.
+    ///
+    /// ```
+    /// use headwater::{Broker, JobAction, JobOptions, JobState, Record};
+    /// use std::time::Duration;
+    /// # fn main() -> headwater::Result<()> {
+    /// # let broker = Broker::in_memory()?;
+    /// let mut mails = broker.topic("mails").create()?.producer()?;
+    /// let queue = broker.queue("mailers").topic("mails").dead_letter("mails.dead").build()?;
+    /// let tomorrow = JobOptions::new().id("reminder-7").delay(Duration::from_secs(86_400));
+    /// let position = mails.produce(Record::new("reminder").job(&tomorrow))?;
+    ///
+    /// assert_eq!(queue.job(position, JobAction::LookUp)?.map(|job| job.state), Some(JobState::Waiting));
+    /// assert_eq!(queue.job("reminder-7", JobAction::Cancel)?.map(|job| job.state), Some(JobState::Cancelled));
+    /// assert_eq!(queue.metrics().unfinished(), 0);
+    /// # Ok(())
+    /// # }
+    /// ```
+    ///
+    /// # Errors
+    /// - [`Error::InvalidConfig`](crate::Error::InvalidConfig) if several unfinished jobs have the ID, or the position does
+    ///   not name one of the queue's topics.
+    /// - [`Error::Denied`](crate::Error::Denied) without `Read` on the dead-letter topic. A redrive also needs `Write` on
+    ///   the queue's topics.
+    /// - [`Error::Unsupported`](crate::Error::Unsupported) on Apache Kafka, or while a broker runs an earlier release.
+    /// - Any error from reading or writing the queue. After a timeout, the action may have taken effect.
+    #[doc(alias = "cancel", alias = "look_up", alias = "reschedule")]
+    pub fn job(&self, key: impl Into<JobKey>, action: JobAction) -> Result<Option<JobInfo>> {
+        let shared = match &self.backend {
+            Backend::Local(shared) => shared,
+            Backend::Remote(remote) => return Ok(remote.link.steer(Steering::Job(key.into(), action))?.pop()),
+        };
+        let (key, accesses) = (key.into(), Access::of_action(action));
+        let job = shared.control(self.broker.caller(), |control| {
+            let dead_letters = Vec::from_iter(control.dead_letters.iter().map(|topic| topic.name().as_str()));
+            accesses.iter().try_for_each(|access| self.authorize(*access, &dead_letters))?;
+            self.wait_for_quota(accesses[0])?;
+            control.job(&key, action)
+        })?;
+        self.charge(accesses[0], job.as_slice());
+        Ok(job)
+    }
+
+    /// Async version of [`job`](Self::job). If the future is cancelled after its first poll, the action continues.
+    ///
+    /// # Errors
+    /// As [`job`](Self::job).
+    pub async fn job_async(&self, key: impl Into<JobKey>, action: JobAction) -> Result<Option<JobInfo>> {
+        let (queue, key) = (self.clone(), key.into());
+        self.context().fs.threads().unblock(move || queue.job(key, action)).await
+    }
+
+    /// Pauses or resumes the queue for all its workers and share consumers. A paused queue delivers no jobs, also after a
+    /// restart. Running jobs finish, and jobs can still be sent and steered. Blocks until the change is durable.
+    ///
+    /// # Errors
+    /// [`Error::Denied`](crate::Error::Denied), [`Error::Unsupported`](crate::Error::Unsupported) as for [`job`](Self::job),
+    /// or any error from writing the queue's state.
+    #[doc(alias = "pause", alias = "resume")]
+    pub fn set_paused(&self, is_paused: bool) -> Result<()> {
+        self.authorize(Access::Pause, &[])?;
+        match &self.backend {
+            Backend::Local(shared) => shared.queue.set_paused(is_paused),
+            Backend::Remote(remote) => remote.link.steer(Steering::SetPaused(is_paused)).map(drop),
+        }
+    }
+
+    /// Async version of [`set_paused`](Self::set_paused). If the future is cancelled after its first poll, it continues.
+    ///
+    /// # Errors
+    /// As [`set_paused`](Self::set_paused).
+    pub async fn set_paused_async(&self, is_paused: bool) -> Result<()> {
+        self.context().fs.threads().unblock_with(self, move |queue| queue.set_paused(is_paused)).await
+    }
+
+    /// Brings back up to `max` of this queue's dead jobs, oldest first, and returns the count. Each keeps its position, ID,
+    /// priority and timestamp, and its delivery count starts again. No other queue or group sees it. A job with an invalid
+    /// option does not run, and becomes a dead letter again.
+    ///
+    /// If the job's topic has been replaced, the job is sent as a new record that other queues skip. If the queue no longer
+    /// reads that topic, the record goes to the queue's first topic.
+    ///
+    /// The queue remembers which dead letters it has redriven. They stay in the dead-letter topic until its retention
+    /// deletes them. A crash during the call can bring some back twice, but loses none.
+    ///
+    /// # Errors
+    /// [`Error::InvalidConfig`](crate::Error::InvalidConfig) if the queue has no dead-letter topic, or has reached its
+    /// [state limit](crate::BrokerBuilder::queue_state_limit). [`Error::Denied`](crate::Error::Denied) without `Read` on
+    /// that topic and `Write` on the queue's topics. Any error from reading or storing the jobs.
+    pub fn redrive(&self, max: u64) -> Result<u64> {
+        self.permit.check()?;
+        self.authorize(Access::Redrive, self.settings().dead_letter.as_ref().map(TopicName::as_str).as_slice())?;
+        match &self.backend {
+            Backend::Local(shared) => shared.redrive(max, self.broker.caller()),
+            Backend::Remote(remote) => remote.redrive(max),
+        }
+    }
+
+    /// Async version of [`redrive`](Self::redrive). If the future is cancelled, the redrive continues in the background.
+    ///
+    /// # Errors
+    /// As [`redrive`](Self::redrive).
+    pub async fn redrive_async(&self, max: u64) -> Result<u64> {
+        self.context().fs.threads().unblock_with(self, move |queue| queue.redrive(max)).await
+    }
+
+    /// Runs `steering` on the broker in another process, or returns `None` if the queue is open in this one.
+    pub(crate) fn steer_remotely(&self, steering: impl FnOnce() -> Steering) -> Option<Result<Vec<JobInfo>>> {
+        if let Backend::Remote(remote) = &self.backend { Some(remote.link.steer(steering())) } else { None }
+    }
+
+    fn authorize(&self, access: Access, dead_letters: &[&str]) -> Result<()> {
+        let topics = Vec::from_iter(self.settings().topics.iter().map(TopicName::as_str));
+        access.check(self.broker.caller(), self.name(), &topics, dead_letters)
+    }
+
+    /// Blocks while this handle has used up its quota for `access`.
+    pub(crate) fn wait_for_quota(&self, access: Access) -> Result<()> {
+        let context = self.context();
+        let mut meters =
+            self.settings().topics.iter().filter_map(|topic| access.meter(context, self.broker.caller(), topic));
+        meters.try_for_each(|mut meter| meter.pass(|| 0, OnThrottle::Wait, || context.check_open()))
+    }
+
+    /// Counts the records of `jobs` against this handle's quota for `access`.
+    pub(crate) fn charge(&self, access: Access, jobs: &[JobInfo]) {
+        for job in jobs {
+            let topics = &self.settings().topics;
+            let topic = topics.iter().find(|topic| topic.as_str() == job.topic).unwrap_or(&topics[0]);
+            let bytes = [&job.key, &job.value].into_iter().flatten().map(Vec::len).sum();
+            access.charge(self.context(), self.broker.caller(), topic, bytes);
+        }
+    }
+}

@@ -1,0 +1,81 @@
+//! Why the last delivery of a parked job has failed.
+
+/// The most bytes of an error's text that are kept, in the queue's state and in a dead letter.
+const ERROR_BYTES_MAX: usize = 1024;
+/// The most bytes of error texts that a queue keeps for one topic.
+pub(in crate::queue) const ERRORS_BYTES_MAX: usize = 32 << 20;
+/// What stands for a text beyond that limit.
+const NOT_KEPT: &str = "(not kept, because the errors of the queue's unfinished jobs exceed 32 MiB)";
+
+/// Returns the part of an error's text that is kept.
+pub(crate) fn shorten(error: &str) -> &str {
+    &error[..error.floor_char_boundary(ERROR_BYTES_MAX)]
+}
+
+/// The stored failure of a parked job (F-74). The default means that there is none.
+#[derive(Clone, PartialEq, Eq, Debug, Default)]
+pub(crate) struct Failure {
+    /// Set if the job has failed for good, and its dead letter has yet to be written.
+    pub(crate) verdict: Option<Reason>,
+    /// The error's text. It is empty if there was no room for it.
+    pub(in crate::queue) error: Option<Box<str>>,
+}
+
+impl Failure {
+    /// Creates a failure that keeps its text only if that has at most `room` bytes.
+    pub(in crate::queue) fn new(verdict: Option<Reason>, error: Option<&str>, room: usize) -> Self {
+        let error = error.map(shorten).filter(|text| !text.is_empty());
+        Self { verdict, error: error.map(|text| if text.len() <= room { text } else { "" }.into()) }
+    }
+
+    pub(crate) fn error(&self) -> Option<&str> {
+        self.error.as_deref().map(|text| if text.is_empty() { NOT_KEPT } else { text })
+    }
+
+    pub(in crate::queue) fn error_bytes(&self) -> usize {
+        self.error.as_deref().map_or(0, str::len)
+    }
+}
+
+/// The reason why a job was dead-lettered. The numbers are stored (F-74).
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) enum Reason {
+    /// A worker rejected the job.
+    Rejected = 1,
+    /// A worker retried the job on its last allowed delivery.
+    Retried,
+    /// The last allowed delivery exceeded the visibility timeout.
+    TimedOut,
+    /// The worker dropped the last allowed delivery, or panicked.
+    Dropped,
+    /// The process crashed or exited while a worker held the job's last allowed delivery.
+    Interrupted,
+    /// The codec of a typed worker refused the record's value on its last allowed delivery.
+    Undecodable,
+    /// A header with a job option has an invalid value.
+    InvalidHeader,
+    /// The job would have exceeded the limit of the queue's state.
+    StateLimit,
+}
+
+impl Reason {
+    pub(in crate::queue) fn from_number(number: u8) -> Option<Self> {
+        use Reason::{Dropped, Interrupted, InvalidHeader, Rejected, Retried, StateLimit, TimedOut, Undecodable};
+        let all = [Rejected, Retried, TimedOut, Dropped, Interrupted, Undecodable, InvalidHeader, StateLimit];
+        all.into_iter().find(|reason| *reason as u8 == number)
+    }
+
+    /// Returns the value for the dead letter's reason header. These strings are stable.
+    pub(crate) fn as_str(self) -> &'static str {
+        match self {
+            Self::Rejected => "rejected",
+            Self::Retried => "retried",
+            Self::TimedOut => "timed-out",
+            Self::Dropped => "dropped",
+            Self::Interrupted => "interrupted",
+            Self::Undecodable => "undecodable",
+            Self::InvalidHeader => "invalid-header",
+            Self::StateLimit => "state-limit",
+        }
+    }
+}

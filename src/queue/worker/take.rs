@@ -1,0 +1,128 @@
+//! How a worker takes its next jobs, on a thread or as a future.
+
+use std::future::pending;
+use std::pin::pin;
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures_util::future::{Either, select};
+
+use crate::common::error::Result;
+use crate::platform::time::Deadline;
+use crate::queue::delivery::Delivery;
+use crate::queue::worker::run::{PAUSE, Run, Running, Served};
+use crate::queue::{Backend, Queue};
+
+/// The most jobs that a worker takes in one call, which stores their delivery counts with one append.
+const TAKE_MAX: usize = 256;
+/// The time for which a worker locks a job. The lock ends with the delivery, which cannot outlive the process. A remote
+/// worker's lock also ends with its session.
+const WHILE_HELD: Duration = Duration::MAX;
+/// The interval at which a worker that stops at an empty queue checks whether its other jobs have ended.
+const EMPTY_CHECK: Duration = Duration::from_millis(10);
+
+/// Blocks for the next jobs. Returns none after an error or an attempt to reopen the queue, and `None` once the worker has
+/// ended.
+pub(super) fn take(run: &Run, free_slots: usize) -> Option<Vec<(Delivery, Running)>> {
+    if run.is_over() {
+        return None;
+    }
+    let served = run.served();
+    let jobs = if served.is_lost() {
+        run.reopen().then(Vec::new)
+    } else {
+        let is_last = run.stops_when_empty && served.is_idle();
+        let deadline = match () {
+            () if run.stops_when_empty => Deadline::after(if is_last { Duration::ZERO } else { EMPTY_CHECK }),
+            () if served.can_be_lost() => Deadline::after(PAUSE),
+            () => Deadline::never(),
+        };
+        let size = take_size(&served.queue, free_slots);
+        begin(run, &served, served.queue.take_until(size, WHILE_HELD, deadline, &[&run.stop, &run.ended]), is_last)
+    };
+    if jobs.is_none() {
+        run.pause();
+    }
+    Some(jobs.unwrap_or_default())
+}
+
+/// Waits for the next jobs, unless this `is_last` chance for the queue to have any. Returns none after an error, or an
+/// attempt to reopen the queue. Cancel-safe.
+pub(super) async fn take_async(run: &Arc<Run>, free_slots: usize, is_last: bool) -> Vec<(Delivery, Running)> {
+    let served = run.served();
+    let (threads, size) = (served.queue.context().fs.threads(), take_size(&served.queue, free_slots));
+    let jobs = if served.is_lost() {
+        threads.unblock_with(run, |run| run.reopen()).await.then(Vec::new)
+    } else if is_last {
+        let take = move |queue: &Queue| {
+            queue.take_until(size, WHILE_HELD, Deadline::after(Duration::ZERO), &[]).map(Unstarted)
+        };
+        let taken = threads.unblock_with(&served.queue, take).await;
+        begin(run, &served, taken.map(|mut jobs| std::mem::take(&mut jobs.0)), true)
+    } else {
+        match select(pin!(served.queue.take_locked_async(size, WHILE_HELD)), pin!(until_lost(&served))).await {
+            Either::Left((taken, _)) => begin(run, &served, taken, false),
+            Either::Right(_) => Some(Vec::new()),
+        }
+    };
+    if jobs.is_none() && !run.ended.is_stopped() {
+        pause_async(&served).await;
+    }
+    jobs.unwrap_or_default()
+}
+
+/// Jobs that are given back if the future that waits for them is dropped.
+struct Unstarted(Vec<Delivery>);
+
+impl Drop for Unstarted {
+    fn drop(&mut self) {
+        self.0.drain(..).for_each(Delivery::give_back);
+    }
+}
+
+/// Counts the jobs of a take as running, and ends the worker if its last take has found none. Returns `None` if the
+/// worker should pause.
+fn begin(
+    run: &Run,
+    served: &Arc<Served>,
+    taken: Result<Vec<Delivery>>,
+    is_last: bool,
+) -> Option<Vec<(Delivery, Running)>> {
+    let jobs = taken.map_err(|error| run.note(served, Err(error))).ok()?;
+    // The jobs of a lost queue may have been finished elsewhere.
+    if served.is_lost() {
+        return Some(Vec::new());
+    }
+    if is_last && jobs.is_empty() {
+        run.ended.stop();
+    }
+    Some(jobs.into_iter().map(|job| (job, served.begin_job())).collect())
+}
+
+/// Returns how many jobs a worker takes at once.
+fn take_size(queue: &Queue, free_slots: usize) -> usize {
+    match &queue.backend {
+        // A job must not use up its only delivery before it has started.
+        _ if queue.settings().max_deliveries == Some(1) => 1,
+        // A take serves one partition first, so each gets its share of the slots.
+        Backend::Local(shared) => free_slots.div_ceil(shared.lines().len()).min(TAKE_MAX),
+        Backend::Remote(_) => free_slots.min(TAKE_MAX),
+    }
+}
+
+async fn until_lost(served: &Served) {
+    if !served.can_be_lost() {
+        return pending().await;
+    }
+    while !served.is_lost() {
+        pause_async(served).await;
+    }
+}
+
+/// Waits until the queue changes, or for the pause.
+async fn pause_async(served: &Served) {
+    match &served.queue.backend {
+        Backend::Local(shared) => shared.pause(PAUSE).await,
+        Backend::Remote(remote) => remote.pause(PAUSE).await,
+    }
+}
