@@ -467,11 +467,11 @@ impl QueueTransport for RunningNode {
         Box::pin(async { receiver.await.unwrap_or(QueueResponse::NotOpen) })
     }
 
-    fn administer(&self, queue: &str, command: &AuthorizedCommand) -> Option<Result<QueueReply>> {
+    fn administer(&self, queue: &str, command: &AuthorizedCommand, principal: String) -> Option<Result<QueueReply>> {
         let (node, queue, command) = (Arc::clone(&self.node), queue.to_owned(), command.clone());
         let (sender, receiver) = channel::bounded(1);
         // The send cannot fail, because this thread is blocked on the receiver.
-        self.tasks.spawn(async move { _ = sender.send(administer(&node, queue, command).await) });
+        self.tasks.spawn(async move { _ = sender.send(administer(&node, queue, command, principal).await) });
         receiver.recv().unwrap_or(Some(Err(Error::Closed { what: "the node" })))
     }
 }

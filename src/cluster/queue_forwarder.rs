@@ -12,6 +12,7 @@ use tokio::time::timeout;
 
 use crate::admin::queues::local::AuthorizedCommand;
 use crate::admin::queues::messages::QueueReply;
+use crate::broker::partition::replication::Capability;
 use crate::cluster::node::Node;
 use crate::cluster::protocol::node::{ATTEMPT_TIMEOUT, BULK_TIMEOUT, Fault, Request};
 use crate::cluster::rpc::Lane;
@@ -21,7 +22,7 @@ use crate::kafka::share::messages::{QueueOperation, QueueRequest, QueueResponse}
 use crate::kafka::share::service::ShareService;
 use crate::kafka::share::task::TaskContext;
 use crate::platform::sync::plain::Mutex;
-use crate::wire::native::queue::WorkerOperation;
+use crate::wire::native::queue::{CallError, WorkerOperation};
 
 /// The maximum size of the batches in a forwarded fetch, so that the response fits into an RPC frame.
 const FETCH_BYTES_MAX: usize = 4 << 20;
@@ -83,12 +84,26 @@ pub(crate) async fn administer(
     node: &Arc<Node>,
     queue: String,
     command: AuthorizedCommand,
+    principal: String,
 ) -> Option<Result<QueueReply, Error>> {
+    type Response<E> = Option<Result<Result<QueueReply, E>, Fault>>;
     let (address, is_change) = (locate(node, &queue).await?, command.is_change());
-    let response: Option<Result<Result<QueueReply, String>, Fault>> =
-        node.ask(&address, Lane::Bulk, &Request::QueueAdmin { queue, command }, ADMIN_TIMEOUT).await;
+    let is_upgraded = node.proposals().levels.supports(Capability::SteeredJobs);
+    let response = if is_upgraded == Some(true) {
+        let request = Request::QueueAdminFor { queue, command, principal };
+        let response: Response<CallError> = node.ask(&address, Lane::Bulk, &request, ADMIN_TIMEOUT).await;
+        response.map(|response| response.map(|reply| reply.map_err(CallError::into_error)))
+    } else if is_upgraded == Some(false) && command.is_steering() {
+        // The other node may be unable to decode the request, and could not say why.
+        let what = "a node of the cluster is too old to steer jobs or pause a queue; upgrade every node first";
+        return Some(Err(Error::Unsupported { what: what.into() }));
+    } else {
+        let request = Request::QueueAdmin { queue, command };
+        let response: Response<String> = node.ask(&address, Lane::Bulk, &request, ADMIN_TIMEOUT).await;
+        response.map(|response| response.map(|reply| reply.map_err(|what| Error::Unsupported { what })))
+    };
     match response {
-        Some(response) => Some(response.ok()?.map_err(|what| Error::Unsupported { what })),
+        Some(response) => response.ok(),
         None => is_change.then_some(Err(Error::Timeout {
             what: "the request to the node that has the queue open",
             after: ADMIN_TIMEOUT,
@@ -126,15 +141,16 @@ async fn ask(node: &Node, address: &str, lane: Lane, request: &Request, timeout:
 }
 
 impl Node {
-    /// Runs an operator's command that another node has authorized.
+    /// Runs an operator's command that another node has authorized for `principal`.
     pub(crate) async fn serve_queue_admin(
         &self,
         queue: &str,
         command: &AuthorizedCommand,
-    ) -> Result<QueueReply, String> {
+        principal: &str,
+    ) -> Result<QueueReply, Error> {
         let members = ShareService::of(self.broker()).host.members(queue);
-        let reply = self.run_blocking(|| command.run(self.broker(), queue, &members, false)).await;
-        reply.map_err(|error| error.to_string())
+        let broker = self.broker().for_caller(TaskContext::identity(self, self.broker(), principal));
+        self.run_blocking(|| command.run(&broker, queue, &members, false)).await
     }
 
     /// Runs an operation of a share consumer if its queue is open on this node.

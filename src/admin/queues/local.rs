@@ -114,7 +114,8 @@ impl AuthorizedCommand {
     /// Checks that the queue exists, and that `broker`'s caller may run `command` on it.
     ///
     /// # Errors
-    /// [`Error::Denied`], [`Error::UnknownGroup`], [`Error::Closed`], or any error from reading the queue's state.
+    /// [`Error::Denied`], [`Error::NoQuota`], [`Error::UnknownGroup`], [`Error::Closed`], or any error from reading the
+    /// queue's state.
     pub(crate) fn new(broker: &Broker, name: &str, command: Command) -> Result<Self> {
         let (caller, context, accesses) = (broker.caller(), broker.registry().context(), command.accesses());
         // A user without access to the group must not learn whether it exists.
@@ -131,6 +132,10 @@ impl AuthorizedCommand {
             topics.sources.retain(|(_, entry)| queue.has_jobs_in(entry.id));
         }
         accesses.iter().try_for_each(|access| topics.authorize(caller, name, *access))?;
+        for access in &accesses {
+            let mut meters = topics.sources.iter().filter_map(|(topic, _)| access.meter(context, caller, topic));
+            meters.try_for_each(|mut meter| meter.throttle_time().map(drop))?;
+        }
         // Like any description of a group, the lag omits the topics that the caller may not see.
         let may_see = |topic: &str| caller.may(Operation::Describe, &Resource::topic(topic));
         topics.sources.retain(|(topic, _)| accesses != [Access::Count] || may_see(topic.as_str()));
@@ -142,8 +147,14 @@ impl AuthorizedCommand {
         self.command.opens_queue() && !matches!(self.command, Command::Steer(Steering::Job(_, JobAction::LookUp)))
     }
 
-    /// Runs the command on this node. A redrive uses the quota of `broker`'s caller. `share_members` names the share consumers that fetch from the queue here.
-    /// `is_elsewhere` says that another node may have the queue open, and has not responded.
+    /// Returns whether releases without steering cannot decode the command.
+    pub(crate) fn is_steering(&self) -> bool {
+        matches!(self.command, Command::Steer(_))
+    }
+
+    /// Runs the command on this node. A redrive uses the quota of `broker`'s caller. `share_members` names the share
+    /// consumers that fetch from the queue here. `is_elsewhere` says that another node may have the queue open, and has
+    /// not responded.
     ///
     /// # Errors
     /// Any error from reading the queue. For a change, also any error from opening or writing it.

@@ -37,6 +37,7 @@ use crate::common::sorted::CompactSort;
 use crate::common::types::{Offset, Timestamp, TopicIdPartition};
 use crate::log::Cursor;
 use crate::log::writer::EncodedBatch;
+use crate::wire::native::queue::CallError;
 
 /// How long an incoming AppendEntries request waits for the local replica to apply its backlog of committed entries.
 /// The wait is short because the request holds capacity on a connection that other shards (Raft groups) share.
@@ -143,7 +144,12 @@ impl Node {
             ),
             Request::Queue(request) => encode(&Ok::<_, Fault>(Box::pin(self.serve_queue(&request)).await)),
             Request::QueueAdmin { queue, command } => {
-                encode(&Ok::<_, Fault>(Box::pin(self.serve_queue_admin(&queue, &command)).await))
+                let reply = Box::pin(self.serve_queue_admin(&queue, &command, "")).await;
+                encode(&Ok::<_, Fault>(reply.map_err(|error| error.to_string())))
+            }
+            Request::QueueAdminFor { queue, command, principal } => {
+                let reply = Box::pin(self.serve_queue_admin(&queue, &command, &principal)).await;
+                encode(&Ok::<_, Fault>(reply.map_err(CallError::from)))
             }
             Request::Recovery(request) => Box::pin(survey::serve(&self, request)).await,
             Request::ReadIndex(shard) => encode(&self.read_index(shard).await),

@@ -180,6 +180,13 @@ pub(crate) enum Request {
     /// Asks for changes in the shards that a node leads, and waits up to a second for one. Response:
     /// `Result<ShardChanges, Fault>`. Older releases refuse it.
     WatchShards(Watch),
+    /// Works like `QueueAdmin`, and charges the quota of `principal`, which is empty for the application. Response:
+    /// `Result<Result<QueueReply, CallError>, Fault>`. Releases below feature level 4 refuse it.
+    QueueAdminFor {
+        queue: String,
+        command: AuthorizedCommand,
+        principal: String,
+    },
 }
 
 /// A long poll for changes in the shards that a node leads.

@@ -3,6 +3,7 @@
 use crate::admin::queues::local::Command;
 use crate::admin::queues::messages::{QueueReply, QueueRequest};
 use crate::common::error::Error;
+use crate::common::types::TopicName;
 use crate::kafka::context::RequestContext;
 use crate::wire::protocol::api_error::{ApiError, outcome};
 use crate::wire::protocol::error_code;
@@ -37,8 +38,15 @@ pub(super) fn run(session: &RequestContext, request: &QueueRequest) -> Result<Ve
         QueueRequest::Steer(_, steering) => Command::Steer(steering.clone()),
         QueueRequest::List | QueueRequest::GroupLag(_) => return Ok(bytes),
     };
-    if let (QueueReply::Jobs(..) | QueueReply::Job(_), Some(quota)) = (reply, command.accesses()[0].quota()) {
-        session.charge(&mut session.meter(quota, None), bytes.len());
+    if let (QueueReply::Jobs(..) | QueueReply::Job(_), Some(quota)) = (&reply, command.accesses()[0].quota()) {
+        // A job's record also counts against the quota of its topic, as it does for a local handle.
+        let mut rest = bytes.len();
+        for job in reply.into_jobs() {
+            let size = [job.key, job.value].iter().flatten().map(Vec::len).sum();
+            session.charge(&mut session.meter(quota, TopicName::new(&job.topic).ok().as_ref()), size);
+            rest = rest.saturating_sub(size);
+        }
+        session.charge(&mut session.meter(quota, None), rest);
     }
     Ok(bytes)
 }

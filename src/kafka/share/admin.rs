@@ -32,7 +32,8 @@ impl QueueRequest {
             && transport.is_some()
             && broker.extension(QueueRegistry::default).find(queue).is_none()
             && local::may_be_open(broker, queue);
-        match transport.filter(|_| is_elsewhere).and_then(|transport| transport.administer(queue, &authorized)) {
+        let principal = sender.principal().map(ToString::to_string).unwrap_or_default();
+        match transport.filter(|_| is_elsewhere).and_then(|it| it.administer(queue, &authorized, principal)) {
             Some(reply) => reply,
             None => authorized.run(sender, queue, &service.host.members(queue), is_elsewhere),
         }

@@ -33,8 +33,8 @@ pub(crate) trait QueueTransport: Send + Sync {
     fn send(&self, request: QueueRequest) -> Pin<Box<dyn Future<Output = QueueResponse> + Send>>;
 
     /// Runs an operator's command on the node that has `queue` open, and blocks for its reply. Returns `None` if
-    /// no such node responds, unless a change may have reached it.
-    fn administer(&self, queue: &str, command: &AuthorizedCommand) -> Option<Result<QueueReply>>;
+    /// no such node responds, unless a change may have reached it. `principal` is empty for the application.
+    fn administer(&self, queue: &str, command: &AuthorizedCommand, principal: String) -> Option<Result<QueueReply>>;
 }
 
 pub(crate) struct ShareService {
