@@ -88,7 +88,7 @@ fn run_in(dir: &std::path::Path) -> Result<(), Box<dyn Error>> {
     println!("after a restart: no jobs are left");
     print_dead_letters(&broker)?;
 
-    // Assume that the cancelled flights have been reviewed, and move the dead letters back into the queue.
+    // Assume that the cancelled flights have been reviewed, and run the dead jobs again.
     let again = queue.redrive(u64::MAX)?;
     expect("redriven dead letters", again, cancelled as u64)?;
     let start = Instant::now();

@@ -353,8 +353,8 @@ JSON fields:
 pub(crate) const QUEUES_REDRIVE: &str = "\
 With --id or --position, the command prints the job and needs permissions as `queues show` does, besides those below.
 
-A redriven job keeps its position, ID and priority. The command warns of a job with an invalid option, such as a mistyped delay: send \
-a corrected job, and purge the dead letter.
+A redriven job keeps its position, ID and priority. The command warns of a job with an invalid option, such as a \
+mistyped delay: send a corrected job, and purge the dead letter.
 
 Permissions:
   Read on the group and the dead-letter topic, and Write on the queue's topics.";
