@@ -304,7 +304,8 @@ impl QueueBuilder {
     /// A delivery is counted before the worker receives the job, so a job that crashes the process also reaches the
     /// limit. The jobs that ran beside it do not. Once a job has used half of its deliveries, it is taken in ever smaller
     /// batches. After a second crash, the interrupted jobs run one by one, and the queue's other jobs wait. That lasts for
-    /// one visibility timeout in all, and slows no other queue. A limit of 1 leaves no delivery for it.
+    /// one visibility timeout in all, and slows no other queue. A limit of 1 leaves no delivery for it, and a job needs
+    /// a limit of 3 to outlast a crashing job of another queue.
     ///
     /// A delivery does not count if the worker [releases](crate::Delivery::release) the job, or the broker is
     /// [closed](Broker::close) during it.

@@ -23,7 +23,7 @@ use crate::queue::partition::dead_letter::{
 use crate::queue::partition::intake::state_limit_error;
 use crate::queue::partition::loader::Loader;
 use crate::queue::partition::state::QueuePartition;
-use crate::queue::partition::steering::{Returning, due_after_redrive};
+use crate::queue::partition::steering::{Returning, due_after_redrive, is_same_job};
 use crate::queue::store::job_ids::JobId;
 use crate::queue::store::job_record::JobRecord;
 use crate::queue::store::state_record::StateUpdate;
@@ -73,7 +73,11 @@ impl Control<'_> {
     pub(crate) fn job(&self, key: &JobKey, action: JobAction) -> Result<Option<JobInfo>> {
         self.queue.check_steering()?;
         let mut job = self.act_on_unfinished(key, action)?.ok();
-        if job.is_none() {
+        if job.as_ref().is_some_and(|job| job.state == JobState::Cancelled && job.reason.is_some()) {
+            // The write of its dead letter may have succeeded, although it has timed out.
+            let _no_redrive = self.queue.table.redriving.lock();
+            job.iter().try_for_each(|job| self.act_on_dead(&job.into(), action).map(drop))?;
+        } else if job.is_none() {
             if action == JobAction::Redrive {
                 self.wait_for_quota()?;
             }
@@ -184,38 +188,40 @@ impl Control<'_> {
             }
         };
         // A crash can leave several letters of one job.
-        let mut found: Vec<(RowId, JobRecord)> = Vec::new();
+        let (mut found, mut newest) = (Vec::<(RowId, JobRecord)>::new(), None::<JobRecord>);
         for topic in &self.dead_letters {
             topic.scan(REDRIVE_BATCH_MAX, |Letters { row, records, .. }| {
-                for letter in records.into_iter().filter(|letter| is_meant(&letter.view())) {
-                    match found.last() {
-                        Some((_, last)) if origin(&last.view()) == origin(&letter.view()) => {}
-                        Some((_, last)) if last.timestamp() > letter.timestamp() => continue,
+                for letter in records.into_iter().filter(|it| is_meant(&it.view()) && !self.is_of_other_handle(it)) {
+                    let job = job_of(&letter)?.0;
+                    match found.last().zip(newest.as_ref()) {
+                        Some(((_, last), its_job))
+                            if origin(&last.view()) == origin(&letter.view()) && is_same_job(its_job, &job) => {}
+                        Some(((_, last), _)) if last.timestamp() > letter.timestamp() => continue,
                         _ => found.clear(),
                     }
                     found.push((row, letter));
+                    newest = Some(job);
                 }
                 Ok(REDRIVE_BATCH_MAX)
             })?;
         }
-        let Some((_, letter)) = found.last() else { return Ok(None) };
+        let Some(((_, letter), record)) = found.last().zip(newest) else { return Ok(None) };
         let Some(dead) = describe_letter(&letter.view()) else { return Ok(None) };
         let line = self.find_line(&dead.topic, dead.partition);
         let job = match action {
             JobAction::Cancel => {
-                // The letter has the time at which it was written, and the ID has that of the job.
-                let record = JobRecord::of_single_batch(encode_job(&letter.view())?);
-                if let Some((line, claim)) = line.and_then(|line| Some((line, line.claim_of(record.as_ref()?)?))) {
-                    line.table.append(line.row, &[StateUpdate::Unclaimed(claim.id)])?;
-                }
+                line.map(|line| line.single_jobs().free_id(&record)).transpose()?;
                 JobInfo { state: JobState::Cancelled, ..dead }
             }
             JobAction::Redrive => {
                 let is_in_place = self.send_back(std::slice::from_ref(letter))? == 0;
-                let back =
-                    line.filter(|_| is_in_place).map(|line| line.single_jobs().apply(dead.offset, JobAction::LookUp));
-                let ready = JobInfo { state: JobState::Ready, deliveries: Some(0), error: None, reason: None, ..dead };
-                back.transpose()?.flatten().unwrap_or(ready)
+                let sent = JobInfo { state: JobState::Ready, deliveries: Some(0), error: None, reason: None, ..dead };
+                match line.filter(|_| is_in_place) {
+                    // The job is not there if it was a duplicate, or has run already.
+                    Some(line) => (line.single_jobs().apply(sent.offset, JobAction::LookUp)?)
+                        .unwrap_or(JobInfo { state: JobState::Finished, ..sent }),
+                    None => sent,
+                }
             }
             _ => return Ok(Some(dead)),
         };
@@ -223,6 +229,12 @@ impl Control<'_> {
             self.queue.table.append(*row, &[StateUpdate::Done(letter.offset()..letter.offset() + 1)])?;
         }
         Ok(Some(JobInfo { was_changed: true, ..job }))
+    }
+
+    /// Returns whether a dead letter comes from a topic that only another handle of the queue reads.
+    fn is_of_other_handle(&self, letter: &JobRecord) -> bool {
+        let topic = origin(&letter.view()).map(|(topic, ..)| topic).filter(|topic| self.find_line(topic, 0).is_none());
+        topic.is_some_and(|topic| self.queue.wishes.has_topic(topic))
     }
 
     /// Blocks while the caller has used up its quota for redrives.
@@ -238,7 +250,13 @@ impl Control<'_> {
     /// The jobs are stored before the queue stores how far it has read the dead-letter topic. After a crash in between, the
     /// next call brings them back again.
     pub(crate) fn redrive(&self, max: u64) -> Result<u64> {
+        // A node that has just started has to learn first whether the jobs can return in place.
+        self.queue.check_steering().or_else(|error| if error.is_closed() { Err(error) } else { Ok(()) })?;
         self.wait_for_quota()?;
+        let used = |line: &QueuePartition| line.table.read(|state| state.entries_in_topic(line.row));
+        let room = self.queue.context.queue_state_limit.saturating_sub(self.firsts().map(used).max().unwrap_or(0));
+        // Without any room, the first job fails with the reason.
+        let max = max.min(room.max(1) as u64);
         let mut count = self.remove_letters(max, |letters| self.send_back(letters).map(drop))?;
         for line in self.lines {
             let most = usize::try_from(max - count).unwrap_or(usize::MAX);
@@ -263,11 +281,17 @@ impl Control<'_> {
         let (table, mut count) = (&self.queue.table, 0);
         let _one_at_a_time = table.redriving.lock();
         let most = |count: u64| usize::try_from(max - count).unwrap_or(usize::MAX).min(REDRIVE_BATCH_MAX);
+        let mut with_others = Vec::new();
         for topic in &self.dead_letters {
-            topic.scan(most(count), |Letters { row, records, end }| {
+            topic.scan(most(count), |Letters { row, mut records, end }| {
+                if records.extract_if(.., |letter| self.is_of_other_handle(letter)).count() > 0 {
+                    with_others.push(row);
+                }
                 handle(&records)?;
                 count += records.len() as u64;
-                table.changelog().sync_to(table.append(row, &[StateUpdate::Base(end)])?)?;
+                let done = records.iter().map(|letter| StateUpdate::Done(letter.offset()..letter.offset() + 1));
+                let updates = if with_others.contains(&row) { done.collect() } else { vec![StateUpdate::Base(end)] };
+                table.changelog().sync_to(table.append(row, &updates)?)?;
                 Ok(most(count))
             })?;
         }
@@ -279,9 +303,8 @@ impl Control<'_> {
     fn send_back(&self, letters: &[JobRecord]) -> Result<usize> {
         let (context, mut resent) = (&self.queue.context, Vec::new());
         let mut by_line: SortedMap<RowId, (&QueuePartition, Loader, Vec<ReturningJob>)> = SortedMap::new();
-        for letter in letters.iter().map(JobRecord::view) {
-            let bytes = encode_job(&letter)?;
-            let record = JobRecord::of_single_batch(bytes.clone()).expect("the batch was just encoded");
+        for letter in letters {
+            let ((record, bytes), letter) = (job_of(letter)?, letter.view());
             let (topic, partition, _) = origin(&letter).unwrap_or_default();
             let due = due_after_redrive(&record, header(&letter, REASON), context.clock.now());
             if let Some(line) = self.find_line(topic, partition) {
@@ -320,7 +343,7 @@ impl Control<'_> {
         let refused = line.single_jobs().take_back(&Vec::from_iter(returning))?;
         drop(only_writer);
         self.queue.changed.notify_all();
-        Ok(jobs.into_iter().map(|job| job.record).filter(|record| refused.contains(&record.offset())).collect())
+        Ok(refused.into_iter().map(|index| jobs[index].record.clone()).collect())
     }
 
     /// Sends jobs as new records to their topics and partitions, or to the queue's first topic if it no longer reads theirs.
@@ -359,6 +382,12 @@ struct ReturningJob {
     record: JobRecord,
     bytes: Vec<u8>,
     due: Timestamp,
+}
+
+/// Returns the job of a dead letter as it was sent, as a record and as an encoded copy.
+fn job_of(letter: &JobRecord) -> Result<(JobRecord, Vec<u8>)> {
+    let bytes = encode_job(&letter.view())?;
+    Ok((JobRecord::of_single_batch(bytes.clone()).expect("the batch was just encoded"), bytes))
 }
 
 /// Describes the job of a dead letter, unless the letter does not say where that was.

@@ -490,7 +490,7 @@ impl Queue {
     /// Collects `jobs`, and checks that they all come from this queue.
     fn own_jobs(&self, jobs: impl IntoIterator<Item = Delivery>) -> Result<Vec<Delivery>> {
         let is_own = |job: &Delivery| match (&self.backend, &job.origin) {
-            (Backend::Local(own), Origin::Local { shared, .. }) => Arc::ptr_eq(own, shared),
+            (Backend::Local(own), Origin::Local { shared, .. }) => Arc::ptr_eq(&own.queue, &shared.queue),
             (Backend::Remote(own), Origin::Remote(origin)) => Arc::ptr_eq(own, &origin.queue),
             _ => false,
         };

@@ -65,32 +65,15 @@ impl Queue {
         self.context().fs.threads().unblock(move || queue.job(key, action)).await
     }
 
-    /// Pauses or resumes the queue for all its workers and share consumers. A paused queue delivers no jobs, also after a
-    /// restart. Running jobs finish, and jobs can still be sent and steered. Blocks until the change is durable.
-    ///
-    /// # Errors
-    /// [`Error::Denied`](crate::Error::Denied), [`Error::Unsupported`](crate::Error::Unsupported) as for [`job`](Self::job),
-    /// or any error from writing the queue's state.
-    #[doc(alias = "pause", alias = "resume")]
-    pub fn set_paused(&self, is_paused: bool) -> Result<()> {
-        self.authorize(Access::Pause, &[])?;
-        match &self.backend {
-            Backend::Local(shared) => shared.queue.set_paused(is_paused),
-            Backend::Remote(remote) => remote.link.steer(Steering::SetPaused(is_paused)).map(drop),
-        }
-    }
-
-    /// Async version of [`set_paused`](Self::set_paused). If the future is cancelled after its first poll, it continues.
-    ///
-    /// # Errors
-    /// As [`set_paused`](Self::set_paused).
-    pub async fn set_paused_async(&self, is_paused: bool) -> Result<()> {
-        self.context().fs.threads().unblock_with(self, move |queue| queue.set_paused(is_paused)).await
+    /// Pauses or resumes a queue that is open in this process, without checking any permission.
+    pub(crate) fn store_paused(&self, is_paused: bool) -> Result<()> {
+        if let Backend::Local(shared) = &self.backend { shared.queue.set_paused(is_paused) } else { Ok(()) }
     }
 
     /// Brings back up to `max` of this queue's dead jobs, oldest first, and returns the count. Each keeps its position, ID,
     /// priority and timestamp, and its delivery count starts again. No other queue or group sees it. A job with an invalid
-    /// option does not run, and becomes a dead letter again.
+    /// option does not run, and becomes a dead letter again. A job whose ID now belongs to another is dropped as a
+    /// duplicate. The dead jobs of a topic that only another handle reads are left for that handle.
     ///
     /// If the job's topic has been replaced, the job is sent as a new record that other queues skip. If the queue no longer
     /// reads that topic, the record goes to the queue's first topic.
@@ -99,8 +82,9 @@ impl Queue {
     /// deletes them. A crash during the call can bring some back twice, but loses none.
     ///
     /// # Errors
-    /// [`Error::InvalidConfig`](crate::Error::InvalidConfig) if the queue has no dead-letter topic, or has reached its
-    /// [state limit](crate::BrokerBuilder::queue_state_limit). [`Error::Denied`](crate::Error::Denied) without `Read` on
+    /// [`Error::InvalidConfig`](crate::Error::InvalidConfig) if the queue has no dead-letter topic, or its
+    /// [state limit](crate::BrokerBuilder::queue_state_limit) leaves room for no job.
+    /// [`Error::Denied`](crate::Error::Denied) without `Read` on
     /// that topic and `Write` on the queue's topics. Any error from reading or storing the jobs.
     pub fn redrive(&self, max: u64) -> Result<u64> {
         self.permit.check()?;

@@ -31,6 +31,10 @@ impl Wishes {
         !wishes.is_empty()
     }
 
+    pub(super) fn has_topic(&self, topic: &str) -> bool {
+        self.0.lock().iter().flat_map(|wish| &wish.topics).any(|name| name.as_str() == topic)
+    }
+
     /// Returns the rules for `topic`, if a handle reads it. No job dies sooner, and no more run at once, than any handle
     /// wants. The newest dead-letter topic applies. A handle without one has no say in the delivery limit.
     pub(super) fn combine(&self, topic: &TopicName) -> Option<Rules> {

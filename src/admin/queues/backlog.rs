@@ -247,7 +247,7 @@ impl Backlog {
                 jobs.by_ref()
                     .take(PARKED_AT_ONCE)
                     .filter(is_kept)
-                    .for_each(|job| visit(job, row.failures.get(&job.offset)));
+                    .for_each(|job| visit(job, row.failures.get(job.offset)));
                 jobs.next().map(|job| job.offset)
             });
         }
@@ -257,7 +257,7 @@ impl Backlog {
     pub(crate) fn parked(&self, offset: Offset) -> Option<(ParkedJob, Failure)> {
         self.state.read(|state| {
             let row = state.row(&self.key)?;
-            Some((*row.parked.get(offset)?, row.failures.get(&offset).cloned().unwrap_or_default()))
+            Some((*row.parked.get(offset)?, row.failures.get(offset).cloned().unwrap_or_default()))
         })
     }
 

@@ -58,7 +58,7 @@ impl Duplicates {
                     let row = state.row(key);
                     for (offset, claim) in jobs {
                         let is_new = |claim: &Claim| {
-                            !unread_ids.is_duplicate(claim, |_, _| true) && !state.is_duplicate(key, claim)
+                            !unread_ids.is_duplicate(claim, None, |_, _| true) && !state.is_duplicate(key, claim)
                         };
                         if let Some(row) = row.filter(|row| *offset < row.scanned) {
                             // The queue has read the record meanwhile, and may have stored the ID for this very job.

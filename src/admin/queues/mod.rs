@@ -21,6 +21,7 @@ pub(crate) mod messages;
 mod sample;
 mod view;
 mod peek;
+mod pause;
 #[cfg(feature = "network")]
 pub(crate) mod local;
 #[cfg(feature = "kafka")]

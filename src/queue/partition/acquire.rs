@@ -159,6 +159,9 @@ impl ShareLocks<'_> {
             // The loop ends at the first offset that is not a job, however wide the range is.
             for offset in jobs.state.loaded_in(first..start.min(last.saturating_add(1))).chain(first.max(start)..=last)
             {
+                if jobs.cancelled.contains(&(holder, offset)) {
+                    continue;
+                }
                 let is_repeated = verdicts.last().is_some_and(|(previous, _)| *previous >= offset);
                 let is_late =
                     || verdict == Verdict::Accept && accepts_late && jobs.state.late_holder(offset) == Some(holder);
@@ -175,6 +178,10 @@ impl ShareLocks<'_> {
         // An ignored offset may come from a resent request, whose first copy is applied but not yet durable.
         let has_ignored = acknowledgements.iter().any(|it| it.first < start);
         let end = if has_ignored { self.table.changelog().end() } else { end };
+        let is_answered = |offset| {
+            acknowledgements.iter().any(|it| it.verdict != Verdict::Renew && (it.first..=it.last).contains(&offset))
+        };
+        jobs.cancelled.retain(|(member, offset)| *member != holder || !is_answered(*offset));
         let (mut accepted, mut archived) = (0, 0);
         for (offset, verdict) in verdicts {
             match verdict {
@@ -191,6 +198,7 @@ impl ShareLocks<'_> {
     /// Releases all jobs that `holder` has. Jobs may fail here, so call `OpenQueue::remove_failed` afterwards.
     pub(crate) fn release_all(&self, holder: Holder) {
         let (mut jobs, _) = self.lock_and_tick();
+        jobs.cancelled.retain(|(member, _)| *member != holder);
         let held: Vec<_> = jobs.state.acquired().filter(|(_, theirs)| *theirs == holder).collect();
         held.into_iter().for_each(|(offset, _)| jobs.state.release(offset, Reason::Dropped));
     }

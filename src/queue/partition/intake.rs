@@ -32,6 +32,8 @@ const SCAN_BYTES_MAX: usize = 256 << 20;
 const SCAN_CHECKPOINT: u64 = 1 << 16;
 /// The number of refused jobs whose dead letters have to be written before more records are read.
 const REFUSED_MAX: u64 = 1024;
+/// The delay before records are read again for which the state had no room.
+const LIMIT_PAUSE: Duration = Duration::from_millis(200);
 /// The delay before a record is read again after an error.
 pub(super) const LOAD_RETRY: Duration = Duration::from_secs(1);
 
@@ -172,7 +174,10 @@ impl Intake<'_> {
             reader.take_skipped();
             match applied {
                 Ok(next) if next > scanned => scanned = next,
-                Ok(_) => break,
+                Ok(_) => {
+                    *paused_until = self.jobs.lock().parking.paused_until().unwrap_or_default();
+                    break;
+                }
                 Err(_) => {
                     *paused_until = self.clock.uptime().saturating_add(LOAD_RETRY);
                     break;
@@ -192,6 +197,7 @@ impl Intake<'_> {
         let log = self.partition().log();
         let end = log.offset_of(Start::Latest, Visibility::APPENDED)?;
         log.sync_to(end)?;
+        self.scanner.lock().1 = Duration::ZERO;
         loop {
             let before = self.jobs.lock().scanned;
             self.scan(Blocking::Allowed);
@@ -248,10 +254,13 @@ impl Intake<'_> {
                 if refuses && !can_refuse { Vec::new() } else { updates }
             })?;
             if updates.is_empty() && !seeded_bug!("queue_forgets_scanned_offset") {
+                // The IDs that had expired when these records were sent can make room.
+                let sent = options.iter().map(|(record, _)| record.timestamp()).min().unwrap_or(jobs.scanned_at);
+                jobs.scanned_at = jobs.scanned_at.max(sent.min(wall));
                 if may_refuse {
                     return Err(state_limit_error(jobs.state_limit, self.topic().name()));
                 }
-                jobs.parking.pause_loading(self.clock.uptime());
+                jobs.parking.pause_loading(self.clock.uptime().saturating_add(LIMIT_PAUSE));
                 return Ok(false);
             }
             if let Some((first, _)) = options.iter().find(|(_, options)| options.id.is_some()) {

@@ -57,7 +57,7 @@ impl Parking {
     pub(in crate::queue) fn restore(row: &Row, clock: &Clock, keeps_order: bool) -> Self {
         let (mut parking, now, wall) = (Self { keeps_order, ..Self::default() }, clock.uptime(), clock.now());
         for job in row.parked.iter() {
-            match row.failures.get(&job.offset).and_then(|failure| failure.verdict) {
+            match row.failures.get(job.offset).and_then(|failure| failure.verdict) {
                 Some(_) => parking.add_failed(job.offset, job.copy().is_none()),
                 None => parking.add(job, job.copy().is_none(), job.left(wall), now),
             }
@@ -200,6 +200,10 @@ impl Parking {
 
     pub(in crate::queue) fn pause_loading(&mut self, now: Duration) {
         self.load_at = Some(now.saturating_add(LOAD_PAUSE));
+    }
+
+    pub(in crate::queue) fn paused_until(&self) -> Option<Duration> {
+        self.load_at
     }
 
     /// Returns whether the last attempt to read has to be repeated later.

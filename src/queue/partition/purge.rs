@@ -7,6 +7,7 @@ use crate::common::error::{Error, Result};
 use crate::common::sorted::SortedMap;
 use crate::common::types::Offset;
 use crate::queue::job_info::JobState;
+use crate::queue::job_options::JobHeaders;
 use crate::queue::partition::loader::Loader;
 use crate::queue::partition::reader::{Read, Reader};
 use crate::queue::partition::state::{Blocking, Jobs, QueuePartition};
@@ -33,6 +34,7 @@ impl Purge<'_> {
         let end = self.intake().catch_up()?;
         let (mut count, mut synced) = (0, 0);
         loop {
+            let scanned = self.jobs.lock().scanned;
             let mut offsets = self.lock_and_tick().0.in_state(state, end);
             let ids = self.read_ids(&offsets)?;
             let (mut jobs, _) = self.lock_and_tick();
@@ -49,10 +51,14 @@ impl Purge<'_> {
             }
             let (next, is_full) = (jobs.state.next(), jobs.room() == 0);
             drop(jobs);
+            // At the limit of the queue's state, more jobs can be read once others are gone.
+            if scanned < end && self.intake().catch_up().map(|_| self.jobs.lock().scanned)? > scanned {
+                continue;
+            }
             if state != JobState::Ready || next >= end {
                 return Ok((count, synced));
             }
-            if is_full {
+            if is_full || scanned < end {
                 let (unread, unread_synced) = self.purge_unread(next..end)?;
                 return Ok((count + unread, synced.max(unread_synced)));
             }
@@ -84,7 +90,8 @@ impl Purge<'_> {
         self.claim_of(record).map(|claim| claim.id)
     }
 
-    /// Finishes the ready jobs in `offsets` that do not fit into the window, because running jobs fill it.
+    /// Finishes the ready jobs in `offsets` that cannot be read into the window: running jobs fill it, or the queue's
+    /// state has no room for them.
     fn purge_unread(&self, offsets: Range<Offset>) -> Result<(u64, Offset)> {
         let mut reader = Reader::new(self.topic().context(), Arc::clone(self.partition()), offsets.start).uncounted();
         let (mut count, mut synced) = (0, 0);
@@ -95,16 +102,18 @@ impl Purge<'_> {
                 break;
             }
             let mut jobs = self.jobs.lock();
-            let unread = jobs.state.next()..offsets.end.min(jobs.scanned);
+            let (unread, scanned, now) = (jobs.state.next()..offsets.end, jobs.scanned, self.clock.now());
+            let waits = |record: &JobRecord| JobHeaders::parse(&record.view()).is_ok_and(|it| it.due > Some(now));
             self.read_row(|row| {
                 let is_ready = |at| unread.contains(&at) && !jobs.state.is_done(at) && row.parked.get(at).is_none();
-                records.retain(|record| is_ready(record.offset()));
+                records.retain(|record| is_ready(record.offset()) && (record.offset() < scanned || !waits(record)));
             });
             let ready = Vec::from_iter(records.iter().map(JobRecord::offset));
             if !ready.is_empty() {
                 let runs = ready.chunk_by(|one, next| one + 1 == *next);
                 let done = runs.map(|run| StateUpdate::Done(run[0]..run[0] + run.len() as u64));
-                let freed = records.iter().filter_map(|record| self.id_of(record)).map(StateUpdate::Unclaimed);
+                let claimed = records.iter().filter(|record| record.offset() < scanned);
+                let freed = claimed.filter_map(|record| self.id_of(record)).map(StateUpdate::Unclaimed);
                 synced = self.table.append(self.row, &Vec::from_iter(done.chain(freed)))?;
                 ready.iter().for_each(|offset| jobs.state.mark_done(*offset));
                 count += ready.len() as u64;

@@ -111,7 +111,7 @@ impl Rows<'_> {
         let copy = self.copy_of(offset);
         let loaded = self.read_parked(&mut loader, offset, copy);
         let (mut jobs, now) = self.lock_and_tick();
-        let stored = self.read_row(|row| Some((*row.parked.get(offset)?, row.failures.get(&offset)?.clone())));
+        let stored = self.read_row(|row| Some((*row.parked.get(offset)?, row.failures.get(offset)?.clone())));
         let Some((job, failure)) = stored.filter(|_| jobs.parking.is_failed(offset)) else { return };
         match loaded {
             Ok(Loaded::Record(record)) => {

@@ -189,7 +189,7 @@ impl<'a> Outcomes<'a> {
                 }
                 let failure =
                     failure.map(|(verdict, error)| Failure::new(verdict, error, state.room_for_errors(self.row)));
-                let last = stored.failures.get(&offset).cloned().unwrap_or_default();
+                let last = stored.failures.get(offset).cloned().unwrap_or_default();
                 // A dead letter that keeps failing must not fill the state topic.
                 updates.extend((stored.parked.get(offset) != Some(&job)).then_some(StateUpdate::Parked(job)));
                 updates
@@ -272,10 +272,7 @@ impl<'a> Outcomes<'a> {
         jobs.rules.dead_letters()?;
         let (offset, reason) = jobs.state.begin_dead_letter(wanted)?;
         let (record, deliveries) = jobs.state.job(offset).expect("the claimed job exists");
-        let (from, record, error) =
-            (self.0.partition().name(), record.clone(), jobs.state.error(offset).map(Into::into));
-        // A delivery that has timed out has no error, but an earlier one may.
-        let error = error.or_else(|| self.read_row(|row| row.failures.get(&offset)?.error().map(Into::into)));
+        let (from, record, error) = (self.0.partition().name(), record.clone(), self.last_error(&jobs, offset));
         Some((Arc::clone(jobs.rules.dead_letters()?), DeadLetter { from, record, deliveries, reason, error }))
     }
 
@@ -299,8 +296,14 @@ impl<'a> Outcomes<'a> {
         ended
     }
 
+    /// Returns the error of a failed job. A delivery that has timed out has none, but an earlier one may.
+    fn last_error(&self, jobs: &Jobs, offset: Offset) -> Option<String> {
+        let stored = || self.read_row(|row| row.failures.get(offset)?.error().map(Into::into));
+        jobs.state.error(offset).map(Into::into).or_else(stored)
+    }
+
     fn postpone_dead_letter(&self, jobs: &mut Jobs, offset: Offset) {
-        let (now, error) = (self.clock.uptime(), jobs.state.error(offset).map(String::from));
+        let (now, error) = (self.clock.uptime(), self.last_error(jobs, offset));
         let Some(Phase::DeadLettering { reason }) = jobs.state.phase_of(offset) else { return };
         let wait = Wait { failure: Some((Some(reason), error.as_deref())), ..Wait::new(offset, None) };
         jobs.parking.postpone_failed(offset, now);

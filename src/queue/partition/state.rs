@@ -24,7 +24,8 @@ use crate::queue::partition::dead_letter::DeadLetters;
 use crate::queue::partition::loader::Loader;
 use crate::queue::partition::parking::Parking;
 use crate::queue::partition::reader::{DELETED, Reader};
-use crate::queue::partition::state_machine::State;
+use crate::queue::partition::state_machine::{Holder, State};
+use crate::queue::store::failure::Failure;
 use crate::queue::store::job_ids::Claim;
 use crate::queue::store::job_record::JobRecord;
 use crate::queue::store::parked::ParkedJob;
@@ -103,6 +104,8 @@ pub(in crate::queue) struct Jobs {
     /// Whether the queue has closed. A reader of its metrics may still have this partition, and must change nothing.
     pub(in crate::queue) is_closed: bool,
     pub(in crate::queue) is_paused: bool,
+    /// The jobs that were cancelled while share consumers held them. An answer for one must not void those for others.
+    pub(super) cancelled: Vec<(Holder, Offset)>,
     /// The most parked jobs and job IDs that the queue keeps for the topic.
     pub(super) state_limit: usize,
     /// Whether the offsets of all IDs of unfinished jobs are known to be stored.
@@ -183,7 +186,15 @@ impl QueuePartition {
         // A new queue has missed nothing.
         let was = committed.or(expired).or((saved.base() > 0).then_some(0)).map_or(start, |was| was.max(saved.base()));
         let deleted = partition.transactions().skip_released(was)..start;
-        let missed = table.read(|state| state.at(row).unparked_in(&deleted));
+        let (mut missed, gone) = table.read(|state| {
+            let parked = state.at(row).parked.iter_from(deleted.start).take_while(|job| job.offset < deleted.end);
+            let gone = parked.filter(|job| job.copy().is_none()).map(|job| StateUpdate::Unparked(job.offset));
+            (state.at(row).unparked_in(&deleted), Vec::from_iter(gone))
+        });
+        // If the append fails, these jobs are reported when they are due.
+        if !gone.is_empty() && table.append(row, &gone).is_ok() {
+            missed += gone.len() as u64;
+        }
         saved.add(&StateUpdate::Base(committed.unwrap_or(0).max(start)));
         // A power failure may have lost acks that the commit has passed.
         table.advance_to(row, committed.unwrap_or(0));
@@ -214,6 +225,7 @@ impl QueuePartition {
                 scanned_at: Timestamp(i64::MIN),
                 is_closed: false,
                 is_paused,
+                cancelled: Vec::new(),
                 state_limit: topic.context().queue_state_limit,
                 has_located_ids: false,
                 unsynced_acks: Vec::new(),
@@ -284,7 +296,13 @@ impl QueuePartition {
         if jobs.rules.dead_letters().is_none() {
             // The jobs that wait for their dead letters have nowhere to go, so they run again.
             let failed = Vec::from_iter(jobs.parking.take_failed().iter().flatten());
-            self.scheduled(jobs, &failed).iter().for_each(|job| jobs.parking.unload(job));
+            let (now, wall) = (self.clock.uptime(), self.clock.now());
+            self.scheduled(jobs, &failed).iter().for_each(|job| jobs.parking.add(job, false, job.left(wall), now));
+            if !failed.is_empty() {
+                // If this fails, workers with a dead-letter topic make letters of the jobs that are still unfinished.
+                let cleared = failed.iter().map(|offset| StateUpdate::Failed(*offset, Failure::default()));
+                let _ = self.table.append(self.row, &Vec::from_iter(cleared));
+            }
         }
     }
 

@@ -50,9 +50,9 @@ impl SingleJobs<'_> {
         let (wall, mut deliveries, mut updates) = (self.clock.now(), job.deliveries.unwrap_or(0), Vec::new());
         let due = match (action, job.state) {
             (JobAction::Cancel, _) if is_free => {
-                let signal = jobs.state.cancellation(offset);
-                let freed = self.claim_of(&record).map(|claim| StateUpdate::Unclaimed(claim.id));
-                self.finish_with(&mut jobs, &[offset], freed)?;
+                let (signal, member) = (jobs.state.cancellation(offset), jobs.state.holder(offset));
+                self.finish_with(&mut jobs, &[offset], self.freeing(&record))?;
+                jobs.cancelled.extend(member.map(|member| (member, offset)));
                 drop((jobs, loader));
                 signal.inspect(|signal| signal.stop());
                 return Ok(Some(JobInfo { state: JobState::Cancelled, was_changed: true, due: None, ..job }));
@@ -60,16 +60,22 @@ impl SingleJobs<'_> {
             (JobAction::RunNow, JobState::Waiting) => wall,
             (JobAction::RunAt(time), JobState::Ready | JobState::Waiting) => time.max(wall),
             (JobAction::Redrive, JobState::Dead) if is_free => {
+                let claim = self.claim_of(&record);
+                if claim.is_some_and(|claim| self.is_duplicate(&claim, &[])) {
+                    self.finish(&mut jobs, &[offset])?;
+                    self.duplicates.add(1);
+                    return Ok(Some(JobInfo { state: JobState::Finished, was_changed: true, ..job }));
+                }
                 updates.push(StateUpdate::Failed(offset, Failure::default()));
+                updates.extend(claim.map(StateUpdate::Named));
                 deliveries = 0;
                 due_after_redrive(&record, job.reason.as_deref(), wall)
             }
             _ => return Ok(Some(job)),
         };
-        let new = ParkedJob::new(offset, job.priority.unwrap_or(0), RetryDelay::until(due));
-        let mut row = self.rows().copy_of(offset).map_or(new, |copy| new.with_copy(copy));
+        let mut row = ParkedJob::new(offset, job.priority.unwrap_or(0), RetryDelay::until(due));
         row.deliveries = deliveries;
-        self.repark(&mut jobs, &[row], updates, now)?;
+        self.repark(&mut jobs, vec![row], updates, now)?;
         Ok(self.describe(&jobs, &record, now).map(|job| JobInfo { was_changed: true, ..job }))
     }
 
@@ -110,7 +116,7 @@ impl SingleJobs<'_> {
     fn describe(&self, jobs: &Jobs, record: &JobRecord, now: Duration) -> Option<JobInfo> {
         let (offset, wall) = (record.offset(), self.clock.now());
         let (row, failure, tried) = self.read_row(|row| {
-            let failure = row.failures.get(&offset).cloned().unwrap_or_default();
+            let failure = row.failures.get(offset).cloned().unwrap_or_default();
             (row.parked.get(offset).copied(), failure, row.saved.attempts(offset))
         });
         let at_uptime = |due: Duration| RetryDelay::new(wall, due.saturating_sub(now)).not_before;
@@ -148,14 +154,47 @@ impl SingleJobs<'_> {
         })
     }
 
-    /// Stores `rows` and then `updates`, and schedules the jobs in place of whatever they were.
-    fn repark(&self, jobs: &mut Jobs, rows: &[ParkedJob], updates: Vec<StateUpdate>, now: Duration) -> Result<()> {
+    /// Frees the ID of a dead job, without an fsync.
+    ///
+    /// # Errors
+    /// Any error from appending to the state topic.
+    pub(crate) fn free_id(&self, record: &JobRecord) -> Result<()> {
+        self.freeing(record).map_or(Ok(()), |freed| self.table.append(self.row, &[freed]).map(drop))
+    }
+
+    /// Returns the update that frees the ID of a job, unless the job was refused and another one has the ID.
+    fn freeing(&self, record: &JobRecord) -> Option<StateUpdate> {
+        self.claim_of(record).filter(|claim| !self.is_duplicate(claim, &[])).map(|it| StateUpdate::Unclaimed(it.id))
+    }
+
+    /// Returns whether the ID of a job that has been accepted or refused earlier now belongs to another job, which may be
+    /// one of `others`.
+    fn is_duplicate(&self, claim: &Claim, others: &[Claim]) -> bool {
+        others.iter().any(|other| other.excludes(claim))
+            || self.table.read(|state| state.is_duplicate_of_other(self.row, claim))
+    }
+
+    /// Stores `rows` and then `updates`, and schedules the jobs in place of whatever they were. A row without a copy keeps
+    /// the one that is stored.
+    fn repark(
+        &self,
+        jobs: &mut Jobs,
+        mut rows: Vec<ParkedJob>,
+        updates: Vec<StateUpdate>,
+        now: Duration,
+    ) -> Result<()> {
         let scheduled = self.scheduled(jobs, &Vec::from_iter(rows.iter().map(|row| row.offset)));
-        let all = Vec::from_iter(rows.iter().copied().map(StateUpdate::Parked).chain(updates));
-        self.table.append(self.row, &all)?;
+        // Only the table's lock keeps a copy from being written or moved meanwhile.
+        self.table.update(self.row, |state| {
+            for row in rows.iter_mut().filter(|row| row.copy().is_none()) {
+                let copy = state.at(self.row).parked.get(row.offset).and_then(ParkedJob::copy);
+                *row = copy.map_or(*row, |copy| row.with_copy(copy));
+            }
+            rows.iter().copied().map(StateUpdate::Parked).chain(updates).collect()
+        })?;
         scheduled.iter().for_each(|old| jobs.parking.remove(old));
         let wall = self.clock.now();
-        for row in rows {
+        for row in &rows {
             jobs.state.leave_for_row(row);
             jobs.parking.add(row, row.copy().is_none(), row.left(wall), now);
         }
@@ -172,44 +211,42 @@ impl SingleJobs<'_> {
             return Ok(false);
         }
         let parked = self.rows().wait_for_parked(loader, record.offset())?;
-        Ok(parked.is_none_or(|other| {
-            let (ours, theirs) = (record.view(), other.view());
-            (ours.timestamp(), ours.key, ours.value) == (theirs.timestamp(), theirs.key, theirs.value)
-        }))
+        Ok(parked.is_none_or(|other| is_same_job(record, &other)))
     }
 
-    /// Parks dead jobs again without any delivery, and without an fsync. A job that is running already is left alone.
-    /// Returns the offsets of the jobs that cannot return now, because their dead letters are still being written.
+    /// Parks dead jobs again without any delivery, and without an fsync. A job that is running already is left alone, and
+    /// one whose ID belongs to another job is dropped as a duplicate. Returns the indexes of the jobs that cannot return
+    /// here: their dead letters are still being written, or a job of an earlier topic of this name has taken their offset.
     ///
     /// # Errors
     /// Any error from appending to the state topic.
-    pub(crate) fn take_back(&self, returning: &[Returning<'_>]) -> Result<Vec<Offset>> {
+    pub(crate) fn take_back(&self, returning: &[Returning<'_>]) -> Result<Vec<usize>> {
         let _no_load = self.loader.lock();
         let (mut jobs, now) = self.lock_and_tick();
-        let (mut rows, mut updates, mut refused) = (Vec::<ParkedJob>::new(), Vec::new(), Vec::new());
-        for Returning { record, copy, due } in returning {
-            let offset = record.offset();
-            match jobs.state.phase_of(offset) {
-                Some(Phase::Taken { .. }) => continue,
-                Some(Phase::DeadLettering { .. }) => {
-                    refused.push(offset);
-                    continue;
-                }
+        let (mut rows, mut updates, mut claims, mut refused) = (Vec::new(), Vec::new(), Vec::new(), Vec::new());
+        for (index, Returning { record, copy, due }) in returning.iter().enumerate() {
+            let (offset, claim) = (record.offset(), self.claim_of(record).filter(|_| self.may_steer()));
+            let earlier = returning[..index].iter().find(|other| other.record.offset() == offset);
+            match (jobs.state.phase_of(offset), earlier) {
                 // A crash can leave two letters of one job.
-                _ if rows.iter().any(|row| row.offset == offset) => continue,
-                _ => {}
-            }
-            let priority = JobHeaders::parse(&record.view()).map_or(0, |options| options.priority);
-            rows.push(ParkedJob::new(offset, priority, RetryDelay::until(*due)).with_copy(*copy));
-            if self.may_steer() {
-                let has_failure = self.read_row(|row| row.failures.contains_key(&offset));
-                updates.extend(has_failure.then(|| StateUpdate::Failed(offset, Failure::default())));
-                updates.extend(self.claim_of(record).map(StateUpdate::Named));
+                (_, Some(earlier)) if is_same_job(earlier.record, record) => {}
+                (_, Some(_)) | (Some(Phase::DeadLettering { .. }), _) => refused.push(index),
+                (Some(Phase::Taken { .. }), _) => {}
+                _ if claim.is_some_and(|claim| self.is_duplicate(&claim, &claims)) => self.duplicates.add(1),
+                _ => {
+                    let priority = JobHeaders::parse(&record.view()).map_or(0, |options| options.priority);
+                    rows.push(ParkedJob::new(offset, priority, RetryDelay::until(*due)).with_copy(*copy));
+                    let has_failure = self.read_row(|row| row.failures.get(offset).is_some());
+                    updates.extend(has_failure.then(|| StateUpdate::Failed(offset, Failure::default())));
+                    claims.extend(claim);
+                }
             }
         }
-        self.repark(&mut jobs, &rows, updates, now)?;
+        updates.extend(claims.into_iter().map(StateUpdate::Named));
+        let offsets = Vec::from_iter(rows.iter().map(|row| row.offset));
+        self.repark(&mut jobs, rows, updates, now)?;
         // If a crash loses an entry, the job is still a dead letter.
-        rows.iter().for_each(|row| jobs.parking.release_record(row.offset));
+        offsets.into_iter().for_each(|offset| jobs.parking.release_record(offset));
         Ok(refused)
     }
 
@@ -245,6 +282,12 @@ impl SingleJobs<'_> {
         self.jobs.lock().has_located_ids = true;
         Ok(())
     }
+}
+
+/// Returns whether two records with the same position are one job. They need not be, if the topic has been replaced.
+pub(crate) fn is_same_job(one: &JobRecord, other: &JobRecord) -> bool {
+    let (one, other) = (one.view(), other.view());
+    (one.timestamp(), one.key, one.value) == (other.timestamp(), other.key, other.value)
 }
 
 /// Returns the time at which a job that has died for `reason` is due again, if it is redriven at `now`.

@@ -1,9 +1,17 @@
 //! Why the last delivery of a parked job has failed.
 
+use std::sync::Arc;
+
+use crate::common::sorted::SortedSet;
+use crate::common::types::Offset;
+use crate::queue::store::paged_set::{Paged, PagedSet};
+
 /// The most bytes of an error's text that are kept, in the queue's state and in a dead letter.
 const ERROR_BYTES_MAX: usize = 1024;
-/// The most bytes of error texts that a queue keeps for one topic.
+/// The most memory that the distinct error texts of a queue take for one topic.
 pub(in crate::queue) const ERRORS_BYTES_MAX: usize = 32 << 20;
+/// The memory that a distinct failure takes besides its text.
+const OVERHEAD_BYTES: usize = 80;
 /// What stands for a text beyond that limit.
 const NOT_KEPT: &str = "(not kept, because the errors of the queue's unfinished jobs exceed 32 MiB)";
 
@@ -13,7 +21,7 @@ pub(crate) fn shorten(error: &str) -> &str {
 }
 
 /// The stored failure of a parked job (F-74). The default means that there is none.
-#[derive(Clone, PartialEq, Eq, Debug, Default)]
+#[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Debug, Default)]
 pub(crate) struct Failure {
     /// Set if the job has failed for good, and its dead letter has yet to be written.
     pub(crate) verdict: Option<Reason>,
@@ -32,13 +40,62 @@ impl Failure {
         self.error.as_deref().map(|text| if text.is_empty() { NOT_KEPT } else { text })
     }
 
-    pub(in crate::queue) fn error_bytes(&self) -> usize {
-        self.error.as_deref().map_or(0, str::len)
+    fn bytes(&self) -> usize {
+        OVERHEAD_BYTES + self.error.as_deref().map_or(0, str::len)
+    }
+}
+
+/// The failures of a partition's parked jobs. An outage fails many jobs alike, so equal failures are stored once.
+#[derive(Debug, Default)]
+pub(crate) struct Failures {
+    by_job: PagedSet<Entry>,
+    distinct: SortedSet<Arc<Failure>>,
+    bytes: usize,
+}
+
+#[derive(Debug)]
+struct Entry(Offset, Arc<Failure>);
+
+impl Paged for Entry {
+    type Key = Offset;
+
+    fn key(&self) -> Offset {
+        self.0
+    }
+}
+
+impl Failures {
+    pub(crate) fn get(&self, offset: Offset) -> Option<&Failure> {
+        self.by_job.get(offset).map(|entry| &*entry.1)
+    }
+
+    /// Returns the memory that the distinct failures take.
+    pub(super) fn bytes(&self) -> usize {
+        self.bytes
+    }
+
+    /// Sets the failure of a job that has none.
+    pub(super) fn insert(&mut self, offset: Offset, failure: &Failure) {
+        let shared = self.distinct.get(failure).cloned().unwrap_or_else(|| {
+            let new = Arc::new(failure.clone());
+            self.bytes += failure.bytes();
+            self.distinct.insert(Arc::clone(&new));
+            new
+        });
+        self.by_job.insert(Entry(offset, shared));
+    }
+
+    pub(super) fn remove(&mut self, offset: Offset) {
+        // The other reference is that of the set.
+        if let Some(Entry(_, last)) = self.by_job.remove(offset).filter(|entry| Arc::strong_count(&entry.1) == 2) {
+            self.bytes -= last.bytes();
+            self.distinct.remove(&*last);
+        }
     }
 }
 
 /// The reason why a job was dead-lettered. The numbers are stored (F-74).
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub(crate) enum Reason {
     /// A worker rejected the job.
     Rejected = 1,

@@ -122,9 +122,18 @@ impl JobIds {
         self.entries.len()
     }
 
-    /// Returns whether the job of `claim` must not run. `is_unfinished` tells that about the job at a place.
-    pub(crate) fn is_duplicate(&self, claim: &Claim, is_unfinished: impl Fn(PartitionId, Offset) -> bool) -> bool {
-        self.with_hash(claim.id.hash).any(|(partition, other)| {
+    /// Returns whether the job of `claim` must not run. `is_unfinished` tells that about the job at a place. `own` is the
+    /// job's partition, if its own claim may be stored already.
+    pub(crate) fn is_duplicate(
+        &self,
+        claim: &Claim,
+        own: Option<PartitionId>,
+        is_unfinished: impl Fn(PartitionId, Offset) -> bool,
+    ) -> bool {
+        let is_own = |(partition, other): &(PartitionId, Claim)| {
+            (Some(*partition), other.id.sent, other.offset.or(claim.offset)) == (own, claim.id.sent, claim.offset)
+        };
+        self.with_hash(claim.id.hash).filter(|other| !is_own(other)).any(|(partition, other)| {
             other.id.conflicts_with(&claim.id)
                 || (other.excludes(claim) && other.offset.is_some_and(|offset| is_unfinished(partition, offset)))
         })
@@ -157,10 +166,15 @@ impl JobIds {
         });
     }
 
-    /// Returns whether a [`sweep`](Self::sweep) is due. Calls `now` only if there are many IDs.
-    pub(crate) fn needs_sweep(&self, now: impl FnOnce() -> Timestamp) -> bool {
-        let has_grown = self.len() >= SWEEP_MIN + self.kept + self.kept / 4;
-        has_grown || (self.len() >= SWEEP_MIN && now().0.abs_diff(self.swept_at) >= SWEEP_INTERVAL_MS)
+    /// Returns whether a [`sweep`](Self::sweep) is due. Calls `now` only if there are many IDs, or the state `is_large`.
+    pub(crate) fn needs_sweep(&self, is_large: bool, now: impl FnOnce() -> Timestamp) -> bool {
+        // Close to the state's limit, an expired ID must not keep out a job.
+        let (least, growth, interval) = match (is_large, self.len()) {
+            (true, ..SWEEP_MIN) => (1, 1, 1000),
+            (true, len) => (1, self.kept / 4 + 1, 1000 + len as u64 / 1000),
+            (false, _) => (SWEEP_MIN, SWEEP_MIN + self.kept / 4, SWEEP_INTERVAL_MS),
+        };
+        self.len() >= self.kept + growth || (self.len() >= least && now().0.abs_diff(self.swept_at) >= interval)
     }
 
     /// Forgets the IDs that no later record can conflict with. The queue must have read all records that were sent before
@@ -195,9 +209,9 @@ mod tests {
         (0..2000).for_each(|number| ids.insert(0, Claim::plain(id(number))));
         for (minutes, left) in [(0, 2000), (50, 2000), (60, 0)] {
             let now = Timestamp(now.0 + minutes * 60_000);
-            assert!(ids.needs_sweep(|| now), "after {minutes} minutes");
+            assert!(ids.needs_sweep(false, || now), "after {minutes} minutes");
             ids.sweep(now, now, |_, _| true);
-            assert_eq!((ids.len(), ids.needs_sweep(|| now)), (left, false), "after {minutes} minutes");
+            assert_eq!((ids.len(), ids.needs_sweep(false, || now)), (left, false), "after {minutes} minutes");
         }
     }
 

@@ -6,7 +6,7 @@ use std::collections::VecDeque;
 const PAGE_MAX: usize = if cfg!(test) { 8 } else { 256 };
 
 /// A value with a unique key.
-pub(crate) trait Paged: Copy {
+pub(crate) trait Paged {
     type Key: Ord + Copy + std::fmt::Debug;
 
     fn key(&self) -> Self::Key;
@@ -61,8 +61,8 @@ impl<T: Paged> PagedSet<T> {
         if page.len() == page.capacity() {
             page.reserve_exact(page.len() / 16 + 1);
         }
-        page.insert(at, value);
         *first = value.key().min(*first);
+        page.insert(at, value);
         if page.len() > PAGE_MAX {
             let rest = page.split_off(PAGE_MAX / 2);
             page.shrink_to_fit();

@@ -334,7 +334,7 @@ impl Table {
 
     /// Returns whether the job IDs of the row's topic are due for [`sweep_ids`](Self::sweep_ids).
     pub(crate) fn needs_sweep(&self, row: RowId, now: impl FnOnce() -> Timestamp) -> bool {
-        self.read(|state| state.ids(row).needs_sweep(now))
+        self.read(|state| state.needs_sweep(row, now))
     }
 
     /// Forgets the expired job IDs of the row's topic. The queue must have read all of its records before `read_to`.

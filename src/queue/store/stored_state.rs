@@ -7,7 +7,7 @@ use std::ops::Range;
 use crate::broker::state_store::changelog::RecordDecodeError;
 use crate::common::sorted::{SortedMap, SortedSet};
 use crate::common::types::{Offset, PartitionId, Timestamp, TopicId};
-use crate::queue::store::failure::{ERRORS_BYTES_MAX, Failure};
+use crate::queue::store::failure::{ERRORS_BYTES_MAX, Failure, Failures};
 use crate::queue::store::job_ids::{Claim, JobIds};
 use crate::queue::store::parked::{ParkedJob, ParkedJobs};
 use crate::queue::store::state_record::{Key, PersistedState, StateUpdate, decode_key, decode_value, encode_key};
@@ -58,7 +58,7 @@ pub(crate) struct Row {
     /// The offset before which the job options of all records have been applied. It lags if records have none.
     pub(crate) scanned: Offset,
     /// The failures of parked jobs.
-    pub(crate) failures: SortedMap<Offset, Failure>,
+    pub(crate) failures: Failures,
     /// Only the row with the key [`Key::of_queue`] has this set.
     pub(crate) is_paused: bool,
     /// The index of the topic's state.
@@ -110,7 +110,7 @@ impl StoredState {
         let row = &mut self.rows[id.0];
         let TopicState { ids, parked, error_bytes, .. } = &mut self.topics[row.topic];
         let (parked_before, ids_before) = (row.parked.len(), ids.len());
-        let bytes_of = |failure: Option<Failure>| failure.map_or(0, |failure| failure.error_bytes());
+        let error_bytes_before = row.failures.bytes();
         row.saved.add(update);
         match *update {
             StateUpdate::Parked(job) => {
@@ -119,13 +119,12 @@ impl StoredState {
             }
             StateUpdate::Unparked(offset) => {
                 self.chunks -= chunks_of(row.parked.remove(offset).as_ref());
-                *error_bytes -= bytes_of(row.failures.remove(&offset));
+                row.failures.remove(offset);
             }
             StateUpdate::Failed(offset, ref failure) => {
-                *error_bytes -= bytes_of(row.failures.remove(&offset));
+                row.failures.remove(offset);
                 if *failure != Failure::default() && row.parked.get(offset).is_some() {
-                    *error_bytes += failure.error_bytes();
-                    row.failures.insert(offset, failure.clone());
+                    row.failures.insert(offset, failure);
                 }
             }
             StateUpdate::Scanned(offset) => row.scanned = row.scanned.max(offset),
@@ -139,7 +138,7 @@ impl StoredState {
                     let is_kept = job.offset < kept_before && job.copy().is_some();
                     if !is_kept {
                         self.chunks -= chunks_of(Some(job));
-                        *error_bytes -= bytes_of(row.failures.remove(&job.offset));
+                        row.failures.remove(job.offset);
                     }
                     is_kept
                 });
@@ -148,6 +147,7 @@ impl StoredState {
             }
             StateUpdate::Base(_) | StateUpdate::Done(_) | StateUpdate::Tried(..) => {}
         }
+        *error_bytes = *error_bytes + row.failures.bytes() - error_bytes_before;
         *parked = *parked + row.parked.len() - parked_before;
         self.entries = self.entries + row.parked.len() + ids.len() - parked_before - ids_before;
     }
@@ -204,7 +204,18 @@ impl StoredState {
             None => self.by_topic.get(&(key.queue.clone(), key.topic)).copied(),
         };
         let topic = topic.map(|at| &self.topics[at]);
-        topic.is_some_and(|topic| topic.ids.is_duplicate(claim, is_unfinished(&self.rows, &topic.rows)))
+        topic.is_some_and(|topic| topic.ids.is_duplicate(claim, None, is_unfinished(&self.rows, &topic.rows)))
+    }
+
+    /// Returns whether another job excludes `claim`, whose job in `row` may have made it earlier.
+    pub(in crate::queue) fn is_duplicate_of_other(&self, row: RowId, claim: &Claim) -> bool {
+        let TopicState { ids, rows, .. } = self.topic(row);
+        ids.is_duplicate(claim, Some(self.at(row).key.partition), is_unfinished(&self.rows, rows))
+    }
+
+    /// Returns whether the job IDs of the row's queue and topic are due for a sweep.
+    pub(in crate::queue) fn needs_sweep(&self, row: RowId, now: impl FnOnce() -> Timestamp) -> bool {
+        self.ids(row).needs_sweep(self.topic(row).is_reported, now)
     }
 
     fn topic(&self, row: RowId) -> &TopicState {
@@ -278,7 +289,7 @@ impl StoredState {
                 let mut jobs = self.rows[at].parked.iter_from(from).copied();
                 let copied = jobs.by_ref().take(ENTRIES_AT_ONCE);
                 let copied = copied.filter(|_| !seeded_bug!("queue_rewrite_forgets_parked_jobs"));
-                let failure = |offset| Some(StateUpdate::Failed(offset, self.rows[at].failures.get(&offset)?.clone()));
+                let failure = |offset| Some(StateUpdate::Failed(offset, self.rows[at].failures.get(offset)?.clone()));
                 let entries =
                     copied.flat_map(|job| std::iter::once(StateUpdate::Parked(job)).chain(failure(job.offset)));
                 updates.insert(RowId(at), entries.collect());

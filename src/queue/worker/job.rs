@@ -170,6 +170,21 @@ impl From<()> for AtomicBatch {
 ///     Ok(())
 /// }
 /// ```
+///
+/// An error type of your own that contains a `JobError` needs one more line, because the conversion accepts only errors
+/// that are `Unpin`, and `JobError` is not:
+///
+/// ```
+/// #[derive(Debug, thiserror::Error)]
+/// enum MailError {
+///     #[error("cannot reach the server")]
+///     Io(#[from] std::io::Error),
+///     #[error(transparent)]
+///     Job(#[from] headwater::JobError),
+/// }
+/// impl Unpin for MailError {}
+/// # let _ = headwater::JobError::from(MailError::Job("busy".into()));
+/// ```
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct JobError {
     pub(super) text: String,

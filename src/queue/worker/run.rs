@@ -9,6 +9,7 @@ use std::time::Duration;
 use crate::alert::Alert;
 use crate::clients::consumer::keyed::stop::StopHandle;
 use crate::common::error::{Error, Result};
+use crate::platform::blocking::Threads;
 use crate::platform::sync::plain::Mutex;
 use crate::platform::sync::{AtomicBool, Ordering};
 use crate::platform::time::{Clock, Deadline};
@@ -130,7 +131,7 @@ impl Drop for Running {
 
 impl Run {
     pub(super) fn new(queue: Queue, name: &str, concurrency: usize, stop: StopHandle, stops_when_empty: bool) -> Self {
-        let (clock, threads) = (queue.context().clock.clone(), queue.context().fs.threads());
+        let clock = queue.context().clock.clone();
         Self {
             served: Mutex::new(Served::new(queue, name, concurrency)),
             reopening: Mutex::new(None),
@@ -141,7 +142,8 @@ impl Run {
             is_failing: AtomicBool::new(false),
             missing_topic: Mutex::new(None),
             abandoned: StopHandle::new(),
-            timer: Timer::new("headwater-limit", &clock, threads),
+            // A time limit must also hold on a simulated disk.
+            timer: Timer::new("headwater-limit", &clock, Threads::ALLOWED),
             clock,
         }
     }
