@@ -22,6 +22,8 @@ mod compacted;
 mod golden;
 #[path = "compat/producers.rs"]
 mod producers;
+#[path = "compat/queues.rs"]
+mod queues;
 #[path = "compat/wal.rs"]
 mod wal;
 

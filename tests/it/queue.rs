@@ -1,8 +1,11 @@
 //! Durable topics as work queues: the effect of acking, retrying and rejecting a job, immediately, later, and after a
 //! restart.
 
+mod deploys;
 mod giving_up;
 mod options;
+mod steering;
+mod supervision;
 mod waiting;
 mod worker;
 
@@ -384,7 +387,7 @@ fn max_in_flight_does_not_count_acked_jobs() {
 }
 
 #[test]
-fn handles_with_same_name_share_queue_and_settings() {
+fn handles_with_same_name_share_one_queue() {
     let broker = open_on(&simulated_fs());
     let queue = with_jobs(&broker, 2);
     let second = mailers(&broker).build().expect("equal settings");
@@ -392,8 +395,6 @@ fn handles_with_same_name_share_queue_and_settings() {
     assert_eq!((one.offset(), other.offset()), (0, 1));
     second.ack_all([one, other]).expect("any handle can ack");
 
-    let refusal = mailers(&broker).max_deliveries(9).build().expect_err("conflicting settings");
-    assert_eq!(refusal.kind(), "inconsistent_group");
     let consumer = || broker.consumer("mailers", Start::Earliest).topics(["orders"]).build();
     assert_eq!(consumer().expect_err("the queue has the name").kind(), "group_in_use");
     drop((queue, second));
@@ -704,7 +705,7 @@ fn deleting_group_restarts_queue_but_does_not_repeat_redrive() {
     broker.group("mailers").delete().expect("deleted");
     let broker = open_on(&fs.crash(0));
     let queue = mailers(&broker).build().expect("the queue opens");
-    assert_eq!(take_all(&queue), [(0, 1), (1, 1), (2, 1), (3, 1), (4, 1)]);
+    assert_eq!(take_all(&queue), [(0, 1), (1, 1), (2, 1), (3, 1)]);
     assert_eq!(queue.redrive(u64::MAX).expect("none"), 0);
 }
 

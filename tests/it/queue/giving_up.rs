@@ -89,7 +89,7 @@ fn only_the_jobs_that_crash_the_process_become_dead_letters() {
 fn healthy_jobs_beside_a_crashing_one_keep_deliveries_for_their_own_errors() {
     let (mut fs, clock) = (simulated_fs(), Clock::manual(NOW));
     send(&small_topic(&open(&fs, &clock), "orders"), &numbered(0..4));
-    for _ in 0..5 {
+    for _ in 0..4 {
         let broker = open(&fs, &clock);
         let queue = mailers(&broker).max_deliveries(5).build().expect("the queue opens");
         let held = Vec::from_iter((0..4).map_while(|_| queue.take(Duration::ZERO).expect("a take")));
@@ -103,7 +103,11 @@ fn healthy_jobs_beside_a_crashing_one_keep_deliveries_for_their_own_errors() {
         assert_eq!((job.offset(), job.delivery_count()), (offset, 3));
         job.retry().expect("a retry");
     }
+    // A last delivery runs alone for as long as it takes, so it comes after the other suspects.
+    let _crashes = take(&queue);
     clock.advance(10 * MINUTE);
+    let broker = open(&fs.kill(), &clock);
+    let queue = mailers(&broker).max_deliveries(5).build().expect("the queue opens");
     assert_eq!(run_all(&queue).len(), 3);
     assert_eq!(values(&broker.topic("dead").open().expect("opened")), ["v0"]);
 }

@@ -154,7 +154,7 @@ fn job_is_no_duplicate_of_itself_after_a_restart_reset_or_redrive() {
     let queue = mailers(&broker).build().expect("the queue opens");
     take(&queue).reject().expect("rejected");
     assert_eq!(queue.redrive(1).expect("redriven"), 1);
-    assert_eq!(run_all(&queue), ["plain", "once"]);
+    assert_eq!(run_all(&queue), ["once", "plain"]);
 }
 
 #[test]
@@ -261,11 +261,10 @@ fn failed_fsync_of_job_ids_holds_the_commit_and_raises_one_alert() {
     enqueue(&small_topic(&broker, "orders"), "first", JobOptions::new().id("order-7"));
     let queue = mailers(&broker).ack_durability(Acks::Appended).build().expect("the queue opens");
     let mut alerts = broker.alerts().expect("the alerts");
-    assert_eq!(run_all(&queue), ["first"]);
     fs.fail(Fault::forever(FaultKind::Eio).only(OpKind::SyncData));
     for _ in 0..3 {
         clock.advance(SECOND);
-        let _ = queue.take(Duration::ZERO);
+        queue.take(Duration::ZERO).expect_err("the job must not run before its ID is durable");
     }
     let problems =
         Vec::from_iter(std::iter::from_fn(|| alerts.try_recv().expect("no lag")).filter_map(|alert| match alert {

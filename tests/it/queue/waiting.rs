@@ -6,12 +6,12 @@ use super::*;
 const WEEK: Duration = Duration::from_secs(7 * 86_400);
 
 /// Creates the topic `orders`, whose segments are deleted as soon as the queue has passed them.
-fn consumed_topic(broker: &Broker) -> Topic {
+pub(super) fn consumed_topic(broker: &Broker) -> Topic {
     broker.topic("orders").segment_bytes(SMALL).retention(Retention::UNTIL_CONSUMED).create().expect("a topic")
 }
 
 /// Passes 200 kB of jobs through the queue, applies retention, and returns the start of the log.
-fn pass_jobs(broker: &Broker, queue: &Queue, clock: &Clock) -> u64 {
+pub(super) fn pass_jobs(broker: &Broker, queue: &Queue, clock: &Clock) -> u64 {
     let orders = broker.topic("orders").open().expect("opened");
     for _ in 0..100 {
         send(&orders, &["x".repeat(2000)]);
@@ -180,7 +180,9 @@ fn deleting_offsets_keeps_a_moved_job_after_the_commit() {
     let queue = with_jobs(&broker, 1);
     let (orders, running) = (small_topic(&broker, "orders"), take(&queue));
     enqueue(&orders, "waits", JobOptions::new().delay(WEEK));
-    pass_jobs(&broker, &queue, &clock);
+    take_none(&queue);
+    clock.advance(SECOND);
+    take_none(&queue);
     orders.delete_records_before(0, 2).expect("deleted");
     let crashed = open(&fs.kill(), &clock);
     drop(running);
@@ -286,4 +288,48 @@ fn async_takes_do_not_wake_each_other_while_the_window_is_full() {
     assert!(waiting.as_mut().poll(&mut Context::from_waker(&Waker::from(Arc::clone(&woken)))).is_pending());
     take_none(&queue);
     assert_eq!(woken.times(), 0);
+}
+
+#[test]
+fn jobs_that_defer_themselves_do_not_starve_a_later_one() {
+    let (fs, clock) = (simulated_fs(), Clock::manual(NOW));
+    let broker = open(&fs, &clock);
+    let queue = with_jobs(&broker, 101);
+    for offset in (0..101).chain(0..3) {
+        clock.advance(SECOND);
+        let job = take(&queue);
+        assert_eq!(job.offset(), offset);
+        job.release(SECOND).expect("released");
+    }
+}
+
+#[test]
+fn long_job_keeps_no_finished_one_on_disk_and_survives_a_power_cut() {
+    let (fs, clock) = (simulated_fs(), Clock::manual(NOW));
+    let broker = open(&fs, &clock);
+    enqueue(&consumed_topic(&broker), "long", JobOptions::new());
+    let queue = mailers(&broker).build().expect("the queue opens");
+    let long = take(&queue);
+    assert!(pass_jobs(&broker, &queue, &clock) > 60);
+    let crashed = open(&fs.crash(0), &clock);
+    assert_eq!(run_all(&mailers(&crashed).build().expect("the queue opens")), ["long"]);
+    assert_eq!(value(&long), "long");
+    long.ack().expect("an ack");
+    assert_eq!(queue.metrics().unfinished(), 0);
+}
+
+#[test]
+fn redriven_job_keeps_its_place_and_id_and_runs_in_its_own_queue_only() {
+    let (fs, clock) = (simulated_fs(), Clock::manual(NOW));
+    let broker = open(&fs, &clock);
+    let orders = consumed_topic(&broker);
+    enqueue(&orders, "charge", JobOptions::new().id("a").unique_until_finished());
+    let queue = mailers(&broker).build().expect("the queue opens");
+    take(&queue).reject().expect("dead-lettered");
+    assert!(pass_jobs(&broker, &queue, &clock) > 0, "the record is deleted");
+    assert_eq!((queue.redrive(9).expect("redriven"), orders.offsets(0).expect("offsets").end), (1, 101));
+    enqueue(&orders, "duplicate", JobOptions::new().id("a").unique_until_finished());
+
+    let broker = open(&fs.crash(0), &clock);
+    assert_eq!(take_all(&mailers(&broker).build().expect("the queue opens")), [(0, 1)]);
 }

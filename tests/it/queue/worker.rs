@@ -57,7 +57,7 @@ fn worker_settles_each_job_by_its_handlers_result() {
             ("2", "retried", "2", "cannot connect: refused"),
             ("3", "retried", "2", "the handler panicked: at 3"),
             ("4", "rejected", "1", &cut),
-            ("6", "undecodable", "1", "invalid utf-8 sequence of 1 bytes from index 0"),
+            ("6", "undecodable", "2", "invalid utf-8 sequence of 1 bytes from index 0"),
         ];
         assert_eq!(BTreeSet::from_iter(letters), expected.into());
     });

@@ -1,0 +1,197 @@
+//! Finding and steering one job, pausing a queue, and the limit of its state.
+
+use headwater::{JobAction, JobFilter, JobInfo, JobKey, JobState};
+
+use super::options::{enqueue, run_all};
+use super::*;
+
+#[track_caller]
+fn act(queue: &Queue, key: impl Into<JobKey>, action: JobAction) -> JobInfo {
+    queue.job(key, action).expect("no error").expect("the job is known")
+}
+
+fn at(offset: u64) -> JobKey {
+    JobKey::Position { topic: None, partition: 0, offset }
+}
+
+/// Returns the texts of the alerts about queues since the last call.
+pub(super) fn problems(alerts: &mut headwater::memory::Consumer<Alert>) -> Vec<String> {
+    let all = std::iter::from_fn(|| alerts.try_recv().expect("no alert is missed"));
+    all.filter_map(|alert| if let Alert::QueueProblem { problem, .. } = alert { Some(problem) } else { None }).collect()
+}
+
+#[test]
+fn look_up_follows_a_job_through_its_states_and_a_restart() {
+    let (fs, clock) = (simulated_fs(), Clock::manual(NOW));
+    let broker = open(&fs, &clock);
+    enqueue(&small_topic(&broker, "orders"), "v", JobOptions::new().id("a").delay(MINUTE));
+    let queue = mailers(&broker).max_deliveries(2).build().expect("the queue opens");
+    let look = |queue: &Queue| {
+        let job = act(queue, "a", JobAction::LookUp);
+        assert_eq!(job, act(queue, at(0), JobAction::LookUp));
+        (job.state, job.deliveries, job.due.map(|due| due.0 - NOW.0), job.error)
+    };
+    assert_eq!(look(&queue), (JobState::Waiting, Some(0), Some(60_000), None));
+    clock.advance(MINUTE);
+    assert_eq!(look(&queue), (JobState::Ready, Some(0), None, None));
+    let job = take(&queue);
+    assert_eq!(look(&queue), (JobState::Running, Some(1), None, None));
+    job.with_error("refused").retry().expect("retried");
+
+    let broker = open(&fs.kill(), &clock);
+    let queue = mailers(&broker).max_deliveries(2).build().expect("the queue opens");
+    assert_eq!(look(&queue), (JobState::Waiting, Some(1), Some(70_000), Some("refused".into())));
+    assert!(act(&queue, "a", JobAction::RunNow).was_changed);
+    take(&queue).with_error("gone").retry().expect("dead-lettered");
+    assert_eq!(look(&queue), (JobState::Dead, Some(2), None, Some("gone".into())));
+    assert!(act(&queue, "a", JobAction::Redrive).was_changed);
+    assert_eq!((look(&queue), queue.redrive(9).expect("none is left")), ((JobState::Ready, Some(0), None, None), 0));
+    take(&queue).ack().expect("an ack");
+    assert_eq!(look(&queue), (JobState::Finished, None, None, None));
+    assert_eq!(
+        [queue.job("b", JobAction::Cancel), queue.job(at(1), JobAction::Cancel)].map(Result::ok),
+        [Some(None), Some(None)]
+    );
+}
+
+#[test]
+fn cancelled_job_never_runs_frees_its_id_and_tells_its_worker() {
+    let (fs, clock) = (simulated_fs(), Clock::manual(NOW));
+    let broker = open(&fs, &clock);
+    let orders = small_topic(&broker, "orders");
+    ["running", "dead", "ready", "kept"].into_iter().for_each(|id| enqueue(&orders, id, JobOptions::new().id(id)));
+    enqueue(&orders, "waiting", JobOptions::new().id("waiting").delay(SECOND));
+    let queue = mailers(&broker).build().expect("the queue opens");
+    let running = take(&queue);
+    take(&queue).reject().expect("dead-lettered");
+    assert!(!running.is_cancelled());
+    for id in ["running", "dead", "ready", "waiting"] {
+        assert_eq!(act(&queue, id, JobAction::Cancel).state, JobState::Cancelled, "{id}");
+    }
+    assert!(running.is_cancelled());
+    assert_eq!(running.retry().expect_err("the job is gone").kind(), "delivery_expired");
+    assert_eq!((queue.metrics().cancelled, queue.metrics().unfinished()), (4, 1));
+
+    clock.advance(MINUTE);
+    let broker = open(&fs.crash(0), &clock);
+    let (orders, queue) = (small_topic(&broker, "orders"), mailers(&broker).build().expect("the queue opens"));
+    ["ready", "dead", "kept"]
+        .into_iter()
+        .for_each(|id| enqueue(&orders, &format!("{id} again"), JobOptions::new().id(id)));
+    assert_eq!(queue.redrive(9).expect("none is left"), 0);
+    assert_eq!(run_all(&queue), ["kept", "ready again", "dead again"]);
+}
+
+#[test]
+fn ambiguous_key_is_refused() {
+    let (fs, clock) = (simulated_fs(), Clock::manual(NOW));
+    let broker = open(&fs, &clock);
+    ["orders", "returns"]
+        .into_iter()
+        .for_each(|name| enqueue(&small_topic(&broker, name), name, JobOptions::new().id("a")));
+    let queue = mailers(&broker).topic("returns").build().expect("the queue opens");
+    for (key, text) in [("a".into(), "2 unfinished jobs"), (at(0), "orders, returns")] {
+        let error = queue.job(key, JobAction::Cancel).expect_err(text);
+        assert!(error.is_invalid_input() && error.to_string().contains(text), "{error}");
+    }
+    act(&queue, JobKey::Position { topic: Some("returns".into()), partition: 0, offset: 0 }, JobAction::Cancel);
+    assert_eq!(run_all(&queue), ["orders"]);
+}
+
+#[test]
+fn id_stays_unique_until_its_job_has_finished() {
+    let (fs, clock) = (simulated_fs(), Clock::manual(NOW));
+    let broker = open(&fs, &clock);
+    let (orders, queue) = (small_topic(&broker, "orders"), mailers(&broker).build().expect("the queue opens"));
+    let send = |value| enqueue(&orders, value, JobOptions::new().id("a").unique_until_finished());
+    send("first");
+    take(&queue).release(FOREVER).expect("released");
+    clock.advance(FOREVER - SECOND);
+    send("duplicate");
+    take_none(&queue);
+    clock.advance(SECOND);
+    assert_eq!(run_all(&queue), ["first"]);
+    send("second");
+    assert_eq!(run_all(&queue), ["second"]);
+}
+
+#[test]
+fn paused_queue_delivers_nothing_also_after_a_power_cut() {
+    let fs = simulated_fs();
+    let broker = open_on(&fs);
+    let queue = with_jobs(&broker, 3);
+    let running = take(&queue);
+    queue.set_paused(true).expect("paused");
+    take_none(&queue);
+    running.ack().expect("a running job finishes");
+    assert_eq!(take(&broker.queue("others").topic("orders").build().expect("a queue")).offset(), 0);
+
+    let broker = open_on(&fs.crash(0));
+    let queue = mailers(&broker).build().expect("the queue opens");
+    let (woken, mut waiting) = (Arc::new(CountingWaker::default()), pin!(queue.take_async()));
+    assert!(waiting.as_mut().poll(&mut Context::from_waker(&Waker::from(Arc::clone(&woken)))).is_pending());
+    take_none(&queue);
+    assert_eq!((queue.metrics().is_paused, queue.metrics().unfinished()), (true, 2));
+    queue.set_paused(false).expect("resumed");
+    wait_until("the take is woken", || woken.times() > 0);
+    assert_eq!(block_on(waiting).expect("a take").offset(), 1);
+}
+
+#[test]
+fn peek_filters_by_id_error_and_value() {
+    let (fs, clock) = (simulated_fs(), Clock::manual(NOW));
+    let broker = open(&fs, &clock);
+    let (orders, queue) = (small_topic(&broker, "orders"), mailers(&broker).build().expect("the queue opens"));
+    for number in 0..30 {
+        enqueue(&orders, &format!("<{number}>"), JobOptions::new().id(format!("{}-{number}", number % 2)));
+        let job = take(&queue).with_error(if number % 3 == 0 { "timeout" } else { "refused" });
+        if number < 24 { job.retry() } else { job.reject() }.expect("settled");
+    }
+    let list = |filter| Vec::from_iter(queue.peek(filter).expect("listed").iter().map(|job| job.offset));
+    let waiting = || JobFilter::new(JobState::Waiting);
+    assert_eq!(list(waiting().limit(2)), [0, 1]);
+    assert_eq!(list(waiting().id_prefix("1-").error_contains("time")), [3, 9, 15, 21]);
+    assert_eq!(list(waiting().value_contains("<23>").limit(1)), [23]);
+    assert_eq!(list(JobFilter::new(JobState::Dead).error_contains("time")), [24, 27]);
+    assert_eq!(list(JobFilter::new(JobState::Ready)), [0; 0]);
+}
+
+#[test]
+fn state_limit_warns_and_then_makes_dead_letters() {
+    let (fs, clock) = (simulated_fs(), Clock::manual(NOW));
+    let broker = builder_on(&fs).clock(clock.clone()).queue_state_limit(100).open().expect("the broker opens");
+    let (orders, mut alerts) = (small_topic(&broker, "orders"), broker.alerts().expect("the alerts"));
+    let queue = mailers(&broker).build().expect("the queue opens");
+    let schedule = |count| {
+        (0..count).for_each(|_| enqueue(&orders, "later", JobOptions::new().delay(MINUTE)));
+        enqueue(&orders, "now", JobOptions::new());
+        assert_eq!(run_all(&queue), ["now"]);
+    };
+    schedule(79);
+    assert_eq!(problems(&mut alerts), [""; 0]);
+    schedule(1);
+    assert!(matches!(&problems(&mut alerts)[..], [warning] if warning.contains("queue_state_limit")));
+    schedule(23);
+    let dead = queue.peek(JobFilter::new(JobState::Dead)).expect("listed");
+    assert_eq!(Vec::from_iter(dead.iter().map(|job| job.reason.as_deref())), [Some("state-limit"); 3]);
+    assert!(queue.redrive(9).expect_err("no room").to_string().contains("queue_state_limit"));
+    clock.advance(MINUTE);
+    assert_eq!(run_all(&queue).len(), 100);
+    assert_eq!((queue.redrive(9).expect("there is room"), run_all(&queue).len()), (3, 3));
+}
+
+#[test]
+fn state_limit_lets_ids_expire_and_drops_duplicates_of_refused_jobs() {
+    let (fs, clock) = (simulated_fs(), Clock::manual(NOW));
+    let broker = builder_on(&fs).clock(clock.clone()).queue_state_limit(100).open().expect("the broker opens");
+    let (orders, queue) = (small_topic(&broker, "orders"), mailers(&broker).build().expect("the queue opens"));
+    let send = |id: &str| enqueue(&orders, id, JobOptions::new().id(id).unique_for(MINUTE));
+    numbered(0..100).iter().for_each(|id| send(id));
+    ["refused"; 3].into_iter().for_each(send);
+    assert_eq!(run_all(&queue), numbered(0..100));
+    take_none(&queue);
+    clock.advance(2 * MINUTE);
+    send("later");
+    assert_eq!(run_all(&queue), ["later"]);
+    assert_eq!((queue.redrive(9).expect("there is room"), run_all(&queue)), (3, vec!["refused".into()]));
+}

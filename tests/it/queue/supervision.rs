@@ -1,0 +1,138 @@
+//! The worker's time limits, deadlines and signals, and the means to test a handler.
+
+use std::future::pending;
+use std::sync::mpsc;
+
+use headwater::codec::Utf8;
+use headwater::{Job, JobAction, JobError, JobKey, JobResult, StopHandle};
+
+use super::options::enqueue;
+use super::steering::problems;
+use super::*;
+
+const FIRST: JobKey = JobKey::Position { topic: None, partition: 0, offset: 0 };
+
+#[test]
+fn time_limit_drops_an_async_handler_and_retries_its_job() {
+    let broker = open_on(&simulated_fs());
+    let queue = with_jobs(&broker, 1);
+    let worker = queue.worker(Utf8).timeout(Duration::from_millis(5)).until_empty();
+    block_on(worker.run_async(|_: Job<String>| pending::<JobResult>())).expect("the queue is empty");
+    let job = queue.job(FIRST, JobAction::LookUp).expect("no error").expect("the job is known");
+    assert_eq!(job.error.as_deref(), Some("the handler has exceeded its time limit of 5ms"));
+    assert_eq!((job.deliveries, queue.metrics().failed), (Some(1), 1));
+}
+
+#[test]
+fn time_limit_reports_a_blocking_handler_and_lets_it_finish() {
+    let (fs, clock) = (simulated_fs(), Clock::manual(NOW));
+    let broker = open(&fs, &clock);
+    let (queue, alerts) = (with_jobs(&broker, 2), Mutex::new(broker.alerts().expect("the alerts")));
+    let reports = Mutex::new(Vec::new());
+    let handler = |job: Job<String>| {
+        clock.advance(if *job == "v0" { MINUTE - SECOND } else { MINUTE });
+        wait_until("the report", || {
+            let mut reports = reports.lock().expect("not poisoned");
+            reports.extend(problems(&mut alerts.lock().expect("not poisoned")));
+            *job == "v0" || !reports.is_empty()
+        });
+        JobResult::Ok(())
+    };
+    queue.worker(Utf8).timeout(MINUTE).until_empty().run(handler).expect("the queue is empty");
+    let reports = reports.into_inner().expect("not poisoned");
+    assert!(matches!(&reports[..], [report] if report.contains("offset 1 of orders-0")), "{reports:?}");
+    assert_eq!(queue.metrics().acked, 2);
+}
+
+#[test]
+fn deadline_for_stopping_gives_back_the_jobs_of_async_handlers() {
+    let broker = open_on(&simulated_fs());
+    let (queue, stop) = (with_jobs(&broker, 3), StopHandle::new());
+    let worker = queue.worker(Utf8).concurrency(2).until(&stop).stop_timeout(Duration::from_millis(5));
+    let handler = |_: Job<String>| {
+        stop.stop();
+        pending::<JobResult>()
+    };
+    block_on(worker.run_async(handler)).expect("stopped");
+    assert_eq!(take_all(&queue), [(0, 1), (1, 1), (2, 1)]);
+}
+
+#[test]
+fn stopping_a_spawned_worker_times_out_while_a_handler_blocks() {
+    let broker = open_on(&simulated_fs());
+    let (queue, (open_gate, gate)) = (with_jobs(&broker, 2), mpsc::channel::<()>());
+    let (gate, worker) = (Mutex::new(gate), || queue.worker(Utf8).stop_timeout(Duration::from_millis(5)));
+    assert_eq!(worker().run(|_: Job<String>| JobResult::Ok(())).expect_err("it borrows").kind(), "invalid_config");
+    let blocked = worker().spawn(move |_: Job<String>| gate.lock().expect("not poisoned").recv()).expect("started");
+    wait_until("the handler runs", || queue.metrics().in_flight == 1);
+    assert_eq!(block_on(blocked.stop_async()).expect_err("the handler still runs").kind(), "timeout");
+    open_gate.send(()).expect("the handler waits");
+    wait_until("the job is acked", || queue.metrics().acked == 1);
+
+    let quick = queue.worker(Utf8).spawn(|_: Job<String>| JobResult::Ok(())).expect("started");
+    wait_until("the other job is acked", || queue.metrics().acked == 2);
+    quick.stop().expect("stopped");
+}
+
+#[test]
+fn async_handler_is_woken_by_its_cancellation() {
+    let broker = open_on(&simulated_fs());
+    let queue = with_jobs(&broker, 1);
+    thread::scope(|scope| {
+        scope.spawn(|| {
+            wait_until("the handler runs", || queue.metrics().in_flight == 1);
+            queue.job(FIRST, JobAction::Cancel).expect("cancelled");
+        });
+        let handler = |job: Job<String>| async move {
+            job.cancelled().await;
+            JobResult::<()>::Err("the result is ignored".into())
+        };
+        block_on(queue.worker(Utf8).timeout(TEST_TIMEOUT).until_empty().run_async(handler)).expect("no job is left");
+    });
+    let metrics = queue.metrics();
+    assert_eq!((metrics.cancelled, metrics.failed, metrics.unfinished()), (1, 0, 0));
+}
+
+#[test]
+fn manual_clock_wakes_an_idle_worker() {
+    let (fs, clock) = (simulated_fs(), Clock::manual(NOW));
+    let broker = open(&fs, &clock);
+    let (orders, queue) = (small_topic(&broker, "orders"), mailers(&broker).build().expect("the queue opens"));
+    let worker = queue.worker(Utf8).concurrency(3).spawn(|job: Job<String>| match job.delivery_count() {
+        1 => Err(JobError::from("once")),
+        _ => Ok(()),
+    });
+    let worker = worker.expect("started");
+    enqueue(&orders, "v", JobOptions::new());
+    wait_until("the job has failed", || queue.metrics().delayed == 1);
+    clock.advance(10 * SECOND);
+    wait_until("the job is acked", || queue.metrics().acked == 1);
+    worker.stop().expect("stopped");
+}
+
+#[test]
+fn all_threads_of_a_worker_get_a_job() {
+    let broker = open_on(&simulated_fs());
+    let (queue, all) = (with_jobs(&broker, 64), std::sync::Barrier::new(16));
+    let worker = queue.worker(Utf8).concurrency(16).spawn(move |_: Job<String>| JobResult::Ok(_ = all.wait()));
+    let worker = worker.expect("started");
+    wait_until("all jobs are acked", || queue.metrics().acked == 64);
+    worker.stop().expect("stopped");
+}
+
+#[test]
+fn job_error_keeps_its_effect_inside_an_error_enum() {
+    #[derive(Debug, thiserror::Error)]
+    enum MailError {
+        #[error(transparent)]
+        Job(#[from] JobError),
+    }
+    impl Unpin for MailError {}
+
+    let broker = open_on(&simulated_fs());
+    let queue = with_jobs(&broker, 1);
+    let handler = |_: Job<String>| Err::<(), MailError>(JobError::reject("no such address").into());
+    queue.worker(Utf8).until_empty().run(handler).expect("the queue is empty");
+    let job = queue.job(FIRST, JobAction::LookUp).expect("no error").expect("the job is known");
+    assert_eq!((job.reason.as_deref(), job.error.as_deref()), (Some("rejected"), Some("no such address")));
+}
