@@ -1,7 +1,7 @@
 //! The queue as a job service: beside a SQLite job table, and with many waiting jobs.
 //!
 //! ```text
-//! cargo bench --bench jobs -- [table] [waiting] [--jobs 1000000] [--ids 1] [--rounds 7]
+//! cargo bench --bench jobs -- [table] [waiting] [steering] [--jobs 1000000] [--ids 1] [--rounds 7]
 //! ```
 //! # Method
 //! Jobs have 100 B, topics one partition, and all other settings are the defaults. The two sides of a comparison take
@@ -16,6 +16,8 @@
 //!   One worker takes and acks due jobs one by one without fsync, which shows any cost per job most clearly. The other
 //!   side is a queue without waiting jobs. Parking and reopening run in new processes. *Memory* is the growth of anonymous
 //!   resident memory, which includes the heap. *Reopening* lasts from `Broker::open` until a due job is delivered.
+//! - `steering`: one thread looks up random waiting jobs by their IDs, and then cancels others, in a queue with `--jobs` of
+//!   them and in one with 1,000. Each cancellation is fsynced, and the job is sent again afterwards.
 #![allow(clippy::print_stdout, reason = "benchmarks print their results")]
 
 use std::path::Path;
@@ -25,7 +27,7 @@ use std::sync::{Condvar, Mutex};
 use std::thread;
 use std::time::{Duration, Instant};
 
-use headwater::{Acks, Broker, JobOptions, Queue, Record, Retention, Topic};
+use headwater::{Acks, Broker, JobAction, JobOptions, JobState, Queue, Record, Retention, Topic};
 use rusqlite::{Connection, OptionalExtension};
 
 use crate::log::{scratch_dir, value};
@@ -46,7 +48,7 @@ fn main() -> anyhow::Result<()> {
     if let Some(dir) = std::env::var_os(CHILD) {
         return open_in_child(dir.as_ref());
     }
-    let options = Options::parse(&["table", "waiting"], &["--jobs", "--ids"]);
+    let options = Options::parse(&["table", "waiting", "steering"], &["--jobs", "--ids"]);
     if options.wants("table") {
         let each = options.number("--none", 200.0, 2.0) as u64;
         for (name, syncs_claims) in [("every commit fsynced", true), ("claims not fsynced", false)] {
@@ -57,6 +59,9 @@ fn main() -> anyhow::Result<()> {
     }
     if options.wants("waiting") {
         waiting(&options)?;
+    }
+    if options.wants("steering") {
+        steering(&options)?;
     }
     Ok(())
 }
@@ -146,23 +151,65 @@ fn through_table(each: u64, syncs_claims: bool) -> f64 {
     rate
 }
 
+/// Sends the jobs with these `numbers`, which are due at random times from tomorrow on.
+fn schedule(topic: &Topic, numbers: impl Iterator<Item = u64>, has_ids: bool) -> anyhow::Result<()> {
+    let later = |number: u64| {
+        let later = JobOptions::new().delay(Duration::from_secs(86_400 + number.wrapping_mul(2_654_435_761) % 864_000));
+        if has_ids { later.id(number.to_string()) } else { later }
+    };
+    let (schedules, body) = (Vec::from_iter(numbers.map(later)), value(JOB_BYTES));
+    topic.producer()?.send_batch(&Vec::from_iter(schedules.iter().map(|options| Record::new(&body).job(options))))?;
+    Ok(())
+}
+
+fn fill(dir: &Path, jobs: u64, has_ids: bool) -> anyhow::Result<()> {
+    let (broker, topic, _queue) = open(dir, Acks::Appended)?;
+    (0..jobs).step_by(1000).try_for_each(|first| schedule(&topic, first..jobs.min(first + 1000), has_ids))?;
+    Ok(broker.close(Duration::MAX)?)
+}
+
+fn steering(options: &Options) -> anyhow::Result<()> {
+    let (jobs, dirs) = (options.number("--jobs", 1e6, 2e3) as u64, [scratch_dir(), scratch_dir()]);
+    println!("one job among {jobs} waiting ones, and among 1000");
+    let prepare = |dir: &Path, jobs| {
+        fill(dir, jobs, true)?;
+        child(dir)?;
+        anyhow::Ok((open(dir, Acks::Synced)?, jobs, AtomicU64::new(0)))
+    };
+    let sides = [prepare(dirs[0].path(), jobs)?, prepare(dirs[1].path(), 1000)?];
+    let actions = [
+        ("look-up", JobAction::LookUp, JobState::Waiting, options.number("--none", 20_000.0, 10.0) as u64),
+        ("cancellation", JobAction::Cancel, JobState::Cancelled, options.number("--none", 200.0, 10.0) as u64),
+    ];
+    for (name, action, state, count) in actions {
+        let microseconds = |side: usize| {
+            let ((_, topic, queue), jobs, next) = &sides[side];
+            let first = next.fetch_add(count, Ordering::Relaxed);
+            let numbers = (first..first + count).map(|index| index * 2_654_435_761 % jobs);
+            let start = Instant::now();
+            for number in numbers.clone() {
+                let job = queue.job(number.to_string(), action).expect("cannot steer the job");
+                assert_eq!(job.map(|job| job.state), Some(state));
+            }
+            let rate = per_second(count, start.elapsed());
+            if action == JobAction::Cancel {
+                schedule(topic, numbers, true).expect("send failed");
+            }
+            1e6 / rate
+        };
+        let times = options.interleave(|| microseconds(0), || microseconds(1));
+        print_figure(&format!("{name}, µs"), 1, times.iter().map(|times| times.0));
+        print_figure("among 1000", 1, times.iter().map(|times| times.1));
+        print_figure("ratio", 2, times.iter().map(|times| times.0 / times.1));
+    }
+    Ok(())
+}
+
 fn waiting(options: &Options) -> anyhow::Result<()> {
     let (jobs, has_ids) = (options.number("--jobs", 1e6, 2e3) as u64, options.number("--ids", 0.0, 0.0) > 0.0);
     println!("{jobs} waiting jobs{}", if has_ids { " with IDs" } else { "" });
     let (full, empty, body) = (scratch_dir(), scratch_dir(), value(JOB_BYTES));
-    let (broker, topic, queue) = open(full.path(), Acks::Appended)?;
-    let mut producer = topic.producer()?;
-    for first in (0..jobs).step_by(1000) {
-        let schedule = |number: u64| {
-            let later =
-                JobOptions::new().delay(Duration::from_secs(86_400 + number.wrapping_mul(2_654_435_761) % 864_000));
-            if has_ids { later.id(number.to_string()) } else { later }
-        };
-        let schedules = Vec::from_iter((first..jobs.min(first + 1000)).map(schedule));
-        producer.send_batch(&Vec::from_iter(schedules.iter().map(|options| Record::new(&body).job(options))))?;
-    }
-    drop((producer, queue, topic));
-    broker.close(Duration::MAX)?;
+    fill(full.path(), jobs, has_ids)?;
 
     let [first_job, memory, moved] = child(full.path())?;
     print_figure("first due job behind them, s", 2, [first_job]);
