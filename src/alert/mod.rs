@@ -93,9 +93,15 @@ pub enum Alert {
         /// The sequence number of the discarded record.
         sequence: u64,
     },
-    /// A [queue](crate::Queue) needs attention, although it has lost no job. It cannot move waiting jobs out of their
-    /// topic or fsync job IDs, a [worker](crate::Worker) cannot take or settle jobs, or a job runs without its invalid
-    /// options. An outage raises this once.
+    /// A [queue](crate::Queue) needs attention. An outage raises this once. The causes are:
+    ///
+    /// - The queue cannot move waiting jobs out of their topic or fsync job IDs, or may not create or enlarge its
+    ///   dead-letter topic.
+    /// - Its state has reached 80% of the [limit](crate::BrokerBuilder::queue_state_limit).
+    /// - One of its topics was deleted, with any unfinished jobs, or is denied on Apache Kafka.
+    /// - A new queue will miss waiting jobs that only another queue still has, for example after a renaming.
+    /// - A [worker](crate::Worker) cannot take or settle jobs, or a handle has lost its queue or cannot get its metrics.
+    /// - A blocking handler has exceeded its [time limit](crate::Worker::timeout), or a job runs without its invalid options.
     QueueProblem {
         /// The queue's name.
         queue: String,

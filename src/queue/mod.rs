@@ -1,15 +1,17 @@
 //! Work queues on durable topics: each record is a job that is acked, retried or rejected individually.
 //!
 //! The queue stores which jobs are finished, and the delivery count and retry time of the others, in the changelog
-//! `__queue_state` (F-21). It reads each partition in order into a bounded *window*. A job that waits or has a priority is
-//! *parked* instead: it becomes a small entry of that state, and its record is copied to the job store if it would keep
-//! finished jobs on disk. The consumer group with the queue's name commits the first offset that the queue still needs,
-//! which retention uses.
+//! `__queue_state` (F-21). It reads each partition in order into a bounded *window*. A job that waits, has a priority, runs
+//! long or has failed is *parked*: it becomes a small entry of that state, and its record is copied to the job store if it
+//! would keep finished jobs on disk. The consumer group with the queue's name commits the first offset that the queue still
+//! needs, which retention uses.
 //!
 //! - `store` has the stored state, and `partition` the operations on one partition.
-//! - The whole queue: `open_queue` (shared by all consumers), `suspects` and `shared` (in-process handles).
+//! - The whole queue: `open_queue` (shared by all consumers), `control` (steers single jobs), `suspects`, `shared`
+//!   (in-process handles) and `wishes` (combines their settings).
+//! - `access` has the permissions and the quota of every operation.
 //! - `remote` is a queue in another process.
-//! - Public types: `job_options`, `delivery`, `builder`, `worker`.
+//! - Public types: `job_options`, `job_info`, `delivery`, `builder`, `worker`.
 
 pub(crate) mod store;
 pub(crate) mod job_options;
@@ -86,9 +88,13 @@ const THROTTLE_CHECK: Duration = Duration::from_secs(1);
 ///
 /// Delivery is at least once. With the default [`ack_durability`](QueueBuilder::ack_durability), an acked job is not
 /// redelivered, even after a crash, unless the queue's group is reset or deleted. Any other job is redelivered until
-/// it is acked or moves to the [dead-letter topic](QueueBuilder::dead_letter). A record is on disk before it is
-/// delivered. [`JobOptions`] give a job a due time, a priority or an ID. Among equal priorities, partitions are read
-/// round-robin and oldest first, but a job that waits returns when it is due, so jobs have no guaranteed order.
+/// it is acked, is cancelled or moves to the [dead-letter topic](QueueBuilder::dead_letter). A record is on disk before it is
+/// delivered. [`JobOptions`] give a job a due time, a priority or an ID. The due jobs of a partition are delivered by
+/// priority, then due time, then offset. Among equal priorities, partitions are read round-robin, so the queue as a whole has
+/// no guaranteed order.
+///
+/// [`job`](Self::job) looks up, cancels, reschedules or redrives one job, [`peek`](Self::peek) lists jobs, and
+/// [`set_paused`](Self::set_paused) stops all deliveries.
 ///
 /// Kafka's share consumers take jobs from the same queue if their group has its name. The queue's `max_deliveries`,
 /// `dead_letter` and `max_in_flight` then apply to them too, even while no worker has the queue open, until workers
@@ -114,7 +120,7 @@ const THROTTLE_CHECK: Duration = Duration::from_secs(1);
 ///     if job.record().value() == b"good" { job.ack()? } else { job.reject()? }
 /// }
 /// assert_eq!(broker.topic("orders.dead").open()?.offsets(0)?, 0..1);
-/// assert_eq!(mailers.redrive(u64::MAX)?, 1); // back into `orders`, to be tried once more
+/// assert_eq!(mailers.redrive(u64::MAX)?, 1); // runs again in this queue only; `orders` does not grow
 /// assert_eq!(mailers.take(Duration::ZERO)?.expect("again").record().value(), b"bad");
 ///
 /// let refusal = broker.consumer("mailers", headwater::Start::Earliest).topics(["orders"]).build();
@@ -125,13 +131,36 @@ const THROTTLE_CHECK: Duration = Duration::from_secs(1);
 ///
 /// # Waiting jobs
 ///
-/// A job that has a priority or waits longer than a second is *parked*: it takes about 60 bytes of memory, and blocks
-/// no other job. If it would keep finished jobs on disk, or waits for a minute or more, the queue copies its record to
-/// an internal topic within about a second. It then outlives any retention.
+/// A job that has a priority, or waits for its due time or a retry, is *parked*: it takes about 60 bytes of memory, and
+/// blocks no other job, unless it is a retry and [`max_in_flight`](QueueBuilder::max_in_flight) is 1. A job is also parked
+/// if its dead letter cannot be written, or once it has run for a second and 64 KiB of later jobs have finished.
+///
+/// If a parked job would keep finished jobs on disk, or waits for a minute or more, the queue copies its record to an
+/// internal topic within about a second. It then outlives any retention.
+///
+/// [`queue_state_limit`](crate::BrokerBuilder::queue_state_limit) bounds the number of parked jobs and job IDs. A parked job
+/// also keeps the first 1,024 bytes of its last error, up to 32 MiB for each queue and topic.
 ///
 /// The committed offset of the queue's group is the first one that the queue still needs, and passes a copied job only
 /// once the copy is durable. Deleting the group deletes the copies. Purging a ready or waiting job with `headwater
-/// queues purge` frees its ID.
+/// queues purge` frees its ID, as does cancelling a job.
+///
+/// # Permissions and quotas
+///
+/// These apply to a handle with a principal, in the broker's process or on another host. The application that opened the
+/// broker is exempt.
+///
+/// | Call | Permissions | Quota |
+/// |---|---|---|
+/// | `build`, `take` | `Read` on the group and the topics, and `Write` on the dead-letter topic | Fetch |
+/// | `job`, and `peek` at dead jobs | Also `Read` on the dead-letter topic | Fetch |
+/// | `peek` at other jobs | No more | Fetch |
+/// | `set_paused` | No more | None |
+/// | `redrive`, and `job` with [`JobAction::Redrive`] | Also `Read` on the dead-letter topic, and `Write` on the topics | Produce |
+///
+/// `ack_with` needs `Write` on the topics that it appends to. Creating the dead-letter topic needs `Create`, and raising its
+/// size limit for a large job needs `AlterConfigs`. If either is denied after `build`, failed jobs stay in the queue, which
+/// raises [`Alert::QueueProblem`](crate::Alert::QueueProblem).
 ///
 /// # In a cluster
 ///
@@ -140,7 +169,8 @@ const THROTTLE_CHECK: Duration = Duration::from_secs(1);
 /// may run first.
 ///
 /// Set job options only once every node runs a release that knows them. An older node ignores them, and a newer one
-/// stops the partition with an error until then.
+/// stops the partition with an error until then. `job` and `set_paused` fail with [`Error::Unsupported`] until every node
+/// has 0.1.3.
 ///
 /// Until a node notices that it is cut off from its cluster, its in-process workers and share consumers may get jobs
 /// that were acked on another node, and cannot ack them. The workers of `Broker::connect` get none.
@@ -157,18 +187,14 @@ const THROTTLE_CHECK: Duration = Duration::from_secs(1);
 /// |---|---|
 /// | The client closes its broker | The jobs that it holds are released, and their deliveries do not count |
 /// | The client dies, or the connection of its heartbeats breaks | Its jobs are delivered again as after a crash: within about a second, or after 15 s of silence |
-/// | A job keeps crashing its worker | Once it has used half of its deliveries, it runs alone among the jobs that its `Broker::connect` has from that node. Other processes do not wait for it, so a job that crashes the broker also interrupts theirs |
+/// | A job keeps crashing its worker | After a second crash, the interrupted jobs run one by one, and that `Broker::connect` gets no other job of the queue, for at most one visibility timeout. Other queues and processes do not wait, so a job that crashes the broker also interrupts theirs |
 /// | The broker restarts, or the queue moves to another node | The handle raises [`Alert::QueueProblem`](crate::Alert::QueueProblem) and opens a new session. Jobs that were running are delivered again, and settling them fails with [`Error::DeliveryExpired`] |
 /// | The broker does not respond | The handle raises that alert. Calls fail with [`Error::Timeout`] after the request timeout, even a `take` with a shorter one. An ack that has timed out may have taken effect. A worker keeps trying |
 /// | An application opens the queue on another node | The queue moves there, unless the application on the current node has it open too |
 ///
-/// A user needs `Read` on the group and the topics, and `Write` on the dead-letter topic. If that topic does not exist,
-/// `build` also needs `Create`. `redrive` and `ack_with` need `Write` on the topics that they append to.
-///
-/// Taken jobs count against the fetch quota. One take returns about 4 MiB at most, and `ack_all` accepts only the jobs
-/// of one handle and its clones. A handle has two to seven threads, each with a connection, and a node serves 10,000
-/// handles, so clone a handle instead of building another. Dropping the last clone blocks for a round trip, and for 5 s
-/// at most.
+/// One take returns about 4 MiB at most, and `ack_all` accepts only the jobs of one handle and its clones. A handle has two
+/// to seven threads, each with a connection, and a node serves 10,000 handles, so clone a handle instead of building another.
+/// Dropping the last clone blocks for a round trip, and for 5 s at most.
 ///
 /// # On Apache Kafka
 ///
@@ -182,8 +208,9 @@ const THROTTLE_CHECK: Duration = Duration::from_secs(1);
 /// - Kafka 4.1 locks whole batches. The jobs beyond those that a take has asked for wait in the handle while their
 ///   locks run.
 /// - `dead_letter`, and so the typed worker, `visibility_timeout`, `backoff`, `max_in_flight`, `retry_after`,
-///   `release`, `ack_with`, `redrive` and `try_metrics` fail with [`Error::Unsupported`]. `metrics` reports one unfinished
-///   job and raises an alert.
+///   `release`, `ack_with`, `redrive`, `job`, `peek`, `set_paused` and `try_metrics` fail with [`Error::Unsupported`].
+///   `metrics` reports one unfinished job and raises an alert.
+/// - A denied topic fails one take and raises one alert. The handle then takes jobs from the queue's other topics.
 #[derive(Clone)]
 pub struct Queue {
     backend: Backend,
