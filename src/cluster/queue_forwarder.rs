@@ -8,7 +8,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use tokio::task::JoinSet;
-use tokio::time::timeout;
+use tokio::time::{sleep, timeout};
 
 use crate::admin::queues::local::AuthorizedCommand;
 use crate::admin::queues::messages::QueueReply;
@@ -28,6 +28,8 @@ use crate::wire::native::queue::{CallError, WorkerOperation};
 const FETCH_BYTES_MAX: usize = 4 << 20;
 /// How long a node waits for an operator's command to run elsewhere. It ends before the timeout of the command-line client.
 const ADMIN_TIMEOUT: Duration = Duration::from_secs(30);
+/// The interval at which a command checks whether the members have reported their feature levels.
+const LEVELS_CHECK: Duration = Duration::from_millis(20);
 /// The maximum number of queues whose node is remembered.
 const HOSTS_MAX: usize = 10_000;
 
@@ -87,8 +89,12 @@ pub(crate) async fn administer(
     principal: String,
 ) -> Option<Result<QueueReply, Error>> {
     type Response<E> = Option<Result<Result<QueueReply, E>, Fault>>;
-    let (address, is_change) = (locate(node, &queue).await?, command.is_change());
-    let is_upgraded = node.proposals().levels.supports(Capability::SteeredJobs);
+    let (levels, is_change) = (&node.proposals().levels, command.is_change());
+    // A node that has just started learns the feature levels within seconds. A description need not wait for them.
+    while (is_change || command.is_steering()) && levels.feature_level().is_none() {
+        sleep(LEVELS_CHECK).await;
+    }
+    let (address, is_upgraded) = (locate(node, &queue).await?, levels.supports(Capability::SteeredJobs));
     let response = if is_upgraded == Some(true) {
         let request = Request::QueueAdminFor { queue, command, principal };
         let response: Response<CallError> = node.ask(&address, Lane::Bulk, &request, ADMIN_TIMEOUT).await;
