@@ -178,9 +178,10 @@ fn handles_of_cluster_client_work_after_its_broker_is_dropped() {
         assert!(matches!(listed, Err(headwater::Error::Unsupported { .. })), "{listed:?}");
     }
     drop(client);
-    let restricted = connect().as_principal(headwater::Principal::user("shop")).expect("a handle");
-    let orders = restricted.topic("orders").open().expect("opened");
-    drop(restricted);
+    // A cluster port checks no permissions, so a handle that seemed restricted would not be.
+    let restricted = connect().as_principal(headwater::Principal::user("shop"));
+    assert!(matches!(restricted, Err(headwater::Error::Unsupported { .. })), "{restricted:?}");
+    let orders = connect().topic("orders").open().expect("opened");
     assert_eq!(orders.producer().expect("a producer").send(Record::new("x")).expect("sent").offset, 1);
 
     drop(consumer);

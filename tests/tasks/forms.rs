@@ -8,8 +8,8 @@ use headwater::fs::Simulated;
 use headwater::fs::simulated::OpKind;
 use headwater::time::Clock;
 use headwater::{
-    Acks, Backoff, Broker, Error, OnFull, OnThrottle, Quota, QuotaEntity, Record, Start, Timestamp, TypedRecord,
-    codec::Utf8,
+    Acks, Backoff, Broker, Error, Job, JobAction, JobError, JobKey, OnFull, OnThrottle, Quota, QuotaEntity, Record,
+    Start, Timestamp, TypedRecord, codec::Utf8,
 };
 
 use crate::support::{backlog, run, values};
@@ -48,6 +48,13 @@ fn no_async_call_runs_an_fsync_on_the_executor() {
             drop(queue.take_async().await?);
             queue.ack_all_async(queue.take_batch_async(2).await?).await?;
             assert_eq!(queue.redrive_async(2).await?, 2);
+            let job = queue.take_async().await?;
+            let key = JobKey::Position { topic: None, partition: job.partition(), offset: job.offset() };
+            assert!(queue.job_async(key, JobAction::Cancel).await?.is_some_and(|job| job.was_changed));
+            queue.set_paused_async(true).await?;
+            queue.set_paused_async(false).await?;
+            let worker = queue.worker(Utf8).spawn(|_: Job<String>| Err::<(), _>(JobError::defer(Duration::ZERO)))?;
+            worker.stop_async().await?;
 
             topic.alter_async(move |config| config.disk_priority = round as u8 + 1).await?;
             topic.delete_records_before_async(0, 1).await?;

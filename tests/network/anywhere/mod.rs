@@ -58,9 +58,11 @@ mod other_broker;
 mod positions;
 mod producers;
 mod proxy;
+mod queue_access;
 mod queue_failures;
 mod queues;
 mod security;
+mod steering;
 mod topics;
 
 /// A broker under test, with what serves it.

@@ -9,8 +9,8 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, Result};
 use headwater::codec::Utf8;
 use headwater::{
-    Acl, Alert, AtomicBatch, Backoff, Broker, ClusterConfig, Delivery, Job, Operation, Principal, Queue, QueueBuilder,
-    Record, Resource, Sasl, StopHandle,
+    Acl, Alert, AtomicBatch, Backoff, Broker, ClusterConfig, Delivery, Job, JobAction, Operation, Principal, Queue,
+    QueueBuilder, Record, Resource, Sasl, StopHandle,
 };
 
 use super::proxy::Proxy;
@@ -210,7 +210,7 @@ fn suspect_in_the_brokers_process_does_not_stop_a_client() -> Result<()> {
 }
 
 #[test]
-fn suspect_runs_alone_in_its_client_and_stops_no_other_process() -> Result<()> {
+fn suspect_runs_alone_in_its_client_and_stops_no_other_queue_or_process() -> Result<()> {
     let server = Broker::in_memory()?;
     let listener = server.listen("127.0.0.1:0")?;
     make_suspect(&server, listener.addr())?;
@@ -219,7 +219,8 @@ fn suspect_runs_alone_in_its_client_and_stops_no_other_process() -> Result<()> {
     let suspect = take(&remote)?;
     assert_eq!(suspect.delivery_count(), 2);
     ["a", "b", "c"].iter().try_for_each(|value| send(&server, value))?;
-    assert!(remote.take(Duration::ZERO)?.is_none() && other_queue.take(Duration::ZERO)?.is_none());
+    assert!(remote.take(Duration::ZERO)?.is_none());
+    take(&other_queue)?.ack()?;
     let _held = [take(&strict(&server).build()?)?, take(&strict(&connect(listener.addr())?).build()?)?];
     suspect.ack()?;
     assert_eq!(take(&remote)?.record().value(), b"c");
@@ -387,6 +388,7 @@ fn queue_on_another_kind_of_broker_is_a_share_group() -> Result<()> {
     retry.retry()?;
     reject.reject()?;
     assert_eq!((kind(later.retry_after(TEST_TIMEOUT)), kind(queue.redrive(1))), ("unsupported", "unsupported"));
+    assert_eq!([kind(queue.job("id", JobAction::LookUp)), kind(queue.set_paused(true))], ["unsupported"; 2]);
     let again = [take(&queue)?, take(&queue)?];
     assert_eq!(again.each_ref().map(|job| (job.offset(), job.delivery_count())), [(1, 2), (3, 2)]);
     queue.ack_all(again)?;

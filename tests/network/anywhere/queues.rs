@@ -34,21 +34,21 @@ anywhere! {
     async_worker_settles_each_outcome,
 }
 
-fn send<'a>(site: &Site, records: impl IntoIterator<Item = Record<'a>>) -> Result<()> {
+pub(super) fn send<'a>(site: &Site, records: impl IntoIterator<Item = Record<'a>>) -> Result<()> {
     let mut producer = site.server.topic("jobs").partitions(2).open_or_create()?.producer()?;
     producer.send_batch(&Vec::from_iter(records)).map_err(|error| anyhow::anyhow!("{error}"))?;
     Ok(())
 }
 
-fn builder(broker: &Broker) -> QueueBuilder {
+pub(super) fn builder(broker: &Broker) -> QueueBuilder {
     broker.queue("mailers").topic("jobs").dead_letter("jobs.dead").backoff(Backoff::fixed(Duration::ZERO))
 }
 
-fn take(queue: &Queue) -> Result<Delivery> {
+pub(super) fn take(queue: &Queue) -> Result<Delivery> {
     queue.take(TEST_TIMEOUT)?.context("no job has arrived")
 }
 
-fn text(job: &Delivery) -> String {
+pub(super) fn text(job: &Delivery) -> String {
     String::from_utf8_lossy(job.record().value()).into()
 }
 
@@ -88,7 +88,6 @@ fn new_queue_starts_at_the_first_record_and_acks_last(site: &Site) -> Result<()>
     queue.ack_all(jobs)?;
     assert_eq!((queue.metrics().acked, queue.metrics().unfinished()), (51, 0));
 
-    // Other settings are accepted only once the queue has closed.
     drop(queue);
     let queue = builder(&site.broker).max_deliveries(9).build()?;
     assert_eq!((queue.take(Duration::ZERO)?.is_none(), queue.metrics().unfinished()), (true, 0));
@@ -150,7 +149,7 @@ fn failed_job_becomes_a_dead_letter_and_is_redriven(site: &Site) -> Result<()> {
 
     assert_eq!(queue.redrive(1)?, 1);
     let job = take(&queue)?;
-    assert_eq!((text(&job), job.delivery_count()), ("flaky".into(), 1));
+    assert_eq!((text(&job), job.offset(), job.delivery_count()), ("flaky".into(), 0, 1));
     Ok(())
 }
 
@@ -210,10 +209,10 @@ fn builder_errors_are_typed(site: &Site) -> Result<()> {
         assert_eq!(kind(builder(&site.connect())), Err("unsupported"));
         return Ok(());
     }
-    assert_eq!(kind(builder(&site.connect())), Err("inconsistent_group"));
     assert_eq!(take(&plain)?.reject().map_err(|error| error.kind()), Err("invalid_config"));
     assert_eq!(plain.redrive(1).map_err(|error| error.kind()), Err("invalid_config"));
     assert_eq!(take(&plain)?.delivery_count(), 2);
+    assert_eq!(kind(builder(&site.connect())), Ok(()));
     Ok(())
 }
 
@@ -332,5 +331,7 @@ fn async_worker_settles_each_outcome(site: &Site) -> Result<()> {
     let letters = dead_letters(site, 3)?;
     assert_eq!(letters[..2], [["fails", "retried", "attempt 2"], ["rejected", "rejected", "never"]]);
     assert_eq!(letters[2][1], "undecodable");
+    // The undecodable job has had both its deliveries.
+    assert_eq!(queue.metrics().delivered, 7);
     Ok(())
 }

@@ -98,7 +98,7 @@ fn consumer_of_several_topics_reads_one_that_is_created_again(site: &Site) -> Re
 fn remote_consumer_reports_a_recreated_topic_that_is_denied() -> Result<()> {
     use headwater::{Acl, Broker, Event, Operation, Principal, Resource};
     let server = Broker::in_memory()?;
-    ["t", "u"].iter().try_for_each(|name| server.topic(*name).create().map(drop))?;
+    ["t", "u"].iter().try_for_each(|name| server.topic(name).create().map(drop))?;
     let listener = server.listen("127.0.0.1:0")?;
     let client = Broker::connect([listener.addr().to_string()]).insecure().open()?;
     let mut consumer = client.consumer("g", Start::Earliest).topics(["t", "u"]).build()?;
