@@ -5,7 +5,8 @@ use std::time::Duration;
 
 use headwater::codec::Utf8;
 use headwater::{
-    Acl, Backoff, Broker, Delivery, Job, JobOptions, Operation, Principal, Queue, Record, Resource, Start, StopHandle,
+    Acl, Backoff, Broker, Delivery, Job, JobOptions, Operation, Principal, Queue, Quota, QuotaEntity, Record, Resource,
+    Start, StopHandle,
 };
 use serde_json::{Value, json};
 
@@ -111,7 +112,7 @@ q        5      2        1        2     1        1  jobs    ";
     assert!(errors.contains("do not show running jobs"), "{errors}");
     let group = &local.rows("groups describe q")[0];
     assert_eq!((&group["lag"], &group["members_unknown"]), (&json!(5), &json!(true)));
-    for line in ["queues redrive q", "queues purge q --state ready"] {
+    for line in ["queues redrive q", "queues purge q --state ready", "queues show q --id a", "queues pause q"] {
         let (code, _, errors) = local.run(line);
         assert!(code == 4 && errors.contains("connect to it with `--broker"), "{line}: {errors}");
     }
@@ -178,6 +179,7 @@ fn closed_queue_is_redriven_and_purged_in_a_free_directory() {
     assert_eq!(local.run("queues purge q --state ready").1, "ready jobs of queue q purged: 2\n");
     assert_eq!(local.run("queues redrive q -n 1").1, "dead letters of queue q redriven: 1\n");
     assert_eq!(local.peek(" --state ready,dead"), json!([["ready", "bad"], ["dead", "held"]]));
+    assert_eq!(local.rows("queues peek q --state ready")[0]["offset"], 2);
     assert_eq!([(); 2].map(|()| local.rows("queues redrive q")[0]["jobs"].clone()), [1, 0]);
     assert_eq!(local.counts(), json!([4, 2, 0, 2, 0]));
 
@@ -407,10 +409,17 @@ fn each_command_needs_its_permissions() {
     let port = broker.listen("127.0.0.1:0").unwrap();
     let remote = Target("--broker", port.addr().to_string());
     let (q, jobs, dead) = (Resource::group("q"), Resource::topic("jobs"), Resource::topic("dead"));
-    let cases: [(&str, &[(Operation, &Resource<'_>)]); 6] = [
+    let cases: [(&str, &[(Operation, &Resource<'_>)]); 13] = [
         ("describe q", &[(Describe, &q), (Describe, &jobs)]),
         ("peek q --state ready", &[(Describe, &q), (Read, &jobs)]),
         ("peek q --state dead", &[(Describe, &q), (Describe, &jobs), (Read, &dead)]),
+        ("peek q --state dead --value b", &[(Describe, &q), (Describe, &jobs), (Read, &dead)]),
+        ("show q --position 0:2", &[(Describe, &q), (Read, &jobs), (Read, &dead)]),
+        ("run q --position 0:3", &[(Read, &q), (Read, &jobs), (Read, &dead)]),
+        ("cancel q --position 0:3", &[(Read, &q), (Read, &jobs), (Read, &dead)]),
+        ("pause q", &[(Read, &q), (Read, &jobs)]),
+        ("resume q", &[(Read, &q), (Read, &jobs)]),
+        ("redrive q --position 0:2", &[(Read, &q), (Read, &jobs), (Write, &jobs), (Read, &dead)]),
         ("redrive q", &[(Read, &q), (Write, &jobs), (Read, &dead)]),
         ("purge q --state ready", &[(Delete, &q), (Read, &jobs)]),
         ("purge q --state dead", &[(Delete, &q), (Describe, &jobs), (Read, &dead)]),
@@ -437,7 +446,14 @@ fn unknown_queue_and_foreign_broker_are_explained() {
     broker.topic("jobs").create().unwrap();
     broker.group("billing").reset(Start::Earliest, ["jobs"]).unwrap();
     let port = broker.listen("127.0.0.1:0").unwrap();
-    for line in ["describe billing", "peek nobody", "redrive nobody", "purge billing --state ready"] {
+    for line in [
+        "describe billing",
+        "peek nobody",
+        "redrive nobody",
+        "purge billing --state ready",
+        "cancel billing --id a",
+        "pause nobody",
+    ] {
         let (code, _, errors) = Target("--broker", port.addr().to_string()).run(&format!("queues {line} --json"));
         assert!(code == 3 && errors.contains("unknown_queue"), "{line}: {errors}");
     }
@@ -462,4 +478,121 @@ fn peek_prints_jobs_as_text_and_cuts_large_ones() {
     assert!(errors.contains("the list of ready jobs ends at 4 MiB"), "{errors}");
     let truncated = Vec::from_iter(remote.rows("queues peek q").iter().map(|job| job["truncated"].clone()));
     assert_eq!(truncated, [false, true, true, true]);
+}
+
+/// Text that would clear the terminal if it were printed as it is.
+const CLEAR: &str = "\u{1b}[2J";
+
+/// Gives the queue `q` the jobs `dead`, `failed`, `later` and `ready`, each with its value as its ID, and a fifth whose
+/// ID, value and error have control characters.
+fn fill_with_ids(broker: &Broker) {
+    let job = |id| Record::new(id).header("headwater.job.id", id);
+    let later = job("later").header("headwater.job.delay", "7200000");
+    let mut jobs = broker.topic("jobs").create().expect("a topic").producer().expect("a producer");
+    jobs.send_batch(&[job("dead"), job("failed"), later, job("ready"), job(CLEAR)]).expect("sent");
+    let queue = open_queue(broker, "q");
+    take(&queue).with_error("no such user").reject().expect("rejected");
+    take(&queue).with_error("the server is busy").retry_after(HOUR).expect("retried");
+    let ready = take(&queue);
+    take(&queue).with_error(format!("{CLEAR}\nx")).retry_after(3 * HOUR).expect("retried");
+    ready.release(Duration::ZERO).expect("released");
+}
+
+/// Runs `test` on a free directory and on a broker, each with the jobs of [`fill_with_ids`].
+fn on_directory_and_broker(test: impl Fn(&Target)) {
+    let dir = directory();
+    let broker = Broker::open(dir.path()).expect("a broker");
+    fill_with_ids(&broker);
+    broker.close(TIMEOUT).expect("closed");
+    test(&Target::dir(dir.path()));
+    let broker = Broker::in_memory().expect("a broker");
+    fill_with_ids(&broker);
+    let port = broker.listen("127.0.0.1:0").expect("a port");
+    test(&Target("--broker", port.addr().to_string()));
+}
+
+#[test]
+fn one_job_is_shown_rescheduled_redriven_and_cancelled() {
+    on_directory_and_broker(|target| {
+        let job = |line: &str| {
+            let job = &target.rows(&format!("queues {line}"))[0];
+            json!([job["state"], job["offset"], job["id"], job["deliveries"], job["error"]])
+        };
+        let (busy, due) = ("the server is busy", |line| target.rows(line)[0]["due"].clone());
+        assert_eq!(job("show q --id dead"), json!(["dead", 0, "dead", 1, "no such user"]));
+        assert_eq!(job("show q --position jobs:0:1"), json!(["waiting", 1, "failed", 1, busy]));
+        assert_eq!(job("peek q --error busy"), json!(["waiting", 1, "failed", 1, busy]));
+        assert_eq!(target.peek(" --id-prefix la"), json!([["waiting", "later"]]));
+        assert_eq!(target.peek(" --value ead"), json!([["ready", "ready"], ["dead", "dead"]]));
+
+        assert_eq!(job("run q --id failed"), json!(["ready", 1, "failed", 1, busy]));
+        assert_eq!(job("run q --id failed")[0], "ready");
+        assert_eq!(job("run q --position 0:3 --delay 10m"), json!(["waiting", 3, "ready", 0, null]));
+        let set = due("queues run q --id later --at 2100-06-01T08:30");
+        assert!(set.as_str().is_some_and(|due| due.starts_with("2100-06-01T08:30:00")), "{set}");
+        assert_eq!(due("queues show q --id later"), set);
+        assert_eq!(job("redrive q --id dead"), json!(["ready", 0, "dead", 0, null]));
+        assert_eq!(job("cancel q --id later"), json!(["cancelled", 2, "later", 0, null]));
+        assert_eq!(job("show q --position 0:2"), json!(["finished", 2, null, null, null]));
+        assert_eq!(target.counts(), json!([4, 2, 0, 2, 0]));
+
+        for (command, done) in [("pause", "paused"), ("pause", "paused"), ("resume", "resumed")] {
+            assert_eq!(target.run(&format!("queues {command} q")).1, format!("queue q {done}\n"));
+            let shown = ["queues list", "queues describe q"].map(|line| target.rows(line)[0]["paused"].clone());
+            assert_eq!(shown, [done == "paused"; 2]);
+            assert_eq!(target.run("queues list").2.contains("the queue is paused"), done == "paused");
+        }
+    });
+}
+
+#[test]
+fn bad_job_commands_change_nothing_and_job_text_stays_text() {
+    on_directory_and_broker(|target| {
+        for (line, expected, words) in [
+            ("show q", 2, "--id"),
+            ("cancel q --id ready --position 0:3", 2, "cannot be used with"),
+            ("cancel q --position 3", 2, "such as 0:42"),
+            ("cancel q --position 0:-1", 2, "such as 0:42"),
+            ("cancel q --position other:0:3", 2, "one of the queue's topics: jobs"),
+            ("run q --id ready --at 2100-01-01 --delay 1m", 2, "cannot be used with"),
+            ("run q --id ready --at soon", 2, "--at"),
+            ("redrive q --id dead -n 1", 2, "cannot be used with"),
+            ("cancel q --id nobody", 3, "has no such job"),
+            ("cancel q --position 0:5", 3, "has no such job"),
+            ("cancel q --position 1:0", 3, "has no such job"),
+            ("run q --id dead", 4, "the job is dead"),
+            ("redrive q --id failed", 4, "the job is waiting"),
+        ] {
+            let (code, out, errors) = target.run(&format!("queues {line}"));
+            assert!(code == expected && out.is_empty() && errors.contains(words), "{line}: {code}: {errors}");
+        }
+        assert_eq!(target.counts(), json!([4, 1, 0, 3, 1]));
+        for (line, copies) in [("peek q --error x", 2), ("show q --position 0:4", 3), ("cancel q --position 0:4", 3)] {
+            let (code, out, errors) = target.run(&format!("queues {line}"));
+            assert!(code == 0 && !out.contains('\u{1b}') && out.lines().count() == 2, "{line}: {out}{errors}");
+            assert_eq!(out.matches("\\u{1b}[2J").count(), copies, "{out}");
+        }
+    });
+}
+
+#[test]
+fn commands_that_move_jobs_need_a_quota() {
+    let broker = Broker::in_memory().unwrap();
+    fill_with_ids(&broker);
+    let port = broker.listen("127.0.0.1:0").unwrap();
+    let remote = Target("--broker", port.addr().to_string());
+    let (no_fetch, no_produce) =
+        (Quota { fetch_bytes: Some(0), ..Quota::default() }, Quota { produce_bytes: Some(0), ..Quota::default() });
+    for (quota, refused, allowed) in [
+        (no_fetch, ["peek q", "show q --id ready"], "describe q"),
+        (no_produce, ["redrive q", "redrive q --id dead"], "show q --id dead"),
+    ] {
+        broker.quotas().set(QuotaEntity::Principal(Some(Principal::anonymous())), quota).unwrap();
+        for line in refused {
+            let (code, out, errors) = remote.run(&format!("queues {line}"));
+            assert!(code != 0 && out.is_empty() && errors.contains("quota"), "{line}: {code}: {errors}");
+        }
+        remote.rows(&format!("queues {allowed}"));
+    }
+    assert_eq!(remote.counts()[4], 1);
 }

@@ -1,12 +1,13 @@
 //! The lag of a queue is the number of its unfinished jobs, in the API, the metrics, the commands and the web UI.
 
+use std::collections::BTreeSet;
 use std::net::SocketAddr;
 use std::time::Duration;
 
 use headwater::time::Clock;
 use headwater::{
-    Acl, Alert, Broker, ClusterConfig, Delivery, LagThreshold, Operation, Principal, Queue, Record, Resource,
-    Timestamp, Topic,
+    Acl, Alert, Broker, ClusterConfig, Delivery, JobAction, LagThreshold, Operation, Principal, Queue, Record,
+    Resource, Timestamp, Topic,
 };
 use serde_json::{Value, json};
 
@@ -264,7 +265,12 @@ fn every_node_shows_and_changes_a_queue_wherever_it_is_open() {
     let topic = nodes[0].1.topic("jobs").partitions(8).create().unwrap();
     nodes[0].1.topic("dead").partitions(8).create().unwrap();
     wait_until("the shards to be spread", || {
-        let is_spread = |broker: &Broker| broker.cluster().unwrap().status().shards.iter().any(|shard| !shard.is_local);
+        let is_spread = |broker: &Broker| {
+            let shards = broker.cluster().unwrap().status().shards;
+            let is_placed =
+                |voters: &[u64], preferred: &[u64]| BTreeSet::from_iter(voters) == BTreeSet::from_iter(preferred);
+            shards.iter().any(|shard| !shard.is_local) && shards.iter().all(|it| is_placed(&it.voters, &it.preferred))
+        };
         nodes.iter().all(|(_, broker)| is_spread(broker) && broker.topic("dead").open().is_ok())
     });
     send(&topic, &Vec::from_iter((0..24).map(|number| Record::new("job").partition(number % 8))));
@@ -296,7 +302,7 @@ fn every_node_shows_and_changes_a_queue_wherever_it_is_open() {
     }
     // A node's files lack the partitions of other nodes.
     let files = format!("--dir {}", dir.path().join("c").display());
-    assert_eq!(rows(&files, "queues list")[0]["lag"], Value::Null);
+    wait_until("the node to give up its former replicas", || rows(&files, "queues list")[0]["lag"].is_null());
     assert!(rows(&files, "groups describe q").iter().any(|row| row["lag"].is_null()));
 
     assert_eq!(rows(&targets[0], "queues purge q --state ready")[0]["jobs"], 8);
@@ -308,4 +314,35 @@ fn every_node_shows_and_changes_a_queue_wherever_it_is_open() {
     assert_eq!(rows(&targets[2], "queues purge q --state waiting")[0]["jobs"], 1);
     assert_eq!(rows(&targets[3], "queues purge q --state ready")[0]["jobs"], 8);
     until_all_show(json!([0, 0, 0, 0, 0]));
+}
+
+#[test]
+fn page_and_metrics_show_the_states_ids_and_errors_of_the_api() {
+    let broker = Broker::in_memory().unwrap();
+    let jobs = ["dead", "waiting", "running", "ready", "cancelled"];
+    send(&broker.topic("jobs").create().unwrap(), &jobs.map(|id| Record::new("job").header("headwater.job.id", id)));
+    let queue = open_queue(&broker);
+    take(&queue).with_error("<b>no such user").reject().unwrap();
+    take(&queue).with_error("busy").retry_after(HOUR).unwrap();
+    let _held = take(&queue);
+    take(&queue).with_error("once").retry_after(Duration::ZERO).unwrap();
+    queue.job("cancelled", JobAction::Cancel).unwrap();
+    queue.set_paused(true).unwrap();
+
+    let page = broker.dashboard("127.0.0.1:0").unwrap();
+    let errors = [Some("<b>no such user"), Some("busy"), None, Some("once")];
+    for (state, error) in jobs.into_iter().zip(errors) {
+        let job = queue.job(state, JobAction::LookUp).unwrap().expect("a job");
+        assert_eq!((job.state.as_str(), job.error.as_deref()), (state, error));
+        let shown = api_ok(page.addr(), &format!("jobs?name=q&state={state}"));
+        let shown = shown["jobs"].as_array().unwrap().iter().map(|it| json!([it["id"], it["deliveries"], it["error"]]));
+        assert_eq!(Vec::from_iter(shown), [json!([state, 1, error])]);
+    }
+    let row = &api_ok(page.addr(), "queues")["queues"][0];
+    assert_eq!((counts(row), &row["paused"]), (json!([3, 1, 1, 1, 1]), &json!(true)));
+    let metrics = broker.serve_metrics("127.0.0.1:0").unwrap();
+    let scraped = ask(metrics.addr(), b"GET /metrics HTTP/1.1\r\nHost: localhost\r\n\r\n");
+    let sample = |name| scraped.lines().find(|line| line.starts_with(&format!("headwater_queue_{name}{{")));
+    let samples = ["failed_total", "cancelled_total", "paused"].map(|name| sample(name)?.rsplit(' ').next());
+    assert_eq!(samples, ["3", "1", "1"].map(Some));
 }
