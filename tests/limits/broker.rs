@@ -5,8 +5,8 @@ use std::time::Duration;
 use anyhow::{Result, ensure};
 use headwater::time::Clock;
 use headwater::{
-    Broker, BrokerBuilder, CleanupPolicy, LagThreshold, Quota, QuotaEntity, Record, Retention, Timestamp, TopicBuilder,
-    TopicConfig,
+    Broker, BrokerBuilder, CleanupPolicy, JobOptions, LagThreshold, Quota, QuotaEntity, Record, Retention, Timestamp,
+    TopicBuilder, TopicConfig,
 };
 
 use crate::process::{Case, PATIENCE, run_each};
@@ -32,6 +32,20 @@ fn retention(level: Level, retention: Retention) -> Result<()> {
     life_cycle(Broker::builder(), |broker| busy_topic(broker).retention(retention).create(), level == Level::Zero)
 }
 
+/// Sends two scheduled jobs. The lowest limit has room for one, and the other becomes a dead letter.
+fn queue_state_limit(entries: usize) -> Result<()> {
+    let broker = Broker::builder().in_memory().queue_state_limit(entries).open()?;
+    let later = JobOptions::new().delay(Duration::from_secs(3600));
+    let jobs = [Record::new("a").job(&later), Record::new("b").job(&later), Record::new("now")];
+    broker.topic("t").create()?.producer()?.send_batch(&jobs)?;
+    let queue = broker.queue("q").topic("t").dead_letter("dead").build()?;
+    queue.ack_all(queue.take(PATIENCE)?)?;
+    let metrics = queue.metrics();
+    let counts = (metrics.acked, metrics.delayed, metrics.dead_lettered + metrics.dead_waiting);
+    ensure!(counts == if entries == 0 { (1, 1, 1) } else { (1, 2, 0) }, "{metrics:?}");
+    Ok(())
+}
+
 fn altered(change: impl Fn(&mut TopicConfig)) -> Result<()> {
     let create = |broker: &Broker| {
         let topic = busy_topic(broker).create()?;
@@ -48,6 +62,7 @@ fn broker_settings() {
         row("BrokerBuilder::disk_budget", Fails("disk budget"), Works, |v| broker(|b| b.disk_budget(v))),
         row("BrokerBuilder::offsets_retention", Fails("offsets.retention"), Works, |v| broker(|b| b.offsets_retention(v))),
         row("BrokerBuilder::compaction_memory", Works, Works, |v| broker(|b| b.compaction_memory(v))),
+        row("BrokerBuilder::queue_state_limit", Works, Works, queue_state_limit),
         row("BrokerBuilder::housekeeping_interval", Fails("check.interval.ms"), MayFail("housekeeping interval"), |v| {
             broker(|b| b.housekeeping_interval(v))
         }),

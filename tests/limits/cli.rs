@@ -100,6 +100,10 @@ fn numeric_options_work_or_are_refused() -> Result<()> {
         lines.push(format!("consume t --timeout-ms {value} --from earliest --limit 1"));
         lines.push(format!("consume t --from {value}ms"));
         lines.push(format!("produce t value --time {value}"));
+        lines.push(format!("queues cancel q --position {value}:0"));
+        lines.push(format!("queues cancel q --position 0:{value}"));
+        lines.push(format!("queues run q --position 0:1 --delay {value}ms"));
+        lines.push(format!("queues run q --position 0:1 --at {value}"));
     }
     let failures: Vec<_> = lines.iter().filter_map(|line| execute(template.path(), line).err()).collect();
     assert!(failures.is_empty(), "{}", failures.join("\n"));

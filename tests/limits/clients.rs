@@ -7,8 +7,9 @@ use std::time::Duration;
 use anyhow::{Context, Result, ensure};
 use headwater::codec::Utf8;
 use headwater::{
-    Backoff, ConsumerBuilder, Delivery, Follower, FollowerConsumerBuilder, ForEachKey, Job, JobError, JobOptions,
-    ProducerBuilder, Queue, QueueBuilder, Record, Retention, Start, StopHandle, TopicPartition,
+    Backoff, ConsumerBuilder, Delivery, Follower, FollowerConsumerBuilder, ForEachKey, Job, JobAction, JobError,
+    JobFilter, JobKey, JobOptions, JobState, ProducerBuilder, Queue, QueueBuilder, Record, Retention, Start,
+    StopHandle, Timestamp, TopicPartition, Worker,
 };
 
 use crate::process::{PATIENCE, until_idle};
@@ -123,6 +124,18 @@ fn worker(concurrency: usize, error: impl Fn() -> JobError + Sync) -> Result<()>
     })
 }
 
+/// Runs an async worker until the queue is empty, and then starts and stops one on threads.
+fn supervised(set: impl Fn(Worker<String, Utf8>) -> Worker<String, Utf8>) -> Result<()> {
+    Site::run(Mode::Embedded, |site, topic| {
+        let queue = queue_builder(site)?.build()?;
+        block_on(set(queue.worker(Utf8)).until_empty().run_async(async |_| anyhow::Ok(())))?;
+        ensure!(queue.metrics().acked == RECORDS);
+        let worker = set(queue.worker(Utf8)).spawn(|_| anyhow::Ok(()))?;
+        fill(topic.producer_builder())?;
+        Ok(worker.stop()?)
+    })
+}
+
 /// Returns the rows whose values reach a remote broker or the Raft log.
 #[rustfmt::skip]
 fn shared_rows(mode: Mode) -> Vec<Row> {
@@ -205,6 +218,21 @@ fn shared_rows(mode: Mode) -> Vec<Row> {
         row("JobOptions::unique_for", Works, Works, move |level| {
             deliveries(mode, &JobOptions::new().id("j").unique_for(Value::at(level)), if level == Level::Zero { 2 } else { 1 })
         }),
+        row("JobFilter::limit", Works, Works, move |v: u32| Site::run(mode, |site, _| {
+            let jobs = queue_builder(site)?.build()?.peek(JobFilter::new(JobState::Ready).limit(v))?;
+            ensure!(jobs.len() as u64 == RECORDS.min(v.into()), "{} jobs", jobs.len());
+            Ok(())
+        })),
+        row("the position and the due time of a job", Works, Works, move |level| Site::run(mode, |site, _| {
+            let (queue, at) = (queue_builder(site)?.build()?, |partition, offset| JobKey::Position { topic: None, partition, offset });
+            for key in [at(Value::at(level), 0), at(0, Value::at(level))] {
+                ensure!(queue.job(key, JobAction::LookUp)?.is_some() == (level == Level::Zero));
+            }
+            let due = Timestamp([i64::MIN, i64::MAX / 2, i64::MAX][level as usize]);
+            let job = queue.job(at(0, 0), JobAction::RunAt(due))?.context("the job is unknown")?;
+            ensure!(job.state == if level == Level::Zero { JobState::Ready } else { JobState::Waiting }, "{job:?}");
+            Ok(take(&queue)?.ack()?)
+        })),
         row("Queue::take, Queue::take_batch, Queue::take_batch_async, Queue::redrive, Queue::redrive_async", Works, Works, move |level| {
             Site::run(mode, |site, topic| {
                 let queue = queue_builder(site)?.build()?;
@@ -243,6 +271,12 @@ fn worker_and_follower_settings() {
         row("ForEachKey::commit_every", Works, Works, |v| keyed(2, |run| run.commit_every(v))),
         row("ForEachKey::idle_timeout", Works, Works, |v| keyed(2, |run| run.idle_timeout(v))),
         row("Worker::concurrency", Fails("concurrency"), Fails("concurrency"), |v| worker(v, || JobError::reject("no"))),
+        row("Worker::timeout", Fails("timeout"), Works, |v| supervised(|w| w.timeout(v))),
+        row("Worker::stop_timeout", MayFail("stopping a worker"), Works, |v| supervised(|w| w.stop_timeout(v))),
+        row("Job::with_delivery_count", Works, Works, |v| {
+            ensure!(Job::new(()).with_delivery_count(v).delivery_count() == v);
+            Ok(())
+        }),
         row("JobError::defer", Works, Works, |v| worker(1, || JobError::defer(v))),
         row("JobOptions::priority", Works, Works, |v| deliveries(Mode::Embedded, &JobOptions::new().priority(v), 2)),
         row("FollowerConsumerBuilder::max_poll_records", Fails("max.poll.records"), Works, |v| follower(|f| f.max_poll_records(v), PATIENCE)),
