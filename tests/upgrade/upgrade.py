@@ -161,7 +161,7 @@ def check_half_worked_queue(settings, address):
     assert [job["value"] for job in dead] == ["3", "7", "11"], dead
     queues(address, "redrive", "mailers")
     found = finish_jobs(settings, "mailers", "mails", 14)
-    assert found == [(1, 2), (5, 2), (9, 2)] + [(offset, 1) for offset in range(12, 23)], found
+    assert found == sorted([(1, 2), (5, 2), (9, 2)] + [(offset, 1) for offset in (3, 7, 11, *range(12, 20))]), found
 
 
 class ShareGroup:
@@ -299,6 +299,17 @@ def check_new_setting(address, is_upgraded):
     assert created.returncode == 0 if is_upgraded else "upgrade all nodes" in created.stderr, created
 
 
+def check_steering(address, is_upgraded):
+    # An older node could not read the state that steering writes. Resuming a queue that is not paused disturbs no consumer.
+    def is_as_expected():
+        command = [CURRENT, "queues", "resume", "sharers", "--broker", address]
+        resumed = subprocess.run(command, capture_output=True, text=True, check=False)
+        assert is_upgraded or resumed.returncode != 0, resumed
+        return resumed.returncode == 0 if is_upgraded else "upgrade every node" in resumed.stderr
+
+    until("steering to work" if is_upgraded else "steering to be refused", is_as_expected)
+
+
 def is_placed(address, replicas):
     command = [CURRENT, "cluster", "shards", "--broker", address, "--json"]
     shards = list(map(json.loads, subprocess.run(command, capture_output=True, check=False).stdout.splitlines()))
@@ -338,6 +349,8 @@ def upgrade_cluster():
                 check_versions(clients[at], upgraded=at + 1)
                 if IS_FIRST:
                     check_new_setting(clients[at], is_upgraded=at == 2)
+                else:
+                    check_steering(clients[at], is_upgraded=at == 2)
         if sharers:
             sharers.check_job_options(clients[0])
         # The upgraded cluster splits its shards for new nodes, and keeps its release's replication factor.
