@@ -300,7 +300,7 @@ def check_new_setting(address, is_upgraded):
 
 
 def check_steering(address, is_upgraded):
-    # An older node could not read the state that steering writes. Resuming a queue that is not paused disturbs no consumer.
+    # An older node could not read the state that steering writes. Unlike a pause, this disturbs no consumer.
     def is_as_expected():
         command = [CURRENT, "queues", "resume", "sharers", "--broker", address]
         resumed = subprocess.run(command, capture_output=True, text=True, check=False)
