@@ -2,11 +2,11 @@
 
 use std::time::Duration;
 
-use headwater::{Acks, Error, JobOptions, Record, Start, Timestamp};
+use headwater::{Acks, Delivery, Error, JobAction, JobFilter, JobOptions, JobState, Record, Start, Timestamp};
 
 use super::Run;
 use super::machine::{TOPIC, decode, encode, millis};
-use super::table::{Fate, Restart, Spec, Ticket};
+use super::table::{Fate, Release, Restart, Spec, Ticket};
 use crate::job_client::{INVALID_RECORD_STATE, Verdict};
 use crate::support::close;
 
@@ -43,7 +43,7 @@ pub(super) enum Call {
     },
     Take(usize),
     Answer(usize, Answer),
-    /// Acks all deliveries that have not timed out.
+    /// Acks all deliveries that have not timed out, but not those of long jobs.
     AckAll,
     Extend(usize, i64),
     Fetch {
@@ -52,7 +52,16 @@ pub(super) enum Call {
         is_exact: bool,
     },
     Acknowledge(usize, Verdict),
+    /// Acts on the job in a row of the table.
+    Steer(usize, JobAction),
+    /// Writes the dead letters that are due.
+    WriteLetters,
     Redrive,
+    /// Starts a release beside the one that runs.
+    Deploy(Release),
+    /// Stops the older of two releases.
+    Retire,
+    SetDiskFull(bool),
     Wait(i64),
     Housekeep,
     CommitOtherGroup,
@@ -77,7 +86,7 @@ impl Run {
             Call::Take(max) => self.take(max),
             Call::Answer(index, answer) => self.answer(index, answer),
             Call::AckAll => {
-                let held = machine.held.extract_if(.., |(ticket, _)| table.is_held(*ticket));
+                let held = machine.held.extract_if(.., |(ticket, _)| table.is_held(*ticket) && !table.is_long(*ticket));
                 let (tickets, jobs): (Vec<_>, Vec<_>) = held.unzip();
                 machine.queue().ack_all(jobs).expect("acked");
                 tickets.iter().for_each(|ticket| table.finish(ticket.job, table.rules.syncs_acks));
@@ -91,12 +100,31 @@ impl Run {
             }
             Call::Fetch { member, max, is_exact } => self.fetch(member, max, is_exact),
             Call::Acknowledge(index, verdict) => self.acknowledge(index, verdict),
+            Call::Steer(row, action) => self.steer(row, action),
+            Call::WriteLetters => {
+                while self.machine.queue().take_batch(0, Duration::ZERO).is_ok() && self.read_letters(false) {}
+            }
             Call::Redrive => {
-                let ends = machine.ends();
-                let count = machine.queue().redrive(u64::MAX).expect("redriven");
-                let records = machine.jobs_from(&ends);
-                assert_eq!(records.len() as u64, count, "the redriven jobs");
-                table.redrive(&records);
+                let dead = machine.queue().peek(JobFilter::new(JobState::Dead).limit(1000)).expect("listed");
+                let (ends, count) = (machine.ends(), machine.queue().redrive(u64::MAX).expect("redriven"));
+                assert_eq!((count, machine.ends()), (dead.len() as u64, ends), "the redriven jobs, and the topic");
+                table.redrive(&Vec::from_iter(dead.iter().map(|job| (job.partition, job.offset))));
+                self.tally.redrives += count;
+            }
+            Call::Deploy(release) => {
+                machine.start_release(table.rules, release);
+                table.deploy(table.rules.release, Some(release));
+                self.tally.deploys += 1;
+            }
+            Call::Retire => {
+                machine.queues.remove(0);
+                table.deploy(table.rules.newer.expect("a deploy is running"), None);
+            }
+            Call::SetDiskFull(is_full) => {
+                machine.set_disk_full(is_full);
+                // A dead letter that has failed is tried again after a second.
+                machine.clock.advance(Duration::from_secs(1));
+                (table.is_disk_full, table.now) = (is_full, table.now + 1000);
             }
             Call::Wait(time) => {
                 machine.clock.advance(millis(time));
@@ -126,7 +154,7 @@ impl Run {
             }
         }
         self.read_letters(false);
-        self.machine.check_alerts();
+        self.machine.check_alerts(self.table.is_disk_full);
     }
 
     /// Adds the new dead letters to the table, and returns whether there were any.
@@ -181,11 +209,18 @@ impl Run {
     }
 
     fn take(&mut self, max: usize) {
-        let jobs = self.machine.queue().take_batch(max, Duration::ZERO).expect("a take");
+        let release = self.random.index(self.machine.queues.len());
+        let jobs = match self.machine.queues[release].take_batch(max, Duration::ZERO) {
+            Err(error) if error.is_full() && self.table.is_disk_full => Vec::new(),
+            taken => taken.expect("a take"),
+        };
         assert!(jobs.len() <= max, "{} jobs were taken", jobs.len());
+        let backoff = self.table.rules.releases()[release].backoff;
         let tickets = Vec::from_iter(jobs.iter().map(|job| {
             let (place, value) = ((job.partition(), job.offset()), decode(job.record().value()));
-            self.table.deliver(place, value, job.delivery_count(), jobs.len())
+            let mut ticket = self.table.deliver(place, value, job.delivery_count(), jobs.len());
+            ticket.backoff = backoff;
+            ticket
         }));
         self.check_taken(&tickets);
         self.machine.held.extend(tickets.into_iter().zip(jobs));
@@ -215,20 +250,42 @@ impl Run {
         }
     }
 
+    fn steer(&mut self, row: usize, action: JobAction) {
+        let Some(key) = self.table.key_of(row, self.random.one_in(2)) else { return };
+        let action = if self.table.is_certain(row) { action } else { JobAction::LookUp };
+        let held = self.machine.held.iter().find(|(ticket, _)| ticket.job == row && self.table.is_held(*ticket));
+        let job = self.machine.queue().job(key.clone(), action).expect("steered");
+        self.trace(format_args!("  {key:?} {action:?}: {:?}", job.as_ref().map(|job| (job.state, job.was_changed))));
+        assert!(held.is_none_or(|(_, job)| job.is_cancelled() == (action == JobAction::Cancel)), "the running job");
+        self.table.steer(row, action, job.as_ref(), decode);
+        self.tally.steerings += u64::from(job.is_some_and(|job| job.was_changed));
+    }
+
     fn answer(&mut self, index: usize, answer: Answer) {
         let (ticket, job) = self.machine.held.swap_remove(index);
         let (row, rules, is_held) = (ticket.job, self.table.rules, self.table.is_held(ticket));
         self.trace(format_args!("  row {row}"));
-        let is_last = job.delivery_count() == rules.max_deliveries;
-        let is_done = match answer {
-            Answer::Ack => succeeded(job.ack()),
-            Answer::AckWithOutput => succeeded(self.machine.ack_with_output(job, row)),
-            Answer::Retry => succeeded(job.retry()),
-            Answer::RetryAfter(delay) => succeeded(job.retry_after(millis(delay))),
-            Answer::Release(delay) => succeeded(job.release(millis(delay))),
-            Answer::Reject => succeeded(job.reject()),
-            Answer::Drop => is_held,
+        let is_last = job.delivery_count() >= rules.max_deliveries();
+        let failed = |job: Delivery| job.with_error(ticket.serial);
+        let result = match answer {
+            Answer::Ack => job.ack(),
+            Answer::AckWithOutput => self.machine.ack_with_output(job, row),
+            Answer::Retry => failed(job).retry(),
+            Answer::RetryAfter(delay) => failed(job).retry_after(millis(delay)),
+            Answer::Release(delay) => job.release(millis(delay)),
+            Answer::Reject => job.reject(),
+            Answer::Drop => {
+                drop(job);
+                Ok(())
+            }
         };
+        if self.table.is_disk_full && result.as_ref().is_err_and(Error::is_full) {
+            let has_failed = answer == Answer::Reject || (answer == Answer::Retry && is_last);
+            assert!(is_held && has_failed, "only a dead letter needs space, but {answer:?} has failed: {result:?}");
+            self.tally.letters_refused += 1;
+            return self.table.reject(row);
+        }
+        let is_done = succeeded(result) && (is_held || answer != Answer::Drop);
         let is_ack = matches!(answer, Answer::Ack | Answer::AckWithOutput);
         let expected = if is_ack { self.table.accepts_ack(ticket) } else { Some(is_held) };
         assert!(expected.is_none_or(|it| it == is_done), "{answer:?} succeeded: {is_done}; {:?}", self.table.jobs[row]);
@@ -238,17 +295,20 @@ impl Run {
             assert_eq!(self.machine.outputs(), expected, "the outputs");
             self.table.set_outputs(expected);
         }
+        if is_done && matches!(answer, Answer::Retry | Answer::RetryAfter(_)) {
+            self.table.set_error(ticket);
+        }
         match answer {
             _ if is_ack && !is_done => self.table.refuse_ack(ticket),
             _ if !is_done => {}
             Answer::Ack => self.table.finish(row, rules.syncs_acks),
             Answer::AckWithOutput => {}
             Answer::Retry | Answer::RetryAfter(_) if is_last => self.expect_letter(row, false),
-            Answer::Retry => self.table.retry(row, rules.backoff, true),
+            Answer::Retry => self.table.retry(row, ticket.backoff, true),
             Answer::RetryAfter(delay) => self.table.retry(row, delay, true),
             Answer::Release(delay) => self.table.release(row, delay),
             Answer::Reject => self.expect_letter(row, rules.syncs_acks),
-            Answer::Drop => self.table.retry(row, rules.backoff, false),
+            Answer::Drop => self.table.retry(row, ticket.backoff, false),
         }
     }
 

@@ -1,20 +1,21 @@
 //! The system under test: a broker with one queue on a simulated disk, and the crash states that the disk passes through.
 
 use std::ops::Range;
+use std::path::Path;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use headwater::fs::Simulated;
+use headwater::fs::{Fs, Simulated};
 use headwater::time::Clock;
 use headwater::{
     Acks, Alert, AtomicBatch, Backoff, Broker, Delivery, Error, Listener, Queue, Record, RecordView, Retention, Start,
     Timestamp, Topic, memory,
 };
 
-use super::table::{Place, Restart, Rules, Table, Ticket};
+use super::table::{Place, Release, Restart, Rules, Table, Ticket};
 use crate::job_client::{Acquired, JobClient};
 use crate::random::Random;
-use crate::support::{SMALL, builder_on};
+use crate::support::{DATA, SMALL, builder_on};
 
 pub(super) const TOPIC: &str = "jobs";
 const QUEUE: &str = "workers";
@@ -24,6 +25,7 @@ const OUTPUTS: &str = "outputs";
 const FILLER: u8 = 0xab;
 /// The most crash states that are kept from one call.
 const CRASHES_MAX: usize = 3;
+const MIN_FREE: u64 = 1 << 30;
 
 pub(super) fn millis(millis: i64) -> Duration {
     Duration::from_millis(millis as u64)
@@ -74,7 +76,8 @@ pub(super) struct Machine {
     pub(super) acquired: Vec<(Ticket, usize, Acquired)>,
     members: Vec<JobClient>,
     listener: Option<Listener>,
-    queue: Option<Queue>,
+    /// The handles of the releases that run, oldest first.
+    pub(super) queues: Vec<Queue>,
     alerts: memory::Consumer<Alert>,
     dead: Topic,
     pub(super) topic: Topic,
@@ -91,7 +94,8 @@ impl Machine {
         let sampled = Arc::clone(&crashes);
         fs.on_operation(move |fs, _| sampled.lock().expect("not poisoned").sample(fs));
         let clock = Clock::manual(Timestamp(table.now));
-        let broker = builder_on(&fs).clock(clock.clone()).open().expect("the broker opens");
+        fs.set_capacity(u64::MAX);
+        let broker = builder_on(&fs).min_free_bytes(MIN_FREE).clock(clock.clone()).open().expect("the broker opens");
         let (topic, dead) = (broker.topic(TOPIC).open(), broker.topic(DEAD).open());
         let (topic, dead) = (topic.expect("the topic"), dead.expect("the dead-letter topic"));
         let alerts = broker.alerts().expect("the alerts");
@@ -101,7 +105,7 @@ impl Machine {
             acquired,
             members,
             listener: None,
-            queue: None,
+            queues: Vec::new(),
             alerts,
             dead,
             topic,
@@ -125,15 +129,26 @@ impl Machine {
     }
 
     pub(super) fn reopen_queue(&mut self, rules: Rules) {
-        self.queue = None;
-        let queue = self.broker.queue(QUEUE).topic(TOPIC).dead_letter(DEAD).max_deliveries(rules.max_deliveries);
-        let queue = queue.max_in_flight(rules.max_in_flight).backoff(Backoff::fixed(millis(rules.backoff)));
+        self.queues.clear();
+        rules.releases().into_iter().for_each(|release| self.start_release(rules, release));
+    }
+
+    pub(super) fn start_release(&mut self, rules: Rules, release: Release) {
+        let queue = self.broker.queue(QUEUE).topic(TOPIC).dead_letter(DEAD).max_deliveries(release.max_deliveries);
+        let queue = queue.max_in_flight(rules.max_in_flight).backoff(Backoff::fixed(millis(release.backoff)));
         let acks = if rules.syncs_acks { Acks::Synced } else { Acks::Appended };
-        self.queue = Some(queue.ack_durability(acks).build().expect("the queue opens"));
+        self.queues.push(queue.ack_durability(acks).build().expect("the queue opens"));
     }
 
     pub(super) fn queue(&self) -> &Queue {
-        self.queue.as_ref().expect("the queue is open")
+        &self.queues[0]
+    }
+
+    /// Leaves less free space than the broker's reserve, so that no topic of a user can grow, or makes room again.
+    pub(super) fn set_disk_full(&self, is_full: bool) {
+        self.fs.set_capacity(u64::MAX - 1);
+        let used = u64::MAX - 1 - self.fs.free_space(Path::new(DATA)).expect("the power is on");
+        self.fs.set_capacity(if is_full { used + MIN_FREE / 10 * 9 } else { u64::MAX });
     }
 
     /// Returns one of two Kafka clients, which have joined the queue's share group.
@@ -193,9 +208,10 @@ impl Machine {
         read(&self.broker.topic(OUTPUTS).open().expect("the topic"), 0, 0, |output| decode(output.value()).0 as usize)
     }
 
-    pub(super) fn check_alerts(&mut self) {
+    pub(super) fn check_alerts(&mut self, is_disk_full: bool) {
         while let Some(alert) = self.alerts.try_recv().expect("no alert is missed") {
-            assert!(!matches!(alert, Alert::RecordsSkipped { .. } | Alert::QueueProblem { .. }), "{alert}");
+            let is_problem = matches!(alert, Alert::QueueProblem { .. }) && !is_disk_full;
+            assert!(!is_problem && !matches!(alert, Alert::RecordsSkipped { .. }), "{alert}");
         }
     }
 

@@ -1,5 +1,6 @@
 //! A seeded model test of a work queue: due times, priorities, IDs, every way to answer a delivery, dead letters, share
-//! consumers, `until_consumed` retention, added partitions, restarts, kills and power cuts.
+//! consumers, `until_consumed` retention, added partitions, steering and redrives, long jobs, full disks, two releases of a
+//! worker, restarts, kills and power cuts.
 //!
 //! A run makes random calls, and checks each against a plain table of jobs. Between and within calls, the disk is forked
 //! into states that a crash could leave. The run continues from some of them. On the others a broker is opened, and must
@@ -13,18 +14,19 @@ mod machine;
 mod table;
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
+use std::sync::Arc;
 
-use headwater::Acks;
 use headwater::fs::Simulated;
+use headwater::{Acks, JobAction, Timestamp};
 
 use crate::job_client::Verdict;
 use crate::random::Random;
 use crate::support::SMALL;
 use calls::{Answer, Call, Draft};
 use machine::Machine;
-use table::{Restart, Rules, SECOND, Spec, Table};
+use table::{Release, Restart, Rules, SECOND, Spec, Table};
 
-const STEPS: usize = 200;
+const STEPS: usize = 240;
 const MINUTE: i64 = 60 * SECOND;
 const DAY: i64 = 1440 * MINUTE;
 const START: i64 = 1_700_000_000_000;
@@ -58,12 +60,23 @@ struct Tally {
     share_deliveries: u64,
     late_acks: u64,
     segments_deleted: u64,
+    steerings: u64,
+    redrives: u64,
+    deploys: u64,
+    long_jobs: u64,
+    letters_refused: u64,
 }
 
 impl Tally {
     fn is_complete(&self) -> bool {
-        [self.crashes, self.share_deliveries, self.late_acks, self.segments_deleted].iter().all(|count| *count > 0)
+        let events = [self.crashes, self.share_deliveries, self.late_acks, self.segments_deleted, self.steerings];
+        let scenes = [self.redrives, self.deploys, self.long_jobs, self.letters_refused];
+        events.iter().chain(&scenes).all(|count| *count > 0)
     }
+}
+
+fn draw_release(random: &mut Random) -> Release {
+    Release { max_deliveries: random.pick(&[2, 3, 5, 100]), backoff: random.pick(&[SECOND / 2, 5 * SECOND]) }
 }
 
 struct Run {
@@ -80,9 +93,9 @@ impl Run {
     fn new(seed: u64, prints: bool, tally: Tally) -> Self {
         let mut random = Random::new(seed);
         let rules = Rules {
-            max_deliveries: random.pick(&[2, 3, 5, 100]),
+            release: draw_release(&mut random),
+            newer: None,
             max_in_flight: random.pick(&[4, 10_000, 10_000]),
-            backoff: random.pick(&[SECOND / 2, 5 * SECOND]),
             syncs_acks: !random.one_in(3),
         };
         let table = Table::new(rules, START, random.pick(&[1, 1, 2]));
@@ -98,12 +111,13 @@ impl Run {
             match (seed % 8, step) {
                 (3, 60) => self.outgrow_the_state(),
                 (5, 60) => self.outgrow_the_job_store(),
+                (1 | 6, 90) => self.work_on_a_full_disk(),
                 _ => self.step(uses_kafka, has_other_group),
             }
         }
         self.finish_jobs_before(FAR);
         self.check_finished_jobs_leave_the_disk();
-        self.finish_jobs_before(i64::MAX);
+        self.finish_all_jobs();
         self.tally
     }
 
@@ -117,7 +131,7 @@ impl Run {
     fn step(&mut self, uses_kafka: bool, has_other_group: bool) {
         let (held, acquired) = (self.machine.held.len(), self.machine.acquired.len());
         let partition = self.random.below(self.table.partitions.into()) as u32;
-        let call = match self.random.below(100) {
+        let call = match self.random.below(120) {
             0..3 if uses_kafka => Call::SendFromKafka { partition, draft: self.draft(0) },
             0..16 => {
                 let drafts = (0..=self.random.index(4)).map(|index| self.draft(index)).collect();
@@ -152,7 +166,7 @@ impl Run {
             79..82 => Call::Housekeep,
             82..85 if has_other_group => Call::CommitOtherGroup,
             85 if self.table.partitions < 4 => Call::AddPartition,
-            86 => Call::Redrive,
+            86 | 100 => return self.redrive(),
             87 if !self.machine.has_members() => {
                 (0..held).for_each(|_| self.answer_first(Answer::Drop));
                 Call::ReopenQueue
@@ -160,9 +174,71 @@ impl Run {
             88 => return self.restart(Restart::Close),
             89 => return self.restart(Restart::Kill),
             90 => return self.restart(Restart::PowerCut),
+            101 => return self.overtake_a_long_job(),
+            102 | 103 if self.table.rules.newer.is_none() => Call::Deploy(draw_release(&mut self.random)),
+            102 | 103 => {
+                // A delivery keeps the settings of its handle in force.
+                (0..held).for_each(|_| self.answer_first(Answer::Drop));
+                Call::Retire
+            }
+            104.. if !self.table.jobs.is_empty() => self.draw_steering(),
             _ => Call::CheckLag,
         };
         self.call(call);
+    }
+
+    fn draw_steering(&mut self) -> Call {
+        let later = JobAction::RunAt(Timestamp(self.table.now + self.random.pick(&DELAYS)));
+        let actions = [JobAction::LookUp, JobAction::Cancel, JobAction::RunNow, later, JobAction::Redrive];
+        let mut rows = self.table.open_rows();
+        rows.push(self.random.index(self.table.jobs.len()));
+        Call::Steer(self.random.pick(&rows), self.random.pick(&actions))
+    }
+
+    /// Makes a call, and returns whether the run is still on the same broker.
+    fn survives(&mut self, call: Call) -> bool {
+        let old = Arc::clone(&self.machine.crashes);
+        self.call(call);
+        Arc::ptr_eq(&old, &self.machine.crashes)
+    }
+
+    fn redrive(&mut self) {
+        while !self.survives(Call::WriteLetters) {}
+        self.call(Call::Redrive);
+    }
+
+    /// Holds a job for hours, and meanwhile finishes several segments of others.
+    fn overtake_a_long_job(&mut self) {
+        self.ack_ready_jobs();
+        self.send_equal_jobs(1, 100, 0);
+        let held = self.machine.held.len();
+        if self.survives(Call::Take(1)) && self.machine.held.len() > held {
+            self.call(Call::Extend(held, 120 * MINUTE));
+            self.tally.long_jobs += 1;
+        }
+        (0..4).for_each(|_| self.send_equal_jobs(1, 40_000, 0));
+        self.catch_up();
+    }
+
+    /// Fails more jobs than the dead-letter topic has room for. The other jobs must all be delivered.
+    fn work_on_a_full_disk(&mut self) {
+        (0..12).for_each(|_| self.send_equal_jobs(1, 60_000, 0));
+        self.call(Call::SetDiskFull(true));
+        for _ in 0..30 {
+            let answer =
+                self.random.pick(&[Answer::Reject, Answer::Reject, Answer::Reject, Answer::Retry, Answer::Ack]);
+            self.call(Call::Take(2));
+            self.answer_first(answer);
+            let call = match self.random.below(6) {
+                0 => Call::Wait(SECOND),
+                1 => Call::Housekeep,
+                2 => Call::Steer(self.random.index(self.table.jobs.len()), JobAction::Cancel),
+                _ => Call::CheckLag,
+            };
+            self.call(call);
+        }
+        self.ack_ready_jobs();
+        self.call(Call::SetDiskFull(false));
     }
 
     /// Draws the record at `index` of a batch.
@@ -174,12 +250,16 @@ impl Run {
         if !with_id.is_empty() && random.one_in(3) {
             let row = random.pick(&with_id);
             let id_of = |row: usize| jobs[row].spec.id.map(|(id, _)| id);
-            let same = with_id.iter().filter(|other| id_of(**other) == id_of(row)).flat_map(|row| &jobs[*row].records);
-            if !jobs[row].records.is_empty() && jobs[row].records.iter().all(|sent| *now < sent.unique_until) {
+            let same = with_id.iter().filter(|other| id_of(**other) == id_of(row)).map(|row| &jobs[*row]);
+            let is_known = same.clone().all(|job| !job.is_id_in_doubt);
+            if is_known
+                && !jobs[row].records.is_empty()
+                && jobs[row].records.iter().all(|sent| *now < sent.unique_until)
+            {
                 return Draft::Duplicate(row);
             }
             // The ID is free again. Only the first record of a batch reuses one, so that two cannot choose the same.
-            if index == 0 && same.into_iter().all(|sent| *now >= sent.unique_until) {
+            if is_known && index == 0 && same.flat_map(|job| &job.records).all(|sent| *now >= sent.unique_until) {
                 id = jobs[row].spec.id;
             }
         }
@@ -275,9 +355,19 @@ impl Run {
         panic!("the jobs do not finish");
     }
 
-    /// Checks that the jobs that still wait keep at most a segment of each partition, and a bounded job store.
+    /// Acks every job, and then the dead ones.
+    fn finish_all_jobs(&mut self) {
+        self.finish_jobs_before(i64::MAX);
+        if !self.table.letters.is_empty() {
+            self.redrive();
+            self.finish_jobs_before(i64::MAX);
+        }
+    }
+
+    /// Checks that the jobs that still wait or run keep at most a segment of each partition, and a bounded job store.
     fn check_finished_jobs_leave_the_disk(&mut self) {
         self.set_stride(0);
+        self.overtake_a_long_job();
         for call in [Call::Wait(MINUTE), Call::Take(1), Call::CommitOtherGroup, Call::Housekeep] {
             self.call(call);
         }
@@ -310,7 +400,7 @@ impl Run {
             if self.random.one_in(2) {
                 fork.call(Call::Housekeep);
             }
-            fork.finish_jobs_before(i64::MAX);
+            fork.finish_all_jobs();
             self.tally = Tally { deliveries: self.tally.deliveries, ..fork.tally };
         }
     }
@@ -318,10 +408,8 @@ impl Run {
     fn restart(&mut self, how: Restart) {
         self.trace(format_args!("{how:?}"));
         if how == Restart::Close {
-            let old = std::sync::Arc::clone(&self.machine.crashes);
-            self.call(Call::Close);
             // A crash within the call has restarted the broker already.
-            if !std::sync::Arc::ptr_eq(&old, &self.machine.crashes) {
+            if !self.survives(Call::Close) {
                 return;
             }
         } else {
@@ -335,6 +423,7 @@ impl Run {
     /// Opens a broker on the disk that a restart has left, and finds out which unsynced records have survived.
     fn recover(&mut self, fs: Simulated, mut table: Table, how: Restart, stride: u64) -> Self {
         let machine = Machine::open(fs, &table, self.random.next(), stride);
+        table.is_disk_full = false;
         if how == Restart::Close {
             table.jobs.iter_mut().flat_map(|job| &mut job.records).for_each(|sent| sent.is_durable = true);
         }

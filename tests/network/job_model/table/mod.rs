@@ -3,6 +3,8 @@
 //! Where a crash leaves several outcomes, a row holds a range. The next delivery of the job narrows it again. All times
 //! are milliseconds of the wall clock.
 
+mod steering;
+
 use std::cmp::{max, min};
 
 pub(super) const SECOND: i64 = 1000;
@@ -12,13 +14,32 @@ pub(super) const LOCK: i64 = 30 * SECOND;
 /// A partition and an offset.
 pub(super) type Place = (u32, u64);
 
+/// The retry settings of one release of the worker.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Release {
+    pub(super) max_deliveries: u32,
+    pub(super) backoff: i64,
+}
+
 /// The settings of the queue.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Rules {
-    pub(super) max_deliveries: u32,
+    pub(super) release: Release,
+    /// The release that runs beside the other one during a deploy.
+    pub(super) newer: Option<Release>,
     pub(super) max_in_flight: usize,
-    pub(super) backoff: i64,
     pub(super) syncs_acks: bool,
+}
+
+impl Rules {
+    pub(super) fn releases(self) -> Vec<Release> {
+        [Some(self.release), self.newer].into_iter().flatten().collect()
+    }
+
+    /// Returns the delivery limit. No job dies sooner than any release wants.
+    pub(super) fn max_deliveries(self) -> u32 {
+        max(self.release.max_deliveries, self.newer.map_or(0, |newer| newer.max_deliveries))
+    }
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -67,8 +88,9 @@ pub(super) struct Job {
     /// A job with an ID can be sent several times. Exactly one of its records must run.
     pub(super) records: Vec<Sent>,
     pub(super) fate: Fate,
-    /// The dead letter from which the job was redriven.
-    pub(super) redriven_from: Option<usize>,
+    /// Whether a cancellation may or may not have freed the job's ID.
+    pub(super) is_id_in_doubt: bool,
+    /// The record that has run.
     chosen: Option<Place>,
     /// The bounds of the number of deliveries that count.
     deliveries: (u32, u32),
@@ -77,6 +99,12 @@ pub(super) struct Job {
     /// The job must not be delivered before the first time, and is due at the second.
     wait: (i64, i64),
     is_wait_stored: bool,
+    /// The due time that no crash can undo.
+    floor: i64,
+    /// The bounds of the due time that gives the job its place among the ready ones.
+    rank: (i64, i64),
+    /// The serial number of the delivery whose error is the job's last one, unless a crash has left that open.
+    error: Option<Option<u64>>,
     /// The serial number of the latest delivery, and the end of its lock.
     ticket: u64,
     locked_until: i64,
@@ -89,22 +117,39 @@ impl Job {
     fn is_finished(&self) -> bool {
         matches!(self.fate, Fate::Finished { .. })
     }
+
+    /// Allows for the job to be a suspect if its latest delivery was interrupted.
+    fn allow_suspicion(&mut self, limit: u32) {
+        self.is_suspect |= self.deliveries.1 >= min(2, limit - 1);
+    }
 }
 
 /// One delivery of a job.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Ticket {
     pub(super) job: usize,
-    serial: u64,
+    pub(super) serial: u64,
     since: i64,
+    /// The backoff of the release that has taken the job.
+    pub(super) backoff: i64,
 }
 
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Letter {
     job: usize,
     is_durable: bool,
-    /// `None` if a crash has interrupted the redrive, which may then be repeated.
-    is_redriven: Option<bool>,
+    state: LetterState,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+enum LetterState {
+    Pending,
+    /// A crash has interrupted its redrive. The letter is still pending unless the job is back.
+    Redriving,
+    /// It may be pending, whatever has become of the job.
+    InDoubt,
+    Redriven,
+    Cancelled,
 }
 
 #[derive(Clone, Debug)]
@@ -112,6 +157,7 @@ pub(super) struct Table {
     pub(super) rules: Rules,
     pub(super) now: i64,
     pub(super) partitions: u32,
+    pub(super) is_disk_full: bool,
     pub(super) jobs: Vec<Job>,
     pub(super) letters: Vec<Letter>,
     /// The rows of the jobs that were acked together with an output, in the order of those outputs.
@@ -121,12 +167,24 @@ pub(super) struct Table {
 
 impl Table {
     pub(super) fn new(rules: Rules, now: i64, partitions: u32) -> Self {
-        Self { rules, now, partitions, jobs: Vec::new(), letters: Vec::new(), outputs: Vec::new(), deliveries: 0 }
+        let (is_disk_full, jobs, letters, outputs, deliveries) = Default::default();
+        Self { rules, now, partitions, is_disk_full, jobs, letters, outputs, deliveries }
+    }
+
+    /// Changes the releases that run. A job that has reached the limit of either moment may be on its way out.
+    pub(super) fn deploy(&mut self, release: Release, newer: Option<Release>) {
+        let before = self.rules.max_deliveries();
+        (self.rules.release, self.rules.newer) = (release, newer);
+        for job in &mut self.jobs {
+            job.is_rejected |= job.deliveries.1 >= before;
+            job.allow_suspicion(self.rules.max_deliveries());
+        }
     }
 
     /// Adds a job that has no record yet, and returns its row.
     pub(super) fn insert(&mut self, spec: Spec) -> usize {
-        self.jobs.push(Job { spec, wait: (spec.due, spec.due), ..Job::default() });
+        let (wait, due) = ((spec.due, spec.due), max(spec.due, self.now));
+        self.jobs.push(Job { spec, wait, floor: spec.due, rank: (due, due), error: Some(None), ..Job::default() });
         self.jobs.len() - 1
     }
 
@@ -150,7 +208,7 @@ impl Table {
     }
 
     fn may_have_failed(&self, job: &Job) -> bool {
-        job.is_rejected || job.deliveries.1 >= self.rules.max_deliveries
+        job.is_rejected || job.deliveries.1 >= self.rules.max_deliveries()
     }
 
     /// Returns whether the delivery has not timed out.
@@ -162,9 +220,15 @@ impl Table {
         self.jobs[ticket.job].ticket == ticket.serial
     }
 
+    /// Returns whether the delivery's lock has been extended for a job that runs long.
+    pub(super) fn is_long(&self, ticket: Ticket) -> bool {
+        self.is_held(ticket) && self.jobs[ticket.job].locked_until > self.now + 100 * LOCK
+    }
+
     /// Checks and records a delivery, which was one of `batch`.
     pub(super) fn deliver(&mut self, place: Place, value: (u64, usize), count: u32, batch: usize) -> Ticket {
-        let (row, now, limit) = (self.find(place), self.now, self.rules.max_deliveries);
+        let (row, now, limit) = (self.find(place), self.now, self.rules.max_deliveries());
+        self.end_redriving(row, LetterState::InDoubt);
         let job = &mut self.jobs[row];
         assert_eq!(value, job.spec.value, "the value at {place:?}");
         assert!(!job.is_finished(), "a finished job runs again from {place:?}: {job:?}");
@@ -178,8 +242,8 @@ impl Table {
         self.deliveries += 1;
         (job.fate, job.deliveries, job.peak) = (Fate::Unfinished, (count, count), max(job.peak, count));
         (job.ticket, job.locked_until, job.is_rejected) = (self.deliveries, now + LOCK, false);
-        job.wait = (job.spec.due, now);
-        Ticket { job: row, serial: self.deliveries, since: now }
+        job.wait = (job.floor, now);
+        Ticket { job: row, serial: self.deliveries, since: now, backoff: 0 }
     }
 
     /// Returns the rows of the due jobs that `max_in_flight` does not hold back. Failed jobs count against that limit
@@ -187,9 +251,7 @@ impl Table {
     fn available(&self, has_failed_jobs: bool) -> Vec<usize> {
         let mut in_flight = vec![0; self.partitions as usize];
         for job in self.jobs.iter().filter(|job| !job.is_finished() && job.peak > 0) {
-            let retries_soon = (1..=SECOND).contains(&(job.wait.1 - self.now));
-            if self.is_locked(job) || retries_soon || (has_failed_jobs && (self.may_have_failed(job) || job.is_suspect))
-            {
+            if self.is_locked(job) || (has_failed_jobs && (self.may_have_failed(job) || job.is_suspect)) {
                 job.records.iter().for_each(|sent| in_flight[sent.place.0 as usize] += 1);
             }
         }
@@ -198,18 +260,27 @@ impl Table {
         (0..self.jobs.len()).filter(|row| is_available(&self.jobs[*row])).collect()
     }
 
-    /// Checks that the jobs of a take have overtaken none with a higher priority.
+    /// Checks that the jobs of a take have overtaken none with a higher priority, and in their partitions none with the
+    /// same priority that was due earlier, or at the same time and has a lower offset.
     pub(super) fn check_order(&self, taken: &[Ticket]) {
-        let taken = taken.iter().map(|ticket| &self.jobs[ticket.job]).filter(|job| !job.is_suspect);
-        let Some(lowest) = taken.min_by_key(|job| job.spec.priority) else { return };
-        for job in self.available(true).into_iter().map(|row| &self.jobs[row]) {
-            let is_ready = job.fate == Fate::Unfinished && !job.is_suspect && !self.may_have_failed(job);
+        let taken = Vec::from_iter(taken.iter().map(|ticket| &self.jobs[ticket.job]).filter(|job| !job.is_suspect));
+        for left in self.available(true).into_iter().map(|row| &self.jobs[row]) {
+            let is_ready = left.fate == Fate::Unfinished && !left.is_suspect && !self.may_have_failed(left);
             // The queue sees a record once it is on disk.
-            let is_visible = job.records.iter().all(|sent| sent.is_durable);
-            assert!(
-                !(is_ready && is_visible && job.spec.priority > lowest.spec.priority),
-                "{lowest:?} overtook {job:?}"
-            );
+            if !is_ready || left.records.iter().any(|sent| !sent.is_durable) {
+                continue;
+            }
+            for taken in &taken {
+                let is_earlier = match (&left.records[..], &taken.records[..]) {
+                    // A full window is served before the records behind it are read.
+                    ([one], [other]) if one.place.0 == other.place.0 && self.rules.max_in_flight > 1000 => {
+                        (left.rank.1, one.place) < (taken.rank.0, other.place)
+                    }
+                    _ => false,
+                };
+                let is_first = (left.spec.priority, is_earlier) > (taken.spec.priority, false);
+                assert!(!is_first, "{taken:?} overtook {left:?}");
+            }
         }
     }
 
@@ -220,9 +291,13 @@ impl Table {
             return;
         }
         for row in self.available(false) {
+            if self.is_disk_full && self.may_have_failed(&self.jobs[row]) {
+                continue;
+            }
             let job = &mut self.jobs[row];
             assert!(job.fate == Fate::InDoubt, "a job is lost or stuck at {}: {job:?}", self.now);
             job.fate = Fate::Finished { is_durable: false };
+            self.end_redriving(row, LetterState::Pending);
         }
     }
 
@@ -247,6 +322,7 @@ impl Table {
     }
 
     pub(super) fn finish(&mut self, job: usize, is_durable: bool) {
+        self.end_redriving(job, LetterState::InDoubt);
         if self.jobs[job].fate != (Fate::Finished { is_durable: true }) {
             self.jobs[job].fate = Fate::Finished { is_durable };
         }
@@ -274,17 +350,27 @@ impl Table {
         self.jobs[job].locked_until = self.now + by;
     }
 
-    /// Returns a job to the queue. `is_stored` says whether its delay survives a restart.
+    /// Returns a job to the queue. `is_stored` says whether its delay survives a restart. Otherwise the job may also keep
+    /// its place among the ready ones.
     pub(super) fn retry(&mut self, job: usize, delay: i64, is_stored: bool) {
-        let job = &mut self.jobs[job];
-        let until = if job.deliveries.0 == self.rules.max_deliveries { self.now } else { self.now + delay };
+        let is_last = self.jobs[job].deliveries.0 >= self.rules.max_deliveries();
+        self.wait(job, if is_last { 0 } else { delay }, is_stored);
+    }
+
+    fn wait(&mut self, job: usize, delay: i64, is_stored: bool) {
+        let (job, until) = (&mut self.jobs[job], self.now + delay);
         (job.wait, job.is_wait_stored, job.locked_until) = ((until, until), is_stored, 0);
+        job.rank = (if is_stored { until } else { job.rank.0 }, until);
+    }
+
+    pub(super) fn set_error(&mut self, ticket: Ticket) {
+        self.jobs[ticket.job].error = Some(Some(ticket.serial));
     }
 
     pub(super) fn release(&mut self, job: usize, delay: i64) {
         let count = self.jobs[job].deliveries.0 - 1;
         self.jobs[job].deliveries = (count, count);
-        self.retry(job, delay, true);
+        self.wait(job, delay, true);
     }
 
     pub(super) fn reject(&mut self, job: usize) {
@@ -298,23 +384,14 @@ impl Table {
         assert_eq!(value, job.spec.value, "the value of the dead letter from {origin:?}");
         assert!(!job.is_finished() && !self.is_locked(job) && self.may_have_failed(job), "a dead letter for {job:?}");
         self.jobs[row].fate = if is_after_crash { Fate::InDoubt } else { Fate::Finished { is_durable: false } };
-        self.letters.push(Letter { job: row, is_durable: !is_after_crash, is_redriven: Some(false) });
+        self.end_redriving(row, LetterState::InDoubt);
+        self.letters.push(Letter { job: row, is_durable: !is_after_crash, state: LetterState::Pending });
     }
 
-    /// Checks and records the records that a redrive of all dead letters has sent.
-    pub(super) fn redrive(&mut self, records: &[(Place, (u64, usize))]) {
-        for (place, value) in records {
-            let is_source = |letter: &Letter| self.jobs[letter.job].spec.value == *value;
-            let find = |state| self.letters.iter().position(|letter| letter.is_redriven == state && is_source(letter));
-            let letter = find(Some(false)).or(find(None)).unwrap_or_else(|| panic!("{value:?} is redriven again"));
-            self.letters[letter].is_redriven = Some(true);
-            let priority = self.jobs[self.letters[letter].job].spec.priority;
-            let job = self.insert(Spec { value: *value, priority, ..Spec::default() });
-            self.jobs[job].redriven_from = Some(letter);
-            self.add_record(job, *place, true);
-        }
-        let left = self.letters.iter().find(|letter| letter.is_redriven == Some(false));
-        assert!(left.is_none(), "{left:?} was not redriven");
+    /// Notes that it has turned out whether an interrupted redrive has brought back `job`.
+    fn end_redriving(&mut self, job: usize, state: LetterState) {
+        let letters = self.letters.iter_mut().filter(|it| it.job == job && it.state == LetterState::Redriving);
+        letters.for_each(|letter| letter.state = state);
     }
 
     /// Returns the table for a moment within the call that has turned `self` into `after`.
@@ -322,7 +399,11 @@ impl Table {
         let mut table = Self { partitions: self.partitions, letters: self.letters.clone(), ..after.clone() };
         let new_outputs = table.outputs.split_off(self.outputs.len());
         for (letter, after) in table.letters.iter_mut().zip(&after.letters) {
-            letter.is_redriven = letter.is_redriven.filter(|_| letter.is_redriven == after.is_redriven);
+            letter.state = match (letter.state, after.state) {
+                (before, after) if before == after => before,
+                (LetterState::Pending, LetterState::Redriven) => LetterState::Redriving,
+                _ => LetterState::InDoubt,
+            };
         }
         for (row, job) in table.jobs.iter_mut().enumerate() {
             let before = self.jobs.get(row);
@@ -333,12 +414,17 @@ impl Table {
             // A failed job is finished only if its dead letter turns up, and likewise for an output.
             let has_failed = after.letters.iter().skip(self.letters.len()).any(|letter| letter.job == row);
             let is_ending = job.is_finished() && !before.is_finished() && !has_failed && !new_outputs.contains(&row);
-            job.fate = if is_ending { Fate::InDoubt } else { before.fate };
+            let is_returning = before.is_finished() && !job.is_finished();
+            job.fate = if is_ending || is_returning { Fate::InDoubt } else { before.fate };
+            let is_freed = |(after, before): (&Sent, &Sent)| after.unique_until != before.unique_until;
+            job.is_id_in_doubt |= job.records.iter().zip(&before.records).any(is_freed);
+            job.error = job.error.filter(|_| job.error == before.error);
+            (job.floor, job.peak) = (min(job.floor, before.floor), max(job.peak, before.peak));
             job.chosen = before.chosen;
             job.is_rejected |= before.is_rejected;
             job.is_wait_stored &= before.is_wait_stored;
-            job.deliveries = (min(job.deliveries.0, before.deliveries.0), max(job.deliveries.1, before.deliveries.1));
-            job.wait = (min(job.wait.0, before.wait.0), max(job.wait.1, before.wait.1));
+            job.deliveries = span(job.deliveries, before.deliveries);
+            (job.wait, job.rank) = (span(job.wait, before.wait), span(job.rank, before.rank));
         }
         table
     }
@@ -347,18 +433,20 @@ impl Table {
     pub(super) fn restart(&mut self, how: Restart) {
         for row in 0..self.jobs.len() {
             if how == Restart::Close && self.is_locked(&self.jobs[row]) {
+                let rank = self.jobs[row].rank;
                 self.release(row, 0);
+                self.jobs[row].rank = rank;
             }
             let job = &mut self.jobs[row];
             job.locked_until = 0;
             if how == Restart::PowerCut || !job.is_wait_stored {
-                job.wait.0 = job.spec.due;
+                job.wait.0 = job.floor;
             }
             if how == Restart::PowerCut {
-                (job.deliveries, job.chosen) = ((0, job.peak), None);
+                (job.deliveries, job.error) = ((0, job.peak), None);
+                job.rank.0 = if job.peak > 0 { 0 } else { job.rank.0 };
             }
-            let limit = self.rules.max_deliveries;
-            job.is_suspect |= job.deliveries.1 >= max(limit / 2, 2) || job.deliveries.1 + 1 >= limit;
+            job.allow_suspicion(self.rules.max_deliveries());
             job.fate = match (job.fate, how) {
                 (Fate::Finished { is_durable: false }, Restart::PowerCut) => Fate::InDoubt,
                 (Fate::Finished { .. }, Restart::Close) => Fate::Finished { is_durable: true },
@@ -375,7 +463,6 @@ impl Table {
         for job in &mut self.jobs {
             for lost in job.records.extract_if(.., |sent| sent.place.1 >= ends[sent.place.0 as usize]) {
                 assert!(!lost.is_durable, "{lost:?} is lost");
-                job.redriven_from.into_iter().for_each(|letter| self.letters[letter].is_redriven = Some(false));
             }
             job.records.iter_mut().for_each(|sent| sent.is_durable |= is_synced);
             if job.records.is_empty() {
@@ -391,4 +478,9 @@ impl Table {
         let due = self.jobs.iter().filter(|job| !job.is_finished()).map(|job| max(job.wait.1, job.locked_until));
         due.filter(|due| *due < horizon).max()
     }
+}
+
+/// Returns the bounds that include both of the others.
+fn span<T: Ord>(one: (T, T), other: (T, T)) -> (T, T) {
+    (min(one.0, other.0), max(one.1, other.1))
 }
