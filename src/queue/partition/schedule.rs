@@ -22,7 +22,7 @@ pub(crate) struct Rank {
 
 impl Rank {
     pub(crate) fn new(priority: i8, due: Timestamp, offset: Offset) -> Self {
-        Self { order: (i64::from(!priority) << 56) + due.0.clamp(-DUE_MAX, DUE_MAX) + DUE_MAX, offset }
+        Self { order: (i64::from(!priority) << 56) + (due.0.clamp(-DUE_MAX, DUE_MAX) + DUE_MAX), offset }
     }
 
     pub(crate) fn priority(self) -> i8 {
