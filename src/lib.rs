@@ -402,7 +402,8 @@
 //! | [`FollowerConsumer`] | `poll_async`, `into_stream` (feature `stream`) |
 //! | [`Batch`], [`TypedBatch`] | `commit_async` |
 //! | [`Revoked`] | `commit_async`, `commit_positions_async` |
-//! | [`Queue`] | `take_async`, `take_batch_async`, `ack_all_async`, `redrive_async`, `try_metrics_async`, `stream` (feature `stream`) |
+//! | [`Queue`] | `take_async`, `take_batch_async`, `ack_all_async`, `job_async`, `peek_async`, `set_paused_async`, `redrive_async`, `try_metrics_async`, `stream` (feature `stream`) |
+//! | [`Worker`], [`WorkerHandle`], [`StopHandle`] | `run_async`, `stop_async`, `stopped` |
 //! | [`Delivery`] | `ack_async`, `retry_async`, `retry_after_async`, `release_async`, `extend_async`, `reject_async` |
 //! | [`GroupHandle`], and the handles for ACLs, quotas and users | Each call that reads or changes them, with the suffix `_async` |
 //! | [`AtomicBatch`] | `send_async`, `Batch::commit_with_async`, `Delivery::ack_with_async` |

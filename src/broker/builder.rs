@@ -173,7 +173,8 @@ impl BrokerBuilder {
     }
 
     /// Limits the memory of a [`Queue`](crate::Queue): the number of waiting jobs and job IDs that it keeps for each of its
-    /// topics. A waiting job takes about 60 bytes, and an ID 40. Default: 20,000,000, and at least 1.
+    /// topics. A waiting job takes about 60 bytes, a retry 100, and an ID 40.
+    /// Default: 20,000,000, and at least 1.
     ///
     /// The queue raises [`Alert::QueueProblem`](crate::Alert::QueueProblem) at 80% of the limit. At the limit, a new job
     /// with an ID or a future due time becomes a dead letter with the reason `state-limit`, and a redrive brings it back

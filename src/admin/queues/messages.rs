@@ -85,6 +85,19 @@ impl QueueReply {
             _ => Vec::new(),
         }
     }
+
+    /// Returns the [jobs](Self::into_jobs) for a caller that sees no warnings.
+    ///
+    /// # Errors
+    /// [`Error::Unsupported`] if an incomplete search has found none, because an empty list would say that there are none.
+    pub(crate) fn into_found_jobs(self) -> Result<Vec<JobInfo>> {
+        match self {
+            Self::Jobs(jobs, warnings) if jobs.is_empty() && !warnings.is_empty() => {
+                Err(Error::Unsupported { what: format!("the search has found no job, but {}", warnings.join("; ")) })
+            }
+            reply => Ok(reply.into_jobs()),
+        }
+    }
 }
 
 /// A group's position and lag in one partition.
@@ -173,7 +186,7 @@ pub enum JobStatus {
     Running,
     /// The job is scheduled for later, or waits for a retry.
     Waiting,
-    /// The job is a dead letter that has been neither redriven nor purged.
+    /// The job has failed for good, and has been neither redriven nor purged.
     Dead,
 }
 

@@ -37,7 +37,8 @@ impl Queue {
     /// # Errors
     /// [`Error::InvalidConfig`](crate::Error::InvalidConfig) for finished or cancelled jobs, which are not stored.
     /// [`Error::Denied`](crate::Error::Denied) for dead jobs without `Read` on the dead-letter topic.
-    /// [`Error::Unsupported`](crate::Error::Unsupported) as for [`job`](Self::job). Any error from reading the jobs.
+    /// [`Error::Unsupported`](crate::Error::Unsupported) as for [`job`](Self::job), or if the call has found no job
+    /// and could not read them all. Any error from reading the jobs.
     pub fn peek(&self, filter: JobFilter) -> Result<Vec<JobInfo>> {
         if let Some(jobs) = self.steer_remotely(|| Steering::Peek(filter.clone())) {
             return jobs;
@@ -50,7 +51,7 @@ impl Queue {
         topics.authorize(self.broker.caller(), name, access)?;
         self.wait_for_quota(access)?;
         let view = QueueView::new(broker, &queue, &topics, Some(activity(broker, name, &SortedMap::new())));
-        let jobs = view.peek(&filter)?.into_jobs();
+        let jobs = view.peek(&filter)?.into_found_jobs()?;
         self.charge(access, &jobs);
         Ok(jobs)
     }

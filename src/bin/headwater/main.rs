@@ -79,7 +79,7 @@ enum Command {
     Consume(consume::Consume),
     /// List, describe, reset and delete consumer groups
     Groups(WithTarget<groups::Command>),
-    /// List and describe work queues, and peek at, redrive or purge their jobs
+    /// List, describe and pause work queues, and find, cancel, run, redrive or purge their jobs
     #[command(after_long_help = help::QUEUES)]
     Queues(WithTarget<queues::Command>),
     /// List, describe and abort the transactions of Kafka producers

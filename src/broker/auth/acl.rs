@@ -19,7 +19,7 @@ use crate::common::error::{Error, Result};
 /// | Create a topic | `Create` on the topic or on the cluster |
 /// | Produce | `Write` on the topic |
 /// | Consume | `Read` on the topic, and on the group if there is one |
-/// | Take jobs from a queue | `Read` on its topics and on the group of its name, `Write` on its dead-letter topic |
+/// | Take jobs from a queue | `Read` on its topics and on the group of its name, `Write` on its dead-letter topic. The [security guide](crate::docs::security) lists the other operations on queues |
 /// | Change a topic's settings | `AlterConfigs` on the topic |
 /// | Add partitions | `Alter` on the topic |
 /// | Delete records or a topic | `Delete` on the topic |

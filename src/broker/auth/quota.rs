@@ -29,7 +29,8 @@ use crate::ring::Notify;
 /// - An in-process producer blocks (backpressure), or gets the record back with
 ///   [`Error::Throttled`]. Choose with [`on_throttle`](crate::ProducerBuilder::on_throttle).
 /// - An in-process consumer's polls return no records until the throttle time has passed.
-/// - An in-process queue's workers are not throttled. Jobs taken through a remote broker count against the fetch quota.
+/// - A queue's takes return no jobs until then. The jobs count against the fetch quota, unless the application itself takes
+///   them in the broker's process.
 /// - A Kafka client gets `throttle_time_ms` in the response, and the broker does not read from the connection for that
 ///   long. A throttled fetch returns no records.
 ///

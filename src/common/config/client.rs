@@ -45,6 +45,7 @@ pub enum OnThrottle {
 /// [`BrokerBuilder::min_free_bytes`](crate::BrokerBuilder::min_free_bytes). These writes may exceed the limits:
 ///
 /// - Compaction may exceed both while it rewrites a segment, because it frees space.
+/// - Committed offsets and the state of queues may use half of the reserve, so that consumers can drain a full disk.
 /// - Copies in `quarantine/` may exceed the budget.
 /// - Internal topics may exceed the budget, because consumers must commit to free it.
 /// - The records of a committed atomic batch may exceed the budget. The batch's size is checked before it commits.

@@ -136,7 +136,7 @@ impl QueueLink for SessionLink {
             }
             ask(client, Target::Any, &request)
         })??;
-        Ok(reply.into_jobs())
+        reply.into_found_jobs()
     }
 
     fn give_back(&self, jobs: Vec<RemoteJob>) {

@@ -97,6 +97,10 @@ pub(crate) struct Serve {
     /// topics that have a retention limit. If none can be deleted, writes are rejected [default: no limit]
     #[arg(long, value_name = "BYTES", value_parser = parse_size)]
     disk_budget: Option<u64>,
+    /// Limit on the number of waiting jobs and job IDs that a queue keeps for each of its topics. New ones beyond it become
+    /// dead letters [default: 20000000]
+    #[arg(long, value_name = "COUNT")]
+    queue_state_limit: Option<std::num::NonZeroUsize>,
     /// Time after which the offsets of any group without members and commits expire: at least 8m, such as 30d. Groups that
     /// until-consumed retention waits for never expire [default: 7d for groups of Kafka clients, never for others]
     #[arg(long, value_name = "DURATION", value_parser = parse_duration)]
@@ -319,6 +323,9 @@ fn builder(options: &Serve) -> BrokerBuilder {
     }
     if let Some(bytes) = options.disk_budget {
         builder = builder.disk_budget(bytes);
+    }
+    if let Some(entries) = options.queue_state_limit {
+        builder = builder.queue_state_limit(entries.get());
     }
     builder
 }
