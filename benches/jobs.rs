@@ -1,7 +1,7 @@
 //! The queue as a job service: beside a SQLite job table, and with many waiting jobs.
 //!
 //! ```text
-//! cargo bench --bench jobs -- [table] [waiting] [steering] [--jobs 1000000] [--ids 1] [--rounds 7]
+//! cargo bench --bench jobs -- [table] [waiting] [steering] [--jobs 1000000] [--ids 1] [--retries 1] [--rounds 7]
 //! ```
 //! # Method
 //! Jobs have 100 B, topics one partition, and all other settings are the defaults. The two sides of a comparison take
@@ -13,6 +13,7 @@
 //!   Headwater does not wait for the fsync of a take, because only the delivery count depends on it. So SQLite is also
 //!   measured with claims that are not fsynced.
 //! - `waiting`: a queue has `--jobs` jobs that are due at random times from tomorrow on, with IDs if `--ids` is given.
+//!   With `--retries`, they have instead failed once, with one of ten errors, and wait a day for their retries.
 //!   One worker takes and acks due jobs one by one without fsync, which shows any cost per job most clearly. The other
 //!   side is a queue without waiting jobs. Parking and reopening run in new processes. *Memory* is the growth of anonymous
 //!   resident memory, which includes the heap. *Reopening* lasts from `Broker::open` until a due job is delivered.
@@ -48,7 +49,7 @@ fn main() -> anyhow::Result<()> {
     if let Some(dir) = std::env::var_os(CHILD) {
         return open_in_child(dir.as_ref());
     }
-    let options = Options::parse(&["table", "waiting", "steering"], &["--jobs", "--ids"]);
+    let options = Options::parse(&["table", "waiting", "steering"], &["--jobs", "--ids", "--retries"]);
     if options.wants("table") {
         let each = options.number("--none", 200.0, 2.0) as u64;
         for (name, syncs_claims) in [("every commit fsynced", true), ("claims not fsynced", false)] {
@@ -168,6 +169,18 @@ fn fill(dir: &Path, jobs: u64, has_ids: bool) -> anyhow::Result<()> {
     Ok(broker.close(Duration::MAX)?)
 }
 
+fn fill_with_retries(dir: &Path, jobs: u64) -> anyhow::Result<()> {
+    let ((broker, topic, queue), body) = (open(dir, Acks::Appended)?, value(JOB_BYTES));
+    for first in (0..jobs).step_by(1000) {
+        topic.producer()?.send_batch(&vec![Record::new(&body); 1000.min(jobs - first) as usize])?;
+        for job in queue.take_batch(1000, Duration::ZERO)? {
+            let error = format!("cannot connect to server {}: connection refused", job.offset() % 10);
+            job.with_error(error).retry_after(Duration::from_secs(86_400))?;
+        }
+    }
+    Ok(broker.close(Duration::MAX)?)
+}
+
 fn steering(options: &Options) -> anyhow::Result<()> {
     let (jobs, dirs) = (options.number("--jobs", 1e6, 2e3) as u64, [scratch_dir(), scratch_dir()]);
     println!("one job among {jobs} waiting ones, and among 1000");
@@ -209,7 +222,10 @@ fn waiting(options: &Options) -> anyhow::Result<()> {
     let (jobs, has_ids) = (options.number("--jobs", 1e6, 2e3) as u64, options.number("--ids", 0.0, 0.0) > 0.0);
     println!("{jobs} waiting jobs{}", if has_ids { " with IDs" } else { "" });
     let (full, empty, body) = (scratch_dir(), scratch_dir(), value(JOB_BYTES));
-    fill(full.path(), jobs, has_ids)?;
+    match options.number("--retries", 0.0, 0.0) > 0.0 {
+        true => fill_with_retries(full.path(), jobs)?,
+        false => fill(full.path(), jobs, has_ids)?,
+    }
 
     let [first_job, memory, moved] = child(full.path())?;
     print_figure("first due job behind them, s", 2, [first_job]);

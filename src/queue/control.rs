@@ -4,6 +4,7 @@
 //! other reader sees the job again. Only if that offset is not the job's any more, it is sent as a new record.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use crate::broker::auth::caller::Caller;
 use crate::broker::partition::replication::Capability;
@@ -12,8 +13,8 @@ use crate::common::error::{Error, Result};
 use crate::common::record::{Header, RecordView};
 use crate::common::sorted::SortedMap;
 use crate::common::types::{Offset, PartitionId, Timestamp};
+use crate::platform::time::Deadline;
 use crate::queue::access::Access;
-use crate::queue::builder::pause;
 use crate::queue::job_info::{JobAction, JobInfo, JobKey, JobState};
 use crate::queue::job_options::{self, JobHeaders};
 use crate::queue::open_queue::OpenQueue;
@@ -31,6 +32,8 @@ use crate::queue::store::stored_state::RowId;
 
 /// The most dead letters that are redriven with one fsync.
 const REDRIVE_BATCH_MAX: usize = 256;
+/// The interval at which a node checks whether it has learnt the other nodes' releases.
+const LEVELS_CHECK: Duration = Duration::from_millis(10);
 
 /// The partitions and dead-letter topics of a queue that `caller` has been authorized to steer.
 pub(crate) struct Control<'a> {
@@ -59,7 +62,7 @@ impl OpenQueue {
                         "a node of the cluster is too old to steer jobs or pause a queue; upgrade every node first";
                     return Err(Error::Unsupported { what: what.into() });
                 }
-                None => pause(),
+                None => _ = self.changed.wait_without_spinning(Deadline::after(LEVELS_CHECK), || None::<()>),
             }
         }
     }

@@ -240,7 +240,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn ranks_compare_by_priority_due_time_and_offset(jobs in [(any::<i8>(), -DUE_MAX..=DUE_MAX, 0..2_u64), (-1..=1_i8, -DUE_MAX..=DUE_MAX, 0..2_u64)]) {
+        fn ranks_compare_by_priority_due_time_and_offset(jobs in [(i8::MIN..=i8::MAX, -DUE_MAX..=DUE_MAX, 0..2_u64), (-1..=1_i8, -DUE_MAX..=DUE_MAX, 0..2_u64)]) {
             let [one, other] = jobs.map(|(priority, due, offset)| Rank::new(priority, Timestamp(due), offset));
             let [first, second] = jobs.map(|(priority, due, offset)| (Reverse(priority), due, offset));
             prop_assert_eq!(one.cmp(&other), first.cmp(&second));

@@ -136,3 +136,59 @@ fn job_error_keeps_its_effect_inside_an_error_enum() {
     let job = queue.job(FIRST, JobAction::LookUp).expect("no error").expect("the job is known");
     assert_eq!((job.reason.as_deref(), job.error.as_deref()), (Some("rejected"), Some("no such address")));
 }
+
+/// This is why a worker asks for `Into<JobError>`, and not for an error.
+#[test]
+fn handler_can_fail_with_a_type_that_has_its_own_conversion() {
+    struct Busy;
+    impl From<Busy> for JobError {
+        fn from(_: Busy) -> Self {
+            Self::defer(MINUTE)
+        }
+    }
+
+    let broker = open_on(&simulated_fs());
+    let queue = with_jobs(&broker, 1);
+    queue.worker(Utf8).until_empty().run(|_: Job<String>| Err::<(), _>(Busy)).expect("the queue is empty");
+    assert_eq!((queue.metrics().delayed, queue.metrics().failed), (1, 0));
+}
+
+#[cfg(feature = "tracing")]
+#[test]
+fn each_failure_is_an_event() {
+    use tracing::span::{Attributes, Id, Record};
+    use tracing::{Event, Metadata, Subscriber};
+
+    struct Events(Arc<Mutex<Vec<String>>>);
+    impl Subscriber for Events {
+        fn enabled(&self, metadata: &Metadata<'_>) -> bool {
+            metadata.is_event() && metadata.target() == "headwater::queue"
+        }
+        fn event(&self, event: &Event<'_>) {
+            let mut text = String::new();
+            event.record(&mut |name: &tracing::field::Field, value: &dyn std::fmt::Debug| {
+                text += &format!("{name}={value:?} ");
+            });
+            self.0.lock().expect("not poisoned").push(text);
+        }
+        fn new_span(&self, _: &Attributes<'_>) -> Id {
+            Id::from_u64(1)
+        }
+        fn record(&self, _: &Id, _: &Record<'_>) {}
+        fn record_follows_from(&self, _: &Id, _: &Id) {}
+        fn enter(&self, _: &Id) {}
+        fn exit(&self, _: &Id) {}
+    }
+
+    // Other tests would race with a subscriber of one thread for the cached interest in the event.
+    let (broker, events) = (open_on(&simulated_fs()), Arc::new(Mutex::new(Vec::new())));
+    tracing::subscriber::set_global_default(Events(Arc::clone(&events))).expect("the only subscriber");
+    send(&small_topic(&broker, "orders"), &numbered(0..2));
+    let queue = broker.queue("traced").topic("orders").dead_letter("dead").build().expect("the queue opens");
+    let handler = |job: Job<String>| if *job == "v0" { Ok(()) } else { Err(JobError::reject("no\naddress")) };
+    queue.worker(Utf8).until_empty().run(handler).expect("the queue is empty");
+    let mut events = events.lock().expect("not poisoned").clone();
+    events.retain(|event| event.contains("queue=traced"));
+    let is_right = |event: &str| event.contains("offset=1 delivery=1") && event.contains(r"error=no\naddress");
+    assert!(matches!(&events[..], [event] if is_right(event)), "{events:?}");
+}
