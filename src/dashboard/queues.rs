@@ -124,6 +124,8 @@ struct Job {
     topic: String,
     partition: PartitionId,
     offset: Offset,
+    /// The position that names the job in commands.
+    position: String,
     timestamp: i64,
     deliveries: u32,
     priority: i8,
@@ -140,12 +142,13 @@ impl Job {
         let PeekedJob { status: state, partition, offset, timestamp, deliveries, priority, due, .. } = *job;
         let (topic, reason, error) = (job.topic.clone(), job.reason.clone(), job.error.clone());
         let value = job.value.as_ref().map(|value| Bytes::new(value, PREVIEW.bytes));
-        let reason_text = job.reason_text().map(Into::into);
+        let (reason_text, position) = (job.reason_text().map(Into::into), job.position());
         Self {
             state,
             topic,
             partition,
             offset,
+            position: format!("{}:{}:{}", position.0, position.1, position.2),
             timestamp,
             deliveries,
             priority,

@@ -23,8 +23,8 @@ use crate::queue::partition::dead_letter::{
 };
 use crate::queue::partition::intake::state_limit_error;
 use crate::queue::partition::loader::Loader;
-use crate::queue::partition::state::QueuePartition;
-use crate::queue::partition::steering::{Returning, due_after_redrive, is_same_job};
+use crate::queue::partition::state::{Blocking, QueuePartition};
+use crate::queue::partition::steering::{Obstacle, Returning, due_after_redrive, id_is_taken, is_same_job};
 use crate::queue::store::job_ids::JobId;
 use crate::queue::store::job_record::JobRecord;
 use crate::queue::store::state_record::StateUpdate;
@@ -116,6 +116,8 @@ impl Control<'_> {
             },
         };
         let Some((line, offset)) = place else { return Ok(Err(None)) };
+        // Duplicates in other partitions must not inherit the ID of a cancelled job.
+        self.lines.iter().filter(|_| action == JobAction::Cancel).for_each(|it| it.intake().scan(Blocking::Allowed));
         Ok(line.single_jobs().apply(offset, action)?.ok_or_else(|| {
             // A record behind an open transaction is not a job yet.
             let (name, is_read) = (line.partition().name(), offset < line.jobs.lock().scanned);
@@ -217,10 +219,13 @@ impl Control<'_> {
                 JobInfo { state: JobState::Cancelled, ..dead }
             }
             JobAction::Redrive => {
-                let is_in_place = self.send_back(std::slice::from_ref(letter))? == 0;
+                let is_in_place = match self.send_back(std::slice::from_ref(letter))?[..] {
+                    [(_, Obstacle::Id)] => return Err(id_is_taken(&dead)),
+                    ref obstacles => obstacles.is_empty(),
+                };
                 let sent = JobInfo { state: JobState::Ready, deliveries: Some(0), error: None, reason: None, ..dead };
                 match line.filter(|_| is_in_place) {
-                    // The job is not there if it was a duplicate, or has run already.
+                    // The job is not there if it has run already.
                     Some(line) => (line.single_jobs().apply(sent.offset, JobAction::LookUp)?)
                         .unwrap_or(JobInfo { state: JobState::Finished, ..sent }),
                     None => sent,
@@ -260,14 +265,24 @@ impl Control<'_> {
         let room = self.queue.context.queue_state_limit.saturating_sub(self.firsts().map(used).max().unwrap_or(0));
         // Without any room, the first job fails with the reason.
         let max = max.min(room.max(1) as u64);
-        let mut count = self.remove_letters(max, |letters| self.send_back(letters).map(drop))?;
+        let mut kept = 0;
+        let mut count = self.remove_letters(max, |letters| {
+            let staying = self.send_back(letters)?.into_iter().filter(|(_, obstacle)| *obstacle == Obstacle::Id);
+            Ok(staying.map(|(index, _)| index).inspect(|_| kept += 1).collect())
+        })?;
         for line in self.lines {
             let most = usize::try_from(max - count).unwrap_or(usize::MAX);
             let failed = Vec::from_iter(line.jobs.lock().parking.failed().iter().flatten().take(most));
             for offset in failed {
-                count +=
-                    u64::from(line.single_jobs().apply(offset, JobAction::Redrive)?.is_some_and(|job| job.was_changed));
+                match line.single_jobs().apply(offset, JobAction::Redrive) {
+                    Err(Error::InvalidConfig { .. }) => kept += 1,
+                    job => count += u64::from(job?.is_some_and(|job| job.was_changed)),
+                }
             }
+        }
+        if kept > 0 {
+            self.queue
+                .report_problem(format!("a redrive has left {kept} jobs dead, because other jobs have their IDs"));
         }
         self.queue.changed.notify_all();
         self.sync().map(|()| count)
@@ -276,24 +291,26 @@ impl Control<'_> {
     /// Passes over all dead letters, so that no redrive brings them back, and returns their number.
     #[cfg(feature = "network")]
     pub(crate) fn purge_letters(&self) -> Result<u64> {
-        self.remove_letters(u64::MAX, |_| Ok(()))
+        self.remove_letters(u64::MAX, |_| Ok(Vec::new()))
     }
 
-    /// Calls `handle` with up to `max` dead letters, and stores that they are dealt with. Returns their number.
-    fn remove_letters(&self, max: u64, handle: impl Fn(&[JobRecord]) -> Result<()>) -> Result<u64> {
+    /// Calls `handle` with up to `max` dead letters, and stores that they are dealt with, except for those whose indexes it
+    /// returns. Returns their number.
+    fn remove_letters(&self, max: u64, mut handle: impl FnMut(&[JobRecord]) -> Result<Vec<usize>>) -> Result<u64> {
         let (table, mut count) = (&self.queue.table, 0);
         let _one_at_a_time = table.redriving.lock();
         let most = |count: u64| usize::try_from(max - count).unwrap_or(usize::MAX).min(REDRIVE_BATCH_MAX);
-        let mut with_others = Vec::new();
+        let mut with_gaps = Vec::new();
         for topic in &self.dead_letters {
             topic.scan(most(count), |Letters { row, mut records, end }| {
-                if records.extract_if(.., |letter| self.is_of_other_handle(letter)).count() > 0 {
-                    with_others.push(row);
-                }
-                handle(&records)?;
+                let before = records.len();
+                records.retain(|letter| !self.is_of_other_handle(letter));
+                let (staying, mut indexes) = (handle(&records)?, 0..);
+                records.retain(|_| indexes.next().is_some_and(|index| !staying.contains(&index)));
+                with_gaps.extend((records.len() < before).then_some(row));
                 count += records.len() as u64;
                 let done = records.iter().map(|letter| StateUpdate::Done(letter.offset()..letter.offset() + 1));
-                let updates = if with_others.contains(&row) { done.collect() } else { vec![StateUpdate::Base(end)] };
+                let updates = if with_gaps.contains(&row) { done.collect() } else { vec![StateUpdate::Base(end)] };
                 table.changelog().sync_to(table.append(row, &updates)?)?;
                 Ok(most(count))
             })?;
@@ -301,12 +318,12 @@ impl Control<'_> {
         Ok(count)
     }
 
-    /// Returns the jobs of `letters` to the queue, without an fsync of its state. Returns how many of them had to be sent as
-    /// new records.
-    fn send_back(&self, letters: &[JobRecord]) -> Result<usize> {
-        let (context, mut resent) = (&self.queue.context, Vec::new());
+    /// Returns the jobs of `letters` to the queue, without an fsync of its state. Returns the indexes of those that could
+    /// not return in place, each with the reason.
+    fn send_back(&self, letters: &[JobRecord]) -> Result<Vec<(usize, Obstacle)>> {
+        let (context, mut obstacles) = (&self.queue.context, Vec::new());
         let mut by_line: SortedMap<RowId, (&QueuePartition, Loader, Vec<ReturningJob>)> = SortedMap::new();
-        for letter in letters {
+        for (index, letter) in letters.iter().enumerate() {
             let ((record, bytes), letter) = (job_of(letter)?, letter.view());
             let (topic, partition, _) = origin(&letter).unwrap_or_default();
             let due = due_after_redrive(&record, header(&letter, REASON), context.clock.now());
@@ -314,22 +331,24 @@ impl Control<'_> {
                 let new = || (line, Loader::new(context, line.partition()), Vec::new());
                 let (_, loader, jobs) = by_line.entry(line.row).or_insert_with(new);
                 if line.single_jobs().can_take_back(loader, &record)? {
-                    jobs.push(ReturningJob { record, bytes, due });
+                    jobs.push(ReturningJob { index, record, bytes, due });
                     continue;
                 }
             }
-            resent.push((topic, partition, record));
+            obstacles.push((index, Obstacle::Offset));
         }
         for (line, _, jobs) in by_line.into_values().filter(|(.., jobs)| !jobs.is_empty()) {
-            let name = line.partition().name();
-            resent
-                .extend(self.park(line, jobs)?.into_iter().map(|record| (name.topic.as_str(), name.partition, record)));
+            obstacles.extend(self.park(line, jobs)?);
         }
-        self.resend(&resent).map(|()| resent.len())
+        let resent = obstacles.iter().filter(|(_, obstacle)| *obstacle == Obstacle::Offset).map(|(index, _)| {
+            let (topic, partition, _) = origin(&letters[*index].view()).unwrap_or_default();
+            Ok((topic, partition, job_of(&letters[*index])?.0))
+        });
+        self.resend(&resent.collect::<Result<Vec<_>>>()?).map(|()| obstacles)
     }
 
     /// Copies `jobs` to the job store, and parks them in `line`. Returns those that cannot return there now.
-    fn park(&self, line: &QueuePartition, mut jobs: Vec<ReturningJob>) -> Result<Vec<JobRecord>> {
+    fn park(&self, line: &QueuePartition, mut jobs: Vec<ReturningJob>) -> Result<Vec<(usize, Obstacle)>> {
         let OpenQueue { table, context, .. } = self.queue;
         if table.read(|state| state.entries_in_topic(line.row)) + jobs.len() > context.queue_state_limit {
             return Err(state_limit_error(context.queue_state_limit, line.topic().name()));
@@ -346,7 +365,7 @@ impl Control<'_> {
         let refused = line.single_jobs().take_back(&Vec::from_iter(returning))?;
         drop(only_writer);
         self.queue.changed.notify_all();
-        Ok(refused.into_iter().map(|index| jobs[index].record.clone()).collect())
+        Ok(refused.into_iter().map(|(at, obstacle)| (jobs[at].index, obstacle)).collect())
     }
 
     /// Sends jobs as new records to their topics and partitions, or to the queue's first topic if it no longer reads theirs.
@@ -382,6 +401,8 @@ impl Control<'_> {
 
 /// A dead job as it was sent, as a record and as an encoded copy.
 struct ReturningJob {
+    /// The index of its letter.
+    index: usize,
     record: JobRecord,
     bytes: Vec<u8>,
     due: Timestamp,

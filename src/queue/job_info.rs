@@ -65,7 +65,8 @@ pub enum JobAction {
     Cancel,
     /// Makes a waiting job due now.
     RunNow,
-    /// Makes a ready or waiting job due at this time.
+    /// Makes a ready or waiting job due at this time. The [window](crate::JobOptions::unique_for) of its ID then lasts at
+    /// least as long after that time.
     RunAt(Timestamp),
     /// Brings back a dead job, as [`Queue::redrive`](crate::Queue::redrive) does.
     Redrive,

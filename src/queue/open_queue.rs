@@ -375,7 +375,9 @@ impl OpenQueue {
     /// which to fsync the queue's state topic, or `None` if no such job is due.
     pub(crate) fn write_dead_letter(&self, line: &QueuePartition, wanted: Option<Offset>) -> Result<Option<Offset>> {
         let Some((topic, letter)) = line.outcomes().begin_dead_letter(wanted) else { return Ok(None) };
-        let ended = line.outcomes().end_dead_letter(letter.record.offset(), topic.send(&letter));
+        let sent = topic.send(&letter);
+        self.drop_duplicates(line);
+        let ended = line.outcomes().end_dead_letter(letter.record.offset(), sent);
         match &ended {
             Ok(_) => self.counters.dead_lettered.add(1),
             Err(_) => self.counters.dead_letters_refused.add(1),
@@ -478,6 +480,16 @@ impl OpenQueue {
             // `lines` may be only those of one fetch.
             let same_topic = self.partitions().into_iter().filter(|other| other.topic().id() == line.topic().id());
             self.table.sweep_ids(line.row, same_topic.map(|other| read_to(&other)).min().unwrap_or(now), now);
+        }
+    }
+
+    /// Reads the records that were sent to the topic of `line` while its jobs ran, if finishing one of those may free its
+    /// ID. Call it first, or the duplicates of a job would run whenever no worker has taken meanwhile.
+    pub(crate) fn drop_duplicates(&self, line: &QueuePartition) {
+        // Relaxed: see where it is set.
+        if line.frees_ids.load(Ordering::Relaxed) {
+            let same_topic = self.partitions().into_iter().filter(|other| other.topic().id() == line.topic().id());
+            same_topic.for_each(|other| other.intake().scan(Blocking::Allowed));
         }
     }
 

@@ -34,7 +34,7 @@ impl Queue {
     ///
     /// # Errors
     /// - [`Error::InvalidConfig`](crate::Error::InvalidConfig) if several unfinished jobs have the ID, or the position does
-    ///   not name one of the queue's topics.
+    ///   not name one of the queue's topics, or another job has the ID of a job to redrive.
     /// - [`Error::Denied`](crate::Error::Denied) without `Read` on the dead-letter topic. A redrive also needs `Write` on
     ///   the queue's topics.
     /// - [`Error::Unsupported`](crate::Error::Unsupported) on Apache Kafka, or while a broker runs an earlier release.
@@ -72,8 +72,8 @@ impl Queue {
 
     /// Brings back up to `max` of this queue's dead jobs, oldest first, and returns the count. Each keeps its position, ID,
     /// priority and timestamp, and its delivery count starts again. No other queue or group sees it. A job with an invalid
-    /// option does not run, and becomes a dead letter again. A job whose ID now belongs to another is dropped as a
-    /// duplicate. The dead jobs of a topic that only another handle reads are left for that handle.
+    /// option does not run, and becomes a dead letter again. A job whose ID now belongs to another stays dead, and the
+    /// call raises an alert. The dead jobs of a topic that only another handle reads are left for that handle.
     ///
     /// If the job's topic has been replaced, the job is sent as a new record that other queues skip. If the queue no longer
     /// reads that topic, the record goes to the queue's first topic.

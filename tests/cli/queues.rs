@@ -103,6 +103,7 @@ q        5      2        1        2     1        1  jobs    ";
     assert_eq!(remote.peek(" --state ready,waiting -n 1"), json!([["ready", "next"], ["waiting", "retried"]]));
     let dead = &remote.rows("queues peek q --state dead")[0];
     assert_eq!((&dead["topic"], &dead["reason"], &dead["deliveries"]), (&json!("dead"), &json!("rejected"), &json!(1)));
+    assert!(dead["position"].as_str().is_some_and(|position| position.starts_with("jobs:0:")), "{dead}");
     assert_eq!(remote.rows("groups describe q")[0]["lag"], 5);
 
     // The files cannot tell whether the job that was delivered is still running.

@@ -317,10 +317,15 @@ impl PeekedJob {
         self.header(ID)
     }
 
-    fn into_info(self) -> JobInfo {
+    /// Returns the topic, the partition and the offset that name the job. For a dead letter, they are those of its origin.
+    pub fn position(&self) -> (&str, PartitionId, Offset) {
         let text = |name: &str| str::from_utf8(self.header(name)?).ok();
         let origin = origin_in(text).filter(|_| self.status == Some(JobStatus::Dead));
-        let (topic, partition, offset) = origin.unwrap_or((&self.topic, self.partition, self.offset));
+        origin.unwrap_or((&self.topic, self.partition, self.offset))
+    }
+
+    fn into_info(self) -> JobInfo {
+        let (topic, partition, offset) = self.position();
         let job = JobInfo::new(self.status.map_or(JobState::Running, JobStatus::state), topic, partition, offset);
         let (id, due) = (self.id().map(Into::into), self.due.map(Timestamp));
         let Self { deliveries, priority, error, reason, key, value, is_truncated, .. } = self;

@@ -328,7 +328,8 @@ Permissions:
   dead-letter topic.
 
 JSON fields:
-  state, deliveries, priority, due, reason, error, id, truncated, and the fields of a record as in `consume`. reason \
+  state, position, deliveries, priority, due, reason, error, id, truncated, and the fields of a record as in `consume`. \
+  The record of a dead job is its letter, and position is the job's own, as in the table and for --position. reason \
   is the value of the header headwater.dead.reason, where retried means that the job's last allowed delivery has failed.";
 
 pub(crate) const QUEUES_JOB: &str = "\

@@ -491,6 +491,7 @@ const jobTable = (jobs, state) =>
     state === "dead"
       ? { head: "Reason", cell: ({ reason_text, error }) => [reason_text, error !== null && h("small", { class: "detail error" }, error.slice(0, 300))] }
       : { head: "Priority", is: "number minor", cell: ({ priority }) => count(priority) },
+    ...(state === "dead" ? [{ head: "Job", is: "id", cell: ({ position }) => position.slice(0, 300) }] : []),
     ...(jobs.some(({ id }) => id !== null) ? [{ head: "ID", is: "id", cell: ({ id }) => id?.slice(0, 100) ?? "" }] : []),
     ...(state !== "dead" && jobs.some(({ error }) => error !== null)
       ? [{ head: "Last error", cell: ({ error }) => (error === null ? "" : h("small", { class: "detail error" }, error.slice(0, 300))) }]

@@ -17,6 +17,7 @@ use crate::clients::consumer::keyed::stop::StopHandle;
 use crate::common::error::{Error, Result};
 use crate::common::types::{Offset, PartitionId, Timestamp};
 use crate::platform::counter::Counter;
+use crate::platform::sync::AtomicBool;
 use crate::platform::sync::plain::{Mutex, MutexGuard};
 use crate::platform::time::Clock;
 use crate::queue::job_options::JobHeaders;
@@ -58,6 +59,8 @@ pub(crate) struct QueuePartition {
     /// The reader for the records of parked jobs.
     pub(in crate::queue) loader: Mutex<Loader>,
     pub(in crate::queue) jobs: Mutex<Jobs>,
+    /// Set once a job has been delivered whose ID is unique until it has finished.
+    pub(in crate::queue) frees_ids: AtomicBool,
     skipped: Counter,
     pub(in crate::queue) duplicates: Counter,
 }
@@ -233,6 +236,7 @@ impl QueuePartition {
                 ids_sync_at: Duration::ZERO,
             }),
             committing: Mutex::new(()),
+            frees_ids: AtomicBool::new(false),
             skipped: Counter::new(),
             duplicates: Counter::new(),
             queue,

@@ -5,7 +5,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use crate::common::error::Result;
+use crate::common::error::{Error, Result};
 use crate::common::types::{Offset, Timestamp};
 use crate::queue::job_info::{JobAction, JobInfo, JobState};
 use crate::queue::job_options::JobHeaders;
@@ -27,6 +27,15 @@ pub(crate) struct Returning<'a> {
     /// The durable copy of that record.
     pub(crate) copy: StoredCopy,
     pub(crate) due: Timestamp,
+}
+
+/// The reason why a dead job cannot return at its own offset.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) enum Obstacle {
+    /// Another job has the offset, or the job's dead letter is still being written. It can be sent as a new record.
+    Offset,
+    /// Another job has its ID. It stays dead.
+    Id,
 }
 
 part! {
@@ -60,11 +69,9 @@ impl SingleJobs<'_> {
             (JobAction::RunNow, JobState::Waiting) => wall,
             (JobAction::RunAt(time), JobState::Ready | JobState::Waiting) => time.max(wall),
             (JobAction::Redrive, JobState::Dead) if is_free => {
-                let claim = self.claim_of(&record);
+                let claim = self.reclaim(&record);
                 if claim.is_some_and(|claim| self.is_duplicate(&claim, &[])) {
-                    self.finish(&mut jobs, &[offset])?;
-                    self.duplicates.add(1);
-                    return Ok(Some(JobInfo { state: JobState::Finished, was_changed: true, ..job }));
+                    return Err(id_is_taken(&job));
                 }
                 updates.push(StateUpdate::Failed(offset, Failure::default()));
                 updates.extend(claim.map(StateUpdate::Named));
@@ -73,6 +80,7 @@ impl SingleJobs<'_> {
             }
             _ => return Ok(Some(job)),
         };
+        updates.extend(self.prolonged(&record, due).filter(|_| action != JobAction::Redrive).map(StateUpdate::Named));
         let mut row = ParkedJob::new(offset, job.priority.unwrap_or(0), RetryDelay::until(due));
         row.deliveries = deliveries;
         self.repark(&mut jobs, vec![row], updates, now)?;
@@ -154,6 +162,27 @@ impl SingleJobs<'_> {
         })
     }
 
+    /// Returns the ID of a job with the window that follows its new due time, unless the stored one lasts longer.
+    fn prolonged(&self, record: &JobRecord, due: Timestamp) -> Option<Claim> {
+        let (mut claim, first_due) = (self.claim_of(record)?, JobHeaders::parse(&record.view()).ok()?.due);
+        let window = claim.id.until.0.saturating_sub(first_due.unwrap_or(claim.id.sent).max(claim.id.sent).0);
+        claim.id.until = Timestamp(due.0.saturating_add(window));
+        (window > 0 && self.stored_until(&claim)? < claim.id.until).then_some(claim)
+    }
+
+    /// Returns the end of the stored window of a job's ID.
+    fn stored_until(&self, claim: &Claim) -> Option<Timestamp> {
+        let is_own = |(_, stored): &(_, Claim)| stored.id.sent == claim.id.sent;
+        self.table.read(|state| Some(state.ids(self.row).with_hash(claim.id.hash).find(is_own)?.1.id.until))
+    }
+
+    /// Returns the ID with which a dead job returns.
+    fn reclaim(&self, record: &JobRecord) -> Option<Claim> {
+        let mut claim = self.claim_of(record)?;
+        claim.id.until = self.stored_until(&claim).unwrap_or(claim.id.until).max(claim.id.until);
+        Some(claim)
+    }
+
     /// Frees the ID of a dead job, without an fsync.
     ///
     /// # Errors
@@ -214,25 +243,26 @@ impl SingleJobs<'_> {
         Ok(parked.is_none_or(|other| is_same_job(record, &other)))
     }
 
-    /// Parks dead jobs again without any delivery, and without an fsync. A job that is running already is left alone, and
-    /// one whose ID belongs to another job is dropped as a duplicate. Returns the indexes of the jobs that cannot return
-    /// here: their dead letters are still being written, or a job of an earlier topic of this name has taken their offset.
+    /// Parks dead jobs again without any delivery, and without an fsync. A job that is running already is left alone.
+    /// Returns the indexes of the jobs that cannot return, each with the reason.
     ///
     /// # Errors
     /// Any error from appending to the state topic.
-    pub(crate) fn take_back(&self, returning: &[Returning<'_>]) -> Result<Vec<usize>> {
+    pub(crate) fn take_back(&self, returning: &[Returning<'_>]) -> Result<Vec<(usize, Obstacle)>> {
         let _no_load = self.loader.lock();
         let (mut jobs, now) = self.lock_and_tick();
         let (mut rows, mut updates, mut claims, mut refused) = (Vec::new(), Vec::new(), Vec::new(), Vec::new());
         for (index, Returning { record, copy, due }) in returning.iter().enumerate() {
-            let (offset, claim) = (record.offset(), self.claim_of(record).filter(|_| self.may_steer()));
+            let (offset, claim) = (record.offset(), self.reclaim(record).filter(|_| self.may_steer()));
             let earlier = returning[..index].iter().find(|other| other.record.offset() == offset);
             match (jobs.state.phase_of(offset), earlier) {
                 // A crash can leave two letters of one job.
                 (_, Some(earlier)) if is_same_job(earlier.record, record) => {}
-                (_, Some(_)) | (Some(Phase::DeadLettering { .. }), _) => refused.push(index),
+                (_, Some(_)) | (Some(Phase::DeadLettering { .. }), _) => refused.push((index, Obstacle::Offset)),
                 (Some(Phase::Taken { .. }), _) => {}
-                _ if claim.is_some_and(|claim| self.is_duplicate(&claim, &claims)) => self.duplicates.add(1),
+                _ if claim.is_some_and(|claim| self.is_duplicate(&claim, &claims)) => {
+                    refused.push((index, Obstacle::Id))
+                }
                 _ => {
                     let priority = JobHeaders::parse(&record.view()).map_or(0, |options| options.priority);
                     rows.push(ParkedJob::new(offset, priority, RetryDelay::until(*due)).with_copy(*copy));
@@ -282,6 +312,13 @@ impl SingleJobs<'_> {
         self.jobs.lock().has_located_ids = true;
         Ok(())
     }
+}
+
+/// Returns the error for redriving a `job` whose ID another one has.
+pub(crate) fn id_is_taken(job: &JobInfo) -> Error {
+    let value = job.id.as_deref().unwrap_or_default().escape_ascii().to_string();
+    let limit = "another job has this ID, so the job stays dead; redrive it once the ID is free, or cancel it".into();
+    Error::InvalidConfig { setting: "job ID", value, limit }
 }
 
 /// Returns whether two records with the same position are one job. They need not be, if the topic has been replaced.

@@ -135,8 +135,8 @@ impl<T, C: Codec<T>> Worker<T, C> {
         self
     }
 
-    /// Also stops the worker once it runs no job and none is ready. Jobs that wait for a retry or a due time stay in the
-    /// queue. In a test, advance a [manual clock](crate::time::Clock::manual) and run a worker again.
+    /// Also stops the worker once it runs no job and can take none. Jobs that wait for a retry or a due time stay in the
+    /// queue, and so do all jobs of a paused one. In a test, advance a [manual clock](crate::time::Clock::manual) and run a worker again.
     pub fn until_empty(mut self) -> Self {
         self.stops_when_empty = true;
         self

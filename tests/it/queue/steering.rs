@@ -181,7 +181,7 @@ fn state_limit_warns_and_then_makes_dead_letters() {
 }
 
 #[test]
-fn state_limit_lets_ids_expire_and_drops_duplicates_of_refused_jobs() {
+fn state_limit_lets_ids_expire_and_runs_one_of_several_refused_duplicates() {
     let (fs, clock) = (simulated_fs(), Clock::manual(NOW));
     let broker = builder_on(&fs).clock(clock.clone()).queue_state_limit(100).open().expect("the broker opens");
     let (orders, queue) = (small_topic(&broker, "orders"), mailers(&broker).build().expect("the queue opens"));
@@ -193,5 +193,57 @@ fn state_limit_lets_ids_expire_and_drops_duplicates_of_refused_jobs() {
     clock.advance(2 * MINUTE);
     send("later");
     assert_eq!(run_all(&queue), ["later"]);
-    assert_eq!((queue.redrive(9).expect("there is room"), run_all(&queue)), (3, vec!["refused".into()]));
+    assert_eq!((queue.redrive(9).expect("there is room"), run_all(&queue)), (1, vec!["refused".into()]));
+}
+
+#[test]
+fn duplicate_that_is_sent_while_no_worker_takes_is_dropped() {
+    let ends: [fn(Delivery) -> headwater::Result<()>; _] =
+        [Delivery::ack, Delivery::reject, |job| Ok(job.ack_with(headwater::AtomicBatch::new())?)];
+    for end in ends {
+        let broker = open_on(&simulated_fs());
+        let mut producer =
+            broker.topic("orders").partitions(2).create().and_then(|it| it.producer()).expect("a producer");
+        let (queue, unique) =
+            (mailers(&broker).build().expect("a queue"), JobOptions::new().id("a").unique_until_finished());
+        let mut send = |partition| producer.produce(Record::new("v").partition(partition).job(&unique)).expect("sent");
+        send(0);
+        let job = take(&queue);
+        send(1);
+        end(job).expect("finished");
+        take_none(&queue);
+    }
+}
+
+#[test]
+fn dead_job_stays_dead_while_another_has_its_id() {
+    let broker = open_on(&simulated_fs());
+    let (orders, mut alerts) = (small_topic(&broker, "orders"), broker.alerts().expect("the alerts"));
+    let queue = mailers(&broker).build().expect("the queue opens");
+    for (value, id) in [("first", "a"), ("other", "b")] {
+        enqueue(&orders, value, JobOptions::new().id(id).unique_until_finished());
+        take(&queue).reject().expect("dead-lettered");
+    }
+    enqueue(&orders, "second", JobOptions::new().id("a").unique_until_finished());
+    let second = take(&queue);
+    assert!(queue.job(at(0), JobAction::Redrive).expect_err("the ID is taken").to_string().contains("stays dead"));
+    assert_eq!((queue.redrive(9).expect("redriven"), run_all(&queue)), (1, vec!["other".into()]));
+    assert_eq!(problems(&mut alerts), ["a redrive has left 1 jobs dead, because other jobs have their IDs"]);
+    second.ack().expect("an ack");
+    assert_eq!((queue.redrive(9).expect("redriven"), run_all(&queue)), (1, vec!["first".into()]));
+}
+
+#[test]
+fn window_of_an_id_follows_a_postponed_job() {
+    let (fs, clock) = (simulated_fs(), Clock::manual(NOW));
+    let broker = open(&fs, &clock);
+    let (orders, queue) = (small_topic(&broker, "orders"), mailers(&broker).build().expect("the queue opens"));
+    let send = |value| enqueue(&orders, value, JobOptions::new().id("a").unique_for(MINUTE));
+    send("first");
+    act(&queue, "a", JobAction::RunAt(Timestamp(NOW.0 + 600_000)));
+    clock.advance(11 * MINUTE - SECOND);
+    send("duplicate");
+    clock.advance(SECOND);
+    send("second");
+    assert_eq!(run_all(&queue), ["first", "second"]);
 }

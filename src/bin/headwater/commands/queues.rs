@@ -462,6 +462,8 @@ impl Serialize for JobRow {
         map.serialize_entry("topic", &job.topic)?;
         map.serialize_entry("partition", &job.partition)?;
         map.serialize_entry("offset", &job.offset)?;
+        let (topic, partition, offset) = job.position();
+        map.serialize_entry("position", &format!("{topic}:{partition}:{offset}"))?;
         map.serialize_entry("time", &time(job.timestamp))?;
         map.serialize_entry("deliveries", &job.deliveries)?;
         map.serialize_entry("priority", &job.priority)?;
@@ -482,15 +484,16 @@ impl Serialize for JobRow {
 
 impl Row for JobRow {
     const HEAD: &'static [&'static str] =
-        &["STATE", "TOPIC", "PARTITION", "OFFSET", "DELIVERIES", "PRIORITY", "DUE", "REASON", "ERROR", "VALUE"];
+        &["STATE", "TOPIC", "PARTITION", "OFFSET", "ID", "DELIVERIES", "PRIORITY", "DUE", "REASON", "ERROR", "VALUE"];
 
     fn cells(&self) -> Vec<String> {
-        let job = &self.0;
+        let (job, (topic, partition, offset)) = (&self.0, self.0.position());
         vec![
             job.status.map_or(UNKNOWN, JobStatus::as_str).into(),
-            job.topic.clone(),
-            job.partition.to_string(),
-            job.offset.to_string(),
+            topic.into(),
+            partition.to_string(),
+            offset.to_string(),
+            start(job.id().map(String::from_utf8_lossy).as_deref()),
             job.deliveries.to_string(),
             job.priority.to_string(),
             job.due.map_or_else(|| "-".into(), |due| format_time(Timestamp(due))),

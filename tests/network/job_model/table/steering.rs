@@ -100,6 +100,8 @@ impl Table {
             JobAction::Redrive => self.revive(row),
             _ => {
                 assert_eq!(found.due, Some(Timestamp(due)).filter(|_| due > self.now), "the due time of {job:?}");
+                let until = job.spec.id.map_or(0, |(_, window)| due + window);
+                self.jobs[row].records.iter_mut().for_each(|sent| sent.unique_until = max(sent.unique_until, until));
                 self.schedule(row, due);
             }
         }
@@ -110,7 +112,7 @@ impl Table {
             self.remove_letters(row, LetterState::Cancelled);
         }
         self.finish(row, true);
-        // A redrive would drop the job if another one had taken its ID.
+        // A redrive would leave the job dead if another one had taken its ID.
         self.jobs[row].is_id_in_doubt |= self.letters_of(row).count() > 0;
         self.jobs[row].locked_until = 0;
         self.jobs[row].records.iter_mut().for_each(|sent| sent.unique_until = 0);
