@@ -25,7 +25,7 @@ use crate::queue::partition::intake::state_limit_error;
 use crate::queue::partition::loader::Loader;
 use crate::queue::partition::state::{Blocking, QueuePartition};
 use crate::queue::partition::steering::{Obstacle, Returning, due_after_redrive, id_is_taken, is_same_job};
-use crate::queue::store::job_ids::JobId;
+use crate::queue::store::job_ids::{Claim, JobId};
 use crate::queue::store::job_record::JobRecord;
 use crate::queue::store::state_record::StateUpdate;
 use crate::queue::store::stored_state::RowId;
@@ -321,7 +321,7 @@ impl Control<'_> {
     /// Returns the jobs of `letters` to the queue, without an fsync of its state. Returns the indexes of those that could
     /// not return in place, each with the reason.
     fn send_back(&self, letters: &[JobRecord]) -> Result<Vec<(usize, Obstacle)>> {
-        let (context, mut obstacles) = (&self.queue.context, Vec::new());
+        let (context, mut obstacles, mut claims) = (&self.queue.context, Vec::new(), Vec::new());
         let mut by_line: SortedMap<RowId, (&QueuePartition, Loader, Vec<ReturningJob>)> = SortedMap::new();
         for (index, letter) in letters.iter().enumerate() {
             let ((record, bytes), letter) = (job_of(letter)?, letter.view());
@@ -330,6 +330,16 @@ impl Control<'_> {
             if let Some(line) = self.find_line(topic, partition) {
                 let new = || (line, Loader::new(context, line.partition()), Vec::new());
                 let (_, loader, jobs) = by_line.entry(line.row).or_insert_with(new);
+                // Of several dead jobs with one ID the oldest returns, whatever its partition.
+                let claim = line.claim_of(&record).map(|claim| (line.row, claim));
+                let is_rival = |(row, older): &(RowId, Claim)| {
+                    claim.is_some_and(|(its_row, claim)| *row != its_row && older.excludes(&claim))
+                };
+                if claims.iter().any(is_rival) && line.may_steer() {
+                    obstacles.push((index, Obstacle::Id));
+                    continue;
+                }
+                claims.extend(claim);
                 if line.single_jobs().can_take_back(loader, &record)? {
                     jobs.push(ReturningJob { index, record, bytes, due });
                     continue;

@@ -85,7 +85,8 @@ pub enum JobState {
     Waiting,
     /// The job has failed for good, and has been neither redriven nor purged.
     Dead,
-    /// The job was acked, purged, dropped as a duplicate, or cancelled earlier. The queue does not remember which.
+    /// The job was acked, purged, dropped as a duplicate or cancelled earlier, or its dead letter has been deleted. The queue
+    /// does not remember which, so this does not say that the job has succeeded.
     Finished,
     /// This call has cancelled the job.
     Cancelled,

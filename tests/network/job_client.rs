@@ -146,9 +146,14 @@ impl JobClient {
     }
 
     pub(crate) fn acknowledge(&mut self, job: &Acquired, verdict: Verdict) -> Result<(), i16> {
+        self.acknowledge_up_to(job, job.offset, verdict)
+    }
+
+    /// Gives one verdict for the jobs from `job` to the offset `last`.
+    pub(crate) fn acknowledge_up_to(&mut self, job: &Acquired, last: u64, verdict: Verdict) -> Result<(), i16> {
         let (topic, partition, offset) = (self.topic_id, job.partition.to_be_bytes(), job.offset.to_be_bytes());
         let fields: [&[u8]; _] =
-            [&[0, 2], &topic, &[2], &partition, &[2], &offset, &offset, &[2, verdict as u8, 0, 0, 0]];
+            [&[0, 2], &topic, &[2], &partition, &[2], &offset, &last.to_be_bytes(), &[2, verdict as u8, 0, 0, 0]];
         let response = self.call_in_session(SHARE_ACKNOWLEDGE, &fields)?;
         take_error(&mut &response[1 + 16 + 1 + 4..])
     }

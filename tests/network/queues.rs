@@ -6,14 +6,15 @@ use std::time::Duration;
 
 use headwater::time::Clock;
 use headwater::{
-    Acl, Alert, Broker, ClusterConfig, Delivery, JobAction, LagThreshold, Operation, Principal, Queue, Record,
-    Resource, Timestamp, Topic,
+    Acl, Alert, Broker, ClusterConfig, Delivery, JobAction, JobKey, JobOptions, LagThreshold, Operation, Principal,
+    Queue, Record, Resource, Timestamp, Topic,
 };
 use serde_json::{Value, json};
 
 use crate::cli::run;
 use crate::client::Client;
 use crate::dashboard::{api_ok, api_response};
+use crate::job_client::{JobClient, Verdict};
 use crate::observe::ask;
 use crate::ports::addresses;
 use crate::support::{TEST_TIMEOUT, close, directory, wait_until};
@@ -345,4 +346,47 @@ fn page_and_metrics_show_the_states_ids_and_errors_of_the_api() {
     let sample = |name| scraped.lines().find(|line| line.starts_with(&format!("headwater_queue_{name}{{")));
     let samples = ["failed_total", "cancelled_total", "paused"].map(|name| sample(name)?.rsplit(' ').next());
     assert_eq!(samples, ["3", "1", "1"].map(Some));
+}
+
+#[test]
+fn cancelled_job_does_not_void_the_other_acks_of_its_share_consumer() {
+    let broker = Broker::in_memory().expect("a broker");
+    let (topic, listener) = (broker.topic("jobs").create().expect("a topic"), broker.listen("127.0.0.1:0"));
+    send(&topic, &vec![Record::new("job"); 3]);
+    let (queue, listener) = (open_queue(&broker), listener.expect("a port"));
+    let mut member = JobClient::connect(listener.addr(), &topic, "q", "member");
+    member.join().expect("joined");
+    let jobs = member.fetch(&[0], 3, true).expect("a fetch");
+    queue.job(JobKey::Position { topic: None, partition: 0, offset: 1 }, JobAction::Cancel).expect("cancelled");
+    assert_eq!(member.acknowledge_up_to(&jobs[0], 2, Verdict::Accept), Ok(()));
+    assert_eq!((queue.metrics().acked, queue.metrics().unfinished()), (2, 0));
+}
+
+#[test]
+fn queue_at_its_state_limit_can_be_purged() {
+    let dir = directory();
+    let broker = Broker::builder().data_dir(dir.path()).queue_state_limit(300).open().expect("a broker");
+    let (topic, listener) = (broker.topic("jobs").create().expect("a topic"), broker.listen("127.0.0.1:0"));
+    let (later, listener) = (JobOptions::new().delay(HOUR), listener.expect("a port"));
+    send(&topic, &vec![Record::new("later").job(&later); 1000]);
+    send(&topic, &vec![Record::new("now"); 5]);
+    let queue = broker.queue("q").topic("jobs").build().expect("a queue");
+    assert!(queue.take(Duration::ZERO).expect_err("there is no room").to_string().contains("queue_state_limit"));
+    for (state, left) in [("ready", 1000), ("waiting", 0)] {
+        rows(&at(listener.addr()), &format!("queues purge q --state {state} --yes"));
+        assert_eq!(rows(&at(listener.addr()), "queues describe q")[0]["lag"], left, "{state}");
+    }
+    assert!(queue.take(Duration::ZERO).expect("there is room").is_none());
+}
+
+#[test]
+fn pause_needs_read_on_the_topics_of_all_handles() {
+    let dir = directory();
+    let broker = Broker::builder().data_dir(dir.path()).deny_by_default().open().expect("a broker");
+    ["jobs", "own"].into_iter().for_each(|name| drop(broker.topic(name).create().expect("a topic")));
+    let (queue, user) = (open_queue(&broker), Principal::user("plugin"));
+    let grants = [Resource::topic("own"), Resource::group("q")].map(|on| Acl::allow(user.clone(), Operation::Read, on));
+    broker.acls().add(grants).expect("added");
+    let own = broker.as_principal(user).and_then(|it| it.queue("q").topic("own").build()).expect("a handle");
+    assert_eq!((own.set_paused(true).expect_err("no access").kind(), queue.metrics().is_paused), ("denied", false));
 }

@@ -107,6 +107,11 @@ impl<R> Job<R> {
             error,
         }
     }
+
+    /// Returns the phase of a job that is found to have no delivery left: after a crash, or because the limit was lowered.
+    fn used_up(&self) -> Phase {
+        Phase::Failed { reason: if self.is_interrupted { Reason::Interrupted } else { Reason::Retried }, due: None }
+    }
 }
 
 /// Identifies a share group member, which names its jobs by offset alone.
@@ -280,7 +285,7 @@ impl<R> State<R> {
     /// Enters a new job into the phase index, as failed if its stored count has reached the delivery limit.
     fn index(&mut self, offset: Offset, mut job: Job<R>) -> Job<R> {
         if job.deliveries >= self.deliveries_max && !self.is_lenient {
-            job.phase = Phase::Failed { reason: Reason::Interrupted, due: None };
+            job.phase = job.used_up();
         }
         self.phase_index.enter(offset, &job, self.deliveries_max);
         job
@@ -532,9 +537,7 @@ impl<R> State<R> {
         (self.deliveries_max, self.is_lenient) = (limit.unwrap_or(u32::MAX), false);
         let changed = self.jobs.iter().chain(&self.loaded).filter_map(|(offset, job)| match job.phase {
             Phase::Failed { .. } if limit.is_none() => Some((*offset, Phase::Ready)),
-            Phase::Ready if job.deliveries >= self.deliveries_max => {
-                Some((*offset, Phase::Failed { reason: Reason::Interrupted, due: None }))
-            }
+            Phase::Ready if job.deliveries >= self.deliveries_max => Some((*offset, job.used_up())),
             // Whether the job is a suspect depends on the limit.
             Phase::Ready => Some((*offset, Phase::Ready)),
             _ => None,

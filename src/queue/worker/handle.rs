@@ -27,7 +27,7 @@ impl WorkerHandle {
     /// Stops the worker, and blocks until its running handlers have ended and their jobs are settled.
     ///
     /// # Errors
-    /// [`Error::Timeout`] if handlers still run after the [`stop_timeout`](crate::Worker::stop_timeout). They keep their
+    /// [`Error::Timeout`] if jobs are still not settled after the [`stop_timeout`](crate::Worker::stop_timeout). They keep their
     /// jobs until they return, or until [`Broker::close`](crate::Broker::close) releases the jobs without counting their
     /// deliveries. The error that has ended the worker earlier, as for [`Worker::run`](crate::Worker::run).
     pub fn stop(self) -> Result<()> {
@@ -60,7 +60,8 @@ impl WorkerHandle {
 
     fn outcome(&self) -> Result<()> {
         let after = self.stop_timeout.unwrap_or_default();
-        let way_out = "handlers are still running; close the broker to release their jobs";
+        let way_out =
+            "handlers are still running, or the broker has not confirmed their results; close it to release their jobs";
         if self.is_finished() {
             self.run.finish()
         } else {

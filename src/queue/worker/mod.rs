@@ -129,7 +129,8 @@ impl<T, C: Codec<T>> Worker<T, C> {
     }
 
     /// Stops the worker gracefully when `stop` is used: it takes no more jobs, and returns once the running handlers
-    /// have ended and their jobs are settled.
+    /// have ended and their jobs are settled. If a remote broker does not respond, that takes its request timeout. The worker
+    /// then raises [`Alert::QueueProblem`](crate::Alert::QueueProblem), and those jobs run again.
     pub fn until(mut self, stop: &StopHandle) -> Self {
         self.stop = stop.clone();
         self

@@ -116,3 +116,11 @@ fn redrive_leaves_the_dead_jobs_of_another_handles_topic() {
     assert_eq!((old.redrive(9).expect("redriven"), run_all(&old)), (1, numbered(0..1)));
     assert_eq!((new.redrive(9).expect("redriven"), run_all(&new)), (1, numbered(7..8)));
 }
+
+#[test]
+fn job_that_dies_of_a_lowered_limit_was_not_interrupted() {
+    let broker = open_on(&simulated_fs());
+    take(&with_jobs(&broker, 1)).retry_after(Duration::ZERO).expect("retried");
+    take_none(&mailers(&broker).max_deliveries(1).build().expect("the queue opens"));
+    assert_eq!(headers(&records(&broker.topic("dead").open().expect("opened"))[0])["reason"], "retried");
+}

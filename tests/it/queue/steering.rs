@@ -247,3 +247,18 @@ fn window_of_an_id_follows_a_postponed_job() {
     send("second");
     assert_eq!(run_all(&queue), ["first", "second"]);
 }
+
+#[test]
+fn oldest_of_several_dead_jobs_with_one_id_returns_first() {
+    let broker = open_on(&simulated_fs());
+    let mut producer = broker.topic("orders").partitions(3).create().and_then(|it| it.producer()).expect("a producer");
+    let (queue, unique) =
+        (mailers(&broker).build().expect("a queue"), JobOptions::new().id("a").unique_until_finished());
+    for (value, partition) in numbered(0..3).iter().zip([2, 1, 0]) {
+        producer.produce(Record::new(value).partition(partition).job(&unique)).expect("sent");
+        take(&queue).reject().expect("dead-lettered");
+    }
+    for value in numbered(0..3) {
+        assert_eq!((queue.redrive(9).expect("redriven"), run_all(&queue)), (1, vec![value]));
+    }
+}

@@ -10,7 +10,7 @@ use serde::ser::{SerializeMap, Serializer};
 use crate::args::position::format_time;
 use crate::backend::target::Opened;
 use crate::commands::queues::{start, steer, unexpected_reply};
-use crate::exit::{Exit, Failure};
+use crate::exit::{Exit, Failure, warn};
 use crate::output::{Output, Row, UNKNOWN};
 
 /// The options that name a job.
@@ -52,6 +52,11 @@ pub(super) fn act(
         let words = format!("queue {queue:?} has no such job; it forgets the ID of a finished job after a while");
         return Err(Failure::new(Exit::NotFound, "unknown_job", words));
     };
+    if job.state == headwater::JobState::Finished {
+        warn(
+            "the job was acked, cancelled, purged or a duplicate, or its dead letter is gone; the queue cannot tell which",
+        );
+    }
     let is_due_already = action == JobAction::RunNow && job.state == headwater::JobState::Ready;
     if action != JobAction::LookUp && !job.was_changed && !is_due_already {
         let words = format!("the job is {}, so nothing has changed", job.state.as_str());

@@ -291,6 +291,12 @@ fn redrive(store: &mut Opened, queue: &str, limit: Option<u64>) -> Result<u64, F
             _ => failure.with_detail(format_args!("at least {sent} were redriven")),
         })?;
         sent += jobs.min(chunk);
+        if jobs < chunk && dead < u64::MAX {
+            let left = wanted - sent;
+            warn(&format!(
+                "{left} jobs were not redriven; other jobs may have their IDs, or the queue's state is full"
+            ));
+        }
         if jobs < chunk || sent == wanted {
             return Ok(sent);
         }
