@@ -81,6 +81,11 @@ struct Row {
 }
 
 impl Row {
+    fn unreadable(name: String, error: &Error) -> Self {
+        let (jobs, dead, paused, worker_count, topics) = Default::default();
+        Self { name, jobs, dead, paused, worker_count, topics, warnings: vec![format!("cannot be read: {error}")] }
+    }
+
     fn new(queue: &QueueDescription) -> Self {
         Self {
             name: queue.queue.clone(),
@@ -171,6 +176,7 @@ impl Dashboard {
         for name in page(names, query.rows()?) {
             match self.queue_cache.describe(broker, &name) {
                 Err(Error::Denied { .. } | Error::UnknownGroup { .. }) => {}
+                Err(error) if !error.is_closed() => queues.push(Row::unreadable(name, &error)),
                 described => queues.push(Row::new(&described?)),
             }
         }

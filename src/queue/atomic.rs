@@ -68,7 +68,7 @@ impl Delivery {
                 return remote.settle(Settlement::AckWith(batches)).map(|()| self.is_settled = true);
             }
         };
-        queue.drop_duplicates(line);
+        self.drop_duplicates();
         let write = line.table.changelog().prepare(batches)?;
         let end = line.outcomes().append_ack_with(self.taken.id(), &write)?;
         self.is_settled = true;

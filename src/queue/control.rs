@@ -76,11 +76,8 @@ impl Control<'_> {
     pub(crate) fn job(&self, key: &JobKey, action: JobAction) -> Result<Option<JobInfo>> {
         self.queue.check_steering()?;
         let mut job = self.act_on_unfinished(key, action)?.ok();
-        if job.as_ref().is_some_and(|job| job.state == JobState::Cancelled && job.reason.is_some()) {
-            // The write of its dead letter may have succeeded, although it has timed out.
-            let _no_redrive = self.queue.table.redriving.lock();
-            job.iter().try_for_each(|job| self.act_on_dead(&job.into(), action).map(drop))?;
-        } else if job.is_none() {
+        let failed = job.clone().filter(|job| job.state == JobState::Cancelled && job.reason.is_some());
+        if job.is_none() {
             if action == JobAction::Redrive {
                 self.wait_for_quota()?;
             }
@@ -98,7 +95,19 @@ impl Control<'_> {
                 self.sync()?;
             }
         }
+        failed.map(|job| self.drop_stray_letter(&job)).transpose()?;
         Ok(job)
+    }
+
+    /// Drops the dead letter of a failed job that has been cancelled, in case its write has succeeded despite an error.
+    fn drop_stray_letter(&self, job: &JobInfo) -> Result<()> {
+        let (key, _no_redrive) = (job.into(), self.queue.table.redriving.lock());
+        // The dead-letter topic may be unreadable, since it was unwritable.
+        let letter = self.act_on_dead(&key, JobAction::LookUp).ok().flatten();
+        if letter.is_some_and(|letter| (&letter.id, &letter.key, &letter.value) == (&job.id, &job.key, &job.value)) {
+            self.act_on_dead(&key, JobAction::Cancel)?;
+        }
+        self.sync()
     }
 
     fn sync(&self) -> Result<()> {
@@ -221,6 +230,7 @@ impl Control<'_> {
             JobAction::Redrive => {
                 let is_in_place = match self.send_back(std::slice::from_ref(letter))?[..] {
                     [(_, Obstacle::Id)] => return Err(id_is_taken(&dead)),
+                    [(_, Obstacle::Room)] => return Err(self.state_limit_error()),
                     ref obstacles => obstacles.is_empty(),
                 };
                 let sent = JobInfo { state: JobState::Ready, deliveries: Some(0), error: None, reason: None, ..dead };
@@ -261,31 +271,37 @@ impl Control<'_> {
         // A node that has just started has to learn first whether the jobs can return in place.
         self.queue.check_steering().or_else(|error| if error.is_closed() { Err(error) } else { Ok(()) })?;
         self.wait_for_quota()?;
-        let used = |line: &QueuePartition| line.table.read(|state| state.entries_in_topic(line.row));
-        let room = self.queue.context.queue_state_limit.saturating_sub(self.firsts().map(used).max().unwrap_or(0));
-        // Without any room, the first job fails with the reason.
-        let max = max.min(room.max(1) as u64);
-        let mut kept = 0;
+        let (mut rivals, mut is_full) = (0, false);
         let mut count = self.remove_letters(max, |letters| {
-            let staying = self.send_back(letters)?.into_iter().filter(|(_, obstacle)| *obstacle == Obstacle::Id);
-            Ok(staying.map(|(index, _)| index).inspect(|_| kept += 1).collect())
+            let mut staying = self.send_back(letters)?;
+            staying.retain(|(_, obstacle)| *obstacle != Obstacle::Offset);
+            rivals += staying.iter().filter(|(_, obstacle)| *obstacle == Obstacle::Id).count();
+            is_full |= staying.iter().any(|(_, obstacle)| *obstacle == Obstacle::Room);
+            Ok(staying.into_iter().map(|(index, _)| index).collect())
         })?;
         for line in self.lines {
-            let most = usize::try_from(max - count).unwrap_or(usize::MAX);
-            let failed = Vec::from_iter(line.jobs.lock().parking.failed().iter().flatten().take(most));
-            for offset in failed {
+            let failed = Vec::from_iter(line.jobs.lock().parking.failed().iter());
+            let mut offsets = failed.into_iter().flatten();
+            while let Some(offset) = offsets.next().filter(|_| count < max) {
                 match line.single_jobs().apply(offset, JobAction::Redrive) {
-                    Err(Error::InvalidConfig { .. }) => kept += 1,
+                    Err(Error::InvalidConfig { .. }) => rivals += 1,
                     job => count += u64::from(job?.is_some_and(|job| job.was_changed)),
                 }
             }
         }
-        if kept > 0 {
+        if rivals > 0 {
             self.queue
-                .report_problem(format!("a redrive has left {kept} jobs dead, because other jobs have their IDs"));
+                .report_problem(format!("a redrive has left {rivals} jobs dead, because other jobs have their IDs"));
         }
         self.queue.changed.notify_all();
-        self.sync().map(|()| count)
+        self.sync()?;
+        if is_full && count == 0 { Err(self.state_limit_error()) } else { Ok(count) }
+    }
+
+    fn state_limit_error(&self) -> Error {
+        let entries = |line: &&QueuePartition| line.table.read(|state| state.entries_in_topic(line.row));
+        let fullest = self.firsts().max_by_key(entries).unwrap_or(&self.lines[0]);
+        state_limit_error(self.queue.context.queue_state_limit, fullest.topic().name())
     }
 
     /// Passes over all dead letters, so that no redrive brings them back, and returns their number.
@@ -311,7 +327,9 @@ impl Control<'_> {
                 count += records.len() as u64;
                 let done = records.iter().map(|letter| StateUpdate::Done(letter.offset()..letter.offset() + 1));
                 let updates = if with_gaps.contains(&row) { done.collect() } else { vec![StateUpdate::Base(end)] };
-                table.changelog().sync_to(table.append(row, &updates)?)?;
+                if !updates.is_empty() {
+                    table.changelog().sync_to(table.append(row, &updates)?)?;
+                }
                 Ok(most(count))
             })?;
         }
@@ -322,6 +340,7 @@ impl Control<'_> {
     /// not return in place, each with the reason.
     fn send_back(&self, letters: &[JobRecord]) -> Result<Vec<(usize, Obstacle)>> {
         let (context, mut obstacles, mut claims) = (&self.queue.context, Vec::new(), Vec::new());
+        let mut entries = SortedMap::<&str, usize>::new();
         let mut by_line: SortedMap<RowId, (&QueuePartition, Loader, Vec<ReturningJob>)> = SortedMap::new();
         for (index, letter) in letters.iter().enumerate() {
             let ((record, bytes), letter) = (job_of(letter)?, letter.view());
@@ -335,12 +354,20 @@ impl Control<'_> {
                 let is_rival = |(row, older): &(RowId, Claim)| {
                     claim.is_some_and(|(its_row, claim)| *row != its_row && older.excludes(&claim))
                 };
-                if claims.iter().any(is_rival) && line.may_steer() {
+                if (claims.iter().any(is_rival) && line.may_steer()) || line.single_jobs().has_rival(&record) {
                     obstacles.push((index, Obstacle::Id));
                     continue;
                 }
                 claims.extend(claim);
                 if line.single_jobs().can_take_back(loader, &record)? {
+                    let stored = || line.table.read(|state| state.entries_in_topic(line.row));
+                    let (used, needed) =
+                        (entries.entry(topic).or_insert_with(stored), line.single_jobs().entries_for(&record));
+                    if *used + needed > context.queue_state_limit {
+                        obstacles.push((index, Obstacle::Room));
+                        continue;
+                    }
+                    *used += needed;
                     jobs.push(ReturningJob { index, record, bytes, due });
                     continue;
                 }
@@ -360,9 +387,6 @@ impl Control<'_> {
     /// Copies `jobs` to the job store, and parks them in `line`. Returns those that cannot return there now.
     fn park(&self, line: &QueuePartition, mut jobs: Vec<ReturningJob>) -> Result<Vec<(usize, Obstacle)>> {
         let OpenQueue { table, context, .. } = self.queue;
-        if table.read(|state| state.entries_in_topic(line.row)) + jobs.len() > context.queue_state_limit {
-            return Err(state_limit_error(context.queue_state_limit, line.topic().name()));
-        }
         let copies = Vec::from_iter(jobs.iter_mut().map(|job| std::mem::take(&mut job.bytes)));
         let (store, bytes) = (table.open_job_store(&self.queue.registry)?, copies.iter().map(Vec::len).sum());
         // The store may overdraw the disk budget to free other space, which a redrive does not.

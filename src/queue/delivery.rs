@@ -12,7 +12,7 @@ use crate::common::error::{Error, Result};
 use crate::common::record::RecordView;
 use crate::common::types::{Offset, PartitionId, TopicName, TopicPartition};
 use crate::platform::blocking::Threads;
-use crate::queue::partition::state::{QueuePartition, Taken};
+use crate::queue::partition::state::{QueuePartition, Taken, frees_id};
 use crate::queue::remote::call::{Answer, Call, DeliveryKey, Pending, RemoteJob, Settlement};
 use crate::queue::remote::handle::RemoteQueue;
 use crate::queue::shared::{Job, Shared};
@@ -164,6 +164,25 @@ impl Delivery {
         self.taken.cancellation.as_ref().is_some_and(StopHandle::is_stopped)
     }
 
+    /// Drops the duplicates that were sent while this job ran, if its ack is going to free its ID. Blocks.
+    pub(crate) fn drop_duplicates(&self) {
+        if let Origin::Local { shared, line } = &self.origin
+            && frees_id(&self.taken.record)
+        {
+            shared.queue.drop_duplicates(line);
+        }
+    }
+
+    pub(super) async fn drop_duplicates_async(&self) {
+        if let Origin::Local { shared, line } = &self.origin
+            && frees_id(&self.taken.record)
+            && !shared.queue.unscanned(line).is_empty()
+        {
+            let (queue, line) = (Arc::clone(&shared.queue), Arc::clone(line));
+            shared.threads().if_task_has_waker().await.unblock(move || queue.drop_duplicates(&line)).await;
+        }
+    }
+
     /// Emits the event for a delivery that has failed. `outcome` says how.
     fn trace_failure(&self, outcome: &'static str) {
         event!(
@@ -198,6 +217,7 @@ impl Delivery {
     pub fn ack(mut self) -> Result<()> {
         match &self.origin {
             Origin::Local { shared, line } => {
+                self.drop_duplicates();
                 let end = shared.ack(line, self.taken.id())?;
                 self.is_settled = true;
                 shared.wait_for(end)
@@ -213,6 +233,7 @@ impl Delivery {
     pub async fn ack_async(mut self) -> Result<()> {
         match &self.origin {
             Origin::Local { shared, line } => {
+                self.drop_duplicates_async().await;
                 let end = shared.ack(line, self.taken.id())?;
                 self.is_settled = true;
                 shared.wait_for_async(end).await

@@ -66,7 +66,7 @@ pub enum JobAction {
     /// Makes a waiting job due now.
     RunNow,
     /// Makes a ready or waiting job due at this time. The [window](crate::JobOptions::unique_for) of its ID then lasts at
-    /// least as long after that time.
+    /// least as long after that time, unless a later job has the ID already.
     RunAt(Timestamp),
     /// Brings back a dead job, as [`Queue::redrive`](crate::Queue::redrive) does.
     Redrive,

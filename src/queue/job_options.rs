@@ -157,8 +157,8 @@ impl JobOptions {
     /// Makes the job's [`id`](Self::id) drop duplicates until the job is acked, dead or cancelled, however long that
     /// takes. The ID is free from then on, unless [`unique_for`](Self::unique_for) is set too.
     ///
-    /// A duplicate is dropped if it is on disk before the job finishes. In a cluster, the queue's node must also have
-    /// fetched it by then. A handler that sends the next job with its own ID returns it in an
+    /// A duplicate is dropped if it is on disk before the job finishes. The queue must be able to read it by then: in
+    /// a cluster, its node must have fetched it, and its state must be below the limit. A handler that sends the next job with its own ID returns it in an
     /// [`AtomicBatch`](crate::AtomicBatch), which is stored together with the ack.
     pub fn unique_until_finished(self) -> Self {
         self.set(UNIQUE_UNTIL, FINISHED)

@@ -499,6 +499,10 @@ impl Queue {
         let (mut jobs, mut problem) = (self.own_jobs(jobs)?, None);
         match &self.backend {
             Backend::Local(shared) => {
+                // This leaves the acks next to nothing to read.
+                for job in &jobs {
+                    job.drop_duplicates_async().await;
+                }
                 let end = append_acks(shared, jobs, |_, error| _ = problem.get_or_insert(error));
                 shared.wait_for_async(end).await?;
             }
@@ -566,6 +570,7 @@ impl Queue {
 /// Writes the acks of `jobs`, which come from `shared`, to the queue's internal state topic without an fsync. Returns the
 /// offset up to which the caller must fsync that topic. `fail` gets the index and the error of each job that is not acked.
 pub(crate) fn append_acks(shared: &Shared, jobs: Vec<Delivery>, mut fail: impl FnMut(usize, Error)) -> Offset {
+    jobs.iter().for_each(Delivery::drop_duplicates);
     let mut by_line = SortedMap::new();
     for (index, job) in jobs.into_iter().enumerate() {
         let Origin::Local { line, .. } = &job.origin else { continue };

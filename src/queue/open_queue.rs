@@ -30,7 +30,7 @@ use crate::queue::metrics::QueueMetrics;
 use crate::queue::partition::commit::{BY_QUEUE, CommitPolicy};
 use crate::queue::partition::dead_letter::DeadLetters;
 use crate::queue::partition::mover::copy_jobs;
-use crate::queue::partition::state::{Blocking, QueuePartition, QueuePartitionSpec, Rules};
+use crate::queue::partition::state::{Blocking, QueuePartition, QueuePartitionSpec, Rules, frees_id};
 use crate::queue::store::state_record::{Key, PersistedState};
 use crate::queue::store::state_store::{Table, WorkerSettings};
 use crate::queue::store::stored_state::RowId;
@@ -376,7 +376,9 @@ impl OpenQueue {
     pub(crate) fn write_dead_letter(&self, line: &QueuePartition, wanted: Option<Offset>) -> Result<Option<Offset>> {
         let Some((topic, letter)) = line.outcomes().begin_dead_letter(wanted) else { return Ok(None) };
         let sent = topic.send(&letter);
-        self.drop_duplicates(line);
+        if frees_id(&letter.record) {
+            self.drop_duplicates(line);
+        }
         let ended = line.outcomes().end_dead_letter(letter.record.offset(), sent);
         match &ended {
             Ok(_) => self.counters.dead_lettered.add(1),
@@ -483,14 +485,17 @@ impl OpenQueue {
         }
     }
 
-    /// Reads the records that were sent to the topic of `line` while its jobs ran, if finishing one of those may free its
-    /// ID. Call it first, or the duplicates of a job would run whenever no worker has taken meanwhile.
+    /// Returns the partitions of the topic of `line` that have records whose options have not been applied.
+    pub(super) fn unscanned(&self, line: &QueuePartition) -> Vec<Arc<QueuePartition>> {
+        let mut lines = self.partitions();
+        lines.retain(|other| other.topic().id() == line.topic().id() && other.intake().unscanned() > 0);
+        lines
+    }
+
+    /// Reads the records that were sent to the topic of `line` while its jobs ran. Call it before finishing a job that
+    /// [frees its ID](frees_id), or its duplicates would run whenever no worker has taken meanwhile. Blocks.
     pub(crate) fn drop_duplicates(&self, line: &QueuePartition) {
-        // Relaxed: see where it is set.
-        if line.frees_ids.load(Ordering::Relaxed) {
-            let same_topic = self.partitions().into_iter().filter(|other| other.topic().id() == line.topic().id());
-            same_topic.for_each(|other| other.intake().scan(Blocking::Allowed));
-        }
+        self.unscanned(line).iter().for_each(|other| other.intake().scan(Blocking::Allowed));
     }
 
     /// Raises [`Alert::QueueProblem`].

@@ -507,7 +507,6 @@ impl Shared {
         line: &QueuePartition,
         answers: &[DeliveryId],
     ) -> Result<(Offset, Vec<DeliveryId>)> {
-        self.queue.drop_duplicates(line);
         let Acked { end, expired, has_made_room, wants_commit } = line.outcomes().ack(answers)?;
         self.queue.counters.acked.add((answers.len() - expired.len()) as u64);
         if wants_commit {

@@ -4,7 +4,7 @@ use std::cmp::Reverse;
 
 use crate::admin::queues::backlog::JobFacts;
 use crate::admin::queues::messages::{JobStatus, PEEK_JOBS_MAX, PeekedJob};
-use crate::common::record::RecordView;
+use crate::common::record::{Header, RecordView};
 use crate::common::sorted::SortedMap;
 use crate::common::types::{Offset, Timestamp, TopicPartition};
 use crate::queue::job_info::JobFilter;
@@ -101,10 +101,16 @@ fn copy(
     room = room.max(HEADER_BYTES_MIN);
     let allowed = used + room;
     let mut headers = Vec::new();
+    let size = |header: &Header<'_>| ENTRY_BYTES + header.name.len() + header.value.map_or(0, <[u8]>::len);
+    let is_own = |header: &Header<'_>| header.name.starts_with("headwater.");
+    // Those come last, so the other headers leave room for them.
+    let mut reserved = record.headers().filter(is_own).map(|header| size(&header)).sum::<usize>();
     for header in record.headers() {
-        let Some(rest) = room.checked_sub(ENTRY_BYTES + header.name.len() + header.value.map_or(0, <[u8]>::len)) else {
+        let is_own = is_own(&header);
+        reserved -= if is_own { size(&header) } else { 0 };
+        let Some(rest) = room.checked_sub(size(&header)).filter(|rest| is_own || *rest >= reserved) else {
             is_truncated = true;
-            break;
+            continue;
         };
         room = rest;
         headers.push((header.name.into(), header.value.map(<[u8]>::to_vec)));

@@ -423,7 +423,9 @@ fn acknowledge_partition(
         let message = "share.renew.acknowledge.enable is false for this group, so a lock cannot be renewed";
         return Err(Refusal::new(error_code::INVALID_RECORD_STATE, message));
     }
-    queue.drop_duplicates(line);
+    if line.share_locks().frees_id(holder) {
+        queue.drop_duplicates(line);
+    }
     let acknowledged = line.share_locks().acknowledge(holder, acknowledgements, config.share_record_lock_duration);
     match acknowledged.map_err(|error| Refusal::in_partition(&error))? {
         Acknowledged::Applied { end, accepted, archived } => {

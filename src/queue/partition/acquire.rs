@@ -10,7 +10,7 @@ use crate::common::config::group::GroupConfig;
 use crate::common::error::Result;
 use crate::common::types::Offset;
 use crate::queue::partition::reader::DELETED;
-use crate::queue::partition::state::{Blocking, QueuePartition, Rules, Taken};
+use crate::queue::partition::state::{Blocking, QueuePartition, Rules, Taken, frees_id};
 use crate::queue::partition::state_machine::Holder;
 use crate::queue::partition::take::{Budget, select};
 use crate::queue::store::failure::Reason;
@@ -193,6 +193,16 @@ impl ShareLocks<'_> {
             }
         }
         Ok(Acknowledged::Applied { end, accepted, archived })
+    }
+
+    /// Returns whether `holder` has a job that [frees its ID](frees_id).
+    pub(crate) fn frees_id(&self, holder: Holder) -> bool {
+        if self.table.read(|state| state.ids(self.row).len()) == 0 {
+            return false;
+        }
+        let jobs = self.jobs.lock();
+        let held = jobs.state.acquired().filter(|(_, theirs)| *theirs == holder);
+        held.filter_map(|(offset, _)| jobs.state.job(offset)).any(|(record, _)| frees_id(record))
     }
 
     /// Releases all jobs that `holder` has. Jobs may fail here, so call `OpenQueue::remove_failed` afterwards.

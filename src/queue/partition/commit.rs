@@ -19,7 +19,7 @@ pub(in crate::queue) const IDS_SYNC_DELAY: Duration = Duration::from_secs(1);
 pub(crate) const BY_QUEUE: &str = "headwater.queue";
 
 /// Whether a queue commits its consumer group's offset after any progress, or only after `COMMIT_EVERY` offsets or when
-/// no job is left but parked ones.
+/// no job is left but parked ones that wait or run.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum CommitPolicy {
     Now,
@@ -113,7 +113,9 @@ impl Jobs {
         // Always make the first commit: it creates the group, which retention may have to wait for.
         let Some(committed) = self.committed else { return Some(prefix) };
         let behind = prefix.saturating_sub(committed);
-        let is_worth_it = behind >= COMMIT_EVERY || self.state.oldest().is_none();
+        let has_ready = self.state.ready_len() + self.parking.schedule.ready_len() > 0;
+        let is_idle = self.state.len() == 0 || (self.state.oldest().is_none() && !has_ready);
+        let is_worth_it = behind >= COMMIT_EVERY || is_idle;
         (behind > 0 && (is_worth_it || eagerness == CommitPolicy::Now)).then_some(prefix)
     }
 }

@@ -169,13 +169,14 @@ impl Intake<'_> {
             reader.seek(scanned);
             let applied = reader.read(READ_MAX).and_then(|Read { records, position }| {
                 let mut jobs = self.jobs.lock();
-                self.apply_options(&mut jobs, &records, position, false).map(|_| jobs.scanned)
+                self.apply_options(&mut jobs, &records, position, false)
+                    .map(|is_applied| (jobs.scanned, jobs.parking.paused_until().filter(|_| !is_applied)))
             });
             reader.take_skipped();
             match applied {
-                Ok(next) if next > scanned => scanned = next,
-                Ok(_) => {
-                    *paused_until = self.jobs.lock().parking.paused_until().unwrap_or_default();
+                Ok((next, _)) if next > scanned => scanned = next,
+                Ok((_, pause)) => {
+                    *paused_until = pause.unwrap_or_default();
                     break;
                 }
                 Err(_) => {

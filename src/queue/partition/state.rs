@@ -17,7 +17,6 @@ use crate::clients::consumer::keyed::stop::StopHandle;
 use crate::common::error::{Error, Result};
 use crate::common::types::{Offset, PartitionId, Timestamp};
 use crate::platform::counter::Counter;
-use crate::platform::sync::AtomicBool;
 use crate::platform::sync::plain::{Mutex, MutexGuard};
 use crate::platform::time::Clock;
 use crate::queue::job_options::JobHeaders;
@@ -59,8 +58,6 @@ pub(crate) struct QueuePartition {
     /// The reader for the records of parked jobs.
     pub(in crate::queue) loader: Mutex<Loader>,
     pub(in crate::queue) jobs: Mutex<Jobs>,
-    /// Set once a job has been delivered whose ID is unique until it has finished.
-    pub(in crate::queue) frees_ids: AtomicBool,
     skipped: Counter,
     pub(in crate::queue) duplicates: Counter,
 }
@@ -167,6 +164,11 @@ pub(crate) struct DeliveryId {
     pub(crate) is_last: bool,
 }
 
+/// Returns whether the job of `record` has an ID that is unique only until the job has finished.
+pub(crate) fn frees_id(record: &JobRecord) -> bool {
+    JobHeaders::parse(&record.view()).is_ok_and(|options| options.until_finished)
+}
+
 impl QueuePartition {
     /// Opens one partition of a queue, resuming from its stored acks and delivery counts and from the committed offset
     /// of the queue's consumer group.
@@ -236,7 +238,6 @@ impl QueuePartition {
                 ids_sync_at: Duration::ZERO,
             }),
             committing: Mutex::new(()),
-            frees_ids: AtomicBool::new(false),
             skipped: Counter::new(),
             duplicates: Counter::new(),
             queue,

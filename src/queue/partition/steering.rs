@@ -36,6 +36,8 @@ pub(crate) enum Obstacle {
     Offset,
     /// Another job has its ID. It stays dead.
     Id,
+    /// The queue's state is at its limit. The job stays dead.
+    Room,
 }
 
 part! {
@@ -80,7 +82,9 @@ impl SingleJobs<'_> {
             }
             _ => return Ok(Some(job)),
         };
-        updates.extend(self.prolonged(&record, due).filter(|_| action != JobAction::Redrive).map(StateUpdate::Named));
+        if matches!(action, JobAction::RunAt(time) if time > wall) {
+            updates.extend(self.prolonged(&record, due).map(StateUpdate::Named));
+        }
         let mut row = ParkedJob::new(offset, job.priority.unwrap_or(0), RetryDelay::until(due));
         row.deliveries = deliveries;
         self.repark(&mut jobs, vec![row], updates, now)?;
@@ -162,17 +166,20 @@ impl SingleJobs<'_> {
         })
     }
 
-    /// Returns the ID of a job with the window that follows its new due time, unless the stored one lasts longer.
+    /// Returns the ID of a job with the window that follows its new due time, unless the stored one lasts longer, or
+    /// a later job has the ID.
     fn prolonged(&self, record: &JobRecord, due: Timestamp) -> Option<Claim> {
         let (mut claim, first_due) = (self.claim_of(record)?, JobHeaders::parse(&record.view()).ok()?.due);
         let window = claim.id.until.0.saturating_sub(first_due.unwrap_or(claim.id.sent).max(claim.id.sent).0);
         claim.id.until = Timestamp(due.0.saturating_add(window));
-        (window > 0 && self.stored_until(&claim)? < claim.id.until).then_some(claim)
+        (window > 0 && self.stored_until(&claim)? < claim.id.until && !self.is_duplicate(&claim, &[])).then_some(claim)
     }
 
     /// Returns the end of the stored window of a job's ID.
     fn stored_until(&self, claim: &Claim) -> Option<Timestamp> {
-        let is_own = |(_, stored): &(_, Claim)| stored.id.sent == claim.id.sent;
+        let is_own = |(partition, stored): &(_, Claim)| {
+            *partition == self.partition().name().partition && stored.is_of_same_record(claim)
+        };
         self.table.read(|state| Some(state.ids(self.row).with_hash(claim.id.hash).find(is_own)?.1.id.until))
     }
 
@@ -191,9 +198,9 @@ impl SingleJobs<'_> {
         self.freeing(record).map_or(Ok(()), |freed| self.table.append(self.row, &[freed]).map(drop))
     }
 
-    /// Returns the update that frees the ID of a job, unless the job was refused and another one has the ID.
+    /// Returns the update that frees the ID of a job, unless that is not stored.
     fn freeing(&self, record: &JobRecord) -> Option<StateUpdate> {
-        self.claim_of(record).filter(|claim| !self.is_duplicate(claim, &[])).map(|it| StateUpdate::Unclaimed(it.id))
+        self.claim_of(record).filter(|claim| self.stored_until(claim).is_some()).map(|it| StateUpdate::Unclaimed(it.id))
     }
 
     /// Returns whether the ID of a job that has been accepted or refused earlier now belongs to another job, which may be
@@ -228,6 +235,16 @@ impl SingleJobs<'_> {
             jobs.parking.add(row, row.copy().is_none(), row.left(wall), now);
         }
         Ok(())
+    }
+
+    /// Returns whether another job has the ID of the dead job `record`.
+    pub(crate) fn has_rival(&self, record: &JobRecord) -> bool {
+        self.may_steer() && self.reclaim(record).is_some_and(|claim| self.is_duplicate(&claim, &[]))
+    }
+
+    /// Returns how many entries the queue's state gains if the dead job `record` returns.
+    pub(crate) fn entries_for(&self, record: &JobRecord) -> usize {
+        1 + usize::from(self.claim_of(record).is_some_and(|claim| self.stored_until(&claim).is_none()))
     }
 
     /// Returns whether the dead job `record` can return at its own offset. It cannot if the topic has been replaced, and

@@ -10,8 +10,6 @@ use crate::clients::consumer::keyed::stop::StopHandle;
 use crate::common::error::{Error, Result};
 use crate::common::types::Offset;
 use crate::log::Log;
-use crate::platform::sync::Ordering;
-use crate::queue::job_options::JobHeaders;
 use crate::queue::partition::intake::READ_WITHOUT_BLOCKING;
 use crate::queue::partition::reader::wants_sync;
 use crate::queue::partition::state::{Blocking, Jobs, QueuePartition, Taken};
@@ -258,10 +256,6 @@ impl<'a> Dispatch<'a> {
                 record.detach();
             }
             let record = record.clone();
-            if JobHeaders::parse(&record.view()).is_ok_and(|options| options.until_finished) {
-                // Relaxed: the job reaches whoever finishes it through the `jobs` lock.
-                self.frees_ids.store(true, Ordering::Relaxed);
-            }
             holder.into_iter().for_each(|holder| jobs.state.set_holder(offset, holder));
             jobs.parking.count_delivery(offset, record.view().value().len());
             Taken { record, delivery, since: lock.start, is_last: jobs.state.is_used_up(offset), cancellation }

@@ -49,6 +49,11 @@ impl Claim {
         Self { id, offset: None, until_finished: false }
     }
 
+    /// Returns whether this stored claim was made by the record of `other`, given that their IDs and partitions agree.
+    pub(crate) fn is_of_same_record(&self, other: &Self) -> bool {
+        (self.id.sent, self.offset.or(other.offset)) == (other.id.sent, other.offset)
+    }
+
     /// Returns whether only one of two unfinished jobs may run.
     pub(crate) fn excludes(&self, other: &Self) -> bool {
         self.id.conflicts_with(&other.id)
@@ -130,9 +135,8 @@ impl JobIds {
         own: Option<PartitionId>,
         is_unfinished: impl Fn(PartitionId, Offset) -> bool,
     ) -> bool {
-        let is_own = |(partition, other): &(PartitionId, Claim)| {
-            (Some(*partition), other.id.sent, other.offset.or(claim.offset)) == (own, claim.id.sent, claim.offset)
-        };
+        let is_own =
+            |(partition, other): &(PartitionId, Claim)| Some(*partition) == own && other.is_of_same_record(claim);
         self.with_hash(claim.id.hash).filter(|other| !is_own(other)).any(|(partition, other)| {
             other.id.conflicts_with(&claim.id)
                 || (other.excludes(claim) && other.offset.is_some_and(|offset| is_unfinished(partition, offset)))

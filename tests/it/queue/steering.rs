@@ -198,8 +198,12 @@ fn state_limit_lets_ids_expire_and_runs_one_of_several_refused_duplicates() {
 
 #[test]
 fn duplicate_that_is_sent_while_no_worker_takes_is_dropped() {
-    let ends: [fn(Delivery) -> headwater::Result<()>; _] =
-        [Delivery::ack, Delivery::reject, |job| Ok(job.ack_with(headwater::AtomicBatch::new())?)];
+    let ends: [fn(Delivery) -> headwater::Result<()>; _] = [
+        Delivery::ack,
+        |job| block_on(job.ack_async()),
+        Delivery::reject,
+        |job| Ok(job.ack_with(headwater::AtomicBatch::new())?),
+    ];
     for end in ends {
         let broker = open_on(&simulated_fs());
         let mut producer =
@@ -261,4 +265,17 @@ fn oldest_of_several_dead_jobs_with_one_id_returns_first() {
     for value in numbered(0..3) {
         assert_eq!((queue.redrive(9).expect("redriven"), run_all(&queue)), (1, vec![value]));
     }
+}
+
+#[test]
+fn redrive_brings_back_as_many_jobs_as_the_state_limit_allows() {
+    let (fs, clock) = (simulated_fs(), Clock::manual(NOW));
+    let broker = builder_on(&fs).clock(clock.clone()).queue_state_limit(100).open().expect("the broker opens");
+    let (orders, queue) = (small_topic(&broker, "orders"), mailers(&broker).build().expect("the queue opens"));
+    (0..100).for_each(|_| enqueue(&orders, "later", JobOptions::new().delay(MINUTE)));
+    numbered(0..300).iter().for_each(|id| enqueue(&orders, id, JobOptions::new().id(id)));
+    (0..30).for_each(|_| take_none(&queue));
+    clock.advance(MINUTE);
+    assert_eq!(run_all(&queue).len(), 100);
+    assert_eq!((queue.redrive(999).expect("each takes two entries"), run_all(&queue)), (50, numbered(0..50)));
 }

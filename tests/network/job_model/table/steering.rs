@@ -23,11 +23,15 @@ impl Table {
         (0..self.jobs.len()).filter(|row| !self.jobs[*row].is_finished() || self.letters_of(*row).count() > 0).collect()
     }
 
+    /// Returns the ID of the job in `row`, unless another job has had it too.
+    fn own_id(&self, row: usize) -> Option<u64> {
+        let id_of = |job: &super::Job| job.spec.id.map(|(id, _)| id);
+        id_of(&self.jobs[row]).filter(|id| self.jobs.iter().filter(|other| id_of(other) == Some(*id)).count() == 1)
+    }
+
     /// Returns a key that names the job in `row` and no other, if there is one.
     pub(crate) fn key_of(&self, row: usize, prefers_id: bool) -> Option<JobKey> {
-        let id_of = |job: &super::Job| job.spec.id.map(|(id, _)| id);
-        let job = &self.jobs[row];
-        let id = id_of(job).filter(|id| self.jobs.iter().filter(|other| id_of(other) == Some(*id)).count() == 1);
+        let (job, id) = (&self.jobs[row], self.own_id(row));
         match (&job.records[..], id.filter(|_| !job.is_id_in_doubt)) {
             ([], _) => None,
             ([sent], id) if id.is_none() || !prefers_id => {
@@ -100,7 +104,9 @@ impl Table {
             JobAction::Redrive => self.revive(row),
             _ => {
                 assert_eq!(found.due, Some(Timestamp(due)).filter(|_| due > self.now), "the due time of {job:?}");
-                let until = job.spec.id.map_or(0, |(_, window)| due + window);
+                let until = job.spec.id.filter(|_| due > self.now).map_or(0, |(_, window)| due + window);
+                // The window stays as it is if it would reach a later job with the ID.
+                self.jobs[row].is_id_in_doubt |= until > 0 && self.own_id(row).is_none();
                 self.jobs[row].records.iter_mut().for_each(|sent| sent.unique_until = max(sent.unique_until, until));
                 self.schedule(row, due);
             }
