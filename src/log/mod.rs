@@ -439,6 +439,11 @@ impl Log {
         self.remote().map_or_else(|| self.segments.log_start(), |remote| remote.start())
     }
 
+    /// Returns the base offset of the segment that covers `offset`.
+    pub(crate) fn segment_of(&self, offset: Offset) -> Option<Offset> {
+        self.segments.base_of(offset)
+    }
+
     /// Returns the log end offset: the offset after the last appended record.
     pub(crate) fn end(&self) -> Offset {
         if let Some(remote) = self.remote() {

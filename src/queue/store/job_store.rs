@@ -16,6 +16,7 @@ use crate::broker::topic::handle::Topic;
 use crate::broker::topic::registry::Registry;
 use crate::common::error::{Error, Result};
 use crate::common::record::{Record, RecordView};
+use crate::common::sorted::SortedMap;
 use crate::common::types::{Offset, Timestamp};
 use crate::log::writer::EncodedBatch;
 use crate::log::{Cursor, Fetched, Log};
@@ -30,14 +31,18 @@ const BATCH_BYTES: usize = 16 << 10;
 /// The size at which a batch of a replicated store is complete. Each takes a round trip to a quorum.
 const REPLICATED_BATCH_BYTES: usize = 256 << 10;
 
+/// The most segments that a store keeps mapped.
+const MAPPED_SEGMENTS_MAX: usize = 512;
+
 /// An open job store.
 #[derive(Debug)]
 pub(crate) struct JobStore {
     /// Keeps the topic open.
     _topic: Topic,
     partition: Arc<Partition>,
-    /// The batch that was read last. Jobs that are due together are usually stored together.
-    last_read: Mutex<Option<Fetched>>,
+    /// The batch that was read last in each segment, by the segment's base offset. Jobs that are due together are often
+    /// stored together. Otherwise the batch keeps its segment mapped, which takes ten times as long as a read.
+    last_read: Mutex<SortedMap<Offset, Fetched>>,
 }
 
 /// Encodes `record` as a batch of its own, at its original offset.
@@ -81,7 +86,7 @@ impl JobStore {
     /// Any error from opening or creating the topic.
     pub(crate) fn open(registry: &Registry, name: &str) -> Result<Self> {
         let topic = Changelog::ensure_topic(registry, name)?;
-        Ok(Self { partition: Arc::clone(topic.partition(0)?), _topic: topic, last_read: Mutex::new(None) })
+        Ok(Self { partition: Arc::clone(topic.partition(0)?), _topic: topic, last_read: Mutex::default() })
     }
 
     pub(crate) fn log(&self) -> &Arc<Log> {
@@ -142,10 +147,11 @@ impl JobStore {
     /// Returns the batch that holds `offset`.
     fn fetch(&self, offset: Offset) -> Result<Option<Fetched>> {
         let holds = |fetched: &Fetched| (fetched.base_offset()..fetched.end_offset()).contains(&offset);
-        if let Some(fetched) = self.last_read.lock().as_ref().filter(|fetched| holds(fetched)) {
+        let log = self.log();
+        let segment = log.segment_of(offset).unwrap_or(offset);
+        if let Some(fetched) = self.last_read.lock().get(&segment).filter(|fetched| holds(fetched)) {
             return Ok(Some(fetched.clone()));
         }
-        let log = self.log();
         let mut cursor = Cursor::new(Arc::clone(log), offset);
         let fetched = match cursor.next_when_repaired(log.end()) {
             Ok(None) if cursor.awaits_repair() => {
@@ -159,7 +165,11 @@ impl JobStore {
             Err(Error::OffsetOutOfRange { .. }) => None,
             fetched => fetched?.filter(holds),
         };
-        self.last_read.lock().clone_from(&fetched);
+        let mut last_read = self.last_read.lock();
+        last_read.extend(fetched.clone().map(|fetched| (segment, fetched)));
+        if last_read.len() > MAPPED_SEGMENTS_MAX {
+            last_read.pop_first();
+        }
         Ok(fetched)
     }
 
@@ -168,7 +178,7 @@ impl JobStore {
     /// # Errors
     /// As [`Partition::delete_before`].
     pub(crate) fn trim_to(&self, position: Offset) -> Result<()> {
-        *self.last_read.lock() = None;
+        self.last_read.lock().clear();
         match self.partition.is_replicated() {
             true => self.partition.trim_to(position).map(drop),
             false => self.partition.delete_before(position).map(drop),

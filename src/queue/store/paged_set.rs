@@ -49,6 +49,21 @@ impl<T: Paged> PagedSet<T> {
 
     /// Adds `value`, and returns the value with the same key that it replaces.
     pub(crate) fn insert(&mut self, value: T) -> Option<T> {
+        // Values often arrive in order. They then fill whole pages, which never have to grow.
+        match self.pages.back_mut().filter(|(_, page)| page.back().is_some_and(|last| last.key() < value.key())) {
+            Some((_, page)) if page.len() < page.capacity().min(PAGE_MAX) => page.push_back(value),
+            Some((_, page)) if page.len() == PAGE_MAX => {
+                let (first, mut page) = (value.key(), VecDeque::with_capacity(PAGE_MAX));
+                page.push_back(value);
+                self.pages.push_back((first, page));
+            }
+            _ => return self.insert_anywhere(value),
+        }
+        self.len += 1;
+        None
+    }
+
+    fn insert_anywhere(&mut self, value: T) -> Option<T> {
         let (index, at) = match self.find(value.key()) {
             (index, Ok(at)) => return Some(std::mem::replace(&mut self.pages[index].1[at], value)),
             (index, Err(at)) => (index, at),
