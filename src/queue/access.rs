@@ -55,7 +55,7 @@ impl Access {
     pub(crate) fn of_action(action: JobAction) -> &'static [Self] {
         match action {
             JobAction::LookUp => &[Self::LookUp],
-            JobAction::Cancel | JobAction::RunNow | JobAction::RunAt(_) => &[Self::Steer],
+            JobAction::Cancel | JobAction::RunNow | JobAction::RunAt(_) | JobAction::RunAfter(_) => &[Self::Steer],
             JobAction::Redrive => &[Self::LookUp, Self::Redrive],
         }
     }

@@ -27,6 +27,7 @@ use crate::queue::partition::state::{Blocking, QueuePartition};
 use crate::queue::partition::steering::{Obstacle, Returning, due_after_redrive, id_is_taken, is_same_job};
 use crate::queue::store::job_ids::{Claim, JobId};
 use crate::queue::store::job_record::JobRecord;
+use crate::queue::store::parked::RetryDelay;
 use crate::queue::store::state_record::StateUpdate;
 use crate::queue::store::stored_state::RowId;
 
@@ -75,6 +76,12 @@ impl Control<'_> {
     /// [`Error::InvalidConfig`] if `key` is ambiguous, or names another topic. Any error from reading or writing the queue.
     pub(crate) fn job(&self, key: &JobKey, action: JobAction) -> Result<Option<JobInfo>> {
         self.queue.check_steering()?;
+        let action = match action {
+            JobAction::RunAfter(delay) => {
+                JobAction::RunAt(RetryDelay::new(self.queue.context.clock.now(), delay).not_before)
+            }
+            other => other,
+        };
         let mut job = self.act_on_unfinished(key, action)?.ok();
         let failed = job.clone().filter(|job| job.state == JobState::Cancelled && job.reason.is_some());
         if job.is_none() {

@@ -2,6 +2,8 @@
 //!
 //! They are encoded with postcard, so variants may only be added at the end, and a struct cannot change.
 
+use std::time::Duration;
+
 use crate::clients::producer::RecordMetadata;
 use crate::common::record::RecordView;
 use crate::common::types::{Offset, PartitionId, Timestamp};
@@ -70,6 +72,8 @@ pub enum JobAction {
     RunAt(Timestamp),
     /// Brings back a dead job, as [`Queue::redrive`](crate::Queue::redrive) does.
     Redrive,
+    /// Does [`RunAt`](Self::RunAt) with the time that is this far ahead on the broker's clock.
+    RunAfter(Duration),
 }
 
 /// The state of a job.

@@ -295,7 +295,7 @@ impl<T, C: Codec<T>> Worker<T, C> {
     /// Async version of [`run`](Self::run), for any runtime. The handlers' futures run concurrently within this future,
     /// so they must not block. To use several cores, a handler can spawn a task and await it.
     ///
-    /// Dropping the future drops the running handlers, and their deliveries count as failed. Prefer
+    /// Dropping the future drops the running handlers, and gives back their jobs without counting the deliveries. Prefer
     /// [`until`](Self::until), with a [`stop_timeout`](Self::stop_timeout) if stopping must not take long.
     ///
     /// # Errors
@@ -309,7 +309,7 @@ impl<T, C: Codec<T>> Worker<T, C> {
         let (run, this) = (&Arc::new(self.start(FUTURES_MAX)?), &self);
         let start = |(delivery, running): (Delivery, Running)| {
             let started = this.decode(run, &delivery).map(|job| catch_unwind(AssertUnwindSafe(|| handler(job))));
-            let mut held = Held::new(run, delivery);
+            let mut held = Held::new(delivery);
             async move {
                 let outcome = match started {
                     Ok(Ok(future)) => {
@@ -333,7 +333,7 @@ impl<T, C: Codec<T>> Worker<T, C> {
                 {
                     taking.set(None);
                     if let Some(timeout) = this.stop_timeout.filter(|_| stop_deadline.is_none()) {
-                        stop_deadline.set(Some(run.abandon_after(timeout)));
+                        stop_deadline.set(Some(async move { run.alarm(timeout, || ()).signal().stopped().await }));
                     }
                     let deadline = Pin::as_mut(&mut stop_deadline).as_pin_mut();
                     let is_over = running.is_empty() || deadline.is_some_and(|deadline| deadline.poll(cx).is_ready());

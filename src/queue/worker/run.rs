@@ -42,36 +42,31 @@ pub(super) struct Run {
     is_failing: AtomicBool,
     /// The end of the wait for a deleted topic, and the time at which it counts as back if no take has missed it again.
     missing_topic: Mutex<Option<(Deadline, Deadline)>>,
-    /// Used when stopping has taken too long, so that the running jobs are given back.
-    abandoned: StopHandle,
     /// The timer of the worker's deadlines. It keeps running after the broker is closed.
     timer: Timer,
     clock: Clock,
 }
 
-/// The delivery of an async handler. It does not count if the worker abandons the handler.
-pub(super) struct Held<'a> {
-    run: &'a Run,
-    delivery: Option<Delivery>,
-}
+/// The delivery of an async handler. It does not count if the handler is dropped with its worker, unless a panic does that.
+pub(super) struct Held(Option<Delivery>);
 
-impl<'a> Held<'a> {
-    pub(super) fn new(run: &'a Run, delivery: Delivery) -> Self {
-        Self { run, delivery: Some(delivery) }
+impl Held {
+    pub(super) fn new(delivery: Delivery) -> Self {
+        Self(Some(delivery))
     }
 
     pub(super) fn delivery(&self) -> &Delivery {
-        self.delivery.as_ref().expect("the job is not settled yet")
+        self.0.as_ref().expect("the job is not settled yet")
     }
 
     pub(super) fn take(&mut self) -> Delivery {
-        self.delivery.take().expect("the job is settled once")
+        self.0.take().expect("the job is settled once")
     }
 }
 
-impl Drop for Held<'_> {
+impl Drop for Held {
     fn drop(&mut self) {
-        self.delivery.take_if(|_| self.run.abandoned.is_stopped()).into_iter().for_each(Delivery::give_back);
+        self.0.take_if(|_| !std::thread::panicking()).into_iter().for_each(Delivery::give_back);
     }
 }
 
@@ -141,7 +136,6 @@ impl Run {
             error: Mutex::new(None),
             is_failing: AtomicBool::new(false),
             missing_topic: Mutex::new(None),
-            abandoned: StopHandle::new(),
             // A time limit must also hold on a simulated disk.
             timer: Timer::new("headwater-limit", &clock, Threads::ALLOWED),
             clock,
@@ -174,12 +168,6 @@ impl Run {
             );
             alerts.raise(Alert::QueueProblem { queue: queue.clone(), problem });
         })
-    }
-
-    /// Waits for `timeout`, and then makes the jobs of dropped handlers return without counting their deliveries.
-    pub(super) async fn abandon_after(&self, timeout: Duration) {
-        self.alarm(timeout, || ()).signal().stopped().await;
-        self.abandoned.stop();
     }
 
     pub(super) fn served(&self) -> Arc<Served> {

@@ -244,7 +244,7 @@ fn window_of_an_id_follows_a_postponed_job() {
     let (orders, queue) = (small_topic(&broker, "orders"), mailers(&broker).build().expect("the queue opens"));
     let send = |value| enqueue(&orders, value, JobOptions::new().id("a").unique_for(MINUTE));
     send("first");
-    act(&queue, "a", JobAction::RunAt(Timestamp(NOW.0 + 600_000)));
+    act(&queue, "a", JobAction::RunAfter(10 * MINUTE));
     clock.advance(11 * MINUTE - SECOND);
     send("duplicate");
     clock.advance(SECOND);

@@ -58,6 +58,18 @@ fn deadline_for_stopping_gives_back_the_jobs_of_async_handlers() {
 }
 
 #[test]
+fn dropping_an_async_worker_gives_back_its_jobs() {
+    let broker = open_on(&simulated_fs());
+    let queue = with_jobs(&broker, 1);
+    let mut worker = Box::pin(queue.worker(Utf8).run_async(|_: Job<String>| pending::<JobResult>()));
+    wait_until("the handler runs", || {
+        worker.as_mut().poll(&mut Context::from_waker(Waker::noop())).is_pending() && queue.metrics().in_flight == 1
+    });
+    drop(worker);
+    assert_eq!(take_all(&queue), [(0, 1)]);
+}
+
+#[test]
 fn stopping_a_spawned_worker_times_out_while_a_handler_blocks() {
     let broker = open_on(&simulated_fs());
     let (queue, (open_gate, gate)) = (with_jobs(&broker, 2), mpsc::channel::<()>());

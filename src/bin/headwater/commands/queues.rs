@@ -1,7 +1,7 @@
 //! `headwater queues`: shows the jobs and workers of work queues, and steers their jobs.
 
 use std::io::Write;
-use std::time::{Duration, SystemTime};
+use std::time::Duration;
 
 use clap::builder::{PossibleValuesParser, TypedValueParser};
 use clap::{Args, Subcommand, value_parser};
@@ -174,8 +174,7 @@ pub(crate) fn queues(options: &WithTarget<Command>, output: &mut Output) -> Resu
         Command::Show(OneJob { queue, name }) => job::act(&mut store, queue, name, JobAction::LookUp, output)?,
         Command::Cancel(OneJob { queue, name }) => job::act(&mut store, queue, name, JobAction::Cancel, output)?,
         Command::Run { job: OneJob { queue, name }, at, delay } => {
-            let after = |delay| SystemTime::now().checked_add(delay).map_or(Timestamp(i64::MAX), Timestamp::from);
-            let action = at.or(delay.map(after)).map_or(JobAction::RunNow, JobAction::RunAt);
+            let action = at.map(JobAction::RunAt).or(delay.map(JobAction::RunAfter)).unwrap_or(JobAction::RunNow);
             job::act(&mut store, queue, name, action, output)?;
         }
         Command::Pause { queue } | Command::Resume { queue } => {
