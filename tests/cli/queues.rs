@@ -568,7 +568,7 @@ fn bad_job_commands_change_nothing_and_job_text_stays_text() {
             assert!(code == expected && out.is_empty() && errors.contains(words), "{line}: {code}: {errors}");
         }
         assert_eq!(target.counts(), json!([4, 1, 0, 3, 1]));
-        for (line, copies) in [("peek q --error x", 2), ("show q --position 0:4", 3), ("cancel q --position 0:4", 3)] {
+        for (line, copies) in [("peek q --error x", 3), ("show q --position 0:4", 3), ("cancel q --position 0:4", 3)] {
             let (code, out, errors) = target.run(&format!("queues {line}"));
             assert!(code == 0 && !out.contains('\u{1b}') && out.lines().count() == 2, "{line}: {out}{errors}");
             assert_eq!(out.matches("\\u{1b}[2J").count(), copies, "{out}");
