@@ -70,7 +70,7 @@ impl ShareLocks<'_> {
     /// `budget`.
     ///
     /// # Errors
-    /// As [`take`](Self::take).
+    /// As [`take`](super::take::Dispatch::take).
     pub(crate) fn acquire(&self, holder: Holder, budget: &mut Budget, floor: i8, lock: Duration) -> Result<Vec<Taken>> {
         self.topic().check_open()?;
         if self.jobs.lock().is_paused {

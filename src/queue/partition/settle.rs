@@ -22,7 +22,7 @@ pub(crate) struct Acked {
     pub(crate) expired: Vec<DeliveryId>,
     /// Whether the acks brought the partition's number of unfinished jobs back below `max_in_flight`.
     pub(crate) has_made_room: bool,
-    /// Whether the acks advanced the partition enough that the caller should [commit](QueuePartition::commit) the
+    /// Whether the acks advanced the partition enough that the caller should [commit](super::commit::Committer::commit) the
     /// offset of the queue's consumer group.
     pub(crate) wants_commit: bool,
 }

@@ -109,7 +109,7 @@ impl<'a> Dispatch<'a> {
         self.jobs.lock().next_tick(self.clock.uptime(), &self.clock)
     }
 
-    /// Returns the earliest time at which a job may have to be dead-lettered: see [`State::next_dead_letter`].
+    /// Returns the earliest time at which a job may have to be dead-lettered, even if no worker acts.
     pub(crate) fn next_dead_letter(&self) -> Option<Duration> {
         let jobs = self.jobs.lock();
         jobs.rules.dead_letters()?;
