@@ -169,10 +169,12 @@ fn fill(dir: &Path, jobs: u64, has_ids: bool) -> anyhow::Result<()> {
     Ok(broker.close(Duration::MAX)?)
 }
 
-fn fill_with_retries(dir: &Path, jobs: u64) -> anyhow::Result<()> {
+fn fill_with_retries(dir: &Path, jobs: u64, has_ids: bool) -> anyhow::Result<()> {
     let ((broker, topic, queue), body) = (open(dir, Acks::Appended)?, value(JOB_BYTES));
     for first in (0..jobs).step_by(1000) {
-        topic.producer()?.send_batch(&vec![Record::new(&body); 1000.min(jobs - first) as usize])?;
+        let named = |number: u64| if has_ids { JobOptions::new().id(number.to_string()) } else { JobOptions::new() };
+        let options = Vec::from_iter((first..jobs.min(first + 1000)).map(named));
+        topic.producer()?.send_batch(&Vec::from_iter(options.iter().map(|options| Record::new(&body).job(options))))?;
         for job in queue.take_batch(1000, Duration::ZERO)? {
             let error = format!("cannot connect to server {}: connection refused", job.offset() % 10);
             job.with_error(error).retry_after(Duration::from_secs(86_400))?;
@@ -223,7 +225,7 @@ fn waiting(options: &Options) -> anyhow::Result<()> {
     println!("{jobs} waiting jobs{}", if has_ids { " with IDs" } else { "" });
     let (full, empty, body) = (scratch_dir(), scratch_dir(), value(JOB_BYTES));
     match options.number("--retries", 0.0, 0.0) > 0.0 {
-        true => fill_with_retries(full.path(), jobs)?,
+        true => fill_with_retries(full.path(), jobs, has_ids)?,
         false => fill(full.path(), jobs, has_ids)?,
     }
 

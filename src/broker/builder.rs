@@ -173,7 +173,7 @@ impl BrokerBuilder {
     }
 
     /// Limits the memory of a [`Queue`](crate::Queue): the number of waiting jobs and job IDs that it keeps for each of its
-    /// topics. A waiting job takes about 60 bytes, a retry 100, and an ID 40.
+    /// topics. A waiting job, a retry and an ID take about 25 bytes each.
     /// Default: 20,000,000, and at least 1.
     ///
     /// The queue raises [`Alert::QueueProblem`](crate::Alert::QueueProblem) at 80% of the limit. At the limit, a new job

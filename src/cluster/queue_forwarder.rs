@@ -22,6 +22,7 @@ use crate::kafka::share::messages::{QueueOperation, QueueRequest, QueueResponse}
 use crate::kafka::share::service::ShareService;
 use crate::kafka::share::task::TaskContext;
 use crate::platform::sync::plain::Mutex;
+use crate::queue::control::too_old_to_steer;
 use crate::wire::native::queue::{CallError, WorkerOperation};
 
 /// The maximum size of the batches in a forwarded fetch, so that the response fits into an RPC frame.
@@ -101,8 +102,7 @@ pub(crate) async fn administer(
         response.map(|response| response.map(|reply| reply.map_err(CallError::into_error)))
     } else if is_upgraded == Some(false) && command.is_steering() {
         // The other node may be unable to decode the request, and could not say why.
-        let what = "a node of the cluster is too old to steer jobs or pause a queue; upgrade every node first";
-        return Some(Err(Error::Unsupported { what: what.into() }));
+        return Some(Err(too_old_to_steer()));
     } else {
         let request = Request::QueueAdmin { queue, command };
         let response: Response<String> = node.ask(&address, Lane::Bulk, &request, ADMIN_TIMEOUT).await;

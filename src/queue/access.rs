@@ -5,6 +5,7 @@ use crate::broker::auth::caller::Caller;
 use crate::broker::auth::quota::{Meter, QuotaKey, QuotaType};
 use crate::broker::auth::resource::{Operation, Resource};
 use crate::broker::topic::context::BrokerContext;
+use crate::common::config::OnThrottle;
 use crate::common::error::Result;
 use crate::common::types::TopicName;
 use crate::queue::job_info::{JobAction, JobState};
@@ -98,6 +99,20 @@ impl Access {
         let (principal, quota) = caller.principal().zip(self.quota()).filter(|_| context.limiter.is_on())?;
         let payer = Some(QuotaKey { principal: principal.clone(), client: "".into() });
         Some(Meter::new(&context.limiter, quota, payer, Some(topic.clone())))
+    }
+
+    /// Blocks while `caller` has used up its quota for this operation in one of `topics`.
+    ///
+    /// # Errors
+    /// As [`Meter::pass`].
+    pub(crate) fn wait_for_quota<'a>(
+        self,
+        context: &BrokerContext,
+        caller: &Caller,
+        topics: impl IntoIterator<Item = &'a TopicName>,
+    ) -> Result<()> {
+        let mut meters = topics.into_iter().filter_map(|topic| self.meter(context, caller, topic));
+        meters.try_for_each(|mut meter| meter.pass(|| 0, OnThrottle::Wait, || context.check_open()))
     }
 
     /// Counts `bytes` of jobs of `topic` against the quota of `caller`.

@@ -17,8 +17,8 @@ const FIELD_BYTES_MAX: usize = 1 << 20;
 #[cfg_attr(feature = "client", derive(serde::Serialize, serde::Deserialize))]
 #[non_exhaustive]
 pub enum JobKey {
-    /// The job's [ID](crate::JobOptions::id). It names the unfinished job that has it, or else the newest dead one, or
-    /// else the newest finished one.
+    /// The job's [ID](crate::JobOptions::id). It names the unfinished job that has it, or else the newest dead or
+    /// finished one.
     Id(Vec<u8>),
     /// The place of the job's record. A retry or a redrive does not change it.
     Position {

@@ -24,6 +24,7 @@ mod wishes;
 pub(crate) mod open_queue;
 mod missed;
 pub(crate) mod control;
+mod redrive;
 pub(crate) mod suspects;
 pub(crate) mod shared;
 pub(crate) mod remote;
@@ -131,7 +132,7 @@ const THROTTLE_CHECK: Duration = Duration::from_secs(1);
 ///
 /// # Waiting jobs
 ///
-/// A job that has a priority, or waits for its due time or a retry, is *parked*: it takes about 60 bytes of memory, and
+/// A job that has a priority, or waits for its due time or a retry, is *parked*: it takes about 25 bytes of memory, and
 /// blocks no other job, unless it is a retry and [`max_in_flight`](QueueBuilder::max_in_flight) is 1. A job is also parked
 /// if its dead letter cannot be written, or once it has run for a second and 64 KiB of later jobs have finished.
 ///

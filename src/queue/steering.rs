@@ -1,6 +1,5 @@
 //! The methods of a queue's handle that steer its jobs.
 
-use crate::common::config::OnThrottle;
 use crate::common::error::Result;
 use crate::common::types::TopicName;
 use crate::queue::access::Access;
@@ -115,10 +114,7 @@ impl Queue {
 
     /// Blocks while this handle has used up its quota for `access`.
     pub(crate) fn wait_for_quota(&self, access: Access) -> Result<()> {
-        let context = self.context();
-        let mut meters =
-            self.settings().topics.iter().filter_map(|topic| access.meter(context, self.broker.caller(), topic));
-        meters.try_for_each(|mut meter| meter.pass(|| 0, OnThrottle::Wait, || context.check_open()))
+        access.wait_for_quota(self.context(), self.broker.caller(), &self.settings().topics)
     }
 
     /// Counts the records of `jobs` against this handle's quota for `access`.

@@ -238,7 +238,7 @@ impl Backlog {
 
     /// Visits the parked jobs from the offset `from` on, in order, each with its failure. `visit` runs under the lock of the state.
     pub(crate) fn for_each_parked(&self, from: Offset, mut visit: impl FnMut(&ParkedJob, Option<&Failure>)) {
-        let is_kept = |job: &&ParkedJob| self.reset.is_none_or(|reset| job.offset < reset && job.copy().is_some());
+        let is_kept = |job: &ParkedJob| self.reset.is_none_or(|reset| job.offset < reset && job.copy().is_some());
         let mut next = Some(from);
         while let Some(from) = next {
             next = self.state.read(|state| {
@@ -247,7 +247,7 @@ impl Backlog {
                 jobs.by_ref()
                     .take(PARKED_AT_ONCE)
                     .filter(is_kept)
-                    .for_each(|job| visit(job, row.failures.get(job.offset)));
+                    .for_each(|job| visit(&job, row.failures.get(job.offset)));
                 jobs.next().map(|job| job.offset)
             });
         }
@@ -257,7 +257,7 @@ impl Backlog {
     pub(crate) fn parked(&self, offset: Offset) -> Option<(ParkedJob, Failure)> {
         self.state.read(|state| {
             let row = state.row(&self.key)?;
-            Some((*row.parked.get(offset)?, row.failures.get(offset).cloned().unwrap_or_default()))
+            Some((row.parked.get(offset)?, row.failures.get(offset).cloned().unwrap_or_default()))
         })
     }
 

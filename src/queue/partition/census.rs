@@ -80,7 +80,7 @@ impl Census<'_> {
                 };
                 let next = (jobs.state.next()..).find(is_unread);
                 let others = others.into_iter().flatten().filter_map(|offset| row.parked.get(offset));
-                (next, Vec::from_iter(row.parked.iter().take(1).chain(others).copied()))
+                (next, Vec::from_iter(row.parked.iter().take(1).chain(others)))
             };
             let (next, parked) = self.read_row(look);
             (jobs.state.oldest().map(|record| record.timestamp()), next, parked)

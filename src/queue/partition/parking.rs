@@ -56,16 +56,13 @@ impl Parking {
     /// Creates the state for the jobs that were parked when the queue was last open.
     pub(in crate::queue) fn restore(row: &Row, clock: &Clock, keeps_order: bool) -> Self {
         let (mut parking, now, wall) = (Self { keeps_order, ..Self::default() }, clock.uptime(), clock.now());
-        // The schedule is built fastest in its own order.
-        let mut by_due_time = Vec::from_iter(row.parked.iter().map(|job| (job.wait.not_before, job)));
-        by_due_time.sort_unstable_by_key(|(due, job)| (*due, job.offset));
-        for job in row.parked.iter().filter(|job| job.copy().is_none()) {
-            parking.uncopied.insert(job.offset..job.offset + 1);
-        }
-        for (_, job) in by_due_time {
+        for job in row.parked.iter() {
+            if job.copy().is_none() {
+                parking.uncopied.insert(job.offset..job.offset + 1);
+            }
             match row.failures.get(job.offset).and_then(|failure| failure.verdict) {
                 Some(_) => parking.add_failed(job.offset, false),
-                None => parking.add(job, false, job.left(wall), now),
+                None => parking.add(&job, false, job.left(wall), now),
             }
         }
         parking

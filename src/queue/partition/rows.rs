@@ -50,7 +50,7 @@ impl Rows<'_> {
                 if !jobs.parking.schedule.end_load(rank.offset) {
                     continue;
                 }
-                let Some(job) = self.read_row(|row| row.parked.get(rank.offset).copied()) else { continue };
+                let Some(job) = self.read_row(|row| row.parked.get(rank.offset)) else { continue };
                 let deliverable = |jobs: &Jobs| jobs.state.ready_len() - jobs.state.suspects().len();
                 let before = deliverable(&jobs);
                 let handled = loaded.and_then(|loaded| {
@@ -111,7 +111,7 @@ impl Rows<'_> {
         let copy = self.copy_of(offset);
         let loaded = self.read_parked(&mut loader, offset, copy);
         let (mut jobs, now) = self.lock_and_tick();
-        let stored = self.read_row(|row| Some((*row.parked.get(offset)?, row.failures.get(offset)?.clone())));
+        let stored = self.read_row(|row| Some((row.parked.get(offset)?, row.failures.get(offset)?.clone())));
         let Some((job, failure)) = stored.filter(|_| jobs.parking.is_failed(offset)) else { return };
         match loaded {
             Ok(Loaded::Record(record)) => {

@@ -1,4 +1,4 @@
-//! The order in which the parked jobs of one partition are delivered. It takes 16 bytes per job, and 40 per retry.
+//! The order in which the parked jobs of one partition are delivered.
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -41,9 +41,18 @@ impl Rank {
 
 impl Paged for Rank {
     type Key = Self;
+    type Fields = [u64; 2];
 
     fn key(&self) -> Self {
         *self
+    }
+
+    fn to_fields(self) -> Self::Fields {
+        [self.order.cast_unsigned(), self.offset]
+    }
+
+    fn from_fields([order, offset]: Self::Fields) -> Self {
+        Self { order: order.cast_signed(), offset }
     }
 }
 
@@ -76,9 +85,18 @@ impl Timer {
 
 impl Paged for Timer {
     type Key = Self;
+    type Fields = [u64; 2];
 
     fn key(&self) -> Self {
         *self
+    }
+
+    fn to_fields(self) -> Self::Fields {
+        [self.time.cast_unsigned(), self.offset]
+    }
+
+    fn from_fields([time, offset]: Self::Fields) -> Self {
+        Self { time: time.cast_signed(), offset }
     }
 }
 
@@ -91,9 +109,19 @@ struct Retry {
 
 impl Paged for Retry {
     type Key = Offset;
+    type Fields = [u64; 3];
 
     fn key(&self) -> Offset {
         self.rank.offset
+    }
+
+    fn to_fields(self) -> Self::Fields {
+        let [order, offset] = self.rank.to_fields();
+        [order, offset, self.due_ms.cast_unsigned()]
+    }
+
+    fn from_fields([order, offset, due_ms]: Self::Fields) -> Self {
+        Self { rank: Rank::from_fields([order, offset]), due_ms: due_ms.cast_signed() }
     }
 }
 
@@ -156,7 +184,7 @@ impl Schedule {
             self.ready.insert(rank);
         }
         let wall = self.by_wall_clock.first().map(|_| wall());
-        while let Some(timer) = self.by_wall_clock.first().copied().filter(|timer| Some(timer.rank().due()) <= wall) {
+        while let Some(timer) = self.by_wall_clock.first().filter(|timer| Some(timer.rank().due()) <= wall) {
             self.by_wall_clock.remove(timer);
             self.ready.insert(timer.rank());
         }
@@ -170,7 +198,7 @@ impl Schedule {
     }
 
     pub(crate) fn first_ready(&self) -> Option<Rank> {
-        self.ready.first().copied()
+        self.ready.first()
     }
 
     /// Returns the job whose retry delay ends first.

@@ -191,7 +191,7 @@ impl<'a> Outcomes<'a> {
                     failure.map(|(verdict, error)| Failure::new(verdict, error, state.room_for_errors(self.row)));
                 let last = stored.failures.get(offset).cloned().unwrap_or_default();
                 // A dead letter that keeps failing must not fill the state topic.
-                updates.extend((stored.parked.get(offset) != Some(&job)).then_some(StateUpdate::Parked(job)));
+                updates.extend((stored.parked.get(offset) != Some(job)).then_some(StateUpdate::Parked(job)));
                 updates
                     .extend(failure.filter(|new| may_steer && *new != last).map(|it| StateUpdate::Failed(offset, it)));
                 rows.push(job);
@@ -315,10 +315,10 @@ impl<'a> Outcomes<'a> {
 
 impl Jobs {
     /// Returns the entry that parks the window's job at `offset` in its present place. `stored` is its entry so far.
-    fn entry_of(&self, offset: Offset, stored: Option<&ParkedJob>) -> ParkedJob {
+    fn entry_of(&self, offset: Offset, stored: Option<ParkedJob>) -> ParkedJob {
         let ((_, deliveries), rank) =
             self.state.job(offset).zip(self.state.rank(offset)).expect("the job is in the window");
-        let mut job = stored.copied().unwrap_or(ParkedJob::new(offset, 0, RetryDelay::new(rank.due(), Duration::ZERO)));
+        let mut job = stored.unwrap_or(ParkedJob::new(offset, 0, RetryDelay::new(rank.due(), Duration::ZERO)));
         job.wait = RetryDelay::new(job.wait.not_before, Duration::ZERO);
         (job.deliveries, job.is_delivered) = (deliveries, false);
         job

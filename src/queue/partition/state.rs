@@ -316,8 +316,7 @@ impl QueuePartition {
         let mut saved = self.table.saved(self.row);
         saved.add(&StateUpdate::Base(jobs.state.first_unfinished()));
         let Jobs { state, parking, .. } = jobs;
-        let loaded =
-            |row: &Row| Vec::from_iter(state.loaded_in(0..Offset::MAX).filter_map(|at| row.parked.get(at).copied()));
+        let loaded = |row: &Row| Vec::from_iter(state.loaded_in(0..Offset::MAX).filter_map(|at| row.parked.get(at)));
         self.read_row(loaded).iter().for_each(|job| parking.unload(job));
         jobs.state = State::new(saved, u32::MAX);
         *reader = Reader::new(self.topic.context(), Arc::clone(&self.partition), jobs.state.next());
@@ -405,7 +404,7 @@ impl QueuePartition {
     /// Returns the entries of the parked jobs among `offsets` that are not in the window.
     pub(in crate::queue) fn scheduled(&self, jobs: &Jobs, offsets: &[Offset]) -> Vec<ParkedJob> {
         let outside = offsets.iter().filter(|offset| jobs.state.job(**offset).is_none());
-        outside.filter_map(|offset| self.read_row(|row| row.parked.get(*offset).copied())).collect()
+        outside.filter_map(|offset| self.read_row(|row| row.parked.get(*offset))).collect()
     }
 
     /// Returns the ID of the job of `record`, if it has one.

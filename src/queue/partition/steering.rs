@@ -20,6 +20,9 @@ use crate::queue::store::job_record::JobRecord;
 use crate::queue::store::parked::{ParkedJob, RetryDelay, StoredCopy};
 use crate::queue::store::state_record::{StateUpdate, UPDATES_PER_RECORD};
 
+/// The setting that an error about a job's ID names.
+pub(crate) const JOB_ID: &str = "job ID";
+
 /// A dead job that returns to the queue at its own offset.
 pub(crate) struct Returning<'a> {
     /// The job as it was sent.
@@ -129,7 +132,7 @@ impl SingleJobs<'_> {
         let (offset, wall) = (record.offset(), self.clock.now());
         let (row, failure, tried) = self.read_row(|row| {
             let failure = row.failures.get(offset).cloned().unwrap_or_default();
-            (row.parked.get(offset).copied(), failure, row.saved.attempts(offset))
+            (row.parked.get(offset), failure, row.saved.attempts(offset))
         });
         let at_uptime = |due: Duration| RetryDelay::new(wall, due.saturating_sub(now)).not_before;
         let waiting = |due: Option<Timestamp>| (due.map_or(JobState::Ready, |_| JobState::Waiting), due, None);
@@ -311,7 +314,7 @@ impl SingleJobs<'_> {
         self.read_log(first, scanned, |record| claims.extend(self.claim_of(&record)))?;
         let start = self.partition().log().start();
         let mut loader = Loader::new(self.topic().context(), self.partition());
-        let earlier = |job: &&ParkedJob| job.offset < first.max(start);
+        let earlier = |job: &ParkedJob| job.offset < first.max(start);
         for offset in self.read_row(|row| Vec::from_iter(row.parked.iter().take_while(earlier).map(|job| job.offset))) {
             let record = self.rows().wait_for_parked(&mut loader, offset)?;
             claims.extend(record.and_then(|record| self.claim_of(&record)));
@@ -335,7 +338,7 @@ impl SingleJobs<'_> {
 pub(crate) fn id_is_taken(job: &JobInfo) -> Error {
     let value = job.id.as_deref().unwrap_or_default().escape_ascii().to_string();
     let limit = "another job has this ID, so the job stays dead; redrive it once the ID is free, or cancel it".into();
-    Error::InvalidConfig { setting: "job ID", value, limit }
+    Error::InvalidConfig { setting: JOB_ID, value, limit }
 }
 
 /// Returns whether two records with the same position are one job. They need not be, if the topic has been replaced.

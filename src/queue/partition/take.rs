@@ -14,7 +14,6 @@ use crate::queue::partition::intake::READ_WITHOUT_BLOCKING;
 use crate::queue::partition::reader::wants_sync;
 use crate::queue::partition::state::{Blocking, Jobs, QueuePartition, Taken};
 use crate::queue::partition::state_machine::Holder;
-use crate::queue::store::parked::ParkedJob;
 use crate::queue::store::state_record::{Attempts, StateUpdate};
 
 /// What one take or fetch may still deliver.
@@ -242,7 +241,7 @@ impl<'a> Dispatch<'a> {
             let tried = |&(offset, deliveries): &(Offset, u32)| {
                 let parked = (!jobs.state.is_in_order(offset)).then(|| state.at(self.row).parked.get(offset)).flatten();
                 match parked {
-                    Some(job) => StateUpdate::Parked(ParkedJob::delivered(*job, deliveries)),
+                    Some(job) => StateUpdate::Parked(job.delivered(deliveries)),
                     None => StateUpdate::Tried(offset, Attempts { deliveries, retry_delay: None }),
                 }
             };

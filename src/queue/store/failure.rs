@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use crate::common::sorted::SortedSet;
+use crate::common::sorted::SortedMap;
 use crate::common::types::Offset;
 use crate::queue::store::paged_set::{Paged, PagedSet};
 
@@ -11,7 +11,7 @@ const ERROR_BYTES_MAX: usize = 1024;
 /// The most memory that the distinct error texts of a queue take for one topic.
 pub(in crate::queue) const ERRORS_BYTES_MAX: usize = 32 << 20;
 /// The memory that a distinct failure takes besides its text.
-const OVERHEAD_BYTES: usize = 80;
+const OVERHEAD_BYTES: usize = 112;
 /// What stands for a text beyond that limit.
 const NOT_KEPT: &str = "(not kept, because the errors of the queue's unfinished jobs exceed 32 MiB)";
 
@@ -49,24 +49,40 @@ impl Failure {
 #[derive(Debug, Default)]
 pub(crate) struct Failures {
     by_job: PagedSet<Entry>,
-    distinct: SortedSet<Arc<Failure>>,
+    /// The distinct failures, each with its index in `slots`.
+    distinct: SortedMap<Arc<Failure>, usize>,
+    /// Each distinct failure with the number of its jobs, and the indexes of the slots that are empty.
+    slots: Vec<Option<(Arc<Failure>, usize)>>,
+    free: Vec<usize>,
     bytes: usize,
 }
 
-#[derive(Debug)]
-struct Entry(Offset, Arc<Failure>);
+#[derive(Clone, Copy, Debug)]
+struct Entry {
+    offset: Offset,
+    slot: usize,
+}
 
 impl Paged for Entry {
     type Key = Offset;
+    type Fields = [u64; 2];
 
     fn key(&self) -> Offset {
-        self.0
+        self.offset
+    }
+
+    fn to_fields(self) -> Self::Fields {
+        [self.offset, self.slot as u64]
+    }
+
+    fn from_fields([offset, slot]: Self::Fields) -> Self {
+        Self { offset, slot: slot as usize }
     }
 }
 
 impl Failures {
     pub(crate) fn get(&self, offset: Offset) -> Option<&Failure> {
-        self.by_job.get(offset).map(|entry| &*entry.1)
+        self.slots[self.by_job.get(offset)?.slot].as_ref().map(|(failure, _)| &**failure)
     }
 
     /// Returns the memory that the distinct failures take.
@@ -76,20 +92,32 @@ impl Failures {
 
     /// Sets the failure of a job that has none.
     pub(super) fn insert(&mut self, offset: Offset, failure: &Failure) {
-        let shared = self.distinct.get(failure).cloned().unwrap_or_else(|| {
+        let slot = self.distinct.get(failure).copied().or_else(|| self.free.pop()).unwrap_or_else(|| {
+            self.slots.push(None);
+            self.slots.len() - 1
+        });
+        let (_, jobs) = self.slots[slot].get_or_insert_with(|| {
             let new = Arc::new(failure.clone());
             self.bytes += failure.bytes();
-            self.distinct.insert(Arc::clone(&new));
-            new
+            self.distinct.insert(Arc::clone(&new), slot);
+            (new, 0)
         });
-        self.by_job.insert(Entry(offset, shared));
+        *jobs += 1;
+        self.by_job.insert(Entry { offset, slot });
     }
 
     pub(super) fn remove(&mut self, offset: Offset) {
-        // The other reference is that of the set.
-        if let Some(Entry(_, last)) = self.by_job.remove(offset).filter(|entry| Arc::strong_count(&entry.1) == 2) {
-            self.bytes -= last.bytes();
-            self.distinct.remove(&*last);
+        let Some(Entry { slot, .. }) = self.by_job.remove(offset) else { return };
+        let (failure, jobs) = self.slots[slot].as_mut().expect("a job's slot has its failure");
+        *jobs -= 1;
+        if *jobs == 0 {
+            self.bytes -= failure.bytes();
+            self.distinct.remove(&**failure);
+            self.slots[slot] = None;
+            self.free.push(slot);
+        }
+        if self.distinct.is_empty() {
+            *self = Self::default();
         }
     }
 }

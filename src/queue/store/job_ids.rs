@@ -61,60 +61,33 @@ impl Claim {
     }
 }
 
-/// A [`Claim`] and the partition of its job, in 36 bytes.
-#[derive(Clone, Copy, Debug)]
-#[repr(C, packed(4))]
-struct Entry {
-    high: u64,
-    low: u32,
-    /// The partition, with `until_finished` in the highest bit.
-    partition: u32,
-    sent: Timestamp,
-    /// The offset, and in the lowest byte the highest one of the window.
-    offset: u64,
-    /// The other bytes of the window: the milliseconds from `sent` to `until`.
-    window: u32,
-}
-
-/// Stands for an offset that is unknown or too large.
-const NO_OFFSET: u64 = u64::MAX >> 8;
-/// Stands for a window of 34 years or more, which never ends.
-const ENDLESS: u64 = u64::MAX >> 24;
-const UNTIL_FINISHED: u32 = 1 << 31;
-
-impl Entry {
-    fn new(partition: PartitionId, Claim { id, offset, until_finished }: Claim) -> Self {
-        let JobId { hash: (high, low), sent, until } = id;
-        let window = until.max(sent).0.abs_diff(sent.0).min(ENDLESS);
-        let offset = offset.map_or(NO_OFFSET, |offset| offset.min(NO_OFFSET)) << 8 | window >> 32;
-        let partition = partition | if until_finished { UNTIL_FINISHED } else { 0 };
-        Self { high, low, partition, sent, offset, window: window as u32 }
-    }
-
-    fn unpack(&self) -> (PartitionId, Claim) {
-        let Self { high, low, partition, sent, offset, window } = *self;
-        let until = match (offset & 0xff) << 32 | u64::from(window) {
-            ENDLESS => i64::MAX,
-            window => sent.0.saturating_add_unsigned(window),
-        };
-        let id = JobId { hash: (high, low), sent, until: Timestamp(until) };
-        let offset = Some(offset >> 8).filter(|offset| *offset != NO_OFFSET);
-        (partition & !UNTIL_FINISHED, Claim { id, offset, until_finished: partition & UNTIL_FINISHED != 0 })
-    }
-}
-
-impl Paged for Entry {
+impl Paged for (PartitionId, Claim) {
     type Key = ((u64, u32), Timestamp);
+    type Fields = [u64; 6];
 
     fn key(&self) -> Self::Key {
-        ((self.high, self.low), self.sent)
+        (self.1.id.hash, self.1.id.sent)
+    }
+
+    fn to_fields(self) -> Self::Fields {
+        let (partition, Claim { id: JobId { hash: (high, low), sent, until }, offset, until_finished }) = self;
+        let flags = u64::from(partition) << 2 | u64::from(offset.is_some()) << 1 | u64::from(until_finished);
+        let window = until.0.wrapping_sub(sent.0).cast_unsigned();
+        [high, low.into(), sent.0.cast_unsigned(), window, offset.unwrap_or(0), flags]
+    }
+
+    fn from_fields([high, low, sent, window, offset, flags]: Self::Fields) -> Self {
+        let [sent, until] = [sent, sent.wrapping_add(window)].map(|time| Timestamp(time.cast_signed()));
+        let (id, offset) = (JobId { hash: (high, low as u32), sent, until }, (flags & 2 != 0).then_some(offset));
+        ((flags >> 2) as PartitionId, Claim { id, offset, until_finished: flags & 1 != 0 })
     }
 }
 
 /// The IDs of the jobs that a queue has accepted from one topic.
 #[derive(Debug, Default)]
 pub(crate) struct JobIds {
-    entries: PagedSet<Entry>,
+    /// Each claim with the partition of its job.
+    entries: PagedSet<(PartitionId, Claim)>,
     /// The number of entries that the last sweep kept, and its time.
     kept: usize,
     swept_at: i64,
@@ -149,7 +122,7 @@ impl JobIds {
     }
 
     pub(crate) fn insert(&mut self, partition: PartitionId, claim: Claim) {
-        self.entries.insert(Entry::new(partition, claim));
+        self.entries.insert((partition, claim));
     }
 
     pub(crate) fn remove(&mut self, id: &JobId) {
@@ -158,16 +131,13 @@ impl JobIds {
 
     /// Returns the IDs whose hash is at least `hash`, in the order of their hashes, each with its partition.
     pub(crate) fn iter_from(&self, hash: (u64, u32)) -> impl Iterator<Item = (PartitionId, Claim)> {
-        self.entries.iter_from((hash, Timestamp(i64::MIN))).map(Entry::unpack)
+        self.entries.iter_from((hash, Timestamp(i64::MIN)))
     }
 
     /// Forgets the IDs of a partition that is read again. Its jobs would otherwise be duplicates of themselves. The
     /// jobs that are not read again, because they `stay` in the queue, keep theirs.
     pub(crate) fn forget_partition(&mut self, partition: PartitionId, stay: impl Fn(Offset) -> bool) {
-        self.entries.retain(|entry| {
-            let (its_partition, claim) = entry.unpack();
-            its_partition != partition || claim.offset.is_some_and(&stay)
-        });
+        self.entries.retain(|&(its_partition, claim)| its_partition != partition || claim.offset.is_some_and(&stay));
     }
 
     /// Returns whether a [`sweep`](Self::sweep) is due. Calls `now` only if there are many IDs, or the state `is_large`.
@@ -190,12 +160,11 @@ impl JobIds {
         now: Timestamp,
         is_unfinished: impl Fn(PartitionId, Offset) -> bool,
     ) {
-        let newest = self.entries.iter().map(|entry| entry.sent).max().unwrap_or(now);
+        let newest = self.entries.iter().map(|(_, claim)| claim.id.sent).max().unwrap_or(now);
         let (newest, seen_at) =
             *self.newest.insert(self.newest.filter(|(seen, _)| *seen >= newest).unwrap_or((newest, now)));
         let expired = read_to.min(Timestamp(newest.0.saturating_add(now.0.saturating_sub(seen_at.0))));
-        self.entries.retain(|entry| {
-            let (partition, claim) = entry.unpack();
+        self.entries.retain(|&(partition, claim)| {
             claim.id.until > expired || claim.offset.is_some_and(|offset| is_unfinished(partition, offset))
         });
         (self.kept, self.swept_at) = (self.len(), now.0);
@@ -228,8 +197,9 @@ mod tests {
             Claim { id: id(7, 7 + (1 << 39)), offset: Some(1 << 55), until_finished: false },
             Claim::plain(id(7, i64::MAX)),
         ];
-        claims.into_iter().for_each(|claim| assert_eq!(Entry::new(99_999, claim).unpack(), (99_999, claim)));
-        assert_eq!(size_of::<Entry>(), 36);
+        for entry in claims.map(|claim| (99_999, claim)) {
+            assert_eq!(<(PartitionId, Claim)>::from_fields(entry.to_fields()), entry);
+        }
     }
 
     #[test]

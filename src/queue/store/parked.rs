@@ -60,7 +60,7 @@ pub(crate) struct ParkedJob {
     pub(crate) priority: i8,
     /// Whether the latest delivery has no outcome yet. After a restart, this means that it was interrupted.
     pub(crate) is_delivered: bool,
-    /// The fields of a [`StoredCopy`], or 0 chunks without one. They are inlined to keep the entry at 40 bytes.
+    /// The fields of a [`StoredCopy`], or 0 chunks without one.
     position: Offset,
     chunks: u16,
 }
@@ -71,7 +71,7 @@ impl ParkedJob {
         Self { offset, wait, deliveries: 0, priority, is_delivered: false, position: 0, chunks: 0 }
     }
 
-    pub(crate) fn copy(&self) -> Option<StoredCopy> {
+    pub(crate) fn copy(self) -> Option<StoredCopy> {
         (self.chunks > 0).then_some(StoredCopy { position: self.position, chunks: self.chunks })
     }
 
@@ -102,9 +102,23 @@ impl ParkedJob {
 
 impl Paged for ParkedJob {
     type Key = Offset;
+    type Fields = [u64; 6];
 
     fn key(&self) -> Offset {
         self.offset
+    }
+
+    fn to_fields(self) -> Self::Fields {
+        let Self { offset, wait, deliveries, priority, is_delivered, position, chunks } = self;
+        let attempts = u64::from(deliveries) << 1 | u64::from(is_delivered);
+        let others = u64::from(chunks) << 8 | u64::from(priority.cast_unsigned());
+        [offset, wait.not_before.0.cast_unsigned(), wait.delay_ms, position, attempts, others]
+    }
+
+    fn from_fields([offset, not_before, delay_ms, position, attempts, others]: Self::Fields) -> Self {
+        let wait = RetryDelay { not_before: Timestamp(not_before.cast_signed()), delay_ms };
+        let (deliveries, is_delivered) = ((attempts >> 1) as u32, attempts & 1 == 1);
+        Self { offset, wait, deliveries, priority: others as i8, is_delivered, position, chunks: (others >> 8) as u16 }
     }
 }
 

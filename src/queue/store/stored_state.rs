@@ -89,7 +89,7 @@ impl Row {
     }
 }
 
-fn chunks_of(job: Option<&ParkedJob>) -> u64 {
+fn chunks_of(job: Option<ParkedJob>) -> u64 {
     job.and_then(ParkedJob::copy).map_or(0, |copy| copy.chunks.into())
 }
 
@@ -114,11 +114,11 @@ impl StoredState {
         row.saved.add(update);
         match *update {
             StateUpdate::Parked(job) => {
-                self.chunks += chunks_of(Some(&job));
-                self.chunks -= chunks_of(row.parked.insert(job).as_ref());
+                self.chunks += chunks_of(Some(job));
+                self.chunks -= chunks_of(row.parked.insert(job));
             }
             StateUpdate::Unparked(offset) => {
-                self.chunks -= chunks_of(row.parked.remove(offset).as_ref());
+                self.chunks -= chunks_of(row.parked.remove(offset));
                 row.failures.remove(offset);
             }
             StateUpdate::Failed(offset, ref failure) => {
@@ -137,7 +137,7 @@ impl StoredState {
                 row.parked.retain(|job| {
                     let is_kept = job.offset < kept_before && job.copy().is_some();
                     if !is_kept {
-                        self.chunks -= chunks_of(Some(job));
+                        self.chunks -= chunks_of(Some(*job));
                         row.failures.remove(job.offset);
                     }
                     is_kept
@@ -191,7 +191,7 @@ impl StoredState {
     pub(in crate::queue) fn parked_from(
         &self,
         (row, offset): (RowId, Offset),
-    ) -> impl Iterator<Item = (RowId, &ParkedJob)> {
+    ) -> impl Iterator<Item = (RowId, ParkedJob)> {
         self.rows.iter().enumerate().skip(row.0).flat_map(move |(at, other)| {
             other.parked.iter_from(if at == row.0 { offset } else { 0 }).map(move |job| (RowId(at), job))
         })
@@ -286,7 +286,7 @@ impl StoredState {
                 Some(CopyCursor::Parked(at, 0))
             }
             CopyCursor::Parked(at, from) => {
-                let mut jobs = self.rows[at].parked.iter_from(from).copied();
+                let mut jobs = self.rows[at].parked.iter_from(from);
                 let copied = jobs.by_ref().take(ENTRIES_AT_ONCE);
                 let copied = copied.filter(|_| !seeded_bug!("queue_rewrite_forgets_parked_jobs"));
                 let failure = |offset| Some(StateUpdate::Failed(offset, self.rows[at].failures.get(offset)?.clone()));

@@ -238,6 +238,33 @@ fn dead_job_stays_dead_while_another_has_its_id() {
 }
 
 #[test]
+fn id_names_a_newer_finished_job_before_an_older_dead_one() {
+    let (fs, clock) = (simulated_fs(), Clock::manual(NOW));
+    let broker = open(&fs, &clock);
+    let (orders, once) = (small_topic(&broker, "orders"), || JobOptions::new().id("a").unique_for(SECOND));
+    enqueue(&orders, "first", once());
+    let queue = mailers(&broker).build().expect("the queue opens");
+    take(&queue).reject().expect("dead-lettered");
+    clock.advance(MINUTE);
+    enqueue(&orders, "second", once());
+    take(&queue).ack().expect("an ack");
+    clock.advance(MINUTE);
+    for action in [JobAction::LookUp, JobAction::Redrive] {
+        let job = act(&queue, "a", action);
+        assert_eq!((job.state, job.offset, job.was_changed), (JobState::Finished, 1, false));
+    }
+
+    // The ID names a newer dead job also if the older one has died after it.
+    enqueue(&orders, "third", once());
+    take(&queue).reject().expect("dead-lettered");
+    clock.advance(MINUTE);
+    assert!(act(&queue, at(0), JobAction::Redrive).was_changed);
+    take(&queue).reject().expect("dead-lettered");
+    let job = act(&queue, "a", JobAction::LookUp);
+    assert_eq!((job.state, job.offset), (JobState::Dead, 2));
+}
+
+#[test]
 fn window_of_an_id_follows_a_postponed_job() {
     let (fs, clock) = (simulated_fs(), Clock::manual(NOW));
     let broker = open(&fs, &clock);

@@ -1,0 +1,226 @@
+//! Redrives or drops the dead letters of an open queue.
+//!
+//! A redriven job returns as a parked job at its own offset, with a copy of its record. The topic does not change, so no
+//! other reader sees the job again. Only if that offset is not the job's any more, it is sent as a new record.
+
+use crate::common::config::Acks;
+use crate::common::error::{Error, Result};
+use crate::common::record::Header;
+use crate::common::sorted::SortedMap;
+use crate::common::types::{PartitionId, Timestamp};
+use crate::queue::access::Access;
+use crate::queue::control::Control;
+use crate::queue::job_info::JobAction;
+use crate::queue::job_options::{self, JobHeaders};
+use crate::queue::open_queue::OpenQueue;
+use crate::queue::partition::dead_letter::{Letters, REASON, copy_of, encode_job, header, origin};
+use crate::queue::partition::intake::state_limit_error;
+use crate::queue::partition::loader::Loader;
+use crate::queue::partition::state::QueuePartition;
+use crate::queue::partition::steering::{JOB_ID, Obstacle, Returning, due_after_redrive};
+use crate::queue::store::job_ids::Claim;
+use crate::queue::store::job_record::JobRecord;
+use crate::queue::store::state_record::StateUpdate;
+use crate::queue::store::stored_state::RowId;
+
+/// The most dead letters that are redriven with one fsync.
+pub(super) const REDRIVE_BATCH_MAX: usize = 256;
+
+impl Control<'_> {
+    /// Returns whether a dead letter comes from a topic that only another handle of the queue reads.
+    pub(super) fn is_of_other_handle(&self, letter: &JobRecord) -> bool {
+        let topic = origin(&letter.view()).map(|(topic, ..)| topic).filter(|topic| self.find_line(topic, 0).is_none());
+        topic.is_some_and(|topic| self.queue.wishes.has_topic(topic))
+    }
+
+    /// Blocks while the caller has used up its quota for redrives.
+    pub(super) fn wait_for_quota(&self) -> Result<()> {
+        Access::Redrive.wait_for_quota(&self.queue.context, self.caller, self.firsts().map(|line| line.topic().name()))
+    }
+
+    /// Brings back up to `max` dead jobs, oldest first, and returns their number once that is durable.
+    ///
+    /// The jobs are stored before the queue stores how far it has read the dead-letter topic. After a crash in between, the
+    /// next call brings them back again.
+    pub(crate) fn redrive(&self, max: u64) -> Result<u64> {
+        // A node that has just started has to learn first whether the jobs can return in place.
+        self.queue
+            .check_steering()
+            .or_else(|error| if matches!(error, Error::Unsupported { .. }) { Ok(()) } else { Err(error) })?;
+        self.wait_for_quota()?;
+        let (mut rivals, mut is_full) = (0, false);
+        let mut count = self.remove_letters(max, |letters| {
+            let mut staying = self.send_back(letters)?;
+            staying.retain(|(_, obstacle)| *obstacle != Obstacle::Offset);
+            rivals += staying.iter().filter(|(_, obstacle)| *obstacle == Obstacle::Id).count();
+            is_full |= staying.iter().any(|(_, obstacle)| *obstacle == Obstacle::Room);
+            Ok(staying.into_iter().map(|(index, _)| index).collect())
+        })?;
+        for line in self.lines {
+            let failed = Vec::from_iter(line.jobs.lock().parking.failed().iter());
+            let mut offsets = failed.into_iter().flatten();
+            while let Some(offset) = offsets.next().filter(|_| count < max) {
+                match line.single_jobs().apply(offset, JobAction::Redrive) {
+                    Err(Error::InvalidConfig { setting: JOB_ID, .. }) => rivals += 1,
+                    job => count += u64::from(job?.is_some_and(|job| job.was_changed)),
+                }
+            }
+        }
+        if rivals > 0 {
+            self.queue
+                .report_problem(format!("a redrive has left {rivals} jobs dead, because other jobs have their IDs"));
+        }
+        self.queue.changed.notify_all();
+        self.sync()?;
+        if is_full && count == 0 { Err(self.state_limit_error()) } else { Ok(count) }
+    }
+
+    pub(super) fn state_limit_error(&self) -> Error {
+        let entries = |line: &&QueuePartition| line.table.read(|state| state.entries_in_topic(line.row));
+        let fullest = self.firsts().max_by_key(entries).unwrap_or(&self.lines[0]);
+        state_limit_error(self.queue.context.queue_state_limit, fullest.topic().name())
+    }
+
+    /// Passes over all dead letters, so that no redrive brings them back, and returns their number.
+    #[cfg(feature = "network")]
+    pub(crate) fn purge_letters(&self) -> Result<u64> {
+        self.remove_letters(u64::MAX, |_| Ok(Vec::new()))
+    }
+
+    /// Calls `handle` with up to `max` dead letters, and stores that they are dealt with, except for those whose indexes it
+    /// returns. Returns their number.
+    fn remove_letters(&self, max: u64, mut handle: impl FnMut(&[JobRecord]) -> Result<Vec<usize>>) -> Result<u64> {
+        let (table, mut count) = (&self.queue.table, 0);
+        let _one_at_a_time = table.redriving.lock();
+        let most = |count: u64| usize::try_from(max - count).unwrap_or(usize::MAX).min(REDRIVE_BATCH_MAX);
+        let mut with_gaps = Vec::new();
+        for topic in &self.dead_letters {
+            topic.scan(most(count), |Letters { row, mut records, end }| {
+                let before = records.len();
+                records.retain(|letter| !self.is_of_other_handle(letter));
+                let (staying, mut indexes) = (handle(&records)?, 0..);
+                records.retain(|_| indexes.next().is_some_and(|index| !staying.contains(&index)));
+                with_gaps.extend((records.len() < before).then_some(row));
+                count += records.len() as u64;
+                let done = records.iter().map(|letter| StateUpdate::Done(letter.offset()..letter.offset() + 1));
+                let updates = if with_gaps.contains(&row) { done.collect() } else { vec![StateUpdate::Base(end)] };
+                if !updates.is_empty() {
+                    table.changelog().sync_to(table.append(row, &updates)?)?;
+                }
+                Ok(most(count))
+            })?;
+        }
+        Ok(count)
+    }
+
+    /// Returns the jobs of `letters` to the queue, without an fsync of its state. Returns the indexes of those that could
+    /// not return in place, each with the reason.
+    pub(super) fn send_back(&self, letters: &[JobRecord]) -> Result<Vec<(usize, Obstacle)>> {
+        let (context, mut obstacles, mut claims) = (&self.queue.context, Vec::new(), Vec::new());
+        let mut entries = SortedMap::<&str, usize>::new();
+        let mut by_line: SortedMap<RowId, (&QueuePartition, Loader, Vec<ReturningJob>)> = SortedMap::new();
+        for (index, letter) in letters.iter().enumerate() {
+            let ((record, bytes), letter) = (job_of(letter)?, letter.view());
+            let (topic, partition, _) = origin(&letter).unwrap_or_default();
+            let due = due_after_redrive(&record, header(&letter, REASON), context.clock.now());
+            if let Some(line) = self.find_line(topic, partition) {
+                let new = || (line, Loader::new(context, line.partition()), Vec::new());
+                let (_, loader, jobs) = by_line.entry(line.row).or_insert_with(new);
+                // Of several dead jobs with one ID the oldest returns, whatever its partition.
+                let claim = line.claim_of(&record).map(|claim| (line.row, claim));
+                let is_rival = |(row, older): &(RowId, Claim)| {
+                    claim.is_some_and(|(its_row, claim)| *row != its_row && older.excludes(&claim))
+                };
+                if (claims.iter().any(is_rival) && line.may_steer()) || line.single_jobs().has_rival(&record) {
+                    obstacles.push((index, Obstacle::Id));
+                    continue;
+                }
+                claims.extend(claim);
+                if line.single_jobs().can_take_back(loader, &record)? {
+                    let stored = || line.table.read(|state| state.entries_in_topic(line.row));
+                    let (used, needed) =
+                        (entries.entry(topic).or_insert_with(stored), line.single_jobs().entries_for(&record));
+                    if *used + needed > context.queue_state_limit {
+                        obstacles.push((index, Obstacle::Room));
+                        continue;
+                    }
+                    *used += needed;
+                    jobs.push(ReturningJob { index, record, bytes, due });
+                    continue;
+                }
+            }
+            obstacles.push((index, Obstacle::Offset));
+        }
+        for (line, _, jobs) in by_line.into_values().filter(|(.., jobs)| !jobs.is_empty()) {
+            obstacles.extend(self.park(line, jobs)?);
+        }
+        let resent = obstacles.iter().filter(|(_, obstacle)| *obstacle == Obstacle::Offset).map(|(index, _)| {
+            let (topic, partition, _) = origin(&letters[*index].view()).unwrap_or_default();
+            Ok((topic, partition, job_of(&letters[*index])?.0))
+        });
+        self.resend(&resent.collect::<Result<Vec<_>>>()?).map(|()| obstacles)
+    }
+
+    /// Copies `jobs` to the job store, and parks them in `line`. Returns those that cannot return there now.
+    fn park(&self, line: &QueuePartition, mut jobs: Vec<ReturningJob>) -> Result<Vec<(usize, Obstacle)>> {
+        let OpenQueue { table, context, .. } = self.queue;
+        let copies = Vec::from_iter(jobs.iter_mut().map(|job| std::mem::take(&mut job.bytes)));
+        let (store, bytes) = (table.open_job_store(&self.queue.registry)?, copies.iter().map(Vec::len).sum());
+        // The store may overdraw the disk budget to free other space, which a redrive does not.
+        store.log().admit(bytes as u64)?;
+        Access::Redrive.charge(context, self.caller, line.topic().name(), bytes);
+        let only_writer = table.collector.lock();
+        let copies = store.append(&copies, context.clock.now())?;
+        let returning =
+            jobs.iter().zip(copies).map(|(job, copy)| Returning { record: &job.record, copy, due: job.due });
+        let refused = line.single_jobs().take_back(&Vec::from_iter(returning))?;
+        drop(only_writer);
+        self.queue.changed.notify_all();
+        Ok(refused.into_iter().map(|(at, obstacle)| (jobs[at].index, obstacle)).collect())
+    }
+
+    /// Sends jobs as new records to their topics and partitions, or to the queue's first topic if it no longer reads theirs.
+    /// A header keeps other queues from running them.
+    fn resend(&self, jobs: &[(&str, PartitionId, JobRecord)]) -> Result<()> {
+        let queue = self.queue.membership.group();
+        for (at, first) in self.firsts().enumerate() {
+            let (topic, may_steer) = (first.topic(), first.may_steer());
+            let is_for_topic = |name| name == topic.name().as_str() || (at == 0 && self.find_line(name, 0).is_none());
+            let (mut records, mut bytes) = (Vec::new(), 0);
+            for (_, partition, job) in jobs.iter().filter(|(name, ..)| is_for_topic(name)) {
+                let mut record = copy_of(&job.view());
+                // With its delay, the job would wait again. An older node would drop it as a duplicate of itself. Invalid
+                // options all stay: the job has never waited, and would run too early without them.
+                let is_valid = JobHeaders::parse(&job.view()).is_ok();
+                let is_kept = |name| name == job_options::PRIORITY || (may_steer && job_options::is_about_id(name));
+                record.headers.retain(|it| !is_valid || !it.name.starts_with(job_options::PREFIX) || is_kept(it.name));
+                record
+                    .headers
+                    .extend(may_steer.then_some(Header { name: job_options::QUEUE, value: Some(queue.as_bytes()) }));
+                record.partition = Some(*partition).filter(|partition| *partition < topic.partition_count());
+                records.push(record);
+                bytes += job.size();
+            }
+            if !records.is_empty() {
+                topic.producer_builder().acks(Acks::Synced).build()?.send_batch(&records).map_err(Error::from)?;
+                Access::Redrive.charge(&self.queue.context, self.caller, topic.name(), bytes);
+            }
+        }
+        Ok(())
+    }
+}
+
+/// A dead job as it was sent, as a record and as an encoded copy.
+struct ReturningJob {
+    /// The index of its letter.
+    index: usize,
+    record: JobRecord,
+    bytes: Vec<u8>,
+    due: Timestamp,
+}
+
+/// Returns the job of a dead letter as it was sent, as a record and as an encoded copy.
+pub(super) fn job_of(letter: &JobRecord) -> Result<(JobRecord, Vec<u8>)> {
+    let bytes = encode_job(&letter.view())?;
+    Ok((JobRecord::of_single_batch(bytes.clone()).expect("the batch was just encoded"), bytes))
+}
