@@ -87,8 +87,8 @@ impl Broker {
     ///
     /// ACLs apply, and an unauthenticated browser is `User:ANONYMOUS`. The UI needs `Describe` on the cluster, and
     /// browsing records needs `Read` on the topic. A queue's page needs the permissions of `headwater queues describe`
-    /// and `queues peek`, and shows the first 20 jobs in each state. The page loads no external resources. The listener
-    /// samples the counters every 2 seconds, and opens the topics that it displays.
+    /// and `queues peek`, and shows the first 20 jobs in each state, which count against fetch quotas. The page loads
+    /// no external resources. The listener samples the counters every 2 seconds, and opens the topics that it displays.
     ///
     /// # Browsing and searching
     ///

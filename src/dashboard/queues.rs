@@ -5,46 +5,57 @@ use std::time::Duration;
 
 use serde::Serialize;
 
+use crate::admin::queues::backlog::StoredQueue;
 use crate::admin::queues::local::{self, AuthorizedCommand};
 use crate::admin::queues::messages::{
-    JobCounts, JobStatus, PeekedJob, QueueCommand, QueueDescription, QueueReply, QueueRequest, WorkerDescription,
+    JobCounts, JobStatus, PeekedJob, QueueCommand, QueueDescription, QueueReply, WorkerDescription,
 };
 use crate::broker::Broker;
+use crate::broker::auth::resource::{Operation, Resource};
 use crate::common::error::{Error, Result};
 use crate::common::sorted::SortedMap;
-use crate::common::types::{Offset, PartitionId};
+use crate::common::types::{Offset, PartitionId, TopicName};
 use crate::dashboard::Dashboard;
 use crate::dashboard::query::{Query, invalid_parameter, page};
 use crate::dashboard::record_json::{Bytes, PREVIEW};
 use crate::dashboard::sampler::CACHE_TIME_FACTOR;
 use crate::platform::sync::plain::Mutex;
+use crate::queue::access::Access;
 
 /// The maximum number of workers listed for one queue.
 const WORKERS_MAX: usize = 200;
 /// The number of jobs that the page shows.
 const JOBS_MAX: u32 = 20;
 
-/// Recent replies, each with the broker uptime at which it expires. Counting a large backlog takes a while, and every
-/// open page asks again and again.
+/// Recent replies. Counting a large backlog takes a while, and every open page asks again and again.
 #[derive(Debug, Default)]
 pub(super) struct QueueCache(Mutex<SortedMap<(String, Option<JobStatus>), CachedReply>>);
 
-type CachedReply = (Duration, Arc<QueueReply>);
+#[derive(Debug)]
+struct CachedReply {
+    /// The broker uptime at which the reply expires.
+    expires: Duration,
+    /// The command that gave the reply. It names the topics from which the reply can have jobs and figures.
+    command: AuthorizedCommand,
+    reply: Arc<QueueReply>,
+}
 
 impl QueueCache {
-    /// Returns the jobs of `queue` in a state, or its description if that is `None`. Authorizes a cached reply too.
+    /// Returns the jobs of `queue` in a state, or its description if that is `None`. A cached reply serves only a caller
+    /// that is authorized for the same topics, because the queue may have lost one since.
     fn reply(&self, broker: &Broker, queue: &str, status: Option<JobStatus>) -> Result<Arc<QueueReply>> {
         let command = status.map_or(QueueCommand::Describe, |status| QueueCommand::Peek(status, JOBS_MAX));
+        let command = AuthorizedCommand::within_quota(broker, queue, command.into())?;
         let (clock, key) = (&broker.registry().context().clock, (queue.to_owned(), status));
         let began = clock.uptime();
-        self.0.lock().retain(|_, (expires, _)| began < *expires);
-        let cached = self.0.lock().get(&key).cloned();
-        if let Some((_, reply)) = cached {
-            return AuthorizedCommand::new(broker, queue, command.into()).map(|_| reply);
+        self.0.lock().retain(|_, cached| began < cached.expires);
+        if let Some(cached) = self.0.lock().get(&key).filter(|cached| cached.command == command) {
+            return Ok(Arc::clone(&cached.reply));
         }
-        let reply = Arc::new(QueueRequest::Queue(queue.into(), command).run(broker)?);
+        let reply = Arc::new(command.route(broker, queue)?);
         let now = clock.uptime();
-        self.0.lock().insert(key, (now + now.saturating_sub(began) * CACHE_TIME_FACTOR, Arc::clone(&reply)));
+        let expires = now + now.saturating_sub(began) * CACHE_TIME_FACTOR;
+        self.0.lock().insert(key, CachedReply { expires, command, reply: Arc::clone(&reply) });
         Ok(reply)
     }
 
@@ -56,13 +67,36 @@ impl QueueCache {
     }
 }
 
+/// Removes the queues that read a topic which the caller may not describe. A queue whose state cannot be read stays, so
+/// that the page shows the error.
+fn retain_describable(broker: &Broker, queues: &mut Vec<String>) {
+    let mut hidden = broker.registry().context().meta.topics();
+    hidden.retain(|(topic, _)| !broker.caller().may(Operation::Describe, &Resource::topic(topic.as_str())));
+    // Most users see all topics, and then only the queues of one page have to be read.
+    if !hidden.is_empty() {
+        let reads_hidden = |queue: StoredQueue| hidden.iter().any(|(_, topic)| queue.reads(topic.id));
+        queues.retain(|name| !StoredQueue::read(broker, name).is_ok_and(reads_hidden));
+    }
+}
+
+/// Counts the records of `jobs` against the caller's quota for `access`. A dead letter counts for its job's topic.
+fn charge(broker: &Broker, access: Access, jobs: &[PeekedJob]) {
+    for job in jobs {
+        let bytes = [&job.key, &job.value].into_iter().flatten().map(Vec::len).sum();
+        if let Ok(topic) = TopicName::new(job.position().0).or_else(|_| TopicName::new(&job.topic)) {
+            access.charge(broker.registry().context(), broker.caller(), &topic, bytes);
+        }
+    }
+}
+
 fn unexpected_reply() -> Error {
     Error::Unsupported { what: "the node that has the queue open sent an unexpected reply".into() }
 }
 
 #[derive(Serialize)]
 pub(super) struct Queues {
-    /// The number of queues whose name matches the request's `filter` parameter, across all pages.
+    /// The number of queues that the user may see and whose name matches the request's `filter` parameter, across all
+    /// pages.
     matching: usize,
     queues: Vec<Row>,
 }
@@ -172,6 +206,7 @@ impl Dashboard {
     pub(super) fn queues(&self, broker: &Broker, query: &Query<'_>) -> Result<Queues> {
         let (mut names, matches) = (local::list(broker)?, query.name_filter());
         names.retain(|name| matches(name));
+        retain_describable(broker, &mut names);
         let (matching, mut queues) = (names.len(), Vec::new());
         for name in page(names, query.rows()?) {
             match self.queue_cache.describe(broker, &name) {
@@ -204,9 +239,40 @@ impl Dashboard {
             .ok_or_else(|| invalid_parameter("state", state, "the states are ready, running, waiting and dead"))?;
         match &*self.queue_cache.reply(broker, query.required("name")?, Some(status))? {
             QueueReply::Jobs(jobs, warnings) => {
+                charge(broker, Access::of_peek(status.state()), jobs);
                 Ok(Jobs { jobs: jobs.iter().map(Job::new).collect(), warnings: warnings.clone() })
             }
             _ => Err(unexpected_reply()),
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::{Acl, Principal, Record};
+
+    /// A reply stays cached for a multiple of the time that it took, so only a unit test can make sure that it does.
+    #[test]
+    fn cached_jobs_of_a_deleted_topic_are_not_shown() {
+        let broker = Broker::builder().in_memory().deny_by_default().open().unwrap();
+        for name in ["open", "secret"] {
+            broker.topic(name).create().unwrap().producer().unwrap().produce(Record::new(name)).unwrap();
+            drop(broker.queue("q").topic(name).build().unwrap());
+        }
+        let user = Principal::user("ann");
+        let grants = [(Operation::Describe, Resource::group("q")), (Operation::Read, Resource::topic("open"))];
+        broker.acls().add(grants.map(|(operation, on)| Acl::allow(user.clone(), operation, on))).unwrap();
+        let (restricted, cache) = (broker.as_principal(user).unwrap(), QueueCache::default());
+        let ready = |broker| cache.reply(broker, "q", Some(JobStatus::Ready));
+        let topics = |reply: &QueueReply| Vec::from_iter(reply.clone().into_jobs().into_iter().map(|job| job.topic));
+
+        let first = ready(&broker).unwrap();
+        assert_eq!(topics(&first), ["open", "secret"]);
+        cache.0.lock().values_mut().for_each(|cached| cached.expires = Duration::MAX);
+        assert!(Arc::ptr_eq(&first, &ready(&broker).unwrap()), "the reply is not cached");
+        assert_eq!(ready(&restricted).unwrap_err().kind(), "denied");
+        broker.delete_topic("secret").unwrap();
+        assert_eq!(topics(&ready(&restricted).unwrap()), ["open"]);
     }
 }

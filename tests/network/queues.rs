@@ -7,7 +7,7 @@ use std::time::Duration;
 use headwater::time::Clock;
 use headwater::{
     Acl, Alert, Broker, ClusterConfig, Delivery, JobAction, JobKey, JobOptions, LagThreshold, Operation, Principal,
-    Queue, Record, Resource, Timestamp, Topic,
+    Queue, Quota, QuotaEntity, Record, Resource, Timestamp, Topic,
 };
 use serde_json::{Value, json};
 
@@ -194,6 +194,46 @@ fn share_fetch(client: &mut Client, topic: &Topic) {
     let partitions = [&[2][..], &topic.id().0.to_be_bytes(), &[2, 0, 0, 0, 0, 1, 0, 0]].concat();
     client.send(78, 1, 2, &[b"\0\x02q\x02m", &numbers[..], &partitions, &[1, 0]].concat());
     assert_eq!(client.receive().1[5..7], [0, 0], "the fetch has failed");
+}
+
+#[test]
+fn page_charges_its_jobs_to_the_fetch_quota() {
+    let clock = Clock::manual(Timestamp(1_000_000));
+    let broker = Broker::builder().in_memory().clock(clock.clone()).open().unwrap();
+    let (topic, value) = (broker.topic("jobs").create().unwrap(), [b'x'; 10_000]);
+    send(&topic, &[Record::new(&value), Record::new(&value)]);
+    let (queue, page) = (open_queue(&broker), broker.dashboard("127.0.0.1:0").unwrap());
+    take(&queue).reject().unwrap();
+    let slow = Quota { fetch_bytes: Some(100), ..Quota::default() };
+    broker.quotas().set(QuotaEntity::Topic(Some(topic.name().clone())), slow).unwrap();
+    for state in ["ready", "dead"] {
+        let path = format!("jobs?name=q&state={state}");
+        assert_eq!(api_ok(page.addr(), &path)["jobs"][0]["state"], state);
+        let (status, refusal) = api_response(page.addr(), &path);
+        assert_eq!((status, &refusal["kind"]), (429, &json!("throttled")), "{state}");
+        assert_eq!(api_ok(page.addr(), "queue?name=q")["ready"], 1, "the figures need no quota");
+        clock.advance(HOUR);
+    }
+}
+
+#[test]
+fn page_counts_and_skips_only_the_queues_that_the_user_may_see() {
+    let broker = Broker::builder().in_memory().deny_by_default().open().unwrap();
+    let allow = |on| broker.acls().add([Acl::allow(Principal::anonymous(), Operation::Describe, on)]).unwrap();
+    for (queue, topic) in [("a", "secret"), ("b", "open"), ("c", "secret"), ("d", "open")] {
+        broker.topic(topic).open_or_create().unwrap();
+        drop(broker.queue(queue).topic(topic).build().unwrap());
+        allow(Resource::group(queue));
+    }
+    allow(Resource::topic("open"));
+    let page = broker.dashboard("127.0.0.1:0").unwrap();
+    let listed = |skip: u32| {
+        let found = api_ok(page.addr(), &format!("queues?skip={skip}&limit=1"));
+        json!([found["matching"], found["queues"][0]["name"]])
+    };
+    assert_eq!([listed(0), listed(1)], [json!([2, "b"]), json!([2, "d"])]);
+    allow(Resource::topic("secret"));
+    assert_eq!(listed(0), json!([4, "a"]));
 }
 
 #[test]

@@ -12,7 +12,7 @@ use crate::broker::auth::caller::Caller;
 use crate::broker::auth::resource::{Operation, Resource};
 use crate::broker::group::remote::admin_messages::{GroupAdminRequest, GroupAdminResponse};
 use crate::broker::state_store::table::Table as _;
-use crate::common::config::Start;
+use crate::common::config::{OnThrottle, Start};
 use crate::common::error::{Error, Result};
 use crate::common::sorted::{SortedMap, SortedSet};
 use crate::common::types::{TopicId, TopicName};
@@ -103,7 +103,7 @@ impl Command {
 }
 
 /// A command that its sender may run. It travels between nodes.
-#[derive(Clone, Debug, Serialize, Deserialize)]
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub(crate) struct AuthorizedCommand {
     command: Command,
     /// The topics for which the sender was authorized. The command leaves out any that the queue has gained since.
@@ -117,6 +117,19 @@ impl AuthorizedCommand {
     /// [`Error::Denied`], [`Error::NoQuota`], [`Error::UnknownGroup`], [`Error::Closed`], or any error from reading the
     /// queue's state.
     pub(crate) fn new(broker: &Broker, name: &str, command: Command) -> Result<Self> {
+        Self::authorize(broker, name, command, false)
+    }
+
+    /// Authorizes `command` like [`new`](Self::new), for a sender that has no Kafka connection to throttle afterwards.
+    ///
+    /// # Errors
+    /// [`Error::Throttled`] while the sender has used up its quota for the command, and those of [`new`](Self::new).
+    #[cfg(feature = "dashboard")]
+    pub(crate) fn within_quota(broker: &Broker, name: &str, command: Command) -> Result<Self> {
+        Self::authorize(broker, name, command, true)
+    }
+
+    fn authorize(broker: &Broker, name: &str, command: Command, refuses_throttled: bool) -> Result<Self> {
         let (caller, context, accesses) = (broker.caller(), broker.registry().context(), command.accesses());
         // A user without access to the group must not learn whether it exists.
         accesses.iter().try_for_each(|access| access.check(caller, name, &[], &[]))?;
@@ -134,7 +147,10 @@ impl AuthorizedCommand {
         accesses.iter().try_for_each(|access| topics.authorize(caller, name, *access))?;
         for access in &accesses {
             let mut meters = topics.sources.iter().filter_map(|(topic, _)| access.meter(context, caller, topic));
-            meters.try_for_each(|mut meter| meter.throttle_time().map(drop))?;
+            meters.try_for_each(|mut meter| match refuses_throttled {
+                true => meter.pass(|| 0, OnThrottle::Refuse, || Ok(())),
+                false => meter.throttle_time().map(drop),
+            })?;
         }
         // Like any description of a group, the lag omits the topics that the caller may not see.
         let may_see = |topic: &str| caller.may(Operation::Describe, &Resource::topic(topic));
@@ -145,6 +161,11 @@ impl AuthorizedCommand {
     /// Returns whether the command changes the queue, so that it must not be repeated.
     pub(crate) fn is_change(&self) -> bool {
         self.command.opens_queue() && !matches!(self.command, Command::Steer(Steering::Job(_, JobAction::LookUp)))
+    }
+
+    /// Returns whether the command only counts unfinished jobs, which any node can do.
+    pub(crate) fn is_lag(&self) -> bool {
+        self.command == Command::Lag
     }
 
     /// Returns whether releases without steering cannot decode the command.

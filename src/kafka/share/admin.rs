@@ -25,17 +25,26 @@ impl QueueRequest {
             Self::Queue(queue, command) => (queue, Command::from(*command)),
             Self::Steer(queue, steering) => (queue, Command::Steer(steering.clone())),
         };
-        let (is_lag, authorized) = (command == Command::Lag, AuthorizedCommand::new(broker, queue, command)?);
+        AuthorizedCommand::new(broker, queue, command)?.route(broker, queue)
+    }
+}
+
+impl AuthorizedCommand {
+    /// Runs the command on the node that has `queue` open, or else on this one. Blocks.
+    ///
+    /// # Errors
+    /// As [`QueueRequest::run`], after the authorization.
+    pub(crate) fn route(&self, broker: &Broker, queue: &str) -> Result<QueueReply> {
         let (sender, broker, service) = (broker, &broker.detached(), ShareService::of(broker));
         let transport = service.transport.get().and_then(Weak::upgrade);
-        let is_elsewhere = !is_lag
+        let is_elsewhere = !self.is_lag()
             && transport.is_some()
             && broker.extension(QueueRegistry::default).find(queue).is_none()
             && local::may_be_open(broker, queue);
         let principal = sender.principal().map(ToString::to_string).unwrap_or_default();
-        match transport.filter(|_| is_elsewhere).and_then(|it| it.administer(queue, &authorized, principal)) {
+        match transport.filter(|_| is_elsewhere).and_then(|it| it.administer(queue, self, principal)) {
             Some(reply) => reply,
-            None => authorized.run(sender, queue, &service.host.members(queue), is_elsewhere),
+            None => self.run(sender, queue, &service.host.members(queue), is_elsewhere),
         }
     }
 }
