@@ -4,6 +4,7 @@
 use std::time::Duration;
 
 use crate::clients::typed::producer::TypedRecord;
+use crate::common::error::Error;
 use crate::common::record::{Record, RecordView};
 use crate::common::types::{Timestamp, TopicId};
 use crate::queue::store::job_ids::{Claim, JobId};
@@ -106,7 +107,11 @@ impl JobOptions {
     ///
     /// The ID is part of the record, so no crash can store one without the other, and a failed send can be repeated
     /// safely. The send of a duplicate succeeds; the queue skips the record and
-    /// [counts](crate::QueueMetrics::duplicates) it. An empty ID is invalid.
+    /// [counts](crate::QueueMetrics::duplicates) it.
+    ///
+    /// An empty ID is invalid. Its send succeeds, and the job becomes a dead letter with the reason `invalid-header`. In a
+    /// queue without a dead-letter topic, it runs without any of its options. If the ID comes from input, use
+    /// [`try_id`](Self::try_id), which fails before the send.
     ///
     /// # A recurring job
     ///
@@ -146,6 +151,25 @@ impl JobOptions {
     #[doc(alias = "unique", alias = "deduplicate")]
     pub fn id(self, id: impl AsRef<[u8]>) -> Self {
         self.set(ID, id.as_ref())
+    }
+
+    /// Sets the job's [`id`](Self::id) if it is valid.
+    ///
+    /// ```
+    /// use headwater::JobOptions;
+    ///
+    /// assert!(JobOptions::new().try_id("welcome-7").is_ok());
+    /// assert_eq!(JobOptions::new().try_id("").unwrap_err().kind(), "invalid_config");
+    /// ```
+    ///
+    /// # Errors
+    /// [`Error::InvalidConfig`] if `id` is empty.
+    pub fn try_id(self, id: impl AsRef<[u8]>) -> Result<Self, Error> {
+        if id.as_ref().is_empty() {
+            let limit = "an ID must not be empty; give it at least one byte, or send the job without an ID".into();
+            return Err(Error::InvalidConfig { setting: "job ID", value: "\"\"".into(), limit });
+        }
+        Ok(self.id(id))
     }
 
     /// Sets how long after the job's due time its [`id`](Self::id) still drops duplicates. Default: 1 hour. Each ID

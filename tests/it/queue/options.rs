@@ -203,6 +203,20 @@ fn invalid_option_makes_a_dead_letter_or_an_alert() {
 }
 
 #[test]
+fn empty_id_fails_try_id_and_is_still_sent_by_id() {
+    let error = JobOptions::new().try_id("").expect_err("the ID is empty");
+    assert_eq!(error.kind(), "invalid_config");
+    assert!(error.to_string().starts_with("job ID = \"\" is rejected: an ID must not be empty"), "{error}");
+    assert_eq!(JobOptions::new().priority(1).try_id("a").expect("a valid ID"), JobOptions::new().priority(1).id("a"));
+
+    // Programs for 0.1.2 can rely on this: without a dead-letter topic, such jobs run, and are no duplicates.
+    let broker = open_on(&simulated_fs());
+    let orders = small_topic(&broker, "orders");
+    ["a", "b"].into_iter().for_each(|value| enqueue(&orders, value, JobOptions::new().id("")));
+    assert_eq!(run_all(&broker.queue("lenient").topic("orders").build().expect("the queue opens")), ["a", "b"]);
+}
+
+#[test]
 fn shrinking_batch_is_not_filled_with_lower_priorities() {
     let broker = open_on(&simulated_fs());
     let orders = broker.topic("orders").partitions(2).create().expect("a topic");
