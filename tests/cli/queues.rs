@@ -276,6 +276,21 @@ fn table_explains_the_reason_and_json_has_the_value_of_the_header() {
 }
 
 #[test]
+fn due_time_beyond_the_calendar_is_a_number_only_in_json() {
+    let broker = Broker::in_memory().unwrap();
+    let mut jobs = broker.topic("jobs").create().unwrap().producer().unwrap();
+    jobs.produce(Record::new("job").job(&JobOptions::new().id("never").delay(Duration::MAX))).unwrap();
+    let (_queue, port) = (open_queue(&broker, "q"), broker.listen("127.0.0.1:0").unwrap());
+    let remote = Target("--broker", port.addr().to_string());
+    for line in ["queues peek q", "queues show q --id never"] {
+        let table = remote.run(line).1;
+        assert!(table.contains("after 9999-12-30T22:00:00Z"), "{table}");
+        let due = &remote.rows(line)[0]["due"];
+        assert!(due.as_str().is_some_and(|millis| millis.parse::<i64>().is_ok()), "{due}");
+    }
+}
+
+#[test]
 fn redriven_job_with_an_invalid_option_does_not_run() {
     let broker = Broker::in_memory().unwrap();
     let (port, queue) = with_dead_letter(&broker, &[("headwater.job.delay", "2h")]);

@@ -9,7 +9,7 @@ use serde::ser::{SerializeMap, Serializer};
 
 use crate::args::position::format_time;
 use crate::backend::target::Opened;
-use crate::commands::queues::{start, steer, unexpected_reply};
+use crate::commands::queues::{due_cell, start, steer, unexpected_reply};
 use crate::exit::{Exit, Failure, warn};
 use crate::output::{Output, Row, UNKNOWN};
 
@@ -100,7 +100,7 @@ impl Row for JobRow {
             text(&job.id),
             job.deliveries.map_or_else(|| UNKNOWN.into(), |count| count.to_string()),
             job.priority.map_or_else(|| UNKNOWN.into(), |priority| priority.to_string()),
-            job.due.map_or_else(|| "-".into(), format_time),
+            due_cell(job.due),
             start(job.reason.as_deref()),
             job.error.clone().unwrap_or_else(|| "-".into()),
             text(&job.value),

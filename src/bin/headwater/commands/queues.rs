@@ -350,6 +350,16 @@ pub(super) fn start(text: Option<&str>) -> String {
     text.char_indices().nth(CELL_CHARS_MAX).map_or_else(|| text.into(), |(end, _)| format!("{}…", &text[..end]))
 }
 
+/// Returns a job's due time for a table. A time that no date can express, as after an endless delay, is shown by its bound.
+pub(super) fn due_cell(due: Option<Timestamp>) -> String {
+    match due {
+        None => "-".into(),
+        Some(due) if jiff::Timestamp::from_millisecond(due.0).is_ok() => format_time(due),
+        Some(due) if due.0 < 0 => format!("before {:.0}", jiff::Timestamp::MIN),
+        Some(_) => format!("after {:.0}", jiff::Timestamp::MAX),
+    }
+}
+
 fn list(names: &[String]) -> String {
     if names.is_empty() { "-".into() } else { names.join(",") }
 }
@@ -501,7 +511,7 @@ impl Row for JobRow {
             start(job.id().map(String::from_utf8_lossy).as_deref()),
             job.deliveries.to_string(),
             job.priority.to_string(),
-            job.due.map_or_else(|| "-".into(), |due| format_time(Timestamp(due))),
+            due_cell(job.due.map(Timestamp)),
             start(job.reason_text()),
             start(job.error.as_deref()),
             start(job.value.as_deref().map(String::from_utf8_lossy).as_deref()),
