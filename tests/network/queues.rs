@@ -290,28 +290,69 @@ fn page_shows_figures_and_jobs_to_those_who_may_see_them() {
     assert_eq!(api_response(page.addr(), "jobs?name=q&state=dead").0, 403);
 }
 
-#[test]
-fn every_node_shows_and_changes_a_queue_wherever_it_is_open() {
-    const NAMES: [&str; 4] = ["a", "b", "c", "d"];
-    let (seeds, dir) = (addresses(4), directory());
+const NODE_NAMES: [&str; 4] = ["a", "b", "c", "d"];
+
+/// Opens four nodes in directories below `dir`. With three replicas, each node lacks some partitions.
+fn open_four_nodes(dir: &std::path::Path) -> Vec<(headwater::Listener, Broker)> {
+    let seeds = addresses(4);
     let open = |(name, address): (&str, &String)| {
-        // With four nodes and three replicas, a node lacks some partitions.
         let cluster =
             ClusterConfig::new(name, address).seeds(&seeds).bootstrap_expect(4).shards(8).replication_factor(3);
-        let broker =
-            Broker::builder().data_dir(dir.path().join(name)).cluster(cluster.insecure()).open().expect("a node");
+        let broker = Broker::builder().data_dir(dir.join(name)).cluster(cluster.insecure()).open().expect("a node");
         (broker.listen("127.0.0.1:0").expect("a port"), broker)
     };
-    let nodes: Vec<_> = NAMES.into_iter().zip(&seeds).map(open).collect();
+    NODE_NAMES.into_iter().zip(&seeds).map(open).collect()
+}
+
+fn is_spread(node: &Broker) -> bool {
+    let shards = node.cluster().expect("a cluster").status().shards;
+    let is_placed = |voters: &[u64], preferred: &[u64]| BTreeSet::from_iter(voters) == BTreeSet::from_iter(preferred);
+    shards.iter().any(|shard| !shard.is_local) && shards.iter().all(|it| is_placed(&it.voters, &it.preferred))
+}
+
+/// The look-up waits for the end of a transaction, which follows the acks. If it held them up, it would time out.
+#[test]
+fn look_up_that_waits_for_another_node_stalls_no_ack() {
+    let dir = directory();
+    let nodes = open_four_nodes(dir.path());
+    let topic = nodes[0].1.topic("jobs").create().unwrap();
+    let options = Vec::from_iter((0..8_u8).map(|id| JobOptions::new().id([id]).unique_until_finished()));
+    send(&topic, &Vec::from_iter(options.iter().map(|options| Record::new("job").job(options))));
+    let has_records = |name: &str| {
+        let files = std::fs::read_dir(dir.path().join(name).join(format!("topics/{}-0", topic.id())));
+        files.into_iter().flatten().flatten().any(|file| file.file_name().to_string_lossy().ends_with(".log"))
+    };
+    wait_until("the partition to be on three nodes", || {
+        nodes.iter().all(|(_, node)| is_spread(node) && node.topic("jobs").open().is_ok())
+            && NODE_NAMES.into_iter().filter(|name| has_records(name)).count() == 3
+    });
+    let queue = open_queue(&nodes[NODE_NAMES.into_iter().position(|name| !has_records(name)).unwrap()].1);
+    let held = Vec::from_iter(options.iter().map(|_| take(&queue)));
+    let ports = Vec::from_iter(nodes.iter().map(|(port, _)| port.addr()));
+    let mut producer = TransactionalProducer::new(&ports, "t", TEST_TIMEOUT);
+    assert_eq!((producer.add("jobs"), producer.send("jobs", 1)), (0, 0));
+
+    let look_up = std::thread::spawn({
+        let queue = queue.clone();
+        move || queue.job(JobKey::Position { topic: None, partition: 0, offset: 8 }, JobAction::LookUp)
+    });
+    // Nothing shows when the look-up begins to wait, so the acks are spread out.
+    for job in held {
+        assert!(queue.take(Duration::from_millis(50)).unwrap().is_none());
+        job.ack().unwrap();
+    }
+    assert_eq!(producer.end(true), 0);
+    let job = crate::support::join_thread("the look-up", look_up).expect("the transaction has ended in time");
+    assert_eq!(job.map(|job| job.state.as_str()), Some("ready"));
+}
+
+#[test]
+fn every_node_shows_and_changes_a_queue_wherever_it_is_open() {
+    let dir = directory();
+    let nodes = open_four_nodes(dir.path());
     let topic = nodes[0].1.topic("jobs").partitions(8).create().unwrap();
     nodes[0].1.topic("dead").partitions(8).create().unwrap();
     wait_until("the shards to be spread", || {
-        let is_spread = |broker: &Broker| {
-            let shards = broker.cluster().unwrap().status().shards;
-            let is_placed =
-                |voters: &[u64], preferred: &[u64]| BTreeSet::from_iter(voters) == BTreeSet::from_iter(preferred);
-            shards.iter().any(|shard| !shard.is_local) && shards.iter().all(|it| is_placed(&it.voters, &it.preferred))
-        };
         nodes.iter().all(|(_, broker)| is_spread(broker) && broker.topic("dead").open().is_ok())
     });
     send(&topic, &Vec::from_iter((0..24).map(|number| Record::new("job").partition(number % 8))));

@@ -12,7 +12,7 @@ use crate::common::error::{Error, Result};
 use crate::common::types::{Offset, Timestamp, TopicName};
 use crate::queue::job_options::JobHeaders;
 use crate::queue::partition::commit::IDS_SYNC_DELAY;
-use crate::queue::partition::reader::Read;
+use crate::queue::partition::reader::{Read, wait_for_arrival};
 use crate::queue::partition::state::{Blocking, Jobs, QueuePartition};
 use crate::queue::store::failure::{Failure, Reason};
 use crate::queue::store::job_ids::Claim;
@@ -210,9 +210,19 @@ impl Intake<'_> {
     }
 
     /// Waits until another node has sent the scanner's next batch. Returns `false` if there is nothing to wait for.
+    ///
+    /// Takes and acks scan too, so this holds the scanner's lock only to check it. One of them can therefore read the batch
+    /// first, which shows in the scanner's position, or as a pause.
     fn wait_for_scanner(&self, end: Offset) -> Result<bool> {
-        let scanner = self.scanner.lock();
-        Ok(scanner.1 <= self.clock.uptime() && scanner.0.wait_for_remote(end)?)
+        let mut first_position = None;
+        wait_for_arrival(self.partition(), || {
+            let (reader, paused_until) = &*self.scanner.lock();
+            if self.clock.uptime() < *paused_until || !reader.reads_remotely_before(end) {
+                return Some(false);
+            }
+            let has_moved = *first_position.get_or_insert(reader.position()) != reader.position();
+            (has_moved || !reader.is_waiting()).then_some(true)
+        })
     }
 
     /// Drops the duplicates among `records`, and parks those that wait or have a priority. The records are the next ones

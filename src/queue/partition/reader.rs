@@ -107,14 +107,15 @@ impl Reader {
     /// # Errors
     /// [`Error::Timeout`].
     pub(crate) fn wait_for_remote(&self, end: Offset) -> Result<bool> {
-        if self.partition.log().remote().is_none() || self.position() >= end {
+        if !self.reads_remotely_before(end) {
             return Ok(false);
         }
-        let (arrived, after) = (self.partition.visibility_notify(Default::default()), REMOTE_TIMEOUT);
-        let way_out =
-            "check that the partition's nodes are running and that no transaction is open in it, and try again";
-        let ready = arrived.wait_without_spinning(Deadline::after(after), || (!self.is_waiting()).then_some(true));
-        ready.ok_or(Error::Timeout { what: "reading jobs from another node", after, way_out })
+        wait_for_arrival(&self.partition, || (!self.is_waiting()).then_some(true))
+    }
+
+    /// Returns whether the log is on other nodes, and this reader has not reached `end`.
+    pub(crate) fn reads_remotely_before(&self, end: Offset) -> bool {
+        self.partition.log().remote().is_some() && self.position() < end
     }
 
     /// Returns the offsets that reads have skipped since the last call, each range with the reason.
@@ -166,6 +167,17 @@ impl Reader {
     pub(crate) fn wants_sync(&self) -> bool {
         wants_sync(self.partition.log(), self.position())
     }
+}
+
+/// Blocks until `ready` returns a value. Calls it at once, and whenever another node has sent batches of `partition`.
+///
+/// # Errors
+/// [`Error::Timeout`].
+pub(super) fn wait_for_arrival<R>(partition: &Partition, ready: impl FnMut() -> Option<R>) -> Result<R> {
+    let (arrived, after) = (partition.visibility_notify(Default::default()), REMOTE_TIMEOUT);
+    let way_out = "check that the partition's nodes are running and that no transaction is open in it, and try again";
+    let ready = arrived.wait_without_spinning(Deadline::after(after), ready);
+    ready.ok_or(Error::Timeout { what: "reading jobs from another node", after, way_out })
 }
 
 /// Returns whether the record at offset `position` is appended but not yet fsynced. Returns `false` if the log has
