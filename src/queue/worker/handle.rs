@@ -24,7 +24,8 @@ pub struct WorkerHandle {
 }
 
 impl WorkerHandle {
-    /// Stops the worker, and blocks until its running handlers have ended and their jobs are settled.
+    /// Stops the worker, and blocks until its running handlers have ended and their jobs are settled. An ack that
+    /// times out is [an alert](crate::Worker::until) and no error, and its job may run again.
     ///
     /// # Errors
     /// [`Error::Timeout`] if jobs are still not settled after the [`stop_timeout`](crate::Worker::stop_timeout). They keep their

@@ -130,7 +130,7 @@ impl<T, C: Codec<T>> Worker<T, C> {
 
     /// Stops the worker gracefully when `stop` is used: it takes no more jobs, and returns once the running handlers
     /// have ended and their jobs are settled. If a remote broker does not respond, that takes its request timeout. The worker
-    /// then raises [`Alert::QueueProblem`](crate::Alert::QueueProblem), and those jobs run again.
+    /// then raises [`Alert::QueueProblem`](crate::Alert::QueueProblem) and still returns `Ok`. Those jobs may run again.
     pub fn until(mut self, stop: &StopHandle) -> Self {
         self.stop = stop.clone();
         self
@@ -274,7 +274,7 @@ impl<T, C: Codec<T>> Worker<T, C> {
                 let settled = settle(delivery, outcome);
                 // A job that has failed waits by itself. One that could not be acked would be repeated in vain.
                 let must_pause = is_done && !matches!(settled, Ok(()) | Err(Error::DeliveryExpired { .. }));
-                run.note(&running.0, settled);
+                run.note_settlement(&running.0, settled);
                 drop(running);
                 if must_pause {
                     run.pause();
@@ -320,7 +320,7 @@ impl<T, C: Codec<T>> Worker<T, C> {
                     Ok(Err(panic)) => outcome(held.delivery(), Err(panic)),
                     Err(unfinished) => Err(unfinished),
                 };
-                run.note(&running.0, settle_async(held.take(), outcome).await);
+                run.note_settlement(&running.0, settle_async(held.take(), outcome).await);
                 drop(running);
             }
         };

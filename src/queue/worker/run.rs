@@ -39,7 +39,9 @@ pub(super) struct Run {
     /// Used when the worker ends for any other reason, such as an error or the close of the broker.
     pub(super) ended: StopHandle,
     error: Mutex<Option<Error>>,
-    is_failing: AtomicBool,
+    /// Whether a failed take, and a failed settlement, has been reported since the last job was settled.
+    is_take_failing: AtomicBool,
+    is_settlement_failing: AtomicBool,
     /// The end of the wait for a deleted topic, and the time at which it counts as back if no take has missed it again.
     missing_topic: Mutex<Option<(Deadline, Deadline)>>,
     /// The timer of the worker's deadlines. It keeps running after the broker is closed.
@@ -134,7 +136,8 @@ impl Run {
             stops_when_empty,
             ended: StopHandle::new(),
             error: Mutex::new(None),
-            is_failing: AtomicBool::new(false),
+            is_take_failing: AtomicBool::new(false),
+            is_settlement_failing: AtomicBool::new(false),
             missing_topic: Mutex::new(None),
             // A time limit must also hold on a simulated disk.
             timer: Timer::new("headwater-limit", &clock, Threads::ALLOWED),
@@ -174,26 +177,42 @@ impl Run {
         Arc::clone(&self.served.lock())
     }
 
-    /// Handles the result of taking or settling a job of `served`. A job that could not be settled is delivered again.
-    pub(super) fn note(&self, served: &Served, result: Result<()>) {
-        match result {
-            // Relaxed: the flag only limits the alerts to one per outage.
-            Ok(()) => self.is_failing.store(false, Ordering::Relaxed),
-            Err(_) if served.is_closed() => self.ended.stop(),
+    /// Handles the error of a take from `served`.
+    pub(super) fn note_failed_take(&self, served: &Served, error: Error) {
+        self.note_error(served, error, &self.is_take_failing, "a worker cannot take jobs, and keeps trying");
+    }
+
+    /// Handles the result of settling a job of `served`. A failure has an alert of its own, because the worker does not
+    /// repeat the settlement, and still returns `Ok` when it stops.
+    pub(super) fn note_settlement(&self, served: &Served, result: Result<()>) {
+        if let Err(error) = result {
+            let problem = "a worker cannot settle a job, which may therefore run again";
+            return self.note_error(served, error, &self.is_settlement_failing, problem);
+        }
+        for is_failing in [&self.is_take_failing, &self.is_settlement_failing] {
+            // Relaxed: the flags only limit the alerts to one of each kind per outage.
+            is_failing.store(false, Ordering::Relaxed);
+        }
+    }
+
+    /// Ends the worker if `error` is final. If it may pass, reports `problem` unless `is_reported` is set.
+    fn note_error(&self, served: &Served, error: Error, is_reported: &AtomicBool, problem: &str) {
+        match error {
+            _ if served.is_closed() => self.ended.stop(),
             // `reopen` reports the loss.
-            Err(_) if served.is_lost() => {}
+            _ if served.is_lost() => {}
             // A worker's lock has no timeout, so it has ended with the connection to the broker, which reports that.
-            Err(Error::DeliveryExpired { .. }) => {}
-            Err(error @ Error::TopicDeleted { .. }) if self.awaits_topic(served, &error) => {}
+            Error::DeliveryExpired { .. } => {}
+            Error::TopicDeleted { .. } if self.awaits_topic(served, &error) => {}
             // The job stays in the queue, which has raised an alert.
-            Err(Error::Denied { operation, .. }) if is_about_dead_letters(operation) => {}
-            Err(error) if may_pass(&error) => {
-                // Relaxed: as above.
-                if !self.is_failing.swap(true, Ordering::Relaxed) {
-                    served.report_problem(format!("a worker cannot take or settle jobs, and keeps trying: {error}"));
+            Error::Denied { operation, .. } if is_about_dead_letters(operation) => {}
+            _ if may_pass(&error) => {
+                // Relaxed: the flag only limits the alerts.
+                if !is_reported.swap(true, Ordering::Relaxed) {
+                    served.report_problem(format!("{problem}: {error}"));
                 }
             }
-            Err(error) => self.fail(error),
+            _ => self.fail(error),
         }
     }
 

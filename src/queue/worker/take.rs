@@ -88,7 +88,7 @@ fn begin(
     taken: Result<Vec<Delivery>>,
     is_last: bool,
 ) -> Option<Vec<(Delivery, Running)>> {
-    let jobs = taken.map_err(|error| run.note(served, Err(error))).ok()?;
+    let jobs = taken.map_err(|error| run.note_failed_take(served, error)).ok()?;
     // The jobs of a lost queue may have been finished elsewhere.
     if served.is_lost() {
         return Some(Vec::new());

@@ -67,6 +67,41 @@ fn jobs_of_a_dead_connection_return_and_its_client_says_so() -> Result<()> {
 }
 
 #[test]
+fn stopping_worker_reports_a_timed_out_ack_after_an_earlier_outage() -> Result<()> {
+    let server = Broker::in_memory()?;
+    server.topic("jobs").create()?;
+    let listener = server.listen("127.0.0.1:0")?;
+    let proxy = Proxy::start(listener.addr())?;
+    let client =
+        Broker::connect([proxy.address.to_string()]).insecure().request_timeout(Duration::from_secs(6)).open()?;
+    let (queue, mut alerts, stop) = (builder(&client).build()?, client.alerts()?, StopHandle::new());
+    let mut until_alert = |words: &str| {
+        wait_until(words, || {
+            let alert = alerts.recv_timeout(Duration::ZERO).ok().flatten();
+            matches!(alert, Some(Alert::QueueProblem { problem, .. }) if problem.contains(words))
+        });
+    };
+    proxy.cut();
+    thread::scope(|scope| {
+        let worker = scope.spawn(|| {
+            queue.worker(Utf8).until(&stop).run(|_: Job<String>| {
+                proxy.cut();
+                stop.stop();
+                anyhow::Ok(())
+            })
+        });
+        let _stopping = StopOnDrop(&stop);
+        until_alert("a worker cannot take jobs");
+        proxy.set(|state| state.is_down = false);
+        send(&server, "a")?;
+        until_alert("a worker cannot settle a job, which may therefore run again");
+        anyhow::Ok(worker.join().expect("no panic")?)
+    })?;
+    assert_eq!(take(&builder(&server).build()?)?.record().value(), b"a");
+    Ok(())
+}
+
+#[test]
 fn take_whose_response_is_lost_gets_its_job() -> Result<()> {
     let server = Broker::in_memory()?;
     send(&server, "the only job")?;
