@@ -217,11 +217,11 @@ impl Intake<'_> {
         let mut first_position = None;
         wait_for_arrival(self.partition(), || {
             let (reader, paused_until) = &*self.scanner.lock();
-            if self.clock.uptime() < *paused_until || !reader.reads_remotely_before(end) {
-                return Some(false);
+            if self.clock.uptime() < *paused_until {
+                Some(false)
+            } else {
+                reader.poll_arrival(end, &mut first_position)
             }
-            let has_moved = *first_position.get_or_insert(reader.position()) != reader.position();
-            (has_moved || !reader.is_waiting()).then_some(true)
         })
     }
 

@@ -9,6 +9,7 @@ use crate::common::types::Offset;
 use crate::queue::job_info::JobState;
 use crate::queue::job_options::JobHeaders;
 use crate::queue::partition::loader::Loader;
+use crate::queue::partition::reader::wait_for_arrival;
 use crate::queue::partition::reader::{Read, Reader};
 use crate::queue::partition::state::{Blocking, Jobs, QueuePartition};
 use crate::queue::store::job_ids::JobId;
@@ -62,7 +63,12 @@ impl Purge<'_> {
                 let (unread, unread_synced) = self.purge_unread(next..end)?;
                 return Ok((count + unread, synced.max(unread_synced)));
             }
-            if !self.intake().read_more(usize::MAX, Blocking::Allowed)? && !self.reader.lock().wait_for_remote(end)? {
+            // Takes need the reader too, so this holds its lock only to check it.
+            let mut first_position = None;
+            let has_arrived = || self.reader.lock().poll_arrival(end, &mut first_position);
+            if !self.intake().read_more(usize::MAX, Blocking::Allowed)?
+                && !wait_for_arrival(self.partition(), has_arrived)?
+            {
                 return Ok((count, synced));
             }
         }

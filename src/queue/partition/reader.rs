@@ -107,15 +107,17 @@ impl Reader {
     /// # Errors
     /// [`Error::Timeout`].
     pub(crate) fn wait_for_remote(&self, end: Offset) -> Result<bool> {
-        if !self.reads_remotely_before(end) {
-            return Ok(false);
-        }
-        wait_for_arrival(&self.partition, || (!self.is_waiting()).then_some(true))
+        let mut first_position = None;
+        wait_for_arrival(&self.partition, || self.poll_arrival(end, &mut first_position))
     }
 
-    /// Returns whether the log is on other nodes, and this reader has not reached `end`.
-    pub(crate) fn reads_remotely_before(&self, end: Offset) -> bool {
-        self.partition.log().remote().is_some() && self.position() < end
+    /// Returns the result of [`wait_for_remote`](Self::wait_for_remote), or `None` if that has to wait. The wait also ends if
+    /// another thread has moved the reader since the first call, which sets `first_position`.
+    pub(super) fn poll_arrival(&self, end: Offset, first_position: &mut Option<Offset>) -> Option<bool> {
+        if self.partition.log().remote().is_none() || self.position() >= end {
+            return Some(false);
+        }
+        (*first_position.get_or_insert(self.position()) != self.position() || !self.is_waiting()).then_some(true)
     }
 
     /// Returns the offsets that reads have skipped since the last call, each range with the reason.
