@@ -69,7 +69,7 @@ impl OpenQueue {
             match self.context.role().supports(Capability::SteeredJobs) {
                 Some(true) => return Ok(()),
                 Some(false) => return Err(too_old_to_steer()),
-                None if deadline.has_passed() => {
+                None if deadline.left().is_none() => {
                     let way_out = "nothing was changed; check that this node reaches the others, and try again";
                     return Err(Error::Timeout {
                         what: "learning the other nodes' releases",
