@@ -64,7 +64,8 @@ impl<T: Paged> Page<T> {
         page
     }
 
-    #[inline]
+    /// Returns the value at `at`. Where this is inlined, a search decodes only the fields of the key.
+    #[inline(always)]
     fn get(&self, at: usize) -> T {
         let (mut fields, mut start) = (self.bases, at * self.stride);
         for (field, width) in fields.as_mut().iter_mut().zip(self.widths) {
