@@ -81,7 +81,7 @@ fn stopping_worker_reports_a_timed_out_ack_after_an_earlier_outage() -> Result<(
             matches!(alert, Some(Alert::QueueProblem { problem, .. }) if problem.contains(words))
         });
     };
-    proxy.cut();
+    proxy.set(|state| state.is_frozen = true);
     thread::scope(|scope| {
         let worker = scope.spawn(|| {
             queue.worker(Utf8).until(&stop).run(|_: Job<String>| {
@@ -92,7 +92,7 @@ fn stopping_worker_reports_a_timed_out_ack_after_an_earlier_outage() -> Result<(
         });
         let _stopping = StopOnDrop(&stop);
         until_alert("a worker cannot take jobs");
-        proxy.set(|state| state.is_down = false);
+        proxy.set(|state| state.is_frozen = false);
         send(&server, "a")?;
         until_alert("a worker cannot settle a job, which may therefore run again");
         anyhow::Ok(worker.join().expect("no panic")?)
