@@ -101,7 +101,7 @@ impl FeatureLevels {
             Capability::ParkedJobs | Capability::ClientRecords | Capability::GroupLeaders => {
                 self.feature_level().map(|level| level >= 2)
             }
-            Capability::SteeredJobs => self.feature_level().map(|level| level >= 4),
+            Capability::SteeredJobs | Capability::TableStates => self.feature_level().map(|level| level >= 4),
         }
     }
 

@@ -98,6 +98,8 @@ pub(crate) enum Capability {
     GroupLeaders,
     /// Reading the failures of jobs, the offsets of their IDs and the pause of a queue (F-74), and their messages.
     SteeredJobs,
+    /// Reading a source's notes about its tables (F-75), and following the header `hw-table`.
+    TableStates,
 }
 
 /// The connection of a broker without data of its own to the broker or cluster that has it.

@@ -538,6 +538,10 @@ impl Sink for KafkaSink {
         "kafka"
     }
 
+    fn wants_table_notices(&self) -> bool {
+        true
+    }
+
     fn open(&mut self, context: &Context) -> Result<Option<Vec<SinkOffset>>, ConnectorError> {
         self.validate()?;
         let remote = Remote::connect(&self.options.config, Some(context))?;

@@ -14,7 +14,7 @@ use crate::common::sorted::SortedSet;
 use crate::common::types::Timestamp;
 use crate::connect::runtime::control::Control;
 use crate::connect::runtime::error::ConnectorError;
-use crate::connect::runtime::position::{CONTINUES_HEADER, SinkOffset};
+use crate::connect::runtime::position::{CONTINUES_HEADER, SinkOffset, TABLE_HEADER};
 use crate::connect::runtime::reader::{open_by_id, read_range};
 use crate::platform::sync::plain::Mutex;
 
@@ -88,7 +88,7 @@ pub(in crate::connect) fn dead_letter(
     reason: &str,
     now: Timestamp,
 ) -> OwnedRecord {
-    record.headers.retain(|(name, _)| name != CONTINUES_HEADER);
+    record.headers.retain(|(name, _)| name != CONTINUES_HEADER && name != TABLE_HEADER);
     let timestamp = std::mem::replace(&mut record.timestamp, now).0.to_string();
     for (name, value) in [(PIPELINE_HEADER, pipeline), (ERROR_HEADER, shorten(reason)), (TIMESTAMP_HEADER, &timestamp)]
     {

@@ -94,6 +94,30 @@ impl Emitter<'_> {
         self.0.emit(Some(topic), position.into(), record)
     }
 
+    /// Returns the number of records that have become dead letters in this session.
+    #[cfg(any(feature = "postgres", feature = "sqlite"))]
+    pub(in crate::connect) fn rejected(&self) -> u64 {
+        self.0.rejected
+    }
+
+    /// Calls `emit`, which emits one record with `notice` as its header `hw-table`. If that record is dropped or becomes a
+    /// dead letter, a tombstone in `topic` carries the header instead.
+    #[cfg(any(feature = "postgres", feature = "sqlite"))]
+    pub(in crate::connect) fn with_notice(
+        &mut self,
+        topic: Option<&str>,
+        notice: &[u8],
+        emit: impl FnOnce(&mut Self) -> Result<(), ConnectorError>,
+    ) -> Result<(), ConnectorError> {
+        let before = (self.0.rejected, self.0.dropped);
+        emit(self)?;
+        if before == (self.0.rejected, self.0.dropped) {
+            return Ok(());
+        }
+        let record = crate::connect::runtime::position::notice_record(notice, self.context().now());
+        self.0.emit_unchanged(topic, record.as_record().partition(0))
+    }
+
     /// Reports a record that cannot be stored as it is. If the pipeline has a dead-letter topic, the record goes there
     /// and the source continues. `reason` should say where the record is in the source.
     ///

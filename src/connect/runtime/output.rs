@@ -69,6 +69,10 @@ pub(in crate::connect) struct Output {
     syncing: Option<(Buffered, Option<Checkpoint>)>,
     /// The number of records that the source has emitted or rejected, including repeats.
     emitted: u64,
+    /// The number of records that have become dead letters, including repeats.
+    pub(in crate::connect) rejected: u64,
+    /// The number of records that a transform has dropped.
+    pub(in crate::connect) dropped: u64,
     /// The error of a flush that did not complete. Only recovery can tell what it has stored.
     failure: Option<ConnectorError>,
 }
@@ -101,6 +105,8 @@ impl Output {
             buffered: Buffered::default(),
             syncing: None,
             emitted: 0,
+            rejected: 0,
+            dropped: 0,
             failure: None,
         }
     }
@@ -253,9 +259,24 @@ impl Output {
             Ok(Some(changed)) => {
                 self.store(index, position, Record { partition: record.partition, ..changed.as_record() })
             }
-            Ok(None) => Ok(()),
+            Ok(None) => {
+                self.dropped += 1;
+                Ok(())
+            }
             Err(reason) => self.store_dead_letter(position, &record, &reason),
         }
+    }
+
+    /// Buffers a record without a position, and without applying the transforms.
+    #[cfg(any(feature = "postgres", feature = "sqlite"))]
+    pub(in crate::connect) fn emit_unchanged(
+        &mut self,
+        topic: Option<&str>,
+        record: Record<'_>,
+    ) -> Result<(), ConnectorError> {
+        self.advance(None)?;
+        let index = self.destination(&String::from(topic.unwrap_or(&self.topics.default)))?;
+        self.store(index, None, record)
     }
 
     /// Buffers records for the pipeline's topic that differ from `model` only in their values, each with its position in `stream`.
@@ -368,6 +389,7 @@ impl Output {
         let OnBadRecord::DeadLetter(topic) = self.context.rejects.policy().clone() else {
             return Err(stopping_error(reason));
         };
+        self.rejected += 1;
         if has_circled(record.headers.iter().copied(), self.context.pipeline()) {
             self.context.control.report_circle(&topic);
             return Ok(());

@@ -2,11 +2,21 @@
 
 use std::fmt;
 
-use crate::common::types::{Offset, PartitionId, TopicId, TopicName};
+use crate::common::record::OwnedRecord;
+use crate::common::types::{Offset, PartitionId, Timestamp, TopicId, TopicName};
 
 /// The header of a record that is followed, in its partition, by another record of the same source transaction. Its
 /// value is empty.
 pub const CONTINUES_HEADER: &str = "hw-more";
+
+/// The header that tells a SQL sink about a whole table, such as that its snapshot has ended.
+pub(in crate::connect) const TABLE_HEADER: &str = "hw-table";
+
+/// Returns the tombstone that carries `notice`, the value of a [`TABLE_HEADER`], in place of a record that was dropped.
+pub(in crate::connect) fn notice_record(notice: &[u8], timestamp: Timestamp) -> OwnedRecord {
+    let headers = vec![(TABLE_HEADER.into(), Some(notice.into()))];
+    OwnedRecord { key: Some(br#""hw-table""#.into()), value: None, headers, timestamp }
+}
 
 /// A record's place in its source, by which the runtime recognises it when the source repeats it after a restart.
 ///

@@ -89,6 +89,12 @@ pub trait Sink: Send {
         false
     }
 
+    /// Returns whether the sink needs every header `hw-table`. If a transform drops one, a tombstone carries it instead.
+    #[doc(hidden)]
+    fn wants_table_notices(&self) -> bool {
+        false
+    }
+
     /// Does work that no record prompts, such as checking the target. It is called when the sink has caught up and
     /// committed, about every five seconds, and before [`wait_until_caught_up`](crate::connect::Pipeline::wait_until_caught_up)
     /// returns. `start` is the pipeline's start position.

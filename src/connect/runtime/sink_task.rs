@@ -15,7 +15,7 @@ use crate::connect::runtime::context::Context;
 use crate::connect::runtime::control::Control;
 use crate::connect::runtime::error::ConnectorError;
 use crate::connect::runtime::ownership::Ownership;
-use crate::connect::runtime::position::{CONTINUES_HEADER, SinkOffset};
+use crate::connect::runtime::position::{CONTINUES_HEADER, SinkOffset, TABLE_HEADER, notice_record};
 use crate::connect::runtime::reader::{fetched, wait_for_records};
 use crate::connect::runtime::sink::{Sink, SinkRecord, Uncommitted};
 use crate::connect::runtime::stalled::StalledTopics;
@@ -476,13 +476,25 @@ impl Session<'_> {
         uncommitted.records += taken.len() as u64;
         uncommitted.bytes += taken.iter().map(size).sum::<u64>();
         let SinkTask { sink, transforms, .. } = &mut *self.task;
-        let mut transformed = Vec::new();
+        let (mut transformed, wants_notices) = (Vec::new(), sink.wants_table_notices());
+        let is_notice = |record: &SinkRecord<'_>| record.value().is_none() && record.header(TABLE_HEADER).is_some();
+        if !wants_notices {
+            taken.retain(|record| !is_notice(record));
+        }
         if !transforms.is_empty() {
             for record in std::mem::take(&mut taken) {
-                match transforms.apply(record.topic.as_str(), record.stored.to_owned_record()) {
-                    Ok(changed) => transformed.extend(changed.map(|changed| (record, changed))),
-                    Err(reason) => self.context.reject(&record.position(), reason)?,
+                let mut notice = record.header(TABLE_HEADER).filter(|_| wants_notices);
+                match (!is_notice(&record))
+                    .then(|| transforms.apply(record.topic.as_str(), record.stored.to_owned_record()))
+                {
+                    Some(Ok(Some(changed))) => {
+                        notice.take_if(|_| changed.headers.iter().any(|(name, _)| name == TABLE_HEADER));
+                        transformed.push((record, changed));
+                    }
+                    Some(Err(reason)) => self.context.reject(&record.position(), reason)?,
+                    Some(Ok(None)) | None => {}
                 }
+                transformed.extend(notice.map(|notice| (record, notice_record(notice, record.timestamp()))));
             }
             taken.extend(transformed.iter().map(|(record, it)| SinkRecord { transformed: Some(it), ..*record }));
         }

@@ -34,6 +34,13 @@ pub(crate) struct Columns {
     /// The schema and name of each captured table that this one inherits from.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub(crate) inherits: Vec<(String, String)>,
+    /// The former and the present name of each column that was renamed. Only a source that takes snapshots sends these. It
+    /// leaves out `snapshot` then, so that a sink of an earlier release keeps the old column and reports it.
+    #[serde(default, skip_serializing)]
+    pub(crate) renamed: Vec<(String, String)>,
+    /// The table's former schema and name, and a text that tells this rename from others.
+    #[serde(default, skip_serializing)]
+    pub(crate) renamed_from: Option<(String, String, String)>,
 }
 
 #[derive(serde::Deserialize)]
@@ -46,7 +53,8 @@ impl Columns {
     /// Parses the header's value. Every name passes [`check_name`], and every key column is one of the columns.
     pub(crate) fn parse(header: &[u8]) -> Result<Self, String> {
         let invalid = |cause| format!("the header {COLUMNS_HEADER} is invalid: {cause}");
-        let parsed: Self = parse_object(header).map_err(invalid)?;
+        let mut parsed: Self = parse_object(header).map_err(invalid)?;
+        parsed.snapshot |= !parsed.renamed.is_empty();
         parsed.columns.iter().try_for_each(|(name, _)| check_name("column", name)).map_err(invalid)?;
         match parsed.key.iter().find(|name| parsed.type_of(name).is_none()) {
             Some(name) => Err(invalid(format!("its key {name:?} is not one of its columns"))),

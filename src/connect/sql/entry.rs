@@ -8,6 +8,8 @@ use serde::{Deserialize, Serialize};
 use crate::common::types::{Offset, PartitionId};
 use crate::connect::runtime::position::SinkOffset;
 use crate::connect::sql::columns::Columns;
+use crate::connect::sql::naming::SourceTable;
+use crate::connect::sql::table_state::TableState;
 
 /// The `target`, `source` and `columns` of a row of `headwater_tables`, with an empty string for NULL.
 pub(crate) type StoredEntry = [String; 3];
@@ -46,6 +48,7 @@ pub(crate) struct State {
     pub(super) table_id: Option<String>,
     /// Whether the sink has created the table, and so may drop parts of it.
     pub(crate) is_created: bool,
+    pub(crate) ownership: Ownership,
     /// Whether the sink has guessed the columns from values, because it had no header yet.
     pub(super) is_guessed: bool,
     /// The key of events without a header.
@@ -54,6 +57,12 @@ pub(crate) struct State {
     pub(super) former_columns: Vec<(String, String)>,
     /// The targets that the table should inherit from.
     pub(crate) parents: Vec<String>,
+    /// The text that identifies the last rename of the table that the sink has dealt with.
+    pub(super) last_rename: Option<String>,
+    /// Whether the source no longer has the table. Its next event clears this.
+    pub(super) is_gone: bool,
+    /// The snapshot that is being loaded beside the table, and gets its changes.
+    pub(super) load: Option<Load>,
 
     /// Whether the last `t` came after a replay of dead letters, and so began the snapshot that took their place.
     pub(super) follows_replay: bool,
@@ -65,6 +74,36 @@ pub(crate) struct State {
     pub(super) replayed_by: Option<String>,
     /// Whether no further snapshot is to be requested.
     pub(super) is_requested: bool,
+}
+
+/// Whose rows a table has.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub(crate) enum Ownership {
+    /// The sink has created the table, found it empty, or was told to replace its rows.
+    #[default]
+    Own,
+    /// The table had rows when the sink found it.
+    Foreign,
+    /// The table's pipeline was dropped, so an application may have switched to it.
+    Released,
+}
+
+/// A snapshot in a staging table. It replaces the target's rows in one transaction once it is complete.
+#[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
+pub(super) struct Load {
+    /// The text with which the source announces the snapshot's end.
+    pub(super) id: String,
+    pub(super) source: SourceTable,
+    /// The header that the staging table follows.
+    pub(super) columns: Columns,
+    /// Whether the staging table has the target's definition, and not the one that the sink would create.
+    pub(super) is_like_target: bool,
+    /// Whether the target was known to be wrong when the snapshot began.
+    pub(super) is_repair: bool,
+    pub(super) is_complete: bool,
+    /// Why the last attempt to replace the target's rows has failed.
+    pub(super) obstacle: Option<String>,
 }
 
 /// Why a table may lack rows or values, although its events are applied.
@@ -92,6 +131,29 @@ pub(super) enum Gap {
     Rejected,
 }
 
+impl Gap {
+    /// Returns what is wrong, as the predicate of a sentence about the table.
+    pub(super) fn describe(self) -> &'static str {
+        match self {
+            Self::NoSnapshot => "is incomplete, because the sink has not received its snapshot",
+            Self::Dropped => "is incomplete, because it was dropped after the sink had written to it",
+            Self::ReplacedColumn => "lacks the old rows' values in a column that the source has renamed or replaced",
+            Self::EarlierMigration => {
+                "may lack values, because its columns changed while the source did not watch them"
+            }
+            Self::SkippedRecords => "may lack changes, because the sink has left out records of its topic",
+            Self::Compacted => "may lack changes, because its topic was compacted before the sink had read it",
+            Self::Repeated => "may have rows twice, because it has no key and the sink was reset to an earlier offset",
+            Self::DroppedColumn => "lacks the old rows' values in a column that was dropped in the target",
+            Self::Rejected => "lacks changes that have become dead letters",
+        }
+    }
+}
+
+/// What is wrong with a table into which dead letters were replayed.
+pub(super) const REPLAYED: &str =
+    "may differ from its source, because replayed dead letters can be older than its rows";
+
 /// The event from which a table's events are skipped.
 #[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
 pub(super) struct Skip {
@@ -101,6 +163,10 @@ pub(super) struct Skip {
     pub(super) topic_id: String,
     pub(super) partition: PartitionId,
     pub(super) offset: Offset,
+    /// Set if a snapshot cannot help until someone changes the target. It has the target's
+    /// [version](crate::connect::sql::store::Store::version), or is empty while that has not been read.
+    #[serde(default)]
+    pub(super) refused_by: Option<String>,
 }
 
 #[derive(Deserialize)]
@@ -144,9 +210,48 @@ impl State {
     pub(super) fn skip_from(&mut self, at: &SinkOffset, reason: String) {
         if self.skip.is_none() {
             let (topic, topic_id) = (at.topic.to_string(), at.topic_id.to_string());
-            self.skip = Some(Skip { reason, topic, topic_id, partition: at.partition, offset: at.offset });
+            let (partition, offset) = (at.partition, at.offset);
+            self.skip = Some(Skip { reason, topic, topic_id, partition, offset, refused_by: None });
             self.is_requested = false;
         }
+    }
+
+    /// Skips the table's events, and requests no snapshot until its definition or its owner changes.
+    pub(super) fn refuse_from(&mut self, at: &SinkOffset, reason: String) {
+        self.skip = None;
+        self.skip_from(at, reason);
+        self.skip.iter_mut().for_each(|skip| skip.refused_by = Some(String::new()));
+        self.is_requested = true;
+    }
+
+    /// Notes that the event at `at` begins a snapshot or empties the table, which makes up for all earlier events.
+    pub(super) fn restart_at(&mut self, at: &SinkOffset) {
+        self.follows_replay = self.replayed_by.is_some();
+        (self.gap, self.skip, self.replayed_by, self.is_requested) = Default::default();
+        self.truncated_at = Some((at.partition, at.offset));
+    }
+
+    /// Returns the table's state, as far as its sink knows it.
+    pub(crate) fn table_state(&self) -> TableState {
+        let obstacle = self.load.as_ref().and_then(|load| load.obstacle.as_ref());
+        let replay = self.replayed_by.as_ref().map(|_| REPLAYED);
+        match (self.skip.as_ref().map(|skip| &skip.reason).or(obstacle), self.gap().map(Gap::describe).or(replay)) {
+            _ if self.is_gone => TableState::Gone,
+            (Some(cause), _) => TableState::SetAside(cause.clone()),
+            (None, Some(cause)) => TableState::Incomplete(format!("it {cause}")),
+            (None, None) if self.load.is_some() => TableState::BeingCopied,
+            (None, None) => TableState::Current,
+        }
+    }
+
+    /// Returns whether the sink may change the table's definitions, and a snapshot may replace its rows.
+    pub(crate) fn is_own(&self) -> bool {
+        self.ownership == Ownership::Own
+    }
+
+    /// Returns whether the sink has a table to apply changes to.
+    pub(super) fn has_table(&self) -> bool {
+        self.table_id.is_some() || self.load.is_some()
     }
 
     /// Records a gap, which no snapshot that was requested earlier is sure to close.

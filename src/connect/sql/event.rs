@@ -38,7 +38,7 @@ impl Op {
 pub(crate) struct ChangeEvent<'a> {
     pub(crate) op: Op,
     /// Whether the insert is a row of a snapshot.
-    pub(super) is_snapshot_row: bool,
+    pub(crate) is_snapshot_row: bool,
     /// The name of the source pipeline. It is empty if the event names none.
     pub(crate) pipeline: Cow<'a, str>,
     /// The source's database. It is empty if the event names none.

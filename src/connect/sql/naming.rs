@@ -23,10 +23,32 @@ impl Renames {
     }
 
     /// Returns the target that the most specific rename gives to a table.
-    pub(crate) fn get(&self, [db, schema, table]: &SourceTable) -> Option<&str> {
-        let names = [format!("{db}.{schema}.{table}"), format!("{schema}.{table}"), table.clone()];
-        names.iter().find_map(|name| self.0.iter().find(|(from, _)| from == name)).map(|(_, to)| to.as_str())
+    pub(crate) fn get(&self, source: &SourceTable) -> Option<&str> {
+        names_of(source).iter().find_map(|name| self.0.iter().find(|(from, _)| from == name)).map(|(_, to)| to.as_str())
     }
+}
+
+/// The source tables whose targets a sink may empty, although it has not written their rows.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct Replaced(pub(crate) Vec<String>);
+
+impl Replaced {
+    pub(crate) fn has(&self, source: &SourceTable) -> bool {
+        self.0.iter().any(|name| name == "*" || names_of(source).contains(name))
+    }
+}
+
+/// Returns the names by which an option can refer to a table, the most specific first.
+fn names_of([db, schema, table]: &SourceTable) -> [String; 3] {
+    [format!("{db}.{schema}.{table}"), format!("{schema}.{table}"), table.clone()]
+}
+
+/// The start of the names of the tables into which the sinks load snapshots.
+pub(crate) const STAGING_PREFIX: &str = "headwater_staging_";
+
+/// Returns the name of the table into which a snapshot of `table` is loaded.
+pub(crate) fn staging_name(table: &str) -> String {
+    format!("{STAGING_PREFIX}{:016x}", siphasher::sip::SipHasher24::new().hash(table.as_bytes()))
 }
 
 /// Returns the message for a second source table that wants `target`. Each would overwrite and truncate the other's rows.
@@ -34,7 +56,7 @@ pub(super) fn shared_target(target: &str, owner: &str, source: &SourceTable) -> 
     let name = rename_key(source);
     format!(
         "the table {target} is a copy of {owner}, so it cannot also copy {name}; give {name:?} another target with the \
-         sink's `rename_table` (`rename_tables` in a pipeline file), or, if it replaces the first, delete the target's row from headwater_tables"
+         sink's `rename_table` (`rename_tables` in a pipeline file), or, if it replaces the first, drop the target"
     )
 }
 
@@ -44,7 +66,7 @@ pub(super) fn second_origin(target: &str, owner: &str, origin: &str, source: &So
     format!(
         "the table {target} is a copy of {name} in the database {owner}, so it cannot also copy the table of that name in \
          {origin}; give each server a sink of its own, and {name:?} another target there with `rename_table`, or, if the \
-         new server replaces the first, delete the target's row from headwater_tables"
+         new server replaces the first, drop the target"
     )
 }
 
@@ -54,12 +76,13 @@ pub(super) fn second_pipeline(target: &str, owner: &str, pipeline: &str, source:
     format!(
         "the table {target} is a copy of {name} from the pipeline {owner:?}, so it cannot also copy that table from \
          {pipeline:?}, which may read a clone of the server; give each source a sink of its own, and {name:?} another target \
-         there with `rename_table`, or, if {pipeline:?} replaces {owner:?}, delete the target's row from headwater_tables"
+         there with `rename_table`, or, if {pipeline:?} replaces {owner:?}, delete the target's row from headwater_tables, \
+         and list the table in `replace_tables`"
     )
 }
 
 /// Returns the most specific name by which a rename can refer to a table.
-fn rename_key(source: &SourceTable) -> String {
+pub(super) fn rename_key(source: &SourceTable) -> String {
     let parts: Vec<_> = source.iter().rev().take_while(|part| !part.is_empty()).map(String::as_str).collect();
     parts.into_iter().rev().collect::<Vec<_>>().join(".")
 }

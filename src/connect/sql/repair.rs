@@ -13,7 +13,8 @@ use crate::connect::runtime::position::SinkOffset;
 use crate::connect::runtime::reader::{open_by_id, read_range};
 use crate::connect::runtime::sink::SinkRecord;
 use crate::connect::runtime::state::{PipelineStore, StoredPipeline};
-use crate::connect::sql::entry::{Entry, Gap, Skip, State};
+use crate::connect::sql::entry::{Entry, Gap, Load, Ownership, REPLAYED, Skip, State};
+use crate::connect::sql::table_state::{SourceNotes, TableState, table_key};
 
 const ALL_TABLES: &str = "*";
 
@@ -96,6 +97,11 @@ impl Repairs {
         self.late.get(topic).is_some_and(|topic| !topic.is_settled)
     }
 
+    /// Returns whether the user has started the sink after the first records of a topic.
+    pub(super) fn starts_late_by_choice(&self, topic: &str) -> bool {
+        self.late.get(topic).is_some_and(|topic| topic.is_settled && topic.asked.is_empty())
+    }
+
     /// Returns whether compaction has removed the record before this one.
     pub(super) fn follows_compacted(&self, record: &SinkRecord<'_>) -> Result<bool, ConnectorError> {
         let topic = open_by_id(self.context.ownership.broker(), record.topic().as_str(), record.topic_id())?;
@@ -137,6 +143,19 @@ impl Repairs {
     /// Returns whether the sink can ask for a snapshot of a table.
     pub(super) fn can_repair(&self, state: &State) -> Result<bool, ConnectorError> {
         Ok(state.takes_snapshots && self.has_source(&state.source_pipeline)?)
+    }
+
+    /// Returns the targets among `entries` whose sources have noted them as gone.
+    pub(super) fn gone<'a>(&self, entries: &[&'a Entry]) -> Result<Vec<&'a str>, ConnectorError> {
+        let notes = |row: StoredPipeline| row.source.after.checkpoint.map(|it| (SourceNotes::split(&it).0, row.topics));
+        let notes =
+            SortedMap::from_iter(self.sources()?.into_iter().filter_map(|(name, row)| Some((name, notes(row)?))));
+        let is_gone = |Entry { state, .. }: &Entry| {
+            notes.get(&state.source_pipeline).is_some_and(|(notes, topics)| {
+                *notes.get(table_key(&state.source_table)) == TableState::Gone && topics.contains_key(&state.topic)
+            })
+        };
+        Ok(entries.iter().filter(|entry| is_gone(entry)).map(|entry| &*entry.target).collect())
     }
 
     /// Notes that a snapshot of a table has begun, which answers the request for it.
@@ -203,7 +222,7 @@ impl Repairs {
             let is_all =
                 for_topics.iter().any(|(topic, (source, _))| (topic, source) == (&state.topic, &state.source_pipeline));
             let table = if is_all { ALL_TABLES } else { &state.source_table };
-            (is_needed && state.takes_snapshots && !state.is_stale && !state.is_requested)
+            (is_needed && state.takes_snapshots && !state.is_stale && !state.is_requested && !state.is_gone)
                 .then(|| (target, (state.source_pipeline.clone(), table.to_owned())))
         });
         let for_tables: Vec<_> = for_tables.collect();
@@ -237,29 +256,39 @@ impl Repairs {
 /// Returns the message for a table that does not equal its source.
 fn problem(Entry { target, state, .. }: &Entry) -> Option<String> {
     let source = &state.source_table;
-    if let Some(Skip { reason, topic, partition, offset, .. }) = &state.skip {
-        let remedy = if state.is_stale { "the source is about to take one" } else { "request one from the source" };
+    if state.is_gone {
+        return state.table_id.as_ref().map(|_| {
+            format!("the table {target} is left over, because the source no longer has or captures {source}; drop it, or rename it to keep its rows")
+        });
+    }
+    if let Some(Load { obstacle: Some(cause), .. }) = &state.load {
+        return Some(format!(
+            "the table {target} is out of date, because the sink cannot replace its rows by the new snapshot: {cause}; it keeps \
+             the changes, and tries again"
+        ));
+    }
+    if let Some(Skip { reason, topic, partition, offset, refused_by, .. }) = &state.skip {
+        if state.ownership != Ownership::Own {
+            return Some(reason.clone());
+        }
+        let remedy = match refused_by {
+            _ if state.is_stale => "the source is about to take one",
+            Some(_) => "correct the row or the target, and then request one from the source",
+            None => "request one from the source",
+        };
         return Some(format!(
             "the table {target} is out of date: {reason}; the sink skips its changes from offset {offset} of \
              {topic}-{partition} until a new snapshot of {source}; {remedy}"
         ));
     }
     let cause = match state.gap() {
-        Some(Gap::NoSnapshot) => "is incomplete, because the sink has not received its snapshot",
-        Some(Gap::Dropped) => "is incomplete, because it was dropped after the sink had written to it",
-        Some(Gap::ReplacedColumn) => "lacks the old rows' values in a column that the source has renamed or replaced",
-        Some(Gap::EarlierMigration) => {
-            "may lack values, because its columns changed while the source did not watch them"
+        Some(gap) => gap.describe(),
+        None if state.replayed_by.is_some() => REPLAYED,
+        None => {
+            let is_repaired = state.load.as_ref().is_some_and(|load| load.is_repair);
+            return is_repaired
+                .then(|| format!("the table {target} keeps its old rows until the snapshot of {source} has ended"));
         }
-        Some(Gap::SkippedRecords) => "may lack changes, because the sink has left out records of its topic",
-        Some(Gap::Compacted) => "may lack changes, because its topic was compacted before the sink had read it",
-        Some(Gap::Repeated) => "may have rows twice, because it has no key and the sink was reset to an earlier offset",
-        Some(Gap::DroppedColumn) => "lacks the old rows' values in a column that was dropped in the target",
-        Some(Gap::Rejected) => "lacks changes that have become dead letters",
-        None if state.replayed_by.is_some() => {
-            "may differ from its source, because replayed dead letters can be older than its rows"
-        }
-        None => return None,
     };
     let other_remedy = match state.gap() {
         _ if !state.takes_snapshots => {

@@ -9,6 +9,31 @@ use crate::connect::sql::entry::{Entry, Gap};
 use crate::connect::sql::row::{Row, Value};
 use crate::connect::sql::store::{Problem, Rebuild, Store};
 
+/// Renames the columns that the header `new` says were renamed, in the table and in its entry. Returns the reason if it cannot.
+pub(super) fn rename_columns<S: Store>(
+    store: &mut S,
+    table: &mut S::Table,
+    entry: &mut Entry,
+    new: &Columns,
+) -> Result<Option<String>, Problem> {
+    let Some(known) = &mut entry.columns else { return Ok(None) };
+    for (old, name) in &new.renamed {
+        if known.type_of(old).is_none() || known.type_of(name).is_some() || new.type_of(name).is_none() {
+            continue;
+        }
+        // A user may have made the same change.
+        let is_done = S::has_column(table, name) && !S::has_column(table, old);
+        if !is_done && !store.rename_column(table, old, name)? {
+            return Ok(Some(format!(
+                "the source has renamed the column {old:?} to {name:?}, which the target refuses"
+            )));
+        }
+        let names = known.columns.iter_mut().map(|(column, _)| column).chain(&mut known.key);
+        names.filter(|column| *column == old).for_each(|column| column.clone_from(name));
+    }
+    Ok(None)
+}
+
 /// Returns why the rows of a table would not be exact under the header `new`.
 pub(super) fn obstacle<S: Store>(table: &S::Table, entry: &Entry, new: &Columns) -> Option<String> {
     if new.stale && entry.columns.as_ref().is_some_and(|old| !old.has_shape_of(new)) {

@@ -7,6 +7,7 @@ use crate::connect::sql::columns::Columns;
 use crate::connect::sql::entry::{Entry, StoredEntry};
 use crate::connect::sql::event::ChangeEvent;
 use crate::connect::sql::naming::SourceTable;
+use crate::connect::sql::notice::Condition;
 use crate::connect::sql::row::{Row, Value};
 
 /// The reason why a record was not written.
@@ -38,13 +39,36 @@ pub(crate) struct Change<'a> {
     pub(crate) source: Option<&'a Columns>,
     /// Whether a snapshot will bring the rows that the table lacks, so that a change of such a row can be left out.
     pub(crate) may_lack_row: bool,
+    #[cfg_attr(not(feature = "postgres"), expect(dead_code, reason = "SQLite reports each failure at once"))]
+    pub(crate) on_failure: OnFailure,
 }
 
-/// A change with a `stale` header that the database has refused.
+/// The failures of a change that set its table aside, so that the other tables go on.
+#[derive(Clone, Copy, Default)]
+pub(crate) struct OnFailure {
+    /// Whether a row that the table refuses does so, and is no bad record.
+    pub(crate) row: bool,
+    /// Whether a long wait for a lock does so.
+    #[cfg_attr(not(feature = "postgres"), expect(dead_code, reason = "SQLite locks the whole database"))]
+    pub(crate) lock: bool,
+}
+
+/// The table into which a snapshot is loaded.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Staging {
+    /// It has the columns, constraints and defaults of the target, so that it refuses the same rows.
+    LikeTarget,
+    /// It has been created from the source's header.
+    Plain,
+}
+
+/// A change that the database has refused, and that [sets its table aside](OnFailure).
 pub(crate) struct Refusal {
     pub(crate) target: String,
     pub(crate) position: SinkOffset,
     pub(crate) reason: String,
+    /// Whether the table has refused a row of a snapshot, so that it would refuse another snapshot too.
+    pub(crate) is_lasting: bool,
 }
 
 /// A new definition for a table that is being emptied.
@@ -147,6 +171,49 @@ pub(crate) trait Store {
     /// Gives a table that has been truncated its new columns, types and key.
     fn rebuild(&mut self, table: &mut Self::Table, plan: &Rebuild<'_>) -> Result<(), Problem>;
 
+    /// Begins a step that may be undone. In it, a long wait for a lock is a refusal like any other. Steps do not nest.
+    fn begin_step(&mut self) -> Result<(), ConnectorError>;
+
+    /// Ends the step. After undoing it, get its [tables](Self::table) anew.
+    fn end_step(&mut self, keeps_changes: bool) -> Result<(), ConnectorError>;
+
+    /// Returns whether a table may have rows.
+    fn has_rows(&mut self, table: &Self::Table) -> Result<bool, ConnectorError>;
+
+    /// Returns a text that changes with a target's columns, constraints and indexes, and when it is emptied. It is not empty.
+    fn version(&mut self, target: &str) -> Result<String, ConnectorError>;
+
+    /// Returns the staging table of `table`, of which nothing is known before it is reloaded, and its name as a target.
+    fn staging(&self, table: &Self::Table) -> (Self::Table, String);
+
+    /// Creates the staging table of `table` as an empty one, like `table` if that is allowed and suits. Returns `None` if rows
+    /// cannot reach `table` through it.
+    fn create_staging(
+        &mut self,
+        table: &Self::Table,
+        staging: &mut Self::Table,
+        source: &Columns,
+        may_be_like: bool,
+    ) -> Result<Option<Staging>, Problem>;
+
+    /// Drops a staging table if it exists.
+    fn drop_staging(&mut self, staging: &Self::Table) -> Result<(), ConnectorError>;
+
+    /// Gives the table `from` the name of `to`, which does not exist, and reloads `to`. Returns `false` if that is not possible.
+    fn rename_table(&mut self, from: &Self::Table, to: &mut Self::Table) -> Result<bool, Problem>;
+
+    /// Renames a column. Returns `false` if that is not possible.
+    fn rename_column(&mut self, table: &mut Self::Table, old: &str, new: &str) -> Result<bool, Problem>;
+
+    /// Deletes the rows that meet all `conditions`, or all rows. Readers see them until the commit.
+    fn delete_rows(&mut self, table: &Self::Table, conditions: &[Condition]) -> Result<(), Problem>;
+
+    /// Inserts all rows of `staging` into `table`.
+    fn copy_rows(&mut self, staging: &Self::Table, table: &Self::Table) -> Result<(), Problem>;
+
+    /// Deletes a row of `headwater_tables`.
+    fn forget(&mut self, target: &str) -> Result<(), ConnectorError>;
+
     /// Makes `child` inherit from `parent` or ends that, if both exist and the database allows it.
     fn set_inheritance(&mut self, _child: &Entry, _parent: &str, _inherits: bool) -> Result<(), ConnectorError> {
         Ok(())
@@ -155,7 +222,7 @@ pub(crate) trait Store {
     /// Applies a change. It creates the table and adds columns if the row needs them.
     fn apply(&mut self, table: &mut Self::Table, change: &Change<'_>) -> Result<(), Problem>;
 
-    /// Returns the stale changes that the database has refused after [`apply`](Self::apply) had returned.
+    /// Returns the changes that the database has refused after [`apply`](Self::apply) had returned.
     fn take_refusals(&mut self) -> Result<Vec<Refusal>, ConnectorError> {
         Ok(Vec::new())
     }

@@ -6,7 +6,8 @@
 use rusqlite::ErrorCode::{ConstraintViolation, TooBig, TypeMismatch, Unknown};
 
 use crate::connect::sql::event::{ChangeEvent, Op, parse_key};
-use crate::connect::sql::row::Row;
+use crate::connect::sql::notice::Condition;
+use crate::connect::sql::row::{Row, Value};
 use crate::connect::sql::store::Change;
 use crate::connect::sqlite::database::{Database, Failure};
 use crate::connect::sqlite::table::{Assignments, Table};
@@ -124,6 +125,50 @@ pub(super) fn has_row(database: &Database, table: &Table, key: &[&str], row: &Ro
 /// Deletes all rows.
 pub(super) fn truncate(database: &Database, table: &Table) -> Result<(), Failure> {
     Sql::new(table, "DELETE FROM ").run(database).map(drop)
+}
+
+/// Deletes the rows that meet all `conditions`.
+pub(super) fn delete_where(database: &Database, table: &Table, conditions: &[Condition]) -> Result<(), Failure> {
+    let (mut text, mut cells) = (String::from(" WHERE 1"), Vec::new());
+    let comparisons =
+        Vec::from_iter(conditions.iter().flat_map(|it| it.comparisons().map(|found| (&it.column, found))));
+    for (name, (operator, values)) in &comparisons {
+        for value in values {
+            let (column, cell) = table.convert(name, value)?;
+            if column.affinity != column.kind.affinity() {
+                return Err(Failure::Record(format!("the column {name:?} does not have the source's type")));
+            }
+            cells.push(match value {
+                // Times are ISO 8601 text. Without its `Z`, a bound sorts before the fractions of its second.
+                Value::Text(time) if *operator != "IN" => {
+                    text += &format!(" AND {0} GLOB '????-*' AND {0} NOT GLOB '*BC'", column.quoted);
+                    Cell::Text(time.trim_end_matches('Z').as_bytes().into())
+                }
+                _ => cell,
+            });
+        }
+        let column = table.column(name).map_or("", |column| &column.quoted);
+        text += &format!(" AND {column} COLLATE BINARY {operator} ({})", vec!["?"; values.len()].join(", "));
+    }
+    let mut sql = Sql::new(table, "DELETE FROM ").then(&text);
+    sql.cells.extend(&cells);
+    sql.run(database).map(drop)
+}
+
+/// Inserts all rows of `from`, with the columns that both tables store.
+pub(super) fn copy_rows(database: &Database, from: &Table, table: &Table) -> Result<(), Failure> {
+    let mut names = Vec::new();
+    for name in from.stored_names() {
+        let Some((staged, column)) = from.column(name).zip(table.column(name).filter(|it| !it.is_generated)) else {
+            continue;
+        };
+        if staged.affinity != column.affinity {
+            return Err(Failure::Record(format!("its column {name:?} has got another affinity during the snapshot")));
+        }
+        names.push(&*column.quoted);
+    }
+    let rest = format!(" ({0}) SELECT {0} FROM {1}", names.join(", "), from.quoted);
+    Sql::new(table, "INSERT INTO ").then(&rest).run(database).map(drop)
 }
 
 /// Gives all rows `values`.

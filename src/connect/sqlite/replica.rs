@@ -2,15 +2,18 @@
 
 use rusqlite::{ErrorCode, OptionalExtension};
 
+use crate::common::types::TopicId;
 use crate::connect::runtime::error::ConnectorError;
 use crate::connect::sql::columns::Columns;
 use crate::connect::sql::entry::{Entry, StoredEntry};
 use crate::connect::sql::event::ChangeEvent;
 use crate::connect::sql::identifier::Quoted;
-use crate::connect::sql::naming::SourceTable;
+use crate::connect::sql::naming::{SourceTable, staging_name};
+use crate::connect::sql::notice::Condition;
+use crate::connect::sql::ownership::{Release, release};
 use crate::connect::sql::row::{Row, Value};
-use crate::connect::sql::store::{Change, Problem, Rebuild, Store};
-use crate::connect::sqlite::apply::{apply, atomically, has_row, truncate, update_all};
+use crate::connect::sql::store::{Change, Problem, Rebuild, Staging, Store};
+use crate::connect::sqlite::apply::{apply, atomically, copy_rows, delete_where, has_row, truncate, update_all};
 use crate::connect::sqlite::database::{Database, Failure, database_name};
 use crate::connect::sqlite::table::{Table, check_table_name};
 use crate::connect::sqlite::value::Kind;
@@ -267,12 +270,114 @@ impl Store for Database {
         })
     }
 
+    fn begin_step(&mut self) -> Result<(), ConnectorError> {
+        self.attempt(|| self.run("SAVEPOINT step"))
+    }
+
+    fn end_step(&mut self, keeps_changes: bool) -> Result<(), ConnectorError> {
+        self.attempt(|| {
+            self.connection.execute_batch(if keeps_changes { "RELEASE step" } else { "ROLLBACK TO step; RELEASE step" })
+        })
+    }
+
+    fn has_rows(&mut self, Replica { table, .. }: &Replica) -> Result<bool, ConnectorError> {
+        self.attempt(|| self.connection.prepare(&format!("SELECT 1 FROM {}", table.quoted))?.exists([]))
+    }
+
+    fn version(&mut self, target: &str) -> Result<String, ConnectorError> {
+        let sql = "SELECT group_concat(sql) FROM sqlite_schema WHERE tbl_name = ? COLLATE NOCASE";
+        let definitions: Option<String> =
+            self.attempt(|| self.connection.query_row(sql, [target], |row| row.get(0)))?;
+        let has_rows =
+            definitions.is_some() && self.has_rows(&Replica { table: Table::new(target), is_indexed: false })?;
+        Ok(format!("{:08x} {has_rows}", crc32fast::hash(definitions.unwrap_or_default().as_bytes())))
+    }
+
+    fn staging(&self, replica: &Replica) -> (Replica, String) {
+        let name = staging_of(&replica.table.name);
+        (Replica { table: Table::new(&name), is_indexed: false }, name)
+    }
+
+    fn create_staging(
+        &mut self,
+        replica: &Replica,
+        staging: &mut Replica,
+        source: &Columns,
+        may_be_like: bool,
+    ) -> Result<Option<Staging>, Problem> {
+        let sql = "SELECT sql FROM sqlite_schema WHERE type = 'table' AND name = ? COLLATE NOCASE";
+        let found: Option<String> =
+            self.attempt(|| self.connection.query_row(sql, [&replica.table.name], |row| row.get(0)).optional())?;
+        match found.as_deref().map(definition) {
+            None => self.extend(staging, source, &[]).map(|()| Some(Staging::Plain)),
+            // Only the target's own affinities tell whether it would round a value.
+            Some(Some(definition)) if may_be_like => {
+                self.attempt(|| {
+                    self.connection.execute_batch(&format!("CREATE TABLE {} {definition}", staging.table.quoted))
+                })?;
+                self.reload(staging).map(|()| Some(Staging::LikeTarget))
+            }
+            Some(None) => Ok(None),
+            Some(Some(_)) => self.extend(staging, source, &[]).map(|()| Some(Staging::Plain)),
+        }
+    }
+
+    fn drop_staging(&mut self, staging: &Replica) -> Result<(), ConnectorError> {
+        self.attempt(|| self.connection.execute_batch(&format!("DROP TABLE IF EXISTS {}", staging.table.quoted)))
+    }
+
+    fn rename_table(&mut self, from: &Replica, to: &mut Replica) -> Result<bool, Problem> {
+        let sql = format!("ALTER TABLE {} RENAME TO {}", from.table.quoted, to.table.quoted);
+        // A table keeps its indexes, and a later table of the old name needs their names.
+        let indexes = "SELECT name FROM pragma_index_list(?) WHERE name GLOB 'headwater_*:*'";
+        self.attempt(|| {
+            self.run_if_valid(&sql)?;
+            let names: Vec<String> = self
+                .connection
+                .prepare(indexes)?
+                .query_map([&to.table.name], |row| row.get(0))?
+                .collect::<Result<_, _>>()?;
+            names.iter().try_for_each(|name| self.connection.execute_batch(&format!("DROP INDEX {}", Quoted(name))))
+        })?;
+        self.identify(&to.table.name)?;
+        self.reload(to).map(|()| to.table.exists())
+    }
+
+    fn rename_column(&mut self, replica: &mut Replica, old: &str, new: &str) -> Result<bool, Problem> {
+        let sql = format!("ALTER TABLE {} RENAME {} TO {}", replica.table.quoted, Quoted(old), Quoted(new));
+        self.attempt(|| self.run_if_valid(&sql))?;
+        self.reload(replica)?;
+        Ok(Self::has_column(replica, new) && (old.eq_ignore_ascii_case(new) || !Self::has_column(replica, old)))
+    }
+
+    fn delete_rows(&mut self, replica: &Replica, conditions: &[Condition]) -> Result<(), Problem> {
+        delete_where(self, &replica.table, conditions).map_err(|failure| problem(self, failure))
+    }
+
+    fn copy_rows(&mut self, staging: &Replica, replica: &Replica) -> Result<(), Problem> {
+        copy_rows(self, &staging.table, &replica.table).map_err(|failure| problem(self, failure))
+    }
+
+    fn forget(&mut self, target: &str) -> Result<(), ConnectorError> {
+        self.attempt(|| self.connection.execute("DELETE FROM headwater_tables WHERE name = ?", [target]).map(drop))
+    }
+
     fn warnings(&mut self, entries: &[&Entry]) -> Result<Vec<String>, ConnectorError> {
         self.attempt(|| warnings(self, entries))
     }
 }
 
 impl Database {
+    /// Ends the right of a pipeline that is dropped to its tables.
+    pub(super) fn release(&mut self, pipeline: &str, topics: &[TopicId]) -> Result<(), ConnectorError> {
+        for Release { target, columns, .. } in release(self.entries()?, pipeline, topics) {
+            let sql = "UPDATE headwater_tables SET columns = ? WHERE name = ?";
+            self.attempt(|| self.connection.execute(sql, (columns.as_bytes(), &target)))?;
+            self.drop_staging(&Replica { table: Table::new(&staging_of(&target)), is_indexed: false })?;
+        }
+        Ok(())
+    }
+
     /// Runs statements whose failure cannot be a record's fault.
     fn attempt<T>(&self, steps: impl FnOnce() -> rusqlite::Result<T>) -> Result<T, ConnectorError> {
         steps().map_err(|error| Failure::Sqlite(error).at(&self.path))
@@ -286,6 +391,24 @@ impl Database {
             result => result,
         }
     }
+}
+
+fn staging_of(target: &str) -> String {
+    staging_name(&target.to_ascii_lowercase())
+}
+
+/// Returns what follows the name in a `CREATE TABLE` statement, or `None` for a virtual table.
+fn definition(sql: &str) -> Option<&str> {
+    let (rest, mut closing) = (sql.strip_prefix("CREATE TABLE ")?, None);
+    let start = rest.find(|next| {
+        closing = match (closing, next) {
+            (None, '"' | '\'' | '`') => Some(next),
+            (None, '[') => Some(']'),
+            (closing, _) => closing.filter(|closing| *closing != next),
+        };
+        closing.is_none() && next == '('
+    });
+    start.map(|start| &rest[start..])
 }
 
 fn problem(database: &Database, failure: Failure) -> Problem {

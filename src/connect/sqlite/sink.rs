@@ -10,7 +10,7 @@ use crate::connect::runtime::error::ConnectorError;
 use crate::connect::runtime::position::SinkOffset;
 use crate::connect::runtime::sink::{Sink, SinkRecord};
 use crate::connect::sql::event::parse_plain;
-use crate::connect::sql::naming::Renames;
+use crate::connect::sql::naming::{Renames, Replaced};
 use crate::connect::sql::router::Router;
 use crate::connect::sql::store::Problem;
 use crate::connect::sqlite::apply::{atomically, insert};
@@ -74,6 +74,7 @@ pub struct SqliteSink {
     pub(super) path: PathBuf,
     pub(super) append_to: Option<String>,
     pub(super) renames: Renames,
+    pub(super) replaced: Replaced,
     session: Option<Session>,
 }
 
@@ -81,7 +82,13 @@ impl SqliteSink {
     /// Returns a sink that applies change events to the database at `path`. Each goes to the table that has the name of
     /// its source table, without the schema. Tombstones are skipped, and any other record is a bad record.
     pub fn new(path: impl Into<PathBuf>) -> Self {
-        Self { path: path.into(), append_to: None, renames: Renames::default(), session: None }
+        Self {
+            path: path.into(),
+            append_to: None,
+            renames: Renames::default(),
+            replaced: Replaced::default(),
+            session: None,
+        }
     }
 
     /// Appends each record's value, a JSON object, as a row of `table`, with a column for each field. Change events,
@@ -98,6 +105,17 @@ impl SqliteSink {
     #[must_use]
     pub fn rename_table(mut self, from: impl Into<String>, to: impl Into<String>) -> Self {
         self.renames.add(from.into(), to.into());
+        self
+    }
+
+    /// Lets a snapshot of these source tables delete the rows that their targets had before the sink wrote to them. Each
+    /// name is written as `from` in [`rename_table`](Self::rename_table), or is `*` for all tables.
+    ///
+    /// Without this, the sink empties only a table that it has created or found empty, and reports any other. This does
+    /// not apply to the tables of a pipeline that was dropped, because an application may have switched to them.
+    #[must_use]
+    pub fn replace_tables(mut self, tables: impl IntoIterator<Item = impl Into<String>>) -> Self {
+        self.replaced.0.extend(tables.into_iter().map(Into::into));
         self
     }
 
@@ -127,7 +145,12 @@ impl Sink for SqliteSink {
             let session = sink.session.insert(Session::open(Database::create(&sink.path)?, context)?);
             let stored: Vec<_> = session.committed.values().cloned().collect();
             if sink.append_to.is_none() {
-                session.router = Some(Router::open(&mut session.database, context, sink.renames.clone(), &stored)?);
+                session.router = Some(Router::open(
+                    &mut session.database,
+                    context,
+                    (sink.renames.clone(), sink.replaced.clone()),
+                    &stored,
+                )?);
             }
             Ok(Some(stored))
         })
@@ -159,10 +182,15 @@ impl Sink for SqliteSink {
     fn idle(&mut self, start: Start) -> Result<(), ConnectorError> {
         match &mut self.session {
             Some(Session { database, router: Some(router), .. }) if database.connection.is_autocommit() => {
-                router.idle(database, start)
+                router.idle(database, start)?;
+                if router.wants_commit() { self.commit(&[]) } else { Ok(()) }
             }
             _ => Ok(()),
         }
+    }
+
+    fn wants_table_notices(&self) -> bool {
+        self.append_to.is_none()
     }
 
     fn keeps_transactions(&self) -> bool {
@@ -193,9 +221,10 @@ impl Sink for SqliteSink {
             if is_missing(&sink.path) {
                 return Ok(());
             }
-            let database = Database::open(&sink.path)?;
+            let mut database = Database::open(&sink.path)?;
             if database.has_table("headwater_offsets")? {
                 database.run("BEGIN IMMEDIATE")?;
+                database.release(pipeline, topics)?;
                 topics.iter().try_for_each(|topic| offsets::delete(&database, pipeline, *topic))?;
                 database.run("COMMIT")?;
             }
@@ -210,6 +239,7 @@ impl fmt::Debug for SqliteSink {
             .field("path", &self.path)
             .field("append_to", &self.append_to)
             .field("renames", &self.renames)
+            .field("replaced", &self.replaced)
             .finish_non_exhaustive()
     }
 }

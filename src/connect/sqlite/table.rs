@@ -15,7 +15,7 @@ use crate::connect::sqlite::value::{Affinity, Cell, Kind, from_tagged, to_cell};
 pub(super) struct Column {
     pub(super) quoted: String,
     pub(super) affinity: Affinity,
-    kind: Kind,
+    pub(super) kind: Kind,
     pub(super) is_generated: bool,
     is_key: bool,
 }
@@ -142,6 +142,11 @@ impl Table {
     pub(super) fn has_key(&self, key: &[String]) -> bool {
         self.columns.values().filter(|column| column.is_key).count() == key.len()
             && key.iter().all(|name| self.column(name).is_some_and(|column| column.is_key))
+    }
+
+    /// Returns the names of the columns that are not generated, in lower case.
+    pub(super) fn stored_names(&self) -> impl Iterator<Item = &str> {
+        self.columns.iter().filter(|(_, column)| !column.is_generated).map(|(name, _)| name.as_str())
     }
 
     /// Returns the number of columns.

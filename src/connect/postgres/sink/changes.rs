@@ -1,14 +1,17 @@
 //! PostgreSQL as the target of change events: the names of its tables, `headwater_tables`, and truncation.
 
-use crate::connect::postgres::connection::texts;
+use crate::common::types::TopicId;
+use crate::connect::postgres::connection::{Connection, texts};
+use crate::connect::postgres::error::PostgresError;
 use crate::connect::postgres::quote::{identifier, literal};
 use crate::connect::postgres::sink::encoding::Scalar;
 use crate::connect::postgres::sink::offsets::OFFSETS_TABLE;
 use crate::connect::postgres::sink::origin::check_not_source;
 use crate::connect::postgres::sink::reshape::set_inheritance;
+use crate::connect::postgres::sink::staging::staging_of;
 use crate::connect::postgres::sink::statement::join;
-use crate::connect::postgres::sink::table::{Column, TableName};
-use crate::connect::postgres::sink::target::{Rows, Target, create_table};
+use crate::connect::postgres::sink::table::{Column, TableName, check_name};
+use crate::connect::postgres::sink::target::{Rows, Target, cannot_define, create_table};
 use crate::connect::postgres::sink::types::checked_type;
 use crate::connect::postgres::sink::writer::Writer;
 use crate::connect::postgres::switch::DEFINITIONS_TABLE;
@@ -16,9 +19,11 @@ use crate::connect::runtime::error::ConnectorError;
 use crate::connect::sql::columns::Columns;
 use crate::connect::sql::entry::{Entry, StoredEntry};
 use crate::connect::sql::event::ChangeEvent;
-use crate::connect::sql::naming::{Renames, SourceTable};
+use crate::connect::sql::naming::{Renames, Replaced, SourceTable};
+use crate::connect::sql::notice::Condition;
+use crate::connect::sql::ownership::{Release, release};
 use crate::connect::sql::row::{Row, Value};
-use crate::connect::sql::store::{Change, Problem, Rebuild, Refusal, Store};
+use crate::connect::sql::store::{Change, Problem, Rebuild, Refusal, Staging, Store};
 
 pub(super) const TABLES_TABLE: &str = "headwater_tables";
 pub(super) const TABLES_COLUMNS: &str = "target text PRIMARY KEY, source text NOT NULL, columns text";
@@ -28,6 +33,7 @@ pub(super) const TABLES_COLUMNS: &str = "target text PRIMARY KEY, source text NO
 pub(in crate::connect::postgres) struct Naming {
     pub(in crate::connect::postgres) schema: Option<String>,
     pub(in crate::connect::postgres) renames: Renames,
+    pub(in crate::connect::postgres) replaced: Replaced,
 }
 
 impl Naming {
@@ -78,11 +84,13 @@ pub(super) struct Changes {
     role: Role,
     /// The tables of the last events, if those were all truncations, each with its name for `TRUNCATE`.
     truncated: Vec<(TableName, String)>,
+    /// Those tables at the start of the step that is under way.
+    truncated_before_step: Vec<(TableName, String)>,
 }
 
 impl Changes {
     pub(super) fn new(writer: Writer, naming: Naming, registry: TableName, role: Role) -> Self {
-        Self { writer, naming, registry, role, truncated: Vec::new() }
+        Self { writer, naming, registry, role, truncated: Vec::new(), truncated_before_step: Vec::new() }
     }
 
     fn query<const N: usize>(&mut self, sql: &str, parameters: &[&str]) -> Result<Vec<[String; N]>, ConnectorError> {
@@ -299,6 +307,104 @@ impl Store for Changes {
         target.rebuild(&mut self.writer, plan, ledger.transpose()?.as_ref())
     }
 
+    fn begin_step(&mut self) -> Result<(), ConnectorError> {
+        self.truncated_before_step.clone_from(&self.truncated);
+        self.writer.begin_step()
+    }
+
+    fn end_step(&mut self, keeps_changes: bool) -> Result<(), ConnectorError> {
+        if !keeps_changes {
+            self.truncated = std::mem::take(&mut self.truncated_before_step);
+        }
+        self.writer.end_step(keeps_changes)
+    }
+
+    fn has_rows(&mut self, target: &Target) -> Result<bool, ConnectorError> {
+        let Some(table) = &target.table else { return Ok(false) };
+        // The division fails unless the table is empty, and no policy hides its rows.
+        let sql = format!(
+            "SELECT 1 / (NOT EXISTS (SELECT FROM {}) AND NOT row_security_active({}))::int",
+            table.only,
+            table.name.oid()
+        );
+        match self.writer.attempt(&sql)? {
+            Err(error) if self.writer.is_outage(&error) => Err(error.into()),
+            result => Ok(result.is_err()),
+        }
+    }
+
+    fn version(&mut self, target: &str) -> Result<String, ConnectorError> {
+        let sql = "SELECT md5(concat_ws(' ', id::oid, (SELECT sum(xmin::text::int8) FROM pg_attribute WHERE attrelid = id), \
+                       (SELECT sum(oid::int8) FROM pg_constraint WHERE conrelid = id), \
+                       (SELECT sum(indexrelid::int8) FROM pg_index WHERE indrelid = id))), id FROM to_regclass($1) id";
+        let [definition, name] = self.query(sql, &[target])?.pop().unwrap_or_default();
+        // Both statements run in one transaction, which ends the setting.
+        let rows = format!("SET LOCAL lock_timeout = '100ms'; SELECT FROM {name} LIMIT 1");
+        match self.writer.drain()?.query(&rows) {
+            Err(error @ PostgresError::Client(_)) => Err(error.into()),
+            rows => Ok(format!("{definition} {}", rows.is_ok_and(|rows| rows.is_empty()))),
+        }
+    }
+
+    fn staging(&self, target: &Target) -> (Target, String) {
+        let staging = staging_of(&target.name);
+        let name = staging.name.to_string();
+        (staging, name)
+    }
+
+    fn create_staging(
+        &mut self,
+        target: &Target,
+        staging: &mut Target,
+        source: &Columns,
+        may_be_like: bool,
+    ) -> Result<Option<Staging>, Problem> {
+        match &target.table {
+            // Triggers and foreign keys must see the rows of all tables in the source's order.
+            Some(table) if !table.is_stored || !self.role.is_replica && table.isolated_oid.is_none() => Ok(None),
+            // The sink could not make way for a row in a copy of the definitions that it has taken from the source.
+            Some(_) if may_be_like && self.writer.switch.is_none() => {
+                let sql =
+                    format!("CREATE TABLE {} (LIKE {} INCLUDING ALL EXCLUDING STATISTICS)", staging.name, target.name);
+                staging.define(&mut self.writer, &sql)?.map_err(|error| cannot_define(&target.name, error))?;
+                Ok(Some(Staging::LikeTarget))
+            }
+            _ => staging.follow(&mut self.writer, source, &[]).map(|()| Some(Staging::Plain)),
+        }
+    }
+
+    fn drop_staging(&mut self, Target { name, .. }: &Target) -> Result<(), ConnectorError> {
+        self.truncated.retain(|(truncated, _)| truncated != name);
+        self.writer.drain()?.query(&format!("DROP TABLE IF EXISTS {name}"))?;
+        self.writer.rely_on(name, None);
+        Ok(())
+    }
+
+    fn rename_table(&mut self, from: &Target, to: &mut Target) -> Result<bool, Problem> {
+        self.end_truncations()?;
+        // The ledger has a table's definitions under its name, and a new table gets its real columns from it.
+        Ok(self.writer.switch.is_none() && to.take_place_of(&mut self.writer, &from.name)?)
+    }
+
+    fn rename_column(&mut self, target: &mut Target, old: &str, new: &str) -> Result<bool, Problem> {
+        let sql = format!("ALTER TABLE {} RENAME {} TO {}", target.name, identifier(old), identifier(new));
+        Ok(self.writer.switch.is_none()
+            && check_name("column", new).is_ok()
+            && target.define(&mut self.writer, &sql)?.is_ok())
+    }
+
+    fn delete_rows(&mut self, target: &Target, conditions: &[Condition]) -> Result<(), Problem> {
+        target.delete_rows(&mut self.writer, conditions)
+    }
+
+    fn copy_rows(&mut self, staging: &Target, target: &Target) -> Result<(), Problem> {
+        target.copy_rows(&mut self.writer, staging)
+    }
+
+    fn forget(&mut self, target: &str) -> Result<(), ConnectorError> {
+        self.query::<0>(&format!("DELETE FROM {} WHERE target = $1", self.registry), &[target]).map(drop)
+    }
+
     fn set_inheritance(&mut self, child: &Entry, parent: &str, inherits: bool) -> Result<(), ConnectorError> {
         set_inheritance(&mut self.writer, child, parent, inherits)
     }
@@ -363,6 +469,27 @@ impl Store for Changes {
         }));
         Ok(warnings)
     }
+}
+
+/// Ends the right of a pipeline that is dropped to its tables. `registry` is the name of `headwater_tables`.
+pub(super) fn release_tables(
+    connection: &mut Connection,
+    naming: &Naming,
+    registry: &TableName,
+    pipeline: &str,
+    topics: &[TopicId],
+) -> Result<(), PostgresError> {
+    let rows = connection.query(&format!("SELECT target, source, columns FROM {registry}"))?;
+    for Release { target, columns, loaded } in release(rows.into_iter().map(texts).collect(), pipeline, topics) {
+        connection
+            .query_with(&format!("UPDATE {registry} SET columns = $1 WHERE target = $2"), &[&columns, &target])?;
+        if let Some(Ok(name)) =
+            loaded.map(|source| naming.target_of(&source, naming.renames.get(&source), &registry.schema))
+        {
+            connection.query(&format!("DROP TABLE IF EXISTS {}", staging_of(&name).name))?;
+        }
+    }
+    Ok(())
 }
 
 /// Returns whether a column has the type that the sink would give it for the source's type `kind`.

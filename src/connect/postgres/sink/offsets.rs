@@ -51,8 +51,8 @@ impl Offsets {
         let Self { table, pipeline, .. } = self;
         let lock = crc32fast::hash(format!("{table} {pipeline}").as_bytes()) >> 1;
         let rows = connection.query(&format!(
-            "BEGIN ISOLATION LEVEL READ COMMITTED; {setup}; SET LOCAL lock_timeout = '30s'; \
-             SELECT pg_advisory_xact_lock({LOCK_CLASS}, {lock}); SET LOCAL lock_timeout = 0; \
+            "BEGIN ISOLATION LEVEL READ COMMITTED; SET LOCAL lock_timeout = '30s'; \
+             SELECT pg_advisory_xact_lock({LOCK_CLASS}, {lock}); SET LOCAL lock_timeout = 0; {setup}; \
              SELECT topic, topic_id, partition, next_offset FROM {table} WHERE pipeline = {}",
             literal(pipeline)
         ));

@@ -8,7 +8,7 @@ use crate::connect::postgres::config::PostgresConfig;
 use crate::connect::postgres::connection::{Connection, Mode, texts};
 use crate::connect::postgres::error::PostgresError;
 use crate::connect::postgres::quote::identifier;
-use crate::connect::postgres::sink::changes::{Changes, Naming, Role, TABLES_COLUMNS, TABLES_TABLE};
+use crate::connect::postgres::sink::changes::{Changes, Naming, Role, TABLES_COLUMNS, TABLES_TABLE, release_tables};
 use crate::connect::postgres::sink::encoding::Scalar;
 use crate::connect::postgres::sink::offsets::{OFFSETS_COLUMNS, OFFSETS_TABLE, Offsets};
 use crate::connect::postgres::sink::table::TableName;
@@ -30,6 +30,9 @@ const SERVER_VERSION_MIN: u32 = 12;
 /// and is kept while it grows, so it must use the index anyway; the cost of a scan that remains would trigger the JIT.
 const SETTINGS: &str = "SELECT set_config('synchronous_commit', 'on', false) WHERE current_setting('synchronous_commit') = 'off'; \
                         SET enable_seqscan = off; SET jit = off";
+
+/// The longest time for which a lock on one table holds up the changes of the others.
+const LOCK_TIMEOUT: &str = "10s";
 
 const SET_REPLICA: &str = "SET session_replication_role = replica";
 
@@ -136,6 +139,17 @@ impl PostgresSink {
     #[must_use]
     pub fn rename_table(mut self, from: impl Into<String>, to: impl Into<String>) -> Self {
         self.naming.renames.add(from.into(), to.into());
+        self
+    }
+
+    /// Lets a snapshot of these source tables delete the rows that their targets had before the sink wrote to them. Each
+    /// name is written as `from` in [`rename_table`](Self::rename_table), or is `*` for all tables.
+    ///
+    /// Without this, the sink empties only a table that it has created or found empty, and reports any other. This does
+    /// not apply to the tables of a pipeline that was dropped, because an application may have switched to them.
+    #[must_use]
+    pub fn replace_tables(mut self, tables: impl IntoIterator<Item = impl Into<String>>) -> Self {
+        self.naming.replaced.0.extend(tables.into_iter().map(Into::into));
         self
     }
 
@@ -276,7 +290,12 @@ impl Sink for PostgresSink {
             };
             let role = Role { is_replica, is_chosen: self.is_replica.is_some() };
             let mut changes = Changes::new(writer, self.naming.clone(), other_table, role);
-            let router = Router::open(&mut changes, context, self.naming.renames.clone(), &stored)?;
+            let router = Router::open(
+                &mut changes,
+                context,
+                (self.naming.renames.clone(), self.naming.replaced.clone()),
+                &stored,
+            )?;
             Input::Changes(Box::new(changes), Box::new(router))
         };
         self.session = Some(Session { offsets, input, is_in_transaction: false });
@@ -325,10 +344,15 @@ impl Sink for PostgresSink {
                 if changes.writer.switch.as_mut().is_some_and(Switch::idle) {
                     router.forget_tables();
                 }
-                router.idle(changes, start)
+                router.idle(changes, start)?;
+                if router.wants_commit() { self.commit(&[]) } else { Ok(()) }
             }
             _ => Ok(()),
         }
+    }
+
+    fn wants_table_notices(&self) -> bool {
+        self.append_to.is_none()
     }
 
     fn keeps_transactions(&self) -> bool {
@@ -354,7 +378,10 @@ impl Sink for PostgresSink {
     }
 
     fn remove(&mut self, pipeline: &str, topics: &[TopicId]) -> Result<(), ConnectorError> {
-        let (mut connection, table, _) = self.connect(None)?;
+        let (mut connection, table, registry) = self.connect(None)?;
+        if self.append_to.is_none() && exists(&mut connection, &registry)? {
+            release_tables(&mut connection, &self.naming, &registry, pipeline, topics)?;
+        }
         if exists(&mut connection, &table)? {
             Offsets::new(table, pipeline).remove(&mut connection, topics)
         } else {
@@ -369,6 +396,7 @@ impl fmt::Debug for PostgresSink {
             .field("config", &self.config)
             .field("schema", &self.naming.schema)
             .field("renames", &self.naming.renames)
+            .field("replaced", &self.naming.replaced)
             .field("append_to", &self.append_to)
             .field("replica_role", &self.is_replica)
             .field("schema_from", &self.schema_from)
@@ -402,8 +430,9 @@ impl Session {
     /// Begins a transaction unless one is open.
     fn begin(&mut self) -> Result<&mut Self, ConnectorError> {
         if !std::mem::replace(&mut self.is_in_transaction, true) {
-            let constraint_mode = self.input.writer().constraint_mode();
-            self.offsets.begin(self.input.writer().drain()?, constraint_mode)?;
+            let lock_timeout = if matches!(self.input, Input::Changes(..)) { LOCK_TIMEOUT } else { "0" };
+            let setup = format!("{}; SET LOCAL lock_timeout = '{lock_timeout}'", self.input.writer().constraint_mode());
+            self.offsets.begin(self.input.writer().drain()?, &setup)?;
         }
         Ok(self)
     }

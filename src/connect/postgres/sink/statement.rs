@@ -28,6 +28,8 @@ pub(super) struct Shape {
     pub(super) key: Vec<usize>,
     /// Whether the table has no key, so that `key` is the whole old row and may match several rows.
     pub(super) is_keyless: bool,
+    /// The columns of such a `key` by which a unique index of the target finds the row.
+    pub(super) indexed: Vec<usize>,
 }
 
 /// The SQL for a [`Shape`].
@@ -48,7 +50,7 @@ pub(super) struct Statement {
 impl Statement {
     pub(super) fn new(table: &Table, shape: Shape) -> Self {
         let Table { name, only, .. } = table;
-        let Shape { action, written, key, is_keyless } = &shape;
+        let Shape { action, written, key, is_keyless, indexed } = &shape;
         let column = |index: usize| identifier(&table.columns[index].name);
         let names = |columns: &[usize]| join(columns.iter().map(|&index| column(index)), ", ");
         let values = join((1..=written.len()).map(|number| format!("${number}")), ", ");
@@ -63,9 +65,14 @@ impl Statement {
             let terms = key.iter().zip(skipped + 1..).map(|(&index, number)| match is_keyless {
                 // Some types have no `=`, and for others it is true of values that differ, such as 1.0 and 1.00.
                 true => format!(
-                    "{}::text IS NOT DISTINCT FROM ${number}::{}::text",
+                    "{}::text IS NOT DISTINCT FROM ${number}::{}::text{}",
                     column(index),
-                    table.columns[index].type_name
+                    table.columns[index].type_name,
+                    if indexed.contains(&index) {
+                        format!(" AND {} = ${number}", column(index))
+                    } else {
+                        String::new()
+                    }
                 ),
                 false => format!("{} = ${number}", column(index)),
             });

@@ -150,13 +150,15 @@ pub(super) struct Table {
     /// The table's OID, if its changes neither depend on other tables nor affect them.
     pub(super) isolated_oid: Option<u32>,
     pub(super) is_view: bool,
+    /// Whether the table or its partitions store the rows.
+    pub(super) is_stored: bool,
     /// Whether the table has rules, which `COPY` ignores.
     pub(super) has_rules: bool,
     /// The decimal point of the server's `lc_monetary`.
     pub(super) decimal_point: char,
     pub(super) columns: Vec<Column>,
     pub(super) primary_key: Vec<usize>,
-    unique_keys: Vec<Vec<usize>>,
+    pub(super) unique_keys: Vec<Vec<usize>>,
     indexes: HashMap<String, usize>,
 }
 
@@ -231,6 +233,7 @@ impl Table {
             version,
             isolated_oid: oid.parse().ok(),
             is_view: kind == "v",
+            is_stored: matches!(kind.as_str(), "r" | "p"),
             has_rules: has_rules == "t",
             decimal_point,
             columns,

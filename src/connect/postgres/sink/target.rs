@@ -72,7 +72,7 @@ pub(super) struct Wanted<'a> {
 pub(super) struct Target {
     pub(super) name: TableName,
     pub(super) table: Option<Table>,
-    source: Option<Columns>,
+    pub(super) source: Option<Columns>,
     json: Scalar,
     pub(super) is_key_indexed: bool,
     /// The last transaction in which the writer was told about the table.
@@ -282,8 +282,14 @@ impl Target {
 
     /// Applies an insert, an update or a delete.
     pub(super) fn apply(&mut self, writer: &mut Writer, change: &Change<'_>) -> Result<(), Problem> {
-        let Change { record, event: ChangeEvent { op, before, after, unchanged, .. }, key, source, may_lack_row } =
-            *change;
+        let Change {
+            record,
+            event: ChangeEvent { op, before, after, unchanged, is_snapshot_row, .. },
+            key,
+            source,
+            may_lack_row,
+            on_failure,
+        } = *change;
         if *op == Op::Insert && !unchanged.is_empty() {
             return Err(format!(
                 "the new row of {} lacks {unchanged:?}; set REPLICA IDENTITY FULL in the source",
@@ -302,6 +308,7 @@ impl Target {
         let Self { table: Some(table), places, shape, values, name, .. } = self else { return Ok(()) };
         shape.written.clear();
         shape.key.clear();
+        shape.indexed.clear();
         values.clear();
         for (field, place) in after.fields.iter().zip(places) {
             if let Some(index) = place.filter(|&index| !table.columns[index].is_generated) {
@@ -328,6 +335,9 @@ impl Target {
                 table.columns[index].write(value, values)?;
                 shape.key.push(index);
             }
+            // Several rows can have NULL in a unique index, and `=` finds none of them.
+            let has_value = |index: &usize| key_value(&[before], &table.columns[*index].name).is_some();
+            shape.indexed.extend(table.unique_keys.iter().find(|key| key.iter().all(has_value)).into_iter().flatten());
             if shape.key.is_empty() {
                 return Err(format!(
                     "the change of {name} has neither a key nor `before`; set REPLICA IDENTITY FULL in the source"
@@ -355,7 +365,7 @@ impl Target {
             Op::Update => Action::Update { changes_key, is_partial: !unchanged.is_empty() },
             Op::Delete | Op::Truncate => Action::Delete,
         };
-        let tolerance = Tolerance { may_lack_row, is_stale: source.is_some_and(|source| source.stale) };
+        let tolerance = Tolerance { may_lack_row, on_failure, is_snapshot_row: *is_snapshot_row };
         self.push(writer, record.position(), tolerance)
     }
 

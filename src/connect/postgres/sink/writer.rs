@@ -20,7 +20,7 @@ use crate::connect::postgres::switch::Switch;
 use crate::connect::runtime::context::Context;
 use crate::connect::runtime::error::ConnectorError;
 use crate::connect::runtime::position::SinkOffset;
-use crate::connect::sql::store::Refusal;
+use crate::connect::sql::store::{OnFailure, Refusal};
 
 // A batch is sent when it has reached either size. The answers to all of its statements fit in a socket's buffer.
 const BATCH_BYTES: usize = 512 << 10;
@@ -37,6 +37,9 @@ const ROLL_BACK: &str = "ROLLBACK TO headwater; RELEASE headwater";
 /// The SQLSTATE of some outages, but also of some types' refusal of a value.
 const INTERNAL_ERROR: &str = "XX000";
 
+/// The SQLSTATE of a wait for a lock that has taken too long.
+const LOCK_NOT_AVAILABLE: &str = "55P03";
+
 /// Advice for a change that the source has accepted and a foreign key of the target refuses.
 const FOREIGN_KEY_ADVICE: &str = "; make the foreign key DEFERRABLE, or set the sink's `replica_role`";
 
@@ -45,8 +48,9 @@ const FOREIGN_KEY_ADVICE: &str = "; make the foreign key DEFERRABLE, or set the 
 pub(super) struct Tolerance {
     /// Whether the change is left out if its row is missing.
     pub(super) may_lack_row: bool,
-    /// Whether any failure is a [`Refusal`].
-    pub(super) is_stale: bool,
+    /// The failures that are a [`Refusal`].
+    pub(super) on_failure: OnFailure,
+    pub(super) is_snapshot_row: bool,
 }
 
 struct Change {
@@ -79,6 +83,8 @@ pub(super) struct Writer {
     versions: HashMap<TableName, String>,
     /// The first refusal of each table since they were last taken.
     refusals: Vec<Refusal>,
+    /// The versions at the start of the step that is under way.
+    step: Option<HashMap<TableName, String>>,
     transaction: u64,
     defers_constraints: bool,
     pub(super) switch: Option<Switch>,
@@ -96,6 +102,7 @@ impl Writer {
             prepared,
             versions,
             refusals,
+            step: None,
             transaction: 0,
             defers_constraints,
             switch: None,
@@ -157,9 +164,29 @@ impl Writer {
     pub(super) fn define(&mut self, sql: &str) -> Result<Result<(), PostgresError>, ConnectorError> {
         // A table cannot be altered while the check of a deferred constraint is pending.
         match self.attempt(&format!("SET CONSTRAINTS ALL IMMEDIATE; {sql}; {}", self.constraint_mode()))? {
-            Err(error) if error.is_transient() => Err(error.into()),
+            Err(error) if self.is_outage(&error) => Err(error.into()),
             result => Ok(result),
         }
+    }
+
+    /// Returns whether an error should make the pipeline try again, and is no refusal of a statement.
+    pub(super) fn is_outage(&self, error: &PostgresError) -> bool {
+        error.is_transient() && (self.step.is_none() || error.code() != LOCK_NOT_AVAILABLE)
+    }
+
+    /// Begins a [step](crate::connect::sql::store::Store::begin_step), after all changes so far.
+    pub(super) fn begin_step(&mut self) -> Result<(), ConnectorError> {
+        self.drain()?.query("SAVEPOINT step")?;
+        self.step = Some(self.versions.clone());
+        Ok(())
+    }
+
+    pub(super) fn end_step(&mut self, keeps_changes: bool) -> Result<(), ConnectorError> {
+        self.connection.query(if keeps_changes { "RELEASE step" } else { "ROLLBACK TO step; RELEASE step" })?;
+        if let Some(before) = self.step.take().filter(|_| !keeps_changes) {
+            self.versions = before;
+        }
+        Ok(())
     }
 
     /// Calls the [`Switch`] after all changes so far, if the sink has one.
@@ -173,7 +200,7 @@ impl Writer {
         self.switch.as_mut().map_or_else(|| Ok(T::default()), |switch| call(switch, &mut self.connection))
     }
 
-    /// Applies all changes, and returns the stale ones that the server has refused.
+    /// Applies all changes, and returns the ones that set their tables aside because the server has refused.
     pub(super) fn take_refusals(&mut self) -> Result<Vec<Refusal>, ConnectorError> {
         self.drain()?;
         Ok(std::mem::take(&mut self.refusals))
@@ -234,7 +261,7 @@ impl Writer {
 
     /// Sends some changes of the executing batch in a savepoint.
     fn send(&mut self, range: Range<usize>, may_copy: bool) -> Result<(), PostgresError> {
-        let Self { connection, executing: Batch { lines, changes }, steps, prepared, .. } = self;
+        let Self { connection, executing: Batch { lines, changes }, steps, prepared, refusals, .. } = self;
         let queue = |connection: &mut Connection, sql: &str| {
             connection.queue_prepare("", sql, &[]).map(|()| connection.queue_execute("", fields(b"")))
         };
@@ -244,6 +271,9 @@ impl Writer {
         for run in changes[range].chunk_by(|one, other| Arc::ptr_eq(&one.statement, &other.statement)) {
             let (statement, indexes) = (&run[0].statement, next..next + run.len());
             next = indexes.end;
+            if refusals.iter().any(|refusal| refusal.target == statement.table.to_string()) {
+                continue;
+            }
             if let Some(copy) = statement.copy.as_ref().filter(|_| may_copy && run.len() >= COPY_ROWS_MIN) {
                 queue(connection, copy)?;
                 connection.queue_copy_rows(run.iter().map(|change| &lines[change.line.clone()]));
@@ -284,6 +314,15 @@ impl Writer {
                 (Ok(()), _) => {
                     self.reject_missing(&without_row)?;
                     sent.end..total.min(sent.end + 2 * sent.len())
+                }
+                (Err(error), Some(failed))
+                    if error.code() == LOCK_NOT_AVAILABLE
+                        && self.executing.changes[failed.start].tolerance.on_failure.lock =>
+                {
+                    self.connection.query(ROLL_BACK)?;
+                    self.deallocate()?;
+                    self.set_aside(failed.start, &format!("another session has kept it locked ({error})"), false);
+                    sent
                 }
                 (Err(error @ PostgresError::Server { .. }), Some(failed))
                     if !error.is_transient() || error.code() == INTERNAL_ERROR =>
@@ -367,14 +406,20 @@ impl Writer {
 
     fn reject_change(&mut self, index: usize, cause: &str) -> Result<(), ConnectorError> {
         let Change { statement, position, tolerance, .. } = &self.executing.changes[index];
-        let target = statement.table.to_string();
-        let reason = format!("cannot write to {target}: {cause}");
-        if !tolerance.is_stale {
-            return self.context.reject(position, reason);
+        if !tolerance.on_failure.row {
+            return self.context.reject(position, format!("cannot write to {}: {cause}", statement.table));
         }
-        if self.refusals.iter().all(|refusal| refusal.target != target) {
-            self.refusals.push(Refusal { target, position: position.clone(), reason });
-        }
+        self.set_aside(index, cause, tolerance.is_snapshot_row);
         Ok(())
+    }
+
+    /// Notes that a table has refused a change. Its later changes are left out until the refusals are taken.
+    fn set_aside(&mut self, index: usize, cause: &str, is_lasting: bool) {
+        let Change { statement, position, .. } = &self.executing.changes[index];
+        let target = statement.table.to_string();
+        if self.refusals.iter().all(|refusal| refusal.target != target) {
+            let reason = format!("cannot write to {target}: {cause}");
+            self.refusals.push(Refusal { target, position: position.clone(), reason, is_lasting });
+        }
     }
 }

@@ -2,12 +2,14 @@
 
 use std::time::Duration;
 
+use crate::connect::postgres::source::bounds::Removal;
 use crate::connect::postgres::source::checkpoint::{Cursor, Phase, Progress, StoredTable};
-use crate::connect::postgres::source::difference::{Difference, Signature};
-use crate::connect::postgres::source::event::{Shape, ShapeColumn};
+use crate::connect::postgres::source::difference::{Difference, Known, Signature};
+use crate::connect::postgres::source::event::{Renames, Shape, ShapeColumn};
 use crate::connect::postgres::source::options::Snapshot;
 use crate::connect::postgres::source::pgoutput::Lsn;
 use crate::connect::postgres::source::table::{Column, Fill, Table};
+use crate::connect::sql::table_state::TableState;
 use crate::platform::time::Deadline;
 
 /// The first and the longest pause after a snapshot could not read a table.
@@ -27,6 +29,12 @@ pub(super) struct Captured {
     added: Vec<Column>,
     /// The dropped columns that the stream may still send.
     pub(super) dropped: Vec<Column>,
+    /// The renames since its last snapshot in this session.
+    pub(super) renames: Renames,
+    /// The partitions that have left it, of which no event has told yet.
+    pub(super) removed: Vec<Removal>,
+    /// Whether it is set aside or incomplete, because the log lacks one of its rows.
+    pub(super) state: TableState,
     /// Whether no event has had the present columns yet.
     pub(super) owes_header: bool,
     /// Whether its next snapshot must not be taken in parts.
@@ -56,6 +64,9 @@ impl Captured {
             reason: None,
             added: Vec::new(),
             dropped: Vec::new(),
+            renames: Renames::default(),
+            removed: Vec::new(),
+            state: TableState::Current,
             owes_header: false,
             needs_one_piece: false,
             is_being_read: false,
@@ -78,6 +89,10 @@ impl Captured {
         let mut this = Self::new(earlier.unwrap_or_else(|| now.clone()), stored.phase.clone());
         this.signature = stored.signature.unwrap_or(this.signature);
         this.table.membership.oid = stored.membership;
+        // A table that is set aside gets another try, since the user may have raised a limit.
+        if let state @ TableState::Incomplete(_) = progress.notes.get(stored.name) {
+            this.state = state.clone();
+        }
         if is_changed || this.phase == Phase::Differs {
             this.invalidate("its definition was changed", snapshot);
         }
@@ -112,7 +127,7 @@ impl Captured {
     }
 
     pub(super) fn define(&mut self, table: Table) {
-        (self.signature, self.table) = (Signature::of(&table), table);
+        (self.signature, self.name, self.table) = (Signature::of(&table), table.name.checksum(), table);
     }
 
     /// Returns whether the copies are right, as far as they go.
@@ -123,7 +138,8 @@ impl Captured {
     /// Returns whether a snapshot has work to do for the table, now or after a pause.
     pub(super) fn is_waiting(&self, snapshot: Snapshot) -> bool {
         match self.phase {
-            Phase::Current => self.owes_header && snapshot == Snapshot::Initial,
+            _ if matches!(self.state, TableState::SetAside(_)) => false,
+            Phase::Current => (self.owes_header || !self.removed.is_empty()) && snapshot == Snapshot::Initial,
             Phase::Differs => false,
             Phase::New | Phase::Stale | Phase::Copying(_) => true,
         }
@@ -135,23 +151,50 @@ impl Captured {
             && self.failure.as_ref().is_none_or(|failure| failure.retry_at.left().is_none())
     }
 
-    /// Notes how the table differs from its last definition.
-    pub(super) fn note(&mut self, difference: Difference, snapshot: Snapshot) {
-        let (added, dropped) = match difference {
+    /// Notes how the table differs from its last definition. `sinks_follow` says that they know of renames and removals.
+    pub(super) fn note(&mut self, difference: Difference, snapshot: Snapshot, sinks_follow: bool) {
+        let Known { added, dropped, renamed, removed } = match difference {
             Difference::Content(reason) => return self.invalidate(&reason, snapshot),
-            Difference::Columns { added, dropped } if added.is_empty() && dropped.is_empty() => return,
-            Difference::Columns { added, dropped } => (added, dropped),
+            Difference::Known(known) => known,
         };
+        let can_tell = sinks_follow && snapshot == Snapshot::Initial && self.phase == Phase::Current;
+        if !removed.is_empty() && !can_tell {
+            return self.invalidate("a partition was dropped or detached", snapshot);
+        }
+        // The bounds name their columns.
+        let renames_bounds = !renamed.is_empty() && !(removed.is_empty() && self.removed.is_empty());
+        self.removed.extend(removed);
+        if added.is_empty() && dropped.is_empty() && renamed.is_empty() {
+            return;
+        }
         self.dropped.extend(dropped);
-        let reuses_name =
-            added.iter().any(|new| self.dropped.iter().chain(&self.added).any(|old| old.name == new.name));
-        // Without a key, a repeated row would be a second row.
-        let cannot_repeat = self.table.key.columns.is_empty() && snapshot == Snapshot::Initial;
-        if reuses_name || cannot_repeat || self.phase != Phase::Current {
+        // A sink may not have seen the earlier change yet, and tells columns apart only by their names.
+        let earlier = self.dropped.iter().chain(&self.added).map(|column| &column.name);
+        let earlier = Vec::from_iter(earlier.chain(self.renames.columns.iter().map(|(old, _)| old)));
+        let mut new_names = added.iter().map(|column| &column.name).chain(renamed.iter().map(|(_, new)| new));
+        let reuses_name = new_names.any(|new| earlier.contains(&new) || renamed.iter().any(|(old, _)| old == new));
+        let cannot_rename = !renamed.is_empty() && (!can_tell || self.owes_header || renames_bounds);
+        if reuses_name || cannot_rename || self.cannot_repeat(snapshot) || self.phase != Phase::Current {
             return self.invalidate("its columns were changed", snapshot);
         }
+        for (old, new) in &renamed {
+            let names = self.renames.columns.iter_mut().map(|(_, name)| name);
+            let names = names.chain(self.added.iter_mut().map(|column| &mut column.name));
+            names.filter(|name| *name == old).for_each(|name| name.clone_from(new));
+        }
+        self.renames.columns.extend(renamed);
         self.added.extend(added);
         self.owes_header = true;
+    }
+
+    /// Returns whether repeating a row, which tells the sinks of a change, would add a second row to their copies.
+    pub(super) fn cannot_repeat(&self, snapshot: Snapshot) -> bool {
+        self.table.key.columns.is_empty() && snapshot == Snapshot::Initial
+    }
+
+    /// Skips the table's changes until a snapshot is requested or the pipeline restarts, because the log refuses a row.
+    pub(super) fn set_aside(&mut self, cause: String) {
+        (self.phase, self.state) = (Phase::New, TableState::SetAside(cause));
     }
 
     /// Notes that the copies may differ from the table.
@@ -167,6 +210,9 @@ impl Captured {
     pub(super) fn request(&mut self) {
         self.phase = if self.phase == Phase::New { Phase::New } else { Phase::Stale };
         self.failure = None;
+        if matches!(self.state, TableState::SetAside(_)) {
+            self.state = TableState::Current;
+        }
     }
 
     /// Notes that an event has had the present columns.
@@ -179,6 +225,7 @@ impl Captured {
         let reason = self.reason.take();
         *self = Self {
             reason,
+            state: self.state.clone(),
             is_being_read: self.is_being_read,
             read_at: self.read_at,
             ..Self::new(table.clone(), Phase::Copying(cursor))
@@ -188,6 +235,7 @@ impl Captured {
     /// Notes that a snapshot has emitted all rows, of the table as `table` defines it.
     pub(super) fn copied(&mut self, table: &Table) {
         *self = Self {
+            state: self.state.clone(),
             is_being_read: self.is_being_read,
             read_at: self.read_at,
             ..Self::new(table.clone(), Phase::Current)
@@ -205,6 +253,12 @@ impl Captured {
         let (name, error) = (&self.table.name, self.failure.as_ref().and_then(|failure| failure.error.as_ref()));
         let is_exact = self.phase == Phase::Current && !self.owes_header;
         match (&self.phase, self.table.unreadable.as_ref().or(error), &self.reason) {
+            _ if let TableState::SetAside(cause) = &self.state => Some(format!(
+                "{name} is set aside, and its changes are skipped: {cause}; correct that, and then request a snapshot of it"
+            )),
+            (Phase::Current, ..) if let TableState::Incomplete(cause) = &self.state => Some(format!(
+                "copies of {name} are incomplete, because {cause}; correct that, and then request a snapshot of it"
+            )),
             (Phase::Differs, _, Some(reason)) => Some(format!(
                 "copies of {name} may be wrong, because {reason}; request a snapshot of it, or start the pipeline once \
                  without the table to accept that"
@@ -229,6 +283,7 @@ impl Captured {
 pub(super) fn snapshot_shape<'a>(
     table: &'a Table,
     is_copying: bool,
+    renames: Renames,
     fill: impl Fn(&str) -> Option<&'a str>,
 ) -> Shape<'a> {
     let columns = table.columns.iter().map(|Column { name, type_oid, type_modifier, .. }| ShapeColumn {
@@ -246,5 +301,6 @@ pub(super) fn snapshot_shape<'a>(
         parents: &table.parents,
         is_copying,
         is_stale: false,
+        renames,
     }
 }

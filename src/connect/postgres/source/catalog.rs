@@ -15,6 +15,7 @@ use crate::connect::postgres::source::publication::{self, Candidate, Publication
 use crate::connect::postgres::source::row::{Fields, single};
 use crate::connect::postgres::source::table::{Key, Member, Table};
 use crate::connect::runtime::error::ConnectorError;
+use crate::connect::sql::naming::STAGING_PREFIX;
 
 /// The tables in which a sink keeps its state. `schema.*` leaves them out, so that a copy can be the next source.
 pub(in crate::connect::postgres) const SINK_TABLES: [&str; 3] =
@@ -401,6 +402,8 @@ fn read_classes(sql: &mut Connection, selectors: &[Selector]) -> Result<SortedMa
     }
     // The table no longer has the rows of a partition whose concurrent detach was interrupted.
     let is_linked = if sql.server_version() >= 14 { "NOT inhdetachpending" } else { "true" };
+    // Without a table, the function takes no lock.
+    let bounds = columns::convertible("pg_get_expr(relpartbound, 0)");
     let query = format!("
         WITH RECURSIVE listed AS (
             SELECT c.oid FROM json_array_elements($1::json) AS wanted
@@ -410,7 +413,7 @@ fn read_classes(sql: &mut Connection, selectors: &[Selector]) -> Result<SortedMa
             SELECT oid FROM listed
             UNION SELECT c.oid FROM pg_class c JOIN pg_namespace n ON n.oid = relnamespace
                 WHERE nspname::text IN (SELECT json_array_elements_text($2::json)) AND relkind IN ('r', 'p')
-                    AND relname::text NOT IN (SELECT json_array_elements_text($3::json))
+                    AND relname::text NOT IN (SELECT json_array_elements_text($3::json)) AND NOT starts_with(relname, '{STAGING_PREFIX}')
             UNION SELECT inhrelid FROM tree JOIN pg_inherits ON inhparent = tree.oid AND {is_linked})
         SELECT c.oid, nspname, relname, relnamespace, relkind, relpersistence, relreplident, reltuples::int8, relispartition,
             relfilenode, t.xmin,
@@ -427,7 +430,9 @@ fn read_classes(sql: &mut Connection, selectors: &[Selector]) -> Result<SortedMa
             (SELECT min(oid) FROM pg_constraint WHERE conrelid = c.oid AND conindid = indexrelid AND contype IN ('p', 'u')),
             indisunique AND NOT indisexclusion, pg_has_role(relowner, 'USAGE'), has_schema_privilege(relnamespace, 'USAGE') IS NOT FALSE,
             relrowsecurity AND row_security_active(c.oid), has_table_privilege(c.oid, 'SELECT') IS NOT FALSE,
-            (SELECT count(*) + 1 FROM pg_index WHERE indrelid = c.oid)
+            (SELECT count(*) + 1 FROM pg_index WHERE indrelid = c.oid), {bounds},
+            (SELECT attname FROM pg_partitioned_table JOIN pg_attribute ON (attrelid, attnum) = (partrelid, partattrs[0])
+             WHERE partrelid = c.oid AND partnatts = 1)
         FROM tree JOIN pg_class c USING (oid) JOIN pg_namespace n ON n.oid = relnamespace
         LEFT JOIN pg_type t ON t.oid = reltype
         LEFT JOIN pg_index ON indrelid = c.oid AND indisvalid AND indimmediate
@@ -448,6 +453,9 @@ impl Class {
             file: row.parse(9)?,
             link: row.parse(12).unwrap_or(0),
             is_born_partition: row.flag(14),
+            parent: row.list(11).first().copied().unwrap_or(0),
+            bounds: row.text(23).into(),
+            partition_column: row.text(24).into(),
             is_readable: row.flag(19) && !row.flag(20) && row.flag(21),
         };
         Ok(Self {

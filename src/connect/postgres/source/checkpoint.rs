@@ -6,6 +6,7 @@ use crate::connect::postgres::source::names::TableName;
 use crate::connect::postgres::source::pgoutput::Lsn;
 use crate::connect::runtime::error::ConnectorError;
 use crate::connect::runtime::position::Checkpoint;
+use crate::connect::sql::table_state::SourceNotes;
 
 const MAGIC: [u8; 2] = *b"pg";
 /// Version 1 has no anchor, and only the identity of each table whose snapshot is complete.
@@ -96,6 +97,7 @@ pub(super) struct Progress {
     /// The LSN of the last snapshot that has read a table.
     pub(super) read_at: Lsn,
     pub(super) tables: Vec<StoredTable>,
+    pub(super) notes: SourceNotes,
 }
 
 impl Progress {
@@ -118,13 +120,15 @@ impl Progress {
         bytes.extend(self.read_at.0.to_le_bytes());
         bytes.push(self.has_started.into());
         self.tables.iter().for_each(|table| table.write(&mut bytes));
-        Checkpoint(bytes)
+        self.notes.join(bytes)
     }
 
     /// Decodes a checkpoint. An empty one is the same as none.
     pub(super) fn decode(checkpoint: Option<&Checkpoint>) -> Result<Option<Self>, ConnectorError> {
-        let Some(Checkpoint(bytes)) = checkpoint.filter(|checkpoint| !checkpoint.0.is_empty()) else { return Ok(None) };
-        Self::read(ByteReader::new(bytes)).map(Some).ok_or_else(|| {
+        let Some((notes, bytes)) = checkpoint.map(SourceNotes::split).filter(|(_, bytes)| !bytes.is_empty()) else {
+            return Ok(None);
+        };
+        Self::read(ByteReader::new(bytes), notes).map(Some).ok_or_else(|| {
             ConnectorError::fatal(
                 "the pipeline's checkpoint was written by another kind of source or by a newer version; \
                  upgrade Headwater, or give the pipeline another name",
@@ -132,7 +136,7 @@ impl Progress {
         })
     }
 
-    fn read(mut reader: ByteReader<'_>) -> Option<Self> {
+    fn read(mut reader: ByteReader<'_>, notes: SourceNotes) -> Option<Self> {
         let version = (reader.array()? == MAGIC).then_some(reader.u8()?).filter(|it| (1..=VERSION).contains(it))?;
         let server = ServerId { system: reader.u64()?, timeline: reader.u32()? };
         let (lsn, publication, [claim, length]) = (Lsn(reader.u64()?), reader.u32()?, reader.array()?);
@@ -148,7 +152,7 @@ impl Progress {
         while !reader.is_empty() {
             tables.push(StoredTable::read(&mut reader, version)?);
         }
-        Some(Self { server, lsn, anchor, claim, publication, slot, has_started, newest_oid, read_at, tables })
+        Some(Self { server, lsn, anchor, claim, publication, slot, has_started, newest_oid, read_at, tables, notes })
     }
 }
 
@@ -239,6 +243,7 @@ mod tests {
             has_started: true,
             newest_oid: u32::MAX,
             read_at: Lsn(0),
+            notes: SourceNotes::default(),
             tables: vec![StoredTable {
                 name: 5,
                 oid: 6,

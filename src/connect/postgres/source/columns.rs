@@ -77,7 +77,7 @@ pub(super) fn read(
 }
 
 /// Returns an SQL expression for a text, which is NULL if the server may fail to convert it to UTF-8.
-fn convertible(text: &str) -> String {
+pub(super) fn convertible(text: &str) -> String {
     format!(r"CASE WHEN getdatabaseencoding() = 'UTF8' OR {text} !~ '[^[:ascii:]]' THEN {text} END")
 }
 

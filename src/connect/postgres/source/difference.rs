@@ -3,19 +3,30 @@
 //! A few changes are known to be harmless. Every other one counts as a change of content, and so does any doubt: a
 //! needless snapshot costs time, but a missed one leaves a wrong copy.
 
-use std::collections::HashMap;
+use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
 
+use crate::connect::postgres::source::bounds::Removal;
 use crate::connect::postgres::source::options::Snapshot;
 use crate::connect::postgres::source::table::{Column, Fill, Member, Table, type_family};
 
 /// The change of a table between two reads of the catalog.
 #[derive(Debug)]
 pub(super) enum Difference {
-    /// The existing rows are the same, apart from these columns.
-    Columns { added: Vec<Column>, dropped: Vec<Column> },
+    /// The existing rows are the same, apart from this.
+    Known(Known),
     /// The table needs a new snapshot, for this reason.
     Content(String),
+}
+
+/// The changes of a table that need no snapshot.
+#[derive(Debug, Default)]
+pub(super) struct Known {
+    pub(super) added: Vec<Column>,
+    pub(super) dropped: Vec<Column>,
+    /// The former and the present name of each column that was renamed.
+    pub(super) renamed: Vec<(String, String)>,
+    pub(super) removed: Vec<Removal>,
 }
 
 /// Checksums of a definition, which stand for it in checkpoints.
@@ -79,7 +90,12 @@ pub(super) fn compare<E>(
     if earlier.membership != now.membership {
         return content("the publication was changed");
     }
-    if (&earlier.key.columns, earlier.key.constraint) != (&now.key.columns, now.key.constraint) {
+    let key = |table: &Table| {
+        let number =
+            |name: &String| table.columns.iter().find(|column| column.name == *name).map(|column| column.number);
+        (Vec::from_iter(table.key.columns.iter().map(number)), table.key.constraint)
+    };
+    if key(earlier) != key(now) {
         return content("its key was changed");
     }
     if earlier.parents != now.parents {
@@ -87,9 +103,14 @@ pub(super) fn compare<E>(
     }
     let links: HashMap<_, _> = earlier.members.iter().map(|member| (member.oid, member.link)).collect();
     let (kept, new): (Vec<_>, Vec<_>) = now.members.iter().partition(|it| links.get(&it.oid) == Some(&it.link));
-    if kept.len() < links.len() {
+    let is_kept = HashSet::<u32>::from_iter(kept.iter().map(|member| member.oid));
+    let (stayed, left): (Vec<_>, Vec<_>) = earlier.members.iter().partition(|member| is_kept.contains(&member.oid));
+    let topmost = left.iter().filter(|member| is_kept.contains(&member.parent));
+    let removed: Option<Vec<_>> = topmost.map(|member| Removal::of(earlier, member)).collect();
+    let is_whole = |removed: &Vec<Removal>| removed.iter().map(|it| it.members.len()).sum::<usize>() == left.len();
+    let Some(removed) = removed.filter(is_whole) else {
         return content("a partition or a parent was dropped, detached or attached");
-    }
+    };
     for member in new.into_iter().filter(|member| member.file != 0 || !member.is_born_partition) {
         // A table's first file has the table's OID. With another, it may have lost rows that the stream has sent.
         if member.file != member.oid || !is_streamed(member)? {
@@ -102,18 +123,24 @@ pub(super) fn compare<E>(
     let may_be_rewritten = now.is_partitioned()
         || !now.membership.is_direct && snapshot == Snapshot::Initial
         || Signature::of(now).column_versions != signature.column_versions;
-    if may_be_rewritten && files(kept.into_iter()) != signature.files {
+    let files_before = if left.is_empty() { signature.files } else { files(stayed.into_iter()) };
+    if may_be_rewritten && files(kept.into_iter()) != files_before {
         return content("it was rewritten or truncated");
     }
-    Ok(compare_columns(earlier, now).unwrap_or_else(Difference::Content))
+    Ok(compare_columns(earlier, now)
+        .map_or_else(Difference::Content, |known| Difference::Known(Known { removed, ..known })))
 }
 
-fn compare_columns(earlier: &Table, now: &Table) -> Result<Difference, String> {
+fn compare_columns(earlier: &Table, now: &Table) -> Result<Known, String> {
     let find = |table: &Table, number| table.columns.binary_search_by_key(&number, |column| column.number).ok();
-    let mut dropped = Vec::new();
+    let (mut dropped, mut renamed) = (Vec::new(), Vec::new());
     for old in &earlier.columns {
         match find(now, old.number).map(|index| &now.columns[index]) {
-            Some(new) if has_same_values(old, new) => {}
+            Some(new) if has_same_values(old, new) && old.name == new.name => {}
+            // The stream tells columns apart only by their names.
+            Some(new) if has_same_values(old, new) && earlier.columns.iter().all(|other| other.name != new.name) => {
+                renamed.push((old.name.clone(), new.name.clone()));
+            }
             None if now.dropped.contains(&old.number) => dropped.push(old.clone()),
             _ => return Err(format!("the column {:?} or its type was changed", old.name)),
         }
@@ -129,7 +156,7 @@ fn compare_columns(earlier: &Table, now: &Table) -> Result<Difference, String> {
     if now.dropped.iter().any(|number| *number > earlier.last_column) {
         return Err("a column was added and dropped".into());
     }
-    Ok(Difference::Columns { added, dropped })
+    Ok(Known { added, dropped, renamed, removed: Vec::new() })
 }
 
 fn has_same_values(old: &Column, new: &Column) -> bool {
@@ -137,7 +164,7 @@ fn has_same_values(old: &Column, new: &Column) -> bool {
     let has_label = |label: &(u32, u32, String)| {
         new.labels().binary_search_by_key(&label.0, |it| it.0).is_ok_and(|index| new.labels()[index] == *label)
     };
-    (&old.name, family(old), parts(old)) == (&new.name, family(new), parts(new)) && old.labels().iter().all(has_label)
+    (family(old), parts(old)) == (family(new), parts(new)) && old.labels().iter().all(has_label)
 }
 
 fn parts(column: &Column) -> u32 {

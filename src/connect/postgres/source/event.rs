@@ -8,17 +8,21 @@ use std::ops::Range;
 use crate::common::record::Record;
 use crate::common::types::Timestamp;
 use crate::connect::postgres::connection::Connection;
+use crate::connect::postgres::source::bounds::{Bounds, Removal};
 use crate::connect::postgres::source::charset::Charset;
 use crate::connect::postgres::source::names::TableName;
 use crate::connect::postgres::source::options::{Options, Snapshot};
 use crate::connect::postgres::source::pgoutput::{Cell, Change, Lsn, Tuple};
 use crate::connect::postgres::source::row::{Fields, single, unexpected};
+use crate::connect::postgres::source::table::Table;
 use crate::connect::postgres::source::types::Types;
 use crate::connect::postgres::source::value::ColumnType;
 use crate::connect::runtime::emitter::Emitter;
 use crate::connect::runtime::error::ConnectorError;
-use crate::connect::runtime::position::SourcePosition;
+use crate::connect::runtime::position::{SourcePosition, TABLE_HEADER};
 use crate::connect::sql::json_string::{find_escape, write_string};
+use crate::connect::sql::notice::{Condition, Notice};
+use crate::connect::sql::table_state::TableState;
 
 /// The header that lists a table's key and columns.
 const COLUMNS_HEADER: &str = "hw-columns";
@@ -57,6 +61,16 @@ pub(super) struct Shape<'a> {
     pub(super) is_copying: bool,
     /// Whether a new snapshot of the table will follow.
     pub(super) is_stale: bool,
+    pub(super) renames: Renames,
+}
+
+/// The renames of a table that a sink may not have followed yet.
+#[derive(Clone, Debug, Default)]
+pub(super) struct Renames {
+    /// A former and the present name of each column.
+    pub(super) columns: Vec<(String, String)>,
+    /// The table's former name, and the LSN at which the source noticed the rename.
+    pub(super) table: Option<(TableName, Lsn)>,
 }
 
 pub(super) struct ShapeColumn<'a> {
@@ -90,6 +104,8 @@ pub(super) struct Encoder {
     source: Vec<u8>,
     /// The fields of the header that all tables share.
     header: String,
+    takes_snapshots: bool,
+
     /// The database's encoding, unless it is UTF-8. Rows are then converted before they are encoded, and checked after.
     pub(super) charset: Option<Charset>,
     /// The time at which the source read the event, which saves the runtime a look at the clock.
@@ -129,13 +145,13 @@ impl Encoder {
         out: &Emitter<'_>,
     ) -> Result<Self, ConnectorError> {
         let database = single(sql.query("SELECT oid FROM pg_database WHERE datname = current_database()")?);
-        let snapshot = if options.snapshot == Snapshot::Initial { r#","snapshot":true"# } else { "" };
         let pipeline = json(out.context().pipeline());
         Ok(Self {
             types: Types::default(),
             topic_prefix: options.topic_per_table.then(|| out.topic().into()),
             source: format!(r#","source":{{"connector":"postgresql","name":{pipeline},"ts_ms":"#).into(),
-            header: format!(r#","origin":"postgresql:{system}:{}"{snapshot}"#, database.parse::<u32>(0)?),
+            header: format!(r#","origin":"postgresql:{system}:{}""#, database.parse::<u32>(0)?),
+            takes_snapshots: options.snapshot == Snapshot::Initial,
             charset: Charset::of(sql)?,
             timestamp: Timestamp::default(),
             key: Vec::new(),
@@ -147,7 +163,8 @@ impl Encoder {
     }
 
     pub(super) fn layout(&mut self, sql: &mut Connection, shape: Shape<'_>) -> Result<Layout, ConnectorError> {
-        let Shape { table, columns, key, parents, is_copying, is_stale } = shape;
+        let Shape { table, columns, key, parents, is_copying, is_stale, mut renames } = shape;
+        renames.columns.retain(|(_, new)| columns.iter().any(|column| column.name == new));
         let (mut encoded, mut described, mut fills) = (Vec::new(), Vec::new(), Vec::new());
         for column in &columns {
             let (name, kind) = (json(column.name), self.types.get(sql, column.type_oid, column.type_modifier)?);
@@ -163,7 +180,11 @@ impl Encoder {
         let parents = name_list(parents.iter().map(|(_, name)| name));
         let mut header =
             format!(r#"{{"key":[{}],"columns":[{}]{}"#, key_names.join(","), described.join(","), self.header);
+        let former = renames.table.map(|(name, lsn)| [name.schema, name.table, lsn.to_string()]);
         let optional = [
+            (self.takes_snapshots && renames.columns.is_empty(), r#","snapshot":true"#.into()),
+            (!renames.columns.is_empty(), format!(r#","renamed":{}"#, serde_json::json!(renames.columns))),
+            (former.is_some(), format!(r#","renamed_from":{}"#, serde_json::json!(former))),
             (key.is_empty(), r#","keyless":true"#.into()),
             (is_copying, r#","copying":true"#.into()),
             (is_stale, r#","stale":true"#.into()),
@@ -181,6 +202,32 @@ impl Encoder {
             source: format!(r#","db":{database},"schema":{schema},"table":{name},"txId":"#).into(),
             header: header.into(),
         })
+    }
+
+    /// Returns the notice that tells the sinks of partitions that have left a table.
+    pub(super) fn removal_notice(
+        &mut self,
+        sql: &mut Connection,
+        table: &Table,
+        removed: &[Removal],
+    ) -> Result<Notice, ConnectorError> {
+        let mut condition = |Bounds { column: name, from, to, values }: &Bounds| {
+            let column = table.columns.iter().find(|column| column.name == *name);
+            let column = column.ok_or_else(|| unexpected("a table without its partition key"))?;
+            let kind = self.types.get(sql, column.type_oid, column.type_modifier)?;
+            let mut encode = |text: &String| {
+                let mut value = Vec::new();
+                kind.write(&mut value, text.as_bytes(), false, &mut self.scratch);
+                serde_json::from_slice(&value).map_err(|_| unexpected("an invalid bound of a partition"))
+            };
+            let (from, to) = (from.as_ref().map(&mut encode).transpose()?, to.as_ref().map(&mut encode).transpose()?);
+            let values = values.iter().map(encode).collect::<Result<_, _>>()?;
+            Ok::<_, ConnectorError>(Condition { column: name.clone(), from, to, values })
+        };
+        let removed =
+            removed.iter().map(|it| it.bounds.iter().map(&mut condition).collect()).collect::<Result<_, _>>()?;
+        let name = [sql.database(), &table.name.schema, &table.name.table].map(String::from);
+        Ok(Notice { table: Some(name), removed, ..Notice::default() })
     }
 
     /// Encodes a truncation.
@@ -273,33 +320,47 @@ impl Encoder {
         Ok(())
     }
 
-    /// Emits the event that was encoded last.
+    /// Emits the event that was encoded last, with the value of its header `hw-table` if it has one. Returns the state of its
+    /// table if the log has refused the event.
     #[inline]
     pub(super) fn emit(
         &self,
         out: &mut Emitter<'_>,
         layout: &Layout,
         position: Option<SourcePosition>,
-        with_columns: bool,
-    ) -> Result<(), ConnectorError> {
+        (with_columns, notice): (bool, Option<&[u8]>),
+    ) -> Result<Option<TableState>, ConnectorError> {
         let mut record = Record::new(&self.value).key(&self.key).partition(0).timestamp(self.timestamp);
         if with_columns {
             record = record.header(COLUMNS_HEADER, &layout.header);
         }
-        let emitted = match &layout.topic {
+        let emit = |out: &mut Emitter<'_>, record| match &layout.topic {
             _ if self.charset.is_some() && std::str::from_utf8(&self.value).is_err() => {
                 out.reject(position, record, "it has text that cannot be converted to UTF-8")
             }
             Some(topic) => out.emit_to(topic, position, record),
             None => out.emit(position, record),
         };
-        emitted.map_err(|error| match error {
-            ConnectorError::BadRecord(reason) => {
-                let key = String::from_utf8_lossy(&self.key);
-                ConnectorError::BadRecord(format!("the row {key:.200} of {}: {reason}", layout.table))
+        let rejected = out.rejected();
+        let emitted = match notice {
+            Some(notice) => {
+                out.with_notice(layout.topic.as_deref(), notice, |out| emit(out, record.header(TABLE_HEADER, notice)))
             }
-            error => error,
-        })
+            None => emit(out, record),
+        };
+        let row = || format!("the row {:.200}", String::from_utf8_lossy(&self.key));
+        match emitted {
+            Ok(()) if out.rejected() == rejected => Ok(None),
+            Ok(()) => Ok(Some(TableState::Incomplete(format!("{} has become a dead letter", row())))),
+            Err(ConnectorError::BadRecord(reason)) if self.takes_snapshots => {
+                Ok(Some(TableState::SetAside(format!("{}: {reason}", row()))))
+            }
+            // No snapshot would make up for the skipped changes.
+            Err(ConnectorError::BadRecord(reason)) => {
+                Err(ConnectorError::BadRecord(format!("{} of {}: {reason}", row(), layout.table)))
+            }
+            Err(error) => Err(error),
+        }
     }
 
     fn start(&mut self, opening: &[u8]) {

@@ -8,6 +8,7 @@ pub(super) mod options;
 pub(super) mod types;
 mod charset;
 mod table;
+mod bounds;
 mod difference;
 mod checkpoint;
 mod publication;

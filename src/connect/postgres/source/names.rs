@@ -5,6 +5,7 @@ use std::fmt;
 use crate::common::types::TopicName;
 use crate::connect::postgres::quote::identifier;
 use crate::connect::runtime::error::ConnectorError;
+use crate::connect::sql::table_state::table_key;
 
 /// The longest name in PostgreSQL, in bytes.
 pub(super) const NAME_BYTES_MAX: usize = 63;
@@ -42,7 +43,7 @@ impl TableName {
 
     /// Returns a checksum of the name, which stands for it in checkpoints.
     pub(super) fn checksum(&self) -> u32 {
-        crc32fast::hash(self.quoted().as_bytes())
+        table_key(&self.quoted())
     }
 
     /// Returns the name for use in SQL.

@@ -36,6 +36,7 @@ pub(super) struct Prepared {
 }
 
 /// The columns in a description.
+#[derive(Clone)]
 struct Described {
     name: TableName,
     is_full: bool,
@@ -111,7 +112,9 @@ impl Relation {
             return Ok(None);
         }
         let (described, snapshot) = (self.decode(watch, encoder)?, watch.options.snapshot);
-        let fit = |watch: &Watch| watch.get(oid).filter(|it| it.is_trusted()).map(|it| described.fit(it, snapshot));
+        let fit = |watch: &Watch| {
+            watch.get(oid).filter(|it| it.is_trusted()).map(|it| described.renamed(it).fit(it, snapshot))
+        };
         // With REPLICA IDENTITY FULL, a description does not show that the key has changed. A sink could fail on a row
         // that only fits the new key, unless the header tells it that a snapshot will follow.
         let hides_key = described.is_full && self.generation.is_none();
@@ -127,6 +130,7 @@ impl Relation {
         }
 
         let Some((captured, is_leaving, sql)) = watch.streamed(oid) else { return Ok(None) };
+        let described = described.renamed(captured);
         // No snapshot follows for a table that has left, and another table may have its name by now.
         if is_leaving && (described.name != captured.table.name || described.fit(captured, snapshot) == Fit::Other) {
             return Ok(None);
@@ -152,6 +156,7 @@ impl Relation {
             parents: &table.parents,
             is_copying,
             is_stale,
+            renames: captured.renames.clone(),
         };
         let labels = described.columns.iter().enumerate().filter_map(|(index, (name, _))| {
             let column = table.columns.iter().find(|column| column.name == *name && captured.is_trusted())?;
@@ -183,6 +188,17 @@ impl Relation {
 }
 
 impl Described {
+    /// Returns the description with the present names of the columns that were renamed after it.
+    fn renamed(&self, captured: &Captured) -> Self {
+        let mut this = self.clone();
+        for (old, new) in captured.renames.columns.iter().filter(|(old, _)| !captured.table.excluded.contains(old)) {
+            if this.columns.iter().all(|(name, _)| name != new) {
+                this.columns.iter_mut().filter(|(name, _)| name == old).for_each(|(name, _)| name.clone_from(new));
+            }
+        }
+        this
+    }
+
     fn fit(&self, captured: &Captured, snapshot: Snapshot) -> Fit {
         let table = &captured.table;
         let key = self.key(table).unwrap_or_default().into_iter().map(|index| &self.columns[index].0);

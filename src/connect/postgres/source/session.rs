@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use crate::broker::pipeline_status::SnapshotProgress;
 use crate::connect::postgres::source::checkpoint::{Phase, Progress};
-use crate::connect::postgres::source::event::{Encoder, Origin, Shape};
+use crate::connect::postgres::source::event::{Encoder, Origin, Renames, Shape};
 use crate::connect::postgres::source::export::Export;
 use crate::connect::postgres::source::options::Options;
 use crate::connect::postgres::source::pgoutput::Lsn;
@@ -173,7 +173,8 @@ impl Session {
 
     /// Shows in the status that tables wait for a snapshot, or that none does.
     fn report_snapshot(&mut self) {
-        let waiting = self.watch.tables().filter(|captured| !matches!(captured.phase, Phase::Current | Phase::Differs));
+        let waiting =
+            self.watch.tables().filter(|it| it.phase != Phase::Current && it.is_waiting(self.watch.options.snapshot));
         let waiting = Vec::from_iter(waiting.map(|captured| &captured.table));
         self.copied = waiting.first().map(|first| {
             self.copied.take().unwrap_or_else(|| SnapshotProgress {
@@ -206,10 +207,11 @@ impl Session {
                 parents: &[],
                 is_copying: false,
                 is_stale: false,
+                renames: Renames::default(),
             };
             let (layout, now) = (self.encoder.layout(&mut self.watch.sql, shape)?, out.context().now().0);
             self.encoder.truncate(&layout, Origin { lsn: progress.lsn, xid: None, time_ms: now, read_ms: now });
-            self.encoder.emit(out, &layout, None, false)?;
+            self.encoder.emit(out, &layout, None, (false, None))?;
         }
         if std::mem::replace(generation, self.watch.generation()) != *generation && progress.has_started {
             self.watch.store(progress);

@@ -162,6 +162,7 @@ impl Setup {
             newest_oid: u32::MAX,
             read_at: Lsn(0),
             tables: Vec::new(),
+            notes: Default::default(),
         };
         if let Some(slot) = &self.slot {
             slot.check_idle()?;

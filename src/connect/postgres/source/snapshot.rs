@@ -12,14 +12,14 @@ use crate::common::sorted::CompactSort;
 use crate::connect::postgres::connection::{Connection, CopyRead, Mode};
 use crate::connect::postgres::error::PostgresError;
 use crate::connect::postgres::quote::literal;
-use crate::connect::postgres::source::captured::{Captured, snapshot_shape};
+use crate::connect::postgres::source::bounds::Removal;
+use crate::connect::postgres::source::captured::snapshot_shape;
 use crate::connect::postgres::source::catalog::Catalog;
 use crate::connect::postgres::source::charset::Charset;
 use crate::connect::postgres::source::checkpoint::{Cursor, Phase};
 use crate::connect::postgres::source::copy::{self, Rows};
 use crate::connect::postgres::source::difference::Signature;
-use crate::connect::postgres::source::event::{Encoder, Layout, Origin, Shape};
-use crate::connect::postgres::source::options::Snapshot;
+use crate::connect::postgres::source::event::{Encoder, Layout, Origin, Renames};
 use crate::connect::postgres::source::pgoutput::Lsn;
 use crate::connect::postgres::source::publication::Publication;
 use crate::connect::postgres::source::row::{Fields, single};
@@ -28,6 +28,8 @@ use crate::connect::postgres::source::table::{Member, Table, parents_first};
 use crate::connect::postgres::source::watch::Watch;
 use crate::connect::runtime::emitter::Emitter;
 use crate::connect::runtime::error::ConnectorError;
+use crate::connect::sql::notice::Notice;
+use crate::connect::sql::table_state::TableState;
 use crate::platform::time::Deadline;
 
 /// The distance between two rows of a table that have the `hw-columns` header.
@@ -68,6 +70,12 @@ struct Job {
     part: (u64, Vec<Vec<u8>>),
     /// Whether a part of it has been read.
     has_begun: bool,
+    /// The partitions whose removal its event tells the sinks of.
+    removed: Vec<Removal>,
+    /// The header `hw-table` of its last event, if that has one.
+    last_notice: Option<Vec<u8>>,
+    /// The latest line of the running `COPY`, or nothing. It is emitted once it is known whether it is the last.
+    held: Vec<u8>,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -78,12 +86,16 @@ enum Method {
     Parts,
     /// One row again, so that the sinks get the header with the present columns.
     Header,
+    /// One row again, which carries the end of a snapshot whose last `COPY` had no rows.
+    End,
 }
 
 /// The reason why a table is left to a later snapshot.
 enum Obstacle {
     /// DDL has come between the snapshot and the lock.
     Changed,
+    /// The table's state has changed, so that it needs another kind of snapshot or none.
+    Superseded,
     Error(PostgresError),
 }
 
@@ -160,9 +172,7 @@ impl SnapshotReader {
             tables.compact_sort_by_key(|table| table.estimated_rows);
         }
         for table in parents_first(&mut self.connection, tables)?.into_iter().rev() {
-            if let Some((known, sql)) = watch.with_sql(table.oid) {
-                self.jobs.push(Job::new(table, known, is_first, |shape| encoder.layout(sql, shape), snapshot)?);
-            }
+            self.jobs.extend(Job::new(table, is_first, watch, encoder)?);
         }
         let now = out.context().now().0;
         self.started = Some((now, self.read_time.map_or(Deadline::never(), Deadline::after)));
@@ -175,8 +185,7 @@ impl SnapshotReader {
             self.jobs.iter_mut().filter(is_due).partition(|job| !job.table.parents.is_empty());
         out.begin_transaction();
         for job in others.into_iter().chain(heirs.into_iter().rev()) {
-            job.announce(out, encoder, origin)?;
-            if job.method == Method::Parts {
+            if job.announce(out, (watch, encoder), origin)? && job.method == Method::Parts {
                 watch.change(job.table.oid, |known| known.copied_to(&job.table, Cursor::default()));
             }
         }
@@ -212,7 +221,13 @@ impl SnapshotReader {
         let (oid, connection) = (job.table.oid, &mut self.connection);
         match job.step(connection, out, (watch, encoder), origin, &mut progress.rows, wait) {
             Ok(false) => return Ok(false),
-            Ok(true) if job.method == Method::Header => watch.change(oid, Captured::header_sent),
+            Ok(true) if job.method == Method::Header => watch.change(oid, |known| {
+                known.header_sent();
+                known.removed.clear();
+            }),
+            // Only closing the connection ends a `COPY` early. The other tables get the next snapshot.
+            Err(Obstacle::Superseded) if job.copy.is_some() => return Ok(true),
+            Err(Obstacle::Superseded) => {}
             Ok(true) => watch.change(oid, |known| known.copied(&job.table)),
             Err(Obstacle::Changed) => watch.change(oid, |known| known.failed(None)),
             // A table, column or schema has just been dropped or renamed.
@@ -239,11 +254,12 @@ impl SnapshotReader {
 impl Job {
     fn new(
         table: Table,
-        known: &Captured,
         is_first: bool,
-        layout: impl FnOnce(Shape<'_>) -> Result<Layout, ConnectorError>,
-        snapshot: Snapshot,
-    ) -> Result<Self, ConnectorError> {
+        watch: &mut Watch,
+        encoder: &mut Encoder,
+    ) -> Result<Option<Self>, ConnectorError> {
+        let (snapshot, sinks_follow) = (watch.options.snapshot, watch.sinks_follow);
+        let Some((known, sql)) = watch.with_sql(table.oid) else { return Ok(None) };
         let (method, cursor) = match &known.phase {
             Phase::Current => (Method::Header, Cursor::default()),
             Phase::Copying(cursor) => (Method::Parts, cursor.clone()),
@@ -251,11 +267,20 @@ impl Job {
             _ => (Method::Parts, Cursor::default()),
         };
         let fill = |name: &str| known.fill(name, snapshot).filter(|_| method == Method::Header);
-        let (layout, members) =
-            (layout(snapshot_shape(&table, method == Method::Parts, fill))?, copy::members_left(&table, &cursor));
+        let (renames, removed) = match method {
+            Method::Header => (known.renames.clone(), known.removed.clone()),
+            _ => (Renames::default(), Vec::new()),
+        };
+        let last_notice = match method {
+            Method::Header if removed.is_empty() => None,
+            Method::Header => Some(encoder.removal_notice(sql, &table, &removed)?.encode()),
+            _ => sinks_follow.then(|| Notice::end(table.oid.to_string()).encode()),
+        };
+        let layout = encoder.layout(sql, snapshot_shape(&table, method == Method::Parts, renames, fill))?;
+        let members = copy::members_left(&table, &cursor);
         let last =
             if members.last().is_some_and(|member| member.oid == cursor.member) { cursor.key } else { Vec::new() };
-        Ok(Self {
+        Ok(Some(Self {
             table,
             layout,
             method,
@@ -264,15 +289,74 @@ impl Job {
             copy: None,
             part: (PART_ROWS, last),
             has_begun: false,
-        })
+            removed,
+            last_notice,
+            held: Vec::new(),
+        }))
     }
 
-    /// Emits the truncation that begins the table's snapshot.
-    fn announce(&mut self, out: &mut Emitter<'_>, encoder: &mut Encoder, origin: Origin) -> Result<(), ConnectorError> {
+    /// Emits the truncation that begins the table's snapshot. Returns `false` if that has set the table aside.
+    fn announce(
+        &mut self,
+        out: &mut Emitter<'_>,
+        (watch, encoder): (&mut Watch, &mut Encoder),
+        origin: Origin,
+    ) -> Result<bool, ConnectorError> {
         self.is_announced = true;
+        watch.change(self.table.oid, |known| known.state = TableState::Current);
+        let notice = watch.sinks_follow.then(|| Notice::begin(self.table.oid.to_string()).encode());
+        self.truncate(out, (watch, encoder), origin, notice.as_deref())
+    }
+
+    /// Emits a truncation. Returns `false` if that has set the table aside.
+    fn truncate(
+        &self,
+        out: &mut Emitter<'_>,
+        (watch, encoder): (&mut Watch, &mut Encoder),
+        origin: Origin,
+        notice: Option<&[u8]>,
+    ) -> Result<bool, ConnectorError> {
         encoder.truncate(&self.layout, origin);
         encoder.add_heirs(&self.table.heirs);
-        encoder.emit(out, &self.layout, None, true)
+        watch.note_refusal(self.table.oid, encoder.emit(out, &self.layout, None, (true, notice))?);
+        Ok(!self.is_set_aside(watch))
+    }
+
+    fn is_set_aside(&self, watch: &Watch) -> bool {
+        watch.get(self.table.oid).is_some_and(|known| matches!(known.state, TableState::SetAside(_)))
+    }
+
+    /// Returns whether the table has a row within the bounds of a partition that has left it, as when another has taken its
+    /// place.
+    fn has_removed_rows(&self, connection: &mut Connection) -> Result<bool, PostgresError> {
+        let conditions = Vec::from_iter(self.removed.iter().map(Removal::condition)).join(" OR ");
+        let query =
+            format!("ROLLBACK TO unlocked; SELECT FROM {} WHERE {conditions} LIMIT 1", self.table.name.quoted());
+        Ok(!conditions.is_empty() && !connection.query(&query)?.is_empty())
+    }
+
+    /// Emits the held line, which is the row with the index `row` of its `COPY`. `suffix` is the end of its event.
+    #[inline]
+    fn emit_held(
+        &mut self,
+        out: &mut Emitter<'_>,
+        (watch, encoder): (&mut Watch, &mut Encoder),
+        (suffix, buffers): (&[u8], &mut [Vec<u8>; 2]),
+        row: u64,
+        is_last: bool,
+    ) -> Result<(), Obstacle> {
+        let ([unescaped, converted], mut line) = (buffers, &self.held);
+        if let Some(charset) = &mut encoder.charset {
+            converted.clear();
+            charset.decode(&mut watch.sql, line, converted)?;
+            line = converted;
+        }
+        encoder.snapshot_row(&self.layout, line, suffix, unescaped)?;
+        self.held.clear();
+        let headers = (row.is_multiple_of(HEADER_INTERVAL), self.last_notice.as_deref().filter(|_| is_last));
+        let Some(state) = encoder.emit(out, &self.layout, None, headers)? else { return Ok(()) };
+        watch.note_refusal(self.table.oid, Some(state));
+        if self.is_set_aside(watch) { Err(Obstacle::Superseded) } else { Ok(()) }
     }
 
     /// Emits some rows, and adds their number to `total`. Returns whether the job is complete.
@@ -285,6 +369,14 @@ impl Job {
         total: &mut u64,
         wait: Duration,
     ) -> Result<bool, Obstacle> {
+        if !self.has_begun && self.has_removed_rows(connection)? {
+            watch.invalidate(self.table.oid, "a partition was replaced");
+        }
+        if self.is_set_aside(watch)
+            || self.method == Method::Header && watch.get(self.table.oid).is_some_and(|it| !it.is_trusted())
+        {
+            return Err(Obstacle::Superseded);
+        }
         if let (None, Some(member)) = (self.copy, self.members.last()) {
             connection.query(&format!("ROLLBACK TO unlocked; {}", copy::lock_statement(member)))?;
             if !copy::is_unchanged(&mut watch.sql, &self.table, member)? {
@@ -293,7 +385,7 @@ impl Job {
             let rows = match self.method {
                 Method::Whole => Rows::All,
                 Method::Parts => Rows::After(self.part.0, &self.part.1),
-                Method::Header => Rows::One,
+                Method::Header | Method::End => Rows::One,
             };
             let (filter, encoding) =
                 (Publication::filter(connection, self.table.membership)?, encoder.charset.as_ref());
@@ -306,37 +398,38 @@ impl Job {
             ))?;
             (self.copy, self.has_begun) = (Some((0, Deadline::after(PART_TIME))), true);
         }
-        // In a table without rows, only a truncation can carry the header.
-        if !self.is_announced || self.method == Method::Header && self.members.is_empty() {
-            self.announce(out, encoder, origin)?;
+        if !self.is_announced && !self.announce(out, (watch, encoder), origin)? {
+            return Err(Obstacle::Superseded);
         }
-        let Some((rows, quick_until)) = &mut self.copy else { return Ok(true) };
-        let (suffix, mut unescaped, mut converted) =
-            (encoder.snapshot_suffix(&self.layout, origin), Vec::new(), Vec::new());
+        let Some((mut rows, quick_until)) = self.copy else {
+            // In a table without rows, only a truncation can carry the headers.
+            let is_done = (self.method != Method::Header && self.last_notice.is_none())
+                || self.truncate(out, (watch, encoder), origin, self.last_notice.as_deref())?;
+            return if is_done { Ok(true) } else { Err(Obstacle::Superseded) };
+        };
+        let (suffix, mut buffers) = (encoder.snapshot_suffix(&self.layout, origin), Default::default());
         loop {
-            let mut line = match connection.read_copy(wait)? {
+            let line = match connection.read_copy(wait)? {
                 CopyRead::Data(line) => line,
                 CopyRead::Timeout => return Ok(false),
                 CopyRead::Done => break,
             };
-            if *rows + 1 == self.part.0 {
+            if rows > 0 {
+                self.emit_held(out, (watch, encoder), (&suffix, &mut buffers), rows - 1, false)?;
+            }
+            self.held.extend_from_slice(line);
+            (rows, *total) = (rows + 1, *total + 1);
+            self.copy = Some((rows, quick_until));
+            if rows == self.part.0 {
                 self.part.1 = self.layout.key_in(line);
             }
-            if let Some(charset) = &mut encoder.charset {
-                converted.clear();
-                charset.decode(&mut watch.sql, line, &mut converted)?;
-                line = &converted;
-            }
-            encoder.snapshot_row(&self.layout, line, &suffix, &mut unescaped)?;
-            encoder.emit(out, &self.layout, None, rows.is_multiple_of(HEADER_INTERVAL))?;
-            (*rows, *total) = (*rows + 1, *total + 1);
             // A transform may drop every row, and then the buffer never fills.
             if out.is_full() || rows.is_multiple_of(16 * HEADER_INTERVAL) {
                 return Ok(false);
             }
         }
 
-        let (rows, is_quick) = (*rows, quick_until.left().is_some());
+        let is_quick = quick_until.left().is_some();
         self.copy = None;
         if self.method == Method::Parts && rows == self.part.0 {
             self.part.0 *= 1 + u64::from(is_quick);
@@ -344,9 +437,17 @@ impl Job {
             self.members.pop();
             self.part.1.clear();
         }
+        let is_repeat = matches!(self.method, Method::Header | Method::End);
+        if rows > 0 {
+            let is_last = is_repeat || self.members.is_empty();
+            self.emit_held(out, (watch, encoder), (&suffix, &mut buffers), rows - 1, is_last)?;
+        }
         match (self.method, self.members.last()) {
-            (Method::Header, _) => return Ok(rows > 0),
-            (_, None) => return Ok(true),
+            (Method::Header | Method::End, _) => return Ok(rows > 0),
+            (_, None) if rows > 0 || self.last_notice.is_none() => return Ok(true),
+            (_, None) => {
+                (self.method, self.members) = (Method::End, copy::members_left(&self.table, &Cursor::default()))
+            }
             (Method::Parts, Some(member)) => {
                 let cursor = Cursor { member: member.oid, key: self.part.1.clone() };
                 watch.change(self.table.oid, |known| known.copied_to(&self.table, cursor));

@@ -5,6 +5,7 @@ use std::time::Duration;
 use crate::common::sorted::SortedMap;
 use crate::connect::postgres::connection::{Connection, CopyRead, Mode};
 use crate::connect::postgres::quote::identifier;
+use crate::connect::postgres::source::captured::Captured;
 use crate::connect::postgres::source::checkpoint::{Anchor, Progress, SlotClaim};
 use crate::connect::postgres::source::event::{Encoder, Origin};
 use crate::connect::postgres::source::history::{History, check_system};
@@ -217,7 +218,7 @@ impl Stream {
                             (transaction.next_position(), relation(&mut self.changes.relations, oid)?);
                         if let Some(prepared) = relation.prepare((oid, transaction.id), None, watch, encoder)? {
                             encoder.truncate(&prepared.layout, Origin { lsn, ..transaction.origin });
-                            encoder.emit(out, &prepared.layout, position, true)?;
+                            watch.note_refusal(oid, encoder.emit(out, &prepared.layout, position, (true, None))?);
                         }
                     }
                 }
@@ -309,7 +310,8 @@ impl Changes {
             watch.invalidate(oid, "a row with a large value got another key during its snapshot");
         }
         encoder.change(&prepared.layout, change, Origin { lsn, ..transaction.origin })?;
-        encoder.emit(out, &prepared.layout, position, true)
+        watch.note_refusal(oid, encoder.emit(out, &prepared.layout, position, (true, None))?);
+        Ok(())
     }
 }
 
@@ -320,7 +322,9 @@ fn relation(relations: &mut SortedMap<u32, Relation>, oid: u32) -> Result<&mut R
 /// Notices a change of a partition that has left its table again before the catalog was read.
 fn check_partition(watch: &mut Watch, oid: u32, partition: u32, commit: Anchor) -> Result<(), ConnectorError> {
     let is_unknown = |watch: &Watch| {
-        let table = watch.get(oid).filter(|captured| captured.is_trusted()).map(|captured| &captured.table);
+        // The sinks delete the rows of a removed partition after this change.
+        let is_removed = |captured: &Captured| captured.removed.iter().any(|it| it.members.contains(&partition));
+        let table = watch.get(oid).filter(|it| it.is_trusted() && !is_removed(it)).map(|captured| &captured.table);
         table.is_some_and(|table| table.is_partitioned() && table.members.iter().all(|member| member.oid != partition))
     };
     if is_unknown(watch) {

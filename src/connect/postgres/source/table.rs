@@ -72,6 +72,11 @@ pub(super) struct Member {
     /// Whether it was created as a partition, so that every row went through the stream. This rests on command IDs,
     /// which WAL replay does not restore, so it can be true by mistake on a standby and after a crash.
     pub(super) is_born_partition: bool,
+    /// The OID of its first parent, or zero.
+    pub(super) parent: u32,
+    /// Its bounds as SQL, if it is a partition, and the column by which it is partitioned itself, if that is one.
+    pub(super) bounds: String,
+    pub(super) partition_column: String,
     /// Whether the role may read all of it under its own name.
     pub(super) is_readable: bool,
 }

@@ -24,6 +24,7 @@ use crate::connect::postgres::source::{publication, slot};
 use crate::connect::runtime::context::Context;
 use crate::connect::runtime::control::SnapshotRequest;
 use crate::connect::runtime::error::ConnectorError;
+use crate::connect::sql::table_state::{SourceNotes, TableState};
 use crate::platform::time::{Deadline, Stopwatch};
 
 /// The pause after a read of the catalog, as a multiple of its duration. It bounds the load on the server.
@@ -46,6 +47,10 @@ pub(super) struct Watch {
     tables: SortedMap<u32, Captured>,
     /// The tables that have left the catalog, each with the LSN up to which the stream may still have their changes.
     leaving: HashMap<u32, (Captured, Lsn)>,
+    /// What the checkpoints tell the sinks about tables, apart from the states of those in `tables`.
+    notes: SourceNotes,
+    /// Whether every node knows notes, renames and the header `hw-table`.
+    pub(super) sinks_follow: bool,
     /// A number that rises with each change of `tables`.
     generation: u64,
     /// The checksums of the names that were captured and are still selected, although they cannot be captured now.
@@ -101,6 +106,8 @@ impl Watch {
             is_first_read: progress.tables.is_empty(),
             publication: progress.publication,
             tables: catalog.tables.iter().filter_map(restore).collect(),
+            notes: progress.notes.clone(),
+            sinks_follow: context.knows_table_states()?,
             generation: 0,
             gone: progress.tables.iter().map(|table| table.name).collect(),
             heirs: heirs.map(|(ancestor, name)| (name, ancestor)).collect(),
@@ -120,7 +127,9 @@ impl Watch {
         let names = HashSet::<u32>::from_iter(watch.tables().map(|captured| captured.table.name.checksum()));
         let is_lost =
             |table: &&StoredTable| table.oid != 0 && !names.contains(&table.name) && !watch.gone.contains(&table.name);
-        let lost = progress.tables.iter().filter(is_lost).count();
+        let lost = Vec::from_iter(progress.tables.iter().filter(is_lost));
+        lost.iter().for_each(|table| watch.notes.set(table.name, TableState::Gone));
+        let lost = lost.len();
         watch.context.control.warn((lost > 0).then(|| format!("{lost} of the captured tables were dropped, renamed or taken out of `tables` while the pipeline was stopped; \
                  their changes since then are skipped, and their copies keep their rows")));
         Ok(watch)
@@ -164,6 +173,23 @@ impl Watch {
     pub(super) fn invalidate(&mut self, oid: u32, reason: &str) {
         let snapshot = self.options.snapshot;
         self.change(oid, |table| table.invalidate(reason, snapshot));
+        self.report();
+    }
+
+    /// Notes the `state` of a table of which the log has refused an event, if it has.
+    #[inline]
+    pub(super) fn note_refusal(&mut self, oid: u32, state: Option<TableState>) {
+        match state {
+            Some(TableState::SetAside(cause)) => {
+                // The copies of a table that has left are reported anyway.
+                self.leaving.remove(&oid);
+                self.change(oid, |table| table.set_aside(cause));
+            }
+            Some(state) if self.get(oid).is_some_and(|it| it.state == TableState::Current) => {
+                self.change(oid, |table| table.state = state);
+            }
+            _ => return,
+        }
         self.report();
     }
 
@@ -255,6 +281,12 @@ impl Watch {
             if !self.tables.contains_key(&oid) {
                 let captured = match earlier.remove(&oid) {
                     Some(captured) if captured.table.name == *name => self.follow(captured, table)?,
+                    Some(mut captured) if self.can_tell_rename(&captured, &table, &selected) => {
+                        captured.renames.table = Some((captured.table.name.clone(), self.lsn));
+                        let mut captured = self.follow(captured, table)?;
+                        captured.owes_header = true;
+                        captured
+                    }
                     renamed => {
                         earlier.extend(renamed.map(|renamed| (oid, renamed)));
                         if let Some(reason) = table.disclosure.as_ref().filter(|_| !self.is_first_read) {
@@ -269,7 +301,19 @@ impl Watch {
         }
 
         let names = HashSet::<u32>::from_iter(self.tables().map(|captured| captured.table.name.checksum()));
+        // A table that cannot be captured at present is reported by its refusal.
+        for name in self.gone.iter().filter(|name| !selected.contains(name)) {
+            self.notes.set(*name, TableState::Gone);
+        }
+        names.iter().for_each(|name| self.notes.set(*name, TableState::Current));
         self.gone.retain(|name| selected.contains(name) && !names.contains(name));
+        // A sink would rename the copy of the table that has the former name now.
+        for captured in self.tables.values_mut() {
+            let is_taken = |(former, _): &mut (TableName, _)| selected.contains(&former.checksum());
+            if captured.renames.table.take_if(is_taken).is_some() && captured.owes_header {
+                captured.invalidate("it was renamed", self.options.snapshot);
+            }
+        }
         // A table that has left its parent is still its child in the sinks until its snapshot begins.
         let settled = self.tables().filter(|it| it.is_trusted()).map(|it| it.table.name.checksum());
         let settled = HashSet::<u32>::from_iter(settled);
@@ -302,6 +346,22 @@ impl Watch {
         Ok(())
     }
 
+    /// Returns whether an event can tell the sinks that `captured` has become `table`. Otherwise that is a new table.
+    fn can_tell_rename(&self, captured: &Captured, table: &Table, selected: &HashSet<u32>) -> bool {
+        let Options { snapshot, topic_per_table, .. } = self.options;
+        // A sink links tables by their names, and the events of two topics have no order.
+        let is_alone = |table: &Table| table.parents.is_empty() && table.heirs.is_empty() && !topic_per_table;
+        self.sinks_follow
+            && snapshot == Snapshot::Initial
+            && (&captured.phase, captured.is_waiting(snapshot), captured.cannot_repeat(snapshot))
+                == (&Phase::Current, false, false)
+            && is_alone(&captured.table)
+            && is_alone(table)
+            && table.disclosure.is_none()
+            && !selected.contains(&captured.table.name.checksum())
+            && !self.gone.contains(&table.name.checksum())
+    }
+
     /// Compares a table with its earlier definition.
     fn follow(&mut self, mut captured: Captured, table: Table) -> Result<Captured, ConnectorError> {
         if captured.table.membership.oid != table.membership.oid {
@@ -314,7 +374,7 @@ impl Watch {
             };
             let difference =
                 compare((&captured.table, captured.signature), &table, self.options.snapshot, is_streamed)?;
-            captured.note(difference, self.options.snapshot);
+            captured.note(difference, self.options.snapshot, self.sinks_follow);
         }
         captured.define(table);
         Ok(captured)
@@ -384,6 +444,14 @@ impl Watch {
         let tables =
             self.tables().map(|captured| captured.stored(progress.anchor.lsn, self.options.snapshot)).chain(gone);
         progress.tables = tables.map(|table| StoredTable { heir: heir(table.name), ..table }).collect();
+        if self.sinks_follow {
+            progress.notes.clone_from(&self.notes);
+            // The sinks are about to rename their copies.
+            let renamed = self.tables().filter(|it| it.owes_header).filter_map(|it| it.renames.table.as_ref());
+            renamed.for_each(|(former, _)| progress.notes.set(former.checksum(), TableState::Current));
+            let troubled = self.tables().filter(|captured| captured.state != TableState::Current);
+            troubled.for_each(|captured| progress.notes.set(captured.table.name.checksum(), captured.state.clone()));
+        }
         progress.newest_oid = self.newest_oid;
         progress.read_at = self.tables().map(|captured| captured.read_at).max().unwrap_or_default();
     }

@@ -128,7 +128,8 @@ impl Switch {
             target.map_or("to_regclass(target) IS NOT NULL".into(), |it| format!("target = {}", literal(it)));
         let rows =
             sql.query(&format!("SELECT target, source, columns FROM {} WHERE {condition} ORDER BY 1", self.registry))?;
-        let entries = rows.into_iter().map(texts).map(Entry::parse);
+        // An application may use the other tables, with its own definitions and sequence values.
+        let entries = rows.into_iter().map(texts).map(Entry::parse).filter(|it| it.state.is_own());
         let own = entries.filter(|it| target.is_some() || ["", self.context.pipeline()].contains(&&*it.state.pipeline));
         let table = |it: Entry| CopiedTable {
             source: it.state.source_table,

@@ -1,0 +1,98 @@
+//! The statements that create a staging table, move rows out of it, and delete rows in bulk.
+
+use crate::connect::postgres::quote::{identifier, literal};
+use crate::connect::postgres::sink::encoding::Scalar;
+use crate::connect::postgres::sink::statement::join;
+use crate::connect::postgres::sink::table::{Column, TableName};
+use crate::connect::postgres::sink::target::Target;
+use crate::connect::postgres::sink::types::checked_type;
+use crate::connect::postgres::sink::writer::Writer;
+use crate::connect::sql::naming::staging_name;
+use crate::connect::sql::notice::Condition;
+use crate::connect::sql::store::Problem;
+
+/// Returns the staging table of `name`. It is in the same schema, so that it can take the target's name.
+pub(super) fn staging_of(name: &TableName) -> Target {
+    Target::new(TableName { schema: name.schema.clone(), table: staging_name(&name.table) }, Scalar::Text)
+}
+
+impl Target {
+    /// Runs statements that change many rows of the table.
+    fn write_rows(&self, writer: &mut Writer, sql: &str) -> Result<(), Problem> {
+        writer.rely_on(&self.name, self.table.as_ref().map(|table| &*table.version));
+        let Err(error) = writer.define(sql)? else { return Ok(()) };
+        writer.with_switch(|switch, connection| switch.make_way(connection, &self.name.to_string(), &error))?;
+        Err(error.to_string().into())
+    }
+
+    /// Deletes the rows that meet all `conditions`. Unlike `TRUNCATE`, this neither blocks readers nor hides the rows from
+    /// their snapshots.
+    pub(super) fn delete_rows(&self, writer: &mut Writer, conditions: &[Condition]) -> Result<(), Problem> {
+        let Some(table) = &self.table else { return Ok(()) };
+        let mut sql = format!("DELETE FROM {} WHERE true", table.only);
+        for condition @ Condition { column: name, .. } in conditions {
+            let kind = self.source.as_ref().and_then(|source| source.type_of(name));
+            let has_its_type =
+                |it: &&Column| kind.is_some_and(|kind| [kind, checked_type(kind)].contains(&&*it.type_name));
+            let column = table.column(name).filter(has_its_type);
+            let column = column.ok_or_else(|| format!("the column {name:?} does not have the source's type"))?;
+            for (operator, values) in condition.comparisons() {
+                let texts = values.iter().map(|value| column.encoding.text(value)).collect::<Result<Vec<_>, _>>();
+                let texts = texts.map_err(|cause| format!("a bound of the column {name:?} {cause}"))?;
+                let list = join(texts.iter().map(|text| text.as_deref().map_or_else(|| "NULL".into(), literal)), ", ");
+                sql += &format!(" AND {} {operator} ({list})", identifier(name));
+            }
+        }
+        self.write_rows(writer, &sql)
+    }
+
+    /// Inserts all rows of `staging`, with the columns that both tables store.
+    pub(super) fn copy_rows(&self, writer: &mut Writer, staging: &Self) -> Result<(), Problem> {
+        let Some((table, staged)) = self.table.as_ref().zip(staging.table.as_ref()) else { return Ok(()) };
+        let (mut names, mut values) = (Vec::new(), Vec::new());
+        for from in staged.columns.iter().filter(|column| !column.is_generated) {
+            let Some(to) = table.column(&from.name).filter(|column| !column.is_generated) else { continue };
+            let (name, kind) = (identifier(&from.name), &to.type_name);
+            if *kind != from.type_name && to.encoding.precision.is_some() {
+                let rounded =
+                    format!("SELECT FROM {} WHERE {name}::{kind}::{} <> {name} LIMIT 1", staging.name, from.type_name);
+                if !writer.drain()?.query(&rounded)?.is_empty() {
+                    return Err(format!("its column {:?} would round a value", from.name).into());
+                }
+            }
+            // An assignment refuses a text that is too long, whereas a cast would cut it off.
+            let is_parsed = matches!(&*from.type_name, "text" | "text[]") && !kind.starts_with("character");
+            values.push(if is_parsed { format!("{name}::{kind}") } else { name.clone() });
+            names.push(name);
+        }
+        let names = if names.is_empty() { String::new() } else { format!("({})", names.join(", ")) };
+        let sql = format!(
+            "INSERT INTO {} {names} OVERRIDING SYSTEM VALUE SELECT {} FROM {}",
+            self.name,
+            values.join(", "),
+            staging.name
+        );
+        self.write_rows(writer, &sql)
+    }
+
+    /// Gives the table `from` this one's name. Returns `false` if the server refuses.
+    pub(super) fn take_place_of(&mut self, writer: &mut Writer, from: &TableName) -> Result<bool, Problem> {
+        let (name, table) = (self.name.clone(), identifier(&self.name.table));
+        let mut sql = String::new();
+        if from.schema != name.schema {
+            sql += &format!("ALTER TABLE {from} SET SCHEMA {}; ", identifier(&name.schema));
+        }
+        if from.table != name.table {
+            sql +=
+                &format!("ALTER TABLE {} RENAME TO {table}", TableName { schema: name.schema.clone(), ..from.clone() });
+        }
+        if self.define(writer, &sql)?.is_err() {
+            return Ok(false);
+        }
+        writer.rely_on(from, None);
+        // The key keeps its name if the usual one is taken.
+        let (old, new) = (identifier(&format!("{}_pkey", from.table)), identifier(&format!("{}_pkey", name.table)));
+        let _ = writer.define(&format!("ALTER TABLE {name} RENAME CONSTRAINT {old} TO {new}"))?;
+        Ok(true)
+    }
+}

@@ -1,0 +1,113 @@
+//! The state of a copied table, and the part of it that a source keeps with its checkpoint (format rule F-75).
+
+use std::fmt;
+
+use serde::{Deserialize, Serialize};
+
+use crate::common::sorted::SortedMap;
+use crate::connect::runtime::position::Checkpoint;
+
+/// The start of a checkpoint that has notes. The length of their JSON text follows, then that text, and then the rest.
+const MAGIC: &[u8] = b"hwts\x01";
+/// The most bytes of a cause that are kept.
+const CAUSE_BYTES_MAX: usize = 400;
+/// The most tables that are noted as gone. The sinks keep that state themselves once they have seen it.
+const GONE_MAX: usize = 4096;
+
+/// How a table's copy relates to its source.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub(crate) enum TableState {
+    Current,
+    /// A snapshot is under way. The copy has its old rows until that ends.
+    BeingCopied,
+    /// Its changes are skipped until a new snapshot, for this cause.
+    SetAside(String),
+    /// Its changes go on, but it lacks some, for this cause.
+    Incomplete(String),
+    /// The source no longer has the table, or no longer captures it.
+    Gone,
+}
+
+impl fmt::Display for TableState {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Current => f.write_str("current"),
+            Self::BeingCopied => f.write_str("being copied"),
+            Self::SetAside(cause) => write!(f, "set aside: {cause}"),
+            Self::Incomplete(cause) => write!(f, "incomplete: {cause}"),
+            Self::Gone => f.write_str("gone"),
+        }
+    }
+}
+
+/// Returns the number that stands for a table in a source's notes. `quoted` is its name with each part in quotes.
+pub(crate) fn table_key(quoted: &str) -> u32 {
+    crc32fast::hash(quoted.as_bytes())
+}
+
+/// What a source remembers about its tables besides its position.
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub(crate) struct SourceNotes {
+    /// The tables that are set aside, incomplete or gone, by their [keys](table_key).
+    #[serde(skip_serializing_if = "SortedMap::is_empty")]
+    tables: SortedMap<u32, TableState>,
+}
+
+impl SourceNotes {
+    /// Splits a checkpoint into its notes and the source's own bytes. Unreadable notes stay part of the latter.
+    pub(crate) fn split(checkpoint: &Checkpoint) -> (Self, &[u8]) {
+        let split = || {
+            let (len, rest) = checkpoint.0.strip_prefix(MAGIC)?.split_first_chunk()?;
+            let (notes, own) = rest.split_at_checked(u32::from_le_bytes(*len) as usize)?;
+            Some((serde_json::from_slice(notes).ok()?, own))
+        };
+        split().unwrap_or((Self::default(), &checkpoint.0))
+    }
+
+    /// Returns the checkpoint with these notes and the source's `own` bytes. Without notes, every release reads it.
+    pub(crate) fn join(&self, own: Vec<u8>) -> Checkpoint {
+        if *self == Self::default() {
+            return Checkpoint(own);
+        }
+        let notes = serde_json::to_vec(self).expect("the notes have only numbers and strings as keys");
+        Checkpoint([MAGIC, &(notes.len() as u32).to_le_bytes(), &notes, &own].concat())
+    }
+
+    pub(crate) fn get(&self, key: u32) -> &TableState {
+        self.tables.get(&key).unwrap_or(&TableState::Current)
+    }
+
+    pub(crate) fn set(&mut self, key: u32, mut state: TableState) {
+        match &mut state {
+            TableState::Current | TableState::BeingCopied => return drop(self.tables.remove(&key)),
+            TableState::SetAside(cause) | TableState::Incomplete(cause) => {
+                cause.truncate(cause.floor_char_boundary(CAUSE_BYTES_MAX));
+            }
+            TableState::Gone if self.tables.len() >= GONE_MAX => {
+                self.tables.extract_if(.., |_, state| *state == TableState::Gone).next();
+            }
+            TableState::Gone => {}
+        }
+        self.tables.insert(key, state);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn stored_format_is_stable() {
+        // F-75
+        let stored =
+            Checkpoint(b"hwts\x01\x2e\0\0\0{\"tables\":{\"1\":\"gone\",\"2\":{\"incomplete\":\"x\"}}}pg".into());
+        let mut notes = SourceNotes::default();
+        assert_eq!(notes.join(b"pg".into()).0, b"pg");
+        notes.set(1, TableState::Gone);
+        notes.set(2, TableState::Incomplete("x".into()));
+        assert_eq!(notes.join(b"pg".into()), stored);
+        assert_eq!(SourceNotes::split(&stored), (notes, &b"pg"[..]));
+    }
+}
