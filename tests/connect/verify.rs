@@ -491,3 +491,101 @@ fn sqlite_snapshot_on_command_repairs_a_copy() {
 fn postgres_snapshot_on_command_repairs_a_copy() {
     with_postgres(snapshot_on_command_repairs_a_copy);
 }
+
+/// Returns the source table of each copy that is left over.
+fn leftovers(verifier: &mut Verifier, sink: &str) -> Vec<String> {
+    let found = verifier.leftovers(sink, LONG).expect("listed");
+    for (_, report) in &found {
+        let facts = (report.verdict, report.state, report.is_table_extra, report.is_repairable);
+        assert_eq!(facts, (Verdict::Different, Some("gone"), true, false), "{report:?}");
+    }
+    found.iter().map(|(table, _)| table.to_string().replace("public.", "")).collect()
+}
+
+fn tables_and_columns_that_are_left_over_are_named(source: Database<'_>, target: Database<'_>) {
+    source.sql(
+        "CREATE TABLE dropped (id integer PRIMARY KEY);
+         CREATE TABLE kept (id integer PRIMARY KEY, old text); INSERT INTO kept VALUES (1, 'a')",
+    );
+    // The sink drops no column of a table that it has not created.
+    target.sql("CREATE TABLE kept (id integer PRIMARY KEY, old text, own text); CREATE TABLE own (id integer)");
+    let copying = Copying::of(source, &["dropped", "kept"]);
+    let (sink, mut verifier) = copying.to(target);
+    assert_eq!(assert_equal(&mut verifier)["kept"].state, Some("current"));
+    assert_eq!(leftovers(&mut verifier, sink.name()), [""; 0]);
+
+    source
+        .sql("BEGIN; DROP TABLE kept; CREATE TABLE kept (id integer PRIMARY KEY); INSERT INTO kept VALUES (1); COMMIT");
+    copying.source.wait_until_caught_up(LONG).expect("caught up");
+    let report = &reports(&mut verifier, LONG)["kept"];
+    assert_eq!((report.verdict, &*report.extra_columns), (Verdict::Different, &["old".to_owned()][..]), "{report:?}");
+    target.sql("ALTER TABLE kept DROP COLUMN old");
+    assert_equal(&mut verifier);
+
+    source.sql("DROP TABLE dropped");
+    let mut verifier = verifier.remote_pipelines(|_| Ok(()));
+    assert_eq!(leftovers(&mut verifier, sink.name()), ["dropped"]);
+    assert_eq!(leftovers(&mut verifier, "another"), [""; 0]);
+    sink.stop(LONG).expect("stopped");
+    target.sql("DROP TABLE dropped");
+    assert_eq!(leftovers(&mut verifier, sink.name()), [""; 0]);
+}
+
+#[test]
+fn sqlite_tables_and_columns_that_are_left_over_are_named() {
+    with_sqlite(tables_and_columns_that_are_left_over_are_named);
+}
+
+#[test]
+#[ignore = "needs PostgreSQL"]
+fn postgres_tables_and_columns_that_are_left_over_are_named() {
+    with_postgres(tables_and_columns_that_are_left_over_are_named);
+}
+
+fn target_with_foreign_rows_is_refused_and_not_repairable(source: Database<'_>, target: Database<'_>) {
+    for name in ["theirs", "ours"] {
+        source.sql(&format!("CREATE TABLE {name} (id integer PRIMARY KEY); INSERT INTO {name} VALUES (1)"));
+        target.sql(&format!("CREATE TABLE {name} (id integer PRIMARY KEY)"));
+    }
+    target.sql("INSERT INTO theirs VALUES (1)");
+    let copying = Copying::of(source, &["theirs", "ours"]);
+    let (_sink, mut verifier) = copying.to(target);
+    let tables = verifier.tables().expect("listed");
+    let refusal = verifier.check_targets(&tables, Start::Earliest).expect_err("refused").to_string();
+    assert!(refusal.contains("theirs") && !refusal.contains("ours"), "{refusal}");
+
+    // The rows are equal, but the copy will not follow.
+    let found = reports(&mut verifier, LONG);
+    let facts = |name: &str| (found[name].verdict, found[name].state, found[name].is_repairable);
+    assert_eq!(facts("theirs"), (Verdict::Different, Some("set_aside"), false), "{found:#?}");
+    assert_eq!(facts("ours"), (Verdict::Equal, Some("current"), true), "{found:#?}");
+}
+
+#[test]
+fn sqlite_target_with_foreign_rows_is_refused_and_not_repairable() {
+    with_sqlite(target_with_foreign_rows_is_refused_and_not_repairable);
+}
+
+#[test]
+#[ignore = "needs PostgreSQL"]
+fn postgres_target_with_foreign_rows_is_refused_and_not_repairable() {
+    with_postgres(target_with_foreign_rows_is_refused_and_not_repairable);
+}
+
+#[test]
+#[ignore = "needs PostgreSQL"]
+fn postgres_table_that_the_source_refuses_differs_and_staging_tables_are_ignored() {
+    let (server, dir) = (Server::start(), tempfile::tempdir().unwrap());
+    let source = Database::create(&server, "shop");
+    source.sql(
+        "CREATE TABLE t (id int PRIMARY KEY); INSERT INTO t VALUES (1); CREATE TABLE u (id int PRIMARY KEY);
+         CREATE TABLE headwater_staging_0 (id int PRIMARY KEY)",
+    );
+    let copying = Copying::of(source, &["public.*"]);
+    let (_sink, mut verifier) = copying.to(Database::Sqlite(&dir, "copy"));
+    assert!(assert_equal(&mut verifier).keys().eq(["t", "u"]));
+    source.sql("ALTER TABLE t DROP CONSTRAINT t_pkey");
+    let report = &reports(&mut verifier, LONG)["t"];
+    assert_eq!((report.verdict, report.state, report.is_repairable), (Verdict::Different, Some("set_aside"), false));
+    assert!(report.cause.as_ref().is_some_and(|cause| cause.contains("no key")), "{report:?}");
+}

@@ -35,7 +35,7 @@ pub(crate) struct State {
     pub(super) topic: String,
     /// The topic's ID. Another broker can have a topic and pipelines of the same names.
     pub(super) topic_id: String,
-    pub(super) source_pipeline: String,
+    pub(crate) source_pipeline: String,
     /// The source table's name in a request for a snapshot.
     pub(crate) source_table: String,
     pub(super) origin: Option<String>,
@@ -195,7 +195,7 @@ impl Entry {
     }
 
     /// Returns the name and the last type of each column that came from the source.
-    pub(super) fn source_columns(&self) -> impl Iterator<Item = &(String, String)> {
+    pub(crate) fn source_columns(&self) -> impl Iterator<Item = &(String, String)> {
         self.columns.iter().flat_map(|columns| &columns.columns).chain(&self.state.former_columns)
     }
 }

@@ -12,7 +12,7 @@ use crate::connect::sql::registry::{Registry, Route};
 use crate::connect::sql::store::{Problem, Store};
 
 /// Compares the `id` of the table that exists now with the known one. A table that the sink has not seen is foreign.
-pub(super) fn note_table(Entry { state, .. }: &mut Entry, id: Option<String>) {
+pub(crate) fn note_table(Entry { state, .. }: &mut Entry, id: Option<String>) {
     state.note_table_id(id.as_deref());
     if state.table_id.is_none() {
         (state.record_key, state.former_columns) = Default::default();

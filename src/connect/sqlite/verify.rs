@@ -8,13 +8,15 @@ use std::time::Duration;
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD as BASE64;
 use rusqlite::types::{ToSql, ToSqlOutput, ValueRef};
-use rusqlite::{OptionalExtension, params_from_iter};
+use rusqlite::{Connection, OptionalExtension, params_from_iter};
 
 use crate::common::sorted::CompactSort;
 use crate::connect::runtime::error::ConnectorError;
+use crate::connect::sql::entry::Entry;
 use crate::connect::sql::identifier::Quoted;
-use crate::connect::sql::naming::Renames;
+use crate::connect::sql::naming::{Renames, Replaced};
 use crate::connect::sql::row::Value;
+use crate::connect::sql::store::Store;
 use crate::connect::sqlite::database::{Database, Failure, database_name, is_missing};
 use crate::connect::sqlite::sink::SqliteSink;
 use crate::connect::sqlite::source::SqliteSource;
@@ -37,7 +39,8 @@ impl From<&SqliteSource> for SourceTables {
             let no_tables = || ConnectorError::fatal("the source reads an outbox, so it has no tables to compare");
             let tables = tables.clone().ok_or_else(no_tables)?;
             let database = Database::open(&path).map_err(|failure| failure.at(&path))?;
-            Ok(Box::new(Original { database, tables, changes: format!("headwater:{pipeline}:changes") }))
+            let prefix = format!("headwater:{pipeline}:");
+            Ok(Box::new(Original { database, tables, changes: format!("{prefix}changes"), prefix }))
         }))
     }
 }
@@ -45,9 +48,15 @@ impl From<&SqliteSource> for SourceTables {
 impl From<&SqliteSink> for TargetTables {
     fn from(sink: &SqliteSink) -> Self {
         let (path, renames, appends) = (sink.path.clone(), sink.renames.clone(), sink.append_to.is_some());
+        let replaced = sink.replaced.clone();
         Self(Arc::new(move || match appends {
             true => Err(ConnectorError::fatal("the sink appends records, so it has no copies to compare")),
-            false => Ok(Box::new(Replica { path: path.clone(), renames: renames.clone(), database: None })),
+            false => Ok(Box::new(Replica {
+                path: path.clone(),
+                renames: renames.clone(),
+                replaced: replaced.clone(),
+                database: None,
+            })),
         }))
     }
 }
@@ -265,15 +274,15 @@ struct Original {
     tables: Vec<String>,
     /// The table that the source's triggers fill. The source deletes each row when it is durable in the log.
     changes: String,
+    /// The start of the names of the source's tables and triggers.
+    prefix: String,
 }
 
 impl SourceDatabase for Original {
     fn tables(&mut self) -> Result<Vec<Table>> {
-        let (database, mut tables) = (&self.database, Vec::new());
-        for name in &self.tables {
-            let name = explained(database, || Definition::read(database, name))?.map_or(name.clone(), |it| it.name);
-            let table =
-                Table { path: [database_name(&database.path).into(), "main".into(), name.clone()], label: name };
+        let mut tables = Vec::new();
+        for name in self.tables.clone() {
+            let (table, _) = self.find("main", &name)?;
             if !tables.contains(&table) {
                 tables.push(table);
             }
@@ -283,6 +292,18 @@ impl SourceDatabase for Original {
 
     fn is_named(&self, table: &Table, name: &str) -> bool {
         [name, name.strip_prefix("main.").unwrap_or(name)].iter().any(|name| table.label.eq_ignore_ascii_case(name))
+    }
+
+    fn find(&mut self, schema: &str, name: &str) -> Result<(Table, bool)> {
+        let database = &self.database;
+        let found = explained(database, || Definition::read(database, name))?;
+        let name = found.as_ref().map_or(name, |definition| &definition.name);
+        let path = [&*database_name(&database.path), schema, name].map(String::from);
+        Ok((Table { path, label: name.into() }, found.is_some()))
+    }
+
+    fn has_started(&mut self) -> Result<bool> {
+        explained(&self.database, || Ok(self.database.has_table(&self.changes)?))
     }
 
     fn open(&mut self, table: &Table) -> Result<Box<dyn SourceTable + '_>> {
@@ -298,7 +319,8 @@ impl SourceDatabase for Original {
         // VACUUM can change row IDs, so a scan goes by the key.
         let row_id = definition.row_id().filter(|_| shape.key_len == 0);
         let kinds = shape.columns.iter().map(|(_, type_name)| Kind::of(type_name)).collect();
-        Ok(Box::new(OriginalTable { reader: Reader::new(&self.database, definition, &shape, row_id)?, shape, kinds }))
+        let reader = Reader::new(&self.database, definition, &shape, row_id)?;
+        Ok(Box::new(OriginalTable { original: self, reader, shape, kinds }))
     }
 
     fn wait_until_stored(&mut self, pause: &dyn Fn(Duration) -> Result<()>) -> Result<()> {
@@ -316,6 +338,7 @@ impl SourceDatabase for Original {
 }
 
 struct OriginalTable<'a> {
+    original: &'a Original,
     reader: Reader<'a>,
     shape: Shape,
     kinds: Vec<Kind>,
@@ -337,13 +360,25 @@ impl SourceTable for OriginalTable<'_> {
         &self.shape
     }
 
+    fn refusal(&mut self) -> Result<Option<String>> {
+        let Original { database, changes, prefix, .. } = self.original;
+        let sql =
+            "SELECT 1 FROM sqlite_schema WHERE type = 'trigger' AND tbl_name = ? COLLATE NOCASE AND instr(name, ?) = 1";
+        explained(database, || {
+            let has_triggers =
+                database.connection.prepare_cached(sql)?.exists([&self.reader.definition.name, prefix])?;
+            let is_left_out = !has_triggers && database.has_table(changes)?;
+            Ok(is_left_out.then(|| "it lacks the source's triggers; see the source's status".into()))
+        })
+    }
+
     fn scan(&mut self, is_first: bool, visit: Visit<'_, SourceRow>) -> Result<bool> {
-        let Self { reader, shape, kinds } = self;
+        let Self { reader, shape, kinds, .. } = self;
         reader.scan(is_first, kinds.len(), &mut |index, row| Ok(visit(index, source_row(row, kinds, shape.key_len)?)?))
     }
 
     fn look_up(&mut self, keys: &[&[Datum]], visit: Visit<'_, SourceRow>) -> Result<()> {
-        let Self { reader, shape, kinds } = self;
+        let Self { reader, shape, kinds, .. } = self;
         reader.look_up(keys, candidates, &mut |index, row| Ok(visit(index, source_row(row, kinds, shape.key_len)?)?))
     }
 
@@ -356,7 +391,24 @@ impl SourceTable for OriginalTable<'_> {
 struct Replica {
     path: PathBuf,
     renames: Renames,
+    replaced: Replaced,
     database: Option<Database>,
+}
+
+impl Replica {
+    /// Returns the database, if its file exists.
+    fn database(&mut self) -> Result<Option<&mut Database>> {
+        if self.database.is_none() && !is_missing(&self.path) {
+            self.database = Some(Database::open(&self.path).map_err(|failure| failure.at(&self.path))?);
+        }
+        Ok(self.database.as_mut())
+    }
+
+    /// Runs a query about `table`. Returns the default if there is no such table.
+    fn query<T: Default>(&mut self, table: &str, query: impl FnOnce(&Connection) -> rusqlite::Result<T>) -> Result<T> {
+        let Some(database) = self.database()? else { return Ok(T::default()) };
+        explained(database, || Ok(if database.has_table(table)? { query(&database.connection)? } else { T::default() }))
+    }
 }
 
 impl TargetDatabase for Replica {
@@ -364,12 +416,44 @@ impl TargetDatabase for Replica {
         Ok(self.renames.get(&table.path).unwrap_or(&table.path[2]).into())
     }
 
+    fn label(&self, table: &Table) -> String {
+        Database::label(&table.path)
+    }
+
+    fn is_replaced(&self, table: &Table) -> bool {
+        self.replaced.has(&table.path)
+    }
+
+    fn entries(&mut self, target: Option<&str>) -> Result<Vec<Entry>> {
+        let condition = if target.is_some() { "name = ?" } else { "true" };
+        let sql =
+            format!("SELECT name, source, coalesce(CAST(columns AS TEXT), '') FROM headwater_tables WHERE {condition}");
+        let entry = |row: &rusqlite::Row<'_>| Ok(Entry::parse([row.get(0)?, row.get(1)?, row.get(2)?]));
+        self.query("headwater_tables", |it| {
+            it.prepare_cached(&sql)?.query_map(params_from_iter(target), entry)?.collect()
+        })
+    }
+
+    fn table_id(&mut self, target: &str) -> Result<Option<String>> {
+        self.database()?.map_or(Ok(None), |database| Ok(database.table_ids(&[target])?.pop().flatten()))
+    }
+
+    fn has_rows(&mut self, target: &str) -> Result<bool> {
+        self.query(target, |it| it.prepare(&format!("SELECT 1 FROM {}", Quoted(target)))?.exists([]))
+    }
+
+    fn columns(&mut self, target: &str) -> Result<Vec<String>> {
+        let sql = "SELECT name FROM pragma_table_info(?)";
+        self.query(target, |it| it.prepare_cached(sql)?.query_map([target], |row| row.get(0))?.collect())
+    }
+
+    fn is_same_column(&self, one: &str, other: &str) -> bool {
+        one.eq_ignore_ascii_case(other)
+    }
+
     fn open(&mut self, table: &Table, shape: &Shape) -> Result<Option<Box<dyn TargetTable + '_>>> {
         let name = self.name_of(table)?;
-        if self.database.is_none() && !is_missing(&self.path) {
-            self.database = Some(Database::open(&self.path).map_err(|failure| failure.at(&self.path))?);
-        }
-        let Some(database) = &self.database else { return Ok(None) };
+        let Some(database) = self.database()? else { return Ok(None) };
         let Some(definition) = explained(database, || Definition::read(database, &name))? else { return Ok(None) };
         let columns = shape.columns.iter().map(|(name, kind)| Some((Kind::of(kind), definition.affinity(name)?)));
         let (columns, row_id) = (columns.collect(), definition.row_id());

@@ -7,6 +7,7 @@ use std::time::Duration;
 use serde_json::value::RawValue;
 
 use crate::connect::runtime::error::ConnectorError;
+use crate::connect::sql::entry::Entry;
 use crate::connect::sql::row::Value;
 
 pub(crate) type Result<T> = std::result::Result<T, ConnectorError>;
@@ -98,6 +99,17 @@ pub(crate) trait SourceDatabase: Send {
         topic.into()
     }
 
+    /// Returns the table of this name, whether or not the source selects it, and whether it exists.
+    fn find(&mut self, schema: &str, name: &str) -> Result<(Table, bool)>;
+
+    /// Returns what in a table's definition makes the source leave it out, as a clause about the table.
+    fn obstacle(&mut self, _table: &Table) -> Result<Option<&'static str>> {
+        Ok(None)
+    }
+
+    /// Returns whether the source's pipeline has set up its capture in the database.
+    fn has_started(&mut self) -> Result<bool>;
+
     fn open(&mut self, table: &Table) -> Result<Box<dyn SourceTable + '_>>;
 
     /// Blocks until every change that was committed before the call is durable in the log. It waits through `pause`, and
@@ -108,6 +120,9 @@ pub(crate) trait SourceDatabase: Send {
 /// A table of the source. No transaction or lock outlasts a call.
 pub(crate) trait SourceTable {
     fn shape(&self) -> &Shape;
+
+    /// Returns why a pipeline that has started does not capture the table at present, as a clause about the table.
+    fn refusal(&mut self) -> Result<Option<String>>;
 
     /// Reads the first or the next range of rows. Returns whether more may follow.
     fn scan(&mut self, is_first: bool, visit: Visit<'_, SourceRow>) -> Result<bool>;
@@ -123,6 +138,28 @@ pub(crate) trait SourceTable {
 pub(crate) trait TargetDatabase: Send {
     /// Returns the name of the copy of `table`.
     fn name_of(&self, table: &Table) -> Result<String>;
+
+    /// Returns `table` as the column `source` of `headwater_tables` has it.
+    fn label(&self, table: &Table) -> String;
+
+    /// Returns whether the sink's `replace_tables` names `table`.
+    fn is_replaced(&self, table: &Table) -> bool;
+
+    /// Returns the row of `headwater_tables` for `target`, or all rows.
+    fn entries(&mut self, target: Option<&str>) -> Result<Vec<Entry>>;
+
+    /// Returns the [ID](crate::connect::sql::store::Store::table_ids) of `target`, if it exists.
+    fn table_id(&mut self, target: &str) -> Result<Option<String>>;
+
+    /// Returns whether `target` may have rows.
+    fn has_rows(&mut self, target: &str) -> Result<bool>;
+
+    /// Returns the names of the columns of `target` that are not generated.
+    fn columns(&mut self, target: &str) -> Result<Vec<String>>;
+
+    fn is_same_column(&self, one: &str, other: &str) -> bool {
+        one == other
+    }
 
     /// Opens the copy of `table`, if it exists.
     fn open(&mut self, table: &Table, shape: &Shape) -> Result<Option<Box<dyn TargetTable + '_>>>;

@@ -10,7 +10,9 @@
 //! has a version that the source has had. It is wrong if it stays the same on both sides while the pipelines deliver
 //! everything that the source had committed. If neither happens in time, the result is [`Verdict::Undecided`].
 //!
-//! Columns that only the target has are ignored. Transforms are not applied, so the rows that they change differ.
+//! A copy also differs if it keeps a table or a column that the source has lost, if its sink has set it aside, or if the
+//! source cannot capture its table. The sink's table `headwater_tables` says what came from the source, so the tables and
+//! columns that a user has added to the target are ignored. Transforms are not applied, so the rows that they change differ.
 
 pub(super) mod database;
 mod report;
@@ -19,6 +21,8 @@ mod recheck;
 mod rows;
 mod keyed;
 mod keyless;
+mod copy_state;
+mod leftovers;
 mod verifier;
 
 pub use database::{SourceTables, Table, TargetTables};

@@ -2,6 +2,7 @@
 
 use serde::Serialize;
 
+use crate::connect::sql::table_state::TableState;
 use crate::connect::verify::database::{Datum, Shape};
 
 /// The most examples of each kind of difference.
@@ -15,9 +16,9 @@ const EXAMPLE_BYTES_MAX: usize = 200;
 pub enum Verdict {
     /// Each row of the copy was right, or was only late.
     Equal,
-    /// The copy has a difference that lag does not explain.
+    /// The copy has a difference that lag does not explain, or no longer follows its table.
     Different,
-    /// No difference is certain, but the comparison has failed or has left rows undecided.
+    /// No difference is certain, but the comparison has failed or has left rows undecided, or the table is being copied.
     #[default]
     Undecided,
 }
@@ -72,6 +73,19 @@ pub struct TableReport {
     pub is_table_missing: bool,
     /// The captured columns that the copy lacks.
     pub missing_columns: Vec<String>,
+    /// Whether the target keeps a table that the source no longer has or captures.
+    pub is_table_extra: bool,
+    /// The columns that the copy has got from the source, and that the source no longer has or captures.
+    pub extra_columns: Vec<String>,
+    /// The table's state: `current`, `being_copied`, `set_aside`, `incomplete` or `gone`. It is `None` if the sink has no
+    /// record of the table.
+    pub state: Option<&'static str>,
+    /// Why the table is set aside or incomplete, or why the sink would refuse its snapshot.
+    pub cause: Option<String>,
+    /// Whether a new snapshot can repair the copy. It cannot if the source does not capture the table, or if the sink may
+    /// not delete what the copy has.
+    #[serde(skip)]
+    pub is_repairable: bool,
     /// Whether all rows were compared. The comparison ends early after about 100,000 differences.
     pub is_complete: bool,
     /// Up to five rows for each way to differ.
@@ -81,6 +95,17 @@ pub struct TableReport {
 }
 
 impl TableReport {
+    pub(super) fn set_state(&mut self, state: Option<TableState>) {
+        (self.state, self.cause) = match state {
+            None => (None, None),
+            Some(TableState::Current) => (Some("current"), None),
+            Some(TableState::BeingCopied) => (Some("being_copied"), None),
+            Some(TableState::SetAside(cause)) => (Some("set_aside"), Some(cause)),
+            Some(TableState::Incomplete(cause)) => (Some("incomplete"), Some(cause)),
+            Some(TableState::Gone) => (Some("gone"), None),
+        };
+    }
+
     pub(super) fn count(&mut self, difference: RowDifference, rows: u64) {
         *match difference {
             RowDifference::Changed => &mut self.changed,

@@ -4,12 +4,16 @@ use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
 
+use crate::common::config::Start;
 use crate::connect::runtime::error::ConnectorError;
 use crate::connect::runtime::pipeline::Pipeline;
+use crate::connect::sql::table_state::TableState;
+use crate::connect::verify::copy_state::CopyState;
 use crate::connect::verify::database::{
     Shape, SourceDatabase, SourceTables, Table, TargetDatabase, TargetTable, TargetTables,
 };
 use crate::connect::verify::delivery::{Delivery, wait_until_delivered};
+use crate::connect::verify::leftovers::{self, Leftover};
 use crate::connect::verify::recheck::Recheck;
 use crate::connect::verify::report::{TableReport, Verdict};
 use crate::connect::verify::rows::{Pair, RowHasher};
@@ -18,6 +22,8 @@ use crate::platform::time::Deadline;
 
 /// How often the comparison of a table starts, if it fails or a migration comes in between.
 const ATTEMPTS: u32 = 3;
+/// The most refusals that an error explains. It only names the other tables.
+const REFUSALS_EXPLAINED: usize = 3;
 
 /// Compares the tables of a PostgreSQL or SQLite source with their copies in the database of a sink. It writes to neither.
 ///
@@ -44,10 +50,13 @@ const ATTEMPTS: u32 = 3;
 /// let mut verifier = verifier.pipelines(&source, &sink);
 /// for table in verifier.tables()? {
 ///     let report = verifier.verify(&table, Duration::from_secs(60));
-///     if report.verdict == Verdict::Different {
+///     if report.verdict == Verdict::Different && report.is_repairable {
 ///         source.snapshot(&report.table)?;
 ///     }
 /// #   assert_eq!(report.verdict, Verdict::Equal);
+/// }
+/// for (table, report) in verifier.leftovers("copy", Duration::from_secs(60))? {
+///     println!("{} is left over from {table}", report.target);
 /// }
 /// # }
 /// # Ok::<(), Box<dyn std::error::Error>>(())
@@ -104,6 +113,68 @@ impl Verifier {
         self.source.as_ref().map_or(topic.into(), |source| source.topic(table, topic))
     }
 
+    /// Checks that the sink would accept the snapshots of these [tables](Self::tables), if its pipeline has the start
+    /// position `start`. The pipelines need not have started.
+    ///
+    /// # Errors
+    /// [`ConnectorError::Fatal`] if a target has rows that the sink has not written and is not in its `replace_tables`, or
+    /// has rows of a pipeline that was dropped. Otherwise an error of one of the databases.
+    pub fn check_targets(&mut self, tables: &[Table], start: Start) -> Result<(), ConnectorError> {
+        let Self { delivery, target_tables, source, target } = self;
+        let source = connected(source, || (delivery.source.0)(&delivery.pipeline))?;
+        let database = connected(target, || (target_tables.0)())?;
+        let starts_late = start != Start::Earliest && source.has_started()?;
+        let (mut refusals, mut others) = (Vec::new(), Vec::new());
+        for table in tables {
+            // No table can have an invalid name.
+            let Ok(target) = database.name_of(table) else { continue };
+            let copy = CopyState::read(database, table, &target)?;
+            match copy.refusal(table) {
+                None => {}
+                Some(_) if copy.continues_foreign_rows(starts_late) || source.obstacle(table)?.is_some() => {}
+                Some(refusal) if refusals.len() < REFUSALS_EXPLAINED => refusals.push(refusal),
+                Some(_) => others.push(target),
+            }
+        }
+        refusals
+            .extend((!others.is_empty()).then(|| format!("the sink also refuses the tables {}", others.join(", "))));
+        if refusals.is_empty() { Ok(()) } else { Err(ConnectorError::fatal(refusals.join("; "))) }
+    }
+
+    /// Returns the tables that the source has dropped or renamed, or no longer selects, and whose copies still exist, each
+    /// with its report. `sink_name` is the sink's pipeline. `timeout` limits the wait for a rename that may be late.
+    ///
+    /// # Errors
+    /// An error of one of the databases.
+    pub fn leftovers(
+        &mut self,
+        sink_name: &str,
+        timeout: Duration,
+    ) -> Result<Vec<(Table, TableReport)>, ConnectorError> {
+        let (mut found, mut delay) = (self.find_leftovers(sink_name)?, None);
+        if found.iter().any(|leftover| !leftover.is_noted) {
+            delay = self.delivery.wait(Deadline::after(timeout), &|| true).err();
+            found = self.find_leftovers(sink_name)?;
+        }
+        let report = |Leftover { table, target, is_noted }| {
+            let mut report = TableReport { table: table.label.clone(), target, ..TableReport::default() };
+            report.set_state(Some(TableState::Gone));
+            match delay.as_ref().filter(|_| !is_noted) {
+                Some(error) => report.reason = Some(format!("only the target has {}, but {error}", report.target)),
+                None => (report.verdict, report.is_table_extra) = (Verdict::Different, true),
+            }
+            (table, report)
+        };
+        Ok(found.into_iter().map(report).collect())
+    }
+
+    fn find_leftovers(&mut self, sink_name: &str) -> Result<Vec<Leftover>, ConnectorError> {
+        let Self { delivery, target_tables, source, target } = self;
+        let source = connected(source, || (delivery.source.0)(&delivery.pipeline))?;
+        let target = connected(target, || (target_tables.0)())?;
+        leftovers::find((&delivery.pipeline, source), (sink_name, target)).inspect_err(|_| self.target = None)
+    }
+
     /// Compares `table` with its copy. `timeout` limits each wait for rows that may be late, and not the time for reading
     /// the table. An error of a database becomes the report's [`reason`](TableReport::reason).
     pub fn verify(&mut self, table: &Table, timeout: Duration) -> TableReport {
@@ -111,15 +182,7 @@ impl Verifier {
         loop {
             attempts += 1;
             let mut report = TableReport { table: table.label.clone(), ..TableReport::default() };
-            let Err(error) = self.attempt(table, timeout, &mut report) else {
-                let lacks_parts = report.is_table_missing || !report.missing_columns.is_empty();
-                report.verdict = match &report.reason {
-                    _ if lacks_parts || report.different_rows() > 0 => Verdict::Different,
-                    Some(_) => Verdict::Undecided,
-                    None => Verdict::Equal,
-                };
-                return report;
-            };
+            let Err(error) = self.attempt(table, timeout, &mut report) else { return report };
             // A connection may be in the middle of a result.
             (self.source, self.target) = (None, None);
             if attempts == ATTEMPTS {
@@ -137,30 +200,98 @@ impl Verifier {
         let shape = source.shape().clone();
         let altered = || ConnectorError::retry("the table or its copy was altered during the comparison");
 
-        let lacking = match target_database.open(table, &shape)? {
-            Some(copy) => missing_columns(&*copy, &shape).first().map(|name| format!("the column {name:?}")),
-            None => Some("the table".into()),
-        };
-        if let Some(lacking) = lacking {
+        let mut copy = CopyState::read(target_database, table, &report.target)?;
+        let mut refusal = source.refusal()?;
+        report.set_state(copy.table_state());
+        if let Some(suspicion) = suspicion(target_database, table, &shape, &copy, refusal.as_deref())? {
             if let Err(error) = delivery.wait(Deadline::after(timeout), &|| true) {
-                report.reason = Some(format!("the target lacks {lacking}, but {error}"));
+                report.reason = Some(format!("{suspicion}, but {error}"));
                 return Ok(());
             }
             if source.has_changed()? {
                 return Err(altered());
             }
+            (copy, refusal) = (CopyState::read(target_database, table, &report.target)?, source.refusal()?);
+            report.set_state(copy.table_state());
         }
-        let Some(mut target) = target_database.open(table, &shape)? else {
-            report.is_table_missing = true;
+        let state = copy.table_state();
+        if let Some(refusal) = refusal {
+            report.set_state(Some(TableState::SetAside(format!("the source does not capture it, because {refusal}"))));
+            report.is_table_missing = target_database.table_id(&report.target)?.is_none();
+            report.verdict = Verdict::Different;
             return Ok(());
-        };
-        report.missing_columns = missing_columns(&*target, &shape);
+        }
+        if state == Some(TableState::BeingCopied) {
+            report.reason = Some("the table is being copied".into());
+            return Ok(());
+        }
 
-        let is_keyed = shape.key_len > 0 && (0..shape.key_len).all(|at| target.has_column(at)) && target.keeps_keys();
-        let mut pair = Pair { source: &mut *source, target: &mut *target, shape, hasher: RowHasher::default() };
-        let compare = if is_keyed { keyed::compare } else { keyless::compare };
-        compare(&mut pair, &Recheck { delivery, timeout }, report)?;
-        if source.has_changed()? || target.has_changed()? { Err(altered()) } else { Ok(()) }
+        report.extra_columns = copy.extra_columns(target_database, &shape)?;
+        match target_database.open(table, &shape)? {
+            None => report.is_table_missing = true,
+            Some(mut target) => {
+                report.missing_columns = missing_columns(&*target, &shape);
+                let has_key = shape.key_len > 0 && (0..shape.key_len).all(|at| target.has_column(at));
+                let compare = if has_key && target.keeps_keys() { keyed::compare } else { keyless::compare };
+                let mut pair = Pair { source: &mut *source, target: &mut *target, shape, hasher: RowHasher::default() };
+                compare(&mut pair, &Recheck { delivery, timeout }, report)?;
+                if source.has_changed()? || target.has_changed()? {
+                    return Err(altered());
+                }
+            }
+        }
+        let copy = CopyState::read(target_database, table, &report.target)?;
+        if copy.table_state() != state && (is_detached(state.as_ref()) || is_detached(copy.table_state().as_ref())) {
+            return Err(ConnectorError::retry("the table's state has changed during the comparison"));
+        }
+        conclude(table, &copy, report);
+        Ok(())
+    }
+}
+
+/// Returns whether a copy in this state gets no changes at present.
+fn is_detached(state: Option<&TableState>) -> bool {
+    matches!(state, Some(TableState::BeingCopied | TableState::SetAside(_) | TableState::Gone))
+}
+
+/// Returns what is wrong with a table as a whole. The pipelines may be about to correct it.
+fn suspicion(
+    database: &mut dyn TargetDatabase,
+    table: &Table,
+    shape: &Shape,
+    copy: &CopyState,
+    refusal: Option<&str>,
+) -> Result<Option<String>, ConnectorError> {
+    if let Some(refusal) = refusal {
+        return Ok(Some(format!("the source does not capture the table, because {refusal}")));
+    }
+    let (state, extra) = (copy.table_state(), copy.extra_columns(database, shape)?);
+    let missing = database.open(table, shape)?.map(|target| missing_columns(&*target, shape));
+    Ok(match missing.as_deref() {
+        _ if state == Some(TableState::BeingCopied) => Some("the table is being copied".into()),
+        None => Some("the target lacks the table".into()),
+        Some([name, ..]) => Some(format!("the target lacks the column {name:?}")),
+        Some([]) if is_detached(state.as_ref()) => Some("the copy gets no changes".into()),
+        Some([]) => extra.first().map(|name| format!("only the target has the column {name:?}")),
+    })
+}
+
+/// Completes the report of a table that has been compared.
+fn conclude(table: &Table, copy: &CopyState, report: &mut TableReport) {
+    let state = copy.table_state();
+    let lacks_parts = report.is_table_missing || !report.missing_columns.is_empty();
+    let needs_rows = lacks_parts || report.different_rows() > 0 || is_detached(state.as_ref());
+    report.verdict = match &report.reason {
+        _ if needs_rows || !report.extra_columns.is_empty() => Verdict::Different,
+        Some(_) => Verdict::Undecided,
+        None => Verdict::Equal,
+    };
+    // The sink drops no column of a table that a user has created.
+    let is_useful = needs_rows || report.extra_columns.is_empty() || copy.is_created();
+    report.is_repairable = is_useful && copy.accepts_snapshot() && state != Some(TableState::Gone);
+    report.set_state(state);
+    if report.verdict == Verdict::Different && report.cause.is_none() {
+        report.cause = copy.refusal(table);
     }
 }
 

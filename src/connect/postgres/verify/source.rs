@@ -14,6 +14,7 @@ use crate::connect::postgres::source::slot::WAL_END;
 use crate::connect::postgres::verify::column::Column;
 use crate::connect::postgres::verify::relation::{Fields, Relation, STEP_ROWS, connect, list, stream};
 use crate::connect::runtime::error::ConnectorError;
+use crate::connect::sql::naming::STAGING_PREFIX;
 use crate::connect::verify::database::{
     Datum, Result, Shape, SourceDatabase, SourceRow, SourceTable, SourceTables, Table, Visit,
 };
@@ -27,12 +28,14 @@ const STEP_PAGES: u64 = 1024;
 const PAGE_RANGES_VERSION: u32 = 14;
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
-/// Lists the table `$2` of the schema `$1`, or all its tables but `$3` if `$2` is empty, and those that inherit from them.
+/// Lists the table `$2` of the schema `$1`, and those that inherit from it. If `$2` is empty, it takes all tables of the
+/// schema but `$3` and those whose names start with `$4`.
 const TABLES: &str = "\
     WITH RECURSIVE tree (oid) AS ( \
         SELECT c.oid FROM pg_class c JOIN pg_namespace n ON n.oid = relnamespace WHERE nspname = $1::text \
             AND relkind IN ('r', 'p') AND CASE $2::text WHEN '' THEN NOT relispartition AND relpersistence <> 't' \
-            AND relname <> ALL (string_to_array($3::text, ',')) ELSE relname = $2::text END \
+            AND relname <> ALL (string_to_array($3::text, ',')) AND NOT starts_with(relname, $4::text) \
+            ELSE relname = $2::text END \
         UNION SELECT c.oid FROM tree JOIN pg_inherits ON inhparent = tree.oid \
             JOIN pg_class c ON c.oid = inhrelid AND NOT relispartition AND relpersistence <> 't') \
     SELECT nspname, relname FROM tree JOIN pg_class USING (oid) JOIN pg_namespace n ON n.oid = relnamespace ORDER BY 1, 2";
@@ -42,9 +45,17 @@ const TABLE: &str = "\
     SELECT c.oid, relkind, (SELECT json_agg(attname ORDER BY place) \
         FROM pg_index, unnest(indkey::int2[]) WITH ORDINALITY AS k (number, place), pg_attribute \
         WHERE indrelid = c.oid AND attrelid = c.oid AND attnum = number AND place <= indnkeyatts AND indisvalid \
-            AND indimmediate AND CASE relreplident WHEN 'i' THEN indisreplident ELSE indisprimary END) \
+            AND indimmediate AND CASE relreplident WHEN 'i' THEN indisreplident ELSE indisprimary END), \
+        relreplident, relpersistence \
     FROM pg_class c JOIN pg_namespace n ON n.oid = relnamespace \
     WHERE nspname = $1::text AND relname = $2::text AND relkind IN ('r', 'p')";
+
+/// Finds the publication `$1`, if it has neither the table `$2` nor one of its partitions.
+const OMITTING_PUBLICATION: &str = "\
+    SELECT FROM pg_publication p WHERE pubname = $1::text AND NOT EXISTS ( \
+        SELECT FROM (SELECT relid::oid FROM pg_partition_tree($2::oid) UNION SELECT $2::oid) parts (oid) \
+        JOIN pg_class c USING (oid) JOIN pg_namespace n ON n.oid = relnamespace \
+        JOIN pg_publication_tables t ON t.pubname = p.pubname AND schemaname = nspname AND tablename = relname)";
 
 /// Lists the table `$1` and those that it inherits from.
 const ANCESTORS: &str = "\
@@ -82,7 +93,7 @@ impl Original {
     /// Returns the rows and columns that the source sends of a table, if that exists.
     fn describe(&mut self, name: &TableName) -> Result<Option<Relation>> {
         let sql = &mut self.sql;
-        let Some([oid, kind, key]) = sql.query_with(TABLE, &[&name.schema, &name.table])?.pop().map(texts) else {
+        let Some([oid, kind, key, _, _]) = sql.query_with(TABLE, &[&name.schema, &name.table])?.pop().map(texts) else {
             return Ok(None);
         };
         let query = "SELECT to_json(attnames), rowfilter FROM pg_publication_tables \
@@ -121,8 +132,12 @@ impl SourceDatabase for Original {
         let (mut tables, mut seen, ignored) = (Vec::new(), HashSet::new(), SINK_TABLES.join(","));
         for selector in self.options.selectors()? {
             let (rows, listed) = match selector {
-                Selector::Schema(schema) => (self.sql.query_with(TABLES, &[&schema, "", &ignored])?, None),
-                Selector::Table(name) => (self.sql.query_with(TABLES, &[&name.schema, &name.table, ""])?, Some(name)),
+                Selector::Schema(schema) => {
+                    (self.sql.query_with(TABLES, &[&schema, "", &ignored, STAGING_PREFIX])?, None)
+                }
+                Selector::Table(name) => {
+                    (self.sql.query_with(TABLES, &[&name.schema, &name.table, "", ""])?, Some(name))
+                }
             };
             let found = rows.into_iter().map(texts).map(|[schema, table]| TableName { schema, table });
             // A listed table that does not exist is reported too.
@@ -144,13 +159,41 @@ impl SourceDatabase for Original {
         if self.options.topic_per_table { name_of(table).topic(topic) } else { topic.into() }
     }
 
+    fn find(&mut self, schema: &str, name: &str) -> Result<(Table, bool)> {
+        let label = TableName { schema: schema.into(), table: name.into() }.to_string();
+        let table = Table { path: [self.sql.database(), schema, name].map(String::from), label };
+        Ok((table, !self.sql.query_with(TABLE, &[schema, name])?.is_empty()))
+    }
+
+    fn obstacle(&mut self, Table { path: [_, schema, name], .. }: &Table) -> Result<Option<&'static str>> {
+        let found = self.sql.query_with(TABLE, &[schema, name])?.pop().map(texts);
+        Ok(found.and_then(|[_, kind, key, identity, persistence]| match (&*kind, &*persistence, &*identity) {
+            ("r", "u", _) => Some("it is not written to the WAL"),
+            (_, _, "n") => Some("it has no replica identity"),
+            ("r", _, "f") => None,
+            _ => key.is_empty().then_some("it has no key"),
+        }))
+    }
+
+    fn has_started(&mut self) -> Result<bool> {
+        Ok(!self.sql.query_with("SELECT FROM pg_replication_slots WHERE slot_name = $1", &[&self.slot])?.is_empty())
+    }
+
     fn open(&mut self, table: &Table) -> Result<Box<dyn SourceTable + '_>> {
         let name = name_of(table);
         let missing = || ConnectorError::fatal(format!("the source has no table {table}"));
         let relation = self.describe(&name)?.ok_or_else(missing)?;
         let columns = relation.columns.iter().flatten().map(|it| (it.name.clone(), it.event_type.name.clone()));
         let shape = Shape { columns: columns.collect(), key_len: relation.key_len, is_from_sqlite: false };
-        Ok(Box::new(OriginalTable { database: self, name, relation, shape, last_key: Vec::new(), rows: 0, page: 0 }))
+        Ok(Box::new(OriginalTable {
+            database: self,
+            table: table.clone(),
+            relation,
+            shape,
+            last_key: Vec::new(),
+            rows: 0,
+            page: 0,
+        }))
     }
 
     fn wait_until_stored(&mut self, pause: &dyn Fn(Duration) -> Result<()>) -> Result<()> {
@@ -170,7 +213,7 @@ impl SourceDatabase for Original {
 
 struct OriginalTable<'a> {
     database: &'a mut Original,
-    name: TableName,
+    table: Table,
     relation: Relation,
     shape: Shape,
     /// The last key of the previous range, and the number of rows in the next.
@@ -246,6 +289,20 @@ impl SourceTable for OriginalTable<'_> {
         &self.shape
     }
 
+    fn refusal(&mut self) -> Result<Option<String>> {
+        let Self { database, table, relation, .. } = self;
+        if !database.has_started()? {
+            return Ok(None);
+        }
+        if let Some(obstacle) = database.obstacle(table)? {
+            return Ok(Some(obstacle.into()));
+        }
+        // The source keeps each table that it refuses out of its own publication.
+        let Original { sql, publication, .. } = &mut **database;
+        let is_omitted = !sql.query_with(OMITTING_PUBLICATION, &[publication, &relation.oid])?.is_empty();
+        Ok(is_omitted.then(|| format!("it is not in the publication {publication}; see the source's status")))
+    }
+
     fn scan(&mut self, is_first: bool, visit: Visit<'_, SourceRow>) -> Result<bool> {
         if self.shape.key_len == 0 { self.scan_pages(is_first, visit) } else { self.scan_keys(is_first, visit) }
     }
@@ -256,6 +313,6 @@ impl SourceTable for OriginalTable<'_> {
     }
 
     fn has_changed(&mut self) -> Result<bool> {
-        Ok(self.database.describe(&self.name)?.as_ref() != Some(&self.relation))
+        Ok(self.database.describe(&name_of(&self.table))?.as_ref() != Some(&self.relation))
     }
 }

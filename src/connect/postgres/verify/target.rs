@@ -6,17 +6,27 @@ use base64::Engine;
 use base64::engine::general_purpose::STANDARD as BASE64;
 
 use crate::connect::postgres::connection::{Connection, texts};
+use crate::connect::postgres::error::PostgresError;
+use crate::connect::postgres::quote::identifier;
 use crate::connect::postgres::sink::PostgresSink;
 use crate::connect::postgres::sink::precision::Precision;
 use crate::connect::postgres::verify::column::{Column, text_of};
 use crate::connect::postgres::verify::decimal::plain_decimal;
-use crate::connect::postgres::verify::relation::{Fields, Relation, STEP_ROWS, connect, for_inputs, stream};
+use crate::connect::postgres::verify::relation::{Fields, Relation, STEP_ROWS, connect, for_inputs, list, stream};
 use crate::connect::runtime::error::ConnectorError;
+use crate::connect::sql::entry::Entry;
+use crate::connect::sql::naming::Replaced;
 use crate::connect::sql::row::Value;
 use crate::connect::verify::database::{Datum, Result, Shape, Table, TargetDatabase, TargetTable, TargetTables, Visit};
 
 const NUMERIC_TYPES: [&str; 8] =
     ["smallint", "integer", "bigint", "oid", "numeric", "money", "real", "double precision"];
+
+/// Returns the schema in which a sink without the option `schema` keeps its own tables. It depends on the user's search path.
+const DEFAULT_SCHEMA: &str = "\
+    SET LOCAL search_path TO DEFAULT; \
+    SELECT coalesce((SELECT nspname FROM pg_class c JOIN pg_namespace n ON n.oid = relnamespace \
+        WHERE c.oid = to_regclass('headwater_offsets')), current_schema(), 'public')";
 
 impl From<&PostgresSink> for TargetTables {
     fn from(sink: &PostgresSink) -> Self {
@@ -25,7 +35,12 @@ impl From<&PostgresSink> for TargetTables {
             if appends {
                 return Err(ConnectorError::fatal("the sink appends records, so it has no copies to compare"));
             }
-            let naming = naming.clone();
+            let (mut sql, naming, replaced) = (connect(&config)?, naming.clone(), naming.replaced.clone());
+            let [schema] = match &naming.schema {
+                Some(schema) => [schema.clone()],
+                None => texts(sql.query(DEFAULT_SCHEMA)?.pop().unwrap_or_default()),
+            };
+            let registry = format!("{}.headwater_tables", identifier(&schema));
             let name_of = move |table: &Table| {
                 let name = naming.target_of(
                     &table.path,
@@ -34,7 +49,7 @@ impl From<&PostgresSink> for TargetTables {
                 );
                 name.map(|name| name.to_string()).map_err(ConnectorError::fatal)
             };
-            Ok(Box::new(Replica { sql: connect(&config)?, name_of }))
+            Ok(Box::new(Replica { sql, name_of, registry, replaced }))
         }))
     }
 }
@@ -102,11 +117,55 @@ fn event_text(value: &Value<'_>, column: &Column) -> Datum {
 struct Replica<F> {
     sql: Connection,
     name_of: F,
+    /// The name of `headwater_tables`, with its schema.
+    registry: String,
+    replaced: Replaced,
 }
 
 impl<F: Fn(&Table) -> Result<String> + Send> TargetDatabase for Replica<F> {
     fn name_of(&self, table: &Table) -> Result<String> {
         (self.name_of)(table)
+    }
+
+    fn label(&self, Table { path, .. }: &Table) -> String {
+        list(path.len(), ".", |at| format!("{:?}", path[at]))
+    }
+
+    fn is_replaced(&self, table: &Table) -> bool {
+        self.replaced.has(&table.path)
+    }
+
+    fn entries(&mut self, target: Option<&str>) -> Result<Vec<Entry>> {
+        let Self { sql, registry, .. } = self;
+        if find(sql, registry)?.is_none() {
+            return Ok(Vec::new());
+        }
+        let query = format!("SELECT target, source, columns FROM {registry}");
+        let rows = match target {
+            Some(target) => sql.query_with(&format!("{query} WHERE target = $1"), &[target])?,
+            None => sql.query(&query)?,
+        };
+        Ok(rows.into_iter().map(texts).map(Entry::parse).collect())
+    }
+
+    fn table_id(&mut self, target: &str) -> Result<Option<String>> {
+        let query = "SELECT concat(to_regclass($1)::oid, '/', oid) FROM pg_class WHERE oid = to_regclass($2)";
+        Ok(self.sql.query_with(query, &[&self.registry, target])?.pop().map(texts).map(|[id]| id))
+    }
+
+    fn has_rows(&mut self, target: &str) -> Result<bool> {
+        let Some([_, from]) = find(&mut self.sql, target)? else { return Ok(false) };
+        match self.sql.query(&format!("SELECT FROM {from} LIMIT 1")) {
+            // A missing privilege or a policy hides the rows from the sink too, which then assumes that there are some.
+            Err(error @ PostgresError::Server { .. }) if !error.is_transient() => Ok(true),
+            rows => Ok(!rows?.is_empty()),
+        }
+    }
+
+    fn columns(&mut self, target: &str) -> Result<Vec<String>> {
+        let query = "SELECT attname FROM pg_attribute WHERE attrelid = to_regclass($1) AND attnum > 0 \
+                     AND NOT attisdropped AND attgenerated = '' ORDER BY attnum";
+        Ok(self.sql.query_with(query, &[target])?.into_iter().map(texts).map(|[name]| name).collect())
     }
 
     fn open(&mut self, table: &Table, shape: &Shape) -> Result<Option<Box<dyn TargetTable + '_>>> {
@@ -120,12 +179,16 @@ impl<F: Fn(&Table) -> Result<String> + Send> TargetDatabase for Replica<F> {
     }
 }
 
-fn describe(sql: &mut Connection, name: &str, shape: &Shape) -> Result<Option<Relation>> {
+/// Returns the OID of the table `name`, and the item of `FROM` for its own rows, if it exists.
+fn find(sql: &mut Connection, name: &str) -> Result<Option<[String; 2]>> {
     let found = sql.query_with("SELECT oid, relkind FROM pg_class WHERE oid = to_regclass($1)", &[name])?.pop();
-    let Some([oid, kind]) = found.map(texts) else { return Ok(None) };
+    Ok(found.map(texts).map(|[oid, kind]| [oid, if kind == "r" { format!("ONLY {name}") } else { name.into() }]))
+}
+
+fn describe(sql: &mut Connection, name: &str, shape: &Shape) -> Result<Option<Relation>> {
+    let Some([oid, from]) = find(sql, name)? else { return Ok(None) };
     let all = Column::read_all(sql, &oid)?;
     let columns = shape.columns.iter().map(|(name, _)| all.iter().find(|it| it.name == *name).cloned()).collect();
-    let from = if kind == "r" { format!("ONLY {name}") } else { name.into() };
     Ok(Some(Relation { oid, from, filter: "true".into(), columns, key_len: shape.key_len }))
 }
 
