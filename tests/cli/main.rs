@@ -2,6 +2,7 @@
 
 mod support;
 
+mod copies;
 mod daemon;
 mod export;
 mod cleanup;

@@ -413,6 +413,9 @@ The command also reads each pipeline's secrets, and warns of a source whose reco
 data directory, so it cannot see a lost replication slot. It sends no request to an http sink, so it cannot test its \
 token. The exit code is 1 if a pipeline would fail, or else 6 if one would retry.
 
+A SQL sink fails the check if it would refuse a snapshot from a source in the file: the target table has rows that the \
+sink has not written and is not in `replace_tables`, or it has rows of a pipeline that was dropped.
+
 JSON fields:
   pipeline, kind (source, sink), connector, result (ok, unreachable, failed), error, warning.";
 
@@ -427,11 +430,15 @@ JSON fields:
   estimated_rows), error.";
 
 pub(crate) const PIPELINES_VERIFY: &str = "\
+A table also differs if the copy keeps it or one of its columns after the source has lost it, if the sink has set it \
+aside, or if the source does not capture it. A table that is being copied is undecided.
+
 Asking the running `serve` to confirm a difference needs write access to the data directory.
 
 JSON fields:
   sink, source, table, target, verdict (equal, different, undecided), rows, changed, missing, extra, undecided, \
-  is_table_missing, missing_columns, is_complete, examples (difference, key), reason, repair.";
+  is_table_missing, missing_columns, is_table_extra, extra_columns, state (current, being_copied, set_aside, \
+  incomplete, gone), cause, is_complete, examples (difference, key), reason, repair.";
 
 pub(crate) const PIPELINES_SNAPSHOT: &str = "\
 In a cluster, pass the directory of the node that runs the source.

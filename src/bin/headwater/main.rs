@@ -12,6 +12,7 @@ mod confirm;
 mod format;
 mod backend;
 mod pipeline_file;
+mod pipeline_check;
 mod status_file;
 mod pause_file;
 mod pipeline_change;

@@ -57,6 +57,21 @@ fn resolve_certificates(url: &str, dir: &Path) -> String {
     format!("{address}?{}", parameters.split('&').map(resolve).collect::<Vec<_>>().join("&"))
 }
 
+/// The tables that a source captures.
+pub(super) struct Captured {
+    pub(super) tables: SourceTables,
+    /// Whether the source copies the rows that they already have.
+    pub(super) takes_snapshots: bool,
+}
+
+/// Reads the source tables whose targets a SQL sink may empty.
+fn replaced_tables(section: &mut Section<'_>) -> Vec<String> {
+    if section.has("replace_tables") && section.has("append_to") {
+        section.refuse("replace_tables", "is for change events, and cannot be combined with `append_to`");
+    }
+    section.get("replace_tables").unwrap_or_default()
+}
+
 /// Reads the pairs of source and target table of a SQL sink.
 fn renamed_tables(section: &mut Section<'_>) -> Vec<(String, String)> {
     if section.has("rename_tables") && section.has("append_to") {
@@ -79,7 +94,7 @@ fn schema_source(section: &mut Section<'_>) -> Option<PostgresConfig> {
     Some(postgres_config(&mut source?))
 }
 
-pub(super) fn postgres_source(section: &mut Section<'_>) -> (Box<dyn Source>, Option<SourceTables>) {
+pub(super) fn postgres_source(section: &mut Section<'_>) -> (Box<dyn Source>, Option<Captured>) {
     let source = PostgresSource::new(postgres_config(section));
     section.expect("tables");
     let source = section.apply(source, "tables", |source, tables: Vec<String>| source.tables(tables));
@@ -90,7 +105,7 @@ pub(super) fn postgres_source(section: &mut Section<'_>) -> (Box<dyn Source>, Op
     let source = section.apply(source, "slot", |source, name: String| source.slot(name));
     let source = section.apply(source, "publication", |source, name: String| source.publication(name));
     let source = section.apply(source, "timeout", PostgresSource::timeout);
-    let tables = SourceTables::from(&source);
+    let tables = Captured { tables: SourceTables::from(&source), takes_snapshots: snapshot != Some(Snapshot::Never) };
     (Box::new(source), Some(tables))
 }
 
@@ -101,19 +116,20 @@ pub(super) fn postgres_sink(section: &mut Section<'_>) -> (Box<dyn Sink>, Option
     let sink = with(sink, schema_source(section), PostgresSink::schema_from);
     let sink = section.apply(sink, "append_to", |sink, table: String| sink.append_to(table));
     let sink = renamed_tables(section).into_iter().fold(sink, |sink, (from, to)| sink.rename_table(from, to));
+    let sink = sink.replace_tables(replaced_tables(section));
     let tables = (!section.has("append_to")).then(|| TargetTables::from(&sink));
     (Box::new(sink), tables)
 }
 
 #[cfg(feature = "sqlite")]
-pub(super) fn sqlite_source(section: &mut Section<'_>) -> (Box<dyn Source>, Option<SourceTables>) {
+pub(super) fn sqlite_source(section: &mut Section<'_>) -> (Box<dyn Source>, Option<Captured>) {
     let source = SqliteSource::new(section.require::<PathBuf>("path"));
     if section.has("outbox") && section.has("tables") {
         section.refuse("tables", "cannot be combined with `outbox`; use one pipeline for each");
     }
     let source = section.apply(source, "outbox", |source, table: String| source.outbox(table));
     let source = section.apply(source, "tables", |source, tables: Vec<String>| source.tables(tables));
-    let tables = section.has("tables").then(|| SourceTables::from(&source));
+    let tables = section.has("tables").then(|| Captured { tables: SourceTables::from(&source), takes_snapshots: true });
     (Box::new(source), tables)
 }
 
@@ -122,6 +138,7 @@ pub(super) fn sqlite_sink(section: &mut Section<'_>) -> (Box<dyn Sink>, Option<T
     let sink = SqliteSink::new(section.require::<PathBuf>("path"));
     let sink = section.apply(sink, "append_to", |sink, table: String| sink.append_to(table));
     let sink = renamed_tables(section).into_iter().fold(sink, |sink, (from, to)| sink.rename_table(from, to));
+    let sink = sink.replace_tables(replaced_tables(section));
     let tables = (!section.has("append_to")).then(|| TargetTables::from(&sink));
     (Box::new(sink), tables)
 }

@@ -17,7 +17,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
-use headwater::connect::verify::{SourceTables, TargetTables};
+use headwater::connect::verify::{SourceTables, Table, TargetTables, Verifier};
 use headwater::connect::{
     ConnectorError, OnBadRecord, Pipeline, PipelineKind, Sink, SinkBuilder, Source, SourceBuilder,
 };
@@ -25,6 +25,7 @@ use headwater::{Broker, Start, TopicName};
 use toml::de::{DeTable, DeValue};
 
 use crate::exit::{Exit, Failure};
+use crate::pipeline_file::databases::Captured;
 use crate::pipeline_file::section::{Mistake, OrZero, Section, Size, entries, expected, with};
 use crate::pipeline_file::shared::{Topic, missing_feature};
 use crate::pipeline_file::topic_keys::TopicSettings;
@@ -37,7 +38,7 @@ const NAME_LEN_MAX: usize = 200;
 /// The function that reads a connector's keys, or `None` if this build lacks the Cargo feature named like the type.
 type Reader<C> = Option<fn(&mut Section<'_>) -> C>;
 /// A connector, with its tables if it captures or applies changes.
-type ReadSource = (Box<dyn Source>, Option<SourceTables>);
+type ReadSource = (Box<dyn Source>, Option<Captured>);
 type ReadSink = (Box<dyn Sink>, Option<TargetTables>);
 
 const SOURCES: &[(&str, Reader<ReadSource>)] = &[
@@ -97,7 +98,7 @@ impl DefinitionText {
 enum Role {
     Source {
         source: Box<dyn Source>,
-        tables: Option<SourceTables>,
+        tables: Option<Captured>,
         topic: Option<String>,
         topic_settings: TopicSettings,
         linger: Option<Duration>,
@@ -137,21 +138,44 @@ impl Definition {
     /// Returns the tables and the topic of a source that captures tables.
     pub(crate) fn source_tables(&self) -> Option<(&SourceTables, &str)> {
         match &self.role {
-            Role::Source { tables, topic, .. } => Some((tables.as_ref()?, topic.as_ref().unwrap_or(&self.name))),
+            Role::Source { tables, topic, .. } => {
+                Some((&tables.as_ref()?.tables, topic.as_ref().unwrap_or(&self.name)))
+            }
             Role::Sink { .. } => None,
         }
     }
 
-    /// Returns the tables of a sink that applies change events.
-    pub(crate) fn target_tables(&self) -> Option<&TargetTables> {
-        match &self.role {
+    /// Returns whether this is a source that copies the existing rows of its tables.
+    pub(crate) fn takes_snapshots(&self) -> bool {
+        matches!(self.role, Role::Source { tables: Some(Captured { takes_snapshots: true, .. }), .. })
+    }
+
+    /// Returns the position at which a sink starts.
+    pub(crate) fn start(&self) -> Option<Start> {
+        match self.role {
             Role::Source { .. } => None,
-            Role::Sink { tables, .. } => tables.as_ref(),
+            Role::Sink { start, .. } => Some(start),
         }
     }
 
+    /// Returns a verifier if this is a sink that may apply the change events of `source` to a database.
+    pub(crate) fn verifier(&self, source: &Self) -> Option<Verifier> {
+        let Role::Sink { tables: Some(target), .. } = &self.role else { return None };
+        let (original, topic) = source.source_tables()?;
+        self.may_read_below(topic).then(|| Verifier::new(&source.name, original.clone(), target.clone()))
+    }
+
+    /// Lists the tables of `source` whose topics this sink reads, through their [verifier](Self::verifier).
+    pub(crate) fn copied_tables(&self, source: &Self, verifier: &mut Verifier) -> Result<Vec<Table>, ConnectorError> {
+        let mut tables = verifier.tables()?;
+        tables.retain(|table| {
+            source.source_tables().is_some_and(|(_, topic)| self.reads(&verifier.topic_of(table, topic)))
+        });
+        Ok(tables)
+    }
+
     /// Returns whether this is a sink that reads `topic`.
-    pub(crate) fn reads(&self, topic: &str) -> bool {
+    fn reads(&self, topic: &str) -> bool {
         let Role::Sink { topics, patterns, .. } = &self.role else { return false };
         // The library's patterns have no recursive wildcard.
         let glob = |pattern: &str| {
@@ -163,7 +187,7 @@ impl Definition {
     }
 
     /// Returns whether this is a sink that may read `topic`, or the topic of one table, `topic.schema.table`.
-    pub(crate) fn may_read_below(&self, topic: &str) -> bool {
+    fn may_read_below(&self, topic: &str) -> bool {
         let Role::Sink { topics, patterns, .. } = &self.role else { return false };
         let prefix = format!("{topic}.");
         let mut starts = patterns.iter().map(|pattern| pattern.split(['*', '?']).next().unwrap_or_default());

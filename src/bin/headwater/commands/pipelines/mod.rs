@@ -8,7 +8,6 @@ mod verify;
 
 use std::io::Write;
 use std::path::{Path, PathBuf};
-use std::thread;
 
 use clap::Subcommand;
 use headwater::connect::{ConnectorError, PipelineKind, PipelineStatus, SnapshotProgress};
@@ -21,11 +20,12 @@ use crate::commands::pipelines::verify::{VerifyOptions, verify};
 use crate::exit::{Exit, Failure, print_stderr};
 use crate::help;
 use crate::output::{Output, Row};
+use crate::pipeline_check;
 use crate::pipeline_file::{self, Definition};
 
 #[derive(Subcommand)]
 pub(crate) enum Command {
-    /// Validate a pipeline file, and test each connection and its privileges. Changes nothing
+    /// Validate a pipeline file, and test each connection, its privileges and the target tables. Changes nothing
     #[command(after_long_help = help::PIPELINES_CHECK)]
     Check {
         /// Pipeline file
@@ -59,6 +59,9 @@ pub(crate) enum Command {
     ///
     /// New pipelines start, and changed ones restart where they were. Those that have left the file stop, and keep their
     /// state until they are dropped. The others are not interrupted.
+    ///
+    /// If `check` fails for a pipeline that would start or change, nothing changes. A system that is unreachable, or does
+    /// not answer within five seconds, is no obstacle: its pipeline starts and retries.
     #[command(after_long_help = help::PIPELINES_CHANGE)]
     Reload {
         #[command(flatten)]
@@ -121,30 +124,23 @@ impl Row for CheckRow {
 }
 
 fn check(file: &Path, output: &mut Output) -> Result<(), Failure> {
-    let check_one = |(mut definition, warning): (Definition, Option<String>)| {
-        let (result, error) = match definition.check() {
-            Ok(()) => ("ok", None),
-            Err(ConnectorError::Retry { reason, .. }) => ("unreachable", Some(reason)),
-            Err(error) => ("failed", Some(error.to_string())),
+    let all = pipeline_file::load(file)?;
+    let row = |(definition, error): (&Definition, Option<ConnectorError>)| {
+        let (result, error) = match error {
+            None => ("ok", None),
+            Some(ConnectorError::Retry { reason, .. }) => ("unreachable", Some(reason)),
+            Some(error) => ("failed", Some(error.to_string())),
         };
         CheckRow {
             kind: definition.kind(),
             connector: definition.connector(),
-            pipeline: definition.name,
+            pipeline: definition.name.clone(),
             result,
             error,
-            warning,
+            warning: definition.retention_warning(&all),
         }
     };
-    // Each unreachable system costs a timeout, so all are checked at once.
-    let spawn = |definition| thread::Builder::new().spawn(move || check_one(definition));
-    let all = pipeline_file::load(file)?;
-    let warnings = Vec::from_iter(all.iter().map(|definition| definition.retention_warning(&all)));
-    let threads: Result<Vec<_>, _> = all.into_iter().zip(warnings).map(spawn).collect();
-    let threads =
-        threads.map_err(|error| Failure::new(Exit::Failed, "io", format!("cannot start a thread: {error}")))?;
-    let join = |thread: thread::JoinHandle<_>| thread.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic));
-    let rows: Vec<CheckRow> = threads.into_iter().map(join).collect();
+    let rows = Vec::from_iter(all.iter().zip(pipeline_check::check(&all, |_| true, || false)?).map(row));
     output.table(&rows)?;
     output.flush()?;
     for CheckRow { pipeline, warning, .. } in rows.iter().filter(|_| !output.is_json()) {

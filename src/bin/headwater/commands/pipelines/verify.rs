@@ -31,7 +31,8 @@ pub(crate) struct VerifyOptions {
     /// Compare only this source table, written as in the source's `tables`. Can be repeated
     #[arg(long = "table", value_name = "TABLE")]
     tables: Vec<String>,
-    /// Request a new snapshot of each table that differs. The exit code stays 5
+    /// Request a new snapshot of each table that differs, unless it is gone or the sink does not own it. The exit code
+    /// stays 5
     #[arg(long)]
     repair: bool,
     /// How long to wait for rows that may only be late
@@ -56,7 +57,7 @@ struct VerifyRow<'a> {
 
 impl Row for VerifyRow<'_> {
     const HEAD: &'static [&'static str] =
-        &["SINK", "TABLE", "RESULT", "ROWS", "CHANGED", "MISSING", "EXTRA", "UNDECIDED", "DETAIL"];
+        &["SINK", "TABLE", "RESULT", "ROWS", "CHANGED", "MISSING", "EXTRA", "UNDECIDED", "STATE", "DETAIL"];
 
     fn cells(&self) -> Vec<String> {
         let Self { sink, report, repair, .. } = self;
@@ -68,6 +69,9 @@ impl Row for VerifyRow<'_> {
         let mut details = Vec::from_iter(repair.map(|request| format!("snapshot {request}")));
         details.extend(report.is_table_missing.then(|| format!("missing table {}", report.target)));
         details.extend(report.missing_columns.iter().map(|name| format!("missing column {name:?}")));
+        details.extend(report.is_table_extra.then(|| format!("left-over table {}", report.target)));
+        details.extend(report.extra_columns.iter().map(|name| format!("left-over column {name:?}")));
+        details.extend(report.cause.clone());
         for (word, kind) in [
             ("changed", RowDifference::Changed),
             ("missing", RowDifference::Missing),
@@ -81,8 +85,9 @@ impl Row for VerifyRow<'_> {
         details.extend(report.reason.iter().map(|reason| format!("could not be decided: {reason}")));
         let numbers = [report.rows, report.changed, report.missing, report.extra, report.undecided];
         let detail = if details.is_empty() { "-".into() } else { details.join("; ") };
+        let state = report.state.unwrap_or("-").replace('_', " ");
         let words = [sink, &*report.table, result].map(String::from);
-        words.into_iter().chain(numbers.map(|number| number.to_string())).chain([detail]).collect()
+        words.into_iter().chain(numbers.map(|number| number.to_string())).chain([state, detail]).collect()
     }
 }
 
@@ -92,24 +97,34 @@ struct Route<'a> {
     source: &'a str,
     verifier: Verifier,
     tables: Vec<Table>,
+    /// The tables that only the copy still has, or why they are unknown.
+    leftovers: Result<Vec<(Table, TableReport)>, Failure>,
 }
 
 pub(super) fn verify(options: &VerifyOptions, output: &mut Output) -> Result<(), Failure> {
     let definitions = pipeline_file::load(&options.pipelines)?;
-    let mut rows = Vec::new();
-    for Route { sink, source, mut verifier, tables } in routes(&definitions, options)? {
+    let (mut rows, mut listed) = (Vec::new(), Ok(()));
+    for Route { sink, source, mut verifier, tables, leftovers } in routes(&definitions, options)? {
+        let leftovers = leftovers.unwrap_or_else(|failure| {
+            listed = Err(failure);
+            Vec::new()
+        });
         let reports = tables.iter().map(|table| verifier.verify(table, options.timeout));
+        let reports = reports.chain(leftovers.into_iter().map(|(_, report)| report));
         rows.extend(reports.map(|report| VerifyRow { sink, source, report, repair: None }));
     }
     let repaired = if options.repair { repair(&mut rows, options) } else { Ok(()) };
     let count = |verdict| rows.iter().filter(|row| row.report.verdict == verdict).count();
     let verdict = match (count(Verdict::Different), count(Verdict::Undecided), rows.len()) {
-        (0, 0, _) => Ok(()),
+        (0, 0, _) => listed,
         (0, undecided, all) => {
             Err(Failure::new(Exit::Failed, "undecided", format!("{undecided} of {all} tables could not be decided")))
         }
         (different, _, all) => {
             let advice = match (options.repair, repaired) {
+                _ if !rows.iter().any(needs_snapshot) => {
+                    "no snapshot can repair them; drop what is left over, and correct the causes that are shown".into()
+                }
                 (false, _) => {
                     "pass --repair to copy them again, unless `pipelines status` says why they are not copied".into()
                 }
@@ -127,7 +142,7 @@ pub(super) fn verify(options: &VerifyOptions, output: &mut Output) -> Result<(),
 
 /// Finds the tables to compare. It fails if the options select none, so that nothing passes without a comparison.
 fn routes<'a>(definitions: &'a [Definition], options: &VerifyOptions) -> Result<Vec<Route<'a>>, Failure> {
-    let VerifyOptions { sink: only, tables: names, pipelines, directory, .. } = options;
+    let VerifyOptions { sink: only, tables: names, pipelines, directory, timeout, .. } = options;
     let not_found = |kind, what: String| Failure::new(Exit::NotFound, kind, format!("{} {what}", pipelines.display()));
     if let Some(name) = only.as_ref().filter(|name| definitions.iter().all(|it| it.name != **name)) {
         return Err(not_found("unknown_pipeline", format!("has no pipeline {name:?}")));
@@ -135,28 +150,29 @@ fn routes<'a>(definitions: &'a [Definition], options: &VerifyOptions) -> Result<
     let mut routes = Vec::new();
     for sink in definitions.iter().filter(|it| only.as_ref().is_none_or(|only| *only == it.name)) {
         for source in definitions {
-            let (Some(target), Some((original, topic))) = (sink.target_tables(), source.source_tables()) else {
-                continue;
-            };
-            if !sink.may_read_below(topic) {
-                continue;
-            }
+            let Some(verifier) = sink.verifier(source) else { continue };
             let (dir, source_name, sink_name) = (directory.dir.clone(), source.name.clone(), sink.name.clone());
-            let mut verifier = Verifier::new(&source.name, original.clone(), target.clone())
-                .remote_pipelines(move |timeout| wait_until_delivered(&dir, &source_name, &sink_name, timeout));
-            let mut tables = verifier.tables().map_err(|error| unlisted(&source.name, &error))?;
-            tables.retain(|table| sink.reads(&verifier.topic_of(table, topic)));
-            tables.retain(|table| names.is_empty() || names.iter().any(|name| verifier.is_named(table, name)));
-            routes.extend((!tables.is_empty()).then(|| Route {
-                sink: &sink.name,
-                source: &source.name,
-                verifier,
-                tables,
-            }));
+            let mut verifier =
+                verifier.remote_pipelines(move |timeout| wait_until_delivered(&dir, &source_name, &sink_name, timeout));
+            let mut leftovers = verifier.leftovers(&sink.name, *timeout).map_err(|error| unlisted(&sink.name, &error));
+            let mut tables =
+                sink.copied_tables(source, &mut verifier).map_err(|error| unlisted(&source.name, &error))?;
+            let is_chosen = |table: &Table| names.is_empty() || names.iter().any(|name| verifier.is_named(table, name));
+            leftovers.iter_mut().for_each(|leftovers| leftovers.retain(|(table, _)| is_chosen(table)));
+            // `tables` may still list a table that was dropped.
+            tables.retain(|table| is_chosen(table) && leftovers.iter().flatten().all(|(left, _)| left != table));
+            if !tables.is_empty() || leftovers.as_ref().is_ok_and(|leftovers| !leftovers.is_empty()) {
+                routes.push(Route { sink: &sink.name, source: &source.name, verifier, tables, leftovers });
+            }
         }
     }
     let sinks = only.as_ref().map_or("no sink".into(), |name| format!("no sink {name:?}"));
-    let is_found = |name: &str| routes.iter().any(|it| it.tables.iter().any(|table| it.verifier.is_named(table, name)));
+    let is_found = |name: &str| {
+        routes.iter().any(|Route { verifier, tables, leftovers, .. }| {
+            let leftovers = leftovers.iter().flatten().map(|(table, _)| table);
+            tables.iter().chain(leftovers).any(|table| verifier.is_named(table, name))
+        })
+    };
     match names.iter().find(|name| !is_found(name)) {
         Some(name) => Err(not_found(
             "unknown_table",
@@ -172,8 +188,8 @@ fn routes<'a>(definitions: &'a [Definition], options: &VerifyOptions) -> Result<
     }
 }
 
-fn unlisted(source: &str, error: &ConnectorError) -> Failure {
-    let message = format!("cannot list the tables of {source}: {error}");
+fn unlisted(pipeline: &str, error: &ConnectorError) -> Failure {
+    let message = format!("cannot list the tables of {pipeline}: {error}");
     match error {
         ConnectorError::Retry { .. } => Failure::new(Exit::Unreachable, "unreachable", message),
         _ => Failure::new(Exit::Failed, "connector", message),
@@ -194,16 +210,19 @@ fn wait_until_delivered(dir: &Path, source: &str, sink: &str, timeout: Duration)
     })
 }
 
-/// Requests a snapshot of each table that differs, once even if it differs in several sinks.
+fn needs_snapshot(row: &VerifyRow<'_>) -> bool {
+    row.report.verdict == Verdict::Different && row.report.is_repairable
+}
+
+/// Requests a snapshot of each table that needs one, once even if it differs in several sinks.
 fn repair(rows: &mut [VerifyRow<'_>], options: &VerifyOptions) -> Result<(), Failure> {
-    let is_different = |row: &VerifyRow<'_>| row.report.verdict == Verdict::Different;
     let mut by_source = BTreeMap::<&str, BTreeSet<String>>::new();
-    for row in rows.iter().filter(|row| is_different(row)) {
+    for row in rows.iter().filter(|row| needs_snapshot(row)) {
         by_source.entry(row.source).or_default().insert(row.report.table.clone());
     }
     for (source, tables) in by_source {
         let outcome = request_snapshots(&options.directory, source, &Vec::from_iter(tables), options.timeout)?;
-        let repaired = rows.iter_mut().filter(|row| row.source == source && is_different(row));
+        let repaired = rows.iter_mut().filter(|row| row.source == source && needs_snapshot(row));
         repaired.for_each(|row| row.repair = Some(outcome.request));
     }
     Ok(())

@@ -3,20 +3,23 @@
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use headwater::Broker;
-use headwater::connect::{Pipeline, PipelineState, PipelineStatus};
+use headwater::connect::{ConnectorError, Pipeline, PipelineState, PipelineStatus};
 use parking_lot::Mutex;
 
 use crate::exit::{Exit, Failure, escape_control_chars, print_stderr};
 use crate::pause_file;
 use crate::pipeline_change::{self, Change, Done, Outcome};
+use crate::pipeline_check;
 use crate::pipeline_file::{self, Definition, DefinitionText};
 use crate::signal::is_stop_requested;
 
 /// The interval at which a change that waits for a pipeline looks whether `serve` is stopping.
 const WAIT_STEP: Duration = Duration::from_millis(100);
+/// How long a reload waits for its checks. A system that takes longer counts as unreachable.
+const CHECK_WAIT: Duration = Duration::from_secs(5);
 
 pub(super) struct Runner {
     broker: Broker,
@@ -118,9 +121,18 @@ impl Runner {
     }
 
     fn reload(&self) -> Result<Outcome, Failure> {
-        let checked = pipeline_file::load(&self.file).and_then(|all| self.check_types(&all).map(|()| all));
+        let before = self.state.lock().entries.clone();
+        let effect = |definition: &Definition| match before.get(&definition.name).filter(|it| it.pipeline.is_some()) {
+            Some(entry) if entry.text.has_same_settings(&definition.text) => "unchanged",
+            Some(_) => "changed",
+            None => "started",
+        };
+        let checked = pipeline_file::load(&self.file).and_then(|all| {
+            self.check_types(&all)?;
+            check_changes(&all, |definition| effect(definition) != "unchanged").map(|()| all)
+        });
         let definitions = checked.map_err(|error| error.with_detail("the pipelines are unchanged"))?;
-        let (before, mut report, mut failures) = (self.state.lock().entries.clone(), Vec::new(), Vec::new());
+        let (mut report, mut failures) = (Vec::new(), Vec::new());
         // A new pipeline may need what a removed one has, such as its replication slot.
         for (name, _) in
             before.iter().filter(|(name, it)| it.is_in_file && definitions.iter().all(|it| it.name != **name))
@@ -131,12 +143,7 @@ impl Runner {
             report.push(Done { pipeline: name.clone(), done: "stopped".into() });
         }
         for definition in definitions {
-            let name = definition.name.clone();
-            let done = match before.get(&name).filter(|entry| entry.pipeline.is_some()) {
-                Some(entry) if entry.text.has_same_settings(&definition.text) => "unchanged",
-                Some(_) => "changed",
-                None => "started",
-            };
+            let (name, done) = (definition.name.clone(), effect(&definition));
             if done != "unchanged"
                 && let Err(Failure::Error { message, .. }) = self.stop(&name).and_then(|()| self.start_one(definition))
             {
@@ -208,6 +215,21 @@ impl Runner {
             |error| Failure::new(Exit::Failed, "connector", format!("pipeline {name:?} cannot start: {error}"));
         started.map(drop).map_err(failed)
     }
+}
+
+/// Fails if `pipelines check` would, for a pipeline that `is_changed` selects. One whose system is unreachable passes, because
+/// it retries after its start.
+fn check_changes(all: &[Definition], is_changed: impl Fn(&Definition) -> bool) -> Result<(), Failure> {
+    let since = Instant::now();
+    let errors = pipeline_check::check(all, is_changed, || since.elapsed() > CHECK_WAIT || is_stop_requested())?;
+    if is_stop_requested() {
+        return Err(Failure::interrupted());
+    }
+    let refusals = Vec::from_iter(all.iter().zip(errors).filter_map(|(Definition { name, .. }, error)| match error? {
+        ConnectorError::Retry { .. } => None,
+        error => Some(format!("pipeline {name:?} does not pass the check: {error}")),
+    }));
+    if refusals.is_empty() { Ok(()) } else { Err(Failure::new(Exit::Failed, "connector", refusals.join("; "))) }
 }
 
 /// Repeats `step` for as long as it times out, unless `serve` is stopping.
