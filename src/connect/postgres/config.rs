@@ -10,19 +10,25 @@ use crate::outbound::config::TlsConfig;
 
 /// The address and credentials of a PostgreSQL database. Neither `Debug` nor `Display` shows the password.
 ///
-/// The URL has libpq's form, `postgres://USER@HOST:PORT/DATABASE?NAME=VALUE&…`, with one host. The `PG*` environment
+/// The URL has libpq's form, `postgres://USER@HOST:PORT,HOST:PORT/DATABASE?NAME=VALUE&…`. The `PG*` environment
 /// variables and the files in the home directory are not read. A parameter that is not in this table is an error.
 ///
 /// | Parameter | Meaning |
 /// |---|---|
-/// | `host`, `port`, `user`, `password`, `dbname` | Replace that part of the URL. A host that starts with `/` is the directory of a Unix socket |
+/// | `host`, `port`, `user`, `password`, `dbname` | Replace that part of the URL. A host that starts with `/` is the directory of a Unix socket. `host` and `port` may be lists with commas; a single port applies to all hosts |
+/// | `target_session_attrs` | The kind of server to accept: `any`, `read-write`, `read-only`, `primary`, `standby` or `prefer-standby` |
+/// | `load_balance_hosts` | `disable` (default), or `random` to try the hosts in random order |
 /// | `sslmode` | `disable`, `allow`, `prefer` (default), `require`, `verify-ca` or `verify-full`. Only `verify-full` checks the host name. TLS needs the feature `tls` or `client-tls` |
 /// | `sslrootcert` | A PEM file of certificate authorities, or `system`. With a file, every mode verifies the chain, up to a self-signed certificate in it |
 /// | `sslcert`, `sslkey` | PEM files of a client certificate and its unencrypted key |
 /// | `channel_binding` | `disable`, `prefer` (default) or `require` |
-/// | `connect_timeout` | Seconds for connecting and for authentication. Default: 10 |
+/// | `connect_timeout` | Seconds for connecting and for authentication, for each host. Default: 10 |
 /// | `application_name` | Default: `headwater` |
 /// | `options` | Settings of the session, such as `-c%20work_mem%3D64MB` |
+///
+/// Several hosts are tried in turn. As in libpq, one that cannot be reached, is starting up or is of the wrong kind is
+/// skipped, and a refused login ends the attempt. Unlike libpq, a URL without `target_session_attrs` prefers a primary. A
+/// source prefers the server that has its slot, and makes all its connections to that server until it reconnects.
 ///
 /// Certificates follow libpq's rules: they may have X.509 version 1, and the host may be in the common name. RSA keys need
 /// at least 2,048 bits, signatures with SHA-1 are refused, and revocation lists are not read.
@@ -83,6 +89,13 @@ impl PostgresConfig {
     /// [`ConnectorError::Fatal`] says what is wrong with it.
     pub fn validate(&self) -> Result<(), ConnectorError> {
         self.url().map(drop)
+    }
+
+    /// Returns the same settings with another URL.
+    pub(super) fn with_url(&self, url: Url) -> Self {
+        let mut config = self.clone();
+        config.url = Ok(url);
+        config
     }
 
     pub(super) fn url(&self) -> Result<&Url, ConnectorError> {

@@ -1,14 +1,17 @@
 //! A blocking connection to PostgreSQL: queries, pipelined statements and `COPY`.
 
+use std::hash::{BuildHasher, RandomState};
 use std::io;
 use std::time::Duration;
 
 use bytes::{Buf, BufMut, BytesMut};
 use postgres_protocol::message::frontend;
 
+use crate::common::sorted::CompactSort;
 use crate::connect::postgres::config::PostgresConfig;
 use crate::connect::postgres::error::PostgresError;
 use crate::connect::postgres::login::log_in;
+use crate::connect::postgres::url::{Host, SessionKind, Url};
 use crate::connect::postgres::wire::{Message, Wire};
 use crate::connect::runtime::context::Context;
 use crate::connect::runtime::error::ConnectorError;
@@ -55,7 +58,8 @@ pub(super) enum CopyRead<'a> {
 /// An authenticated session.
 pub(super) struct Connection {
     wire: Wire,
-    database: String,
+    /// The URL of the server that has answered, with its address.
+    url: Url,
     server_version: u32,
     /// The `CancelRequest` for this session.
     cancel_request: BytesMut,
@@ -68,13 +72,84 @@ pub(super) struct Connection {
 impl Connection {
     /// Connects and authenticates. With a `context`, waits end soon after a stop request, and otherwise after a minute.
     pub(super) fn open(config: &PostgresConfig, mode: Mode, context: Option<&Context>) -> Result<Self, PostgresError> {
-        let (wire, database) = (log_in(config, mode == Mode::Replication, context)?, config.url()?.database.clone());
+        Self::open_preferring(config, mode, context, &mut |_| Ok(true))
+    }
+
+    /// Does the same, and chooses a server that `is_preferred` accepts if the URL has several. That counts for more than
+    /// a preference for a primary or a standby.
+    pub(super) fn open_preferring(
+        config: &PostgresConfig,
+        mode: Mode,
+        context: Option<&Context>,
+        is_preferred: &mut dyn FnMut(&mut Self) -> Result<bool, PostgresError>,
+    ) -> Result<Self, PostgresError> {
+        let url = config.url()?;
+        let (mut hosts, has_choice) = (url.hosts.clone(), url.hosts.len() > 1);
+        if !has_choice && url.session_kind.is_none() {
+            return Self::open_host(config, url, mode, context);
+        }
+        if url.balances_load {
+            let random = RandomState::new();
+            hosts.compact_sort_by_key(|host| random.hash_one((&host.name, host.port)));
+        }
+        let (mut best, mut failures) = (None, Vec::new());
+        for host in hosts {
+            let attempt = Self::open_host(config, &url.of_host(host), mode, context).and_then(|mut this| {
+                let has_preferred_role = this.check_kind(url.session_kind)?;
+                Ok(((!has_choice || is_preferred(&mut this)?, has_preferred_role), this))
+            });
+            match attempt {
+                Ok(((true, true), this)) => return Ok(this),
+                Ok((rank, this)) if best.as_ref().is_none_or(|(best, _)| rank > *best) => best = Some((rank, this)),
+                Ok(_) => {}
+                // As in libpq, a refused login is not tried on the other hosts.
+                Err(error) if !has_choice || best.is_none() && !error.is_transient() => return Err(error),
+                Err(error) if context.is_some_and(Context::is_stopping) => return Err(error),
+                Err(error) => failures.push(error.to_string()),
+            }
+        }
+        let failure = || format!("cannot connect to any PostgreSQL server of {url}: {}", failures.join("; "));
+        best.map(|(_, this)| this).ok_or_else(|| ConnectorError::retry(failure()).into())
+    }
+
+    fn open_host(
+        config: &PostgresConfig,
+        url: &Url,
+        mode: Mode,
+        context: Option<&Context>,
+    ) -> Result<Self, PostgresError> {
+        let wire = log_in(config, url, mode == Mode::Replication, context)?;
+        let url = url.of_host(Host { address: wire.socket.peer(), ..url.host().clone() });
         let cancel_request = BytesMut::new();
-        let mut this = Self { wire, database, server_version: 0, cancel_request, is_busy: false, is_copy_both: false };
+        let mut this = Self { wire, url, server_version: 0, cancel_request, is_busy: false, is_copy_both: false };
         this.read_rows()?;
         this.query(PIN_SETTINGS)?;
         this.wire.end_login();
         Ok(this)
+    }
+
+    /// Fails if the server is not of the `kind` that the URL requires. Returns whether it has the preferred role.
+    fn check_kind(&mut self, kind: Option<SessionKind>) -> Result<bool, PostgresError> {
+        let query = "SELECT pg_catalog.pg_is_in_recovery(), pg_catalog.current_setting('transaction_read_only')::bool";
+        self.set_timeout(Some(self.url.connect_timeout));
+        let [is_standby, is_read_only] = texts(self.query(query)?.pop().unwrap_or_default()).map(|flag| flag == "t");
+        self.set_timeout(None);
+        let found = match kind {
+            None => return Ok(!is_standby),
+            Some(SessionKind::PreferStandby) => return Ok(is_standby),
+            Some(SessionKind::ReadWrite) if is_read_only => "is read-only",
+            Some(SessionKind::ReadOnly) if !is_read_only => "accepts writes",
+            Some(SessionKind::Primary) if is_standby => "is a standby",
+            Some(SessionKind::Standby) if !is_standby => "is a primary",
+            Some(_) => return Ok(true),
+        };
+        let url = &self.url;
+        Err(ConnectorError::retry(format!("PostgreSQL at {url} {found}, which target_session_attrs rules out")).into())
+    }
+
+    /// Returns `config` with only the host and the address that this connection has reached.
+    pub(super) fn pin(&self, config: &PostgresConfig) -> PostgresConfig {
+        config.with_url(self.url.clone())
     }
 
     /// Returns the server's major version, such as 15.
@@ -83,7 +158,7 @@ impl Connection {
     }
 
     pub(super) fn database(&self) -> &str {
-        &self.database
+        &self.url.database
     }
 
     /// Sets the longest time for which a later call waits for a silent server. By default there is no limit.
@@ -286,9 +361,9 @@ impl Connection {
         }
     }
 
-    /// Sends one message to a replication stream.
-    pub(super) fn write_copy(&mut self, data: &[u8]) -> Result<(), PostgresError> {
-        self.queue(b'd', |body| body.put_slice(data));
+    /// Sends messages to a replication stream, in one write.
+    pub(super) fn write_copy(&mut self, messages: impl IntoIterator<Item = Vec<u8>>) -> Result<(), PostgresError> {
+        messages.into_iter().for_each(|data| self.queue(b'd', |body| body.put_slice(&data)));
         self.flush()
     }
 

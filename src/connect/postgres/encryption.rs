@@ -9,7 +9,7 @@ use x509_parser::signature_algorithm::SignatureAlgorithm;
 use crate::connect::postgres::config::PostgresConfig;
 use crate::connect::postgres::error::PostgresError;
 use crate::connect::postgres::socket::TICK;
-use crate::connect::postgres::url::SslMode;
+use crate::connect::postgres::url::{SslMode, Url};
 use crate::connect::postgres::wire::Wire;
 use crate::connect::runtime::error::ConnectorError;
 use crate::outbound::config::Verify;
@@ -20,9 +20,9 @@ use crate::outbound::x509::Certificate;
 pub(super) fn negotiate(
     wire: &mut Wire,
     config: &PostgresConfig,
+    url: &Url,
     mode: SslMode,
 ) -> Result<Option<Vec<u8>>, PostgresError> {
-    let url = config.url()?;
     let failed =
         |cause: &dyn std::fmt::Display| ConnectorError::fatal(format!("TLS with PostgreSQL at {url} failed: {cause}"));
     frontend::ssl_request(&mut wire.output);
@@ -56,7 +56,7 @@ pub(super) fn negotiate(
         }
         _ => Verify::None,
     };
-    let name = ServerName::try_from(url.host.clone()).map_err(|error| failed(&error))?;
+    let name = ServerName::try_from(url.host().name.clone()).map_err(|error| failed(&error))?;
     let trusts_each_certificate = url.root_certificate.is_none() && tls.has_ca_file();
     let client = libpq::client(&tls, verify, trusts_each_certificate).map_err(ConnectorError::fatal)?;
     wire.socket.tls = Some(ClientConnection::new(client.config(), name).map_err(|error| failed(&error))?);

@@ -23,13 +23,14 @@ const SASL: u32 = 10;
 const SASL_CONTINUE: u32 = 11;
 const SASL_FINAL: u32 = 12;
 
-/// Connects, and returns once the server has accepted the user.
+/// Connects to the host of `url`, and returns once the server has accepted the user. `config` has the certificates.
 pub(super) fn log_in(
+    #[cfg_attr(not(feature = "client-tls"), expect(unused_variables, reason = "only TLS needs it"))]
     config: &PostgresConfig,
+    url: &Url,
     replicates: bool,
     context: Option<&Context>,
 ) -> Result<Wire, PostgresError> {
-    let url = config.url()?;
     let plain = || authenticate(Wire::connect(url, context)?, url, replicates, None);
     // As in libpq, `sslmode` does not apply to a Unix socket.
     #[cfg(feature = "client-tls")]
@@ -37,7 +38,7 @@ pub(super) fn log_in(
         let mode = url.ssl_mode.unwrap_or(SslMode::Prefer);
         let encrypted = || {
             let mut wire = Wire::connect(url, context)?;
-            let certificate_hash = encryption::negotiate(&mut wire, config, mode)?;
+            let certificate_hash = encryption::negotiate(&mut wire, config, url, mode)?;
             authenticate(wire, url, replicates, certificate_hash)
         };
         // pg_hba.conf may admit the user only with TLS, or only without. Unlike libpq, `prefer` does not fall back to

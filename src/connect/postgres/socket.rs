@@ -1,13 +1,13 @@
 //! A TCP or Unix socket to PostgreSQL, with optional TLS. Every call returns after a bounded time.
 
 use std::io::{self, BufReader, ErrorKind, Read, Write};
-use std::net::ToSocketAddrs;
+use std::net::{SocketAddr, ToSocketAddrs};
 use std::sync::mpsc::{Receiver, channel};
 use std::time::Duration;
 
 use socket2::{SockAddr, TcpKeepalive, Type};
 
-use crate::connect::postgres::url::Url;
+use crate::connect::postgres::url::{Host, Url};
 use crate::outbound::tcp::is_timeout;
 
 /// The longest time for which a call blocks before its caller can check for a stop request.
@@ -33,13 +33,14 @@ impl Socket {
     }
 
     fn connect(url: &Url) -> io::Result<Self> {
+        let Host { name, port, address } = url.host();
         if url.is_unix_socket() {
-            return Self::connect_to(
-                &SockAddr::unix(format!("{}/.s.PGSQL.{}", url.host, url.port))?,
-                url.connect_timeout,
-            );
+            return Self::connect_to(&SockAddr::unix(format!("{name}/.s.PGSQL.{port}"))?, url.connect_timeout);
         }
-        let addresses: Vec<_> = (url.host.as_str(), url.port).to_socket_addrs()?.collect();
+        let addresses = match address {
+            Some(address) => vec![*address],
+            None => (name.as_str(), *port).to_socket_addrs()?.collect(),
+        };
         let timeout = url.connect_timeout / addresses.len().max(1) as u32;
         let mut result = Err(io::Error::other("the host has no address"));
         for address in addresses {
@@ -69,6 +70,11 @@ impl Socket {
             #[cfg(feature = "client-tls")]
             tls: None,
         })
+    }
+
+    /// Returns the server's address, unless this is a Unix socket.
+    pub(super) fn peer(&self) -> Option<SocketAddr> {
+        self.inner.get_ref().peer_addr().ok()?.as_socket()
     }
 
     /// Sends `message` to the same server on a new, unencrypted connection.

@@ -3,6 +3,7 @@
 //! A password with an unescaped `/`, `?` or `&` ends up in other parts of the URL, so errors do not quote the URL.
 
 use std::fmt;
+use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::time::Duration;
 
@@ -11,7 +12,8 @@ use percent_encoding::percent_decode_str;
 use crate::connect::runtime::secret::Secret;
 
 const PARAMETERS: &str = "host, port, user, password, dbname, sslmode, sslrootcert, sslcert, sslkey, channel_binding, \
-                          connect_timeout, application_name and options";
+                          connect_timeout, application_name, options, target_session_attrs and load_balance_hosts";
+const DEFAULT_PORT: u16 = 5432;
 const ESCAPE_ADVICE: &str = "percent-encode characters such as @ / ? & % in names and passwords";
 
 /// libpq's `sslmode`, from the weakest to the strongest.
@@ -34,12 +36,35 @@ pub(super) enum ChannelBinding {
     Require,
 }
 
+/// libpq's `target_session_attrs`.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(super) enum SessionKind {
+    Any,
+    ReadWrite,
+    ReadOnly,
+    Primary,
+    Standby,
+    PreferStandby,
+}
+
+/// One of the servers in a URL.
+#[derive(Clone, Debug)]
+pub(super) struct Host {
+    /// A host name, an IP address, or the directory of a Unix socket.
+    pub(super) name: String,
+    pub(super) port: u16,
+    /// The address to use instead of resolving the name, which may stand for several servers.
+    pub(super) address: Option<SocketAddr>,
+}
+
 /// The parts of a connection URL.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Url {
-    /// A host name, an IP address, or the directory of a Unix socket.
-    pub(super) host: String,
-    pub(super) port: u16,
+    /// The servers to try. A parsed URL has at least one.
+    pub(super) hosts: Vec<Host>,
+    pub(super) session_kind: Option<SessionKind>,
+    /// Whether the hosts are tried in random order.
+    pub(super) balances_load: bool,
     pub(super) user: String,
     pub(super) password: Option<Secret>,
     pub(super) database: String,
@@ -54,8 +79,15 @@ pub(super) struct Url {
     pub(super) options: String,
 }
 
+/// The parameters `host` and `port`, which are paired once both are known.
+#[derive(Default)]
+struct HostLists {
+    names: Vec<String>,
+    ports: Vec<u16>,
+}
+
 impl Url {
-    /// Parses `postgres://user:password@host:port/database?name=value&…`. The error completes "the URL …".
+    /// Parses `postgres://user:password@host:port,host:port/database?name=value&…`. The error completes "the URL …".
     pub(super) fn parse(text: &str) -> Result<Self, String> {
         let rest = ["postgres://", "postgresql://"].iter().find_map(|scheme| text.trim().strip_prefix(scheme));
         let rest = rest.ok_or("must have the form postgres://USER@HOST:PORT/DATABASE")?;
@@ -66,41 +98,63 @@ impl Url {
         }
         let (credentials, address) = authority.rsplit_once('@').unwrap_or(("", authority));
         let (user, password) = credentials.split_once(':').unwrap_or((credentials, ""));
-        let (host, port) = match address.strip_prefix('[') {
-            Some(address) => address.split_once(']').ok_or("has an IPv6 address without its closing ]")?,
-            None => address.split_at(address.find(':').unwrap_or(address.len())),
-        };
+        let (hosts, ports): (Vec<_>, Vec<_>) = address.split(',').map(split_address).collect::<Result<_, _>>()?;
+        let (host, port, mut lists) = (hosts.join(","), ports.join(","), HostLists::default());
 
         let connect_timeout = Duration::from_secs(10);
-        let mut url = Self { port: 5432, connect_timeout, application_name: "headwater".into(), ..Self::default() };
-        let port = port.strip_prefix(':').unwrap_or(port);
+        let mut url = Self { connect_timeout, application_name: "headwater".into(), ..Self::default() };
         for (name, value) in
-            [("user", user), ("password", password), ("host", host), ("port", port), ("dbname", database)]
+            [("user", user), ("password", password), ("host", &host), ("port", &port), ("dbname", database)]
         {
             if !value.is_empty() {
-                url.set(name, decode(value)?)?;
+                url.set(&mut lists, name, decode(value)?)?;
             }
         }
         for parameter in query.split('&').filter(|parameter| !parameter.is_empty()) {
             let (name, value) =
                 parameter.split_once('=').ok_or(format!("has a parameter without =; {ESCAPE_ADVICE}"))?;
-            if !url.set(&decode(name)?, decode(value)?)? {
+            if !url.set(&mut lists, &decode(name)?, decode(value)?)? {
                 let may_be_password = query.contains('@') || query.contains("password=");
                 let name = if may_be_password { String::new() } else { format!(" {name:?}") };
                 return Err(format!("has an unknown parameter{name}; the parameters are {PARAMETERS}"));
             }
         }
-        url.complete()
+        url.complete(lists)
     }
 
     /// Sets a parameter. Returns `false` if there is none of that name.
-    fn set(&mut self, name: &str, value: String) -> Result<bool, String> {
+    fn set(&mut self, lists: &mut HostLists, name: &str, value: String) -> Result<bool, String> {
         match name {
-            "host" | "port" if value.contains(',') => return Err("names several hosts; name one".into()),
-            "host" => self.host = value,
+            "host" => lists.names = value.split(',').map(String::from).collect(),
             "port" => {
-                let port = value.parse().ok().filter(|&port| port > 0);
-                self.port = port.ok_or(format!("has a port that is not a number from 1 to 65535; {ESCAPE_ADVICE}"))?;
+                let parse = |port: &str| match port {
+                    "" => Some(DEFAULT_PORT),
+                    _ => port.parse().ok().filter(|&port| port > 0),
+                };
+                let ports = value.split(',').map(parse).collect::<Option<_>>();
+                lists.ports =
+                    ports.ok_or(format!("has a port that is not a number from 1 to 65535; {ESCAPE_ADVICE}"))?;
+            }
+            "target_session_attrs" => {
+                self.session_kind = Some(match value.as_str() {
+                    "any" => SessionKind::Any,
+                    "read-write" => SessionKind::ReadWrite,
+                    "read-only" => SessionKind::ReadOnly,
+                    "primary" => SessionKind::Primary,
+                    "standby" => SessionKind::Standby,
+                    "prefer-standby" => SessionKind::PreferStandby,
+                    _ => {
+                        let kinds = "any, read-write, read-only, primary, standby or prefer-standby";
+                        return Err(format!("needs a target_session_attrs of {kinds}"));
+                    }
+                });
+            }
+            "load_balance_hosts" => {
+                self.balances_load = match value.as_str() {
+                    "disable" => false,
+                    "random" => true,
+                    _ => return Err("needs a load_balance_hosts of disable or random".into()),
+                };
             }
             "user" => self.user = value,
             "password" => self.password = Some(Secret::new(value)),
@@ -144,10 +198,18 @@ impl Url {
     }
 
     /// Checks the parameters together, and fills in the defaults that depend on others.
-    fn complete(mut self) -> Result<Self, String> {
-        if self.host.is_empty() {
+    fn complete(mut self, HostLists { names, ports }: HostLists) -> Result<Self, String> {
+        if names.is_empty() {
             return Err("names no host; for a Unix socket, add ?host=DIRECTORY".into());
         }
+        if names.iter().any(String::is_empty) {
+            return Err("has an empty item in its list of hosts".into());
+        }
+        if ports.len() > 1 && ports.len() != names.len() {
+            return Err(format!("has {} ports for {} hosts; give one port, or one for each", ports.len(), names.len()));
+        }
+        let ports = ports.into_iter().cycle().chain(std::iter::repeat(DEFAULT_PORT));
+        self.hosts = names.into_iter().zip(ports).map(|(name, port)| Host { name, port, address: None }).collect();
         if self.user.is_empty() {
             return Err("names no user; write postgres://USER@HOST/DATABASE".into());
         }
@@ -165,17 +227,39 @@ impl Url {
         Ok(self)
     }
 
-    /// Returns whether the host is the directory of a Unix socket.
+    /// Returns the first host. A connection is made with a URL that has no other.
+    pub(super) fn host(&self) -> &Host {
+        &self.hosts[0]
+    }
+
+    /// Returns the URL of one server, whatever its role is.
+    pub(super) fn of_host(&self, host: Host) -> Self {
+        Self { hosts: vec![host], session_kind: None, ..self.clone() }
+    }
+
+    /// Returns whether the first host is the directory of a Unix socket.
     pub(super) fn is_unix_socket(&self) -> bool {
-        self.host.starts_with('/')
+        self.host().name.starts_with('/')
     }
 }
 
 impl fmt::Display for Url {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Self { host, port, database, .. } = self;
-        if host.contains(':') { write!(f, "[{host}]:{port}/{database}") } else { write!(f, "{host}:{port}/{database}") }
+        let show = |Host { name, port, .. }: &Host| match name.contains(':') {
+            true => format!("[{name}]:{port}"),
+            false => format!("{name}:{port}"),
+        };
+        write!(f, "{}/{}", Vec::from_iter(self.hosts.iter().map(show)).join(","), self.database)
     }
+}
+
+/// Splits `host:port` or `[address]:port`. Either part may be empty.
+fn split_address(address: &str) -> Result<(&str, &str), &'static str> {
+    let (host, port) = match address.strip_prefix('[') {
+        Some(address) => address.split_once(']').ok_or("has an IPv6 address without its closing ]")?,
+        None => address.split_at(address.find(':').unwrap_or(address.len())),
+    };
+    Ok((host, port.strip_prefix(':').unwrap_or(port)))
 }
 
 /// Decodes percent escapes. As in libpq, `+` is not a space, and a malformed escape or `%00` is an error.
@@ -206,6 +290,10 @@ mod tests {
             ("postgresql://u@[2001:db8::1234]/database", "u", "[2001:db8::1234]:5432/database"),
             ("postgresql://u@%2Fvar%2Flib%2Fpostgresql/dbname", "u", "/var/lib/postgresql:5432/dbname"),
             ("postgres://a%40b+c:p%2Fw@[::1]:6000/caf%C3%A9", "a@b+c", "[::1]:6000/café"),
+            ("postgresql://u@host1:123,host2:456/somedb?target_session_attrs=any", "u", "host1:123,host2:456/somedb"),
+            ("postgres://u@a:1,[::1],%2Ftmp:3/db?load_balance_hosts=random", "u", "a:1,[::1]:5432,/tmp:3/db"),
+            ("postgres://u@a,b/db?port=7", "u", "a:7,b:7/db"),
+            ("postgres://u@/db?port=,2&host=a,::1", "u", "a:5432,[::1]:2/db"),
         ] {
             let url = Url::parse(text).unwrap();
             assert_eq!((url.user.as_str(), url.to_string().as_str()), (user, place));
@@ -224,7 +312,9 @@ mod tests {
             ("postgres://u:hunter2@h/db?sslmod=require", "unknown parameter \"sslmod\""),
             ("postgres://u:hunter2%@h/db", "percent escape"),
             ("postgres://u:hunter2@h/db%00", "percent escape"),
-            ("postgres://u:hunter2@a:1,b:2/db", "several hosts"),
+            ("postgres://u:hunter2@a,b,c/db?port=1,2", "2 ports for 3 hosts"),
+            ("postgres://u:hunter2@a,/db", "empty item"),
+            ("postgres://u:hunter2@a,b/db?target_session_attrs=master", "target_session_attrs"),
             ("postgres://u:hunter2@/db", "no host"),
             ("postgres://u:hunter2@h?sslmode=yes", "sslmode"),
             ("postgres://u:hunter2@h?sslmode=require&sslrootcert=system", "verify-full"),

@@ -12,6 +12,8 @@ use crate::connect::runtime::control::Control;
 use crate::connect::runtime::ownership::{Ownership, group_of};
 use crate::connect::runtime::pages::Pages;
 use crate::connect::runtime::pipeline::{authorize, retire};
+#[cfg(feature = "postgres")]
+use crate::connect::runtime::position::Checkpoint;
 use crate::connect::runtime::sink_task::SinkTask;
 use crate::connect::runtime::state::PipelineStore;
 use crate::connect::runtime::subscription::{move_to, places, resolve};
@@ -19,6 +21,8 @@ use crate::connect::runtime::supervisor::Task;
 use crate::platform::time::Deadline;
 use crate::ring::Notify;
 
+/// The end of the name of the row with a pipeline's [lasting state](lasting_state). No pipeline's name has a slash.
+const LASTING_SUFFIX: &str = "/lasting"; // F-39
 /// How long a cluster's coordinator may take to notice that a pipeline's group was released.
 const RELEASE_WAIT: Duration = Duration::from_secs(10);
 
@@ -31,7 +35,9 @@ impl Broker {
     pub fn stored_pipelines(&self) -> Result<Vec<PipelineStatus>> {
         self.caller().check(Operation::Describe, &Resource::CLUSTER)?;
         let (running, mut all) = (self.pipelines(), Vec::new());
-        for (name, row) in PipelineStore::of(self)?.rows()? {
+        for (name, row) in
+            PipelineStore::of(self)?.rows()?.into_iter().filter(|(name, _)| !name.ends_with(LASTING_SUFFIX))
+        {
             let state = if row.failure.is_empty() { PipelineState::Stopped } else { PipelineState::Failed };
             let mut stored = PipelineStatus::new(&name, row.kind, &row.connector, state);
             stored.error = Some(row.failure).filter(|failure| !failure.is_empty());
@@ -107,6 +113,32 @@ pub(in crate::connect) fn forget(ownership: &Ownership) -> Result<()> {
     retire(broker, name, |control| control.is_replaceable() || control.is_interrupted());
     let _status = broker.extension(PipelineStatuses::default).0.lock().remove(name);
     delete_group(broker, name).map(drop)
+}
+
+/// Returns the state that a source keeps even when its pipeline is reset or dropped.
+///
+/// # Errors
+/// An error of the log.
+#[cfg(feature = "postgres")]
+pub(in crate::connect) fn lasting_state(ownership: &Ownership) -> Result<Option<Checkpoint>> {
+    let row = PipelineStore::of(ownership.broker())?.rows()?.remove(&format!("{}{LASTING_SUFFIX}", ownership.name()));
+    Ok(row.and_then(|row| row.source.after.checkpoint))
+}
+
+/// Replaces or deletes a source's [lasting state](lasting_state), and blocks until that is durable.
+///
+/// # Errors
+/// Those of [`Ownership::group`], or an error of the log.
+#[cfg(feature = "postgres")]
+pub(in crate::connect) fn set_lasting_state(ownership: &Ownership, state: Option<Checkpoint>) -> Result<()> {
+    ownership.group()?;
+    let row = state.map(|state| {
+        let mut row = ownership.state();
+        (row.connector, row.failure, row.topics, row.source) = Default::default();
+        row.source.after.checkpoint = Some(state);
+        row
+    });
+    PipelineStore::of(ownership.broker())?.change(&format!("{}{LASTING_SUFFIX}", ownership.name()), |_| Ok(row.clone()))
 }
 
 fn delete_group(broker: &Broker, pipeline: &str) -> Result<bool> {

@@ -53,6 +53,55 @@ pub(crate) struct SourceNotes {
     /// The tables that are set aside, incomplete or gone, by their [keys](table_key).
     #[serde(skip_serializing_if = "SortedMap::is_empty")]
     tables: SortedMap<u32, TableState>,
+    #[serde(skip_serializing_if = "ExclusionNotes::is_empty")]
+    pub(crate) exclusions: ExclusionNotes,
+}
+
+/// What a PostgreSQL source has learned about its excluded columns.
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub(crate) struct ExclusionNotes {
+    /// The system identifier of the server in which the OIDs are valid.
+    pub(crate) system: u64,
+    /// The trail of each entry of `exclude_columns`, by the entry's name with each part in quotes.
+    pub(crate) entries: SortedMap<String, Trail>,
+    /// The OIDs of the tables that are captured although they look like a copy of one with an excluded column.
+    pub(crate) cleared: Vec<u32>,
+    /// The columns that each table with an excluded column had before the checkpoint's position, by OID.
+    pub(crate) numbers: SortedMap<u32, ColumnNumbers>,
+}
+
+/// The columns that one entry of `exclude_columns` has led to.
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub(crate) struct Trail {
+    pub(crate) columns: Vec<ExcludedColumn>,
+    /// The name and the type's OID of each column of the entry's table. An excluded column has an empty name.
+    pub(crate) shape: Vec<(String, u32)>,
+}
+
+/// The identity of an excluded column, and the names that it had when it was last seen.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub(crate) struct ExcludedColumn {
+    /// The table's OID. It is zero if the table no longer exists.
+    pub(crate) oid: u32,
+    pub(crate) number: i16,
+    /// The table's [key](table_key).
+    pub(crate) table: u32,
+    pub(crate) name: String,
+}
+
+/// The highest number of a table's columns, and the numbers of those that are dropped.
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+pub(crate) struct ColumnNumbers {
+    pub(crate) last: i16,
+    pub(crate) dropped: Vec<i16>,
+}
+
+impl ExclusionNotes {
+    pub(crate) fn is_empty(&self) -> bool {
+        self.entries.is_empty()
+    }
 }
 
 impl SourceNotes {
@@ -68,7 +117,7 @@ impl SourceNotes {
 
     /// Returns the checkpoint with these notes and the source's `own` bytes. Without notes, every release reads it.
     pub(crate) fn join(&self, own: Vec<u8>) -> Checkpoint {
-        if *self == Self::default() {
+        if self.tables.is_empty() && self.exclusions.is_empty() {
             return Checkpoint(own);
         }
         let notes = serde_json::to_vec(self).expect("the notes have only numbers and strings as keys");
@@ -109,5 +158,18 @@ mod tests {
         notes.set(2, TableState::Incomplete("x".into()));
         assert_eq!(notes.join(b"pg".into()), stored);
         assert_eq!(SourceNotes::split(&stored), (notes, &b"pg"[..]));
+    }
+
+    #[test]
+    fn stored_format_of_exclusions_is_stable() {
+        // F-75
+        let text = concat!(
+            r#"{"exclusions":{"system":1,"entries":{"e":{"columns":[{"oid":2,"number":3,"table":4,"name":"c"}],"#,
+            r#""shape":[["id",23],["",25]]}},"cleared":[5],"numbers":{"2":{"last":3,"dropped":[2]}}}}"#
+        );
+        let stored = Checkpoint([MAGIC, &(text.len() as u32).to_le_bytes(), text.as_bytes()].concat());
+        let (notes, own) = SourceNotes::split(&stored);
+        assert!(own.is_empty() && !notes.exclusions.is_empty());
+        assert_eq!(notes.join(Vec::new()), stored);
     }
 }

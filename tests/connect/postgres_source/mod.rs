@@ -1,8 +1,10 @@
 //! The PostgreSQL source, against a real server.
 
 mod events;
+mod exclusions;
 mod failover;
 mod faults;
+mod hosts;
 mod migrations;
 mod recovery;
 mod setup;

@@ -8,14 +8,15 @@ use crate::common::sorted::{CompactSort, SortedMap};
 use crate::connect::postgres::connection::{Connection, Row};
 use crate::connect::postgres::quote::identifier;
 use crate::connect::postgres::source::columns::{self, Attribute};
-use crate::connect::postgres::source::exclusion::Suspect;
+use crate::connect::postgres::source::exclusion::{self, Excluded, Relative, Resolution};
 use crate::connect::postgres::source::names::{Selector, TableName, show};
 use crate::connect::postgres::source::options::Options;
 use crate::connect::postgres::source::publication::{self, Candidate, Publication};
 use crate::connect::postgres::source::row::{Fields, single};
-use crate::connect::postgres::source::table::{Key, Member, Table};
+use crate::connect::postgres::source::table::{Key, Member, Place, Table};
 use crate::connect::runtime::error::ConnectorError;
 use crate::connect::sql::naming::STAGING_PREFIX;
+use crate::connect::sql::table_state::ExclusionNotes;
 
 /// The tables in which a sink keeps its state. `schema.*` leaves them out, so that a copy can be the next source.
 pub(in crate::connect::postgres) const SINK_TABLES: [&str; 3] =
@@ -34,6 +35,10 @@ pub(super) struct Catalog {
     pub(super) unpublished: Vec<Table>,
     pub(super) refusals: Vec<Refusal>,
     pub(super) is_standby: bool,
+    /// The notes about excluded columns, brought up to date.
+    pub(super) exclusions: ExclusionNotes,
+    /// A message for each excluded column that has another name than the options give.
+    pub(super) moved: Vec<String>,
 }
 
 /// The reason why a table is not captured.
@@ -82,10 +87,15 @@ struct Reader<'a> {
 }
 
 impl Catalog {
-    /// Reads the present catalog.
-    pub(super) fn read(sql: &mut Connection, options: &Options, pipeline: &str) -> Result<Self, ConnectorError> {
+    /// Reads the present catalog. `known` is what earlier reads have found out about the excluded columns.
+    pub(super) fn read(
+        sql: &mut Connection,
+        options: &Options,
+        pipeline: &str,
+        known: &ExclusionNotes,
+    ) -> Result<Self, ConnectorError> {
         sql.query("BEGIN ISOLATION LEVEL REPEATABLE READ READ ONLY")?;
-        let catalog = Self::read_in_transaction(sql, options, pipeline)?;
+        let catalog = Self::read_in_transaction(sql, options, pipeline, known)?;
         sql.query("COMMIT")?;
         Ok(catalog)
     }
@@ -95,6 +105,7 @@ impl Catalog {
         sql: &mut Connection,
         options: &Options,
         pipeline: &str,
+        known: &ExclusionNotes,
     ) -> Result<Self, ConnectorError> {
         let (selectors, publication_name) = (options.selectors()?, options.publication(pipeline));
         let publication = Publication::read(sql, &publication_name, &options.slot(pipeline))?;
@@ -106,7 +117,8 @@ impl Catalog {
         };
         let partitions = HashMap::from_iter(classes.iter().filter_map(|(oid, class)| Some((*oid, root(class)?))));
         let selected = catalog.select(sql, &selectors, &classes, &partitions)?;
-        let mut attributes = columns::read(sql, selected.iter().map(|(class, _)| class.member.oid), &partitions)?;
+        let oids = selected.iter().map(|(class, _)| class.member.oid);
+        let mut attributes = columns::read(sql, oids.chain(exclusion::followed(known)), &partitions)?;
         let mut members = HashMap::<u32, Vec<&Class>>::new();
         for (oid, class) in &classes {
             members.entry(partitions.get(oid).copied().unwrap_or(*oid)).or_default().push(class);
@@ -126,26 +138,24 @@ impl Catalog {
             publication_name: &publication_name,
             publication: publication.as_ref(),
         };
-        let (exclusions, mut unowned) = (options.exclusions()?, Vec::new());
-        let suspects = Vec::from_iter(exclusions.iter().filter_map(|exclusion| {
-            match selected.iter().find(|(class, _)| class.member.name == exclusion.0) {
-                Some((class, _)) if class.kind == "p" => {
-                    Some(Suspect::of_partitioned(exclusion, attributes.get(&class.member.oid)?))
-                }
-                Some(_) => None,
-                None => Some(Suspect::of_missing(exclusion)),
-            }
-        }));
+        let relatives = selected.iter().map(|(class, _)| *class);
+        let relatives =
+            relatives.chain(partitions.keys().map(|oid| &classes[oid])).map(|Class { member, parents, .. }| Relative {
+                oid: member.oid,
+                name: &member.name,
+                parents,
+                root: partitions.get(&member.oid).copied(),
+            });
+        let Resolution { notes, tables: mut excluded, unmatched, moved } =
+            exclusion::resolve(&options.exclusions()?, known, &Vec::from_iter(relatives), &attributes);
+        let mut unowned = Vec::new();
         for &(class, is_listed) in &selected {
             let (oid, name) = (class.member.oid, &class.member.name);
             let mut members = members.remove(&oid).unwrap_or_default();
             members.compact_sort_by_key(|member| member.member.oid != oid);
-            let is_excluded = |(table, _): &&(TableName, String)| is_or_inherits(&classes, class, table);
-            let excluded: Vec<_> = exclusions.iter().filter(is_excluded).map(|(_, column)| column.clone()).collect();
-            let attributes = attributes.remove(&oid).unwrap_or_default();
-            let disclosure =
-                suspects.iter().filter(|_| !is_listed).find_map(|it| it.find_in(name, &attributes, &excluded));
-            match reader.table(&members, attributes, excluded) {
+            let mut excluded = excluded.remove(&oid).unwrap_or_default();
+            let disclosure = excluded.disclosure.take().filter(|_| !is_listed);
+            match reader.table(&members, attributes.remove(&oid).unwrap_or_default(), excluded) {
                 Ok((mut table, is_published)) => {
                     let parents = class.parents.iter().filter_map(|oid| classes.get(oid));
                     table.parents = parents.map(|parent| (parent.member.oid, parent.member.name.clone())).collect();
@@ -173,7 +183,7 @@ impl Catalog {
             );
             catalog.refusals.push(Refusal { name: Some(name), is_listed, is_missing: false, reason });
         }
-        for (table, column) in &exclusions {
+        for (table, column) in &unmatched {
             let is_known = |(class, _): &(&Class, bool)| class.member.name == *table;
             if !selected.iter().any(is_known) && !catalog.refusals.iter().any(|it| it.name.as_ref() == Some(table)) {
                 let reason = format!("`exclude_columns` names the column {column:?} of {table}, which is not captured");
@@ -188,7 +198,7 @@ impl Catalog {
             table.parents.iter().for_each(|(oid, _)| heirs.entry(*oid).or_default().push(table.name.clone()));
         }
         catalog.tables.iter_mut().for_each(|table| table.heirs = heirs.remove(&table.oid).unwrap_or_default());
-        Ok(Self { publication, is_standby: session.flag(1), ..catalog })
+        Ok(Self { publication, is_standby: session.flag(1), exclusions: notes, moved, ..catalog })
     }
 
     /// Returns the selected tables in the order of the options, and whether each is listed.
@@ -258,7 +268,7 @@ impl Reader<'_> {
         &self,
         members: &[&Class],
         attributes: Vec<Attribute>,
-        excluded: Vec<String>,
+        excluded: Excluded,
     ) -> Result<(Table, bool), String> {
         let (class, name) = (members[0], &members[0].member.name);
         let Class { member: Member { oid, .. }, schema, type_version, ref ancestors, .. } = *class;
@@ -289,13 +299,12 @@ impl Reader<'_> {
             }
         };
         let live = attributes.iter().filter(|attribute| !attribute.is_dropped);
-        if let Some(unknown) = excluded.iter().find(|excluded| live.clone().all(|it| it.column.name != **excluded)) {
+        if let Some(unknown) = &excluded.missing {
             return Err(format!("cannot capture {name}: it has no column {unknown:?}; correct `exclude_columns`"));
         }
+        let is_excluded = |attribute: &Attribute| excluded.numbers.contains(&attribute.column.number);
         let is_key = |attribute: &Attribute| class.key.columns.contains(&attribute.column.name);
-        if let Some(key) =
-            live.clone().find(|it| is_key(it) && (!is_published(it) || excluded.contains(&it.column.name)))
-        {
+        if let Some(key) = live.clone().find(|it| is_key(it) && (!is_published(it) || is_excluded(it))) {
             let advice = match is_published(key) {
                 true => "`exclude_columns` names it; remove it there",
                 false if key.is_generated => {
@@ -327,7 +336,13 @@ impl Reader<'_> {
             return Err(format!("publishing {name} would make PostgreSQL refuse its updates, because {conflict}"));
         }
 
-        let sent = live.filter(|it| is_published(it) && !excluded.contains(&it.column.name));
+        let sent = live.filter(|it| is_published(it) && !is_excluded(it));
+        let places = attributes.iter().filter(|it| !excluded.numbers.is_empty() && (it.is_dropped || is_published(it)));
+        let places = places.map(|it| Place {
+            number: it.column.number,
+            name: (!it.is_dropped).then(|| it.column.name.clone()),
+            is_excluded: is_excluded(it),
+        });
         let is_comparable = |Attribute { column, .. }: &Attribute| {
             let base = column.user_type.as_ref().map_or(column.type_oid, |kind| kind.base);
             ORDERED_TYPES.contains(&base) || !column.labels().is_empty()
@@ -351,7 +366,7 @@ impl Reader<'_> {
             last_column: attributes.last().map_or(0, |it| it.column.number),
             column_versions: attributes.iter().map(|it| u64::from(it.version)).sum(),
             estimated_rows: leaves.filter_map(|leaf| leaf.estimated_rows).reduce(u64::saturating_add),
-            excluded,
+            places: places.collect(),
         };
         Ok((table, membership.is_some()))
     }
@@ -476,11 +491,6 @@ impl Class {
             locks: row.parse(22)?,
         })
     }
-}
-
-fn is_or_inherits(classes: &SortedMap<u32, Class>, class: &Class, name: &TableName) -> bool {
-    let mut parents = class.parents.iter().filter_map(|oid| classes.get(oid));
-    class.member.name == *name || parents.any(|parent| is_or_inherits(classes, parent, name))
 }
 
 /// Checks a table or one of its partitions. Once a table without a replica identity is published, PostgreSQL refuses

@@ -4,12 +4,12 @@ use std::fmt;
 use std::time::Duration;
 
 use crate::connect::postgres::config::PostgresConfig;
-use crate::connect::postgres::connection::Mode;
 use crate::connect::postgres::source::checkpoint::Progress;
 use crate::connect::postgres::source::options::{Options, Snapshot};
 use crate::connect::postgres::source::session::Session;
 use crate::connect::postgres::source::setup::{self, Setup};
 use crate::connect::postgres::source::slot::Slot;
+use crate::connect::postgres::source::synchronous;
 use crate::connect::runtime::context::Context;
 use crate::connect::runtime::emitter::Emitter;
 use crate::connect::runtime::error::ConnectorError;
@@ -51,7 +51,7 @@ use crate::connect::runtime::source::{RetentionProbe, Source};
 /// # Migrations
 /// PostgreSQL publishes no DDL, so the source reads the catalog once a second while transactions commit, or as seldom as
 /// every ten seconds if that is slow. After a change of a table's content that sends no rows, it takes a new snapshot of
-/// that table. That includes dropping, detaching or truncating a partition. These need no snapshot:
+/// that table. That includes truncating a partition, and attaching one with rows. These need no snapshot:
 ///
 /// - An added column, unless the table is rewritten, has no key, or the type contains a composite type or an enum. The
 ///   source repeats one row, so that sinks learn of the column and of the value that old rows have in it.
@@ -59,6 +59,13 @@ use crate::connect::runtime::source::{RetentionProbe, Source};
 ///   change before the next restart.
 /// - A longer `varchar`, a higher precision, and new labels of a column's own enum type, or one while the pipeline is stopped.
 /// - A new partition that is empty, or that is created with `PARTITION OF` while the pipeline runs.
+/// - A column that is renamed while the pipeline runs, if the table has a key and no other column had the name.
+/// - A table that is renamed while the pipeline runs, if it has a key and is still selected. It must not take part in
+///   inheritance, have [its own topic](Self::topic_per_table), or swap names with another captured table.
+/// - A partition that is dropped or detached while the pipeline runs. The sinks delete the rows within its bounds. Those
+///   must be a range of integers, dates or timestamps in one column, or a list of integers, dates, booleans, texts or UUIDs.
+///
+/// The last three need [`Snapshot::Initial`].
 ///
 /// The source does not notice a partition that one transaction creates, fills and truncates.
 ///
@@ -66,6 +73,11 @@ use crate::connect::runtime::source::{RetentionProbe, Source};
 /// through every 2 to 30 seconds, and resumes after a crash. A table without a key, or with a key of an uncommon type, is
 /// read in one piece. A snapshot locks one table or partition at a time, which makes `ALTER TABLE` and `TRUNCATE` wait.
 /// If the log is full meanwhile, it gives way.
+///
+/// If the log refuses a row, for example because it is too large, the source sets that table aside. It skips the table's
+/// changes and shows the cause in the status, while the other tables go on and the slot advances. A restart or a requested
+/// snapshot tries the table again. With [`Snapshot::Never`], the pipeline fails instead. With a dead-letter topic, the row
+/// goes there, and the table is reported as incomplete until its next snapshot.
 ///
 /// A table that is missing or has lost its key raises a warning, and the other tables go on. PostgreSQL refuses the
 /// updates of a published table without a key, so the source takes it out of its own publication until it has one again.
@@ -80,7 +92,13 @@ use crate::connect::runtime::source::{RetentionProbe, Source};
 /// row has changed since the migration.
 ///
 /// A lost or advanced slot also stops the pipeline, and so does an unrelated server. [The
-/// manual](crate::docs::databases#surviving-a-postgresql-failover) has the settings for a failover.
+/// manual](crate::docs::databases#surviving-a-postgresql-failover) has the settings for a failover. The URL may
+/// [list several hosts](PostgresConfig).
+///
+/// The source never acts as a synchronous standby, even if `synchronous_standby_names` is `*` or has its `application_name`.
+/// It does not advance its slot past a commit that may still wait for a standby, and its `flush_lsn` in
+/// `pg_stat_replication` is null. The status and `check` report a setting that names the source, or that only the source
+/// matches.
 pub struct PostgresSource {
     pub(in crate::connect::postgres) options: Options,
     /// The result of `open`, until the first poll, which can store checkpoints.
@@ -100,6 +118,7 @@ impl PostgresSource {
             slot: None,
             publication: None,
             timeout: Duration::from_secs(60),
+            server_start: None,
         };
         Self { options, setup: None, session: None }
     }
@@ -119,9 +138,16 @@ impl PostgresSource {
     /// Adds columns that never reach the log, such as `sales.customers.card`. They cannot be part of a key. The tables
     /// that inherit a column exclude it too.
     ///
-    /// A table is not captured while it lacks such a column, so that renaming the column does not disclose it. For the
-    /// same reason, `schema.*` leaves out a new table that may be a renamed one or a detached partition with such a column.
-    /// The exclusion goes by name, so it misses values that a migration moves to another column.
+    /// An exclusion follows both the column and its name. The column stays excluded when it or its table is renamed, and so
+    /// is a column that takes its name. The source raises a warning with the new name. It remembers this across restarts,
+    /// and when the pipeline is reset or dropped, until it runs without the entry. `check` knows only the entries.
+    ///
+    /// In doubt, a table is held back, and the status says so. That applies to a table that has lost its excluded column, and
+    /// to a new table in `schema.*` that may be a copy or a detached partition: one with a column of an excluded name, or
+    /// with the same other columns. Exclude its column too, or list it in [`tables`](Self::tables).
+    ///
+    /// The source cannot notice that a statement copies the values to another column of a captured table. Exclude that
+    /// column before it is filled.
     #[must_use]
     pub fn exclude_columns(mut self, columns: impl IntoIterator<Item = impl Into<String>>) -> Self {
         self.options.excluded_columns.extend(columns.into_iter().map(Into::into));
@@ -201,7 +227,7 @@ impl Source for PostgresSource {
 
     fn poll(&mut self, out: &mut Emitter<'_>, wait: Duration) -> Result<Option<Checkpoint>, ConnectorError> {
         if let Some(setup) = self.setup.take() {
-            self.session = Some(Session::start(&self.options, setup, out)?);
+            self.session = Some(Session::start(setup, out)?);
         }
         self.session.as_mut().ok_or_else(|| ConnectorError::retry("the source is not open"))?.poll(out, wait)
     }
@@ -224,7 +250,7 @@ impl Source for PostgresSource {
     fn retention_probe(&self, pipeline: &str) -> Option<RetentionProbe> {
         let (options, slot) = (self.options.clone(), self.options.slot(pipeline));
         Some(Box::new(move || {
-            Some(Slot::read(&mut options.connect(Mode::Sql, None).ok()?, &slot).ok()??.retained_bytes)
+            Some(Slot::read(&mut options.choose_server(&slot, None).ok()?.1, &slot).ok()??.retained_bytes)
         }))
     }
 
@@ -233,7 +259,8 @@ impl Source for PostgresSource {
     }
 
     fn check(&mut self, pipeline: &str) -> Result<(), ConnectorError> {
-        Setup::inspect(&self.options, pipeline, None, None).map(drop)
+        let mut setup = Setup::inspect(&self.options, pipeline, None, None)?;
+        synchronous::problem(&mut setup.sql)?.map_or(Ok(()), |problem| Err(ConnectorError::fatal(problem)))
     }
 
     fn remove(&mut self, pipeline: &str, last: Option<&Checkpoint>) -> Result<(), ConnectorError> {

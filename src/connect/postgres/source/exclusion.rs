@@ -1,41 +1,229 @@
-//! Recognises a table that `schema.*` would capture with the values of another table's excluded column.
+//! Follows the entries of `exclude_columns` through migrations.
+//!
+//! An entry excludes the column that has its name. That column then stays excluded under any name, because the source notes
+//! its table's OID and its number. So does a column that takes one of its names, in the same table or in a table that takes
+//! that table's name. Exclusions pass down to the tables that inherit, and up from a partition.
+//!
+//! A copy of a table has no link to the original in the catalog. It can only be recognised by its columns.
 
-use crate::common::sorted::SortedSet;
+use std::collections::{HashMap, HashSet};
+
+use crate::connect::postgres::quote::identifier;
 use crate::connect::postgres::source::columns::Attribute;
-use crate::connect::postgres::source::names::TableName;
+use crate::connect::postgres::source::names::{TableName, show};
+use crate::connect::postgres::source::table::Column;
+use crate::connect::sql::table_state::{ExcludedColumn, ExclusionNotes, Trail};
 
-/// An excluded column that may turn up in a new table.
-pub(super) struct Suspect<'a> {
-    table: &'a TableName,
-    column: &'a str,
-    /// The table's columns, by which a detached partition is recognised. It is `None` if the table is missing.
-    columns: Option<SortedSet<String>>,
+/// The most columns of dropped tables whose names one entry keeps.
+const DROPPED_MAX: usize = 16;
+/// How many other columns a longer table must share with a table to look like its copy.
+const SHARED_MIN: usize = 3;
+
+/// An entry of `exclude_columns`.
+pub(super) type Entry = (TableName, String);
+
+/// A selected table or one of its partitions.
+pub(super) struct Relative<'a> {
+    pub(super) oid: u32,
+    pub(super) name: &'a TableName,
+    pub(super) parents: &'a [u32],
+    /// The selected table that it is a partition of.
+    pub(super) root: Option<u32>,
 }
 
-impl<'a> Suspect<'a> {
-    /// Returns the column of a table that may have been renamed.
-    pub(super) fn of_missing((table, column): &'a (TableName, String)) -> Self {
-        Self { table, column, columns: None }
+/// The result for one table.
+#[derive(Default)]
+pub(super) struct Excluded {
+    /// The numbers of the excluded columns, including dropped ones.
+    pub(super) numbers: Vec<i16>,
+    /// A column that an entry names, but that the table has under no name.
+    pub(super) missing: Option<String>,
+    /// The reason not to begin capturing the table, if it may be a copy with an excluded column's values.
+    pub(super) disclosure: Option<String>,
+}
+
+/// The result for one read of the catalog.
+#[derive(Default)]
+pub(super) struct Resolution {
+    pub(super) notes: ExclusionNotes,
+    pub(super) tables: HashMap<u32, Excluded>,
+    /// The entries that exclude no column of a selected table.
+    pub(super) unmatched: Vec<Entry>,
+    /// A message for each excluded column that no entry names.
+    pub(super) moved: Vec<String>,
+}
+
+/// The selected tables of one read, by OID.
+struct Tables<'a> {
+    relatives: &'a [Relative<'a>],
+    /// Each of `relatives`, with the checksum of its name.
+    by_oid: HashMap<u32, (&'a Relative<'a>, u32)>,
+    /// The columns of the selected tables, and of the tables in the notes that still exist.
+    attributes: &'a HashMap<u32, Vec<Attribute>>,
+}
+
+fn key((table, column): &Entry) -> String {
+    format!("{}.{}", table.quoted(), identifier(column))
+}
+
+/// Returns the OIDs of the tables that have, or had, an excluded column.
+pub(super) fn followed(notes: &ExclusionNotes) -> impl Iterator<Item = u32> {
+    notes.entries.values().flat_map(|trail| &trail.columns).map(|column| column.oid).filter(|oid| *oid != 0)
+}
+
+/// Returns the part of stored notes that applies to `entries` on the server with the identifier `system`.
+pub(super) fn recall(mut notes: ExclusionNotes, entries: &[Entry], system: u64) -> ExclusionNotes {
+    let keys = HashSet::<String>::from_iter(entries.iter().map(key));
+    notes.entries.retain(|key, _| keys.contains(key));
+    if notes.system != system || notes.is_empty() {
+        // After a dump and a restore, only the names still mean the same.
+        notes.entries.values_mut().flat_map(|trail| &mut trail.columns).for_each(|column| column.oid = 0);
+        notes = ExclusionNotes { system, entries: notes.entries, ..ExclusionNotes::default() };
+    }
+    notes
+}
+
+/// Finds the columns that `entries` exclude now. `attributes` must include those of the [followed] tables.
+pub(super) fn resolve(
+    entries: &[Entry],
+    known: &ExclusionNotes,
+    relatives: &[Relative<'_>],
+    attributes: &HashMap<u32, Vec<Attribute>>,
+) -> Resolution {
+    let mut result = Resolution { notes: known.clone(), ..Resolution::default() };
+    if entries.is_empty() {
+        return result;
+    }
+    let by_oid = relatives.iter().map(|relative| (relative.oid, (relative, relative.name.checksum()))).collect();
+    let tables = Tables { relatives, by_oid, attributes };
+    let named = HashSet::<(&TableName, &str)>::from_iter(entries.iter().map(|(table, column)| (table, &**column)));
+    for entry in entries {
+        let trail = result.notes.entries.entry(key(entry)).or_default();
+        tables.extend_trail(entry, trail);
+        let mut matched = HashSet::new();
+        for ExcludedColumn { oid, number, name, .. } in &trail.columns {
+            let Some(table) = tables.selected(*oid) else { continue };
+            result.tables.entry(*oid).or_default().numbers.push(*number);
+            if tables.columns(*oid).any(|column| column.number == *number) {
+                matched.insert(*oid);
+                if !tables.lineage(*oid).iter().any(|it| named.contains(&(it.name, &**name))) {
+                    let (now, was) =
+                        (format!("{}.{}", table.name, show(name)), format!("{}.{}", entry.0, show(&entry.1)));
+                    result.moved.push(format!(
+                        "{now} is excluded because of the entry {was}; add it to `exclude_columns` before you remove that entry"
+                    ));
+                }
+            }
+        }
+        for table in tables.all_selected().filter(|table| !matched.contains(&table.oid)) {
+            if tables.lineage(table.oid).iter().any(|it| *it.name == entry.0) {
+                result.tables.entry(table.oid).or_default().missing = Some(entry.1.clone());
+            }
+        }
+        result.unmatched.extend(matched.is_empty().then(|| entry.clone()));
+    }
+    for entry in entries {
+        tables.find_copies(entry, result.notes.entries.entry(key(entry)).or_default(), &mut result.tables);
+    }
+    let followed = HashSet::<u32>::from_iter(followed(&result.notes));
+    result.notes.numbers.retain(|oid, _| followed.contains(oid));
+    result.notes.cleared.retain(|oid| tables.selected(*oid).is_some());
+    result
+}
+
+impl<'a> Tables<'a> {
+    fn all_selected(&self) -> impl Iterator<Item = &'a Relative<'a>> {
+        self.relatives.iter().filter(|relative| relative.root.is_none())
     }
 
-    /// Returns the column of a table whose partitions may be detached.
-    pub(super) fn of_partitioned((table, column): &'a (TableName, String), attributes: &[Attribute]) -> Self {
-        Self { table, column, columns: Some(names(attributes)) }
+    fn selected(&self, oid: u32) -> Option<&'a Relative<'a>> {
+        self.by_oid.get(&oid).map(|(relative, _)| *relative).filter(|relative| relative.root.is_none())
     }
 
-    /// Returns the reason not to begin capturing the table `name`, if it may have the column.
-    pub(super) fn find_in(&self, name: &TableName, attributes: &[Attribute], excluded: &[String]) -> Option<String> {
-        let (Self { table, column, columns }, own) = (self, names(attributes));
-        let is_sent = own.contains(*column) && excluded.iter().all(|it| it != column);
-        (is_sent && columns.as_ref().is_none_or(|columns| *columns == own)).then(|| {
-            format!(
-                "{name} is not captured, because it may have the excluded column {column:?} of {table} after a rename or \
-                 a detach; exclude its column too, or list it in `tables`"
-            )
-        })
+    /// Returns the columns of a table that are not dropped.
+    fn columns(&self, oid: u32) -> impl Iterator<Item = &'a Column> + Clone {
+        self.attributes.get(&oid).into_iter().flatten().filter(|it| !it.is_dropped).map(|it| &it.column)
+    }
+
+    /// Returns a selected table and the selected tables that it inherits from.
+    fn lineage(&self, oid: u32) -> Vec<&'a Relative<'a>> {
+        let Some(table) = self.selected(oid) else { return Vec::new() };
+        std::iter::once(table).chain(table.parents.iter().flat_map(|parent| self.lineage(*parent))).collect()
+    }
+
+    /// Brings the names in a trail up to date, and adds the columns that have one of them.
+    fn extend_trail(&self, (table, column): &Entry, trail: &mut Trail) {
+        // The names of the columns to exclude, by the OID and by the name of their table.
+        let mut by_oid = HashMap::<u32, Vec<String>>::new();
+        let mut by_name = HashMap::from([(table.checksum(), vec![column.clone()])]);
+        for known in &mut trail.columns {
+            let present =
+                self.columns(known.oid).find(|it| it.number == known.number).map_or(&known.name, |it| &it.name);
+            let names = [column.clone(), known.name.clone(), present.clone()];
+            by_oid.entry(known.oid).or_default().extend(names.clone());
+            by_name.entry(known.table).or_default().extend(names.clone());
+            [_, _, known.name] = names;
+            known.table = self.by_oid.get(&known.oid).map_or(known.table, |(_, checksum)| *checksum);
+            if !self.attributes.contains_key(&known.oid) {
+                known.oid = 0;
+            }
+        }
+        let mut names = HashMap::<u32, Vec<&String>>::new();
+        for (oid, (relative, checksum)) in &self.by_oid {
+            for own in [by_oid.get(oid), by_name.get(checksum)].into_iter().flatten() {
+                names.entry(relative.root.unwrap_or(*oid)).or_default().extend(own);
+            }
+        }
+        let known = HashSet::<(u32, i16)>::from_iter(trail.columns.iter().map(|it| (it.oid, it.number)));
+        for &Relative { oid, .. } in self.all_selected() {
+            let names = Vec::from_iter(self.lineage(oid).iter().filter_map(|it| names.get(&it.oid)).flatten().copied());
+            let new = self.columns(oid).filter(|it| names.contains(&&it.name) && !known.contains(&(oid, it.number)));
+            let table = self.by_oid[&oid].1;
+            trail.columns.extend(new.map(|it| ExcludedColumn { oid, number: it.number, table, name: it.name.clone() }));
+        }
+        let mut excess = trail.columns.iter().filter(|it| it.oid == 0).count().saturating_sub(DROPPED_MAX);
+        trail.columns.retain(|it| {
+            let is_forgotten = it.oid == 0 && excess > 0;
+            excess -= usize::from(is_forgotten);
+            !is_forgotten
+        });
+    }
+
+    /// Notes the tables that may have the values of an entry's column in a column that is not excluded.
+    fn find_copies(&self, (original, column): &Entry, trail: &mut Trail, results: &mut HashMap<u32, Excluded>) {
+        let shape = |oid: u32, results: &HashMap<u32, Excluded>| {
+            let is_excluded = |it: &Column| results.get(&oid).is_some_and(|result| result.numbers.contains(&it.number));
+            Vec::from_iter(self.columns(oid).map(|it| (if is_excluded(it) { "" } else { &*it.name }, it.type_oid)))
+        };
+        let followed = HashSet::<u32>::from_iter(trail.columns.iter().map(|it| it.oid));
+        let former_tables = HashSet::<u32>::from_iter(trail.columns.iter().map(|it| it.table));
+        let names = HashSet::<&str>::from_iter(trail.columns.iter().map(|it| &*it.name).chain([&**column]));
+        let originals = Vec::from_iter(self.all_selected().filter(|it| followed.contains(&it.oid)));
+        let present = originals.iter().find(|it| it.name == original).or(originals.first());
+        let present = present.map(|it| Vec::from_iter(shape(it.oid, results).iter().map(|it| (it.0.to_owned(), it.1))));
+        for table in self.all_selected().filter(|it| !followed.contains(&it.oid)) {
+            let own = shape(table.oid, results);
+            if own.iter().any(|(name, _)| names.contains(name))
+                || former_tables.contains(&self.by_oid[&table.oid].1)
+                || present.iter().chain([&trail.shape]).any(|original| is_renamed_copy(&own, original))
+            {
+                results.entry(table.oid).or_default().disclosure = Some(format!(
+                    "{} is not captured, because it may be a copy with the excluded column {column:?} of {original}; \
+                     exclude its column too, or list it in `tables` to capture all of it",
+                    table.name
+                ));
+            }
+        }
+        if let Some(present) = present.filter(|shape| shape.iter().any(|(name, _)| name.is_empty())) {
+            trail.shape = present;
+        }
     }
 }
 
-fn names(attributes: &[Attribute]) -> SortedSet<String> {
-    attributes.iter().filter(|it| !it.is_dropped).map(|it| it.column.name.clone()).collect()
+/// Returns whether a table has the columns of `original`, with one that is not excluded in the place of one that is.
+fn is_renamed_copy(own: &[(&str, u32)], original: &[(String, u32)]) -> bool {
+    let (pairs, shared) = (own.iter().zip(original), original.iter().filter(|(name, _)| !name.is_empty()).count());
+    (own.len() == original.len() || own.len() > original.len() && shared >= SHARED_MIN)
+        && pairs.clone().all(|(own, (name, kind))| if name.is_empty() { own.1 == *kind } else { own.0 == name })
+        && pairs.clone().any(|(own, (name, _))| name.is_empty() && !own.0.is_empty())
 }

@@ -5,6 +5,7 @@ use std::time::Duration;
 use crate::connect::postgres::config::PostgresConfig;
 use crate::connect::postgres::connection::{Connection, Mode};
 use crate::connect::postgres::source::names::{NAME_BYTES_MAX, Selector, TableName, default_slot, is_plain};
+use crate::connect::postgres::source::row::{Fields, single};
 use crate::connect::runtime::context::Context;
 use crate::connect::runtime::error::ConnectorError;
 
@@ -31,6 +32,8 @@ pub(in crate::connect::postgres) struct Options {
     pub(super) slot: Option<String>,
     pub(super) publication: Option<String>,
     pub(super) timeout: Duration,
+    /// The start time of the server that every connection must reach, once one is [chosen](Self::choose_server).
+    pub(super) server_start: Option<String>,
 }
 
 impl Options {
@@ -71,16 +74,46 @@ impl Options {
         self.publication.clone().unwrap_or_else(|| self.slot(pipeline))
     }
 
-    /// Opens a connection whose results do not depend on the settings of the role or the database.
+    /// Connects to one of the URL's servers, if possible the one on which `slot` can be read. Also returns the options
+    /// with which later connections reach that same server or fail.
+    pub(super) fn choose_server(
+        &self,
+        slot: &str,
+        context: Option<&Context>,
+    ) -> Result<(Self, Connection), ConnectorError> {
+        let query = "SELECT FROM pg_catalog.pg_replication_slots s WHERE slot_name = $1
+                     AND NOT (pg_catalog.pg_is_in_recovery() AND pg_catalog.to_jsonb(s) @> '{\"synced\": true}')";
+        let mut sql = Connection::open_preferring(&self.config, Mode::Sql, context, &mut |sql| {
+            sql.set_timeout(Some(self.timeout));
+            Ok(!sql.query_with(query, &[slot])?.is_empty())
+        })?;
+        let server_start = Some(self.prepare(&mut sql)?);
+        Ok((Self { config: sql.pin(&self.config), server_start, ..self.clone() }, sql))
+    }
+
+    /// Opens another connection to the chosen server.
     pub(super) fn connect(&self, mode: Mode, context: Option<&Context>) -> Result<Connection, ConnectorError> {
         let mut connection = Connection::open(&self.config, mode, context)?;
+        // A proxy can lead one address to several servers.
+        if Some(self.prepare(&mut connection)?) != self.server_start {
+            return Err(ConnectorError::retry(format!(
+                "PostgreSQL at {} has restarted, or that address leads to several servers; if this lasts, list them in the URL",
+                self.config
+            )));
+        }
+        Ok(connection)
+    }
+
+    /// Makes a connection's results independent of the settings of the role or the database. Returns the server's start time.
+    fn prepare(&self, connection: &mut Connection) -> Result<String, ConnectorError> {
         connection.set_timeout(Some(self.timeout));
         // With `row_security` off, a policy that would hide rows raises an error.
-        connection.query(&format!(
+        let rows = connection.query(&format!(
             "SET search_path = pg_catalog; SET row_security = off; SET jit = off; \
-             SET default_transaction_isolation = 'read committed'; SET wal_sender_timeout = {}",
+             SET default_transaction_isolation = 'read committed'; SET wal_sender_timeout = {}; \
+             SELECT pg_postmaster_start_time()",
             self.timeout.as_millis()
         ))?;
-        Ok(connection)
+        Ok(single(rows).text(0).into())
     }
 }

@@ -195,10 +195,12 @@ pub(super) fn decode_description(description: &[u8]) -> Option<Description<'_>> 
     Some(Description { is_full, name, columns: columns.collect::<Option<_>>()? })
 }
 
-/// Encodes a standby status update, which lets the server discard the WAL before `durable`.
-pub(super) fn encode_status(durable: Lsn, now_ms: i64, wants_reply: bool) -> Vec<u8> {
+/// Encodes a standby status update, which says that the log has the WAL before `durable`. With `is_flush`, the update has
+/// a flush position, which lets the server discard that WAL.
+pub(super) fn encode_status(durable: Lsn, is_flush: bool, now_ms: i64, wants_reply: bool) -> Vec<u8> {
     let (lsn, time) = (durable.0.to_be_bytes(), now_ms.saturating_sub(EPOCH_MS).saturating_mul(1000).to_be_bytes());
-    [&b"r"[..], &lsn, &lsn, &lsn, &time, &[wants_reply.into()]].concat()
+    let flushed = if is_flush { lsn } else { [0; 8] };
+    [&b"r"[..], &lsn, &flushed, &lsn, &time, &[wants_reply.into()]].concat()
 }
 
 /// The rest of a big-endian message.

@@ -13,6 +13,7 @@ use crate::connect::postgres::source::names::TableName;
 use crate::connect::postgres::source::options::Snapshot;
 use crate::connect::postgres::source::pgoutput::{Cell, Change, RelationColumn, decode_description};
 use crate::connect::postgres::source::row::unexpected;
+use crate::connect::postgres::source::screen::Verdict;
 use crate::connect::postgres::source::table::{Column, Table, type_family};
 use crate::connect::postgres::source::watch::Watch;
 use crate::connect::runtime::error::ConnectorError;
@@ -20,6 +21,8 @@ use crate::connect::runtime::error::ConnectorError;
 /// A table that the stream has described.
 pub(super) struct Relation {
     description: Vec<u8>,
+    /// Whether the catalog was read after the description, for a table that may have excluded columns.
+    is_seen: bool,
     /// The generation of the watch for which `prepared` was made.
     generation: Option<u64>,
     /// It is `None` if the table's changes are skipped.
@@ -35,7 +38,7 @@ pub(super) struct Prepared {
     labels: Vec<(usize, HashSet<Vec<u8>>)>,
 }
 
-/// The columns in a description.
+/// The columns in a description. One that was [screened](Self::screened) out has an empty name.
 #[derive(Clone)]
 struct Described {
     name: TableName,
@@ -54,7 +57,7 @@ enum Fit {
 
 impl Relation {
     pub(super) fn new(description: &[u8]) -> Self {
-        Self { description: description.into(), generation: None, prepared: None }
+        Self { description: description.into(), is_seen: false, generation: None, prepared: None }
     }
 
     /// Prepares for a change in the transaction `commit`. Returns `None` if the change is skipped.
@@ -102,7 +105,7 @@ impl Relation {
     }
 
     fn make(
-        &self,
+        &mut self,
         oid: u32,
         commit: Anchor,
         watch: &mut Watch,
@@ -112,8 +115,17 @@ impl Relation {
             return Ok(None);
         }
         let (described, snapshot) = (self.decode(watch, encoder)?, watch.options.snapshot);
+        // Even a description that fits may have an excluded column under another's name, or name a table that has one.
+        let may_exclude = |table: &Table| !table.places.is_empty() || table.name != described.name;
+        if !self.is_seen && !watch.screen.notes.is_empty() && watch.get(oid).is_some_and(|it| may_exclude(&it.table)) {
+            watch.read_after(commit)?;
+            self.is_seen = watch.has_seen(commit);
+        }
+        let names = Vec::from_iter(described.columns.iter().map(|(name, _)| name.as_str()));
+        let judge = |watch: &Watch| watch.judge(oid, &names, commit, self.is_seen);
         let fit = |watch: &Watch| {
-            watch.get(oid).filter(|it| it.is_trusted()).map(|it| described.renamed(it).fit(it, snapshot))
+            let captured = watch.get(oid).filter(|it| it.is_trusted())?;
+            Some(described.screened(&judge(watch)).renamed(captured).fit(captured, snapshot))
         };
         // With REPLICA IDENTITY FULL, a description does not show that the key has changed. A sink could fail on a row
         // that only fits the new key, unless the header tells it that a snapshot will follow.
@@ -121,7 +133,10 @@ impl Relation {
         if fit(watch).is_some_and(|fit| fit != Fit::Exact || hides_key) {
             watch.read_after(commit)?;
         }
+        let verdicts = judge(watch);
+        let is_doubtful = verdicts.contains(&Verdict::Doubtful);
         match fit(watch) {
+            Some(_) if is_doubtful => watch.invalidate(oid, "its changes could not be told from an excluded column's"),
             Some(Fit::Other) => watch.invalidate(oid, "its columns or its key were changed"),
             Some(Fit::Exact) if watch.get(oid).is_some_and(|it| it.owes_header) => {
                 watch.change(oid, Captured::header_sent)
@@ -130,7 +145,13 @@ impl Relation {
         }
 
         let Some((captured, is_leaving, sql)) = watch.streamed(oid) else { return Ok(None) };
-        let described = described.renamed(captured);
+        let described = described.screened(&verdicts).renamed(captured);
+        // A snapshot makes up for these changes. Without one, they are still of use if they have their key.
+        let has_key =
+            captured.table.key.columns.iter().all(|key| described.columns.iter().any(|(name, _)| name == key));
+        if is_doubtful && (snapshot == Snapshot::Initial || !has_key || captured.table.key.columns.is_empty()) {
+            return Ok(None);
+        }
         // No snapshot follows for a table that has left, and another table may have its name by now.
         if is_leaving && (described.name != captured.table.name || described.fit(captured, snapshot) == Fit::Other) {
             return Ok(None);
@@ -138,7 +159,7 @@ impl Relation {
         let (table, is_copying) = (&captured.table, matches!(captured.phase, Phase::Copying(_)));
         let known = |name: &str| table.columns.iter().chain(&captured.dropped).find(|column| column.name == name);
         // A column that the catalog does not have may be an excluded one under another name.
-        let is_excluded = |name: &str| !table.excluded.is_empty() && known(name).is_none();
+        let is_excluded = |name: &str| !table.places.is_empty() && known(name).is_none();
         let columns = described.columns.iter().map(|(name, column)| ShapeColumn {
             name,
             type_oid: column.type_oid,
@@ -188,10 +209,18 @@ impl Relation {
 }
 
 impl Described {
+    /// Returns the description without the names of the columns that must be left out. No rename can then bring one back.
+    fn screened(&self, verdicts: &[Verdict]) -> Self {
+        let mut this = self.clone();
+        let left_out = this.columns.iter_mut().zip(verdicts).filter(|(_, verdict)| **verdict != Verdict::Sent);
+        left_out.for_each(|((name, _), _)| name.clear());
+        this
+    }
+
     /// Returns the description with the present names of the columns that were renamed after it.
     fn renamed(&self, captured: &Captured) -> Self {
         let mut this = self.clone();
-        for (old, new) in captured.renames.columns.iter().filter(|(old, _)| !captured.table.excluded.contains(old)) {
+        for (old, new) in &captured.renames.columns {
             if this.columns.iter().all(|(name, _)| name != new) {
                 this.columns.iter_mut().filter(|(name, _)| name == old).for_each(|(name, _)| name.clone_from(new));
             }
@@ -211,7 +240,7 @@ impl Described {
         known.extend(captured.dropped.iter().map(|column| (column, false)));
         known.compact_sort_by_key(|(column, _)| column.number);
         let (mut known, mut fit) = (known.into_iter(), Fit::Exact);
-        for (name, sent) in self.columns.iter().filter(|(name, _)| !table.excluded.contains(name)) {
+        for (name, sent) in self.columns.iter().filter(|(name, _)| !name.is_empty()) {
             // Only a dropped column can be absent from the middle.
             match known.find(|(column, is_present)| *is_present || column.name == *name) {
                 Some((Column { name: expected, type_oid, type_modifier, .. }, is_present))

@@ -10,12 +10,14 @@ use crate::broker::pipeline_status::SnapshotProgress;
 use crate::connect::postgres::source::checkpoint::{Phase, Progress};
 use crate::connect::postgres::source::event::{Encoder, Origin, Renames, Shape};
 use crate::connect::postgres::source::export::Export;
+use crate::connect::postgres::source::memory::Memory;
 use crate::connect::postgres::source::options::Options;
 use crate::connect::postgres::source::pgoutput::Lsn;
 use crate::connect::postgres::source::setup::Setup;
 use crate::connect::postgres::source::slot::{self, Slot};
 use crate::connect::postgres::source::snapshot::SnapshotReader;
 use crate::connect::postgres::source::stream::{NO_LIMIT, Stream};
+use crate::connect::postgres::source::synchronous;
 use crate::connect::postgres::source::table::Table;
 use crate::connect::postgres::source::watch::Watch;
 use crate::connect::runtime::emitter::Emitter;
@@ -36,6 +38,7 @@ const EXPORT_POLL: Duration = Duration::from_millis(10);
 /// A source that has its slot.
 pub(super) struct Session {
     watch: Watch,
+    memory: Memory,
     encoder: Encoder,
     /// The last checkpoint, which may not be durable yet, and the generation of the watch that it has.
     progress: (Progress, u64),
@@ -60,7 +63,8 @@ enum Snapshots {
 }
 
 impl Session {
-    pub(super) fn start(options: &Options, mut setup: Setup, out: &mut Emitter<'_>) -> Result<Self, ConnectorError> {
+    pub(super) fn start(mut setup: Setup, out: &mut Emitter<'_>) -> Result<Self, ConnectorError> {
+        let options = &setup.options.clone();
         check_compaction(options, setup.catalog.tables.iter().chain(&setup.catalog.unpublished), out)?;
         let encoder = Encoder::new(&mut setup.sql, setup.server.system, options, out)?;
         let (mut progress, start) = setup.position(options, out)?;
@@ -76,8 +80,9 @@ impl Session {
             Some(start) => Snapshots::Imported(SnapshotReader::import(&watch, &start, None)?),
             None => Snapshots::Idle(now),
         };
-        let (progress, goal) = ((progress, 0), (None, Lsn(0)));
-        let mut this = Self { watch, encoder, progress, stream: None, snapshot, copied: None, monitor_due: now, goal };
+        let (progress, goal, memory) = ((progress, 0), (None, Lsn(0)), setup.memory);
+        let mut this =
+            Self { watch, memory, encoder, progress, stream: None, snapshot, copied: None, monitor_due: now, goal };
         this.commit(out)?;
         Ok(this)
     }
@@ -139,7 +144,7 @@ impl Session {
                 .any(|captured| captured.phase == Phase::New && captured.is_due(self.watch.options.snapshot))
                 && let Some(stream) = self.stream.take()
             {
-                stream.finish(&self.watch.context, &self.progress.0)?;
+                stream.finish(&mut self.watch, &self.progress.0)?;
             }
             self.report_snapshot();
         }
@@ -213,8 +218,9 @@ impl Session {
             self.encoder.truncate(&layout, Origin { lsn: progress.lsn, xid: None, time_ms: now, read_ms: now });
             self.encoder.emit(out, &layout, None, (false, None))?;
         }
-        if std::mem::replace(generation, self.watch.generation()) != *generation && progress.has_started {
+        if std::mem::replace(generation, self.watch.generation()) != *generation {
             self.watch.store(progress);
+            self.memory.save(&self.watch.context, &progress.notes.exclusions)?;
         }
         Ok((before != (progress.lsn, progress.anchor, *generation)).then(|| progress.encode()))
     }
@@ -230,7 +236,7 @@ impl Session {
     }
 
     pub(super) fn confirm(&mut self, durable: &Progress) -> Result<(), ConnectorError> {
-        self.stream.as_mut().map_or(Ok(()), |stream| stream.confirm(&self.watch.context, durable))
+        self.stream.as_mut().map_or(Ok(()), |stream| stream.confirm(&mut self.watch, durable))
     }
 
     /// Sends a status update, reports the slot's size and looks for changed tables.
@@ -244,15 +250,17 @@ impl Session {
         {
             (self.snapshot, stream.limit) = (Snapshots::Idle(Deadline::after(EXPORT_PAUSE)), NO_LIMIT);
         }
-        let (wants_reply, Watch { sql, context, .. }) = (is_reading && !self.is_at_snapshot(), &mut self.watch);
+        let wants_reply = is_reading && !self.is_at_snapshot();
         if let Some(stream) = &mut self.stream {
-            stream.send_status(context, wants_reply)?;
+            stream.advance_slot(&mut self.watch, wants_reply)?;
         }
+        let Watch { sql, context, .. } = &mut self.watch;
         if let (Snapshots::Imported(reader), false) = (&self.snapshot, is_reading) {
             reader.yield_to_waiters(sql)?;
         }
         context.set_retained_bytes(Slot::read_intact(sql, &self.progress.0)?.retained_bytes);
         context.control.set_problems("standby", slot::standby_problems(sql, &self.progress.0.slot)?);
+        context.control.set_problems("synchronous", synchronous::problem(sql)?);
         self.watch.poll()
     }
 }

@@ -6,20 +6,27 @@ use crate::connect::postgres::connection::{Connection, Mode};
 use crate::connect::postgres::error::PostgresError;
 use crate::connect::postgres::source::catalog::Catalog;
 use crate::connect::postgres::source::checkpoint::{Anchor, Progress, ServerId, SlotClaim};
-use crate::connect::postgres::source::history;
+use crate::connect::postgres::source::memory::Memory;
 use crate::connect::postgres::source::options::{Options, Snapshot};
 use crate::connect::postgres::source::pgoutput::Lsn;
 use crate::connect::postgres::source::publication::{self, Publication};
 use crate::connect::postgres::source::row::Fields;
 use crate::connect::postgres::source::slot::{self, Lifetime, START_OVER, Slot, SlotStart};
+use crate::connect::postgres::source::{exclusion, history};
 use crate::connect::runtime::context::Context;
 use crate::connect::runtime::emitter::Emitter;
 use crate::connect::runtime::error::ConnectorError;
 use crate::connect::runtime::position::Checkpoint;
+use crate::connect::sql::table_state::{ExclusionNotes, SourceNotes};
 use crate::platform::time::Deadline;
 
 /// The result of the checks, which change nothing.
 pub(super) struct Setup {
+    /// The options, with the one server that the session uses.
+    pub(super) options: Options,
+    pub(super) memory: Memory,
+    /// What earlier sessions have found out about the excluded columns.
+    exclusions: ExclusionNotes,
     pub(super) sql: Connection,
     pub(super) replication: Connection,
     pub(super) catalog: Catalog,
@@ -44,7 +51,7 @@ impl Setup {
     ) -> Result<Self, ConnectorError> {
         options.validate()?;
         let (slot_name, publication_name) = (options.slot(pipeline), options.publication(pipeline));
-        let mut sql = options.connect(Mode::Sql, context)?;
+        let (options, mut sql) = options.choose_server(&slot_name, context)?;
         let is_standby = slot::check_server(&mut sql)?;
         let mut replication =
             options.connect(Mode::Replication, context).map_err(|error| explain_refusal(&mut sql, error))?;
@@ -61,6 +68,10 @@ impl Setup {
                 )));
             }
         }
+        let memory = context.map(Memory::load).transpose()?.unwrap_or_default();
+        let noted = stored.as_ref().map(|stored| &stored.notes.exclusions).filter(|noted| !noted.is_empty());
+        let exclusions =
+            exclusion::recall(noted.unwrap_or(memory.notes()).clone(), &options.exclusions()?, server.system);
         let owns_slot = slot.as_ref().zip(stored.as_ref()).is_some_and(|(slot, stored)| slot.was_created_by(stored));
         let resumed = stored.filter(|stored| stored.has_started);
         if let Some((context, slot)) = context.zip(slot.as_ref().filter(|_| owns_slot)) {
@@ -87,11 +98,14 @@ impl Setup {
             slot::check_room(&mut sql)?;
         }
 
-        let catalog = Catalog::read(&mut sql, options, pipeline)?;
+        let catalog = Catalog::read(&mut sql, &options, pipeline, &exclusions)?;
         if resumed.is_none() {
-            check_listed_tables(options, &catalog)?;
+            check_listed_tables(&options, &catalog)?;
         }
         Ok(Self {
+            options,
+            memory,
+            exclusions,
             sql,
             replication,
             catalog,
@@ -117,7 +131,8 @@ impl Setup {
         options: &Options,
         out: &mut Emitter<'_>,
     ) -> Result<(Progress, Option<SlotStart>), ConnectorError> {
-        if let Some(resumed) = self.resumed.take() {
+        if let Some(mut resumed) = self.resumed.take() {
+            resumed.notes.exclusions.clone_from(&self.exclusions);
             return Ok((resumed, None));
         }
         let publication = self.publish(options, out.context().pipeline())?;
@@ -137,7 +152,7 @@ impl Setup {
             sql.set_timeout(None);
             publication::alter(sql, name, (&to_drop, &to_add), "0")?;
             sql.set_timeout(Some(options.timeout));
-            self.catalog = Catalog::read(sql, options, pipeline)?;
+            self.catalog = Catalog::read(sql, options, pipeline, &self.catalog.exclusions)?;
         }
         let oid = self.catalog.publication.as_ref().map(|publication| publication.oid);
         oid.ok_or_else(|| ConnectorError::retry(format!("the publication {name} was dropped")))
@@ -151,6 +166,8 @@ impl Setup {
         out: &mut Emitter<'_>,
     ) -> Result<(Progress, Option<SlotStart>), ConnectorError> {
         let (server, name) = (self.server, &self.slot_name);
+        let mut notes = SourceNotes::default();
+        notes.exclusions.clone_from(&self.exclusions);
         let at = |lsn: Lsn, claim| Progress {
             server,
             lsn,
@@ -162,7 +179,7 @@ impl Setup {
             newest_oid: u32::MAX,
             read_at: Lsn(0),
             tables: Vec::new(),
-            notes: Default::default(),
+            notes: notes.clone(),
         };
         if let Some(slot) = &self.slot {
             slot.check_idle()?;
@@ -226,7 +243,7 @@ fn explain_refusal(sql: &mut Connection, error: ConnectorError) -> ConnectorErro
 /// Drops the slot and the publication, as far as the pipeline has created them.
 pub(super) fn remove(options: &Options, pipeline: &str, last: Option<&Progress>) -> Result<(), ConnectorError> {
     let name = last.map_or_else(|| options.slot(pipeline), |last| last.slot.clone());
-    let mut sql = options.connect(Mode::Sql, None)?;
+    let (options, mut sql) = options.choose_server(&name, None)?;
     let Some(slot) = Slot::read(&mut sql, &name)? else {
         if last.is_some_and(|last| last.claim == SlotClaim::Created) {
             event!(

@@ -25,7 +25,7 @@ use crate::connect::postgres::source::publication::Publication;
 use crate::connect::postgres::source::row::{Fields, single};
 use crate::connect::postgres::source::slot::SlotStart;
 use crate::connect::postgres::source::table::{Member, Table, parents_first};
-use crate::connect::postgres::source::watch::Watch;
+use crate::connect::postgres::source::watch::{self, Watch};
 use crate::connect::runtime::emitter::Emitter;
 use crate::connect::runtime::error::ConnectorError;
 use crate::connect::sql::notice::Notice;
@@ -72,7 +72,8 @@ struct Job {
     has_begun: bool,
     /// The partitions whose removal its event tells the sinks of.
     removed: Vec<Removal>,
-    /// The header `hw-table` of its last event, if that has one.
+    /// The header `hw-table` of its first and of its last event, if they have one.
+    first_notice: Option<Vec<u8>>,
     last_notice: Option<Vec<u8>>,
     /// The latest line of the running `COPY`, or nothing. It is emitted once it is known whether it is the last.
     held: Vec<u8>,
@@ -151,8 +152,8 @@ impl SnapshotReader {
         encoder: &mut Encoder,
     ) -> Result<(), ConnectorError> {
         let (snapshot, is_first) = (watch.options.snapshot, self.read_time.is_none());
-        let mut tables =
-            Catalog::read_in_transaction(&mut self.connection, &watch.options, watch.context.pipeline())?.tables;
+        let (pipeline, known) = (watch.context.pipeline(), &watch.screen.notes);
+        let mut tables = Catalog::read_in_transaction(&mut self.connection, &watch.options, pipeline, known)?.tables;
         // A table that continues from an earlier state must still have the definition of that state.
         tables.retain(|table| {
             watch.get(table.oid).is_some_and(|known| {
@@ -271,10 +272,17 @@ impl Job {
             Method::Header => (known.renames.clone(), known.removed.clone()),
             _ => (Renames::default(), Vec::new()),
         };
+        // An empty table has no row that could carry the end, so its truncation does.
+        let mut is_empty = sinks_follow && !known.is_trusted() && table.estimated_rows.unwrap_or(0) == 0;
+        for member in table.members.iter().filter(|member| member.file != 0) {
+            is_empty = is_empty && watch::is_empty(sql, member)?;
+        }
+        let id = table.oid.to_string();
+        let first_notice = sinks_follow.then(|| Notice { end: is_empty.then(|| id.clone()), ..Notice::begin(&id) }.encode());
         let last_notice = match method {
             Method::Header if removed.is_empty() => None,
             Method::Header => Some(encoder.removal_notice(sql, &table, &removed)?.encode()),
-            _ => sinks_follow.then(|| Notice::end(table.oid.to_string()).encode()),
+            _ => (sinks_follow && !is_empty).then(|| Notice::end(id).encode()),
         };
         let layout = encoder.layout(sql, snapshot_shape(&table, method == Method::Parts, renames, fill))?;
         let members = copy::members_left(&table, &cursor);
@@ -290,6 +298,7 @@ impl Job {
             part: (PART_ROWS, last),
             has_begun: false,
             removed,
+            first_notice,
             last_notice,
             held: Vec::new(),
         }))
@@ -304,8 +313,7 @@ impl Job {
     ) -> Result<bool, ConnectorError> {
         self.is_announced = true;
         watch.change(self.table.oid, |known| known.state = TableState::Current);
-        let notice = watch.sinks_follow.then(|| Notice::begin(self.table.oid.to_string()).encode());
-        self.truncate(out, (watch, encoder), origin, notice.as_deref())
+        self.truncate(out, (watch, encoder), origin, self.first_notice.as_deref())
     }
 
     /// Emits a truncation. Returns `false` if that has set the table aside.

@@ -6,13 +6,14 @@ use crate::common::sorted::SortedMap;
 use crate::connect::postgres::connection::{Connection, CopyRead, Mode};
 use crate::connect::postgres::quote::identifier;
 use crate::connect::postgres::source::captured::Captured;
-use crate::connect::postgres::source::checkpoint::{Anchor, Progress, SlotClaim};
+use crate::connect::postgres::source::checkpoint::{Anchor, Phase, Progress, SlotClaim};
 use crate::connect::postgres::source::event::{Encoder, Origin};
 use crate::connect::postgres::source::history::{History, check_system};
 use crate::connect::postgres::source::pgoutput::{Cell, Change, Lsn, Message, decode, encode_status};
 use crate::connect::postgres::source::relation::Relation;
 use crate::connect::postgres::source::row::unexpected;
 use crate::connect::postgres::source::slot::{self, Slot};
+use crate::connect::postgres::source::synchronous::Horizon;
 use crate::connect::postgres::source::table::Table;
 use crate::connect::postgres::source::watch::Watch;
 use crate::connect::runtime::context::Context;
@@ -44,6 +45,9 @@ pub(super) struct Stream {
     pub(super) limit: Lsn,
     /// The LSN of the last durable checkpoint.
     durable: Lsn,
+    /// The slot's position, and the limit for it.
+    confirmed: Lsn,
+    horizon: Horizon,
     /// The anchor at the start, and the commit LSN of the first transaction after it. After a failover, a checkpoint
     /// with that anchor may have a higher LSN, in a part of the WAL that this server has overwritten.
     start: (Anchor, Lsn),
@@ -125,6 +129,8 @@ impl Stream {
             lsn: confirmed,
             limit: NO_LIMIT,
             durable: progress.lsn,
+            confirmed,
+            horizon: Horizon::default(),
             start: (progress.anchor, NO_LIMIT),
             messages: 0,
             reply_due: None,
@@ -250,9 +256,19 @@ impl Stream {
     }
 
     /// Lets the server discard the WAL before `durable`.
-    pub(super) fn confirm(&mut self, context: &Context, durable: &Progress) -> Result<(), ConnectorError> {
+    pub(super) fn confirm(&mut self, watch: &mut Watch, durable: &Progress) -> Result<(), ConnectorError> {
         self.durable = if durable.anchor == self.start.0 { durable.lsn.min(self.start.1) } else { durable.lsn };
-        self.send_status(context, false)
+        self.advance_slot(watch, false)
+    }
+
+    /// Sends a status update that takes the slot as close to the durable LSN as the [`Horizon`] allows.
+    pub(super) fn advance_slot(&mut self, watch: &mut Watch, wants_reply: bool) -> Result<(), ConnectorError> {
+        match self.horizon.advance(&mut watch.sql, self.durable) {
+            // The next session advances the slot.
+            Err(_) if watch.context.is_stopping() => {}
+            result => result?,
+        }
+        self.send_status(&watch.context, wants_reply)
     }
 
     /// Repeats the durable LSN, which keeps the server from closing the connection. With `wants_reply`, the server must
@@ -262,13 +278,17 @@ impl Stream {
             self.reply_due.get_or_insert_with(|| Deadline::after(self.timeout));
         }
         // The slot must not pass a transaction that the server has yet to prove.
-        let status = encode_status(self.durable.min(self.lsn), context.now().0, wants_reply);
-        Ok(self.connection.write_copy(&status)?)
+        let (durable, now) = (self.durable.min(self.lsn), context.now().0);
+        let flushed = Some(durable.min(self.horizon.lsn)).filter(|flushed| *flushed > self.confirmed);
+        self.confirmed = flushed.unwrap_or(self.confirmed);
+        // The last update has no flush position, so that the server does not take the source for a synchronous standby.
+        let flush = flushed.map(|flushed| encode_status(flushed, true, now, false));
+        Ok(self.connection.write_copy(flush.into_iter().chain([encode_status(durable, false, now, wants_reply)]))?)
     }
 
     /// Ends the stream at a durable checkpoint, and blocks until the server has released the slot.
-    pub(super) fn finish(mut self, context: &Context, durable: &Progress) -> Result<(), ConnectorError> {
-        self.confirm(context, durable)?;
+    pub(super) fn finish(mut self, watch: &mut Watch, durable: &Progress) -> Result<(), ConnectorError> {
+        self.confirm(watch, durable)?;
         Ok(self.connection.finish_copy()?)
     }
 }
@@ -321,6 +341,13 @@ fn relation(relations: &mut SortedMap<u32, Relation>, oid: u32) -> Result<&mut R
 
 /// Notices a change of a partition that has left its table again before the catalog was read.
 fn check_partition(watch: &mut Watch, oid: u32, partition: u32, commit: Anchor) -> Result<(), ConnectorError> {
+    if watch.screen.follows(partition) {
+        watch.read_after(commit)?;
+        // The partition has an excluded column, and was attached only for a while. A snapshot replaces these changes.
+        if watch.get(oid).is_some_and(|captured| captured.table.places.is_empty()) {
+            watch.change(oid, |captured| captured.phase = Phase::New);
+        }
+    }
     let is_unknown = |watch: &Watch| {
         // The sinks delete the rows of a removed partition after this change.
         let is_removed = |captured: &Captured| captured.removed.iter().any(|it| it.members.contains(&partition));

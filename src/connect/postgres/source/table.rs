@@ -32,8 +32,8 @@ pub(super) struct Table {
     pub(super) columns: Vec<Column>,
     /// Whether none of `columns` is generated.
     pub(super) is_plain: bool,
-    /// The published columns that the options exclude.
-    pub(super) excluded: Vec<String>,
+    /// The published and the dropped columns in order, if the table has or had an excluded column. Otherwise it is empty.
+    pub(super) places: Vec<Place>,
     /// The message for refusing it as a new table, if it may have the values of another table's excluded column.
     pub(super) disclosure: Option<String>,
     /// The numbers of the dropped columns.
@@ -46,6 +46,15 @@ pub(super) struct Table {
     pub(super) estimated_rows: Option<u64>,
     /// The reason why a snapshot would not see every row and column.
     pub(super) unreadable: Option<String>,
+}
+
+/// A column that the stream may send, whether it is excluded or not.
+#[derive(Clone, Debug)]
+pub(super) struct Place {
+    pub(super) number: i16,
+    /// It is `None` if the column is dropped.
+    pub(super) name: Option<String>,
+    pub(super) is_excluded: bool,
 }
 
 /// A table's place in the publication.

@@ -18,6 +18,7 @@ use crate::connect::postgres::source::names::{Selector, TableName};
 use crate::connect::postgres::source::options::{Options, Snapshot};
 use crate::connect::postgres::source::pgoutput::Lsn;
 use crate::connect::postgres::source::row::{Fields, single};
+use crate::connect::postgres::source::screen::{Screen, Verdict};
 use crate::connect::postgres::source::table::{Member, Table};
 use crate::connect::postgres::source::visibility::Visibility;
 use crate::connect::postgres::source::{publication, slot};
@@ -49,6 +50,7 @@ pub(super) struct Watch {
     leaving: HashMap<u32, (Captured, Lsn)>,
     /// What the checkpoints tell the sinks about tables, apart from the states of those in `tables`.
     notes: SourceNotes,
+    pub(super) screen: Screen,
     /// Whether every node knows notes, renames and the header `hw-table`.
     pub(super) sinks_follow: bool,
     /// A number that rises with each change of `tables`.
@@ -65,7 +67,7 @@ pub(super) struct Watch {
     preexisting: HashSet<u32>,
     /// Whether the server has written every catalog row since the last read itself, and has not replayed it from WAL.
     is_firsthand: bool,
-    /// Whether the pipeline has never read the catalog before.
+    /// Whether the pipeline has never read the catalog before, not even before a reset with the same exclusions.
     is_first_read: bool,
     /// The tables to drop from the publication and to add to it, and the time for that.
     to_publish: ((Vec<TableName>, Vec<TableName>), Deadline),
@@ -103,10 +105,11 @@ impl Watch {
             leaving: HashMap::new(),
             preexisting: preexisting.map(|table| table.oid).collect(),
             is_firsthand: false,
-            is_first_read: progress.tables.is_empty(),
+            is_first_read: progress.tables.is_empty() && progress.notes.exclusions.is_empty(),
             publication: progress.publication,
             tables: catalog.tables.iter().filter_map(restore).collect(),
             notes: progress.notes.clone(),
+            screen: Screen::new(progress.notes.exclusions.clone()),
             sinks_follow: context.knows_table_states()?,
             generation: 0,
             gone: progress.tables.iter().map(|table| table.name).collect(),
@@ -161,6 +164,21 @@ impl Watch {
     /// Notes that the stream has emitted every transaction that commits before `lsn`.
     pub(super) fn reached(&mut self, lsn: Lsn) {
         self.generation += self.leaving.extract_if(|_, (_, until)| *until <= lsn).count() as u64;
+        self.generation += u64::from(self.screen.reached(lsn));
+    }
+
+    /// Returns whether the last read has seen the transaction `commit`.
+    pub(super) fn has_seen(&self, commit: Anchor) -> bool {
+        self.lsn > commit.lsn && commit.transaction.is_some_and(|(xid, _)| self.visibility.sees(xid))
+    }
+
+    /// Judges the columns `names` of a change in the transaction `commit`. `is_seen` says that an earlier read has covered them.
+    pub(super) fn judge(&self, oid: u32, names: &[&str], commit: Anchor, is_seen: bool) -> Vec<Verdict> {
+        let present = self.tables.get(&oid).filter(|captured| captured.phase != Phase::New);
+        // The definition of a table that has left is older than its last changes.
+        let is_later = present.is_some() && (is_seen || self.has_seen(commit));
+        let captured = present.or(self.leaving.get(&oid).map(|(captured, _)| captured));
+        captured.map_or_else(Vec::new, |captured| self.screen.judge(&captured.table, names, commit.lsn, is_later))
     }
 
     /// Changes the state of a table. [`report`](Self::report) makes the status show it.
@@ -248,7 +266,7 @@ impl Watch {
     fn read(&mut self) -> Result<(), ConnectorError> {
         let (timer, lsn) = (Stopwatch::start(), slot::wal_end(&mut self.sql)?);
         let visibility = Visibility::read(&mut self.sql)?;
-        let catalog = Catalog::read(&mut self.sql, &self.options, self.context.pipeline())?;
+        let catalog = Catalog::read(&mut self.sql, &self.options, self.context.pipeline(), &self.screen.notes)?;
         (self.lsn, self.visibility) = (lsn, visibility);
         self.update(catalog)?;
         let pause = Duration::from_nanos(timer.elapsed_ns()).saturating_mul(PAUSE_FACTOR).min(PAUSE_MAX);
@@ -256,10 +274,13 @@ impl Watch {
         Ok(())
     }
 
-    fn update(&mut self, catalog: Catalog) -> Result<(), ConnectorError> {
+    fn update(&mut self, mut catalog: Catalog) -> Result<(), ConnectorError> {
         if catalog.publication.as_ref().map(|publication| publication.oid) != Some(self.publication) {
             return Err(ConnectorError::retry("the publication was dropped"));
         }
+        // The tables that were there when the user wrote the options are not suspected of being copies.
+        let is_known = |oid| self.is_first_read || self.tables.contains_key(&oid);
+        self.context.control.warn(self.screen.update(&mut self.sql, &mut catalog, is_known)?);
         self.to_publish.0 = catalog.publication_changes();
         let refused = catalog.refusals.iter().filter_map(|refusal| refusal.name.as_ref());
         let present = catalog.tables.iter().chain(&catalog.unpublished).map(|table| &table.name);
@@ -289,7 +310,7 @@ impl Watch {
                     }
                     renamed => {
                         earlier.extend(renamed.map(|renamed| (oid, renamed)));
-                        if let Some(reason) = table.disclosure.as_ref().filter(|_| !self.is_first_read) {
+                        if let Some(reason) = &table.disclosure {
                             refusals.push(reason.clone());
                             continue;
                         }
@@ -357,7 +378,6 @@ impl Watch {
                 == (&Phase::Current, false, false)
             && is_alone(&captured.table)
             && is_alone(table)
-            && table.disclosure.is_none()
             && !selected.contains(&captured.table.name.checksum())
             && !self.gone.contains(&table.name.checksum())
     }
@@ -425,8 +445,17 @@ impl Watch {
         self.context.control.set_problems("tables", self.tables().filter_map(Captured::problem));
     }
 
-    /// Writes the state of the tables to `progress`.
+    /// Writes the state of the tables to `progress`. Before the first snapshot has ended, only the exclusions count.
     pub(super) fn store(&self, progress: &mut Progress) {
+        if progress.has_started {
+            self.store_tables(progress);
+        }
+        if self.sinks_follow {
+            progress.notes.exclusions.clone_from(&self.screen.notes);
+        }
+    }
+
+    fn store_tables(&self, progress: &mut Progress) {
         let heirs =
             HashMap::<_, _>::from_iter(self.heirs.iter().map(|(name, ancestor)| (name.checksum(), (*ancestor, name))));
         let heir = |name: u32| heirs.get(&name).map(|(ancestor, name)| (*ancestor, (*name).clone()));
@@ -457,8 +486,8 @@ impl Watch {
     }
 }
 
-/// Returns whether a partition is known to have no rows.
-fn is_empty(sql: &mut Connection, member: &Member) -> Result<bool, PostgresError> {
+/// Returns whether a table or a partition is known to have no rows.
+pub(super) fn is_empty(sql: &mut Connection, member: &Member) -> Result<bool, PostgresError> {
     // Both statements run in one transaction, which ends the setting.
     match sql.query(&format!(
         "SELECT set_config('lock_timeout', '200ms', true); SELECT pg_relation_size({}) = 0",

@@ -1,0 +1,154 @@
+//! Excluded columns under migrations.
+
+use headwater::connect::postgres::PostgresSource;
+
+use super::{Shop, await_problem};
+use crate::support::{LONG, values};
+
+const CARDS: &str =
+    "CREATE TABLE cards (id int PRIMARY KEY, name text, card text); INSERT INTO cards VALUES (1, 'a', 'secret')";
+
+/// Migrations, each with the table that has the excluded values afterwards, as its third column.
+const MIGRATIONS: [(&str, &str); 5] = [
+    ("ALTER TABLE cards RENAME card TO number", "cards"),
+    ("ALTER TABLE cards RENAME card TO plain; ALTER TABLE cards ADD card bytea", "cards"),
+    ("ALTER TABLE cards RENAME TO old; CREATE TABLE cards (LIKE old INCLUDING ALL)", "old"),
+    ("ALTER TABLE cards RENAME TO people; ALTER TABLE people RENAME card TO number", "people"),
+    ("ALTER TABLE cards RENAME name TO label; ALTER TABLE cards RENAME card TO name", "cards"),
+];
+
+fn source(shop: &Shop) -> PostgresSource {
+    shop.source(&["public.*"]).exclude_columns(["cards.card"])
+}
+
+fn log_has(shop: &Shop, text: &str) -> bool {
+    values(&shop.broker, "shop").iter().any(|value| value.contains(text))
+}
+
+#[track_caller]
+fn assert_no_leak(shop: &Shop) {
+    assert!(!log_has(shop, "secret"), "{:#?}", values(&shop.broker, "shop"));
+}
+
+fn reset(shop: &Shop) {
+    shop.broker.source("shop", source(shop)).drop_pipeline().expect("dropped");
+    assert!(shop.broker.stored_pipelines().expect("listed").is_empty());
+}
+
+/// Runs `migrate` for each migration, with statements that write before and after it.
+fn assert_followed(migrate: impl Fn(&Shop, &str)) {
+    let server = Shop::new("SELECT");
+    for (statements, table) in MIGRATIONS {
+        let shop = Shop { broker: headwater::Broker::in_memory().expect("a broker"), ..server.clone() };
+        shop.sql(&format!("DROP SCHEMA public CASCADE; CREATE SCHEMA public; {CARDS}"));
+        let after = format!("INSERT INTO {table} VALUES (3, 'after', 'secret')");
+        migrate(&shop, &format!("INSERT INTO cards VALUES (2, 'before', 'secret'); {statements}; {after}"));
+        assert_no_leak(&shop);
+        assert!(log_has(&shop, "after"), "{statements}");
+        reset(&shop);
+    }
+}
+
+#[test]
+#[ignore = "needs PostgreSQL; run tests/connect/run"]
+fn exclusion_follows_migrations_while_the_pipeline_runs() {
+    assert_followed(|shop, statements| {
+        let pipeline = shop.start(source(shop));
+        shop.sql(statements);
+        pipeline.wait_until_caught_up(LONG).unwrap();
+        pipeline.stop(LONG).unwrap();
+    });
+}
+
+#[test]
+#[ignore = "needs PostgreSQL; run tests/connect/run"]
+fn exclusion_follows_migrations_while_the_pipeline_is_stopped() {
+    assert_followed(|shop, statements| {
+        shop.run(source(shop));
+        shop.sql(statements);
+        shop.run(source(shop));
+    });
+}
+
+#[test]
+#[ignore = "needs PostgreSQL; run tests/connect/run"]
+fn exclusion_follows_migrations_across_a_reset() {
+    assert_followed(|shop, statements| {
+        shop.run(source(shop));
+        reset(shop);
+        shop.sql(statements);
+        shop.run(source(shop));
+    });
+}
+
+#[test]
+#[ignore = "needs PostgreSQL; run tests/connect/run"]
+fn change_with_the_excluded_value_under_another_columns_name_is_left_out() {
+    let shop = Shop::new(CARDS);
+    shop.run(source(&shop));
+    let swap =
+        "ALTER TABLE cards RENAME card TO x; ALTER TABLE cards RENAME name TO card; ALTER TABLE cards RENAME x TO name";
+    shop.sql(&format!("{swap}; INSERT INTO cards VALUES (2, 'swapped', 'secret'); {swap}"));
+    shop.run(source(&shop));
+    assert!(log_has(&shop, "swapped"));
+
+    shop.sql(
+        "ALTER TABLE cards RENAME card TO note; INSERT INTO cards VALUES (3, 'dropped', 'secret');
+         ALTER TABLE cards DROP note, ADD note text, ADD card text",
+    );
+    shop.run(source(&shop));
+    shop.sql("INSERT INTO cards VALUES (4, 'a', 'harmless', 'secret')");
+    shop.run(source(&shop));
+    assert!(log_has(&shop, "dropped") && log_has(&shop, "harmless"));
+    assert_no_leak(&shop);
+}
+
+#[test]
+#[ignore = "needs PostgreSQL; run tests/connect/run"]
+fn copy_of_a_table_is_held_back_until_it_takes_the_tables_name() {
+    let shop = Shop::new(CARDS);
+    let pipeline = shop.start(source(&shop));
+    shop.sql(
+        "CREATE TABLE next (LIKE cards INCLUDING ALL); INSERT INTO next SELECT id, 'copied', card FROM cards;
+         CREATE TABLE backup (id int PRIMARY KEY, name text, number text); INSERT INTO backup TABLE cards;
+         CREATE TABLE other (id int PRIMARY KEY, name text); INSERT INTO other VALUES (1, 'unrelated')",
+    );
+    await_problem(&pipeline, "is not captured, because it may be a copy");
+    pipeline.wait_until_caught_up(LONG).unwrap();
+    pipeline.stop(LONG).unwrap();
+    reset(&shop);
+    let pipeline = shop.start(source(&shop));
+    assert!(log_has(&shop, "unrelated") && !log_has(&shop, "copied"));
+
+    shop.sql("DROP TABLE cards, backup; ALTER TABLE next RENAME TO cards");
+    pipeline.wait_until_caught_up(LONG).unwrap();
+    assert!(log_has(&shop, "copied"));
+    assert_no_leak(&shop);
+}
+
+#[test]
+#[ignore = "needs PostgreSQL; run tests/connect/run"]
+fn table_that_gets_a_partition_with_an_excluded_column_excludes_it_too() {
+    let shop = Shop::new(&format!("{CARDS}; CREATE TABLE whole (LIKE cards INCLUDING ALL) PARTITION BY RANGE (id)"));
+    let pipeline = shop.start(source(&shop));
+    shop.sql("ALTER TABLE whole ATTACH PARTITION cards DEFAULT; INSERT INTO whole VALUES (2, 'attached', 'secret')");
+    pipeline.wait_until_caught_up(LONG).unwrap();
+    assert!(log_has(&shop, "attached"));
+    assert_no_leak(&shop);
+}
+
+#[test]
+#[ignore = "needs PostgreSQL; run tests/connect/run"]
+fn column_is_forgotten_with_its_entry() {
+    let shop = Shop::new(CARDS);
+    shop.run(source(&shop));
+    shop.sql(MIGRATIONS[1].0);
+    shop.run(source(&shop));
+    shop.run(shop.source(&["public.*"]));
+    assert!(log_has(&shop, "secret"));
+
+    reset(&shop);
+    shop.sql("UPDATE cards SET plain = 'released'");
+    shop.run(source(&shop));
+    assert!(log_has(&shop, "released"));
+}
